@@ -35,7 +35,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_agent_that_did_not_join_would_not_start() {
+    fn check_fails_before_the_agent_has_joined() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("agent.toml");
         std::fs::write(&path, format!("state_dir = '{}'", dir.path().display())).unwrap();

@@ -87,7 +87,7 @@ enum WalCommand {
         #[arg(long, value_name = "NAME")]
         source: String,
         /// Socket of the running agent.
-        #[arg(long, default_value = SOCKET)]
+        #[arg(long, default_value = DEFAULT_SOCKET)]
         socket: PathBuf,
         /// Path of the file to archive (%p).
         path: PathBuf,
@@ -101,10 +101,10 @@ enum WalCommand {
         #[arg(long, value_name = "NAME")]
         source: String,
         /// Socket of the running agent.
-        #[arg(long, default_value = SOCKET)]
+        #[arg(long, default_value = DEFAULT_SOCKET)]
         socket: PathBuf,
         /// How long to retry while no controller is reachable.
-        #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = clap::value_parser!(u64).range(..=MONTH))]
+        #[arg(long, value_name = "SECONDS", default_value_t = 600, value_parser = clap::value_parser!(u64).range(..=FETCH_TIMEOUT_MAX_SECS))]
         fetch_timeout: u64,
         /// The server is a standby and retries automatically: exit with 1 instead of 126 if the file is unavailable.
         #[arg(long)]
@@ -136,10 +136,10 @@ const FETCH_EXAMPLES: &str = "Examples:
   restore_command = 'holdfast-agent wal fetch --source db1/main %f %p'";
 
 /// The maximum of `--fetch-timeout`, in seconds.
-const MONTH: u64 = 30 * 24 * 3600;
+const FETCH_TIMEOUT_MAX_SECS: u64 = 30 * 24 * 3600;
 
 /// The default socket on which an agent serves the PostgreSQL servers on its host, if `socket` is configured.
-const SOCKET: &str = "/run/holdfast/agent.sock";
+const DEFAULT_SOCKET: &str = "/run/holdfast/agent.sock";
 
 /// Parses the command line and runs the command.
 #[must_use]
@@ -235,7 +235,7 @@ async fn run_wal(command: WalCommand) -> u8 {
 }
 
 /// Returns the directories passed to `--allow` that the existing configuration does not allow.
-fn not_allowed(request: &Join) -> Vec<String> {
+fn disallowed_paths(request: &Join) -> Vec<String> {
     let allowed = Config::load(&request.config)
         .map(|config| config.allow)
         .unwrap_or_default();
@@ -285,7 +285,7 @@ async fn run(command: Command) -> Result<()> {
             let disallowed = if written {
                 Vec::new()
             } else {
-                not_allowed(&request)
+                disallowed_paths(&request)
             };
             let mut output = format!(
                 "joined as {} (vault {})\n{} {}\n",

@@ -334,7 +334,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_named() {
+    fn invalid_settings_are_rejected() {
         let error = load("state_dir = '/x'\nallowed = ['/srv']")
             .unwrap_err()
             .to_string();
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reload_changes_jobs_and_names_what_waits() {
+    fn reload_applies_settings_and_lists_those_needing_a_restart() {
         let running = load("state_dir = '/x'").unwrap();
         let new = "state_dir = '/y'\nallow = ['/srv']\nrestore_targets = ['/back']\n";
         let (reloaded, needs_restart) = running.reloaded(load(new).unwrap());
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn clusters_have_names_and_connections_to_this_host() {
+    fn postgres_sections_are_validated() {
         let cluster = |lines: &str| load(&format!("state_dir = '/x'\n[postgres.main]\n{lines}"));
         let config = cluster("connection = 'host=/tmp port=5433'\npassword_file = '/etc/p'").unwrap();
         assert_eq!(

@@ -46,10 +46,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 
 /// How long jobs may take to stop when the agent shuts down.
-const STOP_PATIENCE: Duration = Duration::from_secs(8);
+const STOP_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// The components that the control stream serves.
-type Parts<'a> = (&'a State, &'a Jobs, &'a Archives, &'a Supervisor);
+type Components<'a> = (&'a State, &'a Jobs, &'a Archives, &'a Supervisor);
 
 /// Runs the agent until SIGTERM. `config` was loaded from `path`. Restores are delegated to the restore service, if one
 /// is given.
@@ -147,7 +147,8 @@ async fn serve(
                 let mut settings = jobs.settings();
                 let hello = hello(&state, &settings.borrow_and_update(), boot_id);
                 let components = (&*state, &jobs, &archives, &followers);
-                let result = hold_stream(connection, hello, settings, reach.clone(), components, &stop).await;
+                let result =
+                    run_control_stream(connection, hello, settings, reach.clone(), components, &stop).await;
                 // The stream lasted longer than the last pause, so this is a new failure: reset the backoff.
                 if connected_at.elapsed() > pause {
                     pause = RECONNECT_PAUSE.0;
@@ -160,7 +161,7 @@ async fn serve(
             Ok(()) => pause = RECONNECT_PAUSE.0,
             // Keep retrying after a rejection. The real controllers may answer at this address later, for example once
             // they are restored from a backup, and the work of an archiving server is waiting on this host.
-            Err(fault) if is_refusal(&fault) => {
+            Err(fault) if is_rejection(&fault) => {
                 let hint = fault.hint.as_deref().unwrap_or_default();
                 tracing::error!(%fault, hint, retry_ms = pause.as_millis(), "the controllers rejected this agent; will retry");
                 notify::status("rejected by the controllers; see the log");
@@ -175,13 +176,13 @@ async fn serve(
         }
         pause = (pause * 2).min(RECONNECT_PAUSE.1);
     }
-    tokio::join!(jobs.stop(STOP_PATIENCE), followers.stopped());
-    let _ = tokio::time::timeout(STOP_PATIENCE, reloader).await;
-    let _ = tokio::time::timeout(STOP_PATIENCE, archives.close()).await;
+    tokio::join!(jobs.stop(STOP_TIMEOUT), followers.stopped());
+    let _ = tokio::time::timeout(STOP_TIMEOUT, reloader).await;
+    let _ = tokio::time::timeout(STOP_TIMEOUT, archives.close()).await;
     Ok(())
 }
 
-fn is_refusal(fault: &Fault) -> bool {
+fn is_rejection(fault: &Fault) -> bool {
     matches!(fault.kind, ErrorKind::Denied | ErrorKind::Unauthenticated)
 }
 
@@ -214,12 +215,12 @@ fn hello(state: &State, config: &Config, boot_id: u64) -> AgentHello {
 }
 
 /// Opens a control stream and serves it until it ends.
-async fn hold_stream(
+async fn run_control_stream(
     connection: Connection,
     hello: AgentHello,
     mut settings: watch::Receiver<Arc<Config>>,
     mut reach: watch::Receiver<ReachReport>,
-    components: Parts<'_>,
+    components: Components<'_>,
     stop: &CancellationToken,
 ) -> std::result::Result<(), Fault> {
     let (_, jobs, archives, followers) = components;
@@ -249,17 +250,17 @@ async fn hold_stream(
             // The hello message tells the controllers what this host allows, so reconnect to send a new one.
             Ok(()) = settings.changed() => return Ok(()),
             Ok(()) = queues.changed() => {
-                tell_queues(components, 0, &outbox);
+                send_queue_report(components, 0, &outbox);
                 continue;
             }
             Ok(()) = standbys.changed() => {
-                tell_queues(components, 0, &outbox);
+                send_queue_report(components, 0, &outbox);
                 continue;
             }
             Ok(()) = reports.changed() => {
                 // Half of the outbox is left for the results of jobs.
                 if outbox.capacity() > OUTBOX_LEN / 2 {
-                    tell_queues(components, 0, &outbox);
+                    send_queue_report(components, 0, &outbox);
                 }
                 continue;
             }
@@ -277,7 +278,7 @@ async fn hold_stream(
             message = stream.message() => message?,
         };
         match message {
-            Some(message) => receive(message, components, &outbox),
+            Some(message) => handle_message(message, components, &outbox),
             None => return Ok(()),
         }
     }
@@ -285,7 +286,7 @@ async fn hold_stream(
 
 /// Reports the state of this agent's WAL queues, standbys and followers. The report is dropped if the outbox is full; a
 /// controller that requested it then treats the state as unknown.
-fn tell_queues(components: Parts<'_>, request_id: u64, outbox: &mpsc::Sender<AgentMessage>) {
+fn send_queue_report(components: Components<'_>, request_id: u64, outbox: &mpsc::Sender<AgentMessage>) {
     let (_, jobs, archives, followers) = components;
     let mut report = archives.report(request_id);
     report.standbys = jobs.standbys.current();
@@ -306,7 +307,11 @@ fn request_backups(jobs: &Jobs, outbox: &mpsc::Sender<AgentMessage>) {
 }
 
 /// Handles one message from the controller.
-fn receive(message: ControllerMessage, components: Parts<'_>, outbox: &mpsc::Sender<AgentMessage>) {
+fn handle_message(
+    message: ControllerMessage,
+    components: Components<'_>,
+    outbox: &mpsc::Sender<AgentMessage>,
+) {
     use controller_message::Body;
     let (state, jobs, archives, followers) = components;
     match message.body {
@@ -316,11 +321,11 @@ fn receive(message: ControllerMessage, components: Parts<'_>, outbox: &mpsc::Sen
             tracing::info!("connected to the controllers");
             notify::status("connected to the controllers");
             jobs.attach(outbox.clone());
-            tell_queues(components, 0, outbox);
+            send_queue_report(components, 0, outbox);
             archives.confirm_tails();
         }
         Some(Body::Addresses(update)) => state.learn_addresses(&update.addresses),
-        Some(Body::AskQueues(request)) => tell_queues(components, request.question, outbox),
+        Some(Body::AskQueues(request)) => send_queue_report(components, request.question, outbox),
         Some(Body::Watch(sources)) => jobs.watches.configure(sources, &jobs.settings()),
         Some(Body::Follow(list)) => followers.configure(list),
         Some(Body::Keys(grant)) => {

@@ -11,7 +11,7 @@ mod walk;
 mod worker;
 
 pub use content::stream::{StreamProducer, StreamWriter};
-pub(crate) use inspect::attributes::xattrs_above;
+pub(crate) use inspect::attributes::ancestor_xattrs;
 pub use record_cache::{Keep, RecordCache};
 pub use stats::{Progress, Stats};
 pub use walk::generated::TreeWriter;
@@ -22,12 +22,12 @@ use crate::{
     remote::Remote,
     selection::{MissingRoot, Selection},
 };
-use buffers::Buffers;
+use buffers::BufferPool;
 use content::{
     density::Density,
-    hard_links::LinkedFiles,
+    hard_links::HardLinkTracker,
     packer::{self, Packer},
-    store_chunk::{Seen, Sink},
+    store_chunk::{SeenChunks, Sink},
     stream::PendingStream,
 };
 use holdfast_core::{
@@ -39,8 +39,8 @@ use holdfast_proto::v1::{FileCount, Problem, WalRange};
 use holdfast_repo::{Chunker, DirBuilder, Entry, EntryKind, RootTree, VaultKeys};
 use inspect::{
     access_times::AccessTimes,
-    attributes::{LongHeld, RootRoom},
-    mapped_writes::Flushed,
+    attributes::{LargeXattrUsage, RootXattrBudget},
+    mapped_writes::SyncPoint,
 };
 use parking_lot::Mutex;
 use queue::{Queue, Task};
@@ -54,9 +54,9 @@ use std::{
     },
 };
 use walk::{
-    directory::{Directory, Finished},
-    left_out::MountsLeftOut,
-    listing::{NAMES_HELD_MAX, NamesHeld},
+    directory::{Directory, RootEntries},
+    left_out::SkippedMounts,
+    listing::{NAME_BYTES_MAX, NameMemoryUsage},
 };
 
 /// The inputs of one engine run.
@@ -110,7 +110,7 @@ impl Default for Width {
     fn default() -> Self {
         Self {
             section: SECTION_LEN,
-            names_held: NAMES_HELD_MAX,
+            names_held: NAME_BYTES_MAX,
         }
     }
 }
@@ -137,20 +137,20 @@ impl Caches {
             let _ = std::fs::remove_file(&nodes);
         }
         Self {
-            nodes: RecordCache::open(&nodes, Keep::Used, NODES_MAX),
-            signatures: RecordCache::open(&signatures, Keep::Newest, SIGNATURES_MAX),
+            nodes: RecordCache::open(&nodes, Keep::Used, NODE_CACHE_MAX),
+            signatures: RecordCache::open(&signatures, Keep::Newest, SIGNATURE_CACHE_MAX),
         }
     }
 }
 
 /// Maximum size of the node cache in bytes. Nodes that do not fit are fetched from the controllers.
-const NODES_MAX: u64 = 1 << 30;
+const NODE_CACHE_MAX: u64 = 1 << 30;
 /// Maximum size of the signature cache in bytes, enough for 256 GiB of files that are rewritten in place. A changed
 /// segment without a cached signature is stored in full.
-const SIGNATURES_MAX: u64 = 1 << 30;
+const SIGNATURE_CACHE_MAX: u64 = 1 << 30;
 
 /// Counts a path that could not be read, and adds it to `problems` unless the list is full.
-pub(crate) fn report(stats: &Stats, problems: &mut Vec<Problem>, mut path: Vec<u8>, reason: &str) {
+pub(crate) fn record_problem(stats: &Stats, problems: &mut Vec<Problem>, mut path: Vec<u8>, reason: &str) {
     stats::add(&stats.unreadable, 1);
     if problems.len() < LISTED_PROBLEMS_MAX {
         path.truncate(PROBLEM_TEXT_MAX);
@@ -190,25 +190,25 @@ pub struct Outcome {
 }
 
 /// The state that all threads of a run share.
-struct Shared {
+pub(crate) struct Shared {
     lost: Mutex<Vec<(Vec<u8>, String)>>,
     file_counts: Mutex<Vec<FileCount>>,
     density: Density,
-    flushed: Flushed,
+    sync_point: SyncPoint,
     settings: Settings,
     chunker: Chunker,
     remote: Arc<dyn Remote>,
     nodes: RecordCache,
     signatures: RecordCache,
-    buffers: Buffers,
-    seen: Seen,
+    buffers: BufferPool,
+    seen_chunks: SeenChunks,
     /// The node of an empty directory, used for mount points and for directories that cannot be listed.
     empty_dir: EntryKind,
-    root_room: RootRoom,
-    long_held: LongHeld,
-    linked_files: LinkedFiles,
+    root_xattr_budget: RootXattrBudget,
+    large_xattrs: LargeXattrUsage,
+    hard_links: HardLinkTracker,
     access_times: AccessTimes,
-    names_held: NamesHeld,
+    name_memory: NameMemoryUsage,
     /// Set if the controllers have reported missing chunks. A cached node is then not assumed to be stored, and is sent
     /// again.
     distrust_cache: bool,
@@ -219,8 +219,8 @@ struct Shared {
     cancel: Arc<AtomicBool>,
     problems: Mutex<Vec<Problem>>,
     /// The number of reported paths that are missing from the trees entirely.
-    left_out: AtomicU64,
-    mounts_left_out: MountsLeftOut,
+    omitted_count: AtomicU64,
+    skipped_mounts: SkippedMounts,
     owners: Mutex<(BTreeSet<u32>, BTreeSet<u32>)>,
     failure: Mutex<Option<AgentError>>,
 }
@@ -235,7 +235,7 @@ impl Shared {
     }
 
     /// Accounts for bytes that were read, and waits as long as the read rate limit requires.
-    fn pay_for_reading(&self, bytes: usize) {
+    fn throttle_read(&self, bytes: usize) {
         self.settings.limits.read.pay(bytes, &self.cancel);
     }
 
@@ -279,16 +279,16 @@ pub fn run_with_streams(
 ) -> Result<Outcome> {
     let empty = DirBuilder::new(Arc::clone(&settings.keys)).finish()?;
     let shared = Shared {
-        flushed: Flushed::begin(&settings.selection),
+        sync_point: SyncPoint::sync_roots(&settings.selection),
         density: Density::default(),
         lost: Mutex::default(),
         file_counts: Mutex::default(),
-        seen: Seen::default(),
-        root_room: RootRoom::default(),
-        long_held: LongHeld::default(),
-        linked_files: LinkedFiles::default(),
+        seen_chunks: SeenChunks::default(),
+        root_xattr_budget: RootXattrBudget::default(),
+        large_xattrs: LargeXattrUsage::default(),
+        hard_links: HardLinkTracker::default(),
         access_times: AccessTimes::default(),
-        names_held: NamesHeld::default(),
+        name_memory: NameMemoryUsage::default(),
         empty_dir: EntryKind::Dir {
             node: empty.id,
             files: 0,
@@ -302,12 +302,12 @@ pub fn run_with_streams(
         remote,
         nodes: caches.nodes,
         signatures: caches.signatures,
-        buffers: Buffers::default(),
+        buffers: BufferPool::default(),
         stats,
         cancel,
         problems: Mutex::default(),
-        left_out: AtomicU64::default(),
-        mounts_left_out: MountsLeftOut::default(),
+        omitted_count: AtomicU64::default(),
+        skipped_mounts: SkippedMounts::default(),
         owners: Mutex::default(),
         failure: Mutex::default(),
         settings,
@@ -318,14 +318,14 @@ pub fn run_with_streams(
     }
     drop(sink);
     for MissingRoot { path, reason } in &shared.settings.selection.missing {
-        stats::add(&shared.left_out, 1);
+        stats::add(&shared.omitted_count, 1);
         let (path, reason) = (path.as_os_str().as_bytes().to_vec(), reason.to_string());
-        report(&shared.stats, &mut shared.problems.lock(), path, &reason);
+        record_problem(&shared.stats, &mut shared.problems.lock(), path, &reason);
     }
     let (top, mut first_tasks) = Directory::top(&shared);
     first_tasks.extend(producer.map(|producer| Task::Streams(Arc::clone(&top), producer)));
     shared.queue.push_tasks(first_tasks);
-    work(&shared);
+    run_threads(&shared);
     if let Some(error) = shared.failure.lock().take() {
         return Err(error);
     }
@@ -352,8 +352,8 @@ pub fn run_with_streams(
         lost,
         file_counts,
         problems,
-        left_out: shared.left_out.into_inner(),
-        mounts_left_out: shared.mounts_left_out.take(),
+        left_out: shared.omitted_count.into_inner(),
+        mounts_left_out: shared.skipped_mounts.take(),
         unused_excludes: unused.map(str::to_owned).collect(),
         uids,
         gids,
@@ -361,7 +361,7 @@ pub fn run_with_streams(
 }
 
 /// Runs the worker threads and the threads that upload their packs, until everything is uploaded or a thread fails.
-fn work(shared: &Shared) {
+fn run_threads(shared: &Shared) {
     let span = tracing::Span::current();
     std::thread::scope(|scope| {
         let spawn_thread = |name: String, thread_main: fn(&Shared)| {
@@ -417,7 +417,7 @@ impl Drop for StopOnPanic<'_> {
 
 /// Builds the trees from the finished root entries, in the order of the roots. A root that could not be read has no
 /// tree.
-fn pair_with_paths(selection: &Selection, entries: Finished) -> Vec<RootTree> {
+fn pair_with_paths(selection: &Selection, entries: RootEntries) -> Vec<RootTree> {
     let paths = selection.roots.iter().map(|root| root.path.clone());
     paths
         .zip(entries)

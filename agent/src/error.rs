@@ -124,14 +124,14 @@ impl AgentError {
 }
 
 /// Converts a restore error, keeping its kind and message.
-pub(crate) fn lift(error: RestoreError) -> AgentError {
+pub(crate) fn to_agent_error(error: RestoreError) -> AgentError {
     AgentError::Remote(Fault::new(error.kind(), error.to_string()))
 }
 
 /// Converts a restore error and appends its hint, because the operator who reads it is on another host.
-pub(crate) fn explained(error: RestoreError) -> AgentError {
+pub(crate) fn error_with_hint(error: RestoreError) -> AgentError {
     let Some(hint) = error.hint() else {
-        return lift(error);
+        return to_agent_error(error);
     };
     AgentError::Remote(Fault::new(error.kind(), format!("{error}; {hint}")))
 }

@@ -27,7 +27,7 @@ use std::{
 use tokio_util::sync::CancellationToken;
 
 /// The follower's own directory, inside that of its source.
-const DATA: &str = "data";
+const DATA_SUBDIR: &str = "data";
 /// Timeout for flushing a writer whose follower has failed. The next run reads any unflushed records from the source
 /// again.
 const FLUSH_TIMEOUT: Duration = Duration::from_secs(2);
@@ -52,7 +52,7 @@ pub struct FollowerContext {
     /// Cancelled when the run should end, and after it has ended.
     pub stop: CancellationToken,
     kind: Option<Name>,
-    followed: Arc<Followed>,
+    followed: Arc<SharedFollower>,
 }
 
 impl FollowerContext {
@@ -169,11 +169,11 @@ impl FollowerContext {
 }
 
 /// The state of a followed source that outlives the runs of its follower.
-pub(crate) struct Followed {
+pub(crate) struct SharedFollower {
     pub journal: Arc<Journal>,
     pub status: Mutex<Status>,
     pub saved: SavedFile,
-    data: PathBuf,
+    data_dir: PathBuf,
     /// Held while a writer is opened.
     opening: tokio::sync::Mutex<()>,
     writer: Mutex<Option<StreamWriter>>,
@@ -181,14 +181,14 @@ pub(crate) struct Followed {
     sealer: Mutex<Option<StreamWriter>>,
 }
 
-impl Followed {
+impl SharedFollower {
     /// Loads what an earlier process saved in `dir`.
     pub fn new(journal: Arc<Journal>, dir: &Path) -> Arc<Self> {
         Arc::new(Self {
             journal,
             status: Mutex::default(),
             saved: SavedFile::load(dir),
-            data: dir.join(DATA),
+            data_dir: dir.join(DATA_SUBDIR),
             opening: tokio::sync::Mutex::default(),
             writer: Mutex::default(),
             sealer: Mutex::default(),
@@ -207,7 +207,7 @@ impl Followed {
             state: Arc::clone(&self.journal.state),
             config,
             tls: self.journal.tls.clone(),
-            dir: self.data.clone(),
+            dir: self.data_dir.clone(),
             stop,
             kind,
             followed: Arc::clone(self),

@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn the_agents_unit_hides_nothing_that_is_backed_up() {
+    fn agent_unit_hides_no_files_from_backups() {
         let settings = settings(SERVICE);
         for forbidden in [
             "ProtectSystem",
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn units_name_each_other_and_the_files_of_join() {
+    fn units_agree_with_each_other_and_with_the_join_paths() {
         let agent = settings(SERVICE);
         let run = agent.iter().find(|line| line.starts_with("ExecStart=")).unwrap();
         let socket = run.split_once("--restore-service ").unwrap().1;
@@ -166,7 +166,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_usual_places_are_installed() {
+    fn non_default_paths_are_rejected() {
         let error = Units::prepare(Path::new("/srv/agent.toml"), Path::new(STATE_DIR)).unwrap_err();
         assert!(error.to_string().contains("--config"), "{error}");
     }

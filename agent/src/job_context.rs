@@ -23,7 +23,7 @@ use std::{
 use trace::JobTrace;
 
 /// How often a waiting task checks whether the job was cancelled.
-const CANCEL_LOOK: Duration = Duration::from_millis(100);
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of connections for data transfer.
 const DATA_CONNECTIONS: usize = 2;
 
@@ -88,7 +88,7 @@ pub struct JobContext {
     pub(crate) trace: JobTrace,
     phase: Mutex<Phase>,
     /// The progress that another process has reported, if that process runs the job.
-    shown: Mutex<Option<JobProgress>>,
+    delegated_progress: Mutex<Option<JobProgress>>,
 }
 
 impl JobContext {
@@ -115,7 +115,7 @@ impl JobContext {
             scratch_turn,
             trace: JobTrace::default(),
             phase: Mutex::new(Phase::Walk),
-            shown: Mutex::default(),
+            delegated_progress: Mutex::default(),
         }
     }
 
@@ -148,18 +148,18 @@ impl JobContext {
     /// Waits until the job is cancelled.
     pub async fn cancelled(&self) {
         while !self.is_cancelled() {
-            tokio::time::sleep(CANCEL_LOOK).await;
+            tokio::time::sleep(CANCEL_POLL_INTERVAL).await;
         }
     }
 
     /// Records the progress reported by another process that runs the job.
-    pub(crate) fn show(&self, progress: JobProgress) {
-        *self.shown.lock() = Some(progress);
+    pub(crate) fn set_delegated_progress(&self, progress: JobProgress) {
+        *self.delegated_progress.lock() = Some(progress);
     }
 
     /// Returns the job's current progress.
     pub(crate) fn progress(&self) -> JobProgress {
-        if let Some(delegated) = &*self.shown.lock() {
+        if let Some(delegated) = &*self.delegated_progress.lock() {
             return delegated.clone();
         }
         let progress = self.stats.progress();
@@ -175,7 +175,7 @@ impl JobContext {
 }
 
 /// How often progress is reported.
-pub(crate) const PROGRESS_EVERY: Duration = Duration::from_millis(500);
+pub(crate) const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Builds the result of a failed job.
 pub(crate) fn failed(error: &AgentError) -> JobResult {

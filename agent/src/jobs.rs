@@ -9,7 +9,7 @@ use crate::{
     actions,
     config::Config,
     error::{AgentError, Result},
-    job_context::{JobContext, PROGRESS_EVERY, failed},
+    job_context::{JobContext, PROGRESS_INTERVAL, failed},
     jobs::backup::Work,
     limits::JobLimits,
     on_change::Watches,
@@ -43,12 +43,12 @@ use tracing::Instrument as _;
 /// Maximum number of messages to the controllers that are queued while the control stream is slow.
 pub const OUTBOX_LEN: usize = 64;
 /// Maximum number of offers that wait for a free slot. The controllers repeat any others later.
-const WAITING_MAX: usize = 1024;
+const WAITING_OFFERS_MAX: usize = 1024;
 /// The number of recent results that are sent again after a reconnect, in case the stream broke before they arrived.
 const RESULTS_KEPT: usize = 64;
 
 /// The handles through which a running job is controlled.
-struct Running {
+struct RunningJob {
     attempt: u32,
     is_background: bool,
     cancel: Arc<AtomicBool>,
@@ -56,15 +56,15 @@ struct Running {
 }
 
 #[derive(Default)]
-struct Table {
+struct JobTable {
     /// Offers that were accepted but not yet started or dropped, by job and attempt.
     accepted: BTreeMap<(JobId, u32), JobOffer>,
     /// Offers that wait for a free slot, in order of arrival.
     waiting: VecDeque<(JobId, JobOffer)>,
-    running: BTreeMap<JobId, Running>,
+    running: BTreeMap<JobId, RunningJob>,
     /// One lock per source, held during its backup. A new backup therefore starts only after the threads of a cancelled
     /// one have exited.
-    turns: BTreeMap<SourceRef, Arc<tokio::sync::Mutex<()>>>,
+    source_locks: BTreeMap<SourceRef, Arc<tokio::sync::Mutex<()>>>,
     /// Jobs that were cancelled on request, as opposed to those that lost their lease.
     cancelled: BTreeSet<JobId>,
     /// The agent is shutting down. Running jobs are abandoned without a result, and the controllers offer them again.
@@ -82,12 +82,12 @@ pub struct Jobs {
     tls: ClientTls,
     /// The service that runs restores, unless this process runs them itself.
     restores: Option<RestoreService>,
-    table: Arc<Mutex<Table>>,
+    table: Arc<Mutex<JobTable>>,
     pub(crate) watches: Arc<Watches>,
     pub(crate) standbys: Arc<actions::Standbys>,
-    scratch_turn: Arc<tokio::sync::Mutex<()>>,
+    scratch_lock: Arc<tokio::sync::Mutex<()>>,
     /// The number of finished jobs by outcome.
-    ended: Family<Vec<(&'static str, String)>, Counter>,
+    finished_jobs: Family<Vec<(&'static str, String)>, Counter>,
     bytes_sent: Counter,
 }
 
@@ -122,8 +122,8 @@ impl Jobs {
             table: Arc::default(),
             watches: Arc::default(),
             standbys: Arc::default(),
-            scratch_turn: Arc::default(),
-            ended: finished_jobs,
+            scratch_lock: Arc::default(),
+            finished_jobs,
             bytes_sent,
         }
     }
@@ -146,7 +146,7 @@ impl Jobs {
             return;
         };
         // This succeeds, because no job can hold the lock yet.
-        let Ok(guard) = Arc::clone(&self.scratch_turn).try_lock_owned() else {
+        let Ok(guard) = Arc::clone(&self.scratch_lock).try_lock_owned() else {
             return;
         };
         let (restores, state) = (self.restores.clone(), Arc::clone(&self.state));
@@ -210,13 +210,13 @@ impl Jobs {
         if table.accepted.contains_key(&(job, attempt)) {
             drop(table);
             // The start message may be on its way, or the acceptance was lost, so send it again.
-            return self.tell(update(job, attempt, job_update::What::Accepted(true)));
+            return self.send(update(job, attempt, job_update::What::Accepted(true)));
         }
         table.accepted.retain(|(other, _), _| *other != job);
         let position = table.waiting.iter().position(|(other, _)| *other == job);
         match position {
             Some(position) => table.waiting[position].1 = offer,
-            None if table.waiting.len() < WAITING_MAX => table.waiting.push_back((job, offer)),
+            None if table.waiting.len() < WAITING_OFFERS_MAX => table.waiting.push_back((job, offer)),
             None => {}
         }
         drop(table);
@@ -236,7 +236,7 @@ impl Jobs {
             let attempt = offer.attempt;
             table.accepted.insert((job, attempt), offer);
             drop(table);
-            self.tell(update(job, attempt, job_update::What::Accepted(true)));
+            self.send(update(job, attempt, job_update::What::Accepted(true)));
         }
     }
 
@@ -255,9 +255,9 @@ impl Jobs {
             Arc::clone(&self.config.borrow()),
             self.tls.clone(),
             &limits,
-            Arc::clone(&self.scratch_turn),
+            Arc::clone(&self.scratch_lock),
         );
-        let running = Running {
+        let running = RunningJob {
             attempt,
             is_background: slots::is_background(&offer),
             cancel: Arc::clone(&context.cancel),
@@ -267,7 +267,7 @@ impl Jobs {
             return;
         }
         drop(table);
-        tokio::spawn(self.clone().carry_out(context, offer));
+        tokio::spawn(self.clone().run_job(context, offer));
     }
 
     /// Discards an accepted offer, because another agent got the job or the job is finished.
@@ -343,7 +343,7 @@ impl Jobs {
     }
 
     /// Runs a job to completion, and reports its progress and result.
-    async fn carry_out(self, context: JobContext, offer: JobOffer) {
+    async fn run_job(self, context: JobContext, offer: JobOffer) {
         let span = tracing::info_span!("job", job = %context.job, attempt = context.attempt);
         context.begin_trace(&span, &offer);
         let result = async {
@@ -354,17 +354,17 @@ impl Jobs {
         }
         .instrument(span)
         .await;
-        let result = self.settle(&context, result);
+        let result = self.finish_job(&context, result);
         context.trace.finish(result.as_ref());
         self.accept_waiting();
         let Some(result) = result else { return };
-        self.ended
+        self.finished_jobs
             .get_or_create(&vec![("state", result.state.clone())])
             .inc();
         self.bytes_sent.inc_by(context.stats.progress().sent);
         let message = update(context.job, context.attempt, job_update::What::Result(result));
         self.keep_result(message.clone());
-        self.tell(message);
+        self.send(message);
     }
 
     fn keep_result(&self, message: AgentMessage) {
@@ -377,7 +377,7 @@ impl Jobs {
 
     /// Removes a job from the table and returns the result to report. Returns `None` if the agent is shutting down and
     /// the job should be offered again.
-    fn settle(&self, context: &JobContext, result: JobResult) -> Option<JobResult> {
+    fn finish_job(&self, context: &JobContext, result: JobResult) -> Option<JobResult> {
         let mut table = self.table.lock();
         table.running.remove(&context.job);
         let was_cancelled = table.cancelled.remove(&context.job);
@@ -398,11 +398,11 @@ impl Jobs {
     async fn report_progress(&self, context: &JobContext) {
         loop {
             tokio::select! {
-                () = tokio::time::sleep(PROGRESS_EVERY) => {}
+                () = tokio::time::sleep(PROGRESS_INTERVAL) => {}
                 () = context.limits.changed() => {}
             }
             let progress = job_update::What::Progress(context.progress());
-            self.tell(update(context.job, context.attempt, progress));
+            self.send(update(context.job, context.attempt, progress));
         }
     }
 
@@ -444,7 +444,7 @@ impl Jobs {
             }
             _ => None,
         };
-        let mut result = execute(context, offer, self.turn_of(offer)).await;
+        let mut result = execute(context, offer, self.source_lock(offer)).await;
         result
             .findings
             .extend(sources::findings("warning", Vec::from_iter(warning)));
@@ -455,17 +455,17 @@ impl Jobs {
         }
     }
 
-    fn turn_of(&self, offer: &JobOffer) -> Arc<tokio::sync::Mutex<()>> {
+    fn source_lock(&self, offer: &JobOffer) -> Arc<tokio::sync::Mutex<()>> {
         let mut table = self.table.lock();
         match source_of(offer) {
-            Ok(source) => Arc::clone(table.turns.entry(source).or_default()),
+            Ok(source) => Arc::clone(table.source_locks.entry(source).or_default()),
             Err(_) => Arc::default(),
         }
     }
 
     /// Queues a message if the outbox has space. Progress reports may be lost; results are sent again after a
     /// reconnect.
-    fn tell(&self, message: AgentMessage) {
+    fn send(&self, message: AgentMessage) {
         if let Some(outbox) = &self.table.lock().outbox {
             let _ = outbox.try_send(message);
         }

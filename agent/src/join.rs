@@ -25,7 +25,7 @@ use std::{
 };
 
 /// How long a join is retried while connections keep breaking.
-const PATIENCE: Duration = Duration::from_secs(30);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The arguments of `join`.
 #[derive(Debug)]
@@ -69,7 +69,7 @@ pub async fn join(request: &Join) -> Result<(Membership, bool)> {
         version: env!("CARGO_PKG_VERSION").into(),
         controller: None,
     };
-    let (response, root) = ask(&token, join_request).await?;
+    let (response, root) = send_join_request(&token, join_request).await?;
     let chain = response.chain_der.iter().map(|der| der.to_vec()).collect();
     let tls = TlsIdentity::from_der_chain(chain, key)?;
     let keys = VaultKeys::decode(&token.unwrap(&response.wrapped_vault)?)?;
@@ -104,8 +104,11 @@ pub async fn join(request: &Join) -> Result<(Membership, bool)> {
 
 /// Sends the join request, and retries if the connection breaks. The controllers accept only a few connections from
 /// hosts without a certificate, and many hosts may join at once.
-async fn ask(token: &JoinToken, request: JoinRequest) -> Result<(JoinResponse, CertificateDer<'static>)> {
-    let mut backoff = Backoff::within(PATIENCE);
+async fn send_join_request(
+    token: &JoinToken,
+    request: JoinRequest,
+) -> Result<(JoinResponse, CertificateDer<'static>)> {
+    let mut backoff = Backoff::within(JOIN_TIMEOUT);
     let mut has_lost_connection = false;
     loop {
         let (connection, root) = connect_join(
@@ -203,7 +206,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn used_tokens_go_and_what_only_leads_to_them_stays() {
+    fn token_files_are_deleted_but_links_are_not() {
         let dir = tempfile::tempdir().unwrap();
         let (token, link) = (dir.path().join("token"), dir.path().join("link"));
         std::fs::write(&token, "secret").unwrap();

@@ -11,8 +11,8 @@ mod writer;
 
 pub use resume::Resume;
 pub(crate) use resume::{journal_end, tail_end};
-pub(crate) use sealing::{About, PageFile, SealedFile, Sealing, lengths_of};
-pub(crate) use session::{Journal, Journals, Opened, Session, blocking, is_over, wire, within};
+pub(crate) use sealing::{FileMetadata, PageFile, SealedFile, Sealing, piece_lengths};
+pub(crate) use session::{Journal, Journals, PageSession, Session, blocking, is_session_ended, wire, within};
 pub use shared::WriterOptions;
 pub(crate) use shared::{WriterStatus, page_interval};
 pub use writer::{APPEND_MAX, StreamWriter};

@@ -18,7 +18,7 @@ use std::{
 };
 
 /// Timeout for one renewal, and the maximum pause after a failed one.
-const ATTEMPT: Duration = Duration::from_secs(5);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Tracks how long the requests that keep a session open have been failing.
 #[derive(Clone, Default)]
@@ -65,7 +65,7 @@ pub(crate) fn renew(
             }
             // Reconnect, because a firewall may have silently dropped the connection.
             connection = None;
-            pause = interval.min(ATTEMPT);
+            pause = interval.min(ATTEMPT_TIMEOUT);
         }
     })
 }
@@ -80,7 +80,7 @@ async fn renew_once(
         Some(open) => open,
         None => {
             let options = ConnectOptions {
-                call_timeout: Some(ATTEMPT),
+                call_timeout: Some(ATTEMPT_TIMEOUT),
                 ..ConnectOptions::default()
             };
             connection.insert(connect(&state.addresses, tls, &options).await?)

@@ -11,7 +11,7 @@ use holdfast_core::{HostLimits, IoClass, limits::LIMIT_WARNINGS_MAX, nice_of_wei
 use holdfast_net::host_limits;
 use holdfast_proto::v1::LimitsInForce;
 use parking_lot::Mutex;
-use priority::{io_of, nice_of, set_io, set_nice};
+use priority::{io_classes_of, nice_of, set_io_class, set_nice};
 use rustix::thread::{Pid, gettid};
 use tokio::sync::Notify;
 
@@ -28,12 +28,12 @@ pub struct JobLimits {
 
 #[derive(Debug, Default)]
 struct State {
-    asked: HostLimits,
+    requested: HostLimits,
     workers: Vec<Worker>,
     /// The errors from the last time that the limits were applied.
-    refused: Vec<String>,
+    errors: Vec<String>,
     /// The priorities that were last read while worker threads existed.
-    last: Found,
+    last_observed: ThreadPriorities,
 }
 
 /// A worker thread and its original priorities.
@@ -47,14 +47,14 @@ struct Worker {
 
 /// The priorities that the kernel reports for the worker threads.
 #[derive(Debug, Clone, Default)]
-struct Found {
+struct ThreadPriorities {
     threads: usize,
     /// The nice value of the thread with the highest priority.
     nice: i32,
     /// The I/O class as it was read back when it was last set; `None` if it was never set.
     io: Option<IoClass>,
     /// A message about a thread whose nice value differs from the requested one.
-    stray: Option<String>,
+    mismatch: Option<String>,
 }
 
 impl JobLimits {
@@ -69,10 +69,10 @@ impl JobLimits {
     /// Replaces the limits, including those of running threads.
     pub fn set(&self, limits: &HostLimits) {
         let mut state = self.state.lock();
-        state.asked = *limits;
+        state.requested = *limits;
         self.send.set(limits.bandwidth);
         self.read.set(limits.read_rate);
-        state.refused.clear();
+        state.errors.clear();
         state.apply(0);
         drop(state);
         self.changed.notify_one();
@@ -85,7 +85,7 @@ impl JobLimits {
 
     /// Registers the calling thread as a worker of the job until the guard is dropped.
     #[must_use]
-    pub fn enter(&self) -> Working<'_> {
+    pub fn enter(&self) -> WorkerGuard<'_> {
         let thread = gettid();
         let mut state = self.state.lock();
         match nice_of(thread) {
@@ -98,28 +98,28 @@ impl JobLimits {
                 });
                 state.apply(first_new);
             }
-            Err(error) => state.refuse(error),
+            Err(error) => state.record_error(error),
         }
         drop(state);
-        Working { limits: self, thread }
+        WorkerGuard { limits: self, thread }
     }
 
     /// Returns the limits that are currently in effect.
     #[must_use]
     pub fn in_force(&self) -> LimitsInForce {
         let mut state = self.state.lock();
-        let Found {
+        let ThreadPriorities {
             threads,
             nice,
             io,
-            stray: mismatch,
-        } = state.look();
-        let mut warnings = state.refused.clone();
+            mismatch,
+        } = state.read_priorities();
+        let mut warnings = state.errors.clone();
         if warnings.is_empty() {
             warnings.extend(mismatch);
         }
         LimitsInForce {
-            asked: Some(host_limits::to_wire(&state.asked)),
+            asked: Some(host_limits::to_wire(&state.requested)),
             bandwidth: self.send.in_force().unwrap_or(0),
             read_rate: self.read.in_force().unwrap_or(0),
             threads: u32::try_from(threads).unwrap_or(u32::MAX),
@@ -135,18 +135,18 @@ impl JobLimits {
 impl State {
     /// Applies the requested priorities to the workers from index `from` on, and reads them back.
     fn apply(&mut self, from: usize) {
-        let requested = self.asked;
+        let requested = self.requested;
         for index in from..self.workers.len() {
             let Worker { thread, nice, .. } = self.workers[index];
             let wanted = requested.cpu_weight.map_or(nice, nice_of_weight);
             if let Err(error) = set_nice(thread, wanted) {
-                self.refuse(error);
+                self.record_error(error);
             }
         }
         if let Err(error) = self.apply_io(from) {
-            self.refuse(error);
+            self.record_error(error);
         }
-        let _ = self.look();
+        let _ = self.read_priorities();
     }
 
     fn apply_io(&mut self, from: usize) -> Result<(), String> {
@@ -156,10 +156,10 @@ impl State {
         };
         let threads: Vec<Pid> = workers.iter().map(|worker| worker.thread).collect();
         // All threads start with the agent's own I/O class, so the first one represents them all.
-        let wanted = match (self.asked.io, first.io) {
+        let wanted = match (self.requested.io, first.io) {
             (Some(requested), Some(_)) => requested,
             (Some(requested), None) => {
-                for (worker, class) in workers.iter_mut().zip(io_of(&threads)?) {
+                for (worker, class) in workers.iter_mut().zip(io_classes_of(&threads)?) {
                     worker.io.get_or_insert(class);
                 }
                 requested
@@ -167,31 +167,31 @@ impl State {
             (None, Some(original)) => original,
             (None, None) => return Ok(()),
         };
-        self.last.io = set_io(&threads, wanted)?.first().copied();
+        self.last_observed.io = set_io_class(&threads, wanted)?.first().copied();
         Ok(())
     }
 
     /// Records and logs an error once, although every thread may encounter it.
-    fn refuse(&mut self, why: String) {
-        if !self.refused.contains(&why) && self.refused.len() < LIMIT_WARNINGS_MAX {
+    fn record_error(&mut self, why: String) {
+        if !self.errors.contains(&why) && self.errors.len() < LIMIT_WARNINGS_MAX {
             tracing::warn!(why, "cannot apply a limit");
-            self.refused.push(why);
+            self.errors.push(why);
         }
     }
 
     /// Reads the workers' nice values. Returns the previous result if no worker is running.
-    fn look(&mut self) -> Found {
-        let mut observed = Found {
-            io: self.last.io,
-            ..Found::default()
+    fn read_priorities(&mut self) -> ThreadPriorities {
+        let mut observed = ThreadPriorities {
+            io: self.last_observed.io,
+            ..ThreadPriorities::default()
         };
         for worker in &self.workers {
             let Ok(nice) = nice_of(worker.thread) else {
                 continue;
             };
-            let wanted = self.asked.cpu_weight.map_or(worker.nice, nice_of_weight);
+            let wanted = self.requested.cpu_weight.map_or(worker.nice, nice_of_weight);
             if nice != wanted {
-                observed.stray = Some(format!("a thread runs at nice {nice} instead of {wanted}"));
+                observed.mismatch = Some(format!("a thread runs at nice {nice} instead of {wanted}"));
             }
             if observed.threads == 0 || nice < observed.nice {
                 observed.nice = nice;
@@ -199,20 +199,20 @@ impl State {
             observed.threads += 1;
         }
         if observed.threads > 0 {
-            self.last = observed;
+            self.last_observed = observed;
         }
-        self.last.clone()
+        self.last_observed.clone()
     }
 }
 
 /// Keeps a thread registered as a worker of a job until it is dropped.
 #[derive(Debug)]
-pub struct Working<'l> {
+pub struct WorkerGuard<'l> {
     limits: &'l JobLimits,
     thread: Pid,
 }
 
-impl Drop for Working<'_> {
+impl Drop for WorkerGuard<'_> {
     fn drop(&mut self) {
         let mut state = self.limits.state.lock();
         state.workers.retain(|worker| worker.thread != self.thread);
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_in_force_is_read_back_from_the_threads() {
+    fn limits_in_force_are_read_back_from_the_threads() {
         let job = Arc::new(JobLimits::new(&HostLimits {
             bandwidth: Some(1 << 20),
             ..limits(50, IoClass::BestEffort(6))

@@ -11,7 +11,7 @@ use holdfast_proto::v1::{FilesSpec, WatchedSources};
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{sync::watch, task::AbortHandle, time::Instant};
-use watcher::{Watcher, identities};
+use watcher::{Watcher, root_identities};
 
 /// How often requests are sent.
 pub(crate) const REQUEST_INTERVAL: Duration = Duration::from_secs(1);
@@ -60,7 +60,7 @@ impl Watches {
             let watch = unchanged.unwrap_or_else(|| {
                 let status = Arc::<Mutex<Status>>::default();
                 let task = if index < SOURCES_MAX {
-                    let task = follow(name.clone(), files.clone(), config.clone(), Arc::clone(&status));
+                    let task = watch_source(name.clone(), files.clone(), config.clone(), Arc::clone(&status));
                     Some(tokio::spawn(task).abort_handle())
                 } else {
                     status.lock().error = Some(format!("an agent watches at most {SOURCES_MAX} sources"));
@@ -95,7 +95,7 @@ impl Watches {
 ///
 /// The watcher is replaced before each request. The backup therefore covers whatever the old watcher missed: new
 /// directories, a replaced root, lost events, and changes while the agent was not running.
-async fn follow(
+async fn watch_source(
     name: String,
     files: FilesSpec,
     config: watch::Receiver<Arc<Config>>,
@@ -107,7 +107,7 @@ async fn follow(
             let delay = holdfast_policy::millis(&spec.on_change)
                 .ok_or_else(|| AgentError::Invalid(format!("{:?} is not a duration", spec.on_change)))?;
             // Record the identities first, so that a root that is replaced during the walk is noticed.
-            let roots = identities(&spec.roots);
+            let roots = root_identities(&spec.roots);
             Ok((
                 Watcher::start(&spec, &config)?,
                 roots,
@@ -130,7 +130,9 @@ async fn follow(
                     has_moved = false;
                     if resolved_at.elapsed() >= RESOLVE_INTERVAL {
                         let paths = files.roots.clone();
-                        let current = blocking(move || Ok(identities(&paths))).await.unwrap_or_default();
+                        let current = blocking(move || Ok(root_identities(&paths)))
+                            .await
+                            .unwrap_or_default();
                         has_moved = current != roots;
                         (roots, resolved_at) = (current, Instant::now());
                     }

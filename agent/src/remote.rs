@@ -42,7 +42,7 @@ pub trait Remote: Send + Sync {
 }
 
 /// How often a pending call checks for cancellation.
-const CANCEL_LOOK: Duration = Duration::from_millis(100);
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A backup session on the controllers, accessed over gRPC.
 pub struct GrpcRemote {
@@ -56,7 +56,7 @@ pub struct GrpcRemote {
     limits: Arc<JobLimits>,
     cancel: Arc<AtomicBool>,
     /// How long the controllers may be unreachable before a call fails.
-    interruption: Duration,
+    interruption_max: Duration,
     pause_max: Duration,
 }
 
@@ -82,7 +82,7 @@ impl GrpcRemote {
             nothing_known,
             limits,
             cancel,
-            interruption: limits::INTERRUPTION_MAX,
+            interruption_max: limits::INTERRUPTION_MAX,
             pause_max: limits::RECONNECT_PAUSE.1,
         }
     }
@@ -90,12 +90,12 @@ impl GrpcRemote {
     /// Sets how long the controllers may be unreachable before a call fails.
     #[must_use]
     pub fn within(mut self, interruption: Duration) -> Self {
-        self.interruption = interruption;
+        self.interruption_max = interruption;
         self
     }
 
     /// Limits the pause between two attempts of a call.
-    pub(crate) fn pausing_at_most(mut self, pause: Duration) -> Self {
+    pub(crate) fn with_max_pause(mut self, pause: Duration) -> Self {
         self.pause_max = pause;
         self
     }
@@ -113,7 +113,7 @@ impl GrpcRemote {
         let span = tracing::Span::current();
         let tries = tracing::Instrument::instrument(
             async {
-                let mut backoff = Backoff::within(self.interruption).at_most(self.pause_max);
+                let mut backoff = Backoff::within(self.interruption_max).at_most(self.pause_max);
                 loop {
                     match call(self.client()).await {
                         Ok(response) => return Ok(response),
@@ -139,7 +139,7 @@ impl GrpcRemote {
     }
 
     /// Returns how many bytes of a pack the controller received in an interrupted attempt.
-    async fn arrived(
+    async fn uploaded_len(
         &self,
         client: &mut DataServiceClient<Connection>,
         pack: PackId,
@@ -162,7 +162,7 @@ impl GrpcRemote {
 
     async fn cancelled(&self) {
         while !self.cancel.load(Ordering::Relaxed) {
-            tokio::time::sleep(CANCEL_LOOK).await;
+            tokio::time::sleep(CANCEL_POLL_INTERVAL).await;
         }
     }
 }
@@ -241,7 +241,7 @@ impl Remote for GrpcRemote {
         self.retry(async |mut client| {
             let offset = match std::mem::take(&mut is_first) {
                 true => 0,
-                false => self.arrived(&mut client, pack, bytes.len()).await?,
+                false => self.uploaded_len(&mut client, pack, bytes.len()).await?,
             };
             let header = UploadHeader {
                 session: Some(self.session.clone()),
@@ -252,7 +252,7 @@ impl Remote for GrpcRemote {
             let header = UploadFrame {
                 body: Some(upload_frame::Body::Header(header)),
             };
-            let data = paced(bytes.slice(offset..), Arc::clone(&self.limits));
+            let data = throttled_frames(bytes.slice(offset..), Arc::clone(&self.limits));
             let frames = futures::stream::iter([header]).chain(data);
             client.upload_pack(frames).await?;
             Ok(())
@@ -261,7 +261,7 @@ impl Remote for GrpcRemote {
 }
 
 /// Splits a pack into frames, and yields them at the rate that the bandwidth limit allows.
-fn paced(bytes: Bytes, job_limits: Arc<JobLimits>) -> impl Stream<Item = UploadFrame> + Send {
+fn throttled_frames(bytes: Bytes, job_limits: Arc<JobLimits>) -> impl Stream<Item = UploadFrame> + Send {
     futures::stream::unfold((bytes, job_limits), async |(mut bytes, job_limits)| {
         if bytes.is_empty() {
             return None;

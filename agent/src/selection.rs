@@ -10,7 +10,7 @@ mod rules;
 
 pub use excludes::Excludes;
 pub(crate) use mounts::is_pseudo;
-pub use rules::{Fate, Rules};
+pub use rules::{EntryAction, Rules};
 
 use crate::error::{AgentError, Result};
 use excludes::Patterns;
@@ -50,16 +50,21 @@ impl Root {
     /// `Io` if it cannot be opened as a directory; `Invalid` if it is on a pseudo file system.
     pub fn at(name: &str, dir: &Path, rules: Rules) -> Result<Self> {
         let opened =
-            rustix::fs::open(dir, AS_DIR, Mode::empty()).map_err(AgentError::io("open root", dir))?;
-        Self::of(name, &opened, dir, rules)
+            rustix::fs::open(dir, OPEN_DIR_FLAGS, Mode::empty()).map_err(AgentError::io("open root", dir))?;
+        Self::from_open_dir(name, &opened, dir, rules)
     }
 
     /// Creates a root from a directory that is already open. `display_path` appears in errors.
-    pub(crate) fn of(name: &str, dir: &OwnedFd, display_path: &Path, rules: Rules) -> Result<Self> {
+    pub(crate) fn from_open_dir(
+        name: &str,
+        dir: &OwnedFd,
+        display_path: &Path,
+        rules: Rules,
+    ) -> Result<Self> {
         // Open the directory again, so that this descriptor has its own listing position.
-        let dir = rustix::fs::openat(dir, ".", AS_DIR, Mode::empty())
+        let dir = rustix::fs::openat(dir, ".", OPEN_DIR_FLAGS, Mode::empty())
             .map_err(AgentError::io("open root", display_path))?;
-        let stat = look(&dir, display_path)?;
+        let stat = stat_root_dir(&dir, display_path)?;
         Ok(Self {
             path: name.as_bytes().to_vec(),
             dir,
@@ -90,7 +95,7 @@ pub struct Selection {
     patterns: Patterns,
     cross_mounts: bool,
     /// The device and inode of each of the agent's own state directories, which are never read.
-    own: Vec<(u64, u64)>,
+    own_dirs: Vec<(u64, u64)>,
 }
 
 impl Selection {
@@ -117,7 +122,7 @@ impl Selection {
             }
         }
         if roots.is_empty() {
-            return Err(all_missing(missing));
+            return Err(all_roots_missing_error(missing));
         }
         // Read the mount table after opening the roots, because opening triggers automounts.
         let mounts = MountTable::read();
@@ -129,7 +134,7 @@ impl Selection {
             missing,
             patterns,
             cross_mounts: spec.cross_mounts,
-            own: places(own_dirs),
+            own_dirs: dir_identities(own_dirs),
         })
     }
 
@@ -141,7 +146,7 @@ impl Selection {
             missing: Vec::new(),
             patterns: Patterns::default(),
             cross_mounts: true,
-            own: places(own_dirs),
+            own_dirs: dir_identities(own_dirs),
         }
     }
 
@@ -158,7 +163,7 @@ impl Selection {
 }
 
 /// Returns the device and inode of each directory that exists.
-fn places(dirs: &[PathBuf]) -> Vec<(u64, u64)> {
+fn dir_identities(dirs: &[PathBuf]) -> Vec<(u64, u64)> {
     dirs.iter()
         .filter_map(|path| rustix::fs::stat(path).ok())
         .map(|stat| (stat.st_dev, stat.st_ino))
@@ -167,7 +172,7 @@ fn places(dirs: &[PathBuf]) -> Vec<(u64, u64)> {
 
 /// Builds the error for a source without any usable root. It gives the first root's error and the number of other
 /// failed roots.
-fn all_missing(missing: Vec<MissingRoot>) -> AgentError {
+fn all_roots_missing_error(missing: Vec<MissingRoot>) -> AgentError {
     let others = missing.len().saturating_sub(1);
     let Some(MissingRoot { path, reason }) = missing.into_iter().next() else {
         return AgentError::Invalid("the source has no root".into());
@@ -221,12 +226,12 @@ fn open_root(root: &str, patterns: &Patterns, allow: &[PathBuf]) -> Result<(Root
         _ => (real.clone(), None),
     };
     // The path may have been replaced since the first check, so check the directory that was actually opened.
-    let (dir, resolved) = open_place(&dir_path, path)?;
+    let (dir, resolved) = open_and_resolve(&dir_path, path)?;
     let real = file
         .as_ref()
         .map_or_else(|| resolved.clone(), |name| resolved.join(OsStr::from_bytes(name)));
     check_allowed(&real, allow)?;
-    let dir_stat = look(&dir, path)?;
+    let dir_stat = stat_root_dir(&dir, path)?;
     let root_has_entry = |name: &Path| {
         let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT;
         rustix::fs::statat(&dir, name, flags).is_ok()
@@ -245,7 +250,7 @@ fn open_root(root: &str, patterns: &Patterns, allow: &[PathBuf]) -> Result<(Root
 
 /// Returns the metadata of an open directory, and rejects pseudo file systems. The directory must be open, because only
 /// that triggers an automount.
-fn look(dir: &OwnedFd, display_path: &Path) -> Result<Stat> {
+fn stat_root_dir(dir: &OwnedFd, display_path: &Path) -> Result<Stat> {
     if is_pseudo(dir) {
         return Err(AgentError::Invalid(format!(
             "root {display_path:?} is on a pseudo file system, which holds no data"
@@ -254,12 +259,12 @@ fn look(dir: &OwnedFd, display_path: &Path) -> Result<Stat> {
     rustix::fs::fstat(dir).map_err(AgentError::io("open root", display_path))
 }
 
-const AS_DIR: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
+const OPEN_DIR_FLAGS: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
 /// Opens a directory and returns its resolved path. `display_path` appears in errors.
-fn open_place(dir: &Path, display_path: &Path) -> Result<(OwnedFd, PathBuf)> {
-    let dir =
-        rustix::fs::open(dir, AS_DIR, Mode::empty()).map_err(AgentError::io("open root", display_path))?;
+fn open_and_resolve(dir: &Path, display_path: &Path) -> Result<(OwnedFd, PathBuf)> {
+    let dir = rustix::fs::open(dir, OPEN_DIR_FLAGS, Mode::empty())
+        .map_err(AgentError::io("open root", display_path))?;
     let resolved = place_of(&dir).map_err(AgentError::io("resolve", display_path))?;
     Ok((dir, resolved))
 }
@@ -270,7 +275,7 @@ fn open_place(dir: &Path, display_path: &Path) -> Result<(OwnedFd, PathBuf)> {
 /// # Errors
 /// `NotAllowed`, or `Io` if the directory does not exist.
 pub(crate) fn open_allowed(dir: &Path, allow: &[PathBuf]) -> Result<(OwnedFd, PathBuf)> {
-    let (opened, resolved) = open_place(dir, dir)?;
+    let (opened, resolved) = open_and_resolve(dir, dir)?;
     check_allowed(&resolved, allow)?;
     Ok((opened, resolved))
 }
@@ -312,7 +317,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_read_that_is_not_allowed() {
+    fn roots_outside_allow_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let (inside, outside) = (dir.path().join("in"), dir.path().join("out"));
         std::fs::create_dir_all(&inside).unwrap();
@@ -335,13 +340,14 @@ mod tests {
     }
 
     #[test]
-    fn rules_are_those_of_gitignore() {
+    fn excludes_follow_gitignore_syntax() {
         let dir = tempfile::tempdir().unwrap();
         let allow = [dir.path().to_owned()];
         let rules = ["*.tmp", "/cache/", "!keep.tmp"];
         let selection = Selection::open(&spec(dir.path(), &rules), &allow, &[]).unwrap();
         let root = &selection.roots[0];
-        let is_left_out = |path: &str, kind| root.rules.fate(Path::new(path), kind, &root.dir) == Fate::Leave;
+        let is_left_out =
+            |path: &str, kind| root.rules.fate(Path::new(path), kind, &root.dir) == EntryAction::Leave;
         assert!(is_left_out("a/b.tmp", FileType::RegularFile));
         assert!(!is_left_out("a/keep.tmp", FileType::RegularFile));
         assert!(is_left_out("cache", FileType::Directory));

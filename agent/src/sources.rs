@@ -21,7 +21,7 @@ use crate::{
     error::{AgentError, Result},
     job_context::JobContext,
 };
-use holdfast_core::{HasKind as _, Name};
+use holdfast_core::Name;
 use holdfast_proto::v1::{CheckFinding, FilesSpec, PostgresSpec, SourceSpec};
 use holdfast_restore::{Snapshot, restorer::Restorer};
 use postgres::kind;
@@ -89,7 +89,7 @@ pub(crate) async fn check_redis_programs(
 ) -> Result<()> {
     holdfast_restore::redis::check_programs(snapshot, redis::programs(&context.config), loads)
         .await
-        .map_err(crate::error::lift)
+        .map_err(crate::error::to_agent_error)
 }
 
 /// The restorer for a snapshot's recorded kind, or `None` if it needs none.

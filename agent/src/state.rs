@@ -66,20 +66,20 @@ impl Heads {
 
 /// The controllers' addresses, grouped by origin.
 #[derive(Debug, Default)]
-struct Learned {
+struct KnownAddresses {
     /// Addresses from `agent.toml`, which are tried first.
-    named: Vec<String>,
-    known: Vec<String>,
+    configured: Vec<String>,
+    learned: Vec<String>,
 }
 
 /// Maximum number of started restores that are remembered.
-const RESTORES_NOTED: usize = 1000;
+const REMEMBERED_RESTORES_MAX: usize = 1000;
 
 /// Maximum number of addresses that are remembered in addition to those in `agent.toml`.
-const ADDRESSES_KEPT: usize = 16;
+const LEARNED_ADDRESSES_MAX: usize = 16;
 
 /// Separates the agent from the source in a local name. Neither name can contain it.
-const JOINED: char = '=';
+const NAME_SEPARATOR: char = '=';
 
 /// The name of a source in the agent's file names: `NAME` for its own sources, and `AGENT=NAME` for others.
 #[must_use]
@@ -87,14 +87,14 @@ pub(crate) fn local_name(own_agent: &Name, source: &SourceRef) -> String {
     if source.agent == *own_agent {
         source.source.to_string()
     } else {
-        format!("{}{JOINED}{}", source.agent, source.source)
+        format!("{}{NAME_SEPARATOR}{}", source.agent, source.source)
     }
 }
 
 /// Parses a local name; the inverse of `local_name`.
 #[must_use]
-pub(crate) fn source_called(own_agent: &Name, local: &str) -> Option<SourceRef> {
-    match local.split_once(JOINED) {
+pub(crate) fn parse_local_name(own_agent: &Name, local: &str) -> Option<SourceRef> {
+    match local.split_once(NAME_SEPARATOR) {
         Some((agent, source)) => Some(SourceRef {
             agent: agent.parse().ok()?,
             source: source.parse().ok()?,
@@ -122,10 +122,10 @@ pub struct State {
     /// The controllers' current addresses, from `agent.toml`, from the controllers themselves and from the join token.
     pub addresses: Addresses,
     /// The configured and learned addresses. The learned ones are saved in the membership file.
-    learned: Mutex<Learned>,
+    known_addresses: Mutex<KnownAddresses>,
     /// The highest sequence numbers that this process has seen. They remain known until it exits, even if a full disk
     /// prevents saving them.
-    seen: Mutex<Heads>,
+    seen_heads: Mutex<Heads>,
     journals: Mutex<HashMap<SourceRef, Arc<JournalHead>>>,
     /// The PostgreSQL sources whose servers are monitored.
     pub(crate) servers: Servers,
@@ -211,9 +211,9 @@ impl State {
         }
         let membership: Membership = serde_json::from_slice(&durable::read(&membership, FILE_MAX)?)
             .map_err(|error| AgentError::Invalid(format!("{}: {error}", membership.display())))?;
-        let known_addresses = Learned {
-            named: Vec::new(),
-            known: membership.addresses.clone(),
+        let known_addresses = KnownAddresses {
+            configured: Vec::new(),
+            learned: membership.addresses.clone(),
         };
         let root = String::from_utf8_lossy(&durable::read(&layout.root(), FILE_MAX)?).into_owned();
         let root = pem::certificates(&root)?.into_iter().next().ok_or_else(|| {
@@ -231,13 +231,13 @@ impl State {
         Ok(Self {
             dir: dir.to_owned(),
             addresses,
-            learned: Mutex::new(known_addresses),
+            known_addresses: Mutex::new(known_addresses),
             membership,
             keys: Arc::new(VaultKeys::decode(&vault)?),
             signing: Arc::new(SigningKey::from_pkcs8(&signing)?),
             sealing,
             root,
-            seen: Mutex::default(),
+            seen_heads: Mutex::default(),
             journals: Mutex::default(),
             servers: Servers::read(dir),
             clock: ControllerClock::default(),
@@ -251,16 +251,16 @@ impl State {
     /// # Errors
     /// `Invalid` for a malformed address.
     pub fn name_controllers(&self, configured: &[String]) -> Result<()> {
-        let mut addresses = self.learned.lock();
-        addresses.named = configured.to_vec();
+        let mut addresses = self.known_addresses.lock();
+        addresses.configured = configured.to_vec();
         Ok(self.addresses.replace(&addresses.all())?)
     }
 
     /// Saves the current or future addresses that the controllers announced. Previously known addresses are kept after
     /// the new ones.
     pub fn learn_addresses(&self, announced: &[String]) {
-        let mut addresses = self.learned.lock();
-        let Some(known) = merged(announced, &addresses.known, ADDRESSES_KEPT) else {
+        let mut addresses = self.known_addresses.lock();
+        let Some(known) = merged(announced, &addresses.learned, LEARNED_ADDRESSES_MAX) else {
             return;
         };
         tracing::info!(addresses = known.join(", "), "received new controller addresses");
@@ -268,7 +268,7 @@ impl State {
             addresses: known.clone(),
             ..self.membership.clone()
         };
-        addresses.known = known;
+        addresses.learned = known;
         let written = serde_json::to_vec_pretty(&membership).map_err(|error| error.to_string());
         let file = Layout(&self.dir).membership();
         let written = written.and_then(|bytes| {
@@ -313,7 +313,7 @@ impl State {
     /// A controller that was rolled back may request an old restore again, which would overwrite newer data.
     #[must_use]
     pub fn begins_restore(&self, job: JobId, attempt: u32) -> bool {
-        let _guard = self.seen.lock();
+        let _guard = self.seen_heads.lock();
         let file = Layout(&self.dir).restores();
         let bytes = durable::read(&file, FILE_MAX).unwrap_or_default();
         let mut started: Vec<String> = serde_json::from_slice(&bytes).unwrap_or_default();
@@ -322,7 +322,7 @@ impl State {
             return false;
         }
         started.push(entry);
-        let skip = started.len().saturating_sub(RESTORES_NOTED);
+        let skip = started.len().saturating_sub(REMEMBERED_RESTORES_MAX);
         let written = serde_json::to_vec(&started[skip..]).map_err(|error| error.to_string());
         let written = written.and_then(|bytes| {
             durable::write(&file, &bytes, durable::PRIVATE_FILE).map_err(|error| error.to_string())
@@ -360,7 +360,7 @@ impl State {
     /// Records the highest sequence number seen. Errors are only logged, because a full disk must not fail a committed
     /// backup.
     pub fn remember_head(&self, source: &SourceRef, sequence: u64) {
-        self.seen.lock().raise(self.local_name(source), sequence);
+        self.seen_heads.lock().raise(self.local_name(source), sequence);
         let written = serde_json::to_vec(&self.heads()).map_err(|error| error.to_string());
         let file = Layout(&self.dir).heads();
         let written = written.and_then(|bytes| {
@@ -374,12 +374,12 @@ impl State {
     /// Records the next page number that the controllers returned when opening a source's journal. Logs an alarm if it
     /// is lower than before.
     pub async fn journal_opened(&self, source: &SourceRef, next_page: u64) {
-        self.journal(source).opened(next_page).await;
+        self.journal(source).record_open(next_page).await;
     }
 
     /// Records that a page was appended to a source's journal. `next_page` is the number of the following page.
     pub async fn journal_grew(&self, source: &SourceRef, next_page: u64) {
-        self.journal(source).grew(next_page).await;
+        self.journal(source).record_append(next_page).await;
     }
 
     fn journal(&self, source: &SourceRef) -> Arc<JournalHead> {
@@ -394,20 +394,20 @@ impl State {
     fn heads(&self) -> Heads {
         let bytes = durable::read(&Layout(&self.dir).heads(), FILE_MAX).unwrap_or_default();
         let mut heads: Heads = serde_json::from_slice(&bytes).unwrap_or_default();
-        for (source, sequence) in &self.seen.lock().0 {
+        for (source, sequence) in &self.seen_heads.lock().0 {
             heads.raise(source.clone(), *sequence);
         }
         heads
     }
 }
 
-impl Learned {
+impl KnownAddresses {
     fn all(&self) -> Vec<String> {
-        let mut all = self.named.clone();
+        let mut all = self.configured.clone();
         all.extend(
-            self.known
+            self.learned
                 .iter()
-                .filter(|known| !self.named.contains(known))
+                .filter(|known| !self.configured.contains(known))
                 .cloned(),
         );
         all
@@ -450,7 +450,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_of_two_sources_are_never_called_the_same() {
+    fn local_names_are_unique_and_reversible() {
         let own: Name = "db2".parse().unwrap();
         for (source, local) in [
             ("db2/main", "main"),
@@ -461,10 +461,10 @@ mod tests {
         ] {
             let source: SourceRef = source.parse().unwrap();
             assert_eq!(local_name(&own, &source), local);
-            assert_eq!(source_called(&own, local), Some(source));
+            assert_eq!(parse_local_name(&own, local), Some(source));
         }
-        assert_eq!(source_called(&own, "db1=main=x"), None);
-        assert_eq!(source_called(&own, ""), None);
+        assert_eq!(parse_local_name(&own, "db1=main=x"), None);
+        assert_eq!(parse_local_name(&own, ""), None);
         // The format from before sources had members is still readable.
         let heads: Heads = serde_json::from_str(r#"{"main":3}"#).unwrap();
         assert_eq!(heads.0.get("main"), Some(&3));

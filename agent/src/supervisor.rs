@@ -6,7 +6,7 @@
 mod metrics;
 mod task;
 
-use crate::{config::Config, follow::Followed, journal::Journals, state::source_called};
+use crate::{config::Config, follow::SharedFollower, journal::Journals, state::parse_local_name};
 use holdfast_core::SourceRef;
 use holdfast_net::metrics::Metrics;
 use holdfast_proto::v1::{FollowedSource, FollowedSources, FollowerReport};
@@ -40,7 +40,7 @@ struct Inner {
 struct Entry {
     /// `None`: the source is no longer followed.
     wanted: watch::Sender<Option<FollowedSource>>,
-    followed: Arc<Followed>,
+    followed: Arc<SharedFollower>,
     task: Option<JoinHandle<()>>,
 }
 
@@ -120,7 +120,7 @@ impl Supervisor {
         let entries = std::fs::read_dir(self.dir()).into_iter().flatten().flatten();
         entries
             .filter_map(|entry| {
-                let source = source_called(own, entry.file_name().to_str()?)?;
+                let source = parse_local_name(own, entry.file_name().to_str()?)?;
                 Some((source, task::saved_settings(&entry.path())?))
             })
             .collect()
@@ -132,7 +132,7 @@ impl Supervisor {
         let dir = self.dir().join(inner.journals.state.local_name(source));
         let journal = inner.journals.of(source);
         journal.note_follower();
-        let followed = Followed::new(journal, &dir);
+        let followed = SharedFollower::new(journal, &dir);
         let (wanted, receiver) = watch::channel(Some(settings.clone()));
         let mut task = Task {
             followed: Arc::clone(&followed),

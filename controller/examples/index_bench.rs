@@ -24,10 +24,10 @@ use std::{
 const IDS: u64 = 10_000_000;
 const IDS_PER_PACK: u64 = 1_000;
 const PACKS_PER_BATCH: u64 = 100;
-const QUERY: usize = 1_024;
+const IDS_PER_QUERY: usize = 1_024;
 /// Default cache size of the bare databases.
 const CACHE_MIB: usize = 128;
-const RUN_FOR: Duration = Duration::from_secs(6);
+const PASS_DURATION: Duration = Duration::from_secs(6);
 const VAULT: VaultId = VaultId([1; 16]);
 const CHUNKS: redb::TableDefinition<&[u8; 36], &[u8]> = redb::TableDefinition::new("chunks");
 
@@ -61,9 +61,9 @@ fn value(n: u64) -> [u8; 12] {
 
 /// Returns the keys of one query, sorted as the index service sorts them. Half of them exist.
 fn query(round: u64) -> Vec<[u8; 36]> {
-    let mut keys: Vec<_> = (0..QUERY as u64)
+    let mut keys: Vec<_> = (0..IDS_PER_QUERY as u64)
         .map(|i| {
-            let n = mix(round * QUERY as u64 + i) % IDS;
+            let n = mix(round * IDS_PER_QUERY as u64 + i) % IDS;
             key(if i % 2 == 0 { n } else { n + IDS })
         })
         .collect();
@@ -80,7 +80,7 @@ fn batch(number: u64) -> Vec<([u8; 36], [u8; 12])> {
     rows
 }
 
-fn memory(when: &str) -> Fallible<()> {
+fn print_memory_usage(when: &str) -> Fallible<()> {
     let status = std::fs::read_to_string("/proc/self/status")?;
     let rows: Vec<_> = status
         .lines()
@@ -91,13 +91,13 @@ fn memory(when: &str) -> Fallible<()> {
     Ok(())
 }
 
-fn disk(dir: &Path) -> Fallible<u64> {
+fn disk_usage(dir: &Path) -> Fallible<u64> {
     let mut sum = 0;
     for entry in std::fs::read_dir(dir)? {
         let entry = entry?;
         let meta = entry.metadata()?;
         sum += if meta.is_dir() {
-            disk(&entry.path())?
+            disk_usage(&entry.path())?
         } else {
             std::os::unix::fs::MetadataExt::blocks(&meta) * 512
         };
@@ -191,8 +191,8 @@ fn build(engine: &str, dir: &Path, given_cache_mib: Option<usize>) -> Fallible<(
         db.persist(fjall::PersistMode::SyncAll)?;
     }
     println!("built {IDS} ids in {:.1} s", start.elapsed().as_secs_f64());
-    memory("after the build")?;
-    println!("disk: {} MiB", disk(dir)? / 1024 / 1024);
+    print_memory_usage("after the build")?;
+    println!("disk: {} MiB", disk_usage(dir)? / 1024 / 1024);
     Ok(())
 }
 
@@ -230,7 +230,7 @@ fn lookup(engine: &str, dir: &Path, given_cache_mib: Option<usize>, threads: u64
         })
     };
     println!("opened in {:.3} s", start.elapsed().as_secs_f64());
-    memory("after opening")?;
+    print_memory_usage("after opening")?;
     for pass in 0..2_u64 {
         let start = Instant::now();
         let counts = std::thread::scope(|scope| {
@@ -240,13 +240,17 @@ fn lookup(engine: &str, dir: &Path, given_cache_mib: Option<usize>, threads: u64
                     scope.spawn(move || -> Fallible<(u64, Duration)> {
                         let (mut round, mut lookups, mut cpu_time) =
                             ((pass * 2 + thread) << 32, 0, Duration::ZERO);
-                        while start.elapsed() < RUN_FOR {
+                        while start.elapsed() < PASS_DURATION {
                             let keys = query(round);
                             let begin = thread_time();
                             let hits = get(&keys)?;
                             cpu_time += thread_time() - begin;
-                            assert_eq!(hits, QUERY / 2, "exactly half of the queried IDs must be found");
-                            lookups += QUERY as u64;
+                            assert_eq!(
+                                hits,
+                                IDS_PER_QUERY / 2,
+                                "exactly half of the queried IDs must be found"
+                            );
+                            lookups += IDS_PER_QUERY as u64;
                             round += 1;
                         }
                         Ok((lookups, cpu_time))
@@ -263,7 +267,7 @@ fn lookup(engine: &str, dir: &Path, given_cache_mib: Option<usize>, threads: u64
         println!(
             "pass {pass}: {threads} threads, all together {rate:.0} look-ups per second of CPU, making the keys not counted"
         );
-        memory("after look-ups")?;
+        print_memory_usage("after look-ups")?;
     }
     Ok(())
 }

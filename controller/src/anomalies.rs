@@ -10,7 +10,7 @@ use crate::{
     error::Result,
 };
 use holdfast_core::{SnapshotId, SourceRef, limits};
-use holdfast_policy::Known;
+use holdfast_policy::FileCountBaseline;
 use std::collections::BTreeMap;
 
 /// How long an incident suspends the expiry of WAL and streams. They grow without limit, unlike a retained snapshot.
@@ -36,7 +36,7 @@ pub(crate) fn unaccepted_among(
     newest_first: &[Snapshot],
 ) -> Result<BTreeMap<SnapshotId, String>> {
     let accepted = view.source_plan(source)?.and_then(|plan| plan.meant);
-    let (mut baseline, mut suspects) = (Known::default(), BTreeMap::new());
+    let (mut baseline, mut suspects) = (FileCountBaseline::default(), BTreeMap::new());
     for snapshot in newest_first.iter().rev() {
         if let Some(anomaly) = snapshot.anomaly {
             suspects.insert(snapshot.id, anomaly.to_string());

@@ -222,7 +222,8 @@ impl Config {
 mod tests {
     use super::*;
 
-    const GOOD: &str = "data_dir = '/d'\nidentity_dir = '/i'\n[node]\nid = 1\nlisten = '127.0.0.1:7443'\n";
+    const VALID_CONFIG: &str =
+        "data_dir = '/d'\nidentity_dir = '/i'\n[node]\nid = 1\nlisten = '127.0.0.1:7443'\n";
 
     fn load(text: &str) -> Result<Config> {
         let file = tempfile::NamedTempFile::new().unwrap();
@@ -232,12 +233,18 @@ mod tests {
 
     #[test]
     fn sizes_have_units() {
-        let config = load(&format!("{GOOD}[[store]]\npath = '/s'\nreserve = '10GiB'\n")).unwrap();
+        let config = load(&format!(
+            "{VALID_CONFIG}[[store]]\npath = '/s'\nreserve = '10GiB'\n"
+        ))
+        .unwrap();
         assert_eq!(config.store[0].reserve, Some(Size(10 << 30)));
         assert_eq!(config.store[0].site, "primary");
         for bad in ["'10 Gb'", "'x'", "'99999999999TiB'", "-1"] {
             assert!(
-                load(&format!("{GOOD}[[store]]\npath = '/s'\nreserve = {bad}\n")).is_err(),
+                load(&format!(
+                    "{VALID_CONFIG}[[store]]\npath = '/s'\nreserve = {bad}\n"
+                ))
+                .is_err(),
                 "{bad}"
             );
         }
@@ -245,22 +252,30 @@ mod tests {
 
     #[test]
     fn unknown_keys_are_named_with_line_and_suggestion() {
-        let error = load(&GOOD.replace("listen", "listne")).unwrap_err().to_string();
+        let error = load(&VALID_CONFIG.replace("listen", "listne"))
+            .unwrap_err()
+            .to_string();
         assert!(
             error.contains("line 5") && error.contains("did you mean `listen`?"),
             "{error}"
         );
-        assert!(load(&GOOD.replace("'/d'", "'d'")).is_err());
-        assert!(load(&GOOD.replace("id = 1", "id = 0")).is_err());
-        let error = load(&GOOD.replace("127.0.0.1", "*")).unwrap_err().to_string();
+        assert!(load(&VALID_CONFIG.replace("'/d'", "'d'")).is_err());
+        assert!(load(&VALID_CONFIG.replace("id = 1", "id = 0")).is_err());
+        let error = load(&VALID_CONFIG.replace("127.0.0.1", "*"))
+            .unwrap_err()
+            .to_string();
         assert!(error.contains("0.0.0.0:7443"), "{error}");
     }
 
     #[test]
     fn settings_that_changed_are_named() {
-        let config = load(GOOD).unwrap();
-        assert!(config.differences(&load(GOOD).unwrap()).is_empty());
-        let other = load(&format!("{}[[store]]\npath = '/s'\n", GOOD.replace("/d", "/e"))).unwrap();
+        let config = load(VALID_CONFIG).unwrap();
+        assert!(config.differences(&load(VALID_CONFIG).unwrap()).is_empty());
+        let other = load(&format!(
+            "{}[[store]]\npath = '/s'\n",
+            VALID_CONFIG.replace("/d", "/e")
+        ))
+        .unwrap();
         assert_eq!(config.differences(&other), ["data_dir", "[[store]]"]);
     }
 }

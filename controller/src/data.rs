@@ -31,7 +31,7 @@ use crate::{
     storage::{
         ingest::{Announced, Ingest},
         objects::root_object,
-        replicas::{Pending, Sites},
+        replicas::{PendingAcknowledgement, Sites},
         root_damage,
     },
 };
@@ -127,7 +127,7 @@ impl Data {
         }
     }
 
-    async fn before_acknowledging(&self, pending: Pending<'_>) -> Result<()> {
+    async fn before_acknowledging(&self, pending: PendingAcknowledgement<'_>) -> Result<()> {
         match &self.sites {
             Some(sites) => sites.before_acknowledging(pending).await,
             None => Ok(()),
@@ -183,7 +183,7 @@ impl Data {
                 // Without the parent's root, the agent reads all data again, which also recovers from the damage.
                 Err(error) => {
                     tracing::error!(snapshot = %parent.id, %error, "cannot read the root of the parent snapshot");
-                    root_damage::suspect(&self.parts.catalog, &*self.parts.store, parent.id).await;
+                    root_damage::examine_suspected(&self.parts.catalog, &*self.parts.store, parent.id).await;
                     Bytes::new()
                 }
             },
@@ -205,7 +205,11 @@ impl Data {
     }
 
     /// Returns a bitmap that shows which of the queried chunks the session's vault already has.
-    async fn known(&self, peer: &access::Agent, request: pb::QueryRequest) -> Result<pb::QueryResponse> {
+    async fn query_known_chunks(
+        &self,
+        peer: &access::Agent,
+        request: pb::QueryRequest,
+    ) -> Result<pb::QueryResponse> {
         let session = self.open_session(peer, request.session.as_ref()).await?;
         let ids = wire::chunk_ids(&request.ids)?;
         let known = self
@@ -250,7 +254,7 @@ impl Data {
             pack: wire::id::<PackId>(&header.pack)?,
             len: header.len,
         };
-        let slot = UploadPlace::take(&self.uploads, session.id)?;
+        let slot = UploadSlot::take(&self.uploads, session.id)?;
         let ingest = Arc::clone(&self.parts.ingest);
         let frames = frames.map(|frame| match frame.map_err(broken_stream)?.body {
             Some(pb::upload_frame::Body::Data(data)) => Ok(data),
@@ -325,7 +329,7 @@ impl Data {
         }
         let root = root_object(&*self.parts.store, &snapshot).await;
         if root.is_err() {
-            root_damage::suspect(&self.parts.catalog, &*self.parts.store, id).await;
+            root_damage::examine_suspected(&self.parts.catalog, &*self.parts.store, id).await;
         }
         Ok(pb::GetRootResponse {
             root: root?,
@@ -355,12 +359,12 @@ fn millis(duration: Duration) -> u64 {
 }
 
 /// Counts one upload against its session's limit until it is dropped.
-struct UploadPlace {
+struct UploadSlot {
     uploads: Arc<Mutex<HashMap<SessionId, usize>>>,
     session: SessionId,
 }
 
-impl UploadPlace {
+impl UploadSlot {
     fn take(uploads: &Arc<Mutex<HashMap<SessionId, usize>>>, session: SessionId) -> Result<Self> {
         let mut counts = uploads.lock();
         let count = counts.entry(session).or_insert(0);
@@ -377,7 +381,7 @@ impl UploadPlace {
     }
 }
 
-impl Drop for UploadPlace {
+impl Drop for UploadSlot {
     fn drop(&mut self) {
         let mut counts = self.uploads.lock();
         if let Some(count) = counts.get_mut(&self.session) {
@@ -389,7 +393,7 @@ impl Drop for UploadPlace {
     }
 }
 
-fn answer<T>(result: Result<T>) -> Result<Response<T>, Status> {
+fn respond<T>(result: Result<T>) -> Result<Response<T>, Status> {
     result.map(Response::new).map_err(|error| {
         tracing::debug!(%error, "refused a data request");
         to_status(&error)
@@ -405,7 +409,7 @@ impl DataService for Data {
         request: Request<pb::OpenSessionRequest>,
     ) -> Result<Response<pb::OpenSessionResponse>, Status> {
         let peer = access::agent(&request)?;
-        answer(self.open(&peer, request.into_inner()).await)
+        respond(self.open(&peer, request.into_inner()).await)
     }
 
     async fn renew_lease(
@@ -420,7 +424,7 @@ impl DataService for Data {
                 .await
                 .and_then(|session| self.parts.leases.renew(session.id))
             {
-                Err(_) if self.waits_for_sites(&self.shown_session(&peer, session_ref).await?)? => {
+                Err(_) if self.waits_for_sites(&self.referenced_session(&peer, session_ref).await?)? => {
                     limits::LEASE_TTL
                 }
                 ttl => ttl?,
@@ -429,12 +433,12 @@ impl DataService for Data {
                 lease_ttl_ms: millis(ttl),
             })
         };
-        answer(renewed.await)
+        respond(renewed.await)
     }
 
     async fn query(&self, request: Request<pb::QueryRequest>) -> Result<Response<pb::QueryResponse>, Status> {
         let peer = access::agent(&request)?;
-        answer(self.known(&peer, request.into_inner()).await)
+        respond(self.query_known_chunks(&peer, request.into_inner()).await)
     }
 
     async fn upload_pack(
@@ -442,7 +446,7 @@ impl DataService for Data {
         request: Request<Streaming<pb::UploadFrame>>,
     ) -> Result<Response<pb::UploadResponse>, Status> {
         let peer = access::agent(&request)?;
-        answer(self.upload(peer, request.into_inner()).await)
+        respond(self.upload(peer, request.into_inner()).await)
     }
 
     async fn get_upload_state(
@@ -450,7 +454,7 @@ impl DataService for Data {
         request: Request<pb::GetUploadStateRequest>,
     ) -> Result<Response<pb::GetUploadStateResponse>, Status> {
         let peer = access::agent(&request)?;
-        answer(self.upload_state(&peer, request.into_inner()).await)
+        respond(self.upload_state(&peer, request.into_inner()).await)
     }
 
     async fn commit(
@@ -464,7 +468,7 @@ impl DataService for Data {
         let task = tokio::spawn(
             async move { this.commit_snapshot(&peer, request.into_inner()).await }.in_current_span(),
         );
-        answer(
+        respond(
             task.await
                 .map_err(|_| Error::Internal("a commit task failed".into()))
                 .flatten(),
@@ -476,7 +480,7 @@ impl DataService for Data {
         request: Request<pb::CloseSessionRequest>,
     ) -> Result<Response<pb::CloseSessionResponse>, Status> {
         let peer = access::agent(&request)?;
-        answer(
+        respond(
             self.close(&peer, request.into_inner())
                 .await
                 .map(|()| pb::CloseSessionResponse {}),
@@ -486,7 +490,7 @@ impl DataService for Data {
     async fn fetch(&self, request: Request<pb::FetchRequest>) -> Result<Response<Self::FetchStream>, Status> {
         let reader = access::reader(&request)?;
         let stream = self.fetch_blobs(&reader, request.into_inner());
-        answer(stream.map(|stream| Box::pin(stream) as Self::FetchStream))
+        respond(stream.map(|stream| Box::pin(stream) as Self::FetchStream))
     }
 
     async fn get_root(
@@ -494,7 +498,7 @@ impl DataService for Data {
         request: Request<pb::GetRootRequest>,
     ) -> Result<Response<pb::GetRootResponse>, Status> {
         let reader = access::reader(&request)?;
-        answer(self.root(&reader, request.into_inner()).await)
+        respond(self.root(&reader, request.into_inner()).await)
     }
 
     async fn open_journal(
@@ -502,7 +506,7 @@ impl DataService for Data {
         request: Request<pb::OpenJournalRequest>,
     ) -> Result<Response<pb::OpenJournalResponse>, Status> {
         let peer = access::agent(&request)?;
-        answer(self.open_a_journal(&peer, request.into_inner()).await)
+        respond(self.open_journal_session(&peer, request.into_inner()).await)
     }
 
     async fn append_journal(
@@ -516,7 +520,7 @@ impl DataService for Data {
         let task = tokio::spawn(
             async move { this.append_to_journal(&peer, request.into_inner()).await }.in_current_span(),
         );
-        answer(
+        respond(
             task.await
                 .map_err(|_| Error::Internal("an append task failed".into()))
                 .flatten(),
@@ -528,7 +532,7 @@ impl DataService for Data {
         request: Request<pb::MarkTailRequest>,
     ) -> Result<Response<pb::MarkTailResponse>, Status> {
         let peer = access::agent(&request)?;
-        answer(self.mark_a_tail(&peer, request.into_inner()).await)
+        respond(self.record_spool(&peer, request.into_inner()).await)
     }
 
     async fn find_journal(
@@ -536,7 +540,7 @@ impl DataService for Data {
         request: Request<pb::FindJournalRequest>,
     ) -> Result<Response<pb::FindJournalResponse>, Status> {
         let reader = access::reader(&request)?;
-        answer(self.find_in_journal(&reader, request.into_inner()).await)
+        respond(self.find_in_journal(&reader, request.into_inner()).await)
     }
 
     async fn browse_journal(
@@ -544,7 +548,7 @@ impl DataService for Data {
         request: Request<pb::BrowseJournalRequest>,
     ) -> Result<Response<pb::BrowseJournalResponse>, Status> {
         let reader = access::reader(&request)?;
-        answer(self.browse_the_journal(&reader, request.into_inner()).await)
+        respond(self.list_journal_files(&reader, request.into_inner()).await)
     }
 }
 

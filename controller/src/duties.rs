@@ -15,7 +15,7 @@ mod stream_retention;
 mod test_restores;
 mod tick;
 
-pub use alerts::{Channels, Tell};
+pub use alerts::{AlertDuty, Channels};
 pub use automatic_tests::AutomaticTests;
 pub use base_backups::BaseBackups;
 pub use collect::Collect;
@@ -24,7 +24,7 @@ pub use groups::Groups;
 pub use retention::Retention;
 pub use root_scrub::RootScrub;
 pub use schedules::Schedules;
-pub(crate) use schedules::why_waits;
+pub(crate) use schedules::wait_reason;
 pub use scrub::Scrub;
 pub use stream_retention::StreamRetention;
 pub use test_restores::TestRestores;

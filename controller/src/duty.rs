@@ -13,13 +13,13 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// How often a node checks whether it has become the leader.
-const LEADER_CHECK: Duration = Duration::from_secs(1);
+const LEADER_POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Initial and maximum backoff after a failed step.
-const PAUSE: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(600));
+const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(5), Duration::from_secs(600));
 
 /// After a step, a duty pauses at least this many times the step's duration, because backups have priority on disks and
 /// CPUs.
-const REST: u32 = 10;
+const IDLE_FACTOR: u32 = 10;
 
 /// A background task that the leader runs repeatedly.
 #[async_trait::async_trait]
@@ -28,7 +28,7 @@ pub trait Duty: Send + 'static {
     fn name(&self) -> &'static str;
     /// Does the work that is due, and returns how long to pause. Every step must read the current state again, because
     /// work started in another term may have finished.
-    async fn step(&mut self, leading: &Leading) -> Result<Next>;
+    async fn step(&mut self, leading: &LeaderTerm) -> Result<Next>;
     /// A failure that no later attempt has resolved. It remains on the board while the duty idles between attempts.
     fn failure(&self) -> Option<String> {
         None
@@ -62,18 +62,18 @@ impl Next {
 }
 
 /// A handle to the catalog that is valid for one term of leadership. Only the supervisor creates one.
-pub struct Leading {
+pub struct LeaderTerm {
     catalog: Catalog,
     term: u64,
 }
 
-impl Leading {
+impl LeaderTerm {
     /// Proposes a command, if this node is still the leader in the same term.
     ///
     /// # Errors
     /// Those of [`Catalog::propose`], and `Unavailable` once the term has ended.
     pub async fn propose(&self, command: Command) -> Result<Reply> {
-        if term_of(&self.catalog) != Some(self.term) {
+        if leader_term(&self.catalog) != Some(self.term) {
             return Err(Error::Unavailable("this node is no longer the leader".into()));
         }
         self.catalog.propose(Actor::System, None, command).await
@@ -126,7 +126,13 @@ impl Board {
             .collect()
     }
 
-    fn note(&self, name: &'static str, now: UnixMillis, outcome: &Result<Next>, failure: Option<String>) {
+    fn record_step(
+        &self,
+        name: &'static str,
+        now: UnixMillis,
+        outcome: &Result<Next>,
+        failure: Option<String>,
+    ) {
         let mut states = self.0.lock();
         let state = states.entry(name).or_default();
         state.stepped_at = now;
@@ -143,7 +149,7 @@ impl Board {
 }
 
 /// The current term, if this node is the leader.
-fn term_of(catalog: &Catalog) -> Option<u64> {
+fn leader_term(catalog: &Catalog) -> Option<u64> {
     let own_id = catalog.raft().metrics().borrow().id;
     catalog
         .leader()
@@ -153,29 +159,29 @@ fn term_of(catalog: &Catalog) -> Option<u64> {
 
 /// Runs a duty whenever this node is the leader, until `stop` is cancelled. A failed step is retried with exponential
 /// backoff.
-pub async fn carry_out(mut duty: Box<dyn Duty>, catalog: Catalog, board: Board, stop: CancellationToken) {
-    let mut backoff = PAUSE.0;
+pub async fn supervise(mut duty: Box<dyn Duty>, catalog: Catalog, board: Board, stop: CancellationToken) {
+    let mut backoff = RETRY_BACKOFF.0;
     loop {
-        let wait = match term_of(&catalog) {
-            None => LEADER_CHECK,
+        let wait = match leader_term(&catalog) {
+            None => LEADER_POLL_INTERVAL,
             Some(term) => {
-                let leader = Leading {
+                let leader = LeaderTerm {
                     catalog: catalog.clone(),
                     term,
                 };
                 let started = Instant::now();
                 let outcome = duty.step(&leader).await;
-                let min_pause = started.elapsed() * REST;
-                board.note(duty.name(), catalog.now(), &outcome, duty.failure());
+                let min_pause = started.elapsed() * IDLE_FACTOR;
+                board.record_step(duty.name(), catalog.now(), &outcome, duty.failure());
                 match outcome {
                     Ok(next) => {
-                        backoff = PAUSE.0;
+                        backoff = RETRY_BACKOFF.0;
                         next.pause.max(min_pause)
                     }
                     Err(error) => {
                         tracing::warn!(duty = duty.name(), %error, "background task failed; will retry");
                         let wait = backoff;
-                        backoff = (backoff * 2).min(PAUSE.1);
+                        backoff = (backoff * 2).min(RETRY_BACKOFF.1);
                         wait
                     }
                 }

@@ -1,6 +1,5 @@
 //! The leader's live view of agents, which is not stored in the catalog: connections, job progress and queue reports.
 
-use crate::catalog::Queries;
 use futures::future::BoxFuture;
 use holdfast_core::{JobId, Name, SourceRef, UnixMillis};
 use holdfast_proto::v1::{AddressProbe, JobProgress, Limits, Queue, QueueReport};
@@ -8,7 +7,7 @@ use std::sync::Arc;
 use tokio::sync::watch;
 
 /// The remedy for a machine that was cloned together with its agent's identity.
-pub(crate) const DOUBLE_HINT: &str = "stop the agent on the copy, move its state directory away, and join it under its own name (holdfastctl \
+pub(crate) const CLONED_AGENT_HINT: &str = "stop the agent on the copy, move its state directory away, and join it under its own name (holdfastctl \
      token create NAME)";
 
 /// The interface through which services query and notify connected agents.

@@ -22,7 +22,7 @@ mod standbys;
 mod streams;
 mod unlisted;
 
-pub(crate) use cluster::{CLOCK_OFFSET_MAX_MS, MESSAGES};
+pub(crate) use cluster::{ALERT_DUTY_NAME, CLOCK_OFFSET_MAX_MS};
 pub(crate) use members::full_in as members_full_in;
 pub use protection::Protection;
 pub use span_cache::SpanCache;
@@ -38,7 +38,7 @@ use crate::{
     fleet::Fleet,
     policies::Policies,
     raft::Catalog,
-    recovery::{drills::standings, readiness::Surroundings},
+    recovery::{drills::drill_statuses, readiness::PlanCheckContext},
     scope::Scope,
     startup::certificate::Certificates,
     storage::{maintenance::Maintenance, replicas::Sites},
@@ -102,7 +102,7 @@ impl Concern {
         self
     }
 
-    fn helps(mut self, remedy: impl Into<String>) -> Self {
+    fn with_remedy(mut self, remedy: impl Into<String>) -> Self {
         self.remedy = remedy.into();
         self
     }
@@ -226,7 +226,7 @@ impl Report {
                 "the cluster has a problem that may affect your backups",
             );
             self.concerns
-                .push(concern.broken().helps("contact an administrator"));
+                .push(concern.broken().with_remedy("contact an administrator"));
         }
         for source in self.sources.values_mut() {
             source.reason = redact(&source.reason);
@@ -265,11 +265,11 @@ impl Health {
     /// # Errors
     /// If the catalog cannot be read.
     pub async fn look(&self) -> Result<Report> {
-        self.look_at(&Scope::all(&self.catalog.view())).await
+        self.check_scope(&Scope::all(&self.catalog.view())).await
     }
 
     /// Runs a health check, and returns the part that a client with `scope` may see.
-    pub(crate) async fn look_at(&self, scope: &Scope) -> Result<Report> {
+    pub(crate) async fn check_scope(&self, scope: &Scope) -> Result<Report> {
         let view = self.catalog.read().await?;
         let now = self.catalog.now();
         let mut report = Report {
@@ -281,13 +281,15 @@ impl Health {
             let text =
                 format!("policy {name} is invalid, so its sources are not backed up automatically: {reason}");
             let concern = Concern::new(format!("policy {name}"), "", text).broken();
-            report.concerns.push(concern.helps("apply the policy again"));
+            report
+                .concerns
+                .push(concern.with_remedy("apply the policy again"));
         }
-        self.waiting(&view, now, &mut report.concerns)?;
-        self.cluster(&view, now, &mut report)?;
-        let storage = self.copies(&view, now, &mut report).await?;
-        self.sources(&view, scope, &policies, &storage, now, &mut report)?;
-        self.proofs(&view, &policies, &storage, now, &mut report)?;
+        self.check_waiting_jobs(&view, now, &mut report.concerns)?;
+        self.check_cluster(&view, now, &mut report)?;
+        let storage = self.check_secondary_stores(&view, now, &mut report).await?;
+        self.check_sources(&view, scope, &policies, &storage, now, &mut report)?;
+        self.add_proofs(&view, &policies, &storage, now, &mut report)?;
         if !scope.is_limited() {
             report.concerns.extend(groups::concerns(&view, &policies, now)?);
         }
@@ -296,9 +298,9 @@ impl Health {
             .extend(members::concerns(&view, &self.member, now)?);
         report.concerns.extend(anomalies::disabled(&view)?);
         report.concerns.extend(hooks::unused(&view, &*self.fleet)?);
-        self.leftovers(&view, scope, &mut report.concerns)?;
+        self.check_leftovers(&view, scope, &mut report.concerns)?;
         standbys::add(&view, &*self.fleet, scope, &mut report)?;
-        report.concerns.extend(recovery::concerns(&Surroundings {
+        report.concerns.extend(recovery::concerns(&PlanCheckContext {
             view: &view,
             tails: TailSpans::of(&self.member),
             fleet: &*self.fleet,
@@ -307,7 +309,7 @@ impl Health {
         })?);
         report
             .concerns
-            .extend(drills::concerns(&standings(&view, now)?, now));
+            .extend(drills::concerns(&drill_statuses(&view, now)?, now));
         count_agents(&view, scope, &mut report.counts)?;
         keys::concerns(
             &view,

@@ -6,6 +6,6 @@ mod followed;
 mod hub;
 
 pub(crate) use admission::held_back;
+pub(crate) use dispatch::{abandon_attempt, offer};
 pub use dispatch::{dispatch, lose_jobs_without_agent};
-pub(crate) use dispatch::{lose, offer};
 pub use hub::{Hub, Registration, STREAM_QUEUE};

@@ -15,8 +15,8 @@ use crate::{
     health::{Health, Protection, Report},
     policies::Policies,
     raft::Catalog,
-    recovery::drills::standings,
-    scheduling::outlook,
+    recovery::drills::drill_statuses,
+    scheduling::forecast_schedule,
 };
 use holdfast_core::{UnixMillis, limits};
 use holdfast_net::metrics::Metrics;
@@ -30,7 +30,7 @@ use std::{sync::Arc, time::Duration};
 use tokio_util::sync::CancellationToken;
 
 /// Interval between health checks.
-const LOOK: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 type Labels = Vec<(&'static str, String)>;
 
@@ -42,7 +42,7 @@ struct Gauge {
 }
 
 impl Gauge {
-    fn one(name: &'static str, help: &'static str, value: u64) -> Self {
+    fn unlabelled(name: &'static str, help: &'static str, value: u64) -> Self {
         Self {
             name,
             help,
@@ -76,43 +76,43 @@ impl Gauges {
             bytes += used.bytes;
         }
         let mut gauges = vec![
-            Gauge::one(
+            Gauge::unlabelled(
                 "catalog_applied_index",
                 "Index of the last Raft entry applied",
                 view.applied_index(),
             ),
-            Gauge::one(
+            Gauge::unlabelled(
                 "catalog_has_leader",
                 "1 while this node knows a leader",
                 u64::from(self.catalog.leader().is_some()),
             ),
-            Gauge::one(
+            Gauge::unlabelled(
                 "agents_connected",
                 "Connected agents",
                 self.fleet.connected() as u64,
             ),
-            Gauge::one("jobs_running", "Running jobs", running as u64),
-            Gauge::one(
+            Gauge::unlabelled("jobs_running", "Running jobs", running as u64),
+            Gauge::unlabelled(
                 "jobs_waiting",
                 "Jobs waiting for an agent",
                 (jobs.len() - running) as u64,
             ),
-            Gauge::one(
+            Gauge::unlabelled(
                 "sessions_open",
                 "Open backup sessions",
                 view.open_sessions()?.len() as u64,
             ),
-            Gauge::one("packs", "Registered packs", packs),
-            Gauge::one("pack_bytes", "Bytes of all registered packs", bytes),
+            Gauge::unlabelled("packs", "Registered packs", packs),
+            Gauge::unlabelled("pack_bytes", "Bytes of all registered packs", bytes),
         ];
-        gauges.extend(of_sources(&view, self.catalog.now())?);
+        gauges.extend(source_gauges(&view, self.catalog.now())?);
         let now = self.catalog.now();
-        gauges.extend(drills::gauges(&standings(&view, now)?, now));
+        gauges.extend(drills::gauges(&drill_statuses(&view, now)?, now));
         if let Some(report) = &*self.report.lock() {
-            gauges.extend(of_report(report));
-            gauges.extend(of_copies(report));
-            gauges.extend(alerting::of_sources(report, &jobs, now));
-            gauges.extend(alerting::of_space(report));
+            gauges.extend(health_gauges(report));
+            gauges.extend(secondary_store_gauges(report));
+            gauges.extend(alerting::source_gauges(report, &jobs, now));
+            gauges.extend(alerting::space_gauges(report));
             gauges.extend(streams::gauges(&report.streams));
         }
         Ok(gauges)
@@ -120,7 +120,7 @@ impl Gauges {
 }
 
 /// Per-source gauges. Each source exports its own overdue threshold, so that one alert rule covers all sources.
-fn of_sources(view: &CatalogView, now: UnixMillis) -> Result<[Gauge; 5]> {
+fn source_gauges(view: &CatalogView, now: UnixMillis) -> Result<[Gauge; 5]> {
     let policies = Policies::read(view)?;
     let (mut newest, mut last_success, mut overdue, mut snapshots) =
         (Vec::new(), Vec::new(), Vec::new(), Vec::new());
@@ -135,7 +135,7 @@ fn of_sources(view: &CatalogView, now: UnixMillis) -> Result<[Gauge; 5]> {
         if source.latest_at > 0 {
             newest.push((labels.clone(), source.latest_at / 1000));
         }
-        if let Some(outlook) = outlook(view, &policies, source, now)?
+        if let Some(outlook) = forecast_schedule(view, &policies, source, now)?
             && let Some(at) = outlook.overdue_at
         {
             let since = outlook.saved_at.unwrap_or(source.created_at);
@@ -180,7 +180,7 @@ fn of_sources(view: &CatalogView, now: UnixMillis) -> Result<[Gauge; 5]> {
     ])
 }
 
-fn of_report(report: &Report) -> Vec<Gauge> {
+fn health_gauges(report: &Report) -> Vec<Gauge> {
     let per_store = |value: fn(&holdfast_proto::v1::StoreStatus) -> u64| {
         let stores = report.stores.iter();
         let labelled = stores.map(|store| {
@@ -211,12 +211,12 @@ fn of_report(report: &Report) -> Vec<Gauge> {
             "1 for the current protection state of a source",
             states.collect(),
         ),
-        Gauge::one(
+        Gauge::unlabelled(
             "problems",
             "Problems that affect protection; `holdfastctl status` lists them",
             broken as u64,
         ),
-        Gauge::one(
+        Gauge::unlabelled(
             "warnings",
             "Warnings that do not affect protection yet",
             (report.concerns.len() - broken) as u64,
@@ -254,7 +254,7 @@ fn of_report(report: &Report) -> Vec<Gauge> {
     ]
 }
 
-fn of_copies(report: &Report) -> Vec<Gauge> {
+fn secondary_store_gauges(report: &Report) -> Vec<Gauge> {
     if report.copies.is_empty() {
         return Vec::new();
     }
@@ -285,7 +285,7 @@ fn of_copies(report: &Report) -> Vec<Gauge> {
             "Bytes not yet copied to a secondary store",
             |copy| copy.missing_bytes,
         ),
-        Gauge::one(
+        Gauge::unlabelled(
             "healed_objects",
             "Objects repaired from another store since the controller started",
             report.healed,
@@ -315,7 +315,7 @@ impl Collector for Gauges {
 }
 
 /// Registers this controller's gauges, and refreshes the health report until `stop` is cancelled.
-pub async fn show(metrics: Metrics, health: Health, stop: CancellationToken) {
+pub async fn export_gauges(metrics: Metrics, health: Health, stop: CancellationToken) {
     let report = Arc::default();
     let gauges = Gauges {
         catalog: health.catalog.clone(),
@@ -333,7 +333,7 @@ pub async fn show(metrics: Metrics, health: Health, stop: CancellationToken) {
         }
         tokio::select! {
             () = stop.cancelled() => return,
-            () = tokio::time::sleep(LOOK) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
     }
 }

@@ -13,7 +13,7 @@ const BUILT_IN: UnixMillis = 0;
 
 /// A policy that has been parsed and validated.
 #[derive(Debug, Clone)]
-pub struct Compiled {
+pub struct CompiledPolicy {
     /// The policy's catalog record.
     pub record: PolicyRecord,
     /// The parsed settings.
@@ -22,7 +22,7 @@ pub struct Compiled {
     pub timetable: Timetable,
 }
 
-impl Compiled {
+impl CompiledPolicy {
     pub(crate) fn new(record: PolicyRecord) -> Result<Self> {
         let corrupt = |reason: String| Error::corrupt(format!("policy {}", record.name), reason);
         let policy = Policy::from_json(&record.document).map_err(|error| corrupt(error.to_string()))?;
@@ -55,7 +55,7 @@ impl Compiled {
 /// All policies by name, including the standard one.
 #[derive(Debug, Default)]
 pub struct Policies {
-    good: BTreeMap<Name, Compiled>,
+    usable: BTreeMap<Name, CompiledPolicy>,
     /// Unusable policies with the reason: a newer version wrote them, or their time zone no longer exists.
     broken: BTreeMap<Name, String>,
 }
@@ -84,9 +84,9 @@ impl Policies {
         let built_in = applied.iter().all(|record| record.name != standard.name);
         for record in applied.into_iter().chain(built_in.then_some(standard)) {
             let name = record.name.clone();
-            match Compiled::new(record) {
+            match CompiledPolicy::new(record) {
                 Ok(compiled) => {
-                    all.good.insert(name, compiled);
+                    all.usable.insert(name, compiled);
                 }
                 Err(error) => {
                     all.broken.insert(name, error.to_string());
@@ -103,8 +103,8 @@ impl Policies {
 
     /// The usable policy with this name.
     #[must_use]
-    pub fn get(&self, name: &Name) -> Option<&Compiled> {
-        self.good.get(name)
+    pub fn get(&self, name: &Name) -> Option<&CompiledPolicy> {
+        self.usable.get(name)
     }
 
     /// The priority of a source; the default if it has no usable policy.
@@ -114,8 +114,8 @@ impl Policies {
     }
 
     /// The usable policies, ordered by name.
-    pub fn iter(&self) -> impl Iterator<Item = &Compiled> {
-        self.good.values()
+    pub fn iter(&self) -> impl Iterator<Item = &CompiledPolicy> {
+        self.usable.values()
     }
 }
 

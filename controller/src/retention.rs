@@ -13,21 +13,20 @@ use crate::{
         query::{PackDamage, groups::GroupQueries as _},
     },
     error::{Error, Result},
-    policies::Compiled,
+    policies::CompiledPolicy,
     selection,
 };
 use holdfast_core::{SnapshotId, SourceRef, UnixMillis, count_of, limits};
 use holdfast_policy::{
-    Rules, Taken, plan,
+    RetentionCandidate, Rules, format_duration, retention_reasons,
     selection::{Measure, shrunk},
-    words,
 };
-use retired::day;
+use retired::format_day;
 use std::collections::{HashMap, HashSet};
 
 /// The retention decision for one snapshot.
 #[derive(Debug, Clone)]
-pub struct Fate {
+pub struct RetentionDecision {
     /// The snapshot.
     pub snapshot: Snapshot,
     /// Reasons to retain the snapshot; empty if it is to be deleted.
@@ -38,7 +37,7 @@ pub struct Fate {
 #[derive(Debug, Clone)]
 pub struct RetentionPlan {
     /// One decision per visible snapshot, newest first.
-    pub fates: Vec<Fate>,
+    pub fates: Vec<RetentionDecision>,
     /// Hash of the catalog state that the decisions are based on; see `Queries::history_hash`.
     pub history: [u8; 32],
 }
@@ -52,21 +51,21 @@ impl RetentionPlan {
 }
 
 /// How long a damaged pack or journal page suspends deletion.
-const DAMAGE_MS: u64 = 30 * 24 * 3600 * 1000;
+const DAMAGE_SUSPENSION_MS: u64 = 30 * 24 * 3600 * 1000;
 /// After a clock jump larger than this, the date and all timestamps derived from it may be wrong.
-const LEAP_MS: u64 = 7 * 24 * 3600 * 1000;
+const CLOCK_JUMP_MAX_MS: u64 = 7 * 24 * 3600 * 1000;
 /// On-change snapshots that are retained in addition to those that the rules select.
-const ON_CHANGE_LAST: u32 = 100;
+const ON_CHANGE_KEEP_LAST: u32 = 100;
 
 /// Returns the reason why all deletion by retention is currently suspended for a source, if it is.
-pub(super) fn why_nothing_goes(view: &impl Queries, visible: &[Snapshot]) -> Result<Option<String>> {
+pub(super) fn deletion_suspension(view: &impl Queries, visible: &[Snapshot]) -> Result<Option<String>> {
     if let Some(leap) = view
         .clock_leap()?
-        .filter(|leap| leap.to.saturating_sub(leap.from) > LEAP_MS)
+        .filter(|leap| leap.to.saturating_sub(leap.from) > CLOCK_JUMP_MAX_MS)
     {
         return Ok(Some(format!(
             "the date jumped by {}: nothing is deleted for 30 days, in case the new date is wrong",
-            words(leap.to.saturating_sub(leap.from))
+            format_duration(leap.to.saturating_sub(leap.from))
         )));
     }
     let Some(latest) = visible.first() else {
@@ -88,7 +87,10 @@ pub(super) fn why_nothing_goes(view: &impl Queries, visible: &[Snapshot]) -> Res
     }
     // A page cannot be deleted manually, so it must be able to expire.
     let now = view.catalog_time()?;
-    if let Some(damage) = roots.iter().rfind(|damage| now < damage.noted_at + DAMAGE_MS) {
+    if let Some(damage) = roots
+        .iter()
+        .rfind(|damage| now < damage.noted_at + DAMAGE_SUSPENSION_MS)
+    {
         return Ok(Some(format!(
             "WAL page {} is damaged: nothing is deleted for 30 days, or until it is repaired",
             damage.id
@@ -96,7 +98,7 @@ pub(super) fn why_nothing_goes(view: &impl Queries, visible: &[Snapshot]) -> Res
     }
     let damaged = view.damaged_packs(Some(latest.vault))?;
     // Data that no backup has replaced within this time will never be replaced.
-    let is_recent = |damage: &&PackDamage| now < damage.noted_at + DAMAGE_MS;
+    let is_recent = |damage: &&PackDamage| now < damage.noted_at + DAMAGE_SUSPENSION_MS;
     let damaged = damaged.iter().filter(is_recent).count();
     Ok((damaged > 0).then(|| {
         format!(
@@ -108,9 +110,12 @@ pub(super) fn why_nothing_goes(view: &impl Queries, visible: &[Snapshot]) -> Res
 
 /// Returns the snapshots that lack most of the files of their predecessors. They must not displace older snapshots.
 /// Snapshots from the `intended` period, in which the loss was deliberate, are excluded.
-pub fn lost(newest_first: &[Snapshot], intended: Option<(UnixMillis, UnixMillis)>) -> HashSet<SnapshotId> {
+pub fn shrunk_snapshots(
+    newest_first: &[Snapshot],
+    intended: Option<(UnixMillis, UnixMillis)>,
+) -> HashSet<SnapshotId> {
     let candidates: Vec<_> = (newest_first.iter())
-        .map(|snapshot| selection::recorded(snapshot, intended))
+        .map(|snapshot| selection::candidate_from_record(snapshot, intended))
         .collect();
     let all = newest_first.iter().zip(shrunk(&candidates, Measure::Files));
     all.filter_map(|(snapshot, is_lost)| is_lost.then_some(snapshot.id))
@@ -124,7 +129,7 @@ pub fn lost(newest_first: &[Snapshot], intended: Option<(UnixMillis, UnixMillis)
 pub fn retention(
     view: &impl Queries,
     source: &SourceRef,
-    policy: &Compiled,
+    policy: &CompiledPolicy,
     now: Now,
 ) -> Result<RetentionPlan> {
     retention_releasing(view, source, policy, now, &HashSet::new())
@@ -135,7 +140,7 @@ pub fn retention(
 pub(super) fn retention_releasing(
     view: &impl Queries,
     source: &SourceRef,
-    policy: &Compiled,
+    policy: &CompiledPolicy,
     now: Now,
     released: &HashSet<SnapshotId>,
 ) -> Result<RetentionPlan> {
@@ -160,7 +165,7 @@ pub(super) fn retention_releasing(
         .rules()
         .map_err(|error| Error::corrupt(format!("policy {}", policy.record.name), error.to_string()))?;
     let Some(rules) = rules.or((!released.is_empty()).then(Rules::default)) else {
-        let decisions = visible.into_iter().map(|snapshot| Fate {
+        let decisions = visible.into_iter().map(|snapshot| RetentionDecision {
             snapshot,
             stays: vec!["the policy keeps everything".into()],
         });
@@ -178,7 +183,7 @@ pub(super) fn retention_releasing(
     let former_host = view
         .last_retirement(&source.agent)?
         .filter(|retired| !retired.is_over(now));
-    let suspension = why_nothing_goes(view, &visible)?;
+    let suspension = deletion_suspension(view, &visible)?;
     let covers_manual = policy.policy.keep.as_ref().is_some_and(|keep| keep.manual);
     let mut runs = HashMap::new();
     for snapshot in &visible {
@@ -204,7 +209,7 @@ pub(super) fn retention_releasing(
         };
         let lacks_files = suspects.contains_key(&snapshot.id)
             || losses.iter().any(|loss| loss.since <= snapshot.finished_at);
-        Taken {
+        RetentionCandidate {
             at: snapshot.finished_at - duration,
             counted: (snapshot.finished_counted > 0)
                 .then(|| snapshot.finished_counted.saturating_sub(duration)),
@@ -216,20 +221,23 @@ pub(super) fn retention_releasing(
         let members = visible
             .iter()
             .filter(|snapshot| is_subject_to_rules(snapshot) && snapshot.is_on_change == is_on_change);
-        plan(
+        retention_reasons(
             &members.map(&to_candidate).collect::<Vec<_>>(),
             &rules,
             policy.timetable.zone(),
         )
         .into_iter()
     };
-    let last = rules.last.max(ON_CHANGE_LAST);
+    let last = rules.last.max(ON_CHANGE_KEEP_LAST);
     let (mut scheduled, mut on_change) = (series(false, rules), series(true, Rules { last, ..rules }));
     let decisions = visible.into_iter().map(|snapshot| {
         let mut keep_reasons: Vec<String> = if is_retired && is_subject_to_rules(&snapshot) {
             match retirement {
                 Some(retired) if retired.is_over(now) => Vec::new(),
-                Some(retired) => vec![format!("its host was deleted: kept until {}", day(retired.until))],
+                Some(retired) => vec![format!(
+                    "its host was deleted: kept until {}",
+                    format_day(retired.until)
+                )],
                 None => vec!["its host was deleted: kept until deleted manually".into()],
             }
         } else if is_subject_to_rules(&snapshot) {
@@ -260,7 +268,7 @@ pub(super) fn retention_releasing(
             let until = if retired.until == 0 {
                 "deleted manually".into()
             } else {
-                day(retired.until)
+                format_day(retired.until)
             };
             keep_reasons.push(format!("from an earlier host with this name: kept until {until}"));
         }
@@ -279,12 +287,12 @@ pub(super) fn retention_releasing(
         if snapshot.is_held(now) {
             keep_reasons.push(format!("held: {}", snapshot.hold));
         }
-        Fate {
+        RetentionDecision {
             snapshot,
             stays: keep_reasons,
         }
     });
-    let mut decisions: Vec<Fate> = decisions.collect();
+    let mut decisions: Vec<RetentionDecision> = decisions.collect();
     if !is_retired {
         keep_selected(view, source, &mut decisions, released)?;
     }
@@ -318,10 +326,11 @@ pub(super) fn retention_releasing(
 fn keep_selected(
     view: &impl Queries,
     source: &SourceRef,
-    newest_first: &mut [Fate],
+    newest_first: &mut [RetentionDecision],
     released: &HashSet<SnapshotId>,
 ) -> Result<()> {
-    let expires = |decision: &Fate| decision.stays.is_empty() && !released.contains(&decision.snapshot.id);
+    let expires =
+        |decision: &RetentionDecision| decision.stays.is_empty() && !released.contains(&decision.snapshot.id);
     let Some(source) = view.source(source)?.filter(|_| newest_first.iter().any(expires)) else {
         return Ok(());
     };

@@ -6,11 +6,8 @@ mod forecast;
 mod group_forecast;
 mod members;
 
-use crate::{
-    catalog::{Queries, model::Source},
-    fleet::Fleet,
-};
-pub use forecast::{Outlook, outlook};
+use crate::{catalog::model::Source, fleet::Fleet};
+pub use forecast::{ScheduleForecast, forecast_schedule};
 pub(crate) use forecast::{newest_restorable, waits_for_window};
 pub use group_forecast::{GroupOutlook, group_obstacle, group_outlook, next_group_run};
 use holdfast_core::Name;
@@ -40,7 +37,7 @@ pub enum Wait {
 ///
 /// # Errors
 /// The reason why no agent can.
-pub fn who(source: &Source, fleet: &dyn Fleet) -> std::result::Result<Name, Wait> {
+pub fn backup_agent(source: &Source, fleet: &dyn Fleet) -> std::result::Result<Name, Wait> {
     let Some(agent) = serving_agent(source, fleet) else {
         return Err(Wait::Away(source.source.agent.clone()));
     };

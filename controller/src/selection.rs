@@ -16,7 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 pub(crate) const CONSIDERED_MAX: usize = 1000;
 
 /// The findings about the snapshots of one source that are not part of their records.
-pub(crate) struct Facts {
+pub(crate) struct SnapshotFacts {
     damaged_roots: BTreeSet<SnapshotId>,
     /// When the last damaged pack of each vault was found. Backups that started later do not rely on that pack.
     pack_damage: BTreeMap<VaultId, UnixMillis>,
@@ -25,7 +25,7 @@ pub(crate) struct Facts {
     anomaly_since: Option<UnixMillis>,
 }
 
-impl Facts {
+impl SnapshotFacts {
     pub fn read(view: &impl Queries, source: &SourceRef) -> Result<Self> {
         let mut pack_damage = BTreeMap::<VaultId, UnixMillis>::new();
         for damage in view.damaged_packs(None)? {
@@ -54,7 +54,7 @@ impl Facts {
             follows_anomaly: self
                 .anomaly_since
                 .is_some_and(|since| since < snapshot.finished_at),
-            ..recorded(snapshot, self.accepted_loss)
+            ..candidate_from_record(snapshot, self.accepted_loss)
         }
     }
 
@@ -68,7 +68,10 @@ impl Facts {
 
 /// Builds a candidate from the snapshot's own record alone. `accepted_loss` is the period in which its source was
 /// emptied on purpose.
-pub(crate) fn recorded(snapshot: &Snapshot, accepted_loss: Option<(UnixMillis, UnixMillis)>) -> Candidate {
+pub(crate) fn candidate_from_record(
+    snapshot: &Snapshot,
+    accepted_loss: Option<(UnixMillis, UnixMillis)>,
+) -> Candidate {
     let stats = &snapshot.stats;
     Candidate {
         finished_at: snapshot.finished_at,
@@ -126,7 +129,7 @@ pub(crate) fn newest_intact(
     view.find_snapshot(source, |snapshot| {
         let candidate = Candidate {
             damaged_root: damaged.iter().any(|damage| damage.id == snapshot.id),
-            ..recorded(snapshot, None)
+            ..candidate_from_record(snapshot, None)
         };
         if !fits(snapshot) || !candidate.is_usable(rule) {
             return false;
@@ -155,9 +158,9 @@ pub(crate) fn newest_base(
 }
 
 /// The snapshot for a test restore. An earlier failure or an anomaly is no reason to skip it, unless its files are missing.
-pub(crate) fn to_test(view: &impl Queries, source: &Source) -> Result<Option<Snapshot>> {
+pub(crate) fn snapshot_to_test(view: &impl Queries, source: &Source) -> Result<Option<Snapshot>> {
     let mut snapshots = history(view, &source.source, |_| true)?;
-    let mut candidates = Facts::read(view, &source.source)?.candidates(&snapshots);
+    let mut candidates = SnapshotFacts::read(view, &source.source)?.candidates(&snapshots);
     for candidate in &mut candidates {
         (candidate.restored_in_test, candidate.anomaly) = (None, false);
     }
@@ -173,7 +176,7 @@ pub(crate) fn in_use(
     source: &Source,
     newest_first: &[Snapshot],
 ) -> Result<Vec<SnapshotId>> {
-    let candidates = Facts::read(view, &source.source)?.candidates(newest_first);
+    let candidates = SnapshotFacts::read(view, &source.source)?.candidates(newest_first);
     let rules = [
         Rule::interactive(measure(source)),
         Rule::complete(measure(source)),

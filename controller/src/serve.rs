@@ -16,11 +16,11 @@ use crate::{
         session::{Leases, expire_leases},
     },
     duties::{
-        AutomaticTests, BaseBackups, Channels, Collect, GroupExpiry, Groups, Retention, RootScrub, Schedules,
-        Scrub, StreamRetention, Tell, TestRestores, Tick, log_clock_steps,
+        AlertDuty, AutomaticTests, BaseBackups, Channels, Collect, GroupExpiry, Groups, Retention, RootScrub,
+        Schedules, Scrub, StreamRetention, TestRestores, Tick, log_clock_steps,
     },
-    duty::{Board, Duty, carry_out},
-    error::{Error, Result, lift},
+    duty::{Board, Duty, supervise},
+    error::{Error, Result, from_net_error},
     health::{Health, SpanCache},
     index::sync,
     jobs::{Hub, dispatch, lose_jobs_without_agent},
@@ -29,11 +29,11 @@ use crate::{
     recovery::{PlanChecks, advance_runs_with_tails, drills::Drills},
     startup::check::check_identity,
     storage::{
-        catalog_backup::Copies,
+        catalog_backup::CatalogBackupWriter,
         gc::Gc,
         ingest::Ingest,
         replicas::Sites,
-        store_maintenance::Upkeep,
+        store_maintenance::StoreMaintenance,
         verify::{PresenceChecks, Verify},
     },
 };
@@ -57,10 +57,10 @@ use tonic::service::Routes;
 /// # Errors
 /// When the state or the configuration cannot be used.
 pub async fn run(config: Config, path: &Path) -> Result<()> {
-    let reload = shutdown::on_reload().map_err(lift)?;
-    let guard = telemetry::init_service(&config.telemetry, "holdfast-controller").map_err(lift)?;
-    let stop = shutdown::on_signals().map_err(lift)?;
-    tokio::spawn(compare_settings(reload, config.clone(), path.to_owned()));
+    let reload = shutdown::on_reload().map_err(from_net_error)?;
+    let guard = telemetry::init_service(&config.telemetry, "holdfast-controller").map_err(from_net_error)?;
+    let stop = shutdown::on_signals().map_err(from_net_error)?;
+    tokio::spawn(log_config_changes(reload, config.clone(), path.to_owned()));
     let served = serve(&config, stop).await;
     notify::stopping();
     if let Err(error) = &served {
@@ -72,7 +72,7 @@ pub async fn run(config: Config, path: &Path) -> Result<()> {
 
 /// On each reload signal, rereads the configuration and logs which settings need a restart. No setting can change while
 /// the controller runs.
-async fn compare_settings(mut reload: Signal, running: Config, path: PathBuf) {
+async fn log_config_changes(mut reload: Signal, running: Config, path: PathBuf) {
     while reload.recv().await.is_some() {
         match Config::load(&path) {
             Ok(config) => match running.differences(&config).join(", ") {
@@ -93,7 +93,10 @@ async fn compare_settings(mut reload: Signal, running: Config, path: PathBuf) {
 async fn serve(config: &Config, stop: CancellationToken) -> Result<()> {
     let metrics = Metrics::default();
     if let Some(listen) = &config.telemetry.metrics_listen {
-        metrics.serve(listen, stop.clone()).await.map_err(lift)?;
+        metrics
+            .serve(listen, stop.clone())
+            .await
+            .map_err(from_net_error)?;
     }
     check_identity(config)?;
     std::fs::create_dir_all(&config.data_dir).map_err(|e| Error::io("create", &config.data_dir, e))?;
@@ -106,7 +109,7 @@ async fn serve(config: &Config, stop: CancellationToken) -> Result<()> {
         Arc::new(move |catalog, stop| {
             tokio::spawn(cut_revoked(catalog.clone(), server.clone(), stop.clone()));
             let (member, metrics) = (Arc::clone(&member), metrics.clone());
-            Box::pin(async move { assemble(&member, &catalog, &metrics, &stop).await })
+            Box::pin(async move { start_services(&member, &catalog, &metrics, &stop).await })
         })
     };
     let served = cluster::run(
@@ -123,7 +126,7 @@ async fn serve(config: &Config, stop: CancellationToken) -> Result<()> {
 }
 
 /// Starts the services and background tasks of one tenure. They stop with the tenure's runtime.
-async fn assemble(
+async fn start_services(
     member: &Arc<LocalMember>,
     catalog: &Catalog,
     metrics: &Metrics,
@@ -182,7 +185,7 @@ async fn assemble(
     gc.check_after_forced_failover().await?;
     let collect = Collect::new(gc.clone());
     let scrub = Scrub::new(verify.clone());
-    let catalog_backups = Copies::new(catalog.clone(), Arc::clone(&store));
+    let catalog_backups = CatalogBackupWriter::new(catalog.clone(), Arc::clone(&store));
     // This must precede the duties. It is retried with each catalog backup, and `status` reports when that fails.
     if let Err(error) = catalog_backups.detect_rollback().await {
         tracing::warn!(%error, "cannot compare the catalog with its copies");
@@ -191,7 +194,7 @@ async fn assemble(
     if is_alone {
         catalog_backups.import_newer_keys().await?;
     }
-    let upkeep = Upkeep {
+    let upkeep = StoreMaintenance {
         sites: Arc::clone(&sites),
         copies: Arc::clone(&catalog_backups),
         catalog: catalog.clone(),
@@ -234,9 +237,9 @@ async fn assemble(
         Box::new(AutomaticTests::new(hub.clone())),
         Box::new(checks.clone()),
         Box::new(Drills::new(checks)),
-        Box::new(Tell::new(health.clone(), Arc::clone(&channels), reports)),
+        Box::new(AlertDuty::new(health.clone(), Arc::clone(&channels), reports)),
     ];
-    let gauges = metrics::show(metrics.clone(), health.clone(), stop.clone());
+    let gauges = metrics::export_gauges(metrics.clone(), health.clone(), stop.clone());
     let control = Control::new(health, Arc::clone(&channels), node);
     let agents = Agents {
         member: Arc::clone(member),
@@ -271,7 +274,7 @@ async fn assemble(
     tokio::spawn(verify.examine_suspected(stop.clone()));
 
     for duty in duties {
-        let duty_task = carry_out(duty, catalog.clone(), board.clone(), stop.clone());
+        let duty_task = supervise(duty, catalog.clone(), board.clone(), stop.clone());
         tokio::spawn(duty_task);
     }
     Ok(routes)

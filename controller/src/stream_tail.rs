@@ -38,23 +38,23 @@ const CLAIM_DIR: &str = "stream-tails";
 /// Maximum number of stream tails on one controller.
 const TAILS_MAX: usize = 4096;
 /// An operation on an entire file holds up to this many copies of it in memory.
-const COPIES: u64 = 3;
+const IN_MEMORY_COPIES: u64 = 3;
 /// The memory of one [`MemoryBudget`], in MiB.
 const BUDGET_MIB: u64 = 4 * (limits::STREAM_TAIL_MAX as u64 >> 20);
 
 /// The map key of a tail, which sorts the tails of one journal together. A journal has several only if its agent has
 /// changed vaults.
-type Key = (SourceRef, u64, VaultId);
+type TailKey = (SourceRef, u64, VaultId);
 
 /// The stream tails of this controller. They outlive tenures.
 pub(crate) struct StreamTails {
     store: PathBuf,
     claims: PathBuf,
-    tails: Mutex<BTreeMap<Key, Arc<Tail>>>,
+    tails: Mutex<BTreeMap<TailKey, Arc<Tail>>>,
     /// The budget for rewrites and for copies between members.
-    pub internal: Budget,
+    pub internal: MemoryBudget,
     /// A separate budget for clients, so that a slow client does not delay internal work.
-    pub readers: Budget,
+    pub readers: MemoryBudget,
     /// Wakes the trimming task.
     pub wake: Notify,
 }
@@ -66,8 +66,8 @@ impl StreamTails {
             store: store.to_owned(),
             claims: data_dir.join(CLAIM_DIR),
             tails: Mutex::default(),
-            internal: Budget::new(),
-            readers: Budget::new(),
+            internal: MemoryBudget::new(),
+            readers: MemoryBudget::new(),
             wake: Notify::new(),
         };
         let mut ids = list(&store.join(TAIL_DIR))?;
@@ -75,7 +75,7 @@ impl StreamTails {
         for id in ids {
             let mut log = TailLog::new(id.clone(), store, &tails.claims);
             log.load()?;
-            log.sync_found();
+            log.sync_loaded();
             tails.tails.lock().insert(key(&id), Tail::new(id, log));
         }
         Ok(tails)
@@ -131,22 +131,22 @@ impl StreamTails {
 }
 
 /// Bounds the memory used by operations on entire files.
-pub(crate) struct Budget(Arc<Semaphore>);
+pub(crate) struct MemoryBudget(Arc<Semaphore>);
 
-impl Budget {
+impl MemoryBudget {
     fn new() -> Self {
         Self(Arc::new(Semaphore::new(BUDGET_MIB as usize)))
     }
 
     /// Waits until a file of that length may be held in memory. A task must not hold two permits.
     pub(crate) async fn take(&self, len: u64) -> Result<OwnedSemaphorePermit> {
-        let mib = ((len.saturating_mul(COPIES) >> 20) + 1).min(BUDGET_MIB);
+        let mib = ((len.saturating_mul(IN_MEMORY_COPIES) >> 20) + 1).min(BUDGET_MIB);
         let permit = Arc::clone(&self.0).acquire_many_owned(mib as u32).await;
         permit.map_err(|error| Error::Internal(error.to_string()))
     }
 }
 
-fn key(id: &TailId) -> Key {
+fn key(id: &TailId) -> TailKey {
     (id.source.clone(), id.generation, id.vault)
 }
 

@@ -423,7 +423,7 @@ fn wire_finding(finding: &CheckFinding) -> v1::CheckFinding {
 /// Converts a finding that an agent reports, truncating its texts.
 #[must_use]
 pub fn check_finding(wire: v1::CheckFinding) -> CheckFinding {
-    let truncate = |text| text_max(text, FINDING_TEXT_MAX);
+    let truncate = |text| truncate_chars(text, FINDING_TEXT_MAX);
     let v1::CheckFinding {
         what,
         why: reason,
@@ -437,7 +437,7 @@ pub fn check_finding(wire: v1::CheckFinding) -> CheckFinding {
 }
 
 /// Truncates a text to at most `max` characters.
-fn text_max(text: String, max: usize) -> String {
+fn truncate_chars(text: String, max: usize) -> String {
     match text.char_indices().nth(max) {
         Some((end, _)) => text[..end].to_owned(),
         None => text,
@@ -449,7 +449,7 @@ fn text_max(text: String, max: usize) -> String {
 pub fn wire_source(source: &Source, policy: Option<holdfast_core::Name>) -> v1::Source {
     v1::Source {
         r#ref: Some(wire_ref(&source.source)),
-        document: document::effective(source, policy.as_ref()),
+        document: document::effective_document(source, policy.as_ref()),
         files: source.files.as_ref().map(wire_files),
         postgres: source.postgres.as_ref().map(wire_postgres),
         spec: source.spec.as_ref().map(wire_opaque_spec),

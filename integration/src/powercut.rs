@@ -7,7 +7,7 @@
 mod adapter;
 mod model;
 
-pub use model::{Lie, Model, Survival};
+pub use model::{IgnoredSyncs, Model, Survival};
 
 use anyhow::Context as _;
 use std::{
@@ -19,7 +19,7 @@ use std::{
 #[derive(Debug)]
 pub struct PowerCut {
     model: Arc<Mutex<Model>>,
-    at: PathBuf,
+    mount_point: PathBuf,
     session: Option<fuser::BackgroundSession>,
 }
 
@@ -43,7 +43,7 @@ impl PowerCut {
         })?;
         Ok(Self {
             model,
-            at: at.to_path_buf(),
+            mount_point: at.to_path_buf(),
             session: Some(session),
         })
     }
@@ -51,7 +51,7 @@ impl PowerCut {
     /// The mount point.
     #[must_use]
     pub fn path(&self) -> &Path {
-        &self.at
+        &self.mount_point
     }
 
     /// Runs `action` on the model, for example to schedule a cut, count syncs or ignore some syncs.
@@ -76,13 +76,13 @@ mod tests {
         os::unix::fs::FileExt as _,
     };
 
-    struct Place {
+    struct TestMount {
         // Declared before `dir`, because a mount point cannot be removed.
         power: Option<PowerCut>,
         dir: tempfile::TempDir,
     }
 
-    impl Place {
+    impl TestMount {
         fn new() -> Self {
             let dir = tempfile::tempdir().unwrap();
             let power = PowerCut::mount(Model::new(), dir.path()).unwrap();
@@ -101,10 +101,10 @@ mod tests {
         }
 
         /// Cuts the power and remounts what survives.
-        fn cycle(&mut self, survival: Survival) {
+        fn power_cycle(&mut self, survival: Survival) {
             let mut model = self.power.take().unwrap().unmount();
             model.cut_now();
-            self.power = Some(PowerCut::mount(model.after(survival), self.dir.path()).unwrap());
+            self.power = Some(PowerCut::mount(model.after_power_cut(survival), self.dir.path()).unwrap());
         }
 
         #[expect(clippy::disallowed_methods, reason = "the tests cover its lack of durability")]
@@ -114,15 +114,15 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_synced_is_lost() {
-        let mut fs_mount = Place::new();
+    fn unsynced_data_and_names_are_lost() {
+        let mut fs_mount = TestMount::new();
         fs::write(fs_mount.path("unsynced"), b"data").unwrap();
         let file = File::create(fs_mount.path("no-entry")).unwrap();
         (&file).write_all(b"data").unwrap();
         file.sync_all().unwrap();
         drop(file);
         assert_eq!(fs::read(fs_mount.path("unsynced")).unwrap(), b"data");
-        fs_mount.cycle(Survival::Nothing);
+        fs_mount.power_cycle(Survival::Nothing);
         assert!(!fs_mount.path("unsynced").exists());
         assert!(
             !fs_mount.path("no-entry").exists(),
@@ -132,16 +132,16 @@ mod tests {
 
     #[test]
     fn an_entry_whose_file_was_not_synced_is_empty() {
-        let mut fs_mount = Place::new();
+        let mut fs_mount = TestMount::new();
         fs::write(fs_mount.path("file"), b"data").unwrap();
         fs_mount.sync_dir("");
-        fs_mount.cycle(Survival::Nothing);
+        fs_mount.power_cycle(Survival::Nothing);
         assert_eq!(fs::read(fs_mount.path("file")).unwrap(), b"");
     }
 
     #[test]
-    fn the_proper_sequence_survives_and_a_rename_without_it_does_not() {
-        let mut fs_mount = Place::new();
+    fn rename_survives_only_after_a_directory_sync() {
+        let mut fs_mount = TestMount::new();
         fs::create_dir(fs_mount.path("dir")).unwrap();
         fs_mount.sync_dir("");
         fs::write(fs_mount.path("dir/final"), b"old").unwrap();
@@ -157,7 +157,7 @@ mod tests {
             .unwrap();
         fs_mount.rename("dir/temp", "dir/final");
         assert_eq!(fs::read(fs_mount.path("dir/final")).unwrap(), b"new");
-        fs_mount.cycle(Survival::Nothing);
+        fs_mount.power_cycle(Survival::Nothing);
         assert_eq!(
             fs::read(fs_mount.path("dir/final")).unwrap(),
             b"old",
@@ -170,14 +170,14 @@ mod tests {
             .unwrap();
         fs_mount.rename("dir/temp", "dir/final");
         fs_mount.sync_dir("dir");
-        fs_mount.cycle(Survival::Nothing);
+        fs_mount.power_cycle(Survival::Nothing);
         assert_eq!(fs::read(fs_mount.path("dir/final")).unwrap(), b"new");
         assert!(!fs_mount.path("dir/temp").exists());
     }
 
     #[test]
-    fn after_the_cut_everything_fails_and_the_sync_that_was_cut_had_no_effect() {
-        let mut fs_mount = Place::new();
+    fn cut_fails_the_interrupted_sync_and_all_later_operations() {
+        let mut fs_mount = TestMount::new();
         let file = File::create(fs_mount.path("file")).unwrap();
         fs_mount.sync_dir("");
         file.write_all_at(b"one", 0).unwrap();
@@ -186,38 +186,38 @@ mod tests {
             .power
             .as_ref()
             .unwrap()
-            .with(|model| model.boundaries() + 1);
+            .with(|model| model.sync_count() + 1);
         fs_mount.power.as_ref().unwrap().with(|model| model.cut_at(next));
         file.write_all_at(b"two", 0).unwrap();
         assert!(file.sync_data().is_err());
         assert!(File::create(fs_mount.path("more")).is_err());
         assert!(file.write_all_at(b"three", 0).is_err());
         drop(file);
-        fs_mount.cycle(Survival::Nothing);
+        fs_mount.power_cycle(Survival::Nothing);
         assert_eq!(fs::read(fs_mount.path("file")).unwrap(), b"one");
     }
 
     #[test]
-    fn a_lying_disk_loses_what_it_was_told_to_sync() {
-        let mut fs_mount = Place::new();
+    fn ignored_sync_loses_the_data() {
+        let mut fs_mount = TestMount::new();
         fs_mount
             .power
             .as_ref()
             .unwrap()
-            .with(|model| model.lie(Lie::about("precious")));
+            .with(|model| model.ignore_syncs(IgnoredSyncs::of_paths_containing("precious")));
         for name in ["precious", "plain"] {
             fs::write(fs_mount.path(name), b"data").unwrap();
             File::open(fs_mount.path(name)).unwrap().sync_all().unwrap();
         }
         fs_mount.sync_dir("");
-        fs_mount.cycle(Survival::Nothing);
+        fs_mount.power_cycle(Survival::Nothing);
         assert_eq!(fs::read(fs_mount.path("plain")).unwrap(), b"data");
         assert_eq!(fs::read(fs_mount.path("precious")).unwrap(), b"");
     }
 
     #[test]
-    fn it_behaves_as_a_file_system_otherwise() {
-        let fs_mount = Place::new();
+    fn ordinary_file_operations_work() {
+        let fs_mount = TestMount::new();
         fs::create_dir_all(fs_mount.path("a/b/c")).unwrap();
         let mut file = File::options()
             .create(true)
@@ -256,11 +256,11 @@ mod tests {
     }
 
     #[test]
-    fn with_some_survival_synced_data_is_whole_and_the_rest_is_any_mixture() {
+    fn partial_survival_keeps_synced_data_and_some_unsynced_writes() {
         let mut seen_lost = false;
         let mut seen_kept = false;
         for seed in 0..20 {
-            let mut fs_mount = Place::new();
+            let mut fs_mount = TestMount::new();
             fs::write(fs_mount.path("file"), vec![1; 64 * 1024]).unwrap();
             let file = File::options().write(true).open(fs_mount.path("file")).unwrap();
             file.sync_all().unwrap();
@@ -268,7 +268,7 @@ mod tests {
             file.write_all_at(&vec![2; 32 * 1024], 0).unwrap();
             fs::write(fs_mount.path("other"), b"x").unwrap();
             drop(file);
-            fs_mount.cycle(Survival::Some(seed));
+            fs_mount.power_cycle(Survival::Some(seed));
             let bytes = fs::read(fs_mount.path("file")).unwrap();
             assert!(
                 bytes[32 * 1024..].iter().all(|byte| *byte == 1),

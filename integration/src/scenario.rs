@@ -3,7 +3,7 @@
 use crate::{
     dataset::{
         edit,
-        tree::{Maker, Spec},
+        tree::{Spec, TreeGenerator},
     },
     harness::{Cluster, Options, Output},
     seed::Rng,
@@ -26,10 +26,10 @@ pub struct Scenario {
     /// The controller and the agent.
     pub cluster: Cluster,
     root: PathBuf,
-    maker: Maker,
+    maker: TreeGenerator,
     version: u64,
     expected: BTreeMap<String, Rc<Tree>>,
-    now: Rc<Tree>,
+    current: Rc<Tree>,
 }
 
 impl Scenario {
@@ -43,7 +43,7 @@ impl Scenario {
     #[must_use]
     pub fn on(mut cluster: Cluster, seed: u64, files: usize) -> Self {
         let root = cluster.dir().join("source");
-        let maker = Maker::new(Spec { seed, files });
+        let maker = TreeGenerator::new(Spec { seed, files });
         maker.make(&root).expect("make the source");
         cluster.add_agent(AGENT, &[&root]);
         cluster.apply_source(SOURCE, &root);
@@ -54,7 +54,7 @@ impl Scenario {
             maker,
             version: 0,
             expected: BTreeMap::new(),
-            now: current,
+            current,
         }
     }
 
@@ -68,7 +68,7 @@ impl Scenario {
     pub fn change(&mut self) {
         self.version += 1;
         edit::edit(&self.maker, &self.root, self.version).expect("edit the source");
-        self.look();
+        self.reread_source();
     }
 
     /// Replaces one file with `len` incompressible bytes, so that the next backup must upload them.
@@ -77,24 +77,24 @@ impl Scenario {
         let mut bytes = vec![0; len];
         Rng::new(self.version).fill(&mut bytes);
         std::fs::write(self.root.join("blob"), bytes).expect("write the blob");
-        self.look();
+        self.reread_source();
     }
 
     /// Reads the source again. Call this after changing it directly.
-    pub fn look(&mut self) {
-        self.now = Rc::new(tree::read(&self.root));
+    pub fn reread_source(&mut self) {
+        self.current = Rc::new(tree::read(&self.root));
     }
 
     /// Runs a backup, asserts that it creates exactly one snapshot, and returns the snapshot's ID.
     pub fn backup(&mut self) -> String {
         let _ = self.cluster.backup(SOURCE).ok();
-        let mut new = self.adopt();
+        let mut new = self.record_new_snapshots();
         assert_eq!(new.len(), 1, "one backup made {} snapshots", new.len());
         new.remove(0)
     }
 
     /// Records the newly visible snapshots, expecting them to contain the source's current state. Returns their IDs.
-    pub fn adopt(&mut self) -> Vec<String> {
+    pub fn record_new_snapshots(&mut self) -> Vec<String> {
         let new: Vec<String> = self
             .cluster
             .snapshots(SOURCE)
@@ -102,7 +102,7 @@ impl Scenario {
             .filter(|id| !self.expected.contains_key(id))
             .collect();
         for id in &new {
-            self.expected.insert(id.clone(), self.now.clone());
+            self.expected.insert(id.clone(), self.current.clone());
         }
         new
     }
@@ -159,7 +159,7 @@ impl Scenario {
 
     /// The IDs of the recorded snapshots.
     #[must_use]
-    pub fn noted(&self) -> Vec<String> {
+    pub fn recorded_snapshots(&self) -> Vec<String> {
         self.expected.keys().cloned().collect()
     }
 }

@@ -244,7 +244,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tree_equals_itself_and_every_kind_of_change_is_seen() {
+    fn tree_equals_itself_and_every_kind_of_change_is_detected() {
         type Change = fn(&Path);
         let changes: [(&str, Change); 7] = [
             ("content", |p| {

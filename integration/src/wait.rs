@@ -3,17 +3,17 @@
 use std::time::{Duration, Instant};
 
 /// The shortest pause between two checks of a condition.
-const POLL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The longest pause of [`poll`].
-const POLL_MAX: Duration = Duration::from_millis(500);
+const POLL_INTERVAL_MAX: Duration = Duration::from_millis(500);
 
 /// The default timeout. It is long enough that only a hang reaches it, even on a machine that is busy with other tests.
-pub const PATIENCE: Duration = Duration::from_secs(120);
+pub const TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Sleeps for one polling interval.
 pub fn pause() {
-    pause_for(POLL);
+    pause_for(POLL_INTERVAL);
 }
 
 /// Sleeps for the full `time`. Used to inject a fault at a random moment, and to pace a load.
@@ -41,16 +41,16 @@ pub fn poll<T>(timeout: Duration, mut check: impl FnMut() -> Option<T>) -> Optio
             return None;
         }
         // Many checks start a process. Back off, so that they do not take CPU time from the process being waited for.
-        pause_for((started.elapsed() * 2).clamp(POLL, POLL_MAX));
+        pause_for((started.elapsed() * 2).clamp(POLL_INTERVAL, POLL_INTERVAL_MAX));
     }
 }
 
 /// Calls `check` until it returns `Some`. After [`TIMEOUT`], panics with `description`.
 pub fn until<T>(description: &str, check: impl FnMut() -> Option<T>) -> T {
-    poll(PATIENCE, check).unwrap_or_else(|| {
+    poll(TIMEOUT, check).unwrap_or_else(|| {
         panic!(
             "timed out after {} s waiting for {description}",
-            PATIENCE.as_secs()
+            TIMEOUT.as_secs()
         )
     })
 }

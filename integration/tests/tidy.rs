@@ -18,7 +18,7 @@ const LINES_MAX: usize = 600;
 
 /// The workspace crates that each crate may use as normal or build dependencies. Lower layers must not depend on higher
 /// ones. Test code is exempt.
-const FLOORS: &[(&str, &[&str])] = &[
+const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("holdfast-proto", &[]),
     ("holdfast-core", &[]),
     ("holdfast-dump", &["holdfast-core", "holdfast-net"]),
@@ -123,7 +123,7 @@ const FLOORS: &[(&str, &[&str])] = &[
 
 /// External crates that a crate must not depend on. This keeps the pure crates free of I/O and the lowest layer free of
 /// transports.
-const ABSENT: &[(&str, &[&str])] = &[
+const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
     (
         "holdfast-core",
         &["tokio", "tonic", "prost", "rustls", "sled", "openraft"],
@@ -166,7 +166,7 @@ fn workspace() -> PathBuf {
 }
 
 /// Collects every file below `dir` whose name ends with `suffix`, skipping `target` and hidden directories.
-fn files(dir: &Path, suffix: &str, found: &mut Vec<PathBuf>) {
+fn collect_files(dir: &Path, suffix: &str, found: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(dir).unwrap() {
         let entry = entry.unwrap();
         let (path, name) = (entry.path(), entry.file_name());
@@ -175,7 +175,7 @@ fn files(dir: &Path, suffix: &str, found: &mut Vec<PathBuf>) {
             // Fuzz targets are separate workspaces, so skip their manifests but not their sources.
             let is_other_workspace = name == "fuzz" && suffix == "Cargo.toml";
             if name != "target" && !name.starts_with('.') && !is_other_workspace {
-                files(&path, suffix, found);
+                collect_files(&path, suffix, found);
             }
         } else if name.ends_with(suffix) {
             found.push(path);
@@ -185,7 +185,7 @@ fn files(dir: &Path, suffix: &str, found: &mut Vec<PathBuf>) {
 
 fn sources() -> Vec<(PathBuf, String)> {
     let mut found = Vec::new();
-    files(&workspace(), ".rs", &mut found);
+    collect_files(&workspace(), ".rs", &mut found);
     assert!(found.len() > 10, "the source tree was not found");
     found
         .into_iter()
@@ -198,7 +198,7 @@ fn assert_none(problems: &[String]) {
 }
 
 #[test]
-fn every_file_says_in_its_first_line_what_it_is() {
+fn every_file_starts_with_a_module_comment() {
     let problems: Vec<String> = sources()
         .iter()
         .filter(|(_, text)| !text.starts_with("//! "))
@@ -208,7 +208,7 @@ fn every_file_says_in_its_first_line_what_it_is() {
 }
 
 #[test]
-fn no_file_is_longer_than_anyone_reads() {
+fn no_file_exceeds_the_line_limit() {
     let problems: Vec<String> = sources()
         .iter()
         .map(|(path, text)| (path, text.lines().count()))
@@ -219,7 +219,7 @@ fn no_file_is_longer_than_anyone_reads() {
 }
 
 #[test]
-fn no_module_hides_in_mod_rs() {
+fn no_file_is_named_mod_rs() {
     let problems: Vec<String> = sources()
         .iter()
         .filter(|(path, _)| path.file_name().is_some_and(|name| name == "mod.rs"))
@@ -229,7 +229,7 @@ fn no_module_hides_in_mod_rs() {
 }
 
 #[test]
-fn nothing_is_left_for_later() {
+fn no_unfinished_work_markers_remain() {
     // Concatenated, so that this file does not match itself.
     let words = [
         concat!("todo", "!("),
@@ -251,7 +251,7 @@ fn nothing_is_left_for_later() {
 #[test]
 fn every_crate_forbids_unsafe_code() {
     let mut manifests = Vec::new();
-    files(&workspace(), "Cargo.toml", &mut manifests);
+    collect_files(&workspace(), "Cargo.toml", &mut manifests);
     let problems: Vec<String> = manifests
         .iter()
         .map(|manifest| manifest.with_file_name("src").join("lib.rs"))
@@ -264,7 +264,7 @@ fn every_crate_forbids_unsafe_code() {
 /// Maps each workspace member to its normal and build dependencies.
 fn dependencies() -> BTreeMap<String, Vec<String>> {
     let mut manifests = Vec::new();
-    files(&workspace(), "Cargo.toml", &mut manifests);
+    collect_files(&workspace(), "Cargo.toml", &mut manifests);
     let mut all = BTreeMap::new();
     for manifest in manifests {
         let table: toml::Table = fs::read_to_string(&manifest).unwrap().parse().unwrap();
@@ -284,11 +284,11 @@ fn dependencies() -> BTreeMap<String, Vec<String>> {
 }
 
 #[test]
-fn lower_floors_know_nothing_of_higher_ones() {
+fn lower_layers_do_not_depend_on_higher_ones() {
     let mut problems = Vec::new();
     let all = dependencies();
     for (name, used) in &all {
-        let Some((_, allowed)) = FLOORS.iter().find(|entry| entry.0 == name) else {
+        let Some((_, allowed)) = ALLOWED_DEPENDENCIES.iter().find(|entry| entry.0 == name) else {
             problems.push(format!("{name}: not in ALLOWED_DEPENDENCIES"));
             continue;
         };
@@ -297,7 +297,7 @@ fn lower_floors_know_nothing_of_higher_ones() {
                 problems.push(format!("{name} must not depend on {member}"));
             }
         }
-        let forbidden = ABSENT
+        let forbidden = FORBIDDEN_DEPENDENCIES
             .iter()
             .find(|row| row.0 == name)
             .map_or(&[][..], |row| row.1);
@@ -309,7 +309,7 @@ fn lower_floors_know_nothing_of_higher_ones() {
     }
     assert_eq!(
         all.len(),
-        FLOORS.len(),
+        ALLOWED_DEPENDENCIES.len(),
         "a crate was added or removed: update ALLOWED_DEPENDENCIES"
     );
     assert_none(&problems);
@@ -318,7 +318,7 @@ fn lower_floors_know_nothing_of_higher_ones() {
 #[test]
 fn every_dependency_comes_from_the_workspace_table() {
     let mut manifests = Vec::new();
-    files(&workspace(), "Cargo.toml", &mut manifests);
+    collect_files(&workspace(), "Cargo.toml", &mut manifests);
     let mut problems = Vec::new();
     for manifest in manifests
         .iter()

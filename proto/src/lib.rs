@@ -21,7 +21,7 @@ mod tests {
     const WIRE: &str = include_str!(concat!(env!("OUT_DIR"), "/wire.txt"));
 
     #[test]
-    fn what_was_released_is_still_spoken() {
+    fn released_protocol_is_still_supported() {
         let removed: Vec<&str> = RELEASED
             .lines()
             .filter(|line| !WIRE.lines().any(|current| current == *line))

@@ -90,7 +90,7 @@ fn resolve<'c>(
 ) -> Result<(&'c CheckConfig, Target)> {
     let section = actions::check(&context.config, name, drill)?;
     // Without `scratch`, only a check that refers to the directory fails.
-    let location = drill.and_then(|plan| actions::drill_place(&context.config, plan).ok());
+    let location = drill.and_then(|plan| actions::drill_location(&context.config, plan).ok());
     let dir = location.map(|(scratch, plan)| directory::path(&scratch, &plan));
     let target = section.target(dir.as_deref().and_then(std::path::Path::to_str));
     Ok((
@@ -109,11 +109,15 @@ async fn attempt(section: &CheckConfig, target: &Target) -> Attempt<()> {
                     .await
                     .map_err(|error| format!("cannot connect: {error}"))
             };
-            return limited(connect).await.map(drop);
+            return with_attempt_timeout(connect).await.map(drop);
         }
-        Target::Http(url, status) => Some(limited(get(section, url, status)).await?),
-        Target::Postgres(server, query) => on_thread(move || sql(&server, &query, flag)).await?,
-        Target::Redis(instance, words) => limited(on_thread(move || redis(&instance, &words, flag))).await?,
+        Target::Http(url, status) => Some(with_attempt_timeout(http_get(section, url, status)).await?),
+        Target::Postgres(server, query) => {
+            run_blocking(move || query_postgres(&server, &query, flag)).await?
+        }
+        Target::Redis(instance, words) => {
+            with_attempt_timeout(run_blocking(move || query_redis(&instance, &words, flag))).await?
+        }
     };
     match value {
         None => Err("the result is empty or null".into()),
@@ -153,25 +157,25 @@ fn compare(section: &CheckConfig, value: &str) -> Attempt<()> {
 }
 
 /// Uses no proxy and follows no redirect, so that only the configured server is contacted.
-async fn get(section: &CheckConfig, url: Url, expected: Option<u16>) -> Attempt<String> {
+async fn http_get(section: &CheckConfig, url: Url, expected: Option<u16>) -> Attempt<String> {
     let mut builder = reqwest::Client::builder()
         .user_agent(concat!("holdfast/", env!("CARGO_PKG_VERSION")))
         .redirect(redirect::Policy::none())
         .no_proxy();
     if let Some(path) = &section.tls_ca_file {
         let pem = durable::read(path, CA_FILE_MAX).map_err(|error| error.to_string())?;
-        builder = builder.tls_certs_only(Certificate::from_pem_bundle(&pem).map_err(cause)?);
+        builder = builder.tls_certs_only(Certificate::from_pem_bundle(&pem).map_err(describe_request_error)?);
     } else if url.scheme() == "http" {
         // Hosts without CA certificates can still run plain checks.
         builder = builder.tls_certs_only([]);
     }
     let mut response = builder
         .build()
-        .map_err(cause)?
+        .map_err(describe_request_error)?
         .get(url)
         .send()
         .await
-        .map_err(cause)?;
+        .map_err(describe_request_error)?;
     let status = response.status();
     if !expected.map_or(status.is_success(), |expected| status.as_u16() == expected) {
         return Err(format!("the server returned status {status}"));
@@ -179,7 +183,7 @@ async fn get(section: &CheckConfig, url: Url, expected: Option<u16>) -> Attempt<
     let mut body = Vec::new();
     while section.has_expectation()
         && body.len() < BODY_MAX
-        && let Some(chunk) = response.chunk().await.map_err(cause)?
+        && let Some(chunk) = response.chunk().await.map_err(describe_request_error)?
     {
         body.extend_from_slice(&chunk);
     }
@@ -187,7 +191,7 @@ async fn get(section: &CheckConfig, url: Url, expected: Option<u16>) -> Attempt<
 }
 
 /// Describes the innermost cause of a request error, without the URL.
-fn cause(error: reqwest::Error) -> String {
+fn describe_request_error(error: reqwest::Error) -> String {
     let error = error.without_url();
     let mut innermost: &dyn Error = &error;
     while let Some(source) = innermost.source() {
@@ -197,7 +201,11 @@ fn cause(error: reqwest::Error) -> String {
 }
 
 /// Runs `query` in a read-only transaction and returns the first column of the first row.
-fn sql(server: &holdfast_dump::Server, query: &str, cancel: Arc<AtomicBool>) -> Result<Option<String>> {
+fn query_postgres(
+    server: &holdfast_dump::Server,
+    query: &str,
+    cancel: Arc<AtomicBool>,
+) -> Result<Option<String>> {
     let client = holdfast_dump::Client::connect(server, &bin_dirs(), cancel)?;
     let query = query.trim().trim_end_matches(';');
     let values: Vec<Option<String>> = client.query(&format!(
@@ -207,7 +215,7 @@ fn sql(server: &holdfast_dump::Server, query: &str, cancel: Arc<AtomicBool>) -> 
     Ok(values.into_iter().next().flatten())
 }
 
-fn redis(
+fn query_redis(
     instance: &holdfast_redis::InstanceConfig,
     words: &[String],
     cancel: Arc<AtomicBool>,
@@ -224,7 +232,7 @@ fn redis(
     Ok(client.connect(&shard.primary)?.query(&command)?)
 }
 
-async fn limited<T>(work: impl Future<Output = Attempt<T>>) -> Attempt<T> {
+async fn with_attempt_timeout<T>(work: impl Future<Output = Attempt<T>>) -> Attempt<T> {
     let finished = tokio::time::timeout(ATTEMPT_TIMEOUT, work).await;
     finished.unwrap_or_else(|_| {
         Err(format!(
@@ -234,7 +242,7 @@ async fn limited<T>(work: impl Future<Output = Attempt<T>>) -> Attempt<T> {
     })
 }
 
-async fn on_thread<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Attempt<T> {
+async fn run_blocking<T: Send + 'static>(work: impl FnOnce() -> Result<T> + Send + 'static) -> Attempt<T> {
     blocking(work).await.map_err(|error| error.to_string())
 }
 

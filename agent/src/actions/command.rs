@@ -43,7 +43,7 @@ pub(super) async fn run(
     let mut invocation = invocation(context, name, section, timeout);
     let summary = format!("{} succeeded", invocation.label);
     let drill = drill
-        .map(|plan| actions::drill_place(&context.config, plan))
+        .map(|plan| actions::drill_location(&context.config, plan))
         .transpose()?;
     let (log, cancel) = (log_path(context, name), Arc::clone(&context.cancel));
     let has_access = section.drill_access;

@@ -3,7 +3,7 @@
 use super::replica::Replica;
 use crate::{
     config::actions::StandbyConfig,
-    error::{AgentError, Result, explained},
+    error::{AgentError, Result, error_with_hint},
     job_context::JobContext,
     restore::job::journal,
     sources::postgres::will_confirm,
@@ -32,7 +32,7 @@ impl Obstacles {
     /// Examines the standby. Fails if even a forced promotion must be refused.
     pub async fn find(context: &JobContext, section: &StandbyConfig, replica: &Replica) -> Result<Self> {
         refuse_unpromotable(section, replica)?;
-        let compared = tokio::time::timeout(ARCHIVE_TIMEOUT, compare(context, section)).await;
+        let compared = tokio::time::timeout(ARCHIVE_TIMEOUT, compare_with_archive(context, section)).await;
         let compared = compared.unwrap_or_else(|_| Err(Fault::new(ErrorKind::Timeout, "timed out").into()));
         let unchecked = compared.as_ref().err().map(|error| {
             finding(
@@ -109,7 +109,7 @@ fn refuse_unpromotable(section: &StandbyConfig, replica: &Replica) -> Result<()>
     Err(Fault::new(ErrorKind::Conflict, message).into())
 }
 
-async fn compare(context: &JobContext, section: &StandbyConfig) -> Result<StandbyGap> {
+async fn compare_with_archive(context: &JobContext, section: &StandbyConfig) -> Result<StandbyGap> {
     let journal = journal::current(context, &section.source).await?;
     // Queried after the listing, so that WAL that was streamed and archived in between does not count as missing.
     let replica = Replica::query(section).await?;
@@ -125,7 +125,9 @@ async fn compare(context: &JobContext, section: &StandbyConfig) -> Result<Standb
             .unwrap_or_default()
             .max(replica.checkpoint_at),
     };
-    postgres::standby_gap(journal, position).await.map_err(explained)
+    postgres::standby_gap(journal, position)
+        .await
+        .map_err(error_with_hint)
 }
 
 fn finding(why: String, fix: String) -> CheckFinding {

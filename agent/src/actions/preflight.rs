@@ -11,11 +11,11 @@ use super::{
 };
 use crate::{
     config::actions,
-    error::{AgentError, Result, explained},
+    error::{AgentError, Result, error_with_hint},
     job_context::JobContext,
     restore::{
         by_kind,
-        job::{self, Opened, allowed, check_target, cluster},
+        job::{self, OpenSnapshot, allowed_targets, check_target, cluster},
         test_restore::{blocking, drill::describe_missing},
     },
 };
@@ -115,29 +115,29 @@ struct Preflight<'c> {
 impl Preflight<'_> {
     async fn examine(&mut self, step: &StepRequirement) -> Result<()> {
         match &step.work {
-            Some(Work::Action(work)) => self.action(work, step.bytes).await,
-            Some(Work::Restore(spec)) => self.files(spec, step.bytes).await,
-            Some(Work::ClusterRestore(spec)) => self.cluster(spec, step.bytes).await,
+            Some(Work::Action(work)) => self.check_action(work, step.bytes).await,
+            Some(Work::Restore(spec)) => self.check_file_restore(spec, step.bytes).await,
+            Some(Work::ClusterRestore(spec)) => self.check_cluster_restore(spec, step.bytes).await,
             Some(Work::SourceRestore(spec)) if spec.target.starts_with('/') => {
-                self.directory(spec, step.bytes).await
+                self.check_restore_to_directory(spec, step.bytes).await
             }
-            Some(Work::SourceRestore(spec)) => self.server(spec, step.bytes).await,
+            Some(Work::SourceRestore(spec)) => self.check_restore_to_server(spec, step.bytes).await,
             None => Err(unsupported()),
         }
     }
 
-    async fn action(&mut self, work: &ActionWork, bytes: u64) -> Result<()> {
+    async fn check_action(&mut self, work: &ActionWork, bytes: u64) -> Result<()> {
         let (context, drill) = (self.context, work.drill.as_deref());
         match &work.action {
             Some(Action::Command(name)) => {
                 let section = actions::action(&context.config, name, drill)?;
                 drill
-                    .map(|plan| actions::drill_place(&context.config, plan))
+                    .map(|plan| actions::drill_location(&context.config, plan))
                     .transpose()?;
                 Ok(command::invocation(context, name, section, None).check()?)
             }
             Some(Action::Check(name)) => check::preflight(context, name, drill),
-            Some(Action::BuildStandby(build)) => self.standby(build, drill, bytes).await,
+            Some(Action::BuildStandby(build)) => self.check_standby_build(build, drill, bytes).await,
             Some(Action::Promote(promote)) => {
                 let section = actions::standby(&context.config, &promote.name, drill)?;
                 if self.built.contains(&promote.name) {
@@ -151,9 +151,9 @@ impl Preflight<'_> {
         }
     }
 
-    async fn files(&mut self, spec: &RestoreSpec, bytes: u64) -> Result<()> {
+    async fn check_file_restore(&mut self, spec: &RestoreSpec, bytes: u64) -> Result<()> {
         let (context, dir) = (self.context, Path::new(&spec.target));
-        check_target(dir, &allowed(context))?;
+        check_target(dir, &allowed_targets(context))?;
         let snapshot = self.open(&spec.snapshot).await?.snapshot;
         let source = &snapshot.root().clear.source;
         let mut dry = spec.clone();
@@ -167,13 +167,13 @@ impl Preflight<'_> {
         };
         // Only files can be restored on top of the result of another step.
         if !spec.in_place {
-            self.compare(dir).await?;
+            self.check_overlap(dir).await?;
         }
-        let mut outcome = completed(job::execute(context, source, &dry).await);
-        if self.is_obstacle(&outcome) {
-            dry.target = absent(dir);
+        let mut outcome = require_complete(job::execute(context, source, &dry).await);
+        if self.record_if_obstacle(&outcome) {
+            dry.target = absent_target(dir);
             dry.options.get_or_insert_default().no_space_check = true;
-            outcome = completed(job::execute(context, source, &dry).await);
+            outcome = require_complete(job::execute(context, source, &dry).await);
         }
         let findings = outcome?.findings.into_iter();
         let extra = findings.filter(|finding| finding.what == job::EXTRA_PATHS);
@@ -183,19 +183,19 @@ impl Preflight<'_> {
         self.projection.reserve(dir, bytes)
     }
 
-    async fn directory(&mut self, spec: &SourceRestoreSpec, bytes: u64) -> Result<()> {
+    async fn check_restore_to_directory(&mut self, spec: &SourceRestoreSpec, bytes: u64) -> Result<()> {
         let (context, dir) = (self.context, Path::new(&spec.target));
-        check_target(dir, &allowed(context))?;
+        check_target(dir, &allowed_targets(context))?;
         let snapshot = self.open(&spec.snapshot).await?.snapshot;
         let source = &snapshot.root().clear.source;
         let mut dry = SourceRestoreSpec {
             dry_run: true,
             ..spec.clone()
         };
-        self.compare(dir).await?;
+        self.check_overlap(dir).await?;
         let mut outcome = by_kind::execute(context, source, &dry).await;
-        if self.is_obstacle(&outcome) {
-            (dry.target, dry.no_space_check) = (absent(dir), true);
+        if self.record_if_obstacle(&outcome) {
+            (dry.target, dry.no_space_check) = (absent_target(dir), true);
             outcome = by_kind::execute(context, source, &dry).await;
         }
         outcome?;
@@ -204,7 +204,7 @@ impl Preflight<'_> {
             .reserve(dir, if spec.no_space_check { 0 } else { bytes })
     }
 
-    async fn server(&mut self, spec: &SourceRestoreSpec, bytes: u64) -> Result<()> {
+    async fn check_restore_to_server(&mut self, spec: &SourceRestoreSpec, bytes: u64) -> Result<()> {
         let context = self.context;
         let snapshot = self.open(&spec.snapshot).await?.snapshot;
         let dry = SourceRestoreSpec {
@@ -231,30 +231,30 @@ impl Preflight<'_> {
             Err(error) => return Err(error),
         }
         match &context.config.scratch {
-            Some(scratch) if !spec.no_space_check => self.projection.borrow(scratch, bytes),
+            Some(scratch) if !spec.no_space_check => self.projection.check_temporary_space(scratch, bytes),
             _ => Ok(()),
         }
     }
 
-    async fn cluster(&mut self, spec: &ClusterRestoreSpec, bytes: u64) -> Result<()> {
-        check_target(Path::new(&spec.target), &allowed(self.context))?;
+    async fn check_cluster_restore(&mut self, spec: &ClusterRestoreSpec, bytes: u64) -> Result<()> {
+        check_target(Path::new(&spec.target), &allowed_targets(self.context))?;
         let opened = self.open(&spec.snapshot).await?;
-        let backup = Backup::find(&opened.snapshot).await.map_err(explained)?;
+        let backup = Backup::find(&opened.snapshot).await.map_err(error_with_hint)?;
         let backup =
             backup.ok_or_else(|| AgentError::Invalid("the snapshot is not a PostgreSQL backup".into()))?;
         let source = &opened.snapshot.root().clear.source;
         let request =
-            cluster::request(self.context, source, spec, spec.target.clone().into(), &opened).await?;
-        self.data_directory((&opened, &backup), request, &spec.tablespaces, bytes)
+            cluster::build_request(self.context, source, spec, spec.target.clone().into(), &opened).await?;
+        self.check_data_directory((&opened, &backup), request, &spec.tablespaces, bytes)
             .await?;
         if spec.start {
-            server_programs(&backup).await?;
-            self.server_files(&opened.snapshot, &backup).await?;
+            check_server_programs(&backup).await?;
+            self.check_server_files(&opened.snapshot, &backup).await?;
             // The address may belong to the original server, which would be down in a disaster, so this is only a
             // warning.
             let address = postgres::address_in_use(&opened.snapshot)
                 .await
-                .map_err(explained)?;
+                .map_err(error_with_hint)?;
             self.warnings.extend(address.map(|address| {
                 format!("another server uses {address}; the restored server cannot start while that one runs")
             }));
@@ -262,52 +262,58 @@ impl Preflight<'_> {
         Ok(())
     }
 
-    async fn standby(&mut self, build: &BuildStandbyAction, drill: Option<&str>, bytes: u64) -> Result<()> {
+    async fn check_standby_build(
+        &mut self,
+        build: &BuildStandbyAction,
+        drill: Option<&str>,
+        bytes: u64,
+    ) -> Result<()> {
         self.built.insert(build.name.clone());
         let section = actions::standby(&self.context.config, &build.name, drill)?;
         let (opened, backup) = standby::open(self.context, section, &build.snapshot).await?;
-        server_programs(&backup).await?;
+        check_server_programs(&backup).await?;
         let exists = standby::exists_already(section).await;
         if matches!(exists, Ok(true)) {
             return Ok(());
         }
         let mut request = standby::request(self.context, section, build.timeline, &opened).await?;
-        if self.is_obstacle(&exists) {
-            request.dir = absent(&section.data_dir).into();
+        if self.record_if_obstacle(&exists) {
+            request.dir = absent_target(&section.data_dir).into();
         }
-        self.data_directory((&opened, &backup), request, &[], bytes)
+        self.check_data_directory((&opened, &backup), request, &[], bytes)
             .await?;
         let options = section.options.as_deref().unwrap_or_default();
         if OVERRIDING_OPTIONS.iter().any(|name| options.contains(name)) {
             return Ok(());
         }
-        self.server_files(&opened.snapshot, &backup).await
+        self.check_server_files(&opened.snapshot, &backup).await
     }
 
-    async fn data_directory(
+    async fn check_data_directory(
         &mut self,
-        (opened, backup): (&Opened, &Backup),
+        (opened, backup): (&OpenSnapshot, &Backup),
         request: Request,
         tablespace_mappings: &[String],
         bytes: u64,
     ) -> Result<()> {
-        let tablespaces = postgres::tablespace_targets(backup, tablespace_mappings).map_err(explained)?;
+        let tablespaces =
+            postgres::tablespace_targets(backup, tablespace_mappings).map_err(error_with_hint)?;
         let dirs: Vec<&Path> = (tablespaces.iter().map(|tablespace| tablespace.dir.as_path()))
             .chain([request.dir.as_path()])
             .collect();
         for tablespace in &tablespaces {
-            check_target(&tablespace.dir, &allowed(self.context))
+            check_target(&tablespace.dir, &allowed_targets(self.context))
                 .map_err(|error| AgentError::Invalid(format!("tablespace {}: {error}", tablespace.name)))?;
         }
         for dir in &dirs {
-            self.compare(dir).await?;
+            self.check_overlap(dir).await?;
         }
         let mut outcome = cluster::dry_run(self.context, opened, backup, request.clone()).await;
-        if self.is_obstacle(&outcome) {
+        if self.record_if_obstacle(&outcome) {
             let emptied = Request {
-                dir: absent(&request.dir).into(),
+                dir: absent_target(&request.dir).into(),
                 tablespaces: (tablespaces.iter())
-                    .map(|tablespace| format!("{}={}", tablespace.oid, absent(&tablespace.dir)).into())
+                    .map(|tablespace| format!("{}={}", tablespace.oid, absent_target(&tablespace.dir)).into())
                     .collect(),
                 checks_space: false,
                 ..request.clone()
@@ -323,10 +329,10 @@ impl Preflight<'_> {
     }
 
     /// Reports files that the server's settings name, that are missing, and that no earlier restore provides.
-    async fn server_files(&mut self, snapshot: &Snapshot, backup: &Backup) -> Result<()> {
+    async fn check_server_files(&mut self, snapshot: &Snapshot, backup: &Backup) -> Result<()> {
         let mut missing = postgres::missing_files(snapshot, backup)
             .await
-            .map_err(explained)?;
+            .map_err(error_with_hint)?;
         missing.retain(|file| !self.projection.covers(&file.path));
         self.obstacles.extend(describe_missing(&missing));
         Ok(())
@@ -334,7 +340,7 @@ impl Preflight<'_> {
 
     /// Records an error that is caused by the present content of the target. The caller then repeats the dry run with an
     /// empty target, to find the problems that remain if an earlier step clears it.
-    fn is_obstacle<T>(&mut self, outcome: &Result<T>) -> bool {
+    fn record_if_obstacle<T>(&mut self, outcome: &Result<T>) -> bool {
         let kinds = [ErrorKind::Conflict, ErrorKind::NoSpace];
         let obstacle = outcome
             .as_ref()
@@ -345,7 +351,7 @@ impl Preflight<'_> {
     }
 
     /// Checks whether a target overlaps those of the earlier steps, which a dry run cannot see.
-    async fn compare(&mut self, dir: &Path) -> Result<()> {
+    async fn check_overlap(&mut self, dir: &Path) -> Result<()> {
         match self.projection.overlap(dir).await? {
             Some(Overlap::Occupied(text)) => self.obstacles.push(text),
             Some(Overlap::Unknown(text)) => self.warnings.push(text),
@@ -355,14 +361,14 @@ impl Preflight<'_> {
     }
 
     /// Opens a snapshot. Fails if the agent cannot read it or lacks its keys.
-    async fn open(&self, snapshot: &[u8]) -> Result<Opened> {
+    async fn open(&self, snapshot: &[u8]) -> Result<OpenSnapshot> {
         let id = SnapshotId::try_from(snapshot).map_err(|error| AgentError::Invalid(error.to_string()))?;
         job::open(self.context, id).await
     }
 }
 
 /// Turns an incomplete restore into an error, because a step fails if its restore omits paths.
-fn completed(outcome: Result<JobResult>) -> Result<JobResult> {
+fn require_complete(outcome: Result<JobResult>) -> Result<JobResult> {
     let result = outcome?;
     if result.error.is_empty() {
         return Ok(result);
@@ -371,17 +377,17 @@ fn completed(outcome: Result<JobResult>) -> Result<JobResult> {
 }
 
 /// Returns a nonexistent path below `dir`, which a dry run treats like `dir` after it has been emptied.
-fn absent(dir: &Path) -> String {
+fn absent_target(dir: &Path) -> String {
     dir.join(ABSENT_DIR).display().to_string()
 }
 
-async fn server_programs(backup: &Backup) -> Result<()> {
+async fn check_server_programs(backup: &Backup) -> Result<()> {
     let major = backup.manifest.version;
     let current_user = RunAs {
         uid: rustix::process::geteuid().as_raw(),
         gid: rustix::process::getegid().as_raw(),
     };
-    blocking(move || promote::installed(major, current_user).map(drop)).await
+    blocking(move || promote::installed_programs_dir(major, current_user).map(drop)).await
 }
 
 fn unsupported() -> AgentError {

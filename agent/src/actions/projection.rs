@@ -1,7 +1,7 @@
 //! Predicts the data that the earlier steps of a recovery plan will have written to this host. The dry run of a single
 //! restore cannot see that data.
 
-use crate::error::{AgentError, Result, explained};
+use crate::error::{AgentError, Result, error_with_hint};
 use holdfast_core::{ErrorKind, HasKind as _, format_size};
 use holdfast_proto::v1::RestoreSpec;
 use holdfast_repo::EntryKind;
@@ -94,18 +94,18 @@ impl Projection {
         if entries.any(|entry| entry.file_name() != "lost+found") {
             return Ok(());
         }
-        let (device, needed) = self.need(dir, bytes)?;
+        let (device, needed) = self.check_space(dir, bytes)?;
         self.reserved.insert(device, needed);
         Ok(())
     }
 
     /// Like [`Self::reserve`], for temporary files that the step removes.
-    pub fn borrow(&self, dir: &Path, bytes: u64) -> Result<()> {
-        self.need(dir, bytes).map(drop)
+    pub fn check_temporary_space(&self, dir: &Path, bytes: u64) -> Result<()> {
+        self.check_space(dir, bytes).map(drop)
     }
 
     /// Returns the device of `dir` and the total bytes that it must hold. Fails if they exceed its free space.
-    fn need(&self, dir: &Path, bytes: u64) -> Result<(u64, u64)> {
+    fn check_space(&self, dir: &Path, bytes: u64) -> Result<(u64, u64)> {
         let existing = dir.ancestors().find(|path| path.exists()).unwrap_or(dir);
         let device = existing
             .metadata()
@@ -138,11 +138,11 @@ async fn has_content(snapshot: &Snapshot, path: &Path) -> Result<bool> {
     let path = path.as_os_str().as_bytes();
     match snapshot.lookup(path).await {
         Ok(found) if matches!(found.entry.kind, EntryKind::Dir { .. }) => {
-            Ok(!snapshot.list(path).await.map_err(explained)?.is_empty())
+            Ok(!snapshot.list(path).await.map_err(error_with_hint)?.is_empty())
         }
         Ok(_) => Ok(true),
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-        Err(error) => Err(explained(error)),
+        Err(error) => Err(error_with_hint(error)),
     }
 }
 

@@ -3,7 +3,7 @@
 use super::{obstacles::Obstacles, replica::Replica};
 use crate::{
     config::actions::StandbyConfig,
-    error::{AgentError, Result, explained},
+    error::{AgentError, Result, error_with_hint},
     job_context::{JobContext, Phase},
     restore::test_restore::blocking,
     sources,
@@ -73,7 +73,7 @@ pub(super) async fn preflight(
     warnings.extend(obstacles.unchecked.map(|finding| finding.why));
     if !force {
         // This fails if the connection string is invalid.
-        programs.is_silent(&section.primary).await?;
+        programs.is_unresponsive(&section.primary).await?;
     }
     if !replica.is_streaming {
         warnings.push("the standby is not streaming, so it may lack recent commits".into());
@@ -155,10 +155,10 @@ async fn refuse_live_primary(section: &StandbyConfig, programs: &Programs) -> Re
     let started = Instant::now();
     let reason = loop {
         let replica = Replica::query(section).await?;
-        let possible_reason = if programs.is_silent(&section.primary).await? {
+        let possible_reason = if programs.is_unresponsive(&section.primary).await? {
             // `primary` may be out of date, or may contain a mistake if the standby was built by hand.
             let is_sender_unresponsive = match &replica.sender {
-                Some(sender) => programs.is_silent(sender).await?,
+                Some(sender) => programs.is_unresponsive(sender).await?,
                 None => true,
             };
             tokio::time::sleep(POLL_INTERVAL).await;
@@ -169,7 +169,7 @@ async fn refuse_live_primary(section: &StandbyConfig, programs: &Programs) -> Re
         } else {
             let arguments = ["-XAtw", "--command=SHOW in_hot_standby", &login];
             match programs.run("psql", &arguments).await?.stdout.trim_ascii() {
-                b"on" => match programs.receivers(&section.primary).await?.trim_ascii() {
+                b"on" => match programs.count_wal_receivers(&section.primary).await?.trim_ascii() {
                     b"0" => return Ok(()),
                     b"1" => {
                         "`primary` in agent.toml is a standby of a running server, which may accept writes"
@@ -226,18 +226,18 @@ impl Programs {
             if !path.exists() {
                 return Err(not_built());
             }
-            let data = DataDir::open(&path).map_err(explained)?;
-            let version = data.read("PG_VERSION", VERSION_MAX).map_err(explained)?;
+            let data = DataDir::open(&path).map_err(error_with_hint)?;
+            let version = data.read("PG_VERSION", VERSION_MAX).map_err(error_with_hint)?;
             let major = version.and_then(|bytes| String::from_utf8_lossy(&bytes).trim().parse().ok());
             let owner = data.owner();
-            let dir = installed(major.ok_or_else(not_built)?, owner)?;
+            let dir = installed_programs_dir(major.ok_or_else(not_built)?, owner)?;
             Ok(Self { dir, owner })
         })
         .await
     }
 
     /// Whether no server responds at `connection`. A rejected login counts as a response.
-    async fn is_silent(&self, connection: &str) -> Result<bool> {
+    async fn is_unresponsive(&self, connection: &str) -> Result<bool> {
         // Connect without TLS, so that a certificate error is not mistaken for a missing response, and therefore also
         // without a password.
         let mut server =
@@ -258,7 +258,7 @@ impl Programs {
     }
 
     /// The number of a standby's connected WAL receivers, as text; empty if it cannot be queried.
-    async fn receivers(&self, connection: &str) -> Result<Vec<u8>> {
+    async fn count_wal_receivers(&self, connection: &str) -> Result<Vec<u8>> {
         let login = format!("--dbname=dbname=postgres {connection} replication=false");
         let query = "--command=SELECT count(*) FROM pg_catalog.pg_stat_wal_receiver";
         Ok(self.run("psql", &["-XAtw", query, &login]).await?.stdout)
@@ -278,7 +278,7 @@ impl Programs {
 }
 
 /// Returns the directory with the programs of a major version. Blocks.
-pub(super) fn installed(major: u32, owner: RunAs) -> Result<PathBuf> {
+pub(super) fn installed_programs_dir(major: u32, owner: RunAs) -> Result<PathBuf> {
     let dir = postgres::programs(major, owner);
     dir.filter(|dir| ["psql", "pg_isready"].iter().all(|name| dir.join(name).is_file()))
         .ok_or_else(|| {

@@ -60,7 +60,7 @@ pub(super) struct Replica {
 impl Replica {
     /// Queries the server. Fails if it does not respond, or does not run in the section's data directory.
     pub async fn query(section: &StandbyConfig) -> Result<Self> {
-        let result = tokio::time::timeout(TIMEOUT, Self::ask(section)).await;
+        let result = tokio::time::timeout(TIMEOUT, Self::query_without_timeout(section)).await;
         result.unwrap_or_else(|_| {
             Err(AgentError::Server {
                 action: ACTION,
@@ -70,7 +70,7 @@ impl Replica {
         })
     }
 
-    async fn ask(section: &StandbyConfig) -> Result<Self> {
+    async fn query_without_timeout(section: &StandbyConfig) -> Result<Self> {
         let settings = section.local().settings_with_password()?;
         let session = Session::open(&settings, &Arc::default()).await?;
         let row = session.last_row(ACTION, QUERY).await?;

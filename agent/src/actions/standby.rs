@@ -3,10 +3,10 @@
 use super::replica::{Replica, is_built};
 use crate::{
     config::actions::StandbyConfig,
-    error::{AgentError, Result, explained},
+    error::{AgentError, Result, error_with_hint},
     job_context::{JobContext, Phase},
     restore::{
-        job::{self, Opened, allowed, check_target, cluster, journal::journal},
+        job::{self, OpenSnapshot, allowed_targets, check_target, cluster, journal::journal},
         test_restore::blocking,
     },
     sources,
@@ -45,11 +45,11 @@ pub(super) async fn build(
         let (opened, backup) = open(context, section, &action.snapshot).await?;
         let request = request(context, section, action.timeline, &opened).await?;
         let restored = cluster::restore(context, &opened, &backup, request).await?;
-        if let Some(missing) = cluster::missing(&restored, &backup) {
+        if let Some(missing) = cluster::describe_incomplete(&restored, &backup) {
             let message = format!("the standby was not started: {missing}");
             return Err(Fault::new(ErrorKind::Corrupt, message).into());
         }
-        result.stats = Some(job::counts(&restored.report));
+        result.stats = Some(job::restore_stats(&restored.report));
         start(context, section, backup.manifest.version).await?;
         format!("the standby in {dir} streams from its primary")
     };
@@ -87,8 +87,8 @@ pub(super) async fn open(
     context: &JobContext,
     section: &StandbyConfig,
     snapshot: &[u8],
-) -> Result<(Opened, Backup)> {
-    check_target(&section.data_dir, &allowed(context))?;
+) -> Result<(OpenSnapshot, Backup)> {
+    check_target(&section.data_dir, &allowed_targets(context))?;
     let id = SnapshotId::try_from(snapshot).map_err(|error| AgentError::Invalid(error.to_string()))?;
     let opened = job::open(context, id).await?;
     let source = &opened.snapshot.root().clear.source;
@@ -98,7 +98,7 @@ pub(super) async fn open(
             section.source
         )));
     }
-    let backup = Backup::find(&opened.snapshot).await.map_err(explained)?;
+    let backup = Backup::find(&opened.snapshot).await.map_err(error_with_hint)?;
     let backup =
         backup.ok_or_else(|| AgentError::Invalid(format!("snapshot {id} is not a PostgreSQL backup")))?;
     Ok((opened, backup))
@@ -109,7 +109,7 @@ pub(super) async fn request(
     context: &JobContext,
     section: &StandbyConfig,
     timeline: u32,
-    opened: &Opened,
+    opened: &OpenSnapshot,
 ) -> Result<Request> {
     let recovery = Recovery {
         mode: RecoveryMode::Standby,
@@ -132,7 +132,7 @@ pub(super) async fn request(
         guards_tablespaces: true,
         accept_loss: false,
         checks_space: true,
-        allowed: Some(allowed(context)),
+        allowed: Some(allowed_targets(context)),
     })
 }
 
@@ -154,7 +154,7 @@ async fn start(context: &JobContext, section: &StandbyConfig, major: u32) -> Res
     let cancel = Arc::clone(&context.cancel);
     blocking(move || {
         let started = postgres::start(&start, |_| !cancel.load(Ordering::Relaxed));
-        started.map(drop).map_err(explained)
+        started.map(drop).map_err(error_with_hint)
     })
     .await
 }

@@ -263,7 +263,7 @@ pub(crate) fn standby<'c>(config: &'c Config, name: &str, drill: Option<&str>) -
 }
 
 /// Returns the scratch directory and the plan's name, which together determine a drill's directory.
-pub(crate) fn drill_place(config: &Config, plan: &str) -> Result<(PathBuf, Name)> {
+pub(crate) fn drill_location(config: &Config, plan: &str) -> Result<(PathBuf, Name)> {
     let scratch = config.scratch.clone().ok_or_else(|| {
         AgentError::NotAllowed(
             "a drill needs a scratch directory; set `scratch` in agent.toml and reload the agent".into(),

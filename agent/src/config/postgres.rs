@@ -17,9 +17,9 @@ use tokio_postgres::config::Host;
 use zeroize::Zeroizing;
 
 /// The default directory of the server's socket.
-const SOCKET_DIR: &str = "/var/run/postgresql";
+const DEFAULT_SOCKET_DIR: &str = "/var/run/postgresql";
 /// The default role and database, which exist in every cluster.
-const DEFAULT: &str = "postgres";
+const DEFAULT_ROLE_AND_DATABASE: &str = "postgres";
 /// The default timeout for connecting to the server.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a password file.
@@ -52,7 +52,7 @@ pub struct ClusterConfig {
 
 /// The allowed spool sizes. A spool is only useful with space for a few segments, and a size above the maximum is
 /// surely a mistake.
-const SPOOL: std::ops::RangeInclusive<u64> = 32 << 20..=4 << 40;
+const SPOOL_SIZE_RANGE: std::ops::RangeInclusive<u64> = 32 << 20..=4 << 40;
 
 impl ClusterConfig {
     /// Parses the connection settings and fills in the defaults. The password is not included.
@@ -83,13 +83,13 @@ impl ClusterConfig {
             );
         }
         if settings.get_hosts().is_empty() && settings.get_hostaddrs().is_empty() {
-            settings.host_path(SOCKET_DIR);
+            settings.host_path(DEFAULT_SOCKET_DIR);
         }
         if settings.get_user().is_none() {
-            settings.user(DEFAULT);
+            settings.user(DEFAULT_ROLE_AND_DATABASE);
         }
         if settings.get_dbname().is_none() {
-            settings.dbname(DEFAULT);
+            settings.dbname(DEFAULT_ROLE_AND_DATABASE);
         }
         if settings.get_connect_timeout().is_none() {
             settings.connect_timeout(CONNECT_TIMEOUT);
@@ -104,7 +104,7 @@ impl ClusterConfig {
     /// If the size is out of range.
     pub fn check_spool(&self) -> std::result::Result<(), String> {
         match self.spool {
-            Some(Size(bytes)) if !SPOOL.contains(&bytes) => Err(format!(
+            Some(Size(bytes)) if !SPOOL_SIZE_RANGE.contains(&bytes) => Err(format!(
                 "spool size of {bytes} bytes: it must be 32MiB to 4TiB; omit it to disable the spool"
             )),
             _ => Ok(()),
@@ -118,7 +118,7 @@ impl ClusterConfig {
     pub fn settings_with_password(&self) -> Result<tokio_postgres::Config> {
         let mut settings = self.settings().map_err(AgentError::Invalid)?;
         if let Some(path) = &self.password_file {
-            settings.password(password(path)?.as_slice());
+            settings.password(read_password(path)?.as_slice());
         }
         Ok(settings)
     }
@@ -133,7 +133,7 @@ fn is_this_host(host: &Host) -> bool {
     }
 }
 
-fn password(path: &Path) -> Result<Zeroizing<Vec<u8>>> {
+fn read_password(path: &Path) -> Result<Zeroizing<Vec<u8>>> {
     let bytes = Zeroizing::new(holdfast_net::durable::read(path, PASSWORD_MAX)?);
     let mut password = match text::decode(&bytes) {
         Ok(text) => Zeroizing::new(text.into_owned().into_bytes()),
@@ -209,7 +209,7 @@ pub fn cluster_of<'c>(
             .map(|(_, section)| section)
             .ok_or_else(|| not_a_member(source));
     }
-    let section = cluster(config, name)?;
+    let section = section_named(config, name)?;
     match &section.source {
         Some(other) if other != source => Err(AgentError::NotAllowed(format!(
             "[postgres.{name}] in agent.toml on this host is assigned to source {other}, not to {source}"
@@ -231,7 +231,7 @@ pub fn not_a_member(source: &SourceRef) -> AgentError {
 ///
 /// # Errors
 /// `NotAllowed`, with the lines that would allow the cluster; `Invalid` if `name` is not a valid name.
-pub fn cluster<'c>(config: &'c Config, name: &str) -> Result<&'c ClusterConfig> {
+pub fn section_named<'c>(config: &'c Config, name: &str) -> Result<&'c ClusterConfig> {
     let name: Name = name
         .parse()
         .map_err(|error: holdfast_core::NameError| AgentError::Invalid(error.to_string()))?;
@@ -243,7 +243,7 @@ pub fn cluster<'c>(config: &'c Config, name: &str) -> Result<&'c ClusterConfig> 
         };
         AgentError::NotAllowed(format!(
             "the PostgreSQL cluster {name} is not allowed on this host; add these lines to agent.toml, with its data directory \
-             in `allow`, and reload the agent:\n[postgres.{key}]\nconnection = \"host={SOCKET_DIR} user={DEFAULT}\""
+             in `allow`, and reload the agent:\n[postgres.{key}]\nconnection = \"host={DEFAULT_SOCKET_DIR} user={DEFAULT_ROLE_AND_DATABASE}\""
         ))
     })
 }
@@ -262,9 +262,9 @@ mod tests {
     }
 
     #[test]
-    fn the_usual_socket_is_the_default() {
+    fn connection_defaults_to_the_standard_socket() {
         let settings = settings("").unwrap();
-        assert_eq!(settings.get_hosts(), [Host::Unix(SOCKET_DIR.into())]);
+        assert_eq!(settings.get_hosts(), [Host::Unix(DEFAULT_SOCKET_DIR.into())]);
         assert_eq!(
             (settings.get_user(), settings.get_dbname()),
             (Some("postgres"), Some("postgres"))
@@ -272,7 +272,7 @@ mod tests {
     }
 
     #[test]
-    fn only_servers_of_this_host_are_reached() {
+    fn only_local_servers_are_accepted() {
         for local in [
             "host=/tmp/x",
             "host=localhost",
@@ -294,7 +294,7 @@ mod tests {
     }
 
     #[test]
-    fn secrets_and_mistakes_are_refused_without_repeating_them() {
+    fn invalid_connections_are_rejected_without_leaking_secrets() {
         let error = settings("host=/tmp password=hunter2").unwrap_err();
         assert!(
             error.contains("password_file") && !error.contains("hunter2"),
@@ -309,7 +309,7 @@ mod tests {
     }
 
     #[test]
-    fn a_section_serves_the_source_that_it_names_and_no_other() {
+    fn an_assigned_section_serves_only_its_source() {
         let this_agent: Name = "db2".parse().unwrap();
         let find = |config: &Config, source: &str| {
             section_of(config, &this_agent, &source.parse().unwrap()).map(|(name, _)| name.to_string())
@@ -339,6 +339,6 @@ mod tests {
     fn a_password_is_the_content_of_its_file() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), "s3cret pass\r\n").unwrap();
-        assert_eq!(password(file.path()).unwrap().as_slice(), b"s3cret pass");
+        assert_eq!(read_password(file.path()).unwrap().as_slice(), b"s3cret pass");
     }
 }

@@ -3,15 +3,15 @@
 use parking_lot::Mutex;
 
 /// Maximum total capacity of the pooled buffers, in bytes.
-const KEPT_MAX: usize = 8 << 20;
+const POOLED_BYTES_MAX: usize = 8 << 20;
 
 /// The buffers of stored pieces, available for reuse.
 #[derive(Default)]
-pub(super) struct Buffers {
+pub(super) struct BufferPool {
     free: Mutex<Vec<Vec<u8>>>,
 }
 
-impl Buffers {
+impl BufferPool {
     /// Returns an empty buffer with a capacity of at least `len` bytes.
     pub fn take(&self, len: usize) -> Vec<u8> {
         let mut free = self.free.lock();
@@ -22,11 +22,11 @@ impl Buffers {
     }
 
     /// Returns a buffer to the pool, or drops it if the pool is full.
-    pub fn give(&self, mut buffer: Vec<u8>) {
+    pub fn recycle(&self, mut buffer: Vec<u8>) {
         buffer.clear();
         let mut free = self.free.lock();
         let pooled: usize = free.iter().map(Vec::capacity).sum();
-        if pooled + buffer.capacity() <= KEPT_MAX {
+        if pooled + buffer.capacity() <= POOLED_BYTES_MAX {
             free.push(buffer);
         }
     }
@@ -37,17 +37,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_buffer_comes_back_empty_and_large_enough() {
-        let buffers = Buffers::default();
+    fn reused_buffers_are_empty_and_large_enough() {
+        let buffers = BufferPool::default();
         let mut buffer = buffers.take(1000);
         buffer.extend_from_slice(&[1; 1000]);
         let address = buffer.as_ptr();
-        buffers.give(buffer);
+        buffers.recycle(buffer);
         let larger = buffers.take(2000);
         assert!(larger.as_ptr() != address, "too small");
         let reused = buffers.take(500);
         assert!(reused.as_ptr() == address && reused.is_empty());
-        buffers.give(Vec::with_capacity(KEPT_MAX + 1));
+        buffers.recycle(Vec::with_capacity(POOLED_BYTES_MAX + 1));
         assert!(buffers.free.lock().is_empty(), "too large to keep");
     }
 }

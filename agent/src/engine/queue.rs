@@ -3,7 +3,7 @@
 
 use super::{
     content::{piece::Piece, stream::StreamProducer},
-    inspect::leased_files::{Leased, LeasedFiles},
+    inspect::leased_files::{LeasedFile, LeasedFiles},
     walk::{directory::Directory, section::Section},
 };
 use holdfast_core::limits::CHUNK_BYTES_QUEUED;
@@ -11,17 +11,17 @@ use parking_lot::{Condvar, Mutex};
 use std::{collections::VecDeque, sync::Arc};
 
 /// A unit of work.
-pub(super) enum Task {
+pub(crate) enum Task {
     /// List the directory at an index of a section. The last field is its device number.
     List(Arc<Section>, u32, u64),
     /// Start the next section of a large directory.
-    Next(Arc<Directory>),
+    NextSection(Arc<Directory>),
     /// Read the small files at these indexes of a section.
-    Small(Arc<Section>, Vec<u32>),
+    ReadSmall(Arc<Section>, Vec<u32>),
     /// Read one large file of a section.
-    Large(Arc<Section>, u32),
+    ReadLarge(Arc<Section>, u32),
     /// Retry a file that was leased to a client of a file server.
-    Leased(Leased),
+    Leased(LeasedFile),
     /// Store a piece of a large file.
     Piece(Piece),
     /// Read streams, which become trees in addition to those of the top section.
@@ -72,7 +72,7 @@ impl Queue {
     }
 
     /// Holds a leased file until its retry is due. Returns it instead if too many are waiting.
-    pub fn keep_leased(&self, file: Leased) -> Option<Leased> {
+    pub fn defer_leased(&self, file: LeasedFile) -> Option<LeasedFile> {
         self.state.lock().leased.add(file)
     }
 
@@ -94,7 +94,7 @@ impl Queue {
                 state.active += 1;
                 return Some(task);
             }
-            if let Some(next) = state.leased.next_at() {
+            if let Some(next) = state.leased.next_retry_at() {
                 self.changed.wait_until(&mut state, next);
                 continue;
             }

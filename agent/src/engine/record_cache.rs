@@ -18,7 +18,7 @@ use std::{
 /// The file header. A file with a different header is treated as empty.
 const MAGIC: &[u8; 8] = b"HFCACHE\x01";
 /// The size of a record's header, which holds its length and its ID.
-const HEAD_LEN: usize = 4 + ChunkId::LEN;
+const RECORD_HEADER_LEN: usize = 4 + ChunkId::LEN;
 /// The number of bytes that are buffered before a write.
 const WRITE_BUFFER: usize = 256 * 1024;
 /// Maximum size of a record. The largest records are node blobs.
@@ -27,7 +27,7 @@ const RECORD_MAX: u32 = 4 << 20;
 /// not cached.
 const RECORDS_MAX: usize = (1 << 20) / 8 * 7;
 /// The file is compacted when it is more than this many times as large as its used records.
-const WASTE_MAX: u64 = 3;
+const COMPACTION_RATIO: u64 = 3;
 
 /// Which records survive when the file is compacted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -40,7 +40,7 @@ pub enum Keep {
 
 /// The location of a record's content in the file.
 #[derive(Clone, Copy)]
-struct Place {
+struct RecordLocation {
     offset: u64,
     len: u32,
     used: bool,
@@ -48,7 +48,7 @@ struct Place {
 
 struct State {
     /// Keyed by the first 8 bytes of the ID, which halves the memory. The full ID is in the file.
-    places: HashMap<u64, Place>,
+    index: HashMap<u64, RecordLocation>,
     end: u64,
     buffer: Vec<u8>,
     /// No more records are added, because the file could not be opened or cannot grow.
@@ -77,7 +77,7 @@ impl RecordCache {
             }
         };
         let state = State {
-            places: index,
+            index,
             end: end.max(MAGIC.len() as u64),
             buffer: Vec::new(),
             is_closed: file.is_none(),
@@ -95,7 +95,7 @@ impl RecordCache {
     pub fn get(&self, id: &ChunkId) -> Option<Vec<u8>> {
         let mut state = self.state.lock();
         let flushed = state.end - state.buffer.len() as u64;
-        let location = state.places.get_mut(&short(id))?;
+        let location = state.index.get_mut(&index_key(id))?;
         location.used = true;
         let location = *location;
         let mut record = vec![0; ChunkId::LEN + location.len as usize];
@@ -116,7 +116,7 @@ impl RecordCache {
     /// Marks a record as used. Returns whether it is cached.
     pub fn touch(&self, id: &ChunkId) -> bool {
         let mut state = self.state.lock();
-        let location = state.places.get_mut(&short(id));
+        let location = state.index.get_mut(&index_key(id));
         location.map(|location| location.used = true).is_some()
     }
 
@@ -124,36 +124,37 @@ impl RecordCache {
     pub fn put(&self, id: &ChunkId, parts: &[&[u8]]) {
         let mut state = self.state.lock();
         let len: usize = parts.iter().map(|part| part.len()).sum();
-        if let Some(location) = state.places.get_mut(&short(id)) {
+        if let Some(location) = state.index.get_mut(&index_key(id)) {
             location.used = true;
             return;
         }
-        let is_full = state.end + (HEAD_LEN + len) as u64 > self.max || state.places.len() >= RECORDS_MAX;
+        let is_full =
+            state.end + (RECORD_HEADER_LEN + len) as u64 > self.max || state.index.len() >= RECORDS_MAX;
         if is_full || state.is_closed || len > RECORD_MAX as usize {
             return;
         }
         state.buffer.extend_from_slice(&(len as u32).to_le_bytes());
         state.buffer.extend_from_slice(id.as_bytes());
         parts.iter().for_each(|part| state.buffer.extend_from_slice(part));
-        let location = Place {
-            offset: state.end + HEAD_LEN as u64,
+        let location = RecordLocation {
+            offset: state.end + RECORD_HEADER_LEN as u64,
             len: len as u32,
             used: true,
         };
-        state.end += (HEAD_LEN + len) as u64;
-        state.places.insert(short(id), location);
+        state.end += (RECORD_HEADER_LEN + len) as u64;
+        state.index.insert(index_key(id), location);
         if state.buffer.len() >= WRITE_BUFFER {
-            self.write_out(&mut state);
+            self.flush_buffer(&mut state);
         }
     }
 
     /// Writes the buffered records. On failure they are discarded, and no more records are added.
-    fn write_out(&self, state: &mut State) {
+    fn flush_buffer(&self, state: &mut State) {
         let Some(file) = &self.file else { return };
         let offset = state.end - state.buffer.len() as u64;
         if let Err(error) = file.write_all_at(&state.buffer, offset) {
             warn(&self.path, &error);
-            state.places.retain(|_, location| location.offset < offset);
+            state.index.retain(|_, location| location.offset < offset);
             state.end = offset;
             state.is_closed = true;
             // Errors are ignored, because the next run would also truncate the file.
@@ -166,11 +167,11 @@ impl RecordCache {
     /// cut, so nothing is synced.
     pub fn finish(&self) {
         let mut state = self.state.lock();
-        self.write_out(&mut state);
-        if let (Some(file), Some(kept)) = (&self.file, self.worth_keeping(&state)) {
+        self.flush_buffer(&mut state);
+        if let (Some(file), Some(kept)) = (&self.file, self.compaction_survivors(&state)) {
             let new_path = self.path.with_extension("new");
             if let Err(error) =
-                write_anew(file, &kept, &new_path).and_then(|()| replace(&new_path, &self.path))
+                write_compacted(file, &kept, &new_path).and_then(|()| replace(&new_path, &self.path))
             {
                 warn(&self.path, &error);
                 let _ = std::fs::remove_file(&new_path);
@@ -179,15 +180,15 @@ impl RecordCache {
     }
 
     /// Returns the records that a compaction keeps, in file order, or `None` if no compaction is needed.
-    fn worth_keeping(&self, state: &State) -> Option<Vec<Place>> {
-        let mut locations: Vec<Place> = state.places.values().copied().collect();
+    fn compaction_survivors(&self, state: &State) -> Option<Vec<RecordLocation>> {
+        let mut locations: Vec<RecordLocation> = state.index.values().copied().collect();
         let used_bytes: u64 = locations
             .iter()
             .filter(|p| p.used)
             .map(|p| u64::from(p.len))
             .sum();
         let mut budget = match self.keep {
-            Keep::Used if state.end <= used_bytes.saturating_mul(WASTE_MAX) + WRITE_BUFFER as u64 => {
+            Keep::Used if state.end <= used_bytes.saturating_mul(COMPACTION_RATIO) + WRITE_BUFFER as u64 => {
                 return None;
             }
             Keep::Used => 0,
@@ -213,7 +214,7 @@ fn warn(path: &Path, error: &io::Error) {
 }
 
 /// Opens the file. Returns it, its record index and the end of its last record, which is 0 for a new file.
-fn open_file(path: &Path, max: u64) -> io::Result<(File, HashMap<u64, Place>, u64)> {
+fn open_file(path: &Path, max: u64) -> io::Result<(File, HashMap<u64, RecordLocation>, u64)> {
     let file = OpenOptions::new()
         .read(true)
         .write(true)
@@ -235,7 +236,7 @@ fn open_file(path: &Path, max: u64) -> io::Result<(File, HashMap<u64, Place>, u6
 }
 
 /// Copies the `kept` records into a new file at `path`.
-fn write_anew(file: &File, kept: &[Place], path: &Path) -> io::Result<()> {
+fn write_compacted(file: &File, kept: &[RecordLocation], path: &Path) -> io::Result<()> {
     let mut new_file = OpenOptions::new()
         .write(true)
         .create(true)
@@ -245,14 +246,14 @@ fn write_anew(file: &File, kept: &[Place], path: &Path) -> io::Result<()> {
     new_file.write_all(MAGIC)?;
     let mut record = Vec::new();
     for location in kept {
-        record.resize(HEAD_LEN + location.len as usize, 0);
-        file.read_exact_at(&mut record, location.offset - HEAD_LEN as u64)?;
+        record.resize(RECORD_HEADER_LEN + location.len as usize, 0);
+        file.read_exact_at(&mut record, location.offset - RECORD_HEADER_LEN as u64)?;
         new_file.write_all(&record)?;
     }
     Ok(())
 }
 
-fn short(id: &ChunkId) -> u64 {
+fn index_key(id: &ChunkId) -> u64 {
     let [a, b, c, d, e, f, g, h, ..] = *id.as_bytes();
     u64::from_le_bytes([a, b, c, d, e, f, g, h])
 }
@@ -267,28 +268,28 @@ fn replace(from: &Path, to: &Path) -> io::Result<()> {
 
 /// Indexes the records up to the first invalid one, and returns the offset at which they end. The offset is 0 if the
 /// file header does not match.
-fn scan(file: &File, len: u64) -> (HashMap<u64, Place>, u64) {
+fn scan(file: &File, len: u64) -> (HashMap<u64, RecordLocation>, u64) {
     let mut index = HashMap::new();
     let mut magic = [0; MAGIC.len()];
     if file.read_exact_at(&mut magic, 0).is_err() || &magic != MAGIC {
         return (index, 0);
     }
     let mut position = MAGIC.len() as u64;
-    let mut header = [0; HEAD_LEN];
-    while position + HEAD_LEN as u64 <= len && file.read_exact_at(&mut header, position).is_ok() {
+    let mut header = [0; RECORD_HEADER_LEN];
+    while position + RECORD_HEADER_LEN as u64 <= len && file.read_exact_at(&mut header, position).is_ok() {
         let [a, b, c, d, id @ ..] = header;
         let record_len = u32::from_le_bytes([a, b, c, d]);
-        let offset = position + HEAD_LEN as u64;
+        let offset = position + RECORD_HEADER_LEN as u64;
         let is_torn = record_len > RECORD_MAX || offset + u64::from(record_len) > len;
         if is_torn || index.len() >= RECORDS_MAX {
             break;
         }
-        let location = Place {
+        let location = RecordLocation {
             offset,
             len: record_len,
             used: false,
         };
-        index.insert(short(&ChunkId(id)), location);
+        index.insert(index_key(&ChunkId(id)), location);
         position = offset + u64::from(record_len);
     }
     (index, position)
@@ -311,7 +312,7 @@ mod tests {
         cache.put(&id, &[&content[..2], &content[2..]]);
     }
 
-    fn holds(cache: &RecordCache, n: u32) -> bool {
+    fn is_cached(cache: &RecordCache, n: u32) -> bool {
         let (id, content) = record(n);
         let found = cache.get(&id);
         assert!(found.as_ref().is_none_or(|found| *found == content));
@@ -319,23 +320,23 @@ mod tests {
     }
 
     #[test]
-    fn what_was_put_in_is_there_after_reopening_and_a_torn_end_is_cut() {
+    fn records_survive_reopening_and_a_torn_end_is_truncated() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("nodes");
         let cache = RecordCache::open(&path, Keep::Used, 1 << 30);
         (0..3000).for_each(|n| put(&cache, n));
-        assert!(holds(&cache, 2999), "still in the buffer");
+        assert!(is_cached(&cache, 2999), "still in the buffer");
         cache.finish();
         drop(cache);
         let file = OpenOptions::new().append(true).open(&path).unwrap();
         (&file).write_all(&[9, 9, 0, 0, 1, 2, 3]).unwrap();
         let cache = RecordCache::open(&path, Keep::Used, 1 << 30);
-        assert!((0..3000).all(|n| holds(&cache, n)));
-        assert!(!holds(&cache, 3000));
+        assert!((0..3000).all(|n| is_cached(&cache, n)));
+        assert!(!is_cached(&cache, 3000));
     }
 
     #[test]
-    fn what_is_no_longer_used_is_dropped() {
+    fn unused_records_are_dropped() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("nodes");
         let cache = RecordCache::open(&path, Keep::Used, 1 << 30);
@@ -347,11 +348,11 @@ mod tests {
         cache.finish();
         assert!(std::fs::metadata(&path).unwrap().len() < before / 20);
         let cache = RecordCache::open(&path, Keep::Used, 1 << 30);
-        assert!(holds(&cache, 7) && !holds(&cache, 8));
+        assert!(is_cached(&cache, 7) && !is_cached(&cache, 8));
     }
 
     #[test]
-    fn a_full_cache_keeps_what_was_used_and_the_newest() {
+    fn full_cache_keeps_used_and_newest_records() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("signatures");
         let max = 2 << 20;
@@ -361,27 +362,27 @@ mod tests {
         let len = std::fs::metadata(&path).unwrap().len();
         assert!(len <= max, "{len}");
         let cache = RecordCache::open(&path, Keep::Newest, max);
-        assert!(holds(&cache, 3));
-        let last = (0..10_000).rfind(|n| cache.state.lock().places.contains_key(&short(&record(*n).0)));
+        assert!(is_cached(&cache, 3));
+        let last = (0..10_000).rfind(|n| cache.state.lock().index.contains_key(&index_key(&record(*n).0)));
         cache.finish();
         let cache = RecordCache::open(&path, Keep::Newest, max);
-        assert!(holds(&cache, 3) && holds(&cache, last.unwrap()));
+        assert!(is_cached(&cache, 3) && is_cached(&cache, last.unwrap()));
         assert!(std::fs::metadata(&path).unwrap().len() < max * 2 / 3);
     }
 
     #[test]
-    fn a_file_of_another_kind_is_as_if_it_were_empty() {
+    fn file_with_an_unknown_header_counts_as_empty() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("nodes");
         std::fs::write(&path, b"HFB1 something of an older version").unwrap();
         let cache = RecordCache::open(&path, Keep::Used, 1 << 20);
         put(&cache, 1);
         cache.finish();
-        assert!(holds(&RecordCache::open(&path, Keep::Used, 1 << 20), 1));
+        assert!(is_cached(&RecordCache::open(&path, Keep::Used, 1 << 20), 1));
     }
 
     #[test]
-    fn on_a_full_disk_what_was_there_is_kept_and_nothing_fails() {
+    fn full_disk_keeps_existing_records_and_causes_no_error() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("nodes");
         let cache = RecordCache::open(&path, Keep::Used, 1 << 30);
@@ -391,14 +392,14 @@ mod tests {
         let mut cache = RecordCache::open(&path, Keep::Used, 1 << 30);
         cache.file = Some(File::open(&path).unwrap());
         (3000..9000).for_each(|n| put(&cache, n));
-        assert!(holds(&cache, 2999) && !holds(&cache, 3000) && !holds(&cache, 8999));
+        assert!(is_cached(&cache, 2999) && !is_cached(&cache, 3000) && !is_cached(&cache, 8999));
         assert!(!cache.touch(&record(3000).0));
         cache.finish();
         let cache = RecordCache::open(&path, Keep::Used, 1 << 30);
-        assert!(holds(&cache, 2999) && !holds(&cache, 3000));
+        assert!(is_cached(&cache, 2999) && !is_cached(&cache, 3000));
         let unopenable = RecordCache::open(&dir.path().join("no/nodes"), Keep::Newest, 1 << 30);
         put(&unopenable, 1);
         unopenable.finish();
-        assert!(!holds(&unopenable, 1));
+        assert!(!is_cached(&unopenable, 1));
     }
 }

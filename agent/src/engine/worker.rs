@@ -5,21 +5,21 @@ use super::{
     Shared,
     content::{
         density::Method,
-        reader::{REREADS, is_changed, read_large},
+        reader::{REREADS_MAX, is_changed, read_large},
         store_chunk::Sink,
         stream::StreamWriter,
     },
     inspect::{
-        attributes::{Found, Handle},
-        settled_stat::Look,
+        attributes::{FileAttributes, Handle},
+        settled_stat::SettledStat,
     },
     queue::Task,
     stats::add,
-    walk::{classify::entry_read, directory::Directory, section::Section},
+    walk::{classify::entry_after_read, directory::Directory, section::Section},
 };
 use crate::{
     error::Result,
-    selection::{Rules, postgres::pages::Checked},
+    selection::{Rules, postgres::pages::ChecksumResult},
 };
 use holdfast_core::limits;
 use holdfast_repo::{ChunkRef, Content, Entry, EntryKind};
@@ -45,9 +45,9 @@ pub(super) fn run(shared: &Shared) {
     while let Some(task) = shared.queue.take() {
         let result = shared.check_cancelled().and_then(|()| match task {
             Task::List(section, index, dev) => Directory::list(shared, &mut sink, &section, index, dev),
-            Task::Next(directory) => directory.next(shared, &mut sink),
-            Task::Small(section, indexes) => read_small(shared, &mut sink, &section, &indexes),
-            Task::Large(section, index) => read_large(shared, &mut sink, &section, index, None),
+            Task::NextSection(directory) => directory.start_next_section(shared, &mut sink),
+            Task::ReadSmall(section, indexes) => read_small(shared, &mut sink, &section, &indexes),
+            Task::ReadLarge(section, index) => read_large(shared, &mut sink, &section, index, None),
             Task::Leased(file) => read_large(shared, &mut sink, &file.section, file.index, Some(file.since)),
             Task::Piece(piece) => piece.store(shared, &mut sink),
             Task::Streams(top, producer) => producer(&mut StreamWriter {
@@ -64,18 +64,18 @@ pub(super) fn run(shared: &Shared) {
 }
 
 /// A small file that was read: its entry without content, and the range of its bytes in the arena.
-struct ReadFile {
+struct SmallFile {
     index: u32,
     entry: Entry,
     bytes: Range<usize>,
 }
 
 /// The result of the final attempt to read a small file.
-struct Stable {
+struct ReadAttempt {
     entry: Entry,
     bytes: Range<usize>,
     stat: Stat,
-    found: Found,
+    attributes: FileAttributes,
     /// The problems found in the file's content.
     problems: Vec<String>,
 }
@@ -98,7 +98,9 @@ fn read_small(shared: &Shared, sink: &mut Sink, section: &Arc<Section>, indexes:
                     add(&shared.stats.files_vanished, 1);
                 } else if let Some(listed) = section.entry(*index) {
                     let path = section.directory.path().join(OsStr::from_bytes(&listed.name));
-                    section.directory.report(shared, &path, &error.to_string());
+                    section
+                        .directory
+                        .report_omitted(shared, &path, &error.to_string());
                 }
                 section.fill(*index, None);
             }
@@ -148,18 +150,18 @@ fn read_one(
     (dir, dir_path): (&OwnedFd, &Path),
     index: u32,
     arena: &mut Vec<u8>,
-) -> Option<ReadFile> {
+) -> Option<SmallFile> {
     let directory = &section.directory;
     let listed = section.entry(index)?;
     let path = dir_path.join(OsStr::from_bytes(&listed.name));
     let rules = &shared.settings.selection.roots[directory.root].rules;
     match read_until_stable(shared, dir, &listed, arena, rules, &path) {
         Ok(Some(attempt)) => {
-            let Stable {
+            let ReadAttempt {
                 entry,
                 bytes,
                 stat,
-                found: attributes,
+                attributes,
                 problems,
             } = attempt;
             if entry.changed_while_read {
@@ -167,10 +169,10 @@ fn read_one(
             }
             (shared.density).examine(Method::of_file(rules, &listed.name), &arena[bytes.clone()]);
             for problem in problems {
-                directory.report_flaw(shared, &path, &problem);
+                directory.report_problem(shared, &path, &problem);
             }
-            let entry = directory.with_found(shared, &path, entry, &stat, attributes);
-            Some(ReadFile { index, entry, bytes })
+            let entry = directory.add_attributes(shared, &path, entry, &stat, attributes);
+            Some(SmallFile { index, entry, bytes })
         }
         Ok(None) => {
             add(&shared.stats.files_vanished, 1);
@@ -179,11 +181,11 @@ fn read_one(
         }
         // The file is leased to a client of a file server.
         Err(rustix::io::Errno::AGAIN) => {
-            section.hand_out_alone(shared, index);
+            section.requeue_file(shared, index);
             None
         }
         Err(error) => {
-            directory.report(shared, &path, &error.to_string());
+            directory.report_omitted(shared, &path, &error.to_string());
             section.fill(index, None);
             None
         }
@@ -199,7 +201,7 @@ fn read_until_stable(
     arena: &mut Vec<u8>,
     rules: &Rules,
     path: &Path,
-) -> rustix::io::Result<Option<Stable>> {
+) -> rustix::io::Result<Option<ReadAttempt>> {
     let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC | OFlags::NONBLOCK;
     let open = |flags| rustix::fs::openat(dir, listed.name.as_slice(), flags, Mode::empty());
     let fd = match shared.access_times.open(listed.uid, flags, open) {
@@ -208,22 +210,22 @@ fn read_until_stable(
         Err(error) => return Err(error),
     };
     let (start, is_live) = (arena.len(), rules.is_live());
-    for attempt in 0..=REREADS {
+    for attempt in 0..=REREADS_MAX {
         arena.truncate(start);
-        let Look {
+        let SettledStat {
             stat: before,
             is_settled,
         } = if is_live {
-            Look::at_once(&fd)?
+            SettledStat::without_waiting(&fd)?
         } else {
-            Look::at(&fd)?
+            SettledStat::wait_for(&fd)?
         };
         if !FileType::from_raw_mode(before.st_mode).is_file() {
             return Ok(None);
         }
-        let read = read_whole(&fd, before.st_size as usize, arena)?;
-        shared.pay_for_reading(read);
-        let mut checksums = Checked::default();
+        let read = read_contents(&fd, before.st_size as usize, arena)?;
+        shared.throttle_read(read);
+        let mut checksums = ChecksumResult::default();
         if is_live {
             // Data that was appended during the read may be a partial page.
             arena.truncate(arena.len().min(start + before.st_size as usize));
@@ -231,23 +233,23 @@ fn read_until_stable(
                 relation.check(&fd, 0, &mut arena[start..], &mut checksums)?;
             }
         }
-        let attributes = Found::read(shared, Handle::Open(fd.as_fd()), false);
+        let attributes = FileAttributes::read(shared, Handle::Open(fd.as_fd()), false);
         let after = rustix::fs::fstat(&fd)?;
         let changed =
             !is_settled || is_changed(&before, &after) || read as i64 != before.st_size || checksums.is_torn;
-        if !changed || is_live || attempt == REREADS {
+        if !changed || is_live || attempt == REREADS_MAX {
             let kind = listed.kind.clone();
-            return Ok(Some(Stable {
-                entry: entry_read(
+            return Ok(Some(ReadAttempt {
+                entry: entry_after_read(
                     listed.name.clone(),
                     &before,
                     kind,
                     changed && !is_live,
-                    (changed && is_live) || shared.flushed.may_hide_changes(&before),
+                    (changed && is_live) || shared.sync_point.may_hide_changes(&before),
                 ),
                 bytes: start..arena.len(),
                 stat: before,
-                found: attributes,
+                attributes,
                 problems: checksums.problems,
             }));
         }
@@ -257,7 +259,7 @@ fn read_until_stable(
 
 /// Reads a file from its start, up to the maximum chunk size. A file that has grown beyond that is stored truncated and
 /// marked as changed.
-fn read_whole(fd: &OwnedFd, size: usize, arena: &mut Vec<u8>) -> rustix::io::Result<usize> {
+fn read_contents(fd: &OwnedFd, size: usize, arena: &mut Vec<u8>) -> rustix::io::Result<usize> {
     let start = arena.len();
     arena.reserve(size.min(limits::CHUNK_MAX) + 1);
     loop {

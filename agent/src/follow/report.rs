@@ -60,7 +60,7 @@ pub(crate) struct Status {
     durable: Option<StreamRange>,
     is_synchronous: bool,
     /// The last state that was reported, and the time at which it began.
-    shown: (&'static str, UnixMillis),
+    reported_state: (&'static str, UnixMillis),
 }
 
 impl Status {
@@ -124,8 +124,8 @@ impl Status {
             FollowerState::Standby => "standby",
             FollowerState::Failed => "failed",
         };
-        if self.shown.0 != state {
-            self.shown = (state, now);
+        if self.reported_state.0 != state {
+            self.reported_state = (state, now);
         }
         // A run that is still starting may already know more than the failed one.
         let warnings = if current.warnings.is_empty() {
@@ -135,7 +135,7 @@ impl Status {
         };
         v1::FollowerReport {
             state: state.into(),
-            state_since: self.shown.1,
+            state_since: self.reported_state.1,
             lag_bytes: shown.lag_bytes.saturating_add(writer.lag_bytes),
             durable_at: self.durable.map_or(0, |range| range.last_time),
             stream: self.durable.map_or(0, |range| range.stream.0),

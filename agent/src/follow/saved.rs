@@ -15,7 +15,7 @@ const GAPS_MAX: usize = 32;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Saved {
+pub(crate) struct SavedReport {
     /// The journal generation to which the other fields apply.
     pub generation: u64,
     pub gaps: Vec<Gap>,
@@ -24,7 +24,7 @@ pub(crate) struct Saved {
     pub system_id: u64,
 }
 
-impl Saved {
+impl SavedReport {
     /// Adds a gap. A gap that a retry reports again replaces the earlier report.
     pub(super) fn add_gap(&mut self, gap: Gap) {
         let reason = shortened(&gap.reason);
@@ -38,7 +38,7 @@ impl Saved {
 /// A [`SavedReport`] and the file in which it is stored.
 pub(crate) struct SavedFile {
     path: PathBuf,
-    saved: Mutex<Saved>,
+    saved: Mutex<SavedReport>,
     /// Held while the file is written, so that reports do not wait for the disk.
     writing: Mutex<()>,
 }
@@ -55,7 +55,7 @@ impl SavedFile {
         }
     }
 
-    pub(super) fn get(&self) -> Saved {
+    pub(super) fn get(&self) -> SavedReport {
         self.saved.lock().clone()
     }
 
@@ -64,9 +64,9 @@ impl SavedFile {
         let is_new = self.saved.lock().generation != generation;
         if is_new {
             self.update(|saved| {
-                *saved = Saved {
+                *saved = SavedReport {
                     generation,
-                    ..Saved::default()
+                    ..SavedReport::default()
                 };
             });
         }
@@ -75,11 +75,11 @@ impl SavedFile {
 
     /// Clears the saved state after the file was removed with its directory.
     pub fn forget(&self) {
-        *self.saved.lock() = Saved::default();
+        *self.saved.lock() = SavedReport::default();
     }
 
     /// Applies `change`, and writes the file if the state differs. Blocks.
-    pub(super) fn update(&self, change: impl FnOnce(&mut Saved)) {
+    pub(super) fn update(&self, change: impl FnOnce(&mut SavedReport)) {
         let _writing = self.writing.lock();
         let before = self.get();
         let mut saved = before.clone();

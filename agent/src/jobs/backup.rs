@@ -26,15 +26,15 @@ use std::{
 
 /// How long opening a session is retried. The session of an earlier, lost attempt may block the new one until its lease
 /// expires.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(2 * limits::LEASE_TTL.as_secs());
+const OPEN_SESSION_TIMEOUT: Duration = Duration::from_secs(2 * limits::LEASE_TTL.as_secs());
 /// Maximum pause between attempts to open a session or to commit. It is short because users wait for the result.
-const RETRY_PAUSE: Duration = Duration::from_secs(2);
+const RETRY_PAUSE_MAX: Duration = Duration::from_secs(2);
 /// How long the post-hook waits for a cancelled backup to end. It exceeds the time that a command gets to terminate.
 const CANCEL_GRACE: Duration = Duration::from_secs(4);
 
 /// The result of a committed backup.
 #[derive(Debug)]
-pub struct Done {
+pub struct BackupOutcome {
     /// The new snapshot.
     pub snapshot: SnapshotId,
     /// The backup's statistics.
@@ -51,7 +51,7 @@ pub struct Done {
 ///
 /// # Errors
 /// If `agent.toml` does not allow the backup, the controllers refuse it, the lease is lost or the job is cancelled.
-pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result<Done> {
+pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result<BackupOutcome> {
     let labels = Labels {
         kind: work.recorded_kind(),
         selection: measures::selection(&work),
@@ -116,7 +116,7 @@ async fn run_capture(
     labels: Labels,
     implementation: &dyn SourceKind,
     outage: &Outage,
-) -> Result<Done> {
+) -> Result<BackupOutcome> {
     context.trace.phase("prepare");
     let mut capture = implementation.prepare(context, source).await?;
     let outcome = run_session(context, source, labels, capture.as_mut(), outage).await;
@@ -130,7 +130,7 @@ async fn run_session(
     labels: Labels,
     capture: &mut dyn Capture,
     outage: &Outage,
-) -> Result<Done> {
+) -> Result<BackupOutcome> {
     let connections = context.connect_data().await?;
     let system_id = capture.instance_id().unwrap_or(0);
     let session = open_session(context, &connections[0], source, system_id, outage).await?;
@@ -144,11 +144,11 @@ async fn run_session(
         Arc::clone(&context.cancel),
         outage.clone(),
     );
-    let run = Run {
+    let run = BackupRun {
         context,
         source,
         connections,
-        opened: session,
+        session,
         labels,
     };
     let outcome = run.execute(capture).await;
@@ -194,7 +194,7 @@ async fn open_session(
         attempt: context.attempt,
         system_id,
     };
-    let mut backoff = Backoff::within(OPEN_TIMEOUT).at_most(RETRY_PAUSE);
+    let mut backoff = Backoff::within(OPEN_SESSION_TIMEOUT).at_most(RETRY_PAUSE_MAX);
     loop {
         let fault = match data_client(connection.clone())
             .open_session(request.clone())
@@ -221,17 +221,17 @@ struct Labels {
 }
 
 /// One backup in an open session.
-struct Run<'a> {
+struct BackupRun<'a> {
     context: &'a JobContext,
     source: &'a SourceRef,
     connections: Vec<Connection>,
-    opened: OpenSessionResponse,
+    session: OpenSessionResponse,
     labels: Labels,
 }
 
-impl Run<'_> {
+impl BackupRun<'_> {
     /// Captures and commits the source, and repeats both while the controllers report missing chunks.
-    async fn execute(&self, capture: &mut dyn Capture) -> Result<Done> {
+    async fn execute(&self, capture: &mut dyn Capture) -> Result<BackupOutcome> {
         let parent = self.parent()?;
         let stats = Arc::clone(&self.context.stats);
         let started = Instant::now();
@@ -244,7 +244,7 @@ impl Run<'_> {
                 context: self.context,
                 source: self.source,
                 connections: &self.connections,
-                session: &self.opened,
+                session: &self.session,
                 parent: parent.as_ref().map(|(root, _)| root),
                 missing: &missing,
             };
@@ -258,14 +258,14 @@ impl Run<'_> {
             self.context.set_phase(Phase::Commit);
             tracing::debug!(target: "holdfast::phase", phase = "commit", source = %self.source);
             let partial = stats.unreadable.load(Ordering::Relaxed) > 0;
-            let root = self.root(parent.as_ref(), outcome, partial, started)?;
+            let root = self.encode_root(parent.as_ref(), outcome, partial, started)?;
             let position = capture.position();
             match self.commit(root, outcome, partial, position).await? {
                 Ok(snapshot) => {
                     self.context
                         .state
-                        .remember_head(self.source, self.opened.sequence);
-                    return Ok(Done {
+                        .remember_head(self.source, self.session.sequence);
+                    return Ok(BackupOutcome {
                         snapshot,
                         stats: stats.snapshot(),
                         partial,
@@ -301,28 +301,28 @@ impl Run<'_> {
     /// opened is therefore an error, because the chain would otherwise break unnoticed.
     fn parent(&self) -> Result<Option<(Root, [u8; 32])>> {
         let known_head = self.context.state.head(self.source);
-        if self.opened.sequence <= known_head {
+        if self.session.sequence <= known_head {
             tracing::error!(
                 seen = known_head,
-                offered = self.opened.sequence,
+                offered = self.session.sequence,
                 "ALARM: the controllers show an older head of {} than this agent has seen; snapshots may have been rolled back",
                 self.source
             );
         }
-        if self.opened.parent_root.is_empty() {
+        if self.session.parent_root.is_empty() {
             return Ok(None);
         }
-        let root = Root::open(&self.opened.parent_root, &self.context.state.keys)?;
+        let root = Root::open(&self.session.parent_root, &self.context.state.keys)?;
         if root.clear.source != *self.source {
             return Err(AgentError::Invalid(
                 "the parent snapshot is of another source".into(),
             ));
         }
-        Ok(Some((root, Root::hash(&self.opened.parent_root))))
+        Ok(Some((root, Root::hash(&self.session.parent_root))))
     }
 
     /// Builds, encrypts and signs the snapshot's root object.
-    fn root(
+    fn encode_root(
         &self,
         parent: Option<&(Root, [u8; 32])>,
         outcome: &Outcome,
@@ -330,17 +330,17 @@ impl Run<'_> {
         started: Instant,
     ) -> Result<Vec<u8>> {
         let keys = &self.context.state.keys;
-        let snapshot = SnapshotId::try_from(&self.opened.snapshot[..])
+        let snapshot = SnapshotId::try_from(&self.session.snapshot[..])
             .map_err(|error| AgentError::Internal(error.to_string()))?;
         let elapsed = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
         let clear = RootClear {
             vault: keys.vault(),
             snapshot,
             source: self.source.clone(),
-            sequence: self.opened.sequence,
+            sequence: self.session.sequence,
             previous: parent.map(|(_, hash)| *hash).unwrap_or_default(),
-            started_at: self.opened.now,
-            finished_at: self.opened.now.saturating_add(elapsed),
+            started_at: self.session.now,
+            finished_at: self.session.now.saturating_add(elapsed),
             partial,
             is_journal: false,
             signer: [0; 32],
@@ -355,7 +355,7 @@ impl Run<'_> {
         if let (Some(kind), Some(first)) = (&self.labels.kind, sealed.trees.first_mut()) {
             first.entry.tree_attributes().source_kind = Some(kind.clone());
         }
-        ancestors::name_owners(&mut sealed, &outcome.uids, &outcome.gids);
+        ancestors::record_owner_names(&mut sealed, &outcome.uids, &outcome.gids);
         let mut root = Root { clear, sealed };
         let signer = &self.context.state.signing;
         match root.encode(keys, signer) {
@@ -377,7 +377,7 @@ impl Run<'_> {
         position: Option<StreamPosition>,
     ) -> Result<std::result::Result<SnapshotId, Vec<ChunkId>>> {
         let request = CommitRequest {
-            session: self.opened.session.clone(),
+            session: self.session.session.clone(),
             root: root.into(),
             stats: Some(self.context.stats.snapshot()),
             problems: outcome.problems.clone(),
@@ -389,7 +389,7 @@ impl Run<'_> {
             position,
             measures: Some(measures::to_wire(&outcome.measures, self.labels.selection)),
         };
-        let mut backoff = Backoff::within(limits::INTERRUPTION_MAX).at_most(RETRY_PAUSE);
+        let mut backoff = Backoff::within(limits::INTERRUPTION_MAX).at_most(RETRY_PAUSE_MAX);
         let response = loop {
             let fault = match data_client(self.connections[0].clone())
                 .commit(request.clone())
@@ -415,7 +415,7 @@ impl Run<'_> {
     async fn close(&self, reason: &str) {
         let reason = reason.chars().take(200).collect();
         let request = CloseSessionRequest {
-            session: self.opened.session.clone(),
+            session: self.session.session.clone(),
             reason,
         };
         if let Err(status) = data_client(self.connections[0].clone())

@@ -4,13 +4,12 @@
 use crate::{
     config::Config,
     error::{AgentError, Result},
-    job_context::{self, JobContext, PROGRESS_EVERY},
+    job_context::{self, JobContext, PROGRESS_INTERVAL},
     jobs,
     restore::{
         service::{
-            name_of,
-            protocol::{Order, Request, receive, send},
-            target_of,
+            protocol::{JobRequest, Request, receive, send},
+            qualified_name, target_of,
         },
         test_restore,
     },
@@ -37,27 +36,27 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
 /// Maximum number of updates queued for a slow agent. Further progress updates are dropped.
-const UPDATES_QUEUED: usize = 8;
+const QUEUED_UPDATES_MAX: usize = 8;
 
 /// Serves one request. A failed job is reported to the agent and is not an error of this process.
 ///
 /// # Errors
 /// If no request is received.
 pub async fn serve(config: &Path) -> Result<()> {
-    let connection = connection()?;
+    let connection = stdin_connection()?;
     let config = Config::load(config);
     let telemetry = config.as_ref().map(|config| config.telemetry.clone());
     let guard = telemetry::init_service(&telemetry.unwrap_or_default(), "holdfast-agent")?;
     let stop = shutdown::on_signals()?;
     // Ignore the reload signal. It is meant for the agent; this process has only just read its settings.
     let _reload = shutdown::on_reload()?;
-    let result = answer(connection, config, stop).await;
+    let result = handle_connection(connection, config, stop).await;
     guard.shutdown().await;
     result
 }
 
 /// Returns the connection on standard input.
-fn connection() -> Result<UnixStream> {
+fn stdin_connection() -> Result<UnixStream> {
     let not_a_connection = |error: io::Error| {
         AgentError::Invalid(format!(
             "standard input is not a connection from the agent ({error}): this command is started by \
@@ -83,16 +82,20 @@ fn connection() -> Result<UnixStream> {
     Ok(connection)
 }
 
-async fn answer(connection: UnixStream, config: Result<Config>, stop: CancellationToken) -> Result<()> {
+async fn handle_connection(
+    connection: UnixStream,
+    config: Result<Config>,
+    stop: CancellationToken,
+) -> Result<()> {
     let (mut input, output) = connection.into_split();
     let job_request = receive::<Request>(&mut input)
         .await?
-        .and_then(|request| request.order);
+        .and_then(|request| request.job);
     let job_request = job_request
         .ok_or_else(|| AgentError::Invalid("the agent disconnected without sending a request".into()))?;
-    let (updates, outbox) = mpsc::channel(UPDATES_QUEUED);
-    let outbox = tokio::spawn(tell(output, outbox));
-    let result = match carry_out(config, job_request, input, &updates, &stop).await {
+    let (updates, outbox) = mpsc::channel(QUEUED_UPDATES_MAX);
+    let outbox = tokio::spawn(send_updates(output, outbox));
+    let result = match run_job(config, job_request, input, &updates, &stop).await {
         Ok(result) => result,
         Err(error) => {
             tracing::warn!(%error, "refused");
@@ -107,7 +110,7 @@ async fn answer(connection: UnixStream, config: Result<Config>, stop: Cancellati
 }
 
 /// Sends the queued updates in order, without interleaving them.
-async fn tell(mut output: OwnedWriteHalf, mut updates: mpsc::Receiver<job_update::What>) {
+async fn send_updates(mut output: OwnedWriteHalf, mut updates: mpsc::Receiver<job_update::What>) {
     while let Some(what) = updates.recv().await {
         let update = JobUpdate {
             what: Some(what),
@@ -119,9 +122,9 @@ async fn tell(mut output: OwnedWriteHalf, mut updates: mpsc::Receiver<job_update
     }
 }
 
-async fn carry_out(
+async fn run_job(
     config: Result<Config>,
-    job_request: Order,
+    job_request: JobRequest,
     input: OwnedReadHalf,
     updates: &mpsc::Sender<job_update::What>,
     stop: &CancellationToken,
@@ -129,7 +132,7 @@ async fn carry_out(
     let config = config?;
     let state = State::read(&config.state_dir)?;
     state.name_controllers(&config.controllers)?;
-    let own_name = name_of(&state.membership);
+    let own_name = qualified_name(&state.membership);
     if job_request.agent != own_name {
         return Err(AgentError::NotAllowed(format!(
             "the restore service on this host belongs to agent {own_name}, but the request came from {}: both units \
@@ -140,7 +143,7 @@ async fn carry_out(
     let Some(offer) = job_request.offer else {
         return clear_scratch(&config).await;
     };
-    let context = context(config, state, &offer)?;
+    let context = job_context(config, state, &offer)?;
     if target_of(&context, &offer).is_none() {
         return Err(AgentError::Invalid(
             "the restore service runs only restores; test restores need `scratch` in agent.toml".into(),
@@ -151,8 +154,8 @@ async fn carry_out(
     let restoring = async {
         tokio::select! {
             result = jobs::execute(&context, &offer, Arc::default()) => result,
-            never = heed(input, &context, stop) => match never {},
-            never = report(&context, updates) => match never {},
+            never = receive_requests(input, &context, stop) => match never {},
+            never = report_progress(&context, updates) => match never {},
         }
     };
     let result = restoring.instrument(span).await;
@@ -163,7 +166,7 @@ async fn carry_out(
     })
 }
 
-fn context(config: Config, state: State, offer: &JobOffer) -> Result<JobContext> {
+fn job_context(config: Config, state: State, offer: &JobOffer) -> Result<JobContext> {
     let job = JobId::try_from(&offer.job[..]).map_err(|error| AgentError::Invalid(error.to_string()))?;
     let limits = host_limits::from_wire(offer.limits.clone())
         .map_err(|why| AgentError::Invalid(format!("limits: {why}")))?;
@@ -189,7 +192,11 @@ async fn clear_scratch(config: &Config) -> Result<JobResult> {
 }
 
 /// Applies new limits. Cancels the restore when the agent closes the stream or exits, or this process is asked to stop.
-async fn heed(mut input: OwnedReadHalf, context: &JobContext, stop: &CancellationToken) -> Infallible {
+async fn receive_requests(
+    mut input: OwnedReadHalf,
+    context: &JobContext,
+    stop: &CancellationToken,
+) -> Infallible {
     loop {
         let received = tokio::select! {
             () = stop.cancelled() => None,
@@ -206,10 +213,10 @@ async fn heed(mut input: OwnedReadHalf, context: &JobContext, stop: &Cancellatio
     std::future::pending().await
 }
 
-async fn report(context: &JobContext, updates: &mpsc::Sender<job_update::What>) -> Infallible {
+async fn report_progress(context: &JobContext, updates: &mpsc::Sender<job_update::What>) -> Infallible {
     loop {
         tokio::select! {
-            () = tokio::time::sleep(PROGRESS_EVERY) => {}
+            () = tokio::time::sleep(PROGRESS_INTERVAL) => {}
             () = context.limits.changed() => {}
         }
         let _ = updates.try_send(job_update::What::Progress(context.progress()));
@@ -220,17 +227,17 @@ async fn report(context: &JobContext, updates: &mpsc::Sender<job_update::What>) 
 mod tests {
     use super::*;
 
-    fn order(offer: Option<JobOffer>) -> Order {
-        Order {
+    fn foreign_request(offer: Option<JobOffer>) -> JobRequest {
+        JobRequest {
             agent: "another/agent".into(),
             offer,
         }
     }
 
-    async fn answered(config: Result<Config>, job_request: Order) -> JobResult {
+    async fn submit(config: Result<Config>, job_request: JobRequest) -> JobResult {
         let (agent, service) = UnixStream::pair().unwrap();
         let (mut input, mut output) = agent.into_split();
-        let serving = tokio::spawn(answer(service, config, CancellationToken::new()));
+        let serving = tokio::spawn(handle_connection(service, config, CancellationToken::new()));
         send(&mut output, &Request::from(job_request)).await.unwrap();
         let result = crate::restore::service::await_result(&mut input, |_| {})
             .await
@@ -242,7 +249,7 @@ mod tests {
     #[tokio::test]
     async fn refusals_reach_the_agent() {
         let unreadable = Err(AgentError::Invalid("agent.toml: line 3".into()));
-        let result = answered(unreadable, order(None)).await;
+        let result = submit(unreadable, foreign_request(None)).await;
         assert_eq!(
             (result.state.as_str(), result.error.as_str()),
             ("failed", "agent.toml: line 3")
@@ -251,12 +258,12 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("agent.toml");
         std::fs::write(&path, format!("state_dir = '{}'", dir.path().display())).unwrap();
-        let result = answered(Config::load(&path), order(Some(JobOffer::default()))).await;
+        let result = submit(Config::load(&path), foreign_request(Some(JobOffer::default()))).await;
         assert!(result.error.contains("contains no identity"), "{}", result.error);
     }
 
     #[tokio::test]
-    async fn a_process_that_ends_without_a_word_did_not_finish() {
+    async fn exit_without_a_result_counts_as_interrupted() {
         let (agent, service) = UnixStream::pair().unwrap();
         drop(service);
         let (mut input, _output) = agent.into_split();

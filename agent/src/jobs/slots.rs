@@ -1,6 +1,6 @@
 //! Limits how many jobs run at once. Backups and test restores have their own slots, so that a restore never waits for them.
 
-use super::Table;
+use super::JobTable;
 use holdfast_core::limits::AGENT_JOBS_MAX;
 use holdfast_proto::v1::{
     JobOffer,
@@ -16,7 +16,7 @@ pub(super) fn is_background(offer: &JobOffer) -> bool {
 }
 
 /// The position of the first waiting offer that can be accepted.
-pub(super) fn next_offer(table: &Table) -> Option<usize> {
+pub(super) fn next_offer(table: &JobTable) -> Option<usize> {
     let has_free_slot = [false, true].map(|background| {
         let running = table.running.values().map(|running| running.is_background);
         let jobs = running.chain(table.accepted.values().map(is_background));

@@ -99,7 +99,7 @@ impl Buffer {
             return Ok(());
         }
         (self.end, self.last_time) = (Some(range.end_position()), self.last_time.max(range.last_time));
-        self.keep(frame, last_page_at)
+        self.add_acknowledged(frame, last_page_at)
     }
 
     /// The end of the appended records.
@@ -232,7 +232,7 @@ impl Buffer {
         for _ in 0..count {
             if let Some(frame) = self.unacknowledged.pop_front() {
                 (self.sent, self.acknowledged) = (self.sent - 1, self.acknowledged + 1);
-                self.keep(Arc::unwrap_or_clone(frame), now)?;
+                self.add_acknowledged(Arc::unwrap_or_clone(frame), now)?;
             }
         }
         Ok(())
@@ -249,7 +249,7 @@ impl Buffer {
     }
 
     /// Records an acknowledged frame and merges it into the chunks, unless an archived WAL segment covers it.
-    fn keep(&mut self, mut frame: Batch, now: UnixMillis) -> Result<()> {
+    fn add_acknowledged(&mut self, mut frame: Batch, now: UnixMillis) -> Result<()> {
         let range = frame.range();
         match frame.cursor() {
             Some(cursor) => cursor.clone_into(&mut self.cursor),

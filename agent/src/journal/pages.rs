@@ -3,8 +3,8 @@
 
 use super::{
     buffer,
-    sealing::{About, PageFile, Sealing},
-    session::{Opened, blocking, is_over},
+    sealing::{FileMetadata, PageFile, Sealing},
+    session::{PageSession, blocking, is_session_ended},
     shared::{Shared, page_interval},
 };
 use crate::error::{AgentError, Result};
@@ -17,14 +17,14 @@ use std::{
 };
 
 /// How often the age of the buffered records is checked.
-const AGE_CHECK: Duration = Duration::from_secs(1);
+const AGE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long archiving a WAL file is retried, and the maximum pause between attempts. Synchronous commits may be
 /// waiting.
 const WAL_RETRY: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(1));
 
 /// Stores pages of range entries until one fails permanently.
 pub(super) async fn run(shared: &Shared) -> Result<Infallible> {
-    let check_interval = AGE_CHECK.min(page_interval());
+    let check_interval = AGE_CHECK_INTERVAL.min(page_interval());
     let wal = shared.wal_sealing();
     let sealing = Sealing {
         level: if shared.options.is_wal {
@@ -46,7 +46,7 @@ pub(super) async fn run(shared: &Shared) -> Result<Infallible> {
                 Arc::new(blocking(move || encode(page)).await?)
             };
             let backoff = Backoff::within(INTERRUPTION_MAX);
-            store(shared, &sealing, &entries, Content::Ranges, backoff).await?;
+            store(shared, &sealing, &entries, PageContent::Ranges, backoff).await?;
             *shared.last_entry.lock() = entries.last().map(|entry| entry.range);
             drop(entries);
             shared.buffer.lock().page_stored();
@@ -64,14 +64,14 @@ pub(super) async fn archive(shared: &Shared, name: WalFile, path: &Path) -> Resu
         shared,
         &shared.wal_sealing(),
         &Arc::new(vec![file]),
-        Content::Wal,
+        PageContent::Wal,
         backoff,
     )
     .await
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Content {
+enum PageContent {
     Ranges,
     Wal,
 }
@@ -81,17 +81,17 @@ async fn store<F: PageFile + Send + 'static>(
     shared: &Shared,
     sealing: &Sealing,
     files: &Arc<Vec<F>>,
-    content: Content,
+    content: PageContent,
     mut backoff: Backoff,
 ) -> Result<()> {
     let mut is_first = true;
     loop {
-        let mut page_session = shared.journal.turn.lock().await;
+        let mut page_session = shared.journal.page_session.lock().await;
         let Err(error) = store_once(shared, &mut page_session, sealing, files, content).await else {
             shared.sealing.succeeded();
             return Ok(());
         };
-        if is_over(&error) {
+        if is_session_ended(&error) {
             *page_session = None;
         }
         drop(page_session);
@@ -99,7 +99,7 @@ async fn store<F: PageFile + Send + 'static>(
             return Err(error);
         }
         // Usually another member has appended a page, and a new session succeeds at once.
-        if std::mem::take(&mut is_first) && is_over(&error) {
+        if std::mem::take(&mut is_first) && is_session_ended(&error) {
             continue;
         }
         if shared
@@ -108,7 +108,8 @@ async fn store<F: PageFile + Send + 'static>(
         {
             tracing::warn!(%error, source = %shared.journal.source, "cannot store a journal page");
         }
-        let can_retry = is_over(&error) || error.kind().is_transient() || error.kind() == ErrorKind::NoSpace;
+        let can_retry =
+            is_session_ended(&error) || error.kind().is_transient() || error.kind() == ErrorKind::NoSpace;
         if !can_retry || !backoff.pause().await {
             return Err(error);
         }
@@ -118,25 +119,25 @@ async fn store<F: PageFile + Send + 'static>(
 /// Uploads the files that the journal does not have yet, and appends a page for them.
 async fn store_once<F: PageFile + Send + 'static>(
     shared: &Shared,
-    page_session: &mut Option<Opened>,
+    page_session: &mut Option<PageSession>,
     sealing: &Sealing,
     files: &Arc<Vec<F>>,
-    content: Content,
+    content: PageContent,
 ) -> Result<()> {
     let journal = &*shared.journal;
     let session = journal.open(page_session, shared.options.system_id).await?;
     shared.check_generation(session.generation)?;
     let names: Vec<String> = files.iter().map(PageFile::name).collect();
-    let existing = journal.known(&session.connections[0], names.clone()).await?;
+    let existing = journal.find_files(&session.connections[0], names.clone()).await?;
     let mut new = Vec::new();
     for (index, name) in names.iter().enumerate() {
         match existing.get(name) {
             None => new.push(index),
             // The name of a range entry determines its records, so there is nothing to compare.
-            Some(_) if content == Content::Ranges => {}
+            Some(_) if content == PageContent::Ranges => {}
             Some(stored) => {
                 let (sealing, files) = (sealing.clone(), Arc::clone(files));
-                let hash = blocking(move || sealing.content(&files[index])).await?;
+                let hash = blocking(move || sealing.content_hash(&files[index])).await?;
                 if stored.content[..] != hash {
                     return Err(conflict(shared, name));
                 }
@@ -147,8 +148,8 @@ async fn store_once<F: PageFile + Send + 'static>(
         return Ok(());
     }
     let memory = match content {
-        Content::Ranges => Some(journal.page_memory.lock().await),
-        Content::Wal => None,
+        PageContent::Ranges => Some(journal.page_memory.lock().await),
+        PageContent::Wal => None,
     };
     let mut sealed = journal
         .upload(session, sealing, Arc::clone(files), new.clone())
@@ -217,8 +218,8 @@ impl PageFile for RangeEntry {
         io::Read::read_exact(&mut rest.unwrap_or_default(), out)
     }
 
-    fn about(&self) -> Result<About> {
-        Ok(About::written_at(self.range.last_time))
+    fn about(&self) -> Result<FileMetadata> {
+        Ok(FileMetadata::written_at(self.range.last_time))
     }
 }
 
@@ -257,7 +258,7 @@ impl PageFile for FinishedWal {
         self.file.read_exact_at(out, offset)
     }
 
-    fn about(&self) -> Result<About> {
-        About::of(&self.file, &self.name.to_string())
+    fn about(&self) -> Result<FileMetadata> {
+        FileMetadata::of(&self.file, &self.name.to_string())
     }
 }

@@ -94,7 +94,9 @@ pub(super) async fn adopt(shared: &Shared, connection: &Connection) -> Result<Op
             };
             if is_full {
                 shared.announce_durable();
-                shared.when(|buffer| (!buffer.is_full()).then_some(())).await?;
+                shared
+                    .wait_for(|buffer| (!buffer.is_full()).then_some(()))
+                    .await?;
             }
         }
     }
@@ -204,7 +206,7 @@ async fn read_cursor(
         let text = format!("the controllers returned the wrong page for {}", file.name);
         return Err(Fault::new(ErrorKind::Corrupt, text).into());
     }
-    let (content, path) = (Content::default(), format!("/{}", file.name));
+    let (content, path) = (EntryBuffer::default(), format!("/{}", file.name));
     opened
         .read_file(path.as_bytes(), content.clone())
         .await
@@ -218,9 +220,9 @@ async fn read_cursor(
 
 /// Collects a range entry in memory.
 #[derive(Clone, Default)]
-struct Content(Arc<Mutex<Vec<u8>>>);
+struct EntryBuffer(Arc<Mutex<Vec<u8>>>);
 
-impl io::Write for Content {
+impl io::Write for EntryBuffer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let mut content = self.0.lock();
         if content.len() + bytes.len() > STREAM_ENTRY_MAX {

@@ -30,7 +30,7 @@ use std::{
 
 /// The number of pieces into which a file is split, so that its entry can list them all and one response can return
 /// them all.
-const PIECES: u64 = 8;
+const PIECES_PER_FILE: u64 = 8;
 /// Minimum size of a piece. Below it, a second thread gains nothing.
 const PIECE_MIN: u64 = 1 << 20;
 
@@ -43,7 +43,7 @@ pub(crate) trait PageFile: Sync {
     /// Fills `out` with the bytes at `offset`.
     fn read_into(&self, out: &mut [u8], offset: u64) -> io::Result<()>;
     /// Returns the file's metadata after it has been read. Fails if the file changed in the meantime.
-    fn about(&self) -> Result<About>;
+    fn about(&self) -> Result<FileMetadata>;
 }
 
 /// A file whose content has been uploaded to the controllers.
@@ -58,7 +58,7 @@ pub(crate) struct SealedFile {
     /// The chunk IDs of the pieces.
     pub ids: Vec<ChunkId>,
     /// The file's metadata.
-    pub about: About,
+    pub metadata: FileMetadata,
 }
 
 impl SealedFile {
@@ -67,8 +67,14 @@ impl SealedFile {
     ///
     /// # Errors
     /// If the number of IDs does not match a file of that length.
-    pub fn again(keys: &VaultKeys, name: &str, len: u64, ids: Vec<ChunkId>, metadata: About) -> Result<Self> {
-        let lengths: Vec<usize> = lengths_of(len).collect();
+    pub fn from_saved(
+        keys: &VaultKeys,
+        name: &str,
+        len: u64,
+        ids: Vec<ChunkId>,
+        metadata: FileMetadata,
+    ) -> Result<Self> {
+        let lengths: Vec<usize> = piece_lengths(len).collect();
         if lengths.len() != ids.len() {
             return Err(AgentError::Invalid(format!(
                 "{name} ({len} bytes) does not consist of {} pieces",
@@ -82,18 +88,18 @@ impl SealedFile {
         }
         let (content, _) = builder.finish(keys)?;
         Ok(Self {
-            tree: tree(name, len, metadata, content),
+            tree: root_tree(name, len, metadata, content),
             content: journal_content(keys, len, &ids),
             len,
             ids,
-            about: metadata,
+            metadata,
         })
     }
 }
 
 /// The file system metadata of a journal file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct About {
+pub(crate) struct FileMetadata {
     mode: u32,
     uid: u32,
     gid: u32,
@@ -102,7 +108,7 @@ pub(crate) struct About {
     inode: u64,
 }
 
-impl About {
+impl FileMetadata {
     /// Returns the metadata for content that was never a file.
     pub fn written_at(time: UnixMillis) -> Self {
         Self {
@@ -151,13 +157,13 @@ struct Piece {
 }
 
 /// Returns the length of each piece of a file, in order.
-pub(crate) fn lengths_of(len: u64) -> impl Iterator<Item = usize> {
+pub(crate) fn piece_lengths(len: u64) -> impl Iterator<Item = usize> {
     pieces_of(0, len).map(|piece| piece.len)
 }
 
 /// Returns the length of every piece except the last. It depends only on the file's length.
 fn piece_len(len: u64) -> u64 {
-    len.div_ceil(PIECES).clamp(PIECE_MIN, CHUNK_MAX as u64)
+    len.div_ceil(PIECES_PER_FILE).clamp(PIECE_MIN, CHUNK_MAX as u64)
 }
 
 fn pieces_of(file: usize, len: u64) -> impl Iterator<Item = Piece> {
@@ -183,11 +189,11 @@ impl Sealing {
     ///
     /// # Errors
     /// If the file cannot be read or changes.
-    pub fn content(&self, file: &impl PageFile) -> Result<[u8; 32]> {
+    pub fn content_hash(&self, file: &impl PageFile) -> Result<[u8; 32]> {
         let mut ids = Vec::new();
         let mut raw = Vec::new();
         for piece in pieces_of(0, file.size()) {
-            read(file, piece, &mut raw)?;
+            read_piece(file, piece, &mut raw)?;
             ids.push(self.keys.data_id(&raw));
         }
         Ok(journal_content(&self.keys, file.size(), &ids))
@@ -203,7 +209,7 @@ impl Sealing {
             .enumerate()
             .flat_map(|(index, file)| pieces_of(index, file.size()))
             .collect();
-        let run = Run {
+        let run = SealingRun {
             sealing: self,
             files,
             pieces: &pieces,
@@ -211,7 +217,7 @@ impl Sealing {
             next: AtomicUsize::new(0),
             stop: AtomicBool::new(false),
             ids: Mutex::new(vec![ChunkId([0; 32]); pieces.len()]),
-            open: Mutex::new(PackWriter::new(self.keys.vault(), Vec::new())),
+            open_pack: Mutex::new(PackWriter::new(self.keys.vault(), Vec::new())),
             spare: Mutex::default(),
             failure: Mutex::new(None),
         };
@@ -220,19 +226,19 @@ impl Sealing {
             let run = &run;
             // The channel has no buffer: one pack is uploaded while the next is filled, and no third is in memory.
             let (full_packs, packs) = sync_channel(0);
-            scope.spawn(move || run.note(packs.into_iter().try_for_each(|pack| run.upload(pack))));
+            scope.spawn(move || run.record_failure(packs.into_iter().try_for_each(|pack| run.upload(pack))));
             for _ in 1..workers {
                 let full_packs = full_packs.clone();
-                scope.spawn(move || run.note(run.work(&full_packs)));
+                scope.spawn(move || run.record_failure(run.seal_pieces(&full_packs)));
             }
-            run.note(run.work(&full_packs));
+            run.record_failure(run.seal_pieces(&full_packs));
         });
         run.finish()
     }
 }
 
 /// The state that the threads of one `send` call share.
-struct Run<'a, F> {
+struct SealingRun<'a, F> {
     sealing: &'a Sealing,
     files: &'a [&'a F],
     pieces: &'a [Piece],
@@ -240,15 +246,15 @@ struct Run<'a, F> {
     next: AtomicUsize,
     stop: AtomicBool,
     ids: Mutex<Vec<ChunkId>>,
-    open: Mutex<PackWriter>,
+    open_pack: Mutex<PackWriter>,
     /// The buffer of an uploaded pack, for reuse.
     spare: Mutex<Vec<u8>>,
     failure: Mutex<Option<AgentError>>,
 }
 
-impl<F: PageFile> Run<'_, F> {
+impl<F: PageFile> SealingRun<'_, F> {
     /// Records a thread's failure, and stops the others.
-    fn note(&self, outcome: Result<()>) {
+    fn record_failure(&self, outcome: Result<()>) {
         if let Err(error) = outcome {
             self.stop.store(true, Ordering::Relaxed);
             self.failure.lock().get_or_insert(error);
@@ -256,7 +262,7 @@ impl<F: PageFile> Run<'_, F> {
     }
 
     /// Seals pieces, and passes full packs to the uploading thread, so that no worker waits for the network.
-    fn work(&self, full_packs: &SyncSender<PackWriter>) -> Result<()> {
+    fn seal_pieces(&self, full_packs: &SyncSender<PackWriter>) -> Result<()> {
         let keys = &self.sealing.keys;
         let mut sealer = Sealer::new(Arc::clone(keys), self.sealing.level)?;
         let mut raw = Vec::new();
@@ -265,11 +271,11 @@ impl<F: PageFile> Run<'_, F> {
             let Some(piece) = self.pieces.get(index) else {
                 break;
             };
-            read(self.files[piece.file], *piece, &mut raw)?;
+            read_piece(self.files[piece.file], *piece, &mut raw)?;
             let id = keys.data_id(&raw);
             self.ids.lock()[index] = id;
             let blob = sealer.seal_data(id, &raw)?;
-            let mut open = self.open.lock();
+            let mut open = self.open_pack.lock();
             if open.is_empty() {
                 *open = PackWriter::new(keys.vault(), std::mem::take(&mut *self.spare.lock()));
                 open.reserve(PACK_TARGET + CHUNK_MAX);
@@ -305,7 +311,7 @@ impl<F: PageFile> Run<'_, F> {
         }
         let keys = &self.sealing.keys;
         let ids = self.ids.into_inner();
-        let open = self.open.into_inner();
+        let open = self.open_pack.into_inner();
         // Nodes go into a separate pack, as they do in backups.
         let mut nodes = PackWriter::new(keys.vault(), Vec::new());
         let mut sealer = Sealer::new(Arc::clone(keys), self.sealing.level)?;
@@ -328,11 +334,11 @@ impl<F: PageFile> Run<'_, F> {
             }
             let (ids, metadata) = (ids[first..index].to_vec(), file.about()?);
             sealed.push(SealedFile {
-                tree: tree(&file.name(), file.size(), metadata, content),
+                tree: root_tree(&file.name(), file.size(), metadata, content),
                 content: journal_content(keys, file.size(), &ids),
                 len: file.size(),
                 ids,
-                about: metadata,
+                metadata,
             });
         }
         for pack in [open, nodes] {
@@ -345,7 +351,7 @@ impl<F: PageFile> Run<'_, F> {
     }
 }
 
-fn tree(name: &str, len: u64, metadata: About, content: holdfast_repo::Content) -> RootTree {
+fn root_tree(name: &str, len: u64, metadata: FileMetadata, content: holdfast_repo::Content) -> RootTree {
     let mtime = Timestamp {
         secs: metadata.secs,
         nanos: metadata.nanos,
@@ -372,7 +378,7 @@ fn tree(name: &str, len: u64, metadata: About, content: holdfast_repo::Content) 
     }
 }
 
-fn read(file: &impl PageFile, piece: Piece, raw: &mut Vec<u8>) -> Result<()> {
+fn read_piece(file: &impl PageFile, piece: Piece, raw: &mut Vec<u8>) -> Result<()> {
     raw.resize(piece.len, 0);
     file.read_into(raw, piece.offset)
         .map_err(AgentError::io("read", file.name().as_ref()))
@@ -383,7 +389,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pieces_cover_a_file_once_and_the_usual_segment_needs_no_node() {
+    fn pieces_cover_a_file_once_and_a_default_segment_has_eight() {
         for len in [0, 1, PIECE_MIN, PIECE_MIN + 1, 16 << 20, (16 << 20) + 1, 1 << 30] {
             let mut end = 0;
             for piece in pieces_of(3, len) {
@@ -397,7 +403,7 @@ mod tests {
     }
 
     #[test]
-    fn contents_are_told_apart_by_length_and_pieces() {
+    fn content_hash_depends_on_length_and_pieces() {
         let keys = VaultKeys::from_secrets(holdfast_core::VaultId([1; 16]), [2; 32], [3; 32]);
         let ids = [ChunkId([1; 32]), ChunkId([2; 32])];
         let one = journal_content(&keys, 10, &ids);

@@ -31,7 +31,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(90);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// An `AppendStream` call whose first response has arrived, so that the previous writer is fenced.
-pub(super) struct Call {
+pub(super) struct AppendCall {
     pub session: Arc<Session>,
     /// A dedicated connection, because frames would queue behind packs on the session's connections.
     pub connection: Connection,
@@ -39,7 +39,7 @@ pub(super) struct Call {
     responses: Streaming<AppendStreamResponse>,
 }
 
-impl Call {
+impl AppendCall {
     pub async fn open(journal: &Journal, options: WriterOptions) -> Result<Self> {
         match Self::open_once(journal, options).await {
             // The shared session had ended and is now abandoned, so the retry opens a new one.
@@ -93,7 +93,7 @@ impl Call {
 }
 
 /// Sends frames until an error occurs that reconnecting does not resolve.
-pub(super) async fn run(shared: &Shared, mut call: Call) -> Result<Infallible> {
+pub(super) async fn run(shared: &Shared, mut call: AppendCall) -> Result<Infallible> {
     let mut codec = shared.codec()?;
     let new_backoff = || Backoff::within(INTERRUPTION_MAX).at_most(PAUSE_MAX);
     let mut backoff = new_backoff();
@@ -129,7 +129,7 @@ pub(super) async fn run(shared: &Shared, mut call: Call) -> Result<Infallible> {
                 tracing::info!(%error, source = %shared.journal.source, "the stream was interrupted; reconnecting");
             }
             let reopened = async {
-                let call = Call::open(&shared.journal, options).await?;
+                let call = AppendCall::open(&shared.journal, options).await?;
                 let (connection, last_entry) = (call.connection.clone(), *shared.last_entry.lock());
                 let end = resume::end_after(&shared.journal, &connection, last_entry);
                 Ok::<_, AgentError>((call, within(RESPONSE_TIMEOUT, end).await?))
@@ -148,7 +148,7 @@ pub(super) async fn run(shared: &Shared, mut call: Call) -> Result<Infallible> {
 }
 
 /// Sends frames and records acknowledgements until the call ends.
-async fn send(shared: &Shared, call: &mut Call, codec: &mut FrameCodec) -> Result<Infallible> {
+async fn send(shared: &Shared, call: &mut AppendCall, codec: &mut FrameCodec) -> Result<Infallible> {
     let mut tick = tokio::time::interval(FLUSH_INTERVAL);
     tick.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let (mut acknowledged, mut answered_at, mut flush) = (0, Instant::now(), true);

@@ -41,13 +41,13 @@ use tokio_util::sync::CancellationToken;
 /// The number of connections to the controllers per session.
 const CONNECTIONS: usize = 2;
 /// A session is closed after this long without an append, so that it blocks nothing. Opening a new one is cheap.
-const IDLE: Duration = Duration::from_secs(30);
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pauses between attempts to append while the controllers are unreachable. They total only a few seconds, because
 /// the PostgreSQL server retries by itself.
 const APPEND_PAUSES_MILLIS: [u64; 6] = [50, 100, 200, 500, 1000, 2000];
 /// How long an upload waits for unreachable controllers. After that, the PostgreSQL server or the spool's drain
 /// retries.
-const INTERRUPTION: Duration = Duration::from_secs(25);
+const UPLOAD_RETRY_TIMEOUT: Duration = Duration::from_secs(25);
 /// Maximum pause between attempts to upload. Synchronous commits wait while a finished segment is archived.
 const UPLOAD_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// Timeout for opening or closing a session. A stream and an archive may both be waiting for it.
@@ -80,7 +80,7 @@ impl Journals {
                 source: source.clone(),
                 state: Arc::clone(&self.state),
                 tls: self.tls.clone(),
-                turn: AsyncMutex::default(),
+                page_session: AsyncMutex::default(),
                 current: AsyncMutex::default(),
                 page_memory: Arc::clone(&self.page_memory),
                 is_followed: AtomicBool::new(false),
@@ -93,7 +93,7 @@ impl Journals {
     /// Closes unused sessions in the background.
     pub fn close_idle(&self) {
         for journal in self.journals.lock().values() {
-            if let Some(session) = journal.take_unused(IDLE) {
+            if let Some(session) = journal.take_unused(IDLE_TIMEOUT) {
                 tokio::spawn(async move { session.close("idle timeout").await });
             }
         }
@@ -116,7 +116,7 @@ pub(crate) struct Journal {
     pub state: Arc<State>,
     pub tls: ClientTls,
     /// The session for pages, locked while a page is uploaded and appended. Setting it to `None` abandons the session.
-    pub turn: AsyncMutex<Option<Opened>>,
+    pub page_session: AsyncMutex<Option<PageSession>>,
     /// The current session. It is locked only while a session is opened, so that frames never wait for a page.
     current: AsyncMutex<Option<Arc<Session>>>,
     /// A lock that all journals share, so that only one range entry at a time needs working memory.
@@ -133,9 +133,9 @@ pub(super) struct WriterProgress {
 }
 
 /// A session that is in use for pages. Dropping it stops its uploads, and the next caller opens a new session.
-pub(crate) struct Opened(Arc<Session>);
+pub(crate) struct PageSession(Arc<Session>);
 
-impl Drop for Opened {
+impl Drop for PageSession {
     fn drop(&mut self) {
         self.0.abandon();
     }
@@ -149,23 +149,23 @@ pub(crate) struct Session {
     system_id: u64,
     /// The number of the next page, and the hash of the last one.
     head: Mutex<(u64, [u8; 32])>,
-    used: Mutex<Instant>,
+    last_used: Mutex<Instant>,
     lease: Lease,
 }
 
 impl Session {
     /// Returns the flag that is set when the session ends, which stops its uploads.
-    pub fn over(&self) -> Arc<AtomicBool> {
-        Arc::clone(&self.lease.over)
+    pub fn ended_flag(&self) -> Arc<AtomicBool> {
+        Arc::clone(&self.lease.ended)
     }
 
     /// Marks the session as ended, so that the next caller opens a new one.
     pub(super) fn abandon(&self) {
-        self.lease.over.store(true, Ordering::Relaxed);
+        self.lease.ended.store(true, Ordering::Relaxed);
     }
 
-    fn serves(&self, system_id: u64) -> bool {
-        self.system_id == system_id && !self.lease.over.load(Ordering::Relaxed)
+    fn is_usable_for(&self, system_id: u64) -> bool {
+        self.system_id == system_id && !self.lease.ended.load(Ordering::Relaxed)
     }
 
     /// Closes the session at the controllers.
@@ -185,32 +185,32 @@ impl Session {
 /// A session's lease, which is renewed until it is dropped. Dropping it also stops the session's uploads, which would
 /// only delay others.
 struct Lease {
-    over: Arc<AtomicBool>,
+    ended: Arc<AtomicBool>,
     renewal: tokio::task::JoinHandle<()>,
 }
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        self.over.store(true, Ordering::Relaxed);
+        self.ended.store(true, Ordering::Relaxed);
         self.renewal.abort();
     }
 }
 
 /// A guard for an upload that is being awaited. If the wait is cancelled, the session ends and the upload stops.
-struct Upload {
-    over: Option<Arc<AtomicBool>>,
+struct UploadGuard {
+    ended: Option<Arc<AtomicBool>>,
 }
 
-impl Upload {
+impl UploadGuard {
     /// Marks the upload as finished.
-    fn end(mut self) {
-        self.over = None;
+    fn finish(mut self) {
+        self.ended = None;
     }
 }
 
-impl Drop for Upload {
+impl Drop for UploadGuard {
     fn drop(&mut self) {
-        if let Some(ended) = &self.over {
+        if let Some(ended) = &self.ended {
             ended.store(true, Ordering::Relaxed);
         }
     }
@@ -237,12 +237,12 @@ impl Journal {
     /// Returns the session in which the holder of [`Self::page_session`] appends pages, and opens one if needed.
     pub async fn open<'a>(
         &self,
-        page_session: &'a mut Option<Opened>,
+        page_session: &'a mut Option<PageSession>,
         system_id: u64,
     ) -> Result<&'a Session> {
-        let open = match page_session.take().filter(|open| open.0.serves(system_id)) {
+        let open = match page_session.take().filter(|open| open.0.is_usable_for(system_id)) {
             Some(open) => open,
-            None => Opened(self.session(system_id).await?),
+            None => PageSession(self.session(system_id).await?),
         };
         Ok(&page_session.insert(open).0)
     }
@@ -250,8 +250,11 @@ impl Journal {
     /// The current session, or a new one.
     pub(super) async fn session(&self, system_id: u64) -> Result<Arc<Session>> {
         let mut current = self.current.lock().await;
-        if let Some(session) = current.as_ref().filter(|session| session.serves(system_id)) {
-            *session.used.lock() = Instant::now();
+        if let Some(session) = current
+            .as_ref()
+            .filter(|session| session.is_usable_for(system_id))
+        {
+            *session.last_used.lock() = Instant::now();
             return Ok(Arc::clone(session));
         }
         let session = Arc::new(within(CALL_TIMEOUT, self.open_session(system_id)).await?);
@@ -297,21 +300,22 @@ impl Journal {
             generation: Generation::of_page(next_page).0,
             reference,
             system_id,
-            head: Mutex::new((next_page, previous(&last))),
-            used: Mutex::new(Instant::now()),
-            lease: Lease { over: ended, renewal },
+            head: Mutex::new((next_page, previous_page_hash(&last))),
+            last_used: Mutex::new(Instant::now()),
+            lease: Lease { ended, renewal },
         })
     }
 
     /// Removes and returns the session if neither a page nor a stream has used it for `idle`.
     fn take_unused(&self, idle: Duration) -> Option<Arc<Session>> {
-        let (mut page_session, mut current) = (self.turn.try_lock().ok()?, self.current.try_lock().ok()?);
+        let (mut page_session, mut current) =
+            (self.page_session.try_lock().ok()?, self.current.try_lock().ok()?);
         let session = current.as_ref()?;
         let is_page_session = page_session
             .as_ref()
             .is_some_and(|open| Arc::ptr_eq(&open.0, session));
         let has_stream = Arc::strong_count(session) > 1 + usize::from(is_page_session);
-        if has_stream || session.used.lock().elapsed() < idle {
+        if has_stream || session.last_used.lock().elapsed() < idle {
             return None;
         }
         *page_session = None;
@@ -319,7 +323,7 @@ impl Journal {
     }
 
     /// Looks up which of these files the journal already contains.
-    pub async fn known(
+    pub async fn find_files(
         &self,
         connection: &Connection,
         names: Vec<String>,
@@ -350,10 +354,10 @@ impl Journal {
             self.state.membership.vault,
             true,
             Arc::new(JobLimits::new(&HostLimits::default())),
-            session.over(),
+            session.ended_flag(),
         )
-        .within(INTERRUPTION)
-        .pausing_at_most(UPLOAD_PAUSE_MAX)
+        .within(UPLOAD_RETRY_TIMEOUT)
+        .with_max_pause(UPLOAD_PAUSE_MAX)
     }
 
     /// Seals and uploads the files with the `chosen` indexes.
@@ -365,15 +369,15 @@ impl Journal {
         chosen: Vec<usize>,
     ) -> Result<Vec<SealedFile>> {
         let (remote, sealing) = (self.remote(session), sealing.clone());
-        let upload = Upload {
-            over: Some(session.over()),
+        let upload = UploadGuard {
+            ended: Some(session.ended_flag()),
         };
         let sealed = blocking(move || {
             let chosen: Vec<&F> = chosen.iter().map(|index| &files[*index]).collect();
             sealing.send(&chosen, &remote)
         })
         .await;
-        upload.end();
+        upload.finish();
         sealed
     }
 
@@ -448,15 +452,15 @@ impl Journal {
                 "the controllers are missing chunks of this page; it will be sent again",
             )));
         }
-        *session.head.lock() = (response.next_page, previous(&response.previous));
-        *session.used.lock() = Instant::now();
+        *session.head.lock() = (response.next_page, previous_page_hash(&response.previous));
+        *session.last_used.lock() = Instant::now();
         self.state.journal_grew(&self.source, response.next_page).await;
         Ok(response)
     }
 }
 
 /// Whether the error means that the session has ended, so that a new session could succeed.
-pub(crate) fn is_over(error: &AgentError) -> bool {
+pub(crate) fn is_session_ended(error: &AgentError) -> bool {
     matches!(error.kind(), ErrorKind::Fenced | ErrorKind::Interrupted)
 }
 
@@ -488,7 +492,7 @@ pub(super) fn timed_out() -> AgentError {
 }
 
 /// Parses the hash of the previous page. An empty hash means that there is none, and becomes all zeros.
-fn previous(hash: &[u8]) -> [u8; 32] {
+fn previous_page_hash(hash: &[u8]) -> [u8; 32] {
     hash.try_into().unwrap_or([0; 32])
 }
 
@@ -497,17 +501,17 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn uploads_end_with_their_session_and_with_who_waits_for_them() {
+    async fn dropping_the_lease_or_the_guard_stops_uploads() {
         let ended = Arc::new(AtomicBool::new(false));
-        let upload = || Upload {
-            over: Some(Arc::clone(&ended)),
+        let upload = || UploadGuard {
+            ended: Some(Arc::clone(&ended)),
         };
-        upload().end();
+        upload().finish();
         assert!(!ended.load(Ordering::Relaxed));
         drop(upload());
         assert!(ended.swap(false, Ordering::Relaxed));
         drop(Lease {
-            over: Arc::clone(&ended),
+            ended: Arc::clone(&ended),
             renewal: tokio::spawn(std::future::pending()),
         });
         assert!(ended.load(Ordering::Relaxed));

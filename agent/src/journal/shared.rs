@@ -170,7 +170,7 @@ impl Shared {
     }
 
     /// Calls `attempt` whenever the writer makes progress, until it returns a result. Cancel-safe.
-    pub async fn when<T>(&self, mut attempt: impl FnMut(&mut Buffer) -> Option<T>) -> Result<T> {
+    pub async fn wait_for<T>(&self, mut attempt: impl FnMut(&mut Buffer) -> Option<T>) -> Result<T> {
         loop {
             let progress = self.progress.notified();
             if self.ended.is_cancelled() {

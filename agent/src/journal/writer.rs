@@ -3,7 +3,7 @@
 use super::{
     pages,
     resume::{self, Resume},
-    sender::{self, Call},
+    sender::{self, AppendCall},
     session::{Journal, WriterProgress, within},
     shared::{Shared, WriterOptions, WriterStatus},
 };
@@ -41,7 +41,7 @@ impl StreamWriter {
         config: Arc<Config>,
         kind: Option<Name>,
     ) -> Result<(Self, Option<Resume>)> {
-        let call = Call::open(&journal, options).await?;
+        let call = AppendCall::open(&journal, options).await?;
         let (generation, connection) = (call.session.generation, call.connection.clone());
         let shared = Arc::new(Shared::new(journal, generation, options, config, kind));
         let writer = Self {
@@ -69,7 +69,7 @@ impl StreamWriter {
         let (time, cursor) = (self.now(), cursor.unwrap_or_default());
         let switched = self
             .shared
-            .when(|buffer| (!buffer.is_full()).then(|| buffer.switch(position, time, cursor)));
+            .wait_for(|buffer| (!buffer.is_full()).then(|| buffer.switch(position, time, cursor)));
         switched.await??;
         self.wake_sender();
         Ok(())
@@ -96,7 +96,7 @@ impl StreamWriter {
     ) -> Result<StreamPosition> {
         let appended = self
             .shared
-            .when(|buffer| (!buffer.is_full()).then(|| buffer.append(time, bytes, cursor)));
+            .wait_for(|buffer| (!buffer.is_full()).then(|| buffer.append(time, bytes, cursor)));
         let end = appended.await??;
         self.wake_sender();
         Ok(end)
@@ -151,7 +151,7 @@ impl StreamWriter {
         let frames = self.shared.buffer.lock().close_frame();
         self.wake_sender();
         self.shared
-            .when(|buffer| (buffer.acknowledged() >= frames).then_some(()))
+            .wait_for(|buffer| (buffer.acknowledged() >= frames).then_some(()))
             .await
     }
 
@@ -190,7 +190,7 @@ impl StreamWriter {
         self.shared.buffer.lock().begin_closing();
         self.shared.wake_sealer.notify_one();
         self.shared
-            .when(|buffer| buffer.is_sealed().then_some(()))
+            .wait_for(|buffer| buffer.is_sealed().then_some(()))
             .await?;
         self.disconnect();
         Ok(())

@@ -10,7 +10,7 @@ use std::time::Duration;
 /// during which the controller syncs the first.
 pub(super) const BURST: Duration = Duration::from_millis(500);
 
-const NANOS: u128 = 1_000_000_000;
+const NANOS_PER_SECOND: u128 = 1_000_000_000;
 
 /// A position in the queue: the total bytes requested, up to and including this request.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -22,11 +22,11 @@ pub(super) struct Bucket {
     /// Bytes per second; `None` means unlimited.
     rate: Option<u64>,
     /// The total that was ever requested.
-    asked: u128,
+    requested: u128,
     /// The total that was granted. It exceeds `requested` by at most one burst.
-    covered: u128,
+    granted: u128,
     /// The time at which `granted` was last updated.
-    at: Duration,
+    updated_at: Duration,
 }
 
 impl Bucket {
@@ -42,18 +42,20 @@ impl Bucket {
     }
 
     /// Requests bytes, and returns a ticket that is served after all earlier ones.
-    pub(super) fn ask(&mut self, bytes: u64, now: Duration) -> Ticket {
+    pub(super) fn request(&mut self, bytes: u64, now: Duration) -> Ticket {
         self.refill(now);
-        self.asked = self.asked.saturating_add(u128::from(bytes) * NANOS);
-        Ticket(self.asked)
+        self.requested = self
+            .requested
+            .saturating_add(u128::from(bytes) * NANOS_PER_SECOND);
+        Ticket(self.requested)
     }
 
     /// Returns how long the ticket must still wait, or `None` if it has been served.
-    pub(super) fn wait(&mut self, Ticket(position): Ticket, now: Duration) -> Option<Duration> {
+    pub(super) fn wait_time(&mut self, Ticket(position): Ticket, now: Duration) -> Option<Duration> {
         self.refill(now);
         let rate = u128::from(self.rate?.max(1));
         let remaining = position
-            .checked_sub(self.covered)
+            .checked_sub(self.granted)
             .filter(|remaining| *remaining > 0)?;
         Some(Duration::from_nanos(
             u64::try_from(remaining.div_ceil(rate)).unwrap_or(u64::MAX),
@@ -61,20 +63,22 @@ impl Bucket {
     }
 
     fn refill(&mut self, now: Duration) {
-        let elapsed = now.saturating_sub(self.at);
-        self.at = self.at.max(now);
-        self.covered = self.covered.saturating_add(self.gives_in(elapsed));
+        let elapsed = now.saturating_sub(self.updated_at);
+        self.updated_at = self.updated_at.max(now);
+        self.granted = self.granted.saturating_add(self.tokens_for(elapsed));
         self.cap();
     }
 
     fn cap(&mut self) {
-        self.covered = match self.rate {
-            Some(_) => self.covered.min(self.asked.saturating_add(self.gives_in(BURST))),
-            None => self.asked,
+        self.granted = match self.rate {
+            Some(_) => self
+                .granted
+                .min(self.requested.saturating_add(self.tokens_for(BURST))),
+            None => self.requested,
         };
     }
 
-    fn gives_in(&self, time: Duration) -> u128 {
+    fn tokens_for(&self, time: Duration) -> u128 {
         u128::from(self.rate.unwrap_or(0)).saturating_mul(time.as_nanos())
     }
 }
@@ -93,47 +97,47 @@ mod tests {
     }
 
     #[test]
-    fn bytes_move_at_the_rate_from_the_first_on() {
+    fn the_rate_applies_from_the_first_byte() {
         let mut bucket = limited(1000);
-        let ticket = bucket.ask(500, Duration::ZERO);
-        assert_eq!(bucket.wait(ticket, Duration::ZERO), Some(SECOND / 2));
-        let behind = bucket.ask(1000, Duration::ZERO);
-        assert_eq!(bucket.wait(behind, SECOND / 4), Some(SECOND * 5 / 4));
-        assert_eq!(bucket.wait(ticket, SECOND / 2), None);
-        assert_eq!(bucket.wait(behind, SECOND * 3 / 2), None);
+        let ticket = bucket.request(500, Duration::ZERO);
+        assert_eq!(bucket.wait_time(ticket, Duration::ZERO), Some(SECOND / 2));
+        let behind = bucket.request(1000, Duration::ZERO);
+        assert_eq!(bucket.wait_time(behind, SECOND / 4), Some(SECOND * 5 / 4));
+        assert_eq!(bucket.wait_time(ticket, SECOND / 2), None);
+        assert_eq!(bucket.wait_time(behind, SECOND * 3 / 2), None);
     }
 
     #[test]
-    fn an_idle_hour_saves_up_one_burst_and_no_more() {
+    fn idle_time_accumulates_at_most_one_burst() {
         let mut bucket = limited(1000);
         let hour = SECOND * 3600;
-        let burst = bucket.ask(500, hour);
-        assert_eq!(bucket.wait(burst, hour), None);
-        let next = bucket.ask(100, hour);
-        assert_eq!(bucket.wait(next, hour), Some(SECOND / 10));
+        let burst = bucket.request(500, hour);
+        assert_eq!(bucket.wait_time(burst, hour), None);
+        let next = bucket.request(100, hour);
+        assert_eq!(bucket.wait_time(next, hour), Some(SECOND / 10));
     }
 
     #[test]
-    fn who_waits_is_served_by_the_new_rate_at_once() {
+    fn a_new_rate_applies_to_waiting_tickets() {
         let mut bucket = limited(1000);
-        let ticket = bucket.ask(1_000_000, Duration::ZERO);
-        assert_eq!(bucket.wait(ticket, Duration::ZERO), Some(SECOND * 1000));
+        let ticket = bucket.request(1_000_000, Duration::ZERO);
+        assert_eq!(bucket.wait_time(ticket, Duration::ZERO), Some(SECOND * 1000));
         bucket.set_rate(Some(1_000_000), Duration::ZERO);
-        assert_eq!(bucket.wait(ticket, Duration::ZERO), Some(SECOND));
+        assert_eq!(bucket.wait_time(ticket, Duration::ZERO), Some(SECOND));
         bucket.set_rate(Some(10), SECOND / 2);
-        assert_eq!(bucket.wait(ticket, SECOND / 2), Some(SECOND * 50_000));
+        assert_eq!(bucket.wait_time(ticket, SECOND / 2), Some(SECOND * 50_000));
         bucket.set_rate(None, SECOND);
-        assert_eq!(bucket.wait(ticket, SECOND), None);
-        let free = bucket.ask(u64::MAX, SECOND);
-        assert_eq!(bucket.wait(free, SECOND), None);
+        assert_eq!(bucket.wait_time(ticket, SECOND), None);
+        let free = bucket.request(u64::MAX, SECOND);
+        assert_eq!(bucket.wait_time(free, SECOND), None);
     }
 
     #[test]
-    fn a_clock_that_steps_back_gives_nothing() {
+    fn a_clock_that_steps_back_adds_no_tokens() {
         let mut bucket = limited(1000);
-        let ticket = bucket.ask(2000, SECOND);
-        let left = bucket.wait(ticket, SECOND);
-        assert_eq!(bucket.wait(ticket, Duration::ZERO), left);
+        let ticket = bucket.request(2000, SECOND);
+        let left = bucket.wait_time(ticket, SECOND);
+        assert_eq!(bucket.wait_time(ticket, Duration::ZERO), left);
     }
 
     proptest! {
@@ -157,11 +161,11 @@ mod tests {
                 let idle = Duration::from_millis(if what < 3 { idle_ms } else { 0 });
                 now += idle;
                 given += u128::from(rate) * idle.as_nanos();
-                let ticket = bucket.ask(bytes, now);
-                let wait = bucket.wait(ticket, now).unwrap_or_default();
+                let ticket = bucket.request(bytes, now);
+                let wait = bucket.wait_time(ticket, now).unwrap_or_default();
                 now += wait;
                 given += u128::from(rate) * wait.as_nanos();
-                prop_assert_eq!(bucket.wait(ticket, now), None);
+                prop_assert_eq!(bucket.wait_time(ticket, now), None);
                 moved.push((given, bytes));
             }
             let burst = u128::from(highest) * BURST.as_nanos();
@@ -169,7 +173,7 @@ mod tests {
                 let start = moved[first].0;
                 let mut sum = 0;
                 for (end, bytes) in &moved[first + 1..] {
-                    sum += u128::from(*bytes) * NANOS;
+                    sum += u128::from(*bytes) * NANOS_PER_SECOND;
                     prop_assert!(sum <= end - start + burst);
                 }
             }
@@ -186,14 +190,14 @@ mod tests {
             let total: u64 = sizes.iter().sum();
             let mut last_late = Duration::ZERO;
             for (bytes, late) in sizes.into_iter().zip(late_ms) {
-                let ticket = bucket.ask(bytes, now);
-                if let Some(wait) = bucket.wait(ticket, now) {
+                let ticket = bucket.request(bytes, now);
+                if let Some(wait) = bucket.wait_time(ticket, now) {
                     // Threads wake up late, and the bucket makes up for the lost time.
                     last_late = Duration::from_millis(late);
                     now += wait + last_late;
                 }
             }
-            let ideal = Duration::from_nanos((u128::from(total) * NANOS).div_ceil(u128::from(rate)) as u64);
+            let ideal = Duration::from_nanos((u128::from(total) * NANOS_PER_SECOND).div_ceil(u128::from(rate)) as u64);
             prop_assert!(now <= ideal + last_late, "{now:?} for {ideal:?}");
         }
     }

@@ -9,7 +9,7 @@ use std::{path::Path, process::Command};
 
 /// The paths at which distributions install `ionice`. The search path is not trusted, because the agent may run as
 /// root.
-const IONICE: [&str; 2] = ["/usr/bin/ionice", "/bin/ionice"];
+const IONICE_PATHS: [&str; 2] = ["/usr/bin/ionice", "/bin/ionice"];
 
 /// Returns a thread's nice value.
 pub(super) fn nice_of(thread: Pid) -> Result<i32, String> {
@@ -23,14 +23,15 @@ pub(super) fn set_nice(thread: Pid, nice: i32) -> Result<(), String> {
     if before == nice {
         return Ok(());
     }
-    process::setpriority_process(Some(thread), nice).map_err(|errno| nice_refused(before, nice, errno))?;
+    process::setpriority_process(Some(thread), nice)
+        .map_err(|errno| describe_nice_error(before, nice, errno))?;
     match nice_of(thread)? {
         actual if actual == nice => Ok(()),
         actual => Err(format!("requested nice {nice}, but the kernel reports {actual}")),
     }
 }
 
-fn nice_refused(from: i32, to: i32, errno: Errno) -> String {
+fn describe_nice_error(from: i32, to: i32, errno: Errno) -> String {
     if matches!(errno, Errno::ACCESS | Errno::PERM) && to < from {
         format!(
             "running threads remain at nice {from}: raising their priority to nice {to} needs CAP_SYS_NICE; \
@@ -42,9 +43,9 @@ fn nice_refused(from: i32, to: i32, errno: Errno) -> String {
 }
 
 /// Returns the I/O class of each thread, in order.
-pub(super) fn io_of(threads: &[Pid]) -> Result<Vec<IoClass>, String> {
+pub(super) fn io_classes_of(threads: &[Pid]) -> Result<Vec<IoClass>, String> {
     let output = ionice(&[], threads)?;
-    let classes: Vec<IoClass> = output.lines().map(class_of).collect();
+    let classes: Vec<IoClass> = output.lines().map(parse_class).collect();
     if classes.len() == threads.len() {
         Ok(classes)
     } else {
@@ -57,7 +58,7 @@ pub(super) fn io_of(threads: &[Pid]) -> Result<Vec<IoClass>, String> {
 }
 
 /// Sets the I/O class of the threads, and verifies it. Returns the classes that were read back.
-pub(super) fn set_io(threads: &[Pid], class: IoClass) -> Result<Vec<IoClass>, String> {
+pub(super) fn set_io_class(threads: &[Pid], class: IoClass) -> Result<Vec<IoClass>, String> {
     let priority = class.priority().unwrap_or(0).to_string();
     let arguments: &[&str] = match class {
         IoClass::None => &["-c", "0"],
@@ -65,13 +66,13 @@ pub(super) fn set_io(threads: &[Pid], class: IoClass) -> Result<Vec<IoClass>, St
         IoClass::Idle => &["-c", "3"],
     };
     ionice(arguments, threads)?;
-    let actual = io_of(threads)?;
+    let actual = io_classes_of(threads)?;
     match actual.iter().find(|actual| !is_met_by(class, **actual)) {
         None => Ok(actual),
         Some(other) => Err(format!(
             "requested I/O class {}, but the kernel reports {}",
-            shown(class),
-            shown(*other)
+            format_class(class),
+            format_class(*other)
         )),
     }
 }
@@ -82,7 +83,7 @@ fn is_met_by(requested: IoClass, actual: IoClass) -> bool {
     actual == requested || (requested == IoClass::None && actual == IoClass::BestEffort(4))
 }
 
-fn shown(class: IoClass) -> String {
+fn format_class(class: IoClass) -> String {
     match class.priority() {
         Some(priority) => format!("{} {priority}", class.as_str()),
         None => class.as_str().into(),
@@ -90,7 +91,7 @@ fn shown(class: IoClass) -> String {
 }
 
 /// Parses one line of `ionice` output, such as `best-effort: prio 6`.
-fn class_of(line: &str) -> IoClass {
+fn parse_class(line: &str) -> IoClass {
     match line.split_once(": prio ") {
         Some(("best-effort", priority)) => IoClass::BestEffort(priority.trim().parse().unwrap_or(4)),
         _ if line.trim() == "idle" => IoClass::Idle,
@@ -100,7 +101,7 @@ fn class_of(line: &str) -> IoClass {
 }
 
 fn ionice(arguments: &[&str], threads: &[Pid]) -> Result<String, String> {
-    let program = IONICE.iter().find(|path| Path::new(path).exists());
+    let program = IONICE_PATHS.iter().find(|path| Path::new(path).exists());
     let program = program.ok_or("I/O classes require ionice from util-linux, which is not installed")?;
     let output = Command::new(program)
         .env_clear()
@@ -123,31 +124,31 @@ mod tests {
     use rustix::thread::gettid;
 
     #[test]
-    fn a_thread_gets_what_is_asked_and_says_so() {
+    fn priorities_are_set_and_read_back() {
         // Use a separate thread, because an unprivileged process cannot raise the priority again.
         let worker = std::thread::spawn(|| {
             let me = gettid();
             assert_eq!(set_nice(me, 10), Ok(()));
             assert_eq!(nice_of(me), Ok(10));
             for class in [IoClass::Idle, IoClass::BestEffort(7), IoClass::BestEffort(0)] {
-                assert_eq!(set_io(&[me], class), Ok(vec![class]));
-                assert_eq!(io_of(&[me, me]), Ok(vec![class; 2]));
+                assert_eq!(set_io_class(&[me], class), Ok(vec![class]));
+                assert_eq!(io_classes_of(&[me, me]), Ok(vec![class; 2]));
             }
-            assert!(set_io(&[me], IoClass::None).is_ok());
+            assert!(set_io_class(&[me], IoClass::None).is_ok());
         });
         worker.join().unwrap();
     }
 
     #[test]
-    fn a_refusal_says_what_is_missing() {
-        let text = nice_refused(10, 0, Errno::ACCESS);
+    fn errors_name_the_missing_capability() {
+        let text = describe_nice_error(10, 0, Errno::ACCESS);
         assert!(
             text.contains("CAP_SYS_NICE") && text.contains("nice 10"),
             "{text}"
         );
-        assert!(nice_refused(0, 5, Errno::INVAL).contains("nice 5"));
+        assert!(describe_nice_error(0, 5, Errno::INVAL).contains("nice 5"));
         let missing_thread = Pid::from_raw(i32::MAX).unwrap();
         assert!(set_nice(missing_thread, 5).is_err());
-        assert!(set_io(&[missing_thread], IoClass::Idle).is_err());
+        assert!(set_io_class(&[missing_thread], IoClass::Idle).is_err());
     }
 }

@@ -9,7 +9,7 @@ use std::{
 use tokio::sync::Notify;
 
 /// How often a waiting thread checks whether it was cancelled.
-const CANCEL_LOOK: Duration = Duration::from_millis(100);
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The approximate number of pieces per second in which a limited stream moves. It keeps the load smooth for other
 /// users of the link or disk.
 const PIECES_PER_SECOND: u64 = 20;
@@ -24,7 +24,7 @@ pub struct Rate {
     bucket: Mutex<Bucket>,
     changed: Condvar,
     changed_async: Notify,
-    began: Instant,
+    created_at: Instant,
 }
 
 impl Default for Rate {
@@ -34,7 +34,7 @@ impl Default for Rate {
             bucket: Mutex::default(),
             changed: Condvar::new(),
             changed_async: Notify::new(),
-            began: Instant::now(),
+            created_at: Instant::now(),
         }
     }
 }
@@ -46,7 +46,7 @@ impl Rate {
         if bucket.rate() == rate {
             return;
         }
-        bucket.set_rate(rate, self.began.elapsed());
+        bucket.set_rate(rate, self.created_at.elapsed());
         self.rate.store(rate.unwrap_or(0), Relaxed);
         drop(bucket);
         self.changed.notify_all();
@@ -76,12 +76,12 @@ impl Rate {
             return;
         }
         let mut bucket = self.bucket.lock();
-        let ticket = bucket.ask(bytes as u64, self.began.elapsed());
-        while let Some(wait) = bucket.wait(ticket, self.began.elapsed()) {
+        let ticket = bucket.request(bytes as u64, self.created_at.elapsed());
+        while let Some(wait) = bucket.wait_time(ticket, self.created_at.elapsed()) {
             if cancel.load(Relaxed) {
                 return;
             }
-            self.changed.wait_for(&mut bucket, wait.min(CANCEL_LOOK));
+            self.changed.wait_for(&mut bucket, wait.min(CANCEL_POLL_INTERVAL));
         }
     }
 
@@ -91,13 +91,16 @@ impl Rate {
         if self.rate.load(Relaxed) == 0 {
             return;
         }
-        let ticket = self.bucket.lock().ask(bytes as u64, self.began.elapsed());
+        let ticket = self
+            .bucket
+            .lock()
+            .request(bytes as u64, self.created_at.elapsed());
         loop {
             let changed = self.changed_async.notified();
             tokio::pin!(changed);
             // Register before checking the bucket, so that no rate change is missed in between.
             changed.as_mut().enable();
-            let wait = self.bucket.lock().wait(ticket, self.began.elapsed());
+            let wait = self.bucket.lock().wait_time(ticket, self.created_at.elapsed());
             let Some(wait) = wait else { return };
             tokio::select! {
                 () = tokio::time::sleep(wait) => {}
@@ -113,14 +116,14 @@ mod tests {
     use std::sync::Arc;
 
     /// A rate so slow that only a change or a cancellation ends the wait.
-    const HARDLY: Option<u64> = Some(1);
+    const VERY_SLOW: Option<u64> = Some(1);
 
     #[test]
-    fn a_thread_that_waits_hears_of_a_new_rate_and_of_the_end() {
+    fn waiting_thread_wakes_on_a_new_rate_or_cancellation() {
         let rate = Arc::new(Rate::default());
         let cancel = Arc::new(AtomicBool::new(false));
         rate.pay(usize::MAX, &cancel);
-        rate.set(HARDLY);
+        rate.set(VERY_SLOW);
         for removes_limit in [true, false] {
             let waiting = {
                 let (rate, cancel) = (Arc::clone(&rate), Arc::clone(&cancel));
@@ -132,15 +135,15 @@ mod tests {
                 cancel.store(true, Relaxed);
             }
             waiting.join().unwrap();
-            rate.set(HARDLY);
+            rate.set(VERY_SLOW);
         }
     }
 
     #[tokio::test]
-    async fn a_task_that_waits_hears_of_a_new_rate() {
+    async fn waiting_task_wakes_on_a_new_rate() {
         let rate = Arc::new(Rate::default());
         rate.paid(usize::MAX).await;
-        rate.set(HARDLY);
+        rate.set(VERY_SLOW);
         let waiting = {
             let rate = Arc::clone(&rate);
             tokio::spawn(async move { rate.paid(1 << 30).await })
@@ -151,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_are_small_where_the_rate_is() {
+    fn piece_size_follows_the_rate() {
         let rate = Rate::default();
         assert_eq!(rate.piece(512 * 1024), 512 * 1024);
         rate.set(Some(1 << 20));

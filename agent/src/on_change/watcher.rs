@@ -62,7 +62,7 @@ pub(super) struct Watcher {
 /// The device and inode of each root and of its parent, or `None` if it is missing. It blocks.
 ///
 /// They change without an event if a directory or link above a root is replaced, or a file system is mounted.
-pub(super) fn identities(roots: &[String]) -> Vec<Option<(u64, u64)>> {
+pub(super) fn root_identities(roots: &[String]) -> Vec<Option<(u64, u64)>> {
     let paths = roots.iter().flat_map(|root| Path::new(root).ancestors().take(2));
     let identity = |path: &Path| {
         path.metadata()

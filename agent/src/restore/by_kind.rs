@@ -31,7 +31,7 @@ pub(crate) async fn execute(
     spec: &SourceRestoreSpec,
 ) -> Result<JobResult> {
     let server = Some(spec.target.as_str()).filter(|target| !target.starts_with('/'));
-    let allowed = server.is_none().then(|| job::allowed(context));
+    let allowed = server.is_none().then(|| job::allowed_targets(context));
     if let Some(allowed) = &allowed {
         job::check_target(spec.target.as_ref(), allowed)?;
     }
@@ -53,7 +53,7 @@ pub(crate) async fn execute(
     };
     let dir = scratch
         .as_ref()
-        .map_or_else(|| PathBuf::from(&spec.target), Scratch::way);
+        .map_or_else(|| PathBuf::from(&spec.target), Scratch::fd_path);
     let progress = Arc::new(Progress::default());
     let options = RestoreOptions {
         in_place: spec.in_place,
@@ -63,14 +63,14 @@ pub(crate) async fn execute(
     };
     let report = tokio::select! {
         report = restorer::restore(restorer, snapshot, dir, options) => report,
-        never = job::follow(context, &progress) => match never {},
+        never = job::track_progress(context, &progress) => match never {},
     };
     if let Some(scratch) = scratch
         && let Err(error) = blocking(move || scratch.remove()).await
     {
         tracing::error!(%error, "cannot remove the scratch directory; the agent retries at its next start");
     }
-    let report = report.map_err(error::explained)?;
+    let report = report.map_err(error::error_with_hint)?;
     let recovery_point = replay::recovery_point(&report);
     Ok(JobResult {
         state: "succeeded".into(),

@@ -6,12 +6,12 @@ pub(crate) mod journal;
 pub(crate) mod recovery_target;
 
 use crate::{
-    error::{AgentError, Result, explained, lift},
+    error::{AgentError, Result, error_with_hint, to_agent_error},
     job_context::{JobContext, Phase},
     limits::JobLimits,
 };
 use async_trait::async_trait;
-use holdfast_core::{ChunkId, ErrorKind, HasKind as _, PackId, SnapshotId, SourceRef, count_of};
+use holdfast_core::{ChunkId, ErrorKind, PackId, SnapshotId, SourceRef, count_of};
 use holdfast_net::client::Connection;
 use holdfast_proto::v1::{CheckFinding, JobResult, RestoreSpec, RunStats};
 use holdfast_restore::{
@@ -30,13 +30,13 @@ use std::{
 /// The label of the finding about paths that the target has and the snapshot lacks.
 pub(crate) const EXTRA_PATHS: &str = "extra";
 /// Maximum number of entries listed in the finding about privileges that were not restored.
-const PRIVILEGES_NAMED: usize = 10;
+const LISTED_PRIVILEGES_MAX: usize = 10;
 /// Maximum number of paths listed in each section of the restore plan. The controllers can see these paths.
-const PLAN_NAMED: usize = 5;
+const LISTED_PATHS_MAX: usize = 5;
 /// How often the restore's progress is copied to the job's counters.
-const PROGRESS_EVERY: Duration = Duration::from_millis(250);
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
 /// How often a throttled fetch checks for cancellation.
-const CANCEL_LOOK: Duration = Duration::from_millis(100);
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs a restore job.
 ///
@@ -62,7 +62,7 @@ pub(crate) async fn execute(
         options: requested,
     } = spec;
     let requested = requested.clone().unwrap_or_default();
-    let (target, allowed) = (Path::new(target), allowed(context));
+    let (target, allowed) = (Path::new(target), allowed_targets(context));
     check_target(target, &allowed)?;
     let id = SnapshotId::try_from(&snapshot[..]).map_err(|error| AgentError::Invalid(error.to_string()))?;
     let opened = open(context, id).await?.snapshot;
@@ -81,7 +81,7 @@ pub(crate) async fn execute(
             Owners::ByName
         },
         allowed: Some(allowed),
-        unprivileged: !(is_own(context, &opened) || context.config.restore_foreign_privileges),
+        unprivileged: !(is_own_snapshot(context, &opened) || context.config.restore_foreign_privileges),
         if_exists: IfExists::of(requested.keep_newer, requested.only_missing),
         overwrite: requested.overwrite,
         no_space_check: requested.no_space_check,
@@ -94,21 +94,21 @@ pub(crate) async fn execute(
     };
     let extra = describe_extra_paths(&opened, target, &options).await;
     let report = tokio::select! {
-        report = restore(&opened, target, options) => report.map_err(explained)?,
-        never = follow(context, &progress) => match never {},
+        report = restore(&opened, target, options) => report.map_err(error_with_hint)?,
+        never = track_progress(context, &progress) => match never {},
     };
     Ok(JobResult {
         snapshot: snapshot.clone(),
-        stats: Some(counts(&report)),
-        findings: privileges_left(&report)
+        stats: Some(restore_stats(&report)),
+        findings: privileges_finding(&report)
             .into_iter()
             .chain(extra)
-            .chain(planned(&report))
-            .chain(report.owners_in_doubt.iter().map(in_doubt))
+            .chain(plan_findings(&report))
+            .chain(report.owners_in_doubt.iter().map(owner_finding))
             .collect(),
-        ..ended(match report.problems.count {
+        ..completed_result(match report.problems.count {
             0 => None,
-            _ => Some(gaps(&report)),
+            _ => Some(describe_problems(&report)),
         })
     })
 }
@@ -126,7 +126,7 @@ async fn describe_extra_paths(
     let why = match extra_paths(snapshot, target, options.clone()).await {
         Ok(extra) if extra.count == 0 => return None,
         Ok(mut extra) => {
-            extra.listed.truncate(PLAN_NAMED);
+            extra.listed.truncate(LISTED_PATHS_MAX);
             let more = if extra.count > extra.listed.len() as u64 {
                 " and more"
             } else {
@@ -150,7 +150,7 @@ async fn describe_extra_paths(
 ///
 /// The controllers accept a source's snapshots only from its agent, whose key changes each time it joins. A PostgreSQL
 /// source also accepts snapshots from its members, so there the signer must match too.
-pub(crate) fn is_own(context: &JobContext, snapshot: &Snapshot) -> bool {
+pub(crate) fn is_own_snapshot(context: &JobContext, snapshot: &Snapshot) -> bool {
     let (clear, state) = (&snapshot.root().clear, &context.state);
     let mut clusters = context.config.postgres.iter();
     let may_have_members = clusters.any(|(name, cluster)| match &cluster.source {
@@ -162,9 +162,9 @@ pub(crate) fn is_own(context: &JobContext, snapshot: &Snapshot) -> bool {
 }
 
 /// The finding that lists the entries whose privileges were not restored, up to a limit.
-pub(crate) fn privileges_left(report: &RestoreReport) -> Option<CheckFinding> {
+pub(crate) fn privileges_finding(report: &RestoreReport) -> Option<CheckFinding> {
     let skipped = &report.privileges_left;
-    let listed = skipped.listed.iter().take(PRIVILEGES_NAMED);
+    let listed = skipped.listed.iter().take(LISTED_PRIVILEGES_MAX);
     let mut listed: Vec<String> = listed
         .map(|entry| format!("{} ({})", shown(&entry.path), entry.reason))
         .collect();
@@ -186,8 +186,11 @@ pub(crate) fn privileges_left(report: &RestoreReport) -> Option<CheckFinding> {
 }
 
 /// One finding for each section of the restore plan, and one for modes and times that the target refused to set.
-fn planned(report: &RestoreReport) -> impl Iterator<Item = CheckFinding> {
-    let lines = report.plan.iter().flat_map(|plan| plan.sections(PLAN_NAMED, 0));
+fn plan_findings(report: &RestoreReport) -> impl Iterator<Item = CheckFinding> {
+    let lines = report
+        .plan
+        .iter()
+        .flat_map(|plan| plan.sections(LISTED_PATHS_MAX, 0));
     let lines = lines.map(|(head, paths)| {
         if paths.is_empty() {
             head
@@ -209,7 +212,7 @@ fn planned(report: &RestoreReport) -> impl Iterator<Item = CheckFinding> {
 }
 
 /// The finding for an owner whose account on this host differs from the one in the snapshot.
-fn in_doubt(owner: &OwnerInDoubt) -> CheckFinding {
+fn owner_finding(owner: &OwnerInDoubt) -> CheckFinding {
     CheckFinding {
         what: "owner".into(),
         why: owner.to_string(),
@@ -218,7 +221,7 @@ fn in_doubt(owner: &OwnerInDoubt) -> CheckFinding {
 }
 
 /// The result of a restore that ran to the end. It is partial if `missing` describes data that was not restored.
-fn ended(missing: Option<String>) -> JobResult {
+fn completed_result(missing: Option<String>) -> JobResult {
     match missing {
         None => JobResult {
             state: "succeeded".into(),
@@ -234,7 +237,7 @@ fn ended(missing: Option<String>) -> JobResult {
 }
 
 /// Describes the paths that could not be restored.
-pub(crate) fn gaps(report: &RestoreReport) -> String {
+pub(crate) fn describe_problems(report: &RestoreReport) -> String {
     let first = report
         .problems
         .listed
@@ -257,7 +260,7 @@ pub(crate) fn gaps(report: &RestoreReport) -> String {
 }
 
 /// Converts the report's counters to job statistics.
-pub(crate) fn counts(report: &RestoreReport) -> RunStats {
+pub(crate) fn restore_stats(report: &RestoreReport) -> RunStats {
     RunStats {
         files: report.files,
         dirs: report.dirs,
@@ -270,21 +273,21 @@ pub(crate) fn counts(report: &RestoreReport) -> RunStats {
 }
 
 /// A snapshot, opened with this agent's keys, and the connections that it is read through.
-pub(crate) struct Opened {
+pub(crate) struct OpenSnapshot {
     pub(crate) snapshot: Snapshot,
     pub(crate) connections: Vec<Connection>,
     /// The only store from which the snapshot and its WAL are read.
-    pub(crate) store: Option<OneStore>,
+    pub(crate) store: Option<SecondaryStore>,
 }
 
 /// A secondary store, which holds the WAL that was archived before a time.
-pub(crate) struct OneStore {
+pub(crate) struct SecondaryStore {
     pub(crate) name: String,
     pub(crate) before: u64,
 }
 
 /// Opens a snapshot for a job. Reads obey the job's bandwidth limit and stop when the job is cancelled.
-pub(crate) async fn open(context: &JobContext, id: SnapshotId) -> Result<Opened> {
+pub(crate) async fn open(context: &JobContext, id: SnapshotId) -> Result<OpenSnapshot> {
     open_from(context, id, None).await
 }
 
@@ -292,26 +295,28 @@ pub(crate) async fn open(context: &JobContext, id: SnapshotId) -> Result<Opened>
 pub(crate) async fn open_from(
     context: &JobContext,
     id: SnapshotId,
-    store: Option<OneStore>,
-) -> Result<Opened> {
+    store: Option<SecondaryStore>,
+) -> Result<OpenSnapshot> {
     let name = store.as_ref().map_or("", |store| store.name.as_str());
     let connections = context.connect_data().await?;
     let (root, _) = GrpcSource::root_from(connections[0].clone(), id, name)
         .await
-        .map_err(lift)?;
-    let source = GrpcSource::new(connections.clone(), context.state.membership.vault).map_err(lift)?;
-    let source = Paced {
+        .map_err(to_agent_error)?;
+    let source =
+        GrpcSource::new(connections.clone(), context.state.membership.vault).map_err(to_agent_error)?;
+    let source = ThrottledSource {
         source: source.only_from(name),
         limits: Arc::clone(&context.limits),
         cancel: Arc::clone(&context.cancel),
     };
-    let snapshot = Snapshot::open(&root, Arc::new(source), Arc::clone(&context.state.keys)).map_err(lift)?;
+    let snapshot =
+        Snapshot::open(&root, Arc::new(source), Arc::clone(&context.state.keys)).map_err(to_agent_error)?;
     if snapshot.root().clear.snapshot != id {
         return Err(AgentError::Invalid(
             "the controllers returned the root of a different snapshot".into(),
         ));
     }
-    Ok(Opened {
+    Ok(OpenSnapshot {
         snapshot,
         connections,
         store,
@@ -332,14 +337,14 @@ pub(crate) fn options(context: &JobContext, progress: &Arc<Progress>, dry_run: b
 
 /// A blob source that obeys the job's bandwidth limit and cancellation. Blobs are charged to the limit after they
 /// arrive, since the amount in flight is bounded anyway.
-struct Paced {
+struct ThrottledSource {
     source: GrpcSource,
     limits: Arc<JobLimits>,
     cancel: Arc<AtomicBool>,
 }
 
-impl Paced {
-    async fn pay(&self, fetched: impl Iterator<Item = &Fetched>) {
+impl ThrottledSource {
+    async fn throttle(&self, fetched: impl Iterator<Item = &Fetched>) {
         let bytes = fetched.map(|(blob, _)| blob.len()).sum();
         self.limits.send.paid(bytes).await;
     }
@@ -350,7 +355,7 @@ impl Paced {
     ) -> Result<T, RestoreError> {
         let cancelled = async {
             while !self.cancel.load(Ordering::Relaxed) {
-                tokio::time::sleep(CANCEL_LOOK).await;
+                tokio::time::sleep(CANCEL_POLL_INTERVAL).await;
             }
         };
         tokio::select! {
@@ -362,7 +367,7 @@ impl Paced {
 }
 
 #[async_trait]
-impl BlobSource for Paced {
+impl BlobSource for ThrottledSource {
     async fn missing(&self, ids: &[ChunkId]) -> Result<Vec<ChunkId>, RestoreError> {
         self.unless_cancelled(self.source.missing(ids)).await
     }
@@ -370,7 +375,7 @@ impl BlobSource for Paced {
     async fn fetch(&self, ids: &[ChunkId]) -> Result<Vec<Option<Fetched>>, RestoreError> {
         let fetching = async {
             let blobs = self.source.fetch(ids).await?;
-            self.pay(blobs.iter().flatten()).await;
+            self.throttle(blobs.iter().flatten()).await;
             Ok(blobs)
         };
         self.unless_cancelled(fetching).await
@@ -383,7 +388,7 @@ impl BlobSource for Paced {
     ) -> Result<Vec<Option<Fetched>>, RestoreError> {
         let fetching = async {
             let blobs = self.source.fetch_within(ids, bytes).await?;
-            self.pay(blobs.iter().flatten()).await;
+            self.throttle(blobs.iter().flatten()).await;
             Ok(blobs)
         };
         self.unless_cancelled(fetching).await
@@ -392,7 +397,7 @@ impl BlobSource for Paced {
     async fn fetch_avoiding(&self, id: ChunkId, bad: &[PackId]) -> Result<Option<Fetched>, RestoreError> {
         let fetching = async {
             let blob = self.source.fetch_avoiding(id, bad).await?;
-            self.pay(blob.iter()).await;
+            self.throttle(blob.iter()).await;
             Ok(blob)
         };
         self.unless_cancelled(fetching).await
@@ -400,9 +405,9 @@ impl BlobSource for Paced {
 }
 
 /// Copies the restore's progress into the job's counters, until dropped.
-pub(crate) async fn follow(context: &JobContext, progress: &Progress) -> std::convert::Infallible {
+pub(crate) async fn track_progress(context: &JobContext, progress: &Progress) -> std::convert::Infallible {
     loop {
-        tokio::time::sleep(PROGRESS_EVERY).await;
+        tokio::time::sleep(PROGRESS_INTERVAL).await;
         let (bytes, total) = progress.bytes();
         context.stats.files.store(progress.files().0, Ordering::Relaxed);
         context.stats.bytes.store(bytes, Ordering::Relaxed);
@@ -411,7 +416,7 @@ pub(crate) async fn follow(context: &JobContext, progress: &Progress) -> std::co
 }
 
 /// The directories on this host that restores may write to.
-pub(crate) fn allowed(context: &JobContext) -> AllowedTargets {
+pub(crate) fn allowed_targets(context: &JobContext) -> AllowedTargets {
     AllowedTargets::new(&context.config.restore_targets)
 }
 
@@ -427,7 +432,7 @@ pub(crate) fn check_target(target: &Path, allowed: &AllowedTargets) -> Result<()
     }
     match allowed.find(target).map_err(AgentError::io("resolve", target))? {
         Some(_) => Ok(()),
-        None => Err(explained(RestoreError::NotAllowed {
+        None => Err(error_with_hint(RestoreError::NotAllowed {
             place: target.display().to_string(),
         })),
     }
@@ -439,7 +444,7 @@ mod tests {
     use std::path::PathBuf;
 
     #[test]
-    fn restores_go_only_where_the_configuration_allows() {
+    fn targets_outside_the_allowed_directories_are_rejected() {
         let dir = tempfile::tempdir().unwrap();
         let (inside, outside) = (dir.path().join("in"), dir.path().join("out"));
         std::fs::create_dir_all(&inside).unwrap();

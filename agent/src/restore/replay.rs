@@ -3,7 +3,7 @@
 use crate::{
     error::{self, Result},
     job_context::JobContext,
-    restore::job::{self, Opened},
+    restore::job::{self, OpenSnapshot},
     sources::{findings, parse, redis, restorer},
 };
 use holdfast_core::{ErrorKind, HasKind as _, Name};
@@ -19,7 +19,7 @@ pub(crate) async fn replay_options(snapshot: &Snapshot) -> Result<&'static str> 
     let position = holdfast_restore::redis::position_of(snapshot).await;
     Ok(match position {
         Ok(Some(_)) => r#"{"replay": {"if_possible": true}}"#,
-        Err(error) if error.kind() != ErrorKind::Corrupt => return Err(error::explained(error)),
+        Err(error) if error.kind() != ErrorKind::Corrupt => return Err(error::error_with_hint(error)),
         // The restorer reports a corrupt manifest.
         _ => "{}",
     })
@@ -28,7 +28,7 @@ pub(crate) async fn replay_options(snapshot: &Snapshot) -> Result<&'static str> 
 /// Like [`restorer`], and also opens the source's journal if the options replay it.
 pub(crate) async fn replaying_restorer(
     context: &JobContext,
-    opened: &Opened,
+    opened: &OpenSnapshot,
     server: Option<&str>,
     options: &str,
 ) -> Result<Option<Box<dyn Restorer>>> {

@@ -16,7 +16,7 @@ use holdfast_net::{Fault, trace};
 use holdfast_proto::v1::{
     JobOffer, JobProgress, JobResult, JobUpdate, Limits, SetLimits, job_offer, job_update,
 };
-use protocol::{Order, Request, receive, send};
+use protocol::{JobRequest, Request, receive, send};
 use rustix::fs::StatVfsMountFlags;
 use std::{
     convert::Infallible,
@@ -30,7 +30,7 @@ use tokio::net::{
 };
 
 /// How often the job's limits are checked for changes.
-const LIMITS_LOOK: Duration = Duration::from_millis(500);
+const LIMITS_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The client of the restore service.
 #[derive(Debug, Clone)]
@@ -60,7 +60,7 @@ impl RestoreService {
             _ => None,
         };
         let result = match self.connect(&target).await {
-            Ok(Some(connection)) => hand_over(connection, context, offer).await,
+            Ok(Some(connection)) => delegate(connection, context, offer).await,
             Ok(None) => return None,
             Err(error) => Err(error),
         };
@@ -80,8 +80,8 @@ impl RestoreService {
             return Ok(false);
         };
         let (mut input, mut output) = connection.into_split();
-        let job_request = Order {
-            agent: name_of(agent),
+        let job_request = JobRequest {
+            agent: qualified_name(agent),
             offer: None,
         };
         send(&mut output, &Request::from(job_request)).await?;
@@ -148,15 +148,15 @@ fn is_read_only(path: &Path) -> bool {
 }
 
 /// The name that identifies an agent in a request to the service.
-pub(crate) fn name_of(agent: &Membership) -> String {
+pub(crate) fn qualified_name(agent: &Membership) -> String {
     format!("{}/{}", agent.cluster, agent.name)
 }
 
-async fn hand_over(connection: UnixStream, context: &JobContext, offer: &JobOffer) -> Result<JobResult> {
+async fn delegate(connection: UnixStream, context: &JobContext, offer: &JobOffer) -> Result<JobResult> {
     let (mut input, mut output) = connection.into_split();
     let limits = context.limits.in_force().asked;
-    let job_request = Order {
-        agent: name_of(&context.state.membership),
+    let job_request = JobRequest {
+        agent: qualified_name(&context.state.membership),
         offer: Some(JobOffer {
             trace_parent: trace::current_traceparent(),
             limits: limits.clone(),
@@ -166,8 +166,8 @@ async fn hand_over(connection: UnixStream, context: &JobContext, offer: &JobOffe
     send(&mut output, &Request::from(job_request)).await?;
     tracing::info!("passed the job to the restore service");
     let result = tokio::select! {
-        result = await_result(&mut input, |progress| context.show(progress)) => result?,
-        never = steer(output, context, limits) => match never {},
+        result = await_result(&mut input, |progress| context.set_delegated_progress(progress)) => result?,
+        never = forward_limits_and_cancellation(output, context, limits) => match never {},
     };
     tracing::info!(
         state = result.state,
@@ -178,7 +178,7 @@ async fn hand_over(connection: UnixStream, context: &JobContext, offer: &JobOffe
 }
 
 /// Forwards changed limits and the job's cancellation to the service.
-async fn steer(
+async fn forward_limits_and_cancellation(
     mut output: OwnedWriteHalf,
     context: &JobContext,
     mut last_sent: Option<Limits>,
@@ -186,12 +186,12 @@ async fn steer(
     loop {
         tokio::select! {
             () = context.cancelled() => break,
-            () = tokio::time::sleep(LIMITS_LOOK) => {}
+            () = tokio::time::sleep(LIMITS_POLL_INTERVAL) => {}
         }
         let limits = context.limits.in_force().asked;
         if limits != last_sent {
             let request = Request {
-                order: None,
+                job: None,
                 limits: Some(SetLimits {
                     job: context.job.as_bytes().to_vec().into(),
                     limits: limits.clone(),
@@ -226,10 +226,10 @@ pub(crate) async fn await_result(
     ))
 }
 
-impl From<Order> for Request {
-    fn from(job_request: Order) -> Self {
+impl From<JobRequest> for Request {
+    fn from(job_request: JobRequest) -> Self {
         Self {
-            order: Some(job_request),
+            job: Some(job_request),
             limits: None,
         }
     }

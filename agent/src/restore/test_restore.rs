@@ -71,7 +71,7 @@ async fn run_test(context: &JobContext, source: &SourceRef, work: &TestRestoreWo
     let id = SnapshotId::try_from(&snapshot[..]).map_err(|error| AgentError::Invalid(error.to_string()))?;
     let _turn = tokio::select! {
         turn = context.scratch_turn.lock() => turn,
-        () = context.cancelled() => return Err(stopped()),
+        () = context.cancelled() => return Err(cancelled_error()),
     };
     let opened = job::open(context, id).await?;
     if opened.snapshot.root().clear.source != *source {
@@ -82,7 +82,9 @@ async fn run_test(context: &JobContext, source: &SourceRef, work: &TestRestoreWo
     if *is_automatic {
         headroom::check_memory(&opened.snapshot)?;
     }
-    let backup = Backup::find(&opened.snapshot).await.map_err(error::lift)?;
+    let backup = Backup::find(&opened.snapshot)
+        .await
+        .map_err(error::to_agent_error)?;
     let options = replay::replay_options(&opened.snapshot).await?;
     let restorer = replay::replaying_restorer(context, &opened, None, options).await?;
     let mut scratch = blocking({
@@ -144,6 +146,6 @@ pub(crate) async fn blocking<T: Send + 'static>(
         .map_err(|error| AgentError::Internal(format!("a test restore thread failed: {error}")))?
 }
 
-fn stopped() -> AgentError {
+fn cancelled_error() -> AgentError {
     AgentError::Interrupted("the job was cancelled".into())
 }

@@ -79,7 +79,7 @@ impl Excludes {
     }
 
     /// Whether a path, relative to the root, is excluded. Marks the deciding pattern as used.
-    pub(super) fn leave_out(&self, path: &Path, is_dir: bool) -> bool {
+    pub(super) fn is_excluded(&self, path: &Path, is_dir: bool) -> bool {
         let Some(decision) = self.rules.decide(path, is_dir) else {
             return false;
         };
@@ -113,7 +113,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn patterns_mean_what_people_mean() {
+    fn patterns_are_translated_to_gitignore_syntax() {
         let roots = [Path::new("/srv/team"), Path::new("/mnt/disk/team")];
         for (pattern, expected) in [
             // Patterns that mean the same as in .gitignore.
@@ -157,20 +157,20 @@ mod tests {
     }
 
     #[test]
-    fn patterns_without_effect_are_known() {
+    fn unused_patterns_are_tracked() {
         let patterns = ["*.tmp", "#recycle", "old", "*.tmp", "!keep"].map(str::to_owned);
         let patterns = Patterns::new(&patterns);
         let roots = ["/a", "/b"].map(Path::new);
         let excludes_for = |root: &Path| Excludes::new(&patterns, [root, root], |_| false).unwrap();
         let (a, b) = (excludes_for(roots[0]), excludes_for(roots[1]));
         assert_eq!(patterns.unused(), ["!keep", "#recycle", "*.tmp", "old"]);
-        assert!(a.leave_out(Path::new("x/y.tmp"), false) && b.leave_out(Path::new("#recycle"), true));
-        assert!(!a.leave_out(Path::new("keep"), false));
+        assert!(a.is_excluded(Path::new("x/y.tmp"), false) && b.is_excluded(Path::new("#recycle"), true));
+        assert!(!a.is_excluded(Path::new("keep"), false));
         assert_eq!(patterns.unused(), ["old"]);
     }
 
     #[test]
-    fn rules_that_do_not_fit_stand_for_everything() {
+    fn oversized_rules_are_recorded_as_excluding_everything() {
         let patterns = Patterns::new(&["*.tmp".to_owned(), "#a".to_owned()]);
         let root = Path::new("/a");
         let rules = Excludes::new(&patterns, [root, root], |_| false).unwrap();

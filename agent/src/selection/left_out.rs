@@ -23,7 +23,7 @@ impl Selection {
     #[must_use]
     pub fn left_out(&self, parent: &OwnedFd, parent_dev: u64, name: &[u8], stat: &Stat) -> Option<LeftOut> {
         // Btrfs subvolumes have their own device numbers, but are not mounts.
-        if stat.st_dev != parent_dev && is_mount(parent, name) {
+        if stat.st_dev != parent_dev && is_mount_point(parent, name) {
             if !self.cross_mounts {
                 return Some(LeftOut::Mount);
             }
@@ -33,14 +33,14 @@ impl Selection {
                 return Some(LeftOut::Pseudo);
             }
         }
-        let is_own = self.own.contains(&(stat.st_dev, stat.st_ino)) || is_store(parent, name);
+        let is_own = self.own_dirs.contains(&(stat.st_dev, stat.st_ino)) || is_store(parent, name);
         is_own.then_some(LeftOut::Own)
     }
 }
 
 /// Whether `name` is a mount point. Kernels before 5.8 do not report this. A directory on another device then counts as
 /// a mount point, unless it has the inode number of a subvolume.
-fn is_mount(parent: &OwnedFd, name: &[u8]) -> bool {
+fn is_mount_point(parent: &OwnedFd, name: &[u8]) -> bool {
     let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT;
     statx(parent, name, flags, StatxFlags::INO).map_or(true, |metadata| {
         if metadata.stx_attributes_mask.contains(StatxAttributes::MOUNT_ROOT) {

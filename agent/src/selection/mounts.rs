@@ -14,7 +14,7 @@ use std::{
 };
 
 /// The magic numbers (linux/magic.h) and names of pseudo file systems, whose files hold no data to back up.
-const PSEUDO: &[(u64, &[u8])] = &[
+const PSEUDO_FILE_SYSTEMS: &[(u64, &[u8])] = &[
     (0x9fa0, b"proc"),
     (0x6265_6572, b"sysfs"),
     (0x6462_6720, b"debugfs"),
@@ -43,7 +43,11 @@ const AUTOFS: &[u8] = b"autofs";
 
 /// Whether an open directory is on a pseudo file system.
 pub(crate) fn is_pseudo(dir: &OwnedFd) -> bool {
-    fstatfs(dir).is_ok_and(|fs| PSEUDO.iter().any(|(magic, _)| *magic == fs.f_type as u64))
+    fstatfs(dir).is_ok_and(|fs| {
+        PSEUDO_FILE_SYSTEMS
+            .iter()
+            .any(|(magic, _)| *magic == fs.f_type as u64)
+    })
 }
 
 /// The mount points below a root, relative to it, each with the reason for skipping it.
@@ -66,11 +70,12 @@ impl MountTable {
 
     /// Returns the mount points below `dir`, whose path must not contain symbolic links.
     pub fn below(&self, dir: &Path) -> MountPoints {
-        let mounts = self.0.split(|byte| *byte == b'\n').filter_map(mount);
+        let mounts = self.0.split(|byte| *byte == b'\n').filter_map(parse_mount_line);
         mounts
             .filter_map(|(point, fs_type)| {
                 let point = point.strip_prefix(dir).ok()?;
-                let is_pseudo = fs_type != AUTOFS && PSEUDO.iter().any(|(_, pseudo)| *pseudo == fs_type);
+                let is_pseudo =
+                    fs_type != AUTOFS && PSEUDO_FILE_SYSTEMS.iter().any(|(_, pseudo)| *pseudo == fs_type);
                 let reason = if is_pseudo {
                     LeftOut::Pseudo
                 } else {
@@ -83,15 +88,15 @@ impl MountTable {
 }
 
 /// Parses the mount point and the file system type from a line of `/proc/self/mountinfo` (proc(5)).
-fn mount(line: &[u8]) -> Option<(PathBuf, &[u8])> {
+fn parse_mount_line(line: &[u8]) -> Option<(PathBuf, &[u8])> {
     let mut fields = line.split(|byte| *byte == b' ');
-    let point = unescaped(fields.nth(4)?);
+    let point = unescape(fields.nth(4)?);
     let fs_type = fields.skip_while(|field| *field != b"-").nth(1)?;
     Some((OsString::from_vec(point).into(), fs_type))
 }
 
 /// Decodes a field in which whitespace and similar bytes are written as a backslash and three octal digits.
-fn unescaped(field: &[u8]) -> Vec<u8> {
+fn unescape(field: &[u8]) -> Vec<u8> {
     let mut out = Vec::with_capacity(field.len());
     let mut rest = field;
     while let Some((first, tail)) = rest.split_first() {
@@ -116,7 +121,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn mount_points_below_a_root_are_known() {
+    fn mount_points_below_a_root_are_listed() {
         let table = MountTable(
             b"22 1 0:21 / / rw,relatime shared:1 - btrfs /dev/sda2 rw,subvol=/@\n\
               30 22 0:5 / /srv/a/proc rw - proc proc rw\n\
@@ -139,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn only_escapes_are_taken_for_some() {
+    fn only_valid_octal_escapes_are_decoded() {
         for (field, expected) in [
             (&b"/a\\134b"[..], &b"/a\\b"[..]),
             (b"/a\\12", b"/a\\12"),
@@ -147,7 +152,7 @@ mod tests {
             (b"/a\\777", b"/a\\777"),
             (b"\\011\\012", b"\t\n"),
         ] {
-            assert_eq!(unescaped(field), expected);
+            assert_eq!(unescape(field), expected);
         }
     }
 }

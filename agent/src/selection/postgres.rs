@@ -2,7 +2,7 @@
 
 pub(crate) mod pages;
 
-use crate::selection::{Fate, postgres::pages::PageWatch};
+use crate::selection::{EntryAction, postgres::pages::PageWatch};
 use holdfast_postgres::{EntryKind, Fork, Layout, PgVersion, Place, RelationFile, Treatment};
 use rustix::fs::{Access, AtFlags, FileType};
 use std::{
@@ -53,7 +53,7 @@ impl ClusterRules {
     }
 
     /// Returns the action for the entry at `path`, which has type `kind` and is in the directory `dir`.
-    pub(crate) fn fate(&self, path: &Path, kind: FileType, dir: &OwnedFd) -> Fate {
+    pub(crate) fn action(&self, path: &Path, kind: FileType, dir: &OwnedFd) -> EntryAction {
         let path = path.as_os_str().as_bytes();
         let kind = match kind {
             FileType::Directory => EntryKind::Directory,
@@ -62,17 +62,17 @@ impl ClusterRules {
             _ => EntryKind::Special,
         };
         match self.layout.treatment(self.place, path, kind) {
-            Treatment::Keep if kind == EntryKind::File && self.is_reset(path, dir) => Fate::Leave,
-            Treatment::Keep | Treatment::Tablespace(_) => Fate::Take,
-            Treatment::KeepEmpty => Fate::Empty,
+            Treatment::Keep if kind == EntryKind::File && self.is_unlogged(path, dir) => EntryAction::Leave,
+            Treatment::Keep | Treatment::Tablespace(_) => EntryAction::Take,
+            Treatment::KeepEmpty => EntryAction::Empty,
             // `pg_control` is read separately, after all other files.
-            Treatment::Omit | Treatment::KeepLast => Fate::Leave,
+            Treatment::Omit | Treatment::KeepLast => EntryAction::Leave,
         }
     }
 
     /// Whether a file belongs to an unlogged relation, which PostgreSQL recovery recreates from its `_init` fork. The
     /// fork is looked up for each file, so no list is kept in memory however many relations there are.
-    fn is_reset(&self, path: &[u8], dir: &OwnedFd) -> bool {
+    fn is_unlogged(&self, path: &[u8], dir: &OwnedFd) -> bool {
         let Some(slash) = path.iter().rposition(|byte| *byte == b'/') else {
             return false;
         };
@@ -113,19 +113,19 @@ mod tests {
     }
 
     #[test]
-    fn relations_with_an_init_fork_are_left_out_but_for_that() {
+    fn only_the_init_fork_of_an_unlogged_relation_is_kept() {
         let dir = tempfile::tempdir().unwrap();
         for name in ["16384", "16384_fsm", "16384.1", "16384_init", "16385"] {
             fs::write(dir.path().join(name), b"").unwrap();
         }
         let open = OwnedFd::from(File::open(dir.path()).unwrap());
         let rules = rules(Place::DataDirectory);
-        let action = |path: &str| rules.fate(Path::new(path), FileType::RegularFile, &open);
+        let action = |path: &str| rules.action(Path::new(path), FileType::RegularFile, &open);
         for name in ["16384", "16384_fsm", "16384.1"] {
-            assert_eq!(action(&format!("base/5/{name}")), Fate::Leave, "{name}");
+            assert_eq!(action(&format!("base/5/{name}")), EntryAction::Leave, "{name}");
         }
         for path in ["base/5/16384_init", "base/5/16385", "other/16384", "16384"] {
-            assert_eq!(action(path), Fate::Take, "{path}");
+            assert_eq!(action(path), EntryAction::Take, "{path}");
         }
     }
 

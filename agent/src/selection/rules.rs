@@ -28,7 +28,7 @@ pub enum Rules {
 
 /// How the engine treats a directory entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Fate {
+pub enum EntryAction {
     /// Back up the entry.
     Take,
     /// Store an empty directory in its place, whatever its type.
@@ -47,26 +47,34 @@ impl Rules {
     /// Returns the action for the entry at `path`, relative to the root. The entry has type `kind` and is in the
     /// directory `dir`.
     #[must_use]
-    pub fn fate(&self, path: &Path, kind: FileType, dir: &OwnedFd) -> Fate {
+    pub fn fate(&self, path: &Path, kind: FileType, dir: &OwnedFd) -> EntryAction {
         let is_excluded = match self {
-            Self::Ignore(rules) => rules.leave_out(path, kind.is_dir()),
-            Self::Cluster(rules) => return rules.fate(path, kind, dir),
+            Self::Ignore(rules) => rules.is_excluded(path, kind.is_dir()),
+            Self::Cluster(rules) => return rules.action(path, kind, dir),
             Self::Only(names) => !kind.is_file() || !names.contains(path.as_os_str().as_bytes()),
             Self::Git(rules) => !rules.includes(path.as_os_str().as_bytes()),
         };
-        if is_excluded { Fate::Leave } else { Fate::Take }
+        if is_excluded {
+            EntryAction::Leave
+        } else {
+            EntryAction::Take
+        }
     }
 
     /// Returns the action for an entry from its path and from whether it is a directory, or `None` if the rules need
     /// more than that.
     #[must_use]
-    pub fn fate_by_name(&self, path: impl FnOnce() -> PathBuf, is_dir: bool) -> Option<Fate> {
+    pub fn fate_by_name(&self, path: impl FnOnce() -> PathBuf, is_dir: bool) -> Option<EntryAction> {
         let is_excluded = match self {
-            Self::Ignore(rules) => rules.leave_out(&path(), is_dir),
+            Self::Ignore(rules) => rules.is_excluded(&path(), is_dir),
             Self::Git(rules) => !rules.includes(path().as_os_str().as_bytes()),
             Self::Cluster(_) | Self::Only(_) => return None,
         };
-        Some(if is_excluded { Fate::Leave } else { Fate::Take })
+        Some(if is_excluded {
+            EntryAction::Leave
+        } else {
+            EntryAction::Take
+        })
     }
 
     /// Returns the exclude rules to record in the snapshot, and subtracts their size from `budget`.
@@ -118,18 +126,18 @@ mod tests {
     use std::fs::File;
 
     #[test]
-    fn of_named_files_nothing_else_is_taken() {
+    fn only_rule_selects_just_the_named_files() {
         let dir = OwnedFd::from(File::open("/").unwrap());
         let rules = Rules::Only([b"a".to_vec(), b"dir".to_vec()].into());
         let action = |path: &str, kind| rules.fate(Path::new(path), kind, &dir);
-        assert_eq!(action("a", FileType::RegularFile), Fate::Take);
+        assert_eq!(action("a", FileType::RegularFile), EntryAction::Take);
         for (path, kind) in [
             ("b", FileType::RegularFile),
             ("dir", FileType::Directory),
             ("a", FileType::Symlink),
             ("sub/a", FileType::RegularFile),
         ] {
-            assert_eq!(action(path, kind), Fate::Leave, "{path}");
+            assert_eq!(action(path, kind), EntryAction::Leave, "{path}");
         }
         assert!(!rules.is_live() && rules.relation(Path::new("a")).is_none());
     }

@@ -1,7 +1,7 @@
 //! Records the metadata that a restore onto another host needs: the ancestor directories of each tree, which may have
 //! to be created there, and the names of owners, whose numeric IDs may differ.
 
-use crate::engine::xattrs_above;
+use crate::engine::ancestor_xattrs;
 use holdfast_core::{Accounts, limits::ROOT_ABOVE_LEN_MAX};
 use holdfast_repo::{DirAbove, RootSealed, RootTree, Timestamp};
 use rustix::fs::{Mode, OFlags};
@@ -15,11 +15,11 @@ use std::{
 /// Maximum length of a user or group name. No system has longer ones.
 const NAME_MAX: usize = 255;
 /// Maximum encoded size of a directory, excluding its extended attributes.
-const DIR_LEN: usize = 40;
+const DIR_LEN_MAX: usize = 40;
 
 /// Records the current metadata of each tree's ancestor directories. A shared ancestor is recorded once. Directories
 /// that are unreadable or exceed the size budget are omitted, and a restore creates them with default attributes.
-pub(super) fn note(trees: &mut [RootTree]) {
+pub(super) fn record_ancestors(trees: &mut [RootTree]) {
     let (mut recorded, mut budget) = (HashSet::new(), ROOT_ABOVE_LEN_MAX);
     for tree in trees {
         let path = Path::new(OsStr::from_bytes(&tree.path));
@@ -30,7 +30,7 @@ pub(super) fn note(trees: &mut [RootTree]) {
             if recorded.contains(dir) {
                 break;
             }
-            let Some(metadata) = look(dir, &mut budget) else {
+            let Some(metadata) = read_dir_metadata(dir, &mut budget) else {
                 break;
             };
             recorded.insert(dir.to_owned());
@@ -44,12 +44,12 @@ pub(super) fn note(trees: &mut [RootTree]) {
 }
 
 /// Reads a directory's metadata and deducts its size from `budget`. Follows symlinks, as opening the root did.
-fn look(dir: &Path, budget: &mut usize) -> Option<DirAbove> {
+fn read_dir_metadata(dir: &Path, budget: &mut usize) -> Option<DirAbove> {
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let dir = rustix::fs::open(dir, flags, Mode::empty()).ok()?;
     let stat = rustix::fs::fstat(&dir).ok()?;
-    let mut remaining = budget.checked_sub(DIR_LEN)?;
-    let xattrs = xattrs_above(dir.as_fd(), &mut remaining)?;
+    let mut remaining = budget.checked_sub(DIR_LEN_MAX)?;
+    let xattrs = ancestor_xattrs(dir.as_fd(), &mut remaining)?;
     *budget = remaining;
     Some(DirAbove {
         mode: stat.st_mode & 0o7777,
@@ -65,7 +65,7 @@ fn look(dir: &Path, budget: &mut usize) -> Option<DirAbove> {
 
 /// Records this host's names for the owners of the files in the trees, of the trees themselves, and of their ancestor
 /// directories.
-pub(crate) fn name_owners(sealed: &mut RootSealed, uids: &BTreeSet<u32>, gids: &BTreeSet<u32>) {
+pub(crate) fn record_owner_names(sealed: &mut RootSealed, uids: &BTreeSet<u32>, gids: &BTreeSet<u32>) {
     let (mut uids, mut gids) = (uids.clone(), gids.clone());
     for tree in &sealed.trees {
         uids.insert(tree.entry.uid);
@@ -80,7 +80,10 @@ pub(crate) fn name_owners(sealed: &mut RootSealed, uids: &BTreeSet<u32>, gids: &
             gids.insert(dir.gid);
         }
     }
-    let omitted = sealed.set_owners(names(Accounts::USERS, &uids), names(Accounts::GROUPS, &gids));
+    let omitted = sealed.set_owners(
+        account_names(Accounts::USERS, &uids),
+        account_names(Accounts::GROUPS, &gids),
+    );
     if omitted > 0 {
         tracing::warn!(
             count = omitted,
@@ -89,7 +92,7 @@ pub(crate) fn name_owners(sealed: &mut RootSealed, uids: &BTreeSet<u32>, gids: &
     }
 }
 
-fn names(path: &str, ids: &BTreeSet<u32>) -> BTreeMap<u32, Vec<u8>> {
+fn account_names(path: &str, ids: &BTreeSet<u32>) -> BTreeMap<u32, Vec<u8>> {
     let accounts = Accounts::read(path).unwrap_or_else(|error| {
         tracing::warn!(path, %error, "cannot read this host's accounts; owners are recorded by numeric ID only");
         Accounts::default()
@@ -127,7 +130,7 @@ mod tests {
         }
     }
 
-    fn above(tree: &RootTree) -> &[DirAbove] {
+    fn ancestors_of(tree: &RootTree) -> &[DirAbove] {
         let attributes = tree.entry.attributes.as_ref();
         attributes
             .and_then(|attributes| attributes.of_tree.as_deref())
@@ -135,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn each_directory_above_stands_with_the_first_tree_below_it() {
+    fn shared_ancestors_are_recorded_only_with_the_first_tree() {
         let dir = tempfile::tempdir().unwrap();
         let real = dir.path().canonicalize().unwrap();
         let home = real.join("home");
@@ -148,8 +151,8 @@ mod tests {
             tree(&real.join("gone/away/x")),
             tree(Path::new("/")),
         ];
-        note(&mut trees);
-        let first = above(&trees[0]);
+        record_ancestors(&mut trees);
+        let first = ancestors_of(&trees[0]);
         assert_eq!(first.len(), home.components().count() + 1);
         let (anna, stat) = (&first[first.len() - 1], fs::metadata(home.join("anna")).unwrap());
         assert_eq!((anna.mode, anna.uid), (0o2710, stat.uid()));
@@ -162,12 +165,12 @@ mod tests {
     }
 
     #[test]
-    fn owners_of_trees_and_above_them_are_named_too() {
+    fn owner_names_cover_trees_and_their_ancestors() {
         let mut sealed = RootSealed {
             trees: vec![tree(Path::new("/etc/hosts"))],
             ..RootSealed::default()
         };
-        name_owners(&mut sealed, &BTreeSet::new(), &[4_000_000_000].into());
+        record_owner_names(&mut sealed, &BTreeSet::new(), &[4_000_000_000].into());
         assert_eq!(sealed.users, [(0, b"root".to_vec())].into());
         assert_eq!(sealed.groups, [(0, b"root".to_vec())].into());
     }

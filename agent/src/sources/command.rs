@@ -103,7 +103,7 @@ impl Backup {
         let name = &source.source;
         let config = context.config.command.get(name);
         let Some((config, line)) = config.and_then(|config| Some((config, config.backup.as_ref()?))) else {
-            return Err(missing(name.as_str(), "backup"));
+            return Err(missing_command(name.as_str(), "backup"));
         };
         Ok(Self {
             invocation: config.invocation(context.state.dir(), name, "backup", line),
@@ -174,7 +174,7 @@ pub(super) fn restorer(
         .map_err(|error| AgentError::Invalid(format!("{error}")))?;
     let config = sections.get(&name);
     let Some((config, line)) = config.and_then(|config| Some((config, config.restore.as_ref()?))) else {
-        return Err(missing(name.as_str(), "restore"));
+        return Err(missing_command(name.as_str(), "restore"));
     };
     if !accepts(&name, config) {
         return Err(AgentError::NotAllowed(format!(
@@ -188,7 +188,7 @@ pub(super) fn restorer(
     }))
 }
 
-fn missing(name: &str, step: &str) -> AgentError {
+fn missing_command(name: &str, step: &str) -> AgentError {
     AgentError::NotAllowed(format!(
         "agent.toml has no `{step}` command in a section [command.{name}]; add it and reload the agent"
     ))

@@ -46,7 +46,7 @@ impl Capture for FilesCapture {
             outcome = self.rescan(writer, outcome).await?;
         }
         lost::report(writer.parent_trees(), &mut outcome, stats);
-        ancestors::note(&mut outcome.trees);
+        ancestors::record_ancestors(&mut outcome.trees);
         Ok(outcome)
     }
 }
@@ -67,7 +67,7 @@ impl FilesCapture {
             .file_counts
             .extend(first.file_counts.into_iter().filter(|count| count.is_lost));
         for (path, reason) in first.lost {
-            engine::report(stats, &mut outcome.problems, path, &reason);
+            engine::record_problem(stats, &mut outcome.problems, path, &reason);
         }
         Ok(outcome)
     }

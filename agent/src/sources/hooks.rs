@@ -12,7 +12,7 @@ use crate::{
     error::{AgentError, Result},
     job_context::JobContext,
     lease::Outage,
-    state::{State, source_called},
+    state::{State, parse_local_name},
 };
 use holdfast_core::{ErrorKind, SnapshotId, SourceRef};
 use holdfast_net::durable;
@@ -179,7 +179,7 @@ pub(crate) async fn run_pending(config: &Config, state: &State) {
     let sources: Vec<SourceRef> = entries
         .filter_map(|entry| {
             let name = entry.ok()?.file_name();
-            source_called(
+            parse_local_name(
                 &state.membership.name,
                 name.to_str()?.strip_suffix(MARKER_SUFFIX)?,
             )

@@ -110,7 +110,7 @@ impl Capture for Backup {
         let (mut outcome, summary) = writer.streams(move |streams| backup.write(streams)).await?;
         for gap in summary.gaps {
             outcome.left_out += 1;
-            engine::report(
+            engine::record_problem(
                 &writer.context.stats,
                 &mut outcome.problems,
                 gap.subject.into_bytes(),

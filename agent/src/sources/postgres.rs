@@ -19,12 +19,12 @@ pub mod wal;
 
 pub(crate) use backup::standby::NOT_RECEIVING;
 pub use backup::{
-    Held, Looked, Order, Part, Passes, Taken, look,
+    BackupRequest, BackupResources, FileCapture, Part, ServerIdentity, StoredBackup, identify_server,
     manifest::{Manifest, ManifestTablespace},
     staging::Staging,
     take,
 };
-pub use check::{Asked, check, finding::Finding};
+pub use check::{CheckRequest, check, finding::Finding};
 pub(crate) use probe::Probe;
 pub(crate) use session::{Session, column};
 pub(crate) use stream::{WalFollower, will_confirm};

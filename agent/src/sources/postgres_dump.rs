@@ -122,7 +122,7 @@ impl Capture for Backup {
         outcome.measures.items = Some(lines);
         for name in closed {
             outcome.left_out += 1;
-            engine::report(
+            engine::record_problem(
                 &writer.context.stats,
                 &mut outcome.problems,
                 format!("database {name}").into_bytes(),

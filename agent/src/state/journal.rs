@@ -9,7 +9,7 @@ use std::{
 };
 
 /// Number of appended pages between two writes of the file. Each write is synced, and costs as much as a page.
-const WRITTEN_EVERY: u64 = 64;
+const PAGES_PER_SAVE: u64 = 64;
 /// Maximum size of the file.
 const FILE_MAX: usize = 64;
 
@@ -35,7 +35,7 @@ impl JournalHead {
 
     /// Records the position of a newly opened journal. Logs an alarm and returns `false` if it is older than the last
     /// one seen.
-    pub async fn opened(&self, next_page: u64) -> bool {
+    pub async fn record_open(&self, next_page: u64) -> bool {
         let seen = self.seen.fetch_max(next_page, Ordering::Relaxed);
         if next_page < seen {
             tracing::error!(
@@ -52,9 +52,9 @@ impl JournalHead {
     }
 
     /// Records that a page was appended.
-    pub async fn grew(&self, next_page: u64) {
+    pub async fn record_append(&self, next_page: u64) {
         self.seen.fetch_max(next_page, Ordering::Relaxed);
-        self.write(next_page, WRITTEN_EVERY).await;
+        self.write(next_page, PAGES_PER_SAVE).await;
     }
 
     /// Saves `next_page` if it is at least `min_advance` ahead of the saved number.
@@ -82,21 +82,21 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_older_journal_is_noticed_also_by_the_next_process() {
+    async fn journal_rollback_is_detected_across_restarts() {
         let dir = tempfile::tempdir().unwrap();
         let start = || JournalHead::new("db1/main".parse().unwrap(), dir.path().join("main.journal"));
         let head = start();
-        assert!(head.opened(1).await);
-        head.grew(2).await;
-        assert!(!head.opened(1).await);
-        assert!(head.opened(2).await);
-        for next_page in 3..=2 + WRITTEN_EVERY {
-            head.grew(next_page).await;
+        assert!(head.record_open(1).await);
+        head.record_append(2).await;
+        assert!(!head.record_open(1).await);
+        assert!(head.record_open(2).await);
+        for next_page in 3..=2 + PAGES_PER_SAVE {
+            head.record_append(next_page).await;
         }
         let head = start();
-        assert!(!head.opened(1 + WRITTEN_EVERY).await);
+        assert!(!head.record_open(1 + PAGES_PER_SAVE).await);
         // Another member may have appended.
-        assert!(head.opened(3 * WRITTEN_EVERY).await);
-        assert!(!start().opened(2 + WRITTEN_EVERY).await);
+        assert!(head.record_open(3 * PAGES_PER_SAVE).await);
+        assert!(!start().record_open(2 + PAGES_PER_SAVE).await);
     }
 }

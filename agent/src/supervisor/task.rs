@@ -3,7 +3,7 @@
 use crate::{
     config::Config,
     error::{AgentError, Result},
-    follow::{Followed, FollowerContext},
+    follow::{FollowerContext, SharedFollower},
     journal::blocking,
     sources::{self, Follower, Work},
 };
@@ -21,7 +21,7 @@ use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 /// The source's last settings, as the controllers sent them.
-const SETTINGS: &str = "source";
+const SETTINGS_FILE: &str = "source";
 /// Maximum size of the settings file.
 const SETTINGS_MAX: usize = 1 << 20;
 /// The first and the longest pause before a follower is restarted.
@@ -29,7 +29,7 @@ const RESTART_PAUSE: (Duration, Duration) = (Duration::from_millis(250), Duratio
 /// The longest pause after a transient failure while synchronous commits are waiting.
 const SYNCHRONOUS_PAUSE_MAX: Duration = Duration::from_secs(1);
 /// A run that lasted this long resets the pause.
-const STABLE: Duration = Duration::from_secs(30);
+const STABLE_RUN_TIME: Duration = Duration::from_secs(30);
 /// The longest pause between attempts to clean up.
 const CLEAN_UP_PAUSE_MAX: Duration = Duration::from_secs(30);
 /// How long a follower has to return after it was told to stop.
@@ -37,12 +37,12 @@ const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The settings that were saved in a source's directory.
 pub(super) fn saved_settings(dir: &Path) -> Option<FollowedSource> {
-    let bytes = durable::read(&dir.join(SETTINGS), SETTINGS_MAX).ok()?;
+    let bytes = durable::read(&dir.join(SETTINGS_FILE), SETTINGS_MAX).ok()?;
     FollowedSource::decode(&bytes[..]).ok()
 }
 
 pub(super) struct Task {
-    pub followed: Arc<Followed>,
+    pub followed: Arc<SharedFollower>,
     pub dir: PathBuf,
     pub wanted: watch::Receiver<Option<FollowedSource>>,
     /// The last value of `wanted` that was not `None`.
@@ -109,12 +109,12 @@ impl Task {
                 if let Err(error) = result
                     && !stop.is_cancelled()
                 {
-                    self.failed(&error, "cannot follow the source; will retry");
+                    self.report_failure(&error, "cannot follow the source; will retry");
                 }
                 // Do not seal after a failed run, because a follower that keeps failing would store a page every few
                 // seconds.
                 self.followed.end_writer(stop.is_cancelled()).await;
-                if began.elapsed() >= STABLE {
+                if began.elapsed() >= STABLE_RUN_TIME {
                     pause = RESTART_PAUSE.0;
                 }
                 let _ = tokio::time::timeout(jittered(pause), stop.cancelled()).await;
@@ -136,7 +136,7 @@ impl Task {
         while !stop.is_cancelled() {
             let removed = async {
                 // Without saved settings or a supported kind, the follower never ran.
-                if self.dir.join(SETTINGS).exists() && self.follower().is_ok() {
+                if self.dir.join(SETTINGS_FILE).exists() && self.follower().is_ok() {
                     self.attempt(Step::CleanUp, self.context(config, stop)).await?;
                 }
                 let dir = self.dir.clone();
@@ -156,7 +156,7 @@ impl Task {
                     return true;
                 }
                 Err(_) if stop.is_cancelled() => break,
-                Err(error) => self.failed(
+                Err(error) => self.report_failure(
                     &error,
                     "cannot clean up after a source that is no longer followed; will retry",
                 ),
@@ -209,7 +209,7 @@ impl Task {
             }
             if saved_settings(&dir).as_ref() != Some(&settings) {
                 durable::write(
-                    &dir.join(SETTINGS),
+                    &dir.join(SETTINGS_FILE),
                     &settings.encode_to_vec(),
                     durable::PRIVATE_FILE,
                 )?;
@@ -245,7 +245,7 @@ impl Task {
     }
 
     /// Reports an error, and logs it unless it repeats the previous one.
-    fn failed(&self, error: &AgentError, message: &str) {
+    fn report_failure(&self, error: &AgentError, message: &str) {
         self.failures.inc();
         let text = error
             .hint()

@@ -8,13 +8,13 @@ use std::{collections::HashSet, fs, os::unix::fs::FileExt as _, path::Path};
 const PAGE: usize = 8192;
 
 /// File content with an SQLite header, which the engine recognises as a file that is rewritten in place.
-fn image(len: usize) -> Vec<u8> {
+fn sqlite_image(len: usize) -> Vec<u8> {
     let mut bytes = noise(1, len);
     bytes[..16].copy_from_slice(b"SQLite format 3\0");
     bytes
 }
 
-fn stored(host: &Host) -> usize {
+fn stored_bytes(host: &Host) -> usize {
     host.remote.blobs.lock().values().map(bytes::Bytes::len).sum()
 }
 
@@ -24,16 +24,17 @@ fn segments(host: &Host, entry: &Entry) -> Vec<Segment> {
     };
     match content {
         Content::Inline(chunks) => chunks.iter().copied().map(Segment::Whole).collect(),
-        Content::Node(top) => nodes(host, *top),
+        Content::Node(top) => segments_below(host, *top),
     }
 }
 
-fn nodes(host: &Host, top: ChunkId) -> Vec<Segment> {
+fn segments_below(host: &Host, top: ChunkId) -> Vec<Segment> {
     match host.node(top) {
         Node::File(FileNode::Leaf(segments)) => segments,
-        Node::File(FileNode::Index(children)) => {
-            children.iter().flat_map(|(id, _)| nodes(host, *id)).collect()
-        }
+        Node::File(FileNode::Index(children)) => children
+            .iter()
+            .flat_map(|(id, _)| segments_below(host, *id))
+            .collect(),
         Node::Dir(_) => panic!("a directory"),
     }
 }
@@ -46,11 +47,11 @@ fn only_file(host: &Host) -> Entry {
 }
 
 #[test]
-fn rewritten_pages_cost_their_bytes_again_and_again() {
+fn each_run_stores_little_more_than_the_rewritten_pages() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("base.db");
     let len = 70 << 20;
-    fs::write(&path, image(len)).unwrap();
+    fs::write(&path, sqlite_image(len)).unwrap();
     let mut host = Host::new();
     host.back_up(&spec(dir.path()));
     let file = fs::OpenOptions::new().write(true).open(&path).unwrap();
@@ -59,9 +60,9 @@ fn rewritten_pages_cost_their_bytes_again_and_again() {
             let at = (page * 1_048_576 + run * 7 * PAGE as u64 + page % 3 * PAGE as u64) % len as u64;
             file.write_all_at(&noise(run * 1000 + page, PAGE), at).unwrap();
         }
-        let before = stored(&host);
+        let before = stored_bytes(&host);
         let (outcome, stats) = host.back_up(&spec(dir.path()));
-        let grown = stored(&host) - before;
+        let grown = stored_bytes(&host) - before;
         assert!(grown < 70 * PAGE * 5 / 4, "run {run}: {grown} for {}", 70 * PAGE);
         assert_eq!(stats.snapshot().files_unchanged, 0);
         assert_eq!(host.stored_tree(&outcome), real_tree(dir.path()), "run {run}");
@@ -74,7 +75,7 @@ fn rewritten_pages_cost_their_bytes_again_and_again() {
 fn a_segment_of_too_many_patches_is_stored_whole_again() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("base.db");
-    fs::write(&path, image(64 << 20)).unwrap();
+    fs::write(&path, sqlite_image(64 << 20)).unwrap();
     let mut host = Host::new();
     host.back_up(&spec(dir.path()));
     let file = fs::OpenOptions::new().write(true).open(&path).unwrap();
@@ -109,20 +110,20 @@ fn insertions_into_text_cost_little() {
             content.splice(place..place, *b"a line more\n");
         }
         fs::write(&path, &content).unwrap();
-        let before = stored(&host);
+        let before = stored_bytes(&host);
         let (outcome, _) = host.back_up(&spec(dir.path()));
-        let grown = stored(&host) - before;
+        let grown = stored_bytes(&host) - before;
         assert!(grown < 24 * 4 * PAGE, "run {run}: {grown}");
         assert_eq!(host.stored_tree(&outcome), real_tree(dir.path()), "run {run}");
     }
 }
 
 #[test]
-fn a_rotten_or_lost_signature_cache_costs_bytes_and_nothing_else() {
+fn a_corrupt_or_lost_signature_cache_does_not_corrupt_backups() {
     for rot in 0..3 {
         let dir = tempfile::tempdir().unwrap();
         let (fixed, moved) = (dir.path().join("base.db"), dir.path().join("text"));
-        fs::write(&fixed, image(66 << 20)).unwrap();
+        fs::write(&fixed, sqlite_image(66 << 20)).unwrap();
         fs::write(&moved, noise(9, 8 << 20)).unwrap();
         let mut host = Host::new();
         host.back_up(&spec(dir.path()));
@@ -152,10 +153,10 @@ fn a_rotten_or_lost_signature_cache_costs_bytes_and_nothing_else() {
 }
 
 #[test]
-fn parts_of_chunks_that_the_other_side_lost_are_stored_whole() {
+fn a_segment_whose_base_chunk_was_lost_is_stored_again() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("base.db");
-    fs::write(&path, image(66 << 20)).unwrap();
+    fs::write(&path, sqlite_image(66 << 20)).unwrap();
     let mut host = Host::new();
     host.back_up(&spec(dir.path()));
     let file = fs::OpenOptions::new().write(true).open(&path).unwrap();
@@ -172,7 +173,7 @@ fn parts_of_chunks_that_the_other_side_lost_are_stored_whole() {
 }
 
 #[test]
-fn holes_are_neither_read_nor_stored_and_large_ones_are_by_arithmetic() {
+fn holes_of_any_size_are_neither_read_nor_stored() {
     let dir = tempfile::tempdir().unwrap();
     let sparse = |name: &str, len: u64, data: &[(u64, usize)]| {
         let file = fs::File::create(dir.path().join(name)).unwrap();

@@ -13,9 +13,9 @@ use std::{
 };
 
 /// A process that holds a lease on a file, as a file server does for a client, and releases it on request.
-struct Server(Child);
+struct LeaseHolder(Child);
 
-impl Server {
+impl LeaseHolder {
     fn lease(path: &Path) -> Self {
         // F_SETLEASE with F_WRLCK, and with F_UNLCK on SIGIO.
         let script = r#"open(my $f, "+<", $ARGV[0]) or die; $SIG{IO} = sub { fcntl($f, 1024, 2) };
@@ -31,7 +31,7 @@ impl Server {
     }
 }
 
-impl Drop for Server {
+impl Drop for LeaseHolder {
     fn drop(&mut self) {
         let _ = self.0.kill();
         let _ = self.0.wait();
@@ -39,11 +39,11 @@ impl Drop for Server {
 }
 
 #[test]
-fn files_that_a_server_has_leased_are_read_once_it_gives_them_back() {
+fn leased_files_are_read_once_the_lease_is_released() {
     let dir = tempfile::tempdir().unwrap();
     make_tree(dir.path());
     let leased = ["dir-3/sub/f1", "dir-3/sub/f2", "dir-9/sub/f3", "large"];
-    let _servers = leased.map(|name| Server::lease(&dir.path().join(name)));
+    let _servers = leased.map(|name| LeaseHolder::lease(&dir.path().join(name)));
     let mut host = Host::new();
     let (outcome, stats) = host.back_up(&spec(dir.path()));
     let counts = stats.snapshot();
@@ -74,7 +74,7 @@ fn deepest(host: &Host, top: &Entry) -> (usize, Entry) {
 }
 
 #[test]
-fn a_path_may_be_longer_than_the_kernel_takes_at_once() {
+fn paths_longer_than_path_max_are_backed_up() {
     let dir = tempfile::tempdir().unwrap();
     let name = "long ".repeat(40);
     let mut parent: OwnedFd = fs::File::open(dir.path()).unwrap().into();
@@ -110,7 +110,7 @@ fn a_path_may_be_longer_than_the_kernel_takes_at_once() {
 }
 
 #[test]
-fn without_room_for_caches_runs_are_whole_and_send_nothing_twice() {
+fn runs_with_unwritable_caches_are_complete_and_send_nothing_twice() {
     let dir = tempfile::tempdir().unwrap();
     make_tree(dir.path());
     let mut host = Host::new();
@@ -129,7 +129,7 @@ fn without_room_for_caches_runs_are_whole_and_send_nothing_twice() {
 }
 
 #[test]
-fn reading_moves_no_access_times() {
+fn reading_does_not_update_access_times() {
     let dir = tempfile::tempdir().unwrap();
     let names = ["sub", "sub/small", "sub/large"];
     fs::create_dir(dir.path().join("sub")).unwrap();
@@ -161,7 +161,7 @@ fn reading_moves_no_access_times() {
 }
 
 #[test]
-fn a_directory_that_became_a_link_is_told_once() {
+fn a_directory_that_became_a_symlink_is_reported_once() {
     let dir = tempfile::tempdir().unwrap();
     let (photos, moved) = (dir.path().join("photos"), tempfile::tempdir().unwrap());
     fs::create_dir(&photos).unwrap();

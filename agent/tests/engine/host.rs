@@ -27,12 +27,12 @@ use std::{
 pub const VAULT: VaultId = VaultId([1; 16]);
 
 #[derive(Default)]
-pub struct Memory {
+pub struct MemoryRemote {
     pub blobs: Mutex<HashMap<ChunkId, Bytes>>,
     pub fetched: Mutex<usize>,
 }
 
-impl Remote for Memory {
+impl Remote for MemoryRemote {
     fn known(&self, ids: &[ChunkId]) -> Result<Vec<bool>> {
         let blobs = self.blobs.lock();
         Ok(ids.iter().map(|id| blobs.contains_key(id)).collect())
@@ -58,7 +58,7 @@ impl Remote for Memory {
 pub struct Host {
     pub state: tempfile::TempDir,
     pub keys: Arc<VaultKeys>,
-    pub remote: Arc<Memory>,
+    pub remote: Arc<MemoryRemote>,
     pub parent: Vec<RootTree>,
     pub width: Width,
 }

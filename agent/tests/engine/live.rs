@@ -1,6 +1,6 @@
 //! Tests files that change while they are read, and directories that are replaced during a backup.
 
-use crate::host::{Host, Memory, noise, spec};
+use crate::host::{Host, MemoryRemote, noise, spec};
 use bytes::Bytes;
 use holdfast_agent::{
     Result, engine,
@@ -50,13 +50,13 @@ fn holes_of_live_files_are_read() {
 }
 
 /// A `Remote` that replaces the directory `dir` with a file once some of its files have been read.
-struct Replacing {
-    inner: Memory,
+struct DirReplacingRemote {
+    inner: MemoryRemote,
     dir: PathBuf,
     once: Once,
 }
 
-impl Remote for Replacing {
+impl Remote for DirReplacingRemote {
     fn known(&self, ids: &[ChunkId]) -> Result<Vec<bool>> {
         self.once.call_once(|| {
             fs::remove_dir_all(&self.dir).unwrap();
@@ -75,7 +75,7 @@ impl Remote for Replacing {
 }
 
 #[test]
-fn files_whose_directory_cannot_be_opened_any_more_are_missing_and_not_gone() {
+fn files_of_a_replaced_directory_count_as_unreadable_not_vanished() {
     let base = tempfile::tempdir().unwrap();
     let dir = base.path().join("dir");
     fs::create_dir(&dir).unwrap();
@@ -83,8 +83,8 @@ fn files_whose_directory_cannot_be_opened_any_more_are_missing_and_not_gone() {
         fs::write(dir.join(n.to_string()), noise(n, 100)).unwrap();
     }
     let host = Host::new();
-    let remote = Arc::new(Replacing {
-        inner: Memory::default(),
+    let remote = Arc::new(DirReplacingRemote {
+        inner: MemoryRemote::default(),
         dir,
         once: Once::new(),
     });

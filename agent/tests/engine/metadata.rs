@@ -6,7 +6,7 @@ use holdfast_repo::{Attributes, Entry, EntryKind, Timestamp};
 use rustix::fs::{CWD, FileType, IFlags, XattrFlags};
 use std::{collections::BTreeMap, fs, os::unix::fs::symlink, path::Path};
 
-fn set(path: &Path, name: &str, value: &[u8]) {
+fn set_xattr(path: &Path, name: &str, value: &[u8]) {
     rustix::fs::lsetxattr(path, name, value, XattrFlags::empty()).unwrap();
 }
 
@@ -49,7 +49,7 @@ fn pair(name: &str, value: &[u8]) -> (String, Vec<u8>) {
 }
 
 #[test]
-fn attributes_go_in_and_unchanged_ones_are_taken_over() {
+fn xattrs_are_stored_and_reused_while_unchanged() {
     let dir = tempfile::tempdir().unwrap();
     let at = |name: &str| dir.path().join(name);
     fs::create_dir(at("sub")).unwrap();
@@ -59,14 +59,14 @@ fn attributes_go_in_and_unchanged_ones_are_taken_over() {
     symlink("plain", at("link")).unwrap();
     rustix::fs::mknodat(CWD, at("pipe"), FileType::Fifo, 0o600.into(), 0).unwrap();
     let long = vec![5; 2000];
-    set(dir.path(), "user.root", b"r");
-    set(&at("sub"), "user.dir", b"d");
-    set(&at("sub/small"), "user.a", b"1");
-    set(&at("sub/small"), "user.empty", b"");
-    set(&at("sub/large"), "user.long", &long);
+    set_xattr(dir.path(), "user.root", b"r");
+    set_xattr(&at("sub"), "user.dir", b"d");
+    set_xattr(&at("sub/small"), "user.a", b"1");
+    set_xattr(&at("sub/small"), "user.empty", b"");
+    set_xattr(&at("sub/large"), "user.long", &long);
     if is_root() {
-        set(&at("link"), "trusted.link", b"l");
-        set(&at("pipe"), "trusted.pipe", b"p");
+        set_xattr(&at("link"), "trusted.link", b"l");
+        set_xattr(&at("pipe"), "trusted.pipe", b"p");
     }
     let mut host = Host::new();
     let (first, stats) = host.back_up(&spec(dir.path()));
@@ -92,7 +92,7 @@ fn attributes_go_in_and_unchanged_ones_are_taken_over() {
         (3, 1, 1)
     );
 
-    set(&at("sub/small"), "user.a", b"2");
+    set_xattr(&at("sub/small"), "user.a", b"2");
     rustix::fs::removexattr(at("sub"), "user.dir").unwrap();
     host.back_up(&spec(dir.path()));
     let found = entries(&host);
@@ -105,7 +105,7 @@ fn attributes_go_in_and_unchanged_ones_are_taken_over() {
 }
 
 #[test]
-fn names_of_one_file_are_known_as_such() {
+fn hard_links_are_detected() {
     let dir = tempfile::tempdir().unwrap();
     let at = |name: &str| dir.path().join(name);
     fs::create_dir(at("sub")).unwrap();
@@ -148,7 +148,7 @@ fn names_of_one_file_are_known_as_such() {
 }
 
 #[test]
-fn flags_are_known_where_the_file_system_has_them() {
+fn flags_are_stored_if_the_file_system_supports_them() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("file");
     fs::write(&path, b"x").unwrap();
@@ -167,7 +167,7 @@ fn flags_are_known_where_the_file_system_has_them() {
 }
 
 /// Sets ten extended attributes of 60 000 bytes each. Returns `false` if the file system refuses them.
-fn fill(path: &Path) -> bool {
+fn set_large_xattrs(path: &Path) -> bool {
     let value = vec![3; 60_000];
     // On tmpfs, only root's `trusted` attributes have no size limit.
     let name = |n: usize| format!("{}.{n:04}", if is_root() { "trusted" } else { "user" });
@@ -175,7 +175,7 @@ fn fill(path: &Path) -> bool {
 }
 
 #[test]
-fn what_does_not_fit_is_reported_every_time() {
+fn oversized_xattrs_are_reported_in_every_run() {
     // Use tmpfs, because most disk file systems allow only a few KiB of attributes per file.
     let tmpfs = Path::new("/dev/shm");
     let Ok(dir) = tempfile::tempdir_in(tmpfs) else {
@@ -183,7 +183,7 @@ fn what_does_not_fit_is_reported_every_time() {
     };
     let path = dir.path().join("file");
     fs::write(&path, b"x").unwrap();
-    if !fill(&path) {
+    if !set_large_xattrs(&path) {
         eprintln!("this file system does not support large extended attributes");
         return;
     }
@@ -214,7 +214,7 @@ fn many_roots_with_long_attributes_fit_into_one_root_object() {
             } else {
                 fs::write(&root, b"a file").unwrap();
             }
-            set(&root, "user.long", &[1; 3000]);
+            set_xattr(&root, "user.long", &[1; 3000]);
             root.to_str().unwrap().to_owned()
         })
         .collect();

@@ -1,6 +1,6 @@
 //! Tests pack uploads: they overlap with packing, their concurrency is limited, and a refused pack fails the run.
 
-use crate::host::{Host, Memory, noise, spec};
+use crate::host::{Host, MemoryRemote, noise, spec};
 use bytes::Bytes;
 use holdfast_agent::{AgentError, Result, engine, remote::Remote};
 use holdfast_core::{
@@ -13,9 +13,9 @@ use std::{fs, path::Path, sync::Arc, time::Duration};
 /// Approximate number of packs per run.
 const PACKS: usize = 6;
 /// Only prevents a failing test from hanging.
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-fn fill(dir: &Path) {
+fn write_source_files(dir: &Path) {
     let files = 4 * PACKS;
     for n in 0..files {
         fs::write(dir.join(n.to_string()), noise(n as u64, PACK_TARGET / 4)).unwrap();
@@ -24,14 +24,14 @@ fn fill(dir: &Path) {
 
 /// A `Remote` that counts concurrent uploads. The first uploads block until the concurrency limit is reached.
 #[derive(Default)]
-struct Counting {
-    inner: Memory,
+struct CountingRemote {
+    inner: MemoryRemote,
     /// The current and the peak number of concurrent uploads.
     counts: Mutex<(usize, usize)>,
     changed: Condvar,
 }
 
-impl Remote for Counting {
+impl Remote for CountingRemote {
     fn known(&self, ids: &[ChunkId]) -> Result<Vec<bool>> {
         self.inner.known(ids)
     }
@@ -46,7 +46,7 @@ impl Remote for Counting {
         counts.1 = counts.1.max(counts.0);
         self.changed.notify_all();
         while counts.1 < UPLOADS_IN_FLIGHT {
-            assert!(!self.changed.wait_for(&mut counts, PATIENCE).timed_out());
+            assert!(!self.changed.wait_for(&mut counts, TIMEOUT).timed_out());
         }
         drop(counts);
         self.inner.upload(pack, bytes)?;
@@ -56,11 +56,11 @@ impl Remote for Counting {
 }
 
 #[test]
-fn as_many_packs_are_under_way_as_may_be_and_no_more() {
+fn concurrent_uploads_reach_but_never_exceed_the_limit() {
     let dir = tempfile::tempdir().unwrap();
-    fill(dir.path());
+    write_source_files(dir.path());
     let host = Host::new();
-    let remote = Arc::new(Counting::default());
+    let remote = Arc::new(CountingRemote::default());
     let outcome = engine::run(
         host.settings(&spec(dir.path())),
         remote.clone(),
@@ -73,12 +73,12 @@ fn as_many_packs_are_under_way_as_may_be_and_no_more() {
 }
 
 /// A `Remote` that accepts `remaining` packs and refuses the rest.
-struct Refusing {
-    inner: Memory,
-    left: Mutex<usize>,
+struct RefusingRemote {
+    inner: MemoryRemote,
+    remaining: Mutex<usize>,
 }
 
-impl Remote for Refusing {
+impl Remote for RefusingRemote {
     fn known(&self, ids: &[ChunkId]) -> Result<Vec<bool>> {
         self.inner.known(ids)
     }
@@ -88,7 +88,7 @@ impl Remote for Refusing {
     }
 
     fn upload(&self, pack: PackId, bytes: Bytes) -> Result<()> {
-        let mut remaining = self.left.lock();
+        let mut remaining = self.remaining.lock();
         *remaining = remaining
             .checked_sub(1)
             .ok_or_else(|| AgentError::Invalid("no more packs".into()))?;
@@ -98,12 +98,12 @@ impl Remote for Refusing {
 }
 
 /// A `Remote` that panics in `upload` if `in_upload` is set, and otherwise in `known`.
-struct Dying {
-    inner: Memory,
+struct PanickingRemote {
+    inner: MemoryRemote,
     in_upload: bool,
 }
 
-impl Remote for Dying {
+impl Remote for PanickingRemote {
     fn known(&self, ids: &[ChunkId]) -> Result<Vec<bool>> {
         assert!(self.in_upload, "injected panic");
         self.inner.known(ids)
@@ -119,13 +119,13 @@ impl Remote for Dying {
 }
 
 #[test]
-fn a_thread_that_panics_ends_the_run() {
+fn a_panicking_thread_fails_the_run() {
     let dir = tempfile::tempdir().unwrap();
-    fill(dir.path());
+    write_source_files(dir.path());
     for (in_upload, name) in [(false, "backup-"), (true, "send-")] {
         let host = Host::new();
-        let remote = Arc::new(Dying {
-            inner: Memory::default(),
+        let remote = Arc::new(PanickingRemote {
+            inner: MemoryRemote::default(),
             in_upload,
         });
         let outcome = engine::run(
@@ -144,15 +144,15 @@ fn a_thread_that_panics_ends_the_run() {
 }
 
 #[test]
-fn a_refused_pack_ends_the_run_with_its_reason() {
+fn a_refused_pack_fails_the_run_with_its_error() {
     let dir = tempfile::tempdir().unwrap();
-    fill(dir.path());
+    write_source_files(dir.path());
     // Includes the last pack, which is uploaded after all workers have finished.
     for accepted in [0, 2, PACKS - 1] {
         let host = Host::new();
-        let remote = Arc::new(Refusing {
-            inner: Memory::default(),
-            left: Mutex::new(accepted),
+        let remote = Arc::new(RefusingRemote {
+            inner: MemoryRemote::default(),
+            remaining: Mutex::new(accepted),
         });
         let outcome = engine::run(
             host.settings(&spec(dir.path())),

@@ -16,7 +16,7 @@ use std::{
 };
 
 #[test]
-fn a_tree_goes_in_whole_and_a_second_run_sends_only_what_changed() {
+fn a_tree_is_stored_completely_and_later_runs_send_only_changes() {
     let dir = tempfile::tempdir().unwrap();
     make_tree(dir.path());
     let mut host = Host::new();
@@ -47,7 +47,7 @@ fn a_tree_goes_in_whole_and_a_second_run_sends_only_what_changed() {
 }
 
 #[test]
-fn losing_the_cache_costs_fetches_and_nothing_else() {
+fn losing_the_cache_only_causes_extra_fetches() {
     let dir = tempfile::tempdir().unwrap();
     make_tree(dir.path());
     let mut host = Host::new();
@@ -60,7 +60,7 @@ fn losing_the_cache_costs_fetches_and_nothing_else() {
 }
 
 #[test]
-fn what_the_other_side_lost_is_sent_again() {
+fn chunks_that_the_remote_lost_are_sent_again() {
     let dir = tempfile::tempdir().unwrap();
     make_tree(dir.path());
     let mut host = Host::new();
@@ -74,7 +74,7 @@ fn what_the_other_side_lost_is_sent_again() {
 }
 
 #[test]
-fn rules_leave_out_what_they_name_and_own_state_is_never_read() {
+fn excluded_paths_and_holdfast_stores_are_skipped() {
     let dir = tempfile::tempdir().unwrap();
     make_tree(dir.path());
     fs::create_dir(dir.path().join("store")).unwrap();
@@ -147,7 +147,7 @@ fn a_missing_root_is_reported_and_the_others_are_saved() {
 }
 
 #[test]
-fn several_roots_and_single_files_are_trees_of_their_own() {
+fn each_root_becomes_a_tree_even_if_it_is_a_file() {
     let dir = tempfile::tempdir().unwrap();
     make_tree(dir.path());
     let path = |name: &str| dir.path().join(name).to_str().unwrap().to_owned();

@@ -1,7 +1,7 @@
 //! Tests directories that are processed in many sections. The snapshot must equal that of a single section and memory
 //! use must stay bounded, even if the directory changes during the backup.
 
-use crate::host::{Host, Memory, real_tree, spec};
+use crate::host::{Host, MemoryRemote, real_tree, spec};
 use bytes::Bytes;
 use holdfast_agent::{
     Result,
@@ -20,7 +20,7 @@ const NARROW: Width = Width {
     names_held: 100,
 };
 
-fn narrow() -> Host {
+fn narrow_host() -> Host {
     let mut host = Host::new();
     host.width = NARROW;
     host
@@ -75,7 +75,7 @@ proptest! {
 }
 
 #[test]
-fn names_that_change_come_and_go_around_borders_are_seen() {
+fn changes_at_section_boundaries_are_detected() {
     let dir = tempfile::tempdir().unwrap();
     let path = |n: u32| dir.path().join(format!("f{n:05}"));
     (0..3000).for_each(|n| fs::write(path(n), n.to_le_bytes()).unwrap());
@@ -125,7 +125,7 @@ fn only_leaves_that_are_needed_are_read() {
 }
 
 #[test]
-fn many_subdirectories_links_and_roots_go_through_sections() {
+fn subdirectories_and_hard_links_work_across_sections() {
     let dir = tempfile::tempdir().unwrap();
     for n in 0..40 {
         let sub = dir.path().join(format!("d{n:02}"));
@@ -141,7 +141,7 @@ fn many_subdirectories_links_and_roots_go_through_sections() {
         }
         fs::hard_link(&linked, dir.path().join(format!("x{n:02}"))).unwrap();
     }
-    let mut host = narrow();
+    let mut host = narrow_host();
     let (first, stats) = host.back_up(&spec(dir.path()));
     assert_eq!(host.stored_tree(&first), real_tree(dir.path()));
     assert_eq!(
@@ -154,12 +154,12 @@ fn many_subdirectories_links_and_roots_go_through_sections() {
 }
 
 /// A `Remote` that runs `event` during its first `known` query.
-struct Meanwhile {
-    inner: Arc<Memory>,
+struct EventRemote {
+    inner: Arc<MemoryRemote>,
     event: Mutex<Option<Box<dyn FnOnce() + Send>>>,
 }
 
-impl Remote for Meanwhile {
+impl Remote for EventRemote {
     fn known(&self, ids: &[ChunkId]) -> Result<Vec<bool>> {
         if let Some(event) = self.event.lock().take() {
             event();
@@ -188,7 +188,7 @@ fn back_up_while(
         width,
         ..host.settings(&spec(root))
     };
-    let remote = Meanwhile {
+    let remote = EventRemote {
         inner: Arc::clone(&host.remote),
         event: Mutex::new(Some(Box::new(event))),
     };
@@ -222,7 +222,7 @@ fn names(host: &Host, outcome: &engine::Outcome, subdir: Option<&str>) -> BTreeS
 }
 
 #[test]
-fn a_directory_that_is_replaced_meanwhile_is_what_was_found_of_both() {
+fn a_directory_replaced_during_the_backup_yields_a_mix_of_both() {
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path().join("root");
     for (parent, range) in [("root/wide", 0..100), ("other", 50..150)] {
@@ -235,7 +235,7 @@ fn a_directory_that_is_replaced_meanwhile_is_what_was_found_of_both() {
         dir.path().join("other"),
         dir.path().join("away"),
     );
-    let host = narrow();
+    let host = narrow_host();
     let (outcome, stats) = back_up_while(&host, &root, NARROW, move || {
         rename(&wide, moved_to).unwrap();
         rename(other, wide).unwrap();
@@ -250,7 +250,7 @@ fn a_directory_that_is_replaced_meanwhile_is_what_was_found_of_both() {
 }
 
 #[test]
-fn a_directory_that_goes_away_meanwhile_has_vanished() {
+fn files_of_a_directory_moved_during_the_backup_count_as_vanished() {
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path().join("root");
     fs::create_dir_all(root.join("wide")).unwrap();

@@ -10,7 +10,7 @@ use holdfast_agent::{
     engine::{self, Caches, Outcome, Stats},
     remote::Remote,
     selection::Selection,
-    sources::postgres::{Order, Part, Passes, Taken},
+    sources::postgres::{BackupRequest, FileCapture, Part, StoredBackup, take},
 };
 use holdfast_repo::RootTree;
 use std::{
@@ -28,7 +28,7 @@ pub struct Backups {
     pub host: Host,
     pub cancel: Arc<AtomicBool>,
     /// Bytes that the data pass of each backup added to the store.
-    pub grown: Mutex<Vec<usize>>,
+    pub store_growth: Mutex<Vec<usize>>,
     pub allow: Vec<PathBuf>,
     pub connection: String,
     pub password_file: Option<PathBuf>,
@@ -40,7 +40,7 @@ impl Backups {
         Self {
             host: Host::new(),
             cancel: Arc::default(),
-            grown: Mutex::default(),
+            store_growth: Mutex::default(),
             allow: vec!["/".into()],
             connection: format!("host={} user=postgres", server.dir().display()),
             password_file: None,
@@ -48,7 +48,7 @@ impl Backups {
         }
     }
 
-    pub fn order(&self) -> Order {
+    pub fn request(&self) -> BackupRequest {
         let config = ClusterConfig {
             connection: self.connection.clone(),
             password_file: self.password_file.clone(),
@@ -59,7 +59,7 @@ impl Backups {
         };
         let stats = Arc::new(Stats::default());
         *self.stats.lock().unwrap() = Arc::clone(&stats);
-        Order {
+        BackupRequest {
             settings: config.settings_with_password().unwrap(),
             allow: self.allow.clone(),
             state_dir: self.host.state.path().to_owned(),
@@ -72,13 +72,13 @@ impl Backups {
     }
 
     /// Runs a backup on a new runtime.
-    pub fn try_take(&self) -> Result<Taken> {
-        runtime().block_on(take(&self.order(), self))
+    pub fn try_back_up(&self) -> Result<StoredBackup> {
+        runtime().block_on(take(&self.request(), self))
     }
 
     /// Runs a backup that must succeed, and makes it the parent of the next one.
-    pub fn take(&mut self) -> (Outcome, Arc<Stats>) {
-        let taken = self.try_take().unwrap();
+    pub fn back_up(&mut self) -> (Outcome, Arc<Stats>) {
+        let taken = self.try_back_up().unwrap();
         self.host.parent = taken.outcome.trees.clone();
         let stats = Arc::clone(&self.stats.lock().unwrap());
         (taken.outcome, stats)
@@ -133,7 +133,7 @@ impl Backups {
         }
     }
 
-    fn stored(&self) -> usize {
+    fn stored_bytes(&self) -> usize {
         self.host
             .remote
             .blobs
@@ -149,7 +149,7 @@ fn root<'o>(outcome: &'o Outcome, path: &str) -> &'o RootTree {
     found.unwrap_or_else(|| panic!("no tree {path}"))
 }
 
-impl Passes for Backups {
+impl FileCapture for Backups {
     async fn pass(&self, selection: Selection, part: Part) -> Result<Outcome> {
         let settings = self.host.settings_of(selection);
         let name = match part {
@@ -159,13 +159,16 @@ impl Passes for Backups {
         let caches = Caches::open(&self.host.state.path().join(name), !self.host.parent.is_empty());
         let remote = Arc::clone(&self.host.remote) as Arc<dyn Remote>;
         let (stats, cancel) = (Arc::clone(&self.stats.lock().unwrap()), Arc::clone(&self.cancel));
-        let before = self.stored();
+        let before = self.stored_bytes();
         let outcome =
             tokio::task::spawn_blocking(move || engine::run(settings, remote, caches, stats, cancel))
                 .await
                 .unwrap();
         if part == Part::Data {
-            self.grown.lock().unwrap().push(self.stored() - before);
+            self.store_growth
+                .lock()
+                .unwrap()
+                .push(self.stored_bytes() - before);
         }
         outcome
     }

@@ -8,16 +8,16 @@ use holdfast_agent::{
     AgentError, Result,
     engine::Outcome,
     selection::Selection,
-    sources::postgres::{Part, Passes},
+    sources::postgres::{FileCapture, Part, take},
 };
 use holdfast_core::{ErrorKind, HasKind as _};
 use std::time::{Duration, Instant};
 
 /// Maximum wait for a condition that should hold immediately.
-const DEADLINE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub fn wait_until(description: &str, condition: impl Fn() -> bool) {
-    let deadline = Instant::now() + DEADLINE;
+    let deadline = Instant::now() + TIMEOUT;
     while !condition() {
         assert!(Instant::now() < deadline, "{description}");
     }
@@ -32,9 +32,9 @@ pub fn is_untouched(server: &Server) -> bool {
 }
 
 /// Wraps `Backups` and calls the closure before each pass.
-pub struct Meanwhile<'b, F>(pub &'b Backups, pub F);
+pub struct BeforeEachPass<'b, F>(pub &'b Backups, pub F);
 
-impl<F: Fn() + Sync> Passes for Meanwhile<'_, F> {
+impl<F: Fn() + Sync> FileCapture for BeforeEachPass<'_, F> {
     async fn pass(&self, selection: Selection, part: Part) -> Result<Outcome> {
         (self.1)();
         self.0.pass(selection, part).await
@@ -45,7 +45,7 @@ impl<F: Fn() + Sync> Passes for Meanwhile<'_, F> {
 fn a_cancelled_backup_leaves_no_slot() {
     let server = Server::new();
     let backups = Backups::of(&server);
-    let passes = Meanwhile(&backups, || {
+    let passes = BeforeEachPass(&backups, || {
         assert_eq!(
             server
                 .sql("SELECT count(*) FROM pg_replication_slots WHERE temporary AND restart_lsn IS NOT NULL"),
@@ -53,7 +53,7 @@ fn a_cancelled_backup_leaves_no_slot() {
         );
         stop(&backups.cancel);
     });
-    let Err(error) = runtime().block_on(take(&backups.order(), &passes)) else {
+    let Err(error) = runtime().block_on(take(&backups.request(), &passes)) else {
         panic!("the cancelled backup succeeded")
     };
     assert_eq!(error.kind(), ErrorKind::Interrupted, "{error}");
@@ -66,7 +66,7 @@ fn a_backup_that_waits_for_a_checkpoint_stops_at_once() {
     let server = Server::with(&[], "checkpoint_timeout = 1d\nmax_wal_size = 1GB");
     server.sql("CREATE TABLE t AS SELECT generate_series(1, 300000) AS n");
     let backups = Backups::of(&server);
-    let mut request = backups.order();
+    let mut request = backups.request();
     request.fast_checkpoint = false;
     let runtime = runtime();
     let result = std::thread::scope(|scope| {
@@ -83,15 +83,15 @@ fn a_backup_that_waits_for_a_checkpoint_stops_at_once() {
 }
 
 #[test]
-fn a_server_that_goes_away_ends_the_backup() {
+fn a_terminated_session_fails_the_backup() {
     let server = Server::new();
     let backups = Backups::of(&server);
-    let passes = Meanwhile(&backups, || {
+    let passes = BeforeEachPass(&backups, || {
         server.sql(
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'holdfast'",
         );
     });
-    let Err(error) = runtime().block_on(take(&backups.order(), &passes)) else {
+    let Err(error) = runtime().block_on(take(&backups.request(), &passes)) else {
         panic!("the backup succeeded although its session was terminated")
     };
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");

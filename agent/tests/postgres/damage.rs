@@ -5,7 +5,7 @@ use std::{fs::File, os::unix::fs::FileExt as _, path::Path};
 
 const PAGE: u64 = 8192;
 
-fn flip(path: &Path, at: u64) {
+fn flip_bit(path: &Path, at: u64) {
     let file = File::options().read(true).write(true).open(path).unwrap();
     let mut byte = [0];
     file.read_exact_at(&mut byte, at).unwrap();
@@ -13,17 +13,17 @@ fn flip(path: &Path, at: u64) {
 }
 
 #[test]
-fn flipped_bytes_are_reported_with_file_and_block_until_they_are_mended() {
+fn corrupt_pages_are_reported_with_file_and_block_until_repaired() {
     let server = Server::new();
     server.sql("CREATE TABLE t AS SELECT n, md5(n::text) AS text FROM generate_series(1, 50000) AS n");
     server.sql("CREATE TABLE small AS SELECT generate_series(1, 1000) AS n");
     let (large, small) = (server.file_of("t"), server.file_of("small"));
     let backup_path = |path: &Path| format!("data/{}", path.strip_prefix(server.data()).unwrap().display());
-    flip(&large, 300 * PAGE + 5000);
-    flip(&small, PAGE + 8000);
+    flip_bit(&large, 300 * PAGE + 5000);
+    flip_bit(&small, PAGE + 8000);
     let mut backups = Backups::of(&server);
     for round in 0..2 {
-        let (outcome, stats) = backups.take();
+        let (outcome, stats) = backups.back_up();
         assert_eq!(stats.snapshot().unreadable, 2, "round {round}");
         let mut problems: Vec<_> = outcome
             .problems
@@ -58,22 +58,22 @@ fn flipped_bytes_are_reported_with_file_and_block_until_they_are_mended() {
         listed.sort();
         assert_eq!(listed, expected);
     }
-    flip(&large, 300 * PAGE + 5000);
-    flip(&small, PAGE + 8000);
-    let (outcome, stats) = backups.take();
+    flip_bit(&large, 300 * PAGE + 5000);
+    flip_bit(&small, PAGE + 8000);
+    let (outcome, stats) = backups.back_up();
     assert_eq!((outcome.problems.len(), stats.snapshot().unreadable), (0, 0));
     assert_eq!(backups.manifest(&outcome)["damaged_count"], 0);
 }
 
 #[test]
-fn a_page_that_claims_a_change_of_the_future_is_damaged() {
+fn a_page_with_a_future_lsn_counts_as_damaged() {
     let server = Server::new();
     server.sql("CREATE TABLE t AS SELECT generate_series(1, 1000) AS n");
     let path = server.file_of("t");
     // Corrupt the upper half of the page's LSN.
-    flip(&path, 2 * PAGE + 1);
+    flip_bit(&path, 2 * PAGE + 1);
     let mut backups = Backups::of(&server);
-    let (outcome, stats) = backups.take();
+    let (outcome, stats) = backups.back_up();
     assert_eq!(stats.snapshot().unreadable, 1);
     assert!(
         outcome.problems[0].reason.contains("block 2 "),
@@ -84,13 +84,13 @@ fn a_page_that_claims_a_change_of_the_future_is_damaged() {
 }
 
 #[test]
-fn without_checksums_nothing_is_known_of_pages() {
+fn damage_is_not_detected_without_checksums() {
     let server = Server::with(&[], "");
     server.sql("CREATE TABLE t AS SELECT generate_series(1, 1000) AS n");
     let path = server.file_of("t");
-    flip(&path, 5000);
+    flip_bit(&path, 5000);
     let mut backups = Backups::of(&server);
-    let (outcome, stats) = backups.take();
+    let (outcome, stats) = backups.back_up();
     assert_eq!(stats.snapshot().unreadable, 0);
     assert_eq!(backups.manifest(&outcome)["data_checksums"], false);
 }

@@ -25,13 +25,13 @@ fn names_below(dir: &Path, below: &Path, out: &mut BTreeSet<PathBuf>) {
 }
 
 #[test]
-fn a_backup_under_writes_becomes_a_consistent_server() {
+fn a_backup_under_write_load_restores_to_a_consistent_server() {
     let server = Server::new();
     run(program("pgbench")
-        .args(server.reach())
+        .args(server.connection_args())
         .args(["-i", "-q", "-s", "2", "postgres"]));
     let mut writer = program("pgbench")
-        .args(server.reach())
+        .args(server.connection_args())
         .args(["-n", "-c", "2", "-T", "600", "postgres"])
         .stdout(Stdio::null())
         .stderr(Stdio::null())
@@ -39,7 +39,7 @@ fn a_backup_under_writes_becomes_a_consistent_server() {
         .unwrap();
     let mut backups = Backups::of(&server);
     for round in 0..2 {
-        let (outcome, stats) = backups.take();
+        let (outcome, stats) = backups.back_up();
         let counts = stats.snapshot();
         assert_eq!(outcome.problems, [], "round {round}");
         assert_eq!(
@@ -47,7 +47,7 @@ fn a_backup_under_writes_becomes_a_consistent_server() {
             (0, 0),
             "concurrent changes are not reported"
         );
-        let restored = Server::of(|data| backups.restore(&outcome, data));
+        let restored = Server::from_data(|data| backups.restore(&outcome, data));
         restored.configure("hot_standby = on");
         restored.start();
         let sums = restored.sql(
@@ -86,7 +86,7 @@ fn the_files_are_those_of_pg_basebackup() {
     let unlogged = server.sql("SELECT pg_relation_filepath('quick')");
     // A session that keeps temporary files while the backup runs.
     let mut session = program("psql")
-        .args(server.reach())
+        .args(server.connection_args())
         .args(["-X", "-c"])
         .arg("CREATE TEMP TABLE mine AS SELECT generate_series(1, 5000) AS n; SELECT pg_sleep(600)")
         .stdout(Stdio::null())
@@ -96,14 +96,14 @@ fn the_files_are_those_of_pg_basebackup() {
     fs::write(server.data().join("of the owner"), b"x").unwrap();
     fs::create_dir(server.data().join("base/pgsql_tmp")).unwrap();
     fs::write(server.data().join("base/pgsql_tmp/pgsql_tmp1.0"), b"x").unwrap();
-    server.own(server.data());
+    server.chown(server.data());
 
     let mut backups = Backups::of(&server);
-    let (outcome, stats) = backups.take();
+    let (outcome, stats) = backups.back_up();
     assert_eq!((outcome.problems.len(), stats.snapshot().unreadable), (0, 0));
     let (base, mapped) = (server.dir().join("base"), server.dir().join("mapped"));
     run(program("pg_basebackup")
-        .args(server.reach())
+        .args(server.connection_args())
         .args(["-c", "fast", "-X", "none", "--no-manifest", "-D"])
         .arg(&base)
         .arg(format!(
@@ -166,7 +166,7 @@ fn the_files_are_those_of_pg_basebackup() {
 }
 
 #[test]
-fn a_link_in_the_place_of_pg_wal_is_followed_for_wal_and_kept_as_a_directory() {
+fn a_symlinked_pg_wal_is_followed_and_stored_as_a_directory() {
     let server = Server::new();
     server.stop("fast");
     let (inside, outside) = (server.data().join("pg_wal"), server.dir().join("wal"));
@@ -179,12 +179,12 @@ fn a_link_in_the_place_of_pg_wal_is_followed_for_wal_and_kept_as_a_directory() {
     server.start();
     server.sql("CREATE TABLE t AS SELECT generate_series(1, 100) AS n");
     let mut backups = Backups::of(&server);
-    let (outcome, _) = backups.take();
+    let (outcome, _) = backups.back_up();
     let data = backups.tree(&outcome, "/postgresql/data");
     let mode = fs::metadata(server.data()).unwrap().permissions().mode() & 0o7777;
     assert_eq!(data[Path::new("pg_wal")].0, mode);
     assert!(data[Path::new("pg_wal")].2.is_empty());
-    let restored = Server::of(|data| backups.restore(&outcome, data));
+    let restored = Server::from_data(|data| backups.restore(&outcome, data));
     restored.start();
     assert_eq!(restored.sql("SELECT sum(n) FROM t"), "5050");
 }

@@ -37,21 +37,21 @@ fn scattered_updates_cost_about_their_pages() {
     server.sql("VACUUM FREEZE wide");
     server.sql("CREATE INDEX ON wide (n)");
     let mut backups = Backups::of(&server);
-    backups.take();
+    backups.back_up();
     let pages = 60;
     let every = 100_000 / pages;
     server.sql(&format!(
         "UPDATE wide SET text = reverse(text) WHERE n % {every} = 7"
     ));
-    let (outcome, stats) = backups.take();
+    let (outcome, stats) = backups.back_up();
     assert_eq!(stats.snapshot().unreadable, 0);
-    let growth = backups.grown.lock().unwrap().clone();
+    let growth = backups.store_growth.lock().unwrap().clone();
     // Allow for the heap pages, some index and system catalog pages, and tree nodes.
     assert!(
         growth[1] < 4 * pages * PAGE && growth[1] * 4 < growth[0],
         "{growth:?}"
     );
-    let restored = Server::of(|data| backups.restore(&outcome, data));
+    let restored = Server::from_data(|data| backups.restore(&outcome, data));
     restored.start();
     let sum = "SELECT count(*), sum(hashtext(text)::int8) FROM wide";
     assert_eq!(restored.sql(sum), server.sql(sum));
@@ -65,7 +65,7 @@ fn relations_are_cut_in_segments_whatever_their_size_and_content() {
     let len = fs::metadata(&path).unwrap().len();
     assert!((200_000..1 << 20).contains(&len), "{len}");
     let mut backups = Backups::of(&server);
-    let (outcome, _) = backups.take();
+    let (outcome, _) = backups.back_up();
     let EntryKind::File { strategy, size, .. } = entry(&server, &backups, &outcome, &path).kind else {
         panic!("not a file")
     };
@@ -73,7 +73,7 @@ fn relations_are_cut_in_segments_whatever_their_size_and_content() {
 }
 
 #[test]
-fn what_changes_while_it_is_read_is_no_news_and_is_read_again_next_time() {
+fn files_changed_while_read_are_not_reported_but_read_again() {
     let server = Server::new();
     server.sql("CREATE TABLE small AS SELECT generate_series(1, 1000) AS n");
     server.sql("CREATE TABLE large AS SELECT generate_series(1, 20000) AS n");
@@ -93,7 +93,7 @@ fn what_changes_while_it_is_read_is_no_news_and_is_read_again_next_time() {
                 }
             }
         });
-        let result = backups.take();
+        let result = backups.back_up();
         is_done.store(true, Ordering::Relaxed);
         result
     });
@@ -108,7 +108,7 @@ fn what_changes_while_it_is_read_is_no_news_and_is_read_again_next_time() {
             "a zero ctime forces the next backup to read the file"
         );
     }
-    let (_, stats) = backups.take();
+    let (_, stats) = backups.back_up();
     let len: u64 = paths.iter().map(|path| fs::metadata(path).unwrap().len()).sum();
     assert!(stats.snapshot().bytes_read >= len);
 }

@@ -21,7 +21,7 @@ fn move_out(server: &Server, path: &Path) {
 }
 
 #[test]
-fn what_is_behind_links_is_told_to_be_missing_and_counted_beside_damaged_pages() {
+fn symlinked_data_is_reported_as_missing_along_with_damaged_pages() {
     let server = Server::new();
     server.sql("CREATE DATABASE moved");
     server.sql("CREATE TABLE large AS SELECT generate_series(1, 1000) AS n");
@@ -34,7 +34,7 @@ fn what_is_behind_links_is_told_to_be_missing_and_counted_beside_damaged_pages()
     parts.iter().for_each(|part| move_out(&server, part));
     // A symlinked configuration file is common and allowed.
     move_out(&server, &server.data().join("pg_hba.conf"));
-    server.own(server.dir());
+    server.chown(server.dir());
     let file = File::options().write(true).open(damaged).unwrap();
     file.write_all_at(&[0x55; 100], 8000).unwrap();
     server.start();
@@ -50,7 +50,7 @@ fn what_is_behind_links_is_told_to_be_missing_and_counted_beside_damaged_pages()
     let mut backups = Backups::of(&server);
     // The second backup must report the same symlinks as the first.
     for round in 0..2 {
-        let (outcome, stats) = backups.take();
+        let (outcome, stats) = backups.back_up();
         let links = outcome
             .problems
             .iter()

@@ -9,13 +9,13 @@ use holdfast_core::{ErrorKind, HasKind as _};
 use std::fs;
 
 fn refusal(backups: &Backups) -> AgentError {
-    match backups.try_take() {
+    match backups.try_back_up() {
         Ok(_) => panic!("the backup succeeded"),
         Err(error) => error,
     }
 }
 
-fn assert_says(error: &AgentError, kind: ErrorKind, words: &[&str]) {
+fn assert_error(error: &AgentError, kind: ErrorKind, words: &[&str]) {
     let text = error.to_string();
     assert_eq!(error.kind(), kind, "{text}");
     words
@@ -36,40 +36,40 @@ fn a_cluster_that_is_not_in_the_configuration_is_refused_with_the_lines_to_add()
     let cluster = |config, name| cluster_of(config, &own, &source, name);
     assert!(cluster(&config, "main").is_ok());
     let error = cluster(&config, "other").unwrap_err();
-    assert_says(
+    assert_error(
         &error,
         ErrorKind::Denied,
         &["[postgres.other]\nconnection = ", "reload the agent"],
     );
     let error = cluster(&config, "a.b").unwrap_err();
-    assert_says(&error, ErrorKind::Denied, &["[postgres.\"a.b\"]"]);
+    assert_error(&error, ErrorKind::Denied, &["[postgres.\"a.b\"]"]);
     assert_eq!(cluster(&config, "../x").unwrap_err().kind(), ErrorKind::Invalid);
 }
 
 #[test]
-fn nothing_is_read_that_is_not_allowed() {
+fn directories_outside_the_allow_list_are_refused() {
     let server = Server::new();
     let location = server.make_dir("ts");
     let mut backups = Backups::of(&server);
     backups.allow.clear();
-    assert_says(
+    assert_error(
         &refusal(&backups),
         ErrorKind::Denied,
         &[server.data().to_str().unwrap(), "`allow`"],
     );
     backups.allow = vec![server.data().to_owned()];
-    assert!(backups.try_take().is_ok());
+    assert!(backups.try_back_up().is_ok());
     server.sql(&format!(
         "CREATE TABLESPACE other LOCATION '{}'",
         location.display()
     ));
-    assert_says(
+    assert_error(
         &refusal(&backups),
         ErrorKind::Denied,
         &[location.to_str().unwrap(), "`allow`"],
     );
     backups.allow.push(location);
-    assert!(backups.try_take().is_ok());
+    assert!(backups.try_back_up().is_ok());
 }
 
 #[test]
@@ -77,7 +77,7 @@ fn servers_that_cannot_be_backed_up_are_refused() {
     let server = Server::new();
     let backups = Backups::of(&server);
     server.stop("fast");
-    assert_says(
+    assert_error(
         &refusal(&backups),
         ErrorKind::Unavailable,
         &["connect to the PostgreSQL server"],
@@ -85,7 +85,7 @@ fn servers_that_cannot_be_backed_up_are_refused() {
 
     server.configure("wal_level = minimal\nmax_wal_senders = 0");
     server.start();
-    assert_says(
+    assert_error(
         &refusal(&backups),
         ErrorKind::Invalid,
         &["wal_level = replica", "restart"],
@@ -95,7 +95,7 @@ fn servers_that_cannot_be_backed_up_are_refused() {
     server.configure("wal_level = replica\nmax_wal_senders = 1\nmax_replication_slots = 1");
     server.start();
     server.sql("SELECT pg_create_physical_replication_slot('mine')");
-    assert_says(
+    assert_error(
         &refusal(&backups),
         ErrorKind::Unavailable,
         &["max_replication_slots", "all replication slots are in use"],
@@ -103,20 +103,20 @@ fn servers_that_cannot_be_backed_up_are_refused() {
 }
 
 #[test]
-fn a_role_without_rights_is_told_what_to_be_granted() {
+fn the_error_for_an_unprivileged_role_names_the_missing_grant() {
     let server = Server::new();
     server.sql("CREATE ROLE \"Backup\" LOGIN");
     let mut backups = Backups::of(&server);
     backups.connection = format!("host={} user=Backup dbname=postgres", server.dir().display());
     let error = refusal(&backups);
-    assert_says(&error, ErrorKind::Denied, &["ALTER ROLE \"Backup\" REPLICATION"]);
+    assert_error(&error, ErrorKind::Denied, &["ALTER ROLE \"Backup\" REPLICATION"]);
     let text = error.to_string();
     server.sql(&text[text.find("ALTER ROLE").unwrap()..]);
-    backups.take();
+    backups.back_up();
 }
 
 #[test]
-fn a_role_with_a_password_and_no_more_rights_than_needed_is_enough() {
+fn a_role_with_a_password_and_minimal_privileges_is_enough() {
     let server = Server::new();
     server.sql(
         "CREATE ROLE holdfast LOGIN REPLICATION PASSWORD 'correct horse';
@@ -137,10 +137,10 @@ fn a_role_with_a_password_and_no_more_rights_than_needed_is_enough() {
     backups.password_file = Some(password.path().to_owned());
     fs::write(password.path(), "wrong horse\n").unwrap();
     let error = refusal(&backups);
-    assert_says(&error, ErrorKind::Denied, &["password authentication failed"]);
+    assert_error(&error, ErrorKind::Denied, &["password authentication failed"]);
     assert!(!error.to_string().contains("horse"), "{error}");
     fs::write(password.path(), "correct horse\n").unwrap();
-    backups.take();
+    backups.back_up();
 }
 
 #[test]
@@ -150,7 +150,7 @@ fn functions_in_a_databases_search_path_are_not_called() {
         "CREATE FUNCTION public.set_config(text, text, boolean) RETURNS text LANGUAGE plpgsql \
          AS 'BEGIN RAISE ''called''; END'; ALTER DATABASE postgres SET search_path = public, pg_catalog",
     );
-    if let Err(error) = Backups::of(&server).try_take() {
+    if let Err(error) = Backups::of(&server).try_back_up() {
         panic!("{error}");
     }
 }

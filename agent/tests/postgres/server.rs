@@ -28,7 +28,7 @@ impl Server {
 
     /// Starts a server with small WAL segments, extra `initdb` arguments and extra configuration lines.
     pub fn with(arguments: &[&str], lines: &str) -> Self {
-        let server = Self::made();
+        let server = Self::with_temp_dir();
         let data = server.data.to_str().unwrap();
         let all = [
             "-D",
@@ -51,12 +51,12 @@ impl Server {
     }
 
     /// Creates a stopped server whose data directory is populated by `fill`.
-    pub fn of(fill: impl FnOnce(&Path)) -> Self {
-        let server = Self::made();
+    pub fn from_data(fill: impl FnOnce(&Path)) -> Self {
+        let server = Self::with_temp_dir();
         fs::create_dir(&server.data).unwrap();
         fill(&server.data);
         run(Command::new("chmod").arg("0700").arg(&server.data));
-        server.own(&server.data);
+        server.chown(&server.data);
         server.configure(&format!(
             "listen_addresses = ''\nunix_socket_directories = '{}'\n",
             server.dir().display()
@@ -66,7 +66,7 @@ impl Server {
 
     /// A standby that streams from a primary.
     pub fn standby_of(primary: &Self) -> Self {
-        let server = Self::made();
+        let server = Self::with_temp_dir();
         let data = server.data.to_str().unwrap();
         let fixed = [
             "--write-recovery-conf",
@@ -75,25 +75,27 @@ impl Server {
             "-D",
             data,
         ];
-        run(program("pg_basebackup").args(primary.reach()).args(fixed));
+        run(program("pg_basebackup")
+            .args(primary.connection_args())
+            .args(fixed));
         server.configure(&format!("unix_socket_directories = '{}'", server.dir().display()));
         server.start();
         server
     }
 
-    fn made() -> Self {
+    fn with_temp_dir() -> Self {
         let dir = tempfile::tempdir().unwrap();
         fs::set_permissions(dir.path(), fs::Permissions::from_mode(0o755)).unwrap();
         let server = Self {
             data: dir.path().join("data"),
             dir,
         };
-        server.own(server.dir());
+        server.chown(server.dir());
         server
     }
 
     /// Makes the user who runs the servers the owner of `path`, recursively.
-    pub fn own(&self, path: &Path) {
+    pub fn chown(&self, path: &Path) {
         if is_root() {
             run(Command::new("chown").arg("-R").arg("postgres:").arg(path));
         }
@@ -103,7 +105,7 @@ impl Server {
     pub fn make_dir(&self, name: &str) -> PathBuf {
         let path = self.dir().join(name);
         fs::create_dir(&path).unwrap();
-        self.own(&path);
+        self.chown(&path);
         path
     }
 
@@ -143,7 +145,7 @@ impl Server {
     /// Runs SQL through `psql` and returns its unaligned output.
     pub fn sql(&self, text: &str) -> String {
         let mut psql = program("psql");
-        psql.args(self.reach())
+        psql.args(self.connection_args())
             .args(["-X", "-q", "-A", "-t", "-v", "ON_ERROR_STOP=1", "-c", text]);
         String::from_utf8(run(&mut psql).stdout)
             .unwrap()
@@ -152,7 +154,7 @@ impl Server {
     }
 
     /// Connection arguments for client programs.
-    pub fn reach(&self) -> [String; 4] {
+    pub fn connection_args(&self) -> [String; 4] {
         let dir = self.dir().to_str().unwrap().to_owned();
         ["-h".into(), dir, "-U".into(), "postgres".into()]
     }

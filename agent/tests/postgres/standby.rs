@@ -2,19 +2,19 @@
 
 use crate::{
     backup::{Backups, runtime},
-    cleanup::{Meanwhile, is_untouched, wait_until},
+    cleanup::{BeforeEachPass, is_untouched, wait_until},
     server::Server,
 };
 use holdfast_agent::{
     AgentError, Result,
     engine::Outcome,
     selection::Selection,
-    sources::postgres::{Part, Passes, look},
+    sources::postgres::{FileCapture, Part, identify_server, take},
 };
 use holdfast_core::{ErrorKind, HasKind as _};
 use std::{fs, path::Path, sync::atomic::Ordering, time::Duration};
 
-fn pair(lines: &str) -> (Server, Server) {
+fn primary_and_standby(lines: &str) -> (Server, Server) {
     // WAL that the standby has not yet received must survive a checkpoint.
     let primary = Server::with(&["--data-checksums"], &format!("wal_keep_size = 1GB\n{lines}"));
     primary.sql("CREATE TABLE t AS SELECT n, md5(n::text) AS text FROM generate_series(1, 20000) AS n");
@@ -29,7 +29,7 @@ fn catch_up(primary: &Server, standby: &Server) {
     });
 }
 
-fn failure(result: Result<holdfast_agent::sources::postgres::Taken>) -> AgentError {
+fn failure(result: Result<holdfast_agent::sources::postgres::StoredBackup>) -> AgentError {
     match result {
         Ok(_) => panic!("the backup succeeded"),
         Err(error) => error,
@@ -42,7 +42,7 @@ fn promote(standby: &Server) {
 
 /// Creates a server from the backup. With `in_recovery`, the server starts in archive recovery.
 fn restored(backups: &Backups, outcome: &Outcome, in_recovery: bool) -> Server {
-    Server::of(|data: &Path| {
+    Server::from_data(|data: &Path| {
         backups.restore(outcome, data);
         let settings = if in_recovery {
             fs::write(data.join("recovery.signal"), "").unwrap();
@@ -55,21 +55,21 @@ fn restored(backups: &Backups, outcome: &Outcome, in_recovery: bool) -> Server {
 }
 
 #[test]
-fn a_standby_that_is_written_to_comes_back_whole() {
-    let (primary, standby) = pair("");
+fn a_standby_backup_under_write_load_restores_completely() {
+    let (primary, standby) = primary_and_standby("");
     // Without a new checkpoint, the backup would start at the checkpoint of the standby's own base backup, whose
     // end-of-backup record is in the WAL.
     primary.sql("CREATE INDEX i ON t (text); CHECKPOINT");
     catch_up(&primary, &standby);
     let backups = Backups::of(&standby);
-    let passes = Meanwhile(&backups, || {
+    let passes = BeforeEachPass(&backups, || {
         primary.sql("UPDATE t SET text = md5(text) WHERE n % 3 = 0; INSERT INTO t SELECT n, 'new' FROM generate_series(1, 5000) AS n; CHECKPOINT");
         catch_up(&primary, &standby);
         standby.sql("CHECKPOINT");
         primary.sql("UPDATE t SET text = md5(text) WHERE n % 7 = 0");
         catch_up(&primary, &standby);
     });
-    let backup = runtime().block_on(take(&backups.order(), &passes)).unwrap();
+    let backup = runtime().block_on(take(&backups.request(), &passes)).unwrap();
     let outcome = backup.outcome;
     drop(backup.held);
     assert!(outcome.problems.is_empty(), "{:?}", outcome.problems);
@@ -93,15 +93,15 @@ fn a_standby_that_is_written_to_comes_back_whole() {
 }
 
 #[test]
-fn a_standby_that_is_promoted_meanwhile_is_backed_up_on_its_new_timeline_next() {
-    let (_primary, standby) = pair("");
+fn promotion_fails_the_backup_and_the_next_uses_the_new_timeline() {
+    let (_primary, standby) = primary_and_standby("");
     let mut backups = Backups::of(&standby);
-    let passes = Meanwhile(&backups, || {
+    let passes = BeforeEachPass(&backups, || {
         if standby.sql("SELECT pg_is_in_recovery()") == "t" {
             promote(&standby);
         }
     });
-    let error = failure(runtime().block_on(take(&backups.order(), &passes)));
+    let error = failure(runtime().block_on(take(&backups.request(), &passes)));
     assert_eq!(error.kind(), ErrorKind::Conflict, "{error}");
     assert!(
         error.to_string().contains("promoted during the backup"),
@@ -110,7 +110,7 @@ fn a_standby_that_is_promoted_meanwhile_is_backed_up_on_its_new_timeline_next() 
     wait_until("the slot and session are released", || is_untouched(&standby));
     assert!(!backups.host.state.path().join("staging/0123_1").exists());
 
-    let (outcome, _) = backups.take();
+    let (outcome, _) = backups.back_up();
     let manifest = backups.manifest(&outcome);
     assert_eq!(
         (&manifest["timeline"], &manifest["holdfast_postgres_backup"]),
@@ -119,8 +119,8 @@ fn a_standby_that_is_promoted_meanwhile_is_backed_up_on_its_new_timeline_next() 
 }
 
 #[test]
-fn a_standby_that_gets_no_wal_is_told_from_one_that_does() {
-    let (primary, standby) = pair("");
+fn a_standby_that_receives_no_wal_is_detected() {
+    let (primary, standby) = primary_and_standby("");
     // A role with only the privileges that a backup needs.
     primary.sql(
         "CREATE ROLE holdfast LOGIN REPLICATION;
@@ -131,7 +131,12 @@ fn a_standby_that_gets_no_wal_is_told_from_one_that_does() {
     catch_up(&primary, &standby);
     let mut backups = Backups::of(&standby);
     backups.connection = format!("host={} user=holdfast dbname=postgres", standby.dir().display());
-    let alone_at = || runtime().block_on(look(&backups.order())).unwrap().alone_at;
+    let alone_at = || {
+        runtime()
+            .block_on(identify_server(&backups.request()))
+            .unwrap()
+            .alone_at
+    };
     assert_eq!(alone_at(), None);
     let segment = primary.sql("SELECT pg_walfile_name(pg_current_wal_flush_lsn())");
     primary.stop("immediate");
@@ -140,14 +145,14 @@ fn a_standby_that_gets_no_wal_is_told_from_one_that_does() {
     });
     assert_eq!(alone_at().map(|at| at.to_string()), Some(segment));
     // The standby lost its primary only just now, so its data is still current.
-    let (outcome, _) = backups.take();
+    let (outcome, _) = backups.back_up();
     assert!(outcome.problems.is_empty(), "{:?}", outcome.problems);
 }
 
 /// A pass that promotes the standby and then runs until it is cancelled.
-struct Endless<'b>(&'b Backups, &'b Server);
+struct EndlessPass<'b>(&'b Backups, &'b Server);
 
-impl Passes for Endless<'_> {
+impl FileCapture for EndlessPass<'_> {
     async fn pass(&self, _: Selection, _: Part) -> Result<Outcome> {
         promote(self.1);
         while !self.0.cancel.load(Ordering::Relaxed) {
@@ -159,19 +164,19 @@ impl Passes for Endless<'_> {
 
 #[test]
 fn nothing_more_is_read_once_a_standby_is_promoted() {
-    let (_primary, standby) = pair("");
+    let (_primary, standby) = primary_and_standby("");
     let backups = Backups::of(&standby);
-    let error = failure(runtime().block_on(take(&backups.order(), &Endless(&backups, &standby))));
+    let error = failure(runtime().block_on(take(&backups.request(), &EndlessPass(&backups, &standby))));
     assert_eq!(error.kind(), ErrorKind::Conflict, "{error}");
     wait_until("the slot and session are released", || is_untouched(&standby));
 }
 
 #[test]
-fn pages_that_were_not_written_whole_by_the_primary_refuse_the_backup() {
-    let (primary, standby) = pair("full_page_writes = off");
+fn a_standby_backup_is_refused_without_full_page_writes() {
+    let (primary, standby) = primary_and_standby("full_page_writes = off");
     primary.sql("INSERT INTO t VALUES (0, 'more'); CHECKPOINT");
     catch_up(&primary, &standby);
-    let error = failure(Backups::of(&standby).try_take());
+    let error = failure(Backups::of(&standby).try_back_up());
     assert!(error.to_string().contains("full_page_writes"), "{error}");
     wait_until("the slot and session are released", || is_untouched(&standby));
 }

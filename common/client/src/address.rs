@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn every_form_is_read() {
+    fn every_address_form_is_parsed() {
         let id = SnapshotId([7; 16]);
         assert_eq!(at("web1/uploads").unwrap(), At::Latest);
         assert_eq!(at("web1/uploads@latest").unwrap(), At::Latest);
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn snapshots_are_named_alone_or_behind_their_source() {
+    fn snapshot_ids_parse_with_or_without_a_source() {
         let id = SnapshotId([7; 16]);
         assert_eq!(snapshot_id(&id.to_string()).unwrap(), (None, id));
         assert_eq!(snapshot_id(&format!("web1/u@{id}")).unwrap().1, id);

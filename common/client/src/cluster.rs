@@ -23,9 +23,9 @@ use std::{collections::BTreeSet, future::Future, sync::Arc, time::Duration};
 /// Maximum number of pages in one list; a page has up to `limits::LIST_PAGE` rows.
 const PAGES_MAX: usize = 10_000;
 /// Maximum number of attempts for a call while the cluster is unavailable.
-const ATTEMPTS: u32 = 5;
+const ATTEMPTS_MAX: u32 = 5;
 /// The first pause between attempts; it doubles after each one.
-const PAUSE: Duration = Duration::from_millis(200);
+const FIRST_RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 pub type Control = ControlServiceClient<Connection>;
 
@@ -38,7 +38,7 @@ pub struct Cluster {
     /// Receives the warnings and notes of every operation.
     pub notices: Notices,
     /// Snapshots that the user specified by ID. `None` if specifying an ID does not imply trust in the snapshot.
-    named: Option<Mutex<BTreeSet<SnapshotId>>>,
+    explicit_snapshots: Option<Mutex<BTreeSet<SnapshotId>>>,
 }
 
 impl Cluster {
@@ -69,7 +69,7 @@ impl Cluster {
             connection,
             addresses,
             notices,
-            named: Some(Mutex::default()),
+            explicit_snapshots: Some(Mutex::default()),
         };
         // Refresh the members' addresses for every command. Other errors are reported by the command's first call.
         match cluster.members().await {
@@ -89,7 +89,7 @@ impl Cluster {
             connection: self.connection.clone(),
             addresses: self.addresses.clone(),
             notices: Notices::default(),
-            named: None,
+            explicit_snapshots: None,
         }
     }
 
@@ -135,7 +135,7 @@ impl Cluster {
             Ok((answer.snapshots, answer.next))
         })
         .await?;
-        rows_of(source, found)
+        checked_rows(source, found)
     }
 
     /// Looks up a snapshot by ID, even if it is deleted.
@@ -157,7 +157,7 @@ impl Cluster {
             .ok_or_else(|| no_snapshot(&wanted.to_string()))?;
         let found = SnapshotRow::try_from(found)?;
         if found.id != wanted {
-            return Err(not_asked_for(&found, &format!("snapshot {wanted}")));
+            return Err(unexpected_snapshot(&found, &format!("snapshot {wanted}")));
         }
         Ok(found)
     }
@@ -173,7 +173,7 @@ impl Cluster {
             .await?
             .into_inner();
         warn_stores_ahead(&answer, &self.notices);
-        rows_of(source, answer.snapshots)
+        checked_rows(source, answer.snapshots)
     }
 
     /// Resolves an address to a snapshot. Caveats about the choice are reported as notices.
@@ -211,7 +211,7 @@ impl Cluster {
                 )
                 .with_hint(format!("holdfastctl snapshot undelete {wanted}")));
             }
-            if let Some(explicit) = &self.named {
+            if let Some(explicit) = &self.explicit_snapshots {
                 explicit.lock().insert(wanted);
             }
             if let Some(warning) = latest::warning(&found).filter(|_| purpose == Purpose::Restore) {
@@ -304,7 +304,7 @@ impl Cluster {
 
     /// Whether the user specified this snapshot by its ID.
     pub fn is_named(&self, snapshot: SnapshotId) -> bool {
-        self.named
+        self.explicit_snapshots
             .as_ref()
             .is_some_and(|explicit| explicit.lock().contains(&snapshot))
     }
@@ -342,19 +342,19 @@ impl Cluster {
 
 /// Converts a snapshot list, and checks that it contains only snapshots of the requested source. A compromised
 /// controller could return others, which callers would mistake for the requested ones.
-fn rows_of(source: Option<&SourceRef>, found: Vec<v1::Snapshot>) -> Result<Vec<SnapshotRow>> {
+fn checked_rows(source: Option<&SourceRef>, found: Vec<v1::Snapshot>) -> Result<Vec<SnapshotRow>> {
     let rows: Vec<SnapshotRow> = found
         .into_iter()
         .map(SnapshotRow::try_from)
         .collect::<Result<_>>()?;
     let Some(source) = source else { return Ok(rows) };
     match rows.iter().find(|row| row.source != *source) {
-        Some(other) => Err(not_asked_for(other, &format!("the snapshots of {source}"))),
+        Some(other) => Err(unexpected_snapshot(other, &format!("the snapshots of {source}"))),
         None => Ok(rows),
     }
 }
 
-fn not_asked_for(found: &SnapshotRow, requested: &str) -> Fault {
+fn unexpected_snapshot(found: &SnapshotRow, requested: &str) -> Fault {
     fault(
         ErrorKind::Corrupt,
         format!(
@@ -401,12 +401,12 @@ where
     F: FnMut() -> R,
     R: Future<Output = Result<T, E>>,
 {
-    let mut pause = PAUSE;
+    let mut pause = FIRST_RETRY_PAUSE;
     for attempt in 1.. {
         match call().await.map_err(E::into) {
             // The controller has already waited for an election.
             Err(fault) if fault.kind == ErrorKind::NoQuorum => return Err(fault),
-            Err(fault) if fault.kind.is_transient() && attempt < ATTEMPTS => {
+            Err(fault) if fault.kind.is_transient() && attempt < ATTEMPTS_MAX => {
                 tokio::time::sleep(pause).await;
                 pause *= 2;
             }
@@ -455,7 +455,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn snapshots_of_others_are_no_answer() {
+    fn snapshots_of_other_sources_are_rejected() {
         let snapshot = |agent: &str| v1::Snapshot {
             id: vec![1; 16].into(),
             source: Some(v1::SourceRef {
@@ -467,15 +467,18 @@ mod tests {
         };
         let all = || vec![snapshot("web1"), snapshot("db1")];
         let source = "web1/a".parse().unwrap();
-        assert_eq!(rows_of(None, all()).unwrap().len(), 2);
-        assert_eq!(rows_of(Some(&source), vec![snapshot("web1")]).unwrap().len(), 1);
-        let fault = rows_of(Some(&source), all()).unwrap_err();
+        assert_eq!(checked_rows(None, all()).unwrap().len(), 2);
+        assert_eq!(
+            checked_rows(Some(&source), vec![snapshot("web1")]).unwrap().len(),
+            1
+        );
+        let fault = checked_rows(Some(&source), all()).unwrap_err();
         assert_eq!(fault.kind, ErrorKind::Corrupt);
         assert!(fault.message.contains("db1/a"), "{fault}");
     }
 
     #[tokio::test]
-    async fn lists_are_followed_to_their_end_and_calls_repeated() {
+    async fn all_pages_are_fetched_and_transient_errors_retried() {
         let all = pages(|after| async move {
             let n: u32 = after.parse().unwrap_or(0);
             Ok((vec![n], if n < 3 { (n + 1).to_string() } else { String::new() }))

@@ -24,22 +24,22 @@ use std::{
 };
 use zeroize::Zeroizing;
 
-const CONTEXT: &str = "context.toml";
-const IDENTITY: &str = "admin.pem";
-const ROOT: &str = "root-certificate.pem";
-const SIGNING: &str = "signing-key.pem";
-const SEALING: &str = "sealing-key.txt";
+const CONTEXT_FILE: &str = "context.toml";
+const IDENTITY_FILE: &str = "admin.pem";
+const ROOT_CERTIFICATE_FILE: &str = "root-certificate.pem";
+const SIGNING_KEY_FILE: &str = "signing-key.pem";
+const SEALING_KEY_FILE: &str = "sealing-key.txt";
 /// A user has these three files instead of the four above, in the form that other gRPC clients expect.
 const USER_CERTIFICATE: &str = "user.crt";
 const USER_KEY: &str = "user.key";
 const USER_ROOT: &str = "ca.crt";
-const KEYRING: &str = "keyring";
-const HEADS: &str = "heads.json";
+const KEYRING_DIR: &str = "keyring";
+const HEADS_FILE: &str = "heads.json";
 const FILE_MAX: usize = 64 * 1024;
 const HEADS_MAX: usize = 16 * 1024 * 1024;
 const VERSION: u32 = 1;
 /// Maximum number of controller addresses that are stored.
-const ADDRESSES_KEPT: usize = 16;
+const STORED_ADDRESSES_MAX: usize = 16;
 
 /// The loaded content of a context directory.
 pub struct Context {
@@ -67,13 +67,13 @@ struct ContextFile {
 }
 
 /// The environment variable that can replace `--config-dir`.
-const DIRECTORY: &str = "HOLDFAST_CONFIG_DIR";
+const CONFIG_DIR_VARIABLE: &str = "HOLDFAST_CONFIG_DIR";
 
 /// The context directory to use, which need not exist: `given`, or else the default.
 pub fn directory(given: Option<PathBuf>) -> Result<PathBuf> {
     match given {
         Some(dir) if !dir.as_os_str().is_empty() => return Ok(dir),
-        Some(_) if std::env::var_os(DIRECTORY).is_none_or(|dir| !dir.is_empty()) => {
+        Some(_) if std::env::var_os(CONFIG_DIR_VARIABLE).is_none_or(|dir| !dir.is_empty()) => {
             return Err(invalid("--config-dir is empty").with_hint("omit it to use ~/.config/holdfast"));
         }
         // As elsewhere, an empty environment variable counts as unset.
@@ -93,7 +93,7 @@ pub fn directory(given: Option<PathBuf>) -> Result<PathBuf> {
 impl Context {
     /// Whether a directory holds a context.
     pub fn exists(dir: &Path) -> bool {
-        dir.join(CONTEXT).exists()
+        dir.join(CONTEXT_FILE).exists()
     }
 
     /// Whether this is the context of a user. Its signing and sealing keys are untrusted placeholders.
@@ -131,13 +131,16 @@ impl Context {
             write(USER_ROOT, pem::encode_certificate(&self.root).as_bytes())?;
             return self.save_file(self.addresses.clone());
         }
-        self.tls.save(&self.dir.join(IDENTITY)).map_err(lift)?;
-        write(ROOT, pem::encode_certificate(&self.root).as_bytes())?;
+        self.tls.save(&self.dir.join(IDENTITY_FILE)).map_err(lift)?;
         write(
-            SIGNING,
+            ROOT_CERTIFICATE_FILE,
+            pem::encode_certificate(&self.root).as_bytes(),
+        )?;
+        write(
+            SIGNING_KEY_FILE,
             pem::encode_key(&self.signing.to_pkcs8().map_err(lift)?).as_bytes(),
         )?;
-        write(SEALING, self.sealing.to_text().as_bytes())?;
+        write(SEALING_KEY_FILE, self.sealing.to_text().as_bytes())?;
         // Write this file last, because its presence marks the directory as complete.
         self.save_file(self.addresses.clone())
     }
@@ -152,13 +155,18 @@ impl Context {
             admin_public_keys: self.admin_public_keys.iter().map(ToString::to_string).collect(),
         };
         let text = toml::to_string(&file).map_err(lift_display)?;
-        durable::write(&self.dir.join(CONTEXT), text.as_bytes(), durable::PRIVATE_FILE).map_err(lift)
+        durable::write(
+            &self.dir.join(CONTEXT_FILE),
+            text.as_bytes(),
+            durable::PRIVATE_FILE,
+        )
+        .map_err(lift)
     }
 
     /// Stores the current and future addresses that the controllers reported, ahead of the known ones. If the context
     /// cannot be written, this only warns and the old addresses stay in use.
     pub fn learn_addresses(&self, reported: &[String], notices: &Notices) {
-        if let Some(addresses) = merged(reported, &self.addresses, ADDRESSES_KEPT)
+        if let Some(addresses) = merged(reported, &self.addresses, STORED_ADDRESSES_MAX)
             && !reported.is_empty()
             && let Err(error) = self.save_file(addresses)
         {
@@ -169,7 +177,7 @@ impl Context {
     /// Loads the context in `dir`.
     pub fn load(dir: PathBuf) -> Result<Self> {
         // An error from `try_exists` does not mean that the file is absent.
-        if let Ok(false) = dir.join(CONTEXT).try_exists() {
+        if let Ok(false) = dir.join(CONTEXT_FILE).try_exists() {
             return Err(fault(
                 ErrorKind::NotFound,
                 format!("no administrator context found in {}", dir.display()),
@@ -185,8 +193,8 @@ impl Context {
             check_private(&path)?;
             Ok(text)
         };
-        let file: ContextFile = toml::from_str(&read(CONTEXT)?)
-            .map_err(|e| invalid(format!("read {}: {e}", dir.join(CONTEXT).display())))?;
+        let file: ContextFile = toml::from_str(&read(CONTEXT_FILE)?)
+            .map_err(|e| invalid(format!("read {}: {e}", dir.join(CONTEXT_FILE).display())))?;
         if file.version != VERSION {
             return Err(fault(
                 ErrorKind::Unsupported,
@@ -197,34 +205,35 @@ impl Context {
             )
             .with_hint("upgrade holdfastctl"));
         }
-        let (tls, root, signing, sealing) = if dir.join(USER_KEY).exists() && !dir.join(IDENTITY).exists() {
-            let key = pem::private_key(&read(USER_KEY)?).map_err(lift)?;
-            let chain = pem::certificates(&read(USER_CERTIFICATE)?).map_err(lift)?;
-            let tls = TlsKey::from_pkcs8(&key)
-                .and_then(|key| TlsIdentity::new(chain, key))
-                .map_err(lift)?;
-            if tls.identity().role != Role::User {
-                return Err(invalid(format!(
-                    "{} is not a user's certificate",
-                    dir.join(USER_CERTIFICATE).display()
-                )));
-            }
-            (
-                tls,
-                read(USER_ROOT)?,
-                SigningKey::generate(),
-                SealingKey::generate(),
-            )
-        } else {
-            check_private(&dir.join(IDENTITY))?;
-            let signing = pem::private_key(&read(SIGNING)?).map_err(lift)?;
-            (
-                TlsIdentity::load(&dir.join(IDENTITY)).map_err(lift)?,
-                read(ROOT)?,
-                SigningKey::from_pkcs8(&signing),
-                read(SEALING)?.parse().map_err(lift)?,
-            )
-        };
+        let (tls, root, signing, sealing) =
+            if dir.join(USER_KEY).exists() && !dir.join(IDENTITY_FILE).exists() {
+                let key = pem::private_key(&read(USER_KEY)?).map_err(lift)?;
+                let chain = pem::certificates(&read(USER_CERTIFICATE)?).map_err(lift)?;
+                let tls = TlsKey::from_pkcs8(&key)
+                    .and_then(|key| TlsIdentity::new(chain, key))
+                    .map_err(lift)?;
+                if tls.identity().role != Role::User {
+                    return Err(invalid(format!(
+                        "{} is not a user's certificate",
+                        dir.join(USER_CERTIFICATE).display()
+                    )));
+                }
+                (
+                    tls,
+                    read(USER_ROOT)?,
+                    SigningKey::generate(),
+                    SealingKey::generate(),
+                )
+            } else {
+                check_private(&dir.join(IDENTITY_FILE))?;
+                let signing = pem::private_key(&read(SIGNING_KEY_FILE)?).map_err(lift)?;
+                (
+                    TlsIdentity::load(&dir.join(IDENTITY_FILE)).map_err(lift)?,
+                    read(ROOT_CERTIFICATE_FILE)?,
+                    SigningKey::from_pkcs8(&signing),
+                    read(SEALING_KEY_FILE)?.parse().map_err(lift)?,
+                )
+            };
         Ok(Self {
             cluster: file.cluster,
             cluster_name: file.cluster_name,
@@ -244,7 +253,7 @@ impl Context {
     }
 
     pub fn keyring_dir(&self) -> PathBuf {
-        self.dir.join(KEYRING)
+        self.dir.join(KEYRING_DIR)
     }
 
     /// Compares the sequence number of a source's newest snapshot with the highest one seen so far, and records it. A
@@ -253,7 +262,7 @@ impl Context {
         // Concurrent requests of one process must not overwrite each other's records.
         static UPDATING: parking_lot::Mutex<()> = parking_lot::Mutex::new(());
         let _updating = UPDATING.lock();
-        let path = self.dir.join(HEADS);
+        let path = self.dir.join(HEADS_FILE);
         let mut heads: BTreeMap<String, u64> = match durable::read(&path, HEADS_MAX) {
             Ok(bytes) => serde_json::from_slice(&bytes)
                 .map_err(|e| invalid(format!("read {}: {e}", path.display())))?,
@@ -346,7 +355,7 @@ pub mod tests {
         assert_eq!(again.signing.public(), context.signing.public());
         assert_eq!(*again.sealing.to_text(), *context.sealing.to_text());
         assert_eq!(again.tls.identity(), context.tls.identity());
-        for name in [CONTEXT, IDENTITY, SIGNING, SEALING] {
+        for name in [CONTEXT_FILE, IDENTITY_FILE, SIGNING_KEY_FILE, SEALING_KEY_FILE] {
             let path = context.dir.join(name);
             fs::set_permissions(&path, fs::Permissions::from_mode(0o644)).unwrap();
             let fault = Context::load(context.dir.clone()).err().unwrap();
@@ -356,7 +365,7 @@ pub mod tests {
     }
 
     #[test]
-    fn an_empty_directory_is_no_directory() {
+    fn an_empty_config_dir_is_rejected() {
         let fault = directory(Some(PathBuf::new())).unwrap_err();
         assert_eq!(fault.kind, ErrorKind::Invalid);
         assert_eq!(directory(Some("/x".into())).unwrap(), PathBuf::from("/x"));
@@ -368,7 +377,7 @@ pub mod tests {
         let context = context(dir.path());
         context.save().unwrap();
         let stored = || {
-            let bytes = fs::read(context.dir.join(HEADS)).unwrap();
+            let bytes = fs::read(context.dir.join(HEADS_FILE)).unwrap();
             serde_json::from_slice::<BTreeMap<String, u64>>(&bytes).unwrap()["web1/a"]
         };
         context.note_head("web1/a", 5, &Notices::default()).unwrap();

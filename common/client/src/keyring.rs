@@ -22,9 +22,9 @@ use std::{
 use zeroize::Zeroizing;
 
 /// Maximum size of a key file; enough for thousands of key epochs.
-const KEYS_MAX: usize = 1024 * 1024;
+const KEY_FILE_LEN_MAX: usize = 1024 * 1024;
 /// Extension of the files that hold a `VaultNote`.
-const NOTE: &str = "json";
+const NOTE_EXTENSION: &str = "json";
 
 /// This machine's own record of a vault, independent of what the controllers report.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -51,7 +51,7 @@ impl Context {
             return Ok(None);
         }
         check_private(&path)?;
-        let bytes = Zeroizing::new(durable::read(&path, KEYS_MAX).map_err(lift)?);
+        let bytes = Zeroizing::new(durable::read(&path, KEY_FILE_LEN_MAX).map_err(lift)?);
         decode(&bytes, vault).map(Some)
     }
 
@@ -63,11 +63,14 @@ impl Context {
         for entry in fs::read_dir(&dir).map_err(listing())? {
             let path = entry.map_err(listing())?.path();
             let vault = path.file_stem().and_then(|stem| stem.to_str()?.parse().ok());
-            let (Some(vault), true) = (vault, path.extension().is_some_and(|extension| extension == NOTE))
-            else {
+            let (Some(vault), true) = (
+                vault,
+                path.extension()
+                    .is_some_and(|extension| extension == NOTE_EXTENSION),
+            ) else {
                 continue;
             };
-            let note = serde_json::from_slice(&durable::read(&path, KEYS_MAX).map_err(lift)?)
+            let note = serde_json::from_slice(&durable::read(&path, KEY_FILE_LEN_MAX).map_err(lift)?)
                 .map_err(|e| invalid(format!("read {}: {e}", path.display())))?;
             notes.insert(vault, note);
         }
@@ -95,7 +98,7 @@ impl Context {
         }
         for (id, note) in notes {
             if before.get(&id) != Some(&note) {
-                let path = self.keyring_dir().join(format!("{id}.{NOTE}"));
+                let path = self.keyring_dir().join(format!("{id}.{NOTE_EXTENSION}"));
                 let bytes = serde_json::to_vec(&note).map_err(lift_display)?;
                 durable::write(&path, &bytes, durable::PRIVATE_FILE).map_err(lift)?;
             }
@@ -292,7 +295,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_kept_and_opened_from_their_object() {
+    fn keys_are_opened_from_their_object_and_stored() {
         let dir = tempfile::tempdir().unwrap();
         let context = context(dir.path());
         context.save().unwrap();
@@ -332,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn an_agent_is_noted_with_the_vault_that_it_was_invited_to_last() {
+    fn only_the_last_invitation_of_an_agent_is_recorded() {
         let dir = tempfile::tempdir().unwrap();
         let context = context(dir.path());
         context.save().unwrap();

@@ -9,7 +9,7 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, SnapshotId, SourceRef};
 use holdfast_restore::latest::{
-    Wanted,
+    LatestRule,
     selection::{Candidate, Counts, Flaw, Measure, Rule, Selection, select},
 };
 
@@ -31,7 +31,7 @@ pub enum Purpose {
 }
 
 /// Chooses among a source's snapshots, which are sorted newest first.
-pub fn choose(source: &SourceRef, at: At, wanted: Wanted, all: &[SnapshotRow]) -> Result<Choice> {
+pub fn choose(source: &SourceRef, at: At, wanted: LatestRule, all: &[SnapshotRow]) -> Result<Choice> {
     choose_by(source, at, (wanted.rule(), Purpose::Restore), all)
 }
 
@@ -210,7 +210,7 @@ mod tests {
     use holdfast_proto::v1;
 
     #[test]
-    fn the_latest_is_visible_and_in_time_and_older_ones_are_named() {
+    fn selection_honours_state_and_time_and_explains_skipped_snapshots() {
         let source: SourceRef = "web1/a".parse().unwrap();
         let mut all = vec![snapshot(4), snapshot(3), snapshot(2), snapshot(1)];
         let files = |files| {
@@ -227,9 +227,9 @@ mod tests {
             let Choice { snapshot, note } = choose(&source, at, wanted, all)?;
             Ok::<_, holdfast_net::Fault>((snapshot.sequence, note.unwrap_or_default()))
         };
-        let (sequence, note) = choose(At::Latest, Wanted::Files, &all).unwrap();
+        let (sequence, note) = choose(At::Latest, LatestRule::Files, &all).unwrap();
         assert!(sequence == 4 && note.contains("partial"), "{sequence} {note}");
-        for wanted in [Wanted::Cluster, Wanted::WholeFiles] {
+        for wanted in [LatestRule::Cluster, LatestRule::WholeFiles] {
             let (sequence, note) = choose(At::Latest, wanted, &all).unwrap();
             let newest = format!("{source}@{}", all[0].id);
             assert!(
@@ -237,10 +237,10 @@ mod tests {
                 "{sequence} {note}"
             );
         }
-        let at = |time| choose(At::Time(time), Wanted::Files, &all);
+        let at = |time| choose(At::Time(time), LatestRule::Files, &all);
         assert_eq!(at(1_999).unwrap(), (1, String::new()));
         assert_eq!(at(999).unwrap_err().kind, ErrorKind::NotFound);
-        let fault = choose(At::Latest, Wanted::Files, &[]).unwrap_err();
+        let fault = choose(At::Latest, LatestRule::Files, &[]).unwrap_err();
         assert!(fault.hint.unwrap().contains("backup run"));
 
         let older = all[2].id;
@@ -258,7 +258,7 @@ mod tests {
         (all[0].partial, all[0].anomaly) = (true, None);
 
         all[0].stats = files(0);
-        let (sequence, note) = choose(At::Latest, Wanted::Files, &all).unwrap();
+        let (sequence, note) = choose(At::Latest, LatestRule::Files, &all).unwrap();
         assert!(sequence == 2 && note.contains("0 files"), "{sequence} {note}");
     }
 }

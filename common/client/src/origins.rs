@@ -12,7 +12,7 @@ use holdfast_repo::RootClear;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 
-const FILE: &str = "origins.json";
+const ORIGINS_FILE: &str = "origins.json";
 const FILE_MAX: usize = 16 * 1024 * 1024;
 /// Maximum number of signers recorded per source and vault. The oldest is dropped first.
 const SIGNERS_MAX: usize = 64;
@@ -38,7 +38,7 @@ impl Context {
     /// this vault from this machine.
     pub fn note_origin(&self, root: &RootClear, is_named: bool, notices: &Notices) -> Result<()> {
         let _updating = UPDATING.lock();
-        let path = self.dir.join(FILE);
+        let path = self.dir.join(ORIGINS_FILE);
         let mut origins: Origins = match durable::read(&path, FILE_MAX) {
             Ok(bytes) => serde_json::from_slice(&bytes)
                 .map_err(|e| invalid(format!("read {}: {e}", path.display())))?,
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn another_vault_is_refused_unless_somebody_knows_of_it() {
+    fn a_new_vault_is_refused_unless_named_or_invited() {
         let dir = tempfile::tempdir().unwrap();
         let context = context(dir.path());
         context.save().unwrap();

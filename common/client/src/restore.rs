@@ -77,11 +77,13 @@ pub enum Work {
 /// to the address.
 pub async fn select(cluster: &Cluster, request: &mut RestoreRequest) -> Result<Chosen> {
     let is_full_restore = request.files.is_whole();
-    if request.recovery.at.is_some() && (!is_full_restore || is_of_files(cluster, &request.address).await?) {
+    if request.recovery.at.is_some()
+        && (!is_full_restore || is_file_source(cluster, &request.address).await?)
+    {
         select_by_time(request)?;
     }
     if request.agent.is_some() {
-        agent::refuse_local(request)?;
+        agent::refuse_local_only_options(request)?;
         if !is_full_restore {
             agent::refuse_cluster_options(request)?;
         }
@@ -116,7 +118,7 @@ pub async fn prepare(cluster: &Cluster, request: &RestoreRequest, chosen: Chosen
     let spec = recover_to.as_ref().map(|to| recovery_spec(&to.recovery));
     let (work, backup) = match &request.agent {
         Some(agent) => {
-            let backup = backup_in(&snapshot, &request.files).await?;
+            let backup = find_postgres_backup(&snapshot, &request.files).await?;
             let restore = AgentRestore::new(
                 agent,
                 request,
@@ -186,7 +188,7 @@ pub async fn prepare_without_keys(
     if cluster.context.keys(row.vault)?.is_some() {
         return Ok(None);
     }
-    agent::refuse_local(&request)?;
+    agent::refuse_local_only_options(&request)?;
     if request.files.overwrites() {
         refuse_rollback(cluster, &request.address, row.id).await?;
     }
@@ -221,7 +223,7 @@ fn select_by_time(request: &mut RestoreRequest) -> Result<()> {
 
 /// Adds a hint to a `NotFound` fault if a spool may hold WAL that is not archived yet, because the missing WAL may be
 /// there.
-pub fn beside_tail(fault: Fault, open_tail: Option<String>) -> Fault {
+pub fn with_spool_hint(fault: Fault, open_tail: Option<String>) -> Fault {
     match open_tail {
         Some(tail) if fault.kind == ErrorKind::NotFound => {
             let hint = format!(
@@ -246,7 +248,7 @@ pub fn partial_warning(snapshot: &Snapshot, backup: &Backup) -> Option<Notice> {
 }
 
 /// Whether the source is a file source. For a deleted source, only its snapshots can show that.
-async fn is_of_files(cluster: &Cluster, address: &Address) -> Result<bool> {
+async fn is_file_source(cluster: &Cluster, address: &Address) -> Result<bool> {
     if cluster.has_files(&address.source).await? {
         return Ok(true);
     }
@@ -261,7 +263,7 @@ async fn is_of_files(cluster: &Cluster, address: &Address) -> Result<bool> {
 }
 
 /// The PostgreSQL backup to restore as a data directory; `None` if plain files are restored.
-async fn backup_in(snapshot: &Snapshot, files: &FileOptions) -> Result<Option<Backup>> {
+async fn find_postgres_backup(snapshot: &Snapshot, files: &FileOptions) -> Result<Option<Backup>> {
     if !files.is_whole() {
         return Ok(None);
     }

@@ -63,7 +63,7 @@ pub async fn open_journal(
     let keys = Arc::new(cluster.vault_keys(vault).await?);
     let blobs = GrpcSource::new(vec![connection.clone()], vault).map_err(lift)?;
     let reader = ChunkReader::new(Arc::new(blobs), Arc::clone(&keys));
-    let roots = Pages {
+    let roots = RemotePageRoots {
         connection: connection.clone(),
         keys,
     };
@@ -84,13 +84,13 @@ pub(crate) fn journal_files(rows: Vec<JournalFileRow>) -> BTreeMap<String, Journ
 }
 
 /// Reads the root objects of journal pages from the controllers.
-pub(crate) struct Pages {
+pub(crate) struct RemotePageRoots {
     pub(crate) connection: Connection,
     pub(crate) keys: Arc<VaultKeys>,
 }
 
 #[async_trait]
-impl JournalRoots for Pages {
+impl JournalRoots for RemotePageRoots {
     async fn root(&self, page: SnapshotId) -> Result<Root, RestoreError> {
         let (root, _) = GrpcSource::root(self.connection.clone(), page).await?;
         open_root(&root, &self.keys)

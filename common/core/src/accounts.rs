@@ -97,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_first_of_a_name_or_number_counts_and_odd_lines_do_not() {
+    fn the_first_duplicate_wins_and_malformed_lines_are_ignored() {
         let lines = b"root:x:0:0:root:/root:/bin/sh\nbad line\ntoor:x:0:0::/:\n+::::::\n:x:7:7::/:\nweb:x:33:33::/:\nweb:x:34::\nn:x:-1:";
         let found = Accounts::parse(lines);
         assert_eq!(found.name(0), Some(&b"root"[..]));
@@ -110,7 +110,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_is_cut_at_the_bound_is_not_read() {
+    fn a_line_truncated_at_the_size_limit_is_ignored() {
         let line = b"somebody:x:123456789::\n";
         let lines = line.iter().copied().cycle().take(ACCOUNTS_LEN_MAX * 2);
         let found = Accounts::of(&lines.collect::<Vec<_>>()[..]).unwrap();

@@ -30,7 +30,7 @@ impl Clock for SystemClock {
     )]
     fn boot(&self) -> Duration {
         let now = rustix::time::clock_gettime(rustix::time::ClockId::Boottime);
-        Duration::new(now.tv_sec.unsigned_abs(), u32::try_from(now.tv_nsec).unwrap_or(0)) + ahead()
+        Duration::new(now.tv_sec.unsigned_abs(), u32::try_from(now.tv_nsec).unwrap_or(0)) + test_offset()
     }
 
     fn wall(&self) -> UnixMillis {
@@ -53,13 +53,13 @@ pub fn unix_millis(time: SystemTime) -> UnixMillis {
 )]
 pub fn now() -> SystemTime {
     #[cfg(debug_assertions)]
-    return test_offset::date(SystemTime::now());
+    return test_offset::wall_time(SystemTime::now());
     #[cfg(not(debug_assertions))]
     SystemTime::now()
 }
 
 /// The offset by which a test has advanced the clocks.
-fn ahead() -> Duration {
+fn test_offset() -> Duration {
     #[cfg(debug_assertions)]
     return test_offset::ahead();
     #[cfg(not(debug_assertions))]

@@ -47,10 +47,10 @@ pub fn message(text: fmt::Arguments<'_>) {
 ///
 /// Do not use this for requested data, whose loss must fail the command.
 pub fn report(text: &str) {
-    static IS_TOLD: AtomicBool = AtomicBool::new(false);
+    static HAS_WARNED: AtomicBool = AtomicBool::new(false);
     let mut out = io::stdout().lock();
     match out.write_all(text.as_bytes()).and_then(|()| out.flush()) {
-        Err(error) if error.kind() != io::ErrorKind::BrokenPipe && !IS_TOLD.swap(true, Relaxed) => {
+        Err(error) if error.kind() != io::ErrorKind::BrokenPipe && !HAS_WARNED.swap(true, Relaxed) => {
             message(format_args!(
                 "warning: cannot write to standard output ({error}); completed actions are not affected"
             ));

@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_kind_has_one_row_and_its_name_is_serdes() {
+    fn every_kind_has_exactly_one_row() {
         for (kind, name, _, _) in TABLE {
             assert_eq!(kind.row().0, *kind);
             assert_eq!(ErrorKind::from_wire(name), Some(*kind));
@@ -164,7 +164,7 @@ mod tests {
     /// Scripts and programs have relied on these values since the first release. Kinds may be added, but none of these
     /// may change.
     #[test]
-    fn released_names_and_codes_stay() {
+    fn released_names_and_codes_do_not_change() {
         let released = "invalid 3 2, not-found 5 10, conflict 6 11, denied 7 12, unauthenticated 16 12, fenced 9 1, \
             unavailable 14 1, no-quorum 14 13, approval-needed 9 14, corrupt 15 1, no-space 8 1, too-large 8 1, \
             timeout 4 1, interrupted 1 130, partial 2 3, findings 2 4, unsupported 12 1, io 2 1, internal 13 1";

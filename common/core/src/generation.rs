@@ -8,11 +8,11 @@ use serde::{Deserialize, Serialize};
 use std::fmt;
 
 /// The number of snapshot sequence numbers in one generation.
-const SNAPSHOTS: u64 = 1_000_000_000;
+const SNAPSHOTS_PER_GENERATION: u64 = 1_000_000_000;
 /// The number of page numbers in one generation.
-const PAGES: u64 = 1_000_000_000_000;
+const PAGES_PER_GENERATION: u64 = 1_000_000_000_000;
 /// The last generation. Its page numbers still fit in 64 bits.
-const LAST: u64 = 1_000_000;
+const GENERATION_MAX: u64 = 1_000_000;
 
 /// The number of times that a journal had been reset when a snapshot or page was stored.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -26,31 +26,31 @@ impl Generation {
     /// The generation of the snapshot with this sequence number.
     #[must_use]
     pub const fn of_snapshot(sequence: u64) -> Self {
-        Self(sequence / SNAPSHOTS)
+        Self(sequence / SNAPSHOTS_PER_GENERATION)
     }
 
     /// The generation of the journal page with this number.
     #[must_use]
     pub const fn of_page(number: u64) -> Self {
-        Self(number / PAGES)
+        Self(number / PAGES_PER_GENERATION)
     }
 
     /// The sequence number of its first snapshot.
     #[must_use]
     pub const fn first_snapshot(self) -> u64 {
-        self.0.saturating_mul(SNAPSHOTS).saturating_add(1)
+        self.0.saturating_mul(SNAPSHOTS_PER_GENERATION).saturating_add(1)
     }
 
     /// The number of its first page.
     #[must_use]
     pub const fn first_page(self) -> u64 {
-        self.0.saturating_mul(PAGES).saturating_add(1)
+        self.0.saturating_mul(PAGES_PER_GENERATION).saturating_add(1)
     }
 
     /// The next generation, or `None` if all are used.
     #[must_use]
     pub fn next(self) -> Option<Self> {
-        (self.0 < LAST).then(|| Self(self.0 + 1))
+        (self.0 < GENERATION_MAX).then(|| Self(self.0 + 1))
     }
 
     /// Whether this is the generation before any reset.
@@ -71,15 +71,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn numbers_name_their_generation() {
+    fn sequence_numbers_identify_their_generation() {
         assert_eq!(
             (Generation::FIRST.first_snapshot(), Generation::FIRST.first_page()),
             (1, 1)
         );
-        for generation in [0, 1, LAST].map(Generation) {
+        for generation in [0, 1, GENERATION_MAX].map(Generation) {
             assert_eq!(Generation::of_snapshot(generation.first_snapshot()), generation);
             assert_eq!(Generation::of_page(generation.first_page()), generation);
         }
-        assert_eq!(Generation(LAST).next(), None);
+        assert_eq!(Generation(GENERATION_MAX).next(), None);
     }
 }

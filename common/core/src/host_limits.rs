@@ -51,10 +51,10 @@ impl IoClass {
     /// A human-readable description of the invalid value.
     pub fn from_parts(class: &str, priority: Option<u32>) -> Result<Option<Self>, String> {
         /// The default priority of `best-effort` (`IOPRIO_BE_NORM` in linux/ioprio.h).
-        const MIDDLE: u32 = 4;
+        const DEFAULT_PRIORITY: u32 = 4;
         match (class, priority) {
             ("", None) => Ok(None),
-            ("best-effort", None) => Ok(Some(Self::BestEffort(MIDDLE))),
+            ("best-effort", None) => Ok(Some(Self::BestEffort(DEFAULT_PRIORITY))),
             ("best-effort", Some(priority)) if priority <= IO_PRIORITY_MAX => {
                 Ok(Some(Self::BestEffort(priority)))
             }

@@ -3,9 +3,9 @@
 use crate::ChunkId;
 
 /// Number of leading ID bytes that select a list.
-const PREFIX: usize = 2;
+const PREFIX_LEN: usize = 2;
 /// A full list grows by its length divided by this number. Doubling would leave it half empty.
-const GROWTH: usize = 8;
+const GROWTH_DIVISOR: usize = 8;
 
 /// A set of IDs, kept in sorted lists that are selected by an ID's first two bytes. It stores the next `REST` bytes of
 /// each ID, so it is exact if `REST` is 30.
@@ -17,7 +17,7 @@ pub struct IdSet<const REST: usize> {
 impl<const REST: usize> Default for IdSet<REST> {
     fn default() -> Self {
         Self {
-            lists: vec![Vec::new(); 1 << (8 * PREFIX)],
+            lists: vec![Vec::new(); 1 << (8 * PREFIX_LEN)],
             len: 0,
         }
     }
@@ -26,7 +26,7 @@ impl<const REST: usize> Default for IdSet<REST> {
 impl<const REST: usize> IdSet<REST> {
     fn split(id: &ChunkId) -> (usize, [u8; REST]) {
         let mut rest = [0; REST];
-        rest.copy_from_slice(&id.0[PREFIX..PREFIX + REST]);
+        rest.copy_from_slice(&id.0[PREFIX_LEN..PREFIX_LEN + REST]);
         (usize::from(u16::from_be_bytes([id.0[0], id.0[1]])), rest)
     }
 
@@ -38,7 +38,7 @@ impl<const REST: usize> IdSet<REST> {
             return false;
         };
         if list.len() == list.capacity() {
-            list.reserve_exact(list.len() / GROWTH + 4);
+            list.reserve_exact(list.len() / GROWTH_DIVISOR + 4);
         }
         list.insert(at, rest);
         self.len += 1;

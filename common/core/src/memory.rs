@@ -4,7 +4,7 @@ use std::{env, os::unix::process::CommandExt as _, process::Command};
 
 /// The largest block that still raises glibc's mmap threshold (`DEFAULT_MMAP_THRESHOLD_MAX` is 32 MiB), less space for
 /// its header.
-const LONGEST: usize = (32 << 20) - (64 << 10);
+const THRESHOLD_BLOCK_LEN: usize = (32 << 20) - (64 << 10);
 
 /// Makes the allocator keep freed multi-megabyte buffers for reuse, up to some tens of MiB per thread. Otherwise each
 /// one is returned to the kernel and zeroed again, which costs a few percent of a restore's CPU time. Programs that
@@ -14,20 +14,22 @@ const LONGEST: usize = (32 << 20) - (64 << 10);
 /// `M_MMAP_THRESHOLD`). The amount that it keeps at the end of a heap grows with the threshold. This function therefore
 /// allocates one large block and frees it untouched. With other allocators it has no effect.
 pub fn keep_freed_buffers() {
-    drop(std::hint::black_box(Vec::<u8>::with_capacity(LONGEST)));
+    drop(std::hint::black_box(Vec::<u8>::with_capacity(
+        THRESHOLD_BLOCK_LEN,
+    )));
 }
 
 /// glibc's environment variables for the mmap threshold and the number of arenas (mallopt(3)). Programs that run with
 /// more privileges than their caller ignore them.
-const THRESHOLD: &str = "MALLOC_MMAP_THRESHOLD_";
-const HEAPS: &str = "MALLOC_ARENA_MAX";
+const MMAP_THRESHOLD_VARIABLE: &str = "MALLOC_MMAP_THRESHOLD_";
+const ARENA_MAX_VARIABLE: &str = "MALLOC_ARENA_MAX";
 /// Blocks of at least this size are mapped separately. This covers pieces, packs and read windows, which are megabytes
 /// long.
-const LARGE: &str = "1048576";
+const MMAP_THRESHOLD: &str = "1048576";
 /// Maximum number of arenas; more are no faster.
-const HEAPS_MAX: usize = 8;
+const ARENAS_MAX: usize = 8;
 /// The environment variable that marks a process as already re-executed, whether or not its settings took effect.
-const DONE: &str = "HOLDFAST_HEAP";
+const REEXECUTED_VARIABLE: &str = "HOLDFAST_HEAP";
 
 /// Makes the allocator return every freed buffer of a megabyte or more to the kernel. This is the opposite of
 /// [`keep_freed_buffers`], for programs that run for months next to a more important workload.
@@ -38,7 +40,7 @@ const DONE: &str = "HOLDFAST_HEAP";
 /// The threshold can only be set through the environment, so the program re-executes itself with the same process ID.
 /// Call this before anything else. If it fails, the program only uses more memory.
 pub fn give_freed_buffers_back() {
-    begin_anew_with(THRESHOLD, LARGE);
+    reexec_with(MMAP_THRESHOLD_VARIABLE, MMAP_THRESHOLD);
 }
 
 /// Limits the number of arenas to the number of processors, for programs with short-lived threads. By default glibc has
@@ -46,7 +48,7 @@ pub fn give_freed_buffers_back() {
 /// as in [`give_freed_buffers_back`].
 pub fn share_heaps() {
     let processors = std::thread::available_parallelism().map_or(2, usize::from);
-    begin_anew_with(HEAPS, &processors.clamp(2, HEAPS_MAX).to_string());
+    reexec_with(ARENA_MAX_VARIABLE, &processors.clamp(2, ARENAS_MAX).to_string());
 }
 
 /// Environment variables that are meant for this process only, and must be removed for child processes. They are set by
@@ -58,13 +60,13 @@ pub const OWN_ENVIRONMENT: [&str; 8] = [
     "NOTIFY_SOCKET",
     "WATCHDOG_PID",
     "WATCHDOG_USEC",
-    HEAPS,
-    THRESHOLD,
-    DONE,
+    ARENA_MAX_VARIABLE,
+    MMAP_THRESHOLD_VARIABLE,
+    REEXECUTED_VARIABLE,
 ];
 
-fn begin_anew_with(setting: &str, value: &str) {
-    if env::var_os(DONE).is_some() || env::var_os(setting).is_some() {
+fn reexec_with(setting: &str, value: &str) {
+    if env::var_os(REEXECUTED_VARIABLE).is_some() || env::var_os(setting).is_some() {
         return;
     }
     let Ok(program) = env::current_exe() else { return };
@@ -75,6 +77,6 @@ fn begin_anew_with(setting: &str, value: &str) {
         .arg0(name)
         .args(args)
         .env(setting, value)
-        .env(DONE, "1")
+        .env(REEXECUTED_VARIABLE, "1")
         .exec();
 }

@@ -4,9 +4,9 @@ use crate::limits::FILE_NAME_MAX;
 use std::cmp::Ordering;
 
 /// Bytes that a name needs in addition to its text: its offset, its length and its tag.
-const COST: usize = 4 + HEAD;
+const ENTRY_OVERHEAD: usize = 4 + HEADER_LEN;
 /// Length of the header before each name, which holds the name's length and tag.
-const HEAD: usize = 2 + 1;
+const HEADER_LEN: usize = 2 + 1;
 
 /// A list of names, each with a tag, in byte order. If the names exceed the memory budget, only those that sort first
 /// are kept. The caller then reads the directory again for the names after the last one.
@@ -18,9 +18,9 @@ pub struct Names {
     bytes: Vec<u8>,
     /// The offset of each entry in `bytes`.
     starts: Vec<u32>,
-    room: usize,
+    budget: usize,
     /// The last name that was kept, if the budget was exceeded.
-    cut: Option<Vec<u8>>,
+    cutoff: Option<Vec<u8>>,
 }
 
 impl Names {
@@ -28,8 +28,8 @@ impl Names {
     pub fn begin(&mut self, budget: usize) {
         self.bytes.clear();
         self.starts.clear();
-        self.cut = None;
-        self.room = budget.min(u32::MAX as usize / 2);
+        self.cutoff = None;
+        self.budget = budget.min(u32::MAX as usize / 2);
     }
 
     /// Adds a name, in any order. Returns `false` if the name is too long.
@@ -37,12 +37,12 @@ impl Names {
         if name.len() > FILE_NAME_MAX {
             return false;
         }
-        if self.cut.as_ref().is_some_and(|cutoff| name > &cutoff[..]) {
+        if self.cutoff.as_ref().is_some_and(|cutoff| name > &cutoff[..]) {
             return true;
         }
         self.append(tag, name);
         // Repeat, because the first half may hold the longer names.
-        while self.held() > self.room && self.starts.len() > 1 {
+        while self.held() > self.budget && self.starts.len() > 1 {
             self.keep_first_half();
         }
         true
@@ -72,7 +72,7 @@ impl Names {
     /// Whether names after the last one were dropped.
     #[must_use]
     pub fn is_cut(&self) -> bool {
-        self.cut.is_some()
+        self.cutoff.is_some()
     }
 
     /// The number of bytes in use.
@@ -124,22 +124,22 @@ impl Names {
         self.finish();
         let kept = (self.starts.len() / 2).max(1);
         let mut half = Self {
-            bytes: Vec::with_capacity(self.room + FILE_NAME_MAX + COST),
+            bytes: Vec::with_capacity(self.budget + FILE_NAME_MAX + ENTRY_OVERHEAD),
             starts: Vec::with_capacity(self.starts.len() + 1),
-            room: self.room,
-            cut: None,
+            budget: self.budget,
+            cutoff: None,
         };
         for (name, tag) in (0..kept).filter_map(|at| self.get(at)) {
             half.append(tag, name);
         }
-        half.cut = half.last().map(<[u8]>::to_vec);
+        half.cutoff = half.last().map(<[u8]>::to_vec);
         *self = half;
     }
 }
 
 fn name_at(bytes: &[u8], start: u32) -> (&[u8], u8) {
     let start = start as usize;
-    let from = start + HEAD;
+    let from = start + HEADER_LEN;
     let len = u16::from_le_bytes([bytes[start], bytes[start + 1]]);
     (&bytes[from..from + usize::from(len)], bytes[start + 2])
 }
@@ -195,7 +195,7 @@ mod tests {
     }
 
     #[test]
-    fn a_name_that_comes_twice_is_there_once_and_one_that_is_too_long_is_refused() {
+    fn duplicates_are_removed_and_overlong_names_refused() {
         let mut names = Names::default();
         names.begin(3000);
         assert!(names.push(b"b", 1) && names.push(b"a", 2) && names.push(b"b", 1));

@@ -9,7 +9,7 @@ pub struct PathLink(Arc<Inner>);
 
 #[derive(Debug)]
 struct Inner {
-    above: Option<PathLink>,
+    parent: Option<PathLink>,
     name: Vec<u8>,
     /// Length of the full path in bytes.
     len: usize,
@@ -20,7 +20,7 @@ impl PathLink {
     #[must_use]
     pub fn root(path: &[u8]) -> Self {
         Self(Arc::new(Inner {
-            above: None,
+            parent: None,
             name: path.to_vec(),
             len: path.len(),
         }))
@@ -30,7 +30,7 @@ impl PathLink {
     #[must_use]
     pub fn below(&self, name: &[u8]) -> Self {
         Self(Arc::new(Inner {
-            above: Some(self.clone()),
+            parent: Some(self.clone()),
             name: name.to_vec(),
             len: self.0.len + 1 + name.len(),
         }))
@@ -39,31 +39,34 @@ impl PathLink {
     /// Builds the full path.
     #[must_use]
     pub fn path(&self) -> Vec<u8> {
-        self.with_room(0)
+        self.build_with_spare_capacity(0)
     }
 
     /// Builds the full path of the child `name`.
     #[must_use]
     pub fn path_of(&self, name: &[u8]) -> Vec<u8> {
-        let mut path = self.with_room(1 + name.len());
-        add(&mut path, name);
+        let mut path = self.build_with_spare_capacity(1 + name.len());
+        push_component(&mut path, name);
         path
     }
 
-    fn with_room(&self, spare: usize) -> Vec<u8> {
+    fn build_with_spare_capacity(&self, spare: usize) -> Vec<u8> {
         let mut parts = vec![&self.0.name];
         let mut link = &self.0;
-        while let Some(parent) = &link.above {
+        while let Some(parent) = &link.parent {
             parts.push(&parent.0.name);
             link = &parent.0;
         }
         let mut path = Vec::with_capacity(self.0.len + spare);
-        parts.into_iter().rev().for_each(|name| add(&mut path, name));
+        parts
+            .into_iter()
+            .rev()
+            .for_each(|name| push_component(&mut path, name));
         path
     }
 }
 
-fn add(path: &mut Vec<u8>, name: &[u8]) {
+fn push_component(path: &mut Vec<u8>, name: &[u8]) {
     if !path.is_empty() && !path.ends_with(b"/") {
         path.push(b'/');
     }
@@ -75,7 +78,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn links_make_whole_paths() {
+    fn links_build_full_paths() {
         let root = PathLink::root(b"/srv");
         assert_eq!(root.path(), b"/srv");
         assert_eq!(root.below(b"a").below(b"b").path_of(b"c"), b"/srv/a/b/c");

@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_near_is_suggested() {
+    fn only_similar_words_are_suggested() {
         assert_eq!(nearest("exlude", ["roots", "exclude"]), Some("exclude"));
         assert_eq!(nearest("Source", ["source"]), Some("source"));
         assert_eq!(nearest("postgres", ["roots", "exclude"]), None);

@@ -4,7 +4,7 @@
 use std::borrow::Cow;
 
 /// Maximum number of lines, nearest to the error first, that are tried in the search for a misprint.
-const LINES_TRIED: usize = 16;
+const SUSPECT_LINES_MAX: usize = 16;
 
 /// Why bytes are not valid text, and how to fix that. The content is never quoted, because it may be secret.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -133,7 +133,7 @@ impl std::fmt::Display for Misprint {
 
 /// For a character that word processors, mail clients and web pages substitute, returns its description and the text
 /// that it replaces.
-fn mistaken(char: char) -> Option<(&'static str, &'static str)> {
+fn substitution(char: char) -> Option<(&'static str, &'static str)> {
     Some(match char {
         '\u{a0}' | '\u{2007}' | '\u{202f}' => ("a no-break space", " "),
         '\u{2000}'..='\u{2006}' | '\u{2008}'..='\u{200a}' | '\u{205f}' | '\u{3000}' => {
@@ -151,7 +151,7 @@ fn mistaken(char: char) -> Option<(&'static str, &'static str)> {
 #[must_use]
 pub fn misprint_in(text: &str) -> Option<Misprint> {
     text.char_indices().find_map(|(at, char)| {
-        mistaken(char).map(|(name, meant)| Misprint {
+        substitution(char).map(|(name, meant)| Misprint {
             line: line_at(&text.as_bytes()[..at]),
             char,
             name,
@@ -165,13 +165,13 @@ pub fn misprint_in(text: &str) -> Option<Misprint> {
 pub fn misprint(text: &str, fails_at: impl Fn(&str) -> Option<usize>) -> Option<Misprint> {
     let corrected = |line: &str| {
         misprint_in(line)?;
-        let corrected = line.chars().map(|char| match mistaken(char) {
+        let corrected = line.chars().map(|char| match substitution(char) {
             Some((_, meant)) => meant.to_owned(),
             None => char.to_string(),
         });
         Some(corrected.collect())
     };
-    let line = guilty_line(text, fails_at, corrected)?;
+    let line = find_faulty_line(text, fails_at, corrected)?;
     let found = misprint_in(text.split('\n').nth(line - 1)?)?;
     Some(Misprint { line, ..found })
 }
@@ -180,7 +180,7 @@ pub fn misprint(text: &str, fails_at: impl Fn(&str) -> Option<usize>) -> Option<
 ///
 /// `fails_at` parses a text and returns the line of its first error. `repair` returns a repaired line, or `None` if
 /// there is nothing to repair.
-pub fn guilty_line(
+pub fn find_faulty_line(
     text: &str,
     fails_at: impl Fn(&str) -> Option<usize>,
     repair: impl Fn(&str) -> Option<String>,
@@ -198,7 +198,7 @@ pub fn guilty_line(
         .collect();
     // A parser stops at or after the faulty line, so try the lines up to the error first.
     suspects.sort_by_key(|(number, _)| (*number >= error_line, number.abs_diff(error_line)));
-    suspects.truncate(LINES_TRIED);
+    suspects.truncate(SUSPECT_LINES_MAX);
     let faulty = suspects
         .into_iter()
         .find(|(suspect, repaired)| is_faulty(*suspect, repaired))?;
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn however_a_text_is_saved_it_is_the_same_text() {
+    fn every_supported_encoding_decodes_to_the_same_text() {
         assert_eq!(decode(TEXT.as_bytes()).unwrap(), TEXT);
         assert!(matches!(decode(TEXT.as_bytes()).unwrap(), Cow::Borrowed(_)));
         assert_eq!(decode(format!("\u{feff}{TEXT}").as_bytes()).unwrap(), TEXT);
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn the_misprint_that_matters_is_found_among_those_that_do_not() {
+    fn only_the_misprint_that_causes_the_error_is_reported() {
         let found = misprint("a \"x–y\"\nb \"p\u{a0}q\"\nc\u{a0}\"z\"\n", fails_at).unwrap();
         assert_eq!((found.line, found.char), (3, '\u{a0}'));
         assert!(found.to_string().contains("no-break space (U+00A0)"), "{found}");

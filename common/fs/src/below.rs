@@ -49,13 +49,13 @@ pub fn open_file(dir: impl AsFd, path: &[u8]) -> std::io::Result<File> {
 /// # Errors
 /// Those of `openat`; `XDEV` for a mount point.
 pub fn open_dir_of_same_mount(parent: impl AsFd, name: &[u8]) -> Result<OwnedFd> {
-    open_unmounted(parent.as_fd(), name, has_openat2())
+    open_on_same_mount(parent.as_fd(), name, has_openat2())
 }
 
 /// Whether `openat2` exists and is permitted. The result is cached.
 fn has_openat2() -> bool {
-    static ANSWER: OnceLock<bool> = OnceLock::new();
-    *ANSWER.get_or_init(|| {
+    static HAS_OPENAT2: OnceLock<bool> = OnceLock::new();
+    *HAS_OPENAT2.get_or_init(|| {
         let flags = OFlags::PATH | OFlags::CLOEXEC;
         fs::openat2(CWD, "/", flags, Mode::empty(), ResolveFlags::empty()).is_ok()
     })
@@ -110,7 +110,7 @@ fn open_part(dir: BorrowedFd<'_>, part: &[u8], flags: OFlags, mode: Mode) -> Res
     }
 }
 
-fn open_unmounted(parent: BorrowedFd<'_>, name: &[u8], has_openat2: bool) -> Result<OwnedFd> {
+fn open_on_same_mount(parent: BorrowedFd<'_>, name: &[u8], has_openat2: bool) -> Result<OwnedFd> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
     if has_openat2 {
         return fs::openat2(
@@ -143,7 +143,7 @@ mod tests {
     use std::{io::Read as _, os::unix::fs::symlink, path::Path};
 
     /// The part lengths to test: whole paths, several components, and single components.
-    fn ways() -> Vec<usize> {
+    fn part_lengths() -> Vec<usize> {
         let lengths = [CALL_PATH_MAX, 5, 0];
         lengths
             .into_iter()
@@ -162,7 +162,7 @@ mod tests {
     }
 
     #[test]
-    fn every_way_leads_to_files_below_and_through_no_link() {
+    fn symlinks_and_escapes_are_refused_with_every_part_length() {
         let dir = tempfile::tempdir().unwrap();
         let (root, outside) = (dir.path().join("root"), dir.path().join("outside"));
         std::fs::create_dir_all(root.join("one/two/three")).unwrap();
@@ -172,7 +172,7 @@ mod tests {
         symlink("two", root.join("one/near")).unwrap();
         symlink(&outside, root.join("one/far")).unwrap();
         let root = open(&root);
-        for part_len_max in ways() {
+        for part_len_max in part_lengths() {
             let open = |path: &str, flags| {
                 open_in_parts(root.as_fd(), path.as_bytes(), flags, Mode::empty(), part_len_max)
             };
@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_may_be_longer_than_one_call_takes() {
+    fn paths_may_be_longer_than_path_max() {
         let dir = tempfile::tempdir().unwrap();
         let (root, name) = (open(dir.path()), "n".repeat(200));
         let (mut parent, mut path) = (open(dir.path()), String::new());
@@ -210,7 +210,7 @@ mod tests {
             path.push('/');
         }
         path.push_str("file");
-        for part_len_max in ways() {
+        for part_len_max in part_lengths() {
             let make = OFlags::CREATE | OFlags::EXCL | OFlags::WRONLY;
             let open = |flags, mode| open_in_parts(root.as_fd(), path.as_bytes(), flags, mode, part_len_max);
             assert!(open(make, Mode::RUSR).is_ok(), "{part_len_max}");
@@ -221,7 +221,7 @@ mod tests {
     }
 
     #[test]
-    fn only_files_are_read_and_pipes_not_waited_for() {
+    fn only_regular_files_are_opened_and_fifos_do_not_block() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::write(dir.path().join("file"), "text").unwrap();
         symlink("file", dir.path().join("link")).unwrap();
@@ -239,8 +239,8 @@ mod tests {
         std::fs::create_dir(dir.path().join("plain")).unwrap();
         let here = open(dir.path());
         for has_openat2 in [false, has_openat2()] {
-            assert!(open_unmounted(here.as_fd(), b"plain", has_openat2).is_ok());
-            let refused = open_unmounted(root.as_fd(), b"proc", has_openat2).unwrap_err();
+            assert!(open_on_same_mount(here.as_fd(), b"plain", has_openat2).is_ok());
+            let refused = open_on_same_mount(root.as_fd(), b"proc", has_openat2).unwrap_err();
             assert_eq!(refused, Errno::XDEV);
         }
     }

@@ -14,7 +14,7 @@ use std::{
 /// A resolved directory path: a handle to its deepest existing directory, and the components that do not exist yet.
 #[derive(Debug)]
 pub struct Named {
-    there: OwnedFd,
+    existing: OwnedFd,
     missing: PathBuf,
 }
 
@@ -31,10 +31,7 @@ impl Named {
             match fs::open(open_path, flags, Mode::empty()) {
                 Ok(existing) => {
                     let missing = path.strip_prefix(ancestor).unwrap_or(path).to_owned();
-                    return Ok(Self {
-                        there: existing,
-                        missing,
-                    });
+                    return Ok(Self { existing, missing });
                 }
                 Err(Errno::NOENT) => {}
                 Err(errno) => return Err(errno.into()),
@@ -48,7 +45,7 @@ impl Named {
     /// # Errors
     /// If `/proc` is not available.
     pub fn place(&self) -> io::Result<PathBuf> {
-        let existing = place_of(&self.there)?;
+        let existing = place_of(&self.existing)?;
         Ok(if self.is_there() {
             existing
         } else {
@@ -69,7 +66,7 @@ impl Named {
     /// File system errors; `NOTDIR` or `LOOP` if a component has become a symlink in the meantime.
     pub fn make(self, parent_mode: Mode, final_mode: Mode) -> io::Result<OwnedFd> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-        let mut dir = self.there;
+        let mut dir = self.existing;
         let mut names = self.missing.components().peekable();
         while let Some(name) = names.next() {
             let wanted = if names.peek().is_some() {
@@ -109,17 +106,17 @@ mod tests {
     use super::*;
     use std::os::unix::fs::{PermissionsExt as _, symlink};
 
-    const PASSAGE: Mode = Mode::from_raw_mode(0o755);
+    const PARENT_MODE: Mode = Mode::from_raw_mode(0o755);
 
     fn make(path: &Path) -> io::Result<PathBuf> {
         let named = Named::find(path)?;
-        let (place, made) = (named.place()?, named.make(PASSAGE, Mode::RWXU)?);
+        let (place, made) = (named.place()?, named.make(PARENT_MODE, Mode::RWXU)?);
         assert_eq!(place, place_of(&made)?);
         Ok(place)
     }
 
     #[test]
-    fn what_is_missing_is_made_where_the_path_leads() {
+    fn missing_directories_are_created_at_the_resolved_path() {
         let dir = tempfile::tempdir().unwrap();
         let real = dir.path().canonicalize().unwrap();
         std::fs::create_dir(real.join("there")).unwrap();
@@ -131,7 +128,7 @@ mod tests {
     }
 
     #[test]
-    fn a_link_that_comes_meanwhile_leads_nowhere() {
+    fn a_symlink_planted_after_resolution_is_not_followed() {
         let dir = tempfile::tempdir().unwrap();
         let (outside, to) = (dir.path().join("outside"), dir.path().join("to"));
         std::fs::create_dir(&outside).unwrap();
@@ -140,7 +137,7 @@ mod tests {
             let link = dir.path().join(link);
             std::fs::create_dir_all(link.parent().unwrap()).unwrap();
             symlink(&outside, &link).unwrap();
-            assert!(named.make(PASSAGE, Mode::RWXU).is_err(), "{}", link.display());
+            assert!(named.make(PARENT_MODE, Mode::RWXU).is_err(), "{}", link.display());
             assert_eq!(std::fs::read_dir(&outside).unwrap().count(), 0);
             std::fs::remove_file(link).unwrap();
         }

@@ -16,7 +16,7 @@ use crate::{
     observability::trace::TraceInterceptor,
     pki::{
         Fingerprint, TlsIdentity,
-        peer::{OneKey, PeerRule},
+        peer::{PeerVerifier, PinnedKeyAuthorizer},
         verify::{ServerRule, provider, time},
     },
     read_ahead::ReadAhead,
@@ -32,7 +32,7 @@ use rustls::{
     sign::CertifiedKey,
 };
 use rustls_pki_types::{CertificateDer, ServerName};
-use silence::Watched;
+use silence::WatchedStream;
 use std::{fmt, net::SocketAddr, sync::Arc, time::Duration};
 use tokio::{io::AsyncWriteExt as _, net::TcpStream};
 use tokio_rustls::{TlsConnector, client::TlsStream};
@@ -192,7 +192,7 @@ pub fn connect_peer(address: &str, key: &Name, own: &TlsIdentity) -> Result<Chan
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(NetError::internal("prepare TLS 1.3"))?
         .dangerous()
-        .with_custom_certificate_verifier(Arc::new(PeerRule(Arc::new(OneKey(key.clone())))))
+        .with_custom_certificate_verifier(Arc::new(PeerVerifier(Arc::new(PinnedKeyAuthorizer(key.clone())))))
         .with_client_cert_resolver(Arc::new(Certificate(RwLock::new(certified_key(own)?))));
     let dialer = Dialer {
         is_peer: true,
@@ -271,12 +271,12 @@ impl Dialer {
     }
 
     /// Tries each address once, beginning with the one that last answered.
-    async fn dial(&self) -> Result<Watched<TlsStream<ReadAhead<TcpStream>>>> {
+    async fn dial(&self) -> Result<WatchedStream<TlsStream<ReadAhead<TcpStream>>>> {
         let (address, stream) = self.dial_any(self.addresses.in_order()).await?;
         let (dialer, addresses, generation) = (self.clone(), self.addresses.clone(), generation_of(&stream));
         let is_superseded = move || generation < addresses.generation().get();
         let server = probe::Server::of(&stream);
-        Ok(Watched::new(stream, is_superseded, move || {
+        Ok(WatchedStream::new(stream, is_superseded, move || {
             Box::pin(dialer.clone().probe(address.clone(), server.clone()))
         }))
     }
@@ -288,10 +288,12 @@ impl Dialer {
             .collect();
         match race(attempts).await {
             Ok((at, stream)) => {
-                self.addresses.answered(&order[at]);
+                self.addresses.move_to_front(&order[at]);
                 Ok((order[at].clone(), stream))
             }
-            Err(failures) => Err(connect_error::of_all(order.iter().zip(failures).collect())),
+            Err(failures) => Err(connect_error::combined_error(
+                order.iter().zip(failures).collect(),
+            )),
         }
     }
 
@@ -301,7 +303,7 @@ impl Dialer {
         let dial = async {
             let found = tokio::net::lookup_host(address)
                 .await
-                .map_err(|error| connect_error::of_lookup(address, &error))?;
+                .map_err(|error| connect_error::lookup_error(address, &error))?;
             let attempts = found.map(|socket| self.clone().dial_socket(socket)).collect();
             race(attempts)
                 .await
@@ -315,27 +317,27 @@ impl Dialer {
         };
         match tokio::time::timeout(self.timeout, dial).await {
             Ok(outcome) => outcome,
-            Err(_) => Err(connect_error::of_silence(self.timeout)),
+            Err(_) => Err(connect_error::timeout_error(self.timeout)),
         }
     }
 
     async fn dial_socket(self, socket: SocketAddr) -> Result<TlsStream<ReadAhead<TcpStream>>> {
         let socket = TcpStream::connect(socket)
             .await
-            .map_err(connect_error::of_socket)?;
-        let mut socket = ReadAhead::of(socket).map_err(connect_error::of_socket)?;
+            .map_err(connect_error::socket_error)?;
+        let mut socket = ReadAhead::of(socket).map_err(connect_error::socket_error)?;
         if self.is_peer {
             socket
                 .write_u8(PEER_MARKER)
                 .await
-                .map_err(connect_error::of_socket)?;
+                .map_err(connect_error::socket_error)?;
         }
         let name =
             ServerName::try_from(CONTROLLER_DNS_NAME).map_err(NetError::internal("set the server name"))?;
         let connecting = self.tls.connect_with(name, socket, |tls| {
             tls.set_buffer_limit(Some(limits::TLS_BUFFER));
         });
-        let stream = connecting.await.map_err(connect_error::of_handshake)?;
+        let stream = connecting.await.map_err(connect_error::handshake_error)?;
         if stream.get_ref().1.alpn_protocol() != Some(b"h2") {
             return Err(NetError::Untrusted("the server does not support HTTP/2".into()));
         }
@@ -398,7 +400,7 @@ mod tests {
     use crate::address::with_port;
 
     #[test]
-    fn the_default_port_is_added_where_none_is() {
+    fn the_default_port_is_added_if_missing() {
         for (given, expected) in [
             ("ctl1", "ctl1:7443"),
             ("ctl1:1", "ctl1:1"),

@@ -70,7 +70,7 @@ impl NetError {
     pub(crate) fn file(verb: &str, path: &Path) -> impl FnOnce(io::Error) -> Self {
         move |source| {
             let hint = match source.kind() {
-                io::ErrorKind::PermissionDenied => permission_hint::keeper(path),
+                io::ErrorKind::PermissionDenied => permission_hint::owner_hint(path),
                 _ => None,
             };
             let error = Self::io(format!("{verb} {}", path.display()))(source);

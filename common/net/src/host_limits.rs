@@ -48,7 +48,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn limits_come_back_as_they_went_and_bad_ones_do_not() {
+    fn limits_round_trip_and_invalid_ones_are_rejected() {
         let all = HostLimits {
             bandwidth: Some(5 << 20),
             read_rate: Some(7 << 20),

@@ -16,21 +16,21 @@ use tokio::{
 use tokio_util::io::poll_read_buf;
 
 /// Maximum number of bytes per read from the socket.
-const AHEAD: usize = 128 * 1024;
+const READ_SIZE_MAX: usize = 128 * 1024;
 
 /// A socket with a read buffer. The buffer is freed when no data is available, because a controller has thousands of
 /// mostly idle connections.
 #[derive(Debug)]
 pub(crate) struct ReadAhead<S> {
     socket: S,
-    ahead: BytesMut,
+    buffer: BytesMut,
 }
 
 impl<S> ReadAhead<S> {
     fn new(socket: S) -> Self {
         Self {
             socket,
-            ahead: BytesMut::new(),
+            buffer: BytesMut::new(),
         }
     }
 }
@@ -48,9 +48,12 @@ impl ReadAhead<TcpStream> {
 
 impl<S: AsyncRead + Unpin> AsyncRead for ReadAhead<S> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let Self { socket, ahead } = self.get_mut();
+        let Self {
+            socket,
+            buffer: ahead,
+        } = self.get_mut();
         if ahead.is_empty() {
-            ahead.reserve(AHEAD);
+            ahead.reserve(READ_SIZE_MAX);
             let read = poll_read_buf(Pin::new(socket), cx, ahead);
             if ahead.is_empty() {
                 *ahead = BytesMut::new();
@@ -131,18 +134,18 @@ mod tests {
     }
 
     #[test]
-    fn many_small_reads_are_one_of_the_socket_and_silence_holds_nothing() {
+    fn small_reads_are_buffered_and_idle_sockets_hold_no_buffer() {
         run(async {
-            let (mut local, remote) = tokio::io::duplex(AHEAD);
+            let (mut local, remote) = tokio::io::duplex(READ_SIZE_MAX);
             let mut reader = ReadAhead::new(remote);
             local.write_all(&[7; 10_000]).await.unwrap();
             let mut piece = [0; 4096];
             assert_eq!(reader.read(&mut piece).await.unwrap(), 4096);
-            assert_eq!(reader.ahead.len(), 10_000 - 4096);
+            assert_eq!(reader.buffer.len(), 10_000 - 4096);
             reader.read_exact(&mut [0; 10_000 - 4096]).await.unwrap();
             let idle_read = futures::poll!(std::pin::pin!(reader.read(&mut piece)));
             assert!(idle_read.is_pending());
-            assert_eq!(reader.ahead.capacity(), 0);
+            assert_eq!(reader.buffer.capacity(), 0);
             local.write_all(b"again").await.unwrap();
             assert_eq!(reader.read(&mut piece).await.unwrap(), 5);
         });

@@ -110,7 +110,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pauses_grow_up_to_a_bound_and_end_with_the_time() {
+    fn pauses_grow_to_the_limit_and_stop_at_the_deadline() {
         let began = Instant::now();
         let mut backoff = Backoff::within(Duration::from_secs(100)).at_most(Duration::from_secs(2));
         let mut now = began;
@@ -126,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn who_answers_that_it_cannot_be_done_is_asked_for_a_shorter_time_than_who_is_away() {
+    fn refusals_are_retried_for_less_time_than_outages() {
         let began = Instant::now();
         let mut backoff = Backoff::within(Duration::from_secs(3600));
         assert!(backoff.may_retry(true, began) && !backoff.may_retry(true, began + REFUSAL_MAX));

@@ -14,7 +14,7 @@ use crate::{
     identity::{Identity, Role},
     pki::{
         TlsIdentity,
-        peer::PeerRule,
+        peer::PeerVerifier,
         verify::{Authorizer, ClientRule, provider, time},
     },
 };
@@ -45,7 +45,7 @@ use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tonic::service::Routes;
 
 /// Calls that need no client certificate.
-const OPEN_CALLS: &[&str] = &["/holdfast.v1.AgentService/Join"];
+const UNAUTHENTICATED_CALLS: &[&str] = &["/holdfast.v1.AgentService/Join"];
 
 /// Pause after a failed `accept`, which usually means that descriptors or memory ran out.
 const ACCEPT_BACKOFF: Duration = Duration::from_millis(50);
@@ -116,13 +116,13 @@ struct Shared {
     next_id: AtomicU64,
     /// Pending handshakes by connection ID. Neither this lock nor that of `connections` is held across an await.
     handshakes: Mutex<BTreeMap<u64, CancellationToken>>,
-    connections: Mutex<BTreeMap<u64, Live>>,
-    strangers: Arc<anonymous_slots::Strangers>,
+    connections: Mutex<BTreeMap<u64, LiveConnection>>,
+    anonymous_slots: Arc<anonymous_slots::AnonymousSlots>,
 }
 
-struct Live {
+struct LiveConnection {
     identity: Option<Arc<Identity>>,
-    cut: CancellationToken,
+    abort: CancellationToken,
 }
 
 /// Controls a running server.
@@ -140,7 +140,7 @@ impl ServerHandle {
         let mut count = 0;
         for live in self.0.connections.lock().values() {
             if live.identity.as_deref().is_some_and(&matches) {
-                live.cut.cancel();
+                live.abort.cancel();
                 count += 1;
             }
         }
@@ -263,7 +263,7 @@ impl Acceptor {
     /// `Invalid` if the certificates are unusable.
     pub fn new(tls: &ServerTls, authorizer: Arc<dyn Authorizer>) -> Result<Self> {
         let verifier = ClientRule::new(&tls.root, tls.identity.identity().cluster)?;
-        Self::with_rule(&tls.identity, verifier, authorizer, true)
+        Self::with_verifier(&tls.identity, verifier, authorizer, true)
     }
 
     /// Creates an acceptor for other members, whose peer keys the authorizer knows.
@@ -271,22 +271,22 @@ impl Acceptor {
     /// # Errors
     /// `Invalid` if the key cannot be used.
     pub fn for_peers(own: &TlsIdentity, authorizer: Arc<dyn Authorizer>) -> Result<Self> {
-        Self::with_rule(
+        Self::with_verifier(
             own,
-            Arc::new(PeerRule(Arc::clone(&authorizer))),
+            Arc::new(PeerVerifier(Arc::clone(&authorizer))),
             authorizer,
             false,
         )
     }
 
-    fn with_rule(
+    fn with_verifier(
         own: &TlsIdentity,
         verifier: Arc<dyn ClientCertVerifier>,
         authorizer: Arc<dyn Authorizer>,
         is_traced: bool,
     ) -> Result<Self> {
         let cluster = own.identity().cluster;
-        let certificate = Arc::new(Certificate(RwLock::new(certified(own, cluster)?)));
+        let certificate = Arc::new(Certificate(RwLock::new(controller_certified_key(own, cluster)?)));
         let mut config = ServerConfig::builder_with_details(provider(), time())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(NetError::internal("prepare TLS 1.3"))?
@@ -308,7 +308,7 @@ impl Acceptor {
             next_id: AtomicU64::new(0),
             handshakes: Mutex::default(),
             connections: Mutex::default(),
-            strangers: Arc::default(),
+            anonymous_slots: Arc::default(),
         };
         Ok(Self {
             tls: TlsAcceptor::from(Arc::new(config)),
@@ -355,7 +355,7 @@ impl Acceptor {
                 shared: Arc::clone(&shared),
                 routes: routes.clone(),
                 shutdown: shutdown.clone(),
-                cut: abort_all.child_token(),
+                abort: abort_all.child_token(),
             };
             let acceptor = acceptor.clone();
             let handshake_cancel = task.take_handshake_slot();
@@ -379,7 +379,7 @@ struct Certificate(RwLock<Arc<CertifiedKey>>);
 
 impl Certificate {
     fn replace(&self, identity: &TlsIdentity, cluster: ClusterId) -> Result<()> {
-        let certified = certified(identity, cluster)?;
+        let certified = controller_certified_key(identity, cluster)?;
         *self.0.write() = certified;
         Ok(())
     }
@@ -397,7 +397,7 @@ impl ResolvesServerCert for Certificate {
     }
 }
 
-fn certified(identity: &TlsIdentity, cluster: ClusterId) -> Result<Arc<CertifiedKey>> {
+fn controller_certified_key(identity: &TlsIdentity, cluster: ClusterId) -> Result<Arc<CertifiedKey>> {
     let subject = identity.identity();
     if subject.role != Role::Controller || subject.cluster != cluster {
         return Err(NetError::Invalid(format!(

@@ -93,14 +93,15 @@ pub fn to_status<E: HasKind>(error: &E) -> Status {
 /// Builds a gRPC status from a kind, a message and an optional hint.
 #[must_use]
 pub fn to_status_with(kind: ErrorKind, message: &str, hint: Option<&str>) -> Status {
-    let mut status = Status::new(Code::from_i32(kind.grpc_code()), cut(message));
+    let mut status = Status::new(Code::from_i32(kind.grpc_code()), truncate_text(message));
     status
         .metadata_mut()
         .insert(KIND_KEY, MetadataValue::from_static(kind.as_str()));
     if let Some(hint) = hint {
-        status
-            .metadata_mut()
-            .insert_bin(HINT_KEY, MetadataValue::from_bytes(cut(hint).as_bytes()));
+        status.metadata_mut().insert_bin(
+            HINT_KEY,
+            MetadataValue::from_bytes(truncate_text(hint).as_bytes()),
+        );
     }
     status
 }
@@ -136,7 +137,7 @@ pub fn from_status(status: &Status) -> Fault {
             message = format!("{message}: {chain}");
         }
     }
-    let hint = hint.or_else(|| own_hint(status, &message));
+    let hint = hint.or_else(|| transport_hint(status, &message));
     Fault {
         kind,
         message,
@@ -154,7 +155,7 @@ fn is_revoked(status: &Status) -> bool {
 }
 
 /// Returns a hint for a status that came from the transport and not from a controller.
-fn own_hint(status: &Status, message: &str) -> Option<String> {
+fn transport_hint(status: &Status, message: &str) -> Option<String> {
     let is_from_controller = status.metadata().contains_key(KIND_KEY);
     Some(match status.code() {
         _ if is_from_controller => return None,
@@ -197,7 +198,7 @@ pub fn error_chain(error: &(dyn Error + 'static)) -> String {
     text
 }
 
-fn cut(text: &str) -> String {
+fn truncate_text(text: &str) -> String {
     let mut end = text.len().min(TEXT_MAX);
     while !text.is_char_boundary(end) {
         end -= 1;
@@ -210,7 +211,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn faults_survive_the_wire() {
+    fn faults_round_trip_through_grpc_headers() {
         let fault = Fault::new(ErrorKind::NotFound, "no agent „web1“").with_hint("holdfastctl get agents");
         let status: Status = fault.clone().into();
         assert_eq!(status.code(), Code::NotFound);
@@ -224,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn bare_statuses_get_the_likeliest_kind_and_long_texts_are_cut() {
+    fn bare_statuses_map_to_a_kind_and_long_messages_are_truncated() {
         assert_eq!(
             from_status(&Status::permission_denied("no")).kind,
             ErrorKind::Denied

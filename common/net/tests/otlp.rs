@@ -16,7 +16,7 @@ use std::time::Duration;
 use tokio::{net::TcpListener, sync::mpsc, time::timeout};
 use tonic::{Request, Response, Status};
 
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Receiver(mpsc::Sender<ExportTraceServiceRequest>);
 
@@ -56,7 +56,7 @@ async fn spans_are_exported_under_the_services_name() {
     let mut names = Vec::new();
     let mut service = None;
     while names.len() < 2 {
-        let batch = timeout(PATIENCE, received.recv())
+        let batch = timeout(TIMEOUT, received.recv())
             .await
             .expect("the spans never arrived")
             .unwrap();

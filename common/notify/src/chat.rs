@@ -2,34 +2,34 @@
 
 use crate::{
     message::Message,
-    wording::{Letter, Room},
+    wording::{RenderedMessage, TextBudget},
 };
 use serde_json::{Value, json};
 
 /// Maximum number of subjects listed for one shared problem.
-const NAMES: usize = 5;
+const SUBJECTS_MAX: usize = 5;
 
 /// Slack recommends at most 4 000 characters in `text` and truncates at 40 000:
 /// docs.slack.dev/reference/methods/chat.postMessage.
-const SLACK_ROOM: usize = 3_800;
+const SLACK_TEXT_MAX: usize = 3_800;
 
 /// Discord allows 4 096 characters in an embed's description and 6 000 in all embeds:
 /// docs.discord.com/developers/resources/message#embed-limits.
-const DISCORD_ROOM: usize = 4_000;
+const DISCORD_TEXT_MAX: usize = 4_000;
 
 /// Telegram allows 4 096 characters: core.telegram.org/bots/api#sendmessage. Lengths are counted in UTF-16 units, like
 /// Telegram's offsets. The remainder is reserved for the subject.
-const TELEGRAM_ROOM: usize = 3_700;
+const TELEGRAM_TEXT_MAX: usize = 3_700;
 
 /// Teams documents a limit of 28 KB, but some users report failures at 21 KB:
 /// learn.microsoft.com/microsoftteams/platform/webhooks-and-connectors/how-to/add-incoming-webhook.
-const TEAMS_ROOM: usize = 18_000;
+const TEAMS_TEXT_MAX: usize = 18_000;
 /// Bytes of JSON that each line of a Teams card needs in addition to its text.
-const TEAMS_LINE: usize = 120;
+const TEAMS_LINE_OVERHEAD: usize = 120;
 
 /// ntfy turns a message over 4 096 bytes into an attachment, and accepts twice that as JSON:
 /// docs.ntfy.sh/publish/#limitations.
-const NTFY_ROOM: usize = 3_800;
+const NTFY_TEXT_MAX: usize = 3_800;
 
 fn json_bytes(char: char) -> usize {
     match char {
@@ -39,7 +39,7 @@ fn json_bytes(char: char) -> usize {
 }
 
 /// An invisible character that is inserted to break up markup and mentions.
-const JOINER: char = '\u{2060}';
+const WORD_JOINER: char = '\u{2060}';
 
 /// Breaks up each `@name` so that it does not mention anyone. Telegram and Slack-compatible servers (Mattermost) detect
 /// mentions even in plain text. Addresses such as `user@host` are not mentions and are left intact, so that they can be
@@ -50,7 +50,7 @@ fn without_mentions(text: &str) -> String {
     for char in text.chars() {
         safe.push(char);
         if char == '@' && !follows_word {
-            safe.push(JOINER);
+            safe.push(WORD_JOINER);
         }
         follows_word = char.is_alphanumeric() || char == '_';
     }
@@ -59,7 +59,7 @@ fn without_mentions(text: &str) -> String {
 
 /// Wraps text in a triple-backtick code fence that the text itself cannot close.
 fn fenced(text: &str) -> String {
-    format!("```\n{}\n```", text.replace('`', &format!("`{JOINER}")))
+    format!("```\n{}\n```", text.replace('`', &format!("`{WORD_JOINER}")))
 }
 
 /// Builds a Slack payload, `{"text": …}`: docs.slack.dev/messaging/sending-messages-using-incoming-webhooks.
@@ -78,12 +78,12 @@ pub(crate) fn slack(message: &Message) -> Value {
         let text = without_mentions(text).replace('&', "&amp;");
         text.replace('<', "&lt;").replace('>', "&gt;")
     };
-    let rendered = Letter::new(
+    let rendered = RenderedMessage::new(
         message,
-        Room {
-            max: SLACK_ROOM,
+        TextBudget {
+            max: SLACK_TEXT_MAX,
             cost,
-            names: NAMES,
+            subjects_max: SUBJECTS_MAX,
         },
     );
     let text = format!("{}\n{}", rendered.subject, rendered.body);
@@ -116,14 +116,14 @@ pub(crate) fn discord(message: &Message) -> Value {
             safe.push(char);
         }
         // Break up masked links.
-        safe.replace("](", &format!("]{JOINER}("))
+        safe.replace("](", &format!("]{WORD_JOINER}("))
     };
-    let rendered = Letter::new(
+    let rendered = RenderedMessage::new(
         message,
-        Room {
-            max: DISCORD_ROOM,
+        TextBudget {
+            max: DISCORD_TEXT_MAX,
             cost,
-            names: NAMES,
+            subjects_max: SUBJECTS_MAX,
         },
     );
     let mut description = escaped(&rendered.body);
@@ -146,12 +146,12 @@ pub(crate) fn discord(message: &Message) -> Value {
 pub(crate) fn telegram(message: &Message, chat: &str) -> Value {
     let units = |text: &str| text.encode_utf16().count();
     let cost = |char: char| char.len_utf16() + usize::from(char == '@');
-    let rendered = Letter::new(
+    let rendered = RenderedMessage::new(
         message,
-        Room {
-            max: TELEGRAM_ROOM,
+        TextBudget {
+            max: TELEGRAM_TEXT_MAX,
             cost,
-            names: NAMES,
+            subjects_max: SUBJECTS_MAX,
         },
     );
     let mut text = without_mentions(&rendered.subject);
@@ -180,17 +180,17 @@ pub(crate) fn telegram(message: &Message, chat: &str) -> Value {
 /// `TextRun` (learn.microsoft.com/microsoftteams/platform/task-modules-and-cards/cards/cards-format).
 pub(crate) fn teams(message: &Message) -> Value {
     let cost = |char: char| match char {
-        '\n' => TEAMS_LINE,
+        '\n' => TEAMS_LINE_OVERHEAD,
         ' ' => 2,
         char => json_bytes(char),
     };
     let block = |run: Value| json!({ "type": "RichTextBlock", "spacing": "None", "inlines": [run] });
-    let rendered = Letter::new(
+    let rendered = RenderedMessage::new(
         message,
-        Room {
-            max: TEAMS_ROOM,
+        TextBudget {
+            max: TEAMS_TEXT_MAX,
             cost,
-            names: NAMES,
+            subjects_max: SUBJECTS_MAX,
         },
     );
     let mut blocks = vec![block(
@@ -225,14 +225,14 @@ pub(crate) fn teams(message: &Message) -> Value {
 /// Builds an ntfy payload, which is posted to the server's root: docs.ntfy.sh/publish/#publish-as-json. JSON is used
 /// because a title in an HTTP header cannot hold arbitrary text.
 pub(crate) fn ntfy(message: &Message, topic: &str) -> Value {
-    const HIGH: u8 = 4;
-    const USUAL: u8 = 3;
-    let rendered = Letter::new(
+    const HIGH_PRIORITY: u8 = 4;
+    const DEFAULT_PRIORITY: u8 = 3;
+    let rendered = RenderedMessage::new(
         message,
-        Room {
-            max: NTFY_ROOM,
+        TextBudget {
+            max: NTFY_TEXT_MAX,
             cost: json_bytes,
-            names: NAMES,
+            subjects_max: SUBJECTS_MAX,
         },
     );
     let has_new_problems = !message.new.is_empty();
@@ -245,7 +245,7 @@ pub(crate) fn ntfy(message: &Message, topic: &str) -> Value {
         "topic": topic,
         "title": rendered.subject,
         "message": rendered.text(),
-        "priority": if has_new_problems { HIGH } else { USUAL },
+        "priority": if has_new_problems { HIGH_PRIORITY } else { DEFAULT_PRIORITY },
         "tags": tags,
     })
 }

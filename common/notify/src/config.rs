@@ -2,7 +2,7 @@
 
 pub(crate) mod url;
 
-use crate::{Severity, error::SendError, http::is_this_machine, secret::Secret};
+use crate::{Severity, error::SendError, http::is_loopback_host, secret::Secret};
 use lettre::message::Mailbox;
 use reqwest::Url;
 use serde::{Deserialize, Deserializer};
@@ -12,7 +12,7 @@ use std::{
 };
 
 /// Maximum number of recipients of one mail. A longer list belongs on the mail server.
-const PEOPLE_MAX: usize = 50;
+const RECIPIENTS_MAX: usize = 50;
 
 /// A notification channel. Exactly one of `email`, `webhook`, `ping` and `program` must be set.
 #[derive(Debug, Clone, PartialEq, Eq, Deserialize)]
@@ -140,7 +140,7 @@ impl ChannelConfig {
             Channel::Ping(_) if self.min_severity.is_some() => {
                 Err("min_severity does not apply to a ping channel, which reports only critical alerts; remove it".into())
             }
-            Channel::Ping(address) => address.check("ping", |url| url::address(url).map(drop)),
+            Channel::Ping(address) => address.check("ping", |url| url::parse_url(url).map(drop)),
             Channel::Program(command) => match command.first() {
                 Some(program) if Path::new(program).is_absolute() => Ok(()),
                 Some(program) => Err(format!("program: {program} is not an absolute path")),
@@ -199,7 +199,7 @@ fn check_file(name: &str, path: Option<&PathBuf>) -> Result<(), String> {
 impl Email {
     fn check(&self) -> Result<(), String> {
         let (host, port) = self.server()?;
-        self.people()?;
+        self.mailboxes()?;
         check_file("email.password_file", self.password_file.as_ref())?;
         match (&self.user, &self.password_file) {
             (Some(_), None) => {
@@ -207,7 +207,7 @@ impl Email {
             }
             (None, Some(_)) => return Err("email.password_file needs email.user".into()),
             (None, None) => {}
-            (Some(_), Some(_)) if self.tls(&host, port) == Tls::None && !is_this_machine(&host) => {
+            (Some(_), Some(_)) if self.tls(&host, port) == Tls::None && !is_loopback_host(&host) => {
                 return Err(
                     "email.tls is \"none\", so the password would be sent unencrypted; use \"starttls\" or \
                      \"implicit\", or remove user and password_file"
@@ -221,7 +221,7 @@ impl Email {
 
     /// Parses `server` into host and port.
     pub(crate) fn server(&self) -> Result<(String, u16), String> {
-        const SUBMISSION: u16 = 587;
+        const SUBMISSION_PORT: u16 = 587;
         let invalid = || {
             format!(
                 "email.server: {:?} is not HOST:PORT, such as \"smtp.example.com:587\"",
@@ -233,7 +233,7 @@ impl Email {
         match url.host_str() {
             Some(host) if is_plain && url.username().is_empty() && url.password().is_none() => {
                 let host = host.trim_matches(['[', ']']).to_owned();
-                Ok((host, url.port().unwrap_or(SUBMISSION)))
+                Ok((host, url.port().unwrap_or(SUBMISSION_PORT)))
             }
             _ => Err(invalid()),
         }
@@ -242,13 +242,13 @@ impl Email {
     pub(crate) fn tls(&self, host: &str, port: u16) -> Tls {
         self.tls.unwrap_or(match port {
             465 => Tls::Implicit,
-            25 if is_this_machine(host) => Tls::None,
+            25 if is_loopback_host(host) => Tls::None,
             _ => Tls::Starttls,
         })
     }
 
     /// Parses the sender and the recipients.
-    pub(crate) fn people(&self) -> Result<(Mailbox, Vec<Mailbox>), String> {
+    pub(crate) fn mailboxes(&self) -> Result<(Mailbox, Vec<Mailbox>), String> {
         let parse_mailbox = |name: &str, text: &String| {
             let mailbox: Mailbox = text.parse().map_err(|_| {
                 format!("email.{name}: {text:?} is not a valid email address, such as \"ops@example.com\"")
@@ -262,9 +262,9 @@ impl Email {
                 ))
             }
         };
-        if self.to.is_empty() || self.to.len() > PEOPLE_MAX {
+        if self.to.is_empty() || self.to.len() > RECIPIENTS_MAX {
             return Err(format!(
-                "email.to has {} addresses; specify 1 to {PEOPLE_MAX}",
+                "email.to has {} addresses; specify 1 to {RECIPIENTS_MAX}",
                 self.to.len()
             ));
         }
@@ -285,9 +285,9 @@ impl Address {
     }
 
     /// Returns the URL, reading it from `url_file` if that is set.
-    pub(crate) async fn text(&self) -> Result<Secret, SendError> {
+    pub(crate) async fn load(&self) -> Result<Secret, SendError> {
         match (&self.url, &self.url_file) {
-            (_, Some(file)) => Secret::word(file).await,
+            (_, Some(file)) => Secret::read_word(file).await,
             (Some(url), None) => Ok(url.clone()),
             (None, None) => Err(SendError::never("neither url nor url_file is set")),
         }

@@ -60,7 +60,7 @@ impl SendError {
         self
     }
 
-    pub(crate) fn but_reached_others(mut self) -> Self {
+    pub(crate) fn partly_delivered(mut self) -> Self {
         self.has_reached_some = true;
         self
     }

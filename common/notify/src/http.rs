@@ -2,16 +2,16 @@
 
 use crate::{
     error::{Retry, SendError, ca_certificate_hint},
-    secret::Hidden,
+    secret::Redactor,
     wording,
 };
 use reqwest::{Client, Response, StatusCode, Url, header::RETRY_AFTER, redirect};
 use std::{error::Error as _, time::Duration};
 
 /// Timeout for connecting to one IP address. The host's next address is then tried.
-const CONNECT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of response bytes to read. An error's reason comes at the start.
-const ANSWER_MAX: usize = 4 << 10;
+const RESPONSE_MAX: usize = 4 << 10;
 /// Maximum number of response characters to quote in an error.
 const EXCERPT_MAX: usize = 200;
 
@@ -22,7 +22,7 @@ pub(crate) struct Request {
     pub(crate) body: Option<(&'static str, Vec<u8>)>,
     pub(crate) headers: Vec<(&'static str, String)>,
     /// Secrets to redact from errors, in addition to the URL.
-    pub(crate) hidden: Hidden,
+    pub(crate) redactor: Redactor,
     /// Service-specific hints by HTTP status.
     pub(crate) hints: &'static [(u16, &'static str)],
 }
@@ -33,16 +33,16 @@ impl Request {
             url,
             body,
             headers: Vec::new(),
-            hidden: Hidden::default(),
+            redactor: Redactor::default(),
             hints: &[],
         }
     }
 
     /// Sends the request and, on success, returns the start of the response body.
     pub(crate) async fn send(mut self) -> Result<String, SendError> {
-        self.hidden.add_url(&self.url);
+        self.redactor.add_url(&self.url);
         let host = self.url.host_str().unwrap_or_default().to_owned();
-        let client = client(&self.url).map_err(|error| self.failure(&host, error))?;
+        let client = client(&self.url).map_err(|error| self.transport_error(&host, error))?;
         let mut request = match self.body.take() {
             Some((kind, body)) => client
                 .post(self.url.clone())
@@ -53,9 +53,12 @@ impl Request {
         for (name, value) in &self.headers {
             request = request.header(*name, value);
         }
-        let response = request.send().await.map_err(|error| self.failure(&host, error))?;
+        let response = request
+            .send()
+            .await
+            .map_err(|error| self.transport_error(&host, error))?;
         let (status, headers) = (response.status(), response.headers().clone());
-        let response_body = beginning(response).await;
+        let response_body = read_body_prefix(response).await;
         if status.is_success() {
             return Ok(response_body);
         }
@@ -71,7 +74,7 @@ impl Request {
                     location.host_str().unwrap_or_default()
                 )
             });
-            let message = format!("{host} redirects to {}", self.hidden.hide(&location));
+            let message = format!("{host} redirects to {}", self.redactor.redact(&location));
             return Err(SendError::never(message).hint("configure the URL that it redirects to"));
         }
         let seconds = header(RETRY_AFTER).and_then(|seconds| seconds.trim().parse().ok());
@@ -84,7 +87,7 @@ impl Request {
             Some(seconds) => Retry::After(Duration::from_secs(seconds)),
             None => Retry::Soon,
         };
-        let excerpt = match excerpt(&response_body, &self.hidden) {
+        let excerpt = match excerpt(&response_body, &self.redactor) {
             text if text.is_empty() => String::new(),
             text => format!(": {text}"),
         };
@@ -109,7 +112,7 @@ impl Request {
     }
 
     /// Converts a transport error. The library's errors quote the URL, so it is removed.
-    fn failure(&self, host: &str, error: reqwest::Error) -> SendError {
+    fn transport_error(&self, host: &str, error: reqwest::Error) -> SendError {
         let is_builder_error = error.is_builder();
         let error = error.without_url();
         let mut message = error.to_string();
@@ -128,7 +131,7 @@ impl Request {
         } else {
             "check the URL, this machine's network and, if you use a proxy, HTTPS_PROXY"
         };
-        let message = wording::line(&self.hidden.hide(&message));
+        let message = wording::sanitize_line(&self.redactor.redact(&message));
         let retry = if is_builder_error {
             Retry::Never
         } else {
@@ -145,9 +148,9 @@ fn client(url: &Url) -> reqwest::Result<Client> {
             .user_agent(concat!("holdfast/", env!("CARGO_PKG_VERSION")))
             .redirect(redirect::Policy::none())
             .referer(false)
-            .connect_timeout(CONNECT);
+            .connect_timeout(CONNECT_TIMEOUT);
         match url.host_str() {
-            Some(host) if is_this_machine(host) => builder.no_proxy(),
+            Some(host) if is_loopback_host(host) => builder.no_proxy(),
             _ => builder,
         }
     };
@@ -159,19 +162,19 @@ fn client(url: &Url) -> reqwest::Result<Client> {
 }
 
 /// Whether a host is `localhost` or a loopback address.
-pub(crate) fn is_this_machine(host: &str) -> bool {
+pub(crate) fn is_loopback_host(host: &str) -> bool {
     let host = host.trim_matches(['[', ']']);
     let address = host.parse::<std::net::IpAddr>();
     host == "localhost" || address.is_ok_and(|address| address.is_loopback())
 }
 
-async fn beginning(mut response: Response) -> String {
+async fn read_body_prefix(mut response: Response) -> String {
     let mut bytes = Vec::new();
     // If the body is cut off, use the part that arrived.
     while let Ok(Some(chunk)) = response.chunk().await {
         bytes.extend_from_slice(&chunk);
-        if bytes.len() >= ANSWER_MAX {
-            bytes.truncate(ANSWER_MAX);
+        if bytes.len() >= RESPONSE_MAX {
+            bytes.truncate(RESPONSE_MAX);
             break;
         }
     }
@@ -179,19 +182,19 @@ async fn beginning(mut response: Response) -> String {
 }
 
 /// Extracts a short, redacted, human-readable reason from a response body.
-fn excerpt(response_body: &str, redactor: &Hidden) -> String {
+fn excerpt(response_body: &str, redactor: &Redactor) -> String {
     let text = match serde_json::from_str(response_body) {
         Ok(json) => reason(&json).unwrap_or_default().to_owned(),
         // Do not quote an HTML page.
         Err(_) if response_body.trim_start().starts_with('<') => String::new(),
         Err(_) => response_body.to_owned(),
     };
-    let budget = wording::Room {
+    let budget = wording::TextBudget {
         max: EXCERPT_MAX,
         cost: |_| 1,
-        names: 0,
+        subjects_max: 0,
     };
-    budget.cut(&wording::line(&redactor.hide(&text)))
+    budget.truncate(&wording::sanitize_line(&redactor.redact(&text)))
 }
 
 /// Finds the reason in a JSON error from Telegram, Discord, Power Automate, ntfy or Uptime Kuma.

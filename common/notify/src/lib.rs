@@ -35,7 +35,7 @@ use config::Channel;
 use std::{future::Future, time::Duration};
 
 /// Timeout for one whole delivery attempt.
-const ATTEMPT: Duration = Duration::from_secs(30);
+const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Sends a message over a channel, in one attempt of at most 30 s. A ping channel is signalled success or failure,
 /// depending on whether there are problems.
@@ -43,7 +43,7 @@ const ATTEMPT: Duration = Duration::from_secs(30);
 /// # Errors
 /// The reason and a hint. [`SendError::retry`] indicates whether the caller should retry.
 pub async fn send(config: &ChannelConfig, message: &Message) -> Result<(), SendError> {
-    send_within(ATTEMPT, config, message).await
+    send_with_timeout(ATTEMPT_TIMEOUT, config, message).await
 }
 
 /// Calls a ping URL, in one attempt of at most 30 s. The monitoring service behind it raises an alarm if it is not
@@ -53,14 +53,18 @@ pub async fn send(config: &ChannelConfig, message: &Message) -> Result<(), SendE
 /// Same as [`send`]; also if the channel is not a ping channel ([`ChannelConfig::is_ping`]).
 pub async fn ping(config: &ChannelConfig, state: Result<(), &str>) -> Result<(), SendError> {
     match config.channel().map_err(SendError::never)? {
-        Channel::Ping(address) => within(ATTEMPT, ping::call(address, state)).await,
+        Channel::Ping(address) => with_timeout(ATTEMPT_TIMEOUT, ping::call(address, state)).await,
         _ => Err(SendError::never("this channel is not a ping channel")),
     }
 }
 
-async fn send_within(limit: Duration, config: &ChannelConfig, message: &Message) -> Result<(), SendError> {
+async fn send_with_timeout(
+    limit: Duration,
+    config: &ChannelConfig,
+    message: &Message,
+) -> Result<(), SendError> {
     let channel = config.channel().map_err(SendError::never)?;
-    within(limit, async {
+    with_timeout(limit, async {
         match channel {
             Channel::Email(email) => mail::send(email, message).await,
             Channel::Webhook(webhook) => webhook::send(webhook, message).await,
@@ -71,7 +75,7 @@ async fn send_within(limit: Duration, config: &ChannelConfig, message: &Message)
     .await
 }
 
-async fn within(
+async fn with_timeout(
     limit: Duration,
     attempt: impl Future<Output = Result<(), SendError>>,
 ) -> Result<(), SendError> {

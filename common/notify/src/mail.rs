@@ -4,8 +4,8 @@ use crate::{
     config::{Email, Tls},
     error::{SendError, ca_certificate_hint},
     message::Message,
-    secret::{Hidden, Secret},
-    wording::{self, Letter, Room},
+    secret::{Redactor, Secret},
+    wording::{self, RenderedMessage, TextBudget},
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use lettre::{
@@ -24,33 +24,33 @@ use lettre::{
 use std::time::Duration;
 
 /// Timeout for connecting to one of the server's addresses. The next one is then tried.
-const CONNECT: Duration = Duration::from_secs(10);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum size of a mail's text in bytes. The limit is for readability; servers accept megabytes.
-const ROOM: usize = 200_000;
+const TEXT_MAX: usize = 200_000;
 /// Maximum number of characters of a server reply to quote in an error.
-const ANSWER_MAX: usize = 300;
+const REPLY_MAX: usize = 300;
 
 /// One delivery attempt: the server's name, and the secrets to redact from errors.
 struct Attempt {
     server: String,
-    hidden: Hidden,
+    redactor: Redactor,
 }
 
 pub(crate) async fn send(config: &Email, message: &Message) -> Result<(), SendError> {
     let (host, port) = config.server().map_err(SendError::never)?;
-    let (from, to) = config.people().map_err(SendError::never)?;
+    let (from, to) = config.mailboxes().map_err(SendError::never)?;
     let mut attempt = Attempt {
         server: host.clone(),
-        hidden: Hidden::default(),
+        redactor: Redactor::default(),
     };
     let login = match (&config.user, &config.password_file) {
         (Some(user), Some(file)) => {
-            let password = Secret::password(file).await?;
+            let password = Secret::read_password(file).await?;
             // Some servers echo a command that they did not understand, including the encoded password.
-            attempt.hidden.add(password.expose());
-            attempt.hidden.add(&BASE64.encode(password.expose()));
+            attempt.redactor.add(password.expose());
+            attempt.redactor.add(&BASE64.encode(password.expose()));
             attempt
-                .hidden
+                .redactor
                 .add(&BASE64.encode(format!("\0{user}\0{}", password.expose())));
             Some(Credentials::new(user.clone(), password.expose().to_owned()))
         }
@@ -62,34 +62,38 @@ pub(crate) async fn send(config: &Email, message: &Message) -> Result<(), SendEr
         .connect((&host, port), config.tls(&host, port), &name)
         .await?;
     if let Some(login) = &login {
-        const WAYS: &[Mechanism] = &[Mechanism::Plain, Mechanism::Login];
-        if connection.server_info().get_auth_mechanism(WAYS).is_none() {
+        const AUTH_MECHANISMS: &[Mechanism] = &[Mechanism::Plain, Mechanism::Login];
+        if connection
+            .server_info()
+            .get_auth_mechanism(AUTH_MECHANISMS)
+            .is_none()
+        {
             let reason =
                 format!("mail server {host} does not support password authentication on port {port}");
             return Err(
                 SendError::never(reason).hint("remove user and password_file, or try port 587 or 465")
             );
         }
-        let reply = connection.auth(WAYS, login).await;
+        let reply = connection.auth(AUTH_MECHANISMS, login).await;
         reply.map_err(|error| {
             attempt
-                .failed("authentication failed", &error)
+                .smtp_error("authentication failed", &error)
                 .hint("check user and password_file; many providers require an \"app password\"")
         })?;
     }
-    let refused = attempt.hand_over(&mut connection, &from, &to, &mail).await?;
+    let refused = attempt.submit(&mut connection, &from, &to, &mail).await?;
     // The mail has been accepted, so a failed `QUIT` does not matter.
     let _ = connection.quit().await;
-    refused.map_or(Ok(()), |error| Err(error.but_reached_others()))
+    refused.map_or(Ok(()), |error| Err(error.partly_delivered()))
 }
 
 fn compose(from: &Mailbox, to: &[Mailbox], message: &Message) -> Result<Vec<u8>, SendError> {
-    let budget = Room {
-        max: ROOM,
+    let budget = TextBudget {
+        max: TEXT_MAX,
         cost: char::len_utf8,
-        names: 50,
+        subjects_max: 50,
     };
-    let rendered = Letter::new(message, budget);
+    let rendered = RenderedMessage::new(message, budget);
     let mut mail = lettre::Message::builder()
         .from(from.clone())
         .subject(rendered.subject.clone())
@@ -121,17 +125,18 @@ impl Attempt {
             Tls::None => None,
             Tls::Starttls | Tls::Implicit => {
                 let parameters = TlsParameters::new(server.0.to_owned());
-                Some(parameters.map_err(|error| self.failed("cannot set up TLS", &error))?)
+                Some(parameters.map_err(|error| self.smtp_error("cannot set up TLS", &error))?)
             }
         };
         let (implicit_tls, starttls) = match tls {
             Tls::Implicit => (parameters, None),
             Tls::Starttls | Tls::None => (None, parameters),
         };
-        let connection = AsyncSmtpConnection::connect_tokio1(server, Some(CONNECT), name, implicit_tls, None);
+        let connection =
+            AsyncSmtpConnection::connect_tokio1(server, Some(CONNECT_TIMEOUT), name, implicit_tls, None);
         let mut connection = connection
             .await
-            .map_err(|error| self.unreachable(server.1, &error))?;
+            .map_err(|error| self.connect_error(server.1, &error))?;
         if let Some(parameters) = starttls {
             if !connection.can_starttls() {
                 let reason = format!(
@@ -142,14 +147,14 @@ impl Attempt {
                     .hint("try port 465, or set tls = \"none\" if the network is trusted"));
             }
             let encrypted = connection.starttls(parameters, name).await;
-            encrypted.map_err(|error| self.unreachable(server.1, &error))?;
+            encrypted.map_err(|error| self.connect_error(server.1, &error))?;
         }
         Ok(connection)
     }
 
     /// Submits the mail for all recipients that the server accepts, so that one invalid address does not block the
     /// others. Returns the error for any rejected recipients.
-    async fn hand_over(
+    async fn submit(
         &self,
         connection: &mut AsyncSmtpConnection,
         from: &Mailbox,
@@ -158,7 +163,7 @@ impl Attempt {
     ) -> Result<Option<SendError>, SendError> {
         let sender = Mail::new(Some(from.email.clone()), Vec::new());
         let reply = connection.command(sender).await;
-        reply.map_err(|error| self.failed(&format!("rejected the sender {}", from.email), &error))?;
+        reply.map_err(|error| self.smtp_error(&format!("rejected the sender {}", from.email), &error))?;
         let mut refused = Vec::new();
         for recipient in to {
             match connection
@@ -167,7 +172,7 @@ impl Attempt {
             {
                 Ok(_) => {}
                 Err(error) if error.status().is_some() => refused.push((&recipient.email, error)),
-                Err(error) => return Err(self.failed("the connection was lost", &error)),
+                Err(error) => return Err(self.smtp_error("the connection was lost", &error)),
             }
         }
         let is_any_accepted = refused.len() < to.len();
@@ -188,7 +193,7 @@ impl Attempt {
             };
             let context = format!("rejected the recipient {address}{others}{end}");
             let deferred = refused.iter().filter(|(_, error)| error.is_transient());
-            self.failed(&context, error)
+            self.smtp_error(&context, error)
                 .hint("check `to`")
                 .with_deferred(deferred.map(|(address, _)| address.to_string()).collect())
         });
@@ -196,13 +201,13 @@ impl Attempt {
             Some(refusal) if !is_any_accepted => return Err(refusal),
             _ => {}
         }
-        let message_rejected = |error| self.failed("rejected the message", &error);
+        let message_rejected = |error| self.smtp_error("rejected the message", &error);
         connection.command(Data).await.map_err(message_rejected)?;
         connection.message(mail).await.map_err(message_rejected)?;
         Ok(refusal)
     }
 
-    fn unreachable(&self, port: u16, error: &SmtpError) -> SendError {
+    fn connect_error(&self, port: u16, error: &SmtpError) -> SendError {
         let hint = if let Some(hint) = ca_certificate_hint(&error.to_string()) {
             hint
         } else if error.to_string().contains("certificate") {
@@ -211,18 +216,18 @@ impl Attempt {
         } else {
             "check `server`: port 465 uses implicit TLS, while ports 587 and 25 start unencrypted"
         };
-        let error = self.failed(&format!("cannot connect on port {port}"), error);
+        let error = self.smtp_error(&format!("cannot connect on port {port}"), error);
         error.hint(hint)
     }
 
     /// Builds an error that quotes the server's reply, with secrets redacted.
-    fn failed(&self, context: &str, error: &SmtpError) -> SendError {
-        let budget = Room {
-            max: ANSWER_MAX,
+    fn smtp_error(&self, context: &str, error: &SmtpError) -> SendError {
+        let budget = TextBudget {
+            max: REPLY_MAX,
             cost: |_| 1,
-            names: 0,
+            subjects_max: 0,
         };
-        let reply = budget.cut(&wording::line(&self.hidden.hide(&error.to_string())));
+        let reply = budget.truncate(&wording::sanitize_line(&self.redactor.redact(&error.to_string())));
         let reason = format!("mail server {}: {context}: {reply}", self.server);
         if error.is_permanent() || error.is_client() {
             SendError::never(reason)

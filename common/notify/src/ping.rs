@@ -6,24 +6,24 @@ use crate::{
     error::{Retry, SendError},
     http::Request,
     message::Message,
-    wording::{Letter, Room},
+    wording::{RenderedMessage, TextBudget},
 };
 use reqwest::Url;
 use std::time::Duration;
 
 /// healthchecks.io keeps the first 10 000 bytes by default (github.com/healthchecks/healthchecks, `http_api.md`).
-const TEXT_ROOM: usize = 10_000;
+const TEXT_MAX: usize = 10_000;
 /// Uptime Kuma receives the text in the URL. Proxies limit URLs to about 8 KB, and one character can take 12 bytes when
 /// encoded.
-const KUMA_ROOM: usize = 500;
+const KUMA_TEXT_MAX: usize = 500;
 /// healthchecks.io accepts five calls per minute.
-const RATE_PAUSE: Duration = Duration::from_secs(60);
+const RATE_LIMIT_PAUSE: Duration = Duration::from_secs(60);
 
-fn room(max: usize) -> Room {
-    Room {
+fn byte_budget(max: usize) -> TextBudget {
+    TextBudget {
         max,
         cost: char::len_utf8,
-        names: 5,
+        subjects_max: 5,
     }
 }
 
@@ -32,7 +32,7 @@ pub(crate) async fn send(address: &Address, message: &Message) -> Result<(), Sen
     if message.is_test || (message.new.is_empty() && message.open == 0) {
         return call(address, Ok(())).await;
     }
-    let rendered = Letter::new(message, room(TEXT_ROOM / 2));
+    let rendered = RenderedMessage::new(message, byte_budget(TEXT_MAX / 2));
     call(
         address,
         Err(&format!("{}\n\n{}", rendered.subject, rendered.text())),
@@ -41,7 +41,7 @@ pub(crate) async fn send(address: &Address, message: &Message) -> Result<(), Sen
 }
 
 pub(crate) async fn call(address: &Address, state: Result<(), &str>) -> Result<(), SendError> {
-    let url = url::address(address.text().await?.expose())
+    let url = url::parse_url(address.load().await?.expose())
         .map_err(|reason| SendError::never(format!("url: {reason}")))?;
     let response = request(url, state).send().await?;
     // For a URL with a check's UUID, healthchecks.io returns 200 even on failure.
@@ -51,7 +51,7 @@ pub(crate) async fn call(address: &Address, state: Result<(), &str>) -> Result<(
     }
     if response.starts_with("OK (rate limited)") {
         let reason = "the service ignored this ping because its rate limit was exceeded";
-        return Err(SendError::new(Retry::After(RATE_PAUSE), reason));
+        return Err(SendError::new(Retry::After(RATE_LIMIT_PAUSE), reason));
     }
     Ok(())
 }
@@ -68,7 +68,7 @@ fn request(mut url: Url, state: Result<(), &str>) -> Request {
         let other_params: Vec<_> = other_params.collect();
         let (status, text) = match state {
             Ok(()) => ("up", "OK".to_owned()),
-            Err(text) => ("down", room(KUMA_ROOM).cut(text)),
+            Err(text) => ("down", byte_budget(KUMA_TEXT_MAX).truncate(text)),
         };
         let mut query = url.query_pairs_mut();
         query
@@ -84,7 +84,7 @@ fn request(mut url: Url, state: Result<(), &str>) -> Request {
         Err(text) => {
             let path = format!("{}/fail", url.path().trim_end_matches('/'));
             url.set_path(&path);
-            let text = room(TEXT_ROOM).cut(text).into_bytes();
+            let text = byte_budget(TEXT_MAX).truncate(text).into_bytes();
             Request::new(url, Some(("text/plain; charset=utf-8", text)))
         }
     }

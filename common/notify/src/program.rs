@@ -11,12 +11,12 @@ use tokio::{
 /// Maximum number of bytes kept from the end of standard error, where the reason for a failure usually is.
 const STDERR_MAX: usize = 1_000;
 /// How long to wait for remaining output after the program exits. A background process may hold the pipe open.
-const REST: Duration = Duration::from_millis(500);
+const DRAIN_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Kills the program's process group on drop, so that a timeout also stops its children.
-struct Group(Option<Pid>);
+struct ProcessGroupGuard(Option<Pid>);
 
-impl Drop for Group {
+impl Drop for ProcessGroupGuard {
     fn drop(&mut self) {
         if let Some(group) = self.0 {
             let _ = kill_process_group(group, Signal::KILL);
@@ -46,7 +46,7 @@ pub(crate) async fn run(command: &[String], message: &Message) -> Result<(), Sen
                 .hint("check that it exists and that the controller's user can execute it")
         })?;
     let id = child.id().and_then(|id| i32::try_from(id).ok());
-    let mut group = Group(id.and_then(Pid::from_raw));
+    let mut group = ProcessGroupGuard(id.and_then(Pid::from_raw));
     let (stdin, stderr) = (child.stdin.take(), child.stderr.take());
     let mut stderr_tail = Vec::new();
     let exit = {
@@ -56,13 +56,13 @@ pub(crate) async fn run(command: &[String], message: &Message) -> Result<(), Sen
                 let _ = stdin.write_all(&input).await;
             }
         };
-        let pipe_io = async { tokio::join!(write_input, keep_end(stderr, &mut stderr_tail)) };
+        let pipe_io = async { tokio::join!(write_input, read_tail(stderr, &mut stderr_tail)) };
         tokio::pin!(pipe_io);
         tokio::select! {
             exit = child.wait() => {
                 // Processes that the program deliberately left running are not killed.
                 group.0 = None;
-                let _ = tokio::time::timeout(REST, pipe_io).await;
+                let _ = tokio::time::timeout(DRAIN_TIMEOUT, pipe_io).await;
                 exit
             }
             _ = &mut pipe_io => child.wait().await,
@@ -72,7 +72,7 @@ pub(crate) async fn run(command: &[String], message: &Message) -> Result<(), Sen
     match exit {
         Ok(status) if status.success() => Ok(()),
         Ok(status) => {
-            let stderr_tail = wording::line(&String::from_utf8_lossy(&stderr_tail));
+            let stderr_tail = wording::sanitize_line(&String::from_utf8_lossy(&stderr_tail));
             let stderr_tail = if stderr_tail.is_empty() {
                 "it wrote nothing to standard error".to_owned()
             } else {
@@ -86,7 +86,7 @@ pub(crate) async fn run(command: &[String], message: &Message) -> Result<(), Sen
     }
 }
 
-async fn keep_end(output: Option<impl AsyncRead + Unpin>, tail: &mut Vec<u8>) {
+async fn read_tail(output: Option<impl AsyncRead + Unpin>, tail: &mut Vec<u8>) {
     let Some(mut output) = output else { return };
     let mut buffer = [0; 4096];
     while let Ok(length @ 1..) = output.read(&mut buffer).await {

@@ -11,7 +11,7 @@ use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 /// Maximum size of a secret file, many times that of any token or URL.
 const FILE_MAX: u64 = 16 << 10;
 /// Minimum length of a URL component that is redacted. Shorter ones are ordinary words such as `api`.
-const PART_MIN: usize = 6;
+const URL_PART_MIN: usize = 6;
 
 /// A string that `Debug` does not show.
 #[derive(Clone, PartialEq, Eq, Deserialize, Zeroize, ZeroizeOnDrop)]
@@ -28,7 +28,7 @@ impl Secret {
     }
 
     /// Reads a URL, token or key from a file. It must be a single word; surrounding whitespace is removed.
-    pub(crate) async fn word(path: &Path) -> Result<Self, SendError> {
+    pub(crate) async fn read_word(path: &Path) -> Result<Self, SendError> {
         let text = read(path).await?;
         let word = text.trim_matches(text::is_blank);
         if word.is_empty() {
@@ -42,7 +42,7 @@ impl Secret {
     }
 
     /// Reads a password from a file. Only trailing line breaks are removed, because spaces may be part of it.
-    pub(crate) async fn password(path: &Path) -> Result<Self, SendError> {
+    pub(crate) async fn read_password(path: &Path) -> Result<Self, SendError> {
         let text = read(path).await?;
         let password = text.trim_end_matches(['\r', '\n']);
         if password.is_empty() {
@@ -80,9 +80,9 @@ async fn read(path: &Path) -> Result<Zeroizing<String>, SendError> {
 
 /// Removes the secrets of one attempt from text that a server or a library produced.
 #[derive(Default)]
-pub(crate) struct Hidden(Vec<Secret>);
+pub(crate) struct Redactor(Vec<Secret>);
 
-impl Hidden {
+impl Redactor {
     pub(crate) fn add(&mut self, secret: &str) {
         if !secret.is_empty() {
             self.0.push(Secret::new(secret));
@@ -98,12 +98,12 @@ impl Hidden {
             .split('/')
             .chain(url.query().unwrap_or_default().split(['&', '=']));
         let account = [url.username(), url.password().unwrap_or_default()];
-        for part in parts.chain(account).filter(|part| part.len() >= PART_MIN) {
+        for part in parts.chain(account).filter(|part| part.len() >= URL_PART_MIN) {
             self.add(part);
         }
     }
 
-    pub(crate) fn hide(&self, text: &str) -> String {
+    pub(crate) fn redact(&self, text: &str) -> String {
         let redact_one = |text: String, secret: &Secret| text.replace(&secret.0, "(secret)");
         self.0.iter().fold(text.to_owned(), redact_one)
     }

@@ -60,7 +60,7 @@ fn hostile() -> Message {
 }
 
 /// A message that exceeds every service's limit, made of characters that are expensive to encode.
-fn endless() -> Message {
+fn oversized() -> Message {
     let many = |category: &str| {
         let one = |number: usize| Problem {
             subject: format!("host{number}/{category}"),

@@ -9,7 +9,7 @@ use crate::{
     error::SendError,
     http::Request,
     message::Message,
-    secret::{Hidden, Secret},
+    secret::{Redactor, Secret},
     wording,
 };
 use aws_lc_rs::hmac;
@@ -21,7 +21,7 @@ const JSON: &str = "application/json";
 
 /// Hints for ambiguous HTTP statuses, from each service's documentation (Telegram:
 /// core.telegram.org/bots/api#making-requests).
-const TELEGRAM: &[(u16, &str)] = &[
+const TELEGRAM_HINTS: &[(u16, &str)] = &[
     (
         400,
         "set `chat` to the chat ID or a channel's @name; the bot must be a member of the chat or have received a \
@@ -37,7 +37,7 @@ const TELEGRAM: &[(u16, &str)] = &[
         "the URL must be https://api.telegram.org/botTOKEN, with the token from @BotFather",
     ),
 ];
-const NTFY: &[(u16, &str)] = &[
+const NTFY_HINTS: &[(u16, &str)] = &[
     (
         401,
         "this topic needs an access token; store it in a file and set token_file",
@@ -46,7 +46,7 @@ const NTFY: &[(u16, &str)] = &[
 ];
 
 pub(crate) async fn send(config: &Webhook, message: &Message) -> Result<(), SendError> {
-    let text = config.address().text().await?;
+    let text = config.address().load().await?;
     let invalid_url = |reason| SendError::never(format!("url: {reason}"));
     let url = target(config.style, text.expose()).map_err(invalid_url)?;
     let chat = config.chat.as_deref().unwrap_or_default();
@@ -55,31 +55,31 @@ pub(crate) async fn send(config: &Webhook, message: &Message) -> Result<(), Send
         Style::Discord => post(url, &chat::discord(message)),
         Style::Teams => post(url, &chat::teams(message)),
         Style::Telegram => Request {
-            hints: TELEGRAM,
+            hints: TELEGRAM_HINTS,
             ..post(url, &chat::telegram(message, chat))
         },
         Style::Ntfy => {
             let (root, topic) = topic(&url).map_err(invalid_url)?;
-            let mut redactor = Hidden::default();
+            let mut redactor = Redactor::default();
             // The topic is a secret, because anyone who knows it can read it.
             redactor.add(&topic);
             let mut headers = Vec::new();
             if let Some(file) = &config.token_file {
-                let token = Secret::word(file).await?;
+                let token = Secret::read_word(file).await?;
                 redactor.add(token.expose());
                 headers.push(("authorization", format!("Bearer {}", token.expose())));
             }
             Request {
                 headers,
-                hidden: redactor,
-                hints: NTFY,
+                redactor,
+                hints: NTFY_HINTS,
                 ..post(root, &chat::ntfy(message, &topic))
             }
         }
         Style::Generic => {
             let body = message.document(&wording::subject(message));
             let headers = match &config.secret_file {
-                Some(file) => signature(&Secret::word(file).await?, &message.id(), &body)?,
+                Some(file) => signature_headers(&Secret::read_word(file).await?, &message.id(), &body)?,
                 None => Vec::new(),
             };
             Request {
@@ -98,7 +98,11 @@ fn post(url: Url, body: &serde_json::Value) -> Request {
 /// Returns the headers that let a receiver verify the sender and the time and detect duplicates, as specified by
 /// github.com/standard-webhooks/standard-webhooks. The key is the secret's text, or the decoded base64 after a `whsec_`
 /// prefix.
-fn signature(secret: &Secret, id: &str, body: &[u8]) -> Result<Vec<(&'static str, String)>, SendError> {
+fn signature_headers(
+    secret: &Secret,
+    id: &str,
+    body: &[u8],
+) -> Result<Vec<(&'static str, String)>, SendError> {
     let key = match secret.expose().strip_prefix("whsec_") {
         Some(encoded) => Zeroizing::new(BASE64.decode(encoded).map_err(|_| {
             SendError::never("secret_file: the text after whsec_ is not valid base64")

@@ -12,21 +12,21 @@ const SUBJECT_MAX: usize = 150;
 
 /// A service's size limit (`max`), and how much each character counts towards it (`cost`).
 #[derive(Clone, Copy)]
-pub(crate) struct Room {
+pub(crate) struct TextBudget {
     pub(crate) max: usize,
     pub(crate) cost: fn(char) -> usize,
     /// Maximum number of subjects listed for one shared problem.
-    pub(crate) names: usize,
+    pub(crate) subjects_max: usize,
 }
 
-impl Room {
-    fn price(&self, text: &str) -> usize {
+impl TextBudget {
+    fn cost_of(&self, text: &str) -> usize {
         text.chars().map(self.cost).sum()
     }
 
     /// Truncates text to the budget, ending it with an ellipsis if anything was removed.
-    pub(crate) fn cut(&self, text: &str) -> String {
-        if self.price(text) <= self.max {
+    pub(crate) fn truncate(&self, text: &str) -> String {
+        if self.cost_of(text) <= self.max {
             return text.to_owned();
         }
         let mut left = self.max.saturating_sub((self.cost)('…'));
@@ -42,7 +42,7 @@ impl Room {
 }
 
 /// A message rendered as text.
-pub(crate) struct Letter {
+pub(crate) struct RenderedMessage {
     /// The subject line.
     pub(crate) subject: String,
     /// The list of problems; empty if the message has only a report.
@@ -51,22 +51,22 @@ pub(crate) struct Letter {
     pub(crate) report: String,
 }
 
-impl Letter {
+impl RenderedMessage {
     /// Renders a message. The body and the report share the budget.
-    pub(crate) fn new(message: &Message, budget: Room) -> Self {
-        let report = message.report.as_deref().map(lines).unwrap_or_default();
+    pub(crate) fn new(message: &Message, budget: TextBudget) -> Self {
+        let report = message.report.as_deref().map(sanitize_lines).unwrap_or_default();
         let share = if report.is_empty() {
             budget.max
         } else {
             budget.max / 3 * 2
         };
-        let body = body(message, Room { max: share, ..budget });
+        let body = body(message, TextBudget { max: share, ..budget });
         let left = budget
             .max
-            .saturating_sub(budget.price(&body) + budget.price("\n\n"));
+            .saturating_sub(budget.cost_of(&body) + budget.cost_of("\n\n"));
         Self {
             subject: subject(message),
-            report: Room { max: left, ..budget }.cut(&report),
+            report: TextBudget { max: left, ..budget }.truncate(&report),
             body,
         }
     }
@@ -81,22 +81,30 @@ impl Letter {
 }
 
 /// Whether a character is invisible and can change the appearance or the order of other characters.
-fn is_trick(char: char) -> bool {
+fn is_invisible_format(char: char) -> bool {
     matches!(char, '\u{200b}' | '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{206f}' | '\u{feff}')
 }
 
 /// Reduces untrusted text to one line, without control or invisible characters.
-pub(crate) fn line(text: &str) -> String {
+pub(crate) fn sanitize_line(text: &str) -> String {
     let plain = |char: char| if char.is_control() { ' ' } else { char };
-    let text: String = text.chars().filter(|char| !is_trick(*char)).map(plain).collect();
+    let text: String = text
+        .chars()
+        .filter(|char| !is_invisible_format(*char))
+        .map(plain)
+        .collect();
     text.split_whitespace().collect::<Vec<_>>().join(" ")
 }
 
 /// Removes control and invisible characters from untrusted text, but keeps its lines and columns.
-fn lines(text: &str) -> String {
+fn sanitize_lines(text: &str) -> String {
     let clean = |line: &str| {
         let plain = |char: char| if char.is_control() { ' ' } else { char };
-        let line: String = line.chars().filter(|char| !is_trick(*char)).map(plain).collect();
+        let line: String = line
+            .chars()
+            .filter(|char| !is_invisible_format(*char))
+            .map(plain)
+            .collect();
         line.trim_end().to_owned()
     };
     let text: Vec<String> = text.lines().map(clean).collect();
@@ -104,28 +112,28 @@ fn lines(text: &str) -> String {
 }
 
 /// Problems with the same text and remedy, merged across their subjects.
-struct Group<'m> {
+struct ProblemGroup<'m> {
     problem: &'m Problem,
     subjects: Vec<String>,
     since: u64,
 }
 
-fn groups(problems: &[Problem]) -> Vec<Group<'_>> {
-    let mut groups: Vec<Group<'_>> = Vec::new();
+fn group_problems(problems: &[Problem]) -> Vec<ProblemGroup<'_>> {
+    let mut groups: Vec<ProblemGroup<'_>> = Vec::new();
     let mut index_by_text = HashMap::new();
     for problem in problems {
         let index = *index_by_text
             .entry((&problem.text, &problem.remedy))
             .or_insert(groups.len());
         if index == groups.len() {
-            groups.push(Group {
+            groups.push(ProblemGroup {
                 problem,
                 subjects: Vec::new(),
                 since: u64::MAX,
             });
         }
         let group = &mut groups[index];
-        group.subjects.push(line(&problem.subject));
+        group.subjects.push(sanitize_line(&problem.subject));
         if problem.since > 0 {
             group.since = group.since.min(problem.since);
         }
@@ -133,7 +141,7 @@ fn groups(problems: &[Problem]) -> Vec<Group<'_>> {
     groups
 }
 
-impl Group<'_> {
+impl ProblemGroup<'_> {
     /// The affected subjects, followed by the problem's text.
     fn headline(&self, subjects_max: usize) -> String {
         let shown = &self.subjects[..subjects_max.min(self.subjects.len())];
@@ -141,24 +149,24 @@ impl Group<'_> {
             0 => String::new(),
             more => format!(" and {more} more"),
         };
-        let text = line(&self.problem.text);
+        let text = sanitize_line(&self.problem.text);
         format!("{}{more}: {}", shown.join(", "), text.trim_end_matches('.'))
     }
 
-    fn entry(&self, budget: &Room, is_solved: bool) -> String {
+    fn entry(&self, budget: &TextBudget, is_solved: bool) -> String {
         // Limit each text, so that one problem cannot crowd out all others.
-        let budget = Room {
+        let budget = TextBudget {
             max: budget.max / 4,
             ..*budget
         };
-        let mut entry = format!("• {}", budget.cut(&self.headline(budget.names)));
+        let mut entry = format!("• {}", budget.truncate(&self.headline(budget.subjects_max)));
         if let Some(since) = date(self.since) {
             let began = if is_solved { "started" } else { "since" };
             entry.push_str(&format!(" ({began} {since})"));
         }
-        let remedy = line(&self.problem.remedy);
+        let remedy = sanitize_line(&self.problem.remedy);
         if !is_solved && !remedy.is_empty() {
-            entry.push_str(&format!("\n  Next step: {}", budget.cut(&remedy)));
+            entry.push_str(&format!("\n  Next step: {}", budget.truncate(&remedy)));
         }
         entry.push('\n');
         entry
@@ -174,27 +182,27 @@ fn date(millis: u64) -> Option<String> {
 
 /// Renders the subject line: the cluster, the highest severity and a summary.
 pub(crate) fn subject(message: &Message) -> String {
-    let cluster = match line(&message.cluster) {
+    let cluster = match sanitize_line(&message.cluster) {
         name if name.is_empty() => "holdfast".to_owned(),
         name => name,
     };
-    let budget = Room {
+    let budget = TextBudget {
         max: SUBJECT_MAX,
         cost: |_| 1,
-        names: 1,
+        subjects_max: 1,
     };
     let severity = message
         .severity()
         .map(|severity| format!("{}: ", severity.as_str()));
-    budget.cut(&format!(
+    budget.truncate(&format!(
         "[{cluster}] {}{}",
         severity.unwrap_or_default(),
-        gist(message)
+        summary(message)
     ))
 }
 
-fn gist(message: &Message) -> String {
-    let (new, solved) = (groups(&message.new), groups(&message.solved));
+fn summary(message: &Message) -> String {
+    let (new, solved) = (group_problems(&message.new), group_problems(&message.solved));
     let remaining = match message.open {
         0 => None,
         1 => Some("1 problem remains".to_owned()),
@@ -219,7 +227,7 @@ fn gist(message: &Message) -> String {
 }
 
 /// Lists as many problems as fit in the budget.
-fn body(message: &Message, budget: Room) -> String {
+fn body(message: &Message, budget: TextBudget) -> String {
     let (new, solved) = (&message.new, &message.solved);
     let footer = match message.open {
         _ if message.is_test => {
@@ -237,40 +245,40 @@ fn body(message: &Message, budget: Room) -> String {
             format!("{} {verb}.", count_of(open, other))
         }
     };
-    let left = budget.max.saturating_sub(budget.price(&footer));
+    let left = budget.max.saturating_sub(budget.cost_of(&footer));
     // Reserve a quarter of the space for resolved problems, and leave the rest to new ones.
     let resolved_share = if solved.is_empty() { 0 } else { left / 4 };
     let mut text = section(
         new,
-        Room {
+        TextBudget {
             max: left - resolved_share,
             ..budget
         },
         false,
     );
-    let left = left.saturating_sub(budget.price(&text));
-    text.push_str(&section(solved, Room { max: left, ..budget }, true));
+    let left = left.saturating_sub(budget.cost_of(&text));
+    text.push_str(&section(solved, TextBudget { max: left, ..budget }, true));
     text.push_str(&footer);
     text.trim().to_owned()
 }
 
-fn section(problems: &[Problem], budget: Room, is_solved: bool) -> String {
+fn section(problems: &[Problem], budget: TextBudget, is_solved: bool) -> String {
     if problems.is_empty() {
         return String::new();
     }
     let mut text = if is_solved { "\nResolved:\n" } else { "" }.to_owned();
     let more = |unlisted: usize| format!("• and {unlisted} more\n");
     let mut unlisted = problems.len();
-    let mut budget_left = budget.max.saturating_sub(budget.price(&text));
-    for group in groups(problems) {
+    let mut budget_left = budget.max.saturating_sub(budget.cost_of(&text));
+    for group in group_problems(problems) {
         let entry = group.entry(&budget, is_solved);
         let unlisted_after = unlisted - group.subjects.len();
         let last_line = if unlisted_after == 0 {
             0
         } else {
-            budget.price(&more(unlisted_after))
+            budget.cost_of(&more(unlisted_after))
         };
-        match budget_left.checked_sub(budget.price(&entry)) {
+        match budget_left.checked_sub(budget.cost_of(&entry)) {
             Some(rest) if rest >= last_line => budget_left = rest,
             _ => break,
         }

@@ -5,7 +5,7 @@ use std::{
     io::{BufRead as _, Write as _},
 };
 
-use holdfast_policy::{Policy, Progress, Run, Schedule, Taken, Timetable, plan};
+use holdfast_policy::{Policy, Progress, RetentionCandidate, Run, Schedule, Timetable, retention_reasons};
 use jiff::tz::TimeZone;
 use serde_json::{Value, json};
 
@@ -57,13 +57,13 @@ fn answer(question: &Value) -> Result<Value, Box<dyn Error>> {
                 serde_json::from_value(question["taken"].clone())?;
             let candidates: Vec<_> = candidates
                 .into_iter()
-                .map(|(at, counted, is_whole)| Taken {
+                .map(|(at, counted, is_whole)| RetentionCandidate {
                     at,
                     counted,
                     is_whole,
                 })
                 .collect();
-            let reasons = plan(
+            let reasons = retention_reasons(
                 &candidates,
                 &policy()?.rules()?.unwrap_or_default(),
                 &TimeZone::get(zone)?,

@@ -2,7 +2,7 @@
 
 use crate::{
     duration,
-    error::{PolicyError, setting},
+    error::{PolicyError, invalid_setting},
     schedule::{EVERY_MAX_MS, EVERY_MIN_MS},
 };
 use holdfast_core::{Size, UnixMillis, format_size};
@@ -12,7 +12,7 @@ use std::{fmt, time::Duration};
 const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;
 /// Without a `target`, a backup is due when the new data reaches the source's size divided by this.
-const TARGET_SHARE: u64 = 100;
+const TARGET_DIVISOR: u64 = 100;
 /// The interval is at most this many times the period that was observed.
 const EXTRAPOLATION_MAX: u64 = 2;
 
@@ -74,7 +74,7 @@ impl Adaptive {
             duration::millis(text)
                 .filter(|millis| (EVERY_MIN_MS..=EVERY_MAX_MS).contains(millis))
                 .ok_or_else(|| {
-                    setting(
+                    invalid_setting(
                         name,
                         text,
                         "is not an interval from 1m to 366d, such as 15m or 6h",
@@ -84,11 +84,15 @@ impl Adaptive {
         let min = interval("adaptive.min", &self.min)?;
         let max = interval("adaptive.max", &self.max)?;
         if max < min {
-            return Err(setting("adaptive.max", &self.max, "is shorter than `min`"));
+            return Err(invalid_setting(
+                "adaptive.max",
+                &self.max,
+                "is shorter than `min`",
+            ));
         }
         let target = self.target.as_deref().map(|text| match text.parse() {
             Ok(Size(bytes)) if bytes > 0 => Ok(bytes),
-            _ => Err(setting(
+            _ => Err(invalid_setting(
                 "adaptive.target",
                 text,
                 "is not a size above zero, such as 256MiB",
@@ -112,7 +116,7 @@ impl Bounds {
     #[must_use]
     pub fn interval(&self, samples: &[Sample]) -> Interval {
         let size = samples.first().map_or(0, |newest| newest.size);
-        let target = self.target.unwrap_or(size / TARGET_SHARE).max(1);
+        let target = self.target.unwrap_or(size / TARGET_DIVISOR).max(1);
         let (mut new, mut period) = (0_u64, 0_u64);
         let mut observed = Vec::new();
         for pair in samples.windows(2).take(Self::SAMPLES - 1) {
@@ -192,7 +196,7 @@ mod tests {
     };
 
     /// The interval after hourly backups of 100,000 bytes that found these new bytes, newest first.
-    fn after(new: &[u64]) -> (u64, Limit) {
+    fn interval_after(new: &[u64]) -> (u64, Limit) {
         let samples = new.iter().zip(0..).map(|(new, age)| Sample {
             at: (99 - age) * HOUR,
             new: *new,
@@ -204,19 +208,19 @@ mod tests {
 
     #[test]
     fn the_interval_shrinks_at_once_and_grows_gradually() {
-        assert_eq!(after(&[]), (15, Limit::Minimum));
-        assert_eq!(after(&[100_000]), (15, Limit::Minimum));
+        assert_eq!(interval_after(&[]), (15, Limit::Minimum));
+        assert_eq!(interval_after(&[100_000]), (15, Limit::Minimum));
         // Everything is new in the first backup, which says nothing about the rate.
-        assert_eq!(after(&[0, 100_000]), (120, Limit::History));
-        assert_eq!(after(&[0; 5]), (360, Limit::Maximum));
-        assert_eq!(after(&[500; 5]), (120, Limit::Rate));
-        assert_eq!(after(&[2000, 0, 0, 0, 0]), (30, Limit::Rate));
-        assert_eq!(after(&[0, 2000, 0, 0, 0]), (120, Limit::Rate));
-        assert_eq!(after(&[9000, 0, 0, 0, 0]), (15, Limit::Minimum));
+        assert_eq!(interval_after(&[0, 100_000]), (120, Limit::History));
+        assert_eq!(interval_after(&[0; 5]), (360, Limit::Maximum));
+        assert_eq!(interval_after(&[500; 5]), (120, Limit::Rate));
+        assert_eq!(interval_after(&[2000, 0, 0, 0, 0]), (30, Limit::Rate));
+        assert_eq!(interval_after(&[0, 2000, 0, 0, 0]), (120, Limit::Rate));
+        assert_eq!(interval_after(&[9000, 0, 0, 0, 0]), (15, Limit::Minimum));
     }
 
     #[test]
-    fn no_history_leaves_the_bounds() {
+    fn the_interval_stays_within_bounds_for_any_history() {
         let mut rng = Rng::new(1);
         let mut any = move || rng.bits() >> rng.below(64);
         for count in (0..8).cycle().take(20_000) {

@@ -108,9 +108,9 @@ impl History {
         };
         let now = Profile::after(Some(suspect.as_ref().map_or(&good, |(last, _)| last)), backup);
         let found = suspect
-            .and_then(|(_, anomaly)| persisting(anomaly, &good, &now))
-            .or_else(|| self.collapse(&good, &now))
-            .or_else(|| encryption(&good, &now).filter(|_| is_rewritten(&good, &now)));
+            .and_then(|(_, anomaly)| persisting_anomaly(anomaly, &good, &now))
+            .or_else(|| self.detect_collapse(&good, &now))
+            .or_else(|| detect_encryption(&good, &now).filter(|_| is_rewritten(&good, &now)));
         if let Some(anomaly) = found {
             self.suspect = Some((now, anomaly));
             return match suspect {
@@ -154,7 +154,7 @@ impl History {
         if may_surge { bytes } else { u64::MAX }
     }
 
-    fn collapse(&self, good: &Profile, now: &Profile) -> Option<Anomaly> {
+    fn detect_collapse(&self, good: &Profile, now: &Profile) -> Option<Anomaly> {
         now.kind.units().iter().find_map(|&unit| {
             let (last, count) = (good.count(unit)?, now.count(unit)?);
             if unit == Unit::Rows && now.items_may_reset && now.bytes.total > good.bytes.total / 2 {
@@ -164,7 +164,7 @@ impl History {
             let before = if count == 0 && last > 0 && is_emptied(unit, good, now) {
                 last
             } else if now.is_comparable_to(good) {
-                fallen_from(unit, usual, good, now)?
+                collapsed_from(unit, usual, good, now)?
             } else {
                 return None;
             };
@@ -193,7 +193,7 @@ fn is_emptied(unit: Unit, good: &Profile, now: &Profile) -> bool {
 }
 
 /// Returns the former count if the current one has collapsed.
-fn fallen_from(unit: Unit, usual: u64, good: &Profile, now: &Profile) -> Option<u64> {
+fn collapsed_from(unit: Unit, usual: u64, good: &Profile, now: &Profile) -> Option<u64> {
     let (last, count) = (good.count(unit)?, now.count(unit)?);
     // The median reveals a deletion that was in progress during the last backup.
     let (high, low) = (last.max(usual), last.min(usual));
@@ -224,7 +224,7 @@ fn fallen_from(unit: Unit, usual: u64, good: &Profile, now: &Profile) -> Option<
 }
 
 /// A collapse lasts until half of the former count is back, so that a source that refills slowly remains suspect.
-fn persisting(anomaly: Anomaly, good: &Profile, now: &Profile) -> Option<Anomaly> {
+fn persisting_anomaly(anomaly: Anomaly, good: &Profile, now: &Profile) -> Option<Anomaly> {
     match anomaly {
         Anomaly::Collapse { unit, before, .. } => match now.count(unit) {
             Some(0) => Some(0),
@@ -232,13 +232,13 @@ fn persisting(anomaly: Anomaly, good: &Profile, now: &Profile) -> Option<Anomaly
             None => return Some(anomaly),
         }
         .map(|now| Anomaly::Collapse { unit, before, now }),
-        Anomaly::Incompressible { .. } if now.is_comparable_to(good) => encryption(good, now),
+        Anomaly::Incompressible { .. } if now.is_comparable_to(good) => detect_encryption(good, now),
         Anomaly::Incompressible { .. } => Some(anomaly),
     }
 }
 
 /// Finds compressible data that has disappeared while incompressible data has appeared.
-fn encryption(good: &Profile, now: &Profile) -> Option<Anomaly> {
+fn detect_encryption(good: &Profile, now: &Profile) -> Option<Anomaly> {
     // Compaction makes a database denser and smaller. Ciphertext is not smaller than its plaintext.
     let is_database = matches!(now.kind, DataKind::Postgres | DataKind::Redis | DataKind::Dump);
     if !now.is_comparable_to(good) || (is_database && now.bytes.total < good.bytes.total / 4 * 3) {

@@ -23,7 +23,7 @@ fn units(text: &str) -> impl Iterator<Item = &str> {
 /// Formats a duration for use in a sentence, rounded down to seconds, minutes, hours or days. Hours and days are used
 /// only from two upwards.
 #[must_use]
-pub fn words(millis: u64) -> String {
+pub fn format_duration(millis: u64) -> String {
     let (number, unit) = match millis / 60_000 {
         0 => (millis / 1000, "s"),
         minutes @ 1..=119 => (minutes, "min"),
@@ -47,8 +47,8 @@ mod tests {
         for bad in ["", "5", "m", "-5m", "0", "6M", "99999999999999999d", "5 µ"] {
             assert_eq!(millis(bad), None, "{bad:?}");
         }
-        assert_eq!(words(90_000), "1 min");
-        assert_eq!(words(26 * 3_600_000), "26 h");
-        assert_eq!(words(50 * 3_600_000), "2 days");
+        assert_eq!(format_duration(90_000), "1 min");
+        assert_eq!(format_duration(26 * 3_600_000), "26 h");
+        assert_eq!(format_duration(50 * 3_600_000), "2 days");
     }
 }

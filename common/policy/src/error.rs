@@ -20,7 +20,7 @@ pub enum PolicyError {
     },
 }
 
-pub(crate) fn setting(setting: &'static str, text: &str, why: &'static str) -> PolicyError {
+pub(crate) fn invalid_setting(setting: &'static str, text: &str, why: &'static str) -> PolicyError {
     PolicyError::Setting {
         setting,
         text: text.to_owned(),

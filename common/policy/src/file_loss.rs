@@ -5,7 +5,7 @@ use holdfast_core::UnixMillis;
 /// A source whose file count has fallen by more than this factor has probably lost files.
 const LOST_FACTOR: u64 = 10;
 /// A low file count that lasts this long is treated as intentional. A count of zero never is.
-const FEW_ARE_MEANT_AFTER_MS: u64 = 7 * 24 * 3600 * 1000;
+const ACCEPT_LOSS_AFTER_MS: u64 = 7 * 24 * 3600 * 1000;
 
 /// Whether a count has fallen to less than a tenth of its former value.
 #[must_use]
@@ -15,21 +15,21 @@ pub fn lost_most(before: u64, now: u64) -> bool {
 
 /// Tracks a source's normal file count across backups.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Known {
+pub struct FileCountBaseline {
     /// The file count of the last backup that had not lost most files; `None` before the first backup.
     pub files: Option<u64>,
     /// When the files went missing; `None` if they are not missing.
     pub lost_since: Option<UnixMillis>,
 }
 
-impl Known {
+impl FileCountBaseline {
     /// Records the next backup, whose file count may be unknown. Returns whether it has lost most of the files.
     pub fn note(&mut self, at: UnixMillis, files: Option<u64>) -> bool {
         if let (Some(before), Some(files)) = (self.files, files)
             && lost_most(before, files)
         {
             let since = *self.lost_since.get_or_insert(at);
-            if files == 0 || at.saturating_sub(since) < FEW_ARE_MEANT_AFTER_MS {
+            if files == 0 || at.saturating_sub(since) < ACCEPT_LOSS_AFTER_MS {
                 return true;
             }
         }
@@ -53,8 +53,8 @@ mod tests {
     const DAY: u64 = 24 * 3600 * 1000;
 
     #[test]
-    fn an_empty_directory_never_becomes_what_is_there_and_few_files_do_after_a_week() {
-        let mut baseline = Known::default();
+    fn few_files_become_the_baseline_after_a_week_but_zero_never_does() {
+        let mut baseline = FileCountBaseline::default();
         assert!(!baseline.note(0, Some(4000)));
         for day in 1..40 {
             assert!(baseline.note(day * DAY, Some(0)), "day {day}");

@@ -2,7 +2,7 @@
 
 use crate::{
     duration,
-    error::{PolicyError, setting},
+    error::{PolicyError, invalid_setting},
 };
 use holdfast_core::{Name, SourceRef};
 use serde::{Deserialize, Serialize};
@@ -44,7 +44,7 @@ impl GroupDocument {
     pub fn check(&self) -> Result<(), PolicyError> {
         if !(1..=MEMBERS_MAX).contains(&self.members.len()) {
             let count = format!("{} sources", self.members.len());
-            return Err(setting(
+            return Err(invalid_setting(
                 "members",
                 &count,
                 "is out of range; list 1 to 32 sources",
@@ -52,7 +52,7 @@ impl GroupDocument {
         }
         let mut seen = BTreeSet::new();
         if let Some(twice) = self.members.iter().find(|member| !seen.insert(*member)) {
-            return Err(setting("members", &twice.to_string(), "is listed twice"));
+            return Err(invalid_setting("members", &twice.to_string(), "is listed twice"));
         }
         self.max_spread_ms().map(|_| ())
     }
@@ -68,7 +68,7 @@ impl GroupDocument {
         duration::millis(text)
             .filter(|millis| SPREAD_MS.contains(millis))
             .ok_or_else(|| {
-                setting(
+                invalid_setting(
                     "max_spread",
                     text,
                     "must be a duration between 1s and 7d, such as 30m",

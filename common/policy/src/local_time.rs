@@ -16,7 +16,7 @@ pub(crate) fn zoned(at: UnixMillis, zone: &TimeZone) -> Zoned {
 
 /// Returns the first instant at which the local time reaches or passes `time`. An event tied to a time of day therefore
 /// happens exactly once per day.
-pub(crate) fn first(time: DateTime, zone: &TimeZone) -> Option<UnixMillis> {
+pub(crate) fn first_instant(time: DateTime, zone: &TimeZone) -> Option<UnixMillis> {
     let found = zone.to_ambiguous_timestamp(time);
     let mut first = found.earlier().ok()?;
     if let AmbiguousOffset::Gap { .. } = found.offset() {

@@ -4,7 +4,7 @@
 use crate::{
     adaptive::Adaptive,
     duration,
-    error::{PolicyError, setting},
+    error::{PolicyError, invalid_setting},
     priority::Priority,
     retention::Rules,
     schedule::{Schedule, ScheduleError},
@@ -23,9 +23,9 @@ const SPREAD_MAX_MS: u64 = 24 * 3_600_000;
 /// Maximum count in one retention rule: a century of days.
 const COUNT_MAX: u32 = 36_500;
 /// Default of `keep.at_least`, the minimum number of complete snapshots to retain.
-const AT_LEAST: u32 = 3;
+const DEFAULT_AT_LEAST: u32 = 3;
 /// Default of `max_lag`, the time by which a site may lag behind.
-const MAX_LAG_MS: u64 = 24 * 3_600_000;
+const DEFAULT_MAX_LAG_MS: u64 = 24 * 3_600_000;
 
 /// The document's `kind` field.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -208,7 +208,7 @@ impl Policy {
     pub fn check(&self) -> Result<(), PolicyError> {
         self.timetable("UTC")?;
         if let (Some(first), Some(_)) = (&self.run_after, &self.schedule) {
-            return Err(setting(
+            return Err(invalid_setting(
                 "run_after",
                 &first.to_string(),
                 "cannot be combined with `schedule`; remove one of them",
@@ -234,7 +234,7 @@ impl Policy {
             ("spread", self.spread.clone()),
         ];
         match others.into_iter().find_map(|(name, text)| Some((name, text?))) {
-            Some((name, text)) if self.adaptive.is_some() => Err(setting(
+            Some((name, text)) if self.adaptive.is_some() => Err(invalid_setting(
                 name,
                 &text,
                 "cannot be combined with `adaptive`; remove one of them",
@@ -245,20 +245,20 @@ impl Policy {
 
     fn check_sites(&self) -> Result<(), PolicyError> {
         if self.after.is_empty() && !self.on_unavailable.is_wait() {
-            return Err(setting(
+            return Err(invalid_setting(
                 "on_unavailable",
                 "degrade",
                 "has no effect without `after`",
             ));
         }
         match &self.max_lag {
-            Some(text) if duration::millis(text).is_none() => Err(setting(
+            Some(text) if duration::millis(text).is_none() => Err(invalid_setting(
                 "max_lag",
                 text,
                 "is not a valid duration, such as 30m, 6h or 8d",
             )),
             Some(text) if self.all_sites().next().is_none() => {
-                Err(setting("max_lag", text, "has no effect without `sites`"))
+                Err(invalid_setting("max_lag", text, "has no effect without `sites`"))
             }
             _ => Ok(()),
         }
@@ -275,7 +275,7 @@ impl Policy {
         self.max_lag
             .as_deref()
             .and_then(duration::millis)
-            .unwrap_or(MAX_LAG_MS)
+            .unwrap_or(DEFAULT_MAX_LAG_MS)
     }
 
     /// Builds the backup timetable. `zone` is used if the policy sets no time zone.
@@ -293,7 +293,7 @@ impl Policy {
             Some(text) => duration::millis(text)
                 .filter(|spread| *spread <= SPREAD_MAX_MS)
                 .ok_or_else(|| {
-                    setting(
+                    invalid_setting(
                         "spread",
                         text,
                         "is not a valid duration of up to 24h, such as 30m or 2h",
@@ -301,13 +301,12 @@ impl Policy {
                 })?,
             None => 0,
         };
-        let window =
-            match &self.window {
-                Some(text) => Some(Window::parse(text).ok_or_else(|| {
-                    setting("window", text, "is not a valid time window, such as 22:00-06:00")
-                })?),
-                None => None,
-            };
+        let window = match &self.window {
+            Some(text) => Some(Window::parse(text).ok_or_else(|| {
+                invalid_setting("window", text, "is not a valid time window, such as 22:00-06:00")
+            })?),
+            None => None,
+        };
         let zone = TimeZone::get(zone).map_err(|_| ScheduleError::Zone(zone.to_owned()))?;
         Ok(Timetable {
             schedule,
@@ -338,7 +337,9 @@ impl Policy {
     /// Same as [`Self::check`].
     pub fn recovery(&self) -> Result<Option<Duration>, PolicyError> {
         let recovery = self.keep.as_ref().and_then(|keep| keep.recovery.as_deref());
-        let millis = recovery.map(|text| age("keep.recovery", text)).transpose()?;
+        let millis = recovery
+            .map(|text| parse_age("keep.recovery", text))
+            .transpose()?;
         Ok(millis.map(Duration::from_millis))
     }
 
@@ -349,7 +350,7 @@ impl Policy {
     pub fn rules(&self) -> Result<Option<Rules>, PolicyError> {
         let Some(keep) = &self.keep else { return Ok(None) };
         let within = match &keep.within {
-            Some(text) => age("keep.within", text)?,
+            Some(text) => parse_age("keep.within", text)?,
             None => 0,
         };
         let Keep {
@@ -364,7 +365,7 @@ impl Policy {
             manual: _,
             recovery: _,
         } = *keep;
-        let at_least = at_least.unwrap_or(AT_LEAST);
+        let at_least = at_least.unwrap_or(DEFAULT_AT_LEAST);
         for (name, count) in [
             ("keep.last", last),
             ("keep.hourly", hourly),
@@ -375,7 +376,7 @@ impl Policy {
             ("keep.at_least", at_least),
         ] {
             if count > COUNT_MAX {
-                return Err(setting(
+                return Err(invalid_setting(
                     name,
                     &count.to_string(),
                     "is more than 36500; omit `keep` to retain all snapshots",
@@ -393,7 +394,7 @@ impl Policy {
             at_least,
         };
         if rules.is_empty() {
-            return Err(setting(
+            return Err(invalid_setting(
                 "keep",
                 "",
                 "has no rule; add one such as `daily: 14`, or omit `keep` to retain all snapshots",
@@ -405,15 +406,15 @@ impl Policy {
 
 /// Parses a retention age into milliseconds. Units shorter than an hour are rejected, because `6m` means six months in
 /// other programs.
-fn age(name: &'static str, text: &str) -> Result<u64, PolicyError> {
+fn parse_age(name: &'static str, text: &str) -> Result<u64, PolicyError> {
     match duration::millis(text) {
         Some(millis) if duration::has_only_long_units(text) => Ok(millis),
-        Some(_) => Err(setting(
+        Some(_) => Err(invalid_setting(
             name,
             text,
             "is in minutes or seconds; use hours, days or weeks, such as 36h, 7d or 26w",
         )),
-        None => Err(setting(
+        None => Err(invalid_setting(
             name,
             text,
             "is not a valid duration, such as 36h, 7d or 26w",
@@ -426,7 +427,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_policy_comes_back_from_its_json_as_it_was() {
+    fn a_policy_round_trips_through_json() {
         let standard = Policy::standard(STANDARD.parse().unwrap());
         standard.check().unwrap();
         assert_eq!(Policy::from_json(&standard.to_json().unwrap()).unwrap(), standard);
@@ -437,7 +438,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_name_the_setting() {
+    fn errors_name_the_invalid_setting() {
         for (text, part) in [
             (r#"{"schedule":"0 25 * * *"}"#, "schedule:"),
             (r#"{"time_zone":"Berlin"}"#, "Europe/Berlin"),

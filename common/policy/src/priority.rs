@@ -87,7 +87,7 @@ mod tests {
     }
 
     #[test]
-    fn endless_urgent_work_leaves_each_priority_its_share() {
+    fn constant_urgent_load_leaves_each_priority_its_share() {
         let waiting = || [P0, P1, P2].into_iter().cycle().take(99).map(|job| (job, job));
         let mut running = vec![P0; 16];
         for round in 0..64 {

@@ -38,7 +38,7 @@ pub struct Rules {
 
 /// The properties of a snapshot that retention considers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Taken {
+pub struct RetentionCandidate {
     /// When its backup started. Unlike the end, this falls into the period that the schedule intended.
     pub at: UnixMillis,
     /// The same instant on a monotonic clock that changes of the date do not affect, if known.
@@ -113,7 +113,11 @@ impl Rules {
 /// Returns the reasons to retain each snapshot, in the order of `newest_first`. A snapshot without a reason may be
 /// deleted. Hours, days and longer periods are those of `zone`.
 #[must_use]
-pub fn plan(newest_first: &[Taken], rules: &Rules, zone: &TimeZone) -> Vec<Vec<Reason>> {
+pub fn retention_reasons(
+    newest_first: &[RetentionCandidate],
+    rules: &Rules,
+    zone: &TimeZone,
+) -> Vec<Vec<Reason>> {
     let mut reasons = vec![Vec::new(); newest_first.len()];
     if rules.is_empty() {
         reasons.fill(vec![Reason::NoRules]);
@@ -150,7 +154,7 @@ pub fn plan(newest_first: &[Taken], rules: &Rules, zone: &TimeZone) -> Vec<Vec<R
         (rules.monthly, Reason::Monthly),
         (rules.yearly, Reason::Yearly),
     ] {
-        for index in tier(newest_first, &times, count, reason) {
+        for index in retained_by_period_rule(newest_first, &times, count, reason) {
             reasons[index].push(reason);
         }
     }
@@ -173,7 +177,7 @@ pub fn plan(newest_first: &[Taken], rules: &Rules, zone: &TimeZone) -> Vec<Vec<R
 
 /// Returns how much older a snapshot is than the newest. The smaller of the wall-clock and monotonic differences is
 /// used, so a temporarily wrong clock cannot age a snapshot.
-fn age(newest: &Taken, snapshot: &Taken) -> u64 {
+fn age(newest: &RetentionCandidate, snapshot: &RetentionCandidate) -> u64 {
     // `None` if the snapshot has a later date, because the clock was ahead when it was taken.
     let by_date = newest.at.checked_sub(snapshot.at);
     let by_monotonic = newest.counted.zip(snapshot.counted);
@@ -183,7 +187,12 @@ fn age(newest: &Taken, snapshot: &Taken) -> u64 {
 
 /// Returns the indexes that a periodic rule retains: the last complete snapshot of each of `count` periods. For the
 /// newest periods, a partial or future-dated snapshot is also retained if it is the period's only candidate.
-fn tier(all: &[Taken], times: &[Zoned], count: u32, rule: Reason) -> Vec<usize> {
+fn retained_by_period_rule(
+    all: &[RetentionCandidate],
+    times: &[Zoned],
+    count: u32,
+    rule: Reason,
+) -> Vec<usize> {
     let mut retained = Vec::new();
     // The current week, month or year does not use up the count, because its last snapshot is not known until it ends.
     let counts_current_period = matches!(rule, Reason::Hourly | Reason::Daily);
@@ -201,7 +210,7 @@ fn tier(all: &[Taken], times: &[Zoned], count: u32, rule: Reason) -> Vec<usize> 
                     snapshot.at.saturating_add(age(&all[0], snapshot)),
                     time.time_zone(),
                 );
-                period(&now, rule) != period(time, rule)
+                period_key(&now, rule) != period_key(time, rule)
             };
             let uses_count = if rank == 0 {
                 counts_current_period
@@ -219,11 +228,11 @@ fn tier(all: &[Taken], times: &[Zoned], count: u32, rule: Reason) -> Vec<usize> 
 
 /// Returns the index of each period's last complete snapshot, or of its last snapshot if none is complete. The newest
 /// period comes first.
-fn last_of_periods(all: &[Taken], times: &[Zoned], rule: Reason) -> Vec<usize> {
+fn last_of_periods(all: &[RetentionCandidate], times: &[Zoned], rule: Reason) -> Vec<usize> {
     let mut last: Vec<usize> = Vec::new();
     let mut ranks = HashMap::new();
     for (index, time) in times.iter().enumerate() {
-        match ranks.entry(period(time, rule)) {
+        match ranks.entry(period_key(time, rule)) {
             Entry::Vacant(entry) => {
                 entry.insert(last.len());
                 last.push(index);
@@ -241,7 +250,7 @@ fn last_of_periods(all: &[Taken], times: &[Zoned], rule: Reason) -> Vec<usize> {
 
 /// Returns a key that identifies the period containing `time`. An hour that repeats after a clock change counts as two
 /// periods.
-fn period(time: &Zoned, rule: Reason) -> (i16, i16, i32) {
+fn period_key(time: &Zoned, rule: Reason) -> (i16, i16, i32) {
     match rule {
         Reason::Hourly => (
             time.year(),

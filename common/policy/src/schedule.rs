@@ -6,7 +6,7 @@
 
 use crate::{
     duration::millis,
-    local_time::{first, zoned},
+    local_time::{first_instant, zoned},
 };
 use croner::{
     Cron,
@@ -24,7 +24,7 @@ pub(crate) const EVERY_MAX_MS: u64 = 366 * 24 * 3_600_000;
 const MISSED_MAX: u32 = 100;
 
 /// The accepted cron shorthands.
-const NAMES: [&str; 6] = ["@hourly", "@daily", "@weekly", "@monthly", "@yearly", "@annually"];
+const SHORTHANDS: [&str; 6] = ["@hourly", "@daily", "@weekly", "@monthly", "@yearly", "@annually"];
 
 /// A parsed schedule.
 #[derive(Debug, Clone)]
@@ -95,12 +95,12 @@ impl Schedule {
             return Ok(Self(Timing::Every { step, from }));
         }
         let fields = text.split_whitespace().count();
-        if text.starts_with('@') && !NAMES.iter().any(|name| name.eq_ignore_ascii_case(text)) {
+        if text.starts_with('@') && !SHORTHANDS.iter().any(|name| name.eq_ignore_ascii_case(text)) {
             return Err(ScheduleError::Pattern {
                 text: text.to_owned(),
                 why: format!(
                     "use \"@every 6h\", five cron fields or one of {}",
-                    NAMES.join(", ")
+                    SHORTHANDS.join(", ")
                 ),
             });
         }
@@ -147,13 +147,15 @@ impl Schedule {
     #[must_use]
     pub fn next(&self, after: UnixMillis) -> Option<UnixMillis> {
         match &self.0 {
-            Timing::Cron(cron, zone) if cron.pattern.hours.from_wildcard => next_shown(cron, zone, after),
+            Timing::Cron(cron, zone) if cron.pattern.hours.from_wildcard => {
+                next_local_match(cron, zone, after)
+            }
             Timing::Cron(cron, zone) => {
                 let mut time = zoned(after, zone).datetime();
                 loop {
                     time = next_date(cron, time, false)?;
                     // Skip a time that has already passed, so that a repeated hour does not repeat its runs.
-                    if let Some(next) = first(time, zone).filter(|next| *next > after) {
+                    if let Some(next) = first_instant(time, zone).filter(|next| *next > after) {
                         return Some(next);
                     }
                 }
@@ -178,13 +180,13 @@ impl Schedule {
             missed += 1;
         }
         if missed == MISSED_MAX {
-            planned = self.last(planned, now);
+            planned = self.last_until(planned, now);
         }
         Some(Due { planned, missed })
     }
 
     /// Finds the last scheduled time up to `until` by binary search. `known` is a scheduled time at or before it.
-    fn last(&self, mut known: UnixMillis, mut until: UnixMillis) -> UnixMillis {
+    fn last_until(&self, mut known: UnixMillis, mut until: UnixMillis) -> UnixMillis {
         while until.saturating_sub(known) >= EVERY_MIN_MS {
             let middle = known.midpoint(until);
             match self.next(middle).filter(|next| *next <= until) {
@@ -197,7 +199,7 @@ impl Schedule {
 }
 
 /// Returns the first instant after `after` at which the local time matches the pattern, including in a repeated hour.
-fn next_shown(cron: &Cron, zone: &TimeZone, after: UnixMillis) -> Option<UnixMillis> {
+fn next_local_match(cron: &Cron, zone: &TimeZone, after: UnixMillis) -> Option<UnixMillis> {
     let mut from = zoned(after, zone).timestamp();
     let mut is_change = false;
     loop {

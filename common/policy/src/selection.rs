@@ -3,7 +3,7 @@
 //! `holdfastctl`, the console, recovery plans, drills, health and retention all call [`select`]. They differ only in the
 //! [`Rule`] that they pass, and in how they word the result.
 
-use crate::Known;
+use crate::FileCountBaseline;
 use holdfast_core::UnixMillis;
 
 /// Smaller sizes are not compared. An empty Redis server also has about this much configuration for each file.
@@ -264,7 +264,7 @@ pub fn select(newest_first: &[Candidate], rule: Rule) -> Selection {
 /// that lasts.
 #[must_use]
 pub fn shrunk(newest_first: &[Candidate], measure: Measure) -> Vec<bool> {
-    let (mut baseline, mut results) = (Known::default(), vec![false; newest_first.len()]);
+    let (mut baseline, mut results) = (FileCountBaseline::default(), vec![false; newest_first.len()]);
     for (candidate, has_shrunk) in newest_first.iter().zip(&mut results).rev() {
         let size = candidate.counts.and_then(|counts| measure.size(counts));
         if candidate.loss_accepted {

@@ -2,7 +2,7 @@
 
 use crate::{
     duration,
-    error::{PolicyError, setting},
+    error::{PolicyError, invalid_setting},
     window::Window,
 };
 use holdfast_core::{Name, Size, UnixMillis, parse_rate};
@@ -107,7 +107,7 @@ impl StoreDocument {
             ),
         ] {
             if let (Some(text), false) = (text, is_valid) {
-                return Err(setting(name, text, why));
+                return Err(invalid_setting(name, text, why));
             }
         }
         Ok(())
@@ -130,7 +130,7 @@ impl StoreDocument {
             Some(file) if file.starts_with('/') => return Ok(()),
             _ => "needs `credentials`: the absolute path of a file on the controller's host",
         };
-        Err(setting("location", &self.location, why))
+        Err(invalid_setting("location", &self.location, why))
     }
 
     /// Whether the location is a file system path.
@@ -169,7 +169,7 @@ impl StoreDocument {
     /// Maximum number of bytes to store.
     #[must_use]
     pub fn capacity(&self) -> Option<u64> {
-        bytes(self.capacity.as_deref()?)
+        parse_size(self.capacity.as_deref()?)
     }
 
     /// Maximum rate in bytes per second while the store catches up.
@@ -184,7 +184,7 @@ impl StoreDocument {
     #[must_use]
     pub fn is_open(&self, at: UnixMillis, zone: &str) -> bool {
         self.window()
-            .is_none_or(|window| window.opens(at, &TimeZone::get(zone).unwrap_or(TimeZone::UTC)) <= at)
+            .is_none_or(|window| window.next_open(at, &TimeZone::get(zone).unwrap_or(TimeZone::UTC)) <= at)
     }
 
     fn window(&self) -> Option<Window> {
@@ -192,7 +192,7 @@ impl StoreDocument {
     }
 }
 
-fn bytes(text: &str) -> Option<u64> {
+fn parse_size(text: &str) -> Option<u64> {
     text.parse().ok().map(|Size(bytes)| bytes)
 }
 
@@ -200,7 +200,7 @@ fn bytes(text: &str) -> Option<u64> {
 mod tests {
     use super::*;
 
-    fn with(key: &str, value: &str) -> StoreDocument {
+    fn document_with(key: &str, value: &str) -> StoreDocument {
         let mut json = serde_json::json!({"kind": "Store", "name": "a", "site": "b", "location": "/c"});
         json[key] = value.into();
         serde_json::from_value(json).unwrap()
@@ -215,14 +215,20 @@ mod tests {
             ("bandwidth", "20MiB/s", "0"),
             ("window", "22:00-06:00", "night"),
         ] {
-            with(key, good).check().unwrap();
-            assert!(with(key, bad).check().unwrap_err().to_string().starts_with(key));
+            document_with(key, good).check().unwrap();
+            assert!(
+                document_with(key, bad)
+                    .check()
+                    .unwrap_err()
+                    .to_string()
+                    .starts_with(key)
+            );
         }
     }
 
     #[test]
     fn a_window_follows_the_wall_clock() {
-        let (store, hour) = (with("window", "22:00-06:00"), 3_600_000);
+        let (store, hour) = (document_with("window", "22:00-06:00"), 3_600_000);
         assert!(store.is_open((240 + 21) * hour, "Europe/Berlin"));
         assert!(!store.is_open((240 + 21) * hour, "UTC"));
     }

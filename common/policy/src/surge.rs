@@ -4,17 +4,17 @@ use holdfast_core::UnixMillis;
 use serde::{Deserialize, Serialize};
 
 /// A surge has more than this many times the usual amount of new data.
-const FACTOR: u64 = 10;
+const SURGE_FACTOR: u64 = 10;
 /// Minimum number of runs before surges are detected.
 const RUNS_MIN: u32 = 5;
 /// Less new data than this is never a surge.
 const BYTES_MIN: u64 = 64 << 20;
 /// After this time, a surge is treated as intentional and is cleared.
-const MEANT_AFTER_MS: u64 = 7 * 24 * 3600 * 1000;
+const CLEAR_AFTER_MS: u64 = 7 * 24 * 3600 * 1000;
 
 /// Tracks how much new data a source's backups usually have.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Usual {
+pub struct ChangeBaseline {
     /// Moving average of the new bytes per run.
     pub bytes: u64,
     /// The number of runs that have been recorded.
@@ -23,15 +23,20 @@ pub struct Usual {
     pub surged_at: UnixMillis,
 }
 
-impl Usual {
+impl ChangeBaseline {
     /// Records a run that found `new` new bytes in a source of `total` bytes.
     pub fn note(&mut self, at: UnixMillis, new: u64, total: u64) {
-        let is_surge = new > self.bytes.max(BYTES_MIN / FACTOR).saturating_mul(FACTOR) && new > total / 3;
+        let is_surge = new
+            > self
+                .bytes
+                .max(BYTES_MIN / SURGE_FACTOR)
+                .saturating_mul(SURGE_FACTOR)
+            && new > total / 3;
         if self.runs >= RUNS_MIN && is_surge && self.surged_at == 0 {
             self.surged_at = at;
             return;
         }
-        if at.saturating_sub(self.surged_at) > MEANT_AFTER_MS {
+        if at.saturating_sub(self.surged_at) > CLEAR_AFTER_MS {
             self.surged_at = 0;
         }
         // Skip the first run, in which everything is new.
@@ -51,10 +56,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_changes_all_at_once_is_noticed_for_a_week() {
+    fn a_surge_is_reported_for_a_week() {
         const GIB: u64 = 1 << 30;
         const DAY: u64 = 24 * 3600 * 1000;
-        let mut baseline = Usual::default();
+        let mut baseline = ChangeBaseline::default();
         baseline.note(DAY, 100 * GIB, 100 * GIB);
         for day in 2..20 {
             baseline.note(day * DAY, GIB, 100 * GIB);

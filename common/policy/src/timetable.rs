@@ -98,7 +98,7 @@ impl Timetable {
         let due = schedule.due(shifted(progress.planned), shifted(now));
         let due = due.and_then(|due| {
             let planned = due.planned.saturating_add(offset);
-            Some(run(planned, self.begins(planned, now)?, due.missed))
+            Some(run(planned, self.start_time(planned, now)?, due.missed))
         });
         let next = due.or_else(|| {
             let planned = schedule.next(shifted(now))?.saturating_add(offset);
@@ -115,7 +115,7 @@ impl Timetable {
         let next = is_new.then(|| {
             Some(Run {
                 planned: ended,
-                begins: self.begins(ended, now)?,
+                begins: self.start_time(ended, now)?,
                 missed: 0,
                 is_retry: false,
             })
@@ -130,7 +130,7 @@ impl Timetable {
             failures => RETRY_PAUSES_MS.get(failures as usize - 1),
         };
         let retry = pause.and_then(|pause| {
-            let begins = self.begins(progress.failed_at.min(now).saturating_add(*pause), now)?;
+            let begins = self.start_time(progress.failed_at.min(now).saturating_add(*pause), now)?;
             Some(Run {
                 planned: progress.planned,
                 begins,
@@ -151,7 +151,7 @@ impl Timetable {
         let mut begins = Vec::new();
         let mut planned = after.planned;
         while begins.len() < count
-            && let Some(next) = self.planned(source, planned)
+            && let Some(next) = self.next_planned(source, planned)
         {
             let time = self.opens(next);
             // Runs that accumulate while the window is closed start only once.
@@ -166,14 +166,14 @@ impl Timetable {
     /// Returns the deadline for the next snapshot, given that the last one finished at `finished`.
     #[must_use]
     pub fn overdue_at(&self, source: &str, finished: UnixMillis) -> Option<UnixMillis> {
-        let next = self.planned(source, finished)?;
-        let after = self.planned(source, next).unwrap_or(next);
+        let next = self.next_planned(source, finished)?;
+        let after = self.next_planned(source, next).unwrap_or(next);
         let grace = ((after - next) / 4).clamp(GRACE_MS.0, GRACE_MS.1);
         Some(self.opens(next).saturating_add(grace))
     }
 
     /// Returns the source's first scheduled time after `after`, including its offset.
-    fn planned(&self, source: &str, after: UnixMillis) -> Option<UnixMillis> {
+    fn next_planned(&self, source: &str, after: UnixMillis) -> Option<UnixMillis> {
         let offset = self.offset(source);
         let next = self.schedule.as_ref()?.next(after.saturating_sub(offset))?;
         Some(next.saturating_add(offset))
@@ -181,7 +181,7 @@ impl Timetable {
 
     /// Returns the start time of a run that was due at `at`, or `None` if it was missed and the policy skips missed
     /// runs.
-    fn begins(&self, at: UnixMillis, now: UnixMillis) -> Option<UnixMillis> {
+    fn start_time(&self, at: UnixMillis, now: UnixMillis) -> Option<UnixMillis> {
         let wanted = self.opens(at);
         // The window may have closed in the meantime.
         let open = self.opens(now.max(wanted));
@@ -198,7 +198,7 @@ impl Timetable {
     pub fn opens(&self, at: UnixMillis) -> UnixMillis {
         self.window
             .as_ref()
-            .map_or(at, |window| window.opens(at, &self.zone))
+            .map_or(at, |window| window.next_open(at, &self.zone))
     }
 
     /// Returns the source's delay within the spread. It is constant, so that the source's runs stay evenly spaced.

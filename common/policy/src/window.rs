@@ -1,12 +1,12 @@
 //! Daily time windows during which runs may start.
 
-use crate::local_time::{first, zoned};
+use crate::local_time::{first_instant, zoned};
 use holdfast_core::UnixMillis;
 use jiff::{ToSpan as _, civil, tz::TimeZone};
 
 /// Number of days to search from today, in addition to yesterday, whose window may still be open. The margin allows for
 /// a clock change that skips a day.
-const DAYS: i64 = 4;
+const SEARCH_DAYS: i64 = 4;
 
 /// A daily range of local time. It spans midnight if `to` is earlier than `from`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -33,24 +33,24 @@ impl Window {
     }
 
     /// Returns the earliest time at or after `at` at which the window is open.
-    pub(crate) fn opens(&self, at: UnixMillis, zone: &TimeZone) -> UnixMillis {
+    pub(crate) fn next_open(&self, at: UnixMillis, zone: &TimeZone) -> UnixMillis {
         let today = zoned(at, zone).date();
-        let days = (-1..DAYS).filter_map(|days| today.checked_add(days.days()).ok());
-        let mut windows = days.filter_map(|day| self.on(day, zone));
+        let days = (-1..SEARCH_DAYS).filter_map(|days| today.checked_add(days.days()).ok());
+        let mut windows = days.filter_map(|day| self.bounds_on(day, zone));
         let next = windows.find(|(_, closes)| at < *closes);
         next.map_or(at, |(opens, _)| at.max(opens))
     }
 
     /// Returns the opening and closing times of the window that opens on `day`. If a clock change skips the whole
     /// window, it opens after the change for its usual length, so that every day has one.
-    fn on(&self, day: civil::Date, zone: &TimeZone) -> Option<(UnixMillis, UnixMillis)> {
+    fn bounds_on(&self, day: civil::Date, zone: &TimeZone) -> Option<(UnixMillis, UnixMillis)> {
         let end = if self.from < self.to {
             day
         } else {
             day.tomorrow().ok()?
         };
         let (from, to) = (day.to_datetime(self.from), end.to_datetime(self.to));
-        let (opens, closes) = (first(from, zone)?, first(to, zone)?);
+        let (opens, closes) = (first_instant(from, zone)?, first_instant(to, zone)?);
         let length = u64::try_from(from.duration_until(to).as_millis()).ok()?;
         Some((opens, if closes > opens { closes } else { opens + length }))
     }
@@ -66,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn a_window_may_go_over_midnight_and_over_a_change_of_the_clocks() {
+    fn a_window_may_span_midnight_and_clock_changes() {
         let zone = TimeZone::get("Europe/Berlin").unwrap();
         let night = Window::parse("22:00-06:00").unwrap();
         for (now, opens) in [
@@ -83,7 +83,7 @@ mod tests {
                 "2026-12-23T22:00[Europe/Berlin]",
             ),
         ] {
-            assert_eq!(night.opens(at(now), &zone), at(opens), "{now}");
+            assert_eq!(night.next_open(at(now), &zone), at(opens), "{now}");
         }
         // On 29 March the clocks go from 02:00 to 03:00, and on 25 October from 03:00 to 02:00.
         for (window, now, opens) in [
@@ -97,7 +97,7 @@ mod tests {
         ] {
             let at = |text: &str| at(&format!("{text}[Europe/Berlin]"));
             let window = Window::parse(window).unwrap();
-            assert_eq!(window.opens(at(now), &zone), at(opens), "{window:?} at {now}");
+            assert_eq!(window.next_open(at(now), &zone), at(opens), "{window:?} at {now}");
         }
         for bad in [
             "",

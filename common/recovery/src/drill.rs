@@ -114,7 +114,11 @@ impl Replacement {
         match (&self.command, &self.check, &self.restore) {
             (Some(command), None, None) => Ok(Operation::Command(command.clone())),
             (None, Some(check), None) => Ok(Operation::Check(check.clone())),
-            (None, None, Some(restore)) => Ok(restore_of(&restore.source, &restore.agent, restore.timeline)),
+            (None, None, Some(restore)) => Ok(restore_operation(
+                &restore.source,
+                &restore.agent,
+                restore.timeline,
+            )),
             _ => Err("`drill` requires exactly one of `command`, `check` and `restore`".into()),
         }
     }
@@ -139,7 +143,9 @@ pub(crate) fn rewrite(
     let mut operation = match (replacement, &task.operation) {
         (Some(replacement), _) => replacement.operation().ok()?,
         (None, Operation::Restore(_)) => task.operation.clone(),
-        (None, Operation::Standby(standby)) => restore_of(&standby.source, &standby.agent, standby.timeline),
+        (None, Operation::Standby(standby)) => {
+            restore_operation(&standby.source, &standby.agent, standby.timeline)
+        }
         (None, _) => return None,
     };
     if let Operation::Restore(step) = &mut operation {
@@ -171,7 +177,7 @@ pub(crate) fn rewrite(
     Some(rewritten)
 }
 
-fn restore_of(source: &SourceRef, agent: &Name, timeline: Option<NonZeroU32>) -> Operation {
+fn restore_operation(source: &SourceRef, agent: &Name, timeline: Option<NonZeroU32>) -> Operation {
     Operation::Restore(Box::new(RestoreStep {
         source: Some(source.clone()),
         agent: Some(agent.clone()),

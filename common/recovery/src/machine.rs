@@ -34,9 +34,13 @@ impl Run {
                 StepState::Pending | StepState::Running | StepState::Waiting
             )
         };
-        let stage = self.current().filter(is_open).map(|step| step.task.stage).min();
-        let is_busy = self.current().any(|step| step.state == StepState::Running);
-        let blocker = self.current().find(|step| step.is_blocking());
+        let stage = self
+            .current_steps()
+            .filter(is_open)
+            .map(|step| step.task.stage)
+            .min();
+        let is_busy = self.current_steps().any(|step| step.state == StepState::Running);
+        let blocker = self.current_steps().find(|step| step.is_blocking());
         let failure = blocker.map(|step| {
             let verb = if step.state == StepState::Failed {
                 "failed"
@@ -144,7 +148,7 @@ impl Run {
     }
 
     /// Returns the steps of the current phase.
-    pub(crate) fn current(&self) -> impl Iterator<Item = &StepRun> {
+    pub(crate) fn current_steps(&self) -> impl Iterator<Item = &StepRun> {
         self.steps.iter().filter(|step| step.phase == self.phase)
     }
 
@@ -174,7 +178,7 @@ impl Run {
             step.state = StepState::Pending;
         }
         let has_failed = self
-            .current()
+            .current_steps()
             .any(|step| step.state == StepState::Failed || step.timed_out);
         self.state = match (self.kind, self.stop.take()) {
             // Steps interrupted by a stop are no evidence against the backups, but an earlier failure is.
@@ -182,7 +186,7 @@ impl Run {
             (RunKind::Drill, Some(_)) => RunState::Abandoned,
             (_, Some(stop)) if stop.abandon => RunState::Abandoned,
             (RunKind::Real, _) => RunState::Stopped,
-            _ if self.current().any(StepRun::is_blocking) => RunState::Failed,
+            _ if self.current_steps().any(StepRun::is_blocking) => RunState::Failed,
             _ => RunState::Abandoned,
         };
         (self.reason, self.finished_at) = (reason, now);

@@ -131,8 +131,8 @@ impl RecoveryPlan {
     /// # Errors
     /// A description of the first mistake.
     pub fn check(&self) -> Result<(), String> {
-        duration("rpo", self.rpo.as_deref())?;
-        duration("rto", self.rto.as_deref())?;
+        parse_duration("rpo", self.rpo.as_deref())?;
+        parse_duration("rto", self.rto.as_deref())?;
         check_text("description", &self.description)?;
         check_list("contacts", self.contacts.len())?;
         for contact in &self.contacts {
@@ -255,7 +255,7 @@ impl Step {
 
     fn task(&self, name: String, stage: usize) -> Result<Task, String> {
         let mut task = Task::new(name, stage, self.operation()?);
-        task.timeout_ms = duration("timeout", self.timeout.as_deref())?.unwrap_or(task.timeout_ms);
+        task.timeout_ms = parse_duration("timeout", self.timeout.as_deref())?.unwrap_or(task.timeout_ms);
         if self.optional && self.approval.is_some() {
             return Err("an approval cannot be optional".into());
         }
@@ -310,7 +310,7 @@ impl Step {
     }
 }
 
-fn duration(key: &str, text: Option<&str>) -> Result<Option<u64>, String> {
+fn parse_duration(key: &str, text: Option<&str>) -> Result<Option<u64>, String> {
     let parse = |text| {
         let valid = millis(text).filter(|ms| DURATION_MS.contains(ms));
         valid.ok_or_else(|| format!("`{key}` must be a duration from 1s to 30d, such as 90s, 15m or 4h"))

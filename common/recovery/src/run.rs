@@ -134,9 +134,9 @@ impl Finding {
     #[must_use]
     pub fn new(subject: &str, problem: &str, remedy: &str, is_blocking: bool) -> Self {
         Self {
-            subject: bounded(subject),
-            problem: bounded(problem),
-            remedy: bounded(remedy),
+            subject: truncate_message(subject),
+            problem: truncate_message(problem),
+            remedy: truncate_message(remedy),
             is_blocking,
             reported_by: None,
         }
@@ -224,7 +224,7 @@ impl StepRun {
 
     /// Replaces the message, truncating it if necessary.
     pub fn set_message(&mut self, message: &str) {
-        self.message = bounded(message);
+        self.message = truncate_message(message);
     }
 
     /// Whether it failed or was interrupted.
@@ -389,6 +389,6 @@ impl Run {
     }
 }
 
-fn bounded(text: &str) -> String {
+fn truncate_message(text: &str) -> String {
     text.chars().take(MESSAGE_MAX).collect()
 }

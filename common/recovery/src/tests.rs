@@ -61,7 +61,7 @@ fn no_command_starts_without_a_decision_after_a_forced_failover() {
 }
 
 #[test]
-fn mistakes_are_explained() {
+fn invalid_plans_are_rejected_with_a_reason() {
     let many: Vec<Value> = (0..101).map(|number| command(&format!("s{number}"))).collect();
     for (steps, expected) in [
         (json!([]), "1 to 100 steps"),

@@ -13,7 +13,7 @@ pub const PREFIX: &[u8] = b"system.posix_acl_";
 
 /// A user or group that an ACL entry names.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Named {
+pub enum AclPrincipal {
     /// A user, by UID.
     User(u32),
     /// A group, by GID.
@@ -25,26 +25,26 @@ fn entries(list: &[u8]) -> &[[u8; ENTRY_LEN]] {
         .map_or(&[][..], |entries| entries.as_chunks().0)
 }
 
-fn named(entry: &[u8; ENTRY_LEN]) -> Option<Named> {
+fn principal(entry: &[u8; ENTRY_LEN]) -> Option<AclPrincipal> {
     let [tag_low, tag_high, _, _, id @ ..] = *entry;
     match u16::from_le_bytes([tag_low, tag_high]) {
-        TAG_USER => Some(Named::User(u32::from_le_bytes(id))),
-        TAG_GROUP => Some(Named::Group(u32::from_le_bytes(id))),
+        TAG_USER => Some(AclPrincipal::User(u32::from_le_bytes(id))),
+        TAG_GROUP => Some(AclPrincipal::Group(u32::from_le_bytes(id))),
         _ => None,
     }
 }
 
 /// Returns the users and groups that an ACL names.
-pub fn names(list: &[u8]) -> impl Iterator<Item = Named> {
-    entries(list).iter().filter_map(named)
+pub fn names(list: &[u8]) -> impl Iterator<Item = AclPrincipal> {
+    entries(list).iter().filter_map(principal)
 }
 
 /// Returns a copy of the ACL with each named user and group mapped to its ID on another host.
 #[must_use]
-pub fn renumbered(list: &[u8], map_id: impl Fn(Named) -> u32) -> Vec<u8> {
+pub fn renumbered(list: &[u8], map_id: impl Fn(AclPrincipal) -> u32) -> Vec<u8> {
     let mut out = list.to_vec();
     for (index, entry) in entries(list).iter().enumerate() {
-        if let Some(subject) = named(entry) {
+        if let Some(subject) = principal(entry) {
             let id_offset = VERSION.len() + index * ENTRY_LEN + 4;
             out[id_offset..id_offset + 4].copy_from_slice(&map_id(subject).to_le_bytes());
         }
@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_those_whom_a_list_names_get_other_numbers() {
+    fn only_named_users_and_groups_are_renumbered() {
         // user::rw-, user:7:rw-, group::r--, group:7:r--, mask::rw-, other::---
         let list = |user: u8, group: u8| {
             let mut list = VERSION.to_vec();
@@ -85,11 +85,11 @@ mod tests {
             }
             list
         };
-        let found: Vec<Named> = names(&list(7, 7)).collect();
-        assert_eq!(found, [Named::User(7), Named::Group(7)]);
+        let found: Vec<AclPrincipal> = names(&list(7, 7)).collect();
+        assert_eq!(found, [AclPrincipal::User(7), AclPrincipal::Group(7)]);
         let map_id = |named| match named {
-            Named::User(id) => id + 1,
-            Named::Group(id) => id + 2,
+            AclPrincipal::User(id) => id + 1,
+            AclPrincipal::Group(id) => id + 2,
         };
         assert_eq!(renumbered(&list(7, 7), map_id), list(8, 9));
         assert_eq!(group_bits(&list(7, 7)), Some(4));

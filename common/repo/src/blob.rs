@@ -227,7 +227,7 @@ impl BlobHeader {
         let section = reader.take(Links::section_len(count))?;
         let covered = FIXED_LEN + section.len();
         if crc32c::crc32c(&bytes[..covered]) != reader.u32()? {
-            return Err(reader.bad("its header's checksum is wrong"));
+            return Err(reader.malformed_error("its header's checksum is wrong"));
         }
         header.links = Links::decode(count, section)?;
         Ok(header)
@@ -237,7 +237,7 @@ impl BlobHeader {
 /// Decodes the fixed part of the header, and returns it with the number of links.
 fn decode_fixed(reader: &mut Reader<'_>) -> Result<(BlobHeader, usize), RepoError> {
     if reader.array()? != MAGIC {
-        return Err(reader.bad("its magic number is invalid"));
+        return Err(reader.malformed_error("its magic number is invalid"));
     }
     let [version, suite, codec, kind] = reader.array()?;
     let flags = reader.u16()?;
@@ -271,7 +271,7 @@ fn decode_fixed(reader: &mut Reader<'_>) -> Result<(BlobHeader, usize), RepoErro
         || !(sealed_min..=sealed_max).contains(&(header.sealed_len as usize))
         || usize::from(size_class) > BlobHeader::size_class_of(header.kind.raw_max()).into()
     {
-        return Err(reader.bad("a field is out of range"));
+        return Err(reader.malformed_error("a field is out of range"));
     }
     Ok((header, links))
 }

@@ -102,7 +102,7 @@ mod tests {
         out
     }
 
-    fn chunks(chunker: &Chunker, mut data: &[u8]) -> Vec<usize> {
+    fn chunk_lengths(chunker: &Chunker, mut data: &[u8]) -> Vec<usize> {
         let mut lens = Vec::new();
         while !data.is_empty() {
             let len = chunker.cut(data);
@@ -141,7 +141,7 @@ mod tests {
     #[test]
     fn boundaries_are_part_of_the_format() {
         // If these boundaries change, every host stores its files again.
-        let lens = chunks(&Chunker::new(&[9; 32]), &noise(1, 12 << 20));
+        let lens = chunk_lengths(&Chunker::new(&[9; 32]), &noise(1, 12 << 20));
         assert_eq!(lens, GOLDEN);
     }
     const GOLDEN: &[usize] = &[
@@ -149,8 +149,8 @@ mod tests {
     ];
 
     #[test]
-    fn sizes_gather_around_the_average() {
-        let lens = chunks(&Chunker::new(&[9; 32]), &noise(2, 128 << 20));
+    fn sizes_cluster_around_the_average() {
+        let lens = chunk_lengths(&Chunker::new(&[9; 32]), &noise(2, 128 << 20));
         let average = (128 << 20) / lens.len();
         assert!((CHUNK_AVG / 2..CHUNK_AVG * 2).contains(&average), "{average}");
         assert!(
@@ -166,7 +166,7 @@ mod tests {
         let data = noise(3, 32 << 20);
         let mut edited = data.clone();
         edited.splice(10_000_000..10_000_000, *b"inserted");
-        let (before, after) = (chunks(&chunker, &data), chunks(&chunker, &edited));
+        let (before, after) = (chunk_lengths(&chunker, &data), chunk_lengths(&chunker, &edited));
         let common = before
             .iter()
             .rev()
@@ -181,7 +181,7 @@ mod tests {
         #[test]
         fn cuts_cover_everything(seed: u8, len in 0_usize..9_000_000) {
             let data = noise(seed, len);
-            prop_assert_eq!(chunks(&Chunker::new(&[seed; 32]), &data).iter().sum::<usize>(), len);
+            prop_assert_eq!(chunk_lengths(&Chunker::new(&[seed; 32]), &data).iter().sum::<usize>(), len);
         }
     }
 }

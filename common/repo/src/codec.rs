@@ -33,19 +33,16 @@ pub(crate) fn put_range(out: &mut Vec<u8>, range: &StreamRange) {
 /// A bounds-checked reader over a byte slice. Its errors name the object being decoded.
 pub(crate) struct Reader<'a> {
     rest: &'a [u8],
-    what: &'static str,
+    subject: &'static str,
 }
 
 impl<'a> Reader<'a> {
     pub(crate) fn new(subject: &'static str, bytes: &'a [u8]) -> Self {
-        Self {
-            rest: bytes,
-            what: subject,
-        }
+        Self { rest: bytes, subject }
     }
 
-    pub(crate) fn bad(&self, reason: &'static str) -> RepoError {
-        malformed(self.what, reason)
+    pub(crate) fn malformed_error(&self, reason: &'static str) -> RepoError {
+        malformed(self.subject, reason)
     }
 
     pub(crate) fn remaining(&self) -> usize {
@@ -56,7 +53,7 @@ impl<'a> Reader<'a> {
         let (head, tail) = self
             .rest
             .split_at_checked(len)
-            .ok_or_else(|| self.bad("it is truncated"))?;
+            .ok_or_else(|| self.malformed_error("it is truncated"))?;
         self.rest = tail;
         Ok(head)
     }
@@ -65,7 +62,7 @@ impl<'a> Reader<'a> {
         let (head, tail) = self
             .rest
             .split_first_chunk::<N>()
-            .ok_or_else(|| self.bad("it is truncated"))?;
+            .ok_or_else(|| self.malformed_error("it is truncated"))?;
         self.rest = tail;
         Ok(*head)
     }
@@ -103,21 +100,21 @@ impl<'a> Reader<'a> {
             let byte = self.u8()?;
             let bits = u64::from(byte & 0x7f);
             if shift == 63 && bits > 1 {
-                return Err(self.bad("a number exceeds 64 bits"));
+                return Err(self.malformed_error("a number exceeds 64 bits"));
             }
             value |= bits << shift;
             if byte & 0x80 == 0 {
                 if byte == 0 && shift > 0 {
-                    return Err(self.bad("a number is not in its shortest form"));
+                    return Err(self.malformed_error("a number is not in its shortest form"));
                 }
                 return Ok(value);
             }
         }
-        Err(self.bad("a number exceeds 64 bits"))
+        Err(self.malformed_error("a number exceeds 64 bits"))
     }
 
     pub(crate) fn varint_u32(&mut self) -> Result<u32, RepoError> {
-        u32::try_from(self.varint()?).map_err(|_| self.bad("a number exceeds 32 bits"))
+        u32::try_from(self.varint()?).map_err(|_| self.malformed_error("a number exceeds 32 bits"))
     }
 
     pub(crate) fn signed(&mut self) -> Result<i64, RepoError> {
@@ -128,26 +125,28 @@ impl<'a> Reader<'a> {
     /// Reads a count of at most `max` items of at least `min_len` bytes each. Fails if the remaining input cannot hold
     /// them.
     pub(crate) fn count(&mut self, min_len: usize, max: usize) -> Result<usize, RepoError> {
-        let count = usize::try_from(self.varint()?).map_err(|_| self.bad("a count is too large"))?;
+        let count =
+            usize::try_from(self.varint()?).map_err(|_| self.malformed_error("a count is too large"))?;
         if count > max || count.saturating_mul(min_len) > self.rest.len() {
-            return Err(self.bad("a count exceeds the remaining data"));
+            return Err(self.malformed_error("a count exceeds the remaining data"));
         }
         Ok(count)
     }
 
     pub(crate) fn bytes(&mut self, max: usize) -> Result<&'a [u8], RepoError> {
-        let len = usize::try_from(self.varint()?).map_err(|_| self.bad("a length is too large"))?;
+        let len =
+            usize::try_from(self.varint()?).map_err(|_| self.malformed_error("a length is too large"))?;
         if len > max {
-            return Err(self.bad("a length is out of range"));
+            return Err(self.malformed_error("a length is out of range"));
         }
         self.take(len)
     }
 
-    pub(crate) fn end(&self) -> Result<(), RepoError> {
+    pub(crate) fn expect_end(&self) -> Result<(), RepoError> {
         if self.rest.is_empty() {
             Ok(())
         } else {
-            Err(self.bad("it has trailing data"))
+            Err(self.malformed_error("it has trailing data"))
         }
     }
 }
@@ -166,7 +165,7 @@ mod tests {
             let mut reader = Reader::new("test", &out);
             prop_assert_eq!(reader.varint().unwrap(), value);
             prop_assert_eq!(reader.signed().unwrap(), signed);
-            prop_assert!(reader.end().is_ok());
+            prop_assert!(reader.expect_end().is_ok());
         }
 
         #[test]
@@ -181,7 +180,7 @@ mod tests {
     }
 
     #[test]
-    fn long_forms_are_refused() {
+    fn overlong_varints_are_rejected() {
         assert!(Reader::new("test", &[0x80, 0x00]).varint().is_err());
         assert!(Reader::new("test", &[0xff; 10]).varint().is_err());
     }

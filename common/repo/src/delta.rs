@@ -61,8 +61,8 @@ pub enum Part {
     },
 }
 
-const ALIGNED: u8 = 0;
-const SHIFTED: u8 = 1;
+const TAG_ALIGNED: u8 = 0;
+const TAG_SHIFTED: u8 = 1;
 
 impl Signature {
     /// Computes a segment's ID, and its signature for comparison at equal offsets.
@@ -77,7 +77,7 @@ impl Signature {
                 hasher.finalize_non_root()
             })
             .collect();
-        let id = merged(keys, &values).unwrap_or_else(|| keys.data_id(segment));
+        let id = merge_chaining_values(keys, &values).unwrap_or_else(|| keys.data_id(segment));
         (id, Self::Aligned(values))
     }
 
@@ -107,11 +107,11 @@ impl Signature {
         let mut out = Vec::new();
         match self {
             Self::Aligned(values) => {
-                out.push(ALIGNED);
+                out.push(TAG_ALIGNED);
                 values.iter().for_each(|value| out.extend_from_slice(value));
             }
             Self::Shifted { rsync, strong } => {
-                out.push(SHIFTED);
+                out.push(TAG_SHIFTED);
                 out.extend_from_slice(rsync);
                 strong.iter().for_each(|hash| out.extend_from_slice(hash));
             }
@@ -130,11 +130,11 @@ impl Signature {
         }
         let (kind, rest) = body.split_first()?;
         match *kind {
-            ALIGNED => {
+            TAG_ALIGNED => {
                 let (values, rest) = rest.as_chunks::<HASH_LEN>();
                 rest.is_empty().then(|| Self::Aligned(values.to_vec()))
             }
-            SHIFTED => {
+            TAG_SHIFTED => {
                 let blocks = rest.len() / (RSYNC_LEN + HASH_LEN);
                 let (rsync, strong) = rest.split_at_checked(blocks * RSYNC_LEN)?;
                 let (strong, rest) = strong.as_chunks::<HASH_LEN>();
@@ -150,7 +150,7 @@ impl Signature {
 
 /// Merges the chaining values of a segment's blocks into its keyed hash. Returns `None` for a single block, whose value
 /// is not an inner node.
-fn merged(keys: &VaultKeys, values: &[[u8; HASH_LEN]]) -> Option<ChunkId> {
+fn merge_chaining_values(keys: &VaultKeys, values: &[[u8; HASH_LEN]]) -> Option<ChunkId> {
     let mode = Mode::KeyedHash(keys.data_key());
     let mut level = values.to_vec();
     // In BLAKE3, each left subtree is the largest possible power of two. Pairing neighbours and promoting an odd last
@@ -173,7 +173,7 @@ fn merged(keys: &VaultKeys, values: &[[u8; HASH_LEN]]) -> Option<ChunkId> {
 /// Compares two versions of one segment of the same length, block by block.
 #[must_use]
 pub fn compare_aligned(old: &[[u8; HASH_LEN]], new: &[[u8; HASH_LEN]], len: usize) -> Vec<Part> {
-    let mut parts = Parts::default();
+    let mut parts = PartList::default();
     for (index, value) in new.iter().enumerate() {
         let (start, end) = (index * BLOCK_LEN, len.min((index + 1) * BLOCK_LEN));
         let is_old = old.len() == new.len() && old.get(index) == Some(value);
@@ -207,7 +207,7 @@ pub fn compare_shifted(keys: &VaultKeys, old: &[&Signature], new: &[u8]) -> Resu
     let index: IndexedSignature<'_> = signature.index();
     let mut delta = Vec::new();
     fast_rsync::diff(&index, new, &mut delta).map_err(|_| FAILED)?;
-    let mut parts = Parts::default();
+    let mut parts = PartList::default();
     let mut at = 0;
     for command in Commands::new(&delta).ok_or(FAILED)? {
         match command.ok_or(FAILED)? {
@@ -232,9 +232,9 @@ pub fn compare_shifted(keys: &VaultKeys, old: &[&Signature], new: &[u8]) -> Resu
 
 /// Collects parts, merging contiguous neighbours.
 #[derive(Default)]
-struct Parts(Vec<Part>);
+struct PartList(Vec<Part>);
 
-impl Parts {
+impl PartList {
     fn add(&mut self, old: Option<(usize, usize)>, range: Range<usize>) {
         let added_len = range.len() as u32;
         if added_len == 0 {

@@ -201,7 +201,7 @@ impl Entry {
             } => {
                 if chunks.len() > INLINE_CHUNKS_MAX {
                     bad("it has too many inline chunks")
-                } else if chunks.iter().any(|chunk| !is_chunk_len(chunk.len)) {
+                } else if chunks.iter().any(|chunk| !is_valid_chunk_len(chunk.len)) {
                     bad("a chunk length is out of range")
                 } else if !sums_to(chunks, *size) {
                     bad("the file's chunks do not add up to its length")
@@ -290,7 +290,7 @@ impl Entry {
         let is_tree = name_max == 0;
         let name = reader.bytes(name_max)?.to_vec();
         if !is_tree && !Self::is_safe_name(&name) {
-            return Err(reader.bad("a file name is invalid"));
+            return Err(reader.malformed_error("a file name is invalid"));
         }
         let kind = reader.u8()?;
         let flags = reader.varint()?;
@@ -310,14 +310,14 @@ impl Entry {
                 nanos: reader.varint_u32()?,
             };
             if time.nanos > NANOS_MAX {
-                return Err(reader.bad("a timestamp has too many nanoseconds"));
+                return Err(reader.malformed_error("a timestamp has too many nanoseconds"));
             }
         }
         let inode = reader.varint()?;
         let kind = decode_kind(kind, reader, links)?;
         let attributes = Attributes::decode(reader, matches!(kind, EntryKind::Dir { .. }), is_tree)?;
         if mode > MODE_MAX {
-            return Err(reader.bad("a mode has non-permission bits"));
+            return Err(reader.malformed_error("a mode has non-permission bits"));
         }
         let [mtime, ctime] = times;
         let changed_while_read = flags & FLAG_CHANGED != 0;
@@ -356,7 +356,7 @@ fn decode_kind(
         TYPE_SYMLINK => {
             let target = reader.bytes(SYMLINK_MAX)?.to_vec();
             if target.contains(&0) {
-                return Err(reader.bad("a link target contains a NUL byte"));
+                return Err(reader.malformed_error("a link target contains a NUL byte"));
             }
             Ok(EntryKind::Symlink { target })
         }
@@ -383,7 +383,7 @@ fn decode_file(
     let strategy = match reader.u8()? {
         0 => Strategy::ContentDefined,
         1 => Strategy::Fixed,
-        _ => return Err(reader.bad("a chunking strategy is unknown")),
+        _ => return Err(reader.malformed_error("a chunking strategy is unknown")),
     };
     let count = usize::try_from(reader.varint()?).unwrap_or(usize::MAX);
     let content = if count == INLINE_CHUNKS_MAX + 1 {
@@ -392,8 +392,8 @@ fn decode_file(
         let mut chunks = Vec::with_capacity(count);
         for _ in 0..count {
             let len = reader.varint_u32()?;
-            if !is_chunk_len(len) {
-                return Err(reader.bad("a chunk length is out of range"));
+            if !is_valid_chunk_len(len) {
+                return Err(reader.malformed_error("a chunk length is out of range"));
             }
             chunks.push(ChunkRef {
                 id: next_link(reader, links, false)?,
@@ -401,11 +401,11 @@ fn decode_file(
             });
         }
         if !sums_to(&chunks, size) {
-            return Err(reader.bad("a file's chunks do not add up to its length"));
+            return Err(reader.malformed_error("a file's chunks do not add up to its length"));
         }
         Content::Inline(chunks)
     } else {
-        return Err(reader.bad("a file has too many inline chunks"));
+        return Err(reader.malformed_error("a file has too many inline chunks"));
     };
     Ok(EntryKind::File {
         size,
@@ -415,7 +415,7 @@ fn decode_file(
 }
 
 /// Whether `len` is a valid chunk length.
-pub(crate) fn is_chunk_len(len: u32) -> bool {
+pub(crate) fn is_valid_chunk_len(len: u32) -> bool {
     (1..=CHUNK_MAX as u64).contains(&u64::from(len))
 }
 
@@ -431,10 +431,10 @@ pub(crate) fn next_link(
 ) -> Result<ChunkId, RepoError> {
     let link = links
         .next()
-        .ok_or_else(|| reader.bad("it uses more links than it has"))?;
+        .ok_or_else(|| reader.malformed_error("it uses more links than it has"))?;
     if link.is_node == is_node {
         Ok(link.id)
     } else {
-        Err(reader.bad("a link has the wrong kind"))
+        Err(reader.malformed_error("a link has the wrong kind"))
     }
 }

@@ -31,7 +31,7 @@ pub struct VaultKeys {
     // Each key zeroizes itself.
     #[zeroize(skip)]
     epochs: Epochs,
-    derived: Derived,
+    derived: DerivedKeys,
 }
 
 /// The epoch keys. They can grow while shared, so that long-running writers switch to a new epoch with their next blob.
@@ -69,7 +69,7 @@ struct Key {
 
 /// Keys that are derived once from the ID key, because they are used for every chunk.
 #[derive(Clone, PartialEq, Eq, Zeroize, ZeroizeOnDrop, Default)]
-struct Derived {
+struct DerivedKeys {
     data: [u8; 32],
     file: [u8; 32],
     dir: [u8; 32],
@@ -78,8 +78,8 @@ struct Derived {
     endorse: [u8; 32],
 }
 
-impl Derived {
-    fn of(id_key: &[u8; 32]) -> Self {
+impl DerivedKeys {
+    fn from_id_key(id_key: &[u8; 32]) -> Self {
         Self {
             data: blake3::derive_key("holdfast v1 chunk id data", id_key),
             file: blake3::derive_key("holdfast v1 chunk id file node", id_key),
@@ -130,7 +130,7 @@ impl VaultKeys {
     fn assemble(vault: VaultId, id_keys: Vec<Key>, epochs: Vec<Key>) -> Self {
         let derived = id_keys
             .last()
-            .map(|key| Derived::of(&key.secret))
+            .map(|key| DerivedKeys::from_id_key(&key.secret))
             .unwrap_or_default();
         Self {
             vault,
@@ -210,7 +210,7 @@ impl VaultKeys {
     pub fn decode(bytes: &[u8]) -> Result<Self, RepoError> {
         let mut reader = Reader::new("a vault key", bytes);
         if reader.take(4)? != MAGIC {
-            return Err(reader.bad("its magic number is invalid"));
+            return Err(reader.malformed_error("its magic number is invalid"));
         }
         let version = reader.u16()?;
         if version != VERSION {
@@ -223,7 +223,7 @@ impl VaultKeys {
         let vault = VaultId(reader.array()?);
         let id_keys = read_keys(&mut reader)?;
         let epochs = read_keys(&mut reader)?;
-        reader.end()?;
+        reader.expect_end()?;
         Ok(Self::assemble(vault, id_keys, epochs))
     }
 
@@ -308,9 +308,9 @@ impl VaultKeys {
     }
 
     /// Whether the MAC was made with any generation of this vault's key.
-    pub(crate) fn root_mac_holds(&self, bytes: &[u8], mac: &[u8; 32]) -> bool {
+    pub(crate) fn is_valid_root_mac(&self, bytes: &[u8], mac: &[u8; 32]) -> bool {
         self.id_keys.iter().any(|key| {
-            let derived = Derived::of(&key.secret);
+            let derived = DerivedKeys::from_id_key(&key.secret);
             // Comparison of `blake3::Hash` is constant-time.
             blake3::keyed_hash(&derived.mac, bytes) == blake3::Hash::from_bytes(*mac)
         })
@@ -376,7 +376,7 @@ fn read_keys(reader: &mut Reader<'_>) -> Result<Vec<Key>, RepoError> {
     for _ in 0..count {
         let number = reader.varint_u32()?;
         if keys.last().is_some_and(|last| last.number >= number) {
-            return Err(reader.bad("its keys are not in order"));
+            return Err(reader.malformed_error("its keys are not in order"));
         }
         keys.push(Key {
             number,

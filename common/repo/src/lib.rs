@@ -44,7 +44,7 @@ pub use node::{
     Node, NodeDraft,
     directory::{BuiltDir, DirBuilder, DirNode, IndexChild},
     file::{FileBuilder, FileNode},
-    search::{DirSearch, Sought},
+    search::{DirSearch, SeekResult},
 };
 pub use pack::{PackDirectory, PackEntry, PackWriter};
 pub use root::{Root, RootClear, RootSealed, RootTree, SigningKey};

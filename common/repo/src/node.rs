@@ -91,7 +91,7 @@ pub(crate) fn read_head(reader: &mut Reader<'_>, newest: u8) -> Result<(u8, u8, 
     }
     let shape = reader.u8()?;
     if shape > INDEX {
-        return Err(reader.bad("its shape is unknown"));
+        return Err(reader.malformed_error("its shape is unknown"));
     }
     Ok((version, shape, reader.count(2, NODE_LINKS_MAX)?))
 }

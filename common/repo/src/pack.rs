@@ -92,7 +92,7 @@ impl PackWriter {
         let offset = self.bytes.len();
         self.bytes.extend_from_slice(blob.header_bytes);
         self.bytes.extend_from_slice(blob.sealed);
-        self.list(
+        self.add_entry(
             blob.header.id,
             blob.header.kind,
             blob.header.links.0.len(),
@@ -119,11 +119,11 @@ impl PackWriter {
             });
         }
         self.bytes.extend_from_slice(blob);
-        self.list(header.id, header.kind, header.links.0.len(), offset);
+        self.add_entry(header.id, header.kind, header.links.0.len(), offset);
         Ok(())
     }
 
-    fn list(&mut self, id: ChunkId, kind: Kind, links: usize, offset: usize) {
+    fn add_entry(&mut self, id: ChunkId, kind: Kind, links: usize, offset: usize) {
         let blob = &self.bytes[offset..];
         self.entries.push(PackEntry {
             id,
@@ -214,7 +214,7 @@ impl Trailer {
         let mut reader = Reader::new("a pack's trailer", bytes);
         let (directory_offset, stated_total) = (reader.u64()?, reader.u64()?);
         let id = PackId(reader.array()?);
-        reader.end()?;
+        reader.expect_end()?;
         let end = total.checked_sub(TRAILER_LEN as u64);
         let directory_len = end.and_then(|end| end.checked_sub(directory_offset));
         match directory_len {
@@ -231,7 +231,7 @@ impl Trailer {
                     id,
                 })
             }
-            _ => Err(reader.bad("its lengths do not match the file")),
+            _ => Err(reader.malformed_error("its lengths do not match the file")),
         }
     }
 }
@@ -252,11 +252,11 @@ impl PackDirectory {
     pub fn decode(bytes: &[u8], directory_offset: u64) -> Result<Self, RepoError> {
         let mut reader = Reader::new("a pack's directory", bytes);
         if reader.array()? != DIRECTORY_MAGIC {
-            return Err(reader.bad("its magic number is invalid"));
+            return Err(reader.malformed_error("its magic number is invalid"));
         }
         let count = reader.u32()? as usize;
         if reader.u32()? != 0 || count > PACK_BLOBS_MAX || reader.remaining() != count * ENTRY_LEN {
-            return Err(reader.bad("its count does not match its length"));
+            return Err(reader.malformed_error("its count does not match its length"));
         }
         let mut entries = Vec::with_capacity(count);
         let mut next = HEADER_LEN as u64;
@@ -268,13 +268,13 @@ impl PackDirectory {
                 || entry.len as usize > BLOB_MAX
                 || (entry.links > 0 && !entry.kind.is_node())
             {
-                return Err(reader.bad("its entries are not contiguous"));
+                return Err(reader.malformed_error("its entries are not contiguous"));
             }
             next += u64::from(entry.len);
             entries.push(entry);
         }
         if next != directory_offset {
-            return Err(reader.bad("its entries do not end at the start of the directory"));
+            return Err(reader.malformed_error("its entries do not end at the start of the directory"));
         }
         Ok(Self { entries })
     }
@@ -370,7 +370,7 @@ fn decode_entry(reader: &mut Reader<'_>) -> Result<PackEntry, RepoError> {
     let (offset, len, links) = (reader.u32()?, reader.u32()?, reader.u16()?);
     let [kind, reserved @ ..] = reader.array::<6>()?;
     if reserved != [0; 5] {
-        return Err(reader.bad("reserved bytes are set"));
+        return Err(reader.malformed_error("reserved bytes are set"));
     }
     Ok(PackEntry {
         id,
@@ -389,7 +389,7 @@ fn decode_entry(reader: &mut Reader<'_>) -> Result<PackEntry, RepoError> {
 pub fn pack_vault(bytes: &[u8]) -> Result<VaultId, RepoError> {
     let mut reader = Reader::new("a pack", bytes);
     if reader.array()? != MAGIC {
-        return Err(reader.bad("its magic number is invalid"));
+        return Err(reader.malformed_error("its magic number is invalid"));
     }
     let vault = VaultId(reader.array()?);
     let (version, flags) = (reader.u16()?, reader.u16()?);
@@ -401,7 +401,7 @@ pub fn pack_vault(bytes: &[u8]) -> Result<VaultId, RepoError> {
         });
     }
     if reader.u32()? != 0 {
-        Err(reader.bad("reserved bytes are set"))
+        Err(reader.malformed_error("reserved bytes are set"))
     } else {
         Ok(vault)
     }
@@ -470,7 +470,7 @@ mod tests {
     }
 
     #[test]
-    fn blobs_behind_damage_are_salvaged() {
+    fn blobs_after_damage_are_salvaged() {
         let contents: Vec<_> = (0..5_u8).map(|i| vec![i; 100]).collect();
         let (id, mut bytes) = pack(&contents);
         let intact = PackDirectory::verify(&bytes, id, VAULT).unwrap();

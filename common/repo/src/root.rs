@@ -57,8 +57,8 @@ impl SigningKey {
     /// # Errors
     /// If the random number generator fails.
     pub fn generate() -> Result<Self, RepoError> {
-        let document =
-            Ed25519KeyPair::generate_pkcs8(&aws_lc_rs::rand::SystemRandom::new()).map_err(|_| bad_key())?;
+        let document = Ed25519KeyPair::generate_pkcs8(&aws_lc_rs::rand::SystemRandom::new())
+            .map_err(|_| signing_key_error())?;
         Self::from_pkcs8(document.as_ref())
     }
 
@@ -67,7 +67,7 @@ impl SigningKey {
     /// # Errors
     /// If it is not an Ed25519 key.
     pub fn from_pkcs8(bytes: &[u8]) -> Result<Self, RepoError> {
-        let pair = Ed25519KeyPair::from_pkcs8(bytes).map_err(|_| bad_key())?;
+        let pair = Ed25519KeyPair::from_pkcs8(bytes).map_err(|_| signing_key_error())?;
         Ok(Self {
             pair,
             pkcs8: Zeroizing::new(bytes.to_vec()),
@@ -89,7 +89,7 @@ impl SigningKey {
     }
 }
 
-fn bad_key() -> RepoError {
+fn signing_key_error() -> RepoError {
     RepoError::Primitive("the signing key")
 }
 
@@ -196,7 +196,7 @@ impl Root {
         out.extend_from_slice(&plain);
         let mac = keys.root_mac(&out);
         out.extend_from_slice(&mac);
-        let signature = signer.pair.try_sign(&out).map_err(|_| bad_key())?;
+        let signature = signer.pair.try_sign(&out).map_err(|_| signing_key_error())?;
         out.extend_from_slice(signature.as_ref());
         if out.len() > ROOT_MAX {
             return Err(RepoError::TooLarge {
@@ -216,7 +216,7 @@ impl Root {
         let body_len = bytes.len() - MAC_LEN - SIGNATURE_LEN;
         let (body, rest) = bytes.split_at(body_len);
         let mac: &[u8; MAC_LEN] = rest.first_chunk().ok_or(malformed("a root", "it is truncated"))?;
-        if clear.vault != keys.vault() || !keys.root_mac_holds(body, mac) {
+        if clear.vault != keys.vault() || !keys.is_valid_root_mac(body, mac) {
             return Err(RepoError::Forged {
                 what: "a root",
                 why: "its MAC does not match this vault's key",
@@ -269,7 +269,7 @@ impl RootClear {
         }
         let mut reader = Reader::new("a root", bytes);
         if reader.array()? != MAGIC {
-            return Err(reader.bad("its magic number is invalid"));
+            return Err(reader.malformed_error("its magic number is invalid"));
         }
         let (version, must_understand) = (reader.u16()?, reader.u16()?);
         if version != VERSION || must_understand != 0 {
@@ -281,7 +281,7 @@ impl RootClear {
         }
         let flags = reader.u16()?;
         if flags & !FLAGS_KNOWN != 0 {
-            return Err(reader.bad("an unknown flag is set"));
+            return Err(reader.malformed_error("an unknown flag is set"));
         }
         let vault = VaultId(reader.array()?);
         let snapshot = SnapshotId(reader.array()?);
@@ -296,13 +296,13 @@ impl RootClear {
         let epoch = reader.u32()?;
         let links = reader.u32()? as usize;
         if links > NODE_LINKS_MAX {
-            return Err(reader.bad("it has too many links"));
+            return Err(reader.malformed_error("it has too many links"));
         }
         let links = Links::decode(links, reader.take(Links::section_len(links))?)?;
         let sealed_at = bytes.len() - reader.remaining();
         let sealed_len = reader.u32()? as usize;
         if sealed_len < NONCE_LEN + TAG_LEN || reader.remaining() != sealed_len + MAC_LEN + SIGNATURE_LEN {
-            return Err(reader.bad("its length does not match its header"));
+            return Err(reader.malformed_error("its length does not match its header"));
         }
         let (signed, signature) = bytes.split_at(bytes.len() - SIGNATURE_LEN);
         UnparsedPublicKey::new(&ED25519, &signer)
@@ -374,13 +374,13 @@ impl RootSealed {
             let path = reader.bytes(PATH_MAX)?.to_vec();
             let entry = Entry::decode(&mut reader, &mut links, 0)?;
             if !path.starts_with(b"/") || path.contains(&0) {
-                return Err(reader.bad("a tree's path is not absolute"));
+                return Err(reader.malformed_error("a tree's path is not absolute"));
             }
             trees.push(RootTree { path, entry });
         }
         let users = read_root_owners(&mut reader)?;
         let groups = read_root_owners(&mut reader)?;
-        reader.end()?;
+        reader.expect_end()?;
         if links.next().is_some() {
             return Err(malformed("a root", "it has unused links"));
         }
@@ -395,8 +395,9 @@ impl RootSealed {
 
 fn read_name(reader: &mut Reader<'_>) -> Result<Name, RepoError> {
     let bytes = reader.bytes(NAME_MAX)?;
-    let text = std::str::from_utf8(bytes).map_err(|_| reader.bad("a name is not valid UTF-8"))?;
-    text.parse().map_err(|_| reader.bad("a name is invalid"))
+    let text = std::str::from_utf8(bytes).map_err(|_| reader.malformed_error("a name is not valid UTF-8"))?;
+    text.parse()
+        .map_err(|_| reader.malformed_error("a name is invalid"))
 }
 
 impl RootClear {
@@ -477,7 +478,7 @@ mod tests {
     }
 
     #[test]
-    fn every_flipped_bit_and_cut_is_an_error() {
+    fn every_bit_flip_and_truncation_is_an_error() {
         let (root, keys, signer) = sample();
         let bytes = root.encode(&keys, &signer).unwrap();
         for at in 0..bytes.len() {

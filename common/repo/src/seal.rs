@@ -19,12 +19,12 @@ use zstd::{
 };
 
 /// Compression must save more than one byte in this many to be worth the later decompression.
-const WORTH_ONE_IN: usize = 32;
+const MIN_SAVING_DIVISOR: usize = 32;
 /// Minimum chunk size for compression. Below it, a zstd frame costs more than it saves.
 const COMPRESS_MIN: usize = 48;
 
 /// Parameters that override zstd's defaults for some levels.
-const TUNED: [(i32, &[CParameter]); 2] = [
+const TUNED_PARAMETERS: [(i32, &[CParameter]); 2] = [
     // For whole segments of databases and images: a 16 KiB hash table, which fits in the L1 cache, and a minimum match
     // of 6 bytes instead of 7. This takes 7% less time for 0.2% more output on PostgreSQL pages and WAL, and 3% less
     // for 1.7% more on executables.
@@ -41,7 +41,7 @@ const TUNED: [(i32, &[CParameter]); 2] = [
     ),
 ];
 /// A value of zero resets a parameter to the level's default.
-const OF_THE_LEVEL: &[CParameter] = &[
+const DEFAULT_PARAMETERS: &[CParameter] = &[
     CParameter::HashLog(0),
     CParameter::ChainLog(0),
     CParameter::MinMatch(0),
@@ -183,7 +183,7 @@ impl Sealer {
                 .compressor
                 .compress_to_buffer(raw, &mut self.scratch[prefix_len..])
                 .map_err(|_| RepoError::Primitive("the compressor"))?;
-            if len + raw.len() / WORTH_ONE_IN < raw.len() {
+            if len + raw.len() / MIN_SAVING_DIVISOR < raw.len() {
                 return Ok((Codec::Zstd, len));
             }
         }
@@ -193,9 +193,11 @@ impl Sealer {
 }
 
 fn tune(compressor: &mut Compressor<'_>, level: i32) -> std::io::Result<()> {
-    let tuned = TUNED.iter().find(|(tuned_level, _)| *tuned_level == level);
+    let tuned = TUNED_PARAMETERS
+        .iter()
+        .find(|(tuned_level, _)| *tuned_level == level);
     let tuned = tuned.map_or(&[][..], |(_, parameters)| parameters);
-    OF_THE_LEVEL
+    DEFAULT_PARAMETERS
         .iter()
         .chain(tuned)
         .try_for_each(|parameter| compressor.set_parameter(*parameter))
@@ -206,7 +208,7 @@ pub struct Opener {
     keys: Arc<VaultKeys>,
     decompressor: Decompressor<'static>,
     plain: Vec<u8>,
-    section: Vec<u8>,
+    link_section: Vec<u8>,
 }
 
 impl Opener {
@@ -220,7 +222,7 @@ impl Opener {
             keys,
             decompressor,
             plain: Vec::new(),
-            section: Vec::new(),
+            link_section: Vec::new(),
         })
     }
 
@@ -300,9 +302,12 @@ impl Opener {
                 "its content does not have the recorded length",
             ));
         }
-        self.section.clear();
-        header.links.encode_into(&mut self.section);
-        if !self.keys.matches_id(header.kind, &expected, &self.section, raw) {
+        self.link_section.clear();
+        header.links.encode_into(&mut self.link_section);
+        if !self
+            .keys
+            .matches_id(header.kind, &expected, &self.link_section, raw)
+        {
             return Err(RepoError::WrongContent(expected));
         }
         Ok(header)
@@ -347,7 +352,7 @@ mod tests {
 
     /// A level's tuned parameters must not persist after a change of level.
     #[test]
-    fn a_level_is_the_same_after_another() {
+    fn changing_the_level_resets_tuned_parameters() {
         let text: Vec<u8> = (0..60_000_u32)
             .flat_map(|n| (n * n % 8_191).to_string().into_bytes())
             .collect();
@@ -431,7 +436,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bomb_is_bounded_by_its_declared_length() {
+    fn a_zstd_bomb_is_bounded_by_its_declared_length() {
         // A zstd frame of 4 MiB of zeros that is declared as 100 bytes must be rejected without being inflated.
         let keys = keys();
         let raw = vec![0; 4 << 20];

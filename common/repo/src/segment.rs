@@ -4,7 +4,7 @@
 use crate::{
     blob::Link,
     codec::{Reader, put_varint},
-    entry::{ChunkRef, is_chunk_len, next_link},
+    entry::{ChunkRef, is_valid_chunk_len, next_link},
     error::RepoError,
     keys::VaultKeys,
 };
@@ -15,9 +15,9 @@ use holdfast_core::{
 use std::collections::{HashMap, HashSet};
 
 /// Tags of the entries in a leaf.
-const WHOLE: u8 = 0;
-const PARTS: u8 = 1;
-const HOLE: u8 = 2;
+const TAG_WHOLE: u8 = 0;
+const TAG_PARTS: u8 = 1;
+const TAG_HOLE: u8 = 2;
 
 /// A contiguous range of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -180,7 +180,7 @@ impl From<ChunkRef> for Segment {
 pub(crate) struct Encoder {
     pub body: Vec<u8>,
     pub links: Vec<Link>,
-    known: HashMap<ChunkId, usize>,
+    link_indexes: HashMap<ChunkId, usize>,
 }
 
 impl Encoder {
@@ -192,7 +192,7 @@ impl Encoder {
                 let chunks = parts.chunks();
                 chunks
                     .iter()
-                    .filter(|chunk| !self.known.contains_key(chunk))
+                    .filter(|chunk| !self.link_indexes.contains_key(chunk))
                     .count()
             }
             Segment::Hole(_) => 0,
@@ -202,36 +202,36 @@ impl Encoder {
     pub fn push(&mut self, segment: &Segment) -> Result<(), RepoError> {
         match segment {
             Segment::Whole(chunk) => {
-                self.body.push(WHOLE);
+                self.body.push(TAG_WHOLE);
                 put_varint(&mut self.body, chunk.len.into());
-                self.link(chunk.id);
+                self.add_link(chunk.id);
             }
             Segment::Parts(parts) => {
                 parts.check()?;
-                self.body.push(PARTS);
+                self.body.push(TAG_PARTS);
                 put_varint(&mut self.body, parts.len().into());
                 self.body.extend_from_slice(parts.hash.as_bytes());
                 put_varint(&mut self.body, parts.extents.len() as u64);
                 for extent in &parts.extents {
-                    let known = self.known.get(&extent.chunk).copied();
-                    let link = known.unwrap_or_else(|| self.link(extent.chunk));
+                    let known = self.link_indexes.get(&extent.chunk).copied();
+                    let link = known.unwrap_or_else(|| self.add_link(extent.chunk));
                     put_varint(&mut self.body, link as u64);
                     put_varint(&mut self.body, extent.offset.into());
                     put_varint(&mut self.body, extent.len.into());
                 }
             }
             Segment::Hole(len) => {
-                self.body.push(HOLE);
+                self.body.push(TAG_HOLE);
                 put_varint(&mut self.body, *len);
             }
         }
         Ok(())
     }
 
-    fn link(&mut self, id: ChunkId) -> usize {
+    fn add_link(&mut self, id: ChunkId) -> usize {
         let at = self.links.len();
         self.links.push(Link { id, is_node: false });
-        self.known.entry(id).or_insert(at);
+        self.link_indexes.entry(id).or_insert(at);
         at
     }
 }
@@ -244,16 +244,16 @@ pub(crate) fn decode(
     used: &mut Vec<ChunkId>,
 ) -> Result<Segment, RepoError> {
     match reader.u8()? {
-        WHOLE => {
+        TAG_WHOLE => {
             let len = reader.varint_u32()?;
-            if !is_chunk_len(len) {
-                return Err(reader.bad("a chunk length is out of range"));
+            if !is_valid_chunk_len(len) {
+                return Err(reader.malformed_error("a chunk length is out of range"));
             }
             let id = next_link(reader, links, false)?;
             used.push(id);
             Ok(Segment::Whole(ChunkRef { id, len }))
         }
-        PARTS => {
+        TAG_PARTS => {
             let len = reader.varint_u32()?;
             let hash = ChunkId(reader.array()?);
             let count = reader.count(3, SEGMENT_EXTENTS_MAX)?;
@@ -265,7 +265,8 @@ pub(crate) fn decode(
                 }
                 let chunk = used.get(link).copied();
                 extents.push(Extent {
-                    chunk: chunk.ok_or_else(|| reader.bad("a part refers to a link out of order"))?,
+                    chunk: chunk
+                        .ok_or_else(|| reader.malformed_error("a part refers to a link out of order"))?,
                     offset: reader.varint_u32()?,
                     len: reader.varint_u32()?,
                 });
@@ -273,14 +274,14 @@ pub(crate) fn decode(
             let parts = Parts { hash, extents };
             parts.check()?;
             if parts.len() != len {
-                return Err(reader.bad("a segment's parts do not add up to its length"));
+                return Err(reader.malformed_error("a segment's parts do not add up to its length"));
             }
             Ok(Segment::Parts(parts))
         }
-        HOLE => {
+        TAG_HOLE => {
             let len = reader.varint()?;
             if len == 0 || len > i64::MAX as u64 {
-                return Err(reader.bad("a hole length is out of range"));
+                return Err(reader.malformed_error("a hole length is out of range"));
             }
             Ok(Segment::Hole(len))
         }
@@ -394,7 +395,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_put_together_is_checked() {
+    fn assembled_content_is_verified() {
         let keys = keys();
         let (old, patch) = (vec![1_u8; 1000], b"patched".to_vec());
         let content = [&old[..500], &patch[..], &old[507..]].concat();
@@ -450,7 +451,7 @@ mod tests {
                 .collect(),
         );
         // Refers to link 1 before link 0 has been used.
-        let mut body = vec![PARTS, 1];
+        let mut body = vec![TAG_PARTS, 1];
         body.extend_from_slice(&[0; 32]);
         body.extend_from_slice(&[1, 1, 0, 1]);
         let links = [Link {

@@ -17,13 +17,13 @@ pub const TAIL_HEADER_LEN: usize = 512;
 /// The bytes that precede each sealed frame in a file.
 pub const TAIL_FRAME_OVERHEAD: usize = 56;
 
-const WHAT: &str = "a tail file";
+const TAIL_LABEL: &str = "a tail file";
 const MAGIC: &[u8; 8] = b"HFTAIL\x00\x01";
 const FRAME_MAGIC: &[u8; 4] = b"HFTF";
 const VERSION: u16 = 1;
 const CRC_LEN: usize = 4;
 /// The offset of the header's field for the initial length.
-const INITIAL_LEN_AT: usize = 12;
+const INITIAL_LEN_OFFSET: usize = 12;
 
 /// Identifies one generation of a source's journal, and thus its tail file.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -93,11 +93,11 @@ impl TailFile {
     /// If the file is too long or its header is invalid. Invalid frames are reported in [`Self::end`].
     pub fn decode(bytes: &[u8]) -> Result<Self, RepoError> {
         if bytes.len() > STREAM_TAIL_MAX {
-            return Err(malformed(WHAT, "it is too long"));
+            return Err(malformed(TAIL_LABEL, "it is too long"));
         }
         let (header, mut rest) = bytes
             .split_at_checked(TAIL_HEADER_LEN)
-            .ok_or(malformed(WHAT, "its header is truncated"))?;
+            .ok_or(malformed(TAIL_LABEL, "its header is truncated"))?;
         let (id, stamp, initial_len) = decode_header(header)?;
         let mut frames = Vec::new();
         while let Some((frame, after)) = decode_tail_frame(rest) {
@@ -155,7 +155,7 @@ pub fn encode_stamped_tail<'a>(
         encode_tail_frame(&mut out, &frame.range, &frame.sealed, 0);
     }
     let len = out.len() as u64;
-    out[INITIAL_LEN_AT..INITIAL_LEN_AT + 8].copy_from_slice(&len.to_le_bytes());
+    out[INITIAL_LEN_OFFSET..INITIAL_LEN_OFFSET + 8].copy_from_slice(&len.to_le_bytes());
     let crc = crc32c::crc32c(&out[..TAIL_HEADER_LEN - CRC_LEN]);
     out[TAIL_HEADER_LEN - CRC_LEN..TAIL_HEADER_LEN].copy_from_slice(&crc.to_le_bytes());
     out
@@ -178,21 +178,22 @@ pub fn encode_tail_frame(out: &mut Vec<u8>, range: &StreamRange, sealed: &[u8], 
 }
 
 /// The bytes before a trailing CRC, if it matches them.
-fn checked(bytes: &[u8]) -> Option<&[u8]> {
+fn strip_valid_crc(bytes: &[u8]) -> Option<&[u8]> {
     let (content, crc) = bytes.split_last_chunk::<CRC_LEN>()?;
     (crc32c::crc32c(content) == u32::from_le_bytes(*crc)).then_some(content)
 }
 
 fn decode_header(header: &[u8]) -> Result<(TailId, [u64; 4], u64), RepoError> {
-    let content = checked(header).ok_or(malformed(WHAT, "the checksum of its header is wrong"))?;
-    let mut reader = Reader::new(WHAT, content);
+    let content =
+        strip_valid_crc(header).ok_or(malformed(TAIL_LABEL, "the checksum of its header is wrong"))?;
+    let mut reader = Reader::new(TAIL_LABEL, content);
     if reader.take(MAGIC.len())? != MAGIC {
-        return Err(reader.bad("its magic number is invalid"));
+        return Err(reader.malformed_error("its magic number is invalid"));
     }
     let (version, flags) = (reader.u16()?, reader.u16()?);
     if (version, flags) != (VERSION, 0) {
         return Err(RepoError::TooNew {
-            what: WHAT,
+            what: TAIL_LABEL,
             version,
             flags,
         });
@@ -208,7 +209,7 @@ fn decode_header(header: &[u8]) -> Result<(TailId, [u64; 4], u64), RepoError> {
         },
     };
     if reader.take(reader.remaining())?.iter().any(|byte| *byte != 0) {
-        return Err(reader.bad("its reserved bytes are not zero"));
+        return Err(reader.malformed_error("its reserved bytes are not zero"));
     }
     Ok((id, stamp, initial_len))
 }
@@ -216,7 +217,7 @@ fn decode_header(header: &[u8]) -> Result<(TailId, [u64; 4], u64), RepoError> {
 fn decode_name(reader: &mut Reader<'_>) -> Result<Name, RepoError> {
     let text = std::str::from_utf8(reader.bytes(TAIL_HEADER_LEN)?).ok();
     text.and_then(|text| text.parse().ok())
-        .ok_or(malformed(WHAT, "a name in its header is invalid"))
+        .ok_or(malformed(TAIL_LABEL, "a name in its header is invalid"))
 }
 
 struct FrameHeader {
@@ -233,7 +234,7 @@ impl FrameHeader {
         if !header.starts_with(FRAME_MAGIC) {
             return None;
         }
-        let mut reader = Reader::new(WHAT, &checked(header)?[FRAME_MAGIC.len()..]);
+        let mut reader = Reader::new(TAIL_LABEL, &strip_valid_crc(header)?[FRAME_MAGIC.len()..]);
         let header = Self {
             sealed_len: reader.u32().ok()? as usize,
             synced: reader.u64().ok()?,

@@ -26,21 +26,25 @@ impl AllowedTargets {
     /// # Errors
     /// If a symlink cannot be resolved.
     pub fn find(&self, path: &Path) -> io::Result<Option<PathBuf>> {
-        let real = real(path)?;
-        Ok(self.hold(&real).then_some(real))
+        let real = resolve_existing(path)?;
+        Ok(self.contains_resolved(&real).then_some(real))
     }
 
     /// Whether a path without symlinks is inside an allowed directory.
-    pub(crate) fn hold(&self, real: &Path) -> bool {
+    pub(crate) fn contains_resolved(&self, real: &Path) -> bool {
         // A `..` after a component that does not exist yet would lead outside once that component is created.
         let is_plain = real.is_absolute() && !real.components().any(|part| part == Component::ParentDir);
-        is_plain && self.0.iter().any(|allowed| real.starts_with(leads_to(allowed)))
+        is_plain
+            && self
+                .0
+                .iter()
+                .any(|allowed| real.starts_with(resolve_trusted_links(allowed)))
     }
 }
 
 /// Resolves a configured directory. A symlink is followed only if no other user can change it, because that user could
 /// otherwise choose which directory is allowed.
-fn leads_to(allowed: &Path) -> PathBuf {
+fn resolve_trusted_links(allowed: &Path) -> PathBuf {
     let reversed_components = |path: &Path| -> Vec<OsString> {
         let names = path.components().rev().map(|name| name.as_os_str().to_owned());
         names.collect()
@@ -53,10 +57,10 @@ fn leads_to(allowed: &Path) -> PathBuf {
         }
         let next = resolved.join(&name);
         let (Ok(dir), Ok(entry)) = (rustix::fs::lstat(&resolved), rustix::fs::lstat(&next)) else {
-            return rest(next, pending);
+            return append_unresolved(next, pending);
         };
         if !is_fixed(&dir, &entry) {
-            return rest(next, pending);
+            return append_unresolved(next, pending);
         }
         match fs::read_link(&next) {
             Ok(link) if links < LINKS_MAX => {
@@ -70,13 +74,13 @@ fn leads_to(allowed: &Path) -> PathBuf {
 }
 
 /// Appends the components of the stack `pending` without resolving them.
-fn rest(mut resolved: PathBuf, pending: Vec<OsString>) -> PathBuf {
+fn append_unresolved(mut resolved: PathBuf, pending: Vec<OsString>) -> PathBuf {
     resolved.extend(pending.into_iter().rev());
     resolved
 }
 
 /// Resolves symlinks in the existing prefix of `path`. Components that do not exist cannot be symlinks.
-pub(crate) fn real(path: &Path) -> io::Result<PathBuf> {
+pub(crate) fn resolve_existing(path: &Path) -> io::Result<PathBuf> {
     let existing = path
         .ancestors()
         .find(|path| path.symlink_metadata().is_ok())
@@ -94,7 +98,7 @@ mod tests {
     use std::os::unix::fs::{chown, symlink};
 
     #[test]
-    fn only_what_really_lies_inside_is_allowed() {
+    fn only_paths_that_resolve_inside_are_allowed() {
         let dir = tempfile::tempdir().unwrap();
         let (inside, outside) = (dir.path().join("in"), dir.path().join("out"));
         fs::create_dir_all(&inside).unwrap();
@@ -122,7 +126,7 @@ mod tests {
     }
 
     #[test]
-    fn who_can_change_a_link_does_not_decide_what_is_allowed() {
+    fn links_that_other_users_can_change_are_not_followed() {
         let dir = tempfile::tempdir().unwrap();
         let real = dir.path().canonicalize().unwrap();
         let (home, disk) = (real.join("home"), real.join("disk"));
@@ -130,13 +134,13 @@ mod tests {
         fs::create_dir_all(disk.join("inner")).unwrap();
         symlink(&disk, home.join("back")).unwrap();
         symlink("home/../home/back", real.join("way")).unwrap();
-        let leads_to = |path: &str| leads_to(&real.join(path));
+        let leads_to = |path: &str| resolve_trusted_links(&real.join(path));
         assert_eq!(leads_to("way/inner/new"), disk.join("inner/new"));
         assert_eq!(leads_to("home/back"), disk);
         if chown(&home, Some(12_345), None).is_ok() {
             assert_eq!(leads_to("home/back"), home.join("back"));
             assert_eq!(leads_to("way/inner"), home.join("back/inner"));
-            assert!(!AllowedTargets::new(&[home.join("back")]).hold(&disk));
+            assert!(!AllowedTargets::new(&[home.join("back")]).contains_resolved(&disk));
         }
     }
 }

@@ -46,7 +46,7 @@ pub enum RestoreError {
         reason: String,
     },
     /// Every copy of a chunk is damaged.
-    #[error("chunk {id} is damaged in every copy (copies tried: {}; {reason}; packs: {})", packs.len().max(1), list(packs))]
+    #[error("chunk {id} is damaged in every copy (copies tried: {}; {reason}; packs: {})", packs.len().max(1), format_packs(packs))]
     Damaged {
         /// The chunk.
         id: ChunkId,
@@ -94,7 +94,7 @@ pub enum RestoreError {
     },
     /// The target does not have enough free space.
     #[error("nothing was restored: {0}")]
-    NoRoom(crate::plan::Room),
+    NoRoom(crate::plan::DiskSpace),
     /// A file in the target was modified after the restore plan was made.
     #[error("{0} was modified during the restore and was kept")]
     Changed(String),
@@ -232,7 +232,7 @@ impl RestoreError {
     }
 }
 
-fn list(packs: &[PackId]) -> String {
+fn format_packs(packs: &[PackId]) -> String {
     if packs.is_empty() {
         return "unknown".into();
     }
@@ -284,7 +284,7 @@ Self::Store(error) if error.is_denied() => Some(crate::Cause::Unreadable.hint().
                  snapshot".into(),
             ),
             Self::Unreadable { .. } => Some("have the provider make that object readable, or use another store".into()),
-            Self::Io { source, .. } => refusal_of_target(source).map(str::to_owned),
+            Self::Io { source, .. } => io_error_hint(source).map(str::to_owned),
             Self::NotAllowed { .. } => Some(
                 "add it to `restore_targets` in agent.toml on that host, and restart the agent. If the path \
                  contains a symbolic link that another user can change, specify the link's target instead"
@@ -305,7 +305,7 @@ Self::Exposed(_) => Some("mount that disk with private permissions (umask=077), 
 }
 
 /// The hint for an I/O error in the restore target.
-fn refusal_of_target(error: &io::Error) -> Option<&'static str> {
+fn io_error_hint(error: &io::Error) -> Option<&'static str> {
     use io::ErrorKind as Io;
     Some(match error.kind() {
         Io::StorageFull => {

@@ -9,7 +9,7 @@ use std::{collections::HashMap, path::Path};
 pub struct ExcludeRules {
     matcher: Gitignore,
     /// The index of each rule, by its text. For duplicate rules, the first index is kept.
-    numbers: HashMap<String, usize>,
+    indexes: HashMap<String, usize>,
 }
 
 /// The rule that matched a path.
@@ -25,7 +25,7 @@ impl Default for ExcludeRules {
     fn default() -> Self {
         Self {
             matcher: Gitignore::empty(),
-            numbers: HashMap::new(),
+            indexes: HashMap::new(),
         }
     }
 }
@@ -51,7 +51,10 @@ impl ExcludeRules {
         }
         let matcher = builder.build();
         let matcher = matcher.map_err(|error| format!("exclude rules: {error}"))?;
-        Ok(Self { matcher, numbers })
+        Ok(Self {
+            matcher,
+            indexes: numbers,
+        })
     }
 
     /// Converts a user's pattern to a gitignore line, correcting the cases in which gitignore would surprise the user:
@@ -100,7 +103,7 @@ impl ExcludeRules {
     pub fn decide(&self, path: &Path, is_dir: bool) -> Option<Decision> {
         let found = self.matcher.matched(path, is_dir);
         let leaves_out = found.is_ignore();
-        let rule = found.inner().and_then(|rule| self.numbers.get(rule.original()))?;
+        let rule = found.inner().and_then(|rule| self.indexes.get(rule.original()))?;
         Some(Decision {
             rule: *rule,
             leaves_out,
@@ -119,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_last_rule_that_fits_decides() {
+    fn the_last_matching_rule_decides() {
         let rules = ExcludeRules::new(["*.tmp", "!keep.tmp", "/cache/ ", "*.tmp"]).unwrap();
         let decide = |path: &str, is_dir| {
             let decision = rules.decide(Path::new(path), is_dir);

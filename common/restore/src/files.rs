@@ -31,7 +31,7 @@ use crate::{
     AllowedTargets, BlobOpener, ChunkReader, Progress, RestoreError, RestoreReport, Result, Snapshot,
     bounds::CONTENT_IN_FLIGHT,
     path::{PathLink, join_path, names, shown},
-    plan::{IfExists, Mapping, OnPlan, Paths, Plan, Room, Rules},
+    plan::{DiskSpace, IfExists, Mapping, OnPlan, Paths, Plan, Rules},
     pool::{Pool, worker_count},
     read::{
         verify::CancelOnDrop,
@@ -42,8 +42,8 @@ pub(crate) use delete::is_mount;
 pub use delete::on_removal::OnRemoval;
 use dir::Dir;
 pub use metadata::owners::{Owners, Renumbered};
-use metadata::{ancestors::Above, owners::OwnerMap};
-use selection::{Part, Place, choose};
+use metadata::{ancestors::Ancestors, owners::OwnerMap};
+use selection::{Placement, SelectedTree, select_trees};
 
 use dispatcher::Dispatcher;
 use holdfast_repo::EntryKind;
@@ -52,8 +52,8 @@ use std::{
     path::Path,
     sync::{Arc, atomic::AtomicBool},
 };
-pub(crate) use survey::room_of;
-use survey::{Site, Survey};
+pub(crate) use survey::disk_space_of;
+use survey::{RestoreLocation, Survey};
 pub(crate) use target::Destination;
 use target::Target;
 use worker::Worker;
@@ -168,7 +168,7 @@ pub async fn restore(snapshot: &Snapshot, target: &Path, options: RestoreOptions
 pub async fn check_selection(snapshot: &Snapshot, options: RestoreOptions) -> Result<()> {
     let (reader, snapshot) = (snapshot.reader(), snapshot.clone());
     reader
-        .blocking(move |opener| choose(opener, &snapshot, &options).map(drop))
+        .blocking(move |opener| select_trees(opener, &snapshot, &options).map(drop))
         .await
 }
 
@@ -181,10 +181,10 @@ pub async fn extra_paths(snapshot: &Snapshot, target: &Path, options: RestoreOpt
     let (reader, snapshot, target) = (snapshot.reader(), snapshot.clone(), Destination::path(target));
     reader
         .blocking(move |opener| {
-            let Some(target_fd) = target.look(options.allowed.as_ref())? else {
+            let Some(target_fd) = target.open_existing(options.allowed.as_ref())? else {
                 return Ok(Paths::default());
             };
-            let (selected_trees, _) = choose(opener, &snapshot, &options)?;
+            let (selected_trees, _) = select_trees(opener, &snapshot, &options)?;
             Ok(delete::preview(opener, &selected_trees, &target_fd, &options)?.1)
         })
         .await
@@ -198,7 +198,7 @@ pub(crate) fn run(
     options: &RestoreOptions,
 ) -> Result<RestoreReport> {
     let trees = &snapshot.root().sealed.trees;
-    let (mut selected_trees, totals) = choose(opener, snapshot, options)?;
+    let (mut selected_trees, totals) = select_trees(opener, snapshot, options)?;
     // Nested trees overlap in the target. The later tree replaces the shared files with identical ones.
     let overlap = trees.iter().enumerate().any(|(at, tree)| {
         let path = names(&tree.path);
@@ -210,8 +210,8 @@ pub(crate) fn run(
     if options.delete {
         check_delete(snapshot, &selected_trees, options, overlap)?;
     }
-    let start_time = lookup::Began::now();
-    let target_fd = target.look(options.allowed.as_ref())?;
+    let start_time = lookup::StartTime::now();
+    let target_fd = target.open_existing(options.allowed.as_ref())?;
     let is_empty = target_fd
         .as_ref()
         .map_or(Ok(true), |target_fd| target.is_empty(target_fd, options.in_place))?;
@@ -222,8 +222,8 @@ pub(crate) fn run(
         // An unrelated directory that merely receives these files keeps its owner and mode.
         selected_trees
             .iter_mut()
-            .filter(|selected| selected.place == Place::Target)
-            .for_each(|selected| selected.place = Place::Within);
+            .filter(|selected| selected.placement == Placement::AsTarget)
+            .for_each(|selected| selected.placement = Placement::ContentOnly);
     }
     let owner_map = |opener: &mut BlobOpener| {
         OwnerMap::find(
@@ -234,8 +234,8 @@ pub(crate) fn run(
             options,
         )
     };
-    let location = target.site(target_fd.as_ref(), !options.is_cluster())?;
-    let mut space = survey::room_of(location.nearest.as_fd(), location.path);
+    let location = target.location(target_fd.as_ref(), !options.is_cluster())?;
+    let mut space = survey::disk_space_of(location.nearest.as_fd(), location.path);
     space.written = totals.1;
     // If the target is empty and everything fits, the survey can be skipped.
     let padding = totals
@@ -268,7 +268,7 @@ pub(crate) fn run(
         }
         plan.trees = selected_trees
             .iter()
-            .map(|selected| mapping(selected, &location))
+            .map(|selected| path_mapping(selected, &location))
             .collect();
         if let Some(target_fd) = target_fd.as_ref().filter(|_| deletes) {
             let silent = RestoreOptions {
@@ -288,9 +288,9 @@ pub(crate) fn run(
         }
         // All files of an empty target are on one file system.
         if is_empty && surveyed.inodes > inodes && !options.no_space_check {
-            return Err(lack_of_inodes(&location, surveyed.inodes, inodes));
+            return Err(out_of_inodes_error(&location, surveyed.inodes, inodes));
         }
-        approve(&plan, options)?;
+        approve_plan(&plan, options)?;
         surveyed.report.plan = Some(plan);
     }
     if options.dry_run {
@@ -307,12 +307,12 @@ pub(crate) fn run(
         .plan
         .iter()
         .flat_map(|plan| &plan.room)
-        .any(Room::is_tight);
+        .any(DiskSpace::is_tight);
     let options = &RestoreOptions {
         workers: is_tight.then_some(1).or(options.workers),
         ..options.clone()
     };
-    let root = target.make(options.allowed.as_ref())?;
+    let root = target.open_or_create(options.allowed.as_ref())?;
     let target = Target::new(
         target,
         root,
@@ -322,7 +322,7 @@ pub(crate) fn run(
         surveyed.large,
         start_time,
     )?;
-    let has_deleted = write(opener, snapshot, &selected_trees, &target, deletes, options)?;
+    let has_deleted = execute_plan(opener, snapshot, &selected_trees, &target, deletes, options)?;
     Ok(RestoreReport {
         plan: surveyed.report.plan,
         is_delete_withheld: options.delete && !has_deleted,
@@ -330,18 +330,18 @@ pub(crate) fn run(
     })
 }
 
-fn mapping(selected: &Part<'_>, location: &Site<'_>) -> Mapping {
+fn path_mapping(selected: &SelectedTree<'_>, location: &RestoreLocation<'_>) -> Mapping {
     let components = selected
-        .way
+        .ancestors
         .iter()
-        .chain((selected.place == Place::Under).then_some(&selected.entry.name));
+        .chain((selected.placement == Placement::AsEntry).then_some(&selected.entry.name));
     Mapping {
         from: shown(&selected.path),
         to: shown(&components.fold(location.path.to_vec(), |path, name| join_path(&path, name))),
     }
 }
 
-fn lack_of_inodes(location: &Site<'_>, needed: u64, free: u64) -> RestoreError {
+fn out_of_inodes_error(location: &RestoreLocation<'_>, needed: u64, free: u64) -> RestoreError {
     let text = format!("{needed} inodes are needed, but only {free} are free");
     RestoreError::Io {
         doing: "restore to",
@@ -351,7 +351,7 @@ fn lack_of_inodes(location: &Site<'_>, needed: u64, free: u64) -> RestoreError {
 }
 
 /// Fails if the target lacks free space or the caller declines the plan.
-fn approve(plan: &Plan, options: &RestoreOptions) -> Result<()> {
+fn approve_plan(plan: &Plan, options: &RestoreOptions) -> Result<()> {
     let too_small = plan
         .room
         .iter()
@@ -364,10 +364,10 @@ fn approve(plan: &Plan, options: &RestoreOptions) -> Result<()> {
 }
 
 /// Executes the plan. Returns whether the deletions were performed.
-fn write(
+fn execute_plan(
     opener: &mut BlobOpener,
     snapshot: &Snapshot,
-    selected_trees: &[Part<'_>],
+    selected_trees: &[SelectedTree<'_>],
     target: &Arc<Target>,
     deletes: bool,
     options: &RestoreOptions,
@@ -375,8 +375,8 @@ fn write(
     if deletes && target.is_cluster {
         delete::remove(opener, selected_trees, target, options)?;
     }
-    let mut ancestors = Above::new(&snapshot.root().sealed.trees, &options.layout);
-    let written = place(
+    let mut ancestors = Ancestors::new(&snapshot.root().sealed.trees, &options.layout);
+    let written = write_trees(
         opener,
         snapshot.reader(),
         selected_trees,
@@ -391,7 +391,7 @@ fn write(
         return outcome.map(|()| deletes);
     }
     let succeeded = outcome.is_ok() && target.problems.is_empty();
-    target.deferred.drop_displaced(target, succeeded);
+    target.deferred.remove_displaced(target, succeeded);
     if deletes && succeeded {
         // If this fails, files that still have a temporary name are kept, because their other copies may already be
         // deleted.
@@ -405,7 +405,7 @@ fn write(
 /// Checks that deleting is safe: it requires an in-place restore and a complete snapshot.
 fn check_delete(
     snapshot: &Snapshot,
-    selected_trees: &[Part<'_>],
+    selected_trees: &[SelectedTree<'_>],
     options: &RestoreOptions,
     overlap: bool,
 ) -> Result<()> {
@@ -446,11 +446,11 @@ fn check_delete(
     Ok(())
 }
 
-fn place(
+fn write_trees(
     opener: &mut BlobOpener,
     reader: &ChunkReader,
-    selected_trees: &[Part<'_>],
-    ancestors: &mut Above<'_>,
+    selected_trees: &[SelectedTree<'_>],
+    ancestors: &mut Ancestors<'_>,
     target: &Arc<Target>,
     options: &RestoreOptions,
 ) -> Result<()> {
@@ -468,7 +468,7 @@ fn place(
             let mut dispatcher = Dispatcher::new(pool, target, threads + queue_capacity);
             for selected in selected_trees {
                 let path = &selected.path;
-                match place_tree(opener, selected, ancestors, target, &mut dispatcher) {
+                match write_tree(opener, selected, ancestors, target, &mut dispatcher) {
                     Err(error) if error.is_local() => target.problems.add(path.clone(), &error),
                     outcome => outcome?,
                 }
@@ -478,20 +478,20 @@ fn place(
     )
 }
 
-fn place_tree(
+fn write_tree(
     opener: &mut BlobOpener,
-    selected: &Part<'_>,
-    ancestors: &mut Above<'_>,
+    selected: &SelectedTree<'_>,
+    ancestors: &mut Ancestors<'_>,
     target: &Arc<Target>,
     dispatcher: &mut Dispatcher<'_>,
 ) -> Result<()> {
-    let Some(mut dir) = ancestors.go(Dir::of_target(target, selected)?, &selected.way)? else {
+    let Some(mut dir) = ancestors.descend(Dir::of_target(target, selected)?, &selected.ancestors)? else {
         return Ok(());
     };
     let EntryKind::Dir { node, .. } = selected.entry.kind else {
         return dispatcher.entry(opener, &dir, selected.entry.clone());
     };
-    if selected.place == Place::Under {
+    if selected.placement == Placement::AsEntry {
         if !dispatcher.wants(&dir, &selected.entry)? {
             return Ok(());
         }

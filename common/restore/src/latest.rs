@@ -17,7 +17,7 @@ pub struct Candidate {
 
 /// The requirement that the latest snapshot must meet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Wanted {
+pub enum LatestRule {
     /// The newest file snapshot, even if it is partial.
     Files,
     /// The newest complete file snapshot, as `--delete` requires.
@@ -26,7 +26,7 @@ pub enum Wanted {
     Cluster,
 }
 
-impl Wanted {
+impl LatestRule {
     /// The equivalent rule.
     #[must_use]
     pub fn rule(self) -> Rule {
@@ -43,7 +43,7 @@ impl Wanted {
 /// For files, a snapshot with less than a tenth of its predecessor's files is skipped, and so are later ones that
 /// remain that small: empty ones always, others for a week.
 #[must_use]
-pub fn latest(newest_first: &[Candidate], latest_rule: Wanted) -> Option<usize> {
+pub fn latest(newest_first: &[Candidate], latest_rule: LatestRule) -> Option<usize> {
     let convert = |candidate: &Candidate| selection::Candidate {
         finished_at: candidate.finished_at,
         counts: candidate.files.map(|files| Counts { files, bytes: 0 }),
@@ -66,7 +66,7 @@ mod tests {
 
     /// Runs the selection on `(day, files)` pairs, oldest first, and returns the chosen day. A negative count means
     /// partial.
-    fn choose(oldest_first: &[(u64, i64)], latest_rule: Wanted) -> Option<u64> {
+    fn choose(oldest_first: &[(u64, i64)], latest_rule: LatestRule) -> Option<u64> {
         let all: Vec<Candidate> = oldest_first
             .iter()
             .rev()
@@ -83,7 +83,7 @@ mod tests {
     type Case = (&'static str, &'static [(u64, i64)], Option<u64>);
 
     #[test]
-    fn the_newest_state_of_files_counts_unless_most_are_gone() {
+    fn newest_snapshot_is_chosen_unless_most_files_are_gone() {
         let cases: &[Case] = &[
             ("none", &[], None),
             ("the only one, though empty", &[(1, 0)], Some(1)),
@@ -116,19 +116,19 @@ mod tests {
             ("it grew from nothing", &[(1, 0), (2, 5), (3, 5000)], Some(3)),
         ];
         for (description, snapshots, expected) in cases {
-            assert_eq!(choose(snapshots, Wanted::Files), *expected, "{description}");
+            assert_eq!(choose(snapshots, LatestRule::Files), *expected, "{description}");
         }
     }
 
     #[test]
-    fn whole_ones_are_found_behind_partial_ones() {
+    fn complete_rules_skip_partial_snapshots() {
         for (all, files, cluster) in [
             (&[(1, 40), (2, -40)][..], Some(1), Some(1)),
             (&[(1, -40), (2, -40)], None, None),
             (&[(1, 40), (2, -40), (3, 1)], Some(1), Some(3)),
         ] {
-            assert_eq!(choose(all, Wanted::WholeFiles), files, "{all:?}");
-            assert_eq!(choose(all, Wanted::Cluster), cluster, "{all:?}");
+            assert_eq!(choose(all, LatestRule::WholeFiles), files, "{all:?}");
+            assert_eq!(choose(all, LatestRule::Cluster), cluster, "{all:?}");
         }
     }
 }

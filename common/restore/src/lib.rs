@@ -47,7 +47,7 @@ pub use files::{
     read_back::read_back, restore,
 };
 pub use kinds::{command, dump, git, kubernetes, logs, postgres, redis};
-pub use offline::{Cause, Gaps, RecoveredSnapshot, RecoveredVault, Recovery, Refused};
+pub use offline::{Cause, Gaps, OfflineRepository, RecoveredSnapshot, RecoveredVault, Refused};
 pub use path::{join_path, names, shown};
 pub use problem::Problem;
 pub use progress::Progress;

@@ -80,7 +80,7 @@ pub struct RecoveredSnapshot {
 }
 
 /// The vaults, snapshots and journals of a store, opened with a recovery kit.
-pub struct Recovery {
+pub struct OfflineRepository {
     store: Arc<dyn Store>,
     vaults: BTreeMap<VaultId, RecoveredVault>,
     /// Why a vault's key objects were refused.
@@ -99,7 +99,7 @@ pub struct Recovery {
     refused: Vec<Refused>,
 }
 
-impl Recovery {
+impl OfflineRepository {
     /// Reads the keys and roots of a store.
     ///
     /// # Errors
@@ -335,7 +335,7 @@ impl Recovery {
         for (vault, objects) in &in_catalog {
             for object in objects {
                 // Ignore failures: key objects from before a takeover are encrypted for another kit.
-                let _ = self.key(object, *vault, kit);
+                let _ = self.add_key_object(object, *vault, kit);
             }
         }
         let mut causes = HashMap::new();
@@ -347,7 +347,7 @@ impl Recovery {
         let mut reads = download(Arc::clone(&self.store), objects.collect(), KEY_OBJECT_MAX);
         while let Some((name, vault, bytes)) = reads.next().await {
             let (bytes, outcome) = match bytes {
-                Ok(bytes) => (bytes.to_vec(), self.key(&bytes, vault, kit)),
+                Ok(bytes) => (bytes.to_vec(), self.add_key_object(&bytes, vault, kit)),
                 Err(error) if error.is_outage() => return Err(error),
                 Err(error) => (Vec::new(), Err(error)),
             };
@@ -371,7 +371,7 @@ impl Recovery {
     }
 
     /// Opens one key object, and uses its keys unless the vault already has newer ones.
-    fn key(&mut self, bytes: &[u8], vault: VaultId, kit: &RecoveryKit) -> Result<()> {
+    fn add_key_object(&mut self, bytes: &[u8], vault: VaultId, kit: &RecoveryKit) -> Result<()> {
         let trusted = kit.trusted_signers()?;
         let (header, plain) = sealed::open(bytes, &kit.recovery_key, &trusted, vault, SealedKind::VaultKeys)?;
         let keys = VaultKeys::decode(&plain)?;
@@ -428,10 +428,10 @@ fn download<T: Send + 'static>(
 }
 
 /// Serves the roots of journal pages that have already been read.
-struct Stored(BTreeMap<SnapshotId, Root>);
+struct LoadedPages(BTreeMap<SnapshotId, Root>);
 
 #[async_trait]
-impl JournalRoots for Stored {
+impl JournalRoots for LoadedPages {
     async fn root(&self, page: SnapshotId) -> Result<Root> {
         self.0
             .get(&page)

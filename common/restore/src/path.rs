@@ -45,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hostile_names_are_shown_harmless() {
+    fn hostile_names_are_escaped() {
         assert_eq!(shown(b"a\x1b[2J\nb\xff"), "a\\u{1b}[2J\\nb\\xff");
         assert_ne!(shown(b"caf\xe9"), shown(b"caf\xe8"));
         assert_eq!(shown("café".as_bytes()), "café");

@@ -3,7 +3,7 @@
 
 /// One component of a pattern.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Step {
+enum Component {
     /// A glob for a single name.
     Name(Vec<u8>),
     /// Zero or more directories.
@@ -12,26 +12,26 @@ enum Step {
 
 /// A pattern that is matched against a path one component at a time.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Pattern(Vec<Step>);
+pub struct Pattern(Vec<Component>);
 
 /// The state of a match: the pattern positions that a path has reached. `**` allows several at once.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Reached {
-    at: Vec<usize>,
-    end: bool,
+pub struct MatchState {
+    positions: Vec<usize>,
+    is_complete: bool,
 }
 
-impl Reached {
+impl MatchState {
     /// Whether the path matches the entire pattern.
     #[must_use]
     pub fn is_match(&self) -> bool {
-        self.end
+        self.is_complete
     }
 
     /// Whether a path below this one can match.
     #[must_use]
     pub fn is_alive(&self) -> bool {
-        !self.at.is_empty()
+        !self.positions.is_empty()
     }
 }
 
@@ -45,42 +45,42 @@ impl Pattern {
     /// Parses a pattern, which need not contain wildcards.
     #[must_use]
     pub fn new(path: &[u8]) -> Self {
-        let mut components: Vec<Step> = Vec::new();
+        let mut components: Vec<Component> = Vec::new();
         for name in crate::path::names(path) {
             if name != b"**" {
-                components.push(Step::Name(name));
-            } else if components.last() != Some(&Step::AnyDepth) {
-                components.push(Step::AnyDepth);
+                components.push(Component::Name(name));
+            } else if components.last() != Some(&Component::AnyDepth) {
+                components.push(Component::AnyDepth);
             }
         }
         // A trailing `**` matches everything below a directory, but not the directory itself.
-        if components.last() == Some(&Step::AnyDepth) {
-            components.push(Step::Name(b"*".to_vec()));
+        if components.last() == Some(&Component::AnyDepth) {
+            components.push(Component::Name(b"*".to_vec()));
         }
         Self(components)
     }
 
     /// The state before the first path component.
     #[must_use]
-    pub fn start(&self) -> Reached {
-        self.reached([0])
+    pub fn start(&self) -> MatchState {
+        self.state_at([0])
     }
 
     /// Advances the state by one path component.
     #[must_use]
-    pub fn next(&self, from: &Reached, name: &[u8]) -> Reached {
-        let positions = from.at.iter().filter_map(|at| match self.0.get(*at)? {
-            Step::AnyDepth => Some(*at),
-            Step::Name(pattern) => fits(pattern, name).then_some(at + 1),
+    pub fn next(&self, from: &MatchState, name: &[u8]) -> MatchState {
+        let positions = from.positions.iter().filter_map(|at| match self.0.get(*at)? {
+            Component::AnyDepth => Some(*at),
+            Component::Name(pattern) => name_matches(pattern, name).then_some(at + 1),
         });
-        self.reached(positions)
+        self.state_at(positions)
     }
 
-    fn reached(&self, positions: impl IntoIterator<Item = usize>) -> Reached {
+    fn state_at(&self, positions: impl IntoIterator<Item = usize>) -> MatchState {
         let mut at = Vec::new();
         for position in positions {
             at.push(position);
-            if self.0.get(position) == Some(&Step::AnyDepth) {
+            if self.0.get(position) == Some(&Component::AnyDepth) {
                 at.push(position + 1);
             }
         }
@@ -90,13 +90,16 @@ impl Pattern {
         if end {
             at.pop();
         }
-        Reached { at, end }
+        MatchState {
+            positions: at,
+            is_complete: end,
+        }
     }
 }
 
 /// Whether a name matches a glob. Uses the usual algorithm that backtracks only to the last `*`. It advances by whole
 /// characters, because from the middle of a character each remaining byte would count as one.
-pub(crate) fn fits(pattern: &[u8], name: &[u8]) -> bool {
+pub(crate) fn name_matches(pattern: &[u8], name: &[u8]) -> bool {
     let (mut p, mut n) = (0, 0);
     let mut star: Option<(usize, usize)> = None;
     loop {
@@ -166,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn names_fit_or_not() {
+    fn globs_match_names() {
         for (pattern, name, expected) in [
             ("*", "anything", true),
             ("*.log", "a.log", true),
@@ -191,7 +194,7 @@ mod tests {
             ("*a*a*a*a*b", "aaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaaa", false),
         ] {
             assert_eq!(
-                fits(pattern.as_bytes(), name.as_bytes()),
+                name_matches(pattern.as_bytes(), name.as_bytes()),
                 expected,
                 "{pattern} {name}"
             );
@@ -199,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn paths_match_or_not() {
+    fn patterns_match_paths() {
         for (pattern, path, expected) in [
             ("/srv/*/log", "/srv/www/log", true),
             ("/srv/*/log", "/srv/www/x/log", false),
@@ -220,7 +223,7 @@ mod tests {
     }
 
     #[test]
-    fn branches_that_cannot_match_are_known() {
+    fn branches_that_cannot_match_are_pruned() {
         let pattern = Pattern::new(b"/srv/*/log");
         let start = pattern.start();
         assert!(!pattern.next(&start, b"etc").is_alive());

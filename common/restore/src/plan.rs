@@ -4,9 +4,9 @@
 mod disk_space;
 mod step;
 
-pub use disk_space::Room;
+pub use disk_space::DiskSpace;
 pub use step::IfExists;
-pub(crate) use step::{Conflict, Rules, Step, There, ThereKind, decide};
+pub(crate) use step::{Conflict, ExistingEntry, ExistingKind, Rules, Step, decide};
 
 use crate::shown;
 use holdfast_core::{format_size, limits::LISTED_PROBLEMS_MAX};
@@ -74,7 +74,7 @@ pub struct Plan {
     /// counted.
     pub delete: Paths,
     /// The space on each file system that is written to.
-    pub room: Vec<Room>,
+    pub room: Vec<DiskSpace>,
 }
 
 impl Plan {

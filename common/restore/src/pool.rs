@@ -11,10 +11,10 @@ use std::{
 pub(crate) struct Pool<'c, T> {
     queue: Mutex<Queue<T>>,
     changed: Condvar,
-    room: usize,
+    capacity: usize,
     cancel: &'c AtomicBool,
     failure: Mutex<Option<RestoreError>>,
-    free: Mutex<usize>,
+    free_bytes: Mutex<usize>,
     freed: Condvar,
 }
 
@@ -41,10 +41,10 @@ impl<'c, T: Send> Pool<'c, T> {
                 closed: false,
             }),
             changed: Condvar::new(),
-            room: capacity,
+            capacity,
             cancel,
             failure: Mutex::new(None),
-            free: Mutex::new(bytes),
+            free_bytes: Mutex::new(bytes),
             freed: Condvar::new(),
         };
         std::thread::scope(|scope| {
@@ -90,7 +90,7 @@ impl<'c, T: Send> Pool<'c, T> {
     /// Queues a task, blocking while the queue is full.
     pub(crate) fn push(&self, task: T) -> Result<()> {
         let mut queue = self.queue.lock();
-        while queue.tasks.len() >= self.room && !queue.closed {
+        while queue.tasks.len() >= self.capacity && !queue.closed {
             self.changed.wait(&mut queue);
         }
         if queue.closed || self.cancel.load(Ordering::Relaxed) {
@@ -148,26 +148,26 @@ impl<'c, T: Send> Pool<'c, T> {
 
     /// Blocks until `bytes` of the budget are available, and reserves them. The request is capped at `budget`, the
     /// total.
-    pub(crate) fn hold(&self, bytes: usize, budget: usize) -> Held<'_, 'c, T> {
+    pub(crate) fn reserve(&self, bytes: usize, budget: usize) -> MemoryReservation<'_, 'c, T> {
         let bytes = bytes.min(budget);
-        let mut free = self.free.lock();
+        let mut free = self.free_bytes.lock();
         while *free < bytes {
             self.freed.wait(&mut free);
         }
         *free -= bytes;
-        Held { pool: self, bytes }
+        MemoryReservation { pool: self, bytes }
     }
 }
 
 /// A reservation of part of the memory budget, released on drop.
-pub(crate) struct Held<'p, 'c, T: Send> {
+pub(crate) struct MemoryReservation<'p, 'c, T: Send> {
     pool: &'p Pool<'c, T>,
     bytes: usize,
 }
 
-impl<T: Send> Drop for Held<'_, '_, T> {
+impl<T: Send> Drop for MemoryReservation<'_, '_, T> {
     fn drop(&mut self) {
-        *self.pool.free.lock() += self.bytes;
+        *self.pool.free_bytes.lock() += self.bytes;
         self.pool.freed.notify_all();
     }
 }

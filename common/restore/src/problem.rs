@@ -1,6 +1,6 @@
 //! An entry that could not be restored.
 
-use holdfast_core::{ErrorKind, HasKind};
+use holdfast_core::ErrorKind;
 
 /// A path that could not be restored completely.
 #[derive(Debug, Clone, PartialEq, Eq)]

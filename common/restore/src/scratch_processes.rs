@@ -28,13 +28,13 @@ const PROGRAMS: [&str; 9] = [
     "valkey-check-rdb",
 ];
 /// The suffix that the kernel appends to the path of a deleted file.
-const REMOVED: &[u8] = b" (deleted)";
+const DELETED_SUFFIX: &[u8] = b" (deleted)";
 /// How long to wait for processes to exit after each signal.
-const PATIENCE: Duration = Duration::from_secs(20);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to wait for stopped daemons to be reaped. A container's init process may never reap them.
 const REAP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Interval between checks for running processes.
-const PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The environment variable that holds a process's [`Mark`].
 pub(crate) const MARK_VARIABLE: &str = "HOLDFAST_DRILL_MARK";
@@ -62,7 +62,7 @@ impl Mark {
         ))
     }
 
-    fn is_on(self, pid: Pid) -> bool {
+    fn is_set_on(self, pid: Pid) -> bool {
         let (process, number) = (format!("/proc/{}", pid.as_raw_nonzero()), self.0.to_string());
         let limits = fs::read_to_string(format!("{process}/limits")).unwrap_or_default();
         let limit = limits.lines().find_map(|line| line.strip_prefix(MARK_LIMIT));
@@ -77,30 +77,30 @@ impl Mark {
 
 /// A process's executable and working directory, from `/proc`.
 #[derive(Debug)]
-struct Seen {
+struct ProcessInfo {
     pid: Pid,
     program: PathBuf,
-    works_in: PathBuf,
+    working_dir: PathBuf,
 }
 
-impl Seen {
+impl ProcessInfo {
     fn of(pid: Pid) -> Option<Self> {
         let proc_dir = PathBuf::from(format!("/proc/{}", pid.as_raw_nonzero()));
         Some(Self {
             pid,
             program: fs::read_link(proc_dir.join("exe")).ok()?,
-            works_in: fs::read_link(proc_dir.join("cwd")).ok()?,
+            working_dir: fs::read_link(proc_dir.join("cwd")).ok()?,
         })
     }
 
-    fn is_from(&self, dir: &Path) -> bool {
+    fn is_database_program_in(&self, dir: &Path) -> bool {
         let name = self
             .program
             .file_name()
             .map(OsStrExt::as_bytes)
             .unwrap_or_default();
-        let name = name.strip_suffix(REMOVED).unwrap_or(name);
-        PROGRAMS.iter().any(|program| program.as_bytes() == name) && self.works_in.starts_with(dir)
+        let name = name.strip_suffix(DELETED_SUFFIX).unwrap_or(name);
+        PROGRAMS.iter().any(|program| program.as_bytes() == name) && self.working_dir.starts_with(dir)
     }
 }
 
@@ -111,7 +111,7 @@ impl Seen {
 /// If a process is still running afterwards.
 pub fn stop(dir: &Path) -> io::Result<()> {
     // PostgreSQL treats SIGQUIT as an immediate shutdown.
-    stop_matching(dir, Signal::QUIT, &Seen::is_from)
+    stop_matching(dir, Signal::QUIT, &ProcessInfo::is_database_program_in)
 }
 
 /// Stops every process whose working directory is in `dir`, or that has the [`Mark`] of `dir`.
@@ -123,8 +123,10 @@ pub fn stop_all(dir: &Path) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         mark => mark?,
     };
-    let belongs = |process: &Seen, dir: &Path| process.works_in.starts_with(dir) || mark.is_on(process.pid);
-    let marked = running(dir, &|process, _| mark.is_on(process.pid))?;
+    let belongs = |process: &ProcessInfo, dir: &Path| {
+        process.working_dir.starts_with(dir) || mark.is_set_on(process.pid)
+    };
+    let marked = matching_pids(dir, &|process, _| mark.is_set_on(process.pid))?;
     // For PostgreSQL, SIGTERM means waiting for its clients and writing a checkpoint.
     stop_matching(dir, Signal::TERM, &|process, dir| {
         !process.program.ends_with("postgres") && belongs(process, dir)
@@ -133,13 +135,13 @@ pub fn stop_all(dir: &Path) -> io::Result<()> {
     // Until a daemon has been reaped, its PID file appears valid, and its other threads may still hold its ports.
     let deadline = Instant::now() + REAP_TIMEOUT;
     while Instant::now() < deadline && marked.iter().any(|pid| test_kill_process(*pid).is_ok()) {
-        thread::park_timeout(PAUSE);
+        thread::park_timeout(POLL_INTERVAL);
     }
     Ok(())
 }
 
 /// A predicate for whether a process belongs to a directory.
-type Matches<'m> = &'m dyn Fn(&Seen, &Path) -> bool;
+type Matches<'m> = &'m dyn Fn(&ProcessInfo, &Path) -> bool;
 
 fn stop_matching(dir: &Path, first: Signal, matches: Matches<'_>) -> io::Result<()> {
     let dir = match dir.canonicalize() {
@@ -148,10 +150,10 @@ fn stop_matching(dir: &Path, first: Signal, matches: Matches<'_>) -> io::Result<
         Err(error) => return Err(error),
     };
     for signal in [first, Signal::KILL] {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + EXIT_TIMEOUT;
         let mut signalled = BTreeSet::new();
         loop {
-            let running = running(&dir, matches)?;
+            let running = matching_pids(&dir, matches)?;
             if running.is_empty() {
                 return Ok(());
             }
@@ -160,33 +162,33 @@ fn stop_matching(dir: &Path, first: Signal, matches: Matches<'_>) -> io::Result<
             }
             for pid in running {
                 if signalled.insert(pid.as_raw_nonzero()) {
-                    tell(pid, &dir, signal, matches);
+                    signal_if_matching(pid, &dir, signal, matches);
                 }
             }
-            thread::park_timeout(PAUSE);
+            thread::park_timeout(POLL_INTERVAL);
         }
     }
     Err(io::ErrorKind::TimedOut.into())
 }
 
 /// The PIDs of the processes that belong to `dir`.
-fn running(dir: &Path, matches: Matches<'_>) -> io::Result<Vec<Pid>> {
+fn matching_pids(dir: &Path, matches: Matches<'_>) -> io::Result<Vec<Pid>> {
     let entries = fs::read_dir("/proc")?;
     let pids = entries.filter_map(|entry| {
         let name = entry.ok()?.file_name();
         Pid::from_raw(name.to_str()?.parse().ok()?)
     });
     Ok(pids
-        .filter(|pid| Seen::of(*pid).is_some_and(|process| matches(&process, dir)))
+        .filter(|pid| ProcessInfo::of(*pid).is_some_and(|process| matches(&process, dir)))
         .collect())
 }
 
-fn tell(pid: Pid, dir: &Path, signal: Signal, matches: Matches<'_>) {
+fn signal_if_matching(pid: Pid, dir: &Path, signal: Signal, matches: Matches<'_>) {
     // A process that has already exited needs no signal.
     let Ok(handle) = pidfd_open(pid, PidfdFlags::empty()) else {
         return;
     };
-    if Seen::of(pid).is_some_and(|process| matches(&process, dir)) {
+    if ProcessInfo::of(pid).is_some_and(|process| matches(&process, dir)) {
         tracing::info!(pid = pid.as_raw_nonzero(), ?signal, "stopping a scratch server");
         let _ = pidfd_send_signal(handle, signal);
     }
@@ -197,16 +199,16 @@ mod tests {
     use super::*;
     use std::process::{Command, Stdio};
 
-    fn seen(program: &str, working_dir: &str) -> Seen {
-        Seen {
+    fn process_info(program: &str, working_dir: &str) -> ProcessInfo {
+        ProcessInfo {
             pid: Pid::INIT,
             program: program.into(),
-            works_in: working_dir.into(),
+            working_dir: working_dir.into(),
         }
     }
 
     #[test]
-    fn only_programs_of_postgresql_in_that_directory_are_ours() {
+    fn only_database_programs_in_the_directory_match() {
         let dir = Path::new("/scratch/test-1");
         for (program, working_dir, is_match) in [
             (
@@ -233,7 +235,7 @@ mod tests {
             ("/bin/bash", "/scratch/test-1/data", false),
         ] {
             assert_eq!(
-                seen(program, working_dir).is_from(dir),
+                process_info(program, working_dir).is_database_program_in(dir),
                 is_match,
                 "{program} {working_dir}"
             );
@@ -241,7 +243,7 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_process_in_the_directory_goes_on() {
+    fn unrelated_process_in_the_directory_keeps_running() {
         let dir = tempfile::tempdir().unwrap();
         let mut child = Command::new("sleep")
             .arg("100")
@@ -257,7 +259,7 @@ mod tests {
     }
 
     #[test]
-    fn what_runs_there_is_stopped() {
+    fn database_program_in_the_directory_is_stopped() {
         let dir = tempfile::tempdir().unwrap();
         // Any program with this name matches.
         let program = dir.path().join("postgres");

@@ -18,7 +18,7 @@ use std::{
 /// Keeps other users out of a directory until everything in it has its owner and mode.
 pub(crate) const PRIVATE: Mode = Mode::RWXU;
 /// Lets other users list and traverse a directory.
-pub(crate) const PASSAGE: Mode = Mode::RWXU
+pub(crate) const TRAVERSABLE: Mode = Mode::RWXU
     .union(Mode::RGRP)
     .union(Mode::XGRP)
     .union(Mode::ROTH)
@@ -30,9 +30,9 @@ pub(crate) const PASSAGE: Mode = Mode::RWXU
 /// `Denied` if it is, or would be, outside the allowed directories.
 pub(crate) fn make(path: &Path, parent_mode: Mode, allowed: Option<&AllowedTargets>) -> Result<OwnedFd> {
     let named = Named::find(path).map_err(failed("open", path))?;
-    check(path, allowed, || named.place())?;
+    check_allowed(path, allowed, || named.place())?;
     let dir = named.make(parent_mode, PRIVATE).map_err(failed("create", path))?;
-    check(path, allowed, || place_of(&dir))?;
+    check_allowed(path, allowed, || place_of(&dir))?;
     Ok(dir)
 }
 
@@ -40,11 +40,11 @@ pub(crate) fn make(path: &Path, parent_mode: Mode, allowed: Option<&AllowedTarge
 ///
 /// # Errors
 /// As for [`make`].
-pub(crate) fn look(path: &Path, allowed: Option<&AllowedTargets>) -> Result<Option<OwnedFd>> {
+pub(crate) fn open_existing(path: &Path, allowed: Option<&AllowedTargets>) -> Result<Option<OwnedFd>> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     match fs::open(path, flags, Mode::empty()) {
         Ok(dir) => {
-            check(path, allowed, || place_of(&dir))?;
+            check_allowed(path, allowed, || place_of(&dir))?;
             Ok(Some(dir))
         }
         Err(Errno::NOENT) => Ok(None),
@@ -72,14 +72,14 @@ pub(crate) fn check_writable(path: &Path) -> Result<()> {
     Err(failed("write to", nearest)(refusal.into()))
 }
 
-fn check(
+fn check_allowed(
     path: &Path,
     allowed: Option<&AllowedTargets>,
     real_path: impl FnOnce() -> io::Result<PathBuf>,
 ) -> Result<()> {
     let Some(allowed) = allowed else { return Ok(()) };
     let real_path = real_path().map_err(failed("resolve", path))?;
-    if allowed.hold(&real_path) {
+    if allowed.contains_resolved(&real_path) {
         return Ok(());
     }
     Err(RestoreError::NotAllowed {

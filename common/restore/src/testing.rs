@@ -29,7 +29,7 @@ pub enum Item {
     Link(Vec<u8>),
     Fifo(u32),
     /// An item with an inode number and attributes.
-    More(Box<Item>, u64, Attributes),
+    WithAttributes(Box<Item>, u64, Attributes),
     /// A literal entry, for content that an honest agent never writes.
     Raw(EntryKind),
 }
@@ -103,7 +103,7 @@ pub struct Repo {
     /// The size of file chunks. A small value makes multi-chunk files cheap to test.
     pub chunk_len: usize,
     /// Whether every blob is stored in two packs.
-    pub twice: bool,
+    pub store_twice: bool,
 }
 
 impl Repo {
@@ -116,7 +116,7 @@ impl Repo {
             nodes: PackWriter::new(VAULT, Vec::new()),
             packs: Vec::new(),
             chunk_len: 1 << 20,
-            twice: false,
+            store_twice: false,
             keys,
         }
     }
@@ -126,7 +126,7 @@ impl Repo {
         let sealed = self.sealer.seal_data(id, content).unwrap();
         self.data.push(&sealed);
         if self.data.is_full() {
-            self.end_packs();
+            self.finish_packs();
         }
         ChunkRef {
             id,
@@ -184,14 +184,14 @@ impl Repo {
         })
     }
 
-    fn end_packs(&mut self) {
+    fn finish_packs(&mut self) {
         for writer in [&mut self.data, &mut self.nodes] {
             let full = std::mem::replace(writer, PackWriter::new(VAULT, Vec::new()));
             if full.is_empty() {
                 continue;
             }
             let (id, bytes) = full.finish();
-            if self.twice {
+            if self.store_twice {
                 let found = holdfast_repo::PackDirectory::verify(&bytes, id, VAULT).unwrap();
                 let mut copy = PackWriter::new(VAULT, Vec::new());
                 for entry in found.entries.iter().rev() {
@@ -211,7 +211,7 @@ impl Repo {
 
     pub fn entry(&mut self, name: &[u8], item: &Item) -> Entry {
         let (mode, kind) = match item {
-            Item::More(item, inode, attributes) => {
+            Item::WithAttributes(item, inode, attributes) => {
                 return Entry {
                     inode: *inode,
                     mtime: mtime(&inode.to_le_bytes()),
@@ -300,7 +300,7 @@ impl Repo {
                 }
             })
             .collect();
-        self.end_packs();
+        self.finish_packs();
         let clear = RootClear {
             vault: VAULT,
             snapshot,
@@ -367,12 +367,12 @@ pub struct Counts {
 }
 
 /// A source that counts the blobs it returns, by kind.
-struct Counted {
+struct CountingSource {
     inner: StoreSource,
     counts: Arc<Counts>,
 }
 
-impl Counted {
+impl CountingSource {
     fn count(&self, found: &[Option<Fetched>]) {
         for (blob, _) in found.iter().flatten() {
             // The kind is stored in the blob's header.
@@ -388,7 +388,7 @@ impl Counted {
 }
 
 #[async_trait::async_trait]
-impl BlobSource for Counted {
+impl BlobSource for CountingSource {
     async fn missing(&self, ids: &[ChunkId]) -> crate::Result<Vec<ChunkId>> {
         self.inner.missing(ids).await
     }
@@ -438,7 +438,7 @@ async fn open_counted(repo: &Repo, roots: &[Vec<u8>]) -> (Vec<Snapshot>, Arc<Cou
     for root in roots {
         let inner = StoreSource::open(Arc::new(store.clone()), VAULT).await.unwrap();
         let counts = Arc::clone(&counts);
-        let source = Arc::new(Counted { inner, counts });
+        let source = Arc::new(CountingSource { inner, counts });
         opened.push(Snapshot::open(root, source, Arc::clone(&repo.keys)).unwrap());
     }
     (opened, counts)
@@ -453,7 +453,7 @@ pub fn damage(store: &MemStore, id: &PackId, bytes: Vec<u8>) {
 pub fn assert_same(path: &Path, item: &Item) {
     let stat = fs::symlink_metadata(path).unwrap_or_else(|e| panic!("{}: {e}", path.display()));
     let (item, time) = match item {
-        Item::More(item, inode, _) => (&**item, mtime(&inode.to_le_bytes())),
+        Item::WithAttributes(item, inode, _) => (&**item, mtime(&inode.to_le_bytes())),
         item => (item, mtime(path.file_name().unwrap().as_bytes())),
     };
     assert_eq!(
@@ -493,7 +493,7 @@ pub fn assert_same(path: &Path, item: &Item) {
             assert!(stat.file_type().is_fifo());
             *mode
         }
-        Item::Raw(_) | Item::More(..) => return,
+        Item::Raw(_) | Item::WithAttributes(..) => return,
     };
     assert_eq!(stat.mode() & 0o7777, mode, "{}", path.display());
 }

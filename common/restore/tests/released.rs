@@ -12,7 +12,7 @@
 )]
 
 use holdfast_net::kit::RecoveryKit;
-use holdfast_restore::{Recovery, RestoreOptions, restore};
+use holdfast_restore::{OfflineRepository, RestoreOptions, restore};
 use holdfast_store::DirStore;
 use std::{
     fmt::Write as _,
@@ -63,11 +63,11 @@ fn describe(dir: &Path, top: &Path, out: &mut String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_of_the_first_release_comes_back_whole() {
+async fn store_of_the_first_release_restores_completely() {
     let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
     let kit = RecoveryKit::load(&released.join("kit.txt")).unwrap();
     let store = DirStore::open_read_only(&released.join("store")).unwrap();
-    let recovery = Recovery::open(Arc::new(store), &kit).await.unwrap();
+    let recovery = OfflineRepository::open(Arc::new(store), &kit).await.unwrap();
     assert_eq!(recovery.refused(), []);
     let mut actual = String::new();
     for snapshot in recovery.snapshots() {

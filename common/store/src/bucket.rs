@@ -23,7 +23,7 @@ use crate::{
     Area, Finished, Listed, MARKER, ObjectName, Owner, Space, Store, StoreError, Upload, dir::marker,
     owner::OWNER,
 };
-use answer::Answer;
+use answer::ServiceResponse;
 use async_trait::async_trait;
 use bytes::Bytes;
 use client::Client;
@@ -51,7 +51,7 @@ impl BucketStore {
     /// [`StoreError::Remote`] if the service is unreachable or refuses the request, [`StoreError::Unmarked`] if the
     /// marker is missing.
     pub async fn open(location: &str, credentials: &Path) -> Result<Self, StoreError> {
-        Self::over(Client::new(location, credentials).await?).await
+        Self::from_client(Client::new(location, credentials).await?).await
     }
 
     /// Opens the store, first creating it with `id` if the location is empty. A missing bucket is created too.
@@ -68,7 +68,7 @@ impl BucketStore {
         let client = Client::new(location, credentials).await?;
         let answer = client.send(Request::object(Method::GET, MARKER)).await?;
         if answer.status == 404 {
-            if answer.lacks_bucket() {
+            if answer.is_missing_bucket() {
                 client.create_bucket(object_lock).await?;
             }
             // Web consoles create an empty object for each folder.
@@ -89,7 +89,7 @@ impl BucketStore {
         if object_lock {
             lock::check_enabled(&client).await?;
         }
-        Self::over(client).await
+        Self::from_client(client).await
     }
 
     /// Opens a store for disaster recovery. It waits out outages, and accepts a credentials file with any mode, because that may be
@@ -104,9 +104,9 @@ impl BucketStore {
     ) -> Result<Self, StoreError> {
         let client = Client::load(location, credentials, false).await?;
         let store = if reads_versions {
-            Self::over_versions(client).await?
+            Self::from_client_with_versions(client).await?
         } else {
-            Self::over(client).await?
+            Self::from_client(client).await?
         };
         Ok(store.patient())
     }
@@ -115,7 +115,7 @@ impl BucketStore {
     /// to start over.
     #[must_use]
     pub fn patient(self) -> Self {
-        self.client.is_patient.store(true, Ordering::Relaxed);
+        self.client.waits_out_outages.store(true, Ordering::Relaxed);
         self
     }
 
@@ -129,10 +129,12 @@ impl BucketStore {
 
     async fn write_owner(&self, text: String) -> Result<(), StoreError> {
         let request = Request::put(OWNER, text.into());
-        self.client.accept(self.client.send(request).await?).map(drop)
+        self.client
+            .require_success(self.client.send(request).await?)
+            .map(drop)
     }
 
-    async fn over(client: Client) -> Result<Self, StoreError> {
+    async fn from_client(client: Client) -> Result<Self, StoreError> {
         Ok(Self {
             id: read_marker(&client).await?,
             client: Arc::new(client),
@@ -150,11 +152,11 @@ impl BucketStore {
     }
 
     /// Returns `None` for a missing object, after checking that the store itself is still online.
-    async fn read(&self, request: Request) -> Result<Option<Answer>, StoreError> {
+    async fn read(&self, request: Request) -> Result<Option<ServiceResponse>, StoreError> {
         self.interpret(self.client.send(request).await?).await
     }
 
-    async fn interpret(&self, answer: Answer) -> Result<Option<Answer>, StoreError> {
+    async fn interpret(&self, answer: ServiceResponse) -> Result<Option<ServiceResponse>, StoreError> {
         match answer.status {
             404 => self.check_online().await.map(|()| None),
             // A version that is encrypted with another party's key counts as missing.
@@ -162,7 +164,7 @@ impl BucketStore {
                 self.check_online().await.map(|()| None)
             }
             416 => Ok(Some(answer)),
-            _ => self.client.accept(answer).map(Some),
+            _ => self.client.require_success(answer).map(Some),
         }
     }
 
@@ -172,12 +174,12 @@ impl BucketStore {
         &self,
         name: &ObjectName,
         mut request: Request,
-    ) -> Result<Option<Answer>, StoreError> {
-        let is_suspect = |answer: &Answer| {
+    ) -> Result<Option<ServiceResponse>, StoreError> {
+        let is_suspect = |answer: &ServiceResponse| {
             answer.status == 500
                 || (answer.is_refusal() && answer.status != 404 && self.client.versions.is_none())
         };
-        request.may_fail_alone = true;
+        request.may_fail_per_object = true;
         let mut answer = self.client.send(request.clone()).await?;
         if is_suspect(&answer) && !answer.is_archived() {
             self.check_online().await?;
@@ -208,15 +210,17 @@ async fn read_marker(client: &Client) -> Result<StoreId, StoreError> {
     let unmarked = || StoreError::Unmarked {
         location: client.location.clone(),
     };
-    if answer.status == 404 && !answer.lacks_bucket() {
+    if answer.status == 404 && !answer.is_missing_bucket() {
         return Err(unmarked());
     }
-    marker::parse(Path::new(&client.location), &client.accept(answer)?.body[..]).map_err(
-        |error| match error {
-            StoreError::Version { .. } => error,
-            _ => unmarked(),
-        },
+    marker::parse(
+        Path::new(&client.location),
+        &client.require_success(answer)?.body[..],
     )
+    .map_err(|error| match error {
+        StoreError::Version { .. } => error,
+        _ => unmarked(),
+    })
 }
 
 /// Uploads an object unless one with this name exists.
@@ -224,7 +228,7 @@ async fn put_new(client: &Client, name: &str, body: Bytes) -> Result<Finished, S
     // Check first, because some services ignore `if-none-match` and others reject it.
     let existing = client.send(Request::object(Method::HEAD, name)).await?;
     if existing.status != 404 {
-        return client.accept(existing).map(|_| Finished::AlreadyThere);
+        return client.require_success(existing).map(|_| Finished::AlreadyThere);
     }
     let mut answer = lock::upload(
         client,
@@ -237,7 +241,7 @@ async fn put_new(client: &Client, name: &str, body: Bytes) -> Result<Finished, S
     if answer.status == 412 || answer.code == "BlobAlreadyExists" {
         return Ok(Finished::AlreadyThere);
     }
-    client.accept(answer).map(|_| Finished::Created)
+    client.require_success(answer).map(|_| Finished::Created)
 }
 
 #[async_trait]
@@ -247,7 +251,7 @@ impl Store for BucketStore {
     }
 
     async fn stamp_owner(&self, cluster: ClusterId, stamp: crate::OwnerStamp) -> Result<(), StoreError> {
-        self.write_owner(stamp.file(cluster)).await
+        self.write_owner(stamp.file_content(cluster)).await
     }
 
     async fn owner(&self) -> Result<Owner, StoreError> {
@@ -306,7 +310,7 @@ impl Store for BucketStore {
             .await?;
         let answer = self
             .client
-            .accept(answer.ok_or_else(|| StoreError::NotFound(name.clone()))?)?;
+            .require_success(answer.ok_or_else(|| StoreError::NotFound(name.clone()))?)?;
         if answer.len > max as u64 {
             return Err(StoreError::TooLarge {
                 name: name.clone(),
@@ -409,10 +413,10 @@ impl Upload for BucketUpload {
         // Azure does not overwrite an archived blob.
         if answer.is_archived() {
             let deletion = Request::object(Method::DELETE, name.as_str());
-            self.client.accept(self.client.send(deletion).await?)?;
+            self.client.require_success(self.client.send(deletion).await?)?;
             answer = lock::upload(&self.client, request).await?;
         }
-        self.client.accept(answer).map(drop)
+        self.client.require_success(answer).map(drop)
     }
 
     async fn abort(self: Box<Self>) {}

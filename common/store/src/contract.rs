@@ -14,12 +14,12 @@ use holdfast_core::{ErrorKind, HasKind, PackId, SnapshotId, VaultId};
 
 /// Checks the whole contract on an empty store of at least 16 MiB, and leaves it empty.
 pub async fn run(store: &dyn Store) {
-    absent(store).await;
-    written_once(store).await;
-    uploads(store).await;
-    bounds(store).await;
-    listing(store).await;
-    deletion(store).await;
+    check_missing_objects(store).await;
+    check_immutability(store).await;
+    check_uploads(store).await;
+    check_bounds(store).await;
+    check_listing(store).await;
+    check_deletion(store).await;
     let space = store.space().await.unwrap();
     assert!(space.free <= space.total && space.total > 0);
     assert_eq!(store.strays(10).await.unwrap(), Vec::<String>::new());
@@ -42,7 +42,7 @@ fn pack(n: u8) -> ObjectName {
     ObjectName::pack(&PackId([n; 32]))
 }
 
-async fn absent(store: &dyn Store) {
+async fn check_missing_objects(store: &dyn Store) {
     assert_eq!(store.head(&pack(1)).await.unwrap(), None);
     assert!(matches!(
         store.get(&pack(1), 10).await,
@@ -61,7 +61,7 @@ async fn absent(store: &dyn Store) {
     }
 }
 
-async fn written_once(store: &dyn Store) {
+async fn check_immutability(store: &dyn Store) {
     let name = pack(2);
     assert_eq!(
         store.put(&name, Bytes::from_static(b"first")).await.unwrap(),
@@ -80,7 +80,7 @@ async fn written_once(store: &dyn Store) {
     store.delete(&name).await.unwrap();
 }
 
-async fn uploads(store: &dyn Store) {
+async fn check_uploads(store: &dyn Store) {
     let mut upload = store.begin_upload().await.unwrap();
     let mut expected = Vec::new();
     for n in 0..40_u8 {
@@ -117,7 +117,7 @@ async fn uploads(store: &dyn Store) {
     store.delete(&pack(3)).await.unwrap();
 }
 
-async fn bounds(store: &dyn Store) {
+async fn check_bounds(store: &dyn Store) {
     let name = pack(4);
     store.put(&name, Bytes::from_static(b"0123456789")).await.unwrap();
     assert_eq!(store.get_range(&name, 3, 4).await.unwrap(), "3456");
@@ -141,7 +141,7 @@ async fn bounds(store: &dyn Store) {
     store.delete(&name).await.unwrap();
 }
 
-async fn listing(store: &dyn Store) {
+async fn check_listing(store: &dyn Store) {
     let vaults = [VaultId([1; 16]), VaultId([2; 16])];
     let mut names: Vec<ObjectName> = (0..30_u8).map(|n| pack(n.wrapping_mul(37))).collect();
     for vault in &vaults {
@@ -182,7 +182,7 @@ async fn listing(store: &dyn Store) {
     }
 }
 
-async fn deletion(store: &dyn Store) {
+async fn check_deletion(store: &dyn Store) {
     let name = pack(5);
     store.put(&name, Bytes::from_static(b"old")).await.unwrap();
     assert_eq!(store.get_range(&name, 0, 3).await.unwrap(), "old");

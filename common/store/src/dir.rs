@@ -135,7 +135,7 @@ impl Store for DirStore {
     }
 
     async fn stamp_owner(&self, cluster: ClusterId, stamp: crate::OwnerStamp) -> Result<(), StoreError> {
-        self.write_owner(stamp.file(cluster)).await
+        self.write_owner(stamp.file_content(cluster)).await
     }
 
     async fn owner(&self) -> Result<Owner, StoreError> {
@@ -166,7 +166,7 @@ impl Store for DirStore {
             match paths.read_range(&name, offset, len) {
                 // The file server no longer recognises the cached descriptor.
                 Err(error) if error.is_stale() => {
-                    paths.forget(&name);
+                    paths.evict_descriptor(&name);
                     paths.read_range(&name, offset, len)
                 }
                 read => read,
@@ -179,7 +179,7 @@ impl Store for DirStore {
         let name = name.clone();
         self.blocking("reading an object", move |paths| {
             // Reopen the file: a damaged file whose descriptor is cached may have been replaced with a good copy.
-            paths.forget(&name);
+            paths.evict_descriptor(&name);
             let file = paths.open_object(&name)?;
             let len = paths.len_of(&name, &file)?;
             match usize::try_from(len).ok().filter(|len| *len <= max) {
@@ -288,14 +288,14 @@ impl Paths {
         // The buffer is not zeroed, which would take as long as the read itself.
         let mut body = Vec::with_capacity(len);
         self.step_read()
-            .and_then(|()| fill(file, offset, len, &mut body))
+            .and_then(|()| read_exact_at(file, offset, len, &mut body))
             .map_err(|e| StoreError::io("reading an object", self.file(name), e))?;
         Ok(Bytes::from(body))
     }
 }
 
 /// Reads exactly `len` bytes at `offset` into the empty buffer `body`.
-fn fill(file: &File, offset: u64, len: usize, body: &mut Vec<u8>) -> io::Result<()> {
+fn read_exact_at(file: &File, offset: u64, len: usize, body: &mut Vec<u8>) -> io::Result<()> {
     body.reserve_exact(len);
     while body.len() < len {
         let position = offset + body.len() as u64;

@@ -50,16 +50,16 @@ impl Fault {
 }
 
 #[derive(Default)]
-struct Plan {
-    chosen: Vec<(Step, u64, Fault)>,
+struct FaultSchedule {
+    scheduled: Vec<(Step, u64, Fault)>,
     seeded: Option<(u64, u64)>,
-    seen: HashMap<Step, u64>,
-    struck: u64,
+    step_counts: HashMap<Step, u64>,
+    injected: u64,
 }
 
 /// A schedule of faults, shared between a store and its test.
 #[derive(Clone, Default)]
-pub struct Faults(Arc<Mutex<Plan>>);
+pub struct Faults(Arc<Mutex<FaultSchedule>>);
 
 impl Faults {
     /// Creates an empty schedule. Steps are still counted.
@@ -71,8 +71,8 @@ impl Faults {
     /// Adds a fault at the `nth` step of its kind from now on (1 is the next one).
     pub fn at(&self, step: Step, nth: u64, fault: Fault) {
         let mut schedule = self.0.lock();
-        let seen = schedule.seen.get(&step).copied().unwrap_or(0);
-        schedule.chosen.push((step, seen + nth, fault));
+        let seen = schedule.step_counts.get(&step).copied().unwrap_or(0);
+        schedule.scheduled.push((step, seen + nth, fault));
     }
 
     /// Injects a fault at about one in `one_in` steps, chosen pseudo-randomly from `seed`.
@@ -83,30 +83,30 @@ impl Faults {
     /// Cancels all scheduled and random faults.
     pub fn clear(&self) {
         let mut schedule = self.0.lock();
-        schedule.chosen.clear();
+        schedule.scheduled.clear();
         schedule.seeded = None;
     }
 
     /// Returns how many steps of this kind have run.
     #[must_use]
     pub fn count(&self, step: Step) -> u64 {
-        self.0.lock().seen.get(&step).copied().unwrap_or(0)
+        self.0.lock().step_counts.get(&step).copied().unwrap_or(0)
     }
 
     /// Returns how many faults have been injected.
     #[must_use]
     pub fn struck(&self) -> u64 {
-        self.0.lock().struck
+        self.0.lock().injected
     }
 
     /// Counts a step and returns the fault to inject, if any.
     pub(crate) fn take(&self, step: Step) -> Option<Fault> {
         let mut schedule = self.0.lock();
-        let seen = schedule.seen.entry(step).or_insert(0);
+        let seen = schedule.step_counts.entry(step).or_insert(0);
         *seen += 1;
         let n = *seen;
         let chosen = schedule
-            .chosen
+            .scheduled
             .iter()
             .find(|c| c.0 == step && c.1 == n)
             .map(|c| c.2);
@@ -119,7 +119,7 @@ impl Faults {
             let kinds = [Fault::Fails, Fault::NoSpace, Fault::Cut, Fault::Unanswered];
             (draw % *one_in == 0).then(|| kinds[usize::try_from(draw / *one_in % 4).unwrap_or(0)])
         });
-        schedule.struck += u64::from(fault.is_some());
+        schedule.injected += u64::from(fault.is_some());
         fault
     }
 
@@ -153,11 +153,11 @@ impl<S: Store> FaultStore<S> {
     }
 
     fn check(&self, step: Step) -> Result<(), StoreError> {
-        self.faults.run(step, || Ok(())).map_err(planned)
+        self.faults.run(step, || Ok(())).map_err(injected_error)
     }
 }
 
-fn planned(error: io::Error) -> StoreError {
+fn injected_error(error: io::Error) -> StoreError {
     StoreError::io("a planned fault", "the test's store", error)
 }
 
@@ -211,7 +211,7 @@ impl<S: Store> Store for FaultStore<S> {
                 if fault == Fault::Unanswered {
                     self.inner.delete(name).await?;
                 }
-                Err(planned(fault.error()))
+                Err(injected_error(fault.error()))
             }
         }
     }
@@ -238,7 +238,7 @@ impl Upload for FaultUpload {
                     _ => 0,
                 };
                 self.inner.write(bytes.slice(..kept)).await?;
-                Err(planned(fault.error()))
+                Err(injected_error(fault.error()))
             }
         }
     }
@@ -254,7 +254,7 @@ impl Upload for FaultUpload {
                 } else {
                     self.inner.abort().await;
                 }
-                return Err(planned(fault.error()));
+                return Err(injected_error(fault.error()));
             }
         }
         self.inner.finish(name).await
@@ -264,7 +264,7 @@ impl Upload for FaultUpload {
         for step in [Step::Sync, Step::Rename, Step::SyncDir] {
             if let Some(fault) = self.faults.take(step) {
                 self.inner.abort().await;
-                return Err(planned(fault.error()));
+                return Err(injected_error(fault.error()));
             }
         }
         self.inner.replace(name).await
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn without_faults_keeps_the_contract() {
+    async fn satisfies_the_contract_without_faults() {
         crate::contract::run(&store()).await;
     }
 
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn a_seed_gives_the_same_faults_again() {
+    fn same_seed_gives_the_same_faults() {
         let draw = |seed| {
             let faults = Faults::none();
             faults.at_random(seed, 5);

@@ -182,12 +182,12 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn keeps_the_contract() {
+    async fn satisfies_the_contract() {
         crate::contract::run(&MemStore::new(StoreId([1; 16]), 64 << 20)).await;
     }
 
     #[tokio::test]
-    async fn says_when_it_is_full() {
+    async fn reports_when_it_is_full() {
         crate::contract::full(&MemStore::new(StoreId([1; 16]), 100_000)).await;
     }
 }

@@ -179,7 +179,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_outside_the_layout_has_a_name() {
+    fn names_outside_the_layout_are_refused() {
         let pack = PackId([0xab; 32]).to_string();
         let vault = VaultId([7; 16]);
         for bad in [

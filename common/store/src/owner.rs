@@ -31,7 +31,7 @@ pub struct OwnerStamp {
 }
 
 impl OwnerStamp {
-    pub(crate) fn file(self, cluster: ClusterId) -> String {
+    pub(crate) fn file_content(self, cluster: ClusterId) -> String {
         format!(
             "{cluster}\ninstance {:016x}\ngeneration {}\n",
             self.instance, self.generation
@@ -92,7 +92,10 @@ mod tests {
         };
         let parse = |text: &str| Owner::parse(text.as_bytes());
         assert_eq!(parse(&format!("{cluster}\n")), Owner::Cluster(cluster));
-        assert_eq!(parse(&stamp.file(cluster)), Owner::Stamped(cluster, stamp));
+        assert_eq!(
+            parse(&stamp.file_content(cluster)),
+            Owner::Stamped(cluster, stamp)
+        );
         assert!(!Owner::Stamped(cluster, stamp).admits(ClusterId([8; 16])));
         for damaged in [
             String::new(),

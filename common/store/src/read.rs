@@ -8,9 +8,9 @@ use holdfast_core::{HasKind, PackId};
 /// Maximum gap between merged ranges. Reading this many unneeded bytes costs less than another request.
 const GAP_MAX: u64 = 64 * 1024;
 /// Maximum length of a single read.
-const RUN_MAX: u64 = 4 * 1024 * 1024;
+const MERGED_READ_MAX: u64 = 4 * 1024 * 1024;
 /// Maximum number of concurrent reads per caller.
-const READS_AT_ONCE: usize = 4;
+const CONCURRENT_READS: usize = 4;
 
 /// The location of a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -24,7 +24,7 @@ pub struct Location {
 }
 
 /// Neighbouring blobs that are read in one request.
-struct Run {
+struct MergedRead {
     pack: PackId,
     offset: u64,
     len: u64,
@@ -42,13 +42,13 @@ pub async fn read_places(
     locations: &[Location],
 ) -> Result<Vec<Option<Bytes>>, StoreError> {
     let mut blobs: Vec<Option<Bytes>> = vec![None; locations.len()];
-    let mut reads = stream::iter(runs(locations))
+    let mut reads = stream::iter(merge_reads(locations))
         .map(|merged| async move {
             let name = ObjectName::pack(&merged.pack);
             let len = usize::try_from(merged.len).unwrap_or(usize::MAX);
             (store.get_range(&name, merged.offset, len).await, merged)
         })
-        .buffer_unordered(READS_AT_ONCE);
+        .buffer_unordered(CONCURRENT_READS);
     while let Some((bytes, merged)) = reads.next().await {
         match bytes {
             Ok(bytes) => {
@@ -79,10 +79,10 @@ pub async fn read_places(
     Ok(blobs)
 }
 
-fn runs(locations: &[Location]) -> Vec<Run> {
+fn merge_reads(locations: &[Location]) -> Vec<MergedRead> {
     let mut order: Vec<usize> = (0..locations.len()).collect();
     order.sort_unstable_by_key(|index| locations[*index]);
-    let mut reads: Vec<Run> = Vec::new();
+    let mut reads: Vec<MergedRead> = Vec::new();
     for index in order {
         let location = locations[index];
         let (offset, len) = (u64::from(location.offset), u64::from(location.len));
@@ -91,14 +91,14 @@ fn runs(locations: &[Location]) -> Vec<Run> {
             Some(merged)
                 if merged.pack == location.pack
                     && offset <= merged.offset + merged.len + GAP_MAX
-                    && end - merged.offset <= RUN_MAX =>
+                    && end - merged.offset <= MERGED_READ_MAX =>
             {
                 merged.len = merged.len.max(end - merged.offset);
                 merged
                     .parts
                     .push((index, (offset - merged.offset) as usize, len as usize));
             }
-            _ => reads.push(Run {
+            _ => reads.push(MergedRead {
                 pack: location.pack,
                 offset,
                 len,
@@ -116,7 +116,7 @@ mod tests {
     use holdfast_core::StoreId;
     use proptest::prelude::*;
 
-    fn place(pack: u8, offset: u32, len: u32) -> Location {
+    fn location(pack: u8, offset: u32, len: u32) -> Location {
         Location {
             pack: PackId([pack; 32]),
             offset,
@@ -127,23 +127,23 @@ mod tests {
     #[test]
     fn neighbours_are_read_together() {
         let shape = |places: &[Location]| {
-            runs(places)
+            merge_reads(places)
                 .iter()
                 .map(|run| (run.pack.0[0], run.offset, run.len))
                 .collect::<Vec<_>>()
         };
         assert_eq!(
-            shape(&[place(1, 500, 10), place(1, 0, 100), place(2, 0, 1)]),
+            shape(&[location(1, 500, 10), location(1, 0, 100), location(2, 0, 1)]),
             [(1, 0, 510), (2, 0, 1)]
         );
         let far = 100 + GAP_MAX as u32;
         assert_eq!(
-            shape(&[place(1, 0, 100), place(1, far, 1)]),
+            shape(&[location(1, 0, 100), location(1, far, 1)]),
             [(1, 0, u64::from(far) + 1)]
         );
-        assert_eq!(shape(&[place(1, 0, 100), place(1, far + 1, 1)]).len(), 2);
+        assert_eq!(shape(&[location(1, 0, 100), location(1, far + 1, 1)]).len(), 2);
         assert_eq!(
-            shape(&[place(1, 0, 4 << 20), place(1, 4 << 20, 1)]).len(),
+            shape(&[location(1, 0, 4 << 20), location(1, 4 << 20, 1)]).len(),
             2,
             "runs are bounded"
         );
@@ -159,7 +159,7 @@ mod tests {
                 for (pack, body) in (0..).zip(&bodies) {
                     store.put(&ObjectName::pack(&PackId([pack; 32])), body.clone()).await.unwrap();
                 }
-                let places: Vec<_> = places.into_iter().map(|(p, o, l)| place(p, o, l)).collect();
+                let places: Vec<_> = places.into_iter().map(|(p, o, l)| location(p, o, l)).collect();
                 let read = read_places(&store, &places).await.unwrap();
                 for (place, read) in places.iter().zip(read) {
                     let range = place.offset as usize..(place.offset + place.len) as usize;

@@ -21,7 +21,7 @@ mod storage;
 
 pub use groups::inherits_policy;
 pub use members::roster::check_removal;
-pub use policies::TOLD_MAX;
+pub use policies::SENT_ALERTS_MAX;
 pub use policies::of_job as policy_of_job;
 pub use storage::{gc::GC_BATCH, rotation::CONCURRENT_ROTATION};
 
@@ -55,21 +55,21 @@ struct Context<'t, 'b, R: Read> {
 }
 
 /// Why a command was not executed: the catalog refused it, or the state could not be read.
-enum Stop {
+enum CommandError {
     Refused(Refusal),
     Failed(Error),
 }
 
-impl From<Error> for Stop {
+impl From<Error> for CommandError {
     fn from(error: Error) -> Self {
         Self::Failed(error)
     }
 }
 
-type Outcome<T = Reply> = Result<T, Stop>;
+type Outcome<T = Reply> = Result<T, CommandError>;
 
 fn refuse<T>(kind: ErrorKind, text: impl Into<String>) -> Outcome<T> {
-    Err(Stop::Refused(Refusal::new(kind, text)))
+    Err(CommandError::Refused(Refusal::new(kind, text)))
 }
 
 /// Applies the log entry at `index` and returns the reply. The changes remain in `txn` for the caller to write.
@@ -82,9 +82,9 @@ pub fn apply<R: Read>(txn: &mut Txn<'_, R>, index: u64, proposal: &Proposal) -> 
     }
     let previous_time = txn.catalog_time()?;
     let now = clock::advance(txn, proposal.time, proposal.elapsed)?;
-    clock::count(txn, proposal.elapsed)?;
-    tokens::remove_ended(txn, previous_time, now)?;
-    if let Some(reply) = requests::remembered(txn, proposal)? {
+    clock::add_elapsed(txn, proposal.elapsed)?;
+    tokens::remove_expired(txn, previous_time, now)?;
+    if let Some(reply) = requests::earlier_reply(txn, proposal)? {
         return Ok(reply);
     }
     txn.begin_command();
@@ -106,14 +106,14 @@ pub fn apply<R: Read>(txn: &mut Txn<'_, R>, index: u64, proposal: &Proposal) -> 
             txn.keep();
             reply
         }
-        Err(Stop::Refused(refusal)) => {
+        Err(CommandError::Refused(refusal)) => {
             txn.roll_back();
             Reply::Refused(refusal)
         }
-        Err(Stop::Failed(error)) => return Err(error),
+        Err(CommandError::Failed(error)) => return Err(error),
     };
     audit::record(txn, now, proposal, &reply)?;
-    requests::remember(txn, now, proposal, &reply)?;
+    requests::record_reply(txn, now, proposal, &reply)?;
     Ok(reply)
 }
 
@@ -128,7 +128,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
         );
     }
     if let Some(refusal) = level::check(&*cx.txn, proposal.command.field_level())? {
-        return Err(Stop::Refused(refusal));
+        return Err(CommandError::Refused(refusal));
     }
     match &proposal.command {
         Command::Init { meta } => identity::init(cx, meta),
@@ -240,7 +240,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             source,
             agent,
             planned,
-        } => policies::run(cx, *job, source, agent, *planned),
+        } => policies::queue_backup(cx, *job, source, agent, *planned),
         Command::DeleteByPolicy {
             source,
             snapshots,
@@ -252,8 +252,8 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             generation,
             files,
             history,
-        } => prune::files(cx, source, *generation, files, history),
-        Command::ForgetPages { fence, pages } => prune::pages(cx, *fence, pages),
+        } => prune::prune_files(cx, source, *generation, files, history),
+        Command::ForgetPages { fence, pages } => prune::forget_pages(cx, *fence, pages),
         Command::RootsRemoved { roots } => prune::roots_removed(cx, roots),
         Command::HoldSnapshot {
             snapshot,
@@ -266,8 +266,8 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             policies::pause_retention(cx)
         }
         Command::ResumeRetention => policies::resume_retention(cx),
-        Command::NoteScrub { scrub } => policies::note_scrub(cx, scrub),
-        Command::NoteRootDamage { damaged, intact } => damage::note_roots(cx, damaged, intact),
+        Command::NoteScrub { scrub } => policies::record_scrub(cx, scrub),
+        Command::NoteRootDamage { damaged, intact } => damage::record_roots(cx, damaged, intact),
         Command::TestPlanned {
             agent,
             job,
@@ -275,7 +275,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             snapshot,
             planned,
             recovery,
-        } => policies::test(
+        } => policies::queue_test_restore(
             cx,
             *job,
             source,
@@ -284,7 +284,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             *planned,
             recovery.clone(),
         ),
-        Command::NoteTold { told } => policies::note_told(cx, told),
+        Command::NoteTold { told } => policies::record_sent_alerts(cx, told),
         Command::Tick { free } => {
             history::prune(cx)?;
             policies::tick(cx, *free)
@@ -303,7 +303,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             agent,
         } => jobs::create(cx, *job, work, source, agent),
         Command::MoveJob { job, attempt, agent } => jobs::move_to(cx, *job, *attempt, agent),
-        Command::FixDeadline { source, deadline } => shortfalls::fix_deadline(cx, source, *deadline),
+        Command::FixDeadline { source, deadline } => shortfalls::record_deadline(cx, source, *deadline),
         Command::OfferJob { job, attempt } => jobs::offer(cx, *job, *attempt),
         Command::StartJob { job, attempt } => jobs::start(cx, *job, *attempt),
         Command::FinishJob {
@@ -324,7 +324,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             system_id,
         } => sessions::open(
             cx,
-            sessions::Opening {
+            sessions::NewSession {
                 session: *session,
                 snapshot: *snapshot,
                 source,
@@ -346,7 +346,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             damaged,
             whole,
         } => {
-            damage::note(cx, damaged, whole)?;
+            damage::record_packs(cx, damaged, whole)?;
             sessions::register(cx, packs)
         }
         Command::CommitSnapshot {
@@ -363,7 +363,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             system_id,
         } => journal::open(
             cx,
-            journal::Opening {
+            journal::OpenJournalRequest {
                 session: *session,
                 source,
                 agent,
@@ -385,7 +385,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             mark,
             is_open,
         } => {
-            let mark = spool_records::Mark {
+            let mark = spool_records::SpoolMark {
                 agent,
                 incarnation: *incarnation,
                 mark: *mark,
@@ -404,22 +404,22 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             source,
             policy,
             findings,
-        } => takeover::source(cx, (agent, *is_retired), source, policy.as_ref(), findings),
+        } => takeover::import_source(cx, (agent, *is_retired), source, policy.as_ref(), findings),
         Command::TakeOverPage {
             source,
             vault,
             at,
             page,
-        } => takeover::page(cx, source, *vault, *at, page),
-        Command::TakeBackPacks { packs } => reimport::packs(cx, packs),
+        } => takeover::import_page(cx, source, *vault, *at, page),
+        Command::TakeBackPacks { packs } => reimport::import_packs(cx, packs),
         Command::TakeBackSnapshot {
             as_of_index,
             snapshot,
-        } => reimport::snapshot(cx, *as_of_index, snapshot),
+        } => reimport::import_snapshot(cx, *as_of_index, snapshot),
         Command::DeleteSnapshot { snapshot, undo_ms } => snapshots::delete(cx, *snapshot, *undo_ms),
         Command::UndeleteSnapshot { snapshot } => snapshots::undelete(cx, *snapshot),
         Command::GcBegin => gc::begin(cx),
-        Command::GcBeginBeside => gc::begin_beside(cx),
+        Command::GcBeginBeside => gc::begin_concurrent(cx),
         Command::GcCondemn { fence, packs } => gc::condemn(cx, *fence, packs),
         Command::GcSpare { fence, packs } => gc::spare(cx, *fence, packs),
         Command::ForgetSnapshots {

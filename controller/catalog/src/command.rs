@@ -6,8 +6,8 @@ use crate::{
     model::{
         Admin, AdminKey, Agent, Comparison, Deadline, FileCount, FilesSpec, Findings, GroupChange, Job,
         JobOutcome, JobWork, JournalOutcome, KeyChange, Meta, Peer, PolicyChange, PostgresSpec, Problem,
-        RecoverySpec, ReplicaChange, Replication, RosterChange, RunStats, Scrub, Session, Snapshot, Source,
-        SourceSpec, StreamPosition, Token, TokenRole, Told, WalRange, is_zero,
+        RecoverySpec, ReplicaChange, Replication, RosterChange, RunStats, Scrub, SentAlert, Session,
+        Snapshot, Source, SourceSpec, StreamPosition, Token, TokenRole, WalRange, is_zero,
     },
 };
 use holdfast_core::Generation;
@@ -289,7 +289,7 @@ pub enum Command {
     },
     /// Records the alerts that were sent. An alert without channels is removed, because its resolution has been
     /// reported.
-    NoteTold { told: Vec<Told> },
+    NoteTold { told: Vec<SentAlert> },
     /// Advances counted time while the catalog is idle, and records the free bytes of the stores.
     Tick { free: Option<u64> },
     /// Deletes a source. Refused while it has a job, a session or snapshots, including deleted ones in their undo

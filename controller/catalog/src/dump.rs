@@ -40,7 +40,7 @@ pub struct DumpHeader {
 /// If writing fails, or the records do not match the catalog hash.
 pub fn write(store: &CatalogStore, path: &Path) -> Result<DumpHeader> {
     let file = File::create(path).map_err(|e| Error::io("create", path, e))?;
-    let mut out = Hashed {
+    let mut out = HashingWriter {
         out: BufWriter::with_capacity(1 << 20, file),
         hasher: blake3::Hasher::new(),
     };
@@ -95,12 +95,12 @@ pub fn write(store: &CatalogStore, path: &Path) -> Result<DumpHeader> {
     Ok(header)
 }
 
-struct Hashed<W> {
+struct HashingWriter<W> {
     out: W,
     hasher: blake3::Hasher,
 }
 
-impl<W: Write> Hashed<W> {
+impl<W: Write> HashingWriter<W> {
     fn put(&mut self, bytes: &[u8]) -> std::io::Result<()> {
         self.hasher.update(bytes);
         self.out.write_all(bytes)
@@ -134,7 +134,7 @@ pub struct DumpReader {
     hasher: blake3::Hasher,
     path: std::path::PathBuf,
     rows: u64,
-    is_over: bool,
+    is_finished: bool,
     header: DumpHeader,
 }
 
@@ -150,7 +150,7 @@ impl DumpReader {
             hasher: blake3::Hasher::new(),
             path: path.to_owned(),
             rows: 0,
-            is_over: false,
+            is_finished: false,
             header: DumpHeader {
                 snapshot_id: String::new(),
                 applied: Applied::default(),
@@ -190,7 +190,7 @@ impl DumpReader {
             .fold(0, |value, byte| value << 8 | usize::from(*byte)))
     }
 
-    fn row(&mut self) -> Result<Option<Row>> {
+    fn read_row(&mut self) -> Result<Option<Row>> {
         let key_len = self.take_len()?;
         let value_len = self.take_len()?;
         if key_len > 0 {
@@ -224,11 +224,11 @@ impl Iterator for DumpReader {
     type Item = Result<Row>;
 
     fn next(&mut self) -> Option<Self::Item> {
-        if self.is_over {
+        if self.is_finished {
             return None;
         }
-        let row = self.row().transpose();
-        self.is_over = !matches!(row, Some(Ok(_)));
+        let row = self.read_row().transpose();
+        self.is_finished = !matches!(row, Some(Ok(_)));
         row
     }
 }

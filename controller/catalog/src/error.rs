@@ -89,7 +89,7 @@ impl HasKind for Error {
 pub type Result<T, E = Error> = std::result::Result<T, E>;
 
 /// Converts a `NetError` to a controller error of the same kind.
-pub fn lift(error: NetError) -> Error {
+pub fn from_net_error(error: NetError) -> Error {
     Error::refused(error.kind(), error.to_string())
 }
 

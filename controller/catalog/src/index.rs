@@ -15,11 +15,11 @@ pub mod sync;
 pub use database::IndexOptions;
 
 use crate::error::{Error, Result};
-use damaged::Damaged;
+use damaged::DamagedPacks;
 use database::Database;
 use holdfast_core::{ChunkId, PackId, VaultId};
 use parking_lot::{Mutex, RwLock};
-use rows::{Live, Row};
+use rows::{LivePacks, Row};
 use std::{
     collections::{BTreeMap, HashMap},
     path::{Path, PathBuf},
@@ -45,9 +45,9 @@ pub struct ChunkIndex {
     options: IndexOptions,
     /// `None` only while the database is being reopened after a failed write.
     database: RwLock<Option<Database>>,
-    live: RwLock<Live>,
-    changing: Mutex<()>,
-    damaged: Damaged,
+    live: RwLock<LivePacks>,
+    change_lock: Mutex<()>,
+    damaged: DamagedPacks,
     /// Held while packs are condemned or spared in both the catalog and the index.
     verdicts: Arc<tokio::sync::Mutex<()>>,
 }
@@ -67,8 +67,8 @@ impl ChunkIndex {
             options,
             database: RwLock::new(Some(database)),
             live: RwLock::new(live),
-            changing: Mutex::new(()),
-            damaged: Damaged::default(),
+            change_lock: Mutex::new(()),
+            damaged: DamagedPacks::default(),
             verdicts: Arc::default(),
         })
     }
@@ -79,7 +79,7 @@ impl ChunkIndex {
     /// # Errors
     /// `Corrupt` if the database is damaged; it is rebuilt at the next start.
     pub fn contains(&self, vault: VaultId, ids: &[ChunkId]) -> Result<Vec<bool>> {
-        self.reading(|database| {
+        self.with_read(|database| {
             let Some(vault) = database.vault_number(vault)? else {
                 return Ok(vec![false; ids.len()]);
             };
@@ -101,7 +101,7 @@ impl ChunkIndex {
     /// # Errors
     /// As for [`Self::contains`].
     pub fn locate(&self, vault: VaultId, ids: &[ChunkId]) -> Result<Vec<Vec<Location>>> {
-        self.reading(|database| {
+        self.with_read(|database| {
             let Some(vault) = database.vault_number(vault)? else {
                 return Ok(vec![Vec::new(); ids.len()]);
             };
@@ -125,7 +125,7 @@ impl ChunkIndex {
                             Some(pack) => *pack,
                             None => *packs
                                 .entry(row.pack)
-                                .or_insert(database.pack_of_number(row.pack)?),
+                                .or_insert(database.pack_by_number(row.pack)?),
                         };
                         // `pack` is `None` if it was removed between the two lookups.
                         list.extend(pack.map(|pack| Location {
@@ -146,8 +146,8 @@ impl ChunkIndex {
     /// # Errors
     /// `NoSpace` or `Io` from the file system. The index then keeps its previous content.
     pub fn add(&self, packs: &[IndexedPack]) -> Result<()> {
-        let _changing = self.changing.lock();
-        let added = self.writing(|database| {
+        let _changing = self.change_lock.lock();
+        let added = self.with_write(|database| {
             let mut batch = database.batch();
             let mut changed: BTreeMap<Vec<u8>, Vec<Row>> = BTreeMap::new();
             let mut added = Vec::new();
@@ -206,9 +206,9 @@ impl ChunkIndex {
     /// # Errors
     /// As for [`Self::add`].
     pub fn remove(&self, packs: &[PackId]) -> Result<()> {
-        let _changing = self.changing.lock();
+        let _changing = self.change_lock.lock();
         let mut numbers = Vec::new();
-        self.writing(|database| {
+        self.with_write(|database| {
             let mut batch = database.batch();
             for pack in packs {
                 if let Some(number) = database.pack_number(*pack)? {
@@ -236,7 +236,7 @@ impl ChunkIndex {
     /// # Errors
     /// As [`Self::contains`].
     pub fn has_pack(&self, pack: PackId) -> Result<bool> {
-        self.reading(|database| Ok(database.pack_number(pack)?.is_some()))
+        self.with_read(|database| Ok(database.pack_number(pack)?.is_some()))
     }
 
     /// Lists at most `limit` indexed packs in ID order, starting after `after`.
@@ -244,7 +244,7 @@ impl ChunkIndex {
     /// # Errors
     /// As for [`Self::contains`].
     pub fn packs(&self, after: Option<PackId>, limit: usize) -> Result<Vec<PackId>> {
-        self.reading(|database| database.packs(after, limit))
+        self.with_read(|database| database.packs(after, limit))
     }
 
     /// Number of packs in the index.
@@ -258,7 +258,7 @@ impl ChunkIndex {
     /// # Errors
     /// As for [`Self::contains`].
     pub fn needs_sweep(&self) -> Result<bool> {
-        self.reading(Database::unswept)
+        self.with_read(Database::unswept)
     }
 
     /// Deletes the rows of removed packs and returns their number. Lookups and additions continue concurrently.
@@ -269,14 +269,14 @@ impl ChunkIndex {
         let mut removed = 0;
         let mut after: Option<Vec<u8>> = None;
         loop {
-            let keys = self.reading(|database| {
+            let keys = self.with_read(|database| {
                 database.keys_where(after.as_deref(), SWEEP_BATCH, |rows| {
                     let live = self.live.read();
                     rows.iter().any(|row| !live.has(row.pack))
                 })
             })?;
-            let _changing = self.changing.lock();
-            removed += self.writing(|database| {
+            let _changing = self.change_lock.lock();
+            removed += self.with_write(|database| {
                 let mut batch = database.batch();
                 let mut removed = 0;
                 for key in &keys {
@@ -320,19 +320,19 @@ impl ChunkIndex {
             .map_err(|_| Error::Internal("an index worker failed".into()))?
     }
 
-    fn reading<T>(&self, work: impl FnOnce(&Database) -> Result<T>) -> Result<T> {
+    fn with_read<T>(&self, work: impl FnOnce(&Database) -> Result<T>) -> Result<T> {
         let database = self.database.read();
         let database = database
             .as_ref()
             .ok_or_else(|| Error::Unavailable("the chunk index is closed".into()))?;
         let result = work(database);
-        self.note_damage(&result);
+        self.mark_if_corrupt(&result);
         result
     }
 
     /// Runs a change. After a failed write the database refuses further writes until it is reopened. That is done here,
     /// so that a full disk does not require a restart.
-    fn writing<T>(&self, work: impl FnOnce(&Database) -> Result<T>) -> Result<T> {
+    fn with_write<T>(&self, work: impl FnOnce(&Database) -> Result<T>) -> Result<T> {
         if self.database.read().is_none() {
             self.reopen()?;
         }
@@ -343,7 +343,7 @@ impl ChunkIndex {
                 .ok_or_else(|| Error::Unavailable("the chunk index is closed".into()))?;
             work(database)
         };
-        self.note_damage(&result);
+        self.mark_if_corrupt(&result);
         if let Err(error @ Error::Io { .. }) = &result {
             tracing::warn!(%error, "a write to the chunk index failed; reopening it");
             self.reopen()?;
@@ -356,7 +356,7 @@ impl ChunkIndex {
         // Close the old database first, because it holds the directory lock.
         slot.take();
         let opened = database::open(&self.dir, &self.options);
-        self.note_damage(&opened);
+        self.mark_if_corrupt(&opened);
         let (database, mut live) = opened?;
         {
             let mut current = self.live.write();
@@ -369,7 +369,7 @@ impl ChunkIndex {
     }
 
     /// If `result` shows corruption, marks the index so that the next start rebuilds it.
-    fn note_damage<T>(&self, result: &Result<T>) {
+    fn mark_if_corrupt<T>(&self, result: &Result<T>) {
         if let Err(error @ Error::Corrupt { .. }) = result {
             tracing::error!(%error, "the chunk index is damaged; it will be rebuilt at the next start");
             database::mark_damaged(&self.dir);

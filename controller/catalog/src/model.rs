@@ -33,11 +33,11 @@ pub use holdfast_core::StreamPosition;
 pub use holdfast_net::audit::Record as Audit;
 pub use holdfast_policy::{RecoveryPoint, Replay, RestoreStep};
 pub use journal::{
-    ClosedJournal, Divergent, Journal, JournalFile, JournalOutcome, JournalPage, RefusedFile, Tail,
+    ClosedJournal, Divergent, Journal, JournalFile, JournalOutcome, JournalPage, RefusedFile, SpoolRecord,
     segment_of,
 };
 pub use packs::{ClockLeap, GcRun, Pack, Store};
-pub use policies::{PolicyChange, PolicyRecord, Retirement, Room, Scrub, SourcePlan, Told};
+pub use policies::{FreeSpaceHistory, PolicyChange, PolicyRecord, Retirement, Scrub, SentAlert, SourcePlan};
 pub use replica::{Degraded, ReplicaChange, ReplicaRecord, Watermark};
 pub use restore::{RestoreOptions, RestoreSpec};
 pub use roster::{

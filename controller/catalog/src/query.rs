@@ -8,10 +8,10 @@ use crate::{
     keys,
     kv::{Read, decode},
     model::{
-        Admin, Agent, Applicants, Audit, ClockLeap, ClosedJournal, Degraded, GcRun, Job, JournalFile,
-        JournalPage, Meta, Pack, PendingRoot, PolicyRecord, ReplicaRecord, Retirement, Room, RootDamage,
-        Roster, Scrub, Session, Shortfall, Snapshot, SnapshotState, Source, SourcePlan, Store, Token, Told,
-        Vault, VaultUse,
+        Admin, Agent, Applicants, Audit, ClockLeap, ClosedJournal, Degraded, FreeSpaceHistory, GcRun, Job,
+        JournalFile, JournalPage, Meta, Pack, PendingRoot, PolicyRecord, ReplicaRecord, Retirement,
+        RootDamage, Roster, Scrub, SentAlert, Session, Shortfall, Snapshot, SnapshotState, Source,
+        SourcePlan, Store, Token, Vault, VaultUse,
     },
     store::CatalogStore,
 };
@@ -269,14 +269,14 @@ pub trait Queries: Read + Sized {
     }
 
     /// The alerts that have been sent.
-    fn told(&self) -> Result<Vec<Told>> {
+    fn told(&self) -> Result<Vec<SentAlert>> {
         self.all(&[keys::TOLD])
     }
 
     /// The milliseconds until the primary store's recent growth uses up `free` bytes; see
     /// [`FreeSpaceHistory::time_to_fill`].
     fn room(&self, free: u64, now: UnixMillis) -> Result<Option<u64>> {
-        let history: Room = self.record(&[keys::ROOM])?.unwrap_or_default();
+        let history: FreeSpaceHistory = self.record(&[keys::ROOM])?.unwrap_or_default();
         Ok(history.time_to_fill(free, now))
     }
 

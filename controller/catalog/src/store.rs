@@ -7,7 +7,7 @@
 //! sled would write values over 4 KiB to separate files that it never syncs, so longer values are split into parts.
 
 use crate::{
-    database::open_unlocked,
+    database::open_when_unlocked,
     error::{Error, Result},
     kv::{CatalogHash, Read, Row},
 };
@@ -23,14 +23,14 @@ use std::{
 /// The key of the `Applied` state. Keys of records begin at 0x10.
 const STATE_KEY: &[u8] = &[0];
 /// First byte of the keys that hold the parts of split values.
-const PART: u8 = 1;
+const PART_PREFIX: u8 = 1;
 /// Lowest first byte of a record's key.
 const FIRST_RECORD: u8 = 0x10;
 /// Marker bytes of a stored value: the data follows inline, or the number of its parts follows.
 const INLINE: u8 = 0;
 const SPLIT: u8 = 1;
 /// Maximum size of one part: sled's limit minus the marker byte.
-const PIECE: usize = limits::SLED_VALUE_MAX - 1;
+const PART_LEN_MAX: usize = limits::SLED_VALUE_MAX - 1;
 /// Number of rows per batch while a snapshot is installed or dumped.
 const INSTALL_BATCH: usize = 1000;
 
@@ -56,11 +56,11 @@ impl Applied {
 struct Inner {
     applied: Applied,
     // Set during a dump: the original values of changed records that have not been dumped yet.
-    before_images: Option<MemoryImages>,
+    before_images: Option<BeforeImages>,
 }
 
 #[derive(Default)]
-struct MemoryImages {
+struct BeforeImages {
     cursor: Vec<u8>,
     images: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
 }
@@ -87,7 +87,7 @@ impl CatalogStore {
     }
 
     fn open_checked(dir: &Path) -> Result<Self> {
-        let db = open_unlocked(dir).map_err(|e| match e {
+        let db = open_when_unlocked(dir).map_err(|e| match e {
             // The cause may be another process or a full disk, so the data may be intact.
             sled::Error::Io(e) if e.kind() != std::io::ErrorKind::UnexpectedEof => {
                 Error::io("open the catalog in", dir, e)
@@ -232,7 +232,7 @@ impl CatalogStore {
     pub fn dump(&self, mut each: impl FnMut(&Applied, Option<&Row>) -> Result<()>) -> Result<()> {
         let applied = {
             let mut inner = self.inner.write();
-            inner.before_images = Some(MemoryImages::default());
+            inner.before_images = Some(BeforeImages::default());
             inner.applied.clone()
         };
         each(&applied, None)?;
@@ -255,7 +255,7 @@ impl CatalogStore {
                         "a snapshot was installed while another was being built".into(),
                     ));
                 };
-                let (rows, last) = self.rows_before(images, after.as_deref())?;
+                let (rows, last) = self.rows_at_dump_start(images, after.as_deref())?;
                 if let Some(last) = &last {
                     // Rows that have been dumped no longer need their before-images.
                     images.images = images.images.split_off(last);
@@ -275,9 +275,9 @@ impl CatalogStore {
     }
 
     /// Returns the next rows as they were when the dump began, and the last key that they cover (`None` at the end).
-    fn rows_before(
+    fn rows_at_dump_start(
         &self,
-        images: &MemoryImages,
+        images: &BeforeImages,
         after: Option<&[u8]>,
     ) -> Result<(Vec<Row>, Option<Vec<u8>>)> {
         let live = self.rows_after(&[], after, INSTALL_BATCH)?;
@@ -325,14 +325,14 @@ impl CatalogStore {
 
     fn read_value(&self, key: &[u8]) -> Result<Option<Vec<u8>>> {
         match self.tree.get(key).map_err(sled_error)? {
-            Some(stored) => self.join(key, &stored).map(Some),
+            Some(stored) => self.join_parts(key, &stored).map(Some),
             None => Ok(None),
         }
     }
 
-    fn join(&self, key: &[u8], stored: &[u8]) -> Result<Vec<u8>> {
+    fn join_parts(&self, key: &[u8], stored: &[u8]) -> Result<Vec<u8>> {
         if let Some(parts) = part_count(stored) {
-            let mut value = Vec::with_capacity(parts as usize * PIECE);
+            let mut value = Vec::with_capacity(parts as usize * PART_LEN_MAX);
             for part in 0..parts {
                 let piece = self
                     .tree
@@ -362,7 +362,7 @@ impl CatalogStore {
             if !key.starts_with(prefix) {
                 break;
             }
-            let value = self.join(&key, &stored)?;
+            let value = self.join_parts(&key, &stored)?;
             rows.push((key.to_vec(), value));
         }
         Ok(rows)
@@ -382,14 +382,14 @@ impl Read for CatalogStore {
 }
 
 fn stage_value(batch: &mut sled::Batch, key: &[u8], value: &[u8]) -> Result<()> {
-    if value.len() <= PIECE {
+    if value.len() <= PART_LEN_MAX {
         let mut stored = Vec::with_capacity(value.len() + 1);
         stored.push(INLINE);
         stored.extend_from_slice(value);
         batch.insert(key, stored);
         return Ok(());
     }
-    let parts = u16::try_from(value.len().div_ceil(PIECE)).map_err(|_| {
+    let parts = u16::try_from(value.len().div_ceil(PART_LEN_MAX)).map_err(|_| {
         Error::refused(
             holdfast_core::ErrorKind::TooLarge,
             "a catalog record is too large",
@@ -398,7 +398,7 @@ fn stage_value(batch: &mut sled::Batch, key: &[u8], value: &[u8]) -> Result<()> 
     let mut stored = vec![SPLIT];
     stored.extend_from_slice(&parts.to_be_bytes());
     batch.insert(key, stored);
-    for (part, piece) in (0..parts).zip(value.chunks(PIECE)) {
+    for (part, piece) in (0..parts).zip(value.chunks(PART_LEN_MAX)) {
         batch.insert(part_key(key, part), piece);
     }
     Ok(())
@@ -413,7 +413,7 @@ fn part_count(stored: &[u8]) -> Option<u16> {
 
 fn part_key(key: &[u8], part: u16) -> Vec<u8> {
     let mut full = Vec::with_capacity(key.len() + 5);
-    full.push(PART);
+    full.push(PART_PREFIX);
     // The length distinguishes the parts of a key from those of a longer key.
     full.extend_from_slice(&u16::try_from(key.len()).unwrap_or(u16::MAX).to_be_bytes());
     full.extend_from_slice(key);
@@ -491,7 +491,7 @@ mod tests {
     }
 
     #[test]
-    fn long_values_are_split_and_whole_again() {
+    fn long_values_are_split_and_reassembled() {
         let dir = tempfile::tempdir().unwrap();
         let long = vec![7; 20_000];
         {
@@ -517,7 +517,7 @@ mod tests {
     }
 
     #[test]
-    fn a_record_changed_behind_its_hash_is_found_and_set_aside() {
+    fn a_catalog_with_a_hash_mismatch_is_set_aside() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("catalog");
         {
@@ -532,7 +532,7 @@ mod tests {
     }
 
     #[test]
-    fn a_dump_is_of_one_moment_while_writes_go_on() {
+    fn a_dump_is_consistent_during_concurrent_writes() {
         let dir = tempfile::tempdir().unwrap();
         let store = CatalogStore::open(dir.path()).unwrap();
         // Write more than one page, so that later writes fall on both sides of the cursor.

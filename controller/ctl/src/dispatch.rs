@@ -116,7 +116,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             group: None,
         }) => {
             let source = source.ok_or_else(|| crate::error::invalid("a source or --group is required"))?;
-            let request = backup::Wanted { source, agent };
+            let request = backup::BackupTarget { source, agent };
             backup::run(&connect(config_dir).await?, &request, wait, output.output).await
         }
         Command::Restore(args) if args.group => restore::group::run(&connect(config_dir).await?, args).await,
@@ -185,7 +185,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             until,
             output,
         }) => {
-            let until = until.as_deref().map(snapshot::end_of_hold).transpose()?;
+            let until = until.as_deref().map(snapshot::parse_hold_expiry).transpose()?;
             let hold = snapshot::Hold { reason, until };
             snapshot::hold(&connect(config_dir).await?, &snapshot, &hold, output.output).await
         }

@@ -126,7 +126,7 @@ pub enum SourceSpec {
 }
 
 /// A source's kind and settings, borrowed from the document.
-enum Protected<'d> {
+enum KindSettings<'d> {
     Command(&'d command::Settings),
     Files(&'d Files),
     Postgres(&'d Postgres),
@@ -139,33 +139,37 @@ enum Protected<'d> {
 
 impl SourceDocument {
     /// Returns the settings of the one source kind that the document must specify.
-    fn protected(&self) -> Result<Protected<'_>> {
+    fn kind_settings(&self) -> Result<KindSettings<'_>> {
         let nested = self.spec.as_ref();
         let all = [
-            self.command.as_ref().map(Protected::Command),
+            self.command.as_ref().map(KindSettings::Command),
             nested
                 .and_then(|spec| spec.command.as_ref())
-                .map(Protected::Command),
-            self.files.as_ref().map(Protected::Files),
-            self.postgres.as_ref().map(Protected::Postgres),
-            nested.and_then(|spec| spec.files.as_ref()).map(Protected::Files),
+                .map(KindSettings::Command),
+            self.files.as_ref().map(KindSettings::Files),
+            self.postgres.as_ref().map(KindSettings::Postgres),
+            nested
+                .and_then(|spec| spec.files.as_ref())
+                .map(KindSettings::Files),
             nested
                 .and_then(|spec| spec.postgres.as_ref())
-                .map(Protected::Postgres),
-            self.postgres_dump.as_ref().map(Protected::PostgresDump),
+                .map(KindSettings::Postgres),
+            self.postgres_dump.as_ref().map(KindSettings::PostgresDump),
             nested
                 .and_then(|spec| spec.postgres_dump.as_ref())
-                .map(Protected::PostgresDump),
-            self.redis.as_ref().map(Protected::Redis),
-            nested.and_then(|spec| spec.redis.as_ref()).map(Protected::Redis),
-            self.git.as_ref().map(Protected::Git),
-            nested.and_then(|spec| spec.git.as_ref()).map(Protected::Git),
-            self.kubernetes.as_ref().map(Protected::Kubernetes),
+                .map(KindSettings::PostgresDump),
+            self.redis.as_ref().map(KindSettings::Redis),
+            nested
+                .and_then(|spec| spec.redis.as_ref())
+                .map(KindSettings::Redis),
+            self.git.as_ref().map(KindSettings::Git),
+            nested.and_then(|spec| spec.git.as_ref()).map(KindSettings::Git),
+            self.kubernetes.as_ref().map(KindSettings::Kubernetes),
             nested
                 .and_then(|spec| spec.kubernetes.as_ref())
-                .map(Protected::Kubernetes),
-            self.logs.as_ref().map(Protected::Logs),
-            nested.and_then(|spec| spec.logs.as_ref()).map(Protected::Logs),
+                .map(KindSettings::Kubernetes),
+            self.logs.as_ref().map(KindSettings::Logs),
+            nested.and_then(|spec| spec.logs.as_ref()).map(KindSettings::Logs),
         ];
         let mut found = all.into_iter().flatten();
         match (found.next(), found.next()) {
@@ -188,14 +192,14 @@ impl SourceDocument {
     /// # Errors
     /// `Invalid` if the settings are missing or given more than once.
     pub fn spec(&self) -> Result<SourceSpec> {
-        Ok(match self.protected()? {
-            Protected::Command(settings) => SourceSpec::Other(v1::SourceSpec {
+        Ok(match self.kind_settings()? {
+            KindSettings::Command(settings) => SourceSpec::Other(v1::SourceSpec {
                 kind: command::KIND.into(),
                 settings: serde_json::to_string(settings).map_err(lift_display)?,
                 members: Vec::new(),
                 journal: String::new(),
             }),
-            Protected::Files(files) => {
+            KindSettings::Files(files) => {
                 let Files {
                     roots,
                     exclude,
@@ -209,20 +213,20 @@ impl SourceDocument {
                     on_change: on_change.unwrap_or_default(),
                 })
             }
-            Protected::Postgres(postgres) => SourceSpec::Postgres(postgres.spec(&self.name)),
-            Protected::PostgresDump(settings) => SourceSpec::Other(v1::SourceSpec {
+            KindSettings::Postgres(postgres) => SourceSpec::Postgres(postgres.spec(&self.name)),
+            KindSettings::PostgresDump(settings) => SourceSpec::Other(v1::SourceSpec {
                 kind: holdfast_dump::KIND.into(),
                 settings: serde_json::to_string(settings).map_err(lift_display)?,
                 members: Vec::new(),
                 journal: String::new(),
             }),
-            Protected::Kubernetes(settings) => SourceSpec::Other(v1::SourceSpec {
+            KindSettings::Kubernetes(settings) => SourceSpec::Other(v1::SourceSpec {
                 kind: holdfast_kubernetes::KIND.into(),
                 settings: serde_json::to_string(settings).map_err(lift_display)?,
                 members: Vec::new(),
                 journal: String::new(),
             }),
-            Protected::Redis(settings) => SourceSpec::Other(v1::SourceSpec {
+            KindSettings::Redis(settings) => SourceSpec::Other(v1::SourceSpec {
                 kind: holdfast_redis::KIND.into(),
                 settings: settings
                     .check()
@@ -231,13 +235,13 @@ impl SourceDocument {
                 members: Vec::new(),
                 journal: if settings.continuous { "continuous" } else { "" }.into(),
             }),
-            Protected::Logs(settings) => SourceSpec::Other(v1::SourceSpec {
+            KindSettings::Logs(settings) => SourceSpec::Other(v1::SourceSpec {
                 kind: holdfast_logs::KIND.into(),
                 settings: serde_json::to_string(settings).map_err(lift_display)?,
                 members: Vec::new(),
                 journal: "only".into(),
             }),
-            Protected::Git(settings) => SourceSpec::Other(v1::SourceSpec {
+            KindSettings::Git(settings) => SourceSpec::Other(v1::SourceSpec {
                 kind: holdfast_restore::git::KIND.into(),
                 settings: serde_json::to_string(settings).map_err(lift_display)?,
                 members: Vec::new(),
@@ -283,7 +287,7 @@ impl SourceDocument {
     ///
     /// # Errors
     /// Same as [`Self::spec`].
-    pub(crate) fn normal(&self) -> Result<Self> {
+    pub(crate) fn normalized(&self) -> Result<Self> {
         let mut canonical = Self {
             kind: self.kind,
             name: self.name.clone(),
@@ -299,15 +303,15 @@ impl SourceDocument {
             policy: self.policy.clone(),
             spec: None,
         };
-        match self.protected()? {
-            Protected::Command(settings) => canonical.command = Some(settings.clone()),
-            Protected::Files(files) => canonical.files = Some(files.clone()),
-            Protected::Postgres(postgres) => canonical.postgres = Some(postgres.normal(&self.name)),
-            Protected::PostgresDump(settings) => canonical.postgres_dump = Some(settings.clone()),
-            Protected::Redis(settings) => canonical.redis = Some(settings.clone()),
-            Protected::Git(settings) => canonical.git = Some(settings.clone()),
-            Protected::Kubernetes(settings) => canonical.kubernetes = Some(settings.clone()),
-            Protected::Logs(settings) => canonical.logs = Some(settings.clone()),
+        match self.kind_settings()? {
+            KindSettings::Command(settings) => canonical.command = Some(settings.clone()),
+            KindSettings::Files(files) => canonical.files = Some(files.clone()),
+            KindSettings::Postgres(postgres) => canonical.postgres = Some(postgres.normalized(&self.name)),
+            KindSettings::PostgresDump(settings) => canonical.postgres_dump = Some(settings.clone()),
+            KindSettings::Redis(settings) => canonical.redis = Some(settings.clone()),
+            KindSettings::Git(settings) => canonical.git = Some(settings.clone()),
+            KindSettings::Kubernetes(settings) => canonical.kubernetes = Some(settings.clone()),
+            KindSettings::Logs(settings) => canonical.logs = Some(settings.clone()),
         }
         Ok(canonical)
     }
@@ -317,7 +321,7 @@ impl SourceDocument {
     /// # Errors
     /// Same as [`Self::spec`].
     pub fn to_json(&self) -> Result<String> {
-        serde_json::to_string(&self.normal()?).map_err(lift_display)
+        serde_json::to_string(&self.normalized()?).map_err(lift_display)
     }
 
     /// Parses the output of [`SourceDocument::to_json`].
@@ -333,24 +337,24 @@ impl SourceDocument {
     /// # Errors
     /// Same as [`Self::spec`].
     pub fn to_yaml(&self) -> Result<String> {
-        serde_norway::to_string(&self.normal()?).map_err(lift_display)
+        serde_norway::to_string(&self.normalized()?).map_err(lift_display)
     }
 
     fn check(&self) -> Result<()> {
-        if let Protected::Files(files) = self.protected()? {
+        if let KindSettings::Files(files) = self.kind_settings()? {
             self.check_files(files)?;
         }
-        if let Protected::Git(settings) = self.protected()? {
+        if let KindSettings::Git(settings) = self.kind_settings()? {
             settings
                 .check()
                 .map_err(|reason| invalid(format!("source {}: {reason}", self.name)))?;
         }
-        if let Protected::Kubernetes(settings) = self.protected()? {
+        if let KindSettings::Kubernetes(settings) = self.kind_settings()? {
             settings
                 .check()
                 .map_err(|error| invalid(format!("source {}: {error}", self.name)))?;
         }
-        if let Protected::Logs(settings) = self.protected()? {
+        if let KindSettings::Logs(settings) = self.kind_settings()? {
             settings
                 .check()
                 .map_err(|reason| invalid(format!("source {}: {reason}", self.name)))?;
@@ -427,7 +431,7 @@ mod tests {
         "kind: Source\nname: web1/uploads\nfiles:\n  roots: [/srv/uploads]\n  exclude: ['*.tmp']\n";
 
     #[test]
-    fn both_ways_of_writing_a_source_mean_the_same() {
+    fn flat_and_nested_settings_are_equivalent() {
         let flat = parse(GOOD).unwrap().remove(0);
         let nested =
             "kind: Source\nname: web1/uploads\nspec: {files: {roots: [/srv/uploads], exclude: ['*.tmp']}}";
@@ -446,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_stand_beside_files_and_are_checked() {
+    fn limits_are_parsed_and_validated() {
         let limits = "{bandwidth: 2MiB/s, io_class: idle}";
         let flat = parse(&format!("{GOOD}limits: {limits}\n")).unwrap().remove(0);
         let files = "files: {roots: [/srv/uploads], exclude: ['*.tmp']}";
@@ -469,7 +473,7 @@ mod tests {
     }
 
     #[test]
-    fn several_documents_are_read_and_doubles_refused() {
+    fn several_documents_are_read_and_duplicates_refused() {
         let two = format!("{GOOD}---\n{}---\n", GOOD.replace("uploads", "etc"));
         assert_eq!(parse(&two).unwrap().len(), 2);
         assert!(parse(&format!("{GOOD}---\n{GOOD}")).is_err());

@@ -107,15 +107,15 @@ pub(crate) fn of_source(old: Coverage<'_>, new: Coverage<'_>) -> Vec<String> {
     if old.settings["method"] != "scan" && new.settings["method"] == "scan" {
         effects.push("`scan` reads keys at different times, so its snapshots are not atomic".into());
     }
-    narrowed(old.settings, new.settings, &mut effects);
+    add_coverage_losses(old.settings, new.settings, &mut effects);
     if old.settings["journald"].is_object() && new.settings["journald"].is_object() {
-        narrowed(&old.settings["journald"], &new.settings["journald"], &mut effects);
+        add_coverage_losses(&old.settings["journald"], &new.settings["journald"], &mut effects);
     }
     effects
 }
 
 /// Appends an effect for each way in which the `new` settings cover less data than the `old` ones.
-fn narrowed(old: &Value, new: &Value, effects: &mut Vec<String>) {
+fn add_coverage_losses(old: &Value, new: &Value, effects: &mut Vec<String>) {
     for (key, empty_means_all) in SELECTIONS {
         let (before, after) = (list(&old[key]), list(&new[key]));
         if empty_means_all && before.is_empty() && !after.is_empty() {

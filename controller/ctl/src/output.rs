@@ -151,13 +151,13 @@ mod tests {
     use super::*;
 
     #[derive(Serialize)]
-    struct Thing {
+    struct SampleRow {
         name: String,
         size: u64,
         note: String,
     }
 
-    impl Row for Thing {
+    impl Row for SampleRow {
         const LIST: &'static str = "ThingList";
         const COLUMNS: &'static [&'static str] = &["NAME", "SIZE", "NOTE"];
         const NARROW: usize = 2;
@@ -169,14 +169,14 @@ mod tests {
         }
     }
 
-    fn things() -> Vec<Thing> {
+    fn sample_rows() -> Vec<SampleRow> {
         vec![
-            Thing {
+            SampleRow {
                 name: "a".into(),
                 size: 5,
                 note: "plain".into(),
             },
-            Thing {
+            SampleRow {
                 name: "longer".into(),
                 size: 3 << 20,
                 note: "evil\x1b[2J".into(),
@@ -185,8 +185,8 @@ mod tests {
     }
 
     #[test]
-    fn each_form_shows_what_it_should() {
-        let samples = things();
+    fn rows_are_rendered_in_every_format() {
+        let samples = sample_rows();
         assert_eq!(
             rows(&samples, Format::Table).unwrap(),
             "NAME    SIZE\na       5 B\nlonger  3.0 MiB\n"
@@ -217,7 +217,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_get_the_bytes_of_names_that_are_no_text() {
+    fn non_utf8_paths_are_also_given_in_hex() {
         assert_eq!(path_hex("/café".as_bytes()), None);
         assert_eq!(path_hex(b"/caf\xe9").as_deref(), Some("2f636166e9"));
     }

@@ -5,7 +5,7 @@ use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use std::{sync::Arc, time::Duration};
 
 /// How often a `Ticker` reads its counters.
-const TICK: Duration = Duration::from_millis(250);
+const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 
 /// A progress line. It is hidden if standard error is not a terminal.
 pub(crate) struct Progress(ProgressBar);
@@ -22,11 +22,11 @@ impl Progress {
 
     /// Updates the line. A `total` of 0 means that the total is unknown.
     pub(crate) fn show(&self, phase: &str, files: u64, done: u64, total: u64) {
-        self.show_of(phase, (files, 0), done, total);
+        self.show_with_file_total(phase, (files, 0), done, total);
     }
 
     /// Like `show`, but `files` is a pair of the finished and the total number of files.
-    pub(crate) fn show_of(&self, phase: &str, files: (u64, u64), done: u64, total: u64) {
+    pub(crate) fn show_with_file_total(&self, phase: &str, files: (u64, u64), done: u64, total: u64) {
         let seconds = self.0.elapsed().as_secs_f64();
         self.0.set_message(line(phase, files, done, total, seconds));
         self.0.tick();
@@ -47,11 +47,11 @@ impl Ticker {
     pub(crate) fn start(phase: &'static str, counters: Arc<holdfast_restore::Progress>) -> Self {
         Self(tokio::spawn(async move {
             let line = Progress::new();
-            let mut ticks = tokio::time::interval(TICK);
+            let mut ticks = tokio::time::interval(REFRESH_INTERVAL);
             loop {
                 ticks.tick().await;
                 let ((files, files_total), (done, total)) = (counters.files(), counters.bytes());
-                line.show_of(phase, (files, files_total), done, total);
+                line.show_with_file_total(phase, (files, files_total), done, total);
             }
         }))
     }
@@ -83,14 +83,17 @@ fn line(phase: &str, (files, files_total): (u64, u64), done: u64, total: u64, se
         let rate = done as f64 / seconds;
         text.push_str(&format!(", {}/s", bytes(rate as u64)));
         if total > done {
-            text.push_str(&format!(", {} left", left((total - done) as f64 / rate)));
+            text.push_str(&format!(
+                ", {} left",
+                format_remaining((total - done) as f64 / rate)
+            ));
         }
     }
     text
 }
 
 /// Formats the remaining time coarsely, because it is an estimate.
-fn left(seconds: f64) -> String {
+fn format_remaining(seconds: f64) -> String {
     let seconds = seconds as u64;
     match seconds {
         0..120 => format!("{seconds} s"),
@@ -104,7 +107,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rate_and_estimate_come_once_they_mean_something() {
+    fn rate_and_estimate_are_shown_only_when_meaningful() {
         assert_eq!(line("walk", (3, 0), 0, 0, 10.0), "walk: 3 files, 0 B");
         let text = line("upload", (3, 0), 1 << 20, 3 << 20, 2.0);
         assert_eq!(
@@ -117,7 +120,11 @@ mod tests {
         );
         assert_eq!(line("restore", (3, 9), 0, 0, 0.5), "restore: 3 of 9 files, 0 B");
         assert_eq!(
-            (left(59.7), left(125.0), left(7384.0)),
+            (
+                format_remaining(59.7),
+                format_remaining(125.0),
+                format_remaining(7384.0)
+            ),
             ("59 s".into(), "2 min".into(), "2 h 3 min".into())
         );
     }

@@ -19,7 +19,7 @@ pub(crate) use cluster::{AuditRow, MemberRow};
 pub(crate) use cluster_report::{ClusterReportRow, DamagedRow, RecoveryRow, ServerRow};
 pub(crate) use group::{GroupRow, GroupRunRow};
 pub(crate) use job::{Finding, JobRow};
-pub(crate) use policy::{FateRow, PolicyRow, ScheduleRow, TaskRow};
+pub(crate) use policy::{PolicyRow, RetentionRow, ScheduleRow, TaskRow};
 pub(crate) use site::SiteRow;
 pub(crate) use source::SourceRow;
 pub(crate) use store::{Rule, StoreRow};

@@ -14,12 +14,12 @@ use std::{
 };
 
 /// An output on a full disk.
-fn full() -> Stdio {
+fn full_disk() -> Stdio {
     File::options().write(true).open("/dev/full").unwrap().into()
 }
 
 /// A pipe whose reader has closed it.
-fn broken() -> Stdio {
+fn broken_pipe() -> Stdio {
     let (reader, writer) = std::io::pipe().unwrap();
     drop(reader);
     writer.into()
@@ -42,7 +42,7 @@ fn run(dir: &Path, args: &[&str], out: Stdio, err: Stdio) -> i32 {
 
 #[test]
 fn commands_do_the_same_when_standard_error_is_full_or_closed() {
-    for unread in [full, broken] {
+    for unread in [full_disk, broken_pipe] {
         let dir = tempfile::tempdir().unwrap();
         let status_without_context = |err| run(dir.path(), &["status"], Stdio::null(), err);
         assert_eq!(
@@ -73,10 +73,10 @@ fn commands_do_the_same_when_standard_error_is_full_or_closed() {
 }
 
 #[test]
-fn data_that_does_not_arrive_is_an_error() {
+fn failing_to_write_requested_data_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
     let complete = |out| run(dir.path(), &["completion", "bash"], out, Stdio::null());
-    assert_eq!(complete(full()), 1);
+    assert_eq!(complete(full_disk()), 1);
     // A closed pipe, as with `| head`, is not an error.
-    assert_eq!(complete(broken()), 0);
+    assert_eq!(complete(broken_pipe()), 0);
 }

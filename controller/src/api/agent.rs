@@ -12,7 +12,7 @@ use crate::{
     },
     cluster::LocalMember,
     error::{Error, Result},
-    fleet::{DOUBLE_HINT, Fleet as _},
+    fleet::{CLONED_AGENT_HINT, Fleet as _},
     jobs::{Hub, Registration},
     raft::Catalog,
     startup::certificate::Certificates,
@@ -39,7 +39,7 @@ use tonic::{Request, Response, Status, Streaming};
 /// A control stream is closed if its hello message does not arrive within this time.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
 /// The same message that the catalog gives for a used or expired token, so that it reveals nothing more.
-const NOT_VALID: &str = crate::catalog::apply::TOKEN_NOT_VALID;
+const INVALID_TOKEN_MESSAGE: &str = crate::catalog::apply::TOKEN_NOT_VALID;
 /// Maximum length of a string that an agent reports, in characters. `ALLOW_MAX` limits the number of allowed paths.
 const TEXT_MAX: usize = 256;
 const ALLOW_MAX: usize = 256;
@@ -124,7 +124,7 @@ impl Agents {
         let token = self.catalog.read().await?.token(&auth_hash)?;
         let Some(token) = token.filter(|token| token.is_good(&name, self.catalog.now())) else {
             // This call is unauthenticated, so an invalid token must not cost a signature, a log entry or a sync.
-            return Err(Error::refused(ErrorKind::Unauthenticated, NOT_VALID));
+            return Err(Error::refused(ErrorKind::Unauthenticated, INVALID_TOKEN_MESSAGE));
         };
         let controller = controller.filter(|_| token.role == TokenRole::Controller);
         let controller = controller
@@ -223,13 +223,13 @@ impl Agents {
             return Err(to_status_with(
                 ErrorKind::Conflict,
                 &format!("another host is connected as agent {agent}: one of the two is a copy"),
-                Some(DOUBLE_HINT),
+                Some(CLONED_AGENT_HINT),
             ));
         }
         let hooks = hello.hooks.iter().take(HOOKS_MAX);
         let hooks = hooks.map(|name| name.chars().take(TEXT_MAX).collect()).collect();
         let has_automatic_tests = hello.has_automatic_tests;
-        self.learn(&identity, hello)
+        self.record_hello(&identity, hello)
             .await
             .map_err(|error| to_status(&error))?;
         let agent = &identity.name;
@@ -237,11 +237,11 @@ impl Agents {
         self.hub.set_hooks(agent, hooks);
         self.hub.set_automatic_tests(agent, has_automatic_tests);
         tracing::info!(%agent, "connected");
-        self.welcome(&messages)?;
+        self.send_welcome(&messages)?;
         // Send keys before any job is offered, so that an agent that missed a rotation starts with the new key.
         let mut keys = keys::KeyDelivery::new(&self.catalog, &self.hub, &identity);
         keys.send().map_err(|error| to_status(&error))?;
-        self.settle(agent, &reported_jobs)
+        self.reconcile_jobs(agent, &reported_jobs)
             .await
             .map_err(|error| to_status(&error))?;
         drop(messages);
@@ -250,7 +250,7 @@ impl Agents {
         served
     }
 
-    fn welcome(&self, messages: &mpsc::Sender<ControllerMessage>) -> Result<(), Status> {
+    fn send_welcome(&self, messages: &mpsc::Sender<ControllerMessage>) -> Result<(), Status> {
         let meta = self.catalog.view().meta().map_err(|error| to_status(&error))?;
         let welcome = Welcome {
             cluster: meta
@@ -269,7 +269,7 @@ impl Agents {
     }
 
     /// Records the agent's version, keys and allowed paths in the catalog, if they have changed.
-    async fn learn(&self, identity: &Identity, hello: AgentHello) -> Result<()> {
+    async fn record_hello(&self, identity: &Identity, hello: AgentHello) -> Result<()> {
         let AgentHello {
             version,
             signing_key,
@@ -314,13 +314,14 @@ impl Agents {
     }
 
     /// Reconciles the agent's active jobs in the catalog with the jobs that the agent reports as running.
-    async fn settle(&self, agent: &Name, reported_jobs: &[bytes::Bytes]) -> Result<()> {
+    async fn reconcile_jobs(&self, agent: &Name, reported_jobs: &[bytes::Bytes]) -> Result<()> {
         let active = self.catalog.view().active_jobs(Some(agent))?;
         let held_back = crate::jobs::held_back(&self.catalog.view(), &active, self.catalog.now())?;
         for job in active {
             match job.state {
                 JobState::Running if !reported_jobs.iter().any(|id| id[..] == job.id.0) => {
-                    crate::jobs::lose(&self.catalog, &self.hub, &job, "its agent was restarted").await;
+                    crate::jobs::abandon_attempt(&self.catalog, &self.hub, &job, "its agent was restarted")
+                        .await;
                 }
                 JobState::Queued if job.not_before > self.catalog.now() || held_back.contains(&job.id) => {}
                 JobState::Queued | JobState::Offered => {
@@ -365,12 +366,12 @@ impl Agents {
             self.hub.seen(agent);
             match message.body {
                 Some(agent_message::Body::Update(update)) => {
-                    if let Err(error) = self.update(agent, update).await {
+                    if let Err(error) = self.handle_job_update(agent, update).await {
                         tracing::warn!(%agent, %error, "rejected a job update from the agent");
                     }
                 }
                 Some(agent_message::Body::Queues(report)) => {
-                    self.hub.queues_told(agent, bounded(report));
+                    self.hub.queues_told(agent, truncate_report(report));
                 }
                 Some(agent_message::Body::SourceChanged(source)) => {
                     if let Err(error) = on_change.source_changed(&source).await {
@@ -388,7 +389,7 @@ impl Agents {
         }
     }
 
-    async fn update(&self, agent: &Name, update: JobUpdate) -> Result<()> {
+    async fn handle_job_update(&self, agent: &Name, update: JobUpdate) -> Result<()> {
         let JobUpdate {
             job,
             attempt,
@@ -419,15 +420,15 @@ impl Agents {
                 self.hub.send(agent, body);
                 started.map(|_| ())
             }
-            Some(job_update::What::Progress(progress)) => self.progressed(&record, progress),
-            Some(job_update::What::Result(result)) => self.finish(agent, id, attempt, result).await,
+            Some(job_update::What::Progress(progress)) => self.record_progress(&record, progress),
+            Some(job_update::What::Result(result)) => self.finish_job(agent, id, attempt, result).await,
             Some(job_update::What::Accepted(false)) | None => Ok(()),
         }
     }
 
     /// Records a job's progress. Also repeats notifications that the agent may have missed: a cancellation, or changed
     /// limits.
-    fn progressed(&self, job: &Job, progress: v1::JobProgress) -> Result<()> {
+    fn record_progress(&self, job: &Job, progress: v1::JobProgress) -> Result<()> {
         if job.state.is_over() {
             self.hub.job_cancelled(job.id, &job.agent);
             return Ok(());
@@ -449,7 +450,7 @@ impl Agents {
         Ok(())
     }
 
-    async fn finish(&self, agent: &Name, job: JobId, attempt: u32, result: JobResult) -> Result<()> {
+    async fn finish_job(&self, agent: &Name, job: JobId, attempt: u32, result: JobResult) -> Result<()> {
         let JobResult {
             state,
             error_kind,
@@ -491,7 +492,7 @@ impl Agents {
 const HISTORY_MAX: usize = 16 << 10;
 
 /// Truncates the lists and strings of a report, because agents are not trusted to limit them.
-fn bounded(mut report: v1::QueueReport) -> v1::QueueReport {
+fn truncate_report(mut report: v1::QueueReport) -> v1::QueueReport {
     report.queues.truncate(QUEUES_MAX);
     report.standbys.truncate(QUEUES_MAX);
     report.followers.truncate(QUEUES_MAX);
@@ -499,7 +500,7 @@ fn bounded(mut report: v1::QueueReport) -> v1::QueueReport {
     for problem in &mut report.unapplied {
         *problem = problem.chars().take(TEXT_MAX).collect();
     }
-    report.followers.iter_mut().for_each(followed::bound);
+    report.followers.iter_mut().for_each(followed::truncate_report);
     for queue in &mut report.queues {
         let last_archived = queue.primary.as_mut().map(|primary| &mut primary.last_archived);
         for name in last_archived.into_iter().chain([&mut queue.minimal_in]) {

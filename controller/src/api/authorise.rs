@@ -13,7 +13,7 @@ use std::{sync::Arc, time::Duration};
 use tokio_util::sync::CancellationToken;
 
 /// How often connections are checked for expired users.
-const EXPIRY_CHECK: Duration = Duration::from_secs(1);
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The kinds of certificate that a service accepts. The rule for each call is narrower.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -131,7 +131,7 @@ pub async fn cut_revoked(catalog: Catalog, server: ServerHandle, stop: Cancellat
         tokio::select! {
             () = stop.cancelled() => return,
             changed = applied.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(EXPIRY_CHECK) => {
+            () = tokio::time::sleep(EXPIRY_CHECK_INTERVAL) => {
                 server.cut_expired_users();
                 continue;
             }
@@ -155,7 +155,7 @@ mod tests {
     use holdfast_core::ClusterId;
 
     #[test]
-    fn the_table_is_exactly_this() {
+    fn each_role_has_exactly_its_rights() {
         use Right::{BeAgent, Operate, Read, Write};
         let allowed = |role: Role| {
             let identity = Identity {

@@ -198,7 +198,7 @@ impl Control {
         for member in members.chain(spec.iter().flat_map(|spec| &spec.members)) {
             self.agent_for(&actor, member)?;
         }
-        let policy = policies::change_of(&policy)?;
+        let policy = policies::parse_policy_change(&policy)?;
         let limits = source_limits(limits)?;
         let command = match spec {
             Some(_) if files.is_some() || postgres.is_some() => {
@@ -230,7 +230,7 @@ impl Control {
         {
             Reply::Put { created, changed } => {
                 if changed {
-                    self.tell_limits(&source)?;
+                    self.send_changed_limits(&source)?;
                 }
                 Ok(v1::PutSourceResponse {
                     created,
@@ -244,7 +244,7 @@ impl Control {
 
     /// Sends the source's new limits to the agents that are running its jobs. An agent that is unreachable now receives
     /// them after its next progress report.
-    fn tell_limits(&self, name: &SourceRef) -> Result<()> {
+    fn send_changed_limits(&self, name: &SourceRef) -> Result<()> {
         let view = self.catalog.view();
         let Some(source) = view.source(name)? else {
             return Ok(());
@@ -359,7 +359,7 @@ impl Control {
         let source = self.source_for(&actor, source.as_ref())?;
         let agent = self.agent_for(&actor, &agent)?;
         let view = self.catalog.read().await?;
-        let marks = spools::to_give_up(&view, &*self.fleet, &source, &agent).await?;
+        let marks = spools::lost_spool_marks(&view, &*self.fleet, &source, &agent).await?;
         let command = Command::GiveUpTails { source, agent, marks };
         self.catalog
             .propose(actor, request_id_of(&request_id)?, command)

@@ -143,7 +143,7 @@ impl LocalMember {
     }
 
     /// Waits until this controller is part of a cluster.
-    pub(super) async fn clustered(&self) {
+    pub(super) async fn wait_until_clustered(&self) {
         while !self.is_clustered() {
             tokio::time::sleep(POLL_INTERVAL).await;
         }

@@ -24,7 +24,7 @@ use crate::{
         level::FIRST as FIRST_LEVEL,
         model::{CLUSTER_LEVEL, Peer, Roster, RosterChange},
     },
-    error::{Error, Result, lift},
+    error::{Error, Result, from_net_error},
     policies::local_zone,
     raft::{Catalog, node::clear_log},
 };
@@ -58,7 +58,7 @@ impl LocalMember {
             this.peers
                 .key
                 .save(&this.config.identity_dir.join(PEER_KEY_FILE))
-                .map_err(lift)
+                .map_err(from_net_error)
         })
         .await?;
         Ok(vec![self.as_peer(self.config.address())?])
@@ -66,12 +66,12 @@ impl LocalMember {
 
     /// Describes this controller as a peer, with its configured address, or `fallback` if that is a wildcard.
     fn as_peer(&self, fallback: &str) -> Result<Peer> {
-        let mut address = with_port(self.config.address()).map_err(lift)?;
+        let mut address = with_port(self.config.address()).map_err(from_net_error)?;
         if address
             .parse::<SocketAddr>()
             .is_ok_and(|address| address.ip().is_unspecified())
         {
-            address = with_port(fallback).map_err(lift)?;
+            address = with_port(fallback).map_err(from_net_error)?;
         }
         Ok(Peer {
             id: self.id(),
@@ -81,7 +81,7 @@ impl LocalMember {
     }
 
     /// Sends a request to a member or an applicant.
-    pub(super) async fn ask<T: DeserializeOwned>(&self, name: &Name, request: Request) -> Result<T> {
+    pub(super) async fn call_member<T: DeserializeOwned>(&self, name: &Name, request: Request) -> Result<T> {
         let view = self.catalog.view();
         let member = view
             .roster()?
@@ -105,7 +105,9 @@ impl LocalMember {
 
     /// Fetches the certificate request for another controller's next issuing CA.
     pub(crate) async fn request_ca_of(&self, name: &Name) -> Result<Vec<u8>> {
-        self.ask(name, Request::PrepareCa).await.map(ByteBuf::into_vec)
+        self.call_member(name, Request::PrepareCa)
+            .await
+            .map(ByteBuf::into_vec)
     }
 
     pub(crate) async fn install_ca_of(&self, name: &Name, certificate: Vec<u8>) -> Result<()> {
@@ -113,9 +115,9 @@ impl LocalMember {
         let grant = CaGrant {
             certificate: certificate.into(),
             root: own.root().to_vec().into(),
-            seed: own.seed.to_toml().map_err(lift)?,
+            seed: own.seed.to_toml().map_err(from_net_error)?,
         };
-        self.ask(name, Request::InstallCa(grant)).await
+        self.call_member(name, Request::InstallCa(grant)).await
     }
 
     /// Adds an applicant as a learner. The first addition forms the cluster.
@@ -142,7 +144,7 @@ impl LocalMember {
         let site = site.unwrap_or_else(|| own_site.clone());
         self.check_site_is_free(&site)?;
         let level = roster.as_ref().map_or(CLUSTER_LEVEL, |roster| roster.level);
-        let report: Report = self.ask(&name, Request::Report).await?;
+        let report: Report = self.call_member(&name, Request::Report).await?;
         if report.level < level {
             return Err(conflict(format!(
                 "controller {name} runs version {}, which is too old for this cluster",
@@ -189,10 +191,10 @@ impl LocalMember {
                 self.name, own.address
             )));
         }
-        self.check_reached(catalog, &actor, &name, (&own, leader_address))
+        self.check_reachable_from(catalog, &actor, &name, (&own, leader_address))
             .await?;
         if level > FIRST_LEVEL {
-            self.ask::<()>(&name, Request::RaiseLevel(level)).await?;
+            self.call_member::<()>(&name, Request::RaiseLevel(level)).await?;
         }
         if roster.is_none() {
             self.raise_level(level).await?;
@@ -220,7 +222,7 @@ impl LocalMember {
     /// Checks that an applicant can reach this member. After a forced failover, the address of the only member is often
     /// outdated. If the applicant reaches only the address that a founding member would get, the roster is changed to
     /// that one.
-    async fn check_reached(
+    async fn check_reachable_from(
         self: &Arc<Self>,
         catalog: &Catalog,
         actor: &Actor,
@@ -228,14 +230,14 @@ impl LocalMember {
         (own, fallback): (&Peer, &str),
     ) -> Result<()> {
         let reached = self
-            .ask::<()>(applicant, Request::ReachLeader(own.address.clone()))
+            .call_member::<()>(applicant, Request::ReachLeader(own.address.clone()))
             .await;
         let roster = catalog.view().roster()?;
         if reached.is_ok() || roster.is_none_or(|roster| roster.members.len() > 1) {
             return reached;
         }
         let address = self.as_peer(fallback)?.address;
-        self.ask::<()>(applicant, Request::ReachLeader(address.clone()))
+        self.call_member::<()>(applicant, Request::ReachLeader(address.clone()))
             .await?;
         let members = vec![(self.name.clone(), address)];
         self.change(catalog, actor.clone(), RosterChange::SetAddresses { members })
@@ -266,7 +268,7 @@ impl LocalMember {
             )));
         }
         // Change Raft's membership first, because that may need the vote of the member that is leaving.
-        self.align(&roster).await?;
+        self.align_membership(&roster).await?;
         self.change(
             catalog,
             actor,
@@ -327,7 +329,7 @@ impl LocalMember {
     }
 
     /// Makes Raft's membership match a roster.
-    async fn align(&self, roster: &Roster) -> Result<()> {
+    async fn align_membership(&self, roster: &Roster) -> Result<()> {
         let raft = self.catalog.raft();
         let metrics = raft.metrics().borrow().clone();
         let current = metrics.membership_config.membership();
@@ -370,14 +372,14 @@ impl LocalMember {
 
 /// Promotes learners that are in sync, and completes membership changes. Runs for the whole tenure.
 pub(super) async fn keep_aligned(member: Arc<LocalMember>, catalog: Catalog) {
-    member.clustered().await;
+    member.wait_until_clustered().await;
     loop {
         let step = async {
             let _guard = member.reconfiguring.lock().await;
             let Some(roster) = catalog.view().roster()? else {
                 return Ok(());
             };
-            member.align(&roster).await?;
+            member.align_membership(&roster).await?;
             let reachable = member.peers.reachable();
             let ids = roster.promotable(|id| {
                 let has_log =
@@ -401,7 +403,7 @@ pub(super) async fn keep_aligned(member: Arc<LocalMember>, catalog: Catalog) {
 
 /// Records in the roster what the followers report about their stores. Runs for the whole tenure.
 pub(super) async fn record_reports(member: Arc<LocalMember>, catalog: Catalog) {
-    member.clustered().await;
+    member.wait_until_clustered().await;
     loop {
         for (id, report) in member.peers.reachable() {
             let Some(known) = member.roster().and_then(|roster| roster.member(id).cloned()) else {

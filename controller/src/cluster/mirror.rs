@@ -36,7 +36,7 @@ use tokio::time::{Instant, sleep};
 /// How long a write waits for enough members to be in sync.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(300);
 /// A member that lags by less than this receives new writes and is waited for, so that it can get back in sync under load.
-const NEARLY_LEVEL_BYTES: u64 = 256 << 20;
+const NEARLY_IN_SYNC_BYTES: u64 = 256 << 20;
 /// A member whose write timed out is skipped for this long, unless it is needed.
 const STALLED_PAUSE: Duration = Duration::from_secs(60);
 /// How often roots that are still only in the catalog are published again.
@@ -67,7 +67,7 @@ impl PeerMirror {
             .peers
             .last_report(id)
             .map(|report| report.copy.missing_bytes);
-        member.is_in_sync() || (!is_stalled && lag.is_some_and(|lag| lag <= NEARLY_LEVEL_BYTES))
+        member.is_in_sync() || (!is_stalled && lag.is_some_and(|lag| lag <= NEARLY_IN_SYNC_BYTES))
     }
 
     /// Sends the objects to the members that do not hold them yet, adds those that succeed to `holders`, and returns

@@ -23,7 +23,7 @@ use crate::{
         model::{AdminKey, CLUSTER_LEVEL, Meta},
     },
     config::Config,
-    error::{Error, Result, lift},
+    error::{Error, Result, from_net_error},
     index::{ChunkIndex, IndexOptions},
     raft::{Node, NodeOptions, node::SNAPSHOT_LOG_BYTES},
     startup::{
@@ -80,7 +80,7 @@ pub(crate) async fn open(config: &Config) -> Result<(Node, TcpListener, Arc<Loca
         Some(meta) if !key_file.exists() => peer::generate(meta.cluster),
         _ => TlsIdentity::load(&key_file),
     };
-    let peers = Peers::new(file.id, key.map_err(lift)?, file.directory.clone());
+    let peers = Peers::new(file.id, key.map_err(from_net_error)?, file.directory.clone());
     refuse_if_running(&peers, &file.name).await?;
     let credentials = Credentials::new(dir.clone(), identity)?;
     let options = NodeOptions {
@@ -100,9 +100,9 @@ pub(crate) async fn open(config: &Config) -> Result<(Node, TcpListener, Arc<Loca
     if !peers.is_clustered() {
         refuse_if_moved(config, &catalog.view(), &credentials.server_tls()?).await?;
     }
-    let listener = server::bind(&with_port(&config.node.listen).map_err(lift)?)
+    let listener = server::bind(&with_port(&config.node.listen).map_err(from_net_error)?)
         .await
-        .map_err(lift)?;
+        .map_err(from_net_error)?;
     let store: Arc<dyn Store> = match file.store {
         _ if config.node.witness => Arc::new(witness::open(config, &node, &mut file).await?),
         Some(id) if id == witness::NO_STORE => {
@@ -261,8 +261,9 @@ pub(crate) async fn run(
         let Some(certificates) = stop.run_until_cancelled(member.credentials.wait()).await else {
             return Ok(());
         };
-        let acceptor = Acceptor::new(&member.credentials.server_tls()?, authorizer).map_err(lift)?;
-        tokio::spawn(certificates.keep_fresh(acceptor.handle(), stop.clone()));
+        let acceptor =
+            Acceptor::new(&member.credentials.server_tls()?, authorizer).map_err(from_net_error)?;
+        tokio::spawn(certificates.run_renewal(acceptor.handle(), stop.clone()));
         let services = services(acceptor.handle());
         Supervisor {
             member: Arc::clone(&member),
@@ -285,14 +286,14 @@ pub(crate) async fn run(
 /// Runs the background tasks of a cluster member; idle on a single controller. None of the tasks ends unless it panics
 /// or Raft has stopped.
 async fn member_tasks(member: Arc<LocalMember>) -> Result<()> {
-    member.clustered().await;
+    member.wait_until_clustered().await;
     let mut tasks = JoinSet::new();
     tasks.spawn(watch::follow_catalog(Arc::clone(&member)));
     tasks.spawn(watch::poll_peers(Arc::clone(&member)));
     tasks.spawn(watch::confirm_leadership(Arc::clone(&member)));
     tasks.spawn(watch::follow_leader(Arc::clone(&member)));
     tasks.spawn(rollback::refill_majority(Arc::clone(&member)));
-    tasks.spawn(clocks::compare(Arc::clone(&member)));
+    tasks.spawn(clocks::watch_clock(Arc::clone(&member)));
     tasks.spawn(log_disk::probe_log_disk(Arc::clone(&member)));
     if !member.is_witness() {
         tasks.spawn(leftovers::keep_swept(Arc::clone(&member)));

@@ -80,14 +80,14 @@ pub(crate) struct ToleranceSample {
 
 /// One member, as the leader sees it.
 #[derive(Clone)]
-pub(super) struct Node {
+pub(crate) struct Node {
     pub status: MemberStatus,
     pub report: Arc<Report>,
 }
 
 /// A model of the cluster, with everything on which a failover depends.
 #[derive(Clone)]
-pub(super) struct Model {
+pub(crate) struct Model {
     pub nodes: Vec<Node>,
     pub min_copies: usize,
     /// The connected agents, grouped by the members to which they can connect.
@@ -314,7 +314,7 @@ impl Model {
             add(node.status.name.to_string(), &|other| node.reaches(other));
         }
         for (reached, names) in &self.agents {
-            add(agents(names), &|node| reached.contains(&node.status.id));
+            add(describe_agents(names), &|node| reached.contains(&node.status.id));
         }
         reasons
     }
@@ -332,14 +332,14 @@ impl Model {
         if !self.unknown_agents.is_empty() {
             unknown.push(format!(
                 "which controllers {} can reach",
-                agents(&self.unknown_agents)
+                describe_agents(&self.unknown_agents)
             ));
         }
         unknown
     }
 }
 
-fn agents(names: &[Name]) -> String {
+fn describe_agents(names: &[Name]) -> String {
     let shown: Vec<&str> = names.iter().take(NAMES_MAX).map(Name::as_str).collect();
     let shown = shown.join(", ");
     match names.len() {

@@ -16,7 +16,7 @@ use std::time::Duration;
 use tonic::Status;
 
 /// How long to wait for this node to apply a session's entry. A node that lags further cannot serve the session.
-const CATCH_UP: Duration = Duration::from_secs(10);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The calling agent.
 #[derive(Debug, Clone)]
@@ -92,9 +92,9 @@ impl Data {
         peer: &Agent,
         session_ref: Option<&pb::SessionRef>,
     ) -> Result<Session> {
-        let session = self.shown_session(peer, session_ref).await?;
+        let session = self.referenced_session(peer, session_ref).await?;
         if session.state != SessionState::Open {
-            return Err(over(&session));
+            return Err(session_ended_error(&session));
         }
         self.parts.leases.check(session.id)?;
         Ok(session)
@@ -102,7 +102,7 @@ impl Data {
 
     /// Returns the session that a call refers to, whether open or not. It must belong to the caller, and the fence must
     /// match.
-    pub(super) async fn shown_session(
+    pub(super) async fn referenced_session(
         &self,
         peer: &Agent,
         session_ref: Option<&pb::SessionRef>,
@@ -125,7 +125,7 @@ impl Data {
             }
             self.parts
                 .catalog
-                .wait_applied(session_ref.fence, CATCH_UP)
+                .wait_applied(session_ref.fence, CATCH_UP_TIMEOUT)
                 .await?;
         }
         let session = view.session(id)?.ok_or_else(unknown)?;
@@ -140,7 +140,7 @@ impl Data {
 }
 
 /// The error for a session that has ended.
-pub(super) fn over(session: &Session) -> Error {
+pub(super) fn session_ended_error(session: &Session) -> Error {
     Error::refused(
         ErrorKind::Fenced,
         format!(

@@ -12,7 +12,7 @@ use crate::{
         model::{RunStats, Session, SessionState, Snapshot},
     },
     error::{Error, Result},
-    storage::{closure, objects::root_object, replicas::Pending},
+    storage::{closure, objects::root_object, replicas::PendingAcknowledgement},
     wire::{run_stats, stream_position},
 };
 use bytes::Bytes;
@@ -46,8 +46,8 @@ impl Data {
             position,
             measures,
         } = request;
-        let session = self.shown_session(peer, session.as_ref()).await?;
-        let guard = Committing::begin(&self.commits, session.id)?;
+        let session = self.referenced_session(peer, session.as_ref()).await?;
+        let guard = CommitGuard::begin(&self.commits, session.id)?;
         let mut snapshot = NewSnapshot {
             root_hash: Root::hash(&root),
             root_len: root.len() as u64,
@@ -60,9 +60,10 @@ impl Data {
             unused_excludes: wire::texts(unused_excludes, limits::LISTED_LEFT_OUT_MAX),
             wal: wal.map(wire::wal_range).transpose()?,
             position: position.map(stream_position),
-            comparison: comparison::of(&self.parts.catalog.view(), &session.source, measures)?.map(Box::new),
+            comparison: comparison::for_commit(&self.parts.catalog.view(), &session.source, measures)?
+                .map(Box::new),
         };
-        if let Some(existing) = self.committed_before(&session, snapshot.root_hash).await? {
+        if let Some(existing) = self.earlier_commit(&session, snapshot.root_hash).await? {
             drop(guard);
             return self.acknowledge(&session, &existing, &root).await;
         }
@@ -77,7 +78,7 @@ impl Data {
             if missing.count > 0 {
                 if is_root_stored {
                     // The agent will submit a different root next, so delete the stored one.
-                    self.take_root_back(&ObjectName::root(&session.vault, &session.snapshot))
+                    self.delete_rejected_root(&ObjectName::root(&session.vault, &session.snapshot))
                         .await;
                 }
                 return Ok(pb::CommitResponse {
@@ -106,14 +107,14 @@ impl Data {
         let mut backoff = Backoff::within(limits::INTERRUPTION_MAX).at_most(SITE_BACKOFF);
         // Retry here, because agents soon give up on a controller that returns errors.
         loop {
-            let pending = Pending {
+            let pending = PendingAcknowledgement {
                 session,
                 id: snapshot.id,
                 root,
                 checked_at: snapshot.finished_at,
             };
             let Err(error) = self.before_acknowledging(pending).await else {
-                return Ok(visible(snapshot));
+                return Ok(success_response(snapshot));
             };
             if !self.is_running(session)? || !backoff.pause().await {
                 return Err(error);
@@ -132,7 +133,7 @@ impl Data {
         let is_running = self.is_running(session)?;
         match &self.sites {
             Some(sites) if is_running && session.state == SessionState::Committed => {
-                sites.delays(&session.source)
+                sites.waits_for_sites(&session.source)
             }
             _ => Ok(false),
         }
@@ -170,7 +171,7 @@ impl Data {
     }
 
     /// Returns the snapshot if this root is already committed. The agent repeats a commit whose response was lost.
-    async fn committed_before(&self, session: &Session, root_hash: [u8; 32]) -> Result<Option<Snapshot>> {
+    async fn earlier_commit(&self, session: &Session, root_hash: [u8; 32]) -> Result<Option<Snapshot>> {
         match session.state {
             SessionState::Open => Ok(None),
             SessionState::Committed => {
@@ -180,10 +181,10 @@ impl Data {
                     // statistics.
                     Some(snapshot) if snapshot.stats == RunStats::default() => Ok(None),
                     Some(snapshot) => Ok(Some(snapshot)),
-                    None => Err(access::over(session)),
+                    None => Err(access::session_ended_error(session)),
                 }
             }
-            SessionState::Closed | SessionState::Expired => Err(access::over(session)),
+            SessionState::Closed | SessionState::Expired => Err(access::session_ended_error(session)),
         }
     }
 
@@ -266,7 +267,7 @@ impl Data {
             Err(error) if is_outdated(&catalog.view(), session.vault, as_of_index, &error)? => Ok(None),
             Err(error) => {
                 if is_final(&error) {
-                    self.take_root_back(&name).await;
+                    self.delete_rejected_root(&name).await;
                 }
                 Err(error)
             }
@@ -274,7 +275,7 @@ impl Data {
     }
 }
 
-fn visible(snapshot: &Snapshot) -> pb::CommitResponse {
+fn success_response(snapshot: &Snapshot) -> pb::CommitResponse {
     pb::CommitResponse {
         snapshot: Bytes::copy_from_slice(snapshot.id.as_bytes()),
         missing: Bytes::new(),
@@ -283,12 +284,12 @@ fn visible(snapshot: &Snapshot) -> pb::CommitResponse {
 }
 
 /// A guard that allows one commit per session at a time. Concurrent commits could store different root objects.
-struct Committing {
+struct CommitGuard {
     sessions: Arc<Mutex<HashSet<SessionId>>>,
     session: SessionId,
 }
 
-impl Committing {
+impl CommitGuard {
     fn begin(sessions: &Arc<Mutex<HashSet<SessionId>>>, session: SessionId) -> Result<Self> {
         if !sessions.lock().insert(session) {
             return Err(Error::Unavailable(format!(
@@ -302,7 +303,7 @@ impl Committing {
     }
 }
 
-impl Drop for Committing {
+impl Drop for CommitGuard {
     fn drop(&mut self) {
         self.sessions.lock().remove(&self.session);
     }

@@ -10,7 +10,7 @@ use holdfast_proto::v1 as pb;
 
 /// Builds the input for `source`. Returns `None` while the cluster may have older members, which would ignore it and
 /// apply the commit differently.
-pub(super) fn of(
+pub(super) fn for_commit(
     view: &impl Queries,
     source: &SourceRef,
     measures: Option<pb::Measures>,

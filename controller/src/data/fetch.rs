@@ -23,13 +23,13 @@ use tonic::Status;
 use tracing::Instrument;
 
 /// Bytes of blobs to read ahead. Large enough that adjacent blobs are read together.
-const WINDOW: u64 = 8 * 1024 * 1024;
+const READ_AHEAD_BYTES: u64 = 8 * 1024 * 1024;
 /// A response is sent once it holds this many bytes.
-const MESSAGE_TARGET: usize = 1024 * 1024;
+const MESSAGE_TARGET_BYTES: usize = 1024 * 1024;
 /// Maximum number of responses queued for the network.
-const MESSAGES_READY: usize = 2;
+const MESSAGES_QUEUED_MAX: usize = 2;
 /// Encoded size of a chunk ID and pack ID pair.
-const PAIR: usize = ChunkId::LEN + PackId::LEN;
+const PAIR_LEN: usize = ChunkId::LEN + PackId::LEN;
 /// Maximum number of pairs in a request's `avoid` list: a few per ID.
 const AVOID_MAX: usize = 8 * limits::IDS_PER_QUERY;
 
@@ -55,7 +55,7 @@ impl Data {
                 format!("there is no vault {vault}"),
             ));
         }
-        let avoid = avoided(&request.avoid)?;
+        let avoid = parse_avoid_list(&request.avoid)?;
         let suspects: HashSet<PackId> = avoid.iter().map(|(_, pack)| *pack).collect();
         let is_primary = request.only_store.is_empty();
         let mut fetch = Fetch {
@@ -67,13 +67,13 @@ impl Data {
             avoid,
             only_headers: request.nodes_only_header,
             only_stored: request.only_stored,
-            only_places: is_primary && request.read_here[..] == self.parts.store.id().as_bytes()[..],
+            only_locations: is_primary && request.read_here[..] == self.parts.store.id().as_bytes()[..],
         };
         for pack in suspects {
             // The client decrypted a blob from this pack, which the controller cannot do, and found it damaged.
             fetch.suspect(pack);
         }
-        let (sender, receiver) = mpsc::channel(MESSAGES_READY);
+        let (sender, receiver) = mpsc::channel(MESSAGES_QUEUED_MAX);
         let (data, only_store) = (self.clone(), request.only_store);
         tokio::spawn(
             async move {
@@ -94,12 +94,12 @@ impl Data {
     }
 }
 
-fn avoided(bytes: &Bytes) -> Result<HashSet<(ChunkId, PackId)>> {
-    let (pairs, rest) = bytes.as_chunks::<PAIR>();
+fn parse_avoid_list(bytes: &Bytes) -> Result<HashSet<(ChunkId, PackId)>> {
+    let (pairs, rest) = bytes.as_chunks::<PAIR_LEN>();
     if !rest.is_empty() || pairs.len() > AVOID_MAX {
         return Err(Error::refused(
             ErrorKind::Invalid,
-            format!("the list of copies to avoid must contain at most {AVOID_MAX} pairs of {PAIR} bytes"),
+            format!("the list of copies to avoid must contain at most {AVOID_MAX} pairs of {PAIR_LEN} bytes"),
         ));
     }
     let to_array = |bytes: &[u8]| {
@@ -123,7 +123,7 @@ struct Fetch {
     avoid: HashSet<(ChunkId, PackId)>,
     only_headers: bool,
     /// Return only locations, because the caller reads the store directly.
-    only_places: bool,
+    only_locations: bool,
     /// The caller asks only whether the blobs are stored.
     only_stored: bool,
 }
@@ -152,13 +152,13 @@ impl Fetch {
                 }
             }
         }
-        let mut message = Message::default();
+        let mut message = ResponseBatch::default();
         if self.only_stored {
             self.drop_absent(&mut located).await?;
         }
-        if self.only_places || self.only_stored {
+        if self.only_locations || self.only_stored {
             for locations in located {
-                let place = locations.first().map(place);
+                let place = locations.first().map(location_to_wire);
                 if !message.push(place.unwrap_or_default(), sender).await {
                     return Ok(());
                 }
@@ -170,11 +170,11 @@ impl Fetch {
         while from < self.ids.len() {
             let mut to = from;
             let mut bytes = 0;
-            while to < self.ids.len() && (to == from || bytes < WINDOW) {
+            while to < self.ids.len() && (to == from || bytes < READ_AHEAD_BYTES) {
                 bytes += located[to].first().map_or(0, |place| u64::from(place.len));
                 to += 1;
             }
-            for blob in self.window(&self.ids[from..to], &located[from..to]).await? {
+            for blob in self.read_window(&self.ids[from..to], &located[from..to]).await? {
                 if !message.push(blob, sender).await {
                     return Ok(());
                 }
@@ -210,7 +210,7 @@ impl Fetch {
     }
 
     /// Reads each ID from its first location, and falls back to the others if that blob is missing or damaged.
-    async fn window(&self, ids: &[ChunkId], located: &[Vec<Location>]) -> Result<Vec<pb::FetchedBlob>> {
+    async fn read_window(&self, ids: &[ChunkId], located: &[Vec<Location>]) -> Result<Vec<pb::FetchedBlob>> {
         let firsts: Vec<(usize, Location)> = located
             .iter()
             .enumerate()
@@ -220,11 +220,11 @@ impl Fetch {
         let read = read_places(&*self.store, &locations).await?;
         let mut blobs = vec![pb::FetchedBlob::default(); ids.len()];
         for ((index, location), bytes) in firsts.into_iter().zip(read) {
-            blobs[index] = match bytes.map(|bytes| self.judge(ids[index], bytes)) {
-                Some((bytes, true)) => found(bytes, location),
+            blobs[index] = match bytes.map(|bytes| self.check_header(ids[index], bytes)) {
+                Some((bytes, true)) => blob_to_wire(bytes, location),
                 first => {
                     self.suspect(location.pack);
-                    self.elsewhere(
+                    self.read_fallback(
                         ids[index],
                         &located[index][1..],
                         first.map(|(bytes, _)| (bytes, location)),
@@ -238,7 +238,7 @@ impl Fetch {
 
     /// Tries the remaining locations. If none is intact, returns damaged bytes rather than nothing: the client's own
     /// check then reports the damage, which "not stored" would hide.
-    async fn elsewhere(
+    async fn read_fallback(
         &self,
         id: ChunkId,
         others: &[Location],
@@ -247,20 +247,20 @@ impl Fetch {
         let mut damaged = damaged;
         for location in others {
             let read = read_places(&*self.store, &[*location]).await?.pop().flatten();
-            match read.map(|bytes| self.judge(id, bytes)) {
-                Some((bytes, true)) => return Ok(found(bytes, *location)),
+            match read.map(|bytes| self.check_header(id, bytes)) {
+                Some((bytes, true)) => return Ok(blob_to_wire(bytes, *location)),
                 Some((bytes, false)) => damaged = damaged.or(Some((bytes, *location))),
                 None => {}
             }
             self.suspect(location.pack);
         }
         Ok(damaged
-            .map(|(bytes, location)| found(bytes, location))
+            .map(|(bytes, location)| blob_to_wire(bytes, location))
             .unwrap_or_default())
     }
 
     /// Returns the part of a blob to send, and whether its header matches `id` and the blob's length.
-    fn judge(&self, id: ChunkId, bytes: Bytes) -> (Bytes, bool) {
+    fn check_header(&self, id: ChunkId, bytes: Bytes) -> (Bytes, bool) {
         match BlobHeader::decode(&bytes) {
             Ok(header) if header.id == id && header.blob_len() == bytes.len() => {
                 let len = if self.only_headers {
@@ -275,7 +275,7 @@ impl Fetch {
     }
 }
 
-fn found(blob: Bytes, location: Location) -> pb::FetchedBlob {
+fn blob_to_wire(blob: Bytes, location: Location) -> pb::FetchedBlob {
     pb::FetchedBlob {
         blob,
         pack: Bytes::copy_from_slice(location.pack.as_bytes()),
@@ -283,7 +283,7 @@ fn found(blob: Bytes, location: Location) -> pb::FetchedBlob {
     }
 }
 
-fn place(location: &Location) -> pb::FetchedBlob {
+fn location_to_wire(location: &Location) -> pb::FetchedBlob {
     pb::FetchedBlob {
         blob: Bytes::new(),
         pack: Bytes::copy_from_slice(location.pack.as_bytes()),
@@ -293,17 +293,17 @@ fn place(location: &Location) -> pb::FetchedBlob {
 }
 
 #[derive(Default)]
-struct Message {
+struct ResponseBatch {
     blobs: Vec<pb::FetchedBlob>,
     len: usize,
 }
 
-impl Message {
+impl ResponseBatch {
     /// Adds a blob, and sends the batch if it is full. Returns `false` if the client has disconnected.
     async fn push(&mut self, blob: pb::FetchedBlob, sender: &Sender) -> bool {
         self.len += blob.blob.len() + blob.pack.len();
         self.blobs.push(blob);
-        self.len < MESSAGE_TARGET || self.flush(sender).await
+        self.len < MESSAGE_TARGET_BYTES || self.flush(sender).await
     }
 
     async fn flush(&mut self, sender: &Sender) -> bool {

@@ -233,7 +233,7 @@ impl World {
         drop((data, gc, ingest, catalog));
         node.shutdown().await;
         // The registrar task and blocking workers drop their references asynchronously.
-        until(|| Arc::strong_count(&store) == 1 && Arc::strong_count(&index) == 1).await;
+        wait_until(|| Arc::strong_count(&store) == 1 && Arc::strong_count(&index) == 1).await;
         drop((store, index));
         prepare(dir.path());
         Self::start(dir, Some(0), clock, signer, admin).await
@@ -286,7 +286,7 @@ impl World {
         let session = self.catalog.view().session(session.id).unwrap().unwrap();
         if session.ended_at == 0 {
             let request = pb::CloseSessionRequest {
-                session: Some(shown(&session)),
+                session: Some(session_ref(&session)),
                 reason: "over".into(),
             };
             self.data
@@ -316,7 +316,7 @@ impl World {
     /// Commits a root.
     pub async fn commit(&self, session: &Session, root: Vec<u8>) -> Result<pb::CommitResponse> {
         let request = pb::CommitRequest {
-            session: Some(shown(session)),
+            session: Some(session_ref(session)),
             root: root.into(),
             stats: Some(pb::RunStats {
                 files: 3,
@@ -365,7 +365,11 @@ impl World {
             source: Some(pb::SourceRef { agent, source }),
             system_id: 7,
         };
-        let opened = self.data.open_a_journal(&peer("web1"), request).await.unwrap();
+        let opened = self
+            .data
+            .open_journal_session(&peer("web1"), request)
+            .await
+            .unwrap();
         let id = opened.session.as_ref().unwrap().session[..].try_into().unwrap();
         (opened, self.catalog.view().session(id).unwrap().unwrap())
     }
@@ -384,7 +388,7 @@ impl World {
     pub async fn append(&self, session: &Session, root: Vec<u8>, file: &str) -> SnapshotId {
         let request = pb::AppendJournalRequest {
             is_from_follower: false,
-            session: Some(shown(session)),
+            session: Some(session_ref(session)),
             root: root.clone().into(),
             files: vec![pb::JournalEntry {
                 written_at: 0,
@@ -509,7 +513,7 @@ pub(super) fn peer(agent: &str) -> access::Agent {
     }
 }
 
-pub fn shown(session: &Session) -> pb::SessionRef {
+pub fn session_ref(session: &Session) -> pb::SessionRef {
     pb::SessionRef {
         session: Bytes::copy_from_slice(session.id.as_bytes()),
         fence: session.fence,
@@ -517,7 +521,7 @@ pub fn shown(session: &Session) -> pb::SessionRef {
 }
 
 /// Yields to other tasks until `condition` holds. Panics after 30 seconds.
-pub async fn until(condition: impl Fn() -> bool) {
+pub async fn wait_until(condition: impl Fn() -> bool) {
     let waiting = async {
         while !condition() {
             tokio::task::yield_now().await;

@@ -3,7 +3,7 @@
 use super::{
     Data, access, millis,
     roots::{denied, is_final, is_outdated, missing_to_wire},
-    segment_order::{Submitter, Turn},
+    segment_order::{OrderGuard, Submitter},
     spools, wire,
 };
 use crate::{
@@ -13,7 +13,7 @@ use crate::{
         query::ranges::RangeQueries as _,
     },
     error::{Error, Result},
-    storage::{closure, objects::page_object, replicas::Pending, root_damage},
+    storage::{closure, objects::page_object, replicas::PendingAcknowledgement, root_damage},
     wire::{wire_expired, wire_postgres},
 };
 use bytes::Bytes;
@@ -26,7 +26,7 @@ use holdfast_store::ObjectName;
 use tracing::Instrument as _;
 
 impl Data {
-    pub(super) async fn open_a_journal(
+    pub(super) async fn open_journal_session(
         &self,
         peer: &access::Agent,
         request: pb::OpenJournalRequest,
@@ -83,7 +83,7 @@ impl Data {
             is_from_follower,
         } = request;
         // Accept a session in any state, so that a retry of an appended page is recognised.
-        let session = self.shown_session(peer, session.as_ref()).await?;
+        let session = self.referenced_session(peer, session.as_ref()).await?;
         if !session.is_journal {
             return denied("a backup session cannot append journal pages");
         }
@@ -107,7 +107,7 @@ impl Data {
                 let missing = closure::check(&self.link_reader(session.vault), &clear.links, None).await?;
                 if missing.count > 0 {
                     if is_root_stored {
-                        self.take_root_back(&ObjectName::root(&session.vault, &page.id))
+                        self.delete_rejected_root(&ObjectName::root(&session.vault, &page.id))
                             .await;
                     }
                     return Ok(pb::AppendJournalResponse {
@@ -116,7 +116,7 @@ impl Data {
                     });
                 }
                 // Wait before proposing, because an agent treats everything in the journal as acknowledged.
-                self.before_acknowledging(Pending {
+                self.before_acknowledging(PendingAcknowledgement {
                     session: &session,
                     id: page.id,
                     root: &root,
@@ -124,7 +124,8 @@ impl Data {
                 })
                 .await?;
             }
-            let proposal = self.keep_page(peer, &session, &root, as_of_index, page.clone(), is_from_follower);
+            let proposal =
+                self.propose_page(peer, &session, &root, as_of_index, page.clone(), is_from_follower);
             if let Some(response) = proposal.await? {
                 // Members receive the root only after the log entry.
                 if let Some(sites) = &self.sites {
@@ -137,7 +138,7 @@ impl Data {
     }
 
     /// Proposes the page. Returns `None` if the check is outdated and must be repeated.
-    async fn keep_page(
+    async fn propose_page(
         &self,
         peer: &access::Agent,
         session: &Session,
@@ -175,7 +176,7 @@ impl Data {
         let (actor, root_id) = (peer.actor(), (session.vault, id));
         let proposed = match guard.filter(|_| !is_follower) {
             Some(guard) => {
-                self.propose_in_turn(guard, actor, command, root_id, root.clone())
+                self.propose_with_guard(guard, actor, command, root_id, root.clone())
                     .await
             }
             None => self.propose_root(actor, command, root_id, root).await,
@@ -201,7 +202,7 @@ impl Data {
             Err(error) => {
                 // An identical concurrent request may have been accepted.
                 if is_final(&error) && catalog.view().journal_page(id)?.is_none() {
-                    self.take_root_back(&name).await;
+                    self.delete_rejected_root(&name).await;
                 }
                 Err(error)
             }
@@ -209,9 +210,9 @@ impl Data {
     }
 
     /// Proposes a page, and delays frames until the outcome is known, even if the agent disconnects.
-    async fn propose_in_turn(
+    async fn propose_with_guard(
         &self,
-        guard: Turn,
+        guard: OrderGuard,
         actor: Actor,
         command: Command,
         id: (VaultId, SnapshotId),
@@ -249,7 +250,7 @@ impl Data {
                 ),
             ));
         }
-        let (view, record) = self.readable(reader, &source).await?;
+        let (view, record) = self.readable_source(reader, &source).await?;
         let generation = record.generation();
         let cluster = record
             .postgres
@@ -287,7 +288,7 @@ impl Data {
             });
         }
         // Search again after asking the agents: a file that has left a spool is in the journal by now.
-        let tails = spools::ask(&view, &*self.parts.fleet, &source, reader.agent()).await?;
+        let tails = spools::query_spools(&view, &*self.parts.fleet, &source, reader.agent()).await?;
         let files = find(&self.parts.catalog.read().await?)?;
         Ok(pb::FindJournalResponse {
             files,
@@ -296,7 +297,7 @@ impl Data {
         })
     }
 
-    pub(super) async fn mark_a_tail(
+    pub(super) async fn record_spool(
         &self,
         peer: &access::Agent,
         request: pb::MarkTailRequest,
@@ -323,7 +324,7 @@ impl Data {
         Ok(pb::MarkTailResponse {})
     }
 
-    pub(super) async fn browse_the_journal(
+    pub(super) async fn list_journal_files(
         &self,
         reader: &access::Reader,
         request: pb::BrowseJournalRequest,
@@ -334,7 +335,7 @@ impl Data {
             generation,
         } = request;
         let source = wire::source(source)?;
-        let (view, record) = self.readable(reader, &source).await?;
+        let (view, record) = self.readable_source(reader, &source).await?;
         let generation = generation.map_or(record.generation(), Generation);
         let after = (!after.is_empty()).then(|| keys::journal_file(&source, generation, &after));
         let page = view.journal_files(&source, generation, after.as_deref(), limits::LIST_PAGE)?;
@@ -350,7 +351,7 @@ impl Data {
     }
 
     /// Returns a current catalog view and the source, if the source exists and `reader` may read it.
-    pub(super) async fn readable(
+    pub(super) async fn readable_source(
         &self,
         reader: &access::Reader,
         source: &SourceRef,
@@ -380,7 +381,7 @@ impl Data {
         }
         let root = page_object(&*self.parts.store, &page).await;
         if root.is_err() {
-            root_damage::suspect(&self.parts.catalog, &*self.parts.store, id).await;
+            root_damage::examine_suspected(&self.parts.catalog, &*self.parts.store, id).await;
         }
         root.map(Some)
     }

@@ -13,7 +13,7 @@ use bytes::Bytes;
 use holdfast_core::{ErrorKind, HasKind, SnapshotId, VaultId, limits};
 use holdfast_net::trace::current_traceparent;
 use holdfast_repo::RootClear;
-use holdfast_store::{Finished, ObjectName, Store};
+use holdfast_store::{Finished, ObjectName};
 use std::sync::Arc;
 
 /// Returns the error for a root that its session may not submit.
@@ -100,7 +100,7 @@ impl Data {
     }
 
     /// Deletes a root that the catalog will never record. Call this only after a final refusal.
-    pub(super) async fn take_root_back(&self, name: &ObjectName) {
+    pub(super) async fn delete_rejected_root(&self, name: &ObjectName) {
         // A cluster member stores a root only after it was committed, possibly by a later leader.
         if !matches!(self.parts.catalog.view().roster(), Ok(None)) {
             return;

@@ -30,7 +30,7 @@ pub(super) struct LastFrame {
 type Slot = Arc<AsyncMutex<Option<LastFrame>>>;
 
 /// While held, blocks all other frames and segments of a source.
-pub(super) type Turn = OwnedMutexGuard<Option<LastFrame>>;
+pub(super) type OrderGuard = OwnedMutexGuard<Option<LastFrame>>;
 
 /// The agent and session that submit a page.
 #[derive(Debug, Clone, Copy)]
@@ -45,14 +45,14 @@ pub(super) struct Submitter<'a> {
 /// Ordering state for one tenure (a leader's period of service), with one entry per streamed PostgreSQL source.
 pub(super) struct SegmentOrder {
     /// The catalog index at the start of the tenure. Nothing is known about earlier frames.
-    since: u64,
+    start_index: u64,
     sources: Mutex<HashMap<SourceRef, Slot>>,
 }
 
 impl SegmentOrder {
     pub(super) fn new(start_index: u64) -> Self {
         Self {
-            since: start_index,
+            start_index,
             sources: Mutex::default(),
         }
     }
@@ -66,7 +66,7 @@ impl SegmentOrder {
         FrameCheck {
             slot: self.slot(source),
             agent: agent.clone(),
-            clear: None,
+            last_checked: None,
         }
     }
 
@@ -81,7 +81,7 @@ impl SegmentOrder {
         source: &SourceRef,
         submitter: Submitter<'_>,
         files: &[NewFile],
-    ) -> Result<Option<Turn>> {
+    ) -> Result<Option<OrderGuard>> {
         let segment = |file: &NewFile| segment_range(&file.name, SegmentSize::new(file.len).ok()?);
         let segments: Vec<StreamRange> = files.iter().filter_map(segment).collect();
         if segments.is_empty() {
@@ -96,7 +96,7 @@ impl SegmentOrder {
             let is_own = submitter.is_follower && last.agent == *submitter.agent;
             !is_own && last.index >= submitter.opened_at && segments.iter().any(overlaps)
         };
-        let is_unknown = submitter.opened_at <= self.since && !submitter.is_follower;
+        let is_unknown = submitter.opened_at <= self.start_index && !submitter.is_follower;
         if is_unknown || guard.as_ref().is_some_and(was_missed) {
             let text =
                 "WAL may have been streamed into this segment since the session began; open a new session";
@@ -111,7 +111,7 @@ pub(super) struct FrameCheck {
     slot: Slot,
     agent: Name,
     /// The catalog index, stream and block for which the last lookup found no stored segment.
-    clear: Option<(u64, StreamId, u64)>,
+    last_checked: Option<(u64, StreamId, u64)>,
 }
 
 impl FrameCheck {
@@ -138,12 +138,12 @@ impl FrameCheck {
         let index = view.applied_index();
         for range in ranges() {
             let block = |offset: u64| Some((index, range.stream, offset / BLOCK));
-            if self.clear != block(range.start) || self.clear != block(range.end - 1) {
+            if self.last_checked != block(range.start) || self.last_checked != block(range.end - 1) {
                 if let Some(segment) = stored_segment(&view, id, &range)? {
                     let text = format!("{segment} was archived while it was still being streamed");
                     return Err(Error::refused(ErrorKind::Conflict, text));
                 }
-                self.clear = block(range.end - 1);
+                self.last_checked = block(range.end - 1);
             }
         }
         *guard = Some(LastFrame {
@@ -151,19 +151,19 @@ impl FrameCheck {
             range: last,
             index,
         });
-        Ok(Some(Admitted { turn: guard, view }))
+        Ok(Some(Admitted { guard, view }))
     }
 }
 
 /// Frames that are being written. A session that is opened in the meantime may not see them.
 pub(super) struct Admitted {
-    turn: Turn,
+    guard: OrderGuard,
     view: CatalogView,
 }
 
 impl Drop for Admitted {
     fn drop(&mut self) {
-        if let Some(last) = &mut *self.turn {
+        if let Some(last) = &mut *self.guard {
             last.index = self.view.applied_index();
         }
     }

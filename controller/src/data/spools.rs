@@ -6,7 +6,7 @@
 //! spooled WAL since.
 
 use crate::{
-    catalog::{CatalogView, Queries, model::Tail},
+    catalog::{CatalogView, Queries, model::SpoolRecord},
     error::{Error, Result},
     fleet::{Fleet, queue_of},
 };
@@ -15,7 +15,7 @@ use holdfast_proto::v1::{JournalTail, Queue};
 
 /// Asks the agent of each spool record of the source's journal for its current state. The requesting agent's own spool
 /// is omitted, because the agent has already checked it.
-pub(crate) async fn ask(
+pub(crate) async fn query_spools(
     view: &CatalogView,
     fleet: &dyn Fleet,
     source: &SourceRef,
@@ -31,7 +31,7 @@ pub(crate) async fn ask(
         if is_own && queue.is_some() {
             continue;
         }
-        let state = judge(report.is_some(), queue);
+        let state = spool_state(report.is_some(), queue);
         spools.push(to_wire(record, state));
     }
     Ok(spools)
@@ -41,7 +41,7 @@ pub(crate) async fn ask(
 ///
 /// # Errors
 /// `Conflict` if the agent reports that it still has the only recorded spool.
-pub(crate) async fn to_give_up(
+pub(crate) async fn lost_spool_marks(
     view: &CatalogView,
     fleet: &dyn Fleet,
     source: &SourceRef,
@@ -72,8 +72,8 @@ pub(crate) async fn to_give_up(
     Ok(lost)
 }
 
-fn to_wire(record: Tail, (is_open, reason): (bool, String)) -> JournalTail {
-    let Tail {
+fn to_wire(record: SpoolRecord, (is_open, reason): (bool, String)) -> JournalTail {
+    let SpoolRecord {
         agent,
         incarnation: _,
         mark: _,
@@ -88,7 +88,7 @@ fn to_wire(record: Tail, (is_open, reason): (bool, String)) -> JournalTail {
 }
 
 /// Returns whether an agent's spool may hold WAL, and the reason.
-fn judge(has_answered: bool, queue: Option<&Queue>) -> (bool, String) {
+fn spool_state(has_answered: bool, queue: Option<&Queue>) -> (bool, String) {
     let Some(queue) = queue else {
         let reason = if has_answered {
             "the agent no longer has that spool: its state was lost, or its host joined again"
@@ -123,21 +123,21 @@ mod tests {
     use holdfast_proto::v1::QueueReport;
 
     #[test]
-    fn only_an_answer_that_says_empty_closes_a_tail() {
+    fn spool_is_closed_only_if_the_agent_reports_it_empty() {
         let queue = |spool_files, aside_files| Queue {
             spool_files,
             aside_files,
             ..Queue::default()
         };
-        assert!(judge(false, None).0);
-        assert!(judge(true, None).0);
-        assert!(judge(true, Some(&queue(1, 0))).0);
-        assert!(judge(true, Some(&queue(0, 1))).0);
-        assert!(!judge(true, Some(&queue(0, 0))).0);
+        assert!(spool_state(false, None).0);
+        assert!(spool_state(true, None).0);
+        assert!(spool_state(true, Some(&queue(1, 0))).0);
+        assert!(spool_state(true, Some(&queue(0, 1))).0);
+        assert!(!spool_state(true, Some(&queue(0, 0))).0);
     }
 
     #[test]
-    fn an_agents_own_source_is_not_taken_for_that_of_which_it_is_a_member() {
+    fn own_source_is_not_confused_with_a_member_source() {
         let report = QueueReport {
             question: 0,
             standbys: Vec::new(),

@@ -1,6 +1,6 @@
 //! `StreamService`: appends frames to a journal's tail within a session, and reads tails.
 
-use super::{Data, access, answer, segment_order::FrameCheck, wire};
+use super::{Data, access, respond, segment_order::FrameCheck, wire};
 use crate::{
     catalog::{Queries as _, model::Session},
     cluster::StreamMirror,
@@ -34,10 +34,10 @@ const GROUP_BYTES: u64 = 1 << 20;
 /// Maximum number of acknowledgements queued for a writer that does not read them.
 const RESPONSES_QUEUED: usize = 16;
 /// How often an idle writer's session is checked.
-const IDLE_CHECK: Duration = Duration::from_secs(1);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long an append waits for a full tail to be trimmed, and how often it polls.
-const FULL_TIMEOUT: Duration = Duration::from_secs(60);
-const FULL_POLL: Duration = Duration::from_millis(100);
+const FULL_TAIL_TIMEOUT: Duration = Duration::from_secs(60);
+const FULL_TAIL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The call is aborted if the reader accepts nothing for this long, to free its memory.
 const READER_TIMEOUT: Duration = Duration::from_secs(60);
 /// A response to a reader accepts no more frames once it has this many bytes.
@@ -55,7 +55,7 @@ pub(crate) struct Streams {
 struct Appender {
     service: Streams,
     peer: access::Agent,
-    shown: pb::SessionRef,
+    session_ref: pb::SessionRef,
     is_synchronous: bool,
     writer: WriterSlot,
     version: Version,
@@ -131,7 +131,7 @@ impl Streams {
             frame_check,
             service: self.clone(),
             peer,
-            shown: session_ref,
+            session_ref,
             is_synchronous: first.is_synchronous,
             writer,
             version,
@@ -149,7 +149,7 @@ impl Streams {
     ) -> Result<BoxStream<'static, Result<pb::ReadStreamTailResponse, Status>>> {
         let name = wire::source(request.source)?;
         // This confirms with a quorum that no other leader can have acknowledged anything.
-        let (view, source) = self.data.readable(reader, &name).await?;
+        let (view, source) = self.data.readable_source(reader, &name).await?;
         let agent = view.agent(&name.agent)?.or(view.deleted_agent(&name.agent)?);
         let agent =
             agent.ok_or_else(|| Error::refused(ErrorKind::NotFound, format!("there is no source {name}")))?;
@@ -213,7 +213,7 @@ impl Appender {
         mut requests: Streaming<pb::AppendStreamRequest>,
         responses: &mpsc::Sender<Result<pb::AppendStreamResponse, Status>>,
     ) -> Result<()> {
-        let mut idle = tokio::time::interval(IDLE_CHECK);
+        let mut idle = tokio::time::interval(IDLE_CHECK_INTERVAL);
         idle.set_missed_tick_behavior(MissedTickBehavior::Delay);
         while responses.send(Ok(self.response())).await.is_ok() {
             let mut frames = Vec::new();
@@ -284,7 +284,7 @@ impl Appender {
     async fn check(&mut self) -> Result<Session> {
         let has_changed = self.applied.borrow_and_update().has_changed();
         let data = &self.service.data;
-        let session = data.open_session(&self.peer, Some(&self.shown)).await?;
+        let session = data.open_session(&self.peer, Some(&self.session_ref)).await?;
         if has_changed {
             self.sites =
                 replicas::stream_sites(&data.parts.catalog.view(), &session.source, self.is_synchronous)?;
@@ -294,7 +294,7 @@ impl Appender {
     }
 
     async fn wait_for_space(&self, tails: &StreamTails, frames: &[Frame]) -> Result<()> {
-        let (tail, deadline) = (&self.writer.tail, Instant::now() + FULL_TIMEOUT);
+        let (tail, deadline) = (&self.writer.tail, Instant::now() + FULL_TAIL_TIMEOUT);
         while !tail.has_space_for(frames) {
             if Instant::now() >= deadline {
                 let text = format!(
@@ -306,7 +306,7 @@ impl Appender {
                 return Err(Error::refused(ErrorKind::NoSpace, text));
             }
             tails.wake.notify_one();
-            sleep(FULL_POLL).await;
+            sleep(FULL_TAIL_POLL_INTERVAL).await;
         }
         Ok(())
     }
@@ -332,7 +332,7 @@ impl StreamService for Streams {
         request: Request<Streaming<pb::AppendStreamRequest>>,
     ) -> Result<Response<Self::AppendStreamStream>, Status> {
         let (peer, mut requests) = (access::agent(&request)?, request.into_inner());
-        let mut appender = answer(self.open(peer, &mut requests).await)?.into_inner();
+        let mut appender = respond(self.open(peer, &mut requests).await)?.into_inner();
         let ((responses, receiver), stop) = (mpsc::channel(RESPONSES_QUEUED), self.stop.clone());
         let ended = || Error::refused(ErrorKind::Unavailable, "this controller is no longer active");
         // In its own task, so that a writer that reads no responses holds no lock.
@@ -359,7 +359,7 @@ impl StreamService for Streams {
         request: Request<pb::ReadStreamTailRequest>,
     ) -> Result<Response<Self::ReadStreamTailStream>, Status> {
         let reader = access::reader(&request)?;
-        answer(self.read(&reader, request.into_inner()).await)
+        respond(self.read(&reader, request.into_inner()).await)
     }
 }
 

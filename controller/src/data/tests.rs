@@ -1,7 +1,7 @@
 //! Tests of the data path on a real node, a real store and a real index.
 
 use super::{
-    fixture::{OTHER_VAULT, Packer, VAULT, World, peer, shown, source, tree},
+    fixture::{OTHER_VAULT, Packer, VAULT, World, peer, session_ref, source, tree},
     *,
 };
 use futures::TryStreamExt;
@@ -20,12 +20,12 @@ fn ids(links: &[Link]) -> Bytes {
 
 async fn known(world: &World, session: &crate::catalog::model::Session, links: &[Link]) -> Vec<bool> {
     let request = pb::QueryRequest {
-        session: Some(shown(session)),
+        session: Some(session_ref(session)),
         ids: ids(links),
     };
     let bits = world
         .data
-        .known(&peer(session.agent.as_str()), request)
+        .query_known_chunks(&peer(session.agent.as_str()), request)
         .await
         .unwrap()
         .known;
@@ -44,7 +44,7 @@ async fn fetch(world: &World, request: pb::FetchRequest) -> Result<Vec<pb::Fetch
 }
 
 #[tokio::test]
-async fn what_goes_in_comes_out_and_the_next_run_builds_on_it() {
+async fn backup_can_be_fetched_and_becomes_the_next_parent() {
     let world = World::new().await;
     let (opened, session) = world.open("web1").await;
     assert!(opened.vault_empty && opened.parent_snapshot.is_empty() && opened.sequence == 1);
@@ -188,7 +188,7 @@ async fn a_commit_needs_everything_below_its_root() {
 }
 
 #[tokio::test]
-async fn many_missing_ids_are_all_named_at_once() {
+async fn all_missing_ids_are_reported_in_one_response() {
     let world = World::new().await;
     let (opened, session) = world.open("web1").await;
     let mut packer = Packer::new(VAULT);
@@ -243,7 +243,7 @@ async fn the_walk_of_a_changed_tree_reads_differing_paths_only() {
 }
 
 #[tokio::test]
-async fn roots_that_are_not_the_sessions_are_refused() {
+async fn roots_that_do_not_match_the_session_are_refused() {
     let world = World::new().await;
     let (pack, top, _) = tree("a", 3, 100);
     world.back_up(&[pack], &[top.id]).await;
@@ -289,7 +289,7 @@ async fn roots_that_are_not_the_sessions_are_refused() {
 }
 
 #[tokio::test]
-async fn sessions_are_the_callers_open_and_fenced() {
+async fn foreign_expired_and_fenced_sessions_are_refused() {
     let world = World::new().await;
     let (_, session) = world.open("web1").await;
     assert_eq!(
@@ -305,35 +305,46 @@ async fn sessions_are_the_callers_open_and_fenced() {
     for wrong in [
         pb::SessionRef {
             fence: session.fence + 1,
-            ..shown(&session)
+            ..session_ref(&session)
         },
         pb::SessionRef {
             fence: u64::MAX,
-            ..shown(&session)
+            ..session_ref(&session)
         },
         pb::SessionRef {
             session: Bytes::from_static(&[7; 16]),
-            ..shown(&session)
+            ..session_ref(&session)
         },
     ] {
         assert_eq!(
-            kind(world.data.known(&peer("web1"), query(wrong)).await),
+            kind(world.data.query_known_chunks(&peer("web1"), query(wrong)).await),
             ErrorKind::Fenced
         );
     }
-    let foreign = world.data.known(&peer("other"), query(shown(&session))).await;
+    let foreign = world
+        .data
+        .query_known_chunks(&peer("other"), query(session_ref(&session)))
+        .await;
     assert_eq!(kind(foreign), ErrorKind::Fenced, "another agent");
     let rebuilt = access::Agent {
         incarnation: 2,
         ..peer("web1")
     };
     assert_eq!(
-        kind(world.data.known(&rebuilt, query(shown(&session))).await),
+        kind(
+            world
+                .data
+                .query_known_chunks(&rebuilt, query(session_ref(&session)))
+                .await
+        ),
         ErrorKind::Fenced
     );
 
     world.clock.advance(limits::LEASE_TTL + Duration::from_secs(1));
-    let expired = world.data.known(&peer("web1"), query(shown(&session))).await;
+    let expired = world
+        .data
+        .query_known_chunks(&peer("web1"), query(session_ref(&session)))
+        .await;
     assert_eq!(
         kind(expired),
         ErrorKind::Fenced,
@@ -355,7 +366,7 @@ async fn sessions_are_the_callers_open_and_fenced() {
 }
 
 #[tokio::test]
-async fn vaults_are_kept_apart() {
+async fn vaults_are_isolated() {
     let world = World::new().await;
     let (pack, top, files) = tree("a", 3, 100);
     let snapshot = world.back_up(std::slice::from_ref(&pack), &[top.id]).await;
@@ -400,7 +411,7 @@ async fn vaults_are_kept_apart() {
 }
 
 #[tokio::test]
-async fn a_damaged_blob_is_replaced_by_another_and_avoided_ones_are_not_given() {
+async fn fetch_skips_damaged_and_avoided_blobs() {
     let world = World::new().await;
     let (opened, session) = world.open("web1").await;
     let (one, top, files) = tree("a", 2, 1000);
@@ -460,10 +471,13 @@ async fn malformed_calls_are_refused() {
         (vec![0; 32 * 1025], ErrorKind::TooLarge),
     ] {
         let request = pb::QueryRequest {
-            session: Some(shown(&session)),
+            session: Some(session_ref(&session)),
             ids: ids.clone().into(),
         };
-        assert_eq!(kind(world.data.known(&peer("web1"), request).await), expected);
+        assert_eq!(
+            kind(world.data.query_known_chunks(&peer("web1"), request).await),
+            expected
+        );
         let request = pb::FetchRequest {
             vault: Bytes::copy_from_slice(VAULT.as_bytes()),
             ids: ids.into(),
@@ -472,7 +486,12 @@ async fn malformed_calls_are_refused() {
         assert_eq!(kind(fetch(&world, request).await), expected);
     }
     assert_eq!(
-        kind(world.data.known(&peer("web1"), pb::QueryRequest::default()).await),
+        kind(
+            world
+                .data
+                .query_known_chunks(&peer("web1"), pb::QueryRequest::default())
+                .await
+        ),
         ErrorKind::Invalid
     );
     let request = pb::FetchRequest {
@@ -551,7 +570,7 @@ async fn a_full_disk_refuses_packs_and_nothing_else() {
 }
 
 #[tokio::test]
-async fn everything_is_there_after_a_restart_without_the_index() {
+async fn deleted_index_is_rebuilt_on_restart() {
     let world = World::new().await;
     let (pack, top, files) = tree("a", 30, 1000);
     world.back_up(&[pack], &[top.id]).await;

@@ -4,16 +4,16 @@
 mod channel;
 
 use crate::{
-    catalog::{Command, Queries as _, apply::TOLD_MAX, model::Told},
-    duty::{Duty, Leading, Next},
+    catalog::{Command, Queries as _, apply::SENT_ALERTS_MAX, model::SentAlert},
+    duty::{Duty, LeaderTerm, Next},
     error::Result,
-    health::{Concern, Health, MESSAGES, Protection, Report},
+    health::{ALERT_DUTY_NAME, Concern, Health, Protection, Report},
     policies::Policies,
 };
 use channel::Channel;
 use holdfast_core::{Name, UnixMillis, count_of};
 use holdfast_notify::{ChannelConfig, Message, Problem};
-use holdfast_policy::{Schedule, words};
+use holdfast_policy::{Schedule, format_duration};
 use std::{
     collections::{BTreeMap, BTreeSet},
     sync::Arc,
@@ -24,31 +24,31 @@ use std::{
 pub type Channels = Arc<BTreeMap<Name, ChannelConfig>>;
 
 /// How often to check whether there is anything to send.
-const LOOK: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const MINUTE_MS: u64 = 60_000;
 /// Maximum interval between two health checks while the catalog is unchanged.
-const LOOK_ANEW_MS: u64 = 5 * MINUTE_MS;
+const RECHECK_INTERVAL_MS: u64 = 5 * MINUTE_MS;
 /// A problem must persist this long before it is alerted, and be absent this long before it is announced as resolved.
-const SETTLES_MS: u64 = 10 * MINUTE_MS;
+const SETTLE_MS: u64 = 10 * MINUTE_MS;
 /// Maximum number of concerns listed in a report.
 const REPORTED_MAX: usize = 200;
 /// The key that records the last periodic report among the sent alerts.
-const REPORT: &str = "report";
+const REPORT_KEY: &str = "report";
 
 /// The duty that sends alerts, reports and pings.
-pub struct Tell {
+pub struct AlertDuty {
     health: Health,
     channels: Channels,
     reports: Option<Schedule>,
     states: Vec<Channel>,
     /// Since when each current concern has been present, and since when each alerted concern has been absent.
-    there: BTreeMap<String, UnixMillis>,
-    gone: BTreeMap<String, UnixMillis>,
+    present_since: BTreeMap<String, UnixMillis>,
+    absent_since: BTreeMap<String, UnixMillis>,
     /// The applied index at the last health check, and the time of the next.
-    seen: (u64, UnixMillis),
+    last_evaluation: (u64, UnixMillis),
 }
 
-impl Tell {
+impl AlertDuty {
     /// Creates the duty. `reports` is the schedule of the periodic report, if any.
     #[must_use]
     pub fn new(health: Health, channels: Channels, reports: Option<Schedule>) -> Self {
@@ -60,9 +60,9 @@ impl Tell {
             health,
             channels,
             reports,
-            there: BTreeMap::new(),
-            gone: BTreeMap::new(),
-            seen: (0, 0),
+            present_since: BTreeMap::new(),
+            absent_since: BTreeMap::new(),
+            last_evaluation: (0, 0),
         }
     }
 
@@ -71,34 +71,34 @@ impl Tell {
     fn settle<'c>(
         &mut self,
         concerns: &'c [Concern],
-        alerted: &[Told],
+        alerted: &[SentAlert],
         now: UnixMillis,
     ) -> (Vec<&'c Concern>, BTreeSet<String>) {
         let keys: BTreeSet<&str> = concerns.iter().map(|concern| concern.key.as_str()).collect();
-        self.there.retain(|key, _| keys.contains(key.as_str()));
+        self.present_since.retain(|key, _| keys.contains(key.as_str()));
         let alerts: BTreeSet<&String> = alerted.iter().map(|alerted| &alerted.key).collect();
-        self.gone
+        self.absent_since
             .retain(|key, _| alerts.contains(key) && !keys.contains(key.as_str()));
         let persistent = concerns.iter().filter(|concern| {
-            let since = self.there.entry(concern.key.clone()).or_insert(now);
-            now.saturating_sub(*since) >= SETTLES_MS
+            let since = self.present_since.entry(concern.key.clone()).or_insert(now);
+            now.saturating_sub(*since) >= SETTLE_MS
         });
         let persistent = persistent.collect();
         let resolved = alerted
             .iter()
-            .filter(|alerted| alerted.key != REPORT && !keys.contains(alerted.key.as_str()));
+            .filter(|alerted| alerted.key != REPORT_KEY && !keys.contains(alerted.key.as_str()));
         let resolved = resolved.filter(|alerted| {
-            let since = self.gone.entry(alerted.key.clone()).or_insert(now);
-            now.saturating_sub(*since) >= SETTLES_MS
+            let since = self.absent_since.entry(alerted.key.clone()).or_insert(now);
+            now.saturating_sub(*since) >= SETTLE_MS
         });
         (persistent, resolved.map(|alerted| alerted.key.clone()).collect())
     }
 }
 
 #[async_trait::async_trait]
-impl Duty for Tell {
+impl Duty for AlertDuty {
     fn name(&self) -> &'static str {
-        MESSAGES
+        ALERT_DUTY_NAME
     }
 
     fn failure(&self) -> Option<String> {
@@ -107,19 +107,21 @@ impl Duty for Tell {
         (!texts.is_empty()).then(|| texts.join("; "))
     }
 
-    async fn step(&mut self, leader: &Leading) -> Result<Next> {
+    async fn step(&mut self, leader: &LeaderTerm) -> Result<Next> {
         let (view, now) = (leader.view(), leader.now());
-        if self.channels.is_empty() || (self.seen.0 == view.applied_index() && now < self.seen.1) {
-            return Ok(Next::idle(LOOK));
+        if self.channels.is_empty()
+            || (self.last_evaluation.0 == view.applied_index() && now < self.last_evaluation.1)
+        {
+            return Ok(Next::idle(POLL_INTERVAL));
         }
         let report = self.health.look().await?;
         let policies = Policies::read(&view)?;
-        let mut alerted: BTreeMap<String, Told> = view
+        let mut alerted: BTreeMap<String, SentAlert> = view
             .told()?
             .into_iter()
             .map(|alerted| (alerted.key.clone(), alerted))
             .collect();
-        let known: Vec<Told> = alerted
+        let known: Vec<SentAlert> = alerted
             .values()
             .filter(|alerted| may_resolve(alerted, &report))
             .cloned()
@@ -138,14 +140,14 @@ impl Duty for Tell {
             .collect();
         let (persistent, resolved) = self.settle(&concerns, &known, now);
         let cluster = view.meta()?.map(|meta| meta.name).unwrap_or_default();
-        let last_report = alerted.get(REPORT).cloned();
+        let last_report = alerted.get(REPORT_KEY).cloned();
         let mut changed = BTreeSet::new();
-        if self.reports.is_some() && !alerted.contains_key(REPORT) {
+        if self.reports.is_some() && !alerted.contains_key(REPORT_KEY) {
             // Send the first report at the next scheduled time, when there is something to report.
             let mut initial = report_record(now);
             initial.channels.extend(self.channels.keys().cloned());
-            alerted.insert(REPORT.into(), initial);
-            changed.insert(REPORT.to_owned());
+            alerted.insert(REPORT_KEY.into(), initial);
+            changed.insert(REPORT_KEY.to_owned());
         }
         let mut sent = 0;
         for channel in &mut self.states {
@@ -159,7 +161,7 @@ impl Duty for Tell {
                 if failure.is_some()
                     || !concerns
                         .iter()
-                        .any(|concern| concern.is_broken && concern.key != MESSAGES)
+                        .any(|concern| concern.is_broken && concern.key != ALERT_DUTY_NAME)
                 {
                     channel.ping(failure.as_deref(), now).await;
                 }
@@ -175,7 +177,7 @@ impl Duty for Tell {
                 })
             };
             let was_sent =
-                |alerted: Option<&Told>| alerted.is_some_and(|alerted| alerted.channels.contains(&name));
+                |alerted: Option<&SentAlert>| alerted.is_some_and(|alerted| alerted.channels.contains(&name));
             let new: Vec<&Concern> = persistent
                 .iter()
                 .filter(is_routed_here)
@@ -183,7 +185,7 @@ impl Duty for Tell {
                 .filter(|concern| !was_sent(alerted.get(&concern.key)))
                 .copied()
                 .collect();
-            let solved: Vec<&Told> = alerted
+            let solved: Vec<&SentAlert> = alerted
                 .values()
                 .filter(|alerted| resolved.contains(&alerted.key) && alerted.channels.contains(&name))
                 .collect();
@@ -199,7 +201,7 @@ impl Duty for Tell {
                 open: alerted
                     .values()
                     .filter(|alerted| {
-                        alerted.key != REPORT
+                        alerted.key != REPORT_KEY
                             && !resolved.contains(&alerted.key)
                             && alerted.channels.contains(&name)
                     })
@@ -225,11 +227,11 @@ impl Duty for Tell {
             }
             let new = new
                 .into_iter()
-                .map(|concern| (concern.key.clone(), record(concern)));
-            let last = has_report.then(|| (REPORT.to_owned(), report_record(due.unwrap_or(now))));
+                .map(|concern| (concern.key.clone(), alert_record(concern)));
+            let last = has_report.then(|| (REPORT_KEY.to_owned(), report_record(due.unwrap_or(now))));
             for (key, fresh) in new.chain(last) {
                 let known = alerted.entry(key.clone()).or_insert_with(|| fresh.clone());
-                if key == REPORT && known.since != fresh.since {
+                if key == REPORT_KEY && known.since != fresh.since {
                     *known = fresh;
                 }
                 known.channels.push(name.clone());
@@ -247,30 +249,30 @@ impl Duty for Tell {
                 changed.insert(alerted.key.clone());
             }
         }
-        let changed: Vec<Told> = changed
+        let changed: Vec<SentAlert> = changed
             .iter()
             .filter_map(|key| alerted.get(key).cloned())
             .collect();
-        for batch in changed.chunks(TOLD_MAX) {
+        for batch in changed.chunks(SENT_ALERTS_MAX) {
             leader.propose(Command::NoteTold { told: batch.to_vec() }).await?;
         }
-        self.seen = (
+        self.last_evaluation = (
             leader.view().applied_index(),
-            next_look(now, &self.there, &self.gone),
+            next_check_at(now, &self.present_since, &self.absent_since),
         );
         Ok(if sent > 0 {
             Next::did(
-                LOOK,
+                POLL_INTERVAL,
                 format!("sent {sent}", sent = count_of(sent, "notification")),
             )
         } else {
-            Next::idle(LOOK)
+            Next::idle(POLL_INTERVAL)
         })
     }
 }
 
 /// Whether an alert may be announced as resolved. For a source, the mere absence of the problem is not enough.
-fn may_resolve(alert: &Told, report: &Report) -> bool {
+fn may_resolve(alert: &SentAlert, report: &Report) -> bool {
     let source = alert.subject.split(' ').next().and_then(|name| name.parse().ok());
     let health = source.and_then(|source| report.sources.get(&source));
     health.is_none_or(|health| {
@@ -279,7 +281,7 @@ fn may_resolve(alert: &Told, report: &Report) -> bool {
 }
 
 /// The time of the next health check: when a concern next settles, or after the maximum interval.
-fn next_look(
+fn next_check_at(
     now: UnixMillis,
     present_since: &BTreeMap<String, UnixMillis>,
     absent_since: &BTreeMap<String, UnixMillis>,
@@ -287,13 +289,13 @@ fn next_look(
     let settles = present_since
         .values()
         .chain(absent_since.values())
-        .map(|since| since + SETTLES_MS);
+        .map(|since| since + SETTLE_MS);
     let next = settles.filter(|at| *at > now).min();
-    next.unwrap_or(u64::MAX).min(now + LOOK_ANEW_MS)
+    next.unwrap_or(u64::MAX).min(now + RECHECK_INTERVAL_MS)
 }
 
 /// The scheduled time of the report that is due, if any.
-fn report_due(schedule: Option<&Schedule>, last: Option<&Told>, now: UnixMillis) -> Option<UnixMillis> {
+fn report_due(schedule: Option<&Schedule>, last: Option<&SentAlert>, now: UnixMillis) -> Option<UnixMillis> {
     let due = schedule?.due(last?.since.min(now), now)?;
     Some(due.planned)
 }
@@ -301,7 +303,7 @@ fn report_due(schedule: Option<&Schedule>, last: Option<&Told>, now: UnixMillis)
 /// The scheduled time of the report that a channel has yet to receive.
 fn report_owed(
     schedule: Option<&Schedule>,
-    last: Option<&Told>,
+    last: Option<&SentAlert>,
     channel: &Name,
     now: UnixMillis,
 ) -> Option<UnixMillis> {
@@ -319,7 +321,7 @@ fn problem(concern: &Concern) -> Problem {
     }
 }
 
-fn solved_problem(alert: &Told) -> Problem {
+fn solved_problem(alert: &SentAlert) -> Problem {
     Problem {
         subject: alert.subject.clone(),
         text: format!("resolved: {}", alert.text),
@@ -329,8 +331,8 @@ fn solved_problem(alert: &Told) -> Problem {
     }
 }
 
-fn record(concern: &Concern) -> Told {
-    Told {
+fn alert_record(concern: &Concern) -> SentAlert {
+    SentAlert {
         key: concern.key.clone(),
         subject: concern.subject.clone(),
         text: concern.text.clone(),
@@ -339,9 +341,9 @@ fn record(concern: &Concern) -> Told {
     }
 }
 
-fn report_record(planned: UnixMillis) -> Told {
-    Told {
-        key: REPORT.into(),
+fn report_record(planned: UnixMillis) -> SentAlert {
+    SentAlert {
+        key: REPORT_KEY.into(),
         subject: String::new(),
         text: String::new(),
         since: planned,
@@ -357,14 +359,14 @@ pub(crate) fn report_text(report: &Report, now: UnixMillis) -> String {
     if let Some((source, at)) = &counts.oldest {
         text.push_str(&format!(
             "Least recent backup: {source}, {} old.\n",
-            words(now.saturating_sub(*at))
+            format_duration(now.saturating_sub(*at))
         ));
     }
     match counts.tested_at {
         0 => text.push_str("No test restore has been run yet.\n"),
         at => text.push_str(&format!(
             "The last test restore was {} ago.\n",
-            words(now.saturating_sub(at))
+            format_duration(now.saturating_sub(at))
         )),
     }
     for store in &report.stores {
@@ -374,7 +376,7 @@ pub(crate) fn report_text(report: &Report, now: UnixMillis) -> String {
             store.location, store.state
         ));
         if store.full_at > now {
-            text.push_str(&format!(", full in {}", words(store.full_at - now)));
+            text.push_str(&format!(", full in {}", format_duration(store.full_at - now)));
         }
         text.push_str(".\n");
     }

@@ -2,13 +2,13 @@
 //!
 //! The job history limits the attempts to one a day, so a new leader needs no state of its own.
 
-use super::test_restores::{newest, recovery};
+use super::test_restores::{recovery_spec, snapshot_to_test};
 use crate::{
     catalog::{
         CatalogView, Command, Queries as _, keys,
         model::{Job, JobState, JobWork, Source, TestRestoreSpec},
     },
-    duty::{Duty, Leading, Next},
+    duty::{Duty, LeaderTerm, Next},
     error::{Error, Result},
     fleet::Fleet,
     health::proof::{automatic_tester, is_test_due, recent_tests},
@@ -77,7 +77,7 @@ impl Duty for AutomaticTests {
         "automatic test restores"
     }
 
-    async fn step(&mut self, leader: &Leading) -> Result<Next> {
+    async fn step(&mut self, leader: &LeaderTerm) -> Result<Next> {
         let (view, now) = (leader.view(), leader.now());
         let (mut ready, active) = (self.ready(&view, now)?, view.active_jobs(None)?);
         ready.retain(|(_, agent)| !active.iter().any(|job| occupies(job, agent)));
@@ -99,14 +99,14 @@ impl Duty for AutomaticTests {
             if recent.contains_key(&source.source) {
                 continue;
             }
-            let Some(snapshot) = newest(&view, &source)? else {
+            let Some(snapshot) = snapshot_to_test(&view, &source)? else {
                 continue;
             };
             let command = Command::CreateJob {
                 job: JobId::generate(),
                 work: JobWork::TestRestore(TestRestoreSpec {
                     snapshot: snapshot.id,
-                    recovery: recovery(&source),
+                    recovery: recovery_spec(&source),
                 }),
                 source: source.source.clone(),
                 agent: agent.clone(),

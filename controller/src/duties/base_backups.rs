@@ -5,7 +5,7 @@ use crate::{
         Command, Queries as _, keys,
         model::{JobWork, Source},
     },
-    duty::{Duty, Leading, Next},
+    duty::{Duty, LeaderTerm, Next},
     error::{Error, Result},
     health::Health,
 };
@@ -13,7 +13,7 @@ use holdfast_core::{ErrorKind, JobId, SourceRef, UnixMillis};
 use std::{collections::HashMap, time::Duration};
 
 /// How often the duty checks the followed sources.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a source's first base backup. It doubles after each further one, up to the maximum.
 const PAUSE_MS: u64 = 10_000;
 const PAUSE_MAX_MS: u64 = 3600 * 1000;
@@ -42,7 +42,7 @@ impl Duty for BaseBackups {
         "base backups"
     }
 
-    async fn step(&mut self, leader: &Leading) -> Result<Next> {
+    async fn step(&mut self, leader: &LeaderTerm) -> Result<Next> {
         let (view, now) = (leader.view(), leader.now());
         self.started
             .retain(|_, (at, _)| now.abs_diff(*at) < 2 * PAUSE_MAX_MS);
@@ -89,10 +89,10 @@ impl Duty for BaseBackups {
             }
         }
         Ok(if started_sources.is_empty() {
-            Next::idle(LOOK)
+            Next::idle(POLL_INTERVAL)
         } else {
             Next::did(
-                LOOK,
+                POLL_INTERVAL,
                 format!("started the backup of {}", started_sources.join(", ")),
             )
         })

@@ -2,7 +2,7 @@
 
 use crate::{
     catalog::{Actor, Queries as _, split::Split},
-    duty::{Duty, Leading, Next},
+    duty::{Duty, LeaderTerm, Next},
     error::{Error, Result},
     storage::gc::{Gc, GcOptions},
 };
@@ -12,18 +12,18 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// How often to check whether a collection is due.
-const LOOK: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum interval between two scans of the deleted snapshots.
-const LOOK_ANEW_MS: u64 = 600_000;
+const RESCAN_INTERVAL_MS: u64 = 600_000;
 /// Minimum interval between two collections.
-const BETWEEN_MS: u64 = 24 * 3600 * 1000;
+const INTERVAL_MIN_MS: u64 = 24 * 3600 * 1000;
 /// Maximum interval between two collections.
-const ANYWAY_MS: u64 = 7 * BETWEEN_MS;
+const INTERVAL_MAX_MS: u64 = 7 * INTERVAL_MIN_MS;
 /// Backups have priority on the disks: the interval is at least this many times the last collection's duration.
-const SHARE: u64 = 10;
+const INTERVAL_FACTOR: u64 = 10;
 /// A conflict that lasts longer than this is a failure. Most, such as one with an undelete, are gone by the next
 /// attempt.
-const CONFLICT_MAX: Duration = Duration::from_secs(60);
+const CONFLICT_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Collects garbage once a day, if there is any.
 pub struct Collect {
@@ -31,7 +31,7 @@ pub struct Collect {
     /// The earliest time of the next attempt.
     next_at: UnixMillis,
     /// When to collect even without deleted snapshots, to free the data of failed backups and pruned WAL.
-    anyway_at: Option<UnixMillis>,
+    forced_at: Option<UnixMillis>,
     /// Why the last collection failed.
     failure: Option<String>,
     /// Set while consecutive attempts end in a conflict.
@@ -45,7 +45,7 @@ impl Collect {
         Self {
             gc,
             next_at: 0,
-            anyway_at: None,
+            forced_at: None,
             failure: None,
             conflicts: None,
         }
@@ -57,13 +57,13 @@ impl Collect {
         if error.kind() == ErrorKind::Conflict {
             let backoff = self
                 .conflicts
-                .get_or_insert_with(|| Backoff::within(CONFLICT_MAX));
+                .get_or_insert_with(|| Backoff::within(CONFLICT_TIMEOUT));
             if let Some(pause) = backoff.next_pause(instant) {
-                return Ok(Next::idle(pause.max(LOOK)));
+                return Ok(Next::idle(pause.max(POLL_INTERVAL)));
             }
         }
         self.conflicts = None;
-        self.next_at = now + BETWEEN_MS;
+        self.next_at = now + INTERVAL_MIN_MS;
         self.failure = Some(error.to_string());
         Err(error)
     }
@@ -79,18 +79,18 @@ impl Duty for Collect {
         self.failure.clone()
     }
 
-    async fn step(&mut self, leader: &Leading) -> Result<Next> {
+    async fn step(&mut self, leader: &LeaderTerm) -> Result<Next> {
         let now = leader.now();
         let conflicts = self.conflicts.take();
         let is_paused =
             leader.view().retention_paused_at()?.is_some() || Split::read(&leader.view())?.is_some();
         if now < self.next_at || self.gc.is_running() || is_paused {
-            return Ok(Next::idle(LOOK));
+            return Ok(Next::idle(POLL_INTERVAL));
         }
-        let forced_at = *self.anyway_at.get_or_insert(now + BETWEEN_MS);
+        let forced_at = *self.forced_at.get_or_insert(now + INTERVAL_MIN_MS);
         if now < forced_at && self.failure.is_none() && !self.gc.has_forgettable()? {
-            self.next_at = now + LOOK_ANEW_MS;
-            return Ok(Next::idle(LOOK));
+            self.next_at = now + RESCAN_INTERVAL_MS;
+            return Ok(Next::idle(POLL_INTERVAL));
         }
         let options = GcOptions {
             beside: true,
@@ -107,10 +107,10 @@ impl Duty for Collect {
         self.failure = None;
         let elapsed_ms = SystemClock.boot().saturating_sub(started).as_millis();
         let elapsed_ms = u64::try_from(elapsed_ms).unwrap_or(u64::MAX);
-        self.anyway_at = Some(now + ANYWAY_MS);
-        self.next_at = now.saturating_add(BETWEEN_MS.max(elapsed_ms.saturating_mul(SHARE)));
+        self.forced_at = Some(now + INTERVAL_MAX_MS);
+        self.next_at = now.saturating_add(INTERVAL_MIN_MS.max(elapsed_ms.saturating_mul(INTERVAL_FACTOR)));
         Ok(Next::did(
-            LOOK,
+            POLL_INTERVAL,
             format!(
                 "removed {} and freed {} MiB",
                 count_of(report.snapshots_forgotten, "deleted snapshot"),
@@ -137,8 +137,11 @@ mod tests {
             pauses.push(next.pause);
             assert!(pauses.len() < 15, "{pauses:?}");
         }
-        assert!(pauses.iter().any(|pause| *pause > 4 * LOOK), "{pauses:?}");
+        assert!(
+            pauses.iter().any(|pause| *pause > 4 * POLL_INTERVAL),
+            "{pauses:?}"
+        );
         assert!(duty.failure().unwrap().contains("an unknown root"));
-        assert_eq!(duty.next_at, BETWEEN_MS);
+        assert_eq!(duty.next_at, INTERVAL_MIN_MS);
     }
 }

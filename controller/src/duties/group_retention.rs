@@ -1,9 +1,9 @@
 //! Expires the runs of groups that no rule retains.
 
-use super::retention::{ANEW_MS, PREVIEW_MS};
+use super::retention::{PREVIEW_MS, REEVALUATE_INTERVAL_MS};
 use crate::{
     catalog::{Command, Queries as _, Reply, query::groups::GroupQueries as _},
-    duty::{Duty, Leading, Next},
+    duty::{Duty, LeaderTerm, Next},
     error::{Error, Result},
     policies::Policies,
     retention::groups::group_retention,
@@ -12,16 +12,16 @@ use holdfast_core::{ErrorKind, Name, UnixMillis, count_of};
 use std::{collections::HashMap, time::Duration};
 
 /// Interval between checks for finished runs.
-const LOOK: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The number of a group's last run, and when the group and its policy last changed.
-type Seen = (u64, (UnixMillis, UnixMillis));
+type GroupState = (u64, (UnixMillis, UnixMillis));
 
 /// Applies the retention decisions for groups.
 #[derive(Default)]
 pub struct GroupExpiry {
     /// For each group, the state in which nothing had to expire, and when to evaluate it again regardless.
-    settled: HashMap<Name, (Seen, UnixMillis)>,
+    settled: HashMap<Name, (GroupState, UnixMillis)>,
 }
 
 #[async_trait::async_trait]
@@ -30,10 +30,10 @@ impl Duty for GroupExpiry {
         "group-retention"
     }
 
-    async fn step(&mut self, leader: &Leading) -> Result<Next> {
+    async fn step(&mut self, leader: &LeaderTerm) -> Result<Next> {
         let (view, now) = (leader.view(), leader.now());
         if view.retention_paused_at()?.is_some() {
-            return Ok(Next::idle(LOOK));
+            return Ok(Next::idle(POLL_INTERVAL));
         }
         let mut settled = std::mem::take(&mut self.settled);
         let mut expired = Vec::new();
@@ -55,7 +55,8 @@ impl Duty for GroupExpiry {
             )?;
             let preview_ends = decision.changed_at.saturating_add(PREVIEW_MS);
             let Some(change) = decision.expiry() else {
-                self.settled.insert(name, (state, now.saturating_add(ANEW_MS)));
+                self.settled
+                    .insert(name, (state, now.saturating_add(REEVALUATE_INTERVAL_MS)));
                 continue;
             };
             if now < preview_ends {
@@ -75,9 +76,9 @@ impl Duty for GroupExpiry {
             }
         }
         Ok(if expired.is_empty() {
-            Next::idle(LOOK)
+            Next::idle(POLL_INTERVAL)
         } else {
-            Next::did(LOOK, format!("deleted {}", expired.join(", ")))
+            Next::did(POLL_INTERVAL, format!("deleted {}", expired.join(", ")))
         })
     }
 }

@@ -6,19 +6,19 @@ use crate::{
         model::{GroupChange, GroupRun, JobState},
         query::groups::GroupQueries as _,
     },
-    duty::{Duty, Leading, Next},
+    duty::{Duty, LeaderTerm, Next},
     error::{Error, Result},
     fleet::Fleet,
     policies::Policies,
-    scheduling::{next_group_run, who},
+    scheduling::{backup_agent, next_group_run},
 };
 use holdfast_core::{ErrorKind, JobId, Name, SourceRef, UnixMillis};
 use std::{collections::HashMap, sync::Arc, time::Duration};
 
 /// Interval between checks while no run is in progress.
-const IDLE: Duration = Duration::from_millis(500);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval during a run. It adds to the spread once per member.
-const ACTIVE: Duration = Duration::from_millis(200);
+const ACTIVE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum interval between evaluations of the schedules while the catalog is unchanged.
 const RECHECK_MS: u64 = 60_000;
 /// How long this leader must have seen a member blocked before it skips the member. Agents need time to find a new
@@ -29,7 +29,7 @@ const BLOCKED_MIN_MS: u64 = 30_000;
 pub struct Groups {
     fleet: Arc<dyn Fleet>,
     /// The applied index at the last evaluation, and the time of the next.
-    seen: (u64, UnixMillis),
+    last_evaluation: (u64, UnixMillis),
     /// Since when the current member of each run, by number, has been unable to start.
     blocked: HashMap<(SourceRef, u64), UnixMillis>,
 }
@@ -40,13 +40,13 @@ impl Groups {
     pub fn new(fleet: Arc<dyn Fleet>) -> Self {
         Self {
             fleet,
-            seen: (0, 0),
+            last_evaluation: (0, 0),
             blocked: HashMap::new(),
         }
     }
 
     /// Queues the backup of the run's current member if necessary. Returns the reason if it cannot start.
-    async fn advance(&self, leader: &Leading, run: &GroupRun) -> Result<Option<String>> {
+    async fn advance(&self, leader: &LeaderTerm, run: &GroupRun) -> Result<Option<String>> {
         let view = leader.view();
         let Some(member) = run.current() else {
             return Ok(None);
@@ -67,7 +67,7 @@ impl Groups {
         if is_collecting(&view)? {
             return Ok(None);
         }
-        let agent = source.and_then(|source| who(&source, self.fleet.as_ref()).ok());
+        let agent = source.and_then(|source| backup_agent(&source, self.fleet.as_ref()).ok());
         let change = GroupChange::Queue {
             run: run.id(),
             source: name.clone(),
@@ -79,7 +79,7 @@ impl Groups {
             Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::Conflict => Ok(Some(refusal.text)),
             // The source or its agent was deleted.
             Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::NotFound => {
-                give_up(leader, run, name, refusal.text).await?;
+                skip_member(leader, run, name, refusal.text).await?;
                 Ok(None)
             }
             Err(error) => Err(error),
@@ -100,11 +100,11 @@ impl Duty for Groups {
         "groups"
     }
 
-    async fn step(&mut self, leader: &Leading) -> Result<Next> {
+    async fn step(&mut self, leader: &LeaderTerm) -> Result<Next> {
         let (view, now) = (leader.view(), leader.now());
         let index = view.applied_index();
-        if self.seen.0 == index && now < self.seen.1 {
-            return Ok(Next::idle(IDLE));
+        if self.last_evaluation.0 == index && now < self.last_evaluation.1 {
+            return Ok(Next::idle(IDLE_POLL_INTERVAL));
         }
         let groups = view.groups()?;
         let policies = if groups.is_empty() {
@@ -112,7 +112,7 @@ impl Duty for Groups {
         } else {
             Policies::read(&view)?
         };
-        let (mut next_check, mut pause, mut done) = (now + RECHECK_MS, IDLE, None);
+        let (mut next_check, mut pause, mut done) = (now + RECHECK_MS, IDLE_POLL_INTERVAL, None);
         let blocked = std::mem::take(&mut self.blocked);
         for group in groups {
             let run = group.active_run.as_ref().map(|id| view.group_run(id));
@@ -120,14 +120,14 @@ impl Duty for Groups {
                 // Agents connect and disconnect without changing the applied index, so evaluate again in the next step.
                 next_check = now;
                 let (Some(reason), Some(member)) = (self.advance(leader, &run).await?, run.current()) else {
-                    pause = ACTIVE;
+                    pause = ACTIVE_POLL_INTERVAL;
                     continue;
                 };
                 let key = (member.source.clone(), run.number);
                 let since = blocked.get(&key).copied().unwrap_or(now);
                 self.blocked.insert(key, since);
-                if now.saturating_sub(since) >= BLOCKED_MIN_MS && is_hopeless(&run, now) {
-                    give_up(leader, &run, &member.source, reason).await?;
+                if now.saturating_sub(since) >= BLOCKED_MIN_MS && cannot_succeed(&run, now) {
+                    skip_member(leader, &run, &member.source, reason).await?;
                 }
                 continue;
             }
@@ -141,16 +141,16 @@ impl Duty for Groups {
                 tracing::info!(group = %name, "starting a scheduled group run");
                 let planned = Some(next.planned);
                 propose(leader, GroupChange::Start { name, planned }).await?;
-                pause = ACTIVE;
+                pause = ACTIVE_POLL_INTERVAL;
             }
         }
-        self.seen = (index, next_check);
+        self.last_evaluation = (index, next_check);
         Ok(Next { pause, done })
     }
 }
 
 /// Whether waiting any longer would only keep the remaining members from their backups.
-fn is_hopeless(run: &GroupRun, now: UnixMillis) -> bool {
+fn cannot_succeed(run: &GroupRun, now: UnixMillis) -> bool {
     let since = match run.started_at {
         0 => run.turn_at,
         started_at => started_at,
@@ -163,7 +163,7 @@ fn is_collecting(view: &CatalogView) -> Result<bool> {
     Ok(view.gc_run()?.is_some_and(|run| !run.is_beside))
 }
 
-async fn give_up(leader: &Leading, run: &GroupRun, source: &SourceRef, reason: String) -> Result<()> {
+async fn skip_member(leader: &LeaderTerm, run: &GroupRun, source: &SourceRef, reason: String) -> Result<()> {
     tracing::warn!(group = %run.group, %source, reason, "skipping a member of a group run");
     let change = GroupChange::GiveUp {
         run: run.id(),
@@ -175,7 +175,7 @@ async fn give_up(leader: &Leading, run: &GroupRun, source: &SourceRef, reason: S
 
 /// Proposes a change. If the catalog has changed in the meantime, the change is dropped and the next step decides
 /// again.
-async fn propose(leader: &Leading, change: GroupChange) -> Result<()> {
+async fn propose(leader: &LeaderTerm, change: GroupChange) -> Result<()> {
     match leader.propose(Command::Group(change)).await {
         Err(Error::Refused(refusal)) if matches!(refusal.kind, ErrorKind::Conflict | ErrorKind::NotFound) => {
             Ok(())

@@ -3,27 +3,27 @@
 
 use crate::{
     catalog::{Command, Queries as _, Reply, apply::GC_BATCH, model::Source, split::Split},
-    duty::{Duty, Leading, Next},
+    duty::{Duty, LeaderTerm, Next},
     error::{Error, Result},
-    policies::{Compiled, Policies},
+    policies::{CompiledPolicy, Policies},
     retention::{
         retention,
-        wal::{WalPlan, wal},
+        wal::{JournalExpiry, expired_wal},
     },
 };
 use holdfast_core::{ErrorKind, SnapshotId, SourceRef, UnixMillis, count_of, limits};
 use std::{collections::HashMap, time::Duration};
 
 /// How often to check whether a source has a new snapshot.
-const LOOK: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Time for the operator to review deletions after a policy is changed, assigned or replaced by the built-in one.
 pub(super) const PREVIEW_MS: u64 = 3600 * 1000;
 /// How often retention is evaluated again even if nothing has changed, because holds expire.
-pub(super) const ANEW_MS: u64 = 6 * 3600 * 1000;
+pub(super) const REEVALUATE_INTERVAL_MS: u64 = 6 * 3600 * 1000;
 
 /// The state of a source when retention was last applied to it.
 #[derive(Debug, PartialEq, Eq)]
-struct Seen {
+struct SourceState {
     latest: Option<SnapshotId>,
     snapshots: u64,
     policy_changed_at: UnixMillis,
@@ -32,7 +32,7 @@ struct Seen {
 /// Applies retention decisions to sources.
 #[derive(Default)]
 pub struct Retention {
-    seen: HashMap<SourceRef, (Seen, UnixMillis)>,
+    last_applied: HashMap<SourceRef, (SourceState, UnixMillis)>,
 }
 
 #[async_trait::async_trait]
@@ -41,10 +41,10 @@ impl Duty for Retention {
         "retention"
     }
 
-    async fn step(&mut self, leader: &Leading) -> Result<Next> {
+    async fn step(&mut self, leader: &LeaderTerm) -> Result<Next> {
         let (view, now) = (leader.view(), leader.now());
         if view.retention_paused_at()?.is_some() || Split::read(&view)?.is_some() {
-            return Ok(Next::idle(LOOK));
+            return Ok(Next::idle(POLL_INTERVAL));
         }
         let policies = Policies::read(&view)?;
         let mut deleted = Vec::new();
@@ -55,20 +55,20 @@ impl Duty for Retention {
                 let name = source.source.clone();
                 let plan = view.source_plan(&name)?;
                 let Some(policy) = plan.as_ref().and_then(|plan| policies.get(&plan.policy)) else {
-                    self.seen.remove(&name);
+                    self.last_applied.remove(&name);
                     continue;
                 };
                 let changed_at = plan
                     .map_or(0, |plan| plan.assigned_at)
                     .max(policy.record.changed_at);
-                let state = Seen {
+                let state = SourceState {
                     latest: source.latest,
                     snapshots: source.snapshots,
                     policy_changed_at: changed_at,
                 };
-                if let Some((before, at)) = self.seen.get(&name)
+                if let Some((before, at)) = self.last_applied.get(&name)
                     && *before == state
-                    && now.saturating_sub(*at) < ANEW_MS
+                    && now.saturating_sub(*at) < REEVALUATE_INTERVAL_MS
                 {
                     continue;
                 }
@@ -99,14 +99,14 @@ impl Duty for Retention {
                 }
                 // Prune WAL even if snapshots were deleted. Otherwise WAL would never be pruned while every step
                 // deletes snapshots.
-                let pruned = prune(leader, &source, policy).await?;
+                let pruned = prune_wal(leader, &source, policy).await?;
                 if let Some(count @ 1..) = pruned {
                     deleted.push(format!("{count} of {name}", count = count_of(count, "WAL file")));
                 }
                 // Evaluate again if more snapshots or WAL may have expired, or if a running backup may need some of the
                 // WAL.
                 if expired.is_empty() && pruned.is_some_and(|count| count < GC_BATCH as u64) {
-                    self.seen.insert(name, (state, now));
+                    self.last_applied.insert(name, (state, now));
                 }
             }
             after = page.next;
@@ -115,16 +115,16 @@ impl Duty for Retention {
             }
         }
         Ok(if deleted.is_empty() {
-            Next::idle(LOOK)
+            Next::idle(POLL_INTERVAL)
         } else {
-            Next::did(LOOK, format!("deleted {}", deleted.join(", ")))
+            Next::did(POLL_INTERVAL, format!("deleted {}", deleted.join(", ")))
         })
     }
 }
 
 /// Removes the WAL that the policy no longer retains from a source's journal. Returns the number of files removed, or
 /// `None` if the source must be checked again.
-async fn prune(leader: &Leading, source: &Source, policy: &Compiled) -> Result<Option<u64>> {
+async fn prune_wal(leader: &LeaderTerm, source: &Source, policy: &CompiledPolicy) -> Result<Option<u64>> {
     if source.has_stream_journal() {
         return Ok(Some(0));
     }
@@ -133,8 +133,8 @@ async fn prune(leader: &Leading, source: &Source, policy: &Compiled) -> Result<O
     }
     let now = leader.catalog().both_clocks()?;
     // A closed journal without files represents a stream tail, and is removed by a decision that lists no files.
-    let has_effect = |plan: &WalPlan| !plan.files.is_empty() || plan.generation != source.generation();
-    let Some(plan) = wal(&leader.view(), source, policy, now)?.filter(has_effect) else {
+    let has_effect = |plan: &JournalExpiry| !plan.files.is_empty() || plan.generation != source.generation();
+    let Some(plan) = expired_wal(&leader.view(), source, policy, now)?.filter(has_effect) else {
         return Ok(Some(0));
     };
     let command = Command::PruneJournal {

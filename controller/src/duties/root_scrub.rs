@@ -2,7 +2,7 @@
 
 use crate::{
     catalog::Queries as _,
-    duty::{Duty, Leading, Next},
+    duty::{Duty, LeaderTerm, Next},
     error::Result,
     storage::root_damage,
 };
@@ -11,13 +11,13 @@ use holdfast_store::Store;
 use std::{sync::Arc, time::Duration};
 
 /// How often to check whether a round is due.
-const LOOK: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Delay of the first round, in which secondary stores and cluster members can connect.
 const FIRST_ROUND_MS: u64 = 60 * 1000;
 /// Time between rounds.
 const INTERVAL_MS: u64 = 24 * 3600 * 1000;
 /// Roots per step, and the pause between steps that leaves the disk to other work.
-const AT_ONCE: usize = 64;
+const BATCH_SIZE: usize = 64;
 const PAUSE: Duration = Duration::from_millis(250);
 
 /// Finds corrupt and missing roots, and roots that are intact again.
@@ -48,16 +48,16 @@ impl Duty for RootScrub {
         "root scrub"
     }
 
-    async fn step(&mut self, leader: &Leading) -> Result<Next> {
+    async fn step(&mut self, leader: &LeaderTerm) -> Result<Next> {
         let (view, now) = (leader.view(), leader.now());
         if now < *self.due_at.get_or_insert(now + FIRST_ROUND_MS) {
-            return Ok(Next::idle(LOOK));
+            return Ok(Next::idle(POLL_INTERVAL));
         }
         let (ids, next): (Vec<_>, _) = if self.is_at_pages {
-            let list = view.journal_pages(self.after.as_deref(), AT_ONCE)?;
+            let list = view.journal_pages(self.after.as_deref(), BATCH_SIZE)?;
             (list.items.iter().map(|page| page.id).collect(), list.next)
         } else {
-            let list = view.snapshots(self.after.as_deref(), AT_ONCE)?;
+            let list = view.snapshots(self.after.as_deref(), BATCH_SIZE)?;
             (list.items.iter().map(|snapshot| snapshot.id).collect(), list.next)
         };
         root_damage::examine(leader.catalog(), &*self.store, &ids).await?;
@@ -67,7 +67,7 @@ impl Duty for RootScrub {
             if !self.is_at_pages {
                 self.due_at = Some(now + INTERVAL_MS);
                 return Ok(Next::did(
-                    LOOK,
+                    POLL_INTERVAL,
                     "checked the roots of all snapshots and WAL pages",
                 ));
             }

@@ -5,36 +5,39 @@ use crate::{
         Command, Queries as _,
         model::{JobState, JobWork},
     },
-    duty::{Duty, Leading, Next},
+    duty::{Duty, LeaderTerm, Next},
     error::{Error, Result},
     fleet::Fleet,
     policies::Policies,
-    scheduling::{Wait, outlook, waits_for_window, who},
+    scheduling::{Wait, backup_agent, forecast_schedule, waits_for_window},
 };
 use holdfast_core::{ErrorKind, JobId, Name, SourceRef, UnixMillis, limits};
 use holdfast_policy::{Priority, admit};
 use std::{sync::Arc, time::Duration};
 
 /// How often to check whether a backup is due.
-const LOOK: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum interval between evaluations of the schedules while the catalog is unchanged.
-const LOOK_ANEW_MS: u64 = 60_000;
+const RECHECK_INTERVAL_MS: u64 = 60_000;
 /// Maximum number of concurrent scheduled backups across all agents. They share stores and network links, so a limit
 /// lets the first ones finish sooner.
-pub(crate) const AT_ONCE: usize = 32;
+pub(crate) const CONCURRENT_BACKUPS_MAX: usize = 32;
 
 /// Starts scheduled backups.
 pub struct Schedules {
     fleet: Arc<dyn Fleet>,
     /// The applied index at the last evaluation, and the time of the next.
-    seen: (u64, UnixMillis),
+    last_evaluation: (u64, UnixMillis),
 }
 
 impl Schedules {
     /// Creates the duty. `fleet` provides the connected agents.
     #[must_use]
     pub fn new(fleet: Arc<dyn Fleet>) -> Self {
-        Self { fleet, seen: (0, 0) }
+        Self {
+            fleet,
+            last_evaluation: (0, 0),
+        }
     }
 }
 
@@ -53,20 +56,20 @@ impl Duty for Schedules {
         "schedules"
     }
 
-    async fn step(&mut self, leader: &Leading) -> Result<Next> {
+    async fn step(&mut self, leader: &LeaderTerm) -> Result<Next> {
         let (view, now) = (leader.view(), leader.now());
         let index = view.applied_index();
-        if self.seen.0 == index && now < self.seen.1 {
-            return Ok(Next::idle(LOOK));
+        if self.last_evaluation.0 == index && now < self.last_evaluation.1 {
+            return Ok(Next::idle(POLL_INTERVAL));
         }
-        let mut next_check = now + LOOK_ANEW_MS;
+        let mut next_check = now + RECHECK_INTERVAL_MS;
         let mut due = Vec::new();
         let policies = Policies::read(&view)?;
         let mut after = None;
         loop {
             let page = view.sources(after.as_deref(), limits::LIST_PAGE)?;
             for source in &page.items {
-                let Some(outlook) = outlook(&view, &policies, source, now)? else {
+                let Some(outlook) = forecast_schedule(&view, &policies, source, now)? else {
                     continue;
                 };
                 if let Some(deadline) = outlook.deadline_to_fix {
@@ -83,7 +86,7 @@ impl Duty for Schedules {
                     // Agents connect and disconnect without changing the applied index, so evaluate again in the next
                     // step.
                     next_check = now;
-                    if let Ok(agent) = who(source, self.fleet.as_ref()) {
+                    if let Ok(agent) = backup_agent(source, self.fleet.as_ref()) {
                         due.push(DueRun {
                             source: source.source.clone(),
                             agent,
@@ -99,9 +102,9 @@ impl Duty for Schedules {
                 break;
             }
         }
-        self.seen = (index, next_check);
+        self.last_evaluation = (index, next_check);
         if due.is_empty() || view.gc_run()?.is_some_and(|run| !run.is_beside) {
-            return Ok(Next::idle(LOOK));
+            return Ok(Next::idle(POLL_INTERVAL));
         }
         // Within a priority, the run that has waited longest is first.
         due.sort_by_key(|run| run.begins);
@@ -115,7 +118,11 @@ impl Duty for Schedules {
             }
         }
         let mut started = Vec::new();
-        for run in admit(due.into_iter().map(|run| (run.priority, run)), &running, AT_ONCE) {
+        for run in admit(
+            due.into_iter().map(|run| (run.priority, run)),
+            &running,
+            CONCURRENT_BACKUPS_MAX,
+        ) {
             let command = Command::RunPlanned {
                 job: JobId::generate(),
                 source: run.source.clone(),
@@ -132,11 +139,11 @@ impl Duty for Schedules {
             }
         }
         if started.is_empty() {
-            return Ok(Next::idle(LOOK));
+            return Ok(Next::idle(POLL_INTERVAL));
         }
         tracing::info!(sources = started.join(" "), "starting scheduled backups");
         Ok(Next::did(
-            LOOK,
+            POLL_INTERVAL,
             format!("started the backup of {}", started.join(", ")),
         ))
     }
@@ -144,7 +151,7 @@ impl Duty for Schedules {
 
 /// Returns the reason why a due backup has not started.
 #[must_use]
-pub(crate) fn why_waits(
+pub(crate) fn wait_reason(
     source: &crate::catalog::model::Source,
     fleet: &dyn Fleet,
     running: usize,
@@ -153,9 +160,9 @@ pub(crate) fn why_waits(
     if source.active_job.is_some() {
         return Some(Wait::Running);
     }
-    match who(source, fleet) {
+    match backup_agent(source, fleet) {
         Err(wait) => Some(wait),
         Ok(_) if is_collecting => Some(Wait::Collecting),
-        Ok(_) => (running >= AT_ONCE).then_some(Wait::Queue(running)),
+        Ok(_) => (running >= CONCURRENT_BACKUPS_MAX).then_some(Wait::Queue(running)),
     }
 }

@@ -3,7 +3,7 @@
 
 use crate::{
     catalog::{Command, Queries as _, model::Scrub as Record},
-    duty::{Duty, Leading, Next},
+    duty::{Duty, LeaderTerm, Next},
     error::Result,
     storage::verify::Verify,
 };
@@ -11,14 +11,14 @@ use holdfast_core::{UnixMillis, count_of};
 use std::time::Duration;
 
 /// How often to check whether packs are due.
-const LOOK: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 const DAY_MS: u64 = 24 * 3600 * 1000;
 /// Duration of one round over all packs.
 const ROUND_MS: u64 = 30 * DAY_MS;
 /// Packs per step. Other work can use the disk between steps.
-const AT_ONCE: usize = 16;
+const BATCH_SIZE: usize = 16;
 /// Progress is saved to the catalog after this many packs.
-const NOTED_EVERY: u64 = 512;
+const CHECKPOINT_PACKS: u64 = 512;
 
 /// Rereads and verifies all stored packs.
 pub struct Scrub {
@@ -36,7 +36,7 @@ impl Scrub {
 }
 
 /// The number of packs that should have been read by `now`.
-fn due(began_at: UnixMillis, now: UnixMillis, packs: u64) -> u64 {
+fn packs_due(began_at: UnixMillis, now: UnixMillis, packs: u64) -> u64 {
     let elapsed = now.saturating_sub(began_at).min(ROUND_MS);
     let due = u128::from(packs) * u128::from(elapsed) / u128::from(ROUND_MS);
     u64::try_from(due).unwrap_or(u64::MAX)
@@ -48,7 +48,7 @@ impl Duty for Scrub {
         "scrub"
     }
 
-    async fn step(&mut self, leader: &Leading) -> Result<Next> {
+    async fn step(&mut self, leader: &LeaderTerm) -> Result<Next> {
         let (view, now) = (leader.view(), leader.now());
         let mut record = match self.record.take() {
             Some(record) => record,
@@ -61,19 +61,19 @@ impl Duty for Scrub {
         for vault in view.vaults()? {
             packs += view.vault_use(vault.id)?.packs;
         }
-        if packs == 0 || record.done >= due(record.began_at, now, packs) {
+        if packs == 0 || record.done >= packs_due(record.began_at, now, packs) {
             self.record = Some(record);
-            return Ok(Next::idle(LOOK));
+            return Ok(Next::idle(POLL_INTERVAL));
         }
         let after = (!record.after.is_empty()).then_some(record.after.as_slice());
-        let page = view.packs(after, AT_ONCE)?;
+        let page = view.packs(after, BATCH_SIZE)?;
         for pack in &page.items {
             // The pack may have been deleted since it was listed.
             if view.pack_exists(pack.id)? {
                 self.verify.examine(pack).await?;
             }
         }
-        let last_checkpoint = record.done / NOTED_EVERY;
+        let last_checkpoint = record.done / CHECKPOINT_PACKS;
         record.done += page.items.len() as u64;
         let is_finished = page.next.is_none();
         record.after = page.next.unwrap_or_default();
@@ -85,13 +85,16 @@ impl Duty for Scrub {
                 ..Record::default()
             };
         }
-        if is_finished || record.done / NOTED_EVERY > last_checkpoint {
+        if is_finished || record.done / CHECKPOINT_PACKS > last_checkpoint {
             let scrub = record.clone();
             leader.propose(Command::NoteScrub { scrub }).await?;
         }
         self.record = Some(record);
         Ok(if is_finished {
-            Next::did(LOOK, format!("scrubbed {read}", read = count_of(read, "pack")))
+            Next::did(
+                POLL_INTERVAL,
+                format!("scrubbed {read}", read = count_of(read, "pack")),
+            )
         } else {
             Next::idle(Duration::ZERO)
         })
@@ -104,8 +107,8 @@ mod tests {
 
     #[test]
     fn a_round_takes_a_month_and_no_longer() {
-        assert_eq!(due(DAY_MS, DAY_MS, 3000), 0);
-        assert_eq!(due(DAY_MS, 11 * DAY_MS, 3000), 1000);
-        assert_eq!(due(DAY_MS, 400 * DAY_MS, 3000), 3000);
+        assert_eq!(packs_due(DAY_MS, DAY_MS, 3000), 0);
+        assert_eq!(packs_due(DAY_MS, 11 * DAY_MS, 3000), 1000);
+        assert_eq!(packs_due(DAY_MS, 400 * DAY_MS, 3000), 3000);
     }
 }

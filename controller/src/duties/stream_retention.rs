@@ -5,7 +5,7 @@ use crate::{
         Command, Queries as _, Reply, apply::GC_BATCH, keys, model::Source, query::ranges::RangeQueries as _,
         split::Split,
     },
-    duty::{Duty, Leading, Next},
+    duty::{Duty, LeaderTerm, Next},
     error::{Error, Result},
     policies::Policies,
     retention::streams::expired_ranges,
@@ -14,7 +14,7 @@ use holdfast_core::{ErrorKind, SourceRef, UnixMillis, count_of, limits};
 use std::{collections::HashMap, time::Duration};
 
 /// How often the duty checks whether a source is due.
-const LOOK: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How often each journal is examined. Every deletion adds an audit record.
 const INTERVAL_MS: u64 = 6 * 3600 * 1000;
 
@@ -31,10 +31,10 @@ impl Duty for StreamRetention {
         "stream retention"
     }
 
-    async fn step(&mut self, leader: &Leading) -> Result<Next> {
+    async fn step(&mut self, leader: &LeaderTerm) -> Result<Next> {
         let (view, now) = (leader.view(), leader.now());
         if view.retention_paused_at()?.is_some() || Split::read(&view)?.is_some() {
-            return Ok(Next::idle(LOOK));
+            return Ok(Next::idle(POLL_INTERVAL));
         }
         self.finished_at.retain(|_, at| now.abs_diff(*at) < INTERVAL_MS);
         let mut due: Vec<Source> = view.all(&[keys::SOURCE])?;
@@ -58,15 +58,15 @@ impl Duty for StreamRetention {
             }
         }
         Ok(if deleted.is_empty() {
-            Next::idle(LOOK)
+            Next::idle(POLL_INTERVAL)
         } else {
-            Next::did(LOOK, format!("deleted {}", deleted.join(", ")))
+            Next::did(POLL_INTERVAL, format!("deleted {}", deleted.join(", ")))
         })
     }
 }
 
 /// Deletes one batch of a source's range entries, and returns their number.
-async fn expire(leader: &Leading, source: &Source) -> Result<u64> {
+async fn expire(leader: &LeaderTerm, source: &Source) -> Result<u64> {
     let (view, name, now) = (leader.view(), &source.source, leader.catalog().both_clocks()?);
     let policies = Policies::read(&view)?;
     let policy = view

@@ -6,7 +6,7 @@ use crate::{
         CatalogView, Command, Queries as _,
         model::{RecoverySpec, Snapshot, Source},
     },
-    duty::{Duty, Leading, Next},
+    duty::{Duty, LeaderTerm, Next},
     error::{Error, Result},
     fleet::Fleet,
     policies::Policies,
@@ -16,7 +16,7 @@ use holdfast_core::{ErrorKind, JobId, limits};
 use std::{sync::Arc, time::Duration};
 
 /// How often to check whether a test is due.
-const LOOK: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Starts scheduled test restores.
 pub struct TestRestores {
@@ -37,11 +37,11 @@ impl Duty for TestRestores {
         "test restores"
     }
 
-    async fn step(&mut self, leader: &Leading) -> Result<Next> {
+    async fn step(&mut self, leader: &LeaderTerm) -> Result<Next> {
         let (view, now) = (leader.view(), leader.now());
         let policies = Policies::read(&view)?;
         if policies.iter().all(|policy| policy.policy.test_restore.is_none()) {
-            return Ok(Next::idle(LOOK));
+            return Ok(Next::idle(POLL_INTERVAL));
         }
         let mut started = Vec::new();
         let mut after = None;
@@ -64,7 +64,7 @@ impl Duty for TestRestores {
                 else {
                     continue;
                 };
-                let Some(snapshot) = newest(&view, source)? else {
+                let Some(snapshot) = snapshot_to_test(&view, source)? else {
                     continue;
                 };
                 let command = Command::TestPlanned {
@@ -73,7 +73,7 @@ impl Duty for TestRestores {
                     source: name.clone(),
                     snapshot: snapshot.id,
                     planned: due.planned,
-                    recovery: recovery(source),
+                    recovery: recovery_spec(source),
                 };
                 match leader.propose(command).await {
                     Ok(_) => started.push(name.to_string()),
@@ -87,15 +87,18 @@ impl Duty for TestRestores {
             }
         }
         Ok(if started.is_empty() {
-            Next::idle(LOOK)
+            Next::idle(POLL_INTERVAL)
         } else {
-            Next::did(LOOK, format!("started test restores of {}", started.join(", ")))
+            Next::did(
+                POLL_INTERVAL,
+                format!("started test restores of {}", started.join(", ")),
+            )
         })
     }
 }
 
 /// A PostgreSQL test replays all archived WAL. If there is none, the agent stops at the end of the backup.
-pub(super) fn recovery(source: &Source) -> Option<RecoverySpec> {
+pub(super) fn recovery_spec(source: &Source) -> Option<RecoverySpec> {
     source.postgres.is_some().then(|| RecoverySpec {
         target: "latest".into(),
         value: String::new(),
@@ -104,6 +107,6 @@ pub(super) fn recovery(source: &Source) -> Option<RecoverySpec> {
 }
 
 /// The snapshot that a restore would select.
-pub(super) fn newest(view: &CatalogView, source: &Source) -> Result<Option<Snapshot>> {
-    crate::selection::to_test(view, source)
+pub(super) fn snapshot_to_test(view: &CatalogView, source: &Source) -> Result<Option<Snapshot>> {
+    crate::selection::snapshot_to_test(view, source)
 }

@@ -3,18 +3,18 @@
 
 use crate::{
     catalog::Command,
-    duty::{Duty, Leading, Next},
+    duty::{Duty, LeaderTerm, Next},
     error::Result,
     health::CLOCK_OFFSET_MAX_MS,
     raft::Catalog,
 };
 use holdfast_core::limits;
-use holdfast_policy::words;
+use holdfast_policy::format_duration;
 use holdfast_store::Store;
 use std::{sync::Arc, time::Duration};
 
 /// Interval between two tick entries.
-const EVERY: Duration = Duration::from_secs(3600);
+const TICK_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The duty that proposes periodic ticks to advance counted time.
 pub struct Tick {
@@ -28,10 +28,10 @@ impl Duty for Tick {
         "clock"
     }
 
-    async fn step(&mut self, leader: &Leading) -> Result<Next> {
+    async fn step(&mut self, leader: &LeaderTerm) -> Result<Next> {
         let free = self.store.space().await.ok().map(|space| space.free);
         leader.propose(Command::Tick { free }).await?;
-        Ok(Next::idle(EVERY))
+        Ok(Next::idle(TICK_INTERVAL))
     }
 }
 
@@ -46,7 +46,7 @@ pub async fn log_clock_steps(catalog: Catalog) {
             tracing::error!(
                 "the system clock jumped {} by {}; correct it, or restart the controller if the new date is correct",
                 if offset > 0 { "forward" } else { "back" },
-                words(offset.unsigned_abs())
+                format_duration(offset.unsigned_abs())
             );
         }
         was_wrong = is_wrong;

@@ -42,7 +42,7 @@ pub(super) fn concern(view: &impl Queries, source: &Source) -> Result<Option<Con
         since: incident.since,
         ..Concern::new(format!("anomaly {name}"), name.to_string(), text)
             .broken()
-            .helps(remedy)
+            .with_remedy(remedy)
     }))
 }
 
@@ -55,7 +55,7 @@ pub(super) fn disabled(view: &impl Queries) -> Result<Option<Concern>> {
             "",
             "emptied or encrypted data is not detected at this cluster level",
         )
-        .helps("upgrade all controllers, then run `holdfastctl cluster upgrade`")
+        .with_remedy("upgrade all controllers, then run `holdfastctl cluster upgrade`")
     };
     Ok((!level::detects_anomalies(view)?).then(note))
 }

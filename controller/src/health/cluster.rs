@@ -8,33 +8,38 @@ use crate::{
         split::Split,
     },
     error::Result,
-    fleet::DOUBLE_HINT,
-    storage::gc::TAKEOVER,
+    fleet::CLONED_AGENT_HINT,
+    storage::gc::TAKEOVER_HINT,
 };
 use holdfast_core::{UnixMillis, count_of};
-use holdfast_policy::words;
+use holdfast_policy::format_duration;
 
 /// The name of the duty that sends alerts.
-pub(crate) const MESSAGES: &str = "messages";
+pub(crate) const ALERT_DUTY_NAME: &str = "messages";
 /// A larger difference between the wall clock and catalog time means that the clock is or was wrong. Catalog time
 /// follows smaller steps.
 pub(crate) const CLOCK_OFFSET_MAX_MS: u64 = 24 * 3600 * 1000;
 /// How long before an administrator's certificate expires the warning starts.
 const ADMIN_NOTICE_MS: u64 = 30 * DAY_MS;
 /// A store that will be full within this time causes a warning.
-pub(super) const ROOM_MIN_MS: u64 = 30 * DAY_MS;
+pub(super) const FULL_WARNING_MS: u64 = 30 * DAY_MS;
 
 impl Health {
-    pub(super) fn cluster(&self, view: &CatalogView, now: UnixMillis, report: &mut Report) -> Result<()> {
+    pub(super) fn check_cluster(
+        &self,
+        view: &CatalogView,
+        now: UnixMillis,
+        report: &mut Report,
+    ) -> Result<()> {
         for agent in self.fleet.doubles() {
             let text = format!(
-                "two hosts use the identity of agent {agent}, so neither receives jobs: {DOUBLE_HINT}"
+                "two hosts use the identity of agent {agent}, so neither receives jobs: {CLONED_AGENT_HINT}"
             );
             report
                 .concerns
                 .push(Concern::new(format!("double {agent}"), "", text).broken());
         }
-        self.stores(view, now, report)?;
+        self.check_stores(view, now, report)?;
         let concerns = &mut report.concerns;
         let unknown = self.maintenance.unknown_roots();
         if let Some(error) = self.maintenance.copies_error() {
@@ -50,7 +55,7 @@ impl Health {
                  they are left unchanged",
                 unknown.count
             );
-            concerns.push(Concern::new("unknown", "", text).helps(TAKEOVER));
+            concerns.push(Concern::new("unknown", "", text).with_remedy(TAKEOVER_HINT));
         } else if unknown.count > 0 {
             let sources: Vec<String> = unknown.sources.iter().map(ToString::to_string).collect();
             let source_list = if sources.is_empty() {
@@ -72,7 +77,7 @@ impl Health {
             let text = "retention is paused: the controller's state was rolled back, so later holds and policy changes \
                  are lost. All users were revoked, and the two-person approval setting may be outdated";
             let concern = Concern::new("rollback", "", text)
-                .helps("reapply the changes, create the users again, check `holdfastctl approve`, then run: holdfastctl retention resume");
+                .with_remedy("reapply the changes, create the users again, check `holdfastctl approve`, then run: holdfastctl retention resume");
             concerns.push(Concern { since, ..concern });
         }
         if let Some(split) = Split::read(view)? {
@@ -82,19 +87,19 @@ impl Health {
                 split.names()
             );
             let (concern, since) = (
-                Concern::new("forced", "", text).helps(split.remedy()),
+                Concern::new("forced", "", text).with_remedy(split.remedy()),
                 split.forced_at,
             );
             concerns.push(Concern { since, ..concern });
         }
         if view.requires_approval()? && view.approvers(now)?.len() < 2 {
             let text = "two-person approval is enabled, but fewer than two independent administrators can approve requests";
-            concerns.push(Concern::new("approvers", "", text).helps(
+            concerns.push(Concern::new("approvers", "", text).with_remedy(
                 "create another one with the recovery kit: holdfastctl --config-dir NEW_DIR admin renew --kit FILE \
                  --address HOST:PORT --admin NAME",
             ));
         }
-        if let Some(concern) = admins_end(view, now)? {
+        if let Some(concern) = admin_expiry_concern(view, now)? {
             concerns.push(concern);
         }
         match view.damaged_packs(None)?.len() {
@@ -114,28 +119,29 @@ impl Health {
             let text = format!(
                 "the controller's clock jumped {direction} by {}: agents and commands may be unable to connect. \
                  Schedules and retention continue to use the previous date",
-                words(offset.unsigned_abs())
+                format_duration(offset.unsigned_abs())
             );
             let remedy = "correct the clock (timedatectl set-ntp true); if the new date is correct, restart the controller";
-            concerns.push(Concern::new("clock", "", text).broken().helps(remedy));
+            concerns.push(Concern::new("clock", "", text).broken().with_remedy(remedy));
         }
         for (name, state) in self.board.states() {
-            if !state.error.is_empty() && name == MESSAGES {
+            if !state.error.is_empty() && name == ALERT_DUTY_NAME {
                 let text = format!("notifications cannot be delivered: {}", state.error);
                 let concern = Concern::new("messages", "", text).broken();
-                concerns
-                    .push(concern.helps("after correcting controller.toml, run: holdfastctl notify test"));
+                concerns.push(
+                    concern.with_remedy("after correcting controller.toml, run: holdfastctl notify test"),
+                );
             } else if !state.error.is_empty() {
                 let text = format!("the controller task {name} is failing: {}", state.error);
                 concerns.push(
-                    Concern::new(format!("task {name}"), "", text).helps("it is retried automatically"),
+                    Concern::new(format!("task {name}"), "", text).with_remedy("it is retried automatically"),
                 );
             }
         }
         Ok(())
     }
 
-    fn stores(&self, view: &CatalogView, now: UnixMillis, report: &mut Report) -> Result<()> {
+    fn check_stores(&self, view: &CatalogView, now: UnixMillis, report: &mut Report) -> Result<()> {
         if report.stores.is_empty() {
             let text = "no store is configured: add [[store]] to controller.toml";
             report.concerns.push(Concern::new("store", "", text).broken());
@@ -146,7 +152,7 @@ impl Health {
                 "ok" => {
                     let time_to_full = view.room(store.free_bytes.saturating_sub(store.reserve_bytes), now)?;
                     store.full_at = time_to_full.map(|left| now.saturating_add(left)).unwrap_or_default();
-fills_up(&store.location, store.full_at, now)
+store_filling_concern(&store.location, store.full_at, now)
                 }
                 "reserve" => Some(
                     Concern::new(
@@ -155,7 +161,7 @@ fills_up(&store.location, store.full_at, now)
                         "free space is below the reserve: new backups are refused, and WAL is refused once half \
                          of the reserve is used",
                     )
-                    .helps("delete snapshots and run `gc`")
+                    .with_remedy("delete snapshots and run `gc`")
                     .broken(),
                 ),
                 state => Some(
@@ -169,21 +175,21 @@ fills_up(&store.location, store.full_at, now)
 }
 
 /// Warns of a store that will soon be full. `full_at` is 0 without a forecast.
-pub(super) fn fills_up(location: &str, full_at: UnixMillis, now: UnixMillis) -> Option<Concern> {
+pub(super) fn store_filling_concern(location: &str, full_at: UnixMillis, now: UnixMillis) -> Option<Concern> {
     let left = full_at.saturating_sub(now);
-    (full_at > 0 && left < ROOM_MIN_MS).then(|| {
+    (full_at > 0 && left < FULL_WARNING_MS).then(|| {
         let text = format!(
             "it will be full in {} at the growth rate of recent weeks",
-            words(left)
+            format_duration(left)
         );
         Concern::new(format!("room {location}"), format!("store {location}"), text)
-            .helps("add storage or shorten retention")
+            .with_remedy("add storage or shorten retention")
     })
 }
 
 /// Warns before the administrator certificate expires. Certificates last a year from the last known renewal, or from
 /// the cluster's creation.
-fn admins_end(view: &CatalogView, now: UnixMillis) -> Result<Option<Concern>> {
+fn admin_expiry_concern(view: &CatalogView, now: UnixMillis) -> Result<Option<Concern>> {
     let founded = view.meta()?.map_or(now, |meta| meta.founded_at);
     let renewed = view
         .admins()?
@@ -196,11 +202,11 @@ fn admins_end(view: &CatalogView, now: UnixMillis) -> Result<Option<Concern>> {
         return Ok(None);
     }
     let text = match expires_at.checked_sub(now) {
-        Some(left @ 1..) => format!("the administrator certificate expires in {}", words(left)),
+        Some(left @ 1..) => format!("the administrator certificate expires in {}", format_duration(left)),
         _ => "the administrator certificate has expired: backups continue, but administrative commands are refused".into(),
     };
     let concern = Concern::new("admin", "", text);
-    Ok(Some(concern.helps(
+    Ok(Some(concern.with_remedy(
         "renew it with the recovery kit: holdfastctl admin renew --kit FILE",
     )))
 }

@@ -1,12 +1,12 @@
 //! Alerts for drills that failed, missed a target or are overdue.
 
 use super::Concern;
-use crate::recovery::drills::Standing;
+use crate::recovery::drills::PlanDrillStatus;
 use holdfast_core::UnixMillis;
 use holdfast_net::drill_report::Verdict;
-use holdfast_policy::words;
+use holdfast_policy::format_duration;
 
-pub(super) fn concerns(statuses: &[Standing], now: UnixMillis) -> Vec<Concern> {
+pub(super) fn concerns(statuses: &[PlanDrillStatus], now: UnixMillis) -> Vec<Concern> {
     let mut concerns = Vec::new();
     for status in statuses {
         let name = &status.plan.name;
@@ -30,7 +30,7 @@ pub(super) fn concerns(statuses: &[Standing], now: UnixMillis) -> Vec<Concern> {
                     text,
                 )
             };
-            concerns.push(concern.broken().helps(format!(
+            concerns.push(concern.broken().with_remedy(format!(
                 "see `holdfastctl plan report {name}`, fix the cause, and run `holdfastctl plan drill {name}`"
             )));
         }
@@ -38,7 +38,7 @@ pub(super) fn concerns(statuses: &[Standing], now: UnixMillis) -> Vec<Concern> {
             let text = match &status.last {
                 Some(last) => format!(
                     "the drill is overdue; the last completed drill started {} ago",
-                    words(now.saturating_sub(last.started_at))
+                    format_duration(now.saturating_sub(last.started_at))
                 ),
                 None => "the drill is overdue; no drill has been completed".into(),
             };
@@ -46,7 +46,7 @@ pub(super) fn concerns(statuses: &[Standing], now: UnixMillis) -> Vec<Concern> {
                 since,
                 ..Concern::new(format!("drill {name} overdue"), &subject, text)
             };
-            concerns.push(concern.broken().helps(format!(
+            concerns.push(concern.broken().with_remedy(format!(
                 "see `holdfastctl plan runs {name}`, or run `holdfastctl plan drill {name}`"
             )));
         }

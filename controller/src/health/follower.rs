@@ -1,7 +1,7 @@
 //! Decides from the agents' reports whether a followed source is being recorded.
 
 use holdfast_core::{Name, UnixMillis, format_size};
-use holdfast_policy::words;
+use holdfast_policy::format_duration;
 use holdfast_proto::v1::FollowerReport;
 
 /// A stream lags if its last durable record or heartbeat is older than this, or if more than this many bytes are
@@ -9,7 +9,7 @@ use holdfast_proto::v1::FollowerReport;
 const LAG_MAX_MS: u64 = 60_000;
 const LAG_MAX_BYTES: u64 = 256 << 20;
 /// Time for a follower to start, and then to catch up, before that counts as a problem.
-const START_MS: u64 = 60_000;
+const START_GRACE_MS: u64 = 60_000;
 
 /// What is known about the followers of one source.
 pub(super) struct Followers {
@@ -23,7 +23,7 @@ pub(super) struct Followers {
 
 /// Whether new data is being recorded.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Standing {
+pub(super) enum RecordingState {
     Current,
     /// Not recording yet, for a reason that is expected to be temporary.
     Waiting(String),
@@ -33,7 +33,7 @@ pub(super) enum Standing {
 
 impl Followers {
     /// The follower that is closest to recording the source.
-    pub fn leading(&self) -> Option<(&Name, &FollowerReport)> {
+    pub fn best(&self) -> Option<(&Name, &FollowerReport)> {
         let reports = self
             .agents
             .iter()
@@ -49,7 +49,7 @@ impl Followers {
 
     /// The age of the last durable record or heartbeat, or of the settings if there is none.
     pub fn lag_ms(&self, now: UnixMillis) -> u64 {
-        let reported = self.leading().map_or(0, |(_, report)| report.durable_at);
+        let reported = self.best().map_or(0, |(_, report)| report.durable_at);
         now.saturating_sub(match reported.max(self.stored_at) {
             0 => self.changed_at,
             at => at,
@@ -57,13 +57,16 @@ impl Followers {
     }
 
     /// Returns the state's name in the API, and its meaning for protection.
-    pub fn judge(&self, now: UnixMillis) -> (&'static str, Standing) {
-        let is_recent = |since: UnixMillis| now.saturating_sub(since) < START_MS;
+    pub fn evaluate(&self, now: UnixMillis) -> (&'static str, RecordingState) {
+        let is_recent = |since: UnixMillis| now.saturating_sub(since) < START_GRACE_MS;
         let stopped = |reason: String, remedy| {
-            Standing::Failing(format!("new data is not being recorded: {reason}"), remedy)
+            RecordingState::Failing(format!("new data is not being recorded: {reason}"), remedy)
         };
-        let starting = ("starting", Standing::Waiting("its stream is starting".into()));
-        let Some((agent, report)) = self.leading() else {
+        let starting = (
+            "starting",
+            RecordingState::Waiting("its stream is starting".into()),
+        );
+        let Some((agent, report)) = self.best() else {
             return match self.agents.first() {
                 None => (
                     "offline",
@@ -83,7 +86,7 @@ impl Followers {
         let has_data = report.durable_at.max(self.stored_at) > 0;
         match report.state.as_str() {
             "streaming" if has_data && lag_ms <= LAG_MAX_MS && report.lag_bytes <= LAG_MAX_BYTES => {
-                ("streaming", Standing::Current)
+                ("streaming", RecordingState::Current)
             }
             // Also check the lag, or a follower that keeps restarting would never be reported.
             "streaming" | "starting"
@@ -94,12 +97,12 @@ impl Followers {
             "streaming" => {
                 let text = format!(
                     "its stream is behind: the last durable record is {} old, and {} wait at the source",
-                    words(lag_ms),
+                    format_duration(lag_ms),
                     format_size(report.lag_bytes)
                 );
                 (
                     "lagging",
-                    Standing::Failing(
+                    RecordingState::Failing(
                         text,
                         "check the network, and the load on the agent and the controllers",
                     ),
@@ -127,7 +130,7 @@ impl Followers {
 mod tests {
     use super::*;
 
-    const NOW: UnixMillis = 10 * START_MS;
+    const NOW: UnixMillis = 10 * START_GRACE_MS;
 
     fn report(state: &str, durable_at: UnixMillis) -> Option<FollowerReport> {
         Some(FollowerReport {
@@ -137,7 +140,10 @@ mod tests {
         })
     }
 
-    fn judge(reports: Vec<Option<FollowerReport>>, changed_at: UnixMillis) -> (&'static str, &'static str) {
+    fn evaluate_reports(
+        reports: Vec<Option<FollowerReport>>,
+        changed_at: UnixMillis,
+    ) -> (&'static str, &'static str) {
         let followers = Followers {
             agents: reports
                 .into_iter()
@@ -146,10 +152,10 @@ mod tests {
             stored_at: 0,
             changed_at,
         };
-        match followers.judge(NOW) {
-            (state, Standing::Current) => (state, "current"),
-            (state, Standing::Waiting(_)) => (state, "waiting"),
-            (state, Standing::Failing(..)) => (state, "failing"),
+        match followers.evaluate(NOW) {
+            (state, RecordingState::Current) => (state, "current"),
+            (state, RecordingState::Waiting(_)) => (state, "waiting"),
+            (state, RecordingState::Failing(..)) => (state, "failing"),
         }
     }
 
@@ -181,9 +187,9 @@ mod tests {
             ),
             (vec![report("future", NOW)], ("failed", "failing")),
         ] {
-            assert_eq!(judge(reports, 0), expected);
+            assert_eq!(evaluate_reports(reports, 0), expected);
         }
-        assert_eq!(judge(vec![None], NOW - 1000), ("starting", "waiting"));
-        assert_eq!(judge(vec![], NOW - 1000), ("offline", "failing"));
+        assert_eq!(evaluate_reports(vec![None], NOW - 1000), ("starting", "waiting"));
+        assert_eq!(evaluate_reports(vec![], NOW - 1000), ("offline", "failing"));
     }
 }

@@ -33,14 +33,14 @@ pub(super) fn concerns(view: &CatalogView, policies: &Policies, now: UnixMillis)
             (Some(shortfall), Some(setback)) => Some(
                 group_concern("backup", format!("{shortfall}; {setback}"))
                     .broken()
-                    .helps(remedy),
+                    .with_remedy(remedy),
             ),
-            (Some(shortfall), None) => Some(group_concern("backup", shortfall).broken().helps(remedy)),
-            (None, Some(setback)) => Some(group_concern("run", setback).helps(remedy)),
+            (Some(shortfall), None) => Some(group_concern("backup", shortfall).broken().with_remedy(remedy)),
+            (None, Some(setback)) => Some(group_concern("run", setback).with_remedy(remedy)),
             (None, None) => outlook.good.is_none().then(|| Concern {
                 is_quiet: true,
                 ..group_concern("first", "it has no good run yet".into())
-                    .helps(format!("run `backup run --group {name}`"))
+                    .with_remedy(format!("run `backup run --group {name}`"))
             }),
         });
     }

@@ -27,7 +27,7 @@ pub(super) fn unused(view: &CatalogView, fleet: &dyn Fleet) -> Result<Vec<Concer
         }
         let text = format!("{header} in agent.toml matches no source of this host, so its hooks never run");
         let concern = Concern::new(format!("hooks {agent} {section}"), format!("agent {agent}"), text);
-        concerns.push(concern.helps("rename or remove the section, then reload the agent"));
+        concerns.push(concern.with_remedy("rename or remove the section, then reload the agent"));
     }
     Ok(concerns)
 }

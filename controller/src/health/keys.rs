@@ -27,7 +27,9 @@ pub(super) fn concerns(
                 "the store has key epoch {stored}, but the catalog has only epoch {epoch}, so newer backups cannot be restored"
             );
             let concern = Concern::new(format!("key lost {name}"), format!("vault {name}"), text).broken();
-            concerns.push(concern.helps("import the key with `holdfastctl takeover --from STORE --kit KIT`"));
+            concerns.push(
+                concern.with_remedy("import the key with `holdfastctl takeover --from STORE --kit KIT`"),
+            );
         }
         vaults.insert(vault.id, (name, epoch));
     }
@@ -55,7 +57,7 @@ fn concern(agent: &Agent, vault: &str, epoch: u32, is_rolled_back: bool, now: Un
         return Some(
             concern
                 .broken()
-                .helps(format!("see `holdfastctl key status {vault}`")),
+                .with_remedy(format!("see `holdfastctl key status {vault}`")),
         );
     }
     // An agent without a signing key has never connected, and cannot store backups.
@@ -67,7 +69,7 @@ fn concern(agent: &Agent, vault: &str, epoch: u32, is_rolled_back: bool, now: Un
         let text =
             format!("it lacks key epoch {epoch} of vault {vault}, so its backups and restores can fail");
         let concern = Concern::new(format!("key missing {name}"), format!("agent {name}"), text).broken();
-        return Some(concern.helps(format!("run `holdfastctl key distribute {vault}`")));
+        return Some(concern.with_remedy(format!("run `holdfastctl key distribute {vault}`")));
     }
     let text = format!(
         "it has not switched to key epoch {epoch} of vault {vault}, and may still encrypt with an older key"
@@ -79,6 +81,6 @@ fn concern(agent: &Agent, vault: &str, epoch: u32, is_rolled_back: bool, now: Un
     };
     Some(Concern {
         is_quiet: now.saturating_sub(agent.joined_at.max(rotation.granted_at)) < QUIET_MS,
-        ..Concern::new(format!("key epoch {name}"), format!("agent {name}"), text).helps(remedy)
+        ..Concern::new(format!("key epoch {name}"), format!("agent {name}"), text).with_remedy(remedy)
     })
 }

@@ -1,19 +1,19 @@
 //! Alerts about the members of the controller cluster: their state, free space and the failure tolerance.
 
-use super::{Concern, cluster::ROOM_MIN_MS, protection::Copies};
+use super::{Concern, cluster::FULL_WARNING_MS, protection::Copies};
 use crate::{
     catalog::{CatalogView, Queries as _},
     cluster::{LocalMember, MemberState, MemberStatus, ToleranceSample},
     error::Result,
 };
 use holdfast_core::{Name, UnixMillis};
-use holdfast_policy::words;
+use holdfast_policy::format_duration;
 use std::{collections::BTreeMap, time::Duration};
 
 /// A fault may lower the failure tolerance for this long before it is a problem. Restarts and elections take less.
-const FAULT_MAX: Duration = Duration::from_secs(10);
+const FAULT_GRACE: Duration = Duration::from_secs(10);
 /// The corresponding limit for a member that is catching up.
-const CATCH_UP_MAX: Duration = Duration::from_secs(15 * 60);
+const CATCH_UP_GRACE: Duration = Duration::from_secs(15 * 60);
 
 /// Whether the members at a site hold all data. A site without members is judged by its secondary stores instead.
 pub(super) fn copies_at(members: &[MemberStatus], site: &Name) -> Copies {
@@ -54,27 +54,27 @@ pub(super) fn concerns(view: &CatalogView, local: &LocalMember, now: UnixMillis)
         local.statuses(),
         view.roster()?.map_or(1, |roster| roster.min_copies()),
     );
-    let mut concerns = of_states(&members, min_copies);
+    let mut concerns = state_concerns(&members, min_copies);
     // A voter that is down already has its own alert.
     if !concerns.iter().any(|concern| concern.is_broken) {
-        concerns.extend(local.tolerance_sample().as_ref().and_then(of_tolerance));
+        concerns.extend(local.tolerance_sample().as_ref().and_then(tolerance_concern));
     }
     if members.len() > 1 {
         let full_in = full_in(view, &members, now)?;
         concerns.extend(
             members
                 .iter()
-                .filter_map(|member| of_space(member, full_in.get(&member.id).copied())),
+                .filter_map(|member| space_concern(member, full_in.get(&member.id).copied())),
         );
     }
     Ok(concerns)
 }
 
-fn of_tolerance(sample: &ToleranceSample) -> Option<Concern> {
+fn tolerance_concern(sample: &ToleranceSample) -> Option<Concern> {
     let tolerance = &sample.tolerance;
-    let remedy = if sample.faulty_for > FAULT_MAX {
+    let remedy = if sample.faulty_for > FAULT_GRACE {
         "correct this before another controller fails; see `holdfastctl cluster status`"
-    } else if sample.low_for > CATCH_UP_MAX {
+    } else if sample.low_for > CATCH_UP_GRACE {
         "check the disk and the network of the controller that is catching up; see `holdfastctl cluster status`"
     } else {
         return None;
@@ -85,27 +85,31 @@ fn of_tolerance(sample: &ToleranceSample) -> Option<Concern> {
         tolerance.design,
         tolerance.reasons.join("; ")
     );
-    Some(Concern::new("members tolerance", "", text).broken().helps(remedy))
+    Some(
+        Concern::new("members tolerance", "", text)
+            .broken()
+            .with_remedy(remedy),
+    )
 }
 
 /// Warns that a member's store is full or filling. The leader's forecast is omitted, because it is reported with the
 /// primary store.
-fn of_space(member: &MemberStatus, full_in: Option<u64>) -> Option<Concern> {
+fn space_concern(member: &MemberStatus, full_in: Option<u64>) -> Option<Concern> {
     let text = match (member.space?.is_full(), member.is_leader) {
         (true, true) => "its store is full, and it remains the leader because too few in-sync controllers have ample free space".to_owned(),
         (true, false) => "its store is full".to_owned(),
         (false, true) => return None,
         (false, false) => format!(
             "its store will be full in {} at the growth rate of recent weeks",
-            words(full_in.filter(|left| *left < ROOM_MIN_MS)?)
+            format_duration(full_in.filter(|left| *left < FULL_WARNING_MS)?)
         ),
     };
     let name = &member.name;
     let concern = Concern::new(format!("member {name} space"), format!("controller {name}"), text);
-    Some(concern.helps("add storage to it"))
+    Some(concern.with_remedy("add storage to it"))
 }
 
-fn of_states(members: &[MemberStatus], min_copies: usize) -> Vec<Concern> {
+fn state_concerns(members: &[MemberStatus], min_copies: usize) -> Vec<Concern> {
     let mut concerns = Vec::new();
     for member in members {
         let name = &member.name;
@@ -119,7 +123,7 @@ fn of_states(members: &[MemberStatus], min_copies: usize) -> Vec<Concern> {
                  to return to them, stop the other controllers and run: holdfastctl site failover {} --force --kit FILE",
                 member.site
             );
-            concerns.push(concern("lost backups", text.into()).broken().helps(remedy));
+            concerns.push(concern("lost backups", text.into()).broken().with_remedy(remedy));
             continue;
         }
         let remedy = format!("repair and start it, or replace it: holdfastctl cluster remove {name}");
@@ -131,12 +135,12 @@ fn of_states(members: &[MemberStatus], min_copies: usize) -> Vec<Concern> {
                 format!("catching up, {} MiB left to copy", member.missing_bytes >> 20),
             )),
             MemberState::Unreachable => {
-                Some(concern("state", format!("unreachable at {}", member.address)).helps(remedy))
+                Some(concern("state", format!("unreachable at {}", member.address)).with_remedy(remedy))
             }
-            MemberState::Failed if member.is_diverged => Some(concern("state", "its catalog differs".into()).helps(
+            MemberState::Failed if member.is_diverged => Some(concern("state", "its catalog differs".into()).with_remedy(
                 "keep its store, which may hold the only copy of some backups; compare `holdfastctl recover --from STORE --kit KIT --list` with the catalog before you give up the member",
             )),
-            MemberState::Failed => Some(concern("state", "failed".into()).helps(remedy)),
+            MemberState::Failed => Some(concern("state", "failed".into()).with_remedy(remedy)),
         };
         let is_recovering = member.state == MemberState::CatchingUp && member.problems.is_empty();
         concerns.extend(state.map(|state| {
@@ -168,12 +172,16 @@ fn of_states(members: &[MemberStatus], min_copies: usize) -> Vec<Concern> {
             "only {in_sync} of {count} voters can store new backups, so losing a minority of the controllers could lose acknowledged data"
         );
         let remedy = "bring the other controllers back in sync, or make writes wait with `holdfastctl site min-copies`";
-        concerns.push(Concern::new("members copies", "", text).broken().helps(remedy));
+        concerns.push(
+            Concern::new("members copies", "", text)
+                .broken()
+                .with_remedy(remedy),
+        );
     }
     if members.len() == 2 {
         concerns.push(
             Concern::new("members", "", "a cluster of two controllers cannot fail over")
-                .helps("add a third one"),
+                .with_remedy("add a third one"),
         );
     }
     concerns
@@ -191,7 +199,7 @@ mod tests {
                 faulty_for: Duration::from_secs(faulty_seconds),
                 ..ToleranceSample::default()
             };
-            of_tolerance(&sample).is_some_and(|concern| concern.is_broken)
+            tolerance_concern(&sample).is_some_and(|concern| concern.is_broken)
         };
         assert!(!is_problem(14, 9));
         assert!(is_problem(1, 11));

@@ -9,7 +9,7 @@ use crate::{
     },
     error::Result,
     fleet::Fleet,
-    policies::{Compiled, Policies},
+    policies::{CompiledPolicy, Policies},
     scheduling::connected_agent,
 };
 use holdfast_core::{Name, SourceRef, UnixMillis};
@@ -38,7 +38,7 @@ pub(crate) enum TestState {
 /// The agent that tests a source automatically, or the reason why none does.
 pub(crate) fn automatic_tester<'s>(
     source: &'s Source,
-    policy: Option<&Compiled>,
+    policy: Option<&CompiledPolicy>,
     fleet: &dyn Fleet,
 ) -> std::result::Result<&'s Name, &'static str> {
     if policy.is_some_and(|policy| policy.policy.test_restore.is_some()) {
@@ -75,7 +75,7 @@ pub(crate) fn recent_tests(view: &CatalogView, now: UnixMillis) -> Result<BTreeM
 
 impl Health {
     /// Adds the evidence about the sources that are already in the report.
-    pub(super) fn proofs(
+    pub(super) fn add_proofs(
         &self,
         view: &CatalogView,
         policies: &Policies,
@@ -95,7 +95,9 @@ impl Health {
                 .source_plan(name)?
                 .and_then(|plan| policies.get(&plan.policy));
             let attempt = recent.get(name);
-            report.concerns.extend(attempt.and_then(without_verdict));
+            report
+                .concerns
+                .extend(attempt.and_then(inconclusive_test_concern));
             let test = match attempt {
                 _ if source.is_journal_only() => TestState::NotApplicable,
                 _ if source.is_tested(now) => TestState::Tested,
@@ -122,7 +124,7 @@ impl Health {
 }
 
 /// Explains an automatic test that the agent skipped or could not finish.
-fn without_verdict(job: &Job) -> Option<Concern> {
+fn inconclusive_test_concern(job: &Job) -> Option<Concern> {
     let outcome = job
         .outcome
         .as_ref()
@@ -138,6 +140,7 @@ fn without_verdict(job: &Job) -> Option<Concern> {
         since: job.finished_at,
         source: Some(name.clone()),
         is_quiet: is_skipped,
-        ..Concern::new(format!("automatic test {name}"), name.to_string(), text).helps("it is retried daily")
+        ..Concern::new(format!("automatic test {name}"), name.to_string(), text)
+            .with_remedy("it is retried daily")
     })
 }

@@ -6,10 +6,10 @@ use crate::{
         model::{JobState, Source},
     },
     error::Result,
-    scheduling::{Outlook, newest_restorable},
+    scheduling::{ScheduleForecast, newest_restorable},
 };
 use holdfast_core::UnixMillis;
-use holdfast_policy::words;
+use holdfast_policy::format_duration;
 
 /// A backup that runs longer than this no longer excuses a missed deadline.
 const RUN_TIME_MAX_MS: u64 = 7 * 24 * 3600 * 1000;
@@ -73,7 +73,7 @@ pub(crate) struct Evidence {
     pub has_snapshots: bool,
     /// Whether the source was extended, for example by a root directory, after the newest restorable snapshot.
     pub has_new_roots: bool,
-    /// See [`Outlook`] for this field and the next two.
+    /// See [`ScheduleForecast`] for this field and the next two.
     pub fresh_until: Option<UnixMillis>,
     pub overdue_at: Option<UnixMillis>,
     pub obstacle: Option<String>,
@@ -93,7 +93,7 @@ impl Evidence {
     pub fn read(
         view: &impl Queries,
         source: &Source,
-        outlook: Option<&Outlook<'_>>,
+        outlook: Option<&ScheduleForecast<'_>>,
         copies: Copies,
         defect: Option<String>,
     ) -> Result<Self> {
@@ -190,7 +190,7 @@ impl Evidence {
         let state = match self.saved_at {
             Some(at) if is_overdue => format!(
                 "its last restorable backup is {} old",
-                words(now.saturating_sub(at))
+                format_duration(now.saturating_sub(at))
             ),
             None if self.has_snapshots => "none of its snapshots is complete enough to restore".into(),
             None if is_overdue || self.error.is_some() => "it has no backup".into(),

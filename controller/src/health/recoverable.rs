@@ -22,7 +22,7 @@ use std::collections::HashSet;
 /// How many timelines before the snapshot's are searched for an old primary that is still running.
 const EARLIER_TIMELINES: u32 = 4;
 /// The offset of the WAL position in a segment name, after the timeline.
-const POSITION_AT: usize = 8;
+const POSITION_OFFSET: usize = 8;
 
 impl Health {
     /// Returns how far a source can be recovered now, or `None` if it has no complete snapshot with a known WAL range.
@@ -41,9 +41,9 @@ impl Health {
             return Ok(None);
         };
         let (mut message, mut found) = (None, None);
-        if let Some(newest) = newest_whole(&view, name, |_| true)? {
+        if let Some(newest) = newest_complete(&view, name, |_| true)? {
             if Generation::of_snapshot(newest.sequence) == source.generation() {
-                found = judge(&view, &source, &newest, (&server, &tail), self.catalog.now())?;
+                found = evaluate(&view, &source, &newest, (&server, &tail), self.catalog.now())?;
                 message = found.map(|found| to_wire(name, &found));
             } else {
                 message = Some(after_reset(&newest));
@@ -51,7 +51,7 @@ impl Health {
         }
         // A deleted host's problems cannot be fixed, so do not report them.
         if !view.is_retired(&source)? {
-            report(&source, message.as_ref(), found, concerns);
+            add_concerns(&source, message.as_ref(), found, concerns);
         }
         Ok(message)
     }
@@ -84,7 +84,7 @@ impl Health {
     }
 }
 
-fn report(
+fn add_concerns(
     source: &Source,
     message: Option<&v1::Recoverable>,
     found: Option<Recoverable>,
@@ -99,13 +99,13 @@ fn report(
         concern.is_broken = limit != Some(Limit::NoArchive);
         // The backup that follows a journal reset is in progress.
         concern.is_quiet = found.is_none() && source.open_session.is_some();
-        concerns.push(concern.helps(&message.remedy));
+        concerns.push(concern.with_remedy(&message.remedy));
     }
     if let Some((older, newer)) = found.and_then(|found| found.split) {
         let text = format!(
             "timelines {older} and {newer} both received WAL after they diverged: two primaries ran at the same time"
         );
-        concerns.push(concern_for("split", text).broken().helps(format!(
+        concerns.push(concern_for("split", text).broken().with_remedy(format!(
             "turn archive_mode off on the non-production server, then run `holdfastctl backup run {name}`; \
              select a timeline for restores with --timeline"
         )));
@@ -117,11 +117,15 @@ fn report(
              source",
             divergent = count_of(divergent, "WAL file")
         );
-        concerns.push(concern_for("divergent", text).broken().helps(reset(name)));
+        concerns.push(
+            concern_for("divergent", text)
+                .broken()
+                .with_remedy(reset_remedy(name)),
+        );
     }
 }
 
-fn reset(name: &SourceRef) -> String {
+fn reset_remedy(name: &SourceRef) -> String {
     format!(
         "ensure that only the correct server archives to this source, then run `holdfastctl journal reset {name}`"
     )
@@ -141,7 +145,7 @@ fn to_wire(name: &SourceRef, found: &Recoverable) -> v1::Recoverable {
             Limit::Gap(_) | Limit::MinimalWal(_) | Limit::Forked(_) => {
                 format!("once the server archives again, take a backup: `holdfastctl backup run {name}`")
             }
-            Limit::Refused(_) | Limit::OtherCluster => reset(name),
+            Limit::Refused(_) | Limit::OtherCluster => reset_remedy(name),
         },
     }
 }
@@ -159,7 +163,7 @@ fn after_reset(newest: &Snapshot) -> v1::Recoverable {
 
 /// Evaluates recovery from the newest snapshot. After a point-in-time recovery, uses the newest snapshot before the
 /// fork.
-fn judge(
+fn evaluate(
     view: &CatalogView,
     source: &Source,
     newest: &Snapshot,
@@ -206,7 +210,7 @@ fn judge(
             Generation::of_snapshot(snapshot.sequence) == source.generation()
                 && last.is_some_and(|last| last.timeline() == gap.timeline() && last > gap)
         };
-        return newest_whole(view, &source.source, is_past)?
+        return newest_complete(view, &source.source, is_past)?
             .map_or(Ok(found), |past_gap| evaluate_from(&past_gap));
     }
 
@@ -228,10 +232,10 @@ fn judge(
             && Generation::of_snapshot(snapshot.sequence) == source.generation()
             && snapshot.wal.as_ref().is_some_and(leads_to_fork)
     };
-    newest_whole(view, &source.source, is_before)?.map_or(Ok(found), |older| evaluate_from(&older))
+    newest_complete(view, &source.source, is_before)?.map_or(Ok(found), |older| evaluate_from(&older))
 }
 
-fn newest_whole(
+fn newest_complete(
     view: &CatalogView,
     name: &SourceRef,
     fits: impl Fn(&Snapshot) -> bool,
@@ -261,7 +265,7 @@ fn files_from(view: &CatalogView, source: &Source, segment: &str) -> Result<Vec<
         key(&format!("{timeline:08X}.history")),
     );
     let first = view.list::<JournalFile>(&prefix, Some(&history), 1)?.items.pop();
-    if let Some(position) = first.as_ref().and_then(|first| first.name.get(POSITION_AT..)) {
+    if let Some(position) = first.as_ref().and_then(|first| first.name.get(POSITION_OFFSET..)) {
         for earlier in timeline.saturating_sub(EARLIER_TIMELINES).max(1)..timeline {
             read(&format!("{earlier:08X}"), &format!("{earlier:08X}{position}"))?;
         }

@@ -5,11 +5,11 @@ use super::Concern;
 use crate::{
     catalog::recovery::RecoveryQueries as _,
     error::Result,
-    recovery::{readiness::Surroundings, recovered},
+    recovery::{readiness::PlanCheckContext, recovered},
 };
 use holdfast_recovery::{RunKind, RunState};
 
-pub(super) fn concerns(surroundings: &Surroundings<'_>) -> Result<Vec<Concern>> {
+pub(super) fn concerns(surroundings: &PlanCheckContext<'_>) -> Result<Vec<Concern>> {
     let (view, mut concerns) = (surroundings.view, Vec::new());
     for record in view.recovery_plans()? {
         let name = &record.name;
@@ -34,7 +34,7 @@ pub(super) fn concerns(surroundings: &Surroundings<'_>) -> Result<Vec<Concern>> 
                 since: first.since,
                 ..concern("unprotected", text)
             };
-            concerns.push(concern.broken().helps(format!(
+            concerns.push(concern.broken().with_remedy(format!(
                 "run `holdfastctl plan protect {name}`, with --dismiss if that data is not in use"
             )));
         }
@@ -49,8 +49,9 @@ pub(super) fn concerns(surroundings: &Surroundings<'_>) -> Result<Vec<Concern>> 
                 (RunState::Waiting, _) => format!("run {id} is waiting for approval"),
                 _ => continue,
             };
-            concerns
-                .push(concern(&format!("run {id}"), text).helps(format!("see holdfastctl plan show {name}")));
+            concerns.push(
+                concern(&format!("run {id}"), text).with_remedy(format!("see holdfastctl plan show {name}")),
+            );
             continue;
         }
         let problems = match record.plan() {
@@ -62,7 +63,7 @@ pub(super) fn concerns(surroundings: &Surroundings<'_>) -> Result<Vec<Concern>> 
             [only] => format!("it is not ready to run ({only})"),
             [first, others @ ..] => format!("it is not ready to run ({first}; and {} more)", others.len()),
         };
-        concerns.push(concern("readiness", text).helps(format!("see holdfastctl plan check {name}")));
+        concerns.push(concern("readiness", text).with_remedy(format!("see holdfastctl plan check {name}")));
     }
     Ok(concerns)
 }

@@ -9,10 +9,10 @@ use crate::{
     },
     cluster::MemberStatus,
     error::Result,
-    storage::replicas::{Demand, Placement, ReplicaReport, rule},
+    storage::replicas::{Placement, ReplicaReport, SiteRequirements, rule},
 };
 use holdfast_core::{Name, SnapshotId, UnixMillis, VaultId, count_of};
-use holdfast_policy::{Policy, words};
+use holdfast_policy::{Policy, format_duration};
 use holdfast_store::ObjectKind;
 use std::collections::HashMap;
 
@@ -21,7 +21,7 @@ pub(super) struct Storage {
     /// Why the primary store cannot be relied on.
     primary_fault: Option<String>,
     /// The number of objects of each vault that are missing from the primary store.
-    lacking: HashMap<VaultId, u64>,
+    missing_by_vault: HashMap<VaultId, u64>,
     placement: Placement,
     stores: Vec<ReplicaReport>,
     members: Vec<MemberStatus>,
@@ -74,7 +74,7 @@ impl Storage {
             return Ok(false);
         }
         for store in &self.stores {
-            if rule::is_copy(view, &self.placement, store, source)? {
+            if rule::counts_as_copy(view, &self.placement, store, source)? {
                 return Ok(false);
             }
         }
@@ -93,7 +93,7 @@ impl Storage {
         if let Some(fault) = &self.primary_fault {
             return Ok(Copies::Failing(fault.clone()));
         }
-        if let Some(missing @ 1..) = self.lacking.get(&vault).copied() {
+        if let Some(missing @ 1..) = self.missing_by_vault.get(&vault).copied() {
             return Ok(Copies::Failing(format!(
                 "the primary store lacks {} of its vault",
                 count_of(missing, "object")
@@ -119,7 +119,7 @@ impl Storage {
         {
             let is_current = |store: &&ReplicaReport| {
                 store.document.site == *site
-                    && (store.status.error.is_empty() || (store.is_away && store.document.removable))
+                    && (store.status.error.is_empty() || (store.is_offline && store.document.removable))
                     && store
                         .lags
                         .get(&vault)
@@ -148,7 +148,7 @@ fn has_root(stores: &[&ReplicaReport], vault: VaultId, id: SnapshotId) -> bool {
 
 impl Health {
     /// Adds the status and concerns of the secondary stores to `report`, and returns the state of all stores.
-    pub(super) async fn copies(
+    pub(super) async fn check_secondary_stores(
         &self,
         view: &CatalogView,
         now: UnixMillis,
@@ -158,11 +158,15 @@ impl Health {
         let stores = self.sites.reports(&placement).await?;
         let concerns = &mut report.concerns;
         for (site, demand) in &placement.sites {
-            concerns.extend(of_site(site, demand, &stores));
+            concerns.extend(site_concern(site, demand, &stores));
         }
-        concerns.extend(stores.iter().flat_map(of_store));
+        concerns.extend(stores.iter().flat_map(store_concerns));
         for copy in stores.iter().map(|store| &store.status) {
-            concerns.extend(super::cluster::fills_up(&copy.location, copy.full_at, now));
+            concerns.extend(super::cluster::store_filling_concern(
+                &copy.location,
+                copy.full_at,
+                now,
+            ));
         }
         for degraded in view.degraded()? {
             let (site, source) = (&degraded.site, &degraded.source);
@@ -177,7 +181,7 @@ impl Health {
                 });
             }
         }
-        let (missing, healed) = (self.sites.primary_lacks(), self.sites.healed());
+        let (missing, healed) = (self.sites.primary_missing_count(), self.sites.healed());
         if missing > 0 {
             let text = format!(
                 "the primary store lacks {missing} objects; they are being restored from secondary stores where possible"
@@ -190,16 +194,16 @@ impl Health {
             );
             concerns.push(
                 Concern::new("healed", "", text)
-                    .helps("the controller log lists them; check the affected disk"),
+                    .with_remedy("the controller log lists them; check the affected disk"),
             );
         }
         let is_sound = missing == 0
             && view.damaged_packs(None)?.is_empty()
             && report.stores.iter().all(|store| store.state != "unreachable");
-        report.rule = rule::judge(view, &placement, &stores, is_sound, now)?;
+        report.rule = rule::evaluate(view, &placement, &stores, is_sound, now)?;
         report.copies = stores.iter().map(|store| store.status.clone()).collect();
         report.healed = healed;
-        let missing_by_vault = self.sites.primary_lacks_by_vault();
+        let missing_by_vault = self.sites.primary_missing_by_vault();
         let primary_fault = match report.stores.iter().find(|store| store.state != "ok") {
             Some(store) => Some(format!("store {} is in state {}", store.location, store.state)),
             None if report.stores.is_empty() => Some("no store is configured".into()),
@@ -209,7 +213,7 @@ impl Health {
         };
         Ok(Storage {
             primary_fault,
-            lacking: missing_by_vault.unwrap_or_default(),
+            missing_by_vault: missing_by_vault.unwrap_or_default(),
             placement,
             stores,
             members: self.member.statuses(),
@@ -218,7 +222,7 @@ impl Health {
 }
 
 /// Checks a site by its best store, so that removable disks can be rotated.
-fn of_site(site: &Name, demand: &Demand, stores: &[ReplicaReport]) -> Option<Concern> {
+fn site_concern(site: &Name, demand: &SiteRequirements, stores: &[ReplicaReport]) -> Option<Concern> {
     let concern = |text: String| Concern::new(format!("site {site}"), format!("site {site}"), text).broken();
     let stores: Vec<_> = stores
         .iter()
@@ -227,7 +231,7 @@ fn of_site(site: &Name, demand: &Demand, stores: &[ReplicaReport]) -> Option<Con
     if stores.is_empty() {
         return Some(
             concern("a policy requires this site, but it has no store".into())
-                .helps("apply a Store document, or remove the site from the policy"),
+                .with_remedy("apply a Store document, or remove the site from the policy"),
         );
     }
     if let Some(source) = demand.waiting.first()
@@ -236,20 +240,22 @@ fn of_site(site: &Name, demand: &Demand, stores: &[ReplicaReport]) -> Option<Con
         let text = format!(
             "the site is unavailable, and backups and WAL are waiting for it, including those of {source}"
         );
-        return Some(concern(text).helps("restore access to the site, or set `on_unavailable: degrade`"));
+        return Some(
+            concern(text).with_remedy("restore access to the site, or set `on_unavailable: degrade`"),
+        );
     }
     demand.vaults.iter().find_map(|(vault, tolerated)| {
         let lag = stores.iter().filter_map(|store| store.lags.get(vault)).min()?;
         let text = format!(
             "the site is {} behind, but the policy's `max_lag` is {}",
-            words(*lag),
-            words(*tolerated)
+            format_duration(*lag),
+            format_duration(*tolerated)
         );
-        (lag > tolerated).then(|| concern(text).helps("see `holdfastctl get stores`"))
+        (lag > tolerated).then(|| concern(text).with_remedy("see `holdfastctl get stores`"))
     })
 }
 
-fn of_store(store: &ReplicaReport) -> Vec<Concern> {
+fn store_concerns(store: &ReplicaReport) -> Vec<Concern> {
     let (name, status) = (&store.document.name, &store.status);
     let concern =
         |key: &str, text: &str| Concern::new(format!("{key} {name}"), format!("store {name}"), text);
@@ -258,7 +264,7 @@ fn of_store(store: &ReplicaReport) -> Vec<Concern> {
         ..concern
     };
     let mut concerns = Vec::new();
-    let is_unplugged = store.is_away && store.document.removable;
+    let is_unplugged = store.is_offline && store.document.removable;
     if !status.error.is_empty() && !is_unplugged {
         concerns.push(concern("copy", &status.error).broken());
     }
@@ -275,8 +281,8 @@ fn of_store(store: &ReplicaReport) -> Vec<Concern> {
     {
         let text = format!(
             "the store is {} behind, but its `max_lag` is {}",
-            words(status.lag_ms),
-            words(tolerated)
+            format_duration(status.lag_ms),
+            format_duration(tolerated)
         );
         concerns.push(concern("lag", &text).broken());
     }
@@ -298,13 +304,14 @@ fn of_store(store: &ReplicaReport) -> Vec<Concern> {
         }
         concerns.push(Concern {
             since: store.contested_at,
-            ..concern("contested", text).broken().helps(remedy)
+            ..concern("contested", text).broken().with_remedy(remedy)
         });
     }
-    if let Some(error) = store.delete_error.as_ref().filter(|_| !store.is_away) {
+    if let Some(error) = store.delete_error.as_ref().filter(|_| !store.is_offline) {
         let text = format!("expired data cannot be deleted, so the store keeps growing: {error}");
         concerns.push(
-            concern("delete", &text).helps("copying is not affected; allow deletion to reclaim the space"),
+            concern("delete", &text)
+                .with_remedy("copying is not affected; allow deletion to reclaim the space"),
         );
     }
     if let Some(error) = &store.lock_error {
@@ -313,7 +320,7 @@ fn of_store(store: &ReplicaReport) -> Vec<Concern> {
     if store.lags.is_empty() {
         let remedy = format!("add `sites: [{}]` to the policy of a source", status.site);
         concerns.push(quiet(
-            concern("unused", "no source is copied to this store").helps(remedy),
+            concern("unused", "no source is copied to this store").with_remedy(remedy),
         ));
     }
     if store.shares_disk {
@@ -322,12 +329,12 @@ fn of_store(store: &ReplicaReport) -> Vec<Concern> {
             "the store shares a file system with the primary store and would be lost with it",
         )));
     }
-    if status.deletions_waiting > 0 && !store.is_away {
+    if status.deletions_waiting > 0 && !store.is_offline {
         let text = format!(
             "the store has snapshots or WAL pages that are not in the catalog ({})",
             status.deletions_waiting
         );
-        concerns.push(concern("prune", &text).helps(format!(
+        concerns.push(concern("prune", &text).with_remedy(format!(
             "restore them with `holdfastctl recover`, or import those of an earlier controller with `holdfastctl takeover`; deletion is paused until `holdfastctl store prune {name}`"
         )));
     }

@@ -14,7 +14,11 @@ use holdfast_store::ObjectName;
 use std::collections::HashSet;
 
 /// Adds at most one concern for the source's snapshots, and one for its WAL.
-pub(super) fn damage(view: &CatalogView, source: &Source, concerns: &mut Vec<Concern>) -> Result<()> {
+pub(super) fn add_damage_concerns(
+    view: &CatalogView,
+    source: &Source,
+    concerns: &mut Vec<Concern>,
+) -> Result<()> {
     let name = &source.source;
     let (pages, snapshots): (Vec<_>, Vec<_>) = view
         .damaged_roots(name)?
@@ -31,14 +35,14 @@ pub(super) fn damage(view: &CatalogView, source: &Source, concerns: &mut Vec<Con
         };
         Concern {
             since: damage.noted_at,
-            ..Concern::new(format!("{kind} {name}"), name.to_string(), text).helps(remedy)
+            ..Concern::new(format!("{kind} {name}"), name.to_string(), text).with_remedy(remedy)
         }
     };
     if let Some(newest) = snapshots.last() {
         let id = newest.id;
         let text = format!(
             "snapshot {id} cannot be restored because its root object is corrupt or missing{}",
-            others(snapshots.len(), "other snapshot")
+            others_suffix(snapshots.len(), "other snapshot")
         );
         let remedy = format!(
             "retention is paused; run `holdfastctl backup run {name}`, then `holdfastctl snapshot delete {id}`"
@@ -50,7 +54,7 @@ pub(super) fn damage(view: &CatalogView, source: &Source, concerns: &mut Vec<Con
             "recovery cannot pass {} page {} because its root object is corrupt or missing{}",
             if source.spec.is_some() { "journal" } else { "WAL" },
             newest.id,
-            others(pages.len(), "other page")
+            others_suffix(pages.len(), "other page")
         );
         let ids = pages.iter().map(|page| page.id).collect();
         if source.is_journal_only() {
@@ -69,7 +73,7 @@ pub(super) fn damage(view: &CatalogView, source: &Source, concerns: &mut Vec<Con
     Ok(())
 }
 
-fn others(count: usize, noun: &str) -> String {
+fn others_suffix(count: usize, noun: &str) -> String {
     match count {
         0 | 1 => String::new(),
         _ => format!("; `holdfastctl verify` lists {}", count_of(count - 1, noun)),

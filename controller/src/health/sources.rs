@@ -17,7 +17,9 @@ use crate::{
     fleet::queue_of,
     policies::Policies,
     retention::retired,
-    scheduling::{Outlook, Wait, newest_restorable, outlook, waits_for_window, who},
+    scheduling::{
+        ScheduleForecast, Wait, backup_agent, forecast_schedule, newest_restorable, waits_for_window,
+    },
     scope::Scope,
 };
 use holdfast_core::{UnixMillis, count_of, limits};
@@ -26,10 +28,10 @@ use jiff::tz::{Offset, TimeZone};
 /// How long before a deleted host's snapshots expire the warning starts.
 const EXPIRY_NOTICE_MS: u64 = 14 * 24 * HOUR_MS;
 /// A job that has waited this long for an agent causes a warning.
-const WAITING_MS: u64 = HOUR_MS;
+const JOB_WAIT_WARNING_MS: u64 = HOUR_MS;
 
 impl Health {
-    pub(super) fn sources(
+    pub(super) fn check_sources(
         &self,
         view: &CatalogView,
         scope: &Scope,
@@ -48,15 +50,15 @@ impl Health {
                 if !scope.has_source(&source.source)? {
                     continue;
                 }
-                let outlook = outlook(view, policies, source, now)?;
+                let outlook = forecast_schedule(view, policies, source, now)?;
                 let policy = outlook.as_ref().map(|outlook| outlook.policy);
                 defaults_to_utc |= policy
                     .is_some_and(|used| used.policy.time_zone.is_none() && used.record.time_zone == "UTC");
                 let first = report.concerns.len();
-                roots::damage(view, source, &mut report.concerns)?;
+                roots::add_damage_concerns(view, source, &mut report.concerns)?;
                 report.concerns.extend(super::anomalies::concern(view, source)?);
-                backups(view, source, outlook.as_ref(), &mut report.concerns)?;
-                report.concerns.extend(expires(
+                add_backup_concerns(view, source, outlook.as_ref(), &mut report.concerns)?;
+                report.concerns.extend(expiry_concern(
                     source,
                     retired::kept_until(view, policies, &source.source)?,
                     now,
@@ -66,9 +68,9 @@ impl Health {
                     report
                         .recoverable
                         .extend(self.recoverable(source, &mut report.concerns)?);
-                    self.queues(source, &mut report.concerns);
+                    self.check_spools(source, &mut report.concerns);
                 }
-                let waiting = self.stream(view, source, now, report)?;
+                let waiting = self.check_stream(view, source, now, report)?;
                 let copy_concerns = report.concerns[..earlier]
                     .iter()
                     .filter(|concern| concern.source.as_ref() == Some(&source.source));
@@ -76,19 +78,18 @@ impl Health {
                     .iter()
                     .chain(copy_concerns)
                     .find(|concern| concern.is_broken);
-                let defect =
-                    defect
-                        .map(|concern| concern.text.clone())
-                        .or_else(|| match who(source, &*self.fleet) {
-                            Err(wait @ Wait::Double(_)) => Some(wait.to_string()),
-                            _ => None,
-                        });
+                let defect = defect.map(|concern| concern.text.clone()).or_else(|| {
+                    match backup_agent(source, &*self.fleet) {
+                        Err(wait @ Wait::Double(_)) => Some(wait.to_string()),
+                        _ => None,
+                    }
+                });
                 let mut health = if source.is_journal_only() || source.is_deleted() {
                     let policy = view
                         .source_plan(&source.source)?
                         .and_then(|plan| policies.get(&plan.policy));
                     let copies = storage.journal_copies(view, policy.map(|used| &used.policy), source)?;
-                    self.judge_journal(view, source, (defect, copies), report)?
+                    self.journal_health(view, source, (defect, copies), report)?
                 } else {
                     let copies = storage.copies(
                         view,
@@ -96,11 +97,11 @@ impl Health {
                         newest_restorable(view, source)?.as_ref(),
                     )?;
                     let evidence = Evidence::read(view, source, outlook.as_ref(), copies, defect)?;
-                    count(source, &evidence, now, &mut report.counts);
+                    update_counts(source, &evidence, now, &mut report.counts);
                     report
                         .concerns
-                        .splice(first..first, shortfalls(source, &evidence, now));
-                    self.judge(source, &evidence, now)
+                        .splice(first..first, evidence_concerns(source, &evidence, now));
+                    self.source_health(source, &evidence, now)
                 };
                 if let (Protection::Protected | Protection::Manual, Some(reason)) = (health.state, waiting) {
                     (health.state, health.reason) = (Protection::Pending, reason);
@@ -120,7 +121,7 @@ impl Health {
         }
     }
 
-    fn judge(&self, source: &Source, evidence: &Evidence, now: UnixMillis) -> SourceHealth {
+    fn source_health(&self, source: &Source, evidence: &Evidence, now: UnixMillis) -> SourceHealth {
         let (state, reason) = evidence.verdict(now);
         let is_observed = evidence.is_retired
             || source.journal.is_none()
@@ -135,7 +136,7 @@ impl Health {
 
     /// The protection state of a source that takes no snapshots. It is protected by a current journal with the required
     /// copies.
-    fn judge_journal(
+    fn journal_health(
         &self,
         view: &CatalogView,
         source: &Source,
@@ -166,7 +167,7 @@ impl Health {
 
     /// Reports WAL that is waiting on agents, and the cause. Uses the agents' latest reports, because querying each
     /// agent would be slow.
-    fn queues(&self, source: &Source, concerns: &mut Vec<Concern>) {
+    fn check_spools(&self, source: &Source, concerns: &mut Vec<Concern>) {
         let name = &source.source;
         for spool in source.journal.iter().flat_map(|journal| &journal.tails) {
             let report = self.fleet.queues(&spool.agent);
@@ -178,7 +179,7 @@ impl Health {
                     spool.agent
                 );
                 let concern = Concern::new(format!("spool {name} {}", spool.agent), name.to_string(), text);
-                concerns.push(concern.helps(format!(
+                concerns.push(concern.with_remedy(format!(
                     "to recover without that WAL, use `restore --accept-loss`; if the spool is permanently lost, \
                      run `journal give-up {name} --agent {}`",
                     spool.agent
@@ -202,7 +203,7 @@ impl Health {
     }
 
     /// Reports jobs that have waited too long for an agent.
-    pub(super) fn waiting(
+    pub(super) fn check_waiting_jobs(
         &self,
         view: &CatalogView,
         now: UnixMillis,
@@ -211,7 +212,8 @@ impl Health {
         let is_waiting = |state| matches!(state, JobState::Queued | JobState::Offered);
         for job in view.active_jobs(None)? {
             let waited_ms = now.saturating_sub(job.created_at);
-            if !is_waiting(job.state) || waited_ms < WAITING_MS || waits_for_window(view, &job, now)? {
+            if !is_waiting(job.state) || waited_ms < JOB_WAIT_WARNING_MS || waits_for_window(view, &job, now)?
+            {
                 continue;
             }
             let reason = if !self.fleet.is_connected(&job.agent) {
@@ -234,7 +236,7 @@ impl Health {
     }
 }
 
-fn count(source: &Source, evidence: &Evidence, now: UnixMillis, counts: &mut Counts) {
+fn update_counts(source: &Source, evidence: &Evidence, now: UnixMillis, counts: &mut Counts) {
     counts.sources += 1;
     counts.snapshots += source.snapshots;
     if let Some(test) = &source.last_test {
@@ -258,7 +260,7 @@ fn count(source: &Source, evidence: &Evidence, now: UnixMillis, counts: &mut Cou
 }
 
 /// The concerns that follow from the evidence. Defects and failing stores are reported separately.
-fn shortfalls(source: &Source, evidence: &Evidence, now: UnixMillis) -> Vec<Concern> {
+fn evidence_concerns(source: &Source, evidence: &Evidence, now: UnixMillis) -> Vec<Concern> {
     let name = &source.source;
     let concern_for = |kind: &str, text: &str| Concern::new(format!("{kind} {name}"), name.to_string(), text);
     let mut concerns = Vec::new();
@@ -270,19 +272,19 @@ fn shortfalls(source: &Source, evidence: &Evidence, now: UnixMillis) -> Vec<Conc
         let remedy = format!("see `get schedule {name}`, fix the cause, then run `backup run {name} --wait`");
         concerns.push(Concern {
             since,
-            ..concern_for("backup", &text).broken().helps(remedy)
+            ..concern_for("backup", &text).broken().with_remedy(remedy)
         });
     } else if evidence.saved_at.is_none() {
         concerns.push(Concern {
             is_quiet: true,
-            ..concern_for("first", "it has no snapshot yet").helps(format!("run `backup run {name}`"))
+            ..concern_for("first", "it has no snapshot yet").with_remedy(format!("run `backup run {name}`"))
         });
     }
     if let Some(obstacle) = &evidence.obstacle {
         concerns.push(
             concern_for("plan", obstacle)
                 .broken()
-                .helps("no backup is scheduled until the policy is corrected"),
+                .with_remedy("no backup is scheduled until the policy is corrected"),
         );
     }
     if let Some((since, text)) = &evidence.loss {
@@ -291,7 +293,7 @@ fn shortfalls(source: &Source, evidence: &Evidence, now: UnixMillis) -> Vec<Conc
         );
         concerns.push(Concern {
             since: *since,
-            ..concern_for("lost", text).broken().helps(remedy)
+            ..concern_for("lost", text).broken().with_remedy(remedy)
         });
     }
     concerns
@@ -303,15 +305,15 @@ fn unnamed_zone(zone: &TimeZone, now: UnixMillis) -> Option<Concern> {
     let is_utc = zone.to_offset(now) == Offset::UTC && zone.following(now).next().is_none();
     let text = "the controller's time zone has no name, so policies without `time_zone` use UTC";
     (zone.iana_name().is_none() && !is_utc).then(|| {
-        Concern::new("zone", "", text).helps("set `time_zone` in each policy, for example Asia/Tokyo")
+        Concern::new("zone", "", text).with_remedy("set `time_zone` in each policy, for example Asia/Tokyo")
     })
 }
 
 /// Concerns about the content of a source's backups and about its test restores.
-fn backups(
+fn add_backup_concerns(
     view: &CatalogView,
     source: &Source,
-    outlook: Option<&Outlook<'_>>,
+    outlook: Option<&ScheduleForecast<'_>>,
     concerns: &mut Vec<Concern>,
 ) -> Result<()> {
     let name = &source.source;
@@ -321,7 +323,7 @@ fn backups(
              encrypted or replaced";
         let mut concern = Concern::new(format!("surge {name}"), name.to_string(), text);
         concern.since = outlook.plan.usual.surged_at;
-        concerns.push(concern.helps(format!(
+        concerns.push(concern.with_remedy(format!(
             "compare with `holdfastctl diff {name}@SNAPSHOT {name}@latest`. Retention keeps all older snapshots \
              for a week, or until you confirm the change with `holdfastctl retention accept {name}`"
         )));
@@ -332,10 +334,10 @@ fn backups(
         .transpose()?
         .flatten();
     if let Some(latest) = latest.as_ref().filter(|_| !is_retired) {
-        concerns.extend(warning(view, latest)?);
+        concerns.extend(agent_warning(view, latest)?);
     }
     if let Some(latest) = latest.filter(|latest| latest.partial && !is_retired) {
-        concerns.push(not_whole(source, &latest));
+        concerns.push(partial_concern(source, &latest));
     }
     if let Some(test) = source
         .last_test
@@ -348,7 +350,7 @@ fn backups(
         );
         let mut concern = Concern::new(format!("test {name}"), name.to_string(), text).broken();
         concern.since = test.at;
-        concerns.push(concern.helps(format!("see `describe jobs {}`", test.job)));
+        concerns.push(concern.with_remedy(format!("see `describe jobs {}`", test.job)));
     }
     // A scheduled test yields no result if its scratch directory is missing or full.
     let planned = outlook.filter(|outlook| outlook.policy.policy.test_restore.is_some());
@@ -364,7 +366,7 @@ fn backups(
             name.to_string(),
             "its scheduled test restore could not be run",
         );
-        concerns.push(concern.helps(format!(
+        concerns.push(concern.with_remedy(format!(
             "run `holdfastctl verify {name} --test-restore --wait` to see the cause"
         )));
     }
@@ -372,7 +374,7 @@ fn backups(
 }
 
 /// A problem that the agent reported with an intact snapshot, such as a failed post-hook.
-fn warning(view: &CatalogView, latest: &Snapshot) -> Result<Option<Concern>> {
+fn agent_warning(view: &CatalogView, latest: &Snapshot) -> Result<Option<Concern>> {
     let outcome = view.job(latest.job)?.and_then(|job| job.outcome);
     let mut findings = outcome.into_iter().flat_map(|outcome| outcome.findings);
     // Skip warnings with a fix: only anomalies have one, and they are reported separately.
@@ -384,29 +386,29 @@ fn warning(view: &CatalogView, latest: &Snapshot) -> Result<Option<Concern>> {
             Concern {
                 since: latest.finished_at,
                 ..Concern::new(format!("warning {name}"), name.to_string(), text)
-                    .helps(format!("fix the cause, then run `backup run {name} --wait`"))
+                    .with_remedy(format!("fix the cause, then run `backup run {name} --wait`"))
             }
         }))
 }
 
 /// Warns that the last snapshots of a deleted host are about to expire.
-fn expires(source: &Source, kept_until: Option<UnixMillis>, now: UnixMillis) -> Option<Concern> {
+fn expiry_concern(source: &Source, kept_until: Option<UnixMillis>, now: UnixMillis) -> Option<Concern> {
     let name = &source.source;
     let is_near = |until: &u64| (now..now.saturating_add(EXPIRY_NOTICE_MS)).contains(until);
     let until = kept_until.filter(|until| is_near(until) && source.snapshots > 0)?;
     let text = format!(
         "its host was deleted, and its scheduled snapshots expire on {}",
-        retired::day(until)
+        retired::format_day(until)
     );
     let concern = Concern::new(format!("expiry {name}"), name.to_string(), text);
-    Some(concern.helps(format!(
+    Some(concern.with_remedy(format!(
         "to keep them: `holdfastctl delete agent {} --keep-until forever`",
         name.agent
     )))
 }
 
 /// The concern for a source whose newest snapshot is partial.
-fn not_whole(source: &Source, latest: &Snapshot) -> Concern {
+fn partial_concern(source: &Source, latest: &Snapshot) -> Concern {
     let name = &source.source;
     let example = latest.problems.first().map(|problem| {
         let path = String::from_utf8_lossy(&problem.path);
@@ -419,7 +421,7 @@ fn not_whole(source: &Source, latest: &Snapshot) -> Concern {
     );
     let mut concern = Concern::new(format!("partial {name}"), name.to_string(), text);
     concern.since = latest.finished_at;
-    concern.helps(format!(
+    concern.with_remedy(format!(
         "`describe snapshots {}` lists the paths; exclude any that do not need a backup",
         latest.id
     ))

@@ -20,7 +20,7 @@ const JOURNALS_MAX: usize = 100_000;
 
 /// The spans of journals that hold only streams. Clones share their content.
 #[derive(Clone, Default)]
-pub struct SpanCache(Arc<Mutex<HashMap<SourceRef, Known>>>);
+pub struct SpanCache(Arc<Mutex<HashMap<SourceRef, CachedSpans>>>);
 
 /// The cache key of a journal's spans. A change to any field can remove data from them.
 #[derive(Clone, PartialEq, Eq)]
@@ -31,7 +31,7 @@ struct Version {
 }
 
 #[derive(Clone)]
-struct Known {
+struct CachedSpans {
     version: Version,
     entries: u64,
     last: Option<StreamRange>,
@@ -44,7 +44,7 @@ impl SpanCache {
         let Some(journal) = &source.journal else {
             return Ok(Vec::new());
         };
-        let empty = Known {
+        let empty = CachedSpans {
             version: Version {
                 created_at: source.created_at,
                 expired: journal.expired,
@@ -70,7 +70,7 @@ impl SpanCache {
     }
 }
 
-impl Known {
+impl CachedSpans {
     fn update(mut self, view: &CatalogView, source: &Source) -> Result<Self> {
         let after = self.last;
         view.each_range(source, after, |range, file| {

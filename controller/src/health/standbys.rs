@@ -47,7 +47,7 @@ pub(super) fn add(view: &CatalogView, fleet: &dyn Fleet, scope: &Scope, report: 
             };
             if let Some((problem, help)) = problem {
                 let subject = format!("standby {}/{name}", agent.name);
-                let mut concern = Concern::new(subject.clone(), subject, problem).helps(help);
+                let mut concern = Concern::new(subject.clone(), subject, problem).with_remedy(help);
                 concern.source = scope.has_source(&source)?.then_some(source);
                 report.concerns.push(concern);
             }

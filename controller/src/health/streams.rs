@@ -3,7 +3,7 @@
 use super::{
     Concern, DAY_MS, Health, Report,
     coverage::{Base, Coverage, Gap},
-    follower::{Followers, Standing},
+    follower::{Followers, RecordingState},
 };
 use crate::{
     catalog::{
@@ -15,7 +15,7 @@ use crate::{
     scope::Scope,
 };
 use holdfast_core::{Name, SourceRef, UnixMillis};
-use holdfast_policy::words;
+use holdfast_policy::format_duration;
 use holdfast_proto::v1;
 
 /// How long a new stream may wait for its backup to start.
@@ -24,7 +24,7 @@ const BASE_WAIT_MS: u64 = 10 * 60_000;
 const DETAIL_MAX: usize = 200;
 
 /// The state of one source's streams.
-struct Streams {
+struct StreamState {
     followers: Followers,
     /// For PostgreSQL, this has only the reported gaps.
     coverage: Coverage,
@@ -36,9 +36,9 @@ struct Streams {
     tail_problem: Option<String>,
 }
 
-impl Streams {
+impl StreamState {
     /// The latest time that a source other than PostgreSQL can be restored to, or read up to.
-    fn until(&self) -> Option<UnixMillis> {
+    fn recoverable_until(&self) -> Option<UnixMillis> {
         let streamed = self.coverage.periods.last().map(|period| period.to);
         streamed.max(self.backup.map(|(_, finished_at)| finished_at))
     }
@@ -46,7 +46,7 @@ impl Streams {
 
 impl Health {
     /// Adds a followed source's state and concerns to the report. Returns why it is not protected yet, if it is waiting.
-    pub(super) fn stream(
+    pub(super) fn check_stream(
         &self,
         view: &CatalogView,
         source: &Source,
@@ -56,15 +56,15 @@ impl Health {
         if !source.is_followed() || view.is_retired(source)? {
             return Ok(None);
         }
-        let (name, streams) = (&source.source, self.streams(view, source)?);
+        let (name, streams) = (&source.source, self.stream_state(view, source)?);
         let concern_for =
             |kind: &str, text: &str| Concern::new(format!("{kind} {name}"), name.to_string(), text);
-        let (recording, mut waiting) = (streams.followers.judge(now).1, None);
+        let (recording, mut waiting) = (streams.followers.evaluate(now).1, None);
         let mut limit = None;
         match recording {
-            Standing::Current => {}
-            Standing::Waiting(reason) => waiting = Some(reason),
-            Standing::Failing(mut text, remedy) => {
+            RecordingState::Current => {}
+            RecordingState::Waiting(reason) => waiting = Some(reason),
+            RecordingState::Failing(mut text, remedy) => {
                 if source.streaming() == Some(Streaming::Sync) {
                     text.insert_str(
                         0,
@@ -73,7 +73,7 @@ impl Health {
                 }
                 report
                     .concerns
-                    .push(concern_for("stream", &text).broken().helps(remedy));
+                    .push(concern_for("stream", &text).broken().with_remedy(remedy));
                 limit = Some(("stream-stopped", remedy.to_owned()));
             }
         }
@@ -88,7 +88,7 @@ impl Health {
                 let text = "new data cannot be recovered, because no backup belongs to its current stream";
                 report
                     .concerns
-                    .push(concern_for("base", text).broken().helps(&remedy));
+                    .push(concern_for("base", text).broken().with_remedy(&remedy));
             }
             limit = limit.or(Some(("no-base", remedy)));
         }
@@ -100,7 +100,7 @@ impl Health {
             .is_some_and(|(reason, _)| *reason == "stream-stopped");
         report
             .concerns
-            .extend(reported(name, &streams.followers, is_failing));
+            .extend(follower_concerns(name, &streams.followers, is_failing));
         // An open gap is reported as a missing base.
         let mut gaps = streams.coverage.gaps.iter();
         if let Some(gap) = gaps.next_back().filter(|gap| now.saturating_sub(gap.to) < DAY_MS)
@@ -108,13 +108,13 @@ impl Health {
         {
             let text = format!(
                 "its stream has a gap of {} that ended {} ago: {}",
-                words(gap.to.saturating_sub(gap.from)),
-                words(now.saturating_sub(gap.to)),
+                format_duration(gap.to.saturating_sub(gap.from)),
+                format_duration(now.saturating_sub(gap.to)),
                 gap.reason
             );
             report.concerns.push(Concern {
                 since: gap.to,
-                ..concern_for("gap", &text).helps(format!("see `holdfastctl describe journal {name}`"))
+                ..concern_for("gap", &text).with_remedy(format!("see `holdfastctl describe journal {name}`"))
             });
         }
         let until = match source.postgres {
@@ -126,7 +126,7 @@ impl Health {
                 found.map(|found| found.until)
             }
             None => {
-                let until = streams.until();
+                let until = streams.recoverable_until();
                 report
                     .recoverable
                     .extend(until.map(|until| recoverable(name, until, limit, now)));
@@ -147,11 +147,11 @@ impl Health {
         if !source.is_followed() && !source.has_stream_journal() {
             return Ok(None);
         }
-        let streams = self.streams(&self.catalog.view(), source)?;
+        let streams = self.stream_state(&self.catalog.view(), source)?;
         let until = if source.postgres.is_some() {
             until
         } else {
-            streams.until()
+            streams.recoverable_until()
         };
         let stream = source
             .is_followed()
@@ -179,8 +179,8 @@ impl Health {
         if !source.is_followed() || source.is_journal_only() {
             return Ok(None);
         }
-        let streams = self.streams(view, source)?;
-        let Some((agent, report)) = streams.followers.leading() else {
+        let streams = self.stream_state(view, source)?;
+        let Some((agent, report)) = streams.followers.best() else {
             return Ok(None);
         };
         let started_at = streams.backup.map_or(0, |(started_at, _)| started_at);
@@ -195,7 +195,7 @@ impl Health {
 
     /// Reports followers that cannot release their resources, such as a replication slot, at a source that is no longer
     /// followed.
-    pub(super) fn leftovers(
+    pub(super) fn check_leftovers(
         &self,
         view: &CatalogView,
         scope: &Scope,
@@ -224,7 +224,7 @@ impl Health {
         Ok(())
     }
 
-    fn streams(&self, view: &CatalogView, source: &Source) -> Result<Streams> {
+    fn stream_state(&self, view: &CatalogView, source: &Source) -> Result<StreamState> {
         let name = &source.source;
         // Read the agents, then the tail, then the catalog, so that data moving in that direction is not missed.
         let connected = source.agents().filter(|agent| self.fleet.is_connected(agent));
@@ -270,7 +270,7 @@ impl Health {
             })
             .collect();
         let bases = (!source.is_journal_only()).then_some(bases.as_slice());
-        Ok(Streams {
+        Ok(StreamState {
             coverage: Coverage::of(&spans, bases, &reported),
             restarted_at: spans.last().map_or(0, |span| span.range.stream.0),
             followers: Followers {
@@ -294,8 +294,8 @@ impl Health {
 }
 
 /// The problems and warnings of each follower. If the stream has stopped, its cause is already reported.
-fn reported(name: &SourceRef, followers: &Followers, has_stopped: bool) -> Vec<Concern> {
-    let (leader, mut concerns) = (followers.leading().map(|(agent, _)| agent), Vec::new());
+fn follower_concerns(name: &SourceRef, followers: &Followers, has_stopped: bool) -> Vec<Concern> {
+    let (leader, mut concerns) = (followers.best().map(|(agent, _)| agent), Vec::new());
     for (agent, report) in &followers.agents {
         let Some(report) = report else { continue };
         let subject = if *agent == name.agent {
@@ -340,7 +340,7 @@ fn recoverable(
         reason: reason.into(),
         text: format!(
             "recoverable until {} ago{cause}",
-            words(now.saturating_sub(until))
+            format_duration(now.saturating_sub(until))
         ),
         remedy,
     }
@@ -348,12 +348,12 @@ fn recoverable(
 
 fn summary(
     source: &Source,
-    streams: &Streams,
+    streams: &StreamState,
     until: Option<UnixMillis>,
     now: UnixMillis,
 ) -> v1::SourceStream {
     let followers = &streams.followers;
-    let (agent, report) = followers.leading().unzip();
+    let (agent, report) = followers.best().unzip();
     let detail = report.map_or("", |report| report.detail.as_str());
     v1::SourceStream {
         source: source.source.to_string(),
@@ -363,7 +363,7 @@ fn summary(
             .map_or("postgres", |spec| spec.kind.as_str())
             .into(),
         agent: agent.map(ToString::to_string).unwrap_or_default(),
-        state: followers.judge(now).0.into(),
+        state: followers.evaluate(now).0.into(),
         lag_ms: followers.lag_ms(now),
         lag_bytes: report.map_or(0, |report| report.lag_bytes),
         retained_bytes: report.map_or(0, |report| report.retained_bytes),

@@ -23,16 +23,16 @@ use tokio::time::MissedTickBehavior;
 use tokio_util::sync::CancellationToken;
 
 /// How often to check for jobs whose agent has stopped responding.
-const SILENCE_CHECK: Duration = Duration::from_secs(1);
+const LIVENESS_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// How often to repeat offers that were not accepted, because the agent had no free slot or the offer was lost.
-const OFFER_AGAIN: Duration = Duration::from_secs(5);
+const REOFFER_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Offers queued jobs whenever the catalog changes, and repeats unaccepted offers periodically, until `stop` is
 /// cancelled.
 pub async fn dispatch(catalog: Catalog, hub: Arc<Hub>, stop: CancellationToken) {
     let mut applied = catalog.subscribe();
-    let mut reoffer = tokio::time::interval(OFFER_AGAIN);
+    let mut reoffer = tokio::time::interval(REOFFER_INTERVAL);
     reoffer.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut repeat_offers = false;
     loop {
@@ -111,7 +111,7 @@ pub(crate) async fn offer(catalog: &Catalog, hub: &Hub, job: &Job) -> Result<()>
     if waits_for_window(&catalog.view(), job, catalog.now())? {
         return Ok(());
     }
-    let Some(body) = offer_of(&catalog.view(), job)? else {
+    let Some(body) = build_offer(&catalog.view(), job)? else {
         return Ok(());
     };
     if job.state == JobState::Queued {
@@ -128,7 +128,7 @@ pub(crate) async fn offer(catalog: &Catalog, hub: &Hub, job: &Job) -> Result<()>
 }
 
 /// Builds the offer message. Returns `None` if the source has been deleted in the meantime.
-fn offer_of(view: &CatalogView, job: &Job) -> Result<Option<JobOffer>> {
+fn build_offer(view: &CatalogView, job: &Job) -> Result<Option<JobOffer>> {
     let work = match &job.work {
         JobWork::Backup => match view.source(&job.source)? {
             Some(source) => job_offer::Work::Backup(BackupWork {
@@ -184,7 +184,7 @@ pub async fn lose_jobs_without_agent(catalog: Catalog, hub: Arc<Hub>, stop: Canc
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
-            () = tokio::time::sleep(SILENCE_CHECK) => {}
+            () = tokio::time::sleep(LIVENESS_CHECK_INTERVAL) => {}
         }
         let jobs = match catalog.view().active_jobs(None) {
             Ok(jobs) => jobs,
@@ -195,7 +195,7 @@ pub async fn lose_jobs_without_agent(catalog: Catalog, hub: Arc<Hub>, stop: Canc
         };
         for job in jobs.iter().filter(|job| job.state == JobState::Running) {
             if hub.silence(job.id) > limits::LEASE_TTL {
-                lose(
+                abandon_attempt(
                     &catalog,
                     &hub,
                     job,
@@ -217,7 +217,7 @@ fn trace_lost_attempt(job: &Job, reason: &str) {
 }
 
 /// Abandons one attempt. A backup is queued again, and a restore ends as interrupted.
-pub(crate) async fn lose(catalog: &Catalog, hub: &Hub, job: &Job, reason: &str) {
+pub(crate) async fn abandon_attempt(catalog: &Catalog, hub: &Hub, job: &Job, reason: &str) {
     tracing::warn!(job = %job.id, agent = %job.agent, reason, "a job attempt was lost");
     trace_lost_attempt(job, reason);
     let command = Command::LoseJob {

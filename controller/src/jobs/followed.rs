@@ -29,7 +29,7 @@ struct Lists {
 impl FollowedLists {
     /// Returns the agent's list, reflecting every entry that was applied before the call. Waits if a new scan is not
     /// due yet.
-    pub async fn of(&self, view: &CatalogView, agent: &Name) -> Result<FollowedSources> {
+    pub async fn for_agent(&self, view: &CatalogView, agent: &Name) -> Result<FollowedSources> {
         let needed = view.applied_index();
         let mut lists = self.0.lock().await;
         if lists.as_ref().is_none_or(|lists| lists.index < needed) {

@@ -20,13 +20,13 @@ use tokio_util::sync::CancellationToken;
 pub const STREAM_QUEUE: usize = 64;
 
 /// Maximum number of outstanding requests for queue reports. Further requests are treated as unanswered.
-const QUESTIONS_MAX: usize = 256;
+const PENDING_REQUESTS_MAX: usize = 256;
 /// How long to wait for a queue report. Agents answer from memory.
-const ANSWER_PATIENCE: Duration = Duration::from_secs(3);
+const REPLY_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A second machine with an agent's identity counts as running for this long after its last connection attempt. Agents
 /// retry every 30 s.
-const DOUBLE_TERM: Duration = Duration::from_secs(45);
+const CLONE_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// Maximum length of a DNS name with a port.
 const ADDRESS_LEN_MAX: usize = 260;
@@ -50,7 +50,7 @@ struct Stream {
 struct Progress {
     last: JobProgress,
     /// When the job last reported, by the boot clock.
-    seen: Duration,
+    seen_at: Duration,
 }
 
 #[derive(Default)]
@@ -59,13 +59,13 @@ struct State {
     streams: BTreeMap<Name, Stream>,
     last_seen: BTreeMap<Name, UnixMillis>,
     /// When a second machine last connected with an agent's identity, by the boot clock.
-    doubles: BTreeMap<Name, Duration>,
+    clones: BTreeMap<Name, Duration>,
     /// The progress of running jobs. Finished jobs are removed.
     progress: BTreeMap<JobId, Progress>,
     changes: u64,
-    next_question: u64,
+    next_request: u64,
     /// Outstanding requests for queue reports, by number: the agent that was asked, and the channel for its reply.
-    questions: BTreeMap<u64, (Name, oneshot::Sender<QueueReport>)>,
+    pending_requests: BTreeMap<u64, (Name, oneshot::Sender<QueueReport>)>,
 }
 
 /// All control streams of this controller. The lock is held for map operations only.
@@ -143,10 +143,10 @@ impl Hub {
         let is_other = |stream: &Stream| stream.boot_id != boot_id;
         let has_other = self.state.lock().streams.get(agent).is_some_and(is_other);
         // The stream of a killed process may linger, but does not answer.
-        let is_double = has_other && self.ask(agent).await.is_some();
+        let is_double = has_other && self.request_queues(agent).await.is_some();
         if is_double {
             let now = self.clock.boot();
-            self.state.lock().doubles.insert(agent.clone(), now);
+            self.state.lock().clones.insert(agent.clone(), now);
         }
         is_double
     }
@@ -205,7 +205,7 @@ impl Hub {
             job,
             Progress {
                 last: progress,
-                seen: seen_at,
+                seen_at,
             },
         );
         state.changes += 1;
@@ -218,8 +218,8 @@ impl Hub {
     pub fn queues_told(&self, agent: &Name, report: QueueReport) {
         let mut state = self.state.lock();
         let is_asked = |asked: &(Name, oneshot::Sender<_>)| asked.0 == *agent;
-        if state.questions.get(&report.question).is_some_and(is_asked)
-            && let Some((_, answer)) = state.questions.remove(&report.question)
+        if state.pending_requests.get(&report.question).is_some_and(is_asked)
+            && let Some((_, answer)) = state.pending_requests.remove(&report.question)
         {
             // The requester may have timed out.
             let _ = answer.send(report.clone());
@@ -229,25 +229,25 @@ impl Hub {
         }
     }
 
-    async fn ask(&self, agent: &Name) -> Option<QueueReport> {
+    async fn request_queues(&self, agent: &Name) -> Option<QueueReport> {
         let (sender, receiver) = oneshot::channel();
         let question = {
             let mut state = self.state.lock();
-            if state.questions.len() >= QUESTIONS_MAX {
+            if state.pending_requests.len() >= PENDING_REQUESTS_MAX {
                 return None;
             }
-            state.next_question += 1;
-            let question = state.next_question;
-            state.questions.insert(question, (agent.clone(), sender));
+            state.next_request += 1;
+            let question = state.next_request;
+            state.pending_requests.insert(question, (agent.clone(), sender));
             question
         };
         let is_sent = self.send(agent, controller_message::Body::AskQueues(AskQueues { question }));
         let report = if is_sent {
-            tokio::time::timeout(ANSWER_PATIENCE, receiver).await.ok()
+            tokio::time::timeout(REPLY_TIMEOUT, receiver).await.ok()
         } else {
             None
         };
-        self.state.lock().questions.remove(&question);
+        self.state.lock().pending_requests.remove(&question);
         report?.ok()
     }
 
@@ -263,9 +263,9 @@ impl Hub {
         let mut state = self.state.lock();
         let progress = state.progress.entry(job).or_insert(Progress {
             last: JobProgress::default(),
-            seen: now,
+            seen_at: now,
         });
-        now.saturating_sub(progress.seen)
+        now.saturating_sub(progress.seen_at)
     }
 }
 
@@ -279,7 +279,9 @@ impl Drop for Registration {
         {
             state.streams.remove(&self.agent);
             // Fail the outstanding requests to this agent.
-            state.questions.retain(|_, (asked, _)| *asked != self.agent);
+            state
+                .pending_requests
+                .retain(|_, (asked, _)| *asked != self.agent);
         }
     }
 }
@@ -289,9 +291,9 @@ impl Fleet for Hub {
         let now = self.clock.boot();
         let mut state = self.state.lock();
         state
-            .doubles
-            .retain(|_, seen| now.saturating_sub(*seen) < DOUBLE_TERM);
-        state.doubles.keys().cloned().collect()
+            .clones
+            .retain(|_, seen| now.saturating_sub(*seen) < CLONE_TIMEOUT);
+        state.clones.keys().cloned().collect()
     }
 
     fn hooks(&self) -> Vec<(Name, String)> {
@@ -348,7 +350,7 @@ impl Fleet for Hub {
     }
 
     fn ask_queues<'a>(&'a self, agent: &'a Name) -> BoxFuture<'a, Option<QueueReport>> {
-        Box::pin(self.ask(agent))
+        Box::pin(self.request_queues(agent))
     }
 
     fn job_cancelled(&self, job: JobId, agent: &Name) {
@@ -413,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn silence_counts_from_the_last_word_and_for_a_new_leader_from_now() {
+    fn silence_counts_from_the_last_report_or_the_first_check() {
         let clock = Arc::new(ManualClock::new(0));
         let hub = Hub::new(clock.clone());
         let job = JobId([1; 16]);

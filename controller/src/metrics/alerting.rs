@@ -26,7 +26,7 @@ fn store_labels(site: &str, store: &str) -> Labels {
     vec![("site", site.into()), ("store", store.into())]
 }
 
-pub(super) fn of_sources(report: &Report, active: &[Job], now: UnixMillis) -> [Gauge; 3] {
+pub(super) fn source_gauges(report: &Report, active: &[Job], now: UnixMillis) -> [Gauge; 3] {
     let running: BTreeMap<&SourceRef, u64> = active
         .iter()
         .filter(|job| job.work == JobWork::Backup && job.state == JobState::Running)
@@ -65,7 +65,7 @@ pub(super) fn of_sources(report: &Report, active: &[Job], now: UnixMillis) -> [G
     ]
 }
 
-pub(super) fn of_space(report: &Report) -> [Gauge; 4] {
+pub(super) fn space_gauges(report: &Report) -> [Gauge; 4] {
     let copies = |value: fn(&CopyStatus) -> u64| {
         let measured = report.copies.iter().filter(|copy| copy.total_bytes > 0);
         measured.map(move |copy| (store_labels(&copy.site, &copy.name), value(copy)))

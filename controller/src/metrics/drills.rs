@@ -1,14 +1,14 @@
 //! The metrics of recovery drills, by plan.
 
 use super::Gauge;
-use crate::recovery::drills::Standing;
+use crate::recovery::drills::PlanDrillStatus;
 use holdfast_core::UnixMillis;
 use holdfast_net::drill_report::Verdict;
 
-pub(super) fn gauges(statuses: &[Standing], now: UnixMillis) -> [Gauge; 5] {
-    let gauge = |name, help, value: &dyn Fn(&Standing) -> Option<u64>| {
+pub(super) fn gauges(statuses: &[PlanDrillStatus], now: UnixMillis) -> [Gauge; 5] {
+    let gauge = |name, help, value: &dyn Fn(&PlanDrillStatus) -> Option<u64>| {
         let labelled =
-            |status: &Standing| Some((vec![("plan", status.plan.name.to_string())], value(status)?));
+            |status: &PlanDrillStatus| Some((vec![("plan", status.plan.name.to_string())], value(status)?));
         Gauge {
             name,
             help,

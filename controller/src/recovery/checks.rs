@@ -1,13 +1,13 @@
 //! Checks every recovery plan periodically, so that `status` can report a plan that could not run.
 
-use super::{notify::ChannelMap, readiness::Surroundings};
+use super::{notify::ChannelMap, readiness::PlanCheckContext};
 use crate::{
     catalog::{
         CatalogView, Command,
         recovery::{RecoveryChange, RecoveryQueries as _},
     },
     cluster::mirror::tail_spans::TailSpans,
-    duty::{Duty, Leading, Next},
+    duty::{Duty, LeaderTerm, Next},
     error::{Error, Result},
     fleet::Fleet,
 };
@@ -48,8 +48,12 @@ impl PlanChecks {
     }
 
     /// Returns the context in which a plan is checked.
-    pub(crate) fn surroundings<'a>(&'a self, view: &'a CatalogView, now: UnixMillis) -> Surroundings<'a> {
-        Surroundings {
+    pub(crate) fn check_context<'a>(
+        &'a self,
+        view: &'a CatalogView,
+        now: UnixMillis,
+    ) -> PlanCheckContext<'a> {
+        PlanCheckContext {
             view,
             tails: self.tails.clone(),
             fleet: &*self.fleet,
@@ -65,12 +69,12 @@ impl Duty for PlanChecks {
         "plan checks"
     }
 
-    async fn step(&mut self, leading: &Leading) -> Result<Next> {
+    async fn step(&mut self, leading: &LeaderTerm) -> Result<Next> {
         let (view, mut started) = (leading.view(), Vec::new());
         for record in view.recovery_plans()? {
             // `status` reports an invalid plan.
             let Ok(plan) = record.plan() else { continue };
-            let context = self.surroundings(&view, leading.now());
+            let context = self.check_context(&view, leading.now());
             if !is_due(&context, &plan)? {
                 continue;
             }
@@ -92,7 +96,7 @@ impl Duty for PlanChecks {
     }
 }
 
-fn is_due(context: &Surroundings<'_>, plan: &RecoveryPlan) -> Result<bool> {
+fn is_due(context: &PlanCheckContext<'_>, plan: &RecoveryPlan) -> Result<bool> {
     // A real run changes the targets that a check examines.
     let heads = context.view.recovery_runs(&plan.name)?;
     if heads

@@ -24,7 +24,7 @@ pub(super) fn resolve(
 ) -> Result<ResolvedRestore> {
     let plan = &run.plan;
     let store = plan.drill.as_ref().and_then(|settings| settings.store.as_ref());
-    let store = store.map(|store| contents(view, store, step)).transpose()?;
+    let store = store.map(|store| store_contents(view, store, step)).transpose()?;
     let known_until = store
         .as_ref()
         .map_or(UnixMillis::MAX, |store| store.before.saturating_sub(1));
@@ -84,7 +84,7 @@ fn dump_options(plan: &RecoveryPlan, step: &str, source: &SourceRef) -> Option<S
 }
 
 /// The time up to which the store has all backups of the step's vaults.
-fn contents(view: &impl Queries, name: &Name, step: &RestoreStep) -> Result<StoreContents> {
+fn store_contents(view: &impl Queries, name: &Name, step: &RestoreStep) -> Result<StoreContents> {
     let missing = |text: String| Error::refused(ErrorKind::NotFound, text);
     let store = view.replicas()?.into_iter().find(|store| store.name == *name);
     let store = store.ok_or_else(|| {

@@ -11,5 +11,5 @@ mod target;
 
 pub(crate) use duty::Drills;
 pub(crate) use html::html;
-pub(crate) use status::{Standing, standings};
+pub(crate) use status::{PlanDrillStatus, drill_statuses};
 pub(crate) use target::{Target, new_run};

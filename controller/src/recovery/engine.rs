@@ -20,7 +20,7 @@ use crate::{
 use futures::FutureExt as _;
 use holdfast_core::{Name, UnixMillis, limits};
 use holdfast_notify::ChannelConfig;
-use holdfast_policy::words;
+use holdfast_policy::format_duration;
 use holdfast_recovery::{Operation, Run, RunId, StepOutcome, StepRun, StepState};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{task::JoinHandle, time::Instant};
@@ -58,7 +58,7 @@ pub async fn advance_runs_with_tails(
         tails,
         fleet,
         channels,
-        began: Instant::now(),
+        started_at: Instant::now(),
         deliveries: BTreeMap::new(),
     };
     let work = async move {
@@ -95,7 +95,7 @@ struct Engine {
     tails: TailSpans,
     fleet: Arc<dyn Fleet>,
     channels: Arc<ChannelMap>,
-    began: Instant,
+    started_at: Instant,
     /// Keyed by run, step index and attempt.
     deliveries: BTreeMap<(RunId, usize, u32), Delivery>,
 }
@@ -163,8 +163,10 @@ impl Engine {
         };
         let timeout = step.task.timeout_ms;
         let has_timed_out = now >= step.started_at.saturating_add(timeout);
-        let timeout_outcome =
-            || has_timed_out.then(|| StepOutcome::Failed(format!("timed out after {}", words(timeout))));
+        let timeout_outcome = || {
+            has_timed_out
+                .then(|| StepOutcome::Failed(format!("timed out after {}", format_duration(timeout))))
+        };
         if let Some(outcome) = outcome.or_else(timeout_outcome) {
             run.finish_step(index, outcome, now);
         }
@@ -187,19 +189,19 @@ impl Engine {
             return Ok(Vec::new());
         }
         jobs.retain(|job| !job.state.is_over());
-        let timed_out = jobs.iter().any(|job| self.is_late(step, job, now));
-        jobs.retain(|job| self.is_late(step, job, now) || run.cancels(step, job.started_at != 0));
+        let timed_out = jobs.iter().any(|job| self.has_timed_out(step, job, now));
+        jobs.retain(|job| self.has_timed_out(step, job, now) || run.cancels(step, job.started_at != 0));
         run.steps[index].timed_out |= timed_out;
         Ok(jobs)
     }
 
-    fn is_late(&self, step: &StepRun, job: &Job, now: UnixMillis) -> bool {
+    fn has_timed_out(&self, step: &StepRun, job: &Job, now: UnixMillis) -> bool {
         let timeout = step.task.timeout_ms;
         if job.started_at == 0 {
             return now >= step.started_at.saturating_add(timeout);
         }
         // An agent that has not reached a new leader yet may hold a result.
-        if self.began.elapsed() < limits::LEASE_TTL {
+        if self.started_at.elapsed() < limits::LEASE_TTL {
             return false;
         }
         let grace = if matches!(job.work, JobWork::Action(_)) {

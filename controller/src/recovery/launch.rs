@@ -15,7 +15,7 @@ use holdfast_core::{ErrorKind, JobId, Name, SourceRef, UnixMillis};
 use holdfast_recovery::{Operation, Phase, Run, RunKind, StandbyStep, StepRun, StepState, Task};
 
 /// A job to create, before it has an ID.
-pub(crate) struct Order {
+pub(crate) struct JobOrder {
     pub work: JobWork,
     pub source: SourceRef,
     pub agent: Name,
@@ -23,8 +23,8 @@ pub(crate) struct Order {
 
 /// The jobs that a task would create now.
 #[derive(Default)]
-pub(crate) struct Work {
-    pub orders: Vec<Order>,
+pub(crate) struct TaskJobs {
+    pub orders: Vec<JobOrder>,
     /// The recovery points of a restore, one for each order.
     pub points: Vec<RecoveryPoint>,
     pub warnings: Vec<String>,
@@ -42,7 +42,7 @@ pub(super) fn start(
     now: UnixMillis,
 ) -> Result<Vec<NewJob>> {
     let step = &run.steps[index];
-    let new_job = |number: usize, Order { work, source, agent }: Order| NewJob {
+    let new_job = |number: usize, JobOrder { work, source, agent }: JobOrder| NewJob {
         id: job_id(run, index, number),
         work,
         source,
@@ -51,7 +51,7 @@ pub(super) fn start(
     let (mut ids, mut jobs) = (Vec::<JobId>::new(), Vec::<NewJob>::new());
     if step.has_run && !step.jobs.is_empty() && matches!(step.task.operation, Operation::Restore(_)) {
         for (number, id) in step.jobs.iter().enumerate() {
-            let job = repeated(view, step, *id)?.map(|order| new_job(number, order));
+            let job = repeat_order(view, step, *id)?.map(|order| new_job(number, order));
             ids.push(job.as_ref().map_or(*id, |job| job.id));
             jobs.extend(job);
         }
@@ -62,11 +62,11 @@ pub(super) fn start(
             }
         }
     } else {
-        let Work {
+        let TaskJobs {
             orders,
             points,
             warnings,
-        } = work(view, tails, run, &step.task, now)?;
+        } = task_jobs(view, tails, run, &step.task, now)?;
         let mut expected = Vec::new();
         for (order, point) in orders.iter().zip(&points) {
             let job = (&order.work, point);
@@ -103,13 +103,13 @@ pub(super) fn start(
 ///
 /// # Errors
 /// `Refused` if an agent, a key or a backup is missing.
-pub(crate) fn work(
+pub(crate) fn task_jobs(
     view: &CatalogView,
     tails: &TailSpans,
     run: &Run,
     task: &Task,
     now: UnixMillis,
-) -> Result<Work> {
+) -> Result<TaskJobs> {
     for agent in task.operation.agents() {
         if view.agent(&agent)?.is_none() {
             let text = format!("there is no agent {agent}; see `holdfastctl get agents`");
@@ -118,7 +118,7 @@ pub(crate) fn work(
     }
     let is_undo = run.phase == Phase::Undo;
     let at = run.at.filter(|_| !is_undo);
-    let action = |agent: &Name, action: Action| Order {
+    let action = |agent: &Name, action: Action| JobOrder {
         work: JobWork::Action(ActionSpec {
             action,
             drill: (run.kind == RunKind::Drill).then(|| run.plan.name.clone()),
@@ -128,11 +128,11 @@ pub(crate) fn work(
         agent: agent.clone(),
     };
     let order = match &task.operation {
-        Operation::Approval(_) | Operation::Notify(_) => return Ok(Work::default()),
+        Operation::Approval(_) | Operation::Notify(_) => return Ok(TaskJobs::default()),
         Operation::Restore(step) if run.kind == RunKind::Drill => {
-            return drill_jobs::resolve(view, tails, run, (&task.name, step), now).map(work_of);
+            return drill_jobs::resolve(view, tails, run, (&task.name, step), now).map(into_task_jobs);
         }
-        Operation::Restore(step) => return restore(view, tails, step, at, now),
+        Operation::Restore(step) => return restore_jobs(view, tails, step, at, now),
         Operation::Command(step) => action(
             &step.agent,
             Action::Command {
@@ -157,7 +157,7 @@ pub(crate) fn work(
         }
         Operation::Standby(step) => {
             let (name, snapshot) = (step.name.clone(), base_backup(view, tails, step, now)?.snapshot);
-            Order {
+            JobOrder {
                 source: step.source.clone(),
                 ..action(
                     &step.agent,
@@ -176,15 +176,15 @@ pub(crate) fn work(
             },
         ),
     };
-    Ok(Work {
+    Ok(TaskJobs {
         orders: vec![order],
-        ..Work::default()
+        ..TaskJobs::default()
     })
 }
 
 /// The tasks that a check or a dry run examines, including undo steps. Each comes with a flag that says whether the
 /// plan requires it to succeed.
-pub(crate) fn examined(run: &Run) -> impl Iterator<Item = (&Task, bool)> {
+pub(crate) fn examined_tasks(run: &Run) -> impl Iterator<Item = (&Task, bool)> {
     let is_included = |step: &&StepRun| {
         step.state != StepState::Skipped && !matches!(step.task.operation, Operation::Preflight { .. })
     };
@@ -194,24 +194,24 @@ pub(crate) fn examined(run: &Run) -> impl Iterator<Item = (&Task, bool)> {
     })
 }
 
-fn restore(
+fn restore_jobs(
     view: &CatalogView,
     tails: &TailSpans,
     step: &RestoreStep,
     at: Option<UnixMillis>,
     now: UnixMillis,
-) -> Result<Work> {
-    restore::resolve_with_tails(view, tails, step, at, now, UnixMillis::MAX).map(work_of)
+) -> Result<TaskJobs> {
+    restore::resolve_with_tails(view, tails, step, at, now, UnixMillis::MAX).map(into_task_jobs)
 }
 
-fn work_of(resolved: restore::ResolvedRestore) -> Work {
-    let mut work = Work {
+fn into_task_jobs(resolved: restore::ResolvedRestore) -> TaskJobs {
+    let mut work = TaskJobs {
         warnings: resolved.warnings,
-        ..Work::default()
+        ..TaskJobs::default()
     };
     for job in resolved.jobs {
         work.points.push(job.point);
-        work.orders.push(Order {
+        work.orders.push(JobOrder {
             work: job.work,
             source: job.source,
             agent: job.agent,
@@ -245,7 +245,7 @@ fn base_backup(
         accept_loss: true,
         ..RestoreStep::default()
     };
-    let point = restore(view, tails, &equivalent, None, now)?.points.pop();
+    let point = restore_jobs(view, tails, &equivalent, None, now)?.points.pop();
     point.ok_or_else(|| Error::Internal("a restore resolved to no snapshot".into()))
 }
 
@@ -260,7 +260,7 @@ fn requirements(
 ) -> Result<Vec<Requirement>> {
     let mut all = Vec::new();
     // Undo steps run after all others, in reverse order.
-    let (mut tasks, undo): (Vec<&Task>, Vec<&Task>) = examined(run)
+    let (mut tasks, undo): (Vec<&Task>, Vec<&Task>) = examined_tasks(run)
         .map(|(task, _)| task)
         .partition(|task| run.steps.iter().any(|step| step.task.name == task.name));
     tasks.extend(undo.into_iter().rev());
@@ -268,7 +268,7 @@ fn requirements(
         .into_iter()
         .filter(|task| task.operation.agents().contains(agent))
     {
-        let orders = match work(view, tails, run, task, now) {
+        let orders = match task_jobs(view, tails, run, task, now) {
             Err(Error::Refused(_)) => continue,
             other => other?.orders,
         };
@@ -283,7 +283,7 @@ fn requirements(
 
 /// Returns the order that repeats a restore job, unless the job succeeded. The snapshot is the same, so that a group
 /// remains consistent.
-fn repeated(view: &CatalogView, step: &StepRun, id: JobId) -> Result<Option<Order>> {
+fn repeat_order(view: &CatalogView, step: &StepRun, id: JobId) -> Result<Option<JobOrder>> {
     let Some(mut job) = view.job(id)? else {
         let text = format!("the record of job {id} has expired; abandon this run and start a new one");
         return Err(Error::refused(ErrorKind::NotFound, text));
@@ -295,7 +295,7 @@ fn repeated(view: &CatalogView, step: &StepRun, id: JobId) -> Result<Option<Orde
     if step.retry_in_place {
         restore::resume(&mut job.work);
     }
-    Ok(Some(Order {
+    Ok(Some(JobOrder {
         work: job.work,
         source: job.source,
         agent: job.agent,

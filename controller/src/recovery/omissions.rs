@@ -24,7 +24,7 @@ pub(super) fn findings(view: &CatalogView, fleet: &dyn Fleet, run: &Run) -> Resu
                 groups.extend(step.group);
             }
             Operation::Standby(step) => included.extend([step.source]),
-            Operation::Promote(step) => included.extend(promoted(fleet, plan, &task.name, &step)),
+            Operation::Promote(step) => included.extend(promoted_source(fleet, plan, &task.name, &step)),
             _ => {}
         }
     }
@@ -48,7 +48,7 @@ pub(super) fn findings(view: &CatalogView, fleet: &dyn Fleet, run: &Run) -> Resu
 
 /// The source whose standby a step promotes. Only `agent.toml` names it, so it is inferred from the plan while the
 /// agent is offline.
-pub(super) fn promoted(
+pub(super) fn promoted_source(
     fleet: &dyn Fleet,
     plan: &RecoveryPlan,
     name: &str,

@@ -9,10 +9,10 @@ use crate::{
     cluster::mirror::tail_spans::TailSpans,
     error::Result,
     policies::Policies,
-    recovery::restore::{self, Reach},
+    recovery::restore::{self, ReplayLimit},
 };
 use holdfast_core::{SourceRef, UnixMillis};
-use holdfast_policy::{Progress, words};
+use holdfast_policy::{Progress, format_duration};
 use holdfast_recovery::{Finding, Operation, Run, RunKind, Task};
 
 /// Maximum number of scheduled backups that are examined to find the longest interval. It covers a week of hourly
@@ -41,7 +41,7 @@ pub(super) fn findings(
     };
     let is_prediction = matches!(run.kind, RunKind::Check | RunKind::DryRun);
     let mut findings = Vec::new();
-    if let Some(Reach {
+    if let Some(ReplayLimit {
         until,
         gap: Some(gap),
     }) = &reach
@@ -50,13 +50,13 @@ pub(super) fn findings(
         let problem = format!(
             "WAL segment {} of {source} is missing from the archive, so replay cannot continue after {}",
             gap.segment,
-            time(gap.safe_target.max(*until))
+            timestamp(gap.safe_target.max(*until))
         );
         let remedy = format!(
             "take a backup (`holdfastctl backup run {source}`) or, if the server is lost, recover to a time before \
              the gap: `holdfastctl plan run {} --at {}`",
             run.plan.name,
-            time(gap.safe_target)
+            timestamp(gap.safe_target)
         );
         // Only the agent can read the timeline histories, so a real run is not refused here.
         findings.push(Finding::new(
@@ -70,13 +70,19 @@ pub(super) fn findings(
         return Ok(findings);
     };
     let mut warn = |problem: String, remedy: &str| {
-        let problem = format!("{problem}, which exceeds the RPO target of {}", words(rpo));
+        let problem = format!(
+            "{problem}, which exceeds the RPO target of {}",
+            format_duration(rpo)
+        );
         findings.push(Finding::new(&subject, &problem, remedy, false));
     };
     let newest = reach.as_ref().map_or(point.at, |reach| reach.until.max(point.at));
     let age = point.measured_from.saturating_sub(newest);
     if is_prediction && age > rpo {
-        warn(format!("a restore of {source} would lose {}", words(age)), "");
+        warn(
+            format!("a restore of {source} would lose {}", format_duration(age)),
+            "",
+        );
     }
     // With WAL replay, the schedule does not determine the loss.
     if reach.is_none() && run.at.is_none() {
@@ -84,7 +90,10 @@ pub(super) fn findings(
         match interval(view, task, source, now)? {
             Interval::Longest(longest) if longest > rpo => {
                 warn(
-                    format!("scheduled backups of {source} are up to {} apart", words(longest)),
+                    format!(
+                        "scheduled backups of {source} are up to {} apart",
+                        format_duration(longest)
+                    ),
                     remedy,
                 );
             }
@@ -144,6 +153,6 @@ fn interval(view: &CatalogView, task: &Task, source: &SourceRef, now: UnixMillis
         .map_or(Interval::Unlimited, Interval::Longest))
 }
 
-fn time(millis: UnixMillis) -> jiff::Timestamp {
+fn timestamp(millis: UnixMillis) -> jiff::Timestamp {
     jiff::Timestamp::from_millisecond(millis.cast_signed()).unwrap_or(jiff::Timestamp::MAX)
 }

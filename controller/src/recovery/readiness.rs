@@ -21,7 +21,7 @@ use holdfast_recovery::{
 use std::collections::BTreeMap;
 
 /// The cluster state against which a plan is checked.
-pub(crate) struct Surroundings<'a> {
+pub(crate) struct PlanCheckContext<'a> {
     pub view: &'a CatalogView,
     pub tails: TailSpans,
     pub fleet: &'a dyn Fleet,
@@ -37,7 +37,7 @@ pub(crate) struct Readiness {
     pub check: Option<Run>,
 }
 
-impl Surroundings<'_> {
+impl PlanCheckContext<'_> {
     /// Adds the findings to a new run. A check or a dry run does not execute the plan's steps; it gets a preflight step
     /// for each of their agents instead.
     ///
@@ -164,13 +164,13 @@ impl Surroundings<'_> {
     /// steps.
     fn examine_steps(&self, run: &mut Run) -> Result<Vec<Finding>> {
         let (mut findings, mut points) = (Vec::new(), BTreeMap::new());
-        for (task, is_required) in launch::examined(run) {
+        for (task, is_required) in launch::examined_tasks(run) {
             let subject = format!("step {}", task.name);
             let mut warnings = match &task.operation {
                 Operation::Notify(step) => notify::channels(self.channels, step).1,
                 _ => Vec::new(),
             };
-            match launch::work(self.view, &self.tails, run, task, self.now) {
+            match launch::task_jobs(self.view, &self.tails, run, task, self.now) {
                 Ok(work) => {
                     warnings.extend(work.warnings);
                     for (order, point) in work.orders.iter().zip(&work.points) {
@@ -226,7 +226,7 @@ impl Surroundings<'_> {
 /// The agents of a run's steps, each with a flag that says whether the plan requires it.
 fn agents(run: &Run) -> BTreeMap<Name, bool> {
     let mut all: BTreeMap<Name, bool> = BTreeMap::new();
-    for (task, is_required) in launch::examined(run) {
+    for (task, is_required) in launch::examined_tasks(run) {
         for agent in task.operation.agents() {
             *all.entry(agent).or_default() |= is_required;
         }

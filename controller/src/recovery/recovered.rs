@@ -2,7 +2,7 @@
 
 mod location;
 
-use super::omissions::promoted;
+use super::omissions::promoted_source;
 use crate::{
     catalog::{
         CatalogView, Queries as _, keys,
@@ -17,10 +17,10 @@ use holdfast_recovery::{Finding, Operation, Phase, Run, RunKind, RunState, StepR
 use location::Location;
 
 /// The subject of the finding that records `plan protect --dismiss` in a run.
-const DISMISSED: &str = "recovered data";
+const DISMISSAL_SUBJECT: &str = "recovered data";
 
 /// The data of one source after a recovery.
-pub(crate) struct Recovered {
+pub(crate) struct RecoveredData {
     pub step: String,
     /// The agent that now holds the data.
     pub agent: Name,
@@ -40,8 +40,8 @@ pub(crate) struct Recovered {
 
 /// Returns the data that the newest finished run of a plan recovered. That run may have completed abandoned runs, whose
 /// steps then count too.
-pub(crate) fn find(view: &CatalogView, fleet: &dyn Fleet, plan: &Name) -> Result<Vec<Recovered>> {
-    let (mut found, mut sources) = (Vec::<Recovered>::new(), None::<Vec<Source>>);
+pub(crate) fn find(view: &CatalogView, fleet: &dyn Fleet, plan: &Name) -> Result<Vec<RecoveredData>> {
+    let (mut found, mut sources) = (Vec::<RecoveredData>::new(), None::<Vec<Source>>);
     let heads = view.recovery_runs(plan)?.into_iter();
     let heads = heads.filter(|head| head.kind == RunKind::Real && head.state.is_over());
     for head in heads {
@@ -74,13 +74,16 @@ pub(crate) fn dismiss(run: &mut Run, by: &str) -> bool {
     if is_new {
         // Not `add_finding`, which drops warnings at its limit.
         let text = format!("{by} declared that it needs no backup");
-        run.findings.push(Finding::new(DISMISSED, &text, "", false));
+        run.findings
+            .push(Finding::new(DISMISSAL_SUBJECT, &text, "", false));
     }
     is_new
 }
 
 fn is_dismissed(run: &Run) -> bool {
-    run.findings.iter().any(|finding| finding.subject == DISMISSED)
+    run.findings
+        .iter()
+        .any(|finding| finding.subject == DISMISSAL_SUBJECT)
 }
 
 /// The targets to which a step has restored data.
@@ -89,7 +92,7 @@ fn targets(fleet: &dyn Fleet, run: &Run, step: &StepRun) -> Vec<RestoreStep> {
         _ if step.phase != Phase::Main || step.state != StepState::Succeeded => Vec::new(),
         Operation::Restore(restore) => restore.targets(),
         Operation::Promote(promote) => vec![RestoreStep {
-            source: promoted(fleet, &run.plan, &step.task.name, promote),
+            source: promoted_source(fleet, &run.plan, &step.task.name, promote),
             agent: Some(promote.agent.clone()),
             ..RestoreStep::default()
         }],
@@ -104,7 +107,7 @@ fn examine(
     sources: &[Source],
     step: &StepRun,
     target: &RestoreStep,
-) -> Result<Option<Recovered>> {
+) -> Result<Option<RecoveredData>> {
     let Some(agent) = target
         .agent
         .as_ref()
@@ -122,7 +125,7 @@ fn examine(
         agent: &agent.name,
         since: step.finished_at,
     };
-    let mut recovered = Recovered {
+    let mut recovered = RecoveredData {
         step: step.task.name.clone(),
         agent: agent.name.clone(),
         original: target.source.clone(),

@@ -9,7 +9,7 @@ use holdfast_recovery::{Finding, Operation, Run, RunKind, RunState, StepState, T
 
 /// The finding for a run that could destroy work done since an earlier run. It blocks the run unless `is_allowed`.
 pub(crate) fn finding(view: &CatalogView, run: &Run, is_allowed: bool) -> Result<Option<Finding>> {
-    let tasks = overwriting(run);
+    let tasks = overwriting_tasks(run);
     for head in view.recovery_runs(&run.plan.name)? {
         if head.kind != RunKind::Real {
             continue;
@@ -19,7 +19,7 @@ pub(crate) fn finding(view: &CatalogView, run: &Run, is_allowed: bool) -> Result
             break;
         }
         let earlier = view.recovery_run(head.id)?;
-        if let Some(task) = earlier.and_then(|earlier| repeated(&tasks, &earlier)) {
+        if let Some(task) = earlier.and_then(|earlier| first_repeated_task(&tasks, &earlier)) {
             return Ok(Some(Finding::new(
                 &format!("step {}", task.name),
                 &format!(
@@ -36,7 +36,7 @@ pub(crate) fn finding(view: &CatalogView, run: &Run, is_allowed: bool) -> Result
 }
 
 /// The tasks that can replace existing data. Any other restore refuses an occupied target, unless a command empties it.
-fn overwriting(run: &Run) -> Vec<&Task> {
+fn overwriting_tasks(run: &Run) -> Vec<&Task> {
     let included = run.steps.iter().filter(|step| step.state != StepState::Skipped);
     let (mut follows_command, mut tasks) = (false, Vec::new());
     for task in included.map(|step| &step.task) {
@@ -57,7 +57,7 @@ fn replaces(step: &RestoreStep) -> bool {
 
 /// The first of `tasks` that could replace what `earlier` recovered. An abandoned run may be completed by a new one, so
 /// only its own successful steps count.
-fn repeated<'t>(tasks: &[&'t Task], earlier: &Run) -> Option<&'t Task> {
+fn first_repeated_task<'t>(tasks: &[&'t Task], earlier: &Run) -> Option<&'t Task> {
     let has_recovered = |task: &&Task| {
         earlier.steps.iter().any(|step| {
             step.state == StepState::Succeeded

@@ -11,7 +11,7 @@ mod replay_limit;
 mod tests;
 mod work;
 
-pub(crate) use replay_limit::{Reach, reach};
+pub(crate) use replay_limit::{ReplayLimit, replay_limit};
 
 use crate::{
     catalog::{
@@ -22,7 +22,7 @@ use crate::{
     cluster::mirror::tail_spans::TailSpans,
     error::{Error, Result},
 };
-use choice::Choice;
+use choice::SnapshotChoice;
 use holdfast_core::{ErrorKind, Name, SourceRef, UnixMillis};
 use work::Kind;
 
@@ -141,7 +141,7 @@ pub(crate) fn resolve_with_tails(
             None => {
                 // For PostgreSQL, `accept_loss` concerns the WAL. A loss of files is accepted with `retention accept`.
                 let accepts_loss = settings.accept_loss && !matches!(kind, Kind::Files | Kind::Postgres);
-                Choice::read(view, &source, bounds, accepts_loss)?.take(warnings)?
+                SnapshotChoice::read(view, &source, bounds, accepts_loss)?.take_selected(warnings)?
             }
         };
         if group.is_some() {
@@ -158,7 +158,7 @@ pub(crate) fn resolve_with_tails(
             ));
         }
         let work = if kind == Kind::Postgres {
-            let recovery = postgres::recovery(
+            let recovery = postgres::recovery_target(
                 view,
                 tails,
                 &source,
@@ -173,9 +173,9 @@ pub(crate) fn resolve_with_tails(
                      members do not contain"
                 ));
             }
-            work::cluster(settings, snapshot.id, recovery)
+            work::cluster_restore(settings, snapshot.id, recovery)
         } else {
-            work::replaying(work::other(kind, settings, snapshot.id), stream_replay)
+            work::with_replay(work::source_restore(kind, settings, snapshot.id), stream_replay)
         };
         resolved.jobs.push(RestoreOrder {
             source: name.clone(),

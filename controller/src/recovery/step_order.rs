@@ -11,9 +11,9 @@ use holdfast_recovery::{Finding, Operation, Run, StepState, Task};
 pub(super) fn may_be_prepared(run: &Run, task: &Task, agent: &Name) -> bool {
     let has_server = matches!(&task.operation, Operation::Restore(step)
         if step.targets().iter().any(|target| target.into.is_some()));
-    let is_undo = included(run).all(|other| other.name != task.name);
+    let is_undo = included_tasks(run).all(|other| other.name != task.name);
     is_undo
-        || included(run).any(|other| {
+        || included_tasks(run).any(|other| {
             other.stage < task.stage
                 && match &other.operation {
                     Operation::Command(step) => has_server || step.agent == *agent,
@@ -29,7 +29,7 @@ pub(super) fn may_be_prepared(run: &Run, task: &Task, agent: &Name) -> bool {
 
 /// Returns a finding for each restore that runs at the same time as another one in the same directory tree.
 pub(super) fn concurrent_overlaps(run: &Run) -> Vec<Finding> {
-    let restores: Vec<_> = included(run)
+    let restores: Vec<_> = included_tasks(run)
         .filter_map(|task| match &task.operation {
             Operation::Restore(step) => Some((task, step.targets())),
             _ => None,
@@ -60,7 +60,7 @@ pub(super) fn concurrent_overlaps(run: &Run) -> Vec<Finding> {
     findings
 }
 
-fn included(run: &Run) -> impl Iterator<Item = &Task> {
+fn included_tasks(run: &Run) -> impl Iterator<Item = &Task> {
     let steps = run.steps.iter().filter(|step| step.state != StepState::Skipped);
     steps.map(|step| &step.task)
 }

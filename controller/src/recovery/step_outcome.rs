@@ -11,7 +11,7 @@ use crate::{
     recovery::restore,
 };
 use holdfast_core::{count_of, format_size};
-use holdfast_policy::{RestoreStep, words};
+use holdfast_policy::{RestoreStep, format_duration};
 use holdfast_recovery::{Finding, Operation, Run, StepOutcome, StepRun};
 
 /// Precedes the step's name in a preflight finding that does not block the plan.
@@ -50,7 +50,7 @@ pub(super) fn finish(
     index: usize,
     jobs: &[Job],
 ) -> Result<()> {
-    let outcome = match unsuccessful(run, &run.steps[index], jobs) {
+    let outcome = match failure_outcome(run, &run.steps[index], jobs) {
         Some(outcome) => outcome,
         None => StepOutcome::Succeeded(record_success(view, tails, run, index, jobs)?),
     };
@@ -60,12 +60,12 @@ pub(super) fn finish(
 }
 
 /// The outcome of a step that did not succeed; `None` if every job succeeded. A partial restore is a failure.
-fn unsuccessful(run: &Run, step: &StepRun, jobs: &[Job]) -> Option<StepOutcome> {
+fn failure_outcome(run: &Run, step: &StepRun, jobs: &[Job]) -> Option<StepOutcome> {
     let failed_jobs = || jobs.iter().filter(|job| job.state != JobState::Succeeded);
     let is_lost =
         |job: &&Job| job.started_at != 0 && matches!(job.state, JobState::Interrupted | JobState::Cancelled);
     let job = failed_jobs().find(is_lost).or_else(|| failed_jobs().next())?;
-    let (agent, timeout) = (&job.agent, words(step.task.timeout_ms));
+    let (agent, timeout) = (&job.agent, format_duration(step.task.timeout_ms));
     let error = job.outcome.as_ref().map_or("", |outcome| outcome.error.as_str());
     let error = match step.task.operation {
         Operation::Restore(_) => in_plan_terms(error),
@@ -177,7 +177,7 @@ fn record_success(
             for found in outcomes().flat_map(|outcome| &outcome.findings) {
                 let warned = found.what.strip_prefix(WARNING_PREFIX);
                 let name = warned.unwrap_or(&found.what);
-                let task = launch::examined(run).find(|(task, _)| task.name == name);
+                let task = launch::examined_tasks(run).find(|(task, _)| task.name == name);
                 let (mut why, mut fix, mut fails) =
                     (found.why.as_str(), found.fix.as_str(), warned.is_none());
                 if let Some(obstacle) = why.strip_prefix(RestoreStep::OBSTACLE_PREFIX) {

@@ -14,7 +14,7 @@ use crate::{
     policies::Policies,
 };
 use holdfast_core::{SnapshotId, SourceRef, UnixMillis, limits};
-use holdfast_policy::{Taken, plan};
+use holdfast_policy::{RetentionCandidate, retention_reasons};
 use std::collections::{BTreeMap, HashSet};
 
 /// Maximum number of runs that one log entry expires, so that their snapshots fit into a batch.
@@ -94,12 +94,12 @@ pub fn group_retention(
     let is_subject_to_rules = |inspected_run: &InspectedRun| {
         !inspected_run.run.is_expired && (includes_manual || inspected_run.run.requested_by.is_none())
     };
-    let series: Vec<Taken> = runs
+    let series: Vec<RetentionCandidate> = runs
         .iter()
         .filter(|inspected_run| is_subject_to_rules(inspected_run))
-        .map(|inspected_run| taken(inspected_run, &lacking))
+        .map(|inspected_run| to_candidate(inspected_run, &lacking))
         .collect();
-    let mut selected = plan(&series, &rules, policy.timetable.zone()).into_iter();
+    let mut selected = retention_reasons(&series, &rules, policy.timetable.zone()).into_iter();
     let mut result = GroupRetention {
         runs: Vec::new(),
         changed_at: group.changed_at.max(policy.record.changed_at),
@@ -155,7 +155,7 @@ pub fn group_retention(
                 .iter()
                 .find(|snapshot| snapshot.source == *source);
             if let Some(snapshot) = snapshot.filter(|snapshot| released.contains(&snapshot.id)) {
-                let extra_reasons = needs(&source_decision, snapshot.id);
+                let extra_reasons = source_reasons(&source_decision, snapshot.id);
                 reasons.extend(extra_reasons.iter().map(|reason| format!("{source}: {reason}")));
             }
         }
@@ -165,7 +165,7 @@ pub fn group_retention(
 }
 
 /// The reasons why a source needs a snapshot that the group's rules do not retain.
-fn needs(plan: &RetentionPlan, id: SnapshotId) -> Vec<String> {
+fn source_reasons(plan: &RetentionPlan, id: SnapshotId) -> Vec<String> {
     let Some(at) = plan.fates.iter().position(|fate| fate.snapshot.id == id) else {
         return vec!["its snapshots changed".into()];
     };
@@ -195,13 +195,13 @@ fn lacking_files(
 }
 
 /// Converts a run to the input of the retention rules. Only a complete, good run can replace an older one.
-fn taken(inspected: &InspectedRun, lacking: &HashSet<SnapshotId>) -> Taken {
+fn to_candidate(inspected: &InspectedRun, lacking: &HashSet<SnapshotId>) -> RetentionCandidate {
     let at = inspected.run.started_at;
     let first = inspected
         .snapshots
         .first()
         .filter(|first| first.finished_counted > 0);
-    Taken {
+    RetentionCandidate {
         at,
         counted: first.map(|first| {
             first

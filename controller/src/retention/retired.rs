@@ -23,7 +23,11 @@ pub fn kept_for(view: &CatalogView, agent: &Name) -> Result<Option<u64>> {
     loop {
         let page = view.sources(after.as_deref(), limits::LIST_PAGE)?;
         for source in page.items.iter().filter(|source| source.source.agent == *agent) {
-            longest = longest.max(rules(view, &policies, &source.source)?.as_ref().map(reach));
+            longest = longest.max(
+                rules(view, &policies, &source.source)?
+                    .as_ref()
+                    .map(longest_period),
+            );
         }
         after = page.next;
         if after.is_none() {
@@ -45,7 +49,7 @@ pub fn kept_until(view: &CatalogView, policies: &Policies, source: &SourceRef) -
 
 /// Formats a time as a date in UTC.
 #[must_use]
-pub fn day(at: UnixMillis) -> String {
+pub fn format_day(at: UnixMillis) -> String {
     let time = i64::try_from(at)
         .ok()
         .and_then(|at| jiff::Timestamp::from_millisecond(at).ok());
@@ -58,7 +62,7 @@ fn rules(view: &CatalogView, policies: &Policies, source: &SourceRef) -> Result<
 }
 
 /// The longest period that the rules cover, in milliseconds; at least a year.
-fn reach(rules: &Rules) -> u64 {
+fn longest_period(rules: &Rules) -> u64 {
     let periods = [
         (rules.hourly, HOUR_MS),
         (rules.daily, DAY_MS),
@@ -77,7 +81,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn the_longest_rule_counts_and_a_year_at_least() {
+    fn period_is_the_longest_rule_and_at_least_a_year() {
         for (within, monthly, yearly, days) in [
             (7, 0, 0, 366),
             (0, 24, 1, 744),
@@ -94,7 +98,7 @@ mod tests {
                 yearly,
                 at_least: 1,
             };
-            assert_eq!(reach(&rules), days * DAY_MS);
+            assert_eq!(longest_period(&rules), days * DAY_MS);
         }
     }
 }

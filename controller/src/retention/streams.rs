@@ -3,7 +3,7 @@
 //!
 //! Entries expire strictly oldest first, so a single position in the catalog tells readers how much has been deleted.
 
-use super::{Fate, wal::WalPlan, why_nothing_goes};
+use super::{RetentionDecision, deletion_suspension, wal::JournalExpiry};
 use crate::{
     anomalies::holds_journal,
     catalog::{
@@ -13,7 +13,7 @@ use crate::{
         query::ranges::{RangeQueries as _, Span},
     },
     error::{Error, Result},
-    policies::Compiled,
+    policies::CompiledPolicy,
 };
 use holdfast_core::{SnapshotId, StreamPosition, StreamRange, UnixMillis, limits};
 
@@ -29,14 +29,14 @@ const REPLICA_LAG_MS: u64 = 3600 * 1000;
 pub fn expired_ranges(
     view: &impl Queries,
     source: &Source,
-    policy: Option<&Compiled>,
+    policy: Option<&CompiledPolicy>,
     now: Now,
-) -> Result<Option<WalPlan>> {
+) -> Result<Option<JournalExpiry>> {
     if !source.has_stream_journal() || source.open_session.is_some() {
         return Ok(None);
     }
     let history = view.history_hash(&source.source)?;
-    let Some(needed) = needed(view, source, policy, now)? else {
+    let Some(needed) = needed_ranges(view, source, policy, now)? else {
         return Ok(None);
     };
     let (mut files, mut has_remaining) = (Vec::new(), false);
@@ -48,10 +48,10 @@ pub fn expired_ranges(
         !has_remaining
     })?;
     // The follower resumes from the newest entry.
-    if !has_remaining && needed != Needed::NOTHING && source.is_followed() {
+    if !has_remaining && needed != NeededRanges::NOTHING && source.is_followed() {
         files.pop();
     }
-    Ok((!files.is_empty()).then(|| WalPlan {
+    Ok((!files.is_empty()).then(|| JournalExpiry {
         generation: source.generation(),
         files,
         history,
@@ -62,7 +62,7 @@ pub fn expired_ranges(
 pub(super) fn keep_bases(
     view: &impl Queries,
     source: &Source,
-    newest_first: &mut [Fate],
+    newest_first: &mut [RetentionDecision],
     window: u64,
 ) -> Result<()> {
     // Fast path: usually the journal need not be read.
@@ -81,12 +81,12 @@ pub(super) fn keep_bases(
 }
 
 /// Determines which range entries must be retained. Returns `None` while nothing may be deleted.
-fn needed(
+fn needed_ranges(
     view: &impl Queries,
     source: &Source,
-    policy: Option<&Compiled>,
+    policy: Option<&CompiledPolicy>,
     now: Now,
-) -> Result<Option<Needed>> {
+) -> Result<Option<NeededRanges>> {
     let name = &source.source;
     let (mut snapshots, mut after) = (Vec::new(), None);
     loop {
@@ -100,11 +100,11 @@ fn needed(
     let Some(journal) = &source.journal else {
         return Ok(None);
     };
-    if why_nothing_goes(view, &snapshots)?.is_some() || holds_journal(view, name)? {
+    if deletion_suspension(view, &snapshots)?.is_some() || holds_journal(view, name)? {
         return Ok(None);
     }
     if let Some(deleted) = journal.deleted {
-        return Ok((now.since(deleted) >= GRACE_MS).then_some(Needed::NOTHING));
+        return Ok((now.since(deleted) >= GRACE_MS).then_some(NeededRanges::NOTHING));
     }
     let Some(policy) = policy.filter(|policy| policy.policy.keep.is_some()) else {
         return Ok(None);
@@ -119,7 +119,7 @@ fn needed(
         return Ok(None);
     }
     if let Some(retirement) = view.retirement(name)?.filter(|_| snapshots.is_empty()) {
-        return Ok(retirement.is_over(now).then_some(Needed::NOTHING));
+        return Ok(retirement.is_over(now).then_some(NeededRanges::NOTHING));
     }
     // Ages count from the newest data, so nothing expires while the source is not being recorded.
     let newest = now.date.min(journal.last_at.max(source.latest_at));
@@ -128,17 +128,17 @@ fn needed(
     } else {
         view.spans(source)?
     };
-    Ok(Some(Needed::of(&snapshots, &spans, window, newest)))
+    Ok(Some(NeededRanges::of(&snapshots, &spans, window, newest)))
 }
 
 /// Retention limits: a range entry is needed if it reaches either `position` or `time`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Needed {
+struct NeededRanges {
     position: Option<StreamPosition>,
     time: UnixMillis,
 }
 
-impl Needed {
+impl NeededRanges {
     const NOTHING: Self = Self {
         position: None,
         time: UnixMillis::MAX,
@@ -159,7 +159,7 @@ impl Needed {
             .filter_map(|snapshot| snapshot.position)
             .filter(|position| spans.iter().any(|span| span.contains(*position)));
         // The catalog lacks the position of an imported snapshot, but a restore finds it in the snapshot itself.
-        let mut usable = newest_first.iter().filter(|snapshot| is_good(snapshot));
+        let mut usable = newest_first.iter().filter(|snapshot| is_usable(snapshot));
         let first_in_window = window
             .zip(usable.clone().next())
             .and_then(|(window, latest)| usable.find(|snapshot| age(snapshot, latest) >= window));
@@ -192,7 +192,7 @@ fn window_bases<'s>(
     spans: &[Span],
     window: u64,
 ) -> Vec<&'s Snapshot> {
-    let usable: Vec<&Snapshot> = newest_first.filter(|snapshot| is_good(snapshot)).collect();
+    let usable: Vec<&Snapshot> = newest_first.filter(|snapshot| is_usable(snapshot)).collect();
     let Some(newest) = usable.first().copied() else {
         return Vec::new();
     };
@@ -218,7 +218,7 @@ fn window_bases<'s>(
     kept
 }
 
-fn is_good(snapshot: &Snapshot) -> bool {
+fn is_usable(snapshot: &Snapshot) -> bool {
     snapshot.state == SnapshotState::Visible && !snapshot.partial
 }
 

@@ -2,7 +2,7 @@
 
 mod ranges;
 
-use super::{Fate, why_nothing_goes};
+use super::{RetentionDecision, deletion_suspension};
 use crate::{
     anomalies::holds_journal,
     catalog::{
@@ -11,7 +11,7 @@ use crate::{
         model::{JournalFile, Now, Snapshot, SnapshotState, Source, segment_of},
     },
     error::{Error, Result},
-    policies::Compiled,
+    policies::CompiledPolicy,
 };
 use holdfast_core::{SourceRef, limits};
 use holdfast_postgres::Generation;
@@ -21,15 +21,15 @@ use std::{cmp::Ordering, collections::BTreeMap};
 const RECENT_MS: u64 = 2 * 24 * 3600 * 1000;
 /// WAL is retained this much longer than the policy specifies. A restore reads WAL last, and may target the oldest time
 /// in the window.
-const RESTORE_MS: u64 = 2 * 24 * 3600 * 1000;
+const RESTORE_MARGIN_MS: u64 = 2 * 24 * 3600 * 1000;
 /// How long, beyond the window, a timeline may receive no WAL and still count as the production timeline. Longer than a
 /// quiet weekend.
-const SILENT_MS: u64 = 3 * 24 * 3600 * 1000;
+const TIMELINE_IDLE_MAX_MS: u64 = 3 * 24 * 3600 * 1000;
 /// Offset of the position in a segment name, after the timeline ID. Positions continue from one timeline to the next.
-const POSITION_AT: usize = 8;
+const POSITION_OFFSET: usize = 8;
 
 /// A batch of journal files to delete, small enough for one Raft log entry.
-pub struct WalPlan {
+pub struct JournalExpiry {
     /// The generation of the journal that contains the files.
     pub generation: Generation,
     /// The file names.
@@ -42,7 +42,12 @@ pub struct WalPlan {
 ///
 /// # Errors
 /// When the catalog cannot be read.
-pub fn wal(view: &impl Queries, source: &Source, policy: &Compiled, now: Now) -> Result<Option<WalPlan>> {
+pub fn expired_wal(
+    view: &impl Queries,
+    source: &Source,
+    policy: &CompiledPolicy,
+    now: Now,
+) -> Result<Option<JournalExpiry>> {
     let name = &source.source;
     if source.journal.is_none() || source.open_session.is_some() || policy.policy.keep.is_none() {
         return Ok(None);
@@ -59,7 +64,7 @@ pub fn wal(view: &impl Queries, source: &Source, policy: &Compiled, now: Now) ->
             break;
         }
     }
-    if why_nothing_goes(view, &snapshots)?.is_some() || holds_journal(view, name)? {
+    if deletion_suspension(view, &snapshots)?.is_some() || holds_journal(view, name)? {
         return Ok(None);
     }
     let window = policy
@@ -68,15 +73,17 @@ pub fn wal(view: &impl Queries, source: &Source, policy: &Compiled, now: Now) ->
         .map_err(|error| Error::corrupt(format!("policy {}", policy.record.name), error.to_string()))?;
     let window = window.map(|window| u64::try_from(window.as_millis()).unwrap_or(u64::MAX));
     let recent = window.map_or(RECENT_MS, |window| {
-        window.saturating_add(RESTORE_MS).max(RECENT_MS)
+        window.saturating_add(RESTORE_MARGIN_MS).max(RECENT_MS)
     });
     let is_recent = |at: u64| now.date.saturating_sub(at) < recent;
     for closed in view.closed_journals(name)? {
         let generation = closed.journal.generation();
-        if !is_recent(closed.closed_at) && !is_needed(generation, &snapshots, window.unwrap_or(u64::MAX)) {
+        if !is_recent(closed.closed_at)
+            && !is_closed_journal_needed(generation, &snapshots, window.unwrap_or(u64::MAX))
+        {
             let files = view.journal_files(name, generation, None, GC_BATCH)?.items;
             let files = files.into_iter().map(|file| file.name).collect();
-            return Ok(Some(WalPlan {
+            return Ok(Some(JournalExpiry {
                 generation,
                 files,
                 history,
@@ -86,7 +93,7 @@ pub fn wal(view: &impl Queries, source: &Source, policy: &Compiled, now: Now) ->
     let generation = source.generation();
     snapshots.retain(|snapshot| Generation::of_snapshot(snapshot.sequence) == generation);
     let timelines = archived_timelines(view, source, is_recent)?;
-    let needed = Needed::of(&snapshots, window.unwrap_or(u64::MAX), &timelines);
+    let needed = NeededWal::of(&snapshots, window.unwrap_or(u64::MAX), &timelines);
     // The WAL of a deleted host expires after its last snapshot.
     let has_expired = snapshots.is_empty() && view.retirement(name)?.is_some_and(|kept| kept.is_over(now));
     if needed.is_none() && !has_expired {
@@ -95,7 +102,7 @@ pub fn wal(view: &impl Queries, source: &Source, policy: &Compiled, now: Now) ->
     let size = ranges::segment_size(view, source)?;
     let mut files = Vec::new();
     each_file(view, name, generation, |file| {
-        let is_needed = |needed: &Needed| ranges::is_needed(needed, &file.name, size);
+        let is_needed = |needed: &NeededWal| ranges::is_needed(needed, &file.name, size);
         if !is_recent(file.at) && !needed.as_ref().is_some_and(is_needed) {
             files.push(file.name);
         }
@@ -104,7 +111,7 @@ pub fn wal(view: &impl Queries, source: &Source, policy: &Compiled, now: Now) ->
     if files.is_empty() {
         files = ranges::superseded(view, source, size, now, GC_BATCH)?;
     }
-    Ok(Some(WalPlan {
+    Ok(Some(JournalExpiry {
         generation,
         files,
         history,
@@ -112,30 +119,30 @@ pub fn wal(view: &impl Queries, source: &Source, policy: &Compiled, now: Now) ->
 }
 
 /// Whether a closed journal has a snapshot, and later generations do not cover the whole window yet.
-fn is_needed(closed: Generation, newest_first: &[Snapshot], window: u64) -> bool {
+fn is_closed_journal_needed(closed: Generation, newest_first: &[Snapshot], window: u64) -> bool {
     let generation = |snapshot: &Snapshot| Generation::of_snapshot(snapshot.sequence);
     let mut later = newest_first
         .iter()
-        .filter(|snapshot| is_good(snapshot) && generation(snapshot) > closed);
+        .filter(|snapshot| is_usable(snapshot) && generation(snapshot) > closed);
     let is_covered = later
         .next()
-        .is_some_and(|newest| later.any(|base| spans(base, newest, window)));
+        .is_some_and(|newest| later.any(|base| spans_window(base, newest, window)));
     !is_covered && newest_first.iter().any(|snapshot| generation(snapshot) == closed)
 }
 
 /// Retains the base backups needed to recover to any time in the window, unless another rule already retains them. In
 /// each journal, the base is the newest backup from before the window, or else the first backup. The backup that will
 /// become the next base is retained too.
-pub(super) fn keep_bases(newest_first: &mut [Fate], window: u64) {
-    let mut usable: Vec<&mut Fate> = newest_first
+pub(super) fn keep_bases(newest_first: &mut [RetentionDecision], window: u64) {
+    let mut usable: Vec<&mut RetentionDecision> = newest_first
         .iter_mut()
-        .filter(|decision| is_good(&decision.snapshot))
+        .filter(|decision| is_usable(&decision.snapshot))
         .collect();
     let Some(newest) = usable.first().map(|decision| decision.snapshot.clone()) else {
         return;
     };
-    let is_old = |decision: &Fate| age(&decision.snapshot, &newest) >= window;
-    let generation = |decision: &Fate| Generation::of_snapshot(decision.snapshot.sequence);
+    let is_old = |decision: &RetentionDecision| age(&decision.snapshot, &newest) >= window;
+    let generation = |decision: &RetentionDecision| Generation::of_snapshot(decision.snapshot.sequence);
     for journal in usable.chunk_by_mut(|a, b| generation(a) == generation(b)) {
         let base = journal
             .iter()
@@ -158,13 +165,13 @@ pub(super) fn keep_bases(newest_first: &mut [Fate], window: u64) {
     }
 }
 
-fn is_good(snapshot: &Snapshot) -> bool {
+fn is_usable(snapshot: &Snapshot) -> bool {
     snapshot.state == SnapshotState::Visible && !snapshot.partial
 }
 
 /// Whether the window, plus the restore margin, fits between two snapshots by both clocks.
-fn spans(base: &Snapshot, newest: &Snapshot, window: u64) -> bool {
-    age(base, newest) >= window.saturating_add(RESTORE_MS)
+fn spans_window(base: &Snapshot, newest: &Snapshot, window: u64) -> bool {
+    age(base, newest) >= window.saturating_add(RESTORE_MARGIN_MS)
 }
 
 fn age(base: &Snapshot, newest: &Snapshot) -> u64 {
@@ -195,8 +202,8 @@ fn each_file(
 }
 
 /// Returns the timeline and position of a segment, partial segment or backup label; `None` for a timeline history file.
-fn place(file: &str) -> Option<(&str, &str)> {
-    segment_of(file)?.split_at_checked(POSITION_AT)
+fn timeline_and_position(file: &str) -> Option<(&str, &str)> {
+    segment_of(file)?.split_at_checked(POSITION_OFFSET)
 }
 
 /// Summary of the archived WAL of one timeline.
@@ -220,7 +227,7 @@ fn archived_timelines(
     let size = ranges::segment_size(view, source)?;
     each_file(view, &source.source, source.generation(), |file| {
         let streamed = ranges::segments(&file.name, size).map(|(_, last)| last.to_string());
-        if let Some((timeline, position)) = place(streamed.as_deref().unwrap_or(&file.name)) {
+        if let Some((timeline, position)) = timeline_and_position(streamed.as_deref().unwrap_or(&file.name)) {
             let summary = timelines.entry(timeline.to_owned()).or_insert_with(|| Timeline {
                 begin: position.to_owned(),
                 is_alive: false,
@@ -238,16 +245,18 @@ fn archived_timelines(
 }
 
 fn timeline_of(snapshot: &Snapshot) -> Option<&str> {
-    Some(place(&snapshot.wal.as_ref()?.last)?.0)
+    Some(timeline_and_position(&snapshot.wal.as_ref()?.last)?.0)
 }
 
 /// Returns the timelines that received WAL recently, in ascending order. Any of them may be the production timeline,
 /// because the backups may come from a standby that was promoted for a test, or from an old primary that came back. A
 /// window of `u64::MAX` means that there is no window.
-fn still_written<'t>(timelines: &'t Timelines, newest: &Snapshot, window: u64) -> Vec<&'t str> {
-    let since = newest
-        .started_at
-        .saturating_sub(window.checked_add(SILENT_MS).unwrap_or(SILENT_MS));
+fn active_timelines<'t>(timelines: &'t Timelines, newest: &Snapshot, window: u64) -> Vec<&'t str> {
+    let since = newest.started_at.saturating_sub(
+        window
+            .checked_add(TIMELINE_IDLE_MAX_MS)
+            .unwrap_or(TIMELINE_IDLE_MAX_MS),
+    );
     let written = timelines.iter().filter(|(_, summary)| summary.last_at >= since);
     written.map(|(name, _)| name.as_str()).collect()
 }
@@ -256,13 +265,13 @@ fn still_written<'t>(timelines: &'t Timelines, newest: &Snapshot, window: u64) -
 pub(super) fn keep_live_timelines(
     view: &impl Queries,
     source: &Source,
-    newest_first: &mut [Fate],
+    newest_first: &mut [RetentionDecision],
     window: u64,
 ) -> Result<()> {
-    let mut usable: Vec<&mut Fate> = newest_first
+    let mut usable: Vec<&mut RetentionDecision> = newest_first
         .iter_mut()
         .filter(|decision| {
-            is_good(&decision.snapshot)
+            is_usable(&decision.snapshot)
                 && Generation::of_snapshot(decision.snapshot.sequence) == source.generation()
         })
         .collect();
@@ -274,7 +283,7 @@ pub(super) fn keep_live_timelines(
         return Ok(());
     }
     let timelines = archived_timelines(view, source, |_| false)?;
-    for timeline in still_written(&timelines, &newest, window) {
+    for timeline in active_timelines(&timelines, &newest, window) {
         let base = base_of(
             usable.iter().map(|decision| &decision.snapshot),
             timeline,
@@ -301,7 +310,7 @@ fn base_of<'s>(
 ) -> Option<usize> {
     let ends = newest_first
         .enumerate()
-        .filter_map(|(index, snapshot)| Some((index, place(&snapshot.wal.as_ref()?.last)?)));
+        .filter_map(|(index, snapshot)| Some((index, timeline_and_position(&snapshot.wal.as_ref()?.last)?)));
     let ends: Vec<_> = ends.filter(|(_, end)| end.0 <= timeline).collect();
     let candidates = ends
         .iter()
@@ -314,7 +323,7 @@ fn base_of<'s>(
 }
 
 /// The WAL that the snapshots and the recovery window need.
-struct Needed {
+struct NeededWal {
     /// A timeline and a position. All WAL of that timeline from that position onwards is needed.
     from: (String, String),
     /// Later timelines are needed up to this one. Controllers cannot read history files, so any of them may be its
@@ -324,7 +333,7 @@ struct Needed {
     ranges: Vec<(String, String)>,
 }
 
-impl Needed {
+impl NeededWal {
     /// Returns `None` if the needed WAL cannot be determined, in which case all WAL is retained.
     fn of(newest_first: &[Snapshot], window: u64, timelines: &Timelines) -> Option<Self> {
         let mut ranges = Vec::with_capacity(newest_first.len());
@@ -332,27 +341,27 @@ impl Needed {
             let wal = snapshot.wal.as_ref()?;
             ranges.push((wal.first.clone(), wal.last.clone()));
         }
-        let newest = newest_first.iter().find(|snapshot| is_good(snapshot))?;
+        let newest = newest_first.iter().find(|snapshot| is_usable(snapshot))?;
         // Find the base backup for the oldest time in the window. If none is old enough, all backups count.
         let mut base = newest_first
             .iter()
-            .position(|snapshot| is_good(snapshot) && spans(snapshot, newest, window));
+            .position(|snapshot| is_usable(snapshot) && spans_window(snapshot, newest, window));
         // Inactivity alone does not end a timeline, because its server may be idle or lost. A later backup must also
         // have passed its start position.
-        let (_, reached) = place(&newest.wal.as_ref()?.last)?;
+        let (_, reached) = timeline_and_position(&newest.wal.as_ref()?.last)?;
         let current = timelines.iter().rev().find(|(_, summary)| {
             summary.is_alive || summary.last_at >= newest.started_at || summary.begin.as_str() >= reached
         });
-        let earlier = still_written(timelines, newest, window)
+        let earlier = active_timelines(timelines, newest, window)
             .first()
             .copied()
             .filter(|name| Some(*name) < timeline_of(newest));
         let (from, last_timeline) = loop {
             let index = base.unwrap_or(newest_first.len() - 1);
-            let (timeline, last) = place(&ranges[index].1)?;
+            let (timeline, last) = timeline_and_position(&ranges[index].1)?;
             let since = &ranges[..=index];
-            let lowest = place(since.iter().map(|range| range.0.as_str()).min()?)?;
-            let (highest, _) = place(since.iter().map(|range| range.1.as_str()).max()?)?;
+            let lowest = timeline_and_position(since.iter().map(|range| range.0.as_str()).min()?)?;
+            let (highest, _) = timeline_and_position(since.iter().map(|range| range.1.as_str()).max()?)?;
             let highest = current.map_or(highest, |(name, _)| highest.max(name.as_str()));
             // After a point-in-time recovery, a later timeline begins before the end of this snapshot. Only an older
             // snapshot can reach that timeline.
@@ -365,7 +374,7 @@ impl Needed {
                 .filter(|earlier| *earlier < lowest.0)
                 .map_or(lowest, |earlier| (earlier, ""));
             let needs_older_base = lowest.0 < timeline || timelines.iter().any(forks_earlier);
-            let older = newest_first.iter().skip(index + 1).position(is_good);
+            let older = newest_first.iter().skip(index + 1).position(is_usable);
             match older.filter(|_| needs_older_base) {
                 Some(older) => base = Some(index + 1 + older),
                 None => break ((lowest.0.to_owned(), lowest.1.to_owned()), highest.to_owned()),
@@ -378,9 +387,9 @@ impl Needed {
         })
     }
 
-    fn has(&self, file: &str) -> bool {
+    fn contains(&self, file: &str) -> bool {
         // Timeline history files are small, and every later timeline needs them.
-        let Some((timeline, position)) = place(file) else {
+        let Some((timeline, position)) = timeline_and_position(file) else {
             return true;
         };
         let is_reached = match timeline.cmp(self.from.0.as_str()) {

@@ -4,7 +4,7 @@ use super::newest_restorable;
 use crate::{
     catalog::{Queries, model::Snapshot, query::groups::GroupQueries as _},
     error::Result,
-    policies::Compiled,
+    policies::CompiledPolicy,
 };
 use holdfast_core::{SourceRef, UnixMillis};
 use holdfast_policy::{Bounds, Interval, Sample, Timetable};
@@ -15,7 +15,7 @@ use holdfast_policy::{Bounds, Interval, Sample, Timetable};
 /// deadline.
 pub(super) fn adapt(
     view: &impl Queries,
-    policy: &Compiled,
+    policy: &CompiledPolicy,
     name: &SourceRef,
     now: UnixMillis,
 ) -> Result<Option<(Interval, Timetable)>> {

@@ -9,7 +9,7 @@ use crate::{
         query::groups::GroupQueries as _,
     },
     error::Result,
-    policies::{Compiled, Policies},
+    policies::{CompiledPolicy, Policies},
     selection,
 };
 use holdfast_core::{SourceRef, UnixMillis};
@@ -18,13 +18,13 @@ use holdfast_policy::{Interval, Progress, Run, Timetable, selection::Rule};
 /// Maximum number of predecessors in a `run_after` chain.
 const CHAIN_MAX: usize = 16;
 /// Time allowed for a source's backup after its predecessor's backup has finished.
-const FOLLOWS_WITHIN_MS: u64 = 6 * 3600 * 1000;
+const RUN_AFTER_DEADLINE_MS: u64 = 6 * 3600 * 1000;
 
 /// The next run and the deadlines of a source.
 #[derive(Debug, Clone)]
-pub struct Outlook<'p> {
+pub struct ScheduleForecast<'p> {
     /// The source's policy.
-    pub policy: &'p Compiled,
+    pub policy: &'p CompiledPolicy,
     /// The source's scheduling state, including the results of past runs.
     pub plan: SourcePlan,
     /// The next run; `None` without a schedule.
@@ -43,7 +43,7 @@ pub struct Outlook<'p> {
     pub obstacle: Option<String>,
 }
 
-impl Outlook<'_> {
+impl ScheduleForecast<'_> {
     /// The timetable of this source.
     #[must_use]
     pub fn timetable(&self) -> &Timetable {
@@ -70,12 +70,12 @@ impl Outlook<'_> {
 ///
 /// # Errors
 /// When the catalog cannot be read.
-pub fn outlook<'p>(
+pub fn forecast_schedule<'p>(
     view: &impl Queries,
     policies: &'p Policies,
     source: &Source,
     now: UnixMillis,
-) -> Result<Option<Outlook<'p>>> {
+) -> Result<Option<ScheduleForecast<'p>>> {
     let name = &source.source;
     let Some(plan) = view.source_plan(name)? else {
         return Ok(None);
@@ -124,7 +124,7 @@ pub fn outlook<'p>(
     let recorded = view.shortfall(name)?.deadline_after(sequence);
     let overdue_at = [scheduled, gave_up_at, recorded].into_iter().flatten().min();
     let is_behind = gave_up_at.is_some() || fresh_until.is_some_and(|at| at < now);
-    Ok(Some(Outlook {
+    Ok(Some(ScheduleForecast {
         policy,
         plan,
         run,
@@ -160,7 +160,7 @@ pub(crate) fn waits_for_window(view: &impl Queries, job: &Job, now: UnixMillis) 
     };
     let policy = view
         .policy(&plan.policy)?
-        .and_then(|record| Compiled::new(record).ok());
+        .and_then(|record| CompiledPolicy::new(record).ok());
     Ok(policy.is_some_and(|policy| policy.timetable.opens(now) > now))
 }
 
@@ -179,7 +179,7 @@ fn last_success(view: &impl Queries, name: &SourceRef) -> Result<UnixMillis> {
 /// A source and its predecessors by `run_after`, as far as they have policies.
 #[derive(Default)]
 struct Chain<'p> {
-    links: Vec<(SourceRef, &'p Compiled)>,
+    links: Vec<(SourceRef, &'p CompiledPolicy)>,
     /// The last change to any of their schedules.
     changed_at: UnixMillis,
     obstacle: Option<String>,
@@ -230,7 +230,7 @@ impl<'p> Chain<'p> {
     }
 
     /// The timetable of the last link, whose policy is `policy`.
-    fn timetable<'a>(&'a self, policy: &'a Compiled) -> &'a Timetable {
+    fn timetable<'a>(&'a self, policy: &'a CompiledPolicy) -> &'a Timetable {
         self.adapted
             .as_ref()
             .map_or(&policy.timetable, |(_, table)| table)
@@ -254,7 +254,7 @@ impl<'p> Chain<'p> {
                 snapshot.finished_at <= since
             })?;
             let start = deadline.into_iter().chain(triggered_at).min();
-            deadline = start.map(|at| table.opens(at).saturating_add(FOLLOWS_WITHIN_MS));
+            deadline = start.map(|at| table.opens(at).saturating_add(RUN_AFTER_DEADLINE_MS));
         }
         Ok(deadline)
     }

@@ -8,10 +8,10 @@ use crate::{
         query::groups::{Condition, GroupQueries as _},
     },
     error::Result,
-    policies::{Compiled, Policies},
+    policies::{CompiledPolicy, Policies},
 };
 use holdfast_core::UnixMillis;
-use holdfast_policy::{Progress, Run, words};
+use holdfast_policy::{Progress, Run, format_duration};
 
 /// The state of a group.
 #[derive(Debug, Clone)]
@@ -34,7 +34,7 @@ pub fn next_group_run(policies: &Policies, group: &Group, now: UnixMillis) -> Op
     let policy = policies.get(group.spec.policy.as_ref()?)?;
     let progress = Progress {
         // A changed schedule does not catch up on runs from before the change.
-        planned: group.planned.max(past(policy.record.schedule_at, now)),
+        planned: group.planned.max(zero_if_future(policy.record.schedule_at, now)),
         failures: group.failures,
         failed_at: group.failed_at,
     };
@@ -73,10 +73,13 @@ pub fn group_outlook(
     let next = next_group_run(policies, group, now);
     let policy = group.spec.policy.as_ref().and_then(|name| policies.get(name));
     let deadline = policy.and_then(|policy| {
-        let mut since = past(good.as_ref().map_or(group.created_at, |run| run.finished_at), now);
+        let mut since = zero_if_future(good.as_ref().map_or(group.created_at, |run| run.finished_at), now);
         // A new schedule gets time for its first run, but does not hide a failure.
         if !has_failed {
-            since = since.max(past(group.assigned_at.max(policy.record.schedule_at), now));
+            since = since.max(zero_if_future(
+                group.assigned_at.max(policy.record.schedule_at),
+                now,
+            ));
         }
         policy.timetable.overdue_at(&group.label(), since)
     });
@@ -90,7 +93,7 @@ pub fn group_outlook(
     let shortfall = match &good {
         Some(run) if is_overdue => Some(format!(
             "its last good run is {} old",
-            words(now.saturating_sub(run.started_at))
+            format_duration(now.saturating_sub(run.started_at))
         )),
         None if is_overdue || has_failed => Some("it has no good run".to_owned()),
         _ => None,
@@ -112,7 +115,7 @@ pub fn group_obstacle(view: &impl Queries, policies: &Policies, spec: &GroupSpec
     let Some(name) = &spec.policy else {
         return Ok(None);
     };
-    let Some(Compiled { policy, .. }) = policies.get(name) else {
+    let Some(CompiledPolicy { policy, .. }) = policies.get(name) else {
         return Ok(Some(format!("policy {name} does not exist or is invalid")));
     };
     if policy.run_after.is_some() {
@@ -147,6 +150,6 @@ pub fn group_obstacle(view: &impl Queries, policies: &Policies, spec: &GroupSpec
 }
 
 /// Returns `at`, or 0 if it is in the future. Such a time comes from a wrong clock and proves nothing.
-fn past(at: UnixMillis, now: UnixMillis) -> UnixMillis {
+fn zero_if_future(at: UnixMillis, now: UnixMillis) -> UnixMillis {
     if at > now { 0 } else { at }
 }

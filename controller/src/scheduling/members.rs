@@ -67,7 +67,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_old_primary_gives_way_to_the_newest_timeline() {
+    fn primary_on_the_newest_timeline_is_chosen() {
         let standby = v1::Queue::default;
         let down = || v1::Queue {
             is_server_down: true,

@@ -4,7 +4,7 @@
 //! offline root, so an administrator with the recovery kit must renew it. The CA's new key is generated here and never
 //! exported: the controller sends a certificate request and receives the certificate.
 
-use crate::error::{Error, Result, lift};
+use crate::error::{Error, Result, from_net_error};
 use bytes::Bytes;
 use holdfast_core::{ErrorKind, limits};
 use holdfast_net::{
@@ -24,15 +24,15 @@ use tokio_util::sync::CancellationToken;
 
 /// The log warns daily from this long before the CA expires, because the administrator needs time to fetch the recovery
 /// kit.
-const TELL_BEFORE: Duration = Duration::from_secs(30 * 24 * 3600);
-const TELL_EVERY: Duration = Duration::from_secs(24 * 3600);
+const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
+const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
 /// The certificate that this controller presents, and the CA with which it issues certificates.
 pub struct Certificates {
     dir: PathBuf,
-    now: RwLock<Arc<ControllerIdentity>>,
+    current: RwLock<Arc<ControllerIdentity>>,
     /// The key of the CA for which a certificate was requested. This lock is also held during every replacement.
-    wanted: Mutex<Option<TlsKey>>,
+    pending_ca_key: Mutex<Option<TlsKey>>,
     server: OnceLock<ServerHandle>,
 }
 
@@ -42,8 +42,8 @@ impl Certificates {
     pub fn new(dir: PathBuf, identity: ControllerIdentity) -> Arc<Self> {
         let this = Self {
             dir,
-            now: RwLock::new(Arc::new(identity)),
-            wanted: Mutex::default(),
+            current: RwLock::new(Arc::new(identity)),
+            pending_ca_key: Mutex::default(),
             server: OnceLock::new(),
         };
         this.renew_if_due();
@@ -53,7 +53,7 @@ impl Certificates {
     /// Returns the current identity.
     #[must_use]
     pub fn current(&self) -> Arc<ControllerIdentity> {
-        Arc::clone(&self.now.read())
+        Arc::clone(&self.current.read())
     }
 
     /// Issues a certificate chain (DER) for the key in a certificate request.
@@ -64,7 +64,7 @@ impl Certificates {
         let issuing = &self.current().issuing;
         let chain = issuing
             .issue(identity, request, holdfast_core::now())
-            .map_err(lift)?;
+            .map_err(from_net_error)?;
         Ok(chain.iter().map(|der| Bytes::copy_from_slice(der)).collect())
     }
 
@@ -74,9 +74,9 @@ impl Certificates {
     /// # Errors
     /// `Internal` if the key cannot be generated.
     pub fn request_ca(&self) -> Result<Vec<u8>> {
-        let key = TlsKey::generate().map_err(lift)?;
-        let request = key.certificate_request().map_err(lift)?;
-        *self.wanted.lock() = Some(key);
+        let key = TlsKey::generate().map_err(from_net_error)?;
+        let request = key.certificate_request().map_err(from_net_error)?;
+        *self.pending_ca_key.lock() = Some(key);
         Ok(request)
     }
 
@@ -86,8 +86,8 @@ impl Certificates {
     /// # Errors
     /// `Conflict` if the certificate does not match the last request; `Unauthenticated` if hosts would not trust it;
     /// I/O errors. Nothing changes in these cases.
-    pub fn take_ca(&self, certificate: Vec<u8>) -> Result<()> {
-        let mut pending_key = self.wanted.lock();
+    pub fn install_ca(&self, certificate: Vec<u8>) -> Result<()> {
+        let mut pending_key = self.pending_ca_key.lock();
         let old = self.current();
         let key = pending_key.clone().ok_or_else(|| {
             Error::refused(
@@ -96,10 +96,11 @@ impl Certificates {
             )
         })?;
         let (root, cluster) = (old.root().clone(), old.seed.cluster);
-        let issuing = IssuingCa::from_parts(certificate.into(), key, root, cluster).map_err(lift)?;
-        let tls = own(&issuing, old.tls.identity(), &old.tls.hosts())?;
-        check_controller(tls.chain(), issuing.root(), cluster).map_err(lift)?;
-        ControllerIdentity::save_issuing(&self.dir, &issuing).map_err(lift)?;
+        let issuing =
+            IssuingCa::from_parts(certificate.into(), key, root, cluster).map_err(from_net_error)?;
+        let tls = issue_controller_certificate(&issuing, old.tls.identity(), &old.tls.hosts())?;
+        check_controller(tls.chain(), issuing.root(), cluster).map_err(from_net_error)?;
+        ControllerIdentity::save_issuing(&self.dir, &issuing).map_err(from_net_error)?;
         *pending_key = None;
         tracing::info!("installed a new controller CA");
         self.replace(ControllerIdentity {
@@ -116,11 +117,11 @@ impl Certificates {
     /// # Errors
     /// Those of `list_hosts` and of [`IssuingCa::issue`].
     pub(crate) fn set_hosts(&self, list_hosts: impl FnOnce() -> Result<HostNames>) -> Result<()> {
-        let _guard = self.wanted.lock();
+        let _guard = self.pending_ca_key.lock();
         let (old, hosts) = (self.current(), list_hosts()?);
         let has_expired = ends_at(old.issuing.certificate()).is_ok_and(|end| end <= holdfast_core::now());
         if hosts != old.tls.hosts() && !has_expired {
-            let tls = own(&old.issuing, old.tls.identity(), &hosts)?;
+            let tls = issue_controller_certificate(&old.issuing, old.tls.identity(), &hosts)?;
             self.replace(ControllerIdentity {
                 tls,
                 ..(*old).clone()
@@ -131,14 +132,14 @@ impl Certificates {
 
     /// Reissues the controller's certificate for a newer generation of the cluster, which clients read from its incarnation.
     pub(crate) fn set_generation(&self, generation: u64) -> Result<()> {
-        let _guard = self.wanted.lock();
+        let _guard = self.pending_ca_key.lock();
         let (old, incarnation) = (self.current(), u32::try_from(generation).unwrap_or(u32::MAX));
         if incarnation > old.tls.identity().incarnation {
             let identity = Identity {
                 incarnation,
                 ..old.tls.identity().clone()
             };
-            let tls = own(&old.issuing, &identity, &old.tls.hosts())?;
+            let tls = issue_controller_certificate(&old.issuing, &identity, &old.tls.hosts())?;
             self.replace(ControllerIdentity {
                 tls,
                 ..(*old).clone()
@@ -160,12 +161,12 @@ impl Certificates {
         {
             tracing::error!(%error, "the new controller certificate cannot be used until a restart");
         }
-        *self.now.write() = Arc::new(identity);
+        *self.current.write() = Arc::new(identity);
     }
 
     pub(crate) fn renew_if_due(&self) {
         // The holder of the lock also installs a certificate, and blocks on disk I/O.
-        let Some(_guard) = self.wanted.try_lock() else {
+        let Some(_guard) = self.pending_ca_key.try_lock() else {
             return;
         };
         let (old, now) = (self.current(), holdfast_core::now());
@@ -176,8 +177,8 @@ impl Certificates {
         }
         let renewed = match old.tls.is_due(now) {
             Ok(false) => return,
-            Ok(true) => own(&old.issuing, old.tls.identity(), &old.tls.hosts()),
-            Err(error) => Err(lift(error)),
+            Ok(true) => issue_controller_certificate(&old.issuing, old.tls.identity(), &old.tls.hosts()),
+            Err(error) => Err(from_net_error(error)),
         };
         match renewed {
             Ok(tls) => self.replace(ControllerIdentity {
@@ -189,10 +190,10 @@ impl Certificates {
     }
 
     /// Renews the server's certificate whenever it is due, until `stop` is cancelled.
-    pub async fn keep_fresh(self: Arc<Self>, server: ServerHandle, stop: CancellationToken) {
+    pub async fn run_renewal(self: Arc<Self>, server: ServerHandle, stop: CancellationToken) {
         {
             // The certificate may have been replaced since the server was created.
-            let _guard = self.wanted.lock();
+            let _guard = self.pending_ca_key.lock();
             if let Err(error) = server.replace_certificate(&self.current().tls) {
                 tracing::error!(%error, "cannot use the current controller certificate");
             }
@@ -200,7 +201,7 @@ impl Certificates {
         }
         let mut last_warning = None;
         loop {
-            self.tell_end(&mut last_warning);
+            self.warn_of_ca_expiry(&mut last_warning);
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = tokio::time::sleep(limits::DATE_CHECK) => {}
@@ -209,11 +210,13 @@ impl Certificates {
         }
     }
 
-    fn tell_end(&self, last_warning: &mut Option<SystemTime>) {
+    fn warn_of_ca_expiry(&self, last_warning: &mut Option<SystemTime>) {
         let now = holdfast_core::now();
         let expires_soon =
-            ends_at(self.current().issuing.certificate()).is_ok_and(|end| end < now + TELL_BEFORE);
-        if expires_soon && last_warning.is_none_or(|last_warning| last_warning + TELL_EVERY <= now) {
+            ends_at(self.current().issuing.certificate()).is_ok_and(|end| end < now + EXPIRY_WARNING_PERIOD);
+        if expires_soon
+            && last_warning.is_none_or(|last_warning| last_warning + EXPIRY_WARNING_INTERVAL <= now)
+        {
             tracing::warn!(
                 "the controller CA has expired or expires soon, and hosts cannot connect once it has; renew it \
                  with the recovery kit: holdfastctl admin renew --kit FILE"
@@ -224,11 +227,15 @@ impl Certificates {
 }
 
 /// Issues a certificate with a new key for the controller itself.
-pub(crate) fn own(issuing: &IssuingCa, identity: &Identity, hosts: &HostNames) -> Result<TlsIdentity> {
-    let key = TlsKey::generate().map_err(lift)?;
-    let request = key.certificate_request().map_err(lift)?;
+pub(crate) fn issue_controller_certificate(
+    issuing: &IssuingCa,
+    identity: &Identity,
+    hosts: &HostNames,
+) -> Result<TlsIdentity> {
+    let key = TlsKey::generate().map_err(from_net_error)?;
+    let request = key.certificate_request().map_err(from_net_error)?;
     let chain = issuing
         .issue_for_hosts(identity, hosts, &request, holdfast_core::now())
-        .map_err(lift)?;
-    TlsIdentity::new(chain, key).map_err(lift)
+        .map_err(from_net_error)?;
+    TlsIdentity::new(chain, key).map_err(from_net_error)
 }

@@ -3,7 +3,7 @@
 
 use crate::{
     config::{Config, MEMBER_FILE},
-    error::{Error, Result, lift},
+    error::{Error, Result, from_net_error},
 };
 use holdfast_core::{ErrorKind, HasKind as _};
 use holdfast_net::{address::with_port, metrics, preflight, seed::ControllerIdentity, telemetry};
@@ -13,21 +13,21 @@ use holdfast_net::{address::with_port, metrics, preflight, seed::ControllerIdent
 /// # Errors
 /// The error with which the start would fail, including advice.
 pub fn check(config: &Config) -> Result<()> {
-    telemetry::check(&config.telemetry).map_err(lift)?;
+    telemetry::check(&config.telemetry).map_err(from_net_error)?;
     check_identity(config)?;
-    preflight::check_writable(&config.data_dir).map_err(lift)?;
+    preflight::check_writable(&config.data_dir).map_err(from_net_error)?;
     if !config.node.witness {
-        preflight::check_writable(&config.served_store()?.path).map_err(lift)?;
+        preflight::check_writable(&config.served_store()?.path).map_err(from_net_error)?;
     }
     if preflight::is_locked(&config.lock_path()) {
         // The controller is already running, so its own listeners occupy the addresses.
         return Ok(());
     }
-    let listen = with_port(&config.node.listen).map_err(lift)?;
-    preflight::check_listen(&listen).map_err(lift)?;
+    let listen = with_port(&config.node.listen).map_err(from_net_error)?;
+    preflight::check_listen(&listen).map_err(from_net_error)?;
     if let Some(listen) = &config.telemetry.metrics_listen {
-        let address = metrics::address(listen).map_err(lift)?;
-        preflight::check_listen(&address.to_string()).map_err(lift)?;
+        let address = metrics::address(listen).map_err(from_net_error)?;
+        preflight::check_listen(&address.to_string()).map_err(from_net_error)?;
     }
     Ok(())
 }
@@ -79,12 +79,12 @@ mod tests {
     }
 
     #[test]
-    fn what_would_keep_it_from_starting_is_found() {
+    fn startup_problems_are_detected() {
         let dir = tempfile::tempdir().unwrap();
         let error = check(&config(dir.path(), "127.0.0.1:0")).unwrap_err();
         assert!(error.to_string().contains("identity"), "{error}");
 
-        identity_in(&dir.path().join("identity"));
+        create_identity(&dir.path().join("identity"));
         check(&config(dir.path(), "127.0.0.1:0")).unwrap();
         assert!(!dir.path().join("data").exists() && !dir.path().join("store").exists());
 
@@ -98,7 +98,7 @@ mod tests {
         assert!(error.to_string().contains("/store"), "{error}");
     }
 
-    fn identity_in(dir: &Path) {
+    fn create_identity(dir: &Path) {
         use holdfast_core::ClusterId;
         use holdfast_net::{
             Identity, Role,

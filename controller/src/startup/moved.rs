@@ -4,7 +4,7 @@
 use crate::{
     catalog::{CatalogView, Queries as _},
     config::Config,
-    error::{Error, Result, lift},
+    error::{Error, Result, from_net_error},
 };
 use holdfast_core::ErrorKind;
 use holdfast_net::{
@@ -16,9 +16,9 @@ use holdfast_net::{
 use std::time::Duration;
 
 /// A marker file with the address of the replacing controller, which may be offline at the next start.
-const FILE: &str = "moved-away";
+const MARKER_FILE: &str = "moved-away";
 /// Connection timeout for probing another controller.
-const PATIENCE: Duration = Duration::from_secs(3);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum length of the address in the marker file.
 const ADDRESS_MAX: usize = 1024;
 
@@ -29,15 +29,15 @@ const ADDRESS_MAX: usize = 1024;
 /// `Conflict`, with instructions for the operator.
 pub async fn refuse_if_moved(config: &Config, view: &CatalogView, own: &ServerTls) -> Result<()> {
     let announced = view.meta()?.map(|meta| meta.addresses).unwrap_or_default();
-    let file = config.data_dir.join(FILE);
+    let file = config.data_dir.join(MARKER_FILE);
     let mut successor = durable::read(&file, ADDRESS_MAX)
         .ok()
         .and_then(|bytes| String::from_utf8(bytes).ok());
     if successor.is_none() {
         let own_addresses = [with_port(config.address()), with_port(&config.node.listen)];
-        let tls = ClientTls::new(&own.identity, &own.root).map_err(lift)?;
+        let tls = ClientTls::new(&own.identity, &own.root).map_err(from_net_error)?;
         let options = ConnectOptions {
-            connect_timeout: PATIENCE,
+            connect_timeout: CONNECT_TIMEOUT,
             ..ConnectOptions::default()
         };
         for address in announced {
@@ -47,7 +47,7 @@ pub async fn refuse_if_moved(config: &Config, view: &CatalogView, own: &ServerTl
                     .await
                     .is_ok()
             {
-                durable::write(&file, address.as_bytes(), durable::PRIVATE_FILE).map_err(lift)?;
+                durable::write(&file, address.as_bytes(), durable::PRIVATE_FILE).map_err(from_net_error)?;
                 successor = Some(address);
                 break;
             }

@@ -4,7 +4,7 @@
 use crate::{
     catalog::{Actor, CatalogView, Command, Queries as _, model},
     config::Store as StoreConfig,
-    error::{Error, Result, lift},
+    error::{Error, Result, from_net_error},
     raft::Catalog,
     storage::catalog_backup::repair_keys,
 };
@@ -34,7 +34,7 @@ pub fn replace_store(path: &Path) -> Result<()> {
         );
         return Err(Error::refused(ErrorKind::Conflict, text));
     }
-    durable::write(&path.join(REPLACE_FILE), b"", durable::PRIVATE_FILE).map_err(lift)
+    durable::write(&path.join(REPLACE_FILE), b"", durable::PRIVATE_FILE).map_err(from_net_error)
 }
 
 /// Whether [`replace_store`] has prepared this directory.
@@ -91,7 +91,7 @@ pub async fn open_store(catalog: &Catalog, config: &StoreConfig) -> Result<Arc<d
             let id = recorded.map_or_else(StoreId::generate, |record| record.id);
             DirStore::create(&config.path, id)?
         }
-        (true, true) => return Err(offline(&config.path, &stores)),
+        (true, true) => return Err(offline_error(&config.path, &stores)),
         (false, _) => DirStore::open(&config.path)?,
     };
     let is_expected = |expected: &model::Store| expected.id == store.id();
@@ -111,7 +111,7 @@ pub async fn open_store(catalog: &Catalog, config: &StoreConfig) -> Result<Arc<d
         && config.path.join(Area::Packs.dir()).is_dir()
         && store.list(Area::Packs, None, 1).await?.is_empty()
     {
-        return Err(offline(&config.path, &stores));
+        return Err(offline_error(&config.path, &stores));
     }
     let command = Command::AddStore {
         store: store.id(),
@@ -136,7 +136,7 @@ fn has_packs(view: &CatalogView) -> Result<bool> {
 }
 
 /// The error for a missing store. Only an operator can know that a disk is permanently lost.
-fn offline(path: &Path, stores: &[model::Store]) -> Error {
+fn offline_error(path: &Path, stores: &[model::Store]) -> Error {
     let paths: Vec<&str> = stores.iter().map(|store| store.path.as_str()).collect();
     let text = format!(
         "the store at {path} is offline: it contains no packs, but this cluster has backups (last stored at {}). \
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_new_disk_becomes_a_store_with_all_keys_until_there_are_backups() {
+    async fn new_disk_becomes_a_store_if_there_are_no_backups() {
         let world = World::new().await;
         let disk = |name: &str| world.dir.path().join(name);
         std::fs::create_dir_all(disk("new/lost+found")).unwrap();
@@ -188,7 +188,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_cluster_with_backups_makes_no_store_by_itself() {
+    async fn cluster_with_backups_never_creates_a_store_automatically() {
         let world = World::new().await;
         let disk = |name: &str| world.dir.path().join(name);
         let id = open_store(&world.catalog, &config(&disk("first")))

@@ -10,7 +10,7 @@ mod presence;
 mod records;
 
 pub(crate) use keys::{check_key_objects, key_objects_in, repair_keys};
-pub(crate) use partial::{PartialCopies, Prepared};
+pub(crate) use partial::{PartialCatalogBackups, PreparedBackup};
 pub use records::CatalogCopy;
 
 use crate::{
@@ -29,39 +29,39 @@ use tokio::{sync::Mutex, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 /// Number of identical files per catalog backup.
-const TWICE: usize = 2;
+const FILES_PER_BACKUP: usize = 2;
 /// Number of files to keep: the newest backup, and the previous one for any tool that is copying the store at that
 /// moment.
-const KEPT: usize = 2 * TWICE;
+const FILES_KEPT: usize = 2 * FILES_PER_BACKUP;
 /// How often the key objects and backups are read back.
-const CHECK_EVERY: Duration = Duration::from_secs(3600);
+const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 /// Backoff after a failure.
-const RETRY_AFTER: Duration = Duration::from_secs(10);
+const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 /// After an update, the task sleeps this many times as long as the update took.
-const REST: u32 = 10;
+const IDLE_FACTOR: u32 = 10;
 /// Largest value of a 48-bit field in a backup's name.
 const FIELD_MAX: u64 = (1 << 48) - 1;
 
 /// Maintains the key objects and catalog backups in one store.
-pub struct Copies {
+pub struct CatalogBackupWriter {
     catalog: Catalog,
     store: Arc<dyn Store>,
     /// Whether this member is a follower. Its catalog may then lag behind its own backups, and nothing else writes its
     /// key objects.
     is_follower: bool,
-    written: Mutex<Written>,
+    last_backup: Mutex<LastBackup>,
     error: parking_lot::Mutex<Option<String>>,
     stored_epochs: parking_lot::Mutex<BTreeMap<VaultId, u32>>,
 }
 
 /// The last catalog backup that this process wrote.
 #[derive(Default)]
-struct Written {
-    of: Fingerprint,
+struct LastBackup {
+    fingerprint: Fingerprint,
     names: Vec<ObjectName>,
 }
 
-impl Copies {
+impl CatalogBackupWriter {
     /// Creates a writer for a store.
     #[must_use]
     pub fn new(catalog: Catalog, store: Arc<dyn Store>) -> Arc<Self> {
@@ -78,7 +78,7 @@ impl Copies {
             is_follower,
             catalog,
             store,
-            written: Mutex::default(),
+            last_backup: Mutex::default(),
             error: parking_lot::Mutex::default(),
             stored_epochs: parking_lot::Mutex::default(),
         })
@@ -99,13 +99,13 @@ impl Copies {
                 applied.borrow_and_update();
                 let started = Instant::now();
                 if self.update(started >= check_at).await.is_err() {
-                    tokio::time::sleep(RETRY_AFTER).await;
+                    tokio::time::sleep(RETRY_INTERVAL).await;
                     continue;
                 }
                 if started >= check_at {
-                    check_at = started + CHECK_EVERY;
+                    check_at = started + CHECK_INTERVAL;
                 }
-                tokio::time::sleep(started.elapsed() * REST).await;
+                tokio::time::sleep(started.elapsed() * IDLE_FACTOR).await;
                 if let Ok(Err(_)) = tokio::time::timeout_at(check_at, applied.changed()).await {
                     return;
                 }
@@ -131,7 +131,9 @@ impl Copies {
     /// Writes a backup if the catalog has changed. With `read_back`, also writes one if the last backup is not intact.
     /// Returns the objects that were lost or damaged.
     pub(crate) async fn update(&self, read_back: bool) -> Result<Vec<ObjectName>> {
-        let outcome = self.update_from(&mut *self.written.lock().await, read_back).await;
+        let outcome = self
+            .update_from(&mut *self.last_backup.lock().await, read_back)
+            .await;
         if let Err(error) = &outcome {
             tracing::warn!(%error, "cannot write the keys and the catalog copy to the store");
         }
@@ -139,19 +141,19 @@ impl Copies {
         outcome
     }
 
-    async fn update_from(&self, last_backup: &mut Written, read_back: bool) -> Result<Vec<ObjectName>> {
+    async fn update_from(&self, last_backup: &mut LastBackup, read_back: bool) -> Result<Vec<ObjectName>> {
         let view = self.catalog.view();
-        let current = Fingerprint::of(&view, &last_backup.of)?;
-        let mut is_due = current.urgent != last_backup.of.urgent;
+        let current = Fingerprint::of(&view, &last_backup.fingerprint)?;
+        let mut is_due = current.urgent != last_backup.fingerprint.urgent;
         let mut repaired = Vec::new();
         if read_back {
             for name in &last_backup.names {
-                if !self.is_whole(name).await {
+                if !self.is_intact(name).await {
                     tracing::warn!(%name, "a catalog copy is missing or corrupt; writing a new one");
                     repaired.push(name.clone());
                 }
             }
-            is_due |= current != last_backup.of || !repaired.is_empty();
+            is_due |= current != last_backup.fingerprint || !repaired.is_empty();
             repaired.extend(repair_keys(&view, &*self.store).await?);
         } else if is_due && self.is_follower {
             repair_keys(&view, &*self.store).await?;
@@ -161,9 +163,9 @@ impl Copies {
             return Ok(repaired);
         };
         if is_due {
-            *last_backup = Written {
+            *last_backup = LastBackup {
                 names: self.write(tag(&meta)).await?,
-                of: current,
+                fingerprint: current,
             };
         }
         if is_due || read_back {
@@ -184,7 +186,7 @@ impl Copies {
             .await?
             .into_iter()
             .rfind(|(number, _)| *number as u32 == tag(&meta));
-        if newest.map_or(0, |(number, _)| audited_of(number)) > self.audited()? {
+        if newest.map_or(0, |(number, _)| audit_sequence_of(number)) > self.last_audit_sequence()? {
             tracing::warn!(
                 "the catalog is older than its copy in the store; retention is paused and all users are revoked"
             );
@@ -197,7 +199,7 @@ impl Copies {
     }
 
     /// The sequence number of the newest audit record.
-    fn audited(&self) -> Result<u64> {
+    fn last_audit_sequence(&self) -> Result<u64> {
         Ok(self
             .catalog
             .view()
@@ -223,10 +225,10 @@ impl Copies {
     }
 
     async fn put_twice(&self, tag: u32, bytes: Bytes) -> Result<Vec<ObjectName>> {
-        let (now, audit_sequence) = (self.catalog.now(), self.audited()?);
+        let (now, audit_sequence) = (self.catalog.now(), self.last_audit_sequence()?);
         let mut number = self.list().await?.last().map_or(0, |(number, _)| *number);
         let mut names = Vec::new();
-        for _ in 0..TWICE {
+        for _ in 0..FILES_PER_BACKUP {
             number = next_number(number, now, audit_sequence, tag);
             let name = ObjectName::catalog(number.to_be_bytes());
             self.store.put(&name, bytes.clone()).await?;
@@ -250,7 +252,7 @@ impl Copies {
             let is_own = *number as u32 == tag;
             own += usize::from(is_own);
             let is_damaged = |bytes: Bytes| !catalog_copy::is_whole(&bytes);
-            if (is_own && own > KEPT)
+            if (is_own && own > FILES_KEPT)
                 || (also_damaged && self.store.get(name, COPY_MAX).await.is_ok_and(is_damaged))
             {
                 self.store.delete(name).await?;
@@ -259,7 +261,7 @@ impl Copies {
         Ok(())
     }
 
-    async fn is_whole(&self, name: &ObjectName) -> bool {
+    async fn is_intact(&self, name: &ObjectName) -> bool {
         self.store
             .get(name, COPY_MAX)
             .await
@@ -289,7 +291,7 @@ fn next_number(last: u128, now: u64, audit_sequence: u64, tag: u32) -> u128 {
     (u128::from(time) << 80) | (u128::from(audit_sequence & FIELD_MAX) << 32) | u128::from(tag)
 }
 
-fn audited_of(number: u128) -> u64 {
+fn audit_sequence_of(number: u128) -> u64 {
     (number >> 32) as u64 & FIELD_MAX
 }
 
@@ -298,11 +300,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_new_copy_is_the_last_by_name_also_after_a_clock_that_was_ahead() {
+    fn a_new_backup_sorts_last_even_if_the_clock_was_ahead() {
         let mut last = 0;
         for (now, tag) in [(5, 7), (5, 7), (9000, 7), (6, 7), (6, 1)] {
             let next = next_number(last, now, 10_000 - now, tag);
-            assert!(next > last && next as u32 == tag && audited_of(next) == 10_000 - now);
+            assert!(next > last && next as u32 == tag && audit_sequence_of(next) == 10_000 - now);
             last = next;
         }
     }

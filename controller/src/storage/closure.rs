@@ -11,17 +11,17 @@ use holdfast_repo::{Link, Links};
 use std::collections::HashSet;
 
 /// Maximum number of missing IDs that are deduplicated. Beyond that, the count may include an ID more than once.
-const MISSING_TRACKED: usize = 1 << 20;
+const MISSING_TRACKED_MAX: usize = 1 << 20;
 
 /// Number of concurrent index lookups in one check. The agent, and anyone waiting for its backup, waits for the check
 /// to finish.
-const LOOKUPS_AT_ONCE: usize = 4;
+const CONCURRENT_LOOKUPS: usize = 4;
 
 /// The first half of a chunk ID. Sets of these decide only which nodes are walked again, and honestly computed IDs do
 /// not collide in it.
-type Half = [u8; 16];
+type IdPrefix = [u8; 16];
 
-fn half(id: &ChunkId) -> Half {
+fn id_prefix(id: &ChunkId) -> IdPrefix {
     let mut prefix = [0; 16];
     prefix.copy_from_slice(&id.0[..16]);
     prefix
@@ -40,11 +40,11 @@ struct Walk<'a> {
     reader: &'a LinkReader,
     /// Nodes that need no further walk, because they belong to the parent or were already walked. Uses 16 bytes per
     /// node.
-    seen: HashSet<Half>,
+    seen: HashSet<IdPrefix>,
     /// Nodes of the parent that are also in the new tree, so that their subtrees are shared.
-    shared: HashSet<Half>,
+    shared: HashSet<IdPrefix>,
     missing: Missing,
-    missing_seen: HashSet<Half>,
+    missing_seen: HashSet<IdPrefix>,
 }
 
 /// Checks the closure of a root's links, given the links of its parent's root.
@@ -60,10 +60,10 @@ pub async fn check(reader: &LinkReader, root: &Links, parent: Option<&Links>) ->
         missing_seen: HashSet::new(),
     };
     let mut parent_level = parent.map(nodes).unwrap_or_default();
-    walk.seen.extend(parent_level.iter().map(half));
-    let mut level = walk.children(&root.0).await?;
+    walk.seen.extend(parent_level.iter().map(id_prefix));
+    let mut level = walk.check_links(&root.0).await?;
     while !level.is_empty() {
-        parent_level.retain(|id| !walk.shared.contains(&half(id)));
+        parent_level.retain(|id| !walk.shared.contains(&id_prefix(id)));
         parent_level = walk.parents_next_level(&parent_level).await?;
         level = walk.next_level(&level).await?;
     }
@@ -86,7 +86,7 @@ impl Walk<'_> {
         for ids in level.chunks(NODES_AT_ONCE) {
             // An unreadable node of the parent is harmless: it merely does not shorten the walk.
             for link in self.reader.links(ids).await?.into_iter().flatten().flatten() {
-                if link.is_node && self.seen.insert(half(&link.id)) {
+                if link.is_node && self.seen.insert(id_prefix(&link.id)) {
                     below.push(link.id);
                 }
             }
@@ -101,22 +101,22 @@ impl Walk<'_> {
             for (id, links) in ids.iter().zip(self.reader.links(ids).await?) {
                 match links {
                     Some(links) => children.extend(links),
-                    None => self.miss(*id),
+                    None => self.record_missing(*id),
                 }
             }
-            below.extend(self.children(&children).await?);
+            below.extend(self.check_links(&children).await?);
         }
         Ok(below)
     }
 
     /// Checks that the linked blobs are stored, and returns the nodes among them that must be walked.
-    async fn children(&mut self, links: &[Link]) -> Result<Vec<ChunkId>> {
+    async fn check_links(&mut self, links: &[Link]) -> Result<Vec<ChunkId>> {
         let mut to_check: Vec<Link> = Vec::with_capacity(links.len());
         for link in links {
-            if !link.is_node || self.seen.insert(half(&link.id)) {
+            if !link.is_node || self.seen.insert(id_prefix(&link.id)) {
                 to_check.push(*link);
             } else {
-                self.shared.insert(half(&link.id));
+                self.shared.insert(id_prefix(&link.id));
             }
         }
         to_check.sort_unstable();
@@ -128,13 +128,13 @@ impl Walk<'_> {
             index.blocking(move |index| index.contains(vault, &ids))
         });
         let answers: Vec<Vec<bool>> = stream::iter(answers)
-            .buffered(LOOKUPS_AT_ONCE)
+            .buffered(CONCURRENT_LOOKUPS)
             .try_collect()
             .await?;
         let mut below = Vec::new();
         for (link, known) in to_check.iter().zip(answers.into_iter().flatten()) {
             if !known {
-                self.miss(link.id);
+                self.record_missing(link.id);
             }
             // Walk a node in a damaged pack too, if it is still readable, so that everything missing is reported at
             // once.
@@ -145,8 +145,8 @@ impl Walk<'_> {
         Ok(below)
     }
 
-    fn miss(&mut self, id: ChunkId) {
-        if self.missing_seen.len() < MISSING_TRACKED && !self.missing_seen.insert(half(&id)) {
+    fn record_missing(&mut self, id: ChunkId) {
+        if self.missing_seen.len() < MISSING_TRACKED_MAX && !self.missing_seen.insert(id_prefix(&id)) {
             return;
         }
         self.missing.count += 1;

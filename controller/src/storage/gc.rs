@@ -24,7 +24,7 @@ mod unreadable;
 
 pub use plan::{PackPlan, Plan};
 pub use reimport::UnknownRoots;
-pub use takeover::{GenuineRoot, OldVault, TAKEOVER, Takeover};
+pub use takeover::{GenuineRoot, OldVault, TAKEOVER_HINT, Takeover};
 
 use crate::{
     catalog::{
@@ -38,7 +38,7 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, SnapshotId, UnixMillis, limits};
 use holdfast_store::Store;
-use mark::Live;
+use mark::LiveSet;
 use std::{collections::HashSet, sync::Arc, time::Duration};
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use unknown::RootId;
@@ -46,7 +46,7 @@ use unknown::RootId;
 /// Maximum number of packs or snapshots per catalog command.
 const BATCH: usize = 512;
 /// Initial and maximum backoff between attempts to end a run.
-const END_PAUSE: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+const END_RETRY_BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 
 /// What a run did, or what a dry run would do.
 #[derive(Debug, Default, Clone)]
@@ -142,7 +142,7 @@ impl Gc {
     /// # Errors
     /// If the catalog cannot be read.
     pub fn has_forgettable(&self) -> Result<bool> {
-        let deleted = deleted(&self.catalog.view(), self.catalog.both_clocks()?, false)?;
+        let deleted = classify_deleted(&self.catalog.view(), self.catalog.both_clocks()?, false)?;
         Ok(!deleted.forgettable.is_empty())
     }
 
@@ -183,11 +183,11 @@ impl Gc {
             self.end(run.fence).await?;
         }
         let (fence, options) = self.begin(actor, options).await?;
-        let collected = self.collect_under(fence, options).await;
+        let collected = self.collect_with_fence(fence, options).await;
         let ended = self.end(fence).await;
         if let Err(error) = &ended {
             tracing::error!(%error, "cannot finish garbage collection; backups are blocked until it finishes");
-            tokio::spawn(self.clone().end_later(fence, running));
+            tokio::spawn(self.clone().retry_end(fence, running));
         }
         let report = collected?;
         ended?;
@@ -231,11 +231,11 @@ impl Gc {
     }
 
     /// Retries ending a run for as long as the catalog records it. Until it ends, every session is refused.
-    async fn end_later(self, fence: u64, running: OwnedMutexGuard<()>) {
-        let mut pause = END_PAUSE.0;
+    async fn retry_end(self, fence: u64, running: OwnedMutexGuard<()>) {
+        let mut pause = END_RETRY_BACKOFF.0;
         loop {
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(END_PAUSE.1);
+            pause = (pause * 2).min(END_RETRY_BACKOFF.1);
             let is_ours = async {
                 let run = self.catalog.read().await?.gc_run()?;
                 Ok::<_, Error>(run.is_some_and(|run| run.fence == fence))
@@ -257,10 +257,10 @@ impl Gc {
         drop(running);
     }
 
-    async fn collect_under(&self, fence: u64, options: GcOptions) -> Result<GcReport> {
+    async fn collect_with_fence(&self, fence: u64, options: GcOptions) -> Result<GcReport> {
         let view = self.catalog.read().await?;
-        let deleted = deleted(&view, self.catalog.both_clocks()?, options.ignore_undo)?;
-        let mut report = GcReport::of(&deleted);
+        let deleted = classify_deleted(&view, self.catalog.both_clocks()?, options.ignore_undo)?;
+        let mut report = GcReport::from_deleted(&deleted);
         for snapshots in deleted.forgettable.chunks(BATCH) {
             let command = Command::ForgetSnapshots {
                 fence,
@@ -297,7 +297,8 @@ impl Gc {
             let command = Command::RootsRemoved { roots };
             self.catalog.propose(Actor::System, None, command).await?;
         }
-        self.tidy(&view, &damaged_vaults, options.beside).await?;
+        self.remove_orphan_packs(&view, &damaged_vaults, options.beside)
+            .await?;
         report.unknown_roots = self.count_unknown(&view, &unknown.kept).await?;
         if report.unknown_roots == 0 {
             *self.unknown.lock() = UnknownRoots::default();
@@ -320,7 +321,7 @@ impl Gc {
         tracing::debug!(target: "holdfast::phase", phase = "gc-mark");
         // Taken before marking: packs registered later may be referenced by roots that were not marked.
         let as_of = view.applied_index();
-        let mut live = Live::default();
+        let mut live = LiveSet::default();
         self.mark_readable(&view, vault.id, &HashSet::new(), &mut live)
             .await?;
         self.mark_unknown(vault, unknown, &mut live).await?;
@@ -331,7 +332,7 @@ impl Gc {
         tracing::info!(%plan, "garbage collection");
         report.add(&plan);
         let freed = if options.beside {
-            self.execute_beside(fence, &plan, &mut live).await?
+            self.execute_concurrently(fence, &plan, &mut live).await?
         } else {
             self.execute(fence, &plan, &live).await?
         };
@@ -343,16 +344,16 @@ impl Gc {
 
     async fn dry_run(&self, options: GcOptions) -> Result<GcReport> {
         let view = self.catalog.read().await?;
-        let deleted = deleted(&view, self.catalog.both_clocks()?, options.ignore_undo)?;
+        let deleted = classify_deleted(&view, self.catalog.both_clocks()?, options.ignore_undo)?;
         let mut report = GcReport {
             snapshots_forgotten: deleted.forgettable.len() as u64,
-            ..GcReport::of(&deleted)
+            ..GcReport::from_deleted(&deleted)
         };
         let forget: HashSet<SnapshotId> = deleted.forgettable.into_iter().collect();
         let unknown = self.unknown_roots(&view, options).await?;
         for vault in view.vaults()? {
             let as_of = view.applied_index();
-            let mut live = Live::default();
+            let mut live = LiveSet::default();
             self.mark_readable(&view, vault.id, &forget, &mut live).await?;
             self.mark_unknown(&vault, &unknown.kept, &mut live).await?;
             let plan_point = (as_of, self.catalog.now());
@@ -385,7 +386,7 @@ impl Gc {
 }
 
 impl GcReport {
-    fn of(deleted: &Deleted) -> Self {
+    fn from_deleted(deleted: &DeletedSnapshots) -> Self {
         Self {
             snapshots_too_new: deleted.too_new,
             too_new_until: deleted.too_new_until,
@@ -404,7 +405,7 @@ impl GcReport {
 
 /// Deleted snapshots, classified by whether a run may remove them.
 #[derive(Default)]
-struct Deleted {
+struct DeletedSnapshots {
     /// Snapshots that can no longer be undeleted.
     forgettable: Vec<SnapshotId>,
     /// The number of snapshots that are retained even though the undo period is ignored.
@@ -415,13 +416,13 @@ struct Deleted {
 
 /// Classifies deleted snapshots by whether their undo period has ended, or with `ignore_undo`, their first day. Parents
 /// of open sessions are retained.
-fn deleted(view: &CatalogView, now: Now, ignore_undo: bool) -> Result<Deleted> {
+fn classify_deleted(view: &CatalogView, now: Now, ignore_undo: bool) -> Result<DeletedSnapshots> {
     let pinned: HashSet<SnapshotId> = view
         .open_sessions()?
         .into_iter()
         .filter_map(|s| s.parent)
         .collect();
-    let mut deleted = Deleted::default();
+    let mut deleted = DeletedSnapshots::default();
     let mut after = None;
     loop {
         let page = view.snapshots(after.as_deref(), limits::LIST_PAGE)?;

@@ -24,13 +24,13 @@ use holdfast_store::{ObjectName, Store};
 use receive::{Received, Receiving, Stopped};
 use std::{sync::Arc, time::Duration};
 use tokio_util::sync::CancellationToken;
-use uploads::{Turn, Uploads};
+use uploads::{UploadGuard, Uploads};
 
 /// Upper limit of the default reserve, which is otherwise 2 % of the store. The reserve is kept free for commits,
 /// deletions and garbage collection.
 const RESERVE_MAX: u64 = 10 << 30;
 /// How often to check for interrupted uploads that can be discarded.
-const BROKEN_CHECK: Duration = Duration::from_secs(1);
+const ABANDONED_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Minimum length of a pack.
 const PACK_MIN: u64 = (HEADER_LEN + TRAILER_LEN) as u64;
 
@@ -108,12 +108,12 @@ impl Ingest {
             ));
         }
         let guard = self.uploads.begin(pack).await?;
-        if self.is_kept(session, announced).await? {
+        if self.is_stored(session, announced).await? {
             return Ok(true);
         }
         self.check_space(session, len).await?;
-        let receiving = self.begin(&guard, session, announced, offset).await?;
-        let received = take(&guard, session, receiving, frames).await?;
+        let receiving = self.start_or_resume(&guard, session, announced, offset).await?;
+        let received = receive_frames(&guard, session, receiving, frames).await?;
         // Checked before registration: later backups would otherwise deduplicate against chunks that nobody can read.
         if let Err(error) = crate::storage::key_epoch::check(&self.view, session, received.epoch.unwrap_or(0))
         {
@@ -142,11 +142,11 @@ impl Ingest {
         let Some(receiving) = guard.resume() else {
             return Ok(0);
         };
-        if !receiving.is_of(announced, session.vault) {
+        if !receiving.matches(announced, session.vault) {
             receiving.abort().await;
             return Ok(0);
         }
-        let received_len = receiving.taken();
+        let received_len = receiving.received_len();
         guard.keep(receiving, session).await;
         Ok(received_len)
     }
@@ -156,7 +156,7 @@ impl Ingest {
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = tokio::time::sleep(BROKEN_CHECK) => {}
+                () = tokio::time::sleep(ABANDONED_CHECK_INTERVAL) => {}
             }
             let mut ended = self.uploads.owners();
             match self.view.open_sessions() {
@@ -166,20 +166,22 @@ impl Ingest {
                     ended.clear();
                 }
             }
-            self.uploads.give_up(&ended).await;
+            self.uploads.discard_stale(&ended).await;
         }
     }
 
-    async fn begin(
+    async fn start_or_resume(
         &self,
-        guard: &Turn<'_>,
+        guard: &UploadGuard<'_>,
         session: &Session,
         announced: Announced,
         offset: u64,
     ) -> Result<Receiving> {
         match guard.resume() {
             Some(partial)
-                if offset > 0 && partial.taken() == offset && partial.is_of(announced, session.vault) =>
+                if offset > 0
+                    && partial.received_len() == offset
+                    && partial.matches(announced, session.vault) =>
             {
                 return Ok(partial);
             }
@@ -197,7 +199,7 @@ impl Ingest {
     }
 
     /// Whether the pack is registered, on disk and indexed. Adds it to the index if only that is missing.
-    async fn is_kept(&self, session: &Session, announced: Announced) -> Result<bool> {
+    async fn is_stored(&self, session: &Session, announced: Announced) -> Result<bool> {
         let Announced { pack, len } = announced;
         if self.view.pack_deleted_at(pack)?.is_some() {
             return Err(Error::refused(
@@ -234,7 +236,7 @@ impl Ingest {
     async fn check_space(&self, session: &Session, len: u64) -> Result<()> {
         let space = self.store.space().await?;
         let reserve = self.reserve_of(space.total);
-        let required = kept_free(reserve, session.is_journal);
+        let required = required_free(reserve, session.is_journal);
         if space.free >= required.saturating_add(len) {
             return Ok(());
         }
@@ -289,18 +291,23 @@ pub(crate) fn is_in_reserve(free: u64, reserve: u64) -> bool {
 
 /// The bytes that a session must leave free in a store. WAL may use half of the reserve: a backup can be repeated once
 /// there is space, but a server that cannot archive WAL fills its own disk and stops.
-fn kept_free(reserve: u64, is_journal: bool) -> u64 {
+fn required_free(reserve: u64, is_journal: bool) -> u64 {
     if is_journal { reserve / 2 } else { reserve }
 }
 
 /// Receives a pack to its end. If the connection fails, keeps the received bytes for a later attempt.
-async fn take<S>(guard: &Turn<'_>, session: &Session, mut receiving: Receiving, frames: S) -> Result<Received>
+async fn receive_frames<S>(
+    guard: &UploadGuard<'_>,
+    session: &Session,
+    mut receiving: Receiving,
+    frames: S,
+) -> Result<Received>
 where
     S: Stream<Item = Result<Bytes>> + Unpin + Send,
 {
     // Only the wait for the next frame is cancelled, so a frame is never partly written.
     let mut frames = frames.take_until(Box::pin(guard.superseded()));
-    let outcome = receiving.take(&mut frames).await;
+    let outcome = receiving.receive(&mut frames).await;
     let is_superseded = frames.take_result().is_some();
     match outcome {
         Ok(()) if is_superseded => {
@@ -310,7 +317,7 @@ where
             ))
         }
         Ok(()) => receiving.finish().await,
-        Err(Stopped::Broken(error)) => {
+        Err(Stopped::Interrupted(error)) => {
             guard.keep(receiving, session).await;
             Err(error)
         }

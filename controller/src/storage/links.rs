@@ -55,7 +55,7 @@ impl LinkReader {
             };
             match BlobHeader::decode(&bytes) {
                 Ok(header) if header.id == ids[position] && header.kind.is_node() => {
-                    add(&mut found[position], header.links)
+                    merge_links(&mut found[position], header.links)
                 }
                 Ok(_) => {
                     self.index.suspect(range.pack);
@@ -71,7 +71,7 @@ impl LinkReader {
     }
 }
 
-fn add(found: &mut Option<Vec<Link>>, links: Links) {
+fn merge_links(found: &mut Option<Vec<Link>>, links: Links) {
     match found {
         None => *found = Some(links.0),
         Some(known) => {

@@ -10,7 +10,7 @@ use crate::{
     error::{Error, Result},
 };
 use bytes::Bytes;
-use holdfast_core::{HasKind, SnapshotId, UnixMillis, VaultId, limits};
+use holdfast_core::{SnapshotId, UnixMillis, VaultId, limits};
 use holdfast_repo::Root;
 use holdfast_store::{Area, ObjectKind, ObjectName, Store};
 use std::collections::{HashMap, HashSet};
@@ -34,7 +34,7 @@ pub(crate) struct Object {
 
 /// The content that a store has under an object's name.
 pub(crate) enum Content {
-    Whole(Bytes),
+    Intact(Bytes),
     /// The bytes are empty if the object is missing or unreadable.
     Damaged(Bytes),
 }
@@ -114,7 +114,7 @@ impl Object {
             .map_or(self.at < mark.time, |index| index <= mark.index)
     }
 
-    pub fn is_whole(&self, bytes: &[u8]) -> bool {
+    pub fn is_intact(&self, bytes: &[u8]) -> bool {
         match self.kind {
             // A pack ends with the hash of all preceding bytes, which is its ID.
             ObjectKind::Pack(_) => bytes
@@ -134,8 +134,8 @@ impl Object {
             bytes => bytes.unwrap_or_default(),
         };
         blocking(move || {
-            Ok(if self.is_whole(&bytes) {
-                Content::Whole(bytes)
+            Ok(if self.is_intact(&bytes) {
+                Content::Intact(bytes)
             } else {
                 Content::Damaged(bytes)
             })

@@ -26,9 +26,9 @@ pub(crate) mod rule;
 mod scrub;
 mod transfer;
 
-pub(crate) use acknowledge::Pending;
+pub(crate) use acknowledge::PendingAcknowledgement;
 pub(crate) use members::stream_sites;
-pub(crate) use placement::{Demand, Placement};
+pub(crate) use placement::{Placement, SiteRequirements};
 pub(crate) use report::ReplicaReport;
 
 use crate::{
@@ -52,7 +52,7 @@ use tokio_util::sync::CancellationToken;
 
 const DAY_MS: u64 = 24 * 3600 * 1000;
 /// Maximum number of objects in memory for one store at a time.
-const TRANSFERS: usize = 4;
+const TRANSFERS_MAX: usize = 4;
 
 /// The primary store and all secondary stores.
 pub struct Sites {
@@ -62,7 +62,7 @@ pub struct Sites {
     reloaded: Notify,
     /// Signalled when a secondary store was listed, because it may have objects that the primary store lacks.
     listed: Notify,
-    healing: objects::Locks,
+    repair_locks: objects::Locks,
     /// Objects that could not be repaired in the primary store, and the store from which each is read instead.
     bypassed: Mutex<HashMap<ObjectKind, Arc<Replica>>>,
     /// Packs of which no intact copy was found, until they are examined.
@@ -85,7 +85,7 @@ impl Sites {
             replicas: Mutex::default(),
             reloaded: Notify::new(),
             listed: Notify::new(),
-            healing: objects::Locks::default(),
+            repair_locks: objects::Locks::default(),
             bypassed: Mutex::default(),
             suspects: Mutex::default(),
             healed: AtomicU64::new(0),
@@ -98,7 +98,7 @@ impl Sites {
     /// The primary store, wrapped so that failed reads fall back to secondary stores.
     #[must_use]
     pub fn store(self: &Arc<Self>) -> Arc<dyn Store> {
-        Arc::new(primary::Primary(Arc::clone(self)))
+        Arc::new(primary::PrimaryWithFallback(Arc::clone(self)))
     }
 
     /// One secondary store, whose reads never fall back to another store.
@@ -167,7 +167,7 @@ impl Sites {
     }
 
     /// Proposes a change to a secondary store's record in the catalog.
-    async fn note(&self, change: ReplicaChange) -> Result<()> {
+    async fn propose_change(&self, change: ReplicaChange) -> Result<()> {
         self.catalog
             .propose(Actor::System, None, Command::Replica(change))
             .await

@@ -48,7 +48,7 @@ pub(crate) async fn examine(catalog: &Catalog, store: &dyn Store, ids: &[Snapsho
 }
 
 /// Examines a root that a reader could not use. The reader reports its own error, so a failure is only logged.
-pub(crate) async fn suspect(catalog: &Catalog, store: &dyn Store, id: SnapshotId) {
+pub(crate) async fn examine_suspected(catalog: &Catalog, store: &dyn Store, id: SnapshotId) {
     if let Err(error) = examine(catalog, store, &[id]).await {
         tracing::warn!(root = %id, %error, "cannot examine a possibly damaged root; run `holdfastctl verify`");
     }
@@ -56,7 +56,7 @@ pub(crate) async fn suspect(catalog: &Catalog, store: &dyn Store, id: SnapshotId
 
 /// Reads the root twice, so that a transient error or an unavailable store is not mistaken for damage.
 async fn is_damaged(store: &dyn Store, root: Object) -> Result<bool> {
-    if let Content::Whole(_) = root.read(store).await? {
+    if let Content::Intact(_) = root.read(store).await? {
         return Ok(false);
     }
     store.space().await?;

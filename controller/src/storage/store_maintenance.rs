@@ -7,8 +7,8 @@ use crate::{
     index::ChunkIndex,
     raft::Catalog,
     storage::{
-        catalog_backup::{Copies, check_key_objects, key_objects_in},
-        gc::{Gc, GcOptions, TAKEOVER, Takeover, UnknownRoots},
+        catalog_backup::{CatalogBackupWriter, check_key_objects, key_objects_in},
+        gc::{Gc, GcOptions, TAKEOVER_HINT, Takeover, UnknownRoots},
         ingest::{Ingest, is_in_reserve},
         maintenance::Maintenance,
         replicas::Sites,
@@ -24,10 +24,10 @@ use holdfast_store::{Finished, ObjectName, Store, StoreError};
 use std::{collections::BTreeMap, sync::Arc};
 
 /// Maximum number of names tried for a new key object before giving up.
-const KEY_NAMES_TRIED: u32 = 64;
+const KEY_NAME_ATTEMPTS_MAX: u32 = 64;
 
 /// Implements `Maintenance` for this node's stores.
-pub struct Upkeep {
+pub struct StoreMaintenance {
     /// The catalog.
     pub catalog: Catalog,
     /// The primary store.
@@ -39,13 +39,13 @@ pub struct Upkeep {
     /// The garbage collector.
     pub gc: Gc,
     /// Maintains the key objects and catalog backups in the store.
-    pub copies: Arc<Copies>,
+    pub copies: Arc<CatalogBackupWriter>,
     /// Provides the size of the store's space reserve.
     pub ingest: Arc<Ingest>,
 }
 
 #[async_trait::async_trait]
-impl Maintenance for Upkeep {
+impl Maintenance for StoreMaintenance {
     fn unknown_roots(&self) -> UnknownRoots {
         self.gc.unknown()
     }
@@ -83,7 +83,7 @@ impl Maintenance for Upkeep {
     async fn keep_key_object(&self, vault: VaultId, object: &Bytes) -> Result<()> {
         let view = self.catalog.read().await?;
         let first = u32::try_from(view.key_objects(vault)?.len()).unwrap_or(u32::MAX);
-        for number in first..first.saturating_add(KEY_NAMES_TRIED) {
+        for number in first..first.saturating_add(KEY_NAME_ATTEMPTS_MAX) {
             let name = ObjectName::key(&vault, number);
             if self.store.put(&name, object.clone()).await? == Finished::Created
                 || self.store.get(&name, limits::KEY_OBJECT_MAX).await? == *object
@@ -126,7 +126,7 @@ impl Maintenance for Upkeep {
                 return Err(Error::refused(
                     ErrorKind::Conflict,
                     format!(
-                        "the store holds backups of an earlier controller in vault {name}; {TAKEOVER}. To \
+                        "the store holds backups of an earlier controller in vault {name}; {TAKEOVER_HINT}. To \
                          continue without them, choose another vault: --vault NAME"
                     ),
                 ));
@@ -187,7 +187,7 @@ impl Maintenance for Upkeep {
     }
 }
 
-impl Upkeep {
+impl StoreMaintenance {
     async fn status(&self) -> Result<v1::StoreStatus> {
         let space = self.store.space().await?;
         let reserve = self.ingest.reserve_of(space.total);

@@ -10,7 +10,7 @@ mod objects;
 mod packs;
 mod presence;
 
-pub(crate) use objects::admins;
+pub(crate) use objects::admin_keys;
 pub(crate) use presence::PresenceChecks;
 
 use crate::{
@@ -28,11 +28,11 @@ use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 
 /// Number of findings that are buffered for the client.
-const FINDINGS_READY: usize = 16;
+const FINDINGS_BUFFER: usize = 16;
 /// Maximum number of affected snapshots listed in one finding.
 const AFFECTED_MAX: usize = 20;
 /// Maximum length of a problem description, in characters.
-const PROBLEM_MAX: usize = 500;
+const PROBLEM_LEN_MAX: usize = 500;
 
 /// Verifies a store against the catalog.
 #[derive(Clone)]
@@ -50,12 +50,12 @@ impl Verify {
     /// summary.
     #[must_use]
     pub fn run(self, read_data: bool) -> BoxStream<'static, Result<pb::VerifyStoresResponse>> {
-        let (sender, receiver) = mpsc::channel(FINDINGS_READY);
+        let (sender, receiver) = mpsc::channel(FINDINGS_BUFFER);
         tokio::spawn(async move {
             let mut report = Report {
                 sender: sender.clone(),
                 summary: pb::VerifySummary::default(),
-                foreign: HashSet::new(),
+                foreign_vaults: HashSet::new(),
             };
             let last = match self.check(read_data, &mut report).await {
                 Ok(()) => Ok(pb::VerifyStoresResponse {
@@ -73,7 +73,7 @@ impl Verify {
         let view = self.catalog.read().await?;
         self.check_roots(&view, report).await?;
         self.check_keys(&view, report).await?;
-        self.check_catalog_copies(report).await?;
+        self.check_catalog_backups(report).await?;
         self.check_packs(&view, read_data, report).await?;
         self.check_strays(report).await
     }
@@ -84,7 +84,7 @@ struct Report {
     sender: mpsc::Sender<Result<pb::VerifyStoresResponse>>,
     summary: pb::VerifySummary,
     /// Vaults that are in the store but not in the catalog, and that were already reported.
-    foreign: HashSet<VaultId>,
+    foreign_vaults: HashSet<VaultId>,
 }
 
 impl Report {
@@ -93,7 +93,7 @@ impl Report {
         self.summary.findings += 1;
         let finding = pb::Finding {
             object: object.to_owned(),
-            problem: problem.chars().take(PROBLEM_MAX).collect(),
+            problem: problem.chars().take(PROBLEM_LEN_MAX).collect(),
             snapshots: snapshots
                 .iter()
                 .take(AFFECTED_MAX)

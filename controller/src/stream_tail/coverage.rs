@@ -19,7 +19,7 @@ const AFTER_DIGITS: char = 'g';
 
 /// The stream ranges that a journal has stored or expired, and that its tail therefore no longer needs.
 #[derive(Debug, Default)]
-pub(super) struct Cover {
+pub(super) struct Coverage {
     /// Coalesced range entries.
     entries: Vec<StreamRange>,
     /// Coalesced WAL segments that are stored or have expired. They have no time.
@@ -29,7 +29,7 @@ pub(super) struct Cover {
     pending: Vec<StreamRange>,
 }
 
-impl Cover {
+impl Coverage {
     /// Reads the coverage from the journal files that touch these ranges.
     pub(super) fn read(
         view: &CatalogView,
@@ -151,8 +151,8 @@ pub(crate) fn missing_bytes(
     also: &[StreamRange],
 ) -> Result<u64> {
     let coverage = match view.journal_of(&id.source, Generation(id.generation))? {
-        Some(journal) => Cover::read(view, id, &journal, wanted)?,
-        None => Cover::default(),
+        Some(journal) => Coverage::read(view, id, &journal, wanted)?,
+        None => Coverage::default(),
     };
     let known = [
         &coverage.entries[..],
@@ -260,7 +260,7 @@ mod tests {
 
     #[test]
     fn a_frame_is_covered_only_if_it_adds_neither_bytes_nor_time() {
-        let coverage = Cover {
+        let coverage = Coverage {
             entries: vec![range(5, 100, 200, 50)],
             segments: vec![range(6, 1000, 2000, 0)],
             expired: Some(ExpiredRanges {

@@ -116,7 +116,7 @@ impl TailLog {
     }
 
     /// Syncs data that a killed process may have left in the page cache, because its frames now count as stored.
-    pub(super) fn sync_found(&self) {
+    pub(super) fn sync_loaded(&self) {
         for path in self.path.ancestors().take(2) {
             if let Err(error) = File::open(path).and_then(|file| file.sync_all()) {
                 tracing::debug!(path = %path.display(), %error, "cannot sync a stream tail");

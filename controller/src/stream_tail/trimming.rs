@@ -1,6 +1,6 @@
 //! Trims, checks and deletes this controller's stream tails. Each member does so based on its own catalog.
 
-use super::{StreamTails, coverage::Cover, file::TailLog, state::TailRange, tail::Tail};
+use super::{StreamTails, coverage::Coverage, file::TailLog, state::TailRange, tail::Tail};
 use crate::{
     blocking::blocking,
     catalog::{
@@ -18,22 +18,22 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::{Instant, timeout};
 
 /// How often the catalog is checked for new pages.
-const INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// How often a file is read even without a new page, to detect damage while other members still have a copy.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// A fingerprint of a journal, which changes when the journal gains or loses a file.
-type Progress = (u64, u64, Option<ExpiredRanges>);
+type JournalFingerprint = (u64, u64, Option<ExpiredRanges>);
 
 /// The result of the last trimming pass over a tail.
-struct Seen {
+struct LastPass {
     /// The journal's fingerprint when the tail was last trimmed.
-    progress: Option<Progress>,
+    progress: Option<JournalFingerprint>,
     read_at: Instant,
     has_failed: bool,
 }
 
-impl Seen {
+impl LastPass {
     fn new() -> Self {
         Self {
             progress: None,
@@ -50,12 +50,12 @@ pub(crate) async fn keep_trimmed(
     view: &CatalogView,
     is_complete: impl Fn() -> bool + Sync,
 ) {
-    let mut passes: BTreeMap<TailId, Seen> = BTreeMap::new();
+    let mut passes: BTreeMap<TailId, LastPass> = BTreeMap::new();
     loop {
-        let _ = timeout(INTERVAL, tails.wake.notified()).await;
+        let _ = timeout(POLL_INTERVAL, tails.wake.notified()).await;
         for tail in tails.all() {
-            let passes = passes.entry(tail.id.clone()).or_insert_with(Seen::new);
-            let outcome = match is_needed(&tail, view).await {
+            let passes = passes.entry(tail.id.clone()).or_insert_with(LastPass::new);
+            let outcome = match reconcile_claim(&tail, view).await {
                 Ok(true) => trim(tails, &tail, view, &is_complete, passes).await,
                 outcome => outcome.map(drop),
             };
@@ -73,13 +73,13 @@ pub(crate) async fn keep_trimmed(
 
 /// Trims a tail of the active member before a writer reads it. A failure only leaves covered frames in it.
 pub(crate) async fn trim_now(tails: &StreamTails, tail: &Arc<Tail>, view: &CatalogView) {
-    if let Err(error) = trim(tails, tail, view, &|| true, &mut Seen::new()).await {
+    if let Err(error) = trim(tails, tail, view, &|| true, &mut LastPass::new()).await {
         tracing::debug!(source = %tail.id.source, %error, "cannot trim a stream tail");
     }
 }
 
 /// Deletes a tail whose journal is gone, and claims one whose source has appeared. Returns whether it remains and is intact.
-async fn is_needed(tail: &Arc<Tail>, view: &CatalogView) -> Result<bool> {
+async fn reconcile_claim(tail: &Arc<Tail>, view: &CatalogView) -> Result<bool> {
     let (state, id) = (tail.state(), &tail.id);
     if let Some(claim) = state.claim {
         if is_obsolete(view, id, claim)? && Split::read(view)?.is_none() {
@@ -132,7 +132,7 @@ async fn trim(
     tail: &Arc<Tail>,
     view: &CatalogView,
     is_complete: &(impl Fn() -> bool + Sync),
-    last_pass: &mut Seen,
+    last_pass: &mut LastPass,
 ) -> Result<()> {
     let Some(journal) = journal(view, &tail.id)? else {
         return Ok(());
@@ -144,7 +144,7 @@ async fn trim(
     }
     let ranges: Vec<_> = tail.state().ranges.iter().map(TailRange::range).collect();
     let (view, id, wanted) = (view.clone(), tail.id.clone(), ranges.clone());
-    let coverage = blocking(move || Cover::read(&view, &id, &journal, &wanted)).await?;
+    let coverage = blocking(move || Coverage::read(&view, &id, &journal, &wanted)).await?;
     // Check again after reading the pages, so that the result applies to them.
     if !is_complete() {
         return Ok(());

@@ -14,13 +14,13 @@ use crate::{
     },
     policies::Policies,
     retention::retention,
-    scheduling::{outlook, waits_for_window},
+    scheduling::{forecast_schedule, waits_for_window},
 };
 
 const HOUR: u64 = 3_600_000;
 const DAILY: &str = r#""schedule":"0 1 * * *""#;
 /// The number of files on the second of two disks.
-const PHOTOS: u64 = 400;
+const PHOTO_FILES: u64 = 400;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Run {
@@ -31,7 +31,7 @@ enum Run {
 }
 
 /// A catalog with one source that has policy `p`. A database source has `web2` as its second member.
-struct Scene {
+struct Scenario {
     world: World,
     is_database: bool,
     is_mounted: bool,
@@ -39,7 +39,7 @@ struct Scene {
     jobs: u8,
 }
 
-impl Scene {
+impl Scenario {
     fn new(is_database: bool, policy: &str) -> Self {
         let mut world = World::new();
         join(&mut world, "web2", VAULT);
@@ -50,12 +50,12 @@ impl Scene {
             copies: Copies::Complete,
             jobs: 0,
         };
-        scenario.policy(policy);
+        scenario.put_policy(policy);
         scenario.assign(PolicyChange::Is(name("p")));
         scenario
     }
 
-    fn policy(&mut self, settings: &str) {
+    fn put_policy(&mut self, settings: &str) {
         self.world.ok(Command::PutPolicy {
             name: name("p"),
             document: format!(r#"{{"kind":"Policy","name":"p",{settings}}}"#),
@@ -97,12 +97,12 @@ impl Scene {
     }
 
     /// Advances the clock and records deadlines as the scheduler does.
-    fn pass(&mut self, hours: u64) {
+    fn advance_hours(&mut self, hours: u64) {
         self.world.time += hours * HOUR;
         self.world.elapsed = hours * HOUR;
         self.world.ok(Command::Tick { free: None });
         let policies = Policies::read(&self.world.kv).unwrap();
-        let forecast = outlook(&self.world.kv, &policies, &self.source(), self.world.time).unwrap();
+        let forecast = forecast_schedule(&self.world.kv, &policies, &self.source(), self.world.time).unwrap();
         if let Some(deadline) = forecast.and_then(|forecast| forecast.deadline_to_fix) {
             self.world.ok(Command::FixDeadline {
                 source: source(),
@@ -153,7 +153,7 @@ impl Scene {
         }
         self.world.ok(open);
         let mut commit = commit(SessionId(job.0), self.world.index, self.world.index);
-        self.pass(hours);
+        self.advance_hours(hours);
         self.world.time += 1;
         if run == Run::Failed {
             self.world.ok(finish(job, JobState::Failed));
@@ -164,10 +164,10 @@ impl Scene {
             // An agent notices a loss only in the first backup after it.
             let is_lost = std::mem::replace(&mut self.is_mounted, is_mounted) && !is_mounted;
             snapshot.partial = run == Run::Partial || is_lost;
-            snapshot.stats.files = 100 + PHOTOS * u64::from(is_mounted);
+            snapshot.stats.files = 100 + PHOTO_FILES * u64::from(is_mounted);
             snapshot.file_counts = vec![FileCount {
                 path: "/photos".into(),
-                files: PHOTOS * u64::from(is_mounted || is_lost),
+                files: PHOTO_FILES * u64::from(is_mounted || is_lost),
                 is_lost,
             }];
         }
@@ -219,7 +219,7 @@ impl Scene {
     fn state(&self) -> Protection {
         let (kv, source, now) = (&self.world.kv, self.source(), self.world.time);
         let policies = Policies::read(kv).unwrap();
-        let outlook = outlook(kv, &policies, &source, now).unwrap();
+        let outlook = forecast_schedule(kv, &policies, &source, now).unwrap();
         let evidence = Evidence::read(kv, &source, outlook.as_ref(), self.copies.clone(), None).unwrap();
         let (state, reason) = evidence.verdict(now);
         assert_eq!(reason.is_empty(), state == Protected, "{state:?}: {reason}");
@@ -236,7 +236,7 @@ fn only_a_restorable_snapshot_protects() {
         (true, Run::Complete, Protected),
         (true, Run::Partial, AtRisk),
     ] {
-        let mut scenario = Scene::new(is_database, DAILY);
+        let mut scenario = Scenario::new(is_database, DAILY);
         assert_eq!(scenario.state(), Pending);
         scenario.back_up(run, 0);
         assert_eq!(scenario.state(), expected, "{is_database} {run:?}");
@@ -270,7 +270,7 @@ fn an_edit_that_may_add_data_needs_a_backup() {
         limits: HostLimits::default(),
         policy: PolicyChange::Keep,
     };
-    let mut scenario = Scene::new(false, DAILY);
+    let mut scenario = Scenario::new(false, DAILY);
     for (edit, expected) in [
         (files(&["*.log"], false), Protected),
         (files(&["*.log", "!a.log"], false), Pending),
@@ -291,16 +291,16 @@ fn an_edit_that_may_add_data_needs_a_backup() {
 
 #[test]
 fn a_takeover_resolves_no_problem() {
-    let unmount: fn(&mut Scene) = |old| old.back_up(Run::Unmounted, 1);
-    let delay: fn(&mut Scene) = |old| {
-        old.pass(31);
-        old.policy(r#""schedule":"@yearly""#);
+    let unmount: fn(&mut Scenario) = |old| old.back_up(Run::Unmounted, 1);
+    let delay: fn(&mut Scenario) = |old| {
+        old.advance_hours(31);
+        old.put_policy(r#""schedule":"@yearly""#);
     };
     for (problem, is_known) in [(unmount, false), (unmount, true), (delay, false), (delay, true)] {
-        let mut old = Scene::new(false, DAILY);
+        let mut old = Scenario::new(false, DAILY);
         old.back_up(Run::Complete, 1);
         problem(&mut old);
-        let mut new = Scene::new(false, r#""schedule":"@yearly""#);
+        let mut new = Scenario::new(false, r#""schedule":"@yearly""#);
         if !is_known {
             new.world.ok(Command::DeleteSource { source: source() });
         }
@@ -311,18 +311,18 @@ fn a_takeover_resolves_no_problem() {
     }
 
     // Later snapshots of the old controller lack data that the source has here.
-    let (mut old, mut new) = (Scene::new(true, DAILY), Scene::new(false, DAILY));
+    let (mut old, mut new) = (Scenario::new(true, DAILY), Scenario::new(false, DAILY));
     old.back_up(Run::Complete, 1);
     new.take_over(&old);
     assert_eq!(new.state(), Pending);
 }
 
 #[test]
-fn only_a_backup_ends_lateness() {
-    let mut scenario = Scene::new(false, DAILY);
+fn only_a_backup_clears_an_overdue_state() {
+    let mut scenario = Scenario::new(false, DAILY);
     scenario.back_up(Run::Complete, 1);
-    scenario.pass(31);
-    scenario.policy(r#""schedule":"@yearly""#);
+    scenario.advance_hours(31);
+    scenario.put_policy(r#""schedule":"@yearly""#);
     assert_eq!(scenario.state(), AtRisk);
     for change in [PolicyChange::Is(name("standard")), PolicyChange::None] {
         scenario.assign(change);
@@ -334,20 +334,20 @@ fn only_a_backup_ends_lateness() {
 
 #[test]
 fn a_changed_schedule_gets_time_for_one_run() {
-    let mut scenario = Scene::new(false, DAILY);
+    let mut scenario = Scenario::new(false, DAILY);
     scenario.back_up(Run::Complete, 1);
-    scenario.pass(12);
-    scenario.policy(r#""schedule":"0 3 * * *""#);
-    scenario.pass(15);
+    scenario.advance_hours(12);
+    scenario.put_policy(r#""schedule":"0 3 * * *""#);
+    scenario.advance_hours(15);
     assert_eq!(scenario.state(), Pending);
-    scenario.policy(r#""schedule":"0 2 * * *""#);
-    scenario.pass(6);
+    scenario.put_policy(r#""schedule":"0 2 * * *""#);
+    scenario.advance_hours(6);
     assert_eq!(scenario.state(), AtRisk);
 }
 
 #[test]
-fn a_follower_needs_a_predecessor_that_can_run() {
-    let mut scenario = Scene::new(false, r#""run_after":"web1/dump""#);
+fn run_after_needs_a_predecessor_that_can_run() {
+    let mut scenario = Scenario::new(false, r#""run_after":"web1/dump""#);
     scenario.back_up(Run::Complete, 0);
     assert_eq!(scenario.state(), AtRisk);
     for (policy, expected) in [
@@ -358,17 +358,17 @@ fn a_follower_needs_a_predecessor_that_can_run() {
         scenario.put("web1/dump".parse().unwrap(), &[], policy);
         assert_eq!(scenario.state(), expected);
     }
-    scenario.pass(48);
+    scenario.advance_hours(48);
     assert_eq!(scenario.state(), AtRisk);
 }
 
 #[test]
-fn a_source_lives_while_any_member_does() {
-    let mut scenario = Scene::new(true, DAILY);
+fn a_source_is_not_retired_while_any_member_exists() {
+    let mut scenario = Scenario::new(true, DAILY);
     scenario.delete_first_host();
     scenario.back_up(Run::Complete, 0);
     assert_eq!(scenario.state(), Protected);
-    scenario.pass(2000);
+    scenario.advance_hours(2000);
     assert_eq!(scenario.state(), AtRisk);
     scenario.put(source(), &[], PolicyChange::Keep);
     assert_eq!(scenario.state(), Retired);
@@ -378,7 +378,7 @@ fn a_source_lives_while_any_member_does() {
 
 #[test]
 fn a_waiting_backup_moves_to_another_member() {
-    let mut scenario = Scene::new(true, DAILY);
+    let mut scenario = Scenario::new(true, DAILY);
     let (job, _) = scenario.queue().unwrap();
     let move_to = |agent, attempt| Command::MoveJob {
         job,
@@ -397,7 +397,7 @@ fn a_waiting_backup_moves_to_another_member() {
 
 #[test]
 fn a_scheduled_backup_waits_for_its_window() {
-    let mut scenario = Scene::new(false, r#""window":"00:00-03:00""#);
+    let mut scenario = Scenario::new(false, r#""window":"00:00-03:00""#);
     let (job, _) = scenario.queue().unwrap();
     let job = scenario.world.kv.job(job).unwrap().unwrap();
     let waits = |hour| waits_for_window(&scenario.world.kv, &job, hour * HOUR).unwrap();
@@ -405,14 +405,14 @@ fn a_scheduled_backup_waits_for_its_window() {
 }
 
 #[test]
-fn the_last_copy_of_an_unmounted_disk_is_retained_until_the_loss_is_accepted() {
+fn last_backup_of_an_unmounted_disk_is_kept_until_the_loss_is_accepted() {
     for first in [Run::Complete, Run::Partial] {
-        let mut scenario = Scene::new(false, &format!(r#"{DAILY},"keep":{{"last":2}}"#));
-        let has_photos = |scenario: &Scene| {
+        let mut scenario = Scenario::new(false, &format!(r#"{DAILY},"keep":{{"last":2}}"#));
+        let has_photos = |scenario: &Scenario| {
             scenario
                 .snapshots()
                 .iter()
-                .any(|snapshot| snapshot.stats.files > PHOTOS)
+                .any(|snapshot| snapshot.stats.files > PHOTO_FILES)
         };
         scenario.back_up(first, 0);
         for _ in 0..10 {
@@ -428,8 +428,8 @@ fn the_last_copy_of_an_unmounted_disk_is_retained_until_the_loss_is_accepted() {
 }
 
 #[test]
-fn a_snapshot_that_failed_its_test_neither_protects_nor_displaces_an_intact_one() {
-    let mut scenario = Scene::new(true, &format!(r#"{DAILY},"keep":{{"last":1,"at_least":1}}"#));
+fn a_snapshot_that_failed_its_test_neither_protects_nor_displaces_others() {
+    let mut scenario = Scenario::new(true, &format!(r#"{DAILY},"keep":{{"last":1,"at_least":1}}"#));
     scenario.back_up(Run::Complete, 0);
     scenario.back_up(Run::Complete, 48);
     assert_eq!(scenario.state(), Protected);
@@ -455,7 +455,7 @@ fn a_snapshot_that_failed_its_test_neither_protects_nor_displaces_an_intact_one(
 #[test]
 fn on_change_snapshots_expire_and_displace_no_scheduled_one() {
     for manual in [false, true] {
-        let mut scenario = Scene::new(false, &format!(r#""keep":{{"last":3,"manual":{manual}}}"#));
+        let mut scenario = Scenario::new(false, &format!(r#""keep":{{"last":3,"manual":{manual}}}"#));
         for _ in 0..4 {
             scenario.back_up(Run::Complete, 1);
         }
@@ -479,11 +479,11 @@ fn on_change_snapshots_expire_and_displace_no_scheduled_one() {
 
 #[test]
 fn a_backup_counts_for_the_day_on_which_it_started() {
-    let mut scenario = Scene::new(false, r#""keep":{"daily":5}"#);
-    scenario.pass(23);
+    let mut scenario = Scenario::new(false, r#""keep":{"daily":5}"#);
+    scenario.advance_hours(23);
     for hours in [1, 0, 1, 0, 1, 0] {
         scenario.back_up(Run::Complete, hours);
-        scenario.pass(24 - hours);
+        scenario.advance_hours(24 - hours);
     }
     scenario.apply_retention();
     assert_eq!(scenario.snapshots().len(), 5);
@@ -491,14 +491,14 @@ fn a_backup_counts_for_the_day_on_which_it_started() {
 
 #[test]
 fn returning_to_the_built_in_policy_counts_as_an_assignment() {
-    let mut scenario = Scene::new(false, DAILY);
+    let mut scenario = Scenario::new(false, DAILY);
     scenario.assign(PolicyChange::Is(name("standard")));
     scenario.world.ok(Command::PutPolicy {
         name: name("standard"),
         document: "{}".into(),
         time_zone: "UTC".into(),
     });
-    scenario.pass(5);
+    scenario.advance_hours(5);
     assert_eq!(scenario.state(), AtRisk, "the document is invalid");
     scenario.world.ok(Command::DeletePolicy {
         name: name("standard"),

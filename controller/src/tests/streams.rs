@@ -12,7 +12,7 @@ use crate::{
     },
     policies::Policies,
     retention::streams::expired_ranges,
-    scheduling::outlook,
+    scheduling::forecast_schedule,
 };
 use holdfast_core::{StreamId, StreamPosition, StreamRange};
 
@@ -201,7 +201,7 @@ fn level_1_refuses_streams_until_the_cluster_is_upgraded() {
 }
 
 #[test]
-fn range_entries_of_postgres_are_no_evidence_of_archiving() {
+fn postgres_range_entries_do_not_count_as_archiving_progress() {
     let mut world = World::with_source(put_postgres(Some(Streaming::Async)));
     world.append_file(7, SEGMENT);
     let archived_at = world.time;
@@ -237,7 +237,7 @@ fn a_reset_keeps_the_record_of_a_journal_that_has_only_a_tail() {
 }
 
 #[test]
-fn a_journal_only_source_takes_neither_wal_nor_backups() {
+fn a_journal_only_source_refuses_wal_and_backups() {
     let mut world = World::with_source(put_logs());
     world.refused(ErrorKind::Invalid, open_journal(1000, 7));
     world.append_file(0, &entry(0));
@@ -248,7 +248,7 @@ fn a_journal_only_source_takes_neither_wal_nor_backups() {
     world.refused(ErrorKind::Invalid, Command::ResetJournal { source: source() });
     let policies = Policies::read(&world.kv).unwrap();
     assert!(
-        outlook(&world.kv, &policies, &world.followed(), world.time)
+        forecast_schedule(&world.kv, &policies, &world.followed(), world.time)
             .unwrap()
             .is_none()
     );
@@ -283,7 +283,7 @@ fn a_continuous_source_records_positions_and_can_stop_being_followed() {
 }
 
 #[test]
-fn logs_expire_after_the_window_and_the_undo_period_while_they_are_recorded() {
+fn recorded_logs_expire_after_the_window_and_the_undo_period() {
     let mut world = World::with_source(put_logs());
     for n in 0..3 {
         world.append_file(0, &entry(n));

@@ -4,7 +4,7 @@
 use super::{
     id, invalid,
     test_restore::{recovered, recovery_spec, wire_recovered, wire_recovery},
-    text_max,
+    truncate_chars,
 };
 use crate::{
     catalog::model::{
@@ -101,20 +101,20 @@ pub fn cluster_report(wire: v1::ClusterReport) -> ClusterReport {
     } = wire;
     let tablespace = |v1::RestoredTablespace { oid, name, dir }| RestoredTablespace {
         oid,
-        name: short(name),
-        dir: short(dir),
+        name: truncate_text(name),
+        dir: truncate_text(dir),
     };
     let block = |v1::DamagedBlock { file, block }| DamagedBlock {
-        file: short(file),
+        file: truncate_text(file),
         block,
     };
     ClusterReport {
-        dir: short(dir),
+        dir: truncate_text(dir),
         complete,
         system_id,
-        server_version: short(server_version),
-        tablespaces: listed(tablespaces, tablespace),
-        wal_aside: short(wal_aside),
+        server_version: truncate_text(server_version),
+        tablespaces: truncate_list(tablespaces, tablespace),
+        wal_aside: truncate_text(wal_aside),
         recovery: recovery.map(cluster_recovery),
         server: server.map(
             |v1::StartedServer {
@@ -122,13 +122,13 @@ pub fn cluster_report(wire: v1::ClusterReport) -> ClusterReport {
                  recovered: recovery_end,
                  log,
              }| StartedServer {
-                state: short(state),
+                state: truncate_text(state),
                 recovered: recovery_end.map(recovered),
-                log: short(log),
+                log: truncate_text(log),
             },
         ),
         damaged_count,
-        damaged: listed(damaged, block),
+        damaged: truncate_list(damaged, block),
         replayed: replayed.map(|replayed| ReplayedWal {
             until: replayed.until,
             backup_started_at: replayed.backup_started_at,
@@ -149,20 +149,20 @@ fn cluster_recovery(wire: v1::ClusterRecovery) -> ClusterRecovery {
     } = wire;
     ClusterRecovery {
         timeline,
-        reaches: short(reaches),
+        reaches: truncate_text(reaches),
         wal_files,
         wal_bytes,
-        missing: short(missing),
-        taken_over: listed(taken_over, short),
-        left_aside: listed(left_aside, short),
+        missing: truncate_text(missing),
+        taken_over: truncate_list(taken_over, truncate_text),
+        left_aside: truncate_list(left_aside, truncate_text),
     }
 }
 
-fn short(text: String) -> String {
-    text_max(text, TEXT_MAX)
+fn truncate_text(text: String) -> String {
+    truncate_chars(text, TEXT_MAX)
 }
 
-fn listed<T, U>(items: Vec<T>, convert: impl FnMut(T) -> U) -> Vec<U> {
+fn truncate_list<T, U>(items: Vec<T>, convert: impl FnMut(T) -> U) -> Vec<U> {
     items.into_iter().take(LISTED_PROBLEMS_MAX).map(convert).collect()
 }
 
@@ -239,7 +239,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reports_are_cut_to_bounds_and_come_back() {
+    fn reports_are_truncated_and_round_trip() {
         let long = "x".repeat(10_000);
         let block = v1::DamagedBlock {
             file: long.clone(),
@@ -277,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_come_back_and_relative_targets_are_refused() {
+    fn requests_round_trip_and_relative_targets_are_refused() {
         let wire = v1::ClusterRestoreSpec {
             snapshot: vec![1; 16].into(),
             target: "/srv/pg".into(),

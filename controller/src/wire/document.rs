@@ -8,7 +8,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 /// Returns the stored document if it agrees with the settings, and a corrected one otherwise.
-pub(super) fn effective(source: &Source, policy: Option<&Name>) -> String {
+pub(super) fn effective_document(source: &Source, policy: Option<&Name>) -> String {
     let stored: Value = serde_json::from_str(&source.document).unwrap_or_default();
     let mut document = json!({"kind": "Source", "name": source.source.to_string()});
     match (&source.files, &source.postgres, &source.spec) {
@@ -49,14 +49,14 @@ pub(super) fn effective(source: &Source, policy: Option<&Name>) -> String {
 fn parse_limits(limits: &Value) -> Option<HostLimits> {
     #[derive(Deserialize)]
     #[serde(deny_unknown_fields)]
-    struct Written {
+    struct DocumentLimits {
         bandwidth: Option<String>,
         read_rate: Option<String>,
         cpu_weight: Option<u32>,
         io_class: Option<String>,
         io_priority: Option<u32>,
     }
-    let written = Written::deserialize(limits).ok()?;
+    let written = DocumentLimits::deserialize(limits).ok()?;
     let rate = |text: Option<String>| text.as_deref().map(parse_rate).transpose().ok();
     Some(HostLimits {
         bandwidth: rate(written.bandwidth)?,
@@ -81,10 +81,10 @@ mod tests {
         });
         source.limits.bandwidth = Some(2_000_000);
         source.document = agreeing.into();
-        assert_eq!(effective(&source, None), agreeing);
+        assert_eq!(effective_document(&source, None), agreeing);
         for document in ["", "[]", &agreeing.replace("real", "other").replace("2MB", "9MB")] {
             source.document = document.into();
-            let shown: Value = serde_json::from_str(&effective(&source, None)).unwrap();
+            let shown: Value = serde_json::from_str(&effective_document(&source, None)).unwrap();
             assert_eq!(shown["files"]["roots"], json!(["/real"]));
             assert_eq!(shown["limits"]["bandwidth"], 2_000_000);
         }

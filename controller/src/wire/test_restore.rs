@@ -1,6 +1,6 @@
 //! Wire conversions for test restores. Agents' reports are truncated, because they are stored in the catalog.
 
-use super::{id, invalid, text_max};
+use super::{id, invalid, truncate_chars};
 use crate::{
     catalog::model::{
         Recovered, RecoverySpec, TableRows, TestCheck, TestReport, TestRestoreSpec, TestSummary, Verdict,
@@ -92,8 +92,8 @@ pub fn test_report(wire: v1::TestReport) -> Option<TestReport> {
         server_version,
         notes,
     } = wire;
-    let truncate_text = |text: String| text_max(text, TEXT_MAX);
-    let truncate_name = |text: String| text_max(text, NAME_MAX);
+    let truncate_text = |text: String| truncate_chars(text, TEXT_MAX);
+    let truncate_name = |text: String| truncate_chars(text, NAME_MAX);
     Some(TestReport {
         verdict: Verdict::from_wire(&verdict)?,
         recovered: recovered.map(self::recovered),
@@ -137,10 +137,10 @@ pub(super) fn recovered(wire: v1::Recovered) -> Recovered {
         reason,
     } = wire;
     Recovered {
-        lsn: text_max(lsn, NAME_MAX),
+        lsn: truncate_chars(lsn, NAME_MAX),
         timeline,
         last_commit_at,
-        reason: text_max(reason, TEXT_MAX),
+        reason: truncate_chars(reason, TEXT_MAX),
     }
 }
 
@@ -251,7 +251,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reports_are_cut_to_bounds_and_come_back() {
+    fn reports_are_truncated_and_round_trip() {
         let long = "x".repeat(10_000);
         let check = v1::TestCheck {
             name: long.clone(),

@@ -56,7 +56,7 @@ fn name(text: &str) -> Name {
     text.parse().expect("a name")
 }
 
-fn joining() -> Fallible {
+fn join_inputs() -> Fallible {
     let now = holdfast_core::now();
     let root = RootCa::generate(CLUSTER, now)?;
     let admin = SigningKey::from_seed(&[7; 32])?.public();
@@ -290,7 +290,7 @@ fn records() -> Fallible {
     record(19, "admin-key", &model::AdminKey(vec![3; 32]))
 }
 
-fn dumped() -> Fallible {
+fn catalog_dumps() -> Fallible {
     let dir = file_of("catalog", b"");
     fs::remove_file(&dir)?;
     let store = CatalogStore::open(&dir)?;
@@ -311,7 +311,7 @@ fn dumped() -> Fallible {
     Ok(fs::remove_dir_all(&dir)?)
 }
 
-fn cached() -> Fallible {
+fn record_caches() -> Fallible {
     let path = file_of("cache", b"");
     let cache = RecordCache::open(&path, Keep::Used, 1 << 20);
     for n in 0..4_u8 {

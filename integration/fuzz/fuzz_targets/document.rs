@@ -24,7 +24,7 @@ fuzz_target!(|bytes: &[u8]| {
 });
 
 /// Parses the text as a YAML file of documents.
-fn documents(text: &str) {
+fn check_yaml_documents(text: &str) {
     let Ok(parsed) = document::parse(text) else { return };
     assert!(!parsed.is_empty());
     let mut written = String::new();
@@ -57,7 +57,7 @@ fn json(document: &SourceDocument) -> String {
 }
 
 /// Asserts the invariants of a parsed source document.
-fn sound(document: &SourceDocument) {
+fn check_source_invariants(document: &SourceDocument) {
     let reparsed = SourceDocument::from_json(&json(document)).expect("the serialised form parses");
     assert_eq!(json(&reparsed), json(document));
     let spec = document.spec().expect("a checked document");
@@ -88,7 +88,7 @@ fn sound(document: &SourceDocument) {
 }
 
 /// Parses the text as a document from the catalog, which was validated when it was stored.
-fn kept(text: &str) {
+fn check_catalog_json(text: &str) {
     let Ok(document) = SourceDocument::from_json(text) else {
         return;
     };
@@ -102,7 +102,7 @@ fn kept(text: &str) {
 }
 
 /// Uses the text as a path and as a pattern. YAML must be able to represent any text without changing it.
-fn held(text: &str) {
+fn check_path_and_pattern(text: &str) {
     let root = format!("/{text}");
     let files = serde_json::json!({ "roots": [root], "exclude": [text] });
     let json = serde_json::json!({ "kind": "Source", "name": "a/b", "files": files }).to_string();
@@ -118,7 +118,7 @@ fn held(text: &str) {
 }
 
 /// The first document, which is known to be a source.
-fn source(documents: &[Document]) -> &SourceDocument {
+fn first_source(documents: &[Document]) -> &SourceDocument {
     match &documents[0] {
         Document::Source(source) => source,
         _ => panic!("not a source"),
@@ -126,7 +126,7 @@ fn source(documents: &[Document]) -> &SourceDocument {
 }
 
 /// Parses the text as a rate.
-fn rate(text: &str) {
+fn check_rate(text: &str) {
     let quoted = serde_json::Value::from(text);
     let yaml = format!("kind: Source\nname: a/b\nfiles: {{roots: [/a]}}\nlimits: {{bandwidth: {quoted}}}");
     let bounds = RATE_MIN..=RATE_MAX;
@@ -150,7 +150,7 @@ fn rate(text: &str) {
     assert_eq!(rate(source(&again)), rate(source(&read)), "{written}");
 }
 
-fn address(text: &str) {
+fn check_address(text: &str) {
     let parsed_id = snapshot_id(text);
     let Ok(address) = text.parse::<Address>() else {
         assert!(parsed_id.is_err() || !text.contains('@'));

@@ -10,7 +10,7 @@ use libfuzzer_sys::fuzz_target;
 /// Encoded length of one chunk location, unchanged since the first version of the layout.
 const ROW_LEN: usize = 12;
 /// Length of a vault number plus a chunk ID.
-const PLACE_LEN: usize = 4 + 32;
+const VAULT_AND_ID_LEN: usize = 4 + 32;
 
 fuzz_target!(|bytes: &[u8]| {
     match rows::decode(bytes) {
@@ -25,7 +25,7 @@ fuzz_target!(|bytes: &[u8]| {
 });
 
 /// Builds rows from the bytes, and checks that they round-trip and that a new row is simply appended.
-fn written(bytes: &[u8]) {
+fn check_round_trip(bytes: &[u8]) {
     let (numbers, _) = bytes.as_chunks::<4>();
     let number = |bytes: &[u8; 4]| u32::from_le_bytes(*bytes);
     let (triples, _) = numbers.as_chunks::<3>();
@@ -47,7 +47,7 @@ fn written(bytes: &[u8]) {
 }
 
 /// Reads the bytes as two chunk IDs with their vault numbers, and checks the order of their keys.
-fn keys(bytes: &[u8]) {
+fn check_key_order(bytes: &[u8]) {
     let (chunks, _) = bytes.as_chunks::<PLACE_LEN>();
     let [one, other, ..] = chunks else { return };
     let chunk =

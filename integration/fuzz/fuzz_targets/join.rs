@@ -41,7 +41,7 @@ fuzz_target!(|bytes: &[u8]| {
     let _ = text.parse::<SealingKey>();
 });
 
-fn token(text: &str) {
+fn check_token(text: &str) {
     let Ok(token) = JoinToken::from_text(text) else {
         return;
     };
@@ -57,7 +57,7 @@ fn token(text: &str) {
     );
 }
 
-fn kit(text: &str) {
+fn check_kit(text: &str) {
     let Ok(kit) = RecoveryKit::from_text(text) else {
         return;
     };
@@ -65,7 +65,7 @@ fn kit(text: &str) {
     assert_eq!(again.to_text(), kit.to_text());
 }
 
-fn reads_again<T: FromStr + Display + PartialEq>(text: &str) {
+fn check_round_trip<T: FromStr + Display + PartialEq>(text: &str) {
     if let Ok(value) = text.parse::<T>() {
         let again = value.to_string().parse::<T>();
         assert!(

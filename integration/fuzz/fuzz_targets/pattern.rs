@@ -27,7 +27,7 @@ fuzz_target!(|bytes: &[u8]| {
 });
 
 /// The matcher's state before the first name and after each name.
-fn walked(pattern: &Pattern, names: &[Vec<u8>]) -> Vec<Reached> {
+fn match_states(pattern: &Pattern, names: &[Vec<u8>]) -> Vec<Reached> {
     let mut reached = vec![pattern.start()];
     for name in names {
         let next = pattern.next(&reached[reached.len() - 1], name);
@@ -37,7 +37,7 @@ fn walked(pattern: &Pattern, names: &[Vec<u8>]) -> Vec<Reached> {
 }
 
 /// Compares the matcher with the reference implementation for one pattern and path.
-fn compare(pattern: &[u8], path: &[u8]) {
+fn compare_with_reference(pattern: &[u8], path: &[u8]) {
     let (steps, names) = (steps(pattern), names(path));
     let expected = table(&steps, &names);
     let reached = walked(&Pattern::new(pattern), &names);
@@ -49,7 +49,7 @@ fn compare(pattern: &[u8], path: &[u8]) {
 }
 
 /// Checks that an escaped path matches itself, but not its ancestors, children or siblings.
-fn literal(path: &[u8]) {
+fn check_literal_path(path: &[u8]) {
     let components = names(path);
     let pattern = Pattern::new(&escaped(path));
     let mut reached = walked(&pattern, &components);
@@ -66,7 +66,7 @@ fn literal(path: &[u8]) {
 }
 
 /// Checks that splitting and joining a path are inverses, and that its displayed form is safe for a terminal.
-fn path(path: &[u8]) {
+fn check_path_functions(path: &[u8]) {
     let parts = names(path);
     let joined = parts
         .iter()
@@ -94,7 +94,7 @@ fn escaped(path: &[u8]) -> Vec<u8> {
 enum Token<'p> {
     Any,
     One,
-    This(&'p [u8]),
+    Literal(&'p [u8]),
 }
 
 /// One component of the pattern for a path.
@@ -147,7 +147,7 @@ fn characters(text: &[u8]) -> Vec<&[u8]> {
 
 /// The reference matcher. For each prefix of `names`, returns whether the pattern matches it, and whether a longer path
 /// could match.
-fn table(steps: &[Step<'_>], names: &[Vec<u8>]) -> Vec<(bool, bool)> {
+fn reference_match(steps: &[Step<'_>], names: &[Vec<u8>]) -> Vec<(bool, bool)> {
     let names: Vec<_> = names.iter().map(|name| characters(name)).collect();
     // Indexed by the number of names: whether the steps so far match them.
     let mut matched = vec![false; names.len() + 1];
@@ -173,7 +173,7 @@ fn table(steps: &[Step<'_>], names: &[Vec<u8>]) -> Vec<(bool, bool)> {
     matched.into_iter().zip(alive).collect()
 }
 
-fn name_fits(tokens: &[Token<'_>], name: &[&[u8]]) -> bool {
+fn name_matches(tokens: &[Token<'_>], name: &[&[u8]]) -> bool {
     // Indexed by the number of characters: whether the tokens so far match them.
     let mut matched = vec![false; name.len() + 1];
     matched[0] = true;

@@ -15,7 +15,7 @@ use std::{
 };
 
 /// A fake file system in which every file has this content and every directory has two files.
-struct Everywhere<'a>(&'a [u8]);
+struct UniformFiles<'a>(&'a [u8]);
 
 impl ConfigFiles for Everywhere<'_> {
     fn read(&self, _: &Path) -> io::Result<Vec<u8>> {

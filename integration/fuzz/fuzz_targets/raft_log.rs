@@ -19,7 +19,7 @@ fuzz_target!(|bytes: &[u8]| {
     written(bytes);
 });
 
-fn check(bytes: &[u8], found: Result<Option<Scan>, holdfast_controller::Error>) {
+fn check_scan(bytes: &[u8], found: Result<Option<Scan>, holdfast_controller::Error>) {
     let Ok(Some(found)) = found else { return };
     assert!((SEGMENT_HEADER_LEN..=bytes.len()).contains(&found.end));
     let mut reencoded = segment_header(NUMBER).to_vec();
@@ -40,7 +40,7 @@ fn check(bytes: &[u8], found: Result<Option<Scan>, holdfast_controller::Error>) 
 
 /// Reads the input as a truncation point and a list of entry lengths, writes that segment, and checks the truncated
 /// result.
-fn written(script: &[u8]) {
+fn check_truncated_segment(script: &[u8]) {
     let [cut, lengths @ ..] = script else { return };
     let mut segment = segment_header(NUMBER).to_vec();
     let mut ends = vec![segment.len()];

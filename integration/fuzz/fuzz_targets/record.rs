@@ -39,7 +39,7 @@ fuzz_target!(|bytes: &[u8]| {
     }
 });
 
-fn again<T: Serialize + DeserializeOwned>(bytes: &[u8]) {
+fn check_round_trip<T: Serialize + DeserializeOwned>(bytes: &[u8]) {
     let Ok(record) = kv::decode::<T>(bytes) else {
         return;
     };

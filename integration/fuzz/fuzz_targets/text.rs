@@ -28,7 +28,7 @@ fuzz_target!(|bytes: &[u8]| {
     let _ = holdfast_controller::config::Config::load(&path);
 });
 
-fn same<T: FromStr + Display + PartialEq>(text: &str) {
+fn check_round_trip<T: FromStr + Display + PartialEq>(text: &str) {
     if let Ok(parsed) = text.parse::<T>() {
         let again = parsed.to_string().parse::<T>();
         assert!(again.is_ok_and(|again| again == parsed), "{text:?}");

@@ -43,7 +43,7 @@ pub fn forged_kit(lines: &str) -> Option<String> {
 /// # Panics
 /// When the file cannot be written.
 #[must_use]
-pub fn file_of(name: &str, bytes: &[u8]) -> PathBuf {
+pub fn in_memory_file(name: &str, bytes: &[u8]) -> PathBuf {
     let path = PathBuf::from(format!("/dev/shm/holdfast-fuzz-{}-{name}", std::process::id()));
     fs::write(&path, bytes).expect("a file in memory");
     path

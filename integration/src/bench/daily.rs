@@ -6,8 +6,8 @@
 use super::{
     holdfast::Holdfast,
     peers::{Step, Tool as _},
-    run::Plan,
-    work_dirs::Place,
+    run::BenchPlan,
+    work_dirs::WorkDirs,
 };
 use crate::dataset::image;
 use std::{fs, path::Path, time::Instant};
@@ -15,12 +15,12 @@ use std::{fs, path::Path, time::Instant};
 /// Number of simulated days.
 const DAYS: u64 = 100;
 /// Days after which the latest snapshot is restored.
-const RESTORED: [u64; 7] = [1, 10, 25, 50, 64, 75, 100];
+const RESTORE_DAYS: [u64; 7] = [1, 10, 25, 50, 64, 75, 100];
 
 /// The measurements of one day's backup.
 #[derive(Debug)]
 struct Day {
-    stored: u64,
+    stored_bytes: u64,
     seconds: f64,
 }
 
@@ -28,12 +28,12 @@ struct Day {
 ///
 /// # Errors
 /// If a step fails, or a restore differs from the image.
-pub fn run(plan: &Plan) -> anyhow::Result<()> {
+pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
     let spec = image::Spec {
         seed: plan.seed,
         pages: ((image::Spec::large(0).pages as f64 * plan.scale / 4.0) as u64).max(8192),
     };
-    let work_dir = Place::take(plan, spec.bytes(), spec.bytes())?;
+    let work_dir = WorkDirs::acquire(plan, spec.bytes(), spec.bytes())?;
     let source = work_dir.dir.join("image");
     image::make(spec, &source)?;
     let mut holdfast = Holdfast::new(&source, &work_dir.dir);
@@ -54,10 +54,10 @@ pub fn run(plan: &Plan) -> anyhow::Result<()> {
         let start = Instant::now();
         holdfast.backup(Step::Changed)?;
         days.push(Day {
-            stored: holdfast.stored() - before,
+            stored_bytes: holdfast.stored() - before,
             seconds: start.elapsed().as_secs_f64(),
         });
-        if RESTORED.contains(&day) {
+        if RESTORE_DAYS.contains(&day) {
             let seconds = restore(&mut holdfast, &work_dir.restores, &source)?;
             let unreported = &days[reported..];
             let per_day = |metric: fn(&Day) -> f64| {
@@ -66,7 +66,7 @@ pub fn run(plan: &Plan) -> anyhow::Result<()> {
             println!(
                 "| {day} | {:.1} | {:.1} | {:.2} | {seconds:.2} |",
                 changed as f64 / 1e6,
-                per_day(|day| day.stored as f64) / 1e6,
+                per_day(|day| day.stored_bytes as f64) / 1e6,
                 per_day(|day| day.seconds),
             );
             reported = days.len();

@@ -1,33 +1,33 @@
 //! The benchmark's data sets, and how each changes between backups.
 
-use super::{peers::Step, run::Plan};
+use super::{peers::Step, run::BenchPlan};
 use crate::dataset::{edit, image, long_text, many, tree};
 use std::path::Path;
 
 /// Bytes of text per insertion between two backups. The full-size text gets a thousand insertions.
 const BYTES_PER_INSERTION: u64 = (1 << 30) / 1_000;
 /// Fraction of the image's pages that are rewritten between two backups.
-const REWRITTEN: f64 = 0.01;
+const REWRITTEN_FRACTION: f64 = 0.01;
 
 /// A data set.
 #[derive(Debug)]
-pub(super) enum Data {
+pub(super) enum DataSet {
     /// A tree of files like a source code repository.
-    Tree(tree::Maker),
+    Tree(tree::TreeGenerator),
     /// A disk image of pages.
     Image(image::Spec),
     /// One long text file.
-    Text(long_text::Maker),
+    Text(long_text::TextGenerator),
     /// Very many tiny files.
     Many(many::Spec),
 }
 
-impl Data {
+impl DataSet {
     /// All data sets at the configured scale.
-    pub(super) fn all(plan: &Plan) -> Vec<Self> {
+    pub(super) fn all(plan: &BenchPlan) -> Vec<Self> {
         let (seed, scaled) = (plan.seed, |full: u64| (full as f64 * plan.scale) as u64);
         vec![
-            Self::Tree(tree::Maker::new(tree::Spec {
+            Self::Tree(tree::TreeGenerator::new(tree::Spec {
                 seed,
                 files: (scaled(tree::Spec::large(0).files as u64) as usize).max(100),
             })),
@@ -35,7 +35,7 @@ impl Data {
                 seed,
                 pages: scaled(image::Spec::large(0).pages).max(1_000),
             }),
-            Self::Text(long_text::Maker::new(long_text::Spec {
+            Self::Text(long_text::TextGenerator::new(long_text::Spec {
                 seed,
                 bytes: scaled(long_text::Spec::large(0).bytes).max(1 << 20),
             })),
@@ -56,7 +56,7 @@ impl Data {
     }
 
     /// Whether only Holdfast is measured by default, because the other tools would take hours.
-    pub(super) fn is_ours_alone(&self) -> bool {
+    pub(super) fn is_holdfast_only(&self) -> bool {
         matches!(self, Self::Many(_))
     }
 
@@ -85,7 +85,7 @@ impl Data {
     pub(super) fn change(&self, path: &Path, version: u64) -> anyhow::Result<u64> {
         match self {
             Self::Tree(maker) => Ok(edit::edit(maker, path, version)?.bytes),
-            Self::Image(spec) => image::rewrite(*spec, path, REWRITTEN, version),
+            Self::Image(spec) => image::rewrite(*spec, path, REWRITTEN_FRACTION, version),
             Self::Text(maker) => {
                 let count = maker.bytes().div_ceil(BYTES_PER_INSERTION);
                 maker.insert(path, count as usize, version)

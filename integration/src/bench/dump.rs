@@ -2,9 +2,9 @@
 
 use super::{
     measure,
-    run::Plan,
+    run::BenchPlan,
     source::{self, ctl},
-    work_dirs::Place,
+    work_dirs::WorkDirs,
 };
 use crate::harness::Server;
 use std::path::Path;
@@ -21,8 +21,8 @@ const DIGEST: &str = "SELECT count(*), sum(hashtext(orders::text)) FROM orders";
 ///
 /// # Errors
 /// If a tool fails or restored data differs.
-pub fn run(plan: &Plan) -> anyhow::Result<()> {
-    let place = Place::take(plan, (12e9 * plan.scale) as u64, 0)?;
+pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
+    let place = WorkDirs::acquire(plan, (12e9 * plan.scale) as u64, 0)?;
     let base = Server::base();
     let mut server = Server::init(base.path(), "main");
     server.start();

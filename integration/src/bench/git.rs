@@ -1,6 +1,6 @@
 //! A backup of unchanged Git repositories, compared with `git remote update` on mirrors of them.
 
-use super::{measure, run::Plan, source, work_dirs::Place};
+use super::{measure, run::BenchPlan, source, work_dirs::WorkDirs};
 use crate::{
     harness::git::{SOURCE, checked_refs, commit, git},
     seed::Rng,
@@ -16,8 +16,8 @@ const BASELINE: &str = r#"for mirror in "$0"/*; do git -C "$mirror" remote updat
 ///
 /// # Errors
 /// If a tool fails or a restored repository differs.
-pub fn run(plan: &Plan) -> anyhow::Result<()> {
-    let place = Place::take(plan, (2e8 * plan.scale) as u64, 0)?;
+pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
+    let place = WorkDirs::acquire(plan, (2e8 * plan.scale) as u64, 0)?;
     let mut cluster = source::start_cluster(&place.dir);
     cluster.add_git_agent("");
     let (dir, mut rng) = (cluster.dir(), Rng::new(plan.seed));

@@ -77,7 +77,7 @@ impl Holdfast {
 }
 
 /// Parses the agent's engine settings from text such as `level=1,workers=3`.
-fn pipeline(text: &str) -> anyhow::Result<Vec<(String, i64)>> {
+fn parse_pipeline_settings(text: &str) -> anyhow::Result<Vec<(String, i64)>> {
     let setting = |setting: &str| {
         let (name, value) = setting.split_once('=')?;
         Some((name.to_string(), value.parse().ok()?))
@@ -102,7 +102,7 @@ impl Tool for Holdfast {
             programs: baseline.transpose()?.map(PathBuf::from),
             base: Some(self.dir.clone()),
             log: Some("warn".into()),
-            pipeline: pipeline(&std::env::var("HOLDFAST_BENCH_PIPELINE").unwrap_or_default())?,
+            pipeline: parse_pipeline_settings(&std::env::var("HOLDFAST_BENCH_PIPELINE").unwrap_or_default())?,
             ..Options::default()
         });
         let Some(parent) = self.source.parent() else {

@@ -17,11 +17,11 @@ use std::{
 const AGENT: &str = "bench";
 const SOURCE: &str = "bench/data";
 /// Time that a backup gets to reach its full speed before it is measured.
-const SETTLING: Duration = Duration::from_secs(2);
+const WARM_UP: Duration = Duration::from_secs(2);
 
 /// The settings of the benchmark.
 #[derive(Debug, Clone)]
-pub struct Plan {
+pub struct LimitsSettings {
     /// Directory for the data and the clusters.
     pub dir: std::path::PathBuf,
     /// Rates in MiB/s.
@@ -50,10 +50,10 @@ impl Limit {
     }
 
     /// Bytes transferred so far. The kernel's counters are used, so that the result does not depend on Holdfast's own.
-    fn moved(self, cluster: &Cluster) -> anyhow::Result<u64> {
+    fn transferred_bytes(self, cluster: &Cluster) -> anyhow::Result<u64> {
         match self {
-            Self::Bandwidth => counted(cluster.controller().pid(), "wchar:"),
-            Self::ReadRate => counted(cluster.agent_process(AGENT).pid(), "rchar:"),
+            Self::Bandwidth => io_counter(cluster.controller().pid(), "wchar:"),
+            Self::ReadRate => io_counter(cluster.agent_process(AGENT).pid(), "rchar:"),
         }
     }
 }
@@ -62,16 +62,16 @@ impl Limit {
 ///
 /// # Errors
 /// If a counter cannot be read, or a backup ends before it was measured.
-pub fn run(settings: &Plan) -> anyhow::Result<()> {
+pub fn run(settings: &LimitsSettings) -> anyhow::Result<()> {
     let dir = tempfile::Builder::new()
         .prefix("holdfast-limits-")
         .tempdir_in(&settings.dir)?;
     let root = dir.path().join("source");
     fs::create_dir(&root)?;
     let fastest = settings.rates.iter().copied().max().context("no rates")?;
-    let seconds = (settings.window + SETTLING).as_secs() + 6;
+    let seconds = (settings.window + WARM_UP).as_secs() + 6;
     println!("making {} MiB that do not compress …", fastest * seconds);
-    make(&root, fastest * seconds, settings.seed)?;
+    write_random_data(&root, fastest * seconds, settings.seed)?;
     println!(
         "| limit | wanted MiB/s | measured MiB/s | deviation | over s |\n| --- | --- | --- | --- | --- |"
     );
@@ -90,7 +90,7 @@ pub fn run(settings: &Plan) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn make(root: &Path, mib: u64, seed: u64) -> anyhow::Result<()> {
+fn write_random_data(root: &Path, mib: u64, seed: u64) -> anyhow::Result<()> {
     let mut rng = Rng::new(seed);
     let mut bytes = vec![0; 1 << 20];
     let mut file = fs::File::create(root.join("noise"))?;
@@ -102,7 +102,7 @@ fn make(root: &Path, mib: u64, seed: u64) -> anyhow::Result<()> {
 }
 
 fn measure(
-    settings: &Plan,
+    settings: &LimitsSettings,
     dir: &Path,
     root: &Path,
     limit: Limit,
@@ -116,16 +116,16 @@ fn measure(
     });
     cluster.add_agent(AGENT, &[root]);
     cluster.apply_limits(SOURCE, root, &format!("{{{}: {rate}MiB/s}}", limit.name()));
-    let before = limit.moved(&cluster)?;
+    let before = limit.transferred_bytes(&cluster)?;
     let job = cluster.start_backup(SOURCE);
     wait::until("the first bytes to move", || {
-        let moved = limit.moved(&cluster).ok()?;
+        let moved = limit.transferred_bytes(&cluster).ok()?;
         (moved > before + (1 << 20)).then_some(())
     });
-    sleep(SETTLING);
-    let (first, start) = (limit.moved(&cluster)?, Instant::now());
+    sleep(WARM_UP);
+    let (first, start) = (limit.transferred_bytes(&cluster)?, Instant::now());
     sleep(settings.window);
-    let (last, elapsed) = (limit.moved(&cluster)?, start.elapsed());
+    let (last, elapsed) = (limit.transferred_bytes(&cluster)?, start.elapsed());
     let state = cluster.job(&job)["state"].clone();
     anyhow::ensure!(state == "running", "the run is {state} before it was measured");
     let _ = cluster.ctl(["job", "cancel", &job]).ok();
@@ -143,7 +143,7 @@ fn sleep(time: Duration) {
 }
 
 /// Reads a counter from `/proc/PID/io`: the bytes that a process passed to read or write calls.
-fn counted(pid: u32, key: &str) -> anyhow::Result<u64> {
+fn io_counter(pid: u32, key: &str) -> anyhow::Result<u64> {
     let io = fs::read_to_string(format!("/proc/{pid}/io"))?;
     let value = io.lines().find_map(|text| text.strip_prefix(key));
     value

@@ -1,7 +1,7 @@
 //! Measures the impact of a backup on a PostgreSQL server's clients. It compares pgbench's transactions per second with
 //! no backup, with Holdfast with and without limits, and with pgBackRest.
 
-use super::{measure, pgbackrest::PgBackRest, run::Plan, work_dirs::Place};
+use super::{measure, pgbackrest::PgBackRest, run::BenchPlan, work_dirs::WorkDirs};
 use crate::{
     harness::{Cluster, Options, Output, Process, Server, archiving},
     wait,
@@ -19,27 +19,32 @@ const SCALE: u64 = 100;
 /// Number of pgbench clients.
 const CLIENTS: &str = "8";
 /// How long throughput is measured when no backup runs.
-const WINDOW: Duration = Duration::from_secs(15);
+const BASELINE_DURATION: Duration = Duration::from_secs(15);
 /// The limits that an operator would set so that clients do not notice the backup.
 const LIMITS: &str = "limits: {read_rate: 60MiB, cpu_weight: 1, io_class: idle}\n";
 
 /// The backup that runs alongside pgbench.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Beside {
-    Nobody,
-    Ours,
-    OursLimited,
+enum Scenario {
+    NoBackup,
+    Holdfast,
+    HoldfastLimited,
     PgBackRest,
 }
 
-impl Beside {
-    const ALL: [Self; 4] = [Self::Nobody, Self::Ours, Self::OursLimited, Self::PgBackRest];
+impl Scenario {
+    const ALL: [Self; 4] = [
+        Self::NoBackup,
+        Self::Holdfast,
+        Self::HoldfastLimited,
+        Self::PgBackRest,
+    ];
 
     const fn name(self) -> &'static str {
         match self {
-            Self::Nobody => "alone",
-            Self::Ours => "holdfast",
-            Self::OursLimited => "holdfast, limited",
+            Self::NoBackup => "alone",
+            Self::Holdfast => "holdfast",
+            Self::HoldfastLimited => "holdfast, limited",
             Self::PgBackRest => "pgbackrest",
         }
     }
@@ -49,13 +54,13 @@ impl Beside {
 ///
 /// # Errors
 /// If a tool is missing or fails.
-pub fn run(plan: &Plan) -> anyhow::Result<()> {
+pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
     let scale = ((SCALE as f64 * plan.scale) as u64).max(5);
     let bytes = scale * (16 << 20);
-    let place = Place::take(plan, bytes * 2, bytes * 2)?;
+    let place = WorkDirs::acquire(plan, bytes * 2, bytes * 2)?;
     let base = place.dir.join("pg");
     Server::make_dir(&base);
-    let server = server(&base, scale)?;
+    let server = start_server(&base, scale)?;
     let bench = Bench { server, base, place };
     println!(
         "pgbench of {} MB, {CLIENTS} clients",
@@ -66,9 +71,9 @@ pub fn run(plan: &Plan) -> anyhow::Result<()> {
     );
     for round in 1..=plan.rounds {
         let mut baseline_rate = 0.0;
-        for scenario in Beside::ALL {
+        for scenario in Scenario::ALL {
             let (rate, seconds) = bench.measure(scenario)?;
-            if scenario == Beside::Nobody {
+            if scenario == Scenario::NoBackup {
                 baseline_rate = rate;
             }
             println!(
@@ -83,7 +88,7 @@ pub fn run(plan: &Plan) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn server(base: &Path, scale: u64) -> anyhow::Result<Server> {
+fn start_server(base: &Path, scale: u64) -> anyhow::Result<Server> {
     let mut server = Server::init(base, "main");
     File::options()
         .append(true)
@@ -105,17 +110,17 @@ struct Bench {
     server: Server,
     base: PathBuf,
     // Declared last, so that it is dropped after the server, whose files it contains.
-    place: Place,
+    place: WorkDirs,
 }
 
 impl Bench {
     /// Returns the transactions per second, and the duration of the measurement in seconds.
-    fn measure(&self, scenario: Beside) -> anyhow::Result<(f64, f64)> {
+    fn measure(&self, scenario: Scenario) -> anyhow::Result<(f64, f64)> {
         let backup = match scenario {
-            Beside::Nobody => None,
-            Beside::Ours => Some(self.ours("")),
-            Beside::OursLimited => Some(self.ours(LIMITS)),
-            Beside::PgBackRest => Some(self.theirs()?),
+            Scenario::NoBackup => None,
+            Scenario::Holdfast => Some(self.holdfast_backup("")),
+            Scenario::HoldfastLimited => Some(self.holdfast_backup(LIMITS)),
+            Scenario::PgBackRest => Some(self.pgbackrest_backup()?),
         };
         rustix::fs::sync();
         let mut command = self.server.client("pgbench");
@@ -142,7 +147,7 @@ impl Bench {
         let (before, started) = (transaction_count(), Instant::now());
         match backup {
             None => {
-                let _ = wait::poll(WINDOW, || None::<()>);
+                let _ = wait::poll(BASELINE_DURATION, || None::<()>);
             }
             Some((command, _cluster)) => {
                 measure::run(scenario.name(), command, &[])?;
@@ -155,7 +160,7 @@ impl Bench {
     }
 
     /// Prepares a Holdfast backup into a new cluster.
-    fn ours(&self, limits: &str) -> (Command, Option<Cluster>) {
+    fn holdfast_backup(&self, limits: &str) -> (Command, Option<Cluster>) {
         let mut cluster = Cluster::start_with(Options {
             base: Some(self.place.dir.clone()),
             log: Some("warn".into()),
@@ -172,7 +177,7 @@ impl Bench {
     }
 
     /// Prepares a pgBackRest backup into a new repository.
-    fn theirs(&self) -> anyhow::Result<(Command, Option<Cluster>)> {
+    fn pgbackrest_backup(&self) -> anyhow::Result<(Command, Option<Cluster>)> {
         let peer = PgBackRest::configure(&self.base, &self.server, "pgbackrest", "")?;
         peer.create(&self.server)?;
         Ok((peer.command(&self.server, &["backup"]), None))

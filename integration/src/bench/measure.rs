@@ -13,9 +13,9 @@ use std::{
 };
 
 /// A step that takes longer than this is considered hung.
-const PATIENCE: Duration = Duration::from_secs(3600);
+const TIMEOUT: Duration = Duration::from_secs(3600);
 /// How often the memory of short-lived processes is sampled.
-const SAMPLE: Duration = Duration::from_millis(25);
+const SAMPLE_INTERVAL: Duration = Duration::from_millis(25);
 
 /// The resources that one step used.
 #[derive(Debug, Clone, Default, Serialize)]
@@ -68,9 +68,9 @@ pub fn run(name: &str, mut command: Command, residents: &[Resident]) -> anyhow::
     let (output, wall_s, peaks) = std::thread::scope(|scope| {
         let sampler = scope.spawn(|| {
             let mut peaks = BTreeMap::new();
-            while !done.load(Ordering::Relaxed) && start.elapsed() < PATIENCE {
+            while !done.load(Ordering::Relaxed) && start.elapsed() < TIMEOUT {
                 sample(pid, &mut peaks);
-                wait::pause_for(SAMPLE);
+                wait::pause_for(SAMPLE_INTERVAL);
             }
             if !done.load(Ordering::Relaxed) {
                 kill(pid);
@@ -138,7 +138,7 @@ fn sample(root: u32, peaks: &mut BTreeMap<String, u64>) {
         }
     }
     let mut current: BTreeMap<String, u64> = BTreeMap::new();
-    for pid in parents.keys().filter(|pid| descends(**pid, root, &parents)) {
+    for pid in parents.keys().filter(|pid| is_descendant(**pid, root, &parents)) {
         let name = fs::read_to_string(format!("/proc/{pid}/comm"))
             .unwrap_or_default()
             .trim()
@@ -153,7 +153,7 @@ fn sample(root: u32, peaks: &mut BTreeMap<String, u64>) {
     }
 }
 
-fn descends(pid: u32, root: u32, parents: &BTreeMap<u32, u32>) -> bool {
+fn is_descendant(pid: u32, root: u32, parents: &BTreeMap<u32, u32>) -> bool {
     let mut current = pid;
     while current > 1 {
         if current == root {
@@ -247,7 +247,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_commands_cpu_and_memory_are_seen_and_its_failure_too() {
+    fn cpu_memory_and_failure_of_a_command_are_reported() {
         let mut command = Command::new("bash");
         command.args(["-c", "x=$(head -c 40000000 /dev/zero | tr '\\0' a); i=0; while [ $i -lt 30000 ]; do i=$((i+1)); done; echo ${#x}"]);
         let cost = run("bash", command, &[]).unwrap();

@@ -36,7 +36,7 @@ impl PgBackRest {
              log-level-file=off\nlock-path={work}/lock\nspool-path={work}/spool\nstart-fast=y\narchive-check=n\n{lines}\n\
              [main]\npg1-path={data}\npg1-port={port}\npg1-socket-path={host}\npg1-user={user}\n",
             repository = this.repository().display(),
-            work = this.work().display(),
+            work = this.work_dir().display(),
             data = server.data().display(),
             port = value("port"),
             host = value("host"),
@@ -51,7 +51,7 @@ impl PgBackRest {
     /// # Errors
     /// When the old repository cannot be removed.
     pub fn create(&self, server: &Server) -> anyhow::Result<()> {
-        for dir in [self.repository(), self.work()] {
+        for dir in [self.repository(), self.work_dir()] {
             if dir.exists() {
                 fs::remove_dir_all(&dir)?;
             }
@@ -66,7 +66,7 @@ impl PgBackRest {
         self.base.join("pgbackrest-repository")
     }
 
-    fn work(&self) -> PathBuf {
+    fn work_dir(&self) -> PathBuf {
         self.base.join("pgbackrest-work")
     }
 
@@ -79,7 +79,7 @@ impl PgBackRest {
     }
 
     /// A `pgbackrest` command line for the server itself to run.
-    pub fn line(&self, args: &str) -> String {
+    pub fn command_line(&self, args: &str) -> String {
         format!(
             "pgbackrest --config={} --stanza=main {args}",
             self.config.display()

@@ -10,8 +10,8 @@ use super::{
     measure::{self, Cost, Resident},
     pgbackrest::PgBackRest,
     report::{Report, Row},
-    run::Plan,
-    work_dirs::Place,
+    run::BenchPlan,
+    work_dirs::WorkDirs,
 };
 use crate::harness::{Cluster, Options, Server, archiving};
 use anyhow::Context as _;
@@ -28,7 +28,7 @@ const ROWS: u64 = 9_000_000;
 /// Bytes per row including its share of the indexes. Used to estimate the required disk space.
 const ROW_BYTES: u64 = 270;
 /// Number of rows updated between two backups, spread over the whole table.
-const UPDATED: u64 = 5_000;
+const UPDATED_ROWS: u64 = 5_000;
 /// Number of WAL segments in the backlog at scale 1.
 const SEGMENTS: usize = 64;
 /// The measured tools, Holdfast first.
@@ -65,39 +65,39 @@ impl Tool {
 ///
 /// # Errors
 /// If a tool is missing or fails, or a restored cluster lacks rows.
-pub fn run(plan: &Plan) -> anyhow::Result<()> {
+pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
     let rows = ((ROWS as f64 * plan.scale) as u64).max(10_000);
     let segments = ((SEGMENTS as f64 * plan.scale) as usize).max(4);
     let mut plan = plan.clone();
     let names = TOOLS.iter().map(|tool| tool.name());
-    plan.tools = Some(names.chain(archive::MORE).map(str::to_owned).collect());
+    plan.tools = Some(names.chain(archive::EXTRA_MODES).map(str::to_owned).collect());
     let wal = segments as u64 * (32 << 20);
-    let dirs = Place::take(&plan, rows * ROW_BYTES + wal, rows * ROW_BYTES + wal)?;
+    let dirs = WorkDirs::acquire(&plan, rows * ROW_BYTES + wal, rows * ROW_BYTES + wal)?;
     let started = Instant::now();
     let base = dirs.dir.join("pg");
     Server::make_dir(&base);
-    let server = server(&base, rows)?;
+    let server = start_filled_server(&base, rows)?;
     let mut bench = Bench {
-        theirs: PgBackRest::configure(&base, &server, "pgbackrest", "")?,
+        pgbackrest: PgBackRest::configure(&base, &server, "pgbackrest", "")?,
         report: Report::new(&plan),
         base,
         server,
         rows,
         segments,
-        began: started,
-        place: dirs,
+        started,
+        dirs,
     };
     let wal = measure::stored_bytes(&bench.server.data().join("pg_wal"));
     let bytes = measure::stored_bytes(bench.server.data()) - wal;
     bench.report.sources.insert("postgres".into(), bytes);
-    bench.say(&format!(
+    bench.log(&format!(
         "a full backup reads the cluster's {} MB; beside them there are {} MB of WAL",
         bytes / 1_000_000,
         wal / 1_000_000
     ));
     for round in 0..plan.rounds {
-        if round > 0 && bench.began.elapsed() * (round as u32 + 1) / round as u32 > plan.time {
-            bench.say("time is over");
+        if round > 0 && bench.started.elapsed() * (round as u32 + 1) / round as u32 > plan.time {
+            bench.log("time is over");
             break;
         }
         bench
@@ -112,7 +112,7 @@ pub fn run(plan: &Plan) -> anyhow::Result<()> {
 }
 
 /// Starts a server and fills it with `rows` orders.
-fn server(base: &Path, rows: u64) -> anyhow::Result<Server> {
+fn start_filled_server(base: &Path, rows: u64) -> anyhow::Result<Server> {
     let mut server = Server::init(base, "main");
     let path = server.data().join("postgresql.conf");
     File::options()
@@ -139,34 +139,34 @@ fn server(base: &Path, rows: u64) -> anyhow::Result<Server> {
 }
 
 struct Bench {
-    theirs: PgBackRest,
+    pgbackrest: PgBackRest,
     report: Report,
     base: PathBuf,
     server: Server,
     rows: u64,
     segments: usize,
-    began: Instant,
+    started: Instant,
     // Declared after `server`, so that the server is dropped before its directory is removed.
-    place: Place,
+    dirs: WorkDirs,
 }
 
 /// The repositories of one round.
 struct Round {
     cluster: Cluster,
     /// The `archive_command` that archives through Holdfast.
-    push: String,
+    archive_command: String,
     number: usize,
 }
 
 impl Bench {
-    fn say(&self, text: &str) {
-        let seconds = self.began.elapsed().as_secs();
+    fn log(&self, text: &str) {
+        let seconds = self.started.elapsed().as_secs();
         println!("[{:3}:{:02}] {text}", seconds / 60, seconds % 60);
     }
 
     fn repository(&self, tool: Tool) -> PathBuf {
         match tool {
-            Tool::Holdfast | Tool::PgBackRest => self.theirs.repository(),
+            Tool::Holdfast | Tool::PgBackRest => self.pgbackrest.repository(),
             Tool::BaseBackup => self.base.join("base-backup"),
             Tool::Zstd => self.base.join("zstd"),
         }
@@ -178,39 +178,39 @@ impl Bench {
             let _ = fs::remove_dir_all(&dir);
             Server::make_dir(&dir);
         }
-        self.theirs.create(&self.server)?;
+        self.pgbackrest.create(&self.server)?;
         let mut cluster = Cluster::start_with(Options {
-            base: Some(self.place.dir.clone()),
+            base: Some(self.dirs.dir.clone()),
             log: Some("warn".into()),
             ..Options::default()
         });
         let archive_command = archiving::attach(&mut cluster, &self.server, &self.base);
         let mut round = Round {
             cluster,
-            push: archive_command,
+            archive_command,
             number,
         };
         let mut tools = TOOLS;
         tools.rotate_left(number % TOOLS.len());
         for tool in tools {
-            let command = self.full(tool, &round);
+            let command = self.full_backup_command(tool, &round);
             self.backup("full", tool, &round, command)?;
         }
         let rows = self.rows;
         self.server.execute(&format!(
-            "UPDATE orders SET amount = amount + 1 WHERE id IN (SELECT 1 + (random() * {rows})::bigint FROM generate_series(1, {UPDATED}))"
+            "UPDATE orders SET amount = amount + 1 WHERE id IN (SELECT 1 + (random() * {rows})::bigint FROM generate_series(1, {UPDATED_ROWS}))"
         ));
         self.server.execute("CHECKPOINT");
         for tool in tools {
             let command = match tool {
-                Tool::Holdfast => self.full(tool, &round),
-                Tool::PgBackRest => self.theirs.command(&self.server, &["--type=incr", "backup"]),
+                Tool::Holdfast => self.full_backup_command(tool, &round),
+                Tool::PgBackRest => self.pgbackrest.command(&self.server, &["--type=incr", "backup"]),
                 Tool::BaseBackup | Tool::Zstd => continue,
             };
             self.backup("increment", tool, &round, command)?;
         }
         for tool in tools {
-            self.restores(tool, &round)?;
+            self.measure_restores(tool, &round)?;
         }
         for tool in tools {
             self.archive(tool, &mut round)?;
@@ -218,14 +218,14 @@ impl Bench {
         Ok(())
     }
 
-    fn full(&self, tool: Tool, round: &Round) -> Command {
+    fn full_backup_command(&self, tool: Tool, round: &Round) -> Command {
         match tool {
             Tool::Holdfast => {
                 let mut command = round.cluster.command(&round.cluster.binaries().ctl());
                 command.args(["backup", "run", archiving::SOURCE, "--wait"]);
                 command
             }
-            Tool::PgBackRest => self.theirs.command(&self.server, &["--type=full", "backup"]),
+            Tool::PgBackRest => self.pgbackrest.command(&self.server, &["--type=full", "backup"]),
             Tool::BaseBackup => {
                 let mut command = self.server.client("pg_basebackup");
                 command.args(["--format=tar", "--compress=server-zstd:3", "--checkpoint=fast"]);
@@ -257,23 +257,23 @@ impl Bench {
     ) -> anyhow::Result<()> {
         rustix::fs::sync();
         measure::read_all(self.server.data())?;
-        self.place.warm(self.report.sources["postgres"] / 2)?;
-        let before = self.stored(tool, round);
+        self.dirs.warm_memory(self.report.sources["postgres"] / 2)?;
+        let before = self.stored_bytes(tool, round);
         let cost = measure::run(tool.name(), command, &residents(tool, &round.cluster, true))?;
-        let stored = self.stored(tool, round) - before;
-        self.note(step, tool.name(), cost, Some(stored));
+        let stored = self.stored_bytes(tool, round) - before;
+        self.record(step, tool.name(), cost, Some(stored));
         Ok(())
     }
 
-    fn stored(&self, tool: Tool, round: &Round) -> u64 {
+    fn stored_bytes(&self, tool: Tool, round: &Round) -> u64 {
         match tool {
             Tool::Holdfast => measure::stored_bytes(&round.cluster.store_dir()),
             other => measure::stored_bytes(&self.repository(other)),
         }
     }
 
-    fn note(&mut self, step: &'static str, tool: &'static str, cost: Cost, stored: Option<u64>) {
-        self.say(&format!(
+    fn record(&mut self, step: &'static str, tool: &'static str, cost: Cost, stored: Option<u64>) {
+        self.log(&format!(
             "{step:<17} {tool:<16} {:7.2} s  {:7.2} CPU s  {}",
             cost.wall_s,
             cost.cpu_s,

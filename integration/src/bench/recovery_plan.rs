@@ -3,9 +3,9 @@
 use super::{
     measure,
     report::median,
-    run::Plan,
+    run::BenchPlan,
     source::{self, ctl},
-    work_dirs::{Place, remove},
+    work_dirs::{WorkDirs, remove},
 };
 use crate::{
     dataset::{self, image},
@@ -34,9 +34,9 @@ struct Step {
 ///
 /// # Errors
 /// If a command fails or restored data differs.
-pub fn run(plan: &Plan) -> anyhow::Result<()> {
+pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
     // The sources, the store and one restore.
-    let dirs = Place::take(plan, (3.2 * BYTES * plan.scale) as u64, 0)?;
+    let dirs = WorkDirs::acquire(plan, (3.2 * BYTES * plan.scale) as u64, 0)?;
     let mut cluster = source::start_cluster(&dirs.dir);
     let steps = prepare(&mut cluster, plan)?;
     println!("| Round | Direct restores s | Plan s |\n| --- | --- | --- |");
@@ -59,10 +59,10 @@ pub fn run(plan: &Plan) -> anyhow::Result<()> {
 }
 
 /// Creates and backs up the sources, and applies the plan.
-fn prepare(cluster: &mut Cluster, plan: &Plan) -> anyhow::Result<Vec<Step>> {
+fn prepare(cluster: &mut Cluster, plan: &BenchPlan) -> anyhow::Result<Vec<Step>> {
     let data = cluster.dir().join("sources");
     fs::create_dir(&data)?;
-    let files = dataset::tree::Maker::new(dataset::tree::Spec {
+    let files = dataset::tree::TreeGenerator::new(dataset::tree::Spec {
         seed: plan.seed,
         files: ((FILES * plan.scale) as usize).max(100),
     });

@@ -2,9 +2,9 @@
 
 use super::{
     measure,
-    run::Plan,
+    run::BenchPlan,
     source::{self, ctl},
-    work_dirs::Place,
+    work_dirs::WorkDirs,
 };
 use crate::{
     harness::redis::{AGENT, Server},
@@ -24,8 +24,8 @@ const BASELINE: &str =
 ///
 /// # Errors
 /// If a tool fails or restored data differs.
-pub fn run(plan: &Plan) -> anyhow::Result<()> {
-    let dirs = Place::take(plan, (6e9 * plan.scale) as u64, 0)?;
+pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
+    let dirs = WorkDirs::acquire(plan, (6e9 * plan.scale) as u64, 0)?;
     println!(
         "| keys | value B | RDB MB | baseline s | Holdfast s | ratio | agent MiB | first MB | second s | second/first | restore s |\n{}|",
         "| --- ".repeat(11)

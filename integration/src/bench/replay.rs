@@ -6,8 +6,8 @@ use super::{
     measure::{self, Resident},
     pgbackrest::PgBackRest,
     report::{Report, Row},
-    run::Plan,
-    work_dirs::Place,
+    run::BenchPlan,
+    work_dirs::WorkDirs,
 };
 use crate::{
     harness::{Cluster, Options, Output, Server, archiving, as_server},
@@ -32,13 +32,13 @@ const ROW: &str = "i, now() - i * interval '1 second', (random() * 1e6)::numeric
 /// The measured tools, Holdfast first. `cp` is the baseline: it adds almost nothing to the server's own work.
 const TOOLS: [&str; 4] = ["holdfast", "pgbackrest", "pgbackrest async", "cp"];
 /// The restore point at which every replay stops.
-const POINT: &str = "bench_end";
+const RESTORE_POINT: &str = "bench_end";
 
 /// Runs the benchmark and prints a table.
 ///
 /// # Errors
 /// If a tool is missing or fails, or a replay does not reach the restore point.
-pub fn run(plan: &Plan) -> anyhow::Result<()> {
+pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
     let segments = ((SEGMENTS as f64 * plan.scale) as usize).max(8);
     let mut plan = plan.clone();
     let wanted = plan.tools.take();
@@ -52,7 +52,7 @@ pub fn run(plan: &Plan) -> anyhow::Result<()> {
         bail!("no tool of {TOOLS:?} is wanted");
     }
     plan.tools = Some(tools.iter().map(ToString::to_string).collect());
-    let dirs = Place::take(&plan, segments as u64 * (24 << 20), segments as u64 * (16 << 20))?;
+    let dirs = WorkDirs::acquire(&plan, segments as u64 * (24 << 20), segments as u64 * (16 << 20))?;
     let base = dirs.dir.join("pg");
     Server::make_dir(&base);
     let mut bench = Bench::prepare(&plan, dirs, base)?;
@@ -80,17 +80,17 @@ struct Bench {
     cluster: Cluster,
     server: Server,
     /// Fetches one segment per call.
-    plain: PgBackRest,
+    pgbackrest: PgBackRest,
     /// Prefetches segments.
-    ahead: PgBackRest,
+    pgbackrest_async: PgBackRest,
     base: PathBuf,
     // Declared last, so that the processes are dropped before their directories are removed.
-    _place: Place,
+    _dirs: WorkDirs,
 }
 
 impl Bench {
     /// Starts a server that archives to every tool, and takes a base backup of its initial state.
-    fn prepare(plan: &Plan, dirs: Place, base: PathBuf) -> anyhow::Result<Self> {
+    fn prepare(plan: &BenchPlan, dirs: WorkDirs, base: PathBuf) -> anyhow::Result<Self> {
         let mut server = Server::init(&base, "main");
         let mut cluster = Cluster::start_with(Options {
             base: Some(dirs.dir.clone()),
@@ -101,25 +101,25 @@ impl Bench {
         let mut bench = Self {
             report: Report::new(plan),
             cluster,
-            plain: PgBackRest::configure(&base, &server, "pgbackrest", "")?,
-            ahead: PgBackRest::configure(&base, &server, "pgbackrest-async", "archive-async=y\n")?,
+            pgbackrest: PgBackRest::configure(&base, &server, "pgbackrest", "")?,
+            pgbackrest_async: PgBackRest::configure(&base, &server, "pgbackrest-async", "archive-async=y\n")?,
             base,
             server: Server::at(server.data(), server.data()),
-            _place: dirs,
+            _dirs: dirs,
         };
-        let pgbackrest_push = bench.plain.line("archive-push %p");
+        let pgbackrest_push = bench.pgbackrest.command_line("archive-push %p");
         let settings = format!(
             "archive_mode = on\narchive_command = '{push} && {pgbackrest_push} && cp %p {}/%f'\nwal_level = replica\nautovacuum = off\nmax_wal_size = '4GB'\n\
              shared_buffers = '512MB'\n",
-            bench.copies().display()
+            bench.copies_dir().display()
         );
-        Server::make_dir(&bench.copies());
+        Server::make_dir(&bench.copies_dir());
         File::options()
             .append(true)
             .open(server.data().join("postgresql.conf"))?
             .write_all(settings.as_bytes())?;
         server.start();
-        bench.plain.create(&server)?;
+        bench.pgbackrest.create(&server)?;
         server.execute(
             "CREATE TABLE orders (id bigint, at timestamptz, amount numeric, token text, note text)",
         );
@@ -144,7 +144,7 @@ impl Bench {
             ));
         }
         self.server
-            .execute(&format!("SELECT pg_create_restore_point('{POINT}')"));
+            .execute(&format!("SELECT pg_create_restore_point('{RESTORE_POINT}')"));
         let last = self
             .server
             .query("SELECT pg_walfile_name(pg_current_wal_insert_lsn())");
@@ -169,18 +169,18 @@ impl Bench {
                 self.base.join("holdfast-agent").display(),
                 self.base.join("agent.sock").display()
             ),
-            "cp" => format!("cp {}/%f %p", self.copies().display()),
+            "cp" => format!("cp {}/%f %p", self.copies_dir().display()),
             _ => {
                 let peer = if tool == "pgbackrest" {
-                    &self.plain
+                    &self.pgbackrest
                 } else {
-                    &self.ahead
+                    &self.pgbackrest_async
                 };
-                peer.line(&format!("--pg1-path={} archive-get %f %p", data.display()))
+                peer.command_line(&format!("--pg1-path={} archive-get %f %p", data.display()))
             }
         };
         let settings = format!(
-            "\nrestore_command = '{fetch}'\nrecovery_target_name = '{POINT}'\nrecovery_target_action = shutdown\narchive_mode = off\n"
+            "\nrestore_command = '{fetch}'\nrecovery_target_name = '{RESTORE_POINT}'\nrecovery_target_action = shutdown\narchive_mode = off\n"
         );
         File::options()
             .append(true)
@@ -190,8 +190,8 @@ impl Bench {
         signal.arg(data.join("recovery.signal"));
         let _ = Output::of(signal).ok();
         measure::read_all(&self.cluster.store_dir())?;
-        measure::read_all(&self.plain.repository())?;
-        measure::read_all(&self.copies())?;
+        measure::read_all(&self.pgbackrest.repository())?;
+        measure::read_all(&self.copies_dir())?;
         rustix::fs::sync();
         let log = self.base.join("replayed.log");
         let mut command = as_server(&self.server, Path::new("/usr/lib/postgresql/15/bin/postgres"));
@@ -208,7 +208,7 @@ impl Bench {
         shell.current_dir(self.server.data());
         let cost = measure::run(tool, shell, &self.residents(tool))?;
         let log = fs::read_to_string(&log)?;
-        if !log.contains(&format!("recovery stopping at restore point \"{POINT}\"")) {
+        if !log.contains(&format!("recovery stopping at restore point \"{RESTORE_POINT}\"")) {
             bail!("{tool}: WAL replay did not reach the restore point:\n{log}");
         }
         println!("{tool:<18} {:7.2} s  {:7.2} CPU s", cost.wall_s, cost.cpu_s);
@@ -223,7 +223,7 @@ impl Bench {
     }
 
     /// The directory of plain segment copies that `cp` reads.
-    fn copies(&self) -> PathBuf {
+    fn copies_dir(&self) -> PathBuf {
         self.base.join("copies")
     }
 

@@ -4,8 +4,8 @@
 use super::{
     measure::{self, Resident},
     report::{Report, Row},
-    run::Plan,
-    work_dirs::Place,
+    run::BenchPlan,
+    work_dirs::WorkDirs,
 };
 use crate::{
     harness::{Cluster, ObjectServer, Options, source_document},
@@ -14,21 +14,22 @@ use crate::{
 use std::{fs, io::Write as _, path::Path, process::Command};
 
 /// The amount of data at scale 1, in bytes.
-const BYTES: u64 = 5_000_000_000;
+const DATA_BYTES: u64 = 5_000_000_000;
 const SOURCE: &str = "bench/data";
 /// A shell script that applies the document `$1` with the program `$0`, and waits until that store has caught up.
-const FILL: &str = r#""$0" apply -f "$1" && until "$0" get stores copy | grep -qw ok; do sleep 0.2; done"#;
+const FILL_SCRIPT: &str =
+    r#""$0" apply -f "$1" && until "$0" get stores copy | grep -qw ok; do sleep 0.2; done"#;
 
 /// Runs the benchmark and prints a table.
 ///
 /// # Errors
 /// If a tool is missing or fails, or a copy is incomplete.
-pub fn run(plan: &Plan) -> anyhow::Result<()> {
-    let bytes = (BYTES as f64 * plan.scale) as u64;
-    let place = Place::take(plan, 0, bytes)?;
+pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
+    let bytes = (DATA_BYTES as f64 * plan.scale) as u64;
+    let place = WorkDirs::acquire(plan, 0, bytes)?;
     let cluster = cluster_with_backup(&place.dir, bytes, plan.seed)?;
     let mut tools = ["holdfast", "rclone", "rsync"];
-    let mut report = Report::new(&Plan {
+    let mut report = Report::new(&BenchPlan {
         tools: Some(tools.map(String::from).into()),
         ..plan.clone()
     });
@@ -38,15 +39,15 @@ pub fn run(plan: &Plan) -> anyhow::Result<()> {
                 let dir = tempfile::tempdir_in(&place.dir)?;
                 let server = (step == "s3").then(ObjectServer::s3);
                 let (command, residents) = match tool {
-                    "holdfast" => ours(&cluster, dir.path(), server.as_ref())?,
+                    "holdfast" => holdfast_command(&cluster, dir.path(), server.as_ref())?,
                     _ => (
-                        peer(tool, &cluster.store_dir(), dir.path(), server.as_ref()),
+                        peer_command(tool, &cluster.store_dir(), dir.path(), server.as_ref()),
                         Vec::new(),
                     ),
                 };
                 rustix::fs::sync();
                 measure::read_all(&cluster.store_dir())?;
-                place.warm(bytes)?;
+                place.warm_memory(bytes)?;
                 let cost = measure::run(tool, command, &residents)?;
                 let stored = measure::stored_bytes(server.as_ref().map_or(dir.path(), ObjectServer::dir));
                 anyhow::ensure!(stored >= bytes, "{tool} left {stored} of {bytes} bytes in {step}");
@@ -97,7 +98,7 @@ fn cluster_with_backup(dir: &Path, bytes: u64, seed: u64) -> anyhow::Result<Clus
     Ok(cluster)
 }
 
-fn ours(
+fn holdfast_command(
     cluster: &Cluster,
     dir: &Path,
     server: Option<&ObjectServer>,
@@ -121,7 +122,7 @@ fn ours(
     )?;
     let mut command = cluster.command(Path::new("sh"));
     command
-        .args(["-c", &format!("{FILL} && sync")])
+        .args(["-c", &format!("{FILL_SCRIPT} && sync")])
         .args([cluster.binaries().ctl(), file]);
     let controller = Resident {
         name: "controller".into(),
@@ -130,7 +131,7 @@ fn ours(
     Ok((command, vec![controller]))
 }
 
-fn peer(tool: &str, store: &Path, dir: &Path, server: Option<&ObjectServer>) -> Command {
+fn peer_command(tool: &str, store: &Path, dir: &Path, server: Option<&ObjectServer>) -> Command {
     let mut command = Command::new("sh");
     // Do not inherit the settings, proxies or keys of the user who runs the benchmark.
     command

@@ -1,6 +1,6 @@
 //! Benchmark results: a Markdown table for reading, and JSON for comparison with later runs.
 
-use super::{measure::Cost, run::Plan};
+use super::{measure::Cost, run::BenchPlan};
 use anyhow::Context as _;
 use serde_json::{Value, json};
 use std::{
@@ -23,19 +23,19 @@ pub struct Row {
 }
 
 #[derive(Debug, Default)]
-struct Measured {
+struct Samples {
     costs: Vec<Cost>,
     stored: Vec<u64>,
     changed: Vec<u64>,
 }
 
 /// A data set, a step, and every tool's measurements of that step.
-type Group<'a> = (&'static str, &'static str, Vec<&'a (Row, Measured)>);
+type Group<'a> = (&'static str, &'static str, Vec<&'a (Row, Samples)>);
 
 /// All measurements of a run.
 #[derive(Debug)]
 pub struct Report {
-    rows: Vec<(Row, Measured)>,
+    rows: Vec<(Row, Samples)>,
     /// Size of each source in bytes.
     pub sources: BTreeMap<String, u64>,
     /// Metadata that the other tools' restores lost.
@@ -51,7 +51,7 @@ pub struct Report {
 impl Report {
     /// Creates an empty report.
     #[must_use]
-    pub fn new(plan: &Plan) -> Self {
+    pub fn new(plan: &BenchPlan) -> Self {
         Self {
             rows: Vec::new(),
             sources: BTreeMap::new(),
@@ -60,7 +60,7 @@ impl Report {
             rounds: plan.rounds,
             scale: plan.scale,
             seed: plan.seed,
-            tools: plan.tools_named(),
+            tools: plan.tool_names(),
         }
     }
 
@@ -71,7 +71,7 @@ impl Report {
             .iter()
             .position(|(other, _)| *other == row)
             .unwrap_or_else(|| {
-                self.rows.push((row, Measured::default()));
+                self.rows.push((row, Samples::default()));
                 self.rows.len() - 1
             });
         let samples = &mut self.rows[index].1;
@@ -123,8 +123,8 @@ impl Report {
                     .changed_ratio()
                     .map_or_else(|| "–".into(), |r| format!("{r:.2}"));
                 let (slower, larger) = (
-                    format_ratio(samples.wall_against(holdfast)),
-                    format_ratio(samples.stored_against(holdfast)),
+                    format_ratio(samples.wall_ratio_to(holdfast)),
+                    format_ratio(samples.stored_ratio_to(holdfast)),
                 );
                 let _ = writeln!(
                     text,
@@ -169,8 +169,8 @@ impl Report {
                 rows.push(json!({
                     "data": data, "step": step, "tool": row.tool,
                     "wall_s": samples.wall(), "cpu_s": samples.cpu(),
-                    "wall_ratio_to_holdfast": samples.wall_against(holdfast),
-                    "stored_ratio_to_holdfast": samples.stored_against(holdfast),
+                    "wall_ratio_to_holdfast": samples.wall_ratio_to(holdfast),
+                    "stored_ratio_to_holdfast": samples.stored_ratio_to(holdfast),
                     "stored_bytes": samples.stored(),
                     "stored_per_changed_byte": samples.changed_ratio(),
                     "peak_rss_bytes": samples.peaks(),
@@ -186,7 +186,7 @@ impl Report {
     }
 }
 
-impl Measured {
+impl Samples {
     fn wall(&self) -> f64 {
         median(self.costs.iter().map(|cost| cost.wall_s).collect())
     }
@@ -205,11 +205,11 @@ impl Measured {
         (!self.stored.is_empty()).then(|| median(self.stored.iter().map(|bytes| *bytes as f64).collect()))
     }
 
-    fn wall_against(&self, holdfast: Option<&Self>) -> Option<f64> {
+    fn wall_ratio_to(&self, holdfast: Option<&Self>) -> Option<f64> {
         Some(self.wall() / holdfast?.wall())
     }
 
-    fn stored_against(&self, holdfast: Option<&Self>) -> Option<f64> {
+    fn stored_ratio_to(&self, holdfast: Option<&Self>) -> Option<f64> {
         Some(self.stored()? / holdfast?.stored()?)
     }
 

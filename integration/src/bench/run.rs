@@ -5,12 +5,12 @@
 //! same number of rounds for each.
 
 use super::{
-    data_sets::Data,
+    data_sets::DataSet,
     holdfast::Holdfast,
     measure::{self, Cost},
     peers::{PEERS, Peer, Step, Tool},
     report::{Report, Row},
-    work_dirs::{Place, remove},
+    work_dirs::{WorkDirs, remove},
 };
 use crate::tree;
 use anyhow::{Context as _, bail};
@@ -24,7 +24,7 @@ use std::{
 
 /// The settings of a benchmark run.
 #[derive(Debug, Clone)]
-pub struct Plan {
+pub struct BenchPlan {
     /// Number of rounds. The report gives medians over them.
     pub rounds: usize,
     /// Factor for the size of the data; 1.0 is the full size.
@@ -45,19 +45,19 @@ pub struct Plan {
     pub json: PathBuf,
 }
 
-impl Plan {
+impl BenchPlan {
     /// Names of the tools to measure on `data`.
-    fn tools_for(&self, data: &Data) -> Vec<String> {
+    fn tools_for(&self, data: &DataSet) -> Vec<String> {
         match &self.tools {
             Some(tools) => tools.clone(),
-            None if data.is_ours_alone() => vec!["holdfast".into()],
-            None => self.tools_named(),
+            None if data.is_holdfast_only() => vec!["holdfast".into()],
+            None => self.tool_names(),
         }
     }
 
     /// Names of all tools that may be measured.
     #[must_use]
-    pub fn tools_named(&self) -> Vec<String> {
+    pub fn tool_names(&self) -> Vec<String> {
         let all = || ["holdfast"].iter().chain(PEERS).map(ToString::to_string);
         self.tools.clone().unwrap_or_else(|| all().collect())
     }
@@ -67,32 +67,32 @@ impl Plan {
 ///
 /// # Errors
 /// If a tool is missing or fails, disk space is short, or a restore differs from its source.
-pub fn run(plan: &Plan) -> anyhow::Result<()> {
-    let mut sets = Data::all(plan);
+pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
+    let mut sets = DataSet::all(plan);
     sets.retain(|set| plan.data.iter().any(|name| name == set.name()));
     if sets.len() != plan.data.len() {
         bail!("unknown or duplicate data set in {}", plan.data.join(", "));
     }
-    let sizes = || sets.iter().map(Data::bytes_needed);
+    let sizes = || sets.iter().map(DataSet::bytes_needed);
     let mut bench = Bench {
-        place: Place::take(plan, sizes().sum(), sizes().max().unwrap_or(0))?,
+        dirs: WorkDirs::acquire(plan, sizes().sum(), sizes().max().unwrap_or(0))?,
         report: Report::new(plan),
         clock: Clock::default(),
     };
     let mut with_tools = Vec::new();
     for data in sets {
-        let source = bench.place.dir.join(data.name());
-        bench.clock.say(&format!("making the {} …", data.name()));
+        let source = bench.dirs.dir.join(data.name());
+        bench.clock.log(&format!("making the {} …", data.name()));
         let bytes = data.make(&source)?;
         bench.report.sources.insert(data.name().into(), bytes);
-        let tools = tools(&plan.tools_for(&data), &source, &bench.place.dir)?;
+        let tools = create_tools(&plan.tools_for(&data), &source, &bench.dirs.dir)?;
         with_tools.push((data, source, tools));
     }
-    bench.clock.round_is_over("making the data");
+    bench.clock.finish_round("making the data");
     let mut longest = Duration::ZERO;
     for round in 0..plan.rounds {
-        if round > 0 && bench.clock.began.elapsed() + longest > plan.time {
-            bench.clock.say(&format!(
+        if round > 0 && bench.clock.started.elapsed() + longest > plan.time {
+            bench.clock.log(&format!(
                 "time limit reached: {round} rounds instead of {}",
                 plan.rounds
             ));
@@ -112,13 +112,13 @@ pub fn run(plan: &Plan) -> anyhow::Result<()> {
         bench.report.save(&plan.json)?;
         bench
             .clock
-            .round_is_over(&format!("round {} of {}", round + 1, plan.rounds));
+            .finish_round(&format!("round {} of {}", round + 1, plan.rounds));
     }
     println!("\n{}\nJSON: {}", bench.report.table(), plan.json.display());
     Ok(())
 }
 
-fn tools(names: &[String], source: &Path, dir: &Path) -> anyhow::Result<Vec<Box<dyn Tool>>> {
+fn create_tools(names: &[String], source: &Path, dir: &Path) -> anyhow::Result<Vec<Box<dyn Tool>>> {
     names
         .iter()
         .map(|name| -> anyhow::Result<Box<dyn Tool>> {
@@ -135,7 +135,7 @@ fn tools(names: &[String], source: &Path, dir: &Path) -> anyhow::Result<Vec<Box<
 
 /// The state of a running benchmark.
 struct Bench {
-    place: Place,
+    dirs: WorkDirs,
     report: Report,
     clock: Clock,
 }
@@ -143,7 +143,7 @@ struct Bench {
 impl Bench {
     fn round(
         &mut self,
-        data: &Data,
+        data: &DataSet,
         source: &Path,
         tools: &mut [Box<dyn Tool>],
         round: usize,
@@ -166,7 +166,7 @@ impl Bench {
                 // Sync, so that no tool pays for another's dirty pages.
                 self.clock.time("syncing", rustix::fs::sync);
                 if *step == Step::First {
-                    self.warm(data)?;
+                    self.warm_memory(data)?;
                 }
                 // Read the source again: the repositories together may exceed memory, and a hypervisor reclaims the
                 // least recently read pages first.
@@ -181,7 +181,7 @@ impl Bench {
                     step: data.step_name(*step),
                     tool: tool.name(),
                 };
-                self.note(row, cost, Some(now.saturating_sub(*stored)), changed);
+                self.record(row, cost, Some(now.saturating_sub(*stored)), changed);
                 *stored = now;
             }
         }
@@ -194,29 +194,29 @@ impl Bench {
     }
 
     /// Warms as much memory as the source's size, for the page cache of the data that is about to be written.
-    fn warm(&mut self, data: &Data) -> anyhow::Result<()> {
+    fn warm_memory(&mut self, data: &DataSet) -> anyhow::Result<()> {
         let bytes = self.report.sources.get(data.name()).copied().unwrap_or(0);
-        self.clock.time("warming memory", || self.place.warm(bytes))
+        self.clock.time("warming memory", || self.dirs.warm_memory(bytes))
     }
 
     fn restore(
         &mut self,
-        data: &Data,
+        data: &DataSet,
         tool: &mut dyn Tool,
         source: &Path,
         expected: &tree::Tree,
     ) -> anyhow::Result<()> {
         self.clock.time("syncing", rustix::fs::sync);
-        self.warm(data)?;
+        self.warm_memory(data)?;
         let repository = tool.repository();
         self.clock
             .time("warming the page cache", || measure::read_all(&repository))?;
-        let to = self.place.restores.join("to");
+        let to = self.dirs.restores.join("to");
         fs::create_dir_all(&to)?;
         let (cost, root) = self.clock.time("tools", || tool.restore(&to))?;
         let remark = self
             .clock
-            .time("comparing", || check(tool, source, expected, &root))?;
+            .time("comparing", || check_restore(tool, source, expected, &root))?;
         self.report.remarks.extend(remark);
         self.clock.time("removing", || remove(&to))?;
         let row = Row {
@@ -224,12 +224,12 @@ impl Bench {
             step: "restore",
             tool: tool.name(),
         };
-        self.note(row, cost, None, 0);
+        self.record(row, cost, None, 0);
         Ok(())
     }
 
-    fn note(&mut self, row: Row, cost: Cost, stored: Option<u64>, changed: u64) {
-        self.clock.say(&format!(
+    fn record(&mut self, row: Row, cost: Cost, stored: Option<u64>, changed: u64) {
+        self.clock.log(&format!(
             "{:>6} {:<16} {:<9} {:7.2} s  {:7.2} CPU s  {}",
             row.data,
             row.step,
@@ -247,24 +247,24 @@ impl Bench {
 
 /// Tracks the elapsed time, and how much of it each activity took.
 struct Clock {
-    began: Instant,
-    round: Instant,
+    started: Instant,
+    round_started: Instant,
     spent: BTreeMap<&'static str, Duration>,
 }
 
 impl Default for Clock {
     fn default() -> Self {
         Self {
-            began: Instant::now(),
-            round: Instant::now(),
+            started: Instant::now(),
+            round_started: Instant::now(),
             spent: BTreeMap::new(),
         }
     }
 }
 
 impl Clock {
-    fn say(&self, text: &str) {
-        let seconds = self.began.elapsed().as_secs();
+    fn log(&self, text: &str) {
+        let seconds = self.started.elapsed().as_secs();
         println!("[{:3}:{:02}] {text}", seconds / 60, seconds % 60);
     }
 
@@ -275,14 +275,14 @@ impl Clock {
         result
     }
 
-    fn round_is_over(&mut self, label: &str) {
+    fn finish_round(&mut self, label: &str) {
         let parts: Vec<String> = std::mem::take(&mut self.spent)
             .into_iter()
             .map(|(label, spent)| format!("{label} {:.0}", spent.as_secs_f64()))
             .collect();
-        let total = self.round.elapsed().as_secs_f64();
-        self.say(&format!("{label}: {total:.0} s ({})", parts.join(", ")));
-        self.round = Instant::now();
+        let total = self.round_started.elapsed().as_secs_f64();
+        self.log(&format!("{label}: {total:.0} s ({})", parts.join(", ")));
+        self.round_started = Instant::now();
     }
 }
 
@@ -294,7 +294,7 @@ fn has_latest(tool: &dyn Tool) -> bool {
 
 /// Compares a restore with its source. Holdfast must match in every respect. Other tools must match in content, and
 /// their first metadata difference is returned as a remark.
-fn check(
+fn check_restore(
     tool: &dyn Tool,
     source: &Path,
     expected: &tree::Tree,
@@ -306,7 +306,7 @@ fn check(
         root: is_file,
     };
     if is_file {
-        same_bytes(source, root).with_context(|| format!("{}: the restore differs", tool.name()))?;
+        ensure_same_bytes(source, root).with_context(|| format!("{}: the restore differs", tool.name()))?;
     }
     let actual = tree::read(root);
     let found = tree::differences(expected, &actual, strict, 5);
@@ -333,7 +333,7 @@ fn check(
 }
 
 /// Compares two files byte by byte.
-fn same_bytes(one: &Path, other: &Path) -> anyhow::Result<()> {
+fn ensure_same_bytes(one: &Path, other: &Path) -> anyhow::Result<()> {
     const PIECE: u64 = 1 << 20;
     let open = |path: &Path| fs::File::open(path).with_context(|| format!("open {}", path.display()));
     let (mut one, mut other) = (open(one)?, open(other)?);
@@ -358,7 +358,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn files_are_the_same_or_not() {
+    fn ensure_same_bytes_detects_differences() {
         let dir = tempfile::tempdir().unwrap();
         let write = |name: &str, bytes: &[u8]| {
             let path = dir.path().join(name);
@@ -371,8 +371,8 @@ mod tests {
         let short = write("short", &bytes[..1 << 20]);
         bytes[1 << 20] = 8;
         let other = write("other", &bytes);
-        assert!(same_bytes(&one, &same).is_ok());
-        assert!(same_bytes(&one, &short).is_err());
-        assert!(same_bytes(&one, &other).is_err());
+        assert!(ensure_same_bytes(&one, &same).is_ok());
+        assert!(ensure_same_bytes(&one, &short).is_err());
+        assert!(ensure_same_bytes(&one, &other).is_err());
     }
 }

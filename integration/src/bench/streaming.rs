@@ -1,6 +1,6 @@
 //! pgbench with synchronous WAL streaming to one controller, compared with `pg_receivewal --synchronous`.
 
-use super::{run::Plan, source, work_dirs::Place};
+use super::{run::BenchPlan, source, work_dirs::WorkDirs};
 use crate::{
     harness::{
         Cluster, Output, Process, Server,
@@ -17,14 +17,14 @@ const BRANCHES: f64 = 20.0;
 const SECONDS: f64 = 30.0;
 const CLIENTS: &str = "--client=8";
 const PEER: &str = "pg_receivewal";
-const NAMES: &str = "synchronous_standby_names";
+const STANDBY_NAMES_SETTING: &str = "synchronous_standby_names";
 
 /// Runs the benchmark and prints one table row per round.
 ///
 /// # Errors
 /// If pgbench prints no rate.
-pub fn run(plan: &Plan) -> anyhow::Result<()> {
-    let dirs = Place::take(plan, 4 << 30, 0)?;
+pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
+    let dirs = WorkDirs::acquire(plan, 4 << 30, 0)?;
     let base = dirs.dir.join("pg");
     Server::make_dir(&base);
     let mut server = Server::init(&base, "main");
@@ -83,7 +83,7 @@ fn with_agent(server: &Server, cluster: &Cluster, seconds: u32) -> anyhow::Resul
 
 /// Transactions per second while every commit waits for `receiver`.
 fn rate(server: &Server, receiver: &str, seconds: u32) -> anyhow::Result<f64> {
-    server.set(NAMES, receiver);
+    server.set(STANDBY_NAMES_SETTING, receiver);
     // Every measurement starts with the same full-page writes.
     server.execute("CHECKPOINT");
     let ready = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync' AND state = 'streaming'";
@@ -94,7 +94,7 @@ fn rate(server: &Server, receiver: &str, seconds: u32) -> anyhow::Result<f64> {
     command.args([CLIENTS, "--jobs=2", "--protocol=prepared"]);
     command.arg(format!("--time={seconds}"));
     let report = Output::of(command).ok().text();
-    server.set(NAMES, "");
+    server.set(STANDBY_NAMES_SETTING, "");
     let rate = report
         .lines()
         .find_map(|line| line.strip_prefix("tps = ")?.split(' ').next()?.parse().ok());

@@ -1,6 +1,6 @@
 //! The benchmark's working directories, which are locked for exclusive use and removed afterwards.
 
-use super::run::Plan;
+use super::run::BenchPlan;
 use anyhow::{Context as _, bail};
 use std::{
     fs,
@@ -9,7 +9,7 @@ use std::{
 };
 
 /// The benchmark's working directories. Dropping this removes them.
-pub(super) struct Place {
+pub(super) struct WorkDirs {
     /// Holds the sources and repositories.
     pub dir: PathBuf,
     /// Holds the restores; on an in-memory file system.
@@ -17,12 +17,12 @@ pub(super) struct Place {
     _lock: fs::File,
 }
 
-impl Place {
+impl WorkDirs {
     /// Locks and creates the directories, and checks their free space.
     ///
     /// `sources` is the total size of the sources in bytes, and `largest` the size of the largest. Five repositories
     /// and one restore of the largest source exist at a time.
-    pub fn take(plan: &Plan, sources: u64, largest: u64) -> anyhow::Result<Self> {
+    pub fn acquire(plan: &BenchPlan, sources: u64, largest: u64) -> anyhow::Result<Self> {
         fs::create_dir_all(&plan.dir).with_context(|| format!("create {}", plan.dir.display()))?;
         let lock = fs::File::create(plan.dir.join("holdfast-bench.lock"))?;
         lock.try_lock()
@@ -35,8 +35,8 @@ impl Place {
         dirs.clear();
         fs::create_dir_all(&dirs.dir)?;
         fs::create_dir_all(&dirs.restores)?;
-        enough(&dirs.dir, sources + largest * 4)?;
-        enough(&dirs.restores, largest + (1 << 30))?;
+        ensure_free_space(&dirs.dir, sources + largest * 4)?;
+        ensure_free_space(&dirs.restores, largest + (1 << 30))?;
         Ok(dirs)
     }
 
@@ -44,7 +44,7 @@ impl Place {
     ///
     /// In a virtual machine, pages that were never used or were returned to the host are several times slower on first
     /// use. Without this, the first tool would bear that cost for all the others.
-    pub fn warm(&self, bytes: u64) -> anyhow::Result<()> {
+    pub fn warm_memory(&self, bytes: u64) -> anyhow::Result<()> {
         let path = self.restores.join("warm");
         let mut file = fs::File::create(&path)?;
         std::io::copy(&mut std::io::repeat(0x5a).take(bytes), &mut file)?;
@@ -59,13 +59,13 @@ impl Place {
     }
 }
 
-impl Drop for Place {
+impl Drop for WorkDirs {
     fn drop(&mut self) {
         self.clear();
     }
 }
 
-fn enough(dir: &Path, bytes: u64) -> anyhow::Result<()> {
+fn ensure_free_space(dir: &Path, bytes: u64) -> anyhow::Result<()> {
     let stat = rustix::fs::statvfs(dir)?;
     let free = stat.f_bavail * stat.f_frsize;
     if free < bytes {

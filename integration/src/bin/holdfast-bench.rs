@@ -12,7 +12,7 @@ use holdfast_integration::bench::{
 };
 use std::{path::PathBuf, time::Duration};
 
-fn number<T: std::str::FromStr>(name: &str, default: T) -> anyhow::Result<T> {
+fn env_number<T: std::str::FromStr>(name: &str, default: T) -> anyhow::Result<T> {
     match std::env::var(name) {
         Ok(text) => text
             .parse()
@@ -21,24 +21,24 @@ fn number<T: std::str::FromStr>(name: &str, default: T) -> anyhow::Result<T> {
     }
 }
 
-fn directory(name: &str, default: &str) -> PathBuf {
+fn env_path(name: &str, default: &str) -> PathBuf {
     std::env::var_os(name).map_or_else(|| PathBuf::from(default), PathBuf::from)
 }
 
 fn main() -> anyhow::Result<()> {
     let names = |list: String| -> Vec<String> { list.split(',').map(str::to_string).collect() };
     let variable = |name: &str| std::env::var(name).ok();
-    let plan = run::Plan {
-        rounds: number("HOLDFAST_BENCH_ROUNDS", 3)?,
-        scale: number("HOLDFAST_BENCH_SCALE", 1.0)?,
+    let plan = run::BenchPlan {
+        rounds: env_number("HOLDFAST_BENCH_ROUNDS", 3)?,
+        scale: env_number("HOLDFAST_BENCH_SCALE", 1.0)?,
         // Default to a disk: many systems keep /tmp in memory.
-        dir: directory("HOLDFAST_BENCH_DIR", "/var/tmp"),
-        restores: directory("HOLDFAST_BENCH_RESTORES", "/dev/shm"),
+        dir: env_path("HOLDFAST_BENCH_DIR", "/var/tmp"),
+        restores: env_path("HOLDFAST_BENCH_RESTORES", "/dev/shm"),
         tools: variable("HOLDFAST_BENCH_TOOLS").map(names),
         data: names(variable("HOLDFAST_BENCH_DATA").unwrap_or_else(|| "tree,image,text".into())),
-        seed: number("HOLDFAST_SEED", 1)?,
-        time: Duration::from_secs(60 * number("HOLDFAST_BENCH_MINUTES", 60)?),
-        json: directory("HOLDFAST_BENCH_JSON", "/var/tmp/holdfast-bench.json"),
+        seed: env_number("HOLDFAST_SEED", 1)?,
+        time: Duration::from_secs(60 * env_number("HOLDFAST_BENCH_MINUTES", 60)?),
+        json: env_path("HOLDFAST_BENCH_JSON", "/var/tmp/holdfast-bench.json"),
     };
     if plan.data.iter().any(|name| name == "copies") {
         return replication::run(&plan);

@@ -35,13 +35,13 @@ fn main() -> anyhow::Result<()> {
     let summary = match command.as_str() {
         "tree" => {
             let files = number(0)?.map_or(tree::Spec::large(seed).files, |files| files as usize);
-            serde_json::to_string(&tree::Maker::new(tree::Spec { seed, files }).make(path)?)?
+            serde_json::to_string(&tree::TreeGenerator::new(tree::Spec { seed, files }).make(path)?)?
         }
         "edit" => {
             let (Some(files), Some(version)) = (number(0)?, number(1)?) else {
                 bail!("{USAGE}")
             };
-            let maker = tree::Maker::new(tree::Spec {
+            let maker = tree::TreeGenerator::new(tree::Spec {
                 seed,
                 files: files as usize,
             });
@@ -63,7 +63,7 @@ fn main() -> anyhow::Result<()> {
         }
         "text" => {
             let bytes = number(0)?.unwrap_or(long_text::Spec::large(seed).bytes);
-            long_text::Maker::new(long_text::Spec { seed, bytes }).make(path)?;
+            long_text::TextGenerator::new(long_text::Spec { seed, bytes }).make(path)?;
             format!("{{\"bytes\":{bytes}}}")
         }
         "insert" => {
@@ -71,7 +71,7 @@ fn main() -> anyhow::Result<()> {
                 bail!("{USAGE}")
             };
             let bytes = std::fs::metadata(path)?.len();
-            let maker = long_text::Maker::new(long_text::Spec { seed, bytes });
+            let maker = long_text::TextGenerator::new(long_text::Spec { seed, bytes });
             format!("{{\"bytes\":{}}}", maker.insert(path, count as usize, version)?)
         }
         "many" => {

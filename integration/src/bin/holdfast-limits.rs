@@ -11,7 +11,7 @@ use std::{path::PathBuf, time::Duration};
 fn main() -> anyhow::Result<()> {
     let rates = std::env::var("HOLDFAST_LIMITS_RATES").unwrap_or_else(|_| "5,20,50".into());
     let seconds = std::env::var("HOLDFAST_LIMITS_SECONDS").unwrap_or_else(|_| "12".into());
-    limits::run(&limits::Plan {
+    limits::run(&limits::LimitsSettings {
         dir: std::env::var_os("HOLDFAST_BENCH_DIR").map_or_else(|| PathBuf::from("/var/tmp"), PathBuf::from),
         rates: rates
             .split(',')

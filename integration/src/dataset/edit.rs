@@ -1,6 +1,6 @@
 //! Simulates a day's work on a tree: about 1% of the files are changed, added, removed or renamed.
 
-use super::tree::Maker;
+use super::tree::TreeGenerator;
 use crate::seed::Rng;
 use anyhow::{Context as _, ensure};
 use std::{
@@ -14,11 +14,11 @@ const ADDED: f64 = 0.002;
 const REMOVED: f64 = 0.001;
 const RENAMED: f64 = 0.001;
 /// First number of added files. Each version gets its own range of one million, so that numbers never collide.
-const ADDED_FROM: u64 = 1 << 40;
+const FIRST_ADDED_NUMBER: u64 = 1 << 40;
 
 /// Counts of the changes that an edit made.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize)]
-pub struct Edited {
+pub struct EditStats {
     /// Files whose content changed.
     pub changed: u64,
     /// New files.
@@ -36,9 +36,9 @@ pub struct Edited {
 ///
 /// # Errors
 /// If a file cannot be read or written, or no file is left.
-pub fn edit(maker: &Maker, root: &Path, version: u64) -> anyhow::Result<Edited> {
+pub fn edit(maker: &TreeGenerator, root: &Path, version: u64) -> anyhow::Result<EditStats> {
     let mut rng = Rng::part(maker.seed() ^ 0x6564_6974, version);
-    let mut stats = Edited::default();
+    let mut stats = EditStats::default();
     let count_for = |share: f64| ((maker.files() as f64 * share) as u64).max(1);
     let mut files = Vec::new();
     list(root, &mut files)?;
@@ -69,7 +69,7 @@ pub fn edit(maker: &Maker, root: &Path, version: u64) -> anyhow::Result<Edited> 
     for number in 0..count_for(ADDED) {
         stats.bytes += maker.write(
             root,
-            ADDED_FROM + version * 1_000_000 + number,
+            FIRST_ADDED_NUMBER + version * 1_000_000 + number,
             version,
             &mut buffer,
         )?;
@@ -121,9 +121,9 @@ mod tests {
     use crate::{dataset::tree::Spec, tree};
 
     #[test]
-    fn an_edit_is_repeatable_and_touches_what_it_says() {
+    fn edit_is_deterministic_and_reports_its_changes() {
         let dir = tempfile::tempdir().unwrap();
-        let maker = Maker::new(Spec {
+        let maker = TreeGenerator::new(Spec {
             seed: 9,
             files: 1_000,
         });
@@ -147,9 +147,9 @@ mod tests {
     }
 
     #[test]
-    fn a_small_tree_can_be_edited_for_ever() {
+    fn small_tree_survives_many_edits() {
         let dir = tempfile::tempdir().unwrap();
-        let maker = Maker::new(Spec { seed: 4, files: 10 });
+        let maker = TreeGenerator::new(Spec { seed: 4, files: 10 });
         let root = dir.path().join("tree");
         maker.make(&root).unwrap();
         for version in 1..100 {

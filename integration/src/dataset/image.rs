@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rewrite_changes_exactly_its_share_of_pages_and_half_of_each_compresses() {
+    fn image_compresses_by_half_and_rewrite_changes_its_share() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("image");
         let spec = Spec {

@@ -15,9 +15,9 @@ use std::{
 /// Bytes of text generated at a time.
 const PIECE: u64 = 1 << 20;
 /// Number of adjacent pieces that share the same frequent names.
-const PIECES_PER_PLACE: u64 = 16;
+const PIECES_PER_TOPIC: u64 = 16;
 /// Minimum and maximum length of an insertion in bytes.
-const INSERTED: (u64, u64) = (10, 200);
+const INSERTION_LEN: (u64, u64) = (10, 200);
 
 /// The parameters of a text.
 #[derive(Debug, Clone, Copy)]
@@ -38,12 +38,12 @@ impl Spec {
 
 /// The generator of one text.
 #[derive(Debug)]
-pub struct Maker {
+pub struct TextGenerator {
     spec: Spec,
     words: Vocabulary,
 }
 
-impl Maker {
+impl TextGenerator {
     /// Prepares the vocabulary.
     #[must_use]
     pub fn new(spec: Spec) -> Self {
@@ -69,7 +69,7 @@ impl Maker {
             let len = PIECE.min(self.spec.bytes - piece * PIECE);
             buffer.clear();
             let mut rng = Rng::part(self.spec.seed, piece);
-            let topic = mix(piece / PIECES_PER_PLACE);
+            let topic = mix(piece / PIECES_PER_TOPIC);
             self.words.write_text(buffer, len as usize, topic, &mut rng);
             file.write_all_at(buffer, piece * PIECE)
                 .with_context(|| format!("write {}", path.display()))
@@ -96,7 +96,7 @@ impl Maker {
             io::copy(&mut (&old).take(offset - copied), &mut new_file)?;
             copied = offset;
             text.clear();
-            let len = INSERTED.0 + rng.below(INSERTED.1 - INSERTED.0 + 1);
+            let len = INSERTION_LEN.0 + rng.below(INSERTION_LEN.1 - INSERTION_LEN.0 + 1);
             self.words
                 .write_text(&mut text, len as usize, mix(offset), &mut rng);
             new_file.write_all(&text)?;
@@ -121,7 +121,7 @@ mod tests {
     fn insertions_add_their_bytes_and_leave_the_rest_in_order() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("text");
-        let maker = Maker::new(Spec {
+        let maker = TextGenerator::new(Spec {
             seed: 3,
             bytes: 3_000_000,
         });

@@ -28,7 +28,7 @@ const SYMLINKS: f64 = 0.01;
 /// Modification times are drawn from the three years after this Unix time (2023-01-01).
 const EPOCH_S: u64 = 1_672_531_200;
 const EPOCH_SPAN_S: u64 = 3 * 365 * 24 * 3600;
-const ENDINGS: &[&str] = &[
+const EXTENSIONS: &[&str] = &[
     "rs", "c", "h", "py", "js", "go", "md", "json", "toml", "txt", "S", "yaml",
 ];
 
@@ -51,7 +51,7 @@ impl Spec {
 
 /// The size of a generated tree.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, serde::Serialize)]
-pub struct Made {
+pub struct TreeStats {
     /// Regular files.
     pub files: u64,
     /// Directories, the root included.
@@ -64,13 +64,13 @@ pub struct Made {
 
 /// The generator of one tree.
 #[derive(Debug)]
-pub struct Maker {
+pub struct TreeGenerator {
     spec: Spec,
     words: Vocabulary,
     dirs: Vec<PathBuf>,
 }
 
-impl Maker {
+impl TreeGenerator {
     /// Prepares names and directories.
     #[must_use]
     pub fn new(spec: Spec) -> Self {
@@ -100,7 +100,7 @@ impl Maker {
         dir.join(format!(
             "{}_{number}.{}",
             self.words.name(&mut rng),
-            ENDINGS[rng.index(ENDINGS.len())]
+            EXTENSIONS[rng.index(EXTENSIONS.len())]
         ))
     }
 
@@ -151,12 +151,12 @@ impl Maker {
             .with_context(|| format!("write {}", path.display()))?;
         let mode = if rng.chance(EXECUTABLE) { 0o755 } else { 0o644 };
         file.set_permissions(fs::Permissions::from_mode(mode))?;
-        file.set_modified(past(&mut rng))?;
+        file.set_modified(random_mtime(&mut rng))?;
         Ok(buffer.len() as u64)
     }
 
     /// Writes the whole tree below `root`, which is created and must not exist.
-    pub fn make(&self, root: &Path) -> anyhow::Result<Made> {
+    pub fn make(&self, root: &Path) -> anyhow::Result<TreeStats> {
         fs::create_dir(root).with_context(|| format!("create {}", root.display()))?;
         for dir in &self.dirs[1..] {
             fs::create_dir(root.join(dir)).with_context(|| format!("create {}", dir.display()))?;
@@ -179,13 +179,13 @@ impl Maker {
             };
             let link = root.join(link_dir).join(format!("link_{number}"));
             symlink(&target, &link).with_context(|| format!("make the link {}", link.display()))?;
-            set_link_time(&link, past(&mut rng))?;
+            set_link_time(&link, random_mtime(&mut rng))?;
         }
         // Set the directories' times last, because creating entries changes them.
         for dir in self.dirs.iter().rev() {
-            fs::File::open(root.join(dir))?.set_modified(past(&mut rng))?;
+            fs::File::open(root.join(dir))?.set_modified(random_mtime(&mut rng))?;
         }
-        Ok(Made {
+        Ok(TreeStats {
             files: self.spec.files as u64,
             dirs: self.dirs.len() as u64,
             symlinks,
@@ -226,7 +226,7 @@ fn set_link_time(link: &Path, time: SystemTime) -> anyhow::Result<()> {
     .with_context(|| format!("set the time of {}", link.display()))
 }
 
-fn past(rng: &mut Rng) -> SystemTime {
+fn random_mtime(rng: &mut Rng) -> SystemTime {
     let seconds = EPOCH_S + rng.below(EPOCH_SPAN_S);
     SystemTime::UNIX_EPOCH + Duration::new(seconds, rng.below(1_000_000_000) as u32)
 }
@@ -264,11 +264,11 @@ mod tests {
     use crate::tree;
 
     #[test]
-    fn the_same_seed_makes_the_same_tree_and_another_one_does_not() {
+    fn seed_determines_the_tree() {
         let dir = tempfile::tempdir().unwrap();
         let make = |name: &str, seed| {
             let root = dir.path().join(name);
-            let stats = Maker::new(Spec { seed, files: 300 }).make(&root).unwrap();
+            let stats = TreeGenerator::new(Spec { seed, files: 300 }).make(&root).unwrap();
             (stats, tree::read(&root))
         };
         let (stats, first) = make("a", 1);
@@ -280,8 +280,8 @@ mod tests {
     }
 
     #[test]
-    fn it_compresses_like_source_code_and_holds_some_duplicates() {
-        let maker = Maker::new(Spec {
+    fn content_compresses_like_source_code_and_has_duplicates() {
+        let maker = TreeGenerator::new(Spec {
             seed: 3,
             files: 2_000,
         });

@@ -149,7 +149,7 @@ impl Archiving {
     /// Runs a `restore` or `recover` command into a new directory and starts a server there. Returns that server and
     /// the command's standard error.
     #[must_use]
-    pub fn started_copy(&self, name: &str, command: &[&str]) -> (Server, String) {
+    pub fn restore_and_start(&self, name: &str, command: &[&str]) -> (Server, String) {
         let copy = Server::at(&self.path(name), &self.path(&format!("{name}.socket"))).adopt();
         let (to, options) = (copy.data().display().to_string(), copy.options());
         let output = self
@@ -216,7 +216,7 @@ impl Archiving {
     /// # Panics
     /// If the server's directory cannot be read.
     #[must_use]
-    pub fn ready(&self) -> usize {
+    pub fn ready_count(&self) -> usize {
         let dir = self.server.data().join("pg_wal/archive_status");
         let entries = fs::read_dir(dir).expect("the archive's status").flatten();
         entries
@@ -231,7 +231,7 @@ impl Archiving {
 
     /// The names of the WAL files in the journal.
     #[must_use]
-    pub fn kept(&self) -> Vec<String> {
+    pub fn archived_names(&self) -> Vec<String> {
         let rows = self
             .cluster
             .ctl(["get", "journal", SOURCE, "-o", "json"])

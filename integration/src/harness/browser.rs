@@ -1,6 +1,6 @@
 //! Headless Chromium, controlled through WebDriver. Elements are selected with XPath.
 
-use super::{Process, console::Response, process::dying_with_parent};
+use super::{Process, console::Response, process::command_killed_with_parent};
 use crate::wait;
 use serde_json::{Value, json};
 use std::{
@@ -30,13 +30,13 @@ impl Browser {
     #[must_use]
     pub fn start() -> Self {
         let dir = tempfile::tempdir().unwrap();
-        let mut command = dying_with_parent(Path::new("chromedriver"));
+        let mut command = command_killed_with_parent(Path::new("chromedriver"));
         command
             .arg("--port=0")
             .env("HOME", dir.path())
             .env("TMPDIR", dir.path());
         let driver = Process::start("chromedriver", command, None);
-        let line = driver.wait_for_line(0, wait::PATIENCE, |line| line.contains("successfully on port"));
+        let line = driver.wait_for_line(0, wait::TIMEOUT, |line| line.contains("successfully on port"));
         let line = line.unwrap_or_else(|| panic!("chromedriver did not start:\n{}", driver.tail(20)));
         let mut browser = Self {
             _driver: driver,
@@ -178,7 +178,7 @@ impl Browser {
     /// Repeats the lookup and the action, because a page that is loading or reloading invalidates its elements.
     fn on_element(&self, xpath: &str, action: impl Fn(&str) -> Result<Value, Value>) {
         let mut last = Value::Null;
-        let done = wait::poll(wait::PATIENCE, || {
+        let done = wait::poll(wait::TIMEOUT, || {
             let found = self.call("POST", "/element", json!({ "using": "xpath", "value": xpath }));
             let done =
                 found.and_then(|found| action(&format!("/element/{}", found[ELEMENT].as_str().unwrap())));

@@ -3,7 +3,7 @@
 use super::{
     binaries::Binaries,
     output::Output,
-    process::{Process, Trap, dying_with_parent},
+    process::{Process, Trap, command_killed_with_parent},
 };
 use crate::{tree, wait};
 use std::{
@@ -217,13 +217,13 @@ impl Cluster {
     pub fn command(&self, program: &Path) -> Command {
         let mut command = match self.options.umask {
             Some(umask) => {
-                let mut shell = dying_with_parent(Path::new("/bin/sh"));
+                let mut shell = command_killed_with_parent(Path::new("/bin/sh"));
                 shell
                     .args(["-c", r#"umask "$0" && exec "$@""#, umask])
                     .arg(program);
                 shell
             }
-            None => dying_with_parent(program),
+            None => command_killed_with_parent(program),
         };
         command
             .current_dir(self.dir.path())

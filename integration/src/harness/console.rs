@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-const PATIENCE: Duration = Duration::from_secs(180);
+const TIMEOUT: Duration = Duration::from_secs(180);
 
 /// A console process with one signed-in session.
 pub struct Console {
@@ -64,7 +64,7 @@ impl Console {
         let mut command = cluster.command(&cluster.binaries().ctl());
         command.env("HOLDFAST_CONFIG_DIR", config_dir).arg("console");
         let process = Process::start("console", command, None);
-        let link = process.wait_for_line(0, PATIENCE, |line| line.starts_with("http://"));
+        let link = process.wait_for_line(0, TIMEOUT, |line| line.starts_with("http://"));
         let link = link.unwrap_or_else(|| panic!("the console printed no link:\n{}", process.tail(20)));
         let (address, target) = link["http://".len()..].split_once('/').unwrap();
         let mut console = Self {
@@ -93,7 +93,7 @@ impl Console {
         console.csrf = console.get("/missing").expect(404).field("csrf");
         let next = console
             .process
-            .wait_for_line(0, PATIENCE, |line| line.starts_with("http://") && line != link);
+            .wait_for_line(0, TIMEOUT, |line| line.starts_with("http://") && line != link);
         assert!(next.is_some(), "the console printed no second link");
         console
     }
@@ -153,7 +153,7 @@ impl Console {
             request += &format!("Content-Length: {}\r\n", form.len());
         }
         let mut stream = TcpStream::connect(&self.address).unwrap();
-        stream.set_read_timeout(Some(PATIENCE)).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
         let mut raw = Vec::new();
         // The console may reset the connection after it has refused a request or aborted a download.
         let _ = stream.write_all(format!("{request}\r\n{form}").as_bytes());

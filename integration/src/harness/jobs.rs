@@ -36,7 +36,7 @@ impl Cluster {
     /// Polls a job until `wanted` accepts it. `description` names that state in the failure message.
     pub fn wait_for_job(&self, id: &str, description: &str, wanted: impl Fn(&Value) -> bool) -> Value {
         let mut last = Value::Null;
-        let found = wait::poll(wait::PATIENCE, || {
+        let found = wait::poll(wait::TIMEOUT, || {
             last = self.job(id);
             wanted(&last).then(|| last.clone())
         });
@@ -45,7 +45,7 @@ impl Cluster {
 
     /// Runs `holdfastctl` on a background thread.
     #[must_use]
-    pub fn ctl_beside(&self, args: &[&str]) -> JoinHandle<Output> {
+    pub fn ctl_in_background(&self, args: &[&str]) -> JoinHandle<Output> {
         let mut command = self.command(&self.binaries().ctl());
         command.args(args);
         std::thread::spawn(move || Output::of(command))
@@ -70,7 +70,7 @@ impl Cluster {
 
     /// The temporary files of the uploads that the store is receiving.
     #[must_use]
-    pub fn uploads_under_way(&self) -> Vec<PathBuf> {
+    pub fn uploads_in_progress(&self) -> Vec<PathBuf> {
         entries(&self.store_dir().join("tmp"))
     }
 }

@@ -6,7 +6,7 @@ use std::{fs, time::Duration};
 
 /// One of the three processes involved in archiving.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Who {
+pub enum Participant {
     /// The agent on the server's host.
     Agent,
     /// The controller.
@@ -21,20 +21,20 @@ impl Archiving {
     /// # Panics
     /// For the server, which announces no phases.
     #[must_use]
-    pub fn watched(&self, participant: Who) -> &Process {
+    pub fn watched(&self, participant: Participant) -> &Process {
         match participant {
-            Who::Agent => self.cluster.agent_process(AGENT),
-            Who::Controller => self.cluster.controller(),
-            Who::Server => panic!("servers announce no phases"),
+            Participant::Agent => self.cluster.agent_process(AGENT),
+            Participant::Controller => self.cluster.controller(),
+            Participant::Server => panic!("servers announce no phases"),
         }
     }
 
     /// Sets a trap that kills `victim` when `watched` next enters `phase`. [`Self::kill_and_restart_in_phase`] must be
     /// called afterwards in every case; a server is killed only by that call.
-    pub fn arm(&self, watched: Who, phase: &str, delay: Duration, victim: Who) {
+    pub fn arm(&self, watched: Participant, phase: &str, delay: Duration, victim: Participant) {
         let handle = match victim {
-            Who::Agent | Who::Controller => self.watched(victim).victim(),
-            Who::Server => return,
+            Participant::Agent | Participant::Controller => self.watched(victim).victim(),
+            Participant::Server => return,
         };
         self.watched(watched).arm(Trap {
             delay,
@@ -45,20 +45,20 @@ impl Archiving {
 
     /// Waits until `watched` has entered `phase` after the output position `mark`, ensures that `victim` is killed, and
     /// restarts it. Returns `false` without killing if `is_over` becomes true first.
-    pub fn spring(
+    pub fn kill_and_restart_in_phase(
         &mut self,
-        watched: Who,
+        watched: Participant,
         (phase, mark): (&str, usize),
-        victim: Who,
+        victim: Participant,
         is_over: impl Fn() -> bool,
     ) -> bool {
-        let reached = wait::poll(wait::PATIENCE, || {
+        let reached = wait::poll(wait::TIMEOUT, || {
             // Check `is_over` first, so that a phase reached just before the end is not missed.
             let is_over = is_over();
             let process = self.watched(watched);
             let reached = match victim {
-                Who::Server => process.announced(mark, phase),
-                Who::Agent | Who::Controller => process.sprung(),
+                Participant::Server => process.announced(mark, phase),
+                Participant::Agent | Participant::Controller => process.trap_triggered(),
             };
             (reached || is_over).then_some(reached)
         });
@@ -71,19 +71,19 @@ impl Archiving {
         reached
     }
 
-    fn kill(&mut self, participant: Who) {
+    fn kill(&mut self, participant: Participant) {
         match participant {
-            Who::Agent => self.cluster.kill_agent(AGENT),
-            Who::Controller => self.cluster.kill_controller(),
-            Who::Server => self.server.kill(),
+            Participant::Agent => self.cluster.kill_agent(AGENT),
+            Participant::Controller => self.cluster.kill_controller(),
+            Participant::Server => self.server.kill(),
         }
     }
 
-    fn restart(&mut self, participant: Who) {
+    fn restart(&mut self, participant: Participant) {
         match participant {
-            Who::Agent => self.cluster.start_agent(AGENT, None),
-            Who::Controller => self.cluster.start_controller(None),
-            Who::Server => {
+            Participant::Agent => self.cluster.start_agent(AGENT, None),
+            Participant::Controller => self.cluster.start_controller(None),
+            Participant::Server => {
                 let _ = fs::remove_file(self.server.data().join("postmaster.pid"));
                 self.server.start();
             }

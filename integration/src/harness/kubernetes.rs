@@ -1,6 +1,6 @@
 //! A Kubernetes control plane without nodes, on loopback: etcd, the API server and the controller manager.
 
-use super::{Output, Process, free_port, process::dying_with_parent};
+use super::{Output, Process, free_port, process::command_killed_with_parent};
 use crate::wait;
 use serde_json::{Value, json};
 use std::{
@@ -129,7 +129,7 @@ impl ControlPlane {
 
     /// The environment is cleared, so that no program can find another cluster.
     fn command(&self, program: &str, arguments: &str) -> Command {
-        let mut command = dying_with_parent(Path::new(program));
+        let mut command = command_killed_with_parent(Path::new(program));
         command
             .args(arguments.split_whitespace())
             .current_dir(self.dir.path())

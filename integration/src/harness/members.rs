@@ -183,7 +183,7 @@ impl Cluster {
     /// applied index have the same catalog hash.
     pub fn wait_for_members(&self, description: &str, wanted: impl Fn(&[Value]) -> bool) -> Vec<Value> {
         let mut last = String::new();
-        let found = wait::poll(wait::PATIENCE, || {
+        let found = wait::poll(wait::TIMEOUT, || {
             let output = self.ctl(["cluster", "members", "-o", "json"]);
             last = output.text() + &output.stderr;
             let rows = (output.code == 0).then(|| output.rows())?;

@@ -234,17 +234,17 @@ impl ObjectServer {
 #[derive(Clone, Copy)]
 enum Fault {
     Status(u16),
-    RequestCut,
-    AnswerCut,
-    AnswerLost,
+    RequestTruncated,
+    ResponseTruncated,
+    ResponseLost,
 }
 
 const FAULTS: [Fault; 5] = [
     Fault::Status(503),
     Fault::Status(429),
-    Fault::RequestCut,
-    Fault::AnswerCut,
-    Fault::AnswerLost,
+    Fault::RequestTruncated,
+    Fault::ResponseTruncated,
+    Fault::ResponseLost,
 ];
 
 /// Forwards one request with an optional fault, and returns what the client receives.
@@ -252,7 +252,7 @@ fn relay(request: &Request, port: u16, fault: Option<Fault>) -> Vec<u8> {
     match fault {
         None => request.forward(port),
         Some(Fault::Status(status)) => http_mock::response(status, ""),
-        Some(Fault::RequestCut) => {
+        Some(Fault::RequestTruncated) => {
             // Cut within the body: a server that checks no signatures would execute a request with truncated headers.
             let bytes = request.bytes();
             let sent = match request.body.len() {
@@ -263,12 +263,12 @@ fn relay(request: &Request, port: u16, fault: Option<Fault>) -> Vec<u8> {
                 .and_then(|mut server| server.write_all(&bytes[..sent]));
             Vec::new()
         }
-        Some(Fault::AnswerCut) => {
+        Some(Fault::ResponseTruncated) => {
             let mut answer = request.forward(port);
             answer.truncate(answer.len() * 3 / 4);
             answer
         }
-        Some(Fault::AnswerLost) => {
+        Some(Fault::ResponseLost) => {
             let _ = request.forward(port);
             Vec::new()
         }

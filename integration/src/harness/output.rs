@@ -9,7 +9,7 @@ use std::{
 };
 
 /// A command that runs longer than this is considered hung.
-const PATIENCE: Duration = Duration::from_secs(1800);
+const TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// The exit code and output of a finished command.
 #[derive(Debug, Clone)]
@@ -53,7 +53,7 @@ impl Output {
                 let mut bytes = Vec::new();
                 err.read_to_end(&mut bytes).map(|_| bytes).unwrap_or_default()
             });
-            let ended = wait::poll(PATIENCE, || match child.try_wait().unwrap() {
+            let ended = wait::poll(TIMEOUT, || match child.try_wait().unwrap() {
                 Some(status) => Some(Some(status)),
                 None => give_up.load(Ordering::Relaxed).then_some(None),
             });

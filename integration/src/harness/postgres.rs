@@ -1,7 +1,7 @@
 //! A private PostgreSQL server for one test. By default it runs PostgreSQL 15 and listens only on a Unix socket in the
 //! test's directory.
 
-use super::{Output, Process, process::dying_as};
+use super::{Output, Process, process::command_as_user};
 use crate::wait;
 use std::{
     fs,
@@ -11,7 +11,7 @@ use std::{
 };
 
 /// The binary directory of the tested PostgreSQL version.
-const PROGRAMS: &str = "/usr/lib/postgresql/15/bin";
+const BIN_DIR: &str = "/usr/lib/postgresql/15/bin";
 /// The user that runs servers when the test runs as root, because PostgreSQL refuses to run as root.
 const USER: &str = "postgres";
 /// The default port. It only determines the socket's name; nothing listens on TCP.
@@ -49,26 +49,26 @@ impl Server {
             .permissions(fs::Permissions::from_mode(0o755))
             .tempdir()
             .expect("a temporary directory");
-        own(dir.path());
+        chown_to_server_user(dir.path());
         dir
     }
 
     /// Creates a directory that is owned by the server's user.
     pub fn make_dir(path: &Path) {
         fs::create_dir_all(path).unwrap();
-        own(path);
+        chown_to_server_user(path);
     }
 
     /// Initialises a cluster with data checksums and `trust` authentication.
     #[must_use]
     pub fn init(base: &Path, name: &str) -> Self {
-        Self::init_with(base, name, Path::new(PROGRAMS), &[])
+        Self::init_with(base, name, Path::new(BIN_DIR), &[])
     }
 
     /// Like `init`, with 1 MiB WAL segments.
     #[must_use]
     pub fn init_small(base: &Path, name: &str) -> Self {
-        Self::init_with(base, name, Path::new(PROGRAMS), &["--wal-segsize=1"])
+        Self::init_with(base, name, Path::new(BIN_DIR), &["--wal-segsize=1"])
     }
 
     /// Like `init`, with the programs of any version and extra options for `initdb`.
@@ -116,7 +116,7 @@ impl Server {
             process: None,
             data: data.to_path_buf(),
             socket: socket.to_path_buf(),
-            programs: PROGRAMS.into(),
+            programs: BIN_DIR.into(),
             is_adopted: false,
             tcp_port: None,
         }
@@ -310,14 +310,14 @@ impl Server {
 /// A command that runs a program as the server would: as its user, in its data directory.
 #[must_use]
 pub fn as_server(server: &Server, path: &Path) -> Command {
-    let mut command = dying_as(is_root().then_some(USER), path);
+    let mut command = command_as_user(is_root().then_some(USER), path);
     command.current_dir(server.data());
     command
 }
 
 /// A command that runs a PostgreSQL program as the server's user.
 fn program(name: &str) -> Command {
-    program_in(Path::new(PROGRAMS), name)
+    program_in(Path::new(BIN_DIR), name)
 }
 
 fn program_in(programs: &Path, name: &str) -> Command {
@@ -327,14 +327,14 @@ fn program_in(programs: &Path, name: &str) -> Command {
         "{} is missing: integration/run.sh installs it",
         path.display()
     );
-    dying_as(is_root().then_some(USER), &path)
+    command_as_user(is_root().then_some(USER), &path)
 }
 
 fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
-fn own(path: &Path) {
+fn chown_to_server_user(path: &Path) {
     if is_root() {
         let mut command = Command::new("chown");
         command.arg(format!("{USER}:")).arg(path);

@@ -59,7 +59,7 @@ struct State {
     /// Number of lines dropped from the front of `lines`.
     dropped: usize,
     trap: Option<Trap>,
-    sprung: bool,
+    triggered: bool,
     closed: bool,
 }
 
@@ -86,12 +86,12 @@ impl fmt::Debug for Process {
 
 /// Builds a command whose child is killed when the thread that started it exits, if util-linux's `setpriv` is
 /// installed. A test that is itself killed then leaves no processes behind.
-pub(super) fn dying_with_parent(program: &std::path::Path) -> Command {
-    dying_as(None, program)
+pub(super) fn command_killed_with_parent(program: &std::path::Path) -> Command {
+    command_as_user(None, program)
 }
 
 /// Like `command_killed_with_parent`, optionally as another user, which requires root.
-pub(super) fn dying_as(user: Option<&str>, program: &std::path::Path) -> Command {
+pub(super) fn command_as_user(user: Option<&str>, program: &std::path::Path) -> Command {
     let setpriv = std::path::Path::new("/usr/bin/setpriv");
     if setpriv.exists() {
         let mut command = Command::new(setpriv);
@@ -157,20 +157,20 @@ impl Process {
     pub fn arm(&self, trap: Trap) {
         let mut state = self.log.state.lock().unwrap();
         state.trap = Some(trap);
-        state.sprung = false;
+        state.triggered = false;
     }
 
     /// Removes the trap. Returns whether it was triggered.
     pub fn disarm(&self) -> bool {
         let mut state = self.log.state.lock().unwrap();
         state.trap = None;
-        state.sprung
+        state.triggered
     }
 
     /// Whether the trap was triggered.
     #[must_use]
-    pub fn sprung(&self) -> bool {
-        self.log.state.lock().unwrap().sprung
+    pub fn trap_triggered(&self) -> bool {
+        self.log.state.lock().unwrap().triggered
     }
 
     /// Kills the process with SIGKILL and waits until it has exited.
@@ -246,7 +246,7 @@ impl Process {
 
     /// Waits until the process logs, after `mark`, that it enters `phase`.
     pub fn wait_for_phase(&self, mark: usize, phase: &str) {
-        let found = self.wait_for_line(mark, wait::PATIENCE, |line| is_phase(line, phase));
+        let found = self.wait_for_line(mark, wait::TIMEOUT, |line| is_phase(line, phase));
         assert!(
             found.is_some(),
             "{self:?} did not reach phase {phase}:\n{}",
@@ -304,7 +304,7 @@ fn read_lines(
             bytes.clear();
             match from.read_until(b'\n', &mut bytes) {
                 Ok(0) | Err(_) => break,
-                Ok(_) => take_line(&String::from_utf8_lossy(&bytes), &log, &child),
+                Ok(_) => handle_line(&String::from_utf8_lossy(&bytes), &log, &child),
             }
         }
         if is_stderr {
@@ -315,7 +315,7 @@ fn read_lines(
 }
 
 /// Appends a line to the log, and triggers the trap if the line announces its phase.
-fn take_line(line: &str, log: &Log, child: &Mutex<Child>) {
+fn handle_line(line: &str, log: &Log, child: &Mutex<Child>) {
     let line = line.trim_end().to_string();
     let mut state = log.state.lock().unwrap();
     let mut kill_after = None;
@@ -328,7 +328,7 @@ fn take_line(line: &str, log: &Log, child: &Mutex<Child>) {
                 kill_after = Some((trap.delay, trap.victim.take()));
             }
             state.trap = None;
-            state.sprung = kill_after.is_some();
+            state.triggered = kill_after.is_some();
         }
     }
     if let Some((delay, victim)) = kill_after {
@@ -378,13 +378,13 @@ mod tests {
     use super::*;
 
     fn shell(script: &str, trap: Option<Trap>) -> Process {
-        let mut command = dying_with_parent(std::path::Path::new("/bin/sh"));
+        let mut command = command_killed_with_parent(std::path::Path::new("/bin/sh"));
         command.args(["-c", script]);
         Process::start("sh", command, trap)
     }
 
     #[test]
-    fn phases_are_recognised_in_every_log_format_and_not_in_longer_names() {
+    fn phase_is_matched_exactly_in_every_log_format() {
         for line in [
             r#"2026-01-01T00:00:00Z DEBUG holdfast::phase: phase="upload" n=1"#,
             "DEBUG holdfast::phase: phase=upload",
@@ -409,7 +409,7 @@ mod tests {
             }),
         );
         let status = wait::until("the trap", || process.exited());
-        assert!(process.sprung());
+        assert!(process.trap_triggered());
         assert!(!status.success());
         assert!(
             process
@@ -419,16 +419,16 @@ mod tests {
     }
 
     #[test]
-    fn lines_are_waited_for_and_a_silent_end_is_noticed() {
+    fn wait_for_line_finds_lines_and_returns_on_exit() {
         let process = shell("echo one; echo two >&2; exec sleep 100", None);
         assert!(
             process
-                .wait_for_line(0, wait::PATIENCE, |line| line == "one")
+                .wait_for_line(0, wait::TIMEOUT, |line| line == "one")
                 .is_some()
         );
         assert!(
             process
-                .wait_for_line(0, wait::PATIENCE, |line| line == "two")
+                .wait_for_line(0, wait::TIMEOUT, |line| line == "two")
                 .is_some()
         );
         assert!(
@@ -439,7 +439,7 @@ mod tests {
         assert!(!process.terminate().success());
         assert!(
             process
-                .wait_for_line(0, wait::PATIENCE, |line| line == "three")
+                .wait_for_line(0, wait::TIMEOUT, |line| line == "three")
                 .is_none()
         );
     }

@@ -16,7 +16,7 @@ const BODY_MAX: usize = 1 << 20;
 #[derive(Debug)]
 pub struct Receiver {
     address: String,
-    taken: Arc<Mutex<Vec<(String, String)>>>,
+    requests: Arc<Mutex<Vec<(String, String)>>>,
 }
 
 impl Receiver {
@@ -32,14 +32,14 @@ impl Receiver {
         let shared = Arc::clone(&received);
         thread::spawn(move || {
             for connection in listener.incoming().flatten() {
-                if let Some(request) = take(&connection) {
+                if let Some(request) = handle_request(&connection) {
                     shared.lock().expect("no panic").push(request);
                 }
             }
         });
         Self {
             address,
-            taken: received,
+            requests: received,
         }
     }
 
@@ -54,9 +54,9 @@ impl Receiver {
     /// # Panics
     /// If a request body is not JSON.
     #[must_use]
-    pub fn news(&self, path: &str, kind: &str) -> Vec<(String, String)> {
+    pub fn reported_problems(&self, path: &str, kind: &str) -> Vec<(String, String)> {
         let mut reported = Vec::new();
-        for (_, body) in self.taken(path) {
+        for (_, body) in self.requests(path) {
             let message: Value = serde_json::from_str(&body).expect("a message");
             let text = |problem: &Value, name: &str| problem[name].as_str().unwrap_or_default().to_owned();
             let problems = message[kind].as_array().into_iter().flatten();
@@ -70,8 +70,8 @@ impl Receiver {
     /// # Panics
     /// If the server thread has panicked.
     #[must_use]
-    pub fn taken(&self, path: &str) -> Vec<(String, String)> {
-        let taken = self.taken.lock().expect("no panic");
+    pub fn requests(&self, path: &str) -> Vec<(String, String)> {
+        let taken = self.requests.lock().expect("no panic");
         taken
             .iter()
             .filter(|(request_path, _)| request_path.starts_with(path))
@@ -83,13 +83,13 @@ impl Receiver {
     #[must_use]
     pub fn wait(&self, path: &str, count: usize) -> (String, String) {
         wait::until(&format!("request {count} for {path}"), || {
-            self.taken(path).get(count - 1).cloned()
+            self.requests(path).get(count - 1).cloned()
         })
     }
 }
 
 /// Reads one request, responds with 200, and returns its path and body.
-fn take(connection: &TcpStream) -> Option<(String, String)> {
+fn handle_request(connection: &TcpStream) -> Option<(String, String)> {
     let mut reader = BufReader::new(connection);
     let mut request_line = String::new();
     reader.read_line(&mut request_line).ok()?;

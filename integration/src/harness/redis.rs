@@ -1,6 +1,6 @@
 //! Redis or Valkey servers on loopback. Tests use the `redis-server` that is first in `PATH`.
 
-use super::{Cluster, Process, free_port, process::dying_with_parent};
+use super::{Cluster, Process, free_port, process::command_killed_with_parent};
 use crate::wait;
 use redis::{Connection, FromRedisValue, InfoDict, RedisResult, Value};
 use std::{
@@ -25,8 +25,8 @@ pub struct Client {
 impl Client {
     fn try_connect(&self) -> RedisResult<Connection> {
         let connection =
-            redis::Client::open(self.url.as_str())?.get_connection_with_timeout(wait::PATIENCE)?;
-        connection.set_read_timeout(Some(wait::PATIENCE))?;
+            redis::Client::open(self.url.as_str())?.get_connection_with_timeout(wait::TIMEOUT)?;
+        connection.set_read_timeout(Some(wait::TIMEOUT))?;
         Ok(connection)
     }
 
@@ -180,7 +180,7 @@ impl Server {
     fn spawn<'a>(dir: &Path, arguments: impl IntoIterator<Item = &'a str>) -> Self {
         fs::create_dir_all(dir).unwrap();
         let (port, bus_port) = (free_port(), free_port());
-        let mut command = dying_with_parent(Path::new("redis-server"));
+        let mut command = command_killed_with_parent(Path::new("redis-server"));
         command
             .current_dir(dir)
             .env("LC_ALL", "C")
@@ -227,9 +227,9 @@ impl Server {
 
 /// A server that `restore --start` started. It is shut down when this is dropped.
 #[derive(Debug)]
-pub struct Started(pub Client);
+pub struct RestoredServer(pub Client);
 
-impl Started {
+impl RestoredServer {
     /// The server that runs, or is about to run, in `dir`.
     #[must_use]
     pub fn at(dir: &Path) -> Self {
@@ -239,7 +239,7 @@ impl Started {
     }
 }
 
-impl Drop for Started {
+impl Drop for RestoredServer {
     fn drop(&mut self) {
         let _ = self.0.try_query::<()>("SHUTDOWN NOSAVE");
     }

@@ -15,7 +15,7 @@ use std::{
 };
 
 /// Maximum number of bytes forwarded at a time.
-const PIECE: usize = 16 * 1024;
+const BUFFER_LEN: usize = 16 * 1024;
 
 /// State shared by both directions of all connections.
 #[derive(Debug, Default)]
@@ -25,24 +25,24 @@ struct Shared {
     is_stalled: AtomicBool,
     /// Bytes per second in each direction.
     rate: AtomicU64,
-    sent_up: AtomicU64,
+    upstream_bytes: AtomicU64,
 }
 
 #[derive(Debug)]
 struct Connection {
     ends: [TcpStream; 2],
     /// The connection stays open but forwards nothing, as if a firewall had lost its state table.
-    is_forgotten: Arc<AtomicBool>,
+    is_blackholed: Arc<AtomicBool>,
 }
 
 /// A running proxy. Its threads run until the test process exits.
 #[derive(Debug)]
-pub struct Line {
+pub struct TcpProxy {
     address: String,
     shared: Arc<Shared>,
 }
 
-impl Line {
+impl TcpProxy {
     /// Starts a proxy to `target` that forwards `rate` bytes per second in each direction.
     #[must_use]
     pub fn to(target: &str, rate: u64) -> Self {
@@ -56,7 +56,7 @@ impl Line {
             for client in listener.incoming().flatten() {
                 let target = state.target.lock().expect("no panic").clone();
                 if let Ok(server) = TcpStream::connect(target) {
-                    carry(&state, client, server);
+                    forward_connection(&state, client, server);
                 }
             }
         });
@@ -71,8 +71,8 @@ impl Line {
 
     /// Number of bytes forwarded to the controller.
     #[must_use]
-    pub fn sent_up(&self) -> u64 {
-        self.shared.sent_up.load(Ordering::Relaxed)
+    pub fn upstream_bytes(&self) -> u64 {
+        self.shared.upstream_bytes.load(Ordering::Relaxed)
     }
 
     /// Closes all connections.
@@ -85,9 +85,9 @@ impl Line {
     }
 
     /// Stops forwarding on all current connections without closing them.
-    pub fn forget(&self) {
+    pub fn blackhole(&self) {
         for connection in &*self.shared.open.lock().expect("no panic") {
-            connection.is_forgotten.store(true, Ordering::Relaxed);
+            connection.is_blackholed.store(true, Ordering::Relaxed);
         }
     }
 
@@ -108,7 +108,7 @@ impl Line {
 }
 
 /// Starts one forwarding thread for each direction of a connection.
-fn carry(shared: &Arc<Shared>, client: TcpStream, server: TcpStream) {
+fn forward_connection(shared: &Arc<Shared>, client: TcpStream, server: TcpStream) {
     let is_blackholed = Arc::new(AtomicBool::new(false));
     for end in [&client, &server] {
         let _ = end.set_nodelay(true);
@@ -123,7 +123,7 @@ fn carry(shared: &Arc<Shared>, client: TcpStream, server: TcpStream) {
     }
     shared.open.lock().expect("no panic").push(Connection {
         ends: [client, server],
-        is_forgotten: is_blackholed,
+        is_blackholed,
     });
 }
 
@@ -135,7 +135,7 @@ fn pump(
     mut to: TcpStream,
     is_upstream: bool,
 ) {
-    let mut buffer = vec![0; PIECE];
+    let mut buffer = vec![0; BUFFER_LEN];
     while let Ok(len @ 1..) = from.read(&mut buffer) {
         let started = Instant::now();
         while is_blackholed.load(Ordering::Relaxed) || shared.is_stalled.load(Ordering::Relaxed) {
@@ -148,7 +148,7 @@ fn pump(
             break;
         }
         if is_upstream {
-            shared.sent_up.fetch_add(len as u64, Ordering::Relaxed);
+            shared.upstream_bytes.fetch_add(len as u64, Ordering::Relaxed);
         }
     }
     let _ = from.shutdown(Shutdown::Both);

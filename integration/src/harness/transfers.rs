@@ -20,7 +20,7 @@ COMMIT;
 ";
 
 /// Creates the tables. `options`, such as a tablespace, apply to the `transfers` table.
-pub fn make(server: &Server, options: &str) {
+pub fn create_tables(server: &Server, options: &str) {
     server.execute(&format!(
         "CREATE TABLE accounts (id int PRIMARY KEY, balance bigint NOT NULL);
          INSERT INTO accounts SELECT i, {BALANCE} FROM generate_series(1, {ACCOUNTS}) i;

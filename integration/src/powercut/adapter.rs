@@ -44,7 +44,7 @@ impl Adapter {
         Ok(model)
     }
 
-    fn make(
+    fn create_inode(
         &self,
         request: &Request<'_>,
         parent: u64,
@@ -68,14 +68,14 @@ impl Adapter {
         Ok(attr(ino, self.powered()?.get(ino)?))
     }
 
-    fn done(result: Result<()>, reply: ReplyEmpty) {
+    fn reply_empty(result: Result<()>, reply: ReplyEmpty) {
         match result {
             Ok(()) => reply.ok(),
             Err(e) => reply.error(e.raw_os_error()),
         }
     }
 
-    fn entry(result: Result<FileAttr>, reply: ReplyEntry) {
+    fn reply_entry(result: Result<FileAttr>, reply: ReplyEntry) {
         match result {
             Ok(attr) => reply.entry(&TTL, &attr, 0),
             Err(e) => reply.error(e.raw_os_error()),
@@ -152,7 +152,7 @@ impl Filesystem for Adapter {
             let ino = model.lookup(parent, name)?;
             Ok(attr(ino, model.get(ino)?))
         });
-        Self::entry(found, reply);
+        Self::reply_entry(found, reply);
     }
 
     fn getattr(&mut self, _: &Request<'_>, ino: u64, _: Option<u64>, reply: ReplyAttr) {
@@ -225,7 +225,7 @@ impl Filesystem for Adapter {
         _: u32,
         reply: ReplyEntry,
     ) {
-        Self::entry(self.make(request, parent, name, new_dir(), mode), reply);
+        Self::reply_entry(self.create_inode(request, parent, name, new_dir(), mode), reply);
     }
 
     fn mknod(
@@ -238,7 +238,7 @@ impl Filesystem for Adapter {
         _: u32,
         reply: ReplyEntry,
     ) {
-        Self::entry(self.make(request, parent, name, new_file(), mode), reply);
+        Self::reply_entry(self.create_inode(request, parent, name, new_file(), mode), reply);
     }
 
     fn symlink(
@@ -250,7 +250,7 @@ impl Filesystem for Adapter {
         reply: ReplyEntry,
     ) {
         let content = Content::Link(target.as_os_str().to_os_string());
-        Self::entry(self.make(request, parent, name, content, 0o777), reply);
+        Self::reply_entry(self.create_inode(request, parent, name, content, 0o777), reply);
     }
 
     fn link(&mut self, _: &Request<'_>, ino: u64, parent: u64, name: &OsStr, reply: ReplyEntry) {
@@ -258,7 +258,7 @@ impl Filesystem for Adapter {
             model.link(ino, parent, name)?;
             Ok(attr(ino, model.get(ino)?))
         });
-        Self::entry(linked, reply);
+        Self::reply_entry(linked, reply);
     }
 
     fn create(
@@ -271,14 +271,14 @@ impl Filesystem for Adapter {
         _: i32,
         reply: ReplyCreate,
     ) {
-        match self.make(request, parent, name, new_file(), mode) {
+        match self.create_inode(request, parent, name, new_file(), mode) {
             Ok(attr) => reply.created(&TTL, &attr, 0, 0, 0),
             Err(e) => reply.error(e.raw_os_error()),
         }
     }
 
     fn unlink(&mut self, _: &Request<'_>, parent: u64, name: &OsStr, reply: ReplyEmpty) {
-        Self::done(
+        Self::reply_empty(
             self.powered()
                 .and_then(|mut model| model.remove(parent, name, false)),
             reply,
@@ -286,7 +286,7 @@ impl Filesystem for Adapter {
     }
 
     fn rmdir(&mut self, _: &Request<'_>, parent: u64, name: &OsStr, reply: ReplyEmpty) {
-        Self::done(
+        Self::reply_empty(
             self.powered()
                 .and_then(|mut model| model.remove(parent, name, true)),
             reply,
@@ -313,7 +313,7 @@ impl Filesystem for Adapter {
                 flags & RENAME_NOREPLACE != 0,
             )
         });
-        Self::done(renamed, reply);
+        Self::reply_empty(renamed, reply);
     }
 
     fn open(&mut self, _: &Request<'_>, _: u64, _: i32, reply: ReplyOpen) {
@@ -373,11 +373,11 @@ impl Filesystem for Adapter {
     }
 
     fn fsync(&mut self, _: &Request<'_>, ino: u64, _: u64, _: bool, reply: ReplyEmpty) {
-        Self::done(self.sync(ino), reply);
+        Self::reply_empty(self.sync(ino), reply);
     }
 
     fn fsyncdir(&mut self, _: &Request<'_>, ino: u64, _: u64, _: bool, reply: ReplyEmpty) {
-        Self::done(self.sync(ino), reply);
+        Self::reply_empty(self.sync(ino), reply);
     }
 
     fn readdir(&mut self, _: &Request<'_>, ino: u64, _: u64, offset: i64, mut reply: ReplyDirectory) {
@@ -431,6 +431,6 @@ impl Filesystem for Adapter {
                 Ok(())
             }
         });
-        Self::done(result, reply);
+        Self::reply_empty(result, reply);
     }
 }

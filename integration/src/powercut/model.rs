@@ -26,14 +26,14 @@ pub enum Survival {
 /// Makes the file system acknowledge syncs of some paths without performing them. This simulates a missing sync in the
 /// program under test.
 #[derive(Debug, Clone)]
-pub struct Lie {
+pub struct IgnoredSyncs {
     part: String,
 }
 
-impl Lie {
+impl IgnoredSyncs {
     /// Ignores syncs of every path that contains `part`.
     #[must_use]
-    pub fn about(part: &str) -> Self {
+    pub fn of_paths_containing(part: &str) -> Self {
         Self { part: part.into() }
     }
 }
@@ -48,7 +48,7 @@ enum Write {
 /// An unsynced, atomic change to directory entries. Each element is a directory, a name, and the inode that the name
 /// now refers to, if any. A rename changes two entries.
 #[derive(Debug, Clone)]
-struct Naming {
+struct EntryChange {
     changes: Vec<(u64, OsString, Option<u64>)>,
 }
 
@@ -90,12 +90,12 @@ pub struct Model {
     inodes: BTreeMap<u64, Inode>,
     next: u64,
     /// Unsynced changes to directory entries, oldest first.
-    names: Vec<Naming>,
-    boundaries: u64,
+    unsynced_entries: Vec<EntryChange>,
+    sync_count: u64,
     log: Vec<String>,
     cut_at: Option<u64>,
     cut: bool,
-    lies: Vec<Lie>,
+    ignored_syncs: Vec<IgnoredSyncs>,
 }
 
 type Result<T> = std::result::Result<T, Errno>;
@@ -125,12 +125,12 @@ impl Model {
         Self {
             inodes: BTreeMap::from([(ROOT, root)]),
             next: ROOT + 1,
-            names: Vec::new(),
-            boundaries: 0,
+            unsynced_entries: Vec::new(),
+            sync_count: 0,
             log: Vec::new(),
             cut_at: None,
             cut: false,
-            lies: Vec::new(),
+            ignored_syncs: Vec::new(),
         }
     }
 
@@ -138,8 +138,8 @@ impl Model {
 
     /// Number of syncs so far.
     #[must_use]
-    pub fn boundaries(&self) -> u64 {
-        self.boundaries
+    pub fn sync_count(&self) -> u64 {
+        self.sync_count
     }
 
     /// The path of each sync so far, oldest first.
@@ -165,20 +165,20 @@ impl Model {
     }
 
     /// Ignores the matching syncs from now on.
-    pub fn lie(&mut self, ignored: Lie) {
-        self.lies.push(ignored);
+    pub fn ignore_syncs(&mut self, ignored: IgnoredSyncs) {
+        self.ignored_syncs.push(ignored);
     }
 
     /// The file system as it is when the power returns. Ignored syncs and counters are reset.
     #[must_use]
-    pub fn after(&self, survival: Survival) -> Self {
+    pub fn after_power_cut(&self, survival: Survival) -> Self {
         let mut inodes = self.inodes.clone();
         let mut rng = match survival {
             Survival::Nothing => None,
             Survival::Some(seed) => Some(Rng::new(seed)),
         };
         if let Some(rng) = &mut rng {
-            keep_some_names(&mut inodes, &self.names, rng);
+            keep_some_names(&mut inodes, &self.unsynced_entries, rng);
         }
         for inode in inodes.values_mut() {
             match &mut inode.content {
@@ -202,12 +202,12 @@ impl Model {
             next: self.next,
             ..Self::new()
         };
-        recovered.forget_unreachable();
+        recovered.drop_unreachable();
         recovered
     }
 
     /// Recomputes the link counts and drops unreachable inodes.
-    fn forget_unreachable(&mut self) {
+    fn drop_unreachable(&mut self) {
         let mut links: BTreeMap<u64, u32> = BTreeMap::from([(ROOT, 1)]);
         let mut pending = vec![ROOT];
         while let Some(number) = pending.pop() {
@@ -294,7 +294,7 @@ impl Model {
             path: String::new(),
         };
         self.inodes.insert(number, inode);
-        self.name(vec![(dir, name.to_os_string(), Some(number))])?;
+        self.change_entries(vec![(dir, name.to_os_string(), Some(number))])?;
         Ok(number)
     }
 
@@ -303,7 +303,7 @@ impl Model {
             return Err(Errno::EXIST);
         }
         self.get_mut(number)?.links += 1;
-        self.name(vec![(dir, name.to_os_string(), Some(number))])
+        self.change_entries(vec![(dir, name.to_os_string(), Some(number))])
     }
 
     /// Removes a name: like `rmdir` if `directory` is set, otherwise like `unlink`.
@@ -316,7 +316,7 @@ impl Model {
             _ => {}
         }
         self.get_mut(number)?.links -= 1;
-        self.name(vec![(dir, name.to_os_string(), None)])
+        self.change_entries(vec![(dir, name.to_os_string(), None)])
     }
 
     pub(super) fn rename(&mut self, from: (u64, &OsStr), to: (u64, &OsStr), no_replace: bool) -> Result<()> {
@@ -335,14 +335,14 @@ impl Model {
             }
             self.get_mut(replaced)?.links -= 1;
         }
-        self.name(vec![
+        self.change_entries(vec![
             (from.0, from.1.to_os_string(), None),
             (to.0, to.1.to_os_string(), Some(number)),
         ])
     }
 
     /// Applies changes to directory entries and records them as unsynced.
-    fn name(&mut self, changes: Vec<(u64, OsString, Option<u64>)>) -> Result<()> {
+    fn change_entries(&mut self, changes: Vec<(u64, OsString, Option<u64>)>) -> Result<()> {
         for (dir, name, target) in &changes {
             let parent = self.get(*dir)?.path.clone();
             if let Some(target) = target {
@@ -353,7 +353,7 @@ impl Model {
                 _ => return Err(Errno::NOTDIR),
             }
         }
-        self.names.push(Naming { changes });
+        self.unsynced_entries.push(EntryChange { changes });
         Ok(())
     }
 
@@ -390,14 +390,18 @@ impl Model {
     pub(super) fn sync(&mut self, number: u64) -> Result<()> {
         self.powered()?;
         let path = self.get(number)?.path.clone();
-        self.boundaries += 1;
+        self.sync_count += 1;
         self.log
             .push(if path.is_empty() { "/".into() } else { path.clone() });
-        if self.cut_at == Some(self.boundaries) {
+        if self.cut_at == Some(self.sync_count) {
             self.cut = true;
             return Err(Errno::IO);
         }
-        if self.lies.iter().any(|ignored| path.contains(&ignored.part)) {
+        if self
+            .ignored_syncs
+            .iter()
+            .any(|ignored| path.contains(&ignored.part))
+        {
             return Ok(());
         }
         match &mut self.get_mut(number)?.content {
@@ -409,7 +413,7 @@ impl Model {
                 durable.clone_from(now);
                 unsynced.clear();
             }
-            Content::Dir { .. } => self.sync_names(number),
+            Content::Dir { .. } => self.sync_entries(number),
             Content::Link(_) => {}
         }
         Ok(())
@@ -417,11 +421,14 @@ impl Model {
 
     /// Makes every change that involves this directory durable as a whole, so a rename between two directories is never
     /// half applied.
-    fn sync_names(&mut self, dir: u64) {
-        let (durable, kept) = std::mem::take(&mut self.names)
-            .into_iter()
-            .partition(|entry_change: &Naming| entry_change.changes.iter().any(|change| change.0 == dir));
-        self.names = kept;
+    fn sync_entries(&mut self, dir: u64) {
+        let (durable, kept) =
+            std::mem::take(&mut self.unsynced_entries)
+                .into_iter()
+                .partition(|entry_change: &EntryChange| {
+                    entry_change.changes.iter().any(|change| change.0 == dir)
+                });
+        self.unsynced_entries = kept;
         for entry_change in durable {
             make_durable(&mut self.inodes, &entry_change);
         }
@@ -435,7 +442,7 @@ fn apply_name(names: &mut BTreeMap<OsString, u64>, name: &OsStr, target: Option<
     };
 }
 
-fn make_durable(inodes: &mut BTreeMap<u64, Inode>, entry_change: &Naming) {
+fn make_durable(inodes: &mut BTreeMap<u64, Inode>, entry_change: &EntryChange) {
     for (dir, name, target) in &entry_change.changes {
         if let Some(Inode {
             content: Content::Dir { durable, .. },
@@ -460,7 +467,7 @@ fn apply_write(bytes: &mut Vec<u8>, write: &Write) {
 }
 
 /// Keeps a random prefix of each directory's unsynced changes, because a file system journal preserves their order.
-fn keep_some_names(inodes: &mut BTreeMap<u64, Inode>, names: &[Naming], rng: &mut Rng) {
+fn keep_some_names(inodes: &mut BTreeMap<u64, Inode>, names: &[EntryChange], rng: &mut Rng) {
     let mut truncated_dirs = std::collections::BTreeSet::new();
     for entry_change in names {
         let dirs = entry_change.changes.iter().map(|change| change.0);

@@ -27,19 +27,19 @@ use std::{
     time::{Duration, UNIX_EPOCH},
 };
 
-const FILE: u64 = 2;
+const FILE_INODE: u64 = 2;
 
 /// A FUSE file system with one file. It does not answer `flush`, so closing the file blocks.
 #[derive(Default)]
-struct Silent {
+struct BlockingFs {
     closing: Arc<AtomicUsize>,
     waiting: Arc<Mutex<Vec<ReplyEmpty>>>,
     /// Once set, new `flush` requests are answered and the file can be closed.
     answers: Arc<AtomicBool>,
 }
 
-fn about(ino: u64) -> FileAttr {
-    let kind = if ino == FILE {
+fn file_attr(ino: u64) -> FileAttr {
+    let kind = if ino == FILE_INODE {
         FileType::RegularFile
     } else {
         FileType::Directory
@@ -65,12 +65,12 @@ fn about(ino: u64) -> FileAttr {
 
 /// Answers all pending `flush` requests on drop, however the test ends. A process that waits for this file system
 /// cannot even be killed.
-struct LetGo {
+struct UnblockGuard {
     waiting: Arc<Mutex<Vec<ReplyEmpty>>>,
     answers: Arc<AtomicBool>,
 }
 
-impl Drop for LetGo {
+impl Drop for UnblockGuard {
     fn drop(&mut self) {
         self.answers.store(true, Ordering::Relaxed);
         for reply in self.waiting.lock().unwrap().drain(..) {
@@ -92,13 +92,13 @@ impl Drop for Mounted {
 
 const TTL: Duration = Duration::from_secs(1);
 
-impl Filesystem for Silent {
+impl Filesystem for BlockingFs {
     fn lookup(&mut self, _: &Request<'_>, _: u64, _: &OsStr, reply: ReplyEntry) {
-        reply.entry(&TTL, &about(FILE), 0);
+        reply.entry(&TTL, &file_attr(FILE_INODE), 0);
     }
 
     fn getattr(&mut self, _: &Request<'_>, ino: u64, _: Option<u64>, reply: ReplyAttr) {
-        reply.attr(&TTL, &about(ino));
+        reply.attr(&TTL, &file_attr(ino));
     }
 
     fn open(&mut self, _: &Request<'_>, _: u64, _: i32, reply: ReplyOpen) {
@@ -115,7 +115,7 @@ impl Filesystem for Silent {
 }
 
 /// Sends the agent a descriptor of `file`, attached to a request that does not need one.
-fn hand_over(socket: &Path, file: &File) -> UnixStream {
+fn send_descriptor(socket: &Path, file: &File) -> UnixStream {
     let connection = UnixStream::connect(socket).unwrap();
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
     let mut control = SendAncillaryBuffer::new(&mut space);
@@ -132,7 +132,7 @@ fn files_that_cannot_be_closed_do_not_stop_the_archive() {
     let mut archiving = Archiving::start("");
     let dir = archiving.path("silent");
     std::fs::create_dir(&dir).unwrap();
-    let blocking_fs = Silent::default();
+    let blocking_fs = BlockingFs::default();
     let (closing, answers) = (Arc::clone(&blocking_fs.closing), Arc::clone(&blocking_fs.answers));
     let waiting = Arc::clone(&blocking_fs.waiting);
     let mounted = Mounted {
@@ -141,13 +141,13 @@ fn files_that_cannot_be_closed_do_not_stop_the_archive() {
     };
     let file = File::open(mounted.dir.join("file")).unwrap();
     // Declared after `file`, so that it is dropped first: closing the file also needs an answer.
-    let unblock_guard = LetGo {
+    let unblock_guard = UnblockGuard {
         waiting,
         answers: Arc::clone(&answers),
     };
     let socket = archiving.path("agent.sock");
     // More connections than the agent has threads to serve them.
-    let connections: Vec<UnixStream> = (0..4).map(|_| hand_over(&socket, &file)).collect();
+    let connections: Vec<UnixStream> = (0..4).map(|_| send_descriptor(&socket, &file)).collect();
     wait::until("the agent to start closing the files", || {
         (closing.load(Ordering::Relaxed) >= 4).then_some(())
     });
@@ -173,17 +173,17 @@ impl Drop for Clients {
 }
 
 /// The number of endpoints of a Unix socket: the listener, plus one per connection.
-fn ends(socket: &Path) -> usize {
+fn count_endpoints(socket: &Path) -> usize {
     let table = std::fs::read_to_string("/proc/net/unix").unwrap();
     let path = socket.to_str().unwrap();
     table.lines().filter(|line| line.ends_with(path)).count()
 }
 
 #[test]
-fn one_users_requests_keep_no_other_user_waiting_and_end_with_their_clients() {
+fn one_users_requests_block_no_other_user_and_end_on_disconnect() {
     const NOBODY: u32 = 65534;
     /// Maximum number of one user's requests that the agent serves concurrently.
-    const ANSWERED: usize = 64;
+    const REQUESTS_PER_USER_MAX: usize = 64;
     if !rustix::process::geteuid().is_root() {
         println!("skipped: clients of another user need root");
         return;
@@ -224,15 +224,15 @@ fn one_users_requests_keep_no_other_user_waiting_and_end_with_their_clients() {
             .current_dir("/");
         command.spawn().unwrap()
     };
-    let clients = Clients((0..ANSWERED + 8).map(fetch).collect());
+    let clients = Clients((0..REQUESTS_PER_USER_MAX + 8).map(fetch).collect());
     wait::until("the clients to fill the agent's request slots", || {
-        (ends(&socket) > ANSWERED).then_some(())
+        (count_endpoints(&socket) > REQUESTS_PER_USER_MAX).then_some(())
     });
     archiving.server.execute("CREATE TABLE goes_on (i int)");
     archiving.archive_all();
     drop(clients);
     wait::until("the clients' requests to end", || {
-        (ends(&socket) == 1).then_some(())
+        (count_endpoints(&socket) == 1).then_some(())
     });
     archiving.server.stop();
 }

@@ -17,7 +17,7 @@ use std::{
 
 /// A small tmpfs, unmounted on drop.
 pub struct SmallDisk {
-    at: PathBuf,
+    path: PathBuf,
 }
 
 pub fn as_root(program: &str) -> Command {
@@ -49,7 +49,7 @@ impl SmallDisk {
     /// Wraps any file system that is already mounted at this path, so that it is unmounted on drop.
     pub fn mounted(path: &Path) -> Self {
         Self {
-            at: path.to_path_buf(),
+            path: path.to_path_buf(),
         }
     }
 
@@ -57,7 +57,7 @@ impl SmallDisk {
         let mut command = as_root("mount");
         command
             .args(["-o", &format!("remount,size={mib}m")])
-            .arg(&self.at);
+            .arg(&self.path);
         let _ = Output::of(command).ok();
     }
 }
@@ -65,7 +65,7 @@ impl SmallDisk {
 impl Drop for SmallDisk {
     fn drop(&mut self) {
         let mut command = as_root("umount");
-        command.arg("-l").arg(&self.at);
+        command.arg("-l").arg(&self.path);
         let _ = Output::of(command);
     }
 }
@@ -76,7 +76,7 @@ pub fn write_incompressible(path: &Path, mib: usize, seed: u64) {
     fs::write(path, bytes).unwrap();
 }
 
-fn assert_says_no_space(output: &Output) {
+fn assert_reports_no_space(output: &Output) {
     assert_ne!(output.code, 0, "a backup into a full disk succeeded");
     let message = format!("{}{}", output.text(), output.stderr).to_lowercase();
     assert!(
@@ -90,7 +90,7 @@ fn the_controllers_disk_fills_up() {
     let dir = tempfile::tempdir().unwrap();
     let disk = SmallDisk::new(&dir.path().join("store"), 48);
     let options = Options {
-        store_dir: Some(disk.at.clone()),
+        store_dir: Some(disk.path.clone()),
         reserve: Some("4MiB".into()),
         ..Options::default()
     };
@@ -98,16 +98,19 @@ fn the_controllers_disk_fills_up() {
     let first = scenario.backup();
 
     write_incompressible(&scenario.root().join("big"), 80, 1);
-    scenario.look();
-    assert_says_no_space(&scenario.cluster.backup(SOURCE));
-    assert!(scenario.adopt().is_empty(), "a failed backup is visible");
+    scenario.reread_source();
+    assert_reports_no_space(&scenario.cluster.backup(SOURCE));
+    assert!(
+        scenario.record_new_snapshots().is_empty(),
+        "a failed backup is visible"
+    );
     scenario.assert_restores(&first);
     // The reserve keeps operator commands working.
     let _ = scenario.cluster.ctl(["get", "snapshots"]).ok();
     let _ = scenario.cluster.ctl(["verify", "--read-data"]).ok();
     let _ = scenario.cluster.ctl(["gc", "--dry-run"]).ok();
     // A second attempt fails with the same clear error.
-    assert_says_no_space(&scenario.cluster.backup(SOURCE));
+    assert_reports_no_space(&scenario.cluster.backup(SOURCE));
 
     disk.resize(256);
     scenario.backup();
@@ -115,12 +118,12 @@ fn the_controllers_disk_fills_up() {
 }
 
 #[test]
-fn people_are_told_once_of_a_full_disk_and_when_there_is_room() {
+fn full_disk_alert_is_sent_once_and_then_resolved() {
     let dir = tempfile::tempdir().unwrap();
     let disk = SmallDisk::new(&dir.path().join("store"), 48);
     let receiver = Receiver::start();
     let mut cluster = Cluster::start_with(Options {
-        store_dir: Some(disk.at.clone()),
+        store_dir: Some(disk.path.clone()),
         reserve: Some("4MiB".into()),
         env: vec![("HOLDFAST_TEST_CLOCK".into(), "clock".into())],
         ..Options::default()
@@ -150,7 +153,7 @@ fn people_are_told_once_of_a_full_disk_and_when_there_is_room() {
     for _ in 0..3 {
         advance_clock(&cluster);
     }
-    let alerts = receiver.news("/ops", "new");
+    let alerts = receiver.reported_problems("/ops", "new");
     assert_eq!(alerts.len(), 1, "{alerts:?}");
     assert!(alerts[0].1.contains("below the reserve"), "{alerts:?}");
     disk.resize(48);
@@ -161,22 +164,22 @@ fn people_are_told_once_of_a_full_disk_and_when_there_is_room() {
         advance_clock(&cluster);
     }
     let resolved = [(alerts[0].0.clone(), format!("resolved: {}", alerts[0].1))];
-    assert_eq!(receiver.news("/ops", "solved"), resolved);
-    assert_eq!(receiver.news("/ops", "new").len(), 1);
+    assert_eq!(receiver.reported_problems("/ops", "solved"), resolved);
+    assert_eq!(receiver.reported_problems("/ops", "new").len(), 1);
 }
 
 #[test]
-fn the_controllers_own_state_has_no_space() {
+fn controller_recovers_from_a_full_data_directory() {
     let dir = tempfile::tempdir().unwrap();
     let disk = SmallDisk::new(&dir.path().join("data"), 64);
     let options = Options {
-        data_dir: Some(disk.at.clone()),
+        data_dir: Some(disk.path.clone()),
         ..Options::default()
     };
     let mut scenario = Scenario::start(options, seed::of_run("full_data"), 100);
     let first = scenario.backup();
     // Another program fills the disk.
-    let hog = disk.at.join("hog");
+    let hog = disk.path.join("hog");
     let mut len = 64 << 20;
     while len > 4096 {
         let mut file = fs::File::options().create(true).append(true).open(&hog).unwrap();
@@ -194,7 +197,7 @@ fn the_controllers_own_state_has_no_space() {
         .unwrap();
     // A controller that cannot write its log stops rather than continue in an unknown state. It can start again once
     // there is free space.
-    let reacted = holdfast_integration::wait::poll(holdfast_integration::wait::PATIENCE, || {
+    let reacted = holdfast_integration::wait::poll(holdfast_integration::wait::TIMEOUT, || {
         let stopped = scenario.cluster.controller().exited().is_some();
         (stopped || backup.try_wait().unwrap().is_some()).then_some(())
     });
@@ -219,18 +222,18 @@ fn the_controllers_own_state_has_no_space() {
             .all(|job| job["state"].as_str().is_some_and(is_finished));
         (jobs.code == 0 && all_finished).then_some(())
     });
-    let new = scenario.adopt();
+    let new = scenario.record_new_snapshots();
     assert!(
         !acknowledged || new.len() == 1,
         "an acknowledged snapshot is lost"
     );
     scenario.assert_restores(&first);
     scenario.change();
-    let done = holdfast_integration::wait::poll(holdfast_integration::wait::PATIENCE, || {
+    let done = holdfast_integration::wait::poll(holdfast_integration::wait::TIMEOUT, || {
         (scenario.cluster.backup(SOURCE).code == 0).then_some(())
     });
     assert!(done.is_some(), "no backup succeeded after space was freed");
-    scenario.adopt();
+    scenario.record_new_snapshots();
     scenario.assert_all_restore();
 }
 
@@ -239,12 +242,12 @@ fn the_agents_disk_fills_up() {
     let dir = tempfile::tempdir().unwrap();
     let disk = SmallDisk::new(&dir.path().join("agents"), 32);
     let options = Options {
-        agents_dir: Some(disk.at.clone()),
+        agents_dir: Some(disk.path.clone()),
         ..Options::default()
     };
     let mut scenario = Scenario::start(options, seed::of_run("full_agent"), 100);
     let first = scenario.backup();
-    let hog = disk.at.join("hog");
+    let hog = disk.path.join("hog");
     let mut len = 32 << 20;
     while len > 4096 {
         let mut file = fs::File::options().create(true).append(true).open(&hog).unwrap();
@@ -253,14 +256,17 @@ fn the_agents_disk_fills_up() {
         }
     }
     write_incompressible(&scenario.root().join("big"), 80, 2);
-    scenario.look();
+    scenario.reread_source();
     // Without space for caches or the spool, the backup may still succeed. If it fails, it reports the reason.
     let output = scenario.cluster.backup(SOURCE);
     if output.code == 0 {
-        assert_eq!(scenario.adopt().len(), 1);
+        assert_eq!(scenario.record_new_snapshots().len(), 1);
     } else {
-        assert_says_no_space(&output);
-        assert!(scenario.adopt().is_empty(), "a failed backup is visible");
+        assert_reports_no_space(&output);
+        assert!(
+            scenario.record_new_snapshots().is_empty(),
+            "a failed backup is visible"
+        );
     }
     scenario.assert_restores(&first);
     fs::remove_file(&hog).unwrap();
@@ -279,11 +285,11 @@ fn leave_free(disk: &Path, mib: u64) {
 }
 
 #[test]
-fn wal_is_taken_when_data_is_refused_until_half_of_the_reserve_is_used() {
+fn wal_may_use_half_of_the_reserve_that_backups_cannot() {
     let base = Server::base();
     let disk = SmallDisk::new(&base.path().join("store"), 64);
     let mut cluster = Cluster::start_with(Options {
-        store_dir: Some(disk.at.clone()),
+        store_dir: Some(disk.path.clone()),
         reserve: Some("32MiB".into()),
         ..Options::default()
     });
@@ -305,18 +311,18 @@ fn wal_is_taken_when_data_is_refused_until_half_of_the_reserve_is_used() {
         wait::until("the segment to be archived", || done.exists().then_some(()));
     };
 
-    leave_free(&disk.at, 24);
-    assert_says_no_space(&cluster.backup(archiving::SOURCE));
+    leave_free(&disk.path, 24);
+    assert_reports_no_space(&cluster.backup(archiving::SOURCE));
     wait_archived(&write_segment());
-    assert_says_no_space(&cluster.backup(archiving::SOURCE));
+    assert_reports_no_space(&cluster.backup(archiving::SOURCE));
 
-    leave_free(&disk.at, 8);
+    leave_free(&disk.path, 8);
     let waiting = write_segment();
     wait::until("the server to be refused", || {
         let failed = server.query("SELECT coalesce(last_failed_wal, '') FROM pg_stat_archiver");
         (failed == waiting).then_some(())
     });
-    fs::remove_file(disk.at.join("hog")).unwrap();
+    fs::remove_file(disk.path.join("hog")).unwrap();
     server.execute("SELECT pg_reload_conf()");
     wait_archived(&waiting);
     let _ = cluster.backup(archiving::SOURCE).ok();
@@ -324,18 +330,18 @@ fn wal_is_taken_when_data_is_refused_until_half_of_the_reserve_is_used() {
 }
 
 #[test]
-fn a_full_disk_of_the_wal_is_found_by_check() {
+fn check_reports_a_full_wal_disk() {
     let mut fixture = Archiving::start("archive_timeout = '10min'");
     let disk = SmallDisk::new(&fixture.path("wal"), 192);
     fixture.server.stop();
     // Move `pg_wal` to another file system and add it to `allow`, as an operator would be advised to.
     let wal = fixture.server.data().join("pg_wal");
-    let moved = disk.at.join("pg_wal");
+    let moved = disk.path.join("pg_wal");
     let mut command = as_root("cp");
     command.arg("--archive").arg(&wal).arg(&moved);
     let _ = Output::of(command).ok();
     let owner = fs::metadata(&wal).unwrap();
-    std::os::unix::fs::chown(&disk.at, Some(owner.uid()), Some(owner.gid())).unwrap();
+    std::os::unix::fs::chown(&disk.path, Some(owner.uid()), Some(owner.gid())).unwrap();
     fs::remove_dir_all(&wal).unwrap();
     std::os::unix::fs::symlink(&moved, &wal).unwrap();
     fixture.server.start();
@@ -352,25 +358,25 @@ fn a_full_disk_of_the_wal_is_found_by_check() {
 
     let check = || fixture.cluster.ctl(["check", archiving::SOURCE, "-o", "json"]);
     let _ = check().ok();
-    leave_free(&disk.at, 10);
+    leave_free(&disk.path, 10);
     let found = check().expect_code(4).json()["findings"].clone();
     assert_eq!(found.as_array().unwrap().len(), 1, "{found}");
     assert_eq!(found[0]["what"], "pg_wal");
     let fix = found[0]["fix"].as_str().unwrap();
     assert!(fix.starts_with("free space there"), "{fix}");
-    fs::remove_file(disk.at.join("hog")).unwrap();
+    fs::remove_file(disk.path.join("hog")).unwrap();
     let _ = check().ok();
     fixture.server.stop();
 }
 
 #[test]
-fn a_cluster_for_which_there_is_no_room_is_not_begun() {
+fn postgres_restore_is_refused_without_enough_space() {
     let mut fixture = Archiving::start("");
     fixture.archive_all();
     let _ = fixture.cluster.backup(archiving::SOURCE).ok();
     // The disk is smaller than the data files alone.
     let disk = SmallDisk::new(&fixture.path("small"), 32);
-    let to = disk.at.join("pg");
+    let to = disk.path.join("pg");
     let restore = |extra_args: &[&str]| {
         let to = to.to_str().unwrap();
         let fixed = ["restore", archiving::SOURCE, "--latest", "--to", to];
@@ -402,7 +408,7 @@ fn a_controller_starts_while_its_data_directory_is_full() {
     let id = scenario.backup();
     for filler in ["first", "second"] {
         scenario.cluster.stop_controller();
-        fs::write(disk.at.join(filler), vec![1; 64 << 20]).unwrap_err();
+        fs::write(disk.path.join(filler), vec![1; 64 << 20]).unwrap_err();
         scenario.cluster.start_controller(None);
         scenario.cluster.wait_ready();
         scenario.assert_restores(&id);

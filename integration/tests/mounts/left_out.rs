@@ -9,7 +9,7 @@ use holdfast_integration::harness::Cluster;
 use std::fs;
 
 #[test]
-fn disks_that_are_not_mounted_cost_nothing_else() {
+fn disks_that_are_not_mounted_cause_no_data_loss() {
     let mut cluster = Cluster::start();
     let (desk, music) = (cluster.dir().join("desk"), cluster.dir().join("music"));
     fs::create_dir(&desk).unwrap();

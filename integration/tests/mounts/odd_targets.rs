@@ -10,13 +10,13 @@ use std::{
 };
 
 /// A cluster with one backup of the directory `root`, and a mount point `disk` to restore to.
-struct Saved {
+struct Fixture {
     cluster: Cluster,
     root: PathBuf,
     disk: PathBuf,
 }
 
-impl Saved {
+impl Fixture {
     fn new(fill: impl FnOnce(&Path)) -> Self {
         let mut cluster = Cluster::start();
         let (root, disk) = (cluster.dir().join("tree"), cluster.dir().join("disk"));
@@ -47,15 +47,15 @@ impl Saved {
     }
 }
 
-fn run(program: &str, options: &[&str], paths: &[&Path]) {
+fn run_as_root(program: &str, options: &[&str], paths: &[&Path]) {
     let mut command = as_root(program);
     command.args(options).args(paths);
     let _ = Output::of(command).ok();
 }
 
 #[test]
-fn without_room_for_a_copy_the_plan_says_so_and_without_room_nothing_begins() {
-    let fixture = Saved::new(|root| write_incompressible(&root.join("image"), 20, 1));
+fn low_space_forces_an_overwrite_and_no_space_is_refused() {
+    let fixture = Fixture::new(|root| write_incompressible(&root.join("image"), 20, 1));
     let image = fixture.disk.join("image");
     let disk = SmallDisk::new(&fixture.disk, 18);
     write_incompressible(&image, 15, 2);
@@ -77,12 +77,13 @@ fn without_room_for_a_copy_the_plan_says_so_and_without_room_nothing_begins() {
 
 #[test]
 fn a_dry_run_counts_blocks_and_inodes() {
-    let fixture = Saved::new(|root| (0..300).for_each(|n| fs::write(root.join(n.to_string()), "x").unwrap()));
+    let fixture =
+        Fixture::new(|root| (0..300).for_each(|n| fs::write(root.join(n.to_string()), "x").unwrap()));
     for (options, expected) in [
         ("size=600k", "needs 1.2 MiB"),
         ("size=8m,nr_inodes=100", "300 inodes"),
     ] {
-        run(
+        run_as_root(
             "mount",
             &["-t", "tmpfs", "-o", options, "holdfast-test"],
             &[&fixture.disk],
@@ -97,8 +98,8 @@ fn a_dry_run_counts_blocks_and_inodes() {
 }
 
 #[test]
-fn where_case_is_ignored_no_file_takes_the_place_of_another_or_is_deleted_for_its_spelling() {
-    let fixture = Saved::new(|root| {
+fn case_insensitive_target_loses_no_file_to_a_name_collision() {
+    let fixture = Fixture::new(|root| {
         fs::create_dir_all(root.join("Photos/Summer")).unwrap();
         for name in ["Report", "report", "Photos/Summer/Sea.JPG"] {
             fs::write(root.join(name), name).unwrap();
@@ -106,9 +107,9 @@ fn where_case_is_ignored_no_file_takes_the_place_of_another_or_is_deleted_for_it
     });
     let image = fixture.cluster.dir().join("ntfs");
     fs::File::create(&image).unwrap().set_len(16 << 20).unwrap();
-    run("mkntfs", &["-F", "-Q"], &[&image]);
+    run_as_root("mkntfs", &["-F", "-Q"], &[&image]);
     // This file system lists all names in lower case.
-    run("lowntfs-3g", &["-o", "ignore_case"], &[&image, &fixture.disk]);
+    run_as_root("lowntfs-3g", &["-o", "ignore_case"], &[&image, &fixture.disk]);
     let _disk = SmallDisk::mounted(&fixture.disk);
     for extra_args in [&[][..], &["--dry-run"], &[]] {
         let partial = fixture.restore(extra_args).expect_code(3);
@@ -127,8 +128,8 @@ fn where_case_is_ignored_no_file_takes_the_place_of_another_or_is_deleted_for_it
 }
 
 #[test]
-fn where_modes_are_refused_files_stay_unless_they_were_private() {
-    let fixture = Saved::new(|root| {
+fn failed_chmod_keeps_public_files_and_removes_private_ones() {
+    let fixture = Fixture::new(|root| {
         for (name, mode) in [("public", 0o644), ("private", 0o600)] {
             fs::write(root.join(name), name).unwrap();
             fs::set_permissions(root.join(name), Permissions::from_mode(mode)).unwrap();
@@ -136,7 +137,7 @@ fn where_modes_are_refused_files_stay_unless_they_were_private() {
     });
     let drive = fixture.cluster.dir().join("drive");
     fs::create_dir(&drive).unwrap();
-    run(
+    run_as_root(
         "bindfs",
         &["--chmod-deny", "--perms=a+rX"],
         &[&drive, &fixture.disk],
@@ -153,25 +154,25 @@ fn where_modes_are_refused_files_stay_unless_they_were_private() {
 }
 
 #[test]
-fn protected_files_come_back_protected() {
+fn immutable_files_are_restored_as_immutable() {
     if !rustix::process::geteuid().is_root() {
         eprintln!("skipped: restoring these flags needs root");
         return;
     }
-    let fixture = Saved::new(|root| {
+    let fixture = Fixture::new(|root| {
         fs::write(root.join("resolv.conf"), "saved").unwrap();
-        run("chattr", &["+i"], &[&root.join("resolv.conf"), root]);
+        run_as_root("chattr", &["+i"], &[&root.join("resolv.conf"), root]);
     });
-    run("chattr", &["-R", "-i"], &[&fixture.root]);
+    run_as_root("chattr", &["-R", "-i"], &[&fixture.root]);
     let file = fixture.root.join("resolv.conf");
     fs::write(&file, "other").unwrap();
     fs::write(fixture.root.join("extra"), "").unwrap();
-    run("chattr", &["+i"], &[&file, &fixture.root]);
+    run_as_root("chattr", &["+i"], &[&file, &fixture.root]);
     let restored = fixture
         .cluster
         .ctl(["restore", "web1/tree", "--to", "/", "--in-place", "--delete"]);
     let is_protected = fs::write(&file, "").is_err() && fs::write(fixture.root.join("new"), "").is_err();
-    run("chattr", &["-R", "-i"], &[&fixture.root]);
+    run_as_root("chattr", &["-R", "-i"], &[&fixture.root]);
     let _ = restored.ok();
     assert!(is_protected);
     assert_eq!(fs::read(&file).unwrap(), b"saved");

@@ -5,7 +5,7 @@
 
 use holdfast_integration::{
     harness::{Options, Output},
-    powercut::{Lie, Model, PowerCut, Survival},
+    powercut::{IgnoredSyncs, Model, PowerCut, Survival},
     scenario::{AGENT, SOURCE, Scenario},
     seed::{self, Rng},
     wait,
@@ -22,16 +22,16 @@ use std::{
 const FILES: usize = 60;
 
 /// A scenario on a file system with simulated power cuts, and the disk state that every experiment starts from.
-struct Bench {
+struct Fixture {
     // Dropped in this order: processes, mount, directory.
     scenario: Scenario,
     power: Option<PowerCut>,
     mount: PathBuf,
-    start: Model,
+    initial_state: Model,
     _dir: tempfile::TempDir,
 }
 
-impl Bench {
+impl Fixture {
     fn new(seed: u64) -> Self {
         let dir = tempfile::Builder::new()
             .prefix("holdfast-power-")
@@ -55,12 +55,12 @@ impl Bench {
         scenario.cluster.kill_agent(AGENT);
         scenario.cluster.stop_controller();
         sync_everything(&mount);
-        let start = power.with(|model| model.after(Survival::Nothing));
+        let start = power.with(|model| model.after_power_cut(Survival::Nothing));
         Self {
             scenario,
             power: Some(power),
             mount,
-            start,
+            initial_state: start,
             _dir: dir,
         }
     }
@@ -70,14 +70,14 @@ impl Bench {
     }
 
     /// Kills all processes and mounts `model` in place of the current file system.
-    fn replace(&mut self, model: Model) {
+    fn remount(&mut self, model: Model) {
         self.scenario.cluster.kill_agent(AGENT);
         self.scenario.cluster.kill_controller();
         self.power = None;
         self.power = Some(PowerCut::mount(model, &self.mount).unwrap());
     }
 
-    fn switch_on(&mut self) {
+    fn start_processes(&mut self) {
         self.scenario.cluster.start_controller(None);
         self.scenario.cluster.start_agent(AGENT, None);
     }
@@ -87,15 +87,17 @@ impl Bench {
     /// The disk acknowledges but ignores syncs of paths that contain one of `ignored_syncs`. Returns the command's
     /// output, if the command finished before the cut.
     fn run(&mut self, boundary: Option<u64>, ignored_syncs: &[&str]) -> Option<Output> {
-        self.replace(self.start.clone());
+        self.remount(self.initial_state.clone());
         self.power().with(|model| {
             if let Some(boundary) = boundary {
                 model.cut_at(boundary);
             }
-            ignored_syncs.iter().for_each(|path| model.lie(Lie::about(path)));
+            ignored_syncs
+                .iter()
+                .for_each(|path| model.ignore_syncs(IgnoredSyncs::of_paths_containing(path)));
         });
-        self.switch_on();
-        let ready = wait::poll(wait::PATIENCE, || {
+        self.start_processes();
+        let ready = wait::poll(wait::TIMEOUT, || {
             let cluster = &self.scenario.cluster;
             if self.power().with(|model| model.is_cut()) {
                 return Some(false);
@@ -118,7 +120,7 @@ impl Bench {
             let off = Arc::clone(&off);
             move || sender.send(Output::of_until(command, &off))
         });
-        let backup_output = wait::poll(wait::PATIENCE, || {
+        let backup_output = wait::poll(wait::TIMEOUT, || {
             if let Ok(output) = receiver.try_recv() {
                 return Some(Some(output));
             }
@@ -139,10 +141,10 @@ impl Bench {
     /// Restores the power, and checks that every snapshot that was visible or acknowledged before the cut exists and
     /// restores.
     fn check(&mut self, backup_output: Option<&Output>, survival: Survival) -> Result<(), String> {
-        let after = self.power().with(|model| model.after(survival));
-        self.replace(after);
-        self.switch_on();
-        let ready = wait::poll(wait::PATIENCE, || {
+        let after = self.power().with(|model| model.after_power_cut(survival));
+        self.remount(after);
+        self.start_processes();
+        let ready = wait::poll(wait::TIMEOUT, || {
             if let Some(status) = self.scenario.cluster.controller().exited() {
                 return Some(Err(format!(
                     "the controller does not start any more ({status}):\n{}",
@@ -153,12 +155,12 @@ impl Bench {
         });
         ready.unwrap_or_else(|| Err("the controller does not answer any more".into()))?;
         let visible = self.scenario.cluster.snapshots(SOURCE);
-        for id in self.scenario.noted() {
+        for id in self.scenario.recorded_snapshots() {
             if !visible.contains(&id) {
                 return Err(format!("snapshot {id} is lost"));
             }
         }
-        let known = self.scenario.noted();
+        let known = self.scenario.recorded_snapshots();
         let acknowledged = backup_output.is_some_and(|output| output.code == 0);
         if acknowledged && visible.len() == known.len() {
             return Err("a backup was acknowledged, and its snapshot is lost".into());
@@ -174,8 +176,8 @@ impl Bench {
             return Err("a backup was acknowledged, and the catalog has lost its record".into());
         }
         let restored = std::panic::catch_unwind(std::panic::AssertUnwindSafe(|| {
-            let new = self.scenario.adopt();
-            for id in self.scenario.noted() {
+            let new = self.scenario.record_new_snapshots();
+            for id in self.scenario.recorded_snapshots() {
                 self.scenario.assert_restores(&id);
             }
             new
@@ -183,7 +185,7 @@ impl Bench {
         // This experiment's snapshots do not exist in the next one.
         let created: Vec<String> = self
             .scenario
-            .noted()
+            .recorded_snapshots()
             .into_iter()
             .filter(|id| !known.contains(id))
             .collect();
@@ -204,7 +206,7 @@ impl Bench {
         }
         // New backups still succeed.
         self.scenario.cluster.wait_connected(AGENT);
-        let next = wait::poll(wait::PATIENCE, || {
+        let next = wait::poll(wait::TIMEOUT, || {
             (self.scenario.cluster.backup(SOURCE).code == 0).then_some(())
         });
         next.ok_or_else(|| "no backup succeeds any more".to_string())
@@ -228,7 +230,7 @@ fn sync_everything(dir: &Path) {
 fn a_cut_at_any_sync_loses_nothing_acknowledged() {
     let seed = seed::of_run("power_cut");
     let mut rng = Rng::new(seed);
-    let mut fixture = Bench::new(seed);
+    let mut fixture = Fixture::new(seed);
     let backup_output = fixture.run(None, &[]).expect("a complete run");
     assert_eq!(
         backup_output.code, 0,
@@ -273,7 +275,7 @@ fn a_cut_at_any_sync_loses_nothing_acknowledged() {
 #[test]
 fn a_planted_missing_sync_is_caught() {
     let seed = seed::of_run("planted");
-    let mut fixture = Bench::new(seed);
+    let mut fixture = Fixture::new(seed);
     // The catalog may have persisted the log's entries in the background, so ignore the syncs of both.
     for ignored_syncs in [
         &["/data/raft", "/data/catalog"][..],
@@ -295,12 +297,12 @@ fn a_planted_missing_sync_is_caught() {
 }
 
 #[test]
-fn a_directory_is_there_with_all_that_lead_to_it() {
+fn created_directory_and_its_parents_are_durable() {
     let dir = tempfile::tempdir().unwrap();
     let power = PowerCut::mount(Model::new(), dir.path()).unwrap();
     let deep = dir.path().join("spool/main/aside");
     holdfast_net::durable::create_private_dir(&deep).unwrap();
-    let after = power.with(|model| model.after(Survival::Nothing));
+    let after = power.with(|model| model.after_power_cut(Survival::Nothing));
     drop(power);
     let _power = PowerCut::mount(after, dir.path()).unwrap();
     assert!(deep.is_dir());

@@ -5,7 +5,7 @@ use holdfast_integration::harness::{Binaries, Output};
 use std::process::Command;
 
 /// The script's exit status if systemd cannot be booted.
-const SKIPPED: i32 = 77;
+const SKIPPED_EXIT_CODE: i32 = 77;
 
 #[test]
 fn shipped_units_back_up_and_restore() {
@@ -13,7 +13,7 @@ fn shipped_units_back_up_and_restore() {
     let mut command = Command::new(script);
     command.arg(Binaries::find().dir());
     let output = Output::of(command);
-    if output.code == SKIPPED {
+    if output.code == SKIPPED_EXIT_CODE {
         print!("{}", String::from_utf8_lossy(&output.stdout));
         return;
     }

@@ -18,11 +18,11 @@ use std::sync::{Arc, atomic::Ordering};
 
 /// The size of the read window. With two maximum-size chunks, the chunker always sees enough data, and the remainder is
 /// moved at most once for the same amount of data read.
-const WINDOW: usize = 2 * CHUNK_MAX;
+const WINDOW_LEN: usize = 2 * CHUNK_MAX;
 /// Minimum bytes of chunks that are passed to another worker as one piece.
-const PIECE: usize = 1 << 20;
+const PIECE_MIN: usize = 1 << 20;
 /// How far before and after its expected offset moved content is searched for.
-const SEARCH_AROUND: u64 = 1 << 20;
+const SEARCH_RADIUS: u64 = 1 << 20;
 
 /// One pass over a file or stream.
 pub(super) struct Cutter<'c> {
@@ -31,25 +31,25 @@ pub(super) struct Cutter<'c> {
     pub file: &'c Arc<LargeFile>,
     pub strategy: Strategy,
     /// Whether signatures are kept for deltas against the next version.
-    pub is_signed: bool,
+    pub keeps_signatures: bool,
     pub old: OldFile,
     pub probe: Probe,
     /// The number of the next piece.
     pub number: u32,
     /// The offset of the next piece.
-    pub at: u64,
+    pub offset: u64,
 }
 
 impl Cutter<'_> {
     /// Records a hole from the current offset up to `to`.
-    pub fn hole(&mut self, to: u64) -> Result<()> {
-        if to <= self.at {
+    pub fn skip_hole(&mut self, to: u64) -> Result<()> {
+        if to <= self.offset {
             return Ok(());
         }
-        let hole = Draft::Done(Segment::Hole(to - self.at));
+        let hole = Draft::Done(Segment::Hole(to - self.offset));
         self.file.add(self.shared, self.sink, self.number, vec![hole])?;
         self.number += 1;
-        self.at = to;
+        self.offset = to;
         Ok(())
     }
 
@@ -69,9 +69,11 @@ impl Cutter<'_> {
             self.shared.check_cancelled()?;
             if !ended {
                 // Read only up to `end`: most files are smaller than a window.
-                let remaining = usize::try_from(end - self.at).unwrap_or(WINDOW).min(WINDOW);
-                file_ended = fill(self.at, window, remaining)?;
-                ended = file_ended || self.at + window.len() as u64 >= end;
+                let remaining = usize::try_from(end - self.offset)
+                    .unwrap_or(WINDOW_LEN)
+                    .min(WINDOW_LEN);
+                file_ended = fill(self.offset, window, remaining)?;
+                ended = file_ended || self.offset + window.len() as u64 >= end;
             }
             if window.is_empty() {
                 return Ok(file_ended);
@@ -82,7 +84,7 @@ impl Cutter<'_> {
                 let mut bytes = self.shared.buffers.take(len);
                 bytes.extend_from_slice(&window[used..used + len]);
                 used += len;
-                self.hand_out(bytes, lens)?;
+                self.dispatch_piece(bytes, lens)?;
             }
             window.copy_within(used.., 0);
             window.truncate(window.len() - used);
@@ -93,16 +95,16 @@ impl Cutter<'_> {
     }
 
     /// Queues a piece for another worker, or stores it on this thread if the queue is full.
-    pub fn hand_out(&mut self, bytes: Vec<u8>, lens: Vec<u32>) -> Result<()> {
-        let (start, len) = (self.at, bytes.len() as u64);
+    pub fn dispatch_piece(&mut self, bytes: Vec<u8>, lens: Vec<u32>) -> Result<()> {
+        let (start, len) = (self.offset, bytes.len() as u64);
         let (from, to) = match self.strategy {
             Strategy::Fixed => (start, start + len),
             Strategy::ContentDefined => {
                 let shift = self.file.shift.load(Ordering::Relaxed);
                 let expected = start.saturating_add_signed(shift.saturating_neg());
                 (
-                    expected.saturating_sub(SEARCH_AROUND),
-                    expected.saturating_add(len + SEARCH_AROUND),
+                    expected.saturating_sub(SEARCH_RADIUS),
+                    expected.saturating_add(len + SEARCH_RADIUS),
                 )
             }
         };
@@ -118,10 +120,10 @@ impl Cutter<'_> {
             lens,
             strategy: self.strategy,
             old,
-            is_signed: self.is_signed,
+            keeps_signatures: self.keeps_signatures,
         };
         self.number += 1;
-        self.at += len;
+        self.offset += len;
         match self.shared.queue.offer_piece(piece) {
             Some(piece) => piece.store(self.shared, self.sink),
             None => Ok(()),
@@ -133,7 +135,7 @@ impl Cutter<'_> {
 /// the total.
 fn cut_piece(shared: &Shared, window: &[u8], ended: bool) -> (Vec<u32>, usize) {
     let (mut lens, mut used) = (Vec::new(), 0);
-    while used < window.len() && used < PIECE {
+    while used < window.len() && used < PIECE_MIN {
         let rest = &window[used..];
         if !ended && rest.len() < CHUNK_MAX {
             break;

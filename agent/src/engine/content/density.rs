@@ -59,7 +59,7 @@ impl Method {
 }
 
 /// The examination of one input.
-pub(super) struct Probe {
+pub(crate) struct Probe {
     method: Method,
     is_random: bool,
     is_compressed: bool,

@@ -6,7 +6,7 @@ use super::store_chunk::Sink;
 use crate::{
     engine::{
         Shared,
-        inspect::attributes::{LongHeld, hard_link},
+        inspect::attributes::{LargeXattrUsage, hard_link},
         queue::Task,
         stats::add,
         walk::section::Section,
@@ -26,109 +26,116 @@ const FILES_MAX: usize = 8 * 1024;
 pub(super) type LinkKey = (HardLink, u64);
 
 /// The action for one link to a file.
-pub(super) enum Turn {
+pub(crate) enum LinkAction {
     /// Read the file. If there is a key, report the result under it.
     Read(Option<LinkKey>),
     /// Do nothing: the worker that reads the file also fills this link's slot.
     Wait,
     /// Use this entry, which was read through another link.
-    Known(Entry),
+    Reuse(Entry),
 }
 
 /// The large files with several hard links that the run has found.
 #[derive(Default)]
-pub(crate) struct LinkedFiles(Mutex<HashMap<LinkKey, File>>);
+pub(crate) struct HardLinkTracker(Mutex<HashMap<LinkKey, TrackedFile>>);
 
-struct File {
+struct TrackedFile {
     /// The number of links that have not been found yet.
-    left: u64,
+    remaining_links: u64,
     state: State,
 }
 
 enum State {
     /// The file is being read, and these links wait for it. Their number is bounded by the slots of the open sections,
     /// which stay open until the slots are filled.
-    Reading(Vec<Waiting>),
+    Reading(Vec<WaitingLink>),
     Read(Entry),
 }
 
-struct Waiting {
+struct WaitingLink {
     section: Arc<Section>,
     index: u32,
     name: Vec<u8>,
-    seen: Entry,
+    observed: Entry,
 }
 
-impl LinkedFiles {
+impl HardLinkTracker {
     /// Returns the action for the link at `index` of a section. `observed` is its entry according to `stat`.
-    pub fn turn(
+    pub fn action_for(
         &self,
         shared: &Shared,
         stat: &Stat,
         section: &Arc<Section>,
         index: u32,
         observed: Entry,
-    ) -> Turn {
+    ) -> LinkAction {
         let Some(link) = hard_link(shared, stat).filter(|_| !section.directory.is_top()) else {
-            return Turn::Read(None);
+            return LinkAction::Read(None);
         };
         let key = (link, observed.inode);
         let mut files = self.0.lock();
         let Some(file) = files.get_mut(&key) else {
             if files.len() >= FILES_MAX {
-                return Turn::Read(None);
+                return LinkAction::Read(None);
             }
             let remaining_links = link.names - 1;
             let state = State::Reading(Vec::new());
             files.insert(
                 key,
-                File {
-                    left: remaining_links,
+                TrackedFile {
+                    remaining_links,
                     state,
                 },
             );
-            return Turn::Read(Some(key));
+            return LinkAction::Read(Some(key));
         };
-        file.left = file.left.saturating_sub(1);
+        file.remaining_links = file.remaining_links.saturating_sub(1);
         match &mut file.state {
             State::Reading(waiting) => {
                 let (section, name) = (Arc::clone(section), observed.name.clone());
-                waiting.push(Waiting {
+                waiting.push(WaitingLink {
                     section,
                     index,
                     name,
-                    seen: observed,
+                    observed,
                 });
-                Turn::Wait
+                LinkAction::Wait
             }
-            State::Read(read_entry) if is_same(read_entry, &observed) => {
+            State::Read(read_entry) if is_unchanged(read_entry, &observed) => {
                 let read_entry = Entry {
                     name: observed.name,
                     ..read_entry.clone()
                 };
-                if file.left == 0 {
+                if file.remaining_links == 0 {
                     files.remove(&key);
                 }
-                Turn::Known(read_entry)
+                LinkAction::Reuse(read_entry)
             }
-            State::Read(_) => Turn::Read(None),
+            State::Read(_) => LinkAction::Read(None),
         }
     }
 
     /// Records that the file was read as `entry`, or could not be read, and resolves the links that wait for it.
-    pub fn end(&self, shared: &Shared, sink: &mut Sink, key: LinkKey, entry: Option<&Entry>) -> Result<()> {
+    pub fn finish_file(
+        &self,
+        shared: &Shared,
+        sink: &mut Sink,
+        key: LinkKey,
+        entry: Option<&Entry>,
+    ) -> Result<()> {
         let waiting = {
             let mut files = self.0.lock();
             let Some(file) = files.remove(&key) else {
                 return Ok(());
             };
-            let is_remembered = |entry: &&Entry| file.left > 0 && LongHeld::len(entry) == 0;
+            let is_remembered =
+                |entry: &&Entry| file.remaining_links > 0 && LargeXattrUsage::counted_len(entry) == 0;
             if let Some(entry) = entry.filter(is_remembered) {
-                let (remaining_links, state) = (file.left, State::Read(entry.clone()));
+                let (remaining_links, state) = (file.remaining_links, State::Read(entry.clone()));
                 files.insert(
                     key,
-                    File {
-                        left: remaining_links,
+                    TrackedFile {
+                        remaining_links,
                         state,
                     },
                 );
@@ -138,15 +145,15 @@ impl LinkedFiles {
                 State::Read(_) => Vec::new(),
             }
         };
-        for Waiting {
+        for WaitingLink {
             section,
             index,
             name,
-            seen: observed,
+            observed,
         } in waiting
         {
-            match entry.filter(|entry| is_same(entry, &observed)) {
-                Some(entry) => take(
+            match entry.filter(|entry| is_unchanged(entry, &observed)) {
+                Some(entry) => fill_from_link(
                     shared,
                     sink,
                     &section,
@@ -157,7 +164,7 @@ impl LinkedFiles {
                     },
                 )?,
                 // The file has changed since, or was unreadable through the other link, so read it through this one.
-                None => shared.queue.push_tasks(vec![Task::Large(section, index)]),
+                None => shared.queue.push_tasks(vec![Task::ReadLarge(section, index)]),
             }
         }
         Ok(())
@@ -165,7 +172,7 @@ impl LinkedFiles {
 }
 
 /// Fills a slot with an entry that was read through another link.
-pub(super) fn take(
+pub(super) fn fill_from_link(
     shared: &Shared,
     sink: &mut Sink,
     section: &Arc<Section>,
@@ -174,13 +181,13 @@ pub(super) fn take(
 ) -> Result<()> {
     add(&shared.stats.files, 1);
     add(&shared.stats.bytes, entry.size());
-    shared.long_held.add(&entry);
+    shared.large_xattrs.add(&entry);
     section.fill(index, Some(entry));
     section.part_done(shared, sink)
 }
 
 /// Whether the file is unchanged since it was read through another link.
-fn is_same(read: &Entry, observed: &Entry) -> bool {
+fn is_unchanged(read: &Entry, observed: &Entry) -> bool {
     !read.changed_while_read
         && read.size() == observed.size()
         && read.mtime == observed.mtime

@@ -23,10 +23,10 @@ use std::{
 /// those of a segment and its neighbours, 64 for each.
 const PATCH_TARGET: usize = 128 * 1024;
 /// Maximum number of pieces that wait for a patch to fill up. Beyond that, the patch is stored as it is.
-const WAITING_MAX: usize = 256;
+const WAITING_PIECES_MAX: usize = 256;
 
 /// A segment as a worker has processed it, before its new bytes are assigned to a patch.
-pub(super) enum Draft {
+pub(crate) enum Draft {
     /// The segment was stored, or is known to be stored already.
     Done(Segment),
     /// The segment consists of parts of old chunks and of new bytes.
@@ -41,7 +41,7 @@ pub(super) enum Draft {
 }
 
 /// A part of a changed segment.
-pub(super) enum DraftPart {
+pub(crate) enum DraftPart {
     /// A range of an old chunk.
     Old(Extent),
     /// This many of the new bytes.
@@ -49,7 +49,7 @@ pub(super) enum DraftPart {
 }
 
 /// A file whose pieces are being stored.
-pub(super) struct LargeFile {
+pub(crate) struct LargeFile {
     section: Arc<Section>,
     index: u32,
     /// Set if other hard links to the file may be waiting for its entry.
@@ -94,7 +94,7 @@ impl LargeFile {
         let patches = assembly.add(keys, number, drafts)?;
         let nodes = assembly.builder.take_nodes();
         drop(assembly);
-        store(shared, sink, patches, nodes)
+        store_patches_and_nodes(shared, sink, patches, nodes)
     }
 
     /// Sets the file's final entry and marks the reader as finished.
@@ -116,7 +116,7 @@ impl LargeFile {
             return Err(AgentError::Internal("part of a file was lost".into()));
         }
         let (content, nodes) = assembly.builder.finish(keys)?;
-        store(shared, sink, patch.into_iter().collect(), nodes)?;
+        store_patches_and_nodes(shared, sink, patch.into_iter().collect(), nodes)?;
         let entry = self.final_entry.lock().take();
         let mut entry =
             entry.ok_or_else(|| AgentError::Internal("a file was finished before its reader".into()))?;
@@ -131,7 +131,7 @@ impl LargeFile {
         }
         add(&shared.stats.files, 1);
         if let Some(key) = self.link {
-            shared.linked_files.end(shared, sink, key, Some(&entry))?;
+            shared.hard_links.finish_file(shared, sink, key, Some(&entry))?;
         }
         self.section.fill(self.index, Some(entry));
         self.section.part_done(shared, sink)
@@ -140,7 +140,12 @@ impl LargeFile {
 
 type Patch = (ChunkId, Vec<u8>);
 
-fn store(shared: &Shared, sink: &mut Sink, patches: Vec<Patch>, nodes: Vec<NodeDraft>) -> Result<()> {
+fn store_patches_and_nodes(
+    shared: &Shared,
+    sink: &mut Sink,
+    patches: Vec<Patch>,
+    nodes: Vec<NodeDraft>,
+) -> Result<()> {
     for (id, bytes) in &patches {
         sink.store_chunks(shared, &[(*id, bytes)])?;
     }
@@ -152,8 +157,8 @@ fn store(shared: &Shared, sink: &mut Sink, patches: Vec<Patch>, nodes: Vec<NodeD
 /// Puts segments into file order, and passes them to the builder as they become complete.
 #[derive(Default)]
 struct Assembly {
-    next: u32,
-    waiting: BTreeMap<u32, Vec<Pending>>,
+    next_piece: u32,
+    waiting: BTreeMap<u32, Vec<PendingSegment>>,
     builder: FileBuilder,
     patch: Vec<u8>,
     /// The IDs of the sealed patches, indexed by patch number.
@@ -161,7 +166,7 @@ struct Assembly {
 }
 
 /// A segment that waits for earlier pieces, or for the ID of its patch.
-enum Pending {
+enum PendingSegment {
     Done(Segment),
     Delta { hash: ChunkId, parts: Vec<PendingPart> },
 }
@@ -178,7 +183,7 @@ impl Assembly {
         let mut pending = Vec::with_capacity(drafts.len());
         for draft in drafts {
             pending.push(match draft {
-                Draft::Done(segment) => Pending::Done(segment),
+                Draft::Done(segment) => PendingSegment::Done(segment),
                 Draft::Delta {
                     hash,
                     parts,
@@ -187,14 +192,14 @@ impl Assembly {
                     if self.patch.len() + literals.len() > CHUNK_MAX {
                         full.extend(self.seal_patch(keys));
                     }
-                    let parts = self.place(parts);
+                    let parts = self.assign_offsets(parts);
                     self.patch.extend_from_slice(&literals);
-                    Pending::Delta { hash, parts }
+                    PendingSegment::Delta { hash, parts }
                 }
             });
         }
         self.waiting.insert(number, pending);
-        if self.patch.len() >= PATCH_TARGET || self.waiting.len() > WAITING_MAX {
+        if self.patch.len() >= PATCH_TARGET || self.waiting.len() > WAITING_PIECES_MAX {
             full.extend(self.seal_patch(keys));
         }
         self.drain(keys)?;
@@ -202,7 +207,7 @@ impl Assembly {
     }
 
     /// Assigns offsets to the new bytes of `parts`, starting at the end of the open patch.
-    fn place(&self, parts: Vec<DraftPart>) -> Vec<PendingPart> {
+    fn assign_offsets(&self, parts: Vec<DraftPart>) -> Vec<PendingPart> {
         let mut offset = self.patch.len() as u32;
         let placed = parts.into_iter().map(|part| match part {
             DraftPart::Old(extent) => PendingPart::Old(extent),
@@ -232,21 +237,21 @@ impl Assembly {
     /// Passes the consecutive complete pieces to the builder.
     fn drain(&mut self, keys: &VaultKeys) -> Result<()> {
         while let Some(first) = self.waiting.first_entry() {
-            let is_complete = |pending: &Pending| match pending {
-                Pending::Done(_) => true,
-                Pending::Delta { parts, .. } => parts.iter().all(|part| match part {
+            let is_complete = |pending: &PendingSegment| match pending {
+                PendingSegment::Done(_) => true,
+                PendingSegment::Delta { parts, .. } => parts.iter().all(|part| match part {
                     PendingPart::Old(_) => true,
                     PendingPart::Patch { number, .. } => *number < self.patches.len(),
                 }),
             };
-            if *first.key() != self.next || !first.get().iter().all(is_complete) {
+            if *first.key() != self.next_piece || !first.get().iter().all(is_complete) {
                 return Ok(());
             }
-            self.next += 1;
+            self.next_piece += 1;
             for pending in first.remove() {
                 let segment = match pending {
-                    Pending::Done(segment) => segment,
-                    Pending::Delta { hash, parts } => Segment::Parts(Parts {
+                    PendingSegment::Done(segment) => segment,
+                    PendingSegment::Delta { hash, parts } => Segment::Parts(Parts {
                         hash,
                         extents: parts.into_iter().filter_map(|part| self.extent(part)).collect(),
                     }),
@@ -296,7 +301,7 @@ mod tests {
     }
 
     #[test]
-    fn pieces_in_any_order_become_segments_in_theirs() {
+    fn unordered_pieces_yield_ordered_segments() {
         let keys = VaultKeys::from_secrets(VaultId([1; 16]), [2; 32], [3; 32]);
         let mut assembly = Assembly::default();
         let mut patches = Vec::new();
@@ -331,11 +336,11 @@ mod tests {
     }
 
     #[test]
-    fn many_pieces_do_not_wait_for_a_patch_that_hardly_fills() {
+    fn small_patch_is_sealed_when_too_many_pieces_wait() {
         let keys = VaultKeys::from_secrets(VaultId([1; 16]), [2; 32], [3; 32]);
         let mut assembly = Assembly::default();
         let mut patches = assembly.add(&keys, 0, vec![delta(1, 9)]).unwrap();
-        for number in 1..=WAITING_MAX as u32 {
+        for number in 1..=WAITING_PIECES_MAX as u32 {
             patches.extend(assembly.add(&keys, number, vec![whole(1)]).unwrap());
         }
         assert_eq!((patches.len(), assembly.waiting.len()), (1, 0));

@@ -11,16 +11,16 @@ use holdfast_repo::{Content, FileNode, Node, Segment};
 use std::{collections::VecDeque, sync::Arc};
 
 /// The number of segments before the current offset that stay in memory, because content may have moved.
-const KEPT_BEHIND: usize = 16;
+const LOOKBACK_SEGMENTS: usize = 16;
 
 /// A segment of the previous version, with its offset.
 #[derive(Debug, Clone)]
-pub(super) struct Placed {
+pub(crate) struct OldSegment {
     pub offset: u64,
     pub segment: Arc<Segment>,
 }
 
-impl Placed {
+impl OldSegment {
     fn end(&self) -> u64 {
         self.offset.saturating_add(self.segment.len())
     }
@@ -30,8 +30,8 @@ impl Placed {
 pub(super) struct OldFile {
     /// A stack of the nodes that are not loaded yet, each with its depth.
     nodes: Vec<(ChunkId, usize)>,
-    near: VecDeque<Placed>,
-    loaded: u64,
+    window: VecDeque<OldSegment>,
+    loaded_until: u64,
 }
 
 impl OldFile {
@@ -39,8 +39,8 @@ impl OldFile {
     pub fn new(content: &Content) -> Self {
         let mut old = Self {
             nodes: Vec::new(),
-            near: VecDeque::new(),
-            loaded: 0,
+            window: VecDeque::new(),
+            loaded_until: 0,
         };
         match content {
             Content::Inline(chunks) => chunks.iter().for_each(|chunk| old.add(Segment::Whole(*chunk))),
@@ -50,10 +50,10 @@ impl OldFile {
     }
 
     fn add(&mut self, segment: Segment) {
-        let offset = self.loaded;
-        self.loaded = offset.saturating_add(segment.len());
+        let offset = self.loaded_until;
+        self.loaded_until = offset.saturating_add(segment.len());
         let segment = Arc::new(segment);
-        self.near.push_back(Placed { offset, segment });
+        self.window.push_back(OldSegment { offset, segment });
     }
 
     /// Returns the segments that overlap the range from `from` to `to`. Ranges must be requested in roughly ascending
@@ -68,21 +68,21 @@ impl OldFile {
         sink: &mut Sink,
         from: u64,
         to: u64,
-    ) -> Result<Vec<Placed>> {
-        while self.loaded < to && !self.nodes.is_empty() {
-            self.load(shared, sink)?;
+    ) -> Result<Vec<OldSegment>> {
+        while self.loaded_until < to && !self.nodes.is_empty() {
+            self.load_next_node(shared, sink)?;
         }
-        let passed = self.near.partition_point(|old| old.end() <= from);
-        self.near.drain(..passed.saturating_sub(KEPT_BEHIND));
-        let candidates = self.near.iter().filter(|old| old.end() > from);
+        let passed = self.window.partition_point(|old| old.end() <= from);
+        self.window.drain(..passed.saturating_sub(LOOKBACK_SEGMENTS));
+        let candidates = self.window.iter().filter(|old| old.end() > from);
         Ok(candidates.take_while(|old| old.offset < to).cloned().collect())
     }
 
-    fn load(&mut self, shared: &Shared, sink: &mut Sink) -> Result<()> {
+    fn load_next_node(&mut self, shared: &Shared, sink: &mut Sink) -> Result<()> {
         let Some((id, depth)) = self.nodes.pop() else {
             return Ok(());
         };
-        match sink.node(shared, id) {
+        match sink.load_node(shared, id) {
             Ok(Node::File(FileNode::Leaf(segments))) => {
                 segments.into_iter().for_each(|segment| self.add(segment))
             }

@@ -17,7 +17,7 @@ use std::collections::VecDeque;
 /// Node packs are closed at a smaller size, because a small run has few nodes and an open pack occupies memory.
 const NODE_PACK_TARGET: usize = limits::PACK_TARGET / 4;
 /// The number of data pack buffers: one for each upload in flight, and one for the open pack.
-const BUFFERS: usize = limits::UPLOADS_IN_FLIGHT + 1;
+const PACK_BUFFERS: usize = limits::UPLOADS_IN_FLIGHT + 1;
 
 /// Collects blobs into packs. Workers continue while full packs are uploaded. A worker that fills a pack waits if the
 /// maximum number of uploads is in flight, so a slow network slows the readers instead of filling memory.
@@ -28,16 +28,16 @@ pub(crate) struct Packer {
     /// The buffers of uploaded data packs, for reuse. Allocating such large buffers for each pack would fragment the
     /// heap.
     spares: Mutex<Vec<Vec<u8>>>,
-    full: Mutex<Full>,
+    uploads: Mutex<UploadQueue>,
     changed: Condvar,
 }
 
 /// The queue of full packs.
 #[derive(Default)]
-struct Full {
+struct UploadQueue {
     waiting: VecDeque<Pack>,
     /// The number of packs that are queued or being uploaded; at most [`limits::UPLOADS_IN_FLIGHT`].
-    under_way: usize,
+    in_flight: usize,
     /// No more packs will be added.
     closed: bool,
     /// The run has failed: queued packs are dropped, and no thread waits any longer.
@@ -55,8 +55,8 @@ impl Packer {
             vault,
             data: Mutex::new(PackWriter::new(vault, Vec::new())),
             nodes: Mutex::new(PackWriter::new(vault, Vec::new())),
-            spares: Mutex::new(Vec::with_capacity(BUFFERS)),
-            full: Mutex::default(),
+            spares: Mutex::new(Vec::with_capacity(PACK_BUFFERS)),
+            uploads: Mutex::default(),
             changed: Condvar::new(),
         }
     }
@@ -78,7 +78,7 @@ impl Packer {
         open.push(blob);
         if open.is_full() || is_node && open.len() >= NODE_PACK_TARGET {
             // Keep the lock while queueing, so that no worker fills the next pack before this one is accepted.
-            self.hand_over(&mut open, !is_node);
+            self.enqueue(&mut open, !is_node);
         }
     }
 
@@ -87,23 +87,23 @@ impl Packer {
         for (open, is_pooled) in [(&self.data, true), (&self.nodes, false)] {
             let mut open = open.lock();
             if !open.is_empty() {
-                self.hand_over(&mut open, is_pooled);
+                self.enqueue(&mut open, is_pooled);
             }
         }
-        self.full.lock().closed = true;
+        self.uploads.lock().closed = true;
         self.changed.notify_all();
     }
 
-    fn hand_over(&self, open: &mut PackWriter, is_pooled: bool) {
-        let mut uploads = self.full.lock();
-        while uploads.under_way >= limits::UPLOADS_IN_FLIGHT && !uploads.stopped {
+    fn enqueue(&self, open: &mut PackWriter, is_pooled: bool) {
+        let mut uploads = self.uploads.lock();
+        while uploads.in_flight >= limits::UPLOADS_IN_FLIGHT && !uploads.stopped {
             self.changed.wait(&mut uploads);
         }
         let writer = std::mem::replace(open, PackWriter::new(self.vault, Vec::new()));
         if uploads.stopped {
             return;
         }
-        uploads.under_way += 1;
+        uploads.in_flight += 1;
         uploads.waiting.push_back(Pack { writer, is_pooled });
         drop(uploads);
         self.changed.notify_all();
@@ -111,13 +111,13 @@ impl Packer {
 
     /// Wakes all waiting threads so that they exit.
     pub fn stop(&self) {
-        self.full.lock().stopped = true;
+        self.uploads.lock().stopped = true;
         self.changed.notify_all();
     }
 
     /// Waits for the next pack to upload. Returns `None` if the upload thread should exit.
-    fn next(&self) -> Option<Pack> {
-        let mut uploads = self.full.lock();
+    fn next_pack(&self) -> Option<Pack> {
+        let mut uploads = self.uploads.lock();
         loop {
             if uploads.stopped {
                 return None;
@@ -132,14 +132,14 @@ impl Packer {
         }
     }
 
-    fn done(&self) {
-        self.full.lock().under_way -= 1;
+    fn finish_upload(&self) {
+        self.uploads.lock().in_flight -= 1;
         self.changed.notify_all();
     }
 
-    fn keep(&self, buffer: Vec<u8>) {
+    fn recycle_buffer(&self, buffer: Vec<u8>) {
         let mut spares = self.spares.lock();
-        if spares.len() < BUFFERS {
+        if spares.len() < PACK_BUFFERS {
             spares.push(buffer);
         }
     }
@@ -149,17 +149,17 @@ impl Packer {
 pub(crate) fn run(shared: &Shared) {
     let _worker_guard = shared.settings.limits.enter();
     let packer = &shared.packer;
-    while let Some(Pack { writer, is_pooled }) = packer.next() {
+    while let Some(Pack { writer, is_pooled }) = packer.next_pack() {
         let sent = shared
             .check_cancelled()
             .and_then(|()| send(writer, shared.remote.as_ref(), &shared.stats));
         match sent {
             // A buffer with no other references is reused without copying.
-            Ok(bytes) if is_pooled && bytes.is_unique() => packer.keep(Vec::from(bytes)),
+            Ok(bytes) if is_pooled && bytes.is_unique() => packer.recycle_buffer(Vec::from(bytes)),
             Ok(_) => {}
             Err(error) => shared.fail(error),
         }
-        packer.done();
+        packer.finish_upload();
     }
 }
 

@@ -3,7 +3,7 @@
 
 use super::{
     large_file::{Draft, DraftPart, LargeFile},
-    old_file::Placed,
+    old_file::OldSegment,
     store_chunk::Sink,
 };
 use crate::{engine::Shared, error::Result};
@@ -27,13 +27,13 @@ pub(crate) struct Piece {
     pub lens: Vec<u32>,
     pub strategy: Strategy,
     /// The segments at or near this offset in the previous version.
-    pub old: Vec<Placed>,
+    pub old: Vec<OldSegment>,
     /// Whether signatures of the segments are kept for deltas against the next version.
-    pub is_signed: bool,
+    pub keeps_signatures: bool,
 }
 
 /// The result of comparing a segment with the previous version.
-enum Found {
+enum Comparison {
     /// The segment is already stored, or can be assembled from stored chunks.
     Draft(Draft),
     /// The segment must be stored in full, under this ID.
@@ -49,13 +49,13 @@ impl Piece {
     /// Deduplicates or stores the segments. The last piece finishes the file.
     pub fn store(mut self, shared: &Shared, sink: &mut Sink) -> Result<()> {
         let bytes = std::mem::take(&mut self.bytes);
-        let drafts = self.drafts(shared, sink, &bytes)?;
-        shared.buffers.give(bytes);
+        let drafts = self.process_segments(shared, sink, &bytes)?;
+        shared.buffers.recycle(bytes);
         self.file.end_piece(shared, sink, self.number, drafts)
     }
 
     /// Compares each segment with the previous version, and stores those that are new.
-    fn drafts(&self, shared: &Shared, sink: &mut Sink, bytes: &[u8]) -> Result<Vec<Draft>> {
+    fn process_segments(&self, shared: &Shared, sink: &mut Sink, bytes: &[u8]) -> Result<Vec<Draft>> {
         let mut rest = bytes;
         let mut offset = self.offset;
         let (mut drafts, mut new_segments) = (Vec::with_capacity(self.lens.len()), Vec::new());
@@ -64,11 +64,11 @@ impl Piece {
             rest = tail;
             let draft = match self.strategy {
                 Strategy::Fixed => self.compare_in_place(shared, offset, segment)?,
-                Strategy::ContentDefined => self.search(shared, offset, segment)?,
+                Strategy::ContentDefined => self.search_nearby(shared, offset, segment)?,
             };
             drafts.push(match draft {
-                Found::Draft(draft) => draft,
-                Found::New(id) => {
+                Comparison::Draft(draft) => draft,
+                Comparison::New(id) => {
                     new_segments.push((id, segment));
                     Draft::Done(Segment::Whole(ChunkRef { id, len: *len }))
                 }
@@ -83,22 +83,22 @@ impl Piece {
     }
 
     /// Compares a segment of a file that is rewritten in place with the old segment at the same offset.
-    fn compare_in_place(&self, shared: &Shared, offset: u64, bytes: &[u8]) -> Result<Found> {
+    fn compare_in_place(&self, shared: &Shared, offset: u64, bytes: &[u8]) -> Result<Comparison> {
         let keys = &shared.settings.keys;
         let (id, signature) = Signature::aligned(keys, bytes);
-        let is_same_range = |old_segment: &&Placed| {
+        let is_same_range = |old_segment: &&OldSegment| {
             old_segment.offset == offset && old_segment.segment.len() == bytes.len() as u64
         };
         let old = self.old.iter().find(is_same_range);
         if let Some(old) = old
             && old.segment.hash() == Some(id)
-            && is_kept(shared, &old.segment)
+            && is_stored(shared, &old.segment)
         {
             shared.signatures.touch(&id);
-            return Ok(Found::Draft(Draft::Done(Segment::clone(&old.segment))));
+            return Ok(Comparison::Draft(Draft::Done(Segment::clone(&old.segment))));
         }
-        if !self.is_signed {
-            return Ok(Found::New(id));
+        if !self.keeps_signatures {
+            return Ok(Comparison::New(id));
         }
         let mut draft = None;
         if let Some(old) = old
@@ -106,28 +106,28 @@ impl Piece {
             && let Signature::Aligned(new_signature) = &signature
         {
             let parts = delta::compare_aligned(&old_signature, new_signature, bytes.len());
-            draft = self.draft(shared, id, std::slice::from_ref(old), &parts, bytes);
+            draft = self.build_delta(shared, id, std::slice::from_ref(old), &parts, bytes);
         }
         let record = signature.encode(keys, &id);
         shared.signatures.put(&id, &[&record]);
-        Ok(draft.map_or(Found::New(id), Found::Draft))
+        Ok(draft.map_or(Comparison::New(id), Comparison::Draft))
     }
 
     /// Searches the nearby old segments for a segment of a file whose content can move.
-    fn search(&self, shared: &Shared, offset: u64, bytes: &[u8]) -> Result<Found> {
+    fn search_nearby(&self, shared: &Shared, offset: u64, bytes: &[u8]) -> Result<Comparison> {
         let keys = &shared.settings.keys;
         let id = keys.data_id(bytes);
-        let is_same = |old_segment: &&Placed| old_segment.segment.hash() == Some(id);
+        let is_same = |old_segment: &&OldSegment| old_segment.segment.hash() == Some(id);
         if let Some(old) = self.old.iter().find(is_same)
-            && is_kept(shared, &old.segment)
+            && is_stored(shared, &old.segment)
         {
             let shift = (offset as i64).wrapping_sub(old.offset as i64);
             self.file.shift.store(shift, Ordering::Relaxed);
             shared.signatures.touch(&id);
-            return Ok(Found::Draft(Draft::Done(Segment::clone(&old.segment))));
+            return Ok(Comparison::Draft(Draft::Done(Segment::clone(&old.segment))));
         }
-        if !self.is_signed {
-            return Ok(Found::New(id));
+        if !self.keeps_signatures {
+            return Ok(Comparison::New(id));
         }
         if !shared.signatures.touch(&id) {
             let record = Signature::shifted(keys, bytes).encode(keys, &id);
@@ -139,26 +139,26 @@ impl Piece {
             .filter_map(|old_segment| Some((self.signature(shared, old_segment)?, old_segment.clone())))
             .collect();
         if candidates.is_empty() {
-            return Ok(Found::New(id));
+            return Ok(Comparison::New(id));
         }
         let signatures: Vec<&Signature> = candidates.iter().map(|(signature, _)| signature).collect();
         let parts = delta::compare_shifted(keys, &signatures, bytes)?;
-        let old: Vec<Placed> = candidates
+        let old: Vec<OldSegment> = candidates
             .iter()
             .map(|(_, old_segment)| old_segment.clone())
             .collect();
-        let draft = self.draft(shared, id, &old, &parts, bytes);
+        let draft = self.build_delta(shared, id, &old, &parts, bytes);
         // In a file where every segment changes, such as an RDB, only partial matches show how far content has moved.
         if draft.is_some()
             && let Some(shift) = shift_of_longest_match(offset, &old, &parts)
         {
             self.file.shift.store(shift, Ordering::Relaxed);
         }
-        Ok(draft.map_or(Found::New(id), Found::Draft))
+        Ok(draft.map_or(Comparison::New(id), Comparison::Draft))
     }
 
     /// Returns the cached signature of an old segment.
-    fn signature(&self, shared: &Shared, old: &Placed) -> Option<Signature> {
+    fn signature(&self, shared: &Shared, old: &OldSegment) -> Option<Signature> {
         let hash = old.segment.hash()?;
         let record = shared.signatures.get(&hash)?;
         Signature::decode(&shared.settings.keys, &hash, &record)
@@ -166,11 +166,11 @@ impl Piece {
 
     /// Builds a delta from `parts`. Returns `None` if it saves too little, or if a restore would have to read too many
     /// chunks.
-    fn draft(
+    fn build_delta(
         &self,
         shared: &Shared,
         hash: ChunkId,
-        old: &[Placed],
+        old: &[OldSegment],
         parts: &[Part],
         bytes: &[u8],
     ) -> Option<Draft> {
@@ -205,7 +205,7 @@ impl Piece {
 }
 
 /// How far the longest reused part of the segment at `position` is from its previous offset.
-fn shift_of_longest_match(mut position: u64, old: &[Placed], parts: &[Part]) -> Option<i64> {
+fn shift_of_longest_match(mut position: u64, old: &[OldSegment], parts: &[Part]) -> Option<i64> {
     let mut longest = None;
     for part in parts {
         let (Part::New { len, .. } | Part::Old { len, .. }) = *part;
@@ -219,7 +219,7 @@ fn shift_of_longest_match(mut position: u64, old: &[Placed], parts: &[Part]) -> 
 }
 
 /// Whether the controllers have reported none of a segment's chunks as missing.
-fn is_kept(shared: &Shared, segment: &Segment) -> bool {
+fn is_stored(shared: &Shared, segment: &Segment) -> bool {
     let missing = &shared.settings.missing;
     missing.is_empty()
         || match segment {

@@ -3,7 +3,7 @@
 use super::{
     cutter::Cutter,
     density::{Method, Probe},
-    hard_links::{LinkKey, Turn, take},
+    hard_links::{LinkAction, LinkKey, fill_from_link},
     large_file::LargeFile,
     old_file::OldFile,
     store_chunk::Sink,
@@ -12,21 +12,21 @@ use crate::{
     engine::{
         Shared,
         inspect::{
-            attributes::{Found, Handle},
+            attributes::{FileAttributes, Handle},
             holes,
-            leased_files::leave_for_later,
-            settled_stat::Look,
+            leased_files::schedule_retry,
+            settled_stat::SettledStat,
         },
         stats::add,
         walk::{
-            classify::{entry_of, entry_read},
+            classify::{entry_after_read, entry_from_stat},
             section::Section,
         },
     },
     error::{AgentError, Result},
     selection::{
         open_beneath,
-        postgres::{RelationPages, pages::Checked},
+        postgres::{RelationPages, pages::ChecksumResult},
     },
 };
 use holdfast_core::limits::SEGMENT_LEN;
@@ -47,13 +47,13 @@ use std::{
 };
 
 /// How many times a file is read again if it changes during the read.
-pub(crate) const REREADS: usize = 2;
+pub(crate) const REREADS_MAX: usize = 2;
 /// Minimum file size at which a file's magic number can select fixed-size segments.
-const FIXED_MIN: u64 = 64 << 20;
+const FIXED_SEGMENTS_MIN_SIZE: u64 = 64 << 20;
 /// Minimum file size for keeping signatures. A smaller file is stored again about as fast as a delta is computed.
-const SIGNED_MIN: u64 = 1 << 20;
+const SIGNATURES_MIN_SIZE: u64 = 1 << 20;
 /// The problem that is reported for a file whose lease is never released.
-const LEASE_KEPT: &str = "a file server (Samba, NFS) did not release a client's lease on it; check whether that client is still connected";
+const LEASE_NOT_RELEASED: &str = "a file server (Samba, NFS) did not release a client's lease on it; check whether that client is still connected";
 
 /// Reads the file at `index` of a section and dispatches its pieces. A leased file may be deferred instead;
 /// `leased_since` is set on such a retry.
@@ -84,14 +84,14 @@ pub(crate) fn read_large(
             section.fill(index, None);
             return section.part_done(shared, sink);
         }
-        Err(Errno::AGAIN) if leave_for_later(shared, section, index, leased_since) => return Ok(()),
+        Err(Errno::AGAIN) if schedule_retry(shared, section, index, leased_since) => return Ok(()),
         Err(error) => {
             let reason = if error == Errno::AGAIN {
-                LEASE_KEPT.into()
+                LEASE_NOT_RELEASED.into()
             } else {
                 error.to_string()
             };
-            section.directory.report(shared, &path, &reason);
+            section.directory.report_omitted(shared, &path, &reason);
             section.fill(index, None);
             return section.part_done(shared, sink);
         }
@@ -101,18 +101,21 @@ pub(crate) fn read_large(
         strategy: Strategy::default(),
         content: Content::Inline(Vec::new()),
     };
-    let observed = entry_of(listed.name.clone(), &stat, kind);
-    let link = match shared.linked_files.turn(shared, &stat, section, index, observed) {
-        Turn::Read(link) => link,
-        Turn::Wait => return Ok(()),
-        Turn::Known(entry) => return take(shared, sink, section, index, entry),
+    let observed = entry_from_stat(listed.name.clone(), &stat, kind);
+    let link = match shared
+        .hard_links
+        .action_for(shared, &stat, section, index, observed)
+    {
+        LinkAction::Read(link) => link,
+        LinkAction::Wait => return Ok(()),
+        LinkAction::Reuse(entry) => return fill_from_link(shared, sink, section, index, entry),
     };
     let relation = root.rules.relation(&path);
     let strategy = match &relation {
         Some(_) => Strategy::Fixed,
-        None => strategy_of(&listed, &fd, &stat),
+        None => choose_strategy(&listed, &fd, &stat),
     };
-    let options = How {
+    let options = ReadOptions {
         strategy,
         is_live: root.rules.is_live(),
         method: Method::of_file(&root.rules, &listed.name),
@@ -122,9 +125,11 @@ pub(crate) fn read_large(
         Ok(()) => Ok(()),
         Err(AgentError::Io { source, .. }) => {
             if let Some(key) = link {
-                shared.linked_files.end(shared, sink, key, None)?;
+                shared.hard_links.finish_file(shared, sink, key, None)?;
             }
-            section.directory.report(shared, &path, &source.to_string());
+            section
+                .directory
+                .report_omitted(shared, &path, &source.to_string());
             section.fill(index, None);
             section.part_done(shared, sink)
         }
@@ -133,7 +138,7 @@ pub(crate) fn read_large(
 }
 
 /// How a file is read.
-struct How<'r> {
+struct ReadOptions<'r> {
     strategy: Strategy,
     /// Read the file only once, even if it changes during the read.
     is_live: bool,
@@ -149,7 +154,7 @@ fn read_stable(
     (section, index, link): (&Arc<Section>, u32, Option<LinkKey>),
     listed: &Entry,
     fd: &OwnedFd,
-    options: &How<'_>,
+    options: &ReadOptions<'_>,
 ) -> Result<()> {
     let empty = Content::Inline(Vec::new());
     let old = match &listed.kind {
@@ -158,50 +163,50 @@ fn read_stable(
     };
     let mut attempt = 0;
     loop {
-        let Look {
+        let SettledStat {
             stat: before,
             is_settled,
         } = if options.is_live {
-            Look::at_once(fd)?
+            SettledStat::without_waiting(fd)?
         } else {
-            Look::at(fd)?
+            SettledStat::wait_for(fd)?
         };
         let file = LargeFile::new(section, index, link);
         let mut window = std::mem::take(&mut sink.window);
-        let mut pass = Reading {
+        let mut pass = FilePass {
             cutter: Cutter {
                 shared,
                 sink: &mut *sink,
                 file: &file,
                 strategy: options.strategy,
-                is_signed: options.relation.is_some() || before.st_size as u64 >= SIGNED_MIN,
+                keeps_signatures: options.relation.is_some() || before.st_size as u64 >= SIGNATURES_MIN_SIZE,
                 old: OldFile::new(old),
                 probe: Probe::new(options.method),
                 number: 0,
-                at: 0,
+                offset: 0,
             },
             fd,
-            how: options,
+            options,
             // Data that is appended to a live file during the backup is in its owner's log.
             limit: if options.is_live {
                 before.st_size as u64
             } else {
                 u64::MAX
             },
-            checked: Checked::default(),
+            checksums: ChecksumResult::default(),
         };
         let outcome = pass.read_all(&before, &mut window);
-        let (bytes_read, probe, checksums) = (pass.cutter.at, pass.cutter.probe, pass.checked);
+        let (bytes_read, probe, checksums) = (pass.cutter.offset, pass.cutter.probe, pass.checksums);
         window.clear();
         sink.window = window;
         outcome?;
-        let attributes = Found::read(shared, Handle::Open(fd.as_fd()), section.directory.is_top());
+        let attributes = FileAttributes::read(shared, Handle::Open(fd.as_fd()), section.directory.is_top());
         let after = rustix::fs::fstat(fd)?;
         let changed = !is_settled
             || is_changed(&before, &after)
             || bytes_read != before.st_size as u64
             || checksums.is_torn;
-        if changed && !options.is_live && attempt < REREADS {
+        if changed && !options.is_live && attempt < REREADS_MAX {
             // Pieces of this attempt may still be in flight. They never complete the file, because this attempt's
             // reader is never marked as finished.
             attempt += 1;
@@ -213,8 +218,8 @@ fn read_stable(
             strategy: options.strategy,
             content: empty,
         };
-        let may_change = (changed && options.is_live) || shared.flushed.may_hide_changes(&before);
-        let entry = entry_read(
+        let may_change = (changed && options.is_live) || shared.sync_point.may_hide_changes(&before);
+        let entry = entry_after_read(
             listed.name.clone(),
             &before,
             kind,
@@ -226,42 +231,42 @@ fn read_stable(
         }
         let path = section.locate(index, &listed.name).1;
         for problem in checksums.problems {
-            section.directory.report_flaw(shared, &path, &problem);
+            section.directory.report_problem(shared, &path, &problem);
         }
         let entry = section
             .directory
-            .with_found(shared, &path, entry, &before, attributes);
+            .add_attributes(shared, &path, entry, &before, attributes);
         return file.finish_reading(shared, sink, entry);
     }
 }
 
 /// One pass over a file.
-struct Reading<'r> {
+struct FilePass<'r> {
     cutter: Cutter<'r>,
     fd: &'r OwnedFd,
-    how: &'r How<'r>,
+    options: &'r ReadOptions<'r>,
     /// The offset at which reading stops.
     limit: u64,
     /// The result of verifying the file's page checksums.
-    checked: Checked,
+    checksums: ChecksumResult,
 }
 
-impl Reading<'_> {
+impl FilePass<'_> {
     /// Reads the whole file. Holes are skipped, except in live files.
     fn read_all(&mut self, stat: &Stat, window: &mut Vec<u8>) -> Result<()> {
-        let is_sparse = is_sparse(stat) && !self.how.is_live && holes::are_true(self.fd, stat);
+        let is_sparse = is_sparse(stat) && !self.options.is_live && holes::are_reliable(self.fd, stat);
         loop {
             let end = if is_sparse {
                 let Some((start, end)) = self.next_data() else {
                     let size = rustix::fs::fstat(self.fd)?.st_size as u64;
-                    return self.cutter.hole(size.min(self.limit));
+                    return self.cutter.skip_hole(size.min(self.limit));
                 };
-                self.cutter.hole(start.min(self.limit))?;
+                self.cutter.skip_hole(start.min(self.limit))?;
                 end.min(self.limit)
             } else {
                 self.limit
             };
-            let ended = match self.how.strategy {
+            let ended = match self.options.strategy {
                 Strategy::Fixed => self.read_fixed(end)?,
                 Strategy::ContentDefined => {
                     let (shared, fd) = (self.cutter.shared, self.fd);
@@ -271,7 +276,7 @@ impl Reading<'_> {
                         })?
                 }
             };
-            if ended || self.cutter.at >= self.limit {
+            if ended || self.cutter.offset >= self.limit {
                 return Ok(());
             }
         }
@@ -279,18 +284,18 @@ impl Reading<'_> {
 
     /// Returns the next range that is not a hole. With fixed-size segments, it is extended to segment boundaries.
     fn next_data(&self) -> Option<(u64, u64)> {
-        let start = match rustix::fs::seek(self.fd, SeekFrom::Data(self.cutter.at)) {
+        let start = match rustix::fs::seek(self.fd, SeekFrom::Data(self.cutter.offset)) {
             Ok(start) => start,
             Err(Errno::NXIO) => return None,
             // The file server does not support `SEEK_DATA`, so treat the rest as data.
-            Err(_) => return Some((self.cutter.at, self.limit)),
+            Err(_) => return Some((self.cutter.offset, self.limit)),
         };
         let end = match rustix::fs::seek(self.fd, SeekFrom::Hole(start)) {
             Ok(end) => end,
             Err(Errno::NXIO) => return None,
             Err(_) => self.limit,
         };
-        Some(match self.how.strategy {
+        Some(match self.options.strategy {
             Strategy::ContentDefined => (start, end),
             Strategy::Fixed => {
                 let len = SEGMENT_LEN as u64;
@@ -301,23 +306,23 @@ impl Reading<'_> {
 
     /// Reads fixed-size segments up to `end`. Returns whether the file ended.
     fn read_fixed(&mut self, end: u64) -> Result<bool> {
-        while self.cutter.at < end {
+        while self.cutter.offset < end {
             self.cutter.shared.check_cancelled()?;
             let mut bytes = self.cutter.shared.buffers.take(SEGMENT_LEN);
-            let wanted = usize::try_from(self.limit - self.cutter.at).unwrap_or(SEGMENT_LEN);
+            let wanted = usize::try_from(self.limit - self.cutter.offset).unwrap_or(SEGMENT_LEN);
             let ended = fill(
                 self.cutter.shared,
                 self.fd,
-                self.cutter.at,
+                self.cutter.offset,
                 &mut bytes,
                 wanted.min(SEGMENT_LEN),
             )?;
-            if let Some(relation) = &self.how.relation {
-                relation.check(self.fd, self.cutter.at, &mut bytes, &mut self.checked)?;
+            if let Some(relation) = &self.options.relation {
+                relation.check(self.fd, self.cutter.offset, &mut bytes, &mut self.checksums)?;
             }
             if !bytes.is_empty() {
                 let lens = vec![bytes.len() as u32];
-                self.cutter.hand_out(bytes, lens)?;
+                self.cutter.dispatch_piece(bytes, lens)?;
             }
             if ended {
                 return Ok(true);
@@ -345,7 +350,7 @@ fn fill(shared: &Shared, fd: &OwnedFd, offset: u64, bytes: &mut Vec<u8>, wanted:
         // The read may have filled more of the buffer's capacity than was requested.
         let read = read.min(remaining);
         bytes.truncate(start + read);
-        shared.pay_for_reading(read);
+        shared.throttle_read(read);
         if read == 0 {
             return Ok(true);
         }
@@ -367,7 +372,7 @@ pub(crate) fn is_changed(before: &Stat, after: &Stat) -> bool {
 
 /// Chooses the chunking strategy. A file that had fixed-size segments keeps them; any other is judged by its size and
 /// first bytes.
-fn strategy_of(listed: &Entry, fd: &OwnedFd, stat: &Stat) -> Strategy {
+fn choose_strategy(listed: &Entry, fd: &OwnedFd, stat: &Stat) -> Strategy {
     if let EntryKind::File {
         strategy: Strategy::Fixed,
         ..
@@ -375,7 +380,7 @@ fn strategy_of(listed: &Entry, fd: &OwnedFd, stat: &Stat) -> Strategy {
     {
         return Strategy::Fixed;
     }
-    if (stat.st_size as u64) < FIXED_MIN {
+    if (stat.st_size as u64) < FIXED_SEGMENTS_MIN_SIZE {
         return Strategy::ContentDefined;
     }
     let mut head = [0; 1024];
@@ -410,7 +415,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn disk_images_and_databases_are_cut_in_segments() {
+    fn disk_images_and_databases_use_fixed_segments() {
         let mut disk = vec![0; 1024];
         disk[510] = 0x55;
         disk[511] = 0xaa;

@@ -10,25 +10,25 @@ use parking_lot::Mutex;
 use std::{collections::HashSet, sync::Arc};
 
 /// The number of shards in the set of seen IDs, so that workers rarely wait for each other.
-const SEEN_PARTS: usize = 16;
+const SEEN_SHARDS: usize = 16;
 /// Maximum number of IDs per shard: the capacity of a hash table with 2^17 buckets, which takes 1.1 MiB. All shards
 /// together hold 1.8 million IDs in 18 MiB. Further IDs are looked up at the controllers.
-const SEEN_PART_MAX: usize = (1 << 17) / 8 * 7;
+const SEEN_SHARD_MAX: usize = (1 << 17) / 8 * 7;
 
 /// The chunks stored in this run, by the first 8 bytes of their IDs. If two IDs share those bytes, the second chunk is
 /// omitted. The commit check detects that, and the next pass sends the chunk.
 #[derive(Default)]
-pub(crate) struct Seen {
-    parts: [Mutex<HashSet<u64>>; SEEN_PARTS],
+pub(crate) struct SeenChunks {
+    shards: [Mutex<HashSet<u64>>; SEEN_SHARDS],
 }
 
-impl Seen {
+impl SeenChunks {
     /// Records an ID. Returns true if it had not been seen before.
-    fn first(&self, id: &ChunkId) -> bool {
+    fn insert(&self, id: &ChunkId) -> bool {
         let [a, b, c, d, e, f, g, h, shard, ..] = *id.as_bytes();
-        let mut shard = self.parts[usize::from(shard) % SEEN_PARTS].lock();
+        let mut shard = self.shards[usize::from(shard) % SEEN_SHARDS].lock();
         let prefix = u64::from_le_bytes([a, b, c, d, e, f, g, h]);
-        if shard.len() >= SEEN_PART_MAX {
+        if shard.len() >= SEEN_SHARD_MAX {
             !shard.contains(&prefix)
         } else {
             shard.insert(prefix)
@@ -64,17 +64,20 @@ impl Sink {
 
     /// Stores the chunks that are not stored yet.
     pub fn store_chunks(&mut self, shared: &Shared, chunks: &[(ChunkId, &[u8])]) -> Result<()> {
-        self.store_at(shared, shared.settings.levels.content, chunks)
+        self.store_with_level(shared, shared.settings.levels.content, chunks)
     }
 
     /// Stores the full segments of a file that is rewritten in place, unless they are stored already. They have their
     /// own compression level.
     pub fn store_segments(&mut self, shared: &Shared, chunks: &[(ChunkId, &[u8])]) -> Result<()> {
-        self.store_at(shared, shared.settings.levels.segments, chunks)
+        self.store_with_level(shared, shared.settings.levels.segments, chunks)
     }
 
-    fn store_at(&mut self, shared: &Shared, level: i32, chunks: &[(ChunkId, &[u8])]) -> Result<()> {
-        let unseen: Vec<_> = chunks.iter().filter(|(id, _)| shared.seen.first(id)).collect();
+    fn store_with_level(&mut self, shared: &Shared, level: i32, chunks: &[(ChunkId, &[u8])]) -> Result<()> {
+        let unseen: Vec<_> = chunks
+            .iter()
+            .filter(|(id, _)| shared.seen_chunks.insert(id))
+            .collect();
         if unseen.is_empty() {
             return Ok(());
         }
@@ -98,7 +101,7 @@ impl Sink {
     pub fn store_node(&mut self, shared: &Shared, node: NodeDraft) -> Result<()> {
         let id = node.id;
         let is_cached = shared.nodes.touch(&id) && !shared.settings.missing.contains(&id);
-        if is_cached && !shared.distrust_cache || !shared.seen.first(&id) {
+        if is_cached && !shared.distrust_cache || !shared.seen_chunks.insert(&id) {
             return Ok(());
         }
         self.sealer.set_level(shared.settings.levels.content)?;
@@ -110,7 +113,7 @@ impl Sink {
 
     /// Loads a node of the parent snapshot from the cache or from the controllers. A cached blob that cannot be opened
     /// is ignored.
-    pub fn node(&mut self, shared: &Shared, id: ChunkId) -> Result<Node> {
+    pub fn load_node(&mut self, shared: &Shared, id: ChunkId) -> Result<Node> {
         if let Some(blob) = shared.nodes.get(&id)
             && let Ok(header) = self.opener.open(id, &blob, &mut self.raw)
         {
@@ -120,7 +123,7 @@ impl Sink {
         let blob = blob
             .ok_or_else(|| AgentError::Internal(format!("node {id} of the parent snapshot is not stored")))?;
         // Mark the node as seen, so that it is not sent again if it is unchanged, even when the cache is full.
-        shared.seen.first(&id);
+        shared.seen_chunks.insert(&id);
         let header = self.opener.open(id, &blob, &mut self.raw)?;
         shared.nodes.put(&id, &[&blob]);
         Ok(Node::decode(header.kind, &header.links, &self.raw)?)

@@ -26,7 +26,7 @@ pub type StreamProducer = Box<dyn FnOnce(&mut StreamWriter<'_>) -> Result<()> + 
 pub struct StreamWriter<'w> {
     pub(crate) shared: &'w Shared,
     pub(crate) sink: &'w mut Sink,
-    pub(super) top: Arc<Section>,
+    pub(crate) top: Arc<Section>,
 }
 
 /// A stream whose pieces other workers may still be storing.
@@ -64,7 +64,7 @@ impl StreamWriter<'_> {
     /// `Io` with the reader's error. The run then fails even if the producer ignores the error.
     pub fn stream(&mut self, path: &str, mut input: impl Read) -> Result<()> {
         let shared = self.shared;
-        let section = Section::of_roots(&self.top.directory, 1);
+        let section = Section::for_roots(&self.top.directory, 1);
         *section.slots.lock() = vec![None];
         self.register(path, State::Reading(Arc::clone(&section)))?;
         let file = LargeFile::new(&section, 0, None);
@@ -83,16 +83,16 @@ impl StreamWriter<'_> {
             sink: self.sink,
             file: &file,
             strategy: Strategy::ContentDefined,
-            is_signed: true,
+            keeps_signatures: true,
             old,
             probe: Probe::new(Method::Samples),
             number: 0,
-            at: 0,
+            offset: 0,
         };
         cutter.read_content_defined(u64::MAX, &mut window, |_, bytes, wanted| {
             fill(shared, path, &mut input, bytes, wanted)
         })?;
-        let size = cutter.at;
+        let size = cutter.offset;
         shared.density.count(Method::Samples, size, false);
         shared.density.add(&cutter.probe, size);
         self.sink.window = window;
@@ -133,7 +133,7 @@ fn fill(
         let read = input.take(limit as u64).read_to_end(bytes);
         shared.check_cancelled()?;
         let len = read.map_err(AgentError::io("read", Path::new(path)))?;
-        shared.pay_for_reading(len);
+        shared.throttle_read(len);
         if len < limit {
             return Ok(true);
         }

@@ -43,7 +43,7 @@ mod tests {
     use std::cell::RefCell;
 
     #[test]
-    fn what_an_owner_refuses_is_asked_once() {
+    fn noatime_is_not_retried_for_an_owner_after_eperm() {
         let (times, calls) = (AccessTimes::default(), RefCell::new(Vec::new()));
         let open = |owner: u32, is_readable: bool| {
             times.open(owner, OFlags::RDONLY, |flags| {

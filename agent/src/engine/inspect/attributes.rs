@@ -7,7 +7,7 @@ use crate::{engine::Shared, selection::ROOTS_MAX};
 use holdfast_core::limits::{ATTRIBUTES_LEN_MAX, ROOT_ATTRIBUTES_LEN_MAX, XATTR_VALUE_MAX, XATTRS_MAX};
 use holdfast_repo::{
     Attributes, Entry, HardLink, Timestamp, Xattrs,
-    acl::{self, Named},
+    acl::{self, AclPrincipal},
 };
 use rustix::{
     fs::{FileType, IFlags, Stat},
@@ -21,7 +21,7 @@ use std::{
 
 /// The inode flags that are backed up, which control how a file is treated. The others describe how the file system
 /// stores it.
-const FLAGS_KEPT: IFlags = IFlags::IMMUTABLE
+const SAVED_FLAGS: IFlags = IFlags::IMMUTABLE
     .union(IFlags::APPEND)
     .union(IFlags::NODUMP)
     .union(IFlags::SYNC)
@@ -33,15 +33,15 @@ const FLAGS_KEPT: IFlags = IFlags::IMMUTABLE
 /// Maximum total size of the attribute names that Linux lists for one file (`XATTR_LIST_MAX`).
 const XATTR_LIST_MAX: usize = 64 * 1024;
 /// Size of the stack buffer for a name list or a value. Nearly all fit, which avoids allocating a large buffer.
-const USUAL_LEN: usize = 1024;
+const SMALL_BUFFER_LEN: usize = 1024;
 /// Bytes of an entry's attribute limit that are reserved for its hard link and flags.
-const OTHERS_LEN: usize = 64;
+const RESERVED_LEN: usize = 64;
 
 /// The extended attributes of one entry count as large above this size.
-const LONG: usize = 4 * 1024;
+const LARGE_XATTRS_THRESHOLD: usize = 4 * 1024;
 /// Maximum bytes of large extended attributes held in memory, across all open directories. Attributes that exceed it
 /// are reported as problems.
-const LONG_HELD_MAX: usize = 16 * 1024 * 1024;
+const LARGE_XATTRS_TOTAL_MAX: usize = 16 * 1024 * 1024;
 
 /// A file descriptor from which attributes are read.
 #[derive(Clone, Copy)]
@@ -49,22 +49,22 @@ pub(crate) enum Handle<'f> {
     /// A file or directory that is open for reading.
     Open(BorrowedFd<'f>),
     /// An `O_PATH` descriptor, for symbolic links and for files whose opening has side effects.
-    Place(BorrowedFd<'f>),
+    PathOnly(BorrowedFd<'f>),
 }
 
 /// The attributes that were read from a file, and the problems that occurred.
 #[derive(Default)]
-pub(crate) struct Found {
+pub(crate) struct FileAttributes {
     xattrs: BTreeMap<Vec<u8>, Vec<u8>>,
     flags: u32,
-    problem: Option<String>,
-    problems: usize,
+    first_problem: Option<String>,
+    problem_count: usize,
 }
 
 /// The remaining bytes for the attributes of the trees' root entries, which are stored in the root object.
-pub(crate) struct RootRoom(parking_lot::Mutex<usize>);
+pub(crate) struct RootXattrBudget(parking_lot::Mutex<usize>);
 
-impl Default for RootRoom {
+impl Default for RootXattrBudget {
     fn default() -> Self {
         Self(parking_lot::Mutex::new(ROOT_ATTRIBUTES_LEN_MAX))
     }
@@ -73,26 +73,26 @@ impl Default for RootRoom {
 /// The bytes of large extended attributes in unfinished directories. Few file systems support large attributes, but on
 /// those that do, a directory with many of them could exhaust memory.
 #[derive(Default)]
-pub(crate) struct LongHeld(AtomicUsize);
+pub(crate) struct LargeXattrUsage(AtomicUsize);
 
-impl LongHeld {
+impl LargeXattrUsage {
     /// Returns the size of an entry's extended attributes if they are large, and 0 otherwise.
-    pub fn len(entry: &Entry) -> usize {
+    pub fn counted_len(entry: &Entry) -> usize {
         let len = entry
             .attributes
             .as_ref()
             .map_or(0, |attributes| attributes.xattrs.encoded_len());
-        if len > LONG { len } else { 0 }
+        if len > LARGE_XATTRS_THRESHOLD { len } else { 0 }
     }
 
     /// Counts an entry that is held until its directory node is built.
     pub fn add(&self, entry: &Entry) {
-        self.0.fetch_add(Self::len(entry), Ordering::Relaxed);
+        self.0.fetch_add(Self::counted_len(entry), Ordering::Relaxed);
     }
 
     /// Stops counting an entry once it has been added to its directory node.
     pub fn release(&self, entry: &Entry) {
-        let len = Self::len(entry);
+        let len = Self::counted_len(entry);
         if len > 0 {
             let subtract = |total: usize| Some(total.saturating_sub(len));
             let _ = self
@@ -102,28 +102,28 @@ impl LongHeld {
     }
 
     /// Returns the number of bytes that the next entry's extended attributes may take.
-    fn room(&self) -> usize {
-        if self.0.load(Ordering::Relaxed) < LONG_HELD_MAX {
-            ATTRIBUTES_LEN_MAX - OTHERS_LEN
+    fn entry_budget(&self) -> usize {
+        if self.0.load(Ordering::Relaxed) < LARGE_XATTRS_TOTAL_MAX {
+            ATTRIBUTES_LEN_MAX - RESERVED_LEN
         } else {
-            LONG
+            LARGE_XATTRS_THRESHOLD
         }
     }
 }
 
-impl Found {
+impl FileAttributes {
     /// Reads the attributes of a file. `is_tree_root` is set for the root entry of a tree.
     pub fn read(shared: &Shared, handle: Handle<'_>, is_tree_root: bool) -> Self {
         let mut attributes_read = Self::default();
         if is_tree_root {
-            attributes_read.read_xattrs(handle, &mut shared.root_room.0.lock());
+            attributes_read.read_xattrs(handle, &mut shared.root_xattr_budget.0.lock());
         } else {
-            attributes_read.read_xattrs(handle, &mut shared.long_held.room());
+            attributes_read.read_xattrs(handle, &mut shared.large_xattrs.entry_budget());
         }
         if let Handle::Open(file) = handle {
             // Most file systems have no flags, and they report that with different errors.
             let flags = rustix::fs::ioctl_getflags(file).unwrap_or(IFlags::empty());
-            attributes_read.flags = flags.intersection(FLAGS_KEPT).bits();
+            attributes_read.flags = flags.intersection(SAVED_FLAGS).bits();
         }
         attributes_read
     }
@@ -133,13 +133,13 @@ impl Found {
         let proc_path = match handle {
             Handle::Open(_) => String::new(),
             // The path in /proc resolves to exactly the descriptor's file, even if that is a symbolic link.
-            Handle::Place(fd) => format!("/proc/self/fd/{}", fd.as_raw_fd()),
+            Handle::PathOnly(fd) => format!("/proc/self/fd/{}", fd.as_raw_fd()),
         };
         let list = |buffer: &mut [u8]| match handle {
             Handle::Open(file) => rustix::fs::flistxattr(file, buffer),
-            Handle::Place(_) => rustix::fs::listxattr(&proc_path, buffer),
+            Handle::PathOnly(_) => rustix::fs::listxattr(&proc_path, buffer),
         };
-        let names = match with_room(XATTR_LIST_MAX, list) {
+        let names = match read_with_buffer(XATTR_LIST_MAX, list) {
             Ok(names) => names,
             Err(Errno::OPNOTSUPP | Errno::NOSYS) => return,
             Err(error) => {
@@ -149,9 +149,9 @@ impl Found {
         for name in names.split(|byte| *byte == 0).filter(|name| !name.is_empty()) {
             let get = |buffer: &mut [u8]| match handle {
                 Handle::Open(file) => rustix::fs::fgetxattr(file, name, buffer),
-                Handle::Place(_) => rustix::fs::getxattr(&proc_path, name, buffer),
+                Handle::PathOnly(_) => rustix::fs::getxattr(&proc_path, name, buffer),
             };
-            match with_room(XATTR_VALUE_MAX, get) {
+            match read_with_buffer(XATTR_VALUE_MAX, get) {
                 Ok(value) => {
                     let len = Attributes::xattr_len(name, &value);
                     if len > *budget || self.xattrs.len() >= XATTRS_MAX {
@@ -173,8 +173,8 @@ impl Found {
     }
 
     fn add_problem(&mut self, problem: String) {
-        self.problems += 1;
-        self.problem.get_or_insert(problem);
+        self.problem_count += 1;
+        self.first_problem.get_or_insert(problem);
     }
 
     /// Adds the attributes to the entry. Also returns a description of the problems, if there were any.
@@ -185,8 +185,8 @@ impl Found {
             flags: self.flags,
             ..Attributes::default()
         };
-        note_named(shared, &attributes.xattrs);
-        let problem = self.problem.map(|first| match self.problems {
+        record_acl_owners(shared, &attributes.xattrs);
+        let problem = self.first_problem.map(|first| match self.problem_count {
             1 => first,
             count => format!("{first} (and {} more)", count - 1),
         });
@@ -201,19 +201,24 @@ impl Found {
             attributes: attributes.boxed(),
             ..entry
         };
-        shared.long_held.add(&entry);
+        shared.large_xattrs.add(&entry);
         (entry, problem)
     }
 }
 
 /// Completes the entry of an unchanged file with the attributes that the parent snapshot recorded.
-pub(crate) fn take_over(shared: &Shared, recorded: Option<&Attributes>, entry: Entry, stat: &Stat) -> Entry {
+pub(crate) fn reuse_attributes(
+    shared: &Shared,
+    recorded: Option<&Attributes>,
+    entry: Entry,
+    stat: &Stat,
+) -> Entry {
     let hard_link = hard_link(shared, stat);
     if hard_link.is_none() && recorded.is_none() {
         return entry;
     }
     let recorded = recorded.cloned().unwrap_or_default();
-    note_named(shared, &recorded.xattrs);
+    record_acl_owners(shared, &recorded.xattrs);
     let entry = Entry {
         attributes: Attributes {
             hard_link,
@@ -225,12 +230,12 @@ pub(crate) fn take_over(shared: &Shared, recorded: Option<&Attributes>, entry: E
         .boxed(),
         ..entry
     };
-    shared.long_held.add(&entry);
+    shared.large_xattrs.add(&entry);
     entry
 }
 
 /// Records the users and groups in access control lists. Like owners, they are mapped by name on other hosts.
-fn note_named(shared: &Shared, xattrs: &Xattrs) {
+fn record_acl_owners(shared: &Shared, xattrs: &Xattrs) {
     if xattrs.is_empty() {
         return;
     }
@@ -238,8 +243,8 @@ fn note_named(shared: &Shared, xattrs: &Xattrs) {
         let mut owners = shared.owners.lock();
         for owner in acl::names(acl_bytes) {
             match owner {
-                Named::User(id) => owners.0.insert(id),
-                Named::Group(id) => owners.1.insert(id),
+                AclPrincipal::User(id) => owners.0.insert(id),
+                AclPrincipal::Group(id) => owners.1.insert(id),
             };
         }
     }
@@ -247,11 +252,11 @@ fn note_named(shared: &Shared, xattrs: &Xattrs) {
 
 /// Reads all extended attributes of a directory above a root, which is not itself part of the snapshot. Returns `None`
 /// if any cannot be read, because a mode has a different meaning without its access control list.
-pub(crate) fn xattrs_above(dir: BorrowedFd<'_>, budget: &mut usize) -> Option<Xattrs> {
-    let mut attributes_read = Found::default();
-    attributes_read.read_xattrs(Handle::Place(dir), budget);
+pub(crate) fn ancestor_xattrs(dir: BorrowedFd<'_>, budget: &mut usize) -> Option<Xattrs> {
+    let mut attributes_read = FileAttributes::default();
+    attributes_read.read_xattrs(Handle::PathOnly(dir), budget);
     attributes_read
-        .problem
+        .first_problem
         .is_none()
         .then(|| attributes_read.xattrs.into_iter().collect())
 }
@@ -274,11 +279,11 @@ fn device_number(shared: &Shared, device: u64) -> u64 {
 }
 
 /// Calls `call` with a small buffer and, if that is too small, again with one of `max` bytes.
-fn with_room(
+fn read_with_buffer(
     max: usize,
     call: impl Fn(&mut [u8]) -> rustix::io::Result<usize>,
 ) -> rustix::io::Result<Vec<u8>> {
-    let mut small = [0; USUAL_LEN];
+    let mut small = [0; SMALL_BUFFER_LEN];
     match call(&mut small) {
         Ok(len) => Ok(small[..len].to_vec()),
         Err(Errno::RANGE) => {
@@ -317,14 +322,14 @@ mod tests {
     }
 
     #[test]
-    fn long_attributes_are_held_up_to_a_bound() {
-        let usage = LongHeld::default();
+    fn memory_for_large_xattrs_is_bounded() {
+        let usage = LargeXattrUsage::default();
         let (small, large) = (entry(200), entry(64_000));
         (0..100_000).for_each(|_| usage.add(&small));
-        assert_eq!(usage.room(), ATTRIBUTES_LEN_MAX - OTHERS_LEN);
+        assert_eq!(usage.entry_budget(), ATTRIBUTES_LEN_MAX - RESERVED_LEN);
         (0..300).for_each(|_| usage.add(&large));
-        assert_eq!(usage.room(), LONG);
+        assert_eq!(usage.entry_budget(), LARGE_XATTRS_THRESHOLD);
         (0..400).for_each(|_| usage.release(&large));
-        assert_eq!(usage.room(), ATTRIBUTES_LEN_MAX - OTHERS_LEN);
+        assert_eq!(usage.entry_budget(), ATTRIBUTES_LEN_MAX - RESERVED_LEN);
     }
 }

@@ -18,10 +18,10 @@ use rustix::{
 
 /// Every file system has written a change to disk after this many seconds. ZFS does so every 5 seconds, or later under
 /// load.
-const WRITTEN_AFTER: i64 = 10 * 60;
+const WRITEBACK_SECS_MAX: i64 = 10 * 60;
 
 /// Magic numbers (linux/magic.h) of the file systems that always report holes correctly.
-const TRUE_AT_ONCE: &[u64] = &[
+const RELIABLE_FILE_SYSTEMS: &[u64] = &[
     0xef53,      // ext2, ext3, ext4
     0x5846_5342, // XFS
     0x9123_683e, // Btrfs
@@ -30,13 +30,14 @@ const TRUE_AT_ONCE: &[u64] = &[
 ];
 
 /// Whether the holes that the file system reports for an open file are certain to contain only zeros.
-pub(crate) fn are_true(file: impl AsFd, stat: &Stat) -> bool {
+pub(crate) fn are_reliable(file: impl AsFd, stat: &Stat) -> bool {
     let now = clock_gettime(ClockId::RealtimeCoarse).tv_sec;
-    is_written(stat, now) || fstatfs(file).is_ok_and(|fs| TRUE_AT_ONCE.contains(&(fs.f_type as u64)))
+    is_written_back(stat, now)
+        || fstatfs(file).is_ok_and(|fs| RELIABLE_FILE_SYSTEMS.contains(&(fs.f_type as u64)))
 }
 
-fn is_written(stat: &Stat, now: i64) -> bool {
-    now.saturating_sub(stat.st_ctime) > WRITTEN_AFTER
+fn is_written_back(stat: &Stat, now: i64) -> bool {
+    now.saturating_sub(stat.st_ctime) > WRITEBACK_SECS_MAX
 }
 
 #[cfg(test)]
@@ -44,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn on_other_file_systems_only_old_files_have_holes() {
+    fn unknown_file_systems_are_trusted_only_for_old_files() {
         let file = std::fs::File::open("/proc/self/status").unwrap();
         let mut stat = rustix::fs::fstat(&file).unwrap();
         let now = clock_gettime(ClockId::RealtimeCoarse).tv_sec;
@@ -55,9 +56,9 @@ mod tests {
             (now - 3600, true),
         ] {
             stat.st_ctime = ctime;
-            assert_eq!(are_true(&file, &stat), expected, "{}", now - ctime);
+            assert_eq!(are_reliable(&file, &stat), expected, "{}", now - ctime);
         }
         let on_tmpfs = tempfile::tempfile_in("/dev/shm").unwrap();
-        assert!(are_true(&on_tmpfs, &rustix::fs::fstat(&on_tmpfs).unwrap()));
+        assert!(are_reliable(&on_tmpfs, &rustix::fs::fstat(&on_tmpfs).unwrap()));
     }
 }

@@ -13,36 +13,36 @@ use std::{
 };
 
 /// Minimum and maximum pause before a file is retried. Most servers release a lease within milliseconds.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
+const RETRY_PAUSE_RANGE: (Duration, Duration) = (Duration::from_millis(10), Duration::from_secs(1));
 
 /// Schedules a retry of a leased file. `since` is when it was first found leased. Returns false, and schedules nothing,
 /// if that was too long ago.
-pub(crate) fn leave_for_later(
+pub(crate) fn schedule_retry(
     shared: &Shared,
     section: &Arc<Section>,
     index: u32,
     since: Option<Instant>,
 ) -> bool {
-    let Some(file) = Leased::new(section, index, since) else {
+    let Some(file) = LeasedFile::new(section, index, since) else {
         return false;
     };
-    if let Some(file) = shared.queue.keep_leased(file) {
-        std::thread::park_timeout(file.again_at.saturating_duration_since(Instant::now()));
+    if let Some(file) = shared.queue.defer_leased(file) {
+        std::thread::park_timeout(file.retry_at.saturating_duration_since(Instant::now()));
         shared.queue.push_tasks(vec![Task::Leased(file)]);
     }
     true
 }
 
 /// A leased file that waits to be opened again.
-pub(crate) struct Leased {
+pub(crate) struct LeasedFile {
     pub section: Arc<Section>,
     pub index: u32,
     /// When the file was first found leased.
     pub since: Instant,
-    again_at: Instant,
+    retry_at: Instant,
 }
 
-impl Leased {
+impl LeasedFile {
     /// Creates the retry for a file that was just found leased. Returns `None` if it has been leased for too long.
     fn new(section: &Arc<Section>, index: u32, since: Option<Instant>) -> Option<Self> {
         let now = Instant::now();
@@ -51,49 +51,49 @@ impl Leased {
             section: Arc::clone(section),
             index,
             since,
-            again_at: now + pause_after(now.duration_since(since))?,
+            retry_at: now + pause_after(now.duration_since(since))?,
         })
     }
 }
 
 /// Returns the pause before the next attempt after waiting for `waited`, or `None` to give up.
 fn pause_after(waited: Duration) -> Option<Duration> {
-    (waited < LEASE_WAIT).then(|| (waited / 2).clamp(PAUSE.0, PAUSE.1))
+    (waited < LEASE_WAIT).then(|| (waited / 2).clamp(RETRY_PAUSE_RANGE.0, RETRY_PAUSE_RANGE.1))
 }
 
 /// The files that wait for a retry.
 #[derive(Default)]
 pub(crate) struct LeasedFiles {
     /// Ordered by retry time, then by sequence number.
-    files: BTreeMap<(Instant, u64), Leased>,
-    number: u64,
+    files: BTreeMap<(Instant, u64), LeasedFile>,
+    sequence: u64,
     /// The number of waiting files of each section, keyed by the section's address.
     sections: HashMap<usize, usize>,
 }
 
 impl LeasedFiles {
     /// Adds a file. Returns it instead if waiting files already keep too many sections open.
-    pub fn add(&mut self, file: Leased) -> Option<Leased> {
+    pub fn add(&mut self, file: LeasedFile) -> Option<LeasedFile> {
         let address = Arc::as_ptr(&file.section).addr();
         if !self.sections.contains_key(&address) && self.sections.len() >= LEASED_SECTIONS_MAX {
             return Some(file);
         }
         *self.sections.entry(address).or_default() += 1;
-        self.number += 1;
-        self.files.insert((file.again_at, self.number), file);
+        self.sequence += 1;
+        self.files.insert((file.retry_at, self.sequence), file);
         None
     }
 
     /// Returns the time of the next retry.
-    pub fn next_at(&self) -> Option<Instant> {
+    pub fn next_retry_at(&self) -> Option<Instant> {
         let ((at, _), _) = self.files.first_key_value()?;
         Some(*at)
     }
 
     /// Removes and returns a file whose retry is due.
-    pub fn take_due(&mut self) -> Option<Leased> {
+    pub fn take_due(&mut self) -> Option<LeasedFile> {
         let next = self.files.first_entry()?;
-        if next.get().again_at > Instant::now() {
+        if next.get().retry_at > Instant::now() {
             return None;
         }
         let file = next.remove();
@@ -113,10 +113,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_tried_again_until_the_kernel_has_taken_its_lease_away() {
+    fn retries_continue_until_the_kernel_breaks_the_lease() {
         let (mut waited, mut tries) = (Duration::ZERO, 0);
         while let Some(pause) = pause_after(waited) {
-            assert!(pause >= PAUSE.0 && pause <= PAUSE.1);
+            assert!(pause >= RETRY_PAUSE_RANGE.0 && pause <= RETRY_PAUSE_RANGE.1);
             waited += pause;
             tries += 1;
         }

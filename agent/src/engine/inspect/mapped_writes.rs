@@ -20,32 +20,32 @@ use rustix::{
 use std::collections::BTreeSet;
 
 /// Maximum number of polls of the file timestamp clock, 1 ms apart. That clock advances at least every 10 ms.
-const LOOKS: usize = 20;
-const LOOK_PAUSE: Timespec = Timespec {
+const CLOCK_POLLS_MAX: usize = 20;
+const POLL_INTERVAL: Timespec = Timespec {
     tv_sec: 0,
     tv_nsec: 1_000_000,
 };
 
 /// Returns a time that is later than all changes so far, and earlier than the timestamp of any change after the call.
 /// It waits, because file timestamps come from a coarse clock that lags behind.
-fn moment() -> Timespec {
+fn timestamp_boundary() -> Timespec {
     let boundary = clock_gettime(ClockId::Realtime);
-    for _ in 0..LOOKS {
+    for _ in 0..CLOCK_POLLS_MAX {
         if clock_gettime(ClockId::RealtimeCoarse) > boundary {
             break;
         }
-        let _ = nanosleep(&LOOK_PAUSE);
+        let _ = nanosleep(&POLL_INTERVAL);
     }
     boundary
 }
 
 /// The time at which the file systems were synced. A file that changed after it may change again undetected.
-pub(crate) struct Flushed(Option<Timespec>);
+pub(crate) struct SyncPoint(Option<Timespec>);
 
-impl Flushed {
+impl SyncPoint {
     /// Writes the cached changes of the roots' file systems to disk.
-    pub fn begin(selection: &Selection) -> Self {
-        let since = moment();
+    pub fn sync_roots(selection: &Selection) -> Self {
+        let since = timestamp_boundary();
         let mut synced_devices = BTreeSet::new();
         let roots = selection.roots.iter().filter(|root| !root.rules.is_live());
         for root in roots {
@@ -72,7 +72,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_after_the_moment_is_told_from_what_was_before() {
+    fn boundary_separates_earlier_from_later_writes() {
         let dir = tempfile::tempdir().unwrap();
         let file = |name: &str| {
             std::fs::write(dir.path().join(name), name).unwrap();
@@ -80,7 +80,7 @@ mod tests {
         };
         for _ in 0..30 {
             let before = file("before");
-            let sync_point = Flushed(Some(moment()));
+            let sync_point = SyncPoint(Some(timestamp_boundary()));
             assert!(!sync_point.may_hide_changes(&before));
             assert!(sync_point.may_hide_changes(&file("after")));
         }

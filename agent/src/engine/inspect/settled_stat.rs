@@ -19,30 +19,30 @@ use rustix::{
 use std::time::{Duration, Instant};
 
 /// How often the clock is polled while waiting for its next tick.
-const LOOK: Duration = Duration::from_millis(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(1);
 /// Maximum wait in addition to the file system's granularity. The kernel's next tick is at most 10 ms away, but a file
 /// that is written continuously never settles.
-const PATIENCE: Duration = Duration::from_millis(25);
+const SETTLE_TIMEOUT: Duration = Duration::from_millis(25);
 /// A timestamp that is further in the future than this was taken before the clock was set back.
-const AHEAD_MAX: Duration = Duration::from_secs(1);
+const FUTURE_SKEW_MAX: Duration = Duration::from_secs(1);
 
 /// Minimum age of the last change for a file to count as settled without waiting. It is longer than a tick, because the
 /// kernel sets the timestamp before it copies the data: a writer that stalls in between changes the file without a new
 /// timestamp.
-const QUIET: Duration = Duration::from_secs(2);
+const QUIET_PERIOD: Duration = Duration::from_secs(2);
 
 const NANOS_PER_SECOND: i128 = 1_000_000_000;
 
 /// The result of `fstat`, and whether the file was settled at that time.
-pub(crate) struct Look {
+pub(crate) struct SettledStat {
     pub stat: Stat,
     /// Whether any later change will update the ctime.
     pub is_settled: bool,
 }
 
-impl Look {
+impl SettledStat {
     /// Calls `fstat` without waiting. For files that change continuously, which the next run simply reads again.
-    pub fn at_once(fd: impl AsFd) -> rustix::io::Result<Self> {
+    pub fn without_waiting(fd: impl AsFd) -> rustix::io::Result<Self> {
         let now = clock_gettime(ClockId::RealtimeCoarse);
         let stat = rustix::fs::fstat(&fd)?;
         Ok(Self {
@@ -52,7 +52,7 @@ impl Look {
     }
 
     /// Calls `fstat` until the tick of the last change has passed, or the wait times out.
-    pub fn at(fd: impl AsFd) -> rustix::io::Result<Self> {
+    pub fn wait_for(fd: impl AsFd) -> rustix::io::Result<Self> {
         let started = Instant::now();
         loop {
             // Read the elapsed time and the clock before `fstat`. A thread that stalls in between then does not give up
@@ -60,12 +60,12 @@ impl Look {
             let waited = started.elapsed();
             let now = clock_gettime(ClockId::RealtimeCoarse);
             let stat = rustix::fs::fstat(&fd)?;
-            let is_settled = is_over(&stat, now);
-            if is_settled || waited >= tick(&stat) + PATIENCE {
+            let is_settled = has_tick_passed(&stat, now);
+            if is_settled || waited >= granularity(&stat) + SETTLE_TIMEOUT {
                 return Ok(Self { stat, is_settled });
             }
             // Workers are dedicated threads that are never unparked, so this acts as a sleep.
-            std::thread::park_timeout(LOOK);
+            std::thread::park_timeout(POLL_INTERVAL);
         }
     }
 }
@@ -73,7 +73,7 @@ impl Look {
 /// Infers the file system's timestamp granularity from the ctime: two seconds for an even second, one second for an odd
 /// one, and otherwise from the trailing zeros of the fraction. If the value is round by chance, the only cost is a
 /// short wait for a file that has just changed.
-fn tick(stat: &Stat) -> Duration {
+fn granularity(stat: &Stat) -> Duration {
     match stat.st_ctime_nsec as u32 {
         0 if stat.st_ctime % 2 == 0 => Duration::from_secs(2),
         0 => Duration::from_secs(1),
@@ -89,19 +89,19 @@ fn tick(stat: &Stat) -> Duration {
 
 /// Whether the last change is older than the quiet period.
 fn is_quiet(stat: &Stat, now: Timespec) -> bool {
-    nanos(now) - changed_at(stat) > QUIET.as_nanos() as i128
+    nanos(now) - ctime_nanos(stat) > QUIET_PERIOD.as_nanos() as i128
 }
 
 /// Whether the tick of the file's last change has passed. A tick far in the future also counts: the clock was set back
 /// since, and will not reach that tick soon enough to hide a change.
-fn is_over(stat: &Stat, now: Timespec) -> bool {
-    let (changed, now) = (changed_at(stat), nanos(now));
-    let tick = tick(stat).as_nanos() as i128;
-    now >= changed + tick || changed - now > tick + AHEAD_MAX.as_nanos() as i128
+fn has_tick_passed(stat: &Stat, now: Timespec) -> bool {
+    let (changed, now) = (ctime_nanos(stat), nanos(now));
+    let tick = granularity(stat).as_nanos() as i128;
+    now >= changed + tick || changed - now > tick + FUTURE_SKEW_MAX.as_nanos() as i128
 }
 
 /// Returns the ctime in nanoseconds since 1970.
-fn changed_at(stat: &Stat) -> i128 {
+fn ctime_nanos(stat: &Stat) -> i128 {
     i128::from(stat.st_ctime) * NANOS_PER_SECOND + i128::from(stat.st_ctime_nsec)
 }
 
@@ -126,11 +126,11 @@ mod tests {
     }
 
     #[test]
-    fn whatever_is_written_after_the_look_has_another_ctime() {
+    fn write_after_a_settled_stat_changes_the_ctime() {
         let file = tempfile::NamedTempFile::new().unwrap();
         for _ in 0..50 {
             write(file.path(), b"one");
-            let before = Look::at(file.as_file()).unwrap();
+            let before = SettledStat::wait_for(file.as_file()).unwrap();
             write(file.path(), b"two");
             let after = file.as_file().metadata().unwrap();
             assert!(before.is_settled);
@@ -142,10 +142,10 @@ mod tests {
     }
 
     #[test]
-    fn without_waiting_only_what_rests_for_a_while_is_settled() {
+    fn without_waiting_only_quiet_files_are_settled() {
         let file = tempfile::NamedTempFile::new().unwrap();
         write(file.path(), b"one");
-        let mut stat = Look::at_once(file.as_file()).unwrap().stat;
+        let mut stat = SettledStat::without_waiting(file.as_file()).unwrap().stat;
         (stat.st_ctime, stat.st_ctime_nsec) = (100, 500);
         let at = |tv_sec| Timespec { tv_sec, tv_nsec: 500 };
         assert!(!is_quiet(&stat, at(100)) && !is_quiet(&stat, at(102)) && !is_quiet(&stat, at(90)));
@@ -153,7 +153,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_written_all_the_time_is_not_waited_for_for_ever() {
+    fn wait_for_a_continuously_written_file_times_out() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let done = AtomicBool::new(false);
         std::thread::scope(|scope| {
@@ -162,13 +162,13 @@ mod tests {
                     write(file.path(), b"again");
                 }
             });
-            Look::at(file.as_file()).unwrap();
+            SettledStat::wait_for(file.as_file()).unwrap();
             done.store(true, Ordering::Relaxed);
         });
     }
 
     #[test]
-    fn what_a_file_system_rounds_off_is_waited_out_and_clocks_far_ahead_are_not() {
+    fn coarse_timestamps_are_awaited_but_future_ones_are_not() {
         let file = tempfile::tempfile().unwrap();
         let mut stat = rustix::fs::fstat(&file).unwrap();
         for (last_change, tick_end, next_tick) in [
@@ -180,7 +180,7 @@ mod tests {
             ((100, 0), (101, 999_999_999), (102, 0)),
         ] {
             (stat.st_ctime, stat.st_ctime_nsec) = (last_change.0, last_change.1 as _);
-            let has_passed_at = |(tv_sec, tv_nsec)| is_over(&stat, Timespec { tv_sec, tv_nsec });
+            let has_passed_at = |(tv_sec, tv_nsec)| has_tick_passed(&stat, Timespec { tv_sec, tv_nsec });
             assert!(
                 !has_passed_at(last_change) && !has_passed_at(tick_end),
                 "{last_change:?}"

@@ -3,20 +3,20 @@
 
 use super::{
     directory::{Directory, Slot},
-    left_out::{self, entry_of_mount},
+    left_out::{self, mount_point_entry},
     listing::{IS_DIR, KIND_UNKNOWN},
-    parent_entries::OldEntries,
-    section::Tasks,
+    parent_entries::ParentEntries,
+    section::SectionTasks,
 };
 use crate::{
     engine::{
         Shared,
         content::{density::Method, reader::is_sparse, store_chunk::Sink},
-        inspect::attributes::{Found, Handle, take_over},
+        inspect::attributes::{FileAttributes, Handle, reuse_attributes},
         stats::add,
     },
     error::{AgentError, Result},
-    selection::{Fate, open_beneath},
+    selection::{EntryAction, open_beneath},
 };
 use holdfast_core::{ChunkId, Names, count_of, limits};
 use holdfast_repo::{Content, Entry, EntryKind, Timestamp};
@@ -40,9 +40,9 @@ pub(super) struct Classifier<'c> {
     directory: &'c Directory,
     dir: &'c OwnedFd,
     path: PathBuf,
-    tasks: Tasks,
+    tasks: SectionTasks,
     /// The owner and group that were recorded last. Most entries have the same ones as their neighbour.
-    owner: Option<(u32, u32)>,
+    last_owner: Option<(u32, u32)>,
 }
 
 impl<'c> Classifier<'c> {
@@ -52,8 +52,8 @@ impl<'c> Classifier<'c> {
             directory,
             dir,
             path: directory.path(),
-            tasks: Tasks::default(),
-            owner: None,
+            tasks: SectionTasks::default(),
+            last_owner: None,
         }
     }
 
@@ -63,20 +63,20 @@ impl<'c> Classifier<'c> {
         sink: &mut Sink,
         names: &Names,
         range: Range<usize>,
-    ) -> Result<(Vec<Slot>, Tasks)> {
+    ) -> Result<(Vec<Slot>, SectionTasks)> {
         let shared = self.shared;
-        let mut parent_entries = OldEntries::new(self.directory.previous);
+        let mut parent_entries = ParentEntries::new(self.directory.previous);
         let mut slots = Vec::with_capacity(range.len());
         for (name, tag) in range.filter_map(|index| names.get(index)) {
             let is_dir = (tag != KIND_UNKNOWN).then_some(tag == IS_DIR);
             // Apply excludes before `stat`, which can fail or hang on a network mount.
-            let name_action = is_dir.and_then(|is_dir| self.fate_by_name(name, is_dir));
-            if name_action == Some(Fate::Leave) {
+            let name_action = is_dir.and_then(|is_dir| self.action_by_name(name, is_dir));
+            if name_action == Some(EntryAction::Leave) {
                 add(&shared.stats.skipped, 1);
                 continue;
             }
             if is_dir != Some(false)
-                && let Some(entry) = self.mounted(name)
+                && let Some(entry) = self.skipped_mount_entry(name)
             {
                 slots.push(Some(entry));
                 continue;
@@ -87,21 +87,21 @@ impl<'c> Classifier<'c> {
                     add(&shared.stats.files_vanished, 1);
                     continue;
                 }
-                Err(_) if is_dir.is_none() && self.fate_by_name(name, true) == Some(Fate::Leave) => {
+                Err(_) if is_dir.is_none() && self.action_by_name(name, true) == Some(EntryAction::Leave) => {
                     add(&shared.stats.skipped, 1);
                     continue;
                 }
                 Err(error) => {
                     let path = self.path_of(name);
-                    self.directory.report(shared, &path, &error.to_string());
+                    self.directory.report_omitted(shared, &path, &error.to_string());
                     continue;
                 }
             };
             let previous = parent_entries.take(shared, sink, name)?;
             let kind = FileType::from_raw_mode(stat.st_mode);
             let name_action = name_action.filter(|_| is_dir == Some(kind.is_dir()));
-            let action = name_action.unwrap_or_else(|| self.fate(name, kind));
-            if let Some(entry) = self.entry(name, &stat, action, previous, slots.len() as u32) {
+            let action = name_action.unwrap_or_else(|| self.action(name, kind));
+            if let Some(entry) = self.build_entry(name, &stat, action, previous, slots.len() as u32) {
                 slots.push(Some(entry));
             }
         }
@@ -113,66 +113,66 @@ impl<'c> Classifier<'c> {
     }
 
     /// The action for an entry, if the rules can decide from its name alone.
-    fn fate_by_name(&self, name: &[u8], is_dir: bool) -> Option<Fate> {
+    fn action_by_name(&self, name: &[u8], is_dir: bool) -> Option<EntryAction> {
         let rules = &self.shared.settings.selection.roots[self.directory.root].rules;
         if rules.is_empty() {
-            return Some(Fate::Take);
+            return Some(EntryAction::Take);
         }
         rules.fate_by_name(|| self.path_of(name), is_dir)
     }
 
     /// Returns an empty directory entry if `name` is a mount point that is skipped.
-    fn mounted(&mut self, name: &[u8]) -> Option<Entry> {
+    fn skipped_mount_entry(&mut self, name: &[u8]) -> Option<Entry> {
         let (shared, directory) = (self.shared, self.directory);
         let selection = &shared.settings.selection;
         let reason = selection.mounted(directory.root, || self.path_of(name))?;
         let path = self.path_of(name);
-        let (entry, problem) = entry_of_mount(self.dir, directory.dev, name)?;
+        let (entry, problem) = mount_point_entry(self.dir, directory.dev, name)?;
         if let Some(problem) = problem {
-            directory.report_flaw(shared, &path, &problem.to_string());
+            directory.report_problem(shared, &path, &problem.to_string());
         }
-        let entry = left_out::emptied(shared, directory, &path, entry, reason);
-        self.note_owner(&entry);
+        let entry = left_out::skipped_dir_entry(shared, directory, &path, entry, reason);
+        self.record_owner(&entry);
         Some(entry)
     }
 
-    fn fate(&self, name: &[u8], kind: FileType) -> Fate {
+    fn action(&self, name: &[u8], kind: FileType) -> EntryAction {
         let rules = &self.shared.settings.selection.roots[self.directory.root].rules;
         if rules.is_empty() {
-            return Fate::Take;
+            return EntryAction::Take;
         }
         rules.fate(&self.path_of(name), kind, self.dir)
     }
 
     /// Builds the entry for one name, which a task may still have to complete. Returns `None` if the name is skipped.
-    fn entry(
+    fn build_entry(
         &mut self,
         name: &[u8],
         stat: &Stat,
-        action: Fate,
+        action: EntryAction,
         previous: Option<Entry>,
         index: u32,
     ) -> Option<Entry> {
         let kind = FileType::from_raw_mode(stat.st_mode);
         match action {
-            Fate::Take => {}
-            Fate::Empty => {
-                let entry = self.emptied(name, stat);
-                self.note_owner(&entry);
+            EntryAction::Take => {}
+            EntryAction::Empty => {
+                let entry = self.empty_dir_entry(name, stat);
+                self.record_owner(&entry);
                 return Some(entry);
             }
-            Fate::Leave => {
+            EntryAction::Leave => {
                 add(&self.shared.stats.skipped, 1);
                 return None;
             }
         }
         let entry = match kind {
-            FileType::RegularFile => self.file(name, stat, previous, index),
-            FileType::Directory => self.subdirectory(name, stat, previous.as_ref(), index)?,
+            FileType::RegularFile => self.regular_file_entry(name, stat, previous, index),
+            FileType::Directory => self.subdirectory_entry(name, stat, previous.as_ref(), index)?,
             FileType::Symlink => {
                 let target = Vec::new();
-                let entry = entry_of(name.to_vec(), stat, EntryKind::Symlink { target });
-                let entry = self.special(entry, stat, previous.as_ref())?;
+                let entry = entry_from_stat(name.to_vec(), stat, EntryKind::Symlink { target });
+                let entry = self.special_file_entry(entry, stat, previous.as_ref())?;
                 self.check_link(&entry, previous.as_ref());
                 add(&self.shared.stats.symlinks, 1);
                 entry
@@ -184,8 +184,8 @@ impl<'c> Classifier<'c> {
                     FileType::BlockDevice => EntryKind::BlockDevice { rdev },
                     _ => EntryKind::Fifo,
                 };
-                let entry = entry_of(name.to_vec(), stat, entry_kind);
-                let entry = self.special(entry, stat, previous.as_ref())?;
+                let entry = entry_from_stat(name.to_vec(), stat, entry_kind);
+                let entry = self.special_file_entry(entry, stat, previous.as_ref())?;
                 add(&self.shared.stats.others, 1);
                 entry
             }
@@ -194,15 +194,15 @@ impl<'c> Classifier<'c> {
                 return None;
             }
         };
-        self.note_owner(&entry);
+        self.record_owner(&entry);
         Some(entry)
     }
 
     /// Returns an empty directory entry that replaces the actual file. If that is not a directory, such as a link, the
     /// entry gets the root's permissions.
-    fn emptied(&self, name: &[u8], stat: &Stat) -> Entry {
+    fn empty_dir_entry(&self, name: &[u8], stat: &Stat) -> Entry {
         add(&self.shared.stats.dirs, 1);
-        let entry = entry_of(name.to_vec(), stat, empty_dir(self.shared));
+        let entry = entry_from_stat(name.to_vec(), stat, empty_dir(self.shared));
         let root = &self.shared.settings.selection.roots[self.directory.root];
         let mode_source = if FileType::from_raw_mode(stat.st_mode).is_dir() {
             stat
@@ -217,7 +217,7 @@ impl<'c> Classifier<'c> {
 
     /// Builds the entry of a regular file. An unchanged file reuses its previous entry; any other is queued for
     /// reading.
-    fn file(&mut self, name: &[u8], stat: &Stat, previous: Option<Entry>, index: u32) -> Entry {
+    fn regular_file_entry(&mut self, name: &[u8], stat: &Stat, previous: Option<Entry>, index: u32) -> Entry {
         let shared = self.shared;
         let is_reused = previous
             .as_ref()
@@ -228,7 +228,7 @@ impl<'c> Classifier<'c> {
             Some(previous) => (previous.name, Some(previous.kind), previous.attributes),
             None => (name.to_vec(), None, None),
         };
-        let entry = entry_of(name, stat, file_kind(stat, kind));
+        let entry = entry_from_stat(name, stat, file_kind(stat, kind));
         if !is_reused {
             self.tasks.files.push((index, entry.size()));
             return entry;
@@ -236,11 +236,11 @@ impl<'c> Classifier<'c> {
         add(&shared.stats.files, 1);
         add(&shared.stats.files_unchanged, 1);
         add(&shared.stats.bytes, entry.size());
-        take_over(shared, recorded.as_deref(), entry, stat)
+        reuse_attributes(shared, recorded.as_deref(), entry, stat)
     }
 
     /// Builds the entry of a subdirectory, and queues it for listing unless its content is skipped.
-    fn subdirectory(
+    fn subdirectory_entry(
         &mut self,
         name: &[u8],
         stat: &Stat,
@@ -251,8 +251,10 @@ impl<'c> Classifier<'c> {
         let path = self.path_of(name);
         let selection = &shared.settings.selection;
         if let Some(reason) = selection.left_out(self.dir, directory.dev, name, stat) {
-            let entry = entry_of(name.to_vec(), stat, empty_dir(shared));
-            return Some(left_out::emptied(shared, directory, &path, entry, reason));
+            let entry = entry_from_stat(name.to_vec(), stat, empty_dir(shared));
+            return Some(left_out::skipped_dir_entry(
+                shared, directory, &path, entry, reason,
+            ));
         }
         let flags = OFlags::RDONLY | OFlags::DIRECTORY;
         let dir = match open_beneath(self.dir, Path::new(OsStr::from_bytes(name)), flags) {
@@ -262,12 +264,12 @@ impl<'c> Classifier<'c> {
                 return None;
             }
             Err(error) => {
-                directory.report(shared, &path, &error.to_string());
-                return Some(entry_of(name.to_vec(), stat, empty_dir(shared)));
+                directory.report_omitted(shared, &path, &error.to_string());
+                return Some(entry_from_stat(name.to_vec(), stat, empty_dir(shared)));
             }
         };
         if directory.depth >= limits::DIR_DEPTH_MAX {
-            directory.report(shared, &path, "nested too deeply");
+            directory.report_omitted(shared, &path, "nested too deeply");
             return None;
         }
         // An automounter or an NFS 4 client may have mounted a file system when the directory was opened. The open
@@ -277,8 +279,10 @@ impl<'c> Classifier<'c> {
         if let Some(mounted) = &mounted
             && let Some(reason) = selection.left_out(self.dir, directory.dev, name, mounted)
         {
-            let entry = entry_of(name.to_vec(), mounted, empty_dir(shared));
-            return Some(left_out::emptied(shared, directory, &path, entry, reason));
+            let entry = entry_from_stat(name.to_vec(), mounted, empty_dir(shared));
+            return Some(left_out::skipped_dir_entry(
+                shared, directory, &path, entry, reason,
+            ));
         }
         let stat = mounted.as_ref().unwrap_or(stat);
         self.tasks.dirs.push((index, stat.st_dev));
@@ -286,9 +290,9 @@ impl<'c> Classifier<'c> {
         if let (Some(previous), EntryKind::Dir { files, .. }) = (previous, &mut kind)
             && shared.settings.is_parent_of_here
         {
-            *files = files_of_disk(previous, stat);
+            *files = unmounted_file_count(previous, stat);
         }
-        let entry = entry_of(name.to_vec(), stat, kind);
+        let entry = entry_from_stat(name.to_vec(), stat, kind);
         Some(self.with_attributes(&path, entry, stat, previous, &dir))
     }
 
@@ -303,29 +307,34 @@ impl<'c> Classifier<'c> {
     ) -> Entry {
         // The attributes of a skipped directory were never read.
         let previous = previous.filter(|previous| previous.left_out().is_none());
-        match previous.filter(|previous| is_same_inode(self.shared, previous, stat)) {
+        match previous.filter(|previous| is_inode_unchanged(self.shared, previous, stat)) {
             Some(previous) if matches!(previous.kind, EntryKind::Dir { .. }) => {
-                take_over(self.shared, previous.attributes.as_deref(), entry, stat)
+                reuse_attributes(self.shared, previous.attributes.as_deref(), entry, stat)
             }
             _ => {
-                let attributes = Found::read(self.shared, Handle::Open(dir.as_fd()), false);
+                let attributes = FileAttributes::read(self.shared, Handle::Open(dir.as_fd()), false);
                 self.directory
-                    .with_found(self.shared, path, entry, stat, attributes)
+                    .add_attributes(self.shared, path, entry, stat, attributes)
             }
         }
     }
 
     /// Completes the entry of a symbolic link, FIFO or device with its attributes and link target. The previous ones
     /// are reused unless the file has changed.
-    fn special(&self, mut entry: Entry, stat: &Stat, previous: Option<&Entry>) -> Option<Entry> {
+    fn special_file_entry(&self, mut entry: Entry, stat: &Stat, previous: Option<&Entry>) -> Option<Entry> {
         let (shared, directory) = (self.shared, self.directory);
         let is_link = matches!(entry.kind, EntryKind::Symlink { .. });
-        if let Some(previous) = previous.filter(|previous| is_same_inode(shared, previous, stat)) {
+        if let Some(previous) = previous.filter(|previous| is_inode_unchanged(shared, previous, stat)) {
             if is_link && matches!(previous.kind, EntryKind::Symlink { .. }) {
                 entry.kind = previous.kind.clone();
             }
             if entry.kind == previous.kind {
-                return Some(take_over(shared, previous.attributes.as_deref(), entry, stat));
+                return Some(reuse_attributes(
+                    shared,
+                    previous.attributes.as_deref(),
+                    entry,
+                    stat,
+                ));
             }
         }
         let path = self.path_of(&entry.name);
@@ -335,16 +344,20 @@ impl<'c> Classifier<'c> {
                 let target = rustix::fs::readlinkat(&path_fd, c"", Vec::new())?.into_bytes();
                 entry.kind = EntryKind::Symlink { target };
             }
-            Ok(Found::read(shared, Handle::Place(path_fd.as_fd()), false))
+            Ok(FileAttributes::read(
+                shared,
+                Handle::PathOnly(path_fd.as_fd()),
+                false,
+            ))
         });
         match result {
-            Ok(attributes) => Some(directory.with_found(shared, &path, entry, stat, attributes)),
+            Ok(attributes) => Some(directory.add_attributes(shared, &path, entry, stat, attributes)),
             Err(rustix::io::Errno::NOENT) => {
                 add(&shared.stats.files_vanished, 1);
                 None
             }
             Err(error) => {
-                directory.report(shared, &path, &error.to_string());
+                directory.report_omitted(shared, &path, &error.to_string());
                 None
             }
         }
@@ -375,13 +388,13 @@ impl<'c> Classifier<'c> {
                  data back, or use a tablespace",
                 Path::new(OsStr::from_bytes(target)).display()
             );
-            self.directory.report(self.shared, &path, &reason);
+            self.directory.report_omitted(self.shared, &path, &reason);
         }
     }
 
-    fn note_owner(&mut self, entry: &Entry) {
+    fn record_owner(&mut self, entry: &Entry) {
         let owner = (entry.uid, entry.gid);
-        if self.owner.replace(owner) != Some(owner) {
+        if self.last_owner.replace(owner) != Some(owner) {
             let mut owners = self.shared.owners.lock();
             owners.0.insert(entry.uid);
             owners.1.insert(entry.gid);
@@ -397,7 +410,7 @@ fn is_unchanged(shared: &Shared, previous: &Entry, stat: &Stat) -> bool {
     };
     let missing = &shared.settings.missing;
     *size == stat.st_size as u64
-        && is_same_inode(shared, previous, stat)
+        && is_inode_unchanged(shared, previous, stat)
         && !previous.changed_while_read
         && (missing.is_empty()
             || match content {
@@ -407,7 +420,7 @@ fn is_unchanged(shared: &Shared, previous: &Entry, stat: &Stat) -> bool {
 }
 
 /// Whether a file of any kind has the same inode number, mtime and ctime as in the parent snapshot.
-fn is_same_inode(shared: &Shared, previous: &Entry, stat: &Stat) -> bool {
+fn is_inode_unchanged(shared: &Shared, previous: &Entry, stat: &Stat) -> bool {
     shared.settings.is_parent_of_here
         && previous.mtime == mtime(stat)
         && previous.ctime == ctime(stat)
@@ -429,14 +442,14 @@ pub(super) fn pending_dir(previous: Option<&EntryKind>) -> EntryKind {
 }
 
 /// The inode numbers of file system root directories: FAT and exFAT, ext4, F2FS, NTFS, ZFS, XFS, Btrfs.
-const TOP_INODES: &[u64] = &[1, 2, 3, 5, 34, 64, 96, 128, 256];
+const FS_ROOT_INODES: &[u64] = &[1, 2, 3, 5, 34, 64, 96, 128, 256];
 
 /// Returns the previous file count of a directory that was a mount point in the parent snapshot and no longer is one,
 /// and 0 otherwise.
-fn files_of_disk(previous: &Entry, stat: &Stat) -> u64 {
+fn unmounted_file_count(previous: &Entry, stat: &Stat) -> u64 {
     match previous.kind {
         EntryKind::Dir { files, .. }
-            if TOP_INODES.contains(&previous.inode) && !TOP_INODES.contains(&stat.st_ino) =>
+            if FS_ROOT_INODES.contains(&previous.inode) && !FS_ROOT_INODES.contains(&stat.st_ino) =>
         {
             files
         }
@@ -484,14 +497,14 @@ fn ctime(stat: &Stat) -> Timestamp {
 
 /// Builds the entry of a file that was read. A file that changed during the read is marked. A file that may change
 /// without a new timestamp only has its ctime cleared, so that the next run reads it again.
-pub(crate) fn entry_read(
+pub(crate) fn entry_after_read(
     name: Vec<u8>,
     stat: &Stat,
     kind: EntryKind,
     changed_while_read: bool,
     may_change_undetected: bool,
 ) -> Entry {
-    let entry = entry_of(name, stat, kind);
+    let entry = entry_from_stat(name, stat, kind);
     Entry {
         changed_while_read,
         ctime: if may_change_undetected {
@@ -504,7 +517,7 @@ pub(crate) fn entry_read(
 }
 
 /// Builds an entry from the result of `stat`.
-pub(crate) fn entry_of(name: Vec<u8>, stat: &Stat, kind: EntryKind) -> Entry {
+pub(crate) fn entry_from_stat(name: Vec<u8>, stat: &Stat, kind: EntryKind) -> Entry {
     Entry {
         name,
         mode: stat.st_mode & 0o7777,

@@ -8,16 +8,16 @@ use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 /// Maximum number of sections of one directory that are started but not yet added to its nodes. It keeps all workers
 /// busy while one section waits for a large file or a deep subdirectory.
-const SECTIONS_OPEN: usize = 4;
+const OPEN_SECTIONS_MAX: usize = 4;
 
 /// The progress of one directory.
 #[derive(Default)]
-pub(super) struct Build {
+pub(super) struct DirAssembly {
     /// The names that have been listed but not yet assigned to a section.
-    ahead: Option<Ahead>,
+    cursor: Option<ListingCursor>,
     /// Whether at least one more section will start.
     has_more: bool,
-    begun: usize,
+    started: usize,
     /// The number of sections that were added to the builder.
     built: usize,
     /// Sections that finished before an earlier one, by section number.
@@ -28,13 +28,13 @@ pub(super) struct Build {
 }
 
 /// A listing, and the position in it at which the next section starts.
-struct Ahead {
+struct ListingCursor {
     listing: Arc<Listing>,
-    at: usize,
+    position: usize,
 }
 
 /// A section that has just been started.
-pub(super) struct Begun {
+pub(super) struct StartedSection {
     pub number: usize,
     pub listing: Arc<Listing>,
     pub range: Range<usize>,
@@ -43,55 +43,55 @@ pub(super) struct Begun {
 }
 
 /// The result of finishing a section.
-pub(super) struct Ended {
+pub(super) struct SectionOutcome {
     /// The nodes that are ready to be stored.
     pub nodes: Vec<NodeDraft>,
     /// The finished directory, if this section completed it.
     pub kind: Option<EntryKind>,
     /// Whether the next section, which was waiting, may start now.
-    pub resumes: bool,
+    pub can_resume: bool,
 }
 
-impl Ahead {
-    fn is_used_up(&self) -> bool {
-        self.at >= self.listing.names.len()
+impl ListingCursor {
+    fn is_exhausted(&self) -> bool {
+        self.position >= self.listing.names.len()
     }
 }
 
-impl Build {
+impl DirAssembly {
     /// Starts a directory that has a single section.
-    pub fn begin_only(&mut self) {
-        self.begun = 1;
+    pub fn start_single_section(&mut self) {
+        self.started = 1;
     }
 
     /// Starts a directory that has several sections, or continues it with its next listing.
-    pub fn begin(&mut self, listing: Arc<Listing>) {
-        self.ahead = Some(Ahead { listing, at: 0 });
+    pub fn start_listing(&mut self, listing: Arc<Listing>) {
+        self.cursor = Some(ListingCursor { listing, position: 0 });
         self.has_more = true;
     }
 
     /// Drops the current listing if all its names are assigned to sections and more must be listed. Returns its last
     /// name, after which the next listing starts.
-    pub fn read_up_to(&mut self) -> Option<Vec<u8>> {
-        let cursor = self.ahead.take_if(|cursor| cursor.is_used_up())?;
+    pub fn take_resume_name(&mut self) -> Option<Vec<u8>> {
+        let cursor = self.cursor.take_if(|cursor| cursor.is_exhausted())?;
         Some(cursor.listing.names.last().unwrap_or_default().to_vec())
     }
 
     /// Starts the next section, with at most `len` names. It may be empty.
-    pub fn next(&mut self, len: usize) -> Option<Begun> {
-        let cursor = self.ahead.as_mut()?;
+    pub fn next_section(&mut self, len: usize) -> Option<StartedSection> {
+        let cursor = self.cursor.as_mut()?;
         let listing = Arc::clone(&cursor.listing);
-        let range = cursor.at..listing.names.len().min(cursor.at + len.max(1));
-        cursor.at = range.end;
-        let number = self.begun;
-        self.begun += 1;
-        self.has_more = !cursor.is_used_up() || listing.names.is_cut();
+        let range = cursor.position..listing.names.len().min(cursor.position + len.max(1));
+        cursor.position = range.end;
+        let number = self.started;
+        self.started += 1;
+        self.has_more = !cursor.is_exhausted() || listing.names.is_cut();
         if !self.has_more {
-            self.ahead = None;
+            self.cursor = None;
         }
-        let has_capacity = self.begun - self.built < SECTIONS_OPEN;
+        let has_capacity = self.started - self.built < OPEN_SECTIONS_MAX;
         self.is_paused = self.has_more && !has_capacity;
-        Some(Begun {
+        Some(StartedSection {
             number,
             listing,
             range,
@@ -100,14 +100,19 @@ impl Build {
     }
 
     /// Records a finished section, and adds all consecutive finished sections to the nodes.
-    pub fn end(&mut self, shared: &Shared, number: usize, slots: Vec<Slot>) -> Result<Ended> {
+    pub fn finish_section(
+        &mut self,
+        shared: &Shared,
+        number: usize,
+        slots: Vec<Slot>,
+    ) -> Result<SectionOutcome> {
         let mut nodes = Vec::new();
         if number != self.built {
             self.waiting.insert(number, slots);
-            return Ok(Ended {
+            return Ok(SectionOutcome {
                 nodes,
                 kind: None,
-                resumes: false,
+                can_resume: false,
             });
         }
         let keys = &shared.settings.keys;
@@ -118,7 +123,7 @@ impl Build {
         while let Some(slots) = next {
             for entry in slots.iter().flatten() {
                 builder.push(entry)?;
-                shared.long_held.release(entry);
+                shared.large_xattrs.release(entry);
             }
             nodes.append(&mut builder.take_nodes());
             self.built += 1;
@@ -126,7 +131,7 @@ impl Build {
         }
         let mut kind = None;
         if !self.has_more
-            && self.built == self.begun
+            && self.built == self.started
             && let Some(builder) = self.builder.take()
         {
             let built = builder.finish()?;
@@ -137,12 +142,12 @@ impl Build {
                 bytes: built.bytes,
             });
         }
-        let can_resume = self.is_paused && self.begun - self.built < SECTIONS_OPEN;
+        let can_resume = self.is_paused && self.started - self.built < OPEN_SECTIONS_MAX;
         self.is_paused &= !can_resume;
-        Ok(Ended {
+        Ok(SectionOutcome {
             nodes,
             kind,
-            resumes: can_resume,
+            can_resume,
         })
     }
 }

@@ -2,19 +2,19 @@
 //! the resulting tasks and assembles the directory's nodes.
 
 use super::{
-    classify::{Classifier, NO_NODE, entry_of, file_kind, pending_dir},
-    dir_assembly::{Begun, Build},
-    listing::{Listing, read_names, reusable},
-    section::{Section, Tasks},
-    staged::{Staged, next_stage},
+    classify::{Classifier, NO_NODE, entry_from_stat, file_kind, pending_dir},
+    dir_assembly::{DirAssembly, StartedSection},
+    listing::{Listing, read_names, reusable_buffer},
+    section::{Section, SectionTasks},
+    staged::{StagedDirectory, next_stage},
 };
 use crate::{
     engine::{
         Shared,
         content::store_chunk::Sink,
-        inspect::attributes::{Found, Handle},
+        inspect::attributes::{FileAttributes, Handle},
         queue::Task,
-        report,
+        record_problem,
         stats::add,
     },
     error::{AgentError, Result},
@@ -44,16 +44,16 @@ use std::{
 pub(super) type Slot = Option<Entry>;
 
 /// The finished entries of the virtual top directory, one for each root.
-pub(crate) type Finished = Vec<Option<Entry>>;
+pub(crate) type RootEntries = Vec<Option<Entry>>;
 
 /// A directory that is being backed up.
 pub(crate) struct Directory {
     /// The section and index of this directory's entry in its parent. `None` only for the virtual top directory.
-    pub above: Option<(Arc<Section>, u32)>,
+    pub parent: Option<(Arc<Section>, u32)>,
     /// The index of the root that the directory belongs to.
     pub root: usize,
     /// The path relative to the root.
-    link: PathLink,
+    relative_path: PathLink,
     /// The owner's user ID, which determines whether `O_NOATIME` can be used.
     owner: u32,
     /// The directory's node in the parent snapshot.
@@ -63,30 +63,30 @@ pub(crate) struct Directory {
     pub depth: usize,
     /// The directory's file count in the parent snapshot, if a disk appears to have been mounted here then but not now;
     /// otherwise 0.
-    pub had: u64,
-    build: Mutex<Build>,
+    pub unmounted_files: u64,
+    assembly: Mutex<DirAssembly>,
     /// Set if its entries are read in stages.
-    pub staged: Mutex<Option<Box<Staged>>>,
+    pub staged: Mutex<Option<Box<StagedDirectory>>>,
 }
 
 impl Directory {
     /// Creates the virtual top directory, whose entries are the roots. Returns its section and one task for each root.
     pub fn top(shared: &Shared) -> (Arc<Section>, Vec<Task>) {
         let top = Arc::new(Self {
-            above: None,
+            parent: None,
             root: 0,
-            link: PathLink::root(b""),
+            relative_path: PathLink::root(b""),
             owner: 0,
             previous: None,
             dev: 0,
             depth: 0,
-            had: 0,
-            build: Mutex::default(),
+            unmounted_files: 0,
+            assembly: Mutex::default(),
             staged: Mutex::default(),
         });
         let roots = &shared.settings.selection.roots;
         let mut slots = Vec::with_capacity(roots.len());
-        let section = Section::of_roots(&top, roots.len());
+        let section = Section::for_roots(&top, roots.len());
         let mut tasks = Vec::with_capacity(roots.len());
         let mut excludes_budget = ROOT_EXCLUDES_LEN_MAX;
         for (index, root) in roots.iter().enumerate() {
@@ -95,13 +95,13 @@ impl Directory {
             let (top_section, index) = (Arc::clone(&section), index as u32);
             if root.file.is_some() {
                 let kind = file_kind(&root.stat, previous);
-                slots.push(Some(entry_of(Vec::new(), &root.stat, kind)));
-                tasks.push(Task::Large(top_section, index));
+                slots.push(Some(entry_from_stat(Vec::new(), &root.stat, kind)));
+                tasks.push(Task::ReadLarge(top_section, index));
             } else {
-                let entry = entry_of(b"root".to_vec(), &root.stat, pending_dir(previous.as_ref()));
-                let attributes = Found::read(shared, Handle::Open(root.dir.as_fd()), true);
-                let root_dir = Self::below(&section, index, root.stat.st_dev, &entry);
-                let mut entry = root_dir.with_found(shared, Path::new(""), entry, &root.stat, attributes);
+                let entry = entry_from_stat(b"root".to_vec(), &root.stat, pending_dir(previous.as_ref()));
+                let attributes = FileAttributes::read(shared, Handle::Open(root.dir.as_fd()), true);
+                let root_dir = Self::for_entry(&section, index, root.stat.st_dev, &entry);
+                let mut entry = root_dir.add_attributes(shared, Path::new(""), entry, &root.stat, attributes);
                 let excludes = root.rules.recorded(&mut excludes_budget);
                 entry.attributes.get_or_insert_default().excludes = Some(excludes);
                 slots.push(Some(entry));
@@ -115,38 +115,38 @@ impl Directory {
 
     /// Whether this is the virtual top directory, whose entries are the roots.
     pub fn is_top(&self) -> bool {
-        self.above.is_none()
+        self.parent.is_none()
     }
 
     /// Creates the directory for an unfinished entry, whose kind comes from [`pending_dir`].
-    fn below(section: &Arc<Section>, index: u32, dev: u64, entry: &Entry) -> Arc<Self> {
+    fn for_entry(section: &Arc<Section>, index: u32, dev: u64, entry: &Entry) -> Arc<Self> {
         let parent = &section.directory;
         let (root, relative_path) = if parent.is_top() {
             (index as usize, PathLink::root(b""))
         } else {
-            (parent.root, parent.link.below(&entry.name))
+            (parent.root, parent.relative_path.below(&entry.name))
         };
         let (previous, unmounted_files) = match entry.kind {
             EntryKind::Dir { node, files, .. } if node != NO_NODE => (Some(node), files),
             _ => (None, 0),
         };
         Arc::new(Self {
-            above: Some((Arc::clone(section), index)),
+            parent: Some((Arc::clone(section), index)),
             root,
-            link: relative_path,
+            relative_path,
             owner: entry.uid,
             previous,
             dev,
             depth: parent.depth + 1,
-            had: unmounted_files,
-            build: Mutex::default(),
+            unmounted_files,
+            assembly: Mutex::default(),
             staged: Mutex::default(),
         })
     }
 
     /// Returns the path relative to the root.
     pub fn path(&self) -> PathBuf {
-        PathBuf::from(OsString::from_vec(self.link.path()))
+        PathBuf::from(OsString::from_vec(self.relative_path.path()))
     }
 
     /// Opens the directory.
@@ -161,12 +161,12 @@ impl Directory {
     pub fn list(shared: &Shared, sink: &mut Sink, parent: &Arc<Section>, index: u32, dev: u64) -> Result<()> {
         let entry = parent.entry(index);
         let entry = entry.ok_or_else(|| AgentError::Internal("a directory has no entry".into()))?;
-        let directory = Self::below(parent, index, dev, &entry);
+        let directory = Self::for_entry(parent, index, dev, &entry);
         tracing::debug!(target: "holdfast::phase", phase = "walk", path = %directory.path().display());
         let rules = &shared.settings.selection.roots[directory.root].rules;
         if let Some(read) = rules.staged_read(|| directory.path()) {
-            directory.build.lock().begin_only();
-            return next_stage(shared, sink, &directory, Staged::new(read));
+            directory.assembly.lock().start_single_section();
+            return next_stage(shared, sink, &directory, StagedDirectory::new(read));
         }
         let mut names = std::mem::take(&mut sink.names);
         let dir = directory.open(shared).and_then(|dir| {
@@ -181,56 +181,59 @@ impl Directory {
                 let path = directory.path();
                 if error == rustix::io::Errno::NOENT && !path.as_os_str().is_empty() {
                     add(&shared.stats.files_vanished, 1);
-                    sink.names = reusable(names);
+                    sink.names = reusable_buffer(names);
                     parent.fill(index, None);
                     return parent.part_done(shared, sink);
                 }
-                directory.report(shared, &path, &error.to_string());
+                directory.report_omitted(shared, &path, &error.to_string());
                 names.begin(0);
                 None
             }
         };
         if names.is_cut() || names.len() > shared.settings.width.section {
-            directory.build.lock().begin(Listing::keep(shared, names));
-            return directory.next(shared, sink);
+            directory
+                .assembly
+                .lock()
+                .start_listing(Listing::new(shared, names));
+            return directory.start_next_section(shared, sink);
         }
-        directory.build.lock().begin_only();
+        directory.assembly.lock().start_single_section();
         let all = 0..names.len();
-        directory.section(shared, sink, 0, dir.as_ref(), &names, all)?;
-        sink.names = reusable(names);
+        directory.start_section(shared, sink, 0, dir.as_ref(), &names, all)?;
+        sink.names = reusable_buffer(names);
         Ok(())
     }
 
     /// Starts the next section of a large directory, or the next stage of a staged read. Only one such task per
     /// directory exists at a time.
-    pub fn next(self: &Arc<Self>, shared: &Shared, sink: &mut Sink) -> Result<()> {
+    pub fn start_next_section(self: &Arc<Self>, shared: &Shared, sink: &mut Sink) -> Result<()> {
         let staged = self.staged.lock().take();
         if let Some(staged) = staged {
             return next_stage(shared, sink, self, *staged);
         }
-        let resume_name = self.build.lock().read_up_to();
+        let resume_name = self.assembly.lock().take_resume_name();
         if let Some(after) = resume_name {
             let mut names = Names::default();
             let read = |names: &mut Names| read_names(shared, self, &self.open(shared)?, Some(&after), names);
             if let Err(error) = read(&mut names) {
                 names.begin(0);
                 if error != rustix::io::Errno::NOENT {
-                    self.report(shared, &self.path(), &error.to_string());
+                    self.report_omitted(shared, &self.path(), &error.to_string());
                 }
             }
-            self.build.lock().begin(Listing::keep(shared, names));
+            self.assembly.lock().start_listing(Listing::new(shared, names));
         }
-        let started = self.build.lock().next(shared.settings.width.section);
+        let started = self.assembly.lock().next_section(shared.settings.width.section);
         let started =
             started.ok_or_else(|| AgentError::Internal("a directory has no remaining names".into()))?;
-        let Begun {
+        let StartedSection {
             number,
             listing,
             range,
             has_next,
         } = started;
         if has_next {
-            shared.queue.push_tasks(vec![Task::Next(Arc::clone(self))]);
+            shared.queue.push_tasks(vec![Task::NextSection(Arc::clone(self))]);
         }
         let dir = match self.open(shared) {
             Ok(dir) => Some(dir),
@@ -239,16 +242,16 @@ impl Directory {
                 None
             }
             Err(error) => {
-                self.report(shared, &self.path(), &error.to_string());
+                self.report_omitted(shared, &self.path(), &error.to_string());
                 None
             }
         };
-        self.section(shared, sink, number, dir.as_ref(), &listing.names, range)
+        self.start_section(shared, sink, number, dir.as_ref(), &listing.names, range)
     }
 
     /// Classifies a range of names as one section and queues its tasks. The section is empty if the directory could not
     /// be opened.
-    pub fn section(
+    pub fn start_section(
         self: &Arc<Self>,
         shared: &Shared,
         sink: &mut Sink,
@@ -260,13 +263,13 @@ impl Directory {
         let section = Section::new(self, number);
         let (slots, tasks) = match dir {
             Some(dir) => Classifier::new(shared, self, dir).classify(sink, names, range)?,
-            None => (Vec::new(), Tasks::default()),
+            None => (Vec::new(), SectionTasks::default()),
         };
         section.begin(shared, sink, slots, tasks)
     }
 
     /// Records a finished section. Returns the directory's kind if the directory is now complete.
-    pub fn end_section(
+    pub fn finish_section(
         self: &Arc<Self>,
         shared: &Shared,
         sink: &mut Sink,
@@ -278,12 +281,12 @@ impl Directory {
             progress.entries.extend(slots.into_iter().flatten());
             if !progress.is_last {
                 *self.staged.lock() = staged;
-                shared.queue.push_tasks(vec![Task::Next(Arc::clone(self))]);
+                shared.queue.push_tasks(vec![Task::NextSection(Arc::clone(self))]);
                 return Ok(None);
             }
             slots = progress.take_slots();
         }
-        let outcome = self.build.lock().end(shared, number, slots)?;
+        let outcome = self.assembly.lock().finish_section(shared, number, slots)?;
         if let (Some(staged), Some(EntryKind::Dir { node, .. })) = (staged, &outcome.kind) {
             staged.read.finish(self.previous == Some(*node));
         }
@@ -291,33 +294,33 @@ impl Directory {
         for node in outcome.nodes {
             sink.store_node(shared, node)?;
         }
-        if outcome.resumes {
-            shared.queue.push_tasks(vec![Task::Next(Arc::clone(self))]);
+        if outcome.can_resume {
+            shared.queue.push_tasks(vec![Task::NextSection(Arc::clone(self))]);
         }
         Ok(outcome.kind)
     }
 
     /// Adds the attributes to an entry, and reports any that could not be read.
-    pub fn with_found(
+    pub fn add_attributes(
         &self,
         shared: &Shared,
         path: &Path,
         entry: Entry,
         stat: &Stat,
-        attributes: Found,
+        attributes: FileAttributes,
     ) -> Entry {
         let (entry, problem) = attributes.into_entry(shared, entry, stat);
         if let Some(problem) = problem {
-            self.report_flaw(shared, path, &problem);
+            self.report_problem(shared, path, &problem);
         }
         entry
     }
 
     /// Reports a path that is missing from the snapshot because it could not be read. It is always counted, and listed
     /// unless the list is full.
-    pub fn report(&self, shared: &Shared, path: &Path, reason: &str) {
-        add(&shared.left_out, 1);
-        self.report_flaw(shared, path, reason);
+    pub fn report_omitted(&self, shared: &Shared, path: &Path, reason: &str) {
+        add(&shared.omitted_count, 1);
+        self.report_problem(shared, path, reason);
     }
 
     /// Reports the loss of `file_count` files that the previous backup contained. The loss is also recorded separately,
@@ -329,7 +332,7 @@ impl Directory {
             lost.push((self.full_path(shared, path), reason.to_owned()));
         }
         drop(lost);
-        self.report_flaw(shared, path, reason);
+        self.report_problem(shared, path, reason);
     }
 
     /// Records a file count. Losses have their own limit, so that mount points cannot displace them.
@@ -345,9 +348,9 @@ impl Directory {
     }
 
     /// Reports a problem with a path, without counting the path as missing from the snapshot.
-    pub fn report_flaw(&self, shared: &Shared, path: &Path, reason: &str) {
+    pub fn report_problem(&self, shared: &Shared, path: &Path, reason: &str) {
         let path = self.full_path(shared, path);
-        report(&shared.stats, &mut shared.problems.lock(), path, reason);
+        record_problem(&shared.stats, &mut shared.problems.lock(), path, reason);
     }
 
     /// Converts a path relative to the root into the full path on this host.

@@ -48,7 +48,7 @@ impl<'t, 'w> TreeWriter<'t, 'w> {
     /// If the upload fails or the job is cancelled.
     pub fn add(&mut self, path: String, content: Vec<u8>, modified: i64) -> Result<()> {
         let shared = self.streams.shared;
-        shared.pay_for_reading(content.len());
+        shared.throttle_read(content.len());
         shared.check_cancelled()?;
         add(&shared.stats.bytes_read, content.len() as u64);
         shared.density.count(Method::Samples, content.len() as u64, false);

@@ -15,9 +15,9 @@ use std::{collections::BTreeSet, os::fd::OwnedFd, path::Path};
 
 /// The skipped mount points: the first ones in path order, and the number of further ones.
 #[derive(Default)]
-pub(crate) struct MountsLeftOut(Mutex<(BTreeSet<Vec<u8>>, u64)>);
+pub(crate) struct SkippedMounts(Mutex<(BTreeSet<Vec<u8>>, u64)>);
 
-impl MountsLeftOut {
+impl SkippedMounts {
     fn add(&self, path: Vec<u8>) {
         let mut listed = self.0.lock();
         let (paths, more) = &mut *listed;
@@ -44,7 +44,7 @@ impl MountsLeftOut {
 }
 
 /// Turns the entry of a skipped directory into an empty directory that is marked with the reason.
-pub(super) fn emptied(
+pub(super) fn skipped_dir_entry(
     shared: &Shared,
     directory: &Directory,
     path: &Path,
@@ -53,7 +53,7 @@ pub(super) fn emptied(
 ) -> Entry {
     add(&shared.stats.skipped, 1);
     if reason == LeftOut::Mount {
-        shared.mounts_left_out.add(directory.full_path(shared, path));
+        shared.skipped_mounts.add(directory.full_path(shared, path));
     }
     let attributes = Attributes {
         left_out: Some(reason),
@@ -70,7 +70,7 @@ pub(super) fn emptied(
 /// returns the error if its metadata is unavailable.
 ///
 /// Returns `None` if the directory is on the same file system as its parent, or if that cannot be determined this way.
-pub(super) fn entry_of_mount(
+pub(super) fn mount_point_entry(
     parent: &OwnedFd,
     parent_dev: u64,
     name: &[u8],
@@ -80,7 +80,7 @@ pub(super) fn entry_of_mount(
         // The kernel lacks `statx`, a container forbids it, or the directory no longer exists.
         Err(Errno::NOSYS | Errno::PERM | Errno::NOENT) => return None,
         // The mount's server is unreachable, or it is another user's FUSE mount, which even root cannot access.
-        Err(error) => return Some((unseen(name), Some(error))),
+        Err(error) => return Some((placeholder_entry(name), Some(error))),
         Ok(metadata) => metadata,
     };
     let is_dir = FileType::from_raw_mode(stat.stx_mode.into()).is_dir();
@@ -98,13 +98,13 @@ pub(super) fn entry_of_mount(
         mtime: time(stat.stx_mtime),
         ctime: time(stat.stx_ctime),
         inode: stat.stx_ino,
-        ..unseen(name)
+        ..placeholder_entry(name)
     };
     Some((entry, None))
 }
 
 /// Returns a placeholder entry for a directory of which only the name is known.
-fn unseen(name: &[u8]) -> Entry {
+fn placeholder_entry(name: &[u8]) -> Entry {
     Entry {
         name: name.to_vec(),
         mode: 0o755,
@@ -125,8 +125,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_mounts_are_counted() {
-        let mounts = MountsLeftOut::default();
+    fn mounts_beyond_the_limit_are_only_counted() {
+        let mounts = SkippedMounts::default();
         let last = LISTED_LEFT_OUT_MAX + 4;
         (0..=last)
             .rev()

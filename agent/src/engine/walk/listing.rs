@@ -15,46 +15,46 @@ use std::{
 
 /// Maximum bytes of names that all open directories hold together, about two million short names. A directory takes at
 /// most half of the remainder, to leave memory for its subdirectories.
-pub(crate) const NAMES_HELD_MAX: usize = 32 * 1024 * 1024;
+pub(crate) const NAME_BYTES_MAX: usize = 32 * 1024 * 1024;
 /// The bytes of names that a directory may always hold, so that it can make progress.
-const NAMES_MIN: usize = 128 * 1024;
+const NAME_BYTES_MIN: usize = 128 * 1024;
 /// A worker reuses its name buffer for the next directory if it is no larger than this.
-const REUSED_MAX: usize = 512 * 1024;
+const REUSED_BUFFER_MAX: usize = 512 * 1024;
 
 /// Tag of a name whose file type the listing did not report.
 pub(super) const KIND_UNKNOWN: u8 = 0;
 /// Tag of a directory.
 pub(super) const IS_DIR: u8 = 1;
 /// Tag of any other file type.
-pub(super) const NO_DIR: u8 = 2;
+pub(super) const NOT_DIR: u8 = 2;
 
 /// The total bytes of names that listings hold in memory.
 #[derive(Default)]
-pub(crate) struct NamesHeld(Arc<AtomicUsize>);
+pub(crate) struct NameMemoryUsage(Arc<AtomicUsize>);
 
 /// Some or all names of a directory that is too large for one section. Its sections share the listing.
 pub(super) struct Listing {
     pub names: Names,
-    counted: usize,
-    held: Arc<AtomicUsize>,
+    counted_bytes: usize,
+    usage: Arc<AtomicUsize>,
 }
 
 impl Drop for Listing {
     fn drop(&mut self) {
-        self.held.fetch_sub(self.counted, Ordering::Relaxed);
+        self.usage.fetch_sub(self.counted_bytes, Ordering::Relaxed);
     }
 }
 
 impl Listing {
     /// Wraps the names, and counts their memory until the listing is dropped.
-    pub fn keep(shared: &Shared, mut names: Names) -> Arc<Self> {
+    pub fn new(shared: &Shared, mut names: Names) -> Arc<Self> {
         names.shrink();
-        let (counted_bytes, usage) = (names.capacity(), Arc::clone(&shared.names_held.0));
+        let (counted_bytes, usage) = (names.capacity(), Arc::clone(&shared.name_memory.0));
         usage.fetch_add(counted_bytes, Ordering::Relaxed);
         Arc::new(Self {
             names,
-            counted: counted_bytes,
-            held: usage,
+            counted_bytes,
+            usage,
         })
     }
 }
@@ -67,9 +67,9 @@ pub(super) fn read_names(
     after: Option<&[u8]>,
     names: &mut Names,
 ) -> rustix::io::Result<()> {
-    let used = shared.names_held.0.load(Ordering::Relaxed);
+    let used = shared.name_memory.0.load(Ordering::Relaxed);
     let available = shared.settings.width.names_held.saturating_sub(used);
-    names.begin((available / 2).max(shared.settings.width.names_held.min(NAMES_MIN)));
+    names.begin((available / 2).max(shared.settings.width.names_held.min(NAME_BYTES_MIN)));
     for item in Dir::read_from(dir)? {
         let item = item?;
         let name = item.file_name().to_bytes();
@@ -79,11 +79,11 @@ pub(super) fn read_names(
         let tag = match item.file_type() {
             FileType::Unknown => KIND_UNKNOWN,
             FileType::Directory => IS_DIR,
-            _ => NO_DIR,
+            _ => NOT_DIR,
         };
         if !names.push(name, tag) {
             let path = directory.path().join(OsStr::from_bytes(name));
-            directory.report(shared, &path, "its name is too long");
+            directory.report_omitted(shared, &path, "its name is too long");
         }
     }
     names.finish();
@@ -91,8 +91,8 @@ pub(super) fn read_names(
 }
 
 /// Returns the buffer for reuse by the next directory, or an empty one if it is too large.
-pub(super) fn reusable(names: Names) -> Names {
-    if names.capacity() <= REUSED_MAX {
+pub(super) fn reusable_buffer(names: Names) -> Names {
+    if names.capacity() <= REUSED_BUFFER_MAX {
         names
     } else {
         Names::default()

@@ -5,13 +5,13 @@ use crate::{
     error::{AgentError, Result},
 };
 use holdfast_core::ChunkId;
-use holdfast_repo::{DirSearch, Entry, Node, Sought};
+use holdfast_repo::{DirSearch, Entry, Node, SeekResult};
 
 /// A cursor over a directory of the parent snapshot. The parent is only a hint: a node that cannot be read counts as
 /// empty, and its files are read again.
-pub(super) struct OldEntries(DirSearch);
+pub(super) struct ParentEntries(DirSearch);
 
-impl OldEntries {
+impl ParentEntries {
     /// Starts before the first entry of the directory with node `top`. With `None`, there are no entries.
     pub fn new(top: Option<ChunkId>) -> Self {
         Self(DirSearch::new(top))
@@ -21,14 +21,14 @@ impl OldEntries {
     pub fn take(&mut self, shared: &Shared, sink: &mut Sink, name: &[u8]) -> Result<Option<Entry>> {
         loop {
             match self.0.seek(name) {
-                Sought::Entry(entry) => return Ok(entry),
-                Sought::Node(id) => self.open(shared, sink, id)?,
+                SeekResult::Entry(entry) => return Ok(entry),
+                SeekResult::Node(id) => self.load_node(shared, sink, id)?,
             }
         }
     }
 
-    fn open(&mut self, shared: &Shared, sink: &mut Sink, id: ChunkId) -> Result<()> {
-        match sink.node(shared, id) {
+    fn load_node(&mut self, shared: &Shared, sink: &mut Sink, id: ChunkId) -> Result<()> {
+        match sink.load_node(shared, id) {
             Ok(Node::Dir(node)) => self.0.opened(node)?,
             Ok(Node::File(_)) => {
                 return Err(AgentError::Internal(

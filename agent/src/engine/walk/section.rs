@@ -39,7 +39,7 @@ pub(crate) struct Section {
 
 /// The work that remains after a section's names are classified.
 #[derive(Default)]
-pub(super) struct Tasks {
+pub(crate) struct SectionTasks {
     /// The slot index and size of each file to read.
     pub files: Vec<(u32, u64)>,
     /// The slot index and device number of each subdirectory to list.
@@ -58,7 +58,7 @@ impl Section {
     }
 
     /// Creates the virtual section whose entries are the roots. Each root counts as one part.
-    pub fn of_roots(top: &Arc<Directory>, roots: usize) -> Arc<Self> {
+    pub fn for_roots(top: &Arc<Directory>, roots: usize) -> Arc<Self> {
         Arc::new(Self {
             directory: Arc::clone(top),
             number: 0,
@@ -73,10 +73,10 @@ impl Section {
         shared: &Shared,
         sink: &mut Sink,
         slots: Vec<Slot>,
-        tasks: Tasks,
+        tasks: SectionTasks,
     ) -> Result<()> {
         *self.slots.lock() = slots;
-        self.hand_out(shared, tasks);
+        self.queue_tasks(shared, tasks);
         self.part_done(shared, sink)
     }
 
@@ -91,11 +91,11 @@ impl Section {
     }
 
     /// Queues a file from a batch again as a task of its own, so that the batch can continue.
-    pub fn hand_out_alone(self: &Arc<Self>, shared: &Shared, index: u32) {
+    pub fn requeue_file(self: &Arc<Self>, shared: &Shared, index: u32) {
         self.pending.fetch_add(1, Ordering::AcqRel);
         shared
             .queue
-            .push_tasks(vec![Task::Large(Arc::clone(self), index)]);
+            .push_tasks(vec![Task::ReadLarge(Arc::clone(self), index)]);
     }
 
     /// Returns a copy of the entry at `index`.
@@ -116,21 +116,21 @@ impl Section {
         let mut section = Arc::clone(self);
         while section.pending.fetch_sub(1, Ordering::AcqRel) == 1 {
             let directory = &section.directory;
-            let Some((parent, index)) = directory.above.clone() else {
+            let Some((parent, index)) = directory.parent.clone() else {
                 return Ok(());
             };
             let slots = std::mem::take(&mut *section.slots.lock());
-            let Some(kind) = directory.end_section(shared, sink, section.number, slots)? else {
+            let Some(kind) = directory.finish_section(shared, sink, section.number, slots)? else {
                 return Ok(());
             };
-            if directory.had > 0 && matches!(kind, EntryKind::Dir { files: 0, .. }) {
+            if directory.unmounted_files > 0 && matches!(kind, EntryKind::Dir { files: 0, .. }) {
                 let reason = format!(
                     "a disk with {} appears to have been mounted there at the last backup, but is not mounted now",
-                    count_of(directory.had, "file")
+                    count_of(directory.unmounted_files, "file")
                 );
-                directory.report_lost(shared, &directory.path(), directory.had, &reason);
+                directory.report_lost(shared, &directory.path(), directory.unmounted_files, &reason);
             } else if let EntryKind::Dir { files, .. } = kind
-                && parent.directory.above.is_some()
+                && parent.directory.parent.is_some()
                 && directory.dev != parent.directory.dev
             {
                 directory.count_files(shared, &directory.path(), files, false);
@@ -153,7 +153,7 @@ impl Section {
     }
 
     /// Queues one task for each subdirectory and each large file, and groups the small files into batches.
-    fn hand_out(self: &Arc<Self>, shared: &Shared, tasks: Tasks) {
+    fn queue_tasks(self: &Arc<Self>, shared: &Shared, tasks: SectionTasks) {
         let dirs = tasks.dirs.into_iter().rev();
         let mut queued: Vec<Task> = dirs
             .map(|(index, dev)| Task::List(Arc::clone(self), index, dev))
@@ -162,18 +162,18 @@ impl Section {
         let mut batch_bytes = 0;
         for (index, size) in tasks.files {
             if size > limits::CHUNK_MIN as u64 {
-                queued.push(Task::Large(Arc::clone(self), index));
+                queued.push(Task::ReadLarge(Arc::clone(self), index));
                 continue;
             }
             if batch.len() == BATCH_FILES || (batch_bytes + size > BATCH_BYTES && !batch.is_empty()) {
-                queued.push(Task::Small(Arc::clone(self), std::mem::take(&mut batch)));
+                queued.push(Task::ReadSmall(Arc::clone(self), std::mem::take(&mut batch)));
                 batch_bytes = 0;
             }
             batch.push(index);
             batch_bytes += size;
         }
         if !batch.is_empty() {
-            queued.push(Task::Small(Arc::clone(self), batch));
+            queued.push(Task::ReadSmall(Arc::clone(self), batch));
         }
         self.pending.fetch_add(queued.len(), Ordering::AcqRel);
         shared.queue.push_tasks(queued);

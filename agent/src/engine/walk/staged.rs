@@ -15,7 +15,7 @@ use holdfast_repo::Entry;
 use std::sync::Arc;
 
 /// The progress of a directory that is read in stages.
-pub(super) struct Staged {
+pub(crate) struct StagedDirectory {
     pub read: StagedRead,
     /// The entries of the finished stages.
     pub entries: Vec<Entry>,
@@ -23,7 +23,7 @@ pub(super) struct Staged {
     pub is_last: bool,
 }
 
-impl Staged {
+impl StagedDirectory {
     pub fn new(read: StagedRead) -> Self {
         Self {
             read,
@@ -44,7 +44,7 @@ pub(super) fn next_stage(
     shared: &Shared,
     sink: &mut Sink,
     directory: &Arc<Directory>,
-    mut staged: Staged,
+    mut staged: StagedDirectory,
 ) -> Result<()> {
     let mut names = Names::default();
     let dir = directory.open(shared).and_then(|dir| {
@@ -56,7 +56,7 @@ pub(super) fn next_stage(
                     staged
                         .entries
                         .drain(..)
-                        .for_each(|entry| shared.long_held.release(&entry));
+                        .for_each(|entry| shared.large_xattrs.release(&entry));
                     std::thread::park_timeout(pause);
                 }
             }
@@ -81,5 +81,5 @@ pub(super) fn next_stage(
     selected.finish();
     staged.is_last = dir.is_none();
     *directory.staged.lock() = Some(Box::new(staged));
-    directory.section(shared, sink, 0, dir.as_ref(), &selected, 0..selected.len())
+    directory.start_section(shared, sink, 0, dir.as_ref(), &selected, 0..selected.len())
 }

@@ -6,11 +6,11 @@
 //! in its vault.
 
 use super::{
-    Opened, allowed, check_target, counts, ended, follow, gaps, journal::journal, open, options,
-    privileges_left, recovery_target,
+    OpenSnapshot, allowed_targets, check_target, completed_result, describe_problems, journal::journal, open,
+    options, privileges_finding, recovery_target, restore_stats, track_progress,
 };
 use crate::{
-    error::{AgentError, Result, explained},
+    error::{AgentError, Result, error_with_hint},
     job_context::{JobContext, Phase},
 };
 use holdfast_core::{ErrorKind, HasKind as _, SnapshotId, SourceRef, count_of, limits::LISTED_PROBLEMS_MAX};
@@ -33,7 +33,7 @@ use std::{
 pub async fn run(context: &JobContext, source: &SourceRef, spec: &ClusterRestoreSpec) -> Result<JobResult> {
     context.set_phase(Phase::Restore);
     let target = PathBuf::from(&spec.target);
-    check_target(&target, &allowed(context))?;
+    check_target(&target, &allowed_targets(context))?;
     let id =
         SnapshotId::try_from(&spec.snapshot[..]).map_err(|error| AgentError::Invalid(error.to_string()))?;
     let opened = open(context, id).await?;
@@ -42,14 +42,14 @@ pub async fn run(context: &JobContext, source: &SourceRef, spec: &ClusterRestore
             "the snapshot belongs to another source".into(),
         ));
     }
-    let backup = Backup::find(&opened.snapshot).await.map_err(explained)?;
+    let backup = Backup::find(&opened.snapshot).await.map_err(error_with_hint)?;
     let backup =
         backup.ok_or_else(|| AgentError::Invalid(format!("snapshot {id} is not a PostgreSQL backup")))?;
-    let request = request(context, source, spec, target, &opened).await?;
+    let request = build_request(context, source, spec, target, &opened).await?;
     let until = request.recover_to.as_ref().map_or(Until::Ready, RecoverTo::until);
     let restored = restore(context, &opened, &backup, request).await?;
-    let mut report = bounded(restored.told(&backup));
-    let mut result = ended(missing(&restored, &backup));
+    let mut report = truncate_lists(restored.told(&backup));
+    let mut result = completed_result(describe_incomplete(&restored, &backup));
     if restored.complete && spec.start {
         match start(context, restored.plan.dir.clone(), backup.manifest.version, until).await {
             Ok(started) => report.server = Some(started.into()),
@@ -59,7 +59,7 @@ pub async fn run(context: &JobContext, source: &SourceRef, spec: &ClusterRestore
                     RestoreError::Interrupted => AgentError::Interrupted(
                         "all files are restored; the server was started and continues recovery in the background".into(),
                     ),
-                    error => explained(error),
+                    error => error_with_hint(error),
                 };
                 result = JobResult {
                     state: "failed".into(),
@@ -77,9 +77,9 @@ pub async fn run(context: &JobContext, source: &SourceRef, spec: &ClusterRestore
     });
     Ok(JobResult {
         snapshot: spec.snapshot.clone(),
-        stats: Some(counts(&restored.report)),
+        stats: Some(restore_stats(&restored.report)),
         cluster: Some(report),
-        findings: privileges_left(&restored.report)
+        findings: privileges_finding(&restored.report)
             .into_iter()
             .chain(notes)
             .collect(),
@@ -90,25 +90,25 @@ pub async fn run(context: &JobContext, source: &SourceRef, spec: &ClusterRestore
 /// Runs a restore up to its first write. Fails if the real restore would fail.
 pub(crate) async fn dry_run(
     context: &JobContext,
-    opened: &Opened,
+    opened: &OpenSnapshot,
     backup: &Backup,
     request: Request,
 ) -> Result<()> {
-    check_target(&request.dir, &allowed(context))?;
+    check_target(&request.dir, &allowed_targets(context))?;
     let options = options(context, &Arc::default(), true);
     let planned = postgres::restore(&opened.snapshot, backup, request, options).await;
-    match missing(&planned.map_err(explained)?, backup) {
+    match describe_incomplete(&planned.map_err(error_with_hint)?, backup) {
         Some(missing) => Err(Fault::new(ErrorKind::Partial, missing).into()),
         None => Ok(()),
     }
 }
 
-pub(crate) async fn request(
+pub(crate) async fn build_request(
     context: &JobContext,
     source: &SourceRef,
     spec: &ClusterRestoreSpec,
     target: PathBuf,
-    opened: &Opened,
+    opened: &OpenSnapshot,
 ) -> Result<Request> {
     let ClusterRestoreSpec {
         snapshot: _,
@@ -137,13 +137,13 @@ pub(crate) async fn request(
         guards_tablespaces: true,
         accept_loss: *accept_loss,
         checks_space: !no_space_check,
-        allowed: Some(allowed(context)),
+        allowed: Some(allowed_targets(context)),
     })
 }
 
 pub(crate) async fn restore(
     context: &JobContext,
-    opened: &Opened,
+    opened: &OpenSnapshot,
     backup: &Backup,
     request: Request,
 ) -> Result<PostgresReport> {
@@ -151,8 +151,8 @@ pub(crate) async fn restore(
     let options = options(context, &progress, false);
     let restoring = postgres::restore(&opened.snapshot, backup, request, options);
     tokio::select! {
-        restored = restoring => restored.map_err(explained),
-        never = follow(context, &progress) => match never {},
+        restored = restoring => restored.map_err(error_with_hint),
+        never = track_progress(context, &progress) => match never {},
     }
 }
 
@@ -178,9 +178,9 @@ async fn start(
 }
 
 /// Describes the files that could not be restored, or else the blocks that were already corrupt in the backup.
-pub(crate) fn missing(restored: &PostgresReport, backup: &Backup) -> Option<String> {
+pub(crate) fn describe_incomplete(restored: &PostgresReport, backup: &Backup) -> Option<String> {
     if restored.report.problems.count > 0 {
-        return Some(gaps(&restored.report));
+        return Some(describe_problems(&restored.report));
     }
     let damaged = backup.manifest.damaged_count;
     (damaged > 0).then(|| {
@@ -192,7 +192,7 @@ pub(crate) fn missing(restored: &PostgresReport, backup: &Backup) -> Option<Stri
 }
 
 /// Truncates the report's long lists, because the report is stored in the catalog.
-fn bounded(mut report: ClusterReport) -> ClusterReport {
+fn truncate_lists(mut report: ClusterReport) -> ClusterReport {
     report.damaged.truncate(LISTED_PROBLEMS_MAX);
     if let Some(recovery) = &mut report.recovery {
         for segments in [&mut recovery.taken_over, &mut recovery.left_aside] {
@@ -213,13 +213,13 @@ mod tests {
     use holdfast_restore::postgres::PostgresError;
 
     #[test]
-    fn long_lists_say_what_was_left_out() {
+    fn truncated_lists_count_the_omitted_items() {
         let report = |runs: usize| {
             let recovery = ClusterRecovery {
                 left_aside: vec!["run".into(); runs],
                 ..ClusterRecovery::default()
             };
-            let bounded = bounded(ClusterReport {
+            let bounded = truncate_lists(ClusterReport {
                 damaged: vec![DamagedBlock::default(); 1000],
                 recovery: Some(recovery),
                 ..ClusterReport::default()
@@ -234,8 +234,8 @@ mod tests {
     }
 
     #[test]
-    fn errors_say_what_to_do_next() {
-        let error = explained(
+    fn errors_include_a_hint() {
+        let error = error_with_hint(
             PostgresError::NotEmpty {
                 dir: "/srv/pg".into(),
             }
@@ -244,7 +244,7 @@ mod tests {
         assert_eq!(error.kind(), ErrorKind::Conflict);
         assert!(error.to_string().contains("--in-place"), "{error}");
         assert!(
-            explained(RestoreError::Interrupted)
+            error_with_hint(RestoreError::Interrupted)
                 .to_string()
                 .contains("--in-place")
         );

@@ -1,8 +1,8 @@
 //! Loads a source's journal listing from the controllers, for an agent of the same vault.
 
-use super::{OneStore, Opened};
+use super::{OpenSnapshot, SecondaryStore};
 use crate::{
-    error::{AgentError, Result, explained},
+    error::{AgentError, Result, error_with_hint},
     job_context::JobContext,
     remote::data_client,
 };
@@ -25,8 +25,8 @@ const FILES_MAX: usize = 2_000_000;
 ///
 /// # Errors
 /// If no controller responds, or the journal has too many files.
-pub async fn journal(source: &SourceRef, opened: &Opened, keys: &Arc<VaultKeys>) -> Result<Journal> {
-    let Opened {
+pub async fn journal(source: &SourceRef, opened: &OpenSnapshot, keys: &Arc<VaultKeys>) -> Result<Journal> {
+    let OpenSnapshot {
         snapshot,
         connections,
         store,
@@ -47,7 +47,8 @@ pub async fn journal(source: &SourceRef, opened: &Opened, keys: &Arc<VaultKeys>)
 /// Loads the journal to which the source currently archives.
 pub(crate) async fn current(context: &JobContext, source: &SourceRef) -> Result<Journal> {
     let (connections, keys) = (context.connect_data().await?, &context.state.keys);
-    let blobs = GrpcSource::new(connections.clone(), context.state.membership.vault).map_err(explained)?;
+    let blobs =
+        GrpcSource::new(connections.clone(), context.state.membership.vault).map_err(error_with_hint)?;
     let reader = ChunkReader::new(Arc::new(blobs), Arc::clone(keys));
     list(source, None, &connections, None, reader, keys).await
 }
@@ -56,7 +57,7 @@ async fn list(
     source: &SourceRef,
     generation: Option<Generation>,
     connections: &[Connection],
-    store: Option<&OneStore>,
+    store: Option<&SecondaryStore>,
     reader: ChunkReader,
     keys: &Arc<VaultKeys>,
 ) -> Result<Journal> {
@@ -67,7 +68,7 @@ async fn list(
     let tail = match store {
         None => read_tail(connection.clone(), source, generation)
             .await
-            .map_err(explained)?,
+            .map_err(error_with_hint)?,
         Some(_) => StreamTail::default(),
     };
     let (mut files, mut expired) = (BTreeMap::new(), None);
@@ -119,7 +120,7 @@ async fn list(
         }
         after = last;
     }
-    let roots = Pages {
+    let roots = RemotePages {
         connection: connection.clone(),
         keys: Arc::clone(keys),
         store: store.map_or_else(String::new, |store| store.name.clone()),
@@ -128,7 +129,7 @@ async fn list(
 }
 
 /// Fetches the roots of journal pages from the controllers.
-struct Pages {
+struct RemotePages {
     connection: Connection,
     keys: Arc<VaultKeys>,
     /// The store to read from; empty for any store.
@@ -136,7 +137,7 @@ struct Pages {
 }
 
 #[async_trait]
-impl JournalRoots for Pages {
+impl JournalRoots for RemotePages {
     async fn root(&self, page: SnapshotId) -> std::result::Result<Root, RestoreError> {
         let (root, _) = GrpcSource::root_from(self.connection.clone(), page, &self.store).await?;
         open_root(&root, &self.keys)

@@ -37,9 +37,9 @@ pub fn recovery(spec: &RecoverySpec, action: TargetAction, inclusive: bool) -> R
     let target = match target.as_str() {
         "latest" => RecoveryTarget::Latest,
         "immediate" => RecoveryTarget::Immediate,
-        "time" => RecoveryTarget::Time(value.parse().map_err(bad(value))?),
-        "xid" => RecoveryTarget::Xid(value.parse().map_err(bad(value))?),
-        "lsn" => RecoveryTarget::Lsn(value.parse().map_err(bad(value))?),
+        "time" => RecoveryTarget::Time(value.parse().map_err(invalid_value(value))?),
+        "xid" => RecoveryTarget::Xid(value.parse().map_err(invalid_value(value))?),
+        "lsn" => RecoveryTarget::Lsn(value.parse().map_err(invalid_value(value))?),
         "name" => RecoveryTarget::Name(value.clone()),
         other => {
             return Err(AgentError::Invalid(format!(
@@ -51,7 +51,7 @@ pub fn recovery(spec: &RecoverySpec, action: TargetAction, inclusive: bool) -> R
         (_, RecoveryTarget::Immediate) | ("current", _) => TargetTimeline::Current,
         ("" | "latest", _) => TargetTimeline::Latest,
         (number, _) => {
-            let number: u32 = number.parse().map_err(bad(number))?;
+            let number: u32 = number.parse().map_err(invalid_value(number))?;
             let id = TimelineId::new(number);
             TargetTimeline::Is(id.ok_or_else(|| AgentError::Invalid("there is no timeline 0".into()))?)
         }
@@ -71,7 +71,7 @@ pub fn recovery(spec: &RecoverySpec, action: TargetAction, inclusive: bool) -> R
     Ok(recovery)
 }
 
-fn bad<E: Display>(text: &str) -> impl FnOnce(E) -> AgentError {
+fn invalid_value<E: Display>(text: &str) -> impl FnOnce(E) -> AgentError {
     move |error| AgentError::Invalid(format!("{text:?} is not a valid recovery target: {error}"))
 }
 
@@ -79,7 +79,7 @@ fn bad<E: Display>(text: &str) -> impl FnOnce(E) -> AgentError {
 mod tests {
     use super::*;
 
-    fn asked(target: &str, value: &str, timeline: &str) -> Result<Recovery> {
+    fn parse(target: &str, value: &str, timeline: &str) -> Result<Recovery> {
         let spec = RecoverySpec {
             target: target.into(),
             value: value.into(),
@@ -89,7 +89,7 @@ mod tests {
     }
 
     #[test]
-    fn each_target_is_understood() {
+    fn every_target_kind_is_parsed() {
         for (target, value) in [
             ("latest", ""),
             ("immediate", ""),
@@ -98,18 +98,18 @@ mod tests {
             ("lsn", "0/5000148"),
             ("name", "before"),
         ] {
-            let recovery = asked(target, value, "").unwrap();
+            let recovery = parse(target, value, "").unwrap();
             assert_eq!(recovery.action, TargetAction::Promote, "{target}");
         }
-        assert_eq!(asked("latest", "", "3").unwrap().timeline.to_string(), "3");
+        assert_eq!(parse("latest", "", "3").unwrap().timeline.to_string(), "3");
         assert_eq!(
-            asked("immediate", "", "latest").unwrap().timeline,
+            parse("immediate", "", "latest").unwrap().timeline,
             TargetTimeline::Current
         );
     }
 
     #[test]
-    fn nothing_that_is_asked_becomes_a_command_or_a_standby() {
+    fn request_cannot_inject_a_command_or_start_a_standby() {
         let spec = RecoverySpec {
             target: "name".into(),
             value: "x'\nrestore_command = 'touch /tmp/x".into(),
@@ -124,7 +124,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_understood_is_refused() {
+    fn invalid_targets_are_rejected() {
         for (target, value, timeline) in [
             ("", "", ""),
             ("moon", "", ""),
@@ -134,7 +134,7 @@ mod tests {
             ("latest", "", "x"),
         ] {
             assert!(
-                asked(target, value, timeline).is_err(),
+                parse(target, value, timeline).is_err(),
                 "{target} {value} {timeline}"
             );
         }

@@ -12,14 +12,14 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct Request {
     #[prost(message, optional, tag = "1")]
-    pub order: Option<Order>,
+    pub job: Option<JobRequest>,
     #[prost(message, optional, tag = "2")]
     pub limits: Option<SetLimits>,
 }
 
 /// The job to run. The response is any number of progress updates, followed by an update with the result.
 #[derive(Clone, PartialEq, Message)]
-pub(crate) struct Order {
+pub(crate) struct JobRequest {
     /// The cluster and name of the requesting agent.
     #[prost(string, tag = "1")]
     pub agent: String,
@@ -32,12 +32,12 @@ pub(crate) struct Order {
 pub(crate) async fn send(output: &mut (impl AsyncWrite + Unpin), message: &impl Message) -> Result<()> {
     let len = u32::try_from(message.encoded_len()).unwrap_or(u32::MAX);
     if len as usize > MESSAGE_MAX {
-        return Err(broken("a message is too long"));
+        return Err(protocol_error("a message is too long"));
     }
     let mut frame = len.to_be_bytes().to_vec();
     frame.extend(message.encode_to_vec());
     let sent = output.write_all(&frame).await;
-    sent.map_err(|error| broken(&error))
+    sent.map_err(|error| protocol_error(&error))
 }
 
 /// Receives one message. Returns `None` once the peer has closed the stream or exited.
@@ -45,31 +45,31 @@ pub(crate) async fn receive<T: Message + Default>(input: &mut (impl AsyncRead + 
     let mut len = [0; 4];
     match input.read_exact(&mut len).await {
         Ok(_) => {}
-        Err(error) if is_end(&error) => return Ok(None),
-        Err(error) => return Err(broken(&error)),
+        Err(error) if is_closed(&error) => return Ok(None),
+        Err(error) => return Err(protocol_error(&error)),
     }
     let len = u32::from_be_bytes(len) as usize;
     if len > MESSAGE_MAX {
-        return Err(broken("the announced message is too long"));
+        return Err(protocol_error("the announced message is too long"));
     }
     let mut bytes = vec![0; len];
     match input.read_exact(&mut bytes).await {
         Ok(_) => {}
-        Err(error) if is_end(&error) => return Ok(None),
-        Err(error) => return Err(broken(&error)),
+        Err(error) if is_closed(&error) => return Ok(None),
+        Err(error) => return Err(protocol_error(&error)),
     }
-    let message = T::decode(&*bytes).map_err(|error| broken(&error))?;
+    let message = T::decode(&*bytes).map_err(|error| protocol_error(&error))?;
     Ok(Some(message))
 }
 
-fn is_end(error: &io::Error) -> bool {
+fn is_closed(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset
     )
 }
 
-fn broken(reason: impl std::fmt::Display) -> AgentError {
+fn protocol_error(reason: impl std::fmt::Display) -> AgentError {
     AgentError::Server {
         action: "communicate between the agent and its restore service",
         message: reason.to_string(),
@@ -82,9 +82,9 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn messages_arrive_whole_or_not_at_all() {
+    async fn truncated_message_is_treated_as_end_of_stream() {
         let request = Request {
-            order: Some(Order {
+            job: Some(JobRequest {
                 agent: "web1".into(),
                 offer: Some(JobOffer {
                     attempt: 3,

@@ -4,7 +4,7 @@
 //! with 0 if everything was checked and is intact, with 2 if it found corruption, and with another code if it could not
 //! run. This is based on its documentation and on the output of version 15 for corrupt relations.
 
-use super::{collations::Elsewhere, findings::Findings};
+use super::{collations::CollationMismatches, findings::Findings};
 use crate::error::{AgentError, Result};
 use holdfast_restore::postgres::{Network, RunAs, scratch_settings};
 use std::{
@@ -19,18 +19,18 @@ use std::{
 /// The name of the check.
 pub const NAME: &str = "amcheck";
 /// How often the process is checked for exit or cancellation.
-const PAUSE: Duration = Duration::from_millis(100);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum length of an output line in bytes, enough for a three-part name and a message.
 const LINE_MAX: u64 = 16 * 1024;
 /// Maximum number of characters reported from standard error.
-const SAID_MAX: usize = 300;
+const STDERR_CHARS_MAX: usize = 300;
 /// The remedy for corruption in the source cluster.
 const FIX: &str = "in the source cluster, REINDEX a damaged index, or restore a damaged table from a snapshot in which it is \
      intact";
 
 /// How to connect to the server.
 #[derive(Debug, Clone)]
-pub struct Reach<'a> {
+pub struct ConnectOptions<'a> {
     /// The directory of the server's socket.
     pub socket: &'a Path,
     /// The server's port.
@@ -38,7 +38,7 @@ pub struct Reach<'a> {
     /// The name of a superuser.
     pub role: &'a str,
     /// Indexes that were built with a different collation version than this host's.
-    pub elsewhere: Arc<Elsewhere>,
+    pub mismatches: Arc<CollationMismatches>,
 }
 
 /// Runs `pg_amcheck` and adds the results to `findings`. Blocks.
@@ -48,7 +48,7 @@ pub struct Reach<'a> {
 pub fn run(
     program: &Path,
     run_as: RunAs,
-    options: &Reach<'_>,
+    options: &ConnectOptions<'_>,
     working_dir: &Path,
     is_cancelled: impl Fn() -> bool,
     findings: &mut Findings,
@@ -82,7 +82,7 @@ pub fn run(
             return Ok(());
         }
     };
-    let mismatches = Arc::clone(&options.elsewhere);
+    let mismatches = Arc::clone(&options.mismatches);
     let stdout = child
         .stdout
         .take()
@@ -90,7 +90,7 @@ pub fn run(
     let stderr = child
         .stderr
         .take()
-        .map(|out| thread::spawn(move || complaints(out)));
+        .map(|out| thread::spawn(move || read_stderr(out)));
     let status = loop {
         if let Some(status) = child.try_wait().map_err(AgentError::io("wait for", program))? {
             break status;
@@ -100,16 +100,22 @@ pub fn run(
             let _ = child.wait();
             return Err(AgentError::Interrupted("the job was cancelled".into()));
         }
-        thread::park_timeout(PAUSE);
+        thread::park_timeout(POLL_INTERVAL);
     };
     let damage = stdout.and_then(|thread| thread.join().ok()).unwrap_or_default();
     let stderr = stderr.and_then(|thread| thread.join().ok()).unwrap_or_default();
-    tell(status.code(), damage, &stderr, &options.elsewhere, findings);
+    record_outcome(status.code(), damage, &stderr, &options.mismatches, findings);
     Ok(())
 }
 
 /// Converts the exit code and the output of `pg_amcheck` to findings.
-fn tell(code: Option<i32>, damage: Damage, stderr: &str, mismatches: &Elsewhere, findings: &mut Findings) {
+fn record_outcome(
+    code: Option<i32>,
+    damage: Damage,
+    stderr: &str,
+    mismatches: &CollationMismatches,
+    findings: &mut Findings,
+) {
     const ALL: &str = "all databases, heaps against indexes (--heapallindexed)";
     let before = findings.count;
     let unlisted = damage.count.saturating_sub(damage.listed.len() as u64);
@@ -120,7 +126,9 @@ fn tell(code: Option<i32>, damage: Damage, stderr: &str, mismatches: &Elsewhere,
     match code {
         Some(0) => findings.checked(NAME, before, ALL),
         // Exit code 2 means that problems were found. The ones that were printed have been added above.
-        Some(2) if damage.disordered > 0 => findings.not_run(NAME, mismatches.told(damage.disordered)),
+        Some(2) if damage.out_of_order > 0 => {
+            findings.not_run(NAME, mismatches.describe(damage.out_of_order))
+        }
         Some(2) => {
             if findings.count == before {
                 findings.add("pg_amcheck", "it reported corruption without details", FIX);
@@ -149,14 +157,14 @@ struct Damage {
     count: u64,
     listed: Vec<(String, String)>,
     /// The number of indexes that may be out of order only under this host's collations. They do not count as corrupt.
-    disordered: u64,
+    out_of_order: u64,
 }
 
 impl Damage {
     /// Maximum number of listed locations. Further ones are only counted.
     const LISTED_MAX: usize = 16;
 
-    fn read(input: impl Read, mismatches: &Elsewhere) -> Self {
+    fn read(input: impl Read, mismatches: &CollationMismatches) -> Self {
         let mut this = Self::default();
         let mut input = BufReader::new(input);
         let mut line = Vec::new();
@@ -184,12 +192,12 @@ impl Damage {
         this
     }
 
-    fn add(&mut self, location: Option<(String, String)>, mismatches: &Elsewhere) {
+    fn add(&mut self, location: Option<(String, String)>, mismatches: &CollationMismatches) {
         let Some((relation, message)) = location else {
             return;
         };
         if mismatches.explains(&relation, &message) {
-            self.disordered += 1;
+            self.out_of_order += 1;
             return;
         }
         self.count += 1;
@@ -200,7 +208,7 @@ impl Damage {
 }
 
 /// Returns the start of standard error, without notices. The rest is drained, so that the program never blocks.
-fn complaints(mut input: impl Read) -> String {
+fn read_stderr(mut input: impl Read) -> String {
     let mut bytes = Vec::new();
     let _ = input.by_ref().take(LINE_MAX).read_to_end(&mut bytes);
     let _ = std::io::copy(&mut input, &mut std::io::sink());
@@ -210,7 +218,7 @@ fn complaints(mut input: impl Read) -> String {
         .collect::<Vec<_>>()
         .join(" ")
         .chars()
-        .take(SAID_MAX)
+        .take(STDERR_CHARS_MAX)
         .collect()
 }
 
@@ -220,16 +228,16 @@ mod tests {
     use holdfast_restore::postgres::DataDir;
 
     /// Sample output of version 15.
-    const PRINTED: &str = "btree index \"odd name.s.T t_pkey\":\n    ERROR:  invalid leaf page level 1337 for block 1 in index \"T t_pkey\"\n\
+    const SAMPLE_OUTPUT: &str = "btree index \"odd name.s.T t_pkey\":\n    ERROR:  invalid leaf page level 1337 for block 1 in index \"T t_pkey\"\n\
         heap table \"postgres.public.h\", block 0, offset 1:\n    line pointer redirection to item at offset 32767 exceeds maximum offset 93\n";
 
     fn read(stdout: &str) -> Damage {
-        Damage::read(stdout.as_bytes(), &Elsewhere::default())
+        Damage::read(stdout.as_bytes(), &CollationMismatches::default())
     }
 
     #[test]
-    fn damaged_places_are_told_with_what_is_wrong() {
-        let damage = read(PRINTED);
+    fn corrupt_locations_are_parsed_with_their_messages() {
+        let damage = read(SAMPLE_OUTPUT);
         assert_eq!(damage.count, 2);
         assert_eq!(damage.listed[0].0, "btree index \"odd name.s.T t_pkey\"");
         assert!(
@@ -241,25 +249,31 @@ mod tests {
             "heap table \"postgres.public.h\", block 0, offset 1"
         );
         assert_eq!(read(""), Damage::default());
-        let many = read(&PRINTED.repeat(1000));
+        let many = read(&SAMPLE_OUTPUT.repeat(1000));
         assert_eq!((many.count, many.listed.len()), (2000, Damage::LISTED_MAX));
         assert!(many.listed.iter().all(|(_, message)| !message.contains(';')));
     }
 
-    fn ended(code: Option<i32>, stdout: &str, stderr: &str) -> Findings {
+    fn findings_for(code: Option<i32>, stdout: &str, stderr: &str) -> Findings {
         let mut findings = Findings::default();
-        tell(code, read(stdout), stderr, &Elsewhere::default(), &mut findings);
+        record_outcome(
+            code,
+            read(stdout),
+            stderr,
+            &CollationMismatches::default(),
+            &mut findings,
+        );
         findings
     }
 
     #[test]
-    fn a_check_that_was_not_run_is_never_one_that_found_nothing() {
+    fn incomplete_check_is_not_reported_as_ok() {
         let state = |findings: &Findings| findings.checks[0].state.clone();
-        assert_eq!(state(&ended(Some(0), "", "")), "ok");
-        let found = ended(Some(2), PRINTED, "");
+        assert_eq!(state(&findings_for(Some(0), "", "")), "ok");
+        let found = findings_for(Some(2), SAMPLE_OUTPUT, "");
         assert_eq!((state(&found).as_str(), found.count), ("findings", 2));
-        assert_eq!(ended(Some(2), "", "").count, 1);
-        let no_extension = ended(
+        assert_eq!(findings_for(Some(2), "", "").count, 1);
+        let no_extension = findings_for(
             Some(1),
             "",
             "pg_amcheck: error: query failed: ERROR:  extension \"amcheck\" is not available",
@@ -270,24 +284,24 @@ mod tests {
         );
         assert!(no_extension.checks[0].detail.contains("install the extension"));
         // The program was killed, but its findings up to that point still count.
-        let killed = ended(None, PRINTED, "");
+        let killed = findings_for(None, SAMPLE_OUTPUT, "");
         assert_eq!((state(&killed).as_str(), killed.count), ("not-run", 2));
     }
 
     #[test]
-    fn an_order_that_is_not_this_hosts_is_no_damage() {
+    fn collation_mismatch_is_not_reported_as_corruption() {
         const TEXT: &str = "btree index \"shop.public.by_name\"";
         let violated = |index: &str| {
             format!(
                 "{index}:\n    ERROR:  item order invariant violated for index \"x\"\n    DETAIL:  Lower index tid=(1,2)\n"
             )
         };
-        let mut mismatches = Elsewhere::default();
+        let mut mismatches = CollationMismatches::default();
         mismatches.add(TEXT.into(), "2.31", "2.36");
         let outcome = |stdout: &str| {
             let mut findings = Findings::default();
             let damage = Damage::read(stdout.as_bytes(), &mismatches);
-            tell(Some(2), damage, "", &mismatches, &mut findings);
+            record_outcome(Some(2), damage, "", &mismatches, &mut findings);
             (findings.count, findings.checks.remove(0))
         };
         let (count, check) = outcome(&violated(TEXT));
@@ -310,14 +324,14 @@ mod tests {
     }
 
     #[test]
-    fn without_the_program_nothing_was_checked() {
+    fn missing_program_is_reported_as_not_run() {
         let dir = tempfile::tempdir().unwrap();
         let run_as = DataDir::open(dir.path()).unwrap().owner();
-        let options = Reach {
+        let options = ConnectOptions {
             socket: dir.path(),
             port: 5432,
             role: "postgres",
-            elsewhere: Arc::default(),
+            mismatches: Arc::default(),
         };
         let mut findings = Findings::default();
         let program = dir.path().join("pg_amcheck");

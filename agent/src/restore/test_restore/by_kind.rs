@@ -30,8 +30,8 @@ pub(super) async fn run(
     let (progress, started) = (Arc::new(Progress::default()), Instant::now());
     let options = job::options(context, &progress, false);
     let outcome = tokio::select! {
-        outcome = restorer::test(restorer, snapshot, scratch.way(), options) => outcome,
-        never = job::follow(context, &progress) => match never {},
+        outcome = restorer::test(restorer, snapshot, scratch.fd_path(), options) => outcome,
+        never = job::track_progress(context, &progress) => match never {},
     };
     let mut findings = Findings::default();
     let report = TestReport {
@@ -42,9 +42,9 @@ pub(super) async fn run(
     match outcome {
         Ok(restorer::Report { summary, notes, .. }) => {
             findings.checked("load", 0, summary);
-            Ok(verdict::looked_at(TestReport { notes, ..report }, findings))
+            Ok(verdict::completed(TestReport { notes, ..report }, findings))
         }
         Err(error) if error.kind() == ErrorKind::Corrupt => Ok(verdict::failed(report, findings, &error)),
-        Err(error) => Err(error::explained(error)),
+        Err(error) => Err(error::error_with_hint(error)),
     }
 }

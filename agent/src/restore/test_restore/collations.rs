@@ -32,27 +32,33 @@ const DEFAULT_BEFORE_15: &str = "(SELECT 100::oid, collversion, pg_collation_act
 
 /// The indexes whose order cannot be checked on this host.
 #[derive(Debug, Default)]
-pub struct Elsewhere {
+pub struct CollationMismatches {
     indexes: HashSet<String>,
     /// One recorded collation version, and this host's version of the same collation.
     versions: Option<(String, String)>,
 }
 
-impl Elsewhere {
+impl CollationMismatches {
     /// Queries all databases that accept connections.
     ///
     /// # Errors
     /// If the job is cancelled. A database that cannot be queried is skipped; `pg_amcheck` reports the reason.
-    pub async fn ask(server: &Server<'_>, role: &str, major: u32) -> Result<Self> {
+    pub async fn query(server: &Server<'_>, role: &str, major: u32) -> Result<Self> {
         let mut this = Self::default();
-        let databases = known(server.databases(role).await)?.unwrap_or_default();
+        let databases = ignore_errors(server.databases(role).await)?.unwrap_or_default();
         for (database, _) in databases.into_iter().filter(|(_, is_open)| *is_open) {
-            known(this.ask_one(server, role, &database, major).await)?;
+            ignore_errors(this.query_database(server, role, &database, major).await)?;
         }
         Ok(this)
     }
 
-    async fn ask_one(&mut self, server: &Server<'_>, role: &str, database: &str, major: u32) -> Result<()> {
+    async fn query_database(
+        &mut self,
+        server: &Server<'_>,
+        role: &str,
+        database: &str,
+        major: u32,
+    ) -> Result<()> {
         let session = server.session(role, database).await?;
         let remaining = INDEXES_MAX.saturating_sub(self.indexes.len());
         let default = if major >= 15 { DEFAULT } else { DEFAULT_BEFORE_15 };
@@ -76,7 +82,7 @@ impl Elsewhere {
     }
 
     /// The message for `count` indexes that could not be checked because of a mismatch.
-    pub fn told(&self, count: u64) -> String {
+    pub fn describe(&self, count: u64) -> String {
         let (recorded, local) = self.versions.clone().unwrap_or_default();
         format!(
             "{count} of the text indexes cannot be checked on this host, because its collations differ: the \
@@ -88,7 +94,7 @@ impl Elsewhere {
 }
 
 /// Logs and ignores any error except cancellation.
-fn known<T>(result: Result<T>) -> Result<Option<T>> {
+fn ignore_errors<T>(result: Result<T>) -> Result<Option<T>> {
     match result {
         Ok(result) => Ok(Some(result)),
         Err(error) if error.kind() == ErrorKind::Interrupted => Err(error),

@@ -7,17 +7,16 @@ pub(super) mod isolation;
 mod servers;
 
 use super::{
-    blocking,
+    blocking, cancelled_error,
     files::{check_space, make_target},
     scratch::Scratch,
-    stopped,
     trial::Trial,
 };
 use crate::{
-    error::{self, AgentError, Result, explained},
+    error::{self, AgentError, Result, error_with_hint},
     job_context::{JobContext, Phase},
     restore::{
-        job::{self, OneStore, counts, gaps, recovery_target},
+        job::{self, SecondaryStore, describe_problems, recovery_target, restore_stats},
         replay,
     },
     sources,
@@ -64,7 +63,7 @@ pub(crate) async fn run(
         .is_err_and(|error| error.kind() == ErrorKind::NoSpace);
     let is_cancelled = context.is_cancelled() && !is_exhausted;
     if is_cancelled {
-        result = Err(stopped());
+        result = Err(cancelled_error());
     }
     if !result.as_ref().is_ok_and(|result| result.state == "succeeded") {
         let removed = blocking(move || {
@@ -113,20 +112,20 @@ async fn restore_into(
 ) -> Result<JobResult> {
     let id =
         SnapshotId::try_from(&work.snapshot[..]).map_err(|error| AgentError::Invalid(error.to_string()))?;
-    let store = (!work.store.is_empty()).then(|| OneStore {
+    let store = (!work.store.is_empty()).then(|| SecondaryStore {
         name: work.store.clone(),
         before: work.stored_before,
     });
     let opened = tokio::select! {
         opened = job::open_from(context, id, store) => opened?,
-        () = context.cancelled() => return Err(stopped()),
+        () = context.cancelled() => return Err(cancelled_error()),
     };
     if opened.snapshot.root().clear.source != *source {
         return Err(AgentError::Invalid(
             "the snapshot belongs to another source".into(),
         ));
     }
-    let Some(backup) = Backup::find(&opened.snapshot).await.map_err(explained)? else {
+    let Some(backup) = Backup::find(&opened.snapshot).await.map_err(error_with_hint)? else {
         return restore_files(context, &opened, work, scratch).await;
     };
     let recovery = work.recovery.as_ref();
@@ -152,7 +151,7 @@ async fn restore_into(
         .extend(sources::findings("result", Vec::from_iter(summary)));
     if result.state == "succeeded" {
         let missing = postgres::missing_files(&opened.snapshot, &backup).await;
-        let obstacle = describe_missing(&missing.map_err(explained)?);
+        let obstacle = describe_missing(&missing.map_err(error_with_hint)?);
         let mut notes = result
             .test
             .as_ref()
@@ -197,7 +196,7 @@ fn overrides(backup: &Backup) -> Vec<String> {
 
 async fn restore_files(
     context: &JobContext,
-    opened: &job::Opened,
+    opened: &job::OpenSnapshot,
     work: &DrillRestoreWork,
     scratch: &Scratch,
 ) -> Result<JobResult> {
@@ -208,7 +207,7 @@ async fn restore_files(
     let target = make_target(scratch)?;
     let progress = Arc::new(Progress::default());
     let options = RestoreOptions {
-        allowed: Some(AllowedTargets::new(&[scratch.place()?])),
+        allowed: Some(AllowedTargets::new(&[scratch.real_path()?])),
         ..job::options(context, &progress, false)
     };
     let (kind, mut notes) = (snapshot.root().sealed.source_kind().map(Name::as_str), Vec::new());
@@ -229,32 +228,35 @@ async fn restore_files(
                 bytes: progress.bytes().0,
                 ..RunStats::default()
             };
-            let report = report.map_err(explained)?;
+            let report = report.map_err(error_with_hint)?;
             recovery_point = replay::recovery_point(&report);
             return Ok::<_, AgentError>((stats, report.summary));
         }
         let options = RestoreOptions {
             paths: work.paths.iter().map(|path| path.as_bytes().to_vec()).collect(),
             owners: Owners::ByName,
-            unprivileged: !(job::is_own(context, snapshot) || context.config.restore_foreign_privileges),
+            unprivileged: !(job::is_own_snapshot(context, snapshot)
+                || context.config.restore_foreign_privileges),
             layout: match work.strip_prefix.as_str() {
                 "" => Layout::Paths,
                 prefix => Layout::Below(prefix.as_bytes().to_vec()),
             },
             ..options
         };
-        let report = restore(snapshot, &target, options).await.map_err(error::lift)?;
+        let report = restore(snapshot, &target, options)
+            .await
+            .map_err(error::to_agent_error)?;
         if report.problems.count > 0 {
-            return Err(Fault::new(ErrorKind::Corrupt, gaps(&report)).into());
+            return Err(Fault::new(ErrorKind::Corrupt, describe_problems(&report)).into());
         }
         Ok((
-            counts(&report),
+            restore_stats(&report),
             format!("restored {}", count_of(report.files, "file")),
         ))
     };
     let (stats, mut summary) = tokio::select! {
         restored = restoring => restored?,
-        never = job::follow(context, &progress) => match never {},
+        never = job::track_progress(context, &progress) => match never {},
     };
     if kind == Some(holdfast_dump::KIND) && work.paths.is_empty() {
         let loaded = servers::load_dump(context, snapshot, work, scratch, &mut notes).await?;

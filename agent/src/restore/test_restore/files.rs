@@ -2,9 +2,9 @@
 
 use super::{findings::Findings, headroom, scratch::Scratch, verdict};
 use crate::{
-    error::{AgentError, Result, lift},
+    error::{AgentError, Result, to_agent_error},
     job_context::JobContext,
-    restore::job::{self, counts, gaps},
+    restore::job::{self, describe_problems, restore_stats},
 };
 use holdfast_core::count_of;
 use holdfast_fs::open_below;
@@ -23,9 +23,9 @@ use std::{
 };
 
 /// A private directory in the scratch directory. It prevents the owners of restored files from reaching them.
-pub(super) const PRIVATE: &str = "files";
+pub(super) const PRIVATE_DIR: &str = "files";
 /// The restore target inside the private directory. It may receive the mode of a backed-up `/`.
-pub(super) const TARGET: &str = "root";
+pub(super) const TARGET_DIR: &str = "root";
 /// Space that is left free for the host's other work.
 const SPARE_BYTES: u64 = 256 << 20;
 /// Space that the last block of a file may waste.
@@ -41,31 +41,31 @@ pub(super) async fn run(context: &JobContext, snapshot: &Snapshot, scratch: &Scr
     let progress = Arc::new(Progress::default());
     let options = RestoreOptions {
         owners: Owners::ByNumber,
-        allowed: Some(AllowedTargets::new(&[scratch.place()?])),
+        allowed: Some(AllowedTargets::new(&[scratch.real_path()?])),
         ..job::options(context, &progress, false)
     };
     let (mut report, mut findings, began) = (TestReport::default(), Findings::default(), Instant::now());
     let restored = tokio::select! {
         restored = restore(snapshot, &target, options) => restored,
-        never = job::follow(context, &progress) => match never {},
+        never = job::track_progress(context, &progress) => match never {},
     };
     let restored = match restored {
-        Err(error) if verdict::is_of_snapshot(&error) => {
+        Err(error) if verdict::is_snapshot_fault(&error) => {
             return Ok(verdict::failed(report, findings, &error));
         }
-        restored => restored.map_err(lift)?,
+        restored => restored.map_err(to_agent_error)?,
     };
     (report.bytes, report.restore_ms) = (restored.bytes, millis_since(began));
     let result = if restored.problems.count > 0 {
-        verdict::incomplete(report, findings, &gaps(&restored))
+        verdict::incomplete(report, findings, &describe_problems(&restored))
     } else {
         let began = Instant::now();
         let dir = File::open(&target).map_err(AgentError::io("open a directory in", scratch.path()))?;
         let differences = read_back(snapshot, dir, Arc::clone(&context.cancel))
             .await
-            .map_err(lift)?;
+            .map_err(to_agent_error)?;
         report.check_ms = millis_since(began);
-        add(&mut findings, differences);
+        add_differences(&mut findings, differences);
         findings.checked(
             "compare",
             0,
@@ -81,25 +81,25 @@ pub(super) async fn run(context: &JobContext, snapshot: &Snapshot, scratch: &Scr
                 .notes
                 .push("the snapshot is partial: it lacks the paths that the backup could not read".into());
         }
-        verdict::looked_at(report, findings)
+        verdict::completed(report, findings)
     };
     Ok(JobResult {
-        stats: Some(counts(&restored)),
+        stats: Some(restore_stats(&restored)),
         ..result
     })
 }
 
 /// Creates the private directory and returns the path of the restore's target in it.
 pub(super) fn make_target(scratch: &Scratch) -> Result<PathBuf> {
-    let private = scratch.way().join(PRIVATE);
+    let private = scratch.fd_path().join(PRIVATE_DIR);
     DirBuilder::new()
         .mode(0o700)
         .create(&private)
         .map_err(AgentError::io("create a directory in", scratch.path()))?;
-    Ok(private.join(TARGET))
+    Ok(private.join(TARGET_DIR))
 }
 
-fn add(findings: &mut Findings, differences: Problems) {
+fn add_differences(findings: &mut Findings, differences: Problems) {
     findings.add_unlisted(differences.count - differences.listed.len() as u64);
     for difference in differences.listed {
         findings.add(
@@ -122,7 +122,7 @@ pub(super) fn check_space(snapshot: &Snapshot, scratch: &Scratch) -> Result<()> 
 /// Clears the immutable and append-only flags, and resets directory modes, so that the restored files can be removed.
 /// Errors are ignored here; the removal reports them.
 pub(super) fn unlock(scratch: &OwnedFd) {
-    let mut dirs = vec![PRIVATE.as_bytes().to_vec()];
+    let mut dirs = vec![PRIVATE_DIR.as_bytes().to_vec()];
     while let Some(path) = dirs.pop() {
         let Ok(dir) = open_below(scratch, &path, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()) else {
             continue;

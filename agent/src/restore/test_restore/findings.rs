@@ -39,15 +39,15 @@ impl Findings {
     /// Records a completed check. `before` is the number of findings when it started.
     pub fn checked(&mut self, name: &str, before: u64, detail: impl Into<String>) {
         let state = if self.count == before { "ok" } else { "findings" };
-        self.note(name, state, detail.into());
+        self.push_check(name, state, detail.into());
     }
 
     /// Records a check that could not be run or completed. Its findings so far still count.
     pub fn not_run(&mut self, name: &str, why: impl Into<String>) {
-        self.note(name, "not-run", why.into());
+        self.push_check(name, "not-run", why.into());
     }
 
-    fn note(&mut self, name: &str, state: &str, detail: String) {
+    fn push_check(&mut self, name: &str, state: &str, detail: String) {
         self.checks.push(TestCheck {
             name: name.into(),
             state: state.into(),
@@ -61,7 +61,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_are_counted_and_some_are_listed() {
+    fn all_findings_are_counted_and_the_first_are_listed() {
         let mut findings = Findings::default();
         findings.checked("first", 0, "nothing");
         for number in 0..100 {

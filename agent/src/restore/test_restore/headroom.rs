@@ -95,13 +95,13 @@ async fn cancel_on<T>(
         if let Some(why) = shortfall() {
             cancel.store(true, Ordering::Relaxed);
             drop(work.await);
-            return Err(refusal(why));
+            return Err(no_space_error(why));
         }
     }
 }
 
 fn free_space(scratch: &Scratch) -> Result<u64> {
-    let stat = rustix::fs::statvfs(scratch.way()).map_err(AgentError::io("inspect", scratch.path()))?;
+    let stat = rustix::fs::statvfs(scratch.fd_path()).map_err(AgentError::io("inspect", scratch.path()))?;
     Ok(stat.f_bavail.saturating_mul(stat.f_frsize))
 }
 
@@ -110,7 +110,7 @@ pub(super) fn check_space(need: u64, scratch: &Scratch) -> Result<()> {
     let free = free_space(scratch)?;
     let root = scratch.path().parent().unwrap_or(scratch.path());
     space_shortfall(need, free, scratch.is_automatic).map_or(Ok(()), |why| {
-        Err(refusal(format!(
+        Err(no_space_error(format!(
             "the test restore needs up to {} MiB in {}, but {why}",
             need.div_ceil(1 << 20),
             root.display()
@@ -150,7 +150,7 @@ pub(super) fn check_memory(snapshot: &Snapshot) -> Result<()> {
     if need <= available {
         return Ok(());
     }
-    Err(refusal(format!(
+    Err(no_space_error(format!(
         "loading the snapshot may need {} MiB of memory, but only {} MiB are available. Test it on another host with \
          `holdfastctl verify --test-restore --agent`",
         need.div_ceil(1 << 20),
@@ -184,7 +184,7 @@ pub(super) fn restored_bytes(snapshot: &Snapshot, per_file: u64) -> u64 {
     sizes.fold(0, u64::saturating_add)
 }
 
-fn refusal(text: String) -> AgentError {
+fn no_space_error(text: String) -> AgentError {
     AgentError::Remote(Fault::new(ErrorKind::NoSpace, text))
 }
 

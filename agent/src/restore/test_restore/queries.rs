@@ -16,16 +16,16 @@ use std::{
 use tokio_postgres::Config;
 
 /// Maximum number of tables in the list of the largest ones.
-const LARGEST_MAX: usize = 16;
+const LARGEST_TABLES_MAX: usize = 16;
 /// Maximum number of tables that are counted in one database, which bounds memory use.
 const TABLES_MAX: i64 = 200_000;
 /// Connection timeout. The server is local and idle.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// A role that exists in most clusters.
-const USUAL_ROLE: &str = "postgres";
+const DEFAULT_ROLE: &str = "postgres";
 
 /// Queries the role that `initdb` created, which is always a superuser, and whether it may log in.
-const FIRST_ROLE: &str = "SELECT rolname::text, rolcanlogin FROM pg_roles WHERE oid = 10";
+const BOOTSTRAP_ROLE: &str = "SELECT rolname::text, rolcanlogin FROM pg_roles WHERE oid = 10";
 const VERSION: &str = "SELECT current_setting('server_version'), \
     (extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000)::int8";
 const DATABASES: &str = "SELECT datname::text, datallowconn FROM pg_database ORDER BY datname";
@@ -41,7 +41,7 @@ const TABLES: &str = "SELECT c.oid::regclass::text, n.nspname || '.' || c.relnam
 
 /// The numbers of databases, tables and rows in a cluster.
 #[derive(Debug, Default)]
-pub struct Counted {
+pub struct RowCounts {
     /// All databases, including those that accept no connections.
     pub databases: u32,
     /// The number of user tables.
@@ -64,7 +64,7 @@ pub struct Server<'a> {
 
 /// The details that a server reports about itself.
 #[derive(Debug)]
-pub struct Known {
+pub struct ServerInfo {
     /// A superuser that may log in.
     pub role: String,
     /// The server's version.
@@ -100,9 +100,9 @@ impl Server<'_> {
     ///
     /// # Errors
     /// If none of the roles is accepted, or the bootstrap superuser may not log in.
-    pub async fn known(&self, roles: &[String]) -> Result<Known> {
+    pub async fn info(&self, roles: &[String]) -> Result<ServerInfo> {
         let mut roles: Vec<&str> = roles.iter().map(String::as_str).collect();
-        roles.push(USUAL_ROLE);
+        roles.push(DEFAULT_ROLE);
         let mut last_error = None;
         for role in roles {
             for database in ["postgres", "template1"] {
@@ -114,7 +114,7 @@ impl Server<'_> {
                     opened => opened,
                 };
                 match opened {
-                    Ok(session) => return ask(&session).await,
+                    Ok(session) => return query_server_info(&session).await,
                     Err(error) if error.kind() == ErrorKind::Interrupted => return Err(error),
                     Err(error) => last_error = Some(error),
                 }
@@ -127,8 +127,8 @@ impl Server<'_> {
     ///
     /// # Errors
     /// If the job is cancelled. A failed query is recorded as a finding, or as a check that was not run.
-    pub async fn look_through(&self, role: &str, findings: &mut Findings) -> Result<Counted> {
-        let mut counts = Counted::default();
+    pub async fn check_databases(&self, role: &str, findings: &mut Findings) -> Result<RowCounts> {
+        let mut counts = RowCounts::default();
         let mut open = Vec::new();
         match self.databases(role).await {
             Ok(databases) => {
@@ -153,11 +153,12 @@ impl Server<'_> {
             "{checked}, {closed} skipped for not accepting connections",
             checked = count_of(checked, "database")
         );
-        self.not_valid(role, &open, &scope, "constraints", CONSTRAINTS, findings)
+        self.check_validity(role, &open, &scope, "constraints", CONSTRAINTS, findings)
             .await?;
-        self.not_valid(role, &open, &scope, "indexes", INDEXES, findings)
+        self.check_validity(role, &open, &scope, "indexes", INDEXES, findings)
             .await?;
-        self.count(role, &open, &scope, &mut counts, findings).await?;
+        self.count_rows(role, &open, &scope, &mut counts, findings)
+            .await?;
         Ok(counts)
     }
 
@@ -171,7 +172,7 @@ impl Server<'_> {
     }
 
     /// Runs one check for objects that are marked invalid. `scope` describes the databases that are checked.
-    async fn not_valid(
+    async fn check_validity(
         &self,
         role: &str,
         databases: &[String],
@@ -192,11 +193,11 @@ impl Server<'_> {
             match found.await {
                 Ok(found) => {
                     for (object, table) in found {
-                        let (what, why, fix) = told(name, database, &object, &table);
+                        let (what, why, fix) = describe_invalid(name, database, &object, &table);
                         findings.add(what, why, fix);
                     }
                 }
-                Err(error) => note_failure(error, database, findings, &mut incomplete_reason)?,
+                Err(error) => record_failure(error, database, findings, &mut incomplete_reason)?,
             }
         }
         match incomplete_reason {
@@ -206,12 +207,12 @@ impl Server<'_> {
         Ok(())
     }
 
-    async fn count(
+    async fn count_rows(
         &self,
         role: &str,
         databases: &[String],
         scope: &str,
-        counts: &mut Counted,
+        counts: &mut RowCounts,
         findings: &mut Findings,
     ) -> Result<()> {
         let before = findings.count;
@@ -231,7 +232,7 @@ impl Server<'_> {
             let (mut session, mut tables) = match listing.await {
                 Ok(listing) => listing,
                 Err(error) => {
-                    note_failure(error, database, findings, &mut incomplete_reason)?;
+                    record_failure(error, database, findings, &mut incomplete_reason)?;
                     continue;
                 }
             };
@@ -247,12 +248,12 @@ impl Server<'_> {
                     Ok(row) => column::<i64>(&row, 0)?,
                     Err(error) => {
                         let location = format!("{database}, {table}");
-                        note_failure(error, &location, findings, &mut incomplete_reason)?;
+                        record_failure(error, &location, findings, &mut incomplete_reason)?;
                         // The error may have closed the session.
                         match self.session(role, database).await {
                             Ok(fresh) => session = fresh,
                             Err(error) => {
-                                note_failure(error, database, findings, &mut incomplete_reason)?;
+                                record_failure(error, database, findings, &mut incomplete_reason)?;
                                 break;
                             }
                         }
@@ -278,12 +279,12 @@ impl Server<'_> {
     }
 }
 
-impl Counted {
+impl RowCounts {
     fn add(&mut self, database: &str, table: String, rows: u64) {
         self.rows += rows;
         let index = self.largest.partition_point(|listed| listed.rows >= rows);
-        if index < LARGEST_MAX {
-            self.largest.truncate(LARGEST_MAX - 1);
+        if index < LARGEST_TABLES_MAX {
+            self.largest.truncate(LARGEST_TABLES_MAX - 1);
             let entry = TableRows {
                 database: database.into(),
                 table,
@@ -294,12 +295,12 @@ impl Counted {
     }
 }
 
-async fn ask(session: &Session) -> Result<Known> {
+async fn query_server_info(session: &Session) -> Result<ServerInfo> {
     let role = session
-        .row("query the bootstrap superuser", FIRST_ROLE, &[])
+        .row("query the bootstrap superuser", BOOTSTRAP_ROLE, &[])
         .await?;
     let version_row = session.row("query the server version", VERSION, &[]).await?;
-    let info = Known {
+    let info = ServerInfo {
         role: column(&role, 0)?,
         version: column(&version_row, 0)?,
         last_commit_at: column(&version_row, 1)?,
@@ -318,7 +319,7 @@ async fn ask(session: &Session) -> Result<Known> {
 }
 
 /// Returns the subject, reason and remedy of the finding for an invalid index or constraint.
-fn told(name: &str, database: &str, object: &str, table: &str) -> (String, String, String) {
+fn describe_invalid(name: &str, database: &str, object: &str, table: &str) -> (String, String, String) {
     if name == "indexes" {
         return (
             format!("index {object} ({database})"),
@@ -340,7 +341,7 @@ fn told(name: &str, database: &str, object: &str, table: &str) -> (String, Strin
 
 /// Records a failed query. An error caused by the cluster's data is a finding. Any other error, such as a missing
 /// library, makes the check incomplete.
-fn note_failure(
+fn record_failure(
     error: AgentError,
     location: &str,
     findings: &mut Findings,
@@ -372,11 +373,11 @@ mod tests {
 
     #[test]
     fn tables_with_most_rows_are_listed() {
-        let mut counts = Counted::default();
+        let mut counts = RowCounts::default();
         for rows in (0..100).chain([1000, 5]) {
             counts.add("shop", format!("public.t{rows}"), rows);
         }
-        assert_eq!(counts.largest.len(), LARGEST_MAX);
+        assert_eq!(counts.largest.len(), LARGEST_TABLES_MAX);
         let rows: Vec<u64> = counts.largest.iter().map(|table| table.rows).collect();
         assert_eq!(rows[..3], [1000, 99, 98]);
         assert!(rows.is_sorted_by(|a, b| a >= b));
@@ -384,7 +385,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_is_found_and_what_this_machine_lacks_is_not() {
+    fn corruption_is_a_finding_but_a_missing_library_is_not() {
         let failure = |kind, message: &str| AgentError::Server {
             action: "count the rows",
             message: message.into(),
@@ -393,10 +394,10 @@ mod tests {
         let mut findings = Findings::default();
         let mut incomplete_reason = None;
         let damaged = failure(ErrorKind::Corrupt, "invalid page in block 3");
-        note_failure(damaged, "shop, public.t", &mut findings, &mut incomplete_reason).unwrap();
+        record_failure(damaged, "shop, public.t", &mut findings, &mut incomplete_reason).unwrap();
         assert_eq!((findings.count, incomplete_reason.clone()), (1, None));
         let missing_library = failure(ErrorKind::Io, "could not access file \"$libdir/x\"");
-        note_failure(
+        record_failure(
             missing_library,
             "shop, public.u",
             &mut findings,
@@ -406,17 +407,17 @@ mod tests {
         assert_eq!(findings.count, 1);
         assert!(incomplete_reason.unwrap().starts_with("shop, public.u: "));
         let stopped = AgentError::Interrupted("x".into());
-        assert!(note_failure(stopped, "shop", &mut findings, &mut None).is_err());
+        assert!(record_failure(stopped, "shop", &mut findings, &mut None).is_err());
     }
 
     #[test]
-    fn what_is_not_valid_is_told_with_what_mends_it() {
-        let (what, why, fix) = told("indexes", "shop", "s.i", "s.t");
+    fn invalid_objects_are_reported_with_a_remedy() {
+        let (what, why, fix) = describe_invalid("indexes", "shop", "s.i", "s.t");
         assert_eq!(what, "index s.i (shop)");
         assert!(why.contains("s.t") && fix.ends_with("CONCURRENTLY s.i;"));
-        let (_, _, fix) = told("constraints", "shop", "c", "s.t");
+        let (_, _, fix) = describe_invalid("constraints", "shop", "c", "s.t");
         assert!(fix.ends_with("ALTER TABLE s.t VALIDATE CONSTRAINT \"c\";"));
-        let (_, _, fix) = told("constraints", "shop", "c", "domain s.d");
+        let (_, _, fix) = describe_invalid("constraints", "shop", "c", "domain s.d");
         assert!(fix.contains("ALTER DOMAIN s.d "));
     }
 }

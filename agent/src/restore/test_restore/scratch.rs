@@ -30,21 +30,21 @@ use std::{
 /// The prefix of the directory names. The job ID follows it.
 const PREFIX: &str = "test-";
 /// The name of the marker file.
-pub(super) const MARK: &str = ".holdfast-test-restore";
+pub(super) const MARKER_FILE: &str = ".holdfast-test-restore";
 /// Lets the server's user traverse the directory, but not list it.
 const DIR_MODE: u32 = 0o711;
 /// Maximum number of retries of a removal. A server that was just killed may still create a file.
-const REMOVALS: u32 = 20;
+const REMOVE_RETRIES_MAX: u32 = 20;
 /// The pause between two removal attempts.
-const PAUSE: Duration = Duration::from_millis(100);
+const REMOVE_RETRY_PAUSE: Duration = Duration::from_millis(100);
 
 /// The scratch directory of one job.
 #[derive(Debug)]
 pub struct Scratch {
     path: PathBuf,
-    held: Held,
+    handle: DirHandle,
     /// The locked marker file. The lock is released when this process exits, for any reason.
-    mark: File,
+    marker: File,
     /// The test was started automatically, so it may use only part of the free space.
     pub(super) is_automatic: bool,
 }
@@ -63,17 +63,17 @@ impl Scratch {
         let path = root.join(&name);
         let parent = open_or_make(root).map_err(AgentError::io("create", root))?;
         let dir = make_in(&parent, name.as_ref()).map_err(AgentError::io("create", &path))?;
-        let handle = Held {
-            above: parent,
+        let handle = DirHandle {
+            parent,
             name: name.into(),
             dir,
         };
-        let marker_path = path.join(MARK);
+        let marker_path = path.join(MARKER_FILE);
         let mut marker = OpenOptions::new()
             .write(true)
             .create_new(true)
             .mode(0o600)
-            .open(handle.way().join(MARK))
+            .open(handle.fd_path().join(MARKER_FILE))
             .map_err(AgentError::io("create", &marker_path))?;
         flock(&marker, FlockOperation::NonBlockingLockExclusive)
             .map_err(AgentError::io("lock", &marker_path))?;
@@ -83,13 +83,13 @@ impl Scratch {
             .write_all(text.as_bytes())
             .and_then(|()| marker.sync_all())
             .map_err(AgentError::io("write", &marker_path))?;
-        for dir in [&handle.dir, &handle.above] {
+        for dir in [&handle.dir, &handle.parent] {
             rustix::fs::fsync(dir).map_err(AgentError::io("sync", &path))?;
         }
         Ok(Self {
             path,
-            held: handle,
-            mark: marker,
+            handle,
+            marker,
             is_automatic: false,
         })
     }
@@ -103,16 +103,16 @@ impl Scratch {
     /// A path through the open file descriptor, for use by this process. It runs as root, and the owner of an ancestor
     /// directory could otherwise substitute another directory.
     #[must_use]
-    pub fn way(&self) -> PathBuf {
-        self.held.way()
+    pub fn fd_path(&self) -> PathBuf {
+        self.handle.fd_path()
     }
 
     /// The directory's path with all symlinks resolved.
     ///
     /// # Errors
     /// If `/proc` is not available.
-    pub fn place(&self) -> Result<PathBuf> {
-        place_of(&self.held.dir).map_err(AgentError::io("resolve", &self.path))
+    pub fn real_path(&self) -> Result<PathBuf> {
+        place_of(&self.handle.dir).map_err(AgentError::io("resolve", &self.path))
     }
 
     /// Stops the processes that still run in the directory, and removes it. Blocks.
@@ -120,29 +120,29 @@ impl Scratch {
     /// # Errors
     /// If the removal is incomplete. The agent retries at its next start.
     pub fn remove(self) -> Result<()> {
-        let removed = self.held.remove(&self.path);
-        drop(self.mark);
+        let removed = self.handle.remove(&self.path);
+        drop(self.marker);
         removed
     }
 }
 
 /// An open directory together with its open parent.
 #[derive(Debug)]
-pub(super) struct Held {
-    pub(super) above: OwnedFd,
+pub(super) struct DirHandle {
+    pub(super) parent: OwnedFd,
     pub(super) name: OsString,
     pub(super) dir: OwnedFd,
 }
 
-impl Held {
-    pub(super) fn way(&self) -> PathBuf {
+impl DirHandle {
+    pub(super) fn fd_path(&self) -> PathBuf {
         PathBuf::from(format!("/proc/self/fd/{}", self.dir.as_raw_fd()))
     }
 
     /// Stops the processes that run in the directory and removes it, the marker last. Symlinks are removed, not
     /// followed.
     pub(super) fn remove(&self, path: &Path) -> Result<()> {
-        let mut retries_left = REMOVALS;
+        let mut retries_left = REMOVE_RETRIES_MAX;
         loop {
             let real_path = place_of(&self.dir).map_err(AgentError::io("resolve", path))?;
             scratch_processes::stop(&real_path)
@@ -153,14 +153,14 @@ impl Held {
                 Err(_) => retries_left -= 1,
             }
             files::unlock(&self.dir);
-            thread::park_timeout(PAUSE);
+            thread::park_timeout(REMOVE_RETRY_PAUSE);
         }
     }
 
     pub(super) fn remove_once(&self, path: &Path) -> Result<()> {
-        for entry in fs::read_dir(self.way()).map_err(AgentError::io("list", path))? {
+        for entry in fs::read_dir(self.fd_path()).map_err(AgentError::io("list", path))? {
             let entry = entry.map_err(AgentError::io("list", path))?;
-            if entry.file_name() == MARK {
+            if entry.file_name() == MARKER_FILE {
                 continue;
             }
             let is_dir = entry.file_type().is_ok_and(|kind| kind.is_dir());
@@ -171,33 +171,33 @@ impl Held {
             };
             removed.map_err(AgentError::io("remove", &path.join(entry.file_name())))?;
         }
-        match unlinkat(&self.dir, MARK, AtFlags::empty()) {
+        match unlinkat(&self.dir, MARKER_FILE, AtFlags::empty()) {
             Ok(()) | Err(Errno::NOENT) => {}
-            Err(errno) => return Err(AgentError::io("remove", &path.join(MARK))(errno)),
+            Err(errno) => return Err(AgentError::io("remove", &path.join(MARKER_FILE))(errno)),
         }
-        unlinkat(&self.above, &self.name, AtFlags::REMOVEDIR).map_err(AgentError::io("remove", path))
+        unlinkat(&self.parent, &self.name, AtFlags::REMOVEDIR).map_err(AgentError::io("remove", path))
     }
 }
 
-pub(super) const AS_DIR: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
+pub(super) const DIR_OPEN_FLAGS: OFlags = OFlags::RDONLY.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 
 /// Opens the configured scratch directory, creating it if necessary. Its parent must exist.
 pub(super) fn open_or_make(root: &Path) -> io::Result<OwnedFd> {
-    match rustix::fs::open(root, AS_DIR, Mode::empty()) {
+    match rustix::fs::open(root, DIR_OPEN_FLAGS, Mode::empty()) {
         Err(Errno::NOENT) => {}
         opened => return Ok(opened?),
     }
     let (Some(parent), Some(name)) = (root.parent(), root.file_name()) else {
         return Err(ErrorKind::NotFound.into());
     };
-    make_in(&rustix::fs::open(parent, AS_DIR, Mode::empty())?, name)
+    make_in(&rustix::fs::open(parent, DIR_OPEN_FLAGS, Mode::empty())?, name)
 }
 
 /// Creates a directory that other users can traverse, regardless of the umask.
 pub(super) fn make_in(parent: &OwnedFd, name: &OsStr) -> io::Result<OwnedFd> {
     let mode = Mode::from_raw_mode(DIR_MODE);
     mkdirat(parent, name, mode)?;
-    let dir = openat(parent, name, AS_DIR | OFlags::NOFOLLOW, Mode::empty())?;
+    let dir = openat(parent, name, DIR_OPEN_FLAGS | OFlags::NOFOLLOW, Mode::empty())?;
     fchmod(&dir, mode)?;
     Ok(dir)
 }
@@ -208,7 +208,7 @@ pub(super) fn make_dir(path: &Path) -> Result<()> {
         path.parent().unwrap_or(path),
         path.file_name().unwrap_or_default(),
     );
-    let made = rustix::fs::open(parent, AS_DIR, Mode::empty())
+    let made = rustix::fs::open(parent, DIR_OPEN_FLAGS, Mode::empty())
         .map_err(io::Error::from)
         .and_then(|parent| make_in(&parent, name));
     made.map(drop).map_err(AgentError::io("create", path))
@@ -219,7 +219,7 @@ pub(super) fn make_dir(path: &Path) -> Result<()> {
 /// # Errors
 /// If `root` cannot be listed. A directory that cannot be removed is logged and retried at the next start.
 pub fn clear(root: &Path) -> Result<()> {
-    let parent = match rustix::fs::open(root, AS_DIR, Mode::empty()) {
+    let parent = match rustix::fs::open(root, DIR_OPEN_FLAGS, Mode::empty()) {
         Ok(parent) => parent,
         Err(Errno::NOENT) => return Ok(()),
         Err(errno) => return Err(AgentError::io("list", root)(errno)),
@@ -228,16 +228,12 @@ pub fn clear(root: &Path) -> Result<()> {
     for entry in fs::read_dir(fd_path).map_err(AgentError::io("list", root))? {
         let name = entry.map_err(AgentError::io("list", root))?.file_name();
         let path = root.join(&name);
-        let Ok(dir) = openat(&parent, &name, AS_DIR | OFlags::NOFOLLOW, Mode::empty()) else {
+        let Ok(dir) = openat(&parent, &name, DIR_OPEN_FLAGS | OFlags::NOFOLLOW, Mode::empty()) else {
             continue;
         };
         let parent = parent.try_clone().map_err(AgentError::io("open", root))?;
-        let handle = Held {
-            above: parent,
-            name,
-            dir,
-        };
-        let (status, lock) = Seen::of(&handle);
+        let handle = DirHandle { parent, name, dir };
+        let (status, lock) = DirStatus::inspect(&handle);
         match status.decide() {
             Decision::Remove => match handle.remove(&path) {
                 Ok(()) => tracing::info!(path = %path.display(), "removed a leftover test restore directory"),
@@ -257,22 +253,22 @@ pub fn clear(root: &Path) -> Result<()> {
 
 /// The facts about a directory that decide whether it may be removed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Seen {
-    is_named_so: bool,
+struct DirStatus {
+    has_test_name: bool,
     /// It is a directory, not a symlink, and is owned by this process's user.
     is_our_dir: bool,
     is_empty: bool,
-    mark: Mark,
+    marker: MarkerState,
 }
 
 /// The state of a directory's marker file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Mark {
+enum MarkerState {
     Absent,
     /// No process has locked it.
-    Free,
+    Unlocked,
     /// A process is using the directory.
-    Held,
+    Locked,
 }
 
 /// The action for a directory found during cleanup.
@@ -283,10 +279,10 @@ enum Decision {
     NotOurs,
 }
 
-impl Seen {
+impl DirStatus {
     /// Inspects a directory. Also returns the locked marker, so that no other process starts using the directory
     /// meanwhile.
-    fn of(handle: &Held) -> (Self, Option<File>) {
+    fn inspect(handle: &DirHandle) -> (Self, Option<File>) {
         let name = handle.name.to_str();
         let has_test_name = name
             .and_then(|name| name.strip_prefix(PREFIX))
@@ -294,21 +290,21 @@ impl Seen {
         let own_uid = rustix::process::geteuid().as_raw();
         let is_our_dir = rustix::fs::fstat(&handle.dir).is_ok_and(|stat| stat.st_uid == own_uid);
         let mut status = Self {
-            is_named_so: has_test_name,
+            has_test_name,
             is_our_dir,
             is_empty: false,
-            mark: Mark::Absent,
+            marker: MarkerState::Absent,
         };
         if !(has_test_name && is_our_dir) {
             return (status, None);
         }
-        status.is_empty = fs::read_dir(handle.way()).is_ok_and(|mut entries| entries.next().is_none());
-        let Ok(marker) = open_file(&handle.dir, MARK.as_bytes()) else {
+        status.is_empty = fs::read_dir(handle.fd_path()).is_ok_and(|mut entries| entries.next().is_none());
+        let Ok(marker) = open_file(&handle.dir, MARKER_FILE.as_bytes()) else {
             return (status, None);
         };
-        status.mark = match flock(&marker, FlockOperation::NonBlockingLockExclusive) {
-            Ok(()) => Mark::Free,
-            Err(_) => Mark::Held,
+        status.marker = match flock(&marker, FlockOperation::NonBlockingLockExclusive) {
+            Ok(()) => MarkerState::Unlocked,
+            Err(_) => MarkerState::Locked,
         };
         (status, Some(marker))
     }
@@ -316,13 +312,19 @@ impl Seen {
     fn decide(self) -> Decision {
         match self {
             Self {
-                is_named_so: false, ..
+                has_test_name: false, ..
             }
             | Self {
                 is_our_dir: false, ..
             } => Decision::NotOurs,
-            Self { mark: Mark::Held, .. } => Decision::InUse,
-            Self { mark: Mark::Free, .. } => Decision::Remove,
+            Self {
+                marker: MarkerState::Locked,
+                ..
+            } => Decision::InUse,
+            Self {
+                marker: MarkerState::Unlocked,
+                ..
+            } => Decision::Remove,
             // A process exited between creating the directory and its marker, or between removing the marker and the
             // directory.
             Self { is_empty: true, .. } => Decision::Remove,
@@ -336,56 +338,56 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_what_is_ours_beyond_doubt_is_removed() {
-        let removable = Seen {
-            is_named_so: true,
+    fn only_unused_directories_of_the_agent_are_removed() {
+        let removable = DirStatus {
+            has_test_name: true,
             is_our_dir: true,
             is_empty: false,
-            mark: Mark::Free,
+            marker: MarkerState::Unlocked,
         };
         assert_eq!(removable.decide(), Decision::Remove);
         for (status, decision) in [
             (
-                Seen {
-                    mark: Mark::Held,
+                DirStatus {
+                    marker: MarkerState::Locked,
                     ..removable
                 },
                 Decision::InUse,
             ),
             (
-                Seen {
-                    mark: Mark::Absent,
+                DirStatus {
+                    marker: MarkerState::Absent,
                     ..removable
                 },
                 Decision::NotOurs,
             ),
             (
-                Seen {
-                    mark: Mark::Absent,
+                DirStatus {
+                    marker: MarkerState::Absent,
                     is_empty: true,
                     ..removable
                 },
                 Decision::Remove,
             ),
             (
-                Seen {
-                    is_named_so: false,
+                DirStatus {
+                    has_test_name: false,
                     ..removable
                 },
                 Decision::NotOurs,
             ),
             (
-                Seen {
+                DirStatus {
                     is_our_dir: false,
                     ..removable
                 },
                 Decision::NotOurs,
             ),
             (
-                Seen {
+                DirStatus {
                     is_our_dir: false,
                     is_empty: true,
-                    mark: Mark::Absent,
+                    marker: MarkerState::Absent,
                     ..removable
                 },
                 Decision::NotOurs,
@@ -396,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_left_behind_goes_and_all_else_stays() {
+    fn clear_removes_leftovers_and_nothing_else() {
         let dir = tempfile::tempdir().unwrap();
         let root = dir.path().join("scratch");
         clear(&root).unwrap();

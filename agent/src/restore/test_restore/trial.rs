@@ -2,18 +2,18 @@
 //! cleans up afterwards.
 
 use super::{
-    amcheck, blocking,
-    collations::Elsewhere,
+    amcheck, blocking, cancelled_error,
+    collations::CollationMismatches,
     drill::isolation,
     findings::Findings,
-    queries::{Known, Server},
+    queries::{Server, ServerInfo},
     scratch::{self, Scratch},
-    stopped, verdict, wal_tablespaces,
+    verdict, wal_tablespaces,
 };
 use crate::{
     error::{self, AgentError, Result},
     job_context::{JobContext, Phase},
-    restore::job::{self, Opened, counts, gaps, journal::journal},
+    restore::job::{self, OpenSnapshot, describe_problems, journal::journal, restore_stats},
 };
 use holdfast_core::{ErrorKind, HasKind as _, SourceRef, limits::PG_SETTINGS_MAX};
 use holdfast_net::Fault;
@@ -36,22 +36,22 @@ use std::{
 };
 
 /// Extra space for the server's own new WAL and its log, measured in WAL segments.
-const SEGMENTS_SPARE: u64 = 8;
+const SPARE_SEGMENTS: u64 = 8;
 
 /// The names of the entries in the scratch directory.
 const DATA_DIR: &str = "data";
-const TABLESPACES: &str = "tablespaces";
-pub(super) const SOCKET: &str = "s";
-const SETTINGS: &str = "postgresql.conf";
-const ACCESS: &str = "pg_hba.conf";
+const TABLESPACES_DIR: &str = "tablespaces";
+pub(super) const SOCKET_DIR: &str = "s";
+const SETTINGS_FILE: &str = "postgresql.conf";
+const HBA_FILE: &str = "pg_hba.conf";
 /// The settings file in the data directory, which the server always reads.
-const AUTO: &str = "postgresql.auto.conf";
+const AUTO_CONF_FILE: &str = "postgresql.auto.conf";
 
 /// The inputs of a trial.
 pub struct Trial<'a> {
     pub context: &'a JobContext,
     pub source: &'a SourceRef,
-    pub opened: &'a Opened,
+    pub opened: &'a OpenSnapshot,
     pub backup: &'a Backup,
     /// The directory that only this trial uses.
     pub scratch: &'a Scratch,
@@ -70,22 +70,26 @@ impl Trial<'_> {
             server_version: self.backup.manifest.server_version.clone(),
             ..TestReport::default()
         };
-        self.check_place()?;
+        self.check_scratch_dir()?;
         let began = Instant::now();
         let restored = match self.restore(recovery).await {
             Ok(restored) => restored,
-            Err(Failure::OfSnapshot(why)) => return Ok(verdict::failed(report, findings, &why)),
+            Err(Failure::Snapshot(why)) => return Ok(verdict::failed(report, findings, &why)),
             Err(Failure::Other(error)) => return Err(error),
         };
         report.restore_ms = millis(began.elapsed());
         report.bytes = restored.report.bytes;
         let result = if restored.complete {
-            self.start_and_look(&restored, report, &mut findings).await?
+            self.start_and_check(&restored, report, &mut findings).await?
         } else {
-            verdict::incomplete(report, std::mem::take(&mut findings), &gaps(&restored.report))
+            verdict::incomplete(
+                report,
+                std::mem::take(&mut findings),
+                &describe_problems(&restored.report),
+            )
         };
         Ok(JobResult {
-            stats: Some(counts(&restored.report)),
+            stats: Some(restore_stats(&restored.report)),
             // A drill uses this to measure its RPO.
             cluster: (!self.checks_data).then(|| ClusterReport {
                 replayed: restored.told(self.backup).replayed,
@@ -96,7 +100,7 @@ impl Trial<'_> {
     }
 
     /// Before anything is written, checks that a server could run in the scratch directory as the cluster's user.
-    fn check_place(&self) -> Result<()> {
+    fn check_scratch_dir(&self) -> Result<()> {
         if !scratch_settings::fits_socket(&self.socket()) {
             return Err(AgentError::NotAllowed(format!(
                 "the path {} is too long: the server's socket is created below it, and socket paths are limited \
@@ -152,7 +156,7 @@ impl Trial<'_> {
             tablespaces: tablespaces
                 .map(|tablespace| {
                     let mut text = OsString::from(format!("{}=", tablespace.oid));
-                    text.push(self.path(TABLESPACES).join(tablespace.oid.to_string()));
+                    text.push(self.path(TABLESPACES_DIR).join(tablespace.oid.to_string()));
                     text
                 })
                 .collect(),
@@ -163,12 +167,12 @@ impl Trial<'_> {
             accept_loss: false,
             checks_space: false,
             // Confine the restore to this directory, even if its path has been redirected meanwhile.
-            allowed: Some(AllowedTargets::new(&[self.scratch.place()?])),
+            allowed: Some(AllowedTargets::new(&[self.scratch.real_path()?])),
         };
         // The server's user must be able to traverse this directory to reach the tablespaces.
-        scratch::make_dir(&self.scratch.way().join(TABLESPACES))?;
-        let preview = self.place(&request, true).await?;
-        let need = needed(
+        scratch::make_dir(&self.scratch.fd_path().join(TABLESPACES_DIR))?;
+        let preview = self.restore_files(&request, true).await?;
+        let need = space_needed(
             preview.report.bytes,
             preview
                 .way
@@ -178,10 +182,10 @@ impl Trial<'_> {
         );
         super::headroom::check_space(need, self.scratch)?;
         tracing::debug!(target: "holdfast::phase", phase = "test-restore");
-        self.place(&request, false).await
+        self.restore_files(&request, false).await
     }
 
-    async fn place(&self, request: &Request, dry_run: bool) -> Result<PostgresReport, Failure> {
+    async fn restore_files(&self, request: &Request, dry_run: bool) -> Result<PostgresReport, Failure> {
         let progress = Arc::new(Progress::default());
         let options = job::options(self.context, &progress, dry_run);
         let restore = restoring::restore(&self.opened.snapshot, self.backup, request.clone(), options);
@@ -190,13 +194,13 @@ impl Trial<'_> {
         } else {
             tokio::select! {
                 result = restore => result,
-                never = job::follow(self.context, &progress) => match never {},
+                never = job::track_progress(self.context, &progress) => match never {},
             }
         };
-        result.map_err(Failure::of)
+        result.map_err(Failure::classify)
     }
 
-    async fn start_and_look(
+    async fn start_and_check(
         &self,
         restored: &PostgresReport,
         mut report: TestReport,
@@ -204,12 +208,12 @@ impl Trial<'_> {
     ) -> Result<JobResult> {
         self.context.set_phase(Phase::Recover);
         let began = Instant::now();
-        let data = DataDir::open(&self.scratch.way().join(DATA_DIR)).map_err(error::lift)?;
+        let data = DataDir::open(&self.scratch.fd_path().join(DATA_DIR)).map_err(error::to_agent_error)?;
         let data = data.shown_as(self.data());
         let run_as = data.owner();
         let extensions = restoring::preloaded_extensions(&self.opened.snapshot, self.backup).await;
-        self.write_settings(&data, &extensions.map_err(error::lift)?)?;
-        wal_tablespaces::refuse(&restored.made_elsewhere)?;
+        self.write_settings(&data, &extensions.map_err(error::to_agent_error)?)?;
+        wal_tablespaces::reject_any(&restored.made_elsewhere)?;
         let network = match run_as.try_without_network() {
             Ok(()) if self.checks_data => Network::None,
             Ok(()) => Network::Isolated,
@@ -223,13 +227,13 @@ impl Trial<'_> {
         tracing::debug!(target: "holdfast::phase", phase = "test-recover");
         let started = match self.start(network).await {
             Ok(started) => started,
-            Err(error) if verdict::is_of_snapshot(&error) => {
+            Err(error) if verdict::is_snapshot_fault(&error) => {
                 report.recover_ms = millis(began.elapsed());
                 findings.not_run("recovery", "the server exited before recovery finished");
                 return Ok(verdict::failed(report, std::mem::take(findings), &error));
             }
-            Err(RestoreError::Interrupted) => return Err(stopped()),
-            Err(error) => return Err(verdict::not_tried(error)),
+            Err(RestoreError::Interrupted) => return Err(cancelled_error()),
+            Err(error) => return Err(verdict::not_tested(error)),
         };
         report.recover_ms = millis(began.elapsed());
         let reason = started.reason.clone().unwrap_or_default();
@@ -262,16 +266,16 @@ impl Trial<'_> {
         self.context.set_phase(Phase::Check);
         tracing::debug!(target: "holdfast::phase", phase = "test-check");
         let began = Instant::now();
-        self.look(run_as, &mut report, findings).await?;
+        self.run_checks(run_as, &mut report, findings).await?;
         if !self.checks_data {
-            report.notes.extend(self.isolation(network).await?);
+            report.notes.extend(self.check_isolation(network).await?);
         }
         report.check_ms = millis(began.elapsed());
-        verdict::check_tried(&report, findings)?;
-        Ok(verdict::looked_at(report, std::mem::take(findings)))
+        verdict::check_conclusive(&report, findings)?;
+        Ok(verdict::completed(report, std::mem::take(findings)))
     }
 
-    async fn isolation(&self, network: Network) -> Result<Option<String>> {
+    async fn check_isolation(&self, network: Network) -> Result<Option<String>> {
         let server = Server {
             socket: &self.socket(),
             port: scratch_settings::PORT,
@@ -283,8 +287,8 @@ impl Trial<'_> {
     /// Writes the trial's own configuration files, and creates a socket directory that only the server's user and root
     /// can enter.
     fn write_settings(&self, data: &DataDir, extensions: &str) -> Result<()> {
-        let (scratch_dir, run_as) = (self.scratch.way(), data.owner());
-        let socket = scratch_dir.join(SOCKET);
+        let (scratch_dir, run_as) = (self.scratch.fd_path(), data.owner());
+        let socket = scratch_dir.join(SOCKET_DIR);
         DirBuilder::new()
             .mode(0o700)
             .create(&socket)
@@ -299,18 +303,24 @@ impl Trial<'_> {
             self.backup.manifest.wal_segment_size,
             limits,
             &self.socket(),
-            &self.path(ACCESS),
+            &self.path(HBA_FILE),
         )? + extensions;
-        for (name, text) in [(SETTINGS, text.as_str()), (ACCESS, scratch_settings::ACCESS)] {
+        for (name, text) in [
+            (SETTINGS_FILE, text.as_str()),
+            (HBA_FILE, scratch_settings::ACCESS),
+        ] {
             let path = scratch_dir.join(name);
             fs::write(&path, text).map_err(AgentError::io("write", &path))?;
             // The server's user may read these files, but only the agent may write them.
             fs::set_permissions(&path, fs::Permissions::from_mode(0o644))
                 .map_err(AgentError::io("set the mode of", &path))?;
         }
-        let original = data.read(AUTO, PG_SETTINGS_MAX + 1).map_err(error::lift)?;
+        let original = data
+            .read(AUTO_CONF_FILE, PG_SETTINGS_MAX + 1)
+            .map_err(error::to_agent_error)?;
         let filtered = scratch_settings::recovery_only(&original.unwrap_or_default())?;
-        data.write(AUTO, &filtered).map_err(error::lift)
+        data.write(AUTO_CONF_FILE, &filtered)
+            .map_err(error::to_agent_error)
     }
 
     async fn start(&self, network: Network) -> Result<Started, RestoreError> {
@@ -319,7 +329,7 @@ impl Trial<'_> {
             major: self.backup.manifest.version,
             options: Some(format!(
                 "-c config_file={}",
-                scratch_settings::shell_word(&self.path(SETTINGS).display().to_string())
+                scratch_settings::shell_word(&self.path(SETTINGS_FILE).display().to_string())
             )),
             until: Until::Ready,
             network,
@@ -332,19 +342,24 @@ impl Trial<'_> {
         started.await.map_err(|_| RestoreError::Worker)?
     }
 
-    async fn look(&self, run_as: RunAs, report: &mut TestReport, findings: &mut Findings) -> Result<()> {
-        self.damaged_at_backup(findings);
+    async fn run_checks(
+        &self,
+        run_as: RunAs,
+        report: &mut TestReport,
+        findings: &mut Findings,
+    ) -> Result<()> {
+        self.report_bad_checksums(findings);
         let socket = self.socket();
         let server = Server {
             socket: &socket,
             port: scratch_settings::PORT,
             cancel: &self.context.cancel,
         };
-        let Known {
+        let ServerInfo {
             role,
             version,
             last_commit_at,
-        } = match server.known(&self.roles()).await {
+        } = match server.info(&self.roles()).await {
             Ok(info) => info,
             Err(error) if error.kind() == ErrorKind::Interrupted => return Err(error),
             Err(error) => {
@@ -361,16 +376,16 @@ impl Trial<'_> {
         if !self.checks_data {
             return Ok(());
         }
-        let mismatches = Elsewhere::ask(&server, &role, self.backup.manifest.version).await?;
+        let mismatches = CollationMismatches::query(&server, &role, self.backup.manifest.version).await?;
         self.amcheck(run_as, &role, mismatches, findings).await?;
-        let counts = server.look_through(&role, findings).await?;
+        let counts = server.check_databases(&role, findings).await?;
         (report.databases, report.tables, report.rows) = (counts.databases, counts.tables, counts.rows);
         report.largest = counts.largest;
         Ok(())
     }
 
     /// Reports the blocks whose checksums were already invalid when the cluster was backed up.
-    fn damaged_at_backup(&self, findings: &mut Findings) {
+    fn report_bad_checksums(&self, findings: &mut Findings) {
         let manifest = &self.backup.manifest;
         if !manifest.data_checksums {
             return findings.not_run("checksums", "data checksums are disabled in the cluster");
@@ -395,7 +410,7 @@ impl Trial<'_> {
         &self,
         run_as: RunAs,
         role: &str,
-        mismatches: Elsewhere,
+        mismatches: CollationMismatches,
         findings: &mut Findings,
     ) -> Result<()> {
         let (data, socket, role) = (self.data(), self.socket(), role.to_owned());
@@ -406,11 +421,11 @@ impl Trial<'_> {
                 collected.not_run(amcheck::NAME, "the server programs are no longer available");
                 return Ok(collected);
             };
-            let options = amcheck::Reach {
+            let options = amcheck::ConnectOptions {
                 socket: &socket,
                 port: scratch_settings::PORT,
                 role: &role,
-                elsewhere: Arc::new(mismatches),
+                mismatches: Arc::new(mismatches),
             };
             let program = programs.join("pg_amcheck");
             let is_cancelled = || cancel.load(Ordering::Relaxed);
@@ -444,23 +459,23 @@ impl Trial<'_> {
     }
 
     fn socket(&self) -> PathBuf {
-        self.path(SOCKET)
+        self.path(SOCKET_DIR)
     }
 }
 
 /// Why a restore failed.
 enum Failure {
     /// The snapshot itself is at fault.
-    OfSnapshot(RestoreError),
+    Snapshot(RestoreError),
     Other(AgentError),
 }
 
 impl Failure {
-    fn of(error: RestoreError) -> Self {
+    fn classify(error: RestoreError) -> Self {
         match error {
-            RestoreError::Interrupted => Self::Other(stopped()),
-            error if verdict::is_of_snapshot(&error) => Self::OfSnapshot(error),
-            error => Self::Other(error::lift(error)),
+            RestoreError::Interrupted => Self::Other(cancelled_error()),
+            error if verdict::is_snapshot_fault(&error) => Self::Snapshot(error),
+            error => Self::Other(error::to_agent_error(error)),
         }
     }
 }
@@ -473,10 +488,10 @@ impl From<AgentError> for Failure {
 
 /// The maximum space that a trial needs: the snapshot's files, the journal's WAL, the same amount again for the growth
 /// caused by replay, and the server's own files.
-fn needed(files: u64, wal: u64, segment: u64) -> u64 {
+fn space_needed(files: u64, wal: u64, segment: u64) -> u64 {
     files
         .saturating_add(wal.saturating_mul(2))
-        .saturating_add(segment.saturating_mul(SEGMENTS_SPARE))
+        .saturating_add(segment.saturating_mul(SPARE_SEGMENTS))
 }
 
 /// Whether a user with a single group may traverse a directory with this mode, owner and group.
@@ -500,13 +515,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn wal_counts_twice_and_the_server_gets_room() {
-        assert_eq!(needed(1000, 10, 1), 1020 + SEGMENTS_SPARE);
-        assert_eq!(needed(u64::MAX, u64::MAX, u64::MAX), u64::MAX);
+    fn space_estimate_doubles_wal_and_adds_spare_segments() {
+        assert_eq!(space_needed(1000, 10, 1), 1020 + SPARE_SEGMENTS);
+        assert_eq!(space_needed(u64::MAX, u64::MAX, u64::MAX), u64::MAX);
     }
 
     #[test]
-    fn directories_let_their_owner_group_or_others_pass() {
+    fn traversal_uses_the_owner_group_or_other_bit() {
         for (mode, is_allowed) in [(0o700, false), (0o711, true), (0o755, true), (0o710, false)] {
             assert_eq!(
                 may_enter((0o040_000 | mode, 0, 0), 101, 102),

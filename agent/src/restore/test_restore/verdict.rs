@@ -9,12 +9,12 @@ use holdfast_restore::{RestoreError, postgres::PostgresError};
 
 /// The number of characters kept from the start and from the end of a long error. The end is where a server's log gives
 /// the reason.
-const ERROR_HEAD: usize = 200;
-const ERROR_TAIL: usize = 700;
+const ERROR_HEAD_LEN: usize = 200;
+const ERROR_TAIL_LEN: usize = 700;
 
 /// Messages in a fatal log line that blame the host: a lack of disk space, memory, processes or file descriptors, or a
 /// bad disk.
-const OF_THIS_MACHINE: [&str; 13] = [
+const HOST_PROBLEMS: [&str; 13] = [
     "No space left on device",
     "Disk quota exceeded",
     "Read-only file system",
@@ -34,11 +34,11 @@ const OF_THIS_MACHINE: [&str; 13] = [
 /// The server's message for a database whose locale is not installed.
 const LOCALE_MISSING: &str = "locale is incompatible with operating system";
 /// The severities of log lines that can terminate a server. Other lines may quote WAL contents.
-const GRAVE: [&str; 3] = ["FATAL:  ", "PANIC:  ", "ERROR:  "];
+const FATAL_SEVERITIES: [&str; 3] = ["FATAL:  ", "PANIC:  ", "ERROR:  "];
 
 /// Fails if the test found nothing only because no table could be read, or a database could not be opened on this host.
 /// Such a test has no verdict.
-pub fn check_tried(report: &TestReport, findings: &Findings) -> Result<(), AgentError> {
+pub fn check_conclusive(report: &TestReport, findings: &Findings) -> Result<(), AgentError> {
     let unread = findings
         .checks
         .iter()
@@ -58,25 +58,25 @@ pub fn check_tried(report: &TestReport, findings: &Findings) -> Result<(), Agent
 }
 
 /// The result for a restore that finished and was checked.
-pub fn looked_at(report: TestReport, findings: Findings) -> JobResult {
+pub fn completed(report: TestReport, findings: Findings) -> JobResult {
     let verdict = if findings.count == 0 { "ok" } else { "findings" };
-    ended(report, findings, verdict, String::new())
+    job_result(report, findings, verdict, String::new())
 }
 
 /// The result for a failed test: the cluster could not be restored, or its server did not recover.
 pub fn failed(report: TestReport, findings: Findings, why: &RestoreError) -> JobResult {
-    incomplete(report, findings, &told(why))
+    incomplete(report, findings, &describe_error(why))
 }
 
 /// The result for a test that failed for the given reason, such as missing files.
 pub fn incomplete(report: TestReport, mut findings: Findings, why: &str) -> JobResult {
     findings.count += 1;
-    ended(report, findings, "failed", shortened(why))
+    job_result(report, findings, "failed", shortened(why))
 }
 
 /// Describes an error for the controllers. They must not see the server's log, which is deleted with the scratch
 /// directory, so its end is written to the agent's log instead.
-fn told(error: &RestoreError) -> String {
+fn describe_error(error: &RestoreError) -> String {
     match error {
         RestoreError::Postgres(error @ PostgresError::NotRecovered { said: log_tail, .. }) => {
             tracing::warn!(
@@ -94,15 +94,15 @@ fn told(error: &RestoreError) -> String {
 
 fn shortened(text: &str) -> String {
     let chars: Vec<char> = text.chars().collect();
-    if chars.len() <= ERROR_HEAD + ERROR_TAIL {
+    if chars.len() <= ERROR_HEAD_LEN + ERROR_TAIL_LEN {
         return text.to_owned();
     }
-    let head: String = chars[..ERROR_HEAD].iter().collect();
-    let tail: String = chars[chars.len() - ERROR_TAIL..].iter().collect();
+    let head: String = chars[..ERROR_HEAD_LEN].iter().collect();
+    let tail: String = chars[chars.len() - ERROR_TAIL_LEN..].iter().collect();
     format!("{head} … {tail}")
 }
 
-fn ended(report: TestReport, findings: Findings, verdict: &str, error: String) -> JobResult {
+fn job_result(report: TestReport, findings: Findings, verdict: &str, error: String) -> JobResult {
     let is_failed = verdict == "failed";
     JobResult {
         state: if is_failed { "failed" } else { "succeeded" }.into(),
@@ -125,12 +125,12 @@ fn ended(report: TestReport, findings: Findings, verdict: &str, error: String) -
 
 /// Whether a failure is caused by the snapshot or its journal. Failures of the host, the connection to the controllers
 /// or the request say nothing about the snapshot.
-pub fn is_of_snapshot(error: &RestoreError) -> bool {
+pub fn is_snapshot_fault(error: &RestoreError) -> bool {
     match error {
         RestoreError::Missing { .. } | RestoreError::Damaged { .. } | RestoreError::BadTree(_) => true,
-        RestoreError::At { source, .. } => is_of_snapshot(source),
+        RestoreError::At { source, .. } => is_snapshot_fault(source),
         RestoreError::Postgres(PostgresError::NotRecovered { said: log_tail, .. }) => {
-            !is_of_this_machine(log_tail)
+            !is_host_fault(log_tail)
         }
         RestoreError::Postgres(error) => matches!(
             error,
@@ -146,24 +146,24 @@ pub fn is_of_snapshot(error: &RestoreError) -> bool {
 }
 
 /// The error for a server that could not be started because of a problem of this host.
-pub fn not_tried(error: RestoreError) -> AgentError {
+pub fn not_tested(error: RestoreError) -> AgentError {
     let RestoreError::Postgres(PostgresError::NotRecovered { .. }) = &error else {
-        return error::lift(error);
+        return error::to_agent_error(error);
     };
     let text = format!(
         "not tested: this host could not run the server to completion, which does not indicate a problem with \
          the snapshot; fix the host, or choose another with --agent: {}",
-        told(&error)
+        describe_error(&error)
     );
     AgentError::Remote(Fault::new(error.kind(), text))
 }
 
 /// Whether the end of a server's log shows that it exited because of a problem of this host.
-fn is_of_this_machine(log_tail: &str) -> bool {
+fn is_host_fault(log_tail: &str) -> bool {
     log_tail.lines().any(|line| {
-        let is_fatal =
-            GRAVE.iter().any(|severity| line.contains(severity)) || line.contains("was terminated by");
-        is_fatal && OF_THIS_MACHINE.iter().any(|problem| line.contains(problem))
+        let is_fatal = FATAL_SEVERITIES.iter().any(|severity| line.contains(severity))
+            || line.contains("was terminated by");
+        is_fatal && HOST_PROBLEMS.iter().any(|problem| line.contains(problem))
     })
 }
 
@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_could_not_be_read_here_gets_no_verdict() {
+    fn data_unreadable_on_this_host_gets_no_verdict() {
         for (tables, why, found, is_conclusive) in [
             (0, "cannot query the server", 0, false),
             (
@@ -191,33 +191,39 @@ mod tests {
                 tables,
                 ..TestReport::default()
             };
-            assert_eq!(check_tried(&report, &findings).is_ok(), is_conclusive, "{why}");
+            assert_eq!(
+                check_conclusive(&report, &findings).is_ok(),
+                is_conclusive,
+                "{why}"
+            );
         }
-        assert!(is_of_this_machine(
+        assert!(is_host_fault(
             "FATAL:  resource manager with ID 128 not registered"
         ));
     }
 
     #[test]
-    fn only_failures_of_the_snapshot_are_its_verdict() {
+    fn only_snapshot_faults_count_against_the_snapshot() {
         let gap = PostgresError::WalMissing {
             missing: "000000010000000000000003".into(),
             reaches: None,
         };
-        assert!(is_of_snapshot(&gap.into()));
-        assert!(is_of_snapshot(&RestoreError::BadTree("x")));
-        assert!(!is_of_snapshot(&PostgresError::NoPrograms { major: 15 }.into()));
-        assert!(!is_of_snapshot(&RestoreError::Interrupted));
+        assert!(is_snapshot_fault(&gap.into()));
+        assert!(is_snapshot_fault(&RestoreError::BadTree("x")));
+        assert!(!is_snapshot_fault(
+            &PostgresError::NoPrograms { major: 15 }.into()
+        ));
+        assert!(!is_snapshot_fault(&RestoreError::Interrupted));
         let full = RestoreError::Io {
             doing: "write",
             what: "x".into(),
             source: std::io::ErrorKind::StorageFull.into(),
         };
-        assert!(!is_of_snapshot(&full));
+        assert!(!is_snapshot_fault(&full));
     }
 
     #[test]
-    fn a_server_that_lacks_something_here_says_nothing_of_the_snapshot() {
+    fn host_problems_are_not_blamed_on_the_snapshot() {
         let exit_error = |log_text: &str| -> RestoreError {
             let dir = "/scratch/data".into();
             let log_text = format!(
@@ -239,8 +245,8 @@ mod tests {
             "FATAL:  out of memory\nDETAIL:  Failed on request of size 100.",
             "LOG:  startup process (PID 42) was terminated by signal 9: Killed",
         ] {
-            assert!(!is_of_snapshot(&exit_error(log_text)), "{log_text}");
-            let message = not_tried(exit_error(log_text)).to_string();
+            assert!(!is_snapshot_fault(&exit_error(log_text)), "{log_text}");
+            let message = not_tested(exit_error(log_text)).to_string();
             assert!(
                 message.contains("does not indicate a problem with the snapshot"),
                 "{message}"
@@ -253,7 +259,7 @@ mod tests {
             // This only marks the end of the WAL.
             "LOG:  out of memory while trying to decode a record of length 1048576000",
         ] {
-            assert!(is_of_snapshot(&exit_error(log_text)), "{log_text}");
+            assert!(is_snapshot_fault(&exit_error(log_text)), "{log_text}");
         }
     }
 
@@ -266,16 +272,16 @@ mod tests {
     }
 
     #[test]
-    fn a_verdict_follows_from_what_was_found() {
+    fn verdict_reflects_the_findings() {
         let verdict = |result: &JobResult| result.test.as_ref().unwrap().verdict.clone();
-        let fine = looked_at(TestReport::default(), Findings::default());
+        let fine = completed(TestReport::default(), Findings::default());
         assert_eq!(
             (fine.state.as_str(), verdict(&fine).as_str()),
             ("succeeded", "ok")
         );
         let mut findings = Findings::default();
         findings.add("index", "why", "fix");
-        let found = looked_at(TestReport::default(), findings);
+        let found = completed(TestReport::default(), findings);
         assert_eq!(
             (found.state.as_str(), verdict(&found).as_str()),
             ("succeeded", "findings")

@@ -10,7 +10,7 @@ use holdfast_postgres::MadeTablespace;
 ///
 /// # Errors
 /// `Unsupported`, naming the first such tablespace.
-pub fn refuse(tablespaces: &[MadeTablespace]) -> Result<()> {
+pub fn reject_any(tablespaces: &[MadeTablespace]) -> Result<()> {
     let Some(tablespace) = tablespaces.first() else {
         return Ok(());
     };

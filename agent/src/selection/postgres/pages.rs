@@ -11,7 +11,7 @@ use std::{os::fd::OwnedFd, thread::park_timeout, time::Duration};
 
 /// The pauses before bad pages are read again, which is done for all of one segment together. Writing a page takes far
 /// less than the last pause, and a completely damaged file costs under a second per 10 MiB.
-const PAUSES: [Duration; 4] = [
+const REREAD_PAUSES: [Duration; 4] = [
     Duration::from_millis(1),
     Duration::from_millis(4),
     Duration::from_millis(16),
@@ -21,7 +21,7 @@ const PAUSES: [Duration; 4] = [
 pub(super) const LISTED_MAX: usize = 100;
 /// Maximum number of suspect pages that are kept until the end of the backup shows whether their LSNs are plausible.
 /// Further ones are ignored: that takes a server that writes thousands of pages just as they are read.
-const DOUBTFUL_MAX: usize = 10_000;
+const SUSPECT_PAGES_MAX: usize = 10_000;
 
 /// A damaged page.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
@@ -44,7 +44,7 @@ impl DamagedPage {
 
 /// The result of verifying the page checksums of one file.
 #[derive(Debug, Default)]
-pub struct Checked {
+pub struct ChecksumResult {
     /// One message for each damaged page.
     pub problems: Vec<String>,
     /// Whether any page failed its checksum on the first read. The next run must then read the file again.
@@ -56,20 +56,20 @@ pub struct Checked {
 pub struct PageWatch {
     check: PageCheck,
     start: Lsn,
-    found: Mutex<Found>,
+    bad_pages: Mutex<BadPages>,
 }
 
 #[derive(Debug, Default)]
-struct Found {
+struct BadPages {
     damaged: Vec<DamagedPage>,
-    count: u64,
+    damaged_count: u64,
     /// Bad pages whose LSN claims that they changed after the backup began.
-    doubtful: Vec<(DamagedPage, Lsn)>,
+    suspect: Vec<(DamagedPage, Lsn)>,
 }
 
-impl Found {
+impl BadPages {
     fn add(&mut self, page: DamagedPage) {
-        self.count += 1;
+        self.damaged_count += 1;
         if self.damaged.len() < LISTED_MAX {
             self.damaged.push(page);
         }
@@ -83,15 +83,15 @@ impl PageWatch {
         Self {
             check,
             start,
-            found: Mutex::default(),
+            bad_pages: Mutex::default(),
         }
     }
 
     /// Resolves the suspect pages once the backup has ended at `stop`. Those that claim a later change are damaged, and
     /// are returned. The others are not, because WAL replay rewrites them.
     pub fn end(&self, stop: Lsn) -> Vec<DamagedPage> {
-        let mut pages_found = self.found.lock();
-        let suspect = std::mem::take(&mut pages_found.doubtful);
+        let mut pages_found = self.bad_pages.lock();
+        let suspect = std::mem::take(&mut pages_found.suspect);
         let damaged = suspect.into_iter().filter(|(_, lsn)| *lsn > stop);
         let damaged: Vec<_> = damaged.map(|(page, _)| page).collect();
         damaged.iter().for_each(|page| pages_found.add(page.clone()));
@@ -101,25 +101,25 @@ impl PageWatch {
     /// Returns the first damaged pages and their total number.
     #[must_use]
     pub fn damaged(&self) -> (Vec<DamagedPage>, u64) {
-        let pages_found = self.found.lock();
-        (pages_found.damaged.clone(), pages_found.count)
+        let pages_found = self.bad_pages.lock();
+        (pages_found.damaged.clone(), pages_found.damaged_count)
     }
 
     /// Records a bad page that did not change between reads. Returns it if it is certainly damaged.
-    fn note(&self, name: &str, bad: BadPage) -> Option<DamagedPage> {
+    fn record_bad_page(&self, name: &str, bad: BadPage) -> Option<DamagedPage> {
         let BadPage { block, lsn, fault } = bad;
         let page = DamagedPage {
             file: name.to_owned(),
             block,
             fault,
         };
-        let mut pages_found = self.found.lock();
+        let mut pages_found = self.bad_pages.lock();
         if lsn < self.start {
             pages_found.add(page.clone());
             return Some(page);
         }
-        if pages_found.doubtful.len() < DOUBTFUL_MAX {
-            pages_found.doubtful.push((page, lsn));
+        if pages_found.suspect.len() < SUSPECT_PAGES_MAX {
+            pages_found.suspect.push((page, lsn));
         }
         None
     }
@@ -136,7 +136,7 @@ impl RelationPages<'_> {
         fd: &OwnedFd,
         offset: u64,
         bytes: &mut [u8],
-        result: &mut Checked,
+        result: &mut ChecksumResult,
     ) -> rustix::io::Result<()> {
         let (Some(watch), Some(first)) = (self.watch, self.block_at(offset)) else {
             return Ok(());
@@ -149,25 +149,25 @@ impl RelationPages<'_> {
             Err(_) => return Ok(()),
         };
         result.is_torn |= !bad.is_empty();
-        for (round, pause) in PAUSES.into_iter().enumerate() {
+        for (round, pause) in REREAD_PAUSES.into_iter().enumerate() {
             if bad.is_empty() {
                 return Ok(());
             }
             // Workers are dedicated threads that are never unparked, so this acts as a sleep.
             park_timeout(pause);
             let mut still_bad = Vec::with_capacity(bad.len());
-            let is_last = round + 1 == PAUSES.len();
+            let is_last = round + 1 == REREAD_PAUSES.len();
             for page in bad {
                 let start = (page.block - first) as usize * PAGE_LEN;
                 let Some(page_bytes) = bytes[start..].first_chunk_mut::<PAGE_LEN>() else {
                     continue;
                 };
-                match again(fd, offset + start as u64, page_bytes)? {
-                    Again::Gone => {}
-                    Again::Same => still_bad.push(page),
+                match reread_page(fd, offset + start as u64, page_bytes)? {
+                    Reread::Truncated => {}
+                    Reread::Unchanged => still_bad.push(page),
                     // The page changed again before the last read, so it is being written continuously.
-                    Again::Other if is_last => {}
-                    Again::Other => {
+                    Reread::Changed if is_last => {}
+                    Reread::Changed => {
                         let fault = watch.check.fault(page_bytes, page.block);
                         let lsn = page_lsn(page_bytes);
                         still_bad.extend(fault.map(|fault| BadPage { lsn, fault, ..page }));
@@ -177,7 +177,7 @@ impl RelationPages<'_> {
             bad = still_bad;
         }
         for page in bad {
-            let damaged = watch.note(&self.name, page);
+            let damaged = watch.record_bad_page(&self.name, page);
             result.problems.extend(damaged.map(|page| page.problem()));
         }
         Ok(())
@@ -190,24 +190,24 @@ impl RelationPages<'_> {
 }
 
 /// The result of reading a page again.
-enum Again {
+enum Reread {
     /// The file has been truncated. The truncation is in the WAL.
-    Gone,
-    Same,
-    Other,
+    Truncated,
+    Unchanged,
+    Changed,
 }
 
-fn again(fd: &OwnedFd, offset: u64, page: &mut [u8; PAGE_LEN]) -> rustix::io::Result<Again> {
+fn reread_page(fd: &OwnedFd, offset: u64, page: &mut [u8; PAGE_LEN]) -> rustix::io::Result<Reread> {
     let mut current = [0; PAGE_LEN];
     let read = rustix::io::pread(fd, &mut current, offset)?;
     if read < PAGE_LEN {
-        return Ok(Again::Gone);
+        return Ok(Reread::Truncated);
     }
     if current == *page {
-        return Ok(Again::Same);
+        return Ok(Reread::Unchanged);
     }
     *page = current;
-    Ok(Again::Other)
+    Ok(Reread::Changed)
 }
 
 #[cfg(test)]
@@ -256,14 +256,14 @@ mod tests {
     }
 
     #[test]
-    fn a_page_that_was_being_written_is_read_again_and_is_no_damage() {
+    fn torn_page_is_read_again_and_not_reported() {
         let watch = watch();
         let (before, after) = (page(131_073, 100, 1), page(131_073, 200, 2));
         let (_file, fd) = file(&[page(131_072, 1, 9), after]);
         let mut bytes = [page(131_072, 1, 9), before].as_flattened().to_vec();
         // Half of the page was already overwritten when it was read.
         bytes[PAGE_LEN..PAGE_LEN + 4096].copy_from_slice(&after[..4096]);
-        let mut result = Checked::default();
+        let mut result = ChecksumResult::default();
         pages(&watch).check(&fd, 0, &mut bytes, &mut result).unwrap();
         assert!(result.is_torn && result.problems.is_empty());
         assert_eq!(bytes[PAGE_LEN..], after);
@@ -271,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_that_stays_as_it_is_is_damaged_unless_the_wal_brings_it() {
+    fn stable_bad_page_is_damaged_unless_the_wal_covers_it() {
         let watch = watch();
         let mut bad = [
             page(131_072, 100, 1),
@@ -280,7 +280,7 @@ mod tests {
         ];
         bad.iter_mut().for_each(|page| page[5000] ^= 1);
         let (_file, fd) = file(&bad);
-        let mut result = Checked::default();
+        let mut result = ChecksumResult::default();
         let mut bytes = bad.as_flattened().to_vec();
         pages(&watch).check(&fd, 0, &mut bytes, &mut result).unwrap();
         assert_eq!(result.problems.len(), 1);
@@ -297,7 +297,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_cut_off_meanwhile_and_parts_of_pages_are_no_damage() {
+    fn truncated_and_partial_pages_are_not_damaged() {
         let watch = watch();
         let mut bad = page(131_072 + 128, 100, 1);
         bad[5000] ^= 1;
@@ -305,26 +305,26 @@ mod tests {
         let mut bytes = bad.to_vec();
         bytes.extend([7; 100]);
         file.set_len(0).unwrap();
-        let mut result = Checked::default();
+        let mut result = ChecksumResult::default();
         pages(&watch)
             .check(&fd, 1 << 20, &mut bytes, &mut result)
             .unwrap();
         assert_eq!((result.problems.len(), watch.damaged().1), (0, 0));
         // A page's block number is derived from its offset.
         file.write_all_at(&page(131_072 + 128, 100, 1), 1 << 20).unwrap();
-        let (mut good, mut result) = (page(131_072 + 128, 100, 1), Checked::default());
+        let (mut good, mut result) = (page(131_072 + 128, 100, 1), ChecksumResult::default());
         pages(&watch).check(&fd, 1 << 20, &mut good, &mut result).unwrap();
         assert!(!result.is_torn);
     }
 
     #[test]
-    fn more_damage_than_is_listed_is_counted() {
+    fn damaged_pages_beyond_the_list_limit_are_counted() {
         let watch = watch();
         let mut bad: Vec<_> = (0..120).map(|n| page(131_072 + n, 100, 1)).collect();
         // Corrupt the checksum itself, so that it cannot match by chance.
         bad.iter_mut().for_each(|page| page[8] ^= 1);
         let (_file, fd) = file(&bad);
-        let mut result = Checked::default();
+        let mut result = ChecksumResult::default();
         let mut bytes = bad.as_flattened().to_vec();
         pages(&watch).check(&fd, 0, &mut bytes, &mut result).unwrap();
         let (listed, count) = watch.damaged();

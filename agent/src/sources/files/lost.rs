@@ -10,18 +10,18 @@ use holdfast_repo::{EntryKind, RootTree};
 use holdfast_restore::latest::lost_most;
 
 /// A directory with fewer files than this may be emptied in normal operation.
-const FEW: u64 = 10;
+const SMALL_DIR_FILES: u64 = 10;
 
 /// Reports each root that has lost most of its files, which makes the snapshot partial. The loss is taken as intended
 /// if the exclude rules have changed.
 pub(super) fn report(parent: &[RootTree], outcome: &mut Outcome, stats: &Stats) {
     let count = |tree: &RootTree, is_lost| FileCount {
         path: tree.path.clone().into(),
-        files: files(tree),
+        files: file_count(tree),
         is_lost,
     };
     // A root that could not be opened has a problem and no tree.
-    for before in parent.iter().filter(|before| files(before) > 0) {
+    for before in parent.iter().filter(|before| file_count(before) > 0) {
         if outcome.trees.iter().all(|tree| tree.path != before.path)
             && outcome.problems.iter().any(|problem| problem.path == before.path)
         {
@@ -39,10 +39,10 @@ pub(super) fn report(parent: &[RootTree], outcome: &mut Outcome, stats: &Stats) 
             }
             continue;
         };
-        let (had, has) = (files(before), files(tree));
+        let (had, has) = (file_count(before), file_count(tree));
         // A mount point without its disk has a different inode than the disk's root directory.
-        let was_emptied = had < FEW && before.entry.inode == tree.entry.inode;
-        if lost_most(had, has) && !was_emptied && !is_other_choice(before, tree) {
+        let was_emptied = had < SMALL_DIR_FILES && before.entry.inode == tree.entry.inode;
+        if lost_most(had, has) && !was_emptied && !excludes_changed(before, tree) {
             let now = if has == 0 {
                 "none".to_owned()
             } else {
@@ -52,7 +52,7 @@ pub(super) fn report(parent: &[RootTree], outcome: &mut Outcome, stats: &Stats) 
                 "it had {had} at the last backup and has {now} now; check that its disk is mounted",
                 had = count_of(had, "file")
             );
-            engine::report(stats, &mut outcome.problems, tree.path.clone(), &reason);
+            engine::record_problem(stats, &mut outcome.problems, tree.path.clone(), &reason);
             outcome.file_counts.push(count(before, true));
         }
     }
@@ -63,7 +63,7 @@ pub(super) fn report(parent: &[RootTree], outcome: &mut Outcome, stats: &Stats) 
     }
 }
 
-fn files(tree: &RootTree) -> u64 {
+fn file_count(tree: &RootTree) -> u64 {
     match tree.entry.kind {
         EntryKind::Dir { files, .. } => files,
         _ => 1,
@@ -71,7 +71,7 @@ fn files(tree: &RootTree) -> u64 {
 }
 
 /// Whether both backups recorded their exclude rules, and the rules differ.
-fn is_other_choice(before: &RootTree, now: &RootTree) -> bool {
+fn excludes_changed(before: &RootTree, now: &RootTree) -> bool {
     let rules = |tree: &RootTree| {
         tree.entry
             .attributes
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn each_root_is_compared_with_itself() {
+    fn each_root_is_compared_with_its_previous_backup() {
         let parent = [
             tree("/etc", 2000, None),
             tree("/music", 40, None),

@@ -51,7 +51,7 @@ pub(super) fn resolve(
 }
 
 /// The directory on this host that a tree was resolved from.
-pub(super) fn place_of_tree(tree: &str) -> &Path {
+pub(super) fn host_path_of(tree: &str) -> &Path {
     Path::new(tree.strip_prefix(ALTERNATES_DIR).unwrap_or(tree))
 }
 

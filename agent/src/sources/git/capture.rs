@@ -1,7 +1,7 @@
 //! Stores the repositories, then the objects that they borrow, and the manifest.
 
 use super::{
-    alternates::place_of_tree,
+    alternates::host_path_of,
     discover::{Inventory, snapshot_path},
 };
 use crate::{
@@ -32,7 +32,7 @@ pub(super) async fn store(writer: &SnapshotWriter<'_>, mut inventory: Inventory)
     let (mut roots, mut trees) = (Vec::new(), Trees::new());
     for root in inventory.roots.drain(..) {
         let rules = Arc::new(root.rules);
-        roots.push(Root::of(
+        roots.push(Root::from_open_dir(
             &root.name,
             &root.dir,
             root.name.as_ref(),
@@ -41,7 +41,7 @@ pub(super) async fn store(writer: &SnapshotWriter<'_>, mut inventory: Inventory)
         trees.push((root.name, rules));
     }
     let mut outcome = writer.files(Arc::new(Selection::of_roots(roots, &[]))).await?;
-    let mut results = results(&trees);
+    let mut results = take_results(&trees);
     outcome.measures.items = Some(results.values().map(|result| result.objects).sum());
     let mut unchanged = 0;
     for repository in &mut inventory.manifest.repositories {
@@ -58,7 +58,7 @@ pub(super) async fn store(writer: &SnapshotWriter<'_>, mut inventory: Inventory)
 
     let stats = &writer.context.stats;
     for (path, why) in inventory.all_problems() {
-        engine::report(stats, &mut outcome.problems, path.into(), &why);
+        engine::record_problem(stats, &mut outcome.problems, path.into(), &why);
     }
     count_repositories(writer, &trees, &inventory, &mut outcome);
     // Controllers treat a large drop in the number of files as data loss, and `git gc` causes such drops.
@@ -96,7 +96,7 @@ async fn store_alternates_and_manifest(
         .run(Pass::Additional, selection, Some(producer(manifest)?))
         .await?;
 
-    let results = results(&trees);
+    let results = take_results(&trees);
     let borrowed: u64 = results.values().map(|result| result.objects).sum();
     let problems: BTreeMap<_, _> = (results.into_iter())
         .map(|(tree, result)| (tree, result.problem))
@@ -143,7 +143,7 @@ async fn store_alternates_and_manifest(
 /// that need it.
 fn open_alternates(names: BTreeSet<String>, allow: &[PathBuf], count: usize) -> (Vec<Root>, Trees) {
     let open = |name: String| {
-        let expected = place_of_tree(&name);
+        let expected = host_path_of(&name);
         let (dir, _) = open_allowed(expected, allow)
             .ok()
             .filter(|(_, real_path)| real_path == expected)?;
@@ -151,7 +151,7 @@ fn open_alternates(names: BTreeSet<String>, allow: &[PathBuf], count: usize) -> 
             is_alternate: true,
             ..GitRules::default()
         });
-        let root = Root::of(&name, &dir, expected, Rules::Git(Arc::clone(&rules))).ok()?;
+        let root = Root::from_open_dir(&name, &dir, expected, Rules::Git(Arc::clone(&rules))).ok()?;
         Some((root, (name, rules)))
     };
     names.into_iter().filter_map(open).take(count).unzip()
@@ -169,7 +169,7 @@ fn producer(manifest: &Manifest) -> Result<StreamProducer> {
 }
 
 /// Takes the results, by path in the snapshot.
-fn results(trees: &Trees) -> BTreeMap<PathBuf, ReadResult> {
+fn take_results(trees: &Trees) -> BTreeMap<PathBuf, ReadResult> {
     let mut all = BTreeMap::new();
     for (name, rules) in trees {
         for (path, result) in std::mem::take(&mut *rules.results.lock()) {

@@ -73,7 +73,7 @@ pub(super) struct Scope<'s> {
     pub allow: &'s [PathBuf],
     pub exclude: &'s [String],
     /// The real paths of all roots.
-    pub places: Vec<PathBuf>,
+    pub real_roots: Vec<PathBuf>,
     pub state_dir: Option<PathBuf>,
     pub cancel: &'s AtomicBool,
 }
@@ -105,7 +105,7 @@ impl Inventory {
         let scope = Scope {
             allow,
             exclude: &settings.exclude,
-            places: opened.iter().map(|(_, _, real_path)| real_path.clone()).collect(),
+            real_roots: opened.iter().map(|(_, _, real_path)| real_path.clone()).collect(),
             state_dir: state_dir.canonicalize().ok(),
             cancel,
         };
@@ -137,7 +137,7 @@ impl Inventory {
         let mut search = Search {
             scope,
             name: name.as_ref(),
-            place: real_path,
+            real_path,
             rules: GitRules::default(),
             inventory: self,
         };
@@ -175,7 +175,7 @@ type Entries = BTreeMap<PathBuf, FileType>;
 struct Search<'s> {
     scope: &'s Scope<'s>,
     name: &'s Path,
-    place: &'s Path,
+    real_path: &'s Path,
     rules: GitRules,
     inventory: &'s mut Inventory,
 }
@@ -259,7 +259,7 @@ impl Search<'_> {
         };
         let listed = read_small(dir, ALTERNATES_FILE).unwrap_or_default();
         repository.problem = check_structure(dir, entries).err();
-        match alternates::resolve(dir, &self.place.join(path), &listed, self.scope.allow) {
+        match alternates::resolve(dir, &self.real_path.join(path), &listed, self.scope.allow) {
             Ok(trees) => repository.alternates = trees,
             Err(problem) => repository.problem = repository.problem.or(Some(problem)),
         }
@@ -279,7 +279,7 @@ impl Search<'_> {
     /// Links are stored but not followed, so one that leads out of the roots may hide repositories.
     fn check_link(&mut self, path: &Path) {
         self.keep(path);
-        let link = self.place.join(path);
+        let link = self.real_path.join(path);
         if link.is_dir() || path.as_os_str().as_bytes().ends_with(b".git") {
             self.check_destination(path, &link);
         }
@@ -289,7 +289,10 @@ impl Search<'_> {
     fn check_git_file(&mut self, dir: &OwnedFd, path: &Path) {
         let content = read_small(dir, ".git").unwrap_or_default();
         if let Some(target) = content.strip_prefix(b"gitdir: ") {
-            let target = self.place.join(path).join(OsStr::from_bytes(target.trim_ascii()));
+            let target = self
+                .real_path
+                .join(path)
+                .join(OsStr::from_bytes(target.trim_ascii()));
             if target.exists() {
                 self.check_destination(&path.join(".git"), &target);
             }
@@ -297,7 +300,7 @@ impl Search<'_> {
     }
 
     fn check_destination(&mut self, path: &Path, destination: &Path) {
-        let is_covered = |real: PathBuf| self.scope.places.iter().any(|root| real.starts_with(root));
+        let is_covered = |real: PathBuf| self.scope.real_roots.iter().any(|root| real.starts_with(root));
         if !destination.canonicalize().is_ok_and(is_covered) {
             let reason = "it links to a directory that is missing or outside the roots; add that to `roots`, or this path to `exclude`";
             self.report(path, reason.into());
@@ -310,7 +313,7 @@ impl Search<'_> {
             .exclude
             .iter()
             .any(|excluded| named == Path::new(excluded))
-            || self.scope.state_dir.as_ref() == Some(&self.place.join(path))
+            || self.scope.state_dir.as_ref() == Some(&self.real_path.join(path))
     }
 
     /// Includes `path` and its ancestors in the backup.

@@ -85,7 +85,7 @@ impl Mirrors {
         let scope = Scope {
             allow: &[],
             exclude: &[],
-            places: Vec::new(),
+            real_roots: Vec::new(),
             state_dir: None,
             cancel: &self.cancel,
         };

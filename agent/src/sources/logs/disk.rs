@@ -23,7 +23,7 @@ const OPEN_MAX: usize = 256;
 /// A read of at most this length only identifies a file, and does not replace the current decoder.
 const PROBE_MAX: usize = 4096;
 
-struct Held {
+struct OpenFile {
     file: fs::File,
     log: Vec<u8>,
     name: Vec<u8>,
@@ -34,7 +34,7 @@ pub(super) struct Disk {
     scanner: Scanner,
     stop: CancellationToken,
     paths: HashMap<FileKey, PathBuf>,
-    held: HashMap<FileKey, Held>,
+    open_files: HashMap<FileKey, OpenFile>,
     decoder: Option<Decoder>,
 }
 
@@ -44,7 +44,7 @@ impl Disk {
             scanner,
             stop,
             paths: HashMap::new(),
-            held: HashMap::new(),
+            open_files: HashMap::new(),
             decoder: None,
         }
     }
@@ -63,7 +63,7 @@ impl Disk {
         };
         self.decoder = self.decoder.take().filter(|decoder| is_listed(decoder.stamp));
         let mut abandoned = Vec::new();
-        self.held.retain(|key, open_file| {
+        self.open_files.retain(|key, open_file| {
             if self.paths.contains_key(key) {
                 open_file.detached_at = None;
                 return true;
@@ -88,7 +88,7 @@ impl Disk {
 
     /// Closes every file.
     pub fn release_all(&mut self) {
-        self.held.clear();
+        self.open_files.clear();
         self.decoder = None;
     }
 
@@ -114,7 +114,7 @@ impl Disk {
         file: &File,
         work: impl FnOnce(&fs::File) -> io::Result<T>,
     ) -> Result<T, ReadError> {
-        match self.held.get(&file.key) {
+        match self.open_files.get(&file.key) {
             Some(open_file) => work(&open_file.file).map_err(failed(file)),
             None => work(&self.open(file)?).map_err(failed(file)),
         }
@@ -153,23 +153,23 @@ impl Files for Disk {
     }
 
     fn hold(&mut self, log: &[u8], file: &File) {
-        if let Some(open_file) = self.held.get_mut(&file.key) {
+        if let Some(open_file) = self.open_files.get_mut(&file.key) {
             log.clone_into(&mut open_file.log);
-        } else if self.held.len() < OPEN_MAX
+        } else if self.open_files.len() < OPEN_MAX
             && let Ok(opened) = self.open(file)
         {
-            let open_file = Held {
+            let open_file = OpenFile {
                 file: opened,
                 log: log.to_vec(),
                 name: file.name.clone(),
                 detached_at: None,
             };
-            self.held.insert(file.key, open_file);
+            self.open_files.insert(file.key, open_file);
         }
     }
 
     fn release(&mut self, file: &File) {
-        self.held.remove(&file.key);
+        self.open_files.remove(&file.key);
     }
 }
 

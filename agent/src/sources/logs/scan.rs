@@ -11,7 +11,7 @@ use holdfast_restore::{
     join_path,
     logs::PathFilter,
     names,
-    pattern::{Pattern, Reached, is_pattern},
+    pattern::{MatchState, Pattern, is_pattern},
     shown,
 };
 use std::{
@@ -82,7 +82,7 @@ pub(super) struct Scanner {
     roots: BTreeSet<Vec<u8>>,
     patterns: Vec<Pattern>,
     /// Each pattern's original text, its root directory, and a filter for that pattern alone.
-    written: Vec<(String, Vec<u8>, PathFilter)>,
+    pattern_filters: Vec<(String, Vec<u8>, PathFilter)>,
     has_journal: bool,
     files: PathFilter,
     exclude: PathFilter,
@@ -110,7 +110,7 @@ impl Scanner {
         });
         Self {
             roots: files().map(root_of).collect(),
-            written: pattern_filters.collect(),
+            pattern_filters: pattern_filters.collect(),
             has_journal: settings.journald.is_some(),
             patterns: files().map(Pattern::new).collect(),
             files: PathFilter::new(files()),
@@ -155,7 +155,7 @@ impl Scanner {
                 }
             }
         }
-        for (text, root, filter) in &self.written {
+        for (text, root, filter) in &self.pattern_filters {
             let root = join_path(root, b"");
             let is_skipped = scan
                 .listing
@@ -201,7 +201,7 @@ impl Scanner {
         is_followed: &dyn Fn(&[u8]) -> bool,
     ) -> Result<Option<Vec<Directory>>> {
         let parts = names(dir);
-        let reached: Vec<(&Pattern, Reached)> = self
+        let reached: Vec<(&Pattern, MatchState)> = self
             .patterns
             .iter()
             .map(|pattern| {

@@ -15,12 +15,12 @@ use super::{
     session::Session,
 };
 use crate::{
-    engine::{Outcome, Stats, report},
+    engine::{Outcome, Stats, record_problem},
     error::{AgentError, Result},
     selection::{Selection, postgres::pages::PageWatch},
 };
-use backup_mode::Stopped;
-use directories::Places;
+use backup_mode::BackupStopResult;
+use directories::ClusterDirs;
 use holdfast_core::{Clock as _, ErrorKind, SystemClock, limits::LISTED_PROBLEMS_MAX};
 use holdfast_postgres::{
     BackupLabel, Cluster, ControlFile, Lsn, PageCheck, Segment, SystemId, TablespaceMap,
@@ -28,7 +28,7 @@ use holdfast_postgres::{
 use holdfast_proto::v1::WalRange;
 use holdfast_repo::EntryKind;
 use manifest::{Manifest, ManifestTablespace};
-use required_wal::Needed;
+use required_wal::RequiredWal;
 use std::{
     collections::BTreeSet,
     path::PathBuf,
@@ -39,7 +39,7 @@ use std::{
 };
 
 /// The parameters of a backup, including this host's access restrictions.
-pub struct Order {
+pub struct BackupRequest {
     /// Connection settings for the server.
     pub settings: tokio_postgres::Config,
     /// Directories that may be read.
@@ -69,30 +69,30 @@ pub enum Part {
 }
 
 /// Reads and stores files. Implementations use the backup engine.
-pub trait Passes: Sync {
+pub trait FileCapture: Sync {
     /// Stores the selected files. Returns once all packs are acknowledged.
     fn pass(&self, selection: Selection, part: Part) -> impl Future<Output = Result<Outcome>> + Send;
 }
 
 /// A backup that is stored but not yet committed.
-pub struct Taken {
+pub struct StoredBackup {
     /// The trees, problems and owners of both passes.
     pub outcome: Outcome,
     /// Drop this once the snapshot is committed or abandoned.
-    pub held: Held,
+    pub held: BackupResources,
 }
 
 /// The resources that a backup holds: its server session, which retains the WAL, and its staged files.
-pub struct Held {
+pub struct BackupResources {
     _session: Session,
     _staging: Staging,
 }
 
 /// A backup that has been started on the server.
-struct Begun {
+struct StartedBackup {
     session: Session,
     server: Server,
-    places: Places,
+    places: ClusterDirs,
     started_at_ms: u64,
     /// The position at which WAL replay begins.
     start: Lsn,
@@ -104,7 +104,7 @@ struct Begun {
 
 /// The facts about a server that are needed before it is backed up.
 #[derive(Debug)]
-pub struct Looked {
+pub struct ServerIdentity {
     /// The system identifier of its cluster.
     pub system_id: SystemId,
     /// If the server is a standby that receives no WAL from another server, the segment that it is replaying.
@@ -115,13 +115,13 @@ pub struct Looked {
 ///
 /// # Errors
 /// If the server is unreachable or cannot be backed up.
-pub async fn look(request: &Order) -> Result<Looked> {
+pub async fn identify_server(request: &BackupRequest) -> Result<ServerIdentity> {
     let session = Session::open(&request.settings, &request.cancel).await?;
-    let server = Server::ask(&session).await?;
-    Ok(Looked {
+    let server = Server::query(&session).await?;
+    Ok(ServerIdentity {
         system_id: server.system_id,
         alone_at: if server.is_standby {
-            standby::alone_at(&session).await?
+            standby::segment_if_disconnected(&session).await?
         } else {
             None
         },
@@ -133,24 +133,24 @@ pub async fn look(request: &Order) -> Result<Looked> {
 /// # Errors
 /// If the server reports an error or disconnects, its files are not allowed or fail validation, the engine fails, or
 /// the run is cancelled. In each case, the server has left backup mode.
-pub async fn take(request: &Order, capture: &impl Passes) -> Result<Taken> {
-    let backup = begin(request).await?;
-    let data = directories::of_data(
+pub async fn take(request: &BackupRequest, capture: &impl FileCapture) -> Result<StoredBackup> {
+    let backup = start_backup(request).await?;
+    let data = directories::select_data(
         request,
         &backup.places,
         &backup.control,
         &backup.watch,
         &backup.tablespaces,
     )?;
-    let mut outcome = pass(request, &backup, capture, data, Part::Data).await?;
-    let (wal, staging) = end(request, &backup, &mut outcome).await?;
+    let mut outcome = run_pass(request, &backup, capture, data, Part::Data).await?;
+    let (wal, staging) = stop_backup(request, &backup, &mut outcome).await?;
     let expected = [wal.len(), staging.names()?.len()];
-    let end = directories::of_end(request, &backup.places, wal, &staging)?;
-    let end = pass(request, &backup, capture, end, Part::End).await?;
+    let end = directories::select_wal_and_staged(request, &backup.places, wal, &staging)?;
+    let end = run_pass(request, &backup, capture, end, Part::End).await?;
     check_all_read(&end, expected)?;
-    Ok(Taken {
-        outcome: joined(outcome, end),
-        held: Held {
+    Ok(StoredBackup {
+        outcome: merge_outcomes(outcome, end),
+        held: BackupResources {
             _session: backup.session,
             _staging: staging,
         },
@@ -158,11 +158,11 @@ pub async fn take(request: &Order, capture: &impl Passes) -> Result<Taken> {
 }
 
 /// Checks that the server can be backed up and that its files may be read, then starts the backup.
-async fn begin(request: &Order) -> Result<Begun> {
+async fn start_backup(request: &BackupRequest) -> Result<StartedBackup> {
     let started_at_ms = unix_millis();
     let session = Session::open(&request.settings, &request.cancel).await?;
-    let server = Server::ask(&session).await?;
-    let places = Places::open(&server, request)?;
+    let server = Server::query(&session).await?;
+    let places = ClusterDirs::open(&server, request)?;
     // Fail early, because the start may wait a long time for a checkpoint. The tablespaces are checked again
     // afterwards.
     directories::check_tablespaces(&Server::tablespaces(&session).await?, request)?;
@@ -175,7 +175,7 @@ async fn begin(request: &Order) -> Result<Begun> {
     let watch = Arc::new(PageWatch::new(PageCheck::new(&control)?, start));
     let (version, is_standby) = (&server.version_text, server.is_standby);
     tracing::info!(%start, version, is_standby, "PostgreSQL backup started");
-    Ok(Begun {
+    Ok(StartedBackup {
         session,
         server,
         places,
@@ -189,11 +189,15 @@ async fn begin(request: &Order) -> Result<Begun> {
 
 /// Stops the backup once the data files have been read. Stages the files that the server returns, and lists the
 /// required WAL files.
-async fn end(request: &Order, backup: &Begun, outcome: &mut Outcome) -> Result<(BTreeSet<Vec<u8>>, Staging)> {
+async fn stop_backup(
+    request: &BackupRequest,
+    backup: &StartedBackup,
+    outcome: &mut Outcome,
+) -> Result<(BTreeSet<Vec<u8>>, Staging)> {
     if backup.server.is_standby {
-        standby::check(&backup.session).await?;
-        if let Some(warning) = standby::doubt(&backup.session).await? {
-            report(
+        standby::check_not_promoted(&backup.session).await?;
+        if let Some(warning) = standby::staleness_warning(&backup.session).await? {
+            record_problem(
                 &request.stats,
                 &mut outcome.problems,
                 b"/postgresql".to_vec(),
@@ -208,12 +212,13 @@ async fn end(request: &Order, backup: &Begun, outcome: &mut Outcome) -> Result<(
     let mut stopped = backup_mode::stop(&backup.session, backup.server.version).await?;
     if backup.server.is_standby {
         // The server may report a later position, but PostgreSQL recovery uses the one in the control file.
-        stopped.stop = standby::end_of(&control_at_end, backup.control.checkpoint.timeline, backup.start)?;
+        stopped.stop =
+            standby::backup_end_lsn(&control_at_end, backup.control.checkpoint.timeline, backup.start)?;
     }
-    check_words(&stopped, backup)?;
+    check_label_and_map(&stopped, backup)?;
     for page in backup.watch.end(stopped.stop) {
         let path = format!("/postgresql/{}", page.file).into_bytes();
-        report(&request.stats, &mut outcome.problems, path, &page.problem());
+        record_problem(&request.stats, &mut outcome.problems, path, &page.problem());
     }
     let (size, timeline) = (
         backup.control.wal_segment_size,
@@ -233,7 +238,7 @@ async fn end(request: &Order, backup: &Begun, outcome: &mut Outcome) -> Result<(
         &config,
         outcome.left_out,
     )?;
-    let needed = Needed {
+    let needed = RequiredWal {
         cluster: Cluster {
             system_id: backup.server.system_id,
             version: backup.server.version,
@@ -264,10 +269,10 @@ fn unix_millis() -> u64 {
 
 /// Runs one pass. Aborts it if the session closes or a standby is promoted, since either invalidates the files being
 /// read.
-async fn pass(
-    request: &Order,
-    backup: &Begun,
-    capture: &impl Passes,
+async fn run_pass(
+    request: &BackupRequest,
+    backup: &StartedBackup,
+    capture: &impl FileCapture,
     selection: Selection,
     part: Part,
 ) -> Result<Outcome> {
@@ -278,7 +283,7 @@ async fn pass(
         tokio::select! {
             () = session.closed() => Session::lost(),
             // Once the backup has stopped, a promotion no longer changes its WAL.
-            error = standby::ended(session), if backup.server.is_standby && part == Part::Data => error,
+            error = standby::wait_for_promotion(session), if backup.server.is_standby && part == Part::Data => error,
         }
     };
     tokio::select! {
@@ -314,7 +319,7 @@ fn check_control(server: &Server, control: &ControlFile, start: Lsn) -> Result<(
 }
 
 /// Checks that the backup label and tablespace map agree with the state observed at the start.
-fn check_words(stopped: &Stopped, backup: &Begun) -> Result<()> {
+fn check_label_and_map(stopped: &BackupStopResult, backup: &StartedBackup) -> Result<()> {
     let label = BackupLabel::parse(&stopped.label, backup.control.wal_segment_size)?;
     let map = TablespaceMap::parse(&stopped.tablespace_map)?;
     let is_known = |oid| backup.tablespaces.iter().any(|tablespace| tablespace.oid == oid);
@@ -335,7 +340,7 @@ fn check_words(stopped: &Stopped, backup: &Begun) -> Result<()> {
     })
 }
 
-fn in_manifest(tablespace: &Tablespace) -> ManifestTablespace {
+fn manifest_tablespace(tablespace: &Tablespace) -> ManifestTablespace {
     ManifestTablespace {
         oid: tablespace.oid,
         name: tablespace.name.clone(),
@@ -344,9 +349,9 @@ fn in_manifest(tablespace: &Tablespace) -> ManifestTablespace {
 }
 
 fn stage(
-    request: &Order,
-    backup: &Begun,
-    stopped: &Stopped,
+    request: &BackupRequest,
+    backup: &StartedBackup,
+    stopped: &BackupStopResult,
     control: &[u8],
     config: &configuration::Files,
     unreadable_count: u64,
@@ -363,7 +368,7 @@ fn stage(
         start_lsn: backup.start,
         stop_lsn: stopped.stop,
         started_at_ms: backup.started_at_ms,
-        tablespaces: backup.tablespaces.iter().map(in_manifest).collect(),
+        tablespaces: backup.tablespaces.iter().map(manifest_tablespace).collect(),
         damaged,
         damaged_count,
         unreadable_count,
@@ -402,7 +407,7 @@ fn check_all_read(outcome: &Outcome, expected: [usize; 2]) -> Result<()> {
 }
 
 /// Merges the outcomes of two passes.
-fn joined(mut first: Outcome, second: Outcome) -> Outcome {
+fn merge_outcomes(mut first: Outcome, second: Outcome) -> Outcome {
     first.trees.extend(second.trees);
     first.problems.extend(second.problems);
     first.problems.truncate(LISTED_PROBLEMS_MAX);

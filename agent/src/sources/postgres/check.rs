@@ -4,8 +4,8 @@ pub(super) mod finding;
 mod findings;
 
 use super::{
-    backup::{Order, standby},
-    server::{About, Server, Tablespace, Unfit},
+    backup::{BackupRequest, standby},
+    server::{BackupBlocker, Server, ServerOverview, Tablespace},
     session::{Session, column},
     stream,
 };
@@ -16,7 +16,7 @@ use crate::{
     sources::postgres::wal::{check_caller, user_name},
 };
 use finding::Finding;
-use findings::{Facts, Pushes, WalSpace, findings};
+use findings::{Facts, PushCommand, WalSpace, findings};
 use holdfast_core::SourceRef;
 use holdfast_postgres::{Layout, Place};
 use std::{
@@ -25,19 +25,19 @@ use std::{
     time::Duration,
 };
 
-const SETTINGS: &str = "SELECT current_setting('archive_mode'), current_setting('archive_command'), \
+const SETTINGS_QUERY: &str = "SELECT current_setting('archive_mode'), current_setting('archive_command'), \
     current_setting('data_checksums'), current_setting('full_page_writes'), current_setting('fsync'), \
     current_setting('max_replication_slots')::int8, (SELECT count(*) FROM pg_replication_slots), \
     extract(epoch FROM current_setting('archive_timeout')::interval)::int8, current_setting('recovery_target_timeline') = 'latest'";
 /// `archive_library` exists only in version 15 and later.
-const LIBRARY: &str = "SELECT current_setting('archive_library', true)";
-const ARCHIVER: &str = "SELECT last_failed_wal, \
+const ARCHIVE_LIBRARY_QUERY: &str = "SELECT current_setting('archive_library', true)";
+const ARCHIVER_QUERY: &str = "SELECT last_failed_wal, \
     last_failed_time IS NOT NULL AND (last_archived_time IS NULL OR last_failed_time > last_archived_time) \
     FROM pg_stat_archiver";
 
 /// Identifies the source and the server to check.
 #[derive(Debug, Clone, Copy)]
-pub struct Asked<'a> {
+pub struct CheckRequest<'a> {
     /// The source's name on this agent.
     pub source: &'a str,
     /// The cluster's name in `agent.toml`.
@@ -56,19 +56,19 @@ pub struct Asked<'a> {
 ///
 /// # Errors
 /// If the server cannot be queried.
-pub async fn check(backup_request: &Order, request: Asked<'_>) -> Result<Vec<Finding>> {
+pub async fn check(backup_request: &BackupRequest, request: CheckRequest<'_>) -> Result<Vec<Finding>> {
     let session = Session::open(&backup_request.settings, &backup_request.cancel).await?;
-    let info = About::ask(&session).await?;
-    let has_privileges = info.has_rights();
-    let blockers = info.unfit().into_iter();
+    let info = ServerOverview::query(&session).await?;
+    let has_privileges = info.has_privileges();
+    let blockers = info.backup_blockers().into_iter();
     let mut found: Vec<Finding> = blockers
-        .map(|Unfit { what, why, fix, .. }| Finding { what, why, fix })
+        .map(|BackupBlocker { what, why, fix, .. }| Finding { what, why, fix })
         .collect();
     // Without these privileges, the server does not even reveal its data directory.
     if has_privileges {
-        let server = info.server(&session).await?;
-        found.extend(findings(&facts(&session, &server, request).await?));
-        if server.is_standby && standby::alone_at(&session).await?.is_some() {
+        let server = info.into_server(&session).await?;
+        found.extend(findings(&collect_facts(&session, &server, request).await?));
+        if server.is_standby && standby::segment_if_disconnected(&session).await?.is_some() {
             found.push(Finding {
                 what: "standby".into(),
                 why: standby::NOT_RECEIVING.into(),
@@ -89,30 +89,31 @@ pub async fn check(backup_request: &Order, request: Asked<'_>) -> Result<Vec<Fin
     Ok(found)
 }
 
-async fn facts(session: &Session, server: &Server, request: Asked<'_>) -> Result<Facts> {
+async fn collect_facts(session: &Session, server: &Server, request: CheckRequest<'_>) -> Result<Facts> {
     let action = "query the PostgreSQL server's settings";
-    let row = session.row(action, SETTINGS, &[]).await?;
-    let library = session.row(action, LIBRARY, &[]).await?;
-    let archiver = session.row(action, ARCHIVER, &[]).await?;
+    let row = session.row(action, SETTINGS_QUERY, &[]).await?;
+    let library = session.row(action, ARCHIVE_LIBRARY_QUERY, &[]).await?;
+    let archiver = session.row(action, ARCHIVER_QUERY, &[]).await?;
     let is_on = |index| Ok::<_, AgentError>(column::<&str>(&row, index)? == "on");
     let (library, last_failed): (Option<&str>, Option<&str>) = (column(&library, 0)?, column(&archiver, 0)?);
     let command = column::<&str>(&row, 1)?;
     let config = request.config;
     let wal = server.data_directory.join("pg_wal");
-    let (ready, oldest_ready) = ready(&wal.join("archive_status"));
-    let (not_allowed, unreadable) = refused(config, server, &Server::tablespaces(session).await?);
+    let (ready, oldest_ready) = archive_backlog(&wal.join("archive_status"));
+    let (not_allowed, unreadable) =
+        inaccessible_directories(config, server, &Server::tablespaces(session).await?);
     Ok(Facts {
         source: request.source.to_owned(),
-        name: request.name.to_owned(),
+        cluster_name: request.name.to_owned(),
         socket: config.socket.clone(),
         program: std::env::current_exe().unwrap_or_else(|_| PathBuf::from("/usr/bin/holdfast-agent")),
         data_directory: server.data_directory.clone(),
         is_standby: server.is_standby,
         is_streamed: !request.streaming.is_empty(),
         archive_mode: column::<&str>(&row, 0)?.to_owned(),
-        pushes: Pushes::of(command),
-        program_is_there: findings::program_of(command).is_none_or(|program| program.exists()),
-        socket_is_ours: is_same(findings::socket_of(command).as_deref(), config.socket.as_deref()),
+        push_command: PushCommand::parse(command),
+        program_exists: findings::program_of(command).is_none_or(|program| program.exists()),
+        socket_matches: is_same_socket(findings::socket_of(command).as_deref(), config.socket.as_deref()),
         archive_library: library.unwrap_or_default().to_owned(),
         archive_timeout: Duration::from_secs(u64::try_from(column::<i64>(&row, 7)?).unwrap_or(0)),
         follows_failovers: column(&row, 8)?,
@@ -123,20 +124,20 @@ async fn facts(session: &Session, server: &Server, request: Asked<'_>) -> Result
         slots_used: column(&row, 6)?,
         archiver_fails: column(&archiver, 1)?,
         last_failed: last_failed.map(str::to_owned),
-        ready,
-        oldest_ready,
-        wal_space: space(&wal),
-        server_user: other_user(&server.data_directory, request),
+        backlog_files: ready,
+        backlog_age: oldest_ready,
+        wal_space: wal_space(&wal),
+        server_user: unauthorised_server_user(&server.data_directory, request),
         allow: config.allow.clone(),
         not_allowed,
         unreadable,
-        moved: moved(server),
+        moved_parts: moved_directories(server),
     })
 }
 
 /// Returns the number of WAL files that wait to be archived, and the age of the oldest. The agent counts them itself,
 /// because the server reports them only to superusers.
-fn ready(dir: &Path) -> (usize, Duration) {
+fn archive_backlog(dir: &Path) -> (usize, Duration) {
     let (mut count, mut oldest) = (0, Duration::ZERO);
     for entry in std::fs::read_dir(dir).into_iter().flatten().flatten() {
         if entry
@@ -155,16 +156,16 @@ fn ready(dir: &Path) -> (usize, Duration) {
     (count, oldest)
 }
 
-fn space(dir: &Path) -> Option<WalSpace> {
+fn wal_space(dir: &Path) -> Option<WalSpace> {
     let stat = rustix::fs::statvfs(dir).ok()?;
     Some(WalSpace {
         free: stat.f_bavail * stat.f_frsize,
-        all: stat.f_blocks * stat.f_frsize,
+        total: stat.f_blocks * stat.f_frsize,
     })
 }
 
 /// Whether two paths lead to the same socket, as paths through `/run` and `/var/run` do.
-fn is_same(configured: Option<&Path>, agent_socket: Option<&Path>) -> bool {
+fn is_same_socket(configured: Option<&Path>, agent_socket: Option<&Path>) -> bool {
     let real = |path: &Path| path.canonicalize().unwrap_or_else(|_| path.to_owned());
     match (configured, agent_socket) {
         (Some(configured), Some(agent_socket)) => real(configured) == real(agent_socket),
@@ -173,7 +174,7 @@ fn is_same(configured: Option<&Path>, agent_socket: Option<&Path>) -> bool {
 }
 
 /// Returns the user that the server runs as, if that user may not push and fetch WAL.
-fn other_user(data: &Path, request: Asked<'_>) -> Option<String> {
+fn unauthorised_server_user(data: &Path, request: CheckRequest<'_>) -> Option<String> {
     let owner = std::fs::metadata(data).ok()?.uid();
     let permission = check_caller(owner, request.cluster, request.name);
     permission
@@ -183,7 +184,7 @@ fn other_user(data: &Path, request: Asked<'_>) -> Option<String> {
 
 /// Returns the symbolic links that replace directories or databases of the cluster. Links for individual relation files
 /// are detected by backups instead.
-fn moved(server: &Server) -> Vec<PathBuf> {
+fn moved_directories(server: &Server) -> Vec<PathBuf> {
     let (layout, data) = (Layout::new(server.version), &server.data_directory);
     let mut found = Vec::new();
     for dir in ["", "base"].map(Path::new) {
@@ -199,7 +200,7 @@ fn moved(server: &Server) -> Vec<PathBuf> {
 }
 
 /// Returns the cluster's directories that `agent.toml` does not allow, and those that the agent cannot read.
-fn refused(
+fn inaccessible_directories(
     config: &Config,
     server: &Server,
     tablespaces: &[Tablespace],

@@ -9,7 +9,10 @@ use crate::{
     selection::Selection,
     sources::{
         interface::{Capture, Follower, SourceKind},
-        postgres::{self, Held, Looked, Order, Part, Passes, Taken, WalFollower},
+        postgres::{
+            self, BackupRequest, BackupResources, FileCapture, Part, ServerIdentity, StoredBackup,
+            WalFollower,
+        },
         writer::{Pass, SnapshotWriter},
     },
 };
@@ -23,18 +26,18 @@ pub(crate) struct Postgres(pub PostgresSpec);
 #[async_trait]
 impl SourceKind for Postgres {
     async fn prepare(&self, context: &JobContext, source: &SourceRef) -> Result<Box<dyn Capture>> {
-        let request = order(context, source, &self.0)?;
-        let server = postgres::look(&request).await?;
+        let request = backup_request(context, source, &self.0)?;
+        let server = postgres::identify_server(&request).await?;
         Ok(Box::new(PostgresCapture {
-            order: request,
+            request,
             server,
-            held: None,
+            resources: None,
         }))
     }
 
     async fn check(&self, context: &JobContext, source: &SourceRef) -> Result<Vec<CheckFinding>> {
         let spec = &self.0;
-        let request = order(context, source, spec)?;
+        let request = backup_request(context, source, spec)?;
         let (config, agent_name) = (&context.config, &context.state.membership.name);
         // The names that the server's archive commands use. For another agent's source, both are the name of the local
         // section.
@@ -44,7 +47,7 @@ impl SourceKind for Postgres {
             .map_or((source.source.as_str(), spec.cluster.as_str()), |(name, _)| {
                 (name.as_str(), name.as_str())
             });
-        let check_request = postgres::Asked {
+        let check_request = postgres::CheckRequest {
             source: pushed_as,
             name,
             cluster: crate::config::postgres::cluster_of(config, agent_name, source, &spec.cluster)?,
@@ -76,13 +79,13 @@ impl Follower for WalFollower {
     }
 }
 
-fn order(context: &JobContext, source: &SourceRef, spec: &PostgresSpec) -> Result<Order> {
+fn backup_request(context: &JobContext, source: &SourceRef, spec: &PostgresSpec) -> Result<BackupRequest> {
     let agent_name = &context.state.membership.name;
     let cluster = crate::config::postgres::cluster_of(&context.config, agent_name, source, &spec.cluster)?;
     let servers = &context.state.servers;
     servers.update(source, |record| record.section = spec.cluster.parse().ok());
     servers.refresh.notify_one();
-    Ok(Order {
+    Ok(BackupRequest {
         settings: cluster.settings_with_password()?,
         allow: context.config.allow.clone(),
         state_dir: context.state.dir().to_owned(),
@@ -95,10 +98,10 @@ fn order(context: &JobContext, source: &SourceRef, spec: &PostgresSpec) -> Resul
 }
 
 struct PostgresCapture {
-    order: Order,
-    server: Looked,
+    request: BackupRequest,
+    server: ServerIdentity,
     /// The server session and staged files, retained until the commit.
-    held: Option<Held>,
+    resources: Option<BackupResources>,
 }
 
 #[async_trait]
@@ -109,20 +112,21 @@ impl Capture for PostgresCapture {
 
     async fn read(&mut self, writer: &SnapshotWriter<'_>) -> Result<Outcome> {
         // A repeated read starts a new backup and reuses the staging directory.
-        drop(self.held.take());
+        drop(self.resources.take());
         if let Some(at) = self.server.alone_at {
-            stale_standby::refuse(&writer.connections[0], writer.source, at, writer.session.now).await?;
+            stale_standby::reject_if_stale(&writer.connections[0], writer.source, at, writer.session.now)
+                .await?;
         }
-        if !self.order.fast_checkpoint {
+        if !self.request.fast_checkpoint {
             writer.context.set_phase(Phase::Checkpoint);
         }
-        let rows = postgres::rows::estimate(&self.order).await;
-        let Taken { mut outcome, held } = postgres::take(&self.order, writer).await?;
+        let rows = postgres::rows::estimate(&self.request).await;
+        let StoredBackup { mut outcome, held } = postgres::take(&self.request, writer).await?;
         outcome.measures.items = rows.map(|rows| rows.live);
         // After a crash or a failover, a table that was never analysed appears to be empty.
         outcome.measures.items_may_reset =
             rows.is_some_and(|rows| rows.deleted <= rows.live.saturating_mul(2));
-        self.held = Some(held);
+        self.resources = Some(held);
         Ok(outcome)
     }
 
@@ -132,7 +136,7 @@ impl Capture for PostgresCapture {
     }
 }
 
-impl Passes for SnapshotWriter<'_> {
+impl FileCapture for SnapshotWriter<'_> {
     async fn pass(&self, selection: Selection, part: Part) -> Result<Outcome> {
         self.context.set_phase(Phase::Walk);
         let pass = match part {

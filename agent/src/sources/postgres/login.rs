@@ -35,7 +35,7 @@ async fn announced_pid(client: &Client) -> Option<i32> {
 
 /// Returns advice for a login that the server rejected for a reason other than the password. `account` is the user that
 /// the agent runs as.
-pub(super) fn remedy(settings: &Config, account: &str) -> String {
+pub(super) fn rejection_advice(settings: &Config, account: &str) -> String {
     if !matches!(settings.get_hosts().first(), Some(Host::Unix(_))) {
         return "the agent does not use TLS for the local server; if pg_hba.conf requires TLS, specify the server's \
              socket directory in agent.toml instead: connection = \"host=/var/run/postgresql …\""
@@ -57,13 +57,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_remedy_fits_the_way_to_the_server() {
+    fn advice_matches_the_connection_type() {
         for (connection, advice) in [
             ("host=localhost user=postgres", "TLS"),
             ("host=/run/postgresql user=postgres", "user=holdfast"),
             ("host=/run/postgresql user=holdfast", "the role must exist"),
         ] {
-            let text = remedy(&connection.parse().unwrap(), "holdfast");
+            let text = rejection_advice(&connection.parse().unwrap(), "holdfast");
             assert!(text.contains(advice), "{text}");
         }
     }

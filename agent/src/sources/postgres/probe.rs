@@ -25,13 +25,13 @@ pub(crate) struct Probe {
 impl Probe {
     /// Probes the server of a section. Returns `None` if it does not respond or the query fails.
     pub async fn of(section: &ClusterConfig) -> Option<Self> {
-        let result = tokio::time::timeout(TIMEOUT, Self::ask(section)).await.ok()?;
+        let result = tokio::time::timeout(TIMEOUT, Self::query(section)).await.ok()?;
         result
             .inspect_err(|error| tracing::debug!(%error, "cannot query the server's archiving state"))
             .ok()
     }
 
-    async fn ask(section: &ClusterConfig) -> Result<Self> {
+    async fn query(section: &ClusterConfig) -> Result<Self> {
         let mut settings = section.settings_with_password()?;
         settings.application_name("holdfast monitor");
         let session = Session::open(&settings, &Arc::default()).await?;

@@ -2,7 +2,7 @@
 //! FULL`.
 
 use super::{
-    Order,
+    BackupRequest,
     session::{Session, column},
 };
 use crate::error::Result;
@@ -36,7 +36,7 @@ pub struct Rows {
 }
 
 /// Returns the totals, or `None` if any database cannot be queried. A failure does not affect the backup.
-pub async fn estimate(request: &Order) -> Option<Rows> {
+pub async fn estimate(request: &BackupRequest) -> Option<Rows> {
     match tokio::time::timeout(TIMEOUT, count(request)).await {
         Ok(Ok(rows)) => rows,
         Ok(Err(error)) => {
@@ -47,7 +47,7 @@ pub async fn estimate(request: &Order) -> Option<Rows> {
     }
 }
 
-async fn count(request: &Order) -> Result<Option<Rows>> {
+async fn count(request: &BackupRequest) -> Result<Option<Rows>> {
     const ACTION: &str = "estimate the number of rows";
     let session = Session::open(&request.settings, &request.cancel).await?;
     let databases = session.rows(ACTION, DATABASES).await?;

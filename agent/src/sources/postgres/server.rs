@@ -7,15 +7,15 @@ use holdfast_core::ErrorKind;
 use holdfast_postgres::{PgVersion, SystemId};
 use std::path::{Path, PathBuf};
 
-const ABOUT: &str = "SELECT current_setting('server_version_num')::int4, current_setting('server_version'), \
+const OVERVIEW_QUERY: &str = "SELECT current_setting('server_version_num')::int4, current_setting('server_version'), \
     pg_is_in_recovery(), current_setting('wal_level'), current_user::text, \
     (SELECT system_identifier FROM pg_control_system()), \
     (SELECT rolsuper OR rolreplication FROM pg_roles WHERE rolname = current_user), \
     pg_has_role('pg_read_all_settings', 'USAGE')";
-const MAY_EXECUTE: &str =
+const MAY_EXECUTE_QUERY: &str =
     "SELECT bool_and(has_function_privilege(name, 'EXECUTE')) FROM unnest($1::text[]) AS name";
-const DATA_DIRECTORY: &str = "SELECT current_setting('data_directory')";
-const TABLESPACES: &str = "SELECT oid, spcname::text, pg_tablespace_location(oid) FROM pg_tablespace \
+const DATA_DIRECTORY_QUERY: &str = "SELECT current_setting('data_directory')";
+const TABLESPACES_QUERY: &str = "SELECT oid, spcname::text, pg_tablespace_location(oid) FROM pg_tablespace \
     WHERE spcname NOT IN ('pg_default', 'pg_global') ORDER BY oid";
 
 /// Advice for the case that the server's paths do not lead to its files on this host.
@@ -45,7 +45,7 @@ pub(super) struct Tablespace {
 
 /// A problem that prevents any backup of a server.
 #[derive(Debug)]
-pub(super) struct Unfit {
+pub(super) struct BackupBlocker {
     /// The setting or role that causes the problem.
     pub what: String,
     pub why: String,
@@ -56,28 +56,28 @@ pub(super) struct Unfit {
 
 /// The information that a server gives to any role that can connect.
 #[derive(Debug)]
-pub(super) struct About {
+pub(super) struct ServerOverview {
     version: PgVersion,
     version_text: String,
     system_id: SystemId,
     is_standby: bool,
     wal_level: String,
     role: String,
-    has_rights: bool,
+    has_privileges: bool,
 }
 
-impl About {
+impl ServerOverview {
     /// Queries the server.
     ///
     /// # Errors
     /// `Unsupported` for an unknown server version.
-    pub async fn ask(session: &Session) -> Result<Self> {
+    pub async fn query(session: &Session) -> Result<Self> {
         let action = "identify the PostgreSQL server";
-        let row = session.row(action, ABOUT, &[]).await?;
+        let row = session.row(action, OVERVIEW_QUERY, &[]).await?;
         let number: i32 = column(&row, 0)?;
         let version = PgVersion::from_server_version_num(u32::try_from(number).unwrap_or(0))?;
-        let functions: &[&str] = &functions(version);
-        let may_execute = session.row(action, MAY_EXECUTE, &[&functions]).await?;
+        let functions: &[&str] = &backup_functions(version);
+        let may_execute = session.row(action, MAY_EXECUTE_QUERY, &[&functions]).await?;
         let text = |index| column::<&str>(&row, index).map(str::to_owned);
         let system_id: i64 = column(&row, 5)?;
         Ok(Self {
@@ -88,31 +88,31 @@ impl About {
             is_standby: column(&row, 2)?,
             wal_level: text(3)?,
             role: text(4)?,
-            has_rights: column(&row, 6)? && column(&row, 7)? && column(&may_execute, 0)?,
+            has_privileges: column(&row, 6)? && column(&row, 7)? && column(&may_execute, 0)?,
         })
     }
 
     /// Returns the problems that prevent a backup, in the order in which they should be fixed.
-    pub fn unfit(&self) -> Vec<Unfit> {
+    pub fn backup_blockers(&self) -> Vec<BackupBlocker> {
         let mut blockers = Vec::new();
         if self.wal_level == "minimal" {
-            blockers.push(Unfit {
+            blockers.push(BackupBlocker {
                 what: "wal_level".into(),
                 why: "it is minimal, which does not support backups".into(),
                 fix: "ALTER SYSTEM SET wal_level = replica; then restart the server".into(),
                 kind: ErrorKind::Invalid,
             });
         }
-        if !self.has_rights {
+        if !self.has_privileges {
             let role = format!("\"{}\"", self.role.replace('"', "\"\""));
-            blockers.push(Unfit {
+            blockers.push(BackupBlocker {
                 what: format!("role {role}"),
                 why: "it is not permitted to start a backup; run this as a superuser in the database that the \
                      agent connects to"
                     .into(),
                 fix: format!(
                     "ALTER ROLE {role} REPLICATION; GRANT pg_read_all_settings TO {role}; GRANT EXECUTE ON FUNCTION {} TO {role};",
-                    functions(self.version).join(", ")
+                    backup_functions(self.version).join(", ")
                 ),
                 kind: ErrorKind::Denied,
             });
@@ -121,14 +121,14 @@ impl About {
     }
 
     /// Whether the role has the privileges to take a backup and to query the remaining details.
-    pub fn has_rights(&self) -> bool {
-        self.has_rights
+    pub fn has_privileges(&self) -> bool {
+        self.has_privileges
     }
 
     /// Queries the remaining details, which requires those privileges.
-    pub async fn server(self, session: &Session) -> Result<Server> {
+    pub async fn into_server(self, session: &Session) -> Result<Server> {
         let action = "identify the PostgreSQL server";
-        let directory = session.row(action, DATA_DIRECTORY, &[]).await?;
+        let directory = session.row(action, DATA_DIRECTORY_QUERY, &[]).await?;
         let directory: &str = column(&directory, 0)?;
         Ok(Server {
             version: self.version,
@@ -146,11 +146,11 @@ impl Server {
     /// # Errors
     /// `Unsupported` for an unknown server version; `Invalid` or `Denied` if a setting must be changed or a privilege
     /// granted first.
-    pub async fn ask(session: &Session) -> Result<Self> {
-        let overview = About::ask(session).await?;
-        match overview.unfit().into_iter().next() {
-            None => overview.server(session).await,
-            Some(Unfit { what, why, fix, kind }) => Err(AgentError::Server {
+    pub async fn query(session: &Session) -> Result<Self> {
+        let overview = ServerOverview::query(session).await?;
+        match overview.backup_blockers().into_iter().next() {
+            None => overview.into_server(session).await,
+            Some(BackupBlocker { what, why, fix, kind }) => Err(AgentError::Server {
                 action: "back up the PostgreSQL server",
                 message: format!("{what}: {why}: {fix}"),
                 kind,
@@ -161,7 +161,7 @@ impl Server {
     /// Returns the current tablespaces, except those inside the data directory.
     pub async fn tablespaces(session: &Session) -> Result<Vec<Tablespace>> {
         let rows = session
-            .rows("query the PostgreSQL server's tablespaces", TABLESPACES)
+            .rows("query the PostgreSQL server's tablespaces", TABLESPACES_QUERY)
             .await?;
         let mut found = Vec::with_capacity(rows.len());
         for row in rows {
@@ -180,7 +180,7 @@ impl Server {
 }
 
 /// Resolves the links in the data directory that a server reports.
-pub(super) fn locate_data(dir: &Path) -> Result<PathBuf> {
+pub(super) fn resolve_data_dir(dir: &Path) -> Result<PathBuf> {
     dir.canonicalize().map_err(|error| match error.kind() {
         std::io::ErrorKind::NotFound => AgentError::Server {
             action: "open the PostgreSQL server's data directory",
@@ -195,7 +195,7 @@ pub(super) fn locate_data(dir: &Path) -> Result<PathBuf> {
 }
 
 /// Returns the signatures of the SQL functions that start and stop a backup in this version.
-fn functions(version: PgVersion) -> [&'static str; 2] {
+fn backup_functions(version: PgVersion) -> [&'static str; 2] {
     if version >= PgVersion::V15 {
         ["pg_backup_start(text, boolean)", "pg_backup_stop(boolean)"]
     } else {
@@ -213,8 +213,8 @@ mod tests {
     #[test]
     fn a_missing_data_directory_gives_advice_about_containers() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(locate_data(dir.path()).is_ok());
-        let error = locate_data(&dir.path().join("inside")).unwrap_err();
+        assert!(resolve_data_dir(dir.path()).is_ok());
+        let error = resolve_data_dir(&dir.path().join("inside")).unwrap_err();
         assert!(error.to_string().contains(CONTAINER_ADVICE), "{error}");
     }
 }

@@ -24,14 +24,14 @@ use tokio_postgres::{
 use tokio_util::sync::CancellationToken;
 
 /// How often a running query checks whether the job was cancelled.
-const CANCEL_LOOK: Duration = Duration::from_millis(100);
+const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for sending a cancel request to the server.
-const CANCEL_PATIENCE: Duration = Duration::from_secs(2);
+const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 /// PostgreSQL's default port.
 pub(super) const DEFAULT_PORT: u16 = 5432;
 /// Disables the timeouts of roles and databases that this server version has. The search path is set first, because a
 /// database's owner could otherwise make the session run the owner's functions.
-const SETTINGS: &str = "SET search_path = pg_catalog; SELECT set_config(name, '0', false) FROM pg_settings WHERE name IN \
+const SESSION_SETUP: &str = "SET search_path = pg_catalog; SELECT set_config(name, '0', false) FROM pg_settings WHERE name IN \
     ('statement_timeout', 'lock_timeout', 'idle_session_timeout', 'idle_in_transaction_session_timeout', 'transaction_timeout')";
 
 /// A session. When it is dropped, the server releases everything that is tied to it.
@@ -53,13 +53,15 @@ impl Session {
     /// Connects to the server. Setting `cancel` aborts any query.
     pub async fn open(settings: &tokio_postgres::Config, cancel: &Arc<AtomicBool>) -> Result<Self> {
         let (client, connection) = settings.connect(NoTls).await.map_err(|error| {
-            let mut failure = failure("connect to the PostgreSQL server", &error);
+            let mut failure = server_error("connect to the PostgreSQL server", &error);
             if let AgentError::Server { message, .. } = &mut failure {
-                message.push_str(&format!(" ({})", places(settings)));
+                message.push_str(&format!(" ({})", describe_endpoints(settings)));
                 let is_wrong_password = error
                     .code()
                     .is_some_and(|code| *code == SqlState::INVALID_PASSWORD);
-                if let Some(mistake) = odd_password(settings.get_password()).filter(|_| is_wrong_password) {
+                if let Some(mistake) =
+                    password_file_mistake(settings.get_password()).filter(|_| is_wrong_password)
+                {
                     message.push_str(&format!("; check password_file: {mistake}"));
                 }
                 let wants_tls = settings.get_ssl_mode() == SslMode::Require;
@@ -68,7 +70,7 @@ impl Session {
                 } else if error.code() == Some(&SqlState::INVALID_AUTHORIZATION_SPECIFICATION)
                     && let Some(account) = user_name(rustix::process::geteuid().as_raw())
                 {
-                    message.push_str(&format!("; {}", login::remedy(settings, &account)));
+                    message.push_str(&format!("; {}", login::rejection_advice(settings, &account)));
                 }
             }
             failure
@@ -89,35 +91,36 @@ impl Session {
         };
         // Check this before changing any setting, because in a pool the settings would persist for other clients.
         if session
-            .watched("set up the session", login::is_pooled(&session.client))
+            .cancellable("set up the session", login::is_pooled(&session.client))
             .await?
         {
             return Err(AgentError::Invalid(format!(
                 "{} is a connection pooler such as pgbouncer, but a backup needs a dedicated session; set \
                  `connection` in agent.toml to the server's own port and socket directory (lines 4 and 5 of its \
                  postmaster.pid)",
-                places(settings)
+                describe_endpoints(settings)
             )));
         }
-        let setup = session.client.batch_execute(SETTINGS);
-        session.watched("set up the session", setup).await?;
+        let setup = session.client.batch_execute(SESSION_SETUP);
+        session.cancellable("set up the session", setup).await?;
         Ok(session)
     }
 
     /// Runs a query that returns exactly one row.
     pub async fn row(&self, action: &'static str, sql: &str, params: &[&(dyn ToSql + Sync)]) -> Result<Row> {
-        self.watched(action, self.client.query_one(sql, params)).await
+        self.cancellable(action, self.client.query_one(sql, params)).await
     }
 
     /// Runs the session's last query, which returns exactly one row. It uses no prepared statement, because the server
     /// would log a connection reset if the socket were closed before the statement.
     pub async fn last_row(self, action: &'static str, sql: &str) -> Result<Row> {
-        self.watched(action, self.client.query_typed_one(sql, &[])).await
+        self.cancellable(action, self.client.query_typed_one(sql, &[]))
+            .await
     }
 
     /// Runs a query and returns all rows.
     pub async fn rows(&self, action: &'static str, sql: &str) -> Result<Vec<Row>> {
-        self.watched(action, self.client.query(sql, &[])).await
+        self.cancellable(action, self.client.query(sql, &[])).await
     }
 
     /// Waits until the connection has closed.
@@ -135,17 +138,17 @@ impl Session {
     }
 
     /// Waits for a query's result. If the job is cancelled first, it also cancels the query on the server.
-    async fn watched<T>(
+    async fn cancellable<T>(
         &self,
         action: &'static str,
         query: impl Future<Output = std::result::Result<T, tokio_postgres::Error>>,
     ) -> Result<T> {
         tokio::select! {
-            result = query => result.map_err(|error| failure(action, &error)),
+            result = query => result.map_err(|error| server_error(action, &error)),
             () = self.cancelled() => {
                 // Send a cancel request, because a server that waits for a checkpoint would not notice a closed socket.
                 let token = self.client.cancel_token();
-                let _ = tokio::time::timeout(CANCEL_PATIENCE, token.cancel_query(NoTls)).await;
+                let _ = tokio::time::timeout(CANCEL_TIMEOUT, token.cancel_query(NoTls)).await;
                 Err(AgentError::Interrupted("the job was cancelled or its lease expired".into()))
             }
         }
@@ -153,7 +156,7 @@ impl Session {
 
     async fn cancelled(&self) {
         while !self.cancel.load(Ordering::Relaxed) {
-            tokio::time::sleep(CANCEL_LOOK).await;
+            tokio::time::sleep(CANCEL_POLL_INTERVAL).await;
         }
     }
 }
@@ -161,11 +164,11 @@ impl Session {
 /// Returns the value of a row's column.
 pub(crate) fn column<'r, T: tokio_postgres::types::FromSql<'r>>(row: &'r Row, index: usize) -> Result<T> {
     row.try_get(index)
-        .map_err(|error| failure("read the PostgreSQL server's response", &error))
+        .map_err(|error| server_error("read the PostgreSQL server's response", &error))
 }
 
 /// Describes a likely mistake in a password file. The whole file is the password, except for trailing line endings.
-fn odd_password(password: Option<&[u8]>) -> Option<&'static str> {
+fn password_file_mistake(password: Option<&[u8]>) -> Option<&'static str> {
     let password = String::from_utf8_lossy(password?);
     let ends = [password.chars().next(), password.chars().next_back()];
     if password.contains('\n') {
@@ -178,7 +181,7 @@ fn odd_password(password: Option<&[u8]>) -> Option<&'static str> {
 }
 
 /// Describes the addresses and sockets at which the server is expected.
-fn places(settings: &tokio_postgres::Config) -> String {
+fn describe_endpoints(settings: &tokio_postgres::Config) -> String {
     let ports = settings.get_ports();
     let port = |index: usize| {
         ports
@@ -203,7 +206,7 @@ fn places(settings: &tokio_postgres::Config) -> String {
     endpoints.join("; ")
 }
 
-fn failure(action: &'static str, error: &tokio_postgres::Error) -> AgentError {
+fn server_error(action: &'static str, error: &tokio_postgres::Error) -> AgentError {
     let Some(db_error) = error.as_db_error() else {
         let cause = error
             .source()
@@ -245,23 +248,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn blanks_around_a_password_are_told() {
-        assert_eq!(odd_password(None), None);
-        assert_eq!(odd_password(Some(b"se cret")), None);
+    fn whitespace_around_a_password_is_reported() {
+        assert_eq!(password_file_mistake(None), None);
+        assert_eq!(password_file_mistake(Some(b"se cret")), None);
         assert!(
-            odd_password(Some("secret\u{a0}".as_bytes()))
+            password_file_mistake(Some("secret\u{a0}".as_bytes()))
                 .unwrap()
                 .contains("whitespace")
         );
         assert!(
-            odd_password(Some(b"secret\n# of main"))
+            password_file_mistake(Some(b"secret\n# of main"))
                 .unwrap()
                 .contains("lines")
         );
     }
 
     #[test]
-    fn refusals_have_the_kind_of_their_class() {
+    fn sqlstate_classes_map_to_error_kinds() {
         for (code, kind) in [
             (SqlState::INVALID_PASSWORD, ErrorKind::Denied),
             (SqlState::INSUFFICIENT_PRIVILEGE, ErrorKind::Denied),

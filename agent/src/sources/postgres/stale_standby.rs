@@ -23,7 +23,12 @@ const BEHIND_MAX: Duration = Duration::from_secs(60 * 60);
 ///
 /// # Errors
 /// `Conflict` if the standby is stale; another error if no controller responds.
-pub async fn refuse(connection: &Connection, source: &SourceRef, at: Segment, now: u64) -> Result<()> {
+pub async fn reject_if_stale(
+    connection: &Connection,
+    source: &SourceRef,
+    at: Segment,
+    now: u64,
+) -> Result<()> {
     let request = BrowseJournalRequest {
         source: Some(v1::SourceRef {
             agent: source.agent.to_string(),
@@ -34,7 +39,7 @@ pub async fn refuse(connection: &Connection, source: &SourceRef, at: Segment, no
     };
     let response = data_client(connection.clone()).browse_journal(request).await;
     let files = response.map_err(Fault::from)?.into_inner().files;
-    let Some(missed) = missed(at, &files, now) else {
+    let Some(missed) = first_overdue_segment(at, &files, now) else {
         return Ok(());
     };
     let archived_at = i64::try_from(missed.kept_at).ok();
@@ -53,7 +58,7 @@ pub async fn refuse(connection: &Connection, source: &SourceRef, at: Segment, no
 }
 
 /// The first segment after `at` that was archived more than `BEHIND_MAX` ago.
-fn missed(at: Segment, files: &[JournalFile], now: u64) -> Option<&JournalFile> {
+fn first_overdue_segment(at: Segment, files: &[JournalFile], now: u64) -> Option<&JournalFile> {
     let cutoff = now.saturating_sub(u64::try_from(BEHIND_MAX.as_millis()).unwrap_or(u64::MAX));
     files.iter().find(|file| {
         // Compare segment numbers, because a later timeline may begin with segments that the standby already has.
@@ -70,7 +75,7 @@ mod tests {
     const HOUR: u64 = 60 * 60 * 1000;
     const NOW: u64 = 1000 * HOUR;
 
-    fn missed_of(files: &[(&str, u64)]) -> Option<String> {
+    fn overdue_name(files: &[(&str, u64)]) -> Option<String> {
         let at = Segment::parse("000000020000000000000010", SegmentSize::MIN).unwrap();
         let file = |(name, hours): &(&str, u64)| JournalFile {
             name: (*name).to_owned(),
@@ -78,25 +83,25 @@ mod tests {
             ..JournalFile::default()
         };
         let files: Vec<_> = files.iter().map(file).collect();
-        missed(at, &files, NOW).map(|file| file.name.clone())
+        first_overdue_segment(at, &files, NOW).map(|file| file.name.clone())
     }
 
     #[test]
-    fn a_standby_lacks_what_was_archived_long_ago_behind_its_segment() {
+    fn later_segment_archived_long_ago_is_overdue() {
         let next = "000000020000000000000011";
-        assert_eq!(missed_of(&[(next, 100)]).as_deref(), Some(next));
+        assert_eq!(overdue_name(&[(next, 100)]).as_deref(), Some(next));
         // The cluster continued on another timeline.
         let other = "000000030000000000000012";
         let switched = [("000000030000000000000010", 100), (other, 99)];
-        assert_eq!(missed_of(&switched).as_deref(), Some(other));
+        assert_eq!(overdue_name(&switched).as_deref(), Some(other));
     }
 
     #[test]
-    fn an_idle_cluster_and_one_that_wrote_just_now_are_no_reason() {
-        assert_eq!(missed_of(&[]), None);
-        assert_eq!(missed_of(&[("000000020000000000000011", 0)]), None);
+    fn idle_cluster_and_recent_wal_are_not_overdue() {
+        assert_eq!(overdue_name(&[]), None);
+        assert_eq!(overdue_name(&[("000000020000000000000011", 0)]), None);
         assert_eq!(
-            missed_of(&[
+            overdue_name(&[
                 ("000000020000000000000010.00000028.backup", 100),
                 ("000000020000000000000010.partial", 100),
                 ("00000003.history", 100),

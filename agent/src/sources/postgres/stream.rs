@@ -11,7 +11,7 @@ mod segment_file;
 mod slot;
 mod transfer;
 
-use super::{check::finding::Finding, server::locate_data, session::Session};
+use super::{check::finding::Finding, server::resolve_data_dir, session::Session};
 use crate::{
     config::postgres::cluster_of,
     error::{AgentError, Result},
@@ -37,29 +37,29 @@ use transfer::{Transfer, superseded};
 /// How often the server's settings and the slot are checked while streaming synchronously.
 const SYNCHRONOUS_POLL: Duration = Duration::from_secs(5);
 /// How often the server's settings and the slot are checked while streaming asynchronously.
-const POLL: Duration = Duration::from_secs(15);
+const ASYNCHRONOUS_POLL: Duration = Duration::from_secs(15);
 /// How often a standby or a restored copy is checked for becoming the primary.
 const STANDBY_POLL: Duration = Duration::from_secs(3);
 /// How often a server that is down is retried. Synchronous commits wait for the agent as soon as the server starts.
 const DOWN_POLL: Duration = Duration::from_secs(1);
 /// How long one run waits for a server that is down.
-const DOWN_MAX: Duration = Duration::from_secs(60);
+const DOWN_WAIT_MAX: Duration = Duration::from_secs(60);
 /// The name of a file that exists while the server may have the slot. Once the slot is created, the file names the
 /// cluster and the timeline.
-const MARKER: &str = "slot";
-const MARKER_MAX: usize = 64;
+const SLOT_MARKER: &str = "slot";
+const SLOT_MARKER_MAX: usize = 64;
 
 /// Streams the WAL of one source.
 pub(crate) struct WalFollower {
     /// The name of the cluster's section in `agent.toml`.
     cluster: String,
     is_synchronous: bool,
-    memory: Mutex<Memory>,
+    retained_state: Mutex<RetainedState>,
 }
 
 /// The follower's state that persists from one run to the next.
 #[derive(Default)]
-struct Memory {
+struct RetainedState {
     /// The last report, so that it does not disappear between runs.
     warnings: Vec<String>,
     problems: Vec<String>,
@@ -73,7 +73,7 @@ struct Memory {
 struct SynchronousFollower(Config);
 
 /// One run of the follower.
-struct Run<'a> {
+struct FollowerRun<'a> {
     follower: &'a WalFollower,
     context: &'a FollowerContext,
     settings: Config,
@@ -86,15 +86,15 @@ impl WalFollower {
         (!spec.streaming.is_empty()).then(|| Self {
             cluster: spec.cluster.clone(),
             is_synchronous: spec.streaming == "sync",
-            memory: Mutex::default(),
+            retained_state: Mutex::default(),
         })
     }
 
     /// Streams until the follower is stopped or something fails.
     pub async fn follow(&self, context: &FollowerContext) -> Result<()> {
         let run = self.prepare(context)?;
-        self.memory.lock().fork = Fork::load(&context.dir);
-        run.publish();
+        self.retained_state.lock().fork = Fork::load(&context.dir);
+        run.update_report();
         if self.is_synchronous {
             context.publish(Arc::new(SynchronousFollower(run.settings.clone())));
         }
@@ -121,7 +121,7 @@ impl WalFollower {
     /// Drops the slot. Keeps failing while commits would still wait for the agent, so that this is reported.
     pub async fn remove(&self, context: &FollowerContext) -> Result<()> {
         let run = match self.prepare(context) {
-            Err(_) if !context.dir.join(MARKER).exists() => return Ok(()),
+            Err(_) if !context.dir.join(SLOT_MARKER).exists() => return Ok(()),
             Err(error @ AgentError::NotAllowed(_)) => {
                 let slot = slot_name(&context.source);
                 tracing::warn!(%error, slot, "cannot drop the replication slot; drop it manually if the server still exists");
@@ -137,10 +137,10 @@ impl WalFollower {
         }
     }
 
-    fn prepare<'a>(&'a self, context: &'a FollowerContext) -> Result<Run<'a>> {
+    fn prepare<'a>(&'a self, context: &'a FollowerContext) -> Result<FollowerRun<'a>> {
         let this_agent = &context.state.membership.name;
         let section = cluster_of(&context.config, this_agent, &context.source, &self.cluster)?;
-        Ok(Run {
+        Ok(FollowerRun {
             follower: self,
             context,
             settings: section.settings_with_password()?,
@@ -149,7 +149,7 @@ impl WalFollower {
     }
 }
 
-impl Run<'_> {
+impl FollowerRun<'_> {
     /// Waits until the server is a primary, because only a primary is streamed. A former primary loses its slot, which
     /// would retain WAL forever.
     async fn wait_for_primary(&self) -> Result<ServerView> {
@@ -160,7 +160,7 @@ impl Run<'_> {
                     if view.slot != Slot::Missing {
                         self.drop_slot().await?;
                     }
-                    self.note(Concerns::default(), 0);
+                    self.record_concerns(Concerns::default(), 0);
                     self.context
                         .report(|report| report.state = FollowerState::Standby);
                     last_reached = Instant::now();
@@ -179,7 +179,7 @@ impl Run<'_> {
                         .report(|report| report.state = FollowerState::Starting);
                     return Ok(view);
                 }
-                Err(error) if error.kind().is_transient() && last_reached.elapsed() < DOWN_MAX => {
+                Err(error) if error.kind().is_transient() && last_reached.elapsed() < DOWN_WAIT_MAX => {
                     self.context.report(|report| {
                         report.state = FollowerState::Failed;
                         report.problems = vec![error.to_string()];
@@ -208,11 +208,16 @@ impl Run<'_> {
     async fn monitor(&self) -> Infallible {
         let is_synchronous = self.follower.is_synchronous;
         loop {
-            sleep(if is_synchronous { SYNCHRONOUS_POLL } else { POLL }).await;
+            sleep(if is_synchronous {
+                SYNCHRONOUS_POLL
+            } else {
+                ASYNCHRONOUS_POLL
+            })
+            .await;
             match ServerView::of(&self.settings, &self.slot).await {
                 Ok(view) => self.assess(&view),
                 Err(error) => {
-                    self.publish();
+                    self.update_report();
                     self.context.report(|report| {
                         if is_synchronous {
                             report
@@ -230,16 +235,16 @@ impl Run<'_> {
     }
 
     fn assess(&self, view: &ServerView) {
-        self.note(
+        self.record_concerns(
             concerns(view, &self.slot, self.follower.is_synchronous),
             view.retained,
         );
     }
 
     /// Logs new concerns, saves them for later runs and updates the report.
-    fn note(&self, found: Concerns, retained: u64) {
+    fn record_concerns(&self, found: Concerns, retained: u64) {
         {
-            let mut state = self.follower.memory.lock();
+            let mut state = self.follower.retained_state.lock();
             // Sizes change with every poll, so only new findings are logged.
             if found.warnings.len() > state.warnings.len() || found.problems.len() > state.problems.len() {
                 for finding in found.problems.iter().chain(&found.warnings) {
@@ -250,12 +255,12 @@ impl Run<'_> {
             state.problems = found.problems.iter().map(summary).collect();
             state.retained = retained;
         }
-        self.publish();
+        self.update_report();
     }
 
     /// Copies the saved concerns into the follower's report.
-    fn publish(&self) {
-        let (state, now) = (self.follower.memory.lock(), self.context.now());
+    fn update_report(&self) {
+        let (state, now) = (self.follower.retained_state.lock(), self.context.now());
         let fork = state.fork.as_ref().and_then(|fork| fork.warning(now));
         self.context.report(|report| {
             report.warnings = fork.into_iter().chain(state.warnings.iter().cloned()).collect();
@@ -265,20 +270,20 @@ impl Run<'_> {
     }
 
     async fn stream(&self, view: &ServerView) -> Result<()> {
-        let data = locate_data(&view.data_directory)?;
+        let data = resolve_data_dir(&view.data_directory)?;
         check_allowed(&data, &self.context.config.allow)?;
         let mut connection = Replication::connect(&self.settings, &self.slot).await?;
         let identity = connection.identify().await?;
         let history = connection.history(identity.timeline).await?;
         // The slot comes first, so that it retains WAL while the controllers are unreachable.
-        let was_refused = self.follower.memory.lock().is_refused;
+        let was_refused = self.follower.retained_state.lock().is_refused;
         let reserved = if was_refused {
             None
         } else {
             Some(self.reserve(&mut connection, view.slot, &identity).await?)
         };
         let (writer, resume) = self.open(&identity, view.slot).await?;
-        self.follower.memory.lock().is_refused = false;
+        self.follower.retained_state.lock().is_refused = false;
         let slot_start = match reserved {
             Some(start) => start,
             None => self.reserve(&mut connection, view.slot, &identity).await?,
@@ -296,15 +301,15 @@ impl Run<'_> {
             wal_dir: data.join("pg_wal"),
         };
         // Saved first: once the new timeline is in the journal, the fork can no longer be detected.
-        if let Some(text) = transfer.abandoned() {
+        if let Some(text) = transfer.fork_warning() {
             tracing::warn!(source = %self.context.source, "{text}");
             let fork = Fork {
                 at: self.context.now(),
                 text,
             };
             fork.save(&self.context.dir)?;
-            self.follower.memory.lock().fork = Some(fork);
-            self.publish();
+            self.follower.retained_state.lock().fork = Some(fork);
+            self.update_report();
         }
         transfer.run(connection).await
     }
@@ -314,7 +319,7 @@ impl Run<'_> {
         let timeline = u64::from(identity.timeline.get());
         let stored = self.context.journal_end().await?.map(|end| end.stream.0);
         if stored > Some(timeline) {
-            self.follower.memory.lock().is_refused = true;
+            self.follower.retained_state.lock().is_refused = true;
             self.drop_slot().await?;
             return Err(superseded(&self.context.source, identity.timeline));
         }
@@ -327,7 +332,7 @@ impl Run<'_> {
         match self.context.open_writer(options).await {
             // The journal belongs to another cluster or another primary. An older slot may still be needed.
             Err(error) if error.kind() == ErrorKind::Conflict => {
-                self.follower.memory.lock().is_refused = true;
+                self.follower.retained_state.lock().is_refused = true;
                 if !matches!(slot, Slot::Retains(_)) {
                     self.drop_slot().await?;
                 }
@@ -345,7 +350,7 @@ impl Run<'_> {
         identity: &ServerIdentity,
     ) -> Result<Lsn> {
         let current = format!("{} {}", identity.system_id, identity.timeline);
-        let marker = durable::read(&self.context.dir.join(MARKER), MARKER_MAX);
+        let marker = durable::read(&self.context.dir.join(SLOT_MARKER), SLOT_MARKER_MAX);
         let mut is_marked = marker.is_ok_and(|marker| marker == current.as_bytes());
         if !matches!(slot, Slot::Retains(_)) {
             if slot == Slot::Missing && is_marked {
@@ -354,7 +359,7 @@ impl Run<'_> {
                 tracing::warn!(source = %self.context.source, "the replication slot was dropped; requesting a backup");
                 self.context.request_backup();
             }
-            self.mark("")?;
+            self.write_marker("")?;
             if slot == Slot::Invalid {
                 connection.drop_slot(&self.slot).await?;
             }
@@ -369,18 +374,18 @@ impl Run<'_> {
             return Err(unavailable("the new replication slot was dropped or invalidated"));
         };
         if !is_marked {
-            self.mark(&current)?;
+            self.write_marker(&current)?;
         }
         Ok(start)
     }
 
     async fn drop_slot(&self) -> Result<()> {
-        self.mark("")?;
+        self.write_marker("")?;
         drop_slot(&self.settings, &self.slot).await
     }
 
-    fn mark(&self, text: &str) -> Result<()> {
-        let path = self.context.dir.join(MARKER);
+    fn write_marker(&self, text: &str) -> Result<()> {
+        let path = self.context.dir.join(SLOT_MARKER);
         Ok(durable::write(&path, text.as_bytes(), durable::PRIVATE_FILE)?)
     }
 }
@@ -406,7 +411,7 @@ pub(crate) async fn will_confirm(
         let mut connection = Replication::connect(&follower.0, AUXILIARY_NAME).await?;
         let reported_dir = connection.show("data_directory").await;
         connection.close().await;
-        let data = locate_data(Path::new(&reported_dir?))?;
+        let data = resolve_data_dir(Path::new(&reported_dir?))?;
         check_allowed(&data, &context.config.allow).map(|()| data)
     };
     followed.await.is_ok_and(|data| {

@@ -20,7 +20,7 @@ pub(super) struct Bases {
     durable: watch::Receiver<Option<StreamPosition>>,
     is_attached: AtomicBool,
     /// Set if the last snapshot was not a base, so that the stream may have none.
-    is_wanted: AtomicBool,
+    needs_base: AtomicBool,
 }
 
 impl Bases {
@@ -29,7 +29,7 @@ impl Bases {
             history: Mutex::new(history),
             durable,
             is_attached: AtomicBool::new(false),
-            is_wanted: AtomicBool::new(false),
+            needs_base: AtomicBool::new(false),
         }
     }
 
@@ -48,7 +48,7 @@ impl Bases {
 
     /// Whether a snapshot has failed to become a base since the last call.
     pub fn take_request(&self) -> bool {
-        self.is_wanted.swap(false, Ordering::SeqCst)
+        self.needs_base.swap(false, Ordering::SeqCst)
     }
 
     /// Waits until the journal durably contains `position`, and returns its stream. Until then, a failover could still
@@ -74,7 +74,7 @@ impl Bases {
             });
             (is_base && durable.offset >= position.offset).then_some(durable.stream)
         })?;
-        self.is_wanted.store(stream.is_none(), Ordering::SeqCst);
+        self.needs_base.store(stream.is_none(), Ordering::SeqCst);
         Ok(stream)
     }
 }

@@ -135,14 +135,14 @@ struct Attached {
 }
 
 /// The end of the journal's stream.
-struct End {
+struct StreamEnd {
     id: String,
     offset: u64,
     server: Option<ServerVersion>,
     is_interrupted: bool,
 }
 
-impl End {
+impl StreamEnd {
     /// Returns the reason why `upstream` cannot continue the stream, if there is one.
     fn obstacle(&self, upstream: &Upstream) -> Option<String> {
         let address = upstream.connection.address();
@@ -195,7 +195,7 @@ impl Run<'_> {
 
     async fn attach(&self, attachment: &Attachment) -> Result<Attached> {
         let (instance, cancel, from) = (self.instance.clone(), attachment.cancel_flag(), self.read_from);
-        let end = self.history.as_ref().map(|history| End {
+        let end = self.history.as_ref().map(|history| StreamEnd {
             id: history.id.clone(),
             offset: self.offset,
             server: history.server,
@@ -214,7 +214,7 @@ impl Run<'_> {
     }
 
     /// Updates the history for a new attachment, and begins a new stream if necessary.
-    async fn enter(
+    async fn update_history(
         &mut self,
         id: &str,
         version: ServerVersion,
@@ -255,7 +255,7 @@ impl Run<'_> {
 
     /// Stores the stream until the attachment ends, and returns the reason.
     async fn stream(&mut self, attachment: &mut Attachment, attached: Attached) -> Result<RedisError> {
-        let entered = self.enter(&attached.id, attached.version, attached.restart);
+        let entered = self.update_history(&attached.id, attached.version, attached.restart);
         let history = entered.await?;
         // Commands from the backlog get late timestamps. Restores detect this only from a long interval between
         // heartbeats.
@@ -271,7 +271,7 @@ impl Run<'_> {
             report.detail = detail;
             report.problems.clear();
         });
-        let mut watch = Watch {
+        let mut watch = ServerWatch {
             address: attached.address,
             id: attached.id,
             has_link: attached.link.is_some(),
@@ -296,7 +296,10 @@ impl Run<'_> {
         loop {
             match attachment.events.recv().await {
                 Some(Event::Bytes(bytes)) => {
-                    match self.admit(&bytes, &attached.client, &watch.address).await {
+                    match self
+                        .check_replayable_commands(&bytes, &attached.client, &watch.address)
+                        .await
+                    {
                         Err(AgentError::Redis(reason)) => return Ok(reason),
                         result => result?,
                     }
@@ -328,7 +331,12 @@ impl Run<'_> {
     }
 
     /// Checks that a restore can replay the commands in `bytes`. If this fails, they must not be stored.
-    async fn admit(&mut self, bytes: &[u8], client: &Client, address: &Address) -> Result<()> {
+    async fn check_replayable_commands(
+        &mut self,
+        bytes: &[u8],
+        client: &Client,
+        address: &Address,
+    ) -> Result<()> {
         let mut splitter = self.splitter.clone();
         if let Err(error) = splitter.feed(bytes, &mut Vec::new()) {
             self.is_interrupted = true;
@@ -355,7 +363,7 @@ impl Run<'_> {
     }
 
     /// Writes a heartbeat if the stream has reached the offset of a recent sample.
-    fn confirm(&mut self, watch: &mut Watch) {
+    fn confirm(&mut self, watch: &mut ServerWatch) {
         while let Some((_, time, instant)) = watch.pending.pop_front_if(|(offset, ..)| *offset <= self.offset)
         {
             if time > self.uncertain_until
@@ -372,7 +380,7 @@ impl Run<'_> {
         }
     }
 
-    fn report(&self, watch: &Watch, sample: &Sample) {
+    fn report(&self, watch: &ServerWatch, sample: &Sample) {
         let warnings = upstream::warnings(&watch.address, &sample.info).into_iter();
         let warnings = warnings.map(|warning| format!("{}; {}", warning.problem, warning.remedy));
         let problem = (watch.confirmed_at.elapsed() > UNCONFIRMED_MAX).then(|| match &sample.current {
@@ -392,7 +400,7 @@ impl Run<'_> {
 }
 
 /// The observed state of the currently attached server.
-struct Watch {
+struct ServerWatch {
     address: Address,
     id: String,
     has_link: bool,
@@ -404,7 +412,7 @@ struct Watch {
     progressed_at: Instant,
 }
 
-impl Watch {
+impl ServerWatch {
     fn reason_to_leave(&mut self, sample: &Sample, offset: u64) -> Option<&'static str> {
         let is_behind = offset < sample.info.number("master_repl_offset");
         if !is_behind {
@@ -427,7 +435,7 @@ impl Watch {
 fn attach(
     client: Client,
     from: ReadFrom,
-    end: Option<&End>,
+    end: Option<&StreamEnd>,
     is_backing_off: bool,
 ) -> Result<Attached, RedisError> {
     let unavailable = |message: String| RedisError::new(ErrorKind::Unavailable, message);

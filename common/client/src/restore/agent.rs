@@ -96,7 +96,7 @@ pub fn recovery_spec(recovery: &Recovery) -> v1::RecoverySpec {
 }
 
 /// Refuses options that work only for restores to this machine.
-pub(super) fn refuse_local(request: &RestoreRequest) -> Result<()> {
+pub(super) fn refuse_local_only_options(request: &RestoreRequest) -> Result<()> {
     let local_only = |option: &str, hint: &str| {
         let text = format!("{option} is supported only for restores to this machine");
         Err(fault(ErrorKind::Unsupported, text).with_hint(hint))
@@ -127,7 +127,7 @@ pub(super) fn refuse_local(request: &RestoreRequest) -> Result<()> {
     Ok(())
 }
 
-fn text(path: &OsStr) -> Result<String> {
+fn utf8_path(path: &OsStr) -> Result<String> {
     path.to_str().map(str::to_owned).ok_or_else(|| {
         invalid(format!(
             "{} is not valid UTF-8, which --agent requires",
@@ -148,8 +148,8 @@ pub(super) fn refuse_cluster_options(request: &RestoreRequest) -> Result<()> {
     Ok(())
 }
 
-fn texts(paths: &[OsString]) -> Result<Vec<String>> {
-    paths.iter().map(|path| text(path)).collect()
+fn utf8_paths(paths: &[OsString]) -> Result<Vec<String>> {
+    paths.iter().map(|path| utf8_path(path)).collect()
 }
 
 fn cluster_spec(
@@ -174,9 +174,9 @@ fn cluster_spec(
     }
     Ok(v1::ClusterRestoreSpec {
         snapshot,
-        target: text(request.to.as_os_str())?,
+        target: utf8_path(request.to.as_os_str())?,
         in_place: files.in_place,
-        tablespaces: texts(&files.tablespaces)?,
+        tablespaces: utf8_paths(&files.tablespaces)?,
         recovery,
         exclusive: options.exclusive,
         action: match options.target_action() {
@@ -201,12 +201,12 @@ fn files_spec(request: &RestoreRequest, snapshot: Bytes) -> Result<v1::RestoreSp
         only_missing: files.only_missing,
         overwrite: files.overwrite,
         no_space_check: files.no_space_check,
-        strip_prefix: text(files.strip_prefix.clone().unwrap_or_default().as_os_str())?,
+        strip_prefix: utf8_path(files.strip_prefix.clone().unwrap_or_default().as_os_str())?,
     };
     Ok(v1::RestoreSpec {
         snapshot,
-        target: text(request.to.as_os_str())?,
-        paths: texts(&files.paths)?,
+        target: utf8_path(request.to.as_os_str())?,
+        paths: utf8_paths(&files.paths)?,
         in_place: files.in_place,
         numeric_owner: files.numeric_owner,
         options: (options != v1::RestoreOptions::default()).then_some(options),

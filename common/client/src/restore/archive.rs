@@ -26,7 +26,7 @@ pub(super) async fn journal(
     let source = &address.source;
     let summary = journal::journal_summary(cluster, source).await?;
     let current = Generation(summary.current_generation);
-    let time = time(address, target);
+    let time = finish_deadline(address, target);
     let base = match address.at {
         _ if current.is_first() => None,
         At::Snapshot(_) => Some(cluster.resolve_to(Purpose::Examine, address, false).await?),
@@ -88,7 +88,7 @@ pub(super) async fn journal(
 }
 
 /// The time by which the snapshot must have finished.
-fn time(address: &Address, target: Option<&RecoveryTarget>) -> Option<UnixMillis> {
+fn finish_deadline(address: &Address, target: Option<&RecoveryTarget>) -> Option<UnixMillis> {
     let target_time = match target {
         Some(RecoveryTarget::Time(time)) => UnixMillis::try_from(time.as_millisecond()).ok(),
         _ => None,

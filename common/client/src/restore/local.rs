@@ -1,6 +1,6 @@
 //! A restore to this machine, as files or as a PostgreSQL data directory.
 
-use super::{FileOptions, RecoveryOptions, backup_in};
+use super::{FileOptions, RecoveryOptions, find_postgres_backup};
 use crate::error::{Result, invalid, io, lift};
 use holdfast_proto::v1;
 use holdfast_restore::{
@@ -47,7 +47,7 @@ impl LocalRestore {
         recover_to: Option<RecoverTo>,
     ) -> Result<Self> {
         let target = std::path::absolute(to).map_err(io(format!("resolve {}", to.display())))?;
-        let backup = backup_in(&snapshot, files).await?;
+        let backup = find_postgres_backup(&snapshot, files).await?;
         if backup.is_none() && recovery.start {
             return Err(invalid(
                 "--start applies only to complete PostgreSQL backups and Redis snapshots",

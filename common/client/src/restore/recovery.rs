@@ -10,18 +10,21 @@ use crate::{
     format,
     latest::{self, Purpose},
     rows::SnapshotRow,
-    streams::{Pages, journal_files},
+    streams::{RemotePageRoots, journal_files},
 };
 use holdfast_core::{ErrorKind, SourceRef, UnixMillis};
 use holdfast_restore::{
     Journal, Snapshot,
     latest::selection::{Measure, Rule},
-    postgres::{Backup, Generation, RecoverTo, Recovery, RecoveryTarget, TimelineHistory, followed, way},
+    postgres::{
+        Backup, Generation, RecoverTo, Recovery, RecoveryTarget, TimelineHistory, find_recovery_path,
+        followed,
+    },
 };
 use std::sync::Arc;
 
 /// Maximum number of skipped snapshots of other timelines that a warning lists.
-const PASSED_OVER_NAMED: usize = 5;
+const SKIPPED_LISTED_MAX: usize = 5;
 /// Maximum number of earlier snapshots that a standby's snapshot is compared with.
 const COMPARED_MAX: usize = 32;
 
@@ -72,7 +75,7 @@ pub async fn choose_to(
     let has_wal = !journal.is_empty() || !stream_tail.frames.is_empty();
     let target = match args.target()? {
         Some(target) => Some(target),
-        None => match meant(address, has_wal || open_tail.is_some())? {
+        None => match target_of_address(address, has_wal || open_tail.is_some())? {
             Some(target) => Some(target),
             // PostgreSQL recovery ends on a new timeline. On the old one, the server would archive WAL under names that
             // already exist.
@@ -90,7 +93,7 @@ pub async fn choose_to(
         });
     };
     if let Some(tail) = open_tail.as_ref().filter(|_| target != RecoveryTarget::Immediate) {
-        check_tail(&cluster.notices, &address.source, tail, &target, args)?;
+        check_unarchived_wal(&cluster.notices, &address.source, tail, &target, args)?;
     }
     if !has_wal {
         return Err(fault(
@@ -106,7 +109,7 @@ pub async fn choose_to(
     let recovery = args.recovery(target)?;
     let files = journal_files(journal);
     let journal_for = |snapshot: &Snapshot| {
-        let roots = Pages {
+        let roots = RemotePageRoots {
             connection: cluster.connection.clone(),
             keys: Arc::clone(snapshot.reader().keys()),
         };
@@ -114,7 +117,7 @@ pub async fn choose_to(
         Journal::new(address.source.clone(), files.clone(), Arc::new(roots), reader)
             .with_tail(Arc::clone(&stream_tail), None)
     };
-    let (snapshot, journal) = begin_with(
+    let (snapshot, journal) = select_base(
         cluster,
         &opener,
         (address, purpose),
@@ -127,9 +130,11 @@ pub async fn choose_to(
     // A time after the last archived transaction means all available WAL. The restore itself reports other errors.
     if let (Some(tail), RecoveryTarget::Time(_), false) = (&open_tail, &to.recovery.target, args.accept_loss)
         && let Some(backup) = Backup::find(&snapshot).await.map_err(lift)?
-        && way(&to, &backup).await.is_ok_and(|way| way.is_open_ended)
+        && find_recovery_path(&to, &backup)
+            .await
+            .is_ok_and(|way| way.is_open_ended)
     {
-        check_tail(
+        check_unarchived_wal(
             &cluster.notices,
             &address.source,
             tail,
@@ -147,7 +152,7 @@ pub async fn choose_to(
 /// Refuses to recover to the end of the WAL while a spool may hold more, unless the loss is accepted. Other targets
 /// only cause a note: the server reports a target that it does not reach, and a standby continues with its primary's
 /// WAL.
-fn check_tail(
+fn check_unarchived_wal(
     notices: &Notices,
     source: &SourceRef,
     spools: &str,
@@ -174,7 +179,7 @@ fn check_tail(
 }
 
 /// The recovery target that an address implies; `None` for the end of a backup.
-fn meant(address: &Address, has_journal: bool) -> Result<Option<RecoveryTarget>> {
+fn target_of_address(address: &Address, has_journal: bool) -> Result<Option<RecoveryTarget>> {
     Ok(match address.at {
         At::Latest if has_journal => Some(RecoveryTarget::Latest),
         At::Time(millis) if has_journal => {
@@ -191,7 +196,7 @@ fn meant(address: &Address, has_journal: bool) -> Result<Option<RecoveryTarget>>
 
 /// Returns the newest complete snapshot that ends before the target on the followed timeline, and the journal opened
 /// with its keys.
-async fn begin_with(
+async fn select_base(
     cluster: &Cluster,
     opener: &Opener<'_>,
     (address, purpose): (&Address, Purpose),
@@ -218,7 +223,7 @@ async fn begin_with(
         .filter(|row| Some(Generation::of_snapshot(row.sequence)) == generation)
         .filter(|row| row.state == "visible");
     let (bases, later): (Vec<SnapshotRow>, Vec<SnapshotRow>) =
-        all.partition(|row| ended_by(row, address, target));
+        all.partition(|row| finished_in_time(row, address, target));
     // Restore point names need not be unique, and the server stops at the first match. The base backup thus determines
     // which one is used.
     if matches!(target, RecoveryTarget::Name(_))
@@ -269,7 +274,7 @@ async fn begin_with(
                 ));
                 continue;
             }
-            warn_passed_over(&cluster.notices, skipped, history);
+            warn_skipped(&cluster.notices, skipped, history);
         }
         let fits = |other: &Backup| {
             precedes(other, target)
@@ -279,11 +284,12 @@ async fn begin_with(
                         other.is_on(history)
                     })
         };
-        let more_advanced = further_than(&cluster.notices, opener, &backup, &bases[at + 1..], fits).await;
+        let more_advanced =
+            find_more_advanced_base(&cluster.notices, opener, &backup, &bases[at + 1..], fits).await;
         return Ok((more_advanced.unwrap_or(snapshot), journal.clone()));
     }
     if let Some((_, Some(history))) = &chosen {
-        warn_passed_over(&cluster.notices, skipped, history);
+        warn_skipped(&cluster.notices, skipped, history);
     }
     let first = later
         .iter()
@@ -315,7 +321,7 @@ fn precedes(backup: &Backup, target: &RecoveryTarget) -> bool {
 
 /// Finds an earlier snapshot that reaches further in the WAL than `newest`, if that was taken on a standby, which may
 /// lag by hours. An unreadable snapshot is skipped with a warning.
-async fn further_than(
+async fn find_more_advanced_base(
     notices: &Notices,
     opener: &Opener<'_>,
     newest: &Backup,
@@ -349,9 +355,9 @@ async fn further_than(
     best
 }
 
-fn warn_passed_over(notices: &Notices, mut snapshots: Vec<String>, followed: &TimelineHistory) {
-    if snapshots.len() > PASSED_OVER_NAMED {
-        let more = snapshots.split_off(PASSED_OVER_NAMED).len();
+fn warn_skipped(notices: &Notices, mut snapshots: Vec<String>, followed: &TimelineHistory) {
+    if snapshots.len() > SKIPPED_LISTED_MAX {
+        let more = snapshots.split_off(SKIPPED_LISTED_MAX).len();
         snapshots.push(format!("and {more} more"));
     }
     if !snapshots.is_empty() {
@@ -365,7 +371,7 @@ fn warn_passed_over(notices: &Notices, mut snapshots: Vec<String>, followed: &Ti
 }
 
 /// Whether a snapshot had finished by the requested time, which may be given in the target or in the address.
-fn ended_by(row: &SnapshotRow, address: &Address, target: &RecoveryTarget) -> bool {
+fn finished_in_time(row: &SnapshotRow, address: &Address, target: &RecoveryTarget) -> bool {
     let by_target = match target {
         RecoveryTarget::Time(time) => {
             UnixMillis::try_from(time.as_millisecond()).is_ok_and(|time| row.finished_millis <= time)
@@ -394,7 +400,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn transactions_are_compared_as_servers_do() {
+    fn transaction_ids_are_compared_as_in_postgres() {
         let wrap = 1 << 32;
         for (next, xid, expected) in [
             (700, 700, true),

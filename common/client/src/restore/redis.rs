@@ -106,7 +106,7 @@ pub async fn select_replay(
         return Ok(None);
     };
     if request.agent.is_some() {
-        super::agent::refuse_local(request)?;
+        super::agent::refuse_local_only_options(request)?;
     }
     Ok(Some((base, RedisReplay { options, streams })))
 }

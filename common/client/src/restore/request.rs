@@ -101,7 +101,7 @@ impl RecoveryOptions {
     /// The target that the options specify.
     pub fn target(&self) -> Result<Option<RecoveryTarget>> {
         if let Some(text) = &self.at {
-            return time(text).map(Some);
+            return parse_target_time(text).map(Some);
         }
         if let Some(xid) = self.xid {
             return Ok(Some(RecoveryTarget::Xid(xid)));
@@ -163,7 +163,7 @@ impl RecoveryOptions {
 }
 
 /// Parses a target time. Keeps all digits, because PostgreSQL has microsecond resolution.
-fn time(text: &str) -> Result<RecoveryTarget> {
+fn parse_target_time(text: &str) -> Result<RecoveryTarget> {
     // Called for its error message about a missing time zone.
     parse_at(text)?;
     let at = parse_time(text).ok_or_else(|| invalid(format!("--at {text:?} is not a valid time")))?;

@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cell_never_hides_what_was_not_run() {
+    fn the_short_form_mentions_skipped_checks() {
         assert!(summary("ok", &[]).short().starts_with("ok "));
         assert!(
             summary("ok", &["amcheck"])

@@ -11,15 +11,15 @@ use std::{
 /// The environment variable that names the offset file, which is replaced atomically. The file holds the seconds by
 /// which all clocks are ahead. Optionally, a process ID follows, and the seconds by which only that process's wall
 /// clock is off.
-const FILE: &str = "HOLDFAST_TEST_CLOCK";
+const OFFSET_FILE_VARIABLE: &str = "HOLDFAST_TEST_CLOCK";
 
 pub(super) fn ahead() -> Duration {
-    read().0
+    read_offsets().0
 }
 
 /// The wall-clock time that this process sees.
-pub(super) fn date(real: SystemTime) -> SystemTime {
-    let (ahead, step) = read();
+pub(super) fn wall_time(real: SystemTime) -> SystemTime {
+    let (ahead, step) = read_offsets();
     let by = Duration::from_secs(step.unsigned_abs());
     if step < 0 {
         real + ahead - by
@@ -28,8 +28,9 @@ pub(super) fn date(real: SystemTime) -> SystemTime {
     }
 }
 
-fn read() -> (Duration, i64) {
-    static PATH: LazyLock<Option<PathBuf>> = LazyLock::new(|| env::var_os(FILE).map(PathBuf::from));
+fn read_offsets() -> (Duration, i64) {
+    static PATH: LazyLock<Option<PathBuf>> =
+        LazyLock::new(|| env::var_os(OFFSET_FILE_VARIABLE).map(PathBuf::from));
     let Some(path) = PATH.as_deref() else {
         return (Duration::ZERO, 0);
     };

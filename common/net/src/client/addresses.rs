@@ -13,10 +13,10 @@ pub const ADDRESSES_MAX: usize = 32;
 
 /// The controllers' addresses. Clones share the list, so a reconnect uses the current addresses.
 #[derive(Clone, Debug)]
-pub struct Addresses(Arc<RwLock<Known>>, Arc<NewestGeneration>);
+pub struct Addresses(Arc<RwLock<AddressList>>, Arc<NewestGeneration>);
 
 #[derive(Debug)]
-struct Known {
+struct AddressList {
     /// The addresses with ports. The one that answered last comes first.
     all: Vec<String>,
 }
@@ -28,7 +28,7 @@ impl Addresses {
     /// `Invalid` if the list is empty, is too long or contains a malformed address.
     pub fn new(addresses: &[String]) -> Result<Self> {
         let all = checked(addresses)?;
-        Ok(Self(Arc::new(RwLock::new(Known { all })), Arc::default()))
+        Ok(Self(Arc::new(RwLock::new(AddressList { all })), Arc::default()))
     }
 
     /// A separate list of one address, which shares [`Self::generation`] with this one.
@@ -62,7 +62,7 @@ impl Addresses {
     }
 
     /// Moves an address that answered to the front.
-    pub(super) fn answered(&self, address: &str) {
+    pub(super) fn move_to_front(&self, address: &str) {
         if self.0.read().all.first().is_some_and(|first| first == address) {
             return;
         }
@@ -142,12 +142,12 @@ mod tests {
     }
 
     #[test]
-    fn clones_share_what_changes_and_what_answered_comes_first() {
+    fn clones_share_updates_and_the_last_responder_comes_first() {
         let addresses = Addresses::new(&list(&["a", "b:1", "c"])).unwrap();
         let clone = addresses.clone();
-        addresses.answered("c:7443");
+        addresses.move_to_front("c:7443");
         assert_eq!(clone.in_order(), ["c:7443", "a:7443", "b:1"]);
-        addresses.answered("gone:1");
+        addresses.move_to_front("gone:1");
         assert!(addresses.replace(&[]).is_err());
         assert!(addresses.replace(&list(&["a b"])).is_err());
         addresses.replace(&list(&["d"])).unwrap();
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn old_addresses_stay_behind_new_ones() {
+    fn old_addresses_are_kept_after_new_ones() {
         let known = list(&["old:1"]);
         let both = merged(&list(&["new", "x y", "old:1"]), &known, 2).unwrap();
         assert_eq!(both, ["new:7443", "old:1"]);

@@ -5,21 +5,21 @@ use rustls::{AlertDescription as Alert, CertificateError, Error as Tls};
 use rustls_pki_types::UnixTime;
 use std::{io, time::Duration};
 
-const COMPARE_CLOCKS: &str =
+const COMPARE_CLOCKS_HINT: &str =
     "compare `date -u` on both hosts, and correct the wrong clock (timedatectl set-ntp true)";
-const IS_IT_RUNNING: &str =
+const CHECK_RUNNING_HINT: &str =
     "check that the controller is running; on its host: systemctl status holdfast-controller";
 
 /// Combines the failures of all addresses into one error. A server that answered wrongly is more informative than
 /// silent ones, so it determines the kind and hint.
-pub(super) fn of_all(failures: Vec<(&String, NetError)>) -> NetError {
+pub(super) fn combined_error(failures: Vec<(&String, NetError)>) -> NetError {
     let texts: Vec<String> = failures
         .iter()
         .map(|(address, error)| format!("{address}: {error}"))
         .collect();
     let text = format!("no controller could be reached ({})", texts.join("; "));
     let mut errors: Vec<NetError> = failures.into_iter().map(|(_, error)| error).collect();
-    errors.sort_by_key(|error| !is_answer(error));
+    errors.sort_by_key(|error| !is_from_server(error));
     let (decisive, hint) = match errors.into_iter().next() {
         Some(NetError::Advised { error, hint }) => (Some(*error), Some(hint)),
         error => (error, None),
@@ -36,15 +36,15 @@ pub(super) fn of_all(failures: Vec<(&String, NetError)>) -> NetError {
     }
 }
 
-fn is_answer(error: &NetError) -> bool {
+fn is_from_server(error: &NetError) -> bool {
     match error {
-        NetError::Advised { error, .. } => is_answer(error),
+        NetError::Advised { error, .. } => is_from_server(error),
         error => !matches!(error, NetError::Unavailable(_)),
     }
 }
 
 /// The error for a host name that does not resolve.
-pub(super) fn of_lookup(address: &str, error: &io::Error) -> NetError {
+pub(super) fn lookup_error(address: &str, error: &io::Error) -> NetError {
     let host = address.rsplit_once(':').map_or(address, |(host, _)| host);
     NetError::Unavailable(error.to_string()).with_hint(format!(
         "`getent hosts {host}` must return the controller's address on this host: add it to DNS or /etc/hosts"
@@ -52,10 +52,10 @@ pub(super) fn of_lookup(address: &str, error: &io::Error) -> NetError {
 }
 
 /// The error for a failure of the network or the remote host.
-pub(super) fn of_socket(error: io::Error) -> NetError {
+pub(super) fn socket_error(error: io::Error) -> NetError {
     let hint = match error.kind() {
         io::ErrorKind::ConnectionRefused | io::ErrorKind::ConnectionReset | io::ErrorKind::UnexpectedEof => {
-            IS_IT_RUNNING
+            CHECK_RUNNING_HINT
         }
         io::ErrorKind::HostUnreachable | io::ErrorKind::NetworkUnreachable => {
             "there is no route to that address: check the address and this host's network"
@@ -66,15 +66,15 @@ pub(super) fn of_socket(error: io::Error) -> NetError {
 }
 
 /// The error for a connection attempt that timed out.
-pub(super) fn of_silence(waited: Duration) -> NetError {
+pub(super) fn timeout_error(waited: Duration) -> NetError {
     NetError::Unavailable(format!("no response within {} s", waited.as_secs()))
         .with_hint("check that the host is up and that no firewall blocks the port")
 }
 
 /// The error for a failed TLS handshake.
-pub(super) fn of_handshake(error: io::Error) -> NetError {
+pub(super) fn handshake_error(error: io::Error) -> NetError {
     match error.get_ref().and_then(|error| error.downcast_ref::<Tls>()) {
-        Some(Tls::InvalidCertificate(reason)) => of_certificate(reason),
+        Some(Tls::InvalidCertificate(reason)) => certificate_error(reason),
         Some(Tls::AlertReceived(Alert::CertificateRevoked)) => {
             NetError::Denied("this host's certificate was revoked or replaced".into())
         }
@@ -86,11 +86,11 @@ pub(super) fn of_handshake(error: io::Error) -> NetError {
                 .with_hint("check the port: it must match `listen` in controller.toml")
         }
         Some(other) => NetError::Untrusted(format!("the TLS handshake failed ({other})")),
-        None => of_socket(error),
+        None => socket_error(error),
     }
 }
 
-fn of_certificate(reason: &CertificateError) -> NetError {
+fn certificate_error(reason: &CertificateError) -> NetError {
     let foreign_server = |reason: &str| {
         NetError::Untrusted(format!(
             "the server could not prove that it is a controller of this cluster: {reason}"
@@ -100,19 +100,19 @@ fn of_certificate(reason: &CertificateError) -> NetError {
         CertificateError::NotValidYetContext { time, not_before } => NetError::Clock(format!(
             "the clocks of the two hosts differ by {} or more: the local time is {}, but the controller's \
              certificate is valid from {}",
-            span(not_before.as_secs().saturating_sub(time.as_secs())),
-            text(*time),
-            text(*not_before)
+            format_span(not_before.as_secs().saturating_sub(time.as_secs())),
+            format_time(*time),
+            format_time(*not_before)
         ))
-        .with_hint(COMPARE_CLOCKS),
+        .with_hint(COMPARE_CLOCKS_HINT),
         CertificateError::ExpiredContext { time, not_after } => NetError::Clock(format!(
             "the controller's certificate expired at {}, and the local time is {}, which is {} later: the clocks \
              of the two hosts differ by at least that much, or the certificate was not renewed",
-            text(*not_after),
-            text(*time),
-            span(time.as_secs().saturating_sub(not_after.as_secs()))
+            format_time(*not_after),
+            format_time(*time),
+            format_span(time.as_secs().saturating_sub(not_after.as_secs()))
         ))
-        .with_hint(COMPARE_CLOCKS),
+        .with_hint(COMPARE_CLOCKS_HINT),
         CertificateError::UnknownIssuer | CertificateError::BadSignature => {
             foreign_server("its certificate was issued by another cluster")
                 .with_hint("check the controller address, and that the local credentials belong to its cluster")
@@ -124,7 +124,7 @@ fn of_certificate(reason: &CertificateError) -> NetError {
     }
 }
 
-fn text(time: UnixTime) -> String {
+fn format_time(time: UnixTime) -> String {
     i64::try_from(time.as_secs())
         .ok()
         .and_then(|seconds| jiff::Timestamp::from_second(seconds).ok())
@@ -132,7 +132,7 @@ fn text(time: UnixTime) -> String {
 }
 
 /// Formats a duration with a precision that suits its size.
-fn span(seconds: u64) -> String {
+fn format_span(seconds: u64) -> String {
     match seconds {
         0..120 => format!("{seconds} s"),
         120..7200 => format!("{} min", seconds / 60),
@@ -151,9 +151,9 @@ mod tests {
     }
 
     #[test]
-    fn clocks_are_told_apart_from_foreign_servers() {
+    fn clock_skew_is_distinguished_from_a_foreign_server() {
         let now = 1_797_580_800;
-        let behind = of_certificate(&CertificateError::NotValidYetContext {
+        let behind = certificate_error(&CertificateError::NotValidYetContext {
             time: at(now),
             not_before: at(now + 5 * 3600),
         });
@@ -164,27 +164,27 @@ mod tests {
             "{message}"
         );
         assert!(behind.hint().unwrap().contains("date -u"));
-        let ahead = of_certificate(&CertificateError::ExpiredContext {
+        let ahead = certificate_error(&CertificateError::ExpiredContext {
             time: at(now),
             not_after: at(now - 3 * 86_400),
         });
         assert!(ahead.to_string().contains("3 days later"), "{ahead}");
-        let foreign = of_certificate(&CertificateError::UnknownIssuer);
+        let foreign = certificate_error(&CertificateError::UnknownIssuer);
         assert_eq!(foreign.kind(), ErrorKind::Unauthenticated);
     }
 
     #[test]
-    fn the_address_that_answered_wrongly_decides() {
+    fn a_wrong_answer_determines_the_combined_error() {
         let (first, second) = ("a:1".to_owned(), "b:1".to_owned());
-        let refused = || of_socket(io::ErrorKind::ConnectionRefused.into());
-        let foreign = of_certificate(&CertificateError::UnknownIssuer);
-        let both = of_all(vec![(&first, refused()), (&second, foreign)]);
+        let refused = || socket_error(io::ErrorKind::ConnectionRefused.into());
+        let foreign = certificate_error(&CertificateError::UnknownIssuer);
+        let both = combined_error(vec![(&first, refused()), (&second, foreign)]);
         assert_eq!(both.kind(), ErrorKind::Unauthenticated);
         let message = both.to_string();
         assert!(message.contains("a:1") && message.contains("b:1"), "{message}");
         assert!(both.hint().unwrap().contains("cluster"));
-        let alone = of_all(vec![(&first, refused())]);
+        let alone = combined_error(vec![(&first, refused())]);
         assert_eq!(alone.kind(), ErrorKind::Unavailable);
-        assert_eq!(alone.hint().unwrap(), IS_IT_RUNNING);
+        assert_eq!(alone.hint().unwrap(), CHECK_RUNNING_HINT);
     }
 }

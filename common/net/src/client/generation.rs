@@ -19,7 +19,7 @@ use std::{
 /// Part of the error for a controller of an earlier generation.
 pub const GENERATION_REPLACED: &str = "which a forced failover has replaced";
 /// Name of the file in an agent's state directory or an operator's context.
-const FILE: &str = "generation";
+const GENERATION_FILE: &str = "generation";
 /// Maximum size of the generation file.
 const FILE_MAX: usize = 128;
 
@@ -40,7 +40,7 @@ impl NewestGeneration {
     /// Reads the generation that is recorded in `dir`, if any.
     pub fn load(&self, dir: &Path, cluster: ClusterId) {
         let recorded = || {
-            let text = String::from_utf8(durable::read(&dir.join(FILE), FILE_MAX).ok()?).ok()?;
+            let text = String::from_utf8(durable::read(&dir.join(GENERATION_FILE), FILE_MAX).ok()?).ok()?;
             text.strip_prefix(&cluster.to_string())?.trim().parse().ok()
         };
         self.seen.fetch_max(recorded().unwrap_or(0), Ordering::Relaxed);
@@ -49,7 +49,7 @@ impl NewestGeneration {
     /// As [`Self::load`], and records newer generations there.
     pub fn keep_in(&self, dir: &Path, cluster: ClusterId) {
         self.load(dir, cluster);
-        let _ = self.file.set((dir.join(FILE), cluster));
+        let _ = self.file.set((dir.join(GENERATION_FILE), cluster));
     }
 
     /// Records a controller's generation, and refuses an outdated one. Blocks on the disk once per forced failover.
@@ -83,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_earlier_generation_is_refused_after_a_restart_but_only_in_the_same_cluster() {
+    fn the_newest_generation_is_persisted_per_cluster() {
         let dir = tempfile::tempdir().unwrap();
         let start = |cluster| {
             let newest = NewestGeneration::default();

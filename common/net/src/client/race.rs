@@ -53,7 +53,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_silent_address_keeps_nobody_from_the_next() {
+    async fn a_silent_address_does_not_block_the_next() {
         let silent = || std::future::pending().boxed();
         let good = async { Ok(7) }.boxed();
         let first = race::<u8, Attempt>(vec![silent(), fails(), good, silent()]).await;

@@ -15,7 +15,7 @@ use tokio::{
 };
 
 /// Duration of silence before the first probe. Cluster members send keepalive pings more often than this.
-const SILENCE: Duration = Duration::from_secs(3);
+const SILENCE_BEFORE_PROBE: Duration = Duration::from_secs(3);
 /// Writing more bytes than this without a reply counts as an upload. A server that is receiving one sends no pings.
 const SMALL_WRITE_MAX: usize = 4096;
 /// How long an upload may take to leave the buffers of a slow link.
@@ -33,7 +33,7 @@ pub(super) type Probe = Pin<Box<dyn Future<Output = Verdict> + Send>>;
 
 /// A stream whose blocked reads and writes fail once a probe has decided against it. Reads also fail once the
 /// client has seen a newer generation.
-pub(super) struct Watched<S> {
+pub(super) struct WatchedStream<S> {
     stream: S,
     is_superseded: Box<dyn Fn() -> bool + Send>,
     start_probe: Box<dyn Fn() -> Probe + Send>,
@@ -48,7 +48,7 @@ pub(super) struct Watched<S> {
     timer: Pin<Box<Sleep>>,
 }
 
-impl<S> Watched<S> {
+impl<S> WatchedStream<S> {
     pub(super) fn new(
         stream: S,
         is_superseded: impl Fn() -> bool + Send + 'static,
@@ -63,7 +63,7 @@ impl<S> Watched<S> {
             read_at: Instant::now(),
             unanswered: 0,
             uploaded_at: None,
-            timer: Box::pin(tokio::time::sleep(SILENCE)),
+            timer: Box::pin(tokio::time::sleep(SILENCE_BEFORE_PROBE)),
         }
     }
 
@@ -93,7 +93,7 @@ impl<S> Watched<S> {
         loop {
             ready!(self.timer.as_mut().poll(cx));
             let silent_for = self.read_at.elapsed();
-            if silent_for >= SILENCE {
+            if silent_for >= SILENCE_BEFORE_PROBE {
                 let (probe, started_at) = self
                     .probe
                     .get_or_insert_with(|| ((self.start_probe)(), Instant::now()));
@@ -112,13 +112,13 @@ impl<S> Watched<S> {
                 // Probes become rarer while the silence lasts.
                 self.timer.as_mut().reset(Instant::now() + silent_for);
             } else {
-                self.timer.as_mut().reset(self.read_at + SILENCE);
+                self.timer.as_mut().reset(self.read_at + SILENCE_BEFORE_PROBE);
             }
         }
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for WatchedStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
@@ -136,7 +136,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for Watched<S> {
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Watched<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for WatchedStream<S> {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(cx, buf);
         self.note_write(&written);

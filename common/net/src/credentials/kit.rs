@@ -14,7 +14,7 @@ use crate::{
 };
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use holdfast_core::{ClusterId, Name};
-use parse::Typed;
+use parse::ParsedKit;
 use rustls_pki_types::CertificateDer;
 use std::{fmt, path::Path};
 use zeroize::Zeroizing;
@@ -87,30 +87,30 @@ impl RecoveryKit {
              THIS_FILE) FILE\n",
             self.cluster_name
         ));
-        push(&mut text, "holdfast-recovery-kit", VERSION);
-        push(&mut text, "cluster", &self.cluster.to_string());
-        push(&mut text, "cluster-name", self.cluster_name.as_str());
+        push_field(&mut text, "holdfast-recovery-kit", VERSION);
+        push_field(&mut text, "cluster", &self.cluster.to_string());
+        push_field(&mut text, "cluster-name", self.cluster_name.as_str());
         // Keep the key on one line, as age requires.
         text.push_str("recovery-key:\n  ");
         text.push_str(&self.recovery_key.to_text());
         text.push('\n');
         for key in &self.admin_keys {
-            push(&mut text, "admin-public-key", &key.to_string());
+            push_field(&mut text, "admin-public-key", &key.to_string());
         }
-        push(&mut text, "ca-fingerprint", &self.ca_fingerprint().to_string());
-        push(
+        push_field(&mut text, "ca-fingerprint", &self.ca_fingerprint().to_string());
+        push_field(
             &mut text,
             "root-certificate",
             &STANDARD.encode(self.root.certificate()),
         );
-        push(
+        push_field(
             &mut text,
             "root-key",
             &Zeroizing::new(STANDARD.encode(self.root.key().pkcs8())),
         );
-        let check = Typed::read(&text).checksum();
-        push(&mut text, "check", &check);
-        let line_checks = Typed::read(&text).line_checks();
+        let check = ParsedKit::read(&text).checksum();
+        push_field(&mut text, "check", &check);
+        let line_checks = ParsedKit::read(&text).line_checks();
         text.push_str(&line_checks);
         text
     }
@@ -124,7 +124,7 @@ impl RecoveryKit {
         if text.len() > KIT_MAX {
             return Err(broken("it is too long"));
         }
-        let parsed = Typed::read(text);
+        let parsed = ParsedKit::read(text);
         let lines = parsed.fields();
         match lines.first() {
             None => {
@@ -218,7 +218,7 @@ impl fmt::Debug for RecoveryKit {
     }
 }
 
-fn push(text: &mut String, key: &str, value: &str) {
+fn push_field(text: &mut String, key: &str, value: &str) {
     text.push_str(key);
     text.push(':');
     let mut rest = value;
@@ -253,7 +253,7 @@ mod tests {
     }
 
     #[test]
-    fn kits_round_trip_through_text_and_rough_typing() {
+    fn kits_round_trip_despite_formatting_changes() {
         let kit = kit();
         let text = kit.to_text();
         let check = |again: RecoveryKit| {
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn released_kits_stay_good() {
+    fn released_kits_remain_readable() {
         let kit = RecoveryKit::from_text(include_str!("../../../restore/tests/released/kit.txt")).unwrap();
         assert_eq!(kit.cluster_name.as_str(), "fixture");
     }
@@ -316,7 +316,7 @@ mod tests {
     }
 
     #[test]
-    fn any_changed_character_is_found() {
+    fn any_changed_character_is_detected() {
         let text = kit().to_text();
         for (index, byte) in text.bytes().enumerate() {
             let in_comment = text[..index].rsplit('\n').next().unwrap().starts_with('#');

@@ -145,8 +145,13 @@ pub fn newest_keys<'a, O: AsRef<[u8]>>(
 ) -> Option<(SealedHeader, Option<Name>, &'a [u8])> {
     let genuine = objects.iter().filter_map(|object| {
         let (header, sealed) = parse(object.as_ref(), trusted, vault).ok()?;
-        (header.kind == SealedKind::VaultKeys)
-            .then(|| (header, stanza_of(sealed).name.into_inner(), object.as_ref()))
+        (header.kind == SealedKind::VaultKeys).then(|| {
+            (
+                header,
+                read_name_stanza(sealed).name.into_inner(),
+                object.as_ref(),
+            )
+        })
     });
     genuine.max_by_key(|(header, _, object)| (epoch(object), header.number))
 }
@@ -156,7 +161,7 @@ pub fn newest_keys<'a, O: AsRef<[u8]>>(
 pub fn epoch(object: &[u8]) -> u32 {
     let stated = object
         .get(HEADER_LEN..)
-        .and_then(|sealed| stanza_of(sealed).epoch.get());
+        .and_then(|sealed| read_name_stanza(sealed).epoch.get());
     stated.unwrap_or(FIRST_EPOCH)
 }
 
@@ -205,7 +210,7 @@ impl age::Identity for NameReader {
     }
 }
 
-fn stanza_of(sealed: &[u8]) -> NameReader {
+fn read_name_stanza(sealed: &[u8]) -> NameReader {
     let reader = NameReader::default();
     if let Ok(decryptor) = age::Decryptor::new_buffered(sealed) {
         // This always fails, because the reader has no key.
@@ -411,7 +416,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_sealed_opens_for_its_recipients_only() {
+    fn only_recipients_can_open_a_sealed_object() {
         let f = fixture();
         let trusted = [f.admin.public()];
         let (header, plaintext) = open(
@@ -445,7 +450,7 @@ mod tests {
     }
 
     #[test]
-    fn a_forged_object_and_another_vaults_are_refused() {
+    fn forged_objects_and_objects_of_other_vaults_are_rejected() {
         let f = fixture();
         let forger = SigningKey::generate().unwrap();
         let forged = seal_and_sign(
@@ -485,7 +490,7 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_genuine_keys_count_with_the_name_that_was_signed() {
+    fn newest_keys_returns_the_latest_trusted_object_and_its_name() {
         let f = fixture();
         let trusted = [f.admin.public()];
         let recipients = [f.recovery.recipient()];
@@ -500,7 +505,7 @@ mod tests {
         let forger = SigningKey::generate().unwrap();
         // An object from an earlier version has no name stanza.
         let unnamed = age_seal(b"keys", &recipients).unwrap();
-        assert_eq!(stanza_of(&unnamed).name.into_inner(), None);
+        assert_eq!(read_name_stanza(&unnamed).name.into_inner(), None);
         let objects = [
             seal(&f.admin, SealedKind::VaultKeys, 3),
             seal(&f.admin, SealedKind::VaultKeys, 2),
@@ -536,7 +541,7 @@ mod tests {
     }
 
     #[test]
-    fn bounds_hold() {
+    fn size_and_recipient_limits_are_enforced() {
         let f = fixture();
         let big = vec![0; limits::KEY_OBJECT_MAX];
         let error =

@@ -17,10 +17,10 @@ use serde::{Deserialize, Serialize};
 use std::{fmt, path::Path};
 
 const FILE_MAX: usize = 64 * 1024;
-const SEED: &str = "cluster.toml";
-const ROOT: &str = "root-certificate.pem";
-const ISSUING: &str = "issuing-ca.pem";
-const OWN: &str = "controller.pem";
+const SEED_FILE: &str = "cluster.toml";
+const ROOT_FILE: &str = "root-certificate.pem";
+const ISSUING_CA_FILE: &str = "issuing-ca.pem";
+const CONTROLLER_FILE: &str = "controller.pem";
 
 /// The settings on which all members must agree. They form the first entry of a new cluster's catalog.
 #[derive(Debug, Clone)]
@@ -116,11 +116,11 @@ impl ControllerIdentity {
         durable::create_private_dir(dir)?;
         let write =
             |name: &str, text: &str| durable::write(&dir.join(name), text.as_bytes(), durable::PRIVATE_FILE);
-        write(ROOT, &pem::encode_certificate(self.root()))?;
+        write(ROOT_FILE, &pem::encode_certificate(self.root()))?;
         Self::save_issuing(dir, &self.issuing)?;
-        self.tls.save(&dir.join(OWN))?;
+        self.tls.save(&dir.join(CONTROLLER_FILE))?;
         // Write the seed last, because its presence marks the directory as complete.
-        write(SEED, &self.seed.to_toml()?)
+        write(SEED_FILE, &self.seed.to_toml()?)
     }
 
     /// Writes only the issuing CA, after a renewal. Its certificate and key share one file, so they always match.
@@ -130,7 +130,7 @@ impl ControllerIdentity {
     pub fn save_issuing(dir: &Path, issuing: &IssuingCa) -> Result<()> {
         let mut text = pem::encode_key(issuing.key().pkcs8());
         text.push_str(&pem::encode_certificate(issuing.certificate()));
-        durable::write(&dir.join(ISSUING), text.as_bytes(), durable::PRIVATE_FILE)
+        durable::write(&dir.join(ISSUING_CA_FILE), text.as_bytes(), durable::PRIVATE_FILE)
     }
 
     /// Writes only this controller's own chain and key, after a renewal.
@@ -138,13 +138,13 @@ impl ControllerIdentity {
     /// # Errors
     /// `Io` or `NoSpace`.
     pub fn save_own(dir: &Path, tls: &TlsIdentity) -> Result<()> {
-        tls.save(&dir.join(OWN))
+        tls.save(&dir.join(CONTROLLER_FILE))
     }
 
     /// Whether a directory holds an identity.
     #[must_use]
     pub fn exists(dir: &Path) -> bool {
-        dir.join(SEED).exists()
+        dir.join(SEED_FILE).exists()
     }
 
     /// Loads a directory written by [`ControllerIdentity::save`].
@@ -153,13 +153,13 @@ impl ControllerIdentity {
     /// `NotFound` or `Io`; `Invalid` if the files are malformed or do not belong together.
     pub fn load(dir: &Path) -> Result<Self> {
         let read = |name: &str| durable::read_text(&dir.join(name), FILE_MAX);
-        let seed = ClusterSeed::from_toml(&read(SEED)?)?;
+        let seed = ClusterSeed::from_toml(&read(SEED_FILE)?)?;
         let certificate = |text: &str| pem::certificates(text).map(|mut found| found.swap_remove(0));
-        let root = certificate(&read(ROOT)?)?;
-        let issuing = read(ISSUING)?;
+        let root = certificate(&read(ROOT_FILE)?)?;
+        let issuing = read(ISSUING_CA_FILE)?;
         let key = TlsKey::from_pkcs8(&pem::private_key(&issuing)?)?;
         let issuing = IssuingCa::from_parts(certificate(&issuing)?, key, root, seed.cluster)?;
-        let tls = TlsIdentity::load(&dir.join(OWN))?;
+        let tls = TlsIdentity::load(&dir.join(CONTROLLER_FILE))?;
         if tls.identity().cluster != seed.cluster {
             return Err(NetError::Invalid(format!(
                 "{} mixes the files of two clusters: {} and {}",
@@ -231,7 +231,7 @@ mod tests {
         }
         // Loading fails once the controller's identity file is replaced by an unrelated key.
         durable::write(
-            &dir.join(OWN),
+            &dir.join(CONTROLLER_FILE),
             pem::encode_key(TlsKey::generate().unwrap().pkcs8()).as_bytes(),
             0o600,
         )

@@ -19,7 +19,7 @@ const PREFIX: &str = "holdfast-join-1.";
 const TOKEN_MAX: usize = 16 * 1024;
 /// Twice the token limit, because a token file may be UTF-16.
 const FILE_MAX: usize = 2 * TOKEN_MAX;
-const CHECK_LEN: usize = 8;
+const CHECKSUM_LEN: usize = 8;
 
 /// `derive(ctx, secret)` of the joining protocol: BLAKE3's key derivation under `"holdfast v1 " + ctx`.
 #[must_use]
@@ -51,7 +51,7 @@ pub struct JoinToken {
 /// The JSON object in a token. Version 1 has exactly these fields.
 #[derive(Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Wire {
+struct TokenJson {
     cluster: ClusterId,
     ca: String,
     addresses: Vec<String>,
@@ -63,7 +63,7 @@ struct Wire {
     expires_at: UnixMillis,
 }
 
-impl Drop for Wire {
+impl Drop for TokenJson {
     fn drop(&mut self) {
         self.secret.zeroize();
     }
@@ -139,7 +139,7 @@ impl JoinToken {
     /// The token as one line of text, secret included.
     #[must_use]
     pub fn to_text(&self) -> Zeroizing<String> {
-        let wire = Wire {
+        let wire = TokenJson {
             cluster: self.cluster,
             ca: self.ca_fingerprint.to_string(),
             addresses: self.addresses.clone(),
@@ -189,7 +189,7 @@ impl JoinToken {
         }
         let encoded = body.strip_prefix(PREFIX).ok_or_else(damaged)?;
         let json = Zeroizing::new(URL_SAFE_NO_PAD.decode(encoded).map_err(|_| damaged())?);
-        let wire: Wire = serde_json::from_slice(&json).map_err(|_| damaged())?;
+        let wire: TokenJson = serde_json::from_slice(&json).map_err(|_| damaged())?;
         let mut secret = Zeroizing::new([0; 32]);
         hex::decode_to_slice(&wire.secret, &mut secret[..]).map_err(|_| damaged())?;
         let role: Role = wire.role.parse()?;
@@ -251,7 +251,7 @@ pub fn hash_join_auth(join_auth: &[u8]) -> [u8; 32] {
 }
 
 fn checksum(text: &str) -> String {
-    hex::encode(&blake3::hash(text.as_bytes()).as_bytes()[..CHECK_LEN])
+    hex::encode(&blake3::hash(text.as_bytes()).as_bytes()[..CHECKSUM_LEN])
 }
 
 impl fmt::Debug for JoinToken {

@@ -9,7 +9,7 @@ use std::{
 
 /// A hint for a denied access to `path`. It names the owner of the file, or of the ancestor directory that cannot be
 /// entered. `None` if this process's user is the owner.
-pub(crate) fn keeper(path: &Path) -> Option<String> {
+pub(crate) fn owner_hint(path: &Path) -> Option<String> {
     let path = std::path::absolute(path).ok()?;
     let own_uid = rustix::process::geteuid().as_raw();
     let ancestors: Vec<&Path> = path.ancestors().collect();
@@ -23,17 +23,17 @@ pub(crate) fn keeper(path: &Path) -> Option<String> {
     let suspects = if visible.len() == ancestors.len() { 2 } else { 1 };
     let mut suspects = visible.iter().rev().take(suspects);
     let (culprit, metadata) = suspects.find(|(_, metadata)| metadata.uid() != own_uid)?;
-    let owner = account(metadata.uid());
+    let owner = user_name(metadata.uid());
     Some(format!(
         "{} belongs to {owner} (mode {:04o}), but this process runs as {}: run the same command as {owner}",
         culprit.display(),
         metadata.permissions().mode() & 0o7777,
-        account(own_uid)
+        user_name(own_uid)
     ))
 }
 
 /// A user's name, or the UID if it has no name on this host.
-fn account(uid: u32) -> String {
+fn user_name(uid: u32) -> String {
     let accounts = Accounts::read(Accounts::USERS).unwrap_or_default();
     accounts.name(uid).map_or_else(
         || format!("user {uid}"),
@@ -47,17 +47,17 @@ mod tests {
 
     #[test]
     fn accounts_have_names() {
-        assert_eq!(account(0), "root");
-        assert_eq!(account(4_000_000_000), "user 4000000000");
+        assert_eq!(user_name(0), "root");
+        assert_eq!(user_name(4_000_000_000), "user 4000000000");
     }
 
     #[test]
-    fn the_owner_of_what_is_closed_is_named() {
+    fn a_hint_is_given_only_if_another_user_is_the_owner() {
         let dir = tempfile::tempdir().unwrap();
         let mine = dir.path().join("none/file");
         let me = rustix::process::geteuid();
         // A normal user owns the directory but not `/`; root owns both.
-        assert_eq!(keeper(&mine), None);
-        assert_eq!(keeper(Path::new("/none")).is_none(), me.is_root());
+        assert_eq!(owner_hint(&mine), None);
+        assert_eq!(owner_hint(Path::new("/none")).is_none(), me.is_root());
     }
 }

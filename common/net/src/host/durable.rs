@@ -30,7 +30,7 @@ pub fn write(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
             .create_new(true)
             .mode(mode)
             .open(&temporary)?;
-        open_to_others(&file, mode)?;
+        apply_shared_mode(&file, mode)?;
         file.write_all(bytes)?;
         file.sync_data()?;
         fs::rename(&temporary, path)
@@ -54,7 +54,7 @@ pub fn create(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
         .mode(mode)
         .open(path)
         .map_err(NetError::file("create", path))?;
-    let written = open_to_others(&file, mode)
+    let written = apply_shared_mode(&file, mode)
         .and_then(|()| file.write_all(bytes))
         .and_then(|()| file.sync_all());
     if let Err(error) = written {
@@ -65,7 +65,7 @@ pub fn create(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
 }
 
 /// Sets a new file's mode if it grants access to group or others, which this process's umask would have removed.
-fn open_to_others(file: &File, mode: u32) -> std::io::Result<()> {
+fn apply_shared_mode(file: &File, mode: u32) -> std::io::Result<()> {
     if mode & 0o077 == 0 {
         return Ok(());
     }

@@ -26,7 +26,7 @@ pub fn check_writable(dir: &Path) -> Result<()> {
             }
             Ok(_) => {
                 return rustix::fs::access(existing, Access::WRITE_OK | Access::EXEC_OK)
-                    .map_err(|errno| refused(&errno, help(dir, errno)));
+                    .map_err(|errno| refused(&errno, permission_hint(dir, errno)));
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {}
             Err(error) => return Err(refused(&error, String::new())),
@@ -36,7 +36,7 @@ pub fn check_writable(dir: &Path) -> Result<()> {
 }
 
 /// Returns a hint on how to make a directory writable for the service.
-fn help(dir: &Path, errno: Errno) -> String {
+fn permission_hint(dir: &Path, errno: Errno) -> String {
     let dir = dir.display();
     match errno {
         Errno::ROFS => format!(
@@ -76,7 +76,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_would_fail_is_found_and_nothing_is_made() {
+    fn check_writable_reports_problems_and_creates_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let missing = dir.path().join("data/deeper");
         check_writable(&missing).unwrap();
@@ -85,12 +85,12 @@ mod tests {
         fs::write(&file, "").unwrap();
         let error = check_writable(&file.join("data")).unwrap_err().to_string();
         assert!(error.contains("is not writable"), "{error}");
-        assert!(help(dir.path(), Errno::ROFS).contains("ReadWritePaths="));
-        assert!(help(dir.path(), Errno::ACCESS).contains("chown"));
+        assert!(permission_hint(dir.path(), Errno::ROFS).contains("ReadWritePaths="));
+        assert!(permission_hint(dir.path(), Errno::ACCESS).contains("chown"));
     }
 
     #[test]
-    fn taken_addresses_and_held_locks_are_seen() {
+    fn addresses_in_use_and_held_locks_are_detected() {
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = taken.local_addr().unwrap().to_string();
         let error = check_listen(&address).unwrap_err().to_string();

@@ -30,7 +30,7 @@ fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
         let at = error.span().map_or(text.len(), |span| span.start);
         Some(text::line_at(text.as_bytes().get(..at).unwrap_or_default()))
     };
-    let message = reason(&error, text);
+    let message = describe_error(&error, text);
     Err(match (text::misprint(text, fails_at), nearest_in(&message)) {
         (Some(misprint), _) => format!("{misprint}: retype it"),
         (None, Some(known)) => format!("{message}; did you mean `{known}`?"),
@@ -40,7 +40,7 @@ fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
 
 /// Describes a parse error and its position. The library's own message quotes the whole line and any value of the wrong
 /// type, and both may contain a password or a secret URL.
-fn reason(error: &toml::de::Error, text: &str) -> String {
+fn describe_error(error: &toml::de::Error, text: &str) -> String {
     let mut message = String::new();
     if let Some(before) = error.span().and_then(|span| text.get(..span.start)) {
         let column = 1 + before.chars().rev().take_while(|char| *char != '\n').count();
@@ -86,7 +86,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_told_with_line_and_remedy() {
+    fn errors_give_the_line_and_a_correction() {
         let good = "name = 'a'\r\nallow = [\"/srv\"]\r\n";
         assert_eq!(parse::<Settings>(good).unwrap().allow, ["/srv"]);
         for (text, expected) in [

@@ -5,7 +5,7 @@ use tokio::signal::unix::{Signal, SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 
 /// Exit code after a second signal forces an immediate exit.
-const INTERRUPTED: i32 = 130;
+const EXIT_INTERRUPTED: i32 = 130;
 
 #[expect(
     clippy::disallowed_methods,
@@ -32,7 +32,7 @@ pub fn on_signals() -> Result<CancellationToken> {
             _ = terminate.recv() => {},
             _ = interrupt.recv() => {},
         }
-        std::process::exit(INTERRUPTED);
+        std::process::exit(EXIT_INTERRUPTED);
     });
     Ok(token)
 }

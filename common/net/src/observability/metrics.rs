@@ -90,7 +90,7 @@ impl Metrics {
         let metrics = self.clone();
         let app = Router::new().route(
             "/metrics",
-            get(move |headers: HeaderMap| async move { metrics.answer(&headers) }),
+            get(move |headers: HeaderMap| async move { metrics.respond(&headers) }),
         );
         tokio::spawn(async move {
             let stopped = async move { shutdown.cancelled().await };
@@ -102,7 +102,7 @@ impl Metrics {
     }
 
     /// Responds in the format that the `Accept` header requests; by default, the older Prometheus text format.
-    fn answer(&self, headers: &HeaderMap) -> axum::response::Response {
+    fn respond(&self, headers: &HeaderMap) -> axum::response::Response {
         let accepted = headers
             .get_all(header::ACCEPT)
             .iter()
@@ -119,7 +119,7 @@ impl Metrics {
                 let text = if is_open_metrics {
                     text
                 } else {
-                    text_format::of_open_metrics(&text)
+                    text_format::from_open_metrics(&text)
                 };
                 ([(header::CONTENT_TYPE, content_type)], text).into_response()
             }
@@ -186,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn open_metrics_are_for_those_who_ask() {
+    fn open_metrics_is_served_only_on_request() {
         let prometheus =
             "application/openmetrics-text;version=1.0.0;q=0.5,text/plain;version=0.0.4;q=0.3,*/*;q=0.1";
         for (accept, expected) in [

@@ -36,7 +36,7 @@ const JOURNAL_VARIABLE: &str = "JOURNAL_STREAM";
 const SERVICE_FLUSH_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for the final export of a command. It is shorter because a user is waiting.
 const COMMAND_FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
-const PROCESS: Environment<fn(&str) -> Option<String>> = Environment(|name| std::env::var(name).ok());
+const PROCESS_ENV: Environment<fn(&str) -> Option<String>> = Environment(|name| std::env::var(name).ok());
 
 /// The `[telemetry]` table of every configuration file.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
@@ -126,7 +126,7 @@ pub fn init_command(config: &TelemetryConfig, program: &str) -> Result<Guard> {
 pub fn check(config: &TelemetryConfig) -> Result<()> {
     filter(config)?;
     match &config.otlp_endpoint {
-        Some(endpoint) => PROCESS.check_endpoint("otlp_endpoint", endpoint).map(drop),
+        Some(endpoint) => PROCESS_ENV.check_endpoint("otlp_endpoint", endpoint).map(drop),
         None => Ok(()),
     }
 }
@@ -153,7 +153,7 @@ fn provider(
     service: &str,
     retries: RetryPolicy,
 ) -> Result<Option<SdkTracerProvider>> {
-    let Some(collector) = PROCESS.collector(config.otlp_endpoint.as_deref())? else {
+    let Some(collector) = PROCESS_ENV.collector(config.otlp_endpoint.as_deref())? else {
         return Ok(None);
     };
     let host = rustix::system::uname().nodename().to_string_lossy().into_owned();
@@ -165,7 +165,7 @@ fn provider(
         .with_detector(Box::new(TelemetryResourceDetector))
         .with_detector(Box::new(EnvResourceDetector::new()))
         .with_attributes(
-            PROCESS
+            PROCESS_ENV
                 .get("OTEL_SERVICE_NAME")
                 .map(|name| KeyValue::new("service.name", name)),
         );

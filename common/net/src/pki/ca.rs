@@ -25,7 +25,7 @@ const ISSUING_LIFETIME: Duration = DAY.saturating_mul(5 * 365);
 const LEAF_LIFETIME: Duration = DAY.saturating_mul(90);
 const ADMIN_LIFETIME: Duration = DAY.saturating_mul(365);
 /// Certificates are backdated by this much, so that hosts with slightly slow clocks accept them immediately.
-const BACKDATED: Duration = Duration::from_secs(600);
+const BACKDATE_MARGIN: Duration = Duration::from_secs(600);
 /// Length of an uncompressed P-256 point.
 const P256_POINT_LEN: usize = 65;
 /// Maximum size of a certificate request. A request holds a key and a signature, which take a few hundred bytes.
@@ -96,7 +96,7 @@ impl RootCa {
     /// # Errors
     /// `Invalid` if the key does not match the certificate.
     pub fn from_parts(certificate: CertificateDer<'static>, key: TlsKey) -> Result<Self> {
-        check_key_belongs(&certificate, &key)?;
+        check_key_matches(&certificate, &key)?;
         Ok(Self { certificate, key })
     }
 
@@ -197,7 +197,7 @@ impl IssuingCa {
         root: CertificateDer<'static>,
         cluster: ClusterId,
     ) -> Result<Self> {
-        check_key_belongs(&certificate, &key)?;
+        check_key_matches(&certificate, &key)?;
         Ok(Self {
             certificate,
             key,
@@ -338,7 +338,7 @@ fn common_params(name: &str, (from, until): (SystemTime, SystemTime)) -> Result<
     let mut params = CertificateParams::default();
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);
-    params.not_before = (from - BACKDATED).into();
+    params.not_before = (from - BACKDATE_MARGIN).into();
     params.not_after = until.into();
     params.use_authority_key_identifier_extension = true;
     let mut serial = [0; 16];
@@ -402,7 +402,7 @@ fn read_request(request: &[u8]) -> Result<CertificateSigningRequestParams> {
 
 /// Rejects a key that does not match the certificate, so that the error appears at startup instead of in the first
 /// handshake.
-pub(crate) fn check_key_belongs(certificate: &CertificateDer<'_>, key: &TlsKey) -> Result<()> {
+pub(crate) fn check_key_matches(certificate: &CertificateDer<'_>, key: &TlsKey) -> Result<()> {
     let (_, parsed) = x509_parser::parse_x509_certificate(certificate)
         .map_err(|e| NetError::Invalid(format!("read a certificate: {e}")))?;
     if parsed.public_key().subject_public_key.data.as_ref() == key.pair()?.der_bytes() {

@@ -1,6 +1,6 @@
 //! A program's TLS identity (certificate chain and private key), and the PEM file that stores it.
 
-use super::{ca::check_key_belongs, host_names::HostNames};
+use super::{ca::check_key_matches, host_names::HostNames};
 use crate::{
     error::{NetError, Result},
     host::durable,
@@ -38,7 +38,7 @@ impl TlsIdentity {
         let leaf = chain
             .first()
             .ok_or_else(|| NetError::Invalid("the certificate chain is empty".into()))?;
-        check_key_belongs(leaf, &key)?;
+        check_key_matches(leaf, &key)?;
         let identity = Identity::from_certificate(leaf)?;
         Ok(Self { chain, key, identity })
     }

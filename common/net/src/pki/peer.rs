@@ -62,9 +62,9 @@ fn fingerprint(public_key: &[u8]) -> Result<Name> {
 }
 
 /// Accepts exactly one fingerprint.
-pub(crate) struct OneKey(pub Name);
+pub(crate) struct PinnedKeyAuthorizer(pub Name);
 
-impl Authorizer for OneKey {
+impl Authorizer for PinnedKeyAuthorizer {
     fn check(&self, identity: &Identity) -> Result<(), String> {
         if identity.name == self.0 {
             Ok(())
@@ -75,9 +75,9 @@ impl Authorizer for OneKey {
 }
 
 /// Accepts a peer, as client or server, if the authorizer accepts its fingerprint.
-pub(crate) struct PeerRule(pub Arc<dyn Authorizer>);
+pub(crate) struct PeerVerifier(pub Arc<dyn Authorizer>);
 
-impl PeerRule {
+impl PeerVerifier {
     fn check(&self, leaf: &CertificateDer<'_>) -> Result<(), TlsError> {
         let accepted = || {
             let identity = Identity::from_certificate(leaf).ok()?;
@@ -89,7 +89,7 @@ impl PeerRule {
     }
 }
 
-impl std::fmt::Debug for PeerRule {
+impl std::fmt::Debug for PeerVerifier {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str("PeerRule")
     }
@@ -123,7 +123,7 @@ macro_rules! signature_checks {
     };
 }
 
-impl ClientCertVerifier for PeerRule {
+impl ClientCertVerifier for PeerVerifier {
     fn root_hint_subjects(&self) -> &[DistinguishedName] {
         &[]
     }
@@ -140,7 +140,7 @@ impl ClientCertVerifier for PeerRule {
     signature_checks!();
 }
 
-impl ServerCertVerifier for PeerRule {
+impl ServerCertVerifier for PeerVerifier {
     fn verify_server_cert(
         &self,
         leaf: &CertificateDer<'_>,
@@ -164,7 +164,7 @@ mod tests {
         let cluster = ClusterId::generate();
         let member = generate(cluster).unwrap();
         let name = member.identity().name.clone();
-        let rule = PeerRule(Arc::new(OneKey(name.clone())));
+        let rule = PeerVerifier(Arc::new(PinnedKeyAuthorizer(name.clone())));
         assert!(rule.client_auth_mandatory());
         assert!(rule.check(&member.chain()[0]).is_ok());
         assert!(rule.check(&generate(cluster).unwrap().chain()[0]).is_err());

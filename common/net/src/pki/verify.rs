@@ -142,8 +142,8 @@ impl ClientCertVerifier for ClientRule {
         let verified = match self.inner.verify_client_cert(leaf, intermediates, now) {
             // The host may have been off for months, or the issuer's clock was ahead. The agent may connect, but only
             // to renew its certificate.
-            Err(error) if identity.role == Role::Agent && is_of_another_time(&error) => {
-                let last = last_second(leaf, intermediates)?;
+            Err(error) if identity.role == Role::Agent && is_validity_period_error(&error) => {
+                let last = last_valid_second(leaf, intermediates)?;
                 self.inner.verify_client_cert(leaf, intermediates, last)?
             }
             outcome => outcome?,
@@ -177,7 +177,7 @@ impl ClientCertVerifier for ClientRule {
     }
 }
 
-fn is_of_another_time(error: &TlsError) -> bool {
+fn is_validity_period_error(error: &TlsError) -> bool {
     matches!(
         error,
         TlsError::InvalidCertificate(
@@ -190,7 +190,7 @@ fn is_of_another_time(error: &TlsError) -> bool {
 }
 
 /// Returns the last second in which a chain is valid.
-fn last_second(leaf: &CertificateDer<'_>, rest: &[CertificateDer<'_>]) -> Result<UnixTime, TlsError> {
+fn last_valid_second(leaf: &CertificateDer<'_>, rest: &[CertificateDer<'_>]) -> Result<UnixTime, TlsError> {
     let (_, end) =
         validity(std::iter::once(leaf).chain(rest)).ok_or(refuse(CertificateError::BadEncoding))?;
     let end = end.duration_since(UNIX_EPOCH).unwrap_or_default();
@@ -212,7 +212,7 @@ pub struct ServerRule {
     trust: Trust,
     cluster: ClusterId,
     /// Whether to accept a certificate outside its validity period.
-    accepts_ended: bool,
+    accepts_expired: bool,
 }
 
 impl ServerRule {
@@ -224,7 +224,7 @@ impl ServerRule {
         Ok(Arc::new(Self {
             trust: Trust::Root(webpki(root)?),
             cluster,
-            accepts_ended: false,
+            accepts_expired: false,
         }))
     }
 
@@ -237,7 +237,7 @@ impl ServerRule {
         Ok(Arc::new(Self {
             trust: Trust::Root(webpki(root)?),
             cluster,
-            accepts_ended: true,
+            accepts_expired: true,
         }))
     }
 
@@ -247,7 +247,7 @@ impl ServerRule {
         Arc::new(Self {
             trust: Trust::Pinned(fingerprint, Mutex::new(None)),
             cluster,
-            accepts_ended: false,
+            accepts_expired: false,
         })
     }
 
@@ -308,8 +308,8 @@ impl ServerCertVerifier for ServerRule {
             let verify_at =
                 |now| inner.verify_server_cert(leaf, intermediates, server_name, ocsp_response, now);
             match verify_at(now) {
-                Err(error) if self.accepts_ended && is_of_another_time(&error) => {
-                    verify_at(last_second(leaf, intermediates)?)
+                Err(error) if self.accepts_expired && is_validity_period_error(&error) => {
+                    verify_at(last_valid_second(leaf, intermediates)?)
                 }
                 outcome => outcome,
             }

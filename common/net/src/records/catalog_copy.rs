@@ -62,7 +62,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copys_frame_shows_every_flip_and_cut() {
+    fn every_bit_flip_and_truncation_is_detected() {
         let key = SealingKey::generate();
         let backup = seal(b"records", key.recipient()).unwrap();
         assert_eq!(*open(&backup, &key).unwrap(), b"records");

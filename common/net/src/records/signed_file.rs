@@ -76,7 +76,8 @@ pub fn sign(text: &str, format: Format, signer: &TlsIdentity, now: UnixMillis) -
 /// `Untrusted` with the reason.
 pub fn verify(file: &str, root: Fingerprint) -> Result<Signer> {
     let untrusted = |reason: &str| NetError::Untrusted(reason.to_owned());
-    let parts = Parts::of(file).ok_or_else(|| untrusted("the file does not end with a valid signature"))?;
+    let parts =
+        Parts::parse(file).ok_or_else(|| untrusted("the file does not end with a valid signature"))?;
     let malformed = || untrusted("the signer's certificate is malformed");
     let (leaf, rest) = parts.chain.split_first().ok_or_else(malformed)?;
     let identity = Identity::from_certificate(leaf).map_err(|_| malformed())?;
@@ -111,7 +112,7 @@ struct Parts<'f> {
 }
 
 impl<'f> Parts<'f> {
-    fn of(file: &'f str) -> Option<Self> {
+    fn parse(file: &'f str) -> Option<Self> {
         let (open, rest) = [Format::Json, Format::Html].into_iter().find_map(|format| {
             let (open, close) = format.delimiters();
             Some((open, file.strip_suffix(close)?))

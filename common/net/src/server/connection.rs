@@ -1,6 +1,8 @@
 //! Serves one accepted connection: TLS handshake, HTTP/2, and authorization of each request.
 
-use super::{Live, OPEN_CALLS, PeerAddress, PeerIdentity, Shared, anonymous_slots::Place};
+use super::{
+    LiveConnection, PeerAddress, PeerIdentity, Shared, UNAUTHENTICATED_CALLS, anonymous_slots::AnonymousSlot,
+};
 use crate::{
     identity::{Identity, Role},
     observability::trace,
@@ -23,7 +25,7 @@ use tower::Service as _;
 use tracing::Instrument as _;
 
 /// The only call that is allowed with a certificate outside its validity period.
-const RENEWAL: &str = "/holdfast.v1.AgentService/Renew";
+const RENEW_CALL: &str = "/holdfast.v1.AgentService/Renew";
 
 /// The smallest frame size limit that HTTP/2 allows.
 const SMALLEST_FRAME: u32 = 16 * 1024;
@@ -36,7 +38,7 @@ pub(super) struct Connection {
     /// Requests a graceful shutdown.
     pub(super) shutdown: CancellationToken,
     /// Closes the connection immediately.
-    pub(super) cut: CancellationToken,
+    pub(super) abort: CancellationToken,
 }
 
 impl Connection {
@@ -60,9 +62,9 @@ impl Connection {
             // The handshake has checked this already.
             Some(Err(_)) => return,
         };
-        let live = Live {
+        let live = LiveConnection {
             identity: identity.clone(),
-            cut: self.cut.clone(),
+            abort: self.abort.clone(),
         };
         self.shared.connections.lock().insert(self.id, live);
         // A revoked identity is rejected in each response, not in the handshake. After a failed handshake, clients
@@ -74,7 +76,7 @@ impl Connection {
     /// Registers this handshake and returns the token that cancels it. If too many handshakes are pending, the oldest
     /// is cancelled: honest peers need only milliseconds, so the oldest is the most likely to be stuck.
     pub(super) fn take_handshake_slot(&self) -> CancellationToken {
-        let handshake_cancel = self.cut.child_token();
+        let handshake_cancel = self.abort.child_token();
         let mut pending = self.shared.handshakes.lock();
         if pending.len() >= limits::HANDSHAKES_MAX
             && let Some((_, oldest)) = pending.pop_first()
@@ -128,7 +130,7 @@ impl Connection {
     ) {
         let slot = match &identity {
             Some(_) => None,
-            None => match Place::take(&self.shared.strangers, &self.cut) {
+            None => match AnonymousSlot::acquire(&self.shared.anonymous_slots, &self.abort) {
                 Some(slot) => Some(Arc::new(slot)),
                 None => {
                     tracing::warn!(address = %self.address, "too many hosts are joining at once; dropping this connection");
@@ -141,7 +143,7 @@ impl Connection {
             let (routes, address, identity) = (self.routes.clone(), self.address, identity.clone());
             let slot = slot.clone();
             hyper::service::service_fn(move |request: Request<Incoming>| {
-                answer(
+                handle_request(
                     request,
                     routes.clone(),
                     Arc::clone(&shared),
@@ -184,7 +186,7 @@ impl Connection {
         let outcome = loop {
             tokio::select! {
                 outcome = connection.as_mut() => break outcome,
-                () = self.cut.cancelled() => return,
+                () = self.abort.cancelled() => return,
                 () = &mut expires, if is_short_lived => return,
                 _ = idle_check.tick(), if slot.is_some() => {
                     if slot.as_ref().is_some_and(|slot| slot.is_idle()) {
@@ -203,11 +205,11 @@ impl Connection {
     }
 }
 
-async fn answer(
+async fn handle_request(
     request: Request<Incoming>,
     routes: Routes,
     shared: Arc<Shared>,
-    peer: (Option<Arc<Identity>>, bool, Option<Arc<Place>>),
+    peer: (Option<Arc<Identity>>, bool, Option<Arc<AnonymousSlot>>),
     address: SocketAddr,
 ) -> Result<Response<Body>, Infallible> {
     let (path, identity) = (request.uri().path(), peer.0.as_deref());
@@ -215,7 +217,7 @@ async fn answer(
     let is_traced = shared.is_traced
         && match identity {
             Some(_) => !path.starts_with("/grpc."),
-            None => OPEN_CALLS.contains(&path),
+            None => UNAUTHENTICATED_CALLS.contains(&path),
         };
     let span = if is_traced {
         trace::server_span(path, identity, request.headers())
@@ -232,18 +234,18 @@ async fn dispatch(
     mut request: Request<Incoming>,
     mut routes: Routes,
     shared: Arc<Shared>,
-    (identity, is_expired, slot): (Option<Arc<Identity>>, bool, Option<Arc<Place>>),
+    (identity, is_expired, slot): (Option<Arc<Identity>>, bool, Option<Arc<AnonymousSlot>>),
     address: SocketAddr,
 ) -> Result<Response<Body>, Infallible> {
     let path = request.uri().path();
     let refused = match identity.as_deref() {
-        None if OPEN_CALLS.contains(&path) => None,
+        None if UNAUTHENTICATED_CALLS.contains(&path) => None,
         None => Some(to_status_with(
             ErrorKind::Unauthenticated,
             "this call needs a client certificate of the cluster",
             Some("join first: holdfast-agent join --token-file FILE"),
         )),
-        Some(_) if is_expired && path != RENEWAL => Some(to_status_with(
+        Some(_) if is_expired && path != RENEW_CALL => Some(to_status_with(
             ErrorKind::Unauthenticated,
             "this certificate has expired or is not yet valid: it can only be used to request a new one",
             Some("the agent renews it automatically; see its log"),
@@ -272,12 +274,12 @@ async fn dispatch(
         let message = "the join request is truncated or too long";
         return Ok(to_status_with(ErrorKind::TooLarge, message, None).into_http());
     };
-    if !slot.begin() {
+    if !slot.begin_request() {
         let message = "too many hosts are joining at once";
         return Ok(to_status_with(ErrorKind::Unavailable, message, None).into_http());
     }
     let request = Request::from_parts(head, axum::body::Body::from(body));
     let response = routes.call(request).await;
-    slot.end();
+    slot.end_request();
     response
 }

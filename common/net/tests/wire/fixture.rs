@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming, service::Routes};
 
 /// Generous timeout for conditions that the tests wait for.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 pub struct Pki {
     pub cluster: ClusterId,
@@ -94,7 +94,7 @@ impl Pki {
     }
 
     /// Connects with `identity` and returns the identity that the server sees.
-    pub async fn call_as(&self, running: &Running, identity: &TlsIdentity) -> Result<String, Fault> {
+    pub async fn call_as(&self, running: &RunningServer, identity: &TlsIdentity) -> Result<String, Fault> {
         let tls = ClientTls::new(identity, self.root.certificate()).unwrap();
         let connection = connect(
             std::slice::from_ref(&running.address),
@@ -114,22 +114,22 @@ pub async fn who_am_i(connection: Connection) -> Result<String, Fault> {
     Ok(String::from_utf8(answer.into_inner().chain_der[0].to_vec()).unwrap())
 }
 
-pub struct Running {
+pub struct RunningServer {
     pub address: String,
     pub handle: ServerHandle,
     pub stop: CancellationToken,
     pub task: JoinHandle<()>,
 }
 
-pub async fn serve(pki: &Pki, authorizer: Arc<dyn Authorizer>) -> Running {
+pub async fn serve(pki: &Pki, authorizer: Arc<dyn Authorizer>) -> RunningServer {
     let server = Server::bind("127.0.0.1:0", &pki.server_tls(), authorizer)
         .await
         .unwrap();
     let address = server.local_addr().unwrap().to_string();
     let (handle, stop) = (server.handle(), CancellationToken::new());
-    let routes = Routes::new(AgentServiceServer::new(Mirror));
+    let routes = Routes::new(AgentServiceServer::new(EchoService));
     let task = tokio::spawn(server.serve(routes, stop.clone()));
-    Running {
+    RunningServer {
         address,
         handle,
         stop,
@@ -138,10 +138,10 @@ pub async fn serve(pki: &Pki, authorizer: Arc<dyn Authorizer>) -> Running {
 }
 
 /// A service that echoes the caller's identity and trace context.
-struct Mirror;
+struct EchoService;
 
 #[tonic::async_trait]
-impl AgentService for Mirror {
+impl AgentService for EchoService {
     type ControlStream = ReceiverStream<Result<ControllerMessage, Status>>;
 
     async fn join(&self, _: Request<JoinRequest>) -> Result<Response<JoinResponse>, Status> {

@@ -1,6 +1,6 @@
 //! Tests of a running server: stuck handshakes, revocation, certificate replacement and shutdown.
 
-use crate::fixture::{PATIENCE, Pki, serve, who_am_i};
+use crate::fixture::{Pki, TIMEOUT, serve, who_am_i};
 use holdfast_core::{ErrorKind, HasKind as _, limits};
 use holdfast_net::{
     Identity, Role,
@@ -16,9 +16,9 @@ use tokio::{io::AsyncReadExt as _, net::TcpStream, time::timeout};
 
 /// Refuses names that were revoked.
 #[derive(Default)]
-struct Revoked(Mutex<BTreeSet<String>>);
+struct RevocationList(Mutex<BTreeSet<String>>);
 
-impl Authorizer for Revoked {
+impl Authorizer for RevocationList {
     fn check(&self, identity: &Identity) -> Result<(), String> {
         match self.0.lock().unwrap().contains(identity.name.as_str()) {
             true => Err("a rebuilt host has taken over this name".into()),
@@ -28,7 +28,7 @@ impl Authorizer for Revoked {
 }
 
 #[tokio::test]
-async fn stuck_handshakes_are_cut_and_do_not_block_others() {
+async fn stuck_handshakes_are_closed_and_do_not_block_others() {
     let pki = Pki::new();
     let running = serve(&pki, Arc::new(AllowAll)).await;
     let mut stuck = Vec::new();
@@ -43,7 +43,7 @@ async fn stuck_handshakes_are_cut_and_do_not_block_others() {
     // The oldest handshake was evicted immediately. The youngest is closed by the timeout.
     let youngest = stuck.pop().unwrap();
     for mut socket in [stuck.swap_remove(0), youngest] {
-        let end = timeout(PATIENCE, socket.read_u8())
+        let end = timeout(TIMEOUT, socket.read_u8())
             .await
             .expect("a stuck handshake was never closed");
         assert!(end.is_err(), "the server sent data before the handshake");
@@ -51,9 +51,9 @@ async fn stuck_handshakes_are_cut_and_do_not_block_others() {
 }
 
 #[tokio::test]
-async fn a_revoked_identity_is_cut_live_and_refused_from_then_on() {
+async fn a_revoked_identity_is_disconnected_and_then_refused() {
     let pki = Pki::new();
-    let revoked = Arc::new(Revoked::default());
+    let revoked = Arc::new(RevocationList::default());
     let running = serve(&pki, Arc::clone(&revoked) as _).await;
     let agent = pki.issue(Role::Agent, "web1");
     let tls = ClientTls::new(&agent, pki.root.certificate()).unwrap();
@@ -76,7 +76,7 @@ async fn a_revoked_identity_is_cut_live_and_refused_from_then_on() {
     assert_eq!(fault.kind, ErrorKind::Denied, "{fault}");
     assert!(fault.message.contains("rebuilt"), "{fault}");
     assert_eq!(running.handle.cut_revoked(), 1);
-    let end = timeout(PATIENCE, stream.message())
+    let end = timeout(TIMEOUT, stream.message())
         .await
         .expect("the stream of a revoked agent stayed open");
     assert!(end.is_err(), "the stream ended without an error");
@@ -87,7 +87,7 @@ async fn a_revoked_identity_is_cut_live_and_refused_from_then_on() {
 }
 
 #[tokio::test]
-async fn clients_try_each_address_and_connect_again_by_themselves() {
+async fn clients_try_each_address_and_reconnect_automatically() {
     let pki = Pki::new();
     let first = serve(&pki, Arc::new(AllowAll)).await;
     let second = serve(&pki, Arc::new(AllowAll)).await;
@@ -108,7 +108,7 @@ async fn clients_try_each_address_and_connect_again_by_themselves() {
     assert_eq!(pool.len(), 3);
     assert!(who_am_i(pool[0].clone()).await.is_ok());
     first.stop.cancel();
-    timeout(PATIENCE, first.task)
+    timeout(TIMEOUT, first.task)
         .await
         .expect("a server with idle connections stops")
         .unwrap();
@@ -118,7 +118,7 @@ async fn clients_try_each_address_and_connect_again_by_themselves() {
             tokio::task::yield_now().await;
         }
     };
-    timeout(PATIENCE, retry)
+    timeout(TIMEOUT, retry)
         .await
         .expect("no call succeeded after the first server had stopped");
     let error = connect(&[unused_address.to_string()], &tls, &ConnectOptions::default())

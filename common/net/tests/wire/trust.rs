@@ -1,6 +1,6 @@
 //! Tests of mutual TLS authentication: valid identities are accepted and invalid or forged ones are rejected.
 
-use crate::fixture::{PATIENCE, Pki, Running, serve, who_am_i};
+use crate::fixture::{Pki, RunningServer, TIMEOUT, serve, who_am_i};
 use holdfast_core::{ClusterId, ErrorKind, HasKind as _};
 use holdfast_net::{
     CONTROLLER_DNS_NAME, NetError, Role,
@@ -19,12 +19,12 @@ use tokio::{
     net::{TcpListener, TcpStream},
 };
 
-async fn open_server(pki: &Pki) -> Running {
+async fn open_server(pki: &Pki) -> RunningServer {
     serve(pki, Arc::new(AllowAll)).await
 }
 
 #[tokio::test]
-async fn good_certificates_are_let_in_under_their_own_name() {
+async fn valid_certificates_are_accepted_with_their_identity() {
     let pki = Pki::new();
     let running = open_server(&pki).await;
     for (role, name) in [
@@ -84,7 +84,7 @@ async fn another_cluster_under_the_same_root_is_refused_on_both_sides() {
 }
 
 #[tokio::test]
-async fn expired_and_early_certificates_are_refused_but_agents_get_new_ones() {
+async fn only_agents_may_renew_expired_or_future_certificates() {
     let pki = Pki::new();
     let running = open_server(&pki).await;
     let day = Duration::from_secs(24 * 3600);
@@ -114,7 +114,7 @@ async fn expired_and_early_certificates_are_refused_but_agents_get_new_ones() {
 }
 
 #[tokio::test]
-async fn a_new_ca_goes_on_where_the_old_one_ended() {
+async fn a_new_issuing_ca_replaces_an_expired_one() {
     let day = Duration::from_secs(24 * 3600);
     let (now, cluster) = (holdfast_core::now(), ClusterId::generate());
     // The root expired long ago, but the validity of a trust anchor is not checked.
@@ -139,7 +139,7 @@ async fn a_new_ca_goes_on_where_the_old_one_ended() {
 }
 
 #[tokio::test]
-async fn an_issuing_ca_cannot_make_an_admin() {
+async fn an_issuing_ca_cannot_issue_an_admin_certificate() {
     let pki = Pki::new();
     let running = open_server(&pki).await;
     let key = TlsKey::generate().unwrap();
@@ -233,7 +233,7 @@ fn private_key(identity: &TlsIdentity) -> PrivateKeyDer<'static> {
 
 /// Connects with a plain rustls client that trusts our root and presents `identity`. Reads one byte of the server's
 /// HTTP/2 settings, which are sent only after the client's certificate is accepted.
-async fn raw_call(running: &Running, identity: &TlsIdentity, ours: &Pki) -> std::io::Result<()> {
+async fn raw_call(running: &RunningServer, identity: &TlsIdentity, ours: &Pki) -> std::io::Result<()> {
     let mut stream = raw_client(running, Some(identity), ours, &[&rustls::version::TLS13]).await?;
     stream
         .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0")
@@ -242,7 +242,7 @@ async fn raw_call(running: &Running, identity: &TlsIdentity, ours: &Pki) -> std:
 }
 
 async fn raw_client(
-    running: &Running,
+    running: &RunningServer,
     identity: Option<&TlsIdentity>,
     ours: &Pki,
     versions: &[&'static rustls::SupportedProtocolVersion],
@@ -292,7 +292,7 @@ async fn plaintext_is_not_answered() {
         .await
         .unwrap();
     let mut answer = Vec::new();
-    let _ = tokio::time::timeout(PATIENCE, socket.read_to_end(&mut answer))
+    let _ = tokio::time::timeout(TIMEOUT, socket.read_to_end(&mut answer))
         .await
         .unwrap();
     // The server sends at most a TLS alert.
@@ -300,7 +300,7 @@ async fn plaintext_is_not_answered() {
 }
 
 #[tokio::test]
-async fn without_a_certificate_one_can_join_and_nothing_else() {
+async fn a_client_without_a_certificate_can_only_join() {
     let pki = Pki::new();
     let running = open_server(&pki).await;
     let fingerprint = Fingerprint::of(pki.root.certificate());

@@ -4,7 +4,7 @@ use crate::config::Style;
 use reqwest::Url;
 
 /// Parses and validates a URL. Errors do not quote it.
-pub(crate) fn address(text: &str) -> Result<Url, String> {
+pub(crate) fn parse_url(text: &str) -> Result<Url, String> {
     let url = Url::parse(text).map_err(|error| format!("not a valid URL ({error}); use https://…"))?;
     match url.scheme() {
         "http" | "https" if url.has_host() => Ok(url),
@@ -14,7 +14,7 @@ pub(crate) fn address(text: &str) -> Result<Url, String> {
 
 /// Returns the URL to which messages of this style are posted.
 pub(crate) fn target(style: Style, text: &str) -> Result<Url, String> {
-    let mut url = address(text)?;
+    let mut url = parse_url(text)?;
     match style {
         Style::Telegram => {
             let path = url.path().trim_end_matches('/').to_owned();

@@ -1,6 +1,6 @@
 //! Tests each chat service's payload format, size limits and escaping of untrusted text.
 
-use super::{endless, hostile, message};
+use super::{hostile, message, oversized};
 use crate::{Message, chat};
 use serde_json::{Value, json};
 
@@ -11,7 +11,7 @@ fn with_report() -> Message {
     }
 }
 
-fn units(text: &Value) -> usize {
+fn utf16_len(text: &Value) -> usize {
     text.as_str().unwrap().encode_utf16().count()
 }
 
@@ -44,7 +44,7 @@ fn slack() {
         );
     }
     assert_eq!(report.matches("```").count(), 2, "{report}");
-    assert!(units(&chat::slack(&endless())["text"]) <= 4000);
+    assert!(utf16_len(&chat::slack(&oversized())["text"]) <= 4000);
 }
 
 #[test]
@@ -72,8 +72,8 @@ fn discord() {
         assert!(text.contains(markup), "{markup}: {text}");
     }
     assert_eq!(text.matches("```").count(), 2, "{text}");
-    let body = chat::discord(&endless());
-    assert!(units(&body["embeds"][0]["description"]) <= 4096 && units(&body["content"]) <= 2000);
+    let body = chat::discord(&oversized());
+    assert!(utf16_len(&body["embeds"][0]["description"]) <= 4096 && utf16_len(&body["content"]) <= 2000);
     assert_eq!(chat::discord(&Message::default())["embeds"], Value::Null);
 }
 
@@ -101,11 +101,11 @@ fn telegram() {
 
     let body = chat::telegram(&hostile(), "@ops");
     assert!(!body["text"].as_str().unwrap().contains("@everyone"));
-    let body = chat::telegram(&endless(), "-100");
+    let body = chat::telegram(&oversized(), "-100");
     assert!(
-        (3500..=4096).contains(&units(&body["text"])),
+        (3500..=4096).contains(&utf16_len(&body["text"])),
         "{}",
-        units(&body["text"])
+        utf16_len(&body["text"])
     );
     assert!(entity_text(&body, 1).ends_with('…'));
 }
@@ -132,7 +132,7 @@ fn teams() {
     let body = chat::teams(&hostile());
     let blocks = body["attachments"][0]["content"]["body"].as_array().unwrap();
     assert!(blocks.iter().all(|block| block["type"] == "RichTextBlock"));
-    let length = chat::teams(&endless()).to_string().len();
+    let length = chat::teams(&oversized()).to_string().len();
     assert!((15_000..=21_000).contains(&length), "{length}");
 }
 
@@ -151,7 +151,7 @@ fn ntfy() {
         (&body["priority"], &body["tags"]),
         (&json!(4), &json!(["warning"]))
     );
-    let body = chat::ntfy(&endless(), "backups");
+    let body = chat::ntfy(&oversized(), "backups");
     assert!((3000..=4096).contains(&body["message"].as_str().unwrap().len()));
     assert!(body.to_string().len() <= 2 * 4096);
 }

@@ -4,7 +4,7 @@ use crate::ChannelConfig;
 use std::collections::BTreeMap;
 
 #[test]
-fn documented_samples_are_good() {
+fn documented_samples_are_valid() {
     let path = concat!(
         env!("CARGO_MANIFEST_DIR"),
         "/../../deploy/examples/controller.toml"
@@ -30,7 +30,7 @@ fn documented_samples_are_good() {
 }
 
 #[test]
-fn mistakes_are_told_with_what_to_write() {
+fn invalid_settings_are_reported_with_a_correction() {
     let email = |rest: &str| format!("email = {{ from = 'a@example.com', to = ['b@example.com'], {rest} }}");
     let webhook = |rest: &str| format!("webhook = {{ {rest} }}");
     for (text, expected) in [
@@ -112,7 +112,7 @@ fn mistakes_are_told_with_what_to_write() {
 }
 
 #[test]
-fn an_address_alone_is_told_what_is_missing() {
+fn a_bare_url_is_rejected_with_the_expected_syntax() {
     let error = toml::from_str::<ChannelConfig>("ping = 'https://a'").unwrap_err();
     assert!(
         error

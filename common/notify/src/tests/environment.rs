@@ -14,7 +14,7 @@ use tokio::{
 use tokio_rustls::TlsAcceptor;
 
 /// The variable that passes a test's directory to its re-run in a child process.
-const DIR: &str = "HOLDFAST_NOTIFY_TEST_TLS";
+const DIR_VARIABLE: &str = "HOLDFAST_NOTIFY_TEST_TLS";
 
 fn make_certificates(dir: &Path) {
     let mut ca = CertificateParams::default();
@@ -40,7 +40,7 @@ fn acceptor(dir: &Path) -> TlsAcceptor {
 }
 
 /// Starts a TLS server of the given kind: `https`, or SMTP with `implicit` TLS or `starttls`.
-async fn serve(dir: &Path, kind: &'static str) -> (u16, mpsc::Receiver<receiver::Got>) {
+async fn serve(dir: &Path, kind: &'static str) -> (u16, mpsc::Receiver<receiver::Received>) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let port = listener.local_addr().unwrap().port();
     let acceptor = acceptor(dir);
@@ -82,10 +82,10 @@ fn config(kind: &str, port: u16) -> crate::ChannelConfig {
 
 /// Re-runs a test in a child process with an extra environment variable, because a test cannot change its own
 /// environment.
-async fn run_again(test: &str, dir: &Path, variable: (&str, String)) {
+async fn run_in_child(test: &str, dir: &Path, variable: (&str, String)) {
     let child = Command::new(std::env::current_exe().unwrap())
         .args(["--exact", &format!("tests::environment::{test}"), "--nocapture"])
-        .env(DIR, dir)
+        .env(DIR_VARIABLE, dir)
         .env(variable.0, variable.1)
         .output();
     let child = child.await.unwrap();
@@ -96,7 +96,7 @@ async fn run_again(test: &str, dir: &Path, variable: (&str, String)) {
 #[tokio::test]
 async fn certificates_decide() {
     const KINDS: [&str; 3] = ["https", "implicit", "starttls"];
-    if let Some(dir) = std::env::var_os(DIR) {
+    if let Some(dir) = std::env::var_os(DIR_VARIABLE) {
         for kind in KINDS {
             let (port, mut received) = serve(Path::new(&dir), kind).await;
             send(&config(kind, port), &message()).await.unwrap();
@@ -114,13 +114,13 @@ async fn certificates_decide() {
         assert!(received.try_recv().is_err());
     }
     let ca = dir.path().join("ca.pem").display().to_string();
-    run_again("certificates_decide", dir.path(), ("SSL_CERT_FILE", ca)).await;
+    run_in_child("certificates_decide", dir.path(), ("SSL_CERT_FILE", ca)).await;
 }
 
 #[tokio::test]
 async fn proxies_are_used_but_for_this_machine() {
     let dir = tempfile::tempdir().unwrap();
-    if std::env::var_os(DIR).is_some() {
+    if std::env::var_os(DIR_VARIABLE).is_some() {
         let mut direct = receiver::http("200 OK", "").await;
         for url in ["http://proxied.localhost/any", &direct.url("/any")] {
             let config = channel(&format!("webhook = {{ style = 'generic', url = '{url}' }}"));
@@ -131,7 +131,7 @@ async fn proxies_are_used_but_for_this_machine() {
     }
     let mut proxy = receiver::http("200 OK", "").await;
     let variable = ("HTTP_PROXY", proxy.url(""));
-    run_again("proxies_are_used_but_for_this_machine", dir.path(), variable).await;
+    run_in_child("proxies_are_used_but_for_this_machine", dir.path(), variable).await;
     assert!(
         proxy
             .next()
@@ -139,5 +139,5 @@ async fn proxies_are_used_but_for_this_machine() {
             .head
             .starts_with("POST http://proxied.localhost/any ")
     );
-    assert!(proxy.got.try_recv().is_err());
+    assert!(proxy.received.try_recv().is_err());
 }

@@ -1,7 +1,7 @@
 //! Tests how HTTP errors, redirects and network failures are reported to the caller.
 
 use super::{channel, message, receiver};
-use crate::{Retry, SendError, send, send_within};
+use crate::{Retry, SendError, send, send_with_timeout};
 use std::time::Duration;
 use tokio::net::TcpListener;
 
@@ -17,7 +17,7 @@ async fn error(url: &str) -> SendError {
 }
 
 #[tokio::test]
-async fn callers_learn_whether_to_try_again() {
+async fn the_http_status_determines_the_retry_advice() {
     let minute = Retry::After(Duration::from_secs(60));
     for (status, text, retry, expected) in [
         (
@@ -64,7 +64,7 @@ async fn callers_learn_whether_to_try_again() {
 }
 
 #[tokio::test]
-async fn nothing_follows_to_another_address() {
+async fn redirects_are_not_followed() {
     let mut other = receiver::http("200 OK", "").await;
     for status in ["302 Found", "307 Temporary Redirect"] {
         let status = format!("{status}\r\nlocation: {}", other.url("/hidden-login"));
@@ -76,11 +76,11 @@ async fn nothing_follows_to_another_address() {
             "{error}"
         );
     }
-    assert!(other.got.try_recv().is_err());
+    assert!(other.received.try_recv().is_err());
 }
 
 #[tokio::test]
-async fn who_does_not_answer_is_left() {
+async fn unresponsive_and_unreachable_receivers_can_be_retried() {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     for config in [
@@ -91,7 +91,7 @@ async fn who_does_not_answer_is_left() {
         "program = ['/bin/sleep', '1000']".to_owned(),
     ] {
         let limit = Duration::from_millis(200);
-        let error = send_within(limit, &channel(&config), &message())
+        let error = send_with_timeout(limit, &channel(&config), &message())
             .await
             .unwrap_err();
         assert_eq!(error.retry(), Retry::Soon);

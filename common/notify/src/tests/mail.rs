@@ -12,7 +12,7 @@ fn config(receiver: &Receiver, more: &str) -> ChannelConfig {
 }
 
 #[tokio::test]
-async fn a_mail_arrives_whole() {
+async fn a_mail_arrives_with_its_envelope_headers_and_body() {
     let mut receiver = receiver::smtp(&[]).await;
     let config = config(&receiver, "");
     send(&config, &message()).await.unwrap();
@@ -50,7 +50,7 @@ async fn a_mail_arrives_whole() {
 }
 
 #[tokio::test]
-async fn no_text_becomes_a_header_or_a_command() {
+async fn message_text_cannot_inject_headers_or_commands() {
     let mut receiver = receiver::smtp(&[]).await;
     let mut message = hostile();
     message.cluster = "a\r\nBcc: x@example.org\r\n\r\n.\r\nQUIT\r\n".into();
@@ -63,7 +63,7 @@ async fn no_text_becomes_a_header_or_a_command() {
 }
 
 #[tokio::test]
-async fn one_refused_recipient_does_not_keep_it_from_the_others() {
+async fn a_rejected_recipient_does_not_block_the_others() {
     let reject_one = &[("RCPT TO:<ann", "550 5.1.1 no such user")];
     let mut receiver = receiver::smtp(reject_one).await;
     let error = send(&config(&receiver, ""), &message()).await.unwrap_err();
@@ -86,7 +86,7 @@ async fn one_refused_recipient_does_not_keep_it_from_the_others() {
 }
 
 #[tokio::test]
-async fn refusals_say_what_helps_and_no_password() {
+async fn smtp_errors_give_a_hint_and_hide_the_password() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("password");
     fs::write(&file, "hidden word \r\n").unwrap();

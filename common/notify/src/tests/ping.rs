@@ -10,7 +10,7 @@ fn config(url: &str) -> ChannelConfig {
 }
 
 #[tokio::test]
-async fn healthchecks_hears_good_and_bad() {
+async fn healthchecks_receives_success_and_failure() {
     let mut receiver = receiver::http("200 OK", "OK").await;
     let config = config(&receiver.url("/5bf66975?rid=1"));
     ping(&config, Ok(())).await.unwrap();
@@ -35,7 +35,7 @@ async fn healthchecks_hears_good_and_bad() {
 }
 
 #[tokio::test]
-async fn uptime_kuma_hears_good_and_bad() {
+async fn uptime_kuma_receives_success_and_failure() {
     let mut receiver = receiver::http("200 OK", "{\"ok\":true}").await;
     let config = config(&receiver.url("/api/push/abc?status=up&msg=OK&ping="));
     ping(&config, Ok(())).await.unwrap();
@@ -61,7 +61,7 @@ async fn uptime_kuma_hears_good_and_bad() {
 }
 
 #[tokio::test]
-async fn a_call_that_did_not_count_is_an_error() {
+async fn a_ping_that_the_service_ignores_is_an_error() {
     for (text, is_final) in [("OK (not found)", true), ("OK (rate limited)", false)] {
         let receiver = receiver::http("200 OK", text).await;
         let error = ping(&config(&receiver.url("/x")), Ok(())).await.unwrap_err();

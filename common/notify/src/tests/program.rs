@@ -11,7 +11,7 @@ fn shell(script: &str) -> ChannelConfig {
 }
 
 #[tokio::test]
-async fn a_program_gets_the_message_and_its_arguments_as_they_are() {
+async fn a_program_receives_the_message_and_arguments_verbatim() {
     let dir = tempfile::tempdir().unwrap();
     let out = dir.path().join("out");
     let config = shell(&format!(
@@ -27,7 +27,7 @@ async fn a_program_gets_the_message_and_its_arguments_as_they_are() {
 }
 
 #[tokio::test]
-async fn a_failure_tells_the_end_of_what_the_program_said() {
+async fn a_failure_reports_the_end_of_standard_error() {
     let error = send(&shell("seq 100000 >&2; echo no route >&2; exit 3"), &message())
         .await
         .unwrap_err();
@@ -47,7 +47,7 @@ async fn a_failure_tells_the_end_of_what_the_program_said() {
 }
 
 #[tokio::test]
-async fn who_reads_nothing_or_leaves_something_running_is_done_when_it_ends() {
+async fn unread_input_and_background_processes_do_not_block_delivery() {
     let mut long = message();
     long.report = Some("x".repeat(1 << 20));
     send(&shell("exit 0"), &long).await.unwrap();

@@ -13,18 +13,18 @@ use tokio::{
 /// A running test server: its address, and the requests that it has received, in order.
 pub struct Receiver {
     pub address: SocketAddr,
-    pub got: mpsc::Receiver<Got>,
+    pub received: mpsc::Receiver<Received>,
 }
 
 /// An HTTP request, or a mail with its SMTP commands.
 #[derive(Debug)]
-pub struct Got {
+pub struct Received {
     /// The request line and headers, or the SMTP commands.
     pub head: String,
     pub body: String,
 }
 
-impl Got {
+impl Received {
     pub fn json(&self) -> serde_json::Value {
         serde_json::from_str(&self.body).unwrap()
     }
@@ -37,8 +37,8 @@ impl Got {
 }
 
 impl Receiver {
-    pub async fn next(&mut self) -> Got {
-        self.got.recv().await.unwrap()
+    pub async fn next(&mut self) -> Received {
+        self.received.recv().await.unwrap()
     }
 
     pub fn url(&self, path: &str) -> String {
@@ -57,10 +57,7 @@ pub async fn http(status: &str, text: &str) -> Receiver {
             answer_http(stream, &answer, &sender).await;
         }
     });
-    Receiver {
-        address,
-        got: received,
-    }
+    Receiver { address, received }
 }
 
 pub fn answer(status: &str, text: &str) -> String {
@@ -73,7 +70,7 @@ pub fn answer(status: &str, text: &str) -> String {
 pub async fn answer_http(
     stream: impl AsyncRead + AsyncWrite + Unpin,
     answer: &str,
-    received: &mpsc::Sender<Got>,
+    received: &mpsc::Sender<Received>,
 ) {
     let mut stream = BufReader::new(stream);
     let mut head = String::new();
@@ -89,7 +86,7 @@ pub async fn answer_http(
     let mut body = vec![0; length.unwrap_or(0)];
     stream.read_exact(&mut body).await.unwrap();
     let body = String::from_utf8(body).unwrap();
-    received.send(Got { head, body }).await.unwrap();
+    received.send(Received { head, body }).await.unwrap();
     stream.write_all(answer.as_bytes()).await.unwrap();
     let _ = stream.shutdown().await;
 }
@@ -107,22 +104,19 @@ pub async fn smtp(answers: &'static [(&'static str, &'static str)]) -> Receiver 
             sender.send(received).await.unwrap();
         }
     });
-    Receiver {
-        address,
-        got: received,
-    }
+    Receiver { address, received }
 }
 
 /// Serves one SMTP connection after the greeting, until it closes or the client sends `STARTTLS`.
 pub async fn serve_smtp(
     stream: &mut (impl AsyncBufRead + AsyncWrite + Unpin),
     answers: &[(&str, &str)],
-) -> Got {
+) -> Received {
     let (mut head, mut body) = (String::new(), String::new());
     loop {
         let mut command = String::new();
         if stream.read_line(&mut command).await.unwrap_or_default() == 0 {
-            return Got { head, body };
+            return Received { head, body };
         }
         head.push_str(&command);
         let custom = answers.iter().find(|(prefix, _)| command.starts_with(prefix));
@@ -153,7 +147,7 @@ pub async fn serve_smtp(
             stream.flush().await.unwrap();
         }
         if command.starts_with("STARTTLS") {
-            return Got { head, body };
+            return Received { head, body };
         }
     }
 }

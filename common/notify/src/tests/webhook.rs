@@ -6,7 +6,7 @@ use base64::{Engine as _, engine::general_purpose::STANDARD as BASE64};
 use std::fs;
 
 #[tokio::test]
-async fn each_style_has_its_address() {
+async fn each_style_posts_to_the_right_path() {
     for (settings, path, sent) in [
         ("style = 'slack'", "/services/T/B/x", "/services/T/B/x"),
         (
@@ -52,7 +52,7 @@ async fn each_style_has_its_address() {
 }
 
 #[tokio::test]
-async fn secrets_come_from_files_however_they_were_saved() {
+async fn secret_files_may_have_a_bom_crlf_or_utf16() {
     let dir = tempfile::tempdir().unwrap();
     let mut receiver = receiver::http("200 OK", "").await;
     let (url, token) = (dir.path().join("url"), dir.path().join("token"));
@@ -78,7 +78,7 @@ async fn secrets_come_from_files_however_they_were_saved() {
 }
 
 #[tokio::test]
-async fn programs_get_all_fields_and_know_the_sender() {
+async fn generic_webhooks_get_all_fields_and_a_signature() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("secret");
     let mut receiver = receiver::http("204 No Content", "").await;

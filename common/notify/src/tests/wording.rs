@@ -1,19 +1,19 @@
 //! Tests the rendering of subject lines and message bodies.
 
-use super::{HOSTILE, endless, hostile, message, problem};
+use super::{HOSTILE, hostile, message, oversized, problem};
 use crate::{
     Message, Problem, Severity,
-    wording::{Letter, Room, subject},
+    wording::{RenderedMessage, TextBudget, subject},
 };
 
-const ROOM: Room = Room {
+const BUDGET: TextBudget = TextBudget {
     max: 2000,
     cost: |_| 1,
-    names: 3,
+    subjects_max: 3,
 };
 
 #[test]
-fn subjects_say_what_matters_first() {
+fn subjects_summarise_the_message() {
     let one = || vec![problem("web1/uploads", "backup failed.")];
     let hosts = |count: usize| (0..count).map(|host| problem(&format!("h{host}"), "not connected"));
     let two = || vec![problem("a", "x"), problem("b", "y")];
@@ -61,7 +61,7 @@ fn the_subject_names_the_highest_severity() {
 }
 
 #[test]
-fn texts_group_what_is_the_same_and_say_what_helps() {
+fn bodies_group_identical_problems_and_give_the_remedy() {
     let mut message = message();
     message.new.extend((1..6).map(|host| Problem {
         since: 0,
@@ -70,7 +70,7 @@ fn texts_group_what_is_the_same_and_say_what_helps() {
     message.solved.push(problem("db1/main", "WAL is late"));
     message.open = 2;
     message.report = Some("\nSource   Last\nweb1     today\n\n".into());
-    let rendered = Letter::new(&message, ROOM);
+    let rendered = RenderedMessage::new(&message, BUDGET);
     let lines: Vec<&str> = rendered.body.lines().collect();
     assert!(
         lines[0].starts_with("• web1/uploads: backup failed: disk full (since 2026-09-"),
@@ -88,8 +88,8 @@ fn texts_group_what_is_the_same_and_say_what_helps() {
 }
 
 #[test]
-fn foreign_texts_are_no_lines_of_ours() {
-    let rendered = Letter::new(&hostile(), ROOM);
+fn untrusted_text_cannot_forge_lines() {
+    let rendered = RenderedMessage::new(&hostile(), BUDGET);
     let has_known_prefix = |line: &str| {
         line.is_empty()
             || ["• @everyone", "  Next step: ", "Resolved:", "1 other"]
@@ -107,10 +107,10 @@ fn foreign_texts_are_no_lines_of_ours() {
 }
 
 #[test]
-fn what_does_not_fit_is_counted() {
-    let rendered = Letter::new(&endless(), ROOM);
+fn omitted_problems_are_counted() {
+    let rendered = RenderedMessage::new(&oversized(), BUDGET);
     let length = rendered.text().chars().count();
-    assert!((1500..=ROOM.max).contains(&length), "{length}");
+    assert!((1500..=BUDGET.max).contains(&length), "{length}");
     let is_overflow_line = |line: &&str| line.starts_with("• and ");
     let listed = rendered
         .body

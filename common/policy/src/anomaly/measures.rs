@@ -107,7 +107,7 @@ impl DataKind {
 impl Tally {
     /// Adds the dense data that must have survived from `previous`. Dense data is assumed to be replaced first, so that
     /// an encrypted file that is rewritten every day does not accumulate.
-    fn after(self, previous: Self) -> Self {
+    fn with_surviving_dense(self, previous: Self) -> Self {
         let gone = previous.total.saturating_sub(self.kept);
         let dense = std::array::from_fn(|level| {
             let survived = previous.dense[level].saturating_sub(gone);
@@ -138,8 +138,8 @@ impl Profile {
             items_may_reset,
             may_compact: may_compact || matches!(backup.kind, DataKind::Postgres | DataKind::Git),
             new_bytes: backup.new_bytes,
-            bytes: bytes.after(previous.map(|previous| previous.bytes).unwrap_or_default()),
-            files: files.after(previous.map(|previous| previous.files).unwrap_or_default()),
+            bytes: bytes.with_surviving_dense(previous.map(|previous| previous.bytes).unwrap_or_default()),
+            files: files.with_surviving_dense(previous.map(|previous| previous.files).unwrap_or_default()),
         }
     }
 

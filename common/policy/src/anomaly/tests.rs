@@ -1,7 +1,7 @@
 //! Anomaly detection on simulated sources.
 
 use super::*;
-use crate::{Usual, testing::Rng};
+use crate::{ChangeBaseline, testing::Rng};
 
 const MIB: u64 = 1 << 20;
 const DAY_MS: u64 = 24 * 3600 * 1000;
@@ -28,7 +28,7 @@ struct File {
 struct Disk {
     files: Vec<File>,
     history: History,
-    usual: Usual,
+    change_baseline: ChangeBaseline,
     day: u64,
 }
 
@@ -64,12 +64,13 @@ impl Disk {
         let assessment = self.history.assess(&backup);
         self.day += 1;
         let base = self.history.surge_base(backup.bytes);
-        self.usual.note(self.day * DAY_MS, backup.new_bytes, base);
+        self.change_baseline
+            .note(self.day * DAY_MS, backup.new_bytes, base);
         assessment
     }
 
     /// One day of a server: logs grow and are rotated weekly, users upload photos and edit documents.
-    fn live(&mut self, rng: &mut Rng, [logs, photos, documents]: [u64; 3]) {
+    fn simulate_day(&mut self, rng: &mut Rng, [logs, photos, documents]: [u64; 3]) {
         for file in &mut self.files {
             match file.content {
                 Content::Log => {
@@ -143,7 +144,7 @@ fn stream(kind: DataKind, items: Option<u64>, bytes: u64, class: usize) -> Backu
     backup
 }
 
-fn second(first: &Backup, second: &Backup) -> Option<Anomaly> {
+fn anomaly_of_second(first: &Backup, second: &Backup) -> Option<Anomaly> {
     let mut history = History::default();
     history.assess(first);
     history.assess(second).anomaly()
@@ -159,9 +160,9 @@ fn sixty_ordinary_days_raise_no_alert_and_an_attack_on_the_next_day_does() {
         let mut disk = Disk::default();
         (0..3).for_each(|_| disk.add(Content::Log, rates[0]));
         for day in 0..60 {
-            disk.live(&mut rng, rates);
+            disk.simulate_day(&mut rng, rates);
             assert_eq!(disk.back_up(), Assessment::Normal, "seed {seed}, day {day}");
-            assert_eq!(disk.usual.surged_at, 0, "seed {seed}, day {day}");
+            assert_eq!(disk.change_baseline.surged_at, 0, "seed {seed}, day {day}");
         }
         let mut emptied = disk.clone();
         emptied.files.clear();
@@ -238,7 +239,7 @@ fn replaced_files_are_a_surge() {
     (0..6).for_each(|_| assert_eq!(disk.back_up(), Assessment::Normal));
     disk.files.iter_mut().for_each(|file| file.new = Some(file.size));
     assert_eq!(disk.back_up(), Assessment::Normal);
-    assert_ne!(disk.usual.surged_at, 0);
+    assert_ne!(disk.change_baseline.surged_at, 0);
 }
 
 #[test]
@@ -265,7 +266,7 @@ fn servers_are_compared_by_items_size_and_density() {
     ];
     for (case, kind, before, now, is_suspect) in cases {
         let [before, now] = [before, now].map(|(items, bytes, class)| stream(kind, items, bytes, class));
-        assert_eq!(second(&before, &now).is_some(), is_suspect, "{case}");
+        assert_eq!(anomaly_of_second(&before, &now).is_some(), is_suspect, "{case}");
     }
 }
 
@@ -275,7 +276,7 @@ fn rows_that_vanish_with_the_statistics_need_confirmation() {
     for (bytes, is_suspect) in [(9 * MIB, false), (MIB, true)] {
         let mut now = stream(DataKind::Postgres, Some(0), bytes, 0);
         now.measures.items_may_reset = true;
-        assert_eq!(second(&before, &now).is_some(), is_suspect);
+        assert_eq!(anomaly_of_second(&before, &now).is_some(), is_suspect);
     }
 }
 
@@ -283,9 +284,9 @@ fn rows_that_vanish_with_the_statistics_need_confirmation() {
 fn other_settings_start_a_new_history_and_extreme_numbers_are_harmless() {
     let before = stream(DataKind::Dump, Some(90_000), 500 * MIB, 0);
     let mut now = stream(DataKind::Dump, Some(200), MIB, 4);
-    assert!(second(&before, &now).is_some());
+    assert!(anomaly_of_second(&before, &now).is_some());
     now.measures.selection = 2;
-    assert_eq!(second(&before, &now), None);
+    assert_eq!(anomaly_of_second(&before, &now), None);
 
     let mut rng = Rng::new(1);
     let mut history = History::default();

@@ -17,13 +17,13 @@ fn at(text: &str) -> UnixMillis {
 }
 
 /// Removes the snapshots that the rules do not retain.
-fn prune(newest_first: &mut Vec<Taken>, rules: &Rules, zone: &TimeZone) {
-    let mut reasons = plan(newest_first, rules, zone).into_iter();
+fn prune(newest_first: &mut Vec<RetentionCandidate>, rules: &Rules, zone: &TimeZone) {
+    let mut reasons = retention_reasons(newest_first, rules, zone).into_iter();
     newest_first.retain(|_| reasons.next().is_some_and(|reasons| !reasons.is_empty()));
 }
 
 /// The reference model. It selects the last snapshot of each period from a history in which nothing was deleted.
-fn model(all: &[Taken], rules: &Rules, zone: &TimeZone) -> Vec<UnixMillis> {
+fn model(all: &[RetentionCandidate], rules: &Rules, zone: &TimeZone) -> Vec<UnixMillis> {
     let mut kept: Vec<UnixMillis> = Vec::new();
     let newest = all[0].at;
     kept.push(newest);
@@ -61,7 +61,7 @@ fn model(all: &[Taken], rules: &Rules, zone: &TimeZone) -> Vec<UnixMillis> {
 }
 
 #[test]
-fn who_applies_the_plan_after_each_backup_ends_where_one_look_at_everything_would() {
+fn pruning_after_each_backup_matches_the_full_history_model() {
     for seed in 0..30 {
         let mut rng = Rng::new(seed);
         let zone = zone(["Europe/Berlin", "America/New_York", "Australia/Lord_Howe"][rng.below(3) as usize]);
@@ -84,7 +84,7 @@ fn who_applies_the_plan_after_each_backup_ends_where_one_look_at_everything_woul
         for _ in 0..300 {
             let longest = [3 * HOUR, DAY, 5 * DAY][rng.below(3) as usize];
             now += HOUR / 2 + rng.below(longest);
-            let snapshot = Taken {
+            let snapshot = RetentionCandidate {
                 at: now,
                 counted: None,
                 is_whole: true,
@@ -101,7 +101,7 @@ fn who_applies_the_plan_after_each_backup_ends_where_one_look_at_everything_woul
 /// Checks the same property with partial snapshots and controller downtime. A model would be as complex as the code, so
 /// the reference is a single prune of the full history.
 #[test]
-fn that_is_so_with_partial_snapshots_and_without_power() {
+fn incremental_pruning_is_stable_with_partial_snapshots_and_downtime() {
     for seed in 0..40 {
         let mut rng = Rng::new(2000 + seed);
         let mut up_to = |max: u64| rng.below(max + 1) as u32;
@@ -121,7 +121,7 @@ fn that_is_so_with_partial_snapshots_and_without_power() {
                 rng.below(5).saturating_sub(3) * rng.below(9 * DAY),
             );
             (now, counted) = (now + uptime + downtime, counted + uptime);
-            let snapshot = Taken {
+            let snapshot = RetentionCandidate {
                 at: now,
                 counted: Some(counted),
                 is_whole: rng.below(3) > 0,
@@ -136,7 +136,7 @@ fn that_is_so_with_partial_snapshots_and_without_power() {
 }
 
 #[test]
-fn partial_snapshots_take_no_place_and_whole_ones_never_run_out() {
+fn partial_snapshots_never_displace_complete_ones() {
     for seed in 0..30 {
         let mut rng = Rng::new(1000 + seed);
         let rules = Rules {
@@ -154,7 +154,7 @@ fn partial_snapshots_take_no_place_and_whole_ones_never_run_out() {
             complete += usize::from(is_whole);
             kept.insert(
                 0,
-                Taken {
+                RetentionCandidate {
                     at: now,
                     counted: None,
                     is_whole,
@@ -177,10 +177,10 @@ fn partial_snapshots_take_no_place_and_whole_ones_never_run_out() {
 }
 
 #[test]
-fn time_stands_still_while_nothing_succeeds_and_no_rules_keep_everything() {
-    let days = |days: &[u64]| -> Vec<Taken> {
+fn ages_count_from_the_newest_snapshot_and_empty_rules_keep_all() {
+    let days = |days: &[u64]| -> Vec<RetentionCandidate> {
         let begin = at("2026-01-01T02:00:00Z");
-        let snapshot = days.iter().map(|day| Taken {
+        let snapshot = days.iter().map(|day| RetentionCandidate {
             at: begin + day * DAY,
             counted: None,
             is_whole: true,
@@ -193,16 +193,16 @@ fn time_stands_still_while_nothing_succeeds_and_no_rules_keep_everything() {
         ..Rules::default()
     };
     // The result does not depend on the current time.
-    let reasons = plan(&days(&[4, 3, 2, 1, 0]), &rules, &TimeZone::UTC);
+    let reasons = retention_reasons(&days(&[4, 3, 2, 1, 0]), &rules, &TimeZone::UTC);
     let kept: Vec<bool> = reasons.iter().map(|reasons| !reasons.is_empty()).collect();
     assert_eq!(kept, [true, true, true, false, false]);
-    let reasons = plan(&days(&[1, 0]), &Rules::default(), &TimeZone::UTC);
+    let reasons = retention_reasons(&days(&[1, 0]), &Rules::default(), &TimeZone::UTC);
     assert_eq!(reasons, [[Reason::NoRules], [Reason::NoRules]]);
-    assert!(plan(&[], &rules, &TimeZone::UTC).is_empty());
+    assert!(retention_reasons(&[], &rules, &TimeZone::UTC).is_empty());
 }
 
 #[test]
-fn the_last_of_a_month_is_not_taken_by_the_daily_rule() {
+fn a_months_last_snapshot_outlives_the_daily_rule() {
     let rules = Rules {
         daily: 2,
         monthly: 12,
@@ -212,7 +212,7 @@ fn the_last_of_a_month_is_not_taken_by_the_daily_rule() {
     while now < at("2026-04-10T00:00:00Z") {
         kept.insert(
             0,
-            Taken {
+            RetentionCandidate {
                 at: now,
                 counted: None,
                 is_whole: true,
@@ -238,12 +238,12 @@ fn the_last_of_a_month_is_not_taken_by_the_daily_rule() {
 }
 
 #[test]
-fn a_clock_that_is_years_ahead_makes_nothing_old() {
+fn a_clock_that_is_years_ahead_does_not_age_snapshots() {
     let rules = Rules {
         within: Duration::from_secs(7 * 24 * 3600),
         ..Rules::default()
     };
-    let snapshot = |at, day| Taken {
+    let snapshot = |at, day| RetentionCandidate {
         at,
         counted: Some(day * DAY),
         is_whole: true,
@@ -255,14 +255,14 @@ fn a_clock_that_is_years_ahead_makes_nothing_old() {
         snapshot(begin + 5 * DAY, 5),
         snapshot(begin, 0),
     ];
-    let kept = plan(&all, &rules, &TimeZone::UTC);
+    let kept = retention_reasons(&all, &rules, &TimeZone::UTC);
     let kept: Vec<bool> = kept.iter().map(|reasons| !reasons.is_empty()).collect();
     assert_eq!(kept, [true, true, true, false]);
 }
 
 #[test]
-fn a_date_that_is_wrong_takes_no_place() {
-    let snapshot = |date, counted| Taken {
+fn a_misdated_snapshot_does_not_displace_others() {
+    let snapshot = |date, counted| RetentionCandidate {
         at: at(date),
         counted,
         is_whole: true,
@@ -285,8 +285,8 @@ fn a_date_that_is_wrong_takes_no_place() {
             .iter()
             .zip([200, 196, 17])
             .map(|(date, day)| snapshot(date, Some(day * DAY)));
-        let all: Vec<Taken> = newest.chain(old).collect();
-        let retained = plan(&all, &rules, &TimeZone::UTC)
+        let all: Vec<RetentionCandidate> = newest.chain(old).collect();
+        let retained = retention_reasons(&all, &rules, &TimeZone::UTC)
             .into_iter()
             .map(|reasons| !reasons.is_empty());
         assert_eq!(
@@ -305,14 +305,14 @@ fn a_date_that_is_wrong_takes_no_place() {
         snapshot("1970-01-01T00:00:00Z", None),
         snapshot(old[0], None),
     ];
-    let reasons = plan(&all, &rules, &TimeZone::UTC);
+    let reasons = retention_reasons(&all, &rules, &TimeZone::UTC);
     assert_eq!(reasons[2], [Reason::Within]);
 }
 
 #[test]
-fn where_no_snapshot_is_whole_the_partial_ones_stay() {
-    let all: Vec<Taken> = (0..9)
-        .map(|day| Taken {
+fn partial_snapshots_are_retained_if_none_is_complete() {
+    let all: Vec<RetentionCandidate> = (0..9)
+        .map(|day| RetentionCandidate {
             at: at("2026-07-03T02:00:00Z") - day * DAY,
             counted: None,
             is_whole: false,

@@ -23,7 +23,7 @@ fn runs(schedule: &Schedule, from: UnixMillis, until: UnixMillis) -> Vec<String>
 }
 
 #[test]
-fn every_minute_that_fits_is_found_and_no_other() {
+fn cron_schedules_match_a_minute_by_minute_model() {
     for seed in 0..20 {
         let mut rng = Rng::new(seed);
         let zone = TimeZone::get(ZONES[rng.below(3) as usize]).unwrap();
@@ -67,7 +67,7 @@ fn every_minute_that_fits_is_found_and_no_other() {
 }
 
 #[test]
-fn a_nightly_run_happens_once_in_each_night_also_when_the_clock_is_changed() {
+fn a_nightly_run_happens_once_per_night_across_clock_changes() {
     for zone in ZONES {
         for time in ["30 2", "0 2", "59 1", "0 3", "30 1"] {
             let begin = at("2025-01-01T12:00:00Z");
@@ -79,7 +79,7 @@ fn a_nightly_run_happens_once_in_each_night_also_when_the_clock_is_changed() {
 }
 
 #[test]
-fn runs_of_an_hour_that_the_clock_skips_or_repeats_take_place_once() {
+fn runs_in_a_skipped_or_repeated_hour_happen_once() {
     for (text, zone, after, expected) in [
         (
             "30 2,14 * * *",
@@ -167,7 +167,7 @@ fn one_run_makes_up_for_all_that_were_missed() {
 }
 
 #[test]
-fn mistakes_are_named() {
+fn invalid_schedules_are_explained() {
     for (text, zone, part) in [
         ("0 30 2 * * *", "UTC", "5 fields, not 6"),
         ("daily", "UTC", "5 fields, not 1"),
@@ -187,7 +187,7 @@ fn mistakes_are_named() {
 }
 
 #[test]
-fn day_steps_that_cron_reads_differently_are_recognised_and_keep_their_meaning() {
+fn day_steps_that_differ_from_cron_are_detected_and_still_parse() {
     for text in ["0 3 */2 * 1", "0 3 1-7 * */7"] {
         assert!(Schedule::differs_from_cron(text), "{text}");
         // 1 January 1970 was a Thursday, so only the day of the month matches.

@@ -13,7 +13,7 @@ fn timetable(json: &str) -> Timetable {
     Policy::from_json(&json).unwrap().timetable("UTC").unwrap()
 }
 
-fn after(planned: UnixMillis) -> Progress {
+fn last_planned_at(planned: UnixMillis) -> Progress {
     Progress {
         planned,
         ..Progress::default()
@@ -21,13 +21,15 @@ fn after(planned: UnixMillis) -> Progress {
 }
 
 #[test]
-fn a_night_comes_after_the_other() {
+fn nightly_runs_are_a_day_apart() {
     let nightly = timetable(r#"{"schedule":"0 2 * * *"}"#);
-    let run = nightly.next("a/b", &after(BEGIN), BEGIN + HOUR).unwrap();
+    let run = nightly
+        .next("a/b", &last_planned_at(BEGIN), BEGIN + HOUR)
+        .unwrap();
     assert_eq!((run.planned, run.begins), (BEGIN + 2 * HOUR, BEGIN + 2 * HOUR));
     // Once a run has started, the next run is on the following night.
     let run = nightly
-        .next("a/b", &after(run.planned), BEGIN + 3 * HOUR)
+        .next("a/b", &last_planned_at(run.planned), BEGIN + 3 * HOUR)
         .unwrap();
     assert_eq!(run.begins, BEGIN + DAY + 2 * HOUR);
     assert_eq!(
@@ -37,25 +39,25 @@ fn a_night_comes_after_the_other() {
 }
 
 #[test]
-fn what_was_missed_is_made_up_for_once_or_not_at_all() {
+fn missed_runs_are_made_up_once_or_skipped() {
     let now = BEGIN + 9 * DAY + 12 * HOUR;
     let run = timetable(r#"{"schedule":"0 2 * * *"}"#)
-        .next("a/b", &after(BEGIN), now)
+        .next("a/b", &last_planned_at(BEGIN), now)
         .unwrap();
     assert_eq!((run.planned, run.missed), (BEGIN + 9 * DAY + 2 * HOUR, 9));
     assert!(run.begins <= now);
     let skips = timetable(r#"{"schedule":"0 2 * * *","missed":"skip"}"#);
-    let run = skips.next("a/b", &after(BEGIN), now).unwrap();
+    let run = skips.next("a/b", &last_planned_at(BEGIN), now).unwrap();
     assert_eq!(run.begins, BEGIN + 10 * DAY + 2 * HOUR);
     // A run that is a few minutes late is not missed.
     let late = BEGIN + 2 * HOUR + 20 * MINUTE;
-    assert!(skips.next("a/b", &after(BEGIN), late).unwrap().begins <= late);
+    assert!(skips.next("a/b", &last_planned_at(BEGIN), late).unwrap().begins <= late);
 }
 
 #[test]
-fn failed_runs_are_tried_again_until_the_next_one() {
+fn failed_runs_are_retried_until_the_next_scheduled_run() {
     let nightly = timetable(r#"{"schedule":"0 2 * * *"}"#);
-    let mut progress = after(BEGIN + 2 * HOUR);
+    let mut progress = last_planned_at(BEGIN + 2 * HOUR);
     let mut now = BEGIN + 2 * HOUR;
     for pause in RETRY_PAUSES_MS {
         (progress.failures, progress.failed_at) = (progress.failures + 1, now);
@@ -73,18 +75,24 @@ fn failed_runs_are_tried_again_until_the_next_one() {
 }
 
 #[test]
-fn a_clock_that_was_ahead_stops_nothing() {
+fn a_clock_that_was_ahead_does_not_block_runs() {
     let nightly = timetable(r#"{"schedule":"0 2 * * *"}"#);
-    let run = nightly.next("a/b", &after(BEGIN + 3650 * DAY), BEGIN).unwrap();
+    let run = nightly
+        .next("a/b", &last_planned_at(BEGIN + 3650 * DAY), BEGIN)
+        .unwrap();
     assert_eq!((run.planned, run.begins), (BEGIN, BEGIN));
 }
 
 #[test]
 fn windows_hold_runs_back_and_let_one_through() {
     let hourly = timetable(r#"{"schedule":"0 * * * *","window":"22:00-23:30"}"#);
-    let run = hourly.next("a/b", &after(BEGIN), BEGIN + 10 * HOUR).unwrap();
+    let run = hourly
+        .next("a/b", &last_planned_at(BEGIN), BEGIN + 10 * HOUR)
+        .unwrap();
     assert_eq!(run.begins, BEGIN + 22 * HOUR);
-    let run = hourly.next("a/b", &after(BEGIN), BEGIN + 22 * HOUR).unwrap();
+    let run = hourly
+        .next("a/b", &last_planned_at(BEGIN), BEGIN + 22 * HOUR)
+        .unwrap();
     assert_eq!(run.begins, BEGIN + 22 * HOUR);
     let day = hourly.following("a/b", &run, 3);
     assert_eq!(
@@ -94,10 +102,10 @@ fn windows_hold_runs_back_and_let_one_through() {
 }
 
 #[test]
-fn what_comes_too_late_for_its_window_waits_for_the_next() {
+fn a_run_that_misses_its_window_waits_for_the_next() {
     let (noon, night) = (BEGIN + 9 * DAY + 12 * HOUR, BEGIN + 9 * DAY + 22 * HOUR);
     let nightly = timetable(r#"{"schedule":"0 2 * * *","window":"22:00-06:00"}"#);
-    let run = nightly.next("a/b", &after(BEGIN), noon).unwrap();
+    let run = nightly.next("a/b", &last_planned_at(BEGIN), noon).unwrap();
     assert_eq!((run.begins, run.missed), (night, 9));
     assert_eq!(nightly.following("a/b", &run, 1), [night + 4 * HOUR]);
     let failed = Progress {
@@ -108,14 +116,14 @@ fn what_comes_too_late_for_its_window_waits_for_the_next() {
     let run = nightly.next("a/b", &failed, noon).unwrap();
     assert_eq!((run.begins, run.is_retry), (night, true));
     let skips = timetable(r#"{"schedule":"0 2 * * *","window":"22:00-06:00","missed":"skip"}"#);
-    for progress in [after(BEGIN), failed] {
+    for progress in [last_planned_at(BEGIN), failed] {
         let run = skips.next("a/b", &progress, noon).unwrap();
         assert_eq!((run.begins, run.is_retry), (night + 4 * HOUR, false));
     }
 }
 
 #[test]
-fn one_run_makes_up_for_a_failed_one_and_those_that_were_missed_since() {
+fn one_run_makes_up_for_a_failed_run_and_later_missed_runs() {
     let nightly = timetable(r#"{"schedule":"0 2 * * *"}"#);
     let failed = Progress {
         planned: BEGIN + 2 * HOUR,
@@ -127,13 +135,16 @@ fn one_run_makes_up_for_a_failed_one_and_those_that_were_missed_since() {
 }
 
 #[test]
-fn a_new_source_begins_in_its_own_minute_of_the_same_night() {
+fn a_new_source_starts_at_its_offset_in_the_same_night() {
     let nightly = timetable(r#"{"schedule":"0 2 * * *","spread":"2h"}"#);
-    let minute = nightly.next("web7/data", &after(BEGIN), BEGIN).unwrap().begins;
+    let minute = nightly
+        .next("web7/data", &last_planned_at(BEGIN), BEGIN)
+        .unwrap()
+        .begins;
     assert!(minute > BEGIN + 2 * HOUR + MINUTE);
     for (now, begins) in [(minute - MINUTE, minute), (minute, minute + DAY)] {
         // This is the state after a policy change: earlier times are skipped and later ones remain.
-        let run = nightly.next("web7/data", &after(now), now).unwrap();
+        let run = nightly.next("web7/data", &last_planned_at(now), now).unwrap();
         assert_eq!(run.begins, begins);
         assert_eq!(nightly.following("web7/data", &run, 1), [begins + DAY]);
         assert!(nightly.overdue_at("web7/data", now).unwrap() > begins);
@@ -141,21 +152,26 @@ fn a_new_source_begins_in_its_own_minute_of_the_same_night() {
 }
 
 #[test]
-fn sources_are_spread_and_keep_their_distance() {
+fn sources_are_spread_with_constant_offsets() {
     let nightly = timetable(r#"{"schedule":"0 2 * * *","spread":"2h"}"#);
-    let begins = |source: &str, planned| nightly.next(source, &after(planned), planned).unwrap().begins;
+    let begins = |source: &str, planned| {
+        nightly
+            .next(source, &last_planned_at(planned), planned)
+            .unwrap()
+            .begins
+    };
     let mut times: Vec<u64> = (0..60).map(|n| begins(&format!("web{n}/data"), BEGIN)).collect();
     times.sort_unstable();
     assert!(times[0] >= BEGIN + 2 * HOUR && times[59] < BEGIN + 4 * HOUR);
     times.dedup();
     assert!(times.len() > 35, "{} different times", times.len());
-    let run = nightly.next("web7/data", &after(BEGIN), BEGIN).unwrap();
+    let run = nightly.next("web7/data", &last_planned_at(BEGIN), BEGIN).unwrap();
     assert_eq!(begins("web7/data", run.planned), run.begins + DAY);
 }
 
 /// A scheduler that polls every five minutes starts each scheduled run exactly once, and no snapshot becomes overdue.
 #[test]
-fn who_follows_it_misses_nothing() {
+fn polling_starts_every_scheduled_run_once() {
     for seed in 0..12 {
         let mut rng = Rng::new(seed);
         let schedule = [
@@ -167,7 +183,7 @@ fn who_follows_it_misses_nothing() {
         ][rng.below(5) as usize];
         let (spread, duration) = (rng.below(90), rng.below(10));
         let table = timetable(&format!(r#"{{"schedule":"{schedule}","spread":"{spread}m"}}"#));
-        let (mut progress, mut now) = (after(BEGIN), BEGIN);
+        let (mut progress, mut now) = (last_planned_at(BEGIN), BEGIN);
         let (mut planned, mut overdue) = (Vec::new(), u64::MAX);
         while now < BEGIN + 9 * DAY {
             assert!(
@@ -177,7 +193,7 @@ fn who_follows_it_misses_nothing() {
             let run = table.next("a/b", &progress, now).unwrap();
             if run.begins <= now {
                 planned.push(run.planned);
-                progress = after(run.planned);
+                progress = last_planned_at(run.planned);
                 overdue = table.overdue_at("a/b", now + duration * MINUTE).unwrap();
             }
             now += 5 * MINUTE;

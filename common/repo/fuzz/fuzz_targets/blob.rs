@@ -43,7 +43,7 @@ fuzz_target!(|bytes: &[u8]| {
     });
 });
 
-fn read(opener: &mut Opener, bytes: &[u8]) {
+fn check_decode(opener: &mut Opener, bytes: &[u8]) {
     let Ok(header) = BlobHeader::decode(bytes) else {
         return;
     };
@@ -67,7 +67,7 @@ fn read(opener: &mut Opener, bytes: &[u8]) {
 }
 
 /// Returns `bytes` with a correct header checksum, so that the fuzzer reaches the code after that check.
-fn with_right_checksum(bytes: &[u8]) -> Option<Vec<u8>> {
+fn with_valid_checksum(bytes: &[u8]) -> Option<Vec<u8>> {
     let count = u32::from_le_bytes(bytes.get(20..24)?.try_into().ok()?) as usize;
     let covered = FIXED_LEN + Links::section_len(count.min(limits::NODE_LINKS_MAX));
     let mut patched = bytes.to_vec();

@@ -38,7 +38,7 @@ fuzz_target!(|bytes: &[u8]| {
     }
 });
 
-fn entries_again(entries: &[Entry]) -> Vec<Entry> {
+fn round_trip_entries(entries: &[Entry]) -> Vec<Entry> {
     let keys = keys();
     let mut builder = DirBuilder::new(&keys);
     for entry in entries {
@@ -55,7 +55,7 @@ fn entries_again(entries: &[Entry]) -> Vec<Entry> {
     decoded
 }
 
-fn segments_again(segments: Vec<Segment>) -> Vec<Segment> {
+fn round_trip_segments(segments: Vec<Segment>) -> Vec<Segment> {
     let keys = keys();
     let mut builder = FileBuilder::default();
     // Short files are stored inline in their directory entry. A leading hole forces a node.

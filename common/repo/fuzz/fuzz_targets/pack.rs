@@ -38,7 +38,7 @@ fuzz_target!(|bytes: &[u8]| {
 });
 
 /// Returns `bytes` with the correct length and hash in the trailer.
-fn with_right_hash(bytes: &[u8]) -> Option<(PackId, Vec<u8>)> {
+fn with_valid_trailer(bytes: &[u8]) -> Option<(PackId, Vec<u8>)> {
     let at = bytes.len().checked_sub(TRAILER_LEN)? + 8;
     let mut patched = bytes.to_vec();
     patched

@@ -18,7 +18,7 @@ fuzz_target!(|bytes: &[u8]| {
     }
 });
 
-fn check(bytes: &[u8]) {
+fn check_round_trip(bytes: &[u8]) {
     let keys = keys();
     let Ok(root) = Root::open(bytes, &keys) else {
         return;

@@ -30,7 +30,7 @@ fuzz_target!(|bytes: &[u8]| {
 });
 
 /// Builds a new version from `script`. Each byte appends a range of `old` or literal bytes.
-fn scripted(old: &[u8], script: &[u8]) -> Vec<u8> {
+fn apply_script(old: &[u8], script: &[u8]) -> Vec<u8> {
     let mut new = Vec::new();
     for step in script.iter().take(24) {
         let from = usize::from(*step) * 131;
@@ -43,7 +43,7 @@ fn scripted(old: &[u8], script: &[u8]) -> Vec<u8> {
     new
 }
 
-fn put_together(parts: &[Part], old: &[u8], new: &[u8]) -> Vec<u8> {
+fn reassemble(parts: &[Part], old: &[u8], new: &[u8]) -> Vec<u8> {
     let mut output = Vec::new();
     for part in parts {
         match *part {
@@ -58,7 +58,7 @@ fn put_together(parts: &[Part], old: &[u8], new: &[u8]) -> Vec<u8> {
     output
 }
 
-fn aligned(keys: &VaultKeys, old: &[u8], new: &[u8]) {
+fn check_aligned(keys: &VaultKeys, old: &[u8], new: &[u8]) {
     let (_, before) = Signature::aligned(keys, old);
     let (id, after) = Signature::aligned(keys, new);
     assert_eq!(id, keys.data_id(new), "the blocks merge to the segment's id");
@@ -74,7 +74,7 @@ fn aligned(keys: &VaultKeys, old: &[u8], new: &[u8]) {
 }
 
 /// Uses `bytes` as a signature, valid or corrupt, that was stored under the vault's key.
-fn any_signature(keys: &VaultKeys, bytes: &[u8], old: &[u8], new: &[u8]) {
+fn check_arbitrary_signature(keys: &VaultKeys, bytes: &[u8], old: &[u8], new: &[u8]) {
     let stored = forged_signature(&SEGMENT, bytes);
     let Some(signature) = Signature::decode(keys, &SEGMENT, &stored) else {
         return;

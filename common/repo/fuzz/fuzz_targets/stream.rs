@@ -38,7 +38,7 @@ fuzz_target!(|bytes: &[u8]| {
     }
 });
 
-fn entry(codec: &mut FrameCodec, bytes: &[u8]) {
+fn check_entry(codec: &mut FrameCodec, bytes: &[u8]) {
     let Some((header, body)) = bytes.split_at_checked(40) else {
         return;
     };
@@ -59,7 +59,7 @@ fn entry(codec: &mut FrameCodec, bytes: &[u8]) {
     }
 }
 
-fn tail(bytes: &[u8]) {
+fn check_tail(bytes: &[u8]) {
     let Ok(file) = TailFile::decode(bytes) else {
         return;
     };

@@ -17,7 +17,7 @@ fn noise(seed: u8, len: usize) -> Vec<u8> {
 }
 
 /// Reassembles a segment from its parts. Also returns the number of new bytes.
-fn rebuilt(parts: &[Part], old: &[&[u8]], new: &[u8]) -> (Vec<u8>, usize) {
+fn reassemble(parts: &[Part], old: &[&[u8]], new: &[u8]) -> (Vec<u8>, usize) {
     let (mut out, mut new_bytes) = (Vec::new(), 0);
     for part in parts {
         match *part {
@@ -35,7 +35,7 @@ fn rebuilt(parts: &[Part], old: &[&[u8]], new: &[u8]) -> (Vec<u8>, usize) {
 }
 
 #[test]
-fn values_of_blocks_give_the_segments_own_hash() {
+fn chaining_values_merge_to_the_segment_id() {
     let keys = keys();
     for len in [
         0,
@@ -74,12 +74,12 @@ fn a_rewritten_page_is_the_only_new_part() {
         Signature::Shifted { .. } => panic!("shifted"),
     };
     let parts = compare_aligned(&values(&old), &values(&new), new.len());
-    let (reassembled, new_bytes) = rebuilt(&parts, &[&old], &new);
+    let (reassembled, new_bytes) = reassemble(&parts, &[&old], &new);
     assert_eq!((reassembled, new_bytes, parts.len()), (new, 3 * BLOCK_LEN, 5));
     let longer = noise(1, (1 << 20) + 1);
     let parts = compare_aligned(&values(&old), &values(&longer), longer.len());
     assert_eq!(
-        rebuilt(&parts, &[&old], &longer),
+        reassemble(&parts, &[&old], &longer),
         (longer.clone(), longer.len()),
         "a segment of another length is entirely new"
     );
@@ -97,12 +97,12 @@ fn an_insertion_costs_about_a_block() {
         Signature::shifted(&keys, &second),
     ];
     let parts = compare_shifted(&keys, &[&signatures[0], &signatures[1]], &new).unwrap();
-    let (reassembled, new_bytes) = rebuilt(&parts, &[&first, &second], &new);
+    let (reassembled, new_bytes) = reassemble(&parts, &[&first, &second], &new);
     assert_eq!(reassembled, new);
     assert!(new_bytes < 5 * BLOCK_LEN, "{new_bytes}");
     let parts = compare_shifted(&keys, &[], &new).unwrap();
     assert_eq!(
-        rebuilt(&parts, &[], &new),
+        reassemble(&parts, &[], &new),
         (new.clone(), new.len()),
         "without old segments everything is new"
     );
@@ -155,7 +155,7 @@ fn md4_collision() -> [[u8; 64]; 2] {
 }
 
 #[test]
-fn a_block_that_collides_under_md4_is_not_taken_for_the_old_one() {
+fn an_md4_collision_is_not_accepted_as_a_match() {
     // Two blocks with colliding prefixes and the same suffix have the same MD4. The rolling checksum is forged in the
     // signature, to simulate an attacker who controls all content.
     let keys = keys();
@@ -203,13 +203,13 @@ proptest! {
         let halves = old.split_at(len / 2);
         let signatures = [Signature::shifted(&keys, halves.0), Signature::shifted(&keys, halves.1)];
         let parts = compare_shifted(&keys, &[&signatures[0], &signatures[1]], &new).unwrap();
-        prop_assert_eq!(rebuilt(&parts, &[halves.0, halves.1], &new).0, new.clone());
+        prop_assert_eq!(reassemble(&parts, &[halves.0, halves.1], &new).0, new.clone());
         let values = |segment: &[u8]| match Signature::aligned(&keys, segment).1 {
             Signature::Aligned(values) => values,
             Signature::Shifted { .. } => panic!("shifted"),
         };
         let parts = compare_aligned(&values(&old), &values(&new), new.len());
-        prop_assert_eq!(rebuilt(&parts, &[&old], &new).0, new);
+        prop_assert_eq!(reassemble(&parts, &[&old], &new).0, new);
     }
 
     #[test]

@@ -86,20 +86,20 @@ impl Xattrs {
         let mut reader = Reader::new("an attribute of a directory entry", bytes);
         let count = reader.count(2, XATTRS_MAX)?;
         if count == 0 {
-            return Err(reader.bad("its list of extended attributes is empty"));
+            return Err(reader.malformed_error("its list of extended attributes is empty"));
         }
         let mut last: Option<&[u8]> = None;
         for _ in 0..count {
             let name = reader.bytes(XATTR_NAME_MAX)?;
             if !is_xattr_name(name) {
-                return Err(reader.bad("an extended attribute name is invalid"));
+                return Err(reader.malformed_error("an extended attribute name is invalid"));
             }
             if last.replace(name).is_some_and(|last| last >= name) {
-                return Err(reader.bad("its extended attributes are not in order"));
+                return Err(reader.malformed_error("its extended attributes are not in order"));
             }
             reader.bytes(XATTR_VALUE_MAX)?;
         }
-        reader.end()?;
+        reader.expect_end()?;
         Ok(Self(bytes.into()))
     }
 }
@@ -189,7 +189,10 @@ impl Attributes {
             return bad("a non-directory has exclusions");
         }
         if self.left_out == Some(LeftOut::Other(0))
-            || !self.excludes.iter().all(|rules| exclusions::are_rules(rules))
+            || !self
+                .excludes
+                .iter()
+                .all(|rules| exclusions::are_valid_rules(rules))
         {
             return bad("its exclusion list is invalid");
         }
@@ -226,7 +229,7 @@ impl Attributes {
         }
         if let Some(reason) = self.left_out {
             let mut value = Vec::new();
-            put_varint(&mut value, reason.number());
+            put_varint(&mut value, reason.code());
             pairs.push((TAG_LEFT_OUT, value.into()));
         }
         if let Some(rules) = &self.excludes {
@@ -264,7 +267,7 @@ impl Attributes {
         for _ in 0..reader.count(2, PAIRS_MAX)? {
             let tag = reader.varint()?;
             if last.replace(tag).is_some_and(|last| last >= tag) {
-                return Err(reader.bad("its attributes are not in order"));
+                return Err(reader.malformed_error("its attributes are not in order"));
             }
             let value = reader.bytes(budget)?;
             budget -= value.len();
@@ -280,18 +283,18 @@ impl Attributes {
                         names: value.varint()?,
                     };
                     if is_dir || link.names < 2 {
-                        return Err(value.bad("it is not a hard link"));
+                        return Err(value.malformed_error("it is not a hard link"));
                     }
                     found.hard_link = Some(link);
                 }
                 TAG_FLAGS => {
                     found.flags = value.varint_u32()?;
                     if found.flags == 0 {
-                        return Err(value.bad("its flags attribute is empty"));
+                        return Err(value.malformed_error("its flags attribute is empty"));
                     }
                 }
                 TAG_LEFT_OUT | TAG_EXCLUDES if !is_dir => {
-                    return Err(value.bad("a non-directory has exclusions"));
+                    return Err(value.malformed_error("a non-directory has exclusions"));
                 }
                 TAG_LEFT_OUT => found.left_out = Some(LeftOut::decode(&mut value)?),
                 TAG_EXCLUDES => found.excludes = Some(exclusions::decode_rules(&mut value)?),
@@ -315,7 +318,7 @@ impl Attributes {
                 }
                 _ => continue,
             }
-            value.end()?;
+            value.expect_end()?;
         }
         Ok(found.boxed())
     }
@@ -340,7 +343,7 @@ mod tests {
     fn decoded(bytes: &[u8], is_dir: bool) -> Result<Option<Box<Attributes>>, RepoError> {
         let mut reader = Reader::new("test", bytes);
         let found = Attributes::decode(&mut reader, is_dir, false)?;
-        reader.end()?;
+        reader.expect_end()?;
         Ok(found)
     }
 
@@ -461,7 +464,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_left_out_comes_back_and_only_of_directories() {
+    fn exclusions_round_trip_and_require_a_directory() {
         for (left_out, excludes) in [
             (Some(LeftOut::Mount), None),
             (Some(LeftOut::Other(900)), None),
@@ -498,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn what_passes_a_bound_is_refused_both_ways() {
+    fn limits_apply_to_both_writing_and_reading() {
         let with_xattrs = |count: usize, name: usize, value: usize| Attributes {
             xattrs: (0..count)
                 .map(|n| (format!("{n:0name$}").into_bytes(), vec![1; value]))

@@ -23,7 +23,7 @@ pub enum LeftOut {
 
 impl LeftOut {
     /// Returns the stored code. 0 is invalid.
-    pub(crate) fn number(self) -> u64 {
+    pub(crate) fn code(self) -> u64 {
         match self {
             Self::Mount => 1,
             Self::Pseudo => 2,
@@ -34,7 +34,7 @@ impl LeftOut {
 
     pub(crate) fn decode(reader: &mut Reader<'_>) -> Result<Self, RepoError> {
         Ok(match reader.varint()? {
-            0 => return Err(reader.bad("an exclusion has no reason")),
+            0 => return Err(reader.malformed_error("an exclusion has no reason")),
             1 => Self::Mount,
             2 => Self::Pseudo,
             3 => Self::Own,
@@ -63,7 +63,7 @@ impl Entry {
 }
 
 /// Whether `rules` are within the limits that a reader enforces.
-pub(crate) fn are_rules(rules: &[String]) -> bool {
+pub(crate) fn are_valid_rules(rules: &[String]) -> bool {
     rules.len() <= EXCLUDE_RULES_MAX && rules.iter().all(|rule| rule.len() <= EXCLUDE_RULE_LEN_MAX)
 }
 
@@ -80,7 +80,7 @@ pub(crate) fn decode_rules(reader: &mut Reader<'_>) -> Result<Vec<String>, RepoE
     for _ in 0..count {
         let rule = std::str::from_utf8(reader.bytes(EXCLUDE_RULE_LEN_MAX)?);
         rules.push(
-            rule.map_err(|_| reader.bad("an exclude rule is not UTF-8"))?
+            rule.map_err(|_| reader.malformed_error("an exclude rule is not UTF-8"))?
                 .to_owned(),
         );
     }

@@ -17,7 +17,7 @@ const NAME_MAX: usize = 4096;
 /// Maximum number of owners in a root's table.
 pub(crate) const OWNERS_MAX: usize = 2048;
 /// Maximum number of owners in a tree's overflow table. A root object cannot hold this many.
-const MORE_OWNERS_MAX: usize = 64 * 1024;
+const OVERFLOW_OWNERS_MAX: usize = 64 * 1024;
 
 /// User or group names by numeric ID.
 pub(crate) type Owners = BTreeMap<u32, Vec<u8>>;
@@ -61,7 +61,7 @@ impl TreeAttributes {
 
     pub(crate) fn decode_source_kind(reader: &mut Reader<'_>) -> Result<Name, RepoError> {
         let kind = String::from_utf8_lossy(reader.bytes(NAME_MAX)?).parse();
-        kind.map_err(|_| reader.bad("its source kind is not a valid name"))
+        kind.map_err(|_| reader.malformed_error("its source kind is not a valid name"))
     }
 
     /// Encodes the ancestor directories. Returns `None` if there are none.
@@ -97,12 +97,12 @@ impl TreeAttributes {
                 },
             };
             if dir.mode > MODE_MAX || dir.mtime.nanos > NANOS_MAX {
-                return Err(reader.bad("a parent directory has an invalid mode or time"));
+                return Err(reader.malformed_error("a parent directory has an invalid mode or time"));
             }
             above.push(dir);
         }
         if above.is_empty() {
-            return Err(reader.bad("its list of parent directories is empty"));
+            return Err(reader.malformed_error("its list of parent directories is empty"));
         }
         Ok(above)
     }
@@ -118,11 +118,11 @@ impl TreeAttributes {
     /// Decodes the output of [`Self::encode_owners`] into users and groups.
     pub(crate) fn decode_owners(reader: &mut Reader<'_>) -> Result<(Owners, Owners), RepoError> {
         let (users, groups) = (
-            read_owners(reader, MORE_OWNERS_MAX)?,
-            read_owners(reader, MORE_OWNERS_MAX)?,
+            read_owners(reader, OVERFLOW_OWNERS_MAX)?,
+            read_owners(reader, OVERFLOW_OWNERS_MAX)?,
         );
         if users.is_empty() && groups.is_empty() {
-            return Err(reader.bad("its list of owner names is empty"));
+            return Err(reader.malformed_error("its list of owner names is empty"));
         }
         Ok((users, groups))
     }
@@ -147,7 +147,7 @@ fn read_owners(reader: &mut Reader<'_>, max: usize) -> Result<Owners, RepoError>
     for _ in 0..reader.count(2, max)? {
         let id = reader.varint_u32()?;
         if owners.last_key_value().is_some_and(|(last, _)| *last >= id) {
-            return Err(reader.bad("its owners are not in order"));
+            return Err(reader.malformed_error("its owners are not in order"));
         }
         owners.insert(id, reader.bytes(NAME_MAX)?.to_vec());
     }
@@ -191,7 +191,7 @@ mod tests {
     }
 
     /// Encodes a root with this sealed part, opens it, and returns the decoded sealed part.
-    fn through_a_root(sealed: &RootSealed) -> Result<RootSealed, RepoError> {
+    fn round_trip(sealed: &RootSealed) -> Result<RootSealed, RepoError> {
         let keys = VaultKeys::from_secrets(VaultId([1; 16]), [2; 32], [3; 32]);
         let clear = RootClear {
             vault: keys.vault(),
@@ -239,7 +239,7 @@ mod tests {
         ) {
             let of_tree = TreeAttributes { above, users, groups, source_kind: None };
             let sealed = RootSealed { trees: vec![tree("/srv/a", of_tree)], ..RootSealed::default() };
-            prop_assert_eq!(through_a_root(&sealed).unwrap(), sealed);
+            prop_assert_eq!(round_trip(&sealed).unwrap(), sealed);
         }
 
         #[test]
@@ -255,7 +255,7 @@ mod tests {
     }
 
     #[test]
-    fn names_beyond_a_roots_table_stand_with_its_first_tree() {
+    fn overflow_owner_names_are_stored_in_the_first_tree() {
         let names =
             |count: u32| -> Owners { (0..count).map(|id| (id, format!("u{id}").into_bytes())).collect() };
         let mut sealed = RootSealed {
@@ -264,7 +264,7 @@ mod tests {
         };
         assert_eq!(sealed.set_owners(names(5000), names(10)), 0);
         assert_eq!((sealed.users.len(), sealed.groups.len()), (OWNERS_MAX, 10));
-        let decoded = through_a_root(&sealed).unwrap();
+        let decoded = round_trip(&sealed).unwrap();
         let all: Owners = decoded
             .all_users()
             .map(|(id, name)| (id, name.to_vec()))
@@ -273,7 +273,7 @@ mod tests {
         // If even the overflow tables are full, the omitted names are counted and the root is still valid.
         let left_out = sealed.set_owners(names(20_000), names(20_000));
         assert!(left_out > 0);
-        let decoded = through_a_root(&sealed).unwrap();
+        let decoded = round_trip(&sealed).unwrap();
         assert_eq!(
             decoded.all_users().count() + decoded.all_groups().count() + left_out,
             40_000
@@ -284,7 +284,7 @@ mod tests {
     }
 
     #[test]
-    fn hostile_directories_above_are_refused() {
+    fn malformed_ancestor_lists_are_rejected() {
         let read = |bytes: &[u8]| TreeAttributes::decode_above(&mut Reader::new("test", bytes));
         assert_eq!(read(&[1, 0, 0, 0, 0, 0, 0]).unwrap(), [DirAbove::default()]);
         for bad in [

@@ -18,11 +18,11 @@ use holdfast_core::{
 use std::ops::Deref;
 
 /// Minimum number of entries before a leaf may end at a boundary name.
-const LEAF_MIN: usize = 128;
+const LEAF_ENTRIES_MIN: usize = 128;
 /// On average, one name in this many is a boundary.
 const LEAF_CUT_ONE_IN: u64 = 256;
 /// Maximum number of entries in a leaf. With 8 chunks per file, the links also stay within their limit.
-const LEAF_MAX: usize = 1000;
+const LEAF_ENTRIES_MAX: usize = 1000;
 /// A leaf also ends before its links or its payload would exceed these limits.
 const LEAF_LINKS_MAX: usize = 1024;
 const LEAF_PAYLOAD_MAX: usize = 512 * 1024;
@@ -64,7 +64,7 @@ impl DirNode {
             for _ in 0..count {
                 let entry = Entry::decode(&mut reader, &mut links, name_max)?;
                 if entries.last().is_some_and(|last| last.name >= entry.name) {
-                    return Err(reader.bad("its names are not in order"));
+                    return Err(reader.malformed_error("its names are not in order"));
                 }
                 longest = longest.max(entry.name.len());
                 entries.push(entry);
@@ -76,7 +76,7 @@ impl DirNode {
                 let first_name = reader.bytes(name_max)?.to_vec();
                 let entries = reader.varint()?;
                 if children.last().is_some_and(|last| last.first_name >= first_name) {
-                    return Err(reader.bad("its names are not in order"));
+                    return Err(reader.malformed_error("its names are not in order"));
                 }
                 longest = longest.max(first_name.len());
                 children.push(IndexChild {
@@ -86,13 +86,13 @@ impl DirNode {
                 });
             }
             if children.is_empty() {
-                return Err(reader.bad("an index has no children"));
+                return Err(reader.malformed_error("an index has no children"));
             }
             Self::Index(children)
         };
-        reader.end()?;
+        reader.expect_end()?;
         if version != version_for(longest) {
-            return Err(reader.bad("its version is higher than its names require"));
+            return Err(reader.malformed_error("its version is higher than its names require"));
         }
         if links.next().is_some() {
             return Err(malformed("a directory node", "it has unused links"));
@@ -119,9 +119,9 @@ pub struct DirBuilder<K> {
     leaf: Vec<u8>,
     leaf_links: Vec<Link>,
     leaf_entries: usize,
-    leaf_first: Vec<u8>,
+    leaf_first_name: Vec<u8>,
     /// Length of the longest name in the current leaf.
-    leaf_longest: usize,
+    leaf_longest_name: usize,
     last_name: Option<Vec<u8>>,
     leaves: Vec<IndexChild>,
     nodes: Vec<NodeDraft>,
@@ -151,8 +151,8 @@ impl<K: Deref<Target = VaultKeys>> DirBuilder<K> {
             leaf: Vec::new(),
             leaf_links: Vec::new(),
             leaf_entries: 0,
-            leaf_first: Vec::new(),
-            leaf_longest: 0,
+            leaf_first_name: Vec::new(),
+            leaf_longest_name: 0,
             last_name: None,
             leaves: Vec::new(),
             nodes: Vec::new(),
@@ -173,14 +173,14 @@ impl<K: Deref<Target = VaultKeys>> DirBuilder<K> {
             return Err(malformed("a directory", "its names are unsorted or unsafe"));
         }
         entry.check()?;
-        if self.leaf_entries >= LEAF_MAX
+        if self.leaf_entries >= LEAF_ENTRIES_MAX
             || self.leaf_links.len() + crate::entry::INLINE_CHUNKS_MAX > LEAF_LINKS_MAX
-            || (self.leaf_entries >= LEAF_MIN && is_cut_name(&entry.name))
+            || (self.leaf_entries >= LEAF_ENTRIES_MIN && is_boundary_name(&entry.name))
         {
             self.end_leaf();
         }
         if self.leaf_entries == 0 {
-            self.leaf_first.clone_from(&entry.name);
+            self.leaf_first_name.clone_from(&entry.name);
         }
         let (at, links_at) = (self.leaf.len(), self.leaf_links.len());
         entry.encode_into(&mut self.leaf, &mut self.leaf_links);
@@ -189,10 +189,10 @@ impl<K: Deref<Target = VaultKeys>> DirBuilder<K> {
             let (entry_bytes, entry_links) = (self.leaf.split_off(at), self.leaf_links.split_off(links_at));
             self.end_leaf();
             (self.leaf, self.leaf_links) = (entry_bytes, entry_links);
-            self.leaf_first.clone_from(&entry.name);
+            self.leaf_first_name.clone_from(&entry.name);
         }
         self.leaf_entries += 1;
-        self.leaf_longest = self.leaf_longest.max(entry.name.len());
+        self.leaf_longest_name = self.leaf_longest_name.max(entry.name.len());
         match &entry.kind {
             EntryKind::File { size, .. } => {
                 self.files = self.files.saturating_add(1);
@@ -246,13 +246,13 @@ impl<K: Deref<Target = VaultKeys>> DirBuilder<K> {
 
     fn end_leaf(&mut self) {
         let mut payload = Vec::with_capacity(self.leaf.len() + 8);
-        let version = version_for(std::mem::take(&mut self.leaf_longest));
+        let version = version_for(std::mem::take(&mut self.leaf_longest_name));
         put_head(&mut payload, version, LEAF, self.leaf_entries);
         payload.append(&mut self.leaf);
         let links = Links(std::mem::take(&mut self.leaf_links));
         let draft = NodeDraft::new(&self.keys, Kind::Dir, links, payload);
         self.leaves.push(IndexChild {
-            first_name: std::mem::take(&mut self.leaf_first),
+            first_name: std::mem::take(&mut self.leaf_first_name),
             entries: self.leaf_entries as u64,
             id: draft.id,
         });
@@ -267,8 +267,8 @@ impl<K: Deref<Target = VaultKeys>> DirBuilder<K> {
         for at in 1..=children.len() {
             let len = at - start;
             let ends = at == children.len()
-                || len >= LEAF_MAX
-                || (len >= LEAF_MIN && is_cut_name(&children[at].first_name));
+                || len >= LEAF_ENTRIES_MAX
+                || (len >= LEAF_ENTRIES_MIN && is_boundary_name(&children[at].first_name));
             if ends {
                 level.push(self.index_node(&children[start..at]));
                 start = at;
@@ -309,12 +309,12 @@ impl<K: Deref<Target = VaultKeys>> DirBuilder<K> {
 }
 
 const _: () = assert!(LEAF_PAYLOAD_MAX >= ATTRIBUTES_LEN_MAX + 16 * 1024);
-const _: () = assert!(LEAF_MAX * (FILE_NAME_MAX + 16) <= NODE_PAYLOAD_MAX);
-const _: () = assert!(LEAF_LINKS_MAX <= NODE_LINKS_MAX && LEAF_MAX <= NODE_LINKS_MAX);
+const _: () = assert!(LEAF_ENTRIES_MAX * (FILE_NAME_MAX + 16) <= NODE_PAYLOAD_MAX);
+const _: () = assert!(LEAF_LINKS_MAX <= NODE_LINKS_MAX && LEAF_ENTRIES_MAX <= NODE_LINKS_MAX);
 
 /// Whether a new node may begin at `name`. This depends only on the name, so changing, adding or removing entries does
 /// not move other boundaries.
-fn is_cut_name(name: &[u8]) -> bool {
+fn is_boundary_name(name: &[u8]) -> bool {
     // FNV-1a with a final mix. A cheap hash suffices, because no secret depends on it: the name is inside the sealed
     // part.
     let hash = name.iter().fold(0xcbf2_9ce4_8422_2325_u64, |hash, byte| {
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn any_number_of_entries_comes_back() {
+    fn any_number_of_entries_round_trips() {
         for count in [0, 1, 127, 128, 1000, 30_000] {
             let entries: Vec<_> = (0..count).map(file).collect();
             let built = build(&entries);
@@ -452,7 +452,7 @@ mod tests {
     }
 
     #[test]
-    fn unsafe_names_are_refused_both_ways() {
+    fn unsafe_names_are_rejected_when_writing_and_reading() {
         for name in [&b"."[..], b"..", b"a/b", b"", b"a\0b", &[b'x'; FILE_NAME_MAX + 1]] {
             let entry = Entry {
                 name: name.to_vec(),
@@ -467,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn only_nodes_with_a_long_name_are_of_the_later_version() {
+    fn only_nodes_with_a_long_name_use_version_2() {
         // About 30 leaves. One gets a long name that is not its first.
         let mut entries: Vec<_> = (0..10_000).map(file).collect();
         let plain = build(&entries).nodes;
@@ -493,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn a_version_that_no_name_needs_is_refused() {
+    fn the_node_version_must_match_the_name_lengths() {
         let long = |len| Entry {
             name: vec![b'x'; len],
             ..file(1)

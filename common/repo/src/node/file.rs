@@ -13,14 +13,14 @@ use holdfast_core::{ChunkId, limits::NODE_DEPTH_MAX};
 
 /// As for directories: the minimum number of entries before a boundary, the average distance between boundaries, and
 /// the maximum number of entries.
-const NODE_MIN: usize = 256;
+const NODE_ENTRIES_MIN: usize = 256;
 const NODE_CUT_ONE_IN: u32 = 512;
-const NODE_MAX: usize = 1024;
+const NODE_ENTRIES_MAX: usize = 1024;
 /// A writer ends a leaf once its payload exceeds this size.
 const LEAF_BYTES_MAX: usize = 512 * 1024;
 
 /// The tag of the only kind of entry in an index node.
-const CHILD: u8 = 0;
+const TAG_CHILD: u8 = 0;
 
 /// A decoded node of a file.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -45,15 +45,15 @@ impl FileNode {
         } else {
             let mut children = Vec::with_capacity(count);
             for _ in 0..count {
-                if reader.u8()? != CHILD {
-                    return Err(reader.bad("an index contains links that are not nodes"));
+                if reader.u8()? != TAG_CHILD {
+                    return Err(reader.malformed_error("an index contains links that are not nodes"));
                 }
                 let bytes = reader.varint()?;
                 children.push((next_link(&reader, &mut links, true)?, bytes));
             }
             Self::Index(children)
         };
-        reader.end()?;
+        reader.expect_end()?;
         if links.next().is_some() || count == 0 {
             return Err(malformed("a file node", "its links do not match its entries"));
         }
@@ -103,9 +103,9 @@ impl FileBuilder {
 
     fn is_full_for(&self, segment: &Segment) -> bool {
         let Leaf { encoder, count, .. } = &self.leaf;
-        *count >= NODE_MAX
-            || (*count >= NODE_MIN && segment.hash().is_some_and(|hash| is_cut(&hash)))
-            || *count > 0 && encoder.links.len() + encoder.links_for(segment) > NODE_MAX
+        *count >= NODE_ENTRIES_MAX
+            || (*count >= NODE_ENTRIES_MIN && segment.hash().is_some_and(|hash| is_boundary(&hash)))
+            || *count > 0 && encoder.links.len() + encoder.links_for(segment) > NODE_ENTRIES_MAX
             || encoder.body.len() > LEAF_BYTES_MAX
     }
 
@@ -156,14 +156,17 @@ impl FileBuilder {
         let mut start = 0;
         for at in 1..=level.len() {
             let len = at - start;
-            if at < level.len() && len < NODE_MAX && !(len >= NODE_MIN && is_cut(&level[at].0)) {
+            if at < level.len()
+                && len < NODE_ENTRIES_MAX
+                && !(len >= NODE_ENTRIES_MIN && is_boundary(&level[at].0))
+            {
                 continue;
             }
             let group = &level[start..at];
             let mut payload = Vec::new();
             put_head(&mut payload, NODE_VERSION, INDEX, group.len());
             for (_, bytes) in group {
-                payload.push(CHILD);
+                payload.push(TAG_CHILD);
                 put_varint(&mut payload, *bytes);
             }
             let links = group
@@ -185,7 +188,7 @@ impl FileBuilder {
 }
 
 /// Whether a new node may begin at this chunk. IDs are already hashes, so their bits are used directly.
-fn is_cut(id: &ChunkId) -> bool {
+fn is_boundary(id: &ChunkId) -> bool {
     let [a, b, c, d, ..] = *id.as_bytes();
     u32::from_le_bytes([a, b, c, d]).is_multiple_of(NODE_CUT_ONE_IN)
 }
@@ -230,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn few_chunks_stand_inline_and_many_come_back() {
+    fn few_chunks_are_inline_and_many_round_trip() {
         assert!(matches!(build(8, 0).0, Content::Inline(chunks) if chunks.len() == 8));
         for count in [9, 256, 5000, 600_000] {
             let (Content::Node(top), nodes) = build(count, 0) else {

@@ -13,23 +13,23 @@ use std::{cmp::Ordering, iter::Peekable, vec};
 #[derive(Debug, Default)]
 pub struct DirSearch {
     /// A stack of unopened nodes, with the next one on top.
-    rest: Vec<Unopened>,
+    unopened: Vec<UnopenedNode>,
     /// The depth of the most recently requested node.
     level: usize,
     leaf: Option<Peekable<vec::IntoIter<Entry>>>,
 }
 
 #[derive(Debug)]
-struct Unopened {
+struct UnopenedNode {
     id: ChunkId,
     /// A lower bound for the names in the node.
-    first: Vec<u8>,
+    first_name: Vec<u8>,
     level: usize,
 }
 
 /// The result of a lookup step: the answer, or a node that is needed first.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Sought {
+pub enum SeekResult {
     /// The entry, or `None` if the name does not exist. Each entry is returned only once.
     Entry(Option<Entry>),
     /// The caller must first open this node and pass it to [`DirSearch::opened`]. If it cannot be opened, seeking again
@@ -41,38 +41,38 @@ impl DirSearch {
     /// Starts before the first entry of the directory whose top node is `top`. With `None`, the directory is empty.
     #[must_use]
     pub fn new(top: Option<ChunkId>) -> Self {
-        let top = top.map(|id| Unopened {
+        let top = top.map(|id| UnopenedNode {
             id,
-            first: Vec::new(),
+            first_name: Vec::new(),
             level: 1,
         });
         Self {
-            rest: top.into_iter().collect(),
+            unopened: top.into_iter().collect(),
             ..Self::default()
         }
     }
 
     /// Looks up `name`, which must be greater than all names looked up before.
-    pub fn seek(&mut self, name: &[u8]) -> Sought {
+    pub fn seek(&mut self, name: &[u8]) -> SeekResult {
         while let Some(entry) = self.leaf.as_mut().and_then(Peekable::peek) {
             match entry.name[..].cmp(name) {
                 Ordering::Less => self.advance(),
-                Ordering::Equal => return Sought::Entry(self.leaf.as_mut().and_then(Iterator::next)),
-                Ordering::Greater => return Sought::Entry(None),
+                Ordering::Equal => return SeekResult::Entry(self.leaf.as_mut().and_then(Iterator::next)),
+                Ordering::Greater => return SeekResult::Entry(None),
             }
         }
         // A node ends where the next one begins.
-        while let [.., next, _] = &self.rest[..]
-            && next.first[..] <= *name
+        while let [.., next, _] = &self.unopened[..]
+            && next.first_name[..] <= *name
         {
-            self.rest.pop();
+            self.unopened.pop();
         }
-        match self.rest.pop_if(|node| node.first[..] <= *name) {
+        match self.unopened.pop_if(|node| node.first_name[..] <= *name) {
             Some(node) => {
                 self.level = node.level;
-                Sought::Node(node.id)
+                SeekResult::Node(node.id)
             }
-            None => Sought::Entry(None),
+            None => SeekResult::Entry(None),
         }
     }
 
@@ -82,7 +82,11 @@ impl DirSearch {
 
     /// Returns the nodes that follow the most recently requested one on the same level, for prefetching.
     pub fn coming(&self) -> impl Iterator<Item = ChunkId> {
-        let siblings = self.rest.iter().rev().take_while(|node| node.level == self.level);
+        let siblings = self
+            .unopened
+            .iter()
+            .rev()
+            .take_while(|node| node.level == self.level);
         siblings.map(|node| node.id)
     }
 
@@ -98,12 +102,12 @@ impl DirSearch {
             }
             DirNode::Index(children) => {
                 let level = self.level + 1;
-                let children = children.into_iter().rev().map(|child| Unopened {
+                let children = children.into_iter().rev().map(|child| UnopenedNode {
                     id: child.id,
-                    first: child.first_name,
+                    first_name: child.first_name,
                     level,
                 });
-                self.rest.extend(children);
+                self.unopened.extend(children);
             }
         }
         Ok(())
@@ -165,13 +169,13 @@ mod tests {
         for name in names {
             loop {
                 match search.seek(&entry(*name).name) {
-                    Sought::Entry(Some(found_entry)) => {
+                    SeekResult::Entry(Some(found_entry)) => {
                         assert_eq!(found_entry, entry(*name));
                         found.push(*name);
                         break;
                     }
-                    Sought::Entry(None) => break,
-                    Sought::Node(id) => {
+                    SeekResult::Entry(None) => break,
+                    SeekResult::Node(id) => {
                         assert!(opened.insert(id), "no node is opened twice");
                         if lost != Some(id) {
                             search.opened(nodes[&id].clone()).unwrap();
@@ -200,7 +204,7 @@ mod tests {
     }
 
     #[test]
-    fn one_name_among_many_takes_one_path() {
+    fn one_lookup_opens_only_one_path() {
         let names = (0..30_000).collect();
         let (top, nodes) = directory(&names);
         let (found, opened) = find(&[17_345], top, &nodes, None);
@@ -209,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_in_a_lost_node_is_not_found_and_the_rest_is() {
+    fn a_lost_node_hides_only_its_own_entries() {
         let names: BTreeSet<u32> = (0..5000).collect();
         let (top, nodes) = directory(&names);
         let is_leaf = |node: &DirNode| matches!(node, DirNode::Leaf(_));
@@ -223,12 +227,12 @@ mod tests {
     }
 
     #[test]
-    fn no_directory_has_no_entries() {
-        assert_eq!(DirSearch::new(None).seek(b"a"), Sought::Entry(None));
+    fn a_missing_directory_has_no_entries() {
+        assert_eq!(DirSearch::new(None).seek(b"a"), SeekResult::Entry(None));
     }
 
     #[test]
-    fn nodes_without_end_are_refused() {
+    fn cyclic_nodes_are_rejected() {
         let id = ChunkId([1; 32]);
         let child = IndexChild {
             first_name: Vec::new(),
@@ -237,7 +241,7 @@ mod tests {
         };
         let mut search = DirSearch::new(Some(id));
         for level in 1..=NODE_DEPTH_MAX {
-            assert_eq!(search.seek(b"a"), Sought::Node(id));
+            assert_eq!(search.seek(b"a"), SeekResult::Node(id));
             let opened = search.opened(DirNode::Index(vec![child.clone()]));
             assert_eq!(opened.is_ok(), level < NODE_DEPTH_MAX, "level {level}");
         }

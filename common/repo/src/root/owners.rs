@@ -55,15 +55,15 @@ impl RootSealed {
 
     /// All users whose names were recorded.
     pub fn all_users(&self) -> impl Iterator<Item = (u32, &[u8])> {
-        self.all(&self.users, |tree| &tree.users)
+        self.all_owners(&self.users, |tree| &tree.users)
     }
 
     /// All groups whose names were recorded.
     pub fn all_groups(&self) -> impl Iterator<Item = (u32, &[u8])> {
-        self.all(&self.groups, |tree| &tree.groups)
+        self.all_owners(&self.groups, |tree| &tree.groups)
     }
 
-    fn all<'s>(
+    fn all_owners<'s>(
         &'s self,
         root_table: &'s Owners,
         of_tree: impl Fn(&'s TreeAttributes) -> &'s Owners,

@@ -10,8 +10,8 @@ use holdfast_core::{
 };
 use std::fmt;
 
-const WHAT: &str = "a batch of stream records";
-const ENTRY: &str = "a range entry";
+const BATCH_LABEL: &str = "a batch of stream records";
+const ENTRY_LABEL: &str = "a range entry";
 const ENTRY_MAGIC: &[u8; 4] = b"HFSR";
 const ENTRY_VERSION: u16 = 1;
 /// An entry's header, the cursor's flag and the cursor's length take at most this many bytes.
@@ -72,10 +72,10 @@ impl Batch {
             });
         }
         if time < self.range.last_time || time > STREAM_TIME_MAX {
-            return Err(malformed(WHAT, "a time is out of order or out of range"));
+            return Err(malformed(BATCH_LABEL, "a time is out of order or out of range"));
         }
         let end = self.range.end.checked_add(bytes.len() as u64);
-        self.range.end = end.ok_or(malformed(WHAT, "an offset exceeds 64 bits"))?;
+        self.range.end = end.ok_or(malformed(BATCH_LABEL, "an offset exceeds 64 bits"))?;
         put_varint(&mut self.records, time - self.range.last_time);
         put_bytes(&mut self.records, bytes);
         self.range.last_time = time;
@@ -103,7 +103,7 @@ impl Batch {
     /// If `next` does not continue this batch. The batch is unchanged.
     pub fn append(&mut self, next: &Self) -> Result<(), RepoError> {
         if (next.range.stream, next.range.start) != (self.range.stream, self.range.end) {
-            return Err(malformed(WHAT, "its records are not contiguous"));
+            return Err(malformed(BATCH_LABEL, "its records are not contiguous"));
         }
         // Only the first record can be rejected, because `next` is valid.
         for record in next.records() {
@@ -164,7 +164,7 @@ impl Batch {
         self.encode_body(&mut out)?;
         if out.len() > STREAM_ENTRY_MAX {
             return Err(RepoError::TooLarge {
-                what: ENTRY,
+                what: ENTRY_LABEL,
                 limit: STREAM_ENTRY_MAX,
             });
         }
@@ -176,23 +176,23 @@ impl Batch {
     /// # Errors
     /// `Malformed` if the content is invalid or belongs to another name; `TooNew` for a later version.
     pub fn decode_entry(expected: &StreamRange, bytes: &[u8]) -> Result<Self, RepoError> {
-        let mut reader = Reader::new(ENTRY, bytes);
+        let mut reader = Reader::new(ENTRY_LABEL, bytes);
         if bytes.len() > STREAM_ENTRY_MAX {
-            return Err(reader.bad("it is too long"));
+            return Err(reader.malformed_error("it is too long"));
         }
         if reader.take(ENTRY_MAGIC.len())? != ENTRY_MAGIC {
-            return Err(reader.bad("its magic number is invalid"));
+            return Err(reader.malformed_error("its magic number is invalid"));
         }
         let (version, flags) = (reader.u16()?, reader.u16()?);
         if (version, flags) != (ENTRY_VERSION, 0) {
             return Err(RepoError::TooNew {
-                what: ENTRY,
+                what: ENTRY_LABEL,
                 version,
                 flags,
             });
         }
         if reader.range()? != *expected {
-            return Err(reader.bad("its content does not match its name"));
+            return Err(reader.malformed_error("its content does not match its name"));
         }
         Self::decode_body(expected, reader.take(reader.remaining())?)
     }
@@ -200,7 +200,7 @@ impl Batch {
     /// Appends the cursor and the records.
     pub(super) fn encode_body(&self, out: &mut Vec<u8>) -> Result<(), RepoError> {
         if self.is_empty() {
-            return Err(malformed(WHAT, "it contains no record"));
+            return Err(malformed(BATCH_LABEL, "it contains no record"));
         }
         out.push(u8::from(self.cursor.is_some()));
         if let Some(cursor) = &self.cursor {
@@ -212,11 +212,11 @@ impl Batch {
 
     /// Decodes the cursor and the records, which must fill `range` exactly.
     pub(super) fn decode_body(range: &StreamRange, bytes: &[u8]) -> Result<Self, RepoError> {
-        let mut reader = Reader::new(WHAT, bytes);
+        let mut reader = Reader::new(BATCH_LABEL, bytes);
         let cursor = match reader.u8()? {
             0 => None,
             1 => Some(reader.bytes(STREAM_CURSOR_MAX)?.to_vec()),
-            _ => return Err(reader.bad("its cursor flag is invalid")),
+            _ => return Err(reader.malformed_error("its cursor flag is invalid")),
         };
         let encoded = reader.take(reader.remaining())?;
         let mut records = Records::new(encoded, range.start);
@@ -225,7 +225,7 @@ impl Batch {
             records.decode_next()?;
         }
         if !range.is_valid() || (records.offset, records.time) != (range.end, range.last_time) {
-            return Err(reader.bad("its records do not match its offsets and time"));
+            return Err(reader.malformed_error("its records do not match its offsets and time"));
         }
         Ok(Self {
             range: *range,
@@ -238,14 +238,14 @@ impl Batch {
 impl<'a> Records<'a> {
     fn new(encoded: &'a [u8], offset: u64) -> Self {
         Self {
-            reader: Reader::new(WHAT, encoded),
+            reader: Reader::new(BATCH_LABEL, encoded),
             offset,
             time: 0,
         }
     }
 
     fn decode_next(&mut self) -> Result<Record<'a>, RepoError> {
-        let overflow = || malformed(WHAT, "a time or an offset exceeds 64 bits");
+        let overflow = || malformed(BATCH_LABEL, "a time or an offset exceeds 64 bits");
         self.time = self
             .time
             .checked_add(self.reader.varint()?)

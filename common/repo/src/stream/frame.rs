@@ -16,7 +16,7 @@ use holdfast_core::{SourceRef, StreamRange, limits::STREAM_FRAME_MAX};
 use std::{fmt, sync::Arc};
 use zstd::bulk::{Compressor, Decompressor};
 
-const WHAT: &str = "a stream frame";
+const FRAME_LABEL: &str = "a stream frame";
 const VERSION: u8 = 1;
 const RAW: u8 = 0;
 const ZSTD: u8 = 1;
@@ -27,9 +27,9 @@ const BODY_MAX: usize = STREAM_FRAME_MAX - HEADER_LEN - TAG_LEN;
 /// Smaller frames are sealed uncompressed: a synchronous commit waits for them, and compressing costs more than writing them.
 const COMPRESS_MIN: usize = 64 << 10;
 /// Frames are short-lived, so speed matters more than size.
-const LEVEL: i32 = 1;
+const COMPRESSION_LEVEL: i32 = 1;
 /// Compression is used only if it saves more than the body's length divided by this.
-const WORTH_ONE_IN: usize = 32;
+const MIN_SAVINGS_DIVISOR: usize = 32;
 /// Each key encrypts one frame, so the nonce is constant.
 const NONCE: [u8; 12] = [0; 12];
 
@@ -49,10 +49,10 @@ impl Frame {
     /// `Malformed` if no writer can have produced the frame.
     pub fn check(&self) -> Result<(), RepoError> {
         if !self.range.is_valid() || self.range.len() > BODY_MAX as u64 {
-            return Err(malformed(WHAT, "its offsets or time are out of range"));
+            return Err(malformed(FRAME_LABEL, "its offsets or time are out of range"));
         }
         if !(HEADER_LEN + TAG_LEN..=STREAM_FRAME_MAX).contains(&self.sealed.len()) {
-            return Err(malformed(WHAT, "its length is out of range"));
+            return Err(malformed(FRAME_LABEL, "its length is out of range"));
         }
         Ok(())
     }
@@ -71,7 +71,7 @@ impl Frame {
     /// # Errors
     /// As [`Self::check`].
     pub fn from_bytes(bytes: &[u8]) -> Result<Self, RepoError> {
-        let mut reader = Reader::new(WHAT, bytes);
+        let mut reader = Reader::new(FRAME_LABEL, bytes);
         let frame = Self {
             range: reader.range()?,
             sealed: reader.take(reader.remaining())?.to_vec(),
@@ -109,7 +109,8 @@ impl FrameCodec {
         Ok(Self {
             keys,
             journal,
-            compressor: Compressor::new(LEVEL).map_err(|_| RepoError::Primitive("the compressor"))?,
+            compressor: Compressor::new(COMPRESSION_LEVEL)
+                .map_err(|_| RepoError::Primitive("the compressor"))?,
             decompressor: Decompressor::new().map_err(|_| RepoError::Primitive("the decompressor"))?,
         })
     }
@@ -123,7 +124,7 @@ impl FrameCodec {
         batch.encode_body(&mut body)?;
         if body.len() > BODY_MAX {
             return Err(RepoError::TooLarge {
-                what: WHAT,
+                what: FRAME_LABEL,
                 limit: STREAM_FRAME_MAX,
             });
         }
@@ -137,7 +138,7 @@ impl FrameCodec {
         if body.len() >= COMPRESS_MIN {
             let compressed = self.compressor.compress(&body);
             let compressed = compressed.map_err(|_| RepoError::Primitive("the compressor"))?;
-            if compressed.len() + body.len() / WORTH_ONE_IN < body.len() {
+            if compressed.len() + body.len() / MIN_SAVINGS_DIVISOR < body.len() {
                 (header.codec, body) = (ZSTD, compressed);
             }
         }
@@ -177,7 +178,7 @@ impl FrameCodec {
             )
             .map_err(|_| {
                 malformed(
-                    WHAT,
+                    FRAME_LABEL,
                     "it cannot be decrypted, or belongs to another journal or position",
                 )
             })?;
@@ -186,13 +187,16 @@ impl FrameCodec {
             decompressed.reserve_exact(header.raw_len as usize);
             self.decompressor
                 .decompress_to_buffer(coded, &mut decompressed)
-                .map_err(|_| malformed(WHAT, "its content cannot be decompressed"))?;
+                .map_err(|_| malformed(FRAME_LABEL, "its content cannot be decompressed"))?;
             decompressed.as_slice()
         } else {
             coded
         };
         if body.len() != header.raw_len as usize {
-            return Err(malformed(WHAT, "its content does not have the recorded length"));
+            return Err(malformed(
+                FRAME_LABEL,
+                "its content does not have the recorded length",
+            ));
         }
         Batch::decode_body(&frame.range, body)
     }
@@ -220,11 +224,11 @@ impl Header {
     }
 
     fn decode(bytes: &[u8]) -> Result<Self, RepoError> {
-        let mut reader = Reader::new(WHAT, bytes);
+        let mut reader = Reader::new(FRAME_LABEL, bytes);
         let (version, codec, flags) = (reader.u8()?, reader.u8()?, reader.u16()?);
         if (version, flags) != (VERSION, 0) {
             return Err(RepoError::TooNew {
-                what: WHAT,
+                what: FRAME_LABEL,
                 version: version.into(),
                 flags,
             });
@@ -236,7 +240,7 @@ impl Header {
             salt: reader.array()?,
         };
         if codec > ZSTD || header.raw_len as usize > BODY_MAX {
-            return Err(reader.bad("its codec or length is invalid"));
+            return Err(reader.malformed_error("its codec or length is invalid"));
         }
         Ok(header)
     }

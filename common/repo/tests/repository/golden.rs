@@ -114,7 +114,7 @@ pub(crate) fn dir_leaf() -> NodeDraft {
 }
 
 /// A directory with one entry that has the rarely used attributes.
-fn dir_of_attributes() -> (Entry, NodeDraft) {
+fn dir_with_attributes() -> (Entry, NodeDraft) {
     let keys = keys();
     let mut entry = entry(b"f", EntryKind::Fifo);
     entry.is_sparse = true;
@@ -135,7 +135,7 @@ fn dir_of_attributes() -> (Entry, NodeDraft) {
 }
 
 /// A directory with two subdirectories whose content was excluded: a mount point and a tree with exclude rules.
-fn dir_of_left_out() -> (Vec<Entry>, NodeDraft) {
+fn dir_with_exclusions() -> (Vec<Entry>, NodeDraft) {
     let keys = keys();
     let dir = |name: &[u8], attributes: Attributes| {
         let node = ChunkId([0xdd; 32]);
@@ -231,7 +231,7 @@ fn header_by_hand(
 }
 
 #[test]
-fn vault_keys_read_and_write_the_same_bytes() {
+fn vault_keys_match_the_golden_files() {
     golden_exact("keys.bin", &keys().encode());
     let mut by_hand = b"HFVK\x01\0".to_vec();
     by_hand.extend_from_slice(&VAULT.0);
@@ -282,7 +282,7 @@ fn derived_keys_and_ids_are_part_of_the_format() {
 }
 
 #[test]
-fn data_blobs_open_and_have_their_layout() {
+fn data_blobs_match_the_specified_layout() {
     let raw_blob = golden("blob-data-raw.bin", || sealed_data(&raw_content()));
     let zstd_blob = golden("blob-data-zstd.bin", || sealed_data(&zstd_content()));
     for (blob, content, codec, class) in [
@@ -311,7 +311,7 @@ fn data_blobs_open_and_have_their_layout() {
 }
 
 #[test]
-fn file_nodes_open_and_have_their_layout() {
+fn file_nodes_match_the_specified_layout() {
     let draft = file_leaf();
     let mut by_hand = vec![1, 0, 9];
     for n in 1..=9_u8 {
@@ -388,7 +388,7 @@ fn file_nodes_open_and_have_their_layout() {
 }
 
 #[test]
-fn directory_nodes_open_and_have_their_layout() {
+fn directory_nodes_match_the_specified_layout() {
     let draft = dir_leaf();
     golden_exact("payload-dir-leaf.bin", &draft.payload);
     // The last entry by hand: a name of 5 bytes, a file of two chunks.
@@ -426,7 +426,7 @@ fn directory_nodes_open_and_have_their_layout() {
     );
     assert_eq!(blob[..head_len], by_hand);
 
-    let (with_attributes, draft) = dir_of_attributes();
+    let (with_attributes, draft) = dir_with_attributes();
     let mut by_hand = vec![1, 0, 1, 1, b'f', 3, 2]; // version, leaf, one entry, its name, FIFO, sparse
     by_hand.extend_from_slice(&[0xa0, 0x03, 0xe8, 0x07, 100]);
     by_hand.extend_from_slice(&hex_bytes("80c49fd50c05"));
@@ -440,7 +440,7 @@ fn directory_nodes_open_and_have_their_layout() {
     let decoded = Node::decode(Kind::Dir, &draft.links, &by_hand).unwrap();
     assert_eq!(decoded, Node::Dir(DirNode::Leaf(vec![with_attributes])));
 
-    let (left_out, draft) = dir_of_left_out();
+    let (left_out, draft) = dir_with_exclusions();
     let mut by_hand = vec![1, 0, 2]; // version, leaf, two entries
     for (name, attributes) in [
         (b'm', &[6, 1, 1][..]),                 // tag 6: another file system
@@ -467,7 +467,7 @@ fn directory_nodes_open_and_have_their_layout() {
 }
 
 #[test]
-fn packs_verify_and_have_their_layout() {
+fn packs_match_the_specified_layout() {
     let blobs = [
         (
             1_u8,
@@ -529,7 +529,7 @@ fn packs_verify_and_have_their_layout() {
 }
 
 #[test]
-fn roots_open_and_have_their_layout() {
+fn roots_match_the_specified_layout() {
     let expected = root(dir_leaf().id);
     let encode = || expected.encode(&keys(), &signer(7)).unwrap();
     let bytes = golden("root.bin", encode);

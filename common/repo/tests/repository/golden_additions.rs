@@ -9,7 +9,7 @@ use aws_lc_rs::aead::{AES_256_GCM, Aad, LessSafeKey, Nonce, UnboundKey};
 use holdfast_repo::{DirAbove, DirBuilder, DirNode, EntryKind, Kind, Node, NodeDraft, Root};
 
 /// The top node of a directory of FIFOs with these names.
-fn dir_of(names: impl Iterator<Item = String>) -> NodeDraft {
+fn dir_of_fifos(names: impl Iterator<Item = String>) -> NodeDraft {
     let keys = keys();
     let mut builder = DirBuilder::new(&*keys);
     for name in names {
@@ -19,9 +19,9 @@ fn dir_of(names: impl Iterator<Item = String>) -> NodeDraft {
 }
 
 #[test]
-fn directory_nodes_with_long_names_are_of_version_2() {
+fn directory_nodes_with_long_names_use_version_2() {
     let names = ["\u{442}".repeat(150), "\u{444}".into()];
-    let draft = dir_of(names.clone().into_iter());
+    let draft = dir_of_fifos(names.clone().into_iter());
     let mut by_hand = vec![2, 0, 2];
     for (len, name) in [&[0xac, 0x02][..], &[2]].into_iter().zip(&names) {
         by_hand.extend_from_slice(len);
@@ -34,7 +34,7 @@ fn directory_nodes_with_long_names_are_of_version_2() {
     assert_eq!(draft.payload, by_hand);
     assert!(Node::decode(Kind::Dir, &draft.links, &by_hand).is_ok());
 
-    let index = dir_of((0..1200).map(|i| format!("{i:0300}")));
+    let index = dir_of_fifos((0..1200).map(|i| format!("{i:0300}")));
     golden_exact("payload-dir-long-names-index.bin", &index.payload);
     let Ok(Node::Dir(DirNode::Index(children))) = Node::decode(Kind::Dir, &index.links, &index.payload)
     else {
@@ -45,7 +45,7 @@ fn directory_nodes_with_long_names_are_of_version_2() {
 }
 
 #[test]
-fn roots_know_the_directories_above_their_trees_and_further_owners() {
+fn roots_record_ancestor_directories_and_overflow_owners() {
     let mut expected = root(dir_leaf().id);
     let above = |mode, uid, xattrs: &[(&[u8], &[u8])]| DirAbove {
         mode,
@@ -80,7 +80,7 @@ fn roots_know_the_directories_above_their_trees_and_further_owners() {
     by_hand.extend_from_slice(b"\x0c\x10\x01\x88\x27\x04anna\x01\x07\x05staff");
     // These attributes end the tree's entry. The root's own owner tables follow.
     by_hand.extend_from_slice(b"\x02\0\x04root\xe8\x07\x05alice\x01\x64\x05users");
-    let plain = private_part(&bytes);
+    let plain = decrypt_sealed_part(&bytes);
     assert!(plain.ends_with(&by_hand), "{plain:02x?}");
 }
 
@@ -96,11 +96,11 @@ fn roots_record_the_source_kind_as_attribute_14() {
         &b"\x01\x0e\x06\x05redis"[..],
         b"\x02\0\x04root\xe8\x07\x05alice\x01\x64\x05users",
     );
-    assert!(private_part(&bytes).ends_with(&[attributes, owners].concat()));
+    assert!(decrypt_sealed_part(&bytes).ends_with(&[attributes, owners].concat()));
 }
 
 /// Decrypts the sealed part of a golden root by hand.
-fn private_part(root: &[u8]) -> Vec<u8> {
+fn decrypt_sealed_part(root: &[u8]) -> Vec<u8> {
     // The sealed part follows the root's single link, the link's flag byte and a length field.
     let link = root.windows(32).position(|window| window == dir_leaf().id.0);
     let (clear, rest) = root.split_at(link.unwrap() + 33);

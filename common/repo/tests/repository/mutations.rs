@@ -49,12 +49,12 @@ fn mutate(random: &mut Random, original: &[u8]) -> Vec<u8> {
     }
 }
 
-struct Sample {
+struct SamplePack {
     id: PackId,
     bytes: Vec<u8>,
     directory: PackDirectory,
     /// The original content of each chunk.
-    truth: HashMap<ChunkId, Vec<u8>>,
+    contents: HashMap<ChunkId, Vec<u8>>,
 }
 
 fn drafts() -> Vec<NodeDraft> {
@@ -125,7 +125,7 @@ fn drafts() -> Vec<NodeDraft> {
     all
 }
 
-fn sample() -> Sample {
+fn sample() -> SamplePack {
     let keys = keys();
     let mut random = Random::new(1);
     let mut sealer = Sealer::new(keys.clone(), 3).unwrap();
@@ -142,25 +142,25 @@ fn sample() -> Sample {
     writer.push(&sealer.seal_node(small).unwrap());
     let (id, bytes) = writer.finish();
     let directory = PackDirectory::verify(&bytes, id, VAULT).unwrap();
-    Sample {
+    SamplePack {
         id,
         bytes,
         directory,
-        truth: contents,
+        contents,
     }
 }
 
 /// Tries to open every blob that `directory` lists. A blob that opens must yield its original content.
-fn open_all(opener: &mut Opener, sample: &Sample, directory: &PackDirectory, bytes: &[u8]) {
+fn open_all(opener: &mut Opener, sample: &SamplePack, directory: &PackDirectory, bytes: &[u8]) {
     let mut raw = Vec::new();
     for entry in &directory.entries {
         let Some(blob) = bytes.get(entry.offset as usize..entry.offset as usize + entry.len as usize) else {
             continue;
         };
-        for id in sample.truth.keys().chain([&entry.id]) {
+        for id in sample.contents.keys().chain([&entry.id]) {
             if opener.open(*id, blob, &mut raw).is_ok() {
                 assert_eq!(
-                    sample.truth.get(id),
+                    sample.contents.get(id),
                     Some(&raw),
                     "chunk {id} opened with wrong content"
                 );
@@ -194,7 +194,7 @@ fn repair_checksums(directory: &PackDirectory, bytes: &mut [u8]) {
 }
 
 #[test]
-fn damaged_packs_are_found_and_give_no_wrong_bytes() {
+fn damaged_packs_are_detected_and_never_yield_wrong_bytes() {
     let sample = sample();
     let mut opener = Opener::new(keys()).unwrap();
     cases("damaged_packs", 4000, 200_000, |random| {
@@ -264,7 +264,7 @@ fn sealed_nodes_that_were_damaged_do_not_open() {
 
 /// A holder of the vault's key can seal any payload. A node that decodes must be valid, and decoding must not panic.
 #[test]
-fn hostile_payloads_decode_to_sound_nodes_or_not_at_all() {
+fn hostile_payloads_decode_to_valid_nodes_or_fail() {
     let drafts = drafts();
     let keys = keys();
     let (mut sound, mut refused) = (0_u64, 0_u64);
@@ -290,7 +290,7 @@ fn hostile_payloads_decode_to_sound_nodes_or_not_at_all() {
             Err(_) => refused += 1,
             Ok(node) => {
                 sound += 1;
-                check(&keys, &node);
+                assert_valid_node(&keys, &node);
             }
         }
     });
@@ -301,7 +301,7 @@ fn hostile_payloads_decode_to_sound_nodes_or_not_at_all() {
     );
 }
 
-fn check(keys: &VaultKeys, node: &Node) {
+fn assert_valid_node(keys: &VaultKeys, node: &Node) {
     match node {
         Node::Dir(DirNode::Leaf(entries)) => {
             // Decoded entries can be encoded again, and then decode to the same values.
@@ -330,7 +330,7 @@ fn check(keys: &VaultKeys, node: &Node) {
 }
 
 #[test]
-fn damaged_keys_are_refused_or_are_other_keys() {
+fn damaged_keys_are_rejected_or_decode_to_different_keys() {
     let bytes = keys().encode();
     cases("damaged_keys", 4000, 200_000, |random| {
         let mutated = mutate(random, &bytes);
@@ -343,7 +343,7 @@ fn damaged_keys_are_refused_or_are_other_keys() {
 }
 
 #[test]
-fn links_and_headers_take_any_bytes() {
+fn link_and_header_decoders_never_panic() {
     cases("links_and_headers", 4000, 200_000, |random| {
         let count = random.below(300);
         let len = random.below(300);

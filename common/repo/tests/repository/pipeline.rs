@@ -17,7 +17,7 @@ struct Pack {
 }
 
 /// Splits `content` into fixed-size or content-defined chunks, chosen at random, and returns their lengths.
-fn cut(random: &mut Random, chunker: &Chunker, content: &[u8]) -> Vec<usize> {
+fn chunk_lengths(random: &mut Random, chunker: &Chunker, content: &[u8]) -> Vec<usize> {
     if random.one_in(3) {
         return content.chunks(limits::SEGMENT_LEN).map(<[u8]>::len).collect();
     }
@@ -31,7 +31,7 @@ fn cut(random: &mut Random, chunker: &Chunker, content: &[u8]) -> Vec<usize> {
 }
 
 /// Reads a pack's directory as a remote reader does: first the trailer, then the directory that it locates.
-fn directory(pack: &Pack) -> PackDirectory {
+fn read_directory(pack: &Pack) -> PackDirectory {
     let total = pack.bytes.len();
     let trailer = Trailer::decode(&pack.bytes[total - TRAILER_LEN..], total as u64).unwrap();
     assert_eq!(trailer.id, pack.id);
@@ -54,7 +54,7 @@ fn round_trip(random: &mut Random) {
     let content = random.content(len);
     let keys = keys();
     let mut sealer = Sealer::new(keys.clone(), 1 + random.below(4) as i32).unwrap();
-    let lens = cut(random, &Chunker::new(keys.gear_key()), &content);
+    let lens = chunk_lengths(random, &Chunker::new(keys.gear_key()), &content);
     assert_eq!(lens.iter().sum::<usize>(), content.len());
 
     let mut packs = Vec::new();
@@ -79,7 +79,7 @@ fn round_trip(random: &mut Random) {
     // Repacking needs no keys and preserves the content.
     let mut merged = PackWriter::new(VAULT, Vec::new());
     for pack in &packs {
-        for entry in directory(pack).entries {
+        for entry in read_directory(pack).entries {
             merged.push_verbatim(blob(pack, &entry)).unwrap();
         }
     }
@@ -90,7 +90,7 @@ fn round_trip(random: &mut Random) {
 fn read_back(packs: &[Pack], ids: &[ChunkId]) -> Vec<u8> {
     let mut blobs = HashMap::new();
     for pack in packs {
-        let listed = directory(pack);
+        let listed = read_directory(pack);
         assert_eq!(
             PackDirectory::verify(&pack.bytes, pack.id, VAULT).unwrap(),
             listed
@@ -112,6 +112,6 @@ fn read_back(packs: &[Pack], ids: &[ChunkId]) -> Vec<u8> {
 }
 
 #[test]
-fn any_bytes_in_are_the_same_bytes_out() {
-    cases("any_bytes_in_are_the_same_bytes_out", 40, 1000, round_trip);
+fn random_content_round_trips() {
+    cases("random_content_round_trips", 40, 1000, round_trip);
 }

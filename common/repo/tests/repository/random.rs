@@ -60,9 +60,9 @@ impl Random {
 }
 
 /// Holds a test's name and seed. If it is dropped during a panic, it prints how to repeat the case.
-struct Announce(&'static str, u64);
+struct SeedReporter(&'static str, u64);
 
-impl Drop for Announce {
+impl Drop for SeedReporter {
     fn drop(&mut self) {
         if std::thread::panicking() {
             eprintln!(
@@ -84,7 +84,7 @@ pub fn cases(name: &'static str, short: u64, long: u64, mut case: impl FnMut(&mu
     };
     println!("{name}: {count} cases from HOLDFAST_SEED={first}");
     for seed in (0..count).map(|i| first.wrapping_add(i)) {
-        let reporter = Announce(name, seed);
+        let reporter = SeedReporter(name, seed);
         case(&mut Random::new(seed));
         drop(reporter);
     }

@@ -16,18 +16,18 @@ use std::{
 };
 
 /// The entries of a tree in walk order: path, entry, and the chunks of a regular file.
-type Seen = Vec<(Vec<u8>, Entry, Vec<ChunkRef>)>;
+type VisitedEntries = Vec<(Vec<u8>, Entry, Vec<ChunkRef>)>;
 
-struct World {
+struct TreeGenerator {
     keys: Arc<VaultKeys>,
     sealer: Sealer,
     blobs: HashMap<ChunkId, Vec<u8>>,
-    expected: Seen,
+    expected: VisitedEntries,
     /// The number of entries and chunks that may still be generated. It keeps nested trees small.
     budget: usize,
 }
 
-impl World {
+impl TreeGenerator {
     fn store(&mut self, drafts: Vec<NodeDraft>) {
         for draft in drafts {
             let id = draft.id;
@@ -190,7 +190,7 @@ fn any_entry(random: &mut Random, name: Vec<u8>, kind: EntryKind) -> Entry {
 struct Walk<'w> {
     opener: Opener,
     blobs: &'w HashMap<ChunkId, Vec<u8>>,
-    seen: Seen,
+    seen: VisitedEntries,
 }
 
 impl Walk<'_> {
@@ -255,7 +255,7 @@ impl Walk<'_> {
 }
 
 /// The nodes and data chunks reachable from `top`, found through the unencrypted headers alone.
-fn closure(blobs: &HashMap<ChunkId, Vec<u8>>, top: ChunkId) -> (HashSet<ChunkId>, HashSet<ChunkId>) {
+fn reachable_blobs(blobs: &HashMap<ChunkId, Vec<u8>>, top: ChunkId) -> (HashSet<ChunkId>, HashSet<ChunkId>) {
     let (mut nodes, mut data) = (HashSet::new(), HashSet::new());
     let mut queue = vec![top];
     while let Some(id) = queue.pop() {
@@ -275,7 +275,7 @@ fn closure(blobs: &HashMap<ChunkId, Vec<u8>>, top: ChunkId) -> (HashSet<ChunkId>
 
 fn round_trip(random: &mut Random) {
     let keys = keys();
-    let mut generator = World {
+    let mut generator = TreeGenerator {
         sealer: Sealer::new(keys.clone(), 1).unwrap(),
         keys: keys.clone(),
         blobs: HashMap::new(),
@@ -304,7 +304,7 @@ fn round_trip(random: &mut Random) {
     );
 
     // A controller without keys reaches exactly the blobs that a reader with keys used.
-    let (nodes, data) = closure(&generator.blobs, node);
+    let (nodes, data) = reachable_blobs(&generator.blobs, node);
     let used: HashSet<_> = walk
         .seen
         .iter()
@@ -315,9 +315,9 @@ fn round_trip(random: &mut Random) {
 }
 
 #[test]
-fn any_tree_comes_back_and_is_walked_without_keys() {
+fn random_trees_round_trip_and_can_be_walked_without_keys() {
     cases(
-        "any_tree_comes_back_and_is_walked_without_keys",
+        "random_trees_round_trip_and_can_be_walked_without_keys",
         60,
         3000,
         round_trip,
@@ -325,7 +325,7 @@ fn any_tree_comes_back_and_is_walked_without_keys() {
 }
 
 #[test]
-fn entries_that_no_reader_would_take_are_refused_when_they_are_written() {
+fn builder_rejects_entries_that_readers_would_reject() {
     let keys = keys();
     let chunk = ChunkRef {
         id: ChunkId([1; 32]),

@@ -1,7 +1,6 @@
 //! The error of an external command.
 
 use holdfast_core::ErrorKind;
-use std::io::Write;
 
 /// A command was refused or failed. The message contains no arguments, environment or output.
 #[derive(Debug, thiserror::Error)]

@@ -4,14 +4,14 @@ mod failure_log;
 pub(crate) mod program_dirs;
 pub(crate) mod space_shortfall;
 
-use failure_log::last_words;
+use failure_log::redacted_fatal_message;
 use holdfast_core::{ErrorKind, HasKind};
 use holdfast_postgres::{Lsn, PgError, SystemId, TimelineId, WalBreak};
-use space_shortfall::Lack;
+use space_shortfall::SpaceShortfall;
 use std::path::PathBuf;
 
 /// The server's message when its WAL ends before it can confirm that the recovery target was reached.
-const QUIET: &str = "recovery ended before configured recovery target was reached";
+const TARGET_NOT_REACHED: &str = "recovery ended before configured recovery target was reached";
 
 /// Why a restore was refused, or the restored server failed. Nothing has been written, except for errors about starting
 /// the server.
@@ -167,7 +167,7 @@ pub enum PostgresError {
     /// Some of the WAL needed to reach the target is not archived.
     #[error(
         "WAL needed to reach the target is not archived: {missing} (it can be replayed {})",
-        until(reaches)
+        replay_limit_text(reaches)
     )]
     WalMissing {
         /// The missing segments.
@@ -209,11 +209,11 @@ pub enum PostgresError {
     /// There is not enough free space.
     #[error(
         "there is not enough free space; nothing was written: {}",
-        space_shortfall::told(lacks)
+        space_shortfall::describe_shortfalls(lacks)
     )]
     NoRoom {
         /// The file systems that lack space.
-        lacks: Vec<Lack>,
+        lacks: Vec<SpaceShortfall>,
     },
     /// A timeline's history file is not archived, so its parent is unknown.
     #[error(
@@ -226,13 +226,16 @@ pub enum PostgresError {
         timeline: TimelineId,
     },
     /// No WAL that was written after the target time is archived.
-    #[error("no WAL is archived for that time: {}", newest_text(newest))]
+    #[error("no WAL is archived for that time: {}", newest_wal_text(newest))]
     NotThatFar {
         /// When the newest archived WAL was written.
         newest: Option<jiff::Timestamp>,
     },
     /// No later transaction is archived. A server considers a time reached only when a later transaction ends.
-    #[error("no transaction that ended after the target is archived; {}", last_text(last))]
+    #[error(
+        "no transaction that ended after the target is archived; {}",
+        last_commit_text(last)
+    )]
     NothingLater {
         /// When the last archived transaction ended.
         last: Option<jiff::Timestamp>,
@@ -249,7 +252,7 @@ pub enum PostgresError {
     /// This host lacks the server programs of the required version.
     #[error(
         "PostgreSQL {major} is not installed on this host, so the restored server was not started (searched for \
-         postgres and pg_ctl in {} and on PATH)", crate::error::postgres::program_dirs::packaged(*major).join(", ")
+         postgres and pg_ctl in {} and on PATH)", program_dirs::package_bin_dirs(*major).join(", ")
     )]
     NoPrograms {
         /// The major version.
@@ -259,7 +262,7 @@ pub enum PostgresError {
     /// on this host.
     #[error(
         "the restored server in {dir} exited before recovery finished{}; see {} for its full log",
-        in_brackets(last_words(said)),
+        parenthesized(redacted_fatal_message(said)),
         log.display()
     )]
     NotRecovered {
@@ -318,24 +321,24 @@ pub enum PostgresError {
     },
 }
 
-fn in_brackets(text: Option<String>) -> String {
+fn parenthesized(text: Option<String>) -> String {
     text.map_or_else(String::new, |text| format!(" ({text})"))
 }
 
-fn until(reaches: &Option<String>) -> String {
+fn replay_limit_text(reaches: &Option<String>) -> String {
     reaches
         .as_ref()
         .map_or_else(|| "nowhere".into(), |name| format!("up to the end of {name}"))
 }
 
-fn newest_text(newest: &Option<jiff::Timestamp>) -> String {
+fn newest_wal_text(newest: &Option<jiff::Timestamp>) -> String {
     newest.as_ref().map_or_else(
         || "there is none after the backup".into(),
         |at| format!("the newest was written at {at}"),
     )
 }
 
-fn last_text(last: &Option<jiff::Timestamp>) -> String {
+fn last_commit_text(last: &Option<jiff::Timestamp>) -> String {
     last.as_ref().map_or_else(
         || "none ended since the backup".into(),
         |at| format!("the last archived one ended at {at}"),
@@ -354,7 +357,7 @@ impl PostgresError {
         match self {
             Self::NotRecovered { said: log_end, .. } => format!(
                 "the restored server exited before recovery finished{}",
-                in_brackets(last_words(log_end))
+                parenthesized(redacted_fatal_message(log_end))
             ),
             other => other.to_string(),
         }
@@ -470,7 +473,7 @@ impl PostgresError {
                 "the restored files are complete; start the server on a host with that version, or install it \
                  and run its pg_ctl start. If the programs are in another directory, add it to PATH"
             }
-            Self::NotRecovered { said: log_end, .. } if log_end.contains(QUIET) => {
+            Self::NotRecovered { said: log_end, .. } if log_end.contains(TARGET_NOT_REACHED) => {
                 "no transaction that ended after the target is archived, so the server cannot confirm that the \
                  target was reached: write something on the original server and switch segments (SELECT \
                  pg_switch_wal()); or, if nothing was written since, restore without the target"

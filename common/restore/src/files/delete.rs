@@ -13,13 +13,13 @@ use super::{
     dir::open_dir,
     leftovers::is_temporary,
     listing::{DirEntry, Lister, Listing},
-    lookup::{self, is_own},
+    lookup::{self, is_holdfast_dir},
     metadata::{
         attributes::Attributes,
-        unlocked::{Unlocked, quietly},
+        unlocked::{Unlocked, preserving_attributes},
     },
-    name_collisions::{Twins, ignores_case},
-    selection::{Part, Place},
+    name_collisions::{NameCollisions, ignores_case},
+    selection::{Placement, SelectedTree},
     target::Target,
 };
 use crate::{
@@ -32,7 +32,7 @@ use crate::{
     },
     report::ProblemList,
 };
-use exclusions::Kept;
+use exclusions::Exclusions;
 use holdfast_core::{ChunkId, ErrorKind, limits::DIR_DEPTH_MAX};
 use holdfast_fs::open_dir_of_same_mount;
 use holdfast_repo::{Entry, EntryKind};
@@ -51,27 +51,27 @@ use std::{
 };
 
 /// Maximum number of subdirectories that are queued before they are entered.
-const BELOW_MAX: usize = 1024;
+const QUEUED_SUBDIRS_MAX: usize = 1024;
 
 /// Deletes the entries that the snapshot lacks, and stores the counts in `target`.
 pub(super) fn remove(
     opener: &mut BlobOpener,
-    selected_trees: &[Part<'_>],
+    selected_trees: &[SelectedTree<'_>],
     target: &Target,
     options: &RestoreOptions,
 ) -> Result<()> {
     let mut cleaner = Cleaner::new(opener, &target.problems, options, Some(target));
     cleaner.clean(selected_trees, &target.handle()?)?;
     target.counts.removed.store(cleaner.removed.count, Relaxed);
-    target.counts.mounts_kept.store(cleaner.mounts, Relaxed);
-    target.counts.left_out_kept.store(cleaner.left_out, Relaxed);
+    target.counts.mounts_kept.store(cleaner.mounts_kept, Relaxed);
+    target.counts.left_out_kept.store(cleaner.excluded_kept, Relaxed);
     Ok(())
 }
 
 /// Finds what [`remove`] would remove.
 pub(super) fn preview(
     opener: &mut BlobOpener,
-    selected_trees: &[Part<'_>],
+    selected_trees: &[SelectedTree<'_>],
     target: &OwnedFd,
     options: &RestoreOptions,
 ) -> Result<(RestoreReport, Paths)> {
@@ -81,8 +81,8 @@ pub(super) fn preview(
     let report = RestoreReport {
         is_delete_withheld: cleaner.is_blocked,
         removed: cleaner.removed.count,
-        mounts_kept: cleaner.mounts,
-        left_out_kept: cleaner.left_out,
+        mounts_kept: cleaner.mounts_kept,
+        left_out_kept: cleaner.excluded_kept,
         problems: problems.take(),
         ..RestoreReport::default()
     };
@@ -92,23 +92,23 @@ pub(super) fn preview(
 struct Cleaner<'c> {
     opener: &'c mut BlobOpener,
     problems: &'c ProblemList,
-    tell: &'c OnRemoval,
+    on_removal: &'c OnRemoval,
     cancel: &'c AtomicBool,
     /// `None` in a preview.
     target: Option<&'c Target>,
     removed: Paths,
     /// A directory cannot be deleted completely, and the snapshot has another type of entry with its name.
     is_blocked: bool,
-    mounts: u64,
+    mounts_kept: u64,
     /// The number of entries that are kept because the backup excluded them.
-    left_out: u64,
-    kept: Kept,
+    excluded_kept: u64,
+    exclusions: Exclusions,
     excludes: &'c [String],
     lister: Lister,
 }
 
 /// A directory that exists in both the snapshot and the target, while it is being compared.
-struct Both {
+struct CommonDir {
     handle: OwnedFd,
     path: PathLink,
     node: ChunkId,
@@ -116,16 +116,16 @@ struct Both {
     /// Its inode flags in the snapshot.
     flags: u32,
     /// Its names in the snapshot, loaded on first use. The inner value is `None` if the target distinguishes all names.
-    twins: Option<Option<Twins>>,
+    collisions: Option<Option<NameCollisions>>,
     depth: usize,
-    there: Listing,
+    listing: Listing,
     /// Common subdirectories that remain to be entered, in reverse order.
-    below: Vec<Below>,
-    is_over: bool,
+    subdirs: Vec<QueuedDir>,
+    is_scanned: bool,
 }
 
 /// A subdirectory that exists in both the snapshot and the target, and remains to be entered.
-struct Below {
+struct QueuedDir {
     name: Vec<u8>,
     node: ChunkId,
     /// Whether the snapshot has no files in it.
@@ -135,22 +135,22 @@ struct Below {
 }
 
 /// A directory that is being emptied.
-struct Emptied {
+struct DirInRemoval {
     handle: OwnedFd,
-    there: Listing,
+    listing: Listing,
     name: Vec<u8>,
     path: PathLink,
     /// Whether an entry in it is kept.
-    kept: bool,
+    has_kept_entry: bool,
     unlocked: Unlocked,
 }
 
 /// The outcome of trying to delete an entry.
-enum Taken {
-    Gone,
+enum Removal {
+    Removed,
     Kept,
     /// The entry is a directory, which must be emptied first.
-    Entered(Emptied),
+    Entered(DirInRemoval),
 }
 
 impl<'c> Cleaner<'c> {
@@ -163,31 +163,31 @@ impl<'c> Cleaner<'c> {
         Self {
             opener,
             problems,
-            tell: &options.on_removal,
+            on_removal: &options.on_removal,
             cancel: &options.cancel,
             target,
             removed: Paths::default(),
             is_blocked: false,
-            mounts: 0,
-            left_out: 0,
-            kept: Kept::default(),
+            mounts_kept: 0,
+            excluded_kept: 0,
+            exclusions: Exclusions::default(),
             excludes: &options.excludes,
             lister: Lister::default(),
         }
     }
 
-    fn clean(&mut self, selected_trees: &[Part<'_>], target: &OwnedFd) -> Result<()> {
+    fn clean(&mut self, selected_trees: &[SelectedTree<'_>], target: &OwnedFd) -> Result<()> {
         for selected in selected_trees {
             let is_dir = matches!(selected.entry.kind, EntryKind::Dir { .. });
-            let top_name = match &selected.place {
-                Place::Under => Some(&selected.entry.name),
-                Place::Target | Place::Within => None,
+            let top_name = match &selected.placement {
+                Placement::AsEntry => Some(&selected.entry.name),
+                Placement::AsTarget | Placement::ContentOnly => None,
             };
             // The ancestors of a tree belong to the operator and may cross mounts. If one is missing, there is nothing
             // to delete.
-            let (mut dir, mut path) = (target.try_clone().map_err(opening)?, PathLink::root(b"/"));
+            let (mut dir, mut path) = (target.try_clone().map_err(open_error)?, PathLink::root(b"/"));
             let mut exists = true;
-            for name in selected.way.iter().chain(top_name.filter(|_| is_dir)) {
+            for name in selected.ancestors.iter().chain(top_name.filter(|_| is_dir)) {
                 match open_dir(dir.as_fd(), name) {
                     Ok(next) => (dir, path) = (next, path.below(name)),
                     Err(_) => {
@@ -196,108 +196,108 @@ impl<'c> Cleaner<'c> {
                     }
                 }
             }
-            self.kept = Kept::of(selected, self.excludes, &path, self.problems);
+            self.exclusions = Exclusions::of(selected, self.excludes, &path, self.problems);
             match (&selected.entry.kind, top_name) {
                 _ if !exists => {}
                 (EntryKind::Dir { node, .. }, _) => {
-                    let top = Below {
+                    let top = QueuedDir {
                         name: Vec::new(),
                         node: *node,
                         is_empty: false,
                         flags: Attributes::flags_of(&selected.entry),
                         wanted: selected.wanted.clone(),
                     };
-                    self.tree(dir, path, top)?;
+                    self.clean_tree(dir, path, top)?;
                 }
-                (_, Some(name)) => self.make_way(dir.as_fd(), 0, name, &path)?,
+                (_, Some(name)) => self.remove_conflicting_dir(dir.as_fd(), 0, name, &path)?,
                 _ => {}
             }
         }
         Ok(())
     }
 
-    fn tree(&mut self, dir: OwnedFd, path: PathLink, top: Below) -> Result<()> {
+    fn clean_tree(&mut self, dir: OwnedFd, path: PathLink, top: QueuedDir) -> Result<()> {
         let mut stack = Vec::new();
-        self.begin(dir, path, top, 1, &mut stack);
+        self.push_dir(dir, path, top, 1, &mut stack);
         while let Some(common) = stack.last_mut() {
-            self.check()?;
-            let Some(subdir) = common.below.pop() else {
-                if common.is_over {
-                    self.lister.end(stack.pop().map(|common| common.there));
+            self.check_cancelled()?;
+            let Some(subdir) = common.subdirs.pop() else {
+                if common.is_scanned {
+                    self.lister.release(stack.pop().map(|common| common.listing));
                 } else {
-                    self.look(common)?;
+                    self.scan(common)?;
                 }
                 continue;
             };
             let (path, depth) = (common.path.below(&subdir.name), common.depth + 1);
             let entered = self
-                .kept
+                .exclusions
                 .enter(common.handle.as_fd(), &subdir.name, subdir.is_empty);
-            if common.is_over && common.below.is_empty() {
+            if common.is_scanned && common.subdirs.is_empty() {
                 // Close the directory early: the nesting depth may exceed the limit on open files.
-                self.lister.end(stack.pop().map(|common| common.there));
+                self.lister.release(stack.pop().map(|common| common.listing));
             }
             match entered {
-                Ok(dir) => self.begin(dir, path, subdir, depth, &mut stack),
-                Err(Errno::XDEV) => self.mounts += 1,
+                Ok(dir) => self.push_dir(dir, path, subdir, depth, &mut stack),
+                Err(Errno::XDEV) => self.mounts_kept += 1,
                 // A symlink or a file has this name. It will be replaced, and a symlink's target must not be touched.
                 Err(Errno::LOOP | Errno::NOTDIR | Errno::NOENT) => {}
-                Err(errno) => self.problem(&path, "enter", errno),
+                Err(errno) => self.report_error(&path, "enter", errno),
             }
         }
         Ok(())
     }
 
     /// Starts listing a common directory and pushes it on the stack.
-    fn begin(
+    fn push_dir(
         &mut self,
         handle: OwnedFd,
         path: PathLink,
-        Below {
+        QueuedDir {
             node, flags, wanted, ..
-        }: Below,
+        }: QueuedDir,
         depth: usize,
-        stack: &mut Vec<Both>,
+        stack: &mut Vec<CommonDir>,
     ) {
         if depth > DIR_DEPTH_MAX {
             return;
         }
-        if is_own(handle.as_fd(), b".") {
-            self.left_out += 1;
+        if is_holdfast_dir(handle.as_fd(), b".") {
+            self.excluded_kept += 1;
             return;
         }
         match self.lister.list(handle.as_fd()) {
-            Ok(listing) => stack.push(Both {
+            Ok(listing) => stack.push(CommonDir {
                 handle,
                 path,
                 node,
                 wanted,
                 flags,
-                twins: None,
+                collisions: None,
                 depth,
-                there: listing,
-                below: Vec::new(),
-                is_over: false,
+                listing,
+                subdirs: Vec::new(),
+                is_scanned: false,
             }),
-            Err(errno) => self.problem(&path, "list", errno),
+            Err(errno) => self.report_error(&path, "list", errno),
         }
     }
 
     /// Deletes the entries of a directory that the snapshot lacks, and queues common subdirectories until the queue is
     /// full.
-    fn look(&mut self, common: &mut Both) -> Result<()> {
+    fn scan(&mut self, common: &mut CommonDir) -> Result<()> {
         let mut snapshot_entries = Search::new(common.node);
-        while common.below.len() < BELOW_MAX {
-            self.check()?;
-            let found = match self.lister.next(&mut common.there, common.handle.as_fd()) {
+        while common.subdirs.len() < QUEUED_SUBDIRS_MAX {
+            self.check_cancelled()?;
+            let found = match self.lister.next(&mut common.listing, common.handle.as_fd()) {
                 Ok(Some(found)) => found,
                 Ok(None) => {
-                    common.is_over = true;
+                    common.is_scanned = true;
                     break;
                 }
                 Err(errno) => {
-                    self.problem(&common.path, "list", errno);
-                    common.is_over = true;
+                    self.report_error(&common.path, "list", errno);
+                    common.is_scanned = true;
                     break;
                 }
             };
@@ -306,14 +306,17 @@ impl<'c> Cleaner<'c> {
                 continue;
             }
             let entry = snapshot_entries.take(self.opener, &found.name).and_then(|entry| {
-                entry.map_or_else(|| self.twin(common, &found.name), |entry| Ok(Some(entry)))
+                entry.map_or_else(
+                    || self.find_equivalent(common, &found.name),
+                    |entry| Ok(Some(entry)),
+                )
             });
             let entry = match entry {
                 Ok(entry) => entry,
                 // Keep the remaining entries, because the snapshot may contain them.
                 Err(error) if error.is_local() => {
                     self.problems.add(common.path.path(), &error);
-                    common.is_over = true;
+                    common.is_scanned = true;
                     break;
                 }
                 Err(error) => return Err(error),
@@ -325,7 +328,7 @@ impl<'c> Cleaner<'c> {
             let is_excluded = entry.as_ref().is_some_and(|entry| entry.left_out().is_some());
             if is_excluded && wanted.is_some() {
                 // Do not count an empty directory, which this restore may just have created.
-                self.left_out += u64::from(!is_empty_dir(common.handle.as_fd(), &found.name));
+                self.excluded_kept += u64::from(!is_empty_dir(common.handle.as_fd(), &found.name));
                 continue;
             }
             let dir = common.handle.as_fd();
@@ -335,7 +338,7 @@ impl<'c> Cleaner<'c> {
                 }
                 (None, _) => {}
                 (Some(EntryKind::Dir { node, files, .. }), Some(wanted)) if found.is_dir => {
-                    common.below.push(Below {
+                    common.subdirs.push(QueuedDir {
                         name: found.name,
                         node,
                         is_empty: files == 0,
@@ -345,19 +348,25 @@ impl<'c> Cleaner<'c> {
                 }
                 // The snapshot has another type of entry here, which cannot be restored while the directory exists.
                 (Some(_), Some(Wanted::All)) if found.is_dir => {
-                    self.make_way(dir, common.flags, &found.name, &common.path)?
+                    self.remove_conflicting_dir(dir, common.flags, &found.name, &common.path)?
                 }
                 _ => {}
             }
         }
-        common.below.reverse();
+        common.subdirs.reverse();
         Ok(())
     }
 
     /// Deletes a directory whose name the snapshot uses for another type of entry.
-    fn make_way(&mut self, dir: BorrowedFd<'_>, flags: u32, name: &[u8], path: &PathLink) -> Result<()> {
+    fn remove_conflicting_dir(
+        &mut self,
+        dir: BorrowedFd<'_>,
+        flags: u32,
+        name: &[u8],
+        path: &PathLink,
+    ) -> Result<()> {
         let is_dir = lookup::stat(dir, name).is_some_and(|stat| lookup::kind(&stat) == FileType::Directory);
-        let kept_before = self.mounts + self.left_out;
+        let kept_before = self.mounts_kept + self.excluded_kept;
         if is_dir {
             self.remove(
                 dir,
@@ -369,7 +378,7 @@ impl<'c> Cleaner<'c> {
                 path,
             )?;
         }
-        if self.mounts + self.left_out > kept_before {
+        if self.mounts_kept + self.excluded_kept > kept_before {
             self.is_blocked = true;
             let reason = "a directory with this name contains files that the backup excludes: move it away";
             self.problems
@@ -380,10 +389,10 @@ impl<'c> Cleaner<'c> {
 
     /// The snapshot entry that the target treats as equal to `name` despite a different spelling, for example because
     /// it ignores case.
-    fn twin(&mut self, common: &mut Both, name: &[u8]) -> Result<Option<Entry>> {
+    fn find_equivalent(&mut self, common: &mut CommonDir, name: &[u8]) -> Result<Option<Entry>> {
         let dir = common.handle.as_fd();
-        if common.twins.is_none() {
-            let mut collisions = Twins::of(dir);
+        if common.collisions.is_none() {
+            let mut collisions = NameCollisions::of(dir);
             if let Some(collisions) = &mut collisions {
                 entries(self.opener, common.node, 1, &mut |entry| {
                     collisions.add(&entry.name)
@@ -396,9 +405,9 @@ impl<'c> Cleaner<'c> {
                     ));
                 }
             }
-            common.twins = Some(collisions);
+            common.collisions = Some(collisions);
         }
-        let collisions = common.twins.as_mut().and_then(Option::as_mut);
+        let collisions = common.collisions.as_mut().and_then(Option::as_mut);
         let equivalent = collisions
             .and_then(|collisions| collisions.find(Some(dir), name, || ignores_case(dir).unwrap_or(true)));
         equivalent.map_or(Ok(None), |equivalent| {
@@ -412,93 +421,96 @@ impl<'c> Cleaner<'c> {
         let Some(target) = self.target else {
             return self.remove_all(dir, found, path);
         };
-        quietly(dir, target.trusted(flags), || {
+        preserving_attributes(dir, target.trusted_flags(flags), || {
             let name = found.name.clone();
             let outcome = self.remove_all(dir, found, path);
-            target.deferred.vacated(dir, &path.path_of(&name)[1..], &name);
+            target
+                .deferred
+                .rename_replacement(dir, &path.path_of(&name)[1..], &name);
             outcome
         })
     }
 
     /// Deletes an entry recursively, deepest first. Mounts inside it are kept.
     fn remove_all(&mut self, dir: BorrowedFd<'_>, found: DirEntry, path: &PathLink) -> Result<()> {
-        let mut stack: Vec<Emptied> = Vec::new();
-        if let Taken::Entered(entered) = self.take(dir, found, path) {
+        let mut stack: Vec<DirInRemoval> = Vec::new();
+        if let Removal::Entered(entered) = self.remove_or_enter(dir, found, path) {
             stack.push(entered);
         }
         loop {
-            self.check()?;
+            self.check_cancelled()?;
             let is_deep = stack.len() >= DIR_DEPTH_MAX;
             let Some(top) = stack.last_mut() else { break };
-            match self.lister.next(&mut top.there, top.handle.as_fd()) {
+            match self.lister.next(&mut top.listing, top.handle.as_fd()) {
                 Ok(Some(found)) => {
-                    match self.take(top.handle.as_fd(), found, &top.path) {
-                        Taken::Gone => {}
-                        Taken::Kept => top.kept = true,
-                        Taken::Entered(entered) if is_deep => {
-                            top.kept = true;
-                            self.lister.end(Some(entered.there));
+                    match self.remove_or_enter(top.handle.as_fd(), found, &top.path) {
+                        Removal::Removed => {}
+                        Removal::Kept => top.has_kept_entry = true,
+                        Removal::Entered(entered) if is_deep => {
+                            top.has_kept_entry = true;
+                            self.lister.release(Some(entered.listing));
                         }
-                        Taken::Entered(entered) => stack.push(entered),
+                        Removal::Entered(entered) => stack.push(entered),
                     }
                     continue;
                 }
                 Ok(None) => {}
                 Err(errno) => {
-                    self.problem(&top.path, "list", errno);
-                    top.kept = true;
+                    self.report_error(&top.path, "list", errno);
+                    top.has_kept_entry = true;
                 }
             }
             let Some(done) = stack.pop() else { break };
-            let Emptied {
+            let DirInRemoval {
                 handle,
-                there: listing,
+                listing,
                 name,
                 path,
-                kept,
+                has_kept_entry: kept,
                 unlocked,
             } = done;
             unlocked.lock(handle.as_fd());
             drop(handle);
-            self.lister.end(Some(listing));
+            self.lister.release(Some(listing));
             let parent = stack.last().map_or(dir, |parent| parent.handle.as_fd());
             let removed = !kept && self.unlink(parent, &name, &path, true);
             if !removed && let Some(parent) = stack.last_mut() {
-                parent.kept = true;
+                parent.has_kept_entry = true;
             }
         }
         Ok(())
     }
 
     /// Deletes a non-directory, or enters a directory so that it can be emptied.
-    fn take(&mut self, dir: BorrowedFd<'_>, found: DirEntry, parent: &PathLink) -> Taken {
+    fn remove_or_enter(&mut self, dir: BorrowedFd<'_>, found: DirEntry, parent: &PathLink) -> Removal {
         let DirEntry { name, is_dir } = found;
         let path = parent.below(&name);
         if is_mount(dir, &name) {
-            self.mounts += 1;
-            return Taken::Kept;
+            self.mounts_kept += 1;
+            return Removal::Kept;
         }
         // Snapshots never contain sockets, or the private directories of file systems, NAS devices and Holdfast. Keep
         // them.
         let is_never_backed_up = if is_dir {
-            is_foreign(OsStr::from_bytes(&name)) || is_own(dir, &name)
+            is_foreign(OsStr::from_bytes(&name)) || is_holdfast_dir(dir, &name)
         } else {
             is_socket(dir, &name)
         };
-        if is_never_backed_up || self.kept.has(&path, is_dir) {
-            self.left_out += 1;
-            return Taken::Kept;
+        if is_never_backed_up || self.exclusions.contains(&path, is_dir) {
+            self.excluded_kept += 1;
+            return Removal::Kept;
         }
         if !is_dir {
             if let Some(target) = self.target.filter(|target| !target.is_cluster)
-                && lookup::stat(dir, &name).is_some_and(|stat| target.began.precedes(&stat))
+                && lookup::stat(dir, &name)
+                    .is_some_and(|stat| target.start_time.precedes_modification_of(&stat))
             {
                 self.problems
                     .add(path.path(), &RestoreError::Changed(shown(&path.path())));
-                return Taken::Kept;
+                return Removal::Kept;
             }
             let gone = self.unlink(dir, &name, &path, false);
-            return if gone { Taken::Gone } else { Taken::Kept };
+            return if gone { Removal::Removed } else { Removal::Kept };
         }
         let entered = open_dir_of_same_mount(dir, &name).and_then(|handle| {
             // A subvolume that the snapshot does not contain, possibly a file system snapshot. It must not be emptied.
@@ -508,24 +520,24 @@ impl<'c> Cleaner<'c> {
             Ok((self.lister.list(handle.as_fd())?, handle))
         });
         match entered {
-            Ok((listing, handle)) => Taken::Entered(Emptied {
+            Ok((listing, handle)) => Removal::Entered(DirInRemoval {
                 unlocked: self
                     .target
                     .map(|_| Unlocked::dir(handle.as_fd(), 0))
                     .unwrap_or_default(),
                 handle,
-                there: listing,
+                listing,
                 name,
                 path,
-                kept: false,
+                has_kept_entry: false,
             }),
             Err(Errno::XDEV) => {
-                self.mounts += 1;
-                Taken::Kept
+                self.mounts_kept += 1;
+                Removal::Kept
             }
             Err(errno) => {
-                self.problem(&path, "enter", errno);
-                Taken::Kept
+                self.report_error(&path, "enter", errno);
+                Removal::Kept
             }
         }
     }
@@ -542,24 +554,24 @@ impl<'c> Cleaner<'c> {
                 Ok(()) => {}
                 Err(Errno::NOENT) => return true,
                 Err(errno) => {
-                    self.problem(path, "remove", errno);
+                    self.report_error(path, "remove", errno);
                     return false;
                 }
             }
         }
         let path = path.path();
-        self.tell.call(&path, is_dir);
+        self.on_removal.call(&path, is_dir);
         self.removed.add(0, || path);
         true
     }
 
-    fn problem(&self, path: &PathLink, doing: &'static str, errno: Errno) {
+    fn report_error(&self, path: &PathLink, doing: &'static str, errno: Errno) {
         let path = path.path();
         let error = RestoreError::io(doing, shown(&path), errno);
         self.problems.add(path, &error);
     }
 
-    fn check(&self) -> Result<()> {
+    fn check_cancelled(&self) -> Result<()> {
         if self.cancel.load(Relaxed) {
             Err(RestoreError::Interrupted)
         } else {
@@ -568,7 +580,7 @@ impl<'c> Cleaner<'c> {
     }
 }
 
-fn opening(source: std::io::Error) -> RestoreError {
+fn open_error(source: std::io::Error) -> RestoreError {
     RestoreError::Io {
         doing: "open",
         what: "the target".into(),

@@ -4,12 +4,12 @@ use super::{
     leftovers, lookup,
     metadata::{
         attributes::{Attributes, EXPOSED},
-        deferred::Waiting,
+        deferred::DeferredKind,
         hard_links::LinkKey,
         unlocked::Unlocked,
     },
-    name_collisions::{Twins, ignores_case},
-    selection::{Part, Place},
+    name_collisions::{NameCollisions, ignores_case},
+    selection::{Placement, SelectedTree},
     target::Target,
 };
 use crate::{
@@ -31,9 +31,9 @@ use std::{
 };
 
 /// A new directory is private until its content and then its attributes are restored.
-const MODE_MEANWHILE: Mode = Mode::RWXU;
+const INITIAL_MODE: Mode = Mode::RWXU;
 /// The mode of ancestor directories for which the snapshot records nothing.
-const MODE_PASSAGE: Mode = Mode::RWXU
+const ANCESTOR_MODE: Mode = Mode::RWXU
     .union(Mode::RGRP)
     .union(Mode::XGRP)
     .union(Mode::ROTH)
@@ -50,14 +50,14 @@ pub(super) struct Dir {
     handle: OwnedFd,
     pub(super) path: PathLink,
     /// The number of leading components of `path` that correspond to the target itself.
-    above: usize,
+    base_depth: usize,
     attributes: Option<Attributes>,
     /// Whether this restore created the directory, so that it has no conflicting entries.
     is_new: bool,
     /// Whether the entire directory is selected, so that none of its entries was requested by name.
-    is_whole: bool,
+    is_fully_selected: bool,
     unlocked: Unlocked,
-    twins: Option<Mutex<Twins>>,
+    collisions: Option<Mutex<NameCollisions>>,
     /// The names of incomplete large files that earlier restores left here.
     pub(super) partials: Vec<Vec<u8>>,
     pub(super) target: Arc<Target>,
@@ -66,38 +66,38 @@ pub(super) struct Dir {
 impl Dir {
     /// Opens the target itself. It acts as the tree's top directory if it receives the tree's content. An existing
     /// target keeps its attributes if the tree is only partly selected.
-    pub(super) fn of_target(target: &Arc<Target>, selected: &Part<'_>) -> Result<Arc<Self>> {
-        let mut dir = Self::held(
+    pub(super) fn of_target(target: &Arc<Target>, selected: &SelectedTree<'_>) -> Result<Arc<Self>> {
+        let mut dir = Self::from_handle(
             target.handle()?,
             (PathLink::root(&selected.base), names(&selected.base).len()),
             target,
         );
-        dir.is_whole = selected.place != Place::Under && selected.wanted.is_whole();
-        if selected.place != Place::Under && selected.way.is_empty() {
+        dir.is_fully_selected = selected.placement != Placement::AsEntry && selected.wanted.is_whole();
+        if selected.placement != Placement::AsEntry && selected.ancestors.is_empty() {
             target.counts.dirs.fetch_add(1, Relaxed);
             dir.unlocked = Unlocked::dir(dir.fd(), 0);
         }
-        if selected.place == Place::Target && (dir.is_whole || !target.in_place) {
+        if selected.placement == Placement::AsTarget && (dir.is_fully_selected || !target.in_place) {
             let attributes = Attributes::from(&selected.entry);
             if !target.is_cluster {
-                attributes.set_meanwhile(dir.fd(), target);
+                attributes.set_provisional(dir.fd(), target);
             }
             dir.attributes = Some(attributes);
         }
-        Ok(dir.found())
+        Ok(dir.init_existing())
     }
 
-    fn held(handle: OwnedFd, (path, base_depth): (PathLink, usize), target: &Arc<Target>) -> Self {
+    fn from_handle(handle: OwnedFd, (path, base_depth): (PathLink, usize), target: &Arc<Target>) -> Self {
         target.open_dirs.fetch_add(1, Relaxed);
         Self {
             handle,
             path,
-            above: base_depth,
+            base_depth,
             attributes: None,
             is_new: false,
-            is_whole: false,
+            is_fully_selected: false,
             unlocked: Unlocked::default(),
-            twins: None,
+            collisions: None,
             partials: Vec::new(),
             target: Arc::clone(target),
         }
@@ -105,9 +105,9 @@ impl Dir {
 
     /// Finishes opening a directory that may have existed before, and removes the leftovers of earlier restores from
     /// it.
-    fn found(mut self) -> Arc<Self> {
+    fn init_existing(mut self) -> Arc<Self> {
         self.target.note_file_system(self.fd());
-        self.twins = Twins::of(self.fd()).map(Mutex::new);
+        self.collisions = NameCollisions::of(self.fd()).map(Mutex::new);
         if self.target.in_place {
             self.partials = leftovers::remove(&self);
         }
@@ -115,20 +115,20 @@ impl Dir {
     }
 
     /// Whether an entry is restored here, by the same rules that the plan used. A conflict is reported as a problem.
-    pub(super) fn admits(&self, entry: &Entry) -> bool {
+    pub(super) fn should_restore(&self, entry: &Entry) -> bool {
         let (target, name) = (&self.target, &entry.name);
-        let collision = self.twins.as_ref().and_then(|collisions| {
+        let collision = self.collisions.as_ref().and_then(|collisions| {
             let mut collisions = collisions.lock();
             collisions.add(name);
             collisions.find(Some(self.fd()), name, || self.ignores_case())
         });
         let step = match collision {
-            Some(first) => Step::Refuse(Conflict::Twin(first)),
+            Some(first) => Step::Refuse(Conflict::NameCollision(first)),
             None if self.is_new || !target.in_place || target.is_cluster => Step::Create,
-            None => lookup::step(self.fd(), entry, !self.is_whole, target.rules).0,
+            None => lookup::decide_step(self.fd(), entry, !self.is_fully_selected, target.rules).0,
         };
         if let Step::Refuse(conflict) = &step {
-            self.refuse(name, conflict);
+            self.report_conflict(name, conflict);
         }
         matches!(step, Step::Create | Step::Merge | Step::Replace { .. })
     }
@@ -144,11 +144,11 @@ impl Dir {
         is_found
     }
 
-    pub(super) fn refuse(&self, name: &[u8], conflict: &Conflict) {
+    pub(super) fn report_conflict(&self, name: &[u8], conflict: &Conflict) {
         let host_path = format!(
             "{}/{}",
-            self.target.shown.trim_end_matches('/'),
-            shown(&self.way_to(name))
+            self.target.display_path.trim_end_matches('/'),
+            shown(&self.relative_path_of(name))
         );
         self.target
             .problems
@@ -160,60 +160,66 @@ impl Dir {
     }
 
     /// The path of an entry in this directory, relative to the target.
-    pub(super) fn way_to(&self, name: &[u8]) -> Vec<u8> {
-        names(&self.path.path_of(name)).split_off(self.above).join(&b'/')
+    pub(super) fn relative_path_of(&self, name: &[u8]) -> Vec<u8> {
+        names(&self.path.path_of(name))
+            .split_off(self.base_depth)
+            .join(&b'/')
     }
 
     /// Opens or creates an ancestor directory of a tree, and returns whether it is new. An existing directory is used
     /// unchanged; a symlink is refused.
-    pub(super) fn passage(&self, name: &[u8]) -> Result<(Arc<Self>, bool)> {
-        let is_new = match fs::mkdirat(self.fd(), name, MODE_PASSAGE) {
+    pub(super) fn enter_ancestor(&self, name: &[u8]) -> Result<(Arc<Self>, bool)> {
+        let is_new = match fs::mkdirat(self.fd(), name, ANCESTOR_MODE) {
             Ok(()) => true,
             Err(Errno::EXIST) => false,
-            Err(errno) => return Err(self.failed("create", name, errno)),
+            Err(errno) => return Err(self.entry_error("create", name, errno)),
         };
-        let handle = open_dir(self.fd(), name).map_err(|errno| self.failed("enter", name, errno))?;
+        let handle = open_dir(self.fd(), name).map_err(|errno| self.entry_error("enter", name, errno))?;
         if is_new {
             // The umask may lock out the owners of the files below. Errors are ignored, because some file systems have
             // no modes.
-            let _ = fs::fchmod(&handle, MODE_PASSAGE);
+            let _ = fs::fchmod(&handle, ANCESTOR_MODE);
         }
-        let path = (self.path.below(name), self.above);
-        Ok((Self::held(handle, path, &self.target).found(), is_new))
+        let path = (self.path.below(name), self.base_depth);
+        Ok((
+            Self::from_handle(handle, path, &self.target).init_existing(),
+            is_new,
+        ))
     }
 
     /// Creates a directory of the snapshot, or merges it with an existing one. An existing directory keeps its
     /// attributes if it is only partly selected.
     pub(super) fn enter(&self, entry: &Entry, path: PathLink, is_fully_selected: bool) -> Result<Arc<Self>> {
         let name = &entry.name;
-        let mut created = fs::mkdirat(self.fd(), name, MODE_MEANWHILE);
-        if created == Err(Errno::EXIST) && self.target.replace && !self.holds_dir(name) {
+        let mut created = fs::mkdirat(self.fd(), name, INITIAL_MODE);
+        if created == Err(Errno::EXIST) && self.target.replace && !self.has_dir(name) {
             // A file or a symlink exists where the snapshot has a directory.
-            self.displace(name).map_err(|e| self.failed("replace", name, e))?;
-            created = fs::mkdirat(self.fd(), name, MODE_MEANWHILE);
+            self.displace(name)
+                .map_err(|e| self.entry_error("replace", name, e))?;
+            created = fs::mkdirat(self.fd(), name, INITIAL_MODE);
         }
         match created {
             Ok(()) => {}
             // An otherwise empty target may have `lost+found`, and so may the snapshot.
             Err(Errno::EXIST) if self.target.replace || name[..] == *holdfast_postgres::LOST_AND_FOUND => {}
-            Err(errno) => return Err(self.failed("create", name, errno)),
+            Err(errno) => return Err(self.entry_error("create", name, errno)),
         }
-        let handle = open_dir(self.fd(), name).map_err(|errno| self.failed("enter", name, errno))?;
+        let handle = open_dir(self.fd(), name).map_err(|errno| self.entry_error("enter", name, errno))?;
         let target = &self.target;
         target.counts.dirs.fetch_add(1, Relaxed);
-        let mut dir = Self::held(handle, (path, self.above), target);
-        (dir.is_new, dir.is_whole) = (created.is_ok(), is_fully_selected);
+        let mut dir = Self::from_handle(handle, (path, self.base_depth), target);
+        (dir.is_new, dir.is_fully_selected) = (created.is_ok(), is_fully_selected);
         let is_replaced = is_fully_selected && target.rules.if_exists == IfExists::Replace;
         dir.attributes = (is_replaced || dir.is_new || !target.in_place).then(|| Attributes::from(entry));
         if let Some(attributes) = dir.attributes.as_ref().filter(|_| !is_replaced) {
-            attributes.set_meanwhile(dir.fd(), target);
+            attributes.set_provisional(dir.fd(), target);
         }
         if dir.is_new {
-            dir.twins = self.twins.as_ref().map(|_| Mutex::default());
+            dir.collisions = self.collisions.as_ref().map(|_| Mutex::default());
             return Ok(Arc::new(dir));
         }
-        dir.unlocked = Unlocked::dir(dir.fd(), target.trusted(Attributes::flags_of(entry)));
-        Ok(dir.found())
+        dir.unlocked = Unlocked::dir(dir.fd(), target.trusted_flags(Attributes::flags_of(entry)));
+        Ok(dir.init_existing())
     }
 
     /// Frees a name for a directory. The existing entry is kept under a visible name until everything is restored.
@@ -226,8 +232,12 @@ impl Dir {
         let text = &text[..text.floor_char_boundary(DISPLACED_NAME_MAX)];
         let aside = [text.as_bytes(), b".before", &self.target.temporary_name()].concat();
         fs::renameat(self.fd(), name, self.fd(), &aside[..])?;
-        if !self.target.deferred.add(self, name, &aside, Waiting::Displaced) {
-            self.note_left(
+        if !self
+            .target
+            .deferred
+            .add(self, name, &aside, DeferredKind::Displaced)
+        {
+            self.report_attribute_problem(
                 name,
                 Some(format!(
                     "the previous entry with this name was kept as {}",
@@ -242,8 +252,13 @@ impl Dir {
     /// confirming the plan take time.
     fn check_unchanged(&self, name: &[u8]) -> rustix::io::Result<()> {
         let target = &self.target;
-        let is_kept = |existing| target.rules.if_exists == IfExists::Keep || target.began.precedes(&existing);
-        if target.rewrite && !target.is_cluster && lookup::try_stat(self.fd(), name)?.is_some_and(is_kept) {
+        let is_kept = |existing| {
+            target.rules.if_exists == IfExists::Keep || target.start_time.precedes_modification_of(&existing)
+        };
+        if target.reuses_existing
+            && !target.is_cluster
+            && lookup::try_stat(self.fd(), name)?.is_some_and(is_kept)
+        {
             return Err(CHANGED);
         }
         Ok(())
@@ -260,7 +275,7 @@ impl Dir {
         !matches!(fs::statat(self.fd(), name, flags), Err(Errno::NOENT))
     }
 
-    fn holds_dir(&self, name: &[u8]) -> bool {
+    fn has_dir(&self, name: &[u8]) -> bool {
         fs::statat(self.fd(), name, AtFlags::SYMLINK_NOFOLLOW)
             .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::Directory)
     }
@@ -271,7 +286,7 @@ impl Dir {
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
         let current_name = temporary.as_deref().unwrap_or(name);
         let file = open_below(self.fd(), current_name, flags, Mode::RUSR | Mode::WUSR)
-            .map_err(|errno| self.failed("create", name, errno))?;
+            .map_err(|errno| self.entry_error("create", name, errno))?;
         Ok((file, temporary))
     }
 
@@ -283,7 +298,7 @@ impl Dir {
 
     /// Renames a temporary entry with these inode flags to its final name, and returns its current name. If a directory
     /// must be deleted first, the rename is deferred.
-    pub(super) fn settle<'n>(
+    pub(super) fn rename_into_place<'n>(
         &self,
         temporary: Option<&'n [u8]>,
         name: &'n [u8],
@@ -301,13 +316,13 @@ impl Dir {
                     && !target.is_cluster
                     && target
                         .deferred
-                        .add(self, name, temporary, Waiting::Replacement(flags)) =>
+                        .add(self, name, temporary, DeferredKind::Replacement(flags)) =>
             {
                 return Ok(temporary);
             }
             Err(Errno::PERM) if flags != 0 => {
                 let old = holdfast_fs::open_file(self.fd(), name).map_err(|_| Errno::PERM)?;
-                let unlocked = Unlocked::flags(old.as_fd(), target.trusted(flags));
+                let unlocked = Unlocked::flags(old.as_fd(), target.trusted_flags(flags));
                 let renamed = rename();
                 // The old file may have other hard links, or the rename may have failed.
                 if fs::fstat(&old).is_ok_and(|stat| stat.st_nlink > 0) {
@@ -330,12 +345,12 @@ impl Dir {
         attributes: &Attributes,
     ) -> Result<()> {
         let current_name = self
-            .settle(temporary, name, attributes.flags)
-            .map_err(|errno| self.failed("replace", name, errno))?;
+            .rename_into_place(temporary, name, attributes.flags)
+            .map_err(|errno| self.entry_error("replace", name, errno))?;
         if attributes.link.is_some() {
             self.target
                 .links
-                .made(self, current_name, attributes, fs::fstat(file));
+                .record_created(self, current_name, attributes, fs::fstat(file));
         } else if current_name == name {
             attributes.set_flags(file, &self.target);
         }
@@ -349,7 +364,7 @@ impl Dir {
     }
 
     /// Creates a symlink, FIFO or device.
-    pub(super) fn make_special(self: &Arc<Self>, entry: &Entry) -> Result<()> {
+    pub(super) fn create_special(self: &Arc<Self>, entry: &Entry) -> Result<()> {
         let temporary = self.target.replace.then(|| self.target.temporary_name());
         let current_name = temporary.as_deref().unwrap_or(&entry.name);
         let mode = Mode::RUSR | Mode::WUSR;
@@ -359,22 +374,22 @@ impl Dir {
             EntryKind::CharDevice { rdev } => (FileType::CharacterDevice, *rdev),
             EntryKind::BlockDevice { rdev } => (FileType::BlockDevice, *rdev),
             EntryKind::File { .. } | EntryKind::Dir { .. } => {
-                return Err(self.failed("create", &entry.name, Errno::INVAL));
+                return Err(self.entry_error("create", &entry.name, Errno::INVAL));
             }
         };
         let created = match &entry.kind {
             EntryKind::Symlink { target } => fs::symlinkat(&target[..], self.fd(), current_name),
             _ => fs::mknodat(self.fd(), current_name, kind, mode, device),
         };
-        created.map_err(|errno| self.failed("create", &entry.name, errno))?;
+        created.map_err(|errno| self.entry_error("create", &entry.name, errno))?;
         let attributes = Attributes::from(entry);
         let current_name = attributes
             .set_at(self.fd(), current_name, kind, &self.target)
-            .map(|attribute_problem| self.note_left(&entry.name, attribute_problem))
-            .map_err(|errno| self.failed("set the attributes of", &entry.name, errno))
+            .map(|attribute_problem| self.report_attribute_problem(&entry.name, attribute_problem))
+            .map_err(|errno| self.entry_error("set the attributes of", &entry.name, errno))
             .and_then(|()| {
-                self.settle(temporary.as_deref(), &entry.name, 0)
-                    .map_err(|errno| self.failed("replace", &entry.name, errno))
+                self.rename_into_place(temporary.as_deref(), &entry.name, 0)
+                    .map_err(|errno| self.entry_error("replace", &entry.name, errno))
             })
             .inspect_err(|_| self.remove(current_name))?;
         let count = if kind == FileType::Symlink {
@@ -385,7 +400,9 @@ impl Dir {
         count.fetch_add(1, Relaxed);
         if attributes.link.is_some() {
             let stat = fs::statat(self.fd(), current_name, AtFlags::SYMLINK_NOFOLLOW);
-            self.target.links.made(self, current_name, &attributes, stat);
+            self.target
+                .links
+                .record_created(self, current_name, &attributes, stat);
         }
         Ok(())
     }
@@ -399,19 +416,19 @@ impl Dir {
     ) -> Result<()> {
         let attribute_problem = attributes.set(file, &self.target);
         let attribute_problem =
-            attribute_problem.map_err(|errno| self.failed("set the attributes of", name, errno))?;
-        self.note_left(name, attribute_problem);
+            attribute_problem.map_err(|errno| self.entry_error("set the attributes of", name, errno))?;
+        self.report_attribute_problem(name, attribute_problem);
         Ok(())
     }
 
-    fn note_left(&self, name: &[u8], attribute_problem: Option<String>) {
+    fn report_attribute_problem(&self, name: &[u8], attribute_problem: Option<String>) {
         if let Some(reason) = attribute_problem {
             self.target
                 .add_problem(self.path.path_of(name), ErrorKind::Io, reason);
         }
     }
 
-    pub(super) fn failed(&self, doing: &'static str, name: &[u8], errno: Errno) -> RestoreError {
+    pub(super) fn entry_error(&self, doing: &'static str, name: &[u8], errno: Errno) -> RestoreError {
         let path = shown(&self.path.path_of(name));
         match errno {
             CHANGED => RestoreError::Changed(path),
@@ -422,15 +439,15 @@ impl Dir {
 
     /// Like [`Self::report_or_abort`], for an entry that was not created. Also releases the hard links that wait for
     /// it.
-    pub(super) fn give_up(&self, entry: &Entry, error: RestoreError) -> Result<()> {
+    pub(super) fn abandon_entry(&self, entry: &Entry, error: RestoreError) -> Result<()> {
         if let Some(key) = LinkKey::of(entry) {
-            self.target.links.failed(key);
+            self.target.links.record_failed(key);
         }
-        self.problem(&entry.name, error)
+        self.report_or_abort(&entry.name, error)
     }
 
     /// Records an error that affects only one entry. Returns any other error, which aborts the restore.
-    pub(super) fn problem(&self, name: &[u8], error: RestoreError) -> Result<()> {
+    pub(super) fn report_or_abort(&self, name: &[u8], error: RestoreError) -> Result<()> {
         if error.is_local() {
             self.target.problems.add(self.path.path_of(name), &error);
             Ok(())

@@ -2,7 +2,7 @@
 //! files are batched, and large files are split into regions.
 
 use super::{
-    content::{big_file::BigFile, existing::Existing},
+    content::{big_file::BigFile, existing::ExistingFile},
     dir::Dir,
     metadata::{hard_links::LinkKey, privileges},
     target::Target,
@@ -14,7 +14,7 @@ use crate::{
         BATCH_BYTES, BATCH_DIRS, BATCH_FILES, PART_CHUNK, REGION_BYTES, REGION_PART_CHUNKS, REWRITE_MIN,
     },
     pool::Pool,
-    read::{content::SegmentReader, file_segments, tree::in_memory, walk::Visitor},
+    read::{content::SegmentReader, file_segments, tree::memory_len, walk::Visitor},
 };
 use holdfast_core::{ChunkId, limits::IDS_PER_QUERY};
 use holdfast_repo::{Content, Entry, EntryKind, Segment};
@@ -62,7 +62,7 @@ impl<'p> Dispatcher<'p> {
     }
 
     /// Adds a small file to the current batch.
-    fn gather(&mut self, dir: &Arc<Dir>, entry: Entry, chunks: usize) -> Result<()> {
+    fn add_to_batch(&mut self, dir: &Arc<Dir>, entry: Entry, chunks: usize) -> Result<()> {
         let size = entry.size() as usize;
         let is_other_dir = self
             .batch
@@ -87,14 +87,14 @@ impl<'p> Dispatcher<'p> {
 
     /// Queues a file as one task, which compares it with the existing file before creating anything. Returns false, and
     /// does nothing, if existing files are not compared or the file is large or has too many segments.
-    fn compare(
+    fn queue_for_comparison(
         &mut self,
         opener: &mut BlobOpener,
         dir: &Arc<Dir>,
         entry: &Entry,
         content: &Content,
     ) -> Result<bool> {
-        if !self.target.rewrite || entry.size() > REWRITE_MIN {
+        if !self.target.reuses_existing || entry.size() > REWRITE_MIN {
             return Ok(false);
         }
         let mut segments: Vec<Segment> = Vec::new();
@@ -102,7 +102,7 @@ impl<'p> Dispatcher<'p> {
         let outcome = file_segments::visit(opener, content, entry.size(), &mut |_, segment: Segment| {
             count += 1;
             if count <= IDS_PER_QUERY {
-                bytes += in_memory(&segment);
+                bytes += memory_len(&segment);
                 segments.push(segment);
             }
             Ok(())
@@ -115,13 +115,13 @@ impl<'p> Dispatcher<'p> {
                 segments,
                 bytes,
             })?,
-            Err(error) => dir.give_up(entry, error)?,
+            Err(error) => dir.abandon_entry(entry, error)?,
         }
         Ok(true)
     }
 
     /// Opens a file that is written in regions. Returns `None` if an identical file already exists.
-    fn begin(
+    fn open_big_file(
         &self,
         opener: &mut BlobOpener,
         dir: &Arc<Dir>,
@@ -130,37 +130,38 @@ impl<'p> Dispatcher<'p> {
     ) -> Result<Option<Arc<BigFile>>> {
         let target = &self.target;
 
-        if target.rewrite && entry.size() > REWRITE_MIN {
+        if target.reuses_existing && entry.size() > REWRITE_MIN {
             if target.is_cluster && LinkKey::of(entry).is_none() {
-                return BigFile::over(dir, entry).map(Some);
+                return BigFile::open_in_place(dir, entry).map(Some);
             }
-            match Existing::open(dir.fd(), &entry.name) {
+            match ExistingFile::open(dir.fd(), &entry.name) {
                 Some(existing)
                     if target.large.is_same(existing.stat(), entry) && existing.adopt(dir, entry) =>
                 {
                     return Ok(None);
                 }
                 Some(existing) if target.large.is_overwritten(existing.stat()) => {
-                    if let Some(existing) = Existing::open_to_rewrite(dir, &entry.name, &entry.into()) {
-                        let missing_ranges = self.prove(opener, &existing, content, entry.size())?;
+                    if let Some(existing) = ExistingFile::open_to_rewrite(dir, &entry.name, &entry.into()) {
+                        let missing_ranges =
+                            self.verify_missing_content(opener, &existing, content, entry.size())?;
                         existing
                             .reserve(&missing_ranges)
-                            .map_err(|errno| dir.failed("allocate space for", &entry.name, errno))?;
-                        return BigFile::over(dir, entry).map(Some);
+                            .map_err(|errno| dir.entry_error("allocate space for", &entry.name, errno))?;
+                        return BigFile::open_in_place(dir, entry).map(Some);
                     }
                 }
                 _ => {}
             }
         }
-        BigFile::beside(dir, entry).map(Some)
+        BigFile::open_temporary(dir, entry).map(Some)
     }
 
     /// Fetches, verifies and discards all content that the existing file lacks, so that corruption is detected before
     /// the file is overwritten. Returns the ranges that will be written.
-    fn prove(
+    fn verify_missing_content(
         &self,
         opener: &mut BlobOpener,
-        existing: &Existing,
+        existing: &ExistingFile,
         content: &Content,
         size: u64,
     ) -> Result<Vec<(u64, u64)>> {
@@ -176,12 +177,14 @@ impl<'p> Dispatcher<'p> {
                 .try_for_each(|segment| reader.read(segment, &fetched, raw))
         };
         file_segments::visit(opener, content, size, &mut |offset, segment: Segment| {
-            if !matches!(segment, Segment::Hole(_)) && !existing.holds(offset, &segment, &keys, &mut raw) {
+            if !matches!(segment, Segment::Hole(_))
+                && !existing.matches_segment(offset, &segment, &keys, &mut raw)
+            {
                 match ranges.last_mut() {
                     Some((_, end)) if *end == offset => *end += segment.len(),
                     _ => ranges.push((offset, offset + segment.len())),
                 }
-                if !region.has_room(&segment) {
+                if !region.can_add(&segment) {
                     read(std::mem::take(&mut region), &mut raw)?;
                 }
                 region.add(offset, segment);
@@ -195,7 +198,7 @@ impl<'p> Dispatcher<'p> {
     pub(super) fn finish(&mut self, opener: &mut BlobOpener) -> Result<()> {
         loop {
             self.flush()?;
-            let retries = self.target.links.settle(|| self.pool.check())?;
+            let retries = self.target.links.wait_for_pending(|| self.pool.check())?;
             if retries.is_empty() {
                 return Ok(());
             }
@@ -206,20 +209,20 @@ impl<'p> Dispatcher<'p> {
     }
 
     /// Splits a large file into regions and queues them.
-    fn cut(
+    fn queue_regions(
         &mut self,
         opener: &mut BlobOpener,
         dir: &Arc<Dir>,
         entry: &Entry,
         content: &Content,
     ) -> Result<()> {
-        if self.compare(opener, dir, entry, content)? {
+        if self.queue_for_comparison(opener, dir, entry, content)? {
             return Ok(());
         }
-        let file = match self.begin(opener, dir, entry, content) {
+        let file = match self.open_big_file(opener, dir, entry, content) {
             Ok(Some(file)) => file,
             Ok(None) => return Ok(()),
-            Err(error) => return dir.give_up(entry, error),
+            Err(error) => return dir.abandon_entry(entry, error),
         };
         let mut region = Region::default();
         let pool = self.pool;
@@ -238,7 +241,7 @@ impl<'p> Dispatcher<'p> {
             })
         };
         let outcome = file_segments::visit(opener, content, entry.size(), &mut |offset, segment: Segment| {
-            if !region.has_room(&segment) {
+            if !region.can_add(&segment) {
                 push(&mut region)?;
             }
             region.add(offset, segment);
@@ -263,10 +266,10 @@ struct Region {
 }
 
 impl Region {
-    fn has_room(&self, segment: &Segment) -> bool {
+    fn can_add(&self, segment: &Segment) -> bool {
         let parts = parts_of(segment).filter(|id| !self.parts.contains(id)).count();
         self.segments.is_empty()
-            || (self.bytes + in_memory(segment) <= REGION_BYTES
+            || (self.bytes + memory_len(segment) <= REGION_BYTES
                 && self.segments.len() < IDS_PER_QUERY
                 && self.parts.len() + parts <= REGION_PART_CHUNKS)
     }
@@ -275,7 +278,7 @@ impl Region {
         if self.segments.is_empty() {
             self.start = offset;
         }
-        self.bytes += in_memory(&segment);
+        self.bytes += memory_len(&segment);
         self.parts.extend(parts_of(&segment));
         self.segments.push(segment);
     }
@@ -294,28 +297,28 @@ impl Visitor for Dispatcher<'_> {
 
     fn wants(&mut self, parent: &Arc<Dir>, entry: &Entry) -> Result<bool> {
         // The snapshot has no content for an excluded entry, so an existing one is kept.
-        Ok(!(entry.left_out().is_some() && parent.has(&entry.name)) && parent.admits(entry))
+        Ok(!(entry.left_out().is_some() && parent.has(&entry.name)) && parent.should_restore(entry))
     }
 
     fn enter(&mut self, parent: &Arc<Dir>, entry: &Entry, is_whole: bool) -> Result<Option<Arc<Dir>>> {
         match parent.enter(entry, parent.path.below(&entry.name), is_whole) {
             Ok(dir) => Ok(Some(dir)),
-            Err(error) => parent.problem(&entry.name, error).map(|()| None),
+            Err(error) => parent.report_or_abort(&entry.name, error).map(|()| None),
         }
     }
 
     fn entry(&mut self, opener: &mut BlobOpener, dir: &Arc<Dir>, entry: Entry) -> Result<()> {
-        if !dir.admits(&entry) {
+        if !dir.should_restore(&entry) {
             return Ok(());
         }
-        let Some(entry) = privileges::admit(dir, entry) else {
+        let Some(entry) = privileges::strip_if_untrusted(dir, entry) else {
             return Ok(());
         };
-        if LinkKey::of(&entry).is_some() && !self.target.links.has_room() {
+        if LinkKey::of(&entry).is_some() && !self.target.links.has_capacity() {
             self.flush()?;
-            self.target.links.make_room(|| self.pool.check())?;
+            self.target.links.wait_for_capacity(|| self.pool.check())?;
         }
-        let Some(entry) = self.target.links.admit(dir, entry) else {
+        let Some(entry) = self.target.links.link_or_queue(dir, entry) else {
             return Ok(());
         };
         match &entry.kind {
@@ -325,15 +328,15 @@ impl Visitor for Dispatcher<'_> {
                 ..
             } if *size <= BATCH_BYTES as u64 => {
                 let chunks = chunks.len();
-                self.gather(dir, entry, chunks)
+                self.add_to_batch(dir, entry, chunks)
             }
             EntryKind::File { content, .. } => {
                 let content = content.clone();
-                self.cut(opener, dir, &entry, &content)
+                self.queue_regions(opener, dir, &entry, &content)
             }
-            _ => match dir.make_special(&entry) {
+            _ => match dir.create_special(&entry) {
                 Ok(()) => Ok(()),
-                Err(error) => dir.give_up(&entry, error),
+                Err(error) => dir.abandon_entry(&entry, error),
             },
         }
     }

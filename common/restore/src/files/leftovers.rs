@@ -1,7 +1,7 @@
 //! Handles the temporary files of killed restores. The next in-place restore deletes those that it finds, and resumes
 //! the large ones.
 
-use super::{dir::Dir, metadata::deferred::Waiting};
+use super::{dir::Dir, metadata::deferred::DeferredKind};
 use rustix::fs::{self, AtFlags};
 use std::{
     hash::{DefaultHasher, Hasher as _},
@@ -18,11 +18,11 @@ const ULID_LEN: usize = 26;
 pub(super) fn remove(dir: &Dir) -> Vec<Vec<u8>> {
     let own_prefix = dir.target.temporary_prefix();
     let mut partials = Vec::new();
-    for name in left_in(dir.fd())
+    for name in list_temporary(dir.fd())
         .into_iter()
         .filter(|name| !name.starts_with(own_prefix.as_bytes()))
     {
-        if name.contains(&b'_') && dir.target.deferred.add(dir, &name, &name, Waiting::Partial) {
+        if name.contains(&b'_') && dir.target.deferred.add(dir, &name, &name, DeferredKind::Partial) {
             partials.push(name);
             continue;
         }
@@ -41,7 +41,7 @@ pub(super) fn suffix(name: &[u8]) -> Vec<u8> {
 }
 
 /// The temporary file among `leftovers` that was meant to get this name.
-pub(super) fn partial_of<'l>(leftovers: &'l [Vec<u8>], name: &[u8]) -> Option<&'l [u8]> {
+pub(super) fn find_partial<'l>(leftovers: &'l [Vec<u8>], name: &[u8]) -> Option<&'l [u8]> {
     let suffix = suffix(name);
     leftovers
         .iter()
@@ -50,7 +50,7 @@ pub(super) fn partial_of<'l>(leftovers: &'l [Vec<u8>], name: &[u8]) -> Option<&'
 }
 
 /// The temporary files in a directory.
-pub(super) fn left_in(dir: BorrowedFd<'_>) -> Vec<Vec<u8>> {
+pub(super) fn list_temporary(dir: BorrowedFd<'_>) -> Vec<Vec<u8>> {
     let Ok(entries) = fs::Dir::read_from(dir) else {
         return Vec::new();
     };
@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_our_own_temporary_names_are_meant() {
+    fn only_our_temporary_names_are_recognised() {
         assert!(is_temporary(b".holdfast-01ARZ3NDEKTSV4RRFFQ69G5FAV-0"));
         for other in [
             &b".holdfast-01ARZ3NDEKTSV4RRFFQ69G5FAV"[..],

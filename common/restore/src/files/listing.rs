@@ -85,7 +85,7 @@ impl Lister {
     }
 
     /// Releases the budget of a listing that is no longer needed.
-    pub(super) fn end(&mut self, listing: Option<Listing>) {
+    pub(super) fn release(&mut self, listing: Option<Listing>) {
         self.held -= listing.map_or(0, |listing| listing.held);
     }
 }

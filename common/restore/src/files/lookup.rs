@@ -1,6 +1,6 @@
 //! Inspects existing entries in the target, to decide which step the restore takes for each.
 
-use crate::plan::{Conflict, Rules, Step, There, ThereKind, decide};
+use crate::plan::{Conflict, ExistingEntry, ExistingKind, Rules, Step, decide};
 use holdfast_repo::{Entry, EntryKind, Timestamp};
 use rustix::{
     fs::{self, AtFlags, FileType, Stat},
@@ -11,7 +11,7 @@ use std::os::fd::BorrowedFd;
 
 /// Sets of names that identify a directory as Holdfast's own: a store, an agent's state, a controller's data and
 /// identity, and an administrator's keys.
-const OWN_MARKS: [&[&str]; 5] = [
+const HOLDFAST_DIR_MARKERS: [&[&str]; 5] = [
     &[holdfast_store::MARKER],
     &["identity/agent.json"],
     &["raft", "catalog", "lock"],
@@ -35,9 +35,9 @@ pub(super) fn stat(dir: BorrowedFd<'_>, name: &[u8]) -> Option<Stat> {
 
 /// The time at which a restore began planning, by the clock that the kernel uses for file times.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Began(Timestamp);
+pub(super) struct StartTime(Timestamp);
 
-impl Began {
+impl StartTime {
     #[allow(
         clippy::disallowed_methods,
         reason = "compared with file times, which a test clock cannot change"
@@ -54,7 +54,7 @@ impl Began {
     ///
     /// The change time alone is not enough, because it also advances when the restore changes other links of the file.
     /// A modification time after the change time was set explicitly, and a time in the future comes from another clock.
-    pub(super) fn precedes(self, stat: &Stat) -> bool {
+    pub(super) fn precedes_modification_of(self, stat: &Stat) -> bool {
         let (mtime, ctime) = times(stat);
         kind(stat) != FileType::Directory && self.0 < mtime && mtime <= ctime && ctime <= Self::now().0
     }
@@ -97,45 +97,50 @@ pub(super) mod magic {
 }
 
 /// Whether a directory holds Holdfast's own state, which is needed to read or continue backups.
-pub(super) fn is_own(parent: BorrowedFd<'_>, name: &[u8]) -> bool {
+pub(super) fn is_holdfast_dir(parent: BorrowedFd<'_>, name: &[u8]) -> bool {
     let has = |mark: &&str| {
         !matches!(
             try_stat(parent, &[name, b"/", mark.as_bytes()].concat()),
             Ok(None) | Err(Errno::ACCESS | Errno::LOOP)
         )
     };
-    OWN_MARKS.iter().any(|marks| marks.iter().all(has))
+    HOLDFAST_DIR_MARKERS.iter().any(|marks| marks.iter().all(has))
 }
 
 /// The conflict that prevents using `name` as an ancestor directory of a tree. Ancestors never replace an existing
 /// entry.
-pub(super) fn in_the_way(dir: BorrowedFd<'_>, name: &[u8]) -> Option<Conflict> {
+pub(super) fn ancestor_conflict(dir: BorrowedFd<'_>, name: &[u8]) -> Option<Conflict> {
     match kind(&stat(dir, name)?) {
         FileType::Directory => None,
         FileType::Symlink => Some(Conflict::Link),
-        _ => Some(Conflict::NoDir),
+        _ => Some(Conflict::NotADir),
     }
 }
 
 /// Decides the step for an entry in a directory of the target. Also returns the status of the existing entry, if any.
-pub(super) fn step(dir: BorrowedFd<'_>, entry: &Entry, is_named: bool, rules: Rules) -> (Step, Option<Stat>) {
+pub(super) fn decide_step(
+    dir: BorrowedFd<'_>,
+    entry: &Entry,
+    is_named: bool,
+    rules: Rules,
+) -> (Step, Option<Stat>) {
     let name = &entry.name[..];
     let is_dir = matches!(entry.kind, EntryKind::Dir { .. });
     let found = match try_stat(dir, name) {
         Ok(found) => found,
         Err(errno) => return (Step::Refuse(Conflict::Unknown(errno)), None),
     };
-    let existing = found.as_ref().map(|found| There {
+    let existing = found.as_ref().map(|found| ExistingEntry {
         mtime: times(found).0,
         kind: match kind(found) {
-            FileType::Directory if is_own(dir, name) => ThereKind::OwnDir,
-            FileType::Directory => ThereKind::Dir,
+            FileType::Directory if is_holdfast_dir(dir, name) => ExistingKind::HoldfastDir,
+            FileType::Directory => ExistingKind::Dir,
             FileType::Symlink if is_dir => match fs::statat(dir, name, AtFlags::NO_AUTOMOUNT) {
-                Ok(link_target) if kind(&link_target) == FileType::Directory => ThereKind::LinkToDir,
-                Ok(_) => ThereKind::Other,
-                Err(_) => ThereKind::DanglingLink,
+                Ok(link_target) if kind(&link_target) == FileType::Directory => ExistingKind::LinkToDir,
+                Ok(_) => ExistingKind::Other,
+                Err(_) => ExistingKind::DanglingLink,
             },
-            _ => ThereKind::Other,
+            _ => ExistingKind::Other,
         },
     });
     // A modification time that was in the future at backup time must not make existing files look older.

@@ -12,18 +12,18 @@ use unicode_normalization::UnicodeNormalization as _;
 /// Maximum number of names remembered for one directory (about 50 MiB).
 const NAMES_MAX: usize = 500_000;
 /// Maximum number of directories that are examined, going upwards, to find a name for testing case sensitivity.
-const ABOVE_MAX: usize = 64;
+const ANCESTORS_MAX: usize = 64;
 /// `FS_CASEFOLD_FL`.
 const CASEFOLD: u32 = 0x4000_0000;
 
 /// The names of one snapshot directory, keyed by their folded form.
 #[derive(Default)]
-pub(super) struct Twins {
+pub(super) struct NameCollisions {
     first: HashMap<Box<[u8]>, Box<[u8]>>,
     ignores_case: Option<bool>,
 }
 
-impl Twins {
+impl NameCollisions {
     /// Returns `None` for a directory that is known to distinguish all names.
     pub(super) fn of(dir: BorrowedFd<'_>) -> Option<Self> {
         let is_exact = matches!(
@@ -92,7 +92,7 @@ fn fold(name: &[u8]) -> Box<[u8]> {
 pub(super) fn ignores_case(dir: BorrowedFd<'_>) -> Option<bool> {
     let device = fs::fstat(dir).ok()?.st_dev;
     let mut dir = dir.try_clone_to_owned().ok()?;
-    for _ in 0..ABOVE_MAX {
+    for _ in 0..ANCESTORS_MAX {
         let names = || {
             let entries = fs::Dir::read_from(&dir)
                 .into_iter()
@@ -128,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_are_twins_only_where_the_directory_takes_them_for_one() {
+    fn names_collide_only_if_the_directory_treats_them_as_equal() {
         for (first, second, are_alike) in [
             ("Report.txt", "report.txt", true),
             ("ÄRGER", "ärger", true),
@@ -138,7 +138,7 @@ mod tests {
             ("same", "same", false),
         ] {
             for ignores_case in [false, true] {
-                let mut collisions = Twins::default();
+                let mut collisions = NameCollisions::default();
                 collisions.add(first.as_bytes());
                 let found = collisions.find(None, second.as_bytes(), || ignores_case);
                 assert_eq!(found.is_some(), are_alike && ignores_case, "{first} {second}");

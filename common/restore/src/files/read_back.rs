@@ -28,7 +28,7 @@ use std::{
 };
 
 /// Size of the buffer for checking that an expected hole contains only zeros.
-const ZERO_PIECE: u64 = 1 << 20;
+const HOLE_BUFFER_LEN: u64 = 1 << 20;
 
 /// Compares a whole snapshot with the files below `target`: types, permissions, symlink targets, lengths and content.
 /// Content is compared by hash, so none is downloaded. Devices are skipped.
@@ -65,7 +65,7 @@ struct Comparison {
 
 impl Comparison {
     fn compare(&self, opener: &mut BlobOpener, path: &[u8], entry: &Entry) -> Result<()> {
-        if !self.note(path, self.metadata(path, entry)) {
+        if !self.record(path, self.metadata_difference(path, entry)) {
             return Ok(());
         }
         let EntryKind::File { size, content, .. } = &entry.kind else {
@@ -74,7 +74,7 @@ impl Comparison {
         let file = match open_file(&self.target, &relative(path)) {
             Ok(file) => file,
             Err(error) => {
-                self.note(path, Err(error));
+                self.record(path, Err(error));
                 return Ok(());
             }
         };
@@ -83,16 +83,16 @@ impl Comparison {
         let (mut same, mut buffer) = (Ok(true), Vec::new());
         file_segments::visit(opener, content, *size, &mut |offset, segment: Segment| {
             if matches!(same, Ok(true)) {
-                same = self.holds(&file, offset, &segment, &mut buffer);
+                same = self.matches_segment(&file, offset, &segment, &mut buffer);
             }
             self.check()
         })?;
-        self.note(path, same.map(|same| (!same).then_some("content")));
+        self.record(path, same.map(|same| (!same).then_some("content")));
         Ok(())
     }
 
     /// Returns the name of the first attribute that differs. Content is not compared.
-    fn metadata(&self, path: &[u8], entry: &Entry) -> io::Result<Option<&'static str>> {
+    fn metadata_difference(&self, path: &[u8], entry: &Entry) -> io::Result<Option<&'static str>> {
         let kind = match entry.kind {
             EntryKind::File { .. } => FileType::RegularFile,
             EntryKind::Dir { .. } => FileType::Directory,
@@ -118,7 +118,7 @@ impl Comparison {
     }
 
     /// Whether the file contains the segment at `offset`: data with the same hash, or zeros for a hole.
-    fn holds(
+    fn matches_segment(
         &self,
         file: &File,
         mut offset: u64,
@@ -139,7 +139,7 @@ impl Comparison {
             if offset >= end {
                 return Ok(true);
             }
-            buffer.resize((end - offset).min(ZERO_PIECE) as usize, 0);
+            buffer.resize((end - offset).min(HOLE_BUFFER_LEN) as usize, 0);
             file.read_exact_at(buffer, offset)?;
             if buffer.iter().any(|byte| *byte != 0) {
                 return Ok(false);
@@ -149,7 +149,7 @@ impl Comparison {
     }
 
     /// Records a difference or an error. Returns true if there is neither.
-    fn note(&self, path: &[u8], difference: io::Result<Option<&str>>) -> bool {
+    fn record(&self, path: &[u8], difference: io::Result<Option<&str>>) -> bool {
         let (kind, reason) = match difference {
             Ok(None) => return true,
             Ok(Some(attribute)) => (
@@ -175,7 +175,7 @@ impl Visitor for Comparison {
 
     fn enter(&mut self, parent: &PathLink, entry: &Entry, _: bool) -> Result<Option<PathLink>> {
         let path = parent.path_of(&entry.name);
-        self.note(&path, self.metadata(&path, entry));
+        self.record(&path, self.metadata_difference(&path, entry));
         Ok(Some(parent.below(&entry.name)))
     }
 

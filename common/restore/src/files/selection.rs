@@ -14,7 +14,7 @@ use holdfast_repo::{Entry, EntryKind, RootTree};
 use std::collections::BTreeMap;
 
 /// The selected entries of one tree, and their location in the target.
-pub(super) struct Part<'s> {
+pub(super) struct SelectedTree<'s> {
     pub(super) tree: &'s RootTree,
     /// The top entry, with the name that it gets in the target. It is the tree's own entry, or the entry at the
     /// stripped prefix.
@@ -25,22 +25,22 @@ pub(super) struct Part<'s> {
     pub(super) base: Vec<u8>,
     pub(super) wanted: Wanted,
     /// The names of the directories between the target and the top entry.
-    pub(super) way: Vec<Vec<u8>>,
-    pub(super) place: Place,
+    pub(super) ancestors: Vec<Vec<u8>>,
+    pub(super) placement: Placement,
 }
 
 /// How a tree's top entry relates to the directory that its ancestors lead to.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Place {
+pub(super) enum Placement {
     /// It becomes an entry of that directory.
-    Under,
+    AsEntry,
     /// It becomes the target itself, which gets its attributes. There are no ancestors.
-    Target,
+    AsTarget,
     /// Only its content goes into that directory, which keeps its own attributes.
-    Within,
+    ContentOnly,
 }
 
-impl<'s> Part<'s> {
+impl<'s> SelectedTree<'s> {
     fn new(opener: &mut BlobOpener, tree: &'s RootTree, mut wanted: Wanted, layout: &Layout) -> Result<Self> {
         let (mut path, mut entry) = (names(&tree.path), tree.entry.clone());
         let stripped = match layout {
@@ -75,14 +75,14 @@ impl<'s> Part<'s> {
             }
             (Layout::Tree { below, .. }, _) if !below.is_empty() => {
                 base = &[];
-                (below.clone(), Place::Within)
+                (below.clone(), Placement::ContentOnly)
             }
             (_, Some((last, parents))) => {
                 entry.name.clone_from(last);
-                (parents.to_vec(), Place::Under)
+                (parents.to_vec(), Placement::AsEntry)
             }
-            (_, None) if !is_dir => (Vec::new(), Place::Under),
-            (_, None) => (Vec::new(), Place::Target),
+            (_, None) if !is_dir => (Vec::new(), Placement::AsEntry),
+            (_, None) => (Vec::new(), Placement::AsTarget),
         };
         let absolute = |names: &[Vec<u8>]| join_path(b"/", &names.join(&b'/'));
         Ok(Self {
@@ -91,19 +91,19 @@ impl<'s> Part<'s> {
             path: absolute(&path),
             base: absolute(base),
             wanted,
-            way: ancestors,
-            place: placement,
+            ancestors,
+            placement,
         })
     }
 }
 
 /// Resolves all requested paths before anything is written. Also returns the number of selected regular files and their
 /// bytes.
-pub(super) fn choose<'s>(
+pub(super) fn select_trees<'s>(
     opener: &mut BlobOpener,
     snapshot: &'s Snapshot,
     options: &RestoreOptions,
-) -> Result<(Vec<Part<'s>>, (u64, u64))> {
+) -> Result<(Vec<SelectedTree<'s>>, (u64, u64))> {
     let trees = &snapshot.root().sealed.trees;
     if options.layout == Layout::Content && trees.len() != 1 {
         return Err(RestoreError::Invalid(
@@ -131,7 +131,7 @@ pub(super) fn choose<'s>(
     let mut patterns = Vec::new();
     let mut literal = Vec::new();
     for path in paths {
-        match snapshot.choose(opener, path) {
+        match snapshot.resolve_all(opener, path) {
             // A file name may contain `*`, so a path is treated as a pattern only if it does not exist literally.
             Err(RestoreError::NoSuchPath(_)) if pattern::is_pattern(path) => patterns.push(path),
             outcome => literal.extend(outcome?),
@@ -156,9 +156,11 @@ pub(super) fn choose<'s>(
         }
     }
     let wanted = wanted.into_iter().map(|(at, wanted)| (&trees[at], wanted));
-    let selected_trees: Vec<Part<'_>> = wanted
+    let selected_trees: Vec<SelectedTree<'_>> = wanted
         .filter(|(tree, _)| is_in_layout(tree))
-        .map(|(tree, wanted)| Part::new(opener, tree, wanted.except(&options.except), &options.layout))
+        .map(|(tree, wanted)| {
+            SelectedTree::new(opener, tree, wanted.except(&options.except), &options.layout)
+        })
         .collect::<Result<_>>()?;
     if selected_trees.is_empty()
         && let Layout::Tree { path, .. } = &options.layout

@@ -5,19 +5,19 @@ mod survey_dir;
 
 use super::{
     RestoreOptions,
-    content::{existing::Existing, large::LargeFiles},
+    content::{existing::ExistingFile, large::LargeFiles},
     dir::open_dir,
     leftovers,
     lookup::{self, magic},
-    metadata::{attributes::Attributes, hard_links::LinkKey, owners::OwnerMap, unlocked::PROTECTING},
-    name_collisions::{Twins, ignores_case},
-    selection::{Part, Place},
+    metadata::{attributes::Attributes, hard_links::LinkKey, owners::OwnerMap, unlocked::PROTECTION_FLAGS},
+    name_collisions::{NameCollisions, ignores_case},
+    selection::{Placement, SelectedTree},
 };
 use crate::{
     BlobOpener, RestoreError, RestoreReport, Result,
     bounds::{BATCH_DIRS, REWRITE_MIN},
     path::{PathLink, shown},
-    plan::{Conflict, IfExists, Plan, Room, Rules, Step},
+    plan::{Conflict, DiskSpace, IfExists, Plan, Rules, Step},
     read::{
         content::chunks_of,
         file_segments,
@@ -39,7 +39,7 @@ use std::{
     rc::Rc,
     sync::atomic::Ordering::Relaxed,
 };
-use survey_dir::{Node, is_protected, looks_same};
+use survey_dir::{SurveyDir, is_protected, looks_same};
 
 /// The result of a survey.
 #[derive(Default)]
@@ -53,19 +53,19 @@ pub(super) struct Survey {
 }
 
 /// The location of the target, and whether it exists before the restore.
-pub(super) struct Site<'s> {
+pub(super) struct RestoreLocation<'s> {
     pub(super) path: &'s [u8],
     /// The target, or its nearest existing ancestor.
     pub(super) nearest: OwnedFd,
-    pub(super) is_there: bool,
+    pub(super) exists: bool,
 }
 
 /// An entry that will be written if the store has its content.
-struct Write {
-    dir: Rc<Node>,
+struct PlannedWrite {
+    dir: Rc<SurveyDir>,
     entry: Entry,
     step: Step,
-    there: Option<Stat>,
+    existing: Option<Stat>,
 }
 
 struct Surveyor<'s> {
@@ -73,14 +73,14 @@ struct Surveyor<'s> {
     /// `None` unless this process is root, because only root can change owners.
     owners: Option<&'s OwnerMap>,
     rules: Rules,
-    found: Survey,
+    result: Survey,
     problems: ProblemList,
-    rooms: BTreeMap<u64, Room>,
+    spaces: BTreeMap<u64, DiskSpace>,
     /// The allocation unit of each file system.
     block_sizes: BTreeMap<u64, u64>,
     /// Small files whose chunks will be looked up in one query.
-    waiting: Vec<Write>,
-    open: Rc<()>,
+    waiting: Vec<PlannedWrite>,
+    open_count: Rc<()>,
     open_max: usize,
     raw: Vec<u8>,
 }
@@ -88,8 +88,8 @@ struct Surveyor<'s> {
 /// Surveys all selected entries.
 pub(super) fn survey(
     opener: &mut BlobOpener,
-    selected_trees: &[Part<'_>],
-    location: &Site<'_>,
+    selected_trees: &[SelectedTree<'_>],
+    location: &RestoreLocation<'_>,
     owners: &OwnerMap,
     options: &RestoreOptions,
 ) -> Result<Survey> {
@@ -97,26 +97,26 @@ pub(super) fn survey(
         options,
         owners: rustix::process::geteuid().is_root().then_some(owners),
         rules: options.rules(),
-        found: Survey::default(),
+        result: Survey::default(),
         problems: ProblemList::default(),
-        rooms: BTreeMap::new(),
+        spaces: BTreeMap::new(),
         block_sizes: BTreeMap::new(),
         waiting: Vec::new(),
-        open: Rc::default(),
+        open_count: Rc::default(),
         open_max: super::target::open_dirs_max(),
         raw: Vec::new(),
     };
     for selected in selected_trees {
-        surveyor.part(opener, selected, location)?;
+        surveyor.survey_tree(opener, selected, location)?;
     }
     surveyor.flush(opener)?;
     let Surveyor {
-        found: mut result,
+        mut result,
         problems,
-        rooms: spaces,
+        spaces,
         ..
     } = surveyor;
-    result.plan.overwritten = result.large.choose(&spaces, options.overwrite);
+    result.plan.overwritten = result.large.choose_overwrites(&spaces, options.overwrite);
     result.plan.room = spaces.into_values().filter(|space| space.written > 0).collect();
     result.report.problems = problems.take();
     result.report.owners_in_doubt = owners.in_doubt();
@@ -125,7 +125,7 @@ pub(super) fn survey(
 
 /// The unit in which a directory's file system allocates space. It is 1 for those that pack or compress small files.
 pub(super) fn block_size(dir: BorrowedFd<'_>) -> u64 {
-    let found = fs::fstatvfs(dir).ok().filter(|_| is_exact(dir));
+    let found = fs::fstatvfs(dir).ok().filter(|_| has_exact_space(dir));
     found.map_or(1, |found| found.f_frsize.max(1))
 }
 
@@ -136,7 +136,7 @@ pub(super) fn free_inodes(dir: BorrowedFd<'_>) -> Option<u64> {
 }
 
 /// Whether the file system is known to store data uncompressed, so that space estimates are reliable.
-fn is_exact(dir: BorrowedFd<'_>) -> bool {
+fn has_exact_space(dir: BorrowedFd<'_>) -> bool {
     matches!(
         lookup::file_system(dir),
         Some(magic::EXT | magic::XFS | magic::TMPFS | magic::FAT | magic::EXFAT)
@@ -144,7 +144,7 @@ fn is_exact(dir: BorrowedFd<'_>) -> bool {
 }
 
 /// The free space of a directory's file system, with no planned writes yet.
-pub(crate) fn room_of(dir: BorrowedFd<'_>, at: &[u8]) -> Room {
+pub(crate) fn disk_space_of(dir: BorrowedFd<'_>, at: &[u8]) -> DiskSpace {
     // Some file systems have no size, or do not report it.
     let free = fs::fstatvfs(dir)
         .ok()
@@ -157,37 +157,42 @@ pub(crate) fn room_of(dir: BorrowedFd<'_>, at: &[u8]) -> Room {
             };
             blocks.saturating_mul(found.f_frsize)
         });
-    Room {
+    DiskSpace {
         at: shown(at),
         free: free.unwrap_or(u64::MAX),
-        is_exact: is_exact(dir),
-        ..Room::default()
+        is_exact: has_exact_space(dir),
+        ..DiskSpace::default()
     }
 }
 
 impl Surveyor<'_> {
-    fn part(&mut self, opener: &mut BlobOpener, selected: &Part<'_>, location: &Site<'_>) -> Result<()> {
+    fn survey_tree(
+        &mut self,
+        opener: &mut BlobOpener,
+        selected: &SelectedTree<'_>,
+        location: &RestoreLocation<'_>,
+    ) -> Result<()> {
         let handle = rustix::io::fcntl_dupfd_cloexec(&location.nearest, 0)
             .map_err(|errno| RestoreError::io("open", shown(location.path), errno))?;
-        let mut dir = self.node(
+        let mut dir = self.existing_dir(
             handle,
             PathLink::root(&selected.base),
             PathLink::root(location.path),
             0,
         );
-        dir.is_there = location.is_there;
-        for name in &selected.way {
-            if let Some(conflict) = dir.fd().and_then(|fd| lookup::in_the_way(fd, name)) {
-                self.refuse(&dir, name, &selected.entry, &conflict);
+        dir.exists = location.exists;
+        for name in &selected.ancestors {
+            if let Some(conflict) = dir.fd().and_then(|fd| lookup::ancestor_conflict(fd, name)) {
+                self.report_conflict(&dir, name, &selected.entry, &conflict);
                 return Ok(());
             }
-            let Some(next) = self.below(&dir, name, 0, false) else {
+            let Some(next) = self.subdir(&dir, name, 0, false) else {
                 return Ok(());
             };
             dir = next;
         }
-        let is_entry = matches!(selected.place, Place::Under);
-        dir.is_whole = !is_entry && selected.wanted.is_whole();
+        let is_entry = matches!(selected.placement, Placement::AsEntry);
+        dir.is_fully_selected = !is_entry && selected.wanted.is_whole();
         let dir = Rc::new(dir);
         let EntryKind::Dir { node, .. } = selected.entry.kind else {
             return self.entry(opener, &dir, selected.entry.clone());
@@ -206,80 +211,97 @@ impl Surveyor<'_> {
     }
 
     /// Describes an existing directory, which has these inode flags in the snapshot.
-    fn node(&mut self, handle: OwnedFd, path: PathLink, host_path: PathLink, flags: u32) -> Node {
+    fn existing_dir(
+        &mut self,
+        handle: OwnedFd,
+        path: PathLink,
+        host_path: PathLink,
+        flags: u32,
+    ) -> SurveyDir {
         let stat = fs::fstat(&handle).ok();
         let device = stat.map_or(0, |stat| stat.st_dev);
-        self.rooms
+        self.spaces
             .entry(device)
-            .or_insert_with(|| room_of(handle.as_fd(), &host_path.path()));
+            .or_insert_with(|| disk_space_of(handle.as_fd(), &host_path.path()));
         (self.block_sizes.entry(device)).or_insert_with(|| block_size(handle.as_fd()));
         let write_error = fs::accessat(&handle, ".", Access::WRITE_OK, AtFlags::empty())
             .err()
             .filter(|errno| match *errno {
                 Errno::ACCESS => stat.is_some_and(|stat| stat.st_uid != rustix::process::geteuid().as_raw()),
-                Errno::PERM => !self.lifts(flags),
+                Errno::PERM => !self.lifts_protection(flags),
                 errno => errno == Errno::ROFS,
             });
-        Node {
-            twins: Twins::of(handle.as_fd()).map(RefCell::new),
+        SurveyDir {
+            collisions: NameCollisions::of(handle.as_fd()).map(RefCell::new),
             nearest: Rc::new(handle),
-            is_there: true,
+            exists: true,
             device,
-            refusal: write_error.filter(|_| !self.options.is_cluster()),
+            write_error: write_error.filter(|_| !self.options.is_cluster()),
             path,
-            place: host_path,
-            is_whole: false,
+            host_path,
+            is_fully_selected: false,
             leftovers: OnceCell::new(),
-            open: Rc::clone(&self.open),
+            open_count: Rc::clone(&self.open_count),
         }
     }
 
     /// Whether the restore lifts the immutable and append-only flags of an entry that has these flags in the snapshot.
-    fn lifts(&self, flags: u32) -> bool {
-        flags & PROTECTING.bits() != 0 && !self.options.unprivileged
+    fn lifts_protection(&self, flags: u32) -> bool {
+        flags & PROTECTION_FLAGS.bits() != 0 && !self.options.unprivileged
     }
 
     /// Describes a subdirectory, which need not exist. Returns `None` and reports a problem if it cannot be opened or
     /// created.
-    fn below(&mut self, parent: &Node, name: &[u8], flags: u32, is_fully_selected: bool) -> Option<Node> {
+    fn subdir(
+        &mut self,
+        parent: &SurveyDir,
+        name: &[u8],
+        flags: u32,
+        is_fully_selected: bool,
+    ) -> Option<SurveyDir> {
         let errno = match parent.fd().map(|fd| open_dir(fd, name)) {
             Some(Ok(handle)) => {
-                let node = self.node(handle, parent.path.below(name), parent.place.below(name), flags);
-                return Some(Node {
-                    is_whole: is_fully_selected,
+                let node = self.existing_dir(
+                    handle,
+                    parent.path.below(name),
+                    parent.host_path.below(name),
+                    flags,
+                );
+                return Some(SurveyDir {
+                    is_fully_selected,
                     ..node
                 });
             }
-            None | Some(Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP)) => match parent.refusal {
-                None => return Some(parent.absent(name, is_fully_selected)),
+            None | Some(Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP)) => match parent.write_error {
+                None => return Some(parent.missing_subdir(name, is_fully_selected)),
                 Some(errno) => errno,
             },
             Some(Err(errno)) => errno,
         };
-        self.denied(parent, name, 0, errno);
+        self.report_denied(parent, name, 0, errno);
         None
     }
 
-    fn denied(&mut self, dir: &Node, name: &[u8], bytes: u64, errno: Errno) {
-        let error = RestoreError::io("write", shown(&dir.place.path_of(name)), errno);
-        self.found.plan.conflicts.add(bytes, || dir.path.path_of(name));
+    fn report_denied(&mut self, dir: &SurveyDir, name: &[u8], bytes: u64, errno: Errno) {
+        let error = RestoreError::io("write", shown(&dir.host_path.path_of(name)), errno);
+        self.result.plan.conflicts.add(bytes, || dir.path.path_of(name));
         self.problems.add(dir.path.path_of(name), &error);
     }
 
-    fn refuse(&mut self, dir: &Node, name: &[u8], entry: &Entry, conflict: &Conflict) {
-        self.found
+    fn report_conflict(&mut self, dir: &SurveyDir, name: &[u8], entry: &Entry, conflict: &Conflict) {
+        self.result
             .plan
             .conflicts
             .add(totals(entry).1, || dir.path.path_of(name));
         self.problems
-            .push(conflict.problem(dir.path.path_of(name), &shown(&dir.place.path_of(name))));
+            .push(conflict.problem(dir.path.path_of(name), &shown(&dir.host_path.path_of(name))));
     }
 
     /// Returns an entry's step and the status of the existing entry. Returns `None` if the entry is kept or refused,
     /// which is recorded in the plan.
-    fn step(&mut self, dir: &Node, entry: &Entry) -> Option<(Step, Option<Stat>)> {
+    fn plan_step(&mut self, dir: &SurveyDir, entry: &Entry) -> Option<(Step, Option<Stat>)> {
         let name = &entry.name;
-        let collision = dir.twins.as_ref().and_then(|collisions| {
+        let collision = dir.collisions.as_ref().and_then(|collisions| {
             let mut collisions = collisions.borrow_mut();
             collisions.add(name);
             collisions.find(dir.fd(), name, || {
@@ -287,14 +309,14 @@ impl Surveyor<'_> {
             })
         });
         let (step, existing) = match (collision, dir.fd()) {
-            (Some(first), _) => (Step::Refuse(Conflict::Twin(first)), None),
-            (None, Some(fd)) => lookup::step(fd, entry, !dir.is_whole, self.rules),
+            (Some(first), _) => (Step::Refuse(Conflict::NameCollision(first)), None),
+            (None, Some(fd)) => lookup::decide_step(fd, entry, !dir.is_fully_selected, self.rules),
             (None, None) => (Step::Create, None),
         };
-        let plan = &mut self.found.plan;
+        let plan = &mut self.result.plan;
         match &step {
-            Step::Refuse(conflict) => self.refuse(dir, name, entry, conflict),
-            Step::KeepOwn => plan.own.add(totals(entry).1, || dir.path.path_of(name)),
+            Step::Refuse(conflict) => self.report_conflict(dir, name, entry, conflict),
+            Step::KeepHoldfastDir => plan.own.add(totals(entry).1, || dir.path.path_of(name)),
             // An entry that is kept anyway is not worth reading.
             Step::Keep if existing.is_some_and(|existing| looks_same(dir, entry, &existing)) => {
                 plan.same += 1
@@ -305,7 +327,13 @@ impl Surveyor<'_> {
         None
     }
 
-    fn is_same(&mut self, opener: &mut BlobOpener, dir: &Node, entry: &Entry, stat: &Stat) -> Result<bool> {
+    fn has_same_content(
+        &mut self,
+        opener: &mut BlobOpener,
+        dir: &SurveyDir,
+        entry: &Entry,
+        stat: &Stat,
+    ) -> Result<bool> {
         let EntryKind::File { size, content, .. } = &entry.kind else {
             return Ok(looks_same(dir, entry, stat));
         };
@@ -316,17 +344,17 @@ impl Surveyor<'_> {
         if *size <= REWRITE_MIN && is_untouched && looks_same(dir, entry, stat) {
             return Ok(true);
         }
-        let existing = dir.fd().and_then(|fd| Existing::open(fd, &entry.name));
+        let existing = dir.fd().and_then(|fd| ExistingFile::open(fd, &entry.name));
         let Some(existing) = existing.filter(|existing| existing.len() == *size) else {
             return Ok(false);
         };
         let (reader, mut is_same) = (opener.reader().clone(), true);
         file_segments::visit(opener, content, *size, &mut |offset, segment: Segment| {
-            is_same = is_same && existing.holds(offset, &segment, reader.keys(), &mut self.raw);
+            is_same = is_same && existing.matches_segment(offset, &segment, reader.keys(), &mut self.raw);
             self.check()
         })?;
         if is_same {
-            self.found.large.same(existing.stat(), entry);
+            self.result.large.record_same(existing.stat(), entry);
         }
         Ok(is_same)
     }
@@ -334,8 +362,8 @@ impl Surveyor<'_> {
     /// Checks that the store has the chunks of the waiting small files.
     fn flush(&mut self, opener: &mut BlobOpener) -> Result<()> {
         let waiting = std::mem::take(&mut self.waiting);
-        let ids = |write: &Write| {
-            super::worker::inline(&write.entry)
+        let ids = |write: &PlannedWrite| {
+            super::worker::inline_chunks(&write.entry)
                 .iter()
                 .map(|chunk| chunk.id)
                 .collect::<Vec<_>>()
@@ -343,17 +371,22 @@ impl Surveyor<'_> {
         let missing = opener.missing(&waiting.iter().flat_map(ids).collect::<Vec<_>>())?;
         for write in waiting {
             let lost = ids(&write).into_iter().find(|id| missing.contains(id));
-            self.note(&write, lost.map_or(Ok(()), |id| Err(opener.why_missing(id))))?;
+            self.record_write(&write, lost.map_or(Ok(()), |id| Err(opener.why_missing(id))))?;
         }
         Ok(())
     }
 
     /// Checks that each segment of a large file is in the store or in the existing file.
-    fn check_stored(&mut self, opener: &mut BlobOpener, write: &Write, content: &Content) -> Result<()> {
+    fn check_stored(
+        &mut self,
+        opener: &mut BlobOpener,
+        write: &PlannedWrite,
+        content: &Content,
+    ) -> Result<()> {
         let existing = write
             .dir
             .fd()
-            .and_then(|fd| Existing::open(fd, &write.entry.name));
+            .and_then(|fd| ExistingFile::open(fd, &write.entry.name));
         let query_opener = opener.reader().opener()?;
         let mut check_batch = |segments: Vec<(u64, Segment)>| {
             let ids: HashSet<ChunkId> = segments
@@ -363,9 +396,9 @@ impl Surveyor<'_> {
             let missing = query_opener.missing(&Vec::from_iter(ids))?;
             for (offset, segment) in segments {
                 if let Some(id) = chunks_of(&segment).into_iter().find(|id| missing.contains(id))
-                    && !existing
-                        .as_ref()
-                        .is_some_and(|file| file.holds(offset, &segment, query_opener.keys(), &mut self.raw))
+                    && !existing.as_ref().is_some_and(|file| {
+                        file.matches_segment(offset, &segment, query_opener.keys(), &mut self.raw)
+                    })
                 {
                     return Err(query_opener.why_missing(id));
                 }
@@ -390,17 +423,17 @@ impl Surveyor<'_> {
     }
 
     /// Adds a write to the plan, or records why its content is unavailable.
-    fn note(
+    fn record_write(
         &mut self,
-        Write {
+        PlannedWrite {
             dir,
             entry,
             step,
-            there: existing,
-        }: &Write,
+            existing,
+        }: &PlannedWrite,
         stored: Result<()>,
     ) -> Result<()> {
-        let (plan, size) = (&mut self.found.plan, totals(entry).1);
+        let (plan, size) = (&mut self.result.plan, totals(entry).1);
         let path = || dir.path.path_of(&entry.name);
         match (stored, step) {
             (Err(error), _) if !error.is_local() => return Err(error),
@@ -424,7 +457,7 @@ impl Surveyor<'_> {
             .as_ref()
             .and_then(|attrs| attrs.hard_link)
             .map_or(1, |link| link.names.max(1));
-        self.found.inodes += u64::from(names == 1 && existing.is_none());
+        self.result.inodes += u64::from(names == 1 && existing.is_none());
         // The snapshot does not record how much of a sparse file is allocated.
         let new = if entry.is_sparse {
             old.min(size)
@@ -433,28 +466,28 @@ impl Surveyor<'_> {
             size.checked_next_multiple_of(block).unwrap_or(size) / names
         };
         let partial = dir.fd().filter(|_| size > REWRITE_MIN).and_then(|fd| {
-            let temporary_names = dir.leftovers.get_or_init(|| leftovers::left_in(fd));
-            lookup::stat(fd, leftovers::partial_of(temporary_names, &entry.name)?)
+            let temporary_names = dir.leftovers.get_or_init(|| leftovers::list_temporary(fd));
+            lookup::stat(fd, leftovers::find_partial(temporary_names, &entry.name)?)
         });
         let new = new.saturating_sub(partial.as_ref().map_or(0, allocated));
-        let space = self.rooms.entry(dir.device).or_default();
+        let space = self.spaces.entry(dir.device).or_default();
         space.written = space.written.saturating_add(new);
         space.freed = space.freed.saturating_add(old / names);
         if let Some(existing) = existing {
-            self.found
+            self.result
                 .large
-                .replaced(existing, entry, (dir.device, old.min(new)), path);
+                .record_replaced(existing, entry, (dir.device, old.min(new)), path);
         }
         Ok(())
     }
 
-    fn compare_permissions(&mut self, dir: &Node, entry: &Entry, existing: Option<Stat>) {
+    fn compare_permissions(&mut self, dir: &SurveyDir, entry: &Entry, existing: Option<Stat>) {
         let Some(existing) = existing else { return };
-        let owner = self.owners.map(|owners| owners.here(entry.uid, entry.gid));
+        let owner = self.owners.map(|owners| owners.local_ids(entry.uid, entry.gid));
         if existing.st_mode & 0o7777 != entry.mode
             || owner.is_some_and(|owner| owner != (existing.st_uid, existing.st_gid))
         {
-            self.found
+            self.result
                 .plan
                 .permissions
                 .add(0, || dir.path.path_of(&entry.name));
@@ -465,7 +498,7 @@ impl Surveyor<'_> {
         if let Some(owners) = self.owners {
             owners.count(entry.uid, entry.gid);
         }
-        let report = &mut self.found.report;
+        let report = &mut self.result.report;
         match entry.kind {
             EntryKind::File { size, .. } => {
                 report.files += 1;
@@ -479,9 +512,9 @@ impl Surveyor<'_> {
 }
 
 impl Visitor for Surveyor<'_> {
-    type Dir = Rc<Node>;
+    type Dir = Rc<SurveyDir>;
 
-    fn wants(&mut self, parent: &Rc<Node>, entry: &Entry) -> Result<bool> {
+    fn wants(&mut self, parent: &Rc<SurveyDir>, entry: &Entry) -> Result<bool> {
         if entry.left_out().is_some()
             && parent
                 .fd()
@@ -489,9 +522,9 @@ impl Visitor for Surveyor<'_> {
         {
             return Ok(false);
         }
-        let step = self.step(parent, entry);
+        let step = self.plan_step(parent, entry);
         if let Some((Step::Replace { is_newer }, _)) = step {
-            let plan = &mut self.found.plan;
+            let plan = &mut self.result.plan;
             let paths = if is_newer {
                 &mut plan.newer
             } else {
@@ -504,11 +537,11 @@ impl Visitor for Surveyor<'_> {
 
     fn enter(
         &mut self,
-        parent: &Rc<Node>,
+        parent: &Rc<SurveyDir>,
         entry: &Entry,
         is_fully_selected: bool,
-    ) -> Result<Option<Rc<Node>>> {
-        let node = self.below(
+    ) -> Result<Option<Rc<SurveyDir>>> {
+        let node = self.subdir(
             parent,
             &entry.name,
             Attributes::flags_of(entry),
@@ -521,32 +554,34 @@ impl Visitor for Surveyor<'_> {
         Ok(node.inspect(|_| self.count(entry)).map(Rc::new))
     }
 
-    fn entry(&mut self, opener: &mut BlobOpener, dir: &Rc<Node>, entry: Entry) -> Result<()> {
-        let Some((step, existing)) = self.step(dir, &entry) else {
+    fn entry(&mut self, opener: &mut BlobOpener, dir: &Rc<SurveyDir>, entry: Entry) -> Result<()> {
+        let Some((step, existing)) = self.plan_step(dir, &entry) else {
             return Ok(());
         };
-        let is_same = existing.map_or(Ok(false), |existing| self.is_same(opener, dir, &entry, &existing));
-        let write = Write {
+        let is_same = existing.map_or(Ok(false), |existing| {
+            self.has_same_content(opener, dir, &entry, &existing)
+        });
+        let write = PlannedWrite {
             dir: Rc::clone(dir),
             entry,
             step,
-            there: existing,
+            existing,
         };
         let entry = &write.entry;
-        match (is_same, dir.refusal, &entry.kind) {
-            (Err(error), ..) => self.note(&write, Err(error))?,
+        match (is_same, dir.write_error, &entry.kind) {
+            (Err(error), ..) => self.record_write(&write, Err(error))?,
             (Ok(true), ..) => {
-                self.found.plan.same += 1;
+                self.result.plan.same += 1;
                 self.compare_permissions(dir, entry, existing);
-                self.found.report.bytes_kept += entry.size();
+                self.result.report.bytes_kept += entry.size();
                 self.count(entry);
             }
-            (_, Some(errno), _) => self.denied(dir, &entry.name, entry.size(), errno),
+            (_, Some(errno), _) => self.report_denied(dir, &entry.name, entry.size(), errno),
             _ if existing.is_some()
-                && !self.lifts(Attributes::flags_of(entry))
+                && !self.lifts_protection(Attributes::flags_of(entry))
                 && is_protected(dir, &entry.name) =>
             {
-                self.refuse(dir, &entry.name, entry, &Conflict::Protected);
+                self.report_conflict(dir, &entry.name, entry, &Conflict::Protected);
             }
             (
                 ..,
@@ -556,7 +591,7 @@ impl Visitor for Surveyor<'_> {
                 },
             ) => {
                 let stored = self.check_stored(opener, &write, content);
-                self.note(&write, stored)?;
+                self.record_write(&write, stored)?;
             }
             _ => {
                 self.waiting.push(write);
@@ -574,14 +609,14 @@ impl Visitor for Surveyor<'_> {
         Ok(())
     }
 
-    fn damaged(&mut self, dir: &Rc<Node>, _node: ChunkId, error: RestoreError) -> Result<()> {
-        self.found.plan.missing.add(0, || dir.path.path());
+    fn damaged(&mut self, dir: &Rc<SurveyDir>, _node: ChunkId, error: RestoreError) -> Result<()> {
+        self.result.plan.missing.add(0, || dir.path.path());
         self.problems.add(dir.path.path(), &error);
         Ok(())
     }
 
     fn is_crowded(&self) -> bool {
-        Rc::strong_count(&self.open) > self.open_max
+        Rc::strong_count(&self.open_count) > self.open_max
     }
 
     fn check(&self) -> Result<()> {

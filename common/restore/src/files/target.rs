@@ -3,9 +3,9 @@
 use super::{
     content::large::LargeFiles,
     leftovers::PREFIX,
-    lookup::Began,
+    lookup::StartTime,
     metadata::{deferred::Deferred, hard_links::HardLinks, owners::OwnerMap},
-    survey::Site,
+    survey::RestoreLocation,
 };
 use crate::{
     AllowedTargets, Progress, RestoreError, RestoreOptions, RestoreReport, Result,
@@ -75,14 +75,14 @@ impl Destination {
     }
 
     /// Opens the directory, creating it if it is absent.
-    pub(super) fn make(&self, allowed: Option<&AllowedTargets>) -> Result<OwnedFd> {
+    pub(super) fn open_or_create(&self, allowed: Option<&AllowedTargets>) -> Result<OwnedFd> {
         if let Some(handle) = &self.handle {
-            return self.again(handle);
+            return self.reopen(handle);
         }
-        target_dir::make(&self.path, target_dir::PRIVATE, allowed).map_err(|error| self.explained(error))
+        target_dir::make(&self.path, target_dir::PRIVATE, allowed).map_err(|error| self.explain_error(error))
     }
 
-    fn explained(&self, error: RestoreError) -> RestoreError {
+    fn explain_error(&self, error: RestoreError) -> RestoreError {
         match error {
             RestoreError::Io { source, .. } if source.kind() == io::ErrorKind::NotADirectory => {
                 RestoreError::Target {
@@ -95,10 +95,10 @@ impl Destination {
     }
 
     /// Opens the directory for inspection, if it exists.
-    pub(super) fn look(&self, allowed: Option<&AllowedTargets>) -> Result<Option<OwnedFd>> {
+    pub(super) fn open_existing(&self, allowed: Option<&AllowedTargets>) -> Result<Option<OwnedFd>> {
         match &self.handle {
-            Some(handle) => self.again(handle).map(Some),
-            None => target_dir::look(&self.path, allowed).map_err(|error| self.explained(error)),
+            Some(handle) => self.reopen(handle).map(Some),
+            None => target_dir::open_existing(&self.path, allowed).map_err(|error| self.explain_error(error)),
         }
     }
 
@@ -127,7 +127,7 @@ impl Destination {
     }
 
     /// The location for the survey. Existing entries are compared only if `is_compared` is set.
-    pub(super) fn site(&self, dir: Option<&OwnedFd>, is_compared: bool) -> Result<Site<'_>> {
+    pub(super) fn location(&self, dir: Option<&OwnedFd>, is_compared: bool) -> Result<RestoreLocation<'_>> {
         let nearest_ancestor = || {
             let flags = OFlags::DIRECTORY | OFlags::CLOEXEC;
             let open = |path| {
@@ -138,15 +138,15 @@ impl Destination {
             let nearest = self.path.ancestors().chain([Path::new(".")]).find_map(open);
             nearest.ok_or_else(|| RestoreError::io("open", self.path.display().to_string(), Errno::NOENT))
         };
-        Ok(Site {
+        Ok(RestoreLocation {
             path: self.path.as_os_str().as_bytes(),
-            nearest: dir.map_or_else(nearest_ancestor, |dir| self.again(dir))?,
-            is_there: dir.is_some() && is_compared,
+            nearest: dir.map_or_else(nearest_ancestor, |dir| self.reopen(dir))?,
+            exists: dir.is_some() && is_compared,
         })
     }
 
     /// Opens a new handle of the directory, with its own read position and its own lock.
-    fn again(&self, handle: &OwnedFd) -> Result<OwnedFd> {
+    fn reopen(&self, handle: &OwnedFd) -> Result<OwnedFd> {
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         fs::openat(handle, ".", flags, Mode::empty())
             .map_err(|errno| RestoreError::io("open", self.path.display().to_string(), errno))
@@ -156,11 +156,11 @@ impl Destination {
 /// The open target directory, and the settings and counters that all workers of a restore share.
 pub(super) struct Target {
     root: OwnedFd,
-    pub(super) shown: String,
+    pub(super) display_path: String,
     /// Whether a database cluster is being restored, with [`super::Layout::Tree`].
     pub(super) is_cluster: bool,
     pub(super) rules: Rules,
-    pub(super) began: Began,
+    pub(super) start_time: StartTime,
     pub(super) large: LargeFiles,
     pub(super) deferred: Deferred,
     /// Whether entries may replace existing ones, and are therefore created under a temporary name.
@@ -169,9 +169,9 @@ pub(super) struct Target {
     pub(super) in_place: bool,
     /// Whether existing files are compared and reused. False if two trees of the snapshot overlap, because they may be
     /// written concurrently.
-    pub(super) rewrite: bool,
+    pub(super) reuses_existing: bool,
     /// Whether the target has a default ACL, which new entries inherit.
-    pub(super) inherits: bool,
+    pub(super) has_default_acl: bool,
     /// The files with several hard links.
     pub(super) links: HardLinks,
     /// Only root may change owners and create devices.
@@ -183,7 +183,7 @@ pub(super) struct Target {
     pub(super) problems: ProblemList,
     /// Whether privileges are stripped from entries and reported.
     pub(super) unprivileged: bool,
-    pub(super) privileges_left: ProblemList,
+    pub(super) stripped_privileges: ProblemList,
     pub(super) counts: Counts,
     pub(super) progress: Arc<Progress>,
     /// The number of open directories. Beyond `open_dirs_max`, the walk narrows to one branch.
@@ -203,7 +203,7 @@ impl Target {
         overlap: bool,
         owners: OwnerMap,
         large: LargeFiles,
-        start_time: Began,
+        start_time: StartTime,
     ) -> Result<Arc<Self>> {
         let in_place = options.in_place;
         let display_path = destination.path.display().to_string();
@@ -233,16 +233,16 @@ impl Target {
         let synced = root.try_clone().map_err(|e| failed("open the target", e))?;
         Ok(Arc::new(Self {
             root,
-            shown: display_path,
+            display_path,
             is_cluster: options.is_cluster(),
             rules: options.rules(),
-            began: start_time,
+            start_time,
             large,
             deferred: Deferred::default(),
             replace: in_place || overlap,
             in_place,
-            rewrite: in_place && !overlap,
-            inherits: has_default_acl,
+            reuses_existing: in_place && !overlap,
+            has_default_acl,
             links: HardLinks::default(),
             is_root: uid.is_root(),
             uid: uid.as_raw(),
@@ -250,7 +250,7 @@ impl Target {
             owners,
             problems: ProblemList::default(),
             unprivileged: options.unprivileged,
-            privileges_left: ProblemList::default(),
+            stripped_privileges: ProblemList::default(),
             counts: Counts::default(),
             progress: Arc::clone(&options.progress),
             open_dirs: AtomicUsize::new(0),
@@ -268,14 +268,14 @@ impl Target {
     pub(super) fn handle(&self) -> Result<OwnedFd> {
         self.root.try_clone().map_err(|source| RestoreError::Io {
             doing: "open the target",
-            what: self.shown.clone(),
+            what: self.display_path.clone(),
             source,
         })
     }
 
     /// The snapshot flags that permit lifting the protection of an existing entry. Another host's snapshot permits
     /// none.
-    pub(super) fn trusted(&self, flags: u32) -> u32 {
+    pub(super) fn trusted_flags(&self, flags: u32) -> u32 {
         if self.unprivileged { 0 } else { flags }
     }
 
@@ -302,7 +302,8 @@ impl Target {
     /// Makes everything that was written durable.
     pub(super) fn sync(&self) -> Result<()> {
         for (_, handle) in self.file_systems.lock().iter() {
-            fs::syncfs(handle).map_err(|errno| RestoreError::io("sync the target", &self.shown, errno))?;
+            fs::syncfs(handle)
+                .map_err(|errno| RestoreError::io("sync the target", &self.display_path, errno))?;
         }
         Ok(())
     }
@@ -321,7 +322,7 @@ impl Target {
         }
         RestoreReport {
             owners_in_doubt: self.owners.in_doubt(),
-            privileges_left: self.privileges_left.take(),
+            privileges_left: self.stripped_privileges.take(),
             ..self.counts.report(&self.problems)
         }
     }

@@ -1,7 +1,7 @@
 //! The worker threads of a restore, which fetch, decrypt and write file content.
 
 use super::{
-    content::{big_file::BigFile, direct::Staging, existing::Existing, sparse::data_ranges},
+    content::{big_file::BigFile, direct::Staging, existing::ExistingFile, sparse::data_ranges},
     dir::Dir,
     metadata::attributes::Attributes,
 };
@@ -20,17 +20,17 @@ use std::{
 };
 
 /// The number of small files that a worker writes before it syncs them. The first sync then covers most of them.
-const SYNCED_TOGETHER: usize = 16;
+const SYNC_BATCH_FILES: usize = 16;
 
 /// A small file that is complete but may still have a temporary name.
-struct Written {
+struct WrittenFile {
     dir: Arc<Dir>,
     entry: Entry,
     file: OwnedFd,
     temporary: Option<Vec<u8>>,
 }
 
-impl Written {
+impl WrittenFile {
     /// Gives the file its final name. If it `replaces` an existing entry, it is synced first.
     fn commit(self, replaces: bool) -> Result<()> {
         let Self {
@@ -45,7 +45,7 @@ impl Written {
             Ok(())
         };
         synced
-            .map_err(|errno| dir.failed("sync", &entry.name, errno))
+            .map_err(|errno| dir.entry_error("sync", &entry.name, errno))
             .and_then(|()| {
                 dir.commit(
                     file.as_fd(),
@@ -56,7 +56,7 @@ impl Written {
             })
             .map(|()| dir.target.count_file(entry.size()))
             .inspect_err(|_| dir.remove(temporary.as_deref().unwrap_or(&entry.name)))
-            .or_else(|error| dir.give_up(&entry, error))
+            .or_else(|error| dir.abandon_entry(&entry, error))
     }
 
     /// Commits all files, even after an error.
@@ -93,7 +93,7 @@ pub(super) struct Worker {
     reader: SegmentReader,
     raw: Vec<u8>,
     /// A buffer for the content of existing files.
-    there: Vec<u8>,
+    compare_buffer: Vec<u8>,
     staging: Staging,
 }
 
@@ -102,7 +102,7 @@ impl Worker {
         Ok(Self {
             reader: SegmentReader::new(reader, Arc::clone(cache))?,
             raw: Vec::new(),
-            there: Vec::new(),
+            compare_buffer: Vec::new(),
             staging: Staging::default(),
         })
     }
@@ -111,18 +111,24 @@ impl Worker {
     pub(super) fn work(&mut self, task: Task, pool: &Pool<'_, Task>) -> Result<()> {
         match task {
             Task::Files { mut files, bytes } => {
-                files.retain(|(dir, entry)| !dir.target.rewrite || !self.is_there(dir, entry, &whole(entry)));
-                let _reservation = pool.hold(bytes, CONTENT_IN_FLIGHT);
-                let segments: Vec<Segment> = files.iter().flat_map(|(_, entry)| whole(entry)).collect();
+                files.retain(|(dir, entry)| {
+                    !dir.target.reuses_existing
+                        || !self.reuse_if_identical(dir, entry, &inline_segments(entry))
+                });
+                let _reservation = pool.reserve(bytes, CONTENT_IN_FLIGHT);
+                let segments: Vec<Segment> = files
+                    .iter()
+                    .flat_map(|(_, entry)| inline_segments(entry))
+                    .collect();
                 let fetched = self.reader.fetch(&segments)?;
                 let mut waiting = Vec::new();
                 let outcome = files.into_iter().try_for_each(|(dir, entry)| {
                     pool.check()?;
-                    let (file, temporary) = match self.small_file(&dir, &entry, &fetched) {
+                    let (file, temporary) = match self.write_small_file(&dir, &entry, &fetched) {
                         Ok(created) => created,
-                        Err(error) => return dir.give_up(&entry, error),
+                        Err(error) => return dir.abandon_entry(&entry, error),
                     };
-                    let written = Written {
+                    let written = WrittenFile {
                         dir,
                         entry,
                         file,
@@ -133,15 +139,15 @@ impl Worker {
                     }
                     // Starts writeback without waiting for it.
                     let _ = rustix::fs::fadvise(&written.file, 0, None, rustix::fs::Advice::DontNeed);
-                    let batch_len = SYNCED_TOGETHER.min(written.dir.target.open_dirs_max / SYNCED_TOGETHER);
+                    let batch_len = SYNC_BATCH_FILES.min(written.dir.target.open_dirs_max / SYNC_BATCH_FILES);
                     waiting.push(written);
                     if waiting.len() < batch_len {
                         Ok(())
                     } else {
-                        Written::commit_all(&mut waiting)
+                        WrittenFile::commit_all(&mut waiting)
                     }
                 });
-                outcome.and(Written::commit_all(&mut waiting))
+                outcome.and(WrittenFile::commit_all(&mut waiting))
             }
             Task::Replace {
                 dir,
@@ -149,16 +155,16 @@ impl Worker {
                 segments,
                 bytes,
             } => {
-                if self.is_there(&dir, &entry, &segments) {
+                if self.reuse_if_identical(&dir, &entry, &segments) {
                     return Ok(());
                 }
-                let _reservation = pool.hold(bytes, CONTENT_IN_FLIGHT);
-                match BigFile::beside(&dir, &entry) {
+                let _reservation = pool.reserve(bytes, CONTENT_IN_FLIGHT);
+                match BigFile::open_temporary(&dir, &entry) {
                     Ok(file) => {
-                        let outcome = self.region(&file, 0, &segments);
+                        let outcome = self.write_region(&file, 0, &segments);
                         outcome.or_else(|error| file.fail(error))
                     }
-                    Err(error) => dir.give_up(&entry, error),
+                    Err(error) => dir.abandon_entry(&entry, error),
                 }
             }
             Task::Region { file, .. } if file.has_failed() => Ok(()),
@@ -168,23 +174,24 @@ impl Worker {
                 segments,
                 bytes,
             } => {
-                let _reservation = pool.hold(bytes, CONTENT_IN_FLIGHT);
-                let outcome = self.region(&file, offset, &segments);
+                let _reservation = pool.reserve(bytes, CONTENT_IN_FLIGHT);
+                let outcome = self.write_region(&file, offset, &segments);
                 outcome.or_else(|error| file.fail(error))
             }
         }
     }
 
     /// Whether an identical file already exists. If so, its attributes are corrected and it counts as restored.
-    fn is_there(&mut self, dir: &Arc<Dir>, entry: &Entry, segments: &[Segment]) -> bool {
-        let Some(existing) = Existing::open(dir.fd(), &entry.name).filter(|file| file.len() == entry.size())
+    fn reuse_if_identical(&mut self, dir: &Arc<Dir>, entry: &Entry, segments: &[Segment]) -> bool {
+        let Some(existing) =
+            ExistingFile::open(dir.fd(), &entry.name).filter(|file| file.len() == entry.size())
         else {
             return false;
         };
         let keys = self.reader.opener().keys();
         let mut offset = 0;
         for segment in segments {
-            if !existing.holds(offset, segment, keys, &mut self.there) {
+            if !existing.matches_segment(offset, segment, keys, &mut self.compare_buffer) {
                 return false;
             }
             offset += segment.len();
@@ -192,7 +199,7 @@ impl Worker {
         offset == entry.size() && existing.adopt(dir, entry)
     }
 
-    fn region(&mut self, file: &BigFile, offset: u64, segments: &[Segment]) -> Result<()> {
+    fn write_region(&mut self, file: &BigFile, offset: u64, segments: &[Segment]) -> Result<()> {
         // Discard content that a failed earlier region left behind.
         self.staging.clear();
         self.fill_region(file, offset, segments)?;
@@ -204,7 +211,7 @@ impl Worker {
         let mut wanted = Vec::with_capacity(segments.len());
         for segment in segments {
             let keys = self.reader.opener().keys();
-            if !file.keep(offset, segment, keys, &mut self.there)? {
+            if !file.reuse_segment(offset, segment, keys, &mut self.compare_buffer)? {
                 wanted.push((offset, segment));
             }
             offset = offset.saturating_add(segment.len());
@@ -214,7 +221,7 @@ impl Worker {
         for (offset, segment) in wanted {
             if let Segment::Hole(len) = segment {
                 if file.is_rewritten() {
-                    file.clear(offset, *len)?;
+                    file.punch_hole(offset, *len)?;
                 } else {
                     file.skip(*len);
                 }
@@ -235,13 +242,13 @@ impl Worker {
     }
 
     /// Writes a file with its attributes, and returns it with its temporary name.
-    fn small_file(
+    fn write_small_file(
         &mut self,
         dir: &Arc<Dir>,
         entry: &Entry,
         fetched: &HashMap<ChunkId, Fetched>,
     ) -> Result<(OwnedFd, Option<Vec<u8>>)> {
-        let chunks = inline(entry);
+        let chunks = inline_chunks(entry);
         // Decrypt before creating the file, so that nothing is created if its only chunk is corrupt.
         if let [first, ..] = chunks {
             self.reader
@@ -255,7 +262,7 @@ impl Worker {
             let mut offset = 0;
             if entry.is_sparse {
                 rustix::fs::ftruncate(&file, entry.size())
-                    .map_err(|errno| dir.failed("resize", &entry.name, errno))?;
+                    .map_err(|errno| dir.entry_error("resize", &entry.name, errno))?;
             }
             for (n, chunk) in chunks.iter().enumerate() {
                 if n > 0 {
@@ -264,7 +271,7 @@ impl Worker {
                         .open_data(chunk, fetched.get(&chunk.id), &mut self.raw)?;
                 }
                 write_all(file.as_fd(), offset, &self.raw, entry.is_sparse)
-                    .map_err(|errno| dir.failed("write", &entry.name, errno))?;
+                    .map_err(|errno| dir.entry_error("write", &entry.name, errno))?;
                 offset += self.raw.len() as u64;
             }
             dir.set_attributes(file.as_fd(), &entry.name, &attributes)
@@ -275,12 +282,12 @@ impl Worker {
 }
 
 /// A file's inline chunks as segments.
-fn whole(entry: &Entry) -> Vec<Segment> {
-    inline(entry).iter().copied().map(Segment::Whole).collect()
+fn inline_segments(entry: &Entry) -> Vec<Segment> {
+    inline_chunks(entry).iter().copied().map(Segment::Whole).collect()
 }
 
 /// The chunks that are listed directly in a file's entry.
-pub(super) fn inline(entry: &Entry) -> &[ChunkRef] {
+pub(super) fn inline_chunks(entry: &Entry) -> &[ChunkRef] {
     match &entry.kind {
         EntryKind::File {
             content: Content::Inline(chunks),

@@ -9,7 +9,7 @@ pub use process::Process;
 
 use crate::{
     RestoreError, RestoreOptions, Result,
-    files::room_of,
+    files::disk_space_of,
     restorer::{Report, RestoreJob, Restorer},
     target_dir,
 };
@@ -66,7 +66,7 @@ impl CommandRestorer {
         }
     }
 
-    fn receiver(&self) -> Result<&Invocation> {
+    fn checked_receiver(&self) -> Result<&Invocation> {
         let receiver = self.restore.as_ref().ok_or(RestoreError::Invalid(
             "a restore of a command snapshot needs a command that receives the data",
         ))?;
@@ -77,17 +77,17 @@ impl CommandRestorer {
 
 impl Restorer for CommandRestorer {
     fn plan(&self, job: &mut RestoreJob<'_>) -> Result<Report> {
-        let (receiver, stream) = (self.receiver()?, Stream::find(job)?);
+        let (receiver, stream) = (self.checked_receiver()?, Stream::find(job)?);
         stream.open_temporary_dir(job)?;
         job.check_stored(&[])?;
         Ok(stream.report(format!("would pass {stream} to {}", receiver.label)))
     }
 
     fn execute(&self, job: &mut RestoreJob<'_>) -> Result<Report> {
-        let (receiver, stream) = (self.receiver()?, Stream::find(job)?);
+        let (receiver, stream) = (self.checked_receiver()?, Stream::find(job)?);
         let dir = stream.open_temporary_dir(job)?;
         let input = stream.stage(job, &dir, receiver)?;
-        let position = input.try_clone().map_err(temporary("open"))?;
+        let position = input.try_clone().map_err(temp_file_error("open"))?;
         let process = Process::start(receiver, input.into(), false, &job.options.cancel)?;
         process.wait().map_err(|error| {
             let message = format!("{error}; it may have applied part of the data");
@@ -111,14 +111,14 @@ impl Restorer for CommandRestorer {
         receiver.check()?;
         let dir = stream.open_temporary_dir(job)?;
         let input = stream.stage(job, &dir, &receiver)?;
-        rustix::fs::mkdirat(&dir, WORKING_DIR, target_dir::PRIVATE).map_err(temporary("create"))?;
+        rustix::fs::mkdirat(&dir, WORKING_DIR, target_dir::PRIVATE).map_err(temp_file_error("create"))?;
         let working_dir = job.dir.join(WORKING_DIR);
         if let Some(user) = receiver.user()? {
             std::os::unix::fs::lchown(&working_dir, Some(user.uid), Some(user.gid))
-                .map_err(temporary("change the owner of"))?;
+                .map_err(temp_file_error("change the owner of"))?;
         }
         receiver.working_dir = Some(working_dir);
-        let position = input.try_clone().map_err(temporary("open"))?;
+        let position = input.try_clone().map_err(temp_file_error("open"))?;
         let mut process = Process::start(&receiver, input.into(), false, &job.options.cancel)?;
         process.rejects_data_on_failure();
         process.wait()?;
@@ -175,7 +175,7 @@ impl Stream {
     /// Fails if the directory cannot hold the data.
     fn open_temporary_dir(&self, job: &RestoreJob<'_>) -> Result<OwnedFd> {
         let dir = target_dir::make(&job.dir, target_dir::PRIVATE, None)?;
-        let mut space = room_of(dir.as_fd(), job.dir.as_os_str().as_bytes());
+        let mut space = disk_space_of(dir.as_fd(), job.dir.as_os_str().as_bytes());
         space.written = self.size;
         if space.is_exact && !space.is_enough() && !job.options.no_space_check {
             let message = format!(
@@ -191,16 +191,16 @@ impl Stream {
     fn stage(&self, job: &mut RestoreJob<'_>, dir: &OwnedFd, receiver: &Invocation) -> Result<File> {
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         let file = rustix::fs::openat(dir, INPUT_FILE, flags, Mode::RUSR | Mode::WUSR);
-        let mut file = File::from(file.map_err(temporary("create"))?);
-        rustix::fs::unlinkat(dir, INPUT_FILE, AtFlags::empty()).map_err(temporary("unlink"))?;
+        let mut file = File::from(file.map_err(temp_file_error("create"))?);
+        rustix::fs::unlinkat(dir, INPUT_FILE, AtFlags::empty()).map_err(temp_file_error("unlink"))?;
         // Lets the command open /dev/stdin.
         if let Some(user) = receiver.user()? {
-            fchown(&file, Some(user.uid), Some(user.gid)).map_err(temporary("change the owner of"))?;
+            fchown(&file, Some(user.uid), Some(user.gid)).map_err(temp_file_error("change the owner of"))?;
         }
         self.copy(job, &mut file)?;
         // Some file systems report a failed write only when the file is synced.
-        file.sync_data().map_err(temporary("sync"))?;
-        file.rewind().map_err(temporary("rewind"))?;
+        file.sync_data().map_err(temp_file_error("sync"))?;
+        file.rewind().map_err(temp_file_error("rewind"))?;
         Ok(file)
     }
 
@@ -218,7 +218,7 @@ impl Stream {
     }
 }
 
-fn temporary<E: Into<io::Error>>(doing: &'static str) -> impl FnOnce(E) -> RestoreError {
+fn temp_file_error<E: Into<io::Error>>(doing: &'static str) -> impl FnOnce(E) -> RestoreError {
     move |source| RestoreError::Io {
         doing,
         what: "a temporary file".into(),

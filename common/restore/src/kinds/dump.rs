@@ -10,7 +10,7 @@ pub use table::PhysicalTableRestorer;
 
 use crate::{
     Result,
-    kinds::postgres::{Network, ScratchServer, packaged},
+    kinds::postgres::{Network, ScratchServer, package_bin_dirs},
     restorer::{Report, RestoreJob, Restorer},
 };
 use archives::Dump;
@@ -79,7 +79,7 @@ pub fn bin_dirs() -> Vec<PathBuf> {
     let mut dirs = Vec::new();
     for dir in MAJORS
         .rev()
-        .flat_map(packaged)
+        .flat_map(package_bin_dirs)
         .map(PathBuf::from)
         .chain(std::env::split_paths(&path))
     {

@@ -185,14 +185,14 @@ fn restore_repositories(
 }
 
 fn open_target(job: &RestoreJob<'_>) -> Result<Option<Dir>> {
-    let found = target_dir::look(&job.dir, job.options.allowed.as_ref())?;
+    let found = target_dir::open_existing(&job.dir, job.options.allowed.as_ref())?;
     let path = job.dir.clone();
     Ok(found.map(|fd| Dir { fd, path }))
 }
 
 fn create_target(job: &RestoreJob<'_>) -> Result<Dir> {
     Ok(Dir {
-        fd: target_dir::make(&job.dir, target_dir::PASSAGE, job.options.allowed.as_ref())?,
+        fd: target_dir::make(&job.dir, target_dir::TRAVERSABLE, job.options.allowed.as_ref())?,
         path: job.dir.clone(),
     })
 }

@@ -59,8 +59,8 @@ impl LogDirectory {
     /// # Errors
     /// If it is not empty, if other users could change it, or if it cannot be created.
     pub fn create(path: &Path) -> Result<Self> {
-        let dir = target_dir::make(path, target_dir::PASSAGE, None)?;
-        Self::refuse_used(path, &dir)?;
+        let dir = target_dir::make(path, target_dir::TRAVERSABLE, None)?;
+        Self::require_empty_and_private(path, &dir)?;
         Ok(Self {
             dir,
             current: None,
@@ -73,13 +73,13 @@ impl LogDirectory {
     /// # Errors
     /// Those of [`Self::create`].
     pub fn check(path: &Path) -> Result<()> {
-        if let Some(dir) = target_dir::look(path, None)? {
-            Self::refuse_used(path, &dir)?;
+        if let Some(dir) = target_dir::open_existing(path, None)? {
+            Self::require_empty_and_private(path, &dir)?;
         }
         target_dir::check_writable(path)
     }
 
-    fn refuse_used(path: &Path, dir: &OwnedFd) -> Result<()> {
+    fn require_empty_and_private(path: &Path, dir: &OwnedFd) -> Result<()> {
         let target = path.display().to_string();
         let failed = |errno| RestoreError::io("open", target.clone(), errno);
         let stat = fs::fstat(dir).map_err(failed)?;

@@ -33,14 +33,14 @@ mod settings;
 mod summary;
 mod wal;
 
-pub(crate) use crate::error::postgres::program_dirs::packaged;
-pub use crate::error::postgres::{PostgresError, space_shortfall::Lack};
+pub(crate) use crate::error::postgres::program_dirs::package_bin_dirs;
+pub use crate::error::postgres::{PostgresError, space_shortfall::SpaceShortfall};
 pub use apply::{Note, PostgresReport};
 pub use backup::Backup;
 pub use data_dir::DataDir;
 pub use manifest::{DamagedBlock, Manifest, Tablespace};
 pub use plan::{
-    Begin, Plan, TablespaceTarget,
+    Plan, StartMode, TablespaceTarget,
     prerequisites::{MissingFile, address_in_use, missing_files},
 };
 pub use saved_config::{ConfigPaths, SavedConfig};
@@ -53,7 +53,7 @@ pub use server::{
     scratch_settings, start,
 };
 pub use wal::{
-    recovery::{NO_ARCHIVE, RecoverTo, SegmentSet, Way, way},
+    recovery::{NO_ARCHIVE, RecoverTo, RecoveryPath, SegmentSet, find_recovery_path},
     standby_gap::{StandbyGap, StandbyPosition, standby_gap},
     timelines::followed,
 };

@@ -3,7 +3,7 @@
 //! The catalog backup lists the roots and packs that should exist. Trees are walked only where a listing cannot decide:
 //! in vaults that lack a listed pack, and from roots that are newer than the catalog backup.
 
-use super::{Recovery, Refused};
+use super::{OfflineRepository, Refused};
 use crate::{BlobSource as _, Result, StoreSource, bounds::NODES_PER_FETCH, read::source::Candidate};
 use holdfast_core::{IdSet, SnapshotId, SourceRef, UnixMillis};
 use holdfast_net::catalog_copy::pack_mark;
@@ -29,7 +29,7 @@ pub struct Gaps {
     pub unreadable: Vec<Refused>,
 }
 
-impl Recovery {
+impl OfflineRepository {
     /// When the newest catalog backup was written, if known.
     #[must_use]
     pub fn catalog_time(&self) -> Option<UnixMillis> {

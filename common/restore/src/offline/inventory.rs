@@ -1,7 +1,7 @@
 //! Reads the parts of a catalog backup that an offline restore needs: the expected contents of the store, and a second
 //! copy of the key objects.
 
-use super::{Cause, Recovery, Refused};
+use super::{Cause, OfflineRepository, Refused};
 use crate::{RestoreError, Result};
 use holdfast_core::{Name, SnapshotId, SourceRef, UnixMillis, VaultId};
 use holdfast_net::{
@@ -74,7 +74,7 @@ impl Inventory {
     }
 }
 
-impl Recovery {
+impl OfflineRepository {
     /// The newest catalog backup that the kit can decrypt.
     pub(super) async fn newest_inventory(&mut self, kit: &RecoveryKit) -> Result<Option<Inventory>> {
         // A restore does not depend on a catalog backup, so continue if none can be listed.

@@ -1,6 +1,6 @@
 //! Reads journals and their streams from a store, including the stream tail if the store is a controller's own.
 
-use super::{Recovery, Stored, search};
+use super::{LoadedPages, OfflineRepository, search};
 use crate::{
     ChunkReader, Journal, JournalFile, RestoreError, Result, StoreSource, StreamReader, StreamTail, TailState,
 };
@@ -17,7 +17,7 @@ use std::{
 /// Maximum number of directory entries that are searched for tail files.
 const TAILS_LISTED_MAX: usize = 100_000;
 
-impl Recovery {
+impl OfflineRepository {
     /// The journals that have a tail file or a page that was read, sorted by vault, source and generation.
     #[must_use]
     pub fn journals(&self) -> Vec<TailId> {
@@ -94,7 +94,7 @@ impl Recovery {
         Journal::new(
             id.source.clone(),
             files,
-            Arc::new(Stored(roots.collect())),
+            Arc::new(LoadedPages(roots.collect())),
             reader,
         )
         .with_tail(tail, None)

@@ -1,14 +1,14 @@
 //! Collects the facts about a store's backups that a new controller needs to take it over, but cannot read without the
 //! keys.
 
-use super::{RecoveredVault, Recovery};
+use super::{OfflineRepository, RecoveredVault};
 use crate::{ChunkReader, Result, StoreSource, journal_content, kinds::postgres::DATA, read::file_segments};
 use holdfast_core::{ChunkId, Name, VaultId};
 use holdfast_proto::v1;
 use holdfast_repo::{Content, EntryKind, Segment, VaultKeys};
 use std::{collections::BTreeSet, sync::Arc};
 
-impl Recovery {
+impl OfflineRepository {
     /// The vaults that the kit opened.
     pub fn vaults(&self) -> impl Iterator<Item = &RecoveredVault> {
         self.vaults.values()

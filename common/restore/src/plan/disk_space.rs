@@ -11,11 +11,11 @@ use std::fmt;
 const MARGIN: u64 = 4 * 1024 * 1024;
 
 /// With less spare space than this, the copies that several workers make concurrently may not fit.
-const TIGHT: u64 = 256 * 1024 * 1024;
+const LOW_SPACE_THRESHOLD: u64 = 256 * 1024 * 1024;
 
 /// The space on one file system, in bytes.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct Room {
+pub struct DiskSpace {
     /// A directory on the file system.
     pub at: String,
     /// The free space. It is omitted from the output of a plan that fits, because it changes constantly.
@@ -30,7 +30,7 @@ pub struct Room {
     pub is_exact: bool,
 }
 
-impl Room {
+impl DiskSpace {
     fn growth(&self) -> u64 {
         self.written.saturating_sub(self.freed)
     }
@@ -43,17 +43,17 @@ impl Room {
 
     /// Whether space is so low that files should be replaced one at a time.
     pub(crate) fn is_tight(&self) -> bool {
-        self.freed > 0 && !self.holds_both(TIGHT)
+        self.freed > 0 && !self.fits_with_copy(LOW_SPACE_THRESHOLD)
     }
 
     /// Whether the result also fits while an old file and its replacement both exist. `bytes` is the size of the
     /// smaller one.
-    pub(crate) fn holds_both(&self, bytes: u64) -> bool {
+    pub(crate) fn fits_with_copy(&self, bytes: u64) -> bool {
         self.growth().saturating_add(bytes).saturating_add(MARGIN) <= self.free
     }
 }
 
-impl fmt::Display for Room {
+impl fmt::Display for DiskSpace {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (needed, free) = (format_size(self.growth()), format_size(self.free));
         write!(
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_replaced_counts_as_room_but_not_for_a_copy() {
+    fn replaced_files_free_space_for_the_result_but_not_for_a_copy() {
         for (free, written, freed, is_enough, copy_fits) in [
             (500, 100, 100, true, true),
             (50, 100, 100, true, false),
@@ -77,14 +77,14 @@ mod tests {
             (99, 200, 100, false, false),
             (0, 100, 900, true, false),
         ] {
-            let space = Room {
+            let space = DiskSpace {
                 free: free << 20,
                 written: written << 20,
                 freed: freed << 20,
-                ..Room::default()
+                ..DiskSpace::default()
             };
             assert_eq!(
-                (space.is_enough(), space.holds_both(100 << 20)),
+                (space.is_enough(), space.fits_with_copy(100 << 20)),
                 (is_enough, copy_fits),
                 "{space:?}"
             );

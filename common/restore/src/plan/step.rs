@@ -40,16 +40,16 @@ pub(crate) struct Rules {
 
 /// The entry that exists in the target under the same name.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct There {
-    pub(crate) kind: ThereKind,
+pub(crate) struct ExistingEntry {
+    pub(crate) kind: ExistingKind,
     pub(crate) mtime: Timestamp,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum ThereKind {
+pub(crate) enum ExistingKind {
     Dir,
     /// A directory with Holdfast's own state.
-    OwnDir,
+    HoldfastDir,
     LinkToDir,
     /// A dangling symlink, which may point to a disk that is not mounted.
     DanglingLink,
@@ -67,7 +67,7 @@ pub(crate) enum Step {
         is_newer: bool,
     },
     Keep,
-    KeepOwn,
+    KeepHoldfastDir,
     Refuse(Conflict),
 }
 
@@ -79,9 +79,9 @@ pub(crate) enum Conflict {
     /// The target has a directory where the snapshot has another type of entry.
     Dir,
     /// An ancestor of a tree exists but is not a directory.
-    NoDir,
+    NotADir,
     /// The target treats this other name in the snapshot as equal.
-    Twin(Vec<u8>),
+    NameCollision(Vec<u8>),
     /// The existing entry is immutable or append-only, which it was not in the snapshot.
     Protected,
     /// The existing entry cannot be inspected.
@@ -93,11 +93,11 @@ pub(crate) enum Conflict {
 pub(crate) fn decide(
     is_dir: bool,
     mtime: Timestamp,
-    existing: Option<There>,
+    existing: Option<ExistingEntry>,
     is_named: bool,
     rules: Rules,
 ) -> Step {
-    use ThereKind::{DanglingLink, Dir, LinkToDir, OwnDir};
+    use ExistingKind::{DanglingLink, Dir, HoldfastDir, LinkToDir};
     let Some(existing) = existing else {
         return Step::Create;
     };
@@ -109,12 +109,12 @@ pub(crate) fn decide(
         IfExists::Keep => true,
     };
     match (is_dir, existing.kind) {
-        (true, OwnDir) if !is_named || rules.by_pattern => Step::KeepOwn,
-        (true, Dir | OwnDir) => Step::Merge,
+        (true, HoldfastDir) if !is_named || rules.by_pattern => Step::KeepHoldfastDir,
+        (true, Dir | HoldfastDir) => Step::Merge,
         (true, LinkToDir) => Step::Refuse(Conflict::Link),
         (true, DanglingLink) if is_named || !rules.delete => Step::Refuse(Conflict::Link),
         _ if is_kept => Step::Keep,
-        (false, OwnDir) => Step::Refuse(Conflict::Dir),
+        (false, HoldfastDir) => Step::Refuse(Conflict::Dir),
         (false, Dir) if !rules.delete => Step::Refuse(Conflict::Dir),
         _ => Step::Replace { is_newer },
     }
@@ -128,19 +128,19 @@ impl Conflict {
                 format!("{host_path} is a symbolic link where the snapshot has a directory, and restores do not follow links"),
                 format!(
                     "to restore to the link's target, use --strip-prefix {} --to {} --in-place; or remove the link",
-                    quoted(&shown(&path)),
-                    quoted(host_path)
+                    shell_quote(&shown(&path)),
+                    shell_quote(host_path)
                 ),
             ),
             Self::Dir => (
                 format!("{host_path} is a directory, but is not one in the snapshot"),
                 "move that directory away, or use --delete to remove it".into(),
             ),
-            Self::NoDir => (
+            Self::NotADir => (
                 format!("{host_path} is not a directory, but the snapshot has entries below it"),
                 "move it away, and run the same command again".into(),
             ),
-            Self::Twin(first) => (
+            Self::NameCollision(first) => (
                 format!("the target file system treats this name as equal to {}, which is restored", shown(first)),
                 "restore such names to another directory with --path, or to a file system that distinguishes them".into(),
             ),
@@ -160,7 +160,7 @@ Self::Protected => (
 }
 
 /// Quotes a path as one shell word.
-fn quoted(path: &str) -> String {
+fn shell_quote(path: &str) -> String {
     if path.chars().all(|c| c.is_alphanumeric() || "/._-".contains(c)) {
         path.to_owned()
     } else {
@@ -170,10 +170,10 @@ fn quoted(path: &str) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{IfExists::*, ThereKind::*, *};
+    use super::{ExistingKind::*, IfExists::*, *};
 
     #[test]
-    fn each_pair_of_kinds_has_its_step() {
+    fn step_depends_on_entry_types_times_and_rules() {
         let at = |secs| Timestamp { secs, nanos: 0 };
         let replace = |is_newer| Step::Replace { is_newer };
         let (file, dir) = (false, true);
@@ -186,9 +186,9 @@ mod tests {
             (file, LinkToDir, 11, Replace, false, replace(true)),
             (file, Dir, 11, Replace, false, Step::Refuse(Conflict::Dir)),
             (file, Dir, 11, Replace, true, replace(true)),
-            (file, OwnDir, 11, Replace, true, Step::Refuse(Conflict::Dir)),
+            (file, HoldfastDir, 11, Replace, true, Step::Refuse(Conflict::Dir)),
             (dir, Dir, 11, Keep, false, Step::Merge),
-            (dir, OwnDir, 11, Replace, true, Step::KeepOwn),
+            (dir, HoldfastDir, 11, Replace, true, Step::KeepHoldfastDir),
             (dir, Other, 11, Replace, false, replace(true)),
             (dir, Other, 11, KeepNewer, false, Step::Keep),
             (dir, LinkToDir, 11, Replace, true, Step::Refuse(Conflict::Link)),
@@ -204,7 +204,7 @@ mod tests {
             (dir, DanglingLink, 11, Replace, true, replace(true)),
         ] {
             let (existing, rules) = (
-                There {
+                ExistingEntry {
                     kind,
                     mtime: at(mtime),
                 },
@@ -227,10 +227,16 @@ mod tests {
                 delete: true,
                 by_pattern,
             };
-            decide(dir, at(10), Some(There { kind, mtime: at(11) }), true, rules)
+            decide(
+                dir,
+                at(10),
+                Some(ExistingEntry { kind, mtime: at(11) }),
+                true,
+                rules,
+            )
         };
-        assert_eq!(named(OwnDir, false), Step::Merge);
-        assert_eq!(named(OwnDir, true), Step::KeepOwn);
+        assert_eq!(named(HoldfastDir, false), Step::Merge);
+        assert_eq!(named(HoldfastDir, true), Step::KeepHoldfastDir);
         assert_eq!(named(DanglingLink, false), Step::Refuse(Conflict::Link));
     }
 }

@@ -147,9 +147,10 @@ impl BlobOpener {
         loop {
             let Some((blob, pack)) = fetched else {
                 raw.clear();
-                return Err(
-                    last_error.map_or_else(|| self.why_missing(id), |reason| given_up(id, bad_packs, reason))
-                );
+                return Err(last_error.map_or_else(
+                    || self.why_missing(id),
+                    |reason| unreadable_error(id, bad_packs, reason),
+                ));
             };
             let error = match self.opener.open(id, &blob, raw) {
                 Ok(header) => return Ok(header),
@@ -167,7 +168,7 @@ impl BlobOpener {
             let no_other_copy = pack.is_none_or(|pack| bad_packs.contains(&pack));
             bad_packs.extend(pack.filter(|_| !no_other_copy));
             if no_other_copy || bad_packs.len() >= COPIES_TRIED {
-                return Err(given_up(id, bad_packs, error));
+                return Err(unreadable_error(id, bad_packs, error));
             }
             tracing::warn!(chunk = %id, %error, pack = pack.map(tracing::field::display), "a copy of a blob is corrupt; trying another");
             last_error = Some(error);
@@ -230,7 +231,7 @@ impl BlobOpener {
 }
 
 /// The error to report when no copy can be opened. A missing key is not corruption, and affects all copies alike.
-fn given_up(id: ChunkId, packs: Vec<PackId>, reason: RepoError) -> RestoreError {
+fn unreadable_error(id: ChunkId, packs: Vec<PackId>, reason: RepoError) -> RestoreError {
     if reason.kind() == ErrorKind::Corrupt {
         RestoreError::Damaged { id, packs, reason }
     } else {

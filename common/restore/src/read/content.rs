@@ -26,11 +26,11 @@ pub(crate) fn chunks_of(segment: &Segment) -> Vec<ChunkId> {
 /// threads of a restore share one cache.
 #[derive(Default)]
 pub(crate) struct PartsCache {
-    state: Mutex<Cached>,
+    state: Mutex<CacheState>,
 }
 
 #[derive(Default)]
-struct Cached {
+struct CacheState {
     chunks: HashMap<ChunkId, Arc<Vec<u8>>>,
     order: VecDeque<ChunkId>,
     bytes: usize,
@@ -110,8 +110,8 @@ impl SegmentReader {
         raw: &mut Vec<u8>,
     ) -> Result<()> {
         match segment {
-            Segment::Whole(chunk) => self.whole(chunk, fetched, raw),
-            Segment::Parts(parts) => self.parts(parts, fetched, raw),
+            Segment::Whole(chunk) => self.read_whole(chunk, fetched, raw),
+            Segment::Parts(parts) => self.read_parts(parts, fetched, raw),
             Segment::Hole(_) => {
                 raw.clear();
                 Ok(())
@@ -119,7 +119,7 @@ impl SegmentReader {
         }
     }
 
-    fn whole(
+    fn read_whole(
         &mut self,
         chunk: &ChunkRef,
         fetched: &HashMap<ChunkId, Fetched>,
@@ -128,7 +128,12 @@ impl SegmentReader {
         self.opener.open_data(chunk, fetched.get(&chunk.id), raw)
     }
 
-    fn parts(&mut self, parts: &Parts, fetched: &HashMap<ChunkId, Fetched>, raw: &mut Vec<u8>) -> Result<()> {
+    fn read_parts(
+        &mut self,
+        parts: &Parts,
+        fetched: &HashMap<ChunkId, Fetched>,
+        raw: &mut Vec<u8>,
+    ) -> Result<()> {
         raw.clear();
         raw.resize(parts.len() as usize, 0);
         // Process one chunk at a time: together they may be many times larger than the segment.
@@ -142,7 +147,7 @@ impl SegmentReader {
                     content
                 }
             };
-            if !place_parts(parts, id, &content, raw) {
+            if !copy_extents(parts, id, &content, raw) {
                 raw.clear();
                 return Err(RepoError::WrongContent(id).into());
             }
@@ -156,7 +161,7 @@ impl SegmentReader {
 }
 
 /// Copies the extents that come from `chunk` to their positions in `segment`. Returns false if the chunk is too short.
-fn place_parts(parts: &Parts, chunk: ChunkId, content: &[u8], segment: &mut [u8]) -> bool {
+fn copy_extents(parts: &Parts, chunk: ChunkId, content: &[u8], segment: &mut [u8]) -> bool {
     let mut at = 0;
     for extent in &parts.extents {
         let (from, len) = (extent.offset as usize, extent.len as usize);

@@ -44,8 +44,8 @@ pub(crate) fn visit(
         visitor,
     };
     match content {
-        Content::Inline(chunks) => walk.segments(chunks.iter().copied().map(Segment::Whole))?,
-        Content::Node(top) => walk.nodes(opener, &[*top], 1)?,
+        Content::Inline(chunks) => walk.visit_segments(chunks.iter().copied().map(Segment::Whole))?,
+        Content::Node(top) => walk.visit_nodes(opener, &[*top], 1)?,
     }
     if walk.complete && walk.offset != size {
         return Err(RestoreError::BadTree(
@@ -63,7 +63,7 @@ struct Walk<'v, V> {
 }
 
 impl<V: SegmentVisitor> Walk<'_, V> {
-    fn segments(&mut self, segments: impl IntoIterator<Item = Segment>) -> Result<()> {
+    fn visit_segments(&mut self, segments: impl IntoIterator<Item = Segment>) -> Result<()> {
         for segment in segments {
             let end = self.offset.saturating_add(segment.len());
             if end > self.size {
@@ -75,7 +75,7 @@ impl<V: SegmentVisitor> Walk<'_, V> {
         Ok(())
     }
 
-    fn nodes(&mut self, opener: &mut BlobOpener, ids: &[ChunkId], depth: usize) -> Result<()> {
+    fn visit_nodes(&mut self, opener: &mut BlobOpener, ids: &[ChunkId], depth: usize) -> Result<()> {
         if depth > NODE_DEPTH_MAX {
             return Err(RestoreError::BadTree("a file's nodes are nested too deeply"));
         }
@@ -89,10 +89,10 @@ impl<V: SegmentVisitor> Walk<'_, V> {
             let fetched = opener.fetch(wanted.iter().copied())?;
             for id in wanted {
                 match opener.open_node(id, fetched.get(&id)) {
-                    Ok(Node::File(FileNode::Leaf(segments))) => self.segments(segments)?,
+                    Ok(Node::File(FileNode::Leaf(segments))) => self.visit_segments(segments)?,
                     Ok(Node::File(FileNode::Index(children))) => {
                         let ids: Vec<ChunkId> = children.into_iter().map(|(id, _)| id).collect();
-                        self.nodes(opener, &ids, depth + 1)?;
+                        self.visit_nodes(opener, &ids, depth + 1)?;
                     }
                     Ok(Node::Dir(_)) => {
                         return Err(RestoreError::BadTree(

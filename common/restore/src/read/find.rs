@@ -50,7 +50,7 @@ pub struct Versions {
 struct Summary {
     hits: Vec<Entry>,
     /// Child nodes, each with the name of its subdirectory. An empty name marks another node of the same directory.
-    below: Vec<(Vec<u8>, ChunkId)>,
+    children: Vec<(Vec<u8>, ChunkId)>,
     damage: Option<RestoreError>,
 }
 
@@ -111,11 +111,11 @@ fn summarize(opener: &mut BlobOpener, tops: Vec<ChunkId>, query: &Query) -> Resu
         if batch.is_empty() {
             for (id, mut summary) in level.read {
                 summary
-                    .below
+                    .children
                     .retain(|(_, id)| matches!(summaries.get(id), Some(Some(_))));
-                summary.below.shrink_to_fit();
+                summary.children.shrink_to_fit();
                 let is_relevant =
-                    !summary.hits.is_empty() || !summary.below.is_empty() || summary.damage.is_some();
+                    !summary.hits.is_empty() || !summary.children.is_empty() || summary.damage.is_some();
                 summaries.insert(id, is_relevant.then(|| Box::new(summary)));
             }
             continue;
@@ -131,7 +131,7 @@ fn summarize(opener: &mut BlobOpener, tops: Vec<ChunkId>, query: &Query) -> Resu
         for id in batch {
             let summary = summary_of(opener.open_node(id, fetched.get(&id)), query)?;
             hits += summary.hits.len();
-            next.pending.extend(summary.below.iter().map(|(_, id)| *id));
+            next.pending.extend(summary.children.iter().map(|(_, id)| *id));
             next.read.push((id, summary));
         }
         if hits > MATCHES_MAX {
@@ -147,16 +147,16 @@ fn summary_of(node: Result<Node>, query: &Query) -> Result<Summary> {
     match node {
         Ok(Node::Dir(DirNode::Leaf(entries))) => {
             for entry in entries {
-                if let Some(node) = node_of(&entry).filter(|_| query.may_lie_in(&entry.name)) {
-                    summary.below.push((entry.name.clone(), node));
+                if let Some(node) = node_of(&entry).filter(|_| query.may_match_below(&entry.name)) {
+                    summary.children.push((entry.name.clone(), node));
                 }
-                if query.fits_name(&entry.name) {
+                if query.matches_name(&entry.name) {
                     summary.hits.push(entry);
                 }
             }
         }
         Ok(Node::Dir(DirNode::Index(children))) => {
-            summary.below = children.into_iter().map(|child| (Vec::new(), child.id)).collect();
+            summary.children = children.into_iter().map(|child| (Vec::new(), child.id)).collect();
         }
         Ok(Node::File(_)) => {
             summary.damage = Some(RestoreError::BadTree(
@@ -175,13 +175,13 @@ fn collect(snapshots: &[Snapshot], summaries: &Summaries, query: &Query) -> Resu
     let (mut visits, mut count) = (0, 0);
     for (index, snapshot) in snapshots.iter().enumerate() {
         let mut add = |path: Vec<u8>, entry: &Entry| {
-            if !found.contains_key(&path) && !query.fits_path(&path) {
+            if !found.contains_key(&path) && !query.matches_path(&path) {
                 return Ok(());
             }
             let versions = found.entry(path.clone()).or_default();
             match versions
                 .iter_mut()
-                .rfind(|version| is_same(&version.entry, entry))
+                .rfind(|version| is_same_version(&version.entry, entry))
             {
                 // Trees of one snapshot may contain each other.
                 Some(version) if version.snapshots.last() == Some(&index) => {}
@@ -229,7 +229,12 @@ fn collect(snapshots: &[Snapshot], summaries: &Summaries, query: &Query) -> Resu
                     dir.below(name)
                 }
             };
-            stack.extend(summary.below.iter().map(|(name, node)| (child_path(name), *node)));
+            stack.extend(
+                summary
+                    .children
+                    .iter()
+                    .map(|(name, node)| (child_path(name), *node)),
+            );
         }
     }
     Ok(Versions {
@@ -239,6 +244,6 @@ fn collect(snapshots: &[Snapshot], summaries: &Summaries, query: &Query) -> Resu
 }
 
 /// Whether two entries count as the same version. Directories always do, regardless of their content.
-fn is_same(a: &Entry, b: &Entry) -> bool {
+fn is_same_version(a: &Entry, b: &Entry) -> bool {
     (node_of(a).is_some() && node_of(b).is_some()) || (a.mtime == b.mtime && a.kind == b.kind)
 }

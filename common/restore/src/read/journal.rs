@@ -12,7 +12,7 @@ use holdfast_repo::{Root, VaultKeys};
 use std::{collections::BTreeMap, io::Write, sync::Arc};
 
 /// Maximum number of cached pages. Files are read in name order, and therefore mostly page by page.
-const PAGES_HELD: usize = 64;
+const CACHED_PAGES_MAX: usize = 64;
 
 /// The hash used to compare the content of journal files. It is computed from a file's length and chunk IDs.
 #[must_use]
@@ -55,7 +55,7 @@ pub struct Journal {
     expired: Option<ExpiredRanges>,
     roots: Arc<dyn JournalRoots>,
     reader: ChunkReader,
-    opened: Arc<parking_lot::Mutex<BTreeMap<SnapshotId, Snapshot>>>,
+    page_cache: Arc<parking_lot::Mutex<BTreeMap<SnapshotId, Snapshot>>>,
 }
 
 impl std::fmt::Debug for Journal {
@@ -83,7 +83,7 @@ impl Journal {
             expired: None,
             roots,
             reader,
-            opened: Arc::default(),
+            page_cache: Arc::default(),
         }
     }
 
@@ -191,7 +191,7 @@ impl Journal {
             .get(name)
             .or_else(|| self.range_entries.get(name))
             .ok_or_else(|| RestoreError::NoSuchPath(name.as_bytes().to_vec()))?;
-        if let Some(page) = self.opened.lock().get(&file.page) {
+        if let Some(page) = self.page_cache.lock().get(&file.page) {
             return Ok(page.clone());
         }
         let root = self.reader.wait(self.roots.root(file.page))?;
@@ -202,9 +202,9 @@ impl Journal {
                 "received a different page from the one that lists the file",
             ));
         }
-        let page = Snapshot::of_reader(root, self.reader.clone());
-        let mut opened = self.opened.lock();
-        if opened.len() >= PAGES_HELD {
+        let page = Snapshot::with_reader(root, self.reader.clone());
+        let mut opened = self.page_cache.lock();
+        if opened.len() >= CACHED_PAGES_MAX {
             opened.pop_first();
         }
         opened.insert(file.page, page.clone());

@@ -68,7 +68,7 @@ impl Snapshot {
     }
 
     /// Creates a snapshot that uses an existing chunk reader.
-    pub(crate) fn of_reader(root: Root, reader: ChunkReader) -> Self {
+    pub(crate) fn with_reader(root: Root, reader: ChunkReader) -> Self {
         Self {
             root: Arc::new(root),
             reader,
@@ -181,7 +181,7 @@ impl Snapshot {
                     });
                 };
                 write_content(opener, content, *size, &found.path, &mut out)?;
-                out.flush().map_err(|source| writing(&found.path, source))?;
+                out.flush().map_err(|source| write_error(&found.path, source))?;
                 Ok(*size)
             })
             .await
@@ -202,7 +202,7 @@ impl Snapshot {
             });
         };
         write_content(opener, content, *size, &found.path, out)?;
-        out.flush().map_err(|source| writing(&found.path, source))?;
+        out.flush().map_err(|source| write_error(&found.path, source))?;
         Ok(*size)
     }
 
@@ -235,7 +235,7 @@ impl Snapshot {
     }
 }
 
-fn writing(path: &[u8], source: std::io::Error) -> RestoreError {
+fn write_error(path: &[u8], source: std::io::Error) -> RestoreError {
     RestoreError::Io {
         doing: "write the content of",
         what: crate::shown(path),
@@ -244,7 +244,7 @@ fn writing(path: &[u8], source: std::io::Error) -> RestoreError {
 }
 
 /// The number of bytes that a segment occupies in memory.
-pub(crate) fn in_memory(segment: &Segment) -> usize {
+pub(crate) fn memory_len(segment: &Segment) -> usize {
     match segment {
         Segment::Hole(_) => 0,
         _ => usize::try_from(segment.len()).unwrap_or(usize::MAX),
@@ -269,16 +269,16 @@ fn write_content(
         for segment in region.drain(..) {
             if let Segment::Hole(len) = segment {
                 let mut zeros = std::io::repeat(0).take(len);
-                std::io::copy(&mut zeros, out).map_err(|source| writing(path, source))?;
+                std::io::copy(&mut zeros, out).map_err(|source| write_error(path, source))?;
                 continue;
             }
             reader.read(&segment, &fetched, &mut raw)?;
-            out.write_all(&raw).map_err(|source| writing(path, source))?;
+            out.write_all(&raw).map_err(|source| write_error(path, source))?;
         }
         Ok(())
     };
     file_segments::visit(opener, content, size, &mut |_, segment: Segment| {
-        let len = in_memory(&segment);
+        let len = memory_len(&segment);
         if bytes + len > crate::bounds::REGION_BYTES || region.len() >= IDS_PER_QUERY {
             write(&mut region)?;
             bytes = 0;

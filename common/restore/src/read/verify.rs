@@ -23,7 +23,7 @@ use std::sync::{
 
 /// The IDs that were already visited. Only twelve bytes of each are kept, which is enough unless IDs were crafted to
 /// collide.
-type Seen = IdSet<10>;
+type SeenIds = IdSet<10>;
 
 /// The result of a verification.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -43,7 +43,7 @@ pub struct Verifier {
     read_data: bool,
     progress: Arc<Progress>,
     cancel: Arc<AtomicBool>,
-    seen: Arc<Mutex<Seen>>,
+    seen: Arc<Mutex<SeenIds>>,
 }
 
 impl Verifier {
@@ -99,7 +99,7 @@ impl Drop for CancelOnDrop {
 type Batch = Vec<(Segment, PathLink)>;
 
 #[derive(Default)]
-struct Tally {
+struct Counters {
     nodes: AtomicU64,
     chunks: AtomicU64,
     bytes: AtomicU64,
@@ -113,9 +113,9 @@ fn verify(
     read_data: bool,
     progress: &Progress,
     cancel: &AtomicBool,
-    seen: &Mutex<Seen>,
+    seen: &Mutex<SeenIds>,
 ) -> Result<VerifyReport> {
-    let counters = Tally::default();
+    let counters = Counters::default();
     for tree in trees {
         match tree.entry.kind {
             EntryKind::Dir { files, bytes, .. } => progress.add_totals(files, bytes),
@@ -125,7 +125,7 @@ fn verify(
     let threads = worker_count();
     let cache = Arc::new(PartsCache::default());
     let work = |state: &mut (SegmentReader, Vec<u8>), batch: Batch, pool: &Pool<'_, Batch>| {
-        let _reservation = pool.hold(
+        let _reservation = pool.reserve(
             batch.iter().map(|(segment, _)| segment.len() as usize).sum(),
             CONTENT_IN_FLIGHT,
         );
@@ -141,7 +141,7 @@ fn verify(
         |pool| {
             let mut scan = Scan {
                 pool,
-                tally: &counters,
+                counters: &counters,
                 seen,
                 read_data,
                 batch: Vec::new(),
@@ -171,7 +171,7 @@ fn verify(
 fn check(
     (reader, raw): &mut (SegmentReader, Vec<u8>),
     batch: Batch,
-    counters: &Tally,
+    counters: &Counters,
     progress: &Progress,
 ) -> Result<()> {
     let fetched = reader.fetch(batch.iter().map(|(segment, _)| segment))?;
@@ -192,8 +192,8 @@ fn check(
 /// Walks the nodes and queues their chunks for the worker pool.
 struct Scan<'s> {
     pool: &'s Pool<'s, Batch>,
-    tally: &'s Tally,
-    seen: &'s Mutex<Seen>,
+    counters: &'s Counters,
+    seen: &'s Mutex<SeenIds>,
     read_data: bool,
     batch: Batch,
     bytes: usize,
@@ -209,7 +209,7 @@ impl Scan<'_> {
         if let EntryKind::File { size, content, .. } = &entry.kind {
             let mut chunks = FileScan { scan: self, path };
             match file_segments::visit(opener, content, *size, &mut chunks) {
-                Err(error) if error.is_local() => self.tally.findings.add(path.path(), &error),
+                Err(error) if error.is_local() => self.counters.findings.add(path.path(), &error),
                 outcome => outcome?,
             }
             self.progress.add_files(1);
@@ -260,13 +260,13 @@ impl SegmentVisitor for FileScan<'_, '_> {
 
     fn descend(&mut self, node: &ChunkId) -> bool {
         let new = self.scan.is_new(node);
-        self.scan.tally.nodes.fetch_add(new.into(), Relaxed);
+        self.scan.counters.nodes.fetch_add(new.into(), Relaxed);
         new
     }
 
     fn damaged(&mut self, _node: ChunkId, error: RestoreError) -> Result<()> {
-        self.scan.tally.nodes.fetch_sub(1, Relaxed);
-        self.scan.tally.findings.add(self.path.path(), &error);
+        self.scan.counters.nodes.fetch_sub(1, Relaxed);
+        self.scan.counters.findings.add(self.path.path(), &error);
         Ok(())
     }
 }
@@ -287,14 +287,14 @@ impl Visitor for Scan<'_> {
     }
 
     fn damaged(&mut self, dir: &PathLink, _node: ChunkId, error: RestoreError) -> Result<()> {
-        self.tally.nodes.fetch_sub(1, Relaxed);
-        self.tally.findings.add(dir.path(), &error);
+        self.counters.nodes.fetch_sub(1, Relaxed);
+        self.counters.findings.add(dir.path(), &error);
         Ok(())
     }
 
     fn descend(&mut self, node: &ChunkId) -> bool {
         let new = self.is_new(node);
-        self.tally.nodes.fetch_add(new.into(), Relaxed);
+        self.counters.nodes.fetch_add(new.into(), Relaxed);
         new
     }
 

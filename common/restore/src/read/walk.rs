@@ -51,7 +51,7 @@ pub(crate) trait Visitor {
 
 /// A directory node that is waiting to be read.
 struct Job<D> {
-    place: Place<D>,
+    owner: NodeOwner<D>,
     node: ChunkId,
     wanted: Wanted,
     /// The node's depth within its directory's index. `depth` is that of the directory in the tree.
@@ -59,11 +59,11 @@ struct Job<D> {
     depth: usize,
 }
 
-enum Place<D> {
+enum NodeOwner<D> {
     /// The top node of a directory that has not been entered yet, with its parent and its entry.
-    Below(D, Entry),
+    Unentered(D, Entry),
     /// A node of a directory that was already entered.
-    Within(D),
+    Entered(D),
 }
 
 /// Walks the selected entries of the directory `dir`, whose top node is `node`.
@@ -75,7 +75,7 @@ pub(crate) fn walk<V: Visitor>(
     visitor: &mut V,
 ) -> Result<()> {
     let mut stack = vec![Job {
-        place: Place::Within(dir),
+        owner: NodeOwner::Entered(dir),
         node,
         wanted,
         level: 1,
@@ -90,12 +90,14 @@ pub(crate) fn walk<V: Visitor>(
         // The top of the stack comes first in tree order.
         let mut child_jobs = Vec::new();
         for job in jobs.into_iter().rev() {
-            let dir = match job.place {
-                Place::Within(dir) => dir,
-                Place::Below(parent, entry) => match visitor.enter(&parent, &entry, job.wanted.is_whole())? {
-                    Some(dir) => dir,
-                    None => continue,
-                },
+            let dir = match job.owner {
+                NodeOwner::Entered(dir) => dir,
+                NodeOwner::Unentered(parent, entry) => {
+                    match visitor.enter(&parent, &entry, job.wanted.is_whole())? {
+                        Some(dir) => dir,
+                        None => continue,
+                    }
+                }
             };
             if job.level > NODE_DEPTH_MAX || job.depth > DIR_DEPTH_MAX {
                 let error = RestoreError::BadTree("directories are nested too deeply");
@@ -113,9 +115,9 @@ pub(crate) fn walk<V: Visitor>(
                             if !visitor.wants(&dir, &entry)? {
                                 continue;
                             }
-                            let owner = Place::Below(dir.clone(), entry);
+                            let owner = NodeOwner::Unentered(dir.clone(), entry);
                             child_jobs.push(Job {
-                                place: owner,
+                                owner,
                                 node,
                                 wanted,
                                 level: 1,
@@ -128,9 +130,9 @@ pub(crate) fn walk<V: Visitor>(
                 }
                 Ok(Node::Dir(DirNode::Index(children))) => {
                     for node in wanted.children(children) {
-                        let owner = Place::Within(dir.clone());
+                        let owner = NodeOwner::Entered(dir.clone());
                         child_jobs.push(Job {
-                            place: owner,
+                            owner,
                             node,
                             wanted: wanted.clone(),
                             level: level + 1,

@@ -3,7 +3,7 @@
 use crate::{
     BlobOpener, RestoreError, Result, Snapshot,
     path::{PathLink, names},
-    pattern::{Pattern, Reached},
+    pattern::{MatchState, Pattern},
     read::walk::{self, Visitor, child_of},
 };
 use holdfast_core::ChunkId;
@@ -191,7 +191,7 @@ impl Snapshot {
                         found: &mut found,
                         pattern: &pattern,
                         tree: index,
-                        above: tree_path.len(),
+                        tree_depth: tree_path.len(),
                         cancel,
                     };
                     let dir = (PathLink::root(&tree.path), Rc::new(reached));
@@ -240,19 +240,19 @@ struct Finder<'f> {
     found: &'f mut Matches,
     pattern: &'f Pattern,
     tree: usize,
-    above: usize,
+    tree_depth: usize,
     cancel: &'f AtomicBool,
 }
 
 impl Finder<'_> {
     fn add(&mut self, dir: &PathLink, entry: &Entry) -> Result<()> {
         let path = names(&dir.path_of(&entry.name));
-        self.found.add(self.tree, &path[self.above..], entry)
+        self.found.add(self.tree, &path[self.tree_depth..], entry)
     }
 }
 
 impl Visitor for Finder<'_> {
-    type Dir = (PathLink, Rc<Reached>);
+    type Dir = (PathLink, Rc<MatchState>);
 
     fn wants(&mut self, (dir, reached): &Self::Dir, entry: &Entry) -> Result<bool> {
         let next = self.pattern.next(reached, &entry.name);
@@ -293,20 +293,20 @@ impl Visitor for Finder<'_> {
 mod tests {
     use super::*;
 
-    fn way(path: &str) -> Vec<Vec<u8>> {
+    fn components(path: &str) -> Vec<Vec<u8>> {
         names(path.as_bytes())
     }
 
     #[test]
-    fn exceptions_end_what_is_wanted() {
+    fn exceptions_exclude_their_subtrees() {
         let wanted = Wanted::All.except(&[
-            way("pg_wal"),
-            way("global/pg_control"),
-            way("global/x/y"),
-            way("pg_wal/more"),
+            components("pg_wal"),
+            components("global/pg_control"),
+            components("global/x/y"),
+            components("pg_wal/more"),
         ]);
         let below = |path: &str| {
-            let path = way(path);
+            let path = components(path);
             path.iter()
                 .try_fold(wanted.clone(), |wanted, name| wanted.below(name))
         };

@@ -10,7 +10,7 @@ use std::{
 };
 
 /// Compares two snapshots. Each line gives the kind of change, the path and the changed attributes.
-async fn told(before: &Snapshot, after: &Snapshot) -> Vec<String> {
+async fn diff_lines(before: &Snapshot, after: &Snapshot) -> Vec<String> {
     let lines = Arc::new(Mutex::new(Vec::new()));
     let sink = Arc::clone(&lines);
     compare(before, after, move |difference| {
@@ -41,7 +41,7 @@ async fn told(before: &Snapshot, after: &Snapshot) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn every_kind_of_change_is_told() {
+async fn every_kind_of_change_is_reported() {
     let mut repo = Repo::new();
     let before = dir([
         ("same", dir([("x", file("x"))])),
@@ -78,14 +78,14 @@ async fn every_kind_of_change_is_told() {
         "~ /t/type type,mode",
         "+ /t/deep/er/g",
     ];
-    let mut found = told(&a, &b).await;
+    let mut found = diff_lines(&a, &b).await;
     // A directory's own entries are reported before the contents of its subdirectories.
     found.sort_by_key(|line| line.contains("/deep/"));
     assert_eq!(found, expected);
-    assert_eq!(told(&a, &a).await, Vec::<String>::new());
+    assert_eq!(diff_lines(&a, &a).await, Vec::<String>::new());
 }
 
-fn wide(files: usize, changed: &[usize], without: &[usize]) -> Item {
+fn wide_dir(files: usize, changed: &[usize], without: &[usize]) -> Item {
     let items = (0..files).filter(|n| !without.contains(n)).map(|n| {
         let content = if changed.contains(&n) { "changed" } else { "" };
         (format!("f{n:07}").into_bytes(), file(content))
@@ -94,24 +94,24 @@ fn wide(files: usize, changed: &[usize], without: &[usize]) -> Item {
 }
 
 /// The number of files in a large tree: a million if `HOLDFAST_LONG` is set.
-fn large_files() -> usize {
+fn large_file_count() -> usize {
     let is_long = std::env::var("HOLDFAST_LONG").is_ok_and(|value| value != "0" && !value.is_empty());
     if is_long { 1_000_000 } else { 50_000 }
 }
 
 /// A large tree with half of its files in one directory, and half in directories of 100 files.
-fn large(changed: &[usize], without: &[usize]) -> Item {
+fn large_tree(changed: &[usize], without: &[usize]) -> Item {
     let mut many = BTreeMap::new();
-    for n in 0..large_files() / 200 {
+    for n in 0..large_file_count() / 200 {
         let item = if n == 100 {
-            wide(100, changed, without)
+            wide_dir(100, changed, without)
         } else {
-            wide(100, &[], &[])
+            wide_dir(100, &[], &[])
         };
         many.insert(format!("d{n:03}").into_bytes(), item);
     }
     dir([
-        ("wide", wide(large_files() / 2, changed, without)),
+        ("wide", wide_dir(large_file_count() / 2, changed, without)),
         ("many", Item::Dir(0o755, many)),
     ])
 }
@@ -121,13 +121,13 @@ async fn one_change_in_a_large_tree_reads_a_handful_of_nodes() {
     let mut repo = Repo::new();
     let (a, b, counts) = pair(
         &mut repo,
-        &[("/t", large(&[], &[]))],
-        &[("/t", large(&[50], &[51]))],
+        &[("/t", large_tree(&[], &[]))],
+        &[("/t", large_tree(&[50], &[51]))],
     )
     .await;
     let nodes = || counts.nodes.swap(0, Ordering::Relaxed);
     let start = std::time::Instant::now();
-    let all = told(&a, &b).await;
+    let all = diff_lines(&a, &b).await;
     let elapsed = start.elapsed();
     assert_eq!(
         all,
@@ -139,10 +139,10 @@ async fn one_change_in_a_large_tree_reads_a_handful_of_nodes() {
         ]
     );
     let read = nodes();
-    let files = large_files();
+    let files = large_file_count();
     eprintln!("diff of {files} files with 4 changes: {read} nodes read, {elapsed:?}");
     assert!(read <= 32, "{read} nodes for one change");
-    assert_eq!(told(&b, &b).await, Vec::<String>::new());
+    assert_eq!(diff_lines(&b, &b).await, Vec::<String>::new());
     assert_eq!(nodes(), 0);
     // Reading one file or listing one directory fetches only the nodes on its path.
     assert_eq!(
@@ -167,7 +167,7 @@ async fn one_change_in_a_large_tree_reads_a_handful_of_nodes() {
 }
 
 #[tokio::test]
-async fn differences_of_random_directories_are_those_of_their_names() {
+async fn random_directories_differ_by_their_added_and_removed_names() {
     // Delete and insert entries at positions that shift the node boundaries.
     for seed in 0..12_usize {
         let mut repo = Repo::new();
@@ -191,7 +191,7 @@ async fn differences_of_random_directories_are_those_of_their_names() {
         assert!(!expected.is_empty());
         let (left, right) = (Item::Dir(0o755, left), Item::Dir(0o755, right));
         let (a, b, _) = pair(&mut repo, &[("/t", left)], &[("/t", right)]).await;
-        assert_eq!(told(&a, &b).await, expected, "seed {seed}");
+        assert_eq!(diff_lines(&a, &b).await, expected, "seed {seed}");
     }
 }
 

@@ -23,7 +23,7 @@ async fn verify(snapshot: &Snapshot) -> VerifyReport {
 }
 
 /// Asserts that every restored file has the correct content, and returns their number.
-fn right_files(to: &std::path::Path) -> usize {
+fn count_correct_files(to: &std::path::Path) -> usize {
     let expected = [
         ("a/one", noise(1, 5000)),
         ("a/two", noise(2, 100)),
@@ -63,7 +63,7 @@ async fn flipped_bits_are_found_and_never_restored() {
             let report = restore(&snapshot, to.path(), RestoreOptions::default())
                 .await
                 .unwrap();
-            let correct = right_files(to.path());
+            let correct = count_correct_files(to.path());
             assert_eq!(correct as u64, report.files);
             // Damage in a pack's own directory is tolerated. Any other damage loses a file, and is reported.
             assert_eq!(report.problems.count > 0, correct < 3, "byte {offset}");
@@ -75,7 +75,7 @@ async fn flipped_bits_are_found_and_never_restored() {
 }
 
 #[tokio::test]
-async fn flips_in_blobs_are_all_found_and_name_path_and_chunk() {
+async fn flipped_bit_in_a_blob_is_reported_with_path_and_chunk() {
     let mut repo = Repo::new();
     let (_, store) = snapshot(&mut repo, &[("/t", tree())]).await;
     let id = repo.keys.data_id(&noise(2, 100));
@@ -107,14 +107,14 @@ async fn flips_in_blobs_are_all_found_and_name_path_and_chunk() {
             .await
             .unwrap();
         assert_eq!(report.problems.count, 1);
-        assert_eq!(right_files(to.path()), 2);
+        assert_eq!(count_correct_files(to.path()), 2);
     }
 }
 
 #[tokio::test]
-async fn another_copy_is_taken_where_there_is_one() {
+async fn second_copy_of_a_damaged_blob_is_used() {
     let mut repo = Repo::new();
-    repo.twice = true;
+    repo.store_twice = true;
     repo.chunk_len = 4096;
     let root = repo.root(SnapshotId([3; 16]), &[("/t", tree())]);
     let store = MemStore::new(StoreId([1; 16]), 1 << 30);
@@ -141,7 +141,7 @@ async fn another_copy_is_taken_where_there_is_one() {
 }
 
 #[tokio::test]
-async fn a_lost_pack_costs_what_was_in_it_and_no_more() {
+async fn missing_chunk_fails_only_its_own_file() {
     let mut repo = Repo::new();
     let tree = dir([("good", file("good")), ("gone", missing_file())]);
     let (snapshot, _) = snapshot(&mut repo, &[("/t", tree)]).await;
@@ -173,7 +173,7 @@ async fn shared_content_is_verified_once() {
 }
 
 #[tokio::test]
-async fn a_directory_store_is_read_past_a_damaged_pack_directory() {
+async fn packs_with_a_damaged_directory_are_salvaged() {
     let mut repo = Repo::new();
     let root = repo.root(SnapshotId([3; 16]), &[("/t", tree())]);
     let temporary = tempfile::tempdir().unwrap();

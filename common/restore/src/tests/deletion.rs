@@ -13,11 +13,16 @@ use std::{
 };
 
 /// Paths, each with whether it is a directory.
-type Told = BTreeSet<(Vec<u8>, bool)>;
+type PathSet = BTreeSet<(Vec<u8>, bool)>;
 
 /// Restores in place with `delete`, and returns the report and the paths that were reported as removed.
-async fn run(snapshot: &Snapshot, to: &Path, paths: &[&str], dry_run: bool) -> (RestoreReport, Told) {
-    let removed = Arc::new(Mutex::new(Told::new()));
+async fn restore_with_delete(
+    snapshot: &Snapshot,
+    to: &Path,
+    paths: &[&str],
+    dry_run: bool,
+) -> (RestoreReport, PathSet) {
+    let removed = Arc::new(Mutex::new(PathSet::new()));
     let sink = Arc::clone(&removed);
     let options = RestoreOptions {
         paths: paths.iter().map(|path| path.as_bytes().to_vec()).collect(),
@@ -39,8 +44,8 @@ async fn run(snapshot: &Snapshot, to: &Path, paths: &[&str], dry_run: bool) -> (
 }
 
 /// Lists all entries below a directory.
-fn all(root: &Path) -> Told {
-    let mut found = Told::new();
+fn list_entries(root: &Path) -> PathSet {
+    let mut found = PathSet::new();
     let mut stack = vec![root.to_path_buf()];
     while let Some(dir) = stack.pop() {
         for entry in fs::read_dir(dir).unwrap().map(Result::unwrap) {
@@ -66,7 +71,7 @@ fn tree() -> Item {
 }
 
 /// Fills a target with many entries that the snapshot does not have.
-fn litter(to: &Path, outside: &Path) {
+fn add_extra_entries(to: &Path, outside: &Path) {
     let root = to.join("t");
     fs::create_dir_all(root.join("a/b/extra/deep/er")).unwrap();
     fs::create_dir_all(root.join("was-dir/full")).unwrap();
@@ -89,21 +94,21 @@ fn litter(to: &Path, outside: &Path) {
 }
 
 #[tokio::test]
-async fn the_preview_is_the_effect() {
+async fn dry_run_lists_exactly_what_is_deleted() {
     let (snapshot, _) = snapshot(&mut Repo::new(), &[("/t", tree())]).await;
     let (to, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     fs::create_dir(outside.path().join("dir")).unwrap();
     fs::write(outside.path().join("dir/precious"), "precious").unwrap();
-    litter(to.path(), outside.path());
-    let before = all(to.path());
-    let (report, preview) = run(&snapshot, to.path(), &[], true).await;
+    add_extra_entries(to.path(), outside.path());
+    let before = list_entries(to.path());
+    let (report, preview) = restore_with_delete(&snapshot, to.path(), &[], true).await;
     assert_eq!(report.problems.listed, []);
-    assert_eq!(before, all(to.path()), "the preview changed something");
-    let (report, effect) = run(&snapshot, to.path(), &[], false).await;
+    assert_eq!(before, list_entries(to.path()), "the preview changed something");
+    let (report, effect) = restore_with_delete(&snapshot, to.path(), &[], false).await;
     assert_eq!(report.problems.listed, []);
     assert_eq!(preview, effect);
-    let after = all(to.path());
-    let mut gone: Told = before.difference(&after).cloned().collect();
+    let after = list_entries(to.path());
+    let mut gone: PathSet = before.difference(&after).cloned().collect();
     // This symlink was replaced by a directory, which does not count as a deletion.
     assert!(gone.remove(&(b"/t/a/empty".to_vec(), false)));
     assert_eq!(gone, effect);
@@ -113,16 +118,16 @@ async fn the_preview_is_the_effect() {
         fs::read(outside.path().join("dir/precious")).unwrap(),
         b"precious"
     );
-    let (again, removed) = run(&snapshot, to.path(), &[], true).await;
+    let (again, removed) = restore_with_delete(&snapshot, to.path(), &[], true).await;
     assert_eq!((again.removed, removed.len()), (0, 0));
 }
 
 #[tokio::test]
-async fn only_restored_directories_are_looked_through() {
+async fn deletion_is_limited_to_the_restored_directories() {
     let (snapshot, _) = snapshot(&mut Repo::new(), &[("/t", tree())]).await;
     let (to, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    litter(to.path(), outside.path());
-    let (_, removed) = run(&snapshot, to.path(), &["/t/a/b", "/t/keep"], false).await;
+    add_extra_entries(to.path(), outside.path());
+    let (_, removed) = restore_with_delete(&snapshot, to.path(), &["/t/a/b", "/t/keep"], false).await;
     assert!(
         removed.iter().all(|(path, _)| path.starts_with(b"/t/a/b/extra")),
         "{removed:?}"
@@ -132,12 +137,12 @@ async fn only_restored_directories_are_looked_through() {
         assert!(to.path().join(path).exists(), "{path}");
     }
     // The target does not exist.
-    let (report, _) = run(&snapshot, &to.path().join("new"), &[], true).await;
+    let (report, _) = restore_with_delete(&snapshot, &to.path().join("new"), &[], true).await;
     assert_eq!(report.removed, 0);
 }
 
 #[tokio::test]
-async fn what_is_not_known_is_not_deleted() {
+async fn nothing_is_deleted_if_the_snapshot_is_incomplete() {
     let mut repo = Repo::new();
     let chunk = repo.chunk(b"no directory");
     let unreadable = Item::Raw(holdfast_repo::EntryKind::Dir {
@@ -152,7 +157,7 @@ async fn what_is_not_known_is_not_deleted() {
         fs::create_dir_all(to.path().join(path).parent().unwrap()).unwrap();
         fs::write(to.path().join(path), "x").unwrap();
     }
-    let (report, removed) = run(&found, to.path(), &[], false).await;
+    let (report, removed) = restore_with_delete(&found, to.path(), &[], false).await;
     assert!(report.problems.count > 0);
     assert!(removed.is_empty() && report.is_delete_withheld);
     assert!(to.path().join("t/unreadable/mine").exists());
@@ -178,13 +183,13 @@ async fn what_is_not_known_is_not_deleted() {
 }
 
 #[tokio::test]
-async fn what_the_backup_left_out_stays() {
+async fn entries_excluded_from_the_backup_are_kept() {
     let left_out = |reason| {
         let attributes = Attributes {
             left_out: Some(reason),
             ..Attributes::default()
         };
-        Item::More(Box::new(dir([])), 7, attributes)
+        Item::WithAttributes(Box::new(dir([])), 7, attributes)
     };
     let tree = dir([
         ("a", dir([("x", file("x"))])),
@@ -196,7 +201,7 @@ async fn what_the_backup_left_out_stays() {
         excludes: Some(["*.iso", "/cache/", "!keep.iso"].map(str::to_owned).into()),
         ..Attributes::default()
     };
-    let tree = Item::More(Box::new(tree), 1, attributes);
+    let tree = Item::WithAttributes(Box::new(tree), 1, attributes);
     let (snapshot, _) = snapshot(&mut Repo::new(), &[("/t", tree)]).await;
     let (to, outside) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let kept_paths = ["disk/mine", "cache/c", "a/big.iso", "new/deep/x.iso"];
@@ -207,8 +212,8 @@ async fn what_the_backup_left_out_stays() {
         fs::write(path, "x").unwrap();
     }
     symlink(outside.path(), to.path().join("t/linked")).unwrap();
-    let (_, preview) = run(&snapshot, to.path(), &[], true).await;
-    let (report, removed) = run(&snapshot, to.path(), &[], false).await;
+    let (_, preview) = restore_with_delete(&snapshot, to.path(), &[], true).await;
+    let (report, removed) = restore_with_delete(&snapshot, to.path(), &[], false).await;
     assert_eq!(report.problems.listed, []);
     assert_eq!(preview, removed);
     let gone = deleted_paths.map(|path| (format!("/t/{path}").into_bytes(), false));
@@ -237,14 +242,14 @@ async fn very_deep_directories_are_removed_without_a_deep_stack() {
         fs::create_dir(&path).unwrap();
         path.push("d");
     }
-    let (report, removed) = run(&snapshot, to.path(), &[], false).await;
+    let (report, removed) = restore_with_delete(&snapshot, to.path(), &[], false).await;
     assert_eq!(report.problems.listed, []);
     assert_eq!(removed.len(), 400);
     assert!(!to.path().join("t/deep").exists());
 }
 
 #[tokio::test]
-async fn very_wide_directories_are_looked_through_in_parts() {
+async fn very_wide_directories_are_scanned_in_batches() {
     let names = |range: std::ops::Range<usize>| range.map(|n| format!("d{n:05}"));
     let inner = || dir([("f", file("f"))]);
     let items = names(0..2500).map(|name| (name.into_bytes(), inner()));
@@ -257,13 +262,13 @@ async fn very_wide_directories_are_looked_through_in_parts() {
         fs::write(path.join("extra"), "x").unwrap();
         fs::write(to.path().join(format!("t/{name}-extra")), "x").unwrap();
     }
-    let before = all(to.path());
-    let (_, preview) = run(&snapshot, to.path(), &[], true).await;
-    let (report, effect) = run(&snapshot, to.path(), &[], false).await;
+    let before = list_entries(to.path());
+    let (_, preview) = restore_with_delete(&snapshot, to.path(), &[], true).await;
+    let (report, effect) = restore_with_delete(&snapshot, to.path(), &[], false).await;
     assert_eq!(report.problems.listed, []);
     assert_eq!(preview, effect);
     // One file inside and one beside each directory, plus the 100 directories that the snapshot lacks.
     assert_eq!(effect.len(), 2600 + 2600 + 100);
-    let after = all(to.path());
-    assert_eq!(before.difference(&after).cloned().collect::<Told>(), effect);
+    let after = list_entries(to.path());
+    assert_eq!(before.difference(&after).cloned().collect::<PathSet>(), effect);
 }

@@ -11,14 +11,14 @@ use std::{
 };
 
 /// Restores a snapshot and asserts that there were no problems.
-async fn whole(snapshot: &Snapshot, to: &Path) -> RestoreReport {
+async fn restore_cleanly(snapshot: &Snapshot, to: &Path) -> RestoreReport {
     let report = restore(snapshot, to, RestoreOptions::default()).await.unwrap();
     assert_eq!(report.problems.listed, [], "{}", report.problems.count);
     report
 }
 
 /// A tree with every kind of entry except devices.
-fn odd_tree() -> Item {
+fn varied_tree() -> Item {
     let Item::Dir(_, mut items) = dir([
         ("empty", file("")),
         ("small", file("content")),
@@ -50,10 +50,10 @@ fn odd_tree() -> Item {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn everything_comes_back_as_it_was() {
+async fn every_kind_of_entry_is_restored() {
     let mut repo = Repo::new();
     repo.chunk_len = 1000;
-    let (snapshot, _) = snapshot(&mut repo, &[("/srv/data", odd_tree())]).await;
+    let (snapshot, _) = snapshot(&mut repo, &[("/srv/data", varied_tree())]).await;
     let to = tempfile::tempdir().unwrap();
     let progress = Arc::new(Progress::default());
     let options = RestoreOptions {
@@ -64,7 +64,7 @@ async fn everything_comes_back_as_it_was() {
         .await
         .unwrap();
     assert_eq!(report.problems.listed, []);
-    assert_same(&to.path().join("new/target/srv/data"), &odd_tree());
+    assert_same(&to.path().join("new/target/srv/data"), &varied_tree());
     assert_eq!(
         (report.files, report.dirs, report.symlinks, report.others),
         (12, 7, 2, 1)
@@ -81,7 +81,7 @@ async fn everything_comes_back_as_it_was() {
 #[tokio::test]
 async fn a_dry_run_counts_the_same_and_writes_nothing() {
     let mut repo = Repo::new();
-    let (snapshot, _) = snapshot(&mut repo, &[("/srv/data", odd_tree())]).await;
+    let (snapshot, _) = snapshot(&mut repo, &[("/srv/data", varied_tree())]).await;
     let to = tempfile::tempdir().unwrap();
     let options = RestoreOptions {
         dry_run: true,
@@ -92,11 +92,11 @@ async fn a_dry_run_counts_the_same_and_writes_nothing() {
         .unwrap();
     assert!(!to.path().join("absent").exists());
     let counts = |report| crate::RestoreReport { plan: None, ..report };
-    assert_eq!(counts(dry), counts(whole(&snapshot, to.path()).await));
+    assert_eq!(counts(dry), counts(restore_cleanly(&snapshot, to.path()).await));
 }
 
 #[tokio::test]
-async fn a_wide_directory_and_many_directories_come_back() {
+async fn wide_directory_and_many_directories_are_restored() {
     let files = (0..5000)
         .map(|n| (format!("file-{n}").into_bytes(), file(n.to_string())))
         .collect();
@@ -115,13 +115,13 @@ async fn a_wide_directory_and_many_directories_come_back() {
     let mut repo = Repo::new();
     let (snapshot, _) = snapshot(&mut repo, &[("/t", tree.clone())]).await;
     let to = tempfile::tempdir().unwrap();
-    let report = whole(&snapshot, to.path()).await;
+    let report = restore_cleanly(&snapshot, to.path()).await;
     assert_eq!(report.files, 5700);
     assert_same(&to.path().join("t"), &tree);
 }
 
 #[test]
-fn a_very_deep_tree_comes_back() {
+fn very_deep_tree_is_restored() {
     let test = async {
         let mut tree = dir([("leaf", file("leaf"))]);
         for _ in 0..1500 {
@@ -130,7 +130,7 @@ fn a_very_deep_tree_comes_back() {
         let mut repo = Repo::new();
         let (snapshot, _) = snapshot(&mut repo, &[("/t", tree)]).await;
         let to = tempfile::tempdir().unwrap();
-        assert_eq!(whole(&snapshot, to.path()).await.dirs, 1501);
+        assert_eq!(restore_cleanly(&snapshot, to.path()).await.dirs, 1501);
     };
     let runtime = tokio::runtime::Runtime::new().unwrap();
     // The test builds its tree recursively and needs a large stack. The restore does not recurse.
@@ -144,7 +144,7 @@ fn a_very_deep_tree_comes_back() {
 }
 
 #[tokio::test]
-async fn several_trees_keep_their_paths_and_one_may_go_straight_in() {
+async fn trees_keep_their_paths_and_content_layout_needs_one_tree() {
     let mut repo = Repo::new();
     let trees = [
         ("/etc/app", dir([("a", file("1"))])),
@@ -153,7 +153,7 @@ async fn several_trees_keep_their_paths_and_one_may_go_straight_in() {
     ];
     let (several, _) = snapshot(&mut repo, &trees).await;
     let to = tempfile::tempdir().unwrap();
-    whole(&several, to.path()).await;
+    restore_cleanly(&several, to.path()).await;
     for (path, item) in &trees {
         assert_same(&to.path().join(&path[1..]), item);
     }
@@ -172,12 +172,12 @@ async fn several_trees_keep_their_paths_and_one_may_go_straight_in() {
     assert_eq!(fs::read(other.path().join("b")).unwrap(), b"2");
     let (top, _) = snapshot(&mut Repo::new(), &[("/", dir([("b", file("2"))]))]).await;
     let third = tempfile::tempdir().unwrap();
-    whole(&top, third.path()).await;
+    restore_cleanly(&top, third.path()).await;
     assert_eq!(fs::metadata(third.path()).unwrap().mtime(), mtime(b"").secs);
 }
 
 #[tokio::test]
-async fn parts_come_back_alone() {
+async fn only_selected_paths_are_restored() {
     let mut repo = Repo::new();
     let wide = (0..3000)
         .map(|n| (format!("f{n:05}").into_bytes(), file("x")))
@@ -301,7 +301,7 @@ async fn a_target_in_use_is_refused_unless_in_place() {
 }
 
 #[tokio::test]
-async fn a_target_that_is_no_directory_is_refused() {
+async fn target_that_is_not_a_directory_is_refused() {
     let (snapshot, _) = snapshot(&mut Repo::new(), &[("/t", dir([]))]).await;
     let to = tempfile::tempdir().unwrap();
     let plain = to.path().join("plain");
@@ -312,11 +312,11 @@ async fn a_target_that_is_no_directory_is_refused() {
     assert_eq!(error.kind(), ErrorKind::Conflict, "{error}");
     // The caller chooses the path to the target, so it may contain a symlink.
     symlink(to.path(), to.path().join("way")).unwrap();
-    whole(&snapshot, &to.path().join("way/target")).await;
+    restore_cleanly(&snapshot, &to.path().join("way/target")).await;
 }
 
 #[tokio::test]
-async fn owners_come_back_for_root_and_are_counted_otherwise() {
+async fn owners_are_restored_for_root_and_counted_otherwise() {
     let mut repo = Repo::new();
     let foreign = |repo: &mut Repo, item| {
         let entry = repo.entry(b"", &item);
@@ -332,7 +332,7 @@ async fn owners_come_back_for_root_and_are_counted_otherwise() {
     root.sealed.trees[0].entry = entry;
     modified = modified.with_root(root);
     let to = tempfile::tempdir().unwrap();
-    let report = whole(&modified, to.path()).await;
+    let report = restore_cleanly(&modified, to.path()).await;
     let stat = fs::metadata(to.path().join("f")).unwrap();
     if rustix::process::geteuid().is_root() && report.owners_kept == 0 {
         assert_eq!(
@@ -379,7 +379,7 @@ async fn stopping_leaves_no_incomplete_file() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn large_files_of_any_length_come_back() {
+async fn large_files_of_any_length_are_restored() {
     let mut repo = Repo::new();
     // Chunk boundaries are not aligned with disk blocks.
     repo.chunk_len = 300_001;
@@ -389,6 +389,6 @@ async fn large_files_of_any_length_come_back() {
     let tree = dir(files);
     let (snapshot, _) = snapshot(&mut repo, &[("/srv/data", tree.clone())]).await;
     let to = tempfile::tempdir().unwrap();
-    whole(&snapshot, to.path()).await;
+    restore_cleanly(&snapshot, to.path()).await;
     assert_same(&to.path().join("srv/data"), &tree);
 }

@@ -9,7 +9,7 @@ use holdfast_core::ChunkId;
 use std::sync::atomic::Ordering::Relaxed;
 
 #[tokio::test]
-async fn versions_are_told_apart_and_shared_nodes_are_read_once() {
+async fn versions_are_distinguished_and_shared_nodes_read_once() {
     let tree = |text: &str| {
         let old = dir([("Return.ods", file("2024")), ("other", file(""))]);
         dir([

@@ -14,7 +14,7 @@ use std::{
 };
 
 #[tokio::test]
-async fn names_that_climb_are_refused() {
+async fn path_traversal_names_are_refused() {
     let mut repo = Repo::new();
     // A valid name is restored, which shows that the hand-made encoding is correct.
     let honest = repo.crafted(&[(b"honest", Crafted::EmptyFile)]);
@@ -57,7 +57,7 @@ async fn names_that_climb_are_refused() {
 }
 
 #[tokio::test]
-async fn a_tree_does_not_go_through_another_trees_link() {
+async fn tree_is_not_restored_through_another_trees_symlink() {
     let outside = tempfile::tempdir().unwrap();
     let mut repo = Repo::new();
     let first = dir([("a", link(outside.path().to_str().unwrap()))]);
@@ -72,7 +72,7 @@ async fn a_tree_does_not_go_through_another_trees_link() {
 }
 
 #[tokio::test]
-async fn links_in_the_way_are_never_followed() {
+async fn existing_symlinks_in_the_target_are_never_followed() {
     let outside = tempfile::tempdir().unwrap();
     fs::create_dir(outside.path().join("inner")).unwrap();
     fs::write(outside.path().join("precious"), "precious").unwrap();
@@ -109,7 +109,7 @@ async fn links_in_the_way_are_never_followed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn links_swapped_in_meanwhile_lead_nowhere() {
+async fn symlinks_swapped_in_during_a_restore_are_not_followed() {
     let outside = tempfile::tempdir().unwrap();
     let dirs = (0..60_u32)
         .map(|n| {
@@ -153,7 +153,7 @@ async fn links_swapped_in_meanwhile_lead_nowhere() {
 }
 
 #[tokio::test]
-async fn a_tree_that_contradicts_itself_is_a_problem_and_leaves_nothing() {
+async fn inconsistent_entries_are_reported_and_leave_no_files() {
     let mut repo = Repo::new();
     let chunk = repo.chunk(b"five!");
     let raw_file = |content, size| {

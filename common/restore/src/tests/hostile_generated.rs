@@ -54,7 +54,7 @@ fn seed() -> u64 {
 }
 
 /// A file entry whose size and content need not agree.
-fn lie(size: u64, content: Content) -> Item {
+fn raw_file(size: u64, content: Content) -> Item {
     Item::Raw(EntryKind::File {
         size,
         strategy: Strategy::Fixed,
@@ -73,7 +73,7 @@ fn segmented(repo: &mut Repo, size: u64, segments: impl IntoIterator<Item = Segm
     nodes.into_iter().for_each(|node| {
         repo.node(node);
     });
-    lie(size, content)
+    raw_file(size, content)
 }
 
 fn parts(chunks: &[(ChunkId, u32, u32)], hash: ChunkId) -> Segment {
@@ -137,10 +137,10 @@ fn hostile_item(repo: &mut Repo, rng: &mut Rng, outside: &Path, depth: u32) -> I
         // Lengths that do not match the content.
         9 => {
             let len = 1 + rng.below(4 << 20) as u32;
-            lie(len.into(), Content::Inline(vec![ChunkRef { len, ..chunk }]))
+            raw_file(len.into(), Content::Inline(vec![ChunkRef { len, ..chunk }]))
         }
-        10 => lie(5000, Content::Inline(vec![ChunkRef { id: wrong, len: 5000 }])),
-        11 => lie(
+        10 => raw_file(5000, Content::Inline(vec![ChunkRef { id: wrong, len: 5000 }])),
+        11 => raw_file(
             rng.next() >> rng.below(60),
             Content::Node(rng.pick(&[&chunk.id, &wrong]).to_owned()),
         ),
@@ -184,7 +184,7 @@ fn hostile_item(repo: &mut Repo, rng: &mut Rng, outside: &Path, depth: u32) -> I
 }
 
 /// Fills a target with random obstacles, including links to `outside`.
-fn litter(root: &Path, rng: &mut Rng, outside: &Path) {
+fn add_obstacles(root: &Path, rng: &mut Rng, outside: &Path) {
     fs::create_dir_all(root).unwrap();
     for n in 0..6 {
         let path = root.join(format!("i{n}"));
@@ -209,7 +209,7 @@ fn litter(root: &Path, rng: &mut Rng, outside: &Path) {
 }
 
 /// The path, inode, mode, modification time and content of every entry below `root`.
-fn picture(root: &Path) -> Vec<(std::path::PathBuf, u64, u64, i64, i64, Vec<u8>)> {
+fn tree_state(root: &Path) -> Vec<(std::path::PathBuf, u64, u64, i64, i64, Vec<u8>)> {
     let mut all = Vec::new();
     let mut stack = vec![root.to_path_buf()];
     while let Some(path) = stack.pop() {
@@ -237,14 +237,14 @@ fn picture(root: &Path) -> Vec<(std::path::PathBuf, u64, u64, i64, i64, Vec<u8>)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nothing_outside_changes_whatever_a_snapshot_holds() {
+async fn hostile_snapshots_change_nothing_outside_the_target() {
     let seed = seed();
     let parent = tempfile::tempdir().unwrap();
     let outside = parent.path().join("outside");
     fs::create_dir_all(outside.join("dir")).unwrap();
     fs::write(outside.join("precious"), "precious").unwrap();
     fs::write(outside.join("dir/inner"), "precious").unwrap();
-    let before = picture(&outside);
+    let before = tree_state(&outside);
     let (mut restored, mut refused) = (0, 0);
     for case in 0..CASES {
         let mut rng = Rng(seed.wrapping_add(case));
@@ -268,10 +268,10 @@ async fn nothing_outside_changes_whatever_a_snapshot_holds() {
         let to = parent.path().join("to");
         let in_place = rng.below(3) > 0;
         if in_place {
-            litter(&to.join("t"), &mut rng, &outside);
+            add_obstacles(&to.join("t"), &mut rng, &outside);
         }
         let stop = Arc::new(AtomicBool::new(false));
-        let swapper = (in_place && rng.below(3) == 0).then(|| swap(&to.join("t"), &outside, &stop));
+        let swapper = (in_place && rng.below(3) == 0).then(|| spawn_swapper(&to.join("t"), &outside, &stop));
         for _ in 0..if in_place { 2 } else { 1 } {
             let options = RestoreOptions {
                 no_space_check: true,
@@ -292,7 +292,7 @@ async fn nothing_outside_changes_whatever_a_snapshot_holds() {
         swapper.into_iter().for_each(|swapper| swapper.join().unwrap());
         assert_eq!(
             before,
-            picture(&outside),
+            tree_state(&outside),
             "case {case} of seed {seed} wrote outside"
         );
         let names: Vec<_> = fs::read_dir(parent.path())
@@ -307,7 +307,7 @@ async fn nothing_outside_changes_whatever_a_snapshot_holds() {
 }
 
 /// Spawns a thread that keeps replacing entries of the target with symlinks that point outside it.
-fn swap(root: &Path, outside: &Path, stop: &Arc<AtomicBool>) -> std::thread::JoinHandle<()> {
+fn spawn_swapper(root: &Path, outside: &Path, stop: &Arc<AtomicBool>) -> std::thread::JoinHandle<()> {
     let (root, outside, stop) = (root.to_path_buf(), outside.to_path_buf(), Arc::clone(stop));
     std::thread::spawn(move || {
         let mut n = 0_u64;
@@ -344,7 +344,7 @@ fn remove(root: &Path) {
 }
 
 #[tokio::test]
-async fn a_device_or_pipe_in_the_way_is_not_opened() {
+async fn existing_fifo_is_replaced_without_being_opened() {
     let content = noise(1, 9 << 20);
     let tree = dir([("small", file("x")), ("large", file(content))]);
     let (snapshot, _) = snapshot(&mut Repo::new(), &[("/t", tree.clone())]).await;
@@ -406,7 +406,7 @@ fn bombs_dir() -> std::path::PathBuf {
 }
 
 /// A size from `/proc/self/status`, in bytes.
-fn status(key: &str) -> u64 {
+fn process_memory(key: &str) -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap();
     let line = status.lines().find(|line| line.starts_with(key)).unwrap();
     let kib: u64 = line.split_ascii_whitespace().nth(1).unwrap().parse().unwrap();
@@ -473,7 +473,7 @@ async fn bombs_restored() {
     let snapshot = Snapshot::open(&root, Arc::new(source), Repo::new().keys).unwrap();
     let to = dir.join("to");
     let report = restore(&snapshot, &to, RestoreOptions::default()).await.unwrap();
-    eprintln!("bombs took {}", status("VmHWM:"));
+    eprintln!("bombs took {}", process_memory("VmHWM:"));
     assert_eq!(report.problems.count, 2, "{:?}", report.problems);
     let size: u64 = fs::read_to_string(dir.join("size")).unwrap().parse().unwrap();
     assert_eq!(fs::metadata(to.join("t/right")).unwrap().len(), size);

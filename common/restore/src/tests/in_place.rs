@@ -12,10 +12,10 @@ use std::{
 const MIB: usize = 1 << 20;
 
 async fn in_place(snapshot: &Snapshot, to: &Path) -> RestoreReport {
-    run(snapshot, to, false).await
+    restore_over(snapshot, to, false).await
 }
 
-async fn run(snapshot: &Snapshot, to: &Path, overwrite: bool) -> RestoreReport {
+async fn restore_over(snapshot: &Snapshot, to: &Path, overwrite: bool) -> RestoreReport {
     let options = RestoreOptions {
         overwrite,
         in_place: true,
@@ -27,7 +27,7 @@ async fn run(snapshot: &Snapshot, to: &Path, overwrite: bool) -> RestoreReport {
 }
 
 /// Overwrites bytes of a file at an offset.
-fn poke(path: &Path, offset: u64, bytes: &[u8]) {
+fn write_at(path: &Path, offset: u64, bytes: &[u8]) {
     let file = fs::File::options().write(true).open(path).unwrap();
     file.write_all_at(bytes, offset).unwrap();
 }
@@ -55,10 +55,10 @@ async fn only_segments_that_differ_are_fetched_and_written() {
     );
 
     // Two segments differ, and the file is too long.
-    poke(&large, 3 * MIB as u64 + 17, b"changed");
-    poke(&large, 20 * MIB as u64, &[0; 5]);
-    poke(&large, 24 * MIB as u64, b"more than there should be");
-    let report = run(&counted, to.path(), true).await;
+    write_at(&large, 3 * MIB as u64 + 17, b"changed");
+    write_at(&large, 20 * MIB as u64, &[0; 5]);
+    write_at(&large, 24 * MIB as u64, b"more than there should be");
+    let report = restore_over(&counted, to.path(), true).await;
     // Each segment is fetched twice, because it is verified before the file is overwritten.
     assert_eq!(data(), 2 * 2);
     assert_eq!(report.bytes - report.bytes_kept, 2 * MIB as u64);
@@ -78,14 +78,14 @@ async fn only_segments_that_differ_are_fetched_and_written() {
 
     // Only mode and time differ.
     fs::set_permissions(&large, fs::Permissions::from_mode(0o600)).unwrap();
-    poke(&to.path().join("t/small"), 0, b"s");
+    write_at(&to.path().join("t/small"), 0, b"s");
     in_place(&counted, to.path()).await;
     assert_eq!(data(), 0);
     assert_same(&to.path().join("t"), &tree);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_is_shared_or_open_to_others_is_never_written_through() {
+async fn linked_or_world_writable_files_are_not_overwritten_in_place() {
     let content = noise(2, 9 * MIB);
     let tree = dir([
         ("linked", file(&content)),
@@ -109,7 +109,7 @@ async fn what_is_shared_or_open_to_others_is_never_written_through() {
     fs::write(root.join("open"), &old).unwrap();
     fs::set_permissions(root.join("open"), fs::Permissions::from_mode(0o666)).unwrap();
     let inode = fs::metadata(root.join("open")).unwrap().ino();
-    run(&snapshot, to.path(), true).await;
+    restore_over(&snapshot, to.path(), true).await;
     assert_same(&root, &tree);
     for name in ["linked", "symlinked", "small-linked"] {
         assert!(fs::read(outside.path().join(name)).unwrap() == old, "{name}");
@@ -121,7 +121,7 @@ async fn what_is_shared_or_open_to_others_is_never_written_through() {
 }
 
 /// Builds a file with whole chunks, parts of chunks and a hole. Returns it with its content.
-fn mixed(repo: &mut Repo) -> (Item, Vec<u8>) {
+fn mixed_file(repo: &mut Repo) -> (Item, Vec<u8>) {
     use holdfast_repo::{Extent, FileBuilder, Parts};
     let keys = Arc::clone(&repo.keys);
     let (a, b) = (noise(5, MIB), noise(6, MIB));
@@ -166,7 +166,7 @@ fn mixed(repo: &mut Repo) -> (Item, Vec<u8>) {
 #[tokio::test(flavor = "multi_thread")]
 async fn parts_and_holes_are_compared_too() {
     let mut repo = Repo::new();
-    let (item, bytes) = mixed(&mut repo);
+    let (item, bytes) = mixed_file(&mut repo);
     let (snapshot, counts) = counted(&mut repo, &[("/t", dir([("mixed", item)]))]).await;
     let to = tempfile::tempdir().unwrap();
     in_place(&snapshot, to.path()).await;
@@ -177,22 +177,22 @@ async fn parts_and_holes_are_compared_too() {
     in_place(&snapshot, to.path()).await;
     assert_eq!(counts.data.load(Ordering::Relaxed), 0);
     // Write data into the hole, and then into the segment that is made of parts.
-    poke(&path, 7 * MIB as u64 + 3, b"not a hole");
-    run(&snapshot, to.path(), true).await;
+    write_at(&path, 7 * MIB as u64 + 3, b"not a hole");
+    restore_over(&snapshot, to.path(), true).await;
     assert_eq!(counts.data.load(Ordering::Relaxed), 0);
     assert!(fs::read(&path).unwrap() == bytes);
     assert!(
         fs::metadata(&path).unwrap().blocks() <= blocks,
         "the hole was filled"
     );
-    poke(&path, MIB as u64 + 1003, b"!");
+    write_at(&path, MIB as u64 + 1003, b"!");
     in_place(&snapshot, to.path()).await;
     assert_eq!(counts.data.load(Ordering::Relaxed), 2);
     assert!(fs::read(&path).unwrap() == bytes);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stopped_restore_does_not_look_finished_and_goes_on() {
+async fn cancelled_restore_leaves_no_final_file_and_resumes() {
     let tree = dir([("large", file(noise(3, 60 * MIB)))]);
     let (snapshot, counts) = counted(&mut Repo::new(), &[("/t", tree.clone())]).await;
     let to = tempfile::tempdir().unwrap();
@@ -222,7 +222,7 @@ async fn a_stopped_restore_does_not_look_finished_and_goes_on() {
 }
 
 #[tokio::test]
-async fn what_a_killed_restore_left_is_removed_and_nothing_else() {
+async fn only_temporary_files_of_a_killed_restore_are_removed() {
     let tree = dir([("file", file("x")), ("dir", dir([("inner", file("y"))]))]);
     let (snapshot, _) = snapshot(&mut Repo::new(), &[("/t", tree)]).await;
     let to = tempfile::tempdir().unwrap();
@@ -240,7 +240,7 @@ async fn what_a_killed_restore_left_is_removed_and_nothing_else() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_file_whose_content_is_lost_keeps_what_was_there() {
+async fn existing_file_is_kept_if_the_backup_content_is_damaged() {
     let mut repo = Repo::new();
     let good = noise(4, 10 * MIB);
     let EntryKind::File {
@@ -255,7 +255,7 @@ async fn a_file_whose_content_is_lost_keeps_what_was_there() {
     let to = tempfile::tempdir().unwrap();
     in_place(&snapshot, to.path()).await;
     let large = to.path().join("t/large");
-    poke(&large, 4 * MIB as u64, b"changed");
+    write_at(&large, 4 * MIB as u64, b"changed");
     let lost = repo.keys.data_id(&good[4 * MIB..5 * MIB]);
     let (pack, offset, len) = repo.find(lost);
     let (id, mut bytes) = repo.packs[pack].clone();

@@ -15,7 +15,7 @@ use std::{
 };
 
 /// Restores a snapshot and asserts that there were no problems.
-async fn whole(snapshot: &Snapshot, to: &Path) -> RestoreReport {
+async fn restore_cleanly(snapshot: &Snapshot, to: &Path) -> RestoreReport {
     let report = restore(snapshot, to, RestoreOptions::default()).await.unwrap();
     assert_eq!(report.problems.listed, [], "{}", report.problems.count);
     report
@@ -32,18 +32,18 @@ fn is_root() -> bool {
     rustix::process::geteuid().is_root()
 }
 
-fn more(item: Item, inode: u64, attributes: Attributes) -> Item {
-    Item::More(Box::new(item), inode, attributes)
+fn with_attributes(item: Item, inode: u64, attributes: Attributes) -> Item {
+    Item::WithAttributes(Box::new(item), inode, attributes)
 }
 
 /// One hard link to a file that has `names` links in total.
-fn name_of(item: Item, inode: u64, names: u64) -> Item {
+fn hard_link_of(item: Item, inode: u64, names: u64) -> Item {
     let hard_link = Some(HardLink { device: 5, names });
     let attributes = Attributes {
         hard_link,
         ..Default::default()
     };
-    more(item, inode, attributes)
+    with_attributes(item, inode, attributes)
 }
 
 fn with_xattrs(item: Item, inode: u64, xattrs: &[(&str, &[u8])]) -> Item {
@@ -54,7 +54,7 @@ fn with_xattrs(item: Item, inode: u64, xattrs: &[(&str, &[u8])]) -> Item {
         xattrs: xattrs.collect(),
         ..Default::default()
     };
-    more(item, inode, attributes)
+    with_attributes(item, inode, attributes)
 }
 
 fn xattr(path: &Path, name: &str) -> Option<Vec<u8>> {
@@ -65,12 +65,12 @@ fn xattr(path: &Path, name: &str) -> Option<Vec<u8>> {
 }
 
 /// An encoded ACL: `user::rw-, user:7:rw-, group::r--, mask::rw-, other::---`.
-const LIST: &[u8] = b"\x02\0\0\0\
+const ACL: &[u8] = b"\x02\0\0\0\
     \x01\0\x06\0\xff\xff\xff\xff\x02\0\x06\0\x07\0\0\0\x04\0\x04\0\xff\xff\xff\xff\
     \x10\0\x06\0\xff\xff\xff\xff\x20\0\0\0\xff\xff\xff\xff";
 
 #[tokio::test(flavor = "multi_thread")]
-async fn extended_attributes_come_back_on_everything() {
+async fn extended_attributes_are_restored_on_every_file_type() {
     let long = vec![7; 3000];
     let tree = dir([
         (
@@ -90,7 +90,7 @@ async fn extended_attributes_come_back_on_everything() {
             with_xattrs(
                 Item::File(0o660, b"y".to_vec()),
                 3,
-                &[("system.posix_acl_access", LIST)],
+                &[("system.posix_acl_access", ACL)],
             ),
         ),
         (
@@ -98,7 +98,7 @@ async fn extended_attributes_come_back_on_everything() {
             with_xattrs(
                 dir([("inner", file("z"))]),
                 4,
-                &[("user.d", b"d"), ("system.posix_acl_default", LIST)],
+                &[("user.d", b"d"), ("system.posix_acl_default", ACL)],
             ),
         ),
     ]);
@@ -125,7 +125,7 @@ async fn extended_attributes_come_back_on_everything() {
     }
     let (snapshot, _) = snapshot(&mut Repo::new(), &[("/t", items.clone())]).await;
     let to = tempfile::tempdir().unwrap();
-    let report = whole(&snapshot, to.path()).await;
+    let report = restore_cleanly(&snapshot, to.path()).await;
     assert_eq!(report.attributes_left, 0);
     let root = to.path().join("t");
     assert_same(&root, &items);
@@ -133,7 +133,7 @@ async fn extended_attributes_come_back_on_everything() {
         panic!("expected a directory")
     };
     for (name, item) in items {
-        let Item::More(_, _, attributes) = item else {
+        let Item::WithAttributes(_, _, attributes) = item else {
             panic!("{name:?}")
         };
         for (xattr_name, value) in attributes.xattrs.iter() {
@@ -151,7 +151,7 @@ async fn extended_attributes_come_back_on_everything() {
 }
 
 #[tokio::test]
-async fn what_was_there_before_does_not_stay() {
+async fn inherited_and_existing_attributes_are_removed() {
     let tree = dir([("file", file("new")), ("dir", dir([("inner", file("x"))]))]);
     let (snapshot, _) = snapshot(&mut Repo::new(), &[("/t", tree.clone())]).await;
     let to = tempfile::tempdir().unwrap();
@@ -159,10 +159,10 @@ async fn what_was_there_before_does_not_stay() {
         rustix::fs::setxattr(path, name, value, XattrFlags::empty()).unwrap();
     };
     // The target has a default ACL, which new entries would inherit.
-    let mut acl = LIST.to_vec();
+    let mut acl = ACL.to_vec();
     acl[6] = 7; // user::rwx, so that users other than root can enter the directories
     set(to.path(), "system.posix_acl_default", &acl);
-    whole(&snapshot, to.path()).await;
+    restore_cleanly(&snapshot, to.path()).await;
     for path in ["t", "t/file", "t/dir", "t/dir/inner"] {
         let path = to.path().join(path);
         for name in ["system.posix_acl_access", "system.posix_acl_default"] {
@@ -179,30 +179,30 @@ async fn what_was_there_before_does_not_stay() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn names_of_one_file_are_one_file_again() {
+async fn hard_links_are_restored() {
     let large = noise(1, 9 << 20);
-    let one = || name_of(file("shared"), 10, 4);
+    let one = || hard_link_of(file("shared"), 10, 4);
     let mut many = BTreeMap::new();
     for n in 0..2000_u64 {
         let inode = 100 + n / 4;
         many.insert(
             format!("{n:04}").into_bytes(),
-            name_of(file(inode.to_string()), inode, 4),
+            hard_link_of(file(inode.to_string()), inode, 4),
         );
     }
     let tree = dir([
         ("a", one()),
         ("b", dir([("c", one()), ("d", dir([("e", one())]))])),
         ("other", dir([("one", file("shared")), ("three", one())])),
-        ("large-1", name_of(file(&large), 11, 3)),
-        ("large-2", name_of(file(&large), 11, 3)),
-        ("z", dir([("large-3", name_of(file(&large), 11, 3))])),
-        ("link-1", name_of(link("a"), 12, 2)),
-        ("link-2", name_of(link("a"), 12, 2)),
-        ("pipe-1", name_of(Item::Fifo(0o600), 13, 9)),
-        ("pipe-2", name_of(Item::Fifo(0o600), 13, 9)),
+        ("large-1", hard_link_of(file(&large), 11, 3)),
+        ("large-2", hard_link_of(file(&large), 11, 3)),
+        ("z", dir([("large-3", hard_link_of(file(&large), 11, 3))])),
+        ("link-1", hard_link_of(link("a"), 12, 2)),
+        ("link-2", hard_link_of(link("a"), 12, 2)),
+        ("pipe-1", hard_link_of(Item::Fifo(0o600), 13, 9)),
+        ("pipe-2", hard_link_of(Item::Fifo(0o600), 13, 9)),
         ("many", Item::Dir(0o700, many)),
-        ("alone", name_of(file("alone"), 14, 2)),
+        ("alone", hard_link_of(file("alone"), 14, 2)),
     ]);
     let (snapshot, _) = snapshot(&mut Repo::new(), &[("/srv/t", tree.clone())]).await;
     let to = tempfile::tempdir().unwrap();
@@ -234,7 +234,7 @@ async fn names_of_one_file_are_one_file_again() {
         }
         assert_eq!((report.files, report.symlinks, report.others), (2009, 2, 2));
     };
-    check(&whole(&snapshot, to.path()).await);
+    check(&restore_cleanly(&snapshot, to.path()).await);
     let again = restore(&snapshot, to.path(), in_place()).await.unwrap();
     assert_eq!(again.problems.listed, []);
     check(&again);
@@ -250,8 +250,8 @@ async fn names_of_one_file_are_one_file_again() {
 }
 
 #[tokio::test]
-async fn names_whose_first_cannot_be_made_or_linked_to_get_the_content_all_the_same() {
-    let shared = || name_of(file("shared"), 10, 3);
+async fn other_hard_links_are_restored_if_the_first_fails() {
+    let shared = || hard_link_of(file("shared"), 10, 3);
     let tree = dir([("a", shared()), ("b", shared()), ("c", shared())]);
     let (snapshot, _) = snapshot(&mut Repo::new(), &[("/t", tree)]).await;
     let to = tempfile::tempdir().unwrap();
@@ -268,16 +268,16 @@ async fn names_whose_first_cannot_be_made_or_linked_to_get_the_content_all_the_s
 }
 
 #[tokio::test]
-async fn entries_that_only_claim_to_be_one_file_come_back_as_they_are() {
+async fn different_entries_with_one_inode_number_are_not_linked() {
     let mut repo = Repo::new();
     let tree = dir([
-        ("file", name_of(file("first"), 10, 2)),
-        ("longer", name_of(file("another"), 10, 2)),
-        ("link", name_of(link("/etc/passwd"), 10, 2)),
-        ("pipe", name_of(Item::Fifo(0o600), 10, 2)),
+        ("file", hard_link_of(file("first"), 10, 2)),
+        ("longer", hard_link_of(file("another"), 10, 2)),
+        ("link", hard_link_of(link("/etc/passwd"), 10, 2)),
+        ("pipe", hard_link_of(Item::Fifo(0o600), 10, 2)),
         (
             "device",
-            more(
+            with_attributes(
                 file("first"),
                 10,
                 Attributes {
@@ -286,8 +286,8 @@ async fn entries_that_only_claim_to_be_one_file_come_back_as_they_are() {
                 },
             ),
         ),
-        ("lost", name_of(missing_file(), 20, 2)),
-        ("lost-too", name_of(missing_file(), 20, 2)),
+        ("lost", hard_link_of(missing_file(), 20, 2)),
+        ("lost-too", hard_link_of(missing_file(), 20, 2)),
     ]);
     let (snapshot, _) = snapshot(&mut repo, &[("/t", tree)]).await;
     let to = tempfile::tempdir().unwrap();
@@ -306,12 +306,12 @@ async fn entries_that_only_claim_to_be_one_file_come_back_as_they_are() {
 /// Another thread replaces restored entries with symlinks that point outside the target. No outside file may gain a
 /// hard link.
 #[tokio::test(flavor = "multi_thread")]
-async fn no_name_is_given_to_what_the_restore_did_not_make() {
+async fn files_outside_the_restore_are_never_hard_linked() {
     let outside = tempfile::tempdir().unwrap();
     let precious = outside.path().join("precious");
     fs::write(&precious, "precious").unwrap();
     let dirs = (0..60_u64).map(|n| {
-        let files = (0..8).map(|m: u64| (format!("f{m}").into_bytes(), name_of(file("mine"), m, 60)));
+        let files = (0..8).map(|m: u64| (format!("f{m}").into_bytes(), hard_link_of(file("mine"), m, 60)));
         (format!("d{n}").into_bytes(), Item::Dir(0o755, files.collect()))
     });
     let tree = Item::Dir(0o755, dirs.collect());
@@ -351,7 +351,7 @@ async fn no_name_is_given_to_what_the_restore_did_not_make() {
 }
 
 #[tokio::test]
-async fn flags_come_back_behind_everything_else() {
+async fn file_flags_are_restored_last() {
     use rustix::fs::IFlags;
     let flagged = |item, inode, flags: IFlags, names: u64| {
         let attributes = Attributes {
@@ -359,7 +359,7 @@ async fn flags_come_back_behind_everything_else() {
             flags: flags.bits(),
             ..Default::default()
         };
-        more(item, inode, attributes)
+        with_attributes(item, inode, attributes)
     };
     let immutable = IFlags::IMMUTABLE;
     let tree = dir([
@@ -378,7 +378,7 @@ async fn flags_come_back_behind_everything_else() {
     ]);
     let (snapshot, _) = snapshot(&mut Repo::new(), &[("/t", tree.clone())]).await;
     let to = tempfile::tempdir().unwrap();
-    let report = whole(&snapshot, to.path()).await;
+    let report = restore_cleanly(&snapshot, to.path()).await;
     let root = to.path().join("t");
     let flags = |name: &str| {
         let file = fs::File::open(root.join(name)).unwrap();
@@ -424,7 +424,7 @@ async fn flags_come_back_behind_everything_else() {
 }
 
 #[tokio::test]
-async fn blocks_of_zeros_of_sparse_files_are_holes() {
+async fn zero_blocks_of_sparse_files_become_holes() {
     let mut content = vec![0; 3 << 20];
     content[1_500_000..1_500_010].copy_from_slice(b"an island!");
     let mut repo = Repo::new();
@@ -440,7 +440,7 @@ async fn blocks_of_zeros_of_sparse_files_are_holes() {
         let mut root = base.root().clone();
         root.sealed.trees[0].entry = entry;
         let to = tempfile::tempdir().unwrap();
-        whole(&base.with_root(root), to.path()).await;
+        restore_cleanly(&base.with_root(root), to.path()).await;
         let path = to.path().join("f");
         assert!(fs::read(&path).unwrap() == content);
         let stored = fs::metadata(&path).unwrap().blocks() * 512;
@@ -453,9 +453,9 @@ async fn blocks_of_zeros_of_sparse_files_are_holes() {
 }
 
 #[tokio::test]
-async fn a_list_that_cannot_be_set_gives_nobody_more_than_it_said() {
+async fn failed_acl_does_not_widen_permissions() {
     // The group gets the permissions of its own ACL entry, not those of the mask.
-    let acl = &LIST[..LIST.len() - 1];
+    let acl = &ACL[..ACL.len() - 1];
     let tree = dir([(
         "file",
         with_xattrs(

@@ -1,6 +1,6 @@
 //! Unit tests of invariant 10: one store and the recovery kit are enough to restore, and forged objects are refused.
 
-use crate::{Recovery, RestoreOptions, restore, testing::*};
+use crate::{OfflineRepository, RestoreOptions, restore, testing::*};
 use bytes::Bytes;
 use holdfast_core::{ClusterId, ErrorKind, HasKind, SnapshotId, StoreId, VaultId};
 use holdfast_net::{
@@ -52,7 +52,7 @@ impl Cluster {
 
 const ID: SnapshotId = SnapshotId([3; 16]);
 
-async fn stored(cluster: &Cluster) -> (Repo, MemStore, Vec<u8>) {
+async fn populated_store(cluster: &Cluster) -> (Repo, MemStore, Vec<u8>) {
     let mut repo = Repo::new();
     let root = repo.root(ID, &[("/t", dir([("f", file("content"))]))]);
     let store = MemStore::new(StoreId([1; 16]), 1 << 30);
@@ -66,15 +66,17 @@ async fn stored(cluster: &Cluster) -> (Repo, MemStore, Vec<u8>) {
     (repo, store, root)
 }
 
-async fn recovery(store: &MemStore, kit: &RecoveryKit) -> Recovery {
-    Recovery::open(Arc::new(store.clone()), kit).await.unwrap()
+async fn open_repository(store: &MemStore, kit: &RecoveryKit) -> OfflineRepository {
+    OfflineRepository::open(Arc::new(store.clone()), kit)
+        .await
+        .unwrap()
 }
 
 #[tokio::test]
-async fn store_and_kit_bring_everything_back() {
+async fn store_and_kit_are_enough_to_restore() {
     let cluster = Cluster::new();
-    let (_, store, _) = stored(&cluster).await;
-    let repository = recovery(&store, &cluster.kit).await;
+    let (_, store, _) = populated_store(&cluster).await;
+    let repository = open_repository(&store, &cluster.kit).await;
     assert_eq!(repository.refused(), []);
     let snapshots = repository.snapshots();
     assert_eq!(snapshots.len(), 1);
@@ -93,14 +95,14 @@ async fn store_and_kit_bring_everything_back() {
 }
 
 #[tokio::test]
-async fn an_outage_at_any_read_is_not_called_damage() {
+async fn outage_at_any_read_is_not_reported_as_damage() {
     let cluster = Cluster::new();
-    let (_, store, _) = stored(&cluster).await;
+    let (_, store, _) = populated_store(&cluster).await;
     for reads in 0..100 {
         store.go_away_after(reads);
         let to = tempfile::tempdir().unwrap();
         let attempt = async {
-            let repository = Recovery::open(Arc::new(store.clone()), &cluster.kit).await?;
+            let repository = OfflineRepository::open(Arc::new(store.clone()), &cluster.kit).await?;
             assert_eq!(repository.refused(), []);
             restore(
                 &repository.snapshot(ID).await?,
@@ -124,7 +126,7 @@ async fn an_outage_at_any_read_is_not_called_damage() {
 #[tokio::test]
 async fn forged_roots_are_refused_and_reported() {
     let cluster = Cluster::new();
-    let (repo, store, root) = stored(&cluster).await;
+    let (repo, store, root) = populated_store(&cluster).await;
     let name = ObjectName::root(&VAULT, &ID);
     let mut flipped = root.clone();
     *flipped.last_mut().unwrap() ^= 1;
@@ -138,7 +140,7 @@ async fn forged_roots_are_refused_and_reported() {
     let renamed = other.encode(&repo.keys, &repo.signer).unwrap();
     for forged in [flipped, without_key, renamed, Vec::new(), vec![0; 300 << 10]] {
         store.damage(&name, forged.into());
-        let repository = recovery(&store, &cluster.kit).await;
+        let repository = open_repository(&store, &cluster.kit).await;
         assert_eq!(repository.snapshots(), []);
         assert_eq!(repository.refused().len(), 1);
         let error = repository.snapshot(ID).await.err().unwrap();
@@ -146,13 +148,13 @@ async fn forged_roots_are_refused_and_reported() {
         assert!(error.to_string().contains("was rejected"), "{error}");
     }
     store.damage(&name, root.into());
-    assert_eq!(recovery(&store, &cluster.kit).await.snapshots().len(), 1);
+    assert_eq!(open_repository(&store, &cluster.kit).await.snapshots().len(), 1);
 }
 
 #[tokio::test]
 async fn forged_keys_are_refused_and_the_newest_genuine_one_is_used() {
     let (cluster, forger) = (Cluster::new(), Cluster::new());
-    let (repo, store, _) = stored(&cluster).await;
+    let (repo, store, _) = populated_store(&cluster).await;
     let wrong = VaultKeys::from_secrets(VAULT, [8; 32], [9; 32]);
     // Anyone can encrypt to the correct recipient, including the forger.
     let header = SealedHeader {
@@ -181,13 +183,13 @@ async fn forged_keys_are_refused_and_the_newest_genuine_one_is_used() {
         3,
     );
     store.put(&ObjectName::key(&VAULT, 3), moved).await.unwrap();
-    let repository = recovery(&store, &cluster.kit).await;
+    let repository = open_repository(&store, &cluster.kit).await;
     assert_eq!(repository.refused().len(), 2, "{:?}", repository.refused());
     assert_eq!(repository.snapshots().len(), 1);
 
     // With only forged keys, no snapshot is accepted.
     store.damage(&ObjectName::key(&VAULT, 1), forger.key_object(&wrong, VAULT, 1));
-    let repository = recovery(&store, &cluster.kit).await;
+    let repository = open_repository(&store, &cluster.kit).await;
     assert_eq!(repository.snapshots(), []);
     assert!(repository.snapshot(ID).await.is_err());
     // Another cluster's kit opens nothing.
@@ -195,14 +197,18 @@ async fn forged_keys_are_refused_and_the_newest_genuine_one_is_used() {
         &ObjectName::key(&VAULT, 1),
         cluster.key_object(&repo.keys, VAULT, 1),
     );
-    assert_eq!(recovery(&store, &forger.kit).await.snapshots(), []);
+    assert_eq!(open_repository(&store, &forger.kit).await.snapshots(), []);
 }
 
 #[tokio::test]
-async fn what_differs_after_a_restore_is_found_by_reading_it_back() {
+async fn read_back_finds_differences_after_a_restore() {
     let cluster = Cluster::new();
-    let (_, store, _) = stored(&cluster).await;
-    let snapshot = recovery(&store, &cluster.kit).await.snapshot(ID).await.unwrap();
+    let (_, store, _) = populated_store(&cluster).await;
+    let snapshot = open_repository(&store, &cluster.kit)
+        .await
+        .snapshot(ID)
+        .await
+        .unwrap();
     let to = tempfile::tempdir().unwrap();
     restore(&snapshot, to.path(), RestoreOptions::default())
         .await

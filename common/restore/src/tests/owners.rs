@@ -9,11 +9,11 @@ use std::{
 };
 
 /// An encoded ACL: `user::rw-, user:61001:r--, group::---, mask::r--, other::---`.
-const LIST: &[u8] = b"\x02\0\0\0\
+const ACL: &[u8] = b"\x02\0\0\0\
     \x01\0\x06\0\xff\xff\xff\xff\x02\0\x04\0\x49\xee\0\0\x04\0\0\0\xff\xff\xff\xff\
     \x10\0\x04\0\xff\xff\xff\xff\x20\0\0\0\xff\xff\xff\xff";
 
-fn changed(snapshot: &Snapshot, change: impl FnOnce(&mut Root)) -> Snapshot {
+fn with_changed_root(snapshot: &Snapshot, change: impl FnOnce(&mut Root)) -> Snapshot {
     let mut root = snapshot.root().clone();
     change(&mut root);
     snapshot.clone().with_root(root)
@@ -39,7 +39,7 @@ fn mode(path: &Path) -> u32 {
 }
 
 /// Restores into a root directory that has its own account files. Returns `None` if this process cannot change owners.
-async fn into_system(snapshot: &Snapshot, to: &Path, owners: Owners) -> Option<RestoreReport> {
+async fn restore_into_system(snapshot: &Snapshot, to: &Path, owners: Owners) -> Option<RestoreReport> {
     fs::create_dir_all(to.join("etc")).unwrap();
     fs::write(
         to.join("etc/passwd"),
@@ -57,17 +57,20 @@ async fn into_system(snapshot: &Snapshot, to: &Path, owners: Owners) -> Option<R
 }
 
 #[tokio::test]
-async fn things_belong_to_the_accounts_of_their_owners_names() {
+async fn owners_are_mapped_to_local_accounts_by_name() {
     let with_acl = Attributes {
-        xattrs: [(b"system.posix_acl_access".to_vec(), LIST.to_vec())].into(),
+        xattrs: [(b"system.posix_acl_access".to_vec(), ACL.to_vec())].into(),
         ..Attributes::default()
     };
     let trees = [
         ("/home/diary", file("private")),
-        ("/home/letter", Item::More(Box::new(file("x")), 5, with_acl)),
+        (
+            "/home/letter",
+            Item::WithAttributes(Box::new(file("x")), 5, with_acl),
+        ),
     ];
     let (plain, _) = snapshot(&mut Repo::new(), &trees).await;
-    let snapshot = changed(&plain, |root| {
+    let snapshot = with_changed_root(&plain, |root| {
         root.sealed.users = names(&[(61001, "anna"), (61003, "carl")]);
         root.sealed.groups = names(&[(50, "staff")]);
         (root.sealed.trees[0].entry.uid, root.sealed.trees[0].entry.gid) = (61001, 50);
@@ -78,7 +81,7 @@ async fn things_belong_to_the_accounts_of_their_owners_names() {
         (stat.uid(), stat.gid())
     };
     let to = tempfile::tempdir().unwrap();
-    let Some(report) = into_system(&snapshot, to.path(), Owners::ByName).await else {
+    let Some(report) = restore_into_system(&snapshot, to.path(), Owners::ByName).await else {
         return;
     };
     assert_eq!(owner(to.path(), "diary"), (61002, 61005));
@@ -90,7 +93,7 @@ async fn things_belong_to_the_accounts_of_their_owners_names() {
         "system.posix_acl_access",
         &mut acl[..],
     );
-    assert_eq!((len, acl[16]), (Ok(LIST.len()), 0x4a));
+    assert_eq!((len, acl[16]), (Ok(ACL.len()), 0x4a));
     let warnings: Vec<String> = report.owners_in_doubt.iter().map(ToString::to_string).collect();
     assert_eq!(warnings.len(), 1, "{warnings:?}");
     assert!(
@@ -100,7 +103,9 @@ async fn things_belong_to_the_accounts_of_their_owners_names() {
 
     // Restoring by numeric ID keeps the IDs and gives no warning.
     let to = tempfile::tempdir().unwrap();
-    let report = into_system(&snapshot, to.path(), Owners::ByNumber).await.unwrap();
+    let report = restore_into_system(&snapshot, to.path(), Owners::ByNumber)
+        .await
+        .unwrap();
     assert_eq!(
         (owner(to.path(), "diary"), report.owners_in_doubt),
         ((61001, 50), vec![])
@@ -108,19 +113,22 @@ async fn things_belong_to_the_accounts_of_their_owners_names() {
 }
 
 #[tokio::test]
-async fn a_system_that_comes_back_with_its_accounts_keeps_its_numbers() {
+async fn ids_are_kept_if_the_account_files_are_restored_too() {
     let accounts = "root:x:0:0::/:\nanna:x:61001:61001::/:\n";
     let trees = [
         ("/etc", dir([("passwd", file(accounts))])),
         ("/home/diary", file("private")),
     ];
     let (plain, _) = snapshot(&mut Repo::new(), &trees).await;
-    let snapshot = changed(&plain, |root| {
+    let snapshot = with_changed_root(&plain, |root| {
         root.sealed.users = names(&[(61001, "anna")]);
         root.sealed.trees[1].entry.uid = 61001;
     });
     let to = tempfile::tempdir().unwrap();
-    if into_system(&snapshot, to.path(), Owners::ByName).await.is_some() {
+    if restore_into_system(&snapshot, to.path(), Owners::ByName)
+        .await
+        .is_some()
+    {
         assert_eq!(fs::metadata(to.path().join("home/diary")).unwrap().uid(), 61001);
         assert_eq!(
             fs::read_to_string(to.path().join("etc/passwd")).unwrap(),
@@ -130,7 +138,7 @@ async fn a_system_that_comes_back_with_its_accounts_keeps_its_numbers() {
 }
 
 #[tokio::test]
-async fn directories_above_a_tree_are_made_as_they_were_and_left_as_they_are() {
+async fn missing_parents_are_restored_and_existing_ones_unchanged() {
     let uid = rustix::process::geteuid().as_raw();
     let parent = |mode: u32, time: &[u8]| DirAbove {
         mode,
@@ -144,7 +152,7 @@ async fn directories_above_a_tree_are_made_as_they_were_and_left_as_they_are() {
         ("/home/ben/notes/old", dir([])),
     ];
     let (plain, _) = snapshot(&mut Repo::new(), &trees).await;
-    let snapshot = changed(&plain, |root| {
+    let snapshot = with_changed_root(&plain, |root| {
         let trees = &mut root.sealed.trees;
         trees[0].entry.tree_attributes().above =
             vec![parent(0o700, b"/"), parent(0o711, b"home"), parent(0o500, b"ben")];
@@ -173,7 +181,7 @@ async fn directories_above_a_tree_are_made_as_they_were_and_left_as_they_are() {
 }
 
 #[tokio::test]
-async fn one_file_leaves_the_directories_on_its_way_as_they_are() {
+async fn restoring_one_file_leaves_its_parents_unchanged() {
     let docs = dir([
         ("cv", file("my life")),
         ("new", Item::Dir(0o711, [(b"x".to_vec(), file("x"))].into())),

@@ -24,7 +24,7 @@ fn files(root: &Path) -> Vec<String> {
 }
 
 #[tokio::test]
-async fn what_fits_comes_back_and_nothing_else() {
+async fn only_matching_paths_are_restored() {
     let logs = || {
         dir([
             ("a.log", file("1")),

@@ -31,7 +31,7 @@ fn deleting() -> RestoreOptions {
 }
 
 /// Performs a dry run and then the real restore, and asserts that their plans are equal.
-async fn both(snapshot: &Snapshot, to: &Path, options: RestoreOptions) -> RestoreReport {
+async fn plan_and_restore(snapshot: &Snapshot, to: &Path, options: RestoreOptions) -> RestoreReport {
     let dry = RestoreOptions {
         dry_run: true,
         ..options.clone()
@@ -61,7 +61,7 @@ fn read(to: &Path, path: &str) -> String {
 }
 
 #[tokio::test]
-async fn newer_work_is_named_and_can_be_kept() {
+async fn newer_files_are_listed_and_can_be_kept() {
     let names = ["gone", "newer", "older", "same"];
     let (snapshot, _) = snapshot(
         &mut Repo::new(),
@@ -87,7 +87,7 @@ async fn newer_work_is_named_and_can_be_kept() {
             ..in_place()
         };
         assert!(restore(&snapshot, to, declined).await.is_err() && !to.join("t/gone").exists());
-        let plan = both(
+        let plan = plan_and_restore(
             &snapshot,
             to,
             RestoreOptions {
@@ -111,7 +111,7 @@ async fn newer_work_is_named_and_can_be_kept() {
 }
 
 #[tokio::test]
-async fn nothing_goes_while_something_is_missing() {
+async fn nothing_is_deleted_while_content_is_missing() {
     let tree = dir([
         ("photos", dir([("1.jpg", missing_file())])),
         ("notes", file("saved")),
@@ -122,7 +122,7 @@ async fn nothing_goes_while_something_is_missing() {
     write(to, "t/renamed/1.jpg", "the only copy");
     write(to, "t/photos", "a file now");
     write(to, "t/notes/inner", "a directory now");
-    let report = both(&snapshot, to, deleting()).await;
+    let report = plan_and_restore(&snapshot, to, deleting()).await;
     assert!(report.is_delete_withheld);
     assert_eq!(report.plan.unwrap().missing.listed, ["/t/photos/1.jpg"]);
     assert_eq!(read(to, "t/renamed/1.jpg"), "the only copy");
@@ -134,7 +134,7 @@ async fn nothing_goes_while_something_is_missing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn damage_that_only_reading_shows_costs_no_large_file() {
+async fn damage_found_while_reading_keeps_the_existing_large_file() {
     let (mut repo, saved, today) = (Repo::new(), noise(1, 12 << 20), noise(2, 11 << 20));
     let (snapshot, store) = snapshot(&mut repo, &[("/t", dir([("large", file(&saved))]))]).await;
     let (pack, offset, len) = repo.find(repo.keys.data_id(&saved[11 << 20..]));
@@ -165,13 +165,13 @@ async fn damage_that_only_reading_shows_costs_no_large_file() {
 }
 
 #[tokio::test]
-async fn a_linked_directory_stays_and_the_advice_works() {
+async fn symlinked_directory_is_kept_and_the_hint_works() {
     let www = dir([("index", file("good")), ("cache", dir([]))]);
     let attributes = Attributes {
         excludes: Some(vec!["/www/cache/*".into()]),
         ..Attributes::default()
     };
-    let tree = Item::More(Box::new(dir([("www", www), ("other", file("x"))])), 1, attributes);
+    let tree = Item::WithAttributes(Box::new(dir([("www", www), ("other", file("x"))])), 1, attributes);
     let (snapshot, _) = snapshot(&mut Repo::new(), &[("/srv/t", tree)]).await;
     let to = tempfile::tempdir().unwrap();
     let to = to.path();
@@ -186,7 +186,7 @@ async fn a_linked_directory_stays_and_the_advice_works() {
     }
     let link = to.join("srv/t/www");
     symlink(to.join("disk"), &link).unwrap();
-    let report = both(&snapshot, to, deleting()).await;
+    let report = plan_and_restore(&snapshot, to, deleting()).await;
     assert!(
         report
             .problems
@@ -199,7 +199,12 @@ async fn a_linked_directory_stays_and_the_advice_works() {
         excludes: vec!["/srv/t/www/db".into()],
         ..deleting()
     };
-    assert_eq!(both(&snapshot, &link, below("/srv/t/www")).await.removed, 1);
+    assert_eq!(
+        plan_and_restore(&snapshot, &link, below("/srv/t/www"))
+            .await
+            .removed,
+        1
+    );
     assert!(link.is_symlink());
     assert_eq!(
         [read(to, "disk/index"), read(to, "disk/cache/page")],
@@ -215,7 +220,7 @@ async fn a_linked_directory_stays_and_the_advice_works() {
     .enumerate()
     {
         let new = to.join(at.to_string());
-        both(&snapshot, &new, below(prefix)).await;
+        plan_and_restore(&snapshot, &new, below(prefix)).await;
         assert_eq!(read(&new, index), "good");
     }
     let outside = RestoreOptions {
@@ -229,7 +234,7 @@ async fn a_linked_directory_stays_and_the_advice_works() {
 }
 
 #[tokio::test]
-async fn stores_and_keys_are_neither_deleted_nor_set_back() {
+async fn stores_and_keys_are_neither_deleted_nor_rolled_back() {
     let tree = dir([("admin", dir([("context.toml", file("old"))]))]);
     let (snapshot, _) = snapshot(&mut Repo::new(), &[("/t", tree)]).await;
     let to = tempfile::tempdir().unwrap();
@@ -242,24 +247,24 @@ async fn stores_and_keys_are_neither_deleted_nor_set_back() {
     holdfast_files
         .iter()
         .for_each(|path| write(to.path(), path, "now"));
-    let report = both(&snapshot, to.path(), deleting()).await;
+    let report = plan_and_restore(&snapshot, to.path(), deleting()).await;
     assert_eq!(report.plan.unwrap().own.listed, ["/t/admin"]);
     assert_eq!(holdfast_files.map(|path| read(to.path(), path)), ["now"; 4]);
     let named = RestoreOptions {
         paths: vec![b"/t/admin".to_vec()],
         ..in_place()
     };
-    both(&snapshot, to.path(), named).await;
+    plan_and_restore(&snapshot, to.path(), named).await;
     assert_eq!(read(to.path(), holdfast_files[0]), "old");
 }
 
 #[tokio::test]
-async fn attributes_that_are_right_are_not_set_again() {
+async fn correct_attributes_are_not_set_again() {
     let attributes = Attributes {
         xattrs: [(b"user.label".to_vec(), b"web".to_vec())].into_iter().collect(),
         ..Attributes::default()
     };
-    let tree = dir([("page", Item::More(Box::new(file("x")), 5, attributes))]);
+    let tree = dir([("page", Item::WithAttributes(Box::new(file("x")), 5, attributes))]);
     let (snapshot, _) = snapshot(&mut Repo::new(), &[("/t", tree)]).await;
     let to = tempfile::tempdir().unwrap();
     let ctime = || {
@@ -267,9 +272,9 @@ async fn attributes_that_are_right_are_not_set_again() {
             .map(|stat| (stat.ctime(), stat.ctime_nsec()))
             .unwrap()
     };
-    both(&snapshot, to.path(), in_place()).await;
+    plan_and_restore(&snapshot, to.path(), in_place()).await;
     let before = ctime();
-    both(&snapshot, to.path(), in_place()).await;
+    plan_and_restore(&snapshot, to.path(), in_place()).await;
     assert_eq!(before, ctime());
     fs::set_permissions(
         to.path().join("t/page"),
@@ -277,7 +282,7 @@ async fn attributes_that_are_right_are_not_set_again() {
     )
     .unwrap();
     assert_eq!(
-        both(&snapshot, to.path(), in_place())
+        plan_and_restore(&snapshot, to.path(), in_place())
             .await
             .plan
             .unwrap()
@@ -288,11 +293,11 @@ async fn attributes_that_are_right_are_not_set_again() {
 }
 
 #[tokio::test]
-async fn what_is_written_after_the_plan_stays() {
+async fn files_written_after_planning_are_kept() {
     let (snapshot, _) = snapshot(&mut Repo::new(), &[("/t", dir([("doc", file("saved"))]))]).await;
     for path in ["t/doc", "t/new"] {
         let to = tempfile::tempdir().unwrap();
-        both(&snapshot, to.path(), in_place()).await;
+        plan_and_restore(&snapshot, to.path(), in_place()).await;
         let dir = to.path().to_owned();
         let on_plan = OnPlan::new(move |_| {
             let modified = || {
@@ -322,31 +327,31 @@ async fn what_is_written_after_the_plan_stays() {
 }
 
 #[tokio::test]
-async fn a_directory_that_cannot_give_way_keeps_all_from_being_deleted() {
+async fn irreplaceable_directory_prevents_all_deletion() {
     let (snapshot, _) = snapshot(&mut Repo::new(), &[("/t", dir([("f", file("saved"))]))]).await;
     let to = tempfile::tempdir().unwrap();
     for path in ["t/f/work", "t/f/store/holdfast-store.toml", "t/extra"] {
         write(to.path(), path, "today");
     }
-    let report = both(&snapshot, to.path(), deleting()).await;
+    let report = plan_and_restore(&snapshot, to.path(), deleting()).await;
     assert_eq!((report.kind(), report.removed), (Some(ErrorKind::Partial), 0));
 }
 
 #[tokio::test]
-async fn files_of_several_names_that_are_right_keep_their_inode() {
+async fn unchanged_hard_linked_files_keep_their_inode() {
     let attributes = Attributes {
         hard_link: Some(holdfast_repo::HardLink { device: 1, names: 3 }),
         ..Attributes::default()
     };
-    let linked = Item::More(Box::new(file("saved")), 5, attributes);
+    let linked = Item::WithAttributes(Box::new(file("saved")), 5, attributes);
     let (snapshot, _) = snapshot(
         &mut Repo::new(),
         &[("/t", dir(["a", "b", "c"].map(|name| (name, linked.clone()))))],
     )
     .await;
     let to = tempfile::tempdir().unwrap();
-    both(&snapshot, to.path(), in_place()).await;
+    plan_and_restore(&snapshot, to.path(), in_place()).await;
     rustix::fs::rename(to.path().join("t/c"), to.path().join("outside")).unwrap();
-    both(&snapshot, to.path(), in_place()).await;
+    plan_and_restore(&snapshot, to.path(), in_place()).await;
     assert_eq!(fs::metadata(to.path().join("outside")).unwrap().nlink(), 4);
 }

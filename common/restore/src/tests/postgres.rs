@@ -4,7 +4,7 @@
 use crate::{
     AllowedTargets, RestoreError, RestoreOptions, Snapshot,
     error::postgres::PostgresError,
-    kinds::postgres::{Backup, Begin, PostgresReport, Request, restore},
+    kinds::postgres::{Backup, PostgresReport, Request, StartMode, restore},
     testing::*,
 };
 use holdfast_core::{ErrorKind, HasKind as _};
@@ -31,12 +31,12 @@ fn control() -> Vec<u8> {
     control
 }
 
-fn decoded() -> ControlFile {
+fn decoded_control() -> ControlFile {
     ControlFile::decode(&control()).unwrap()
 }
 
 fn label() -> String {
-    let checkpoint = decoded().checkpoint;
+    let checkpoint = decoded_control().checkpoint;
     format!(
         "START WAL LOCATION: {} (file {})\nCHECKPOINT LOCATION: {}\nBACKUP METHOD: streamed\nBACKUP FROM: primary\n\
          START TIME: 2026-11-27 14:00:00 UTC\nLABEL: holdfast\nSTART TIMELINE: 1\n",
@@ -47,7 +47,7 @@ fn label() -> String {
 }
 
 fn manifest(location: &Path) -> Value {
-    let control = decoded();
+    let control = decoded_control();
     let start = control.checkpoint.redo.0;
     json!({
         "holdfast_postgres_backup": 1,
@@ -67,7 +67,7 @@ fn manifest(location: &Path) -> Value {
 }
 
 fn segment_name() -> String {
-    let number = decoded().checkpoint.redo.0 / SEGMENT;
+    let number = decoded_control().checkpoint.redo.0 / SEGMENT;
     let per_four_gib = (1_u64 << 32) / SEGMENT;
     format!(
         "00000001{:08X}{:08X}",
@@ -149,15 +149,15 @@ fn request(dir: PathBuf) -> Request {
 }
 
 /// A backup with one tablespace, and a temporary directory to restore it in.
-struct World {
+struct Fixture {
     _dir: tempfile::TempDir,
     dir: PathBuf,
-    own: PathBuf,
+    original_location: PathBuf,
     snapshot: Snapshot,
     backup: Backup,
 }
 
-impl World {
+impl Fixture {
     async fn new() -> Self {
         let temporary = tempfile::tempdir().unwrap();
         let dir = temporary.path().canonicalize().unwrap();
@@ -168,13 +168,13 @@ impl World {
         Self {
             _dir: temporary,
             dir,
-            own: original_location,
+            original_location,
             snapshot,
             backup,
         }
     }
 
-    fn to(&self) -> PathBuf {
+    fn data_dir(&self) -> PathBuf {
         self.dir.join("pg")
     }
 
@@ -183,7 +183,7 @@ impl World {
         Request {
             tablespaces: mapping.into_iter().collect(),
             in_place,
-            ..request(self.to())
+            ..request(self.data_dir())
         }
     }
 
@@ -192,7 +192,7 @@ impl World {
         restore(&self.snapshot, &self.backup, request, RestoreOptions::default()).await
     }
 
-    async fn refused(&self, mapped: Option<&str>, in_place: bool) -> PostgresError {
+    async fn expect_refusal(&self, mapped: Option<&str>, in_place: bool) -> PostgresError {
         match self.run(mapped, in_place).await {
             Err(RestoreError::Postgres(error)) => error,
             other => panic!("{other:?}"),
@@ -200,11 +200,11 @@ impl World {
     }
 
     fn read(&self, path: &str) -> Vec<u8> {
-        fs::read(self.to().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
+        fs::read(self.data_dir().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
     }
 
     fn has(&self, path: &str) -> bool {
-        self.to().join(path).symlink_metadata().is_ok()
+        self.data_dir().join(path).symlink_metadata().is_ok()
     }
 
     /// Asserts that the restore is complete, with its tablespace in `tablespace`.
@@ -218,7 +218,7 @@ impl World {
         assert_eq!(self.read("postgresql.auto.conf"), settings.as_bytes());
         let map = format!("16384 {}\n", tablespace.display());
         assert_eq!(self.read("tablespace_map"), map.as_bytes());
-        let link = fs::read_link(self.to().join("pg_tblspc/16384")).unwrap();
+        let link = fs::read_link(self.data_dir().join("pg_tblspc/16384")).unwrap();
         assert_eq!(link, tablespace);
         assert_eq!(self.read("pg_tblspc/16384/PG_15_202209061/5/16390"), b"rows");
         let wal = format!("pg_wal/{}", segment_name());
@@ -231,7 +231,7 @@ impl World {
             ("global/pg_control", 0o600),
             ("backup_label", 0o600),
         ] {
-            let actual = fs::metadata(self.to().join(path)).unwrap().mode() & 0o7777;
+            let actual = fs::metadata(self.data_dir().join(path)).unwrap().mode() & 0o7777;
             assert_eq!(actual, mode, "{path}");
         }
         for absent in [
@@ -246,26 +246,26 @@ impl World {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_is_put_together_at_its_own_and_at_other_places() {
-    let fixture = World::new().await;
+async fn cluster_is_restored_with_original_or_mapped_tablespaces() {
+    let fixture = Fixture::new().await;
     let result = fixture.run(None, false).await.unwrap();
-    assert!(result.complete && result.plan.begin == Begin::Fresh && result.wal_aside.is_none());
+    assert!(result.complete && result.plan.begin == StartMode::Fresh && result.wal_aside.is_none());
     assert_eq!(result.report.problems.listed, []);
-    fixture.assert_complete(&fixture.own);
+    fixture.assert_complete(&fixture.original_location);
 
     // Both targets are now occupied.
     assert!(matches!(
-        fixture.refused(None, false).await,
+        fixture.expect_refusal(None, false).await,
         PostgresError::NotEmpty { .. }
     ));
-    fs::remove_dir_all(fixture.to()).unwrap();
-    let error = fixture.refused(None, false).await;
+    fs::remove_dir_all(fixture.data_dir()).unwrap();
+    let error = fixture.expect_refusal(None, false).await;
     assert!(
         matches!(error, PostgresError::TablespaceNotEmpty { .. }),
         "{error}"
     );
     assert!(
-        !fixture.to().exists(),
+        !fixture.data_dir().exists(),
         "something was written before it was refused"
     );
     assert!(fixture.run(Some("moved"), false).await.unwrap().complete);
@@ -273,27 +273,27 @@ async fn a_cluster_is_put_together_at_its_own_and_at_other_places() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn targets_within_each_other_are_refused_before_anything_is_written() {
-    let fixture = World::new().await;
-    fs::create_dir(fixture.to()).unwrap();
-    symlink(fixture.to(), fixture.dir.join("link")).unwrap();
+async fn nested_targets_are_refused_before_anything_is_written() {
+    let fixture = Fixture::new().await;
+    fs::create_dir(fixture.data_dir()).unwrap();
+    symlink(fixture.data_dir(), fixture.dir.join("link")).unwrap();
     for inside in ["pg/ts", "pg", "link/ts", ""] {
-        let refused = fixture.refused(Some(inside), false).await;
+        let refused = fixture.expect_refusal(Some(inside), false).await;
         assert_eq!(refused.kind(), ErrorKind::Invalid, "{inside}: {refused}");
     }
-    assert_eq!(fs::read_dir(fixture.to()).unwrap().count(), 0);
+    assert_eq!(fs::read_dir(fixture.data_dir()).unwrap().count(), 0);
 }
 
 /// Writes the marker of an unfinished restore.
-fn note(fixture: &World, phase: &str) {
+fn write_marker(fixture: &Fixture, phase: &str) {
     let id = fixture.backup.manifest.system_id.to_string();
     let marker = json!({"holdfast_postgres_restore": 1, "system_id": id, "phase": phase});
-    fs::write(fixture.to().join(".holdfast-restore"), marker.to_string()).unwrap();
+    fs::write(fixture.data_dir().join(".holdfast-restore"), marker.to_string()).unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_interrupted_restore_has_no_control_file_and_goes_on() {
-    let fixture = World::new().await;
+async fn interrupted_restore_has_no_control_file_and_resumes() {
+    let fixture = Fixture::new().await;
     let cancelled = RestoreOptions {
         cancel: Arc::new(AtomicBool::new(true)),
         ..RestoreOptions::default()
@@ -308,20 +308,24 @@ async fn an_interrupted_restore_has_no_control_file_and_goes_on() {
     fs::create_dir_all(tablespace.join("5")).unwrap();
     fs::write(tablespace.join("5/16390"), "ro").unwrap();
     fs::write(tablespace.join("5/extra"), "of another backup").unwrap();
-    fs::create_dir_all(fixture.to().join("base/7")).unwrap();
-    fs::create_dir_all(fixture.to().join("pg_tblspc")).unwrap();
-    symlink(fixture.dir.join("moved"), fixture.to().join("pg_tblspc/16384")).unwrap();
-    note(&fixture, "place");
-    fs::create_dir_all(fixture.to().join("pg_wal")).unwrap();
-    fs::write(fixture.to().join("base/7/1259"), "of another backup").unwrap();
+    fs::create_dir_all(fixture.data_dir().join("base/7")).unwrap();
+    fs::create_dir_all(fixture.data_dir().join("pg_tblspc")).unwrap();
+    symlink(
+        fixture.dir.join("moved"),
+        fixture.data_dir().join("pg_tblspc/16384"),
+    )
+    .unwrap();
+    write_marker(&fixture, "place");
+    fs::create_dir_all(fixture.data_dir().join("pg_wal")).unwrap();
+    fs::write(fixture.data_dir().join("base/7/1259"), "of another backup").unwrap();
     fs::write(
-        fixture.to().join("pg_wal/000000010000000000000001"),
+        fixture.data_dir().join("pg_wal/000000010000000000000001"),
         "of another backup",
     )
     .unwrap();
 
     assert!(matches!(
-        fixture.refused(Some("moved"), false).await,
+        fixture.expect_refusal(Some("moved"), false).await,
         PostgresError::NotEmpty { .. }
     ));
     // Resuming with a different tablespace directory is refused unless that is empty.
@@ -329,11 +333,11 @@ async fn an_interrupted_restore_has_no_control_file_and_goes_on() {
     fs::create_dir_all(&other).unwrap();
     fs::write(other.join("precious"), "precious").unwrap();
     assert!(matches!(
-        fixture.refused(Some("other"), true).await,
+        fixture.expect_refusal(Some("other"), true).await,
         PostgresError::TablespaceNotEmpty { .. }
     ));
     let result = fixture.run(Some("moved"), true).await.unwrap();
-    assert!(result.complete && result.plan.begin == Begin::Resume && result.wal_aside.is_none());
+    assert!(result.complete && result.plan.begin == StartMode::Resume && result.wal_aside.is_none());
     fixture.assert_complete(&fixture.dir.join("moved"));
     for gone in [
         "base/7",
@@ -347,16 +351,16 @@ async fn an_interrupted_restore_has_no_control_file_and_goes_on() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_older_state_of_the_same_cluster_is_replaced() {
-    let fixture = World::new().await;
+    let fixture = Fixture::new().await;
     assert!(fixture.run(None, false).await.unwrap().complete);
-    let to = fixture.to();
+    let to = fixture.data_dir();
     fs::write(to.join("base/5/1259"), "other").unwrap();
     fs::write(to.join("base/5/1259_vm"), "stale").unwrap();
     fs::write(to.join("standby.signal"), "").unwrap();
     fs::write(to.join("pg_wal/000000010000000000000042"), "newer").unwrap();
     // Another version's directory in the same location does not belong to the snapshot, and is kept.
-    fs::create_dir(fixture.own.join("PG_16_202307071")).unwrap();
-    fs::write(fixture.own.join("PG_15_202209061/5/77"), "stale").unwrap();
+    fs::create_dir(fixture.original_location.join("PG_16_202307071")).unwrap();
+    fs::write(fixture.original_location.join("PG_15_202209061/5/77"), "stale").unwrap();
 
     fs::write(
         to.join("postmaster.pid"),
@@ -364,7 +368,7 @@ async fn an_older_state_of_the_same_cluster_is_replaced() {
     )
     .unwrap();
     assert!(matches!(
-        fixture.refused(None, true).await,
+        fixture.expect_refusal(None, true).await,
         PostgresError::Running { .. }
     ));
     assert!(fixture.has("global/pg_control"));
@@ -372,8 +376,8 @@ async fn an_older_state_of_the_same_cluster_is_replaced() {
     fs::write(to.join("postmaster.pid"), "99999999\n").unwrap();
 
     let result = fixture.run(None, true).await.unwrap();
-    assert!(result.complete && result.plan.begin == Begin::Replace);
-    fixture.assert_complete(&fixture.own);
+    assert!(result.complete && result.plan.begin == StartMode::Replace);
+    fixture.assert_complete(&fixture.original_location);
     let aside = result.wal_aside.unwrap();
     assert_eq!(aside, to.join("pg_wal.before-restore-1"));
     assert_eq!(
@@ -388,43 +392,44 @@ async fn an_older_state_of_the_same_cluster_is_replaced() {
         assert!(!fixture.has(gone), "{gone}");
     }
     assert!(
-        fixture.own.join("PG_16_202307071").exists() && !fixture.own.join("PG_15_202209061/5/77").exists()
+        fixture.original_location.join("PG_16_202307071").exists()
+            && !fixture.original_location.join("PG_15_202209061/5/77").exists()
     );
 
     // A second restore keeps the WAL that the first one moved aside.
     let again = fixture.run(None, true).await.unwrap();
     assert_eq!(again.wal_aside.unwrap(), to.join("pg_wal.before-restore-2"));
     assert!(fixture.has("pg_wal.before-restore-1/000000010000000000000042"));
-    fixture.assert_complete(&fixture.own);
+    fixture.assert_complete(&fixture.original_location);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_a_crash_between_the_first_steps_leaves_is_moved_aside_too() {
-    let fixture = World::new().await;
+async fn old_wal_is_moved_aside_after_an_early_crash() {
+    let fixture = Fixture::new().await;
     assert!(fixture.run(None, false).await.unwrap().complete);
-    let to = fixture.to();
+    let to = fixture.data_dir();
     rustix::fs::rename(
         to.join("global/pg_control"),
         to.join("global/pg_control.before-restore"),
     )
     .unwrap();
-    note(&fixture, "aside");
+    write_marker(&fixture, "aside");
     fs::write(to.join("pg_wal/000000010000000000000042"), "newer").unwrap();
     let result = fixture.run(None, true).await.unwrap();
-    assert!(result.complete && result.plan.begin == Begin::Resume);
+    assert!(result.complete && result.plan.begin == StartMode::Resume);
     assert!(fixture.has("pg_wal.before-restore-1/000000010000000000000042"));
     assert!(!fixture.has("pg_wal/000000010000000000000042"));
-    fixture.assert_complete(&fixture.own);
+    fixture.assert_complete(&fixture.original_location);
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn other_directories_are_never_written_over() {
-    let fixture = World::new().await;
-    let to = fixture.to();
+async fn unrelated_directories_are_never_overwritten() {
+    let fixture = Fixture::new().await;
+    let to = fixture.data_dir();
     fs::create_dir_all(to.join("global")).unwrap();
     fs::write(to.join("letters"), "precious").unwrap();
     assert!(matches!(
-        fixture.refused(None, true).await,
+        fixture.expect_refusal(None, true).await,
         PostgresError::Foreign { .. }
     ));
     let mut other = control();
@@ -433,7 +438,7 @@ async fn other_directories_are_never_written_over() {
     other[288..292].copy_from_slice(&sum.to_le_bytes());
     fs::write(to.join("global/pg_control"), &other).unwrap();
     assert!(matches!(
-        fixture.refused(None, true).await,
+        fixture.expect_refusal(None, true).await,
         PostgresError::OtherCluster { .. }
     ));
     // A directory with an unreadable control file is refused too.
@@ -453,7 +458,7 @@ fn crc32c_of(bytes: &[u8]) -> u32 {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_part_that_was_moved_and_linked_to_is_not_started_from() {
+async fn backup_with_symlinked_cluster_data_is_refused() {
     let temporary = tempfile::tempdir().unwrap();
     let original_location = temporary.path().join("own");
     let manifest = manifest(&original_location);
@@ -478,7 +483,7 @@ async fn a_part_that_was_moved_and_linked_to_is_not_started_from() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn gaps_leave_no_cluster_that_starts() {
+async fn missing_content_leaves_no_startable_cluster() {
     let temporary = tempfile::tempdir().unwrap();
     let original_location = temporary.path().join("own");
     let manifest = manifest(&original_location);
@@ -497,7 +502,7 @@ async fn gaps_leave_no_cluster_that_starts() {
     assert!(request.dir.join(".holdfast-restore").exists());
 
     // A working cluster is not replaced by the incomplete backup.
-    let mut fixture = World::new().await;
+    let mut fixture = Fixture::new().await;
     fixture.run(Some("x"), false).await.unwrap();
     (fixture.snapshot, fixture.backup) = (snapshot, backup);
     let refusal = fixture.run(Some("x"), true).await.unwrap_err().to_string();
@@ -506,8 +511,8 @@ async fn gaps_leave_no_cluster_that_starts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_dry_run_tells_and_changes_nothing() {
-    let fixture = World::new().await;
+async fn dry_run_reports_and_changes_nothing() {
+    let fixture = Fixture::new().await;
     let dry = || RestoreOptions {
         dry_run: true,
         ..RestoreOptions::default()
@@ -521,15 +526,15 @@ async fn a_dry_run_tells_and_changes_nothing() {
         "{:?}",
         result.report
     );
-    assert!(!fixture.to().exists() && !fixture.dir.join("moved").exists());
+    assert!(!fixture.data_dir().exists() && !fixture.dir.join("moved").exists());
 
     assert!(fixture.run(None, false).await.unwrap().complete);
-    fs::write(fixture.to().join("base/5/1259_vm"), "stale").unwrap();
+    fs::write(fixture.data_dir().join("base/5/1259_vm"), "stale").unwrap();
     let request = fixture.request(None, true);
     let result = restore(&fixture.snapshot, &fixture.backup, request, dry())
         .await
         .unwrap();
-    assert_eq!(result.plan.begin, Begin::Replace);
+    assert_eq!(result.plan.begin, StartMode::Replace);
     // The count includes the label files, which a running server would have renamed.
     assert_eq!(result.report.removed, 3);
     assert!(
@@ -540,7 +545,7 @@ async fn a_dry_run_tells_and_changes_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn other_snapshots_are_no_backups_and_broken_ones_are_refused() {
+async fn other_snapshots_are_ignored_and_broken_backups_refused() {
     let original_location = Path::new("/own");
     let find = async |change: &dyn Fn(&mut Trees), manifest: &Value| {
         let mut trees = trees(manifest, original_location, "pages");
@@ -580,8 +585,8 @@ async fn other_snapshots_are_no_backups_and_broken_ones_are_refused() {
 }
 
 #[tokio::test]
-async fn nothing_is_written_where_a_host_does_not_allow_it() {
-    let fixture = World::new().await;
+async fn nothing_is_written_outside_the_allowed_targets() {
+    let fixture = Fixture::new().await;
     let attempt = async |mapped: Option<&str>, dirs: &[&str]| {
         let dirs: Vec<PathBuf> = dirs.iter().map(|dir| fixture.dir.join(dir)).collect();
         let request = Request {
@@ -609,7 +614,11 @@ async fn nothing_is_written_where_a_host_does_not_allow_it() {
         let error = attempt(mapped, dirs).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Denied, "{mapped:?} {dirs:?}: {error}");
         assert!(error.to_string().contains(named), "{error}");
-        assert!(!fixture.to().exists() && !fixture.own.exists() && !fixture.dir.join("moved").exists());
+        assert!(
+            !fixture.data_dir().exists()
+                && !fixture.original_location.exists()
+                && !fixture.dir.join("moved").exists()
+        );
     }
     assert!(attempt(Some("moved"), &["pg", "moved"]).await.unwrap().complete);
 }

@@ -9,7 +9,7 @@ use std::{fs, os::unix::fs::MetadataExt as _};
 const CAP_NET_RAW: &[u8] = b"\x01\0\0\x02\0\x20\0\0\0\0\0\0\0\0\0\0\0\0\0\0";
 
 #[tokio::test]
-async fn rights_are_left_out_and_named() {
+async fn privileges_are_omitted_and_listed() {
     let program = |mode| Item::File(mode, b"a program".to_vec());
     let capable = Attributes {
         xattrs: [
@@ -25,7 +25,7 @@ async fn rights_are_left_out_and_named() {
             ("disk", Item::Raw(EntryKind::BlockDevice { rdev: 0x700 })),
             ("null", Item::Raw(EntryKind::CharDevice { rdev: 0x103 })),
             ("pipe", Item::Fifo(0o4600)),
-            ("ping", Item::More(Box::new(program(0o755)), 5, capable)),
+            ("ping", Item::WithAttributes(Box::new(program(0o755)), 5, capable)),
             ("sudo", program(0o4755)),
             ("wall", program(0o2755)),
             ("plain", program(0o755)),

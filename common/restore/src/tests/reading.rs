@@ -100,7 +100,7 @@ async fn paths_are_found_and_listed() {
 }
 
 #[tokio::test]
-async fn files_are_read_whole() {
+async fn files_are_read_completely() {
     let snapshot = sample().await;
     let sink = Sink::default();
     assert_eq!(

@@ -2,8 +2,8 @@
 
 use super::offline::Cluster;
 use crate::{
-    ExpiredRanges, Journal, Recovery, RestoreError, StreamError, StreamReader, StreamRecords, StreamTail,
-    TailState,
+    ExpiredRanges, Journal, OfflineRepository, RestoreError, StreamError, StreamReader, StreamRecords,
+    StreamTail, TailState,
     testing::{Repo, VAULT, file, noise},
 };
 use holdfast_core::{SnapshotId, StoreId, StreamGap, StreamId, StreamPosition};
@@ -108,8 +108,8 @@ impl Fixture {
         path
     }
 
-    async fn recovery(&self) -> Recovery {
-        Recovery::open(Arc::new(self.store.clone()), &self.cluster.kit)
+    async fn recovery(&self) -> OfflineRepository {
+        OfflineRepository::open(Arc::new(self.store.clone()), &self.cluster.kit)
             .await
             .unwrap()
     }
@@ -198,7 +198,7 @@ async fn a_gap_is_an_error_only_where_it_matters() {
 }
 
 #[tokio::test]
-async fn a_damaged_tail_is_never_a_silent_end() {
+async fn damaged_tail_is_not_mistaken_for_the_end() {
     let fixture = Fixture::new(vec![0..1, 1..2]).await;
     let mut frames = fixture.frames(2..5);
     let path = fixture.write_tail(&frames);

@@ -24,13 +24,13 @@ struct Peer {
     blobs: HashMap<ChunkId, Vec<(PackId, Bytes)>>,
     calls: AtomicU32,
     /// The number of initial calls that fail as unavailable.
-    away: u32,
-    breaks_off: bool,
+    unavailable_calls: u32,
+    ends_early: bool,
     one_too_many: bool,
     ignores_avoid: bool,
     /// The controller's store. A client that reads it directly receives locations instead of blobs.
     store: Option<holdfast_store::DirStore>,
-    places: HashMap<ChunkId, v1::FetchedBlob>,
+    locations: HashMap<ChunkId, v1::FetchedBlob>,
     /// The number of blobs that were sent over the wire.
     sent: AtomicU32,
 }
@@ -41,7 +41,7 @@ impl server::DataService for Peer {
 
     async fn fetch(&self, request: Request<v1::FetchRequest>) -> Result<Response<Answers>, Status> {
         let request = request.into_inner();
-        if self.calls.fetch_add(1, Ordering::SeqCst) < self.away {
+        if self.calls.fetch_add(1, Ordering::SeqCst) < self.unavailable_calls {
             return Err(Status::unavailable("starting"));
         }
         assert!(request.ids.len() <= 1024 * 32 && request.vault == VAULT.as_bytes()[..]);
@@ -53,7 +53,7 @@ impl server::DataService for Peer {
                 let id = &ChunkId::try_from(id).unwrap();
                 let store_id = self.store.as_ref().map(|store| store.id().as_bytes().to_vec());
                 if store_id.is_some_and(|store_id| store_id == request.read_here)
-                    && let Some(location) = self.places.get(id)
+                    && let Some(location) = self.locations.get(id)
                 {
                     return location.clone();
                 }
@@ -70,7 +70,7 @@ impl server::DataService for Peer {
                 })
             })
             .collect();
-        if self.breaks_off {
+        if self.ends_early {
             blobs.pop();
         }
         if self.one_too_many {
@@ -186,7 +186,7 @@ impl Peer {
                     len: entry.len,
                     ..Default::default()
                 };
-                peer.places.insert(entry.id, location);
+                peer.locations.insert(entry.id, location);
                 peer.blobs.entry(entry.id).or_default().push((*pack, blob));
             }
         }
@@ -228,11 +228,11 @@ fn tree() -> Item {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_snapshot_comes_over_the_wire_even_if_the_peer_starts_late() {
+async fn snapshot_is_fetched_even_if_the_peer_starts_late() {
     let mut repo = Repo::new();
     let root = repo.root(SnapshotId([3; 16]), &[("/t", tree())]);
     let (peer, source) = Peer {
-        away: 2,
+        unavailable_calls: 2,
         ..Peer::of(&repo)
     }
     .serve()
@@ -282,7 +282,7 @@ async fn bad_copies_are_avoided_and_named() {
 }
 
 #[tokio::test]
-async fn answers_that_do_not_fit_are_errors() {
+async fn wrong_number_of_answers_is_an_error() {
     let mut repo = Repo::new();
     let ids: Vec<ChunkId> = (0..2500_u32).map(|n| repo.chunk(&n.to_le_bytes()).id).collect();
     repo.root(SnapshotId([3; 16]), &[]);
@@ -313,7 +313,7 @@ async fn answers_that_do_not_fit_are_errors() {
         ErrorKind::Internal
     );
     let (peer, source) = Peer {
-        breaks_off: true,
+        ends_early: true,
         ..Peer::of(&repo)
     }
     .serve()
@@ -346,7 +346,7 @@ async fn with_store(repo: &Repo, dir: &std::path::Path) -> (Peer, v1::LocalStore
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_store_on_this_host_is_read_directly_and_what_is_damaged_there_comes_over_the_wire() {
+async fn local_store_is_read_directly_and_damaged_blobs_are_fetched() {
     let mut repo = Repo::new();
     let root = repo.root(SnapshotId([3; 16]), &[("/t", tree())]);
     for damaged in [false, true] {
@@ -378,7 +378,7 @@ async fn a_store_on_this_host_is_read_directly_and_what_is_damaged_there_comes_o
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn another_store_in_that_place_is_not_read() {
+async fn local_store_with_another_id_is_not_read() {
     let mut repo = Repo::new();
     let root = repo.root(SnapshotId([3; 16]), &[("/t", tree())]);
     let dir = tempfile::tempdir().unwrap();

@@ -20,7 +20,7 @@ const DATABASES_MAX: usize = 1000;
 const LOCK_WAIT_TIMEOUT: &str = "--lock-wait-timeout=600000";
 
 /// `datconnlimit` is -2 in a database that was partly dropped.
-const SERVER: &str = "SELECT json_build_object(
+const SERVER_STATE_QUERY: &str = "SELECT json_build_object(
     'databases', ARRAY(SELECT json_build_array(datname, pg_encoding_to_char(encoding), datallowconn, datistemplate)
         FROM pg_database WHERE datname <> 'template0' AND datconnlimit <> -2 ORDER BY datname),
     'roles', ARRAY(SELECT rolname FROM pg_roles ORDER BY 1),
@@ -30,7 +30,7 @@ const SERVER: &str = "SELECT json_build_object(
     'cancels_queries', pg_is_in_recovery() AND NOT current_setting('hot_standby_feedback')::bool
         AND current_setting('max_standby_streaming_delay') <> '-1')";
 /// User-defined objects have OIDs from 16384.
-const IS_EMPTY: &str = "SELECT to_json(NOT EXISTS (SELECT FROM pg_depend WHERE objid >= 16384) \
+const IS_EMPTY_QUERY: &str = "SELECT to_json(NOT EXISTS (SELECT FROM pg_depend WHERE objid >= 16384) \
     AND NOT EXISTS (SELECT FROM pg_namespace WHERE oid >= 16384 AND nspname !~ '^pg_') \
     AND NOT EXISTS (SELECT FROM pg_largeobject_metadata))";
 /// Opens one large object for each combination of owner and privileges.
@@ -70,7 +70,7 @@ pub struct Plan {
     client: Client,
     manifest: Manifest,
     reads_passwords: bool,
-    yields: bool,
+    yield_to_locks: bool,
 }
 
 impl Plan {
@@ -81,7 +81,7 @@ impl Plan {
     pub fn new(client: Client, settings: &Settings) -> Result<Self> {
         let major = client.major;
         let client = client.for_version(major)?;
-        let server: ServerState = client.query(SERVER)?;
+        let server: ServerState = client.query(SERVER_STATE_QUERY)?;
         let mut plan = Self {
             problems: Vec::new(),
             closed_databases: Vec::new(),
@@ -97,7 +97,7 @@ impl Plan {
                 notes: Vec::new(),
             },
             reads_passwords: server.reads_passwords,
-            yields: settings.yield_to_locks,
+            yield_to_locks: settings.yield_to_locks,
         };
         for name in &settings.databases {
             if !server
@@ -218,7 +218,7 @@ impl Plan {
             Content::Schema => "SELECT 0",
             Content::All | Content::Data => READ_LARGE_OBJECTS,
         };
-        let query = format!("SELECT json_build_array(({RELATIONS}), ({IS_EMPTY}), ({large_objects}))");
+        let query = format!("SELECT json_build_array(({RELATIONS}), ({IS_EMPTY_QUERY}), ({large_objects}))");
         let (relations, is_empty, _): (Vec<Relation>, bool, u64) =
             self.client.in_database(name).query(&query)?;
         let mut selection = selection::select(&relations, settings);
@@ -319,7 +319,7 @@ impl Plan {
                     .iter()
                     .map(|table| format!("--exclude-table-data={table}")),
             );
-            let has_blocked = watch::stream(&client, process, self.yields, |output| {
+            let has_blocked = watch::stream(&client, process, self.yield_to_locks, |output| {
                 store(&database.path(), output)
             });
             if has_blocked.map_err(|error| error.context(format!("database {name:?}")))? {
@@ -329,7 +329,7 @@ impl Plan {
             }
         }
         // Roles are read last, so that they include the owners of objects created during the dump.
-        self.manifest.roles = self.client.query::<ServerState>(SERVER)?.roles;
+        self.manifest.roles = self.client.query::<ServerState>(SERVER_STATE_QUERY)?.roles;
         if self.manifest.has_globals {
             let mut process = self.client.connected("pg_dumpall")?;
             process

@@ -19,7 +19,7 @@ pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(300);
 const NETWORK_TIMEOUTS: &str =
     "connect_timeout=30 keepalives_idle=60 keepalives_interval=10 keepalives_count=6";
 /// Overrides settings of the role or database. Other users' functions must not shadow those of the catalog.
-const SESSION: &str = "SET search_path = pg_catalog; SET statement_timeout = 0; SET standard_conforming_strings = on; \
+const SESSION_SETUP: &str = "SET search_path = pg_catalog; SET statement_timeout = 0; SET standard_conforming_strings = on; \
     SET client_min_messages = error;\n";
 
 /// Settings that could end a dump or a load or change its values, with their neutral values and first major versions.
@@ -193,7 +193,7 @@ impl Client {
     pub fn query<T: DeserializeOwned>(&self, sql: &str) -> Result<T> {
         let output = self
             .psql()?
-            .output(format!("{SESSION}{sql};").as_bytes(), Some(QUERY_TIMEOUT))?;
+            .output(format!("{SESSION_SETUP}{sql};").as_bytes(), Some(QUERY_TIMEOUT))?;
         serde_json::from_slice(&output).map_err(|error| {
             let message = format!(
                 "the server's answer is not understood ({:?} error)",
@@ -207,7 +207,7 @@ impl Client {
     pub(crate) fn execute(&self, script: &str) -> Result<String> {
         let output = self
             .psql()?
-            .output(format!("{SESSION}{script}\n").as_bytes(), None)?;
+            .output(format!("{SESSION_SETUP}{script}\n").as_bytes(), None)?;
         Ok(String::from_utf8_lossy(&output).into_owned())
     }
 

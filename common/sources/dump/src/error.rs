@@ -4,7 +4,7 @@ pub(crate) mod failure;
 
 use crate::error::failure::Failure;
 use holdfast_core::{ErrorKind, HasKind};
-use std::io::{self, Read, Write as _};
+use std::io;
 
 /// Result with [`DumpError`].
 pub type Result<T, E = DumpError> = std::result::Result<T, E>;

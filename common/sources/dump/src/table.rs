@@ -14,7 +14,7 @@ use crate::{
 };
 use description::{Column, Lookup};
 use holdfast_core::{ErrorKind, HasKind as _};
-use merge::{COUNT, Merge, ROWS};
+use merge::{Merge, RECORD_ROW_COUNT, ROWS_TABLE};
 use std::io::{BufRead as _, BufReader, BufWriter, Read as _, Write};
 
 /// Maximum number of bytes of a row that are processed at once. Longer rows are split into parts.
@@ -295,7 +295,7 @@ impl TableCopy<'_> {
                 self.create()?,
                 name.as_str(),
                 format!(
-                    "{COUNT}{}ANALYZE {name};\n{}",
+                    "{RECORD_ROW_COUNT}{}ANALYZE {name};\n{}",
                     self.advance_sequences(),
                     verbatim(self.definition("post-data")?.as_bytes(), "UTF8")
                 ),
@@ -304,7 +304,7 @@ impl TableCopy<'_> {
                 format!(
                     "CREATE TEMPORARY TABLE holdfast_rows ON COMMIT DROP AS SELECT {columns} FROM {name} WITH NO DATA;\n"
                 ),
-                ROWS,
+                ROWS_TABLE,
                 merge.script(self.request.triggers) + &self.advance_sequences(),
             ),
         };

@@ -87,7 +87,7 @@ pub(crate) fn stream(
                     is_queue_full.store(false, Relaxed);
                 }
             });
-            store(&mut Blocks {
+            store(&mut BlockReader {
                 receiver,
                 current: Cursor::default(),
             })
@@ -96,12 +96,12 @@ pub(crate) fn stream(
     Ok(has_blocked)
 }
 
-struct Blocks {
+struct BlockReader {
     receiver: Receiver<io::Result<Vec<u8>>>,
     current: Cursor<Vec<u8>>,
 }
 
-impl Read for Blocks {
+impl Read for BlockReader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         if self.current.position() == self.current.get_ref().len() as u64
             && let Ok(block) = self.receiver.recv()

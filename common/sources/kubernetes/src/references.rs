@@ -151,7 +151,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn a_workload_needs_what_its_pods_cannot_start_without() {
+    fn a_workload_needs_the_required_references_of_its_pods() {
         let mut object = json!({
             "apiVersion": "apps/v1",
             "metadata": {"name": "db", "namespace": "n", "ownerReferences": [{"controller": true}]},

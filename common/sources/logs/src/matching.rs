@@ -18,7 +18,7 @@ const DISTINCTIVE_LEN: u64 = 1024;
 
 /// Matching state that is kept for a log between rounds. It is not stored.
 #[derive(Default)]
-pub(crate) struct Memory {
+pub(crate) struct MatchCache {
     /// Entries whose file was not found. A later listing must confirm that.
     missing: Vec<Stamp>,
     /// The ends of compressed copies, which are expensive to find.
@@ -47,7 +47,7 @@ pub(crate) struct Matcher<'a> {
     files: &'a mut dyn Files,
     listed: &'a [File],
     known: &'a [Entry],
-    memory: &'a mut Memory,
+    memory: &'a mut MatchCache,
     /// For each known entry, its file and its position in that file.
     found: Vec<Option<(usize, Position)>>,
 }
@@ -57,7 +57,7 @@ impl<'a> Matcher<'a> {
         files: &'a mut dyn Files,
         listed: &'a [File],
         known: &'a [Entry],
-        memory: &'a mut Memory,
+        memory: &'a mut MatchCache,
     ) -> Self {
         Self {
             files,
@@ -136,7 +136,7 @@ impl<'a> Matcher<'a> {
                             .position
                             .is_in(self.files, file)
                             .and_then(|is_in| Ok(is_in && self.files.read(file, offset, 1)?.is_empty()));
-                        if_intact(same, false)?
+                        unless_damaged(same, false)?
                     }
                 };
                 if is_same {
@@ -211,7 +211,7 @@ impl<'a> Matcher<'a> {
     /// Finds copies and compressed files that continue a known content.
     fn match_content(&mut self, candidates: &[usize], is_read: bool) -> Result<(), ReadError> {
         let (known, listed) = (self.known, self.listed);
-        for index in self.unmatched_that(is_read) {
+        for index in self.unmatched_by_read_state(is_read) {
             let entry = &known[index];
             for &at in candidates {
                 let is_same = match listed[at].encoding {
@@ -239,7 +239,7 @@ impl<'a> Matcher<'a> {
             return Ok(());
         };
         let stamp = listed[at].stamp;
-        for index in self.unmatched_that(is_read) {
+        for index in self.unmatched_by_read_state(is_read) {
             let entry = &known[index];
             let is_plausible = entry.stamp.inode == stamp.inode
                 || (entry.is_current
@@ -256,7 +256,7 @@ impl<'a> Matcher<'a> {
     fn match_shorter(&mut self, candidates: &[usize], is_read: bool) -> Result<(), ReadError> {
         let (known, listed) = (self.known, self.listed);
         // Little content is compared, so entries and copies are paired by age.
-        let mut unmatched = self.unmatched_that(is_read);
+        let mut unmatched = self.unmatched_by_read_state(is_read);
         unmatched.sort_unstable();
         for index in unmatched {
             let entry = &known[index];
@@ -277,7 +277,7 @@ impl<'a> Matcher<'a> {
                     continue;
                 }
                 let shorter = entry.position.in_shorter_copy(self.files, file);
-                if let Some(position) = if_finished(shorter, file, None)? {
+                if let Some(position) = unless_damaged_and_settled(shorter, file, None)? {
                     self.found[index] = Some((at, position));
                     break;
                 }
@@ -337,7 +337,7 @@ impl<'a> Matcher<'a> {
                 }
             } else if is_unread {
                 let start = Position::start(self.files, file);
-                entry.position = if_finished(start, file, Position::default())?;
+                entry.position = unless_damaged_and_settled(start, file, Position::default())?;
             } else if entry.is_complete && entry.stamp != file.stamp && file.is_plain() {
                 entry.position.recall_prefix(self.files, file)?;
             }
@@ -381,7 +381,7 @@ impl<'a> Matcher<'a> {
                     has_survivor |= duplicates.iter().any(|copy| Some(copy.original) == at)
                 }
                 None if entry.is_complete || (is_watched && entry.is_idle) => {}
-                None if self.is_compressed_whole(entry) => {}
+                None if self.has_complete_compressed_copy(entry) => {}
                 None if is_empty && (!entry.is_current || new > 0) => {}
                 None => {
                     gaps.insert(GapReason::Deleted);
@@ -397,7 +397,7 @@ impl<'a> Matcher<'a> {
 
     /// Whether a rotated file was read to its end, and a compressed copy that ends there has its own entry. The rotated
     /// file's entry then needs no file, and must not claim another one that has the same first lines.
-    fn is_compressed_whole(&self, entry: &Entry) -> bool {
+    fn has_complete_compressed_copy(&self, entry: &Entry) -> bool {
         let is_copy = |(other, found): (&Entry, &Option<(usize, Position)>)| {
             other.is_copy
                 && other.position.ends_like(&entry.position)
@@ -409,7 +409,7 @@ impl<'a> Matcher<'a> {
     /// Whether the listed file at index `at` has the content that `entry` has seen.
     fn holds(&mut self, at: usize, entry: &Entry) -> Result<bool, ReadError> {
         let file = &self.listed[at];
-        if_finished(entry.position.is_in(self.files, file), file, false)
+        unless_damaged_and_settled(entry.position.is_in(self.files, file), file, false)
     }
 
     fn assign(&mut self, index: usize, at: usize) {
@@ -427,14 +427,14 @@ impl<'a> Matcher<'a> {
     /// Entries without a file. Those with more content come first, because they are less likely to match by chance.
     fn unmatched(&self) -> Vec<usize> {
         let mut indexes: Vec<usize> = (0..self.known.len())
-            .filter(|at| self.found[*at].is_none() && !self.is_compressed_whole(&self.known[*at]))
+            .filter(|at| self.found[*at].is_none() && !self.has_complete_compressed_copy(&self.known[*at]))
             .collect();
         indexes.sort_by_key(|at| Reverse(self.known[*at].position.known_len()));
         indexes
     }
 
     /// The entries without a file from which data has been read, or has not, depending on `is_read`.
-    fn unmatched_that(&self, is_read: bool) -> Vec<usize> {
+    fn unmatched_by_read_state(&self, is_read: bool) -> Vec<usize> {
         let mut indexes = self.unmatched();
         indexes.retain(|at| (self.known[*at].position.offset > 0) == is_read);
         indexes
@@ -467,7 +467,7 @@ impl<'a> Matcher<'a> {
 }
 
 /// Replaces a `Damaged` error with `otherwise`.
-fn if_intact<T>(result: Result<T, ReadError>, otherwise: T) -> Result<T, ReadError> {
+fn unless_damaged<T>(result: Result<T, ReadError>, otherwise: T) -> Result<T, ReadError> {
     match result {
         Err(ReadError::Damaged) => Ok(otherwise),
         result => result,
@@ -475,9 +475,13 @@ fn if_intact<T>(result: Result<T, ReadError>, otherwise: T) -> Result<T, ReadErr
 }
 
 /// Like [`unless_damaged`], but keeps the error while the file may still be growing.
-fn if_finished<T>(result: Result<T, ReadError>, file: &File, otherwise: T) -> Result<T, ReadError> {
+fn unless_damaged_and_settled<T>(
+    result: Result<T, ReadError>,
+    file: &File,
+    otherwise: T,
+) -> Result<T, ReadError> {
     if file.is_settled() {
-        if_intact(result, otherwise)
+        unless_damaged(result, otherwise)
     } else {
         result
     }

@@ -61,7 +61,7 @@ pub(crate) fn rotation_number(name: &[u8]) -> u32 {
 }
 
 /// A file name, split into the name of its log and a rotation number or date.
-struct Marked {
+struct RotatedName {
     log: Vec<u8>,
     number: u32,
     /// Whether the name is unlikely to be anything but a rotated file.
@@ -71,9 +71,9 @@ struct Marked {
 }
 
 /// Removes a number or date from the end of a name, or from before its extension.
-fn split_marker(name: &[u8]) -> Option<Marked> {
+fn split_marker(name: &[u8]) -> Option<RotatedName> {
     if let Some(log) = name.strip_suffix(b".old").filter(|log| !log.is_empty()) {
-        return Some(Marked {
+        return Some(RotatedName {
             log: log.to_vec(),
             number: 1,
             is_certain: true,
@@ -81,7 +81,7 @@ fn split_marker(name: &[u8]) -> Option<Marked> {
         });
     }
     if let Some((log, number)) = strip_marker(name) {
-        return Some(Marked {
+        return Some(RotatedName {
             log: log.to_vec(),
             number,
             is_certain: log.last().is_some_and(u8::is_ascii_alphabetic),
@@ -90,7 +90,7 @@ fn split_marker(name: &[u8]) -> Option<Marked> {
     }
     let (stem, extension) = name.split_at(name.iter().rposition(|byte| *byte == b'.')?);
     let (base, number) = strip_marker(stem)?;
-    Some(Marked {
+    Some(RotatedName {
         log: [base, extension].concat(),
         number,
         is_certain: false,

@@ -4,7 +4,7 @@ use crate::{
     entry::Entry,
     event::{Event, FormatError, GapReason},
     file::{File, Files, Listing, ReadError, Role},
-    matching::{Matcher, Memory},
+    matching::{MatchCache, Matcher},
     padding::{ContentEnds, Unpadded},
     sequences::{Continuity, JournalHeader, Sequences},
 };
@@ -67,7 +67,7 @@ impl Round {
 #[derive(Default)]
 struct Log {
     entries: Vec<Entry>,
-    memory: Memory,
+    memory: MatchCache,
     /// When this process last matched its files.
     checked_at: Option<u64>,
     /// Whether the log's directory is missing and the gap has been recorded.
@@ -263,7 +263,7 @@ impl Tracker {
     }
 
     /// The number of files that a log may still add.
-    fn room(&self, name: &[u8]) -> usize {
+    fn free_slots(&self, name: &[u8]) -> usize {
         if !self.follows(name) && self.logs.keys().map(Vec::len).sum::<usize>() + name.len() > NAMES_LEN_MAX {
             return 0;
         }
@@ -296,7 +296,7 @@ impl Tracker {
             });
         }
         for (name, entry) in moved {
-            if self.room(name) > 0 {
+            if self.free_slots(name) > 0 {
                 self.logs.entry(name.clone()).or_default().entries.push(entry);
             }
         }
@@ -311,7 +311,7 @@ impl Tracker {
         now: u64,
         round: &mut Round,
     ) -> Option<Vec<&'l File>> {
-        let free_slots = self.room(name);
+        let free_slots = self.free_slots(name);
         if free_slots == 0 && !self.follows(name) {
             round.refused += listed.len();
             return None;

@@ -17,7 +17,7 @@ use std::fmt;
 pub const CONTROL_FILE_LEN: usize = 8192;
 /// The constant that the server stores so that readers can check its floating-point format.
 const FLOAT_FORMAT: f64 = 1_234_567.0;
-const WHAT: &str = "pg_control";
+const FORMAT_NAME: &str = "pg_control";
 
 /// The cluster state that the server recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -168,15 +168,18 @@ impl ControlFile {
     /// `Malformed` for a wrong length or invalid values; `UnknownVersion`; `ChecksumWrong`.
     pub fn decode(bytes: &[u8]) -> Result<Self, PgError> {
         if bytes.len() < CONTROL_FILE_LEN {
-            return Err(malformed(WHAT, "it is too short: servers write 8192 bytes"));
+            return Err(malformed(
+                FORMAT_NAME,
+                "it is too short: servers write 8192 bytes",
+            ));
         }
         if bytes.len() > CONTROL_FILE_LEN {
-            return Err(malformed(WHAT, "it is too long: servers write 8192 bytes"));
+            return Err(malformed(FORMAT_NAME, "it is too long: servers write 8192 bytes"));
         }
         if bytes.iter().all(|byte| *byte == 0) {
-            return Err(malformed(WHAT, "it contains only zeros"));
+            return Err(malformed(FORMAT_NAME, "it contains only zeros"));
         }
-        let fields = Fields::new(WHAT, bytes);
+        let fields = Fields::new(FORMAT_NAME, bytes);
         // Read the version first, because the checksum's offset depends on it.
         let version = PgVersion::from_control(fields.u32(8)?, fields.u32(12)?)?;
         let layout = version.control_layout();
@@ -187,7 +190,7 @@ impl ControlFile {
         );
         if stored != computed {
             return Err(PgError::ChecksumWrong {
-                what: WHAT,
+                what: FORMAT_NAME,
                 stored,
                 computed,
             });
@@ -196,9 +199,9 @@ impl ControlFile {
         Ok(Self {
             system_id: SystemId(fields.u64(0)?),
             version,
-            state: state(&fields)?,
+            state: decode_state(&fields)?,
             written_unix_secs: fields.i64(24)?,
-            checkpoint: checkpoint(&fields, shift)?,
+            checkpoint: decode_checkpoint(&fields, shift)?,
             unlogged_lsn: Lsn(fields.u64(128 + shift)?),
             recovery: RecoveryBounds {
                 min_lsn: Lsn(fields.u64(136 + shift)?),
@@ -211,7 +214,7 @@ impl ControlFile {
                 0 => WalLevel::Minimal,
                 1 => WalLevel::Replica,
                 2 => WalLevel::Logical,
-                _ => return Err(fields.bad("its wal_level is invalid")),
+                _ => return Err(fields.malformed("its wal_level is invalid")),
             },
             wal_log_hints: fields.flag(176 + shift)?,
             limits: StandbyLimits {
@@ -222,14 +225,14 @@ impl ControlFile {
                 max_locks_per_transaction: fields.count(196 + shift)?,
             },
             track_commit_timestamp: fields.flag(200 + shift)?,
-            block_len: block_len(&fields, 216 + shift, 1 << 15)?,
+            block_len: decode_block_len(&fields, 216 + shift, 1 << 15)?,
             blocks_per_file: fields.u32(220 + shift)?,
-            wal_block_len: block_len(&fields, layout.wal_block_len, 1 << 16)?,
+            wal_block_len: decode_block_len(&fields, layout.wal_block_len, 1 << 16)?,
             wal_segment_size: SegmentSize::new(u64::from(fields.u32(layout.wal_block_len + 4)?))?,
             data_checksums: match fields.u32(layout.data_checksums)? {
                 0 => false,
                 1 => true,
-                _ => return Err(fields.bad("its page checksums are of an unknown kind")),
+                _ => return Err(fields.malformed("its page checksums are of an unknown kind")),
             },
         })
     }
@@ -240,21 +243,22 @@ fn check_platform(fields: &Fields<'_>, shift: usize) -> Result<(), PgError> {
     if fields.u32(204 + shift)? == 8 && fields.u64(208 + shift)? == FLOAT_FORMAT.to_bits() {
         Ok(())
     } else {
-        Err(fields.bad("it was written on a different architecture"))
+        Err(fields.malformed("it was written on a different architecture"))
     }
 }
 
-fn state(fields: &Fields<'_>) -> Result<DbState, PgError> {
+fn decode_state(fields: &Fields<'_>) -> Result<DbState, PgError> {
     let number = fields.u32(16)? as usize;
     DbState::ALL
         .get(number)
         .map(|row| row.0)
-        .ok_or_else(|| fields.bad("its state is invalid"))
+        .ok_or_else(|| fields.malformed("its state is invalid"))
 }
 
-fn checkpoint(fields: &Fields<'_>, shift: usize) -> Result<Checkpoint, PgError> {
-    let timeline =
-        |at| TimelineId::new(fields.u32(at)?).ok_or_else(|| fields.bad("its checkpoint is on timeline 0"));
+fn decode_checkpoint(fields: &Fields<'_>, shift: usize) -> Result<Checkpoint, PgError> {
+    let timeline = |at| {
+        TimelineId::new(fields.u32(at)?).ok_or_else(|| fields.malformed("its checkpoint is on timeline 0"))
+    };
     Ok(Checkpoint {
         lsn: Lsn(fields.u64(32)?),
         redo: Lsn(fields.u64(40)?),
@@ -266,12 +270,12 @@ fn checkpoint(fields: &Fields<'_>, shift: usize) -> Result<Checkpoint, PgError> 
     })
 }
 
-fn block_len(fields: &Fields<'_>, at: usize, max: u32) -> Result<u32, PgError> {
+fn decode_block_len(fields: &Fields<'_>, at: usize, max: u32) -> Result<u32, PgError> {
     let len = fields.u32(at)?;
     if len.is_power_of_two() && (1 << 10..=max).contains(&len) {
         Ok(len)
     } else {
-        Err(fields.bad("its block size is invalid"))
+        Err(fields.malformed("its block size is invalid"))
     }
 }
 
@@ -282,7 +286,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     /// Offset of the checksum in PostgreSQL 15.
-    const CRC_AT: usize = 288;
+    const CRC_OFFSET: usize = 288;
 
     /// Returns the file that a server of this version wrote, and the values that its `pg_control_*()` functions
     /// reported.
@@ -326,16 +330,16 @@ mod tests {
     }
 
     /// Returns a file with `bytes` written at offset `at`, and a valid checksum.
-    fn changed(at: usize, bytes: &[u8]) -> Vec<u8> {
+    fn patched(at: usize, bytes: &[u8]) -> Vec<u8> {
         let (mut file, _) = golden(PgVersion::V15);
         file[at..at + bytes.len()].copy_from_slice(bytes);
-        let crc = crc32c::crc32c(&file[..CRC_AT]);
-        file[CRC_AT..CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
+        let crc = crc32c::crc32c(&file[..CRC_OFFSET]);
+        file[CRC_OFFSET..CRC_OFFSET + 4].copy_from_slice(&crc.to_le_bytes());
         file
     }
 
     #[test]
-    fn files_of_every_version_say_what_their_servers_said() {
+    fn decoded_fields_match_the_servers_report_in_every_version() {
         for version in PgVersion::ALL {
             let (file, reported) = golden(version);
             let control = ControlFile::decode(&file).unwrap();
@@ -387,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_of_every_version_are_the_ones_that_were_set() {
+    fn settings_are_decoded_in_every_version() {
         for version in PgVersion::ALL {
             let control = ControlFile::decode(&golden(version).0).unwrap();
             let expected = StandbyLimits {
@@ -408,7 +412,7 @@ mod tests {
     }
 
     #[test]
-    fn a_short_long_or_empty_file_is_no_control_file() {
+    fn short_long_and_zeroed_files_are_rejected() {
         let (file, _) = golden(PgVersion::V15);
         for len in [0, 8, 16, 292, CONTROL_FILE_LEN - 1] {
             let error = ControlFile::decode(&file[..len]).unwrap_err();
@@ -428,7 +432,7 @@ mod tests {
             (0x1405_0000, 0),
         ] {
             let head = [u32::to_le_bytes(control), u32::to_le_bytes(catalog)].concat();
-            let error = ControlFile::decode(&changed(8, &head)).unwrap_err();
+            let error = ControlFile::decode(&patched(8, &head)).unwrap_err();
             assert!(matches!(error, PgError::UnknownVersion { .. }), "{error}");
             assert!(error.to_string().contains(&control.to_string()), "{error}");
         }
@@ -451,13 +455,13 @@ mod tests {
             (228, &(1_u32 << 19).to_le_bytes()),
             (252, &[2]),
         ] {
-            assert!(ControlFile::decode(&changed(at, bytes)).is_err(), "{at}");
+            assert!(ControlFile::decode(&patched(at, bytes)).is_err(), "{at}");
         }
-        assert!(ControlFile::decode(&changed(0, &[1])).is_ok());
+        assert!(ControlFile::decode(&patched(0, &[1])).is_ok());
     }
 
     #[test]
-    fn recovery_bounds_are_read_from_where_they_stand() {
+    fn recovery_bounds_are_read_from_the_right_offsets() {
         let bytes = [
             &0x1122_3344_5566_7788_u64.to_le_bytes()[..],
             &3_u64.to_le_bytes(),
@@ -474,23 +478,23 @@ mod tests {
             backup_end_required: true,
         };
         assert_eq!(
-            ControlFile::decode(&changed(136, &bytes)).unwrap().recovery,
+            ControlFile::decode(&patched(136, &bytes)).unwrap().recovery,
             expected
         );
     }
 
     proptest! {
         #[test]
-        fn any_flipped_bit_before_the_checksum_is_found(at in 0..CRC_AT + 4, bit in 0_u8..8) {
+        fn any_flipped_bit_before_the_checksum_is_found(at in 0..CRC_OFFSET + 4, bit in 0_u8..8) {
             let (mut file, _) = golden(PgVersion::V15);
             file[at] ^= 1 << bit;
             prop_assert!(ControlFile::decode(&file).is_err());
         }
 
         #[test]
-        fn any_bytes_are_read_without_panic(at in 0..CRC_AT, bytes in proptest::collection::vec(any::<u8>(), 0..8)) {
-            let at = at.min(CRC_AT - bytes.len());
-            let _ = ControlFile::decode(&changed(at, &bytes));
+        fn any_bytes_are_read_without_panic(at in 0..CRC_OFFSET, bytes in proptest::collection::vec(any::<u8>(), 0..8)) {
+            let at = at.min(CRC_OFFSET - bytes.len());
+            let _ = ControlFile::decode(&patched(at, &bytes));
         }
     }
 }

@@ -3,7 +3,7 @@
 use holdfast_core::{ErrorKind, HasKind};
 
 /// Maximum number of characters of rejected input to quote in an error.
-const SHOWN_MAX: usize = 80;
+const QUOTED_MAX: usize = 80;
 
 /// Errors of this crate. Quoted input is truncated.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -110,16 +110,16 @@ pub(crate) const fn malformed(what: &'static str, why: &'static str) -> PgError 
 }
 
 /// Builds a `NotOne` error, truncating the text.
-pub(crate) fn not_one(what: &'static str, text: &str, why: &'static str) -> PgError {
+pub(crate) fn invalid_text(what: &'static str, text: &str, why: &'static str) -> PgError {
     PgError::NotOne {
         what,
-        text: text.chars().take(SHOWN_MAX).collect(),
+        text: text.chars().take(QUOTED_MAX).collect(),
         why,
     }
 }
 
 /// Rejects input that exceeds its size limit. Call it before parsing.
-pub(crate) fn bounded(what: &'static str, len: usize, limit: usize) -> Result<(), PgError> {
+pub(crate) fn check_limit(what: &'static str, len: usize, limit: usize) -> Result<(), PgError> {
     if len > limit {
         Err(PgError::TooLarge { what, limit })
     } else {

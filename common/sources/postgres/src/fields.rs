@@ -13,7 +13,7 @@ impl<'a> Fields<'a> {
         Self { what, bytes }
     }
 
-    pub(crate) const fn bad(&self, why: &'static str) -> PgError {
+    pub(crate) const fn malformed(&self, why: &'static str) -> PgError {
         malformed(self.what, why)
     }
 
@@ -22,7 +22,7 @@ impl<'a> Fields<'a> {
             .get(at..)
             .and_then(|rest| rest.first_chunk::<N>())
             .copied()
-            .ok_or_else(|| self.bad("it is truncated"))
+            .ok_or_else(|| self.malformed("it is truncated"))
     }
 
     pub(crate) fn u16(&self, at: usize) -> Result<u16, PgError> {
@@ -46,12 +46,12 @@ impl<'a> Fields<'a> {
         match self.array(at)? {
             [0] => Ok(false),
             [1] => Ok(true),
-            [_] => Err(self.bad("a flag is neither on nor off")),
+            [_] => Err(self.malformed("a flag is neither on nor off")),
         }
     }
 
     /// Reads a signed 32-bit count, which must not be negative.
     pub(crate) fn count(&self, at: usize) -> Result<u32, PgError> {
-        u32::try_from(i32::from_le_bytes(self.array(at)?)).map_err(|_| self.bad("a count is negative"))
+        u32::try_from(i32::from_le_bytes(self.array(at)?)).map_err(|_| self.malformed("a count is negative"))
     }
 }

@@ -37,7 +37,7 @@ mod wal;
 pub use archive::{
     command::{archive_command, command_word, restore_command},
     contents::{TimelineContents, contents},
-    gaps::{Archive, ArchivedSegments, Coverage, Need, Run, needed_segments},
+    gaps::{Archive, ArchivedSegments, Coverage, NeededRange, SegmentRun, needed_segments},
 };
 pub use config::{
     includes::{ConfigFiles, ConfigSyntax, FlatConfig},

@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn positions_are_written_as_the_server_writes_them() {
+    fn positions_are_formatted_like_postgres() {
         assert_eq!(Lsn(0x16_b374_d848).to_string(), "16/B374D848");
         assert_eq!(Lsn(0x300_0028).to_string(), "0/3000028");
         assert_eq!("00000000/03000028".parse(), Ok(Lsn(0x300_0028)));
@@ -163,7 +163,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_not_a_position_is_refused() {
+    fn invalid_positions_are_rejected() {
         for text in [
             "",
             "/",
@@ -184,7 +184,7 @@ mod tests {
     }
 
     #[test]
-    fn timeline_0_is_none_and_numbers_have_one_form() {
+    fn timeline_zero_and_non_canonical_numbers_are_rejected() {
         assert_eq!(TimelineId::new(0), None);
         assert_eq!("1".parse(), Ok(TimelineId::FIRST));
         assert_eq!("4294967295".parse(), Ok(TimelineId::new(u32::MAX).unwrap()));

@@ -1,7 +1,7 @@
 //! Parses the text forms of numbers, WAL positions, timeline IDs and system identifiers.
 
 use crate::{
-    error::{PgError, not_one},
+    error::{PgError, invalid_text},
     lsn::{Lsn, SystemId, TimelineId},
 };
 use std::str::FromStr;
@@ -9,7 +9,7 @@ use std::str::FromStr;
 impl FromStr for Lsn {
     type Err = PgError;
     fn from_str(text: &str) -> Result<Self, PgError> {
-        let bad = || not_one("a WAL position", text, "use the form 16/B374D848");
+        let bad = || invalid_text("a WAL position", text, "use the form 16/B374D848");
         let (high, low) = text.split_once('/').ok_or_else(bad)?;
         let half = |digits: &str| hex_u32(digits.as_bytes(), 1).map(u64::from).ok_or_else(bad);
         Ok(Self((half(high)? << 32) | half(low)?))
@@ -45,7 +45,7 @@ impl FromStr for SystemId {
     fn from_str(text: &str) -> Result<Self, PgError> {
         decimal_u64(text.as_bytes())
             .map(Self)
-            .ok_or_else(|| not_one("a system identifier", text, "use decimal digits"))
+            .ok_or_else(|| invalid_text("a system identifier", text, "use decimal digits"))
     }
 }
 
@@ -54,6 +54,6 @@ impl FromStr for TimelineId {
     fn from_str(text: &str) -> Result<Self, PgError> {
         decimal_u32(text.as_bytes())
             .and_then(Self::new)
-            .ok_or_else(|| not_one("a timeline", text, "use a decimal number of at least 1"))
+            .ok_or_else(|| invalid_text("a timeline", text, "use a decimal number of at least 1"))
     }
 }

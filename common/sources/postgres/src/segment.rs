@@ -5,7 +5,7 @@
 //! GiB. Source: the documentation, "WAL Internals" and `initdb --wal-segsize`.
 
 use crate::{
-    error::{PgError, not_one},
+    error::{PgError, invalid_text},
     lsn::{Lsn, TimelineId},
     parse::{decimal_u64, hex_u32},
 };
@@ -34,7 +34,7 @@ impl SegmentSize {
             Ok(size) if size.is_power_of_two() && (Self::MIN.0..=Self::MAX.0).contains(&size) => {
                 Ok(Self(size))
             }
-            _ => Err(not_one(
+            _ => Err(invalid_text(
                 "a WAL segment size",
                 &bytes.to_string(),
                 "it must be a power of two from 1 MiB to 1 GiB",
@@ -54,7 +54,7 @@ impl SegmentSize {
         };
         decimal_u64(digits.as_bytes())
             .and_then(|count| count.checked_mul(unit))
-            .ok_or_else(|| not_one("a WAL segment size", text, "use a form such as 16MB"))
+            .ok_or_else(|| invalid_text("a WAL segment size", text, "use a form such as 16MB"))
             .and_then(Self::new)
     }
 
@@ -143,9 +143,9 @@ impl Segment {
     /// # Errors
     /// `NotOne` for any other text, and for a name that is out of range for this segment size.
     pub fn parse(name: &str, size: SegmentSize) -> Result<Self, PgError> {
-        let bad = |why| not_one("the name of a WAL segment", name, why);
-        let (timeline, high, low) =
-            digits(name.as_bytes()).ok_or_else(|| bad("it must have 24 digits from 0-9 and A-F"))?;
+        let bad = |why| invalid_text("the name of a WAL segment", name, why);
+        let (timeline, high, low) = parse_name_parts(name.as_bytes())
+            .ok_or_else(|| bad("it must have 24 digits from 0-9 and A-F"))?;
         let timeline = TimelineId::new(timeline).ok_or_else(|| bad("there is no timeline 0"))?;
         if u64::from(low) >= size.per_four_gib() {
             return Err(bad(
@@ -218,7 +218,7 @@ pub(crate) fn hex_8(digits: &[u8]) -> Option<u32> {
 }
 
 /// Parses the three numbers of a segment name.
-fn digits(name: &[u8]) -> Option<(u32, u32, u32)> {
+fn parse_name_parts(name: &[u8]) -> Option<(u32, u32, u32)> {
     let (timeline, number) = name.split_at_checked(8)?;
     let (high, low) = number.split_at_checked(8)?;
     Some((hex_8(timeline)?, hex_8(high)?, hex_8(low)?))
@@ -263,7 +263,7 @@ mod tests {
         (1..=u32::MAX).prop_map(|number| TimelineId::new(number).unwrap())
     }
 
-    fn first(name: &str, size: u64) -> Segment {
+    fn parse_segment(name: &str, size: u64) -> Segment {
         Segment::parse(name, SegmentSize::new(size).unwrap()).unwrap()
     }
 
@@ -315,31 +315,31 @@ mod tests {
     }
 
     #[test]
-    fn the_size_decides_what_a_name_means() {
+    fn segment_names_depend_on_the_segment_size() {
         // The last segment below 4 GiB, and the first above, in three sizes.
         assert_eq!(
-            first("0000000100000000000000FF", 16 << 20)
+            parse_segment("0000000100000000000000FF", 16 << 20)
                 .next()
                 .unwrap()
                 .to_string(),
             "000000010000000100000000"
         );
         assert_eq!(
-            first("000000010000000000000FFF", 1 << 20)
+            parse_segment("000000010000000000000FFF", 1 << 20)
                 .next()
                 .unwrap()
                 .to_string(),
             "000000010000000100000000"
         );
         assert_eq!(
-            first("000000010000000000000003", 1 << 30)
+            parse_segment("000000010000000000000003", 1 << 30)
                 .next()
                 .unwrap()
                 .to_string(),
             "000000010000000100000000"
         );
         assert_eq!(
-            first("000000020000000A00000001", 16 << 20).start(),
+            parse_segment("000000020000000A00000001", 16 << 20).start(),
             Lsn(0xa_0100_0000)
         );
         let too_high = Segment::parse("000000010000000000000100", SegmentSize::new(16 << 20).unwrap());
@@ -347,7 +347,7 @@ mod tests {
     }
 
     #[test]
-    fn sizes_that_initdb_does_not_make_are_refused() {
+    fn invalid_sizes_are_rejected() {
         for bytes in [0, 1, 1 << 19, (1 << 20) + 1, 3 << 20, 1 << 31, 1 << 32, u64::MAX] {
             assert!(SegmentSize::new(bytes).is_err(), "{bytes}");
         }
@@ -360,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn names_that_the_server_does_not_give_are_refused() {
+    fn invalid_names_are_rejected() {
         let size = SegmentSize::new(16 << 20).unwrap();
         for name in [
             "",
@@ -378,7 +378,7 @@ mod tests {
     }
 
     #[test]
-    fn the_end_of_all_positions_is_no_panic() {
+    fn the_last_position_does_not_overflow() {
         let last = SegmentSize::MIN.segment_at(TimelineId::FIRST, Lsn(u64::MAX));
         assert_eq!(last.to_string(), "00000001FFFFFFFF00000FFF");
         assert_eq!((last.next(), last.end()), (None, None));

@@ -1,6 +1,6 @@
 //! The supported PostgreSQL versions, and the numbers that identify them in their files.
 
-use crate::error::{PgError, not_one};
+use crate::error::{PgError, invalid_text};
 use std::fmt;
 
 /// A major version. The formats that this crate reads do not change within one.
@@ -54,7 +54,7 @@ const SINCE_19: ControlLayout = ControlLayout {
 /// Sources: `pg_controldata` and the first bytes of WAL segments of those servers (`tests/golden`).
 type Row = (PgVersion, u32, u32, u32, u16, ControlLayout);
 
-const TABLE: &[Row] = &[
+const VERSIONS: &[Row] = &[
     (PgVersion::V13, 13, 1300, 202_007_201, 0xd106, SINCE_13),
     (PgVersion::V14, 14, 1300, 202_107_181, 0xd10d, SINCE_13),
     (PgVersion::V15, 15, 1300, 202_209_061, 0xd110, SINCE_13),
@@ -78,7 +78,7 @@ impl PgVersion {
 
     fn row(self) -> &'static Row {
         // Every version has a row, in declaration order (tested below).
-        &TABLE[self as usize]
+        &VERSIONS[self as usize]
     }
 
     fn find(
@@ -86,7 +86,7 @@ impl PgVersion {
         found: impl fmt::Display,
         is_match: impl Fn(&Row) -> bool,
     ) -> Result<Self, PgError> {
-        TABLE
+        VERSIONS
             .iter()
             .find(|row| is_match(row))
             .map(|row| row.0)
@@ -167,7 +167,7 @@ impl PgVersion {
         let digits = bytes.strip_suffix(b"\n").unwrap_or(bytes);
         let major = crate::parse::decimal_u32(digits).ok_or_else(|| {
             let text = String::from_utf8_lossy(bytes.get(..80).unwrap_or(bytes));
-            not_one(
+            invalid_text(
                 "a PG_VERSION file",
                 &text,
                 "it must contain the major version in decimal",
@@ -191,9 +191,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_version_has_one_row_and_its_numbers_name_it() {
-        assert_eq!(TABLE.len(), PgVersion::ALL.len());
-        for (row, version) in TABLE.iter().zip(PgVersion::ALL) {
+    fn every_version_has_one_row_and_is_found_by_its_numbers() {
+        assert_eq!(VERSIONS.len(), PgVersion::ALL.len());
+        for (row, version) in VERSIONS.iter().zip(PgVersion::ALL) {
             assert_eq!(row.0, version);
             assert_eq!(version.row().0, version);
             assert_eq!(

@@ -225,8 +225,8 @@ fn read_command(input: &mut impl BufRead) -> io::Result<Vec<u8>> {
     if line.starts_with(b"#") {
         return Ok(name);
     }
-    for index in 0..length(&line, b"*")? {
-        let len = length(&read_line(input)?, b"$")?;
+    for index in 0..parse_length(&line, b"*")? {
+        let len = parse_length(&read_line(input)?, b"$")?;
         if index == 0 && len <= LINE_MAX {
             input.take(len).read_to_end(&mut name)?;
         } else {
@@ -252,7 +252,7 @@ fn read_line(input: &mut impl BufRead) -> io::Result<Vec<u8>> {
     }
 }
 
-fn length(line: &[u8], prefix: &[u8]) -> io::Result<u64> {
+fn parse_length(line: &[u8], prefix: &[u8]) -> io::Result<u64> {
     line.strip_prefix(prefix)
         .and_then(|digits| str::from_utf8(digits).ok()?.parse().ok())
         .ok_or_else(corrupt)

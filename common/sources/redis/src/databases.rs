@@ -8,7 +8,7 @@ const NUMBER_LEN_MAX: usize = 10;
 #[derive(Clone, Default)]
 pub(crate) struct DatabaseTracker {
     /// The index of the current command's first argument that can be a database. The name has index 0.
-    first: Option<u64>,
+    first_candidate: Option<u64>,
     index: u64,
     /// The start of the current argument.
     argument: Vec<u8>,
@@ -19,7 +19,7 @@ impl DatabaseTracker {
     /// Begins a command whose name is in lower case.
     pub fn begin(&mut self, name: &[u8]) {
         self.index = 1;
-        self.first = match name {
+        self.first_candidate = match name {
             b"select" | b"swapdb" => Some(1),
             b"move" => Some(2),
             // COPY source destination [DB number] [REPLACE]
@@ -29,7 +29,9 @@ impl DatabaseTracker {
     }
 
     pub fn add(&mut self, part: &[u8]) {
-        if self.first.is_some_and(|first| self.index >= first) && self.argument.len() <= NUMBER_LEN_MAX {
+        if self.first_candidate.is_some_and(|first| self.index >= first)
+            && self.argument.len() <= NUMBER_LEN_MAX
+        {
             self.argument.extend(part.iter().take(NUMBER_LEN_MAX + 1));
         }
     }
@@ -44,6 +46,6 @@ impl DatabaseTracker {
     }
 
     pub fn end_command(&mut self) {
-        self.first = None;
+        self.first_candidate = None;
     }
 }

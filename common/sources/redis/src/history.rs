@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 /// Maximum number of earlier IDs that are kept. A snapshot is compared with the history shortly after it was taken.
 const EARLIER_MAX: usize = 64;
 /// A stream that lasts this many milliseconds resets the backoff.
-const STABLE_AFTER: u64 = 600_000;
+const STABLE_AFTER_MS: u64 = 600_000;
 /// The longest backoff is two to this power, in seconds.
 const BACKOFF_EXPONENT_MAX: u32 = 8;
 
@@ -36,7 +36,7 @@ impl History {
     /// The history of a stream that begins `now` and replaces `previous`.
     #[must_use]
     pub fn begin(previous: Option<&Self>, now: UnixMillis, id: &str, offset: u64) -> Self {
-        let recent = previous.filter(|previous| now.saturating_sub(previous.stream.0) < STABLE_AFTER);
+        let recent = previous.filter(|previous| now.saturating_sub(previous.stream.0) < STABLE_AFTER_MS);
         let first_free = previous.map_or(0, |previous| previous.stream.0.saturating_add(1));
         Self {
             stream: StreamId(now.max(first_free)),
@@ -141,14 +141,14 @@ mod tests {
     }
 
     #[test]
-    fn short_lived_streams_are_replaced_ever_more_slowly() {
+    fn short_lived_streams_are_replaced_with_exponential_backoff() {
         let (mut history, mut now) = (History::begin(None, 0, "id", 0), 0);
         for seconds in [1, 2, 4, 8, 16, 32, 64, 128, 256, 256] {
             assert_eq!(history.backoff(now), seconds * 1000);
             now += seconds * 1000;
             history = History::begin(Some(&history), now, "id", 0);
         }
-        now += STABLE_AFTER;
+        now += STABLE_AFTER_MS;
         assert_eq!(History::begin(Some(&history), now, "id", 0).backoff(now), 1000);
     }
 }

@@ -22,9 +22,9 @@ pub struct Replay {
     /// The last heartbeat up to the target, or the start of the backup.
     confirmed: UnixMillis,
     /// The extent of the increment at the target, set once a later record has been seen.
-    cut: Option<Complete>,
+    increment_at_target: Option<Complete>,
     /// The first heartbeat after the target.
-    next: Option<UnixMillis>,
+    next_heartbeat: Option<UnixMillis>,
     backup_started_at: UnixMillis,
 }
 
@@ -69,8 +69,8 @@ impl Replay {
             splitter,
             target,
             confirmed: backup_started_at,
-            cut: None,
-            next: None,
+            increment_at_target: None,
+            next_heartbeat: None,
             backup_started_at,
         })
     }
@@ -80,19 +80,22 @@ impl Replay {
     /// # Errors
     /// `Corrupt` if the records do not contain commands.
     pub fn push(&mut self, time: UnixMillis, bytes: &[u8], output: &mut Vec<u8>) -> Result<bool> {
-        let Some(target) = self.target.filter(|target| time > *target || self.cut.is_some()) else {
+        let Some(target) = self
+            .target
+            .filter(|target| time > *target || self.increment_at_target.is_some())
+        else {
             if bytes.is_empty() {
                 self.confirmed = self.confirmed.max(time);
             }
             self.splitter.feed(bytes, output)?;
             return Ok(true);
         };
-        self.cut = self.cut.or(Some(self.splitter.complete()));
+        self.increment_at_target = self.increment_at_target.or(Some(self.splitter.complete()));
         if self.confirmed >= target {
             return Ok(false);
         }
         if bytes.is_empty() {
-            self.next = Some(time);
+            self.next_heartbeat = Some(time);
             return Ok(false);
         }
         // Later commands are only counted.
@@ -105,9 +108,9 @@ impl Replay {
     /// The result after the last needed or available record.
     #[must_use]
     pub fn finish(mut self) -> Replayed {
-        let increment = self.cut.unwrap_or(self.splitter.complete());
+        let increment = self.increment_at_target.unwrap_or(self.splitter.complete());
         let has_later_writes = self.splitter.complete().writes != increment.writes;
-        let (confirmed, shortfall) = match (self.target, self.next) {
+        let (confirmed, shortfall) = match (self.target, self.next_heartbeat) {
             (Some(target), None) if target > self.confirmed => {
                 (self.confirmed, Some(Shortfall::Ends(self.confirmed)))
             }

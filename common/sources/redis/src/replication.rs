@@ -1,6 +1,6 @@
 //! Receives an RDB over a replication link.
 //!
-//! The link is `rdb-only`: the server buffers no commands for it, and it counts neither for `WAIT`
+//! The link is `rdb-only`: the server buffers no commands for it, and it counts neither for `TIMEOUT`
 //! nor for `min-replicas-to-write`.
 
 use crate::{

@@ -151,7 +151,7 @@ impl Splitter {
         if self.role.is_none() {
             let end = self.head.len() - 2;
             let name = self.head[end - self.name_len..end].to_ascii_lowercase();
-            let role = Role::of(&name);
+            let role = Role::from_name(&name);
             if role == Role::Write && !self.names.add(&name) {
                 return Err(corrupt());
             }
@@ -201,7 +201,7 @@ impl Splitter {
 }
 
 impl Role {
-    fn of(name: &[u8]) -> Self {
+    fn from_name(name: &[u8]) -> Self {
         let is = |known: &str| name.eq_ignore_ascii_case(known.as_bytes());
         if OMITTED.into_iter().any(is) {
             Self::Omitted

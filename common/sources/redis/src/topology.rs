@@ -114,7 +114,7 @@ impl Topology {
                 || (before.primary == after.primary && after.migrations.commands > before.migrations.commands)
         };
         if current.len() != self.shards.len() || self.shards.iter().zip(&current).any(has_changed) {
-            return Err(resharding());
+            return Err(resharding_error());
         }
         Ok(())
     }
@@ -243,7 +243,7 @@ fn cluster_shards(client: &Client, seed: &mut Connection) -> Result<Vec<Shard>> 
                 .iter()
                 .any(|own| own.is_myself && !own.is_migrating && own.slots == node.slots)
         {
-            return Err(resharding());
+            return Err(resharding_error());
         }
         let replicas = nodes
             .iter()
@@ -259,7 +259,7 @@ fn cluster_shards(client: &Client, seed: &mut Connection) -> Result<Vec<Shard>> 
     Ok(shards)
 }
 
-fn resharding() -> RedisError {
+fn resharding_error() -> RedisError {
     RedisError::new(
         ErrorKind::Conflict,
         "hash slots are moving between cluster nodes; try again when resharding has finished",

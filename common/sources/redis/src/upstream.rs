@@ -106,8 +106,8 @@ pub fn has_moved(client: &Client, primary: &Address, seeks_replica: bool) -> boo
 
 /// Queries the followed server and, if Sentinel names it, its primary.
 pub struct Monitor {
-    server: Polled,
-    primary: Option<Polled>,
+    server: PolledServer,
+    primary: Option<PolledServer>,
 }
 
 /// The state of the followed server.
@@ -122,7 +122,7 @@ impl Monitor {
     /// A monitor that connects when it is first used.
     #[must_use]
     pub fn new(upstream: &Upstream) -> Self {
-        let polled = |address: &Address| Polled {
+        let polled = |address: &Address| PolledServer {
             address: address.clone(),
             connection: None,
         };
@@ -175,12 +175,12 @@ impl Monitor {
 }
 
 /// A connection for polling, which is reopened after a failure.
-struct Polled {
+struct PolledServer {
     address: Address,
     connection: Option<Connection>,
 }
 
-impl Polled {
+impl PolledServer {
     fn info(&mut self, client: &Client) -> Result<Info> {
         let mut connection = match self.connection.take() {
             Some(connection) => connection,

@@ -6,9 +6,9 @@ use reqwest::header::HeaderMap;
 use std::time::Duration;
 
 /// Maximum length of an error code or region name, in characters.
-const WORD_MAX: usize = 64;
+const IDENTIFIER_LEN_MAX: usize = 64;
 
-pub(super) struct Answer {
+pub(super) struct ServiceResponse {
     pub status: u16,
     /// The length of the whole body, even if it was not read.
     pub len: u64,
@@ -26,7 +26,7 @@ pub(super) struct Answer {
     range_start: Option<u64>,
 }
 
-impl Answer {
+impl ServiceResponse {
     pub fn new(status: u16, headers: &HeaderMap, body: Bytes, secrets: &[String]) -> Self {
         let header = |name| headers.get(name)?.to_str().ok();
         let error = (status >= 300).then(|| Document::parse(&body)).flatten();
@@ -54,10 +54,10 @@ impl Answer {
                     .try_into()
                     .ok(),
             }),
-            code: word(code.unwrap_or_default()),
+            code: sanitize_identifier(code.unwrap_or_default()),
             // Azure appends a request ID and the time, which would make every repetition look like a new problem.
             message: sanitize(message.split("\nRequestId:").next().unwrap_or_default(), secrets),
-            region: header("x-amz-bucket-region").or(region).map(word),
+            region: header("x-amz-bucket-region").or(region).map(sanitize_identifier),
             range_start: header("content-range").and_then(range_start),
             body,
         }
@@ -75,7 +75,7 @@ impl Answer {
         matches!(self.status, 200 | 206) && start == offset && self.body.len() == len
     }
 
-    pub fn lacks_bucket(&self) -> bool {
+    pub fn is_missing_bucket(&self) -> bool {
         matches!(self.code.as_str(), "NoSuchBucket" | "ContainerNotFound")
     }
 
@@ -153,22 +153,22 @@ pub(super) fn http_date(text: &str) -> Option<jiff::Timestamp> {
 }
 
 /// Reduces an error code or region name to a bounded number of safe characters.
-fn word(text: &str) -> String {
+fn sanitize_identifier(text: &str) -> String {
     let plain = text
         .chars()
         .filter(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '.'));
-    plain.take(WORD_MAX).collect()
+    plain.take(IDENTIFIER_LEN_MAX).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn answer(status: u16, headers: &[(&'static str, &str)], body: &'static str) -> Answer {
+    fn answer(status: u16, headers: &[(&'static str, &str)], body: &'static str) -> ServiceResponse {
         let headers = headers
             .iter()
             .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
-        Answer::new(status, &headers.collect(), body.into(), &["hush".into()])
+        ServiceResponse::new(status, &headers.collect(), body.into(), &["hush".into()])
     }
 
     #[test]

@@ -11,7 +11,7 @@ const VERSION: &str = "2021-08-06";
 /// The first API version with the Cold tier.
 const TIER_VERSION: &str = "2021-12-02";
 /// Headers whose values are signed in this order, even if they are absent.
-const SIGNED: [&str; 11] = [
+const SIGNED_HEADERS: [&str; 11] = [
     "content-encoding",
     "content-language",
     "content-length",
@@ -46,7 +46,7 @@ pub(super) fn sign(credential: &Credential, request: &mut Request, url: &Url, no
 
 fn shared_key(account: &str, key: &[u8], request: &Request, url: &Url) -> String {
     // A content length of 0 is signed as an empty string.
-    let values = SIGNED.map(|name| {
+    let values = SIGNED_HEADERS.map(|name| {
         request
             .headers
             .get(name)

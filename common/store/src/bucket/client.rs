@@ -5,12 +5,12 @@
 
 use super::{
     access::{Access, Service},
-    answer::{Answer, http_date},
+    answer::{ServiceResponse, http_date},
     azure,
     credentials::{Credential, sas_query},
     http,
     progress::Watchdog,
-    request::{ANSWER_MAX, Request},
+    request::{RESPONSE_MAX, Request},
     retry::{self, Persistence},
     s3,
     versions::Versions,
@@ -45,7 +45,7 @@ pub(super) struct Client {
     /// Whether a lock has been set and read back with these credentials.
     pub can_lock: AtomicBool,
     /// Whether outages are waited out.
-    pub is_patient: AtomicBool,
+    pub waits_out_outages: AtomicBool,
     http: reqwest::Client,
     /// Seconds by which the service's clock is ahead. It rejects requests whose date is far from its own.
     skew: AtomicI64,
@@ -85,7 +85,7 @@ impl Client {
                 access: Arc::new(access),
                 versions: None,
                 can_lock: AtomicBool::new(false),
-                is_patient: AtomicBool::new(false),
+                waits_out_outages: AtomicBool::new(false),
                 lock_period: None,
                 http,
                 skew: AtomicI64::new(0),
@@ -109,7 +109,7 @@ impl Client {
     }
 
     /// Turns an unsuccessful response into an error.
-    pub fn accept(&self, answer: Answer) -> Result<Answer, StoreError> {
+    pub fn require_success(&self, answer: ServiceResponse) -> Result<ServiceResponse, StoreError> {
         if answer.is_success() {
             return Ok(answer);
         }
@@ -146,10 +146,10 @@ impl Client {
         ) {
             return Ok(());
         }
-        self.accept(answer).map(drop)
+        self.require_success(answer).map(drop)
     }
 
-    pub async fn send(&self, mut request: Request) -> Result<Answer, StoreError> {
+    pub async fn send(&self, mut request: Request) -> Result<ServiceResponse, StoreError> {
         if let Some(version) = request
             .object
             .as_ref()
@@ -185,11 +185,16 @@ impl Client {
         }
     }
 
-    fn retry_delay(&self, request: &Request, answer: Option<&Answer>, retries: usize) -> Option<Duration> {
+    fn retry_delay(
+        &self,
+        request: &Request,
+        answer: Option<&ServiceResponse>,
+        retries: usize,
+    ) -> Option<Duration> {
         let persistence = match answer {
             Some(answer) if !answer.is_transient() => return None,
-            Some(answer) if answer.status == 500 && request.may_fail_alone => Persistence::Brief,
-            _ if self.is_patient.load(Ordering::Relaxed) => Persistence::Patient,
+            Some(answer) if answer.status == 500 && request.may_fail_per_object => Persistence::Brief,
+            _ if self.waits_out_outages.load(Ordering::Relaxed) => Persistence::Patient,
             Some(answer) if matches!(answer.status, 429 | 503) => Persistence::Throttled,
             _ => Persistence::Brief,
         };
@@ -207,7 +212,7 @@ impl Client {
         mut request: Request,
         credential: Arc<Credential>,
         timeouts: &mut u32,
-    ) -> Result<Answer, Box<dyn Error + Send + Sync>> {
+    ) -> Result<ServiceResponse, Box<dyn Error + Send + Sync>> {
         let (max, skew) = (request.max, self.skew.load(Ordering::Relaxed));
         let local_time = || Timestamp::try_from(holdfast_core::now()).map(Timestamp::as_second);
         let now = Timestamp::from_second(local_time()? + skew)?;
@@ -253,9 +258,9 @@ impl Client {
                 }
             }
         }
-        let max = if status.is_success() { max } else { ANSWER_MAX };
+        let max = if status.is_success() { max } else { RESPONSE_MAX };
         let body = http::read_body(&mut response, max).await?;
-        Ok(Answer::new(
+        Ok(ServiceResponse::new(
             status.as_u16(),
             response.headers(),
             body.into(),

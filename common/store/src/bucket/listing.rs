@@ -140,7 +140,7 @@ pub(super) async fn page(client: &Client, prefix: &str, token: Option<&str>) -> 
         }
     }
     query.retain(|_, value| !value.is_empty());
-    let answer = client.accept(client.send(request).await?)?;
+    let answer = client.require_success(client.send(request).await?)?;
     parse(&answer.body, base).ok_or_else(|| client.error("the listing is truncated or malformed"))
 }
 

@@ -1,6 +1,8 @@
 //! S3 Object Lock in compliance mode. A lock is trusted only after it has been read back.
 
-use super::{BucketStore, access::Service, answer::Answer, client::Client, request::Request, xml::Document};
+use super::{
+    BucketStore, access::Service, answer::ServiceResponse, client::Client, request::Request, xml::Document,
+};
 use crate::{MARKER, ObjectName, StoreError};
 use holdfast_core::UnixMillis;
 use jiff::Timestamp;
@@ -19,7 +21,7 @@ impl BucketStore {
     ) -> Result<Self, StoreError> {
         let mut client = Client::new(location, credentials).await?;
         client.lock_period = period;
-        Self::over(client).await
+        Self::from_client(client).await
     }
 
     /// Checks that the bucket has Object Lock enabled.
@@ -64,7 +66,7 @@ async fn extend(client: &Client, name: &str, until: UnixMillis) -> Result<(), St
         format!("<Retention><Mode>COMPLIANCE</Mode><RetainUntilDate>{until}</RetainUntilDate></Retention>");
     let mut request = Request::put(name, body.into());
     request.query.insert("retention", String::new());
-    client.accept(client.send(request).await?)?;
+    client.require_success(client.send(request).await?)?;
     if locked_until(client, name).await? < Some(until) {
         return Err(unconfirmed(client, name));
     }
@@ -72,7 +74,7 @@ async fn extend(client: &Client, name: &str, until: UnixMillis) -> Result<(), St
 }
 
 /// Sends an upload. If the store has a lock period, locks the object and reads the lock back.
-pub(super) async fn upload(client: &Client, mut request: Request) -> Result<Answer, StoreError> {
+pub(super) async fn upload(client: &Client, mut request: Request) -> Result<ServiceResponse, StoreError> {
     let Some(period) = client.lock_period else {
         return client.send(request).await;
     };
@@ -108,7 +110,7 @@ pub(super) async fn check_enabled(client: &Client) -> Result<(), StoreError> {
             && let Some(Document::ObjectLockConfiguration {
                 object_lock_enabled,
                 rule,
-            }) = Document::parse(&client.accept(answer)?.body)
+            }) = Document::parse(&client.require_success(answer)?.body)
             && object_lock_enabled.as_deref() == Some("Enabled")
         {
             let mode = rule.and_then(|rule| rule.default_retention?.mode);
@@ -126,6 +128,6 @@ pub(super) async fn check_enabled(client: &Client) -> Result<(), StoreError> {
 
 async fn locked_until(client: &Client, name: &str) -> Result<Option<Timestamp>, StoreError> {
     Ok(client
-        .accept(client.send(Request::object(Method::HEAD, name)).await?)?
+        .require_success(client.send(Request::object(Method::HEAD, name)).await?)?
         .locked_until)
 }

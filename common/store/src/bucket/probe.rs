@@ -28,7 +28,10 @@ impl BucketStore {
             },
         };
         let upload = client.with_storage_class(Request::put(&name, body.clone()));
-        let uploaded = client.send(upload).await.and_then(|answer| client.accept(answer));
+        let uploaded = client
+            .send(upload)
+            .await
+            .and_then(|answer| client.require_success(answer));
         uploaded.map_err(|error| failed("upload", error))?;
         let outcome = match self.probe_range(&name, &body).await {
             Ok(()) => self
@@ -39,7 +42,7 @@ impl BucketStore {
         };
         // Recovery does not need deletion, and immutable buckets refuse it.
         let deleted = client.send(Request::object(Method::DELETE, &name)).await;
-        if let Err(error) = deleted.and_then(|answer| client.accept(answer)) {
+        if let Err(error) = deleted.and_then(|answer| client.require_success(answer)) {
             tracing::warn!(object = name, %error, "the test object could not be deleted");
         }
         outcome
@@ -47,7 +50,7 @@ impl BucketStore {
 
     async fn probe_range(&self, name: &str, body: &[u8]) -> Result<(), StoreError> {
         let (client, (offset, len)) = (&self.client, RANGE);
-        let answer = client.accept(client.send(Request::range(name, offset as u64, len)).await?)?;
+        let answer = client.require_success(client.send(Request::range(name, offset as u64, len)).await?)?;
         if answer.is_range(offset as u64, len) && body.get(offset..offset + len) == Some(&answer.body[..]) {
             return Ok(());
         }

@@ -6,7 +6,7 @@ use reqwest::{Method, Url};
 use std::collections::BTreeMap;
 
 /// Maximum size of a response that is neither an object nor a listing, in bytes.
-pub(super) const ANSWER_MAX: usize = 64 * 1024;
+pub(super) const RESPONSE_MAX: usize = 64 * 1024;
 
 #[derive(Clone)]
 pub(super) struct Request {
@@ -22,7 +22,7 @@ pub(super) struct Request {
     /// Milliseconds for which the uploaded object is locked.
     pub lock_period: Option<u64>,
     /// The caller checks whether a status 500 concerns only this object, so it is not waited out as an outage.
-    pub may_fail_alone: bool,
+    pub may_fail_per_object: bool,
 }
 
 impl Request {
@@ -33,9 +33,9 @@ impl Request {
             query: BTreeMap::new(),
             headers: BTreeMap::new(),
             body: Bytes::new(),
-            max: ANSWER_MAX,
+            max: RESPONSE_MAX,
             lock_period: None,
-            may_fail_alone: false,
+            may_fail_per_object: false,
         }
     }
 

@@ -17,7 +17,7 @@ use reqwest::Method;
 use std::{collections::BTreeMap, path::Path};
 
 /// Number of objects whose locks are looked up concurrently.
-const LOOKUPS: usize = 32;
+const CONCURRENT_LOOKUPS: usize = 32;
 
 #[derive(Clone)]
 struct Version {
@@ -59,14 +59,14 @@ impl BucketStore {
     /// # Errors
     /// As [`Self::open`], and if the service cannot list versions.
     pub async fn open_versions(location: &str, credentials: &Path) -> Result<Self, StoreError> {
-        Self::over_versions(Client::new(location, credentials).await?).await
+        Self::from_client_with_versions(Client::new(location, credentials).await?).await
     }
 
-    pub(super) async fn over_versions(mut client: Client) -> Result<Self, StoreError> {
+    pub(super) async fn from_client_with_versions(mut client: Client) -> Result<Self, StoreError> {
         client.versions = Some(Versions(Mutex::new(list(&client).await?)));
         let is_marker = |bytes: &[u8]| marker::parse(Path::new(&client.location), bytes).is_ok();
         choose(&client, MARKER, marker::MARKER_MAX as usize, is_marker).await?;
-        Self::over(client).await
+        Self::from_client(client).await
     }
 
     /// Returns the number of candidate versions of an object.
@@ -88,16 +88,19 @@ impl BucketStore {
                     .client
                     .send(request(Method::HEAD, name.as_str(), &version))
                     .await?;
-                if !answer.is_refusal() && self.client.accept(answer)?.locked_until.is_some() {
+                if !answer.is_refusal() && self.client.require_success(answer)?.locked_until.is_some() {
                     locked.push(version);
                 }
             }
             if !locked.is_empty() {
-                narrow(&self.client, name.as_str(), locked);
+                set_candidates(&self.client, name.as_str(), locked);
             }
             Ok::<_, StoreError>(())
         });
-        lookups.buffer_unordered(LOOKUPS).try_collect::<()>().await?;
+        lookups
+            .buffer_unordered(CONCURRENT_LOOKUPS)
+            .try_collect::<()>()
+            .await?;
         Ok(self.ambiguous())
     }
 
@@ -144,8 +147,8 @@ async fn choose(
                 ..request(Method::GET, name, &version)
             })
             .await?;
-        if !answer.is_refusal() && is_genuine(&client.accept(answer)?.body) {
-            narrow(client, name, vec![version]);
+        if !answer.is_refusal() && is_genuine(&client.require_success(answer)?.body) {
+            set_candidates(client, name, vec![version]);
             return Ok(true);
         }
     }
@@ -166,7 +169,7 @@ fn candidates(client: &Client, name: &str) -> Vec<Version> {
         .unwrap_or_default()
 }
 
-fn narrow(client: &Client, name: &str, versions: Vec<Version>) {
+fn set_candidates(client: &Client, name: &str, versions: Vec<Version>) {
     if let Some(all) = &client.versions {
         all.0.lock().insert(name.into(), versions);
     }
@@ -186,7 +189,7 @@ async fn list(client: &Client) -> Result<BTreeMap<String, Vec<Version>>, StoreEr
     ]);
     let malformed = || client.error("the version listing is truncated or malformed");
     for _ in 0..PAGES_MAX {
-        let answer = client.accept(client.send(request.clone()).await?)?;
+        let answer = client.require_success(client.send(request.clone()).await?)?;
         let Some(Document::ListVersionsResult {
             version: items,
             is_truncated,

@@ -44,7 +44,7 @@ pub fn marker_hint(id: StoreId) -> String {
 pub(super) fn create(path: &Path, id: StoreId) -> Result<(), StoreError> {
     let failed = |operation| move |e| StoreError::io(operation, path, e);
     fs::create_dir_all(path).map_err(failed("creating the store's directory"))?;
-    refuse_used(path)?;
+    require_unused(path)?;
     for dir in Area::ALL.iter().map(|area| area.dir()).chain([TMP]) {
         match fs::create_dir(path.join(dir)) {
             Err(e) if e.kind() != io::ErrorKind::AlreadyExists => {
@@ -71,28 +71,28 @@ pub(super) fn write_file(path: &Path, name: &str, text: &str) -> io::Result<()> 
 /// Prevents other processes from serving a store until it is dropped.
 pub(super) struct Lock {
     _marker: File,
-    _beside: Option<File>,
+    _lock_file: Option<File>,
 }
 
 /// Reads the marker without locking the store.
 pub(super) fn read(path: &Path) -> Result<StoreId, StoreError> {
-    let file = File::open(path.join(MARKER)).map_err(|e| not_opened(path, e))?;
+    let file = File::open(path.join(MARKER)).map_err(|e| open_error(path, e))?;
     parse(path, &file)
 }
 
 /// Locks the store, then reads its marker.
 pub(super) fn open(path: &Path) -> Result<(StoreId, Lock), StoreError> {
-    let file = open_to_lock(&path.join(MARKER)).map_err(|e| not_opened(path, e))?;
+    let file = open_to_lock(&path.join(MARKER)).map_err(|e| open_error(path, e))?;
     let lock_file = lock(path, &file)?;
     let id = parse(path, &file)?;
     let lock = Lock {
         _marker: file,
-        _beside: lock_file,
+        _lock_file: lock_file,
     };
     Ok((id, lock))
 }
 
-fn not_opened(path: &Path, error: io::Error) -> StoreError {
+fn open_error(path: &Path, error: io::Error) -> StoreError {
     match error.kind() {
         io::ErrorKind::NotFound => StoreError::Offline {
             path: path.to_owned(),
@@ -185,15 +185,15 @@ fn flock(path: &Path, file: &File, operation: rustix::fs::FlockOperation) -> Res
 
 /// Whether a store can be created at `path`, because the directory is empty or missing.
 pub(super) fn is_unused(path: &Path) -> Result<bool, StoreError> {
-    match first_thing(path) {
+    match first_conflicting_entry(path) {
         Ok(found) => Ok(found.is_none()),
         Err(e) if e.kind() == io::ErrorKind::NotFound => Ok(true),
         Err(e) => Err(StoreError::io("reading the store's directory", path, e)),
     }
 }
 
-fn refuse_used(path: &Path) -> Result<(), StoreError> {
-    let found = first_thing(path);
+fn require_unused(path: &Path) -> Result<(), StoreError> {
+    let found = first_conflicting_entry(path);
     match found.map_err(|e| StoreError::io("reading the store's directory", path, e))? {
         None => Ok(()),
         Some(name) => Err(StoreError::Conflict {
@@ -208,7 +208,7 @@ fn refuse_used(path: &Path) -> Result<(), StoreError> {
 
 /// Returns an entry that prevents creating a store. Ignores entries that file systems create and the leftovers of an
 /// interrupted `create`.
-fn first_thing(path: &Path) -> io::Result<Option<OsString>> {
+fn first_conflicting_entry(path: &Path) -> io::Result<Option<OsString>> {
     for entry in fs::read_dir(path)? {
         let entry = entry?;
         let name = entry.file_name();

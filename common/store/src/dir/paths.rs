@@ -24,9 +24,9 @@ use std::{
 const TAILS: &str = "tails";
 
 /// Maximum number of packs kept open. Restores read the same packs repeatedly.
-const DESCRIPTORS_KEPT: usize = 128;
+const CACHED_DESCRIPTORS_MAX: usize = 128;
 /// Prefix of the names of temporary files.
-pub(super) const UPLOAD: &str = "upload-";
+pub(super) const UPLOAD_PREFIX: &str = "upload-";
 
 /// The shared state of one opened store.
 pub(super) struct Paths {
@@ -105,7 +105,7 @@ impl Paths {
         for entry in fs::read_dir(&tmp).map_err(failed)? {
             let entry = entry.map_err(failed)?;
             let name = entry.file_name();
-            if name != MARKER && !name.as_bytes().starts_with(UPLOAD.as_bytes()) {
+            if name != MARKER && !name.as_bytes().starts_with(UPLOAD_PREFIX.as_bytes()) {
                 continue;
             }
             match fs::remove_file(entry.path()) {
@@ -117,7 +117,7 @@ impl Paths {
     }
 
     /// Drops the object's cached descriptor, so that the next read reopens the file by name.
-    pub(super) fn forget(&self, name: &ObjectName) {
+    pub(super) fn evict_descriptor(&self, name: &ObjectName) {
         self.descriptors.lock().remove(name);
     }
 
@@ -171,7 +171,7 @@ impl Paths {
         };
         if name.area() == Area::Packs {
             let mut cache = self.descriptors.lock();
-            if cache.len() >= DESCRIPTORS_KEPT {
+            if cache.len() >= CACHED_DESCRIPTORS_MAX {
                 let oldest = cache
                     .iter()
                     .min_by_key(|(_, (_, last_used))| *last_used)
@@ -187,9 +187,9 @@ impl Paths {
         self.check_writable()?;
         let path = self.file(name);
         // Close the file first, because NFS only renames a file that is still open.
-        self.forget(name);
+        self.evict_descriptor(name);
         let removed = self.step_delete(|| fs::remove_file(&path));
-        self.forget(name);
+        self.evict_descriptor(name);
         match removed {
             Ok(()) => {}
             Err(e) if e.kind() == io::ErrorKind::NotFound => {

@@ -14,7 +14,7 @@ fn pack(n: u8) -> ObjectName {
     ObjectName::pack(&PackId([n; 32]))
 }
 
-fn faulty() -> (TempDir, DirStore, Faults) {
+fn store_with_faults() -> (TempDir, DirStore, Faults) {
     let dir = tempfile::tempdir().unwrap();
     drop(DirStore::create(dir.path(), ID).unwrap());
     let faults = Faults::none();
@@ -27,7 +27,7 @@ fn leftovers(dir: &TempDir) -> usize {
 }
 
 #[tokio::test]
-async fn keeps_the_contract() {
+async fn satisfies_the_contract() {
     let dir = tempfile::tempdir().unwrap();
     let store = DirStore::create(&dir.path().join("deep/er"), ID).unwrap();
     assert_eq!(store.id(), ID);
@@ -35,7 +35,7 @@ async fn keeps_the_contract() {
 }
 
 #[tokio::test]
-async fn is_there_after_reopening_and_only_once() {
+async fn store_persists_and_has_a_single_writer() {
     let dir = tempfile::tempdir().unwrap();
     let store = DirStore::create(dir.path(), ID).unwrap();
     store.put(&pack(1), Bytes::from_static(b"x")).await.unwrap();
@@ -111,7 +111,7 @@ fn a_newer_version_and_a_damaged_marker_are_refused() {
 }
 
 #[test]
-fn a_directory_in_use_does_not_become_a_store() {
+fn create_refuses_a_non_empty_directory() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::write(dir.path().join("letter.txt"), "dear").unwrap();
     assert_eq!(
@@ -122,7 +122,7 @@ fn a_directory_in_use_does_not_become_a_store() {
 }
 
 #[test]
-fn what_file_systems_and_nas_put_there_makes_no_directory_used() {
+fn file_system_and_nas_entries_count_as_empty() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("disk");
     assert!(DirStore::is_unused(&path).unwrap(), "it is missing");
@@ -149,7 +149,7 @@ fn what_file_systems_and_nas_put_there_makes_no_directory_used() {
 }
 
 #[tokio::test]
-async fn a_file_that_was_put_in_place_of_a_damaged_one_is_seen() {
+async fn get_reopens_a_replaced_file() {
     let dir = tempfile::tempdir().unwrap();
     let store = DirStore::create(dir.path(), ID).unwrap();
     store.put(&pack(1), Bytes::from_static(b"damaged")).await.unwrap();
@@ -164,7 +164,7 @@ async fn a_file_that_was_put_in_place_of_a_damaged_one_is_seen() {
 /// Simulates SMB, where other processes cannot read a locked file. If the lock file exists, the marker gets only a
 /// shared lock.
 #[test]
-fn a_store_that_is_locked_by_a_file_beside_its_marker_is_served_once() {
+fn separate_lock_file_allows_a_single_writer() {
     let dir = tempfile::tempdir().unwrap();
     drop(DirStore::create(dir.path(), ID).unwrap());
     std::fs::write(dir.path().join("holdfast-store.lock"), "").unwrap();
@@ -183,7 +183,7 @@ fn a_store_that_is_locked_by_a_file_beside_its_marker_is_served_once() {
 }
 
 #[test]
-fn an_interrupted_creation_is_taken_up_again() {
+fn interrupted_creation_can_be_repeated() {
     let dir = tempfile::tempdir().unwrap();
     std::fs::create_dir(dir.path().join("packs")).unwrap();
     std::fs::create_dir(dir.path().join("tmp")).unwrap();
@@ -202,7 +202,7 @@ async fn leftovers_of_a_dead_process_are_removed_at_open() {
 }
 
 #[tokio::test]
-async fn strays_are_named() {
+async fn stray_files_are_listed() {
     let dir = tempfile::tempdir().unwrap();
     let store = DirStore::create(dir.path(), ID).unwrap();
     store.put(&pack(0xab), Bytes::from_static(b"x")).await.unwrap();
@@ -219,7 +219,7 @@ async fn strays_are_named() {
 }
 
 #[tokio::test]
-async fn a_failed_step_before_the_name_leaves_nothing_and_can_be_done_again() {
+async fn failure_before_the_rename_leaves_nothing_and_can_be_retried() {
     for (step, fault) in [
         (Step::Begin, Fault::Fails),
         (Step::Write, Fault::Cut),
@@ -228,7 +228,7 @@ async fn a_failed_step_before_the_name_leaves_nothing_and_can_be_done_again() {
         (Step::Sync, Fault::NoSpace),
         (Step::Rename, Fault::Fails),
     ] {
-        let (dir, store, faults) = faulty();
+        let (dir, store, faults) = store_with_faults();
         faults.at(step, 1, fault);
         let error = store
             .put(&pack(1), Bytes::from(vec![1; 3 << 20]))
@@ -249,7 +249,7 @@ async fn a_failed_step_before_the_name_leaves_nothing_and_can_be_done_again() {
 
 #[tokio::test]
 async fn a_failed_directory_sync_stops_all_writes() {
-    let (dir, store, faults) = faulty();
+    let (dir, store, faults) = store_with_faults();
     // The first syncs are those of the new directory's parents.
     store.put(&pack(1), Bytes::from_static(b"x")).await.unwrap();
     store.delete(&pack(1)).await.unwrap();
@@ -276,8 +276,8 @@ async fn a_failed_directory_sync_stops_all_writes() {
 }
 
 #[tokio::test]
-async fn no_space_at_the_directory_sync_takes_the_name_back() {
-    let (_dir, store, faults) = faulty();
+async fn no_space_during_directory_sync_removes_the_object() {
+    let (_dir, store, faults) = store_with_faults();
     store.put(&pack(1), Bytes::from_static(b"x")).await.unwrap();
     store.delete(&pack(1)).await.unwrap();
     faults.at(Step::SyncDir, 1, Fault::NoSpace);
@@ -294,8 +294,8 @@ async fn no_space_at_the_directory_sync_takes_the_name_back() {
 }
 
 #[tokio::test]
-async fn every_new_name_costs_a_data_sync_and_a_directory_sync() {
-    let (_dir, store, faults) = faulty();
+async fn every_upload_syncs_its_data_and_its_directory() {
+    let (_dir, store, faults) = store_with_faults();
     store.put(&pack(1), Bytes::from_static(b"x")).await.unwrap();
     let dirs = faults.count(Step::SyncDir);
     assert_eq!(
@@ -313,7 +313,7 @@ async fn every_new_name_costs_a_data_sync_and_a_directory_sync() {
 }
 
 #[tokio::test]
-async fn a_truncated_object_is_told_from_a_missing_one() {
+async fn truncated_object_is_reported_as_corrupt() {
     let dir = tempfile::tempdir().unwrap();
     let store = DirStore::create(dir.path(), ID).unwrap();
     store

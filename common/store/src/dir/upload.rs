@@ -2,7 +2,7 @@
 
 use super::{
     marker::TMP,
-    paths::{Paths, UPLOAD},
+    paths::{Paths, UPLOAD_PREFIX},
 };
 use crate::{Finished, ObjectName, StoreError, Upload};
 use async_trait::async_trait;
@@ -17,20 +17,20 @@ use std::{
 };
 
 /// Number of bytes buffered before a write, so that a blocking thread is not woken for every small frame.
-const GATHER: usize = 1024 * 1024;
-const DOING: &str = "writing an object";
+const WRITE_BUFFER_BYTES: usize = 1024 * 1024;
+const OPERATION: &str = "writing an object";
 
 /// The temporary file of an upload, with blocking I/O. It is deleted on drop unless it was renamed.
-struct Temporary {
+struct TemporaryFile {
     paths: Arc<Paths>,
     path: PathBuf,
     file: File,
-    named: bool,
+    is_renamed: bool,
 }
 
-impl Drop for Temporary {
+impl Drop for TemporaryFile {
     fn drop(&mut self) {
-        if !self.named {
+        if !self.is_renamed {
             // Best effort: leftovers are removed at the next start.
             let _ = fs::remove_file(&self.path);
         }
@@ -39,9 +39,9 @@ impl Drop for Temporary {
 
 pub(super) struct DirUpload {
     /// `None` after an error: such a file is never written or synced again.
-    temporary: Option<Temporary>,
-    gathered: Vec<Bytes>,
-    gathered_len: usize,
+    temporary: Option<TemporaryFile>,
+    buffered: Vec<Bytes>,
+    buffered_len: usize,
     root: PathBuf,
 }
 
@@ -49,7 +49,7 @@ impl DirUpload {
     pub(super) fn begin(paths: Arc<Paths>) -> Result<Self, StoreError> {
         paths.check_writable()?;
         let number = paths.uploads.fetch_add(1, Ordering::Relaxed);
-        let path = paths.root.join(TMP).join(format!("{UPLOAD}{number}"));
+        let path = paths.root.join(TMP).join(format!("{UPLOAD_PREFIX}{number}"));
         let file = paths
             .step_begin(|| {
                 OpenOptions::new()
@@ -63,27 +63,27 @@ impl DirUpload {
                     path: paths.root.clone(),
                     reason: format!("its {TMP} directory is missing"),
                 },
-                _ => StoreError::io(DOING, &path, e),
+                _ => StoreError::io(OPERATION, &path, e),
             })?;
         let root = paths.root.clone();
-        let temporary = Temporary {
+        let temporary = TemporaryFile {
             paths,
             path,
             file,
-            named: false,
+            is_renamed: false,
         };
         Ok(Self {
             temporary: Some(temporary),
-            gathered: Vec::new(),
-            gathered_len: 0,
+            buffered: Vec::new(),
+            buffered_len: 0,
             root,
         })
     }
 
     /// Runs blocking work on the temporary file. Any error deletes the file.
-    async fn on_file<T: Send + 'static>(
+    async fn with_file<T: Send + 'static>(
         &mut self,
-        work: impl FnOnce(&mut Temporary) -> Result<T, StoreError> + Send + 'static,
+        work: impl FnOnce(&mut TemporaryFile) -> Result<T, StoreError> + Send + 'static,
     ) -> Result<T, StoreError> {
         let poisoned = StoreError::Poisoned {
             path: self.root.clone(),
@@ -91,7 +91,7 @@ impl DirUpload {
         let mut temporary = self.temporary.take().ok_or(poisoned)?;
         let task =
             tokio::task::spawn_blocking(move || work(&mut temporary).map(|output| (temporary, output)));
-        let (temporary, output) = task.await.map_err(|_| StoreError::Worker(DOING))??;
+        let (temporary, output) = task.await.map_err(|_| StoreError::Worker(OPERATION))??;
         self.temporary = Some(temporary);
         Ok(output)
     }
@@ -100,20 +100,20 @@ impl DirUpload {
 #[async_trait]
 impl Upload for DirUpload {
     async fn write(&mut self, bytes: Bytes) -> Result<(), StoreError> {
-        self.gathered_len += bytes.len();
-        self.gathered.push(bytes);
-        if self.gathered_len < GATHER {
+        self.buffered_len += bytes.len();
+        self.buffered.push(bytes);
+        if self.buffered_len < WRITE_BUFFER_BYTES {
             return Ok(());
         }
-        let pieces = std::mem::take(&mut self.gathered);
-        self.gathered_len = 0;
-        self.on_file(move |temporary| temporary.write(&pieces)).await
+        let pieces = std::mem::take(&mut self.buffered);
+        self.buffered_len = 0;
+        self.with_file(move |temporary| temporary.write(&pieces)).await
     }
 
     async fn finish(mut self: Box<Self>, name: &ObjectName) -> Result<Finished, StoreError> {
-        let pieces = std::mem::take(&mut self.gathered);
+        let pieces = std::mem::take(&mut self.buffered);
         let name = name.clone();
-        self.on_file(move |temporary| {
+        self.with_file(move |temporary| {
             temporary.write(&pieces)?;
             temporary.finish(&name)
         })
@@ -121,9 +121,9 @@ impl Upload for DirUpload {
     }
 
     async fn replace(mut self: Box<Self>, name: &ObjectName) -> Result<(), StoreError> {
-        let pieces = std::mem::take(&mut self.gathered);
+        let pieces = std::mem::take(&mut self.buffered);
         let name = name.clone();
-        self.on_file(move |temporary| {
+        self.with_file(move |temporary| {
             temporary.write(&pieces)?;
             temporary.replace(&name)
         })
@@ -138,18 +138,18 @@ impl Upload for DirUpload {
     }
 }
 
-impl Temporary {
+impl TemporaryFile {
     fn write(&mut self, pieces: &[Bytes]) -> Result<(), StoreError> {
         for piece in pieces {
             self.paths
                 .step_write(&mut self.file, piece)
-                .map_err(|e| StoreError::io(DOING, &self.path, e))?;
+                .map_err(|e| StoreError::io(OPERATION, &self.path, e))?;
         }
         Ok(())
     }
 
     /// Syncs the data, then moves the file to its final path with `rename`, which returns whether it renamed the file.
-    fn name(
+    fn sync_and_rename(
         &mut self,
         name: &ObjectName,
         rename: impl FnOnce(&Path, &Path) -> io::Result<bool>,
@@ -160,7 +160,7 @@ impl Temporary {
         self.paths.ensure_dir(name)?;
         self.paths.check_writable()?;
         let target = self.paths.file(name);
-        self.named = self
+        self.is_renamed = self
             .paths
             .step_rename(|| rename(&self.path, &target))
             .map_err(|e| StoreError::io("renaming an object", &target, e))?;
@@ -168,17 +168,17 @@ impl Temporary {
     }
 
     fn replace(&mut self, name: &ObjectName) -> Result<(), StoreError> {
-        self.name(name, |from, to| {
+        self.sync_and_rename(name, |from, to| {
             rustix::fs::rename(from, to)?;
             Ok(true)
         })?;
-        self.paths.forget(name);
+        self.paths.evict_descriptor(name);
         self.paths.sync(&self.paths.root.join(name.parent()))
     }
 
     fn finish(&mut self, name: &ObjectName) -> Result<Finished, StoreError> {
-        let target = self.name(name, rename_new)?;
-        let created = self.named;
+        let target = self.sync_and_rename(name, rename_new)?;
+        let created = self.is_renamed;
         // Sync even if the object existed: its writer may have crashed before this step.
         let synced = self.paths.sync(&self.paths.root.join(name.parent()));
         if let (Err(StoreError::NoSpace { .. }), true) = (&synced, created) {

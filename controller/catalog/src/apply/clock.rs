@@ -17,18 +17,18 @@ const DAY: u64 = 24 * 3600 * 1000;
 /// A forward jump larger than this is recorded as a leap: either the clock is wrong, or all controllers were down.
 const LEAP_MIN: u64 = DAY;
 /// After this time, a leap is assumed to be correct and can no longer be undone.
-const LEAP_KEPT: u64 = 30 * DAY;
+const LEAP_UNDO_PERIOD: u64 = 30 * DAY;
 /// A clock must be behind by more than this to undo a leap. A smaller difference is only a slow clock.
-const BACK_MIN: u64 = DAY;
+const UNDO_LAG_MIN: u64 = DAY;
 
 /// Whether `time` shows that the recorded leap was wrong: it is not before the start of the leap, but well before the
 /// catalog time `last`.
-pub(crate) fn undoes(leap: Option<ClockLeap>, last: UnixMillis, time: UnixMillis) -> bool {
-    leap.is_some_and(|leap| time >= leap.from && time.saturating_add(BACK_MIN) < last)
+pub(crate) fn undoes_leap(leap: Option<ClockLeap>, last: UnixMillis, time: UnixMillis) -> bool {
+    leap.is_some_and(|leap| time >= leap.from && time.saturating_add(UNDO_LAG_MIN) < last)
 }
 
 /// Adds `elapsed`, the time that the leader measured since its last entry, to the counted time.
-pub(super) fn count<R: Read>(txn: &mut Txn<'_, R>, elapsed: u64) -> Result<()> {
+pub(super) fn add_elapsed<R: Read>(txn: &mut Txn<'_, R>, elapsed: u64) -> Result<()> {
     if elapsed == 0 {
         return Ok(());
     }
@@ -40,14 +40,14 @@ pub(super) fn count<R: Read>(txn: &mut Txn<'_, R>, elapsed: u64) -> Result<()> {
 /// clock since its last entry.
 pub(super) fn advance<R: Read>(txn: &mut Txn<'_, R>, time: UnixMillis, elapsed: u64) -> Result<UnixMillis> {
     let (last, leap) = (txn.catalog_time()?, txn.clock_leap()?);
-    let now = if undoes(leap, last, time) {
+    let now = if undoes_leap(leap, last, time) {
         txn.delete(vec![keys::CLOCK_LEAP]);
         time
     } else {
         let now = time.max(last);
         if last > 0 && (now - last).saturating_sub(elapsed) > LEAP_MIN {
             txn.put(vec![keys::CLOCK_LEAP], &ClockLeap { from: last, to: now })?;
-        } else if leap.is_some_and(|leap| now > leap.to.saturating_add(LEAP_KEPT)) {
+        } else if leap.is_some_and(|leap| now > leap.to.saturating_add(LEAP_UNDO_PERIOD)) {
             txn.delete(vec![keys::CLOCK_LEAP]);
         }
         now

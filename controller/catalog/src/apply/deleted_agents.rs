@@ -20,7 +20,7 @@ pub(super) fn delete<R: Read>(
 ) -> Outcome {
     let Some(agent) = cx.txn.agent(name)? else {
         if is_chosen && cx.txn.deleted_agent(name)?.is_some() {
-            return keep(cx, name, keep_until);
+            return retain_backups_until(cx, name, keep_until);
         }
         return refuse(ErrorKind::NotFound, format!("there is no agent {name}"));
     };
@@ -66,11 +66,11 @@ pub(super) fn delete<R: Read>(
     identity::end_sessions_of(cx, name, "its host was deleted")?;
     cx.txn.delete(keys::agent(name));
     cx.txn.put(keys::agent_deleted(name), &agent)?;
-    keep(cx, name, keep_until)
+    retain_backups_until(cx, name, keep_until)
 }
 
 /// Records until when the deleted agent's backups are retained; 0 means forever.
-fn keep<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, until: UnixMillis) -> Outcome {
+fn retain_backups_until<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, until: UnixMillis) -> Outcome {
     if until != 0 && until <= cx.now {
         return refuse(
             ErrorKind::Invalid,
@@ -97,14 +97,14 @@ pub(super) fn restart_retirement<R: Read>(cx: &mut Context<'_, '_, R>, source: &
         let until = cx
             .now
             .saturating_add(retirement.until.saturating_sub(retirement.at.date));
-        keep(cx, &source.source.agent, until)?;
+        retain_backups_until(cx, &source.source.agent, until)?;
     }
     Ok(())
 }
 
 /// Returns the deleted agent that last had `name`, which no current agent has. The next host with that name continues
 /// its vault and its incarnation count.
-pub(super) fn before<R: Read>(
+pub(super) fn predecessor<R: Read>(
     cx: &Context<'_, '_, R>,
     name: &Name,
     vault: VaultId,

@@ -225,7 +225,7 @@ fn check_name<R: Read>(
     replace: bool,
 ) -> Outcome<Option<Agent>> {
     let Some(agent) = cx.txn.agent(name)? else {
-        return deleted_agents::before(cx, name, vault, replace);
+        return deleted_agents::predecessor(cx, name, vault, replace);
     };
     match &agent {
         _ if !replace => refuse(

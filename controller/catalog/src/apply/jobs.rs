@@ -22,9 +22,9 @@ use holdfast_core::{ErrorKind, JobId, Name, SourceRef};
 const ATTEMPTS_MAX: u32 = 12;
 /// Initial retry delay, doubled after each attempt. The first retry has no delay, because most interruptions are over
 /// when the agent reconnects.
-const PAUSE_MILLIS: u64 = 5_000;
+const RETRY_DELAY_MILLIS: u64 = 5_000;
 /// Maximum delay before the next attempt.
-const PAUSE_MAX_MILLIS: u64 = 15 * 60_000;
+const RETRY_DELAY_MAX_MILLIS: u64 = 15 * 60_000;
 /// Maximum length of the error stored with a job, in characters.
 const ERROR_MAX: usize = 2000;
 /// Maximum number of findings stored with a job. It exceeds what a check can find, and bounds the job's record.
@@ -64,7 +64,7 @@ pub(super) fn create<R: Read>(
                 };
                 let scheduled = cx.txn.job(job)?.filter(is_automatic);
                 if let Some(scheduled) = scheduled {
-                    return ask_for(cx, scheduled);
+                    return take_over_scheduled(cx, scheduled);
                 }
                 return refuse(
                     ErrorKind::Conflict,
@@ -74,8 +74,8 @@ pub(super) fn create<R: Read>(
                     ),
                 );
             }
-            if let Some(system_id) = clusters::of(&source) {
-                clusters::check_free(cx, system_id, id)?;
+            if let Some(system_id) = clusters::system_id_of(&source) {
+                clusters::check_no_other_backup(cx, system_id, id)?;
             }
             source.active_job = Some(id);
             cx.txn.put(keys::source(source_name), &source)?;
@@ -164,7 +164,7 @@ pub(super) fn create<R: Read>(
 
 /// Handles a manual backup request while a scheduled backup is unfinished. If that job has not started, the requester
 /// takes it over. A running job is refused, because it may have read files before the requester changed them.
-fn ask_for<R: Read>(cx: &mut Context<'_, '_, R>, mut scheduled: Job) -> Outcome {
+fn take_over_scheduled<R: Read>(cx: &mut Context<'_, '_, R>, mut scheduled: Job) -> Outcome {
     let is_running = scheduled.state == JobState::Running;
     if is_running || !cx.proposal.actor.is_client() {
         return refuse(
@@ -265,8 +265,13 @@ pub(super) fn finish<R: Read>(
             // The committed snapshot takes precedence over the outcome that the agent reports.
             Some(mut committed) => {
                 if !matches!(outcome.state, JobState::Succeeded | JobState::Partial) {
-                    committed =
-                        replicas::unacknowledged(cx, &job, committed, JobState::Failed, &outcome.error)?;
+                    committed = replicas::unacknowledged_outcome(
+                        cx,
+                        &job,
+                        committed,
+                        JobState::Failed,
+                        &outcome.error,
+                    )?;
                 }
                 outcome = JobOutcome {
                     limits: outcome.limits,
@@ -283,7 +288,7 @@ pub(super) fn finish<R: Read>(
             None => outcome.snapshot = None,
         }
         if outcome.state == JobState::Failed && outcome.error_kind.is_some_and(is_interruption) {
-            return try_again(cx, job, &outcome.error);
+            return retry_backup(cx, job, &outcome.error);
         }
     }
     end(cx, job, outcome, "its job ended")
@@ -309,19 +314,19 @@ pub(super) fn lose<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId, attempt: u32
     }
     if let Some(committed) = committed_outcome(cx, &job)? {
         let error: String = reason.chars().take(ERROR_MAX).collect();
-        let committed = replicas::unacknowledged(cx, &job, committed, JobState::Failed, &error)?;
+        let committed = replicas::unacknowledged_outcome(cx, &job, committed, JobState::Failed, &error)?;
         return end(cx, job, committed, reason);
     }
     let reason: String = reason.chars().take(ERROR_MAX).collect();
     match job.work {
-        JobWork::Backup => try_again(cx, job, &reason),
+        JobWork::Backup => retry_backup(cx, job, &reason),
         JobWork::Check
         | JobWork::Action(_)
         | JobWork::TestRestore(_)
         | JobWork::DrillRestore(_)
         | JobWork::DrillCleanup(_)
         | JobWork::RestoreSource(_) => {
-            let outcome = over(JobState::Interrupted, ErrorKind::Interrupted, reason.clone());
+            let outcome = error_outcome(JobState::Interrupted, ErrorKind::Interrupted, reason.clone());
             end(cx, job, outcome, &reason)
         }
         JobWork::Restore(_) | JobWork::RestoreCluster(_) => {
@@ -331,7 +336,7 @@ pub(super) fn lose<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId, attempt: u32
             end(
                 cx,
                 job,
-                over(JobState::Interrupted, ErrorKind::Interrupted, text),
+                error_outcome(JobState::Interrupted, ErrorKind::Interrupted, text),
                 &reason,
             )
         }
@@ -344,20 +349,20 @@ fn is_interruption(kind: ErrorKind) -> bool {
 }
 
 /// Requeues a backup with a delay, or fails it after `ATTEMPTS_MAX` attempts.
-fn try_again<R: Read>(cx: &mut Context<'_, '_, R>, mut job: Job, reason: &str) -> Outcome {
+fn retry_backup<R: Read>(cx: &mut Context<'_, '_, R>, mut job: Job, reason: &str) -> Outcome {
     if job.attempt >= ATTEMPTS_MAX {
         let text = format!("interrupted {ATTEMPTS_MAX} times, last: {reason}");
         return end(
             cx,
             job,
-            over(JobState::Failed, ErrorKind::Unavailable, text),
+            error_outcome(JobState::Failed, ErrorKind::Unavailable, text),
             reason,
         );
     }
     end_session(cx, &job, reason)?;
     let delay = match job.attempt {
         1 => 0,
-        attempt => PAUSE_MAX_MILLIS.min(PAUSE_MILLIS << (attempt - 2)),
+        attempt => RETRY_DELAY_MAX_MILLIS.min(RETRY_DELAY_MILLIS << (attempt - 2)),
     };
     job.state = JobState::Queued;
     job.attempt += 1;
@@ -378,21 +383,26 @@ pub(super) fn cancel<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId) -> Outcome
         );
     }
     if let Some(committed) = committed_outcome(cx, &job)? {
-        let committed =
-            replicas::unacknowledged(cx, &job, committed, JobState::Cancelled, "the job was cancelled")?;
+        let committed = replicas::unacknowledged_outcome(
+            cx,
+            &job,
+            committed,
+            JobState::Cancelled,
+            "the job was cancelled",
+        )?;
         return end(cx, job, committed, "its snapshot is visible");
     }
     let text = format!("cancelled by {}", cx.proposal.actor);
     end(
         cx,
         job,
-        over(JobState::Cancelled, ErrorKind::Interrupted, text.clone()),
+        error_outcome(JobState::Cancelled, ErrorKind::Interrupted, text.clone()),
         &text,
     )
 }
 
 /// Builds the outcome of a job that ended without a result.
-fn over(state: JobState, kind: ErrorKind, error: String) -> JobOutcome {
+fn error_outcome(state: JobState, kind: ErrorKind, error: String) -> JobOutcome {
     JobOutcome {
         state,
         error_kind: Some(kind),
@@ -482,8 +492,8 @@ fn end<R: Read>(cx: &mut Context<'_, '_, R>, mut job: Job, mut outcome: JobOutco
         source.active_job = None;
         cx.txn.put(keys::source(&job.source), &source)?;
     }
-    test_restores::remember(cx, &job, &outcome)?;
-    policies::note_end(cx, &job, &outcome)?;
+    test_restores::record_verdict(cx, &job, &outcome)?;
+    policies::record_backup_outcome(cx, &job, &outcome)?;
     turns::note_end(cx, &job, &outcome)?;
     job.state = outcome.state;
     job.finished_at = cx.now;

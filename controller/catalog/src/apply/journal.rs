@@ -19,7 +19,7 @@ use holdfast_core::{ErrorKind, JobId, Name, SessionId, SnapshotId, SourceRef, li
 use std::collections::BTreeSet;
 use streams::Contents;
 
-pub(super) struct Opening<'a> {
+pub(super) struct OpenJournalRequest<'a> {
     pub session: SessionId,
     pub source: &'a SourceRef,
     pub agent: &'a Name,
@@ -27,8 +27,8 @@ pub(super) struct Opening<'a> {
     pub system_id: u64,
 }
 
-pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, new: Opening<'_>) -> Outcome {
-    let vault = sessions::may_open(cx, new.agent, new.incarnation)?;
+pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, new: OpenJournalRequest<'_>) -> Outcome {
+    let vault = sessions::check_may_open(cx, new.agent, new.incarnation)?;
     let Some(mut source) = cx.txn.source(new.source)? else {
         return refuse(
             ErrorKind::NotFound,
@@ -56,11 +56,11 @@ pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, new: Opening<'_>) -> Ou
     // An agent whose server is down can still seal the stream tail.
     let system_id = match &source.journal {
         Some(journal) if new.system_id == 0 && source.streaming().is_some() => {
-            clusters::of(&source).unwrap_or(journal.system_id)
+            clusters::system_id_of(&source).unwrap_or(journal.system_id)
         }
         _ => new.system_id,
     };
-    clusters::check_same(cx, &source, system_id, ErrorKind::Conflict)?;
+    clusters::check_same_cluster(cx, &source, system_id, ErrorKind::Conflict)?;
     let mut journal = source.journal.take().unwrap_or_else(|| Journal::new(system_id));
     let may_rebind = journal.tails.is_empty();
     bind(&mut journal, new.source, system_id, may_rebind)?;
@@ -79,7 +79,7 @@ pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, new: Opening<'_>) -> Ou
         let Some(existing) = existing else { continue };
         // This is a retry of the same call, whose reply may have been lost.
         if existing.id == new.session {
-            return Ok(opened(existing, &journal));
+            return Ok(opened_reply(existing, &journal));
         }
         sessions::end(
             cx,
@@ -109,7 +109,7 @@ pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, new: Opening<'_>) -> Ou
         given_up: false,
     };
     journal.add_session(session.id);
-    let reply = opened(session.clone(), &journal);
+    let reply = opened_reply(session.clone(), &journal);
     source.journal = Some(journal);
     cx.txn.put(keys::source(new.source), &source)?;
     sessions::put_open(cx, &session)?;
@@ -141,7 +141,7 @@ pub(super) fn bind(
     Ok(())
 }
 
-fn opened(session: Session, journal: &Journal) -> Reply {
+fn opened_reply(session: Session, journal: &Journal) -> Reply {
     Reply::Journal {
         session: Box::new(session),
         next_page: journal.next_page,
@@ -170,7 +170,7 @@ pub(super) fn append<R: Read>(
                 format!("there is no journal of {}", page.source),
             );
         };
-        return Ok(appended(page.outcomes, &journal));
+        return Ok(appended_reply(page.outcomes, &journal));
     }
     let session = sessions::find_open(cx, id, fence)?;
     if !session.is_journal {
@@ -179,7 +179,7 @@ pub(super) fn append<R: Read>(
             format!("session {id} is a backup session, not a journal session"),
         );
     }
-    check(cx, &session, as_of_index, new)?;
+    check_page(cx, &session, as_of_index, new)?;
     let Some(mut source) = cx.txn.source(&session.source)? else {
         return refuse(
             ErrorKind::NotFound,
@@ -205,11 +205,18 @@ pub(super) fn append<R: Read>(
     }
     let mut outcomes = Vec::with_capacity(new.files.len());
     for file in &new.files {
-        outcomes.push(keep(cx, &session.source, &mut journal, new.id, file, contents)?);
+        outcomes.push(add_file(
+            cx,
+            &session.source,
+            &mut journal,
+            new.id,
+            file,
+            contents,
+        )?);
     }
     journal.next_page += 1;
     journal.last_root = new.root_hash;
-    let reply = appended(outcomes.clone(), &journal);
+    let reply = appended_reply(outcomes.clone(), &journal);
     let page = JournalPage {
         id: new.id,
         source: session.source.clone(),
@@ -226,7 +233,7 @@ pub(super) fn append<R: Read>(
     Ok(reply)
 }
 
-fn appended(outcomes: Vec<JournalOutcome>, journal: &Journal) -> Reply {
+fn appended_reply(outcomes: Vec<JournalOutcome>, journal: &Journal) -> Reply {
     Reply::Appended {
         outcomes,
         next_page: journal.next_page,
@@ -235,7 +242,7 @@ fn appended(outcomes: Vec<JournalOutcome>, journal: &Journal) -> Reply {
 }
 
 /// Validates a new page, and that no pack was lost since it was checked at `as_of_index`.
-fn check<R: Read>(
+fn check_page<R: Read>(
     cx: &Context<'_, '_, R>,
     session: &Session,
     as_of_index: u64,
@@ -266,7 +273,7 @@ fn check<R: Read>(
         );
     }
     let names: BTreeSet<&str> = new.files.iter().map(|file| file.name.as_str()).collect();
-    if names.len() < new.files.len() || !names.iter().all(|name| is_name(name)) {
+    if names.len() < new.files.len() || !names.iter().all(|name| is_valid_file_name(name)) {
         return refuse(
             ErrorKind::Invalid,
             format!(
@@ -279,7 +286,7 @@ fn check<R: Read>(
 }
 
 /// Whether `name` has the form of a WAL file name. Nothing that could be a path is accepted.
-pub(super) fn is_name(name: &str) -> bool {
+pub(super) fn is_valid_file_name(name: &str) -> bool {
     (1..=limits::JOURNAL_NAME_MAX).contains(&name.len())
         && !name.starts_with('.')
         && name
@@ -289,7 +296,7 @@ pub(super) fn is_name(name: &str) -> bool {
 
 /// Adds a file to the journal. Readers always get the first content stored under a name. Different content is kept
 /// alongside it for operators to inspect.
-fn keep<R: Read>(
+fn add_file<R: Read>(
     cx: &mut Context<'_, '_, R>,
     source: &SourceRef,
     journal: &mut Journal,

@@ -10,13 +10,13 @@ use crate::{
     keys,
     kv::Read,
     model::{
-        Job, JobOutcome, JobState, JobWork, PolicyChange, PolicyRecord, RecoverySpec, Room, Scrub, Source,
-        SourcePlan, TestRestoreSpec, Told,
+        FreeSpaceHistory, Job, JobOutcome, JobState, JobWork, PolicyChange, PolicyRecord, RecoverySpec,
+        Scrub, SentAlert, Source, SourcePlan, TestRestoreSpec,
     },
     query::{Queries, groups::GroupQueries as _},
 };
 use holdfast_core::{ErrorKind, JobId, Name, SnapshotId, SourceRef, UnixMillis};
-use holdfast_policy::{Known, STANDARD, Usual};
+use holdfast_policy::{ChangeBaseline, FileCountBaseline, STANDARD};
 
 /// Maximum size of a policy document, in bytes.
 const DOCUMENT_MAX: usize = 16 * 1024;
@@ -25,12 +25,12 @@ const POLICIES_MAX: usize = 1000;
 /// Maximum length of the error stored with a source, in characters. Its job has the full text.
 const ERROR_MAX: usize = 300;
 /// Maximum number of sent alerts that one entry records.
-pub const TOLD_MAX: usize = 1000;
+pub const SENT_ALERTS_MAX: usize = 1000;
 /// Number of days of free space history to keep.
-const ROOM_DAYS: usize = 30;
+const FREE_SPACE_HISTORY_DAYS: usize = 30;
 const DAY_MS: u64 = 24 * 3600 * 1000;
 /// The prefix of a scheduled job's `requested_by`, which is followed by the policy's name.
-const REQUESTED_BY: &str = "policy/";
+const REQUESTED_BY_PREFIX: &str = "policy/";
 
 pub(super) fn put<R: Read>(
     cx: &mut Context<'_, '_, R>,
@@ -60,7 +60,8 @@ pub(super) fn put<R: Read>(
         .is_none_or(|previous| previous.document != document || previous.time_zone != time_zone);
     if changed {
         let is_rescheduled = previous.as_ref().is_none_or(|previous| {
-            previous.time_zone != time_zone || schedule_of(&previous.document) != schedule_of(document)
+            previous.time_zone != time_zone
+                || schedule_fields(&previous.document) != schedule_fields(document)
         });
         let schedule_at = previous.as_ref().map_or(0, |previous| previous.schedule_at);
         let record = PolicyRecord {
@@ -77,7 +78,7 @@ pub(super) fn put<R: Read>(
 }
 
 /// Extracts the fields of a policy document that determine when runs are scheduled.
-fn schedule_of(document: &str) -> [Option<serde_json::Value>; 4] {
+fn schedule_fields(document: &str) -> [Option<serde_json::Value>; 4] {
     let document: serde_json::Value = serde_json::from_str(document).unwrap_or_default();
     ["schedule", "run_after", "adaptive", "time_zone"].map(|name| document.get(name).cloned())
 }
@@ -179,7 +180,7 @@ pub(super) fn assign<R: Read>(
         meant: previous.as_ref().and_then(|previous| previous.meant),
         usual: previous
             .as_ref()
-            .map_or_else(Usual::default, |previous| previous.usual),
+            .map_or_else(ChangeBaseline::default, |previous| previous.usual),
         tested: previous.as_ref().map_or(0, |previous| previous.tested),
         saved_at: previous.as_ref().map_or(0, |previous| previous.saved_at),
         whole_at: previous.map_or(0, |previous| previous.whole_at),
@@ -189,7 +190,7 @@ pub(super) fn assign<R: Read>(
 }
 
 /// Queues a scheduled backup. Only one proposal succeeds for each scheduled time and attempt.
-pub(super) fn run<R: Read>(
+pub(super) fn queue_backup<R: Read>(
     cx: &mut Context<'_, '_, R>,
     id: JobId,
     source: &SourceRef,
@@ -205,7 +206,7 @@ pub(super) fn run<R: Read>(
     if plan.planned != planned {
         (plan.planned, plan.failures, plan.failed_at) = (planned, 0, 0);
     }
-    job.requested_by = format!("{REQUESTED_BY}{}", plan.policy);
+    job.requested_by = format!("{REQUESTED_BY_PREFIX}{}", plan.policy);
     cx.txn.put(keys::source_plan(source), &plan)?;
     cx.txn.put(keys::job(id), &*job)?;
     Ok(Reply::Job(job))
@@ -213,11 +214,15 @@ pub(super) fn run<R: Read>(
 
 /// Returns the policy that scheduled the job, if any.
 pub fn of_job(job: &Job) -> Option<Name> {
-    job.requested_by.strip_prefix(REQUESTED_BY)?.parse().ok()
+    job.requested_by.strip_prefix(REQUESTED_BY_PREFIX)?.parse().ok()
 }
 
 /// Records the outcome of a backup, which determines when the next one starts.
-pub(super) fn note_end<R: Read>(cx: &mut Context<'_, '_, R>, job: &Job, outcome: &JobOutcome) -> Outcome<()> {
+pub(super) fn record_backup_outcome<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    job: &Job,
+    outcome: &JobOutcome,
+) -> Outcome<()> {
     if job.work != JobWork::Backup {
         return Ok(());
     }
@@ -249,7 +254,7 @@ pub(super) fn note_end<R: Read>(cx: &mut Context<'_, '_, R>, job: &Job, outcome:
                     .is_some_and(|snapshot| snapshot.anomaly.is_some())
             } else {
                 // Below cluster level 3, every member must apply the rule of the earlier version.
-                let mut baseline = Known {
+                let mut baseline = FileCountBaseline {
                     files: plan.files,
                     lost_since: plan.lost_since,
                 };
@@ -325,14 +330,14 @@ pub(super) fn resume_retention<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome 
 /// Records the stores' free space once a day.
 pub(super) fn tick<R: Read>(cx: &mut Context<'_, '_, R>, free: Option<u64>) -> Outcome {
     let Some(free) = free else { return Ok(Reply::Done) };
-    let mut history: Room = cx.txn.record(&[keys::ROOM])?.unwrap_or_default();
+    let mut history: FreeSpaceHistory = cx.txn.record(&[keys::ROOM])?.unwrap_or_default();
     let is_new_day = history
         .days
         .last()
         .is_none_or(|(at, _)| cx.now.abs_diff(*at) >= DAY_MS);
     if is_new_day {
         history.days.push((cx.now, free));
-        let surplus = history.days.len().saturating_sub(ROOM_DAYS);
+        let surplus = history.days.len().saturating_sub(FREE_SPACE_HISTORY_DAYS);
         history.days.drain(..surplus);
         cx.txn.put(vec![keys::ROOM], &history)?;
     }
@@ -340,8 +345,8 @@ pub(super) fn tick<R: Read>(cx: &mut Context<'_, '_, R>, free: Option<u64>) -> O
 }
 
 /// Records the alerts that were sent. An alert without channels is resolved, and its record is removed.
-pub(super) fn note_told<R: Read>(cx: &mut Context<'_, '_, R>, told: &[Told]) -> Outcome {
-    for told in told.iter().take(TOLD_MAX) {
+pub(super) fn record_sent_alerts<R: Read>(cx: &mut Context<'_, '_, R>, told: &[SentAlert]) -> Outcome {
+    for told in told.iter().take(SENT_ALERTS_MAX) {
         if told.channels.is_empty() {
             cx.txn.delete(keys::told(&told.key));
         } else {
@@ -351,13 +356,13 @@ pub(super) fn note_told<R: Read>(cx: &mut Context<'_, '_, R>, told: &[Told]) -> 
     Ok(Reply::Done)
 }
 
-pub(super) fn note_scrub<R: Read>(cx: &mut Context<'_, '_, R>, scrub: &Scrub) -> Outcome {
+pub(super) fn record_scrub<R: Read>(cx: &mut Context<'_, '_, R>, scrub: &Scrub) -> Outcome {
     cx.txn.put(vec![keys::SCRUB], scrub)?;
     Ok(Reply::Done)
 }
 
 /// Queues a scheduled test restore.
-pub(super) fn test<R: Read>(
+pub(super) fn queue_test_restore<R: Read>(
     cx: &mut Context<'_, '_, R>,
     id: JobId,
     source: &SourceRef,
@@ -380,7 +385,7 @@ pub(super) fn test<R: Read>(
         return refuse(ErrorKind::Internal, "unexpected reply when creating a job");
     };
     plan.tested = planned;
-    job.requested_by = format!("{REQUESTED_BY}{}", plan.policy);
+    job.requested_by = format!("{REQUESTED_BY_PREFIX}{}", plan.policy);
     cx.txn.put(keys::source_plan(source), &plan)?;
     cx.txn.put(keys::job(id), &*job)?;
     Ok(Reply::Job(job))

@@ -87,7 +87,10 @@ pub(super) fn is_audited(change: &RecoveryChange, reply: &Reply) -> bool {
 
 /// Returns the operation that a second person must approve, if any. The controller creates a run's jobs itself, so this
 /// is the only point at which they can be approved.
-pub(super) fn sensitive(view: &impl Queries, change: &RecoveryChange) -> Result<Option<Operation>> {
+pub(super) fn operation_to_approve(
+    view: &impl Queries,
+    change: &RecoveryChange,
+) -> Result<Option<Operation>> {
     let parsed = |document: &str| serde_json::from_str::<Value>(document).unwrap_or_default();
     let (action, object, details) = match change {
         // A new plan needs approval too, because its drills run without a request.
@@ -174,7 +177,7 @@ fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name) -> Outcome {
     for head in cx.txn.recovery_runs(name)? {
         if !head.state.is_over() {
             if matches!(head.kind, RunKind::Real | RunKind::Drill) {
-                return unfinished(name, &head);
+                return refuse_unfinished(name, &head);
             }
             let steps = find(cx, head.id)?.steps;
             let ids: Vec<JobId> = steps.into_iter().flat_map(|step| step.jobs).collect();
@@ -203,7 +206,7 @@ pub(super) fn start<R: Read>(cx: &mut Context<'_, '_, R>, mut run: Run) -> Outco
         .filter(|head| !head.state.is_over())
         .nth(active_max - 1)
     {
-        return unfinished(&name, head);
+        return refuse_unfinished(&name, head);
     }
     if cx.txn.recovery_run(run.id)?.is_some() {
         return refuse(ErrorKind::Conflict, format!("run {} already exists", run.id));
@@ -362,7 +365,7 @@ fn require_plan<R: Read>(cx: &Context<'_, '_, R>, name: &Name) -> Outcome<()> {
     }
 }
 
-fn unfinished(plan: &Name, head: &RunHead) -> Outcome {
+fn refuse_unfinished(plan: &Name, head: &RunHead) -> Outcome {
     let id = head.id;
     let advice = if head.state.is_active() {
         "wait for it"

@@ -10,7 +10,7 @@ use holdfast_core::{ErrorKind, RequestId, UnixMillis, limits};
 use serde::{Deserialize, Serialize};
 
 /// Maximum number of expired requests that one entry removes. An entry adds at most one, so they do not accumulate.
-const FORGOTTEN_PER_ENTRY: usize = 16;
+const REMOVED_PER_ENTRY: usize = 16;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct Request {
@@ -22,14 +22,14 @@ struct Request {
 }
 
 /// Returns the reply to an earlier attempt of this request, if there was one.
-pub(super) fn remembered<R: Read>(txn: &Txn<'_, R>, proposal: &Proposal) -> Result<Option<Reply>> {
+pub(super) fn earlier_reply<R: Read>(txn: &Txn<'_, R>, proposal: &Proposal) -> Result<Option<Reply>> {
     let Some(id) = proposal.request else {
         return Ok(None);
     };
     let Some(request) = txn.record::<Request>(&keys::request(id))? else {
         return Ok(None);
     };
-    if request.asked != asked(proposal)? {
+    if request.asked != request_hash(proposal)? {
         let text =
             format!("request ID {id} was used for a different request; use a unique ID for each request");
         return Ok(Some(Reply::Refused(Refusal::new(ErrorKind::Conflict, text))));
@@ -39,13 +39,13 @@ pub(super) fn remembered<R: Read>(txn: &Txn<'_, R>, proposal: &Proposal) -> Resu
 
 /// Records the reply to a request, and removes expired records. A refusal is not recorded, because it changed nothing
 /// and the request may be retried.
-pub(super) fn remember<R: Read>(
+pub(super) fn record_reply<R: Read>(
     txn: &mut Txn<'_, R>,
     now: UnixMillis,
     proposal: &Proposal,
     reply: &Reply,
 ) -> Result<()> {
-    forget_old(txn, now)?;
+    remove_expired(txn, now)?;
     let Some(id) = proposal.request else { return Ok(()) };
     if matches!(reply, Reply::Refused(_)) {
         return Ok(());
@@ -55,17 +55,17 @@ pub(super) fn remember<R: Read>(
         &Request {
             id,
             at: now,
-            asked: asked(proposal)?,
+            asked: request_hash(proposal)?,
             reply: reply.clone(),
         },
     )?;
     txn.put(keys::request_by_time(now, id), &id)
 }
 
-fn forget_old<R: Read>(txn: &mut Txn<'_, R>, now: UnixMillis) -> Result<()> {
+fn remove_expired<R: Read>(txn: &mut Txn<'_, R>, now: UnixMillis) -> Result<()> {
     let retention_ms = u64::try_from(limits::REQUEST_MEMORY.as_millis()).unwrap_or(u64::MAX);
     let oldest_kept = now.saturating_sub(retention_ms);
-    for (key, value) in txn.page(&[keys::REQUEST_BY_TIME], None, FORGOTTEN_PER_ENTRY)? {
+    for (key, value) in txn.page(&[keys::REQUEST_BY_TIME], None, REMOVED_PER_ENTRY)? {
         let at = key
             .get(1..9)
             .and_then(|bytes| bytes.try_into().ok())
@@ -80,7 +80,7 @@ fn forget_old<R: Read>(txn: &mut Txn<'_, R>, now: UnixMillis) -> Result<()> {
     Ok(())
 }
 
-fn asked(proposal: &Proposal) -> Result<[u8; 32]> {
+fn request_hash(proposal: &Proposal) -> Result<[u8; 32]> {
     // The time, the trace and the IDs that a node generates for the command differ between retries. Only the kind of
     // command and the client's parameters are therefore hashed; see `Command::client_part`.
     Ok(*blake3::hash(&encode(&(&proposal.actor, proposal.command.client_part()))?).as_bytes())

@@ -2,7 +2,7 @@
 //!
 //! A source has at most one open backup session. A session's fence is the index of the entry that opened it.
 
-use super::{Context, Outcome, Stop, jobs::clusters, refuse};
+use super::{CommandError, Context, Outcome, jobs::clusters, refuse};
 use crate::{
     command::{PackOutcome, PackRegistration, Reply},
     error::Refusal,
@@ -14,7 +14,7 @@ use crate::{
 use holdfast_core::{ErrorKind, JobId, Name, PackId, SessionId, SnapshotId, SourceRef, VaultId, limits};
 
 /// The parameters of `Command::OpenSession`.
-pub(super) struct Opening<'a> {
+pub(super) struct NewSession<'a> {
     pub session: SessionId,
     pub snapshot: SnapshotId,
     pub source: &'a SourceRef,
@@ -26,7 +26,11 @@ pub(super) struct Opening<'a> {
 }
 
 /// Checks that an agent may open a session now, and returns its vault.
-pub(super) fn may_open<R: Read>(cx: &Context<'_, '_, R>, name: &Name, incarnation: u32) -> Outcome<VaultId> {
+pub(super) fn check_may_open<R: Read>(
+    cx: &Context<'_, '_, R>,
+    name: &Name,
+    incarnation: u32,
+) -> Outcome<VaultId> {
     if cx.txn.gc_run()?.is_some_and(|run| !run.is_beside) {
         return refuse(
             ErrorKind::Unavailable,
@@ -58,8 +62,8 @@ pub(super) fn check_serves(source: &Source, agent: &Name) -> Outcome<()> {
     )
 }
 
-pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, new: Opening<'_>) -> Outcome {
-    let vault = may_open(cx, new.agent, new.incarnation)?;
+pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, new: NewSession<'_>) -> Outcome {
+    let vault = check_may_open(cx, new.agent, new.incarnation)?;
     let Some(mut source) = cx.txn.source(new.source)? else {
         return refuse(ErrorKind::NotFound, format!("there is no source {}", new.source));
     };
@@ -92,7 +96,7 @@ pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, new: Opening<'_>) -> Ou
     {
         // The same attempt is retrying, so the first reply may have been lost.
         if session.job == new.job && session.attempt == new.attempt {
-            return opened(cx, session);
+            return session_reply(cx, session);
         }
         return refuse(
             ErrorKind::Conflict,
@@ -132,10 +136,10 @@ pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, new: Opening<'_>) -> Ou
     cx.txn.put(keys::source(new.source), &source)?;
     cx.txn.put(keys::job(job.id), &job)?;
     put_open(cx, &session)?;
-    opened(cx, session)
+    session_reply(cx, session)
 }
 
-fn opened<R: Read>(cx: &Context<'_, '_, R>, session: Session) -> Outcome {
+fn session_reply<R: Read>(cx: &Context<'_, '_, R>, session: Session) -> Outcome {
     let parent = match session.parent {
         Some(id) => cx.txn.snapshot(id)?.map(Box::new),
         None => None,
@@ -231,7 +235,7 @@ pub(super) fn register<R: Read>(cx: &mut Context<'_, '_, R>, packs: &[PackRegist
         // Each pack has its own outcome, so that one closed session does not undo the registrations of others.
         outcomes.push(match register_one(cx, ordinal, new) {
             Ok(outcome) => outcome,
-            Err(Stop::Refused(refusal)) => PackOutcome::Refused(refusal),
+            Err(CommandError::Refused(refusal)) => PackOutcome::Refused(refusal),
             Err(failed) => return Err(failed),
         });
     }

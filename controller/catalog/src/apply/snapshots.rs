@@ -16,7 +16,7 @@ use crate::{
 use holdfast_core::{ErrorKind, SessionId, SnapshotId, SourceRef, UnixMillis, limits};
 
 /// Maximum length of a hold's reason, in characters.
-const HOLD_MAX: usize = 500;
+const HOLD_REASON_MAX: usize = 500;
 
 pub(super) fn commit<R: Read>(
     cx: &mut Context<'_, '_, R>,
@@ -98,8 +98,8 @@ pub(super) fn commit<R: Read>(
             .take(limits::LISTED_PROBLEMS_MAX)
             .cloned()
             .collect(),
-        left_out: listed(&new.left_out),
-        unused_excludes: listed(&new.unused_excludes),
+        left_out: truncated(&new.left_out),
+        unused_excludes: truncated(&new.unused_excludes),
         wal: new.wal.clone(),
         position: new.position,
         last_test: None,
@@ -107,7 +107,7 @@ pub(super) fn commit<R: Read>(
         is_assessed: false,
     };
     anomalies::assess(cx, &mut snapshot, new.comparison.as_deref())?;
-    shortfalls::count_files(cx, &session, &new.file_counts)?;
+    shortfalls::update_losses(cx, &session, &new.file_counts)?;
     source.latest = Some(snapshot.id);
     source.latest_at = cx.now;
     source.snapshots += 1;
@@ -140,19 +140,19 @@ fn repeat_commit<R: Read>(
             .take(limits::LISTED_PROBLEMS_MAX)
             .cloned()
             .collect(),
-        left_out: listed(&new.left_out),
-        unused_excludes: listed(&new.unused_excludes),
+        left_out: truncated(&new.left_out),
+        unused_excludes: truncated(&new.unused_excludes),
         position: new.position,
         ..snapshot
     };
-    shortfalls::count_files(cx, session, &new.file_counts)?;
+    shortfalls::update_losses(cx, session, &new.file_counts)?;
     anomalies::assess(cx, &mut updated, new.comparison.as_deref())?;
     cx.txn.put(keys::snapshot(updated.id), &updated)?;
     Ok(Reply::Snapshot(Box::new(updated)))
 }
 
 /// Returns at most `LISTED_LEFT_OUT_MAX` items of a list of excluded mounts or patterns.
-fn listed<T: Clone>(all: &[T]) -> Vec<T> {
+fn truncated<T: Clone>(all: &[T]) -> Vec<T> {
     all.iter().take(limits::LISTED_LEFT_OUT_MAX).cloned().collect()
 }
 
@@ -165,7 +165,7 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, id: SnapshotId, undo_
         });
     }
     let source = snapshot.source.clone();
-    let undo_until = hide(cx, snapshot, undo_ms)?;
+    let undo_until = mark_deleted(cx, snapshot, undo_ms)?;
     refresh_latest(cx, &source)?;
     Ok(Reply::Deleted { undo_until })
 }
@@ -192,7 +192,7 @@ pub(super) fn check_hold<R: Read>(cx: &Context<'_, '_, R>, snapshot: &Snapshot) 
     Ok(())
 }
 
-fn hide<R: Read>(cx: &mut Context<'_, '_, R>, mut snapshot: Snapshot, undo_ms: u64) -> Outcome<u64> {
+fn mark_deleted<R: Read>(cx: &mut Context<'_, '_, R>, mut snapshot: Snapshot, undo_ms: u64) -> Outcome<u64> {
     snapshot.state = SnapshotState::Deleted;
     snapshot.deleted_at = cx.now;
     snapshot.deleted_counted = cx.txn.counted_time()?;
@@ -235,7 +235,7 @@ pub(super) fn delete_by_policy<R: Read>(
                 format!("snapshot {id} does not belong to {source}"),
             );
         }
-        hide(cx, snapshot, undo_ms)?;
+        mark_deleted(cx, snapshot, undo_ms)?;
     }
     refresh_latest(cx, source)?;
     let now = now(cx)?;
@@ -243,7 +243,7 @@ pub(super) fn delete_by_policy<R: Read>(
         .txn
         .retirement(source)?
         .is_some_and(|retirement| retirement.is_over(now));
-    if !ids.is_empty() && !has_expired && !has_left(cx, source, deletes_complete)? {
+    if !ids.is_empty() && !has_expired && !has_visible_snapshot(cx, source, deletes_complete)? {
         return refuse(
             ErrorKind::Internal,
             format!("retention never deletes the last complete snapshot of {source}"),
@@ -253,7 +253,11 @@ pub(super) fn delete_by_policy<R: Read>(
 }
 
 /// Whether the source has a visible snapshot. With `must_be_complete`, partial snapshots do not count.
-fn has_left<R: Read>(cx: &Context<'_, '_, R>, source: &SourceRef, must_be_complete: bool) -> Outcome<bool> {
+fn has_visible_snapshot<R: Read>(
+    cx: &Context<'_, '_, R>,
+    source: &SourceRef,
+    must_be_complete: bool,
+) -> Outcome<bool> {
     let mut after = None;
     loop {
         let page = cx.txn.snapshots_of(source, after.as_deref(), 256)?;
@@ -284,7 +288,7 @@ pub(super) fn hold<R: Read>(
     if until != 0 && until <= cx.now {
         return refuse(ErrorKind::Invalid, "the hold would expire in the past");
     }
-    snapshot.hold = reason.chars().take(HOLD_MAX).collect();
+    snapshot.hold = reason.chars().take(HOLD_REASON_MAX).collect();
     snapshot.hold_until = if reason.is_empty() { 0 } else { until };
     snapshot.held_at = (snapshot.hold_until != 0).then_some(now(cx)?);
     cx.txn.put(keys::snapshot(id), &snapshot)?;

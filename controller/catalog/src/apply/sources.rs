@@ -109,7 +109,7 @@ pub(super) fn put<R: Read>(
             shortfalls::update(cx, name, |shortfall| shortfall.new_roots = Some(new_roots))?;
         }
         cx.txn.put(keys::source(name), &source)?;
-        end_others(cx, &source)?;
+        end_sessions_of_former_members(cx, &source)?;
         deleted_agents::restart_retirement(cx, &source)?;
     }
     let policy_changed = policies::assign(cx, name, policy, created)?;
@@ -194,7 +194,7 @@ fn check_members<R: Read>(
 
 /// Ends the sessions of agents that are no longer members. Their spool records are kept, because the WAL in those
 /// spools was already reported as archived.
-fn end_others<R: Read>(cx: &mut Context<'_, '_, R>, source: &Source) -> Outcome<()> {
+fn end_sessions_of_former_members<R: Read>(cx: &mut Context<'_, '_, R>, source: &Source) -> Outcome<()> {
     let journal_sessions = source.journal.iter().flat_map(Journal::sessions);
     let open: Vec<SessionId> = journal_sessions.chain(source.open_session).collect();
     for id in open {

@@ -39,7 +39,7 @@ fn is_fenced(outcome: &PackOutcome) -> bool {
 }
 
 #[test]
-fn tokens_are_used_once_in_time_and_a_rebuilt_host_gets_the_next_incarnation() {
+fn tokens_are_single_use_and_a_rebuilt_host_gets_the_next_incarnation() {
     let mut world = World::new();
     world.refused(ErrorKind::Unauthenticated, use_token(1));
     world.refused(ErrorKind::Unauthenticated, use_token(77));
@@ -78,7 +78,7 @@ fn tokens_are_used_once_in_time_and_a_rebuilt_host_gets_the_next_incarnation() {
 }
 
 #[test]
-fn a_session_whose_lease_ended_changes_nothing() {
+fn a_session_with_an_expired_lease_changes_nothing() {
     let mut world = World::new();
     let (session, fence, _) = world.session(1);
     assert_eq!(
@@ -114,7 +114,7 @@ fn a_session_whose_lease_ended_changes_nothing() {
 }
 
 #[test]
-fn one_session_per_source_and_the_same_attempt_gets_its_own_again() {
+fn a_source_has_one_session_and_reopening_it_is_idempotent() {
     let mut world = World::new();
     world.ok(create_job(1));
     world.refused(ErrorKind::Conflict, create_job(2));
@@ -137,7 +137,7 @@ fn one_session_per_source_and_the_same_attempt_gets_its_own_again() {
 }
 
 #[test]
-fn commits_are_refused_after_a_deletion_and_repeat_themselves() {
+fn commits_are_idempotent_and_refused_after_a_pack_deletion() {
     let mut world = World::new();
     let first = world.commit(1);
     let as_of = world.index;
@@ -200,7 +200,7 @@ fn commits_are_refused_after_a_deletion_and_repeat_themselves() {
 }
 
 #[test]
-fn what_the_catalog_holds_decides_how_a_backup_ended() {
+fn the_catalog_state_decides_the_outcome_of_a_job() {
     let mut world = World::new();
     let job = |world: &World, n: u8| world.kv.job(JobId([n; 16])).unwrap().unwrap();
     // The agent reports success but committed nothing.
@@ -291,7 +291,7 @@ fn what_the_catalog_holds_decides_how_a_backup_ended() {
 }
 
 #[test]
-fn snapshots_are_deleted_softly_and_forgotten_in_time() {
+fn deleted_snapshots_are_removed_only_after_the_undo_period() {
     let mut world = World::new();
     let (first, second) = (world.commit(1), world.commit(2));
     let latest = |world: &World| world.kv.source(&source()).unwrap().unwrap().latest;

@@ -22,8 +22,8 @@ impl ChunkIndex {
     /// # Errors
     /// As for [`Self::contains`].
     pub fn condemn(&self, packs: &[PackId]) -> Result<()> {
-        let _changing = self.changing.lock();
-        let numbers = self.numbers(packs)?;
+        let _changing = self.change_lock.lock();
+        let numbers = self.pack_numbers(packs)?;
         self.live.write().condemned.extend(numbers);
         Ok(())
     }
@@ -33,8 +33,8 @@ impl ChunkIndex {
     /// # Errors
     /// As for [`Self::contains`].
     pub fn spare(&self, packs: &[PackId]) -> Result<()> {
-        let _changing = self.changing.lock();
-        let numbers = self.numbers(packs)?;
+        let _changing = self.change_lock.lock();
+        let numbers = self.pack_numbers(packs)?;
         let mut live = self.live.write();
         for number in numbers {
             live.condemned.remove(&number);
@@ -50,7 +50,7 @@ impl ChunkIndex {
         if self.live.read().condemned.is_empty() {
             return Ok(false);
         }
-        let numbers = self.numbers(&[pack])?;
+        let numbers = self.pack_numbers(&[pack])?;
         let live = self.live.read();
         Ok(numbers.iter().any(|number| live.condemned.contains(number)))
     }

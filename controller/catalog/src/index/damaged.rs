@@ -10,14 +10,14 @@ use tokio::sync::Notify;
 
 /// The packs that are known or suspected to be damaged.
 #[derive(Default)]
-pub(super) struct Damaged {
+pub(super) struct DamagedPacks {
     packs: Mutex<HashSet<PackId>>,
     /// Packs that are queued for verification.
     suspected: Mutex<BTreeSet<PackId>>,
     changed: Notify,
 }
 
-impl Damaged {
+impl DamagedPacks {
     pub fn has(&self, pack: PackId) -> bool {
         self.packs.lock().contains(&pack)
     }
@@ -36,8 +36,8 @@ impl ChunkIndex {
     /// # Errors
     /// As for [`Self::contains`].
     pub fn distrust(&self, packs: &[PackId]) -> Result<()> {
-        let _changing = self.changing.lock();
-        let numbers = self.numbers(packs)?;
+        let _changing = self.change_lock.lock();
+        let numbers = self.pack_numbers(packs)?;
         self.damaged.packs.lock().extend(packs);
         self.live.write().damaged.extend(numbers);
         Ok(())
@@ -48,8 +48,8 @@ impl ChunkIndex {
     /// # Errors
     /// As for [`Self::contains`].
     pub fn trust(&self, packs: &[PackId]) -> Result<()> {
-        let _changing = self.changing.lock();
-        let numbers = self.numbers(packs)?;
+        let _changing = self.change_lock.lock();
+        let numbers = self.pack_numbers(packs)?;
         self.damaged.forget(packs);
         let mut live = self.live.write();
         for number in numbers {
@@ -67,8 +67,8 @@ impl ChunkIndex {
         live.condemned.clear();
     }
 
-    pub(super) fn numbers(&self, packs: &[PackId]) -> Result<Vec<u32>> {
-        self.reading(|database| {
+    pub(super) fn pack_numbers(&self, packs: &[PackId]) -> Result<Vec<u32>> {
+        self.with_read(|database| {
             let numbers = packs.iter().map(|pack| database.pack_number(*pack));
             numbers.filter_map(Result::transpose).collect()
         })

@@ -3,7 +3,7 @@
 //! "Chunk index" in `docs/benchmarks.md` explains the choice of fjall. Changes are not synced individually. After a
 //! power cut the newest packs may be missing, together with their pack records, and are indexed again at startup.
 
-use super::rows::{self, Live, Row};
+use super::rows::{self, LivePacks, Row};
 use crate::{
     durable,
     error::{Error, Result},
@@ -37,7 +37,7 @@ impl Default for IndexOptions {
 }
 
 /// A marker file, written when corruption is detected at run time, that makes the next start rebuild the database.
-const DAMAGED: &str = "damaged";
+const DAMAGE_MARKER: &str = "damaged";
 /// The version of the table layout. A database with another version is rebuilt.
 const VERSION: u32 = 1;
 /// Size of a memtable before it is flushed. Up to five are held before a writer blocks, and each takes about twice the
@@ -73,13 +73,13 @@ fn key(table: u8, rest: &[u8]) -> Vec<u8> {
 
 /// Opens the database. If that fails for a reason that a new database would not share, such as permissions or space,
 /// moves it aside and creates a new one.
-pub(super) fn open_or_set_aside(dir: &Path, options: &IndexOptions) -> Result<(Database, Live)> {
-    let reason = if dir.join(DAMAGED).exists() {
+pub(super) fn open_or_set_aside(dir: &Path, options: &IndexOptions) -> Result<(Database, LivePacks)> {
+    let reason = if dir.join(DAMAGE_MARKER).exists() {
         "damage was detected during the previous run".to_owned()
     } else {
         match catch_unwind(AssertUnwindSafe(|| open(dir, options))) {
             Ok(Ok(opened)) => return Ok(opened),
-            Ok(Err(Error::Io { source, action, path })) if is_in_the_way(&source) => {
+            Ok(Err(Error::Io { source, action, path })) if is_environmental(&source) => {
                 return Err(Error::Io { action, path, source });
             }
             Ok(Err(error)) => error.to_string(),
@@ -100,19 +100,19 @@ pub(super) fn open_or_set_aside(dir: &Path, options: &IndexOptions) -> Result<(D
 }
 
 pub(super) fn mark_damaged(dir: &Path) {
-    if let Err(error) = fs::write(dir.join(DAMAGED), b"") {
+    if let Err(error) = fs::write(dir.join(DAMAGE_MARKER), b"") {
         tracing::warn!(%error, "cannot mark the chunk index as damaged");
     }
 }
 
-pub(super) fn open(dir: &Path, options: &IndexOptions) -> Result<(Database, Live)> {
+pub(super) fn open(dir: &Path, options: &IndexOptions) -> Result<(Database, LivePacks)> {
     durable::create_dir(dir)?;
     let db = Fjall::builder(dir)
         .cache_size(options.cache_bytes)
         .worker_threads(1)
         .max_journaling_size(JOURNAL_BYTES)
         .open()
-        .map_err(|e| failed(dir, e))?;
+        .map_err(|e| convert_error(dir, e))?;
     // Keys are hashes, so they do not compress, and a hash index in each block gives the fastest lookups.
     let options = || {
         KeyspaceCreateOptions::default()
@@ -120,7 +120,7 @@ pub(super) fn open(dir: &Path, options: &IndexOptions) -> Result<(Database, Live
             .data_block_hash_ratio_policy(HashRatioPolicy::all(8.0))
             .max_memtable_size(MEMTABLE_BYTES)
     };
-    let rows = db.keyspace("rows", options).map_err(|e| failed(dir, e))?;
+    let rows = db.keyspace("rows", options).map_err(|e| convert_error(dir, e))?;
     let database = Database { db, rows };
     match database.meta_number("version")? {
         Some(VERSION) => {}
@@ -128,7 +128,7 @@ pub(super) fn open(dir: &Path, options: &IndexOptions) -> Result<(Database, Live
             database
                 .rows
                 .insert(key(META, b"version"), VERSION.to_be_bytes())
-                .map_err(|e| failed(dir, e))?;
+                .map_err(|e| convert_error(dir, e))?;
         }
         version => {
             return Err(Error::corrupt(
@@ -137,10 +137,10 @@ pub(super) fn open(dir: &Path, options: &IndexOptions) -> Result<(Database, Live
             ));
         }
     }
-    let mut live = Live::default();
+    let mut live = LivePacks::default();
     let next = database.next_pack()?;
     for item in database.rows.prefix([NUMBER]) {
-        let key = item.key().map_err(|e| failed(dir, e))?;
+        let key = item.key().map_err(|e| convert_error(dir, e))?;
         let number = number(&key[1..])?;
         // This check also bounds the size of the bitmap, which has one bit per assigned number.
         if number >= next {
@@ -156,7 +156,7 @@ pub(super) fn open(dir: &Path, options: &IndexOptions) -> Result<(Database, Live
 
 /// Converts a fjall error. A full disk or a missing permission is an I/O error; any other problem with the files is
 /// corruption.
-fn failed(dir: &Path, error: fjall::Error) -> Error {
+fn convert_error(dir: &Path, error: fjall::Error) -> Error {
     match error {
         fjall::Error::Io(source) if !is_damage(&source) => Error::io("use the chunk index", dir, source),
         fjall::Error::Storage(fjall::LsmError::Io(source)) if !is_damage(&source) => {
@@ -177,7 +177,7 @@ fn failed(dir: &Path, error: fjall::Error) -> Error {
 }
 
 /// Whether opening a new, empty database would fail with this error too.
-fn is_in_the_way(error: &io::Error) -> bool {
+fn is_environmental(error: &io::Error) -> bool {
     matches!(
         error.kind(),
         io::ErrorKind::StorageFull
@@ -209,7 +209,7 @@ fn number(bytes: &[u8]) -> Result<u32> {
 
 impl Database {
     fn get(&self, key: &[u8]) -> Result<Option<fjall::UserValue>> {
-        self.rows.get(key).map_err(|e| failed(self.path(), e))
+        self.rows.get(key).map_err(|e| convert_error(self.path(), e))
     }
 
     fn path(&self) -> &Path {
@@ -262,7 +262,7 @@ impl Database {
         self.get_number(PACK, pack.as_bytes())
     }
 
-    pub fn pack_of_number(&self, number: u32) -> Result<Option<PackId>> {
+    pub fn pack_by_number(&self, number: u32) -> Result<Option<PackId>> {
         self.get(&key(NUMBER, &number.to_be_bytes()))?
             .map(|value| pack_id(&value))
             .transpose()
@@ -276,7 +276,7 @@ impl Database {
         let after = after.map(|after| key(PACK, after.as_bytes()));
         self.table(PACK, after)
             .take(limit)
-            .map(|item| pack_id(&item.key().map_err(|e| failed(self.path(), e))?[1..]))
+            .map(|item| pack_id(&item.key().map_err(|e| convert_error(self.path(), e))?[1..]))
             .collect()
     }
 
@@ -296,7 +296,7 @@ impl Database {
     ) -> Result<Vec<Vec<u8>>> {
         let mut keys = Vec::new();
         for item in self.table(CHUNK, after.map(<[u8]>::to_vec)) {
-            let (key, value) = item.into_inner().map_err(|e| failed(self.path(), e))?;
+            let (key, value) = item.into_inner().map_err(|e| convert_error(self.path(), e))?;
             if condition(&rows::decode(&value)?) {
                 keys.push(key.to_vec());
                 if keys.len() == limit {
@@ -362,6 +362,8 @@ impl Batch<'_> {
     }
 
     pub fn commit(self) -> Result<()> {
-        self.batch.commit().map_err(|e| failed(self.database.path(), e))
+        self.batch
+            .commit()
+            .map_err(|e| convert_error(self.database.path(), e))
     }
 }

@@ -65,7 +65,7 @@ pub fn decode(value: &[u8]) -> Result<Vec<Row>> {
 
 /// A bitmap of the pack numbers that are currently in the index.
 #[derive(Debug, Default)]
-pub(super) struct Live {
+pub(super) struct LivePacks {
     words: Vec<u64>,
     count: u64,
     /// The numbers of damaged packs.
@@ -74,7 +74,7 @@ pub(super) struct Live {
     pub condemned: HashSet<u32>,
 }
 
-impl Live {
+impl LivePacks {
     pub fn has(&self, number: u32) -> bool {
         self.words
             .get(number as usize / 64)
@@ -127,8 +127,8 @@ mod tests {
     }
 
     #[test]
-    fn the_bits_count_packs() {
-        let mut live = Live::default();
+    fn bitmap_counts_each_pack_once() {
+        let mut live = LivePacks::default();
         for number in [0, 63, 64, 1000, 64] {
             live.set(number);
         }

@@ -16,9 +16,9 @@ use holdfast_store::{ObjectName, Store};
 use std::sync::Arc;
 
 /// Maximum number of packs per batch added to the index.
-const PACKS_AT_ONCE: usize = 64;
+const BATCH_PACKS: usize = 64;
 /// A batch is also added once it has this many blobs, which bounds its size.
-const BLOBS_AT_ONCE: usize = 128 * 1024;
+const BATCH_BLOBS: usize = 128 * 1024;
 
 /// The result of a synchronisation.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
@@ -121,7 +121,7 @@ async fn add_missing(
                 }
             }
             let blobs: usize = ready.iter().map(|pack| pack.blobs.len()).sum();
-            if ready.len() >= PACKS_AT_ONCE || blobs >= BLOBS_AT_ONCE {
+            if ready.len() >= BATCH_PACKS || blobs >= BATCH_BLOBS {
                 report.indexed += add(index, std::mem::take(&mut ready)).await?;
             }
         }

@@ -27,7 +27,7 @@ fn open(dir: &TempDir) -> ChunkIndex {
     ChunkIndex::open(&dir.path().join("index"), IndexOptions { cache_bytes: 8 << 20 }).unwrap()
 }
 
-fn known(index: &ChunkIndex, vault: VaultId, ids: std::ops::Range<u64>) -> usize {
+fn count_known(index: &ChunkIndex, vault: VaultId, ids: std::ops::Range<u64>) -> usize {
     let ids: Vec<_> = ids.map(id).collect();
     index
         .contains(vault, &ids)
@@ -38,7 +38,7 @@ fn known(index: &ChunkIndex, vault: VaultId, ids: std::ops::Range<u64>) -> usize
 }
 
 #[test]
-fn finds_what_was_added_and_nothing_else_after_reopening_too() {
+fn finds_exactly_the_added_chunks_after_reopening() {
     let dir = tempfile::tempdir().unwrap();
     let index = open(&dir);
     index
@@ -46,13 +46,13 @@ fn finds_what_was_added_and_nothing_else_after_reopening_too() {
         .unwrap();
     for _ in 0..2 {
         let index = open_again(&dir, &index);
-        assert_eq!(known(&index, VAULT, 0..2000), 1000);
+        assert_eq!(count_known(&index, VAULT, 0..2000), 1000);
         assert_eq!(
-            known(&index, OTHER, 0..2000),
+            count_known(&index, OTHER, 0..2000),
             100,
             "vaults do not see each other's chunks"
         );
-        assert_eq!(known(&index, VaultId([9; 16]), 0..10), 0);
+        assert_eq!(count_known(&index, VaultId([9; 16]), 0..10), 0);
         let locations = index.locate(VAULT, &[id(7), id(5000)]).unwrap();
         assert_eq!(
             locations,
@@ -76,7 +76,7 @@ fn open_again(dir: &TempDir, index: &ChunkIndex) -> ChunkIndex {
 }
 
 #[test]
-fn keeps_all_places_oldest_first() {
+fn keeps_all_locations_oldest_first() {
     let dir = tempfile::tempdir().unwrap();
     let index = open(&dir);
     for n in [5, 3, 4] {
@@ -106,28 +106,31 @@ fn one_pack_may_hold_a_chunk_twice_and_is_added_once() {
 }
 
 #[test]
-fn removed_packs_answer_nothing_before_and_after_the_sweep() {
+fn removed_packs_are_ignored_before_and_after_the_sweep() {
     let dir = tempfile::tempdir().unwrap();
     let index = open(&dir);
     index
         .add(&[pack(1, VAULT, 0..10_000), pack(2, VAULT, 5_000..15_000)])
         .unwrap();
     index.remove(&[PackId([1; 32]), PackId([77; 32])]).unwrap();
-    assert_eq!((known(&index, VAULT, 0..20_000), index.pack_count()), (10_000, 1));
+    assert_eq!(
+        (count_known(&index, VAULT, 0..20_000), index.pack_count()),
+        (10_000, 1)
+    );
     assert!(index.needs_sweep().unwrap() && !index.has_pack(PackId([1; 32])).unwrap());
     assert_eq!(index.sweep().unwrap(), 10_000);
     assert_eq!(index.sweep().unwrap(), 0);
     assert!(!index.needs_sweep().unwrap());
-    assert_eq!(known(&index, VAULT, 0..20_000), 10_000);
+    assert_eq!(count_known(&index, VAULT, 0..20_000), 10_000);
     let index = open_again(&dir, &index);
-    assert_eq!(known(&index, VAULT, 0..20_000), 10_000);
+    assert_eq!(count_known(&index, VAULT, 0..20_000), 10_000);
     // Pack numbers are not reused, so the old pack's rows must not become valid again.
     index.add(&[pack(3, VAULT, 20_000..20_001)]).unwrap();
-    assert_eq!(known(&index, VAULT, 0..5_000), 0);
+    assert_eq!(count_known(&index, VAULT, 0..5_000), 0);
 }
 
 #[test]
-fn damaged_packs_are_relied_on_for_nothing_and_named_last() {
+fn damaged_packs_are_not_deduplicated_against_and_listed_last() {
     let dir = tempfile::tempdir().unwrap();
     let index = open(&dir);
     index
@@ -136,14 +139,14 @@ fn damaged_packs_are_relied_on_for_nothing_and_named_last() {
     index.distrust(&[PackId([1; 32]), PackId([3; 32])]).unwrap();
     index.reopen().unwrap();
     index.add(&[pack(3, VAULT, 20..30)]).unwrap();
-    assert_eq!(known(&index, VAULT, 0..30), 10);
+    assert_eq!(count_known(&index, VAULT, 0..30), 10);
     let packs = |n| -> Vec<u8> {
         let locations = index.locate(VAULT, &[id(n)]).unwrap().remove(0);
         locations.iter().map(|location| location.pack.0[0]).collect()
     };
     assert_eq!((packs(0), packs(7), packs(20)), (vec![1], vec![2, 1], vec![3]));
     index.trust(&[PackId([1; 32]), PackId([3; 32])]).unwrap();
-    assert_eq!((known(&index, VAULT, 0..30), packs(7)), (25, vec![1, 2]));
+    assert_eq!((count_known(&index, VAULT, 0..30), packs(7)), (25, vec![1, 2]));
 }
 
 #[test]
@@ -169,20 +172,20 @@ fn a_damaged_database_is_set_aside() {
         std::fs::write(&entry, bytes.iter().map(|b| !b).collect::<Vec<_>>()).unwrap();
     }
     let index = open(&dir);
-    assert_eq!((index.pack_count(), known(&index, VAULT, 0..10)), (0, 0));
+    assert_eq!((index.pack_count(), count_known(&index, VAULT, 0..10)), (0, 0));
     assert!(dir.path().join("index.damaged").is_dir());
     index.add(&[pack(1, VAULT, 0..10)]).unwrap();
-    assert_eq!(known(&index, VAULT, 0..10), 10);
+    assert_eq!(count_known(&index, VAULT, 0..10), 10);
 }
 
 #[test]
-fn damage_that_is_met_while_running_leads_to_a_rebuild() {
+fn corruption_found_at_run_time_causes_a_rebuild() {
     let dir = tempfile::tempdir().unwrap();
     let index = open(&dir);
     index.add(&[pack(1, VAULT, 0..10)]).unwrap();
     let key = rows::key(0, &id(0));
     index
-        .writing(|database| {
+        .with_write(|database| {
             let mut batch = database.batch();
             batch.put_row(&key, b"odd");
             batch.commit()
@@ -201,12 +204,12 @@ fn damage_that_is_met_while_running_leads_to_a_rebuild() {
 }
 
 #[test]
-fn numbers_that_were_never_given_out_are_damage() {
+fn unassigned_numbers_are_treated_as_corruption() {
     let dir = tempfile::tempdir().unwrap();
     let index = open(&dir);
     index.add(&[pack(1, VAULT, 0..10)]).unwrap();
     index
-        .writing(|database| {
+        .with_write(|database| {
             let mut batch = database.batch();
             // A bitmap that includes this number would take half a gigabyte.
             batch.put_pack(PackId([9; 32]), u32::MAX);
@@ -218,7 +221,7 @@ fn numbers_that_were_never_given_out_are_damage() {
     assert_eq!(index.pack_count(), 0, "it is empty, to be filled from the packs");
     index.add(&[pack(1, VAULT, 0..10)]).unwrap();
     index
-        .writing(|database| {
+        .with_write(|database| {
             let mut batch = database.batch();
             batch.put_next_vault(u32::MAX);
             batch.commit()
@@ -227,7 +230,7 @@ fn numbers_that_were_never_given_out_are_damage() {
     let error = index.add(&[pack(2, OTHER, 0..10)]).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::Corrupt);
     assert_eq!(
-        known(&index, OTHER, 0..10),
+        count_known(&index, OTHER, 0..10),
         0,
         "another vault's number is not reused"
     );
@@ -245,16 +248,16 @@ fn a_failed_write_does_not_need_a_restart() {
             std::io::Error::from(std::io::ErrorKind::StorageFull),
         )
     };
-    let error = index.writing(|_| -> Result<()> { Err(full()) }).unwrap_err();
+    let error = index.with_write(|_| -> Result<()> { Err(full()) }).unwrap_err();
     assert_eq!(error.kind(), ErrorKind::NoSpace);
     index.add(&[pack(2, VAULT, 10..20)]).unwrap();
-    assert_eq!(known(&index, VAULT, 0..30), 20);
+    assert_eq!(count_known(&index, VAULT, 0..30), 20);
 }
 
 /// Simulates what a power cut may leave of unsynced files. The index may lose whole packs, which are then indexed
 /// again, but must never list a pack whose chunks are missing.
 #[test]
-fn a_lost_or_cut_file_never_leaves_a_pack_without_its_chunks() {
+fn lost_or_truncated_file_never_leaves_a_pack_without_chunks() {
     let dir = tempfile::tempdir().unwrap();
     let index = open(&dir);
     for n in 0..40_u8 {

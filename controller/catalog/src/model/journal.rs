@@ -44,7 +44,7 @@ pub struct Journal {
     /// The spools of agents that may have acknowledged WAL to their server that is not yet in the journal. A record is
     /// kept until its agent removes it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub tails: Vec<Tail>,
+    pub tails: Vec<SpoolRecord>,
     /// The segments that retention has deleted, one range per timeline. This prevents a deleted file from being
     /// mistaken for the end of the archive.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -189,7 +189,7 @@ impl Journal {
 
 /// Records that an agent's spool may hold WAL of a source.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Tail {
+pub struct SpoolRecord {
     /// The agent that owns the spool.
     pub agent: Name,
     /// The agent's incarnation. A spool that another incarnation opens does not replace this one.

@@ -2,7 +2,7 @@
 
 use super::Now;
 use holdfast_core::{Name, UnixMillis};
-use holdfast_policy::Usual;
+use holdfast_policy::ChangeBaseline;
 use serde::{Deserialize, Serialize};
 
 /// A policy as it was applied.
@@ -51,7 +51,7 @@ pub struct SourcePlan {
     pub meant: Option<(UnixMillis, UnixMillis)>,
     /// The usual amount of new data per run.
     #[serde(default)]
-    pub usual: Usual,
+    pub usual: ChangeBaseline,
     /// The scheduled time of the last test restore; 0 = none was scheduled.
     #[serde(default)]
     pub tested: UnixMillis,
@@ -103,12 +103,12 @@ impl Retirement {
 
 /// Daily samples of the stores' free space.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Room {
+pub struct FreeSpaceHistory {
     /// The time and the free bytes of each sample, oldest first.
     pub days: Vec<(UnixMillis, u64)>,
 }
 
-impl Room {
+impl FreeSpaceHistory {
     /// Minimum number of daily samples for a forecast.
     const SAMPLES_MIN: usize = 7;
     /// No forecast is made if the newest sample is older than this.
@@ -131,7 +131,7 @@ impl Room {
 
 /// An alert that has been sent. The record ensures that a problem is reported once, and again when it is resolved.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Told {
+pub struct SentAlert {
     /// Identifies the problem.
     pub key: String,
     /// The object that has the problem.
@@ -165,7 +165,7 @@ mod tests {
     #[test]
     fn the_forecast_uses_only_the_sampled_growth() {
         const DAY: u64 = 24 * 3600 * 1000;
-        let history = |days: u64, per_day: u64| Room {
+        let history = |days: u64, per_day: u64| FreeSpaceHistory {
             days: (0..days).map(|day| (day * DAY, 1000 - day * per_day)).collect(),
         };
         assert_eq!(history(7, 10).time_to_fill(200, 6 * DAY), Some(20 * DAY));

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// The part of the undo period that `ignore_undo` cannot skip. It leaves time to notice a mistake, or a deletion with
 /// stolen administrator keys.
-const UNDO_IN_ANY_CASE_MS: u64 = 24 * 3600 * 1000;
+const UNDO_MIN_MS: u64 = 24 * 3600 * 1000;
 
 /// An inclusive range of WAL segments.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -165,7 +165,7 @@ impl Snapshot {
     pub fn undo_left(&self, now: Now, ignore_undo: bool) -> u64 {
         let full_period = self.undo_until.saturating_sub(self.deleted_at);
         let period = if ignore_undo {
-            full_period.min(UNDO_IN_ANY_CASE_MS)
+            full_period.min(UNDO_MIN_MS)
         } else {
             full_period
         };

@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_span_begins_with_its_stream_or_where_the_journal_has_expired() {
+    fn a_span_starts_at_its_stream_start_or_after_the_expired_part() {
         let first_times = |expired| {
             let mut spans = Vec::new();
             for fields in [(100, 0, 10, 200), (100, 10, 10, 300), (100, 50, 10, 400)] {

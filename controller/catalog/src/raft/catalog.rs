@@ -26,7 +26,7 @@ use tokio::sync::watch;
 const PROPOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Pause before the leader asks its followers again to confirm a read.
-const READ_RETRY: Duration = Duration::from_millis(50);
+const READ_RETRY_DELAY: Duration = Duration::from_millis(50);
 
 /// Copies objects from the active member's store to the other members.
 #[async_trait::async_trait]
@@ -136,7 +136,7 @@ impl Catalog {
 
     /// Whether this node is the only voter, so that no other node can have acknowledged a write. Reads then bypass the
     /// Raft core, which blocks while the disk of its log is full.
-    fn decides_alone(&self) -> bool {
+    fn is_sole_voter(&self) -> bool {
         let metrics = self.raft.metrics();
         let metrics = metrics.borrow();
         let mut voters = metrics.membership_config.membership().voter_ids();
@@ -225,7 +225,7 @@ impl Catalog {
         // openraft runs in its own tasks, so cancelling this future does not undo the write.
         let written = tokio::time::timeout(PROPOSE_TIMEOUT, self.raft.client_write(proposal))
             .await
-            .map_err(|_| self.no_answer())?
+            .map_err(|_| self.timeout_error())?
             .map_err(|e| match e {
                 RaftError::APIError(ClientWriteError::ForwardToLeader(forward)) => {
                     Error::Unavailable(format!(
@@ -260,7 +260,7 @@ impl Catalog {
     }
 
     /// The error to report when the Raft core does not answer in time.
-    fn no_answer(&self) -> Error {
+    fn timeout_error(&self) -> Error {
         if self.log.is_disk_full() {
             let text = "the disk of the controller's Raft log is full; free space there and try again";
             return Error::refused(ErrorKind::NoSpace, text);
@@ -274,7 +274,7 @@ impl Catalog {
     /// # Errors
     /// `Unavailable` when leadership cannot be confirmed.
     pub async fn read(&self) -> Result<CatalogView> {
-        if self.decides_alone() {
+        if self.is_sole_voter() {
             return Ok(self.view.clone());
         }
         let confirmed = tokio::time::timeout(PROPOSE_TIMEOUT, async {
@@ -282,13 +282,13 @@ impl Catalog {
                 match self.raft.ensure_linearizable().await {
                     // openraft waits only one heartbeat for the followers.
                     Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_))) => {
-                        tokio::time::sleep(READ_RETRY).await
+                        tokio::time::sleep(READ_RETRY_DELAY).await
                     }
                     outcome => return outcome.map_err(|error| Error::Unavailable(error.to_string())),
                 }
             }
         });
-        confirmed.await.map_err(|_| self.no_answer())??;
+        confirmed.await.map_err(|_| self.timeout_error())??;
         if let (Some((tenure, _)), Some(roster)) = (&self.tenure, self.view.roster()?)
             && roster.tenure != *tenure
         {

@@ -17,8 +17,8 @@ const SEGMENT_MAGIC: &[u8; 8] = b"HFRLOG01";
 const FRAME_MAGIC: u32 = 0x4d52_4648;
 const FRAME_HEADER_LEN: usize = 16;
 const RECORD_HEADER_LEN: usize = 8;
-const ENTRIES: u32 = 1;
-const VOID_FROM: u32 = 2;
+const KIND_ENTRIES: u32 = 1;
+const KIND_VOID_FROM: u32 = 2;
 
 /// Maximum length of a frame body; far more than one batch of entries needs.
 pub const FRAME_BODY_MAX: usize = 64 << 20;
@@ -73,13 +73,13 @@ pub fn encode_entries<B: AsRef<[u8]>>(entries: &[B]) -> Result<(Vec<u8>, Vec<usi
         offsets.push(FRAME_HEADER_LEN + body.len());
         body.extend_from_slice(bytes);
     }
-    Ok((frame(ENTRIES, &body), offsets))
+    Ok((frame(KIND_ENTRIES, &body), offsets))
 }
 
 /// Encodes a frame that voids the entries from `index` on.
 #[must_use]
 pub fn encode_void_from(index: u64) -> Vec<u8> {
-    frame(VOID_FROM, &index.to_le_bytes())
+    frame(KIND_VOID_FROM, &index.to_le_bytes())
 }
 
 fn frame(kind: u32, body: &[u8]) -> Vec<u8> {
@@ -134,21 +134,21 @@ pub fn scan(bytes: &[u8], number: u64, is_last: bool) -> Result<Option<Scan>> {
 /// Parses the frame at offset `at` and returns it with its length, if it is complete and its checksum matches.
 fn parse(bytes: &[u8], at: usize) -> Option<(Frame, usize)> {
     let header = bytes.get(at..at + FRAME_HEADER_LEN)?;
-    if word(header, 0)? != FRAME_MAGIC {
+    if read_u32(header, 0)? != FRAME_MAGIC {
         return None;
     }
-    let kind = word(header, 4)?;
-    let len = usize::try_from(word(header, 8)?)
+    let kind = read_u32(header, 4)?;
+    let len = usize::try_from(read_u32(header, 8)?)
         .ok()
         .filter(|len| *len <= FRAME_BODY_MAX)?;
     let start = at + FRAME_HEADER_LEN;
     let body = bytes.get(start..start.checked_add(len)?)?;
-    if crc32c::crc32c_append(crc32c::crc32c(&header[4..12]), body) != word(header, 12)? {
+    if crc32c::crc32c_append(crc32c::crc32c(&header[4..12]), body) != read_u32(header, 12)? {
         return None;
     }
     let frame = match kind {
-        ENTRIES => Frame::Entries(records(body, start)?),
-        VOID_FROM => Frame::VoidFrom(u64::from_le_bytes(body.try_into().ok()?)),
+        KIND_ENTRIES => Frame::Entries(records(body, start)?),
+        KIND_VOID_FROM => Frame::VoidFrom(u64::from_le_bytes(body.try_into().ok()?)),
         _ => return None,
     };
     Some((frame, FRAME_HEADER_LEN + len))
@@ -158,7 +158,7 @@ fn records(body: &[u8], start: usize) -> Option<Vec<(usize, usize)>> {
     let mut records = Vec::new();
     let mut at = 0;
     while at < body.len() {
-        let len = usize::try_from(word(body, at)?).ok()?;
+        let len = usize::try_from(read_u32(body, at)?).ok()?;
         at += RECORD_HEADER_LEN;
         body.get(at..at.checked_add(len)?)?;
         records.push((start + at, len));
@@ -193,6 +193,6 @@ pub fn record_header(bytes: &[u8]) -> [u8; RECORD_HEADER_LEN] {
     header
 }
 
-fn word(bytes: &[u8], at: usize) -> Option<u32> {
+fn read_u32(bytes: &[u8], at: usize) -> Option<u32> {
     Some(u32::from_le_bytes(bytes.get(at..at + 4)?.try_into().ok()?))
 }

@@ -27,16 +27,16 @@ use std::{
 pub const SEGMENT_BYTES: usize = 8 << 20;
 /// The file with the last purged entry. The cluster level is added to its version byte. Every release reads this file
 /// before any other state and refuses an unknown version, so an older program cannot open, or change, a cluster member.
-const PURGED: &str = "purged";
+const PURGED_FILE: &str = "purged";
 /// Added to the level of a single controller whose entries need that level.
-const SINGLE: u8 = 0x40;
+const SINGLE_CONTROLLER_FLAG: u8 = 0x40;
 
 /// The log of one node. Its methods block; one thread at a time appends.
 pub struct Log {
     dir: PathBuf,
     segment_bytes: usize,
     segments: VecDeque<Segment>,
-    places: BTreeMap<u64, Place>,
+    locations: BTreeMap<u64, Location>,
     last: Option<LogId>,
     purged: Option<LogId>,
     /// The cluster level. On a single controller it is 0, or includes [`SINGLE_CONTROLLER_FLAG`].
@@ -48,12 +48,12 @@ struct Segment {
     file: Arc<File>,
     end: usize,
     // The highest index in any of its frames. The segment can be deleted once that index is purged.
-    highest: u64,
+    highest_index: u64,
 }
 
 /// The location of an entry in a segment file.
 #[derive(Clone)]
-struct Place {
+struct Location {
     id: LogId,
     file: Arc<File>,
     segment: u64,
@@ -62,7 +62,7 @@ struct Place {
 }
 
 /// The location of an entry, for reading it without holding the lock on the log.
-pub struct EntryPlace(Place, PathBuf);
+pub struct EntryPlace(Location, PathBuf);
 
 impl Log {
     /// Opens the log in `dir`, or creates an empty one. A torn write at the end is truncated.
@@ -79,12 +79,12 @@ impl Log {
     /// As [`Self::open`].
     pub fn open_with(dir: &Path, segment_bytes: usize) -> Result<Self> {
         durable::create_dir(dir)?;
-        let (level, purged) = read_purged(&dir.join(PURGED))?;
+        let (level, purged) = read_purged(&dir.join(PURGED_FILE))?;
         let mut log = Self {
             dir: dir.to_owned(),
             segment_bytes,
             segments: VecDeque::new(),
-            places: BTreeMap::new(),
+            locations: BTreeMap::new(),
             last: purged,
             purged,
             level,
@@ -100,7 +100,7 @@ impl Log {
             log.load(*number, position + 1 == numbers.len())?;
         }
         if let Some(purged) = purged {
-            log.places.retain(|index, _| *index > purged.index);
+            log.locations.retain(|index, _| *index > purged.index);
             if log.last.is_none_or(|last| last.index < purged.index) {
                 log.last = Some(purged);
             }
@@ -136,14 +136,14 @@ impl Log {
                         self.expect_next(entry.log_id.index)?;
                         highest = highest.max(entry.log_id.index);
                         self.last = Some(entry.log_id);
-                        let location = Place {
+                        let location = Location {
                             id: entry.log_id,
                             file: file.clone(),
                             segment: number,
                             offset,
                             len,
                         };
-                        self.places.insert(entry.log_id.index, location);
+                        self.locations.insert(entry.log_id.index, location);
                     }
                 }
             }
@@ -152,7 +152,7 @@ impl Log {
             number,
             file,
             end: scan.end,
-            highest,
+            highest_index: highest,
         });
         Ok(())
     }
@@ -170,7 +170,7 @@ impl Log {
             None => self.last.is_none() && index == 0,
         };
         if is_bridged {
-            self.places.clear();
+            self.locations.clear();
             return Ok(());
         }
         // openraft's first entry has index 0 or 1, depending on how the cluster was founded.
@@ -210,7 +210,7 @@ impl Log {
         if range.start >= range.end {
             return Vec::new();
         }
-        self.places
+        self.locations
             .range(range)
             .map(|(index, location)| {
                 (
@@ -233,14 +233,14 @@ impl Log {
         let (bytes, offsets) = frame::encode_entries(&encoded)?;
         let (file, segment, start) = self.write_frame(&bytes, newest.index)?;
         for ((id, bytes), offset) in entries.iter().zip(offsets) {
-            let location = Place {
+            let location = Location {
                 id: *id,
                 file: file.clone(),
                 segment,
                 offset: start + offset,
                 len: bytes.len(),
             };
-            self.places.insert(id.index, location);
+            self.locations.insert(id.index, location);
         }
         self.last = Some(*newest);
         Ok(())
@@ -257,9 +257,9 @@ impl Log {
     }
 
     fn forget_from(&mut self, index: u64) {
-        self.places.split_off(&index);
+        self.locations.split_off(&index);
         self.last = self
-            .places
+            .locations
             .last_key_value()
             .map(|(_, location)| location.id)
             .or(self.purged);
@@ -275,14 +275,14 @@ impl Log {
         }
         self.write_purged(self.level, Some(upto))?;
         self.purged = Some(upto);
-        self.places = self.places.split_off(&(upto.index + 1));
+        self.locations = self.locations.split_off(&(upto.index + 1));
         if self.last.is_none_or(|last| last.index < upto.index) {
             self.last = Some(upto);
         }
         if self
             .segments
             .back()
-            .is_some_and(|active| active.highest > 0 && active.highest <= upto.index)
+            .is_some_and(|active| active.highest_index > 0 && active.highest_index <= upto.index)
         {
             // Start a new segment, so that purged entries do not remain on disk until the active segment is full.
             self.begin_segment()?;
@@ -292,7 +292,7 @@ impl Log {
             && self
                 .segments
                 .front()
-                .is_some_and(|oldest| oldest.highest <= upto.index)
+                .is_some_and(|oldest| oldest.highest_index <= upto.index)
         {
             if let Some(oldest) = self.segments.pop_front() {
                 durable::remove(&segment_path(&self.dir, oldest.number))?;
@@ -314,7 +314,11 @@ impl Log {
     /// The cluster level; 0 on a single controller.
     #[must_use]
     pub fn level(&self) -> u8 {
-        if self.level & SINGLE == 0 { self.level } else { 0 }
+        if self.level & SINGLE_CONTROLLER_FLAG == 0 {
+            self.level
+        } else {
+            0
+        }
     }
 
     /// Durably locks out programs that do not implement this cluster level.
@@ -322,7 +326,7 @@ impl Log {
     /// # Errors
     /// On an I/O error.
     pub fn raise_level(&mut self, level: u8) -> Result<()> {
-        self.set_level(level.max(self.level & !SINGLE))
+        self.set_level(level.max(self.level & !SINGLE_CONTROLLER_FLAG))
     }
 
     /// Like `raise_level`, but does not mark a single controller as a cluster member.
@@ -330,7 +334,11 @@ impl Log {
     /// # Errors
     /// On an I/O error.
     pub fn require_level(&mut self, level: u8) -> Result<()> {
-        let single = if self.level() == 0 { SINGLE } else { 0 };
+        let single = if self.level() == 0 {
+            SINGLE_CONTROLLER_FLAG
+        } else {
+            0
+        };
         self.set_level(self.level.max(level | single))
     }
 
@@ -345,7 +353,7 @@ impl Log {
     fn write_purged(&self, level: u8, purged: Option<LogId>) -> Result<()> {
         let mut bytes = small_bytes(&purged)?;
         bytes[0] += level;
-        durable::replace(&self.dir.join(PURGED), &bytes)
+        durable::replace(&self.dir.join(PURGED_FILE), &bytes)
     }
 
     fn write_frame(&mut self, bytes: &[u8], highest: u64) -> Result<(Arc<File>, u64, usize)> {
@@ -374,7 +382,7 @@ impl Log {
         // After a failed sync the state on disk is unknown, so the sync is never retried.
         active.file.sync_data().map_err(|e| fatal_sync(&path, e))?;
         active.end = start + bytes.len();
-        active.highest = active.highest.max(highest);
+        active.highest_index = active.highest_index.max(highest);
         Ok((active.file.clone(), active.number, start))
     }
 
@@ -397,7 +405,7 @@ impl Log {
             number,
             file,
             end: frame::SEGMENT_HEADER_LEN,
-            highest: 0,
+            highest_index: 0,
         });
         Ok(())
     }
@@ -487,7 +495,7 @@ fn segment_numbers(dir: &Path) -> Result<Vec<u64>> {
 
 /// The content of a small record file, with its checksum.
 #[derive(Serialize, Deserialize)]
-struct Small {
+struct ChecksummedRecord {
     #[serde(with = "serde_bytes")]
     content: Vec<u8>,
     crc32c: u32,
@@ -508,7 +516,7 @@ pub fn write_small<T: Serialize>(path: &Path, record: &T) -> Result<()> {
 pub fn small_bytes<T: Serialize>(record: &T) -> Result<Vec<u8>> {
     let content = crate::kv::encode(record)?;
     let crc32c = crc32c::crc32c(&content);
-    crate::kv::encode(&Small { content, crc32c })
+    crate::kv::encode(&ChecksummedRecord { content, crc32c })
 }
 
 /// Reads the small record at `path`; `None` if the file does not exist.
@@ -527,7 +535,7 @@ fn read_purged(path: &Path) -> Result<(u8, Option<LogId>)> {
     };
     let mut level = 0;
     if let Some(version) = bytes.first_mut()
-        && (1..=1 + CLUSTER_LEVEL).contains(&(*version & !SINGLE))
+        && (1..=1 + CLUSTER_LEVEL).contains(&(*version & !SINGLE_CONTROLLER_FLAG))
     {
         level = std::mem::replace(version, 1) - 1;
     }
@@ -541,7 +549,7 @@ fn decode_small<T: DeserializeOwned>(path: &Path, bytes: &[u8]) -> Result<T> {
             format!("{reason}; restore the node from its peers or a backup"),
         )
     };
-    let small: Small = crate::kv::decode(bytes).map_err(|e| damaged(e.to_string()))?;
+    let small: ChecksummedRecord = crate::kv::decode(bytes).map_err(|e| damaged(e.to_string()))?;
     if crc32c::crc32c(&small.content) != small.crc32c {
         return Err(damaged("its checksum is wrong".into()));
     }

@@ -28,7 +28,7 @@ use std::{
 use tokio::sync::watch;
 
 /// Delay before a catalog snapshot is retried, for example after the disk was full.
-const SNAPSHOT_RETRY: Duration = Duration::from_secs(30);
+const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// The catalog as an openraft state machine.
 #[derive(Clone)]
@@ -117,7 +117,7 @@ impl Machine {
         Ok(self.deferred.is_some())
     }
 
-    pub(super) fn keep_time(&self, time: Arc<CatalogTime>) {
+    pub(super) fn set_catalog_time(&self, time: Arc<CatalogTime>) {
         *self.time.lock() = Some(time);
     }
 
@@ -170,7 +170,7 @@ impl Machine {
                 return Err(e);
             }
         };
-        let path = self.adopt(&temp_path, &header)?;
+        let path = self.rename_to_final(&temp_path, &header)?;
         self.remove_superseded()?;
         Ok(Snapshot {
             meta: meta(&header),
@@ -179,7 +179,7 @@ impl Machine {
     }
 
     /// Durably renames a synced dump to its final snapshot name.
-    fn adopt(&self, temp_path: &Path, header: &DumpHeader) -> Result<PathBuf> {
+    fn rename_to_final(&self, temp_path: &Path, header: &DumpHeader) -> Result<PathBuf> {
         let path = self.snapshots.join(format!(
             "{:020}-{}.snap",
             header.applied.index(),
@@ -222,7 +222,7 @@ impl Machine {
         std::fs::File::open(incoming)
             .and_then(|file| file.sync_all())
             .map_err(|e| Error::io("sync", incoming, e))?;
-        let path = self.adopt(incoming, &header)?;
+        let path = self.rename_to_final(incoming, &header)?;
         Ok(Snapshot {
             meta: meta(&header),
             snapshot: Box::new(SnapshotFile { path }),
@@ -337,8 +337,8 @@ impl RaftSnapshotBuilder<TypeConfig> for Machine {
                 Ok(Ok(snapshot)) => return Ok(snapshot),
                 // A snapshot only shortens the log, so the node can keep running without one.
                 Ok(Err(error)) if matches!(error.kind(), ErrorKind::NoSpace | ErrorKind::Io) => {
-                    tracing::error!(%error, retry_ms = SNAPSHOT_RETRY.as_millis(), "cannot write the catalog snapshot; will retry");
-                    tokio::time::sleep(SNAPSHOT_RETRY).await;
+                    tracing::error!(%error, retry_ms = SNAPSHOT_RETRY_DELAY.as_millis(), "cannot write the catalog snapshot; will retry");
+                    tokio::time::sleep(SNAPSHOT_RETRY_DELAY).await;
                     continue;
                 }
                 Ok(Err(error)) => error.to_string(),

@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     Actor, Command, Queries,
-    apply::clock::undoes,
+    apply::clock::undoes_leap,
     error::{Error, Result},
     model::Meta,
 };
@@ -32,7 +32,7 @@ const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(10);
 pub const SNAPSHOT_LOG_BYTES: u64 = 32 << 20;
 /// A snapshot is also built after this time, if anything was written. The log is then purged completely, so that it
 /// does not retain data that the catalog has deleted, such as keys wrapped for joining hosts.
-const SNAPSHOT_EVERY: Duration = Duration::from_secs(24 * 3600);
+const SNAPSHOT_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 /// Maximum time to wait for a snapshot to be built.
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(3600);
 /// Maximum time for a single node to become the leader.
@@ -95,7 +95,7 @@ impl Node {
         log.demote(options.id);
         let needs_snapshot = machine.defer_snapshot(log.purged())?;
         let (last_time, leap) = (machine.store().catalog_time()?, machine.store().clock_leap()?);
-        let last_time = if undoes(leap, last_time, options.clock.wall()) {
+        let last_time = if undoes_leap(leap, last_time, options.clock.wall()) {
             tracing::warn!(
                 "the clock was ahead when the last entries were written; resetting catalog time to the clock"
             );
@@ -104,7 +104,7 @@ impl Node {
             last_time
         };
         let time = Arc::new(CatalogTime::new(options.clock, last_time));
-        machine.keep_time(time.clone());
+        machine.set_catalog_time(time.clone());
 
         let config = Config {
             cluster_name: "holdfast".into(),
@@ -131,7 +131,7 @@ impl Node {
                 .await
                 .map_err(|e| Error::Unavailable(e.to_string()))?;
         } else {
-            elect_alone(&raft, options.id).await?;
+            elect_if_sole_voter(&raft, options.id).await?;
         }
         let catalog = Catalog::new(
             raft.clone(),
@@ -150,16 +150,16 @@ impl Node {
             catalog,
             log,
             machine,
-            tasks: [snapshots, tokio::spawn(stop_when_broken(raft.clone()))],
+            tasks: [snapshots, tokio::spawn(abort_on_failure(raft.clone()))],
         };
         if let Some(meta) = seed {
-            node.found(&raft, meta).await?;
+            node.init_catalog(&raft, meta).await?;
         }
         Ok(node)
     }
 
     /// Initialises the catalog of a new cluster, unless it is already initialised for this cluster.
-    async fn found(&self, raft: &Raft, meta: Meta) -> Result<()> {
+    async fn init_catalog(&self, raft: &Raft, meta: Meta) -> Result<()> {
         raft.wait(Some(LEADER_TIMEOUT))
             .metrics(|metrics| metrics.current_leader.is_some(), "a leader")
             .await
@@ -207,7 +207,7 @@ impl Node {
 }
 
 /// Starts an election at once if this node is the only voter, because no other node could become the leader.
-async fn elect_alone(raft: &Raft, id: u64) -> Result<()> {
+async fn elect_if_sole_voter(raft: &Raft, id: u64) -> Result<()> {
     let is_alone = raft.with_raft_state(move |state| state.membership_state.effective().voter_ids().eq([id]));
     if is_alone.await.map_err(stopped)? {
         raft.trigger().elect().await.map_err(stopped)?;
@@ -229,7 +229,7 @@ async fn build_snapshots(
     let mut built_at = tokio::time::Instant::now();
     while applied.changed().await.is_ok() {
         let written = log.written_bytes();
-        let is_daily = built_at.elapsed() >= SNAPSHOT_EVERY;
+        let is_daily = built_at.elapsed() >= SNAPSHOT_INTERVAL;
         if written - written_at_snapshot + inherited < every_bytes && !is_daily {
             continue;
         }
@@ -287,8 +287,8 @@ pub async fn clear_log(raft: &Raft, applied: u64) -> std::result::Result<(), ope
 
 /// Aborts the process if the node's storage fails or its core panics. The node cannot recover in place; a new process
 /// checks and repairs the state on disk.
-async fn stop_when_broken(raft: Raft) {
-    if let Some(error) = failure(&raft).await {
+async fn abort_on_failure(raft: Raft) {
+    if let Some(error) = wait_for_failure(&raft).await {
         tracing::error!(%error, "the Raft node failed; exiting");
         message!("holdfast-controller: the Raft node failed; exiting: {error}");
         std::process::abort();
@@ -296,7 +296,7 @@ async fn stop_when_broken(raft: Raft) {
 }
 
 /// Waits until the Raft core has stopped and returns the error; `None` after a regular shutdown.
-async fn failure(raft: &Raft) -> Option<openraft::error::Fatal<u64>> {
+async fn wait_for_failure(raft: &Raft) -> Option<openraft::error::Fatal<u64>> {
     // A panic closes the channel without a last report, so only a call to the core reveals the cause.
     let _ = raft
         .metrics()

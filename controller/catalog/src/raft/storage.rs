@@ -31,11 +31,11 @@ use std::{
 use tokio::sync::{mpsc, oneshot};
 
 /// Capacity of the write queue. openraft waits while it is full.
-const QUEUE: usize = 256;
+const QUEUE_CAPACITY: usize = 256;
 /// Maximum number of appends that share one sync.
-const GROUP: usize = 64;
+const APPENDS_PER_SYNC_MAX: usize = 64;
 /// Maximum number of entries read at a time.
-const READ_BATCH: u64 = 512;
+const READ_BATCH_ENTRIES: u64 = 512;
 /// A batch for a follower ends after this many bytes, so that a slow link makes steady progress.
 const READ_BATCH_BYTES: usize = 128 * 1024;
 /// Pause before a write to a full disk is retried.
@@ -53,7 +53,7 @@ enum Op {
 struct Shared {
     log: Mutex<Log>,
     // Entries that are queued but not yet on disk. They must already be readable.
-    waiting: Mutex<BTreeMap<u64, Entry>>,
+    pending: Mutex<BTreeMap<u64, Entry>>,
     written_bytes: AtomicU64,
     disk_full: AtomicBool,
     sync_millis: AtomicU64,
@@ -95,12 +95,12 @@ impl LogStore {
         let last = log.last();
         let shared = Arc::new(Shared {
             log: Mutex::new(log),
-            waiting: Mutex::new(BTreeMap::new()),
+            pending: Mutex::new(BTreeMap::new()),
             written_bytes: AtomicU64::new(0),
             disk_full: AtomicBool::new(false),
             sync_millis: AtomicU64::new(0),
         });
-        let (ops, queue) = mpsc::channel(QUEUE);
+        let (ops, queue) = mpsc::channel(QUEUE_CAPACITY);
         let writer = Writer {
             shared: shared.clone(),
             queue,
@@ -187,7 +187,7 @@ impl LogStore {
         self.shared.disk_full.load(Ordering::Relaxed)
     }
 
-    async fn run(&self, op: impl FnOnce(oneshot::Sender<()>) -> Op) -> Result<(), StorageError> {
+    async fn submit(&self, op: impl FnOnce(oneshot::Sender<()>) -> Op) -> Result<(), StorageError> {
         let (done, wait) = oneshot::channel();
         let thread_exited =
             || storage_error(ErrorSubject::Logs, ErrorVerb::Write, "the log thread has exited");
@@ -227,7 +227,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         // Read the pending entries first. Any entry that has left this map is already on disk.
         let pending: BTreeMap<u64, Entry> = self
             .shared
-            .waiting
+            .pending
             .lock()
             .range(start..end)
             .map(|(index, entry)| (*index, entry.clone()))
@@ -245,14 +245,14 @@ impl RaftLogReader<TypeConfig> for LogStore {
         let mut entries = Vec::with_capacity(places.len() + pending.len());
         for (_, place) in places {
             // A leader that continued after a failed read could corrupt its followers.
-            entries.push(place.read().unwrap_or_else(|e| die(&e)));
+            entries.push(place.read().unwrap_or_else(|e| abort_process(&e)));
         }
         entries.extend(pending.into_values());
         Ok(entries)
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, StorageError> {
-        let mut end = end.min(start.saturating_add(READ_BATCH));
+        let mut end = end.min(start.saturating_add(READ_BATCH_ENTRIES));
         if end > start.saturating_add(1) {
             let shared = self.shared.clone();
             let places = tokio::task::spawn_blocking(move || shared.log.lock().places(start..end))
@@ -290,7 +290,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn save_vote(&mut self, vote: &Vote) -> Result<(), StorageError> {
-        self.run(|done| Op::Vote(*vote, done)).await
+        self.submit(|done| Op::Vote(*vote, done)).await
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
@@ -332,7 +332,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     {
         let mut encoded = Vec::new();
         {
-            let mut pending = self.shared.waiting.lock();
+            let mut pending = self.shared.pending.lock();
             for entry in entries {
                 let bytes = log::encode_entry(&entry)
                     .map_err(|e| storage_error(ErrorSubject::Logs, ErrorVerb::Write, &e.to_string()))?;
@@ -350,7 +350,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn truncate(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        self.run(|done| Op::Truncate(log_id.index, done)).await?;
+        self.submit(|done| Op::Truncate(log_id.index, done)).await?;
         let shared = self.shared.clone();
         let last = tokio::task::spawn_blocking(move || shared.log.lock().last())
             .await
@@ -360,7 +360,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {
-        self.run(|done| Op::Purge(log_id, done)).await?;
+        self.submit(|done| Op::Purge(log_id, done)).await?;
         let mut last = self.last.lock();
         if last.is_none_or(|last| last.index < log_id.index) {
             *last = Some(log_id);
@@ -384,7 +384,7 @@ impl Writer {
                 Op::Append(entries, callback) => {
                     let mut batch = entries;
                     let mut callbacks = vec![callback];
-                    while callbacks.len() < GROUP {
+                    while callbacks.len() < APPENDS_PER_SYNC_MAX {
                         match self.queue.try_recv() {
                             Ok(Op::Append(more, callback)) => {
                                 batch.extend(more);
@@ -403,17 +403,17 @@ impl Writer {
                     }
                 }
                 Op::Truncate(index, done) => {
-                    self.until_space(|log| log.truncate(index));
+                    self.write_retrying_while_full(|log| log.truncate(index));
                     // The caller may have stopped waiting. The operation is complete either way.
                     let _ = done.send(());
                 }
                 Op::Purge(upto, done) => {
-                    self.until_space(|log| log.purge(upto));
+                    self.write_retrying_while_full(|log| log.purge(upto));
                     let _ = done.send(());
                 }
                 Op::Vote(vote, done) => {
                     let path = self.vote_path.clone();
-                    self.until_space(|_| log::write_small(&path, &vote));
+                    self.write_retrying_while_full(|_| log::write_small(&path, &vote));
                     let _ = done.send(());
                 }
             }
@@ -428,14 +428,14 @@ impl Writer {
             tracing::debug!(target: "holdfast::phase", phase = "raft-append", first = first.index, last = last.index);
         }
         let started = std::time::Instant::now();
-        self.until_space(|log| log.append(batch));
+        self.write_retrying_while_full(|log| log.append(batch));
         let elapsed_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.shared.sync_millis.store(elapsed_ms, Ordering::Relaxed);
         let bytes: usize = batch.iter().map(|(_, bytes)| bytes.len()).sum();
         self.shared
             .written_bytes
             .fetch_add(bytes as u64, Ordering::Relaxed);
-        let mut pending = self.shared.waiting.lock();
+        let mut pending = self.shared.pending.lock();
         for (id, _) in batch {
             pending.remove(&id.index);
         }
@@ -446,7 +446,7 @@ impl Writer {
         reason = "runs on the log's own thread, and no write can proceed without free space"
     )]
     /// Runs `write`, and retries it while the disk is full. Any other failure aborts the process.
-    fn until_space(&self, mut write: impl FnMut(&mut Log) -> Result<()>) {
+    fn write_retrying_while_full(&self, mut write: impl FnMut(&mut Log) -> Result<()>) {
         loop {
             match write(&mut self.shared.log.lock()) {
                 Ok(()) => {
@@ -458,7 +458,7 @@ impl Writer {
                         tracing::error!(error = %e, "the disk of the Raft log is full; writes are refused until space is freed");
                     }
                 }
-                Err(e) => die(&e),
+                Err(e) => abort_process(&e),
             }
             if self.queue.is_closed() {
                 // The node is shutting down, and the write was not acknowledged.
@@ -470,7 +470,7 @@ impl Writer {
 }
 
 /// Aborts the process, because any further answer from this node could be wrong.
-fn die(error: &Error) -> ! {
+fn abort_process(error: &Error) -> ! {
     tracing::error!(%error, "the Raft log failed; exiting");
     message!("holdfast-controller: the Raft log failed; exiting: {error}");
     std::process::abort();

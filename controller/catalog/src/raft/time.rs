@@ -9,9 +9,9 @@ use std::sync::{
 
 /// The largest step of the wall clock that catalog time follows. It follows a forward step at once, and a backward step
 /// by running slower until both clocks agree. Larger steps are treated as errors.
-const FOLLOWED_MS: u64 = 24 * 3600 * 1000;
+const WALL_STEP_MAX_MS: u64 = 24 * 3600 * 1000;
 /// How long an anchor is used before it is renewed.
-const ANCHORED_MS: u64 = 1000;
+const ANCHOR_INTERVAL_MS: u64 = 1000;
 
 /// The leader's clock. It advances with the boot clock, and tracks the wall clock unless that makes a large step.
 pub struct CatalogTime {
@@ -26,7 +26,7 @@ struct Anchor {
     catalog: UnixMillis,
     boot_millis: u64,
     /// The time that was last returned.
-    told: UnixMillis,
+    last_returned: UnixMillis,
 }
 
 impl CatalogTime {
@@ -37,7 +37,7 @@ impl CatalogTime {
         let anchor = Anchor {
             catalog: now,
             boot_millis: boot_millis(&*clock),
-            told: now,
+            last_returned: now,
         };
         Self {
             counted_until: AtomicU64::new(anchor.boot_millis),
@@ -53,16 +53,16 @@ impl CatalogTime {
         let (boot, wall) = (boot_millis(&*self.clock), self.clock.wall());
         let elapsed = boot.saturating_sub(anchor.boot_millis);
         let extrapolated = anchor.catalog.saturating_add(elapsed);
-        let now = if wall.abs_diff(extrapolated) > FOLLOWED_MS {
+        let now = if wall.abs_diff(extrapolated) > WALL_STEP_MAX_MS {
             extrapolated
         } else {
             wall.max(anchor.catalog.saturating_add(elapsed / 2))
         };
-        anchor.told = anchor.told.max(now);
-        if elapsed >= ANCHORED_MS {
-            (anchor.catalog, anchor.boot_millis) = (anchor.told, boot);
+        anchor.last_returned = anchor.last_returned.max(now);
+        if elapsed >= ANCHOR_INTERVAL_MS {
+            (anchor.catalog, anchor.boot_millis) = (anchor.last_returned, boot);
         }
-        anchor.told
+        anchor.last_returned
     }
 
     /// Milliseconds since the last call of [`Self::take_elapsed`], or since creation.
@@ -84,7 +84,7 @@ impl CatalogTime {
             *self.anchor.lock() = Anchor {
                 catalog: seen,
                 boot_millis: boot_millis(&*self.clock),
-                told: seen,
+                last_returned: seen,
             };
         }
     }
@@ -113,7 +113,7 @@ mod tests {
     use std::time::Duration;
 
     #[test]
-    fn wall_steps_do_not_move_it_and_it_never_goes_back() {
+    fn large_wall_clock_steps_are_ignored_and_time_never_decreases() {
         let clock = Arc::new(ManualClock::new(1_000));
         let time = CatalogTime::new(clock.clone(), 5_000);
         assert_eq!(time.now(), 5_000);

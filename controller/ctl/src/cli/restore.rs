@@ -249,7 +249,7 @@ pub(crate) enum Action {
 pub(crate) enum Timeline {
     Latest,
     Current,
-    Is(TimelineId),
+    Id(TimelineId),
 }
 
 fn timeline(text: &str) -> Result<Timeline, String> {
@@ -260,7 +260,7 @@ fn timeline(text: &str) -> Result<Timeline, String> {
             .parse()
             .ok()
             .and_then(TimelineId::new)
-            .map(Timeline::Is)
+            .map(Timeline::Id)
             .ok_or_else(|| format!("{text:?} is not a valid timeline; use latest, current or a number")),
     }
 }

@@ -46,14 +46,14 @@ pub(crate) struct ProtectArgs {
 pub(crate) struct GcArgs {
     /// Show what would be freed.
     #[arg(long)]
-    dry_run: bool,
+    pub(crate) dry_run: bool,
     /// Permanently remove deleted snapshots, except those deleted within the last day, and data left by failed backups.
     #[arg(long)]
-    ignore_undo_period: bool,
+    pub(crate) ignore_undo_period: bool,
     /// Permanently remove snapshots and archived WAL that are in the store but not in the catalog. They can exist after a controller
     /// was restored from an older state, and `recover` can restore them until they are removed.
     #[arg(long)]
-    discard_unknown: bool,
+    pub(crate) discard_unknown: bool,
     #[command(flatten)]
-    output: OutputArgs,
+    pub(crate) output: OutputArgs,
 }

@@ -216,7 +216,7 @@ async fn current(cluster: &Cluster, documents: &[Document]) -> Result<Current> {
             let title = format!("source {}", row.name);
             // API clients and newer versions can store a document that this version cannot read.
             if let Ok(source) =
-                SourceDocument::from_json(&row.document_text).and_then(|source| source.normal())
+                SourceDocument::from_json(&row.document_text).and_then(|source| source.normalized())
             {
                 found.push(Document::Source(Box::new(source)));
             }
@@ -304,7 +304,7 @@ pub(crate) async fn diff(cluster: &Cluster, files: &[PathBuf], format: Format) -
 
 fn json(document: &Document) -> Result<serde_json::Value> {
     match document {
-        Document::Source(source) => serde_json::to_value(source.normal()?),
+        Document::Source(source) => serde_json::to_value(source.normalized()?),
         Document::Policy(policy) => serde_json::to_value(policy),
         Document::Plan(plan) => serde_json::to_value(plan),
         Document::Group(group) => serde_json::to_value(group),
@@ -377,7 +377,7 @@ pub(crate) async fn delete(
             let target: Name = name.parse().map_err(invalid)?;
             let date = keep_until.filter(|text| *text != "forever");
             let date = date
-                .map(|text| super::backup::snapshot::time_of("--keep-until", text))
+                .map(|text| super::backup::snapshot::parse_time_option("--keep-until", text))
                 .transpose()?;
             for row in sources(cluster).await? {
                 warnings::warn_of_deletion(&row, Some(&target));

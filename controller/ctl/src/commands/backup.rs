@@ -24,13 +24,13 @@ struct Started {
 }
 
 /// The source to back up, and the agent to use if one was specified.
-pub(crate) struct Wanted {
+pub(crate) struct BackupTarget {
     pub source: SourceRef,
     pub agent: Option<Name>,
 }
 
 /// Returns the running scheduled backup of the source, if there is one.
-async fn planned_run(cluster: &Cluster, source: &SourceRef) -> Result<Option<JobId>> {
+async fn running_scheduled_backup(cluster: &Cluster, source: &SourceRef) -> Result<Option<JobId>> {
     let request = v1::ListRequest {
         after: String::new(),
         limit: 0,
@@ -46,8 +46,8 @@ async fn planned_run(cluster: &Cluster, source: &SourceRef) -> Result<Option<Job
     found.map(|job| job_id(&job.id)).transpose()
 }
 
-pub(crate) async fn run(cluster: &Cluster, target: &Wanted, wait: bool, format: Format) -> Result<()> {
-    let Wanted { source, agent } = target;
+pub(crate) async fn run(cluster: &Cluster, target: &BackupTarget, wait: bool, format: Format) -> Result<()> {
+    let BackupTarget { source, agent } = target;
     let request = v1::RunBackupRequest {
         request_id: request_id(),
         source: Some(wire_source(source)),
@@ -66,7 +66,7 @@ pub(crate) async fn run(cluster: &Cluster, target: &Wanted, wait: bool, format: 
             // A scheduled backup that is already running may have read files before they changed, so wait for it and
             // start another.
             Err(fault) if wait && fault.kind == ErrorKind::Conflict => {
-                let Some(running) = planned_run(cluster, source).await? else {
+                let Some(running) = running_scheduled_backup(cluster, source).await? else {
                     // The other backup may have finished since the refusal.
                     if std::mem::replace(&mut has_retried, true) {
                         return Err(fault);

@@ -11,7 +11,7 @@ use crate::{
     error::{Result, lift},
     output::{self, Format, Row},
 };
-use gather::{Gathered, bounded};
+use gather::{Collector, bounded};
 use holdfast_repo::{Entry, EntryKind, LeftOut};
 use holdfast_restore::{RestoreError, TreeEntry, shown};
 use serde::Serialize;
@@ -135,7 +135,7 @@ pub(crate) async fn ls(
     let snapshot = data::open_address(cluster, address).await?;
     let path = path.map(OsStr::as_bytes).unwrap_or_default();
     let entries = if recursive {
-        let found = Gathered::new();
+        let found = Collector::new();
         snapshot.walk(path, found.sink()).await.map_err(lift)?;
         found.take()
     } else {

@@ -44,7 +44,7 @@ struct Report<'a> {
 struct Checks(Vec<Check>);
 
 impl Checks {
-    fn good(&mut self, check: &str, detail: impl Into<String>) {
+    fn pass(&mut self, check: &str, detail: impl Into<String>) {
         self.0.push(Check {
             check: check.into(),
             ok: true,
@@ -53,7 +53,7 @@ impl Checks {
         });
     }
 
-    fn bad(&mut self, check: &str, detail: impl Into<String>, next: &str) {
+    fn fail(&mut self, check: &str, detail: impl Into<String>, next: &str) {
         let (detail, next) = (detail.into(), Some(next.to_owned()));
         self.0.push(Check {
             check: check.into(),
@@ -66,14 +66,14 @@ impl Checks {
     fn certificates(&mut self, all: &[Certificate]) {
         for certificate in all {
             match (&certificate.problem, &certificate.next) {
-                (Some(problem), Some(next)) => self.bad(&certificate.title(), problem.clone(), next),
-                _ => self.good(&certificate.title(), certificate.detail.clone()),
+                (Some(problem), Some(next)) => self.fail(&certificate.title(), problem.clone(), next),
+                _ => self.pass(&certificate.title(), certificate.detail.clone()),
             }
         }
     }
 
     fn fault(&mut self, check: &str, fault: &Fault, next: &str) {
-        self.bad(
+        self.fail(
             check,
             fault.message.clone(),
             fault.hint.as_deref().unwrap_or(next),
@@ -83,16 +83,16 @@ impl Checks {
 
 pub(crate) async fn run(config_dir: PathBuf, kit: Option<&Path>, format: Format) -> Result<()> {
     let mut checks = Checks::default();
-    if let Some(context) = local(config_dir, &mut checks) {
+    if let Some(context) = check_local(config_dir, &mut checks) {
         match Cluster::connect(context, crate::report::notices()).await {
             Ok(cluster) => {
-                checks.good("connection", cluster.context.addresses.join(", "));
-                if let Err(fault) = remote(&cluster, &mut checks).await {
+                checks.pass("connection", cluster.context.addresses.join(", "));
+                if let Err(fault) = check_cluster(&cluster, &mut checks).await {
                     checks.fault("cluster", &fault, "check the controller's log");
                 }
-                recovery::store(&cluster, &mut checks).await;
+                recovery::check_store(&cluster, &mut checks).await;
                 if let Some(kit) = kit {
-                    recovery::kit(&cluster, kit, &mut checks).await;
+                    recovery::check_kit(&cluster, kit, &mut checks).await;
                 }
             }
             Err(fault) => checks.fault(
@@ -108,7 +108,7 @@ pub(crate) async fn run(config_dir: PathBuf, kit: Option<&Path>, format: Format)
         ok: problems == 0,
         checks: &checks,
     };
-    output::report_as(&report, format, || checks.iter().map(line).collect())?;
+    output::report_as(&report, format, || checks.iter().map(format_check).collect())?;
     if problems == 0 {
         Ok(())
     } else {
@@ -119,7 +119,7 @@ pub(crate) async fn run(config_dir: PathBuf, kit: Option<&Path>, format: Format)
     }
 }
 
-fn line(check: &Check) -> String {
+fn format_check(check: &Check) -> String {
     let mark = if check.ok { "ok   " } else { "BAD  " };
     let next = check
         .next
@@ -134,7 +134,7 @@ fn line(check: &Check) -> String {
 }
 
 /// Checks the administrator's context, and returns it if it can be loaded.
-fn local(config_dir: PathBuf, checks: &mut Checks) -> Option<Context> {
+fn check_local(config_dir: PathBuf, checks: &mut Checks) -> Option<Context> {
     let context = match Context::load(config_dir) {
         Ok(context) => context,
         Err(fault) => {
@@ -142,48 +142,48 @@ fn local(config_dir: PathBuf, checks: &mut Checks) -> Option<Context> {
             return None;
         }
     };
-    checks.good(
+    checks.pass(
         "context",
         format!("cluster {} in {}", context.cluster_name, context.dir.display()),
     );
     match certificates::of_context(&context, SystemClock.wall()) {
         Ok(own) => checks.certificates(&own),
-        Err(error) => checks.bad("certificate", error.to_string(), "holdfastctl admin renew --help"),
+        Err(error) => checks.fail("certificate", error.to_string(), "holdfastctl admin renew --help"),
     }
     Some(context)
 }
 
-async fn remote(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
-    let status = status::ask(cluster).await?;
+async fn check_cluster(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
+    let status = status::fetch(cluster).await?;
     match status.leader {
-        0 => checks.bad(
+        0 => checks.fail(
             "leader",
             "the cluster has no leader",
             "start the controllers that are offline: holdfastctl get members",
         ),
-        leader => checks.good("leader", format!("node {leader}")),
+        leader => checks.pass("leader", format!("node {leader}")),
     }
     let skew = status.now_millis.abs_diff(SystemClock.wall());
     if skew > SKEW_MAX_MILLIS {
-        checks.bad(
+        checks.fail(
             "clock",
             format!("differs from the cluster's clock by {} s", skew / 1000),
             "check NTP on this machine and on the controllers",
         );
     } else {
-        checks.good("clock", "matches the cluster's clock");
+        checks.pass("clock", "matches the cluster's clock");
     }
     for store in &status.stores {
         let subject = format!("store {} {}", store.site, store.location);
         let free = output::bytes(store.free_bytes);
         match store.state.as_str() {
-            "ok" => checks.good(&subject, format!("{free} free")),
-            "reserve" => checks.bad(
+            "ok" => checks.pass(&subject, format!("{free} free")),
+            "reserve" => checks.fail(
                 &subject,
                 format!("only {free} free; new data is refused"),
                 "add storage or free up space: holdfastctl gc --dry-run",
             ),
-            state => checks.bad(
+            state => checks.fail(
                 &subject,
                 state,
                 "check the store's directory and the controller's log",
@@ -192,11 +192,11 @@ async fn remote(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
     }
     checks.certificates(&status.certificates);
     for warning in &status.warnings {
-        checks.bad("warning", warning.clone(), "holdfastctl status -o wide");
+        checks.fail("warning", warning.clone(), "holdfastctl status -o wide");
     }
     match status.jobs_failed_last_day {
-        0 => checks.good("jobs", "none failed in the last 24 hours"),
-        failed => checks.bad(
+        0 => checks.pass("jobs", "none failed in the last 24 hours"),
+        failed => checks.fail(
             "jobs",
             format!("{failed} failed in the last 24 hours"),
             "holdfastctl get jobs",
@@ -208,25 +208,25 @@ async fn remote(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
             first.source,
             first.reason.as_deref().unwrap_or_default()
         );
-        checks.bad("sources", text, "holdfastctl status -o wide");
+        checks.fail("sources", text, "holdfastctl status -o wide");
     } else if status.sources_unprotected > 0 {
         let text = format!("{} without a snapshot", status.sources_unprotected);
-        checks.bad(
+        checks.fail(
             "sources",
             text,
             "holdfastctl get sources, then: holdfastctl backup run SOURCE",
         );
     } else {
-        checks.good("sources", "every source has a snapshot");
+        checks.pass("sources", "every source has a snapshot");
     }
-    latest(cluster, checks).await?;
-    agents(cluster, checks).await?;
-    vaults(cluster, checks).await
+    check_latest_snapshots(cluster, checks).await?;
+    check_agents(cluster, checks).await?;
+    check_vaults(cluster, checks).await
 }
 
 /// Reports sources for which a restore would not use the newest snapshot. Only the cluster's most recent snapshots are
 /// examined.
-async fn latest(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
+async fn check_latest_snapshots(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
     let mut by_source: BTreeMap<SourceRef, Vec<SnapshotRow>> = BTreeMap::new();
     for row in cluster.newest_snapshots(None, 0).await? {
         by_source.entry(row.source.clone()).or_default().push(row);
@@ -245,7 +245,7 @@ async fn latest(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
                 "correct the cause, then: holdfastctl backup run {} --wait",
                 latest.source
             );
-            checks.bad(
+            checks.fail(
                 &format!("source {}", latest.source),
                 format!("restores use {note}"),
                 &next,
@@ -255,7 +255,7 @@ async fn latest(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
     Ok(())
 }
 
-async fn agents(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
+async fn check_agents(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
     for agent in get::agents(cluster).await? {
         let subject = format!("agent {}", agent.name);
         if !agent.connected {
@@ -264,11 +264,11 @@ async fn agents(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
                  delete agent {}",
                 agent.name
             );
-            checks.bad(&subject, "not connected", &next);
+            checks.fail(&subject, "not connected", &next);
             continue;
         }
         if cluster.context.is_user() && cluster.context.keys(agent.vault)?.is_none() {
-            checks.good(
+            checks.pass(
                 &subject,
                 "connected; its keys cannot be checked without the vault's keys",
             );
@@ -282,9 +282,9 @@ async fn agents(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
         };
         match vault {
             Ok(vault) if vault.is_endorsed(&keys.signing, &keys.sealing, &keys.mac) => {
-                checks.good(&subject, "connected; its keys are endorsed by its vault");
+                checks.pass(&subject, "connected; its keys are endorsed by its vault");
             }
-            Ok(_) => checks.bad(
+            Ok(_) => checks.fail(
                 &subject,
                 "its keys are not endorsed by its vault and may belong to another host",
                 "rejoin the host: holdfastctl token create NAME --replace",
@@ -296,13 +296,13 @@ async fn agents(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
 }
 
 /// Checks each vault's key object. The recovery kit opens it only if an administrator signed it.
-async fn vaults(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
+async fn check_vaults(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
     let trusted = &cluster.context.admin_public_keys;
     for vault in get::vaults(cluster).await? {
         let subject = format!("vault {}", vault.name);
         let signed = cluster.context.newest_keys(&vault).and_then(|(_, name, _)| name);
         if let Some(signed) = signed.filter(|signed| signed.as_str() != vault.name) {
-            checks.bad(
+            checks.fail(
                 &subject,
                 format!(
                     "an administrator signed its keys for vault {signed}; a controller may be compromised"
@@ -320,8 +320,8 @@ async fn vaults(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
             continue;
         }
         match sealed::verify_signature_only(&vault.key_object, trusted, vault.id) {
-            Ok(_) => checks.good(&subject, "its key object is signed by an administrator"),
-            Err(e) => checks.bad(&subject, e.to_string(), "holdfastctl audit"),
+            Ok(_) => checks.pass(&subject, "its key object is signed by an administrator"),
+            Err(e) => checks.fail(&subject, e.to_string(), "holdfastctl audit"),
         }
     }
     Ok(())
@@ -350,11 +350,11 @@ mod tests {
     }
 
     #[test]
-    fn lines_say_what_to_do_next() {
+    fn failed_checks_show_the_next_step() {
         let mut checks = Checks::default();
-        checks.good("a", "fine");
-        checks.bad("b", "broken", "repair it");
-        let text: String = checks.0.iter().map(line).collect();
+        checks.pass("a", "fine");
+        checks.fail("b", "broken", "repair it");
+        let text: String = checks.0.iter().map(format_check).collect();
         assert_eq!(text, "ok     a: fine\nBAD    b: broken\n       next: repair it\n");
     }
 }

@@ -23,7 +23,7 @@ use std::{io::IsTerminal as _, time::Duration};
 /// Polling interval of `--watch`.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 /// The escape sequence that clears a terminal and moves the cursor to the top left.
-const CLEAR: &str = "\x1b[2J\x1b[H";
+const CLEAR_SCREEN: &str = "\x1b[2J\x1b[H";
 
 pub(crate) async fn get(cluster: &Cluster, args: &GetArgs) -> Result<()> {
     let query = Query {
@@ -49,7 +49,7 @@ pub(crate) async fn get(cluster: &Cluster, args: &GetArgs) -> Result<()> {
         };
         if latest != shown {
             let clear = if std::io::stdout().is_terminal() {
-                CLEAR
+                CLEAR_SCREEN
             } else {
                 ""
             };
@@ -93,10 +93,10 @@ impl Query<'_> {
     async fn show(&self, cluster: &Cluster, kind: Kind, format: Format) -> Result<String> {
         match kind {
             Kind::Snapshots => self.snapshots(cluster, format).await,
-            Kind::Sources => self.named(apply::sources(cluster).await?, "source", format),
-            Kind::Agents => self.named(agents(cluster).await?, "agent", format),
-            Kind::Jobs => self.named(jobs(cluster).await?, "job", format),
-            Kind::Members => self.named(
+            Kind::Sources => self.format_matching(apply::sources(cluster).await?, "source", format),
+            Kind::Agents => self.format_matching(agents(cluster).await?, "agent", format),
+            Kind::Jobs => self.format_matching(jobs(cluster).await?, "job", format),
+            Kind::Members => self.format_matching(
                 cluster
                     .members()
                     .await?
@@ -106,11 +106,11 @@ impl Query<'_> {
                 "member",
                 format,
             ),
-            Kind::Vaults => self.named(vaults(cluster).await?, "vault", format),
-            Kind::Policies => self.named(apply::policies(cluster).await?, "policy", format),
-            Kind::Stores => self.named(super::stores::list(cluster).await?, "store", format),
-            Kind::Plans => self.named(crate::recovery::plans(cluster).await?, "plan", format),
-            Kind::Groups => self.named(super::backup::group::list(cluster).await?, "group", format),
+            Kind::Vaults => self.format_matching(vaults(cluster).await?, "vault", format),
+            Kind::Policies => self.format_matching(apply::policies(cluster).await?, "policy", format),
+            Kind::Stores => self.format_matching(super::stores::list(cluster).await?, "store", format),
+            Kind::Plans => self.format_matching(crate::recovery::plans(cluster).await?, "plan", format),
+            Kind::Groups => self.format_matching(super::backup::group::list(cluster).await?, "group", format),
             Kind::GroupRuns => output::rows(
                 &super::backup::group::runs(cluster, self.name, self.include_deleted).await?,
                 format,
@@ -119,7 +119,7 @@ impl Query<'_> {
             Kind::Tasks => {
                 let response = cluster.control().list_tasks(v1::ListTasksRequest {}).await?;
                 let tasks = response.into_inner().tasks.into_iter().map(TaskRow::from);
-                self.named(tasks.collect(), "task", format)
+                self.format_matching(tasks.collect(), "task", format)
             }
             Kind::Journal => self.journal(cluster, format).await,
         }
@@ -214,7 +214,7 @@ impl Query<'_> {
     }
 
     /// Formats the row with the requested name, or all rows if no name was given.
-    fn named<R: Row>(&self, mut rows: Vec<R>, noun: &str, format: Format) -> Result<String> {
+    fn format_matching<R: Row>(&self, mut rows: Vec<R>, noun: &str, format: Format) -> Result<String> {
         if let Some(name) = self.name {
             rows.retain(|row| row.name() == name);
             if rows.is_empty() {

@@ -30,38 +30,38 @@ use std::{
 const CONFIG_MODE: u32 = 0o644;
 
 pub(crate) fn run(config_dir: PathBuf, args: &InitArgs) -> Result<()> {
-    found(config_dir, args, "holdfastctl token create HOST --out HOST.token")
+    create_and_report(config_dir, args, "holdfastctl token create HOST --out HOST.token")
 }
 
 /// Creates a cluster and prints the next steps. `next_command` is the command to run once the controller has started.
-pub(super) fn found(config_dir: PathBuf, args: &InitArgs, next_command: &str) -> Result<()> {
+pub(super) fn create_and_report(config_dir: PathBuf, args: &InitArgs, next_command: &str) -> Result<()> {
     let created = create(config_dir, args)?;
     report(args, &created, next_command);
     Ok(())
 }
 
 /// The files of a new cluster.
-pub(super) struct Created {
+pub(super) struct CreatedCluster {
     layout: Layout,
     context: Context,
     /// Whether the service account exists, or none is needed.
     has_user: bool,
     /// Whether `controller.toml` was newly written and did not exist before.
-    is_written: bool,
+    wrote_config: bool,
 }
 
 /// Writes the recovery kit, the controller's identity and configuration, and the administrator's context.
-pub(super) fn create(config_dir: PathBuf, args: &InitArgs) -> Result<Created> {
+pub(super) fn create(config_dir: PathBuf, args: &InitArgs) -> Result<CreatedCluster> {
     super::access::admin::check_name(&args.admin)?;
     let address = with_port(&args.address).map_err(lift)?;
     let layout = Layout::of(&args.controller_dir)?;
     refuse_leftovers(&config_dir, &layout, &args.recovery_kit)?;
 
-    let Made {
+    let GeneratedKeys {
         kit,
         controller,
         context,
-    } = make(args, config_dir, address)?;
+    } = generate_keys(args, config_dir, address)?;
 
     // Save the kit first, because a cluster without it could not be recovered. A failure in a later step loses nothing,
     // since no backups exist yet.
@@ -74,12 +74,12 @@ pub(super) fn create(config_dir: PathBuf, args: &InitArgs) -> Result<Created> {
     let is_written = saved.inspect_err(|_| {
         let _ = fs::remove_file(&args.recovery_kit);
     })?;
-    let has_user = !layout.is_of_service() || layout.give_to_service()?;
-    Ok(Created {
+    let has_user = !layout.is_for_service() || layout.chown_to_service()?;
+    Ok(CreatedCluster {
         layout,
         context,
         has_user,
-        is_written,
+        wrote_config: is_written,
     })
 }
 
@@ -116,13 +116,13 @@ pub(super) fn refuse_leftovers(config_dir: &Path, layout: &Layout, kit: &Path) -
 }
 
 /// The generated keys and identities of a cluster, before they are saved.
-struct Made {
+struct GeneratedKeys {
     kit: RecoveryKit,
     controller: ControllerIdentity,
     context: Context,
 }
 
-fn make(args: &InitArgs, config_dir: PathBuf, address: String) -> Result<Made> {
+fn generate_keys(args: &InitArgs, config_dir: PathBuf, address: String) -> Result<GeneratedKeys> {
     let (cluster, now) = (ClusterId::generate(), holdfast_core::now());
     let root = RootCa::generate(cluster, now).map_err(lift)?;
     let issuing = root.make_issuing_ca(cluster, now).map_err(lift)?;
@@ -172,7 +172,7 @@ fn make(args: &InitArgs, config_dir: PathBuf, address: String) -> Result<Made> {
         root,
     };
     let tls = TlsIdentity::new(controller_chain, controller_key).map_err(lift)?;
-    Ok(Made {
+    Ok(GeneratedKeys {
         kit,
         controller: ControllerIdentity { seed, issuing, tls },
         context,
@@ -191,7 +191,7 @@ fn write_config(layout: &Layout, address: &str) -> Result<bool> {
 }
 
 /// The wildcard address for listening on all interfaces.
-const ANY: &str = "0.0.0.0";
+const ALL_INTERFACES: &str = "0.0.0.0";
 
 /// Returns the listen address for a controller that is reached at `host`. A host name maps to all interfaces, because
 /// it may resolve to several addresses or to a proxy in front of this host.
@@ -199,7 +199,7 @@ fn interface(host: &str) -> &str {
     match host.trim_matches(['[', ']']).parse::<IpAddr>() {
         Ok(_) => host,
         Err(_) if host == "localhost" => "127.0.0.1",
-        Err(_) => ANY,
+        Err(_) => ALL_INTERFACES,
     }
 }
 
@@ -214,7 +214,7 @@ fn config(layout: &Layout, address: &str) -> Result<String> {
         .rsplit_once(':')
         .ok_or_else(|| lift_display(format!("{address:?} is not HOST:PORT")))?;
     // The controller cannot derive its name from a wildcard address.
-    let tls_names = if interface(host) == ANY && HostNames::default().add(host) {
+    let tls_names = if interface(host) == ALL_INTERFACES && HostNames::default().add(host) {
         format!("tls_names = [{}]\n", toml::Value::from(host))
     } else {
         String::new()
@@ -239,15 +239,15 @@ fn config(layout: &Layout, address: &str) -> Result<String> {
     ))
 }
 
-fn report(args: &InitArgs, created: &Created, next_command: &str) {
-    let Created {
+fn report(args: &InitArgs, created: &CreatedCluster, next_command: &str) {
+    let CreatedCluster {
         layout,
         context,
         has_user,
-        is_written,
+        wrote_config: is_written,
     } = created;
     let config = layout.config();
-    let run = match (layout.is_of_service(), has_user) {
+    let run = match (layout.is_for_service(), has_user) {
         (false, _) => format!("holdfast-controller run --config {}", config.display()),
         (true, true) => "systemctl enable --now holdfast-controller".to_owned(),
         (true, false) => format!(
@@ -259,7 +259,7 @@ fn report(args: &InitArgs, created: &Created, next_command: &str) {
     let (host, port) = context.addresses[0].rsplit_once(':').unwrap_or_default();
     let listen_text = match interface(host) {
         _ if !is_written => format!("as set in the existing {}", config.display()),
-        ANY => format!(
+        ALL_INTERFACES => format!(
             "on all interfaces, port {port}, because {host} is a host name; to restrict this, set `listen` in\n\
              \x20                    {}",
             config.display()
@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_is_made_once_and_fits_together() {
+    fn init_creates_consistent_files_and_never_overwrites_them() {
         let dir = tempfile::tempdir().unwrap();
         let (args, config_dir) = (args(dir.path()), dir.path().join("admin"));
         run(config_dir.clone(), &args).unwrap();
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn a_configuration_that_is_there_is_left_alone() {
+    fn existing_configuration_is_not_changed() {
         let dir = tempfile::tempdir().unwrap();
         let args = args(dir.path());
         fs::create_dir_all(&args.controller_dir).unwrap();

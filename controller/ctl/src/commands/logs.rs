@@ -15,7 +15,7 @@ use holdfast_core::{ErrorKind, SourceRef, UnixMillis, message, now, unix_millis}
 use holdfast_logs::journald;
 use holdfast_net::kit::RecoveryKit;
 use holdfast_restore::{
-    Recovery, StreamReader,
+    OfflineRepository, StreamReader,
     logs::{LogDirectory, PathFilter},
     postgres::Generation,
 };
@@ -28,7 +28,7 @@ use std::{collections::BTreeSet, ffi::OsString, os::unix::ffi::OsStrExt as _, pa
 const JOURNAL_FILE: &[u8] = b"journald.export";
 
 /// The generations of a source's journal, oldest first.
-struct Stored {
+struct StoredLogs {
     source: SourceRef,
     journals: Vec<StreamReader>,
     /// Whether the store is known to lack some of their pages.
@@ -106,7 +106,7 @@ pub(crate) async fn recover(args: &RecoverArgs) -> Result<()> {
         .parse()
         .map_err(lift_display)?;
     let kit = RecoveryKit::load(&args.kit).map_err(lift)?;
-    let recovery = Recovery::open(store::open_store(args, &kit).await?, &kit)
+    let recovery = OfflineRepository::open(store::open_store(args, &kit).await?, &kit)
         .await
         .map_err(lift)?;
     store::findings::warn_refused(recovery.refused());
@@ -116,7 +116,7 @@ pub(crate) async fn recover(args: &RecoverArgs) -> Result<()> {
     write(stored, &query, (to, args.files.dry_run), args.output.output).await
 }
 
-async fn open(cluster: &Cluster, source: &SourceRef) -> Result<Stored> {
+async fn open(cluster: &Cluster, source: &SourceRef) -> Result<StoredLogs> {
     let agents = get::agents(cluster).await?;
     let agent = agents.iter().find(|row| row.name == source.agent.as_str());
     let vault = agent.map(|row| row.vault).ok_or_else(|| {
@@ -134,14 +134,14 @@ async fn open(cluster: &Cluster, source: &SourceRef) -> Result<Stored> {
     for generation in closed.chain([None]) {
         journals.push(holdfast_client::open_streams(cluster, source, vault, generation).await?);
     }
-    Ok(Stored {
+    Ok(StoredLogs {
         source: source.clone(),
         journals,
         is_incomplete: false,
     })
 }
 
-async fn open_in_store(mut recovery: Recovery, source: &SourceRef) -> Result<Stored> {
+async fn open_in_store(mut recovery: OfflineRepository, source: &SourceRef) -> Result<StoredLogs> {
     let mut ids = recovery.journals();
     ids.retain(|id| id.source == *source);
     let has_snapshots = recovery.snapshots().iter().any(|found| found.source == *source);
@@ -167,14 +167,14 @@ async fn open_in_store(mut recovery: Recovery, source: &SourceRef) -> Result<Sto
         }
         journals.push(recovery.streams(id).await.map_err(lift)?);
     }
-    Ok(Stored {
+    Ok(StoredLogs {
         source: source.clone(),
         journals,
         is_incomplete: recovery.missing_roots().pages.contains_key(source),
     })
 }
 
-async fn deliver(stored: Stored, query: &Query, args: &LogsArgs) -> Result<()> {
+async fn deliver(stored: StoredLogs, query: &Query, args: &LogsArgs) -> Result<()> {
     if let Some(to) = &args.to {
         let format = match args.output {
             LogFormat::Json => Format::Json,
@@ -192,7 +192,7 @@ async fn deliver(stored: Stored, query: &Query, args: &LogsArgs) -> Result<()> {
 }
 
 #[derive(Serialize)]
-struct Written<'a> {
+struct LogRestoreReport<'a> {
     source: &'a SourceRef,
     source_kind: &'static str,
     files: u64,
@@ -224,7 +224,12 @@ impl Sink for Writer {
     }
 }
 
-async fn write(stored: Stored, query: &Query, (to, dry_run): (&Path, bool), format: Format) -> Result<()> {
+async fn write(
+    stored: StoredLogs,
+    query: &Query,
+    (to, dry_run): (&Path, bool),
+    format: Format,
+) -> Result<()> {
     let dir = if dry_run {
         LogDirectory::check(to).map(|()| None)
     } else {
@@ -236,7 +241,7 @@ async fn write(stored: Stored, query: &Query, (to, dry_run): (&Path, bool), form
         len: 0,
     };
     let gaps = read::run(&stored.journals, query, &mut writer).await?;
-    let written = Written {
+    let written = LogRestoreReport {
         source: &stored.source,
         source_kind: holdfast_logs::KIND,
         files: match writer.dir {
@@ -259,7 +264,7 @@ async fn write(stored: Stored, query: &Query, (to, dry_run): (&Path, bool), form
 }
 
 /// Fails with `Partial` if lines may be missing.
-fn verdict(stored: &Stored, gaps: u64) -> Result<()> {
+fn verdict(stored: &StoredLogs, gaps: u64) -> Result<()> {
     let source = &stored.source;
     let problem = match gaps {
         0 if !stored.is_incomplete => return Ok(()),

@@ -11,7 +11,7 @@ use serde::Serialize;
 
 /// The result of testing one channel.
 #[derive(Serialize)]
-struct Tested {
+struct ChannelResult {
     channel: String,
     /// Whether the channel accepted the message.
     taken: bool,
@@ -19,7 +19,7 @@ struct Tested {
     error: Option<String>,
 }
 
-impl Row for Tested {
+impl Row for ChannelResult {
     const LIST: &'static str = "TestedChannelList";
     const COLUMNS: &'static [&'static str] = &["CHANNEL", "RESULT"];
     const NARROW: usize = 2;
@@ -42,12 +42,12 @@ pub(crate) async fn test(cluster: &Cluster, channel: Option<&Name>, format: Form
         channel: channel.map(ToString::to_string).unwrap_or_default(),
     };
     let response = cluster.control().test_channels(request).await?.into_inner();
-    let tested = response.channels.into_iter().map(|tested| Tested {
+    let tested = response.channels.into_iter().map(|tested| ChannelResult {
         channel: tested.name,
         taken: tested.error.is_empty(),
         error: Some(tested.error).filter(|error| !error.is_empty()),
     });
-    let tested: Vec<Tested> = tested.collect();
+    let tested: Vec<ChannelResult> = tested.collect();
     output::print(&output::rows(&tested, format)?)?;
     match tested.iter().filter(|tested| !tested.taken).count() {
         0 => Ok(()),

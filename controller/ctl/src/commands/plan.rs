@@ -133,7 +133,7 @@ async fn run_plan(cluster: &Cluster, args: RunPlanArgs) -> Result<()> {
     let at = args
         .at
         .as_deref()
-        .map(|text| super::backup::snapshot::time_of("--at", text))
+        .map(|text| super::backup::snapshot::parse_time_option("--at", text))
         .transpose()?;
     let kind = if args.dry_run {
         RunKind::DryRun

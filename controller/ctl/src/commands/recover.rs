@@ -14,7 +14,7 @@ use holdfast_client::restore::{LocalRestore, RedisReplay, partial_warning, reque
 use holdfast_core::{ErrorKind, HasKind as _, SnapshotId, SourceRef, StoreId, VaultId, message};
 use holdfast_net::{Fault, kit::RecoveryKit};
 use holdfast_restore::{
-    Cause, RecoveredSnapshot, Recovery, Snapshot,
+    Cause, OfflineRepository, RecoveredSnapshot, Snapshot,
     postgres::{DATA, RecoverTo, RecoveryTarget},
     redis::position_of,
     shown,
@@ -29,7 +29,7 @@ use std::{
 };
 
 /// Maximum number of directory entries that are searched for a store. An administrator's directory has only a few.
-const ENTRIES_LOOKED_AT: usize = 1000;
+const SEARCHED_ENTRIES_MAX: usize = 1000;
 
 /// A snapshot as described by its root object in the store.
 #[derive(Debug, Serialize)]
@@ -122,7 +122,7 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
         invalid(format!("{snapshot:?} is not a snapshot ID ({e})"))
             .with_hint("holdfastctl recover --from STORE --kit FILE --list")
     })?;
-    let mut recovery = Recovery::open_one(store, &kit, id).await.map_err(lift)?;
+    let mut recovery = OfflineRepository::open_one(store, &kit, id).await.map_err(lift)?;
     let found = recovery.snapshot(id).await;
     let options = restore::request::recovery_options(&args.target);
     let target = options.target()?.or_else(|| options.implied_target());
@@ -153,13 +153,13 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
     {
         message!("{warning}");
     }
-    restore::here(&local, &args.files, args.output.output).await
+    restore::restore_locally(&local, &args.files, args.output.output).await
 }
 
 /// The commands to replay after a snapshot of a continuous Redis source, if a target is given.
 async fn redis_replay(
     args: &RecoverArgs,
-    recovery: &Recovery,
+    recovery: &OfflineRepository,
     snapshot: &Snapshot,
 ) -> Result<Option<RedisReplay>> {
     let is_whole = restore::request::file_options(&args.files, &args.target).is_whole();
@@ -188,7 +188,7 @@ fn is_postgres(snapshot: &Snapshot) -> bool {
 fn recover_to(
     args: &RecoverArgs,
     target: Option<RecoveryTarget>,
-    recovery: &Recovery,
+    recovery: &OfflineRepository,
     snapshot: &Snapshot,
 ) -> Result<Option<RecoverTo>> {
     let journal = recovery.journal(snapshot);
@@ -228,12 +228,12 @@ pub(super) async fn open(
     from: &str,
     credentials: Option<&Path>,
     kit: &RecoveryKit,
-) -> Result<(Recovery, StoreId)> {
+) -> Result<(OfflineRepository, StoreId)> {
     let store: Arc<dyn Store> = match credentials {
         Some(file) => Arc::new(
             BucketStore::open(from, file)
                 .await
-                .map_err(no_bucket_store)?
+                .map_err(explain_missing_bucket_store)?
                 .patient(),
         ),
         None => open_directory(from)?,
@@ -242,8 +242,8 @@ pub(super) async fn open(
     Ok((read(store, kit).await?, id))
 }
 
-async fn read(store: Arc<dyn Store>, kit: &RecoveryKit) -> Result<Recovery> {
-    let recovery = Recovery::open(store, kit).await.map_err(lift)?;
+async fn read(store: Arc<dyn Store>, kit: &RecoveryKit) -> Result<OfflineRepository> {
+    let recovery = OfflineRepository::open(store, kit).await.map_err(lift)?;
     findings::warn_refused(recovery.refused());
     Ok(recovery)
 }
@@ -260,7 +260,7 @@ pub(super) async fn open_store(args: &RecoverArgs, kit: &RecoveryKit) -> Result<
     }
     let bucket = BucketStore::open_for_recovery(&args.from, file, args.locked).await;
     if !args.locked {
-        return Ok(Arc::new(bucket.map_err(no_bucket_store)?));
+        return Ok(Arc::new(bucket.map_err(explain_missing_bucket_store)?));
     }
     let bucket = Arc::new(bucket.map_err(lift)?);
     locked::choose_versions(&bucket, kit).await?;
@@ -270,11 +270,11 @@ pub(super) async fn open_store(args: &RecoverArgs, kit: &RecoveryKit) -> Result<
 pub(super) fn open_directory(from: &str) -> Result<Arc<dyn Store>> {
     let path = location(from)?;
     Ok(Arc::new(
-        DirStore::open_read_only(&path).map_err(|error| no_store(&path, error))?,
+        DirStore::open_read_only(&path).map_err(|error| explain_missing_store(&path, error))?,
     ))
 }
 
-async fn list(recovery: &Recovery, format: Format) -> Result<()> {
+async fn list(recovery: &OfflineRepository, format: Format) -> Result<()> {
     let gaps = recovery.gaps().await;
     let mut rows: Vec<RecoveredRow> = recovery.snapshots().into_iter().map(RecoveredRow::from).collect();
     for row in &mut rows {
@@ -305,7 +305,7 @@ async fn list(recovery: &Recovery, format: Format) -> Result<()> {
     findings::verdict(recovery.refused(), &gaps.map_err(lift)?)
 }
 
-fn no_bucket_store(error: StoreError) -> Fault {
+fn explain_missing_bucket_store(error: StoreError) -> Fault {
     match error {
         StoreError::Unmarked { .. } => lift(error).with_hint(format!(
             "if objects were deleted or overwritten, --locked reads their earlier versions; {}",
@@ -317,7 +317,7 @@ fn no_bucket_store(error: StoreError) -> Fault {
 
 /// Explains why no store was found at `path`. An unmounted disk and a directory above or below the store all cause the
 /// same error.
-fn no_store(path: &Path, error: StoreError) -> Fault {
+fn explain_missing_store(path: &Path, error: StoreError) -> Fault {
     if error.is_denied() {
         return lift(error).with_hint(Cause::Unreadable.hint());
     }
@@ -329,7 +329,7 @@ fn no_store(path: &Path, error: StoreError) -> Fault {
     let below = || {
         let entries = std::fs::read_dir(&path).ok()?;
         let mut below = entries
-            .take(ENTRIES_LOOKED_AT)
+            .take(SEARCHED_ENTRIES_MAX)
             .flatten()
             .map(|entry| entry.path());
         below.find(|below| is_store(below))

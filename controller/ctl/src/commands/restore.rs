@@ -30,7 +30,8 @@ use crate::{
 };
 use confirm::Origin;
 use holdfast_client::restore::{
-    LocalRestore, Work, beside_tail, prepare, prepare_without_keys, refuse_rollback, select, select_replay,
+    LocalRestore, Work, prepare, prepare_without_keys, refuse_rollback, select, select_replay,
+    with_spool_hint,
 };
 use holdfast_core::message;
 use holdfast_restore::RestoreOptions;
@@ -76,17 +77,17 @@ pub(crate) async fn run(cluster: &Cluster, address: Address, args: &mut RestoreA
     let snapshot = chosen.snapshot.clone();
     let prepared = prepare(cluster, &request, chosen).await?;
     let restored = match &prepared.work {
-        Work::Local(restore) => here(restore, &args.files, format).await,
+        Work::Local(restore) => restore_locally(restore, &args.files, format).await,
         Work::Agent(restore) => {
             Origin::of(&snapshot, restore.agent.to_string()).print(format);
             on_agent::run(cluster, restore, &prepared.plan, args).await
         }
     };
-    restored.map_err(|fault| beside_tail(fault, prepared.open_tail))
+    restored.map_err(|fault| with_spool_hint(fault, prepared.open_tail))
 }
 
 /// Restores to this machine, with a progress display and a confirmation prompt.
-pub(super) async fn here(restore: &LocalRestore, files: &FilesArgs, format: Format) -> Result<()> {
+pub(super) async fn restore_locally(restore: &LocalRestore, files: &FilesArgs, format: Format) -> Result<()> {
     let origin = Origin::of(&restore.snapshot, this_host());
     origin.print(format);
     let (on_plan, mut planned) = confirm::channel();

@@ -2,7 +2,7 @@
 //!
 //! Each step is skipped if its result exists, so an interrupted run can be repeated.
 
-use super::{access::token, cluster::address::HOW_TO_ADMIT_HOSTS, get, init};
+use super::{access::token, cluster::address::REMOTE_ACCESS_HINT, get, init};
 use crate::{
     cli::{InitArgs, SetupArgs},
     cluster::Cluster,
@@ -82,7 +82,7 @@ fn check_address(known: &[String], wanted: &str) -> Result<()> {
         "the cluster already exists at {}, and setup does not change its address to {wanted}",
         known.join(", ")
     );
-    Err(fault(ErrorKind::Conflict, text).with_hint(HOW_TO_ADMIT_HOSTS))
+    Err(fault(ErrorKind::Conflict, text).with_hint(REMOTE_ACCESS_HINT))
 }
 
 /// The host name without its domain.

@@ -12,7 +12,7 @@ use crate::{
 };
 use holdfast_core::{Clock as _, ClusterId, ErrorKind, StoreId, SystemClock};
 use holdfast_net::Fault;
-use holdfast_policy::words;
+use holdfast_policy::format_duration;
 use holdfast_proto::v1;
 use proof::Alert;
 use serde::Serialize;
@@ -319,7 +319,7 @@ impl Status {
 }
 
 /// Fetches the status from the controller, and saves the controller addresses that it lists.
-pub(super) async fn ask(cluster: &Cluster) -> Result<Status> {
+pub(super) async fn fetch(cluster: &Cluster) -> Result<Status> {
     let answer = retry(|| async { cluster.control().status(v1::StatusRequest {}).await }).await?;
     let status: Status = answer.into_inner().try_into()?;
     cluster
@@ -330,7 +330,7 @@ pub(super) async fn ask(cluster: &Cluster) -> Result<Status> {
 
 /// Fetches the status, and adds the certificates of this machine's context.
 pub(crate) async fn report(cluster: &Cluster) -> Result<Status> {
-    let mut status = ask(cluster).await?;
+    let mut status = fetch(cluster).await?;
     let local_certificates = certificates::of_context(&cluster.context, SystemClock.wall()).map_err(lift)?;
     status.certificates.splice(0..0, local_certificates);
     // Append these, because the critical warnings must come first.
@@ -357,7 +357,7 @@ pub(crate) async fn run(cluster: &Cluster, is_check: bool, format: Format) -> Re
 /// Formats the status as text. The main questions come first: whether everything is protected, how old the backups are,
 /// whether restores were tested, and how long the free space will last.
 fn text(status: &Status, is_wide: bool) -> String {
-    let ago = |millis: u64| words(status.now_millis.saturating_sub(millis));
+    let ago = |millis: u64| format_duration(status.now_millis.saturating_sub(millis));
     let mut text = format!("{}: {}\n", status.name, headline(status));
     if let Some(source) = &status.oldest_source {
         text.push_str(&format!(
@@ -381,7 +381,7 @@ fn text(status: &Status, is_wide: bool) -> String {
     }
     for store in &status.stores {
         let full = match store.full_millis.checked_sub(status.now_millis) {
-            Some(left @ 1..) if store.full_millis > 0 => format!("; full in {}", words(left)),
+            Some(left @ 1..) if store.full_millis > 0 => format!("; full in {}", format_duration(left)),
             _ => String::new(),
         };
         text.push_str(&format!(
@@ -454,8 +454,8 @@ fn text(status: &Status, is_wide: bool) -> String {
 }
 
 /// `cluster status`: the part of the status that describes the controllers.
-pub(super) async fn of_controllers(cluster: &Cluster, format: Format) -> Result<()> {
-    let status = ask(cluster).await?;
+pub(super) async fn print_controllers(cluster: &Cluster, format: Format) -> Result<()> {
+    let status = fetch(cluster).await?;
     let value = serde_json::json!({
         "failure_tolerance": status.failure_tolerance,
         "members": status.members,

@@ -19,7 +19,7 @@ use holdfast_proto::v1;
 use serde::Serialize;
 
 #[derive(Serialize)]
-struct Pruned<'a> {
+struct PruneResult<'a> {
     store: &'a Name,
     deleted: bool,
     roots: u64,
@@ -70,7 +70,7 @@ async fn prune(cluster: &Cluster, name: &Name, yes: bool, make_room: bool, forma
         make_room,
     };
     let found = cluster.control().prune_store(request).await?.into_inner();
-    let pruned = Pruned {
+    let pruned = PruneResult {
         store: name,
         deleted: yes,
         roots: found.roots,
@@ -97,7 +97,7 @@ async fn prune(cluster: &Cluster, name: &Name, yes: bool, make_room: bool, forma
 }
 
 #[derive(Serialize)]
-struct Protected<'a> {
+struct ProtectResult<'a> {
     snapshot: SnapshotId,
     until: Option<String>,
     stores: &'a [String],
@@ -107,7 +107,7 @@ struct Protected<'a> {
 pub(crate) async fn protect(cluster: &Cluster, args: &ProtectArgs) -> Result<()> {
     let (snapshot, until) = (
         resolve_id(cluster, &args.snapshot).await?.1,
-        super::backup::snapshot::time_of("--until", &args.until)?,
+        super::backup::snapshot::parse_time_option("--until", &args.until)?,
     );
     let request = v1::ProtectSnapshotRequest {
         snapshot: bytes_of(snapshot.as_bytes()),
@@ -127,7 +127,7 @@ pub(crate) async fn protect(cluster: &Cluster, args: &ProtectArgs) -> Result<()>
                 .with_hint("add --yes to confirm"),
         );
     }
-    let protected = Protected {
+    let protected = ProtectResult {
         snapshot,
         until: output::time(until),
         stores: &locked.stores,
@@ -166,5 +166,5 @@ pub(super) async fn delete(cluster: &Cluster, name: &Name) -> Result<()> {
 }
 
 pub(super) async fn list(cluster: &Cluster) -> Result<Vec<StoreRow>> {
-    Ok(super::status::ask(cluster).await?.copies)
+    Ok(super::status::fetch(cluster).await?.copies)
 }

@@ -55,7 +55,7 @@ pub(super) fn duration(millis: u64) -> String {
         0..1000 => format!("{millis} ms"),
         1000..10_000 => format!("{}.{} s", millis / 1000, millis % 1000 / 100),
         10_000..120_000 => format!("{} s", millis / 1000),
-        _ => holdfast_policy::words(millis),
+        _ => holdfast_policy::format_duration(millis),
     }
 }
 
@@ -80,7 +80,7 @@ fn relative(at: u64, now: u64) -> String {
 
 fn period(millis: u64) -> String {
     match millis / YEAR {
-        0 | 1 => holdfast_policy::words(millis),
+        0 | 1 => holdfast_policy::format_duration(millis),
         years => format!("{years} years"),
     }
 }

@@ -14,7 +14,7 @@ use crate::{
     cluster::{Cluster, job_id, request_id, retry, wire_source},
     commands::status,
     error::{Result, fault},
-    rows::{FateRow, PolicyRow, ScheduleRow, SnapshotRow, SourceRow, StreamDescription},
+    rows::{PolicyRow, RetentionRow, ScheduleRow, SnapshotRow, SourceRow, StreamDescription},
 };
 use axum::{Form, extract::Query};
 use holdfast_core::{ErrorKind, SourceRef, format_size};
@@ -138,7 +138,7 @@ async fn schedule(cluster: &Cluster, source: &SourceRef) -> Result<Option<Schedu
         .transpose()
 }
 
-async fn retention_plan(cluster: &Cluster, source: &SourceRef) -> Result<Vec<FateRow>> {
+async fn retention_plan(cluster: &Cluster, source: &SourceRef) -> Result<Vec<RetentionRow>> {
     let request = v1::PlanRetentionRequest {
         source: Some(wire_source(source)),
     };
@@ -147,7 +147,7 @@ async fn retention_plan(cluster: &Cluster, source: &SourceRef) -> Result<Vec<Fat
         .into_inner()
         .snapshots
         .into_iter()
-        .map(FateRow::try_from)
+        .map(RetentionRow::try_from)
         .collect()
 }
 

@@ -51,7 +51,7 @@ impl Document {
 
 /// The `kind` field of a document, which is read first to choose the document's type.
 #[derive(Deserialize)]
-struct Kind {
+struct KindField {
     #[serde(default)]
     kind: Option<String>,
 }
@@ -75,7 +75,8 @@ fn is_policy(kind: &str) -> bool {
 /// Deserialises the documents of `text` without validating them, and stops after the first error. Empty documents, such
 /// as after a trailing `---`, are skipped.
 pub(super) fn read(text: &str) -> impl Iterator<Item = Result<Document, serde_norway::Error>> {
-    let kinds = serde_norway::Deserializer::from_str(text).map(|part| Option::<Kind>::deserialize(part).ok());
+    let kinds =
+        serde_norway::Deserializer::from_str(text).map(|part| Option::<KindField>::deserialize(part).ok());
     let mut kinds = kinds.fuse();
     // After an error, the parser would return the same error forever.
     let mut has_failed = false;
@@ -97,7 +98,7 @@ pub(super) fn read(text: &str) -> impl Iterator<Item = Result<Document, serde_no
             let source = Option::<SourceDocument>::deserialize(part);
             source
                 .map(|source| source.map(Box::new).map(Document::Source))
-                .or_else(|error| as_policy(text, number, error))
+                .or_else(|error| retry_as_other_kind(text, number, error))
         };
         has_failed = document.is_err();
         Some(document.transpose())
@@ -127,7 +128,7 @@ fn policy(part: serde_norway::Deserializer<'_>) -> Result<Option<Document>, serd
 
 /// Retries document `number`, which failed to parse as a source, as the kind that `error` names. A syntax error may
 /// have prevented the first pass from reading `kind`.
-fn as_policy(
+fn retry_as_other_kind(
     text: &str,
     number: usize,
     error: serde_norway::Error,
@@ -195,7 +196,7 @@ pub(super) fn listed_documents(text: &str) -> crate::error::Result<Option<String
     let mut documents = String::new();
     let parts = || serde_norway::Deserializer::from_str(text);
     for (first, second) in parts().zip(parts()) {
-        let kind = Kind::deserialize(first).ok().and_then(|kind| kind.kind);
+        let kind = KindField::deserialize(first).ok().and_then(|kind| kind.kind);
         if !kind.is_some_and(|kind| kind.ends_with("List")) {
             return Ok(None);
         }
@@ -250,7 +251,7 @@ pub(crate) mod tests {
     const POLICY: &str = "kind: Policy\nname: nightly\nschedule: 30 2 * * *\nkeep:\n  daily: 7\n";
 
     #[test]
-    fn policies_and_sources_stand_in_one_file() {
+    fn one_file_may_contain_policies_and_sources() {
         let source = "kind: Source\nname: web1/a\npolicy: nightly\nfiles: {roots: [/srv]}\n";
         let both = parse(&format!("{source}---\n{POLICY}")).unwrap();
         assert_eq!(both[0].title(), "policy nightly");
@@ -262,7 +263,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn mistakes_in_policies_are_told_as_those_in_sources() {
+    fn policy_errors_are_explained_like_source_errors() {
         for (wrong, right, expected, hint) in [
             ("shedule", "schedule", "line 3", "did you mean `schedule`?"),
             ("policy\n", "Policy\n", "line 1", "did you mean `Policy`?"),

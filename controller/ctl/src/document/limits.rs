@@ -99,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn limits_are_written_for_people() {
+    fn limits_accept_units_and_camel_case_keys() {
         let limits =
             "{bandwidth: 20MiB/s, read_rate: 1500000, cpu_weight: 10, io_class: best-effort, io_priority: 7}";
         let expected = HostLimits {
@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn mistakes_are_told_as_what_they_are() {
+    fn invalid_limits_have_specific_errors() {
         for (yaml, expected) in [
             ("{bandwidth: 10Mb/s}", "not a unit"),
             ("{bandwidth: fast}", "not a unit"),

@@ -23,16 +23,16 @@ pub(super) fn explain(text: &str, error: &serde_norway::Error) -> Fault {
         let (indent, rest) = line.split_at(indented);
         indent.contains('\t').then(|| indent.replace('\t', "  ") + rest)
     };
-    if let Some(line) = text::guilty_line(text, fails_at, replace_tabs) {
+    if let Some(line) = text::find_faulty_line(text, first_error_line, replace_tabs) {
         return invalid(format!(
             "line {line} is indented with a tab, which YAML does not allow"
         ))
         .with_hint("indent with spaces");
     }
-    if let Some(misprint) = text::misprint(text, fails_at) {
+    if let Some(misprint) = text::misprint(text, first_error_line) {
         return invalid(misprint.to_string()).with_hint("retype that character");
     }
-    if let Some(line) = text::guilty_line(text, fails_at, quoted) {
+    if let Some(line) = text::find_faulty_line(text, first_error_line, add_missing_quotes) {
         return needs_quotes(text, line);
     }
     let message = error.to_string();
@@ -50,7 +50,7 @@ pub(super) fn explain(text: &str, error: &serde_norway::Error) -> Fault {
 }
 
 /// Returns the line of the first parse error.
-fn fails_at(text: &str) -> Option<usize> {
+fn first_error_line(text: &str) -> Option<usize> {
     let error = read(text).find_map(Result::err)?;
     Some(error.location().map_or(0, |at| at.line()))
 }
@@ -58,7 +58,10 @@ fn fails_at(text: &str) -> Option<usize> {
 /// Builds the error for an unquoted value on the 1-based `line`.
 fn needs_quotes(text: &str, line: usize) -> Fault {
     let content = text.lines().nth(line - 1).unwrap_or_default();
-    let value = unquoted(content).into_iter().next().unwrap_or(0..content.len());
+    let value = unquoted_values(content)
+        .into_iter()
+        .next()
+        .unwrap_or(0..content.len());
     let value = &content[value];
     invalid(format!(
         "line {line}: {value} needs quotes, because YAML gives it a special meaning"
@@ -73,7 +76,7 @@ pub(super) fn refuse_tags(text: &str) -> Result<()> {
     if !text.contains('!') || !parts.any(|part| has_tag(&part)) {
         return Ok(());
     }
-    match line_with(text, '!') {
+    match first_line_with_indicator(text, '!') {
         Some(line) => Err(needs_quotes(text, line)),
         None => {
             Err(invalid("a value starts with `!`, which YAML reads as a tag").with_hint("put it in quotes"))
@@ -82,9 +85,9 @@ pub(super) fn refuse_tags(text: &str) -> Result<()> {
 }
 
 /// Returns the 1-based number of the first line with an unquoted item that starts with `indicator`.
-fn line_with(text: &str, indicator: char) -> Option<usize> {
+fn first_line_with_indicator(text: &str, indicator: char) -> Option<usize> {
     let has_item = |line: &str| {
-        unquoted(line)
+        unquoted_values(line)
             .into_iter()
             .any(|item| line[item].starts_with(indicator))
     };
@@ -144,7 +147,7 @@ pub(super) fn refuse_misprints(text: &str, document: &SourceDocument) -> Result<
     };
     for value in files.roots.iter().chain(&files.exclude) {
         // YAML reads `- #recycle` as an empty item followed by a comment.
-        if let Some(line) = line_with(text, '#').filter(|_| value.is_empty()) {
+        if let Some(line) = first_line_with_indicator(text, '#').filter(|_| value.is_empty()) {
             return Err(needs_quotes(text, line));
         }
         let ends = [value.chars().next(), value.chars().next_back()];
@@ -175,8 +178,8 @@ fn quote(value: &str) -> String {
 }
 
 /// Returns the line with the missing quotes added, or `None` if none are missing.
-fn quoted(line: &str) -> Option<String> {
-    let values = unquoted(line);
+fn add_missing_quotes(line: &str) -> Option<String> {
+    let values = unquoted_values(line);
     let mut quoted = String::new();
     let mut done = 0;
     for value in &values {
@@ -189,7 +192,7 @@ fn quoted(line: &str) -> Option<String> {
 }
 
 /// Returns the byte ranges of the unquoted list items or values in `line` that start with a special character.
-fn unquoted(line: &str) -> Vec<Range<usize>> {
+fn unquoted_values(line: &str) -> Vec<Range<usize>> {
     let body = line.trim_end();
     let begin = body.len() - body.trim_start().len();
     if body[begin..].starts_with('#') {
@@ -213,11 +216,11 @@ fn unquoted(line: &str) -> Vec<Range<usize>> {
             return std::iter::once(begin..begin + value.trim_end().len()).collect();
         }
     }
-    in_brackets(body)
+    unquoted_in_brackets(body)
 }
 
 /// Like `unquoted_values`, for the items of an inline list (`[…]`).
-fn in_brackets(line: &str) -> Vec<Range<usize>> {
+fn unquoted_in_brackets(line: &str) -> Vec<Range<usize>> {
     let mut found = Vec::new();
     let mut rest = line.find('[').map_or(line.len(), |at| at + 1);
     while rest < line.len() {
@@ -248,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn patterns_without_their_quotes_are_told_as_that() {
+    fn unquoted_patterns_get_a_quoting_hint() {
         for pattern in [
             "*.tmp",
             "**/cache",
@@ -284,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn what_other_programs_made_of_a_document_is_told() {
+    fn tabs_and_look_alike_characters_are_reported() {
         let good = document("    - cache");
         for (text, line, expected) in [
             (good.replace("  ", "\t"), 4, "tab"),

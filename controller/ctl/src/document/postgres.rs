@@ -36,7 +36,7 @@ impl Postgres {
         PostgresSpec {
             cluster: self.cluster.as_ref().unwrap_or(&source.source).to_string(),
             fast_checkpoint: self.fast_checkpoint,
-            members: self.others(source).map(ToString::to_string).collect(),
+            members: self.other_members(source).map(ToString::to_string).collect(),
             streaming: match self.streaming {
                 None => "",
                 Some(Streaming::Async) => "async",
@@ -47,16 +47,16 @@ impl Postgres {
     }
 
     /// Returns the members other than the source's own agent, which is always a member and may also be listed.
-    fn others<'a>(&'a self, source: &'a SourceRef) -> impl Iterator<Item = &'a Name> {
+    fn other_members<'a>(&'a self, source: &'a SourceRef) -> impl Iterator<Item = &'a Name> {
         self.members.iter().filter(|member| **member != source.agent)
     }
 
     /// Returns the canonical form with defaults filled in, so that equivalent documents compare equal.
-    pub(super) fn normal(&self, source: &SourceRef) -> Self {
+    pub(super) fn normalized(&self, source: &SourceRef) -> Self {
         Self {
             cluster: Some(self.cluster.clone().unwrap_or_else(|| source.source.clone())),
             fast_checkpoint: self.fast_checkpoint,
-            members: self.others(source).cloned().collect(),
+            members: self.other_members(source).cloned().collect(),
             streaming: self.streaming,
         }
     }
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn all_ways_of_writing_a_postgres_source_mean_the_same() {
+    fn equivalent_postgres_documents_have_one_canonical_form() {
         let flat = parse(GOOD).unwrap().remove(0);
         for other in [
             "kind: Source\nname: db1/main\npostgres: {fast_checkpoint: true}\n",
@@ -120,7 +120,7 @@ mod tests {
     fn streaming_is_optional_and_has_two_modes() {
         let with = |mode: &str| parse(&GOOD.replace("cluster: main", &format!("streaming: {mode}")));
         for mode in ["async", "sync"] {
-            let document = with(mode).unwrap().remove(0).normal().unwrap();
+            let document = with(mode).unwrap().remove(0).normalized().unwrap();
             assert!(matches!(document.spec().unwrap(), SourceSpec::Postgres(spec) if spec.streaming == mode));
         }
         assert!(with("true").is_err());
@@ -128,14 +128,14 @@ mod tests {
     }
 
     #[test]
-    fn limits_stand_beside_postgres_too() {
+    fn a_postgres_source_accepts_limits() {
         let limited = format!("{GOOD}limits: {{read_rate: 5MiB/s}}\n");
         let wire = parse(&limited).unwrap()[0].wire_limits().unwrap().unwrap();
         assert_eq!(wire.read_rate, 5 << 20);
     }
 
     #[test]
-    fn a_source_is_of_one_kind_alone() {
+    fn a_source_must_have_exactly_one_kind() {
         let files = "files: {roots: [/srv]}";
         for both in [
             format!("{GOOD}{files}\n"),
@@ -154,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_wrong_in_it_is_told() {
+    fn invalid_postgres_settings_are_reported() {
         let fault = parse(&GOOD.replace("fast_checkpoint", "fast_checkpont")).unwrap_err();
         assert_eq!(fault.hint.as_deref(), Some("did you mean `fast_checkpoint`?"));
         let fault = parse(&GOOD.replace("postgres:", "postgress:")).unwrap_err();

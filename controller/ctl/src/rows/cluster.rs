@@ -2,7 +2,7 @@
 
 use super::VaultRow;
 use crate::output::{Row, bytes, count_of, short_time, time};
-use holdfast_policy::words;
+use holdfast_policy::format_duration;
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -107,7 +107,7 @@ impl MemberRow {
             .unwrap_or_default();
         let full = match self.full_millis.saturating_sub(now) {
             0 => String::new(),
-            left => format!("; full in {}", words(left)),
+            left => format!("; full in {}", format_duration(left)),
         };
         format!(
             "member     {} {}: {}, {}{lag}{space}{full}\n",

@@ -7,7 +7,7 @@ use crate::{
 };
 use holdfast_core::{JobId, SnapshotId, SourceRef};
 use holdfast_net::Fault;
-use holdfast_policy::words;
+use holdfast_policy::format_duration;
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -81,7 +81,7 @@ impl Row for GroupRow {
             self.running
                 .map_or_else(|| short_time(self.next_millis), |_| "running".into()),
             members.join(", "),
-            words(self.max_spread_ms),
+            format_duration(self.max_spread_ms),
             or_dash(&text(self.problems.join("; "))),
         ]
     }
@@ -198,7 +198,7 @@ impl Row for GroupRunRow {
             self.number.to_string(),
             self.state.clone(),
             short_time(self.started_millis),
-            words(self.spread_ms),
+            format_duration(self.spread_ms),
             if self.expires {
                 "(expires)".into()
             } else {

@@ -187,7 +187,7 @@ impl Row for ScheduleRow {
 
 /// A policy's retention decision for one snapshot.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct FateRow {
+pub(crate) struct RetentionRow {
     pub(crate) snapshot: SnapshotId,
     sequence: u64,
     finished_at: Option<String>,
@@ -200,7 +200,7 @@ pub(crate) struct FateRow {
     finished_millis: u64,
 }
 
-impl TryFrom<v1::PlannedSnapshot> for FateRow {
+impl TryFrom<v1::PlannedSnapshot> for RetentionRow {
     type Error = Fault;
     fn try_from(wire: v1::PlannedSnapshot) -> Result<Self> {
         let v1::PlannedSnapshot {
@@ -222,7 +222,7 @@ impl TryFrom<v1::PlannedSnapshot> for FateRow {
     }
 }
 
-impl Row for FateRow {
+impl Row for RetentionRow {
     const LIST: &'static str = "RetentionPlan";
     const COLUMNS: &'static [&'static str] = &["SNAPSHOT", "FINISHED", "PLAN", "REASON"];
     const NARROW: usize = 4;

@@ -1,7 +1,7 @@
 //! The JSON and table form of secondary stores, and of compliance with the 3-2-1-1-0 backup rule.
 
 use crate::output::{Row, bytes, time};
-use holdfast_policy::words;
+use holdfast_policy::format_duration;
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -75,7 +75,7 @@ impl StoreRow {
     }
 
     fn lag(&self) -> String {
-        words(self.lag_seconds.saturating_mul(1000))
+        format_duration(self.lag_seconds.saturating_mul(1000))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::text;
 use crate::output::{Row, bytes, short_time, time};
-use holdfast_policy::words;
+use holdfast_policy::format_duration;
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -126,7 +126,7 @@ impl Row for PeriodRow {
             self.state.into(),
             short_time(from),
             short_time(to),
-            words(to.saturating_sub(from)),
+            format_duration(to.saturating_sub(from)),
             super::or_dash(&self.reason),
         ]
     }

@@ -39,13 +39,13 @@ async fn send(
     sent: &mut Option<FollowedSources>,
 ) -> Result<bool> {
     if let Some(sent) = sent
-        && hub.followed.of(&catalog.view(), agent).await? == *sent
+        && hub.followed.for_agent(&catalog.view(), agent).await? == *sent
     {
         return Ok(true);
     }
     // An agent drops the replication slot of a source that is not listed, so a former leader's list must not reach it.
     let view = catalog.read().await?;
-    let list = hub.followed.of(&view, agent).await?;
+    let list = hub.followed.for_agent(&view, agent).await?;
     let is_sent = hub.send(agent, Body::Follow(list.clone()));
     if is_sent {
         *sent = Some(list);
@@ -54,7 +54,7 @@ async fn send(
 }
 
 /// Shortens the lists and texts of a report.
-pub(super) fn bound(report: &mut FollowerReport) {
+pub(super) fn truncate_report(report: &mut FollowerReport) {
     report.warnings.truncate(TEXTS_MAX);
     report.problems.truncate(TEXTS_MAX);
     report.gaps.drain(..report.gaps.len().saturating_sub(GAPS_MAX));

@@ -2,7 +2,7 @@
 
 use super::{
     Control,
-    lists::{after_of, fitting, next_of},
+    lists::{after_of, fit_page, next_of},
     request_id_of, unexpected,
 };
 use crate::{
@@ -29,7 +29,7 @@ impl Control {
         let sees_all = matches!(actor, Actor::Admin(_))
             || user.is_some_and(|user| user.is_approver() || user.spec.role == UserRole::Auditor);
         let (now, redact) = (self.catalog.now(), self.scope(&actor)?.redactor()?);
-        fitting(limits::LIST_PAGE, |limit| {
+        fit_page(limits::LIST_PAGE, |limit| {
             let page = visible_page(
                 after.as_deref(),
                 limit,

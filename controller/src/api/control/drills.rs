@@ -8,7 +8,7 @@ use crate::{
         keys,
         recovery::RecoveryQueries as _,
     },
-    error::{Error, Result, lift},
+    error::{Error, Result, from_net_error},
     recovery::drills::{Target, html, new_run},
     wire::{id, invalid},
 };
@@ -126,7 +126,7 @@ impl Control {
             (json, Format::Json)
         };
         let now = holdfast_core::unix_millis(holdfast_core::now());
-        let file = sign(&text, format, &self.certificates.current().tls, now).map_err(lift)?;
+        let file = sign(&text, format, &self.certificates.current().tls, now).map_err(from_net_error)?;
         Ok(v1::GetDrillReportResponse { file: file.into() })
     }
 }

@@ -2,7 +2,7 @@
 
 use super::{
     Control,
-    lists::{after_of, fitting, limit_of, next_of},
+    lists::{after_of, fit_page, limit_of, next_of},
     name_of, request_id_of, unexpected,
 };
 use crate::{
@@ -80,7 +80,7 @@ impl Control {
         let view = self.catalog.read().await?;
         let (after, policies) = (after_of(&request.after)?, Policies::read(&view)?);
         let now = self.catalog.now();
-        fitting(limits::LIST_PAGE, |limit| {
+        fit_page(limits::LIST_PAGE, |limit| {
             let page = view.list::<Group>(&[keys::GROUP], after.as_deref(), limit)?;
             let groups = page
                 .items
@@ -112,7 +112,7 @@ impl Control {
                 || !run.is_expired
                 || view.inspect_group_run(run.clone())?.condition != Condition::Expired)
         };
-        let answer = fitting(limit_of(request.limit), |limit| {
+        let answer = fit_page(limit_of(request.limit), |limit| {
             let read = |after: Option<&[u8]>, limit: usize| view.list::<GroupRun>(&prefix, after, limit);
             let page = visible_page(after.as_deref(), limit, read, is_listed)?;
             let (next, mut runs) = (next_of(&page), Vec::new());

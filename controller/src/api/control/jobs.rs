@@ -7,7 +7,7 @@ use crate::{
         model::{Job, JobWork, Snapshot},
     },
     error::{Error, Result},
-    fleet::DOUBLE_HINT,
+    fleet::CLONED_AGENT_HINT,
     scheduling::{connected_agent, serving_agent},
     wire::{cluster_restore_spec, id, restore_spec, source_restore_spec, test_restore_spec, wire_job},
 };
@@ -17,7 +17,7 @@ use holdfast_proto::v1;
 use std::time::Duration;
 
 /// A watching client receives an update at least this often, even if nothing changes.
-const SIGN_OF_LIFE: Duration = Duration::from_secs(30);
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
 
 impl Control {
     pub(super) async fn run_backup(
@@ -32,7 +32,7 @@ impl Control {
         } = request;
         let source = self.source_for(&actor, source.as_ref())?;
         let agent = match agent.as_str() {
-            "" => self.who_backs_up(&source).await?,
+            "" => self.backup_agent(&source).await?,
             named => self.agent_for(&actor, named)?,
         };
         let command = Command::CreateJob {
@@ -41,7 +41,7 @@ impl Control {
             source,
             agent: agent.clone(),
         };
-        let mut job = self.create(actor.clone(), &request_id, command).await?;
+        let mut job = self.create_job(actor.clone(), &request_id, command).await?;
         // The request took over a scheduled backup that was waiting for another member.
         if job.agent != agent {
             let command = Command::MoveJob {
@@ -61,7 +61,7 @@ impl Control {
     }
 
     /// Selects the agent for a backup: the source's own, or a member while that agent or its server is offline.
-    async fn who_backs_up(&self, name: &SourceRef) -> Result<Name> {
+    async fn backup_agent(&self, name: &SourceRef) -> Result<Name> {
         let source = self.catalog.read().await?.source(name)?;
         let connected = source
             .as_ref()
@@ -71,7 +71,7 @@ impl Control {
 
     /// Selects the agent for a check or test restore: the source's own, or a connected member while that agent is
     /// offline.
-    async fn who_checks(&self, name: &SourceRef) -> Result<Name> {
+    async fn check_agent_for(&self, name: &SourceRef) -> Result<Name> {
         let source = self.catalog.read().await?.source(name)?;
         let connected = source
             .as_ref()
@@ -86,14 +86,14 @@ impl Control {
     ) -> Result<v1::RunCheckResponse> {
         let v1::RunCheckRequest { request_id, source } = request;
         let source = self.source_for(&actor, source.as_ref())?;
-        let agent = self.who_checks(&source).await?;
+        let agent = self.check_agent_for(&source).await?;
         let command = Command::CreateJob {
             job: JobId::generate(),
             work: JobWork::Check,
             source,
             agent,
         };
-        let job = self.create(actor, &request_id, command).await?;
+        let job = self.create_job(actor, &request_id, command).await?;
         Ok(v1::RunCheckResponse {
             job: job.id.as_bytes().to_vec().into(),
         })
@@ -128,7 +128,7 @@ impl Control {
             source: snapshot.source,
             agent,
         };
-        let job = self.create(actor, &request_id, command).await?;
+        let job = self.create_job(actor, &request_id, command).await?;
         Ok(v1::RunRestoreResponse {
             job: job.id.as_bytes().to_vec().into(),
         })
@@ -159,7 +159,7 @@ impl Control {
             source: snapshot.source,
             agent,
         };
-        let job = self.create(actor, &request_id, command).await?;
+        let job = self.create_job(actor, &request_id, command).await?;
         Ok(v1::RunClusterRestoreResponse {
             job: job.id.as_bytes().to_vec().into(),
         })
@@ -179,7 +179,7 @@ impl Control {
         let spec = test_restore_spec(&snapshot, recovery)?;
         let snapshot = self.visible_snapshot(&actor, spec.snapshot).await?;
         let agent = match agent.as_str() {
-            "" => self.who_checks(&snapshot.source).await?,
+            "" => self.check_agent_for(&snapshot.source).await?,
             named => self.agent_for(&actor, named)?,
         };
         self.require_keys(
@@ -194,7 +194,7 @@ impl Control {
             source: snapshot.source,
             agent,
         };
-        let job = self.create(actor, &request_id, command).await?;
+        let job = self.create_job(actor, &request_id, command).await?;
         Ok(v1::RunTestRestoreResponse {
             job: job.id.as_bytes().to_vec().into(),
         })
@@ -224,7 +224,7 @@ impl Control {
         ))
     }
 
-    async fn create(&self, actor: Actor, request_id: &[u8], command: Command) -> Result<Job> {
+    async fn create_job(&self, actor: Actor, request_id: &[u8], command: Command) -> Result<Job> {
         let trace = holdfast_net::trace::current_traceparent();
         let request = request_id_of(request_id)?;
         if let Command::CreateJob { agent, .. } = &command
@@ -233,7 +233,7 @@ impl Control {
             return Err(Error::refused(
                 ErrorKind::Conflict,
                 format!(
-                    "two hosts use the identity of agent {agent}, so neither receives jobs: {DOUBLE_HINT}"
+                    "two hosts use the identity of agent {agent}, so neither receives jobs: {CLONED_AGENT_HINT}"
                 ),
             ));
         }
@@ -291,7 +291,7 @@ impl Control {
             applied: self.catalog.subscribe(),
             progress: self.fleet.progress_changes(),
             last: None,
-            over: false,
+            is_finished: false,
         };
         Ok(futures::stream::unfold(watch, |mut watch| async move {
             let item = watch.next().await?;
@@ -308,30 +308,30 @@ struct Watch {
     applied: tokio::sync::watch::Receiver<u64>,
     progress: tokio::sync::watch::Receiver<u64>,
     last: Option<v1::WatchJobResponse>,
-    over: bool,
+    is_finished: bool,
 }
 
 impl Watch {
     async fn next(&mut self) -> Option<Result<v1::WatchJobResponse>> {
-        if self.over {
+        if self.is_finished {
             return None;
         }
         loop {
             self.applied.borrow_and_update();
             self.progress.borrow_and_update();
-            match self.look() {
+            match self.read_state() {
                 Ok(state) if self.last.as_ref() != Some(&state) => {
                     self.last = Some(state.clone());
                     return Some(Ok(state));
                 }
                 Ok(_) => {}
                 Err(error) => {
-                    self.over = true;
+                    self.is_finished = true;
                     return Some(Err(error));
                 }
             }
             let stopped = tokio::select! {
-                () = tokio::time::sleep(SIGN_OF_LIFE) => {
+                () = tokio::time::sleep(KEEPALIVE_INTERVAL) => {
                     self.last = None;
                     false
                 }
@@ -339,17 +339,17 @@ impl Watch {
                 changed = self.progress.changed() => changed.is_err(),
             };
             if stopped {
-                self.over = true;
+                self.is_finished = true;
                 return Some(Err(Error::Unavailable("the controller is shutting down".into())));
             }
         }
     }
 
-    fn look(&mut self) -> Result<v1::WatchJobResponse> {
+    fn read_state(&mut self) -> Result<v1::WatchJobResponse> {
         let job = self.control.catalog.view().job(self.job)?;
         let job =
             job.ok_or_else(|| Error::refused(ErrorKind::NotFound, "the job record no longer exists"))?;
-        self.over = job.state.is_over();
+        self.is_finished = job.state.is_over();
         let progress = self.control.fleet.progress(self.job).unwrap_or_default();
         let job = wire_job(&job, Some(&progress));
         Ok(v1::WatchJobResponse {

@@ -24,7 +24,7 @@ impl Control {
         let name = self.source_for(&actor, request.source.as_ref())?;
         let (after, limit) = (after_of(&request.after)?, limit_of(request.limit));
         let spools = match after {
-            None => spools::ask(&self.catalog.read().await?, &*self.fleet, &name, None).await?,
+            None => spools::query_spools(&self.catalog.read().await?, &*self.fleet, &name, None).await?,
             Some(_) => Vec::new(),
         };
         // Read the catalog after the agents have answered, so that it contains every file that has left their spools.

@@ -10,7 +10,7 @@ use crate::{
     policies::Policies,
     retention::retired,
     scope::visible_page,
-    selection::Facts,
+    selection::SnapshotFacts,
     wire::{invalid, wire_agent, wire_audit, wire_job, wire_snapshot, wire_source},
 };
 use holdfast_core::{ErrorKind, limits};
@@ -19,7 +19,7 @@ use prost::Message;
 use std::collections::{BTreeMap, btree_map::Entry};
 
 /// Maximum encoded size of a response that has more than one row.
-const ANSWER_MAX: usize = limits::MESSAGE_MAX / 2;
+const RESPONSE_SIZE_MAX: usize = limits::MESSAGE_MAX / 2;
 
 /// Decodes a page token into the catalog key after which to continue.
 pub(super) fn after_of(token: &str) -> Result<Option<Vec<u8>>> {
@@ -45,10 +45,10 @@ pub(super) fn limit_of(limit: u32) -> usize {
 }
 
 /// Builds a page of at most `limit` rows. Halves the limit while the response would be too large for clients.
-pub(super) fn fitting<M: Message>(mut limit: usize, page: impl Fn(usize) -> Result<M>) -> Result<M> {
+pub(super) fn fit_page<M: Message>(mut limit: usize, page: impl Fn(usize) -> Result<M>) -> Result<M> {
     loop {
         let answer = page(limit)?;
-        if limit <= 1 || answer.encoded_len() <= ANSWER_MAX {
+        if limit <= 1 || answer.encoded_len() <= RESPONSE_SIZE_MAX {
             return Ok(answer);
         }
         limit /= 2;
@@ -63,7 +63,7 @@ impl Control {
     ) -> Result<v1::ListAgentsResponse> {
         let (view, scope) = (self.catalog.read().await?, self.scope(&actor)?);
         let after = after_of(&request.after)?;
-        fitting(limit_of(request.limit), |limit| {
+        fit_page(limit_of(request.limit), |limit| {
             let page = visible_page(
                 after.as_deref(),
                 limit,
@@ -95,7 +95,7 @@ impl Control {
     ) -> Result<v1::ListSourcesResponse> {
         let (view, scope) = (self.catalog.read().await?, self.scope(&actor)?);
         let after = after_of(&request.after)?;
-        fitting(limit_of(request.limit), |limit| {
+        fit_page(limit_of(request.limit), |limit| {
             let policies = Policies::read(&view)?;
             let page = visible_page(
                 after.as_deref(),
@@ -152,7 +152,7 @@ impl Control {
             .map(|source| self.health.stores_ahead(&view, source))
             .transpose()?;
         let is_shown = |snapshot: &&Snapshot| include_deleted || snapshot.state == SnapshotState::Visible;
-        fitting(limit, |limit| {
+        fit_page(limit, |limit| {
             let page = match &source {
                 Some(source) => view.snapshots_of(source, after.as_deref(), limit)?,
                 None => visible_page(
@@ -177,7 +177,7 @@ impl Control {
     ) -> Result<v1::ListJobsResponse> {
         let (view, scope) = (self.catalog.read().await?, self.scope(&actor)?);
         let after = after_of(&request.after)?;
-        fitting(limit_of(request.limit), |limit| {
+        fit_page(limit_of(request.limit), |limit| {
             let page = visible_page(
                 after.as_deref(),
                 limit,
@@ -202,7 +202,7 @@ impl Control {
     ) -> Result<v1::ListAuditResponse> {
         let view = self.catalog.read().await?;
         let after = after_of(&request.after)?;
-        fitting(limit_of(request.limit), |limit| {
+        fit_page(limit_of(request.limit), |limit| {
             let page = view.audit(after.as_deref(), limit)?;
             Ok(v1::ListAuditResponse {
                 records: page.items.iter().map(wire_audit).collect(),
@@ -221,7 +221,7 @@ fn with_findings<'s>(
     for snapshot in snapshots {
         let facts = match facts_by_source.entry(&snapshot.source) {
             Entry::Occupied(known) => known.into_mut(),
-            Entry::Vacant(new) => new.insert(Facts::read(view, &snapshot.source)?),
+            Entry::Vacant(new) => new.insert(SnapshotFacts::read(view, &snapshot.source)?),
         };
         let candidate = facts.candidate(snapshot);
         all.push(v1::Snapshot {
@@ -247,7 +247,7 @@ mod tests {
             Ok(v1::ListSourcesResponse {
                 sources: vec![
                     v1::Source {
-                        document: "x".repeat(ANSWER_MAX / 10),
+                        document: "x".repeat(RESPONSE_SIZE_MAX / 10),
                         ..v1::Source::default()
                     };
                     limit
@@ -256,7 +256,7 @@ mod tests {
             })
         };
         for (requested, expected) in [(limits::LIST_PAGE, 7), (4, 4), (1, 1)] {
-            assert_eq!(fitting(requested, page).unwrap().sources.len(), expected);
+            assert_eq!(fit_page(requested, page).unwrap().sources.len(), expected);
         }
     }
 }

@@ -5,7 +5,7 @@ use crate::{
     catalog::{Actor, Queries as _, level},
     error::{Error, Result},
     health::members_full_in,
-    storage::gc::TAKEOVER,
+    storage::gc::TAKEOVER_HINT,
 };
 use futures::{
     StreamExt as _, TryStreamExt as _,
@@ -105,7 +105,7 @@ impl Control {
     ) -> Result<v1::AddMemberResponse> {
         if !self.maintenance.unknown_roots().vaults.is_empty() {
             let text = format!(
-                "the store holds backups of an earlier controller, which new members would not copy; first {TAKEOVER}"
+                "the store holds backups of an earlier controller, which new members would not copy; first {TAKEOVER_HINT}"
             );
             return Err(Error::refused(ErrorKind::Conflict, text));
         }

@@ -2,7 +2,7 @@
 
 use super::{
     Control,
-    lists::{after_of, fitting, next_of},
+    lists::{after_of, fit_page, next_of},
     name_of, request_id_of, unexpected,
 };
 use crate::{
@@ -11,11 +11,11 @@ use crate::{
         model::{JobWork, PolicyChange, Source},
         query::groups::GroupQueries as _,
     },
-    duties::why_waits,
+    duties::wait_reason,
     error::{Error, Result},
     policies::{Policies, default_zone},
     retention::retention,
-    scheduling::outlook,
+    scheduling::forecast_schedule,
     scope::visible_page,
     wire::{invalid, wire_ref},
 };
@@ -28,10 +28,10 @@ use std::collections::BTreeMap;
 /// The reserved policy name that means "no policy".
 const NONE: &str = "none";
 /// The default and the maximum number of upcoming runs listed for a source.
-const RUNS: (usize, usize) = (5, 100);
+const RUNS_DEFAULT_AND_MAX: (usize, usize) = (5, 100);
 
 /// Parses the `policy` field of a source document.
-pub(super) fn change_of(policy: &str) -> Result<PolicyChange> {
+pub(super) fn parse_policy_change(policy: &str) -> Result<PolicyChange> {
     Ok(match policy {
         "" => PolicyChange::Standard,
         NONE => PolicyChange::None,
@@ -145,7 +145,7 @@ impl Control {
         let mut used: BTreeMap<Name, u64> = BTreeMap::new();
         let scope = self.scope(&actor)?;
         let redact = scope.redactor()?;
-        each_source(&view, |source| {
+        for_each_source(&view, |source| {
             if scope.has_source(&source.source)?
                 && let Some(plan) = view.source_plan(&source.source)?
             {
@@ -176,15 +176,15 @@ impl Control {
     ) -> Result<v1::ListScheduleResponse> {
         let v1::ListScheduleRequest { source, runs, after } = request;
         let runs = match runs as usize {
-            0 => RUNS.0,
-            runs => runs.min(RUNS.1),
+            0 => RUNS_DEFAULT_AND_MAX.0,
+            runs => runs.min(RUNS_DEFAULT_AND_MAX.1),
         };
         let view = self.catalog.read().await?;
         let policies = Policies::read(&view)?;
         let scope = self.scope(&actor)?;
         let redact = scope.redactor()?;
         let scheduled = |source: &Source| -> Result<v1::ScheduledSource> {
-            let mut scheduled = self.scheduled(&view, &policies, source, runs)?;
+            let mut scheduled = self.schedule_of(&view, &policies, source, runs)?;
             scheduled.waits_for = redact(&scheduled.waits_for);
             Ok(scheduled)
         };
@@ -197,7 +197,7 @@ impl Control {
             });
         }
         let after = after_of(&after)?;
-        fitting(limits::LIST_PAGE, |limit| {
+        fit_page(limits::LIST_PAGE, |limit| {
             let page = visible_page(
                 after.as_deref(),
                 limit,
@@ -212,7 +212,7 @@ impl Control {
         })
     }
 
-    fn scheduled(
+    fn schedule_of(
         &self,
         view: &CatalogView,
         policies: &Policies,
@@ -221,7 +221,7 @@ impl Control {
     ) -> Result<v1::ScheduledSource> {
         let now = self.catalog.now();
         let name = &source.source;
-        let Some(outlook) = outlook(view, policies, source, now)? else {
+        let Some(outlook) = forecast_schedule(view, policies, source, now)? else {
             return Ok(v1::ScheduledSource {
                 source: Some(wire_ref(name)),
                 ..v1::ScheduledSource::default()
@@ -237,7 +237,7 @@ impl Control {
             let jobs = view.active_jobs(None)?;
             let running = jobs.iter().filter(|job| job.work == JobWork::Backup).count();
             let is_collecting = view.gc_run()?.is_some_and(|run| !run.is_beside);
-            why_waits(source, self.fleet.as_ref(), running, is_collecting)
+            wait_reason(source, self.fleet.as_ref(), running, is_collecting)
         } else {
             None
         };
@@ -430,7 +430,7 @@ fn no_source(name: &holdfast_core::SourceRef) -> Error {
     )
 }
 
-fn each_source(view: &CatalogView, mut visit: impl FnMut(&Source) -> Result<()>) -> Result<()> {
+fn for_each_source(view: &CatalogView, mut visit: impl FnMut(&Source) -> Result<()>) -> Result<()> {
     let mut after = None;
     loop {
         let page = view.sources(after.as_deref(), limits::LIST_PAGE)?;

@@ -2,7 +2,7 @@
 
 use super::{
     Control,
-    lists::{after_of, fitting, next_of},
+    lists::{after_of, fit_page, next_of},
     name_of, request_id_of, unexpected,
 };
 use crate::{
@@ -12,7 +12,7 @@ use crate::{
     },
     cluster::mirror::tail_spans::TailSpans,
     error::{Error, Result},
-    recovery::{readiness::Surroundings, recovered, repetition},
+    recovery::{readiness::PlanCheckContext, recovered, repetition},
     wire::invalid,
 };
 use holdfast_core::{ErrorKind, Name, SourceRef};
@@ -66,7 +66,7 @@ impl Control {
         request: v1::ListRecoveryPlansRequest,
     ) -> Result<v1::ListRecoveryPlansResponse> {
         let (view, after) = (self.catalog.read().await?, after_of(&request.after)?);
-        fitting(PAGE, |limit| {
+        fit_page(PAGE, |limit| {
             let page = view.list::<PlanRecord>(&[keys::RECOVERY_PLAN], after.as_deref(), limit)?;
             let plans = page.items.iter().map(|record| self.wire_plan(&view, record));
             Ok(v1::ListRecoveryPlansResponse {
@@ -86,7 +86,7 @@ impl Control {
             "" => vec![keys::RECOVERY_HISTORY],
             name => history_prefix(&find_plan(&view, &name_of(name)?)?.name),
         };
-        fitting(PAGE, |limit| {
+        fit_page(PAGE, |limit| {
             let page = view.list::<RunHead>(&prefix, after.as_deref(), limit)?;
             let mut runs = Vec::new();
             for head in &page.items {
@@ -265,8 +265,8 @@ impl Control {
             .await
     }
 
-    pub(super) fn surroundings<'a>(&'a self, view: &'a CatalogView) -> Surroundings<'a> {
-        Surroundings {
+    pub(super) fn surroundings<'a>(&'a self, view: &'a CatalogView) -> PlanCheckContext<'a> {
+        PlanCheckContext {
             view,
             tails: TailSpans::of(&self.health.member),
             fleet: &*self.fleet,

@@ -74,7 +74,7 @@ impl Control {
             return Err(invalid("signing_key is not an Ed25519 public key of 32 bytes"));
         }
         let certificates = Arc::clone(&self.certificates);
-        tokio::task::spawn_blocking(move || certificates.take_ca(issuing_ca_der.into()))
+        tokio::task::spawn_blocking(move || certificates.install_ca(issuing_ca_der.into()))
             .await
             .map_err(|error| Error::Internal(error.to_string()))??;
         let name: Name = caller.name.clone();

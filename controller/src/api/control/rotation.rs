@@ -12,7 +12,7 @@ use crate::{
         split::Split,
     },
     error::{Error, Result},
-    storage::{key_epoch, verify::admins},
+    storage::{key_epoch, verify::admin_keys},
     wire::{id, invalid},
 };
 use holdfast_core::{ErrorKind, Name, VaultId, limits};
@@ -49,7 +49,7 @@ impl Control {
             if sealed::newest_epoch(&known) != request.previous_epoch {
                 return Err(Error::refused(ErrorKind::Conflict, CONCURRENT_ROTATION));
             }
-            let newest = sealed::newest_keys(&stored, &admins(&view)?, vault);
+            let newest = sealed::newest_keys(&stored, &admin_keys(&view)?, vault);
             if newest.is_some_and(|(.., object)| sealed::epoch(object) > request.previous_epoch) {
                 return Err(Error::refused(
                     ErrorKind::Conflict,

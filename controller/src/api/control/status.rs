@@ -27,7 +27,7 @@ const STREAMS_MAX: usize = 1000;
 impl Control {
     pub(super) async fn status(&self, actor: Actor, _: v1::StatusRequest) -> Result<v1::StatusResponse> {
         let scope = self.scope(&actor)?;
-        let report = self.health.look_at(&scope).await?;
+        let report = self.health.check_scope(&scope).await?;
         let sources_by_state = Protection::ALL.map(|state| (state.as_str().to_owned(), report.count(state)));
         let Report {
             sources,

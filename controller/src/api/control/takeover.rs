@@ -86,7 +86,7 @@ impl Control {
         if let Some(store) = store {
             self.health.sites.relist(store);
         }
-        answer.stores = self.health.sites.take_over(&actor, stores).await?;
+        answer.stores = self.health.sites.import_stores(&actor, stores).await?;
         Ok(answer)
     }
 }

@@ -7,7 +7,7 @@ use crate::{
         access::{ADMIN_YEAR_MS, AccessChange, AccessQueries as _, User, UserRole, UserSpec},
         model::Admin,
     },
-    error::{Error, Result, lift},
+    error::{Error, Result, from_net_error},
     wire::invalid,
 };
 use bytes::Bytes;
@@ -30,7 +30,8 @@ impl Control {
     ) -> Result<v1::CreateUserResponse> {
         let view = self.catalog.read().await?;
         let spec = spec_of(&view, &request)?;
-        let ca_expires_at = ends_at(self.certificates.current().issuing.certificate()).map_err(lift)?;
+        let ca_expires_at =
+            ends_at(self.certificates.current().issuing.certificate()).map_err(from_net_error)?;
         let expires_at = unix_millis(holdfast_core::now())
             .saturating_add(spec.lifetime_ms)
             .min(unix_millis(ca_expires_at));
@@ -119,7 +120,10 @@ impl Control {
             holdfast_core::now(),
             UNIX_EPOCH + Duration::from_millis(expires_at),
         );
-        let chain = own.issuing.issue_user(&identity, csr, validity).map_err(lift)?;
+        let chain = own
+            .issuing
+            .issue_user(&identity, csr, validity)
+            .map_err(from_net_error)?;
         Ok(chain.iter().map(|der| Bytes::copy_from_slice(der)).collect())
     }
 }

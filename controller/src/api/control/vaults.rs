@@ -5,7 +5,7 @@ use super::Control;
 use crate::{
     catalog::{Actor, CatalogView, Queries as _},
     error::{Error, Result},
-    storage::verify::admins,
+    storage::verify::admin_keys,
 };
 use holdfast_core::{ErrorKind, HasKind as _, Name, VaultId};
 use holdfast_net::sealed::{newest_keys, verify_signature_only};
@@ -26,7 +26,7 @@ pub(super) fn check(view: &CatalogView, vault: VaultId, name: &Name, object: &[u
             format!("the key object was rejected: {reason}"),
         ))
     };
-    let admins = admins(view)?;
+    let admins = admin_keys(view)?;
     if let Err(error) = verify_signature_only(object, &admins, vault) {
         return refused(error.kind(), error.to_string());
     }
@@ -48,7 +48,7 @@ impl Control {
         _: v1::ListVaultsRequest,
     ) -> Result<v1::ListVaultsResponse> {
         let view = self.catalog.read().await?;
-        let admins = admins(&view)?;
+        let admins = admin_keys(&view)?;
         let mut vaults = Vec::new();
         let scope = self.scope(&actor)?;
         for vault in view
@@ -81,7 +81,7 @@ mod tests {
     };
 
     #[tokio::test]
-    async fn only_keys_that_an_admin_signed_for_that_vault_are_taken() {
+    async fn only_keys_signed_by_an_admin_for_the_vault_are_accepted() {
         let world = World::new().await;
         let view = world.catalog.view();
         let recipients = [SealingKey::generate().recipient()];

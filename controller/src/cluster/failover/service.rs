@@ -48,7 +48,7 @@ impl Failover {
     }
 
     /// Returns the catalog, or an error if there is no former member to import.
-    async fn importing(&self) -> Result<&Catalog> {
+    async fn catalog_for_import(&self) -> Result<&Catalog> {
         let catalog = self.catalog()?;
         match Split::read(&catalog.read().await?)? {
             Some(_) => Ok(catalog),
@@ -75,7 +75,7 @@ impl Failover {
     }
 
     async fn find_missing(&self, names: Vec<String>) -> Result<v1::FindMissingObjectsResponse> {
-        let view = self.importing().await?.view();
+        let view = self.catalog_for_import().await?.view();
         if names.len() > limits::LIST_PAGE {
             return Err(invalid(format!(
                 "a request can contain at most {} names",
@@ -103,7 +103,7 @@ impl Failover {
         &self,
         request: v1::FindMissingRangesRequest,
     ) -> Result<v1::FindMissingRangesResponse> {
-        let (view, id) = (self.importing().await?.view(), tail_id(&request.tail)?);
+        let (view, id) = (self.catalog_for_import().await?.view(), tail_id(&request.tail)?);
         let spans = request.spans.iter().map(|span| StreamRange {
             stream: StreamId(span.stream),
             start: span.start,
@@ -126,7 +126,7 @@ impl Failover {
         &self,
         mut parts: Streaming<v1::ImportObjectRequest>,
     ) -> Result<v1::ImportObjectResponse> {
-        let catalog = self.importing().await?;
+        let catalog = self.catalog_for_import().await?;
         let (mut name, mut bytes) = (String::new(), BytesMut::new());
         let stream_error = |status: Status| Error::Unavailable(status.message().into());
         while let Some(part) = parts.message().await.map_err(stream_error)? {
@@ -205,7 +205,7 @@ impl FailoverService for Failover {
         &self,
         request: Request<v1::PreviewForcedFailoverRequest>,
     ) -> Result<Response<v1::PreviewForcedFailoverResponse>, Status> {
-        kit_holder(&request)?;
+        require_kit_holder(&request)?;
         respond(self.member.preview_force().await)
     }
 
@@ -213,7 +213,7 @@ impl FailoverService for Failover {
         &self,
         request: Request<v1::ForceFailoverRequest>,
     ) -> Result<Response<v1::ForceFailoverResponse>, Status> {
-        let (actor, request) = (kit_holder(&request)?, request.into_inner());
+        let (actor, request) = (require_kit_holder(&request)?, request.into_inner());
         if request.member != self.member.name.as_str() {
             let text = format!(
                 "controller {} answered instead of the chosen one; try again",
@@ -234,7 +234,7 @@ impl FailoverService for Failover {
         request: Request<v1::LocateMembersRequest>,
     ) -> Result<Response<v1::LocateMembersResponse>, Status> {
         if self.tenure.is_none() {
-            kit_holder(&request)?;
+            require_kit_holder(&request)?;
         }
         let problems = self.member.locate(request.into_inner().members).await;
         respond(problems.map(|problems| v1::LocateMembersResponse { problems }))
@@ -279,7 +279,7 @@ impl FailoverService for Failover {
 
 /// Requires the recovery kit's administrator identity. Only the root key in the kit issues administrator certificates,
 /// and `holdfastctl` creates no context with this name.
-fn kit_holder<T>(request: &Request<T>) -> Result<Actor, Status> {
+fn require_kit_holder<T>(request: &Request<T>) -> Result<Actor, Status> {
     let identity = PeerIdentity::of(request)?;
     if identity.role == Role::Admin && identity.name.as_str() == KIT_ADMIN {
         return Ok(actor_of(&identity));
@@ -300,7 +300,7 @@ fn kind_of(name: &str) -> Result<ObjectKind> {
 /// Whether `bytes` are the object that `kind` names. An unknown root is authenticated later, by the takeover.
 fn is_intact(kind: ObjectKind, known: Option<Object>, bytes: &Bytes) -> bool {
     match (known, kind) {
-        (Some(known), _) => known.is_whole(bytes),
+        (Some(known), _) => known.is_intact(bytes),
         (None, ObjectKind::Pack(pack)) => bytes
             .split_last_chunk::<32>()
             .is_some_and(|(body, end)| *end == pack.0 && *blake3::hash(body).as_bytes() == pack.0),

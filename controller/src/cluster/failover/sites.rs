@@ -27,7 +27,7 @@ const RETURN_DELAY: Duration = Duration::from_secs(10);
 /// cluster.
 const RETURN_DOUBLINGS_MAX: u32 = 6;
 /// The delay is reset after this long without a return.
-const RETURN_MEMORY: Duration = Duration::from_secs(3600);
+const RETURN_DELAY_RESET: Duration = Duration::from_secs(3600);
 
 impl LocalMember {
     /// This member's site.
@@ -122,7 +122,7 @@ impl LocalMember {
 
 /// Starts a handover once a member at the preferred site has been ready for long enough. Runs for the whole tenure.
 pub(crate) async fn return_to_preferred(member: Arc<LocalMember>) {
-    member.clustered().await;
+    member.wait_until_clustered().await;
     let mut ready_since = Instant::now();
     loop {
         sleep(POLL_INTERVAL).await;
@@ -131,7 +131,7 @@ pub(crate) async fn return_to_preferred(member: Arc<LocalMember>) {
             continue;
         };
         let mut state = member.state.lock();
-        let recent = state.returns.filter(|(_, at)| at.elapsed() < RETURN_MEMORY);
+        let recent = state.returns.filter(|(_, at)| at.elapsed() < RETURN_DELAY_RESET);
         let returns = recent.map_or(0, |(count, _)| count.min(RETURN_DOUBLINGS_MAX));
         if state.transfer_to.is_none() && ready_since.elapsed() >= RETURN_DELAY * 2_u32.pow(returns) {
             tracing::info!(node = successor, "returning leadership to the preferred site");

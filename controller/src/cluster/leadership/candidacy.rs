@@ -56,7 +56,7 @@ mod tests {
         }
     }
 
-    fn may<const N: usize>(voters: &[u64], others: [Report; N]) -> bool {
+    fn first_may_campaign<const N: usize>(voters: &[u64], others: [Report; N]) -> bool {
         let reports = std::iter::once(member(5, None)).chain(others).map(Arc::new);
         may_campaign(
             1,
@@ -68,15 +68,27 @@ mod tests {
     #[test]
     fn only_the_process_at_the_members_address_campaigns() {
         let three = [1, 2, 3];
-        assert!(may(&three, [member(5, Some(7)), member(5, None)]));
-        assert!(!may(&three, [member(5, Some(8))]), "the original is running");
-        assert!(!may(&three, [member(5, None)]), "the original is stopped");
-        assert!(may(&three, [Report::default()]), "an older version");
-        assert!(may(&[1], []), "the only voter");
+        assert!(first_may_campaign(&three, [member(5, Some(7)), member(5, None)]));
+        assert!(
+            !first_may_campaign(&three, [member(5, Some(8))]),
+            "the original is running"
+        );
+        assert!(
+            !first_may_campaign(&three, [member(5, None)]),
+            "the original is stopped"
+        );
+        assert!(
+            first_may_campaign(&three, [Report::default()]),
+            "an older version"
+        );
+        assert!(first_may_campaign(&[1], []), "the only voter");
     }
 
     #[test]
     fn a_member_that_lacks_a_committed_entry_does_not_campaign() {
-        assert!(!may(&[1, 2, 3], [member(5, Some(7)), member(6, Some(7))]));
+        assert!(!first_may_campaign(
+            &[1, 2, 3],
+            [member(5, Some(7)), member(6, Some(7))]
+        ));
     }
 }

@@ -16,7 +16,7 @@ use tokio::time::sleep;
 const CLOCK_DISPUTED: &str = "its clock differs from those of most members";
 
 /// Prevents this member from serving while a reachable member has a different, more credible clock.
-pub(crate) async fn compare(member: Arc<LocalMember>) {
+pub(crate) async fn watch_clock(member: Arc<LocalMember>) {
     let (mut trusted_base, mut was_outvoted) = (clock_base(), false);
     loop {
         sleep(POLL_INTERVAL).await;

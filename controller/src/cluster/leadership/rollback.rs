@@ -73,7 +73,11 @@ impl LocalMember {
     /// Refuses a snapshot that would replace the catalog of a forked member.
     pub(crate) async fn check_snapshot(&self, vote: Vote, last: Option<LogId>) -> Result<()> {
         self.check_history(vote, last.into_iter()).await?;
-        if self.is_forked() { Err(forked()) } else { Ok(()) }
+        if self.is_forked() {
+            Err(forked_error())
+        } else {
+            Ok(())
+        }
     }
 
     /// Checks entries of a leader's log against the last entry applied here, and returns the ID of that applied entry.
@@ -92,7 +96,7 @@ impl LocalMember {
             && applied.is_some_and(|applied| entries.any(|entry| !can_share_log(applied, entry)))
         {
             self.set_forked(true).await?;
-            return Err(forked());
+            return Err(forked_error());
         }
         Ok(applied)
     }
@@ -138,7 +142,7 @@ fn can_share_log(one: LogId, other: LogId) -> bool {
     one.leader_id == other.leader_id || one.leader_id.cmp(&other.leader_id) == one.index.cmp(&other.index)
 }
 
-fn forked() -> Error {
+fn forked_error() -> Error {
     Error::refused(ErrorKind::Conflict, format!("{FORKED}: {FORKED_CAUSE}"))
 }
 

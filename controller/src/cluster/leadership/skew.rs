@@ -2,7 +2,7 @@
 
 use crate::cluster::network::protocol::Report;
 use holdfast_core::UnixMillis;
-use holdfast_policy::words;
+use holdfast_policy::format_duration;
 use std::cmp::Reverse;
 
 /// Clocks agree if they differ by at most this much: half of the time by which certificates are backdated.
@@ -18,7 +18,7 @@ pub(crate) fn describe(offset: i64) -> String {
     let direction = if offset > 0 { "ahead of" } else { "behind" };
     // Round to the nearest minute. Otherwise an offset just under three hours would be shown as two hours.
     let rounded = (offset.unsigned_abs() + 30_000) / 60_000 * 60_000;
-    format!("{} {direction}", words(rounded))
+    format!("{} {direction}", format_duration(rounded))
 }
 
 /// Describes how `wall` differs from `reference`, or returns `None` if they agree.
@@ -64,7 +64,7 @@ mod tests {
     }
 
     #[test]
-    fn a_tie_goes_to_a_store_then_to_the_leader_then_to_the_earlier_clock() {
+    fn ties_prefer_a_data_member_then_the_leader_then_the_earlier_clock() {
         let leader = Report {
             leads: true,
             ..agreeing(0)

@@ -106,7 +106,7 @@ impl Supervisor {
     async fn serve(&self, tenure: u64) -> Result<()> {
         let member = &self.member;
         let tenure_end = async {
-            member.clustered().await;
+            member.wait_until_clustered().await;
             let server = self.acceptor.handle();
             if server.set_timing(MEMBER_TIMING) {
                 // Long-lived connections from before the cluster was formed reconnect with the new timing.

@@ -14,7 +14,7 @@ use crate::{
             protocol::{FRAME_MAX, Report, Request, decode, encode},
         },
     },
-    error::{Error, Result, lift},
+    error::{Error, Result, from_net_error},
     raft::Catalog,
     wire::invalid,
 };
@@ -110,7 +110,7 @@ impl LocalMember {
         }
         for id in self.peers.reachable().into_keys() {
             if let Some(other) = roster.member(id) {
-                self.ask::<()>(&other.name, Request::ReachLeader(address.into()))
+                self.call_member::<()>(&other.name, Request::ReachLeader(address.into()))
                     .await?;
             }
         }
@@ -136,7 +136,7 @@ pub(crate) async fn refuse_if_running(peers: &Peers, name: &Name) -> Result<()> 
 
 /// Requests a member's report over a new connection to `address`.
 async fn probe(peers: &Peers, peer: &Peer, address: &str) -> Result<Report> {
-    let channel = connect_peer(address, &peer.key, &peers.key).map_err(lift)?;
+    let channel = connect_peer(address, &peer.key, &peers.key).map_err(from_net_error)?;
     let mut client = PeerServiceClient::new(channel).max_decoding_message_size(FRAME_MAX);
     let reply = within(PROBE_TIMEOUT, client.call(encode(&Request::Report)?)).await?;
     decode(reply.get_ref())
@@ -153,7 +153,7 @@ fn resolve(roster: &Roster, requested: Vec<v1::MemberAddress>) -> Result<Vec<(&M
         if found.iter().any(|(known, _)| known.name == name) {
             return Err(invalid(format!("controller {name} is specified twice")));
         }
-        let address = with_port(&address).map_err(lift)?;
+        let address = with_port(&address).map_err(from_net_error)?;
         let is_ip = |address: &str, test: fn(&std::net::IpAddr) -> bool| {
             address
                 .parse::<SocketAddr>()

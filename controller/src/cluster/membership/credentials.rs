@@ -2,7 +2,7 @@
 
 use crate::{
     cluster::network::protocol::CaGrant,
-    error::{Error, Result, lift},
+    error::{Error, Result, from_net_error},
     startup::certificate::{self, Certificates},
 };
 use holdfast_core::{ErrorKind, Name};
@@ -30,7 +30,7 @@ impl Credentials {
             certificates: SetOnce::new_with(
                 identity.map(|identity| Certificates::new(dir.clone(), identity)),
             ),
-            first_key: Mutex::new(TlsKey::generate().map_err(lift)?),
+            first_key: Mutex::new(TlsKey::generate().map_err(from_net_error)?),
             dir,
         })
     }
@@ -59,7 +59,11 @@ impl Credentials {
     pub(crate) fn request_ca(&self) -> Result<Vec<u8>> {
         match self.certificates.get() {
             Some(certificates) => certificates.request_ca(),
-            None => self.first_key.lock().certificate_request().map_err(lift),
+            None => self
+                .first_key
+                .lock()
+                .certificate_request()
+                .map_err(from_net_error),
         }
     }
 
@@ -67,13 +71,13 @@ impl Credentials {
     pub(crate) fn install_ca(&self, name: &Name, grant: CaGrant) -> Result<()> {
         let (key, certificate) = (self.first_key.lock(), grant.certificate.into_vec());
         if let Some(certificates) = self.certificates.get() {
-            return certificates.take_ca(certificate);
+            return certificates.install_ca(certificate);
         }
-        let seed = ClusterSeed::from_toml(&grant.seed).map_err(lift)?;
+        let seed = ClusterSeed::from_toml(&grant.seed).map_err(from_net_error)?;
         let (cluster, root) = (seed.cluster, grant.root.into_vec());
-        let issuing =
-            IssuingCa::from_parts(certificate.into(), key.clone(), root.into(), cluster).map_err(lift)?;
-        let tls = certificate::own(
+        let issuing = IssuingCa::from_parts(certificate.into(), key.clone(), root.into(), cluster)
+            .map_err(from_net_error)?;
+        let tls = certificate::issue_controller_certificate(
             &issuing,
             &Identity {
                 cluster,
@@ -83,9 +87,9 @@ impl Credentials {
             },
             &HostNames::default(),
         )?;
-        check_controller(tls.chain(), issuing.root(), cluster).map_err(lift)?;
+        check_controller(tls.chain(), issuing.root(), cluster).map_err(from_net_error)?;
         let identity = ControllerIdentity { seed, issuing, tls };
-        identity.save(&self.dir).map_err(lift)?;
+        identity.save(&self.dir).map_err(from_net_error)?;
         self.certificates
             .set(Certificates::new(self.dir.clone(), identity))
             .map_err(|_| Error::Internal("a CA was installed twice".into()))

@@ -3,7 +3,7 @@
 use super::directory::{Directory, MemberFile, PEER_KEY_FILE};
 use crate::{
     config::Config,
-    error::{Error, Result, lift},
+    error::{Error, Result, from_net_error},
     wire::{self, invalid},
 };
 use holdfast_core::{ErrorKind, Name};
@@ -48,13 +48,13 @@ pub struct Join {
 /// # Errors
 /// If the token is refused, the cluster is unreachable, or this host already has an identity.
 pub async fn join(args: &Join) -> Result<Name> {
-    let token = JoinToken::load(&args.token_file).map_err(lift)?;
+    let token = JoinToken::load(&args.token_file).map_err(from_net_error)?;
     if token.role != Role::Controller {
         return Err(invalid(
             "this token is for an agent; create one with --role controller",
         ));
     }
-    let address = with_port(&args.address).map_err(lift)?;
+    let address = with_port(&args.address).map_err(from_net_error)?;
     if address
         .parse::<SocketAddr>()
         .is_ok_and(|address| address.ip().is_unspecified())
@@ -88,23 +88,23 @@ pub async fn join(args: &Join) -> Result<Name> {
         ));
     }
     // Write files before using the token, so that a permission error does not waste it.
-    let key = peer::generate(token.cluster).map_err(lift)?;
+    let key = peer::generate(token.cluster).map_err(from_net_error)?;
     durable::create_private_dir(&dir)
         .and_then(|()| key.save(&dir.join(PEER_KEY_FILE)))
-        .map_err(lift)?;
+        .map_err(from_net_error)?;
     if let Some(parent) = args
         .config
         .parent()
         .filter(|parent| !has_config && !parent.as_os_str().is_empty())
     {
         holdfast_core::make_shared_dir(parent, 0o755).map_err(|error| Error::io("create", parent, error))?;
-        holdfast_net::preflight::check_writable(parent).map_err(lift)?;
+        holdfast_net::preflight::check_writable(parent).map_err(from_net_error)?;
     }
 
     let request = JoinRequest {
         join_auth: token.join_auth().to_vec().into(),
         name: token.name.to_string(),
-        csr_der: key.key().certificate_request().map_err(lift)?.into(),
+        csr_der: key.key().certificate_request().map_err(from_net_error)?.into(),
         version: env!("CARGO_PKG_VERSION").into(),
         controller: Some(PeerInfo {
             node: 0,
@@ -119,7 +119,7 @@ pub async fn join(args: &Join) -> Result<Name> {
         &ConnectOptions::default(),
     )
     .await
-    .map_err(lift)?;
+    .map_err(from_net_error)?;
     let answer = AgentServiceClient::new(connection)
         .join(request)
         .await
@@ -151,7 +151,7 @@ pub async fn join(args: &Join) -> Result<Name> {
             config_text(&state_dir, answer.node, &address, args.witness).as_bytes(),
             0o644,
         )
-        .map_err(lift)?;
+        .map_err(from_net_error)?;
     }
     Ok(token.name)
 }

@@ -39,7 +39,7 @@ impl LocalMember {
                     "controller {name} has failed; first run: holdfastctl cluster remove {name}"
                 )));
             }
-            let report: Report = self.ask(name, Request::Report).await?;
+            let report: Report = self.call_member(name, Request::Report).await?;
             if report.level < CLUSTER_LEVEL {
                 return Err(conflict(format!(
                     "controller {name} does not support cluster level {CLUSTER_LEVEL}; install the new version there and restart it"
@@ -47,7 +47,7 @@ impl LocalMember {
             }
         }
         for member in &others {
-            self.ask::<()>(&member.name, Request::RaiseLevel(CLUSTER_LEVEL))
+            self.call_member::<()>(&member.name, Request::RaiseLevel(CLUSTER_LEVEL))
                 .await?;
         }
         self.raise_level(CLUSTER_LEVEL).await?;

@@ -11,7 +11,7 @@ use crate::{
     error::Result,
     index::ChunkIndex,
     storage::{
-        catalog_backup::Copies,
+        catalog_backup::CatalogBackupWriter,
         objects::{self, Content, Object},
     },
 };
@@ -27,7 +27,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(2);
 /// Initial delay before lost objects are searched for again. It doubles each time, and is bounded by the hourly scan.
 const LOST_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of objects that are fetched, and held in memory, at once.
-const TRANSFERS: usize = 2;
+const CONCURRENT_TRANSFERS: usize = 2;
 const HOUR_MS: u64 = 3600 * 1000;
 /// A follower's store is divided into this many shares. It scrubs one per hour, and thus everything in 30 days.
 const SCRUB_SHARES: u64 = 30 * 24;
@@ -68,7 +68,7 @@ impl LocalCopy {
         // Fetch in catalog order, packs before roots, so that the store stays usable for `recover`.
         let mut fetches = stream::iter(missing)
             .map(|object| async move { (object, self.fetch(object).await) })
-            .buffered(TRANSFERS);
+            .buffered(CONCURRENT_TRANSFERS);
         while let Some((object, fetched)) = fetches.next().await {
             let is_new = !was_lost.contains(&object.kind);
             let is_repaired = match fetched {
@@ -159,7 +159,7 @@ pub(crate) async fn keep_complete(member: Arc<LocalMember>) {
         // Runs even without a quorum, so that `recover` finds every committed snapshot. A failure does not skip the
         // pass, because a full store must still apply tombstones.
         let roots = member.copy.restore_pending_roots().await;
-        let outcome = pass(&member, &mut progress).await.and(roots);
+        let outcome = run_pass(&member, &mut progress).await.and(roots);
         let pause = if outcome.is_ok() {
             POLL_INTERVAL
         } else {
@@ -170,7 +170,7 @@ pub(crate) async fn keep_complete(member: Arc<LocalMember>) {
     }
 }
 
-async fn pass(member: &LocalMember, progress: &mut Progress) -> Result<()> {
+async fn run_pass(member: &LocalMember, progress: &mut Progress) -> Result<()> {
     let copy = &member.copy;
     let Some(roster) = member.roster() else {
         return Ok(());
@@ -252,7 +252,8 @@ pub(crate) async fn keep_recoverable(member: Arc<LocalMember>) {
     let is_follower = || member.copy.gate.try_read().is_ok();
     loop {
         if is_follower() && member.roster().is_some() {
-            let copies = Copies::for_follower(member.catalog.clone(), Arc::clone(&member.copy.store));
+            let copies =
+                CatalogBackupWriter::for_follower(member.catalog.clone(), Arc::clone(&member.copy.store));
             let watch = async {
                 while is_follower() {
                     member.set_problem(PROBLEM, copies.error());

@@ -24,14 +24,14 @@ impl HealingStore {
 
     /// Returns the verified bytes of a registered object, repairing it if necessary, and whether the local store now
     /// has them.
-    async fn intact(&self, name: &ObjectName) -> Option<(Bytes, bool)> {
+    async fn read_or_repair(&self, name: &ObjectName) -> Option<(Bytes, bool)> {
         if !self.copy.peers.is_clustered() {
             return None;
         }
         let object = Object::find(&self.copy.view, name.kind()?).ok()??;
         let _guard = self.healing.lock(&object).await;
         let is_pending = self.copy.pending_root(object.kind).ok()?.is_some();
-        if let Ok(Content::Whole(bytes)) = object.read(&*self.copy.store).await {
+        if let Ok(Content::Intact(bytes)) = object.read(&*self.copy.store).await {
             return Some((bytes, true));
         }
         let bytes = self.copy.fetch(object).await.ok()??;
@@ -61,7 +61,7 @@ impl Store for HealingStore {
     }
 
     async fn get(&self, name: &ObjectName, max: usize) -> Result<Bytes, StoreError> {
-        match self.intact(name).await {
+        match self.read_or_repair(name).await {
             Some((bytes, _)) if bytes.len() <= max => Ok(bytes),
             _ => self.copy.store.get(name, max).await,
         }
@@ -70,7 +70,7 @@ impl Store for HealingStore {
     async fn get_range(&self, name: &ObjectName, offset: u64, len: usize) -> Result<Bytes, StoreError> {
         let local = self.copy.store.get_range(name, offset, len).await;
         if local.is_err()
-            && let Some((bytes, _)) = self.intact(name).await
+            && let Some((bytes, _)) = self.read_or_repair(name).await
             && let Some(range) = usize::try_from(offset)
                 .ok()
                 .and_then(|start| bytes.get(start..)?.get(..len))
@@ -81,7 +81,9 @@ impl Store for HealingStore {
     }
 
     async fn heal(&self, name: &ObjectName) -> bool {
-        self.intact(name).await.is_some_and(|(_, is_stored)| is_stored)
+        self.read_or_repair(name)
+            .await
+            .is_some_and(|(_, is_stored)| is_stored)
     }
 
     async fn head(&self, name: &ObjectName) -> Result<Option<u64>, StoreError> {

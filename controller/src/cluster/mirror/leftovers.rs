@@ -28,7 +28,7 @@ const TRACKED_MAX: usize = 50_000;
 
 /// The objects that were unregistered when they were last written or listed.
 #[derive(Default)]
-pub(super) struct Leftovers {
+pub(crate) struct Leftovers {
     /// The value is true if the object has not been rewritten since the active member was last asked about it.
     objects: Mutex<HashMap<ObjectKind, bool>>,
     /// Mirrored writes hold this lock shared; a deletion holds it exclusively.

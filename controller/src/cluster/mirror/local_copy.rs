@@ -177,7 +177,7 @@ impl LocalCopy {
             {
                 Ok(bytes) => {
                     let copy = bytes.clone();
-                    if blocking(move || Ok(object.is_whole(&copy))).await? {
+                    if blocking(move || Ok(object.is_intact(&copy))).await? {
                         return Ok(Some(bytes));
                     }
                     lacking.insert(peer.id);

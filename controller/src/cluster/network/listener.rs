@@ -4,7 +4,7 @@
 use super::{peers::POLL_INTERVAL, service};
 use crate::{
     cluster::{failover::service::Failover, member::LocalMember},
-    error::{Result, lift},
+    error::{Result, from_net_error},
 };
 use holdfast_core::{ErrorKind, limits};
 use holdfast_net::{
@@ -55,7 +55,7 @@ pub(crate) async fn serve_queue(
 
 /// Accepts connections until the future is dropped.
 pub(crate) async fn listen(member: Arc<LocalMember>, listener: TcpListener) -> Result<()> {
-    let acceptor = Acceptor::for_peers(&member.peers.key, member.peers.clone()).map_err(lift)?;
+    let acceptor = Acceptor::for_peers(&member.peers.key, member.peers.clone()).map_err(from_net_error)?;
     let (peers, queue) = mpsc::channel(ACCEPT_QUEUE);
     let mut tasks = JoinSet::new();
     tasks.spawn(serve_queue(

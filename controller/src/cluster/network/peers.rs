@@ -4,7 +4,7 @@ use super::protocol::{FRAME_MAX, PushHeader, Report, Request, decode, encode};
 use crate::{
     catalog::model::Peer,
     cluster::membership::directory::Directory,
-    error::{Error, Result, lift},
+    error::{Error, Result, from_net_error},
 };
 use bytes::{Bytes, BytesMut};
 use futures::{StreamExt as _, stream::BoxStream};
@@ -283,7 +283,7 @@ impl Peers {
             Err(timed_out())
         };
         tokio::select! {
-            reply = client.push(ReceiverStream::new(frames)) => decode(reply.map_err(|status| remote(&status))?.get_ref()),
+            reply = client.push(ReceiverStream::new(frames)) => decode(reply.map_err(|status| remote_error(&status))?.get_ref()),
             failed = feed => failed,
         }
     }
@@ -319,7 +319,7 @@ impl Peers {
             Some(channel) => channel.clone(),
             None => {
                 let _runtime = self.runtime.enter();
-                let channel = connect_peer(&address, &peer.key, &self.key).map_err(lift)?;
+                let channel = connect_peer(&address, &peer.key, &self.key).map_err(from_net_error)?;
                 channels.entry(key).or_insert(channel).clone()
             }
         };
@@ -361,14 +361,14 @@ pub(crate) async fn within<T>(
     timeout(limit, call)
         .await
         .map_err(|_| timed_out())?
-        .map_err(|status| remote(&status))
+        .map_err(|status| remote_error(&status))
 }
 
 fn timed_out() -> Error {
     Error::refused(ErrorKind::Timeout, "timed out")
 }
 
-fn remote(status: &tonic::Status) -> Error {
+fn remote_error(status: &tonic::Status) -> Error {
     let fault = from_status(status);
     Error::refused(fault.kind, fault.message)
 }

@@ -172,7 +172,7 @@ impl Service {
             return Err(unavailable(format!("{name} is not in this member's catalog")));
         };
         match object.read(&*copy.store).await? {
-            Content::Whole(bytes) => Ok(bytes),
+            Content::Intact(bytes) => Ok(bytes),
             Content::Damaged(bytes) => {
                 if let ObjectKind::Pack(id) = object.kind
                     && self.0.is_active()

@@ -40,7 +40,7 @@ pub(crate) struct Transport {
 
 type Acknowledged = (Vote, Option<LogId>);
 
-pub(super) struct Link {
+pub(crate) struct Link {
     transport: Transport,
     target: u64,
     /// A large append whose reply openraft has not received yet.

@@ -109,7 +109,7 @@ fn members_that_are_not_in_sync_weaken_only_the_current_verdict() {
 }
 
 #[test]
-fn the_figure_follows_the_layout_and_the_states() {
+fn the_tolerance_depends_on_the_layout_and_the_member_states() {
     for (text, min_copies, expected) in [
         ("L", 1, (0, 0)),
         ("Ll", 1, (0, 0)),
@@ -198,7 +198,7 @@ fn older_members_and_agents_are_named_but_not_counted_as_faults() {
 }
 
 #[test]
-fn an_alias_counts_for_its_member_and_a_foreign_address_makes_the_result_unknown() {
+fn aliases_are_matched_and_a_foreign_address_makes_the_result_unknown() {
     let members: Vec<_> = model("Ldd", 2)
         .nodes
         .into_iter()

@@ -14,11 +14,11 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio_util::sync::CancellationToken;
 
 /// Interval between checks for expired leases.
-const EXPIRY_CHECK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The expiry of each session's lease, in boot time.
 pub struct Leases {
-    ends: Mutex<BTreeMap<SessionId, Duration>>,
+    expiries: Mutex<BTreeMap<SessionId, Duration>>,
     clock: Arc<dyn Clock>,
 }
 
@@ -27,14 +27,14 @@ impl Leases {
     #[must_use]
     pub fn new(clock: Arc<dyn Clock>) -> Arc<Self> {
         Arc::new(Self {
-            ends: Mutex::default(),
+            expiries: Mutex::default(),
             clock,
         })
     }
 
     /// Grants a full lease to a session that was just opened.
     pub fn grant(&self, session: SessionId) {
-        self.ends
+        self.expiries
             .lock()
             .insert(session, self.clock.boot() + limits::LEASE_TTL);
     }
@@ -55,7 +55,11 @@ impl Leases {
     /// `Fenced` when the lease has expired.
     pub fn check(&self, session: SessionId) -> Result<()> {
         let now = self.clock.boot();
-        let end = *self.ends.lock().entry(session).or_insert(now + limits::LEASE_TTL);
+        let end = *self
+            .expiries
+            .lock()
+            .entry(session)
+            .or_insert(now + limits::LEASE_TTL);
         if now <= end {
             return Ok(());
         }
@@ -67,14 +71,14 @@ impl Leases {
 
     /// Removes the lease of a session that has ended.
     pub fn forget(&self, session: SessionId) {
-        self.ends.lock().remove(&session);
+        self.expiries.lock().remove(&session);
     }
 
     /// Returns the open sessions whose leases have expired, and drops the leases of sessions that are no longer open.
     /// `open` must be sorted by ID.
-    fn ended(&self, open: Vec<Session>) -> Vec<Session> {
+    fn expired_sessions(&self, open: Vec<Session>) -> Vec<Session> {
         let open_ids: Vec<SessionId> = open.iter().map(|session| session.id).collect();
-        self.ends
+        self.expiries
             .lock()
             .retain(|session, _| open_ids.binary_search(session).is_ok());
         open.into_iter()
@@ -88,7 +92,7 @@ pub async fn expire_leases(catalog: Catalog, leases: Arc<Leases>, stop: Cancella
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
-            () = tokio::time::sleep(EXPIRY_CHECK) => {}
+            () = tokio::time::sleep(POLL_INTERVAL) => {}
         }
         let mut open = match catalog.view().open_sessions() {
             Ok(open) => open,
@@ -98,7 +102,7 @@ pub async fn expire_leases(catalog: Catalog, leases: Arc<Leases>, stop: Cancella
             }
         };
         open.sort_by_key(|session| session.id);
-        for session in leases.ended(open) {
+        for session in leases.expired_sessions(open) {
             tracing::warn!(session = %session.id, source = %session.source, "session lease expired");
             let command = Command::ExpireSession {
                 session: session.id,
@@ -117,7 +121,7 @@ mod tests {
     use holdfast_core::ManualClock;
 
     #[test]
-    fn a_lease_ends_unless_renewed_and_a_clock_step_does_not_end_it() {
+    fn lease_expires_unless_renewed_and_ignores_clock_steps() {
         let clock = Arc::new(ManualClock::new(1_000_000));
         let leases = Leases::new(clock.clone());
         let session = SessionId([1; 16]);
@@ -139,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_new_leader_grants_a_full_term() {
+    fn a_new_leader_grants_a_full_lease() {
         let clock = Arc::new(ManualClock::new(0));
         let leases = Leases::new(clock.clone());
         clock.advance(Duration::from_secs(10_000));

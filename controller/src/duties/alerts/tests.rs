@@ -30,7 +30,7 @@ fn a_report_begins_with_the_states_of_the_sources() {
 
 #[test]
 fn an_alert_resolves_only_on_evidence() {
-    let alert = Told {
+    let alert = SentAlert {
         subject: "web1/data at web2".into(),
         ..report_record(0)
     };
@@ -52,7 +52,7 @@ fn a_channel_that_missed_the_report_still_receives_it() {
 }
 
 #[test]
-fn the_first_report_comes_at_its_time_and_the_next_a_week_later() {
+fn weekly_report_is_due_a_week_after_the_last() {
     let weekly = Schedule::parse("0 7 * * 1", "UTC", 0).unwrap();
     let monday = 1_797_836_400_000;
     assert_eq!(report_due(Some(&weekly), None, monday + 5), None);

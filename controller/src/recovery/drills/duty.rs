@@ -3,7 +3,7 @@
 
 use super::{
     report,
-    status::standings,
+    status::drill_statuses,
     target::{Target, new_run},
 };
 use crate::{
@@ -14,16 +14,16 @@ use crate::{
         model::{Job, JobState},
         recovery::{RecoveryChange, RecoveryQueries as _},
     },
-    duty::{Duty, Leading, Next},
+    duty::{Duty, LeaderTerm, Next},
     error::{Error, Result},
-    recovery::{PlanChecks, readiness::Surroundings},
+    recovery::{PlanChecks, readiness::PlanCheckContext},
 };
 use holdfast_core::{JobId, Name, UnixMillis};
 use holdfast_recovery::{Run, RunId, RunState};
 use std::{collections::BTreeMap, time::Duration};
 
 /// Poll intervals: while no drill is open, and while one is.
-const PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(200));
+const POLL_INTERVALS: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(200));
 /// The pause after the catalog refused to start a scheduled drill, for example during a real recovery.
 const REFUSED_PAUSE_MS: u64 = 60_000;
 /// How long a report waits for an offline agent. Its cleanup job stays queued afterwards.
@@ -39,7 +39,7 @@ pub(crate) struct Drills {
 }
 
 /// The next action for an open drill.
-enum Need {
+enum NextAction {
     Changes(Vec<DrillChange>),
     Check(Box<Run>),
 }
@@ -59,15 +59,15 @@ impl Duty for Drills {
         "drills"
     }
 
-    async fn step(&mut self, leader: &Leading) -> Result<Next> {
+    async fn step(&mut self, leader: &LeaderTerm) -> Result<Next> {
         let (view, now) = (leader.view(), leader.now());
         let open: Vec<OpenDrill> = view.all(&[keys::DRILL_OPEN])?;
         let mut changes = Vec::new();
         for drill in &open {
-            let required = conclude(&self.checks.surroundings(&view, now), drill)?;
+            let required = next_action(&self.checks.check_context(&view, now), drill)?;
             match required {
-                Need::Changes(needed) => changes.extend(needed),
-                Need::Check(check) => match leader
+                NextAction::Changes(needed) => changes.extend(needed),
+                NextAction::Check(check) => match leader
                     .propose(Command::Recovery(RecoveryChange::Start(check)))
                     .await
                 {
@@ -79,12 +79,12 @@ impl Duty for Drills {
         }
         self.refused_at
             .retain(|_, at| now.abs_diff(*at) < REFUSED_PAUSE_MS);
-        for status in standings(&view, now)? {
+        for status in drill_statuses(&view, now)? {
             let name = &status.plan.name;
             let is_blocked =
                 self.refused_at.contains_key(name) || open.iter().any(|drill| drill.plan == *name);
             if !is_blocked && status.next_at.is_some_and(|at| at <= now) {
-                let surroundings = self.checks.surroundings(&view, now);
+                let surroundings = self.checks.check_context(&view, now);
                 let run = new_run(&surroundings, JobId::generate(), status.plan, Target::Planned)?;
                 changes.push(DrillChange::Start(Box::new(run)));
             }
@@ -105,7 +105,11 @@ impl Duty for Drills {
                 Err(error) => return Err(error),
             }
         }
-        let pause = if open.is_empty() { PAUSE.0 } else { PAUSE.1 };
+        let pause = if open.is_empty() {
+            POLL_INTERVALS.0
+        } else {
+            POLL_INTERVALS.1
+        };
         Ok(Next { pause, done })
     }
 }
@@ -113,11 +117,11 @@ impl Duty for Drills {
 /// Decides the next action: none while the drill runs, then cleanup jobs, then a check of the real plan, then the
 /// report. The check follows the cleanup, so that it neither adds to the RTO nor finds the disk filled with scratch
 /// data.
-fn conclude(surroundings: &Surroundings<'_>, drill: &OpenDrill) -> Result<Need> {
+fn next_action(surroundings: &PlanCheckContext<'_>, drill: &OpenDrill) -> Result<NextAction> {
     let (view, now) = (surroundings.view, surroundings.now);
     let run = view.recovery_run(drill.run)?;
     if run.as_ref().is_some_and(|run| !run.state.is_over()) {
-        return Ok(Need::Changes(Vec::new()));
+        return Ok(NextAction::Changes(Vec::new()));
     }
     let (mut changes, mut jobs, mut is_waiting) = (Vec::new(), Vec::<Job>::new(), false);
     for cleanup in &drill.cleanup {
@@ -142,15 +146,17 @@ fn conclude(surroundings: &Surroundings<'_>, drill: &OpenDrill) -> Result<Need> 
         }
     }
     if is_waiting || !changes.is_empty() {
-        return Ok(Need::Changes(changes));
+        return Ok(NextAction::Changes(changes));
     }
     let id = check_id(drill.run);
     let check = view.recovery_run(id)?;
     match (&run, &check) {
         (Some(run), None) if run.state != RunState::Abandoned => {
-            return Ok(Need::Check(Box::new(surroundings.new_check(id, &run.plan)?)));
+            return Ok(NextAction::Check(Box::new(
+                surroundings.new_check(id, &run.plan)?,
+            )));
         }
-        (_, Some(check)) if !check.state.is_over() => return Ok(Need::Changes(Vec::new())),
+        (_, Some(check)) if !check.state.is_over() => return Ok(NextAction::Changes(Vec::new())),
         _ => {}
     }
     let earlier = view.drill_records(&drill.plan)?;
@@ -159,7 +165,7 @@ fn conclude(surroundings: &Surroundings<'_>, drill: &OpenDrill) -> Result<Need> 
         .map(|(run, meta)| report::build(meta.cluster, &run, check.as_ref(), &jobs, &earlier, now));
     let is_current = level::in_force(view)? >= level::DRILL_OPTIONS;
     let report = report.map(|report| if is_current { report } else { report.for_level_2() });
-    Ok(Need::Changes(vec![DrillChange::Finish {
+    Ok(NextAction::Changes(vec![DrillChange::Finish {
         plan: drill.plan.clone(),
         run: drill.run,
         report: report.map(Box::new),

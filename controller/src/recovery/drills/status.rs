@@ -14,7 +14,7 @@ use holdfast_recovery::RecoveryPlan;
 
 /// The drill status of one recovery plan.
 #[derive(Debug, Clone)]
-pub(crate) struct Standing {
+pub(crate) struct PlanDrillStatus {
     pub(crate) plan: RecoveryPlan,
     /// The newest drill that was not stopped. Stopping a drill neither clears a failure nor satisfies the schedule.
     pub(crate) last: Option<DrillRecord>,
@@ -24,7 +24,7 @@ pub(crate) struct Standing {
     pub(crate) overdue_at: Option<UnixMillis>,
 }
 
-impl Standing {
+impl PlanDrillStatus {
     pub(crate) fn is_overdue(&self, now: UnixMillis) -> bool {
         self.overdue_at.is_some_and(|at| at <= now)
     }
@@ -32,7 +32,7 @@ impl Standing {
 
 /// Returns the drill status of every plan. Omits plans that this version cannot read; `status` reports those
 /// separately.
-pub(crate) fn standings(view: &CatalogView, now: UnixMillis) -> Result<Vec<Standing>> {
+pub(crate) fn drill_statuses(view: &CatalogView, now: UnixMillis) -> Result<Vec<PlanDrillStatus>> {
     let mut all = Vec::new();
     for record in view.recovery_plans()? {
         let Ok(plan) = record.plan() else {
@@ -48,7 +48,7 @@ pub(crate) fn standings(view: &CatalogView, now: UnixMillis) -> Result<Vec<Stand
             .iter()
             .find(|drill| drill.report.verdict != Verdict::Stopped);
         let settings = plan.drill.as_ref();
-        all.push(Standing {
+        all.push(PlanDrillStatus {
             next_at: settings.and_then(|settings| settings.next(since(drills.first()))),
             overdue_at: settings.and_then(|settings| settings.overdue_at(since(last))),
             last: last.cloned(),

@@ -3,7 +3,7 @@
 use crate::{
     catalog::{Queries as _, query::groups::GroupQueries as _},
     error::Result,
-    recovery::readiness::Surroundings,
+    recovery::readiness::PlanCheckContext,
 };
 use holdfast_core::UnixMillis;
 use holdfast_recovery::{DrillBackup, Operation, RecoveryPlan, Run, RunId, RunKind};
@@ -24,7 +24,7 @@ pub(crate) enum Target {
 
 /// Creates a run that consists of the plan's drill tasks.
 pub(crate) fn new_run(
-    surroundings: &Surroundings<'_>,
+    surroundings: &PlanCheckContext<'_>,
     id: RunId,
     plan: RecoveryPlan,
     target: Target,
@@ -44,7 +44,7 @@ pub(crate) fn new_run(
 /// Picks the finish time of a random backup, other than the newest, at which every restore step has data. Returns
 /// `None` if none is found.
 fn random_time(
-    surroundings: &Surroundings<'_>,
+    surroundings: &PlanCheckContext<'_>,
     id: RunId,
     plan: &RecoveryPlan,
 ) -> Result<Option<UnixMillis>> {

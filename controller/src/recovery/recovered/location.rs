@@ -88,7 +88,8 @@ impl Location<'_> {
             }
             (_, Some(dirs)) => {
                 // Patterns are relative to a root.
-                if Some(&dirs) != self.moved(&roots(original)).as_ref() || self.splits_root(original) {
+                if Some(&dirs) != self.restored_paths(&roots(original)).as_ref() || self.splits_root(original)
+                {
                     settings.remove("exclude");
                 }
                 settings.insert("roots".into(), json!(dirs));
@@ -134,14 +135,14 @@ impl Location<'_> {
         let original = self.original?;
         match kind(original) {
             "git" => Some(vec![self.target.to.as_ref()?.into()]),
-            "files" if self.target.paths.is_empty() => self.moved(&roots(original)),
-            "files" => self.moved(&Vec::from_iter(self.target.paths.iter().map(PathBuf::from))),
+            "files" if self.target.paths.is_empty() => self.restored_paths(&roots(original)),
+            "files" => self.restored_paths(&Vec::from_iter(self.target.paths.iter().map(PathBuf::from))),
             _ => None,
         }
     }
 
     /// Where the restore put these paths of the snapshot.
-    fn moved(&self, paths: &[PathBuf]) -> Option<Vec<PathBuf>> {
+    fn restored_paths(&self, paths: &[PathBuf]) -> Option<Vec<PathBuf>> {
         let (to, prefix) = (Path::new(self.target.to.as_ref()?), self.prefix());
         let moved = paths.iter().filter_map(|path| match path.strip_prefix(prefix) {
             Ok(rest) => Some(to.join(rest).components().collect()),

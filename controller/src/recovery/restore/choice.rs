@@ -7,13 +7,13 @@ use crate::{
         model::{Snapshot, Source},
     },
     error::Result,
-    selection::{self, Facts},
+    selection::{self, SnapshotFacts},
 };
 use holdfast_core::{SourceRef, format_size};
 use holdfast_policy::selection::{Candidate, Flaw, Measure, Rule, Selection, select};
 
 /// The snapshots of a source within the bounds, newest first.
-pub(super) struct Choice {
+pub(super) struct SnapshotChoice {
     pub snapshots: Vec<Snapshot>,
     /// One candidate for each snapshot.
     pub candidates: Vec<Candidate>,
@@ -22,13 +22,13 @@ pub(super) struct Choice {
     bounds: Bounds,
 }
 
-impl Choice {
+impl SnapshotChoice {
     pub fn read(view: &impl Queries, source: &Source, bounds: Bounds, accepts_loss: bool) -> Result<Self> {
         let name = &source.source;
         let snapshots = selection::history(view, name, |snapshot| {
             snapshot.finished_at <= bounds.finished_by()
         })?;
-        let facts = Facts::read(view, name)?;
+        let facts = SnapshotFacts::read(view, name)?;
         Ok(Self {
             candidates: facts.candidates(&snapshots),
             snapshots,
@@ -98,7 +98,7 @@ impl Choice {
         Ok((chosen, selection))
     }
 
-    pub fn take(mut self, warnings: &mut Vec<String>) -> Result<Snapshot> {
+    pub fn take_selected(mut self, warnings: &mut Vec<String>) -> Result<Snapshot> {
         let (index, _) = self.select(warnings)?;
         Ok(self.snapshots.swap_remove(index))
     }
@@ -151,7 +151,7 @@ pub(super) fn warn_about_member(
         target: None,
         known_until: snapshot.finished_at,
     };
-    let choice = Choice::read(view, source, bounds, false)?;
+    let choice = SnapshotChoice::read(view, source, bounds, false)?;
     let Some(index) = choice.snapshots.iter().position(|found| found.id == snapshot.id) else {
         return Ok(());
     };

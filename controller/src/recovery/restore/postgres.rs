@@ -1,6 +1,6 @@
 //! Determines the base backup, recovery target and recovery point of a PostgreSQL restore step.
 
-use super::{Bounds, choice::Choice};
+use super::{Bounds, choice::SnapshotChoice};
 use crate::{
     catalog::{
         Queries, keys,
@@ -15,7 +15,7 @@ use holdfast_postgres::{
 };
 
 /// Maximum number of backups that are tried as the base for WAL replay.
-const TRIED_MAX: usize = 16;
+const BASE_CANDIDATES_MAX: usize = 16;
 /// The length of a WAL segment's name. The names of other archived files are shorter or longer.
 const SEGMENT_NAME_LEN: usize = 24;
 
@@ -29,13 +29,16 @@ pub(super) fn select(
     warnings: &mut Vec<String>,
 ) -> Result<Snapshot> {
     // Replay leads to the same state from every base, so an anomaly is no reason to use an older one.
-    let mut choice = Choice::read(view, source, bounds, true)?;
+    let mut choice = SnapshotChoice::read(view, source, bounds, true)?;
     let generation = |snapshot: &Snapshot| Generation::of_snapshot(snapshot.sequence);
     let newest = choice.usable().next().map(|(_, snapshot)| generation(snapshot));
     let same_generation = choice
         .usable()
         .filter(|(_, snapshot)| Some(generation(snapshot)) == newest);
-    let tried: Vec<usize> = same_generation.map(|(index, _)| index).take(TRIED_MAX).collect();
+    let tried: Vec<usize> = same_generation
+        .map(|(index, _)| index)
+        .take(BASE_CANDIDATES_MAX)
+        .collect();
     for &index in &tried {
         choice.candidates[index].gap = is_dead_end(view, tails, &choice.snapshots[index], bounds)?;
         if choice.candidates[index].is_sound(choice.rule) {
@@ -43,7 +46,7 @@ pub(super) fn select(
         }
     }
     choice.restrict(&tried);
-    choice.take(warnings)
+    choice.take_selected(warnings)
 }
 
 /// Selects the newest backup on a timeline, or on an earlier timeline before that one began. The agent verifies the
@@ -57,7 +60,7 @@ pub(super) fn select_on_timeline(
 ) -> Result<Snapshot> {
     let prefix = format!("{timeline:08X}");
     let history = format!("{prefix}.history");
-    let (mut choice, name) = (Choice::read(view, source, bounds, true)?, &source.source);
+    let (mut choice, name) = (SnapshotChoice::read(view, source, bounds, true)?, &source.source);
     let mut suitable = Vec::new();
     for (index, snapshot) in choice.usable() {
         let Some(wal) = &snapshot.wal else { continue };
@@ -73,11 +76,11 @@ pub(super) fn select_on_timeline(
         )));
     }
     choice.restrict(&suitable);
-    choice.take(warnings)
+    choice.take_selected(warnings)
 }
 
 /// Determines where WAL replay ends. Returns `None` if there is no archive, so that the restore ends with the backup.
-pub(super) fn recovery(
+pub(super) fn recovery_target(
     view: &impl Queries,
     tails: &TailSpans,
     source: &Source,
@@ -179,12 +182,12 @@ fn check_spools(source: &Source, step: &RestoreStep, warnings: &mut Vec<String>)
 
 fn is_dead_end(view: &impl Queries, tails: &TailSpans, snapshot: &Snapshot, bounds: Bounds) -> Result<bool> {
     // Forks and gaps after the target do not matter.
-    let found = followed(view, tails, snapshot, bounds.finished_by())?;
+    let found = recoverable_from(view, tails, snapshot, bounds.finished_by())?;
     Ok(found.is_some_and(|found| matches!(found.limit, Limit::Forked(_) | Limit::Gap(_))))
 }
 
 /// Determines how far the WAL that had arrived by `until` can be replayed from a backup.
-pub(super) fn followed(
+pub(super) fn recoverable_from(
     view: &impl Queries,
     tails: &TailSpans,
     snapshot: &Snapshot,

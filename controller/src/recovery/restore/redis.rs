@@ -1,6 +1,6 @@
 //! Selects the base and the replay for a continuous Redis source. The agent verifies both against the signed snapshot.
 
-use super::{Bounds, choice::Choice};
+use super::{Bounds, choice::SnapshotChoice};
 use crate::{
     catalog::{
         Queries,
@@ -23,7 +23,7 @@ pub(super) fn select(
     bounds: Bounds,
     warnings: &mut Vec<String>,
 ) -> Result<(Snapshot, Option<Value>)> {
-    let mut choice = Choice::read(view, source, bounds, step.accept_loss)?;
+    let mut choice = SnapshotChoice::read(view, source, bounds, step.accept_loss)?;
     // A newer snapshot that is not a base may come from a former primary.
     let base = choice.usable().find(|(_, snapshot)| snapshot.position.is_some());
     let newest = choice.usable().next();

@@ -1,12 +1,12 @@
 //! Determines how far the journal can be replayed from a PostgreSQL or Redis backup.
 
-use super::postgres::{followed, segments, written_at};
+use super::postgres::{recoverable_from, segments, written_at};
 use crate::{catalog::Queries, cluster::mirror::tail_spans::TailSpans, error::Result};
 use holdfast_core::{SnapshotId, UnixMillis};
 use holdfast_postgres::Limit;
 
 /// The point at which replay ends.
-pub(crate) struct Reach {
+pub(crate) struct ReplayLimit {
     /// No later commit can be recovered.
     pub until: UnixMillis,
     pub gap: Option<Gap>,
@@ -20,14 +20,18 @@ pub(crate) struct Gap {
 }
 
 /// Returns how far replay can go from a snapshot; `None` if the catalog does not know the snapshot's WAL.
-pub(crate) fn reach(view: &impl Queries, tails: &TailSpans, snapshot: SnapshotId) -> Result<Option<Reach>> {
+pub(crate) fn replay_limit(
+    view: &impl Queries,
+    tails: &TailSpans,
+    snapshot: SnapshotId,
+) -> Result<Option<ReplayLimit>> {
     let Some(snapshot) = view.snapshot(snapshot)? else {
         return Ok(None);
     };
     if let Some(until) = super::redis::stored_until(view, tails, &snapshot)? {
-        return Ok(Some(Reach { until, gap: None }));
+        return Ok(Some(ReplayLimit { until, gap: None }));
     }
-    let Some(found) = followed(view, tails, &snapshot, UnixMillis::MAX)? else {
+    let Some(found) = recoverable_from(view, tails, &snapshot, UnixMillis::MAX)? else {
         return Ok(None);
     };
     let gap = match found.limit {
@@ -40,7 +44,7 @@ pub(crate) fn reach(view: &impl Queries, tails: &TailSpans, snapshot: SnapshotId
         }),
         _ => None,
     };
-    Ok(Some(Reach {
+    Ok(Some(ReplayLimit {
         until: found.until,
         gap,
     }))

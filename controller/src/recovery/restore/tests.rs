@@ -5,7 +5,8 @@ use crate::catalog::{
     keys,
     kv::{MemoryKv, encode},
     model::{
-        Agent, Journal, JournalFile, PostgresSpec, ReplayedWal, RunStats, Source, SourceSpec, Tail, WalRange,
+        Agent, Journal, JournalFile, PostgresSpec, ReplayedWal, RunStats, Source, SourceSpec, SpoolRecord,
+        WalRange,
     },
 };
 use holdfast_core::{JobId, SnapshotId, VaultId};
@@ -243,7 +244,7 @@ fn postgres_replays_to_the_target_and_never_beyond_it() {
     assert_eq!(fixture.recovery(step.clone(), Some(250_000)).0, 2);
 
     let mut source = fixture.source.clone();
-    source.journal.insert(Journal::new(7)).tails.push(Tail {
+    source.journal.insert(Journal::new(7)).tails.push(SpoolRecord {
         agent: "a".parse().unwrap(),
         incarnation: 1,
         mark: [0; 16],

@@ -116,7 +116,11 @@ impl Kind {
 }
 
 /// Builds the job that restores a physical PostgreSQL backup.
-pub(super) fn cluster(step: &RestoreStep, snapshot: SnapshotId, recovery: Option<RecoverySpec>) -> JobWork {
+pub(super) fn cluster_restore(
+    step: &RestoreStep,
+    snapshot: SnapshotId,
+    recovery: Option<RecoverySpec>,
+) -> JobWork {
     JobWork::RestoreCluster(ClusterRestoreSpec {
         snapshot,
         target: step.to.clone().unwrap_or_default(),
@@ -138,7 +142,7 @@ pub(super) fn cluster(step: &RestoreStep, snapshot: SnapshotId, recovery: Option
 }
 
 /// Builds the restore job for any other kind. The JSON matches the kind's `Options` in `holdfast-restore`.
-pub(super) fn other(kind: Kind, step: &RestoreStep, snapshot: SnapshotId) -> JobWork {
+pub(super) fn source_restore(kind: Kind, step: &RestoreStep, snapshot: SnapshotId) -> JobWork {
     let options = match (kind, step.into.is_some()) {
         (Kind::Redis, false) => json!({"start": step.start}),
         (Kind::Redis, true) => json!({"keys": {"pattern": step.keys, "replace": step.replace}}),
@@ -160,7 +164,7 @@ pub(super) fn other(kind: Kind, step: &RestoreStep, snapshot: SnapshotId) -> Job
             },
         }),
         (Kind::Command, true) => json!({}),
-        _ => return files(step, snapshot),
+        _ => return file_restore(step, snapshot),
     };
     let server = step.into.as_ref().map(ToString::to_string);
     JobWork::RestoreSource(SourceRestoreSpec {
@@ -174,7 +178,7 @@ pub(super) fn other(kind: Kind, step: &RestoreStep, snapshot: SnapshotId) -> Job
 }
 
 /// Adds the `replay` option to the restore of a Redis snapshot.
-pub(super) fn replaying(mut work: JobWork, replay: Option<Value>) -> JobWork {
+pub(super) fn with_replay(mut work: JobWork, replay: Option<Value>) -> JobWork {
     if let (JobWork::RestoreSource(spec), Some(replay)) = (&mut work, replay) {
         let mut options: Map<String, Value> = serde_json::from_str(&spec.options).unwrap_or_default();
         options.insert("replay".into(), replay);
@@ -192,7 +196,7 @@ pub(super) fn keep_existing_objects(spec: &mut SourceRestoreSpec) {
     }
 }
 
-fn files(step: &RestoreStep, snapshot: SnapshotId) -> JobWork {
+fn file_restore(step: &RestoreStep, snapshot: SnapshotId) -> JobWork {
     JobWork::Restore(RestoreSpec {
         snapshot,
         target: step.to.clone().unwrap_or_default(),

@@ -17,7 +17,7 @@ enum Event {
     Heartbeat,
     Backup,
     /// A backup without a position, such as that of another host.
-    UnplacedBackup,
+    BackupWithoutPosition,
     PartialBackup,
     NewStream,
     Hole,
@@ -120,7 +120,7 @@ impl History {
         self.write(if matches!(event, Event::Heartbeat) { 0 } else { 10 });
         match event {
             Event::Backup => self.back_up(Some(self.end), false),
-            Event::UnplacedBackup => self.back_up(None, false),
+            Event::BackupWithoutPosition => self.back_up(None, false),
             Event::PartialBackup => self.back_up(Some(self.end), true),
             _ => {}
         }
@@ -134,7 +134,7 @@ impl History {
             add_range(&mut spans, *range, self.journal.expired);
         }
         let bases = window_bases(self.snapshots.iter(), &spans, self.window);
-        let newest = self.snapshots.iter().find(|snapshot| is_good(snapshot));
+        let newest = self.snapshots.iter().find(|snapshot| is_usable(snapshot));
         let kept: Vec<SnapshotId> = bases
             .into_iter()
             .chain(newest)
@@ -147,7 +147,7 @@ impl History {
         }
         self.snapshots
             .retain(|snapshot| snapshot.state == SnapshotState::Visible || now < snapshot.undo_until);
-        let needed = Needed::of(&self.snapshots, &spans, Some(self.window), now);
+        let needed = NeededRanges::of(&self.snapshots, &spans, Some(self.window), now);
         while let Some((range, _)) = self.entries.get(self.pruned)
             && !needed.includes(range, range.last_time)
         {
@@ -168,7 +168,7 @@ impl History {
                 .iter()
                 .filter(|(base, base_run)| base_run == run && base.finished_at <= target.last_time);
             let is_intact = |(base, _): &(Snapshot, u32)| {
-                let mut visible = self.snapshots.iter().filter(|snapshot| is_good(snapshot));
+                let mut visible = self.snapshots.iter().filter(|snapshot| is_usable(snapshot));
                 let mut deleted = self.entries[..self.pruned].iter();
                 visible.any(|snapshot| snapshot.id == base.id)
                     && deleted.all(|(range, _)| Some(range.end_position()) < base.position)
@@ -187,7 +187,7 @@ fn event() -> impl Strategy<Value = Event> {
         8 => Just(Event::Write),
         4 => Just(Event::Heartbeat),
         6 => Just(Event::Backup),
-        1 => Just(Event::UnplacedBackup),
+        1 => Just(Event::BackupWithoutPosition),
         1 => Just(Event::PartialBackup),
         1 => Just(Event::NewStream),
         1 => Just(Event::Hole),
@@ -221,7 +221,7 @@ proptest! {
 }
 
 #[test]
-fn the_journal_stays_bounded_although_only_the_last_snapshot_is_retained_by_a_rule() {
+fn journal_stays_bounded_with_keep_last_one() {
     let mut history = History::new(3 * DAY);
     for _ in 0..100 {
         history.step(24, Event::Backup);
@@ -233,7 +233,7 @@ fn the_journal_stays_bounded_although_only_the_last_snapshot_is_retained_by_a_ru
         history
             .snapshots
             .iter()
-            .filter(|snapshot| is_good(snapshot))
+            .filter(|snapshot| is_usable(snapshot))
             .count()
             <= 3
     );
@@ -249,7 +249,7 @@ fn without_a_window_the_oldest_snapshot_keeps_its_stream() {
     for (range, _) in &history.entries {
         add_range(&mut spans, *range, None);
     }
-    let needed = Needed::of(&history.snapshots, &spans, None, 1000 * DAY);
+    let needed = NeededRanges::of(&history.snapshots, &spans, None, 1000 * DAY);
     let kept: Vec<bool> = history
         .entries
         .iter()

@@ -1,6 +1,6 @@
 //! Retention of range entries, which hold WAL that was streamed before its segment was finished.
 
-use super::{Needed, RECENT_MS, each_file};
+use super::{NeededWal, RECENT_MS, each_file};
 use crate::{
     catalog::{
         Queries,
@@ -34,10 +34,10 @@ pub(super) fn segments(name: &str, size: Option<SegmentSize>) -> Option<(Segment
 }
 
 /// Whether a snapshot or the recovery window needs a file. A range entry is needed if one of its segments is.
-pub(super) fn is_needed(needed: &Needed, name: &str, size: Option<SegmentSize>) -> bool {
+pub(super) fn is_needed(needed: &NeededWal, name: &str, size: Option<SegmentSize>) -> bool {
     match segments(name, size) {
-        Some((first, last)) => needed.has(&first.to_string()) || needed.has(&last.to_string()),
-        None => needed.has(name),
+        Some((first, last)) => needed.contains(&first.to_string()) || needed.contains(&last.to_string()),
+        None => needed.contains(name),
     }
 }
 
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn a_range_entry_is_needed_like_its_segment() {
-        let needed = Needed {
+        let needed = NeededWal {
             from: ("00000001".into(), "0000000000000005".into()),
             last_timeline: "00000002".into(),
             ranges: Vec::new(),

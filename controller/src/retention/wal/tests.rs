@@ -64,14 +64,19 @@ fn timelines(all: &[(u32, u32, bool)]) -> Timelines {
 }
 
 /// Returns the segments of `timeline`, among the first 100, that are retained.
-fn kept(newest_first: &[Snapshot], window_days: u64, all: &[(u32, u32, bool)], timeline: u32) -> Vec<u32> {
-    let needed = Needed::of(newest_first, window_days.saturating_mul(DAY), &timelines(all)).unwrap();
-    let is_kept = |segment: &u32| needed.has(&format!("{timeline:08X}{:08X}{segment:08X}", 0));
+fn retained_segments(
+    newest_first: &[Snapshot],
+    window_days: u64,
+    all: &[(u32, u32, bool)],
+    timeline: u32,
+) -> Vec<u32> {
+    let needed = NeededWal::of(newest_first, window_days.saturating_mul(DAY), &timelines(all)).unwrap();
+    let is_kept = |segment: &u32| needed.contains(&format!("{timeline:08X}{:08X}{segment:08X}", 0));
     (0..100).filter(is_kept).collect()
 }
 
 #[test]
-fn every_moment_of_the_window_and_each_backup_itself_stay() {
+fn wal_of_the_window_and_of_each_backup_is_retained() {
     let monthly = [
         snapshot(90, 1, 80, 82),
         snapshot(80, 1, 70, 71),
@@ -81,40 +86,55 @@ fn every_moment_of_the_window_and_each_backup_itself_stay() {
     let one = [(1, 0, true)];
     // A window of seven days starts after the backup of day 80.
     let expected: Vec<u32> = (20..=22).chain([50]).chain(70..100).collect();
-    assert_eq!(kept(&monthly, 7, &one, 1), expected);
+    assert_eq!(retained_segments(&monthly, 7, &one, 1), expected);
     // With nine days, the restore margin reaches back past the backup of day 80.
     assert_eq!(
-        kept(&monthly, 9, &one, 1),
+        retained_segments(&monthly, 9, &one, 1),
         (20..=22).chain(50..100).collect::<Vec<_>>()
     );
     // Without a window, or if no backup is old enough, WAL is retained from the oldest backup onwards.
-    assert_eq!(kept(&monthly, u64::MAX, &one, 1), (20..100).collect::<Vec<_>>());
-    assert_eq!(kept(&monthly, 61, &one, 1), (20..100).collect::<Vec<_>>());
+    assert_eq!(
+        retained_segments(&monthly, u64::MAX, &one, 1),
+        (20..100).collect::<Vec<_>>()
+    );
+    assert_eq!(
+        retained_segments(&monthly, 61, &one, 1),
+        (20..100).collect::<Vec<_>>()
+    );
 }
 
 #[test]
-fn after_a_recovery_to_an_older_moment_its_way_stays_with_all_that_follows() {
+fn wal_before_and_after_a_point_in_time_recovery_is_retained() {
     // On day 85 the server was recovered to position 40, on a new timeline that has no backup yet.
     let before = [snapshot(80, 1, 70, 71), snapshot(60, 1, 30, 31)];
     let both = [(1, 0, true), (2, 40, true)];
-    assert_eq!(kept(&before, 2, &both, 1), (30..100).collect::<Vec<_>>());
-    assert_eq!(kept(&before, 2, &both, 2).len(), 100);
+    assert_eq!(
+        retained_segments(&before, 2, &both, 1),
+        (30..100).collect::<Vec<_>>()
+    );
+    assert_eq!(retained_segments(&before, 2, &both, 2).len(), 100);
     // Once the new timeline has a backup, earlier times still belong to the window.
     let after = [
         snapshot(95, 2, 45, 46),
         snapshot(80, 1, 70, 71),
         snapshot(60, 1, 30, 31),
     ];
-    assert_eq!(kept(&after, 10, &both, 1), (30..100).collect::<Vec<_>>());
-    assert_eq!(kept(&after, 10, &both, 2).len(), 100);
+    assert_eq!(
+        retained_segments(&after, 10, &both, 1),
+        (30..100).collect::<Vec<_>>()
+    );
+    assert_eq!(retained_segments(&after, 10, &both, 2).len(), 100);
     // Later the old timeline expires, except for the WAL that its backups need.
     let later = [snapshot(120, 2, 80, 81), after[0].clone(), after[1].clone()];
-    assert_eq!(kept(&later, 10, &both, 1), [70, 71]);
-    assert_eq!(kept(&later, 10, &both, 2), (45..100).collect::<Vec<_>>());
+    assert_eq!(retained_segments(&later, 10, &both, 1), [70, 71]);
+    assert_eq!(
+        retained_segments(&later, 10, &both, 2),
+        (45..100).collect::<Vec<_>>()
+    );
 }
 
 #[test]
-fn a_standby_that_was_promoted_as_a_test_holds_nothing_for_long() {
+fn timeline_of_a_test_promotion_expires() {
     let nightly = [
         snapshot(90, 1, 80, 82),
         snapshot(80, 1, 70, 71),
@@ -122,25 +142,25 @@ fn a_standby_that_was_promoted_as_a_test_holds_nothing_for_long() {
     ];
     let dead = [(1, 0, true), (2, 10, false)];
     assert_eq!(
-        kept(&nightly, 7, &dead, 1),
+        retained_segments(&nightly, 7, &dead, 1),
         [50].into_iter().chain(70..100).collect::<Vec<_>>()
     );
-    assert!(kept(&nightly, 7, &dead, 2).is_empty());
-    let needed = Needed::of(&nightly, 7 * DAY, &timelines(&dead)).unwrap();
-    assert!(needed.has("00000002.history"));
-    assert!(!needed.has("000000010000000000000020.00000028.backup"));
+    assert!(retained_segments(&nightly, 7, &dead, 2).is_empty());
+    let needed = NeededWal::of(&nightly, 7 * DAY, &timelines(&dead)).unwrap();
+    assert!(needed.contains("00000002.history"));
+    assert!(!needed.contains("000000010000000000000020.00000028.backup"));
 }
 
 #[test]
-fn nothing_goes_where_a_backup_does_not_say_what_it_needs() {
+fn nothing_expires_if_a_backup_has_no_wal_range() {
     let mut all = [snapshot(90, 1, 80, 82), snapshot(30, 1, 20, 22)];
     all[1].wal = None;
-    assert!(Needed::of(&all, DAY, &Timelines::new()).is_none());
-    assert!(Needed::of(&[], DAY, &Timelines::new()).is_none());
+    assert!(NeededWal::of(&all, DAY, &Timelines::new()).is_none());
+    assert!(NeededWal::of(&[], DAY, &Timelines::new()).is_none());
 }
 
 #[test]
-fn a_closed_journal_stays_until_later_ones_cover_the_window_or_its_snapshots_are_gone() {
+fn closed_journal_is_retained_until_superseded_or_without_snapshots() {
     let old = snapshot(1, 1, 2, 2);
     let new = |day| Snapshot {
         sequence: Generation(1).first_snapshot() + day,
@@ -154,71 +174,80 @@ fn a_closed_journal_stays_until_later_ones_cover_the_window_or_its_snapshots_are
         (vec![new(30), new(20), old], u64::MAX, true),
         (vec![new(30)], u64::MAX, false),
     ] {
-        assert_eq!(is_needed(Generation::FIRST, &newest_first, window), is_retained);
+        assert_eq!(
+            is_closed_journal_needed(Generation::FIRST, &newest_first, window),
+            is_retained
+        );
     }
 }
 
 #[test]
-fn a_silent_timeline_between_two_failovers_stays() {
+fn idle_timeline_between_two_failovers_is_retained() {
     let all = [(1, 0, false), (2, 30, false), (3, 50, true)];
     let backups = [snapshot(90, 3, 80, 80), snapshot(60, 1, 20, 20)];
     for window in [7, u64::MAX] {
-        assert_eq!(kept(&backups, window, &all, 2).len(), 100);
-        assert_eq!(kept(&backups[1..], window, &all, 2).len(), 100);
+        assert_eq!(retained_segments(&backups, window, &all, 2).len(), 100);
+        assert_eq!(retained_segments(&backups[1..], window, &all, 2).len(), 100);
     }
     // The timeline expires once the window starts after it.
     let later = [snapshot(120, 3, 90, 90), backups[0].clone(), backups[1].clone()];
-    assert!(kept(&later, 7, &all, 2).is_empty());
+    assert!(retained_segments(&later, 7, &all, 2).is_empty());
 }
 
 #[test]
-fn the_newest_timeline_stays_when_its_server_falls_silent() {
+fn newest_timeline_is_retained_when_its_server_is_idle() {
     let all = [(1, 0, false), (2, 30, false)];
     let backups = [snapshot(70, 2, 40, 40), snapshot(60, 1, 20, 20)];
-    assert_eq!(kept(&backups, u64::MAX, &all, 2).len(), 100);
-    assert_eq!(kept(&backups[1..], 7, &all, 2).len(), 100);
+    assert_eq!(retained_segments(&backups, u64::MAX, &all, 2).len(), 100);
+    assert_eq!(retained_segments(&backups[1..], 7, &all, 2).len(), 100);
     // So does a timeline that began with a recovery to a point before the newest backup.
     let mut recovered = timelines(&all);
     recovered.get_mut("00000002").unwrap().last_at = 75 * DAY;
     let backups = [snapshot(70, 1, 40, 40), snapshot(60, 1, 20, 20)];
-    let needed = Needed::of(&backups, DAY, &recovered).unwrap();
-    assert!(needed.has("000000020000000000000020"));
+    let needed = NeededWal::of(&backups, DAY, &recovered).unwrap();
+    assert!(needed.contains("000000020000000000000020"));
 }
 
 #[test]
-fn a_backup_of_a_standby_that_was_promoted_as_a_test_costs_production_no_wal() {
+fn backup_of_a_test_promotion_does_not_expire_production_wal() {
     let all = [(1, 0, true), (2, 30, false)];
     let backups = [
         snapshot(90, 1, 80, 80),
         snapshot(70, 2, 35, 35),
         snapshot(60, 1, 20, 20),
     ];
-    assert_eq!(kept(&backups, 7, &all, 1), (20..100).collect::<Vec<_>>());
     assert_eq!(
-        kept(&backups[..2], u64::MAX, &all, 1),
+        retained_segments(&backups, 7, &all, 1),
+        (20..100).collect::<Vec<_>>()
+    );
+    assert_eq!(
+        retained_segments(&backups[..2], u64::MAX, &all, 1),
         (80..100).collect::<Vec<_>>()
     );
 }
 
 #[test]
-fn a_failover_to_a_moment_within_a_backup_keeps_the_way_from_the_one_before() {
+fn fork_during_a_backup_retains_wal_from_the_previous_backup() {
     let all = [(1, 0, false), (2, 41, true)];
     let backups = [
         snapshot(90, 2, 80, 80),
         snapshot(70, 1, 40, 42),
         snapshot(60, 1, 20, 20),
     ];
-    assert_eq!(kept(&backups, 7, &all, 1), (20..100).collect::<Vec<_>>());
+    assert_eq!(
+        retained_segments(&backups, 7, &all, 1),
+        (20..100).collect::<Vec<_>>()
+    );
 }
 
 #[test]
-fn the_window_has_a_base_although_the_rules_keep_only_the_last() {
-    let mut decisions: Vec<Fate> = Vec::new();
+fn window_has_a_base_backup_with_keep_last_one() {
+    let mut decisions: Vec<RetentionDecision> = Vec::new();
     for day in 1..=60 {
         decisions.iter_mut().for_each(|decision| decision.stays.clear());
         decisions.insert(
             0,
-            Fate {
+            RetentionDecision {
                 snapshot: snapshot(day, 1, 1, 1),
                 stays: vec!["last".into()],
             },
@@ -250,14 +279,14 @@ fn production_keeps_its_wal_while_only_a_promoted_standby_is_backed_up() {
     ] {
         let mut all = timelines(&[(1, 0, false), (2, 30, true)]);
         all.get_mut("00000001").unwrap().last_at = last_day * DAY;
-        let needed = Needed::of(&backups[..count], window, &all).unwrap();
-        let kept = (0..100).filter(|segment| needed.has(&format!("0000000100000000{segment:08X}")));
+        let needed = NeededWal::of(&backups[..count], window, &all).unwrap();
+        let kept = (0..100).filter(|segment| needed.contains(&format!("0000000100000000{segment:08X}")));
         assert!(kept.eq(from.unwrap_or(100)..100), "{case}");
     }
 }
 
 #[test]
-fn the_base_of_a_timeline_goes_by_position_not_by_date() {
+fn base_of_a_timeline_is_chosen_by_position_not_date() {
     let begin = format!("{:016X}", 30);
     for (case, ends, timeline, base) in [
         (

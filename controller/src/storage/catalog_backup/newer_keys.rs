@@ -1,23 +1,23 @@
 //! Imports key epochs that are in the store but not in the catalog, because the controller was restored to a state
 //! before a rotation.
 
-use super::{Copies, key_objects_in};
+use super::{CatalogBackupWriter, key_objects_in};
 use crate::{
     catalog::{Actor, Command, Queries as _},
     error::{Error, Result},
-    storage::{key_epoch, verify::admins},
+    storage::{key_epoch, verify::admin_keys},
 };
 use holdfast_core::VaultId;
 use holdfast_net::sealed;
 use std::collections::BTreeMap;
 
-impl Copies {
+impl CatalogBackupWriter {
     /// Imports each vault's newest key object if a known administrator signed it, and records the epochs found for `status`.
     pub(crate) async fn import_newer_keys(&self) -> Result<()> {
         // The store is read before the catalog, so that a concurrent rotation is not mistaken for a lost one.
         let stored = key_objects_in(&*self.store).await?;
         let view = self.catalog.read().await?;
-        let admins = admins(&view)?;
+        let admins = admin_keys(&view)?;
         for (vault, objects) in stored {
             // Unknown vaults need a takeover.
             let Some(known) = view.vault(vault)? else { continue };

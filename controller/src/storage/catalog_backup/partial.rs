@@ -1,7 +1,7 @@
 //! Catalog backups for a secondary store. They list only the snapshots and packs of the vaults that are copied to that
 //! store.
 
-use super::{CatalogCopy, Copies, records::PartialFingerprint, tag};
+use super::{CatalogBackupWriter, CatalogCopy, records::PartialFingerprint, tag};
 use crate::{blocking::blocking, catalog::Queries as _, error::Result, raft::Catalog};
 use bytes::Bytes;
 use holdfast_core::{UnixMillis, VaultId};
@@ -16,48 +16,52 @@ const SNAPSHOT_INTERVAL_MS: u64 = 15 * 60 * 1000;
 const SNAPSHOT_BURST: u64 = 4;
 
 /// The store's epoch, and the last deletion in the catalog (`None` during a garbage collection).
-type Occasion = (u64, Option<u64>);
+type EpochAndDeletion = (u64, Option<u64>);
 
 /// Tracks the last catalog backup that was written to one secondary store.
-pub(crate) struct PartialCopies {
+pub(crate) struct PartialCatalogBackups {
     is_rate_limited: bool,
     /// The time at which the rate limit's burst is fully available again.
     limited_until: UnixMillis,
-    last: Option<Written>,
+    last: Option<LastBackup>,
     /// Whether older backups must be checked for corruption, because they have not been read in this epoch.
-    checks_old: bool,
+    must_check_old: bool,
 }
 
-struct Written {
+struct LastBackup {
     version: Version,
     at: UnixMillis,
     names: Vec<ObjectName>,
 }
 
 /// A backup that is held back until the store has every object that it lists.
-pub(crate) struct Prepared {
+pub(crate) struct PreparedBackup {
     version: Version,
     bytes: Bytes,
 }
 
 struct Version {
-    of: PartialFingerprint,
-    occasion: Occasion,
+    fingerprint: PartialFingerprint,
+    epoch_and_deletion: EpochAndDeletion,
 }
 
-impl PartialCopies {
+impl PartialCatalogBackups {
     pub fn new(is_rate_limited: bool) -> Self {
         Self {
             is_rate_limited,
             limited_until: 0,
             last: None,
-            checks_old: true,
+            must_check_old: true,
         }
     }
 
     /// Reads the last backup back once in each epoch. If it is lost or corrupt, a new one becomes due.
     pub async fn check(&mut self, store: &Arc<dyn Store>, epoch: u64) {
-        let Some(last) = self.last.as_mut().filter(|last| last.version.occasion.0 != epoch) else {
+        let Some(last) = self
+            .last
+            .as_mut()
+            .filter(|last| last.version.epoch_and_deletion.0 != epoch)
+        else {
             return;
         };
         let mut is_intact = true;
@@ -65,8 +69,8 @@ impl PartialCopies {
             let bytes = store.get(name, COPY_MAX).await;
             is_intact &= bytes.is_ok_and(|bytes| catalog_copy::is_whole(&bytes));
         }
-        last.version.occasion.0 = epoch;
-        self.checks_old = true;
+        last.version.epoch_and_deletion.0 = epoch;
+        self.must_check_old = true;
         if !is_intact {
             self.last = None;
         }
@@ -77,7 +81,7 @@ impl PartialCopies {
         &self,
         catalog: &Catalog,
         vaults: &BTreeSet<VaultId>,
-        (_, deletion): Occasion,
+        (_, deletion): EpochAndDeletion,
     ) -> Result<Option<UnixMillis>> {
         let Some(last) = &self.last else {
             return Ok(Some(0));
@@ -85,10 +89,10 @@ impl PartialCopies {
         let (view, vaults) = (catalog.view(), vaults.clone());
         let (current, previous) = (
             blocking(move || PartialFingerprint::of(&view, &vaults)).await?,
-            &last.version.of,
+            &last.version.fingerprint,
         );
         // The last backup may list objects that are about to be deleted from the store.
-        let is_pruned = deletion.is_some() && deletion != last.version.occasion.1;
+        let is_pruned = deletion.is_some() && deletion != last.version.epoch_and_deletion.1;
         Ok(if current == *previous {
             None
         } else if current.settings != previous.settings || is_pruned {
@@ -107,33 +111,41 @@ impl PartialCopies {
     pub async fn prepare(
         catalog: &Catalog,
         vaults: &BTreeSet<VaultId>,
-        epoch_and_deletion: Occasion,
-    ) -> Result<Prepared> {
+        epoch_and_deletion: EpochAndDeletion,
+    ) -> Result<PreparedBackup> {
         let (view, now, vaults) = (catalog.view(), catalog.now(), vaults.clone());
         blocking(move || {
             let fingerprint = PartialFingerprint::of(&view, &vaults)?;
-            let bytes = CatalogCopy::of(&view, now)?.only(&view, &vaults)?.seal()?.into();
+            let bytes = CatalogCopy::of(&view, now)?
+                .restrict_to(&view, &vaults)?
+                .seal()?
+                .into();
             let version = Version {
-                of: fingerprint,
-                occasion: epoch_and_deletion,
+                fingerprint,
+                epoch_and_deletion,
             };
-            Ok(Prepared { version, bytes })
+            Ok(PreparedBackup { version, bytes })
         })
         .await
     }
 
-    pub async fn write(&mut self, catalog: &Catalog, store: &Arc<dyn Store>, backup: Prepared) -> Result<()> {
+    pub async fn write(
+        &mut self,
+        catalog: &Catalog,
+        store: &Arc<dyn Store>,
+        backup: PreparedBackup,
+    ) -> Result<()> {
         let Some(meta) = catalog.view().meta()? else {
             return Ok(());
         };
-        let writer = Copies::new(catalog.clone(), Arc::clone(store));
+        let writer = CatalogBackupWriter::new(catalog.clone(), Arc::clone(store));
         let (names, at) = (writer.put_twice(tag(&meta), backup.bytes).await?, catalog.now());
         if self.is_rate_limited {
             self.limited_until = (self.limited_until.max(at) + SNAPSHOT_INTERVAL_MS)
                 .min(at + SNAPSHOT_BURST * SNAPSHOT_INTERVAL_MS);
         }
         let version = backup.version;
-        self.last = Some(Written { version, at, names });
+        self.last = Some(LastBackup { version, at, names });
         Ok(())
     }
 
@@ -143,8 +155,8 @@ impl PartialCopies {
         let Some(meta) = catalog.view().meta()? else {
             return Ok(());
         };
-        Copies::new(catalog.clone(), Arc::clone(store))
-            .remove_old(tag(&meta), std::mem::take(&mut self.checks_old))
+        CatalogBackupWriter::new(catalog.clone(), Arc::clone(store))
+            .remove_old(tag(&meta), std::mem::take(&mut self.must_check_old))
             .await
     }
 }

@@ -10,7 +10,7 @@ use crate::{
         query::groups::GroupQueries as _,
         recovery::{PlanRecord, RecoveryQueries as _},
     },
-    error::{Error, Result, lift},
+    error::{Error, Result, from_net_error},
 };
 use holdfast_core::{Name, PackId, SnapshotId, SourceRef, UnixMillis, VaultId, limits::LIST_PAGE};
 use holdfast_net::catalog_copy::{self, pack_mark};
@@ -25,7 +25,7 @@ use std::{
 const AUDIT_SEARCHED: usize = 32;
 
 /// The content of a catalog backup. The offline restore reads some of the fields by name
-/// (`common/restore/src/recover/inventory.rs`). Version 1 ended with `snapshots`.
+/// (`common/restore/src/offline/inventory.rs`). Version 1 ended with `snapshots`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CatalogCopy {
@@ -129,7 +129,7 @@ impl CatalogCopy {
     }
 
     /// Removes the snapshots, pages and packs of all other vaults.
-    pub(super) fn only(mut self, view: &CatalogView, vaults: &BTreeSet<VaultId>) -> Result<Self> {
+    pub(super) fn restrict_to(mut self, view: &CatalogView, vaults: &BTreeSet<VaultId>) -> Result<Self> {
         self.snapshots.retain(|snapshot| vaults.contains(&snapshot.vault));
         for (source, pages) in std::mem::take(&mut self.pages) {
             let newest = pages
@@ -155,10 +155,10 @@ impl CatalogCopy {
         let Some(meta) = &self.meta else {
             return Err(Error::Unavailable("the cluster is not initialised".into()));
         };
-        let recipient = meta.recovery_recipient.parse().map_err(lift)?;
+        let recipient = meta.recovery_recipient.parse().map_err(from_net_error)?;
         let records = rmp_serde::to_vec_named(&self).map_err(|error| Error::Internal(error.to_string()))?;
         drop(self);
-        catalog_copy::seal(&records, recipient).map_err(lift)
+        catalog_copy::seal(&records, recipient).map_err(from_net_error)
     }
 }
 

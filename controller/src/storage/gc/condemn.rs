@@ -8,7 +8,7 @@
 //! then in the catalog, under [`crate::index::ChunkIndex::verdict`]. An exhaustive search of a model checked these
 //! steps for an ordering that loses a chunk.
 
-use super::{BATCH, Gc, PackPlan, Plan, execute::GROUP_BYTES, mark::Live};
+use super::{BATCH, Gc, PackPlan, Plan, execute::GROUP_BYTES, mark::LiveSet};
 use crate::{
     catalog::{Actor, Command},
     error::Result,
@@ -21,9 +21,16 @@ const ROUND_BYTES: u64 = 1 << 30;
 
 impl Gc {
     /// Executes the plan and returns the number of bytes freed.
-    pub(super) async fn execute_beside(&self, fence: u64, plan: &Plan, live: &mut Live) -> Result<u64> {
+    pub(super) async fn execute_concurrently(
+        &self,
+        fence: u64,
+        plan: &Plan,
+        live: &mut LiveSet,
+    ) -> Result<u64> {
         let Some(vault) = plan.vault else { return Ok(0) };
-        let mut freed = self.retire(fence, vault, plan.delete.clone(), live).await?;
+        let mut freed = self
+            .condemn_and_delete(fence, vault, plan.delete.clone(), live)
+            .await?;
         let (mut group, mut originals, mut written) = (Vec::new(), Vec::new(), 0);
         let mut packs = plan.rewrite.iter().peekable();
         while let Some(pack) = packs.next() {
@@ -42,7 +49,7 @@ impl Gc {
             written += copied.written;
             if is_last || written >= ROUND_BYTES {
                 let deleted_bytes = self
-                    .retire(fence, vault, std::mem::take(&mut originals), live)
+                    .condemn_and_delete(fence, vault, std::mem::take(&mut originals), live)
                     .await?;
                 freed += deleted_bytes.saturating_sub(std::mem::take(&mut written));
             }
@@ -52,12 +59,12 @@ impl Gc {
 
     /// Condemns packs, spares those that have become reachable, and deletes the others. Returns the number of bytes
     /// deleted.
-    async fn retire(
+    async fn condemn_and_delete(
         &self,
         fence: u64,
         vault: VaultId,
         mut packs: Vec<PackPlan>,
-        live: &mut Live,
+        live: &mut LiveSet,
     ) -> Result<u64> {
         if packs.is_empty() {
             return Ok(0);

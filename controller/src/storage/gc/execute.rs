@@ -1,6 +1,6 @@
 //! Executes a garbage collection plan: deletes dead packs first to free space, then rewrites sparse packs in groups.
 
-use super::{BATCH, Gc, PackPlan, Plan, mark::Live};
+use super::{BATCH, Gc, PackPlan, Plan, mark::LiveSet};
 use crate::{
     catalog::{Actor, Command, PackOutcome, Queries as _, Reply, RewrittenPack},
     error::{Error, Result},
@@ -17,7 +17,7 @@ pub(super) const GROUP_BYTES: u64 = limits::PACK_TARGET as u64;
 
 /// The result of rewriting a group of packs.
 #[derive(Default)]
-pub(super) struct Copied {
+pub(super) struct RewriteOutcome {
     /// The original packs, which are no longer needed.
     pub originals: Vec<PackPlan>,
     /// Total size of the new packs in bytes.
@@ -29,18 +29,18 @@ struct Writers {
     nodes: PackWriter,
     data: PackWriter,
     written: u64,
-    made: HashSet<PackId>,
+    new_packs: HashSet<PackId>,
 }
 
 impl Writers {
-    fn of(&mut self, nodes: bool) -> &mut PackWriter {
+    fn for_kind(&mut self, nodes: bool) -> &mut PackWriter {
         if nodes { &mut self.nodes } else { &mut self.data }
     }
 }
 
 impl Gc {
     /// Executes the plan and returns the number of bytes freed.
-    pub(super) async fn execute(&self, fence: u64, plan: &Plan, live: &Live) -> Result<u64> {
+    pub(super) async fn execute(&self, fence: u64, plan: &Plan, live: &LiveSet) -> Result<u64> {
         let Some(vault) = plan.vault else { return Ok(0) };
         let mut freed = 0;
         for packs in plan.delete.chunks(BATCH) {
@@ -66,7 +66,7 @@ impl Gc {
         vault: VaultId,
         group: &[PackPlan],
         plan: &Plan,
-        live: &Live,
+        live: &LiveSet,
     ) -> Result<u64> {
         let copied = self.rewrite_or_keep(fence, vault, group, plan, live).await?;
         let freed = self.delete(fence, &copied.originals).await?;
@@ -80,8 +80,8 @@ impl Gc {
         vault: VaultId,
         group: &[PackPlan],
         plan: &Plan,
-        live: &Live,
-    ) -> Result<Copied> {
+        live: &LiveSet,
+    ) -> Result<RewriteOutcome> {
         match self.rewrite(fence, vault, group, plan, live).await {
             Err(error)
                 if matches!(
@@ -90,7 +90,7 @@ impl Gc {
                 ) =>
             {
                 tracing::warn!(%error, packs = group.len(), "cannot rewrite sparse packs; keeping them");
-                Ok(Copied::default())
+                Ok(RewriteOutcome::default())
             }
             other => other,
         }
@@ -102,16 +102,16 @@ impl Gc {
         vault: VaultId,
         group: &[PackPlan],
         plan: &Plan,
-        live: &Live,
-    ) -> Result<Copied> {
+        live: &LiveSet,
+    ) -> Result<RewriteOutcome> {
         if group.is_empty() {
-            return Ok(Copied::default());
+            return Ok(RewriteOutcome::default());
         }
         let mut writers = Writers {
             nodes: PackWriter::new(vault, Vec::new()),
             data: PackWriter::new(vault, Vec::new()),
             written: 0,
-            made: HashSet::new(),
+            new_packs: HashSet::new(),
         };
         for pack in group {
             let directory = sync::read_directory(&*self.store, pack.id, vault, pack.len).await?;
@@ -119,16 +119,16 @@ impl Gc {
                 .entries
                 .into_iter()
                 .filter(|entry| live.has(&entry.id))
-                .filter(|entry| plan.copies.is_kept(&entry.id, entry.check, pack.number))
+                .filter(|entry| plan.duplicates.is_kept(&entry.id, entry.check, pack.number))
                 .collect();
             self.copy(fence, vault, pack.id, &wanted, &mut writers).await?;
         }
         for nodes in [true, false] {
-            self.close(fence, vault, &mut writers, nodes).await?;
+            self.finish_pack(fence, vault, &mut writers, nodes).await?;
         }
         // A new pack that is identical to its original has the same ID, and must not be deleted.
-        let originals = group.iter().filter(|pack| !writers.made.contains(&pack.id));
-        Ok(Copied {
+        let originals = group.iter().filter(|pack| !writers.new_packs.contains(&pack.id));
+        Ok(RewriteOutcome {
             originals: originals.cloned().collect(),
             written: writers.written,
         })
@@ -160,26 +160,32 @@ impl Gc {
                 )
             })?;
             let nodes = entry.kind.is_node();
-            let writer = writers.of(nodes);
+            let writer = writers.for_kind(nodes);
             writer.push_verbatim(&blob)?;
             if writer.is_full() {
-                self.close(fence, vault, writers, nodes).await?;
+                self.finish_pack(fence, vault, writers, nodes).await?;
             }
         }
         Ok(())
     }
 
-    async fn close(&self, fence: u64, vault: VaultId, writers: &mut Writers, nodes: bool) -> Result<()> {
-        let full = std::mem::replace(writers.of(nodes), PackWriter::new(vault, Vec::new()));
-        if let Some((id, len)) = self.keep_pack(fence, vault, full).await? {
-            writers.made.insert(id);
+    async fn finish_pack(
+        &self,
+        fence: u64,
+        vault: VaultId,
+        writers: &mut Writers,
+        nodes: bool,
+    ) -> Result<()> {
+        let full = std::mem::replace(writers.for_kind(nodes), PackWriter::new(vault, Vec::new()));
+        if let Some((id, len)) = self.store_pack(fence, vault, full).await? {
+            writers.new_packs.insert(id);
             writers.written += len;
         }
         Ok(())
     }
 
     /// Writes a new pack durably, then registers and indexes it. After that, its originals are no longer needed.
-    async fn keep_pack(
+    async fn store_pack(
         &self,
         fence: u64,
         vault: VaultId,

@@ -61,7 +61,7 @@ impl Gc {
         }
         // Indexing reads each missing pack from a secondary store, if one has it.
         self.register_found_packs(&view).await?;
-        self.mend_packs(&view).await?;
+        self.replace_missing_packs(&view).await?;
         let roots = missing.iter().filter_map(|object| match object.kind {
             ObjectKind::Root(_, id) => Some(id),
             _ => None,

@@ -6,8 +6,8 @@
 
 use super::{
     Gc, GenuineRoot,
-    reimport::Found,
-    unknown::{RootId, has_record, name},
+    reimport::StoredRoot,
+    unknown::{RootId, has_record, root_name},
 };
 use crate::{
     catalog::Queries as _,
@@ -24,7 +24,7 @@ use holdfast_store::{ObjectKind, Store};
 use std::collections::HashSet;
 
 /// Maximum number of packs in memory at a time.
-const TRANSFERS: usize = 4;
+const CONCURRENT_TRANSFERS: usize = 4;
 
 impl Gc {
     /// Reads the roots that the catalog has never recorded from the secondary store `from`.
@@ -32,17 +32,17 @@ impl Gc {
         &self,
         from: &dyn Store,
         roots: &'t [GenuineRoot],
-    ) -> Result<Vec<(Found, &'t GenuineRoot)>> {
+    ) -> Result<Vec<(StoredRoot, &'t GenuineRoot)>> {
         let (view, mut wanted) = (self.catalog.view(), Vec::new());
         for genuine in roots {
             if has_record(&view, genuine.id)? || view.root_forgotten_at(genuine.id)?.is_some() {
                 continue;
             }
             let bytes = from
-                .get(&name(&(genuine.vault, genuine.id)), limits::ROOT_MAX)
+                .get(&root_name(&(genuine.vault, genuine.id)), limits::ROOT_MAX)
                 .await?;
             if Root::hash(&bytes) == genuine.hash {
-                let found = Found {
+                let found = StoredRoot {
                     root: RootClear::decode(&bytes)?,
                     hash: genuine.hash,
                     len: bytes.len() as u64,
@@ -55,7 +55,7 @@ impl Gc {
 
     /// Copies the unknown packs of the roots' vaults, then the roots. Returns the roots that the primary store lacked.
     /// The caller blocks sessions and collections until the packs are registered.
-    pub(super) async fn import(&self, from: &dyn Store, wanted: &[&Found]) -> Result<HashSet<RootId>> {
+    pub(super) async fn import(&self, from: &dyn Store, wanted: &[&StoredRoot]) -> Result<HashSet<RootId>> {
         let mut copied = HashSet::new();
         if wanted.is_empty() {
             return Ok(copied);
@@ -64,9 +64,9 @@ impl Gc {
             .await?;
         for found in wanted {
             let id = (found.root.vault, found.root.snapshot);
-            let bytes = from.get(&name(&id), limits::ROOT_MAX).await?;
-            if Root::hash(&bytes) == found.hash && self.store.head(&name(&id)).await?.is_none() {
-                self.store.put(&name(&id), bytes).await?;
+            let bytes = from.get(&root_name(&id), limits::ROOT_MAX).await?;
+            if Root::hash(&bytes) == found.hash && self.store.head(&root_name(&id)).await?.is_none() {
+                self.store.put(&root_name(&id), bytes).await?;
                 copied.insert(id);
             }
         }
@@ -75,15 +75,19 @@ impl Gc {
 
     /// Removes the refused roots that this attempt copied, and incomplete ones of an earlier attempt, which would stop the collection
     /// of their vault. The secondary store keeps them.
-    pub(super) async fn remove_refused(&self, wanted: &[&Found], copied: &HashSet<RootId>) -> Result<()> {
+    pub(super) async fn remove_refused(
+        &self,
+        wanted: &[&StoredRoot],
+        copied: &HashSet<RootId>,
+    ) -> Result<()> {
         let view = self.catalog.read().await?;
-        for Found { root, .. } in wanted {
+        for StoredRoot { root, .. } in wanted {
             let id = (root.vault, root.snapshot);
             if !has_record(&view, root.snapshot)?
                 && (copied.contains(&id)
-                    || (view.vault(root.vault)?.is_some() && !self.is_whole(root, None).await?))
+                    || (view.vault(root.vault)?.is_some() && !self.is_complete(root, None).await?))
             {
-                self.store.delete(&name(&id)).await?;
+                self.store.delete(&root_name(&id)).await?;
             }
         }
         Ok(())
@@ -126,7 +130,7 @@ impl Gc {
                     _ => Ok(()),
                 }
             })
-            .buffer_unordered(TRANSFERS);
+            .buffer_unordered(CONCURRENT_TRANSFERS);
         while imports.try_next().await?.is_some() {}
         Ok(())
     }
@@ -134,14 +138,14 @@ impl Gc {
     async fn import_pack(&self, from: &dyn Store, pack: Object) -> Result<()> {
         let space = self.store.space().await?;
         // The catalog may share the disk, and must be able to register what was copied.
-        if space.free < (2 * TRANSFERS * limits::PACK_MAX) as u64 {
+        if space.free < (2 * CONCURRENT_TRANSFERS * limits::PACK_MAX) as u64 {
             return Err(Error::refused(
                 ErrorKind::NoSpace,
                 "the primary store is full; add space, then repeat the takeover to resume",
             ));
         }
         match pack.read(from).await? {
-            Content::Whole(bytes) => objects::write(&*self.store, pack.kind, bytes).await,
+            Content::Intact(bytes) => objects::write(&*self.store, pack.kind, bytes).await,
             // The snapshots that need it are reported as incomplete.
             Content::Damaged(_) => {
                 tracing::warn!(pack = %pack.name(), "skipping a corrupt pack during the import");

@@ -3,8 +3,8 @@
 
 use super::{
     Gc,
-    unknown::{RootId, name},
-    unreadable::{Unreadable, stop},
+    unknown::{RootId, root_name},
+    unreadable::{Unreadable, skip_vault_error},
 };
 use crate::{
     catalog::{
@@ -31,14 +31,14 @@ const LIVE_MAX: usize = 64 << 20;
 
 /// Maximum number of duplicated chunks that one run reduces to a single location: about 15 MiB. Further ones keep all
 /// their locations for now.
-const REPEATED_MAX: usize = 200_000;
+const DUPLICATES_MAX: usize = 200_000;
 /// Nodes whose links are held in memory at once: 4 MiB at worst.
-const NODES_MARKED: usize = NODES_AT_ONCE / 4;
+const MARK_BATCH_NODES: usize = NODES_AT_ONCE / 4;
 
 /// The first 16 bytes of a chunk ID.
-type Half = [u8; 16];
+type IdPrefix = [u8; 16];
 
-fn half(id: &ChunkId) -> Half {
+fn id_prefix(id: &ChunkId) -> IdPrefix {
     let mut half = [0; 16];
     half.copy_from_slice(&id.0[..16]);
     half
@@ -46,7 +46,7 @@ fn half(id: &ChunkId) -> Half {
 
 /// The live chunks of one vault. Bounded by [`LIVE_MAX`]; vaults are processed one at a time.
 #[derive(Default)]
-pub(super) struct Live {
+pub(super) struct LiveSet {
     /// Nodes, by full ID. A collision would leave a whole subtree unmarked, and the writer of a chunk can choose its
     /// ID.
     nodes: IdSet<30>,
@@ -54,7 +54,7 @@ pub(super) struct Live {
     /// collections.
     leaves: IdSet<7>,
     /// Live chunks that have more than one location.
-    repeated: HashSet<Half>,
+    duplicated: HashSet<IdPrefix>,
     /// For each damaged pack, the intact packs that hold all its live chunks; `None` if some live chunk has no other
     /// location.
     damaged: HashMap<PackId, Option<BTreeSet<PackId>>>,
@@ -71,13 +71,13 @@ pub(super) struct Live {
     pub needed: BTreeSet<PackId>,
 }
 
-impl Live {
+impl LiveSet {
     pub fn has(&self, id: &ChunkId) -> bool {
         self.leaves.has(id) || self.nodes.has(id)
     }
 
-    pub fn is_repeated(&self, id: &ChunkId) -> bool {
-        self.repeated.contains(&half(id))
+    pub fn is_duplicated(&self, id: &ChunkId) -> bool {
+        self.duplicated.contains(&id_prefix(id))
     }
 
     pub fn is_damaged(&self, pack: PackId) -> bool {
@@ -85,14 +85,14 @@ impl Live {
     }
 
     /// The packs that hold all live chunks of a damaged pack, if there are any.
-    pub fn instead_of(&self, pack: PackId) -> Option<&BTreeSet<PackId>> {
+    pub fn replacements_for(&self, pack: PackId) -> Option<&BTreeSet<PackId>> {
         self.damaged.get(&pack)?.as_ref()
     }
 
     /// Records an unreadable object below a root. Fails if the index of the root's commit is unknown.
-    fn note_unreadable(&mut self, owner: &str, reason: String, committed_index: Option<u64>) -> Result<()> {
+    fn record_unreadable(&mut self, owner: &str, reason: String, committed_index: Option<u64>) -> Result<()> {
         let Some(committed_index) = committed_index.filter(|_| self.skips_unreadable) else {
-            return Err(stop(owner, &reason));
+            return Err(skip_vault_error(owner, &reason));
         };
         if self
             .unreadable
@@ -101,8 +101,8 @@ impl Live {
         {
             let owner = owner.to_owned();
             self.unreadable = Some(Unreadable {
-                whose: owner,
-                why: reason,
+                owner,
+                reason,
                 committed_index,
             });
         }
@@ -110,7 +110,7 @@ impl Live {
     }
 
     /// Updates `needed` and `damaged` from the locations of a live chunk.
-    fn note_places(&mut self, locations: &[Location]) {
+    fn record_locations(&mut self, locations: &[Location]) {
         let is_condemned = |location: &Location| self.condemned.contains(&location.pack);
         if !self.condemned.is_empty() && locations.iter().all(is_condemned) {
             self.needed.extend(locations.iter().map(|location| location.pack));
@@ -138,17 +138,19 @@ impl Live {
 /// Chooses which pack keeps a live blob that is stored identically in several packs: the newest. A collection that was
 /// interrupted after rewriting leaves such duplicates, and keeping the newer one completes its work.
 #[derive(Default)]
-pub(super) struct Copies(HashMap<(Half, [u8; 16]), u32>);
+pub(super) struct KeptDuplicates(HashMap<(IdPrefix, [u8; 16]), u32>);
 
-impl Copies {
+impl KeptDuplicates {
     /// Records that pack number `pack` keeps this blob. Returns the pack that kept it before.
     pub fn claim(&mut self, id: &ChunkId, check: [u8; 16], pack: u32) -> Option<u32> {
-        self.0.insert((half(id), check), pack)
+        self.0.insert((id_prefix(id), check), pack)
     }
 
     /// Whether pack number `pack` is the one that keeps this blob.
     pub fn is_kept(&self, id: &ChunkId, check: [u8; 16], pack: u32) -> bool {
-        self.0.get(&(half(id), check)).is_none_or(|kept| *kept == pack)
+        self.0
+            .get(&(id_prefix(id), check))
+            .is_none_or(|kept| *kept == pack)
     }
 }
 
@@ -159,7 +161,7 @@ impl Gc {
         view: &CatalogView,
         vault: VaultId,
         without: &HashSet<SnapshotId>,
-        live: &mut Live,
+        live: &mut LiveSet,
     ) -> Result<()> {
         live.skips_unreadable = true;
         let marked = self.mark(view, vault, without, live).await;
@@ -173,7 +175,7 @@ impl Gc {
         view: &CatalogView,
         vault: VaultId,
         without: &HashSet<SnapshotId>,
-        live: &mut Live,
+        live: &mut LiveSet,
     ) -> Result<()> {
         let reader = self.link_reader(vault);
         if live.roots.is_empty() {
@@ -207,11 +209,11 @@ impl Gc {
         &self,
         vault: &Vault,
         unknown: &[RootId],
-        live: &mut Live,
+        live: &mut LiveSet,
     ) -> Result<()> {
         let reader = self.link_reader(vault.id);
         for root in unknown.iter().filter(|root| root.0 == vault.id) {
-            let name = name(root);
+            let name = root_name(root);
             let bytes = match self.store.get(&name, limits::ROOT_MAX).await {
                 // The root was rejected and deleted after it was listed.
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
@@ -223,7 +225,7 @@ impl Gc {
             {
                 Err(error) if error.kind() == ErrorKind::Corrupt => {
                     tracing::warn!(%name, %error, "a root that is not in the catalog refers to missing data");
-                    return Err(older_than_its_store(vault, &name));
+                    return Err(stale_catalog_error(vault, &name));
                 }
                 other => other?,
             }
@@ -239,7 +241,12 @@ impl Gc {
         }
     }
 
-    async fn mark_snapshot(&self, reader: &LinkReader, snapshot: &Snapshot, live: &mut Live) -> Result<()> {
+    async fn mark_snapshot(
+        &self,
+        reader: &LinkReader,
+        snapshot: &Snapshot,
+        live: &mut LiveSet,
+    ) -> Result<()> {
         let owner = format!("snapshot {} of {}", snapshot.id, snapshot.source);
         let root = root_object(&*self.store, snapshot).await;
         let committed_index = Some(snapshot.committed_index).filter(|index| *index > 0);
@@ -247,7 +254,7 @@ impl Gc {
     }
 
     /// Marks from every recorded journal page, even if its files have been pruned.
-    async fn mark_journals(&self, view: &CatalogView, reader: &LinkReader, live: &mut Live) -> Result<()> {
+    async fn mark_journals(&self, view: &CatalogView, reader: &LinkReader, live: &mut LiveSet) -> Result<()> {
         let mut after = None;
         loop {
             let pages = view.journal_pages(after.as_deref(), limits::LIST_PAGE)?;
@@ -257,7 +264,7 @@ impl Gc {
                     continue;
                 }
                 let owner = format!("journal page {id} of {source}");
-                if self.store.head(&name(&(page.vault, *id))).await?.is_none() {
+                if self.store.head(&root_name(&(page.vault, *id))).await?.is_none() {
                     tracing::warn!(
                         whose = owner,
                         "the root is missing from the store; earlier packs are retained"
@@ -283,12 +290,12 @@ impl Gc {
         owner: &str,
         root: Result<bytes::Bytes>,
         committed_index: Option<u64>,
-        live: &mut Live,
+        live: &mut LiveSet,
     ) -> Result<()> {
         let root = match root.and_then(|bytes| Ok(RootClear::decode(&bytes)?)) {
             Ok(root) => root,
             Err(error) => {
-                return live.note_unreadable(
+                return live.record_unreadable(
                     owner,
                     format!("its root cannot be read ({error})"),
                     committed_index,
@@ -297,15 +304,17 @@ impl Gc {
         };
         let mut nodes = self.mark_links(reader, owner, &root.links.0, live).await?;
         while !nodes.is_empty() {
-            let batch = nodes.split_off(nodes.len().saturating_sub(NODES_MARKED));
+            let batch = nodes.split_off(nodes.len().saturating_sub(MARK_BATCH_NODES));
             // Collect the whole batch's links first, because sorted lookups hit the cache more often.
             let mut below = Vec::new();
             for (id, links) in batch.iter().zip(reader.links(&batch).await?) {
                 match links {
                     Some(links) => below.extend(links),
-                    None => {
-                        live.note_unreadable(owner, format!("its node {id} cannot be read"), committed_index)?
-                    }
+                    None => live.record_unreadable(
+                        owner,
+                        format!("its node {id} cannot be read"),
+                        committed_index,
+                    )?,
                 }
             }
             nodes.extend(self.mark_links(reader, owner, &below, live).await?);
@@ -319,7 +328,7 @@ impl Gc {
         reader: &LinkReader,
         owner: &str,
         links: &[Link],
-        live: &mut Live,
+        live: &mut LiveSet,
     ) -> Result<Vec<ChunkId>> {
         let mut new: Vec<Link> = links
             .iter()
@@ -349,13 +358,18 @@ impl Gc {
                 .blocking(move |index| index.locate(vault, &ids))
                 .await?;
             for (link, locations) in part.iter().zip(locations) {
-                live.note_places(&locations);
+                live.record_locations(&locations);
                 match locations.len() {
-                    0 => return Err(stop(owner, &format!("its chunk {} is not in any pack", link.id))),
+                    0 => {
+                        return Err(skip_vault_error(
+                            owner,
+                            &format!("its chunk {} is not in any pack", link.id),
+                        ));
+                    }
                     1 => {}
-                    _ if live.repeated.len() >= REPEATED_MAX => {}
+                    _ if live.duplicated.len() >= DUPLICATES_MAX => {}
                     _ => {
-                        live.repeated.insert(half(&link.id));
+                        live.duplicated.insert(id_prefix(&link.id));
                     }
                 }
                 if link.is_node {
@@ -368,7 +382,7 @@ impl Gc {
 }
 
 /// The error for a store that is newer than the catalog. Only an operator can decide which of its data is still needed.
-fn older_than_its_store(vault: &Vault, name: &ObjectName) -> Error {
+fn stale_catalog_error(vault: &Vault, name: &ObjectName) -> Error {
     Error::refused(
         ErrorKind::Conflict,
         format!(

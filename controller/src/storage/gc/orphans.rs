@@ -2,7 +2,7 @@
 
 use super::{
     Gc,
-    unknown::{RootId, has_record, name},
+    unknown::{RootId, has_record, root_name},
 };
 use crate::{
     catalog::{CatalogView, Queries},
@@ -22,7 +22,7 @@ impl Gc {
                 tracing::error!(root = %root.1, "keeping a root that was considered unused but is in the catalog");
                 continue;
             }
-            let name = name(root);
+            let name = root_name(root);
             tracing::info!(%name, "removing an unused root");
             self.store.delete(&name).await?;
         }
@@ -32,7 +32,7 @@ impl Gc {
     /// Removes the files of deleted packs, and packs left by interrupted uploads. In an exclusive run no session is
     /// open, so none of these can still be registered. Unregistered packs of `damaged_vaults` are kept, because they
     /// may hold the missing data. A concurrent run removes only deleted packs, whose IDs are never reused.
-    pub(super) async fn tidy(
+    pub(super) async fn remove_orphan_packs(
         &self,
         view: &CatalogView,
         damaged_vaults: &HashSet<VaultId>,
@@ -51,7 +51,7 @@ impl Gc {
                     && if is_concurrent {
                         view.pack_deleted_at(id)?.is_some() && !view.pack_exists(id)?
                     } else {
-                        self.is_refuse(view, id, damaged_vaults).await?
+                        self.is_orphan(view, id, damaged_vaults).await?
                     }
                 {
                     tracing::info!(name = %listed.name, "removing an unreferenced pack");
@@ -61,7 +61,7 @@ impl Gc {
         }
     }
 
-    async fn is_refuse(
+    async fn is_orphan(
         &self,
         view: &CatalogView,
         id: PackId,

@@ -3,7 +3,7 @@
 
 use super::{
     Gc,
-    mark::{Copies, Live},
+    mark::{KeptDuplicates, LiveSet},
 };
 use crate::{
     catalog::{
@@ -25,8 +25,8 @@ const DAY_MS: u64 = 24 * 3600 * 1000;
 /// A pack is rewritten if less than this percentage of it is live.
 const REWRITE_BELOW_PERCENT: u64 = 50;
 /// Packs below this size are merged, once a size class has the minimum number of them.
-const SMALL_BELOW: u64 = limits::PACK_TARGET as u64 / 4;
-const MANY_SMALL: usize = 64;
+const SMALL_PACK_BYTES: u64 = limits::PACK_TARGET as u64 / 4;
+const MERGE_COUNT_MIN: usize = 64;
 
 /// One pack in a plan.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -61,7 +61,7 @@ pub struct Plan {
     pub chunks_live: u64,
     /// Unreachable blobs.
     pub chunks_dead: u64,
-    pub(super) copies: Arc<Copies>,
+    pub(super) duplicates: Arc<KeptDuplicates>,
 }
 
 impl Plan {
@@ -104,7 +104,7 @@ impl Gc {
         &self,
         view: &CatalogView,
         vault: VaultId,
-        live: &Live,
+        live: &LiveSet,
         (as_of, now): (u64, UnixMillis),
         needs_space: bool,
     ) -> Result<Plan> {
@@ -112,9 +112,9 @@ impl Gc {
             vault: Some(vault),
             ..Plan::default()
         };
-        let mut duplicates = Copies::default();
+        let mut duplicates = KeptDuplicates::default();
         let mut packs: Vec<PackPlan> = Vec::new();
-        let mut grace = Waiting::new(view, now, needs_space);
+        let mut grace = OrphanGrace::new(view, now, needs_space);
         let mut verified = HashSet::new();
         let protected_until = match &live.unreadable {
             Some(unreadable) => Some(self.protected_until(view, vault, unreadable).await?),
@@ -149,7 +149,7 @@ impl Gc {
                     let is_kept = !self.is_replaced(view, pack, live, &mut verified).await?;
                     (pack_plan.live, pack_plan.blobs) = (u64::from(is_kept), u64::from(is_kept));
                 } else {
-                    self.judge(pack, live, &mut pack_plan, &mut packs, &mut duplicates, &mut plan)
+                    self.count_blobs(pack, live, &mut pack_plan, &mut packs, &mut duplicates, &mut plan)
                         .await?;
                 }
                 packs.push(pack_plan);
@@ -159,7 +159,7 @@ impl Gc {
                 break;
             }
         }
-        let mut small = Small::default();
+        let mut small = SmallPacks::default();
         for pack_plan in packs {
             let is_dead = pack_plan.live == 0;
             let is_sparse = pack_plan.live * 100 < pack_plan.blobs * REWRITE_BELOW_PERCENT;
@@ -172,7 +172,7 @@ impl Gc {
                 plan.rewrite.push(pack_plan);
             } else {
                 plan.kept += 1;
-                if pack_plan.len < SMALL_BELOW
+                if pack_plan.len < SMALL_PACK_BYTES
                     && !live.is_damaged(pack_plan.id)
                     && !grace.covers(pack_plan.id)?
                 {
@@ -180,11 +180,11 @@ impl Gc {
                 }
             }
         }
-        for group in small.many() {
+        for group in small.merge_groups() {
             plan.kept -= group.len() as u64;
             plan.rewrite.extend(group);
         }
-        plan.copies = Arc::new(duplicates);
+        plan.duplicates = Arc::new(duplicates);
         Ok(plan)
     }
 
@@ -194,10 +194,10 @@ impl Gc {
         &self,
         view: &CatalogView,
         pack: &Pack,
-        live: &Live,
+        live: &LiveSet,
         verified: &mut HashSet<PackId>,
     ) -> Result<bool> {
-        let Some(others) = live.instead_of(pack.id) else {
+        let Some(others) = live.replacements_for(pack.id) else {
             return Ok(false);
         };
         let verify = Verify {
@@ -219,13 +219,13 @@ impl Gc {
 
     /// Counts the live and dead blobs of a pack into `pack_plan` and `plan`, and resolves duplicates against `earlier`
     /// packs.
-    async fn judge(
+    async fn count_blobs(
         &self,
         pack: &Pack,
-        live: &Live,
+        live: &LiveSet,
         pack_plan: &mut PackPlan,
         earlier: &mut [PackPlan],
-        duplicates: &mut Copies,
+        duplicates: &mut KeptDuplicates,
         plan: &mut Plan,
     ) -> Result<()> {
         let id = pack.id;
@@ -247,7 +247,7 @@ impl Gc {
             pack_plan.live += u64::from(entry.len);
             // Only a pack written by a collection replaces an earlier copy of a blob; `gc/unreadable.rs` relies on
             // that.
-            if !live.is_repeated(&entry.id)
+            if !live.is_duplicated(&entry.id)
                 || (pack.session.is_some() && !duplicates.is_kept(&entry.id, entry.check, pack_plan.number))
             {
                 continue;
@@ -272,50 +272,52 @@ impl Gc {
 /// Small live packs, by size class. Frequent backups each leave some, in which a few blobs stay live for years. Only
 /// packs of similar size are merged, so that each byte is copied at most a few times.
 #[derive(Default)]
-struct Small(BTreeMap<u32, Vec<PackPlan>>);
+struct SmallPacks(BTreeMap<u32, Vec<PackPlan>>);
 
-impl Small {
+impl SmallPacks {
     fn add(&mut self, pack: PackPlan) {
         // Each class is four times the size of the previous one.
         self.0.entry(pack.len.max(1).ilog2() / 2).or_default().push(pack);
     }
 
-    fn many(self) -> impl Iterator<Item = Vec<PackPlan>> {
-        self.0.into_values().filter(|packs| packs.len() >= MANY_SMALL)
+    fn merge_groups(self) -> impl Iterator<Item = Vec<PackPlan>> {
+        self.0
+            .into_values()
+            .filter(|packs| packs.len() >= MERGE_COUNT_MIN)
     }
 }
 
 /// How long a session's unreferenced packs are kept.
 #[derive(Clone, Copy)]
-enum Wait {
+enum GracePeriod {
     /// The session is open, or was when the plan was made.
     Always,
     /// A journal session can stay open for months. A pack that no page references within a day never will be
     /// referenced.
-    ForADay,
+    OneDay,
     /// The session was interrupted. The next backup may reuse the packs if it starts soon after this time, when the
     /// last attempt ended.
-    ForAWhile(UnixMillis),
+    Since(UnixMillis),
     /// The session, or a later backup, has committed everything it needed.
-    Not,
+    Expired,
 }
 
 /// Decides whether the packs of interrupted backups are kept for reuse: until the source has a newer snapshot, up to a
 /// time limit.
-struct Waiting<'a> {
+struct OrphanGrace<'a> {
     view: &'a CatalogView,
     now: UnixMillis,
     /// Space is needed urgently, so packs are not kept for reuse.
-    needs_room: bool,
-    sessions: HashMap<SessionId, Wait>,
+    needs_space: bool,
+    sessions: HashMap<SessionId, GracePeriod>,
 }
 
-impl<'a> Waiting<'a> {
+impl<'a> OrphanGrace<'a> {
     fn new(view: &'a CatalogView, now: UnixMillis, needs_space: bool) -> Self {
         Self {
             view,
             now,
-            needs_room: needs_space,
+            needs_space,
             sessions: HashMap::new(),
         }
     }
@@ -329,31 +331,31 @@ impl<'a> Waiting<'a> {
         let period = match self.sessions.get(&id) {
             Some(period) => *period,
             None => {
-                let period = self.wait(id)?;
+                let period = self.grace_period(id)?;
                 self.sessions.insert(id, period);
                 period
             }
         };
         let grace_ms = u64::try_from(limits::ORPHAN_PACKS_KEPT.as_millis()).unwrap_or(u64::MAX);
         Ok(match period {
-            Wait::Always => true,
+            GracePeriod::Always => true,
             // Agents keep files until they are acknowledged, and upload them again.
-            Wait::ForADay => self.now < pack.registered_at.saturating_add(DAY_MS),
-            Wait::ForAWhile(since) => {
-                !self.needs_room && self.now < pack.registered_at.max(since).saturating_add(grace_ms)
+            GracePeriod::OneDay => self.now < pack.registered_at.saturating_add(DAY_MS),
+            GracePeriod::Since(since) => {
+                !self.needs_space && self.now < pack.registered_at.max(since).saturating_add(grace_ms)
             }
-            Wait::Not => false,
+            GracePeriod::Expired => false,
         })
     }
 
-    fn wait(&self, id: SessionId) -> Result<Wait> {
+    fn grace_period(&self, id: SessionId) -> Result<GracePeriod> {
         let Some(session) = self.view.session(id)? else {
-            return Ok(Wait::Not);
+            return Ok(GracePeriod::Expired);
         };
         Ok(match session.state {
-            SessionState::Open if session.is_journal => Wait::ForADay,
-            SessionState::Open => Wait::Always,
-            SessionState::Committed => Wait::Not,
+            SessionState::Open if session.is_journal => GracePeriod::OneDay,
+            SessionState::Open => GracePeriod::Always,
+            SessionState::Committed => GracePeriod::Expired,
             SessionState::Closed | SessionState::Expired => {
                 let source = self.view.source(&session.source)?;
                 // The next backup is running, and reuses the packs.
@@ -361,15 +363,15 @@ impl<'a> Waiting<'a> {
                     .as_ref()
                     .is_some_and(|source| source.open_session.is_some())
                 {
-                    Wait::Always
+                    GracePeriod::Always
                 } else if source
                     .as_ref()
                     .is_some_and(|source| source.latest_at <= session.ended_at)
                 {
                     let tried_at = source.as_ref().map_or(0, |source| source.tried_at);
-                    Wait::ForAWhile(tried_at.max(session.ended_at))
+                    GracePeriod::Since(tried_at.max(session.ended_at))
                 } else {
-                    Wait::Not
+                    GracePeriod::Expired
                 }
             }
         })

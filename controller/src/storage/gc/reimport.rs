@@ -6,7 +6,7 @@
 
 use super::{
     Gc,
-    unknown::{RootId, has_record, name},
+    unknown::{RootId, has_record, root_name},
 };
 use crate::{
     catalog::{
@@ -26,7 +26,7 @@ use holdfast_store::{Area, ObjectKind};
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 /// Maximum number of sources listed in `UnknownRoots`.
-const SOURCES_NAMED: usize = 5;
+const SOURCES_LISTED_MAX: usize = 5;
 
 /// Snapshots and journal pages that are in the store but not in the catalog.
 #[derive(Debug, Clone, Default)]
@@ -42,7 +42,7 @@ pub struct UnknownRoots {
 }
 
 /// A root object that was read from a store.
-pub(super) struct Found {
+pub(super) struct StoredRoot {
     pub root: RootClear,
     pub hash: [u8; 32],
     pub len: u64,
@@ -56,38 +56,38 @@ impl Gc {
     /// If the catalog, the index or the whole store fails.
     pub async fn take_back(&self) -> Result<()> {
         let view = self.catalog.read().await?;
-        let mut has_all_packs = self.mend_packs(&view).await?;
+        let mut has_all_packs = self.replace_missing_packs(&view).await?;
         // An agent with an open session submits the same root again.
-        let unknown = self.roots_to_take_back(&view).await?;
+        let unknown = self.roots_to_reimport(&view).await?;
         if unknown.is_empty() {
             return Ok(());
         }
         let mut found = self.read_roots(&view, &unknown).await?;
         found.sort_by(|a, b| (&a.root.source, a.root.sequence).cmp(&(&b.root.source, b.root.sequence)));
         let mut unimported = BTreeSet::new();
-        let mut previous: Option<Found> = None;
+        let mut previous: Option<StoredRoot> = None;
         for found in found {
             let parent = previous
                 .as_ref()
                 .filter(|previous| previous.root.source == found.root.source);
             let links = parent.map(|parent| &parent.root.links);
-            let mut is_complete = self.is_whole(&found.root, links).await?;
+            let mut is_complete = self.is_complete(&found.root, links).await?;
             if !is_complete && !has_all_packs {
                 self.register_found_packs(&view).await?;
                 has_all_packs = true;
-                is_complete = self.is_whole(&found.root, links).await?;
+                is_complete = self.is_complete(&found.root, links).await?;
             }
-            if is_complete && !found.root.is_journal && self.propose(&found).await? {
+            if is_complete && !found.root.is_journal && self.propose_import(&found).await? {
                 previous = Some(found);
             } else {
                 unimported.insert(found.root.source.clone());
             }
         }
-        self.note_unknown(&view, &unknown, unimported).await
+        self.record_unknown(&view, &unknown, unimported).await
     }
 
     /// Records which of these roots are still unknown, for `status`.
-    pub(super) async fn note_unknown(
+    pub(super) async fn record_unknown(
         &self,
         view: &CatalogView,
         unknown: &[RootId],
@@ -108,7 +108,7 @@ impl Gc {
             newest,
             count,
             vaults,
-            sources: unimported.into_iter().take(SOURCES_NAMED).collect(),
+            sources: unimported.into_iter().take(SOURCES_LISTED_MAX).collect(),
         };
         Ok(())
     }
@@ -122,8 +122,8 @@ impl Gc {
     /// Handles registered packs that are missing from the store because a collection unknown to this catalog moved
     /// their content. Records them as damaged, and registers the store's unknown packs. Returns whether any were
     /// missing.
-    pub(super) async fn mend_packs(&self, view: &CatalogView) -> Result<bool> {
-        let present = self.packs_there().await?;
+    pub(super) async fn replace_missing_packs(&self, view: &CatalogView) -> Result<bool> {
+        let present = self.stored_pack_prefixes().await?;
         let mut missing = Vec::new();
         let mut after = None;
         loop {
@@ -132,7 +132,7 @@ impl Gc {
                 page.items
                     .iter()
                     .map(|pack| pack.id)
-                    .filter(|id| !present.contains(&half(id))),
+                    .filter(|id| !present.contains(&id_prefix(id))),
             );
             after = page.next;
             if after.is_none() {
@@ -161,7 +161,7 @@ impl Gc {
         Ok(true)
     }
 
-    async fn packs_there(&self) -> Result<HashSet<[u8; 16]>> {
+    async fn stored_pack_prefixes(&self) -> Result<HashSet<[u8; 16]>> {
         let mut present = HashSet::new();
         let mut after = None;
         loop {
@@ -175,21 +175,21 @@ impl Gc {
             after = Some(last.name.clone());
             for listed in page {
                 if let Some(ObjectKind::Pack(id)) = listed.name.kind() {
-                    present.insert(half(&id));
+                    present.insert(id_prefix(&id));
                 }
             }
         }
     }
 
     /// Reads these roots, and returns those that an agent in this catalog signed.
-    async fn read_roots(&self, view: &CatalogView, roots: &[RootId]) -> Result<Vec<Found>> {
+    async fn read_roots(&self, view: &CatalogView, roots: &[RootId]) -> Result<Vec<StoredRoot>> {
         let mut found = Vec::new();
         for id in roots {
             // Roots of unknown vaults need a takeover.
             if view.vault(id.0)?.is_none() {
                 continue;
             }
-            let name = name(id);
+            let name = root_name(id);
             let bytes = match self.store.get(&name, limits::ROOT_MAX).await {
                 Ok(bytes) => bytes,
                 Err(error) if error.kind() == ErrorKind::Unavailable => return Err(error.into()),
@@ -199,7 +199,7 @@ impl Gc {
                 }
             };
             match RootClear::decode(&bytes) {
-                Ok(root) if is_signed_here(view, &root)? => found.push(Found {
+                Ok(root) if is_signed_by_known_agent(view, &root)? => found.push(StoredRoot {
                     root,
                     hash: Root::hash(&bytes),
                     len: bytes.len() as u64,
@@ -216,7 +216,7 @@ impl Gc {
     }
 
     /// Whether every chunk below `root` is stored. Subtrees shared with `parent` are assumed to be.
-    pub(super) async fn is_whole(&self, root: &RootClear, parent: Option<&Links>) -> Result<bool> {
+    pub(super) async fn is_complete(&self, root: &RootClear, parent: Option<&Links>) -> Result<bool> {
         let reader = LinkReader {
             store: self.store.clone(),
             index: self.index.clone(),
@@ -282,8 +282,8 @@ impl Gc {
     }
 
     /// Builds a snapshot record from its root alone.
-    pub(super) fn record_of(&self, found: &Found) -> Result<Snapshot> {
-        let Found { root, hash, len } = found;
+    pub(super) fn snapshot_from_root(&self, found: &StoredRoot) -> Result<Snapshot> {
+        let StoredRoot { root, hash, len } = found;
         Ok(Snapshot {
             id: root.snapshot,
             source: root.source.clone(),
@@ -324,8 +324,8 @@ impl Gc {
     }
 
     /// Proposes the import of a snapshot. Returns whether the catalog accepted it.
-    async fn propose(&self, found: &Found) -> Result<bool> {
-        let (root, snapshot) = (&found.root, self.record_of(found)?);
+    async fn propose_import(&self, found: &StoredRoot) -> Result<bool> {
+        let (root, snapshot) = (&found.root, self.snapshot_from_root(found)?);
         let command = Command::TakeBackSnapshot {
             as_of_index: self.catalog.view().applied_index(),
             snapshot: Box::new(snapshot),
@@ -345,14 +345,14 @@ impl Gc {
 }
 
 /// The first half of a pack ID, which is enough to test for presence and halves the memory.
-fn half(id: &PackId) -> [u8; 16] {
+fn id_prefix(id: &PackId) -> [u8; 16] {
     let mut half = [0; 16];
     half.copy_from_slice(&id.0[..16]);
     half
 }
 
 /// Whether the root was signed by an agent that serves its source according to the catalog.
-fn is_signed_here(view: &CatalogView, root: &RootClear) -> Result<bool> {
+fn is_signed_by_known_agent(view: &CatalogView, root: &RootClear) -> Result<bool> {
     let Some(source) = view.source(&root.source)? else {
         return Ok(false);
     };

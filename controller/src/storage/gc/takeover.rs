@@ -7,7 +7,7 @@
 
 mod groups;
 
-use super::{Gc, reimport::Found, unknown::has_record};
+use super::{Gc, reimport::StoredRoot, unknown::has_record};
 use crate::{
     catalog::{
         Actor, Command, NewFile, NewPage, Queries as _, Reply,
@@ -30,7 +30,7 @@ use std::{
 };
 
 /// The remedy for a store that holds vaults which the catalog does not know.
-pub const TAKEOVER: &str =
+pub const TAKEOVER_HINT: &str =
     "import them with the old recovery kit: `holdfastctl takeover --from STORE --kit OLD_KIT`";
 /// Maximum number of reasons listed in the response.
 const REASONS_MAX: usize = 20;
@@ -98,16 +98,16 @@ impl Gc {
                 .iter()
                 .map(|record| (record.id, record))
                 .collect();
-            let run = Run {
+            let run = TakeoverRun {
                 gc: &this,
                 actor,
                 takeover: &takeover,
                 snapshots,
                 report: TakeOverResponse::default(),
             };
-            let report = run.all().await;
+            let report = run.import_all().await;
             if this.end(fence).await.is_err() {
-                tokio::spawn(this.end_later(fence, running));
+                tokio::spawn(this.retry_end(fence, running));
             }
             report
         });
@@ -117,10 +117,10 @@ impl Gc {
 }
 
 /// The roots of one source: snapshots, then pages, each in sequence order.
-type History<'t> = Vec<(Found, &'t GenuineRoot)>;
+type History<'t> = Vec<(StoredRoot, &'t GenuineRoot)>;
 
 /// The state of one takeover in progress.
-struct Run<'t> {
+struct TakeoverRun<'t> {
     gc: &'t Gc,
     actor: Actor,
     takeover: &'t Takeover,
@@ -129,8 +129,8 @@ struct Run<'t> {
     report: TakeOverResponse,
 }
 
-impl<'t> Run<'t> {
-    async fn all(mut self) -> Result<TakeOverResponse> {
+impl<'t> TakeoverRun<'t> {
+    async fn import_all(mut self) -> Result<TakeOverResponse> {
         let (gc, takeover) = (self.gc, self.takeover);
         let view = gc.catalog.read().await?;
         for root in &takeover.roots {
@@ -138,12 +138,12 @@ impl<'t> Run<'t> {
             self.report.known_pages += u64::from(view.journal_page(root.id)?.is_some());
         }
         let importable = self.reserve_sequence_numbers().await?;
-        let wanted: Vec<&Found> = importable.values().flatten().map(|(found, _)| found).collect();
+        let wanted: Vec<&StoredRoot> = importable.values().flatten().map(|(found, _)| found).collect();
         let copied = match &takeover.from {
             Some(from) => gc.import(&**from, &wanted).await?,
             None => HashSet::new(),
         };
-        let mut histories = self.histories().await?;
+        let mut histories = self.read_histories().await?;
         for vault in &takeover.vaults {
             for key_object in vault.key_objects.iter().cloned() {
                 self.propose(Command::PutVault {
@@ -169,7 +169,7 @@ impl<'t> Run<'t> {
                 .await?;
             }
         }
-        self.recovery_plans().await?;
+        self.import_recovery_plans().await?;
         let mut vaults: HashMap<Name, VaultId> = takeover
             .vaults
             .iter()
@@ -187,13 +187,13 @@ impl<'t> Run<'t> {
         }
         for (source, history) in &histories {
             let Some(vault) = vaults.get(&source.agent) else {
-                self.note(format!(
+                self.report_skipped(format!(
                     "{source} has no backups in this store; join its host and apply its document again"
                 ));
                 continue;
             };
-            if self.source(source, *vault, history).await? {
-                self.roots(history).await?;
+            if self.import_source(source, *vault, history).await? {
+                self.import_roots(history).await?;
             }
         }
         for root in &takeover.roots {
@@ -206,14 +206,14 @@ impl<'t> Run<'t> {
                 self.report.left += 1;
             }
         }
-        self.groups().await?;
+        self.import_groups().await?;
         self.report.weaker_policies = gc.weaker_policies(&takeover.copy)?;
         gc.remove_refused(&wanted, &copied).await?;
         // Check after importing the roots. Otherwise a snapshot with a damaged pack would be refused, although most of
         // it can be restored.
         self.examine_suspect_packs().await?;
-        let unknown = gc.roots_to_take_back(&view).await?;
-        gc.note_unknown(&view, &unknown, BTreeSet::new()).await?;
+        let unknown = gc.roots_to_reimport(&view).await?;
+        gc.record_unknown(&view, &unknown, BTreeSet::new()).await?;
         Ok(self.report)
     }
 
@@ -238,14 +238,14 @@ impl<'t> Run<'t> {
                 && view.source(source)?.is_some()
                 && view.vault(vault)?.is_some()
             {
-                self.source(source, vault, history).await?;
+                self.import_source(source, vault, history).await?;
             }
         }
         Ok(importable)
     }
 
     /// Imports the recovery plans whose names are not in use.
-    async fn recovery_plans(&mut self) -> Result<()> {
+    async fn import_recovery_plans(&mut self) -> Result<()> {
         let (view, takeover) = (self.gc.catalog.view(), self.takeover);
         for record in &takeover.copy.recovery_plans {
             match record.plan() {
@@ -255,7 +255,7 @@ impl<'t> Run<'t> {
                         .await?;
                 }
                 Ok(_) => {}
-                Err(error) => self.note(error.to_string()),
+                Err(error) => self.report_skipped(error.to_string()),
             }
         }
         Ok(())
@@ -290,7 +290,7 @@ impl<'t> Run<'t> {
     }
 
     /// Reads the verified roots from the primary store, and groups them by source.
-    async fn histories(&mut self) -> Result<BTreeMap<SourceRef, History<'t>>> {
+    async fn read_histories(&mut self) -> Result<BTreeMap<SourceRef, History<'t>>> {
         let mut histories: BTreeMap<_, History<'t>> = BTreeMap::new();
         let view = self.gc.catalog.view();
         let forgotten: BTreeSet<_> = view.roots_gone()?.into_iter().collect();
@@ -300,10 +300,10 @@ impl<'t> Run<'t> {
                 _ if forgotten.contains(&(genuine.vault, genuine.id))
                     || view.root_forgotten_at(genuine.id)?.is_some() =>
                 {
-                    self.note(format!("{name} was deleted in this cluster"))
+                    self.report_skipped(format!("{name} was deleted in this cluster"))
                 }
                 Ok(bytes) if Root::hash(&bytes) == genuine.hash => {
-                    let found = Found {
+                    let found = StoredRoot {
                         root: RootClear::decode(&bytes)?,
                         hash: genuine.hash,
                         len: bytes.len() as u64,
@@ -314,7 +314,7 @@ impl<'t> Run<'t> {
                         .push((found, genuine));
                 }
                 Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
-                _ => self.note(format!(
+                _ => self.report_skipped(format!(
                     "{name} is missing from the primary store or differs from the one in --from"
                 )),
             }
@@ -327,7 +327,12 @@ impl<'t> Run<'t> {
     }
 
     /// Adds a source and its agent to the catalog. Returns whether the catalog accepted them.
-    async fn source(&mut self, name: &SourceRef, vault: VaultId, history: &History<'_>) -> Result<bool> {
+    async fn import_source(
+        &mut self,
+        name: &SourceRef,
+        vault: VaultId,
+        history: &History<'_>,
+    ) -> Result<bool> {
         let (copy, view, now) = (&self.takeover.copy, self.gc.catalog.view(), self.gc.catalog.now());
         let copied = copy.sources.iter().find(|source| source.source == *name);
         let mut source = copied.cloned().unwrap_or_else(|| bare_source(name, history, now));
@@ -368,7 +373,7 @@ impl<'t> Run<'t> {
                 .is_some_and(|new| new.document != old.document)
             && view.source(name)?.is_none()
         {
-            self.note(format!(
+            self.report_skipped(format!(
                 "{name} has no policy, because policy {} has different settings in this cluster; assign one",
                 old.name
             ));
@@ -395,7 +400,7 @@ impl<'t> Run<'t> {
         Ok(is_accepted)
     }
 
-    async fn roots(&mut self, history: &History<'_>) -> Result<()> {
+    async fn import_roots(&mut self, history: &History<'_>) -> Result<()> {
         let view = self.gc.catalog.view();
         let mut parent: Option<(VaultId, &Links)> = None;
         for (found, genuine) in history {
@@ -407,8 +412,8 @@ impl<'t> Run<'t> {
             let shared = parent
                 .filter(|(vault, _)| *vault == root.vault)
                 .map(|(_, links)| links);
-            if !self.gc.is_whole(root, shared).await? {
-                self.note(format!(
+            if !self.gc.is_complete(root, shared).await? {
+                self.report_skipped(format!(
                     "the store lacks some content of {}@{}",
                     root.source, root.snapshot
                 ));
@@ -433,7 +438,7 @@ impl<'t> Run<'t> {
             } else {
                 Command::TakeBackSnapshot {
                     as_of_index,
-                    snapshot: Box::new(self.record(found)?),
+                    snapshot: Box::new(self.snapshot_record(found)?),
                 }
             };
             self.propose_as(Actor::System, command).await?;
@@ -443,8 +448,8 @@ impl<'t> Run<'t> {
 
     /// Builds a snapshot record from its root and the old catalog's record. The old catalog's counted time came from
     /// another clock, so hold and undo periods restart.
-    fn record(&self, found: &Found) -> Result<Snapshot> {
-        let bare = self.gc.record_of(found)?;
+    fn snapshot_record(&self, found: &StoredRoot) -> Result<Snapshot> {
+        let bare = self.gc.snapshot_from_root(found)?;
         let is_same = |old: &&&Snapshot| {
             (old.root_hash, old.root_len, old.vault, &old.source, old.sequence)
                 == (
@@ -482,14 +487,14 @@ impl<'t> Run<'t> {
     async fn propose_as(&mut self, actor: Actor, command: Command) -> Result<bool> {
         match self.gc.catalog.propose(actor, None, command).await {
             Err(Error::Refused(refusal)) => {
-                self.note(refusal.text);
+                self.report_skipped(refusal.text);
                 Ok(false)
             }
             outcome => outcome.map(|_| true),
         }
     }
 
-    fn note(&mut self, reason: String) {
+    fn report_skipped(&mut self, reason: String) {
         tracing::warn!(reason, "the takeover skipped an item");
         if self.report.reasons.len() < REASONS_MAX && !self.report.reasons.contains(&reason) {
             self.report.reasons.push(reason);

@@ -16,13 +16,13 @@ use holdfast_store::{
 use std::time::Duration;
 
 const DAY: Duration = Duration::from_secs(24 * 3600);
-const ALL: GcOptions = GcOptions {
+const IGNORE_UNDO: GcOptions = GcOptions {
     dry_run: false,
     ignore_undo: true,
     discard_unknown: false,
     beside: false,
 };
-const DRY: GcOptions = GcOptions {
+const DRY_RUN: GcOptions = GcOptions {
     dry_run: true,
     ignore_undo: true,
     discard_unknown: false,
@@ -40,7 +40,7 @@ async fn gc(world: &World, options: GcOptions) -> Result<GcReport> {
 }
 
 #[tokio::test]
-async fn what_was_deleted_within_a_day_stays_whoever_asks() {
+async fn snapshot_deleted_within_a_day_is_always_retained() {
     let Garbage { world, .. } = garbage().await;
     let options = GcOptions {
         ignore_undo: true,
@@ -56,7 +56,7 @@ async fn what_was_deleted_within_a_day_stays_whoever_asks() {
     assert_eq!((report.snapshots_forgotten, report.snapshots_too_new), (1, 0));
 }
 
-async fn files(world: &World, area: Area) -> usize {
+async fn count_objects(world: &World, area: Area) -> usize {
     world.store.list(area, None, 1000).await.unwrap().len()
 }
 
@@ -98,7 +98,7 @@ async fn garbage() -> Garbage {
     }
 }
 
-async fn assert_whole(world: &World, live: &[Link]) {
+async fn assert_intact(world: &World, live: &[Link]) {
     let ids: Vec<_> = live.iter().map(|link| link.id).collect();
     assert!(
         world
@@ -113,7 +113,7 @@ async fn assert_whole(world: &World, live: &[Link]) {
 }
 
 #[tokio::test]
-async fn dead_packs_go_sparse_ones_are_copied_live_ones_stay() {
+async fn dead_packs_are_deleted_and_sparse_packs_rewritten() {
     let Garbage {
         world,
         dead,
@@ -122,13 +122,13 @@ async fn dead_packs_go_sparse_ones_are_copied_live_ones_stay() {
         live,
     } = garbage().await;
     let before = (world.pack_ids(), world.catalog.view().hash());
-    let planned = gc(&world, DRY).await.unwrap();
+    let planned = gc(&world, DRY_RUN).await.unwrap();
     assert_eq!(
         (world.pack_ids(), world.catalog.view().hash()),
         before,
         "a dry run changes nothing"
     );
-    let done = gc(&world, ALL).await.unwrap();
+    let done = gc(&world, IGNORE_UNDO).await.unwrap();
     for report in [&planned, &done] {
         assert_eq!((report.snapshots_forgotten, report.packs_deleted), (1, 1));
         assert_eq!((report.packs_rewritten, report.packs_kept), (1, 1));
@@ -149,17 +149,17 @@ async fn dead_packs_go_sparse_ones_are_copied_live_ones_stay() {
     assert_eq!(
         (
             packs.len(),
-            files(&world, Area::Packs).await,
-            files(&world, Area::Roots).await
+            count_objects(&world, Area::Packs).await,
+            count_objects(&world, Area::Roots).await
         ),
         (3, 3, 1)
     );
-    assert_whole(&world, &live).await;
+    assert_intact(&world, &live).await;
     let world = world
         .restart(|dir| std::fs::remove_dir_all(dir.join("state/index")).unwrap())
         .await;
-    assert_whole(&world, &live).await;
-    let again = gc(&world, ALL).await.unwrap();
+    assert_intact(&world, &live).await;
+    let again = gc(&world, IGNORE_UNDO).await.unwrap();
     assert_eq!(
         (
             again.packs_kept,
@@ -177,7 +177,7 @@ async fn dead_packs_go_sparse_ones_are_copied_live_ones_stay() {
 }
 
 #[tokio::test]
-async fn a_deleted_snapshot_stays_whole_for_its_undo_period() {
+async fn deleted_snapshot_is_retained_for_its_undo_period() {
     let Garbage { world, .. } = garbage().await;
     let keep = GcOptions::default();
     let report = gc(&world, keep).await.unwrap();
@@ -192,7 +192,7 @@ async fn a_deleted_snapshot_stays_whole_for_its_undo_period() {
 }
 
 #[tokio::test]
-async fn sessions_that_are_open_go_on_and_none_opens_while_one_collects_alone() {
+async fn open_sessions_continue_and_an_exclusive_run_blocks_new_ones() {
     let Garbage { world, live, .. } = garbage().await;
     let (_, session) = world.open("web1").await;
     // Use options that do not advance the clock by a day, which would expire the session's lease.
@@ -211,13 +211,13 @@ async fn sessions_that_are_open_go_on_and_none_opens_while_one_collects_alone() 
         ErrorKind::Unavailable
     );
     // No task in this process owns that run, so the next run ends it first.
-    gc(&world, ALL).await.unwrap();
-    assert_whole(&world, &live).await;
+    gc(&world, IGNORE_UNDO).await.unwrap();
+    assert_intact(&world, &live).await;
     assert!(world.catalog.view().gc_run().unwrap().is_none());
 }
 
 #[tokio::test]
-async fn a_vault_that_is_not_whole_is_left_alone() {
+async fn damaged_vault_is_not_collected() {
     for damage in ["root", "node", "chunk", "index"] {
         let Garbage {
             world, sparse, kept, ..
@@ -240,7 +240,7 @@ async fn a_vault_that_is_not_whole_is_left_alone() {
             }
         }
         let packs = world.pack_ids();
-        let error = gc(&world, ALL).await.unwrap_err();
+        let error = gc(&world, IGNORE_UNDO).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Corrupt, "{damage}: {error}");
         assert_eq!(world.pack_ids(), packs, "{damage}: nothing was deleted");
         assert!(
@@ -252,7 +252,7 @@ async fn a_vault_that_is_not_whole_is_left_alone() {
 }
 
 #[tokio::test]
-async fn packs_of_an_interrupted_run_wait_for_the_next_one() {
+async fn packs_of_an_interrupted_backup_are_kept_for_the_next() {
     let world = World::new().await;
     let interrupt = async |seed: &str| {
         let (_, session) = world.open("web1").await;
@@ -262,7 +262,7 @@ async fn packs_of_an_interrupted_run_wait_for_the_next_one() {
         pack.0
     };
     let defaults = GcOptions::default();
-    for options in [defaults, ALL] {
+    for options in [defaults, IGNORE_UNDO] {
         let first = interrupt("first").await;
         let report = gc(&world, defaults).await.unwrap();
         assert_eq!((report.packs_kept, report.packs_deleted), (1, 0));
@@ -280,16 +280,16 @@ async fn packs_of_an_interrupted_run_wait_for_the_next_one() {
     let (pack, top, files) = tree("third", 2, 1000);
     world.back_up(&[pack], &[top.id]).await;
     assert_eq!(
-        gc(&world, ALL).await.unwrap().packs_deleted,
+        gc(&world, IGNORE_UNDO).await.unwrap().packs_deleted,
         1,
         "its source has a newer snapshot"
     );
     assert!(!world.pack_ids().contains(&second));
-    assert_whole(&world, &files).await;
+    assert_intact(&world, &files).await;
 }
 
 #[tokio::test]
-async fn a_failure_of_any_step_loses_nothing_and_the_next_run_does_the_rest() {
+async fn store_fault_loses_nothing_and_the_next_run_completes() {
     let mut injected = 0;
     for step in [
         Step::Begin,
@@ -304,7 +304,7 @@ async fn a_failure_of_any_step_loses_nothing_and_the_next_run_does_the_rest() {
             for nth in [1, 2, 4, 7] {
                 let Garbage { world, live, .. } = garbage().await;
                 world.faults.at(step, nth, fault);
-                let _ = gc(&world, ALL).await;
+                let _ = gc(&world, IGNORE_UNDO).await;
                 injected += world.faults.struck();
                 world.faults.clear();
                 // A failed directory sync requires a restart, and a restart is harmless after other faults.
@@ -322,7 +322,7 @@ async fn a_manual_run_waits_for_the_automatic_one() {
     let Garbage { world, .. } = garbage().await;
     let automatic = world.gc.running.clone().lock_owned().await;
     let others = async {
-        crate::data::fixture::until(|| world.gc.manual.try_lock().is_err()).await;
+        crate::data::fixture::wait_until(|| world.gc.manual.try_lock().is_err()).await;
         for beside in [false, true] {
             let refused = gc(
                 &world,
@@ -336,26 +336,26 @@ async fn a_manual_run_waits_for_the_automatic_one() {
         }
         drop(automatic);
     };
-    let (report, ()) = tokio::join!(gc(&world, ALL), others);
+    let (report, ()) = tokio::join!(gc(&world, IGNORE_UNDO), others);
     assert_eq!(report.unwrap().packs_rewritten, 1);
 }
 
 #[tokio::test]
-async fn a_run_whose_end_failed_is_ended_later_and_no_other_one_is() {
+async fn retry_end_ends_only_its_own_run() {
     let world = World::new().await;
     let Reply::Gc { fence } = world.propose(Command::GcBegin).await else {
         panic!("no run")
     };
     let held = || world.gc.running.clone().lock_owned();
-    world.gc.clone().end_later(fence + 1, held().await).await;
+    world.gc.clone().retry_end(fence + 1, held().await).await;
     assert!(world.catalog.view().gc_run().unwrap().is_some());
-    world.gc.clone().end_later(fence, held().await).await;
+    world.gc.clone().retry_end(fence, held().await).await;
     assert!(world.catalog.view().gc_run().unwrap().is_none());
-    gc(&world, ALL).await.unwrap();
+    gc(&world, IGNORE_UNDO).await.unwrap();
 }
 
 #[tokio::test]
-async fn a_crash_between_any_two_steps_is_taken_up_at_the_start() {
+async fn run_is_ended_at_startup_after_a_crash_at_any_step() {
     for crash in 0..8 {
         let Garbage { world, live, .. } = garbage().await;
         crash_after(&world, crash).await;
@@ -377,7 +377,7 @@ async fn crash_after(world: &World, steps: usize) {
         return;
     }
     world.clock.advance(DAY);
-    let snapshots = deleted(&view, world.catalog.both_clocks().unwrap(), true)
+    let snapshots = classify_deleted(&view, world.catalog.both_clocks().unwrap(), true)
         .unwrap()
         .forgettable;
     world
@@ -387,7 +387,7 @@ async fn crash_after(world: &World, steps: usize) {
             ignore_undo: true,
         })
         .await;
-    let mut live = Live::default();
+    let mut live = LiveSet::default();
     world
         .gc
         .mark(&view, VAULT, &HashSet::new(), &mut live)
@@ -455,11 +455,11 @@ async fn crash_after(world: &World, steps: usize) {
 async fn assert_settles(world: &World, live: &[Link], case: &str) {
     let (_, session) = world.open("web1").await;
     world.finish(&session).await;
-    gc(world, ALL)
+    gc(world, IGNORE_UNDO)
         .await
         .unwrap_or_else(|error| panic!("{case}: {error}"));
-    assert_whole(world, live).await;
-    let report = gc(world, ALL).await.unwrap();
+    assert_intact(world, live).await;
+    let report = gc(world, IGNORE_UNDO).await.unwrap();
     assert_eq!(
         (report.packs_deleted, report.packs_rewritten),
         (0, 0),
@@ -473,7 +473,7 @@ async fn assert_settles(world: &World, live: &[Link], case: &str) {
 }
 
 #[tokio::test]
-async fn what_the_catalog_never_knew_is_removed_unless_the_store_knows_more() {
+async fn orphans_are_removed_unless_the_store_is_newer_than_the_catalog() {
     let Garbage { world, live, .. } = garbage().await;
     let (upload, top, _) = tree("broken off", 2, 1000);
     world
@@ -496,7 +496,10 @@ async fn what_the_catalog_never_knew_is_removed_unless_the_store_knows_more() {
         });
         let unknown = ObjectName::root(&VAULT, &newer);
         world.store.put(&unknown, later.into()).await.unwrap();
-        assert_eq!(gc(&world, ALL).await.unwrap_err().kind(), ErrorKind::Conflict);
+        assert_eq!(
+            gc(&world, IGNORE_UNDO).await.unwrap_err().kind(),
+            ErrorKind::Conflict
+        );
         for retained in [&unknown, &ObjectName::pack(&upload.0)] {
             assert!(
                 world.store.head(retained).await.unwrap().is_some(),
@@ -505,17 +508,17 @@ async fn what_the_catalog_never_knew_is_removed_unless_the_store_knows_more() {
         }
         world.store.delete(&unknown).await.unwrap();
     }
-    gc(&world, ALL).await.unwrap();
+    gc(&world, IGNORE_UNDO).await.unwrap();
     assert_eq!(
         world.store.head(&ObjectName::pack(&upload.0)).await.unwrap(),
         None
     );
     assert_eq!(world.store.head(&name).await.unwrap(), None);
-    assert_whole(&world, &live).await;
+    assert_intact(&world, &live).await;
 }
 
 #[tokio::test]
-async fn without_room_for_copies_dead_packs_still_go() {
+async fn dead_packs_are_deleted_without_space_for_rewriting() {
     let Garbage {
         world,
         dead,
@@ -524,9 +527,9 @@ async fn without_room_for_copies_dead_packs_still_go() {
         ..
     } = garbage().await;
     world.faults.at(Step::Write, 1, Fault::NoSpace);
-    let report = gc(&world, ALL).await.unwrap();
+    let report = gc(&world, IGNORE_UNDO).await.unwrap();
     assert_eq!(report.snapshots_forgotten, 1);
     let packs = world.pack_ids();
     assert!(!packs.contains(&dead) && packs.contains(&sparse));
-    assert_whole(&world, &live).await;
+    assert_intact(&world, &live).await;
 }

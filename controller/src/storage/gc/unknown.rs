@@ -20,13 +20,13 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 pub(super) type RootId = (VaultId, SnapshotId);
 
 /// The object's name in the store.
-pub(super) fn name(root: &RootId) -> ObjectName {
+pub(super) fn root_name(root: &RootId) -> ObjectName {
     ObjectName::root(&root.0, &root.1)
 }
 
 /// The roots that are in the store but not in the catalog, split by outcome.
 #[derive(Debug, Default)]
-pub(super) struct Unknown {
+pub(super) struct ClassifiedRoots {
     /// Roots to delete.
     pub dead: Vec<RootId>,
     /// Roots to retain.
@@ -34,15 +34,19 @@ pub(super) struct Unknown {
 }
 
 /// The chunks that journal pages link to, by vault and source.
-type Held = HashMap<(VaultId, SourceRef), HashSet<ChunkId>>;
+type PageChunks = HashMap<(VaultId, SourceRef), HashSet<ChunkId>>;
 
 impl Gc {
     /// Classifies the roots that are not in the catalog. With `discard_unknown`, all are dead, except those of vaults
     /// that the catalog does not know.
-    pub(super) async fn unknown_roots(&self, view: &CatalogView, options: GcOptions) -> Result<Unknown> {
+    pub(super) async fn unknown_roots(
+        &self,
+        view: &CatalogView,
+        options: GcOptions,
+    ) -> Result<ClassifiedRoots> {
         let discard = options.discard_unknown;
         let mut roots = self.roots_without_record(view).await?;
-        let mut unknown = Unknown::default();
+        let mut unknown = ClassifiedRoots::default();
         if roots.is_empty() {
             return Ok(unknown);
         }
@@ -61,7 +65,7 @@ impl Gc {
         let duplicates = if options.beside {
             HashSet::new()
         } else {
-            self.repeated_pages(view, &roots).await?
+            self.duplicate_pages(view, &roots).await?
         };
         for root in roots {
             if duplicates.contains(&root) || (discard && view.vault(root.0)?.is_some()) {
@@ -75,14 +79,14 @@ impl Gc {
 
     /// Returns the roots that a newer catalog may have committed. Call this only while no requests are served: a root
     /// of an open session has then been submitted by that session.
-    pub(super) async fn roots_to_take_back(&self, view: &CatalogView) -> Result<Vec<RootId>> {
+    pub(super) async fn roots_to_reimport(&self, view: &CatalogView) -> Result<Vec<RootId>> {
         let mut roots = self.roots_without_record(view).await?;
         if !roots.is_empty() {
             take_dead(view, &mut roots, true)?;
             for forgotten in view.roots_gone()? {
                 roots.remove(&forgotten);
             }
-            let duplicates = self.repeated_pages(view, &roots).await?;
+            let duplicates = self.duplicate_pages(view, &roots).await?;
             roots.retain(|root| !duplicates.contains(root));
         }
         Ok(roots.into_iter().collect())
@@ -93,7 +97,7 @@ impl Gc {
     pub(super) async fn count_unknown(&self, view: &CatalogView, kept: &[RootId]) -> Result<u64> {
         let mut count = 0;
         for root in kept {
-            if !has_record(view, root.1)? && self.store.head(&name(root)).await?.is_some() {
+            if !has_record(view, root.1)? && self.store.head(&root_name(root)).await?.is_some() {
                 count += 1;
             }
         }
@@ -128,8 +132,8 @@ impl Gc {
 
     /// Returns the unknown pages whose content is entirely in known pages of the same journal. An agent resubmits the
     /// same files after an interrupted or refused append. A page that was not resubmitted may be the only copy.
-    async fn repeated_pages(&self, view: &CatalogView, roots: &BTreeSet<RootId>) -> Result<HashSet<RootId>> {
-        let mut unmatched = Held::new();
+    async fn duplicate_pages(&self, view: &CatalogView, roots: &BTreeSet<RootId>) -> Result<HashSet<RootId>> {
+        let mut unmatched = PageChunks::new();
         for root in roots {
             if let Some(page) = self.unknown_page(root).await? {
                 let chunks = unmatched.entry((page.vault, page.source)).or_default();
@@ -140,7 +144,7 @@ impl Gc {
         if unmatched.is_empty() {
             return Ok(duplicates);
         }
-        self.take_out_known(view, &mut unmatched).await?;
+        self.remove_known_chunks(view, &mut unmatched).await?;
         for root in roots {
             if let Some(page) = self.unknown_page(root).await?
                 && let Some(unmatched) = unmatched.get(&(page.vault, page.source))
@@ -154,7 +158,7 @@ impl Gc {
     }
 
     /// Removes from `chunks` those that known pages also link to.
-    async fn take_out_known(&self, view: &CatalogView, chunks: &mut Held) -> Result<()> {
+    async fn remove_known_chunks(&self, view: &CatalogView, chunks: &mut PageChunks) -> Result<()> {
         let mut after = None;
         loop {
             let pages = view.journal_pages(after.as_deref(), limits::LIST_PAGE)?;
@@ -181,7 +185,7 @@ impl Gc {
     }
 
     async fn unknown_page(&self, root: &RootId) -> Result<Option<RootClear>> {
-        match self.store.get(&name(root), limits::ROOT_MAX).await {
+        match self.store.get(&root_name(root), limits::ROOT_MAX).await {
             Ok(bytes) => Ok(RootClear::decode(&bytes).ok().filter(|root| root.is_journal)),
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
             Err(error) => Err(error.into()),

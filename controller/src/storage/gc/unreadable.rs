@@ -14,7 +14,7 @@
 //! Earlier versions did not maintain these conditions. Their snapshots have no commit index, and stop the
 //! collection of the vault.
 
-use super::{Gc, mark::Live};
+use super::{Gc, mark::LiveSet};
 use crate::{
     catalog::{CatalogView, Queries as _, model::Pack},
     error::{Error, Result},
@@ -24,8 +24,8 @@ use holdfast_core::{VaultId, limits};
 
 /// The newest snapshot in which marking found an unreadable object.
 pub(super) struct Unreadable {
-    pub whose: String,
-    pub why: String,
+    pub owner: String,
+    pub reason: String,
     pub committed_index: u64,
 }
 
@@ -34,17 +34,17 @@ impl Unreadable {
     pub fn error(self, verb: &str, bytes: u64) -> Error {
         let text = format!(
             "{}. Garbage collection {verb} {} MiB of newer data in its vault, and keeps all packs that it may need. {REMEDY}",
-            self.why,
+            self.reason,
             bytes >> 20
         );
-        Error::corrupt(self.whose, text)
+        Error::corrupt(self.owner, text)
     }
 }
 
 const REMEDY: &str = "Run `holdfastctl verify`, then back up the source again, restore the object from another store, or delete the snapshot. A deleted snapshot is removed after a day at the earliest, even with `--ignore-undo-period`";
 
 /// The error that skips a whole vault, for damage that gives no bound on the packs that a repair needs.
-pub(super) fn stop(owner: &str, reason: &str) -> Error {
+pub(super) fn skip_vault_error(owner: &str, reason: &str) -> Error {
     Error::corrupt(
         owner,
         format!("{reason}, so garbage collection skips its vault. {REMEDY}"),
@@ -66,7 +66,7 @@ impl Gc {
                 let id = pack.id;
                 // If a pack is not indexed, later copies of its chunks cannot be recognised.
                 if !self.index.blocking(move |index| index.has_pack(id)).await? {
-                    return Err(stop(&unreadable.whose, &unreadable.why));
+                    return Err(skip_vault_error(&unreadable.owner, &unreadable.reason));
                 }
             }
             after = page.next;
@@ -78,7 +78,12 @@ impl Gc {
     }
 
     /// Whether a pack may hold a chunk below an unreadable object.
-    pub(super) async fn may_be_needed(&self, pack: &Pack, live: &Live, protected_until: u64) -> Result<bool> {
+    pub(super) async fn may_be_needed(
+        &self,
+        pack: &Pack,
+        live: &LiveSet,
+        protected_until: u64,
+    ) -> Result<bool> {
         if pack.registered_index <= protected_until || pack.session.is_none() || live.is_damaged(pack.id) {
             return Ok(true);
         }

@@ -35,14 +35,14 @@ pub(super) struct Receiving {
     vault: VaultId,
     hashing: Hashing,
     head: Vec<u8>,
-    tail: Tail,
-    taken: u64,
+    tail: TrailingFrames,
+    received_len: u64,
 }
 
 /// Why receiving stopped before the pack was complete.
 pub(super) enum Stopped {
     /// The connection failed, and the upload may be resumed.
-    Broken(Error),
+    Interrupted(Error),
     /// The data is invalid for this pack, or the write to disk failed.
     Refused(Error),
 }
@@ -55,17 +55,17 @@ impl Receiving {
             vault,
             hashing: Hashing::new(announced.len - HASH_LEN),
             head: Vec::with_capacity(FIRST_EPOCH_END),
-            tail: Tail::default(),
-            taken: 0,
+            tail: TrailingFrames::default(),
+            received_len: 0,
         }
     }
 
     /// The number of bytes received so far.
-    pub(super) fn taken(&self) -> u64 {
-        self.taken
+    pub(super) fn received_len(&self) -> u64 {
+        self.received_len
     }
 
-    pub(super) fn is_of(&self, announced: Announced, vault: VaultId) -> bool {
+    pub(super) fn matches(&self, announced: Announced, vault: VaultId) -> bool {
         self.announced == announced && self.vault == vault
     }
 
@@ -74,14 +74,14 @@ impl Receiving {
     }
 
     /// Receives until the stream ends.
-    pub(super) async fn take<S>(&mut self, frames: &mut S) -> std::result::Result<(), Stopped>
+    pub(super) async fn receive<S>(&mut self, frames: &mut S) -> std::result::Result<(), Stopped>
     where
         S: Stream<Item = Result<Bytes>> + Unpin + Send,
     {
         while let Some(frame) = frames.next().await {
             let frame = frame.map_err(|error| match error.kind() {
                 ErrorKind::Invalid => Stopped::Refused(error),
-                _ => Stopped::Broken(error),
+                _ => Stopped::Interrupted(error),
             })?;
             self.push(frame).await.map_err(Stopped::Refused)?;
         }
@@ -90,8 +90,8 @@ impl Receiving {
 
     async fn push(&mut self, frame: Bytes) -> Result<()> {
         let announced = self.announced;
-        self.taken += frame.len() as u64;
-        if self.taken > announced.len {
+        self.received_len += frame.len() as u64;
+        if self.received_len > announced.len {
             return Err(refused(announced.pack, "received more bytes than announced"));
         }
         if self.head.len() < FIRST_EPOCH_END {
@@ -120,7 +120,7 @@ impl Receiving {
             hashing,
             head,
             tail,
-            taken: received_len,
+            received_len,
             ..
         } = self;
         match check(announced, received_len, hashing, &tail).await {
@@ -141,7 +141,7 @@ async fn check(
     announced: Announced,
     received_len: u64,
     hashing: Hashing,
-    tail: &Tail,
+    tail: &TrailingFrames,
 ) -> Result<PackDirectory> {
     if received_len != announced.len {
         return Err(refused(
@@ -155,11 +155,11 @@ async fn check(
             "its content does not match its ID; it was corrupted in transit and must be sent again",
         ));
     }
-    directory(tail, announced)
+    decode_directory(tail, announced)
 }
 
 /// Reads the directory from the end of a pack whose hash was checked.
-fn directory(tail: &Tail, announced: Announced) -> Result<PackDirectory> {
+fn decode_directory(tail: &TrailingFrames, announced: Announced) -> Result<PackDirectory> {
     let trailer = Trailer::decode(&tail.last(TRAILER_LEN), announced.len)?;
     if trailer.id != announced.pack {
         return Err(refused(announced.pack, "its trailer has a different pack ID"));
@@ -180,27 +180,29 @@ fn refused(pack: PackId, reason: &str) -> Error {
 /// Hashes the first `len` bytes of a pack, which exclude the final hash, in batches on the blocking thread pool.
 struct Hashing {
     hasher: Option<blake3::Hasher>,
-    left: u64,
-    gathered: Vec<Bytes>,
-    gathered_len: usize,
+    remaining: u64,
+    pending: Vec<Bytes>,
+    pending_len: usize,
 }
 
 impl Hashing {
     fn new(len: u64) -> Self {
         Self {
             hasher: Some(blake3::Hasher::new()),
-            left: len,
-            gathered: Vec::new(),
-            gathered_len: 0,
+            remaining: len,
+            pending: Vec::new(),
+            pending_len: 0,
         }
     }
 
     async fn push(&mut self, frame: Bytes) -> Result<()> {
-        let wanted = usize::try_from(self.left).unwrap_or(usize::MAX).min(frame.len());
-        self.left -= wanted as u64;
-        self.gathered_len += wanted;
-        self.gathered.push(frame.slice(..wanted));
-        if self.gathered_len >= HASH_BATCH {
+        let wanted = usize::try_from(self.remaining)
+            .unwrap_or(usize::MAX)
+            .min(frame.len());
+        self.remaining -= wanted as u64;
+        self.pending_len += wanted;
+        self.pending.push(frame.slice(..wanted));
+        if self.pending_len >= HASH_BATCH {
             self.hash().await
         } else {
             Ok(())
@@ -209,8 +211,8 @@ impl Hashing {
 
     async fn hash(&mut self) -> Result<()> {
         let worker_failed = || Error::Internal("a hashing worker failed".into());
-        let pieces = std::mem::take(&mut self.gathered);
-        self.gathered_len = 0;
+        let pieces = std::mem::take(&mut self.pending);
+        self.pending_len = 0;
         let mut hasher = self.hasher.take().ok_or_else(worker_failed)?;
         let task = tokio::task::spawn_blocking(move || {
             for piece in &pieces {
@@ -233,12 +235,12 @@ impl Hashing {
 
 /// The last frames of a pack: enough to hold the largest directory.
 #[derive(Default)]
-struct Tail {
+struct TrailingFrames {
     frames: VecDeque<Bytes>,
     len: usize,
 }
 
-impl Tail {
+impl TrailingFrames {
     fn push(&mut self, frame: Bytes) {
         self.len += frame.len();
         self.frames.push_back(frame);

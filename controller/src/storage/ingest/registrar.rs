@@ -14,7 +14,7 @@ use std::collections::BTreeSet;
 use tokio::sync::{mpsc, oneshot};
 
 /// A queued registration: the pack, the members that hold it, and the channel for the outcome.
-type Waiting = (
+type QueuedPack = (
     PackRegistration,
     BTreeSet<u64>,
     oneshot::Sender<Result<PackOutcome>>,
@@ -24,7 +24,7 @@ type Waiting = (
 #[derive(Clone)]
 pub struct Registrar {
     catalog: Catalog,
-    queue: mpsc::Sender<Waiting>,
+    queue: mpsc::Sender<QueuedPack>,
 }
 
 impl Registrar {
@@ -53,8 +53,8 @@ impl Registrar {
     }
 }
 
-async fn run(catalog: Catalog, mut queue: mpsc::Receiver<Waiting>) {
-    let mut batch: Vec<Waiting> = Vec::with_capacity(limits::REGISTER_BATCH);
+async fn run(catalog: Catalog, mut queue: mpsc::Receiver<QueuedPack>) {
+    let mut batch: Vec<QueuedPack> = Vec::with_capacity(limits::REGISTER_BATCH);
     while queue.recv_many(&mut batch, limits::REGISTER_BATCH).await > 0 {
         let packs = batch.iter().map(|(pack, ..)| pack.clone()).collect();
         let holders = batch
@@ -69,11 +69,11 @@ async fn run(catalog: Catalog, mut queue: mpsc::Receiver<Waiting>) {
         let reply = catalog
             .propose_mirrored(command, holders.unwrap_or_default())
             .await;
-        answer(batch.drain(..).map(|(.., answer)| answer).collect(), reply);
+        send_outcomes(batch.drain(..).map(|(.., answer)| answer).collect(), reply);
     }
 }
 
-fn answer(waiting: Vec<oneshot::Sender<Result<PackOutcome>>>, reply: Result<Reply>) {
+fn send_outcomes(waiting: Vec<oneshot::Sender<Result<PackOutcome>>>, reply: Result<Reply>) {
     let failed: Box<dyn Fn() -> Error> = match reply {
         Ok(Reply::Packs(outcomes)) if outcomes.len() == waiting.len() => {
             for (reply_to, outcome) in waiting.into_iter().zip(outcomes) {

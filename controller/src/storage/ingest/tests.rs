@@ -8,7 +8,7 @@ use holdfast_store::{
     fault::{Fault, Step},
 };
 
-async fn sent(world: &World, session: &Session, announced: Announced, bytes: Vec<u8>) -> Result<bool> {
+async fn upload(world: &World, session: &Session, announced: Announced, bytes: Vec<u8>) -> Result<bool> {
     let frames: Vec<_> = bytes
         .chunks(1000)
         .map(|frame| Ok(Bytes::copy_from_slice(frame)))
@@ -19,7 +19,7 @@ async fn sent(world: &World, session: &Session, announced: Announced, bytes: Vec
         .await
 }
 
-async fn stored(world: &World) -> usize {
+async fn stored_pack_count(world: &World) -> usize {
     let tmp = std::fs::read_dir(world.dir.path().join("store/tmp"))
         .unwrap()
         .count();
@@ -28,7 +28,7 @@ async fn stored(world: &World) -> usize {
 }
 
 #[tokio::test]
-async fn only_whole_packs_that_are_what_they_say_are_taken() {
+async fn only_complete_packs_that_match_their_id_are_accepted() {
     let world = World::new().await;
     let (_, session) = world.open("web1").await;
     let ((id, bytes), ..) = tree("a", 5, 3000);
@@ -56,16 +56,19 @@ async fn only_whole_packs_that_are_what_they_say_are_taken() {
         (announced, vec![0; bytes.len()], ErrorKind::Corrupt),
     ] {
         assert_eq!(
-            sent(&world, &session, announced, bytes).await.unwrap_err().kind(),
+            upload(&world, &session, announced, bytes)
+                .await
+                .unwrap_err()
+                .kind(),
             expected
         );
-        assert_eq!(stored(&world).await, 0);
+        assert_eq!(stored_pack_count(&world).await, 0);
     }
     for at in (0..bytes.len()).step_by(bytes.len() / 40) {
         let mut flipped = bytes.clone();
         flipped[at] ^= 4;
         assert!(
-            sent(&world, &session, announced, flipped).await.is_err(),
+            upload(&world, &session, announced, flipped).await.is_err(),
             "flip at {at}"
         );
     }
@@ -82,13 +85,13 @@ async fn only_whole_packs_that_are_what_they_say_are_taken() {
             .kind(),
         ErrorKind::Unavailable
     );
-    assert_eq!(stored(&world).await, 0);
-    assert!(!sent(&world, &session, announced, bytes).await.unwrap());
-    assert_eq!(stored(&world).await, 1);
+    assert_eq!(stored_pack_count(&world).await, 0);
+    assert!(!upload(&world, &session, announced, bytes).await.unwrap());
+    assert_eq!(stored_pack_count(&world).await, 1);
 }
 
 #[tokio::test]
-async fn an_upload_that_broke_goes_on_where_it_was_and_a_newer_one_ends_an_older() {
+async fn interrupted_upload_resumes_and_supersedes_the_older_one() {
     let world = World::new().await;
     let (_, session) = world.open("web1").await;
     let mut packer = Packer::new(VAULT);
@@ -134,11 +137,11 @@ async fn an_upload_that_broke_goes_on_where_it_was_and_a_newer_one_ends_an_older
     assert_eq!(first.unwrap_err().kind(), ErrorKind::Unavailable);
     assert!(!second.unwrap());
     assert_eq!(std::fs::read(world.pack_file(&id)).unwrap(), bytes);
-    assert_eq!(stored(&world).await, 1);
+    assert_eq!(stored_pack_count(&world).await, 1);
 }
 
 #[tokio::test]
-async fn an_error_of_the_disk_is_never_acknowledged_and_the_pack_can_be_sent_again() {
+async fn disk_error_is_not_acknowledged_and_the_upload_can_be_retried() {
     for (step, fault) in [
         (Step::Begin, Fault::Fails),
         (Step::Write, Fault::Cut),
@@ -161,12 +164,12 @@ async fn an_error_of_the_disk_is_never_acknowledged_and_the_pack_can_be_sent_aga
         assert!(!world.index.has_pack(pack.0).unwrap(), "{step:?}: not indexed");
         assert!(!world.send(&session, &pack).await.unwrap(), "{step:?}");
         assert!(world.catalog.view().pack(pack.0).unwrap().is_some());
-        assert_eq!(stored(&world).await, 1, "{step:?}");
+        assert_eq!(stored_pack_count(&world).await, 1, "{step:?}");
     }
 }
 
 #[tokio::test]
-async fn a_pack_lost_or_damaged_on_disk_is_healed_by_sending_it_again() {
+async fn lost_or_damaged_pack_is_repaired_by_a_new_upload() {
     let world = World::new().await;
     let (_, session) = world.open("web1").await;
     let (pack, ..) = tree("a", 5, 3000);
@@ -181,7 +184,7 @@ async fn a_pack_lost_or_damaged_on_disk_is_healed_by_sending_it_again() {
 }
 
 #[tokio::test]
-async fn a_registered_pack_that_is_not_indexed_is_indexed_when_it_is_sent_again() {
+async fn unindexed_pack_is_indexed_by_a_new_upload() {
     let world = World::new().await;
     let (_, session) = world.open("web1").await;
     let (pack, top, _) = tree("a", 5, 3000);
@@ -192,7 +195,7 @@ async fn a_registered_pack_that_is_not_indexed_is_indexed_when_it_is_sent_again(
 }
 
 #[tokio::test]
-async fn many_packs_at_once_share_entries() {
+async fn concurrent_packs_share_log_entries() {
     let world = World::new().await;
     let (_, session) = world.open("web1").await;
     let packs: Vec<_> = (0..60)
@@ -260,9 +263,9 @@ async fn wal_may_use_half_of_the_reserve_and_data_none_of_it() {
 }
 
 #[test]
-fn what_is_kept_free_is_exact() {
-    assert_eq!(kept_free(10, false), 10);
-    assert_eq!(kept_free(10, true), 5);
-    assert_eq!(kept_free(0, true), 0);
-    assert_eq!(kept_free(u64::MAX, true), u64::MAX / 2);
+fn required_free_space_is_halved_for_wal() {
+    assert_eq!(required_free(10, false), 10);
+    assert_eq!(required_free(10, true), 5);
+    assert_eq!(required_free(0, true), 0);
+    assert_eq!(required_free(u64::MAX, true), u64::MAX / 2);
 }

@@ -16,11 +16,11 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 /// Shorter partial uploads are discarded, because resending them is faster than asking for the resume offset.
-const KEPT_MIN: u64 = 256 * 1024;
+const RESUME_BYTES_MIN: u64 = 256 * 1024;
 /// Maximum number of interrupted uploads that are kept. Each holds the last megabytes of its pack in memory.
-const KEPT_MAX: usize = 16;
+const INTERRUPTED_MAX: usize = 16;
 /// How long an interrupted upload can be resumed.
-const KEPT_FOR: Duration = Duration::from_secs(15 * 60);
+const RESUME_TIMEOUT: Duration = Duration::from_secs(15 * 60);
 /// How long an older upload of the same pack may take to stop.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -30,18 +30,18 @@ pub(super) struct Uploads(Mutex<Table>);
 
 #[derive(Default)]
 struct Table {
-    under_way: HashMap<PackId, Running>,
-    broken: VecDeque<Broken>,
+    active: HashMap<PackId, ActiveUpload>,
+    interrupted: VecDeque<InterruptedUpload>,
 }
 
 #[derive(Clone, Default)]
-struct Running {
+struct ActiveUpload {
     /// Cancelled when a newer upload of the same pack starts, which means that the sender has abandoned this one.
     superseded: CancellationToken,
     ended: CancellationToken,
 }
 
-struct Broken {
+struct InterruptedUpload {
     pack: PackId,
     /// The upload is discarded when this session ends. `None` for uploads from a WAL spool, which outlives its
     /// sessions.
@@ -51,26 +51,26 @@ struct Broken {
 }
 
 /// The exclusive right to receive a pack. Only one stream holds it at a time.
-pub(super) struct Turn<'u> {
+pub(super) struct UploadGuard<'u> {
     uploads: &'u Uploads,
     pack: PackId,
-    running: Running,
+    running: ActiveUpload,
 }
 
 impl Uploads {
     /// Acquires the right to receive `pack`. Stops any older upload of it, because the server may not have noticed that
     /// its connection failed.
-    pub(super) async fn begin(&self, pack: PackId) -> Result<Turn<'_>> {
+    pub(super) async fn begin(&self, pack: PackId) -> Result<UploadGuard<'_>> {
         let deadline = Instant::now() + STOP_TIMEOUT;
         loop {
             let older = {
                 let mut table = self.0.lock();
-                match table.under_way.get(&pack) {
+                match table.active.get(&pack) {
                     Some(older) => older.clone(),
                     None => {
-                        let running = Running::default();
-                        table.under_way.insert(pack, running.clone());
-                        return Ok(Turn {
+                        let running = ActiveUpload::default();
+                        table.active.insert(pack, running.clone());
+                        return Ok(UploadGuard {
                             uploads: self,
                             pack,
                             running,
@@ -93,17 +93,24 @@ impl Uploads {
     /// The sessions that own interrupted uploads.
     pub(super) fn owners(&self) -> Vec<SessionId> {
         let table = self.0.lock();
-        table.broken.iter().filter_map(|upload| upload.owner).collect()
+        table
+            .interrupted
+            .iter()
+            .filter_map(|upload| upload.owner)
+            .collect()
     }
 
     /// Discards the interrupted uploads that have expired or belong to the `ended` sessions.
-    pub(super) async fn give_up(&self, ended: &[SessionId]) {
-        let discarded: VecDeque<Broken> = {
+    pub(super) async fn discard_stale(&self, ended: &[SessionId]) {
+        let discarded: VecDeque<InterruptedUpload> = {
             let mut table = self.0.lock();
-            let (old, kept) = std::mem::take(&mut table.broken).into_iter().partition(|upload| {
-                upload.at.elapsed() >= KEPT_FOR || upload.owner.is_some_and(|owner| ended.contains(&owner))
-            });
-            table.broken = kept;
+            let (old, kept) = std::mem::take(&mut table.interrupted)
+                .into_iter()
+                .partition(|upload| {
+                    upload.at.elapsed() >= RESUME_TIMEOUT
+                        || upload.owner.is_some_and(|owner| ended.contains(&owner))
+                });
+            table.interrupted = kept;
             old
         };
         for upload in discarded {
@@ -112,7 +119,7 @@ impl Uploads {
     }
 }
 
-impl Turn<'_> {
+impl UploadGuard<'_> {
     /// Resolves when a newer upload of the same pack wants to start.
     pub(super) async fn superseded(&self) {
         self.running.superseded.cancelled().await;
@@ -121,18 +128,21 @@ impl Turn<'_> {
     /// Takes the pack's interrupted upload, if one was kept.
     pub(super) fn resume(&self) -> Option<Receiving> {
         let mut table = self.uploads.0.lock();
-        let at = table.broken.iter().position(|upload| upload.pack == self.pack)?;
-        table.broken.remove(at).map(|upload| upload.receiving)
+        let at = table
+            .interrupted
+            .iter()
+            .position(|upload| upload.pack == self.pack)?;
+        table.interrupted.remove(at).map(|upload| upload.receiving)
     }
 
     /// Keeps the received bytes for the next attempt.
     pub(super) async fn keep(&self, receiving: Receiving, session: &Session) {
-        let discarded = if receiving.taken() < KEPT_MIN {
+        let discarded = if receiving.received_len() < RESUME_BYTES_MIN {
             Some(receiving)
         } else {
             let mut table = self.uploads.0.lock();
-            let oldest = (table.broken.len() >= KEPT_MAX).then(|| table.broken.pop_front());
-            table.broken.push_back(Broken {
+            let oldest = (table.interrupted.len() >= INTERRUPTED_MAX).then(|| table.interrupted.pop_front());
+            table.interrupted.push_back(InterruptedUpload {
                 pack: self.pack,
                 owner: (!session.is_journal).then_some(session.id),
                 at: Instant::now(),
@@ -146,9 +156,9 @@ impl Turn<'_> {
     }
 }
 
-impl Drop for Turn<'_> {
+impl Drop for UploadGuard<'_> {
     fn drop(&mut self) {
-        self.uploads.0.lock().under_way.remove(&self.pack);
+        self.uploads.0.lock().active.remove(&self.pack);
         self.running.ended.cancel();
     }
 }

@@ -27,12 +27,12 @@ use std::{sync::Arc, time::Duration};
 
 /// How long one attempt waits for a site: (for a snapshot, for WAL). The second is shorter, because WAL accumulates on
 /// its server meanwhile.
-const TIMEOUT: (Duration, Duration) = (Duration::from_secs(1800), Duration::from_secs(120));
+const SITE_TIMEOUTS: (Duration, Duration) = (Duration::from_secs(1800), Duration::from_secs(120));
 /// Maximum number of immediate attempts at a copy. It is repeated when the store may have lost objects meanwhile.
-const ATTEMPTS: usize = 3;
+const COPY_ATTEMPTS_MAX: usize = 3;
 
 /// A root that is waiting to be acknowledged.
-pub(crate) struct Pending<'a> {
+pub(crate) struct PendingAcknowledgement<'a> {
     pub session: &'a Session,
     pub id: SnapshotId,
     pub root: &'a Bytes,
@@ -42,7 +42,7 @@ pub(crate) struct Pending<'a> {
 
 impl Sites {
     /// Whether acknowledgements of a source wait for other sites.
-    pub(crate) fn delays(&self, source: &SourceRef) -> Result<bool> {
+    pub(crate) fn waits_for_sites(&self, source: &SourceRef) -> Result<bool> {
         Ok(policy_of(&self.catalog.view(), source)?.is_some_and(|policy| !policy.after.is_empty()))
     }
 
@@ -55,7 +55,7 @@ impl Sites {
         };
         for site in &policy.after {
             let is_available = |replica: &Arc<Replica>| {
-                replica.document.site == *site && replica.state.lock().away.is_none()
+                replica.document.site == *site && replica.state.lock().unavailable_reason.is_none()
             };
             if !replicas.iter().any(is_available) && !primary_sites(&view)?.contains(site) {
                 let text = format!(
@@ -69,12 +69,12 @@ impl Sites {
     }
 
     /// Waits until the root may be acknowledged. On `Unavailable`, the agent retries.
-    pub(crate) async fn before_acknowledging(&self, pending: Pending<'_>) -> Result<()> {
+    pub(crate) async fn before_acknowledging(&self, pending: PendingAcknowledgement<'_>) -> Result<()> {
         let (view, source) = (self.catalog.view(), &pending.session.source);
         // A store remains in sync for this source only if it receives this root too.
         let take_sync_state = |replica: Arc<Replica>| {
             let mut state = replica.state.lock();
-            let in_sync_epoch = state.in_step.remove(source).then_some(state.epoch);
+            let in_sync_epoch = state.in_sync_sources.remove(source).then_some(state.epoch);
             drop(state);
             (replica, in_sync_epoch)
         };
@@ -106,7 +106,7 @@ impl Sites {
                 return Err(Error::refused(kind, text));
             }
             tracing::warn!(%source, %site, why, "acknowledged without a copy at a required site");
-            self.note(ReplicaChange::Degrade {
+            self.propose_change(ReplicaChange::Degrade {
                 site: site.clone(),
                 source: source.clone(),
                 vault: pending.session.vault,
@@ -121,7 +121,7 @@ impl Sites {
         &self,
         site: &Name,
         replicas: &[(Arc<Replica>, Option<u64>)],
-        pending: &Pending<'_>,
+        pending: &PendingAcknowledgement<'_>,
     ) -> Result<(), String> {
         let mut copies = Vec::new();
         for (replica, in_sync_epoch) in replicas {
@@ -133,9 +133,9 @@ impl Sites {
             return Err("the site has no store".into());
         }
         let timeout = if pending.session.is_journal {
-            TIMEOUT.1
+            SITE_TIMEOUTS.1
         } else {
-            TIMEOUT.0
+            SITE_TIMEOUTS.0
         };
         match tokio::time::timeout(timeout, select_ok(copies)).await {
             Ok(copied) => copied.map(drop).map_err(|error| error.to_string()),
@@ -147,9 +147,9 @@ impl Sites {
         &self,
         replica: &Arc<Replica>,
         in_sync_epoch: Option<u64>,
-        pending: &Pending<'_>,
+        pending: &PendingAcknowledgement<'_>,
     ) -> Result<()> {
-        for _ in 0..ATTEMPTS {
+        for _ in 0..COPY_ATTEMPTS_MAX {
             if self.try_copy(replica, in_sync_epoch, pending).await? {
                 return Ok(());
             }
@@ -185,7 +185,7 @@ impl Sites {
         &self,
         replica: &Arc<Replica>,
         in_sync_epoch: Option<u64>,
-        pending: &Pending<'_>,
+        pending: &PendingAcknowledgement<'_>,
     ) -> Result<bool> {
         let transfer = Transfer::begin(self, replica).await?;
         let vault = pending.session.vault;
@@ -208,9 +208,9 @@ impl Sites {
             })
             .await?;
         }
-        transfer.vault(vault, earlier, pending.checked_at).await?;
+        transfer.copy_vault(vault, earlier, pending.checked_at).await?;
         if pending.session.is_journal {
-            transfer.write_early(kind, vault, pending.root).await?;
+            transfer.write_uncommitted_root(kind, vault, pending.root).await?;
         } else {
             transfer.write(kind, vault, pending.root.clone()).await?;
         }
@@ -218,7 +218,7 @@ impl Sites {
         self.check_owner(replica, &*transfer.store).await?;
         let mut state = replica.state.lock();
         if state.epoch == epoch {
-            state.in_step.insert(pending.session.source.clone());
+            state.in_sync_sources.insert(pending.session.source.clone());
         }
         Ok(state.epoch == epoch)
     }

@@ -53,15 +53,18 @@ impl Backlog {
         vault: VaultId,
         duration: Duration,
     ) -> Result<bool> {
-        transfer.keys().await?;
-        transfer.some_packs(&mut self.packs, duration).await?;
+        transfer.copy_keys().await?;
+        transfer.copy_some_packs(&mut self.packs, duration).await?;
         if !self.packs.is_empty() {
             return Ok(false);
         }
         let roots = self
             .roots
             .split_off(self.roots.len().saturating_sub(ROOTS_PER_TURN));
-        self.has_lost_objects |= transfer.vault_as_of(vault, roots, u64::MAX, self.as_of).await? > 0;
+        self.has_lost_objects |= transfer
+            .copy_vault_as_of(vault, roots, u64::MAX, self.as_of)
+            .await?
+            > 0;
         Ok(self.roots.is_empty())
     }
 }

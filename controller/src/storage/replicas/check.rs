@@ -30,7 +30,7 @@ impl Sites {
                 else {
                     return vec![message];
                 };
-                let mut bodies = sites.verify_copies(read_data, &mut summary.notes).await;
+                let mut bodies = sites.verify_secondaries(read_data, &mut summary.notes).await;
                 summary.findings += bodies.len() as u64;
                 summary.healed = sites.healed() - healed_before;
                 bodies.push(Body::Summary(summary));
@@ -43,7 +43,7 @@ impl Sites {
         messages.flat_map(stream::iter).boxed()
     }
 
-    async fn verify_copies(&self, read_data: bool, notes: &mut Vec<String>) -> Vec<Body> {
+    async fn verify_secondaries(&self, read_data: bool, notes: &mut Vec<String>) -> Vec<Body> {
         let finding = |object, problem| {
             Body::Finding(v1::Finding {
                 object,
@@ -54,7 +54,7 @@ impl Sites {
         let mut findings = Vec::new();
         for replica in self.replicas() {
             let store = format!("store {}", replica.document.name);
-            let verified = self.verify_copy(&replica, read_data).await;
+            let verified = self.verify_secondary(&replica, read_data).await;
             let archived = replica.state.lock().archived.len();
             match self.record_damage(&replica).await.and(verified) {
                 Ok((_, 0)) if archived > 0 => findings.push(finding(store, describe_archived(archived))),
@@ -84,7 +84,7 @@ impl Sites {
 
     /// Verifies and repairs one secondary store. Returns how many objects it is expected to hold, and how many of them
     /// are lost.
-    async fn verify_copy(&self, replica: &Arc<Replica>, read_data: bool) -> Result<(usize, usize)> {
+    async fn verify_secondary(&self, replica: &Arc<Replica>, read_data: bool) -> Result<(usize, usize)> {
         let old_inventory = {
             let mut state = replica.state.lock();
             state.listed_at = None;

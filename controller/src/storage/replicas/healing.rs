@@ -2,7 +2,7 @@
 //! disk was replaced.
 
 use super::{
-    Sites, TRANSFERS, blocking,
+    Sites, TRANSFERS_MAX, blocking,
     objects::{self, Content, Object},
     replica::Replica,
 };
@@ -23,7 +23,7 @@ use std::{
 };
 
 /// Two damaged copies are compared in blocks of this length.
-const BLOCK: usize = 512;
+const COMPARE_BLOCK_LEN: usize = 512;
 /// Maximum number of ranges in which two damaged copies may differ. Each one doubles the hashing work.
 const DIFFERENCES_MAX: usize = 6;
 /// Interval between refill attempts while the primary store lacks objects.
@@ -32,10 +32,10 @@ const REFILL_BACKOFF: Duration = Duration::from_secs(60);
 impl Sites {
     /// Reads an object from any store, and repairs the primary store if necessary. Returns `None` if no store has an
     /// intact copy.
-    pub(super) async fn read_whole(&self, object: Object) -> Result<Option<Bytes>> {
-        let _guard = self.healing.lock(&object).await;
+    pub(super) async fn read_intact(&self, object: Object) -> Result<Option<Bytes>> {
+        let _guard = self.repair_locks.lock(&object).await;
         let primary_read = match object.read(&*self.primary).await {
-            Ok(Content::Whole(bytes)) => {
+            Ok(Content::Intact(bytes)) => {
                 self.bypassed.lock().remove(&object.kind);
                 return Ok(Some(bytes));
             }
@@ -78,7 +78,7 @@ impl Sites {
             }
             let Ok(store) = replica.open().await else { continue };
             let other = match replica.examine(&*store, object).await {
-                Ok(Content::Whole(bytes)) => return Ok(Some((bytes, replica))),
+                Ok(Content::Intact(bytes)) => return Ok(Some((bytes, replica))),
                 Ok(Content::Damaged(bytes)) if bytes.len() as u64 == object.len => bytes,
                 Ok(Content::Damaged(_)) => continue,
                 Err(error) => {
@@ -88,7 +88,7 @@ impl Sites {
             };
             let one = std::mem::replace(&mut damaged, other.clone());
             if let Some(bytes) =
-                blocking(move || Ok(splice(&one, &other, |bytes| object.is_whole(bytes)))).await?
+                blocking(move || Ok(splice(&one, &other, |bytes| object.is_intact(bytes)))).await?
             {
                 return Ok(Some((bytes.into(), replica)));
             }
@@ -101,7 +101,7 @@ impl Sites {
             let is_listed = tokio::time::timeout(REFILL_BACKOFF, self.listed.notified())
                 .await
                 .is_ok();
-            if (is_listed || self.primary_lacks() > 0)
+            if (is_listed || self.primary_missing_count() > 0)
                 && let Err(error) = self.refill(verify).await
             {
                 tracing::warn!(%error, "cannot refill the primary store from secondary stores");
@@ -129,8 +129,8 @@ impl Sites {
             .partition(|object| object.index.is_some());
         for objects in [packs, roots] {
             let mut reads = stream::iter(objects)
-                .map(|object| async move { (object.vault, self.read_whole(object).await) })
-                .buffer_unordered(TRANSFERS);
+                .map(|object| async move { (object.vault, self.read_intact(object).await) })
+                .buffer_unordered(TRANSFERS_MAX);
             while let Some((vault, read)) = reads.next().await {
                 // The primary store rejects repairs, so fetching the rest would be pointless.
                 if !self.bypassed.lock().is_empty() {
@@ -164,13 +164,13 @@ impl Sites {
     }
 
     /// Number of objects that the primary store is known to lack.
-    pub(crate) fn primary_lacks(&self) -> u64 {
+    pub(crate) fn primary_missing_count(&self) -> u64 {
         let to_refill: u64 = self.to_refill.lock().values().sum();
         to_refill.max(self.bypassed.lock().len() as u64)
     }
 
     /// Number of missing objects per vault. `None` while the primary store rejects repairs, which affects all vaults.
-    pub(crate) fn primary_lacks_by_vault(&self) -> Option<HashMap<VaultId, u64>> {
+    pub(crate) fn primary_missing_by_vault(&self) -> Option<HashMap<VaultId, u64>> {
         let accepts_repairs = self.bypassed.lock().is_empty();
         accepts_repairs.then(|| self.to_refill.lock().clone())
     }
@@ -184,8 +184,12 @@ impl Sites {
 /// Reconstructs an intact object from two copies that are damaged in different places.
 fn splice(one: &[u8], other: &[u8], is_intact: impl Fn(&[u8]) -> bool) -> Option<Vec<u8>> {
     let mut ranges: Vec<Range<usize>> = Vec::new();
-    for (number, (a, b)) in one.chunks(BLOCK).zip(other.chunks(BLOCK)).enumerate() {
-        let start = number * BLOCK;
+    for (number, (a, b)) in one
+        .chunks(COMPARE_BLOCK_LEN)
+        .zip(other.chunks(COMPARE_BLOCK_LEN))
+        .enumerate()
+    {
+        let start = number * COMPARE_BLOCK_LEN;
         match ranges.last_mut() {
             _ if a == b => {}
             Some(last) if last.end == start => last.end += a.len(),
@@ -213,7 +217,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn copies_that_are_damaged_in_different_places_make_a_whole_one() {
+    fn copies_damaged_in_different_places_are_spliced_into_an_intact_one() {
         let intact = vec![7; 10_000];
         let damaged = |offsets: &[usize]| {
             let mut bytes = intact.clone();

@@ -18,7 +18,7 @@ impl Sites {
     /// The vault's key objects in the primary store and in all secondary stores that can be read.
     pub(crate) async fn stored_keys(&self, vault: VaultId) -> Result<Vec<Bytes>> {
         let reads = self.replicas().into_iter().map(|replica| {
-            bounded(async move {
+            with_timeout(async move {
                 let store = replica.open().await?;
                 key_objects_in(&*store).await
             })
@@ -34,9 +34,9 @@ impl Sites {
     pub(crate) async fn copy_keys(&self, vault: VaultId) -> Result<Vec<(String, String)>> {
         let wanted = &self.catalog.view().key_objects(vault)?;
         let copies = self.replicas().into_iter().map(|replica| async move {
-            let copied = bounded(async {
+            let copied = with_timeout(async {
                 let transfer = Transfer::begin(self, &replica).await?;
-                transfer.keys().await?;
+                transfer.copy_keys().await?;
                 check_key_objects(&*transfer.store, vault, wanted).await
             });
             let error = copied.await.err()?;
@@ -46,7 +46,7 @@ impl Sites {
     }
 }
 
-async fn bounded<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+async fn with_timeout<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     tokio::time::timeout(STORE_TIMEOUT, work)
         .await
         .unwrap_or_else(|_| Err(Error::Unavailable("the store is not responding".into())))

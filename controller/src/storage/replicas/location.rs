@@ -24,7 +24,7 @@ pub(super) async fn open(
     id: StoreId,
     cluster: ClusterId,
 ) -> Result<Arc<dyn Store>> {
-    let store = find(document, id).await?;
+    let store = open_unlocked(document, id).await?;
     if document.is_directory() && store.owner().await?.admits(cluster) {
         return Ok(Arc::new(lock_directory(document, id).await?));
     }
@@ -34,27 +34,27 @@ pub(super) async fn open(
 /// Writes the owner file of the store with this ID.
 pub(super) async fn claim(document: &StoreDocument, id: StoreId, cluster: ClusterId) -> Result<()> {
     match &document.credentials {
-        Some(file) => Ok(bucket(document, file, id).await?.set_owner(cluster).await?),
+        Some(file) => Ok(open_bucket(document, file, id).await?.set_owner(cluster).await?),
         None => Ok(lock_directory(document, id).await?.set_owner(cluster).await?),
     }
 }
 
 /// Opens the store with this ID. A directory is opened read-only.
-async fn find(document: &StoreDocument, id: StoreId) -> Result<Arc<dyn Store>> {
+async fn open_unlocked(document: &StoreDocument, id: StoreId) -> Result<Arc<dyn Store>> {
     if let Some(file) = &document.credentials {
-        return Ok(Arc::new(bucket(document, file, id).await?));
+        return Ok(Arc::new(open_bucket(document, file, id).await?));
     }
     let path = PathBuf::from(&document.location);
     let found = blocking(move || match DirStore::open_read_only(&path) {
-        Err(error) if path.join(Area::Packs.dir()).is_dir() => Err(unusable(&error, id)),
-        store => expect(store?, id, &path),
+        Err(error) if path.join(Area::Packs.dir()).is_dir() => Err(unusable_error(&error, id)),
+        store => require_id(store?, id, &path),
     });
     Ok(Arc::new(found.await?))
 }
 
 /// The error for a store that is present but unusable. It is `Corrupt`, so that the store is not mistaken for an
 /// unplugged one.
-fn unusable(error: &StoreError, id: StoreId) -> Error {
+fn unusable_error(error: &StoreError, id: StoreId) -> Error {
     let hint = if error.is_outage() {
         format!("; {}", marker_hint(id))
     } else {
@@ -63,21 +63,21 @@ fn unusable(error: &StoreError, id: StoreId) -> Error {
     Error::refused(ErrorKind::Corrupt, format!("{error}{hint}"))
 }
 
-async fn bucket(document: &StoreDocument, credentials: &str, id: StoreId) -> Result<BucketStore> {
+async fn open_bucket(document: &StoreDocument, credentials: &str, id: StoreId) -> Result<BucketStore> {
     let store =
         BucketStore::open_locking(&document.location, Path::new(credentials), document.lock_period()).await;
     match store {
-        Err(error @ StoreError::Unmarked { .. }) => Err(unusable(&error, id)),
-        store => expect(store?, id, Path::new(&document.location)),
+        Err(error @ StoreError::Unmarked { .. }) => Err(unusable_error(&error, id)),
+        store => require_id(store?, id, Path::new(&document.location)),
     }
 }
 
 async fn lock_directory(document: &StoreDocument, id: StoreId) -> Result<DirStore> {
     let path = PathBuf::from(&document.location);
-    blocking(move || expect(DirStore::open(&path)?, id, &path)).await
+    blocking(move || require_id(DirStore::open(&path)?, id, &path)).await
 }
 
-fn expect<S: Store>(store: S, id: StoreId, path: &Path) -> Result<S> {
+fn require_id<S: Store>(store: S, id: StoreId, path: &Path) -> Result<S> {
     if store.id() == id {
         return Ok(store);
     }
@@ -112,7 +112,7 @@ impl Sites {
             if (&existing.document.location, &existing.document.credentials)
                 != (&document.location, &document.credentials)
             {
-                find(document, existing.id).await.map_err(|error| {
+                open_unlocked(document, existing.id).await.map_err(|error| {
                     invalid(format!(
                         "{error}. To create a new store there, first run: holdfastctl delete store {name}"
                     ))
@@ -124,8 +124,14 @@ impl Sites {
                 document.object_lock
                     && (!existing.document.object_lock || existing.document.location != document.location),
             ) {
-                let checked =
-                    async { Ok::<_, Error>(bucket(document, file, existing.id).await?.check_locks().await?) };
+                let checked = async {
+                    Ok::<_, Error>(
+                        open_bucket(document, file, existing.id)
+                            .await?
+                            .check_locks()
+                            .await?,
+                    )
+                };
                 checked.await.map_err(|error| invalid(error.to_string()))?;
             }
             return Ok(existing.id);
@@ -158,7 +164,7 @@ async fn probe(document: &StoreDocument, id: StoreId, cluster: ClusterId) -> Res
         return Ok(());
     };
     let probed = async {
-        let store = bucket(document, file, id).await?;
+        let store = open_bucket(document, file, id).await?;
         if store.owner().await?.admits(cluster) {
             store.probe().await?;
         }
@@ -181,10 +187,12 @@ async fn create_or_open(document: &StoreDocument) -> Result<Arc<dyn Store>> {
         return Ok(Arc::new(store.map_err(|error| invalid(error.to_string()))?));
     }
     let (path, is_removable) = (PathBuf::from(&document.location), document.removable);
-    Ok(Arc::new(blocking(move || directory(&path, is_removable)).await?))
+    Ok(Arc::new(
+        blocking(move || create_or_open_directory(&path, is_removable)).await?,
+    ))
 }
 
-fn directory(path: &Path, is_removable: bool) -> Result<DirStore> {
+fn create_or_open_directory(path: &Path, is_removable: bool) -> Result<DirStore> {
     let refused = |reason: &str| invalid(format!("{}: {reason}", path.display()));
     let canonical = path.canonicalize().map_err(|error| {
         refused(&format!("{error}; mount the disk on the controller's host, and create this directory with the controller's user as its owner"))

@@ -2,7 +2,7 @@
 //! half of the period has passed. The catalog records a lock date only after every lock has been read back.
 
 use super::{
-    Sites, TRANSFERS, blocking,
+    Sites, TRANSFERS_MAX, blocking,
     objects::{self, Object},
     replica::Replica,
 };
@@ -22,7 +22,7 @@ use std::{
 };
 
 /// Interval between checks whether a renewal is due; also the initial backoff.
-const POLL: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Longest backoff after a failed renewal.
 const BACKOFF_MAX: Duration = Duration::from_secs(3600);
 
@@ -32,7 +32,7 @@ pub(super) async fn keep_renewed(sites: Arc<Sites>, replica: Arc<Replica>) {
     if !replica.document.object_lock {
         return;
     }
-    let (mut pause, mut checked) = (POLL, None);
+    let (mut pause, mut checked) = (POLL_INTERVAL, None);
     loop {
         tokio::time::sleep(pause).await;
         let listed_at = replica.state.lock().listed_at;
@@ -47,7 +47,7 @@ pub(super) async fn keep_renewed(sites: Arc<Sites>, replica: Arc<Replica>) {
                 tracing::warn!(store = %replica.document.name, %error, "locks could not be confirmed");
                 BACKOFF_MAX.min(pause * 2)
             }
-            None => POLL,
+            None => POLL_INTERVAL,
         };
         replica.state.lock().lock_error = error.map(|error| error.to_string());
     }
@@ -65,7 +65,7 @@ impl Sites {
             && let Some(oldest) = roots.iter().min_by_key(|root| root.at)
             && !locker.is_locked(oldest, now).await?
         {
-            self.note(ReplicaChange::Locked {
+            self.propose_change(ReplicaChange::Locked {
                 id: replica.id,
                 document: record.document,
                 until: 0,
@@ -105,7 +105,7 @@ impl Sites {
         objects.retain(|object| locker.bucket.version_count(&object.name()) > 0);
         // Use the service's clock: a controller whose clock is years ahead would set locks that cannot be lifted.
         locker.lock(objects, locker.bucket.now() + period).await?;
-        self.note(ReplicaChange::Locked {
+        self.propose_change(ReplicaChange::Locked {
             id: replica.id,
             document: record.document,
             until: started_at + period,
@@ -119,7 +119,7 @@ pub(super) struct Locker<'a> {
     sites: &'a Sites,
     replica: &'a Replica,
     bucket: BucketStore,
-    catalog_copies: Vec<ObjectName>,
+    catalog_backups: Vec<ObjectName>,
     /// Whether every object was locked at upload, so that none can have been replaced.
     is_renewal: bool,
 }
@@ -136,7 +136,7 @@ impl<'a> Locker<'a> {
                 .record(&sites.catalog.view())?
                 .is_some_and(|record| record.locked_until > sites.catalog.now()),
             bucket: BucketStore::open_versions(&document.location, credentials).await?,
-            catalog_copies: listed.into_iter().map(|copy| copy.name).collect(),
+            catalog_backups: listed.into_iter().map(|copy| copy.name).collect(),
         })
     }
 
@@ -147,19 +147,19 @@ impl<'a> Locker<'a> {
         let without_key = self.lock_keys(&objects, until).await?;
         let mut damaged = without_key.map(|vault| format!("a key object of vault {vault}"));
         // No restore depends on catalog backups, so a damaged one is ignored.
-        for name in &self.catalog_copies {
+        for name in &self.catalog_backups {
             self.lock_genuine(name, catalog_copy::COPY_MAX, catalog_copy::is_whole, until)
                 .await?;
         }
         let mut locks = stream::iter(objects)
             .map(|object| async move {
-                let (name, is_intact) = (object.name(), |bytes: &[u8]| object.is_whole(bytes));
+                let (name, is_intact) = (object.name(), |bytes: &[u8]| object.is_intact(bytes));
                 (
                     object,
                     self.lock_genuine(&name, limits::PACK_MAX, is_intact, until).await,
                 )
             })
-            .buffer_unordered(TRANSFERS);
+            .buffer_unordered(TRANSFERS_MAX);
         while let Some((object, is_intact)) = locks.next().await {
             if !is_intact? {
                 self.replica.state.lock().note_damage(object.kind);
@@ -181,7 +181,7 @@ impl<'a> Locker<'a> {
         let name = root.name();
         Ok(self
             .bucket
-            .choose(&name, limits::ROOT_MAX, |bytes| root.is_whole(bytes))
+            .choose(&name, limits::ROOT_MAX, |bytes| root.is_intact(bytes))
             .await?
             && self.bucket.lock_end(&name).await? >= Some(until))
     }

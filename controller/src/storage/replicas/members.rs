@@ -34,7 +34,7 @@ impl Sites {
         loop {
             // Read this first: the entry that clears the pending root also records which members lack it.
             let is_stored = view.pending_root(root)?.is_none();
-            let Some(site) = lacking_site(&view, &policy, is_stored)? else {
+            let Some(site) = lagging_site(&view, &policy, is_stored)? else {
                 return Ok(());
             };
             if Instant::now() >= deadline {
@@ -45,7 +45,7 @@ impl Sites {
                 } else {
                     ErrorKind::Unavailable
                 };
-                return Err(waiting(kind, &policy, &site));
+                return Err(waiting_error(kind, &policy, &site));
             }
             sleep(POLL_INTERVAL).await;
         }
@@ -81,11 +81,12 @@ pub(crate) fn stream_sites(
 
 /// Refuses while a member site in the policy's `after` has no in-sync member.
 pub(super) fn check_in_sync(view: &CatalogView, policy: &Policy) -> Result<()> {
-    lacking_site(view, policy, true)?
-        .map_or(Ok(()), |site| Err(waiting(ErrorKind::Unavailable, policy, &site)))
+    lagging_site(view, policy, true)?.map_or(Ok(()), |site| {
+        Err(waiting_error(ErrorKind::Unavailable, policy, &site))
+    })
 }
 
-fn lacking_site(view: &CatalogView, policy: &Policy, is_root_stored: bool) -> Result<Option<Name>> {
+fn lagging_site(view: &CatalogView, policy: &Policy, is_root_stored: bool) -> Result<Option<Name>> {
     let Some(roster) = view.roster()? else {
         return Ok(None);
     };
@@ -95,7 +96,7 @@ fn lacking_site(view: &CatalogView, policy: &Policy, is_root_stored: bool) -> Re
         .cloned())
 }
 
-fn waiting(kind: ErrorKind, policy: &Policy, site: &Name) -> Error {
+fn waiting_error(kind: ErrorKind, policy: &Policy, site: &Name) -> Error {
     let text = format!(
         "policy {} is waiting for site {site}: no controller there holds all data; see `holdfastctl cluster members`",
         policy.name

@@ -95,7 +95,8 @@ impl Sites {
         let is_same_generation = cluster_generation(owner) == Some(split::generation(&self.catalog.view())?);
         if is_same_generation && is_from_clone(owner.stamp(), recorded) && !self.is_contested(replica)? {
             tracing::error!(store = %name, "another controller with this cluster's identity has used the store; deletion is disabled");
-            self.note(ReplicaChange::Contested { id: replica.id }).await?;
+            self.propose_change(ReplicaChange::Contested { id: replica.id })
+                .await?;
         }
         match self.write_stamp(replica, store, owner).await {
             // A full or immutable store can still be read and pruned.
@@ -130,7 +131,7 @@ impl Sites {
             instance: u128::from_be_bytes(RequestId::generate().0) as u64,
             generation: generations.fold(first, u64::max).saturating_add(1),
         };
-        self.note(ReplicaChange::Stamp {
+        self.propose_change(ReplicaChange::Stamp {
             id: replica.id,
             stamp,
         })
@@ -193,7 +194,7 @@ impl Sites {
     }
 
     /// Adds the stores of an earlier catalog without claiming them, and returns their names.
-    pub(crate) async fn take_over(&self, actor: &Actor, old: Vec<ReplicaRecord>) -> Result<Vec<String>> {
+    pub(crate) async fn import_stores(&self, actor: &Actor, old: Vec<ReplicaRecord>) -> Result<Vec<String>> {
         let (view, mut added) = (self.catalog.view(), Vec::new());
         let primary = primary_sites(&view)?;
         for ReplicaRecord {
@@ -224,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_stamp_that_is_not_older_than_the_catalog_reveals_a_clone() {
+    fn only_a_stamp_at_least_as_new_as_the_catalog_reveals_a_clone() {
         let stamp = |instance, generation| Some(OwnerStamp { instance, generation });
         for (found, recorded, is_clone) in [
             (stamp(1, 5), stamp(1, 5), false),

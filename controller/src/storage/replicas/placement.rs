@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The requirements that policies place on one site.
 #[derive(Debug, Default, Clone)]
-pub(crate) struct Demand {
+pub(crate) struct SiteRequirements {
     /// The site's vaults, each with the strictest lag limit of any policy.
     pub vaults: BTreeMap<VaultId, u64>,
     /// Sources whose acknowledgements wait while the site is offline.
@@ -24,7 +24,7 @@ pub(crate) struct Demand {
 /// The requirements that policies place on each site of secondary stores.
 #[derive(Debug, Default)]
 pub(crate) struct Placement {
-    pub sites: BTreeMap<Name, Demand>,
+    pub sites: BTreeMap<Name, SiteRequirements>,
     /// For each site and vault, the most urgent priority among the policies that copy the vault there.
     priorities: BTreeMap<(Name, VaultId), Priority>,
 }

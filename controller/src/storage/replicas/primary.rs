@@ -10,20 +10,20 @@ use holdfast_store::{Area, Listed, ObjectName, Space, Store, StoreError, Upload}
 use std::{path::Path, sync::Arc};
 
 /// A `Store` that wraps the primary store and falls back to secondary stores.
-pub(super) struct Primary(pub Arc<Sites>);
+pub(super) struct PrimaryWithFallback(pub Arc<Sites>);
 
-impl Primary {
+impl PrimaryWithFallback {
     /// Reads an intact copy of an object from any store. Returns `None` if that fails or there are no secondary stores.
-    async fn whole(&self, name: &ObjectName) -> Option<Bytes> {
+    async fn read_intact(&self, name: &ObjectName) -> Option<Bytes> {
         if !self.0.has_replicas() {
             return None;
         }
         let object = Object::find(&self.0.catalog.view(), name.kind()?).ok()??;
-        self.0.read_whole(object).await.ok()?
+        self.0.read_intact(object).await.ok()?
     }
 
     /// Reads a range from the secondary store that serves an object which could not be repaired.
-    async fn bypass(&self, name: &ObjectName, offset: u64, len: usize) -> Option<Bytes> {
+    async fn read_bypassed(&self, name: &ObjectName, offset: u64, len: usize) -> Option<Bytes> {
         let replica = {
             let bypassed = self.0.bypassed.lock();
             if bypassed.is_empty() {
@@ -36,7 +36,7 @@ impl Primary {
 }
 
 #[async_trait]
-impl Store for Primary {
+impl Store for PrimaryWithFallback {
     fn id(&self) -> StoreId {
         self.0.primary.id()
     }
@@ -50,14 +50,14 @@ impl Store for Primary {
     }
 
     async fn get_range(&self, name: &ObjectName, offset: u64, len: usize) -> Result<Bytes, StoreError> {
-        if let Some(bytes) = self.bypass(name, offset, len).await {
+        if let Some(bytes) = self.read_bypassed(name, offset, len).await {
             return Ok(bytes);
         }
         let error = match self.0.primary.get_range(name, offset, len).await {
             Ok(bytes) => return Ok(bytes),
             Err(error) => error,
         };
-        let part = self.whole(name).await.and_then(|bytes| {
+        let part = self.read_intact(name).await.and_then(|bytes| {
             let part = bytes.get(usize::try_from(offset).ok()?..)?.get(..len)?;
             Some(Bytes::copy_from_slice(part))
         });
@@ -65,16 +65,16 @@ impl Store for Primary {
     }
 
     async fn get(&self, name: &ObjectName, max: usize) -> Result<Bytes, StoreError> {
-        match self.whole(name).await {
+        match self.read_intact(name).await {
             Some(bytes) if bytes.len() <= max => Ok(bytes),
             _ => self.0.primary.get(name, max).await,
         }
     }
 
     async fn heal(&self, name: &ObjectName) -> bool {
-        self.bypass(name, 0, 1).await.is_some()
+        self.read_bypassed(name, 0, 1).await.is_some()
             || self.0.primary.heal(name).await
-            || self.whole(name).await.is_some()
+            || self.read_intact(name).await.is_some()
     }
 
     async fn head(&self, name: &ObjectName) -> Result<Option<u64>, StoreError> {

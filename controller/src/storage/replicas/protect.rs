@@ -22,7 +22,7 @@ use holdfast_proto::v1;
 use std::sync::Arc;
 
 /// A longer lock is assumed to be a mistyped year, and it could never be lifted.
-const YEARS_MAX: u64 = 30;
+const LOCK_YEARS_MAX: u64 = 30;
 
 impl Sites {
     /// Reports what would be locked, and locks it if `confirmed_by` is set.
@@ -33,12 +33,12 @@ impl Sites {
         confirmed_by: Option<Actor>,
     ) -> Result<v1::ProtectSnapshotResponse> {
         let (view, now) = (self.catalog.read().await?, self.catalog.now());
-        if until <= now || until - now > YEARS_MAX * 366 * DAY_MS {
+        if until <= now || until - now > LOCK_YEARS_MAX * 366 * DAY_MS {
             return Err(invalid(format!(
-                "--until must be within the next {YEARS_MAX} years"
+                "--until must be within the next {LOCK_YEARS_MAX} years"
             )));
         }
-        let Snapshot { vault, source, .. } = self.visible(id)?;
+        let Snapshot { vault, source, .. } = self.visible_snapshot(id)?;
         let (placement, mut replicas) = (Placement::read(&view)?, self.replicas());
         replicas.retain(|replica| {
             replica.document.object_lock && placement.vaults(&replica.document.site).contains(&vault)
@@ -66,7 +66,7 @@ impl Sites {
         self.catalog.propose(actor.clone(), None, protected).await?;
         // Trigger a new check of the locks, which clears any warning about them.
         self.reloaded.notify_one();
-        let Snapshot { hold, hold_until, .. } = self.visible(id)?;
+        let Snapshot { hold, hold_until, .. } = self.visible_snapshot(id)?;
         if hold.is_empty() || (1..until).contains(&hold_until) {
             let reason = if hold.is_empty() {
                 format!("locked in store {}", replicas[0].document.name)
@@ -88,7 +88,7 @@ impl Sites {
         Ok(response)
     }
 
-    fn visible(&self, id: SnapshotId) -> Result<Snapshot> {
+    fn visible_snapshot(&self, id: SnapshotId) -> Result<Snapshot> {
         let snapshot = self
             .catalog
             .view()
@@ -115,7 +115,7 @@ impl Sites {
             .filter(|object| object.index.is_none())
             .copied()
             .collect();
-        transfer.vault(vault, roots, u64::MAX).await?;
+        transfer.copy_vault(vault, roots, u64::MAX).await?;
         Locker::open(self, replica, &*transfer.store)
             .await?
             .lock(objects, until)

@@ -28,11 +28,11 @@ use std::{collections::BTreeSet, sync::Arc};
 
 /// Maximum number of snapshots and pages that are listed for the operator.
 const LISTED_MAX: usize = 200;
-const BEHIND: &str = "the store lacks snapshots or packs that replace the deleted ones; let it catch up first. If it is too full for that, \
+const REASON_BEHIND: &str = "the store lacks snapshots or packs that replace the deleted ones; let it catch up first. If it is too full for that, \
     add --make-room; it may then be unable to restore anything until it has caught up";
-const UNSOUND: &str = "the primary store lacks data; see `holdfastctl verify`";
-const SPLIT: &str = "deletion is paused after a forced failover; see `holdfastctl status`";
-const CONTESTED: &str = "another controller has used the store; see `holdfastctl status`";
+const REASON_PRIMARY_DAMAGED: &str = "the primary store lacks data; see `holdfastctl verify`";
+const REASON_SPLIT: &str = "deletion is paused after a forced failover; see `holdfastctl status`";
+const REASON_CONTESTED: &str = "another controller has used the store; see `holdfastctl status`";
 
 /// Objects of a store's vaults that the store holds but the catalog does not.
 #[derive(Default)]
@@ -46,7 +46,10 @@ impl Surplus {
     fn find(view: &CatalogView, replica: &Replica, vaults: &BTreeSet<VaultId>) -> Result<Self> {
         let (inventory, early) = {
             let state = replica.state.lock();
-            (state.inventory.clone().unwrap_or_default(), state.early.clone())
+            (
+                state.inventory.clone().unwrap_or_default(),
+                state.uncommitted_roots.clone(),
+            )
         };
         let mut surplus = Self::default();
         // Scan packs first, because the catalog forgets a root before it deletes the packs that the root references.
@@ -130,13 +133,18 @@ impl Sites {
         store: &dyn Store,
         vaults: &BTreeSet<VaultId>,
     ) -> Result<bool> {
-        let surplus = self.surplus(replica, store, vaults).await?;
+        let surplus = self.find_surplus(replica, store, vaults).await?;
         if surplus.needs_confirmation(self.catalog.now()) {
             replica.state.lock().deletions_waiting = surplus.roots.len() as u64;
             return Ok(true);
         }
         let is_empty = surplus.roots.is_empty() && surplus.packs.is_empty();
-        if !is_empty && self.obstacle(replica, store, vaults, &surplus).await?.is_some() {
+        if !is_empty
+            && self
+                .deletion_obstacle(replica, store, vaults, &surplus)
+                .await?
+                .is_some()
+        {
             return Ok(false);
         }
         self.delete_surplus(replica, store, surplus, false).await?;
@@ -154,7 +162,7 @@ impl Sites {
         let replica = self.replica(name)?;
         let store = self.attach(&replica).await?;
         let vaults = Placement::read(&self.catalog.read().await?)?.vaults(&replica.document.site);
-        let surplus = self.surplus(&replica, &*store, &vaults).await?;
+        let surplus = self.find_surplus(&replica, &*store, &vaults).await?;
         let mut response = v1::PruneStoreResponse {
             listed: Vec::new(),
             roots: surplus.roots.len() as u64,
@@ -171,13 +179,14 @@ impl Sites {
         }
         if let Some(actor) = confirmed_by {
             let obstacle = if self.is_contested(&replica)? {
-                Some(CONTESTED)
+                Some(REASON_CONTESTED)
             } else if Split::read(&self.catalog.view())?.is_some() {
-                Some(SPLIT)
+                Some(REASON_SPLIT)
             } else if makes_room {
-                (!self.is_primary_sound().await?).then_some(UNSOUND)
+                (!self.is_primary_healthy().await?).then_some(REASON_PRIMARY_DAMAGED)
             } else {
-                self.obstacle(&replica, &*store, &vaults, &surplus).await?
+                self.deletion_obstacle(&replica, &*store, &vaults, &surplus)
+                    .await?
             };
             if let Some(reason) = obstacle {
                 return Err(Error::refused(
@@ -192,7 +201,7 @@ impl Sites {
         Ok(response)
     }
 
-    async fn surplus(
+    async fn find_surplus(
         &self,
         replica: &Arc<Replica>,
         store: &dyn Store,
@@ -214,7 +223,7 @@ impl Sites {
     }
 
     /// Whether the primary store lists every object in the catalog, and has no known damage.
-    async fn is_primary_sound(&self) -> Result<bool> {
+    async fn is_primary_healthy(&self) -> Result<bool> {
         let view = self.catalog.view();
         if !view.damaged_packs(None)?.is_empty() {
             return Ok(false);
@@ -233,7 +242,7 @@ impl Sites {
     }
 
     /// Returns the reason why nothing may be deleted now, if there is one.
-    async fn obstacle(
+    async fn deletion_obstacle(
         &self,
         replica: &Arc<Replica>,
         store: &dyn Store,
@@ -242,7 +251,7 @@ impl Sites {
     ) -> Result<Option<&'static str>> {
         let view = self.catalog.view();
         if Split::read(&view)?.is_some() {
-            return Ok(Some(SPLIT));
+            return Ok(Some(REASON_SPLIT));
         }
         // The replacement of a pack was registered before the pack was deleted.
         let mut last_deleted_index = 0;
@@ -258,11 +267,11 @@ impl Sites {
             object.index.is_some_and(|index| index <= last_deleted_index)
                 || last_forgotten_at.is_some_and(|at| object.at <= at)
         };
-        if self.missing(replica, vaults).await?.iter().any(is_needed) {
-            return Ok(Some(BEHIND));
+        if self.missing_objects(replica, vaults).await?.iter().any(is_needed) {
+            return Ok(Some(REASON_BEHIND));
         }
-        if !self.is_primary_sound().await? {
-            return Ok(Some(UNSOUND));
+        if !self.is_primary_healthy().await? {
+            return Ok(Some(REASON_PRIMARY_DAMAGED));
         }
         // The inventory may be a day old, so list the store again. This check comes last, because listing a bucket
         // costs money.
@@ -278,7 +287,7 @@ impl Sites {
             return Ok(None);
         }
         replica.state.lock().listed_at = None;
-        Ok(Some(BEHIND))
+        Ok(Some(REASON_BEHIND))
     }
 }
 

@@ -17,7 +17,7 @@ use crate::{
     },
     error::{Error, Result},
     storage::{
-        catalog_backup::{PartialCopies, Prepared},
+        catalog_backup::{PartialCatalogBackups, PreparedBackup},
         verify::Verify,
     },
 };
@@ -41,21 +41,21 @@ const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_se
 /// Initial and maximum backoff after a failed deletion. The store's credentials may lack that permission on purpose.
 const PRUNE_BACKOFF_MS: (u64, u64) = (2000, DAY_MS);
 /// The pause between rounds: its minimum, and its multiple of the time spent reading the catalog.
-const REST: (Duration, u32) = (Duration::from_millis(200), 10);
+const ROUND_PAUSE: (Duration, u32) = (Duration::from_millis(200), 10);
 /// How long one vault copies before the next one's turn, unless the pause between rounds would be longer.
-const TURN: Duration = Duration::from_secs(5);
+const TURN_DURATION: Duration = Duration::from_secs(5);
 
 struct Reconciler<'a> {
     sites: &'a Sites,
     replica: &'a Arc<Replica>,
-    catalog_copies: PartialCopies,
+    catalog_backups: PartialCatalogBackups,
     /// Epoch and applied index of the last round that left no work.
-    done: Option<(u64, u64)>,
+    completed: Option<(u64, u64)>,
     /// When a postponed catalog backup is due.
-    copy_due_at: Option<UnixMillis>,
+    backup_due_at: Option<UnixMillis>,
     progress: Progress,
     /// Epoch and last deletion at the time of the last search for surplus objects.
-    pruned: Option<(u64, u64)>,
+    last_pruned: Option<(u64, u64)>,
     /// After a failed deletion: when to try again, and the backoff.
     prune_retry: Option<(UnixMillis, u64)>,
     scrub: Scrub,
@@ -71,7 +71,7 @@ struct Progress {
     backlogs: HashMap<VaultId, Backlog>,
     /// A prepared catalog backup, the applied index after it was made, and the vaults that have not yet finished a
     /// later backlog.
-    catalog_copy: Option<(Prepared, u64, BTreeSet<VaultId>)>,
+    catalog_backup: Option<(PreparedBackup, u64, BTreeSet<VaultId>)>,
     /// See [`Transfer::throttled`].
     idle_since: Option<Instant>,
 }
@@ -81,11 +81,11 @@ pub(super) async fn run(sites: Arc<Sites>, replica: Arc<Replica>, verify: Verify
     let mut reconciler = Reconciler {
         sites: &sites,
         replica: &replica,
-        catalog_copies: PartialCopies::new(!is_directory),
-        done: None,
-        copy_due_at: None,
+        catalog_backups: PartialCatalogBackups::new(!is_directory),
+        completed: None,
+        backup_due_at: None,
         progress: Progress::default(),
-        pruned: None,
+        last_pruned: None,
         prune_retry: None,
         scrub: Scrub::default(),
         scan_time: Duration::ZERO,
@@ -100,7 +100,7 @@ pub(super) async fn run(sites: Arc<Sites>, replica: Arc<Replica>, verify: Verify
         suspects.into_iter().for_each(|pack| verify.index.suspect(pack));
         let (is_offline, is_unreachable) = {
             let state = replica.state.lock();
-            (state.away.is_some(), state.is_unreachable())
+            (state.unavailable_reason.is_some(), state.is_unreachable())
         };
         let error = outcome
             .as_ref()
@@ -128,7 +128,7 @@ pub(super) async fn run(sites: Arc<Sites>, replica: Arc<Replica>, verify: Verify
             continue;
         }
         reconciler.progress = Progress::default();
-        tokio::time::sleep(REST.0.max(scan_time * REST.1)).await;
+        tokio::time::sleep(ROUND_PAUSE.0.max(scan_time * ROUND_PAUSE.1)).await;
         if outcome.is_err() {
             reconciler.connected = None;
             let max_backoff = match (is_directory, is_offline) {
@@ -173,14 +173,14 @@ impl Reconciler<'_> {
             };
         }
         self.progress = progress;
-        if self.done != Some(position) || self.is_retry_due() {
-            self.done = None;
+        if self.completed != Some(position) || self.is_retry_due() {
+            self.completed = None;
             let outcome = self.catch_up(&transfer).await;
             if !matches!(outcome, Ok(true)) {
                 self.progress.idle_since = transfer.idle_since();
                 return outcome.map(drop);
             }
-            self.done = Some(position);
+            self.completed = Some(position);
         }
         self.replica.state.lock().is_settled = true;
         self.scrub.step(self.sites, self.replica, &transfer).await
@@ -193,7 +193,7 @@ impl Reconciler<'_> {
     }
 
     fn is_retry_due(&self) -> bool {
-        let times = [self.copy_due_at, self.prune_retry.map(|(at, _)| at)];
+        let times = [self.backup_due_at, self.prune_retry.map(|(at, _)| at)];
         times
             .into_iter()
             .flatten()
@@ -202,26 +202,26 @@ impl Reconciler<'_> {
 
     /// Whether the store is a bucket with no work in this round. If so, the periodic probe is made here.
     async fn is_idle_bucket(&mut self) -> Result<bool> {
-        let (Some((store, attached_at)), true) = (self.connected.clone(), self.done.is_some()) else {
+        let (Some((store, attached_at)), true) = (self.connected.clone(), self.completed.is_some()) else {
             return Ok(false);
         };
         let (now, position) = (self.sites.catalog.now(), self.position());
         let (is_current, contact) = {
             let state = self.replica.state.lock();
-            (state.is_settled && !state.needs_listing(now), state.contact)
+            (state.is_settled && !state.needs_listing(now), state.last_contact)
         };
         if !is_current
             || now.abs_diff(attached_at) >= ATTACH_INTERVAL_MS
             || self.is_retry_due()
             || self.scrub.is_due(self.sites, self.replica)?
-            || (self.done != Some(position) && self.has_work(position.0).await?)
+            || (self.completed != Some(position) && self.has_work(position.0).await?)
         {
             return Ok(false);
         }
-        self.done = Some(position);
+        self.completed = Some(position);
         if contact.is_none_or(|(at, _)| now.abs_diff(at) >= PROBE_INTERVAL_MS) {
             let checked = self.sites.check_owner(self.replica, &*store).await;
-            checked.inspect_err(|error| self.replica.note_away(error))?;
+            checked.inspect_err(|error| self.replica.note_unavailable(error))?;
         }
         Ok(self.position().0 == position.0)
     }
@@ -237,9 +237,9 @@ impl Reconciler<'_> {
         if vaults.is_empty() {
             return Ok(false);
         }
-        let (last_deletion, keys) = (self.last_deletion(&vaults)?, self.replica.state.lock().keys);
-        self.copy_due_at = self
-            .catalog_copies
+        let (last_deletion, keys) = (self.last_deletion(&vaults)?, self.replica.state.lock().key_count);
+        self.backup_due_at = self
+            .catalog_backups
             .due_at(&self.sites.catalog, &vaults, (epoch, last_deletion))
             .await?;
         let is_degraded = view
@@ -250,7 +250,11 @@ impl Reconciler<'_> {
             || self.is_retry_due()
             || keys != key_count(&view)?
             || self.prune_target(epoch, last_deletion)?.is_some()
-            || !self.sites.missing(self.replica, &vaults).await?.is_empty();
+            || !self
+                .sites
+                .missing_objects(self.replica, &vaults)
+                .await?
+                .is_empty();
         self.scan_time = started.elapsed();
         Ok(has_work)
     }
@@ -263,37 +267,37 @@ impl Reconciler<'_> {
         let is_resumed = !self.progress.backlogs.is_empty();
         self.progress.backlogs.retain(|vault, _| vaults.contains(vault));
         if vaults.is_empty() {
-            (self.copy_due_at, self.prune_retry) = (None, None);
+            (self.backup_due_at, self.prune_retry) = (None, None);
             return Ok(true);
         }
         let last_deletion = self.last_deletion(&vaults)?;
         // Prepare the catalog backup before the backlogs, so that the store has everything it references once they are
         // copied.
-        if self.progress.catalog_copy.is_none() {
+        if self.progress.catalog_backup.is_none() {
             let (catalog, backups, occasion) = (
                 &self.sites.catalog,
-                &mut self.catalog_copies,
+                &mut self.catalog_backups,
                 (epoch, last_deletion),
             );
             backups.check(&transfer.store, epoch).await;
-            self.copy_due_at = backups.due_at(catalog, &vaults, occasion).await?;
-            if self.copy_due_at.take_if(|at| *at <= catalog.now()).is_some() {
-                let backup = PartialCopies::prepare(catalog, &vaults, occasion).await?;
-                self.progress.catalog_copy = Some((backup, view.applied_index(), vaults.clone()));
+            self.backup_due_at = backups.due_at(catalog, &vaults, occasion).await?;
+            if self.backup_due_at.take_if(|at| *at <= catalog.now()).is_some() {
+                let backup = PartialCatalogBackups::prepare(catalog, &vaults, occasion).await?;
+                self.progress.catalog_backup = Some((backup, view.applied_index(), vaults.clone()));
             }
         }
-        self.plan(&vaults).await?;
+        self.start_backlogs(&vaults).await?;
         self.scan_time = started.elapsed();
         let has_lost_objects = self.take_turns(transfer, &placement).await?;
         let is_ready =
-            |(_, _, waiting): &mut (Prepared, u64, BTreeSet<VaultId>)| waiting.is_disjoint(&vaults);
-        if let Some((backup, ..)) = self.progress.catalog_copy.take_if(is_ready) {
-            self.write_catalog_copy(transfer, backup).await?;
+            |(_, _, waiting): &mut (PreparedBackup, u64, BTreeSet<VaultId>)| waiting.is_disjoint(&vaults);
+        if let Some((backup, ..)) = self.progress.catalog_backup.take_if(is_ready) {
+            self.write_catalog_backup(transfer, backup).await?;
         }
         self.replica
             .state
             .lock()
-            .early
+            .uncommitted_roots
             .retain(|kind| !matches!(Object::find(&view, *kind), Ok(Some(_))));
         if has_lost_objects {
             let text = "some objects have no intact copy in any store and cannot be copied; see `holdfastctl verify`";
@@ -307,7 +311,7 @@ impl Reconciler<'_> {
     }
 
     /// Starts a backlog for each vault that has none.
-    async fn plan(&mut self, vaults: &BTreeSet<VaultId>) -> Result<()> {
+    async fn start_backlogs(&mut self, vaults: &BTreeSet<VaultId>) -> Result<()> {
         let (view, mut needs_backlog) = (self.sites.catalog.view(), BTreeSet::new());
         for vault in vaults {
             // Garbage collection may have replaced the packs of an earlier backlog.
@@ -325,7 +329,7 @@ impl Reconciler<'_> {
             time: view.catalog_time()?,
             index: view.applied_index(),
         };
-        let missing = self.sites.missing(self.replica, &needs_backlog).await?;
+        let missing = self.sites.missing_objects(self.replica, &needs_backlog).await?;
         let as_of = view.applied_index();
         self.withdraw_marks(&missing).await?;
         let mut by_vault: HashMap<VaultId, Vec<Object>> = HashMap::new();
@@ -349,7 +353,8 @@ impl Reconciler<'_> {
         // Every vault has a backlog in every round, but most are empty.
         let highest = backlogs.iter().find(|(_, backlog)| backlog.bytes() > 0);
         let highest = highest.map(|(vault, _)| priority(*vault)).unwrap_or_default();
-        let (duration, mut has_lost_objects, mut damage) = (TURN.max(self.scan_time * REST.1), false, None);
+        let (duration, mut has_lost_objects, mut damage) =
+            (TURN_DURATION.max(self.scan_time * ROUND_PAUSE.1), false, None);
         for (vault, mut backlog) in backlogs {
             match backlog
                 .take_turn(transfer, vault, priority(vault).turn(highest, duration))
@@ -359,14 +364,14 @@ impl Reconciler<'_> {
                     self.progress.backlogs.insert(vault, backlog);
                 }
                 Ok(true) if self.position().0 == self.progress.epoch => {
-                    if let Some((_, index, waiting)) = &mut self.progress.catalog_copy
+                    if let Some((_, index, waiting)) = &mut self.progress.catalog_backup
                         && backlog.mark.index >= *index
                     {
                         waiting.remove(&vault);
                     }
                     has_lost_objects |= backlog.has_lost_objects;
                     if !backlog.has_lost_objects {
-                        self.record(vault, backlog.mark).await?;
+                        self.record_watermark(vault, backlog.mark).await?;
                     }
                 }
                 // The store may have lost objects, so the next round starts again.
@@ -379,9 +384,9 @@ impl Reconciler<'_> {
         damage.map_or(Ok(has_lost_objects), Err)
     }
 
-    async fn write_catalog_copy(&mut self, transfer: &Transfer<'_>, backup: Prepared) -> Result<()> {
+    async fn write_catalog_backup(&mut self, transfer: &Transfer<'_>, backup: PreparedBackup) -> Result<()> {
         let (sites, store) = (self.sites, &transfer.store);
-        self.catalog_copies.write(&sites.catalog, store, backup).await?;
+        self.catalog_backups.write(&sites.catalog, store, backup).await?;
         // Stamp the store, so that a clone made before this catalog backup does not delete the packs of its snapshots.
         match sites.stamp(self.replica, &**store).await {
             Err(Error::Store(error)) => {
@@ -390,7 +395,7 @@ impl Reconciler<'_> {
             outcome => outcome?,
         }
         if !sites.is_contested(self.replica)? {
-            let error = self.catalog_copies.remove_old(&sites.catalog, store).await.err();
+            let error = self.catalog_backups.remove_old(&sites.catalog, store).await.err();
             if let Some(error) = &error {
                 tracing::warn!(store = %self.replica.document.name, %error, "cannot delete old catalog copies");
             }
@@ -409,7 +414,7 @@ impl Reconciler<'_> {
         }
         Ok(last_deletion
             .map(|last| (epoch, last))
-            .filter(|target| self.pruned != Some(*target)))
+            .filter(|target| self.last_pruned != Some(*target)))
     }
 
     /// Applies the catalog's deletions to the store. A store that refuses them still receives copies.
@@ -430,7 +435,7 @@ impl Reconciler<'_> {
             .follow_deletions(self.replica, &*transfer.store, vaults)
             .await
         {
-            Ok(true) => self.pruned = target,
+            Ok(true) => self.last_pruned = target,
             Ok(false) => {}
             Err(Error::Store(error)) => {
                 tracing::warn!(store = %self.replica.document.name, %error, "cannot delete expired data; will retry");
@@ -462,7 +467,7 @@ impl Reconciler<'_> {
                 .any(|object| object.vault == vault && object.is_below(&mark))
             {
                 self.sites
-                    .note(ReplicaChange::Mark {
+                    .propose_change(ReplicaChange::Mark {
                         id: self.replica.id,
                         vault,
                         mark: None,
@@ -474,7 +479,7 @@ impl Reconciler<'_> {
     }
 
     /// Records that the store has all of a vault's data up to `mark`.
-    async fn record(&self, vault: VaultId, mark: Watermark) -> Result<()> {
+    async fn record_watermark(&self, vault: VaultId, mark: Watermark) -> Result<()> {
         let view = self.sites.catalog.view();
         let before = self
             .replica
@@ -484,7 +489,7 @@ impl Reconciler<'_> {
         // Do not record a mark in every round, because the log entry itself triggers the next round.
         if before.is_none_or(|before| written_at.is_some_and(|at| at >= before.time)) {
             self.sites
-                .note(ReplicaChange::Mark {
+                .propose_change(ReplicaChange::Mark {
                     id: self.replica.id,
                     vault,
                     mark: Some(mark),
@@ -497,7 +502,7 @@ impl Reconciler<'_> {
                 && degraded.since <= mark.time
             {
                 self.sites
-                    .note(ReplicaChange::CaughtUp {
+                    .propose_change(ReplicaChange::CaughtUp {
                         site: degraded.site,
                         source: degraded.source,
                     })

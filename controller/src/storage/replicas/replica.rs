@@ -2,7 +2,7 @@
 //! made about its contents.
 
 use super::{
-    DAY_MS, Sites, TRANSFERS, blocking, location,
+    DAY_MS, Sites, TRANSFERS_MAX, blocking, location,
     objects::{self, Content, Inventory, Locks, Object},
 };
 use crate::{
@@ -39,7 +39,7 @@ pub(super) struct Replica {
     /// The cluster of this controller.
     pub cluster: ClusterId,
     pub document: StoreDocument,
-    pub state: Mutex<State>,
+    pub state: Mutex<ReplicaState>,
     pub locks: Locks,
     pub transfers: Semaphore,
     /// Held while the store is listed, receives keys, or has its owner file checked or written.
@@ -52,7 +52,7 @@ pub(super) struct Replica {
 
 /// This process's knowledge of a secondary store.
 #[derive(Default)]
-pub(super) struct State {
+pub(super) struct ReplicaState {
     /// The store's objects; `None` before the first listing.
     pub inventory: Option<Inventory>,
     pub bytes: u64,
@@ -61,7 +61,7 @@ pub(super) struct State {
     /// The owner file under which the inventory is valid.
     pub owner: Option<Owner>,
     /// When the store last responded, by catalog time and by the monotonic clock.
-    pub contact: Option<(UnixMillis, Instant)>,
+    pub last_contact: Option<(UnixMillis, Instant)>,
     /// The newest object. If it is missing, the store was emptied or rolled back.
     sentinel: Option<ObjectKind>,
     /// Objects that are listed but damaged.
@@ -73,17 +73,17 @@ pub(super) struct State {
     /// For each vault, the log index up to which the store has all packs.
     pub cursors: HashMap<VaultId, u64>,
     /// Sources for which the store has all earlier roots.
-    pub in_step: HashSet<SourceRef>,
+    pub in_sync_sources: HashSet<SourceRef>,
     /// Number of the catalog's key objects that the store has.
-    pub keys: u64,
+    pub key_count: u64,
     /// When an object of each vault was last written.
     pub written_at: HashMap<VaultId, UnixMillis>,
     /// Whether the store had all data, including the catalog backup, at the reconciler's last round.
     pub is_settled: bool,
     /// Roots that were written to the store before they were committed to the catalog.
-    pub early: HashSet<ObjectKind>,
+    pub uncommitted_roots: HashSet<ObjectKind>,
     /// Why the store is unavailable.
-    pub away: Option<String>,
+    pub unavailable_reason: Option<String>,
     /// The store counts as unavailable because another cluster owns it. It can still be read.
     pub is_foreign: bool,
     /// The store is present, but counts as unavailable because its marker cannot be read.
@@ -107,9 +107,9 @@ pub(super) struct State {
     pub space: Option<holdfast_store::Space>,
 }
 
-impl State {
+impl ReplicaState {
     pub fn is_unreachable(&self) -> bool {
-        self.away.is_some() && !self.is_foreign
+        self.unavailable_reason.is_some() && !self.is_foreign
     }
 
     pub fn is_absent(&self) -> bool {
@@ -128,7 +128,7 @@ impl State {
     }
 
     pub fn note_contact(&mut self, now: UnixMillis) {
-        self.contact = Some((now, Instant::now()));
+        self.last_contact = Some((now, Instant::now()));
     }
 
     /// Forces a new listing, and invalidates the transfers that relied on the last one.
@@ -159,8 +159,8 @@ impl State {
     fn next_epoch(&mut self) {
         self.epoch += 1;
         self.cursors.clear();
-        self.in_step.clear();
-        self.keys = 0;
+        self.in_sync_sources.clear();
+        self.key_count = 0;
         self.is_settled = false;
     }
 }
@@ -179,12 +179,12 @@ impl Replica {
             id,
             cluster,
             document,
-            state: Mutex::new(State {
+            state: Mutex::new(ReplicaState {
                 damaged,
-                ..State::default()
+                ..ReplicaState::default()
             }),
             locks: Locks::default(),
-            transfers: Semaphore::new(TRANSFERS),
+            transfers: Semaphore::new(TRANSFERS_MAX),
             maintenance: Arc::default(),
             loaded_at: Instant::now(),
             store: Arc::default(),
@@ -222,10 +222,10 @@ impl Replica {
         Ok(content)
     }
 
-    pub fn note_away(&self, error: &Error) {
+    pub fn note_unavailable(&self, error: &Error) {
         let mut state = self.state.lock();
         state.listed_at = None;
-        if state.away.replace(error.to_string()).is_none() {
+        if state.unavailable_reason.replace(error.to_string()).is_none() {
             tracing::warn!(store = %self.document.name, %error, "the store is unavailable");
         }
     }
@@ -269,7 +269,7 @@ impl Replica {
                     let mut state = self.state.lock();
                     (state.is_foreign, state.is_unusable) = (false, error.kind() == ErrorKind::Corrupt);
                 }
-                self.note_away(error);
+                self.note_unavailable(error);
             })
     }
 }
@@ -299,7 +299,7 @@ impl Sites {
                 .map(|kind| ObjectName::from(kind).to_string())
                 .collect();
             for objects in names.chunks(DAMAGE_BATCH) {
-                self.note(ReplicaChange::Damage {
+                self.propose_change(ReplicaChange::Damage {
                     id: replica.id,
                     objects: objects.to_vec(),
                     is_damaged,
@@ -315,7 +315,7 @@ impl Sites {
         let store = replica.open().await?;
         self.refresh(replica, &*store)
             .await
-            .inspect_err(|error| replica.note_away(error))?;
+            .inspect_err(|error| replica.note_unavailable(error))?;
         Ok(store)
     }
 
@@ -374,7 +374,12 @@ impl Sites {
         state.archived = archived;
         state.newest_unknown = unknown;
         ownership?;
-        (state.listed_at, state.sentinel, state.away, state.is_unusable) = (Some(now), sentinel, None, false);
+        (
+            state.listed_at,
+            state.sentinel,
+            state.unavailable_reason,
+            state.is_unusable,
+        ) = (Some(now), sentinel, None, false);
         state.shares_disk = shares_disk;
         state.next_epoch();
         self.listed.notify_one();

@@ -32,7 +32,7 @@ pub(crate) struct ReplicaReport {
     pub lags: BTreeMap<VaultId, u64>,
     /// Snapshots and pages that the store lacks.
     pub missing_roots: HashSet<ObjectKind>,
-    pub is_away: bool,
+    pub is_offline: bool,
     /// Whether the store is available, belongs to this cluster, and has been listed.
     pub is_listed: bool,
     /// Why copying failed when the store was last available.
@@ -52,7 +52,7 @@ pub(crate) struct ReplicaReport {
 impl Sites {
     /// The objects of these vaults that a store lacks. It uses the store's listing, or its watermarks if it has not
     /// been listed since the start.
-    pub(super) async fn missing(
+    pub(super) async fn missing_objects(
         &self,
         replica: &Arc<Replica>,
         vaults: &BTreeSet<VaultId>,
@@ -109,19 +109,26 @@ impl Sites {
             };
             let document = replica.document.clone();
             let vaults = placement.vaults(&document.site);
-            let (missing, now) = (self.missing(&replica, &vaults).await?, self.catalog.now());
+            let (missing, now) = (self.missing_objects(&replica, &vaults).await?, self.catalog.now());
             let mut lags: BTreeMap<VaultId, u64> = vaults.iter().map(|vault| (*vault, 0)).collect();
             for object in &missing {
                 let lag = lags.entry(object.vault).or_default();
                 *lag = now.saturating_sub(object.at).max(*lag).max(1);
             }
             let state = replica.state.lock();
-            let is_silent = state.contact.map_or(replica.loaded_at, |(_, at)| at).elapsed() > SILENCE_MAX;
+            let is_silent = state
+                .last_contact
+                .map_or(replica.loaded_at, |(_, at)| at)
+                .elapsed()
+                > SILENCE_MAX;
             let is_overdue = state
-                .contact
+                .last_contact
                 .is_none_or(|(at, _)| now.abs_diff(at) > 2 * PROBE_INTERVAL_MS);
             let archived = (!state.archived.is_empty()).then(|| describe_archived(state.archived.len()));
-            let (state_name, error) = match (&state.away, state.error.as_ref().or(archived.as_ref())) {
+            let (state_name, error) = match (
+                &state.unavailable_reason,
+                state.error.as_ref().or(archived.as_ref()),
+            ) {
                 (Some(reason), _) if state.is_foreign => ("foreign", reason.as_str()),
                 (Some(reason), _) if state.is_unusable => ("failing", reason.as_str()),
                 (Some(reason), _) => ("away", reason.as_str()),
@@ -137,7 +144,7 @@ impl Sites {
                 _ => ("ok", ""),
             };
             let missing_bytes: u64 = missing.iter().map(|object| object.len).sum();
-            let space = state.space.filter(|_| state.away.is_none());
+            let space = state.space.filter(|_| state.unavailable_reason.is_none());
             let status = v1::CopyStatus {
                 free_bytes: space.map_or(0, |space| space.free),
                 total_bytes: space.map_or(0, |space| space.total),
@@ -177,7 +184,7 @@ impl Sites {
                 status,
                 lags,
                 missing_roots,
-                is_away: state.is_absent(),
+                is_offline: state.is_absent(),
                 is_listed: state.listed_at.is_some(),
                 last_failure: state.error.clone(),
                 lock_error: state.lock_error.clone().filter(|_| !state.is_foreign),

@@ -34,7 +34,7 @@ const PARTS: [(&str, &str); 5] = [
 ];
 
 /// Evaluates each part of the rule across all sources. The result is empty if there is no source.
-pub(crate) fn judge(
+pub(crate) fn evaluate(
     view: &CatalogView,
     placement: &Placement,
     stores: &[ReplicaReport],
@@ -54,7 +54,7 @@ pub(crate) fn judge(
     for source in sources {
         let mut copies = Vec::new();
         for store in stores {
-            if is_copy(view, placement, store, &source)? {
+            if counts_as_copy(view, placement, store, &source)? {
                 copies.push(store);
             }
         }
@@ -80,11 +80,11 @@ pub(crate) fn judge(
             copies.iter().any(|store| store.document.is_other_medium()),
             copies
                 .iter()
-                .any(|store| store.is_away || store.status.locked_until > now),
+                .any(|store| store.is_offline || store.status.locked_until > now),
             // A removable disk is on site while it is plugged in, wherever it is normally kept.
             copies
                 .iter()
-                .any(|store| store.document.offsite && store.is_away == store.document.removable),
+                .any(|store| store.document.offsite && store.is_offline == store.document.removable),
         ];
         for (((part, (_, step)), is_met), shortfall) in parts.iter_mut().zip(PARTS).zip(met).zip(shortfalls) {
             if part.is_met && !is_met {
@@ -99,7 +99,7 @@ pub(crate) fn judge(
 
 /// Whether a store counts as a copy of the source: it has a snapshot, its lag is within the limit, and it does not
 /// share the primary store's disk.
-pub(crate) fn is_copy(
+pub(crate) fn counts_as_copy(
     view: &CatalogView,
     placement: &Placement,
     store: &ReplicaReport,
@@ -108,7 +108,7 @@ pub(crate) fn is_copy(
     let Some(requirements) = placement.sites.get(&store.document.site) else {
         return Ok(false);
     };
-    if store.shares_disk || !(store.is_listed || (store.is_away && store.document.removable)) {
+    if store.shares_disk || !(store.is_listed || (store.is_offline && store.document.removable)) {
         return Ok(false);
     }
     if source.is_journal_only() {

@@ -1,7 +1,7 @@
 //! Rereads a daily share of a secondary store, so that corruption is found and repaired within a month.
 
 use super::{
-    DAY_MS, Sites, TRANSFERS, blocking,
+    DAY_MS, Sites, TRANSFERS_MAX, blocking,
     objects::{self, Object},
     replica::Replica,
     transfer::Transfer,
@@ -12,7 +12,7 @@ use std::sync::Arc;
 /// Every object is reread within this many days.
 const SCRUB_DAYS: u64 = 30;
 /// The shares of several days are read together if they have no more objects than this in total.
-const SCRUB_AT_ONCE: usize = 64;
+const COMBINED_OBJECTS_MAX: usize = 64;
 
 /// A scrub in progress: the last day whose share it covers, and the objects that remain to be read.
 #[derive(Default)]
@@ -56,14 +56,18 @@ impl Scrub {
                 objects::all(&view, |object| day_of(object) <= today && replica.has(object))
             })
             .await?;
-            let through = if due.len() <= SCRUB_AT_ONCE { today } else { day };
+            let through = if due.len() <= COMBINED_OBJECTS_MAX {
+                today
+            } else {
+                day
+            };
             due.retain(|object| day_of(object) <= through);
             self.0 = Some((through, due));
         }
         let Some((day, remaining)) = &mut self.0 else {
             return Ok(());
         };
-        for _ in 0..TRANSFERS {
+        for _ in 0..TRANSFERS_MAX {
             let Some(object) = remaining.last().copied() else {
                 break;
             };
@@ -73,7 +77,7 @@ impl Scrub {
         }
         if remaining.is_empty() {
             sites
-                .note(ReplicaChange::Scrubbed {
+                .propose_change(ReplicaChange::Scrubbed {
                     id: replica.id,
                     day: *day,
                 })

@@ -1,7 +1,7 @@
 //! Copies a vault to a secondary store in the order that keeps the store restorable: keys, packs, roots.
 
 use super::{
-    Sites, TRANSFERS, blocking,
+    Sites, TRANSFERS_MAX, blocking,
     objects::{self, Content, Object},
     replica::Replica,
 };
@@ -23,7 +23,7 @@ use tokio::{sync::Mutex, time::Instant};
 
 /// Maximum number of attempts to copy a vault's packs. An attempt is repeated if garbage collection or a new listing
 /// intervened.
-const ATTEMPTS: usize = 8;
+const ATTEMPTS_MAX: usize = 8;
 
 /// A handle for copying objects to an attached store.
 pub(super) struct Transfer<'a> {
@@ -79,7 +79,7 @@ impl<'a> Transfer<'a> {
 
     /// Copies packs from the end of the list for about `duration`, and at least one pack. [`Self::copy_vault_as_of`]
     /// reports those that failed.
-    pub async fn some_packs(&self, packs: &mut Vec<Object>, duration: Duration) -> Result<()> {
+    pub async fn copy_some_packs(&self, packs: &mut Vec<Object>, duration: Duration) -> Result<()> {
         let rate = self.replica.document.bandwidth();
         let mut budget = rate.map_or(u64::MAX, |rate| rate.saturating_mul(duration.as_secs()).max(1));
         let deadline = Instant::now() + duration;
@@ -94,20 +94,25 @@ impl<'a> Transfer<'a> {
     /// Copies all packs that the vault has now, then `roots`. Returns the number of objects with no intact copy in any
     /// store. A pack that was known to be damaged before `checked_at` does not block the roots, because nothing that
     /// was checked since then relies on it.
-    pub async fn vault(&self, vault: VaultId, roots: Vec<Object>, checked_at: UnixMillis) -> Result<usize> {
-        self.vault_as_of(vault, roots, checked_at, u64::MAX).await
+    pub async fn copy_vault(
+        &self,
+        vault: VaultId,
+        roots: Vec<Object>,
+        checked_at: UnixMillis,
+    ) -> Result<usize> {
+        self.copy_vault_as_of(vault, roots, checked_at, u64::MAX).await
     }
 
     /// Like `copy_vault`, for roots that need only the packs registered up to log index `as_of`.
-    pub async fn vault_as_of(
+    pub async fn copy_vault_as_of(
         &self,
         vault: VaultId,
         roots: Vec<Object>,
         checked_at: UnixMillis,
         as_of: u64,
     ) -> Result<usize> {
-        self.keys().await?;
-        let lost = self.packs(vault, as_of).await?;
+        self.copy_keys().await?;
+        let lost = self.copy_packs(vault, as_of).await?;
         let view = self.sites.catalog.view();
         let mut unexpected = Vec::new();
         for pack in &lost {
@@ -132,20 +137,20 @@ impl<'a> Transfer<'a> {
         Ok(lost.len() + self.copy_all(roots.into_iter()).await?.lost.len())
     }
 
-    pub async fn keys(&self) -> Result<()> {
+    pub async fn copy_keys(&self) -> Result<()> {
         let view = self.sites.catalog.view();
         let count = key_count(&view)?;
-        if self.replica.state.lock().keys != count {
+        if self.replica.state.lock().key_count != count {
             let _guard = self.replica.maintenance.lock().await;
             repair_keys(&view, &*self.store).await?;
-            self.replica.state.lock().keys = count;
+            self.replica.state.lock().key_count = count;
         }
         Ok(())
     }
 
     /// Copies the vault's missing packs, and returns those with no intact copy in any store.
-    async fn packs(&self, vault: VaultId, as_of: u64) -> Result<Vec<Object>> {
-        for _ in 0..ATTEMPTS {
+    async fn copy_packs(&self, vault: VaultId, as_of: u64) -> Result<Vec<Object>> {
+        for _ in 0..ATTEMPTS_MAX {
             let (view, replica) = (self.sites.catalog.view(), Arc::clone(self.replica));
             let (applied, loss) = (view.applied_index(), view.vault_use(vault)?.last_loss_index);
             // After garbage collection, later packs may hold the data of earlier roots.
@@ -185,7 +190,7 @@ impl<'a> Transfer<'a> {
     async fn copy_all(&self, objects: impl Iterator<Item = Object> + Send) -> Result<Skipped> {
         let mut copies = stream::iter(objects)
             .map(|object| async move { (object, self.copy(object).await) })
-            .buffer_unordered(TRANSFERS);
+            .buffer_unordered(TRANSFERS_MAX);
         let mut skipped = Skipped::default();
         while let Some((object, copied)) = copies.next().await {
             if !copied? {
@@ -209,7 +214,7 @@ impl<'a> Transfer<'a> {
             return Ok(true);
         }
         let _permit = self.replica.transfers.acquire().await;
-        let Some(bytes) = self.sites.read_whole(object).await? else {
+        let Some(bytes) = self.sites.read_intact(object).await? else {
             return Ok(false);
         };
         let was_damaged = self.replica.state.lock().damaged.contains(&object.kind);
@@ -261,7 +266,7 @@ impl<'a> Transfer<'a> {
     }
 
     /// Writes a root that the catalog has not accepted yet. It therefore never replaces an existing root.
-    pub async fn write_early(&self, kind: ObjectKind, vault: VaultId, root: &Bytes) -> Result<()> {
+    pub async fn write_uncommitted_root(&self, kind: ObjectKind, vault: VaultId, root: &Bytes) -> Result<()> {
         let (name, catalog) = (kind.into(), &self.sites.catalog);
         let conflict = || {
             Error::refused(
@@ -269,10 +274,10 @@ impl<'a> Transfer<'a> {
                 "a different root with this ID already exists",
             )
         };
-        if Object::find(&catalog.view(), kind)?.is_some_and(|known| !known.is_whole(root)) {
+        if Object::find(&catalog.view(), kind)?.is_some_and(|known| !known.is_intact(root)) {
             return Err(conflict());
         }
-        self.replica.state.lock().early.insert(kind);
+        self.replica.state.lock().uncommitted_roots.insert(kind);
         if self.store.put(&name, root.clone()).await? == Finished::AlreadyThere
             && self.store.get(&name, limits::ROOT_MAX).await? != *root
         {

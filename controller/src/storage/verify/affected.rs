@@ -17,53 +17,55 @@ use std::{
 };
 
 /// Maximum number of damaged packs per run that are traced to snapshots. Any others are reported without snapshots.
-const PACKS_TRACED: usize = 256;
+const TRACED_PACKS_MAX: usize = 256;
 /// Maximum number of lost blobs per run that are tracked individually. Beyond that, a damaged pack counts as entirely
 /// lost.
-const BLOBS_TRACED: usize = 100_000;
+const TRACED_BLOBS_MAX: usize = 100_000;
 /// Maximum number of snapshots that are walked, newest first, to find affected ones.
-const SNAPSHOTS_WALKED: usize = 200;
+const WALKED_SNAPSHOTS_MAX: usize = 200;
 
 /// The damage found in one verification run.
-pub(super) struct Damage<'a> {
+pub(super) struct DamageTracer<'a> {
     verify: &'a Verify,
     view: &'a CatalogView,
     packs: Vec<(DamagedPack, BTreeSet<SnapshotId>)>,
     /// The total number of lost blobs listed in `packs`.
-    blobs: usize,
+    lost_blob_count: usize,
 }
 
 /// The losses in one vault: each lost chunk with the packs that lost it, and the packs that are entirely lost. Packs
 /// are given by their index in `DamageTracer::packs`.
 #[derive(Default)]
-struct Lost {
+struct VaultLosses {
     chunks: HashMap<ChunkId, Vec<usize>>,
     packs: HashMap<PackId, usize>,
 }
 
-impl<'a> Damage<'a> {
+impl<'a> DamageTracer<'a> {
     pub fn new(verify: &'a Verify, view: &'a CatalogView) -> Self {
         Self {
             verify,
             view,
             packs: Vec::new(),
-            blobs: 0,
+            lost_blob_count: 0,
         }
     }
 
     pub fn add(&mut self, mut found: DamagedPack) {
-        found.lost.take_if(|lost| self.blobs + lost.len() > BLOBS_TRACED);
+        found
+            .lost
+            .take_if(|lost| self.lost_blob_count + lost.len() > TRACED_BLOBS_MAX);
         if let Some(lost) = &mut found.lost {
             lost.shrink_to_fit();
-            self.blobs += lost.len();
+            self.lost_blob_count += lost.len();
         }
         self.packs.push((found, BTreeSet::new()));
     }
 
     /// Returns all damaged packs with the snapshots that they affect, within the tracing limits.
-    pub async fn judge(mut self) -> Result<Vec<(DamagedPack, BTreeSet<SnapshotId>)>> {
-        let mut vaults: HashMap<VaultId, Lost> = HashMap::new();
-        for (number, (found, _)) in self.packs.iter().enumerate().take(PACKS_TRACED) {
+    pub async fn find_affected(mut self) -> Result<Vec<(DamagedPack, BTreeSet<SnapshotId>)>> {
+        let mut vaults: HashMap<VaultId, VaultLosses> = HashMap::new();
+        for (number, (found, _)) in self.packs.iter().enumerate().take(TRACED_PACKS_MAX) {
             let lost = vaults.entry(found.pack.vault).or_default();
             match &found.lost {
                 Some(entries) => {
@@ -84,7 +86,7 @@ impl<'a> Damage<'a> {
         Ok(self.packs)
     }
 
-    async fn trace(&mut self, vault: VaultId, lost: &Lost) -> Result<()> {
+    async fn trace(&mut self, vault: VaultId, lost: &VaultLosses) -> Result<()> {
         let reader = LinkReader {
             store: Arc::clone(&self.verify.store),
             index: Arc::clone(&self.verify.index),
@@ -100,7 +102,7 @@ impl<'a> Damage<'a> {
                 .filter(|s| s.vault == vault && s.state == SnapshotState::Visible)
             {
                 walked += 1;
-                if walked > SNAPSHOTS_WALKED || self.packs.iter().all(|(_, s)| s.len() >= AFFECTED_MAX) {
+                if walked > WALKED_SNAPSHOTS_MAX || self.packs.iter().all(|(_, s)| s.len() >= AFFECTED_MAX) {
                     return Ok(());
                 }
                 // An unreadable root is reported as a separate finding.
@@ -123,7 +125,7 @@ impl<'a> Damage<'a> {
 }
 
 /// Returns the indexes of the damaged packs that any blob reachable from these links needs.
-async fn walk(reader: &LinkReader, lost: &Lost, links: Vec<Link>) -> Result<BTreeSet<usize>> {
+async fn walk(reader: &LinkReader, lost: &VaultLosses, links: Vec<Link>) -> Result<BTreeSet<usize>> {
     // Only tree nodes are remembered, so a data chunk that occurs twice is looked up twice.
     let mut seen = IdSet::<14>::default();
     let mut needed = BTreeSet::new();

@@ -12,13 +12,13 @@ use tokio_util::sync::CancellationToken;
 
 impl Verify {
     /// Rereads a pack that appeared damaged, so that a transient error is not recorded as damage.
-    pub(super) async fn look_again(&self, found: DamagedPack) -> Result<DamagedPack> {
+    pub(super) async fn confirm_damage(&self, found: DamagedPack) -> Result<DamagedPack> {
         if !found.is_damaged {
             return Ok(found);
         }
         // Fail if the disk or server does not respond at all, because that is not damage to a pack.
         self.store.space().await?;
-        Ok(match self.read(&found.pack).await? {
+        Ok(match self.check_pack_data(&found.pack).await? {
             Some(again) if again.is_damaged => again,
             _ => DamagedPack {
                 problem: format!(
@@ -33,7 +33,7 @@ impl Verify {
     }
 
     /// Records in the catalog and the index which registered packs were found damaged or intact.
-    pub(super) async fn note(&self, damaged: &[PackId], intact: &[PackId]) -> Result<()> {
+    pub(super) async fn record_pack_states(&self, damaged: &[PackId], intact: &[PackId]) -> Result<()> {
         if damaged.is_empty() && intact.is_empty() {
             return Ok(());
         }
@@ -54,16 +54,16 @@ impl Verify {
     /// Reads a pack, records any change in its damage state, and returns whether it is damaged.
     pub(crate) async fn examine(&self, pack: &Pack) -> Result<bool> {
         let was_damaged = self.catalog.view().pack_damage(pack.vault, pack.id)?.is_some();
-        let is_damaged = match self.read(pack).await? {
-            Some(found) => self.look_again(found).await?.is_damaged,
+        let is_damaged = match self.check_pack_data(pack).await? {
+            Some(found) => self.confirm_damage(found).await?.is_damaged,
             None => false,
         };
         match (was_damaged, is_damaged) {
             (false, true) => {
                 tracing::error!(pack = %pack.id, "a pack is damaged; the next backups will upload its content again");
-                self.note(&[pack.id], &[]).await?;
+                self.record_pack_states(&[pack.id], &[]).await?;
             }
-            (true, false) => self.note(&[], &[pack.id]).await?,
+            (true, false) => self.record_pack_states(&[], &[pack.id]).await?,
             _ => {}
         }
         Ok(is_damaged)

@@ -8,7 +8,7 @@ use crate::{
     },
     error::{Error, Result},
     storage::{
-        gc::TAKEOVER,
+        gc::TAKEOVER_HINT,
         objects::{page_object, root_object},
         root_damage,
     },
@@ -27,13 +27,13 @@ use holdfast_store::{Area, ObjectKind, ObjectName};
 
 /// How many times, and with what pause, to check whether a page that is already stored has been appended to its
 /// journal.
-const PENDING_LOOKS: usize = 20;
+const PENDING_ATTEMPTS: usize = 20;
 const PENDING_PAUSE: std::time::Duration = std::time::Duration::from_millis(250);
 /// Maximum number of stray files reported in one run.
 const STRAYS_MAX: usize = 1000;
 
 /// The public keys of the administrators whose signatures on key objects are valid.
-pub(crate) fn admins(view: &CatalogView) -> Result<Vec<PublicKey>> {
+pub(crate) fn admin_keys(view: &CatalogView) -> Result<Vec<PublicKey>> {
     let keys = view.meta()?.map(|meta| meta.admin_keys).unwrap_or_default();
     let keys = keys.iter().map(|key| <[u8; 32]>::try_from(key.0.as_slice()));
     Ok(keys.filter_map(|key| key.ok().map(PublicKey)).collect())
@@ -74,7 +74,7 @@ impl Verify {
             }
         }
         self.check_pages(view, report).await?;
-        self.unknown(Area::Roots, report, |kind| match kind {
+        self.check_unreferenced(Area::Roots, report, |kind| match kind {
             ObjectKind::Root(_, id) => {
                 // A root is stored just before its commit.
                 let pending = view.open_sessions()?.iter().any(|session| session.snapshot == id);
@@ -115,7 +115,7 @@ impl Verify {
     async fn page_problem(&self, page: &JournalPage) -> Result<Option<String>> {
         let bytes = match page_object(&*self.store, page).await {
             Ok(bytes) => bytes,
-            Err(error) => return problem(error).map(Some),
+            Err(error) => return problem_text(error).map(Some),
         };
         let clear = match RootClear::decode(&bytes) {
             Ok(clear) => clear,
@@ -132,7 +132,7 @@ impl Verify {
     async fn root_problem(&self, snapshot: &Snapshot) -> Result<Option<String>> {
         let bytes = match root_object(&*self.store, snapshot).await {
             Ok(bytes) => bytes,
-            Err(error) => return problem(error).map(Some),
+            Err(error) => return problem_text(error).map(Some),
         };
         let clear = match RootClear::decode(&bytes) {
             Ok(clear) => clear,
@@ -147,7 +147,7 @@ impl Verify {
 
     /// Checks that every key object in the catalog is also in the store, signed by an administrator.
     pub(super) async fn check_keys(&self, view: &CatalogView, report: &mut Report) -> Result<()> {
-        let admins = admins(view)?;
+        let admins = admin_keys(view)?;
         for vault in view.vaults()? {
             let wanted = view.key_objects(vault.id)?;
             let mut found = vec![false; wanted.len()];
@@ -156,7 +156,7 @@ impl Verify {
                 let bytes = match self.store.get(&name, limits::KEY_OBJECT_MAX).await {
                     Ok(bytes) => bytes,
                     Err(error) => {
-                        let text = problem(error.into())?;
+                        let text = problem_text(error.into())?;
                         report.finding(name.as_str(), &text, &[]).await?;
                         continue;
                     }
@@ -177,7 +177,7 @@ impl Verify {
                 report.finding(&name, text, &[]).await?;
             }
         }
-        self.unknown(Area::Keys, report, |kind| match kind {
+        self.check_unreferenced(Area::Keys, report, |kind| match kind {
             ObjectKind::Key(vault, _) => Ok(view.vault(vault)?.is_some()),
             _ => Ok(false),
         })
@@ -201,7 +201,7 @@ impl Verify {
     }
 
     /// Checks that every sealed catalog backup is intact.
-    pub(super) async fn check_catalog_copies(&self, report: &mut Report) -> Result<()> {
+    pub(super) async fn check_catalog_backups(&self, report: &mut Report) -> Result<()> {
         let mut after = None;
         loop {
             let page = self
@@ -217,7 +217,7 @@ impl Verify {
                     Ok(_) => "it is damaged: its hash is wrong; `holdfastctl doctor` replaces it".to_owned(),
                     // Older catalog backups are removed as new ones are written.
                     Err(error) if error.kind() == ErrorKind::NotFound => continue,
-                    Err(error) => problem(error.into())?,
+                    Err(error) => problem_text(error.into())?,
                 };
                 report.finding(listed.name.as_str(), &text, &[]).await?;
             }
@@ -245,7 +245,7 @@ impl Verify {
         name: &ObjectName,
         is_known: &impl Fn(ObjectKind) -> Result<bool>,
     ) -> Result<bool> {
-        for _ in 0..PENDING_LOOKS {
+        for _ in 0..PENDING_ATTEMPTS {
             if name.kind().map(is_known).transpose()?.unwrap_or(false) {
                 return Ok(true);
             }
@@ -280,7 +280,7 @@ impl Verify {
     }
 
     /// Reports the objects of an area that nothing references.
-    pub(super) async fn unknown(
+    pub(super) async fn check_unreferenced(
         &self,
         area: Area,
         report: &mut Report,
@@ -293,9 +293,9 @@ impl Verify {
             after = Some(last.name.clone());
             for listed in page {
                 if let Some(vault) = self.foreign_vault(&listed.name).await? {
-                    if report.foreign.insert(vault) {
+                    if report.foreign_vaults.insert(vault) {
                         let text =
-                            format!("it belongs to vault {vault} of an earlier controller; {TAKEOVER}");
+                            format!("it belongs to vault {vault} of an earlier controller; {TAKEOVER_HINT}");
                         report.finding(listed.name.as_str(), &text, &[]).await?;
                     }
                 } else if !self.is_known_soon(&listed.name, &is_known).await? {
@@ -313,7 +313,7 @@ impl Verify {
 }
 
 /// Converts an error into the text of a finding. An error that concerns the store as a whole is returned as an error.
-pub(super) fn problem(error: Error) -> Result<String> {
+pub(super) fn problem_text(error: Error) -> Result<String> {
     match &error {
         Error::Repo(RepoError::Primitive(_)) | Error::Internal(_) => Err(error),
         _ if error.kind() == ErrorKind::Unavailable => Err(error),

@@ -1,7 +1,7 @@
 //! Verifies that every registered pack is present, with the right length and a valid directory. On request, it reads
 //! every byte.
 
-use super::{Report, Verify, affected::Damage, objects::problem};
+use super::{Report, Verify, affected::DamageTracer, objects::problem_text};
 use crate::{
     catalog::{CatalogView, Queries, model::Pack},
     error::{Error, Result},
@@ -13,12 +13,12 @@ use holdfast_store::{Area, ObjectKind, ObjectName};
 use std::{collections::HashSet, time::Duration};
 
 /// How long an upload may take to register a pack that it has stored.
-const REGISTRATION_TIME: Duration = Duration::from_secs(15);
+const REGISTRATION_GRACE: Duration = Duration::from_secs(15);
 /// Maximum number of unregistered packs that are collected while journals are open.
 const OVERDUE_MAX: usize = 100_000;
 
 /// Appended to the finding for a damaged pack, to explain how it is repaired.
-const SENT_AGAIN: &str =
+const REPAIR_HINT: &str =
     "the next backups upload its data again if it is still on the hosts; `holdfastctl gc` can then remove it";
 
 /// A pack with a problem, and its lost blobs. If `lost` is `None`, all blobs that the index locates in the pack count
@@ -38,7 +38,7 @@ impl Verify {
         read_data: bool,
         report: &mut Report,
     ) -> Result<()> {
-        let mut damage = Damage::new(self, view);
+        let mut damage = DamageTracer::new(self, view);
         let known_damaged = view.damaged_packs(None)?;
         let known_damaged: HashSet<PackId> = known_damaged.into_iter().map(|damage| damage.id).collect();
         let mut after = None;
@@ -50,13 +50,13 @@ impl Verify {
                 report.summary.pack_bytes += pack.len;
                 let was_damaged = known_damaged.contains(&pack.id);
                 let found = if read_data || was_damaged {
-                    self.read(pack).await?
+                    self.check_pack_data(pack).await?
                 } else {
-                    self.glance(pack).await?
+                    self.check_pack_metadata(pack).await?
                 };
                 let found = match found {
                     Some(found) if found.is_damaged && self.store.heal(&ObjectName::pack(&pack.id)).await => {
-                        self.glance(pack).await?
+                        self.check_pack_metadata(pack).await?
                     }
                     found => found,
                 };
@@ -64,23 +64,23 @@ impl Verify {
                     intact.extend(was_damaged.then_some(pack.id));
                     continue;
                 };
-                let found = self.look_again(found).await?;
+                let found = self.confirm_damage(found).await?;
                 // A concurrent garbage collection may have deleted the pack.
                 if view.pack_exists(pack.id)? {
                     damaged.extend((found.is_damaged && !was_damaged).then_some(pack.id));
                     damage.add(found);
                 }
             }
-            self.note(&damaged, &intact).await?;
+            self.record_pack_states(&damaged, &intact).await?;
             after = page.next;
             if after.is_none() {
                 break;
             }
         }
-        for (found, snapshots) in damage.judge().await? {
+        for (found, snapshots) in damage.find_affected().await? {
             let snapshots: Vec<SnapshotId> = snapshots.into_iter().collect();
             let problem = if found.is_damaged {
-                format!("{}; {SENT_AGAIN}", found.problem)
+                format!("{}; {REPAIR_HINT}", found.problem)
             } else {
                 found.problem
             };
@@ -99,7 +99,7 @@ impl Verify {
             Some(self.overdue_packs(view).await?)
         };
         let is_new = |id| overdue.as_ref().is_some_and(|overdue| !overdue.contains(&id));
-        self.unknown(Area::Packs, report, |kind| match kind {
+        self.check_unreferenced(Area::Packs, report, |kind| match kind {
             ObjectKind::Pack(id) => Ok(is_new(id) || view.pack_exists(id)?),
             _ => Ok(false),
         })
@@ -126,13 +126,13 @@ impl Verify {
             }
         }
         if !found.is_empty() {
-            tokio::time::sleep(REGISTRATION_TIME).await;
+            tokio::time::sleep(REGISTRATION_GRACE).await;
         }
         Ok(found)
     }
 
     /// Checks a pack's existence, length and directory, and that the index contains it.
-    async fn glance(&self, pack: &Pack) -> Result<Option<DamagedPack>> {
+    async fn check_pack_metadata(&self, pack: &Pack) -> Result<Option<DamagedPack>> {
         let damaged = |problem: String| DamagedPack {
             pack: pack.clone(),
             problem,
@@ -140,7 +140,7 @@ impl Verify {
             is_damaged: true,
         };
         if let Err(error) = sync::read_directory(&*self.store, pack.id, pack.vault, pack.len).await {
-            return problem(error).map(|text| Some(damaged(text)));
+            return problem_text(error).map(|text| Some(damaged(text)));
         }
         let id = pack.id;
         if !self.index.blocking(move |index| index.has_pack(id)).await? {
@@ -155,7 +155,7 @@ impl Verify {
     }
 
     /// Reads the entire pack and checks its hash, its directory, and each blob's checksum and header.
-    pub(super) async fn read(&self, pack: &Pack) -> Result<Option<DamagedPack>> {
+    pub(super) async fn check_pack_data(&self, pack: &Pack) -> Result<Option<DamagedPack>> {
         let damaged = |problem, lost| {
             Some(DamagedPack {
                 pack: pack.clone(),
@@ -187,7 +187,7 @@ impl Verify {
                 .map_err(|_| Error::Internal("a verification task failed".into()))?
         };
         let Err(error) = checked else {
-            return self.glance(pack).await;
+            return self.check_pack_metadata(pack).await;
         };
         let lost = sync::read_directory(&*self.store, id, vault, pack.len)
             .await

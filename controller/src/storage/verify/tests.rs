@@ -10,7 +10,7 @@ use holdfast_core::{PackId, SnapshotId};
 use holdfast_store::{Area, ObjectName};
 
 /// Creates two snapshots. Both reference the first pack; only the second references the other pack.
-async fn world() -> (World, [PackId; 2], [SnapshotId; 2]) {
+async fn world_with_two_snapshots() -> (World, [PackId; 2], [SnapshotId; 2]) {
     let world = World::new().await;
     let (one, top, files) = tree("one", 20, 2_000);
     let mut packer = Packer::new(VAULT);
@@ -23,7 +23,7 @@ async fn world() -> (World, [PackId; 2], [SnapshotId; 2]) {
     (world, packs, [first, second])
 }
 
-fn flip(path: &std::path::Path, at: usize) {
+fn flip_bit(path: &std::path::Path, at: usize) {
     let mut bytes = std::fs::read(path).unwrap();
     let at = at % bytes.len();
     bytes[at] ^= 1 << (at % 8);
@@ -31,19 +31,19 @@ fn flip(path: &std::path::Path, at: usize) {
 }
 
 #[tokio::test]
-async fn a_store_in_order_has_no_findings() {
-    let (world, ..) = world().await;
+async fn an_intact_store_has_no_findings() {
+    let (world, ..) = world_with_two_snapshots().await;
     assert_eq!(world.findings(false).await, []);
     assert_eq!(world.findings(true).await, []);
 }
 
 #[tokio::test]
-async fn every_flipped_bit_and_cut_of_a_pack_is_found_with_the_snapshots_it_affects() {
-    let (world, packs, snapshots) = world().await;
+async fn corrupt_or_truncated_pack_is_found_with_affected_snapshots() {
+    let (world, packs, snapshots) = world_with_two_snapshots().await;
     let path = world.pack_file(&packs[1]);
     let good = std::fs::read(&path).unwrap();
     for at in (0..good.len()).step_by(good.len() / 25).chain([good.len() - 1]) {
-        flip(&path, at);
+        flip_bit(&path, at);
         let findings = world.findings(true).await;
         assert_eq!(findings.len(), 1, "flip at {at}: {findings:?}");
         assert_eq!(findings[0].object, ObjectName::pack(&packs[1]).as_str());
@@ -66,7 +66,7 @@ async fn every_flipped_bit_and_cut_of_a_pack_is_found_with_the_snapshots_it_affe
 
 #[tokio::test]
 async fn a_lost_pack_names_all_snapshots_that_need_it() {
-    let (world, packs, snapshots) = world().await;
+    let (world, packs, snapshots) = world_with_two_snapshots().await;
     std::fs::remove_file(world.pack_file(&packs[0])).unwrap();
     let world = world.restart(|_| {}).await;
     for read_data in [false, true] {
@@ -81,12 +81,12 @@ async fn a_lost_pack_names_all_snapshots_that_need_it() {
 }
 
 #[tokio::test]
-async fn damage_of_which_there_is_another_copy_affects_no_snapshot() {
-    let (world, packs, _) = world().await;
+async fn damaged_blob_with_another_copy_affects_no_snapshot() {
+    let (world, packs, _) = world_with_two_snapshots().await;
     let (_, session) = world.open("web1").await;
     let (again, ..) = tree("one", 20, 2_000);
     world.send(&session, &again).await.unwrap();
-    flip(&world.pack_file(&packs[0]), 3_000);
+    flip_bit(&world.pack_file(&packs[0]), 3_000);
     let findings = world.findings(true).await;
     assert_eq!(findings.len(), 1);
     assert!(findings[0].snapshots.is_empty(), "{findings:?}");
@@ -94,12 +94,12 @@ async fn damage_of_which_there_is_another_copy_affects_no_snapshot() {
 
 #[tokio::test]
 async fn damaged_lost_and_foreign_roots_are_found() {
-    let (world, _, snapshots) = world().await;
+    let (world, _, snapshots) = world_with_two_snapshots().await;
     let name = ObjectName::root(&VAULT, &snapshots[0]);
     let path = world.dir.path().join("store").join(name.as_str());
     let good = std::fs::read(&path).unwrap();
     for at in (0..good.len()).step_by(good.len() / 20) {
-        flip(&path, at);
+        flip_bit(&path, at);
         let findings = world.findings(false).await;
         assert_eq!((findings.len(), findings[0].object.as_str()), (1, name.as_str()));
         assert_eq!(findings[0].snapshots, [snapshots[0].0.to_vec()]);
@@ -119,12 +119,12 @@ async fn damaged_lost_and_foreign_roots_are_found() {
 
 #[tokio::test]
 async fn damaged_and_lost_key_objects_are_found() {
-    let (world, ..) = world().await;
+    let (world, ..) = world_with_two_snapshots().await;
     let name = ObjectName::key(&VAULT, 0);
     let path = world.dir.path().join("store").join(name.as_str());
     let good = std::fs::read(&path).unwrap();
     for at in (0..good.len()).step_by(good.len() / 10) {
-        flip(&path, at);
+        flip_bit(&path, at);
         let findings = world.findings(false).await;
         assert!(
             !findings.is_empty() && findings.iter().all(|f| f.object == name.as_str()),
@@ -138,15 +138,15 @@ async fn damaged_and_lost_key_objects_are_found() {
 }
 
 #[tokio::test]
-async fn damaged_catalog_copies_and_what_nobody_knows_are_found() {
-    let (world, ..) = world().await;
+async fn damaged_catalog_backups_and_unknown_objects_are_found() {
+    let (world, ..) = world_with_two_snapshots().await;
     let copy = ObjectName::catalog([5; 16]);
     let mut body = holdfast_net::catalog_copy::MAGIC.to_vec();
     body.extend_from_slice(b"sealed");
     body.extend_from_slice(blake3::hash(&body).as_bytes());
     world.store.put(&copy, body.into()).await.unwrap();
     assert_eq!(world.findings(false).await, []);
-    flip(&world.dir.path().join("store").join(copy.as_str()), 10);
+    flip_bit(&world.dir.path().join("store").join(copy.as_str()), 10);
     let (unknown, ..) = tree("unknown", 1, 100);
     let unknown = ObjectName::pack(&{
         world

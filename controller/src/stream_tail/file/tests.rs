@@ -28,7 +28,7 @@ fn frames(numbers: std::ops::Range<u64>) -> Vec<Frame> {
     numbers.map(frame).collect()
 }
 
-fn absent(dir: &TempDir) -> TailLog {
+fn log_without_file(dir: &TempDir) -> TailLog {
     fs::write(dir.path().join(MARKER), "").unwrap();
     let id = TailId {
         vault: VaultId([1; 16]),
@@ -39,7 +39,7 @@ fn absent(dir: &TempDir) -> TailLog {
 }
 
 fn restarted(dir: &TempDir) -> TailLog {
-    let mut log = absent(dir);
+    let mut log = log_without_file(dir);
     log.load().unwrap();
     log
 }
@@ -51,7 +51,7 @@ fn append(log: &mut TailLog, frames: &[Frame]) -> bool {
 /// A tail with one synced write for each frame.
 fn filled(count: u64) -> (TempDir, TailLog) {
     let dir = tempfile::tempdir().unwrap();
-    let mut log = absent(&dir);
+    let mut log = log_without_file(&dir);
     log.begin(7, 1, CLAIM).unwrap();
     for number in 0..count {
         assert!(append(&mut log, &[frame(number)]));
@@ -82,7 +82,7 @@ fn frames_and_version_survive_trimming_and_a_restart() {
 }
 
 #[test]
-fn the_remains_of_an_interrupted_write_never_return() {
+fn remains_of_an_interrupted_write_never_reappear() {
     let (dir, mut log) = filled(2);
     assert!(append(&mut log, &frames(2..5)));
     // Only the later blocks of the last write reached the disk.
@@ -144,7 +144,7 @@ fn a_copy_replaces_only_an_older_or_damaged_file() {
     let new = leader.export().unwrap();
 
     let dir = tempfile::tempdir().unwrap();
-    let mut follower = absent(&dir);
+    let mut follower = log_without_file(&dir);
     assert!(
         follower
             .install(&new[..new.len() - 1], Some(CLAIM), NO_RESERVE)

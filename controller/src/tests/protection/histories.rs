@@ -2,7 +2,7 @@
 //! the promised age.
 
 use super::*;
-use holdfast_restore::latest::{Candidate, Wanted, latest};
+use holdfast_restore::latest::{Candidate, LatestRule, latest};
 use proptest::{
     prelude::*,
     sample::select,
@@ -12,7 +12,7 @@ use std::{cell::RefCell, collections::BTreeSet, env};
 
 #[derive(Debug, Clone)]
 enum Event {
-    Pass(u64),
+    AdvanceHours(u64),
     BackUp(Run, u64),
     /// An interval in hours, or a `run_after` that names no source.
     Schedule(Option<u64>),
@@ -39,7 +39,7 @@ fn event() -> impl Strategy<Value = Event> {
         Copies::Failing("offline".into()),
     ];
     prop_oneof![
-        10 => (0_u64..40).prop_map(Event::Pass),
+        10 => (0_u64..40).prop_map(Event::AdvanceHours),
         16 => (select(runs), 0_u64..3).prop_map(|(run, hours)| Event::BackUp(run, hours)),
         4 => select(vec![Some(1), Some(6), Some(24), Some(168), None]).prop_map(Event::Schedule),
         3 => prop::bool::weighted(0.7).prop_map(Event::Assign),
@@ -58,7 +58,7 @@ fn settings(interval: Option<u64>) -> String {
 }
 
 /// The snapshot that `restore` selects when none is named.
-fn selected(scenario: &Scene) -> Option<Snapshot> {
+fn selected(scenario: &Scenario) -> Option<Snapshot> {
     let all = scenario.snapshots();
     let candidate = |snapshot: &Snapshot| Candidate {
         finished_at: snapshot.finished_at,
@@ -66,9 +66,9 @@ fn selected(scenario: &Scene) -> Option<Snapshot> {
         partial: snapshot.partial,
     };
     let rule = if scenario.is_database {
-        Wanted::Cluster
+        LatestRule::Cluster
     } else {
-        Wanted::Files
+        LatestRule::Files
     };
     latest(&all.iter().map(candidate).collect::<Vec<_>>(), rule).map(|index| all[index].clone())
 }
@@ -76,15 +76,15 @@ fn selected(scenario: &Scene) -> Option<Snapshot> {
 /// Checks the verdict after each event, and returns the states that occurred.
 fn replay(is_database: bool, events: Vec<Event>) -> BTreeSet<Protection> {
     let (mut interval, mut has_policy, mut has_host) = (Some(24), true, true);
-    let mut scenario = Scene::new(is_database, &settings(interval));
+    let mut scenario = Scenario::new(is_database, &settings(interval));
     let mut states = BTreeSet::new();
     for event in events {
         match event.clone() {
-            Event::Pass(hours) => scenario.pass(hours),
+            Event::AdvanceHours(hours) => scenario.advance_hours(hours),
             Event::BackUp(run, hours) => scenario.back_up(run, hours),
             Event::Schedule(hours) => {
                 interval = hours;
-                scenario.policy(&settings(hours));
+                scenario.put_policy(&settings(hours));
             }
             Event::Assign(is_on) => {
                 has_policy = is_on;

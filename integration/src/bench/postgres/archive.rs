@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use std::{fs, io::Write as _, path::PathBuf, process::Command};
 
 /// Names of the archiving modes that are measured in addition to each tool's default.
-pub(super) const MORE: [&str; 2] = [SPOOL, ASYNC];
+pub(super) const EXTRA_MODES: [&str; 2] = [SPOOL, ASYNC];
 /// Segments are made durable in a local spool, which is uploaded to the controllers in the background.
 const SPOOL: &str = "holdfast spool";
 /// A background process pushes all segments that are ready.
@@ -18,34 +18,34 @@ impl Bench {
     pub(super) fn archive(&mut self, tool: Tool, round: &mut Round) -> anyhow::Result<()> {
         match tool {
             Tool::Holdfast => {
-                let push = round.push.clone();
-                self.archive_by(tool, tool.name(), &push, round)?;
-                with_spool(round)?;
-                self.archive_by(tool, SPOOL, &push, round)?;
+                let push = round.archive_command.clone();
+                self.measure_archiving(tool, tool.name(), &push, round)?;
+                enable_spool(round)?;
+                self.measure_archiving(tool, SPOOL, &push, round)?;
             }
             Tool::PgBackRest => {
-                let push = self.theirs.line("archive-push %p");
-                self.archive_by(tool, tool.name(), &push, round)?;
+                let push = self.pgbackrest.command_line("archive-push %p");
+                self.measure_archiving(tool, tool.name(), &push, round)?;
                 let asynchronous =
                     PgBackRest::configure(&self.base, &self.server, "pgbackrest-async", "archive-async=y\n")?;
-                self.archive_by(tool, ASYNC, &asynchronous.line("archive-push %p"), round)?;
+                self.measure_archiving(tool, ASYNC, &asynchronous.command_line("archive-push %p"), round)?;
             }
             Tool::BaseBackup | Tool::Zstd => {}
         }
         Ok(())
     }
 
-    fn archive_by(
+    fn measure_archiving(
         &mut self,
         tool: Tool,
         name: &'static str,
         command: &str,
         round: &Round,
     ) -> anyhow::Result<()> {
-        self.pile_up()?;
+        self.build_backlog()?;
         rustix::fs::sync();
-        let before = self.stored(tool, round);
-        self.set_archive(command);
+        let before = self.stored_bytes(tool, round);
+        self.set_archive_command(command);
         let mut wait_command = Command::new("bash");
         wait_command.args([
             "-c",
@@ -55,12 +55,12 @@ impl Bench {
         let cost = measure::run(name, wait_command, &residents(tool, &round.cluster, true))?;
         if name == SPOOL {
             wait::until("the spool to be drained", || {
-                spooled(round).is_ok_and(|count| count == 0).then_some(())
+                spooled_count(round).is_ok_and(|count| count == 0).then_some(())
             });
         }
-        let stored = self.stored(tool, round) - before;
-        self.set_archive("");
-        self.note("archive WAL", name, cost, Some(stored));
+        let stored = self.stored_bytes(tool, round) - before;
+        self.set_archive_command("");
+        self.record("archive WAL", name, cost, Some(stored));
         Ok(())
     }
 
@@ -68,7 +68,7 @@ impl Bench {
         self.server.data().join("pg_wal/archive_status")
     }
 
-    fn pile_up(&self) -> anyhow::Result<()> {
+    fn build_backlog(&self) -> anyhow::Result<()> {
         let ready_count = || -> anyhow::Result<usize> {
             let names = fs::read_dir(self.status_dir())?;
             let ready = names
@@ -77,11 +77,11 @@ impl Bench {
             Ok(ready.count())
         };
         // Discard any earlier backlog, so that every tool gets the same amount.
-        self.set_archive("/bin/true");
+        self.set_archive_command("/bin/true");
         wait::until("the archive to be empty", || {
             ready_count().is_ok_and(|count| count == 0).then_some(())
         });
-        self.set_archive("");
+        self.set_archive_command("");
         while ready_count()? < self.segments {
             self.server.execute("CREATE TABLE load (LIKE orders)");
             self.server.execute(&format!(
@@ -92,7 +92,7 @@ impl Bench {
         Ok(())
     }
 
-    fn set_archive(&self, command: &str) {
+    fn set_archive_command(&self, command: &str) {
         self.server
             .execute(&format!("ALTER SYSTEM SET archive_command = '{command}'"));
         self.server.execute("SELECT pg_reload_conf()");
@@ -100,7 +100,7 @@ impl Bench {
 }
 
 /// Restarts the agent with a spool.
-fn with_spool(round: &mut Round) -> anyhow::Result<()> {
+fn enable_spool(round: &mut Round) -> anyhow::Result<()> {
     let config = round.cluster.agent(archiving::AGENT).config.clone();
     round.cluster.kill_agent(archiving::AGENT);
     // The PostgreSQL cluster's section is the last one in the file.
@@ -114,7 +114,7 @@ fn with_spool(round: &mut Round) -> anyhow::Result<()> {
 }
 
 /// Number of WAL files in the spool that are not uploaded yet.
-fn spooled(round: &Round) -> anyhow::Result<usize> {
+fn spooled_count(round: &Round) -> anyhow::Result<usize> {
     let dir = round.cluster.agent(archiving::AGENT).state_dir.join("spool/main");
     let names = fs::read_dir(dir).context("list the spool")?.flatten();
     Ok(names

@@ -12,17 +12,17 @@ use std::{
 };
 
 /// Number of pages in the largest files that are overwritten before an in-place restore.
-const DAMAGES: u64 = 50;
+const DAMAGED_PAGES: u64 = 50;
 
 /// The destination of a restore.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum To {
+enum Destination {
     Memory,
     Disk,
     Damaged,
 }
 
-impl To {
+impl Destination {
     /// The order matters: the last restore runs over the result of the one before.
     const ALL: [Self; 3] = [Self::Memory, Self::Disk, Self::Damaged];
 
@@ -36,24 +36,24 @@ impl To {
 }
 
 impl Bench {
-    pub(super) fn restores(&mut self, tool: Tool, round: &Round) -> anyhow::Result<()> {
-        let (memory, disk) = (self.place.restores.join("to"), self.base.join("restored"));
-        for to in To::ALL {
-            let dir = if to == To::Memory { &memory } else { &disk };
+    pub(super) fn measure_restores(&mut self, tool: Tool, round: &Round) -> anyhow::Result<()> {
+        let (memory, disk) = (self.dirs.restores.join("to"), self.base.join("restored"));
+        for to in Destination::ALL {
+            let dir = if to == Destination::Memory { &memory } else { &disk };
             match to {
-                To::Damaged => damage(dir)?,
-                To::Memory | To::Disk => Server::make_dir(dir),
+                Destination::Damaged => damage(dir)?,
+                Destination::Memory | Destination::Disk => Server::make_dir(dir),
             }
             rustix::fs::sync();
             // Warm the memory last: pages that are not used at once may be returned to the host.
-            self.place.warm(self.report.sources["postgres"])?;
-            let Some(command) = self.restore(tool, round, to, dir) else {
+            self.dirs.warm_memory(self.report.sources["postgres"])?;
+            let Some(command) = self.restore_command(tool, round, to, dir) else {
                 break;
             };
             let cost = measure::run(tool.name(), command, &residents(tool, &round.cluster, false))?;
-            self.note(to.step(), tool.name(), cost, None);
-            if to == To::Memory {
-                self.check(tool, round, dir)?;
+            self.record(to.step(), tool.name(), cost, None);
+            if to == Destination::Memory {
+                self.check_row_count(tool, round, dir)?;
                 fs::remove_dir_all(dir)?;
             }
         }
@@ -64,27 +64,27 @@ impl Bench {
     }
 
     /// The command that restores into `dir`, or `None` if the tool does not support this destination.
-    fn restore(&self, tool: Tool, round: &Round, to: To, dir: &Path) -> Option<Command> {
+    fn restore_command(&self, tool: Tool, round: &Round, to: Destination, dir: &Path) -> Option<Command> {
         match tool {
             Tool::Holdfast => {
                 let mut command = round.cluster.command(&round.cluster.binaries().ctl());
                 let snapshot = format!("{}@latest", archiving::SOURCE);
                 command.args(["restore", &snapshot, "--to"]).arg(dir);
-                if to == To::Damaged {
+                if to == Destination::Damaged {
                     command.arg("--in-place");
                 }
                 Some(command)
             }
             Tool::PgBackRest => {
                 let path = format!("--pg1-path={}", dir.display());
-                let delta = if to == To::Damaged {
+                let delta = if to == Destination::Damaged {
                     "--delta"
                 } else {
                     "--no-delta"
                 };
-                Some(self.theirs.command(&self.server, &[&path, delta, "restore"]))
+                Some(self.pgbackrest.command(&self.server, &[&path, delta, "restore"]))
             }
-            Tool::BaseBackup | Tool::Zstd if to == To::Damaged => None,
+            Tool::BaseBackup | Tool::Zstd if to == Destination::Damaged => None,
             // Holdfast and pgBackRest sync the restored files before they exit. `tar` does not, so `unpack` adds a
             // sync.
             Tool::BaseBackup => {
@@ -103,7 +103,7 @@ impl Bench {
     }
 
     /// Checks that Holdfast's first restore contains all rows. The time of an incomplete restore would be meaningless.
-    fn check(&self, tool: Tool, round: &Round, dir: &Path) -> anyhow::Result<()> {
+    fn check_row_count(&self, tool: Tool, round: &Round, dir: &Path) -> anyhow::Result<()> {
         if tool != Tool::Holdfast || round.number > 0 {
             return Ok(());
         }
@@ -138,7 +138,7 @@ fn damage(dir: &Path) -> anyhow::Result<()> {
     File::open("/dev/urandom")?.read_exact(&mut noise)?;
     for (path, len) in &files {
         let file = File::options().write(true).open(path)?;
-        let pages_per_file = DAMAGES.div_ceil(files.len() as u64);
+        let pages_per_file = DAMAGED_PAGES.div_ceil(files.len() as u64);
         for index in 0..pages_per_file {
             file.write_all_at(&noise, (len / pages_per_file * index) / 8192 * 8192)?;
         }

@@ -2,7 +2,7 @@
 
 use super::{admin_tls, copy, objects};
 use holdfast_integration::{
-    harness::{Cluster, Line, Members, Options, Output, Process, source_document},
+    harness::{Cluster, Members, Options, Output, Process, TcpProxy, source_document},
     scenario::Scenario,
     seed, wait,
 };
@@ -14,7 +14,7 @@ use holdfast_proto::v1::{ListRequest, control_service_client::ControlServiceClie
 use std::{fs, path::Path};
 
 /// 512 kbit/s.
-const THIN_LINE: u64 = 64_000;
+const SLOW_LINK_RATE: u64 = 64_000;
 
 /// Stops a member and gives it another address. Returns its argument for `set-address`.
 fn relocate(cluster: &Cluster, members: &mut Members, name: &str) -> String {
@@ -43,20 +43,20 @@ fn assert_clone_is_refused(cluster: &Cluster, members: &Members, name: &str) {
     let mut command = cluster.command(&cluster.binaries().controller());
     command.args(["run", "--config"]).arg(dir.join("controller.toml"));
     let clone = Process::start("clone", command, None);
-    let refusal = clone.wait_for_line(0, wait::PATIENCE, |line| line.contains("is already running at"));
+    let refusal = clone.wait_for_line(0, wait::TIMEOUT, |line| line.contains("is already running at"));
     assert!(refusal.is_some(), "{}", clone.tail(20));
 }
 
 /// Asserts that a client abandons a connection that silently stops forwarding, although its only address still leads to
 /// the leader.
 fn assert_dead_relay_is_abandoned(cluster: &Cluster, leader: &str) {
-    let balancer = Line::to(leader, u64::MAX);
+    let balancer = TcpProxy::to(leader, u64::MAX);
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let (address, tls) = ([balancer.address().to_owned()], admin_tls(cluster));
         let connection = connect(&address, &tls, &ConnectOptions::default()).await.unwrap();
         let mut client = ControlServiceClient::new(connection);
         client.list_members(ListRequest::default()).await.unwrap();
-        balancer.forget();
+        balancer.blackhole();
         let status = client.list_members(ListRequest::default()).await.unwrap_err();
         assert!(error_chain(&status).contains("stopped responding"), "{status:?}");
     });
@@ -76,7 +76,7 @@ fn plant_pack(store: &Path) -> std::path::PathBuf {
 }
 
 #[test]
-fn members_change_their_addresses_and_the_last_one_its_store() {
+fn members_change_addresses_and_the_last_one_replaces_its_store() {
     let mut scenario = Scenario::start(Options::default(), seed::of_run("addresses"), 5);
     let mut members = Members::three(&mut scenario.cluster);
     scenario.backup();
@@ -99,7 +99,7 @@ fn members_change_their_addresses_and_the_last_one_its_store() {
     let _ = cluster.ctl(["cluster", "transfer-leader", "ctl1"]).ok();
 
     // One batch of entries takes longer than a heartbeat interval to reach ctl3.
-    let slow_link = Line::to(&members.all["ctl3"].address, THIN_LINE);
+    let slow_link = TcpProxy::to(&members.all["ctl3"].address, SLOW_LINK_RATE);
     let _ = set_address(cluster, &[&format!("ctl3={}", slow_link.address())]).ok();
     let patterns: Vec<String> = (0..60)
         .map(|n| format!("/{n}{}", "/directory".repeat(90)))

@@ -122,7 +122,7 @@ fn killing_the_leader_loses_nothing() {
             assert_recovers(cluster, &member.store_dir, snapshot, &root, expected);
         }
     }
-    let (copy, _) = world.started_copy("copy", &["restore", archiving::SOURCE]);
+    let (copy, _) = world.restore_and_start("copy", &["restore", archiving::SOURCE]);
     assert_eq!(
         copy.number("SELECT count(*) FROM t"),
         world.server.number("SELECT count(*) FROM t")
@@ -138,7 +138,7 @@ fn clients_leave_a_frozen_leader_and_schedules_continue() {
     cluster.wait_in_sync();
     let processes = members.all.keys().map(|name| members.process(name));
     let marks: Vec<_> = processes.map(|process| (process, process.mark())).collect();
-    let backup = cluster.ctl_beside(&["backup", "run", scenario::SOURCE, "--wait"]);
+    let backup = cluster.ctl_in_background(&["backup", "run", scenario::SOURCE, "--wait"]);
     let (process, _) = wait::until("an upload to the leader", || {
         (marks.iter()).find(|(process, mark)| process.announced(*mark, "upload"))
     });
@@ -163,6 +163,6 @@ fn clients_leave_a_frozen_leader_and_schedules_continue() {
     });
     process.resume();
     cluster.wait_in_sync();
-    scenario.adopt();
+    scenario.record_new_snapshots();
     scenario.assert_all_restore();
 }

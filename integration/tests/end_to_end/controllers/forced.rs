@@ -21,13 +21,13 @@ const PAUSED: &str = "paused after a forced failover";
 const SHORT_POLICY: &str = "kind: Policy\nname: short\nkeep: {last: 1, at_least: 1, manual: true}\n";
 
 /// A file source, and every snapshot that was acknowledged.
-struct Files {
+struct FileSource {
     source: String,
     root: PathBuf,
     snapshots: Vec<(String, Tree)>,
 }
 
-impl Files {
+impl FileSource {
     fn add(cluster: &mut Cluster, agent: &str) -> Self {
         let (source, root) = (
             format!("{agent}/files"),
@@ -52,7 +52,7 @@ impl Files {
             bytes,
         )
         .unwrap();
-        let id = retried(cluster, &["backup", "run", &self.source, "--wait", "-o", "name"]);
+        let id = ctl_with_retries(cluster, &["backup", "run", &self.source, "--wait", "-o", "name"]);
         self.snapshots
             .push((format!("{}@{id}", self.source), tree::read(&self.root)));
         id
@@ -83,7 +83,7 @@ fn two_sites(cluster: &mut Cluster) -> Members {
 }
 
 /// Repeats a command until it succeeds, and returns its output. On a busy machine, an election can interrupt it.
-fn retried(cluster: &Cluster, args: &[&str]) -> String {
+fn ctl_with_retries(cluster: &Cluster, args: &[&str]) -> String {
     wait::until(&args.join(" "), || {
         let output = cluster.ctl(args);
         if output.code != 0 {
@@ -116,7 +116,7 @@ fn wait_for_refusal(cluster: &Cluster, args: &[&str], reason: &str) {
 }
 
 fn is_paused(cluster: &Cluster) -> bool {
-    retried(cluster, &["status"]).contains(PAUSED)
+    ctl_with_retries(cluster, &["status"]).contains(PAUSED)
 }
 
 /// Copies the context, for an operator who will not see the next generation.
@@ -166,9 +166,9 @@ fn wait_for_leader_at_primary(cluster: &Cluster) {
 #[test]
 fn the_standby_takes_over_from_a_destroyed_site_and_fails_back() {
     let mut cluster = Cluster::start_with(Options::with_test_clock());
-    let mut files = Files::add(&mut cluster, "web1");
+    let mut files = FileSource::add(&mut cluster, "web1");
     // This source is in another vault, because damage also pauses retention.
-    let mut expiring = Files::add(&mut cluster, "web2");
+    let mut expiring = FileSource::add(&mut cluster, "web2");
     expiring.use_short_policy(&cluster);
     let mut members = two_sites(&mut cluster);
     let cluster = &cluster;
@@ -196,13 +196,13 @@ fn the_standby_takes_over_from_a_destroyed_site_and_fails_back() {
     restart_standby(cluster, &mut members, "\"1MiB\"", "\"100000GiB\"");
     fs::write(files.root.join("missed"), "only the primary site has this").unwrap();
     // This fails while the standby leads. Afterwards it is not in sync, so it cannot lead again.
-    let incomplete = retried(cluster, &["backup", "run", FILES, "--wait", "-o", "name"]);
+    let incomplete = ctl_with_retries(cluster, &["backup", "run", FILES, "--wait", "-o", "name"]);
     let stored = |name: &str| {
         let mut packs = objects(&members.all[name].store_dir);
         packs.retain(|path| path.starts_with("packs"));
         packs
     };
-    retried(cluster, &["snapshot", "delete", &deleted]);
+    ctl_with_retries(cluster, &["snapshot", "delete", &deleted]);
     cluster.set_clock_ahead(2 * DAY);
     wait::until("a pack to be rewritten", || {
         let is_collected = cluster.ctl(["gc", "--ignore-undo-period"]).code == 0;
@@ -227,7 +227,7 @@ fn the_standby_takes_over_from_a_destroyed_site_and_fails_back() {
     wait_for_refusal(cluster, &["plan", "resume", "move"], "--retry switch");
     assert_refused(&cluster.ctl(["gc"]), PAUSED);
     assert_refused(&cluster.ctl(["site", "failback"]), "ctl1, ctl2 must be imported");
-    let status = retried(cluster, &["status"]);
+    let status = ctl_with_retries(cluster, &["status"]);
     assert!(status.contains("damaged or missing pack"), "{status}");
     assert!(!status.contains("snapshot delete"), "{status}");
     expiring.back_up(cluster);
@@ -243,7 +243,7 @@ fn the_standby_takes_over_from_a_destroyed_site_and_fails_back() {
             .code,
         0
     );
-    retried(cluster, &["snapshot", "delete", &incomplete]);
+    ctl_with_retries(cluster, &["snapshot", "delete", &incomplete]);
 
     // The agent reconnects automatically, and the new generation survives a restart.
     files.back_up(cluster);
@@ -257,16 +257,16 @@ fn the_standby_takes_over_from_a_destroyed_site_and_fails_back() {
     // Retention is paused: it had time during the restart and the rebuild, but has not deleted the older snapshot.
     expiring.assert_all_restore(cluster);
     assert!(cluster.snapshots(&expiring.source).len() >= 2);
-    retried(cluster, &["site", "failback", "--lost", "ctl1,ctl2", "--yes"]);
+    ctl_with_retries(cluster, &["site", "failback", "--lost", "ctl1,ctl2", "--yes"]);
     wait::until("retention to resume", || {
         (cluster.snapshots(&expiring.source) == [kept.as_str()]).then_some(())
     });
-    retried(cluster, &["site", "failback"]);
+    ctl_with_retries(cluster, &["site", "failback"]);
     wait_for_leader_at_primary(cluster);
     assert!(!is_paused(cluster));
     files.back_up(cluster);
     files.assert_all_restore(cluster);
-    let audit = retried(cluster, &["audit"]);
+    let audit = ctl_with_retries(cluster, &["audit"]);
     assert!(
         audit.contains("site.force-failover") && audit.contains("member.declare-lost"),
         "{audit}"
@@ -277,7 +277,7 @@ fn the_standby_takes_over_from_a_destroyed_site_and_fails_back() {
 #[test]
 fn after_failback_everything_restores_that_either_side_acknowledged() {
     let mut world = Archiving::start("");
-    let mut files = Files::add(&mut world.cluster, "web1");
+    let mut files = FileSource::add(&mut world.cluster, "web1");
     world.server.execute("CREATE TABLE t (n int)");
     let _ = world.cluster.backup(archiving::SOURCE).ok();
     let mut members = two_sites(&mut world.cluster);
@@ -304,9 +304,9 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
 
     // The primary site keeps its quorum and continues without the standby.
     kill_standby(&world.cluster, &members);
-    let mut late_files = Files::add(&mut world.cluster, "web2");
+    let mut late_files = FileSource::add(&mut world.cluster, "web2");
     let cluster = &world.cluster;
-    retried(cluster, &["snapshot", "hold", &shared, "--reason", "audit"]);
+    ctl_with_retries(cluster, &["snapshot", "hold", &shared, "--reason", "audit"]);
     for _ in 0..2 {
         files.back_up(cluster);
         write(&world);
@@ -340,7 +340,7 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
     let replaced = "which a forced failover has replaced";
     assert!(
         agent
-            .wait_for_line(mark, wait::PATIENCE, |line| line.contains(replaced))
+            .wait_for_line(mark, wait::TIMEOUT, |line| line.contains(replaced))
             .is_some(),
         "{}",
         agent.tail(20)
@@ -363,7 +363,7 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
             .then_some(())
     });
     fs::write(late_files.root.join("late"), "after the failover").unwrap();
-    let late = retried(
+    let late = ctl_with_retries(
         cluster,
         &[
             "--config-dir",
@@ -403,7 +403,7 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
         let agent = cluster.agent_process("web2");
         let has_moved = |line: &str| line.contains("the cluster has a new generation");
         assert!(
-            agent.wait_for_line(0, wait::PATIENCE, has_moved).is_some(),
+            agent.wait_for_line(0, wait::TIMEOUT, has_moved).is_some(),
             "{}",
             agent.tail(20)
         );
@@ -416,7 +416,7 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
         let process = members.process(name);
         let hint = |line: &str| line.contains("site failback --import");
         assert!(
-            process.wait_for_line(0, wait::PATIENCE, hint).is_some(),
+            process.wait_for_line(0, wait::TIMEOUT, hint).is_some(),
             "{}",
             process.tail(20)
         );
@@ -443,7 +443,7 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
     assert!(!cluster.ctl(prune).stderr.contains(PAUSED));
 
     rebuild_primary(cluster, &mut members);
-    retried(cluster, &["site", "failback"]);
+    ctl_with_retries(cluster, &["site", "failback"]);
     wait_for_leader_at_primary(cluster);
     assert_eq!(cluster.snapshots(FILES)[0], newest);
     wait_for_refusal(cluster, &["snapshot", "delete", &shared], "is held");
@@ -461,7 +461,7 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
             expected,
         );
     }
-    let (copy, _) = world.started_copy("copy", &["restore", archiving::SOURCE]);
+    let (copy, _) = world.restore_and_start("copy", &["restore", archiving::SOURCE]);
     assert_eq!(copy.number("SELECT count(*) FROM t"), 5000);
 }
 
@@ -469,7 +469,7 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
 #[test]
 fn missed_changes_and_operator_mistakes_lose_no_backup() {
     let mut cluster = Cluster::start_with(Options::default());
-    let mut files = Files::add(&mut cluster, "web1");
+    let mut files = FileSource::add(&mut cluster, "web1");
     files.use_short_policy(&cluster);
     let mut members = two_sites(&mut cluster);
     let cluster = &cluster;
@@ -491,7 +491,7 @@ fn missed_changes_and_operator_mistakes_lose_no_backup() {
     cluster.wait_equal_catalogs();
     kill_standby(cluster, &members);
     cluster.apply(&SHORT_POLICY.replace("last: 1", "last: 50"));
-    retried(cluster, &["key", "rotate", "web1"]);
+    ctl_with_retries(cluster, &["key", "rotate", "web1"]);
     let missed = files.back_up(cluster);
     // This brings the leader's catalog backup up to date.
     let _ = cluster.ctl(["doctor"]);
@@ -525,14 +525,14 @@ fn missed_changes_and_operator_mistakes_lose_no_backup() {
     let second = force(cluster).ok().stderr;
     assert!(second.contains("serving generation 3."), "{second}");
 
-    retried(cluster, &["key", "distribute", "web1"]);
+    ctl_with_retries(cluster, &["key", "distribute", "web1"]);
     assert_refused(&cluster.ctl(["key", "rotate", "web1"]), PAUSED);
     files.back_up(cluster);
 
     let store =
         |name: &str, store_owner: &str| format!("{name}={}", members.all[store_owner].store_dir.display());
     let (ctl1, ctl2) = (store("ctl1", "ctl1"), store("ctl2", "ctl2"));
-    retried(cluster, &["site", "failback", "--lost", "ctl1,ctl2", "--yes"]);
+    ctl_with_retries(cluster, &["site", "failback", "--lost", "ctl1,ctl2", "--yes"]);
     members.all.remove("ctl1");
     let rebuilt = members.grow_at(cluster, "primary");
     let wrong = format!("ctl1={}", members.all[&rebuilt].store_dir.display());
@@ -556,7 +556,7 @@ fn missed_changes_and_operator_mistakes_lose_no_backup() {
     });
     assert!(is_paused(cluster));
     cluster.apply(&SHORT_POLICY.replace("last: 1", "last: 50"));
-    retried(cluster, &import);
+    ctl_with_retries(cluster, &import);
     assert!(!is_paused(cluster));
     files.back_up(cluster);
     files.assert_all_restore(cluster);

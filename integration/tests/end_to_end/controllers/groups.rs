@@ -20,7 +20,7 @@ fn a_run_survives_the_death_of_the_leader() {
         "{sources}kind: Group\nname: shop\nmembers: {MEMBERS:?}\npolicy: none\n"
     ));
     let mut controllers = Members::three(&mut cluster);
-    let backup = cluster.ctl_beside(&["backup", "run", "--group", "shop", "--wait", "-o", "json"]);
+    let backup = cluster.ctl_in_background(&["backup", "run", "--group", "shop", "--wait", "-o", "json"]);
     wait::until("the second member's backup", || waiting.exists().then_some(()));
     let leader = cluster.wait_in_sync();
     controllers.process(&leader).kill();

@@ -92,12 +92,12 @@ fn every_acknowledged_commit_survives_the_loss_of_the_host() {
                 "recover", "--kit", "kit.txt", "--from", from, &snapshot, "--latest",
             ];
             let copy = start_copy(&cluster, base.path(), "recovered", &recover);
-            assert_has(&copy, &acknowledged, round);
+            assert_contains_commits(&copy, &acknowledged, round);
             drop(copy);
             remove(&base.path().join("recovered"));
         }
         let mut restored = start_copy(&cluster, base.path(), "main", &["restore", SOURCE]);
-        assert_has(&restored, &acknowledged, round);
+        assert_contains_commits(&restored, &acknowledged, round);
         println!(
             "round {round}: all {} acknowledged commits restored; leader lost: {}",
             acknowledged.len(),
@@ -200,7 +200,7 @@ fn start_copy(cluster: &Cluster, base: &Path, name: &str, command: &[&str]) -> S
     copy
 }
 
-fn assert_has(server: &Server, acknowledged: &BTreeSet<u64>, round: u64) {
+fn assert_contains_commits(server: &Server, acknowledged: &BTreeSet<u64>, round: u64) {
     let ids = server.query("SELECT id FROM commits");
     let restored: BTreeSet<u64> = ids.lines().map(|id| id.parse().unwrap()).collect();
     let lost: Vec<_> = acknowledged.difference(&restored).collect();

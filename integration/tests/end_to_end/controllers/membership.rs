@@ -30,10 +30,10 @@ fn a_single_controller_grows_to_five_and_shrinks_again() {
     scenario.rewrite_blob(4 << 20);
     let cluster = &scenario.cluster;
     cluster.apply_limits(SOURCE, scenario.root(), "{bandwidth: 1MiB/s}");
-    let backup = cluster.ctl_beside(&["backup", "run", SOURCE, "--wait"]);
+    let backup = cluster.ctl_in_background(&["backup", "run", SOURCE, "--wait"]);
     members.grow(cluster, 3);
     let _ = backup.join().unwrap().ok();
-    scenario.adopt();
+    scenario.record_new_snapshots();
     assert_refused(
         scenario
             .cluster
@@ -148,7 +148,7 @@ fn members_restart_in_turn_and_a_minority_explains_how_to_restore() {
     );
     cluster.set_clock_ahead(120);
     let is_notified = |text: &str| {
-        format!("{:?}", receiver.taken("/ops"))
+        format!("{:?}", receiver.requests("/ops"))
             .contains(text)
             .then_some(())
     };

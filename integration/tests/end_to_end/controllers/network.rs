@@ -4,19 +4,19 @@ use holdfast_integration::harness::{Cluster, Member, Members, Options, Output};
 use std::process::Command;
 
 /// Set in the copy of a test that runs inside its own network and mount namespaces.
-const INSIDE: &str = "HOLDFAST_TEST_IN_NAMESPACE";
+const IN_NAMESPACE_VAR: &str = "HOLDFAST_TEST_IN_NAMESPACE";
 
 /// Runs the one test that matches `filter` as a child process in new namespaces, and returns true. In that child,
 /// returns false.
-pub(super) fn ran_inside(filter: &str) -> bool {
-    if std::env::var_os(INSIDE).is_some() {
+pub(super) fn reran_in_namespace(filter: &str) -> bool {
+    if std::env::var_os(IN_NAMESPACE_VAR).is_some() {
         return false;
     }
     let mut command = Command::new("unshare");
     command
         .args(["--net", "--mount"])
         .arg(std::env::current_exe().unwrap());
-    command.args(["--nocapture", filter]).env(INSIDE, "1");
+    command.args(["--nocapture", filter]).env(IN_NAMESPACE_VAR, "1");
     let text = Output::of(command).ok().text();
     assert!(text.contains("1 passed"), "{text}");
     println!("{text}");

@@ -54,7 +54,7 @@ impl Model for Register {
 }
 
 struct History {
-    began: Instant,
+    started: Instant,
     last_value: AtomicU64,
     /// The highest value whose write was acknowledged.
     acknowledged: AtomicU64,
@@ -63,7 +63,7 @@ struct History {
 
 impl History {
     fn now(&self) -> i64 {
-        self.began.elapsed().as_micros() as i64
+        self.started.elapsed().as_micros() as i64
     }
 
     fn record(&self, op: Access, call_time: i64, return_time: i64) -> usize {
@@ -151,7 +151,7 @@ impl History {
                 > 5
         );
         assert_eq!(
-            porcupine_rs::check_operations_timeout(&operations, wait::PATIENCE),
+            porcupine_rs::check_operations_timeout(&operations, wait::TIMEOUT),
             CheckResult::Ok,
             "not linearizable"
         );
@@ -160,13 +160,13 @@ impl History {
 
 #[test]
 fn the_catalog_is_linearizable_and_a_deposed_leader_deletes_nothing() {
-    if network::ran_inside("controllers::partitions::") {
+    if network::reran_in_namespace("controllers::partitions::") {
         return;
     }
     let (cluster, members) = network::start(|_| {});
     let mut scenario = Scenario::on(cluster, seed::of_run("partitions"), 200);
     let history = Arc::new(History {
-        began: Instant::now(),
+        started: Instant::now(),
         last_value: 0.into(),
         acknowledged: 0.into(),
         operations: Mutex::default(),
@@ -200,7 +200,7 @@ fn the_catalog_is_linearizable_and_a_deposed_leader_deletes_nothing() {
         let stored = |name: &String| objects(&members.all[name].store_dir);
         let before = stored(&leader);
         let mark = process.mark();
-        let gc = cluster.ctl_beside(&["gc", "--ignore-undo-period"]);
+        let gc = cluster.ctl_in_background(&["gc", "--ignore-undo-period"]);
         while !gc.is_finished()
             && process
                 .wait_for_line(mark, CALL_INTERVAL, |line| line.contains("gc-mark"))

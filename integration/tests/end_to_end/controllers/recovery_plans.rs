@@ -41,14 +41,14 @@ fn killing_the_leader_or_the_agent_at_any_step_repeats_no_command() {
     // Also kill at random moments: between steps, and between the creation and the start of a job.
     for round in 0..seed::count(0, 12) {
         let victim = [Victim::Leader, Victim::Agent][round % 2];
-        world.begin();
+        world.start_run();
         for _ in 0..2 {
             let leader = world.app.cluster.wait_in_sync();
             world.app.run().iter().for_each(|run| world.decide(run, true));
             wait::pause_for(Duration::from_millis(rng.below(300)));
             world.kill(victim, &leader);
         }
-        world.finish();
+        world.finish_run();
     }
     world.app.cluster.wait_equal_catalogs();
 }
@@ -70,9 +70,9 @@ impl World {
 
     fn kill_during_every_step(&mut self, victim: Victim) {
         STAGES.concat().iter().for_each(|name| self.hold(name, true));
-        self.begin();
+        self.start_run();
         for stage in STAGES {
-            let before = self.until(stage[0], false, |run| {
+            let before = self.drive_until(stage[0], false, |run| {
                 stage.iter().all(|name| self.has_reached(run, name))
             });
             let leader = self.app.cluster.wait_in_sync();
@@ -85,7 +85,7 @@ impl World {
                     held.iter().all(|name| step(&run, name)["state"] == "interrupted"),
                     "{run}"
                 );
-                let refused = self.until_answered("plan resume shop --detach");
+                let refused = self.ctl_until_answered("plan resume shop --detach");
                 assert!(refused.contains("--retry"), "{refused}");
             }
             stage.iter().for_each(|name| self.hold(name, false));
@@ -95,7 +95,7 @@ impl World {
                     .any(|state| step(run, name)["state"] == *state)
                     && step(run, name)["needs_decision"] == false
             };
-            let run = self.until(stage[0], stage == ["go"], |run| {
+            let run = self.drive_until(stage[0], stage == ["go"], |run| {
                 stage.iter().all(|name| is_done(run, name))
             });
             // A command that the agent has started does not depend on the leader.
@@ -109,7 +109,7 @@ impl World {
                 "{run}"
             );
         }
-        self.finish();
+        self.finish_run();
     }
 
     /// Blocks or releases a step. The restore step is blocked by a low bandwidth limit.
@@ -142,20 +142,20 @@ impl World {
         }
     }
 
-    fn begin(&self) {
+    fn start_run(&self) {
         let _ = fs::remove_dir_all(self.app.target());
         fs::write(self.app.cluster.dir().join("log"), "").unwrap();
-        let previous = self.until_answered("plan runs -o name");
+        let previous = self.ctl_until_answered("plan runs -o name");
         wait::until("the run to start", || {
-            if self.until_answered("plan runs -o name") != previous {
+            if self.ctl_until_answered("plan runs -o name") != previous {
                 return Some(());
             }
             (self.app.ctl("plan run shop --repeat --detach").code == 0).then_some(())
         });
     }
 
-    fn finish(&self) {
-        let run = self.until("the end", true, |run| run["state"] == "succeeded");
+    fn finish_run(&self) {
+        let run = self.drive_until("the end", true, |run| run["state"] == "succeeded");
         for name in COMMANDS {
             let (step, count) = (step(&run, name), self.app.count(name));
             let is_as_reported = if step["state"] == "succeeded" {
@@ -185,8 +185,8 @@ impl World {
     }
 
     /// Acts as the operator until `wanted` accepts the run. An election may interrupt a step at any time.
-    fn until(&self, stage: &str, approves: bool, wanted: impl Fn(&Value) -> bool) -> Value {
-        let found = wait::poll(wait::PATIENCE, || {
+    fn drive_until(&self, stage: &str, approves: bool, wanted: impl Fn(&Value) -> bool) -> Value {
+        let found = wait::poll(wait::TIMEOUT, || {
             let run = self.app.run()?;
             if wanted(&run) {
                 return Some(run);
@@ -219,7 +219,7 @@ impl World {
     }
 
     /// Repeats a command until the catalog accepts or refuses it, and returns its output.
-    fn until_answered(&self, line: &str) -> String {
+    fn ctl_until_answered(&self, line: &str) -> String {
         wait::until(line, || {
             let output = self.app.ctl(line);
             match output.code {

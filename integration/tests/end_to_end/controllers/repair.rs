@@ -18,10 +18,10 @@ fn start(test: &str) -> (Scenario, Members) {
 }
 
 #[test]
-fn a_member_that_missed_backups_and_a_collection_catches_up() {
+fn member_that_missed_backups_and_gc_catches_up() {
     let (mut scenario, mut members) = start("lagging");
     let (first, before) = (
-        scenario.noted().remove(0),
+        scenario.recorded_snapshots().remove(0),
         objects(&members.all["ctl2"].store_dir),
     );
     members.process("ctl2").kill();
@@ -131,7 +131,7 @@ fn a_member_with_an_emptied_or_reverted_disk_does_not_take_part() {
         let process = members.process("ctl1");
         assert!(
             process
-                .wait_for_line(0, wait::PATIENCE, |line| line.contains(text))
+                .wait_for_line(0, wait::TIMEOUT, |line| line.contains(text))
                 .is_some()
         );
         assert!(!wait::until("the member to exit", || process.exited()).success());

@@ -8,7 +8,7 @@ use holdfast_integration::{
 };
 
 /// Stops members, and saves or restores their data and store directories.
-fn snapshot(members: &Members, names: &[String], restore: bool) {
+fn save_or_restore_disks(members: &Members, names: &[String], restore: bool) {
     for name in names {
         members.process(name).kill();
     }
@@ -38,24 +38,24 @@ fn wait_for_status(cluster: &Cluster, text: &str) -> String {
 
 /// Runs a backup, then rolls the followers back to before it. Returns the scenario, the members, the leader, the
 /// stopped followers and the snapshot's ID.
-fn forget_a_backup(test: &str) -> (Scenario, Members, String, Vec<String>, String) {
+fn roll_back_followers_after_backup(test: &str) -> (Scenario, Members, String, Vec<String>, String) {
     let mut scenario = Scenario::start(Options::default(), seed::of_run(test), 5);
     let mut members = Members::three(&mut scenario.cluster);
     let leader = scenario.cluster.wait_in_sync();
     let followers = members.except(&leader);
-    snapshot(&members, &followers, false);
+    save_or_restore_disks(&members, &followers, false);
     start(&scenario.cluster, &mut members, &followers);
     let _ = scenario.cluster.wait_in_sync();
     let _ = scenario.cluster.ctl(["cluster", "transfer-leader", &leader]).ok();
     let id = scenario.backup();
     scenario.cluster.wait_equal_catalogs();
-    snapshot(&members, &followers, true);
+    save_or_restore_disks(&members, &followers, true);
     (scenario, members, leader, followers, id)
 }
 
 #[test]
 fn a_running_leader_refills_a_majority_that_was_rolled_back() {
-    let (mut scenario, mut members, _, followers, _) = forget_a_backup("refilled");
+    let (mut scenario, mut members, _, followers, _) = roll_back_followers_after_backup("refilled");
     start(&scenario.cluster, &mut members, &followers);
     wait_for_status(&scenario.cluster, "rolled back");
     scenario.change();
@@ -65,7 +65,7 @@ fn a_running_leader_refills_a_majority_that_was_rolled_back() {
 
 #[test]
 fn the_only_member_with_the_lost_backups_keeps_them() {
-    let (mut scenario, mut members, leader, followers, id) = forget_a_backup("forked");
+    let (mut scenario, mut members, leader, followers, id) = roll_back_followers_after_backup("forked");
     members.process(&leader).kill();
     let cluster = &scenario.cluster;
     start(cluster, &mut members, &followers);

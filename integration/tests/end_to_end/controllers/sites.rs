@@ -15,7 +15,7 @@ const FILES: &str = "web1/files";
 const FILE_LEN: usize = 18 << 20;
 
 /// Grows the cluster to `ctl1` and `ctl2` at site `primary`, and `ctl3` at site `standby`.
-fn two_and_one(cluster: &mut Cluster) -> Members {
+fn two_sites(cluster: &mut Cluster) -> Members {
     let mut members = Members::of(cluster);
     members.grow_at(cluster, "primary");
     members.grow_at(cluster, "standby");
@@ -67,7 +67,7 @@ fn wait_for_status(cluster: &Cluster, text: &str) {
 #[test]
 fn a_planned_failover_during_backups_loses_nothing() {
     let mut scenario = Scenario::start(Options::default(), seed::of_run("planned_failover"), 20);
-    let members = two_and_one(&mut scenario.cluster);
+    let members = two_sites(&mut scenario.cluster);
     let cluster = &scenario.cluster;
     assert_eq!(
         sites(cluster, "on_loss"),
@@ -89,7 +89,7 @@ fn a_planned_failover_during_backups_loses_nothing() {
         let cluster = &scenario.cluster;
         let processes = members.all.keys().map(|name| members.process(name));
         let marks: Vec<_> = processes.map(|process| (process, process.mark())).collect();
-        let backup = cluster.ctl_beside(&["backup", "run", scenario::SOURCE, "--wait"]);
+        let backup = cluster.ctl_in_background(&["backup", "run", scenario::SOURCE, "--wait"]);
         wait::until("an upload", || {
             marks
                 .iter()
@@ -100,14 +100,14 @@ fn a_planned_failover_during_backups_loses_nothing() {
         assert_eq!(sites(cluster, "preferred")[site], true);
         assert_eq!(sites(cluster, "home")["primary"], true);
         let _ = backup.join().unwrap().ok();
-        assert!(!scenario.adopt().is_empty());
+        assert!(!scenario.record_new_snapshots().is_empty());
     }
 
     let cluster = &scenario.cluster;
     cluster.wait_in_sync();
     scenario.assert_all_restore();
     assert_verifies(cluster);
-    for id in scenario.noted() {
+    for id in scenario.recorded_snapshots() {
         assert_recovers(
             cluster,
             &members.all["ctl3"].store_dir,
@@ -178,13 +178,13 @@ fn two_sites_and_a_witness_survive_the_loss_of_the_primary_site() {
     assert!(
         members
             .process(&witness)
-            .wait_for_line(mark, wait::PATIENCE, is_handover)
+            .wait_for_line(mark, wait::TIMEOUT, is_handover)
             .is_some()
     );
     let _ = eventually(cluster, &["get", "policies", "acknowledged"]);
 
     cluster.wait_connected(scenario::AGENT);
-    for id in scenario.noted() {
+    for id in scenario.recorded_snapshots() {
         assert_recovers(
             cluster,
             &members.all["ctl2"].store_dir,
@@ -206,7 +206,7 @@ fn two_sites_and_a_witness_survive_the_loss_of_the_primary_site() {
     wait_for_leader_at(cluster, "primary");
     cluster.wait_in_sync();
     assert_verifies(cluster);
-    assert!(!scenario.adopt().is_empty());
+    assert!(!scenario.record_new_snapshots().is_empty());
     scenario.assert_all_restore();
     let witness = &members.all[&witness];
     assert!(!witness.store_dir.exists());
@@ -216,14 +216,14 @@ fn two_sites_and_a_witness_survive_the_loss_of_the_primary_site() {
 }
 
 #[test]
-fn a_member_site_in_after_counts_only_while_it_is_in_sync() {
+fn site_in_policy_after_counts_only_while_in_sync() {
     let mut world = Archiving::start("");
     let root = world.cluster.dir().join("source");
     fs::create_dir(&root).unwrap();
     fs::write(root.join("file"), "content").unwrap();
     world.cluster.add_agent("web1", &[&root]);
     let files = source_document(FILES, &root, &[]);
-    let mut members = two_and_one(&mut world.cluster);
+    let mut members = two_sites(&mut world.cluster);
     let (cluster, source) = (&world.cluster, archiving::SOURCE);
     cluster.apply(&format!(
         "kind: Policy\nname: both\nafter: [standby]\n---\n{files}policy: both\n---\n\
@@ -240,7 +240,7 @@ fn a_member_site_in_after_counts_only_while_it_is_in_sync() {
     let is_refusal = |line: &str| line.contains("is waiting for site standby");
     let agent = cluster.agent_process(archiving::AGENT);
     assert!(
-        agent.wait_for_line(0, wait::PATIENCE, is_refusal).is_some(),
+        agent.wait_for_line(0, wait::TIMEOUT, is_refusal).is_some(),
         "{}",
         agent.tail(30)
     );

@@ -28,7 +28,7 @@ fn make_leader(cluster: &Cluster, name: &str) {
 }
 
 #[test]
-fn a_lagging_member_leads_with_every_frame_and_a_deposed_leader_acknowledges_none() {
+fn new_leader_has_every_frame_and_deposed_leader_acknowledges_none() {
     let mut cluster = Cluster::start();
     let client = Client::with_source(&mut cluster);
     client.append(cluster.address(), 0..10);

@@ -71,7 +71,7 @@ impl World {
     }
 
     /// Starts or ends a fault. Both are idempotent.
-    fn set(&self, fault: Fault, is_on: bool) {
+    fn set_fault(&self, fault: Fault, is_on: bool) {
         let fill = |dir: &PathBuf| {
             let path = dir.join("filler");
             if is_on {
@@ -111,7 +111,7 @@ impl World {
 
     fn wait_for(&self, description: &str, wanted: impl Fn(&Value) -> bool) -> Value {
         let mut last = None;
-        let found = wait::poll(wait::PATIENCE, || {
+        let found = wait::poll(wait::TIMEOUT, || {
             last = self.status();
             last.clone().filter(&wanted)
         });
@@ -128,7 +128,7 @@ impl World {
     /// Ends the faults and restarts stopped members. Once the tolerance is 1, returns the leader's name followed by the
     /// followers'.
     fn heal(&mut self, faults: &[Fault]) -> [&'static str; 3] {
-        faults.iter().for_each(|fault| self.set(*fault, false));
+        faults.iter().for_each(|fault| self.set_fault(*fault, false));
         for name in NAMES {
             if self.members.process(name).exited().is_some() {
                 self.members.start(&self.scenario.cluster, name);
@@ -148,7 +148,7 @@ impl World {
         wait::until(&format!("a backup after {after}"), || {
             (self.scenario.cluster.backup(SOURCE).code == 0).then_some(())
         });
-        self.scenario.adopt();
+        self.scenario.record_new_snapshots();
     }
 }
 
@@ -174,7 +174,7 @@ fn hidden_faults_are_reported(world: &mut World) {
         Fault::AgentRoute(first),
         Fault::AgentRoute(second),
     ];
-    faults.iter().for_each(|fault| world.set(*fault, true));
+    faults.iter().for_each(|fault| world.set_fault(*fault, true));
     world.wait_for_reason(&format!("{first} cannot connect to {second}"));
     world.wait_for_reason("agent web1 cannot connect to");
     let cluster = &world.scenario.cluster;
@@ -192,28 +192,28 @@ fn hidden_faults_are_reported(world: &mut World) {
         let check = cluster.ctl(["status", "--check"]);
         (check.code == 4 && check.text().contains("the failure tolerance is 0 instead of 1")).then_some(())
     });
-    faults.iter().for_each(|fault| world.set(*fault, false));
+    faults.iter().for_each(|fault| world.set_fault(*fault, false));
 }
 
 /// The skewed member has the lower node ID, so it would otherwise be the first choice.
 fn a_full_leader_hands_over_but_not_to_a_skewed_member(world: &mut World) {
     let [full, skewed, healthy] = world.heal(&[]);
     let faults = [Fault::Clock(skewed, 3 * HOUR), Fault::StoreFull(full)];
-    world.set(faults[0], true);
+    world.set_fault(faults[0], true);
     world.wait_for("the clock", |status| {
         status["warnings"].to_string().contains("its clock is wrong")
     });
-    world.set(faults[1], true);
+    world.set_fault(faults[1], true);
     let status = world.wait_for("another leader", |status| leader(status) != full);
     assert_eq!(leader(&status), healthy);
     world.wait_for_reason(&format!("{full} has a full store"));
     world.assert_backs_up("the leader's store was filled");
-    faults.iter().for_each(|fault| world.set(*fault, false));
+    faults.iter().for_each(|fault| world.set_fault(*fault, false));
 }
 
 #[test]
-fn whenever_it_is_one_the_loss_of_the_leader_is_survived() {
-    if network::ran_inside("controllers::tolerance::") {
+fn tolerance_of_one_survives_the_loss_of_the_leader() {
+    if network::reran_in_namespace("controllers::tolerance::") {
         return;
     }
     let seed = seed::of_run("tolerance");
@@ -224,7 +224,7 @@ fn whenever_it_is_one_the_loss_of_the_leader_is_survived() {
     for round in 0..seed::count(1, 30) as u64 {
         let mut rng = Rng::part(seed, round);
         let faults: Vec<Fault> = (0..=rng.index(2)).map(|_| Fault::random(&mut rng)).collect();
-        faults.iter().for_each(|fault| world.set(*fault, true));
+        faults.iter().for_each(|fault| world.set_fault(*fault, true));
         wait::pause_for(FAULT_DURATION);
         let status = world.status().unwrap_or_default();
         let tolerance = &status["failure_tolerance"];

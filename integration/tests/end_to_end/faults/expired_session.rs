@@ -10,7 +10,7 @@ use holdfast_integration::{
 use std::time::Duration;
 
 #[test]
-fn an_agent_that_slept_through_its_lease_does_not_commit() {
+fn agent_suspended_past_its_lease_does_not_commit() {
     let mut scenario = Scenario::start(Options::default(), seed::of_run("ended_session"), 400);
     scenario.backup();
     scenario.change();
@@ -39,17 +39,17 @@ fn an_agent_that_slept_through_its_lease_does_not_commit() {
     agent.resume();
     let output = running.join().unwrap();
     scenario.cluster.wait_connected(AGENT);
-    let new = scenario.adopt();
+    let new = scenario.record_new_snapshots();
     // A retry may have created a snapshot, but the suspended attempt must not have.
     assert!(
         output.code != 0 || new.len() == 1,
         "acknowledged without a snapshot: {output:?}"
     );
     assert!(new.len() <= 1 && snapshots_at_expiry == 1);
-    let done = wait::poll(wait::PATIENCE, || {
+    let done = wait::poll(wait::TIMEOUT, || {
         (scenario.cluster.backup(SOURCE).code == 0).then_some(())
     });
     assert!(done.is_some(), "no backup succeeds after the lease expired");
-    scenario.adopt();
+    scenario.record_new_snapshots();
     scenario.assert_all_restore();
 }

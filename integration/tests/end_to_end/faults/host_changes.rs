@@ -32,7 +32,7 @@ fn start_with(options: Options) -> (Cluster, PathBuf) {
 }
 
 #[test]
-fn a_deleted_agent_leaves_its_backups_and_its_name() {
+fn deleted_agent_keeps_its_backups_and_can_be_added_again() {
     let (mut cluster, root) = start();
     cluster.kill_agent(AGENT);
     let _ = cluster.ctl(["delete", "agent", AGENT]).ok();
@@ -168,7 +168,7 @@ fn with_clock() -> (Options, tempfile::NamedTempFile) {
 }
 
 #[test]
-fn a_controller_older_than_the_last_collection_finds_what_that_moved() {
+fn controller_rolled_back_past_gc_finds_the_rewritten_packs() {
     let (options, clock) = with_clock();
     let (mut cluster, root) = start_with(options);
     let noise = |seed: u64| {
@@ -220,7 +220,7 @@ fn a_controller_older_than_the_last_collection_finds_what_that_moved() {
 }
 
 #[test]
-fn a_restore_of_long_ago_is_not_repeated_for_an_older_controller() {
+fn rolled_back_controller_does_not_repeat_a_finished_restore() {
     let (mut cluster, root) = start();
     cluster.kill_agent(AGENT);
     let to = cluster.dir().join("agent-restores/once");
@@ -233,7 +233,7 @@ fn a_restore_of_long_ago_is_not_repeated_for_an_older_controller() {
         "--to",
         to.to_str().unwrap(),
     ];
-    let _restoring = cluster.ctl_beside(&restore_args);
+    let _restoring = cluster.ctl_in_background(&restore_args);
     wait::until("the restore job", || {
         let jobs = cluster.ctl(["get", "jobs", "-o", "json"]).ok().rows();
         jobs.iter().any(|job| job["kind"] == "restore").then_some(())

@@ -11,7 +11,7 @@ const AGENT: &str = "web1";
 const SOURCE: &str = "web1/data";
 
 #[test]
-fn what_is_renamed_while_it_is_read_is_in_the_snapshot() {
+fn directories_renamed_during_a_backup_are_in_the_snapshot() {
     let mut cluster = Cluster::start();
     let root = cluster.dir().join("clients");
     let mut rng = Rng::new(seed::of_run("renamed"));
@@ -37,7 +37,7 @@ fn what_is_renamed_while_it_is_read_is_in_the_snapshot() {
 }
 
 #[test]
-fn more_backups_than_run_at_once_all_end() {
+fn backups_beyond_the_concurrency_limit_all_succeed() {
     let mut cluster = Cluster::start();
     let root = cluster.dir().join("sources");
     let sources: Vec<_> = (0..40).map(|n| root.join(format!("s{n}"))).collect();

@@ -10,31 +10,31 @@ use holdfast_integration::{
 use std::{collections::BTreeMap, time::Duration};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Who {
+enum Program {
     Agent,
     Controller,
 }
 
 /// Each phase by the process that logs it and its name in the log.
-const PHASES: &[(Who, &str)] = &[
-    (Who::Agent, "walk"),
-    (Who::Agent, "upload"),
-    (Who::Agent, "commit"),
-    (Who::Controller, "upload"),
-    (Who::Controller, "register"),
-    (Who::Controller, "commit-check"),
-    (Who::Controller, "commit"),
-    (Who::Controller, "raft-append"),
-    (Who::Controller, "raft-snapshot-build"),
+const PHASES: &[(Program, &str)] = &[
+    (Program::Agent, "walk"),
+    (Program::Agent, "upload"),
+    (Program::Agent, "commit"),
+    (Program::Controller, "upload"),
+    (Program::Controller, "register"),
+    (Program::Controller, "commit-check"),
+    (Program::Controller, "commit"),
+    (Program::Controller, "raft-append"),
+    (Program::Controller, "raft-snapshot-build"),
 ];
 
-struct Run {
+struct KillTest {
     scenario: Scenario,
     rng: Rng,
     kills: BTreeMap<String, usize>,
 }
 
-impl Run {
+impl KillTest {
     fn new(name: &str) -> Self {
         let seed = seed::of_run(name);
         // Take a Raft snapshot every few entries, so that one occurs during every backup.
@@ -56,7 +56,13 @@ impl Run {
     }
 
     /// Runs a backup with a trap armed. Returns the output of `holdfastctl` and whether the trap was triggered.
-    fn backup_with_trap(&mut self, watched: Who, victim: Who, phase: &str, nth: usize) -> (Output, bool) {
+    fn backup_with_trap(
+        &mut self,
+        watched: Program,
+        victim: Program,
+        phase: &str,
+        nth: usize,
+    ) -> (Output, bool) {
         let cluster = &mut self.scenario.cluster;
         let delay = Duration::from_micros(if self.rng.chance(0.5) {
             0
@@ -64,12 +70,12 @@ impl Run {
             self.rng.below(8_000)
         });
         let victim_handle = match victim {
-            Who::Agent => cluster.agent_process(AGENT).victim(),
-            Who::Controller => cluster.controller().victim(),
+            Program::Agent => cluster.agent_process(AGENT).victim(),
+            Program::Controller => cluster.controller().victim(),
         };
         let watched_process = match watched {
-            Who::Agent => cluster.agent_process(AGENT),
-            Who::Controller => cluster.controller(),
+            Program::Agent => cluster.agent_process(AGENT),
+            Program::Controller => cluster.controller(),
         };
         watched_process.arm(Trap {
             nth,
@@ -81,12 +87,12 @@ impl Run {
         command.args(["backup", "run", SOURCE, "--wait"]);
         // `holdfastctl` waits for the victim to restart, so it must run on another thread.
         let running = std::thread::spawn(move || Output::of(command));
-        let triggered = wait::poll(wait::PATIENCE, || {
+        let triggered = wait::poll(wait::TIMEOUT, || {
             let process = match watched {
-                Who::Agent => cluster.agent_process(AGENT),
-                Who::Controller => cluster.controller(),
+                Program::Agent => cluster.agent_process(AGENT),
+                Program::Controller => cluster.controller(),
             };
-            if process.sprung() {
+            if process.trap_triggered() {
                 Some(true)
             } else if running.is_finished() {
                 Some(false)
@@ -96,8 +102,8 @@ impl Run {
         })
         .expect("the trap to trigger or the backup to finish");
         match watched {
-            Who::Agent => cluster.agent_process(AGENT).disarm(),
-            Who::Controller => cluster.controller().disarm(),
+            Program::Agent => cluster.agent_process(AGENT).disarm(),
+            Program::Controller => cluster.controller().disarm(),
         };
         if triggered {
             self.restart(victim);
@@ -105,21 +111,21 @@ impl Run {
         (running.join().unwrap(), triggered)
     }
 
-    fn restart(&mut self, victim: Who) {
+    fn restart(&mut self, victim: Program) {
         let cluster = &mut self.scenario.cluster;
         match victim {
-            Who::Agent => cluster.start_agent(AGENT, None),
-            Who::Controller => cluster.start_controller(None),
+            Program::Agent => cluster.start_agent(AGENT, None),
+            Program::Controller => cluster.start_controller(None),
         }
     }
 
-    fn settle(&mut self) {
+    fn wait_until_ready(&mut self) {
         self.scenario.cluster.wait_ready();
         self.scenario.cluster.wait_connected(AGENT);
     }
 
     /// Changes the source, kills `victim` during a backup when `watched` enters `phase`, and checks the result.
-    fn kill_in(&mut self, watched: Who, victim: Who, phase: &str) {
+    fn kill_in_phase(&mut self, watched: Program, victim: Program, phase: &str) {
         let name = format!("{victim:?} in {watched:?}'s {phase}").to_lowercase();
         for attempt in 0.. {
             self.scenario.change();
@@ -127,7 +133,7 @@ impl Run {
             let start = std::time::Instant::now();
             let (output, triggered) = self.backup_with_trap(watched, victim, phase, nth);
             let answered_after = start.elapsed();
-            self.settle();
+            self.wait_until_ready();
             eprintln!(
                 "{name}: sprung {triggered}, exit code {} after {:.1} s, settled after {:.1} s: {}",
                 output.code,
@@ -135,7 +141,7 @@ impl Run {
                 start.elapsed().as_secs_f64(),
                 output.stderr.lines().last().unwrap_or_default()
             );
-            let mut new = self.scenario.adopt();
+            let mut new = self.scenario.record_new_snapshots();
             // An acknowledged backup has its snapshot.
             assert!(
                 output.code != 0 || new.len() == 1,
@@ -145,7 +151,7 @@ impl Run {
             );
             // The next backup succeeds, and no snapshot is lost.
             self.finish_backup(&name);
-            new.extend(self.scenario.adopt());
+            new.extend(self.scenario.record_new_snapshots());
             self.scenario.assert_none_lost();
             new.iter().for_each(|id| self.scenario.assert_restores(id));
             if triggered {
@@ -162,7 +168,7 @@ impl Run {
     /// Retries a backup until it succeeds. The job from before the kill may still be running and must finish first.
     fn finish_backup(&self, name: &str) {
         let mut last = None;
-        let done = wait::poll(wait::PATIENCE, || {
+        let done = wait::poll(wait::TIMEOUT, || {
             let output = self.scenario.cluster.backup(SOURCE);
             let code = output.code;
             last = Some(output);
@@ -172,21 +178,21 @@ impl Run {
     }
 
     /// Kills the victim at a random moment during its startup.
-    fn kill_at_start(&mut self, victim: Who) {
+    fn kill_at_start(&mut self, victim: Program) {
         let name = format!("{victim:?} in its start").to_lowercase();
         let moment = Duration::from_micros(self.rng.below(250_000));
         match victim {
-            Who::Agent => self.scenario.cluster.kill_agent(AGENT),
-            Who::Controller => self.scenario.cluster.kill_controller(),
+            Program::Agent => self.scenario.cluster.kill_agent(AGENT),
+            Program::Controller => self.scenario.cluster.kill_controller(),
         }
         self.restart(victim);
         wait::pause_for(moment);
         match victim {
-            Who::Agent => self.scenario.cluster.kill_agent(AGENT),
-            Who::Controller => self.scenario.cluster.kill_controller(),
+            Program::Agent => self.scenario.cluster.kill_agent(AGENT),
+            Program::Controller => self.scenario.cluster.kill_controller(),
         }
         self.restart(victim);
-        self.settle();
+        self.wait_until_ready();
         self.scenario.assert_none_lost();
         *self.kills.entry(name).or_default() += 1;
     }
@@ -199,12 +205,12 @@ impl Run {
     }
 }
 
-fn kill_everywhere(victim: Who) {
+fn kill_everywhere(victim: Program) {
     let per_phase = seed::count(2, 20);
-    let mut run = Run::new(&format!("kill_everywhere {victim:?}"));
+    let mut run = KillTest::new(&format!("kill_everywhere {victim:?}"));
     for (watched, phase) in PHASES {
         for _ in 0..per_phase {
-            run.kill_in(*watched, victim, phase);
+            run.kill_in_phase(*watched, victim, phase);
         }
     }
     for _ in 0..per_phase {
@@ -219,10 +225,10 @@ fn kill_everywhere(victim: Who) {
 
 #[test]
 fn the_agent_dies_in_every_phase() {
-    kill_everywhere(Who::Agent);
+    kill_everywhere(Program::Agent);
 }
 
 #[test]
 fn the_controller_dies_in_every_phase() {
-    kill_everywhere(Who::Controller);
+    kill_everywhere(Program::Controller);
 }

@@ -2,7 +2,7 @@
 //! restarts.
 
 use holdfast_integration::{
-    harness::{Archiving, Cluster, Line, Output},
+    harness::{Archiving, Cluster, Output, TcpProxy},
     seed::{self, Rng},
     tree, wait,
 };
@@ -13,16 +13,16 @@ use std::{
     time::Duration,
 };
 
-const FILES: &str = "web1";
+const FILES_AGENT: &str = "web1";
 const SOURCE: &str = "web1/data";
-const DATABASE: &str = "db1";
+const DATABASE_AGENT: &str = "db1";
 /// Bytes per second for each connection and direction.
 const RATE: u64 = 6 << 20;
 /// Bytes of source data per fault during the backup, so that every fault hits a running job.
-const BYTES_PER_BREAK: usize = 20 << 20;
+const BYTES_PER_FAULT: usize = 20 << 20;
 
 /// Makes a joined agent connect only to `address`.
-fn dial(cluster: &Cluster, agent: &str, address: &str) {
+fn set_controller_address(cluster: &Cluster, agent: &str, address: &str) {
     let path = cluster.agent(agent).state_dir.join("identity/agent.json");
     let mut membership: serde_json::Value = serde_json::from_slice(&fs::read(&path).unwrap()).unwrap();
     membership["addresses"] = serde_json::json!([address]);
@@ -30,7 +30,7 @@ fn dial(cluster: &Cluster, agent: &str, address: &str) {
 }
 
 /// Copies the administrator's context, changes it to connect through the proxy, and returns its directory.
-fn context_over(cluster: &Cluster, proxy: &Line) -> PathBuf {
+fn context_via_proxy(cluster: &Cluster, proxy: &TcpProxy) -> PathBuf {
     let dir = cluster.dir().join("admin-over-the-line");
     let copied = std::process::Command::new("cp")
         .arg("-a")
@@ -45,14 +45,14 @@ fn context_over(cluster: &Cluster, proxy: &Line) -> PathBuf {
 }
 
 /// After a random pause, injects one random network fault or restarts the controller.
-fn break_once(cluster: &mut Cluster, proxy: &Line, rng: &mut Rng) {
+fn inject_fault(cluster: &mut Cluster, proxy: &TcpProxy, rng: &mut Rng) {
     wait::pause_for(Duration::from_millis(200 + rng.below(2500)));
     let time = Duration::from_millis(300 + rng.below(5000));
     let fault = rng.below(6);
     println!("{fault} for {time:?}");
     match fault {
         0 | 1 => proxy.cut(),
-        2 => proxy.forget(),
+        2 => proxy.blackhole(),
         3 => proxy.stall(time),
         4 => proxy.slow(time),
         _ => {
@@ -65,7 +65,7 @@ fn break_once(cluster: &mut Cluster, proxy: &Line, rng: &mut Rng) {
 
 fn write_source(root: &Path, rng: &mut Rng, faults: u64) -> usize {
     fs::create_dir(root).unwrap();
-    let mut bytes = vec![0; BYTES_PER_BREAK / 4];
+    let mut bytes = vec![0; BYTES_PER_FAULT / 4];
     let files = 4 * faults as usize;
     for n in 0..files {
         rng.fill(&mut bytes);
@@ -75,29 +75,29 @@ fn write_source(root: &Path, rng: &mut Rng, faults: u64) -> usize {
 }
 
 #[test]
-fn whatever_happens_to_the_line_all_ends_well() {
+fn backup_archiving_and_restore_survive_network_faults() {
     let seed = seed::of_run("lines_break");
     let mut rng = Rng::new(seed);
     // Number of faults during the backup, and again during the restore.
     let faults = seed::count(2, 25) as u64;
     let mut archiving = Archiving::start("");
-    let proxy = Line::to(archiving.cluster.address(), RATE);
+    let proxy = TcpProxy::to(archiving.cluster.address(), RATE);
     let cluster = &mut archiving.cluster;
     let root = cluster.dir().join("source");
     let len = write_source(&root, &mut rng, faults);
-    cluster.join_agent(FILES, &[&root]);
-    cluster.kill_agent(DATABASE);
-    for agent in [FILES, DATABASE] {
-        dial(cluster, agent, proxy.address());
+    cluster.join_agent(FILES_AGENT, &[&root]);
+    cluster.kill_agent(DATABASE_AGENT);
+    for agent in [FILES_AGENT, DATABASE_AGENT] {
+        set_controller_address(cluster, agent, proxy.address());
         cluster.start_agent(agent, None);
         cluster.wait_connected(agent);
     }
     cluster.apply_source(SOURCE, &root);
     archiving.server.execute("CREATE TABLE t (n int, text text)");
-    let before = proxy.sent_up();
+    let before = proxy.upstream_bytes();
     let job = archiving.cluster.start_backup(SOURCE);
     for _ in 0..faults {
-        break_once(&mut archiving.cluster, &proxy, &mut rng);
+        inject_fault(&mut archiving.cluster, &proxy, &mut rng);
         archiving
             .server
             .execute("INSERT INTO t SELECT n, md5(n::text) FROM generate_series(1, 20000) n");
@@ -112,18 +112,18 @@ fn whatever_happens_to_the_line_all_ends_well() {
     assert_eq!(ended["state"], "succeeded", "{ended:#}");
     println!(
         "{len} bytes to back up, {} sent by both agents, WAL among them",
-        proxy.sent_up() - before
+        proxy.upstream_bytes() - before
     );
 
     let to = cluster.dir().join("restored");
     let mut restore = cluster.command(&cluster.binaries().ctl());
     restore
-        .env("HOLDFAST_CONFIG_DIR", context_over(cluster, &proxy))
+        .env("HOLDFAST_CONFIG_DIR", context_via_proxy(cluster, &proxy))
         .args(["restore", SOURCE, "--to"])
         .arg(&to);
     let restoring = thread::spawn(move || Output::of(restore));
     for _ in 0..faults {
-        break_once(cluster, &proxy, &mut rng);
+        inject_fault(cluster, &proxy, &mut rng);
     }
     let _ = restoring.join().unwrap().ok();
     let restored = holdfast_integration::harness::restored_root(&to, &root);

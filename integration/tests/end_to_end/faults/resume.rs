@@ -19,7 +19,7 @@ const WORKERS: usize = 2;
 const PACKS: usize = 10;
 
 /// Creates incompressible files of several sizes, so that the bytes uploaded equal the bytes read.
-fn make(root: &Path, seed: u64) {
+fn make_files(root: &Path, seed: u64) {
     fs::create_dir_all(root.join("small")).unwrap();
     let mut rng = Rng::new(seed);
     let mut write = |name: PathBuf, len: usize| {
@@ -46,22 +46,22 @@ fn start(root: &Path) -> Cluster {
 }
 
 /// Waits for a job to succeed. Returns the number of bytes that its last attempt reports as uploaded.
-fn sent_by(cluster: &Cluster, job: &str) -> u64 {
+fn bytes_uploaded(cluster: &Cluster, job: &str) -> u64 {
     let ended = cluster.wait_for_job(job, "succeeded", |job| job["state"] == "succeeded");
     ended["stats"]["bytes_stored"].as_u64().unwrap()
 }
 
 #[test]
-fn a_killed_run_is_taken_up_where_it_was() {
+fn killed_backup_resumes_without_resending_stored_data() {
     let seed = seed::of_run("resume_resends_little");
     let dir = tempfile::tempdir().unwrap();
     let root = dir.path().join("source");
-    make(&root, seed);
+    make_files(&root, seed);
 
     let uninterrupted = {
         let cluster = start(&root);
         let job = cluster.start_backup(SOURCE);
-        sent_by(&cluster, &job)
+        bytes_uploaded(&cluster, &job)
     };
     assert!(
         uninterrupted > ((PACKS - 2) * PACK_TARGET) as u64,
@@ -77,10 +77,10 @@ fn a_killed_run_is_taken_up_where_it_was() {
     });
     let job = cluster.start_backup(SOURCE);
     wait::until("the agent to be killed", || cluster.agent_process(AGENT).exited());
-    assert!(cluster.agent_process(AGENT).sprung());
+    assert!(cluster.agent_process(AGENT).trap_triggered());
     let kept = cluster.pack_bytes();
     cluster.start_agent(AGENT, None);
-    let second = sent_by(&cluster, &job);
+    let second = bytes_uploaded(&cluster, &job);
     assert_eq!(cluster.job(&job)["attempt"], 2);
 
     let pack_len_max = (PACK_TARGET + CHUNK_MAX) as u64;
@@ -103,6 +103,6 @@ fn a_killed_run_is_taken_up_where_it_was() {
     cluster.assert_restores(SOURCE, &root, &tree::read(&root));
     // An upload that was in flight when the agent died is deleted with its session.
     wait::until("the half-sent pack to be removed", || {
-        cluster.uploads_under_way().is_empty().then_some(())
+        cluster.uploads_in_progress().is_empty().then_some(())
     });
 }

@@ -13,7 +13,7 @@ use rustix::process::{Pid, Signal, kill_process};
 use std::{fs, path::Path, time::Instant};
 
 const SOURCE: &str = "web1/data";
-const RESTORE: [&str; 8] = [
+const RESTORE_ARGS: [&str; 8] = [
     "restore",
     SOURCE,
     "--to",
@@ -24,14 +24,14 @@ const RESTORE: [&str; 8] = [
     "json",
 ];
 
-fn noise(path: &Path, len: usize, rng: &mut Rng) {
+fn write_random(path: &Path, len: usize, rng: &mut Rng) {
     let mut bytes = vec![0; len];
     rng.fill(&mut bytes);
     fs::write(path, bytes).unwrap();
 }
 
 /// Randomly renames, rewrites or removes entries, or changes their type. Children are changed before their directory.
-fn change(root: &Path, saved: &Tree, rng: &mut Rng) {
+fn mutate_tree(root: &Path, saved: &Tree, rng: &mut Rng) {
     for (relative, entry) in saved.iter().skip(1).rev() {
         let path = tree::join(root, relative);
         let name = path.file_name().unwrap().to_str().unwrap();
@@ -40,15 +40,15 @@ fn change(root: &Path, saved: &Tree, rng: &mut Rng) {
             (1, _) => rustix::fs::rename(&path, path.with_file_name(name.to_uppercase())).unwrap(),
             (2, Kind::Dir) => {
                 fs::remove_dir_all(&path).unwrap();
-                noise(&path, 100, rng);
+                write_random(&path, 100, rng);
             }
             (2, _) => {
                 fs::remove_file(&path).unwrap();
                 fs::create_dir(&path).unwrap();
-                noise(&path.join("inner"), 100, rng);
+                write_random(&path.join("inner"), 100, rng);
             }
             (3, Kind::File(..)) => fs::remove_file(&path).unwrap(),
-            (4..7, Kind::File(len, _)) => noise(&path, *len as usize + rng.index(2), rng),
+            (4..7, Kind::File(len, _)) => write_random(&path, *len as usize + rng.index(2), rng),
             _ => {}
         }
     }
@@ -75,7 +75,7 @@ fn assert_old_or_new(saved: &Tree, before: &Tree, after: &Tree) {
 }
 
 #[test]
-fn a_restore_that_breaks_off_costs_nothing() {
+fn interrupted_restore_leaves_old_or_new_content() {
     let mut rng = Rng::new(seed::of_run("old_or_new_is_whole"));
     let mut cluster = Cluster::start();
     let root = cluster.dir().join("tree");
@@ -86,10 +86,10 @@ fn a_restore_that_breaks_off_costs_nothing() {
     for (name, large_len) in [("a", 9 << 20), ("b", 10 << 20), ("c", 5 << 20)] {
         let dir = root.join(name);
         fs::create_dir_all(dir.join("sub")).unwrap();
-        noise(&dir.join("large"), large_len, &mut rng);
+        write_random(&dir.join("large"), large_len, &mut rng);
         for n in 0..8 {
-            noise(&dir.join(format!("file{n}")), 100 + rng.index(50_000), &mut rng);
-            noise(&dir.join(format!("sub/file{n}")), 100, &mut rng);
+            write_random(&dir.join(format!("file{n}")), 100 + rng.index(50_000), &mut rng);
+            write_random(&dir.join(format!("sub/file{n}")), 100, &mut rng);
         }
         let _ = cluster.backup(SOURCE).ok();
     }
@@ -100,18 +100,18 @@ fn a_restore_that_breaks_off_costs_nothing() {
         .filter(|(_, entry)| entry.kind != Kind::Dir)
         .map(|(path, _)| tree::join(&packs, path))
         .collect();
-    change(&root, &saved, &mut rng);
+    mutate_tree(&root, &saved, &mut rng);
     let began = Instant::now();
-    let _ = cluster.ctl(RESTORE).ok();
+    let _ = cluster.ctl(RESTORE_ARGS).ok();
     let duration = began.elapsed();
     let (rounds, mut partial_restores) = (seed::count(15, 300), 0);
     for round in 0..rounds {
-        change(&root, &saved, &mut rng);
+        mutate_tree(&root, &saved, &mut rng);
         let before = tree::read(&root);
         if round % 3 == 0 {
             let (pack, aside) = (&packs[rng.index(packs.len())], cluster.dir().join("aside"));
             rustix::fs::rename(pack, &aside).unwrap();
-            let code = cluster.ctl(RESTORE).code;
+            let code = cluster.ctl(RESTORE_ARGS).code;
             rustix::fs::rename(&aside, pack).unwrap();
             assert!(
                 code == 3 || code == 0 && tree::read(&root) == saved,
@@ -119,7 +119,7 @@ fn a_restore_that_breaks_off_costs_nothing() {
             );
         } else {
             let mut command = cluster.command(&cluster.binaries().ctl());
-            command.args(RESTORE);
+            command.args(RESTORE_ARGS);
             let process = Process::start("restore", command, None);
             wait::pause_for(duration.mul_f64(rng.unit()));
             let signal = if round % 3 == 1 { Signal::KILL } else { Signal::INT };
@@ -130,8 +130,8 @@ fn a_restore_that_breaks_off_costs_nothing() {
         assert_old_or_new(&saved, &before, &after);
         partial_restores += usize::from(after != before && after != saved);
 
-        let plan = cluster.ctl(RESTORE.iter().chain(&["--dry-run"])).ok().json()["plan"].take();
-        let report = cluster.ctl(RESTORE).ok().json();
+        let plan = cluster.ctl(RESTORE_ARGS.iter().chain(&["--dry-run"])).ok().json()["plan"].take();
+        let report = cluster.ctl(RESTORE_ARGS).ok().json();
         assert_eq!(
             (&plan, &plan["delete"]["count"]),
             (&report["plan"], &report["removed"])
@@ -147,7 +147,7 @@ fn a_restore_that_breaks_off_costs_nothing() {
 }
 
 #[test]
-fn a_lost_file_is_found_and_an_agent_brings_it_back_beside_newer_work() {
+fn agent_restores_a_lost_file_and_keeps_newer_files() {
     let mut cluster = Cluster::start();
     let root = cluster.dir().join("agent-restores/docs");
     fs::create_dir_all(&root).unwrap();

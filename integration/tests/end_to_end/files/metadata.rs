@@ -24,7 +24,7 @@ fn is_root() -> bool {
 }
 
 /// Runs `program` in `dir` and returns its output.
-fn tool(dir: &Path, program: &str, args: &[&str]) -> String {
+fn run_tool(dir: &Path, program: &str, args: &[&str]) -> String {
     let output = Command::new(program)
         .args(args)
         .current_dir(dir)
@@ -41,9 +41,9 @@ fn tool(dir: &Path, program: &str, args: &[&str]) -> String {
 }
 
 /// Clears the immutable and append-only flags in these trees on drop, so that they can be removed.
-struct Freed(Vec<PathBuf>);
+struct ClearFlagsOnDrop(Vec<PathBuf>);
 
-impl Drop for Freed {
+impl Drop for ClearFlagsOnDrop {
     fn drop(&mut self) {
         for path in &self.0 {
             let _ = Command::new("chattr")
@@ -118,15 +118,15 @@ fn make_tree(root: &Path) {
     set("locked", "user.empty", b"");
     fs::set_permissions(at("locked"), fs::Permissions::from_mode(0o400)).unwrap();
     set("dir/large", "user.long", &[b'x'; 2500]);
-    tool(root, "setfacl", &["-m", "u:7:rwx,g:8:r,m:rx", "middle"]);
-    tool(root, "setfacl", &["-m", "u:7:rwx", "listed"]);
-    tool(root, "setfacl", &["-d", "-m", "u:9:rx,g:8:-", "listed"]);
+    run_tool(root, "setfacl", &["-m", "u:7:rwx,g:8:r,m:rx", "middle"]);
+    run_tool(root, "setfacl", &["-m", "u:7:rwx", "listed"]);
+    run_tool(root, "setfacl", &["-d", "-m", "u:9:rx,g:8:-", "listed"]);
     fs::write(at("listed/inherits"), b"a list of its own").unwrap();
     fs::create_dir(at("listed/below")).unwrap();
     fs::write(at("listed/below/plain"), b"x").unwrap();
-    tool(root, "setfacl", &["-b", "listed/below/plain"]);
+    run_tool(root, "setfacl", &["-b", "listed/below/plain"]);
     if is_root() {
-        make_what_only_root_can(root);
+        add_root_only_entries(root);
     }
     for (name, time) in [
         ("middle", SystemTime::UNIX_EPOCH - Duration::new(86_400, 5)),
@@ -140,7 +140,7 @@ fn make_tree(root: &Path) {
     }
 }
 
-fn make_what_only_root_can(root: &Path) {
+fn add_root_only_entries(root: &Path) {
     let at = |name: &str| root.join(name);
     lchown(at("link"), Some(1), Some(2)).unwrap();
     lchown(at("zeros"), Some(12_345), Some(54_321)).unwrap();
@@ -156,8 +156,8 @@ fn make_what_only_root_can(root: &Path) {
     }
     fs::write(at("capable/ping"), b"a program").unwrap();
     lchown(at("capable/ping"), Some(5), Some(6)).unwrap();
-    tool(root, "setcap", &["cap_net_raw,cap_net_admin+ep", "capable/ping"]);
-    tool(root, "setcap", &["cap_chown+i", "small"]);
+    run_tool(root, "setcap", &["cap_net_raw,cap_net_admin+ep", "capable/ping"]);
+    run_tool(root, "setcap", &["cap_chown+i", "small"]);
     for (name, flags) in [
         ("flagged/append", "+a"),
         ("flagged/fixed", "+i"),
@@ -170,23 +170,23 @@ fn make_what_only_root_can(root: &Path) {
         } else {
             fs::write(at(name), name).unwrap();
         }
-        tool(root, "chattr", &[flags, name]);
+        run_tool(root, "chattr", &[flags, name]);
     }
     // An immutable file with two hard links. No link can be added once the flag is set.
     fs::write(at("flagged/two"), b"two names").unwrap();
     fs::hard_link(at("flagged/two"), at("two")).unwrap();
-    tool(root, "chattr", &["+i", "two"]);
+    run_tool(root, "chattr", &["+i", "two"]);
 }
 
 /// Commands that list ACLs and inode flags. Sockets are not backed up; symbolic links and devices have no flags.
-const LISTS: &str = "find . ! -type s -print0 | sort -z | xargs -0 getfacl -P --numeric";
-const FLAGS: &str = r"find . \( -type f -o -type d \) -print0 | sort -z | xargs -0 lsattr -d";
+const LIST_ACLS: &str = "find . ! -type s -print0 | sort -z | xargs -0 getfacl -P --numeric";
+const LIST_FLAGS: &str = r"find . \( -type f -o -type d \) -print0 | sort -z | xargs -0 lsattr -d";
 
 /// Asserts that no tool finds a difference between the two trees.
 fn assert_same(source: &Path, restored: &Path) {
     let from = format!("{}/", source.display());
     let to = format!("{}/", restored.display());
-    let changes = tool(
+    let changes = run_tool(
         source,
         "rsync",
         &[
@@ -208,22 +208,26 @@ fn assert_same(source: &Path, restored: &Path) {
         };
         let find_format = "%P\\t%y\\t%m\\t%U:%G\\t%n\\t%T@\\t%l\\n";
         let mut listings = vec![
-            sorted(tool(
+            sorted(run_tool(
                 dir,
                 "find",
                 &[".", "-mindepth", "1", "!", "-type", "s", "-printf", find_format],
             )),
-            sorted(tool(dir, "find", &[".", "-type", "f", "-printf", "%P\\t%s\\n"])),
-            vec![tool(dir, "sh", &["-c", LISTS])],
-            sorted(tool(
+            sorted(run_tool(
+                dir,
+                "find",
+                &[".", "-type", "f", "-printf", "%P\\t%s\\n"],
+            )),
+            vec![run_tool(dir, "sh", &["-c", LIST_ACLS])],
+            sorted(run_tool(
                 dir,
                 "getfattr",
                 &["-R", "-P", "-h", "-d", "-m", "-", "--absolute-names", "."],
             )),
         ];
         if is_root() {
-            listings.push(sorted(tool(dir, "getcap", &["-r", "."])));
-            listings.push(vec![tool(dir, "sh", &["-c", FLAGS])]);
+            listings.push(sorted(run_tool(dir, "getcap", &["-r", "."])));
+            listings.push(vec![run_tool(dir, "sh", &["-c", LIST_FLAGS])]);
         }
         listings
     };
@@ -242,13 +246,13 @@ fn assert_same(source: &Path, restored: &Path) {
 }
 
 #[test]
-fn all_metadata_comes_back() {
+fn all_metadata_is_restored() {
     let mut cluster = Cluster::start();
     let root = cluster.dir().join("everything");
     let targets: Vec<_> = (1..=3)
         .map(|n| cluster.dir().join(format!("target-{n}")))
         .collect();
-    let _clear_flags = Freed([std::slice::from_ref(&root), &targets[..]].concat());
+    let _clear_flags = ClearFlagsOnDrop([std::slice::from_ref(&root), &targets[..]].concat());
     fs::create_dir(&root).unwrap();
     make_tree(&root);
     let _socket = UnixListener::bind(root.join("socket")).unwrap();
@@ -273,21 +277,21 @@ fn all_metadata_comes_back() {
     restore(&cluster, &targets[1]);
 
     // Change only metadata, leaving content and modification times as they are.
-    tool(&root, "setfacl", &["-x", "u:7", "middle"]);
-    tool(&root, "setfattr", &["-x", "user.comment", "small"]);
-    tool(&root, "setfattr", &["-n", "user.new", "-v", "new", "dir/deep"]);
+    run_tool(&root, "setfacl", &["-x", "u:7", "middle"]);
+    run_tool(&root, "setfattr", &["-x", "user.comment", "small"]);
+    run_tool(&root, "setfattr", &["-n", "user.new", "-v", "new", "dir/deep"]);
     fs::hard_link(root.join("zeros"), root.join("dir/zeros-2")).unwrap();
     fs::remove_file(root.join("small-2")).unwrap();
     if is_root() {
-        tool(&root, "chattr", &["-i", "flagged/fixed"]);
-        tool(&root, "setcap", &["-r", "capable/ping"]);
+        run_tool(&root, "chattr", &["-i", "flagged/fixed"]);
+        run_tool(&root, "setcap", &["-r", "capable/ping"]);
     }
     let _ = cluster.backup("host/everything").ok();
     restore(&cluster, &targets[2]);
 }
 
 #[test]
-fn a_file_of_terabytes_that_is_mostly_hole_comes_back() {
+fn multi_terabyte_sparse_file_is_restored() {
     const TIB: u64 = 1 << 40;
     let mut cluster = Cluster::start();
     let root = cluster.dir().join("huge");

@@ -84,7 +84,7 @@ fn changes_start_backups_and_diff_hides_secrets() {
     )
     .unwrap();
     let agent = cluster.agent_process("web1");
-    let detected = agent.wait_for_line(mark, wait::PATIENCE, |line| line.contains("files have changed"));
+    let detected = agent.wait_for_line(mark, wait::TIMEOUT, |line| line.contains("files have changed"));
     assert!(detected.is_some());
     cluster.start_controller(None);
     cluster.wait_ready();

@@ -17,7 +17,7 @@ use std::{
 };
 
 /// Length of the large file. An interrupted restore keeps the part of it that was already written.
-const LARGE: usize = 96 << 20;
+const LARGE_FILE_LEN: usize = 96 << 20;
 /// Maximum delay before a kill. A complete restore takes about as long.
 const KILL_WITHIN_MILLIS: u64 = 250;
 
@@ -25,18 +25,18 @@ fn scenario(test: &str) -> (Scenario, Rng, String) {
     let seed = seed::of_run(test);
     let mut rng = Rng::new(seed);
     let mut scenario = Scenario::start(Options::default(), seed, 150);
-    let mut bytes = vec![0; LARGE];
+    let mut bytes = vec![0; LARGE_FILE_LEN];
     rng.fill(&mut bytes);
     fs::write(scenario.root().join("large"), &bytes).unwrap();
     let sparse = File::create(scenario.root().join("sparse")).unwrap();
     sparse.set_len(64 << 20).unwrap();
     sparse.write_all_at(&bytes[..3 << 20], 30 << 20).unwrap();
-    scenario.look();
+    scenario.reread_source();
     let id = scenario.backup();
     (scenario, rng, id)
 }
 
-fn arguments(id: &str, to: &Path, extra_args: &[&str]) -> Vec<OsString> {
+fn restore_args(id: &str, to: &Path, extra_args: &[&str]) -> Vec<OsString> {
     let selector = format!("{SOURCE}@{id}");
     let fixed = [
         OsStr::new("restore"),
@@ -49,7 +49,7 @@ fn arguments(id: &str, to: &Path, extra_args: &[&str]) -> Vec<OsString> {
 }
 
 /// Damages the restored tree: overwrites parts of the large files, and deletes or replaces small files.
-fn scribble(root: &Path, rng: &mut Rng) {
+fn damage_files(root: &Path, rng: &mut Rng) {
     for name in ["large", "sparse"] {
         let Ok(file) = File::options().write(true).open(root.join(name)) else {
             continue;
@@ -77,7 +77,7 @@ fn scribble(root: &Path, rng: &mut Rng) {
 }
 
 #[test]
-fn a_killed_restore_in_place_goes_on_and_ends_equal() {
+fn killed_in_place_restore_resumes_and_completes() {
     let (scenario, mut rng, id) = scenario("restore_in_place");
     let cluster = &scenario.cluster;
     let to = cluster.dir().join("to");
@@ -87,11 +87,11 @@ fn a_killed_restore_in_place_goes_on_and_ends_equal() {
     for round in 0..seed::count(8, 60) {
         // The first rounds resume an interrupted restore into an empty directory, without added damage.
         if round >= 2 && root.exists() {
-            scribble(&root, &mut rng);
+            damage_files(&root, &mut rng);
         }
         let mut command = cluster.command(&cluster.binaries().ctl());
         let first = round == 0;
-        command.args(arguments(&id, &to, if first { &[] } else { &["--in-place"] }));
+        command.args(restore_args(&id, &to, if first { &[] } else { &["--in-place"] }));
         let process = Process::start("restore", command, None);
         // Kill the restore at a random moment after it has begun to write.
         wait::until("the restore to begin", || {
@@ -113,13 +113,13 @@ fn a_killed_restore_in_place_goes_on_and_ends_equal() {
             );
         }
         if round % 3 == 2 {
-            let _ = cluster.ctl(arguments(&id, &to, &["--in-place"])).ok();
+            let _ = cluster.ctl(restore_args(&id, &to, &["--in-place"])).ok();
             tree::assert_same("resumed", expected, &tree::read(&root));
         }
     }
     assert!(killed > 0, "nothing was killed");
     let report = cluster
-        .ctl(arguments(&id, &to, &["--in-place", "-o", "json"]))
+        .ctl(restore_args(&id, &to, &["--in-place", "-o", "json"]))
         .ok()
         .json();
     tree::assert_same("resumed", expected, &tree::read(&root));
@@ -129,21 +129,21 @@ fn a_killed_restore_in_place_goes_on_and_ends_equal() {
     );
     // In one more run, everything is already in place and nothing is fetched.
     let report = cluster
-        .ctl(arguments(&id, &to, &["--in-place", "-o", "json"]))
+        .ctl(restore_args(&id, &to, &["--in-place", "-o", "json"]))
         .ok()
         .json();
     assert_eq!(report["bytes_kept"], report["bytes"]);
     // A non-empty target is refused, with a hint to use `--in-place`.
-    let refused = cluster.ctl(arguments(&id, &to, &[])).expect_code(11);
+    let refused = cluster.ctl(restore_args(&id, &to, &[])).expect_code(11);
     assert!(refused.stderr.contains("--in-place"), "{}", refused.stderr);
 }
 
 #[test]
-fn the_preview_of_delete_is_its_effect() {
+fn delete_preview_matches_its_effect() {
     let (scenario, _, id) = scenario("restore_delete");
     let cluster = &scenario.cluster;
     let to = cluster.dir().join("to");
-    let _ = cluster.ctl(arguments(&id, &to, &[])).ok();
+    let _ = cluster.ctl(restore_args(&id, &to, &[])).ok();
     let root = restored_root(&to, scenario.root());
     let outside = cluster.dir().join("outside");
     fs::create_dir_all(&outside).unwrap();
@@ -161,7 +161,7 @@ fn the_preview_of_delete_is_its_effect() {
             .chain(extra_args)
             .copied()
             .collect();
-        let json = cluster.ctl(arguments(&id, &to, &args)).ok().json();
+        let json = cluster.ctl(restore_args(&id, &to, &args)).ok().json();
         let paths = json["removed_paths"].as_array().unwrap().iter();
         let paths: BTreeSet<Vec<u8>> = paths
             .map(|path| path.as_str().unwrap().trim_matches('/').as_bytes().to_vec())
@@ -180,8 +180,8 @@ fn the_preview_of_delete_is_its_effect() {
     tree::assert_same("with --delete", scenario.expected(&id), &tree::read(&root));
     assert!(outside.join("precious").exists() && to.join("beside").exists());
     // `--delete` is refused without `--in-place`, and for a restore on an agent.
-    let _ = cluster.ctl(arguments(&id, &to, &["--delete"])).expect_code(2);
-    let on_agent = arguments(&id, &to, &["--delete", "--in-place", "--agent", "web1"]);
+    let _ = cluster.ctl(restore_args(&id, &to, &["--delete"])).expect_code(2);
+    let on_agent = restore_args(&id, &to, &["--delete", "--in-place", "--agent", "web1"]);
     assert_ne!(cluster.ctl(on_agent).code, 0);
 }
 
@@ -196,7 +196,7 @@ fn snapshots_are_compared_and_patterns_restored() {
         .unwrap();
     large.write_all_at(b"changed", 50 << 20).unwrap();
     drop(large);
-    scenario.look();
+    scenario.reread_source();
     let second = scenario.backup();
     let cluster = &scenario.cluster;
     let (a, b) = (format!("{SOURCE}@{first}"), format!("{SOURCE}@{second}"));
@@ -227,7 +227,9 @@ fn snapshots_are_compared_and_patterns_restored() {
     assert!(cluster.ctl(["diff", &a, &a]).ok().text().starts_with("CHANGE"));
 
     let to = cluster.dir().join("pattern");
-    let _ = cluster.ctl(arguments(&second, &to, &["--path", "*.conf"])).ok();
+    let _ = cluster
+        .ctl(restore_args(&second, &to, &["--path", "*.conf"]))
+        .ok();
     let restored = tree::read(&restored_root(&to, scenario.root()));
     let files: Vec<_> = restored.keys().filter(|name| name.ends_with(b".conf")).collect();
     assert!(files.contains(&&b"new.conf".to_vec()));
@@ -237,7 +239,7 @@ fn snapshots_are_compared_and_patterns_restored() {
             .all(|name| name.is_empty() || name.ends_with(b".conf"))
     );
     let no_match = cluster
-        .ctl(arguments(&second, &to, &["--path", "*.nothing"]))
+        .ctl(restore_args(&second, &to, &["--path", "*.nothing"]))
         .expect_code(10);
     assert!(no_match.stderr.contains("pattern"), "{}", no_match.stderr);
 }

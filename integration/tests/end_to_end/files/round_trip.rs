@@ -2,7 +2,7 @@
 //! changing tree, and partial restores.
 
 use holdfast_integration::{
-    dataset::tree::{Maker, Spec},
+    dataset::tree::{Spec, TreeGenerator},
     harness::{Cluster, Options, restored_root},
     scenario::Scenario,
     seed, tree,
@@ -28,7 +28,7 @@ fn stats(cluster: &Cluster, source: &str) -> serde_json::Value {
 }
 
 #[test]
-fn a_real_tree_goes_in_and_comes_back_and_the_second_run_sends_only_changes() {
+fn real_tree_round_trips_and_second_backup_sends_only_changes() {
     let root =
         std::env::var_os("HOLDFAST_REAL_TREE").map_or_else(|| PathBuf::from("/usr/share"), PathBuf::from);
     let mut cluster = Cluster::start();
@@ -54,12 +54,12 @@ fn a_real_tree_goes_in_and_comes_back_and_the_second_run_sends_only_changes() {
 }
 
 #[test]
-fn a_large_tree_of_source_code_goes_in_and_comes_back() {
+fn large_source_tree_round_trips() {
     let seed = seed::of_run("a_large_tree_of_source_code");
     let mut cluster = Cluster::start();
     let root = cluster.dir().join("source");
     let files = seed::count(20_000, 160_000);
-    let generated = Maker::new(Spec { seed, files }).make(&root).unwrap();
+    let generated = TreeGenerator::new(Spec { seed, files }).make(&root).unwrap();
     eprintln!("{} files, {} MB", generated.files, generated.bytes / 1_000_000);
     cluster.add_agent("host", &[&root]);
     cluster.apply_source("host/code", &root);
@@ -69,7 +69,7 @@ fn a_large_tree_of_source_code_goes_in_and_comes_back() {
 }
 
 #[test]
-fn every_state_of_a_changing_tree_comes_back() {
+fn every_state_of_a_changing_tree_restores() {
     let mut scenario = Scenario::start(Options::default(), seed::of_run("every_state"), 400);
     scenario.backup();
     for _ in 0..4 {
@@ -178,7 +178,7 @@ fn make_odd_tree(root: &Path) {
 }
 
 #[test]
-fn an_odd_tree_comes_back_as_it_was() {
+fn unusual_tree_round_trips() {
     let mut cluster = Cluster::start();
     let root = cluster.dir().join("odd");
     make_odd_tree(&root);
@@ -198,11 +198,11 @@ fn an_odd_tree_comes_back_as_it_was() {
 }
 
 #[test]
-fn a_part_of_a_snapshot_comes_back_alone() {
+fn one_path_of_a_snapshot_can_be_restored() {
     let mut scenario = Scenario::start(Options::default(), seed::of_run("a_part"), 200);
     fs::create_dir_all(scenario.root().join("wanted/inner")).unwrap();
     fs::write(scenario.root().join("wanted/inner/file"), b"this one").unwrap();
-    scenario.look();
+    scenario.reread_source();
     let id = scenario.backup();
     let cluster = &scenario.cluster;
     let to = cluster.dir().join("part");
@@ -239,7 +239,7 @@ fn a_part_of_a_snapshot_comes_back_alone() {
 }
 
 #[test]
-fn a_target_that_holds_something_is_left_alone_unless_asked() {
+fn non_empty_target_is_refused_by_default() {
     let mut scenario = Scenario::start(Options::default(), seed::of_run("a_target"), 50);
     scenario.backup();
     let to = scenario.cluster.dir().join("occupied");

@@ -16,15 +16,15 @@ use std::{
 };
 
 /// The UID of an unprivileged user of the host.
-const USER: u32 = 12_345;
+const UNPRIVILEGED_UID: u32 = 12_345;
 
 #[test]
-fn links_in_the_way_are_not_followed() {
+fn symlinks_in_the_target_are_not_followed() {
     let mut scenario = Scenario::start(Options::default(), seed::of_run("restore_stays_inside"), 20);
     fs::create_dir_all(scenario.root().join("dir/inner")).unwrap();
     fs::write(scenario.root().join("dir/inner/file"), b"of the snapshot").unwrap();
     fs::write(scenario.root().join("plain"), b"of the snapshot").unwrap();
-    scenario.look();
+    scenario.reread_source();
     let id = scenario.backup();
 
     let outside = scenario.cluster.dir().join("outside");
@@ -57,7 +57,7 @@ fn links_in_the_way_are_not_followed() {
 }
 
 #[test]
-fn an_agent_restores_only_where_its_own_file_allows() {
+fn agent_restores_only_where_its_configuration_allows() {
     let mut scenario = Scenario::start(Options::default(), seed::of_run("restore_allowed"), 20);
     let id = scenario.backup();
     let forbidden = scenario.cluster.dir().join("forbidden");
@@ -110,7 +110,7 @@ fn swap(dirs: &[&Path], outside: &Path, stop: &AtomicBool) -> usize {
 }
 
 #[test]
-fn whoever_owns_a_directory_above_the_target_leads_no_agent_elsewhere() {
+fn swapping_a_parent_for_a_symlink_cannot_redirect_the_agent() {
     let mut scenario = Scenario::start(Options::default(), seed::of_run("restore_swapped"), 20);
     let id = scenario.backup();
     let home = scenario.cluster.dir().join("home");
@@ -124,7 +124,7 @@ fn whoever_owns_a_directory_above_the_target_leads_no_agent_elsewhere() {
     for dir in ["parent/target", "target"] {
         fs::create_dir_all(outside.join(dir)).unwrap();
     }
-    if chown(&home, Some(USER), Some(USER)).is_err() {
+    if chown(&home, Some(UNPRIVILEGED_UID), Some(UNPRIVILEGED_UID)).is_err() {
         eprintln!("skipped: this test needs root");
         return;
     }

@@ -16,15 +16,15 @@ use std::{
     process::Command,
 };
 
-fn recorded(name: &str) -> PathBuf {
+fn released_file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("tests/end_to_end/released")
         .join(name)
 }
 
 /// Asserts that every line recorded in `released/NAME` is in `current`.
-fn assert_all_there(name: &str, current: &BTreeSet<String>) {
-    let path = recorded(name);
+fn assert_none_removed(name: &str, current: &BTreeSet<String>) {
+    let path = released_file(name);
     let mut released: BTreeSet<String> = fs::read_to_string(&path)
         .unwrap_or_default()
         .lines()
@@ -96,13 +96,13 @@ fn list_command(program: &Path, words: &mut Vec<String>, found: &mut BTreeSet<St
 }
 
 #[test]
-fn every_released_command_and_argument_is_there() {
+fn every_released_command_and_argument_still_exists() {
     let programs = Binaries::find();
     let mut current = BTreeSet::new();
     for program in [programs.ctl(), programs.agent(), programs.controller()] {
         list_command(&program, &mut Vec::new(), &mut current);
     }
-    assert_all_there("commands.txt", &current);
+    assert_none_removed("commands.txt", &current);
 }
 
 /// Collects the paths of all fields below `value`. All items of an array share one path.
@@ -125,7 +125,7 @@ fn list_fields(path: &str, value: &Value, found: &mut BTreeSet<String>) {
 }
 
 #[test]
-fn every_released_field_of_json_is_there() {
+fn every_released_json_field_still_exists() {
     let mut scenario = Scenario::start(Options::default(), seed::of_run("released_surface"), 30);
     let first = scenario.backup();
     scenario.change();
@@ -170,5 +170,5 @@ fn every_released_field_of_json_is_there() {
         };
         list_fields(&name.join(" "), &output.json(), &mut current);
     }
-    assert_all_there("json.txt", &current);
+    assert_none_removed("json.txt", &current);
 }

@@ -55,7 +55,7 @@ fn is_serving(output: &Output) -> bool {
 
 fn wait_serving(cluster: &Cluster, options: &[&str], address: &str) {
     let mut last = None;
-    let served = wait::poll(wait::PATIENCE, || {
+    let served = wait::poll(wait::TIMEOUT, || {
         is_serving(last.insert(grpcurl(cluster, options, address, &[HEALTH]))).then_some(())
     });
     assert!(served.is_some(), "{last:#?}");

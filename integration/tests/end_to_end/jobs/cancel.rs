@@ -48,11 +48,11 @@ fn files(dir: &Path) -> BTreeSet<PathBuf> {
 }
 
 /// Waits until the agent has no job threads and the store has no uploads in progress.
-fn wait_quiet(cluster: &Cluster) {
+fn wait_until_idle(cluster: &Cluster) {
     let pid = cluster.agent_process(AGENT).pid();
     wait::until("threads and uploads of the cancelled job to end", || {
         let busy = [threads(pid, "backup-"), threads(pid, "restore-")].concat();
-        (busy.is_empty() && cluster.uploads_under_way().is_empty()).then_some(())
+        (busy.is_empty() && cluster.uploads_in_progress().is_empty()).then_some(())
     });
 }
 
@@ -89,14 +89,14 @@ fn a_cancelled_backup_leaves_nothing_and_the_next_one_works() {
     cluster.apply_limits(SOURCE, &root, SLOW);
 
     let job = cluster.start_backup(SOURCE);
-    let watching = cluster.ctl_beside(&["job", "watch", &job]);
+    let watching = cluster.ctl_in_background(&["job", "watch", &job]);
     wait::until("an upload to be in progress", || {
-        (!cluster.uploads_under_way().is_empty()).then_some(())
+        (!cluster.uploads_in_progress().is_empty()).then_some(())
     });
     cancel(&cluster, &job);
     let watched = watching.join().unwrap().expect_code(130);
     assert!(watched.stderr.contains("was cancelled"), "{}", watched.stderr);
-    wait_quiet(&cluster);
+    wait_until_idle(&cluster);
     assert_eq!(files(&cluster.agent(AGENT).state_dir), agent_files);
     let source = cluster
         .ctl(["get", "sources", SOURCE, "-o", "json"])
@@ -122,14 +122,14 @@ fn the_next_backup_may_begin_while_the_cancelled_one_ends() {
     for _ in 0..3 {
         let job = cluster.start_backup(SOURCE);
         wait::until("an upload to be in progress", || {
-            (!cluster.uploads_under_way().is_empty()).then_some(())
+            (!cluster.uploads_in_progress().is_empty()).then_some(())
         });
         cancel(&cluster, &job);
     }
     cluster.apply_source(SOURCE, &root);
     let _ = cluster.backup(SOURCE).ok();
     cluster.assert_restores(SOURCE, &root, &tree::read(&root));
-    wait_quiet(&cluster);
+    wait_until_idle(&cluster);
 }
 
 #[test]
@@ -153,10 +153,11 @@ fn a_queued_job_is_cancelled_and_never_begins() {
 }
 
 /// Starts a slow restore and waits until it is writing the large file. Returns the running command and the job's ID.
-fn begin_restore(cluster: &Cluster, root: &Path, to: &Path) -> (JoinHandle<Output>, String) {
+fn start_slow_restore(cluster: &Cluster, root: &Path, to: &Path) -> (JoinHandle<Output>, String) {
     let _ = cluster.backup(SOURCE).ok();
     cluster.apply_limits(SOURCE, root, "{bandwidth: 1MiB/s}");
-    let restoring = cluster.ctl_beside(&["restore", SOURCE, "--agent", AGENT, "--to", to.to_str().unwrap()]);
+    let restoring =
+        cluster.ctl_in_background(&["restore", SOURCE, "--agent", AGENT, "--to", to.to_str().unwrap()]);
     let restored = restored_root(to, root);
     wait::until("the restore to create the large file", || {
         let mut dir_entries = fs::read_dir(&restored).ok()?.flatten();
@@ -168,7 +169,7 @@ fn begin_restore(cluster: &Cluster, root: &Path, to: &Path) -> (JoinHandle<Outpu
 }
 
 /// Asserts that every restored file is complete, and that the interrupted large file is absent.
-fn assert_no_half_file(root: &Path, to: &Path) {
+fn assert_no_partial_file(root: &Path, to: &Path) {
     let restored = restored_root(to, root);
     for path in files(to) {
         let original = root.join(path.strip_prefix(&restored).unwrap());
@@ -185,11 +186,11 @@ fn assert_no_half_file(root: &Path, to: &Path) {
 fn a_cancelled_restore_leaves_no_half_written_file() {
     let (cluster, root) = start("job_cancel_restore");
     let to = cluster.dir().join("agent-restores/one");
-    let (restoring, job) = begin_restore(&cluster, &root, &to);
+    let (restoring, job) = start_slow_restore(&cluster, &root, &to);
     cancel(&cluster, &job);
     let _ = restoring.join().unwrap().expect_code(130);
-    wait_quiet(&cluster);
-    assert_no_half_file(&root, &to);
+    wait_until_idle(&cluster);
+    assert_no_partial_file(&root, &to);
 
     cluster.apply_source(SOURCE, &root);
     let to = cluster.dir().join("agent-restores/two");
@@ -204,10 +205,10 @@ fn a_cancelled_restore_leaves_no_half_written_file() {
 }
 
 #[test]
-fn an_agent_that_did_not_hear_of_the_cancel_hears_of_it_later() {
+fn agent_that_missed_the_cancellation_stops_after_reconnecting() {
     let (mut cluster, root) = start("job_cancel_away");
     let to = cluster.dir().join("agent-restores/one");
-    let (restoring, job) = begin_restore(&cluster, &root, &to);
+    let (restoring, job) = start_slow_restore(&cluster, &root, &to);
     cluster.agent_process(AGENT).suspend();
     cancel(&cluster, &job);
     let _ = restoring.join().unwrap().expect_code(130);
@@ -216,14 +217,14 @@ fn an_agent_that_did_not_hear_of_the_cancel_hears_of_it_later() {
     cluster.start_controller(None);
     cluster.wait_ready();
     cluster.agent_process(AGENT).resume();
-    wait_quiet(&cluster);
-    assert_no_half_file(&root, &to);
+    wait_until_idle(&cluster);
+    assert_no_partial_file(&root, &to);
     cluster.wait_connected(AGENT);
     assert_eq!(cluster.job(&job)["state"], "cancelled");
 }
 
 #[test]
-fn jobs_that_are_over_or_unknown_are_told_apart() {
+fn cancel_distinguishes_finished_and_unknown_jobs() {
     let (cluster, _) = start("job_cancel_over");
     let job = cluster.start_backup(SOURCE);
     cluster.wait_for_job(&job, "succeeded", |job| job["state"] == "succeeded");

@@ -2,7 +2,7 @@
 
 mod retention;
 
-use crate::stores::takeover::{found_anew, with_kit};
+use crate::stores::takeover::{reinit_cluster, with_kit};
 use holdfast_integration::{
     harness::{
         Archiving, Cluster, Output, Server, archiving, entries, git, redis, restored_root, source_document,
@@ -205,7 +205,7 @@ fn runs_are_judged_by_their_spread_and_survive_the_loss_of_the_controller() {
 
     // This also writes a current catalog backup.
     let _ = ctl(&cluster, "doctor");
-    let old_kit = found_anew(&mut cluster);
+    let old_kit = reinit_cluster(&mut cluster);
     for _ in 0..2 {
         let _ = with_kit(&cluster, &old_kit, &["takeover"]).ok();
         assert_eq!(runs(&cluster), before);

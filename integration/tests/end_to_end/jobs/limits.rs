@@ -20,7 +20,7 @@ const WORKERS: usize = 2;
 /// The worker threads plus the upload threads.
 const THREADS: usize = WORKERS + UPLOADS_IN_FLIGHT;
 /// The minimum rate. At this rate the test data would take hours.
-const CRAWL: &str = "1KiB/s";
+const MIN_RATE: &str = "1KiB/s";
 
 /// Starts a cluster with a joined agent, and writes some MiB of incompressible data for it. The agent is not started.
 fn start(test: &str) -> (Cluster, PathBuf) {
@@ -77,7 +77,7 @@ fn has_cap_sys_nice() -> bool {
     u64::from_str_radix(caps.trim(), 16).unwrap() >> 23 & 1 == 1
 }
 
-fn warns(job: &Value, text: &str) -> bool {
+fn has_warning(job: &Value, text: &str) -> bool {
     let warnings = job["limits"]["warnings"].as_array().unwrap();
     warnings
         .iter()
@@ -85,7 +85,7 @@ fn warns(job: &Value, text: &str) -> bool {
 }
 
 /// Removes all limits, waits for the job to succeed and checks its snapshot. Returns the finished job.
-fn lift_and_end(cluster: &Cluster, root: &Path, job: &str) -> Value {
+fn lift_limits_and_finish(cluster: &Cluster, root: &Path, job: &str) -> Value {
     cluster.apply_source(SOURCE, root);
     let ended = cluster.wait_for_job(job, "succeeded", |job| job["state"] == "succeeded");
     cluster.assert_restores(SOURCE, root, &tree::read(root));
@@ -100,7 +100,7 @@ fn limits_of_a_running_job_change_with_apply_and_are_read_back() {
     cluster.apply_limits(
         SOURCE,
         &root,
-        &format!("{{bandwidth: {CRAWL}, cpu_weight: 50, io_class: best-effort, io_priority: 6}}"),
+        &format!("{{bandwidth: {MIN_RATE}, cpu_weight: 50, io_class: best-effort, io_priority: 6}}"),
     );
     let pid = cluster.agent_process(AGENT).pid();
     let job = cluster.start_backup(SOURCE);
@@ -134,20 +134,20 @@ fn limits_of_a_running_job_change_with_apply_and_are_read_back() {
     cluster.apply_limits(
         SOURCE,
         &root,
-        &format!("{{bandwidth: {CRAWL}, cpu_weight: 100, io_class: none}}"),
+        &format!("{{bandwidth: {MIN_RATE}, cpu_weight: 100, io_class: none}}"),
     );
     let changed = cluster.wait_for_job(&job, "reset", |job| job["limits"]["io_class"] == "none");
     assert_eq!(changed["limits"]["bandwidth"], 1024);
     if has_cap_sys_nice() {
         assert_eq!(
-            (&changed["limits"]["nice"], warns(&changed, "")),
+            (&changed["limits"]["nice"], has_warning(&changed, "")),
             (&0.into(), false)
         );
     } else {
-        assert!(changed["limits"]["nice"] == 19 && warns(&changed, "CAP_SYS_NICE"));
+        assert!(changed["limits"]["nice"] == 19 && has_warning(&changed, "CAP_SYS_NICE"));
     }
     assert_eq!(changed["state"], "running");
-    let ended = lift_and_end(&cluster, &root, &job);
+    let ended = lift_limits_and_finish(&cluster, &root, &job);
     assert_eq!(
         ended["limits"]["bandwidth"],
         Value::Null,
@@ -156,20 +156,20 @@ fn limits_of_a_running_job_change_with_apply_and_are_read_back() {
 }
 
 #[test]
-fn a_run_that_may_hardly_read_ends_when_the_limit_is_lifted() {
+fn read_limited_backup_finishes_when_the_limit_is_lifted() {
     let (mut cluster, root) = start("limits_hold_read");
     cluster.start_agent(AGENT, None);
     cluster.wait_connected(AGENT);
-    cluster.apply_limits(SOURCE, &root, &format!("{{read_rate: {CRAWL}}}"));
+    cluster.apply_limits(SOURCE, &root, &format!("{{read_rate: {MIN_RATE}}}"));
     let job = cluster.start_backup(SOURCE);
     cluster.wait_for_job(&job, "limited", |job| job["limits"]["read_rate"] == 1024);
     assert_eq!(cluster.job(&job)["state"], "running");
     assert_eq!(cluster.pack_bytes(), 0, "not even a pack can be full yet");
-    lift_and_end(&cluster, &root, &job);
+    lift_limits_and_finish(&cluster, &root, &job);
 }
 
 #[test]
-fn threads_that_may_not_be_raised_are_reported() {
+fn failure_to_raise_thread_priority_is_reported() {
     let (cluster, root) = start("limits_hold_refused");
     let agent = cluster.binaries().agent();
     let program = if rustix::process::geteuid().is_root() {
@@ -187,20 +187,28 @@ fn threads_that_may_not_be_raised_are_reported() {
     let process = Process::start(AGENT, command, None);
     cluster.wait_connected(AGENT);
 
-    cluster.apply_limits(SOURCE, &root, &format!("{{bandwidth: {CRAWL}, cpu_weight: 11}}"));
+    cluster.apply_limits(
+        SOURCE,
+        &root,
+        &format!("{{bandwidth: {MIN_RATE}, cpu_weight: 11}}"),
+    );
     let job = cluster.start_backup(SOURCE);
     cluster.wait_for_job(&job, "running", |job| {
         job["limits"]["threads"] == THREADS && job["limits"]["nice"] == 10
     });
-    let watching = cluster.ctl_beside(&["job", "watch", &job]);
-    cluster.apply_limits(SOURCE, &root, &format!("{{bandwidth: {CRAWL}, cpu_weight: 100}}"));
-    let refused = cluster.wait_for_job(&job, "refused", |job| warns(job, "CAP_SYS_NICE"));
+    let watching = cluster.ctl_in_background(&["job", "watch", &job]);
+    cluster.apply_limits(
+        SOURCE,
+        &root,
+        &format!("{{bandwidth: {MIN_RATE}, cpu_weight: 100}}"),
+    );
+    let refused = cluster.wait_for_job(&job, "refused", |job| has_warning(job, "CAP_SYS_NICE"));
     assert_eq!(
         refused["limits"]["nice"], 10,
         "the actual value is reported, not the requested one"
     );
-    let ended = lift_and_end(&cluster, &root, &job);
-    assert!(warns(&ended, "nice 10"), "{ended:#}");
+    let ended = lift_limits_and_finish(&cluster, &root, &job);
+    assert!(has_warning(&ended, "nice 10"), "{ended:#}");
     let watched = watching.join().unwrap().ok();
     assert!(watched.stderr.contains("warning: limits:"), "{}", watched.stderr);
     assert!(process.exited().is_none());
@@ -229,15 +237,16 @@ fn bad_limits_are_refused_before_anything_changes() {
 }
 
 #[test]
-fn a_restore_onto_the_agents_host_keeps_to_the_bandwidth_too() {
+fn restore_on_an_agent_obeys_the_bandwidth_limit() {
     let (mut cluster, root) = start("limits_hold_restore");
     cluster.start_agent(AGENT, None);
     cluster.wait_connected(AGENT);
     cluster.apply_source(SOURCE, &root);
     let _ = cluster.backup(SOURCE).ok();
-    cluster.apply_limits(SOURCE, &root, &format!("{{bandwidth: {CRAWL}}}"));
+    cluster.apply_limits(SOURCE, &root, &format!("{{bandwidth: {MIN_RATE}}}"));
     let to = cluster.dir().join("agent-restores/one");
-    let restoring = cluster.ctl_beside(&["restore", SOURCE, "--agent", AGENT, "--to", to.to_str().unwrap()]);
+    let restoring =
+        cluster.ctl_in_background(&["restore", SOURCE, "--agent", AGENT, "--to", to.to_str().unwrap()]);
     let job = wait::until("the restore to begin", || {
         let jobs = cluster.ctl(["get", "jobs", "-o", "json"]).ok().rows();
         let job = jobs.into_iter().find(|job| job["kind"] == "restore");

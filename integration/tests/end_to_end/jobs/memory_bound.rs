@@ -3,7 +3,7 @@
 use holdfast_integration::{
     dataset::{
         image,
-        tree::{Maker, Spec},
+        tree::{Spec, TreeGenerator},
     },
     harness::{Cluster, Options, Process, restored_root},
     seed, wait,
@@ -15,11 +15,11 @@ use std::{
 };
 
 /// The agent's memory budget, regardless of the data that it backs up.
-const AGENT_MAX: u64 = 128 << 20;
+const AGENT_MEMORY_MAX: u64 = 128 << 20;
 /// The budget of a controller with one agent: packs in flight, windows, and the catalog and index caches.
-const CONTROLLER_MAX: u64 = 256 << 20;
+const CONTROLLER_MEMORY_MAX: u64 = 256 << 20;
 /// The budget of `holdfastctl` during a restore: 64 MiB of content in flight, plus overhead.
-const RESTORE_MAX: u64 = 256 << 20;
+const RESTORE_MEMORY_MAX: u64 = 256 << 20;
 
 /// The peak resident memory of `process` since the last [`reset_peak`].
 pub fn peak(process: &Process) -> u64 {
@@ -29,7 +29,7 @@ pub fn peak(process: &Process) -> u64 {
 /// The agent's budget. A debug build's resident code is added, because it is several times larger.
 pub fn agent_limit(agent: &Process) -> u64 {
     let code = status_bytes(agent.pid(), "RssFile:").unwrap();
-    AGENT_MAX + if cfg!(debug_assertions) { code } else { 0 }
+    AGENT_MEMORY_MAX + if cfg!(debug_assertions) { code } else { 0 }
 }
 
 fn peak_of(pid: u32) -> Option<u64> {
@@ -42,19 +42,19 @@ fn status_bytes(pid: u32, field: &str) -> Option<u64> {
     Some(line.split_ascii_whitespace().nth(1)?.parse::<u64>().ok()? << 10)
 }
 
-pub fn reset(process: &Process) {
+pub fn reset_peak(process: &Process) {
     fs::write(format!("/proc/{}/clear_refs", process.pid()), "5").unwrap();
 }
 
 /// Runs a backup and checks the peak memory of the agent and the controller.
 fn back_up(cluster: &Cluster, run: &str) {
-    reset(cluster.agent_process("host"));
-    reset(cluster.controller());
+    reset_peak(cluster.agent_process("host"));
+    reset_peak(cluster.controller());
     let _ = cluster.backup("host/all").ok();
-    check(cluster, run);
+    assert_within_budget(cluster, run);
 }
 
-fn check(cluster: &Cluster, run: &str) {
+fn assert_within_budget(cluster: &Cluster, run: &str) {
     let (agent, controller) = (peak(cluster.agent_process("host")), peak(cluster.controller()));
     println!(
         "{run}: agent {} MiB, controller {} MiB",
@@ -67,7 +67,7 @@ fn check(cluster: &Cluster, run: &str) {
         agent >> 20
     );
     assert!(
-        controller <= CONTROLLER_MAX,
+        controller <= CONTROLLER_MEMORY_MAX,
         "the controller used {} MiB in the {run} run",
         controller >> 20
     );
@@ -75,7 +75,7 @@ fn check(cluster: &Cluster, run: &str) {
 
 /// Restores with `extra_args`, and also checks the peak memory of `holdfastctl`.
 fn restore(cluster: &Cluster, to: &Path, extra_args: &[&str]) {
-    reset(cluster.controller());
+    reset_peak(cluster.controller());
     let mut command = cluster.command(&cluster.binaries().ctl());
     command
         .args(["restore", "host/all", "--to"])
@@ -94,8 +94,12 @@ fn restore(cluster: &Cluster, to: &Path, extra_args: &[&str]) {
     };
     println!("restore {extra_args:?}: command line {} MiB", ctl_peak >> 20);
     assert!(status.success());
-    assert!(ctl_peak <= RESTORE_MAX, "the restore used {} MiB", ctl_peak >> 20);
-    check(cluster, "restore");
+    assert!(
+        ctl_peak <= RESTORE_MEMORY_MAX,
+        "the restore used {} MiB",
+        ctl_peak >> 20
+    );
+    assert_within_budget(cluster, "restore");
 }
 
 #[test]
@@ -105,7 +109,9 @@ fn large_files_and_many_files_stay_within_the_bound() {
     let root = cluster.dir().join("source");
     fs::create_dir(&root).unwrap();
     let files = seed::count(10_000, 160_000);
-    Maker::new(Spec { seed, files }).make(&root.join("tree")).unwrap();
+    TreeGenerator::new(Spec { seed, files })
+        .make(&root.join("tree"))
+        .unwrap();
     let pages = (seed::count(512, 4096) << 20) / image::PAGE;
     image::make(
         image::Spec {

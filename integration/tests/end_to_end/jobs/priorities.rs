@@ -13,12 +13,12 @@ const HOUR: u64 = 3600;
 const DAY: u64 = 24 * HOUR;
 
 /// A cluster with one agent and a clock that the test advances.
-struct Scene {
+struct Fixture {
     cluster: Cluster,
-    ahead: u64,
+    clock_offset: u64,
 }
 
-impl Scene {
+impl Fixture {
     fn start(sections: &str) -> Self {
         let mut cluster = Cluster::start_with(Options {
             pipeline: vec![("workers".into(), 1)],
@@ -26,7 +26,10 @@ impl Scene {
         });
         commands::add_agent(&mut cluster, sections);
         fs::write(cluster.dir().join("files/note"), "text").unwrap();
-        Self { cluster, ahead: 0 }
+        Self {
+            cluster,
+            clock_offset: 0,
+        }
     }
 
     fn apply_files(&self, policy: &str) {
@@ -34,9 +37,9 @@ impl Scene {
         self.cluster.apply(&format!("{source}policy: {policy}\n"));
     }
 
-    fn pass(&mut self, seconds: u64) {
-        self.ahead += seconds;
-        self.cluster.set_clock_ahead(self.ahead);
+    fn advance(&mut self, seconds: u64) {
+        self.clock_offset += seconds;
+        self.cluster.set_clock_ahead(self.clock_offset);
     }
 
     fn rows(&self, kind: &str) -> Vec<Value> {
@@ -48,9 +51,9 @@ impl Scene {
     }
 
     /// Advances the clock, waits for the backup that is then due, and returns the new interval.
-    fn pass_until_backup(&mut self, seconds: u64) -> u64 {
+    fn advance_until_backup(&mut self, seconds: u64) -> u64 {
         let before = self.schedule()["whole_at"].clone();
-        self.pass(seconds);
+        self.advance(seconds);
         let schedule = wait::until("the scheduled backup", || {
             Some(self.schedule()).filter(|schedule| schedule["whole_at"] != before)
         });
@@ -75,7 +78,7 @@ impl Scene {
 }
 
 #[test]
-fn urgent_backups_start_first_low_ones_keep_a_share_and_restores_do_not_wait() {
+fn priorities_order_backups_without_starving_any_or_delaying_restores() {
     // The least urgent backups are due first, and the most urgent ones last.
     let classes = [("low", "P2", 1, 6), ("bulk", "P1", 2, 34), ("high", "P0", 3, 2)];
     let (mut sections, mut documents) = (String::new(), Vec::new());
@@ -91,14 +94,14 @@ fn urgent_backups_start_first_low_ones_keep_a_share_and_restores_do_not_wait() {
             ));
         }
     }
-    let mut fixture = Scene::start(&sections);
+    let mut fixture = Fixture::start(&sections);
     fixture.apply_files("none");
     let _ = fixture.cluster.backup(SOURCE).ok();
     // Move the clock to 08:00, so that no backup is due until it is advanced again.
-    fixture.pass((DAY + 8 * HOUR - holdfast_core::unix_millis(holdfast_core::now()) / 1000 % DAY) % DAY);
+    fixture.advance((DAY + 8 * HOUR - holdfast_core::unix_millis(holdfast_core::now()) / 1000 % DAY) % DAY);
     fixture.cluster.wait_connected(commands::AGENT);
     fixture.cluster.apply(&documents.join("---\n"));
-    fixture.pass(DAY);
+    fixture.advance(DAY);
 
     let active = |class: &str| fixture.jobs(&format!("db1/{class}"), &["queued", "offered", "running"]);
     let running = |class: &str| fixture.jobs(&format!("db1/{class}"), &["running"]);
@@ -142,11 +145,11 @@ fn urgent_backups_start_first_low_ones_keep_a_share_and_restores_do_not_wait() {
 
 #[test]
 fn the_interval_and_the_deadline_follow_the_change_rate() {
-    let mut fixture = Scene::start("");
+    let mut fixture = Fixture::start("");
     let policy = "kind: Policy\nname: adaptive\nadaptive: {min: 1h, max: 8h, target: 256KiB}\n";
     fixture.cluster.apply(policy);
     fixture.apply_files("adaptive");
-    let assert_explains = |fixture: &Scene, part: &str| {
+    let assert_explains = |fixture: &Fixture, part: &str| {
         let table = fixture.cluster.ctl(["get", "schedule"]).ok().text();
         assert!(table.contains(part), "{table}");
     };
@@ -157,7 +160,7 @@ fn the_interval_and_the_deadline_follow_the_change_rate() {
 
     let mut intervals = vec![HOUR];
     for round in 0..4 {
-        intervals.push(fixture.pass_until_backup(intervals[round]));
+        intervals.push(fixture.advance_until_backup(intervals[round]));
     }
     let hours: Vec<u64> = intervals.iter().map(|interval| interval / HOUR).collect();
     assert_eq!(hours, [1, 1, 2, 6, 8]);
@@ -167,7 +170,7 @@ fn the_interval_and_the_deadline_follow_the_change_rate() {
     );
 
     // Long after the minimum interval, nothing is due or overdue.
-    fixture.pass(7 * HOUR);
+    fixture.advance(7 * HOUR);
     fixture.wait_for_protection("protected");
     assert_eq!(fixture.cluster.snapshots(SOURCE).len(), 4);
 
@@ -177,7 +180,7 @@ fn the_interval_and_the_deadline_follow_the_change_rate() {
         random_bytes(1, 768 << 10),
     )
     .unwrap();
-    let interval = fixture.pass_until_backup(HOUR);
+    let interval = fixture.advance_until_backup(HOUR);
     assert_eq!(interval / HOUR, 2);
     assert_explains(&fixture, "changes per hour, and the target is 256");
 
@@ -189,7 +192,7 @@ fn the_interval_and_the_deadline_follow_the_change_rate() {
     assert_eq!(fixture.schedule(), before);
 
     // The source becomes overdue long before the maximum interval.
-    fixture.pass(4 * HOUR);
+    fixture.advance(4 * HOUR);
     fixture.wait_for_protection("at-risk");
     let status = fixture.cluster.ctl(["status"]).text();
     assert!(

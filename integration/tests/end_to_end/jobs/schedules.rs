@@ -16,31 +16,35 @@ const DAY: u64 = 24 * HOUR;
 const NIGHTLY: &str = "kind: Policy\nname: nightly\nschedule: '0 2 * * *'\ntime_zone: UTC\n";
 
 /// A cluster with a nightly policy and an adjustable clock.
-struct Nights {
+struct NightlyCluster {
     cluster: Cluster,
     /// Seconds by which the programs' clock is ahead.
-    ahead: u64,
+    clock_offset: u64,
 }
 
-impl Nights {
-    fn begin(policy: &str) -> Self {
+impl NightlyCluster {
+    fn start(policy: &str) -> Self {
         let cluster = Cluster::start_with(Options {
             env: vec![(CLOCK.0.into(), CLOCK.1.into())],
             ..Options::default()
         });
-        let mut nights = Self { cluster, ahead: 0 };
+        let mut nights = Self {
+            cluster,
+            clock_offset: 0,
+        };
         let root = nights.root();
         fs::create_dir_all(&root).unwrap();
         nights.cluster.add_agent("web1", &[&root]);
         // Start at 08:00, so that no scheduled run falls between two steps, whatever the real time is.
-        nights.pass((DAY + 8 * HOUR - holdfast_core::unix_millis(holdfast_core::now()) / 1000 % DAY) % DAY);
+        nights
+            .advance((DAY + 8 * HOUR - holdfast_core::unix_millis(holdfast_core::now()) / 1000 % DAY) % DAY);
         let source = source_document(SOURCE, &root, &[]) + "policy: nightly\n";
         nights.cluster.apply(&format!("{policy}---\n{source}"));
         nights
     }
 
     /// Configures a webhook that receives alerts, and a ping that is sent while there are no problems.
-    fn tell(&mut self, receiver: &Receiver) {
+    fn enable_notifications(&mut self, receiver: &Receiver) {
         let config = self.cluster.controller_config();
         // Depending on the weekday, the weekly report would keep the controller busy during a clock step.
         let mut text = format!("report = \"never\"\n{}", fs::read_to_string(&config).unwrap());
@@ -64,21 +68,21 @@ impl Nights {
     }
 
     /// Advances all clocks by `seconds`.
-    fn pass(&mut self, seconds: u64) {
-        self.ahead += seconds;
+    fn advance(&mut self, seconds: u64) {
+        self.clock_offset += seconds;
         let new = self.cluster.dir().join("clock.new");
-        fs::write(&new, self.ahead.to_string()).unwrap();
+        fs::write(&new, self.clock_offset.to_string()).unwrap();
         rustix::fs::rename(&new, self.cluster.dir().join(CLOCK.1)).unwrap();
         self.cluster.wait_connected("web1");
     }
 
     /// Advances all clocks by `seconds`, and skews only the controller's by a further `step` seconds.
-    fn pass_with_step(&mut self, seconds: u64, step: i64) {
-        self.ahead += seconds;
+    fn advance_with_skew(&mut self, seconds: u64, step: i64) {
+        self.clock_offset += seconds;
         let new = self.cluster.dir().join("clock.new");
         fs::write(
             &new,
-            format!("{} {} {step}", self.ahead, self.cluster.controller().pid()),
+            format!("{} {} {step}", self.clock_offset, self.cluster.controller().pid()),
         )
         .unwrap();
         rustix::fs::rename(&new, self.cluster.dir().join(CLOCK.1)).unwrap();
@@ -100,17 +104,17 @@ impl Nights {
     }
 
     /// Writes `content` to the source, advances one day and waits for the scheduled backup.
-    fn night(&mut self, content: &str) {
+    fn run_night(&mut self, content: &str) {
         let before = self.schedule()["whole_at"].clone();
         fs::write(self.root().join("night"), content).unwrap();
-        self.pass(DAY);
+        self.advance(DAY);
         wait::until("the scheduled backup", || {
             (self.schedule()["whole_at"] != before).then_some(())
         });
     }
 
     /// The content of the file `night` in the selected snapshot.
-    fn restored(&self, selector: &str) -> String {
+    fn restored_content(&self, selector: &str) -> String {
         let file = self.root().join("night");
         self.cluster
             .ctl(["cat", selector, file.to_str().unwrap()])
@@ -120,15 +124,15 @@ impl Nights {
 }
 
 #[test]
-fn each_night_is_saved_and_kept_as_the_policy_says() {
-    let mut nights = Nights::begin(&format!("{NIGHTLY}keep: {{daily: 3, at_least: 2}}\n"));
+fn nightly_backups_run_and_expire_by_policy() {
+    let mut nights = NightlyCluster::start(&format!("{NIGHTLY}keep: {{daily: 3, at_least: 2}}\n"));
     let manual = nights.cluster.backup(SOURCE).ok();
     drop(manual);
     for night in 1..=6 {
         if night == 4 {
             nights.restart_controller();
         }
-        nights.night(&night.to_string());
+        nights.run_night(&night.to_string());
     }
     // The policy keeps three snapshots. It does not apply to the manual one.
     wait::until("old snapshots to be deleted", || {
@@ -138,7 +142,7 @@ fn each_night_is_saved_and_kept_as_the_policy_says() {
         .snapshots()
         .iter()
         .filter(|snapshot| snapshot["policy"] == "nightly")
-        .map(|snapshot| nights.restored(&format!("{SOURCE}@{}", snapshot["id"].as_str().unwrap())))
+        .map(|snapshot| nights.restored_content(&format!("{SOURCE}@{}", snapshot["id"].as_str().unwrap())))
         .collect();
     assert_eq!(kept, ["6", "5", "4"]);
     let plan = nights.json(&["retention", "plan", SOURCE]);
@@ -156,8 +160,8 @@ fn each_night_is_saved_and_kept_as_the_policy_says() {
     // Deleted snapshots can be undeleted for a week. Garbage collection then removes them automatically.
     let deleted = nights.json(&["get", "snapshots", SOURCE, "--include-deleted"]);
     assert_eq!(deleted["items"].as_array().unwrap().len(), 7);
-    nights.night("7");
-    nights.pass(8 * DAY);
+    nights.run_night("7");
+    nights.advance(8 * DAY);
     wait::until("garbage collection", || {
         let tasks = nights.json(&["get", "tasks", "collection"]);
         tasks["items"][0]["done"]
@@ -172,13 +176,17 @@ fn each_night_is_saved_and_kept_as_the_policy_says() {
 }
 
 #[test]
-fn what_was_missed_is_made_up_for_once_and_failures_are_tried_again() {
-    let mut nights = Nights::begin(NIGHTLY);
-    nights.night("1");
+fn missed_runs_are_caught_up_once_and_failures_are_retried() {
+    let mut nights = NightlyCluster::start(NIGHTLY);
+    nights.run_night("1");
     nights.cluster.kill_agent("web1");
     let before = nights.snapshots().len();
-    nights.ahead += 5 * DAY;
-    fs::write(nights.cluster.dir().join(CLOCK.1), nights.ahead.to_string()).unwrap();
+    nights.clock_offset += 5 * DAY;
+    fs::write(
+        nights.cluster.dir().join(CLOCK.1),
+        nights.clock_offset.to_string(),
+    )
+    .unwrap();
     wait::until("the schedule to report the disconnected agent", || {
         let waits_for = nights.schedule()["waits_for"].clone();
         waits_for
@@ -194,14 +202,14 @@ fn what_was_missed_is_made_up_for_once_and_failures_are_tried_again() {
     // The source's directory disappears for a while.
     let (root, moved) = (nights.root(), nights.cluster.dir().join("away"));
     rustix::fs::rename(&root, &moved).unwrap();
-    nights.pass(DAY);
+    nights.advance(DAY);
     wait::until("the run to fail", || {
         (nights.schedule()["failures"] == 1).then_some(())
     });
     assert_eq!(nights.schedule()["is_retry"], true);
     rustix::fs::rename(&moved, &root).unwrap();
     let snapshot_count = nights.snapshots().len();
-    nights.pass(HOUR / 4);
+    nights.advance(HOUR / 4);
     wait::until("the retry", || {
         (nights.snapshots().len() > snapshot_count).then_some(())
     });
@@ -213,16 +221,16 @@ fn what_was_missed_is_made_up_for_once_and_failures_are_tried_again() {
 
 #[test]
 fn a_source_can_follow_another_one() {
-    let mut nights = Nights::begin(NIGHTLY);
+    let mut nights = NightlyCluster::start(NIGHTLY);
     let second = source_document("web1/later", &nights.root(), &[]) + "policy: second\n";
     let policy = format!("kind: Policy\nname: second\nrun_after: {SOURCE}\n");
     nights.cluster.apply(&format!("{policy}---\n{second}"));
-    let later = |nights: &Nights| nights.json(&["get", "schedule", "web1/later"])["items"][0].clone();
+    let later = |nights: &NightlyCluster| nights.json(&["get", "schedule", "web1/later"])["items"][0].clone();
     let waits_for = later(&nights)["waits_for"].clone();
     assert_eq!(waits_for, format!("the next backup of {SOURCE}"));
     for _ in 0..2 {
         let before = later(&nights)["whole_at"].clone();
-        nights.night("1");
+        nights.run_night("1");
         let after = wait::until("the second backup", || {
             Some(later(&nights)["whole_at"].clone()).filter(|at| *at != before)
         });
@@ -235,31 +243,39 @@ fn a_source_can_follow_another_one() {
 }
 
 #[test]
-fn people_are_told_once_when_something_is_wrong_and_when_it_is_over() {
+fn alert_is_sent_once_when_raised_and_when_resolved() {
     let receiver = Receiver::start();
-    let mut nights = Nights::begin(NIGHTLY);
-    nights.tell(&receiver);
+    let mut nights = NightlyCluster::start(NIGHTLY);
+    nights.enable_notifications(&receiver);
     let _ = nights.cluster.ctl(["notify", "test"]).ok();
     assert!(receiver.wait("/ops", 1).1.contains("\"is_test\":true"));
-    nights.night("1");
+    nights.run_night("1");
     let _ = nights.cluster.ctl(["status", "--check"]).ok();
-    let calls = receiver.taken("/ping").len();
-    nights.pass(2 * HOUR);
+    let calls = receiver.requests("/ping").len();
+    nights.advance(2 * HOUR);
     let _ = receiver.wait("/ping", calls + 1);
 
     nights.cluster.kill_agent("web1");
-    nights.ahead += 2 * DAY;
-    fs::write(nights.cluster.dir().join(CLOCK.1), nights.ahead.to_string()).unwrap();
+    nights.clock_offset += 2 * DAY;
+    fs::write(
+        nights.cluster.dir().join(CLOCK.1),
+        nights.clock_offset.to_string(),
+    )
+    .unwrap();
     wait::until("status to report the problem", || {
         (nights.cluster.ctl(["status", "--check"]).code == 4).then_some(())
     });
     // Only a problem that persists is notified.
     wait::pause_for(Duration::from_secs(3));
-    assert_eq!(receiver.news("/ops", "new"), []);
-    nights.ahead += HOUR / 3;
-    fs::write(nights.cluster.dir().join(CLOCK.1), nights.ahead.to_string()).unwrap();
+    assert_eq!(receiver.reported_problems("/ops", "new"), []);
+    nights.clock_offset += HOUR / 3;
+    fs::write(
+        nights.cluster.dir().join(CLOCK.1),
+        nights.clock_offset.to_string(),
+    )
+    .unwrap();
     wait::until("the alert", || {
-        (!receiver.news("/ops", "new").is_empty()).then_some(())
+        (!receiver.reported_problems("/ops", "new").is_empty()).then_some(())
     });
     let _ = receiver.wait("/ping/fail", 1);
 
@@ -267,10 +283,14 @@ fn people_are_told_once_when_something_is_wrong_and_when_it_is_over() {
     nights.cluster.apply(&NIGHTLY.replace("0 2", "0 11"));
     nights.restart_controller();
     assert_eq!(nights.json(&["status"])["protection"][0]["state"], "at-risk");
-    nights.ahead += HOUR;
-    fs::write(nights.cluster.dir().join(CLOCK.1), nights.ahead.to_string()).unwrap();
+    nights.clock_offset += HOUR;
+    fs::write(
+        nights.cluster.dir().join(CLOCK.1),
+        nights.clock_offset.to_string(),
+    )
+    .unwrap();
     wait::pause_for(Duration::from_secs(4));
-    let alerts = receiver.news("/ops", "new");
+    let alerts = receiver.reported_problems("/ops", "new");
     assert_eq!(alerts.len(), 1, "{alerts:?}");
     assert!(alerts[0].0 == SOURCE && alerts[0].1.contains("old"), "{alerts:?}");
 
@@ -279,27 +299,27 @@ fn people_are_told_once_when_something_is_wrong_and_when_it_is_over() {
         (nights.cluster.ctl(["status", "--check"]).code == 0).then_some(())
     });
     wait::pause_for(Duration::from_secs(3));
-    nights.pass(HOUR / 3);
+    nights.advance(HOUR / 3);
     let resolved = [(SOURCE.to_owned(), format!("resolved: {}", alerts[0].1))];
     wait::until("the resolution notice", || {
-        (receiver.news("/ops", "solved") == resolved).then_some(())
+        (receiver.reported_problems("/ops", "solved") == resolved).then_some(())
     });
 }
 
 #[test]
-fn a_clock_that_is_wrong_by_ten_years_deletes_nothing_and_is_told() {
+fn ten_year_clock_jump_alerts_and_deletes_nothing() {
     const TEN_YEARS: i64 = 3653 * DAY as i64;
     let receiver = Receiver::start();
-    let mut nights = Nights::begin(&format!("{NIGHTLY}keep: {{within: 30d, at_least: 1}}\n"));
-    nights.tell(&receiver);
+    let mut nights = NightlyCluster::start(&format!("{NIGHTLY}keep: {{within: 30d, at_least: 1}}\n"));
+    nights.enable_notifications(&receiver);
     for night in ["1", "2", "3"] {
-        nights.night(night);
+        nights.run_night(night);
     }
     let snapshot_ids = nights.cluster.snapshots(SOURCE);
     let _ = nights.cluster.ctl(["snapshot", "delete", &snapshot_ids[1]]).ok();
     let was_notified = |kind, phrase: &str| {
         receiver
-            .news("/ops", kind)
+            .reported_problems("/ops", kind)
             .iter()
             .any(|alert| alert.1.contains(phrase))
     };
@@ -308,9 +328,9 @@ fn a_clock_that_is_wrong_by_ten_years_deletes_nothing_and_is_told() {
         (-TEN_YEARS, "clock jumped back"),
     ] {
         // Pass a night with the wrong date, on which every duty is due.
-        nights.pass_with_step(DAY, step);
+        nights.advance_with_skew(DAY, step);
         wait::until("the clock alert", || {
-            nights.pass_with_step(5, step);
+            nights.advance_with_skew(5, step);
             was_notified("new", phrase).then_some(())
         });
         wait::until("the log to report the clock jump", || {
@@ -329,12 +349,12 @@ fn a_clock_that_is_wrong_by_ten_years_deletes_nothing_and_is_told() {
             status.stderr
         );
         wait::until("the resolution notice", || {
-            nights.pass_with_step(5, 0);
+            nights.advance_with_skew(5, 0);
             was_notified("solved", phrase).then_some(())
         });
         nights.cluster.wait_ready();
     }
-    nights.night("4");
+    nights.run_night("4");
     wait::until("garbage collection", || {
         (nights.cluster.ctl(["gc"]).code == 0).then_some(())
     });
@@ -343,18 +363,18 @@ fn a_clock_that_is_wrong_by_ten_years_deletes_nothing_and_is_told() {
         .ctl(["snapshot", "undelete", &snapshot_ids[1]])
         .ok();
     for (id, night) in snapshot_ids.iter().zip(["3", "2", "1"]) {
-        assert_eq!(nights.restored(&format!("{SOURCE}@{id}")), night);
+        assert_eq!(nights.restored_content(&format!("{SOURCE}@{id}")), night);
     }
 }
 
 #[test]
-fn snapshots_of_a_deleted_host_stay_until_the_date_that_is_shown() {
-    let mut nights = Nights::begin(&format!("{NIGHTLY}keep: {{daily: 3}}\n"));
-    nights.night("1");
-    nights.night("2");
+fn snapshots_of_a_deleted_host_are_kept_until_the_shown_date() {
+    let mut nights = NightlyCluster::start(&format!("{NIGHTLY}keep: {{daily: 3}}\n"));
+    nights.run_night("1");
+    nights.run_night("2");
     let soon = nights.schedule()["overdue_at"].as_str().unwrap().to_owned();
     nights.cluster.kill_agent("web1");
-    let shown = |nights: &Nights| nights.json(&["get", "sources"])["items"][0]["kept_until"].clone();
+    let shown = |nights: &NightlyCluster| nights.json(&["get", "sources"])["items"][0]["kept_until"].clone();
     let until = nights.json(&["delete", "agent", "web1"])["kept_until"].clone();
     assert!(until.as_str().unwrap() > soon.as_str() && shown(&nights) == until);
     assert_eq!(nights.json(&["status"])["warnings"], serde_json::json!([]));
@@ -366,19 +386,19 @@ fn snapshots_of_a_deleted_host_stay_until_the_date_that_is_shown() {
     assert_eq!(plan.matches(&format!("kept until {day}")).count(), 2, "{plan}");
     assert!(nights.json(&["status"])["warnings"].to_string().contains(day));
     let newest = nights.cluster.snapshots(SOURCE).remove(0);
-    nights.pass_with_step(4 * DAY, 0);
+    nights.advance_with_skew(4 * DAY, 0);
     wait::until("the host's snapshots to be deleted", || {
         nights.snapshots().is_empty().then_some(())
     });
     let _ = nights.cluster.ctl(["snapshot", "undelete", &newest]).ok();
-    assert_eq!(nights.restored(SOURCE), "2");
+    assert_eq!(nights.restored_content(SOURCE), "2");
 }
 
 #[test]
-fn a_new_host_of_the_same_name_ends_no_date() {
-    let mut nights = Nights::begin(&format!("{NIGHTLY}keep: {{daily: 3}}\n"));
-    nights.night("1");
-    nights.night("2");
+fn new_host_with_the_same_name_does_not_shorten_retention() {
+    let mut nights = NightlyCluster::start(&format!("{NIGHTLY}keep: {{daily: 3}}\n"));
+    nights.run_night("1");
+    nights.run_night("2");
     nights.cluster.kill_agent("web1");
     nights.json(&["delete", "agent", "web1", "--keep-until", "forever"]);
     fs::remove_dir_all(&nights.cluster.agent("web1").state_dir).unwrap();
@@ -393,8 +413,8 @@ fn a_new_host_of_the_same_name_ends_no_date() {
 }
 
 #[test]
-fn files_are_restored_as_a_test_and_the_verdict_is_kept() {
-    let mut nights = Nights::begin(&format!("{NIGHTLY}test_restore: '0 6 * * *'\n"));
+fn scheduled_test_restore_runs_and_records_its_verdict() {
+    let mut nights = NightlyCluster::start(&format!("{NIGHTLY}test_restore: '0 6 * * *'\n"));
     let (root, scratch) = (nights.root(), nights.cluster.dir().join("scratch"));
     fs::create_dir(root.join("dir")).unwrap();
     std::os::unix::fs::symlink("nowhere", root.join("dir/link")).unwrap();
@@ -402,8 +422,8 @@ fn files_are_restored_as_a_test_and_the_verdict_is_kept() {
         .unwrap()
         .set_len(20 << 20)
         .unwrap();
-    nights.night("1");
-    let warnings = |nights: &Nights| nights.json(&["status"])["warnings"].to_string();
+    nights.run_night("1");
+    let warnings = |nights: &NightlyCluster| nights.json(&["status"])["warnings"].to_string();
     wait::until("the warning about the missing scratch directory", || {
         warnings(&nights).contains("could not be run").then_some(())
     });
@@ -418,10 +438,11 @@ fn files_are_restored_as_a_test_and_the_verdict_is_kept() {
     let locked = fs::File::create(root.join("dir/locked")).unwrap();
     let flags = rustix::fs::ioctl_getflags(&locked).unwrap_or(rustix::fs::IFlags::empty());
     let _ = rustix::fs::ioctl_setflags(&locked, flags | rustix::fs::IFlags::IMMUTABLE);
-    nights.night("2");
+    nights.run_night("2");
     let _ = rustix::fs::ioctl_setflags(&locked, flags);
-    let verdict =
-        |nights: &Nights| nights.json(&["get", "sources"])["items"][0]["last_test"]["verdict"].clone();
+    let verdict = |nights: &NightlyCluster| {
+        nights.json(&["get", "sources"])["items"][0]["last_test"]["verdict"].clone()
+    };
     assert_eq!(
         wait::until("the scheduled test restore", || Some(verdict(&nights))
             .filter(|verdict| !verdict.is_null())),
@@ -447,11 +468,12 @@ fn files_are_restored_as_a_test_and_the_verdict_is_kept() {
 
 #[test]
 fn retention_pauses_after_a_rollback_that_lost_a_hold() {
-    let mut nights = Nights::begin(&format!("{NIGHTLY}keep: {{daily: 1, at_least: 1}}\n"));
-    nights.night("1");
+    let mut nights = NightlyCluster::start(&format!("{NIGHTLY}keep: {{daily: 1, at_least: 1}}\n"));
+    nights.run_night("1");
     let held = nights.snapshots()[0]["id"].as_str().unwrap().to_owned();
     let (state, saved) = (nights.cluster.data_dir(), nights.cluster.dir().join("saved"));
-    let is_paused = |nights: &Nights| nights.cluster.ctl(["status"]).text().contains("retention resume");
+    let is_paused =
+        |nights: &NightlyCluster| nights.cluster.ctl(["status"]).text().contains("retention resume");
     nights.cluster.stop_controller();
     assert!(
         std::process::Command::new("cp")
@@ -475,7 +497,7 @@ fn retention_pauses_after_a_rollback_that_lost_a_hold() {
     nights.cluster.start_controller(None);
     nights.cluster.wait_ready();
     for night in ["2", "3", "4"] {
-        nights.night(night);
+        nights.run_night(night);
     }
     assert!(is_paused(&nights));
     assert_eq!(nights.snapshots().len(), 4);
@@ -486,5 +508,5 @@ fn retention_pauses_after_a_rollback_that_lost_a_hold() {
     wait::until("old snapshots to be deleted", || {
         (nights.snapshots().len() == 2).then_some(())
     });
-    assert_eq!(nights.restored(&format!("{SOURCE}@{held}")), "1");
+    assert_eq!(nights.restored_content(&format!("{SOURCE}@{held}")), "1");
 }

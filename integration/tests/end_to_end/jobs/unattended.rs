@@ -28,16 +28,16 @@ const POLICY: &str = "kind: Policy\nname: nightly\nschedule: '0 2 * * *'\ntime_z
 /// The date of a backup, as days since 1970 and as `year * 12 + month`.
 type Night = (u64, u64);
 
-struct Alone {
+struct UnattendedCluster {
     archiving: Archiving,
     days: u64,
     /// The clock offset in seconds, in addition to `days`.
-    seconds: u64,
+    extra_seconds: u64,
     receiver: Receiver,
 }
 
-impl Alone {
-    fn begin() -> Self {
+impl UnattendedCluster {
+    fn start() -> Self {
         let mut cluster = Cluster::init(Options {
             env: vec![(CLOCK.0.into(), CLOCK.1.into())],
             ..Options::default()
@@ -72,37 +72,37 @@ impl Alone {
         Self {
             archiving,
             days: 0,
-            seconds,
+            extra_seconds: seconds,
             receiver,
         }
     }
 
     fn set_clock(&self) {
         let new = self.cluster().dir().join("clock.new");
-        fs::write(&new, (self.days * DAY + self.seconds).to_string()).unwrap();
+        fs::write(&new, (self.days * DAY + self.extra_seconds).to_string()).unwrap();
         rustix::fs::rename(&new, self.cluster().dir().join(CLOCK.1)).unwrap();
     }
 
     /// Number of notifications of `kind` (`new` or `solved`) that contain `word`.
-    fn told(&self, kind: &str, word: &str) -> usize {
-        let problems = self.receiver.news("/ops", kind).into_iter();
+    fn notification_count(&self, kind: &str, word: &str) -> usize {
+        let problems = self.receiver.reported_problems("/ops", kind).into_iter();
         problems
             .filter(|(subject, text)| subject.contains(word) || text.contains(word))
             .count()
     }
 
     /// Advances the clock in small steps until such a notification arrives.
-    fn wait_told(&mut self, kind: &str, word: &str) {
+    fn wait_for_notification(&mut self, kind: &str, word: &str) {
         wait::until(&format!("{word} to be notified as {kind}"), || {
-            self.seconds += 5;
+            self.extra_seconds += 5;
             self.set_clock();
-            (self.told(kind, word) > 0).then_some(())
+            (self.notification_count(kind, word) > 0).then_some(())
         });
     }
 
     /// Raises the store's reserve above its free space until an alert is sent. Then resets it and waits for the
     /// resolution notice.
-    fn run_out_of_room(&mut self) {
+    fn simulate_full_store(&mut self) {
         let path = self.cluster().controller_config();
         let config = fs::read_to_string(&path).unwrap();
         for (config, kind) in [
@@ -114,7 +114,7 @@ impl Alone {
             cluster.stop_controller();
             cluster.start_controller(None);
             cluster.wait_ready();
-            self.wait_told(kind, "below the reserve");
+            self.wait_for_notification(kind, "below the reserve");
         }
     }
 
@@ -131,12 +131,12 @@ impl Alone {
     }
 
     /// The time of the source's last complete scheduled backup.
-    fn saved_at(&self, source: &str) -> Value {
+    fn last_backup_at(&self, source: &str) -> Value {
         self.json(&["get", "schedule", source])["items"][0]["whole_at"].clone()
     }
 
     /// Changes the data, advances one day and waits for the nightly backups.
-    fn day(&mut self) {
+    fn run_day(&mut self) {
         self.days += 1;
         if self.days.is_multiple_of(330) {
             // Renewal is the only manual task in a year.
@@ -146,7 +146,7 @@ impl Alone {
                 .ctl(["admin", "renew", "--kit", kit.to_str().unwrap()])
                 .ok();
         }
-        let before = [FILES, DATABASE].map(|source| self.saved_at(source));
+        let before = [FILES, DATABASE].map(|source| self.last_backup_at(source));
         fs::write(self.root().join("day"), self.days.to_string()).unwrap();
         let name = format!("only-on-{}", self.days % 3);
         fs::write(self.root().join(name), vec![self.days as u8; 100_000]).unwrap();
@@ -160,7 +160,7 @@ impl Alone {
         }
         for (source, before) in [FILES, DATABASE].iter().zip(before) {
             wait::until(&format!("the backup of {source} after day {}", self.days), || {
-                (self.saved_at(source) != before).then_some(())
+                (self.last_backup_at(source) != before).then_some(())
             });
         }
     }
@@ -190,7 +190,7 @@ fn night_of(date: &str) -> Night {
 
 /// The nights that the policy retains, given one snapshot a day: the last four days, and the last night of each of the
 /// previous two weeks and twelve months.
-fn wanted(nights: &[Night]) -> BTreeSet<Night> {
+fn retained_nights(nights: &[Night]) -> BTreeSet<Night> {
     let newest = *nights.last().unwrap();
     // 1970-01-01 was a Thursday.
     let week = |night: &Night| (night.0 + 3) / 7;
@@ -210,37 +210,37 @@ fn wanted(nights: &[Night]) -> BTreeSet<Night> {
 }
 
 #[test]
-fn weeks_without_anybody() {
-    let mut unattended = Alone::begin();
+fn backups_run_unattended_for_weeks() {
+    let mut unattended = UnattendedCluster::start();
     let store = unattended.cluster().store_dir();
     let (mut nights, mut sizes) = (Vec::new(), Vec::new());
     for _ in 0..seed::count(18, 365) {
-        unattended.day();
+        unattended.run_day();
         nights.push(unattended.snapshots(FILES)[0].0);
         sizes.push(stored_bytes(&store));
         let failing = unattended.cluster().dir().join("failing");
         match unattended.days {
             2 => fs::remove_dir(failing).unwrap(),
             9 => {
-                unattended.wait_told("new", FAILING);
-                assert_eq!(unattended.told("solved", FAILING), 0);
+                unattended.wait_for_notification("new", FAILING);
+                assert_eq!(unattended.notification_count("solved", FAILING), 0);
                 fs::create_dir(failing).unwrap();
             }
             12 => {
-                unattended.wait_told("solved", FAILING);
-                unattended.run_out_of_room();
+                unattended.wait_for_notification("solved", FAILING);
+                unattended.simulate_full_store();
             }
             _ => {}
         }
     }
     for word in [FAILING, "below the reserve"] {
         assert_eq!(
-            ["new", "solved"].map(|kind| unattended.told(kind, word)),
+            ["new", "solved"].map(|kind| unattended.notification_count(kind, word)),
             [1, 1],
             "{word}"
         );
     }
-    assert_eq!(unattended.told("new", FILES), 0);
+    assert_eq!(unattended.notification_count("new", FILES), 0);
     for source in [FILES, DATABASE] {
         let remaining = || {
             unattended
@@ -250,7 +250,7 @@ fn weeks_without_anybody() {
                 .collect::<BTreeSet<_>>()
         };
         wait::until(&format!("old snapshots of {source} to be deleted"), || {
-            (remaining() == wanted(&nights)).then_some(())
+            (remaining() == retained_nights(&nights)).then_some(())
         });
     }
     // By the test's clock, a WAL file that was waiting during the agent's last report is weeks old.

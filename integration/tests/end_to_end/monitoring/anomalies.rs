@@ -98,7 +98,7 @@ fn assert_alerts(cluster: &Cluster, sources: &[&str], is_alerting: bool) {
 }
 
 /// Encrypts, replaces and then empties the data of the sources. `maintain` rewrites it without any loss.
-fn run(cluster: &Cluster, sources: &[&str], set: impl Fn(State), maintain: impl Fn()) {
+fn check_anomaly_lifecycle(cluster: &Cluster, sources: &[&str], set: impl Fn(State), maintain: impl Fn()) {
     // A new policy deletes nothing for an hour.
     fs::write(cluster.dir().join("clock.new"), "7200").unwrap();
     rustix::fs::rename(cluster.dir().join("clock.new"), cluster.dir().join(CLOCK.1)).unwrap();
@@ -298,7 +298,7 @@ fn each_kind_alerts_and_keeps_its_last_good_snapshot() {
             server.execute(&"UPDATE orders SET id = id;".repeat(12));
         }
     };
-    run(cluster, &SOURCES, set, || {
+    check_anomaly_lifecycle(cluster, &SOURCES, set, || {
         rotate_and_upload(&files);
         git(&work, "gc -q");
         server.execute("VACUUM FULL orders");
@@ -335,5 +335,5 @@ fn kubernetes_alerts_and_keeps_its_last_good_snapshot() {
                 .ok();
         }
     };
-    run(&cluster, &[source], set, || ());
+    check_anomaly_lifecycle(&cluster, &[source], set, || ());
 }

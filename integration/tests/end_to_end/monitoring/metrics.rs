@@ -17,7 +17,7 @@ use std::{
 
 const SOURCE: &str = "web1/data";
 
-fn monitoring(name: &str) -> PathBuf {
+fn monitoring_file(name: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR"))
         .join("../deploy/monitoring")
         .join(name)
@@ -52,13 +52,13 @@ fn expressions(dashboard: &Value) -> Vec<String> {
 }
 
 /// The names of the Holdfast metrics that occur in `text`.
-fn names(text: &str) -> BTreeSet<&str> {
+fn metric_names(text: &str) -> BTreeSet<&str> {
     let words = text.split(|c: char| !(c.is_ascii_lowercase() || c == '_'));
     words.filter(|word| word.starts_with("holdfast_")).collect()
 }
 
 #[test]
-fn dashboard_and_alerts_are_of_metrics_that_there_are() {
+fn dashboard_and_alerts_use_only_exported_metrics() {
     let mut cluster = Cluster::start();
     let (metrics_port, prometheus_port) = (free_port(), free_port());
     let config = cluster.controller_config();
@@ -78,8 +78,8 @@ fn dashboard_and_alerts_are_of_metrics_that_there_are() {
     let exported = wait::until("store and problem metrics", || {
         get(metrics_port, "/metrics").filter(|body| body.contains("holdfast_store_free_bytes"))
     });
-    let alerts = fs::read_to_string(monitoring("alerts.yaml")).unwrap();
-    for name in names(&alerts) {
+    let alerts = fs::read_to_string(monitoring_file("alerts.yaml")).unwrap();
+    for name in metric_names(&alerts) {
         assert!(
             exported.contains(&format!("# TYPE {name} gauge")),
             "{name} is not exported:\n{exported}"
@@ -87,7 +87,7 @@ fn dashboard_and_alerts_are_of_metrics_that_there_are() {
     }
     let tested = Command::new("promtool")
         .args(["test", "rules"])
-        .arg(monitoring("alerts.test.yaml"))
+        .arg(monitoring_file("alerts.test.yaml"))
         .output()
         .expect("promtool, which integration/run.sh installs");
     assert!(
@@ -110,7 +110,7 @@ fn dashboard_and_alerts_are_of_metrics_that_there_are() {
         ))
         .arg(format!("--web.listen-address=127.0.0.1:{prometheus_port}"));
     let _prometheus = Process::start("prometheus", prometheus, None);
-    let dashboard = fs::read_to_string(monitoring("grafana.json")).unwrap();
+    let dashboard = fs::read_to_string(monitoring_file("grafana.json")).unwrap();
     let dashboard: Value = serde_json::from_str(&dashboard).unwrap();
     for expression in expressions(&dashboard) {
         let results = wait::until(&format!("a result for {expression}"), || {

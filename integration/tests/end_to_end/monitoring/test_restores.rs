@@ -10,14 +10,14 @@ use std::{cell::Cell, fs};
 
 const DAY: u64 = 24 * 3600;
 
-struct Site {
+struct Fixture {
     cluster: Cluster,
     receiver: Receiver,
     /// Number of seconds by which the test clocks are ahead.
-    ahead: Cell<u64>,
+    clock_offset: Cell<u64>,
 }
 
-impl Site {
+impl Fixture {
     fn start() -> Self {
         let mut cluster = Cluster::init(Options {
             env: vec![("HOLDFAST_TEST_CLOCK".into(), "clock".into())],
@@ -46,12 +46,12 @@ impl Site {
         Self {
             cluster,
             receiver,
-            ahead: Cell::new(0),
+            clock_offset: Cell::new(0),
         }
     }
 
     /// Defines a source with one sparse file.
-    fn define(&self, name: &str, bytes: u64) {
+    fn define_source(&self, name: &str, bytes: u64) {
         let root = self.cluster.dir().join("data").join(name);
         fs::create_dir(&root).unwrap();
         fs::File::create(root.join("file"))
@@ -63,13 +63,13 @@ impl Site {
     }
 
     fn advance(&self, seconds: u64) {
-        self.ahead.set(self.ahead.get() + seconds);
+        self.clock_offset.set(self.clock_offset.get() + seconds);
         let new = self.cluster.dir().join("clock.new");
-        fs::write(&new, self.ahead.get().to_string()).unwrap();
+        fs::write(&new, self.clock_offset.get().to_string()).unwrap();
         rustix::fs::rename(&new, self.cluster.dir().join("clock")).unwrap();
     }
 
-    fn tests(&self, source: &str) -> Vec<Value> {
+    fn test_restore_jobs(&self, source: &str) -> Vec<Value> {
         let mut jobs = self.cluster.ctl(["get", "jobs", "-o", "json"]).ok().rows();
         jobs.retain(|job| job["kind"] == "test-restore" && job["source"] == source);
         jobs
@@ -78,7 +78,7 @@ impl Site {
     /// Advances the clocks until the source has `count` test restores, and returns the final state of the latest one.
     fn await_test(&self, source: &str, count: usize) -> Value {
         wait::until(&format!("test {count} of {source}"), || {
-            let tests = self.tests(source);
+            let tests = self.test_restore_jobs(source);
             if tests.len() < count {
                 self.advance(10);
                 return None;
@@ -93,7 +93,7 @@ impl Site {
 
     /// The severities of the alerts about a source that a channel has received.
     fn severities(&self, channel: &str, source: &str) -> Vec<Value> {
-        let bodies = self.receiver.taken(channel).into_iter();
+        let bodies = self.receiver.requests(channel).into_iter();
         let messages = bodies.map(|(_, body)| serde_json::from_str::<Value>(&body).unwrap());
         let alerts = messages.flat_map(|message| message["new"].as_array().unwrap().clone());
         alerts
@@ -104,10 +104,10 @@ impl Site {
 }
 
 #[test]
-fn new_hosts_test_their_backups_and_report_what_is_unproven() {
-    let fixture = Site::start();
+fn new_hosts_run_test_restores_and_report_untested_sources() {
+    let fixture = Fixture::start();
     let cluster = &fixture.cluster;
-    fixture.define("small", 1000);
+    fixture.define_source("small", 1000);
     let _ = cluster.backup("web1/small").ok();
     let status = fixture.status();
     assert!(
@@ -122,7 +122,7 @@ fn new_hosts_test_their_backups_and_report_what_is_unproven() {
         "{status}"
     );
 
-    fixture.define("huge", 101 << 30);
+    fixture.define_source("huge", 101 << 30);
     let _ = cluster.backup("web1/huge").ok();
     assert_eq!(fixture.await_test("web1/huge", 1), "cancelled");
     let status = fixture.status();
@@ -134,7 +134,7 @@ fn new_hosts_test_their_backups_and_report_what_is_unproven() {
         assert!(status.contains(expected), "{status}");
     }
 
-    fixture.define("lost", 1);
+    fixture.define_source("lost", 1);
     fs::remove_dir_all(cluster.dir().join("data/lost")).unwrap();
     let _ = cluster.backup("web1/lost").expect_code(10);
     wait::until("the alerts", || {
@@ -149,7 +149,7 @@ fn new_hosts_test_their_backups_and_report_what_is_unproven() {
     let status = cluster.ctl(["status", "-o", "json"]).ok().json();
     assert_eq!(status["alerts"][0]["severity"], "critical");
     assert_eq!(
-        ["web1/small", "web1/huge"].map(|source| fixture.tests(source).len()),
+        ["web1/small", "web1/huge"].map(|source| fixture.test_restore_jobs(source).len()),
         [1, 1]
     );
 

@@ -10,18 +10,18 @@ use holdfast_integration::{
     seed, wait,
 };
 use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
-use receiver::{Receiver, Seen};
+use receiver::{ReceivedSpan, Receiver};
 use std::{net::TcpListener, path::Path, process::Command};
 
 const FILES: usize = 200;
 /// The ID of the caller's span, which is passed in `TRACEPARENT`.
-const CALLER: [u8; 8] = [0x11; 8];
-const CTL: &str = "holdfastctl backup run";
-const RUN_BACKUP: &str = "holdfast.v1.ControlService/RunBackup";
+const CALLER_SPAN_ID: [u8; 8] = [0x11; 8];
+const CTL_SPAN: &str = "holdfastctl backup run";
+const RUN_BACKUP_SPAN: &str = "holdfast.v1.ControlService/RunBackup";
 
 /// The spans of one command.
 #[derive(Debug)]
-struct Trace(Vec<Seen>);
+struct Trace(Vec<ReceivedSpan>);
 
 impl Trace {
     /// Runs a backup, and waits until the named spans and all their ancestors have arrived.
@@ -34,18 +34,18 @@ impl Trace {
             let parent = format!(
                 "00-{:032x}-{:016x}-01",
                 u128::from_be_bytes(id),
-                u64::from_be_bytes(CALLER)
+                u64::from_be_bytes(CALLER_SPAN_ID)
             );
             command
                 .args(["backup", "run", source, "--wait"])
                 .env("TRACEPARENT", parent);
             eprintln!("{}", Output::of(command).stderr);
-            wait::poll(wait::PATIENCE / 10, || {
+            wait::poll(wait::TIMEOUT / 10, || {
                 let mut spans = receiver.spans();
                 spans.retain(|received| received.span.trace_id == id);
-                let has_parent = |child: &Seen| {
+                let has_parent = |child: &ReceivedSpan| {
                     let parent = &child.span.parent_span_id;
-                    *parent == CALLER || spans.iter().any(|received| received.span.span_id == *parent)
+                    *parent == CALLER_SPAN_ID || spans.iter().any(|received| received.span.span_id == *parent)
                 };
                 let has_names = names
                     .iter()
@@ -55,7 +55,7 @@ impl Trace {
         })
     }
 
-    fn span(&self, name: &str) -> &Seen {
+    fn span(&self, name: &str) -> &ReceivedSpan {
         self.0
             .iter()
             .rfind(|received| received.span.name == name)
@@ -101,9 +101,9 @@ fn assert_failed_backup_is_one_trace(scenario: &Scenario, receiver: &Receiver) -
         &scenario.cluster,
         receiver,
         &source,
-        &[CTL, RUN_BACKUP, "backup", "prepare"],
+        &[CTL_SPAN, RUN_BACKUP_SPAN, "backup", "prepare"],
     );
-    trace.assert_chain(&[CTL, RUN_BACKUP, "backup", "prepare"]);
+    trace.assert_chain(&[CTL_SPAN, RUN_BACKUP_SPAN, "backup", "prepare"]);
     assert!(
         trace
             .error("backup")
@@ -111,12 +111,12 @@ fn assert_failed_backup_is_one_trace(scenario: &Scenario, receiver: &Receiver) -
         "{trace:#?}"
     );
     assert!(
-        trace.error(CTL).is_some() && trace.error(RUN_BACKUP).is_none(),
+        trace.error(CTL_SPAN).is_some() && trace.error(RUN_BACKUP_SPAN).is_none(),
         "{trace:#?}"
     );
     for (name, service) in [
-        (CTL, "holdfastctl"),
-        (RUN_BACKUP, "holdfast-controller"),
+        (CTL_SPAN, "holdfastctl"),
+        (RUN_BACKUP_SPAN, "holdfast-controller"),
         ("backup", "holdfast-agent"),
     ] {
         assert_eq!(trace.span(name).attributes["service.name"], service);
@@ -159,11 +159,14 @@ fn a_backup_is_one_trace_through_agent_and_controller() {
         cluster,
         &receiver,
         SOURCE,
-        &[CTL, "backup", "walk", "commit", commit],
+        &[CTL_SPAN, "backup", "walk", "commit", commit],
     );
-    trace.assert_chain(&[CTL, RUN_BACKUP, "backup", commit]);
+    trace.assert_chain(&[CTL_SPAN, RUN_BACKUP_SPAN, "backup", commit]);
     trace.assert_chain(&["backup", "walk"]);
-    assert_eq!([CTL, "backup", commit].map(|name| trace.error(name)), [None; 3]);
+    assert_eq!(
+        [CTL_SPAN, "backup", commit].map(|name| trace.error(name)),
+        [None; 3]
+    );
     assert!(
         cluster
             .snapshots(SOURCE)
@@ -171,7 +174,7 @@ fn a_backup_is_one_trace_through_agent_and_controller() {
     );
     assert!(trace.0.len() < FILES / 4, "spans grow with the files: {trace:#?}");
     assert_eq!(
-        [CTL, "backup"].map(|name| trace.span(name).protocol),
+        [CTL_SPAN, "backup"].map(|name| trace.span(name).protocol),
         ["http", "grpc"]
     );
 
@@ -179,10 +182,13 @@ fn a_backup_is_one_trace_through_agent_and_controller() {
         cluster,
         &receiver,
         &format!("{AGENT}/unknown"),
-        &[CTL, RUN_BACKUP],
+        &[CTL_SPAN, RUN_BACKUP_SPAN],
     );
-    assert!(refused.error(CTL).is_some() && refused.error(RUN_BACKUP).is_some());
-    assert_eq!(refused.span(RUN_BACKUP).attributes["error.type"], "not-found");
+    assert!(refused.error(CTL_SPAN).is_some() && refused.error(RUN_BACKUP_SPAN).is_some());
+    assert_eq!(
+        refused.span(RUN_BACKUP_SPAN).attributes["error.type"],
+        "not-found"
+    );
 
     assert_failed_backup_is_one_trace(&scenario, &receiver);
     assert_commands_ignore_a_broken_collector(cluster, dir.path());

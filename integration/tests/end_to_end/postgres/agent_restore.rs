@@ -20,15 +20,15 @@ use std::{
 };
 
 /// The agent on the restore host. It shares the source's vault and has no server of its own.
-const OTHER: &str = "db2";
+const RESTORE_AGENT: &str = "db2";
 
-struct World {
+struct Fixture {
     archiving: Archiving,
     /// The recovery target: a time between two transactions.
-    time: String,
+    target_time: String,
 }
 
-impl World {
+impl Fixture {
     /// Inserts 1000 rows before the backup, 1000 more before the target time and 1000 after it, all in a tablespace.
     fn start() -> Self {
         let mut archiving = Archiving::start("");
@@ -37,7 +37,7 @@ impl World {
         Server::make_dir(&targets);
         let base = archiving.base.path().to_owned();
         archiving.cluster.kill_agent(AGENT);
-        set(&archiving, AGENT, "allow", &base);
+        set_config_dir(&archiving, AGENT, "allow", &base);
         archiving.cluster.start_agent(AGENT, None);
         archiving.cluster.wait_connected(AGENT);
         // Settings for the restored server. The running server overrides them on its command line.
@@ -66,57 +66,60 @@ impl World {
         let time = server.query(&format!("SELECT {now}"));
         insert_rows(2001);
         archiving.archive_all();
-        let mut fixture = Self { archiving, time };
-        fixture.join();
+        let mut fixture = Self {
+            archiving,
+            target_time: time,
+        };
+        fixture.join_restore_agent();
         fixture
     }
 
-    fn join(&mut self) {
+    fn join_restore_agent(&mut self) {
         let targets = self.archiving.path("restores");
         let cluster = &mut self.archiving.cluster;
         let token = cluster.dir().join("other.token");
         let to = token.to_str().unwrap();
         let _ = cluster
-            .ctl(["token", "create", OTHER, "--vault", AGENT, "--out", to])
+            .ctl(["token", "create", RESTORE_AGENT, "--vault", AGENT, "--out", to])
             .ok();
-        cluster.rejoin_agent(OTHER, &token, &[]);
-        set(&self.archiving, OTHER, "restore_targets", &targets);
-        self.restart();
+        cluster.rejoin_agent(RESTORE_AGENT, &token, &[]);
+        set_config_dir(&self.archiving, RESTORE_AGENT, "restore_targets", &targets);
+        self.start_restore_agent();
     }
 
-    fn restart(&mut self) {
-        self.archiving.cluster.start_agent(OTHER, None);
-        self.archiving.cluster.wait_connected(OTHER);
+    fn start_restore_agent(&mut self) {
+        self.archiving.cluster.start_agent(RESTORE_AGENT, None);
+        self.archiving.cluster.wait_connected(RESTORE_AGENT);
     }
 
-    fn to(&self) -> PathBuf {
+    fn target_dir(&self) -> PathBuf {
         self.archiving.path("restores/pg")
     }
 
     /// Starts a restore to the target time on the restore agent, in the background.
-    fn begin(&self, extra_args: &[&str]) -> JoinHandle<Output> {
-        let to = self.to();
+    fn start_restore(&self, extra_args: &[&str]) -> JoinHandle<Output> {
+        let to = self.target_dir();
         let fixed = [
             "restore",
             SOURCE,
             "--agent",
-            OTHER,
+            RESTORE_AGENT,
             "--at",
-            &self.time,
+            &self.target_time,
             "-o",
             "json",
             "--to",
             to.to_str().unwrap(),
         ];
         let args: Vec<&str> = fixed.into_iter().chain(extra_args.iter().copied()).collect();
-        self.archiving.cluster.ctl_beside(&args)
+        self.archiving.cluster.ctl_in_background(&args)
     }
 
     fn restore(&self, extra_args: &[&str]) -> Output {
-        self.begin(extra_args).join().unwrap()
+        self.start_restore(extra_args).join().unwrap()
     }
 
-    fn limit(&self, limits: &str) {
+    fn set_limits(&self, limits: &str) {
         self.archiving.cluster.apply(&format!(
             "kind: Source\nname: {SOURCE}\npostgres: {{fast_checkpoint: true}}\nlimits: {limits}\n"
         ));
@@ -124,12 +127,12 @@ impl World {
 
     /// A handle for the restored server, whether or not the agent has started it.
     fn restored(&self) -> Server {
-        Server::at(&self.to(), &self.archiving.path("restored.socket"))
+        Server::at(&self.target_dir(), &self.archiving.path("restored.socket"))
     }
 }
 
 /// Sets `key` in an agent's configuration to a list that contains only `dir`.
-fn set(archiving: &Archiving, agent: &str, key: &str, dir: &Path) {
+fn set_config_dir(archiving: &Archiving, agent: &str, key: &str, dir: &Path) {
     let path = &archiving.cluster.agent(agent).config;
     let mut config: toml::Table = fs::read_to_string(path).unwrap().parse().unwrap();
     config.insert(key.into(), vec![dir.to_str().unwrap()].into());
@@ -137,8 +140,8 @@ fn set(archiving: &Archiving, agent: &str, key: &str, dir: &Path) {
 }
 
 #[test]
-fn a_cluster_is_brought_to_a_host_by_its_agent_and_started() {
-    let mut fixture = World::start();
+fn agent_restores_and_starts_a_cluster_on_its_host() {
+    let mut fixture = Fixture::start();
     let tablespace = format!("space={}", fixture.archiving.path("restores/space").display());
     let no_entries = Vec::<PathBuf>::new();
 
@@ -154,7 +157,7 @@ fn a_cluster_is_brought_to_a_host_by_its_agent_and_started() {
         "restore",
         SOURCE,
         "--agent",
-        OTHER,
+        RESTORE_AGENT,
         "--to",
         elsewhere.to_str().unwrap(),
     ];
@@ -163,22 +166,22 @@ fn a_cluster_is_brought_to_a_host_by_its_agent_and_started() {
     assert_eq!(entries(&fixture.archiving.path("restores")), no_entries);
 
     // Kill the agent during the restore, which the bandwidth limit slows down.
-    fixture.limit("{bandwidth: 1MiB/s}");
-    let running = fixture.begin(&["--tablespace", &tablespace]);
+    fixture.set_limits("{bandwidth: 1MiB/s}");
+    let running = fixture.start_restore(&["--tablespace", &tablespace]);
     wait::until("the first restored files", || {
-        (!entries(&fixture.to().join("base")).is_empty()).then_some(())
+        (!entries(&fixture.target_dir().join("base")).is_empty()).then_some(())
     });
-    fixture.archiving.cluster.kill_agent(OTHER);
-    assert!(!fixture.to().join("global/pg_control").exists());
+    fixture.archiving.cluster.kill_agent(RESTORE_AGENT);
+    assert!(!fixture.target_dir().join("global/pg_control").exists());
     let _ = fixture.restored().fails_to_start();
-    fixture.restart();
+    fixture.start_restore_agent();
     let interrupted = running.join().unwrap().expect_code(130);
     assert!(
         interrupted.stderr.contains("--in-place"),
         "{}",
         interrupted.stderr
     );
-    fixture.limit("{}");
+    fixture.set_limits("{}");
     let _ = fixture.restore(&["--tablespace", &tablespace]).expect_code(11);
 
     let output = fixture.restore(&["--tablespace", &tablespace, "--in-place", "--start"]);

@@ -18,21 +18,21 @@ use std::{
 const AGENT: &str = "db1";
 const SOURCE: &str = "db1/main";
 /// Number of rows that never change (about 60 MB), so that a second backup has data to deduplicate.
-const FILLER: i64 = 400_000;
+const FILLER_ROWS: i64 = 400_000;
 /// Files larger than this are only overwritten in place by `damage_files`, never truncated or deleted.
-const LARGE: u64 = 8 << 20;
+const LARGE_FILE_LEN: u64 = 8 << 20;
 /// The directory of a tablespace that is created after the first backup.
-const EXTRA: &str = "extra";
+const EXTRA_TABLESPACE_DIR: &str = "extra";
 
 /// A PostgreSQL server and the Holdfast cluster that backs it up.
-struct World {
+struct Fixture {
     // Declared before `base`, so that the processes exit before their files are deleted.
     cluster: Cluster,
     server: Server,
     base: tempfile::TempDir,
 }
 
-impl World {
+impl Fixture {
     fn start() -> Self {
         let base = Server::base();
         let mut server = Server::init(base.path(), "main");
@@ -43,17 +43,17 @@ impl World {
             "CREATE TABLESPACE fast LOCATION '{}'",
             tablespace.display()
         ));
-        transfers::make(&server, "TABLESPACE fast");
+        transfers::create_tables(&server, "TABLESPACE fast");
         server.execute(&format!(
             "CREATE TABLE filler AS SELECT i, md5(i::text) || md5((i + 1)::text) AS text
-                 FROM generate_series(1, {FILLER}) i"
+                 FROM generate_series(1, {FILLER_ROWS}) i"
         ));
         // Otherwise the first reader of the rows sets hint bits, which changes every page.
         server.execute("VACUUM FREEZE");
         // This takes effect only after a restart, but it is part of the restored settings.
         server.execute("ALTER SYSTEM SET archive_mode = 'on'");
         let mut cluster = Cluster::start();
-        let extra = base.path().join(EXTRA);
+        let extra = base.path().join(EXTRA_TABLESPACE_DIR);
         Server::make_dir(&extra);
         cluster.join_agent(AGENT, &[server.data(), &tablespace, &extra]);
         let config = &cluster.agent(AGENT).config;
@@ -81,7 +81,7 @@ impl World {
     }
 
     /// Starts a money transfer workload that runs until the process is stopped.
-    fn workload(&self) -> Process {
+    fn start_workload(&self) -> Process {
         transfers::begin(&self.server, &self.path("transfer.sql"), 1, 200)
     }
 
@@ -100,7 +100,7 @@ impl World {
         (new.remove(0), before)
     }
 
-    fn arguments(&self, id: &str, to: &Path, extra_args: &[&str]) -> Vec<OsString> {
+    fn restore_args(&self, id: &str, to: &Path, extra_args: &[&str]) -> Vec<OsString> {
         let selector = format!("{SOURCE}@{id}");
         let mapping = format!("fast={}.tablespace", to.display());
         let fixed = ["restore", &selector, "--tablespace", &mapping, "--to"];
@@ -113,7 +113,7 @@ impl World {
     }
 
     fn restore(&self, id: &str, to: &Path, extra_args: &[&str]) -> Output {
-        self.cluster.ctl(self.arguments(id, to, extra_args))
+        self.cluster.ctl(self.restore_args(id, to, extra_args))
     }
 
     /// A handle for a server on a restored directory. The server is not started.
@@ -122,7 +122,7 @@ impl World {
     }
 
     /// Starts a server on a restored directory, checks its contents, and stops it.
-    fn check(&self, to: &Path, committed: i64) {
+    fn assert_restored(&self, to: &Path, committed: i64) {
         assert!(!to.join(".holdfast-restore").exists());
         let mut server = self.server_at(to);
         server.start();
@@ -131,7 +131,7 @@ impl World {
             transfers >= committed,
             "only {transfers} of {committed} transfers were restored"
         );
-        assert_eq!(server.number("SELECT count(*) FROM filler"), FILLER);
+        assert_eq!(server.number("SELECT count(*) FROM filler"), FILLER_ROWS);
         let location =
             server.query("SELECT pg_tablespace_location(oid) FROM pg_tablespace WHERE spcname = 'fast'");
         assert_eq!(location, format!("{}.tablespace", to.display()));
@@ -139,7 +139,7 @@ impl World {
         server.stop();
     }
 
-    fn stored(&self, id: &str) -> u64 {
+    fn bytes_stored(&self, id: &str) -> u64 {
         let rows = self
             .cluster
             .ctl(["get", "snapshots", id, "-o", "json"])
@@ -150,13 +150,13 @@ impl World {
 }
 
 #[test]
-fn a_cluster_that_is_written_to_comes_back_whole() {
-    let mut fixture = World::start();
-    let workload = fixture.workload();
+fn backup_under_write_load_restores_consistently() {
+    let mut fixture = Fixture::start();
+    let workload = fixture.start_workload();
     let backups = [fixture.backup(), fixture.backup()];
     assert!(workload.exited().is_none(), "{}", workload.tail(20));
     workload.kill();
-    let [first, second] = backups.each_ref().map(|(id, _)| fixture.stored(id));
+    let [first, second] = backups.each_ref().map(|(id, _)| fixture.bytes_stored(id));
     eprintln!("stored: {first} bytes, then {second}");
     assert!(
         second * 2 < first,
@@ -166,7 +166,7 @@ fn a_cluster_that_is_written_to_comes_back_whole() {
         let to = fixture.path(&format!("restored{index}"));
         let report = fixture.restore(id, &to, &["-o", "json"]).ok().json();
         assert_eq!(report["postgres"]["complete"], true);
-        fixture.check(&to, *committed);
+        fixture.assert_restored(&to, *committed);
     }
 
     // The source has kind `postgres`, and its files can be browsed like those of any other source.
@@ -212,13 +212,13 @@ fn a_cluster_that_is_written_to_comes_back_whole() {
         .arg(kit);
     recover.arg(id).args(["--tablespace", &mapping, "--to"]).arg(&to);
     let _ = Output::of(recover).ok();
-    fixture.check(&to, *committed);
+    fixture.assert_restored(&to, *committed);
     fixture.server.stop();
 }
 
 #[test]
-fn what_changes_under_a_backup_is_right_in_it() {
-    let mut fixture = World::start();
+fn changes_during_a_backup_are_restored_correctly() {
+    let mut fixture = Fixture::start();
     for table in ["truncated", "dropped", "vacuumed"] {
         fixture.server.execute(&format!(
             "CREATE TABLE {table} AS SELECT i FROM generate_series(1, 100000) i"
@@ -231,7 +231,7 @@ fn what_changes_under_a_backup_is_right_in_it() {
     // Add a tablespace that the previous backup did not have.
     fixture.server.execute(&format!(
         "CREATE TABLESPACE extra LOCATION '{}'",
-        fixture.path(EXTRA).display()
+        fixture.path(EXTRA_TABLESPACE_DIR).display()
     ));
     fixture
         .server
@@ -275,7 +275,7 @@ fn what_changes_under_a_backup_is_right_in_it() {
         ("created", 1000),
         ("added", 1000),
         ("created_elsewhere", 1000),
-        ("filler", 2 * (FILLER - 10)),
+        ("filler", 2 * (FILLER_ROWS - 10)),
     ] {
         let found = server.number(&format!("SELECT count(*) FROM {table}"));
         assert_eq!(found, rows, "{table}");
@@ -293,10 +293,10 @@ fn what_changes_under_a_backup_is_right_in_it() {
 }
 
 #[test]
-fn half_a_cluster_never_starts_and_is_completed_in_place() {
-    let mut fixture = World::start();
+fn partial_restore_never_starts_and_is_completed_in_place() {
+    let mut fixture = Fixture::start();
     let mut rng = Rng::new(seed::of_run("postgres_in_place"));
-    let workload = fixture.workload();
+    let workload = fixture.start_workload();
     let (id, committed) = fixture.backup();
     workload.kill();
 
@@ -307,7 +307,7 @@ fn half_a_cluster_never_starts_and_is_completed_in_place() {
         assert!(round <= 20, "no restore could be killed partway through");
         let to = fixture.path(&format!("half{round}"));
         let mut command = fixture.cluster.command(&fixture.cluster.binaries().ctl());
-        command.args(fixture.arguments(&id, &to, &[]));
+        command.args(fixture.restore_args(&id, &to, &[]));
         let process = Process::start("restore", command, None);
         wait::until("the restore to begin", || {
             (to.join("base").exists() || process.exited().is_some()).then_some(())
@@ -324,7 +324,7 @@ fn half_a_cluster_never_starts_and_is_completed_in_place() {
     let refused = fixture.restore(&id, &to, &[]).expect_code(11);
     assert!(refused.stderr.contains("--in-place"), "{}", refused.stderr);
     let _ = fixture.restore(&id, &to, &["--in-place"]).ok();
-    fixture.check(&to, committed);
+    fixture.assert_restored(&to, committed);
 
     // An in-place restore is refused while the server is running.
     let mut running = fixture.server_at(&to);
@@ -334,8 +334,8 @@ fn half_a_cluster_never_starts_and_is_completed_in_place() {
     running.stop();
 
     // Restore in place over a copy that is damaged and has diverged.
-    scribble(&to.join("base"), &mut rng);
-    scribble(&fixture.path(&format!("half{round}.tablespace")), &mut rng);
+    damage_files(&to.join("base"), &mut rng);
+    damage_files(&fixture.path(&format!("half{round}.tablespace")), &mut rng);
     fs::write(to.join("base/1/99999"), "of nobody").unwrap();
     let report = fixture
         .restore(&id, &to, &["--in-place", "-o", "json"])
@@ -349,7 +349,7 @@ fn half_a_cluster_never_starts_and_is_completed_in_place() {
     );
     eprintln!("in place: {kept} of {bytes} bytes were reused");
     assert!(kept * 2 > bytes);
-    fixture.check(&to, committed);
+    fixture.assert_restored(&to, committed);
 
     // The data directory of another cluster is not modified.
     let other = Server::init(fixture.base.path(), "other");
@@ -363,11 +363,11 @@ fn half_a_cluster_never_starts_and_is_completed_in_place() {
 }
 
 /// Damages files at random: overwrites bytes, truncates files or deletes them.
-fn scribble(dir: &Path, rng: &mut Rng) {
+fn damage_files(dir: &Path, rng: &mut Rng) {
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            scribble(&path, rng);
+            damage_files(&path, rng);
             continue;
         }
         if !rng.chance(0.3) {
@@ -377,7 +377,7 @@ fn scribble(dir: &Path, rng: &mut Rng) {
         let len = file.metadata().unwrap().len();
         match rng.index(3) {
             // Most of a large file stays intact and need not be fetched again.
-            _ if len > LARGE => file.write_all_at(b"scribbled", rng.below(len)).unwrap(),
+            _ if len > LARGE_FILE_LEN => file.write_all_at(b"scribbled", rng.below(len)).unwrap(),
             0 => file.write_all_at(b"scribbled", rng.below(len.max(1))).unwrap(),
             1 => file.set_len(len / 2).unwrap(),
             _ => fs::remove_file(&path).unwrap(),

@@ -16,18 +16,18 @@ use std::{
 };
 
 /// An archiving server, with helpers that act as an operator who follows the suggested fixes.
-struct World(Archiving);
+struct Fixture(Archiving);
 
-impl World {
+impl Fixture {
     fn check(&self) -> Output {
         self.0.cluster.ctl(["check", SOURCE, "-o", "json"])
     }
 
     /// Waits until `check` reports exactly the `expected` findings, and returns their fixes. Settings take a moment to
     /// apply.
-    fn finds(&self, expected: &[&str]) -> Vec<String> {
+    fn wait_for_findings(&self, expected: &[&str]) -> Vec<String> {
         let mut last = Vec::new();
-        let found = wait::poll(wait::PATIENCE, || {
+        let found = wait::poll(wait::TIMEOUT, || {
             let output = self.check();
             let findings = output.json()["findings"].as_array().unwrap().clone();
             let values_of = |key: &str| -> Vec<String> {
@@ -43,23 +43,23 @@ impl World {
     }
 
     /// Waits for the `expected` findings, applies their fixes, and waits until no finding remains.
-    fn mended(&mut self, expected: &[&str]) {
-        let fixes = self.finds(expected);
+    fn fix_findings(&mut self, expected: &[&str]) {
+        let fixes = self.wait_for_findings(expected);
         for fix in fixes {
-            self.follow(&fix);
+            self.apply_fix(&fix);
         }
-        self.finds(&[]);
+        self.wait_for_findings(&[]);
     }
 
     /// Carries out a suggested fix, as an operator would.
-    fn follow(&mut self, fix: &str) {
+    fn apply_fix(&mut self, fix: &str) {
         // The server's user cannot access the build directory, so it uses a copy of the agent binary.
         let built = self.0.cluster.binaries().agent().canonicalize().unwrap();
         let copy = self.0.path("holdfast-agent");
         let fix = fix.replace(built.to_str().unwrap(), copy.to_str().unwrap());
         let last = fix.lines().last().unwrap();
         if fix.contains("agent.toml") {
-            self.write_line(last, fix.contains("in section [postgres.main]"));
+            self.set_config_line(last, fix.contains("in section [postgres.main]"));
         } else if let Some((_, command)) = last.split_once("`holdfastctl ") {
             let _ = self.0.cluster.ctl(command.trim_end_matches('`').split(' ')).ok();
         } else if fix.starts_with("stop the server") {
@@ -71,7 +71,7 @@ impl World {
             let sql = fix.lines().find(|line| line.ends_with(';')).unwrap();
             self.0.server.execute(sql);
         } else if let Some(sql) = last.strip_suffix(" then restart the server") {
-            self.sql(sql);
+            self.execute_and_restart(sql);
         } else {
             // Run each line separately, because `ALTER SYSTEM` cannot be combined with other statements.
             let statements = fix.lines().filter(|line| line.ends_with(';'));
@@ -89,7 +89,7 @@ impl World {
     }
 
     /// Runs the statements one by one, and restarts the server.
-    fn sql(&mut self, statements: &str) {
+    fn execute_and_restart(&mut self, statements: &str) {
         statements
             .split_inclusive(';')
             .for_each(|statement| self.0.server.execute(statement));
@@ -97,16 +97,16 @@ impl World {
         self.0.server.start();
     }
 
-    fn reload(&self, statement: &str) {
+    fn execute_and_reload(&self, statement: &str) {
         self.0.server.execute(statement);
         self.0.server.execute("SELECT pg_reload_conf()");
     }
 
     /// Replaces the line of `agent.toml` that has the same key as `line`, and restarts the agent.
-    fn write_line(&mut self, line: &str, in_section: bool) {
+    fn set_config_line(&mut self, line: &str, in_section: bool) {
         let key = line.split(" = ").next().unwrap();
-        self.edit(|text| {
-            let text = without(text, key, in_section);
+        self.edit_config(|text| {
+            let text = without_key(text, key, in_section);
             if in_section {
                 text.replace("[postgres.main]\n", &format!("[postgres.main]\n{line}\n"))
             } else {
@@ -115,7 +115,7 @@ impl World {
         });
     }
 
-    fn edit(&mut self, change: impl FnOnce(&str) -> String) {
+    fn edit_config(&mut self, change: impl FnOnce(&str) -> String) {
         let cluster = &mut self.0.cluster;
         let path = cluster.agent(AGENT).config.clone();
         fs::write(&path, change(&fs::read_to_string(&path).unwrap())).unwrap();
@@ -136,7 +136,7 @@ impl World {
     }
 
     /// Switches the WAL segment and returns the name of the finished one.
-    fn segment(&self) -> String {
+    fn switch_segment(&self) -> String {
         let server = &self.0.server;
         let name = server.query("SELECT pg_walfile_name(pg_current_wal_insert_lsn())");
         server.execute("SELECT txid_current()");
@@ -147,7 +147,7 @@ impl World {
 
 /// Returns the configuration `text` without `key`. The key is removed from `[postgres.main]` if `in_section` is set,
 /// and otherwise from the top level.
-fn without(text: &str, key: &str, in_section: bool) -> String {
+fn without_key(text: &str, key: &str, in_section: bool) -> String {
     let mut section = "";
     let mut kept = String::new();
     for line in text.lines() {
@@ -164,16 +164,16 @@ fn without(text: &str, key: &str, in_section: bool) -> String {
 }
 
 #[test]
-fn every_finding_is_mended_by_the_line_that_check_printed() {
-    let mut fixture = World(Archiving::start("archive_timeout = '10min'"));
-    fixture.finds(&[]);
+fn every_finding_is_resolved_by_its_suggested_fix() {
+    let mut fixture = Fixture(Archiving::start("archive_timeout = '10min'"));
+    fixture.wait_for_findings(&[]);
     let refused = fixture.0.cluster.ctl(["check", "db1/none"]);
     assert_eq!(refused.code, 10, "{}", refused.stderr);
 
-    settings_that_are_read_again(&mut fixture);
-    the_archiver(&mut fixture);
-    lines_of_the_agent(&mut fixture);
-    settings_that_need_a_restart(&mut fixture);
+    check_reloadable_settings(&mut fixture);
+    check_archiver(&mut fixture);
+    check_agent_config(&mut fixture);
+    check_settings_that_need_a_restart(&mut fixture);
 
     // With the fixes applied, archiving and backups work.
     fixture.0.archive_all();
@@ -181,7 +181,7 @@ fn every_finding_is_mended_by_the_line_that_check_printed() {
     fixture.0.server.stop();
 }
 
-fn settings_that_are_read_again(fixture: &mut World) {
+fn check_reloadable_settings(fixture: &mut Fixture) {
     let original = fixture.0.server.query("SHOW archive_command");
     let other_socket = original.replace("agent.sock", "other.sock");
     let other_program = original.replacen("/holdfast-agent", "/no-such-agent", 1);
@@ -197,27 +197,27 @@ fn settings_that_are_read_again(fixture: &mut World) {
         ("archive_command", format!("archive_command = '{other_program}'")),
         ("archive_command", format!("archive_command = '{other_source}'")),
     ] {
-        fixture.reload(&format!("ALTER SYSTEM SET {assignment}"));
-        fixture.mended(&[finding]);
+        fixture.execute_and_reload(&format!("ALTER SYSTEM SET {assignment}"));
+        fixture.fix_findings(&[finding]);
     }
 }
 
-fn the_archiver(fixture: &mut World) {
+fn check_archiver(fixture: &mut Fixture) {
     // While the agent is down, the archiver fails and then backs off for a minute.
     fixture.stop_agent();
-    let name = fixture.segment();
+    let name = fixture.switch_segment();
     wait::until("the archiver to back off", || {
         let stat = "SELECT coalesce(last_failed_wal, '') FROM pg_stat_archiver WHERE failed_count >= 3";
         (fixture.0.server.query(stat) == name).then_some(())
     });
     fixture.start_agent();
-    fixture.mended(&["archiver"]);
+    fixture.fix_findings(&["archiver"]);
     fixture.0.wait_archived(&name);
 
     // Simulate a segment that has waited an hour without any archiving attempt.
-    fixture.reload("ALTER SYSTEM SET archive_command = ''");
-    fixture.finds(&["archive_command"]);
-    let name = fixture.segment();
+    fixture.execute_and_reload("ALTER SYSTEM SET archive_command = ''");
+    fixture.wait_for_findings(&["archive_command"]);
+    let name = fixture.switch_segment();
     let ready = fixture
         .0
         .server
@@ -227,52 +227,52 @@ fn the_archiver(fixture: &mut World) {
     let file = File::options().write(true).open(ready).unwrap();
     file.set_modified(holdfast_core::now() - Duration::from_secs(3600))
         .unwrap();
-    fixture.mended(&["archive_command", "archive_status"]);
+    fixture.fix_findings(&["archive_command", "archive_status"]);
     fixture.0.wait_archived(&name);
 }
 
-fn lines_of_the_agent(fixture: &mut World) {
-    fixture.write_line("user = \"1\"", true);
-    fixture.mended(&["user"]);
-    fixture.edit(|text| without(text, "socket", false));
-    fixture.mended(&["socket"]);
+fn check_agent_config(fixture: &mut Fixture) {
+    fixture.set_config_line("user = \"1\"", true);
+    fixture.fix_findings(&["user"]);
+    fixture.edit_config(|text| without_key(text, "socket", false));
+    fixture.fix_findings(&["socket"]);
 
     let location = fixture.0.path("tablespace");
     Server::make_dir(&location);
     let create = format!("CREATE TABLESPACE elsewhere LOCATION '{}'", location.display());
     fixture.0.server.execute(&create);
-    fixture.mended(&["allow"]);
-    fixture.write_line("allow = []", false);
-    fixture.mended(&["allow"]);
+    fixture.fix_findings(&["allow"]);
+    fixture.set_config_line("allow = []", false);
+    fixture.fix_findings(&["allow"]);
 
     fixture.0.server.execute("CREATE ROLE \"Backup\" LOGIN");
-    fixture.edit(|text| text.replace("user=postgres dbname", "user=Backup dbname"));
-    fixture.mended(&["role \"Backup\""]);
+    fixture.edit_config(|text| text.replace("user=postgres dbname", "user=Backup dbname"));
+    fixture.fix_findings(&["role \"Backup\""]);
     let _ = fixture.0.cluster.backup(SOURCE).ok();
 }
 
-fn settings_that_need_a_restart(fixture: &mut World) {
-    fixture.sql("ALTER SYSTEM SET archive_mode = off;");
-    fixture.mended(&["archive_mode"]);
+fn check_settings_that_need_a_restart(fixture: &mut Fixture) {
+    fixture.execute_and_restart("ALTER SYSTEM SET archive_mode = off;");
+    fixture.fix_findings(&["archive_mode"]);
 
     let server = &fixture.0.server;
     server.execute("SELECT pg_create_physical_replication_slot('mine')");
-    fixture.sql("ALTER SYSTEM SET max_replication_slots = 1;");
-    fixture.mended(&["max_replication_slots"]);
+    fixture.execute_and_restart("ALTER SYSTEM SET max_replication_slots = 1;");
+    fixture.fix_findings(&["max_replication_slots"]);
     let server = &fixture.0.server;
     server.execute("SELECT pg_drop_replication_slot('mine')");
 
-    fixture.sql(
+    fixture.execute_and_restart(
         "ALTER SYSTEM SET wal_level = minimal;ALTER SYSTEM SET max_wal_senders = 0;ALTER SYSTEM SET archive_mode = off;",
     );
-    fixture.mended(&["wal_level", "archive_mode"]);
+    fixture.fix_findings(&["wal_level", "archive_mode"]);
     // WAL replay cannot pass the WAL that was written with `wal_level = minimal`.
     fixture.0.archive_all();
-    fixture.mended(&["journal"]);
+    fixture.fix_findings(&["journal"]);
 
     fixture.0.server.stop();
     let data = fixture.0.server.data().display().to_string();
     let _ = fixture.shell(&format!("pg_checksums --disable -D {data}")).ok();
     fixture.0.server.start();
-    fixture.mended(&["data_checksums"]);
+    fixture.fix_findings(&["data_checksums"]);
 }

@@ -66,7 +66,7 @@ pub(crate) fn back_up_blocked(
     // This locks the table's TOAST index, which `pg_dump` needs only to read rows.
     let _holder = server.hold(database, &format!("REINDEX TABLE {table}"));
     server.wait_for_session("wait_event = 'PgSleep'");
-    let backup = cluster.ctl_beside(&["backup", "run", SOURCE, "--wait"]);
+    let backup = cluster.ctl_in_background(&["backup", "run", SOURCE, "--wait"]);
     interfere(server.wait_for_session("wait_event_type = 'Lock' AND query LIKE 'COPY%'"));
     let output = backup.join().unwrap();
     server.end_held_sessions();

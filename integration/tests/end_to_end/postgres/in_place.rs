@@ -8,18 +8,18 @@ use rustix::process::{Pid, Signal, kill_process};
 use std::{fs, path::PathBuf};
 
 /// An archiving server, and the LSN at which its table had 15 rows.
-struct World(Archiving, String);
+struct Fixture(Archiving, String);
 
-impl World {
+impl Fixture {
     /// Starts a server whose table has 10 rows in the backup and 10 more in the archive, and then makes archiving fail.
     fn start() -> Self {
         let mut fixture = Self(Archiving::start(""), String::new());
         fixture.0.server.execute("CREATE TABLE rows (i int)");
-        fixture.rows(1, 10);
+        fixture.insert_rows(1, 10);
         let _ = fixture.0.cluster.backup(SOURCE).ok();
-        fixture.rows(11, 15);
+        fixture.insert_rows(11, 15);
         fixture.1 = fixture.0.server.query("SELECT pg_current_wal_insert_lsn()");
-        fixture.rows(16, 20);
+        fixture.insert_rows(16, 20);
         fixture.0.archive_all();
         fixture
             .0
@@ -29,24 +29,24 @@ impl World {
         fixture
     }
 
-    fn rows(&self, first: i64, last: i64) {
+    fn insert_rows(&self, first: i64, last: i64) {
         let insert = format!("INSERT INTO rows SELECT generate_series({first}, {last})");
         self.0.server.execute(&insert);
     }
 
     /// Switches the WAL segment, which stays unarchived, and returns its name.
-    fn segment(&self) -> String {
+    fn switch_segment(&self) -> String {
         let server = &self.0.server;
         let name = server.query("SELECT pg_walfile_name(pg_current_wal_insert_lsn())");
         server.execute("SELECT pg_switch_wal()");
         wait::until("the segment to be ready", || {
             let ready = format!("archive_status/{name}.ready");
-            self.wal().join(ready).exists().then_some(())
+            self.wal_dir().join(ready).exists().then_some(())
         });
         name
     }
 
-    fn wal(&self) -> PathBuf {
+    fn wal_dir(&self) -> PathBuf {
         self.0.server.data().join("pg_wal")
     }
 
@@ -62,26 +62,26 @@ impl World {
     }
 
     /// Starts the server on the restored directory and checks the row count and the highest row.
-    fn start_again(&mut self, count: i64, last: i64) {
+    fn start_and_check(&mut self, count: i64, last: i64) {
         self.0.server.start();
         assert_recovered(&self.0.server, count, last);
     }
 
     /// Starts the restored server with archiving enabled again, and waits until its new timeline is archived.
-    fn archive_again(&mut self, count: i64) {
+    fn start_with_archiving(&mut self, count: i64) {
         let auto_conf = self.0.server.data().join("postgresql.auto.conf");
         let text = fs::read_to_string(&auto_conf).unwrap();
         fs::write(&auto_conf, text.replace("archive_mode", "#archive_mode")).unwrap();
-        self.start_again(count, count);
+        self.start_and_check(count, count);
         wait::until("the end of the old timeline to be archived", || {
-            let archived = self.0.kept();
+            let archived = self.0.archived_names();
             let is_archived = |suffix: &str| archived.iter().any(|name| name.ends_with(suffix));
             (is_archived("00000002.history") && is_archived(".partial")).then_some(())
         });
     }
 
     /// Restores `timeline` into another directory and checks the rows there.
-    fn assert_elsewhere(&self, timeline: &str, rows: i64) {
+    fn assert_restores_elsewhere(&self, timeline: &str, rows: i64) {
         let to = self.0.path("elsewhere");
         let target = ["--latest", "--timeline", timeline];
         let fixed = ["restore", SOURCE, "--to", to.to_str().unwrap()];
@@ -102,7 +102,7 @@ impl World {
         server.stop();
     }
 
-    fn options(&self) -> String {
+    fn server_options(&self) -> String {
         Server::at(self.0.server.data(), &self.0.path("again.socket")).options()
     }
 }
@@ -122,22 +122,22 @@ fn names(recovery: &serde_json::Value, key: &str) -> Vec<String> {
 }
 
 #[test]
-fn what_only_the_dead_server_had_is_recovered() {
-    let mut fixture = World::start();
-    fixture.rows(21, 30);
-    let ready = fixture.segment();
-    fixture.rows(31, 40);
+fn unarchived_wal_of_the_crashed_server_is_replayed() {
+    let mut fixture = Fixture::start();
+    fixture.insert_rows(21, 30);
+    let ready = fixture.switch_segment();
+    fixture.insert_rows(31, 40);
     let last_segment = fixture
         .0
         .server
         .query("SELECT pg_walfile_name(pg_current_wal_insert_lsn())");
     fixture.0.server.kill();
     let (ready_bytes, last_segment_bytes) = (
-        fs::read(fixture.wal().join(&ready)).unwrap(),
-        fs::read(fixture.wal().join(&last_segment)).unwrap(),
+        fs::read(fixture.wal_dir().join(&ready)).unwrap(),
+        fs::read(fixture.wal_dir().join(&last_segment)).unwrap(),
     );
 
-    let options = fixture.options();
+    let options = fixture.server_options();
     let output = fixture.restore(&["--start", "--server-options", &options]).ok();
     let recovery = output.json()["postgres"]["recovery"].clone();
     assert_eq!(
@@ -161,14 +161,14 @@ fn what_only_the_dead_server_had_is_recovered() {
 }
 
 #[test]
-fn wal_behind_a_gap_is_not_given_up_in_silence() {
-    let mut fixture = World::start();
-    fixture.rows(21, 30);
-    let lost = fixture.segment();
-    fixture.rows(31, 40);
-    let after_gap = fixture.segment();
+fn wal_after_a_gap_is_not_discarded_silently() {
+    let mut fixture = Fixture::start();
+    fixture.insert_rows(21, 30);
+    let lost = fixture.switch_segment();
+    fixture.insert_rows(31, 40);
+    let after_gap = fixture.switch_segment();
     fixture.0.server.kill();
-    fs::remove_file(fixture.wal().join(&lost)).unwrap();
+    fs::remove_file(fixture.wal_dir().join(&lost)).unwrap();
     let before = fs::read(fixture.0.server.data().join("global/pg_control")).unwrap();
 
     let refused = fixture.restore(&[]).expect_code(11);
@@ -176,11 +176,11 @@ fn wal_behind_a_gap_is_not_given_up_in_silence() {
     assert!(refused.stderr.contains("--accept-loss"), "{}", refused.stderr);
     let after = fs::read(fixture.0.server.data().join("global/pg_control")).unwrap();
     assert!(
-        before == after && fixture.wal().join(&after_gap).exists(),
+        before == after && fixture.wal_dir().join(&after_gap).exists(),
         "the refused restore modified the directory"
     );
 
-    let options = fixture.options();
+    let options = fixture.server_options();
     let output = fixture
         .restore(&["--accept-loss", "--start", "--server-options", &options])
         .ok();
@@ -194,17 +194,17 @@ fn wal_behind_a_gap_is_not_given_up_in_silence() {
 }
 
 #[test]
-fn what_is_pushed_from_the_dead_server_first_comes_from_the_archive() {
-    let mut fixture = World::start();
-    fixture.rows(21, 30);
-    let ready = fixture.segment();
-    fixture.rows(31, 40);
+fn wal_pushed_after_the_crash_is_read_from_the_archive() {
+    let mut fixture = Fixture::start();
+    fixture.insert_rows(21, 30);
+    let ready = fixture.switch_segment();
+    fixture.insert_rows(31, 40);
     let server = &fixture.0.server;
     let last_segment = server.query("SELECT pg_walfile_name(pg_current_wal_insert_lsn())");
     fixture.0.server.kill();
     let _ = fixture.0.agent(&["wal", "push", &format!("pg_wal/{ready}")]).ok();
 
-    let options = fixture.options();
+    let options = fixture.server_options();
     let output = fixture.restore(&["--start", "--server-options", &options]).ok();
     let recovery = output.json()["postgres"]["recovery"].clone();
     assert_eq!(names(&recovery, "taken_over"), [last_segment]);
@@ -212,32 +212,32 @@ fn what_is_pushed_from_the_dead_server_first_comes_from_the_archive() {
 }
 
 #[test]
-fn a_promotion_that_archived_no_segment_is_followed_as_far_as_it_goes() {
-    let mut fixture = World::start();
-    fixture.rows(21, 30);
+fn timeline_without_archived_segments_is_followed_to_its_end() {
+    let mut fixture = Fixture::start();
+    fixture.insert_rows(21, 30);
     fixture.0.server.kill();
     let _ = fixture.restore(&[]).ok();
-    fixture.archive_again(30);
-    fixture.rows(31, 40);
+    fixture.start_with_archiving(30);
+    fixture.insert_rows(31, 40);
     fixture.0.server.kill();
     // A restore from the archive alone reaches the very end of the old timeline.
-    fixture.assert_elsewhere("latest", 30);
-    fixture.assert_elsewhere("current", 30);
+    fixture.assert_restores_elsewhere("latest", 30);
+    fixture.assert_restores_elsewhere("current", 30);
     // An in-place restore also recovers the crashed server's later writes.
     let _ = fixture.restore(&[]).ok();
-    fixture.start_again(40, 40);
+    fixture.start_and_check(40, 40);
     fixture.0.server.stop();
 }
 
 #[test]
-fn what_a_promotion_left_behind_does_not_come_back_with_it() {
-    let mut fixture = World::start();
+fn new_timeline_excludes_commits_after_its_fork() {
+    let mut fixture = Fixture::start();
     fixture.0.server.kill();
     let _ = fixture.restore_to(&["--lsn", &fixture.1]).ok();
-    fixture.archive_again(15);
+    fixture.start_with_archiving(15);
     fixture.0.server.kill();
-    fixture.assert_elsewhere("latest", 15);
-    fixture.assert_elsewhere("current", 20);
+    fixture.assert_restores_elsewhere("latest", 15);
+    fixture.assert_restores_elsewhere("current", 20);
 }
 
 fn kill(pid: &str) {
@@ -246,8 +246,8 @@ fn kill(pid: &str) {
 }
 
 #[test]
-fn sessions_that_outlived_their_server_keep_restores_away() {
-    let mut fixture = World::start();
+fn sessions_that_outlive_the_postmaster_block_a_restore() {
+    let mut fixture = Fixture::start();
     let mut busy = fixture.0.server.client("psql");
     busy.args([
         "-c",
@@ -272,19 +272,19 @@ fn sessions_that_outlived_their_server_keep_restores_away() {
         refused.stderr
     );
     let _ = fixture.restore(&[]).ok();
-    fixture.start_again(20, 20);
+    fixture.start_and_check(20, 20);
     fixture.0.server.stop();
 }
 
 #[test]
-fn neither_a_timeline_that_nobody_archived_nor_an_older_tail_is_lost() {
-    let mut fixture = World::start();
-    fixture.rows(21, 30);
+fn unarchived_timeline_and_older_unarchived_wal_are_kept() {
+    let mut fixture = Fixture::start();
+    fixture.insert_rows(21, 30);
     fixture.0.server.kill();
     let _ = fixture.restore_to(&["--lsn", &fixture.1]).ok();
     // The restored server continues on timeline 2 without archiving.
-    fixture.start_again(15, 15);
-    fixture.rows(101, 105);
+    fixture.start_and_check(15, 15);
+    fixture.insert_rows(101, 105);
     fixture.0.server.kill();
 
     let refused = fixture.restore(&[]).expect_code(11);
@@ -296,38 +296,38 @@ fn neither_a_timeline_that_nobody_archived_nor_an_older_tail_is_lost() {
         );
     }
     let _ = fixture.restore(&["--timeline", "2"]).ok();
-    fixture.start_again(20, 105);
+    fixture.start_and_check(20, 105);
     fixture.0.server.kill();
     // The first server's unarchived WAL was moved aside by the first restore and is still available.
     let _ = fixture.restore(&["--accept-loss"]).ok();
-    fixture.start_again(30, 30);
+    fixture.start_and_check(30, 30);
     fixture.0.server.stop();
 }
 
 #[test]
-fn a_time_that_only_the_dead_server_reached_is_recovered() {
-    let mut fixture = World::start();
-    fixture.rows(21, 30);
+fn target_time_in_unarchived_wal_is_reached() {
+    let mut fixture = Fixture::start();
+    fixture.insert_rows(21, 30);
     let time = "SELECT to_char(clock_timestamp() AT TIME ZONE 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS.US\"Z\"')";
     let time = fixture.0.server.query(time);
-    fixture.rows(31, 40);
+    fixture.insert_rows(31, 40);
     fixture.0.server.kill();
     let _ = fixture
         .restore_to(&["--at", "2999-01-01T00:00:00Z"])
         .expect_code(10);
     let _ = fixture.restore_to(&["--at", &time]).ok();
-    fixture.start_again(30, 30);
+    fixture.start_and_check(30, 30);
     fixture.0.server.stop();
 }
 
 #[test]
-fn what_a_restored_server_archives_later_is_recovered_with_it() {
-    let mut fixture = World::start();
+fn timeline_is_restorable_when_archiving_is_enabled_late() {
+    let mut fixture = Fixture::start();
     fixture.0.server.kill();
     let _ = fixture.restore_to(&["--lsn", &fixture.1]).ok();
     // The new timeline begins while archiving is off, so the server never pushes its history file.
-    fixture.start_again(15, 15);
-    fixture.rows(16, 40);
+    fixture.start_and_check(15, 15);
+    fixture.insert_rows(16, 40);
     for statement in [
         "ALTER SYSTEM SET archive_mode = on",
         "ALTER SYSTEM RESET archive_command",
@@ -337,17 +337,23 @@ fn what_a_restored_server_archives_later_is_recovered_with_it() {
     fixture.0.server.stop();
     fixture.0.server.start();
     fixture.0.archive_all();
-    assert!(fixture.0.kept().iter().any(|name| name == "00000002.history"));
+    assert!(
+        fixture
+            .0
+            .archived_names()
+            .iter()
+            .any(|name| name == "00000002.history")
+    );
     fixture.0.server.kill();
-    fixture.assert_elsewhere("latest", 40);
+    fixture.assert_restores_elsewhere("latest", 40);
 }
 
 #[test]
-fn replay_that_ends_at_a_damaged_record_is_no_success() {
-    let mut fixture = World::start();
-    fixture.rows(21, 30);
-    let damaged = fixture.wal().join(fixture.segment());
-    fixture.rows(31, 40);
+fn replay_that_ends_at_a_damaged_record_fails() {
+    let mut fixture = Fixture::start();
+    fixture.insert_rows(21, 30);
+    let damaged = fixture.wal_dir().join(fixture.switch_segment());
+    fixture.insert_rows(31, 40);
     fixture.0.server.kill();
     let mut bytes = fs::read(&damaged).unwrap();
     // Corrupt the checksum of the segment's first record.
@@ -370,13 +376,13 @@ fn replay_that_ends_at_a_damaged_record_is_no_success() {
     assert_recovered(
         &fixture
             .0
-            .started_copy("copy", &["restore", SOURCE, "--lsn", last])
+            .restore_and_start("copy", &["restore", SOURCE, "--lsn", last])
             .0,
         20,
         20,
     );
 
-    let options = fixture.options();
+    let options = fixture.server_options();
     let output = fixture.restore(&["--accept-loss", "--start", "--server-options", &options]);
     fixture.assert_rows(20);
     let stderr = output.expect_code(1).stderr;
@@ -385,11 +391,11 @@ fn replay_that_ends_at_a_damaged_record_is_no_success() {
 
 #[test]
 fn a_second_recovery_does_not_reuse_the_timeline_of_the_first() {
-    let mut fixture = World::start();
+    let mut fixture = Fixture::start();
     for timeline in ["00000002", "00000003"] {
         fixture.0.server.kill();
         let _ = fixture.restore_to(&["--lsn", &fixture.1]).ok();
-        fixture.start_again(15, 15);
+        fixture.start_and_check(15, 15);
         let segment = fixture
             .0
             .server

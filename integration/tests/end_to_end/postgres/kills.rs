@@ -4,25 +4,25 @@
 //! Every visible snapshot restores, the next backup succeeds, and nothing is left behind on the server.
 
 use holdfast_integration::{
-    harness::{Archiving, Output, Process, Server, Who, archiving::SOURCE, transfers},
+    harness::{Archiving, Output, Participant, Process, Server, archiving::SOURCE, transfers},
     seed::{self, Rng},
     wait,
 };
 use std::{collections::BTreeMap, fs, path::Path, time::Duration};
 
 /// The phases of a backup: the process that logs each, and its name in the log.
-const PHASES: &[(Who, &str)] = &[
-    (Who::Agent, "backup-start"),
-    (Who::Agent, "upload"),
-    (Who::Agent, "backup-stop"),
-    (Who::Agent, "commit"),
-    (Who::Controller, "upload"),
-    (Who::Controller, "register"),
-    (Who::Controller, "commit-check"),
-    (Who::Controller, "commit"),
+const PHASES: &[(Participant, &str)] = &[
+    (Participant::Agent, "backup-start"),
+    (Participant::Agent, "upload"),
+    (Participant::Agent, "backup-stop"),
+    (Participant::Agent, "commit"),
+    (Participant::Controller, "upload"),
+    (Participant::Controller, "register"),
+    (Participant::Controller, "commit-check"),
+    (Participant::Controller, "commit"),
 ];
 
-struct Run {
+struct KillTest {
     archiving: Archiving,
     rng: Rng,
     kills: BTreeMap<String, usize>,
@@ -30,32 +30,32 @@ struct Run {
     visible: BTreeMap<String, i64>,
 }
 
-impl Run {
+impl KillTest {
     fn start(name: &str) -> Self {
         let archiving = Archiving::start("");
-        transfers::make(&archiving.server, "");
+        transfers::create_tables(&archiving.server, "");
         let mut this = Self {
             archiving,
             rng: Rng::new(seed::of_run(name)),
             kills: BTreeMap::new(),
             visible: BTreeMap::new(),
         };
-        this.heal();
+        this.wait_for_clean_backup();
         this
     }
 
     /// Inserts transfers, so that each backup has new data.
-    fn change(&self) {
+    fn insert_transfers(&self) {
         self.archiving
             .server
             .execute("INSERT INTO transfers (a, b, n) SELECT 1, 1, i FROM generate_series(1, 1000) i");
     }
 
     /// Kills `victim` when `watched` reaches `phase` of a backup, and then checks the invariants.
-    fn kill_in(&mut self, watched: Who, phase: &str, victim: Who) {
+    fn kill_in(&mut self, watched: Participant, phase: &str, victim: Participant) {
         let name = format!("{victim:?} in {watched:?}'s {phase}").to_lowercase();
         for _ in 0..5 {
-            self.change();
+            self.insert_transfers();
             let before = transfers::count(&self.archiving.server);
             let delay = Duration::from_micros(if self.rng.chance(0.5) {
                 0
@@ -71,16 +71,16 @@ impl Run {
             let running = std::thread::spawn(move || Output::of(command));
             let was_killed = self
                 .archiving
-                .spring(watched, (phase, mark), victim, || running.is_finished());
+                .kill_and_restart_in_phase(watched, (phase, mark), victim, || running.is_finished());
             let output = running.join().unwrap();
             eprintln!("{name}: killed {was_killed}, exit code {}", output.code);
-            let new_snapshots = self.adopt(before);
+            let new_snapshots = self.record_new_snapshots(before);
             assert!(
                 output.code != 0 || new_snapshots == 1,
                 "{name}: the backup was reported as done, and {new_snapshots} snapshots are new\n{}",
                 output.stderr
             );
-            self.heal();
+            self.wait_for_clean_backup();
             if was_killed {
                 *self.kills.entry(name).or_default() += 1;
                 return;
@@ -90,7 +90,7 @@ impl Run {
     }
 
     /// Records new snapshots and returns their number.
-    fn adopt(&mut self, committed: i64) -> usize {
+    fn record_new_snapshots(&mut self, committed: i64) -> usize {
         self.archiving.cluster.wait_ready();
         let before = self.visible.len();
         for id in self.archiving.cluster.snapshots(SOURCE) {
@@ -100,18 +100,18 @@ impl Run {
     }
 
     /// Waits until a backup succeeds again and the failed backup has left no slot or session on the server.
-    fn heal(&mut self) {
+    fn wait_for_clean_backup(&mut self) {
         self.archiving.cluster.wait_ready();
         let before = transfers::count(&self.archiving.server);
         let mut last = None;
-        let done = wait::poll(wait::PATIENCE, || {
+        let done = wait::poll(wait::TIMEOUT, || {
             let output = self.archiving.cluster.backup(SOURCE);
             let code = output.code;
             last = Some(output);
             (code == 0).then_some(())
         });
         assert!(done.is_some(), "no backup succeeds any more: {last:?}");
-        self.adopt(before);
+        self.record_new_snapshots(before);
         wait::until("the agent to release its slots and sessions", || {
             let leftovers = "SELECT (SELECT count(*) FROM pg_replication_slots) + (SELECT count(*) FROM pg_stat_activity \
                         WHERE application_name LIKE 'holdfast%')";
@@ -124,7 +124,7 @@ impl Run {
         for (id, committed) in &self.visible {
             let to = self.archiving.path("restored");
             let _ = self.restore(&to, &format!("{SOURCE}@{id}"), &[]).ok();
-            self.check(&to, *committed);
+            self.assert_restored(&to, *committed);
             fs::remove_dir_all(&to).unwrap();
         }
     }
@@ -134,7 +134,7 @@ impl Run {
         self.archiving.cluster.ctl(fixed.iter().chain(extra_args))
     }
 
-    fn check(&self, to: &Path, committed: i64) {
+    fn assert_restored(&self, to: &Path, committed: i64) {
         let mut server = Server::at(to, &self.archiving.path("restored.socket"));
         server.start();
         wait::until("the server to be promoted", || {
@@ -160,8 +160,8 @@ impl Run {
     }
 }
 
-fn in_every_phase(victim: Who) {
-    let mut run = Run::start(&format!("postgres_kills {victim:?}"));
+fn kill_in_every_phase(victim: Participant) {
+    let mut run = KillTest::start(&format!("postgres_kills {victim:?}"));
     for (watched, phase) in PHASES {
         for _ in 0..seed::count(1, 10) {
             run.kill_in(*watched, phase, victim);
@@ -172,25 +172,25 @@ fn in_every_phase(victim: Who) {
 
 #[test]
 fn the_agent_dies_in_every_phase_of_a_backup() {
-    in_every_phase(Who::Agent);
+    kill_in_every_phase(Participant::Agent);
 }
 
 #[test]
 fn the_controller_dies_in_every_phase_of_a_backup() {
-    in_every_phase(Who::Controller);
+    kill_in_every_phase(Participant::Controller);
 }
 
 #[test]
 fn the_server_dies_in_every_phase_of_a_backup() {
-    in_every_phase(Who::Server);
+    kill_in_every_phase(Participant::Server);
 }
 
 /// A killed point-in-time restore leaves a directory that cannot start. The same command with `--in-place` completes
 /// it.
 #[test]
-fn a_killed_recovery_never_starts_and_is_completed_in_place() {
-    let mut run = Run::start("postgres_kills restore");
-    run.change();
+fn killed_restore_never_starts_and_is_completed_in_place() {
+    let mut run = KillTest::start("postgres_kills restore");
+    run.insert_transfers();
     run.archiving.archive_all();
     let committed = transfers::count(&run.archiving.server);
     for round in 0..seed::count(3, 20) {
@@ -211,7 +211,7 @@ fn a_killed_recovery_never_starts_and_is_completed_in_place() {
             eprintln!("not started: {}", server.fails_to_start());
         }
         let _ = run.restore(&to, SOURCE, &["--in-place"]).ok();
-        run.check(&to, committed);
+        run.assert_restored(&to, committed);
         fs::remove_dir_all(&to).unwrap();
     }
     run.archiving.server.stop();

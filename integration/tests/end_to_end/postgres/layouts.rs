@@ -64,7 +64,7 @@ fn a_standby_that_was_promoted_for_a_test_does_not_replace_production() {
     test.execute("INSERT INTO t VALUES (1000)");
     let segment = test.query("SELECT pg_walfile_name(pg_switch_wal())");
     wait::until("the test's WAL to be archived", || {
-        fixture.kept().contains(&segment).then_some(())
+        fixture.archived_names().contains(&segment).then_some(())
     });
     test.stop();
     // Only production's own `pg_wal` shows that it continued after the promotion.
@@ -93,7 +93,7 @@ fn a_standby_that_was_promoted_for_a_test_does_not_replace_production() {
 }
 
 #[test]
-fn the_moment_before_a_database_was_dropped_has_that_database() {
+fn restore_to_just_before_a_drop_contains_the_database() {
     let fixture = Archiving::start("autovacuum = off");
     fixture.server.execute("CREATE DATABASE shop");
     let _ = fixture.cluster.backup(SOURCE).ok();
@@ -107,7 +107,7 @@ fn the_moment_before_a_database_was_dropped_has_that_database() {
 }
 
 #[test]
-fn configuration_outside_the_data_directory_comes_back_without_its_recovery() {
+fn external_config_is_restored_without_its_recovery_settings() {
     let fixture = Archiving::start("");
     fixture.server.execute("CREATE TABLE t AS SELECT 1 AS n");
     // This directory is outside the agent's `allow` list.
@@ -129,7 +129,7 @@ fn configuration_outside_the_data_directory_comes_back_without_its_recovery() {
 }
 
 #[test]
-fn a_wal_disk_stays_in_use_and_is_enough_for_every_row() {
+fn separate_wal_disk_is_reused_and_recovers_every_row() {
     let mut fixture = backed_up();
     fixture.archive_all();
     // The checkpoint removes the segment that both the server and the archive have.
@@ -159,7 +159,7 @@ fn a_wal_disk_stays_in_use_and_is_enough_for_every_row() {
 }
 
 #[test]
-fn a_restore_in_place_keeps_logs_and_remakes_young_tablespaces() {
+fn in_place_restore_keeps_logs_and_recreates_new_tablespaces() {
     let mut fixture = backed_up();
     let tablespace = fixture.path("space");
     Server::make_dir(&tablespace);
@@ -184,7 +184,7 @@ fn a_restore_in_place_keeps_logs_and_remakes_young_tablespaces() {
 }
 
 #[test]
-fn a_server_is_known_by_its_directory_whatever_its_number_is() {
+fn running_server_is_detected_even_with_a_foreign_pid() {
     let fixture = backed_up();
     // Simulate a server in a container: the PID in the file matches no process on this host.
     let file = fixture.server.data().join("postmaster.pid");

@@ -53,7 +53,7 @@ fn a_pooler_is_refused_before_anything_is_set_in_its_pool() {
 }
 
 #[test]
-fn a_source_takes_wal_only_of_the_server_that_its_document_names() {
+fn source_accepts_wal_only_from_its_configured_server() {
     let mut fixture = Archiving::start("");
     let other = Server::init(fixture.base.path(), "other");
     fixture.reconfigure(|text| {
@@ -69,5 +69,5 @@ fn a_source_takes_wal_only_of_the_server_that_its_document_names() {
     let refused = Output::of(push).expect_code(1);
     assert!(refused.stderr.contains("correct --source"), "{}", refused.stderr);
     fixture.archive_all();
-    assert_eq!(fixture.kept(), ["000000010000000000000001"]);
+    assert_eq!(fixture.archived_names(), ["000000010000000000000001"]);
 }

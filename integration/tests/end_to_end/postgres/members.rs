@@ -19,22 +19,22 @@ use std::{
 };
 
 const MEMBER: &str = "db2";
-const STRANGER: &str = "db3";
+const OUTSIDER: &str = "db3";
 const THIRD: &str = "db4";
 
 /// An archiving primary, its standby with a separate agent in the same vault, and a third agent in another vault.
-struct World {
+struct Fixture {
     archiving: Archiving,
     standby: Server,
 }
 
-impl World {
+impl Fixture {
     /// Sets up the servers and agents. The standby is not started, and the source has no members yet. `lines` are added
     /// to the member's section of `agent.toml`.
     fn start(lines: &str) -> Self {
         let archiving = Archiving::start("");
         let primary = &archiving.server;
-        transfers::make(primary, "");
+        transfers::create_tables(primary, "");
         primary.execute(
             "CREATE TABLE filler AS SELECT i, md5(i::text) || md5((-i)::text) AS text FROM generate_series(1, 300000) i",
         );
@@ -43,14 +43,14 @@ impl World {
         primary.execute("CHECKPOINT");
         let standby = primary.standby(archiving.base.path(), "standby");
         let mut fixture = Self { archiving, standby };
-        join(
+        join_member_agent(
             &mut fixture.archiving,
             &fixture.standby,
             MEMBER,
             Some(AGENT),
             lines,
         );
-        join(&mut fixture.archiving, &fixture.standby, STRANGER, None, "");
+        join_member_agent(&mut fixture.archiving, &fixture.standby, OUTSIDER, None, "");
         archive_always(&fixture.archiving, &fixture.standby, MEMBER);
         fixture
     }
@@ -66,7 +66,7 @@ impl World {
     }
 
     /// Runs `wal push` or `wal fetch` against `agent`, as the standby server would.
-    fn wal(&self, agent: &str, args: &[&str]) -> Output {
+    fn wal_command(&self, agent: &str, args: &[&str]) -> Output {
         let mut command = as_server(&self.standby, &self.archiving.path("holdfast-agent"));
         command.args(["wal", args[0], "--source", "standby", "--socket"]);
         command.arg(self.socket(agent)).args(&args[1..]);
@@ -74,7 +74,7 @@ impl World {
     }
 
     /// The name of the oldest segment in the standby's `pg_wal`, whatever its origin.
-    fn some_segment(&self) -> String {
+    fn oldest_standby_segment(&self) -> String {
         let entries = fs::read_dir(self.standby.data().join("pg_wal")).unwrap();
         let names = entries.map(|entry| entry.unwrap().file_name().into_string().unwrap());
         names
@@ -84,14 +84,14 @@ impl World {
     }
 
     /// Switches the server's WAL segment and returns the name of the finished one.
-    fn end_segment(server: &Server) -> String {
+    fn switch_segment(server: &Server) -> String {
         server.execute("UPDATE accounts SET balance = balance + 0 WHERE id = 1");
         let name = server.query("SELECT pg_walfile_name(pg_current_wal_insert_lsn())");
         server.execute("SELECT pg_switch_wal()");
         name
     }
 
-    fn wait_done(server: &Server, name: &str) {
+    fn wait_archived(server: &Server, name: &str) {
         wait::until("the segment to be archived", || {
             let done = format!("pg_wal/archive_status/{name}.done");
             server.data().join(done).exists().then_some(())
@@ -115,7 +115,7 @@ impl World {
         (output, rows[0]["stats"]["bytes_stored"].as_u64().unwrap())
     }
 
-    fn divergent(&self) -> serde_json::Value {
+    fn divergent_count(&self) -> serde_json::Value {
         let rows = self
             .archiving
             .cluster
@@ -136,7 +136,13 @@ fn socket(archiving: &Archiving, agent: &str) -> PathBuf {
 }
 
 /// Adds an agent whose configuration assigns `server` to the source.
-fn join(archiving: &mut Archiving, server: &Server, agent: &str, vault: Option<&str>, lines: &str) {
+fn join_member_agent(
+    archiving: &mut Archiving,
+    server: &Server,
+    agent: &str,
+    vault: Option<&str>,
+    lines: &str,
+) {
     let socket = socket(archiving, agent);
     let cluster = &mut archiving.cluster;
     let token = cluster.dir().join(format!("{agent}.token"));
@@ -169,7 +175,7 @@ fn archive_always(archiving: &Archiving, standby: &Server, agent: &str) {
     file.write_all(settings.as_bytes()).unwrap();
 }
 
-fn refused(output: &Output, expected: &str) {
+fn assert_refused(output: &Output, expected: &str) {
     assert!(
         output.code != 0 && output.stderr.contains(expected),
         "{}: {} {}",
@@ -181,25 +187,25 @@ fn refused(output: &Output, expected: &str) {
 
 #[test]
 fn primary_and_standby_are_one_source_through_a_failover() {
-    let mut fixture = World::start("");
+    let mut fixture = Fixture::start("");
     let cluster = &fixture.archiving.cluster;
 
     // An agent's own configuration grants no access: the member is refused until the source lists it, and the outsider
     // is always refused.
-    let segment = fixture.some_segment();
+    let segment = fixture.oldest_standby_segment();
     let path = format!("pg_wal/{segment}");
     let fetched = fixture.archiving.path("fetched");
-    for agent in [MEMBER, STRANGER] {
-        refused(&fixture.wal(agent, &["push", &path]), "does not serve");
-        refused(
+    for agent in [MEMBER, OUTSIDER] {
+        assert_refused(&fixture.wal_command(agent, &["push", &path]), "does not serve");
+        assert_refused(
             &cluster.ctl(["backup", "run", SOURCE, "--agent", agent]),
             "does not serve",
         );
     }
     let file = cluster.dir().join("foreign.yaml");
-    let document = format!("kind: Source\nname: {SOURCE}\npostgres: {{members: [{STRANGER}]}}\n");
+    let document = format!("kind: Source\nname: {SOURCE}\npostgres: {{members: [{OUTSIDER}]}}\n");
     fs::write(&file, document).unwrap();
-    refused(
+    assert_refused(
         &cluster.ctl(["apply", "-f", file.to_str().unwrap()]),
         "different vault",
     );
@@ -207,19 +213,19 @@ fn primary_and_standby_are_one_source_through_a_failover() {
     // Both servers archive into one journal, and either can supply segments that the other has not.
     fixture.set_members(MEMBER);
     fixture.standby.start();
-    let name = World::end_segment(&fixture.archiving.server);
+    let name = Fixture::switch_segment(&fixture.archiving.server);
     fixture.archiving.wait_archived(&name);
-    World::wait_done(&fixture.standby, &name);
-    for agent in [MEMBER, STRANGER] {
+    Fixture::wait_archived(&fixture.standby, &name);
+    for agent in [MEMBER, OUTSIDER] {
         let target = fetched.to_str().unwrap();
-        let fetch = fixture.wal(agent, &["fetch", "--fetch-timeout", "1", &name, target]);
+        let fetch = fixture.wal_command(agent, &["fetch", "--fetch-timeout", "1", &name, target]);
         if agent == MEMBER {
             let _ = fetch.ok();
             let original = fixture.archiving.server.data().join("pg_wal").join(&name);
             assert!(fs::read(&fetched).unwrap() == fs::read(original).unwrap());
             fs::remove_file(&fetched).unwrap();
         } else {
-            refused(&fetch, "there is no source");
+            assert_refused(&fetch, "there is no source");
             assert!(!fetched.exists());
         }
     }
@@ -259,13 +265,13 @@ fn primary_and_standby_are_one_source_through_a_failover() {
         "{}",
         output.stderr
     );
-    let name = World::end_segment(&fixture.archiving.server);
-    World::wait_done(&fixture.standby, &name);
-    assert!(fixture.archiving.kept().contains(&name));
+    let name = Fixture::switch_segment(&fixture.archiving.server);
+    Fixture::wait_archived(&fixture.standby, &name);
+    assert!(fixture.archiving.archived_names().contains(&name));
     fixture.archiving.cluster.start_agent(AGENT, None);
     fixture.archiving.cluster.wait_connected(AGENT);
     fixture.archiving.wait_archived(&name);
-    assert_eq!(fixture.divergent(), 0);
+    assert_eq!(fixture.divergent_count(), 0);
 
     // The primary is lost. The promoted standby archives the later WAL, and a restore includes it.
     fixture.archiving.server.stop();
@@ -274,8 +280,8 @@ fn primary_and_standby_are_one_source_through_a_failover() {
     fixture
         .standby
         .execute("CREATE TABLE after AS SELECT i FROM generate_series(1, 1234) i");
-    let name = World::end_segment(&fixture.standby);
-    World::wait_done(&fixture.standby, &name);
+    let name = Fixture::switch_segment(&fixture.standby);
+    Fixture::wait_archived(&fixture.standby, &name);
     assert!(name.starts_with("00000002"), "{name}");
     let to = fixture.archiving.path("restored");
     let _ = fixture.restore(&to, &["--latest"]).ok();
@@ -291,30 +297,30 @@ fn primary_and_standby_are_one_source_through_a_failover() {
 
     // A removed member is refused and keeps its WAL. It resumes archiving when it is added again.
     fixture.set_members("");
-    let name = World::end_segment(&fixture.standby);
-    let pushed = fixture.wal(MEMBER, &["push", &format!("pg_wal/{name}")]);
-    refused(&pushed, "does not serve");
+    let name = Fixture::switch_segment(&fixture.standby);
+    let pushed = fixture.wal_command(MEMBER, &["push", &format!("pg_wal/{name}")]);
+    assert_refused(&pushed, "does not serve");
     let backup = fixture
         .archiving
         .cluster
         .ctl(["backup", "run", SOURCE, "--agent", MEMBER]);
-    refused(&backup, "does not serve");
-    assert!(!fixture.archiving.kept().contains(&name));
+    assert_refused(&backup, "does not serve");
+    assert!(!fixture.archiving.archived_names().contains(&name));
     fixture.set_members(MEMBER);
-    World::wait_done(&fixture.standby, &name);
-    assert!(fixture.archiving.kept().contains(&name));
+    Fixture::wait_archived(&fixture.standby, &name);
+    assert!(fixture.archiving.archived_names().contains(&name));
     fixture.standby.stop();
     let _ = fixture.archiving.cluster.ctl(["verify", "--read-data"]).ok();
 }
 
 #[test]
-fn a_members_spool_keeps_the_tail_open_until_it_says_that_it_is_empty() {
-    let mut fixture = World::start("spool = \"256MiB\"");
+fn restore_is_refused_until_a_member_reports_an_empty_spool() {
+    let mut fixture = Fixture::start("spool = \"256MiB\"");
     fixture.set_members(MEMBER);
     fixture.standby.start();
     let _ = fixture.backup(&[]);
-    let name = World::end_segment(&fixture.archiving.server);
-    World::wait_done(&fixture.standby, &name);
+    let name = Fixture::switch_segment(&fixture.archiving.server);
+    Fixture::wait_archived(&fixture.standby, &name);
     fixture.archiving.wait_archived(&name);
     let cluster = &fixture.archiving.cluster;
     let spooling_agents = || {
@@ -336,12 +342,12 @@ fn a_members_spool_keeps_the_tail_open_until_it_says_that_it_is_empty() {
         if restored.code == 0 {
             return Some(());
         }
-        refused(&restored, MEMBER);
+        assert_refused(&restored, MEMBER);
         None
     });
     // The restore is refused while the member cannot be queried.
     fixture.archiving.cluster.kill_agent(MEMBER);
-    refused(
+    assert_refused(
         &fixture.restore(&fixture.archiving.path("away"), &["--latest"]),
         MEMBER,
     );
@@ -375,7 +381,7 @@ fn a_members_spool_keeps_the_tail_open_until_it_says_that_it_is_empty() {
 }
 
 /// Writes a file into a server's data directory, owned by the server's user.
-fn plant(server: &Server, name: &str, content: &[u8]) {
+fn plant_file(server: &Server, name: &str, content: &[u8]) {
     let owner = fs::metadata(server.data()).unwrap();
     let (path, destination) = (server.data().join("planted"), server.data().join(name));
     fs::write(&path, content).unwrap();
@@ -384,21 +390,21 @@ fn plant(server: &Server, name: &str, content: &[u8]) {
 }
 
 #[test]
-fn all_members_archive_on_after_a_failover() {
-    let mut fixture = World::start("");
+fn all_members_keep_archiving_after_a_failover() {
+    let mut fixture = Fixture::start("");
     let mut third = fixture
         .archiving
         .server
         .standby(fixture.archiving.base.path(), "third");
-    join(&mut fixture.archiving, &third, THIRD, Some(AGENT), "");
+    join_member_agent(&mut fixture.archiving, &third, THIRD, Some(AGENT), "");
     archive_always(&fixture.archiving, &third, THIRD);
     fixture.set_members(&format!("{MEMBER}, {THIRD}"));
     fixture.standby.start();
     third.start();
     let _ = fixture.backup(&[]);
     let primary = &fixture.archiving.server;
-    let finished = World::end_segment(primary);
-    World::wait_done(&third, &finished);
+    let finished = Fixture::switch_segment(primary);
+    Fixture::wait_archived(&third, &finished);
 
     // Make the next segments recycled files, with different old content on each server.
     let wal = primary.data().join("pg_wal");
@@ -412,10 +418,10 @@ fn all_members_archive_on_after_a_failover() {
     for (server, old) in [primary, &fixture.standby, &third].into_iter().zip(&old) {
         let content = fs::read(old).unwrap();
         for next in number + 2..number + 5 {
-            plant(server, &format!("pg_wal/{}{next:08X}", &finished[..16]), &content);
+            plant_file(server, &format!("pg_wal/{}{next:08X}", &finished[..16]), &content);
         }
     }
-    let _ = World::end_segment(primary);
+    let _ = Fixture::switch_segment(primary);
     primary.execute("CREATE TABLE before AS SELECT 1 AS i");
 
     // The primary shuts down cleanly. From then on, it and the third server follow the promoted standby.
@@ -429,20 +435,23 @@ fn all_members_archive_on_after_a_failover() {
     assert_eq!(fixture.standby.query("SELECT pg_promote()"), "t");
     third.execute(&follow);
     third.execute("SELECT pg_reload_conf()");
-    plant(&fixture.archiving.server, "standby.signal", b"");
+    plant_file(&fixture.archiving.server, "standby.signal", b"");
     fixture.archiving.server.start();
     fixture.standby.execute("CREATE TABLE after AS SELECT 1 AS i");
-    let name = World::end_segment(&fixture.standby);
+    let name = Fixture::switch_segment(&fixture.standby);
     assert!(name.starts_with("00000002"), "{name}");
     for server in [&fixture.standby, &third, &fixture.archiving.server] {
-        World::wait_done(server, &name);
+        Fixture::wait_archived(server, &name);
     }
     // The segment in which the timeline forked was archived complete, by two servers.
     let fork_segment = format!("00000001{}", &name[8..]);
-    assert!(fixture.archiving.kept().contains(&fork_segment), "{fork_segment}");
+    assert!(
+        fixture.archiving.archived_names().contains(&fork_segment),
+        "{fork_segment}"
+    );
     let content = |server: &Server| fs::read(server.data().join("pg_wal").join(&fork_segment)).unwrap();
     assert!(content(&third) != content(&fixture.archiving.server));
-    assert_eq!(fixture.divergent(), 0);
+    assert_eq!(fixture.divergent_count(), 0);
     let to = fixture.archiving.path("restored");
     let _ = fixture.restore(&to, &["--latest"]).ok();
     fixture.archiving.server.stop();
@@ -451,8 +460,8 @@ fn all_members_archive_on_after_a_failover() {
 }
 
 #[test]
-fn after_a_failover_the_new_primary_is_backed_up_unasked() {
-    let mut fixture = World::start("");
+fn new_primary_is_backed_up_automatically_after_a_failover() {
+    let mut fixture = Fixture::start("");
     fixture.set_members(MEMBER);
     fixture.standby.start();
     fixture.archiving.server.stop();

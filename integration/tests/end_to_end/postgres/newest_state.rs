@@ -7,7 +7,7 @@ use holdfast_integration::{
 use std::fs;
 
 #[test]
-fn a_planned_test_restore_replays_what_is_archived() {
+fn scheduled_test_restore_replays_archived_wal() {
     let cluster = Cluster::start_with(Options {
         env: vec![("HOLDFAST_TEST_CLOCK".into(), "clock".into())],
         ..Options::default()
@@ -49,7 +49,7 @@ fn a_planned_test_restore_replays_what_is_archived() {
 }
 
 #[test]
-fn a_backlog_of_archiving_is_not_taken_for_a_quiet_server() {
+fn archiving_backlog_is_not_mistaken_for_an_idle_server() {
     let fixture = Archiving::start("archive_command = '/bin/false'");
     let server = &fixture.server;
     let _ = fixture.cluster.backup(SOURCE).ok();
@@ -75,18 +75,18 @@ fn a_backlog_of_archiving_is_not_taken_for_a_quiet_server() {
 
     // Once the next segment is archived, it shows that the server was idle after that time.
     let _ = fixture.agent(&["wal", "push", &switch()]).ok();
-    let (copy, _) = fixture.started_copy("copy", &["restore", SOURCE, "--at", &time]);
+    let (copy, _) = fixture.restore_and_start("copy", &["restore", SOURCE, "--at", &time]);
     assert_eq!(copy.number("SELECT count(*) FROM t"), 2);
 }
 
 /// Makes `server` the server that the agent backs up.
-fn serve(fixture: &mut Archiving, server: Server) {
+fn switch_server(fixture: &mut Archiving, server: Server) {
     let new = server.data().display().to_string();
     let old = std::mem::replace(&mut fixture.server, server);
     fixture.reconfigure(|text| text.replace(old.data().to_str().unwrap(), &new));
 }
 
-fn archive_again(fixture: &mut Archiving) {
+fn enable_archiving(fixture: &mut Archiving) {
     fixture.server.execute("ALTER SYSTEM SET archive_mode = on");
     fixture.server.stop();
     fixture.server.start();
@@ -94,18 +94,18 @@ fn archive_again(fixture: &mut Archiving) {
 }
 
 #[test]
-fn a_backup_is_not_recovered_through_another_timeline_of_its_number() {
+fn replay_refuses_a_different_timeline_with_the_same_number() {
     let mut fixture = Archiving::start("");
     fixture.server.execute("CREATE TABLE t (n int)");
     let _ = fixture.cluster.backup(SOURCE).ok();
     fixture.server.execute("INSERT INTO t VALUES (1)");
     fixture.archive_all();
     fixture.server.stop();
-    let (archived, _) = fixture.started_copy("archived", &["restore", SOURCE, "--immediate"]);
-    let (twin, _) = fixture.started_copy("twin", &["restore", SOURCE, "--immediate"]);
-    let (later, _) = fixture.started_copy("later", &["restore", SOURCE]);
-    serve(&mut fixture, archived);
-    archive_again(&mut fixture);
+    let (archived, _) = fixture.restore_and_start("archived", &["restore", SOURCE, "--immediate"]);
+    let (twin, _) = fixture.restore_and_start("twin", &["restore", SOURCE, "--immediate"]);
+    let (later, _) = fixture.restore_and_start("later", &["restore", SOURCE]);
+    switch_server(&mut fixture, archived);
+    enable_archiving(&mut fixture);
     for _ in 0..3 {
         fixture.archive_all();
     }
@@ -114,7 +114,7 @@ fn a_backup_is_not_recovered_through_another_timeline_of_its_number() {
         (twin, 1, "another server wrote it"),
         (later, 11, "used that number"),
     ] {
-        serve(&mut fixture, server);
+        switch_server(&mut fixture, server);
         fixture.server.execute("INSERT INTO t VALUES (2)");
         let _ = fixture.cluster.backup(SOURCE).ok();
         let to = fixture.path("copy");
@@ -124,12 +124,12 @@ fn a_backup_is_not_recovered_through_another_timeline_of_its_number() {
         let stderr = refused.expect_code(code).stderr;
         assert!(stderr.contains(expected), "{stderr}");
     }
-    let (copy, _) = fixture.started_copy("copy", &["restore", SOURCE, "--immediate"]);
+    let (copy, _) = fixture.restore_and_start("copy", &["restore", SOURCE, "--immediate"]);
     assert_eq!(copy.number("SELECT sum(n) FROM t"), 3);
 }
 
 #[test]
-fn a_backup_does_not_lead_to_a_fork_just_before_its_end() {
+fn backup_cannot_reach_a_timeline_forked_before_its_end() {
     let mut fixture = Archiving::start("");
     let _ = fixture.cluster.backup(SOURCE).ok();
     let older = fixture.cluster.snapshots(SOURCE).remove(0);
@@ -139,9 +139,9 @@ fn a_backup_does_not_lead_to_a_fork_just_before_its_end() {
         .query("SELECT checkpoint_lsn FROM pg_control_checkpoint()");
     fixture.archive_all();
     fixture.server.stop();
-    let (fork, _) = fixture.started_copy("fork", &["restore", SOURCE, "--lsn", &lsn_in_backup]);
-    serve(&mut fixture, fork);
-    archive_again(&mut fixture);
+    let (fork, _) = fixture.restore_and_start("fork", &["restore", SOURCE, "--lsn", &lsn_in_backup]);
+    switch_server(&mut fixture, fork);
+    enable_archiving(&mut fixture);
     let reason =
         || fixture.cluster.ctl(["status", "-o", "json"]).ok().json()["recoverable"][0]["reason"].clone();
     assert_eq!(reason(), "end-of-archive");
@@ -150,13 +150,13 @@ fn a_backup_does_not_lead_to_a_fork_just_before_its_end() {
 }
 
 #[test]
-fn backups_of_a_promoted_copy_do_not_displace_the_last_one_of_production() {
+fn backups_of_a_promoted_copy_do_not_expire_production_backups() {
     let mut fixture = Archiving::start("");
     let _ = fixture.cluster.backup(SOURCE).ok();
     let production = fixture.cluster.snapshots(SOURCE).remove(0);
     fixture.archive_all();
-    let (copy, _) = fixture.started_copy("copy", &["restore", SOURCE]);
-    serve(&mut fixture, copy);
+    let (copy, _) = fixture.restore_and_start("copy", &["restore", SOURCE]);
+    switch_server(&mut fixture, copy);
     let _ = fixture.cluster.backup(SOURCE).ok();
     fixture.cluster.apply(&format!(
         "kind: Policy\nname: few\nschedule: '@yearly'\ntime_zone: UTC\nkeep: {{last: 1, at_least: 1, manual: true}}\n---\n\
@@ -171,25 +171,25 @@ fn backups_of_a_promoted_copy_do_not_displace_the_last_one_of_production() {
 }
 
 #[test]
-fn a_timeline_is_alive_from_its_promotion_on() {
+fn timeline_is_active_from_the_time_of_its_promotion() {
     let mut fixture = Archiving::start("");
     fixture.server.execute("CREATE TABLE t AS SELECT 1 AS n");
     let _ = fixture.cluster.backup(SOURCE).ok();
     fixture.server.execute("INSERT INTO t VALUES (20)");
     fixture.archive_all();
-    let (rolled_back, _) = fixture.started_copy("rolled-back", &["restore", SOURCE, "--immediate"]);
+    let (rolled_back, _) = fixture.restore_and_start("rolled-back", &["restore", SOURCE, "--immediate"]);
     let time = rolled_back.query("SELECT now()");
     rolled_back.execute("INSERT INTO t VALUES (300)");
     fixture.server.execute("CHECKPOINT");
     fixture.server.stop();
-    serve(&mut fixture, rolled_back);
-    archive_again(&mut fixture);
-    let (copy, _) = fixture.started_copy("copy", &["restore", SOURCE, "--at", &time]);
+    switch_server(&mut fixture, rolled_back);
+    enable_archiving(&mut fixture);
+    let (copy, _) = fixture.restore_and_start("copy", &["restore", SOURCE, "--at", &time]);
     assert_eq!(copy.number("SELECT sum(n) FROM t"), 1);
 }
 
 #[test]
-fn the_first_transaction_after_a_backup_can_be_left_out_whole() {
+fn first_transaction_after_a_backup_can_be_excluded() {
     let fixture = Archiving::start("autovacuum = off");
     fixture.server.execute("CREATE DATABASE shop");
     let _ = fixture.cluster.backup(SOURCE).ok();
@@ -198,7 +198,7 @@ fn the_first_transaction_after_a_backup_can_be_left_out_whole() {
         .query("SELECT txid_snapshot_xmax(txid_current_snapshot())");
     fixture.server.execute("DROP DATABASE shop");
     fixture.archive_all();
-    let (copy, _) = fixture.started_copy("copy", &["restore", SOURCE, "--xid", &xid, "--exclusive"]);
+    let (copy, _) = fixture.restore_and_start("copy", &["restore", SOURCE, "--xid", &xid, "--exclusive"]);
     copy.execute("CREATE DATABASE proof TEMPLATE shop");
     assert!(copy.number("SELECT pg_database_size('proof')") > 1_000_000);
 }
@@ -229,7 +229,7 @@ fn a_cluster_without_its_control_file_keeps_its_unarchived_commits() {
 }
 
 #[test]
-fn the_backup_of_a_lagging_standby_does_not_hide_one_that_goes_further() {
+fn backup_of_a_lagging_standby_does_not_hide_newer_data() {
     let mut fixture = Archiving::start("");
     fixture.server.execute("CREATE TABLE t AS SELECT 1 AS n");
     let mut standby = fixture.server.standby(fixture.base.path(), "standby");
@@ -241,8 +241,8 @@ fn the_backup_of_a_lagging_standby_does_not_hide_one_that_goes_further() {
     fixture.server.start();
     fixture.server.execute("INSERT INTO t VALUES (2)");
     let _ = fixture.cluster.backup(SOURCE).ok();
-    serve(&mut fixture, standby);
+    switch_server(&mut fixture, standby);
     let _ = fixture.cluster.backup(SOURCE).ok();
-    let (copy, _) = fixture.started_copy("copy", &["restore", SOURCE]);
+    let (copy, _) = fixture.restore_and_start("copy", &["restore", SOURCE]);
     assert_eq!(copy.number("SELECT count(*) FROM t"), 2);
 }

@@ -19,7 +19,7 @@ const FACTS: &[(&str, &[&str])] = &[
         &[
             "a_backup_leaves_no_trace_in_the_live_directory",
             "the_files_are_those_of_pg_basebackup",
-            "a_server_that_goes_away_ends_the_backup",
+            "a_terminated_session_fails_the_backup",
             "the_server_dies_in_every_phase_of_a_backup",
         ],
     ),
@@ -27,30 +27,30 @@ const FACTS: &[(&str, &[&str])] = &[
         "backup, push and fetch check the control file's checkpoint, timeline, version and system identifier",
         &[
             "servers_that_cannot_be_backed_up_are_refused",
-            "one_name_has_one_content",
-            "segments_of_another_cluster_version_size_or_place_are_refused",
+            "archived_file_cannot_be_replaced_by_different_content",
+            "wrong_cluster_version_size_or_position_is_rejected",
         ],
     ),
     (
         "runtime files are excluded and runtime directories stored empty; unlogged relations keep their init fork",
         &[
-            "what_belongs_to_this_server_alone_is_left_out",
+            "files_specific_to_the_running_server_are_omitted",
             "directories_of_a_running_server_are_kept_empty",
-            "relations_with_an_init_fork_are_left_out_but_for_that",
+            "only_the_init_fork_of_an_unlogged_relation_is_kept",
         ],
     ),
     (
         "files may vanish, grow or shrink while they are read",
         &[
-            "what_changes_under_a_backup_is_right_in_it",
-            "what_is_cut_off_meanwhile_and_parts_of_pages_are_no_damage",
+            "changes_during_a_backup_are_restored_correctly",
+            "truncated_and_partial_pages_are_not_damaged",
         ],
     ),
     (
         "a torn page is reread, a corrupt one reported with its block; unused pages are valid; block numbers continue across files",
         &[
-            "a_page_that_was_being_written_is_read_again_and_is_no_damage",
-            "flipped_bytes_are_reported_with_file_and_block_until_they_are_mended",
+            "torn_page_is_read_again_and_not_reported",
+            "corrupt_pages_are_reported_with_file_and_block_until_repaired",
             "unused_pages_are_valid",
             "pages_are_numbered_within_their_fork",
         ],
@@ -58,24 +58,24 @@ const FACTS: &[(&str, &[&str])] = &[
     (
         "the control file comes last, and is read again while its checksum is wrong; links come before files; the mode is 0700 or 0750",
         &[
-            "pg_control_is_taken_last",
+            "pg_control_is_read_last",
             "a_control_file_that_is_being_written_is_read_again",
-            "an_interrupted_restore_has_no_control_file_and_goes_on",
-            "a_link_in_the_place_of_pg_wal_is_followed_for_wal_and_kept_as_a_directory",
-            "a_cluster_that_its_group_may_read_comes_back_so",
+            "interrupted_restore_has_no_control_file_and_resumes",
+            "a_symlinked_pg_wal_is_followed_and_stored_as_a_directory",
+            "group_readable_cluster_keeps_its_mode",
         ],
     ),
     (
         "a modification time does not prove that a file is unchanged",
         &[
-            "what_changes_while_it_is_read_is_no_news_and_is_read_again_next_time",
-            "rewritten_pages_cost_their_bytes_again_and_again",
+            "files_changed_while_read_are_not_reported_but_read_again",
+            "each_run_stores_little_more_than_the_rewritten_pages",
         ],
     ),
     (
         "archiving: an identical duplicate is accepted, different content is refused; nothing is acknowledged before it is stored",
         &[
-            "one_name_has_one_content",
+            "archived_file_cannot_be_replaced_by_different_content",
             "the_controller_dies_in_every_phase_of_a_push",
             "the_agent_dies_in_every_phase_of_a_push",
         ],
@@ -83,52 +83,52 @@ const FACTS: &[(&str, &[&str])] = &[
     (
         "archiving: history files, partial segments and empty backup history files are stored too; segment sizes vary",
         &[
-            "a_promotion_begins_a_timeline_that_is_followed_or_not",
+            "either_timeline_can_be_restored_after_a_promotion",
             "an_empty_backup_history_is_archived",
-            "sizes_that_initdb_does_not_make_are_refused",
+            "invalid_sizes_are_rejected",
         ],
     ),
     (
         "archiving: no failure exits with a status above 125, and no .ready file is renamed",
         &[
-            "no_failure_of_a_push_looks_like_a_signal_and_none_of_a_fetch_like_absence",
-            "what_is_taken_along_stays_ready",
+            "push_and_fetch_failures_use_the_right_exit_codes",
+            "segments_pushed_ahead_keep_their_ready_files",
         ],
     ),
     (
         "fetching: exit status 1 means that the file is definitely absent; files appear atomically",
         &[
-            "no_failure_of_a_push_looks_like_a_signal_and_none_of_a_fetch_like_absence",
-            "what_is_archived_is_kept_and_comes_back",
-            "whoever_dies_in_a_fetch_the_file_comes",
+            "push_and_fetch_failures_use_the_right_exit_codes",
+            "archived_wal_is_retained_and_can_be_fetched",
+            "fetch_succeeds_when_the_agent_or_controller_is_killed",
         ],
     ),
     (
         "recovery: one signal file and one target, with none left from an earlier recovery; 'immediate' stays on its timeline",
         &[
-            "each_mode_has_its_signal",
+            "each_mode_has_its_signal_file",
             "whatever_stood_there_one_target_is_left",
-            "what_another_file_says_of_recovery_counts_no_more",
-            "exactly_what_was_committed_by_the_target_is_there",
+            "recovery_settings_of_other_files_are_overridden",
+            "recovery_contains_exactly_the_commits_up_to_the_target",
         ],
     ),
     (
         "recovery: a target before consistency, or that is never reached, is refused before anything is written",
         &[
             "a_position_within_the_backup_is_refused",
-            "exactly_what_was_committed_by_the_target_is_there",
+            "recovery_contains_exactly_the_commits_up_to_the_target",
         ],
     ),
     (
         "WAL that creates a tablespace would be replayed into the original server's directory",
-        &["wal_that_makes_a_tablespace_is_not_replayed_over_the_origins"],
+        &["replay_never_overwrites_the_original_tablespace"],
     ),
     (
         "a clone does not write to the original server's archive; a standby has at least the limits of its primary",
         &[
             "a_standby_is_built_from_a_backup_follows_and_takes_over",
-            "half_a_cluster_never_starts_and_is_completed_in_place",
-            "each_that_is_lower_is_told_with_both_values",
+            "partial_restore_never_starts_and_is_completed_in_place",
+            "each_low_limit_is_reported_with_both_values",
         ],
     ),
 ];
@@ -138,7 +138,7 @@ fn every_fact_has_its_tests() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().unwrap();
     let mut sources = String::new();
     for dir in ["agent", "common", "controller", "integration"] {
-        collect(&root.join(dir), &mut sources);
+        collect_sources(&root.join(dir), &mut sources);
     }
     let missing: Vec<&str> = FACTS
         .iter()
@@ -148,11 +148,11 @@ fn every_fact_has_its_tests() {
     assert_eq!(missing, [""; 0]);
 }
 
-fn collect(dir: &Path, sources: &mut String) {
+fn collect_sources(dir: &Path, sources: &mut String) {
     for entry in fs::read_dir(dir).unwrap() {
         let path = entry.unwrap().path();
         if path.is_dir() {
-            collect(&path, sources);
+            collect_sources(&path, sources);
         } else if path.extension().is_some_and(|extension| extension == "rs") {
             sources.push_str(&fs::read_to_string(path).unwrap());
         }
@@ -160,7 +160,7 @@ fn collect(dir: &Path, sources: &mut String) {
 }
 
 /// Inserts rows, switches the WAL segment and returns the name of the finished one.
-fn segment(fixture: &Archiving, rows: u32) -> String {
+fn write_segment(fixture: &Archiving, rows: u32) -> String {
     fixture.server.execute(&format!(
         "CREATE TABLE IF NOT EXISTS rows (text text); INSERT INTO rows SELECT md5(i::text) FROM generate_series(1, {rows}) i"
     ));
@@ -222,7 +222,7 @@ fn a_backup_leaves_no_trace_in_the_live_directory() {
 }
 
 #[test]
-fn a_cluster_that_its_group_may_read_comes_back_so() {
+fn group_readable_cluster_keeps_its_mode() {
     let mut fixture = Archiving::start("");
     fixture.server.stop();
     let mut command = Command::new("chmod");
@@ -242,7 +242,7 @@ fn a_cluster_that_its_group_may_read_comes_back_so() {
 #[test]
 fn an_empty_backup_history_is_archived() {
     let mut fixture = Archiving::start("");
-    let name = segment(&fixture, 100);
+    let name = write_segment(&fixture, 100);
     fixture.wait_archived(&name);
     fixture.server.stop();
     let history = format!("{name}.00000028.backup");
@@ -257,9 +257,9 @@ fn an_empty_backup_history_is_archived() {
 }
 
 #[test]
-fn no_failure_of_a_push_looks_like_a_signal_and_none_of_a_fetch_like_absence() {
+fn push_and_fetch_failures_use_the_right_exit_codes() {
     let mut fixture = Archiving::start("");
-    let name = segment(&fixture, 100);
+    let name = write_segment(&fixture, 100);
     fixture.wait_archived(&name);
     fixture.server.stop();
     let path = format!("pg_wal/{name}");
@@ -301,15 +301,15 @@ fn no_failure_of_a_push_looks_like_a_signal_and_none_of_a_fetch_like_absence() {
 }
 
 #[test]
-fn what_is_taken_along_stays_ready() {
+fn segments_pushed_ahead_keep_their_ready_files() {
     let mut fixture = Archiving::start("");
-    let first = segment(&fixture, 100);
+    let first = write_segment(&fixture, 100);
     fixture.wait_archived(&first);
     fixture
         .server
         .execute("ALTER SYSTEM SET archive_command = '/bin/false'");
     fixture.server.execute("SELECT pg_reload_conf()");
-    let names: Vec<String> = (0..4).map(|_| segment(&fixture, 100)).collect();
+    let names: Vec<String> = (0..4).map(|_| write_segment(&fixture, 100)).collect();
     fixture.server.stop();
     let status = fixture.server.data().join("pg_wal/archive_status");
     let ready = || {
@@ -332,7 +332,7 @@ fn what_is_taken_along_stays_ready() {
     let _ = fixture
         .agent(&["wal", "push", &format!("pg_wal/{}", names[0])])
         .ok();
-    let archived = fixture.kept();
+    let archived = fixture.archived_names();
     assert!(
         archived.contains(&names[1]),
         "the next segment was not pushed ahead: {archived:?}"
@@ -342,7 +342,7 @@ fn what_is_taken_along_stays_ready() {
 }
 
 #[test]
-fn wal_that_makes_a_tablespace_is_not_replayed_over_the_origins() {
+fn replay_never_overwrites_the_original_tablespace() {
     let mut fixture = Archiving::start("");
     let _ = fixture.cluster.backup(SOURCE).ok();
     let late = fixture.path("late");

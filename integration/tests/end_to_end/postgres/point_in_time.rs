@@ -21,21 +21,21 @@ struct Mark {
 }
 
 /// The kinds of recovery target.
-const KINDS: [&str; 4] = ["time", "xid", "lsn", "name"];
+const TARGET_KINDS: [&str; 4] = ["time", "xid", "lsn", "name"];
 
-struct World {
+struct Fixture {
     archiving: Archiving,
     marks: Vec<Mark>,
 }
 
-impl World {
+impl Fixture {
     fn start() -> Self {
-        Self::with("")
+        Self::start_with("")
     }
 
-    fn with(settings: &str) -> Self {
+    fn start_with(settings: &str) -> Self {
         let archiving = Archiving::start(settings);
-        transfers::make(&archiving.server, "");
+        transfers::create_tables(&archiving.server, "");
         archiving.server.execute("CREATE TABLE marks (number bigint)");
         Self {
             archiving,
@@ -48,7 +48,7 @@ impl World {
     }
 
     /// Waits until `count` more transfers are committed.
-    fn let_move(&self, count: i64) {
+    fn wait_for_transfers(&self, count: i64) {
         let before = self.transfers();
         wait::until("more transfers to commit", || {
             (self.transfers() >= before + count).then_some(())
@@ -91,7 +91,7 @@ impl World {
     }
 
     /// Restores to `mark`, starts the server, and checks that it has exactly the commits up to the mark.
-    fn check(&self, to: &Path, mark: &Mark, kind: &str, selector: &str) {
+    fn assert_recovers_to(&self, to: &Path, mark: &Mark, kind: &str, selector: &str) {
         let (option, value) = match kind {
             "time" => ("--at", &mark.time),
             "xid" => ("--xid", &mark.xid),
@@ -100,7 +100,7 @@ impl World {
         };
         eprintln!("recovering {selector} by {kind} to {mark:?}");
         let _ = self.restore(to, selector, &[option, value]).ok();
-        let mut server = self.recovered(to);
+        let mut server = self.start_recovered(to);
         let transfers = transfers::count(&server);
         assert_eq!(transfers, mark.transfers, "by {kind} to {mark:?}");
         // The transaction that created the mark is included only if the target is its transaction ID.
@@ -116,7 +116,7 @@ impl World {
     }
 
     /// Starts a server on a restored directory and waits until it accepts writes.
-    fn recovered(&self, to: &Path) -> Server {
+    fn start_recovered(&self, to: &Path) -> Server {
         let mut server = Server::at(to, &self.archiving.path("restored.socket"));
         server.start();
         wait::until("the server to be promoted", || {
@@ -140,22 +140,22 @@ fn counts() -> (usize, usize, usize) {
 }
 
 #[test]
-fn exactly_what_was_committed_by_the_target_is_there() {
+fn recovery_contains_exactly_the_commits_up_to_the_target() {
     let mut rng = Rng::new(seed::of_run("postgres_recovery"));
     let (backups, recoveries, to_the_end) = counts();
-    let mut fixture = World::start();
+    let mut fixture = Fixture::start();
     let workload = fixture.archiving.workload(8, 400);
     let mut snapshots = Vec::new();
     for _ in 0..backups {
-        fixture.let_move(50);
+        fixture.wait_for_transfers(50);
         let id = fixture.backup();
         snapshots.push((id, fixture.marks.len()));
         for _ in 0..recoveries {
-            fixture.let_move(1 + rng.below(200) as i64);
+            fixture.wait_for_transfers(1 + rng.below(200) as i64);
             fixture.mark();
         }
     }
-    fixture.let_move(50);
+    fixture.wait_for_transfers(50);
     assert!(workload.exited().is_none(), "{}", workload.tail(20));
     workload.kill();
     wait::until("the last client to leave", || {
@@ -168,7 +168,7 @@ fn exactly_what_was_committed_by_the_target_is_there() {
     for (id, first_mark) in &snapshots {
         for _ in 0..recoveries {
             let mark = &fixture.marks[first_mark + rng.index(fixture.marks.len() - first_mark)];
-            let kind = KINDS[rng.index(KINDS.len())];
+            let kind = TARGET_KINDS[rng.index(TARGET_KINDS.len())];
             let to = fixture.archiving.path("restored");
             // The backup may be named explicitly. For times and WAL positions, the right one is otherwise selected
             // automatically.
@@ -177,14 +177,14 @@ fn exactly_what_was_committed_by_the_target_is_there() {
             } else {
                 format!("{SOURCE}@{id}")
             };
-            fixture.check(&to, mark, kind, &selector);
+            fixture.assert_recovers_to(&to, mark, kind, &selector);
             fs::remove_dir_all(&to).unwrap();
         }
     }
     for _ in 0..to_the_end {
         let to = fixture.archiving.path("restored");
         let _ = fixture.restore(&to, SOURCE, &[]).ok();
-        let mut server = fixture.recovered(&to);
+        let mut server = fixture.start_recovered(&to);
         assert_eq!(transfers::count(&server), total_transfers);
         transfers::check(&server);
         server.stop();
@@ -251,9 +251,9 @@ fn exactly_what_was_committed_by_the_target_is_there() {
 }
 
 #[test]
-fn a_target_is_found_before_the_recovery_and_wal_behind_it_stays_away() {
+fn target_is_located_first_and_later_wal_is_not_restored() {
     // Disable autovacuum, so that only the test's own transactions commit.
-    let mut fixture = World::with("autovacuum = off");
+    let mut fixture = Fixture::start_with("autovacuum = off");
     let now = "SELECT to_char(clock_timestamp() AT TIME ZONE 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS.US\"Z\"')";
     let early = fixture.archiving.server.query(now);
     let snapshot = fixture.backup();
@@ -288,7 +288,7 @@ fn a_target_is_found_before_the_recovery_and_wal_behind_it_stays_away() {
         ("name", "--name", &mark.name),
     ];
     for (kind, option, value) in targets {
-        fixture.check(&to, mark, kind, SOURCE);
+        fixture.assert_recovers_to(&to, mark, kind, SOURCE);
         fs::remove_dir_all(&to).unwrap();
         let [needed, all] = ["promote", "pause"].map(|action| {
             let extra_args = [option, value, "--action", action, "-o", "json"];
@@ -325,15 +325,15 @@ fn a_target_is_found_before_the_recovery_and_wal_behind_it_stays_away() {
         "{}",
         report.stderr
     );
-    let mut server = fixture.recovered(&to);
+    let mut server = fixture.start_recovered(&to);
     assert_eq!(server.number("SELECT count(*) FROM marks WHERE number = 7"), 3);
     server.stop();
     fixture.archiving.server.stop();
 }
 
 #[test]
-fn settings_that_grew_since_the_backup_do_not_hold_a_recovery_up() {
-    let mut fixture = World::with("max_connections = 20");
+fn settings_raised_since_the_backup_do_not_block_recovery() {
+    let mut fixture = Fixture::start_with("max_connections = 20");
     let _ = fixture.backup();
     fixture
         .archiving
@@ -362,10 +362,10 @@ fn settings_that_grew_since_the_backup_do_not_hold_a_recovery_up() {
 
 #[test]
 fn a_standby_is_built_from_a_backup_follows_and_takes_over() {
-    let mut fixture = World::start();
+    let mut fixture = Fixture::start();
     let _ = fixture.backup();
     let workload = fixture.archiving.workload(2, 200);
-    fixture.let_move(50);
+    fixture.wait_for_transfers(50);
     fixture.archiving.archive_all();
 
     let to = fixture.archiving.path("standby");
@@ -396,7 +396,7 @@ fn a_standby_is_built_from_a_backup_follows_and_takes_over() {
         let streams = "SELECT count(*) FROM pg_stat_replication WHERE state = 'streaming'";
         (fixture.archiving.server.number(streams) == 1).then_some(())
     });
-    fixture.let_move(50);
+    fixture.wait_for_transfers(50);
     workload.kill();
     wait::until("the last client to leave", || {
         let clients = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'pgbench'";
@@ -417,17 +417,17 @@ fn a_standby_is_built_from_a_backup_follows_and_takes_over() {
 }
 
 #[test]
-fn a_promotion_begins_a_timeline_that_is_followed_or_not() {
-    let mut fixture = World::start();
+fn either_timeline_can_be_restored_after_a_promotion() {
+    let mut fixture = Fixture::start();
     let workload = fixture.archiving.workload(2, 200);
-    fixture.let_move(50);
+    fixture.wait_for_transfers(50);
     let id = fixture.backup();
-    fixture.let_move(50);
+    fixture.wait_for_transfers(50);
     fixture.mark();
-    fixture.let_move(50);
+    fixture.wait_for_transfers(50);
     // This backup is on the part of the timeline that is abandoned below.
     let late = fixture.backup();
-    fixture.let_move(50);
+    fixture.wait_for_transfers(50);
     workload.kill();
     fixture.archiving.archive_all();
     let before = fixture.transfers();
@@ -453,9 +453,14 @@ fn a_promotion_begins_a_timeline_that_is_followed_or_not() {
         .execute("INSERT INTO transfers (a, b, n) SELECT 1, 1, 0 FROM generate_series(1, 7)");
     let after = fixture.transfers();
     fixture.archiving.archive_all();
-    assert!(fixture.archiving.kept().contains(&"00000002.history".to_owned()));
+    assert!(
+        fixture
+            .archiving
+            .archived_names()
+            .contains(&"00000002.history".to_owned())
+    );
     let is_partial = |name: &String| name.starts_with("00000001") && name.ends_with(".partial");
-    assert!(fixture.archiving.kept().iter().any(is_partial));
+    assert!(fixture.archiving.archived_names().iter().any(is_partial));
     let describe_args = ["describe", "journal", SOURCE, "-o", "json"];
     let timelines = fixture.archiving.cluster.ctl(describe_args).ok().rows();
     assert_eq!(timelines.len(), 2, "{timelines:?}");
@@ -479,7 +484,7 @@ fn a_promotion_begins_a_timeline_that_is_followed_or_not() {
             )
             .expect_code(10);
         let _ = fixture.restore(&to, SOURCE, &["--timeline", timeline]).ok();
-        let mut server = fixture.recovered(&to);
+        let mut server = fixture.start_recovered(&to);
         let found = transfers::count(&server);
         assert_eq!(found, expected, "timeline {timeline}");
         transfers::check(&server);

@@ -12,16 +12,16 @@ use holdfast_integration::{
 use std::{fs::File, io::Write as _, path::Path};
 
 /// An archiving primary, its standby, and a source that is backed up from the standby.
-struct World {
+struct Fixture {
     archiving: Archiving,
     standby: Server,
 }
 
-impl World {
+impl Fixture {
     fn start() -> Self {
         let mut archiving = Archiving::start("");
         let primary = &archiving.server;
-        transfers::make(primary, "");
+        transfers::create_tables(primary, "");
         let mut standby = primary.standby(archiving.base.path(), "standby");
         standby.start();
         let config = &archiving.cluster.agent(AGENT).config;
@@ -83,7 +83,7 @@ impl World {
     }
 
     /// Starts a server on a restored directory, checks its contents, and stops it. Returns its number of transfers.
-    fn check(&self, to: &Path) -> i64 {
+    fn check_restored(&self, to: &Path) -> i64 {
         let mut server = Server::at(to, &self.archiving.path("restored.socket"));
         server.start();
         wait::until("the server to accept writes", || {
@@ -108,8 +108,8 @@ impl World {
 }
 
 #[test]
-fn a_standbys_backup_is_whole_and_goes_on_through_the_primarys_archive() {
-    let mut fixture = World::start();
+fn standby_backup_is_consistent_and_replays_the_primarys_archive() {
+    let mut fixture = Fixture::start();
     let workload = fixture.archiving.workload(4, 300);
     let mut backups = Vec::new();
     for _ in 0..2 {
@@ -126,7 +126,7 @@ fn a_standbys_backup_is_whole_and_goes_on_through_the_primarys_archive() {
     for (id, committed) in &backups {
         let to = fixture.archiving.path(&format!("end-{id}"));
         let _ = fixture.restore(&format!("{SOURCE}@{id}"), &to, &[]).ok();
-        let found = fixture.check(&to);
+        let found = fixture.check_restored(&to);
         assert!(found >= *committed, "{found} transfers of {committed}");
     }
     workload.kill();
@@ -140,14 +140,14 @@ fn a_standbys_backup_is_whole_and_goes_on_through_the_primarys_archive() {
         let _ = fixture
             .restore(&format!("{SOURCE}@{id}"), &to, &["--latest"])
             .ok();
-        assert_eq!(fixture.check(&to), total_transfers);
+        assert_eq!(fixture.check_restored(&to), total_transfers);
     }
     let (id, committed) = &backups[1];
     let to = fixture.archiving.path("immediate");
     let _ = fixture
         .restore(&format!("{SOURCE}@{id}"), &to, &["--immediate"])
         .ok();
-    let found = fixture.check(&to);
+    let found = fixture.check_restored(&to);
     assert!((*committed..=total_transfers).contains(&found), "{found}");
     let _ = fixture.archiving.cluster.ctl(["verify", "--read-data"]).ok();
 
@@ -169,8 +169,8 @@ fn a_standbys_backup_is_whole_and_goes_on_through_the_primarys_archive() {
 }
 
 #[test]
-fn a_standby_that_is_promoted_meanwhile_makes_no_snapshot() {
-    let mut fixture = World::start();
+fn standby_promoted_during_a_backup_makes_no_snapshot() {
+    let mut fixture = Fixture::start();
     let (first, _) = fixture.backup();
     let cluster = &fixture.archiving.cluster;
     fixture.archiving.server.execute(
@@ -200,7 +200,7 @@ fn a_standby_that_is_promoted_meanwhile_makes_no_snapshot() {
     let (id, _) = fixture.backup();
     let to = fixture.archiving.path("promoted");
     let _ = fixture.restore(&format!("{SOURCE}@{id}"), &to, &[]).ok();
-    let _ = fixture.check(&to);
+    let _ = fixture.check_restored(&to);
     let label = cluster
         .ctl([
             "cat",

@@ -8,7 +8,7 @@ use std::fs;
 const DIGEST: &str = "SELECT count(*), sum(hashtext(o::text)) FROM shop.orders o";
 
 #[test]
-fn a_dropped_table_and_deleted_rows_return_while_the_server_takes_writes() {
+fn dropped_table_and_deleted_rows_are_restored_under_load() {
     let rows = if holdfast_integration::seed::long() {
         1_000_000
     } else {
@@ -60,7 +60,7 @@ fn a_dropped_table_and_deleted_rows_return_while_the_server_takes_writes() {
         output
     };
 
-    transfers::make(server, "");
+    transfers::create_tables(server, "");
     let workload = setup.workload(1, 20);
     assert_reports(restore("shop.orders", &[]), 0, &format!("with {rows} rows"));
     assert!(workload.exited().is_none(), "{}", workload.tail(20));
@@ -135,8 +135,11 @@ fn a_dropped_table_and_deleted_rows_return_while_the_server_takes_writes() {
     // No scratch server has archived its timeline.
     setup.archive_all();
     assert!(
-        setup.kept().iter().all(|name| name.starts_with("00000001")),
+        setup
+            .archived_names()
+            .iter()
+            .all(|name| name.starts_with("00000001")),
         "{:?}",
-        setup.kept()
+        setup.archived_names()
     );
 }

@@ -14,12 +14,12 @@ use std::{
     process::Command,
 };
 
-struct World {
+struct Fixture {
     archiving: Archiving,
     scratch: PathBuf,
 }
 
-impl World {
+impl Fixture {
     /// Starts an archiving server with a tablespace and several databases, and an agent that may run test restores.
     fn start() -> Self {
         let archiving = Archiving::start("");
@@ -43,7 +43,7 @@ impl World {
              ALTER DATABASE shop SET statement_timeout = 1",
         );
         server.execute("ALTER DATABASE shop SET session_preload_libraries = 'nowhere'");
-        transfers::make(server, "TABLESPACE space");
+        transfers::create_tables(server, "TABLESPACE space");
         server.execute("INSERT INTO transfers (a, b, n) SELECT 1, 1, 0 FROM generate_series(1, 1000)");
         fixture
     }
@@ -88,32 +88,32 @@ impl World {
         server.start();
     }
 
-    fn try_restore(&self, selector: &str) -> Output {
+    fn test_restore(&self, selector: &str) -> Output {
         self.archiving
             .cluster
             .ctl(["verify", selector, "--test-restore", "--wait", "-o", "json"])
     }
 
-    fn begin(&self) -> String {
+    fn start_test_restore(&self) -> String {
         let started = self.archiving.cluster.ctl(["verify", SOURCE, "--test-restore"]);
         started.ok().text().trim().to_owned()
     }
 
     /// The processes whose working directory is in the scratch directory.
-    fn processes(&self) -> Vec<PathBuf> {
+    fn scratch_processes(&self) -> Vec<PathBuf> {
         let works_in = |process: &PathBuf| fs::read_link(process.join("cwd")).ok();
         let mut all = entries(Path::new("/proc"));
         all.retain(|process| works_in(process).is_some_and(|dir| dir.starts_with(&self.scratch)));
         all
     }
 
-    fn wait_for_nothing_left(&self) {
+    fn wait_for_cleanup(&self) {
         wait::until("the test restore to be cleaned up", || {
-            (entries(&self.scratch).is_empty() && self.processes().is_empty()).then_some(())
+            (entries(&self.scratch).is_empty() && self.scratch_processes().is_empty()).then_some(())
         });
     }
 
-    fn described(&self, kind: &str, name: &str) -> Value {
+    fn describe(&self, kind: &str, name: &str) -> Value {
         let args = ["describe", kind, name, "-o", "json"];
         self.archiving.cluster.ctl(args).ok().rows().remove(0)
     }
@@ -126,8 +126,8 @@ fn state_of<'a>(test: &'a Value, check: &str) -> &'a Value {
 }
 
 #[test]
-fn a_snapshot_is_tried_with_its_wal_and_what_is_wrong_is_found() {
-    let mut fixture = World::start();
+fn test_restore_replays_wal_and_finds_defects() {
+    let mut fixture = Fixture::start();
     // Checking this index reads a setting that exists only if the library is preloaded.
     let server = &mut fixture.archiving.server;
     server.execute("ALTER SYSTEM SET shared_preload_libraries = pg_stat_statements");
@@ -149,7 +149,7 @@ fn a_snapshot_is_tried_with_its_wal_and_what_is_wrong_is_found() {
         .server
         .number("SELECT (SELECT count(*) FROM transfers) + (SELECT count(*) FROM accounts)");
 
-    let job_report = fixture.try_restore(SOURCE).ok().json();
+    let job_report = fixture.test_restore(SOURCE).ok().json();
     let test = &job_report["test"];
     assert_eq!(test["verdict"], "ok", "{job_report:#}");
     for check in [
@@ -171,7 +171,7 @@ fn a_snapshot_is_tried_with_its_wal_and_what_is_wrong_is_found() {
     );
     assert_eq!(test["recovered"]["timeline"], 2, "{job_report:#}");
     assert!(test["recovered"]["last_commit_at"].is_string(), "{job_report:#}");
-    fixture.wait_for_nothing_left();
+    fixture.wait_for_cleanup();
 
     // Check the human-readable output.
     let output = fixture
@@ -190,7 +190,7 @@ fn a_snapshot_is_tried_with_its_wal_and_what_is_wrong_is_found() {
     }
 
     // A named snapshot is replayed only to the end of the backup, where the server starts a new timeline.
-    let job_report = fixture.try_restore(&format!("{SOURCE}@{good}")).ok().json();
+    let job_report = fixture.test_restore(&format!("{SOURCE}@{good}")).ok().json();
     assert_eq!(job_report["test"]["recovered"]["timeline"], 2, "{job_report:#}");
     assert_eq!(job_report["test"]["rows"], rows - 234, "{job_report:#}");
 
@@ -200,7 +200,7 @@ fn a_snapshot_is_tried_with_its_wal_and_what_is_wrong_is_found() {
     fixture.archiving.cluster.wait_ready();
     fixture.archiving.cluster.wait_connected(AGENT);
     for (kind, name) in [("snapshots", good.as_str()), ("sources", SOURCE)] {
-        let test = &fixture.described(kind, name)["last_test"];
+        let test = &fixture.describe(kind, name)["last_test"];
         assert_eq!(
             (&test["verdict"], &test["snapshot"]),
             (&"ok".into(), &good.as_str().into()),
@@ -229,7 +229,7 @@ fn a_snapshot_is_tried_with_its_wal_and_what_is_wrong_is_found() {
     fixture.damage("accounts_pkey", 2 * 8192 - 8, 77);
     let bad = fixture.backup();
     let found = fixture
-        .try_restore(&format!("{SOURCE}@{bad}"))
+        .test_restore(&format!("{SOURCE}@{bad}"))
         .expect_code(4)
         .json();
     let test = &found["test"];
@@ -255,13 +255,13 @@ fn a_snapshot_is_tried_with_its_wal_and_what_is_wrong_is_found() {
     eprintln!("{}", described.text());
     let jobs = fixture.archiving.cluster.ctl(["get", "jobs"]).ok().text();
     assert!(jobs.contains("3 findings"), "{jobs}");
-    fixture.wait_for_nothing_left();
+    fixture.wait_for_cleanup();
     fixture.archiving.server.stop();
 }
 
 #[test]
-fn rows_are_counted_in_tables_and_another_hosts_order_is_no_damage() {
-    let mut fixture = World::start();
+fn rows_are_read_from_tables_and_other_collations_are_not_damage() {
+    let mut fixture = Fixture::start();
     let server = &fixture.archiving.server;
     server.execute(
         "CREATE COLLATION elsewhere (provider = icu, locale = 'de');
@@ -279,7 +279,7 @@ fn rows_are_counted_in_tables_and_another_hosts_order_is_no_damage() {
     );
     server.execute("VACUUM ANALYZE wide");
     let _ = fixture.backup();
-    let job_report = fixture.try_restore(SOURCE).ok().json();
+    let job_report = fixture.test_restore(SOURCE).ok().json();
     let test = &job_report["test"];
     assert_eq!(
         (
@@ -299,7 +299,7 @@ fn rows_are_counted_in_tables_and_another_hosts_order_is_no_damage() {
     fixture.damage("wide", 3 * 8192 + 15, 0xff);
     let bad = fixture.backup();
     let found = fixture
-        .try_restore(&format!("{SOURCE}@{bad}"))
+        .test_restore(&format!("{SOURCE}@{bad}"))
         .expect_code(4)
         .json();
     assert_eq!(*state_of(&found["test"], "rows"), "findings", "{found:#}");
@@ -307,8 +307,8 @@ fn rows_are_counted_in_tables_and_another_hosts_order_is_no_damage() {
 }
 
 #[test]
-fn what_cannot_be_tried_here_is_refused_and_says_nothing_of_the_snapshot() {
-    let mut fixture = World::start();
+fn refused_test_restore_records_no_verdict() {
+    let mut fixture = Fixture::start();
     let id = fixture.backup();
 
     // Replaying this would write into the live server's own tablespace directory.
@@ -318,7 +318,7 @@ fn what_cannot_be_tried_here_is_refused_and_says_nothing_of_the_snapshot() {
     server.execute(&format!("CREATE TABLESPACE late LOCATION '{}'", late.display()));
     server.execute("CREATE TABLE in_late TABLESPACE late AS SELECT generate_series(1, 100) AS i");
     fixture.archiving.archive_all();
-    let refused = fixture.try_restore(SOURCE).expect_code(1);
+    let refused = fixture.test_restore(SOURCE).expect_code(1);
     assert!(
         refused.stderr.contains("creates tablespace"),
         "{}",
@@ -333,7 +333,7 @@ fn what_cannot_be_tried_here_is_refused_and_says_nothing_of_the_snapshot() {
         fixture.archiving.server.number("SELECT count(*) FROM in_late"),
         100
     );
-    fixture.wait_for_nothing_left();
+    fixture.wait_for_cleanup();
 
     // Too little scratch space. This case mounts a tmpfs, so it needs root.
     if rustix::process::geteuid().is_root() {
@@ -350,7 +350,7 @@ fn what_cannot_be_tried_here_is_refused_and_says_nothing_of_the_snapshot() {
         fixture.configure(|config, _| {
             config.insert("scratch".into(), small.to_str().unwrap().into());
         });
-        let refused = fixture.try_restore(&selector);
+        let refused = fixture.test_restore(&selector);
         let leftovers = entries(&small);
         let _ = Output::of(umount).ok();
         assert_eq!(refused.code, 1, "{}", refused.stderr);
@@ -371,17 +371,17 @@ fn what_cannot_be_tried_here_is_refused_and_says_nothing_of_the_snapshot() {
         fixture.configure(|config, _| {
             config.insert("scratch".into(), closed.join("scratch").to_str().unwrap().into());
         });
-        let refused = fixture.try_restore(&format!("{SOURCE}@{id}")).expect_code(12);
+        let refused = fixture.test_restore(&format!("{SOURCE}@{id}")).expect_code(12);
         assert!(refused.stderr.contains("cannot access"), "{}", refused.stderr);
     }
 
     fixture.configure(|config, _| {
         config.remove("scratch");
     });
-    let refused = fixture.try_restore(SOURCE).expect_code(12);
+    let refused = fixture.test_restore(SOURCE).expect_code(12);
     assert!(refused.stderr.contains("scratch ="), "{}", refused.stderr);
     for (kind, name) in [("snapshots", id.as_str()), ("sources", SOURCE)] {
-        let test = &fixture.described(kind, name)["last_test"];
+        let test = &fixture.describe(kind, name)["last_test"];
         assert!(test.is_null(), "{test:#}");
     }
     let _ = fixture
@@ -393,8 +393,8 @@ fn what_cannot_be_tried_here_is_refused_and_says_nothing_of_the_snapshot() {
 }
 
 #[test]
-fn killed_or_cancelled_it_leaves_nothing() {
-    let mut fixture = World::start();
+fn killed_or_cancelled_test_restore_leaves_nothing_behind() {
+    let mut fixture = Fixture::start();
     let _ = fixture.backup();
     // Unrelated files in the scratch directory are retained.
     let foreign = fixture.scratch.join("test-of-somebody");
@@ -404,25 +404,25 @@ fn killed_or_cancelled_it_leaves_nothing() {
             .cluster
             .agent_process(AGENT)
             .arm(Trap::at(phase));
-        let job = fixture.begin();
+        let job = fixture.start_test_restore();
         wait::until("the agent to be killed", || {
             fixture
                 .archiving
                 .cluster
                 .agent_process(AGENT)
-                .sprung()
+                .trap_triggered()
                 .then_some(())
         });
         let leftovers = entries(&fixture.scratch);
         assert!(leftovers.len() <= 1, "{phase}: {leftovers:?}");
         if phase == "test-check" {
             assert!(
-                !fixture.processes().is_empty(),
+                !fixture.scratch_processes().is_empty(),
                 "the scratch server should outlive the agent"
             );
         }
         fixture.restart_agent();
-        fixture.wait_for_nothing_left();
+        fixture.wait_for_cleanup();
         let ended = fixture
             .archiving
             .cluster
@@ -434,16 +434,17 @@ fn killed_or_cancelled_it_leaves_nothing() {
     for phase in ["test-restore", "test-recover", "test-check"] {
         let agent = fixture.archiving.cluster.agent_process(AGENT);
         let mark = agent.mark();
-        let job = fixture.begin();
+        let job = fixture.start_test_restore();
         agent.wait_for_phase(mark, phase);
         let _ = fixture.archiving.cluster.ctl(["job", "cancel", &job]).ok();
         wait::until("only the unrelated files to remain", || {
-            (entries(&fixture.scratch) == [foreign.clone()] && fixture.processes().is_empty()).then_some(())
+            (entries(&fixture.scratch) == [foreign.clone()] && fixture.scratch_processes().is_empty())
+                .then_some(())
         });
         assert_eq!(fixture.archiving.cluster.job(&job)["state"], "cancelled");
     }
     // After all that, a test restore still completes.
-    let job_report = fixture.try_restore(SOURCE).ok().json();
+    let job_report = fixture.test_restore(SOURCE).ok().json();
     assert_eq!(job_report["test"]["verdict"], "ok", "{job_report:#}");
     assert_eq!(entries(&fixture.scratch), [foreign]);
     fixture.archiving.server.stop();

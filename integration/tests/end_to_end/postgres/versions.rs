@@ -7,7 +7,7 @@
 use holdfast_integration::harness::{Archiving, Cluster, Options, Server, archiving::SOURCE};
 use std::{env, path::PathBuf};
 
-fn works(major: u32) {
+fn check_version(major: u32) {
     let packaged = PathBuf::from(format!("/usr/lib/postgresql/{major}/bin"));
     let programs = match env::var("HOLDFAST_POSTGRES_DIR") {
         Ok(dir) if !packaged.join("initdb").exists() => format!("{dir}/{major}/bin").into(),
@@ -57,7 +57,7 @@ fn works(major: u32) {
 
     let rows = |name, command: &[&str]| {
         world
-            .started_copy(name, command)
+            .restore_and_start(name, command)
             .0
             .number("SELECT count(*) FROM t")
     };
@@ -82,40 +82,40 @@ fn works(major: u32) {
 #[test]
 #[ignore = "needs that server: integration/run.sh --long"]
 fn version_13() {
-    works(13);
+    check_version(13);
 }
 
 #[test]
 #[ignore = "needs that server: integration/run.sh --long"]
 fn version_14() {
-    works(14);
+    check_version(14);
 }
 
 #[test]
 fn version_15() {
-    works(15);
+    check_version(15);
 }
 
 #[test]
 #[ignore = "needs that server: integration/run.sh --long"]
 fn version_16() {
-    works(16);
+    check_version(16);
 }
 
 #[test]
 #[ignore = "needs that server: integration/run.sh --long"]
 fn version_17() {
-    works(17);
+    check_version(17);
 }
 
 #[test]
 #[ignore = "needs that server: integration/run.sh --long"]
 fn version_18() {
-    works(18);
+    check_version(18);
 }
 
 #[test]
 #[ignore = "needs that server: integration/run.sh --long"]
 fn version_19() {
-    works(19);
+    check_version(19);
 }

@@ -83,7 +83,7 @@ fn damage(files: &[PathBuf]) {
     }
 }
 
-fn wait_copied(cluster: &Cluster) {
+fn wait_for_offsite_store(cluster: &Cluster) {
     wait::until("the offsite store to catch up", || {
         let rows = cluster
             .ctl(["get", "stores", "offsite", "-o", "json"])
@@ -188,17 +188,17 @@ steps:
 fn a_drill_proves_the_backups_and_leaves_production_unchanged() {
     let shop = Shop::start();
     let (world, cluster) = (&shop.world, &shop.world.cluster);
-    wait_copied(cluster);
+    wait_for_offsite_store(cluster);
     let before_wal = objects(&shop.offsite, "packs");
     world.server.execute("INSERT INTO orders VALUES (2), (3)");
     world.archive_all();
     // The store's watermark passes the WAL only after a round that started later.
     let _ = cluster.backup("db1/uploads").ok();
-    wait_copied(cluster);
+    wait_for_offsite_store(cluster);
     shop.apply_plan("shop", "{store: offsite}");
     shop.apply_plan("local", "{}");
     fs::write(shop.uploads.join("invoice"), "newer than the backup").unwrap();
-    let (uploads, archive) = (tree::read(&shop.uploads), world.kept());
+    let (uploads, archive) = (tree::read(&shop.uploads), world.archived_names());
     let started = world.server.query("SELECT pg_postmaster_start_time()");
 
     // The check counts rows that exist only in the WAL.
@@ -234,7 +234,7 @@ fn a_drill_proves_the_backups_and_leaves_production_unchanged() {
     shop.assert_fails("local", "files", "damaged");
 
     tree::assert_same("the uploads", &uploads, &tree::read(&shop.uploads));
-    assert_eq!(world.kept(), archive);
+    assert_eq!(world.archived_names(), archive);
     assert_eq!(world.server.query("SELECT pg_postmaster_start_time()"), started);
     assert_eq!(world.server.number("SELECT count(*) FROM orders"), 3);
 }
@@ -341,7 +341,7 @@ fn altered_reports_fail_verification(cluster: &Cluster) {
 }
 
 /// Adds an agent with one backup of a file, and commands for its drills. Returns its scratch directory.
-fn files_cluster(cluster: &mut Cluster) -> PathBuf {
+fn add_files_agent(cluster: &mut Cluster) -> PathBuf {
     let sections = "[action.live]\nrun = 'true'\n\
                     [action.hang]\nrun = 'touch started && sleep 1000'\ndrill = true";
     cluster.add_agent_with("web1", Some("data"), sections);
@@ -363,7 +363,7 @@ fn apply_files_plan(cluster: &Cluster, settings: &str, command: Option<&str>) {
     ));
 }
 
-fn wait_hanging(scratch: &Path) {
+fn wait_for_hanging_command(scratch: &Path) {
     wait::until("the drill's command", || {
         scratch.join("drill-shop/started").exists().then_some(())
     });
@@ -371,13 +371,13 @@ fn wait_hanging(scratch: &Path) {
 
 fn start_hanging_drill(cluster: &Cluster, scratch: &Path) {
     let _ = cluster.ctl(["plan", "drill", "shop", "--detach"]).ok();
-    wait_hanging(scratch);
+    wait_for_hanging_command(scratch);
 }
 
 #[test]
 fn a_drill_cleans_up_after_a_refusal_a_stop_and_restarts() {
     let mut cluster = Cluster::start();
-    let scratch = files_cluster(&mut cluster);
+    let scratch = add_files_agent(&mut cluster);
     apply_files_plan(&cluster, "", Some("live"));
     let report = drill(&cluster, "shop").expect_code(1).json();
     assert!(
@@ -431,7 +431,7 @@ fn scheduled_drills_alert_when_they_miss_a_target_or_are_overdue() {
     fs::write(cluster.controller_config(), config + &channel).unwrap();
     cluster.start_controller(None);
     cluster.wait_ready();
-    let scratch = files_cluster(&mut cluster);
+    let scratch = add_files_agent(&mut cluster);
     let has_metric = |name: &str, value: u8| {
         let line = format!("\nholdfast_drill_{name}{{plan=\"shop\"}} {value}\n");
         wait::until(&line, || {
@@ -440,7 +440,7 @@ fn scheduled_drills_alert_when_they_miss_a_target_or_are_overdue() {
     };
     let is_notified = |text: &str| {
         receiver
-            .news("/ops", "new")
+            .reported_problems("/ops", "new")
             .iter()
             .any(|news| news.1.contains(text))
     };
@@ -470,7 +470,7 @@ fn scheduled_drills_alert_when_they_miss_a_target_or_are_overdue() {
     cluster.set_clock_ahead(clock_offset);
     has_metric("overdue", 1);
     assert!(status(&cluster).contains("plan shop: the drill is overdue"));
-    wait_hanging(&scratch);
+    wait_for_hanging_command(&scratch);
     let _ = cluster.ctl(["plan", "stop", "shop", "--now"]).ok();
     assert_eq!(newest_report(&cluster, 4)["verdict"], "stopped");
     wait::until("the notifications", || {

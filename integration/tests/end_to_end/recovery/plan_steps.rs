@@ -140,7 +140,7 @@ fn only_configured_commands_run_and_their_daemons_survive() {
 }
 
 #[test]
-fn a_command_that_is_offered_again_does_not_run_again() {
+fn command_is_not_rerun_when_its_job_is_offered_again() {
     let mut cluster = Cluster::start();
     let (runs, saved) = (cluster.dir().join("runs"), cluster.dir().join("saved"));
     cluster.add_agent_with(

@@ -7,7 +7,7 @@ use holdfast_integration::wait;
 use serde_json::Value;
 use std::fs;
 
-fn started() -> App {
+fn app_with_backup() -> App {
     let app = App::start();
     let _ = app.cluster.backup(fixture::SOURCE).ok();
     app
@@ -74,7 +74,9 @@ fn a_plan_is_checked_run_and_undone() {
         .expect_code(4);
     assert!(app.log().is_empty() && !app.target().exists());
 
-    let running = app.cluster.ctl_beside(&["plan", "run", "shop", "-o", "json"]);
+    let running = app
+        .cluster
+        .ctl_in_background(&["plan", "run", "shop", "-o", "json"]);
     app.wait_for_run("waiting");
     assert_eq!(app.log(), ["stop", "prepare"]);
     let _ = app.ctl("plan run shop").expect_code(11);
@@ -140,7 +142,7 @@ fn a_plan_is_checked_run_and_undone() {
 
 #[test]
 fn failures_timeouts_and_stops_leave_the_decision_to_a_person() {
-    let mut app = started();
+    let mut app = app_with_backup();
     app.cluster.join_agent("gone", &[]);
     let offline = "- {name: old, command: {agent: gone, name: stop}, timeout: 1s, optional: true}\n";
     app.cluster.apply(&plan(
@@ -233,7 +235,7 @@ fn failures_timeouts_and_stops_leave_the_decision_to_a_person() {
 
 #[test]
 fn a_plan_bypasses_neither_roles_nor_approvals() {
-    let app = started();
+    let app = app_with_backup();
     let undo = "undo: {command: {agent: app, name: unstop}}";
     let document = plan(
         &[

@@ -89,7 +89,7 @@ fn assert_stream_ends(cluster: &Cluster, address: &str, user: &str, job: &str, e
     end_access();
     runtime.block_on(async {
         let end = async { while stream.1.message().await.is_ok_and(|message| message.is_some()) {} };
-        tokio::time::timeout(wait::PATIENCE, end)
+        tokio::time::timeout(wait::TIMEOUT, end)
             .await
             .expect("the stream stayed open");
     });
@@ -102,7 +102,7 @@ fn users_can_do_only_what_their_role_and_vaults_allow() {
     matrix::every_rpc_has_a_rule_for_every_role(&cluster);
     tenants::other_vaults_are_invisible(&cluster);
     users::keys_are_granted_only_on_request(&cluster);
-    users::a_second_admin_creates_nothing_that_the_kit_cannot_recover(&cluster);
+    users::second_admin_cannot_create_what_the_kit_cannot_recover(&cluster);
     approvals::every_destructive_command_needs_approval(&cluster);
     users::revoked_and_expired_users_stay_out(&mut cluster);
 }

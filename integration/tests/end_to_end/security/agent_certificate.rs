@@ -18,7 +18,7 @@ use std::{fs, path::Path};
 use tonic::Code;
 
 /// Loads the agent's identity and root certificates from its files, as a thief could.
-fn stolen(state_dir: &Path) -> (TlsIdentity, Vec<Vec<u8>>) {
+fn steal_identity(state_dir: &Path) -> (TlsIdentity, Vec<Vec<u8>>) {
     let mut identity = None;
     let mut certificates = Vec::new();
     for entry in fs::read_dir(state_dir.join("identity")).unwrap() {
@@ -40,7 +40,7 @@ fn stolen(state_dir: &Path) -> (TlsIdentity, Vec<Vec<u8>>) {
     )
 }
 
-async fn connected(address: &str, identity: &TlsIdentity, roots: &[Vec<u8>]) -> Connection {
+async fn connect_as(address: &str, identity: &TlsIdentity, roots: &[Vec<u8>]) -> Connection {
     for root in roots {
         let Ok(tls) = ClientTls::new(identity, &root.clone().into()) else {
             continue;
@@ -68,7 +68,7 @@ macro_rules! not_refused {
 }
 
 /// Calls the operator RPCs, and describes each one that did not fail with one of `codes`.
-async fn operators_calls(connection: Connection, codes: &[Code]) -> Vec<String> {
+async fn unrefused_operator_calls(connection: Connection, codes: &[Code]) -> Vec<String> {
     let mut client = ControlServiceClient::new(connection);
     not_refused!(
         client,
@@ -119,7 +119,7 @@ async fn operators_calls(connection: Connection, codes: &[Code]) -> Vec<String> 
 }
 
 #[test]
-fn an_agents_key_deletes_nothing_and_reads_nothing_foreign() {
+fn agent_key_cannot_delete_data_or_read_another_vault() {
     let mut scenario = Scenario::start(Options::default(), seed::of_run("powerless"), 60);
     let id = scenario.backup();
     let other_root = scenario.cluster.dir().join("other-source");
@@ -140,12 +140,12 @@ fn an_agents_key_deletes_nothing_and_reads_nothing_foreign() {
         "two agents share a vault by default"
     );
 
-    let (identity, roots) = stolen(&scenario.cluster.agent(AGENT).state_dir);
+    let (identity, roots) = steal_identity(&scenario.cluster.agent(AGENT).state_dir);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let address = scenario.cluster.address().to_string();
-        let connection = connected(&address, &identity, &roots).await;
-        let not_rejected = operators_calls(connection.clone(), &[Code::PermissionDenied]).await;
+        let connection = connect_as(&address, &identity, &roots).await;
+        let not_rejected = unrefused_operator_calls(connection.clone(), &[Code::PermissionDenied]).await;
         assert!(
             not_rejected.is_empty(),
             "an agent was not refused:\n{}",
@@ -210,7 +210,7 @@ fn an_agents_key_deletes_nothing_and_reads_nothing_foreign() {
             .await;
             if let Ok((anonymous, _)) = joined {
                 let refusals = [Code::PermissionDenied, Code::Unauthenticated];
-                let not_rejected = operators_calls(anonymous, &refusals).await;
+                let not_rejected = unrefused_operator_calls(anonymous, &refusals).await;
                 assert!(
                     not_rejected.is_empty(),
                     "without a certificate:\n{}",

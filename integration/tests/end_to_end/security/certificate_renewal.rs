@@ -12,13 +12,13 @@ use std::{fs, path::PathBuf};
 /// The environment variable and file name of the test clock. The programs look for the file in the cluster's directory.
 const CLOCK: (&str, &str) = ("HOLDFAST_TEST_CLOCK", "clock");
 
-struct Years {
+struct Fixture {
     cluster: Cluster,
     day: u64,
 }
 
-impl Years {
-    fn begin() -> Self {
+impl Fixture {
+    fn start() -> Self {
         let cluster = Cluster::start_with(Options {
             env: vec![(CLOCK.0.into(), CLOCK.1.into())],
             ..Options::default()
@@ -26,7 +26,7 @@ impl Years {
         Self { cluster, day: 0 }
     }
 
-    fn pass(&mut self, days: u64) {
+    fn advance_days(&mut self, days: u64) {
         self.day += days;
         let new = self.cluster.dir().join("clock.new");
         fs::write(&new, (self.day * 24 * 3600).to_string()).unwrap();
@@ -72,15 +72,15 @@ impl Years {
 }
 
 #[test]
-fn for_400_days_backups_and_restores_work() {
-    let mut fixture = Years::begin();
+fn backups_and_restores_work_for_400_days() {
+    let mut fixture = Fixture::start();
     fixture.add_host("web1");
     fixture.add_host("web2");
     // Certificates last 90 days and are renewed after 60. These days hit each one between its renewal time and its
     // expiry.
     let days = [20, 45, 75, 100, 130, 160, 200, 230, 265, 295, 330, 350, 380, 400];
     for (step, day) in days.into_iter().enumerate() {
-        fixture.pass(day - fixture.day);
+        fixture.advance_days(day - fixture.day);
         match day {
             20 => fixture.cluster.kill_agent("web2"),
             // The certificate of `web2` expired while the agent was stopped.
@@ -113,8 +113,8 @@ fn for_400_days_backups_and_restores_work() {
 }
 
 #[test]
-fn what_was_copied_from_a_context_ends_with_it() {
-    let fixture = Years::begin();
+fn renewal_invalidates_copies_of_the_old_context() {
+    let fixture = Fixture::start();
     let (context, copy) = (fixture.cluster.config_dir(), fixture.cluster.dir().join("copy"));
     fs::create_dir(&copy).unwrap();
     for entry in fs::read_dir(&context).unwrap().map(Result::unwrap) {
@@ -132,13 +132,13 @@ fn what_was_copied_from_a_context_ends_with_it() {
 }
 
 #[test]
-fn the_kit_brings_back_a_lost_context_and_a_ca_that_ended() {
-    let mut fixture = Years::begin();
+fn kit_replaces_a_lost_context_and_an_expired_ca() {
+    let mut fixture = Fixture::start();
     fixture.add_host("web1");
     fixture.assert_protected("web1");
     // Six years pass without any activity.
     fixture.cluster.kill_agent("web1");
-    fixture.pass(6 * 365);
+    fixture.advance_days(6 * 365);
     fixture.cluster.stop_controller();
     fixture.cluster.start_controller(None);
     fixture.cluster.wait_listening();

@@ -34,7 +34,7 @@ use tower::ServiceExt as _;
 
 /// The responses that the fake controller falsifies.
 #[derive(Debug, Clone)]
-enum Lie {
+enum Forgery {
     None,
     /// Requests for a source's snapshots are answered with those of this other source.
     Snapshots(SourceRef),
@@ -45,19 +45,19 @@ enum Lie {
 }
 
 #[derive(Clone)]
-struct Captured {
+struct FakeController {
     real: Arc<Mutex<Connection>>,
-    lie: Arc<Mutex<Lie>>,
+    forgery: Arc<Mutex<Forgery>>,
 }
 
-fn wire(source: &SourceRef) -> Option<v1::SourceRef> {
+fn to_wire(source: &SourceRef) -> Option<v1::SourceRef> {
     Some(v1::SourceRef {
         agent: source.agent.to_string(),
         source: source.source.to_string(),
     })
 }
 
-impl Captured {
+impl FakeController {
     fn real(&self) -> Connection {
         self.real.lock().unwrap().clone()
     }
@@ -66,15 +66,15 @@ impl Captured {
         self,
         request: Request<v1::ListSnapshotsRequest>,
     ) -> Result<Response<v1::ListSnapshotsResponse>, Status> {
-        let (forgery, mut request) = (self.lie.lock().unwrap().clone(), request.into_inner());
+        let (forgery, mut request) = (self.forgery.lock().unwrap().clone(), request.into_inner());
         let requested = request.source.clone();
-        if let (Some(_), Lie::Snapshots(other) | Lie::Relabelled(other)) = (&requested, &forgery) {
-            request.source = wire(other);
+        if let (Some(_), Forgery::Snapshots(other) | Forgery::Relabelled(other)) = (&requested, &forgery) {
+            request.source = to_wire(other);
         }
         let mut answer = ControlServiceClient::new(self.real())
             .list_snapshots(request)
             .await?;
-        if let (Some(_), Lie::Relabelled(_)) = (&requested, &forgery) {
+        if let (Some(_), Forgery::Relabelled(_)) = (&requested, &forgery) {
             for snapshot in &mut answer.get_mut().snapshots {
                 snapshot.source = requested.clone();
             }
@@ -89,7 +89,7 @@ impl Captured {
         let mut answer = ControlServiceClient::new(self.real())
             .list_vaults(request.into_inner())
             .await?;
-        if let Lie::Vaults(real_name, forged_name) = *self.lie.lock().unwrap() {
+        if let Forgery::Vaults(real_name, forged_name) = *self.forgery.lock().unwrap() {
             let vaults = &mut answer.get_mut().vaults;
             vaults.retain(|vault| vault.name != forged_name);
             let vault = vaults.iter_mut().find(|vault| vault.name == real_name);
@@ -98,7 +98,7 @@ impl Captured {
         Ok(answer)
     }
 
-    async fn answer(self, request: http::Request<Body>) -> http::Response<Body> {
+    async fn handle(self, request: http::Request<Body>) -> http::Response<Body> {
         match request.uri().path() {
             "/holdfast.v1.ControlService/ListSnapshots" => {
                 let handler = tower::service_fn(move |request| self.clone().snapshots(request));
@@ -120,7 +120,7 @@ impl Captured {
 macro_rules! service {
     ($service:ident, $name:literal) => {
         #[derive(Clone)]
-        struct $service(Captured);
+        struct $service(FakeController);
 
         impl NamedService for $service {
             const NAME: &'static str = $name;
@@ -137,7 +137,7 @@ macro_rules! service {
 
             fn call(&mut self, request: http::Request<Body>) -> Self::Future {
                 let captured = self.0.clone();
-                Box::pin(async move { Ok(captured.answer(request).await) })
+                Box::pin(async move { Ok(captured.handle(request).await) })
             }
         }
     };
@@ -147,20 +147,20 @@ service!(Control, "holdfast.v1.ControlService");
 service!(Data, "holdfast.v1.DataService");
 
 /// Puts the fake controller between the administrator's commands and the real one, until the runtime is dropped.
-fn capture(cluster: &Cluster) -> (Runtime, Arc<Mutex<Lie>>) {
+fn start_fake_controller(cluster: &Cluster) -> (Runtime, Arc<Mutex<Forgery>>) {
     let runtime = Runtime::new().unwrap();
     let identity = ControllerIdentity::load(&cluster.controller_dir().join("identity")).unwrap();
     let admin = TlsIdentity::load(&cluster.config_dir().join("admin.pem")).unwrap();
     let root = fs::read_to_string(cluster.config_dir().join("root-certificate.pem")).unwrap();
     let root = pem::certificates(&root).unwrap().swap_remove(0);
-    let forgery = Arc::new(Mutex::new(Lie::None));
+    let forgery = Arc::new(Mutex::new(Forgery::None));
     let address = runtime.block_on(async {
         let tls = ClientTls::new(&admin, &root).unwrap();
         let (addresses, options) = ([cluster.address().to_owned()], ConnectOptions::default());
         let real = connect(&addresses, &tls, &options).await;
-        let captured = Captured {
+        let captured = FakeController {
             real: Arc::new(Mutex::new(real.unwrap())),
-            lie: Arc::clone(&forgery),
+            forgery: Arc::clone(&forgery),
         };
         let tls = ServerTls {
             identity: identity.tls.clone(),
@@ -196,13 +196,13 @@ fn cluster() -> Cluster {
 }
 
 #[test]
-fn another_sources_snapshots_are_not_taken_for_what_was_asked_for() {
+fn snapshots_of_another_source_are_rejected() {
     let cluster = cluster();
-    let (_runtime, forgery) = capture(&cluster);
+    let (_runtime, forgery) = start_fake_controller(&cluster);
     let to = |name: &str| cluster.dir().join(name);
     let _ = cluster.restore("web1/data", &to("honest")).ok();
     let other: SourceRef = "db1/data".parse().unwrap();
-    for current in [Lie::Snapshots(other.clone()), Lie::Relabelled(other)] {
+    for current in [Forgery::Snapshots(other.clone()), Forgery::Relabelled(other)] {
         *forgery.lock().unwrap() = current.clone();
         let refused = cluster.restore("web1/data", &to("restored"));
         assert_eq!(refused.code, 1, "{current:?}: {refused:?}");
@@ -226,15 +226,15 @@ fn another_sources_snapshots_are_not_taken_for_what_was_asked_for() {
 }
 
 #[test]
-fn keys_of_a_vault_under_another_name_are_not_given_out() {
+fn keys_of_a_renamed_vault_are_not_put_in_a_token() {
     let cluster = cluster();
-    let (_runtime, forgery) = capture(&cluster);
+    let (_runtime, forgery) = start_fake_controller(&cluster);
     let create = |args: &[&str]| cluster.ctl(["token", "create"].iter().chain(args));
     let stderr = create(&["db2", "--vault", "db1", "--out", "db2.token"])
         .ok()
         .stderr;
     assert!(stderr.contains("vault db1, which db1 also uses"), "{stderr}");
-    *forgery.lock().unwrap() = Lie::Vaults("db1", "guest");
+    *forgery.lock().unwrap() = Forgery::Vaults("db1", "guest");
     let keyring_files = fs::read_dir(cluster.config_dir().join("keyring")).unwrap();
     let keyring_files: Vec<_> = keyring_files.map(|entry| entry.unwrap().path()).collect();
     // First the local keyring reveals the forgery. Without it, the administrator's signature does.
@@ -249,7 +249,7 @@ fn keys_of_a_vault_under_another_name_are_not_given_out() {
         assert!(refused.stderr.contains("keys belong to vault db1"), "{refused:?}");
         assert!(!cluster.dir().join("guest.token").exists());
     }
-    *forgery.lock().unwrap() = Lie::None;
+    *forgery.lock().unwrap() = Forgery::None;
     let stderr = create(&["guest", "--out", "guest.token"]).ok().stderr;
     assert!(
         stderr.contains("vault guest, which no other agent uses"),

@@ -17,7 +17,7 @@ fn mode(path: &Path) -> u32 {
 }
 
 /// Collects the paths at and below `path` that grant any permission to the group or to others.
-fn open_to_others(path: &Path, found: &mut Vec<PathBuf>) {
+fn collect_non_private(path: &Path, found: &mut Vec<PathBuf>) {
     let metadata = fs::symlink_metadata(path).unwrap();
     if metadata.is_symlink() {
         return;
@@ -27,12 +27,12 @@ fn open_to_others(path: &Path, found: &mut Vec<PathBuf>) {
     }
     if metadata.is_dir() {
         for entry in fs::read_dir(path).unwrap() {
-            open_to_others(&entry.unwrap().path(), found);
+            collect_non_private(&entry.unwrap().path(), found);
         }
     }
 }
 
-fn check(umask: &'static str) {
+fn check_modes(umask: &'static str) {
     let options = Options {
         umask: Some(umask),
         ..Options::default()
@@ -43,7 +43,7 @@ fn check(umask: &'static str) {
     fs::set_permissions(&shared, fs::Permissions::from_mode(0o2775)).unwrap();
     fs::write(shared.join("file"), "for the group").unwrap();
     fs::set_permissions(shared.join("file"), fs::Permissions::from_mode(0o664)).unwrap();
-    scenario.look();
+    scenario.reread_source();
     let snapshot = scenario.backup();
     let cluster = &mut scenario.cluster;
 
@@ -80,7 +80,7 @@ fn check(umask: &'static str) {
         cluster.config_dir(),
         cluster.kit(),
     ] {
-        open_to_others(&state_path, &mut found);
+        collect_non_private(&state_path, &mut found);
     }
     assert!(
         found.is_empty(),
@@ -90,8 +90,8 @@ fn check(umask: &'static str) {
 }
 
 #[test]
-fn whatever_the_umask() {
+fn state_is_private_under_any_umask() {
     for umask in ["000", "022"] {
-        check(umask);
+        check_modes(umask);
     }
 }

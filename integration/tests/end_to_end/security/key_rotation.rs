@@ -2,7 +2,7 @@
 
 use crate::{
     security::audit_log::control,
-    stores::takeover::{found_anew, with_kit},
+    stores::takeover::{reinit_cluster, with_kit},
 };
 use holdfast_integration::{
     harness::{
@@ -209,7 +209,7 @@ fn files_and_wal_are_restored_across_a_rotation() {
         ("restored", &["restore", SOURCE, "--at", &at][..]),
         ("recovered", &recover),
     ] {
-        let (server, _) = world.started_copy(name, command);
+        let (server, _) = world.restore_and_start(name, command);
         assert_eq!(server.number("SELECT sum(n) FROM t"), 3, "{name}");
     }
 
@@ -217,7 +217,7 @@ fn files_and_wal_are_restored_across_a_rotation() {
     let cluster = &mut world.cluster;
     cluster.kill_agent(AGENT);
     cluster.kill_agent("web1");
-    let old_kit = found_anew(cluster);
+    let old_kit = reinit_cluster(cluster);
     let _ = with_kit(cluster, &old_kit, &["takeover"]).ok();
     assert_eq!(key(cluster, "rotate", AGENT).expect_code(3).json()["epoch"], 3);
     for (id, expected) in [&first, &second] {
@@ -318,7 +318,7 @@ fn concurrent_lost_and_forged_rotations_lose_nothing() {
     cluster.wait_connected(agent);
 
     // Of concurrent rotations, each either succeeds or is refused, and no epoch has two keys.
-    let runs = [(); 3].map(|()| cluster.ctl_beside(&["key", "rotate", vault, "--timeout", "2m"]));
+    let runs = [(); 3].map(|()| cluster.ctl_in_background(&["key", "rotate", vault, "--timeout", "2m"]));
     for output in runs.map(|run| run.join().unwrap()) {
         assert!([0, 11].contains(&output.code), "{}", output.stderr);
     }

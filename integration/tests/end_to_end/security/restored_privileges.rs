@@ -14,12 +14,12 @@ use std::{
 
 const SOURCE: &str = "web1/programs";
 
-struct World {
+struct Fixture {
     cluster: Cluster,
     root: PathBuf,
 }
 
-impl World {
+impl Fixture {
     /// Starts two agents that share a vault.
     fn start() -> Self {
         let mut cluster = Cluster::start();
@@ -69,11 +69,11 @@ impl World {
             .ctl(args.iter().copied().chain(to.to_str()))
             .ok()
             .stderr;
-        (rights(&restored_root(&to, &self.root)), stderr)
+        (privileged_files(&restored_root(&to, &self.root)), stderr)
     }
 }
 
-fn rights(dir: &Path) -> Vec<&'static str> {
+fn privileged_files(dir: &Path) -> Vec<&'static str> {
     let is_setuid = fs::metadata(dir.join("sudo")).unwrap().mode() & 0o4000 != 0;
     let has_capability = rustix::fs::getxattr(dir.join("ping"), "security.capability", &mut [0; 64]).is_ok();
     let found = [
@@ -88,12 +88,12 @@ fn rights(dir: &Path) -> Vec<&'static str> {
 }
 
 #[test]
-fn another_hosts_snapshot_gives_no_rights() {
+fn another_hosts_snapshot_grants_no_privileges() {
     if !rustix::process::geteuid().is_root() {
         eprintln!("skipped: this test needs root");
         return;
     }
-    let mut fixture = World::start();
+    let mut fixture = Fixture::start();
     let all = vec!["sudo", "ping", "null"];
     let (own, stderr) = fixture.restore("web1", "own");
     assert_eq!(own, all);

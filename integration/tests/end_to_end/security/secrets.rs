@@ -12,13 +12,13 @@ use std::{
 };
 
 /// Minimum length of a secret. Shorter strings are not worth hiding and would match by chance.
-const SECRET_LEN: usize = 24;
+const SECRET_LEN_MIN: usize = 24;
 
-fn files(dir: &Path, found: &mut Vec<PathBuf>) {
+fn collect_files(dir: &Path, found: &mut Vec<PathBuf>) {
     for entry in fs::read_dir(dir).into_iter().flatten() {
         let entry = entry.unwrap();
         if entry.file_type().unwrap().is_dir() {
-            files(&entry.path(), found);
+            collect_files(&entry.path(), found);
         } else {
             found.push(entry.path());
         }
@@ -47,7 +47,7 @@ fn secrets_of(path: &Path) -> Vec<(String, Vec<u8>)> {
         if !in_public_block {
             let words =
                 line.split(|c: char| !c.is_ascii_alphanumeric() && !matches!(c, '+' | '/' | '-' | '_'));
-            for word in words.filter(|word| word.len() >= SECRET_LEN && !word.starts_with('/')) {
+            for word in words.filter(|word| word.len() >= SECRET_LEN_MIN && !word.starts_with('/')) {
                 if is_key_like(line, word) {
                     secrets.push((path.display().to_string(), word.as_bytes().to_vec()));
                 }
@@ -90,7 +90,7 @@ fn contains(haystack: &[u8], needle: &[u8]) -> bool {
 }
 
 #[test]
-fn secrets_stay_in_their_files() {
+fn secrets_never_appear_in_output_or_logs() {
     let options = Options {
         log: Some("trace".into()),
         ..Options::default()
@@ -178,7 +178,7 @@ fn secrets_stay_in_their_files() {
         cluster.agent(AGENT).state_dir.join("identity"),
         cluster.config_dir(),
     ] {
-        files(&dir, &mut secret_files);
+        collect_files(&dir, &mut secret_files);
     }
     let mut secrets = BTreeSet::new();
     for file in secret_files.iter().filter(|file| file.exists()) {

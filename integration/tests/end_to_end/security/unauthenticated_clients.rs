@@ -1,7 +1,7 @@
 //! Tests that clients without a certificate use almost none of the controller's memory and do not prevent agents from
 //! joining.
 
-use crate::jobs::memory_bound::{peak, reset};
+use crate::jobs::memory_bound::{peak, reset_peak};
 use holdfast_integration::harness::Cluster;
 use holdfast_net::{
     client::{ConnectOptions, connect_join},
@@ -10,14 +10,14 @@ use holdfast_net::{
 use holdfast_proto::v1::{JoinRequest, agent_service_client::AgentServiceClient};
 use std::{fs, net::TcpStream};
 
-const STRANGERS: usize = 100;
+const UNAUTHENTICATED_CLIENTS: usize = 100;
 /// Maximum memory that all unauthenticated clients may use together.
 const MEMORY_MAX: u64 = 20 << 20;
 /// A request size far above that of any valid join request.
-const LONG: usize = 1 << 20;
+const OVERSIZED_LEN: usize = 1 << 20;
 
 #[test]
-fn a_hundred_strangers_cost_little_and_hosts_join_beside_them() {
+fn unauthenticated_clients_use_little_memory_and_block_no_join() {
     let mut cluster = Cluster::start();
     let root = cluster.dir().join("source");
     fs::create_dir(&root).unwrap();
@@ -28,21 +28,21 @@ fn a_hundred_strangers_cost_little_and_hosts_join_beside_them() {
         .ok();
     let token = JoinToken::load(&path).unwrap();
 
-    reset(cluster.controller());
+    reset_peak(cluster.controller());
     let before = peak(cluster.controller());
-    let silent: Vec<TcpStream> = (0..STRANGERS)
+    let silent: Vec<TcpStream> = (0..UNAUTHENTICATED_CLIENTS)
         .map(|_| TcpStream::connect(cluster.address()).unwrap())
         .collect();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let clients = runtime.block_on(async {
         let (mut clients, options) = (Vec::new(), ConnectOptions::default());
-        for _ in 0..STRANGERS {
+        for _ in 0..UNAUTHENTICATED_CLIENTS {
             let joining = connect_join(&token.addresses, token.ca_fingerprint, token.cluster, &options);
             let (connection, _) = joining.await.unwrap();
             let mut client = AgentServiceClient::new(connection.clone());
             let call = tokio::spawn(async move {
                 let request = JoinRequest {
-                    join_auth: vec![7; LONG].into(),
+                    join_auth: vec![7; OVERSIZED_LEN].into(),
                     ..JoinRequest::default()
                 };
                 client.join(request).await
@@ -57,7 +57,7 @@ fn a_hundred_strangers_cost_little_and_hosts_join_beside_them() {
         connections
     });
     let used = peak(cluster.controller()).saturating_sub(before);
-    println!("{STRANGERS} clients used {} KiB", used >> 10);
+    println!("{UNAUTHENTICATED_CLIENTS} clients used {} KiB", used >> 10);
     assert!(
         used < MEMORY_MAX,
         "unauthenticated clients used {} MiB",

@@ -359,12 +359,12 @@ fn failures_are_reported_and_do_not_stop_other_repositories() {
 }
 
 /// A repository that receives pushes.
-struct Busy {
+struct BusyRepository {
     name: String,
     /// The number of acknowledged pushes. Each adds a tag.
     pushes: AtomicU32,
     /// Serialises pushes and `gc`: Git itself does not support `gc --prune=now` during a push.
-    turn: Mutex<()>,
+    write_lock: Mutex<()>,
 }
 
 /// Stops the writers, also when an assertion fails.
@@ -396,10 +396,10 @@ fn backups_during_pushes_and_gc_pass_fsck() {
             }
             git(&root.join(&name), "config receive.autogc false");
             commit(&dir.join(&name), "file", &name);
-            Busy {
+            BusyRepository {
                 name,
                 pushes: AtomicU32::new(0),
-                turn: Mutex::new(()),
+                write_lock: Mutex::new(()),
             }
         })
         .collect();
@@ -410,7 +410,12 @@ fn backups_during_pushes_and_gc_pass_fsck() {
     std::thread::scope(|scope| {
         let _stop = StopOnDrop(&stop);
         scope.spawn(|| {
-            for Busy { name, pushes, turn } in running() {
+            for BusyRepository {
+                name,
+                pushes,
+                write_lock: turn,
+            } in running()
+            {
                 let (work, number) = (dir.join(name), pushes.load(SeqCst));
                 commit(&work, "file", format!("{name} {number}"));
                 // The next push makes this commit unreachable.
@@ -422,7 +427,12 @@ fn backups_during_pushes_and_gc_pass_fsck() {
             }
         });
         scope.spawn(|| {
-            for Busy { name, turn, .. } in running() {
+            for BusyRepository {
+                name,
+                write_lock: turn,
+                ..
+            } in running()
+            {
                 let _guard = turn.lock().unwrap();
                 git(&root.join(name), "gc -q --prune=now");
                 collections.fetch_add(1, SeqCst);
@@ -443,7 +453,7 @@ fn backups_during_pushes_and_gc_pass_fsck() {
         let _ = cluster
             .restore(&format!("{SOURCE}@{snapshot}"), &dir.join(&snapshot))
             .ok();
-        for (Busy { name, .. }, pushes) in busy.iter().zip(pushes) {
+        for (BusyRepository { name, .. }, pushes) in busy.iter().zip(pushes) {
             let refs = checked_refs(&dir.join(&snapshot).join(name)) + "\n";
             for number in 0..pushes {
                 assert!(

@@ -71,19 +71,19 @@ fn assert_no_leak(cluster: &Cluster) {
         &cluster.store_dir(),
         &cluster.agent("k8s1").state_dir,
     ] {
-        assert!(search(dir) > 0, "{dir:?} is empty");
+        assert!(scan_for_secret(dir) > 0, "{dir:?} is empty");
     }
 }
 
 /// Asserts that no file below `path` contains the secret, and returns the number of files. Files can vanish while the
 /// processes run.
-fn search(path: &Path) -> usize {
+fn scan_for_secret(path: &Path) -> usize {
     if !path.is_file() {
         return fs::read_dir(path)
             .into_iter()
             .flatten()
             .flatten()
-            .map(|entry| search(&entry.path()))
+            .map(|entry| scan_for_secret(&entry.path()))
             .sum();
     }
     let content = fs::read(path).unwrap_or_default();

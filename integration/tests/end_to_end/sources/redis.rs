@@ -4,10 +4,10 @@ mod continuous;
 mod deployments;
 mod failures;
 
-use crate::stores::takeover::{found_anew, with_kit};
+use crate::stores::takeover::{reinit_cluster, with_kit};
 use holdfast_integration::harness::{
     Cluster, Output, entries,
-    redis::{KEYS, Server, Started},
+    redis::{KEYS, RestoredServer, Server},
 };
 use std::{fs, os::unix::fs::PermissionsExt as _};
 
@@ -116,7 +116,7 @@ fn agents_start_servers_and_test_restores_load_the_data() {
     assert_reports(restore("forbidden"), 12, "restore_targets");
     assert_reports(restore("agent-restores/data --dry-run"), 0, "would restore");
     assert!(!cluster.dir().join("agent-restores").exists());
-    let started = Started::at(&cluster.dir().join("agent-restores/data"));
+    let started = RestoredServer::at(&cluster.dir().join("agent-restores/data"));
     assert_reports(restore("agent-restores/data --start"), 0, "redis-cli -s");
     assert_eq!(started.0.query::<u64>("DBSIZE"), KEYS);
     assert_eq!(started.0.info("tcp_port"), "0");
@@ -205,7 +205,7 @@ fn matching_keys_are_restored_into_a_running_server() {
 }
 
 #[test]
-fn an_in_place_restore_requires_a_stopped_compatible_server_and_keeps_the_old_files() {
+fn in_place_restore_needs_a_stopped_compatible_server_and_keeps_old_files() {
     let (cluster, server) = setup("--appendonly yes");
     let _ = cluster.backup(SOURCE).ok();
     let digest = server.digest();
@@ -252,7 +252,7 @@ fn a_store_and_the_kit_recover_the_data_and_the_source_kind() {
         )
         .ok()
     };
-    let started = Started::at(&cluster.dir().join("recovered"));
+    let started = RestoredServer::at(&cluster.dir().join("recovered"));
     let _ = recover(&[
         "--to",
         "recovered",
@@ -265,7 +265,7 @@ fn a_store_and_the_kit_recover_the_data_and_the_source_kind() {
     Server::start(&cluster.dir().join("plain/redis"), "").assert_data(&server.digest(), "a");
 
     fs::remove_dir_all(cluster.store_dir().join("catalog")).unwrap();
-    let kit = found_anew(&mut cluster);
+    let kit = reinit_cluster(&mut cluster);
     let _ = with_kit(&cluster, &kit, &["takeover", "--accept-loss"]).expect_code(4);
     assert_eq!(
         ctl(&cluster, "get sources -o json").ok().rows()[0]["kind"],

@@ -18,7 +18,7 @@ const AGENT: &str = "web1";
 const SOURCE: &str = "web1/data";
 
 /// The largest pack and its size.
-fn longest_pack(store: &Path) -> (PathBuf, u64) {
+fn largest_pack(store: &Path) -> (PathBuf, u64) {
     let dirs = fs::read_dir(store.join("packs")).unwrap().map(Result::unwrap);
     let packs = dirs.flat_map(|dir| fs::read_dir(dir.path()).unwrap().map(Result::unwrap));
     let lens = packs.map(|pack| (pack.path(), pack.metadata().unwrap().len()));
@@ -26,7 +26,7 @@ fn longest_pack(store: &Path) -> (PathBuf, u64) {
 }
 
 #[test]
-fn the_next_backup_sends_again_what_rotted() {
+fn next_backup_uploads_corrupt_data_again() {
     let mut cluster = Cluster::start_with(Options::default());
     let root = cluster.dir().join("source");
     fs::create_dir(&root).unwrap();
@@ -38,7 +38,7 @@ fn the_next_backup_sends_again_what_rotted() {
     let _ = cluster.backup(SOURCE).ok();
     let first = (cluster.snapshots(SOURCE).remove(0), tree::read(&root));
 
-    let (pack, len) = longest_pack(&cluster.store_dir());
+    let (pack, len) = largest_pack(&cluster.store_dir());
     let pack = fs::File::options().read(true).write(true).open(pack).unwrap();
     let mut byte = [0];
     pack.read_exact_at(&mut byte, len / 2).unwrap();
@@ -55,7 +55,7 @@ fn the_next_backup_sends_again_what_rotted() {
     let _ = cluster.ctl(["gc"]).ok();
 
     // A pack disappears, and nothing reads it before the next backup of the unchanged files.
-    fs::remove_file(longest_pack(&cluster.store_dir()).0).unwrap();
+    fs::remove_file(largest_pack(&cluster.store_dir()).0).unwrap();
     let _ = cluster.backup(SOURCE).ok();
     cluster.assert_restores(SOURCE, &root, &tree::read(&root));
     let _ = cluster.ctl(["gc"]).ok();
@@ -106,7 +106,7 @@ fn a_damaged_root_puts_its_source_at_risk_and_pauses_retention() {
     world.wait_drained();
     let text = status(&world.cluster, 0);
     assert!(text.contains("later snapshots are not affected"), "{text}");
-    let _ = world.started_copy("copy", &["restore", archiving::SOURCE]);
+    let _ = world.restore_and_start("copy", &["restore", archiving::SOURCE]);
 
     // Damage the newer of two snapshots, of which the policy keeps one.
     let cluster = &mut world.cluster;

@@ -36,8 +36,8 @@ fn files(dir: &Path) -> Vec<PathBuf> {
 /// Damage to one file, undone on drop.
 struct Damage {
     path: PathBuf,
-    good: Vec<u8>,
-    what: String,
+    original: Vec<u8>,
+    description: String,
 }
 
 impl Damage {
@@ -59,16 +59,16 @@ impl Damage {
         };
         let damage = Self {
             path: path.to_path_buf(),
-            good: original,
-            what: description,
+            original,
+            description,
         };
-        damage.put(&damaged);
+        damage.overwrite(&damaged);
         damage
     }
 
     /// Overwrites the file in place, as disk corruption would, so that processes that have it open see the change. A
     /// file that was removed in the meantime is not recreated.
-    fn put(&self, bytes: &[u8]) {
+    fn overwrite(&self, bytes: &[u8]) {
         let Ok(file) = fs::File::options().write(true).open(&self.path) else {
             return;
         };
@@ -80,13 +80,13 @@ impl Damage {
 impl Drop for Damage {
     fn drop(&mut self) {
         if !std::thread::panicking() {
-            self.put(&self.good);
+            self.overwrite(&self.original);
         }
     }
 }
 
 #[test]
-fn every_flip_in_the_store_is_found_and_no_wrong_byte_comes_back() {
+fn store_corruption_is_detected_and_never_restored() {
     let seed = seed::of_run("flipped_bits");
     let mut rng = Rng::new(seed);
     let mut scenario = Scenario::start(Options::default(), seed, 150);
@@ -122,13 +122,13 @@ fn every_flip_in_the_store_is_found_and_no_wrong_byte_comes_back() {
         let kind = names[round * names.len() / rounds];
         let path = &kinds[kind][rng.index(kinds[kind].len())];
         let damage = Damage::new(path, &mut rng);
-        eprintln!("{}", damage.what);
+        eprintln!("{}", damage.description);
         let found = scenario.cluster.ctl(["verify", "--read-data"]);
         assert_eq!(
             found.code,
             4,
             "verify did not find it: {}\n{}{}",
-            damage.what,
+            damage.description,
             found.text(),
             found.stderr
         );
@@ -137,7 +137,7 @@ fn every_flip_in_the_store_is_found_and_no_wrong_byte_comes_back() {
             found.text().contains(&name[..name.len().min(16)])
                 || found.stderr.contains(&name[..name.len().min(16)]),
             "verify reported something other than {}: {}",
-            damage.what,
+            damage.description,
             found.text()
         );
         let count = counts.entry(kind).or_default();
@@ -149,7 +149,7 @@ fn every_flip_in_the_store_is_found_and_no_wrong_byte_comes_back() {
             assert!(
                 !restored.stderr.trim().is_empty(),
                 "the restore failed without a message: {}",
-                damage.what
+                damage.description
             );
         }
     }
@@ -182,17 +182,22 @@ fn damage_to_other_state_is_found_or_harmless() {
         // The store has its own test above.
         let candidates = files(&dirs[round % 2]);
         let damage = Damage::new(&candidates[rng.index(candidates.len())], &mut rng);
-        eprintln!("{}", damage.what);
+        eprintln!("{}", damage.description);
         scenario.cluster.start_controller(None);
         scenario.cluster.start_agent(AGENT, None);
-        let is_up = wait::poll(wait::PATIENCE, || {
+        let is_up = wait::poll(wait::TIMEOUT, || {
             let controller = scenario.cluster.controller();
             if controller.exited().is_some() {
                 return Some(false);
             }
             (scenario.cluster.ctl(["status"]).code == 0).then_some(true)
         })
-        .unwrap_or_else(|| panic!("the controller neither started nor exited: {}", damage.what));
+        .unwrap_or_else(|| {
+            panic!(
+                "the controller neither started nor exited: {}",
+                damage.description
+            )
+        });
         if is_up {
             harmless += 1;
             scenario.assert_all_restore();
@@ -204,7 +209,7 @@ fn damage_to_other_state_is_found_or_harmless() {
             if connected != Some(true) {
                 agents_refused += 1;
             } else if scenario.cluster.backup(SOURCE).code == 0 {
-                let new = scenario.adopt();
+                let new = scenario.record_new_snapshots();
                 new.iter().for_each(|id| scenario.assert_restores(id));
                 new.iter().for_each(|id| scenario.forget(id));
             }
@@ -214,7 +219,7 @@ fn damage_to_other_state_is_found_or_harmless() {
             assert!(
                 !log.contains("panicked"),
                 "a panic instead of an error: {}\n{log}",
-                damage.what
+                damage.description
             );
         }
         scenario.cluster.kill_agent(AGENT);

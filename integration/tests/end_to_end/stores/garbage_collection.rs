@@ -10,7 +10,7 @@ use holdfast_integration::{
 use std::{fs, io::Write as _, thread, time::Duration};
 
 #[test]
-fn gc_frees_what_deleted_snapshots_held_alone_and_nothing_else() {
+fn gc_frees_only_data_unique_to_deleted_snapshots() {
     let seed = seed::of_run("gc");
     let mut rng = Rng::new(seed);
     let clock = tempfile::NamedTempFile::new().unwrap();
@@ -32,13 +32,13 @@ fn gc_frees_what_deleted_snapshots_held_alone_and_nothing_else() {
         let mut bytes = vec![0; 3 << 20];
         rng.fill(&mut bytes);
         fs::write(scenario.root().join(format!("unique-{number}")), bytes).unwrap();
-        scenario.look();
+        scenario.reread_source();
         scenario.backup();
     }
     let store = scenario.cluster.store_dir().join("packs");
     let mut days = 0;
-    while scenario.noted().len() > 1 {
-        let snapshots = scenario.noted();
+    while scenario.recorded_snapshots().len() > 1 {
+        let snapshots = scenario.recorded_snapshots();
         let victim = snapshots[rng.index(snapshots.len())].clone();
         let _ = scenario
             .cluster
@@ -85,15 +85,15 @@ fn gc_frees_what_deleted_snapshots_held_alone_and_nothing_else() {
 }
 
 /// A file source and an archiving PostgreSQL server, with a clock that the test controls.
-struct Busy {
+struct BusyCluster {
     scenario: Scenario,
     server: Server,
     base: tempfile::TempDir,
 }
 
-const COLLECT: [&str; 4] = ["gc", "--ignore-undo-period", "-o", "json"];
+const GC_ARGS: [&str; 4] = ["gc", "--ignore-undo-period", "-o", "json"];
 
-impl Busy {
+impl BusyCluster {
     fn start(seed: u64) -> Self {
         let options = Options {
             env: vec![("HOLDFAST_TEST_CLOCK".into(), "clock".into())],
@@ -170,8 +170,8 @@ impl Busy {
         // Few seeds, so that content reappears just as its old packs are about to be deleted.
         Rng::new(rng.below(5)).fill(&mut bytes);
         fs::write(self.scenario.root().join("changes-whole"), bytes).unwrap();
-        self.scenario.look();
-        let snapshots = self.scenario.noted();
+        self.scenario.reread_source();
+        let snapshots = self.scenario.recorded_snapshots();
         let (id, to) = (
             &snapshots[rng.index(snapshots.len())],
             tempfile::tempdir_in(self.scenario.cluster.dir()).unwrap(),
@@ -186,7 +186,7 @@ impl Busy {
             rng,
         );
         let others = [
-            self.spawn(&COLLECT, rng),
+            self.spawn(&GC_ARGS, rng),
             self.spawn(&["backup", "run", SOURCE, "--wait"], rng),
         ];
         self.write_wal();
@@ -219,11 +219,11 @@ impl Busy {
                 .query("SELECT last_archived_wal FROM pg_stat_archiver");
             (archived >= last && sources.iter().all(|source| source["running_job"].is_null())).then_some(())
         });
-        for id in self.scenario.adopt() {
+        for id in self.scenario.record_new_snapshots() {
             self.scenario.assert_restores(&id);
         }
-        while self.scenario.noted().len() > 2 {
-            let victim = self.scenario.noted()[0].clone();
+        while self.scenario.recorded_snapshots().len() > 2 {
+            let victim = self.scenario.recorded_snapshots()[0].clone();
             let _ = self.scenario.cluster.ctl(["snapshot", "delete", &victim]).ok();
             self.scenario.forget(&victim);
         }
@@ -231,7 +231,7 @@ impl Busy {
 
     /// Asserts that the last backup and the later WAL restore every row while garbage collection runs.
     fn assert_recovers(&self, rng: &mut Rng) {
-        let gc = self.spawn(&COLLECT, rng);
+        let gc = self.spawn(&GC_ARGS, rng);
         let to = self.base.path().join("restored");
         let _ = self.scenario.cluster.restore(archiving::SOURCE, &to).ok();
         let _ = gc.join().unwrap();
@@ -262,9 +262,9 @@ impl Busy {
 /// Garbage collection runs concurrently with backups, archiving and restores. Meanwhile snapshots and WAL are deleted,
 /// days pass, and the controller or an agent is killed at random moments.
 #[test]
-fn collections_beside_backups_wal_restores_and_kills_delete_only_garbage() {
+fn gc_deletes_only_garbage_during_backups_restores_and_kills() {
     let seed = seed::of_run("gc-beside");
-    let (mut rng, mut busy) = (Rng::new(seed), Busy::start(seed));
+    let (mut rng, mut busy) = (Rng::new(seed), BusyCluster::start(seed));
     let rounds = seed::count(10, 100);
     for round in 1..=rounds {
         busy.round(&mut rng);
@@ -280,7 +280,7 @@ fn collections_beside_backups_wal_restores_and_kills_delete_only_garbage() {
     let cluster = &busy.scenario.cluster;
     let mut day = rounds;
     wait::until("the oldest WAL to be deleted, and all garbage to be gone", || {
-        let gc = cluster.ctl(COLLECT);
+        let gc = cluster.ctl(GC_ARGS);
         let journal = cluster
             .ctl(["get", "journal", archiving::SOURCE, "-o", "name"])
             .ok()
@@ -289,7 +289,7 @@ fn collections_beside_backups_wal_restores_and_kills_delete_only_garbage() {
             .ctl(["get", "snapshots", SOURCE, "--include-deleted", "-o", "json"])
             .ok()
             .rows();
-        let is_purged = all_snapshots.len() == busy.scenario.noted().len()
+        let is_purged = all_snapshots.len() == busy.scenario.recorded_snapshots().len()
             && !journal.contains("000000010000000000000003");
         if !is_purged && day < rounds + 10 {
             day += 1;

@@ -25,7 +25,7 @@ fn recover(cluster: &Cluster, store: &Path, kit: &Path, args: &[&str]) -> Output
 }
 
 /// Returns a scenario with two snapshots whose controller and agent are permanently lost, and the snapshot IDs.
-fn lost(name: &str) -> (Scenario, Vec<String>) {
+fn lost_cluster(name: &str) -> (Scenario, Vec<String>) {
     let mut scenario = Scenario::start(Options::default(), seed::of_run(name), 200);
     let first = scenario.backup();
     scenario.change();
@@ -54,8 +54,8 @@ fn files(dir: &Path) -> Vec<PathBuf> {
 }
 
 #[test]
-fn store_and_kit_alone_bring_every_snapshot_back() {
-    let (scenario, ids) = lost("recover");
+fn store_and_kit_alone_restore_every_snapshot() {
+    let (scenario, ids) = lost_cluster("recover");
     let (cluster, store) = (&scenario.cluster, scenario.cluster.store_dir());
     let list = recover(cluster, &store, &cluster.kit(), &["--list", "-o", "json"]).ok();
     for id in &ids {
@@ -81,8 +81,8 @@ fn store_and_kit_alone_bring_every_snapshot_back() {
 
 #[test]
 fn roots_and_keys_of_another_cluster_are_refused() {
-    let (scenario, ids) = lost("forged");
-    let (other, other_ids) = lost("forger");
+    let (scenario, ids) = lost_cluster("forged");
+    let (other, other_ids) = lost_cluster("forger");
     let store = scenario.cluster.store_dir();
     let kit = scenario.cluster.kit();
     let to = scenario.cluster.dir().join("forged");
@@ -170,7 +170,7 @@ fn replace(path: &Path, bytes: &[u8]) {
 
 #[test]
 fn a_store_without_its_marker_is_offline_and_never_empty() {
-    let (scenario, _) = lost("marker");
+    let (scenario, _) = lost_cluster("marker");
     let store = scenario.cluster.store_dir();
     fs::remove_file(store.join("holdfast-store.toml")).unwrap();
     let output = recover(&scenario.cluster, &store, &scenario.cluster.kit(), &["--list"]);
@@ -195,7 +195,7 @@ fn restart_with(cluster: &mut Cluster, program: &str, from: &Path, to: &Path) {
 }
 
 #[test]
-fn what_an_older_controller_does_not_know_comes_back_from_its_store() {
+fn rolled_back_controller_reimports_snapshots_from_its_store() {
     let mut scenario = Scenario::start(Options::default(), seed::of_run("older controller"), 200);
     scenario.backup();
     let (state, copy) = (

@@ -17,7 +17,7 @@ mod rebuild;
 
 use crate::{
     sources::commands::random_bytes,
-    stores::takeover::{found_anew, with_kit},
+    stores::takeover::{reinit_cluster, with_kit},
 };
 use holdfast_integration::{
     harness::{Cluster, Options, Output, free_port, restored_root, source_document},
@@ -67,12 +67,12 @@ fn set_policy(scenario: &Scenario, lines: &str) {
 }
 
 /// Returns a scenario with one snapshot that is replicated to the store `copy`, that store's path, and the snapshot ID.
-fn copied(name: &str) -> (Scenario, PathBuf, String) {
+fn replicated_scenario(name: &str) -> (Scenario, PathBuf, String) {
     let mut scenario = scenario(name);
     let copy = add_store(&scenario.cluster);
     set_policy(&scenario, "sites: [standby]");
     let id = scenario.backup();
-    wait_for(&scenario.cluster, "copy", "ok");
+    wait_for_state(&scenario.cluster, "copy", "ok");
     (scenario, copy, id)
 }
 
@@ -85,8 +85,8 @@ fn row(cluster: &Cluster, store: &str) -> Value {
 }
 
 /// Waits until `store` is in `state`, and returns its row of `get stores`.
-fn wait_for(cluster: &Cluster, store: &str, state: &str) -> Value {
-    let found = wait::poll(wait::PATIENCE, || {
+fn wait_for_state(cluster: &Cluster, store: &str, state: &str) -> Value {
+    let found = wait::poll(wait::TIMEOUT, || {
         Some(row(cluster, store)).filter(|row| row["state"] == state)
     });
     found.unwrap_or_else(|| panic!("not {state}: {}", row(cluster, store)))
@@ -138,7 +138,7 @@ fn objects(store: &Path) -> Vec<PathBuf> {
 }
 
 /// Inverts the byte at `percent` of the file's length.
-fn flip(path: &Path, percent: u64) {
+fn flip_byte(path: &Path, percent: u64) {
     let file = fs::File::options().read(true).write(true).open(path).unwrap();
     let (offset, mut byte) = (file.metadata().unwrap().len() * percent / 100, [0]);
     file.read_exact_at(&mut byte, offset).unwrap();
@@ -166,8 +166,8 @@ fn assert_recovers(scenario: &Scenario, from: &[&str], id: &str) {
 }
 
 #[test]
-fn a_copy_restores_alone_and_its_lag_is_never_understated() {
-    let (mut scenario, copy, first) = copied("lag");
+fn secondary_store_restores_alone_and_its_lag_is_not_understated() {
+    let (mut scenario, copy, first) = replicated_scenario("lag");
     let (offline_path, primary) = (copy.with_file_name("drawer"), scenario.cluster.store_dir());
     rename(&copy, &offline_path);
     fs::create_dir(&copy).unwrap();
@@ -180,7 +180,7 @@ fn a_copy_restores_alone_and_its_lag_is_never_understated() {
         .map(|name| primary.join(name).metadata().unwrap().len())
         .sum();
     let cluster = &mut scenario.cluster;
-    assert_eq!(wait_for(cluster, "copy", "away")["missing_bytes"], bytes);
+    assert_eq!(wait_for_state(cluster, "copy", "away")["missing_bytes"], bytes);
 
     set_clock(cluster, 2 * DAY);
     let (port, config) = (free_port(), cluster.controller_config());
@@ -193,7 +193,7 @@ fn a_copy_restores_alone_and_its_lag_is_never_understated() {
     )
     .unwrap();
     restart(cluster);
-    let offline_row = wait_for(cluster, "copy", "away");
+    let offline_row = wait_for_state(cluster, "copy", "away");
     assert!(
         offline_row["missing_bytes"].as_u64() >= Some(bytes)
             && offline_row["lag_seconds"].as_u64() >= Some(2 * DAY),
@@ -224,7 +224,7 @@ fn a_copy_restores_alone_and_its_lag_is_never_understated() {
     cluster.apply_source("web2/data", &other);
     let _ = cluster.backup("web2/data").ok();
     restart(cluster);
-    wait_for(cluster, "copy", "ok");
+    wait_for_state(cluster, "copy", "ok");
     cluster.kill_controller();
     fs::remove_dir_all(primary).unwrap();
     assert!(
@@ -238,8 +238,8 @@ fn a_copy_restores_alone_and_its_lag_is_never_understated() {
 }
 
 #[test]
-fn wrong_places_are_refused_and_capacity_holds() {
-    let (mut scenario, copy, _) = copied("refused");
+fn invalid_locations_are_refused_and_capacity_is_enforced() {
+    let (mut scenario, copy, _) = replicated_scenario("refused");
     let (cluster, other) = (&scenario.cluster, self::scenario("other"));
     for (document, expected) in [
         (store_document("b", &cluster.store_dir()), "is the primary store"),
@@ -265,16 +265,16 @@ fn wrong_places_are_refused_and_capacity_holds() {
     scenario.change();
     scenario.backup();
     let cluster = &scenario.cluster;
-    wait_for(cluster, "copy", "failing");
+    wait_for_state(cluster, "copy", "failing");
     let _ = cluster.ctl(["delete", "store", "copy"]).ok();
     assert!(status(cluster).contains("it has no store"));
     assert_eq!(objects(&copy), before);
     cluster.apply(&store_document("again", &copy));
-    wait_for(cluster, "again", "ok");
+    wait_for_state(cluster, "again", "ok");
 }
 
 #[test]
-fn disks_take_turns_and_meet_the_rule() {
+fn rotating_removable_disks_satisfy_the_3_2_1_rule() {
     let mut scenario = scenario("turns");
     let mount = scenario.cluster.dir().join("usb");
     let not_met = |cluster: &Cluster| {
@@ -284,7 +284,7 @@ fn disks_take_turns_and_meet_the_rule() {
     add_store(&scenario.cluster);
     set_policy(&scenario, "sites: [standby]");
     scenario.backup();
-    wait_for(&scenario.cluster, "copy", "ok");
+    wait_for_state(&scenario.cluster, "copy", "ok");
     assert!(not_met(&scenario.cluster).contains("3 copies"));
     assert!(status(&scenario.cluster).contains("copies (2 of 3)"));
     let mut disks = Vec::new();
@@ -299,10 +299,10 @@ fn disks_take_turns_and_meet_the_rule() {
             .apply(&(store_document(name, &mount) + "removable: true\noffsite: true\n"));
         scenario.change();
         let id = scenario.backup();
-        wait_for(&scenario.cluster, name, "ok");
+        wait_for_state(&scenario.cluster, name, "ok");
         assert_eq!(not_met(&scenario.cluster), expected_unmet);
         fs::remove_file(&mount).unwrap();
-        wait_for(&scenario.cluster, name, "away");
+        wait_for_state(&scenario.cluster, name, "away");
         assert_recovers(&scenario, &[disk.path().to_str().unwrap()], &id);
         disks.push(disk);
     }
@@ -316,13 +316,13 @@ fn disks_take_turns_and_meet_the_rule() {
             .contains("offline, not checked")
     );
     symlink(disks[0].path(), &mount).unwrap();
-    wait_for(&scenario.cluster, "odd", "ok");
+    wait_for_state(&scenario.cluster, "odd", "ok");
     assert_eq!(objects(disks[0].path()), objects(disks[1].path()));
 }
 
 #[test]
-fn a_disk_that_is_forgotten_rotten_or_unreadable_is_not_called_ok() {
-    let (mut scenario, copy, id) = copied("carried");
+fn overdue_corrupt_or_unreadable_disk_is_not_reported_as_ok() {
+    let (mut scenario, copy, id) = replicated_scenario("carried");
     let (offline_path, marker) = (copy.with_file_name("drawer"), copy.join("holdfast-store.toml"));
     scenario
         .cluster
@@ -338,9 +338,9 @@ fn a_disk_that_is_forgotten_rotten_or_unreadable_is_not_called_ok() {
 
     objects(&offline_path)
         .iter()
-        .for_each(|name| flip(&offline_path.join(name), 50));
+        .for_each(|name| flip_byte(&offline_path.join(name), 50));
     rename(&offline_path, &copy);
-    wait_for(cluster, "copy", "ok");
+    wait_for_state(cluster, "copy", "ok");
     rename(&copy, &offline_path);
     assert_recovers(&scenario, &["drawer"], &id);
 
@@ -395,15 +395,15 @@ fn a_source_is_pending_until_its_new_roots_are_backed_up() {
     let store = cluster.store_dir();
     let paths = objects(&store).into_iter().map(|name| store.join(name));
     let pack = paths.max_by_key(|path| path.metadata().unwrap().len()).unwrap();
-    flip(&pack, 50);
+    flip_byte(&pack, 50);
     let _ = cluster.ctl(["verify", "--read-data"]).expect_code(4);
     let _ = cluster.ctl(["doctor"]).expect_code(4);
     let cluster = &mut scenario.cluster;
-    let old_kit = found_anew(cluster);
+    let old_kit = reinit_cluster(cluster);
     let _ = with_kit(cluster, &old_kit, &["takeover"]).ok();
     let verdict = || cluster.ctl(["status", "-o", "json"]).ok().json()["protection"][0].clone();
     assert_eq!(verdict()["state"], "at-risk");
-    flip(&pack, 50);
+    flip_byte(&pack, 50);
     let _ = cluster.ctl(["verify", "--read-data"]).ok();
     assert_eq!(verdict()["reason"], pending["reason"]);
 }

@@ -29,13 +29,13 @@ pub(crate) fn with_kit(cluster: &Cluster, kit: &Path, args: &[&str]) -> Output {
     )
 }
 
-fn list(cluster: &Cluster) -> Output {
+fn recover_list(cluster: &Cluster) -> Output {
     with_kit(cluster, &cluster.kit(), &["recover", "--list"])
 }
 
 /// Deletes all controller state except the store, and initialises a new cluster on that store. Returns the path of the
 /// old kit.
-pub(crate) fn found_anew(cluster: &mut Cluster) -> PathBuf {
+pub(crate) fn reinit_cluster(cluster: &mut Cluster) -> PathBuf {
     cluster.kill_controller();
     let (kit, old_kit, dir) = (
         cluster.kit(),
@@ -84,7 +84,7 @@ fn join_again(cluster: &mut Cluster, agent: &str, allow: &Path) {
 }
 
 #[test]
-fn keys_and_catalog_lie_there_twice_and_are_put_back() {
+fn keys_and_catalog_backups_are_redundant_and_repaired() {
     let mut scenario = Scenario::start(Options::default(), seed::of_run("put back"), 20);
     let id = scenario.backup();
     let (cluster, kit) = (&mut scenario.cluster, "kit.txt");
@@ -94,7 +94,7 @@ fn keys_and_catalog_lie_there_twice_and_are_put_back() {
     let original = fs::read(&key).unwrap();
     fs::remove_file(&key).unwrap();
     fs::write(files(&store.join("catalog")).last().unwrap(), "rotten").unwrap();
-    assert!(list(cluster).ok().text().contains(&id));
+    assert!(recover_list(cluster).ok().text().contains(&id));
     let output = cluster.ctl(["doctor"]).expect_code(4).text();
     assert!(
         output.contains("keys/") && output.contains("catalog/"),
@@ -109,13 +109,13 @@ fn keys_and_catalog_lie_there_twice_and_are_put_back() {
     cluster.wait_connected(AGENT);
     assert_eq!(fs::read(&key).unwrap(), original);
     let _ = cluster.ctl(["doctor"]).ok();
-    let _ = list(cluster).ok();
+    let _ = recover_list(cluster).ok();
     fs::remove_file(&files(&store.join("packs"))[0]).unwrap();
     assert!(cluster.ctl(["doctor"]).expect_code(4).text().contains("1 pack"));
 }
 
 #[test]
-fn a_copy_that_ended_early_says_what_it_lacks() {
+fn incomplete_store_copy_reports_missing_objects() {
     let mut scenario = Scenario::start(Options::default(), seed::of_run("ended early"), 20);
     let store = scenario.cluster.store_dir();
     let first = scenario.backup();
@@ -131,9 +131,9 @@ fn a_copy_that_ended_early_says_what_it_lacks() {
     for path in new.filter(|path| !before.contains(path)) {
         let original = fs::read(&path).unwrap();
         fs::write(&path, &original[..original.len() / 3]).unwrap();
-        let truncated = list(cluster).expect_code(4);
+        let truncated = recover_list(cluster).expect_code(4);
         fs::remove_file(&path).unwrap();
-        for output in [truncated, list(cluster).expect_code(4)] {
+        for output in [truncated, recover_list(cluster).expect_code(4)] {
             assert!(
                 output.stderr.contains("copy the store again") && !output.stderr.contains("forged"),
                 "{}",
@@ -148,10 +148,10 @@ fn a_copy_that_ended_early_says_what_it_lacks() {
         }
         fs::write(&path, original).unwrap();
     }
-    let _ = list(cluster).ok();
+    let _ = recover_list(cluster).ok();
     fs::remove_dir_all(store.join("catalog")).unwrap();
     assert!(
-        list(cluster)
+        recover_list(cluster)
             .expect_code(4)
             .stderr
             .contains("copy of the catalog")
@@ -173,7 +173,7 @@ fn a_new_controller_takes_the_old_store_over() {
     let _ = cluster.ctl(["snapshot", "hold", &held, "--reason", "audit"]).ok();
     let _ = cluster.ctl(["snapshot", "delete", &deleted]).ok();
     let _ = cluster.ctl(["doctor"]).ok();
-    let old_kit = found_anew(cluster);
+    let old_kit = reinit_cluster(cluster);
     // Commands that an operator might try before the takeover do no harm.
     let _ = cluster.ctl(["gc", "--discard-unknown"]).ok();
     for args in [&["status"][..], &["verify"], &["token", "create", AGENT]] {
@@ -223,13 +223,13 @@ fn a_new_controller_takes_the_old_store_over() {
         .cluster
         .ctl(["doctor", "--kit", "old-kit.txt"])
         .expect_code(4);
-    let _ = list(&scenario.cluster).ok();
+    let _ = recover_list(&scenario.cluster).ok();
     scenario.assert_all_restore();
 
     // Take over again, this time without any catalog backup.
     scenario.cluster.kill_controller();
     fs::remove_dir_all(scenario.cluster.store_dir().join("catalog")).unwrap();
-    let old_kit = found_anew(&mut scenario.cluster);
+    let old_kit = reinit_cluster(&mut scenario.cluster);
     let refused = with_kit(&scenario.cluster, &old_kit, &["takeover"]).expect_code(4);
     assert!(
         refused.stderr.contains("--accept-loss") && refused.text().is_empty(),
@@ -245,16 +245,16 @@ fn a_new_controller_takes_the_old_store_over() {
 }
 
 #[test]
-fn archived_wal_is_taken_over_and_archiving_goes_on() {
+fn takeover_keeps_archived_wal_and_archiving_resumes() {
     let mut fixture = Archiving::start("");
     fixture.server.execute("CREATE TABLE t (n int)");
     let _ = fixture.cluster.backup(archiving::SOURCE).ok();
     fixture.server.execute("INSERT INTO t VALUES (1)");
     fixture.archive_all();
-    let archived = fixture.kept();
-    let old_kit = found_anew(&mut fixture.cluster);
+    let archived = fixture.archived_names();
+    let old_kit = reinit_cluster(&mut fixture.cluster);
     let _ = with_kit(&fixture.cluster, &old_kit, &["takeover"]).ok();
-    assert_eq!(fixture.kept(), archived);
+    assert_eq!(fixture.archived_names(), archived);
     join_again(&mut fixture.cluster, archiving::AGENT, fixture.server.data());
     // A WAL file that is pushed again is recognised as a duplicate.
     let duplicate = fixture
@@ -278,7 +278,7 @@ fn archived_wal_is_taken_over_and_archiving_goes_on() {
 }
 
 #[test]
-fn a_controller_that_lost_its_state_gets_it_back_with_the_same_kit() {
+fn takeover_with_the_same_kit_restores_lost_controller_state() {
     let mut scenario = Scenario::start(Options::default(), seed::of_run("state lost"), 20);
     let id = scenario.backup();
     let cluster = &mut scenario.cluster;

@@ -39,7 +39,7 @@ fn count_files(path: &Path) -> usize {
     }
 }
 
-fn objects(cluster: &Cluster) -> usize {
+fn count_objects(cluster: &Cluster) -> usize {
     let areas = ["roots", "packs"].map(|area| cluster.store_dir().join(area));
     areas.iter().map(|area| count_files(area)).sum()
 }
@@ -72,7 +72,7 @@ fn wait_for_redis(cluster: &Cluster) {
 }
 
 #[test]
-fn three_streams_outlast_an_outage_in_bounded_memory_and_store_few_objects() {
+fn streams_survive_an_outage_in_bounded_memory_with_few_objects() {
     let mut rng = Rng::new(seed::of_run("three_streams"));
     let mut fixture = Archiving::start("");
     let redis = Server::start(&fixture.cluster.dir().join("redis"), "--repl-backlog-size 64mb");
@@ -100,7 +100,7 @@ fn three_streams_outlast_an_outage_in_bounded_memory_and_store_few_objects() {
     fixture.wait_streamed();
     wait_for_redis(&fixture.cluster);
     let failures = || ["cache", "logs"].map(|source| metric(port, "failures_total", source).unwrap());
-    let (before, failures_before, began) = (objects(&fixture.cluster), failures(), Instant::now());
+    let (before, failures_before, began) = (count_objects(&fixture.cluster), failures(), Instant::now());
 
     let mut lines = String::new();
     for round in 0..12 {
@@ -110,7 +110,7 @@ fn three_streams_outlast_an_outage_in_bounded_memory_and_store_few_objects() {
         writeln!(log, "small {round}").unwrap();
         wait::pause_for(Duration::from_millis(250));
     }
-    let small = objects(&fixture.cluster) - before;
+    let small = count_objects(&fixture.cluster) - before;
 
     // Without a controller, each writer fills its buffer and then waits.
     fixture.cluster.kill_controller();
@@ -148,8 +148,12 @@ fn three_streams_outlast_an_outage_in_bounded_memory_and_store_few_objects() {
 
     let agent = fixture.cluster.agent_process(AGENT);
     let (memory, limit) = (peak(agent), agent_limit(agent));
-    let stored = objects(&fixture.cluster) - before;
-    let segments = fixture.kept().iter().filter(|name| name.len() == 24).count();
+    let stored = count_objects(&fixture.cluster) - before;
+    let segments = fixture
+        .archived_names()
+        .iter()
+        .filter(|name| name.len() == 24)
+        .count();
     let by_time = 3 * (1 + usize::try_from(began.elapsed().as_secs()).unwrap() / PAGE_SECONDS);
     let by_volume = segments + 2 * (VOLUME / PAGE_BYTES + 1);
     println!(

@@ -16,14 +16,14 @@ use std::{
 const HOUR: u64 = 3600;
 const DAY: u64 = 24 * HOUR;
 
-struct World {
+struct Fixture {
     cluster: Cluster,
     source: &'static str,
     /// Number of seconds by which the programs' clock is ahead.
     ahead: u64,
 }
 
-impl World {
+impl Fixture {
     fn start(source: &'static str) -> Self {
         let env = [
             ("HOLDFAST_TEST_CLOCK", "clock"),
@@ -40,7 +40,7 @@ impl World {
         }
     }
 
-    fn pass(&mut self, seconds: u64) {
+    fn advance(&mut self, seconds: u64) {
         self.ahead += seconds;
         let new = self.cluster.dir().join("clock.new");
         fs::write(&new, self.ahead.to_string()).unwrap();
@@ -64,7 +64,7 @@ impl World {
     }
 
     /// Changes the source, and waits for a page that was stored after the change began.
-    fn record(&self, mut change: impl FnMut()) {
+    fn change_and_wait_for_page(&self, mut change: impl FnMut()) {
         let now = self.json("status")["now"].clone();
         wait::until("a new page", || {
             change();
@@ -79,7 +79,7 @@ impl World {
         for _ in 0..12 {
             // `gc` is refused while the daily garbage collection is starting.
             let _ = ctl(&self.cluster, "gc");
-            self.pass(6 * HOUR);
+            self.advance(6 * HOUR);
             if wait::poll(std::time::Duration::from_secs(5), || is_done(self).then_some(())).is_some() {
                 return;
             }
@@ -100,7 +100,7 @@ fn roots(store: &Path) -> Vec<PathBuf> {
 
 #[test]
 fn logs_are_copied_expire_by_time_and_outlast_their_deletion_by_a_week() {
-    let mut fixture = World::start("web1/logs");
+    let mut fixture = Fixture::start("web1/logs");
     let (dir, copy) = (
         fixture.cluster.dir().join("logs"),
         fixture.cluster.dir().join("copy"),
@@ -115,7 +115,7 @@ fn logs_are_copied_expire_by_time_and_outlast_their_deletion_by_a_week() {
          kind: Policy\nname: short\nschedule: '@every 1h'\nsites: [standby]\nkeep: {{last: 1, recovery: 2d}}\n---\n\
          kind: Source\nname: web1/logs\nlogs: {{files: [{log:?}]}}\npolicy: short\n"
     ));
-    fixture.record(|| writeln!(file, "first").unwrap());
+    fixture.change_and_wait_for_page(|| writeln!(file, "first").unwrap());
     fixture.wait_for("protected");
     assert_reports(fixture.cluster.backup("web1/logs"), 2, "needs no backup");
     assert_reports(ctl(&fixture.cluster, "status"), 0, "web1/logs: streaming");
@@ -131,11 +131,11 @@ fn logs_are_copied_expire_by_time_and_outlast_their_deletion_by_a_week() {
             .contains("Back up now")
     );
 
-    fixture.pass(5 * DAY);
-    fixture.record(|| writeln!(file, "second").unwrap());
+    fixture.advance(5 * DAY);
+    fixture.change_and_wait_for_page(|| writeln!(file, "second").unwrap());
     assert_eq!(fixture.journal()["expired_until"], Value::Null);
-    fixture.pass(5 * DAY);
-    fixture.record(|| writeln!(file, "third").unwrap());
+    fixture.advance(5 * DAY);
+    fixture.change_and_wait_for_page(|| writeln!(file, "third").unwrap());
     fixture.collect_until("the first page to be deleted", |_| !store.join(&first).exists());
     wait::until("its copy to be deleted", || {
         (!copy.join(&first).exists()).then_some(())
@@ -172,7 +172,7 @@ fn logs_are_copied_expire_by_time_and_outlast_their_deletion_by_a_week() {
             .text()
             .contains("third")
     );
-    fixture.pass(7 * DAY);
+    fixture.advance(7 * DAY);
     fixture.collect_until("the source to be deleted", |fixture| {
         fixture.json("status")["sources"] == 0
     });
@@ -180,8 +180,8 @@ fn logs_are_copied_expire_by_time_and_outlast_their_deletion_by_a_week() {
 }
 
 #[test]
-fn a_redis_stream_gets_a_base_and_expires_up_to_the_base_of_the_window() {
-    let mut fixture = World::start("cache1/main");
+fn redis_stream_expires_up_to_the_base_of_its_recovery_window() {
+    let mut fixture = Fixture::start("cache1/main");
     let server = Server::start(&fixture.cluster.dir().join("redis"), "");
     fixture
         .cluster
@@ -190,7 +190,7 @@ fn a_redis_stream_gets_a_base_and_expires_up_to_the_base_of_the_window() {
         "kind: Policy\nname: short\nkeep: {last: 1, at_least: 1, recovery: 1d, manual: true}\n---\n\
          kind: Source\nname: cache1/main\nredis: {continuous: true}\npolicy: short\n",
     );
-    let snapshots = |fixture: &World| {
+    let snapshots = |fixture: &Fixture| {
         fixture.json("get snapshots cache1/main")["items"]
             .as_array()
             .unwrap()
@@ -198,7 +198,7 @@ fn a_redis_stream_gets_a_base_and_expires_up_to_the_base_of_the_window() {
     };
     // No schedule triggers the base backup.
     fixture.wait_for("manual");
-    fixture.record(|| server.run("INCR counter"));
+    fixture.change_and_wait_for_page(|| server.run("INCR counter"));
     let first = snapshots(&fixture).pop().unwrap();
     assert_eq!(
         fixture.json("get journal cache1/main")["items"][0]["from"],
@@ -210,8 +210,8 @@ fn a_redis_stream_gets_a_base_and_expires_up_to_the_base_of_the_window() {
     let _ = page.shows(&["Periods and gaps", "--at TIME"]);
 
     for _ in 0..2 {
-        fixture.pass(3 * DAY);
-        fixture.record(|| server.run("INCR counter"));
+        fixture.advance(3 * DAY);
+        fixture.change_and_wait_for_page(|| server.run("INCR counter"));
         let _ = fixture.cluster.backup("cache1/main").ok();
     }
     let base = wait::until("the first snapshot to expire", || {
@@ -221,11 +221,11 @@ fn a_redis_stream_gets_a_base_and_expires_up_to_the_base_of_the_window() {
     });
     // The snapshot can still be undeleted, so its stream is retained, although it is now outside the recovery window
     // and the grace period.
-    fixture.pass(3 * DAY);
-    fixture.record(|| server.run("INCR counter"));
+    fixture.advance(3 * DAY);
+    fixture.change_and_wait_for_page(|| server.run("INCR counter"));
     assert_eq!(fixture.journal()["expired_until"], Value::Null);
-    fixture.pass(7 * DAY);
-    fixture.record(|| server.run("INCR counter"));
+    fixture.advance(7 * DAY);
+    fixture.change_and_wait_for_page(|| server.run("INCR counter"));
     fixture.collect_until("its stream to expire", |fixture| {
         !fixture.journal()["expired_until"].is_null()
     });
@@ -245,18 +245,18 @@ fn a_redis_stream_gets_a_base_and_expires_up_to_the_base_of_the_window() {
 }
 
 #[test]
-fn streamed_wal_is_reported_as_recoverable_before_its_segment_is_finished() {
-    let World {
+fn streamed_wal_is_recoverable_before_its_segment_is_finished() {
+    let Fixture {
         cluster,
         source,
         ahead,
-    } = World::start("db1/main");
+    } = Fixture::start("db1/main");
     let Archiving {
         cluster,
         mut server,
         base: _base,
     } = Archiving::start_streaming(cluster, "async", "");
-    let fixture = World {
+    let fixture = Fixture {
         cluster,
         source,
         ahead,

@@ -36,7 +36,7 @@ fn acknowledged_frames_survive_a_power_cut() {
         }
         let disk = power
             .as_ref()
-            .map(|power| power.with(|model| model.after(Survival::Nothing)));
+            .map(|power| power.with(|model| model.after_power_cut(Survival::Nothing)));
         cluster.kill_controller();
         if let Some(disk) = disk {
             drop(power.take());
@@ -66,7 +66,7 @@ fn only_the_current_writer_appends_and_a_reset_keeps_the_old_tail() {
     client.assert_has(address, 0..0);
     let mut first = client.open(address, false).unwrap();
     first.append(0..10).unwrap();
-    let mut second = first.rival();
+    let mut second = first.open_competing_writer();
     assert_eq!(
         first.append(100..101).unwrap_err().code(),
         Code::FailedPrecondition

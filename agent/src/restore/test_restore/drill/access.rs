@@ -8,8 +8,8 @@ use super::directory;
 use crate::{
     error::{AgentError, Result},
     restore::test_restore::{
-        files::{PRIVATE, TARGET},
-        trial::SOCKET,
+        files::{PRIVATE_DIR, TARGET_DIR},
+        trial::SOCKET_DIR,
     },
 };
 use holdfast_core::Name;
@@ -58,18 +58,18 @@ pub(crate) fn grant(root: &Path, plan: &Name, uid: u32) -> Result<()> {
 }
 
 fn grant_step(step: &OwnedFd, uid: u32) -> io::Result<()> {
-    if let Some(sockets) = open(step, SOCKET, FileType::Directory) {
+    if let Some(sockets) = open(step, SOCKET_DIR, FileType::Directory) {
         grant_sockets(&sockets, uid)?;
     }
-    let Some(private) = open(step, PRIVATE, FileType::Directory) else {
+    let Some(private) = open(step, PRIVATE_DIR, FileType::Directory) else {
         return Ok(());
     };
     allow(&private, uid, SEARCH)?;
-    let Some(target) = open(&private, TARGET, FileType::Directory) else {
+    let Some(target) = open(&private, TARGET_DIR, FileType::Directory) else {
         return Ok(());
     };
     // This link exists if a Redis server runs in the target.
-    if open(step, SOCKET, FileType::Symlink).is_some() {
+    if open(step, SOCKET_DIR, FileType::Symlink).is_some() {
         for shard in subdirectories(&target, "shard-")? {
             grant_sockets(&shard, uid)?;
         }

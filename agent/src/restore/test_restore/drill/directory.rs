@@ -6,7 +6,7 @@ use crate::{
     error::{AgentError, Result},
     restore::test_restore::{
         files,
-        scratch::{AS_DIR, Held, MARK, make_in, open_or_make},
+        scratch::{DIR_OPEN_FLAGS, DirHandle, MARKER_FILE, make_in, open_or_make},
     },
 };
 use holdfast_core::Name;
@@ -49,9 +49,9 @@ pub(crate) fn create(root: &Path, plan: &Name) -> Result<PathBuf> {
         ))
     })?;
     let flags = OFlags::CREATE | OFlags::WRONLY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
-    let marker = openat(&opened_dir.dir, MARK, flags, Mode::RUSR | Mode::WUSR)
+    let marker = openat(&opened_dir.dir, MARKER_FILE, flags, Mode::RUSR | Mode::WUSR)
         .map_err(AgentError::io("create a file in", &path))?;
-    for file in [&marker, &opened_dir.dir, &opened_dir.above] {
+    for file in [&marker, &opened_dir.dir, &opened_dir.parent] {
         rustix::fs::fsync(file).map_err(AgentError::io("sync", &path))?;
     }
     Ok(path)
@@ -70,11 +70,11 @@ pub(super) fn remove(root: &Path, plan: &Name) -> Result<()> {
         return Ok(());
     }
     // Restored files may be immutable.
-    for entry in fs::read_dir(opened_dir.way()).into_iter().flatten().flatten() {
+    for entry in fs::read_dir(opened_dir.fd_path()).into_iter().flatten().flatten() {
         if let Ok(step) = openat(
             &opened_dir.dir,
             entry.file_name(),
-            AS_DIR | OFlags::NOFOLLOW,
+            DIR_OPEN_FLAGS | OFlags::NOFOLLOW,
             Mode::empty(),
         ) {
             files::unlock(&step);
@@ -101,10 +101,15 @@ pub(crate) fn clear(root: &Path) {
 }
 
 /// Opens the directory. Returns `None` if it is missing or does not belong to a drill.
-pub(super) fn open(root: &Path, plan: &Name) -> Result<Option<Held>> {
+pub(super) fn open(root: &Path, plan: &Name) -> Result<Option<DirHandle>> {
     let name = format!("{PREFIX}{plan}");
-    let opened = rustix::fs::open(root, AS_DIR, Mode::empty()).and_then(|parent| {
-        let dir = openat(&parent, name.as_str(), AS_DIR | OFlags::NOFOLLOW, Mode::empty())?;
+    let opened = rustix::fs::open(root, DIR_OPEN_FLAGS, Mode::empty()).and_then(|parent| {
+        let dir = openat(
+            &parent,
+            name.as_str(),
+            DIR_OPEN_FLAGS | OFlags::NOFOLLOW,
+            Mode::empty(),
+        )?;
         Ok((parent, dir))
     });
     let (parent, dir) = match opened {
@@ -112,16 +117,16 @@ pub(super) fn open(root: &Path, plan: &Name) -> Result<Option<Held>> {
         Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP) => return Ok(None),
         Err(errno) => return Err(AgentError::io("open", &root.join(name))(errno)),
     };
-    let opened_dir = Held {
-        above: parent,
+    let opened_dir = DirHandle {
+        parent,
         name: name.into(),
         dir,
     };
     let is_owned = rustix::fs::fstat(&opened_dir.dir)
         .is_ok_and(|stat| stat.st_uid == rustix::process::geteuid().as_raw());
     // Check for emptiness first, because a parallel step creates the marker before anything else.
-    let is_empty = fs::read_dir(opened_dir.way()).is_ok_and(|mut entries| entries.next().is_none());
-    let is_marked = statat(&opened_dir.dir, MARK, AtFlags::SYMLINK_NOFOLLOW).is_ok();
+    let is_empty = fs::read_dir(opened_dir.fd_path()).is_ok_and(|mut entries| entries.next().is_none());
+    let is_marked = statat(&opened_dir.dir, MARKER_FILE, AtFlags::SYMLINK_NOFOLLOW).is_ok();
     Ok((is_owned && (is_empty || is_marked)).then_some(opened_dir))
 }
 

@@ -55,7 +55,7 @@ pub(crate) async fn examine(
 }
 
 async fn connectors(server: &Server<'_>, roles: &[String]) -> Result<BTreeSet<String>> {
-    let role = server.known(roles).await?.role;
+    let role = server.info(roles).await?.role;
     let mut names = BTreeSet::new();
     for (database, is_open) in server.databases(&role).await? {
         if is_open {

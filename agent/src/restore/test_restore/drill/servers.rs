@@ -4,17 +4,17 @@
 
 use super::isolation;
 use crate::{
-    error::{self, AgentError, Result, explained},
+    error::{self, AgentError, Result, error_with_hint},
     job_context::JobContext,
     restore::{
-        job::{self, Opened},
+        job::{self, OpenSnapshot},
         replay,
         test_restore::{
             blocking,
-            files::{PRIVATE, TARGET},
+            files::{PRIVATE_DIR, TARGET_DIR},
             queries::Server,
             scratch::Scratch,
-            trial::SOCKET,
+            trial::SOCKET_DIR,
         },
     },
     sources,
@@ -33,7 +33,7 @@ use std::{path::Path, sync::Arc};
 /// Builds the restorer of a Redis snapshot. It starts a server if possible; otherwise the reason is added to `notes`.
 pub(super) async fn redis_restorer(
     context: &JobContext,
-    opened: &Opened,
+    opened: &OpenSnapshot,
     work: &DrillRestoreWork,
     scratch: &Scratch,
     notes: &mut Vec<String>,
@@ -52,8 +52,11 @@ pub(super) async fn redis_restorer(
         Err(error) => return Err(error),
     };
     if start {
-        std::os::unix::fs::symlink(Path::new(PRIVATE).join(TARGET), scratch.way().join(SOCKET))
-            .map_err(AgentError::io("create a link in", scratch.path()))?;
+        std::os::unix::fs::symlink(
+            Path::new(PRIVATE_DIR).join(TARGET_DIR),
+            scratch.fd_path().join(SOCKET_DIR),
+        )
+        .map_err(AgentError::io("create a link in", scratch.path()))?;
     }
     let replay = match &work.recovery {
         None => None,
@@ -93,8 +96,8 @@ pub(super) async fn load_dump(
     let progress = Arc::new(Progress::default());
     let options = job::options(context, &progress, false);
     let loaded = tokio::select! {
-        loaded = dump::serve(restorer, snapshot, scratch.way(), options) => loaded,
-        never = job::follow(context, &progress) => match never {},
+        loaded = dump::serve(restorer, snapshot, scratch.fd_path(), options) => loaded,
+        never = job::track_progress(context, &progress) => match never {},
     };
     let Report {
         summary,
@@ -105,11 +108,11 @@ pub(super) async fn load_dump(
             notes.push(format!("loading the dump was {NOT_TESTED}: {error}"));
             return Ok(None);
         }
-        loaded => loaded.map_err(explained)?,
+        loaded => loaded.map_err(error_with_hint)?,
     };
     notes.extend(remarks);
-    let owner = DataDir::open(&scratch.way().join("data"))
-        .map_err(error::lift)?
+    let owner = DataDir::open(&scratch.fd_path().join("data"))
+        .map_err(error::to_agent_error)?
         .owner();
     let network = match blocking(move || Ok(owner.try_without_network())).await? {
         Ok(()) => Network::Isolated,
@@ -121,7 +124,7 @@ pub(super) async fn load_dump(
         }
     };
     let server = Server {
-        socket: &scratch.path().join(SOCKET),
+        socket: &scratch.path().join(SOCKET_DIR),
         port: scratch_settings::PORT,
         cancel: &context.cancel,
     };

@@ -13,7 +13,7 @@ const RESERVE_WAL: &str =
     "SELECT lsn::text FROM pg_create_physical_replication_slot($1::text::name, true, true)";
 
 /// The server's response when a backup stops. The texts are unmodified, in the database's encoding.
-pub(super) struct Stopped {
+pub(super) struct BackupStopResult {
     /// The end of the WAL that belongs to the backup.
     pub stop: Lsn,
     pub label: Vec<u8>,
@@ -43,7 +43,7 @@ pub(super) async fn start(session: &Session, version: PgVersion, label: &str, fa
 }
 
 /// Stops the backup without waiting for WAL to be archived, because the snapshot contains its own WAL.
-pub(super) async fn stop(session: &Session, version: PgVersion) -> Result<Stopped> {
+pub(super) async fn stop(session: &Session, version: PgVersion) -> Result<BackupStopResult> {
     let call = if version >= PgVersion::V15 {
         "pg_backup_stop(false)"
     } else {
@@ -56,7 +56,7 @@ pub(super) async fn stop(session: &Session, version: PgVersion) -> Result<Stoppe
     let row = session.row("finish the backup", &sql, &[]).await?;
     let stop: &str = column(&row, 0)?;
     let map: Option<Vec<u8>> = column(&row, 2)?;
-    Ok(Stopped {
+    Ok(BackupStopResult {
         stop: stop.parse()?,
         label: column(&row, 1)?,
         tablespace_map: map.unwrap_or_default(),

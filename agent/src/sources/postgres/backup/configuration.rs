@@ -4,7 +4,7 @@
 //! owner can read are saved. An unreadable file does not make the snapshot partial, since all data is present. It is
 //! reported in the log and by every restore.
 
-use super::directories::Places;
+use super::directories::ClusterDirs;
 use crate::{
     error::{AgentError, Result},
     sources::postgres::{
@@ -15,19 +15,20 @@ use crate::{
 use holdfast_restore::postgres::{ConfigPaths, RunAs, SavedConfig};
 use std::collections::BTreeMap;
 
-const PATHS: &str = "SELECT array_agg(name), array_agg(setting) FROM pg_settings WHERE name = ANY($1)";
+const CONFIG_PATHS_QUERY: &str =
+    "SELECT array_agg(name), array_agg(setting) FROM pg_settings WHERE name = ANY($1)";
 
 /// File contents by file name.
 pub(super) type Files = BTreeMap<&'static str, Vec<u8>>;
 
 /// Returns the files to stage next to the backup label. There are none if all configuration files are in the data
 /// directory.
-pub(super) async fn save(session: &Session, server: &Server, dirs: &Places) -> Result<Files> {
+pub(super) async fn save(session: &Session, server: &Server, dirs: &ClusterDirs) -> Result<Files> {
     let settings: Vec<&str> = ConfigPaths::settings().collect();
     let row = session
         .row(
             "query the PostgreSQL server's configuration files",
-            PATHS,
+            CONFIG_PATHS_QUERY,
             &[&settings],
         )
         .await?;

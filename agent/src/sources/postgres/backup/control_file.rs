@@ -1,28 +1,28 @@
 //! Reads `global/pg_control` of a running server, and retries until its checksum matches.
 
-use super::directories::Places;
+use super::directories::ClusterDirs;
 use crate::error::{AgentError, Result};
 use holdfast_fs::open_file;
 use holdfast_postgres::{CONTROL_FILE_LEN, ControlFile, PgError};
 use std::{io::Read as _, os::fd::OwnedFd, path::Path, time::Duration};
 
-const PATH: &str = "global/pg_control";
+const CONTROL_FILE_PATH: &str = "global/pg_control";
 /// Maximum number of reads while the checksum does not match. The server writes the file rarely, and in a single write.
-const TRIES: usize = 20;
+const ATTEMPTS_MAX: usize = 20;
 /// The pause between reads.
-const PAUSE: Duration = Duration::from_millis(20);
+const RETRY_PAUSE: Duration = Duration::from_millis(20);
 
 /// Returns the raw and the decoded control file of a data directory.
 ///
 /// # Errors
 /// `Io`, or the decoding error. A checksum error is returned only after all attempts.
-pub(super) async fn read(dirs: &Places) -> Result<(Vec<u8>, ControlFile)> {
+pub(super) async fn read(dirs: &ClusterDirs) -> Result<(Vec<u8>, ControlFile)> {
     read_in(&dirs.data, &dirs.data_dir).await
 }
 
 async fn read_in(data: &Path, dir: &OwnedFd) -> Result<(Vec<u8>, ControlFile)> {
-    let display_path = data.join(PATH);
-    let mut attempts_left = TRIES;
+    let display_path = data.join(CONTROL_FILE_PATH);
+    let mut attempts_left = ATTEMPTS_MAX;
     loop {
         let bytes = read_once(dir, &display_path)?;
         match ControlFile::decode(&bytes) {
@@ -31,12 +31,12 @@ async fn read_in(data: &Path, dir: &OwnedFd) -> Result<(Vec<u8>, ControlFile)> {
             Err(error) => return Err(error.into()),
         }
         attempts_left -= 1;
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
 
 fn read_once(data: &OwnedFd, display_path: &Path) -> Result<Vec<u8>> {
-    let file = open_file(data, PATH.as_bytes()).map_err(AgentError::io("open", display_path))?;
+    let file = open_file(data, CONTROL_FILE_PATH.as_bytes()).map_err(AgentError::io("open", display_path))?;
     let mut bytes = Vec::with_capacity(CONTROL_FILE_LEN + 1);
     file.take(CONTROL_FILE_LEN as u64 + 1)
         .read_to_end(&mut bytes)
@@ -53,7 +53,7 @@ mod tests {
     /// content.
     fn cluster() -> (tempfile::TempDir, PathBuf, Vec<u8>) {
         let dir = tempfile::tempdir().unwrap();
-        let file = dir.path().join(PATH);
+        let file = dir.path().join(CONTROL_FILE_PATH);
         fs::create_dir(dir.path().join("global")).unwrap();
         let initdb_dir = dir.path().join("made");
         fs::create_dir(&initdb_dir).unwrap();
@@ -76,7 +76,7 @@ mod tests {
         }
         initdb.arg("--no-sync").arg("-D").arg(&initdb_dir);
         assert!(initdb.output().unwrap().status.success());
-        let bytes = fs::read(initdb_dir.join(PATH)).unwrap();
+        let bytes = fs::read(initdb_dir.join(CONTROL_FILE_PATH)).unwrap();
         fs::write(&file, &bytes).unwrap();
         (dir, file, bytes)
     }
@@ -92,7 +92,7 @@ mod tests {
         let error = read_in(dir.path(), &open).await.unwrap_err();
         assert!(error.to_string().contains("checksum"), "{error}");
         let (read, ()) = tokio::join!(read_in(dir.path(), &open), async {
-            tokio::time::sleep(PAUSE * 3).await;
+            tokio::time::sleep(RETRY_PAUSE * 3).await;
             fs::write(&file, &intact).unwrap();
         });
         assert_eq!(read.unwrap().0, intact);

@@ -1,7 +1,7 @@
 //! Selects the directories of a PostgreSQL cluster that a backup reads, after checking that `agent.toml` allows each of
 //! them.
 
-use super::Order;
+use super::BackupRequest;
 use crate::{
     error::Result,
     selection::{
@@ -17,7 +17,7 @@ use holdfast_postgres::{ControlFile, Place};
 use std::{collections::BTreeSet, os::fd::OwnedFd, path::PathBuf, sync::Arc};
 
 /// The cluster's directories that are known before the backup starts.
-pub(super) struct Places {
+pub(super) struct ClusterDirs {
     /// The path of the data directory, with symbolic links resolved.
     pub data: PathBuf,
     /// The open data directory. Files are read through it, even if the path is later replaced.
@@ -28,14 +28,14 @@ pub(super) struct Places {
     pub wal_dir: Arc<OwnedFd>,
 }
 
-impl Places {
+impl ClusterDirs {
     /// Locates and opens the directories.
     ///
     /// # Errors
     /// `NotAllowed`, or `Io` if a directory does not exist.
-    pub fn open(server: &Server, request: &Order) -> Result<Self> {
+    pub fn open(server: &Server, request: &BackupRequest) -> Result<Self> {
         let (data_dir, data) = open_allowed(
-            &crate::sources::postgres::server::locate_data(&server.data_directory)?,
+            &crate::sources::postgres::server::resolve_data_dir(&server.data_directory)?,
             &request.allow,
         )?;
         let (wal_dir, wal) = open_allowed(&data.join("pg_wal"), &request.allow)?;
@@ -49,16 +49,16 @@ impl Places {
 }
 
 /// Fails if a tablespace is outside the allowed directories.
-pub(super) fn check_tablespaces(tablespaces: &[Tablespace], request: &Order) -> Result<()> {
+pub(super) fn check_tablespaces(tablespaces: &[Tablespace], request: &BackupRequest) -> Result<()> {
     tablespaces
         .iter()
         .try_for_each(|tablespace| open_allowed(&tablespace.location, &request.allow).map(drop))
 }
 
 /// Selects the data directory and the tablespaces, whose files change while they are read.
-pub(super) fn of_data(
-    request: &Order,
-    dirs: &Places,
+pub(super) fn select_data(
+    request: &BackupRequest,
+    dirs: &ClusterDirs,
     control: &ControlFile,
     watch: &Arc<PageWatch>,
     tablespaces: &[Tablespace],
@@ -73,7 +73,7 @@ pub(super) fn of_data(
             watch,
         ))
     };
-    let data = Root::of(
+    let data = Root::from_open_dir(
         "/postgresql/data",
         &dirs.data_dir,
         &dirs.data,
@@ -84,27 +84,32 @@ pub(super) fn of_data(
         let name = format!("tablespaces/{}", tablespace.oid);
         let (dir, place) = open_allowed(&tablespace.location, &request.allow)?;
         let rules = rules(Place::Tablespace, &name);
-        roots.push(Root::of(&format!("/postgresql/{name}"), &dir, &place, rules)?);
+        roots.push(Root::from_open_dir(
+            &format!("/postgresql/{name}"),
+            &dir,
+            &place,
+            rules,
+        )?);
     }
-    Ok(Selection::of_roots(roots, &own(request)))
+    Ok(Selection::of_roots(roots, &own_dirs(request)))
 }
 
 /// Selects the files that are read after the backup has stopped: the `wal` files of `pg_wal`, and the staged files.
-pub(super) fn of_end(
-    request: &Order,
-    dirs: &Places,
+pub(super) fn select_wal_and_staged(
+    request: &BackupRequest,
+    dirs: &ClusterDirs,
     wal: BTreeSet<Vec<u8>>,
     staging: &Staging,
 ) -> Result<Selection> {
     let staged = staging.names()?;
     let roots = vec![
-        Root::of("/postgresql/wal", &dirs.wal_dir, &dirs.wal, Rules::Only(wal))?,
+        Root::from_open_dir("/postgresql/wal", &dirs.wal_dir, &dirs.wal, Rules::Only(wal))?,
         Root::at("/postgresql/backup", staging.path(), Rules::Only(staged))?,
     ];
-    Ok(Selection::of_roots(roots, &own(request)))
+    Ok(Selection::of_roots(roots, &own_dirs(request)))
 }
 
 /// The agent's own directories, which are never backed up.
-fn own(request: &Order) -> [PathBuf; 1] {
+fn own_dirs(request: &BackupRequest) -> [PathBuf; 1] {
     [request.state_dir.clone()]
 }

@@ -8,11 +8,11 @@ use serde::Serialize;
 const VERSION: u32 = 1;
 /// The format version for the backup of a standby. Its last WAL segment is valid only up to the end of the backup. A
 /// reader that does not know this would mistake it for the archived segment and miss the WAL that follows.
-const OF_STANDBY: u32 = 2;
+const STANDBY_VERSION: u32 = 2;
 
 /// Returns the format version, which shows whether the backup was taken from a standby.
 pub(super) const fn version(is_standby: bool) -> u32 {
-    if is_standby { OF_STANDBY } else { VERSION }
+    if is_standby { STANDBY_VERSION } else { VERSION }
 }
 
 /// The content of `backup.json`.

@@ -9,7 +9,7 @@ use std::{collections::BTreeSet, io::ErrorKind, os::fd::OwnedFd, path::Path};
 
 /// The WAL that a backup needs.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Needed {
+pub(super) struct RequiredWal {
     pub cluster: Cluster,
     pub size: SegmentSize,
     pub timeline: TimelineId,
@@ -20,7 +20,7 @@ pub(super) struct Needed {
     pub is_standby: bool,
 }
 
-impl Needed {
+impl RequiredWal {
     /// Checks the required files in `pg_wal` and returns their names.
     ///
     /// # Errors
@@ -50,7 +50,7 @@ impl Needed {
         let file = match open_file(wal_dir, name.as_bytes()) {
             Ok(file) => file,
             Err(error) if error.kind() == ErrorKind::NotFound && self.is_standby => {
-                return Err(AgentError::Invalid(standby::wal_gone(&name)));
+                return Err(AgentError::Invalid(standby::missing_wal_message(&name)));
             }
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 return Err(AgentError::Invalid(format!(

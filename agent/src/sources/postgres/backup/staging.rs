@@ -13,10 +13,10 @@ use std::{
     path::{Path, PathBuf},
 };
 
-const DIR: &str = "staging";
+const STAGING_SUBDIR: &str = "staging";
 /// The fallback in memory if the state directory cannot be written. Its disk may be full when a backup that took hours
 /// ends.
-const MEMORY: &str = "/dev/shm";
+const MEMORY_DIR: &str = "/dev/shm";
 
 /// A private directory below the agent's state directory or in memory. It is removed on drop.
 #[derive(Debug)]
@@ -39,17 +39,17 @@ impl Staging {
     /// # Errors
     /// If it can be created neither in the state directory nor in memory.
     pub fn of(state_dir: &Path, name: &str, files: &[(&str, &[u8])]) -> Result<Self> {
-        let dir = state_dir.join(DIR);
+        let dir = state_dir.join(STAGING_SUBDIR);
         let created = durable::create_private_dir(&dir).map_err(AgentError::from);
-        let in_state = created.and_then(|()| Self::fill(dir.join(name), files));
+        let in_state = created.and_then(|()| Self::create_with_files(dir.join(name), files));
         in_state.or_else(|error| {
-            let in_memory = Path::new(MEMORY).join(format!("{}{name}", prefix(state_dir)?));
+            let in_memory = Path::new(MEMORY_DIR).join(format!("{}{name}", memory_prefix(state_dir)?));
             tracing::warn!(%error, path = %in_memory.display(), "staging files in memory");
-            Self::fill(in_memory, files)
+            Self::create_with_files(in_memory, files)
         })
     }
 
-    fn fill(path: PathBuf, files: &[(&str, &[u8])]) -> Result<Self> {
+    fn create_with_files(path: PathBuf, files: &[(&str, &[u8])]) -> Result<Self> {
         remove(&path)?;
         // Creating fails if the directory exists, so one that another user has put there is never used.
         fs::DirBuilder::new()
@@ -68,9 +68,9 @@ impl Staging {
     /// # Errors
     /// If a directory cannot be removed.
     pub fn clear(state_dir: &Path) -> Result<()> {
-        remove(&state_dir.join(DIR))?;
-        let (prefix, owner) = (prefix(state_dir)?, rustix::process::geteuid().as_raw());
-        for entry in fs::read_dir(MEMORY).into_iter().flatten().flatten() {
+        remove(&state_dir.join(STAGING_SUBDIR))?;
+        let (prefix, owner) = (memory_prefix(state_dir)?, rustix::process::geteuid().as_raw());
+        for entry in fs::read_dir(MEMORY_DIR).into_iter().flatten().flatten() {
             let is_ours = entry.file_name().as_bytes().starts_with(prefix.as_bytes())
                 && entry
                     .metadata()
@@ -103,7 +103,7 @@ impl Staging {
 
 /// Returns the name prefix of the in-memory directories for a state directory. Only one agent owns each state
 /// directory.
-fn prefix(state_dir: &Path) -> Result<String> {
+fn memory_prefix(state_dir: &Path) -> Result<String> {
     let metadata = fs::metadata(state_dir).map_err(AgentError::io("inspect", state_dir))?;
     Ok(format!("holdfast-{:x}-{:x}-", metadata.dev(), metadata.ino()))
 }
@@ -123,7 +123,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     #[test]
-    fn what_is_staged_is_private_and_goes_with_its_owner() {
+    fn staged_files_are_private_and_removed_on_drop() {
         let state = tempfile::tempdir().unwrap();
         let stage = || Staging::of(state.path(), "run", &[("backup_label", b"x")]);
         let staging = stage().unwrap();
@@ -142,15 +142,15 @@ mod tests {
     }
 
     #[test]
-    fn where_the_state_takes_nothing_memory_does() {
+    fn memory_is_used_if_the_state_directory_is_unwritable() {
         let state = tempfile::tempdir().unwrap();
-        fs::write(state.path().join(DIR), b"no directory").unwrap();
+        fs::write(state.path().join(STAGING_SUBDIR), b"no directory").unwrap();
         let staging = Staging::of(state.path(), "run", &[("backup_label", b"x")]).unwrap();
         let path = staging.path().to_owned();
-        assert!(path.starts_with(MEMORY));
+        assert!(path.starts_with(MEMORY_DIR));
         assert_eq!(staging.names().unwrap(), [b"backup_label".to_vec()].into());
         std::mem::forget(staging);
-        fs::remove_file(state.path().join(DIR)).unwrap();
+        fs::remove_file(state.path().join(STAGING_SUBDIR)).unwrap();
         Staging::clear(state.path()).unwrap();
         assert!(!path.exists());
     }

@@ -20,36 +20,40 @@ use holdfast_postgres::{ControlFile, DbState, Lsn, Segment, SegmentSize, Timelin
 use std::time::Duration;
 
 /// How often the server is checked for a promotion, after which any further reading is wasted.
-const LOOK_EVERY: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const ACTION: &str = "back up the standby";
 /// A standby that receives no WAL and has seen no activity for this long is probably stale, because few clusters are
 /// idle for that long.
-const SILENT_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+const INACTIVITY_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// What `check` and backups report about a standby without a WAL receiver.
 pub(crate) const NOT_RECEIVING: &str =
     "the server is a standby that receives no WAL from a primary, so it may lack recent commits";
 
 /// Queries whether another server is sending WAL, and the replay position.
-const POSITION: &str = "SELECT EXISTS (SELECT FROM pg_stat_wal_receiver), pg_last_wal_replay_lsn()::text, \
+const POSITION_QUERY: &str = "SELECT EXISTS (SELECT FROM pg_stat_wal_receiver), pg_last_wal_replay_lsn()::text, \
     greatest(timeline_id, min_recovery_end_timeline), current_setting('wal_segment_size') \
     FROM pg_control_checkpoint(), pg_control_recovery()";
 /// Queries the last activity that the standby has seen: a transaction, or a checkpoint if no transaction has ended
 /// since the standby started.
-const LAST_SEEN: &str = "SELECT EXISTS (SELECT FROM pg_stat_wal_receiver), \
+const LAST_ACTIVITY_QUERY: &str = "SELECT EXISTS (SELECT FROM pg_stat_wal_receiver), \
     extract(epoch FROM clock_timestamp() - seen)::int8, to_char(seen AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI') \
     FROM (SELECT greatest(pg_last_xact_replay_timestamp(), checkpoint_time) AS seen FROM pg_control_checkpoint()) AS last";
 
 /// Fails if a server that was a standby when the backup began has been promoted.
-pub(super) async fn check(session: &Session) -> Result<()> {
+pub(super) async fn check_not_promoted(session: &Session) -> Result<()> {
     let row = session.row(ACTION, "SELECT pg_is_in_recovery()", &[]).await?;
-    if column(&row, 0)? { Ok(()) } else { Err(promoted()) }
+    if column(&row, 0)? {
+        Ok(())
+    } else {
+        Err(promoted_error())
+    }
 }
 
 /// Returns the segment that a standby is replaying, if no other server sends it WAL. Such a standby either replays from
 /// an archive or has lost its primary.
-pub(crate) async fn alone_at(session: &Session) -> Result<Option<Segment>> {
-    let row = session.row(ACTION, POSITION, &[]).await?;
+pub(crate) async fn segment_if_disconnected(session: &Session) -> Result<Option<Segment>> {
+    let row = session.row(ACTION, POSITION_QUERY, &[]).await?;
     let (Some(lsn), false) = (column::<Option<&str>>(&row, 1)?, column(&row, 0)?) else {
         return Ok(None);
     };
@@ -62,14 +66,18 @@ pub(crate) async fn alone_at(session: &Session) -> Result<Option<Segment>> {
 }
 
 /// Returns a warning if the standby may be stale. If there is an archive, it shows that with certainty.
-pub(super) async fn doubt(session: &Session) -> Result<Option<String>> {
-    let row = session.row(ACTION, LAST_SEEN, &[]).await?;
-    Ok(doubt_of(column(&row, 0)?, column(&row, 1)?, column(&row, 2)?))
+pub(super) async fn staleness_warning(session: &Session) -> Result<Option<String>> {
+    let row = session.row(ACTION, LAST_ACTIVITY_QUERY, &[]).await?;
+    Ok(describe_staleness(
+        column(&row, 0)?,
+        column(&row, 1)?,
+        column(&row, 2)?,
+    ))
 }
 
 /// `age` is the time since the last activity in seconds. It is negative if the clocks of the two servers differ.
-fn doubt_of(is_receiving: bool, age: i64, last_activity: &str) -> Option<String> {
-    let is_inactive = u64::try_from(age).is_ok_and(|age| age > SILENT_MAX.as_secs());
+fn describe_staleness(is_receiving: bool, age: i64, last_activity: &str) -> Option<String> {
+    let is_inactive = u64::try_from(age).is_ok_and(|age| age > INACTIVITY_MAX.as_secs());
     (is_inactive && !is_receiving).then(|| {
         format!(
             "the standby is not replicating, and its latest data is from {last_activity} UTC: the backup is out of date \
@@ -79,29 +87,29 @@ fn doubt_of(is_receiving: bool, age: i64, last_activity: &str) -> Option<String>
 }
 
 /// Waits until the server is no longer a standby or cannot be queried, and returns the error.
-pub(super) async fn ended(session: &Session) -> AgentError {
+pub(super) async fn wait_for_promotion(session: &Session) -> AgentError {
     loop {
-        tokio::time::sleep(LOOK_EVERY).await;
-        if let Err(error) = check(session).await {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if let Err(error) = check_not_promoted(session).await {
             return error;
         }
     }
 }
 
 /// Returns the end position of the backup from `pg_control`, which was read after all other files.
-pub(super) fn end_of(control: &ControlFile, timeline: TimelineId, start: Lsn) -> Result<Lsn> {
+pub(super) fn backup_end_lsn(control: &ControlFile, timeline: TimelineId, start: Lsn) -> Result<Lsn> {
     let bounds = &control.recovery;
     if control.state != DbState::InArchiveRecovery {
-        return Err(promoted());
+        return Err(promoted_error());
     }
     if bounds.min_timeline != Some(timeline) || control.checkpoint.timeline != timeline {
-        return Err(changed(format!(
+        return Err(conflict_error(format!(
             "it switched from timeline {timeline} to a new timeline during the backup; run the backup again \
              after a checkpoint on the new timeline"
         )));
     }
     if bounds.min_lsn <= start || !bounds.backup_start.is_zero() {
-        return Err(changed(format!(
+        return Err(conflict_error(format!(
             "its pg_control shows that it has not replayed WAL beyond the backup start at {start}; run the \
              backup again when it has"
         )));
@@ -110,7 +118,7 @@ pub(super) fn end_of(control: &ControlFile, timeline: TimelineId, start: Lsn) ->
 }
 
 /// Returns the message for a WAL segment that the backup needs but that has been removed.
-pub(super) fn wal_gone(name: &str) -> String {
+pub(super) fn missing_wal_message(name: &str) -> String {
     format!(
         "WAL segment {name}, which the backup needs, has been removed. If the server was promoted during the \
          backup, run the backup again. Otherwise, raise max_slot_wal_keep_size on the server (or set it to -1), \
@@ -118,15 +126,15 @@ pub(super) fn wal_gone(name: &str) -> String {
     )
 }
 
-fn promoted() -> AgentError {
-    changed(
+fn promoted_error() -> AgentError {
+    conflict_error(
         "it was promoted during the backup, so the files span two timelines and were discarded; run the backup \
          again to use the new timeline"
             .into(),
     )
 }
 
-fn changed(message: String) -> AgentError {
+fn conflict_error(message: String) -> AgentError {
     AgentError::Server {
         action: ACTION,
         message,
@@ -161,24 +169,24 @@ mod tests {
     }
 
     #[test]
-    fn a_standby_that_hears_of_nothing_for_long_is_in_doubt() {
+    fn long_disconnected_standby_is_reported_as_stale() {
         let week = 7 * 24 * 60 * 60;
-        let warning = doubt_of(false, week, "2026-12-10 03:00").unwrap();
+        let warning = describe_staleness(false, week, "2026-12-10 03:00").unwrap();
         assert!(warning.contains("from 2026-12-10 03:00 UTC"), "{warning}");
         // No warning if the primary is idle, the standby was only just disconnected, or the clocks differ.
         for (is_receiving, age) in [(true, week), (false, 60), (false, -5)] {
-            assert_eq!(doubt_of(is_receiving, age, ""), None);
+            assert_eq!(describe_staleness(is_receiving, age, ""), None);
         }
     }
 
     #[test]
-    fn a_backup_ends_where_replay_must_come_to() {
-        let end = end_of(&control(), TimelineId::FIRST, START).unwrap();
+    fn backup_ends_at_the_minimum_recovery_position() {
+        let end = backup_end_lsn(&control(), TimelineId::FIRST, START).unwrap();
         assert_eq!(end, Lsn(0x400_0000));
     }
 
     #[test]
-    fn what_is_not_one_stretch_of_one_timeline_is_no_backup() {
+    fn backup_must_cover_one_range_of_one_timeline() {
         type Change = fn(&mut ControlFile);
         let changes: [(Change, &str); 5] = [
             (|control| control.state = DbState::InProduction, "promoted"),
@@ -196,7 +204,7 @@ mod tests {
         for (change, expected) in changes {
             let mut control = control();
             change(&mut control);
-            let error = end_of(&control, TimelineId::FIRST, START).unwrap_err();
+            let error = backup_end_lsn(&control, TimelineId::FIRST, START).unwrap_err();
             assert_eq!(error.kind(), ErrorKind::Conflict);
             assert!(error.to_string().contains(expected), "{error}");
         }

@@ -9,14 +9,14 @@ use std::{
 };
 
 /// More WAL files than this waiting to be archived are reported, because the archiver is lagging or failing.
-const READY_MAX: usize = 64;
+const ARCHIVE_BACKLOG_MAX: usize = 64;
 /// Transactions that exist only on this host for longer than this are reported. It is the bound that users specify for
 /// that.
 const ARCHIVE_AGE_MAX: Duration = Duration::from_secs(15 * 60);
 /// Free space on the WAL file system is reported if it is below this percentage.
 const FREE_MIN_PERCENT: u64 = 10;
 /// How many additional replication slots are recommended. A backup needs one, and slots cost almost nothing.
-const SLOTS_MORE: i64 = 10;
+const EXTRA_SLOTS: i64 = 10;
 /// The socket that `wal push` uses by default.
 const DEFAULT_SOCKET: &str = "/run/holdfast/agent.sock";
 
@@ -26,12 +26,12 @@ pub struct WalSpace {
     /// The free space.
     pub free: u64,
     /// The total size.
-    pub all: u64,
+    pub total: u64,
 }
 
 /// The arguments of an `archive_command` that runs `wal push`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Pushes {
+pub struct PushCommand {
     source: Option<String>,
     socket: PathBuf,
 }
@@ -42,7 +42,7 @@ pub struct Facts {
     /// The source's name on this agent.
     pub source: String,
     /// The cluster's name in `agent.toml`.
-    pub name: String,
+    pub cluster_name: String,
     /// The agent's socket, if it has one.
     pub socket: Option<PathBuf>,
     /// The path of this program.
@@ -56,11 +56,11 @@ pub struct Facts {
     /// `archive_mode`.
     pub archive_mode: String,
     /// The parsed `archive_command`, if it runs `wal push`.
-    pub pushes: Option<Pushes>,
+    pub push_command: Option<PushCommand>,
     /// Whether the program that `archive_command` calls exists. True if that cannot be determined.
-    pub program_is_there: bool,
+    pub program_exists: bool,
     /// Whether the socket in `archive_command` is the agent's.
-    pub socket_is_ours: bool,
+    pub socket_matches: bool,
     /// `archive_library`; empty if there is none.
     pub archive_library: String,
     /// `archive_timeout`; zero if it is disabled.
@@ -82,9 +82,9 @@ pub struct Facts {
     /// The last file that the archiver failed to archive.
     pub last_failed: Option<String>,
     /// The number of files that wait to be archived.
-    pub ready: usize,
+    pub backlog_files: usize,
     /// How long the oldest of those files has waited.
-    pub oldest_ready: Duration,
+    pub backlog_age: Duration,
     /// The space on the WAL file system.
     pub wal_space: Option<WalSpace>,
     /// The user that the server runs as, if `agent.toml` allows only another user to push WAL.
@@ -96,14 +96,14 @@ pub struct Facts {
     /// The cluster's paths that the agent cannot list, each with the error.
     pub unreadable: Vec<(PathBuf, String)>,
     /// The symbolic links that replace parts of the cluster.
-    pub moved: Vec<PathBuf>,
+    pub moved_parts: Vec<PathBuf>,
 }
 
 /// The findings collected so far.
 #[derive(Default)]
-struct Found(Vec<Finding>);
+struct FindingList(Vec<Finding>);
 
-impl Found {
+impl FindingList {
     fn add(&mut self, what: &str, why: impl Into<String>, fix: impl Into<String>) {
         self.0.push(Finding {
             what: what.to_owned(),
@@ -116,13 +116,13 @@ impl Found {
 /// Returns the problems that the facts show.
 #[must_use]
 pub fn findings(facts: &Facts) -> Vec<Finding> {
-    let mut found = Found::default();
-    reading(facts, &mut found);
-    settings(facts, &mut found);
-    if !facts.is_streamed || (facts.archive_mode != "off" && facts.pushes.is_some()) {
-        archiving(facts, &mut found);
+    let mut found = FindingList::default();
+    check_access(facts, &mut found);
+    check_settings(facts, &mut found);
+    if !facts.is_streamed || (facts.archive_mode != "off" && facts.push_command.is_some()) {
+        check_archiving(facts, &mut found);
     }
-    if let Some(WalSpace { free, all: total }) = facts.wal_space
+    if let Some(WalSpace { free, total }) = facts.wal_space
         && free.saturating_mul(100) < total.saturating_mul(FREE_MIN_PERCENT)
     {
         found.add(
@@ -142,7 +142,7 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
 }
 
 /// Checks that the agent is allowed and able to read the cluster.
-fn reading(facts: &Facts, found: &mut Found) {
+fn check_access(facts: &Facts, found: &mut FindingList) {
     if !facts.not_allowed.is_empty() {
         let paths: Vec<String> = facts
             .not_allowed
@@ -172,7 +172,7 @@ fn reading(facts: &Facts, found: &mut Found) {
             ),
         );
     }
-    for path in &facts.moved {
+    for path in &facts.moved_parts {
         found.add(
             &path.display().to_string(),
             "it is a symbolic link, and its target is not backed up",
@@ -182,14 +182,14 @@ fn reading(facts: &Facts, found: &mut Found) {
     }
 }
 
-fn settings(facts: &Facts, found: &mut Found) {
+fn check_settings(facts: &Facts, found: &mut FindingList) {
     if facts.slots_used >= facts.slots_max {
         found.add(
             "max_replication_slots",
             "no replication slot is free; a backup needs one to retain its WAL",
             format!(
                 "ALTER SYSTEM SET max_replication_slots = {}; then restart the server",
-                facts.slots_used + SLOTS_MORE
+                facts.slots_used + EXTRA_SLOTS
             ),
         );
     }
@@ -208,7 +208,7 @@ fn settings(facts: &Facts, found: &mut Found) {
         );
     }
     if !facts.data_checksums {
-        let data = word(&facts.data_directory.display().to_string());
+        let data = shell_word(&facts.data_directory.display().to_string());
         found.add(
             "data_checksums",
             "data checksums are disabled, so corruption in the cluster is backed up undetected",
@@ -220,11 +220,11 @@ fn settings(facts: &Facts, found: &mut Found) {
     }
 }
 
-fn archiving(facts: &Facts, found: &mut Found) {
+fn check_archiving(facts: &Facts, found: &mut FindingList) {
     let Some(socket) = &facts.socket else {
         // Recommend the socket that `archive_command` already uses, if there is one.
         let socket = facts
-            .pushes
+            .push_command
             .as_ref()
             .map(|push_command| push_command.socket.as_path());
         let socket = socket.unwrap_or(Path::new(DEFAULT_SOCKET));
@@ -246,12 +246,12 @@ fn archiving(facts: &Facts, found: &mut Found) {
             ),
             format!(
                 "set this line in section [postgres.{}] of agent.toml, and reload the agent:\nuser = {}",
-                facts.name,
+                facts.cluster_name,
                 toml::Value::String(user.clone())
             ),
         );
     }
-    let line = push_line(facts, socket);
+    let line = recommended_archive_command(facts, socket);
     if facts.archive_mode == "off" {
         found.add(
             "archive_mode",
@@ -269,7 +269,7 @@ fn archiving(facts: &Facts, found: &mut Found) {
             ),
             "ALTER SYSTEM SET archive_library = '';\nSELECT pg_reload_conf();",
         );
-    } else if let Some(why) = wrong_command(facts) {
+    } else if let Some(why) = archive_command_problem(facts) {
         let escaped = line.replace('\'', "''");
         found.add(
             "archive_command",
@@ -277,11 +277,11 @@ fn archiving(facts: &Facts, found: &mut Found) {
             format!("ALTER SYSTEM SET archive_command = '{escaped}';\nSELECT pg_reload_conf();"),
         );
     }
-    progress(facts, &line, found);
+    check_archiver_progress(facts, &line, found);
 }
 
 /// Checks that the archiver works and keeps up.
-fn progress(facts: &Facts, line: &str, found: &mut Found) {
+fn check_archiver_progress(facts: &Facts, line: &str, found: &mut FindingList) {
     if !facts.is_standby
         && !facts.is_streamed
         && (facts.archive_timeout.is_zero() || facts.archive_timeout > ARCHIVE_AGE_MAX)
@@ -308,7 +308,7 @@ fn progress(facts: &Facts, line: &str, found: &mut Found) {
     if facts.archiver_fails {
         let file = facts.last_failed.as_deref().unwrap_or("its last file");
         let manual_push = facts.last_failed.as_ref().map_or_else(String::new, |file| {
-            let data = word(&facts.data_directory.display().to_string());
+            let data = shell_word(&facts.data_directory.display().to_string());
             let push = line.replace("%p", &format!("pg_wal/{file}")).replace("%%", "%");
             format!(
                 "\nIf it fails again, run this as the server's user to see the cause:\ncd {data} && {push}"
@@ -320,13 +320,13 @@ fn progress(facts: &Facts, line: &str, found: &mut Found) {
             // After a configuration reload, the archiver retries immediately instead of within a minute.
             format!("after fixing the cause, retry immediately with:\nSELECT pg_reload_conf();{manual_push}"),
         );
-    } else if facts.ready > READY_MAX || facts.oldest_ready > ARCHIVE_AGE_MAX {
+    } else if facts.backlog_files > ARCHIVE_BACKLOG_MAX || facts.backlog_age > ARCHIVE_AGE_MAX {
         found.add(
             "archive_status",
             format!(
                 "{} waiting to be archived, the oldest for {} minutes",
-                count_of(facts.ready, "WAL file"),
-                facts.oldest_ready.as_secs() / 60
+                count_of(facts.backlog_files, "WAL file"),
+                facts.backlog_age.as_secs() / 60
             ),
             "the archiver catches up automatically while the controllers accept WAL; to start it now, run:\n\
              SELECT pg_reload_conf();",
@@ -335,7 +335,7 @@ fn progress(facts: &Facts, line: &str, found: &mut Found) {
 }
 
 /// Returns the `archive_command` that the server should use.
-fn push_line(facts: &Facts, socket: &Path) -> String {
+fn recommended_archive_command(facts: &Facts, socket: &Path) -> String {
     let socket = socket.display().to_string();
     let arguments = ["wal", "push", "--source", &facts.source, "--socket", &socket];
     holdfast_postgres::archive_command(&facts.program.display().to_string(), &arguments).map_or_else(
@@ -345,43 +345,43 @@ fn push_line(facts: &Facts, socket: &Path) -> String {
 }
 
 /// Quotes `text` as one shell word.
-fn word(text: &str) -> String {
+fn shell_word(text: &str) -> String {
     holdfast_postgres::command_word(text).map_or_else(|_| text.to_owned(), |word| word.replace("%%", "%"))
 }
 
 /// Returns the reason why `archive_command` does not reach this agent, if there is one.
-fn wrong_command(facts: &Facts) -> Option<&'static str> {
+fn archive_command_problem(facts: &Facts) -> Option<&'static str> {
     let is_source = facts
-        .pushes
+        .push_command
         .as_ref()
         .is_some_and(|push_command| push_command.source.as_ref() == Some(&facts.source));
     if !is_source {
         Some("it does not send WAL to this agent for this source")
-    } else if !facts.program_is_there {
+    } else if !facts.program_exists {
         Some("the program that it calls does not exist")
-    } else if !facts.socket_is_ours {
+    } else if !facts.socket_matches {
         Some("it specifies a socket that is not this agent's")
     } else {
         None
     }
 }
 
-impl Pushes {
+impl PushCommand {
     /// Parses an `archive_command`. Returns `None` unless it runs `wal push`.
     #[must_use]
-    pub fn of(command: &str) -> Option<Self> {
+    pub fn parse(command: &str) -> Option<Self> {
         let words: Vec<&str> = command.split_whitespace().collect();
         let is_ours = words.windows(2).any(|pair| pair == ["wal", "push"]) && command.contains("%p");
         is_ours.then(|| Self {
-            source: option(&words, "--source").map(str::to_owned),
-            socket: option(&words, "--socket").unwrap_or(DEFAULT_SOCKET).into(),
+            source: option_value(&words, "--source").map(str::to_owned),
+            socket: option_value(&words, "--socket").unwrap_or(DEFAULT_SOCKET).into(),
         })
     }
 }
 
 /// Returns the socket that a `wal push` command uses.
 pub(super) fn socket_of(command: &str) -> Option<PathBuf> {
-    Pushes::of(command).map(|push_command| push_command.socket)
+    PushCommand::parse(command).map(|push_command| push_command.socket)
 }
 
 /// Returns the program that a command calls, if it is given as an absolute path.
@@ -391,7 +391,7 @@ pub(super) fn program_of(command: &str) -> Option<PathBuf> {
 }
 
 /// Returns the value of an option that is written as `--name value` or `--name=value`.
-fn option<'w>(words: &[&'w str], name: &str) -> Option<&'w str> {
+fn option_value<'w>(words: &[&'w str], name: &str) -> Option<&'w str> {
     let separate = words.windows(2).find(|pair| pair[0] == name).map(|pair| pair[1]);
     let joined = || {
         words
@@ -411,19 +411,19 @@ mod tests {
 
     const COMMAND: &str = "/usr/bin/holdfast-agent wal push --source main --socket /run/h.sock %p";
 
-    fn fit() -> Facts {
+    fn healthy_facts() -> Facts {
         Facts {
             source: "main".into(),
-            name: "main".into(),
+            cluster_name: "main".into(),
             socket: Some("/run/h.sock".into()),
             program: "/usr/bin/holdfast-agent".into(),
             data_directory: "/srv/pg data".into(),
             is_standby: false,
             is_streamed: false,
             archive_mode: "on".into(),
-            pushes: Pushes::of(COMMAND),
-            program_is_there: true,
-            socket_is_ours: true,
+            push_command: PushCommand::parse(COMMAND),
+            program_exists: true,
+            socket_matches: true,
             archive_library: String::new(),
             archive_timeout: Duration::from_secs(60),
             follows_failovers: true,
@@ -434,39 +434,41 @@ mod tests {
             slots_used: 1,
             archiver_fails: false,
             last_failed: None,
-            ready: 0,
-            oldest_ready: Duration::ZERO,
-            wal_space: Some(WalSpace { free: 50, all: 100 }),
+            backlog_files: 0,
+            backlog_age: Duration::ZERO,
+            wal_space: Some(WalSpace { free: 50, total: 100 }),
             server_user: None,
             allow: vec!["/srv/pg data".into()],
             not_allowed: Vec::new(),
             unreadable: Vec::new(),
-            moved: Vec::new(),
+            moved_parts: Vec::new(),
         }
     }
 
-    fn whats(facts: &Facts) -> Vec<String> {
+    fn finding_subjects(facts: &Facts) -> Vec<String> {
         findings(facts).into_iter().map(|finding| finding.what).collect()
     }
 
     #[test]
-    fn each_thing_that_is_wrong_is_found_alone() {
-        assert!(whats(&fit()).is_empty());
+    fn each_problem_yields_exactly_one_finding() {
+        assert!(finding_subjects(&healthy_facts()).is_empty());
         type Spoil = fn(&mut Facts);
         let cases: [(&str, Spoil); 20] = [
             ("socket", |f| f.socket = None),
             ("user", |f| f.server_user = Some("pg".into())),
             ("archive_mode", |f| f.archive_mode = "off".into()),
             ("archive_library", |f| f.archive_library = "basic_archive".into()),
-            ("archive_command", |f| f.pushes = Pushes::of("/bin/true")),
             ("archive_command", |f| {
-                f.pushes = Pushes::of("holdfast-agent wal push --source other %p");
+                f.push_command = PushCommand::parse("/bin/true")
             }),
-            ("archive_command", |f| f.program_is_there = false),
-            ("archive_command", |f| f.socket_is_ours = false),
+            ("archive_command", |f| {
+                f.push_command = PushCommand::parse("holdfast-agent wal push --source other %p");
+            }),
+            ("archive_command", |f| f.program_exists = false),
+            ("archive_command", |f| f.socket_matches = false),
             ("archiver", |f| f.archiver_fails = true),
-            ("archive_status", |f| f.ready = 1000),
-            ("archive_status", |f| f.oldest_ready = Duration::from_secs(3600)),
+            ("archive_status", |f| f.backlog_files = 1000),
+            ("archive_status", |f| f.backlog_age = Duration::from_secs(3600)),
             ("archive_timeout", |f| f.archive_timeout = Duration::ZERO),
             ("recovery_target_timeline", |f| {
                 (f.follows_failovers, f.slots_used) = (false, 1)
@@ -474,41 +476,41 @@ mod tests {
             ("full_page_writes", |f| f.full_page_writes = false),
             ("data_checksums", |f| f.data_checksums = false),
             ("max_replication_slots", |f| f.slots_max = 1),
-            ("pg_wal", |f| f.wal_space = Some(WalSpace { free: 5, all: 100 })),
+            ("pg_wal", |f| f.wal_space = Some(WalSpace { free: 5, total: 100 })),
             ("allow", |f| f.not_allowed = vec!["/srv/ts".into()]),
             ("/srv/pg data/base/5", |f| {
-                f.moved = vec!["/srv/pg data/base/5".into()];
+                f.moved_parts = vec!["/srv/pg data/base/5".into()];
             }),
             ("/srv/ts", |f| {
                 f.unreadable = vec![("/srv/ts".into(), "denied".into())];
             }),
         ];
         for (subject, break_setting) in cases {
-            let mut facts = fit();
+            let mut facts = healthy_facts();
             break_setting(&mut facts);
-            assert_eq!(whats(&facts), [subject]);
+            assert_eq!(finding_subjects(&facts), [subject]);
         }
         let standby = Facts {
             is_standby: true,
             archive_timeout: Duration::ZERO,
-            ..fit()
+            ..healthy_facts()
         };
         assert!(
-            whats(&standby).is_empty(),
+            finding_subjects(&standby).is_empty(),
             "archive_timeout has no effect on a standby"
         );
     }
 
     #[test]
-    fn the_command_that_is_advised_is_one_that_is_accepted() {
+    fn recommended_archive_command_passes_the_check() {
         let facts = Facts {
-            pushes: None,
-            ..fit()
+            push_command: None,
+            ..healthy_facts()
         };
         let fix = &findings(&facts)[0].fix;
         assert_eq!(fix.split('\'').nth(1), Some(COMMAND), "{fix}");
         let joined = "'/usr/bin/holdfast-agent' wal push --socket=/run/h.sock --source=main %p";
-        assert_eq!(Pushes::of(joined), Pushes::of(COMMAND));
+        assert_eq!(PushCommand::parse(joined), PushCommand::parse(COMMAND));
         assert_eq!(program_of(joined), Some("/usr/bin/holdfast-agent".into()));
         assert_eq!(program_of("cp %p /x"), None);
         assert_eq!(
@@ -518,13 +520,13 @@ mod tests {
     }
 
     #[test]
-    fn the_lines_that_are_advised_lose_nothing_that_was_set() {
+    fn recommended_fixes_preserve_existing_settings() {
         let facts = Facts {
             socket: None,
             not_allowed: vec!["/srv/ts".into()],
             slots_max: 40,
             slots_used: 40,
-            ..fit()
+            ..healthy_facts()
         };
         let fixes: Vec<String> = findings(&facts).into_iter().map(|finding| finding.fix).collect();
         assert!(
@@ -537,7 +539,7 @@ mod tests {
         let facts = Facts {
             archiver_fails: true,
             last_failed: Some("000000010000000000000007".into()),
-            ..fit()
+            ..healthy_facts()
         };
         let fix = &findings(&facts)[0].fix;
         let manual_push = "cd '/srv/pg data' && /usr/bin/holdfast-agent wal push --source main --socket /run/h.sock \

@@ -16,7 +16,7 @@ const RELEASE_FACTOR: u64 = 9;
 const RELEASE_MIN: u64 = 1 << 30;
 /// The suggested slot limit in MiB when the free space is unknown.
 const DEFAULT_LIMIT_MIB: u64 = 10 << 10;
-const NAMES: &str = "synchronous_standby_names";
+const STANDBY_NAMES_SETTING: &str = "synchronous_standby_names";
 
 /// Findings by severity.
 #[derive(Debug, Default)]
@@ -35,16 +35,16 @@ pub(super) fn concerns(view: &ServerView, slot: &str, is_synchronous: bool) -> C
             format!("if it replaces the original, run:\nALTER SYSTEM RESET {RESTORED_SETTING};\nSELECT pg_reload_conf();"),
         ));
     }
-    retention(view, slot, &mut found);
+    check_retention(view, slot, &mut found);
     if is_synchronous {
-        synchronous(view, slot, &mut found);
+        check_synchronous(view, slot, &mut found);
     } else if view.standby_names.matches(slot) {
         let why = "it matches the agent, which streams asynchronously: commits wait for its delayed confirmation, and \
                    it can take the place of a standby, also for synchronous_commit = remote_apply";
         let fix = format!(
             "list only the standbys, by name, without * or {slot}; or set `streaming: sync` in the source"
         );
-        found.problems.push(finding(NAMES, why, fix));
+        found.problems.push(finding(STANDBY_NAMES_SETTING, why, fix));
     }
     found
 }
@@ -78,7 +78,7 @@ pub(super) fn advice(view: &ServerView) -> Vec<Finding> {
             format!(
                 "{why}: if streaming stops, the slot retains WAL until the disk is full and the server stops"
             ),
-            set("max_slot_wal_keep_size", &format!("{half_mib}MB")),
+            alter_system("max_slot_wal_keep_size", &format!("{half_mib}MB")),
         ));
     }
     if view.has_idle_archiver {
@@ -103,11 +103,11 @@ pub(super) fn leftovers(view: &ServerView, slot: &str) -> Vec<Finding> {
     }
     if view.standby_names.lists(slot) {
         found.push(finding(
-            NAMES,
+            STANDBY_NAMES_SETTING,
             format!("it lists {slot}, but the source is not streamed, so commits can wait indefinitely"),
             format!(
                 "remove {slot} from it; if it lists no standby, run:\n{}",
-                set(NAMES, "")
+                alter_system(STANDBY_NAMES_SETTING, "")
             ),
         ));
     }
@@ -120,7 +120,7 @@ pub(super) fn summary(finding: &Finding) -> String {
     format!("{what}: {why}. Fix: {}", fix.replace('\n', " "))
 }
 
-fn retention(view: &ServerView, slot: &str, found: &mut Concerns) {
+fn check_retention(view: &ServerView, slot: &str, found: &mut Concerns) {
     let retained = view.retained;
     if retained <= NORMAL_SEGMENTS * u64::from(view.segment_size.bytes()) {
         return;
@@ -153,23 +153,23 @@ fn retention(view: &ServerView, slot: &str, found: &mut Concerns) {
     }
 }
 
-fn synchronous(view: &ServerView, slot: &str, found: &mut Concerns) {
+fn check_synchronous(view: &ServerView, slot: &str, found: &mut Concerns) {
     let names = &view.standby_names;
     let state = view.sync_state.as_deref();
-    let fix = set(NAMES, &names.with_first(slot));
+    let fix = alter_system(STANDBY_NAMES_SETTING, &names.with_first(slot));
     if !names.matches(slot) {
         let why = format!("it does not list {slot}, so commits do not wait for the agent and can be lost");
-        found.problems.push(finding(NAMES, why, fix));
+        found.problems.push(finding(STANDBY_NAMES_SETTING, why, fix));
     } else if !names.requires(slot) {
         let fix = format!(
             "list only {slot} and the standbys that every commit must wait for, and require all of them"
         );
         if state == Some("sync") {
             let why = "another connection takes the agent's place whenever the agent disconnects; commits can then be lost";
-            found.warnings.push(finding(NAMES, why, fix));
+            found.warnings.push(finding(STANDBY_NAMES_SETTING, why, fix));
         } else {
             let why = "another connection can confirm commits in the agent's place, so they can be lost";
-            found.problems.push(finding(NAMES, why, fix));
+            found.problems.push(finding(STANDBY_NAMES_SETTING, why, fix));
         }
     } else if state == Some("potential") {
         found.problems.push(finding(
@@ -185,7 +185,7 @@ fn synchronous(view: &ServerView, slot: &str, found: &mut Concerns) {
                 "it is {}, so commits do not wait for the agent and can be lost",
                 view.synchronous_commit
             ),
-            set("synchronous_commit", "on"),
+            alter_system("synchronous_commit", "on"),
         ));
     }
     if view.unsynchronised > 0 {
@@ -201,7 +201,7 @@ fn synchronous(view: &ServerView, slot: &str, found: &mut Concerns) {
 }
 
 /// Returns the SQL that changes a setting and reloads the configuration.
-fn set(name: &str, value: &str) -> String {
+fn alter_system(name: &str, value: &str) -> String {
     let value = value.replace('\'', "''");
     format!("ALTER SYSTEM SET {name} = '{value}';\nSELECT pg_reload_conf();")
 }

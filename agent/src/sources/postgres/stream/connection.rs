@@ -43,9 +43,9 @@ pub(super) struct Replication {
 impl Replication {
     /// Connects and logs in. `name` is what `synchronous_standby_names` matches.
     pub async fn connect(settings: &Config, name: &str) -> Result<Self> {
-        in_time(async {
+        with_timeout(async {
             let mut this = Self {
-                socket: socket(settings).await.map_err(lost)?,
+                socket: open_socket(settings).await.map_err(connection_error)?,
                 input: BytesMut::new(),
             };
             this.log_in(settings, name).await?;
@@ -69,14 +69,14 @@ impl Replication {
             settings.get_password().ok_or_else(missing)
         };
         let mut out = BytesMut::new();
-        frontend::startup_message(parameters, &mut out).map_err(lost)?;
+        frontend::startup_message(parameters, &mut out).map_err(connection_error)?;
         let mut scram: Option<ScramSha256> = None;
         loop {
             self.send(&out.split()).await?;
             let message = self.receive().await?;
             let step = match ServerMessage::parse(&message)? {
                 ServerMessage::Authentication(step) => step,
-                ServerMessage::Error { code, text } => return Err(refusal(&code, text)),
+                ServerMessage::Error { code, text } => return Err(server_error(&code, text)),
                 ServerMessage::Ready => return Ok(()),
                 _ => continue,
             };
@@ -92,7 +92,7 @@ impl Replication {
                     frontend::sasl_initial_response(SCRAM_SHA_256, exchange.message(), &mut out)
                 }
                 (Authentication::ScramContinue(challenge), Some(mut exchange)) => {
-                    exchange.update(challenge).map_err(lost)?;
+                    exchange.update(challenge).map_err(connection_error)?;
                     frontend::sasl_response(scram.insert(exchange).message(), &mut out)
                 }
                 (Authentication::ScramFinal(signature), Some(mut exchange)) => exchange.finish(signature),
@@ -102,7 +102,7 @@ impl Replication {
                     ));
                 }
             };
-            written.map_err(lost)?;
+            written.map_err(connection_error)?;
         }
     }
 
@@ -141,7 +141,7 @@ impl Replication {
     /// Drops a slot if it exists, and returns whether it did. This fails while a connection uses the slot.
     pub async fn drop_slot(&mut self, slot: &str) -> Result<bool> {
         let command = format!("DROP_REPLICATION_SLOT {slot}");
-        let row = self.command_unless(&command, Some(&SqlState::UNDEFINED_OBJECT));
+        let row = self.try_command(&command, Some(&SqlState::UNDEFINED_OBJECT));
         Ok(row.await?.is_some())
     }
 
@@ -155,7 +155,7 @@ impl Replication {
     /// The value of a setting; empty if the server does not know it.
     pub async fn show(&mut self, name: &str) -> Result<String> {
         let command = format!("SHOW {name}");
-        let row = self.command_unless(&command, Some(&SqlState::UNDEFINED_OBJECT));
+        let row = self.try_command(&command, Some(&SqlState::UNDEFINED_OBJECT));
         Ok(row.await?.and_then(|row| text(&row, 0)).unwrap_or_default())
     }
 
@@ -169,7 +169,7 @@ impl Replication {
     /// Tells the server that the WAL before `durable` is stored.
     pub async fn confirm(&mut self, durable: Lsn, wants_reply: bool) -> Result<()> {
         let status = standby_status(durable, SystemClock.wall(), wants_reply);
-        in_time(self.send(&status)).await
+        with_timeout(self.send(&status)).await
     }
 
     /// Ends the connection without an error in the server's log.
@@ -190,7 +190,13 @@ impl Replication {
             if self.input.capacity() - self.input.len() < READ_LEN / 2 {
                 self.input.reserve(READ_LEN);
             }
-            if self.socket.read_buf(&mut self.input).await.map_err(lost)? == 0 {
+            if self
+                .socket
+                .read_buf(&mut self.input)
+                .await
+                .map_err(connection_error)?
+                == 0
+            {
                 return Err(unavailable("the server closed the connection"));
             }
         }
@@ -198,12 +204,12 @@ impl Replication {
 
     /// Runs a command, and returns its only row.
     async fn command(&mut self, command: &str) -> Result<Row> {
-        Ok(self.command_unless(command, None).await?.unwrap_or_default())
+        Ok(self.try_command(command, None).await?.unwrap_or_default())
     }
 
     /// Like [`Self::command`], but returns `None` if the server reports the `expected` error.
-    async fn command_unless(&mut self, command: &str, expected: Option<&SqlState>) -> Result<Option<Row>> {
-        in_time(async {
+    async fn try_command(&mut self, command: &str, expected: Option<&SqlState>) -> Result<Option<Row>> {
+        with_timeout(async {
             self.query(command).await?;
             let mut result = Ok(Some(Row::new()));
             loop {
@@ -221,7 +227,7 @@ impl Replication {
                     ServerMessage::Error { code, .. } if expected == Some(&SqlState::from_code(&code)) => {
                         result = Ok(None);
                     }
-                    ServerMessage::Error { code, text } => result = Err(refusal(&code, text)),
+                    ServerMessage::Error { code, text } => result = Err(server_error(&code, text)),
                     ServerMessage::Ready => return result,
                     _ => {}
                 }
@@ -232,12 +238,12 @@ impl Replication {
 
     async fn query(&mut self, command: &str) -> Result<()> {
         let mut out = BytesMut::new();
-        frontend::query(command, &mut out).map_err(lost)?;
-        in_time(self.send(&out)).await
+        frontend::query(command, &mut out).map_err(connection_error)?;
+        with_timeout(self.send(&out)).await
     }
 
     async fn send(&mut self, bytes: &[u8]) -> Result<()> {
-        self.socket.write_all(bytes).await.map_err(lost)
+        self.socket.write_all(bytes).await.map_err(connection_error)
     }
 }
 
@@ -246,7 +252,7 @@ fn text(row: &Row, index: usize) -> Option<String> {
 }
 
 /// Opens a socket to the configured server. The server is on this host, so the agent does not use TLS.
-async fn socket(settings: &Config) -> io::Result<Box<dyn Socket>> {
+async fn open_socket(settings: &Config) -> io::Result<Box<dyn Socket>> {
     let port = settings.get_ports().first().copied().unwrap_or(DEFAULT_PORT);
     let socket = match (settings.get_hostaddrs().first(), settings.get_hosts().first()) {
         (Some(address), _) => TcpStream::connect((*address, port)).await?,
@@ -261,13 +267,13 @@ async fn socket(settings: &Config) -> io::Result<Box<dyn Socket>> {
     Ok(Box::new(socket))
 }
 
-async fn in_time<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
+async fn with_timeout<T>(work: impl Future<Output = Result<T>>) -> Result<T> {
     let result = tokio::time::timeout(TIMEOUT, work).await;
     result.unwrap_or_else(|_| Err(failure(ErrorKind::Timeout, "the server did not respond in time")))
 }
 
 /// Converts an error that the server reported. A missing WAL file is `NotFound`.
-pub(super) fn refusal(code: &str, text: String) -> AgentError {
+pub(super) fn server_error(code: &str, text: String) -> AgentError {
     let (code, text) = (SqlState::from_code(code), format!("replication failed: {text}"));
     let is_missing = code == SqlState::UNDEFINED_FILE;
     failure(
@@ -292,6 +298,6 @@ fn denied(message: &str) -> AgentError {
     failure(ErrorKind::Denied, message)
 }
 
-fn lost(error: io::Error) -> AgentError {
+fn connection_error(error: io::Error) -> AgentError {
     unavailable(format!("the replication connection failed: {error}"))
 }

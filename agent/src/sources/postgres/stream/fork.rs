@@ -9,7 +9,7 @@ use std::path::Path;
 const FILE: &str = "fork.json";
 const FILE_MAX: usize = 4096;
 /// How long the warning is shown; the same as for a gap.
-const SHOWN_MS: u64 = 24 * 3600 * 1000;
+const WARNING_LIFETIME_MS: u64 = 24 * 3600 * 1000;
 
 /// The most recent timeline fork that abandoned WAL which was already stored.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -32,6 +32,6 @@ impl Fork {
 
     /// Returns the warning, unless it has expired.
     pub fn warning(&self, now: UnixMillis) -> Option<String> {
-        (now.saturating_sub(self.at) < SHOWN_MS).then(|| self.text.clone())
+        (now.saturating_sub(self.at) < WARNING_LIFETIME_MS).then(|| self.text.clone())
     }
 }

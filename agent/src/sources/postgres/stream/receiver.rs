@@ -4,7 +4,7 @@
 //! it is read, so the journal never has a hole. If the server has already finished a segment, only the file is stored.
 
 use super::{
-    connection::{Replication, failure, refusal, unavailable},
+    connection::{Replication, failure, server_error, unavailable},
     segment_file::SegmentFile,
 };
 use crate::{
@@ -23,11 +23,11 @@ use tokio::{
 };
 
 /// The interval of status updates, and of heartbeats on an idle server.
-const TICK: Duration = Duration::from_secs(1);
+const STATUS_INTERVAL: Duration = Duration::from_secs(1);
 /// The agent disconnects when storage makes no progress for this long, because a server that shuts down waits for it.
-const STALL: Duration = Duration::from_secs(10);
+const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time without a message from the server, which is asked for a reply every second.
-const SILENCE: Duration = Duration::from_secs(60);
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Minimum interval between replies that report no progress. A server that is shutting down requests another reply as
 /// soon as it receives one.
 const REPLY_INTERVAL: Duration = Duration::from_millis(100);
@@ -55,7 +55,7 @@ pub(super) struct Progress {
 
 /// Why a connection ended without a failure.
 #[derive(Debug, Clone, Copy)]
-pub(super) enum Ended {
+pub(super) enum EndReason {
     /// The timeline ended at this segment boundary, or archiving took too long to stay connected.
     At(Lsn),
     /// The server no longer has the segment that starts here.
@@ -76,19 +76,19 @@ pub(super) struct Receiver<'a> {
     /// The server's `pg_wal`.
     pub wal_dir: &'a Path,
     /// When the last status update was sent.
-    pub replied: Instant,
+    pub last_reply: Instant,
 }
 
 impl Receiver<'_> {
     /// Streams until the connection should be replaced.
-    pub async fn run(mut self) -> Result<Ended> {
+    pub async fn run(mut self) -> Result<EndReason> {
         let reason = self.receive().await;
         self.connection.close().await;
         reason
     }
 
-    async fn receive(&mut self) -> Result<Ended> {
-        let mut ticks = tokio::time::interval_at(Instant::now() + TICK, TICK);
+    async fn receive(&mut self) -> Result<EndReason> {
+        let mut ticks = tokio::time::interval_at(Instant::now() + STATUS_INTERVAL, STATUS_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let writer = self.writer;
         let mut failed = pin!(writer.failed());
@@ -100,7 +100,7 @@ impl Receiver<'_> {
                 error = &mut failed => return Err(error),
                 Ok(()) = self.durable.changed() => {
                     last_progress = Instant::now();
-                    if self.note_durable() {
+                    if self.update_confirmed() {
                         self.reply(false).await?;
                     }
                 }
@@ -108,10 +108,10 @@ impl Receiver<'_> {
                     if *self.durable.borrow() >= writer.position() {
                         last_progress = Instant::now();
                     }
-                    if last_progress.elapsed() > STALL {
+                    if last_progress.elapsed() > STALL_TIMEOUT {
                         return Err(stalled());
                     }
-                    if last_message.elapsed() > SILENCE {
+                    if last_message.elapsed() > SILENCE_TIMEOUT {
                         return Err(failure(ErrorKind::Timeout, "the server stopped responding"));
                     }
                     if has_started {
@@ -138,7 +138,7 @@ impl Receiver<'_> {
         }
     }
 
-    async fn handle(&mut self, message: ServerMessage<'_>) -> Result<Option<Ended>> {
+    async fn handle(&mut self, message: ServerMessage<'_>) -> Result<Option<EndReason>> {
         match message {
             ServerMessage::Wal {
                 start,
@@ -162,20 +162,20 @@ impl Receiver<'_> {
             } => {
                 if sent_end == self.file.end() && self.is_current() && self.progress.overlap.is_none() {
                     self.align(sent_end).await?;
-                    let time = self.time(sent_at);
+                    let time = self.complete_time(sent_at);
                     self.writer.heartbeat_at(time);
                 }
-                if wants_reply && self.replied.elapsed() >= REPLY_INTERVAL {
+                if wants_reply && self.last_reply.elapsed() >= REPLY_INTERVAL {
                     self.reply(false).await?;
                 }
                 Ok(None)
             }
             ServerMessage::Error { code, text } => {
-                let (error, next) = (refusal(&code, text), self.file.segment().start());
+                let (error, next) = (server_error(&code, text), self.file.segment().start());
                 match error.kind() {
-                    ErrorKind::NotFound => Ok(Some(Ended::Removed(next))),
+                    ErrorKind::NotFound => Ok(Some(EndReason::Removed(next))),
                     // object_in_use
-                    _ if code == "55006" => Ok(Some(Ended::SlotBusy)),
+                    _ if code == "55006" => Ok(Some(EndReason::SlotBusy)),
                     _ => Err(error),
                 }
             }
@@ -186,7 +186,7 @@ impl Receiver<'_> {
         }
     }
 
-    async fn store(&mut self, mut bytes: &[u8], sent_at: UnixMillis) -> Result<Option<Ended>> {
+    async fn store(&mut self, mut bytes: &[u8], sent_at: UnixMillis) -> Result<Option<EndReason>> {
         while !bytes.is_empty() {
             let start = self.file.end();
             let overlap_len = self
@@ -198,12 +198,12 @@ impl Receiver<'_> {
             bytes = rest;
             self.file.push(piece);
             if let Some(overlap) = self.progress.overlap {
-                self.compare(overlap).await?;
+                self.check_overlap(overlap).await?;
             } else if self.file.segment().holds(self.progress.server_end) && self.file.missing() > 0 {
                 self.align(start).await?;
-                let (time, cursor) = (self.time(sent_at), self.file.digest());
+                let (time, cursor) = (self.complete_time(sent_at), self.file.digest());
                 let append = self.writer.append_at(time, piece, Some(&cursor));
-                tokio::time::timeout(STALL, append)
+                tokio::time::timeout(STALL_TIMEOUT, append)
                     .await
                     .map_err(|_| stalled())??;
             }
@@ -218,7 +218,7 @@ impl Receiver<'_> {
     }
 
     /// Once the WAL up to the journal's end has been received again, checks that it matches the journal.
-    async fn compare(&mut self, overlap: Overlap) -> Result<()> {
+    async fn check_overlap(&mut self, overlap: Overlap) -> Result<()> {
         if self.file.end() < overlap.end {
             return Ok(());
         }
@@ -230,12 +230,12 @@ impl Receiver<'_> {
             return Err(diverged(&self.context.source, &detail));
         }
         self.progress.overlap = None;
-        self.note_durable();
+        self.update_confirmed();
         self.reply(false).await
     }
 
     /// Archives the finished segment, and confirms it.
-    async fn archive(&mut self) -> Result<Option<Ended>> {
+    async fn archive(&mut self) -> Result<Option<EndReason>> {
         let (writer, path, end) = (self.writer, self.file.path().to_owned(), self.file.end());
         let name = WalFile::Segment(self.file.segment());
         self.file.copy_time(self.wal_dir).await?;
@@ -245,7 +245,7 @@ impl Receiver<'_> {
                 result?;
                 true
             }
-            _ = tokio::time::timeout(STALL, self.keep_alive()) => false,
+            _ = tokio::time::timeout(STALL_TIMEOUT, self.keep_alive()) => false,
         };
         if !is_connected {
             self.connection.close().await;
@@ -257,7 +257,7 @@ impl Receiver<'_> {
             self.reply(false).await?;
         }
         if !is_connected || self.leg.to == Some(end) {
-            return Ok(Some(Ended::At(end)));
+            return Ok(Some(EndReason::At(end)));
         }
         self.file.advance()?;
         Ok(None)
@@ -268,9 +268,9 @@ impl Receiver<'_> {
         loop {
             tokio::select! {
                 Ok(()) = self.durable.changed() => {}
-                () = tokio::time::sleep(TICK) => {}
+                () = tokio::time::sleep(STATUS_INTERVAL) => {}
             }
-            self.note_durable();
+            self.update_confirmed();
             if self.reply(false).await.is_err() {
                 return;
             }
@@ -289,11 +289,13 @@ impl Receiver<'_> {
             )));
         }
         let switch = self.writer.switch(position, None);
-        tokio::time::timeout(STALL, switch).await.map_err(|_| stalled())?
+        tokio::time::timeout(STALL_TIMEOUT, switch)
+            .await
+            .map_err(|_| stalled())?
     }
 
     /// Advances the confirmed position to the one that the controllers have acknowledged. Returns whether it advanced.
-    fn note_durable(&mut self) -> bool {
+    fn update_confirmed(&mut self) -> bool {
         let durable = *self.durable.borrow();
         // The journal's end counts only once the server has sent the same bytes again.
         // A segment's end counts only once it is archived.
@@ -310,7 +312,7 @@ impl Receiver<'_> {
 
     async fn reply(&mut self, wants_reply: bool) -> Result<()> {
         let confirmed = Some(self.progress.confirmed).filter(|end| *end >= self.progress.slot_start);
-        self.replied = Instant::now();
+        self.last_reply = Instant::now();
         self.connection
             .confirm(confirmed.unwrap_or(Lsn::ZERO), wants_reply)
             .await
@@ -322,7 +324,7 @@ impl Receiver<'_> {
     }
 
     /// The time up to which every commit has been received, by the controllers' clock.
-    fn time(&mut self, sent_at: UnixMillis) -> UnixMillis {
+    fn complete_time(&mut self, sent_at: UnixMillis) -> UnixMillis {
         // The server shares this host's clock. Its message may have waited in the socket.
         let age = SystemClock.wall().saturating_sub(sent_at);
         let sent = self.writer.now().saturating_sub(age);

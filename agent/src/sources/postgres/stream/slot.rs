@@ -122,7 +122,7 @@ impl ServerView {
             }
         } else {
             let path = data_directory.join("pg_replslot").join(slot).join("state");
-            blocking(move || saved_slot(&path)).await?
+            blocking(move || read_slot_state(&path)).await?
         };
         let end = connection.identify().await?.position;
         Ok(Self {
@@ -205,7 +205,7 @@ async fn free_space(data_directory: &Path) -> Option<u64> {
 
 /// Reads a slot's state file. The file dates from the slot's creation or the last checkpoint, which is when the server
 /// removes WAL. Blocks.
-fn saved_slot(path: &Path) -> Result<Slot> {
+fn read_slot_state(path: &Path) -> Result<Slot> {
     let mut head = [0; STATE_RESTART_LSN + 8];
     match std::fs::File::open(path).and_then(|mut file| io::Read::read_exact(&mut file, &mut head)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Slot::Missing),
@@ -266,15 +266,15 @@ mod tests {
     fn a_slot_is_read_from_its_state_file() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("state");
-        assert_eq!(saved_slot(&path).unwrap(), Slot::Missing);
+        assert_eq!(read_slot_state(&path).unwrap(), Slot::Missing);
         let mut state = [0; 200];
         std::fs::write(&path, state).unwrap();
-        assert!(saved_slot(&path).is_err());
+        assert!(read_slot_state(&path).is_err());
         state[..4].copy_from_slice(&STATE_MAGIC.to_ne_bytes());
         for (start, slot) in [(0_u64, Slot::Invalid), (77, Slot::Retains(Lsn(77)))] {
             state[96..104].copy_from_slice(&start.to_ne_bytes());
             std::fs::write(&path, state).unwrap();
-            assert_eq!(saved_slot(&path).unwrap(), slot);
+            assert_eq!(read_slot_state(&path).unwrap(), slot);
         }
     }
 

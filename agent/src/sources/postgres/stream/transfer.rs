@@ -2,7 +2,7 @@
 
 use super::{
     connection::{Replication, failure, unavailable},
-    receiver::{Ended, Overlap, Progress, Receiver, diverged},
+    receiver::{EndReason, Overlap, Progress, Receiver, diverged},
     segment_file::SegmentFile,
 };
 use crate::{
@@ -78,19 +78,19 @@ impl Transfer<'_> {
                 leg,
                 file: SegmentFile::create(self.context.dir.join("segment"), self.segment_at(from))?,
                 wal_dir: &self.wal_dir,
-                replied: Instant::now(),
+                last_reply: Instant::now(),
             };
             match receiver.run().await? {
-                Ended::At(next) => (from, busy) = (next, 0),
-                Ended::Removed(at) => {
+                EndReason::At(next) => (from, busy) = (next, 0),
+                EndReason::Removed(at) => {
                     from = self.skip(self.segment_at(at)).await?;
                     progress.overlap = None;
                 }
-                Ended::SlotBusy if busy < BUSY_TRIES => {
+                EndReason::SlotBusy if busy < BUSY_TRIES => {
                     busy += 1;
                     tokio::time::sleep(BUSY_PAUSE).await;
                 }
-                Ended::SlotBusy => {
+                EndReason::SlotBusy => {
                     let message = format!(
                         "another connection uses the slot {}; see pg_replication_slots",
                         self.slot
@@ -103,7 +103,7 @@ impl Transfer<'_> {
     }
 
     /// A warning if the journal ends with WAL that the server's timeline does not include.
-    pub fn abandoned(&self) -> Option<String> {
+    pub fn fork_warning(&self) -> Option<String> {
         let position = self.resume.as_ref()?.position;
         let old = TimelineId::new(u32::try_from(position.stream.0).ok()?)?;
         let (end, new) = (Lsn(position.offset), self.identity.timeline);
@@ -157,7 +157,7 @@ impl Transfer<'_> {
     /// Refuses a server that is still writing a segment which the journal has in full.
     async fn check_unfinished(&self, connection: &mut Replication) -> Result<()> {
         let current = self.segment_at(self.identity.position);
-        let is_archived = !archived(self.context, &[WalFile::Segment(current)])
+        let is_archived = !find_archived(self.context, &[WalFile::Segment(current)])
             .await?
             .is_empty();
         // The server may have finished and pushed it in the meantime.
@@ -222,7 +222,7 @@ impl Transfer<'_> {
                 return Ok(to);
             }
             let names: Vec<WalFile> = batch.iter().copied().map(WalFile::Segment).collect();
-            let found = archived(self.context, &names).await?;
+            let found = find_archived(self.context, &names).await?;
             if let Some(missing) = batch.iter().find(|segment| !found.contains(&segment.to_string())) {
                 return Ok(missing.start());
             }
@@ -239,7 +239,7 @@ impl Transfer<'_> {
             .take(JOURNAL_NAMES_ASKED)
             .collect();
         let names: Vec<WalFile> = timelines.iter().copied().map(WalFile::History).collect();
-        let found = archived(self.context, &names).await?;
+        let found = find_archived(self.context, &names).await?;
         timelines.retain(|ancestor| !found.contains(&WalFile::History(*ancestor).to_string()));
         timelines.insert(0, timeline);
         let path = self.context.dir.join("history");
@@ -277,7 +277,7 @@ impl Transfer<'_> {
 }
 
 /// Returns the names of those `files` that are in the journal.
-async fn archived(context: &FollowerContext, files: &[WalFile]) -> Result<BTreeSet<String>> {
+async fn find_archived(context: &FollowerContext, files: &[WalFile]) -> Result<BTreeSet<String>> {
     if files.is_empty() {
         return Ok(BTreeSet::new());
     }

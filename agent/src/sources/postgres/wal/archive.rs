@@ -15,7 +15,7 @@ use super::cluster_files::{Candidate, ClusterFiles, Stamp};
 use crate::{
     config::Config,
     error::{AgentError, Result},
-    journal::{Journal, Opened, Sealing, Session, blocking, is_over, wire},
+    journal::{Journal, PageSession, Sealing, Session, blocking, is_session_ended, wire},
     remote::data_client,
     state::State,
 };
@@ -27,7 +27,7 @@ use holdfast_net::{
 use holdfast_postgres::{SystemId, TimelineId, WalFile};
 use holdfast_proto::v1::{AppendJournalResponse, FindJournalRequest, FindJournalResponse};
 use monitor::Monitor;
-use page_size::PageRoom;
+use page_size::PageBudget;
 use parking_lot::Mutex;
 use std::{
     collections::HashMap,
@@ -44,21 +44,21 @@ use tokio::{
 };
 
 /// Maximum number of other ready files that are archived together with a pushed file.
-const READY_MAX: usize = JOURNAL_PAGE_FILES - 1;
+const EXTRA_FILES_MAX: usize = JOURNAL_PAGE_FILES - 1;
 /// Maximum number of files that are archived ahead of their push. The server pushes them next.
-const AHEAD_MAX: usize = 4 * JOURNAL_PAGE_FILES;
+const ARCHIVED_AHEAD_MAX: usize = 4 * JOURNAL_PAGE_FILES;
 /// Maximum number of retries of a page after its session expired or the controllers lacked chunks.
-const TRIES: usize = 3;
+const REOPEN_RETRIES_MAX: usize = 3;
 /// How long a push is retried while no controller responds, before the server is told to retry. After three failures,
 /// the server waits for a minute.
-const PATIENCE: Duration = Duration::from_secs(20);
+const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
 /// Timeout for a page of several files. After it, the pushed file is sent alone.
-const TOGETHER: Duration = Duration::from_secs(40);
+const BATCH_TIMEOUT: Duration = Duration::from_secs(40);
 /// The pause between retries.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// Timeout for a query that is not retried.
-const QUESTION_TIMEOUT: Duration = Duration::from_secs(2);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Archives the WAL files of one source, one page at a time.
 pub(super) struct Archive {
@@ -67,26 +67,26 @@ pub(super) struct Archive {
     tls: ClientTls,
     settings: watch::Receiver<Arc<Config>>,
     /// Files that were archived with an earlier page, and that the server has not pushed yet.
-    ahead: Mutex<HashMap<WalFile, Stamp>>,
+    archived_ahead: Mutex<HashMap<WalFile, Stamp>>,
     /// The timeline whose history file is known to be archived, or to be missing on the server.
-    history: Mutex<Option<TimelineId>>,
+    history_timeline: Mutex<Option<TimelineId>>,
     journal: Arc<Journal>,
     /// The size budget of the next page.
-    room: PageRoom,
+    page_budget: PageBudget,
     /// The data directory and UID of the last client. No directory is kept open, because its disk may be unmounted.
-    place: Mutex<Option<(PathBuf, u32)>>,
+    data_dir_and_uid: Mutex<Option<(PathBuf, u32)>>,
     /// The last observed state of the server.
     monitor: Mutex<Monitor>,
     /// The generation of the journal when it was last opened.
     generation: AtomicU64,
     /// The last push failed because the controllers were unavailable.
-    is_away: AtomicBool,
+    is_unreachable: AtomicBool,
     /// The spool, if the source has one.
     spooling: Option<Spooling>,
     /// Whether the journal has WAL from a time when the source was streamed.
     was_streamed: OnceCell<bool>,
     /// When a segment was last refused for differing from the streamed WAL, and the message.
-    refused: Mutex<Option<(Instant, String)>>,
+    last_refusal: Mutex<Option<(Instant, String)>>,
 }
 
 impl Archive {
@@ -100,17 +100,17 @@ impl Archive {
             state: Arc::clone(&journal.state),
             tls: journal.tls.clone(),
             settings,
-            ahead: Mutex::default(),
-            history: Mutex::default(),
+            archived_ahead: Mutex::default(),
+            history_timeline: Mutex::default(),
             journal,
-            room: PageRoom::new(),
-            place: Mutex::default(),
+            page_budget: PageBudget::new(),
+            data_dir_and_uid: Mutex::default(),
             monitor: Mutex::default(),
             generation: AtomicU64::new(0),
-            is_away: AtomicBool::new(false),
+            is_unreachable: AtomicBool::new(false),
             spooling,
             was_streamed: OnceCell::new(),
-            refused: Mutex::default(),
+            last_refusal: Mutex::default(),
         }
     }
 
@@ -127,8 +127,8 @@ impl Archive {
     ///
     /// # Errors
     /// If the file was not archived.
-    pub async fn keep(self: &Arc<Self>, files: Arc<ClusterFiles>, name: WalFile) -> Result<()> {
-        let must_fail_fast = self.is_away.load(Ordering::Relaxed) && files.postmaster.is_stopping;
+    pub async fn archive_file(self: &Arc<Self>, files: Arc<ClusterFiles>, name: WalFile) -> Result<()> {
+        let must_fail_fast = self.is_unreachable.load(Ordering::Relaxed) && files.postmaster.is_stopping;
         if must_fail_fast {
             // Fail fast during an outage. A server that is shutting down tries six times, then keeps the file for its
             // next start.
@@ -138,17 +138,17 @@ impl Archive {
             if self.is_left_to_stream(&files, name).await? {
                 return Ok(());
             }
-            self.keep_history(&files, name).await?;
-            self.inspect(&files, name).await?;
-            self.keep_one(Arc::clone(&files), name).await
+            self.archive_history(&files, name).await?;
+            self.check_wal_level(&files, name).await?;
+            self.archive_one(Arc::clone(&files), name).await
         };
         let result = result.await;
         let error = result.as_ref().err();
-        self.is_away.store(
+        self.is_unreachable.store(
             error.is_some_and(|error| error.kind().is_transient()),
             Ordering::Relaxed,
         );
-        self.note_push(error);
+        self.record_push(error);
         result
     }
 
@@ -156,12 +156,15 @@ impl Archive {
     ///
     /// PostgreSQL recovery cannot follow a timeline without this file. A server that was not archiving when the
     /// timeline began, such as a restored one, never pushes it.
-    async fn keep_history(self: &Arc<Self>, files: &Arc<ClusterFiles>, name: WalFile) -> Result<()> {
+    async fn archive_history(self: &Arc<Self>, files: &Arc<ClusterFiles>, name: WalFile) -> Result<()> {
         let timeline = name.timeline();
-        if timeline == TimelineId::FIRST || *self.history.lock() == Some(timeline) {
+        if timeline == TimelineId::FIRST || *self.history_timeline.lock() == Some(timeline) {
             return Ok(());
         }
-        match self.keep_one(Arc::clone(files), WalFile::History(timeline)).await {
+        match self
+            .archive_one(Arc::clone(files), WalFile::History(timeline))
+            .await
+        {
             Err(AgentError::Io { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
                 tracing::warn!(
                     source = %self.source, %timeline,
@@ -170,69 +173,72 @@ impl Archive {
             }
             result => {
                 result?;
-                tokio::spawn(Arc::clone(self).backfill(files.place.clone(), timeline));
+                tokio::spawn(Arc::clone(self).backfill(files.data_dir_and_uid.clone(), timeline));
             }
         }
         // Remember only the newest timeline. Servers do not return to older ones, and a forgotten one is merely checked
         // again.
-        *self.history.lock() = Some(timeline);
+        *self.history_timeline.lock() = Some(timeline);
         Ok(())
     }
 
-    async fn keep_one(self: &Arc<Self>, files: Arc<ClusterFiles>, name: WalFile) -> Result<()> {
-        let pushed = one(&files, name).await?;
-        *self.place.lock() = Some(files.place.clone());
-        if self.was_ahead(&pushed) {
+    async fn archive_one(self: &Arc<Self>, files: Arc<ClusterFiles>, name: WalFile) -> Result<()> {
+        let pushed = open_candidate(&files, name).await?;
+        *self.data_dir_and_uid.lock() = Some(files.data_dir_and_uid.clone());
+        if self.take_archived_ahead(&pushed) {
             return Ok(());
         }
         if let Some(spooling) = &self.spooling
-            && self.into_spool(spooling, &files, &pushed).await?
+            && self.spool_file(spooling, &files, &pushed).await?
         {
             return Ok(());
         }
-        let mut session_slot = self.journal.turn.lock().await;
-        if self.was_ahead(&pushed) {
+        let mut session_slot = self.journal.page_session.lock().await;
+        if self.take_archived_ahead(&pushed) {
             return Ok(());
         }
-        let batch = self.batch(&files, pushed).await?;
+        let batch = self.build_batch(&files, pushed).await?;
         let mut batch = Arc::new(batch);
-        let (deadline, mut retries_left) = (Instant::now() + PATIENCE, TRIES);
+        let (deadline, mut retries_left) = (Instant::now() + RETRY_TIMEOUT, REOPEN_RETRIES_MAX);
         loop {
             let result = if batch.len() > 1 {
                 // The extra files must not prevent archiving the pushed one. They may be unreadable, or make the page
                 // too large.
-                let result =
-                    tokio::time::timeout(TOGETHER, self.keep_batch(&mut session_slot, &files, &batch)).await;
+                let result = tokio::time::timeout(
+                    BATCH_TIMEOUT,
+                    self.archive_batch(&mut session_slot, &files, &batch),
+                )
+                .await;
                 match result {
-                    Ok(Err(error)) if !is_over(&error) && !error.kind().is_transient() => {
+                    Ok(Err(error)) if !is_session_ended(&error) && !error.kind().is_transient() => {
                         tracing::info!(%error, source = %self.source, "archiving WAL files individually");
-                        batch = Arc::new(vec![one(&files, name).await?]);
+                        batch = Arc::new(vec![open_candidate(&files, name).await?]);
                         continue;
                     }
                     Ok(result) => result,
                     Err(_) => {
                         // Discard the session, which may be in the middle of an append.
                         *session_slot = None;
-                        self.room.was_too_much();
-                        batch = Arc::new(vec![one(&files, name).await?]);
+                        self.page_budget.record_timeout();
+                        batch = Arc::new(vec![open_candidate(&files, name).await?]);
                         continue;
                     }
                 }
             } else {
-                self.keep_batch(&mut session_slot, &files, &batch).await
+                self.archive_batch(&mut session_slot, &files, &batch).await
             };
             match result {
-                Err(error) if retries_left > 0 && is_over(&error) => {
+                Err(error) if retries_left > 0 && is_session_ended(&error) => {
                     tracing::info!(%error, source = %self.source, "reopening the journal");
                     *session_slot = None;
                     retries_left -= 1;
                 }
-                Err(error) if error.kind().is_transient() && Instant::now() + PAUSE < deadline => {
+                Err(error) if error.kind().is_transient() && Instant::now() + RETRY_PAUSE < deadline => {
                     tracing::info!(%error, source = %self.source, "cannot archive WAL yet; retrying");
                     // The follower may be waiting to archive this segment.
                     drop(session_slot);
-                    tokio::time::sleep(PAUSE).await;
-                    session_slot = self.journal.turn.lock().await;
+                    tokio::time::sleep(RETRY_PAUSE).await;
+                    session_slot = self.journal.page_session.lock().await;
                 }
                 other => return other,
             }
@@ -240,8 +246,8 @@ impl Archive {
     }
 
     /// Whether the file was archived with an earlier page. If so, its entry is removed.
-    fn was_ahead(&self, file: &Candidate) -> bool {
-        let mut ahead = self.ahead.lock();
+    fn take_archived_ahead(&self, file: &Candidate) -> bool {
+        let mut ahead = self.archived_ahead.lock();
         let is_archived = ahead.get(&file.name) == Some(&file.stamp());
         if is_archived {
             ahead.remove(&file.name);
@@ -251,24 +257,28 @@ impl Archive {
 
     /// Returns the pushed file and other ready files, within the page's budget. An unreadable extra file is skipped
     /// until the server pushes it.
-    async fn batch(&self, files: &Arc<ClusterFiles>, pushed: Candidate) -> Result<Vec<Candidate>> {
+    async fn build_batch(&self, files: &Arc<ClusterFiles>, pushed: Candidate) -> Result<Vec<Candidate>> {
         let (cluster_files, name) = (Arc::clone(files), pushed.name);
-        let ready = tokio::task::spawn_blocking(move || cluster_files.ready(name, READY_MAX))
+        let ready = tokio::task::spawn_blocking(move || cluster_files.ready(name, EXTRA_FILES_MAX))
             .await
             .map_err(|error| AgentError::Internal(error.to_string()))?;
         let ready = {
-            let mut ahead = self.ahead.lock();
-            if ahead.len() >= AHEAD_MAX {
+            let mut ahead = self.archived_ahead.lock();
+            if ahead.len() >= ARCHIVED_AHEAD_MAX {
                 // The server has stopped pushing these files. If it still does, they are found in the journal.
                 ahead.clear();
             }
             let is_new = |name: &WalFile| !ahead.contains_key(name);
-            let capacity = AHEAD_MAX.saturating_sub(ahead.len());
+            let capacity = ARCHIVED_AHEAD_MAX.saturating_sub(ahead.len());
             ready.into_iter().filter(is_new).take(capacity).collect()
         };
-        let mut bytes_left = self.room.bytes().saturating_sub(pushed.len);
+        let mut bytes_left = self.page_budget.bytes().saturating_sub(pushed.len);
         let mut batch = vec![pushed];
-        for candidate in candidates(Arc::clone(files), ready).await?.into_iter().flatten() {
+        for candidate in open_candidates(Arc::clone(files), ready)
+            .await?
+            .into_iter()
+            .flatten()
+        {
             if candidate.len > bytes_left {
                 break;
             }
@@ -278,16 +288,16 @@ impl Archive {
         Ok(batch)
     }
 
-    async fn keep_batch(
+    async fn archive_batch(
         &self,
-        session_slot: &mut Option<Opened>,
+        session_slot: &mut Option<PageSession>,
         files: &Arc<ClusterFiles>,
         batch: &Arc<Vec<Candidate>>,
     ) -> Result<()> {
-        let session = self.open(session_slot, files.cluster.system_id).await?;
+        let session = self.open_session(session_slot, files.cluster.system_id).await?;
         let names = batch.iter().map(|file| file.name.to_string()).collect();
-        let archived = self.journal.known(&session.connections[0], names).await?;
-        let mut new = self.judge(session, files, &archived, batch).await?;
+        let archived = self.journal.find_files(&session.connections[0], names).await?;
+        let mut new = self.select_uploads(session, files, &archived, batch).await?;
         if !new.is_empty() && self.may_be_streamed(session).await? {
             // Each segment is compared with the stream when the server pushes it.
             new.retain(|index| *index == 0);
@@ -313,34 +323,39 @@ impl Archive {
         let response = self.journal.append(session, &sealed).await?;
         tracing::debug!(target: "holdfast::phase", phase = "wal-kept");
         let bytes = new.iter().map(|index| batch[*index].len).sum();
-        self.room.was_kept(bytes, started.elapsed());
-        self.note(batch, &new, &response)
+        self.page_budget.record_success(bytes, started.elapsed());
+        self.record_outcomes(batch, &new, &response)
     }
 
     /// Returns the open session for the cluster's WAL, or opens a new one.
-    async fn open<'a>(
+    async fn open_session<'a>(
         &self,
-        session_slot: &'a mut Option<Opened>,
+        session_slot: &'a mut Option<PageSession>,
         system_id: SystemId,
     ) -> Result<&'a Session> {
         let session = self.journal.open(session_slot, system_id.0).await?;
         if self.generation.swap(session.generation, Ordering::Relaxed) != session.generation {
             // The journal was reset, so this cached state no longer applies.
-            self.ahead.lock().clear();
-            *self.history.lock() = None;
-            *self.refused.lock() = None;
+            self.archived_ahead.lock().clear();
+            *self.history_timeline.lock() = None;
+            *self.last_refusal.lock() = None;
         }
         Ok(session)
     }
 
     /// Records the extra files that were archived, and returns the outcome of the first file.
-    fn note(&self, batch: &[Candidate], new: &[usize], response: &AppendJournalResponse) -> Result<()> {
+    fn record_outcomes(
+        &self,
+        batch: &[Candidate],
+        new: &[usize],
+        response: &AppendJournalResponse,
+    ) -> Result<()> {
         if response.outcomes.len() != new.len() {
             return Err(AgentError::Internal(
                 "the controllers returned results for the wrong number of files".into(),
             ));
         }
-        let mut ahead = self.ahead.lock();
+        let mut ahead = self.archived_ahead.lock();
         let mut first_result = Ok(());
         for (index, outcome) in new.iter().zip(&response.outcomes) {
             let file = &batch[*index];
@@ -349,7 +364,7 @@ impl Archive {
                 "kept" | "there" => {
                     ahead.insert(file.name, file.stamp());
                 }
-                _ if *index == 0 => first_result = Err(divergent(&self.source, file.name)),
+                _ if *index == 0 => first_result = Err(divergent_error(&self.source, file.name)),
                 // The failure is reported when the server pushes this file.
                 _ => {}
             }
@@ -376,12 +391,12 @@ pub(super) async fn find_source(
             .map_err(Fault::from)?
             .into_inner())
     };
-    let response = tokio::time::timeout(QUESTION_TIMEOUT, query).await;
+    let response = tokio::time::timeout(QUERY_TIMEOUT, query).await;
     response.unwrap_or_else(|_| Err(Fault::new(ErrorKind::Timeout, "no controller is responding").into()))
 }
 
 /// The error for a file that is already archived with different content.
-fn divergent(source: &SourceRef, name: WalFile) -> AgentError {
+fn divergent_error(source: &SourceRef, name: WalFile) -> AgentError {
     AgentError::Server {
         action: "archive WAL",
         message: format!(
@@ -393,13 +408,13 @@ fn divergent(source: &SourceRef, name: WalFile) -> AgentError {
     }
 }
 
-async fn one(files: &Arc<ClusterFiles>, name: WalFile) -> Result<Candidate> {
-    let opened = candidates(Arc::clone(files), vec![name]).await?.pop();
+async fn open_candidate(files: &Arc<ClusterFiles>, name: WalFile) -> Result<Candidate> {
+    let opened = open_candidates(Arc::clone(files), vec![name]).await?.pop();
     opened.ok_or_else(|| AgentError::Internal("a file is missing from the batch".into()))?
 }
 
 /// Opens the files on a blocking thread.
-async fn candidates(files: Arc<ClusterFiles>, names: Vec<WalFile>) -> Result<Vec<Result<Candidate>>> {
+async fn open_candidates(files: Arc<ClusterFiles>, names: Vec<WalFile>) -> Result<Vec<Result<Candidate>>> {
     debug_assert!(names.len() <= JOURNAL_PAGE_FILES);
     blocking(move || Ok(names.into_iter().map(|name| files.candidate(name)).collect())).await
 }

@@ -2,15 +2,15 @@
 
 use super::{
     archive::{Archive, Spooling, find_source},
-    backlog::{Alert, Gauges, Waiting},
+    backlog::{Alert, Gauges, WalBacklog},
     spool::Spool,
-    spool_record::Tail,
+    spool_record::SpoolRecord,
 };
 use crate::{
     config::{Config, postgres::archiving_section},
     error::{AgentError, Result},
     journal::Journals,
-    state::{State, source_called},
+    state::{State, parse_local_name},
 };
 use holdfast_core::SourceRef;
 use holdfast_net::{client::ClientTls, metrics::Metrics};
@@ -21,13 +21,13 @@ use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 
 /// The subdirectory of the agent's state that holds one spool directory per source.
-const SPOOLS: &str = "spool";
+const SPOOLS_DIR: &str = "spool";
 /// How often the backlog is measured.
-const WATCH_EVERY: Duration = Duration::from_secs(5);
+const MONITOR_INTERVAL: Duration = Duration::from_secs(5);
 /// How often the servers are probed for their archiving state.
-const PROBE_EVERY: Duration = Duration::from_secs(60);
+const PROBE_INTERVAL: Duration = Duration::from_secs(60);
 /// How often a persistent alert is logged again.
-const SAID_EVERY: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The WAL archives of this agent, by source. It is cheap to clone.
 #[derive(Clone)]
@@ -49,7 +49,7 @@ struct Inner {
 }
 
 /// When each alert was last logged, by source and kind.
-type Said = BTreeMap<(SourceRef, &'static str), Instant>;
+type AlertLogTimes = BTreeMap<(SourceRef, &'static str), Instant>;
 
 impl Archives {
     /// Opens the archive of every existing spool, regardless of the current configuration, so that its files are
@@ -116,11 +116,11 @@ impl Archives {
         if let Some(archive) = archives.get(source) {
             return Ok(Arc::clone(archive));
         }
-        let archive = self.inner.make(source)?;
+        let archive = self.inner.open_archive(source)?;
         archives.insert(source.clone(), Arc::clone(&archive));
         drop(archives);
         tokio::spawn(Arc::clone(&archive).drain());
-        tokio::spawn(Arc::clone(&archive).confirm_tail());
+        tokio::spawn(Arc::clone(&archive).keep_registered());
         Ok(archive)
     }
 
@@ -139,16 +139,16 @@ impl Archives {
     pub fn report(&self, request_id: u64) -> QueueReport {
         let archives = self.inner.archives.lock();
         let queues = archives.iter().map(|(source, archive)| {
-            let backlog = archive.waiting();
+            let backlog = archive.backlog();
             Queue {
-                source: self.inner.called(source),
-                spool_files: backlog.fill.files,
-                spool_bytes: backlog.fill.bytes,
-                spool_limit: backlog.fill.limit,
-                oldest_ms: backlog.fill.oldest_ms,
+                source: self.inner.label(source),
+                spool_files: backlog.spool.files,
+                spool_bytes: backlog.spool.bytes,
+                spool_limit: backlog.spool.limit,
+                oldest_ms: backlog.spool.oldest_ms,
                 ready_files: backlog.ready_files,
                 ready_bytes: backlog.ready_bytes,
-                aside_files: backlog.fill.aside,
+                aside_files: backlog.spool.aside,
                 alerts: backlog.alerts().into_iter().map(|alert| alert.text).collect(),
                 mark: archive
                     .mark()
@@ -167,7 +167,9 @@ impl Archives {
 
     /// Registers the spools again. Call this after each new connection to the controllers.
     pub fn confirm_tails(&self) {
-        self.all().iter().for_each(|archive| archive.doubt_tail());
+        self.all()
+            .iter()
+            .for_each(|archive| archive.request_registration());
     }
 
     /// A receiver that is notified when the controllers should receive a new report.
@@ -214,9 +216,9 @@ impl Archives {
 
     /// Monitors the backlog until the agent stops.
     async fn watch(self) {
-        let (mut logged, mut last_report) = (Said::new(), None);
-        let mut tick = tokio::time::interval(WATCH_EVERY);
-        let mut probes = tokio::time::interval(PROBE_EVERY);
+        let (mut logged, mut last_report) = (AlertLogTimes::new(), None);
+        let mut tick = tokio::time::interval(MONITOR_INTERVAL);
+        let mut probes = tokio::time::interval(PROBE_INTERVAL);
         probes.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         loop {
             tokio::select! {
@@ -228,14 +230,14 @@ impl Archives {
             for archive in self.all() {
                 let refresh = Arc::clone(&archive);
                 // The server's directory may be large, and its disk slow.
-                let refresh = tokio::task::spawn_blocking(move || refresh.look()).await;
+                let refresh = tokio::task::spawn_blocking(move || refresh.refresh_backlog()).await;
                 if let Err(error) = refresh {
                     tracing::warn!(%error, "cannot inspect the WAL waiting to be archived");
                 }
-                let backlog = archive.waiting();
+                let backlog = archive.backlog();
                 let source = archive.source();
-                self.inner.gauges.set(&self.inner.called(source), &backlog);
-                say(source, &backlog, &mut logged);
+                self.inner.gauges.set(&self.inner.label(source), &backlog);
+                log_alerts(source, &backlog, &mut logged);
             }
             let report = self.report(0);
             if last_report.as_ref() != Some(&report) {
@@ -248,18 +250,18 @@ impl Archives {
 
 /// Whether a file waits in the source's spool.
 pub(crate) fn is_spooled(state: &State, source: &SourceRef, file: holdfast_postgres::WalFile) -> bool {
-    let spool = state.dir().join(SPOOLS).join(state.local_name(source));
+    let spool = state.dir().join(SPOOLS_DIR).join(state.local_name(source));
     spool.join(file.to_string()).exists()
 }
 
 /// Logs each alert when it first appears, and periodically after that.
-fn say(source: &SourceRef, backlog: &Waiting, logged: &mut Said) {
+fn log_alerts(source: &SourceRef, backlog: &WalBacklog, logged: &mut AlertLogTimes) {
     let alerts = backlog.alerts();
     logged.retain(|(alert_source, kind), _| {
         alert_source != source || alerts.iter().any(|alert| alert.kind == *kind)
     });
     for Alert { kind, text } in alerts {
-        let is_due = |logged_at: &Instant| logged_at.elapsed() >= SAID_EVERY;
+        let is_due = |logged_at: &Instant| logged_at.elapsed() >= LOG_INTERVAL;
         let key = (source.clone(), kind);
         if logged.get(&key).is_none_or(is_due) {
             tracing::warn!(%source, alert = kind, "{text}");
@@ -270,11 +272,14 @@ fn say(source: &SourceRef, backlog: &Waiting, logged: &mut Said) {
 
 impl Inner {
     fn dir(&self, source: &SourceRef) -> PathBuf {
-        self.state.dir().join(SPOOLS).join(self.state.local_name(source))
+        self.state
+            .dir()
+            .join(SPOOLS_DIR)
+            .join(self.state.local_name(source))
     }
 
     /// The source's name in reports and metrics. The agent's own sources omit the agent's name.
-    fn called(&self, source: &SourceRef) -> String {
+    fn label(&self, source: &SourceRef) -> String {
         if source.agent == self.state.membership.name {
             source.source.to_string()
         } else {
@@ -284,7 +289,7 @@ impl Inner {
 
     /// Lists the sources that have a spool directory.
     fn spools(&self) -> Result<Vec<SourceRef>> {
-        let dir = self.state.dir().join(SPOOLS);
+        let dir = self.state.dir().join(SPOOLS_DIR);
         let entries = match fs::read_dir(&dir) {
             Ok(entries) => entries,
             Err(error) if error.kind() == std::io::ErrorKind::NotFound => return Ok(Vec::new()),
@@ -298,13 +303,13 @@ impl Inner {
                 entry
                     .file_name()
                     .to_str()
-                    .and_then(|name| source_called(own, name)),
+                    .and_then(|name| parse_local_name(own, name)),
             );
         }
         Ok(names)
     }
 
-    fn make(&self, source: &SourceRef) -> Result<Arc<Archive>> {
+    fn open_archive(&self, source: &SourceRef) -> Result<Arc<Archive>> {
         let config = Arc::clone(&self.config.borrow());
         let section = archiving_section(&config, &self.state, source);
         let limit = section
@@ -314,7 +319,7 @@ impl Inner {
         let spooling = if limit > 0 || dir.exists() {
             let spool = Spool::open(&dir, Arc::clone(&self.state.keys), limit)?;
             let (state, tls) = (Arc::clone(&self.state), self.tls.clone());
-            let tail = Tail::open(&dir, source.clone(), state, tls);
+            let tail = SpoolRecord::open(&dir, source.clone(), state, tls);
             Some(Spooling::new(spool, tail, self.stop.child_token()))
         } else {
             None

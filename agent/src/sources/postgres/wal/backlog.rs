@@ -1,25 +1,25 @@
 //! The backlog of WAL that has not reached the controllers, and the alerts and metrics derived from it.
 
-use super::spool::Fill;
+use super::spool::SpoolUsage;
 use holdfast_core::count_of;
 use holdfast_net::metrics::Metrics;
 use prometheus_client::metrics::{family::Family, gauge::Gauge};
 use std::time::Duration;
 
 /// An alert is raised when the spool holds more than its limit divided by this number, which leaves time to react.
-const FULL_ONE_IN: u64 = 2;
+const SPOOL_FILL_ALERT_DIVISOR: u64 = 2;
 /// WAL that is spooled for longer than this raises an alert: the controllers are unreachable or too slow.
-const OLD: Duration = Duration::from_secs(120);
+const SPOOL_ALERT_AGE: Duration = Duration::from_secs(120);
 /// This many ready files on the server raise an alert. It equals 1 GiB of WAL at the default segment size.
-const READY_MANY: u64 = 64;
+const READY_ALERT_COUNT: u64 = 64;
 /// A file that is ready on the server for longer than this raises an alert: archiving has stalled.
-const READY_OLD: Duration = Duration::from_secs(15 * 60);
+const READY_ALERT_AGE: Duration = Duration::from_secs(15 * 60);
 
 /// The backlog of one source.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub(super) struct Waiting {
+pub(super) struct WalBacklog {
     /// The spool's usage.
-    pub fill: Fill,
+    pub spool: SpoolUsage,
     /// The spool's directory.
     pub dir: String,
     /// The number of files that the server has marked as ready for archiving.
@@ -29,7 +29,7 @@ pub(super) struct Waiting {
     /// How long the oldest of them has waited.
     pub ready_age: Duration,
     /// The reason why uploads are failing, if they are.
-    pub trouble: Option<String>,
+    pub last_error: Option<String>,
     /// Why a segment that differs from the streamed WAL was refused.
     pub refused: Option<String>,
     /// Why `agent.toml` does not allow reading the server's WAL.
@@ -45,17 +45,17 @@ pub(super) struct Alert {
     pub text: String,
 }
 
-impl Waiting {
+impl WalBacklog {
     /// The alerts that the backlog raises.
     pub fn alerts(&self) -> Vec<Alert> {
-        let Fill {
+        let SpoolUsage {
             files,
             bytes,
             limit,
             oldest_ms,
             aside,
-        } = self.fill;
-        let last_error = self.trouble.as_deref();
+        } = self.spool;
+        let last_error = self.last_error.as_deref();
         let cause = last_error.map_or_else(String::new, |cause| format!(": {cause}"));
         let mut alerts = Vec::new();
         let mut alert = |kind, text| alerts.push(Alert { kind, text });
@@ -79,7 +79,7 @@ impl Waiting {
                 ),
             );
         }
-        if limit > 0 && bytes > limit / FULL_ONE_IN {
+        if limit > 0 && bytes > limit / SPOOL_FILL_ALERT_DIVISOR {
             alert(
                 "full",
                 format!(
@@ -91,7 +91,7 @@ impl Waiting {
                 ),
             );
         }
-        if u128::from(oldest_ms) > OLD.as_millis() {
+        if u128::from(oldest_ms) > SPOOL_ALERT_AGE.as_millis() {
             let minutes = oldest_ms / 60_000;
             alert(
                 "old",
@@ -101,7 +101,7 @@ impl Waiting {
                 ),
             );
         }
-        if self.ready_files >= READY_MANY || self.ready_age > READY_OLD {
+        if self.ready_files >= READY_ALERT_COUNT || self.ready_age > READY_ALERT_AGE {
             alert(
                 "ready",
                 format!(
@@ -179,18 +179,18 @@ impl Gauges {
         this
     }
 
-    pub fn set(&self, source: &str, backlog: &Waiting) {
+    pub fn set(&self, source: &str, backlog: &WalBacklog) {
         let labels = vec![("source", source.to_owned())];
         let set = |family: &Family<Labels, Gauge>, value: u64| {
             family
                 .get_or_create(&labels)
                 .set(i64::try_from(value).unwrap_or(i64::MAX));
         };
-        set(&self.files, backlog.fill.files);
-        set(&self.bytes, backlog.fill.bytes);
-        set(&self.limit, backlog.fill.limit);
-        set(&self.oldest, backlog.fill.oldest_ms / 1000);
-        set(&self.aside, backlog.fill.aside);
+        set(&self.files, backlog.spool.files);
+        set(&self.bytes, backlog.spool.bytes);
+        set(&self.limit, backlog.spool.limit);
+        set(&self.oldest, backlog.spool.oldest_ms / 1000);
+        set(&self.aside, backlog.spool.aside);
         set(&self.ready, backlog.ready_files);
         set(&self.ready_oldest, backlog.ready_age.as_secs());
         set(&self.ready_bytes, backlog.ready_bytes);
@@ -201,35 +201,35 @@ impl Gauges {
 mod tests {
     use super::*;
 
-    fn kinds(backlog: &Waiting) -> Vec<&'static str> {
+    fn kinds(backlog: &WalBacklog) -> Vec<&'static str> {
         backlog.alerts().iter().map(|alert| alert.kind).collect()
     }
 
     #[test]
-    fn what_is_usual_alerts_nobody() {
-        let mut backlog = Waiting::default();
+    fn alerts_are_raised_only_above_their_thresholds() {
+        let mut backlog = WalBacklog::default();
         assert!(kinds(&backlog).is_empty());
-        backlog.fill = Fill {
+        backlog.spool = SpoolUsage {
             files: 3,
             bytes: 50,
             limit: 100,
             oldest_ms: 1000,
             aside: 0,
         };
-        backlog.ready_files = READY_MANY - 1;
+        backlog.ready_files = READY_ALERT_COUNT - 1;
         assert!(kinds(&backlog).is_empty());
-        let stalled = Waiting {
+        let stalled = WalBacklog {
             ready_files: 1,
-            ready_age: 2 * READY_OLD,
-            ..Waiting::default()
+            ready_age: 2 * READY_ALERT_AGE,
+            ..WalBacklog::default()
         };
         assert_eq!(kinds(&stalled), ["ready"]);
-        backlog.fill.bytes = 51;
+        backlog.spool.bytes = 51;
         assert_eq!(kinds(&backlog), ["full"]);
-        backlog.fill.oldest_ms = 300_000;
-        backlog.fill.aside = 1;
-        backlog.ready_files = READY_MANY;
-        backlog.trouble = Some("nobody answers".into());
+        backlog.spool.oldest_ms = 300_000;
+        backlog.spool.aside = 1;
+        backlog.ready_files = READY_ALERT_COUNT;
+        backlog.last_error = Some("nobody answers".into());
         assert_eq!(kinds(&backlog), ["aside", "full", "old", "ready"]);
         assert!(backlog.alerts()[1].text.contains("nobody answers"));
     }

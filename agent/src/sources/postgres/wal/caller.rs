@@ -11,10 +11,10 @@ use holdfast_core::{Name, SourceRef};
 use std::path::Path;
 
 /// The default user of a PostgreSQL server.
-const USER: &str = "postgres";
-const ACCOUNTS: &str = "/etc/passwd";
+const DEFAULT_USER: &str = "postgres";
+const PASSWD_PATH: &str = "/etc/passwd";
 /// Maximum size of the account file.
-const ACCOUNTS_MAX: usize = 4 << 20;
+const PASSWD_LEN_MAX: usize = 4 << 20;
 
 /// Rejects a caller that is neither root nor the user that is configured for the cluster.
 ///
@@ -25,10 +25,10 @@ pub(crate) fn check(uid: u32, cluster: &ClusterConfig, name: &str) -> Result<()>
     if uid == 0 {
         return Ok(());
     }
-    let user = cluster.user.as_deref().unwrap_or(USER);
+    let user = cluster.user.as_deref().unwrap_or(DEFAULT_USER);
     let allowed = match user.parse() {
         Ok(number) => number,
-        Err(_) => uid_of(user, Path::new(ACCOUNTS))?.ok_or_else(|| {
+        Err(_) => uid_of(user, Path::new(PASSWD_PATH))?.ok_or_else(|| {
             AgentError::Invalid(format!(
                 "there is no user {user} on this host; specify the name or UID of the server's user in \
                  agent.toml:\n\
@@ -80,7 +80,7 @@ pub(super) fn check_fetch(uid: u32, config: &Config, own_agent: &Name, source: &
 
 /// Looks up a user's name in this host's account file.
 pub(crate) fn user_name(uid: u32) -> Option<String> {
-    let bytes = holdfast_net::durable::read(Path::new(ACCOUNTS), ACCOUNTS_MAX).ok()?;
+    let bytes = holdfast_net::durable::read(Path::new(PASSWD_PATH), PASSWD_LEN_MAX).ok()?;
     let text = String::from_utf8_lossy(&bytes);
     text.lines().find_map(|line| {
         let mut fields = line.split(':');
@@ -91,7 +91,7 @@ pub(crate) fn user_name(uid: u32) -> Option<String> {
 
 /// Looks up a UID in a file in passwd format. Remote directory services are not queried, because that could hang.
 fn uid_of(user: &str, accounts: &Path) -> Result<Option<u32>> {
-    let bytes = holdfast_net::durable::read(accounts, ACCOUNTS_MAX)?;
+    let bytes = holdfast_net::durable::read(accounts, PASSWD_LEN_MAX)?;
     let found = bytes.split(|byte| *byte == b'\n').find_map(|line| {
         let mut fields = line.split(|byte| *byte == b':');
         let is_match = fields.next() == Some(user.as_bytes());
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn only_root_and_the_named_user_may_ask() {
+    fn only_root_and_the_configured_user_are_allowed() {
         assert!(check(0, &cluster("4711"), "main").is_ok());
         assert!(check(4711, &cluster("4711"), "main").is_ok());
         let error = check(4712, &cluster("4711"), "main").unwrap_err().to_string();
@@ -127,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn whoever_some_section_lets_fetch_may() {
+    fn fetch_is_allowed_by_any_matching_section() {
         let config: Config = toml::from_str(
             "state_dir = \"/s\"\n[postgres.main]\nuser = \"1\"\nsource = \"db1/main\"\n\
              [postgres.copy]\nuser = \"2\"\nfetch = [\"db1/main\", \"db1/other\"]\n\
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_stand_in_the_third_field() {
+    fn uid_is_read_from_the_third_field() {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(
             file.path(),

@@ -5,7 +5,7 @@
 //! replay, and a code above 125 means *abort*. A failed fetch therefore exits with 126, unless the catalog confirms
 //! that the file does not exist or the server is a standby.
 
-use super::protocol::{Answer, HANDLES_MAX, Request, receive, send};
+use super::protocol::{HANDLES_MAX, Request, Response, receive, send};
 use crate::error::{AgentError, Result};
 use holdfast_core::{ErrorKind, message};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags};
@@ -22,13 +22,13 @@ use std::{
 use tokio::{net::UnixStream, time::Instant};
 
 /// The pause between attempts to reach an agent that is not running.
-const PAUSE: Duration = Duration::from_millis(500);
+const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// How much longer a client waits for a response than the agent itself keeps trying.
-const GRACE: Duration = Duration::from_secs(30);
+const RESPONSE_GRACE: Duration = Duration::from_secs(30);
 /// Timeout for the response to a push.
-const PUSH_PATIENCE: Duration = Duration::from_secs(180);
+const PUSH_TIMEOUT: Duration = Duration::from_secs(180);
 /// The buffer size for comparing two segments.
-const COMPARED: usize = 256 * 1024;
+const COMPARE_BUFFER_LEN: usize = 256 * 1024;
 
 /// A file to push.
 #[derive(Debug)]
@@ -62,24 +62,24 @@ pub struct Fetch {
 
 /// Pushes a file and returns the exit code.
 pub async fn push(push: Push) -> u8 {
-    match tokio::time::timeout(PUSH_PATIENCE, pushed(&push)).await {
+    match tokio::time::timeout(PUSH_TIMEOUT, try_push(&push)).await {
         Ok(Ok(())) => 0,
-        Ok(Err(error)) => told(&error, 1),
-        Err(_) => told(&failure("the request timed out; the server will retry"), 1),
+        Ok(Err(error)) => report_error(&error, 1),
+        Err(_) => report_error(&failure("the request timed out; the server will retry"), 1),
     }
 }
 
-async fn pushed(push: &Push) -> Result<()> {
+async fn try_push(push: &Push) -> Result<()> {
     let data = std::env::current_dir().map_err(AgentError::io("find", Path::new(".")))?;
     let request = Request::Push {
         source: push.source.clone(),
         data,
         path: push.path.clone(),
     };
-    match ask(&push.socket, &request, &[]).await?.0 {
-        Answer::Kept => Ok(()),
-        Answer::Failed { why } => Err(failure(&why)),
-        Answer::File { .. } | Answer::Unfinished { .. } | Answer::Absent => {
+    match send_request(&push.socket, &request, &[]).await?.0 {
+        Response::Kept => Ok(()),
+        Response::Failed { why } => Err(failure(&why)),
+        Response::File { .. } | Response::Unfinished { .. } | Response::Absent => {
             Err(failure("unexpected response; upgrade the agent"))
         }
     }
@@ -91,41 +91,50 @@ pub async fn fetch(fetch: Fetch) -> u8 {
     let failure_code = if fetch.standby { 1 } else { 126 };
     loop {
         let remaining = deadline.saturating_duration_since(Instant::now());
-        let error = match tokio::time::timeout(remaining + GRACE, fetched(&fetch, remaining)).await {
+        let error = match tokio::time::timeout(remaining + RESPONSE_GRACE, try_fetch(&fetch, remaining)).await
+        {
             Ok(Ok(true)) => return 0,
             Ok(Ok(false)) => return 1,
-            Ok(Err(Failed { error, again: true })) if Instant::now() + PAUSE < deadline => {
+            Ok(Err(FetchError {
+                error,
+                is_retryable: true,
+            })) if Instant::now() + RETRY_PAUSE < deadline => {
                 // The agent is restarting, or has not started yet.
-                tokio::time::sleep(PAUSE).await;
+                tokio::time::sleep(RETRY_PAUSE).await;
                 tracing::debug!(%error, "retrying");
                 continue;
             }
-            Ok(Err(Failed { error, .. })) => error,
+            Ok(Err(FetchError { error, .. })) => error,
             Err(_) => failure("the request timed out"),
         };
-        return told(&error, failure_code);
+        return report_error(&error, failure_code);
     }
 }
 
-struct Failed {
+struct FetchError {
     error: AgentError,
-    again: bool,
+    is_retryable: bool,
 }
 
 /// Fetches the file to its destination. Returns `false` if it is absent.
-async fn fetched(fetch: &Fetch, timeout: Duration) -> std::result::Result<bool, Failed> {
+async fn try_fetch(fetch: &Fetch, timeout: Duration) -> std::result::Result<bool, FetchError> {
     let request = Request::Fetch {
         source: fetch.source.clone(),
         name: fetch.name.clone(),
         patience_ms: u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX),
         accept_loss: fetch.accept_loss,
     };
-    let retryable = |error| Failed { error, again: true };
-    let tmpfiles = blanks(&fetch.path);
-    let (response, mut handles) = ask(&fetch.socket, &request, &tmpfiles).await.map_err(retryable)?;
+    let retryable = |error| FetchError {
+        error,
+        is_retryable: true,
+    };
+    let tmpfiles = create_tmpfiles(&fetch.path);
+    let (response, mut handles) = send_request(&fetch.socket, &request, &tmpfiles)
+        .await
+        .map_err(retryable)?;
     let len = match response {
-        Answer::File { len } => len,
-        Answer::Unfinished { len, filled } => {
+        Response::File { len } => len,
+        Response::Unfinished { len, filled } => {
             // The server would replace its own segment with the fetched one, and lose any WAL that it has received
             // beyond it.
             if let Some(fetched) = handles.last()
@@ -135,23 +144,23 @@ async fn fetched(fetch: &Fetch, timeout: Duration) -> std::result::Result<bool, 
             }
             len
         }
-        Answer::Absent => return Ok(false),
+        Response::Absent => return Ok(false),
         // The agent has already retried for the whole timeout.
-        Answer::Failed { why } => {
-            return Err(Failed {
+        Response::Failed { why } => {
+            return Err(FetchError {
                 error: failure(&why),
-                again: false,
+                is_retryable: false,
             });
         }
-        Answer::Kept => {
-            return Err(Failed {
+        Response::Kept => {
+            return Err(FetchError {
                 error: failure("unexpected response; upgrade the agent"),
-                again: false,
+                is_retryable: false,
             });
         }
     };
     let installed = match handles.pop() {
-        Some(handle) => place(File::from(handle), len, &fetch.path),
+        Some(handle) => install_file(File::from(handle), len, &fetch.path),
         None => Err(failure("it returned no file; restart it")),
     };
     installed.map(|()| true).map_err(retryable)
@@ -166,9 +175,10 @@ fn has_own_copy(fetch: &Fetch, fetched: &OwnedFd, filled: u64) -> Result<bool> {
     }
     let compare = || -> io::Result<bool> {
         let (own, fetched) = (File::open(&path)?, File::from(fetched.try_clone()?));
-        let (mut own_bytes, mut fetched_bytes) = (vec![0; COMPARED], vec![0; COMPARED]);
-        for offset in (0..filled).step_by(COMPARED) {
-            let len = usize::try_from(filled - offset).map_or(COMPARED, |left| left.min(COMPARED));
+        let (mut own_bytes, mut fetched_bytes) = (vec![0; COMPARE_BUFFER_LEN], vec![0; COMPARE_BUFFER_LEN]);
+        for offset in (0..filled).step_by(COMPARE_BUFFER_LEN) {
+            let len = usize::try_from(filled - offset)
+                .map_or(COMPARE_BUFFER_LEN, |left| left.min(COMPARE_BUFFER_LEN));
             own.read_exact_at(&mut own_bytes[..len], offset)?;
             fetched.read_exact_at(&mut fetched_bytes[..len], offset)?;
             if own_bytes[..len] != fetched_bytes[..len] {
@@ -192,7 +202,7 @@ fn has_own_copy(fetch: &Fetch, fetched: &OwnedFd, filled: u64) -> Result<bool> {
 
 /// Creates empty, unnamed files in the directory of `path`, for the requested file and for prefetching. Returns none if
 /// the file system does not support `O_TMPFILE`.
-fn blanks(path: &Path) -> Vec<OwnedFd> {
+fn create_tmpfiles(path: &Path) -> Vec<OwnedFd> {
     let dir = match path.parent() {
         Some(dir) if !dir.as_os_str().is_empty() => dir,
         _ => Path::new("."),
@@ -205,14 +215,14 @@ fn blanks(path: &Path) -> Vec<OwnedFd> {
 }
 
 /// Links the file to `path`, or copies it if that is not possible.
-fn place(mut file: File, len: u64, path: &Path) -> Result<()> {
+fn install_file(mut file: File, len: u64, path: &Path) -> Result<()> {
     let metadata = file.metadata().map_err(AgentError::io("inspect", path))?;
     if metadata.len() != len {
         return Err(failure("the returned file does not have the announced length"));
     }
     // Link only a file that this user owns, because the server reuses its segment files.
     let is_own_tmpfile = metadata.nlink() == 0 && metadata.uid() == rustix::process::geteuid().as_raw();
-    if is_own_tmpfile && named(&file, path).is_ok() {
+    if is_own_tmpfile && link_file(&file, path).is_ok() {
         return Ok(());
     }
     let written = File::create(path).and_then(|mut out| io::copy(&mut file, &mut out));
@@ -227,12 +237,16 @@ fn place(mut file: File, len: u64, path: &Path) -> Result<()> {
 }
 
 /// Links an unnamed file to `path`. Fails if the path exists.
-fn named(file: &File, path: &Path) -> rustix::io::Result<()> {
+fn link_file(file: &File, path: &Path) -> rustix::io::Result<()> {
     let fd_path = format!("/proc/self/fd/{}", file.as_raw_fd());
     rustix::fs::linkat(CWD, fd_path, CWD, path, AtFlags::SYMLINK_FOLLOW)
 }
 
-async fn ask(socket: &Path, request: &Request, tmpfiles: &[OwnedFd]) -> Result<(Answer, Vec<OwnedFd>)> {
+async fn send_request(
+    socket: &Path,
+    request: &Request,
+    tmpfiles: &[OwnedFd],
+) -> Result<(Response, Vec<OwnedFd>)> {
     let connection = UnixStream::connect(socket).await.map_err(|error| {
         failure(&format!(
             "{}: {error}; check that the agent is running on this host with this `socket` in agent.toml",
@@ -255,7 +269,7 @@ fn failure(why: &str) -> AgentError {
 }
 
 /// Prints an error to standard error, which the server writes to its log, and returns `code`.
-fn told(error: &AgentError, code: u8) -> u8 {
+fn report_error(error: &AgentError, code: u8) -> u8 {
     message!("holdfast-agent: {error}");
     code
 }
@@ -265,31 +279,31 @@ mod tests {
     use super::*;
     use std::io::{Seek as _, Write as _};
 
-    fn filled(mut file: File) -> File {
+    fn with_content(mut file: File) -> File {
         file.write_all(b"segment").unwrap();
         file.rewind().unwrap();
         file
     }
 
     #[test]
-    fn a_file_of_ours_only_gets_its_name_and_any_other_is_copied() {
+    fn own_tmpfile_is_linked_and_other_files_are_copied() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("RECOVERYXLOG");
-        let mut all = blanks(&path);
+        let mut all = create_tmpfiles(&path);
         assert_eq!(all.len(), HANDLES_MAX);
-        let tmpfile = filled(File::from(all.pop().unwrap()));
+        let tmpfile = with_content(File::from(all.pop().unwrap()));
         let inode = tmpfile.metadata().unwrap().ino();
-        place(tmpfile, 7, &path).unwrap();
+        install_file(tmpfile, 7, &path).unwrap();
         let metadata = fs::metadata(&path).unwrap();
         assert_eq!((metadata.ino(), metadata.nlink()), (inode, 1));
 
         // An existing, longer file is replaced.
         fs::write(&path, b"what was there before").unwrap();
-        place(filled(File::from(all.pop().unwrap())), 7, &path).unwrap();
+        install_file(with_content(File::from(all.pop().unwrap())), 7, &path).unwrap();
         assert_eq!(fs::read(&path).unwrap(), b"segment");
 
         // A file that has a name keeps it, and is copied. So is a file on another file system.
-        let named = filled(
+        let named = with_content(
             File::options()
                 .read(true)
                 .write(true)
@@ -297,13 +311,13 @@ mod tests {
                 .open(dir.path().join("named"))
                 .unwrap(),
         );
-        for (number, other) in [named, filled(tempfile::tempfile_in("/dev/shm").unwrap())]
+        for (number, other) in [named, with_content(tempfile::tempfile_in("/dev/shm").unwrap())]
             .into_iter()
             .enumerate()
         {
             let path = dir.path().join(number.to_string());
             let inode = other.metadata().unwrap().ino();
-            place(other, 7, &path).unwrap();
+            install_file(other, 7, &path).unwrap();
             assert_eq!(fs::read(&path).unwrap(), b"segment");
             assert_ne!(fs::metadata(&path).unwrap().ino(), inode);
         }
@@ -311,11 +325,11 @@ mod tests {
     }
 
     #[test]
-    fn a_file_of_another_length_than_was_said_is_not_placed() {
+    fn file_with_an_unexpected_length_is_not_installed() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("RECOVERYXLOG");
-        let tmpfile = filled(File::from(blanks(&path).pop().unwrap()));
-        assert!(place(tmpfile, 8, &path).is_err());
+        let tmpfile = with_content(File::from(create_tmpfiles(&path).pop().unwrap()));
+        assert!(install_file(tmpfile, 8, &path).is_err());
         assert!(!path.exists());
     }
 }

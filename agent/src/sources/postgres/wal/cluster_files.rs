@@ -2,7 +2,7 @@
 
 use crate::{
     error::{AgentError, Result},
-    journal::{About, PageFile},
+    journal::{FileMetadata, PageFile},
     selection::{open_allowed, open_beneath},
 };
 use holdfast_core::{ErrorKind, HasKind as _};
@@ -24,13 +24,13 @@ use std::{
     time::Duration,
 };
 
-const CONTROL: &str = "global/pg_control";
-const STATUS: &str = "archive_status";
-const READY: &str = ".ready";
+const CONTROL_PATH: &str = "global/pg_control";
+const STATUS_DIR: &str = "archive_status";
+const READY_SUFFIX: &str = ".ready";
 /// Maximum number of attempts to read a control file whose checksum does not match.
-const TRIES: usize = 20;
+const CONTROL_READ_ATTEMPTS: usize = 20;
 /// The pause between those attempts.
-const PAUSE: Duration = Duration::from_millis(20);
+const CONTROL_READ_PAUSE: Duration = Duration::from_millis(20);
 
 /// Maximum number of bytes read from `postmaster.pid`.
 const PID_FILE_MAX: u64 = 8192;
@@ -47,7 +47,7 @@ pub(super) struct Postmaster {
 
 /// A summary of the files that a server has marked as ready for archiving.
 #[derive(Debug, Clone, Copy, Default)]
-pub(super) struct Ready {
+pub(super) struct ReadySummary {
     pub files: u64,
     /// Their size, assuming that all are segments.
     pub bytes: u64,
@@ -62,7 +62,7 @@ pub(super) struct ClusterFiles {
     /// The cluster's WAL segment size.
     pub size: SegmentSize,
     /// The data directory as the client specified it, and the client's UID.
-    pub place: (PathBuf, u32),
+    pub data_dir_and_uid: (PathBuf, u32),
     /// The server process that runs on the directory.
     pub postmaster: Postmaster,
     /// The timeline that the server writes; `None` while it is in recovery.
@@ -130,7 +130,7 @@ impl PageFile for Candidate {
         self.file.read_exact_at(out, offset)
     }
 
-    fn about(&self) -> Result<About> {
+    fn about(&self) -> Result<FileMetadata> {
         if !self.is_unchanged() {
             return Err(AgentError::Server {
                 action: "archive WAL",
@@ -141,7 +141,7 @@ impl PageFile for Candidate {
                 kind: ErrorKind::Unavailable,
             });
         }
-        About::of(&self.file, &self.name.to_string())
+        FileMetadata::of(&self.file, &self.name.to_string())
     }
 }
 
@@ -169,7 +169,7 @@ impl ClusterFiles {
                 version: control.version,
             },
             size: control.wal_segment_size,
-            place: data_dir_and_uid,
+            data_dir_and_uid,
             postmaster: postmaster(&data_dir).unwrap_or_default(),
             // Until the first checkpoint after a promotion, the control file names the previous timeline.
             written_timeline: (control.state == DbState::InProduction && control.recovery.min_lsn.is_zero())
@@ -283,7 +283,7 @@ impl ClusterFiles {
     ///
     /// # Errors
     /// If the history files cannot be read.
-    pub fn left_in(&self, segment: Segment) -> Result<BTreeSet<Lsn>> {
+    pub fn switch_points_in(&self, segment: Segment) -> Result<BTreeSet<Lsn>> {
         let list_error = |error| AgentError::io("list", &self.wal_path)(error);
         let mut switch_points = BTreeSet::new();
         for entry in rustix::fs::Dir::read_from(&self.wal).map_err(list_error)? {
@@ -369,13 +369,17 @@ impl ClusterFiles {
     }
 
     /// Counts the files that are ready for archiving, and finds the age of the oldest.
-    pub fn ready_summary(&self) -> Ready {
-        let Ok(dir) = open_beneath(&self.wal, Path::new(STATUS), OFlags::RDONLY | OFlags::DIRECTORY) else {
-            return Ready::default();
+    pub fn ready_summary(&self) -> ReadySummary {
+        let Ok(dir) = open_beneath(
+            &self.wal,
+            Path::new(STATUS_DIR),
+            OFlags::RDONLY | OFlags::DIRECTORY,
+        ) else {
+            return ReadySummary::default();
         };
         let mut files = 0_u64;
         let entries = rustix::fs::Dir::read_from(&dir).into_iter().flatten().flatten();
-        let ready = entries.filter(|entry| entry.file_name().to_bytes().ends_with(READY.as_bytes()));
+        let ready = entries.filter(|entry| entry.file_name().to_bytes().ends_with(READY_SUFFIX.as_bytes()));
         // The lowest name is the oldest.
         let first = ready
             .inspect(|_| files += 1)
@@ -385,7 +389,7 @@ impl ClusterFiles {
             let now = holdfast_core::now().duration_since(std::time::UNIX_EPOCH).ok()?;
             now.checked_sub(Duration::from_secs(stat.st_mtime.try_into().ok()?))
         });
-        Ready {
+        ReadySummary {
             files,
             bytes: files.saturating_mul(u64::from(self.size.bytes())),
             age: age.unwrap_or_default(),
@@ -394,7 +398,11 @@ impl ClusterFiles {
 
     /// Lists up to `limit` ready files other than `except`, in the server's archiving order: history files first.
     pub fn ready(&self, except: WalFile, limit: usize) -> Vec<WalFile> {
-        let Ok(dir) = open_beneath(&self.wal, Path::new(STATUS), OFlags::RDONLY | OFlags::DIRECTORY) else {
+        let Ok(dir) = open_beneath(
+            &self.wal,
+            Path::new(STATUS_DIR),
+            OFlags::RDONLY | OFlags::DIRECTORY,
+        ) else {
             return Vec::new();
         };
         let Ok(entries) = rustix::fs::Dir::read_from(&dir) else {
@@ -404,7 +412,7 @@ impl ClusterFiles {
         let mut first: BTreeSet<(bool, String)> = BTreeSet::new();
         for entry in entries.flatten() {
             let name = Path::new(std::ffi::OsStr::from_bytes(entry.file_name().to_bytes()));
-            let Some(name) = name.to_str().and_then(|name| name.strip_suffix(READY)) else {
+            let Some(name) = name.to_str().and_then(|name| name.strip_suffix(READY_SUFFIX)) else {
                 continue;
             };
             first.insert((!name.ends_with(".history"), name.to_owned()));
@@ -443,14 +451,14 @@ fn postmaster(data: &OwnedFd) -> Option<Postmaster> {
 }
 
 fn control_file(data: &OwnedFd, display_path: &Path) -> Result<ControlFile> {
-    let display_path = display_path.join(CONTROL);
-    let mut tries = TRIES;
+    let display_path = display_path.join(CONTROL_PATH);
+    let mut tries = CONTROL_READ_ATTEMPTS;
     loop {
         // The owner could have put anything at this path. Open it without blocking, and read it only if it is a regular
         // file.
         let flags = OFlags::RDONLY | OFlags::NONBLOCK;
-        let file =
-            open_beneath(data, Path::new(CONTROL), flags).map_err(AgentError::io("open", &display_path))?;
+        let file = open_beneath(data, Path::new(CONTROL_PATH), flags)
+            .map_err(AgentError::io("open", &display_path))?;
         let stat = rustix::fs::fstat(&file).map_err(AgentError::io("inspect", &display_path))?;
         if !rustix::fs::FileType::from_raw_mode(stat.st_mode).is_file() {
             return Err(AgentError::Invalid(format!(
@@ -469,6 +477,6 @@ fn control_file(data: &OwnedFd, display_path: &Path) -> Result<ControlFile> {
             Err(error) => return Err(error.into()),
         }
         tries -= 1;
-        thread::park_timeout(PAUSE);
+        thread::park_timeout(CONTROL_READ_PAUSE);
     }
 }

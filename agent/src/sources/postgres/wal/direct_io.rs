@@ -10,12 +10,12 @@ use std::{
 /// An alignment of addresses, offsets and lengths that every disk accepts.
 const ALIGNMENT: usize = 4096;
 /// The size of one write. Larger writes are no faster.
-const PIECE: usize = 1 << 20;
+const BLOCK_LEN: usize = 1 << 20;
 /// The `f_type` of ext2, ext3 and ext4, and of XFS, where direct I/O is known to be as good as buffered I/O.
-const GOOD: [u64; 2] = [0xef53, 0x5846_5342];
+const DIRECT_IO_FS_TYPES: [u64; 2] = [0xef53, 0x5846_5342];
 
 /// A sequential writer that uses direct I/O. It falls back to buffered I/O if the file system refuses.
-pub(super) struct PastCache {
+pub(super) struct DirectWriter {
     file: File,
     is_direct: bool,
     /// Longer than one block, so that it contains an aligned block at any address.
@@ -23,13 +23,13 @@ pub(super) struct PastCache {
     len: usize,
 }
 
-impl PastCache {
+impl DirectWriter {
     /// Wraps an empty file.
     pub fn new(file: File) -> Self {
         // The field's type differs between architectures; these values fit in all of them.
         let fs_type = fstatfs(&file).map(|stat| stat.f_type as u64 & 0xffff_ffff);
-        let is_direct =
-            fs_type.is_ok_and(|fs_type| GOOD.contains(&fs_type)) && set_direct(&file, true).is_ok();
+        let is_direct = fs_type.is_ok_and(|fs_type| DIRECT_IO_FS_TYPES.contains(&fs_type))
+            && set_direct(&file, true).is_ok();
         Self {
             file,
             is_direct,
@@ -45,12 +45,12 @@ impl PastCache {
     pub fn write_all(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while self.is_direct && !bytes.is_empty() {
             let len = self.len;
-            let free = &mut self.piece()[len..];
+            let free = &mut self.aligned_block()[len..];
             let count = free.len().min(bytes.len());
             free[..count].copy_from_slice(&bytes[..count]);
             bytes = &bytes[count..];
             self.len += count;
-            if self.len == PIECE {
+            if self.len == BLOCK_LEN {
                 self.flush()?;
             }
         }
@@ -64,44 +64,44 @@ impl PastCache {
     pub fn finish(mut self) -> io::Result<File> {
         if self.is_direct {
             // The remainder is less than a full block.
-            self.go_through_the_cache()?;
+            self.switch_to_buffered()?;
         }
         Ok(self.file)
     }
 
     fn flush(&mut self) -> io::Result<()> {
         let mut file = self.file.try_clone()?;
-        match file.write(self.piece()) {
-            Ok(PIECE) => self.len = 0,
+        match file.write(self.aligned_block()) {
+            Ok(BLOCK_LEN) => self.len = 0,
             // After a short write, the remainder may be unaligned.
             Ok(written) => {
-                self.piece().copy_within(written.., 0);
+                self.aligned_block().copy_within(written.., 0);
                 self.len -= written;
-                self.go_through_the_cache()?;
+                self.switch_to_buffered()?;
             }
-            Err(error) if error.kind() == io::ErrorKind::InvalidInput => self.go_through_the_cache()?,
-            Err(error) if error.kind() == io::ErrorKind::Interrupted => self.go_through_the_cache()?,
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => self.switch_to_buffered()?,
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => self.switch_to_buffered()?,
             Err(error) => return Err(error),
         }
         Ok(())
     }
 
-    fn go_through_the_cache(&mut self) -> io::Result<()> {
+    fn switch_to_buffered(&mut self) -> io::Result<()> {
         set_direct(&self.file, false)?;
         self.is_direct = false;
         let len = std::mem::take(&mut self.len);
         let mut file = self.file.try_clone()?;
-        file.write_all(&self.piece()[..len])
+        file.write_all(&self.aligned_block()[..len])
     }
 
     /// The aligned block within the buffer.
-    fn piece(&mut self) -> &mut [u8] {
-        self.buffer.resize(PIECE + ALIGNMENT, 0);
+    fn aligned_block(&mut self) -> &mut [u8] {
+        self.buffer.resize(BLOCK_LEN + ALIGNMENT, 0);
         let start = self.buffer.as_ptr().align_offset(ALIGNMENT);
         // `align_offset` is documented as fallible, although it never fails for bytes. The write would then be refused
         // and fall back to buffered I/O.
         let start = if start > ALIGNMENT { 0 } else { start };
-        &mut self.buffer[start..start + PIECE]
+        &mut self.buffer[start..start + BLOCK_LEN]
     }
 }
 
@@ -116,17 +116,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn all_that_is_written_is_there() {
+    fn written_bytes_are_read_back_unchanged() {
         let dir = tempfile::tempdir().unwrap();
         let memory = tempfile::tempdir_in("/dev/shm").unwrap();
         for (dir, parts) in [
-            (&dir, vec![0, 1, PIECE - 1, 3 * PIECE + 5, ALIGNMENT, 77]),
-            (&dir, vec![2 * PIECE]),
+            (&dir, vec![0, 1, BLOCK_LEN - 1, 3 * BLOCK_LEN + 5, ALIGNMENT, 77]),
+            (&dir, vec![2 * BLOCK_LEN]),
             (&dir, vec![]),
-            (&memory, vec![PIECE + 1, 9]),
+            (&memory, vec![BLOCK_LEN + 1, 9]),
         ] {
             let path = dir.path().join("file");
-            let mut file = PastCache::new(File::create(&path).unwrap());
+            let mut file = DirectWriter::new(File::create(&path).unwrap());
             let mut expected = Vec::new();
             for (value, len) in parts.into_iter().enumerate() {
                 let part: Vec<u8> = (0..len).map(|at| (at / 7 + value) as u8).collect();

@@ -2,9 +2,9 @@
 
 use super::{
     protocol::HANDLES_MAX,
-    spool::nameless,
-    streamed::{Lookup, Streams, lift},
-    tmpfiles::Blank,
+    spool::create_unlinked,
+    streamed::{Lookup, Streams, to_agent_error},
+    tmpfiles::ClientTmpFile,
 };
 use crate::{
     error::{AgentError, Result},
@@ -35,33 +35,33 @@ use std::{
 use tokio::{sync::watch, time::Instant};
 
 /// Number of segments that are prefetched. A server replays them faster than they can be downloaded one at a time.
-const AHEAD: usize = HANDLES_MAX - 1;
+const PREFETCH_SEGMENTS: usize = HANDLES_MAX - 1;
 /// How long unrequested prefetched segments are kept. They occupy space on the server's disk.
-const AHEAD_KEPT: Duration = Duration::from_secs(120);
+const PREFETCH_LIFETIME: Duration = Duration::from_secs(120);
 /// Number of connections to the controllers.
 const CONNECTIONS: usize = 2;
 /// The subdirectory of the agent's state for downloads whose client passed no temporary files.
-const DIR: &str = "wal-ahead";
+const DOWNLOAD_DIR: &str = "wal-ahead";
 /// The initial and the maximum pause between retries while no controller responds.
-const PAUSE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
+const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(5));
 
 /// A request to fetch a file.
-pub(super) struct Wanted<'a> {
+pub(super) struct WalFetchRequest<'a> {
     /// The file's name.
     pub name: &'a str,
     /// The client's UID.
     pub caller: u32,
     /// How long to keep retrying.
-    pub patience: Duration,
+    pub timeout: Duration,
     /// Treat a file as absent even if it may be in the spool of an unreachable agent.
     pub accept_loss: bool,
     /// The client's temporary files, for this file and the prefetched ones.
-    pub blanks: Vec<Blank>,
+    pub tmpfiles: Vec<ClientTmpFile>,
 }
 
 /// The outcome of a fetch.
 #[derive(Debug)]
-pub(super) enum Found {
+pub(super) enum FetchOutcome {
     /// The catalog confirms that the file does not exist.
     Absent,
     /// The verified file, positioned at its start.
@@ -83,12 +83,12 @@ pub(super) enum Found {
 }
 
 /// A prefetched file. It is deleted when its last handle is closed.
-struct Ahead {
+struct Prefetch {
     /// `None` while the download runs; then the file, if it could be fetched.
-    ended: watch::Receiver<Option<Option<Arc<File>>>>,
+    result: watch::Receiver<Option<Option<Arc<File>>>>,
     /// The owner, if the file is a client's. No other user may receive it, because its owner could still modify it.
     owner: Option<u32>,
-    since: Instant,
+    started_at: Instant,
 }
 
 /// Fetches files from journals.
@@ -101,11 +101,11 @@ struct Inner {
     tls: ClientTls,
     dir: PathBuf,
     connections: tokio::sync::Mutex<Option<Vec<Connection>>>,
-    ahead: Mutex<HashMap<(SourceRef, String), Ahead>>,
+    prefetches: Mutex<HashMap<(SourceRef, String), Prefetch>>,
     /// Held while a stream tail is in memory.
     streaming: tokio::sync::Mutex<()>,
     /// Generates unique names for this process's temporary files.
-    made: AtomicU64,
+    file_counter: AtomicU64,
 }
 
 impl Fetcher {
@@ -114,7 +114,7 @@ impl Fetcher {
     /// # Errors
     /// If the directory cannot be created.
     pub fn new(state: Arc<State>, tls: ClientTls) -> Result<Self> {
-        let dir = state.dir().join(DIR);
+        let dir = state.dir().join(DOWNLOAD_DIR);
         match fs::remove_dir_all(&dir) {
             Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
                 return Err(AgentError::io("remove", &dir)(error));
@@ -127,9 +127,9 @@ impl Fetcher {
             tls,
             dir,
             connections: tokio::sync::Mutex::default(),
-            ahead: Mutex::default(),
+            prefetches: Mutex::default(),
             streaming: tokio::sync::Mutex::default(),
-            made: AtomicU64::new(0),
+            file_counter: AtomicU64::new(0),
         };
         Ok(Self {
             inner: Arc::new(inner),
@@ -140,24 +140,24 @@ impl Fetcher {
     ///
     /// # Errors
     /// If no controller responds in that time, the file is damaged, or this agent may not read the source.
-    pub async fn fetch(&self, source: &SourceRef, request: Wanted<'_>) -> Result<Found> {
-        let Wanted {
+    pub async fn fetch(&self, source: &SourceRef, request: WalFetchRequest<'_>) -> Result<FetchOutcome> {
+        let WalFetchRequest {
             name,
             caller,
-            patience: timeout,
+            timeout,
             accept_loss,
-            blanks: mut tmpfiles,
+            mut tmpfiles,
         } = request;
         let deadline = Instant::now() + timeout;
-        if let Some(found) = self.was_ahead(source, name, deadline, caller).await {
-            self.go_ahead(source, name, &found, tmpfiles);
+        if let Some(found) = self.take_prefetched(source, name, deadline, caller).await {
+            self.start_prefetch(source, name, &found, tmpfiles);
             return Ok(found);
         }
-        let mut pause = PAUSE.0;
+        let mut pause = BACKOFF_RANGE.0;
         loop {
             let error = match self.inner.fetch(source, name, accept_loss, tmpfiles.pop()).await {
                 Ok(found) => {
-                    self.go_ahead(source, name, &found, tmpfiles);
+                    self.start_prefetch(source, name, &found, tmpfiles);
                     return Ok(found);
                 }
                 Err(error) => error,
@@ -168,42 +168,48 @@ impl Fetcher {
             }
             tracing::info!(%error, %source, name, "cannot fetch WAL yet; retrying");
             tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(PAUSE.1);
+            pause = (pause * 2).min(BACKOFF_RANGE.1);
         }
     }
 
     /// Drops the prefetched files that were not requested in time.
-    pub fn forget_what_nobody_wants(&self) {
-        let mut prefetched = self.inner.ahead.lock();
-        prefetched.retain(|_, prefetched| prefetched.since.elapsed() < AHEAD_KEPT);
+    pub fn expire_prefetches(&self) {
+        let mut prefetched = self.inner.prefetches.lock();
+        prefetched.retain(|_, prefetched| prefetched.started_at.elapsed() < PREFETCH_LIFETIME);
     }
 
     /// Takes a prefetched file, and waits for its download if that is still running.
-    async fn was_ahead(
+    async fn take_prefetched(
         &self,
         source: &SourceRef,
         name: &str,
         deadline: Instant,
         caller: u32,
-    ) -> Option<Found> {
+    ) -> Option<FetchOutcome> {
         let key = (source.clone(), name.to_owned());
-        let mut prefetch = self.inner.ahead.lock().remove(&key)?;
+        let mut prefetch = self.inner.prefetches.lock().remove(&key)?;
         if prefetch.owner.is_some_and(|owner| owner != caller) {
             return None;
         }
-        let waited = tokio::time::timeout_at(deadline, prefetch.ended.wait_for(Option::is_some)).await;
+        let waited = tokio::time::timeout_at(deadline, prefetch.result.wait_for(Option::is_some)).await;
         let file = waited.ok()?.ok()?.clone()??;
         let len = file.metadata().ok()?.len();
-        Some(Found::File { file, len })
+        Some(FetchOutcome::File { file, len })
     }
 
     /// Starts prefetching the segments after `name`, and drops the source's other prefetched files.
-    fn go_ahead(&self, source: &SourceRef, name: &str, found: &Found, mut tmpfiles: Vec<Blank>) {
+    fn start_prefetch(
+        &self,
+        source: &SourceRef,
+        name: &str,
+        found: &FetchOutcome,
+        mut tmpfiles: Vec<ClientTmpFile>,
+    ) {
         let next = match found {
-            Found::File { len, .. } => following(name, *len),
-            Found::Absent | Found::Unfinished { .. } => Vec::new(),
+            FetchOutcome::File { len, .. } => following_segments(name, *len),
+            FetchOutcome::Absent | FetchOutcome::Unfinished { .. } => Vec::new(),
         };
-        let mut prefetches = self.inner.ahead.lock();
+        let mut prefetches = self.inner.prefetches.lock();
         prefetches.retain(|(prefetch_source, name), _| prefetch_source != source || next.contains(name));
         for name in next {
             let key = (source.clone(), name.clone());
@@ -212,15 +218,15 @@ impl Fetcher {
             }
             let tmpfile = tmpfiles.pop();
             let (sender, result) = watch::channel(None);
-            let prefetch = Ahead {
-                ended: result,
-                owner: tmpfile.as_ref().map(Blank::owner),
-                since: Instant::now(),
+            let prefetch = Prefetch {
+                result,
+                owner: tmpfile.as_ref().map(ClientTmpFile::owner),
+                started_at: Instant::now(),
             };
             prefetches.insert(key, prefetch);
             let (inner, source) = (Arc::clone(&self.inner), source.clone());
             tokio::spawn(async move {
-                let fetched = inner.fetch_ahead(&source, &name, tmpfile).await;
+                let fetched = inner.prefetch_file(&source, &name, tmpfile).await;
                 if let Err(error) = &fetched {
                     tracing::debug!(%error, %source, name, "cannot prefetch WAL");
                 }
@@ -232,7 +238,7 @@ impl Fetcher {
 }
 
 /// The names of the segments that follow `name`; empty if it is not a segment.
-fn following(name: &str, len: u64) -> Vec<String> {
+fn following_segments(name: &str, len: u64) -> Vec<String> {
     let Some(first) = SegmentSize::new(len)
         .ok()
         .and_then(|size| Segment::parse(name, size).ok())
@@ -240,7 +246,9 @@ fn following(name: &str, len: u64) -> Vec<String> {
         return Vec::new();
     };
     let next = std::iter::successors(first.next(), |segment| segment.next());
-    next.take(AHEAD).map(|segment| segment.to_string()).collect()
+    next.take(PREFETCH_SEGMENTS)
+        .map(|segment| segment.to_string())
+        .collect()
 }
 
 impl Inner {
@@ -249,15 +257,15 @@ impl Inner {
         source: &SourceRef,
         name: &str,
         accept_loss: bool,
-        tmpfile: Option<Blank>,
-    ) -> Result<Found> {
+        tmpfile: Option<ClientTmpFile>,
+    ) -> Result<FetchOutcome> {
         let Some(file) = self.locate(source, name, accept_loss).await? else {
             return self.fetch_streamed(source, name, accept_loss, tmpfile).await;
         };
         tracing::debug!(target: "holdfast::phase", phase = "wal-fetch");
         let len = file.len;
         let file = self.download(source, &file, tmpfile).await?;
-        Ok(Found::File { file, len })
+        Ok(FetchOutcome::File { file, len })
     }
 
     /// Fetches a segment that is not archived from its stream.
@@ -266,8 +274,8 @@ impl Inner {
         source: &SourceRef,
         name: &str,
         accept_loss: bool,
-        tmpfile: Option<Blank>,
-    ) -> Result<Found> {
+        tmpfile: Option<ClientTmpFile>,
+    ) -> Result<FetchOutcome> {
         let _guard = self.streaming.lock().await;
         let streams = Streams {
             state: &self.state,
@@ -275,44 +283,47 @@ impl Inner {
             source,
         };
         match streams.find(name, accept_loss).await? {
-            Lookup::Absent => Ok(Found::Absent),
-            Lookup::Finished(found) => Ok(Found::File {
+            Lookup::Absent => Ok(FetchOutcome::Absent),
+            Lookup::Finished(found) => Ok(FetchOutcome::File {
                 file: self.download(source, &found, tmpfile).await?,
                 len: found.len,
             }),
             Lookup::Streamed(journal, streamed) => {
                 let (out, file) = self.destination(tmpfile)?;
-                journal.write_segment(streamed, out).await.map_err(lift)?;
+                journal
+                    .write_segment(streamed, out)
+                    .await
+                    .map_err(to_agent_error)?;
                 (&*file)
                     .rewind()
                     .map_err(AgentError::io("rewind", name.as_ref()))?;
                 let (len, filled) = (u64::from(streamed.segment.size().bytes()), streamed.filled());
-                Ok(Found::Unfinished { file, len, filled })
+                Ok(FetchOutcome::Unfinished { file, len, filled })
             }
         }
     }
 
     /// Returns two handles of an empty file: one for writing, and one for the client.
-    fn destination(&self, tmpfile: Option<Blank>) -> Result<(Arc<File>, Arc<File>)> {
+    fn destination(&self, tmpfile: Option<ClientTmpFile>) -> Result<(Arc<File>, Arc<File>)> {
         Ok(match tmpfile {
             Some(tmpfile) => {
                 let client_file = Arc::new(tmpfile.into_file());
                 (Arc::clone(&client_file), client_file)
             }
             None => {
-                let number = self.made.fetch_add(1, Ordering::Relaxed);
-                let (out, read) = nameless(&self.dir.join(number.to_string()))?;
+                let number = self.file_counter.fetch_add(1, Ordering::Relaxed);
+                let (out, read) = create_unlinked(&self.dir.join(number.to_string()))?;
                 (Arc::new(out), Arc::new(read))
             }
         })
     }
 
     /// Prefetches a file if the journal has it. Unfinished segments are never prefetched, because they may still grow.
-    async fn fetch_ahead(
+    async fn prefetch_file(
         &self,
         source: &SourceRef,
         name: &str,
-        tmpfile: Option<Blank>,
+        tmpfile: Option<ClientTmpFile>,
     ) -> Result<Option<Arc<File>>> {
         let Some(file) = self.locate(source, name, true).await? else {
             return Ok(None);
@@ -384,11 +395,11 @@ impl Inner {
         &self,
         source: &SourceRef,
         file: &JournalFile,
-        tmpfile: Option<Blank>,
+        tmpfile: Option<ClientTmpFile>,
     ) -> Result<Arc<File>> {
         let connections = self.connections().await?;
         let (out, client_handle) = self.destination(tmpfile)?;
-        bring(&self.state, connections, source, file, out).await?;
+        download_journal_file(&self.state, connections, source, file, out).await?;
         (&*client_handle)
             .rewind()
             .map_err(|error| AgentError::io("rewind", file.name.as_ref())(error))?;
@@ -400,7 +411,7 @@ impl Inner {
 ///
 /// # Errors
 /// If no controller responds, or the file is damaged or belongs to another journal.
-pub(super) async fn bring(
+pub(super) async fn download_journal_file(
     state: &State,
     connections: Vec<Connection>,
     source: &SourceRef,
@@ -411,9 +422,9 @@ pub(super) async fn bring(
         SnapshotId::try_from(&file.page[..]).map_err(|error| AgentError::Invalid(error.to_string()))?;
     let (root, _) = GrpcSource::root(connections[0].clone(), page)
         .await
-        .map_err(lift)?;
-    let blobs = GrpcSource::new(connections, state.membership.vault).map_err(lift)?;
-    let opened = Snapshot::open(&root, Arc::new(blobs), Arc::clone(&state.keys)).map_err(lift)?;
+        .map_err(to_agent_error)?;
+    let blobs = GrpcSource::new(connections, state.membership.vault).map_err(to_agent_error)?;
+    let opened = Snapshot::open(&root, Arc::new(blobs), Arc::clone(&state.keys)).map_err(to_agent_error)?;
     let clear = &opened.root().clear;
     // The page names its own source, so that another source's WAL cannot be substituted under this name.
     if !clear.is_journal || clear.source != *source || clear.snapshot != page {
@@ -424,7 +435,7 @@ pub(super) async fn bring(
     }
     let path = format!("/{}", file.name);
     let read = opened.read_file(path.as_bytes(), out).await;
-    if read.map_err(lift)? != file.len {
+    if read.map_err(to_agent_error)? != file.len {
         return Err(AgentError::Remote(Fault::new(
             ErrorKind::Corrupt,
             format!("the length of {} differs from that in the catalog", file.name),
@@ -438,9 +449,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_follows_is_of_the_same_timeline_and_size() {
+    fn following_segments_keep_the_timeline_and_size() {
         assert_eq!(
-            following("0000000200000001000000FE", 16 << 20),
+            following_segments("0000000200000001000000FE", 16 << 20),
             [
                 "0000000200000001000000FF",
                 "000000020000000200000000",
@@ -448,7 +459,7 @@ mod tests {
                 "000000020000000200000002"
             ]
         );
-        assert!(following("00000002.history", 42).is_empty());
-        assert!(following("0000000200000001000000FE", 42).is_empty());
+        assert!(following_segments("00000002.history", 42).is_empty());
+        assert!(following_segments("0000000200000001000000FE", 42).is_empty());
     }
 }

@@ -24,7 +24,7 @@ use tokio::{
 /// Maximum length of a line, which holds two paths or an error message.
 const LINE_MAX: usize = 16 * 1024;
 /// The size of one read. Nearly all lines are shorter.
-const BUFFER: usize = 4096;
+const READ_BUFFER_LEN: usize = 4096;
 /// Maximum number of descriptors per message: one for the requested file, and the rest for prefetching.
 pub(super) const HANDLES_MAX: usize = 5;
 /// Maximum length of an error message in a response.
@@ -60,7 +60,7 @@ pub(super) enum Request {
 /// The agent's response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", deny_unknown_fields)]
-pub(super) enum Answer {
+pub(super) enum Response {
     /// The file is archived.
     Kept,
     /// The file's descriptor is attached, positioned at the start.
@@ -97,7 +97,7 @@ pub(super) async fn send<T: Serialize>(
         let sent = out
             .async_io(Interest::WRITABLE, || send_some(out, remaining, handles))
             .await
-            .map_err(|error| broken(&format!("the connection was closed ({error})")))?;
+            .map_err(|error| protocol_error(&format!("the connection was closed ({error})")))?;
         // The descriptors were sent with the first byte.
         (remaining, handles) = (&remaining[sent..], &[]);
     }
@@ -127,34 +127,35 @@ pub(super) async fn receive<T: DeserializeOwned>(
     handles: &mut Vec<OwnedFd>,
 ) -> Result<T> {
     let mut line = Vec::new();
-    let mut buffer = [0; BUFFER];
+    let mut buffer = [0; READ_BUFFER_LEN];
     let end = loop {
         let received = input
             .async_io(Interest::READABLE, || receive_some(input, &mut buffer, handles))
             .await
-            .map_err(|error| broken(&error.to_string()))?;
+            .map_err(|error| protocol_error(&error.to_string()))?;
         let before = line.len();
         line.extend_from_slice(&buffer[..received]);
         if handles.len() > HANDLES_MAX {
-            return Err(broken("received more files than requested"));
+            return Err(protocol_error("received more files than requested"));
         }
         if let Some(at) = line[before..].iter().position(|byte| *byte == b'\n') {
             break before + at;
         }
         if received == 0 {
-            return Err(broken(
+            return Err(protocol_error(
                 "the connection was closed before a complete message arrived",
             ));
         }
         if line.len() > LINE_MAX {
-            return Err(broken("the message is too long"));
+            return Err(protocol_error("the message is too long"));
         }
     };
-    serde_json::from_slice(&line[..end]).map_err(|error| broken(&format!("invalid message ({error})")))
+    serde_json::from_slice(&line[..end])
+        .map_err(|error| protocol_error(&format!("invalid message ({error})")))
 }
 
 /// Returns when the peer disconnects or sends more data. A client must only wait after sending its request.
-pub(super) async fn hung_up(connection: &UnixStream) {
+pub(super) async fn wait_for_hangup(connection: &UnixStream) {
     loop {
         let read = match connection.readable().await {
             Ok(()) => connection.try_read(&mut [0]),
@@ -167,11 +168,11 @@ pub(super) async fn hung_up(connection: &UnixStream) {
 }
 
 /// Reads and discards one line. The kernel closes any attached descriptors, so this process never receives them.
-pub(super) async fn pass_over(input: &mut UnixStream) -> Result<()> {
-    let mut buffer = [0; BUFFER];
-    for _ in 0..=LINE_MAX / BUFFER {
+pub(super) async fn discard_line(input: &mut UnixStream) -> Result<()> {
+    let mut buffer = [0; READ_BUFFER_LEN];
+    for _ in 0..=LINE_MAX / READ_BUFFER_LEN {
         let received = input.read(&mut buffer).await;
-        let received = received.map_err(|error| broken(&error.to_string()))?;
+        let received = received.map_err(|error| protocol_error(&error.to_string()))?;
         if received == 0 || buffer[..received].contains(&b'\n') {
             break;
         }
@@ -196,7 +197,7 @@ fn receive_some(input: &UnixStream, bytes: &mut [u8], handles: &mut Vec<OwnedFd>
     Ok(received.bytes)
 }
 
-fn broken(why: &str) -> AgentError {
+fn protocol_error(why: &str) -> AgentError {
     AgentError::Server {
         action: "communicate over the agent's socket",
         message: why.to_owned(),
@@ -214,7 +215,7 @@ mod tests {
     };
     use tokio::io::AsyncWriteExt as _;
 
-    async fn heard(bytes: &[u8]) -> Result<Request> {
+    async fn receive_bytes(bytes: &[u8]) -> Result<Request> {
         let (mut from, to) = UnixStream::pair().unwrap();
         let bytes = bytes.to_vec();
         let sent = tokio::spawn(async move {
@@ -228,7 +229,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn what_is_sent_is_received() {
+    async fn messages_round_trip() {
         let request = Request::Push {
             source: "main".into(),
             data: "/var/lib/pg".into(),
@@ -238,28 +239,28 @@ mod tests {
         send(&from, &request, &[]).await.unwrap();
         assert_eq!(receive::<Request>(&to, &mut Vec::new()).await.unwrap(), request);
         for response in [
-            Answer::Kept,
-            Answer::File { len: 3 },
-            Answer::Absent,
-            Answer::Failed { why: "a\nb".into() },
+            Response::Kept,
+            Response::File { len: 3 },
+            Response::Absent,
+            Response::Failed { why: "a\nb".into() },
         ] {
             let (from, to) = UnixStream::pair().unwrap();
             send(&from, &response, &[]).await.unwrap();
-            assert_eq!(receive::<Answer>(&to, &mut Vec::new()).await.unwrap(), response);
+            assert_eq!(receive::<Response>(&to, &mut Vec::new()).await.unwrap(), response);
         }
     }
 
     #[tokio::test]
-    async fn handles_go_with_a_line_and_not_more_than_are_meant() {
+    async fn descriptors_are_passed_up_to_the_limit() {
         let mut file = tempfile::tempfile().unwrap();
         file.write_all(b"WAL").unwrap();
         file.rewind().unwrap();
         let (from, to) = UnixStream::pair().unwrap();
-        send(&from, &Answer::File { len: 3 }, &[file.as_fd()])
+        send(&from, &Response::File { len: 3 }, &[file.as_fd()])
             .await
             .unwrap();
         let mut handles = Vec::new();
-        receive::<Answer>(&to, &mut handles).await.unwrap();
+        receive::<Response>(&to, &mut handles).await.unwrap();
         let mut text = String::new();
         File::from(handles.pop().unwrap())
             .read_to_string(&mut text)
@@ -267,19 +268,19 @@ mod tests {
         assert_eq!((text.as_str(), handles.len()), ("WAL", 0));
 
         let many = [file.as_fd(); HANDLES_MAX + 1];
-        assert!(send(&from, &Answer::Kept, &many).await.is_err());
-        send(&from, &Answer::Kept, &many[1..]).await.unwrap();
-        receive::<Answer>(&to, &mut handles).await.unwrap();
+        assert!(send(&from, &Response::Kept, &many).await.is_err());
+        send(&from, &Response::Kept, &many[1..]).await.unwrap();
+        receive::<Response>(&to, &mut handles).await.unwrap();
         assert_eq!(handles.len(), HANDLES_MAX);
         // The limit also applies to a line in two parts, with descriptors attached to each.
         for part in [&b"\"kept"[..], b"\"\n"] {
             send_some(&from, part, &many[..3]).unwrap();
         }
-        assert!(receive::<Answer>(&to, &mut Vec::new()).await.is_err());
+        assert!(receive::<Response>(&to, &mut Vec::new()).await.is_err());
     }
 
     #[tokio::test]
-    async fn what_is_no_request_is_refused_within_bounds() {
+    async fn malformed_and_oversized_requests_are_rejected() {
         for bad in [
             &b""[..],
             b"{",
@@ -287,31 +288,35 @@ mod tests {
             b"{\"push\":{}}\n",
             b"{\"fetch\":{\"source\":\"main\",\"name\":\"x\",\"patience_ms\":1,\"more\":1}}\n",
             b"{\"push\":{\"source\":\"a\",\"data\":\"/\",\"path\":\"b\"}}",
-            &[b'x'; LINE_MAX + 2 * BUFFER],
+            &[b'x'; LINE_MAX + 2 * READ_BUFFER_LEN],
         ] {
-            assert!(heard(bad).await.is_err(), "{:?}", &bad[..bad.len().min(40)]);
+            assert!(
+                receive_bytes(bad).await.is_err(),
+                "{:?}",
+                &bad[..bad.len().min(40)]
+            );
         }
     }
 
     #[tokio::test]
-    async fn handles_beside_a_line_that_is_passed_over_are_closed() {
+    async fn descriptors_of_a_discarded_line_are_closed() {
         let (from, mut to) = UnixStream::pair().unwrap();
         let (mut read, write) = std::io::pipe().unwrap();
-        send(&from, &Answer::Kept, &[write.as_fd()]).await.unwrap();
+        send(&from, &Response::Kept, &[write.as_fd()]).await.unwrap();
         drop(write);
-        pass_over(&mut to).await.unwrap();
+        discard_line(&mut to).await.unwrap();
         // The pipe is at end of file, because its write end has been closed everywhere.
         assert_eq!(read.read(&mut [0]).unwrap(), 0);
         from.try_write(&[b'x'; 2 * LINE_MAX]).unwrap();
-        pass_over(&mut to).await.unwrap();
+        discard_line(&mut to).await.unwrap();
     }
 
     #[tokio::test]
-    async fn who_goes_away_is_noticed_and_who_waits_is_not() {
+    async fn hangup_is_detected_only_after_a_disconnect() {
         let (from, to) = UnixStream::pair().unwrap();
-        send(&from, &Answer::Kept, &[]).await.unwrap();
-        receive::<Answer>(&to, &mut Vec::new()).await.unwrap();
-        let hangup = hung_up(&to);
+        send(&from, &Response::Kept, &[]).await.unwrap();
+        receive::<Response>(&to, &mut Vec::new()).await.unwrap();
+        let hangup = wait_for_hangup(&to);
         tokio::pin!(hangup);
         assert!(futures::poll!(&mut hangup).is_pending());
         drop(from);

@@ -5,10 +5,10 @@ use super::{
     archives::Archives,
     caller,
     cluster_files::ClusterFiles,
-    fetcher::{Fetcher, Found, Wanted},
-    protocol::{Answer, Request, TEXT_MAX, hung_up, pass_over, receive, send},
-    request_slots::Places,
-    tmpfiles::Blank,
+    fetcher::{FetchOutcome, Fetcher, WalFetchRequest},
+    protocol::{Request, Response, TEXT_MAX, discard_line, receive, send, wait_for_hangup},
+    request_slots::RequestSlots,
+    tmpfiles::ClientTmpFile,
 };
 use crate::{
     config::{
@@ -45,15 +45,15 @@ const REFUSED_MAX: usize = 8;
 /// Timeout for sending one such refusal.
 const REFUSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of characters logged from a client-supplied source name.
-const NAME_LOGGED: usize = 130;
+const LOGGED_NAME_MAX: usize = 130;
 /// Timeout for receiving a client's request.
-const ASK_TIMEOUT: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time for which one fetch request is retried. A client that wants to wait longer repeats the request.
-const PATIENCE_MAX: Duration = Duration::from_secs(600);
+const FETCH_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 /// Timeout for a push, after which the server is told to retry.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(120);
 /// How often idle journal sessions and expired prefetches are cleaned up.
-const IDLE_CHECK: Duration = Duration::from_secs(10);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// Timeout for closing the socket.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -191,14 +191,14 @@ impl Service {
     }
 
     async fn run(self: Arc<Self>, listener: UnixListener, stop: CancellationToken) {
-        let slots = Places::new(REQUESTS_MAX);
+        let slots = RequestSlots::new(REQUESTS_MAX);
         let refusal_slots = Arc::new(Semaphore::new(REFUSED_MAX));
-        let mut idle = tokio::time::interval(IDLE_CHECK);
+        let mut idle = tokio::time::interval(IDLE_CHECK_INTERVAL);
         loop {
             let connection = tokio::select! {
                 () = stop.cancelled() => break,
                 _ = idle.tick() => {
-                    self.fetcher.forget_what_nobody_wants();
+                    self.fetcher.expire_prefetches();
                     self.archives.journals().close_idle();
                     continue;
                 }
@@ -217,7 +217,7 @@ impl Service {
                     continue;
                 }
             };
-            if !self.is_named(caller) {
+            if !self.is_known_user(caller) {
                 // Unknown users have separate slots, so that they cannot delay others. If all are in use, the
                 // connection is dropped.
                 if let Ok(permit) = Arc::clone(&refusal_slots).try_acquire_owned() {
@@ -228,13 +228,13 @@ impl Service {
                 }
                 continue;
             }
-            let Some(permit) = slots.take(caller) else {
+            let Some(permit) = slots.try_acquire(caller) else {
                 tracing::debug!(caller, "a user has too many open requests on the agent's socket");
                 continue;
             };
             let this = Arc::clone(&self);
             tokio::spawn(async move {
-                if let Err(error) = this.answer(connection, caller).await {
+                if let Err(error) = this.handle_connection(connection, caller).await {
                     tracing::debug!(%error, "cannot respond to a client on the agent's socket");
                 }
                 drop(permit);
@@ -242,22 +242,22 @@ impl Service {
         }
     }
 
-    async fn answer(&self, connection: UnixStream, caller: u32) -> Result<()> {
+    async fn handle_connection(&self, connection: UnixStream, caller: u32) -> Result<()> {
         let mut handles = Vec::new();
-        let received = tokio::time::timeout(ASK_TIMEOUT, receive(&connection, &mut handles)).await;
+        let received = tokio::time::timeout(REQUEST_TIMEOUT, receive(&connection, &mut handles)).await;
         let tmpfiles = if handles.is_empty() {
             Vec::new()
         } else {
             // The caller's file system may block, even when a file is only closed.
-            tokio::task::spawn_blocking(move || Blank::all(handles, caller))
+            tokio::task::spawn_blocking(move || ClientTmpFile::from_handles(handles, caller))
                 .await
                 .map_err(|error| AgentError::Internal(error.to_string()))?
         };
         let request =
             received.map_err(|_| failure(ErrorKind::Timeout, "timed out waiting for a request"))??;
         let (response, file) = tokio::select! {
-            result = self.work(caller, request, tmpfiles) => result?,
-            () = hung_up(&connection) => return Err(failure(ErrorKind::Interrupted, "the client disconnected")),
+            result = self.handle_request(caller, request, tmpfiles) => result?,
+            () = wait_for_hangup(&connection) => return Err(failure(ErrorKind::Interrupted, "the client disconnected")),
         };
         let handle = file.as_ref().map(|file| file.as_fd());
         send(&connection, &response, handle.as_slice()).await
@@ -267,12 +267,12 @@ impl Service {
     ///
     /// # Errors
     /// If the client should repeat the request.
-    async fn work(
+    async fn handle_request(
         &self,
         caller: u32,
         request: Request,
-        tmpfiles: Vec<Blank>,
-    ) -> Result<(Answer, Option<Arc<File>>)> {
+        tmpfiles: Vec<ClientTmpFile>,
+    ) -> Result<(Response, Option<Arc<File>>)> {
         match request {
             Request::Push { source, data, path } => {
                 let result =
@@ -284,8 +284,8 @@ impl Service {
                         )),
                     };
                 let response = match result {
-                    Ok(()) => Answer::Kept,
-                    Err(error) => failed(&source, &error),
+                    Ok(()) => Response::Kept,
+                    Err(error) => failure_response(&source, &error),
                 };
                 Ok((response, None))
             }
@@ -296,30 +296,30 @@ impl Service {
                 accept_loss,
             } => {
                 let requested_timeout = Duration::from_millis(patience_ms);
-                let fetch_request = Wanted {
+                let fetch_request = WalFetchRequest {
                     name: &name,
                     caller,
-                    patience: requested_timeout.min(PATIENCE_MAX),
+                    timeout: requested_timeout.min(FETCH_TIMEOUT_MAX),
                     accept_loss,
-                    blanks: tmpfiles,
+                    tmpfiles,
                 };
                 match self.fetch(&source, fetch_request).await {
-                    Ok(Found::Absent) => Ok((Answer::Absent, None)),
-                    Ok(Found::File { file, len }) => Ok((Answer::File { len }, Some(file))),
-                    Ok(Found::Unfinished { file, len, filled }) => {
-                        Ok((Answer::Unfinished { len, filled }, Some(file)))
+                    Ok(FetchOutcome::Absent) => Ok((Response::Absent, None)),
+                    Ok(FetchOutcome::File { file, len }) => Ok((Response::File { len }, Some(file))),
+                    Ok(FetchOutcome::Unfinished { file, len, filled }) => {
+                        Ok((Response::Unfinished { len, filled }, Some(file)))
                     }
-                    Err(error) if error.kind().is_transient() && requested_timeout > PATIENCE_MAX => {
+                    Err(error) if error.kind().is_transient() && requested_timeout > FETCH_TIMEOUT_MAX => {
                         Err(error)
                     }
-                    Err(error) => Ok((failed(&source, &error), None)),
+                    Err(error) => Ok((failure_response(&source, &error), None)),
                 }
             }
         }
     }
 
     async fn push(&self, caller: u32, source: &str, data: PathBuf, path: PathBuf) -> Result<()> {
-        let source = self.source(source)?;
+        let source = self.resolve_source(source)?;
         let own_agent = &self.state.membership.name;
         self.archives.learn_section(&source).await;
         let config = self.archives.config();
@@ -346,15 +346,15 @@ impl Service {
             .map_err(|error| AgentError::Internal(error.to_string()))??;
         let archive = self.archives.archive(&source)?;
         archive.admit(section, &files).await?;
-        archive.keep(files, name).await?;
+        archive.archive_file(files, name).await?;
         // Create the server's record, so that it is monitored from now on.
         self.state.servers.update(&source, |_| {});
         tracing::debug!(%source, file = %name, "WAL archived");
         Ok(())
     }
 
-    async fn fetch(&self, source: &str, request: Wanted<'_>) -> Result<Found> {
-        let source = self.source(source)?;
+    async fn fetch(&self, source: &str, request: WalFetchRequest<'_>) -> Result<FetchOutcome> {
+        let source = self.resolve_source(source)?;
         let (name, caller) = (request.name, request.caller);
         let own_agent = &self.state.membership.name;
         let config = self.archives.config();
@@ -376,7 +376,7 @@ impl Service {
                     .metadata()
                     .map_err(AgentError::io("inspect", Path::new(name)))?
                     .len();
-                return Ok(Found::File {
+                return Ok(FetchOutcome::File {
                     file: Arc::new(file),
                     len,
                 });
@@ -385,14 +385,14 @@ impl Service {
             Err(error) => Some(error),
         };
         match (self.fetcher.fetch(&source, request).await?, damage) {
-            (Found::Absent, Some(damage)) => Err(damage),
+            (FetchOutcome::Absent, Some(damage)) => Err(damage),
             (found, _) => Ok(found),
         }
     }
 
     /// Resolves a client's source name. `NAME` is the source of the section with that name, or else one of this agent's
     /// sources. `AGENT/NAME` can be any source in the vault.
-    fn source(&self, text: &str) -> Result<SourceRef> {
+    fn resolve_source(&self, text: &str) -> Result<SourceRef> {
         let invalid = |error: NameError| AgentError::Invalid(format!("source {text:?}: {error}"));
         if text.contains('/') {
             return text.parse().map_err(invalid);
@@ -408,7 +408,7 @@ impl Service {
     }
 
     /// Whether the user is root or is named by a section of `agent.toml`.
-    fn is_named(&self, caller: u32) -> bool {
+    fn is_known_user(&self, caller: u32) -> bool {
         let config = self.archives.config();
         let mut sections = config.postgres.iter();
         caller == 0 || sections.any(|(name, section)| caller::check(caller, section, name.as_str()).is_ok())
@@ -425,7 +425,7 @@ fn failure(kind: ErrorKind, why: &str) -> AgentError {
 
 /// Sends a refusal to a user that no section names.
 async fn refuse(mut connection: UnixStream, caller: u32) -> Result<()> {
-    pass_over(&mut connection).await?;
+    discard_line(&mut connection).await?;
     tracing::debug!(
         caller,
         "refused a WAL request from a user not listed in agent.toml"
@@ -436,13 +436,13 @@ async fn refuse(mut connection: UnixStream, caller: u32) -> Result<()> {
          [postgres.NAME]\n\
          user = \"NAME\""
     );
-    send(&connection, &Answer::Failed { why }, &[]).await
+    send(&connection, &Response::Failed { why }, &[]).await
 }
 
-fn failed(source: &str, error: &AgentError) -> Answer {
-    let source: String = source.chars().take(NAME_LOGGED).collect();
+fn failure_response(source: &str, error: &AgentError) -> Response {
+    let source: String = source.chars().take(LOGGED_NAME_MAX).collect();
     tracing::warn!(source, %error, kind = error.kind().as_str(), "WAL request failed");
-    Answer::Failed {
+    Response::Failed {
         why: error.to_string().chars().take(TEXT_MAX).collect(),
     }
 }

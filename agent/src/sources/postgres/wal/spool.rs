@@ -11,7 +11,7 @@ mod batch_writer;
 use super::cluster_files::Candidate;
 use super::{
     cluster_files::Stamp,
-    spooled_file::{self, Spooled, now_millis},
+    spooled_file::{self, SpooledFile, now_millis},
 };
 use crate::error::{AgentError, Result};
 #[cfg(test)]
@@ -33,7 +33,7 @@ use std::{
 use tokio::sync::watch;
 
 /// The subdirectory for files that cannot be uploaded.
-const ASIDE: &str = "aside";
+const ASIDE_DIR: &str = "aside";
 /// The suffix of files that are still being written.
 const UNFINISHED: &str = ".unfinished";
 /// Maximum number of files in a spool, which bounds memory use and the work at startup. It equals 128 GiB of WAL.
@@ -42,34 +42,34 @@ const FILES_MAX: usize = 8192;
 const FREE_MIN: u64 = 64 << 20;
 /// Number of read failures after which a file counts as damaged. With the drain's backoff, this is ten minutes of disk
 /// errors.
-pub(super) const UNREAD_MAX: u32 = 120;
+pub(super) const READ_FAILURES_MAX: u32 = 120;
 /// The fixed overhead of a file in addition to its content and chunk framing: the pack directories and the metadata.
-const FRAMING: u64 = 64 << 10;
+const FILE_OVERHEAD: u64 = 64 << 10;
 
 /// The index entry of a spooled file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Held {
+pub(super) struct SpoolEntry {
     /// Distinguishes the file from others that had the same name.
     pub generation: u64,
     /// The length of the original file.
     pub len: u64,
     /// The length of the spooled file on disk.
-    pub disk: u64,
+    pub disk_len: u64,
     /// The content hash. It is `None` if the file's metadata is damaged or could not be read yet.
     pub content: Option<[u8; 32]>,
     /// The stamp of the server's original file, if this process spooled it.
     pub stamp: Option<Stamp>,
     /// When the file was spooled, in milliseconds since 1970.
-    pub at: u64,
+    pub spooled_at: u64,
     /// The file is damaged, and is not uploaded.
     pub is_damaged: bool,
     /// The number of failed attempts to read the file.
-    pub unread: u32,
+    pub read_failures: u32,
 }
 
 /// The current usage of a spool.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub(super) struct Fill {
+pub(super) struct SpoolUsage {
     /// The number of files that wait for upload.
     pub files: u64,
     /// The total size on disk, including set-aside files.
@@ -84,7 +84,7 @@ pub(super) struct Fill {
 
 #[derive(Default)]
 struct Index {
-    files: BTreeMap<String, Held>,
+    files: BTreeMap<String, SpoolEntry>,
     bytes: u64,
     aside: u64,
     aside_bytes: u64,
@@ -100,7 +100,7 @@ pub(super) struct Spool {
     /// A sync has failed. Later syncs cannot be trusted, so no file is accepted until a restart.
     is_broken: AtomicBool,
     /// Generates unique names for unfinished files, so that two writers never share one.
-    begun: AtomicU64,
+    file_counter: AtomicU64,
     changes: watch::Sender<u64>,
 }
 
@@ -112,19 +112,19 @@ impl Spool {
     pub fn open(dir: &Path, keys: Arc<VaultKeys>, limit: u64) -> Result<Self> {
         // This also syncs each directory's entry in its parent, in case an earlier start was interrupted.
         holdfast_net::durable::create_private_dir(dir)?;
-        holdfast_net::durable::create_private_dir(&dir.join(ASIDE))?;
+        holdfast_net::durable::create_private_dir(&dir.join(ASIDE_DIR))?;
         let mut index = Index::default();
-        for (name, path, len) in listed(dir)? {
+        for (name, path, len) in list_files(dir)? {
             if name.ends_with(UNFINISHED) {
                 fs::remove_file(&path).map_err(AgentError::io("remove", &path))?;
-            } else if is_name(&name) {
+            } else if is_wal_name(&name) {
                 index.generation += 1;
-                let entry = found(&path, &keys, len, index.generation);
+                let entry = load_entry(&path, &keys, len, index.generation);
                 index.bytes += len;
                 index.files.insert(name, entry);
             }
         }
-        for (_, _, len) in listed(&dir.join(ASIDE))? {
+        for (_, _, len) in list_files(&dir.join(ASIDE_DIR))? {
             index.aside += 1;
             index.aside_bytes += len;
         }
@@ -134,7 +134,7 @@ impl Spool {
             limit,
             index: Mutex::new(index),
             is_broken: AtomicBool::new(false),
-            begun: AtomicU64::new(0),
+            file_counter: AtomicU64::new(0),
             changes: watch::Sender::new(0),
         })
     }
@@ -145,10 +145,10 @@ impl Spool {
     }
 
     /// The spool's current usage.
-    pub fn fill(&self) -> Fill {
+    pub fn usage(&self) -> SpoolUsage {
         let index = self.index.lock();
-        let oldest = index.files.values().map(|entry| entry.at).min();
-        Fill {
+        let oldest = index.files.values().map(|entry| entry.spooled_at).min();
+        SpoolUsage {
             files: index.files.len() as u64,
             bytes: index.bytes + index.aside_bytes,
             limit: self.limit,
@@ -169,8 +169,8 @@ impl Spool {
     }
 
     /// Whether the spool could accept a file of this length if it were empty.
-    pub fn could_take(&self, len: u64) -> bool {
-        !self.is_broken.load(Ordering::Relaxed) && room_for(len) <= self.limit
+    pub fn could_fit(&self, len: u64) -> bool {
+        !self.is_broken.load(Ordering::Relaxed) && spooled_size_max(len) <= self.limit
     }
 
     /// A receiver that is notified when a file is added or removed.
@@ -179,12 +179,12 @@ impl Spool {
     }
 
     /// Returns the index entry of a file.
-    pub fn held(&self, name: &str) -> Option<Held> {
+    pub fn entry(&self, name: &str) -> Option<SpoolEntry> {
         self.index.lock().files.get(name).cloned()
     }
 
     /// Records which of the server's files an entry is known to be a copy of.
-    pub fn note_stamp(&self, name: &str, stamp: Stamp) {
+    pub fn set_stamp(&self, name: &str, stamp: Stamp) {
         if let Some(entry) = self.index.lock().files.get_mut(name) {
             entry.stamp = Some(stamp);
         }
@@ -201,7 +201,7 @@ impl Spool {
     }
 
     /// Passes a result through, and disables the spool if it is a failed sync.
-    fn synced<T>(&self, outcome: Result<T>) -> Result<T> {
+    fn disable_on_sync_error<T>(&self, outcome: Result<T>) -> Result<T> {
         if let Err(error @ AgentError::Io { action: "sync", .. }) = &outcome {
             tracing::error!(%error, "the WAL spool is disabled until the agent is restarted");
             self.is_broken.store(true, Ordering::Relaxed);
@@ -225,9 +225,9 @@ impl Spool {
     }
 
     /// Checks that there is space for a file, in addition to `waiting` unfinished files that need `pending` bytes.
-    fn check_room(&self, len: u64, waiting: u64, pending: u64) -> Result<()> {
-        let usage = self.fill();
-        let needed = room_for(len).saturating_add(pending);
+    fn check_space(&self, len: u64, waiting: u64, pending: u64) -> Result<()> {
+        let usage = self.usage();
+        let needed = spooled_size_max(len).saturating_add(pending);
         let is_full =
             usage.bytes.saturating_add(needed) > self.limit || usage.files + waiting >= FILES_MAX as u64;
         let stat = rustix::fs::statvfs(&self.dir).map_err(AgentError::io("inspect", &self.dir))?;
@@ -254,7 +254,7 @@ impl Spool {
     /// Returns the next files to upload: at most `files` of them, and at most `bytes` unless the first alone is larger.
     ///
     /// WAL names sort by timeline and segment, with each history file before the segments of its timeline.
-    pub fn first(&self, files: usize, bytes: u64) -> Vec<(String, Held)> {
+    pub fn next_batch(&self, files: usize, bytes: u64) -> Vec<(String, SpoolEntry)> {
         let index = self.index.lock();
         let mut bytes_left = bytes;
         let mut batch = Vec::new();
@@ -272,12 +272,12 @@ impl Spool {
     ///
     /// # Errors
     /// `Corrupt` if it is damaged; `NotFound` if it has been uploaded meanwhile.
-    pub fn read(&self, name: &str) -> Result<Spooled> {
-        let spooled = Spooled::open(&self.dir.join(name), &self.keys)?;
-        if spooled.note.name != name {
+    pub fn read(&self, name: &str) -> Result<SpooledFile> {
+        let spooled = SpooledFile::open(&self.dir.join(name), &self.keys)?;
+        if spooled.metadata.name != name {
             return Err(AgentError::Server {
                 action: "read the WAL spool",
-                message: format!("the file named {name} contains {}", spooled.note.name),
+                message: format!("the file named {name} contains {}", spooled.metadata.name),
                 kind: ErrorKind::Corrupt,
             });
         }
@@ -290,21 +290,21 @@ impl Spool {
     /// `Corrupt` if it is damaged; `NotFound` if it has been uploaded meanwhile.
     pub fn copy_out(&self, name: &str, number: u64) -> Result<File> {
         let spooled = self.read(name)?;
-        let (mut file, read) = nameless(&self.dir.join(format!("{number}{UNFINISHED}")))?;
+        let (mut file, read) = create_unlinked(&self.dir.join(format!("{number}{UNFINISHED}")))?;
         spooled.copy_to(&mut file)?;
         Ok(read)
     }
 
     /// Marks a file as damaged.
-    pub fn note_damage(&self, name: &str, generation: u64) {
-        self.note(name, generation, |entry| entry.is_damaged = true);
+    pub fn mark_damaged(&self, name: &str, generation: u64) {
+        self.update_entry(name, generation, |entry| entry.is_damaged = true);
     }
 
     /// Counts a failed read. The file may still be intact, so it is marked as damaged only after repeated failures.
-    pub fn note_unread(&self, name: &str, generation: u64) {
-        self.note(name, generation, |entry| {
-            entry.unread = entry.unread.saturating_add(1);
-            entry.is_damaged |= entry.unread >= UNREAD_MAX;
+    pub fn record_read_failure(&self, name: &str, generation: u64) {
+        self.update_entry(name, generation, |entry| {
+            entry.read_failures = entry.read_failures.saturating_add(1);
+            entry.is_damaged |= entry.read_failures >= READ_FAILURES_MAX;
         });
     }
 
@@ -312,18 +312,18 @@ impl Spool {
     ///
     /// # Errors
     /// If it is damaged, or `Io`; see [`spooled_file::is_damage`].
-    pub fn look_again(&self, name: &str, generation: u64) -> Result<()> {
+    pub fn recheck(&self, name: &str, generation: u64) -> Result<()> {
         let spooled = self.read(name)?;
         spooled.check()?;
-        self.note(name, generation, |entry| {
-            entry.len = spooled.note.len;
-            entry.content = Some(spooled.note.content);
+        self.update_entry(name, generation, |entry| {
+            entry.len = spooled.metadata.len;
+            entry.content = Some(spooled.metadata.content);
             entry.is_damaged = false;
         });
         Ok(())
     }
 
-    fn note(&self, name: &str, generation: u64, update: impl FnOnce(&mut Held)) {
+    fn update_entry(&self, name: &str, generation: u64, update: impl FnOnce(&mut SpoolEntry)) {
         let mut index = self.index.lock();
         let entry = index.files.get_mut(name);
         if let Some(entry) = entry.filter(|entry| entry.generation == generation) {
@@ -337,7 +337,7 @@ impl Spool {
     /// # Errors
     /// If it cannot be removed.
     pub fn remove(&self, name: &str, generation: u64) -> Result<()> {
-        self.take(name, generation, false, |path| {
+        self.remove_entry(name, generation, false, |path| {
             fs::remove_file(path).map_err(AgentError::io("remove", path))
         })
     }
@@ -347,9 +347,9 @@ impl Spool {
     /// # Errors
     /// If it cannot be moved.
     pub fn set_aside(&self, name: &str, generation: u64) -> Result<()> {
-        let aside = self.dir.join(ASIDE);
+        let aside = self.dir.join(ASIDE_DIR);
         let to = aside.join(format!("{name}.{}", now_millis()));
-        let moved = self.take(name, generation, true, |path| {
+        let moved = self.remove_entry(name, generation, true, |path| {
             match rustix::fs::rename(path, &to) {
                 // The file was deleted externally. Leave an empty placeholder, so that the loss is noticed.
                 Err(Errno::NOENT) => {
@@ -361,10 +361,10 @@ impl Spool {
             sync(&self.dir)
         });
         // Recount even after a partial failure, so that the file is counted where it actually is.
-        self.look_aside().and(moved)
+        self.recount_aside().and(moved)
     }
 
-    fn take(
+    fn remove_entry(
         &self,
         name: &str,
         generation: u64,
@@ -373,7 +373,10 @@ impl Spool {
     ) -> Result<()> {
         {
             let mut index = self.index.lock();
-            let entry = index.files.get(name).map(|entry| (entry.generation, entry.disk));
+            let entry = index
+                .files
+                .get(name)
+                .map(|entry| (entry.generation, entry.disk_len));
             let Some((_, disk_len)) = entry.filter(|(entry, _)| *entry == generation) else {
                 return Ok(());
             };
@@ -404,7 +407,7 @@ impl Spool {
             let timestamp = aside.strip_prefix(name).and_then(|rest| rest.strip_prefix('.'));
             timestamp.is_some_and(|timestamp| timestamp.bytes().all(|byte| byte.is_ascii_digit()))
         };
-        match listed(&self.dir.join(ASIDE))?
+        match list_files(&self.dir.join(ASIDE_DIR))?
             .iter()
             .find(|(aside, ..)| is_match(aside))
         {
@@ -424,10 +427,10 @@ impl Spool {
     ///
     /// # Errors
     /// If the directory cannot be read.
-    pub fn look_aside(&self) -> Result<()> {
+    pub fn recount_aside(&self) -> Result<()> {
         // Hold the lock, so that a file that is being moved is always counted in one of the two places.
         let mut index = self.index.lock();
-        let files = listed(&self.dir.join(ASIDE))?;
+        let files = list_files(&self.dir.join(ASIDE_DIR))?;
         let before = std::mem::replace(&mut index.aside, files.len() as u64);
         index.aside_bytes = files.iter().map(|(_, _, len)| len).sum();
         let has_changed = index.aside != before;
@@ -443,7 +446,7 @@ impl Spool {
 ///
 /// # Errors
 /// If the file cannot be created.
-pub(super) fn nameless(path: &Path) -> Result<(File, File)> {
+pub(super) fn create_unlinked(path: &Path) -> Result<(File, File)> {
     let created = File::options()
         .write(true)
         .create(true)
@@ -457,11 +460,11 @@ pub(super) fn nameless(path: &Path) -> Result<(File, File)> {
 }
 
 /// The maximum spooled size of a file: incompressible content plus overhead.
-fn room_for(len: u64) -> u64 {
-    len.saturating_add(len / 256).saturating_add(FRAMING)
+fn spooled_size_max(len: u64) -> u64 {
+    len.saturating_add(len / 256).saturating_add(FILE_OVERHEAD)
 }
 
-fn is_name(name: &str) -> bool {
+fn is_wal_name(name: &str) -> bool {
     name.len() <= JOURNAL_NAME_MAX
         && name.starts_with(|c: char| c.is_ascii_hexdigit())
         && name
@@ -471,30 +474,30 @@ fn is_name(name: &str) -> bool {
 }
 
 /// Builds the index entry of a file that exists at startup.
-fn found(path: &Path, keys: &Arc<VaultKeys>, disk_len: u64, generation: u64) -> Held {
-    let (metadata, is_damaged) = match Spooled::open(path, keys) {
-        Ok(spooled) => (Some(spooled.note), false),
+fn load_entry(path: &Path, keys: &Arc<VaultKeys>, disk_len: u64, generation: u64) -> SpoolEntry {
+    let (metadata, is_damaged) = match SpooledFile::open(path, keys) {
+        Ok(spooled) => (Some(spooled.metadata), false),
         Err(error) => {
             tracing::error!(%error, "cannot read a spooled WAL file");
             (None, spooled_file::is_damage(&error))
         }
     };
-    Held {
+    SpoolEntry {
         generation,
         len: metadata.as_ref().map_or(disk_len, |metadata| metadata.len),
-        disk: disk_len,
+        disk_len,
         content: metadata.as_ref().map(|metadata| metadata.content),
         stamp: None,
-        at: metadata
+        spooled_at: metadata
             .as_ref()
             .map_or_else(now_millis, |metadata| metadata.spooled_at),
         is_damaged,
-        unread: 0,
+        read_failures: 0,
     }
 }
 
 /// Lists the name, path and length of each file in a directory.
-fn listed(dir: &Path) -> Result<Vec<(String, PathBuf, u64)>> {
+fn list_files(dir: &Path) -> Result<Vec<(String, PathBuf, u64)>> {
     let list_error = || AgentError::io("list", dir);
     let mut files = Vec::new();
     for entry in fs::read_dir(dir).map_err(list_error())? {

@@ -30,16 +30,16 @@ use std::{
 use tokio::sync::Mutex as AsyncMutex;
 
 /// Name of the marker file.
-const FILE: &str = "tail.json";
+const MARKER_FILE: &str = "tail.json";
 /// Maximum size of the marker file, which holds a path and little else.
-const FILE_MAX: usize = 64 << 10;
+const MARKER_LEN_MAX: usize = 64 << 10;
 /// Maximum wait for the controllers' response.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The content of the marker file: the spool record as the controllers confirmed it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Agreed {
+struct SpoolMarker {
     /// An ID that the agent generates each time it opens the record.
     mark: [u8; 16],
     /// System identifier of the PostgreSQL cluster whose WAL is spooled.
@@ -51,21 +51,21 @@ struct Agreed {
 }
 
 /// The agent's handle to a spool's record at the controllers.
-pub(super) struct Tail {
+pub(super) struct SpoolRecord {
     source: SourceRef,
     state: Arc<State>,
     tls: ClientTls,
     path: PathBuf,
-    agreed: Mutex<Option<Agreed>>,
+    marker: Mutex<Option<SpoolMarker>>,
     /// Serialises the requests to the controllers.
-    telling: AsyncMutex<()>,
+    request_lock: AsyncMutex<()>,
 }
 
-impl Tail {
+impl SpoolRecord {
     /// Loads the marker file. A damaged marker counts as absent, so the record is registered again.
     pub fn open(spool: &Path, source: SourceRef, state: Arc<State>, tls: ClientTls) -> Self {
-        let path = spool.join(FILE);
-        let marker = match durable::read(&path, FILE_MAX) {
+        let path = spool.join(MARKER_FILE);
+        let marker = match durable::read(&path, MARKER_LEN_MAX) {
             Ok(bytes) => serde_json::from_slice(&bytes)
                 .inspect_err(
                     |error| tracing::warn!(%error, path = %path.display(), "cannot parse the spool marker"),
@@ -78,14 +78,14 @@ impl Tail {
             state,
             tls,
             path,
-            agreed: Mutex::new(marker),
-            telling: AsyncMutex::default(),
+            marker: Mutex::new(marker),
+            request_lock: AsyncMutex::default(),
         }
     }
 
     /// Whether the record is open for the PostgreSQL cluster `system_id`.
-    pub fn is_known(&self, system_id: SystemId) -> bool {
-        let marker = self.agreed.lock();
+    pub fn is_open_for(&self, system_id: SystemId) -> bool {
+        let marker = self.marker.lock();
         marker
             .as_ref()
             .is_some_and(|marker| marker.is_open && marker.system_id == system_id.0)
@@ -93,29 +93,29 @@ impl Tail {
 
     /// The ID of the record. It remains available until the controllers confirm that the record is closed.
     pub fn mark(&self) -> Option<[u8; 16]> {
-        self.agreed.lock().as_ref().map(|marker| marker.mark)
+        self.marker.lock().as_ref().map(|marker| marker.mark)
     }
 
     /// The server's data directory and its owner's UID, as recorded in the marker.
-    pub fn place(&self) -> Option<(PathBuf, u32)> {
-        self.agreed.lock().as_ref().map(|marker| marker.place.clone())
+    pub fn data_dir_and_owner(&self) -> Option<(PathBuf, u32)> {
+        self.marker.lock().as_ref().map(|marker| marker.place.clone())
     }
 
     /// Opens the record: notifies the controllers that the spool may contain WAL of the cluster `system_id`.
     ///
     /// # Errors
     /// If the controllers are unreachable; `Conflict` if the journal belongs to another cluster.
-    pub async fn announce(&self, system_id: SystemId, place: (PathBuf, u32)) -> Result<()> {
-        let marker = Agreed {
+    pub async fn register(&self, system_id: SystemId, place: (PathBuf, u32)) -> Result<()> {
+        let marker = SpoolMarker {
             mark: *SnapshotId::generate().as_bytes(),
             system_id: system_id.0,
             place,
             is_open: true,
         };
-        let _guard = self.telling.lock().await;
-        self.tell(&marker).await?;
+        let _guard = self.request_lock.lock().await;
+        self.send(&marker).await?;
         self.save(&marker)?;
-        *self.agreed.lock() = Some(marker);
+        *self.marker.lock() = Some(marker);
         tracing::info!(source = %self.source, "reported to the controllers that the spool may contain WAL");
         Ok(())
     }
@@ -125,9 +125,9 @@ impl Tail {
     ///
     /// # Errors
     /// If the controllers are unreachable. The request is then repeated at the next start.
-    pub async fn take_back(&self) -> Result<()> {
-        let _guard = self.telling.lock().await;
-        self.taken_back().await
+    pub async fn close(&self) -> Result<()> {
+        let _guard = self.request_lock.lock().await;
+        self.close_locked().await
     }
 
     /// Sends the record's state again. The spool may have been abandoned while this agent was offline, or the
@@ -136,36 +136,36 @@ impl Tail {
     /// # Errors
     /// If the controllers are unreachable, or accept no data for this source from this agent.
     pub async fn confirm(&self) -> Result<()> {
-        let _guard = self.telling.lock().await;
-        let marker = self.agreed.lock().clone();
+        let _guard = self.request_lock.lock().await;
+        let marker = self.marker.lock().clone();
         match marker {
-            Some(marker) if marker.is_open => self.tell(&marker).await,
-            Some(_) => self.taken_back().await,
+            Some(marker) if marker.is_open => self.send(&marker).await,
+            Some(_) => self.close_locked().await,
             None => Ok(()),
         }
     }
 
-    async fn taken_back(&self) -> Result<()> {
-        let marker = self.agreed.lock().clone();
+    async fn close_locked(&self) -> Result<()> {
+        let marker = self.marker.lock().clone();
         let Some(mut marker) = marker else {
             return Ok(());
         };
         marker.is_open = false;
         self.save(&marker)?;
-        *self.agreed.lock() = Some(marker.clone());
-        self.tell(&marker).await?;
+        *self.marker.lock() = Some(marker.clone());
+        self.send(&marker).await?;
         let _ = fs::remove_file(&self.path);
-        *self.agreed.lock() = None;
+        *self.marker.lock() = None;
         tracing::info!(source = %self.source, "reported to the controllers that the spool is empty");
         Ok(())
     }
 
-    fn save(&self, marker: &Agreed) -> Result<()> {
+    fn save(&self, marker: &SpoolMarker) -> Result<()> {
         let bytes = serde_json::to_vec(marker).map_err(|error| AgentError::Internal(error.to_string()))?;
         Ok(durable::write(&self.path, &bytes, durable::PRIVATE_FILE)?)
     }
 
-    async fn tell(&self, marker: &Agreed) -> Result<()> {
+    async fn send(&self, marker: &SpoolMarker) -> Result<()> {
         let request = MarkTailRequest {
             source: Some(wire(&self.source)),
             system_id: marker.system_id,
@@ -181,7 +181,7 @@ impl Tail {
                 .map_err(Fault::from)?;
             Ok(())
         };
-        match tokio::time::timeout(PATIENCE, call).await {
+        match tokio::time::timeout(REQUEST_TIMEOUT, call).await {
             Ok(call) => call,
             Err(_) => Err(AgentError::Server {
                 action: "report the WAL spool to the controllers",

@@ -11,49 +11,51 @@ use std::time::Duration;
 use tokio::{sync::watch, time::Instant};
 
 /// After this long without a successful registration, the controllers count as unreachable.
-const AWAY: Duration = Duration::from_secs(30);
+const UNREACHABLE_AFTER: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Default)]
 struct State {
     /// Number of times the agent has connected.
     connected: u64,
     /// Number of the last connection on which the spool was registered.
-    told: u64,
+    registered_connection: u64,
     /// When the registration became due.
-    since: Option<Instant>,
+    due_since: Option<Instant>,
     /// The last registration error, and whether it means that the controllers were unreachable.
-    failed: Option<(String, bool)>,
+    last_failure: Option<(String, bool)>,
 }
 
 impl State {
-    fn is_told(&self) -> bool {
-        self.told == self.connected
+    fn is_registered(&self) -> bool {
+        self.registered_connection == self.connected
     }
 
     fn connected(&mut self, now: Instant) {
-        if self.is_told() {
-            (self.since, self.failed) = (Some(now), None);
+        if self.is_registered() {
+            (self.due_since, self.last_failure) = (Some(now), None);
         }
         self.connected += 1;
     }
 
     /// Whether spooled WAL may be reported as archived.
-    fn may_go_on(&self, now: Instant) -> bool {
-        let is_overdue = self.since.is_none_or(|since| now >= since + AWAY);
+    fn may_acknowledge(&self, now: Instant) -> bool {
+        let is_overdue = self
+            .due_since
+            .is_none_or(|since| now >= since + UNREACHABLE_AFTER);
         let is_unreachable = self
-            .failed
+            .last_failure
             .as_ref()
             .is_some_and(|(_, is_unreachable)| *is_unreachable);
-        self.is_told() || (is_unreachable && is_overdue)
+        self.is_registered() || (is_unreachable && is_overdue)
     }
 }
 
 /// The registration state of one spool, which tasks can wait on.
-pub(super) struct Told {
+pub(super) struct SpoolRegistration {
     state: watch::Sender<State>,
 }
 
-impl Told {
+impl SpoolRegistration {
     pub fn new() -> Self {
         Self {
             state: watch::Sender::new(State::default()),
@@ -68,7 +70,7 @@ impl Told {
     /// Waits until a registration is due, and returns the connection's number.
     pub async fn due(&self) -> u64 {
         let mut changes = self.state.subscribe();
-        let due = changes.wait_for(|state| !state.is_told()).await;
+        let due = changes.wait_for(|state| !state.is_registered()).await;
         due.map_or(0, |state| state.connected)
     }
 
@@ -79,10 +81,10 @@ impl Told {
     }
 
     /// Records the outcome of a registration attempt on `connection`.
-    pub fn note(&self, connection: u64, outcome: &Result<()>) {
+    pub fn record_attempt(&self, connection: u64, outcome: &Result<()>) {
         self.state.send_modify(|state| match outcome {
-            Ok(()) => state.told = connection,
-            Err(error) => state.failed = Some((error.to_string(), error.kind().is_transient())),
+            Ok(()) => state.registered_connection = connection,
+            Err(error) => state.last_failure = Some((error.to_string(), error.kind().is_transient())),
         });
     }
 
@@ -92,11 +94,11 @@ impl Told {
     /// If `deadline` passes first.
     pub async fn wait(&self, deadline: Instant) -> Result<()> {
         let mut changes = self.state.subscribe();
-        let ready = changes.wait_for(|state| state.may_go_on(Instant::now()));
+        let ready = changes.wait_for(|state| state.may_acknowledge(Instant::now()));
         if let Ok(Ok(_)) = tokio::time::timeout_at(deadline, ready).await {
             return Ok(());
         }
-        let failed = self.state.borrow().failed.clone();
+        let failed = self.state.borrow().last_failure.clone();
         let reason = failed.map_or_else(String::new, |(reason, _)| format!(" ({reason})"));
         Err(AgentError::Server {
             action: "spool WAL",
@@ -122,36 +124,38 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn once_connected_nothing_is_called_archived_before_they_were_told() {
-        let registration = Told::new();
+    async fn each_connection_needs_a_registration_before_acknowledging() {
+        let registration = SpoolRegistration::new();
         registration.wait(Instant::now()).await.unwrap();
         registration.connected();
         assert_eq!(registration.due().await, 1);
-        registration.note(1, &failed(ErrorKind::Unavailable));
+        registration.record_attempt(1, &failed(ErrorKind::Unavailable));
         assert!(registration.wait(Instant::now()).await.is_err());
         // The agent reconnected during the registration, so the controllers' state is unknown again.
         registration.connected();
-        registration.note(1, &Ok(()));
+        registration.record_attempt(1, &Ok(()));
         assert!(registration.wait(Instant::now()).await.is_err());
         assert_eq!(registration.due().await, 2);
-        registration.note(2, &Ok(()));
+        registration.record_attempt(2, &Ok(()));
         registration.wait(Instant::now()).await.unwrap();
     }
 
     #[test]
-    fn only_controllers_that_stay_away_are_not_waited_for() {
+    fn spool_is_used_once_controllers_are_unreachable() {
         let now = Instant::now();
         let mut state = State::default();
         state.connected(now);
-        for (is_unreachable, after, expected) in
-            [(true, AWAY / 2, false), (true, AWAY, true), (false, AWAY, false)]
-        {
-            state.failed = Some(("no".into(), is_unreachable));
-            assert_eq!(state.may_go_on(now + after), expected);
+        for (is_unreachable, after, expected) in [
+            (true, UNREACHABLE_AFTER / 2, false),
+            (true, UNREACHABLE_AFTER, true),
+            (false, UNREACHABLE_AFTER, false),
+        ] {
+            state.last_failure = Some(("no".into(), is_unreachable));
+            assert_eq!(state.may_acknowledge(now + after), expected);
         }
         // Reconnecting without a successful registration does not restart the wait.
-        state.connected(now + AWAY);
-        state.failed = Some(("no".into(), true));
-        assert!(state.may_go_on(now + AWAY));
+        state.connected(now + UNREACHABLE_AFTER);
+        state.last_failure = Some(("no".into(), true));
+        assert!(state.may_acknowledge(now + UNREACHABLE_AFTER));
     }
 }

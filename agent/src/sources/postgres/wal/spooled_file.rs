@@ -7,10 +7,10 @@
 //! with the vault's keys. The metadata lists the packs' IDs, which are their hashes, so any change on disk
 //! is detected before data is uploaded or returned.
 
-use super::{cluster_files::Candidate, direct_io::PastCache};
+use super::{cluster_files::Candidate, direct_io::DirectWriter};
 use crate::{
     error::{AgentError, Result},
-    journal::{About, SealedFile, Sealing, lengths_of},
+    journal::{FileMetadata, SealedFile, Sealing, piece_lengths},
     remote::Remote,
 };
 use bytes::Bytes;
@@ -35,14 +35,14 @@ use std::{
 const MAGIC: [u8; 8] = *b"HFSPOOL\x01";
 const TRAILER_LEN: usize = 32 + 4 + 8;
 /// Maximum stored size of the metadata. The largest segments, which have 256 chunks, need a tenth of it.
-const NOTE_MAX: usize = 256 << 10;
+const METADATA_LEN_MAX: usize = 256 << 10;
 /// Spooled files are private to the agent.
 const MODE: u32 = 0o600;
 
 /// The metadata of a spooled file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Note {
+pub(super) struct SpoolMetadata {
     /// The WAL file's name.
     pub name: String,
     /// The cluster's system identifier.
@@ -54,7 +54,7 @@ pub(super) struct Note {
     /// When the file was spooled, in milliseconds since 1970.
     pub spooled_at: u64,
     ids: Vec<ChunkId>,
-    about: About,
+    about: FileMetadata,
     packs: Vec<(PackId, u64)>,
 }
 
@@ -62,15 +62,25 @@ pub(super) struct Note {
 ///
 /// # Errors
 /// If reading or writing fails, or the original changes meanwhile. The new file is then removed.
-pub(super) fn write(sealing: &Sealing, candidate: &Candidate, system_id: u64, path: &Path) -> Result<Note> {
-    let result = written(sealing, candidate, system_id, path);
+pub(super) fn write(
+    sealing: &Sealing,
+    candidate: &Candidate,
+    system_id: u64,
+    path: &Path,
+) -> Result<SpoolMetadata> {
+    let result = write_file(sealing, candidate, system_id, path);
     if result.is_err() {
         let _ = fs::remove_file(path);
     }
     result
 }
 
-fn written(sealing: &Sealing, candidate: &Candidate, system_id: u64, path: &Path) -> Result<Note> {
+fn write_file(
+    sealing: &Sealing,
+    candidate: &Candidate,
+    system_id: u64,
+    path: &Path,
+) -> Result<SpoolMetadata> {
     let file = File::options()
         .write(true)
         .create(true)
@@ -78,9 +88,9 @@ fn written(sealing: &Sealing, candidate: &Candidate, system_id: u64, path: &Path
         .mode(MODE)
         .open(path)
         .map_err(AgentError::io("create", path))?;
-    let sink = Sink {
+    let sink = PackFileSink {
         path: path.to_owned(),
-        written: Mutex::new((PastCache::new(file), Vec::new())),
+        written: Mutex::new((DirectWriter::new(file), Vec::new())),
     };
     let sealed = sealing.send(&[candidate], &sink)?.pop();
     let SealedFile {
@@ -88,10 +98,10 @@ fn written(sealing: &Sealing, candidate: &Candidate, system_id: u64, path: &Path
         content,
         len,
         ids,
-        about,
+        metadata: about,
     } = sealed.ok_or_else(|| AgentError::Internal("a file is missing from the batch".into()))?;
     let (mut file, packs) = sink.written.into_inner();
-    let metadata = Note {
+    let metadata = SpoolMetadata {
         name: candidate.name.to_string(),
         system_id,
         len,
@@ -102,7 +112,7 @@ fn written(sealing: &Sealing, candidate: &Candidate, system_id: u64, path: &Path
         packs,
     };
     tracing::debug!(target: "holdfast::phase", phase = "spool-note");
-    let trailer = sealed_note(sealing, &metadata)?;
+    let trailer = encode_trailer(sealing, &metadata)?;
     file.write_all(&trailer).map_err(AgentError::io("write", path))?;
     let file = file.finish().map_err(AgentError::io("write", path))?;
     tracing::debug!(target: "holdfast::phase", phase = "spool-sync");
@@ -110,7 +120,7 @@ fn written(sealing: &Sealing, candidate: &Candidate, system_id: u64, path: &Path
     Ok(metadata)
 }
 
-fn sealed_note(sealing: &Sealing, metadata: &Note) -> Result<Vec<u8>> {
+fn encode_trailer(sealing: &Sealing, metadata: &SpoolMetadata) -> Result<Vec<u8>> {
     let raw = serde_json::to_vec(metadata).map_err(|error| AgentError::Internal(error.to_string()))?;
     let id = sealing.keys.data_id(&raw);
     let mut sealer = Sealer::new(Arc::clone(&sealing.keys), sealing.level)?;
@@ -128,12 +138,12 @@ pub(super) fn now_millis() -> u64 {
 }
 
 /// A `Remote` that appends packs to a file instead of uploading them.
-struct Sink {
+struct PackFileSink {
     path: PathBuf,
-    written: Mutex<(PastCache, Vec<(PackId, u64)>)>,
+    written: Mutex<(DirectWriter, Vec<(PackId, u64)>)>,
 }
 
-impl Remote for Sink {
+impl Remote for PackFileSink {
     fn known(&self, ids: &[ChunkId]) -> Result<Vec<bool>> {
         Ok(vec![false; ids.len()])
     }
@@ -155,15 +165,15 @@ impl Remote for Sink {
 }
 
 /// A spooled file, open for reading.
-pub(super) struct Spooled {
+pub(super) struct SpooledFile {
     /// The file's metadata.
-    pub note: Note,
+    pub metadata: SpoolMetadata,
     path: PathBuf,
     file: File,
     keys: Arc<VaultKeys>,
 }
 
-impl Spooled {
+impl SpooledFile {
     /// Opens a file and reads its metadata.
     ///
     /// # Errors
@@ -171,9 +181,9 @@ impl Spooled {
     pub fn open(path: &Path, keys: &Arc<VaultKeys>) -> Result<Self> {
         let file = File::open(path).map_err(AgentError::io("open", path))?;
         let len = file.metadata().map_err(AgentError::io("inspect", path))?.len();
-        let metadata = read_note(path, &file, len, keys)?;
+        let metadata = read_metadata(path, &file, len, keys)?;
         Ok(Self {
-            note: metadata,
+            metadata,
             path: path.to_owned(),
             file,
             keys: Arc::clone(keys),
@@ -185,14 +195,14 @@ impl Spooled {
     /// # Errors
     /// `Corrupt` if its chunk list is inconsistent with its metadata.
     pub fn sealed(&self) -> Result<SealedFile> {
-        let Note {
+        let SpoolMetadata {
             name,
             len,
             ids,
             about,
             ..
-        } = self.note.clone();
-        SealedFile::again(&self.keys, &name, len, ids, about)
+        } = self.metadata.clone();
+        SealedFile::from_saved(&self.keys, &name, len, ids, about)
             .map_err(|error| self.damaged(&error.to_string()))
     }
 
@@ -207,7 +217,7 @@ impl Spooled {
 
     /// The number of packs in the file.
     pub fn packs(&self) -> usize {
-        self.note.packs.len()
+        self.metadata.packs.len()
     }
 
     /// Reads one pack and verifies it against its ID.
@@ -215,7 +225,7 @@ impl Spooled {
     /// # Errors
     /// `Corrupt` if it is damaged.
     pub fn pack(&self, index: usize) -> Result<(PackId, Vec<u8>)> {
-        let (id, offset, len) = self.place(index)?;
+        let (id, offset, len) = self.pack_location(index)?;
         let mut bytes = vec![0; len];
         self.read(&mut bytes, offset)?;
         PackDirectory::verify(&bytes, id, self.keys.vault())
@@ -228,7 +238,7 @@ impl Spooled {
     ///
     /// # Errors
     /// `Corrupt` if the pack is damaged.
-    pub fn pack_anew(&self, index: usize) -> Result<(PackId, Vec<u8>)> {
+    pub fn repack(&self, index: usize) -> Result<(PackId, Vec<u8>)> {
         let (id, bytes) = self.pack(index)?;
         let directory = PackDirectory::verify(&bytes, id, self.keys.vault())
             .map_err(|error| self.damaged(&error.to_string()))?;
@@ -247,10 +257,10 @@ impl Spooled {
     /// # Errors
     /// `Corrupt` if it is damaged.
     pub fn copy_to(&self, out: &mut File) -> Result<()> {
-        let locations = self.pieces()?;
+        let locations = self.blob_locations()?;
         let mut opener = Opener::new(Arc::clone(&self.keys))?;
         let (mut blob, mut raw) = (Vec::new(), Vec::new());
-        for (id, expected) in self.note.ids.iter().zip(lengths_of(self.note.len)) {
+        for (id, expected) in self.metadata.ids.iter().zip(piece_lengths(self.metadata.len)) {
             let (offset, len) = locations
                 .get(id)
                 .ok_or_else(|| self.damaged("a piece is missing from its packs"))?;
@@ -268,11 +278,11 @@ impl Spooled {
     }
 
     /// The offset and length of each blob in the file.
-    fn pieces(&self) -> Result<HashMap<ChunkId, (u64, usize)>> {
+    fn blob_locations(&self) -> Result<HashMap<ChunkId, (u64, usize)>> {
         let bad = |error: holdfast_repo::RepoError| self.damaged(&error.to_string());
         let mut locations = HashMap::new();
         for index in 0..self.packs() {
-            let (_, start, len) = self.place(index)?;
+            let (_, start, len) = self.pack_location(index)?;
             let end = len
                 .checked_sub(PACK_TRAILER_LEN)
                 .ok_or_else(|| self.damaged("a pack is too short"))?;
@@ -290,8 +300,8 @@ impl Spooled {
     }
 
     /// The ID, offset and length of a pack.
-    fn place(&self, index: usize) -> Result<(PackId, u64, usize)> {
-        let packs = &self.note.packs;
+    fn pack_location(&self, index: usize) -> Result<(PackId, u64, usize)> {
+        let packs = &self.metadata.packs;
         let (id, len) = *packs
             .get(index)
             .ok_or_else(|| AgentError::Internal("there is no such pack".into()))?;
@@ -309,7 +319,7 @@ impl Spooled {
     }
 }
 
-fn read_note(path: &Path, file: &File, len: u64, keys: &Arc<VaultKeys>) -> Result<Note> {
+fn read_metadata(path: &Path, file: &File, len: u64, keys: &Arc<VaultKeys>) -> Result<SpoolMetadata> {
     let bad = |why: &str| damaged(path, why);
     let short = || bad("it is truncated");
     let end = len.checked_sub(TRAILER_LEN as u64).ok_or_else(short)?;
@@ -322,7 +332,7 @@ fn read_note(path: &Path, file: &File, len: u64, keys: &Arc<VaultKeys>) -> Resul
     }
     let blob_len = u32::from_le_bytes(*blob_len);
     let start = end.checked_sub(u64::from(blob_len));
-    let (Some(start), true) = (start, blob_len as usize <= NOTE_MAX) else {
+    let (Some(start), true) = (start, blob_len as usize <= METADATA_LEN_MAX) else {
         return Err(bad("its metadata is too long"));
     };
     let mut blob = vec![0; blob_len as usize];
@@ -331,7 +341,7 @@ fn read_note(path: &Path, file: &File, len: u64, keys: &Arc<VaultKeys>) -> Resul
     Opener::new(Arc::clone(keys))?
         .open(ChunkId(*id), &blob, &mut raw)
         .map_err(|error| bad(&error.to_string()))?;
-    let metadata: Note = serde_json::from_slice(&raw).map_err(|error| bad(&error.to_string()))?;
+    let metadata: SpoolMetadata = serde_json::from_slice(&raw).map_err(|error| bad(&error.to_string()))?;
     let packed = metadata
         .packs
         .iter()
@@ -372,12 +382,12 @@ mod tests {
     use holdfast_core::VaultId;
 
     #[test]
-    fn what_the_system_cannot_read_is_not_called_damaged() {
+    fn io_error_is_not_reported_as_damage() {
         let keys = Arc::new(VaultKeys::from_secrets(VaultId([1; 16]), [2; 32], [3; 32]));
         let named = tempfile::NamedTempFile::new().unwrap();
         let path = named.path();
         fs::write(path, [0; 100]).unwrap();
-        let read = |file: File| read_note(path, &file, 100, &keys).unwrap_err();
+        let read = |file: File| read_metadata(path, &file, 100, &keys).unwrap_err();
         assert!(is_damage(&read(File::open(path).unwrap())));
         // Reading fails because the file is open only for writing.
         let refused = read(File::options().write(true).open(path).unwrap());

@@ -62,7 +62,11 @@ impl Streams<'_> {
         if wal.is_empty() && damage.is_none() {
             return Ok(Lookup::Absent);
         }
-        let size = match journal.streamed_segment_size(timeline).await.map_err(lift)? {
+        let size = match journal
+            .streamed_segment_size(timeline)
+            .await
+            .map_err(to_agent_error)?
+        {
             Some(size) => Some(size),
             None => later.iter().find_map(segment_of).map(Segment::size),
         };
@@ -77,12 +81,12 @@ impl Streams<'_> {
             (_, Some(streamed))
                 if continues(&wal, timeline, streamed.end) || is_followed(streamed.segment) =>
             {
-                Some(missing(name, streamed.end))
+                Some(missing_wal_message(name, streamed.end))
             }
             (Some(segment), None)
                 if continues(&wal, timeline, segment.start()) && self.has_previous(&wal, segment).await? =>
             {
-                Some(missing(name, segment.start()))
+                Some(missing_wal_message(name, segment.start()))
             }
             _ => damage,
         };
@@ -98,7 +102,7 @@ impl Streams<'_> {
         }
         // A new timeline's stream repeats its parent's bytes. Until it has passed the fork, the parent's segment holds
         // more WAL.
-        let fork = journal.timeline_start(timeline).await.map_err(lift)?;
+        let fork = journal.timeline_start(timeline).await.map_err(to_agent_error)?;
         Ok(match streamed.filter(|streamed| Some(streamed.end) >= fork) {
             Some(streamed) => Lookup::Streamed(Box::new(journal), streamed),
             None => Lookup::Absent,
@@ -109,7 +113,7 @@ impl Streams<'_> {
     pub async fn exist(&self) -> Result<bool> {
         let tail = read_tail(self.connection()?, self.source, None)
             .await
-            .map_err(lift)?;
+            .map_err(to_agent_error)?;
         Ok(!tail.frames.is_empty() || !self.browse(RANGE_ENTRY_PREFIX).await?.files.is_empty())
     }
 
@@ -117,7 +121,7 @@ impl Streams<'_> {
     pub async fn journal(&self, timeline: TimelineId) -> Result<Journal> {
         let tail = read_tail(self.connection()?, self.source, None)
             .await
-            .map_err(lift)?;
+            .map_err(to_agent_error)?;
         let prefix = entry_prefix(StreamId(u64::from(timeline.get())));
         let (mut listed, mut after) = (Vec::new(), prefix.clone());
         loop {
@@ -154,8 +158,9 @@ impl Streams<'_> {
             files.insert(file.name, journal_file);
         }
         let keys = &self.state.keys;
-        let blobs = GrpcSource::new(self.connections.clone(), self.state.membership.vault).map_err(lift)?;
-        let roots = Pages {
+        let blobs =
+            GrpcSource::new(self.connections.clone(), self.state.membership.vault).map_err(to_agent_error)?;
+        let roots = RemotePageRoots {
             connection: self.connection()?,
             keys: Arc::clone(keys),
         };
@@ -203,7 +208,7 @@ fn continues(wal: &StreamedWal, timeline: TimelineId, position: Lsn) -> bool {
     wal.end(timeline).is_some_and(|(end, _)| end > position)
 }
 
-fn missing(name: &str, from: Lsn) -> String {
+fn missing_wal_message(name: &str, from: Lsn) -> String {
     format!("WAL from {from} in segment {name} is missing from the journal, although later WAL is stored")
 }
 
@@ -227,18 +232,18 @@ fn segment_of(file: &v1::JournalFile) -> Option<Segment> {
     Segment::parse(&file.name, SegmentSize::new(file.len).ok()?).ok()
 }
 
-pub(super) fn lift(error: RestoreError) -> AgentError {
+pub(super) fn to_agent_error(error: RestoreError) -> AgentError {
     AgentError::Remote(Fault::new(error.kind(), error.to_string()))
 }
 
 /// Reads the root objects of journal pages from the controllers.
-struct Pages {
+struct RemotePageRoots {
     connection: Connection,
     keys: Arc<VaultKeys>,
 }
 
 #[async_trait]
-impl JournalRoots for Pages {
+impl JournalRoots for RemotePageRoots {
     async fn root(&self, page: SnapshotId) -> std::result::Result<Root, RestoreError> {
         let (root, _) = GrpcSource::root(self.connection.clone(), page).await?;
         open_root(&root, &self.keys)
@@ -250,7 +255,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn listings_begin_with_the_wanted_names() {
+    fn listings_begin_with_the_requested_names() {
         for (before, name) in [
             ("000000010000000000000009.partial", "00000001000000000000000A"),
             ("00000001000000000000000F.partial", "000000010000000000000010"),

@@ -9,13 +9,13 @@ use holdfast_postgres::{Lsn, Segment, WAL_HEADER_LEN, WalHeader};
 use std::{collections::BTreeSet, fs::File, io, os::unix::fs::FileExt as _};
 
 /// Byte range of the page's own LSN in a page header.
-const POSITION: std::ops::Range<usize> = 8..16;
+const PAGE_LSN_RANGE: std::ops::Range<usize> = 8..16;
 /// Minimum length of a record, which is the length of its header.
-const RECORD_MIN: u32 = 24;
+const RECORD_LEN_MIN: u32 = 24;
 /// Length of the record prefix that holds the record's length and the previous record's LSN.
-const RECORD_HEAD: usize = 16;
+const RECORD_PREFIX_LEN: usize = 16;
 /// Number of bytes compared at a time.
-const PIECE: usize = 1 << 20;
+const COMPARE_BUFFER_LEN: usize = 1 << 20;
 
 /// Returns the first of the timeline's `switch_points` at which its WAL ends in this copy of the segment.
 ///
@@ -23,7 +23,7 @@ const PIECE: usize = 1 << 20;
 /// If the file cannot be read.
 pub(super) fn find(file: &File, segment: Segment, switch_points: &BTreeSet<Lsn>) -> io::Result<Option<Lsn>> {
     for at in switch_points {
-        if !goes_on(file, segment, *at)? {
+        if !wal_continues_at(file, segment, *at)? {
             return Ok(Some(*at));
         }
     }
@@ -36,10 +36,11 @@ pub(super) fn find(file: &File, segment: Segment, switch_points: &BTreeSet<Lsn>)
 /// If either file cannot be read that far.
 pub(super) fn are_equal(one: &File, other: &File, segment: Segment, end: Lsn) -> io::Result<bool> {
     let len = end.bytes_since(segment.start()).unwrap_or(0);
-    let (mut first, mut second) = (vec![0; PIECE], vec![0; PIECE]);
+    let (mut first, mut second) = (vec![0; COMPARE_BUFFER_LEN], vec![0; COMPARE_BUFFER_LEN]);
     let mut at = 0;
     while at < len {
-        let step = usize::try_from(len - at).map_or(PIECE, |remaining| remaining.min(PIECE));
+        let step = usize::try_from(len - at)
+            .map_or(COMPARE_BUFFER_LEN, |remaining| remaining.min(COMPARE_BUFFER_LEN));
         one.read_exact_at(&mut first[..step], at)?;
         other.read_exact_at(&mut second[..step], at)?;
         if first[..step] != second[..step] {
@@ -51,7 +52,7 @@ pub(super) fn are_equal(one: &File, other: &File, segment: Segment, end: Lsn) ->
 }
 
 /// Whether the segment contains more WAL of its timeline at the position `at`.
-fn goes_on(file: &File, segment: Segment, at: Lsn) -> io::Result<bool> {
+fn wal_continues_at(file: &File, segment: Segment, at: Lsn) -> io::Result<bool> {
     let mut head = [0; WAL_HEADER_LEN];
     file.read_exact_at(&mut head, 0)?;
     let header = WalHeader::decode(&head).map_err(io::Error::other)?;
@@ -59,17 +60,20 @@ fn goes_on(file: &File, segment: Segment, at: Lsn) -> io::Result<bool> {
     let offset = at.bytes_since(segment.start()).unwrap_or(0);
     let next_page = offset.next_multiple_of(page);
     if next_page < u64::from(segment.size().bytes()) {
-        let mut head = [0; POSITION.end];
+        let mut head = [0; PAGE_LSN_RANGE.end];
         file.read_exact_at(&mut head, next_page)?;
-        let position = head[POSITION].first_chunk().copied().map(u64::from_le_bytes);
+        let position = head[PAGE_LSN_RANGE]
+            .first_chunk()
+            .copied()
+            .map(u64::from_le_bytes);
         if position == Some(segment.start().0 + next_page) {
             return Ok(true);
         }
     }
     // Records are aligned to 8 bytes, so the rest of the page is empty or holds at least a record's length field.
-    let available =
-        usize::try_from(next_page - offset).map_or(RECORD_HEAD, |available| available.min(RECORD_HEAD));
-    let mut record = [0; RECORD_HEAD];
+    let available = usize::try_from(next_page - offset)
+        .map_or(RECORD_PREFIX_LEN, |available| available.min(RECORD_PREFIX_LEN));
+    let mut record = [0; RECORD_PREFIX_LEN];
     file.read_exact_at(&mut record[..available], offset)?;
     Ok(is_record(&record[..available], segment, at))
 }
@@ -84,7 +88,7 @@ fn is_record(bytes: &[u8], segment: Segment, at: Lsn) -> bool {
         .0
         .saturating_sub(u64::from(segment.size().bytes()));
     let is_next = |prev_lsn| (oldest..at.0).contains(&u64::from_le_bytes(prev_lsn));
-    len >= RECORD_MIN && prev_lsn.is_none_or(is_next)
+    len >= RECORD_LEN_MIN && prev_lsn.is_none_or(is_next)
 }
 
 #[cfg(test)]
@@ -101,7 +105,7 @@ mod tests {
 
     /// Builds a PostgreSQL 15 segment whose WAL ends at the offset `at`, followed by leftovers of the segment that
     /// began at `recycled`.
-    fn ended(at: u64, recycled: u64) -> Vec<u8> {
+    fn segment_ending_at(at: u64, recycled: u64) -> Vec<u8> {
         let start = segment().start().0;
         let mut bytes = Vec::with_capacity(LEN);
         for page in 0..LEN as u64 / PAGE {
@@ -134,7 +138,7 @@ mod tests {
         file
     }
 
-    fn found(bytes: &[u8], switch_points: &[u64]) -> Option<u64> {
+    fn find_end_offset(bytes: &[u8], switch_points: &[u64]) -> Option<u64> {
         let start = segment().start();
         let switch_points = switch_points
             .iter()
@@ -145,39 +149,49 @@ mod tests {
     }
 
     #[test]
-    fn it_ends_where_nothing_of_the_timeline_follows() {
+    fn timeline_ends_at_the_first_switch_point_without_more_wal() {
         for at in [PAGE + 800, 3 * PAGE, 5 * PAGE - 16, LEN as u64 - 64] {
             for recycled in [segment().start().0 - 2 * LEN as u64, 0] {
-                assert_eq!(found(&ended(at, recycled), &[at]), Some(at), "{at}");
+                assert_eq!(
+                    find_end_offset(&segment_ending_at(at, recycled), &[at]),
+                    Some(at),
+                    "{at}"
+                );
             }
         }
         let at = PAGE + 800;
-        assert_eq!(found(&ended(at, 0), &[]), None);
+        assert_eq!(find_end_offset(&segment_ending_at(at, 0), &[]), None);
         // With two switch points, the WAL continues past the first and ends at the second.
-        assert_eq!(found(&ended(3 * PAGE, 0), &[at, 3 * PAGE]), Some(3 * PAGE));
+        assert_eq!(
+            find_end_offset(&segment_ending_at(3 * PAGE, 0), &[at, 3 * PAGE]),
+            Some(3 * PAGE)
+        );
     }
 
     #[test]
-    fn what_its_server_wrote_behind_counts() {
+    fn wal_after_the_switch_point_is_detected() {
         let at = PAGE + 800;
         let start = segment().start().0;
         // More WAL on the same page, after a record of this segment or of the previous one; then more WAL on a later
         // page.
         for prev_lsn in [start + at - 64, start - 64] {
-            let mut bytes = ended(at, 0);
+            let mut bytes = segment_ending_at(at, 0);
             put_record(&mut bytes, at, prev_lsn);
-            assert_eq!(found(&bytes, &[at]), None);
+            assert_eq!(find_end_offset(&bytes, &[at]), None);
         }
-        assert_eq!(found(&ended(3 * PAGE, 0), &[at]), None);
-        assert_eq!(found(&ended(3 * PAGE, 0), &[2 * PAGE]), None);
+        assert_eq!(find_end_offset(&segment_ending_at(3 * PAGE, 0), &[at]), None);
+        assert_eq!(
+            find_end_offset(&segment_ending_at(3 * PAGE, 0), &[2 * PAGE]),
+            None
+        );
     }
 
     #[test]
     fn copies_are_compared_up_to_the_end_and_no_further() {
         let at = PAGE + 800;
         let end = segment().start().checked_add(at).unwrap();
-        let one = ended(at, 0);
-        let mut other = ended(at, 4096);
+        let one = segment_ending_at(at, 0);
+        let mut other = segment_ending_at(at, 4096);
         assert!(one != other);
         assert!(are_equal(&file(&one), &file(&other), segment(), end).unwrap());
         other[at as usize - 1] ^= 1;

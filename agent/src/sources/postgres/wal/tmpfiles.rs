@@ -9,21 +9,21 @@ const FUSE_MAGIC: u64 = 0x6573_5546;
 /// An empty file of a client, on the client's file system. It has no name, so it is deleted when its last handle is
 /// closed.
 #[derive(Debug)]
-pub(super) struct Blank {
+pub(super) struct ClientTmpFile {
     file: File,
     owner: u32,
 }
 
-impl Blank {
+impl ClientTmpFile {
     /// Keeps the handles that are empty, unnamed files owned by `caller`, and closes the others. Blocks.
-    pub fn all(handles: Vec<OwnedFd>, caller: u32) -> Vec<Self> {
+    pub fn from_handles(handles: Vec<OwnedFd>, caller: u32) -> Vec<Self> {
         let handles = handles.into_iter().map(File::from);
-        handles.filter_map(|file| Self::of(file, caller)).collect()
+        handles.filter_map(|file| Self::validate(file, caller)).collect()
     }
 
     /// Accepts only an empty, unnamed, regular file of `owner`. Files on FUSE are rejected, because the caller's own
     /// program could block a write or a close forever.
-    fn of(file: File, owner: u32) -> Option<Self> {
+    fn validate(file: File, owner: u32) -> Option<Self> {
         let fs_type = rustix::fs::fstatfs(&file).ok()?.f_type as u64 & 0xffff_ffff;
         if fs_type == FUSE_MAGIC {
             return None;
@@ -51,7 +51,7 @@ mod tests {
     use std::io::Write as _;
 
     #[test]
-    fn only_nameless_empty_files_of_the_caller_are_written_to() {
+    fn only_empty_unnamed_files_of_the_caller_are_accepted() {
         let uid = rustix::process::geteuid().as_raw();
         let dir = tempfile::tempdir().unwrap();
         let tmpfile = || tempfile::tempfile_in(dir.path()).unwrap();
@@ -65,9 +65,12 @@ mod tests {
             pipe.into(),
             File::open("/dev/null").unwrap().into(),
         ];
-        assert!(Blank::all(rejected, uid).is_empty());
-        assert!(Blank::all(vec![tmpfile().into()], uid + 1).is_empty());
-        let accepted = Blank::all(vec![tmpfile().into(), tmpfile().into()], uid);
-        assert_eq!(accepted.iter().map(Blank::owner).collect::<Vec<_>>(), [uid, uid]);
+        assert!(ClientTmpFile::from_handles(rejected, uid).is_empty());
+        assert!(ClientTmpFile::from_handles(vec![tmpfile().into()], uid + 1).is_empty());
+        let accepted = ClientTmpFile::from_handles(vec![tmpfile().into(), tmpfile().into()], uid);
+        assert_eq!(
+            accepted.iter().map(ClientTmpFile::owner).collect::<Vec<_>>(),
+            [uid, uid]
+        );
     }
 }

@@ -4,10 +4,10 @@
 use holdfast_core::text::is_blank;
 use zeroize::Zeroizing;
 
-const FIRST: &str = "holdfast-recovery-kit";
-const CHECK: &str = "check";
+const FIRST_KEY: &str = "holdfast-recovery-kit";
+const CHECK_KEY: &str = "check";
 const KEYS: [&str; 9] = [
-    FIRST,
+    FIRST_KEY,
     "cluster",
     "cluster-name",
     "recovery-key",
@@ -15,15 +15,15 @@ const KEYS: [&str; 9] = [
     "ca-fingerprint",
     "root-certificate",
     "root-key",
-    CHECK,
+    CHECK_KEY,
 ];
 /// The label of the comment lines that hold the per-line checks.
-const LINE_CHECKS: &str = "line-checks:";
+const LINE_CHECKS_LABEL: &str = "line-checks:";
 /// Number of digits in the checksum, and in one line's check.
 const CHECK_LEN: usize = 16;
 const LINE_CHECK_LEN: usize = 4;
 /// Capacity reserved for a value. It exceeds the longest one, the root certificate.
-const VALUE_LEN: usize = 1024;
+const VALUE_CAPACITY: usize = 1024;
 /// Maximum number of characters that are searched for a single mistake; four times the size of a kit.
 const SEARCHED_MAX: usize = 4096;
 /// The characters that can occur in values.
@@ -34,12 +34,12 @@ type Fields = Vec<(&'static str, Zeroizing<String>)>;
 
 /// The parsed lines of a kit, from its first entry to its checksum.
 #[derive(Default)]
-pub(super) struct Typed {
+pub(super) struct ParsedKit {
     lines: Vec<Line>,
     check: String,
     line_checks: Vec<String>,
     /// The number of the first line with an unknown key.
-    unknown: Option<usize>,
+    unknown_key_line: Option<usize>,
 }
 
 struct Line {
@@ -51,17 +51,17 @@ struct Line {
     value: Zeroizing<String>,
 }
 
-impl Typed {
+impl ParsedKit {
     pub(super) fn read(text: &str) -> Self {
         let mut parsed = Self::default();
         let mut current = None;
         for (number, line) in (1..).zip(text.lines()) {
             let line = line.trim_matches(|char| is_blank(char) || char == '>');
-            if let Some((_, checks)) = line.split_once(LINE_CHECKS) {
+            if let Some((_, checks)) = line.split_once(LINE_CHECKS_LABEL) {
                 parsed.line_checks.extend(
                     checks
                         .split_whitespace()
-                        .map(|check| canonical(CHECK, check).to_string()),
+                        .map(|check| canonical(CHECK_KEY, check).to_string()),
                 );
                 continue;
             }
@@ -72,14 +72,14 @@ impl Typed {
             if let Some((key, _)) = entry {
                 let key = key.trim_matches(is_blank);
                 match KEYS.into_iter().find(|known| known.eq_ignore_ascii_case(key)) {
-                    known if current.is_none() => current = known.filter(|known| *known == FIRST),
-                    None => parsed.unknown = parsed.unknown.or(Some(number)),
+                    known if current.is_none() => current = known.filter(|known| *known == FIRST_KEY),
+                    None => parsed.unknown_key_line = parsed.unknown_key_line.or(Some(number)),
                     known => current = known,
                 }
             }
             let Some(key) = current else { continue };
             let value = canonical(key, entry.map_or(line, |(_, value)| value));
-            if key == CHECK {
+            if key == CHECK_KEY {
                 parsed.check.push_str(&value);
             } else {
                 parsed.lines.push(Line {
@@ -98,7 +98,7 @@ impl Typed {
         for line in &self.lines {
             if !line.is_continuation {
                 // Reserve space for a whole key, because buffers that are freed by reallocation are not zeroed.
-                fields.push((line.key, Zeroizing::new(String::with_capacity(VALUE_LEN))));
+                fields.push((line.key, Zeroizing::new(String::with_capacity(VALUE_CAPACITY))));
             }
             if let Some((_, value)) = fields.last_mut() {
                 value.push_str(&line.value);
@@ -116,7 +116,7 @@ impl Typed {
         let checks: Vec<String> = self.with_values().map(Line::check).collect();
         let rows = checks
             .chunks(10)
-            .map(|row| format!("# {LINE_CHECKS} {}\n", row.join(" ")));
+            .map(|row| format!("# {LINE_CHECKS_LABEL} {}\n", row.join(" ")));
         let head = "# Lines that begin with # are optional. If you type the ones below, errors identify each mistyped \
              line.\n";
         std::iter::once(head.to_owned()).chain(rows).collect()
@@ -124,7 +124,7 @@ impl Typed {
 
     /// Describes where the text differs from the printed kit; `None` if it matches.
     pub(super) fn mistake(&self) -> Option<String> {
-        if let Some(number) = self.unknown {
+        if let Some(number) = self.unknown_key_line {
             return Some(format!("in line {number}, the word before the colon is wrong"));
         }
         if self.check.is_empty() {
@@ -139,7 +139,7 @@ impl Typed {
             return Some("the `check:` line is wrong".into());
         }
         let wrong: Vec<&Line> = if self.line_checks.is_empty() {
-            self.search().into_iter().collect()
+            self.find_single_typo().into_iter().collect()
         } else {
             self.with_values()
                 .filter(|line| !self.line_checks.contains(&line.check()))
@@ -162,7 +162,7 @@ impl Typed {
 
     /// For a kit without per-line checks: finds the line in which inserting, deleting or replacing one character yields
     /// the checksum.
-    fn search(&self) -> Option<&Line> {
+    fn find_single_typo(&self) -> Option<&Line> {
         if self.lines.iter().map(|line| line.value.len() + 1).sum::<usize>() > SEARCHED_MAX {
             return None;
         }

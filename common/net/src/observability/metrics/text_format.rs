@@ -4,7 +4,7 @@
 //! `EOF` marker.
 
 /// Converts OpenMetrics text to the Prometheus text format.
-pub(super) fn of_open_metrics(text: &str) -> String {
+pub(super) fn from_open_metrics(text: &str) -> String {
     let mut converted = String::with_capacity(text.len());
     // A `HELP` line is held back, because its name depends on the `TYPE` line that follows.
     let mut help = None;
@@ -36,11 +36,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn descriptions_name_what_they_describe() {
+    fn descriptions_use_the_sample_names() {
         let open = "# HELP a_seconds Time spent.\n# TYPE a_seconds counter\n# UNIT a_seconds seconds\na_seconds_total{b=\"c\"} 2\n\
                     # HELP d Now.\n# TYPE d gauge\nd 1\n# EOF\n";
         let expected = "# HELP a_seconds_total Time spent.\n# TYPE a_seconds_total counter\na_seconds_total{b=\"c\"} 2\n\
                         # HELP d Now.\n# TYPE d gauge\nd 1\n";
-        assert_eq!(of_open_metrics(open), expected);
+        assert_eq!(from_open_metrics(open), expected);
     }
 }

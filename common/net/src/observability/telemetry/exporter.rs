@@ -59,8 +59,8 @@ impl Exporter {
         let runtime = DetachedRuntime(Some(runtime));
         let _context = handle.enter();
         let otlp = match collector.protocol {
-            Protocol::Grpc => over_grpc(collector, pem, retries),
-            Protocol::HttpProtobuf => over_http(collector, pem, retries),
+            Protocol::Grpc => grpc_exporter(collector, pem, retries),
+            Protocol::HttpProtobuf => http_exporter(collector, pem, retries),
         };
         Ok(Self {
             otlp: otlp.map_err(|error| {
@@ -128,9 +128,9 @@ impl Pem {
     }
 }
 
-type Built = Result<opentelemetry_otlp::SpanExporter, Box<dyn Error>>;
+type BuildResult = Result<opentelemetry_otlp::SpanExporter, Box<dyn Error>>;
 
-fn over_grpc(collector: &Collector, pem: Option<Pem>, retries: RetryPolicy) -> Built {
+fn grpc_exporter(collector: &Collector, pem: Option<Pem>, retries: RetryPolicy) -> BuildResult {
     let mut builder = opentelemetry_otlp::SpanExporter::builder()
         .with_tonic()
         .with_endpoint(&collector.url)
@@ -149,7 +149,7 @@ fn over_grpc(collector: &Collector, pem: Option<Pem>, retries: RetryPolicy) -> B
     Ok(builder.build()?)
 }
 
-fn over_http(collector: &Collector, pem: Option<Pem>, retries: RetryPolicy) -> Built {
+fn http_exporter(collector: &Collector, pem: Option<Pem>, retries: RetryPolicy) -> BuildResult {
     // A redirect would send the headers, which can contain a token, to another server.
     let mut client = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none());
     match pem {

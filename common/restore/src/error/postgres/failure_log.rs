@@ -1,14 +1,14 @@
 //! Extracts the reason why a server exited from its log, redacted so that it may leave the host.
 
 /// The severities of the messages with which a server exits.
-const FINAL: [&str; 2] = ["FATAL: ", "PANIC: "];
+const FATAL_SEVERITIES: [&str; 2] = ["FATAL: ", "PANIC: "];
 /// Maximum length of a reported message. Genuine server messages are shorter.
-const WORDS_MAX: usize = 200;
+const MESSAGE_LEN_MAX: usize = 200;
 
 /// The last fatal message in a log. Quoted text is removed, because it may be a path, a name or a value.
-pub(super) fn last_words(log: &str) -> Option<String> {
+pub(super) fn redacted_fatal_message(log: &str) -> Option<String> {
     let last = log.lines().rev().find_map(|line| {
-        let at = FINAL.iter().find_map(|severity| line.find(severity))?;
+        let at = FATAL_SEVERITIES.iter().find_map(|severity| line.find(severity))?;
         line.get(at..)
     })?;
     // Reject non-ASCII text, because other languages use other quotation marks.
@@ -20,7 +20,7 @@ pub(super) fn last_words(log: &str) -> Option<String> {
         (Some(first), _) => format!("{}…", &last[..first]),
         _ => last.to_owned(),
     };
-    (redacted.len() <= WORDS_MAX).then_some(redacted)
+    (redacted.len() <= MESSAGE_LEN_MAX).then_some(redacted)
 }
 
 #[cfg(test)]
@@ -28,12 +28,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_servers_last_words_are_told_without_what_is_its_own() {
+    fn fatal_message_is_reported_without_quoted_text() {
         let extract = |line: &str| {
             let log = format!(
                 "LOG:  starting\n2026-12-17 22:00 UTC [7] {line}\nLOG:  database system is shut down\n"
             );
-            last_words(&log)
+            redacted_fatal_message(&log)
         };
         for (line, expected) in [
             (

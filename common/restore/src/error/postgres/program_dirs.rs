@@ -1,7 +1,7 @@
 //! The directories in which distributions install the programs of PostgreSQL.
 
 /// Where Debian, Red Hat, SUSE, Alpine and a build from source put the programs.
-pub(crate) fn packaged(major: u32) -> [String; 5] {
+pub(crate) fn package_bin_dirs(major: u32) -> [String; 5] {
     [
         format!("/usr/lib/postgresql/{major}/bin"),
         format!("/usr/pgsql-{major}/bin"),

@@ -5,7 +5,7 @@ use std::{os::unix::ffi::OsStrExt as _, path::PathBuf};
 
 /// A file system without enough free space.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Lack {
+pub struct SpaceShortfall {
     /// The target directories on this file system.
     pub dirs: Vec<PathBuf>,
     /// The number of bytes needed.
@@ -15,7 +15,7 @@ pub struct Lack {
 }
 
 /// Formats the shortfalls for an error message.
-pub(crate) fn told(shortfalls: &[Lack]) -> String {
+pub(crate) fn describe_shortfalls(shortfalls: &[SpaceShortfall]) -> String {
     let each = shortfalls.iter().map(|shortfall| {
         let dirs: Vec<String> = shortfall
             .dirs

@@ -1,6 +1,6 @@
 //! A large file that several workers write in parallel.
 
-use super::{direct::Writing, rewrite::Earlier, sparse::data_ranges};
+use super::{direct::FileWriter, rewrite::ReusableFiles, sparse::data_ranges};
 use crate::{
     RestoreError, Result,
     bounds::REWRITE_MIN,
@@ -25,15 +25,15 @@ pub(crate) struct BigFile {
     pub(super) file: OwnedFd,
     pub(super) dir: Arc<Dir>,
     pub(super) name: Vec<u8>,
-    pub(super) earlier: Earlier,
+    pub(super) reusable: ReusableFiles,
     /// Whether overwriting of the existing file has started.
-    pub(super) begun: Mutex<bool>,
-    writing: Writing,
-    temporary: Option<Vec<u8>>,
+    pub(super) is_modified: Mutex<bool>,
+    writer: FileWriter,
+    temporary_name: Option<Vec<u8>>,
     attributes: Attributes,
     size: u64,
     /// Whether blocks of zeros are skipped. The file was extended to its final size, so it already reads as zeros.
-    leaves_zeros_out: bool,
+    skips_zeros: bool,
     written: AtomicU64,
     failed: AtomicBool,
 }
@@ -44,40 +44,40 @@ impl BigFile {
         entry: &Entry,
         file: OwnedFd,
         temporary_name: Option<Vec<u8>>,
-        reusable: Earlier,
+        reusable: ReusableFiles,
     ) -> Self {
         let attributes = Attributes::from(entry);
         attributes.prepare(file.as_fd());
-        let is_fresh = reusable.itself.is_none();
+        let is_fresh = reusable.overwritten.is_none();
         let skips_zeros = entry.is_sparse && is_fresh;
         Self {
-            writing: Writing::new(file.as_fd(), is_fresh && !skips_zeros, entry.size()),
+            writer: FileWriter::new(file.as_fd(), is_fresh && !skips_zeros, entry.size()),
             file,
             dir: Arc::clone(dir),
             name: entry.name.clone(),
-            earlier: reusable,
-            begun: Mutex::new(false),
-            temporary: temporary_name,
+            reusable,
+            is_modified: Mutex::new(false),
+            temporary_name,
             attributes,
             size: entry.size(),
-            leaves_zeros_out: skips_zeros,
+            skips_zeros,
             written: AtomicU64::new(0),
             failed: AtomicBool::new(false),
         }
     }
 
     /// Extends a new file to its final size. If that fails, the file is removed on drop.
-    pub(super) fn sized(self) -> Result<Arc<Self>> {
+    pub(super) fn with_final_size(self) -> Result<Arc<Self>> {
         if let Err(errno) = rustix::fs::ftruncate(&self.file, self.size) {
             self.failed.store(true, Relaxed);
-            return Err(self.dir.failed("resize", &self.name, errno));
+            return Err(self.dir.entry_error("resize", &self.name, errno));
         }
         Ok(Arc::new(self))
     }
 
     /// Whether the file has a temporary name until it is complete.
-    pub(super) fn is_beside(&self) -> bool {
-        self.temporary.is_some()
+    pub(super) fn has_temporary_name(&self) -> bool {
+        self.temporary_name.is_some()
     }
 
     pub(crate) fn has_failed(&self) -> bool {
@@ -86,38 +86,38 @@ impl BigFile {
 
     /// Writes content at `offset`. Regions do not overlap.
     pub(super) fn write(&self, offset: u64, bytes: &[u8]) -> Result<()> {
-        if self.leaves_zeros_out {
+        if self.skips_zeros {
             for range in data_ranges(offset, bytes) {
                 self.write_at(offset + range.start as u64, &bytes[range])?;
             }
         } else {
             self.write_at(offset, bytes)?;
         }
-        self.count(bytes.len());
+        self.count_written(bytes.len());
         Ok(())
     }
 
     /// Writes an aligned buffer that [`super::direct::Staging`] has collected.
     pub(super) fn write_staged(&self, offset: u64, bytes: &[u8]) -> Result<()> {
-        self.writing
+        self.writer
             .write_aligned(self.file.as_fd(), offset, bytes)
-            .map_err(|errno| self.dir.failed("write", &self.name, errno))?;
-        self.count(bytes.len());
+            .map_err(|errno| self.dir.entry_error("write", &self.name, errno))?;
+        self.count_written(bytes.len());
         Ok(())
     }
 
     /// Whether content should be collected for [`Self::write_staged`].
     pub(super) fn is_direct(&self) -> bool {
-        self.writing.is_direct()
+        self.writer.is_direct()
     }
 
     fn write_at(&self, offset: u64, bytes: &[u8]) -> Result<()> {
-        self.writing
+        self.writer
             .write(self.file.as_fd(), offset, bytes)
-            .map_err(|errno| self.dir.failed("write", &self.name, errno))
+            .map_err(|errno| self.dir.entry_error("write", &self.name, errno))
     }
 
-    fn count(&self, bytes: usize) {
+    fn count_written(&self, bytes: usize) {
         let len = bytes as u64;
         self.written.fetch_add(len, AcqRel);
         self.dir.target.counts.bytes.fetch_add(len, Relaxed);
@@ -133,7 +133,7 @@ impl BigFile {
 
     /// Records why the file cannot be completed, at most once. Returns the error if the restore cannot continue.
     pub(crate) fn fail(&self, error: RestoreError) -> Result<()> {
-        if self.is_beside() && error.kind() == ErrorKind::NoSpace {
+        if self.has_temporary_name() && error.kind() == ErrorKind::NoSpace {
             // Do not let a hidden temporary file keep the disk full.
             self.failed.store(true, Relaxed);
         }
@@ -141,49 +141,55 @@ impl BigFile {
         if error.is_local() && self.failed.swap(true, AcqRel) {
             return Ok(());
         }
-        self.dir.problem(&self.name, error)
+        self.dir.report_or_abort(&self.name, error)
     }
 
     fn complete(&self) -> Result<()> {
-        if let Some(existing) = self.earlier.itself.as_ref().filter(|_| !self.is_beside()) {
-            let is_modified = *self.begun.lock();
-            if !is_modified && existing.has(&self.attributes, &self.dir.target) {
+        if let Some(existing) = self
+            .reusable
+            .overwritten
+            .as_ref()
+            .filter(|_| !self.has_temporary_name())
+        {
+            let is_modified = *self.is_modified.lock();
+            if !is_modified && existing.has_attributes(&self.attributes, &self.dir.target) {
                 return Ok(());
             }
             if is_modified {
                 // Sync the content first, so that the final modification time never reaches the disk before it.
                 rustix::fs::fdatasync(&self.file)
-                    .map_err(|errno| self.dir.failed("sync", &self.name, errno))?;
+                    .map_err(|errno| self.dir.entry_error("sync", &self.name, errno))?;
             }
         }
         self.dir
             .set_attributes(self.file.as_fd(), &self.name, &self.attributes)?;
-        if self.is_beside() && self.dir.replaces(&self.name) {
-            rustix::fs::fsync(&self.file).map_err(|errno| self.dir.failed("sync", &self.name, errno))?;
+        if self.has_temporary_name() && self.dir.replaces(&self.name) {
+            rustix::fs::fsync(&self.file).map_err(|errno| self.dir.entry_error("sync", &self.name, errno))?;
         }
         self.dir.commit(
             self.file.as_fd(),
-            self.temporary.as_deref(),
+            self.temporary_name.as_deref(),
             &self.name,
             &self.attributes,
         )
     }
 
     /// Keeps or removes an incomplete file.
-    fn give_up(&self) {
+    fn abandon(&self) {
         let shown = shown(&self.dir.path.path_of(&self.name));
         // Keep a file that was overwritten in place or is resumable. The next in-place restore reuses its correct
         // segments.
-        let resumable =
-            self.dir.target.rewrite && !(self.has_failed() || self.dir.target.is_cluster && self.is_beside());
-        if (self.is_rewritten() && !self.is_beside()) || (resumable && self.size > REWRITE_MIN) {
+        let resumable = self.dir.target.reuses_existing
+            && !(self.has_failed() || self.dir.target.is_cluster && self.has_temporary_name());
+        if (self.is_rewritten() && !self.has_temporary_name()) || (resumable && self.size > REWRITE_MIN) {
             tracing::debug!(path = %shown, "keeping an incomplete file for the next in-place restore to complete");
-            if !self.is_rewritten() || *self.begun.lock() {
-                let _ = self.unfinished();
+            if !self.is_rewritten() || *self.is_modified.lock() {
+                let _ = self.mark_unfinished();
             }
         } else {
             tracing::debug!(path = %shown, "removing an incomplete file");
-            self.dir.remove(self.temporary.as_deref().unwrap_or(&self.name));
+            self.dir
+                .remove(self.temporary_name.as_deref().unwrap_or(&self.name));
         }
     }
 }
@@ -206,9 +212,9 @@ impl Drop for BigFile {
             }
         }
         target.counts.bytes.fetch_sub(written, Relaxed);
-        self.give_up();
+        self.abandon();
         if let Some(key) = self.attributes.link {
-            target.links.failed(key);
+            target.links.record_failed(key);
         }
     }
 }

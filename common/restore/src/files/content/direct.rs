@@ -24,35 +24,35 @@ use std::{
 /// An alignment of addresses, offsets and lengths that every disk accepts.
 const ALIGNMENT: usize = 4096;
 /// The size of one direct write. Larger writes are no faster, and each worker has a buffer of this size.
-const PIECE: usize = 1024 * 1024;
+const WRITE_LEN: usize = 1024 * 1024;
 /// For smaller files, waiting for the disk costs more than direct I/O saves.
 const DIRECT_MIN: u64 = 8 * 1024 * 1024;
 
 /// Writes to a file, switching its descriptor between direct and buffered I/O.
-pub(super) struct Writing {
-    wanted: AtomicBool,
+pub(super) struct FileWriter {
+    use_direct: AtomicBool,
     /// Whether `O_DIRECT` is currently set. Changing it requires the write lock.
-    direct: RwLock<bool>,
+    direct_flag: RwLock<bool>,
 }
 
-impl Writing {
+impl FileWriter {
     /// Creates a writer for an open file. `is_dense` means that every byte will be written exactly once.
     pub(super) fn new(file: BorrowedFd<'_>, is_dense: bool, size: u64) -> Self {
         let is_suitable_fs = || matches!(file_system(file), Some(magic::EXT | magic::XFS));
         Self {
-            wanted: AtomicBool::new(is_dense && size >= DIRECT_MIN && is_suitable_fs()),
-            direct: RwLock::new(false),
+            use_direct: AtomicBool::new(is_dense && size >= DIRECT_MIN && is_suitable_fs()),
+            direct_flag: RwLock::new(false),
         }
     }
 
     pub(super) fn is_direct(&self) -> bool {
-        self.wanted.load(Relaxed)
+        self.use_direct.load(Relaxed)
     }
 
     /// Writes through the page cache, one thread at a time. The kernel admits only one buffered writer per file, and
     /// the others would spin.
     pub(super) fn write(&self, file: BorrowedFd<'_>, offset: u64, bytes: &[u8]) -> rustix::io::Result<()> {
-        let mut direct = self.direct.write();
+        let mut direct = self.direct_flag.write();
         if *direct {
             set_direct(file, false)?;
             *direct = false;
@@ -84,14 +84,14 @@ impl Writing {
         if bytes.is_empty() || !self.is_direct() {
             return Ok(0);
         }
-        let mut direct = self.direct.read();
+        let mut direct = self.direct_flag.read();
         if !*direct {
             drop(direct);
-            let mut exclusive = self.direct.write();
+            let mut exclusive = self.direct_flag.write();
             match set_direct(file, true) {
                 Ok(()) => *exclusive = true,
                 Err(Errno::INVAL) => {
-                    self.wanted.store(false, Relaxed);
+                    self.use_direct.store(false, Relaxed);
                     return Ok(0);
                 }
                 Err(errno) => return Err(errno),
@@ -103,7 +103,7 @@ impl Writing {
             match rustix::io::pwrite(file, &bytes[written..], offset + written as u64) {
                 Err(Errno::INTR) => {}
                 Err(Errno::INVAL) => {
-                    self.wanted.store(false, Relaxed);
+                    self.use_direct.store(false, Relaxed);
                     break;
                 }
                 Ok(0) => return Err(Errno::NOSPC),
@@ -158,12 +158,12 @@ impl Staging {
         }
         while !bytes.is_empty() {
             let len = self.len;
-            let free = &mut self.piece()[len..];
+            let free = &mut self.aligned_buffer()[len..];
             let copied = free.len().min(bytes.len());
             free[..copied].copy_from_slice(&bytes[..copied]);
             self.len += copied;
             bytes = &bytes[copied..];
-            if self.len == PIECE {
+            if self.len == WRITE_LEN {
                 self.flush(file)?;
             }
         }
@@ -178,7 +178,7 @@ impl Staging {
         }
         let offset = self.offset;
         self.offset += len as u64;
-        file.write_staged(offset, &self.piece()[..len])
+        file.write_staged(offset, &self.aligned_buffer()[..len])
     }
 
     /// Discards the collected content.
@@ -187,13 +187,13 @@ impl Staging {
     }
 
     /// The aligned range of the buffer.
-    fn piece(&mut self) -> &mut [u8] {
-        self.buffer.resize(PIECE + ALIGNMENT, 0);
+    fn aligned_buffer(&mut self) -> &mut [u8] {
+        self.buffer.resize(WRITE_LEN + ALIGNMENT, 0);
         let start = self.buffer.as_ptr().align_offset(ALIGNMENT);
         // `align_offset` is documented to be able to fail, although it does not for bytes. Direct writes would then be
         // rejected and fall back to buffered I/O.
         let start = if start > ALIGNMENT { 0 } else { start };
-        &mut self.buffer[start..start + PIECE]
+        &mut self.buffer[start..start + WRITE_LEN]
     }
 }
 
@@ -205,34 +205,34 @@ mod tests {
     const SIZE: usize = 16 * 1024 * 1024;
 
     /// An aligned buffer that is filled with one value.
-    fn piece(value: u8) -> Staging {
+    fn filled_staging(value: u8) -> Staging {
         let mut staging = Staging::default();
-        staging.piece().fill(value);
+        staging.aligned_buffer().fill(value);
         staging
     }
 
     #[test]
-    fn whole_blocks_tails_and_odd_places_end_up_where_they_belong() {
+    fn aligned_and_unaligned_writes_land_at_their_offsets() {
         let file = tempfile::tempfile().unwrap();
-        let writer = Writing::new(file.as_fd(), true, SIZE as u64);
+        let writer = FileWriter::new(file.as_fd(), true, SIZE as u64);
         rustix::fs::ftruncate(&file, SIZE as u64).unwrap();
         let mut expected = vec![0; SIZE];
         let writes = [
-            (0, PIECE),
-            (3 * PIECE, PIECE - 1),
-            (5 * PIECE + 7, 70_000),
-            (PIECE, 3 * ALIGNMENT + 9),
-            (9 * PIECE, ALIGNMENT),
+            (0, WRITE_LEN),
+            (3 * WRITE_LEN, WRITE_LEN - 1),
+            (5 * WRITE_LEN + 7, 70_000),
+            (WRITE_LEN, 3 * ALIGNMENT + 9),
+            (9 * WRITE_LEN, ALIGNMENT),
             (SIZE - 100, 100),
         ];
         for (n, (offset, len)) in writes.into_iter().enumerate() {
             let value = n as u8 + 1;
-            let bytes = &piece(value).piece()[..len].to_vec();
+            let bytes = &filled_staging(value).aligned_buffer()[..len].to_vec();
             expected[offset..offset + len].fill(value);
-            let mut aligned = piece(value);
+            let mut aligned = filled_staging(value);
             // Write twice, so that the descriptor switches back to buffered I/O.
             writer
-                .write_aligned(file.as_fd(), offset as u64, &aligned.piece()[..len])
+                .write_aligned(file.as_fd(), offset as u64, &aligned.aligned_buffer()[..len])
                 .unwrap();
             writer.write(file.as_fd(), offset as u64, bytes).unwrap();
         }
@@ -242,16 +242,16 @@ mod tests {
     }
 
     #[test]
-    fn small_files_and_those_with_holes_go_through_the_cache() {
+    fn small_and_sparse_files_use_the_page_cache() {
         let file = tempfile::tempfile().unwrap();
-        assert!(!Writing::new(file.as_fd(), true, DIRECT_MIN - 1).is_direct());
-        assert!(!Writing::new(file.as_fd(), false, DIRECT_MIN).is_direct());
+        assert!(!FileWriter::new(file.as_fd(), true, DIRECT_MIN - 1).is_direct());
+        assert!(!FileWriter::new(file.as_fd(), false, DIRECT_MIN).is_direct());
     }
 
     #[test]
-    fn a_piece_is_aligned() {
+    fn the_staging_buffer_is_aligned() {
         let mut staging = Staging::default();
-        assert_eq!(staging.piece().as_ptr().align_offset(ALIGNMENT), 0);
-        assert_eq!(staging.piece().len(), PIECE);
+        assert_eq!(staging.aligned_buffer().as_ptr().align_offset(ALIGNMENT), 0);
+        assert_eq!(staging.aligned_buffer().len(), WRITE_LEN);
     }
 }

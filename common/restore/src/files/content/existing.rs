@@ -18,15 +18,15 @@ use std::{
 };
 
 /// The size of each read when checking that a range contains only zeros.
-const ZERO_PIECE: usize = 1024 * 1024;
+const ZERO_CHECK_LEN: usize = 1024 * 1024;
 
 /// An open regular file that existed before the restore.
-pub(crate) struct Existing {
+pub(crate) struct ExistingFile {
     pub(super) file: OwnedFd,
     stat: Stat,
 }
 
-impl Existing {
+impl ExistingFile {
     /// Opens the file for reading. Returns `None` if it is not a regular file or cannot be opened.
     pub(crate) fn open(dir: BorrowedFd<'_>, name: &[u8]) -> Option<Self> {
         Self::open_for(dir, name, OFlags::RDONLY)
@@ -36,7 +36,7 @@ impl Existing {
     /// file would deny.
     pub(crate) fn open_to_rewrite(dir: &Dir, name: &[u8], attributes: &Attributes) -> Option<Self> {
         let found = Self::open_for(dir.fd(), name, OFlags::RDWR)?;
-        found.is_ours(attributes, &dir.target).then_some(found)
+        found.is_reusable(attributes, &dir.target).then_some(found)
     }
 
     fn open_for(dir: BorrowedFd<'_>, name: &[u8], flags: OFlags) -> Option<Self> {
@@ -74,7 +74,7 @@ impl Existing {
             return Ok(());
         }
         // Check first, because a failed `fallocate` keeps the space that it has already allocated.
-        if needed > crate::files::survey::room_of(file, b"").free {
+        if needed > crate::files::survey::disk_space_of(file, b"").free {
             return Err(Errno::NOSPC);
         }
         for (start, end) in ranges {
@@ -93,20 +93,20 @@ impl Existing {
 
     /// Whether the inode may be reused. Otherwise it could be changed later through another hard link or an open
     /// descriptor.
-    fn is_ours(&self, attributes: &Attributes, target: &Target) -> bool {
-        self.stat.st_nlink == 1 && attributes.are_as_wide_as(&self.stat, target)
+    fn is_reusable(&self, attributes: &Attributes, target: &Target) -> bool {
+        self.stat.st_nlink == 1 && attributes.permit_current_access(&self.stat, target)
     }
 
     /// Applies the attributes if they differ and the inode may be reused. Returns whether the file now has them.
-    fn settle(&self, attributes: &Attributes, target: &Target) -> bool {
-        if self.has(attributes, target) {
+    fn ensure_attributes(&self, attributes: &Attributes, target: &Target) -> bool {
+        if self.has_attributes(attributes, target) {
             return true;
         }
-        if !self.is_ours(attributes, target) {
+        if !self.is_reusable(attributes, target) {
             return false;
         }
         let file = self.file.as_fd();
-        Unlocked::flags(file, target.trusted(attributes.flags));
+        Unlocked::flags(file, target.trusted_flags(attributes.flags));
         let is_set = matches!(attributes.set(file, target), Ok(None));
         if attributes.link.is_none() {
             attributes.set_flags(file, target);
@@ -117,9 +117,11 @@ impl Existing {
     /// Accepts a file with identical content as the restored file. Returns false if the inode cannot be reused.
     pub(crate) fn adopt(&self, dir: &Arc<Dir>, entry: &Entry) -> bool {
         let (attributes, target) = (entry.into(), &dir.target);
-        let is_adopted = self.settle(&attributes, target);
+        let is_adopted = self.ensure_attributes(&attributes, target);
         if is_adopted {
-            target.links.made(dir, &entry.name, &attributes, Ok(self.stat));
+            target
+                .links
+                .record_created(dir, &entry.name, &attributes, Ok(self.stat));
             target.count_file(entry.size());
             target.counts.bytes_kept.fetch_add(entry.size(), Relaxed);
         }
@@ -127,13 +129,19 @@ impl Existing {
     }
 
     /// Whether the file's attributes were correct when it was opened.
-    pub(super) fn has(&self, attributes: &Attributes, target: &Target) -> bool {
+    pub(super) fn has_attributes(&self, attributes: &Attributes, target: &Target) -> bool {
         attributes.are_set(self.file.as_fd(), &self.stat, target)
     }
 
     /// Whether the file contains the segment's content at `offset`. If so, `raw` holds that content, unless the segment
     /// is a hole. A read error counts as a difference.
-    pub(crate) fn holds(&self, offset: u64, segment: &Segment, keys: &VaultKeys, raw: &mut Vec<u8>) -> bool {
+    pub(crate) fn matches_segment(
+        &self,
+        offset: u64,
+        segment: &Segment,
+        keys: &VaultKeys,
+        raw: &mut Vec<u8>,
+    ) -> bool {
         match segment.hash() {
             // A whole chunk's ID is the hash of its content, and a segment of parts records the same kind of hash.
             Some(id) => self.read(offset, segment.len(), raw) && keys.is_content(&id, raw),
@@ -166,7 +174,7 @@ impl Existing {
         while let Some((start, stop)) = next_data(self.file.as_fd(), at, end) {
             let mut from = start;
             while from < stop {
-                let piece = (stop - from).min(ZERO_PIECE as u64);
+                let piece = (stop - from).min(ZERO_CHECK_LEN as u64);
                 if !self.read(from, piece, raw) || raw.iter().any(|byte| *byte != 0) {
                     return false;
                 }

@@ -4,7 +4,7 @@
 use crate::{
     bounds::REWRITE_MIN,
     files::{lookup, metadata::hard_links::LinkKey},
-    plan::{Paths, Room},
+    plan::{DiskSpace, Paths},
 };
 use holdfast_repo::{Entry, EntryKind, Timestamp};
 use rustix::fs::{FileType, Stat};
@@ -32,22 +32,22 @@ struct Replaced {
 
 #[derive(Default)]
 pub(crate) struct LargeFiles {
-    same: BTreeMap<Version, EntryKind>,
-    replaced: Vec<Replaced>,
+    record_same: BTreeMap<Version, EntryKind>,
+    record_replaced: Vec<Replaced>,
     overwritten: BTreeSet<Version>,
 }
 
 impl LargeFiles {
     /// Records that an existing file was read and has the entry's content.
-    pub(crate) fn same(&mut self, existing: &Stat, entry: &Entry) {
-        if entry.size() > REWRITE_MIN && self.same.len() < FILES_MAX {
-            self.same.insert(version(existing), entry.kind.clone());
+    pub(crate) fn record_same(&mut self, existing: &Stat, entry: &Entry) {
+        if entry.size() > REWRITE_MIN && self.record_same.len() < FILES_MAX {
+            self.record_same.insert(version(existing), entry.kind.clone());
         }
     }
 
     /// Records that an entry replaces an existing file on `device`. Both together need `extra` bytes more than the
     /// result.
-    pub(crate) fn replaced(
+    pub(crate) fn record_replaced(
         &mut self,
         existing: &Stat,
         entry: &Entry,
@@ -57,8 +57,8 @@ impl LargeFiles {
         let is_single = lookup::kind(existing) == FileType::RegularFile
             && existing.st_nlink == 1
             && LinkKey::of(entry).is_none();
-        if entry.size() > REWRITE_MIN && is_single && self.replaced.len() < FILES_MAX {
-            self.replaced.push(Replaced {
+        if entry.size() > REWRITE_MIN && is_single && self.record_replaced.len() < FILES_MAX {
+            self.record_replaced.push(Replaced {
                 version: version(existing),
                 path: path(),
                 size: entry.size(),
@@ -70,13 +70,13 @@ impl LargeFiles {
 
     /// Chooses the files to overwrite in place: `all` of them, or those without space for a copy, provided that the
     /// result certainly fits.
-    pub(crate) fn choose(&mut self, spaces: &BTreeMap<u64, Room>, all: bool) -> Paths {
+    pub(crate) fn choose_overwrites(&mut self, spaces: &BTreeMap<u64, DiskSpace>, all: bool) -> Paths {
         let mut chosen = Paths::default();
-        for file in std::mem::take(&mut self.replaced) {
+        for file in std::mem::take(&mut self.record_replaced) {
             if all
-                || spaces
-                    .get(&file.device)
-                    .is_some_and(|space| space.is_exact && space.is_enough() && !space.holds_both(file.extra))
+                || spaces.get(&file.device).is_some_and(|space| {
+                    space.is_exact && space.is_enough() && !space.fits_with_copy(file.extra)
+                })
             {
                 self.overwritten.insert(file.version);
                 chosen.add(file.size, || file.path);
@@ -86,7 +86,7 @@ impl LargeFiles {
     }
 
     pub(crate) fn is_same(&self, existing: &Stat, entry: &Entry) -> bool {
-        self.same.get(&version(existing)) == Some(&entry.kind)
+        self.record_same.get(&version(existing)) == Some(&entry.kind)
     }
 
     pub(crate) fn is_overwritten(&self, existing: &Stat) -> bool {

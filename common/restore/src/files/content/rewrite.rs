@@ -10,7 +10,7 @@
 
 use super::{
     big_file::BigFile,
-    existing::{Existing, next_data},
+    existing::{ExistingFile, next_data},
 };
 use crate::{
     Result,
@@ -32,70 +32,72 @@ const ZEROS: &[u8] = &[0; 64 * 1024];
 
 /// The existing files whose content can be reused.
 #[derive(Default)]
-pub(super) struct Earlier {
+pub(super) struct ReusableFiles {
     /// The file that is being written, if it already existed.
-    pub(super) itself: Option<Existing>,
+    pub(super) overwritten: Option<ExistingFile>,
     /// Another file that will be replaced. Its matching segments are copied.
-    pub(super) other: Option<Existing>,
+    pub(super) replaced: Option<ExistingFile>,
 }
 
 impl BigFile {
     /// Opens a file for writing under its final name. An existing file is overwritten only if other users cannot tamper
     /// with it.
-    pub(crate) fn over(dir: &Arc<Dir>, entry: &Entry) -> Result<Arc<Self>> {
-        if let Some(existing) = Existing::open_to_rewrite(dir, &entry.name, &entry.into()) {
-            return Self::rewrite(dir, entry, existing, None, None);
+    pub(crate) fn open_in_place(dir: &Arc<Dir>, entry: &Entry) -> Result<Arc<Self>> {
+        if let Some(existing) = ExistingFile::open_to_rewrite(dir, &entry.name, &entry.into()) {
+            return Self::from_existing(dir, entry, existing, None, None);
         }
         // A new file gets its final name immediately, so that the next restore can resume it.
         match dir.create_new(&entry.name) {
-            Ok(file) => Self::sized(Self::new(dir, entry, file, None, Earlier::default())),
-            Err(Errno::EXIST) => Self::beside(dir, entry),
-            Err(errno) => Err(dir.failed("create", &entry.name, errno)),
+            Ok(file) => Self::with_final_size(Self::new(dir, entry, file, None, ReusableFiles::default())),
+            Err(Errno::EXIST) => Self::open_temporary(dir, entry),
+            Err(errno) => Err(dir.entry_error("create", &entry.name, errno)),
         }
     }
 
     /// Opens a file under a temporary name. It gets its final name once it is complete.
-    pub(crate) fn beside(dir: &Arc<Dir>, entry: &Entry) -> Result<Arc<Self>> {
+    pub(crate) fn open_temporary(dir: &Arc<Dir>, entry: &Entry) -> Result<Arc<Self>> {
         let replaced = dir
             .target
-            .rewrite
-            .then(|| Existing::open(dir.fd(), &entry.name))
+            .reuses_existing
+            .then(|| ExistingFile::open(dir.fd(), &entry.name))
             .flatten();
         let mut temporary = dir.target.temporary_name();
         if entry.size() > REWRITE_MIN && !dir.target.is_cluster {
             temporary.extend(leftovers::suffix(&entry.name));
-            if let Some(partial) = leftovers::partial_of(&dir.partials, &entry.name)
+            if let Some(partial) = leftovers::find_partial(&dir.partials, &entry.name)
                 && fs::renameat(dir.fd(), partial, dir.fd(), &temporary[..]).is_ok()
             {
-                match Existing::open_to_rewrite(dir, &temporary, &entry.into()) {
-                    Some(resumed) => return Self::rewrite(dir, entry, resumed, Some(temporary), replaced),
+                match ExistingFile::open_to_rewrite(dir, &temporary, &entry.into()) {
+                    Some(resumed) => {
+                        return Self::from_existing(dir, entry, resumed, Some(temporary), replaced);
+                    }
                     None => dir.remove(&temporary),
                 }
             }
         }
         let file = dir
             .create_new(&temporary)
-            .map_err(|errno| dir.failed("create", &entry.name, errno))?;
-        Self::sized(Self::new(
+            .map_err(|errno| dir.entry_error("create", &entry.name, errno))?;
+        Self::with_final_size(Self::new(
             dir,
             entry,
             file,
             Some(temporary),
-            Earlier {
-                itself: None,
-                other: replaced,
+            ReusableFiles {
+                overwritten: None,
+                replaced,
             },
         ))
     }
 
-    fn rewrite(
+    fn from_existing(
         dir: &Arc<Dir>,
         entry: &Entry,
-        overwritten: Existing,
+        overwritten: ExistingFile,
         temporary: Option<Vec<u8>>,
-        replaced: Option<Existing>,
+        replaced: Option<ExistingFile>,
     ) -> Result<Arc<Self>> {
-        let failed = |doing, errno| dir.failed(doing, &entry.name, errno);
+        let failed = |doing, errno| dir.entry_error(doing, &entry.name, errno);
         let file =
             rustix::io::fcntl_dupfd_cloexec(&overwritten.file, 0).map_err(|errno| failed("open", errno))?;
         let resized = overwritten.len() != entry.size();
@@ -104,36 +106,36 @@ impl BigFile {
             entry,
             file,
             temporary,
-            Earlier {
-                itself: Some(overwritten),
-                other: replaced,
+            ReusableFiles {
+                overwritten: Some(overwritten),
+                replaced,
             },
         );
         if resized {
-            rewritten.begin()?;
+            rewritten.begin_overwrite()?;
             fs::ftruncate(&rewritten.file, entry.size()).map_err(|errno| failed("resize", errno))?;
         }
         Ok(Arc::new(rewritten))
     }
 
     /// Reuses a segment from the existing files. Returns false if it must be fetched. `raw` is a scratch buffer.
-    pub(crate) fn keep(
+    pub(crate) fn reuse_segment(
         &self,
         offset: u64,
         segment: &Segment,
         keys: &VaultKeys,
         raw: &mut Vec<u8>,
     ) -> Result<bool> {
-        let mut has_segment = |file: &Option<Existing>| {
+        let mut has_segment = |file: &Option<ExistingFile>| {
             file.as_ref()
-                .is_some_and(|file| file.holds(offset, segment, keys, raw))
+                .is_some_and(|file| file.matches_segment(offset, segment, keys, raw))
         };
-        if has_segment(&self.earlier.itself) {
+        if has_segment(&self.reusable.overwritten) {
             self.skip(segment.len());
-        } else if !has_segment(&self.earlier.other) {
+        } else if !has_segment(&self.reusable.replaced) {
             return Ok(false);
         } else if let Segment::Hole(len) = segment {
-            self.clear(offset, *len)?;
+            self.punch_hole(offset, *len)?;
         } else {
             self.overwrite(offset, raw)?;
         }
@@ -147,17 +149,17 @@ impl BigFile {
 
     /// Overwrites existing content. Blocks of zeros are written too.
     pub(crate) fn overwrite(&self, offset: u64, bytes: &[u8]) -> Result<()> {
-        self.begin()?;
+        self.begin_overwrite()?;
         self.write(offset, bytes)
     }
 
     /// Replaces a range of existing content with a hole.
-    pub(crate) fn clear(&self, offset: u64, len: u64) -> Result<()> {
-        self.begin()?;
-        let failed = |errno| self.dir.failed("punch a hole in", &self.name, errno);
+    pub(crate) fn punch_hole(&self, offset: u64, len: u64) -> Result<()> {
+        self.begin_overwrite()?;
+        let failed = |errno| self.dir.entry_error("punch a hole in", &self.name, errno);
         let end = offset
             .saturating_add(len)
-            .min(self.earlier.itself.as_ref().map_or(0, Existing::len));
+            .min(self.reusable.overwritten.as_ref().map_or(0, ExistingFile::len));
         let mut at = offset;
         while let Some((start, stop)) = next_data(self.file.as_fd(), at, end) {
             let flags = FallocateFlags::PUNCH_HOLE | FallocateFlags::KEEP_SIZE;
@@ -185,23 +187,23 @@ impl BigFile {
     }
 
     /// Must precede the first change to an existing file. Makes the file private and marks it as unfinished, durably.
-    fn begin(&self) -> Result<()> {
-        let mut is_modified = self.begun.lock();
-        if *is_modified || !self.is_rewritten() || self.is_beside() {
+    fn begin_overwrite(&self) -> Result<()> {
+        let mut is_modified = self.is_modified.lock();
+        if *is_modified || !self.is_rewritten() || self.has_temporary_name() {
             return Ok(());
         }
         // The mode also prevents a half-written program from being executed.
         fs::fchmod(&self.file, Mode::RUSR | Mode::WUSR)
-            .and_then(|()| self.unfinished())
+            .and_then(|()| self.mark_unfinished())
             // Sync before writing content, so that a power cut cannot leave the old time on new content.
             .and_then(|()| fs::fsync(&self.file))
-            .map_err(|errno| self.dir.failed("start rewriting", &self.name, errno))?;
+            .map_err(|errno| self.dir.entry_error("start rewriting", &self.name, errno))?;
         *is_modified = true;
         Ok(())
     }
 
     /// Sets the modification time to 1970. A later write advances it again, but never to the snapshot's time.
-    pub(super) fn unfinished(&self) -> rustix::io::Result<()> {
+    pub(super) fn mark_unfinished(&self) -> rustix::io::Result<()> {
         let time = |tv_nsec| Timespec { tv_sec: 0, tv_nsec };
         let times = Timestamps {
             last_access: time(UTIME_OMIT),
@@ -212,15 +214,15 @@ impl BigFile {
 
     /// Marks the file as unfinished again after a region was written.
     pub(crate) fn end_region(&self) -> Result<()> {
-        if self.is_beside() || (self.is_rewritten() && !*self.begun.lock()) {
+        if self.has_temporary_name() || (self.is_rewritten() && !*self.is_modified.lock()) {
             return Ok(());
         }
-        self.unfinished()
-            .map_err(|errno| self.dir.failed("set the time of", &self.name, errno))
+        self.mark_unfinished()
+            .map_err(|errno| self.dir.entry_error("set the time of", &self.name, errno))
     }
 
     /// Whether the file already existed and is being overwritten.
     pub(crate) fn is_rewritten(&self) -> bool {
-        self.earlier.itself.is_some()
+        self.reusable.overwritten.is_some()
     }
 }

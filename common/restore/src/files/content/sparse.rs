@@ -62,7 +62,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_left_out_is_zero_and_what_is_not_is_in_order() {
+    fn ranges_are_ordered_and_cover_all_nonzero_bytes() {
         for seed in 0..200_u64 {
             let bytes: Vec<u8> = (0..40_000_u64)
                 .map(|n| {

@@ -3,7 +3,7 @@
 
 use crate::{
     ExcludeRules,
-    files::selection::Part,
+    files::selection::SelectedTree,
     path::{PathLink, names},
     report::ProblemList,
 };
@@ -22,22 +22,22 @@ use std::{
 
 /// The exclusions of one tree.
 #[derive(Default)]
-pub(super) struct Kept {
+pub(super) struct Exclusions {
     /// The rules recorded in the snapshot, and the source's current rules.
     rules: Vec<ExcludeRules>,
     /// The length of the tree's path relative to the target.
-    top: usize,
+    top_len: usize,
     /// The path from the tree's root, to which the rules are relative, to the directory that is restored.
-    above: Vec<u8>,
+    prefix: Vec<u8>,
     /// Whether mounts must be detected by device number. Older agents skipped directories with a different device
     /// number without marking them.
     by_device: bool,
 }
 
-impl Kept {
+impl Exclusions {
     /// The exclusions of a tree that is restored at `top`, relative to the target.
     pub(super) fn of(
-        selected: &Part<'_>,
+        selected: &SelectedTree<'_>,
         current_patterns: &[String],
         top: &PathLink,
         problems: &ProblemList,
@@ -77,8 +77,8 @@ impl Kept {
                 .flatten()
                 .filter(|rules| !rules.is_empty())
                 .collect(),
-            top: top.path().len(),
-            above: names(&selected.path)
+            top_len: top.path().len(),
+            prefix: names(&selected.path)
                 .split_off(names(&selected.tree.path).len())
                 .join(&b'/'),
             by_device: recorded.is_none(),
@@ -86,14 +86,14 @@ impl Kept {
     }
 
     /// Whether the backup excluded this path, or would exclude it now.
-    pub(super) fn has(&self, path: &PathLink, is_dir: bool) -> bool {
+    pub(super) fn contains(&self, path: &PathLink, is_dir: bool) -> bool {
         if self.rules.is_empty() {
             return false;
         }
         let path = path.path();
-        let relative = path.get(self.top..).unwrap_or_default();
+        let relative = path.get(self.top_len..).unwrap_or_default();
         let relative = relative.strip_prefix(b"/").unwrap_or(relative);
-        let full_path = PathLink::root(&self.above).path_of(relative);
+        let full_path = PathLink::root(&self.prefix).path_of(relative);
         // Check the ancestors too: a directory of the snapshot may be excluded now.
         let ancestors = || {
             Path::new(OsStr::from_bytes(&full_path))

@@ -2,11 +2,11 @@
 
 use std::{fmt, os::unix::ffi::OsStrExt as _, path::Path, sync::Arc};
 
-type Tell = dyn Fn(&[u8], bool) + Send + Sync;
+type RemovalCallback = dyn Fn(&[u8], bool) + Send + Sync;
 
 /// An optional callback for deleted entries.
 #[derive(Clone, Default)]
-pub struct OnRemoval(Option<Arc<Tell>>);
+pub struct OnRemoval(Option<Arc<RemovalCallback>>);
 
 impl OnRemoval {
     /// Calls `callback` with each deleted path and whether it is a directory. Paths are relative to the target and
@@ -18,17 +18,17 @@ impl OnRemoval {
 
     pub(super) fn call(&self, path: &[u8], is_dir: bool) {
         if let Some(callback) = &self.0 {
-            tell(path, is_dir);
+            callback(path, is_dir);
         }
     }
 
     /// The same callback for one of several targets: each path is prefixed with `target`.
-    pub(crate) fn below(&self, target: &Path) -> Self {
+    pub(crate) fn with_prefix(&self, target: &Path) -> Self {
         let Some(callback) = self.0.clone() else {
             return Self(None);
         };
         let target = target.as_os_str().as_bytes().to_vec();
-        Self::new(move |path, is_dir| tell(&[&target[..], path].concat(), is_dir))
+        Self::new(move |path, is_dir| callback(&[&target[..], path].concat(), is_dir))
     }
 }
 

@@ -17,13 +17,13 @@ use holdfast_repo::{DirAbove, RootTree};
 use std::{os::fd::AsFd as _, sync::Arc};
 
 /// The ancestors recorded in the snapshot, and those that this restore has created.
-pub(crate) struct Above<'s> {
+pub(crate) struct Ancestors<'s> {
     /// The path components of each tree, and its nearest ancestors.
     trees: Vec<(Vec<Vec<u8>>, &'s [DirAbove])>,
-    made: Vec<(Vec<Vec<u8>>, Attributes)>,
+    created: Vec<(Vec<Vec<u8>>, Attributes)>,
 }
 
-impl<'s> Above<'s> {
+impl<'s> Ancestors<'s> {
     pub(crate) fn new(trees: &'s [RootTree], layout: &Layout) -> Self {
         let known = trees.iter().filter_map(|tree| {
             let tree_attrs = tree.entry.attributes.as_ref()?.of_tree.as_ref()?;
@@ -32,12 +32,12 @@ impl<'s> Above<'s> {
         Self {
             // In other layouts, a tree does not have its original ancestors.
             trees: known.filter(|_| *layout == Layout::Paths).collect(),
-            made: Vec::new(),
+            created: Vec::new(),
         }
     }
 
     /// The recorded attributes of the ancestor with these path components.
-    fn find(&self, components: &[Vec<u8>]) -> Option<&'s DirAbove> {
+    fn recorded(&self, components: &[Vec<u8>]) -> Option<&'s DirAbove> {
         self.trees.iter().find_map(|(path, above)| {
             let is_ancestor = path.len() > components.len() && path.starts_with(components);
             // A tree has as many ancestors as its path has components, the first being `/`.
@@ -52,18 +52,18 @@ impl<'s> Above<'s> {
 
     /// Descends from `dir` along `components`, creating missing directories. Returns `None` if another entry is in the
     /// way.
-    pub(crate) fn go(&mut self, mut dir: Arc<Dir>, components: &[Vec<u8>]) -> Result<Option<Arc<Dir>>> {
+    pub(crate) fn descend(&mut self, mut dir: Arc<Dir>, components: &[Vec<u8>]) -> Result<Option<Arc<Dir>>> {
         for (at, name) in components.iter().enumerate() {
-            if let Some(conflict) = lookup::in_the_way(dir.fd(), name) {
-                dir.refuse(name, &conflict);
+            if let Some(conflict) = lookup::ancestor_conflict(dir.fd(), name) {
+                dir.report_conflict(name, &conflict);
                 return Ok(None);
             }
-            let (next, is_new) = dir.passage(name)?;
+            let (next, is_new) = dir.enter_ancestor(name)?;
             let components = &components[..=at];
-            if let Some(original) = self.find(components).filter(|_| is_new) {
+            if let Some(original) = self.recorded(components).filter(|_| is_new) {
                 let attributes = Attributes::from(original);
-                attributes.set_meanwhile(next.fd(), &next.target);
-                self.made.push((components.to_vec(), attributes));
+                attributes.set_provisional(next.fd(), &next.target);
+                self.created.push((components.to_vec(), attributes));
             }
             dir = next;
         }
@@ -73,7 +73,7 @@ impl<'s> Above<'s> {
     /// Applies the recorded attributes once nothing more is written to the directories. The deepest comes first,
     /// because a parent's mode may deny access.
     pub(crate) fn finish(&mut self, target: &Target) {
-        for (components, attributes) in self.made.drain(..).rev() {
+        for (components, attributes) in self.created.drain(..).rev() {
             let open = || -> std::io::Result<_> {
                 let mut dir = target.root().try_clone_to_owned()?;
                 for name in &components {

@@ -31,7 +31,7 @@ pub(crate) const EXPOSED: Errno = Errno::KEYREJECTED;
 
 /// The inode flags that are restored. Other flags in a snapshot only describe how the source file system stored the
 /// file.
-const FLAGS_SET: [IFlags; 8] = [
+const RESTORED_FLAGS: [IFlags; 8] = [
     IFlags::NODUMP,
     IFlags::SYNC,
     IFlags::DIRSYNC,
@@ -49,7 +49,7 @@ pub(crate) struct Attributes {
     uid: u32,
     gid: u32,
     mtime: Timestamp,
-    more: Option<Box<holdfast_repo::Attributes>>,
+    extended: Option<Box<holdfast_repo::Attributes>>,
     /// Inode flags. Only files and directories have them; other entries must not be opened to set flags.
     pub(crate) flags: u32,
     /// Set if the entry is the first of several hard links to one file.
@@ -64,7 +64,7 @@ impl From<&Entry> for Attributes {
             gid: entry.gid,
             mtime: entry.mtime,
             flags: Self::flags_of(entry),
-            more: entry.attributes.clone(),
+            extended: entry.attributes.clone(),
             link: LinkKey::of(entry),
         }
     }
@@ -81,7 +81,7 @@ impl From<&DirAbove> for Attributes {
             uid: dir.uid,
             gid: dir.gid,
             mtime: dir.mtime,
-            more: extended.boxed(),
+            extended: extended.boxed(),
             flags: 0,
             link: None,
         }
@@ -93,28 +93,28 @@ impl From<&DirAbove> for Attributes {
 enum Handle<'h> {
     Open(BorrowedFd<'h>),
     /// The `/proc/self/fd` path of an `O_PATH` descriptor. It resolves to exactly that entry, even if it is a symlink.
-    Way(&'h [u8]),
+    ProcPath(&'h [u8]),
 }
 
 impl Handle<'_> {
-    fn set(self, name: &[u8], value: &[u8]) -> rustix::io::Result<()> {
+    fn set_xattr(self, name: &[u8], value: &[u8]) -> rustix::io::Result<()> {
         match self {
             Self::Open(file) => rustix::fs::fsetxattr(file, name, value, XattrFlags::empty()),
-            Self::Way(proc_path) => rustix::fs::setxattr(proc_path, name, value, XattrFlags::empty()),
+            Self::ProcPath(proc_path) => rustix::fs::setxattr(proc_path, name, value, XattrFlags::empty()),
         }
     }
 
-    fn remove(self, name: &[u8]) -> rustix::io::Result<()> {
+    fn remove_xattr(self, name: &[u8]) -> rustix::io::Result<()> {
         match self {
             Self::Open(file) => rustix::fs::fremovexattr(file, name),
-            Self::Way(proc_path) => rustix::fs::removexattr(proc_path, name),
+            Self::ProcPath(proc_path) => rustix::fs::removexattr(proc_path, name),
         }
     }
 
-    fn names(self) -> Vec<u8> {
+    fn xattr_names(self) -> Vec<u8> {
         let list = |names: &mut [u8]| match self {
             Self::Open(file) => rustix::fs::flistxattr(file, names),
-            Self::Way(proc_path) => rustix::fs::listxattr(proc_path, names),
+            Self::ProcPath(proc_path) => rustix::fs::listxattr(proc_path, names),
         };
         let mut few = [0; 512];
         match list(&mut few) {
@@ -132,33 +132,33 @@ impl Handle<'_> {
     fn stat(self) -> rustix::io::Result<Stat> {
         match self {
             Self::Open(file) => rustix::fs::fstat(file),
-            Self::Way(proc_path) => rustix::fs::stat(proc_path),
+            Self::ProcPath(proc_path) => rustix::fs::stat(proc_path),
         }
     }
 
     fn set_mode(self, mode: u32) -> rustix::io::Result<()> {
         match self {
             Self::Open(file) => rustix::fs::fchmod(file, Mode::from_raw_mode(mode)),
-            Self::Way(proc_path) => rustix::fs::chmod(proc_path, Mode::from_raw_mode(mode)),
+            Self::ProcPath(proc_path) => rustix::fs::chmod(proc_path, Mode::from_raw_mode(mode)),
         }
     }
 }
 
 /// The attributes that could not be set, although the entry is usable without them.
 #[derive(Default)]
-struct Left {
+struct SkippedAttributes {
     /// An extended attribute was denied to this user or is unsupported by the file system.
-    some: bool,
+    xattrs: bool,
     /// The mode or the time was denied or is unsupported.
-    mode: bool,
+    mode_or_time: bool,
     /// The first failure with any other cause. It is reported as a problem.
     problem: Option<String>,
 }
 
-impl Left {
-    fn note(&mut self, name: &[u8], errno: Errno) {
+impl SkippedAttributes {
+    fn record_xattr_error(&mut self, name: &[u8], errno: Errno) {
         match errno {
-            _ if is_refusal(errno) => self.some = true,
+            _ if is_denied_or_unsupported(errno) => self.xattrs = true,
             _ => {
                 let name = name.escape_ascii();
                 let problem = || format!("its extended attribute {name} cannot be set: {errno}");
@@ -168,9 +168,9 @@ impl Left {
     }
 
     /// Returns whether a mode or time was set. A denied or unsupported change is recorded and is not an error.
-    fn unless_refused(&mut self, outcome: rustix::io::Result<()>) -> rustix::io::Result<bool> {
-        let is_refused = outcome.is_err_and(is_refusal);
-        self.mode |= is_refused;
+    fn skip_if_denied(&mut self, outcome: rustix::io::Result<()>) -> rustix::io::Result<bool> {
+        let is_refused = outcome.is_err_and(is_denied_or_unsupported);
+        self.mode_or_time |= is_refused;
         if is_refused {
             Ok(false)
         } else {
@@ -179,11 +179,11 @@ impl Left {
     }
 
     /// Adds the skipped attributes to the target's counters, and returns the problem to report, if any.
-    fn count(self, target: &Target) -> Option<String> {
-        if self.mode {
+    fn into_problem(self, target: &Target) -> Option<String> {
+        if self.mode_or_time {
             target.counts.modes_left.fetch_add(1, Relaxed);
         }
-        if self.some {
+        if self.xattrs {
             target.counts.attributes_left.fetch_add(1, Relaxed);
         }
         self.problem
@@ -218,10 +218,10 @@ impl Attributes {
 
     /// Gives a new directory a provisional owner and mode, which other users see if the restore stops here. The
     /// directory remains writable. If it has an ACL, the group bits are cleared, because they represent the ACL's mask.
-    pub(crate) fn set_meanwhile(&self, dir: BorrowedFd<'_>, target: &Target) {
-        let (owner, mode) = self.as_settable(target);
+    pub(crate) fn set_provisional(&self, dir: BorrowedFd<'_>, target: &Target) {
+        let (owner, mode) = self.effective_owner_and_mode(target);
         let has_acl = self
-            .more
+            .extended
             .as_ref()
             .is_some_and(|extended| extended.xattrs.get(ACL_ACCESS).is_some());
         let mode = if has_acl { mode & !0o070 } else { mode } | 0o700;
@@ -235,11 +235,11 @@ impl Attributes {
     /// Sets everything except the flags on an open file or directory. Returns a problem to report if an attribute could
     /// not be set but the entry is still usable.
     pub(crate) fn set(&self, file: BorrowedFd<'_>, target: &Target) -> rustix::io::Result<Option<String>> {
-        let has_owner = self.give(target, |uid, gid| rustix::fs::fchown(file, uid, gid))?;
-        let mut skipped = Left::default();
-        self.set_mode(Handle::Open(file), has_owner, target, &mut skipped)?;
-        skipped.unless_refused(rustix::fs::futimens(file, &self.times()))?;
-        Ok(skipped.count(target))
+        let has_owner = self.set_owner(target, |uid, gid| rustix::fs::fchown(file, uid, gid))?;
+        let mut skipped = SkippedAttributes::default();
+        self.set_mode_and_xattrs(Handle::Open(file), has_owner, target, &mut skipped)?;
+        skipped.skip_if_denied(rustix::fs::futimens(file, &self.times()))?;
+        Ok(skipped.into_problem(target))
     }
 
     /// Sets the attributes of an entry that cannot be opened: a symlink, FIFO or device.
@@ -251,11 +251,11 @@ impl Attributes {
         target: &Target,
     ) -> rustix::io::Result<Option<String>> {
         let is_link = kind == FileType::Symlink;
-        let mut skipped = Left::default();
+        let mut skipped = SkippedAttributes::default();
         if target.is_root
             || !is_link
             || self
-                .more
+                .extended
                 .as_ref()
                 .is_some_and(|extended| !extended.xattrs.is_empty())
         {
@@ -265,38 +265,44 @@ impl Attributes {
             if FileType::from_raw_mode(rustix::fs::fstat(&handle)?.st_mode) != kind {
                 return Err(Errno::STALE);
             }
-            let has_owner = self.give(target, |uid, gid| {
+            let has_owner = self.set_owner(target, |uid, gid| {
                 rustix::fs::chownat(&handle, "", uid, gid, AtFlags::EMPTY_PATH)
             })?;
             let proc_path = join_path(b"/proc/self/fd", handle.as_raw_fd().to_string().as_bytes());
             if is_link {
-                self.set_xattrs(Handle::Way(&proc_path), has_owner, target, &mut skipped, |_| true);
+                self.set_xattrs(
+                    Handle::ProcPath(&proc_path),
+                    has_owner,
+                    target,
+                    &mut skipped,
+                    |_| true,
+                );
             } else {
-                self.set_mode(Handle::Way(&proc_path), has_owner, target, &mut skipped)?;
+                self.set_mode_and_xattrs(Handle::ProcPath(&proc_path), has_owner, target, &mut skipped)?;
             }
         } else {
             // Only root could change the symlink's owner, so just count a mismatch.
-            self.give(target, |_, _| Ok(()))?;
+            self.set_owner(target, |_, _| Ok(()))?;
         }
-        skipped.unless_refused(rustix::fs::utimensat(
+        skipped.skip_if_denied(rustix::fs::utimensat(
             dir,
             name,
             &self.times(),
             AtFlags::SYMLINK_NOFOLLOW,
         ))?;
-        Ok(skipped.count(target))
+        Ok(skipped.into_problem(target))
     }
 
     /// Sets the mode and the extended attributes. `has_owner` tells whether the entry has its intended owner.
-    fn set_mode(
+    fn set_mode_and_xattrs(
         &self,
         handle: Handle<'_>,
         has_owner: bool,
         target: &Target,
-        skipped: &mut Left,
+        skipped: &mut SkippedAttributes,
     ) -> rustix::io::Result<()> {
-        if target.replace || target.inherits {
-            self.remove_others(handle);
+        if target.replace || target.has_default_acl {
+            self.remove_extra_xattrs(handle);
         }
         // Set these while the owner can still write to the entry; the final mode may forbid that.
         self.set_xattrs(handle, has_owner, target, skipped, |name| {
@@ -308,12 +314,12 @@ impl Attributes {
         } else {
             self.mode & !SET_ID_BITS
         };
-        if !skipped.unless_refused(handle.set_mode(mode))? {
+        if !skipped.skip_if_denied(handle.set_mode(mode))? {
             let readers = self
                 .group_bits()
                 .map_or(mode, |bits| mode & !0o070 | bits << 3 & mode);
             let is_exposed = readers & 0o004 == 0 && handle.stat()?.st_mode & 0o044 & !readers != 0;
-            skipped.some |= self.group_bits().is_some();
+            skipped.xattrs |= self.group_bits().is_some();
             return if is_exposed { Err(EXPOSED) } else { Ok(()) };
         }
         let acls_failed = !self.set_xattrs(handle, has_owner, target, skipped, |name| {
@@ -332,11 +338,11 @@ impl Attributes {
         handle: Handle<'_>,
         has_owner: bool,
         target: &Target,
-        skipped: &mut Left,
+        skipped: &mut SkippedAttributes,
         filter: impl Fn(&[u8]) -> bool,
     ) -> bool {
         let mut all_set = true;
-        let xattrs = self.more.iter().flat_map(|extended| extended.xattrs.iter());
+        let xattrs = self.extended.iter().flat_map(|extended| extended.xattrs.iter());
         for (name, value) in xattrs.filter(|(name, _)| filter(name)) {
             let is_permitted = if target.is_root {
                 // Like set-ID bits, capabilities are never set for the wrong owner.
@@ -345,14 +351,14 @@ impl Attributes {
                 name.starts_with(b"user.") || has_owner && name.starts_with(ACL_PREFIX)
             };
             let outcome = if is_permitted && name.starts_with(ACL_PREFIX) {
-                handle.set(name, &target.owners.list(value))
+                handle.set_xattr(name, &target.owners.map_acl(value))
             } else if is_permitted {
-                handle.set(name, value)
+                handle.set_xattr(name, value)
             } else {
                 Err(Errno::PERM)
             };
             if let Err(errno) = outcome {
-                skipped.note(name, errno);
+                skipped.record_xattr_error(name, errno);
                 all_set = false;
             }
         }
@@ -360,15 +366,15 @@ impl Attributes {
     }
 
     /// Removes extended attributes that the entry had before or inherited from its directory. System labels are kept.
-    fn remove_others(&self, handle: Handle<'_>) {
-        for name in handle.names().split(|byte| *byte == 0) {
+    fn remove_extra_xattrs(&self, handle: Handle<'_>) {
+        for name in handle.xattr_names().split(|byte| *byte == 0) {
             let is_wanted = self
-                .more
+                .extended
                 .as_ref()
                 .is_some_and(|extended| extended.xattrs.get(name).is_some());
-            if is_restored(name)
+            if is_managed_xattr(name)
                 && !is_wanted
-                && let Err(errno) = handle.remove(name)
+                && let Err(errno) = handle.remove_xattr(name)
             {
                 tracing::debug!(name = %name.escape_ascii(), error = %errno, "cannot remove an extended attribute");
             }
@@ -377,40 +383,43 @@ impl Attributes {
 
     /// The permissions that the ACL grants to the owning group.
     fn group_bits(&self) -> Option<u32> {
-        acl::group_bits(self.more.as_ref()?.xattrs.get(ACL_ACCESS)?)
+        acl::group_bits(self.extended.as_ref()?.xattrs.get(ACL_ACCESS)?)
     }
 
     /// Whether a file already has these attributes, as far as this user could set them.
     pub(crate) fn are_set(&self, file: BorrowedFd<'_>, stat: &Stat, target: &Target) -> bool {
         let has = |(name, value): (&[u8], &[u8])| {
             let wanted = if name.starts_with(ACL_PREFIX) {
-                target.owners.list(value)
+                target.owners.map_acl(value)
             } else {
                 value.to_vec()
             };
             let mut current = vec![0; wanted.len()];
             rustix::fs::fgetxattr(file, name, &mut current[..]) == Ok(wanted.len()) && current == wanted
         };
-        let xattrs = self.more.as_ref().map(|extended| &extended.xattrs);
+        let xattrs = self.extended.as_ref().map(|extended| &extended.xattrs);
         let is_extra =
-            |name: &[u8]| is_restored(name) && xattrs.is_none_or(|xattrs| xattrs.get(name).is_none());
-        let flags = IFlags::from_bits_retain(self.flags) & IFlags::from_iter(FLAGS_SET);
+            |name: &[u8]| is_managed_xattr(name) && xattrs.is_none_or(|xattrs| xattrs.get(name).is_none());
+        let flags = IFlags::from_bits_retain(self.flags) & IFlags::from_iter(RESTORED_FLAGS);
         if !xattrs.is_none_or(|xattrs| xattrs.iter().all(has))
-            || Handle::Open(file).names().split(|byte| *byte == 0).any(is_extra)
+            || Handle::Open(file)
+                .xattr_names()
+                .split(|byte| *byte == 0)
+                .any(is_extra)
             || !(flags.is_empty()
                 || rustix::fs::ioctl_getflags(file).is_ok_and(|current| current.contains(flags)))
         {
             return false;
         }
-        let (intended_owner, mode) = self.as_settable(target);
+        let (intended_owner, mode) = self.effective_owner_and_mode(target);
         let same_owner = intended_owner.is_none_or(|owner| owner == (stat.st_uid, stat.st_gid));
         same_owner && stat.st_mode & 0o7777 == mode && crate::files::lookup::times(stat).0 == self.mtime
     }
 
     /// Whether every user who can now read or write the file may also do so with these attributes. A file that an
     /// earlier restore left unfinished is private and passes.
-    pub(crate) fn are_as_wide_as(&self, stat: &Stat, target: &Target) -> bool {
-        let (intended_owner, mode) = self.as_settable(target);
+    pub(crate) fn permit_current_access(&self, stat: &Stat, target: &Target) -> bool {
+        let (intended_owner, mode) = self.effective_owner_and_mode(target);
         let others = stat.st_mode & 0o077;
         let is_private = others == 0 && stat.st_uid == target.uid;
         let same_owner = intended_owner.map_or(stat.st_uid == target.uid, |owner| {
@@ -420,9 +429,9 @@ impl Attributes {
     }
 
     /// The owner that this process would set, if any, and the resulting mode.
-    fn as_settable(&self, target: &Target) -> (Option<(u32, u32)>, u32) {
+    fn effective_owner_and_mode(&self, target: &Target) -> (Option<(u32, u32)>, u32) {
         let valid = self.uid != u32::MAX && self.gid != u32::MAX;
-        let owner = target.owners.here(self.uid, self.gid);
+        let owner = target.owners.local_ids(self.uid, self.gid);
         if target.is_root && valid {
             (Some(owner), self.mode)
         } else if !target.is_root && owner == (target.uid, target.gid) {
@@ -433,14 +442,14 @@ impl Attributes {
     }
 
     /// Changes the owner as far as permitted. Returns whether the entry now has its intended owner.
-    fn give(
+    fn set_owner(
         &self,
         target: &Target,
         chown: impl Fn(Option<Uid>, Option<Gid>) -> rustix::io::Result<()>,
     ) -> rustix::io::Result<bool> {
         // An ID with all bits set means "unchanged" to `chown`.
         let valid = self.uid != u32::MAX && self.gid != u32::MAX;
-        let (uid, gid) = target.owners.here(self.uid, self.gid);
+        let (uid, gid) = target.owners.local_ids(self.uid, self.gid);
         if target.is_root && valid {
             match chown(Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid))) {
                 Ok(()) => {
@@ -448,7 +457,7 @@ impl Attributes {
                     return Ok(true);
                 }
                 // The ID is not mapped in this user namespace, or the file system has no owners.
-                Err(errno) if errno == Errno::INVAL || is_refusal(errno) => {}
+                Err(errno) if errno == Errno::INVAL || is_denied_or_unsupported(errno) => {}
                 Err(errno) => return Err(errno),
             }
         }
@@ -477,7 +486,7 @@ impl Attributes {
 }
 
 /// Whether the operation is denied to this user or unsupported by the file system.
-fn is_refusal(errno: Errno) -> bool {
+fn is_denied_or_unsupported(errno: Errno) -> bool {
     matches!(
         errno,
         Errno::PERM | Errno::ACCESS | Errno::OPNOTSUPP | Errno::NOSYS
@@ -487,7 +496,7 @@ fn is_refusal(errno: Errno) -> bool {
 /// Sets a file's inode flags. Returns whether it now has all of them.
 pub(super) fn set_flags(file: BorrowedFd<'_>, flags: u32) -> bool {
     let wanted = IFlags::from_bits_retain(flags);
-    let wanted = FLAGS_SET.into_iter().filter(|flag| wanted.contains(*flag));
+    let wanted = RESTORED_FLAGS.into_iter().filter(|flag| wanted.contains(*flag));
     let all = wanted.clone().fold(IFlags::empty(), IFlags::union);
     if all.is_empty() {
         return true;
@@ -510,7 +519,7 @@ pub(super) fn set_flags(file: BorrowedFd<'_>, flags: u32) -> bool {
 }
 
 /// Whether a restore sets and removes this extended attribute. Others are labels that the system assigns.
-fn is_restored(name: &[u8]) -> bool {
+fn is_managed_xattr(name: &[u8]) -> bool {
     name.starts_with(b"user.")
         || name.starts_with(b"trusted.")
         || name.starts_with(ACL_PREFIX)

@@ -3,7 +3,7 @@
 
 use super::{
     attributes::set_flags,
-    unlocked::{PROTECTING, quietly},
+    unlocked::{PROTECTION_FLAGS, preserving_attributes},
 };
 use crate::{
     files::{
@@ -28,7 +28,7 @@ use std::{
 const DEFERRED_MAX: usize = 100_000;
 
 /// Why an entry currently has a temporary name.
-pub(crate) enum Waiting {
+pub(crate) enum DeferredKind {
     /// A completely restored entry, with the inode flags still to be set. It is renamed once the directory that
     /// occupies its name is deleted.
     Replacement(u32),
@@ -40,9 +40,9 @@ pub(crate) enum Waiting {
 }
 
 struct Item {
-    what: Waiting,
+    kind: DeferredKind,
     /// The entry's temporary name.
-    now: Vec<u8>,
+    current_name: Vec<u8>,
     /// Path in the snapshot.
     path: Vec<u8>,
 }
@@ -54,15 +54,15 @@ pub(crate) struct Deferred(Mutex<BTreeMap<Vec<u8>, Item>>);
 impl Deferred {
     /// Defers an item. Returns false if there are too many.
     #[must_use]
-    pub(crate) fn add(&self, dir: &Dir, name: &[u8], current_name: &[u8], kind: Waiting) -> bool {
+    pub(crate) fn add(&self, dir: &Dir, name: &[u8], current_name: &[u8], kind: DeferredKind) -> bool {
         let mut items = self.0.lock();
         let has_capacity = items.len() < DEFERRED_MAX;
         if has_capacity {
             items.insert(
-                dir.way_to(name),
+                dir.relative_path_of(name),
                 Item {
-                    what: kind,
-                    now: current_name.to_vec(),
+                    kind,
+                    current_name: current_name.to_vec(),
                     path: dir.path.path_of(name),
                 },
             );
@@ -71,11 +71,11 @@ impl Deferred {
     }
 
     /// Called when `name` in `dir` has been deleted. Gives that name to the replacement that waits for it, if any.
-    pub(crate) fn vacated(&self, dir: BorrowedFd<'_>, relative_path: &[u8], name: &[u8]) {
+    pub(crate) fn rename_replacement(&self, dir: BorrowedFd<'_>, relative_path: &[u8], name: &[u8]) {
         let mut items = self.0.lock();
         if let Some(Item {
-            what: Waiting::Replacement(flags),
-            now: current_name,
+            kind: DeferredKind::Replacement(flags),
+            current_name,
             ..
         }) = items.get(relative_path)
             && fs::renameat(dir, &current_name[..], dir, name).is_ok()
@@ -91,16 +91,16 @@ impl Deferred {
 
     /// If the restore `succeeded`, deletes the displaced entries and incomplete files. Otherwise reports the names of
     /// the displaced entries.
-    pub(crate) fn drop_displaced(&self, target: &Target, succeeded: bool) {
+    pub(crate) fn remove_displaced(&self, target: &Target, succeeded: bool) {
         self.0.lock().retain(|relative_path, item| {
-            match item.what {
-                Waiting::Replacement(_) => return true,
-                _ if succeeded && remove(target, relative_path, &item.now) => {}
-                Waiting::Partial => {}
-                Waiting::Displaced => {
+            match item.kind {
+                DeferredKind::Replacement(_) => return true,
+                _ if succeeded && remove_sibling(target, relative_path, &item.current_name) => {}
+                DeferredKind::Partial => {}
+                DeferredKind::Displaced => {
                     let reason = format!(
                         "the previous entry with this name was kept as {}",
-                        shown(&item.now)
+                        shown(&item.current_name)
                     );
                     tracing::warn!(path = %shown(&item.path), "{reason}");
                     target.add_problem(item.path.clone(), ErrorKind::Conflict, reason);
@@ -113,7 +113,7 @@ impl Deferred {
     /// Deletes and reports the replacements that never got their final names.
     pub(crate) fn finish(&self, target: &Target) {
         for (relative_path, item) in std::mem::take(&mut *self.0.lock()) {
-            remove(target, &relative_path, &item.now);
+            remove_sibling(target, &relative_path, &item.current_name);
             target.add_problem(
                 item.path,
                 ErrorKind::Conflict,
@@ -124,7 +124,7 @@ impl Deferred {
 }
 
 /// Removes `name` from the parent directory of `relative_path`. Returns whether the entry is gone.
-fn remove(target: &Target, relative_path: &[u8], name: &[u8]) -> bool {
+fn remove_sibling(target: &Target, relative_path: &[u8], name: &[u8]) -> bool {
     let mut relative_path = names(relative_path);
     relative_path.pop();
     let open = |root| {
@@ -136,7 +136,7 @@ fn remove(target: &Target, relative_path: &[u8], name: &[u8]) -> bool {
             .ok()
     };
     target.handle().ok().and_then(open).is_some_and(|dir| {
-        let removed = quietly(dir.as_fd(), PROTECTING.bits(), || {
+        let removed = preserving_attributes(dir.as_fd(), PROTECTION_FLAGS.bits(), || {
             fs::unlinkat(&dir, name, AtFlags::empty())
         });
         matches!(removed, Ok(()) | Err(Errno::NOENT))

@@ -31,7 +31,7 @@ const GROUPS_MAX: usize = 256 * 1024;
 /// Maximum number of links that wait for their first name to be created. Each keeps its directory open.
 const WAITING_MAX: usize = 128;
 /// How often a waiting dispatcher checks whether the restore was cancelled.
-const LOOK_UP: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Identifies a file in a snapshot by its original device and inode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -52,14 +52,14 @@ impl LinkKey {
 
 /// The properties that all links of a file share, unless the file changed while the backup visited them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Likeness {
+struct Fingerprint {
     kind: std::mem::Discriminant<EntryKind>,
     size: u64,
     mtime: Timestamp,
     ctime: Timestamp,
 }
 
-impl Likeness {
+impl Fingerprint {
     fn of(entry: &Entry) -> Self {
         Self {
             kind: std::mem::discriminant(&entry.kind),
@@ -85,29 +85,29 @@ struct State {
     /// The number of links that wait for their first name.
     waiting: usize,
     /// Links whose first name could not be created or linked to. Each must be restored again.
-    again: Vec<(Arc<Dir>, Entry)>,
+    retries: Vec<(Arc<Dir>, Entry)>,
     is_full: bool,
 }
 
 /// The hard links of one file.
 struct Group {
-    likeness: Likeness,
+    fingerprint: Fingerprint,
     /// The number of links that have not been visited yet.
-    left: u64,
-    place: Place,
+    unseen: u64,
+    first: FirstLink,
 }
 
 /// The state of a group's first name. While it is pending, it holds the links that wait for it.
-enum Place {
+enum FirstLink {
     Pending(Vec<(Arc<Dir>, Entry)>),
-    Made(Arc<Made>),
+    Created(Arc<LinkSource>),
 }
 
 /// The location and inode of a first name that has been created.
-struct Made {
+struct LinkSource {
     dir: Weak<Dir>,
     /// The path relative to the target, used when `dir` is no longer open.
-    way: Vec<u8>,
+    relative_path: Vec<u8>,
     name: Vec<u8>,
     device: u64,
     inode: u64,
@@ -117,7 +117,7 @@ struct Made {
 impl HardLinks {
     /// Links or queues an entry that is an additional link of a known file. Returns the entry if the caller must create
     /// it. Call [`Self::wait_for_capacity`] first.
-    pub(crate) fn admit(&self, dir: &Arc<Dir>, entry: Entry) -> Option<Entry> {
+    pub(crate) fn link_or_queue(&self, dir: &Arc<Dir>, entry: Entry) -> Option<Entry> {
         let Some(key) = LinkKey::of(&entry) else {
             return Some(entry);
         };
@@ -125,19 +125,19 @@ impl HardLinks {
             let mut state = self.state.lock();
             let state = &mut *state;
             let Some(group) = state.groups.get_mut(&key) else {
-                return Some(state.begin(key, dir, entry));
+                return Some(state.start_group(key, dir, entry));
             };
-            if group.likeness != Likeness::of(&entry) {
-                return Some(alone(entry));
+            if group.fingerprint != Fingerprint::of(&entry) {
+                return Some(without_hard_link(entry));
             }
-            group.left = group.left.saturating_sub(1);
-            match &mut group.place {
-                Place::Pending(waiting) => {
+            group.unseen = group.unseen.saturating_sub(1);
+            match &mut group.first {
+                FirstLink::Pending(waiting) => {
                     waiting.push((Arc::clone(dir), entry));
                     state.waiting += 1;
                     return None;
                 }
-                Place::Made(source) => Arc::clone(source),
+                FirstLink::Created(source) => Arc::clone(source),
             }
         };
         let linked = source.link(dir, &entry).is_ok();
@@ -145,10 +145,10 @@ impl HardLinks {
         if !linked {
             // The first name is gone or cannot be linked from here. This entry becomes the first name.
             let previous = state.groups.remove(&key);
-            let first = state.begin(key, dir, entry);
+            let first = state.start_group(key, dir, entry);
             drop(state);
             if let Some(Group {
-                place: Place::Made(source),
+                first: FirstLink::Created(source),
                 ..
             }) = previous
             {
@@ -156,7 +156,7 @@ impl HardLinks {
             }
             return Some(first);
         }
-        if state.groups.get(&key).is_some_and(|group| group.left == 0) {
+        if state.groups.get(&key).is_some_and(|group| group.unseen == 0) {
             state.groups.remove(&key);
             drop(state);
             source.set_flags(&dir.target);
@@ -165,32 +165,32 @@ impl HardLinks {
     }
 
     /// Whether another link can be queued.
-    pub(crate) fn has_room(&self) -> bool {
+    pub(crate) fn has_capacity(&self) -> bool {
         self.state.lock().waiting < WAITING_MAX
     }
 
     /// Blocks until another link can be queued. The files that were started must already be queued for the workers.
-    pub(crate) fn make_room(&self, check: impl Fn() -> Result<()>) -> Result<()> {
+    pub(crate) fn wait_for_capacity(&self, check: impl Fn() -> Result<()>) -> Result<()> {
         self.wait(check, |state| state.waiting < WAITING_MAX)
     }
 
     /// Blocks until no link is waiting, and returns the entries that must be restored again.
-    pub(crate) fn settle(&self, check: impl Fn() -> Result<()>) -> Result<Vec<(Arc<Dir>, Entry)>> {
+    pub(crate) fn wait_for_pending(&self, check: impl Fn() -> Result<()>) -> Result<Vec<(Arc<Dir>, Entry)>> {
         self.wait(check, |state| state.pending == 0)?;
-        Ok(std::mem::take(&mut self.state.lock().again))
+        Ok(std::mem::take(&mut self.state.lock().retries))
     }
 
     fn wait(&self, check: impl Fn() -> Result<()>, is_done: impl Fn(&State) -> bool) -> Result<()> {
         let mut state = self.state.lock();
         while !is_done(&state) {
             check()?;
-            self.changed.wait_for(&mut state, LOOK_UP);
+            self.changed.wait_for(&mut state, POLL_INTERVAL);
         }
         Ok(())
     }
 
     /// Records that a first name is complete, and creates the links that wait for it. `stat` describes the new file.
-    pub(crate) fn made(
+    pub(crate) fn record_created(
         &self,
         dir: &Arc<Dir>,
         name: &[u8],
@@ -199,11 +199,11 @@ impl HardLinks {
     ) {
         let Some(key) = attributes.link else { return };
         let Ok(stat) = stat else {
-            return self.failed(key);
+            return self.record_failed(key);
         };
-        let source = Arc::new(Made {
+        let source = Arc::new(LinkSource {
             dir: Arc::downgrade(dir),
-            way: dir.way_to(name),
+            relative_path: dir.relative_path_of(name),
             name: name.to_vec(),
             device: stat.st_dev,
             inode: stat.st_ino,
@@ -216,11 +216,11 @@ impl HardLinks {
                 let Some(group) = state.groups.get_mut(&key) else {
                     return;
                 };
-                match &mut group.place {
-                    Place::Pending(waiting) if !waiting.is_empty() => std::mem::take(waiting),
+                match &mut group.first {
+                    FirstLink::Pending(waiting) if !waiting.is_empty() => std::mem::take(waiting),
                     _ => {
-                        group.place = Place::Made(Arc::clone(&source));
-                        let is_complete = group.left == 0;
+                        group.first = FirstLink::Created(Arc::clone(&source));
+                        let is_complete = group.unseen == 0;
                         if is_complete {
                             state.groups.remove(&key);
                         }
@@ -240,23 +240,23 @@ impl HardLinks {
                 .collect();
             let mut state = self.state.lock();
             state.waiting -= count;
-            state.again.extend(failed);
+            state.retries.extend(failed);
             self.changed.notify_all();
         }
         source.set_flags(&dir.target);
     }
 
     /// Records that a first name could not be created. The next link becomes the first name.
-    pub(crate) fn failed(&self, key: LinkKey) {
+    pub(crate) fn record_failed(&self, key: LinkKey) {
         let mut state = self.state.lock();
         if let Some(Group {
-            place: Place::Pending(waiting),
+            first: FirstLink::Pending(waiting),
             ..
         }) = state.groups.remove(&key)
         {
             state.pending -= 1;
             state.waiting -= waiting.len();
-            state.again.extend(waiting);
+            state.retries.extend(waiting);
         }
         self.changed.notify_all();
     }
@@ -265,7 +265,7 @@ impl HardLinks {
     pub(crate) fn finish(&self, target: &Target) {
         let state = std::mem::take(&mut *self.state.lock());
         for group in state.groups.into_values() {
-            if let Place::Made(source) = group.place {
+            if let FirstLink::Created(source) = group.first {
                 source.set_flags(target);
             }
         }
@@ -273,7 +273,7 @@ impl HardLinks {
 }
 
 impl State {
-    fn begin(&mut self, key: LinkKey, dir: &Dir, entry: Entry) -> Entry {
+    fn start_group(&mut self, key: LinkKey, dir: &Dir, entry: Entry) -> Entry {
         if self.groups.len() >= GROUPS_MAX {
             if !std::mem::replace(&mut self.is_full, true) {
                 let reason =
@@ -281,13 +281,13 @@ impl State {
                 let path = dir.path.path_of(&entry.name);
                 dir.target.add_problem(path, ErrorKind::TooLarge, reason);
             }
-            return alone(entry);
+            return without_hard_link(entry);
         }
         let names = entry.attributes.as_ref().and_then(|attrs| attrs.hard_link);
         let group = Group {
-            likeness: Likeness::of(&entry),
-            left: names.map_or(0, |link| link.names.saturating_sub(1)),
-            place: Place::Pending(Vec::new()),
+            fingerprint: Fingerprint::of(&entry),
+            unseen: names.map_or(0, |link| link.names.saturating_sub(1)),
+            first: FirstLink::Pending(Vec::new()),
         };
         self.groups.insert(key, group);
         self.pending += 1;
@@ -296,7 +296,7 @@ impl State {
 }
 
 /// The entry without its hard link attribute.
-fn alone(mut entry: Entry) -> Entry {
+fn without_hard_link(mut entry: Entry) -> Entry {
     if let Some(mut attributes) = entry.attributes.take() {
         attributes.hard_link = None;
         entry.attributes = attributes.boxed();
@@ -304,12 +304,12 @@ fn alone(mut entry: Entry) -> Entry {
     entry
 }
 
-impl Made {
+impl LinkSource {
     /// Opens the created file. Fails if another file has taken its name.
     fn open(&self, target: &Target, flags: OFlags) -> rustix::io::Result<OwnedFd> {
         let file = match self.dir.upgrade() {
             Some(dir) => open_below(dir.fd(), &self.name, flags, Mode::empty())?,
-            None => open_below(target.root(), &self.way, flags, Mode::empty())?,
+            None => open_below(target.root(), &self.relative_path, flags, Mode::empty())?,
         };
         let stat = fs::fstat(&file)?;
         if (stat.st_dev, stat.st_ino) == (self.device, self.inode) {
@@ -330,7 +330,7 @@ impl Made {
             fs::linkat(CWD, proc_path, dir.fd(), current_name, AtFlags::SYMLINK_FOLLOW)
         })?;
         if let Some(temporary) = &temporary {
-            let renamed = dir.settle(Some(temporary), &entry.name, self.flags);
+            let renamed = dir.rename_into_place(Some(temporary), &entry.name, self.flags);
             // Renaming onto another link of the same file succeeds but leaves the temporary name in place.
             if renamed != Ok(&temporary[..]) {
                 let _ = fs::unlinkat(dir.fd(), &temporary[..], AtFlags::empty());
@@ -344,7 +344,7 @@ impl Made {
     fn link(&self, dir: &Dir, entry: &Entry) -> rustix::io::Result<()> {
         let target = &dir.target;
         let existing = target
-            .rewrite
+            .reuses_existing
             .then(|| crate::files::lookup::stat(dir.fd(), &entry.name))
             .flatten();
         if existing.is_some_and(|existing| (existing.st_dev, existing.st_ino) == (self.device, self.inode)) {

@@ -5,13 +5,13 @@
 
 use crate::{
     BlobOpener, Snapshot,
-    files::{Layout, RestoreOptions, dir::open_dir, selection::Part},
+    files::{Layout, RestoreOptions, dir::open_dir, selection::SelectedTree},
     path::names,
     report::OwnerInDoubt,
 };
 use holdfast_core::Accounts;
 use holdfast_fs::{is_ours_alone, open_file};
-use holdfast_repo::acl::{self, Named};
+use holdfast_repo::acl::{self, AclPrincipal};
 use std::{
     collections::{HashMap, HashSet},
     os::fd::{AsFd, BorrowedFd},
@@ -43,32 +43,35 @@ pub struct Renumbered {
 /// The owners in a snapshot that have a different ID on this host, or whose mapping is uncertain.
 #[derive(Debug, Default)]
 pub(crate) struct OwnerMap {
-    users: Known,
-    groups: Known,
+    users: IdMap,
+    groups: IdMap,
 }
 
 /// Maps the user or group IDs of a snapshot. IDs without an entry are unchanged.
 #[derive(Debug, Default)]
-struct Known(HashMap<u32, Here>);
+struct IdMap(HashMap<u32, LocalId>);
 
 /// The local ID of an owner.
 #[derive(Debug)]
-struct Here {
+struct LocalId {
     id: u32,
-    doubt: Option<Doubt>,
+    mismatch: Option<NameMismatch>,
 }
 
 /// An ID whose name in the snapshot differs from its local name. A missing name is empty.
 #[derive(Debug)]
-struct Doubt {
+struct NameMismatch {
     name: Vec<u8>,
-    here: Vec<u8>,
+    local_name: Vec<u8>,
     entries: AtomicU64,
 }
 
-impl Known {
-    fn one((old, new): (u32, u32)) -> Self {
-        let local = Here { id: new, doubt: None };
+impl IdMap {
+    fn single((old, new): (u32, u32)) -> Self {
+        let local = LocalId {
+            id: new,
+            mismatch: None,
+        };
         Self((old != new).then_some((old, local)).into_iter().collect())
     }
 
@@ -77,9 +80,9 @@ impl Known {
         let mut mapping = HashMap::new();
         let mut named = HashSet::from([0]);
         let mismatch = |name: &[u8], local: Option<&[u8]>| {
-            Some(Doubt {
+            Some(NameMismatch {
                 name: name.to_vec(),
-                here: local.unwrap_or_default().to_vec(),
+                local_name: local.unwrap_or_default().to_vec(),
                 entries: AtomicU64::new(0),
             })
         };
@@ -87,13 +90,13 @@ impl Known {
             named.insert(id);
             let local = match accounts.number(name).filter(|local| *local != 0) {
                 Some(local) if local == id => continue,
-                Some(local) => Here {
+                Some(local) => LocalId {
                     id: local,
-                    doubt: None,
+                    mismatch: None,
                 },
-                None => Here {
+                None => LocalId {
                     id,
-                    doubt: mismatch(name, accounts.name(id)),
+                    mismatch: mismatch(name, accounts.name(id)),
                 },
             };
             mapping.insert(id, local);
@@ -101,23 +104,24 @@ impl Known {
         // An ID that had no name on the source host, but belongs to an account on this one.
         for (id, local) in accounts.iter().filter(|(id, _)| !named.contains(id)) {
             let mismatch = mismatch(b"", Some(local));
-            mapping.insert(id, Here { id, doubt: mismatch });
+            mapping.insert(id, LocalId { id, mismatch });
         }
         Self(mapping)
     }
 
-    fn here(&self, id: u32) -> u32 {
+    fn local_id(&self, id: u32) -> u32 {
         self.0.get(&id).map_or(id, |local| local.id)
     }
 
     /// Whether an ID with a name mismatch has a name in the snapshot.
     fn has_name(&self, id: u32) -> bool {
-        let mismatch = self.0.get(&id).and_then(|local| local.doubt.as_ref());
+        let mismatch = self.0.get(&id).and_then(|local| local.mismatch.as_ref());
         mismatch.is_some_and(|mismatch| !mismatch.name.is_empty())
     }
 
     fn count(&self, id: u32) {
-        if let Some(Doubt { entries, .. }) = self.0.get(&id).and_then(|local| local.doubt.as_ref()) {
+        if let Some(NameMismatch { entries, .. }) = self.0.get(&id).and_then(|local| local.mismatch.as_ref())
+        {
             entries.fetch_add(1, Relaxed);
         }
     }
@@ -126,12 +130,12 @@ impl Known {
         let mismatches = self
             .0
             .iter()
-            .filter_map(|(id, local)| Some((*id, local.doubt.as_ref()?)));
+            .filter_map(|(id, local)| Some((*id, local.mismatch.as_ref()?)));
         mismatches.map(move |(id, mismatch)| OwnerInDoubt {
             is_group,
             id,
             name: mismatch.name.clone(),
-            here: mismatch.here.clone(),
+            here: mismatch.local_name.clone(),
             entries: mismatch.entries.load(Relaxed),
         })
     }
@@ -142,31 +146,33 @@ impl OwnerMap {
     pub(crate) fn find(
         opener: &mut BlobOpener,
         snapshot: &Snapshot,
-        selected_trees: &[Part<'_>],
+        selected_trees: &[SelectedTree<'_>],
         target: Option<BorrowedFd<'_>>,
         options: &RestoreOptions,
     ) -> Self {
         match options.owners {
             Owners::ByNumber => Self::default(),
             Owners::Renumbered(Renumbered { uid, gid }) => Self {
-                users: Known::one(uid),
-                groups: Known::one(gid),
+                users: IdMap::single(uid),
+                groups: IdMap::single(gid),
             },
-            Owners::ByName if brings_accounts(opener, snapshot, selected_trees, options) => Self::default(),
+            Owners::ByName if restores_account_files(opener, snapshot, selected_trees, options) => {
+                Self::default()
+            }
             Owners::ByName => {
                 let sealed = &snapshot.root().sealed;
-                let (users, groups) = accounts(target.filter(|_| options.layout == Layout::Paths));
+                let (users, groups) = read_accounts(target.filter(|_| options.layout == Layout::Paths));
                 Self {
-                    users: Known::by_name(sealed.all_users(), &users),
-                    groups: Known::by_name(sealed.all_groups(), &groups),
+                    users: IdMap::by_name(sealed.all_users(), &users),
+                    groups: IdMap::by_name(sealed.all_groups(), &groups),
                 }
             }
         }
     }
 
     /// The local user and group IDs for an owner in the snapshot.
-    pub(crate) fn here(&self, uid: u32, gid: u32) -> (u32, u32) {
-        (self.users.here(uid), self.groups.here(gid))
+    pub(crate) fn local_ids(&self, uid: u32, gid: u32) -> (u32, u32) {
+        (self.users.local_id(uid), self.groups.local_id(gid))
     }
 
     /// Counts an entry with this owner, for the report of uncertain mappings.
@@ -176,17 +182,17 @@ impl OwnerMap {
     }
 
     /// Rewrites an ACL with the local IDs of its users and groups.
-    pub(super) fn list(&self, list: &[u8]) -> Vec<u8> {
+    pub(super) fn map_acl(&self, list: &[u8]) -> Vec<u8> {
         acl::renumbered(list, |named| {
             let (id_map, id) = match named {
-                Named::User(id) => (&self.users, id),
-                Named::Group(id) => (&self.groups, id),
+                AclPrincipal::User(id) => (&self.users, id),
+                AclPrincipal::Group(id) => (&self.groups, id),
             };
             // The first release did not record names for IDs that occur only in ACLs.
             if id_map.has_name(id) {
                 id_map.count(id);
             }
-            id_map.here(id)
+            id_map.local_id(id)
         })
     }
 
@@ -200,15 +206,15 @@ impl OwnerMap {
 }
 
 /// Whether the restore includes the source host's account files, in which case the snapshot's IDs are correct.
-fn brings_accounts(
+fn restores_account_files(
     opener: &mut BlobOpener,
     snapshot: &Snapshot,
-    selected_trees: &[Part<'_>],
+    selected_trees: &[SelectedTree<'_>],
     options: &RestoreOptions,
 ) -> bool {
     let users = Accounts::USERS.as_bytes();
     let components = names(users);
-    let includes_passwd = |selected: &Part<'_>| {
+    let includes_passwd = |selected: &SelectedTree<'_>| {
         let tree = names(&selected.tree.path);
         components.strip_prefix(&tree[..]).is_some_and(|below| {
             let mut below = below.iter();
@@ -225,14 +231,14 @@ fn brings_accounts(
 /// Reads the users and groups of the system that is mounted as the target, if any, and otherwise those of this host.
 /// The target's files count only if no other user can change them, because that user could otherwise choose to own any
 /// file.
-fn accounts(target: Option<BorrowedFd<'_>>) -> (Accounts, Accounts) {
+fn read_accounts(target: Option<BorrowedFd<'_>>) -> (Accounts, Accounts) {
     let etc = target
-        .filter(is_of_system)
+        .filter(is_trusted)
         .and_then(|target| open_dir(target, b"etc").ok())
-        .filter(is_of_system);
+        .filter(is_trusted);
     let read_from_target = |name: &[u8]| {
         let file = open_file(etc.as_ref()?, name).ok()?;
-        Accounts::of(Some(file).filter(is_of_system)?).ok()
+        Accounts::of(Some(file).filter(is_trusted)?).ok()
     };
     if let (Some(users), Some(groups)) = (read_from_target(b"passwd"), read_from_target(b"group")) {
         return (users, groups);
@@ -246,7 +252,7 @@ fn accounts(target: Option<BorrowedFd<'_>>) -> (Accounts, Accounts) {
     (read_from_host(Accounts::USERS), read_from_host(Accounts::GROUPS))
 }
 
-fn is_of_system(file: &impl AsFd) -> bool {
+fn is_trusted(file: &impl AsFd) -> bool {
     rustix::fs::fstat(file).is_ok_and(|stat| is_ours_alone(&stat))
 }
 
@@ -255,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_count_and_what_does_not_fit_is_told() {
+    fn owners_are_mapped_by_name_and_mismatches_are_reported() {
         let accounts = Accounts::parse(b"root:x:0:\nben:x:1:\nanna:x:2:\nsame:x:3:\nadmin:x:0:\nnew:x:9:\n");
         let recorded: [(u32, &[u8]); 7] = [
             (0, b"toor"),
@@ -266,16 +272,16 @@ mod tests {
             (5, b"admin"),
             (6, b"ben"),
         ];
-        let id_map = Known::by_name(recorded.into_iter(), &accounts);
-        let local: Vec<u32> = (0..10).map(|id| id_map.here(id)).collect();
+        let id_map = IdMap::by_name(recorded.into_iter(), &accounts);
+        let local: Vec<u32> = (0..10).map(|id| id_map.local_id(id)).collect();
         assert_eq!(local, [0, 2, 2, 3, 4, 5, 1, 7, 8, 9]);
         (0..10).for_each(|id| id_map.count(id));
         id_map.count(9);
         let map = OwnerMap {
             users: id_map,
-            groups: Known::one((7, 8)),
+            groups: IdMap::single((7, 8)),
         };
-        assert_eq!(map.here(1, 7), (2, 8));
+        assert_eq!(map.local_ids(1, 7), (2, 8));
         let reported: Vec<_> = map
             .in_doubt()
             .into_iter()
@@ -295,9 +301,9 @@ mod tests {
     }
 
     #[test]
-    fn on_the_same_host_nobody_has_another_number() {
+    fn no_id_is_remapped_on_the_source_host() {
         let accounts = Accounts::parse(b"root:x:0:\nben:x:1:\nanna:x:2:\n");
-        let id_map = Known::by_name(accounts.iter(), &accounts);
+        let id_map = IdMap::by_name(accounts.iter(), &accounts);
         assert!(id_map.0.is_empty());
     }
 }

@@ -8,14 +8,14 @@ use holdfast_repo::{Attributes, Entry, EntryKind};
 
 /// For an unprivileged restore, returns the entry without its privileges, or `None` for a device. Omissions are
 /// reported.
-pub(crate) fn admit(dir: &Dir, mut entry: Entry) -> Option<Entry> {
+pub(crate) fn strip_if_untrusted(dir: &Dir, mut entry: Entry) -> Option<Entry> {
     if !dir.target.unprivileged {
         return Some(entry);
     }
     let report = |description: &str| {
         let path = dir.path.path_of(&entry.name);
         dir.target
-            .privileges_left
+            .stripped_privileges
             .add_text(path, ErrorKind::Denied, description.to_owned());
     };
     if matches!(

@@ -5,7 +5,7 @@ use rustix::fs::{self, IFlags, Mode, Timespec, Timestamps, UTIME_OMIT};
 use std::os::fd::BorrowedFd;
 
 /// The inode flags that prevent renaming and deleting.
-pub(crate) const PROTECTING: IFlags = IFlags::IMMUTABLE.union(IFlags::APPEND);
+pub(crate) const PROTECTION_FLAGS: IFlags = IFlags::IMMUTABLE.union(IFlags::APPEND);
 
 /// The original mode and flags, to be restored by `lock`. A failure to unlock surfaces as a failure of the change
 /// itself.
@@ -33,11 +33,12 @@ impl Unlocked {
 
     /// Lifts only the flags.
     pub(crate) fn flags(file: BorrowedFd<'_>, recorded: u32) -> Self {
-        let current = (recorded & PROTECTING.bits() != 0)
+        let current = (recorded & PROTECTION_FLAGS.bits() != 0)
             .then(|| fs::ioctl_getflags(file).ok())
             .flatten();
         let lifted = |current: &IFlags| {
-            current.intersects(PROTECTING) && fs::ioctl_setflags(file, current.difference(PROTECTING)).is_ok()
+            current.intersects(PROTECTION_FLAGS)
+                && fs::ioctl_setflags(file, current.difference(PROTECTION_FLAGS)).is_ok()
         };
         Self {
             mode: None,
@@ -58,7 +59,7 @@ impl Unlocked {
 
 /// Runs `change` in a directory that already has its final attributes, and preserves them, including its modification
 /// time.
-pub(crate) fn quietly<T>(dir: BorrowedFd<'_>, recorded: u32, change: impl FnOnce() -> T) -> T {
+pub(crate) fn preserving_attributes<T>(dir: BorrowedFd<'_>, recorded: u32, change: impl FnOnce() -> T) -> T {
     let before = fs::fstat(dir).map(|stat| lookup::times(&stat).0);
     let unlocked = Unlocked::dir(dir, recorded);
     let outcome = change();

@@ -1,7 +1,7 @@
 //! The survey's view of a directory in the target, and cheap comparisons of its entries with the snapshot.
 
 use crate::{
-    files::{lookup, name_collisions::Twins},
+    files::{lookup, name_collisions::NameCollisions},
     path::PathLink,
 };
 use holdfast_repo::{Entry, EntryKind};
@@ -16,46 +16,46 @@ use std::{
 };
 
 /// A directory of the snapshot, and its counterpart in the target.
-pub(super) struct Node {
+pub(super) struct SurveyDir {
     /// The directory itself, or its nearest existing ancestor.
     pub(super) nearest: Rc<OwnedFd>,
-    pub(super) is_there: bool,
+    pub(super) exists: bool,
     pub(super) device: u64,
     /// The error that prevents creating entries in it, if any.
-    pub(super) refusal: Option<Errno>,
+    pub(super) write_error: Option<Errno>,
     pub(super) path: PathLink,
-    pub(super) place: PathLink,
-    pub(super) is_whole: bool,
-    pub(super) twins: Option<RefCell<Twins>>,
+    pub(super) host_path: PathLink,
+    pub(super) is_fully_selected: bool,
+    pub(super) collisions: Option<RefCell<NameCollisions>>,
     pub(super) leftovers: OnceCell<Vec<Vec<u8>>>,
     /// Shared by all directories, so that its reference count is the number of open ones.
-    pub(super) open: Rc<()>,
+    pub(super) open_count: Rc<()>,
 }
 
-impl Node {
+impl SurveyDir {
     pub(super) fn fd(&self) -> Option<BorrowedFd<'_>> {
-        self.is_there.then(|| self.nearest.as_fd())
+        self.exists.then(|| self.nearest.as_fd())
     }
 
     /// Describes a subdirectory that does not exist yet.
-    pub(super) fn absent(&self, name: &[u8], is_fully_selected: bool) -> Self {
+    pub(super) fn missing_subdir(&self, name: &[u8], is_fully_selected: bool) -> Self {
         Self {
             nearest: Rc::clone(&self.nearest),
-            is_there: false,
+            exists: false,
             device: self.device,
-            refusal: self.refusal,
+            write_error: self.write_error,
             path: self.path.below(name),
-            place: self.place.below(name),
-            is_whole: is_fully_selected,
-            twins: self.twins.as_ref().map(|_| RefCell::default()),
+            host_path: self.host_path.below(name),
+            is_fully_selected,
+            collisions: self.collisions.as_ref().map(|_| RefCell::default()),
             leftovers: OnceCell::new(),
-            open: Rc::clone(&self.open),
+            open_count: Rc::clone(&self.open_count),
         }
     }
 }
 
 /// Whether an existing entry appears identical, without reading file content.
-pub(super) fn looks_same(dir: &Node, entry: &Entry, existing: &Stat) -> bool {
+pub(super) fn looks_same(dir: &SurveyDir, entry: &Entry, existing: &Stat) -> bool {
     match (&entry.kind, lookup::kind(existing)) {
         (EntryKind::File { size, .. }, FileType::RegularFile) => {
             u64::try_from(existing.st_size) == Ok(*size) && lookup::times(existing).0 == entry.mtime
@@ -72,7 +72,7 @@ pub(super) fn looks_same(dir: &Node, entry: &Entry, existing: &Stat) -> bool {
 }
 
 /// Whether an existing entry is immutable or append-only.
-pub(super) fn is_protected(dir: &Node, name: &[u8]) -> bool {
+pub(super) fn is_protected(dir: &SurveyDir, name: &[u8]) -> bool {
     let found = fs::statx(&*dir.nearest, name, AtFlags::SYMLINK_NOFOLLOW, StatxFlags::TYPE);
     found.is_ok_and(|found| {
         found

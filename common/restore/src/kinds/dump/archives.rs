@@ -1,7 +1,7 @@
 //! Reads the manifest, the globals and the archives of a dump snapshot.
 
 use super::Options;
-use crate::{RestoreError, RestoreOptions, Result, files::room_of, restorer::RestoreJob};
+use crate::{RestoreError, RestoreOptions, Result, files::disk_space_of, restorer::RestoreJob};
 use holdfast_core::ErrorKind;
 use holdfast_dump::{
     Client, DumpError,
@@ -80,7 +80,7 @@ impl Dump {
             search_path: options.search_path.as_deref(),
         };
         let result = work(&archive).map_err(|error| error.context(format!("database {:?}", source.name)))?;
-        fs::remove_file(&path).map_err(failed("remove", &path))?;
+        fs::remove_file(&path).map_err(io_error("remove", &path))?;
         Ok(result)
     }
 }
@@ -93,9 +93,9 @@ fn download(job: &mut RestoreJob<'_>, source: &str) -> Result<PathBuf> {
         .size();
     job.options.progress.add_totals(1, len);
     // The job's directory may be a path below /proc/self, which other programs cannot use.
-    let dir = job.dir.canonicalize().map_err(failed("resolve", &job.dir))?;
-    let mut space = room_of(
-        File::open(&dir).map_err(failed("open", &dir))?.as_fd(),
+    let dir = job.dir.canonicalize().map_err(io_error("resolve", &job.dir))?;
+    let mut space = disk_space_of(
+        File::open(&dir).map_err(io_error("open", &dir))?.as_fd(),
         dir.as_os_str().as_bytes(),
     );
     space.written = len;
@@ -112,7 +112,7 @@ fn download(job: &mut RestoreJob<'_>, source: &str) -> Result<PathBuf> {
         .mode(0o600)
         .open(&path);
     let mut output = Download {
-        file: file.map_err(failed("create", &path))?,
+        file: file.map_err(io_error("create", &path))?,
         options: &job.options,
     };
     let written = job
@@ -146,7 +146,7 @@ impl Write for Download<'_> {
     }
 }
 
-fn failed(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> RestoreError {
+fn io_error(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> RestoreError {
     let what = path.display().to_string();
     move |source| RestoreError::Io { doing, what, source }
 }

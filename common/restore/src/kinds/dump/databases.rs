@@ -41,7 +41,7 @@ pub(super) fn restore(restorer: &DumpRestorer, job: &mut RestoreJob<'_>, dump: &
         if !not_applied.is_empty() {
             notes.push(format!(
                 "existing roles are not changed, and the target lacks {}; see {GLOBALS_PATH} in the snapshot",
-                listed(&not_applied)
+                format_list(&not_applied)
             ));
         }
     } else if job.options.dry_run && has_definitions && !options.no_owner {
@@ -50,7 +50,7 @@ pub(super) fn restore(restorer: &DumpRestorer, job: &mut RestoreJob<'_>, dump: &
             notes.push(format!(
                 "the target lacks roles of the source ({}), and the restore fails if the database refers to one; \
                  create them, or use --no-owner",
-                listed(&missing)
+                format_list(&missing)
             ));
         }
     }
@@ -114,10 +114,10 @@ pub(super) fn restore(restorer: &DumpRestorer, job: &mut RestoreJob<'_>, dump: &
             Err(error) if names.len() > 1 => {
                 let mut message = error.to_string();
                 if index > 0 {
-                    message += &format!("; already restored: {}", listed(&names[..index]));
+                    message += &format!("; already restored: {}", format_list(&names[..index]));
                 }
                 if index + 1 < names.len() {
-                    let rest = listed(&names[index + 1..]);
+                    let rest = format_list(&names[index + 1..]);
                     message += &format!("; not attempted: {rest} (restore each with --database)");
                 }
                 message.extend(report.notes.iter().flat_map(|note| ["; ", note.as_str()]));
@@ -135,7 +135,7 @@ pub(super) fn restore(restorer: &DumpRestorer, job: &mut RestoreJob<'_>, dump: &
     Ok(report)
 }
 
-fn listed(items: &[String]) -> String {
+fn format_list(items: &[String]) -> String {
     let first = items[..items.len().min(LISTED_MAX)].join(", ");
     match items.len().saturating_sub(LISTED_MAX) {
         0 => first,
@@ -154,7 +154,7 @@ fn check_extensions(client: &Client, source: &Database) -> Result<()> {
     let message = format!(
         "database {:?} has extensions that the target lacks ({}); install them on the target; {MANUAL_RESTORE}",
         source.name,
-        listed(&missing)
+        format_list(&missing)
     );
     Err(DumpError::new(ErrorKind::Unsupported, message).into())
 }

@@ -14,7 +14,7 @@ use holdfast_dump::{
 
 /// The name of the dumped database on the scratch server.
 const SCRATCH_DATABASE: &str = "restored";
-const SUPERUSER: &str =
+const FIND_SUPERUSER_SQL: &str =
     "SELECT to_json((SELECT rolname FROM pg_roles WHERE rolsuper AND rolcanlogin ORDER BY oid LIMIT 1))";
 
 /// The [`Restorer`] for one table of a physical backup.
@@ -76,7 +76,7 @@ impl PhysicalTableRestorer {
                 format!("cannot connect to the scratch server: {error}"),
             )
         })?;
-        connect(&client.query::<String>(SUPERUSER)?, true)
+        connect(&client.query::<String>(FIND_SUPERUSER_SQL)?, true)
     }
 }
 

@@ -3,23 +3,23 @@
 
 use super::{
     Backup, DATA, Request, SavedConfig, TablespaceTarget, WAL,
-    backup::tree_of,
+    backup::tablespace_tree,
     files::{self, Owner, failed},
-    locked_data_dir::{self, CONTROL_ASIDE, Site},
+    locked_data_dir::{self, CONTROL_ASIDE, LockedDataDir},
     marker::{self, Marker, Phase},
     plan::{
-        self, Begin, Plan, confine, inspect, moved_parts, owner,
+        self, Plan, StartMode, confine, inspect, moved_parts, owner,
         space::{self, Replaced, SEGMENTS_SPARE},
         tablespace_map, user_files,
     },
-    settings::Settings,
+    settings::ConfigWriter,
     wal::{
         directory, loss,
         old_wal::OldWal,
         placement,
-        recovery::{self, Way},
+        recovery::{self, RecoveryPath},
         source::WalSource,
-        wal_tablespaces::{self, YoungTablespaces},
+        wal_tablespaces::{self, WalTablespaces},
     },
 };
 use crate::{
@@ -35,7 +35,7 @@ use std::{
 };
 
 /// The first version that has `summarize_wal`.
-const SUMMARIZES_WAL: u32 = 17;
+const SUMMARIZE_WAL_SINCE: u32 = 17;
 
 /// A notice for the operator about a restored cluster.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -58,7 +58,7 @@ pub struct PostgresReport {
     /// The directory to which the replaced cluster's WAL was moved.
     pub wal_aside: Option<PathBuf>,
     /// The WAL that leads to the recovery target.
-    pub way: Option<Way>,
+    pub way: Option<RecoveryPath>,
     /// Tablespaces that replay creates outside the data directory, or whose location cannot be read from the WAL.
     pub made_elsewhere: Vec<MadeTablespace>,
     /// Notes on files that were omitted, moved aside or changed.
@@ -81,13 +81,13 @@ pub(super) fn run(
         ..request.clone()
     };
     let tablespaces = plan::targets(&backup.manifest, request)?;
-    let map = tablespace_map::moved(backup.map.as_deref(), &tablespaces)?;
+    let map = tablespace_map::relocate(backup.map.as_deref(), &tablespaces)?;
     if let Some(allowed) = &request.allowed {
         confine::check(allowed, &request.dir, &tablespaces, map.as_deref())?;
     }
-    let target_state = inspect::look(request, &tablespaces)?;
+    let target_state = inspect::inspect_targets(request, &tablespaces)?;
     let plan = plan::plan(&backup.manifest, request, tablespaces, &target_state)?;
-    if plan.begin == Begin::Replace && backup.manifest.lacks_files(snapshot.root().clear.partial) {
+    if plan.begin == StartMode::Replace && backup.manifest.lacks_files(snapshot.root().clear.partial) {
         return Err(PostgresError::bad(
             "the backup could not read some files of the cluster, and an in-place restore would remove them: \
              restore to an empty directory",
@@ -96,7 +96,7 @@ pub(super) fn run(
     }
     moved_parts::refuse(opener, snapshot, backup, &options.cancel)?;
     let mut old_wal = match &request.recover_to {
-        Some(_) => OldWal::look(&plan, backup, request.allowed.as_ref())?,
+        Some(_) => OldWal::scan(&plan, backup, request.allowed.as_ref())?,
         None => None,
     };
     let recovery_path = match &request.recover_to {
@@ -115,13 +115,13 @@ pub(super) fn run(
         loss::refuse_loss(&plan, recovery_path, to)?;
     }
     let (owner, renumbered) = owner::of(snapshot, options.owners)?;
-    let mut restore = Work {
+    let mut restore = ClusterRestore {
         snapshot,
         backup,
         plan: &plan,
         options,
         request,
-        way: recovery_path.as_ref(),
+        recovery_path: recovery_path.as_ref(),
         owner,
         notes: recovery_path
             .iter()
@@ -131,7 +131,7 @@ pub(super) fn run(
         report: RestoreReport::default(),
     };
     // A dry run lists missing content instead.
-    let checks_content = plan.begin == Begin::Replace && !request.accept_loss && !options.dry_run;
+    let checks_content = plan.begin == StartMode::Replace && !request.accept_loss && !options.dry_run;
     if request.checks_space || checks_content {
         let dry_run = RestoreOptions {
             dry_run: true,
@@ -139,11 +139,11 @@ pub(super) fn run(
             progress: Arc::default(),
             ..options.clone()
         };
-        let mut dry_run = Work {
+        let mut dry_run = ClusterRestore {
             options: &dry_run,
             ..restore.clone()
         };
-        let required = dry_run.coming(opener)?;
+        let required = dry_run.required_space(opener)?;
         if checks_content
             && dry_run
                 .report
@@ -160,7 +160,7 @@ pub(super) fn run(
             });
         }
         if request.checks_space {
-            space::check(required, replaced(&plan)?)?;
+            space::check(required, replaced_files(&plan)?)?;
         }
     }
     let (mut wal_aside, mut wal_tablespaces, mut last_commit_at) = (None, Vec::new(), None);
@@ -171,20 +171,24 @@ pub(super) fn run(
         false
     } else {
         let (saved_config, early_survey) = restore.prepare(opener, old_wal.as_ref())?;
-        let (locked_dir, phase) = Site::begin(&plan, backup.manifest.system_id, request.allowed.as_ref())?;
-        let separate_wal_dir = directory::separate(locked_dir.dir(), owner, request.allowed.as_ref());
+        let (locked_dir, phase) =
+            LockedDataDir::begin(&plan, backup.manifest.system_id, request.allowed.as_ref())?;
+        let separate_wal_dir = directory::open_if_separate(locked_dir.dir(), owner, request.allowed.as_ref());
         if phase == Phase::Aside {
             wal_aside =
                 restore.set_aside(opener, &locked_dir, separate_wal_dir.as_ref(), old_wal.as_mut())?;
         }
-        let wal = restore.place_wal(opener, &locked_dir, separate_wal_dir, old_wal.as_ref())?;
-        let survey_placed_wal =
-            || loss::survey_placed(&wal, &backup.manifest, restore.way, || restore.check_cancelled());
+        let wal = restore.restore_pg_wal(opener, &locked_dir, separate_wal_dir, old_wal.as_ref())?;
+        let survey_placed_wal = || {
+            loss::survey_pg_wal(&wal, &backup.manifest, restore.recovery_path, || {
+                restore.check_cancelled()
+            })
+        };
         let survey = early_survey.map_or_else(survey_placed_wal, Ok)?;
-        wal_tablespaces.extend(wal_tablespaces::outside(&survey).cloned());
-        last_commit_at = loss::last_commit_at(&survey, &backup.manifest, restore.way);
+        wal_tablespaces.extend(wal_tablespaces::external_tablespaces(&survey).cloned());
+        last_commit_at = loss::last_commit_at(&survey, &backup.manifest, restore.recovery_path);
         is_intact = survey.wal_break().is_none();
-        restore.place(opener, &locked_dir, &survey)?;
+        restore.restore_files(opener, &locked_dir, &survey)?;
         let is_complete = restore.report.problems.count == 0;
         if is_complete {
             let to = recovery_path
@@ -195,7 +199,7 @@ pub(super) fn run(
                 .into_iter()
                 .chain(survey.limits())
                 .reduce(StandbyLimits::highest);
-            let settings = Settings {
+            let settings = ConfigWriter {
                 dir: locked_dir.dir(),
                 plan: &plan,
                 owner,
@@ -206,8 +210,8 @@ pub(super) fn run(
         }
         is_complete
     };
-    let Work { report, notes, .. } = restore;
-    let recovery_path = recovery_path.map(|recovery_path| Way {
+    let ClusterRestore { report, notes, .. } = restore;
+    let recovery_path = recovery_path.map(|recovery_path| RecoveryPath {
         complete_at: recovery_path.complete_at.filter(|_| is_intact),
         ..recovery_path
     });
@@ -224,11 +228,11 @@ pub(super) fn run(
 }
 
 /// The existing files whose space the restore frees.
-fn replaced(plan: &Plan) -> Result<Replaced> {
+fn replaced_files(plan: &Plan) -> Result<Replaced> {
     let dir = match plan.begin {
-        Begin::Fresh => return Ok(Replaced::Nothing),
-        Begin::Replace => return Ok(Replaced::Files),
-        Begin::Resume => target_dir::look(&plan.dir, None)?,
+        StartMode::Fresh => return Ok(Replaced::Nothing),
+        StartMode::Replace => return Ok(Replaced::Files),
+        StartMode::Resume => target_dir::open_existing(&plan.dir, None)?,
     };
     let phase = dir.map_or(Ok(None), |dir| Marker::phase_in(dir.as_fd()))?;
     // From this phase on, the WAL in the directory was written by the restore itself.
@@ -241,20 +245,20 @@ fn replaced(plan: &Plan) -> Result<Replaced> {
 
 /// The inputs and accumulated results of one cluster restore.
 #[derive(Clone)]
-struct Work<'w> {
+struct ClusterRestore<'w> {
     snapshot: &'w Snapshot,
     backup: &'w Backup,
     plan: &'w Plan,
     options: &'w RestoreOptions,
     request: &'w Request,
-    way: Option<&'w Way>,
+    recovery_path: Option<&'w RecoveryPath>,
     owner: Owner,
     notes: Vec<Note>,
     renumbered: Renumbered,
     report: RestoreReport,
 }
 
-impl Work<'_> {
+impl ClusterRestore<'_> {
     fn check_cancelled(&self) -> Result<()> {
         if self.options.cancel.load(Relaxed) {
             return Err(RestoreError::Interrupted);
@@ -270,7 +274,8 @@ impl Work<'_> {
         old_wal: Option<&OldWal>,
     ) -> Result<(Option<SavedConfig>, Option<WalSurvey>)> {
         let saved = SavedConfig::read(opener, self.snapshot)?;
-        let early_survey = (self.plan.begin == Begin::Replace).then(|| self.check_ahead(opener, old_wal));
+        let early_survey =
+            (self.plan.begin == StartMode::Replace).then(|| self.check_wal_in_advance(opener, old_wal));
         Ok((saved, early_survey.transpose()?))
     }
 
@@ -285,15 +290,16 @@ impl Work<'_> {
     }
 
     /// Reads and checks the WAL to be replayed, before an existing cluster is overwritten.
-    fn check_ahead(&self, opener: &mut BlobOpener, old_wal: Option<&OldWal>) -> Result<WalSurvey> {
+    fn check_wal_in_advance(&self, opener: &mut BlobOpener, old_wal: Option<&OldWal>) -> Result<WalSurvey> {
         let wal = self.request.recover_to.as_ref().map(|to| WalSource {
             journal: &to.journal,
             old_wal,
         });
         let backup = (self.snapshot, &self.backup.manifest);
-        let survey = loss::survey_ahead(opener, backup, self.way, wal, || self.check_cancelled())?;
+        let survey =
+            loss::survey_before_restore(opener, backup, self.recovery_path, wal, || self.check_cancelled())?;
         loss::refuse_break(&survey, self.request)?;
-        YoungTablespaces::check(self.plan, &survey, self.request)?;
+        WalTablespaces::check(self.plan, &survey, self.request)?;
         Ok(survey)
     }
 
@@ -301,7 +307,7 @@ impl Work<'_> {
     fn set_aside(
         &mut self,
         opener: &mut BlobOpener,
-        locked_dir: &Site,
+        locked_dir: &LockedDataDir,
         separate: Option<&OwnedFd>,
         old_wal: Option<&mut OldWal>,
     ) -> Result<Option<PathBuf>> {
@@ -322,8 +328,9 @@ impl Work<'_> {
         }
         let name = directory::set_aside(locked_dir.dir(), separate, self.owner)?;
         if let (Some(name), Some(old_wal)) = (&name, old_wal) {
-            old_wal.moved_to(
-                directory::follow(locked_dir.dir(), name).map_err(failed("open", name.as_bytes()))?,
+            old_wal.set_replaced_dir(
+                directory::open_following_links(locked_dir.dir(), name)
+                    .map_err(failed("open", name.as_bytes()))?,
             );
         }
         locked_dir.note(Phase::Place)?;
@@ -331,34 +338,39 @@ impl Work<'_> {
     }
 
     /// Fills `pg_wal` and returns its handle.
-    fn place_wal(
+    fn restore_pg_wal(
         &mut self,
         opener: &mut BlobOpener,
-        locked_dir: &Site,
+        locked_dir: &LockedDataDir,
         separate: Option<OwnedFd>,
         old_wal: Option<&OldWal>,
     ) -> Result<OwnedFd> {
         let (is_separate, name) = (separate.is_some(), directory::NAME.as_bytes());
         let wal = separate.map_or_else(|| files::make_dir(locked_dir.dir(), name), Ok)?;
         directory::clear(wal.as_fd())?;
-        files::make_dir(wal.as_fd(), directory::STATUS)?;
+        files::make_dir(wal.as_fd(), directory::ARCHIVE_STATUS)?;
         let handle = files::open_dir(&wal, b"").map_err(failed("enter", name))?;
-        self.wal(
+        self.restore_backup_wal(
             opener,
             &Destination::handle(&self.plan.dir.join(directory::NAME), handle),
         )?;
-        self.journal(opener, wal.as_fd(), old_wal)?;
-        directory::hand_over(wal.as_fd(), self.owner, is_separate)?;
+        self.restore_later_wal(opener, wal.as_fd(), old_wal)?;
+        directory::set_owner(wal.as_fd(), self.owner, is_separate)?;
         Ok(wal)
     }
 
     /// Restores the tablespaces and the data directory, each through a handle of its own target.
-    fn place(&mut self, opener: &mut BlobOpener, locked_dir: &Site, survey: &WalSurvey) -> Result<()> {
+    fn restore_files(
+        &mut self,
+        opener: &mut BlobOpener,
+        locked_dir: &LockedDataDir,
+        survey: &WalSurvey,
+    ) -> Result<()> {
         let (plan, owner) = (self.plan, self.owner);
-        let wal_tablespaces = YoungTablespaces::check(plan, survey, self.request);
+        let wal_tablespaces = WalTablespaces::check(plan, survey, self.request);
         let break_note = loss::refuse_break(survey, self.request);
-        if (wal_tablespaces.is_err() || break_note.is_err()) && plan.begin == Begin::Fresh {
-            locked_dir.withdraw()?;
+        if (wal_tablespaces.is_err() || break_note.is_err()) && plan.begin == StartMode::Fresh {
+            locked_dir.roll_back()?;
         }
         self.notes.extend(break_note?);
         let wal_tablespaces = wal_tablespaces?;
@@ -369,10 +381,10 @@ impl Work<'_> {
         // This must precede removing the links that identify these locations as this cluster's.
         wal_tablespaces.clear(&control.version.tablespace_directory())?;
         let dir = Destination::handle(&plan.dir, locked_dir.handle()?);
-        locked_dir.link(&plan.tablespaces, owner)?;
+        locked_dir.link_tablespaces(&plan.tablespaces, owner)?;
         for target in &plan.tablespaces {
-            let handle = locked_data_dir::make(&target.dir, self.request.allowed.as_ref())?;
-            let is_empty = files::is_empty_but(handle.as_fd(), b"");
+            let handle = locked_data_dir::open_or_create(&target.dir, self.request.allowed.as_ref())?;
+            let is_empty = files::is_empty_except(handle.as_fd(), b"");
             if !target.in_use && !is_empty.unwrap_or(false) {
                 return Err(PostgresError::TablespaceNotEmpty {
                     name: target.name.clone(),
@@ -381,35 +393,35 @@ impl Work<'_> {
                 .into());
             }
             let destination = Destination::handle(&target.dir, handle);
-            self.tablespace(opener, target, &destination)?;
+            self.restore_tablespace(opener, target, &destination)?;
         }
-        self.data(opener, &dir, user_files::kept_names(locked_dir.dir())?)?;
-        wal_tablespaces.make(owner)
+        self.restore_data_dir(opener, &dir, user_files::kept_names(locked_dir.dir())?)?;
+        wal_tablespaces.create_dirs(owner)
     }
 
     /// The number of bytes that each target directory receives.
-    fn coming(&mut self, opener: &mut BlobOpener) -> Result<Vec<(PathBuf, u64)>> {
+    fn required_space(&mut self, opener: &mut BlobOpener) -> Result<Vec<(PathBuf, u64)>> {
         let plan = self.plan;
         let mut required = Vec::with_capacity(1 + plan.tablespaces.len());
         for target in &plan.tablespaces {
             let before = self.report.bytes;
-            self.tablespace(opener, target, &Destination::path(&target.dir))?;
+            self.restore_tablespace(opener, target, &Destination::path(&target.dir))?;
             required.push((target.dir.clone(), self.report.bytes - before));
         }
         let before = self.report.bytes;
         let dir = Destination::path(&plan.dir);
-        self.data(opener, &dir, Vec::new())?;
+        self.restore_data_dir(opener, &dir, Vec::new())?;
         let data = self.report.bytes - before;
         let wal_path = plan.dir.join(directory::NAME);
-        self.wal(opener, &Destination::path(&wal_path))?;
+        self.restore_backup_wal(opener, &Destination::path(&wal_path))?;
         let segment = u64::from(self.backup.manifest.wal_segment_size.bytes());
-        let journal = self.way.map_or(0, |recovery_path| recovery_path.bytes);
+        let journal = self.recovery_path.map_or(0, |recovery_path| recovery_path.bytes);
         let wal = journal.saturating_add(segment.saturating_mul(SEGMENTS_SPARE));
         let total = (self.report.bytes - before).saturating_add(wal);
-        let data_dir = target_dir::look(&plan.dir, None)?;
-        match data_dir
-            .and_then(|dir| directory::separate(dir.as_fd(), self.owner, self.request.allowed.as_ref()))
-        {
+        let data_dir = target_dir::open_existing(&plan.dir, None)?;
+        match data_dir.and_then(|dir| {
+            directory::open_if_separate(dir.as_fd(), self.owner, self.request.allowed.as_ref())
+        }) {
             Some(_) => required.extend([(plan.dir.clone(), data), (wal_path, total - data)]),
             None => required.push((plan.dir.clone(), total)),
         }
@@ -419,7 +431,7 @@ impl Work<'_> {
     /// The dry run: counts all trees and the files that would be deleted.
     fn preview(&mut self, opener: &mut BlobOpener) -> Result<()> {
         // WAL that was archived after a key rotation needs a newer key than the base backup.
-        if let (Some(recovery_path), Some(to)) = (self.way, &self.request.recover_to) {
+        if let (Some(recovery_path), Some(to)) = (self.recovery_path, &self.request.recover_to) {
             for name in recovery_path
                 .files
                 .iter()
@@ -431,38 +443,43 @@ impl Work<'_> {
         }
         let plan = self.plan;
         for target in &plan.tablespaces {
-            self.tablespace(opener, target, &Destination::path(&target.dir))?;
+            self.restore_tablespace(opener, target, &Destination::path(&target.dir))?;
         }
         let dir = Destination::path(&plan.dir);
-        let kept = match target_dir::look(&plan.dir, None)? {
+        let kept = match target_dir::open_existing(&plan.dir, None)? {
             Some(data_dir) => user_files::kept_names(data_dir.as_fd())?,
             None => Vec::new(),
         };
-        self.data(opener, &dir, kept)?;
-        self.wal(opener, &Destination::path(&plan.dir.join(directory::NAME)))
+        self.restore_data_dir(opener, &dir, kept)?;
+        self.restore_backup_wal(opener, &Destination::path(&plan.dir.join(directory::NAME)))
     }
 
     /// Restores one tablespace. Its location may also contain directories of other PostgreSQL versions, so files are
     /// deleted only below the snapshot's own top-level entries.
-    fn tablespace(
+    fn restore_tablespace(
         &mut self,
         opener: &mut BlobOpener,
         target: &TablespaceTarget,
         to: &Destination,
     ) -> Result<()> {
-        let tree = tree_of(target.oid);
-        let mut options = self.options_of(&tree);
+        let tree = tablespace_tree(target.oid);
+        let mut options = self.tree_options(&tree);
         if target.in_use {
             let entries = self.snapshot.list_blocking(opener, tree.as_bytes())?;
             options.paths = entries.into_iter().map(|found| found.path).collect();
             options.delete = !options.paths.is_empty();
         }
-        options.on_removal = self.options.on_removal.below(&target.dir);
-        self.tree(opener, to, &options)
+        options.on_removal = self.options.on_removal.with_prefix(&target.dir);
+        self.restore_tree(opener, to, &options)
     }
 
-    fn data(&mut self, opener: &mut BlobOpener, to: &Destination, kept: Vec<Vec<u8>>) -> Result<()> {
-        let mut options = self.options_of(DATA);
+    fn restore_data_dir(
+        &mut self,
+        opener: &mut BlobOpener,
+        to: &Destination,
+        kept: Vec<Vec<u8>>,
+    ) -> Result<()> {
+        let mut options = self.tree_options(DATA);
         let components = |names: &[&[u8]]| names.iter().map(|name| name.to_vec()).collect::<Vec<_>>();
         options.except = vec![
             components(&[marker::NAME.as_bytes()]),
@@ -483,25 +500,25 @@ impl Work<'_> {
         options
             .except
             .extend(planned.map(|oid| components(&[b"pg_tblspc", oid.as_bytes()])));
-        options.delete = self.plan.begin != Begin::Fresh;
-        self.tree(opener, to, &options)
+        options.delete = self.plan.begin != StartMode::Fresh;
+        self.restore_tree(opener, to, &options)
     }
 
-    fn wal(&mut self, opener: &mut BlobOpener, to: &Destination) -> Result<()> {
-        let mut options = self.options_of(WAL);
+    fn restore_backup_wal(&mut self, opener: &mut BlobOpener, to: &Destination) -> Result<()> {
+        let mut options = self.tree_options(WAL);
         options.except = vec![vec![b"archive_status".to_vec()]];
-        self.tree(opener, to, &options)
+        self.restore_tree(opener, to, &options)
     }
 
     /// Restores the WAL from the end of the backup to the target: from the archive, and from the replaced cluster if
     /// only it has a segment.
-    fn journal(
+    fn restore_later_wal(
         &mut self,
         opener: &mut BlobOpener,
         wal: BorrowedFd<'_>,
         old_wal: Option<&OldWal>,
     ) -> Result<()> {
-        let (Some(recovery_path), Some(to)) = (self.way, &self.request.recover_to) else {
+        let (Some(recovery_path), Some(to)) = (self.recovery_path, &self.request.recover_to) else {
             return Ok(());
         };
         let (cancel, report) = (&self.options.cancel, &mut self.report);
@@ -523,19 +540,19 @@ impl Work<'_> {
             }
         }
         let manifest = &self.backup.manifest;
-        if manifest.version >= SUMMARIZES_WAL {
+        if manifest.version >= SUMMARIZE_WAL_SINCE {
             for switch in &recovery_path.switches {
                 placement::complete_timeline(*switch, manifest.wal_segment_size, wal)?;
             }
         }
         recovery_path
             .part
-            .map_or(Ok(()), |part| placement::cut(part, wal))
+            .map_or(Ok(()), |part| placement::zero_remainder(part, wal))
     }
 
     /// The options for restoring one tree. They are always in place: the targets were already inspected, and one
     /// contains the marker file.
-    fn options_of(&self, path: &str) -> RestoreOptions {
+    fn tree_options(&self, path: &str) -> RestoreOptions {
         RestoreOptions {
             paths: Vec::new(),
             except: Vec::new(),
@@ -545,13 +562,18 @@ impl Work<'_> {
             },
             in_place: true,
             delete: false,
-            on_removal: self.options.on_removal.below(&self.plan.dir),
+            on_removal: self.options.on_removal.with_prefix(&self.plan.dir),
             owners: Owners::Renumbered(self.renumbered),
             ..self.options.clone()
         }
     }
 
-    fn tree(&mut self, opener: &mut BlobOpener, to: &Destination, options: &RestoreOptions) -> Result<()> {
+    fn restore_tree(
+        &mut self,
+        opener: &mut BlobOpener,
+        to: &Destination,
+        options: &RestoreOptions,
+    ) -> Result<()> {
         self.check_cancelled()?;
         let report = crate::files::run(opener, self.snapshot, to, options)?;
         self.report.add(report);

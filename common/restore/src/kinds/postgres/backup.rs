@@ -87,7 +87,7 @@ impl Backup {
         let is_of_standby = check_label(&label, &manifest)?;
         check_control(&control, &manifest)?;
         for tablespace in manifest.tablespaces.iter().filter(|t| t.is_outside()) {
-            if !has(&tree_of(tablespace.oid)) {
+            if !has(&tablespace_tree(tablespace.oid)) {
                 return Err(missing(&format!("content of tablespace {}", tablespace.name)).into());
             }
         }
@@ -116,7 +116,7 @@ impl Backup {
 }
 
 /// The path of a tablespace's tree.
-pub(super) fn tree_of(oid: u32) -> String {
+pub(super) fn tablespace_tree(oid: u32) -> String {
     format!("{TABLESPACES}/{oid}")
 }
 
@@ -185,13 +185,13 @@ fn check_wal(opener: &mut BlobOpener, snapshot: &Snapshot, manifest: &Manifest) 
         // Directory entries are sorted by name.
         let found = entries.binary_search_by(|found| found.entry.name[..].cmp(name.as_bytes()));
         if !found.is_ok_and(|at| is_full_segment(&entries[at].entry.kind)) {
-            return Err(lacks(segment).into());
+            return Err(missing_segment_error(segment).into());
         }
     }
     Ok(())
 }
 
-fn lacks(segment: Segment) -> PostgresError {
+fn missing_segment_error(segment: Segment) -> PostgresError {
     PostgresError::bad(format!(
         "its WAL segment {segment} is missing, so a server cannot start from it"
     ))

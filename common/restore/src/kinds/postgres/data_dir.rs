@@ -38,7 +38,7 @@ impl DataDir {
     /// # Errors
     /// If it does not exist.
     pub fn open(path: &Path) -> Result<Self> {
-        let dir = target_dir::look(path, None)?;
+        let dir = target_dir::open_existing(path, None)?;
         let dir = dir.ok_or_else(|| failed("open", path)(Errno::NOENT.into()))?;
         let stat = fs::fstat(&dir).map_err(|errno| failed("inspect", path)(errno.into()))?;
         let owner = RunAs {
@@ -55,7 +55,7 @@ impl DataDir {
     /// Opens `pg_wal`, the only entry that may be a symlink. There, too, only the owner's own files are read.
     pub(super) fn wal(&self) -> Result<Self> {
         let path = self.path.join(directory::NAME);
-        let dir = directory::follow(self.dir.as_fd(), directory::NAME)
+        let dir = directory::open_following_links(self.dir.as_fd(), directory::NAME)
             .map_err(|errno| failed("open", &path)(errno.into()))?;
         Ok(Self {
             dir,
@@ -71,7 +71,7 @@ impl DataDir {
     }
 
     /// The path of a file in this directory, for error messages.
-    pub(super) fn shown(&self, name: &str) -> String {
+    pub(super) fn display_path(&self, name: &str) -> String {
         self.path.join(name).display().to_string()
     }
 
@@ -134,7 +134,7 @@ impl DataDir {
         let metadata = file.metadata().map_err(failed("inspect", &path()))?;
         if metadata.uid() != self.owner.uid {
             return Err(PostgresError::NotTheirs {
-                file: self.shown(name),
+                file: self.display_path(name),
             }
             .into());
         }
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn nobody_else_may_put_another_cluster_in_its_place() {
+    fn directory_that_other_users_can_replace_is_refused() {
         let temporary = tempfile::tempdir().unwrap();
         let (parent, path) = (
             temporary.path().join("above"),

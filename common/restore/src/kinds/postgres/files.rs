@@ -45,7 +45,7 @@ impl Owner {
     }
 
     /// Sets the mode of a file or directory and, if this process is root, its owner.
-    pub(super) fn give(self, file: BorrowedFd<'_>, mode: Mode) -> rustix::io::Result<()> {
+    pub(super) fn apply_to(self, file: BorrowedFd<'_>, mode: Mode) -> rustix::io::Result<()> {
         if rustix::process::geteuid().is_root() {
             fs::fchown(file, Some(Uid::from_raw(self.uid)), Some(Gid::from_raw(self.gid)))?;
         }
@@ -53,7 +53,7 @@ impl Owner {
     }
 
     /// Sets the owner of a symlink, if this process is root. A symlink has no mode.
-    pub(super) fn give_link(self, dir: BorrowedFd<'_>, name: &[u8]) -> rustix::io::Result<()> {
+    pub(super) fn apply_to_symlink(self, dir: BorrowedFd<'_>, name: &[u8]) -> rustix::io::Result<()> {
         if !rustix::process::geteuid().is_root() {
             return Ok(());
         }
@@ -90,7 +90,7 @@ pub(super) fn write(dir: BorrowedFd<'_>, name: &[u8], bytes: &[u8], owner: Owner
     let file = open_below(dir, &temporary, flags, Mode::RUSR | Mode::WUSR).map_err(failed("create", name))?;
     let mut file = File::from(file);
     let written = owner
-        .give(file.as_fd(), owner.file_mode())
+        .apply_to(file.as_fd(), owner.file_mode())
         .map_err(std::io::Error::from)
         .and_then(|()| file.write_all(bytes))
         .and_then(|()| file.sync_all())
@@ -172,7 +172,7 @@ pub(super) fn list(dir: BorrowedFd<'_>) -> rustix::io::Result<Vec<(Vec<u8>, bool
 }
 
 /// Whether a directory is empty, ignoring `name` and `lost+found`.
-pub(super) fn is_empty_but(dir: BorrowedFd<'_>, name: &[u8]) -> rustix::io::Result<bool> {
+pub(super) fn is_empty_except(dir: BorrowedFd<'_>, name: &[u8]) -> rustix::io::Result<bool> {
     for entry in fs::Dir::read_from(dir)? {
         let entry = entry?;
         let found = entry.file_name().to_bytes();

@@ -5,7 +5,7 @@ use super::{
     TablespaceTarget,
     files::{self, Owner, failed, make_dir, open_dir},
     marker::{self, Marker, Phase},
-    plan::{Begin, Plan, inspect},
+    plan::{Plan, StartMode, inspect},
     wal::directory,
 };
 use crate::{AllowedTargets, RestoreError, Result, error::postgres::PostgresError, target_dir};
@@ -25,16 +25,16 @@ use std::{
 
 /// The temporary name of the replaced cluster's control file, which is removed when the restore completes.
 pub(super) const CONTROL_ASIDE: &str = "pg_control.before-restore";
-const CONTROL: &[u8] = b"pg_control";
+const CONTROL_FILE: &[u8] = b"pg_control";
 
 /// The open data directory, with a lock on its marker file.
-pub(super) struct Site {
+pub(super) struct LockedDataDir {
     dir: OwnedFd,
-    note: OwnedFd,
+    marker_file: OwnedFd,
     system_id: SystemId,
 }
 
-impl Site {
+impl LockedDataDir {
     /// Creates the directory if necessary, and writes the marker that shows that a restore has begun.
     ///
     /// # Errors
@@ -45,7 +45,7 @@ impl Site {
         allowed: Option<&AllowedTargets>,
     ) -> Result<(Self, Phase)> {
         let shown = || plan.dir.display().to_string();
-        let dir = make(&plan.dir, allowed)?;
+        let dir = open_or_create(&plan.dir, allowed)?;
         let flags = OFlags::RDWR | OFlags::CREATE | OFlags::NONBLOCK;
         let marker_file = open_below(&dir, marker::NAME.as_bytes(), flags, Mode::RUSR | Mode::WUSR)
             .map_err(failed("open", marker::NAME.as_bytes()))?;
@@ -55,25 +55,25 @@ impl Site {
         }
         let locked = Self {
             dir,
-            note: marker_file,
+            marker_file,
             system_id,
         };
         let phase = match plan.begin {
-            Begin::Fresh => {
-                let empty = files::is_empty_but(locked.dir(), marker::NAME.as_bytes());
+            StartMode::Fresh => {
+                let empty = files::is_empty_except(locked.dir(), marker::NAME.as_bytes());
                 if !empty.map_err(failed("list", plan.dir.as_os_str().as_bytes()))? {
                     return Err(PostgresError::NotEmpty { dir: shown() }.into());
                 }
                 Phase::Place
             }
-            Begin::Resume => {
+            StartMode::Resume => {
                 let found = files::read(locked.dir(), marker::NAME.as_bytes(), marker::LEN_MAX)?;
                 match found.as_deref().and_then(Marker::parse) {
                     Some((found_id, phase)) if found_id == system_id => phase,
                     _ => return Err(PostgresError::Foreign { dir: shown() }.into()),
                 }
             }
-            Begin::Replace => Phase::Aside,
+            StartMode::Replace => Phase::Aside,
         };
         locked.note(phase)?;
         Ok((locked, phase))
@@ -98,10 +98,10 @@ impl Site {
         let written = (|| {
             let mut offset = 0;
             while offset < bytes.len() {
-                offset += rustix::io::pwrite(&self.note, &bytes[offset..], offset as u64)?;
+                offset += rustix::io::pwrite(&self.marker_file, &bytes[offset..], offset as u64)?;
             }
-            fs::ftruncate(&self.note, bytes.len() as u64)?;
-            fs::fsync(&self.note)?;
+            fs::ftruncate(&self.marker_file, bytes.len() as u64)?;
+            fs::fsync(&self.marker_file)?;
             fs::fsync(&self.dir)
         })();
         written.map_err(failed("write", marker::NAME.as_bytes()))
@@ -113,7 +113,7 @@ impl Site {
     /// `Conflict` if the cluster has changed since it was inspected, which may have been hours ago. Nothing is modified
     /// in that case.
     pub(super) fn disable(&self, plan: &Plan) -> Result<()> {
-        if let Err(error) = self.take_control(plan) {
+        if let Err(error) = self.move_control_file_aside(plan) {
             // Without a control file, only the marker identifies the cluster, so it is kept for the next restore to
             // resume.
             if fs::statat(&self.dir, "global/pg_control", AtFlags::SYMLINK_NOFOLLOW).is_ok() {
@@ -126,10 +126,13 @@ impl Site {
     }
 
     /// Returns an initially empty directory to that state, provided that only WAL has been written.
-    pub(super) fn withdraw(&self) -> Result<()> {
+    pub(super) fn roll_back(&self) -> Result<()> {
         let wal = make_dir(self.dir(), directory::NAME.as_bytes())?;
         directory::clear(wal.as_fd())?;
-        for (parent, name) in [(&wal, directory::STATUS), (&self.dir, directory::NAME.as_bytes())] {
+        for (parent, name) in [
+            (&wal, directory::ARCHIVE_STATUS),
+            (&self.dir, directory::NAME.as_bytes()),
+        ] {
             fs::unlinkat(parent, name, AtFlags::REMOVEDIR).map_err(failed("remove", name))?;
         }
         files::remove(self.dir(), marker::NAME.as_bytes())
@@ -137,19 +140,19 @@ impl Site {
 
     /// Renames the control file, without which no server starts. Fails if a server is running or has run since the
     /// inspection.
-    fn take_control(&self, plan: &Plan) -> Result<()> {
+    fn move_control_file_aside(&self, plan: &Plan) -> Result<()> {
         let global = match open_dir(&self.dir, b"global") {
             Ok(global) => global,
             Err(Errno::NOENT) => return Ok(()),
             Err(errno) => return Err(failed("enter", b"global")(errno)),
         };
         inspect::refuse_running(self.dir(), &plan.dir)?;
-        let control = files::read(global.as_fd(), CONTROL, CONTROL_FILE_LEN)?;
-        if plan.begin == Begin::Replace && control != plan.control {
+        let control = files::read(global.as_fd(), CONTROL_FILE, CONTROL_FILE_LEN)?;
+        if plan.begin == StartMode::Replace && control != plan.control {
             let dir = plan.dir.display().to_string();
             return Err(PostgresError::Changed { dir }.into());
         }
-        match fs::renameat(&global, CONTROL, &global, CONTROL_ASIDE) {
+        match fs::renameat(&global, CONTROL_FILE, &global, CONTROL_ASIDE) {
             Ok(()) => {}
             Err(Errno::NOENT) => return Ok(()),
             Err(errno) => return Err(failed("rename", b"global/pg_control")(errno)),
@@ -157,7 +160,7 @@ impl Site {
         // A server that read the control file just before the rename has written its PID file by now, or exits because
         // the control file is gone.
         if let Err(running) = inspect::refuse_running(self.dir(), &plan.dir) {
-            fs::renameat(&global, CONTROL_ASIDE, &global, CONTROL)
+            fs::renameat(&global, CONTROL_ASIDE, &global, CONTROL_FILE)
                 .map_err(failed("rename back", b"global/pg_control"))?;
             return Err(running);
         }
@@ -166,7 +169,7 @@ impl Site {
 
     /// Creates the tablespace links before their directories are filled, so that those are recognised as part of this
     /// restore.
-    pub(super) fn link(&self, tablespaces: &[TablespaceTarget], owner: Owner) -> Result<()> {
+    pub(super) fn link_tablespaces(&self, tablespaces: &[TablespaceTarget], owner: Owner) -> Result<()> {
         if tablespaces.is_empty() {
             return Ok(());
         }
@@ -185,7 +188,7 @@ impl Site {
                 fs::symlinkat(destination, &links, &name).map_err(failed("link"))?;
             }
             owner
-                .give_link(links.as_fd(), name.as_bytes())
+                .apply_to_symlink(links.as_fd(), name.as_bytes())
                 .map_err(failed("set the owner of", name.as_bytes()))?;
         }
         fs::fsync(&links).map_err(failed("sync", b"pg_tblspc"))
@@ -214,7 +217,7 @@ impl Site {
             None => files::remove(self.dir(), b"tablespace_map")?,
         }
         owner
-            .give(self.dir(), owner.dir_mode())
+            .apply_to(self.dir(), owner.dir_mode())
             .map_err(failed("set the owner of", b"the data directory"))?;
         fs::syncfs(&self.dir).map_err(failed("sync", b"the data directory"))?;
         let global = open_dir(&self.dir, b"global").map_err(failed("enter", b"global"))?;
@@ -226,8 +229,8 @@ impl Site {
 
 /// Opens a target directory, creating it if necessary. New parent directories are searchable, so that the cluster's
 /// owner can reach it.
-pub(super) fn make(path: &Path, allowed: Option<&AllowedTargets>) -> Result<OwnedFd> {
-    target_dir::make(path, target_dir::PASSAGE, allowed)
+pub(super) fn open_or_create(path: &Path, allowed: Option<&AllowedTargets>) -> Result<OwnedFd> {
+    target_dir::make(path, target_dir::TRAVERSABLE, allowed)
 }
 
 #[cfg(test)]
@@ -235,28 +238,28 @@ mod tests {
     use super::*;
     use std::{os::unix::fs::PermissionsExt as _, path::PathBuf};
 
-    const WAS: &[u8] = b"as it was looked at";
+    const INSPECTED_CONTROL: &[u8] = b"as it was looked at";
 
     fn cluster(at: &Path) -> Plan {
         for dir in ["global", "pg_wal"] {
             std::fs::create_dir_all(at.join(dir)).unwrap();
         }
-        std::fs::write(at.join("global/pg_control"), WAS).unwrap();
+        std::fs::write(at.join("global/pg_control"), INSPECTED_CONTROL).unwrap();
         Plan {
             dir: at.to_path_buf(),
-            begin: Begin::Replace,
+            begin: StartMode::Replace,
             tablespaces: Vec::new(),
-            control: Some(WAS.to_vec()),
+            control: Some(INSPECTED_CONTROL.to_vec()),
         }
     }
 
     fn set_aside(plan: &Plan) -> Result<()> {
-        let (locked, _) = Site::begin(plan, SystemId(7), None)?;
+        let (locked, _) = LockedDataDir::begin(plan, SystemId(7), None)?;
         locked.disable(plan)
     }
 
     #[test]
-    fn a_cluster_whose_server_runs_or_ran_since_it_was_looked_at_stays_as_it_is() {
+    fn cluster_is_untouched_if_a_server_ran_since_the_inspection() {
         let temporary = tempfile::tempdir().unwrap();
         let dir = temporary.path().join("pg");
         let plan = cluster(&dir);
@@ -277,7 +280,7 @@ mod tests {
             running.to_string().contains("a server is running there"),
             "{running}"
         );
-        assert_untouched(WAS);
+        assert_untouched(INSPECTED_CONTROL);
 
         std::fs::remove_file(pid).unwrap();
         std::fs::write(dir.join("global/pg_control"), "after a checkpoint").unwrap();
@@ -295,10 +298,10 @@ mod tests {
     }
 
     #[test]
-    fn directories_above_the_clusters_own_can_be_passed() {
+    fn created_parent_directories_are_searchable() {
         let temporary = tempfile::tempdir().unwrap();
         let path = temporary.path().join("new/pg/main");
-        make(&path, None).unwrap();
+        open_or_create(&path, None).unwrap();
         let mode = |path: &Path| std::fs::metadata(path).unwrap().permissions().mode() & 0o777;
         assert_eq!(mode(&path), 0o700);
         assert_eq!(mode(&temporary.path().join("new")) & 0o111, 0o111);

@@ -8,7 +8,7 @@ use serde::Deserialize;
 /// knows only version 1 could not restore.
 const VERSIONS: std::ops::RangeInclusive<u64> = 1..=2;
 /// The field that identifies a JSON file as a manifest. Its value is the format version.
-const MARKER: &str = "holdfast_postgres_backup";
+const VERSION_FIELD: &str = "holdfast_postgres_backup";
 /// Maximum number of tablespaces. Each is restored separately, and no real cluster comes close.
 const TABLESPACES_MAX: usize = 10_000;
 /// Maximum length of a tablespace path in bytes: PostgreSQL's MAXPGPATH without the terminator. A server does not
@@ -76,7 +76,7 @@ pub struct DamagedBlock {
 
 /// The JSON form of a manifest, before validation.
 #[derive(Deserialize)]
-struct Wire {
+struct RawManifest {
     system_id: String,
     version: u32,
     server_version: String,
@@ -111,21 +111,21 @@ impl Manifest {
         let Ok(value) = serde_json::from_slice::<serde_json::Value>(bytes) else {
             return Ok(None);
         };
-        match value.get(MARKER).and_then(serde_json::Value::as_u64) {
+        match value.get(VERSION_FIELD).and_then(serde_json::Value::as_u64) {
             None => return Ok(None),
             Some(version) if VERSIONS.contains(&version) => {}
             Some(version) => return Err(PostgresError::Newer(version)),
         }
-        let raw: Wire = serde_json::from_value(value)
+        let raw: RawManifest = serde_json::from_value(value)
             .map_err(|error| PostgresError::bad(format!("its backup.json cannot be read: {error}")))?;
         raw.try_into().map(Some)
     }
 }
 
-impl TryFrom<Wire> for Manifest {
+impl TryFrom<RawManifest> for Manifest {
     type Error = PostgresError;
-    fn try_from(raw: Wire) -> Result<Self, PostgresError> {
-        let Wire {
+    fn try_from(raw: RawManifest) -> Result<Self, PostgresError> {
+        let RawManifest {
             system_id,
             version,
             server_version,
@@ -215,14 +215,14 @@ pub(crate) mod tests {
         })
     }
 
-    fn with(field: &str, value: Value) -> Vec<u8> {
+    fn example_with(field: &str, value: Value) -> Vec<u8> {
         let mut example = example();
         example[field] = value;
         example.to_string().into_bytes()
     }
 
     #[test]
-    fn the_contract_is_read() {
+    fn example_manifest_is_parsed() {
         let manifest = Manifest::parse(example().to_string().as_bytes())
             .unwrap()
             .unwrap();
@@ -234,7 +234,7 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn other_files_are_told_apart_and_bad_ones_refused() {
+    fn other_files_are_ignored_and_bad_manifests_refused() {
         for other in [
             &b""[..],
             b"{}",
@@ -245,8 +245,12 @@ pub(crate) mod tests {
         ] {
             assert_eq!(Manifest::parse(other).unwrap(), None);
         }
-        assert!(Manifest::parse(&with(MARKER, json!(2))).unwrap().is_some());
-        let newer = Manifest::parse(&with(MARKER, json!(3))).unwrap_err();
+        assert!(
+            Manifest::parse(&example_with(VERSION_FIELD, json!(2)))
+                .unwrap()
+                .is_some()
+        );
+        let newer = Manifest::parse(&example_with(VERSION_FIELD, json!(3))).unwrap_err();
         assert_eq!(newer.kind(), ErrorKind::Unsupported);
         let twice =
             json!([{"oid": 1, "name": "a", "location": "/a"}, {"oid": 1, "name": "b", "location": "/b"}]);
@@ -260,7 +264,7 @@ pub(crate) mod tests {
             ("tablespaces", twice),
             ("tablespaces", json!([{"oid": 1, "name": "a", "location": ""}])),
         ] {
-            let bad = Manifest::parse(&with(field, value.clone())).unwrap_err();
+            let bad = Manifest::parse(&example_with(field, value.clone())).unwrap_err();
             assert_eq!(bad.kind(), ErrorKind::Corrupt, "{field} {value}");
         }
     }

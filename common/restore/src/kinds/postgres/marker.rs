@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn notes_come_back_and_are_of_one_length() {
+    fn markers_round_trip_and_have_equal_length() {
         let id = SystemId(7_301_234_567_890_123_456);
         let markers = [Phase::Aside, Phase::Place].map(|phase| Marker::new(id, phase));
         let bytes = markers.each_ref().map(Marker::bytes);

@@ -37,9 +37,9 @@ pub struct TablespaceTarget {
 
 /// The current content of the target data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Holds {
+pub(super) enum DirContent {
     /// The directory is empty or does not exist.
-    Nothing,
+    Empty,
     /// An unfinished restore of this cluster.
     Unfinished(SystemId),
     /// A cluster with its control file.
@@ -47,27 +47,27 @@ pub(super) enum Holds {
     /// Only `pg_wal`, with segments of this cluster or with no segments.
     Wal(Option<SystemId>),
     /// Anything else.
-    Something,
+    Other,
 }
 
 /// The state of the targets before anything is written. Symlinks in the paths are resolved as far as the paths exist.
 #[derive(Debug, Clone)]
-pub(super) struct Looked {
+pub(super) struct TargetState {
     /// The data directory.
     pub(super) dir: PathBuf,
     /// The data directory's content.
-    pub(super) holds: Holds,
+    pub(super) content: DirContent,
     /// The content of the existing cluster's control file.
     pub(super) control: Option<Vec<u8>>,
     /// The PID of a server that is running in the directory.
-    pub(super) running: Option<i32>,
+    pub(super) running_pid: Option<i32>,
     /// The state of each tablespace's destination, in the order of the targets.
-    pub(super) tablespaces: Vec<LookedAt>,
+    pub(super) tablespaces: Vec<TablespaceState>,
 }
 
 /// The state of a tablespace's destination.
 #[derive(Debug, Clone)]
-pub(super) struct LookedAt {
+pub(super) struct TablespaceState {
     /// The resolved path.
     pub(super) dir: PathBuf,
     /// Whether the directory is empty.
@@ -78,7 +78,7 @@ pub(super) struct LookedAt {
 
 /// The state from which a restore starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Begin {
+pub enum StartMode {
     /// The directory is empty.
     Fresh,
     /// The directory holds an interrupted restore.
@@ -93,7 +93,7 @@ pub struct Plan {
     /// The data directory.
     pub dir: PathBuf,
     /// The state from which the restore starts.
-    pub begin: Begin,
+    pub begin: StartMode,
     /// Tablespaces outside the data directory.
     pub tablespaces: Vec<TablespaceTarget>,
     /// The control file of the replaced cluster. If it is unchanged later, no server has run there since.
@@ -119,7 +119,7 @@ pub(super) fn targets_of(
     let outside: Vec<&Tablespace> = manifest.tablespaces.iter().filter(|t| t.is_outside()).collect();
     let mut moved: Vec<Option<PathBuf>> = vec![None; outside.len()];
     for text in mappings {
-        let (index, dir) = mapping(&outside, text)?;
+        let (index, dir) = parse_mapping(&outside, text)?;
         if let Some(other) = moved[index].replace(dir.clone())
             && other != dir
         {
@@ -146,7 +146,7 @@ pub(super) fn targets_of(
 
 /// Parses a `KEY=DIR` mapping into the tablespace's index and its destination. Names and paths may contain `=`, so
 /// every split is tried.
-fn mapping(outside: &[&Tablespace], text: &OsStr) -> Result<(usize, PathBuf), PostgresError> {
+fn parse_mapping(outside: &[&Tablespace], text: &OsStr) -> Result<(usize, PathBuf), PostgresError> {
     let bytes = text.as_bytes();
     let splits = (0..bytes.len()).filter(|index| bytes[*index] == b'=');
     let mut found = Vec::new();
@@ -208,33 +208,36 @@ pub(super) fn plan(
     manifest: &Manifest,
     request: &Request,
     mut tablespaces: Vec<TablespaceTarget>,
-    state: &Looked,
+    state: &TargetState,
 ) -> Result<Plan, PostgresError> {
     let dir = || request.dir.display().to_string();
-    if let Some(pid) = state.running {
+    if let Some(pid) = state.running_pid {
         return Err(PostgresError::Running { dir: dir(), pid });
     }
     let expected_id = manifest.system_id;
-    let begin = match (state.holds, request.in_place) {
-        (Holds::Nothing, _) => Begin::Fresh,
+    let begin = match (state.content, request.in_place) {
+        (DirContent::Empty, _) => StartMode::Fresh,
         (_, false) => return Err(PostgresError::NotEmpty { dir: dir() }),
-        (Holds::Something, true) => return Err(PostgresError::Foreign { dir: dir() }),
-        (Holds::Unfinished(found_id) | Holds::Cluster(found_id) | Holds::Wal(Some(found_id)), true)
-            if found_id != expected_id =>
-        {
+        (DirContent::Other, true) => return Err(PostgresError::Foreign { dir: dir() }),
+        (
+            DirContent::Unfinished(found_id)
+            | DirContent::Cluster(found_id)
+            | DirContent::Wal(Some(found_id)),
+            true,
+        ) if found_id != expected_id => {
             return Err(PostgresError::OtherCluster {
                 dir: dir(),
                 theirs: found_id,
                 ours: expected_id,
             });
         }
-        (Holds::Unfinished(_), true) => Begin::Resume,
-        (Holds::Cluster(_) | Holds::Wal(_), true) => Begin::Replace,
+        (DirContent::Unfinished(_), true) => StartMode::Resume,
+        (DirContent::Cluster(_) | DirContent::Wal(_), true) => StartMode::Replace,
     };
     check_nesting(request, &tablespaces, state)?;
     for (target, found) in tablespaces.iter_mut().zip(&state.tablespaces) {
         // In an in-place restore, the target of the directory's own link is part of the replaced cluster.
-        let is_replaced = begin != Begin::Fresh && found.is_linked;
+        let is_replaced = begin != StartMode::Fresh && found.is_linked;
         target.in_use = !found.is_empty;
         if target.in_use && !is_replaced {
             return Err(PostgresError::TablespaceNotEmpty {
@@ -255,7 +258,7 @@ pub(super) fn plan(
 fn check_nesting(
     request: &Request,
     tablespaces: &[TablespaceTarget],
-    state: &Looked,
+    state: &TargetState,
 ) -> Result<(), PostgresError> {
     let dirs = tablespaces.iter().map(|target| &target.dir);
     let resolved = state.tablespaces.iter().map(|found| &found.dir);
@@ -321,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn tablespaces_stay_or_go_where_they_are_sent() {
+    fn tablespaces_keep_their_location_unless_mapped() {
         assert_eq!(dirs(&[]).unwrap(), ["/srv/ts", "/srv/other", "/srv/third"]);
         assert_eq!(
             dirs(&["x=/new", "a=b=/n=w", "/srv/third=/srv/third"]).unwrap(),
@@ -346,14 +349,14 @@ mod tests {
         assert!(message.contains("a=b (16385, at /srv/other)"), "{message}");
     }
 
-    fn looked(content: Holds) -> Looked {
-        Looked {
+    fn target_state(content: DirContent) -> TargetState {
+        TargetState {
             dir: "/pg".into(),
-            holds: content,
+            content,
             control: None,
-            running: None,
+            running_pid: None,
             tablespaces: ["/srv/ts", "/srv/other", "/srv/third"]
-                .map(|dir| LookedAt {
+                .map(|dir| TablespaceState {
                     dir: dir.into(),
                     is_empty: true,
                     is_linked: false,
@@ -362,49 +365,49 @@ mod tests {
         }
     }
 
-    fn decide(in_place: bool, state: &Looked) -> Result<Begin, PostgresError> {
+    fn decide(in_place: bool, state: &TargetState) -> Result<StartMode, PostgresError> {
         let (backup, request) = (backup(), request(&[], in_place));
         let targets = targets(&backup, &request)?;
         plan(&backup, &request, targets, state).map(|plan| plan.begin)
     }
 
     #[test]
-    fn only_what_is_empty_or_the_same_cluster_is_written_to() {
+    fn target_must_be_empty_or_hold_the_same_cluster() {
         let (ours, other) = (backup().system_id, SystemId(5));
         for (content, fresh, in_place) in [
-            (Holds::Nothing, Some(Begin::Fresh), Some(Begin::Fresh)),
-            (Holds::Unfinished(ours), None, Some(Begin::Resume)),
-            (Holds::Cluster(ours), None, Some(Begin::Replace)),
-            (Holds::Unfinished(other), None, None),
-            (Holds::Cluster(other), None, None),
-            (Holds::Something, None, None),
+            (DirContent::Empty, Some(StartMode::Fresh), Some(StartMode::Fresh)),
+            (DirContent::Unfinished(ours), None, Some(StartMode::Resume)),
+            (DirContent::Cluster(ours), None, Some(StartMode::Replace)),
+            (DirContent::Unfinished(other), None, None),
+            (DirContent::Cluster(other), None, None),
+            (DirContent::Other, None, None),
         ] {
-            assert_eq!(decide(false, &looked(content)).ok(), fresh, "{content:?}");
-            assert_eq!(decide(true, &looked(content)).ok(), in_place, "{content:?}");
-            let running = Looked {
-                running: Some(7),
-                ..looked(content)
+            assert_eq!(decide(false, &target_state(content)).ok(), fresh, "{content:?}");
+            assert_eq!(decide(true, &target_state(content)).ok(), in_place, "{content:?}");
+            let running = TargetState {
+                running_pid: Some(7),
+                ..target_state(content)
             };
             assert_eq!(decide(true, &running).unwrap_err().kind(), ErrorKind::Conflict);
         }
     }
 
     #[test]
-    fn a_tablespace_in_use_is_refused_unless_it_is_the_clusters_own() {
+    fn nonempty_tablespace_is_refused_unless_the_cluster_links_to_it() {
         let ours = backup().system_id;
         let used = |content, is_linked| {
-            let mut state = looked(content);
+            let mut state = target_state(content);
             state.tablespaces[1].is_empty = false;
             state.tablespaces[1].is_linked = is_linked;
             state
         };
-        assert!(decide(true, &used(Holds::Cluster(ours), true)).is_ok());
-        assert!(decide(true, &used(Holds::Cluster(ours), false)).is_err());
-        assert!(decide(true, &used(Holds::Nothing, true)).is_err());
+        assert!(decide(true, &used(DirContent::Cluster(ours), true)).is_ok());
+        assert!(decide(true, &used(DirContent::Cluster(ours), false)).is_err());
+        assert!(decide(true, &used(DirContent::Empty, true)).is_err());
     }
 
     #[test]
-    fn targets_never_lie_in_each_other() {
+    fn nested_targets_are_refused() {
         for (index, real) in [
             (0, "/pg/ts"),
             (0, "/"),
@@ -412,7 +415,7 @@ mod tests {
             (1, "/srv/ts"),
             (2, "/srv/ts/x/y"),
         ] {
-            let mut state = looked(Holds::Nothing);
+            let mut state = target_state(DirContent::Empty);
             state.tablespaces[index].dir = real.into();
             assert_eq!(
                 decide(false, &state).unwrap_err().kind(),
@@ -420,7 +423,7 @@ mod tests {
                 "{real}"
             );
         }
-        let mut sibling = looked(Holds::Nothing);
+        let mut sibling = target_state(DirContent::Empty);
         sibling.tablespaces[0].dir = "/pg2".into();
         assert!(decide(false, &sibling).is_ok());
     }

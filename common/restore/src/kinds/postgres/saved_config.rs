@@ -15,15 +15,15 @@ use std::{
     path::{Path, PathBuf},
 };
 
-const INDEX: &str = "configuration.json";
+const INDEX_FILE: &str = "configuration.json";
 /// Maximum number of unreadable files that are listed, and maximum number of characters per entry.
-const UNREAD_NAMED: usize = 10;
+const UNREAD_LISTED_MAX: usize = 10;
 const UNREAD_LEN_MAX: usize = 500;
-pub(super) const MAIN: &str = "postgresql.conf";
+pub(super) const MAIN_CONF: &str = "postgresql.conf";
 /// Each setting that names a file, with the name under which the file is saved and its syntax. TLS files have no
 /// syntax.
-pub(super) const FILES: [(&str, &str, Option<ConfigSyntax>); 8] = [
-    ("config_file", MAIN, Some(ConfigSyntax::Settings)),
+pub(super) const FILE_SETTINGS: [(&str, &str, Option<ConfigSyntax>); 8] = [
+    ("config_file", MAIN_CONF, Some(ConfigSyntax::Settings)),
     ("hba_file", "pg_hba.conf", Some(ConfigSyntax::Access)),
     ("ident_file", "pg_ident.conf", Some(ConfigSyntax::Access)),
     ("ssl_cert_file", "ssl_cert_file.pem", None),
@@ -33,7 +33,8 @@ pub(super) const FILES: [(&str, &str, Option<ConfigSyntax>); 8] = [
     ("ssl_dh_params_file", "ssl_dh_params_file.pem", None),
 ];
 /// Settings that would make a restored copy write to the original server's locations.
-pub(super) const LOCATIONS: [&str; 3] = ["data_directory", "external_pid_file", "stats_temp_directory"];
+pub(super) const LOCATION_SETTINGS: [&str; 3] =
+    ["data_directory", "external_pid_file", "stats_temp_directory"];
 
 /// The paths of a server's configuration files.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -47,7 +48,7 @@ pub struct ConfigPaths {
 impl ConfigPaths {
     /// The settings to query from the server.
     pub fn settings() -> impl Iterator<Item = &'static str> {
-        FILES.into_iter().map(|(setting, ..)| setting)
+        FILE_SETTINGS.into_iter().map(|(setting, ..)| setting)
     }
 }
 
@@ -69,7 +70,7 @@ impl SavedConfig {
         let (view, data) = (OwnerView::of(owner), &paths.data_directory);
         let config_dir = paths.files.get("config_file")?.parent()?;
         let (mut contents, mut unread, mut is_needed) = (BTreeMap::new(), Vec::new(), false);
-        for (setting, name, syntax) in FILES {
+        for (setting, name, syntax) in FILE_SETTINGS {
             let Some(path) = paths.files.get(setting).filter(|path| path.is_absolute()) else {
                 continue;
             };
@@ -92,13 +93,13 @@ impl SavedConfig {
                 }
             }
         }
-        if let Some(Ok(main)) = contents.get(MAIN).map(|text| SettingsFile::parse(text)) {
-            let mut names = LOCATIONS.into_iter().chain(["hba_file", "ident_file"]);
+        if let Some(Ok(main)) = contents.get(MAIN_CONF).map(|text| SettingsFile::parse(text)) {
+            let mut names = LOCATION_SETTINGS.into_iter().chain(["hba_file", "ident_file"]);
             is_needed |= names.any(|name| main.get(name).is_some());
         }
         let unread = unread
             .iter()
-            .take(UNREAD_NAMED)
+            .take(UNREAD_LISTED_MAX)
             .map(|text| text.chars().take(UNREAD_LEN_MAX).collect())
             .collect();
         is_needed.then_some(Self {
@@ -113,7 +114,8 @@ impl SavedConfig {
     /// # Errors
     /// For a path that is not UTF-8.
     pub fn into_files(mut self) -> serde_json::Result<BTreeMap<&'static str, Vec<u8>>> {
-        self.contents.insert(INDEX, serde_json::to_vec_pretty(&self)?);
+        self.contents
+            .insert(INDEX_FILE, serde_json::to_vec_pretty(&self)?);
         Ok(self.contents)
     }
 
@@ -121,12 +123,12 @@ impl SavedConfig {
     pub(super) fn read(opener: &mut BlobOpener, snapshot: &Snapshot) -> Result<Option<Self>> {
         let mut file =
             |name: &str| snapshot.read_small(opener, format!("{BACKUP}/{name}").as_bytes(), PG_SETTINGS_MAX);
-        let Some(index) = file(INDEX)? else {
+        let Some(index) = file(INDEX_FILE)? else {
             return Ok(None);
         };
         let mut this: Self = serde_json::from_slice(&index)
-            .map_err(|error| PostgresError::bad(format!("its {INDEX}: {error}")))?;
-        for (_, name, _) in FILES {
+            .map_err(|error| PostgresError::bad(format!("its {INDEX_FILE}: {error}")))?;
+        for (_, name, _) in FILE_SETTINGS {
             this.contents.extend(file(name)?.map(|bytes| (name, bytes)));
         }
         Ok(Some(this))

@@ -14,13 +14,13 @@ mod start_log;
 use super::{DataDir, wal::replay_end};
 use crate::{
     RestoreError, Result,
-    error::postgres::{PostgresError, program_dirs::packaged},
+    error::postgres::{PostgresError, program_dirs::package_bin_dirs},
 };
 use holdfast_core::limits::PG_HISTORY_MAX;
 use holdfast_postgres::{Branch, CONTROL_FILE_LEN, ControlFile, DbState, Lsn, TimelineHistory, TimelineId};
 use process::is_running;
 use run_as::{Network, RunAs};
-use start_log::{LOG, StartLog, TAIL};
+use start_log::{LOG, QUOTED_LEN_MAX, StartLog};
 use std::{
     collections::BTreeSet,
     env,
@@ -33,15 +33,15 @@ use std::{
 };
 
 const PID_FILE: &str = "postmaster.pid";
-const CONTROL: &str = "global/pg_control";
+const CONTROL_FILE: &str = "global/pg_control";
 /// Interval between checks of the server's state.
-const PAUSE: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The timeout for `pg_ctl`. It is very long because replay may take days, and a server that exits is noticed anyway.
-const SECONDS: &str = "8640000";
+const PG_CTL_TIMEOUT_SECS: &str = "8640000";
 /// Maximum number of bytes read from `postmaster.pid`.
-const PID_MAX: usize = 4096;
+const PID_FILE_LEN_MAX: usize = 4096;
 /// How often to read the control file while its checksum is wrong. The server may be writing it.
-const TRIES: usize = 20;
+const CONTROL_READ_ATTEMPTS: usize = 20;
 
 /// A request to start a server.
 #[derive(Debug, Clone)]
@@ -123,17 +123,17 @@ pub fn start(start: &Start, mut on_progress: impl FnMut(Lsn) -> bool) -> Result<
     loop {
         let control = control_file(dir)?;
         let reached = control.recovery.min_lsn.max(control.checkpoint.redo);
-        let exit_status = pg_ctl.try_wait().map_err(io("wait for", &bin))?;
+        let exit_status = pg_ctl.try_wait().map_err(io_error("wait for", &bin))?;
         // `pg_ctl` exits once the server answers queries or has exited.
         failed |= exit_status.is_some_and(|status| !status.success());
         let is_readable =
             start.until == Until::Reading || (start.until == Until::Paused && logs.has_paused(dir)?);
-        match (exit_status.is_some(), state_of(dir)?) {
+        match (exit_status.is_some(), read_state(dir)?) {
             // A server reports "ready" as soon as it answers queries, so also check that recovery has ended.
-            (true, Some(State::Ready)) if control.state == DbState::InProduction => {
-                return replay_end::check(ready(dir, &control, &old_timelines, log)?, last_commit);
+            (true, Some(PidFileState::Ready)) if control.state == DbState::InProduction => {
+                return replay_end::check(describe_ready(dir, &control, &old_timelines, log)?, last_commit);
             }
-            (true, Some(State::Ready | State::Standby)) if is_readable => {
+            (true, Some(PidFileState::Ready | PidFileState::Standby)) if is_readable => {
                 return Ok(Started {
                     state: ServerState::Reading,
                     timeline: control
@@ -154,8 +154,10 @@ pub fn start(start: &Start, mut on_progress: impl FnMut(Lsn) -> bool) -> Result<
                     log,
                 });
             }
-            (true, None) => return Err(ended(start, dir, &logs, &complaint(&mut pg_ctl))),
-            (true, Some(_)) if failed => return Err(ended(start, dir, &logs, &complaint(&mut pg_ctl))),
+            (true, None) => return Err(start_failure(start, dir, &logs, &pg_ctl_stderr(&mut pg_ctl))),
+            (true, Some(_)) if failed => {
+                return Err(start_failure(start, dir, &logs, &pg_ctl_stderr(&mut pg_ctl)));
+            }
             _ => {}
         }
         if !on_progress(reached) {
@@ -164,7 +166,7 @@ pub fn start(start: &Start, mut on_progress: impl FnMut(Lsn) -> bool) -> Result<
             let _ = pg_ctl.wait();
             return Err(RestoreError::Interrupted);
         }
-        thread::park_timeout(PAUSE);
+        thread::park_timeout(POLL_INTERVAL);
     }
 }
 
@@ -172,16 +174,16 @@ pub fn start(start: &Start, mut on_progress: impl FnMut(Lsn) -> bool) -> Result<
 #[must_use]
 pub fn programs(major: u32, owner: RunAs) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
-    let candidates = packaged(major)
+    let candidates = package_bin_dirs(major)
         .into_iter()
         .map(PathBuf::from)
         .chain(env::split_paths(&path));
     candidates
         .filter(|dir| dir.is_absolute())
-        .find(|dir| is_of(dir, major, owner))
+        .find(|dir| has_version(dir, major, owner))
 }
 
-fn is_of(dir: &Path, major: u32, owner: RunAs) -> bool {
+fn has_version(dir: &Path, major: u32, owner: RunAs) -> bool {
     if !dir.join("pg_ctl").is_file() {
         return false;
     }
@@ -189,11 +191,11 @@ fn is_of(dir: &Path, major: u32, owner: RunAs) -> bool {
         .command(&dir.join("postgres"), Network::Shared)
         .arg("--version")
         .output();
-    result.is_ok_and(|output| major_in(&String::from_utf8_lossy(&output.stdout)) == Some(major))
+    result.is_ok_and(|output| parse_major_version(&String::from_utf8_lossy(&output.stdout)) == Some(major))
 }
 
 /// Parses the major version from the output of `postgres --version`.
-fn major_in(text: &str) -> Option<u32> {
+fn parse_major_version(text: &str) -> Option<u32> {
     let number = text.strip_prefix("postgres (PostgreSQL) ")?;
     let digits = number.find(|c: char| !c.is_ascii_digit()).unwrap_or(number.len());
     number[..digits].parse().ok()
@@ -202,7 +204,14 @@ fn major_in(text: &str) -> Option<u32> {
 fn launch(start: &Start, bin: &Path, owner: RunAs, log: &Path) -> Result<Child> {
     let program = bin.join("pg_ctl");
     let mut command = owner.command(&program, start.network);
-    command.args(["start", "--wait", "--silent", "--timeout", SECONDS, "--pgdata"]);
+    command.args([
+        "start",
+        "--wait",
+        "--silent",
+        "--timeout",
+        PG_CTL_TIMEOUT_SECS,
+        "--pgdata",
+    ]);
     command.arg(&start.dir).arg("--log").arg(log);
     // Force `data_directory`, so that no setting or option can start another cluster.
     let dir = start.dir.display().to_string().replace('\'', r"'\''");
@@ -225,12 +234,12 @@ fn launch(start: &Start, bin: &Path, owner: RunAs, log: &Path) -> Result<Child> 
     // The owner may have no access to this process's working directory.
     command.current_dir(&start.dir);
     command.stdout(Stdio::null()).stderr(Stdio::piped());
-    command.spawn().map_err(io("run", &program))
+    command.spawn().map_err(io_error("run", &program))
 }
 
 /// The state in `postmaster.pid`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum State {
+enum PidFileState {
     Starting,
     Standby,
     Ready,
@@ -238,8 +247,8 @@ enum State {
 }
 
 /// The server's state, or `None` if no server is running. A killed server leaves a stale file.
-fn state_of(dir: &DataDir) -> Result<Option<State>> {
-    let Some(bytes) = dir.read(PID_FILE, PID_MAX)? else {
+fn read_state(dir: &DataDir) -> Result<Option<PidFileState>> {
+    let Some(bytes) = dir.read(PID_FILE, PID_FILE_LEN_MAX)? else {
         return Ok(None);
     };
     let text = String::from_utf8_lossy(&bytes);
@@ -247,41 +256,41 @@ fn state_of(dir: &DataDir) -> Result<Option<State>> {
     let is_gone = pid
         .and_then(rustix::process::Pid::from_raw)
         .is_some_and(|pid| !is_running(pid));
-    Ok((!is_gone).then(|| state_in(&text)))
+    Ok((!is_gone).then(|| parse_state(&text)))
 }
 
 /// Parses the state in the eighth line. That line is written last, so a file without it means that the server is
 /// starting.
-fn state_in(text: &str) -> State {
+fn parse_state(text: &str) -> PidFileState {
     match text.lines().nth(7).map(str::trim) {
-        Some("ready") => State::Ready,
-        Some("standby") => State::Standby,
-        Some("stopping") => State::Stopping,
-        _ => State::Starting,
+        Some("ready") => PidFileState::Ready,
+        Some("standby") => PidFileState::Standby,
+        Some("stopping") => PidFileState::Stopping,
+        _ => PidFileState::Starting,
     }
 }
 
 fn control_file(dir: &DataDir) -> Result<ControlFile> {
-    let mut tries = TRIES;
+    let mut tries = CONTROL_READ_ATTEMPTS;
     loop {
-        let bytes = dir.read(CONTROL, CONTROL_FILE_LEN + 1)?.unwrap_or_default();
+        let bytes = dir.read(CONTROL_FILE, CONTROL_FILE_LEN + 1)?.unwrap_or_default();
         match ControlFile::decode(&bytes) {
             Ok(control) => return Ok(control),
             Err(_) if tries > 1 => tries -= 1,
             Err(source) => {
                 return Err(PostgresError::File {
-                    what: dir.shown(CONTROL),
+                    what: dir.display_path(CONTROL_FILE),
                     source,
                 }
                 .into());
             }
         }
-        thread::park_timeout(PAUSE / 10);
+        thread::park_timeout(POLL_INTERVAL / 10);
     }
 }
 
 /// Describes a server that accepts writes. If it was promoted, the new timeline's history gives the position.
-fn ready(
+fn describe_ready(
     dir: &DataDir,
     control: &ControlFile,
     old_timelines: &BTreeSet<TimelineId>,
@@ -291,7 +300,7 @@ fn ready(
     // came from other servers.
     let new = histories(dir)?.difference(old_timelines).max().copied();
     let (timeline, branch) = match new {
-        Some(timeline) => (timeline, history(dir, timeline)?),
+        Some(timeline) => (timeline, branch_point(dir, timeline)?),
         None => (control.checkpoint.timeline, None),
     };
     Ok(Started {
@@ -318,30 +327,30 @@ fn histories(dir: &DataDir) -> Result<BTreeSet<TimelineId>> {
 }
 
 /// The point at which a timeline branched from its parent.
-fn history(dir: &DataDir, timeline: TimelineId) -> Result<Option<Branch>> {
+fn branch_point(dir: &DataDir, timeline: TimelineId) -> Result<Option<Branch>> {
     let (dir, name) = (dir.wal()?, format!("{:08X}.history", timeline.get()));
     let bytes = dir.read(&name, PG_HISTORY_MAX + 1)?.unwrap_or_default();
     let history = TimelineHistory::parse(timeline, &bytes).map_err(|source| PostgresError::File {
-        what: dir.shown(&name),
+        what: dir.display_path(&name),
         source,
     })?;
     Ok(history.branches().last().cloned())
 }
 
 /// The error output of `pg_ctl`, which has exited.
-fn complaint(pg_ctl: &mut Child) -> String {
+fn pg_ctl_stderr(pg_ctl: &mut Child) -> String {
     let mut bytes = Vec::new();
     if let Some(pipe) = pg_ctl.stderr.take()
         && rustix::io::ioctl_fionbio(&pipe, true).is_ok()
     {
         // A read error means that no more output is available.
-        let _ = pipe.take(TAIL).read_to_end(&mut bytes);
+        let _ = pipe.take(QUOTED_LEN_MAX).read_to_end(&mut bytes);
     }
     String::from_utf8_lossy(&bytes).into_owned()
 }
 
 /// The error for a server that exited during its start, with the end of its log.
-fn ended(start: &Start, dir: &DataDir, logs: &StartLog, stderr: &str) -> RestoreError {
+fn start_failure(start: &Start, dir: &DataDir, logs: &StartLog, stderr: &str) -> RestoreError {
     let (log, output) = logs.collected(dir, &start.dir).unwrap_or_else(|| {
         let output = logs
             .printed(dir)
@@ -359,7 +368,7 @@ fn ended(start: &Start, dir: &DataDir, logs: &StartLog, stderr: &str) -> Restore
 }
 
 /// Returns a function that wraps an I/O error on `path`.
-fn io(doing: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> RestoreError {
+fn io_error(doing: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> RestoreError {
     let what = path.display().to_string();
     move |source| RestoreError::Io { doing, what, source }
 }
@@ -370,7 +379,7 @@ mod tests {
     use crate::kinds::postgres::wal::directory::NAME as WAL;
 
     #[test]
-    fn versions_are_told_apart() {
+    fn major_version_is_parsed() {
         for (text, major) in [
             ("postgres (PostgreSQL) 15.13 (Debian 15.13-0+deb12u1)\n", Some(15)),
             ("postgres (PostgreSQL) 17\n", Some(17)),
@@ -378,26 +387,26 @@ mod tests {
             ("postgres (EnterpriseDB) 15.1\n", None),
             ("", None),
         ] {
-            assert_eq!(major_in(text), major, "{text:?}");
+            assert_eq!(parse_major_version(text), major, "{text:?}");
         }
     }
 
     #[test]
-    fn a_server_without_its_last_line_starts() {
+    fn pid_file_without_state_line_means_starting() {
         let lines = "42\n/srv/pg\n1764288000\n5432\n/tmp\n\n  5432001         3\n";
-        assert_eq!(state_in(lines), State::Starting);
+        assert_eq!(parse_state(lines), PidFileState::Starting);
         for (word, state) in [
-            ("starting", State::Starting),
-            ("standby ", State::Standby),
-            ("ready   ", State::Ready),
-            ("stopping", State::Stopping),
+            ("starting", PidFileState::Starting),
+            ("standby ", PidFileState::Standby),
+            ("ready   ", PidFileState::Ready),
+            ("stopping", PidFileState::Stopping),
         ] {
-            assert_eq!(state_in(&format!("{lines}{word}\n")), state);
+            assert_eq!(parse_state(&format!("{lines}{word}\n")), state);
         }
     }
 
     #[test]
-    fn the_newest_history_says_where_its_timeline_began() {
+    fn newest_history_file_gives_the_branch_point() {
         let temporary = tempfile::tempdir().unwrap();
         let wal = temporary.path().join(WAL);
         std::fs::create_dir(&wal).unwrap();
@@ -412,13 +421,13 @@ mod tests {
         );
         write("x.history", "");
         assert_eq!(histories(dir).unwrap().pop_last(), Some(timeline(10)));
-        let branch = history(dir, timeline(10)).unwrap().unwrap();
+        let branch = branch_point(dir, timeline(10)).unwrap().unwrap();
         assert_eq!(branch.reason, "before 2026-11-27");
         assert_eq!(branch.left_at.to_string(), "0/5000148");
     }
 
     #[test]
-    fn what_its_owner_puts_in_the_place_of_a_servers_files_is_not_told() {
+    fn symlinks_and_fifos_in_place_of_server_files_leak_nothing() {
         let temporary = tempfile::tempdir().unwrap();
         let (path, secret) = (temporary.path().join("data"), temporary.path().join("secret"));
         for dir in ["global", WAL] {
@@ -436,7 +445,7 @@ mod tests {
         let dir = &DataDir::open(&path).unwrap();
         let timeline = TimelineId::new(2).unwrap();
         let history_name = format!("{WAL}/00000002.history");
-        let names = [LOG, PID_FILE, CONTROL, &history_name];
+        let names = [LOG, PID_FILE, CONTROL_FILE, &history_name];
         let pipe = |at: &Path| {
             use rustix::fs::{CWD, FileType, Mode, mknodat};
             mknodat(CWD, at, FileType::Fifo, Mode::RWXU, 0).unwrap();
@@ -445,11 +454,11 @@ mod tests {
         for replace in [&link as &dyn Fn(&Path), &pipe] {
             names.iter().for_each(|name| replace(&path.join(name)));
             let messages = [
-                ended(&start, dir, &StartLog::default(), "").to_string(),
-                format!("{:?}", ended(&start, dir, &StartLog::default(), "")),
-                state_of(dir).unwrap_err().to_string(),
+                start_failure(&start, dir, &StartLog::default(), "").to_string(),
+                format!("{:?}", start_failure(&start, dir, &StartLog::default(), "")),
+                read_state(dir).unwrap_err().to_string(),
                 control_file(dir).unwrap_err().to_string(),
-                history(dir, timeline).unwrap_err().to_string(),
+                branch_point(dir, timeline).unwrap_err().to_string(),
             ];
             assert!(
                 !messages.iter().any(|messages| messages.contains("root's")),

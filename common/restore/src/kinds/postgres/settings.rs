@@ -1,10 +1,10 @@
 //! Writes the configuration with which a restored cluster starts and recovers.
 
 use super::{
-    Begin, Note, Plan, SavedConfig,
+    Note, Plan, SavedConfig, StartMode,
     files::{self, Owner},
     plan::owner_view::OwnerView,
-    saved_config::{FILES, LOCATIONS, MAIN},
+    saved_config::{FILE_SETTINGS, LOCATION_SETTINGS, MAIN_CONF},
 };
 use crate::{Result, error::postgres::PostgresError};
 use holdfast_core::limits::PG_SETTINGS_MAX;
@@ -15,17 +15,17 @@ use rustix::fs::{self, AtFlags};
 use std::{os::fd::BorrowedFd, path::Path};
 
 /// The file that `ALTER SYSTEM` writes. Its settings override those in other files.
-const AUTO: &[u8] = b"postgresql.auto.conf";
+const AUTO_CONF: &[u8] = b"postgresql.auto.conf";
 
 /// Configures a data directory whose files have been restored.
-pub(super) struct Settings<'s> {
+pub(super) struct ConfigWriter<'s> {
     pub(super) dir: BorrowedFd<'s>,
     pub(super) plan: &'s Plan,
     pub(super) owner: Owner,
     pub(super) notes: &'s mut Vec<Note>,
 }
 
-impl Settings<'_> {
+impl ConfigWriter<'_> {
     /// Installs the saved configuration, detaches a copy from the original server, and sets the recovery target.
     pub(super) fn write(
         mut self,
@@ -33,20 +33,20 @@ impl Settings<'_> {
         recovery: Option<&Recovery>,
         limits: Option<StandbyLimits>,
     ) -> Result<()> {
-        let found = files::read(self.dir, AUTO, PG_SETTINGS_MAX)?;
-        if found.is_none() && fs::statat(self.dir, AUTO, AtFlags::SYMLINK_NOFOLLOW).is_ok() {
+        let found = files::read(self.dir, AUTO_CONF, PG_SETTINGS_MAX)?;
+        if found.is_none() && fs::statat(self.dir, AUTO_CONF, AtFlags::SYMLINK_NOFOLLOW).is_ok() {
             return Err(
                 PostgresError::bad("its postgresql.auto.conf is not a regular file or is too large").into(),
             );
         }
-        let mut auto = SettingsFile::parse(&found.unwrap_or_default()).map_err(bad)?;
+        let mut auto = SettingsFile::parse(&found.unwrap_or_default()).map_err(invalid_settings)?;
         match saved {
-            Some(saved) if self.is_at_home(saved) => self.use_hosts_files(saved)?,
+            Some(saved) if self.is_original_location(saved) => self.use_host_config(saved)?,
             Some(saved) => self.install(saved, &mut auto)?,
             None => {}
         }
-        let main = self.main()?;
-        let adjustments = adjust_settings(&mut auto, &main, recovery, limits).map_err(bad)?;
+        let main = self.read_main_conf()?;
+        let adjustments = adjust_settings(&mut auto, &main, recovery, limits).map_err(invalid_settings)?;
         for limit in adjustments.raised {
             self.note(
                 format!(
@@ -66,16 +66,16 @@ impl Settings<'_> {
                 "set it again with ALTER SYSTEM once this server has standbys",
             );
         }
-        files::write(self.dir, AUTO, auto.render(), self.owner)
+        files::write(self.dir, AUTO_CONF, auto.render(), self.owner)
     }
 
     /// Reads `postgresql.conf` with its includes, as the server will.
-    fn main(&mut self) -> Result<SettingsFile> {
+    fn read_main_conf(&mut self) -> Result<SettingsFile> {
         let view = OwnerView::of(self.owner.run_as());
-        let flat = FlatConfig::read(&self.plan.dir.join(MAIN), ConfigSyntax::Settings, &view);
+        let flat = FlatConfig::read(&self.plan.dir.join(MAIN_CONF), ConfigSyntax::Settings, &view);
         // The owner may be unable to reach the directory by this path, for example in a container's volume.
         let text = if flat.files.is_empty() {
-            files::read(self.dir, MAIN.as_bytes(), PG_SETTINGS_MAX)?
+            files::read(self.dir, MAIN_CONF.as_bytes(), PG_SETTINGS_MAX)?
         } else {
             Some(flat.text)
         };
@@ -85,35 +85,36 @@ impl Settings<'_> {
                 "start the server through its service, or with the server option -c config_file=FILE",
             );
         }
-        Ok(SettingsFile::parse(&text.unwrap_or_default()).map_err(bad)?)
+        Ok(SettingsFile::parse(&text.unwrap_or_default()).map_err(invalid_settings)?)
     }
 
     /// Whether the cluster is restored to its original location and its configuration still exists there. If the data
     /// directory was empty, the files must also equal the saved ones, because they could be the defaults of a new
     /// installation.
-    fn is_at_home(&self, saved: &SavedConfig) -> bool {
-        is_same(&self.plan.dir, &saved.paths.data_directory)
+    fn is_original_location(&self, saved: &SavedConfig) -> bool {
+        is_same_path(&self.plan.dir, &saved.paths.data_directory)
             && SavedConfig::collect(saved.paths.clone(), self.owner.run_as()).is_some_and(|current| {
-                current.contents.contains_key(MAIN)
+                current.contents.contains_key(MAIN_CONF)
                     && current.unread.iter().all(|file| saved.unread.contains(file))
-                    && (self.plan.begin != Begin::Fresh || current.contents == saved.contents)
+                    && (self.plan.begin != StartMode::Fresh || current.contents == saved.contents)
             })
     }
 
     /// Makes `pg_ctl -D` use the same configuration as the host's service.
-    fn use_hosts_files(&mut self, saved: &SavedConfig) -> Result<()> {
+    fn use_host_config(&mut self, saved: &SavedConfig) -> Result<()> {
         let paths = &saved.paths;
         let Some(main) = paths
             .files
             .get("config_file")
-            .filter(|main| !is_same(main, &self.plan.dir.join(MAIN)))
+            .filter(|main| !is_same_path(main, &self.plan.dir.join(MAIN_CONF)))
         else {
             return Ok(());
         };
         let mut file = SettingsFile::default();
         for setting in ["hba_file", "ident_file"] {
             if let Some(path) = paths.files.get(setting) {
-                file.set(setting, &path.to_string_lossy()).map_err(bad)?;
+                file.set(setting, &path.to_string_lossy())
+                    .map_err(invalid_settings)?;
             }
         }
         // Avoid an include cycle if the host's file already includes the one in the data directory.
@@ -121,17 +122,18 @@ impl Settings<'_> {
         if flat
             .files
             .iter()
-            .any(|read| is_same(read, &self.plan.dir.join(MAIN)))
+            .any(|read| is_same_path(read, &self.plan.dir.join(MAIN_CONF)))
         {
             return Ok(());
         }
-        file.set("include", &main.to_string_lossy()).map_err(bad)?;
+        file.set("include", &main.to_string_lossy())
+            .map_err(invalid_settings)?;
         self.note(
             format!("the server uses the current {}", main.display()),
             "to see the configuration at the time of the backup, run: holdfastctl ls SOURCE@SNAPSHOT \
              /postgresql/backup",
         );
-        self.replace(MAIN, file.render())
+        self.replace(MAIN_CONF, file.render())
     }
 
     /// Writes the saved configuration into the data directory, which makes it self-contained.
@@ -142,14 +144,14 @@ impl Settings<'_> {
                 "provide it before the server starts",
             );
         }
-        let Some(main) = saved.contents.get(MAIN) else {
+        let Some(main) = saved.contents.get(MAIN_CONF) else {
             return Ok(());
         };
-        let mut main = SettingsFile::parse(main).map_err(bad)?;
-        let mut removed = LOCATIONS.to_vec();
+        let mut main = SettingsFile::parse(main).map_err(invalid_settings)?;
+        let mut removed = LOCATION_SETTINGS.to_vec();
         let mut tls_files = Vec::new();
-        for (setting, name, syntax) in FILES {
-            if let Some(bytes) = saved.contents.get(name).filter(|_| name != MAIN) {
+        for (setting, name, syntax) in FILE_SETTINGS {
+            if let Some(bytes) = saved.contents.get(name).filter(|_| name != MAIN_CONF) {
                 self.replace(name, bytes)?;
                 removed.push(setting);
                 tls_files.extend(syntax.is_none().then_some((setting, name)));
@@ -158,14 +160,14 @@ impl Settings<'_> {
         main.remove(|name| removed.contains(&name));
         auto.remove(|name| removed.contains(&name));
         for (setting, name) in tls_files {
-            main.set(setting, name).map_err(bad)?;
+            main.set(setting, name).map_err(invalid_settings)?;
         }
         self.note(
             format!("the original server's configuration is now in {}: postgresql.conf, pg_hba.conf and \
                  pg_ident.conf, with all included files", self.plan.dir.display()),
             "a service that reads /etc/postgresql does not use these files: copy the settings there before it starts this server",
         );
-        self.replace(MAIN, main.render())
+        self.replace(MAIN_CONF, main.render())
     }
 
     /// Writes a file. An existing file with different content is kept as `NAME.original`.
@@ -195,11 +197,11 @@ impl Settings<'_> {
     }
 }
 
-fn is_same(one: &Path, other: &Path) -> bool {
+fn is_same_path(one: &Path, other: &Path) -> bool {
     matches!((one.canonicalize(), other.canonicalize()), (Ok(one), Ok(other)) if one == other)
 }
 
-fn bad(source: PgError) -> PostgresError {
+fn invalid_settings(source: PgError) -> PostgresError {
     PostgresError::File {
         what: "its settings".into(),
         source,

@@ -1,6 +1,6 @@
 //! Converts the results of a cluster restore to protocol messages, so that every caller reports them in the same form.
 
-use super::{Backup, DamagedBlock, PostgresReport, ServerState, Started, Way};
+use super::{Backup, DamagedBlock, PostgresReport, RecoveryPath, ServerState, Started};
 use holdfast_proto::v1;
 
 impl PostgresReport {
@@ -54,8 +54,8 @@ impl PostgresReport {
     }
 }
 
-impl From<&Way> for v1::ClusterRecovery {
-    fn from(path: &Way) -> Self {
+impl From<&RecoveryPath> for v1::ClusterRecovery {
+    fn from(path: &RecoveryPath) -> Self {
         Self {
             timeline: path.timeline.get(),
             reaches: path.reaches.map_or_else(String::new, |last| last.to_string()),

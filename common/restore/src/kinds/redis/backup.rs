@@ -7,7 +7,7 @@ use super::{
 };
 use crate::{
     RestoreOptions, Result, StreamReader,
-    files::room_of,
+    files::disk_space_of,
     kinds::{owned_dir::Dir, postgres::RunAs},
     restorer::RestoreJob,
     target_dir,
@@ -128,11 +128,11 @@ impl Backup {
         let nearest = job
             .dir
             .ancestors()
-            .find_map(|path| target_dir::look(path, None).ok()?);
+            .find_map(|path| target_dir::open_existing(path, None).ok()?);
         let Some(dir) = nearest.filter(|_| !job.options.no_space_check) else {
             return Ok(());
         };
-        let mut space = room_of(dir.as_fd(), job.dir.as_os_str().as_bytes());
+        let mut space = disk_space_of(dir.as_fd(), job.dir.as_os_str().as_bytes());
         space.written = self.bytes;
         if space.is_exact && !space.is_enough() {
             return Err(RedisError::new(

@@ -62,7 +62,7 @@ impl<'r> DirectoryRestore<'r> {
                 "--in-place and --server-options are not supported for a Redis Cluster; restore to an empty directory",
             ));
         }
-        let existing = target_dir::look(&job.dir, job.options.allowed.as_ref())?.map(|fd| Dir {
+        let existing = target_dir::open_existing(&job.dir, job.options.allowed.as_ref())?.map(|fd| Dir {
             fd,
             path: job.dir.clone(),
         });
@@ -151,7 +151,7 @@ impl<'r> DirectoryRestore<'r> {
 
     pub fn execute(&self, job: &mut RestoreJob<'_>) -> Result<Report> {
         let target = Dir {
-            fd: target_dir::make(&job.dir, target_dir::PASSAGE, job.options.allowed.as_ref())?,
+            fd: target_dir::make(&job.dir, target_dir::TRAVERSABLE, job.options.allowed.as_ref())?,
             path: job.dir.clone(),
         };
         // Some network file systems cannot lock a directory.

@@ -2,7 +2,7 @@
 
 use crate::{
     path::names,
-    pattern::{Pattern, fits, is_pattern},
+    pattern::{Pattern, is_pattern, name_matches},
 };
 use std::borrow::Cow;
 use unicode_normalization::UnicodeNormalization as _;
@@ -27,8 +27,8 @@ impl Query {
         let plain = names(text).join(&b'/');
         let path = match (is_exact, is_pattern(text)) {
             (true, _) => plain,
-            (false, true) => [b"**/", &folded(&plain)[..]].concat(),
-            (false, false) => [b"**/*", &folded(&plain)[..], b"*"].concat(),
+            (false, true) => [b"**/", &fold_case(&plain)[..]].concat(),
+            (false, false) => [b"**/*", &fold_case(&plain)[..], b"*"].concat(),
         };
         let mut dirs = names(&path);
         let is_any_depth = dirs.iter().any(|name| name == b"**");
@@ -41,36 +41,40 @@ impl Query {
     }
 
     /// Whether a path that passes through a directory with this name can match.
-    pub(super) fn may_lie_in(&self, name: &[u8]) -> bool {
+    pub(super) fn may_match_below(&self, name: &[u8]) -> bool {
         self.dirs
             .as_ref()
-            .is_none_or(|dirs| dirs.iter().any(|dir| fits(dir, name)))
+            .is_none_or(|dirs| dirs.iter().any(|dir| name_matches(dir, name)))
     }
 
     /// Whether a path that ends in this name can match.
-    pub(super) fn fits_name(&self, name: &[u8]) -> bool {
+    pub(super) fn matches_name(&self, name: &[u8]) -> bool {
         let name = self.comparable(name);
         match &self.name[..] {
             // Fast path for the common substring query, which is evaluated millions of times.
             [b'*', part @ .., b'*'] if !part.is_empty() && !is_pattern(part) => {
                 name.windows(part.len()).any(|window| window == part)
             }
-            pattern => fits(pattern, &name),
+            pattern => name_matches(pattern, &name),
         }
     }
 
-    pub(super) fn fits_path(&self, path: &[u8]) -> bool {
+    pub(super) fn matches_path(&self, path: &[u8]) -> bool {
         let step = |reached, name: &Vec<u8>| self.path.next(&reached, &self.comparable(name));
         names(path).iter().fold(self.path.start(), step).is_match()
     }
 
     fn comparable<'n>(&self, name: &'n [u8]) -> Cow<'n, [u8]> {
-        if self.is_exact { name.into() } else { folded(name) }
+        if self.is_exact {
+            name.into()
+        } else {
+            fold_case(name)
+        }
     }
 }
 
 /// Converts a name to lower case and to Unicode NFC, the form in which keyboards produce accents.
-fn folded(name: &[u8]) -> Cow<'_, [u8]> {
+fn fold_case(name: &[u8]) -> Cow<'_, [u8]> {
     match str::from_utf8(name) {
         Ok(text) if !text.is_ascii() => text
             .nfc()
@@ -89,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn parts_patterns_and_paths_fit() {
+    fn substrings_patterns_and_paths_match() {
         let path = "/srv/Tax/Erkla\u{308}rung 2025.ODS".as_bytes();
         for (text, expected) in [
             ("erklärung", true),
@@ -105,10 +109,10 @@ mod tests {
             ("/srv/Tax/Erk", false),
         ] {
             let query = Query::new(text.as_bytes());
-            assert_eq!(query.fits_path(path), expected, "{text}");
+            assert_eq!(query.matches_path(path), expected, "{text}");
             let mut components = names(path);
-            let is_reached = query.fits_name(&components.pop().unwrap())
-                && components.iter().all(|dir| query.may_lie_in(dir));
+            let is_reached = query.matches_name(&components.pop().unwrap())
+                && components.iter().all(|dir| query.may_match_below(dir));
             assert!(is_reached || !expected, "{text}");
         }
     }

@@ -14,7 +14,7 @@ use std::{
 };
 
 /// The size of each write of padding.
-const ZEROS_AT_ONCE: usize = 256 * 1024;
+const PADDING_WRITE_LEN: usize = 256 * 1024;
 
 /// The files that [`Journal::with_streamed_segments`] added.
 #[derive(Default)]
@@ -182,8 +182,8 @@ impl Journal {
         }
         if is_also_stored {
             let name = WalFile::Partial(segment).to_string();
-            let mut rest = Skipping {
-                left: streamed.filled(),
+            let mut rest = SkipWriter {
+                remaining: streamed.filled(),
                 out,
             };
             return self
@@ -192,7 +192,7 @@ impl Journal {
         }
         let len = u64::from(segment.size().bytes());
         let mut zeros =
-            io::BufReader::with_capacity(ZEROS_AT_ONCE, io::repeat(0).take(len - streamed.filled()));
+            io::BufReader::with_capacity(PADDING_WRITE_LEN, io::repeat(0).take(len - streamed.filled()));
         io::copy(&mut zeros, out)
             .and_then(|_| out.flush())
             .map_err(write_error)?;
@@ -253,15 +253,17 @@ fn segment_size_at(
 }
 
 /// Discards the first bytes that are written to it.
-struct Skipping<'s> {
-    left: u64,
+struct SkipWriter<'s> {
+    remaining: u64,
     out: &'s mut dyn Write,
 }
 
-impl Write for Skipping<'_> {
+impl Write for SkipWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let skipped = bytes.len().min(usize::try_from(self.left).unwrap_or(usize::MAX));
-        self.left -= skipped as u64;
+        let skipped = bytes
+            .len()
+            .min(usize::try_from(self.remaining).unwrap_or(usize::MAX));
+        self.remaining -= skipped as u64;
         self.out.write_all(&bytes[skipped..])?;
         Ok(bytes.len())
     }

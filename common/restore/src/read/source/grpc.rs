@@ -27,7 +27,7 @@ use std::{
 };
 
 /// Maximum delay between retries of a fetch. It is short because an operator is waiting for the restore.
-const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 
 /// Fetches the blobs of one vault from controllers, using several connections in rotation.
 pub struct GrpcSource {
@@ -36,11 +36,11 @@ pub struct GrpcSource {
     vault: VaultId,
     /// How long the controllers may be unreachable before a fetch fails.
     interruption: Duration,
-    here: Option<DirStore>,
+    local_store: Option<DirStore>,
     /// Set once the local store has failed. From then on, all blobs come from the controllers.
-    not_here: AtomicBool,
+    local_store_failed: AtomicBool,
     /// Set once a read from the local store has succeeded.
-    may_read: AtomicBool,
+    local_store_readable: AtomicBool,
     /// The only secondary store that controllers may read; empty: any store.
     only_store: String,
 }
@@ -49,8 +49,8 @@ pub struct GrpcSource {
 enum Answer {
     Blob(Fetched),
     /// The blob's location in the local store.
-    Here(Location),
-    Nothing,
+    Local(Location),
+    Absent,
 }
 
 impl GrpcSource {
@@ -71,9 +71,9 @@ impl GrpcSource {
             next: AtomicUsize::new(0),
             vault,
             interruption: INTERRUPTION_MAX,
-            here: None,
-            not_here: AtomicBool::new(false),
-            may_read: AtomicBool::new(false),
+            local_store: None,
+            local_store_failed: AtomicBool::new(false),
+            local_store_readable: AtomicBool::new(false),
             only_store: String::new(),
         })
     }
@@ -96,11 +96,11 @@ impl GrpcSource {
     /// confirms that it is the same store.
     #[must_use]
     pub fn reading(mut self, store: Option<&v1::LocalStore>) -> Self {
-        self.here = store.and_then(|reported| {
+        self.local_store = store.and_then(|reported| {
             let found = DirStore::open_read_only(Path::new(&reported.directory)).ok()?;
             (found.id().as_bytes()[..] == reported.id[..]).then_some(found)
         });
-        tracing::debug!(directly = self.here.is_some(), "how blobs are read");
+        tracing::debug!(directly = self.local_store.is_some(), "how blobs are read");
         self
     }
 
@@ -147,7 +147,7 @@ impl GrpcSource {
 
     /// Runs a call, and retries it for a limited time while the controllers are unreachable.
     async fn retry<T, F: Future<Output = Result<T>>>(&self, call: impl Fn() -> F) -> Result<T> {
-        let mut backoff = Backoff::within(self.interruption).at_most(LONGEST_PAUSE);
+        let mut backoff = Backoff::within(self.interruption).at_most(RETRY_DELAY_MAX);
         loop {
             match call().await {
                 Err(RestoreError::Fetch(fault)) => {
@@ -167,17 +167,17 @@ impl GrpcSource {
         avoid: &Bytes,
         bytes_max: usize,
     ) -> Result<Vec<Option<Fetched>>> {
-        let local = self.here.as_ref();
-        let local = local.filter(|_| avoid.is_empty() && !self.not_here.load(Ordering::Relaxed));
-        let answers = self.ask(ids, avoid, bytes_max, local).await?;
+        let local = self.local_store.as_ref();
+        let local = local.filter(|_| avoid.is_empty() && !self.local_store_failed.load(Ordering::Relaxed));
+        let answers = self.request_blobs(ids, avoid, bytes_max, local).await?;
         match local {
-            Some(store) => self.complete(store, ids, answers).await,
-            None => Ok(answers.into_iter().map(Answer::blob).collect()),
+            Some(store) => self.resolve_locally(store, ids, answers).await,
+            None => Ok(answers.into_iter().map(Answer::into_blob).collect()),
         }
     }
 
     /// Requests blobs, or their locations if a `local` store is given. Both count towards `bytes_max`.
-    async fn ask(
+    async fn request_blobs(
         &self,
         ids: &[ChunkId],
         avoid: &Bytes,
@@ -193,11 +193,11 @@ impl GrpcSource {
             only_store: self.only_store.clone(),
             read_here: local.map_or_else(Bytes::new, |store| Bytes::copy_from_slice(store.id().as_bytes())),
         };
-        self.answers(request, bytes_max).await
+        self.receive_answers(request, bytes_max).await
     }
 
     /// Sends a request and collects one answer per ID. Blobs that exceed `bytes_max` in total count as absent.
-    async fn answers(&self, request: v1::FetchRequest, bytes_max: usize) -> Result<Vec<Answer>> {
+    async fn receive_answers(&self, request: v1::FetchRequest, bytes_max: usize) -> Result<Vec<Answer>> {
         let (count, wants_locations) = (
             request.ids.len() / ChunkId::LEN,
             request.only_stored || !request.read_here.is_empty(),
@@ -217,7 +217,7 @@ impl GrpcSource {
                 }
                 let rest = remaining.checked_sub(len);
                 remaining = rest.unwrap_or(remaining);
-                answers.push(if rest.is_some() { answer } else { Answer::Nothing });
+                answers.push(if rest.is_some() { answer } else { Answer::Absent });
             }
         }
         if answers.len() == count {
@@ -233,20 +233,20 @@ impl GrpcSource {
 
     /// Reads blobs from the local store. A user who can open the store may still be denied its packs, so one probe
     /// comes first, rather than reporting a failure for every blob.
-    async fn read_here(
+    async fn read_local(
         &self,
         store: &DirStore,
         locations: &[Location],
     ) -> std::result::Result<Vec<Option<Bytes>>, StoreError> {
         if let Some(first) = locations
             .first()
-            .filter(|_| !self.may_read.load(Ordering::Relaxed))
+            .filter(|_| !self.local_store_readable.load(Ordering::Relaxed))
         {
             match store
                 .get_range(&ObjectName::pack(&first.pack), u64::from(first.offset), 1)
                 .await
             {
-                Ok(_) => self.may_read.store(true, Ordering::Relaxed),
+                Ok(_) => self.local_store_readable.store(true, Ordering::Relaxed),
                 Err(error) if error.is_denied() => return Err(error),
                 Err(_) => {}
             }
@@ -256,14 +256,14 @@ impl GrpcSource {
 
     /// Resolves the answers by reading from the local store. Blobs that are unreadable or wrong there are requested
     /// from the controllers, which look for another copy.
-    async fn complete(
+    async fn resolve_locally(
         &self,
         store: &DirStore,
         ids: &[ChunkId],
         answers: Vec<Answer>,
     ) -> Result<Vec<Option<Fetched>>> {
-        let locations: Vec<Location> = answers.iter().filter_map(Answer::here).collect();
-        let read = match self.read_here(store, &locations).await {
+        let locations: Vec<Location> = answers.iter().filter_map(Answer::location).collect();
+        let read = match self.read_local(store, &locations).await {
             Ok(read) => read,
             Err(error) => {
                 if error.is_denied() {
@@ -271,7 +271,7 @@ impl GrpcSource {
                 } else {
                     tracing::warn!(%error, "the store on this host cannot be read; the controllers are asked for everything");
                 }
-                self.not_here.store(true, Ordering::Relaxed);
+                self.local_store_failed.store(true, Ordering::Relaxed);
                 vec![None; locations.len()]
             }
         };
@@ -279,11 +279,11 @@ impl GrpcSource {
         let mut blobs = Vec::with_capacity(ids.len());
         let (mut failed_indexes, mut bytes) = (Vec::new(), 0);
         for (answer, id) in answers.into_iter().zip(ids) {
-            let Answer::Here(location) = answer else {
-                blobs.push(answer.blob());
+            let Answer::Local(location) = answer else {
+                blobs.push(answer.into_blob());
                 continue;
             };
-            let blob = read.next().flatten().filter(|blob| is_of(*id, blob));
+            let blob = read.next().flatten().filter(|blob| header_matches(*id, blob));
             if blob.is_none() {
                 failed_indexes.push(blobs.len());
                 bytes += location.len as usize;
@@ -293,9 +293,11 @@ impl GrpcSource {
         let failed_ids: Vec<ChunkId> = failed_indexes.iter().map(|index| ids[*index]).collect();
         if !failed_ids.is_empty() {
             // Accept no more bytes than were budgeted for these blobs.
-            let found = self.ask(&failed_ids, &Bytes::new(), bytes, None).await?;
+            let found = self
+                .request_blobs(&failed_ids, &Bytes::new(), bytes, None)
+                .await?;
             for (index, answer) in failed_indexes.into_iter().zip(found) {
-                blobs[index] = answer.blob();
+                blobs[index] = answer.into_blob();
             }
         }
         Ok(blobs)
@@ -317,23 +319,23 @@ impl Answer {
                     offset: fetched.offset,
                     len: fetched.len,
                 };
-                (Self::Here(location), fetched.len as usize)
+                (Self::Local(location), fetched.len as usize)
             }
-            _ => (Self::Nothing, 0),
+            _ => (Self::Absent, 0),
         }
     }
 
-    fn blob(self) -> Option<Fetched> {
+    fn into_blob(self) -> Option<Fetched> {
         match self {
             Self::Blob(fetched) => Some(fetched),
-            Self::Here(_) | Self::Nothing => None,
+            Self::Local(_) | Self::Absent => None,
         }
     }
 
-    fn here(&self) -> Option<Location> {
+    fn location(&self) -> Option<Location> {
         match self {
-            Self::Here(location) => Some(*location),
-            Self::Blob(_) | Self::Nothing => None,
+            Self::Local(location) => Some(*location),
+            Self::Blob(_) | Self::Absent => None,
         }
     }
 }
@@ -345,7 +347,7 @@ fn concat(ids: &[ChunkId]) -> Bytes {
 }
 
 /// Whether the blob's header has this ID and the right length. The content is verified when the blob is opened.
-fn is_of(id: ChunkId, blob: &Bytes) -> bool {
+fn header_matches(id: ChunkId, blob: &Bytes) -> bool {
     BlobHeader::decode(blob).is_ok_and(|header| header.id == id && header.blob_len() == blob.len())
 }
 
@@ -363,11 +365,13 @@ impl BlobSource for GrpcSource {
                 nodes_only_header: true,
                 ..v1::FetchRequest::default()
             };
-            let answers = self.retry(|| self.answers(request.clone(), usize::MAX)).await?;
+            let answers = self
+                .retry(|| self.receive_answers(request.clone(), usize::MAX))
+                .await?;
             let absent = batch
                 .iter()
                 .zip(answers)
-                .filter(|(_, answer)| matches!(answer, Answer::Nothing));
+                .filter(|(_, answer)| matches!(answer, Answer::Absent));
             missing.extend(absent.map(|(id, _)| *id));
         }
         Ok(missing)

@@ -340,7 +340,7 @@ impl BlobSource for StoreSource {
         let mut runs: Vec<Run> = Vec::new();
         for next in wanted {
             match runs.last_mut() {
-                Some(run) if joins(run, next.1) => run.push(next),
+                Some(run) if extends_run(run, next.1) => run.push(next),
                 _ => runs.push(vec![next]),
             }
         }
@@ -388,7 +388,7 @@ impl BlobSource for StoreSource {
 }
 
 /// Whether `next` is in the same pack and close enough to be read together with the run.
-fn joins(run: &Run, next: Location) -> bool {
+fn extends_run(run: &Run, next: Location) -> bool {
     match (run.first(), run.last()) {
         (Some((_, first)), Some((_, last))) => {
             let end = u64::from(last.offset) + u64::from(last.len);

@@ -18,9 +18,9 @@ use std::{
 };
 
 /// Number of differing directories whose nodes are fetched in one request.
-const AHEAD: usize = 32;
+const PREFETCH_DIRS: usize = 32;
 /// Maximum number of differences buffered per directory before they are reported. A directory can be of any size.
-const FOUND_MAX: usize = 1024;
+const BUFFERED_DIFFERENCES_MAX: usize = 1024;
 
 /// The attributes of an entry that changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
@@ -84,7 +84,7 @@ pub async fn compare(
                 opener,
                 visit: &mut visit,
             };
-            comparison.trees(&before, &after).map(|_| ())
+            comparison.compare_trees(&before, &after).map(|_| ())
         })
         .await
 }
@@ -95,7 +95,7 @@ struct Comparison<'c> {
 }
 
 /// A directory that exists in both snapshots with different content.
-struct Pair {
+struct DirPair {
     path: Vec<u8>,
     nodes: [ChunkId; 2],
     depth: usize,
@@ -104,28 +104,28 @@ struct Pair {
 /// The remaining work for one directory.
 struct Frame {
     /// Differences that were found but not yet reported.
-    rest: vec::IntoIter<Found>,
+    rest: vec::IntoIter<Pending>,
     /// Prefetched nodes of the subdirectories in `rest`.
-    ahead: HashMap<ChunkId, Fetched>,
+    prefetched: HashMap<ChunkId, Fetched>,
     /// The part of the directory that has not been compared yet.
-    sides: Option<Sides>,
+    sides: Option<DirCursors>,
 }
 
 /// The position in both versions of a directory that is being compared.
-struct Sides {
+struct DirCursors {
     path: Vec<u8>,
     cursors: [Cursor; 2],
     /// The prefetched top nodes of both versions.
-    ahead: HashMap<ChunkId, Fetched>,
+    prefetched: HashMap<ChunkId, Fetched>,
     depth: usize,
 }
 
 /// A result of comparing a directory, waiting to be reported or descended into.
-enum Found {
-    Told(Box<Difference>),
+enum Pending {
+    Difference(Box<Difference>),
     /// A subtree that exists on one side only.
-    Whole(TreeEntry, Side),
-    Below(Pair),
+    Subtree(TreeEntry, Side),
+    ChangedDir(DirPair),
 }
 
 #[derive(Clone, Copy)]
@@ -137,7 +137,7 @@ enum Side {
 type Flow = Result<ControlFlow<()>>;
 
 impl Comparison<'_> {
-    fn trees(&mut self, before: &Snapshot, after: &Snapshot) -> Flow {
+    fn compare_trees(&mut self, before: &Snapshot, after: &Snapshot) -> Flow {
         let mut all: BTreeMap<&[u8], [Option<&RootTree>; 2]> = BTreeMap::new();
         for (side, snapshot) in [before, after].into_iter().enumerate() {
             for tree in &snapshot.root.sealed.trees {
@@ -147,8 +147,8 @@ impl Comparison<'_> {
         for (path, [before, after]) in all {
             let mut found = Vec::new();
             let entry = |tree: &RootTree| tree.entry.clone();
-            pair(path.to_vec(), before.map(entry), after.map(entry), 0, &mut found);
-            if self.tell(found)?.is_break() {
+            compare_entries(path.to_vec(), before.map(entry), after.map(entry), 0, &mut found);
+            if self.report(found)?.is_break() {
                 return Ok(ControlFlow::Break(()));
             }
         }
@@ -156,10 +156,10 @@ impl Comparison<'_> {
     }
 
     /// Reports `found` to the visitor, descending into differing subdirectories depth first.
-    fn tell(&mut self, found: Vec<Found>) -> Flow {
+    fn report(&mut self, found: Vec<Pending>) -> Flow {
         let mut stack = vec![Frame {
             rest: found.into_iter(),
-            ahead: HashMap::new(),
+            prefetched: HashMap::new(),
             sides: None,
         }];
         while let Some(frame) = stack.last_mut() {
@@ -168,38 +168,38 @@ impl Comparison<'_> {
                     stack.pop();
                     continue;
                 };
-                let found = self.compare_some(&mut sides);
+                let found = self.compare_batch(&mut sides);
                 let found = found.map_err(|error| error.at(&sides.path))?;
                 frame.rest = found.into_iter();
-                frame.ahead.clear();
-                frame.sides = (!sides.is_over()).then_some(sides);
+                frame.prefetched.clear();
+                frame.sides = (!sides.is_exhausted()).then_some(sides);
                 continue;
             };
             let flow = match next {
-                Found::Told(difference) => (self.visit)(*difference),
-                Found::Whole(entry, side) => self.whole(entry, side)?,
-                Found::Below(pair) => {
-                    if pair.nodes.iter().any(|node| !frame.ahead.contains_key(node)) {
+                Pending::Difference(difference) => (self.visit)(*difference),
+                Pending::Subtree(entry, side) => self.report_subtree(entry, side)?,
+                Pending::ChangedDir(pair) => {
+                    if pair.nodes.iter().any(|node| !frame.prefetched.contains_key(node)) {
                         let siblings = frame.rest.as_slice().iter().filter_map(|found| match found {
-                            Found::Below(pair) => Some(pair.nodes),
+                            Pending::ChangedDir(pair) => Some(pair.nodes),
                             _ => None,
                         });
-                        let nodes = std::iter::once(pair.nodes).chain(siblings.take(AHEAD - 1));
-                        frame.ahead = self.opener.fetch(nodes.flatten())?;
+                        let nodes = std::iter::once(pair.nodes).chain(siblings.take(PREFETCH_DIRS - 1));
+                        frame.prefetched = self.opener.fetch(nodes.flatten())?;
                     }
                     if pair.depth > DIR_DEPTH_MAX {
                         return Err(RestoreError::BadTree("directories are nested too deeply").at(&pair.path));
                     }
-                    let fetched = |node| Some((node, frame.ahead.get(&node)?.clone()));
-                    let sides = Sides {
-                        ahead: pair.nodes.into_iter().filter_map(fetched).collect(),
+                    let fetched = |node| Some((node, frame.prefetched.get(&node)?.clone()));
+                    let sides = DirCursors {
+                        prefetched: pair.nodes.into_iter().filter_map(fetched).collect(),
                         cursors: pair.nodes.map(Cursor::new),
                         path: pair.path,
                         depth: pair.depth,
                     };
                     stack.push(Frame {
                         rest: Vec::new().into_iter(),
-                        ahead: HashMap::new(),
+                        prefetched: HashMap::new(),
                         sides: Some(sides),
                     });
                     ControlFlow::Continue(())
@@ -213,7 +213,7 @@ impl Comparison<'_> {
     }
 
     /// Reports every entry of a subtree that exists on one side only.
-    fn whole(&mut self, entry: TreeEntry, side: Side) -> Flow {
+    fn report_subtree(&mut self, entry: TreeEntry, side: Side) -> Flow {
         let visit = &mut self.visit;
         ordered::walk(self.opener, entry, &mut |entry| match side {
             Side::Before => visit(Difference::Removed(entry)),
@@ -222,15 +222,15 @@ impl Comparison<'_> {
     }
 
     /// Continues comparing one directory and returns the next batch of differences.
-    fn compare_some(&mut self, sides: &mut Sides) -> Result<Vec<Found>> {
+    fn compare_batch(&mut self, sides: &mut DirCursors) -> Result<Vec<Pending>> {
         let mut found = Vec::new();
-        let Sides {
+        let DirCursors {
             path,
             cursors: [before, after],
-            ahead: prefetched,
+            prefetched,
             depth,
         } = sides;
-        while found.len() < FOUND_MAX {
+        while found.len() < BUFFERED_DIFFERENCES_MAX {
             let order = match (before.head(), after.head()) {
                 (None, None) => break,
                 (Some(Item::Node(a)), Some(Item::Node(b))) if a.id == b.id => {
@@ -274,18 +274,24 @@ impl Comparison<'_> {
             };
             let name = old.as_ref().or(new.as_ref()).map(|entry| entry.name.clone());
             let path = join_path(path, &name.unwrap_or_default());
-            pair(path, old, new, *depth, &mut found);
+            compare_entries(path, old, new, *depth, &mut found);
         }
         Ok(found)
     }
 }
 
 /// Compares the two entries at one path and appends the results to `found`.
-fn pair(path: Vec<u8>, before: Option<Entry>, after: Option<Entry>, depth: usize, found: &mut Vec<Found>) {
+fn compare_entries(
+    path: Vec<u8>,
+    before: Option<Entry>,
+    after: Option<Entry>,
+    depth: usize,
+    found: &mut Vec<Pending>,
+) {
     let (before, after) = match (before, after) {
         (None, None) => return,
-        (Some(entry), None) => return found.push(Found::Whole(TreeEntry { path, entry }, Side::Before)),
-        (None, Some(entry)) => return found.push(Found::Whole(TreeEntry { path, entry }, Side::After)),
+        (Some(entry), None) => return found.push(Pending::Subtree(TreeEntry { path, entry }, Side::Before)),
+        (None, Some(entry)) => return found.push(Pending::Subtree(TreeEntry { path, entry }, Side::After)),
         (Some(before), Some(after)) => (before, after),
     };
     let change = change(&before, &after);
@@ -296,12 +302,12 @@ fn pair(path: Vec<u8>, before: Option<Entry>, after: Option<Entry>, depth: usize
             path: path.clone(),
             entry,
         };
-        found.push(Found::Whole(entry(before), Side::Before));
-        found.push(Found::Whole(entry(after), Side::After));
+        found.push(Pending::Subtree(entry(before), Side::Before));
+        found.push(Pending::Subtree(entry(after), Side::After));
         return;
     }
     if change != Change::default() {
-        found.push(Found::Told(Box::new(Difference::Changed {
+        found.push(Pending::Difference(Box::new(Difference::Changed {
             path: path.clone(),
             before,
             after,
@@ -311,7 +317,7 @@ fn pair(path: Vec<u8>, before: Option<Entry>, after: Option<Entry>, depth: usize
     if let (EntryKind::Dir { node: a, .. }, EntryKind::Dir { node: b, .. }) = kinds
         && a != b
     {
-        found.push(Found::Below(Pair {
+        found.push(Pending::ChangedDir(DirPair {
             path,
             nodes: [a, b],
             depth: depth + 1,
@@ -348,11 +354,11 @@ struct Cursor {
 }
 
 enum Item {
-    Node(Unopened),
+    Node(UnopenedNode),
     Entry(Box<Entry>),
 }
 
-struct Unopened {
+struct UnopenedNode {
     id: ChunkId,
     first: Vec<u8>,
     count: u64,
@@ -369,8 +375,8 @@ impl Item {
     }
 }
 
-impl Sides {
-    fn is_over(&self) -> bool {
+impl DirCursors {
+    fn is_exhausted(&self) -> bool {
         self.cursors.iter().all(|cursor| cursor.head().is_none())
     }
 }
@@ -378,7 +384,7 @@ impl Sides {
 impl Cursor {
     fn new(top: ChunkId) -> Self {
         Self {
-            stack: vec![Item::Node(Unopened {
+            stack: vec![Item::Node(UnopenedNode {
                 id: top,
                 first: Vec::new(),
                 count: u64::MAX,
@@ -418,7 +424,7 @@ impl Cursor {
             }
             Node::Dir(DirNode::Index(children)) => {
                 let children = children.into_iter().rev().map(|child| {
-                    Item::Node(Unopened {
+                    Item::Node(UnopenedNode {
                         id: child.id,
                         first: child.first_name.to_vec(),
                         count: child.entries,

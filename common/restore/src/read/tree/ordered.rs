@@ -10,7 +10,7 @@ use holdfast_repo::{DirNode, Entry, EntryKind, Node};
 use std::{collections::HashMap, ops::ControlFlow, vec};
 
 /// Number of siblings whose nodes are fetched in one request.
-const AHEAD: usize = 32;
+const PREFETCH_NODES: usize = 32;
 
 /// Calls `each` for the entries of one directory, in order.
 pub(crate) fn entries(
@@ -42,14 +42,14 @@ pub(crate) fn entries(
 /// The unvisited children of one node.
 struct Frame {
     path: Vec<u8>,
-    rest: Rest,
+    rest: Remaining,
     /// Prefetched nodes of the next siblings.
-    ahead: HashMap<ChunkId, Fetched>,
+    prefetched: HashMap<ChunkId, Fetched>,
     level: usize,
     depth: usize,
 }
 
-enum Rest {
+enum Remaining {
     Entries(vec::IntoIter<Entry>),
     Nodes(vec::IntoIter<ChunkId>),
 }
@@ -67,26 +67,30 @@ pub(super) fn walk(
     let EntryKind::Dir { node, .. } = kind else {
         return Ok(ControlFlow::Continue(()));
     };
-    let top_node = Rest::Nodes(vec![node].into_iter());
+    let top_node = Remaining::Nodes(vec![node].into_iter());
     let mut stack = vec![Frame {
         path,
         rest: top_node,
-        ahead: HashMap::new(),
+        prefetched: HashMap::new(),
         level: 0,
         depth: 0,
     }];
     while let Some(frame) = stack.last_mut() {
         let (path, node, level, depth) = match &mut frame.rest {
-            Rest::Entries(rest) => {
+            Remaining::Entries(rest) => {
                 let Some(entry) = rest.next() else {
                     stack.pop();
                     continue;
                 };
                 let path = join_path(&frame.path, &entry.name);
                 let node = node_of(&entry);
-                if let Some(node) = node.filter(|node| !frame.ahead.contains_key(node)) {
-                    let siblings = rest.as_slice().iter().filter_map(node_of).take(AHEAD - 1);
-                    frame.ahead = opener.fetch(std::iter::once(node).chain(siblings))?;
+                if let Some(node) = node.filter(|node| !frame.prefetched.contains_key(node)) {
+                    let siblings = rest
+                        .as_slice()
+                        .iter()
+                        .filter_map(node_of)
+                        .take(PREFETCH_NODES - 1);
+                    frame.prefetched = opener.fetch(std::iter::once(node).chain(siblings))?;
                 }
                 let depth = frame.depth + 1;
                 if visit(TreeEntry {
@@ -102,14 +106,14 @@ pub(super) fn walk(
                     None => continue,
                 }
             }
-            Rest::Nodes(rest) => {
+            Remaining::Nodes(rest) => {
                 let Some(node) = rest.next() else {
                     stack.pop();
                     continue;
                 };
-                if !frame.ahead.contains_key(&node) {
-                    let siblings = rest.as_slice().iter().copied().take(AHEAD - 1);
-                    frame.ahead = opener.fetch(std::iter::once(node).chain(siblings))?;
+                if !frame.prefetched.contains_key(&node) {
+                    let siblings = rest.as_slice().iter().copied().take(PREFETCH_NODES - 1);
+                    frame.prefetched = opener.fetch(std::iter::once(node).chain(siblings))?;
                 }
                 (frame.path.clone(), node, frame.level + 1, frame.depth)
             }
@@ -118,13 +122,13 @@ pub(super) fn walk(
             return Err(RestoreError::BadTree("directories are nested too deeply").at(&path));
         }
         // Clone instead of removing: identical directories share a node, so it may be needed again.
-        let fetched = frame.ahead.get(&node).cloned();
+        let fetched = frame.prefetched.get(&node).cloned();
         let opened = opener
             .open_node(node, fetched.as_ref())
             .map_err(|error| error.at(&path))?;
         let rest = match opened {
-            Node::Dir(DirNode::Leaf(entries)) => Rest::Entries(entries.into_iter()),
-            Node::Dir(DirNode::Index(children)) => Rest::Nodes(
+            Node::Dir(DirNode::Leaf(entries)) => Remaining::Entries(entries.into_iter()),
+            Node::Dir(DirNode::Index(children)) => Remaining::Nodes(
                 children
                     .into_iter()
                     .map(|child| child.id)
@@ -138,7 +142,7 @@ pub(super) fn walk(
         stack.push(Frame {
             path,
             rest,
-            ahead: HashMap::new(),
+            prefetched: HashMap::new(),
             level,
             depth,
         });

@@ -9,7 +9,7 @@ use holdfast_repo::{Entry, EntryKind};
 
 /// The location of an entry in one of the snapshot's trees.
 #[derive(Debug, Clone)]
-pub(crate) struct Chosen {
+pub(crate) struct ResolvedPath {
     /// Index of the tree in the root object.
     pub(crate) tree: usize,
     /// Path components relative to the tree's path; empty for the whole tree.
@@ -20,16 +20,16 @@ pub(crate) struct Chosen {
 
 impl Snapshot {
     /// Resolves a path to its entry or, if it has none, to all trees below it.
-    pub(crate) fn choose(&self, opener: &mut BlobOpener, path: &[u8]) -> Result<Vec<Chosen>> {
+    pub(crate) fn resolve_all(&self, opener: &mut BlobOpener, path: &[u8]) -> Result<Vec<ResolvedPath>> {
         match self.find(opener, path) {
             Err(RestoreError::NoSuchPath(_)) => {}
             outcome => return outcome.map(|resolved| vec![resolved]),
         }
         let components = names(path);
         let trees = self.root.sealed.trees.iter().enumerate();
-        let below: Vec<Chosen> = trees
+        let below: Vec<ResolvedPath> = trees
             .filter(|(_, tree)| names(&tree.path).starts_with(&components))
-            .map(|(index, tree)| Chosen {
+            .map(|(index, tree)| ResolvedPath {
                 tree: index,
                 below: Vec::new(),
                 entry: tree.entry.clone(),
@@ -46,7 +46,7 @@ impl Snapshot {
     ///
     /// The path is first treated as absolute, with or without a leading slash, in the innermost tree that contains it.
     /// A path without a leading slash is then tried relative to each tree.
-    pub(super) fn find(&self, opener: &mut BlobOpener, path: &[u8]) -> Result<Chosen> {
+    pub(super) fn find(&self, opener: &mut BlobOpener, path: &[u8]) -> Result<ResolvedPath> {
         let components = names(path);
         let trees = &self.root.sealed.trees;
         let mut candidates: Vec<(usize, Vec<Vec<u8>>)> = Vec::new();
@@ -63,7 +63,7 @@ impl Snapshot {
             if let Some(entry) =
                 descend(opener, trees[tree].entry.clone(), &below).map_err(|error| error.at(path))?
             {
-                return Ok(Chosen { tree, below, entry });
+                return Ok(ResolvedPath { tree, below, entry });
             }
         }
         Err(RestoreError::NoSuchPath(path.to_vec()))

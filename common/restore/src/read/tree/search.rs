@@ -4,16 +4,16 @@
 
 use crate::{BlobOpener, Fetched, RestoreError, Result};
 use holdfast_core::ChunkId;
-use holdfast_repo::{DirSearch, Entry, Node, Sought};
+use holdfast_repo::{DirSearch, Entry, Node, SeekResult};
 use std::collections::HashMap;
 
 /// Number of nodes that are fetched in one request.
-const AHEAD: usize = 32;
+const PREFETCH_NODES: usize = 32;
 
 /// The current position of a search in one directory.
 pub(crate) struct Search {
     names: DirSearch,
-    ahead: HashMap<ChunkId, Fetched>,
+    prefetched: HashMap<ChunkId, Fetched>,
 }
 
 impl Search {
@@ -21,7 +21,7 @@ impl Search {
     pub(crate) fn new(top: ChunkId) -> Self {
         Self {
             names: DirSearch::new(Some(top)),
-            ahead: HashMap::new(),
+            prefetched: HashMap::new(),
         }
     }
 
@@ -29,18 +29,18 @@ impl Search {
     pub(crate) fn take(&mut self, opener: &mut BlobOpener, name: &[u8]) -> Result<Option<Entry>> {
         loop {
             match self.names.seek(name) {
-                Sought::Entry(entry) => return Ok(entry),
-                Sought::Node(id) => self.open(opener, id)?,
+                SeekResult::Entry(entry) => return Ok(entry),
+                SeekResult::Node(id) => self.open(opener, id)?,
             }
         }
     }
 
     fn open(&mut self, opener: &mut BlobOpener, id: ChunkId) -> Result<()> {
-        if !self.ahead.contains_key(&id) {
-            let siblings = self.names.coming().take(AHEAD - 1);
-            self.ahead = opener.fetch(std::iter::once(id).chain(siblings))?;
+        if !self.prefetched.contains_key(&id) {
+            let siblings = self.names.coming().take(PREFETCH_NODES - 1);
+            self.prefetched = opener.fetch(std::iter::once(id).chain(siblings))?;
         }
-        match opener.open_node(id, self.ahead.get(&id))? {
+        match opener.open_node(id, self.prefetched.get(&id))? {
             Node::Dir(node) => Ok(self.names.opened(node)?),
             Node::File(_) => Err(RestoreError::BadTree(
                 "found a file node instead of a directory node",

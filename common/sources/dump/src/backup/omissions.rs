@@ -9,7 +9,7 @@ use serde::Deserialize;
 const REPLAY_LAG_MAX: u32 = 300;
 
 /// The condition on user mappings negates the one under which `pg_user_mappings` shows their options.
-const DATABASE: &str = "SELECT json_build_object(
+const OMISSIONS_QUERY: &str = "SELECT json_build_object(
     'extensions', ARRAY(SELECT extname FROM pg_extension ORDER BY 1),
     'time_zone', current_setting('TimeZone'),
     'hidden_mappings', (SELECT count(*) FROM pg_user_mappings m JOIN pg_foreign_server s ON s.oid = m.srvid
@@ -38,7 +38,7 @@ pub(super) struct Omissions {
 
 impl Omissions {
     pub fn find(client: &Client) -> Result<Self> {
-        client.query(DATABASE)
+        client.query(OMISSIONS_QUERY)
     }
 
     /// The quoted names of the tables that the server cannot read.

@@ -6,9 +6,9 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
 /// The temporary table that holds the rows of the backup.
-pub(super) const ROWS: &str = "pg_temp.holdfast_rows";
+pub(super) const ROWS_TABLE: &str = "pg_temp.holdfast_rows";
 /// Sets the variable `written` to the number of rows of the last statement.
-pub(super) const COUNT: &str = "\\set written :ROW_COUNT\n";
+pub(super) const RECORD_ROW_COUNT: &str = "\\set written :ROW_COUNT\n";
 
 /// How to treat the triggers of an existing table. Either choice can be wrong for an application, so there is no default.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
@@ -109,7 +109,7 @@ impl Merge<'_> {
     fn insert(&self) -> String {
         let columns = list(self.columns.iter().map(|column| identifier(&column.name)));
         format!(
-            "INSERT INTO {} {} OVERRIDING SYSTEM VALUE SELECT {columns} FROM {ROWS} r",
+            "INSERT INTO {} {} OVERRIDING SYSTEM VALUE SELECT {columns} FROM {ROWS_TABLE} r",
             self.name,
             column_names(self.columns)
         )
@@ -128,7 +128,7 @@ impl Merge<'_> {
 
     fn upsert(&self) -> String {
         if self.table.key.is_empty() {
-            return format!("{};\n{COUNT}", self.insert());
+            return format!("{};\n{RECORD_ROW_COUNT}", self.insert());
         }
         if !self.table.allows_upsert {
             return self.update_and_insert();
@@ -136,7 +136,10 @@ impl Merge<'_> {
         let key = list(self.table.key.iter().map(|name| identifier(name)));
         let action =
             (self.assignments("excluded")).map_or("NOTHING".into(), |set| format!("UPDATE SET {set}"));
-        format!("{} ON CONFLICT ({key}) DO {action};\n{COUNT}", self.insert())
+        format!(
+            "{} ON CONFLICT ({key}) DO {action};\n{RECORD_ROW_COUNT}",
+            self.insert()
+        )
     }
 
     /// Merges with separate statements, because `ON CONFLICT` would fire `BEFORE INSERT` triggers even for rows that
@@ -147,8 +150,8 @@ impl Merge<'_> {
         let (table, insert) = (format!("{only} {} t", self.name), self.insert());
         let (script, is_incomplete) = if self.table.key.is_empty() {
             (
-                format!("{insert};\n{COUNT}"),
-                format!("(SELECT count(*) FROM {table}) < (SELECT count(*) FROM {ROWS})"),
+                format!("{insert};\n{RECORD_ROW_COUNT}"),
+                format!("(SELECT count(*) FROM {table}) < (SELECT count(*) FROM {ROWS_TABLE})"),
             )
         } else {
             let parts = self
@@ -159,14 +162,14 @@ impl Merge<'_> {
             let same_key = parts.collect::<Vec<_>>().join(" AND ");
             let is_missing = format!("NOT EXISTS (SELECT FROM {table} WHERE {same_key})");
             let update = self.assignments("r").map_or("\\set written 0\n".into(), |set| {
-                format!("UPDATE {table} SET {set} FROM {ROWS} r WHERE {same_key};\n{COUNT}")
+                format!("UPDATE {table} SET {set} FROM {ROWS_TABLE} r WHERE {same_key};\n{RECORD_ROW_COUNT}")
             });
             (
                 format!(
-                    "{update}DELETE FROM {ROWS} r USING {table} WHERE {same_key};\n{insert};\n\
+                    "{update}DELETE FROM {ROWS_TABLE} r USING {table} WHERE {same_key};\n{insert};\n\
                      SELECT :written + :ROW_COUNT AS written \\gset\n"
                 ),
-                format!("EXISTS (SELECT FROM {ROWS} r WHERE {is_missing})"),
+                format!("EXISTS (SELECT FROM {ROWS_TABLE} r WHERE {is_missing})"),
             )
         };
         let check = format!(

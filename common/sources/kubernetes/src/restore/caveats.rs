@@ -102,7 +102,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn only_objects_that_behave_differently_are_named() {
+    fn only_objects_that_behave_differently_get_a_note() {
         let policy = "persistentVolumeReclaimPolicy";
         for (resource, key, named, silent, expected) in [
             (VOLUMES, policy, json!("Delete"), json!("Retain"), "erased"),

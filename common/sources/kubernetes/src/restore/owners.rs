@@ -12,9 +12,9 @@ use std::collections::HashMap;
 
 /// The resources that the target serves, by API version.
 #[derive(Default)]
-pub(super) struct Served(HashMap<String, Vec<Resource>>);
+pub(super) struct ServedResources(HashMap<String, Vec<Resource>>);
 
-impl Served {
+impl ServedResources {
     pub(super) fn of(&mut self, client: &Client, api_version: &str) -> Outcome<&[Resource]> {
         if !self.0.contains_key(api_version) {
             let resources = match resources_of(client, api_version) {
@@ -68,7 +68,7 @@ impl Owners {
     pub(super) fn resolve(
         &self,
         client: &Client,
-        served: &mut Served,
+        served: &mut ServedResources,
         id: &Identity,
         reference: &Value,
     ) -> Outcome<Option<Value>> {
@@ -84,7 +84,7 @@ impl Owners {
 /// Translates a reference of the object `id` if the target has an owner of that name.
 pub(super) fn find(
     client: &Client,
-    served: &mut Served,
+    served: &mut ServedResources,
     id: &Identity,
     reference: &Value,
 ) -> Outcome<Option<Value>> {

@@ -444,9 +444,9 @@ mod tests {
     use super::*;
     use holdfast_core::HasKind as _;
 
-    struct Memory(Vec<String>, Vec<String>);
+    struct MemoryFiles(Vec<String>, Vec<String>);
 
-    impl Files for Memory {
+    impl Files for MemoryFiles {
         fn paths(&self) -> &[String] {
             &self.0
         }
@@ -456,7 +456,7 @@ mod tests {
         }
     }
 
-    fn snapshot() -> Memory {
+    fn snapshot() -> MemoryFiles {
         let objects = [
             (
                 "validatingwebhookconfigurations.admissionregistration.k8s.io",
@@ -475,7 +475,7 @@ mod tests {
             (DEFINITIONS, None, "widgets.example.com"),
         ];
         let manifest = json!({"format": 1, "server_version": "v1", "objects": objects.len(), "gaps": []});
-        let mut files = Memory(vec![MANIFEST.into()], vec![manifest.to_string()]);
+        let mut files = MemoryFiles(vec![MANIFEST.into()], vec![manifest.to_string()]);
         for (resource, namespace, name) in objects {
             let metadata = json!({"name": name, "namespace": namespace});
             let kind = if resource == NAMESPACES {

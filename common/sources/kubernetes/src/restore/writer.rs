@@ -3,7 +3,7 @@
 use super::{
     caveats, helm,
     options::{Existing, Options},
-    owners::{self, Owners, Served},
+    owners::{self, Owners, ServedResources},
     plan::{Files, Item},
     report::Notes,
     sanitise, volumes,
@@ -38,7 +38,7 @@ pub(super) struct Writer<'w> {
     pub files: &'w mut dyn Files,
     pub options: &'w Options,
     pub owners: Owners,
-    pub served: Served,
+    pub served: ServedResources,
     /// The volumes that are part of the restore.
     pub volumes: HashSet<String>,
     pub notes: Notes,

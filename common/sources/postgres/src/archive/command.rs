@@ -5,7 +5,7 @@
 //! settings file, the value is quoted once more (`settings.rs`). Source: the documentation of these settings, confirmed
 //! with a real shell and server (`tests/`).
 
-use crate::error::{PgError, not_one};
+use crate::error::{PgError, invalid_text};
 use holdfast_core::limits::PG_COMMAND_MAX;
 
 /// Maximum length of `%p` when expanded: `pg_wal/` and the name of a backup history file, the longest name that is
@@ -20,7 +20,7 @@ const NAME_LEN_MAX: usize = 40;
 /// `NotOne` if the program is not an absolute path, or a word contains a line break or a NUL byte; `TooLarge` if the
 /// server would truncate the line.
 pub fn archive_command(program: &str, arguments: &[&str]) -> Result<String, PgError> {
-    line(program, arguments, "%p %f")
+    command_line(program, arguments, "%p %f")
 }
 
 /// Builds a command that runs `program` with `arguments`, followed by the name of the file to fetch and its destination
@@ -29,14 +29,14 @@ pub fn archive_command(program: &str, arguments: &[&str]) -> Result<String, PgEr
 /// # Errors
 /// Same as [`archive_command`].
 pub fn restore_command(program: &str, arguments: &[&str]) -> Result<String, PgError> {
-    line(program, arguments, "%f %p")
+    command_line(program, arguments, "%f %p")
 }
 
 /// Joins the quoted words and the placeholders. `%p` and `%f` need no quotes, because the server substitutes only WAL
 /// file names and paths.
-fn line(program: &str, arguments: &[&str], placeholders: &str) -> Result<String, PgError> {
+fn command_line(program: &str, arguments: &[&str], placeholders: &str) -> Result<String, PgError> {
     if !program.starts_with('/') {
-        return Err(not_one(
+        return Err(invalid_text(
             "a program for the server to call",
             program,
             "use an absolute path, because the server's PATH is unknown",
@@ -63,7 +63,7 @@ fn line(program: &str, arguments: &[&str], placeholders: &str) -> Result<String,
 /// `NotOne` if the word contains a line break or a NUL byte.
 pub fn command_word(word: &str) -> Result<String, PgError> {
     if word.contains(['\n', '\0']) {
-        return Err(not_one(
+        return Err(invalid_text(
             "a command argument",
             word,
             "it contains a line break or a NUL byte",
@@ -101,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn commands_name_the_file_behind_the_arguments() {
+    fn placeholders_follow_the_quoted_arguments() {
         let archive = archive_command("/usr/bin/holdfast-agent", &["wal", "push", "my db"]).unwrap();
         assert_eq!(archive, "/usr/bin/holdfast-agent wal push 'my db' %p %f");
         let restore = restore_command("/opt/100% it's/agent", &[""]).unwrap();
@@ -113,7 +113,7 @@ mod tests {
     }
 
     #[test]
-    fn what_a_server_or_shell_would_take_otherwise_is_refused() {
+    fn relative_programs_line_breaks_and_nul_bytes_are_rejected() {
         assert!(archive_command("holdfast-agent", &[]).is_err());
         assert!(archive_command("", &[]).is_err());
         assert!(archive_command("/a\nb", &[]).is_err());
@@ -122,7 +122,7 @@ mod tests {
     }
 
     #[test]
-    fn a_line_that_servers_would_cut_is_refused() {
+    fn a_command_that_the_server_would_truncate_is_rejected() {
         let longest = (1..PG_COMMAND_MAX)
             .rev()
             .find_map(|len| archive_command(&format!("/{}", "x".repeat(len)), &[]).ok())

@@ -1,7 +1,7 @@
 //! Summarises a WAL archive by timeline, including its gaps, so that an operator can check that it is complete.
 
 use crate::{
-    archive::gaps::{ArchivedSegments, Run},
+    archive::gaps::{ArchivedSegments, SegmentRun},
     error::PgError,
     lsn::TimelineId,
     segment::{Segment, SegmentSize},
@@ -66,7 +66,7 @@ pub fn contents<'a>(
             WalFile::Backup { .. } => {}
         }
     }
-    let ends = |run: Run| {
+    let ends = |run: SegmentRun| {
         let segment = |number| Segment::new(run.timeline, number, size);
         segment(run.first).zip(segment(run.last))
     };
@@ -81,12 +81,12 @@ pub fn contents<'a>(
             .ok()
             .map(|parsed| (parsed.timeline(), parsed.number()))
     };
-    let deleted: BTreeMap<TimelineId, Run> = deleted
+    let deleted: BTreeMap<TimelineId, SegmentRun> = deleted
         .filter_map(|(first, last)| {
             let ((timeline, first), (_, last)) = number(first).zip(number(last))?;
             Some((
                 timeline,
-                Run {
+                SegmentRun {
                     timeline,
                     first,
                     last,
@@ -98,7 +98,7 @@ pub fn contents<'a>(
         let Some(contents) = timelines.get_mut(&gap.timeline) else {
             continue;
         };
-        let [before, within_deleted, after] = cut(gap, deleted.get(&gap.timeline));
+        let [before, within_deleted, after] = split_gap(gap, deleted.get(&gap.timeline));
         contents
             .gaps
             .extend([before, after].into_iter().flatten().filter_map(ends));
@@ -108,12 +108,12 @@ pub fn contents<'a>(
 }
 
 /// Splits a gap into the parts before, within and after the deleted range.
-fn cut(gap: Run, deleted: Option<&Run>) -> [Option<Run>; 3] {
+fn split_gap(gap: SegmentRun, deleted: Option<&SegmentRun>) -> [Option<SegmentRun>; 3] {
     let Some(deleted) = deleted.filter(|run| run.first <= gap.last && gap.first <= run.last) else {
         return [Some(gap), None, None];
     };
     let run = |first, last| {
-        (first <= last).then_some(Run {
+        (first <= last).then_some(SegmentRun {
             timeline: gap.timeline,
             first,
             last,
@@ -131,7 +131,7 @@ mod tests {
 
     const MIB: u64 = 1 << 20;
 
-    fn shown(files: &[(&str, u64)]) -> Vec<String> {
+    fn summaries(files: &[(&str, u64)]) -> Vec<String> {
         let name = |segment: Segment| segment.to_string();
         let line = |entry: TimelineContents| {
             let ends = entry.ends.map(|(first, last)| (name(first), name(last)));
@@ -158,7 +158,7 @@ mod tests {
 
     #[test]
     fn gaps_are_named_for_each_timeline() {
-        let found = shown(&[
+        let found = summaries(&[
             ("000000010000000000000003", 16 * MIB),
             ("000000010000000000000001", 16 * MIB),
             ("0000000100000000000000FF", 16 * MIB),
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_deleted_is_not_missing() {
+    fn deleted_segments_are_not_reported_as_gaps() {
         let files = ["000000010000000000000003", "00000001000000000000000A"].map(|name| (name, 16 * MIB));
         let shown = |first, last| {
             let found = contents(files.into_iter(), [(first, last)].into_iter()).unwrap();
@@ -207,13 +207,13 @@ mod tests {
     }
 
     #[test]
-    fn an_archive_of_other_segments_has_gaps_where_they_are() {
+    fn gap_detection_uses_the_archives_segment_size() {
         // With 64 MiB segments, 3F is the last segment of its 4 GiB range, and 00 of the next range follows it.
-        let found = shown(&[
+        let found = summaries(&[
             ("00000001000000000000003F", 64 * MIB),
             ("000000010000000100000000", 64 * MIB),
         ]);
         assert!(found[0].contains(" 2 [] "), "{found:?}");
-        assert_eq!(shown(&[]), [""; 0]);
+        assert_eq!(summaries(&[]), [""; 0]);
     }
 }

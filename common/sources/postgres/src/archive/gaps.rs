@@ -11,7 +11,7 @@ use std::collections::BTreeMap;
 
 /// An inclusive range of consecutive segment numbers on one timeline.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Run {
+pub struct SegmentRun {
     /// The timeline.
     pub timeline: TimelineId,
     /// The number of the first segment.
@@ -27,7 +27,7 @@ pub struct ArchivedSegments {
     size: SegmentSize,
     /// For each timeline, maps the first number of each run to its last. Runs neither overlap nor touch.
     timelines: BTreeMap<TimelineId, BTreeMap<u64, u64>>,
-    count: usize,
+    run_count: usize,
 }
 
 impl ArchivedSegments {
@@ -37,7 +37,7 @@ impl ArchivedSegments {
         Self {
             size,
             timelines: BTreeMap::new(),
-            count: 0,
+            run_count: 0,
         }
     }
 
@@ -53,7 +53,7 @@ impl ArchivedSegments {
                      new cluster",
             });
         }
-        self.insert_run(Run {
+        self.insert_run(SegmentRun {
             timeline: segment.timeline(),
             first: segment.number(),
             last: segment.number(),
@@ -64,8 +64,8 @@ impl ArchivedSegments {
     ///
     /// # Errors
     /// `Refused` if the run ends before it starts or beyond the last possible segment; `TooLarge`.
-    pub fn insert_run(&mut self, run: Run) -> Result<(), PgError> {
-        let Run {
+    pub fn insert_run(&mut self, run: SegmentRun) -> Result<(), PgError> {
+        let SegmentRun {
             timeline,
             first,
             last,
@@ -98,7 +98,7 @@ impl ArchivedSegments {
             high = high.max(end);
             joined += 1;
         }
-        if joined == 0 && self.count >= PG_ARCHIVE_RANGES_MAX {
+        if joined == 0 && self.run_count >= PG_ARCHIVE_RANGES_MAX {
             self.timelines.retain(|_, runs| !runs.is_empty());
             return Err(PgError::TooLarge {
                 what: "the number of separate ranges of archived WAL",
@@ -106,7 +106,7 @@ impl ArchivedSegments {
             });
         }
         runs.insert(low, high);
-        self.count = self.count + 1 - joined;
+        self.run_count = self.run_count + 1 - joined;
         Ok(())
     }
 
@@ -115,7 +115,7 @@ impl ArchivedSegments {
     /// # Errors
     /// Same as [`Self::insert_run`]. Runs that were added before the error remain.
     pub fn merge(&mut self, other: &Self) -> Result<(), PgError> {
-        if other.size != self.size && other.count > 0 {
+        if other.size != self.size && other.run_count > 0 {
             return Err(PgError::Refused {
                 what: "an archive with a different segment size",
                 why: "all WAL segments of a cluster have the same size",
@@ -133,21 +133,21 @@ impl ArchivedSegments {
     /// Whether that segment is archived.
     #[must_use]
     pub fn contains(&self, timeline: TimelineId, number: u64) -> bool {
-        self.run_of(timeline, number).is_some()
+        self.run_containing(timeline, number).is_some()
     }
 
     /// Whether a later segment of that timeline is archived.
-    pub(crate) fn goes_beyond(&self, timeline: TimelineId, number: u64) -> bool {
-        self.last_of(timeline).is_some_and(|last| last > number)
+    pub(crate) fn has_segment_after(&self, timeline: TimelineId, number: u64) -> bool {
+        self.last_archived(timeline).is_some_and(|last| last > number)
     }
 
-    fn last_of(&self, timeline: TimelineId) -> Option<u64> {
+    fn last_archived(&self, timeline: TimelineId) -> Option<u64> {
         Some(*self.timelines.get(&timeline)?.last_key_value()?.1)
     }
 
-    fn run_of(&self, timeline: TimelineId, number: u64) -> Option<Run> {
+    fn run_containing(&self, timeline: TimelineId, number: u64) -> Option<SegmentRun> {
         let (first, last) = self.timelines.get(&timeline)?.range(..=number).next_back()?;
-        (number <= *last).then_some(Run {
+        (number <= *last).then_some(SegmentRun {
             timeline,
             first: *first,
             last: *last,
@@ -155,9 +155,9 @@ impl ArchivedSegments {
     }
 
     /// All runs, ordered by timeline and number. Passing them to [`Self::insert_run`] rebuilds the set.
-    pub fn runs(&self) -> impl Iterator<Item = Run> {
+    pub fn runs(&self) -> impl Iterator<Item = SegmentRun> {
         self.timelines.iter().flat_map(|(timeline, runs)| {
-            runs.iter().map(|(first, last)| Run {
+            runs.iter().map(|(first, last)| SegmentRun {
                 timeline: *timeline,
                 first: *first,
                 last: *last,
@@ -166,41 +166,43 @@ impl ArchivedSegments {
     }
 
     /// The missing runs between the first and the last archived segment of each timeline.
-    pub fn gaps(&self) -> impl Iterator<Item = Run> {
+    pub fn gaps(&self) -> impl Iterator<Item = SegmentRun> {
         self.timelines.iter().flat_map(|(timeline, runs)| {
-            runs.values().zip(runs.keys().skip(1)).map(|(end, start)| Run {
-                timeline: *timeline,
-                first: end + 1,
-                last: start - 1,
-            })
+            runs.values()
+                .zip(runs.keys().skip(1))
+                .map(|(end, start)| SegmentRun {
+                    timeline: *timeline,
+                    first: end + 1,
+                    last: start - 1,
+                })
         })
     }
 
     /// Finds all needed segments that are missing, and the last segment that replay can reach before the first of them.
     #[must_use]
-    pub fn coverage(&self, needs: &[Need]) -> Coverage {
+    pub fn coverage(&self, needs: &[NeededRange]) -> Coverage {
         let mut coverage = Coverage {
             missing: Vec::new(),
             reaches: None,
         };
         for need in needs {
-            let newest = need.newest();
+            let newest = need.newest_timeline();
             // An open range ends at the last archived segment, but needs at least its first segment.
             let last = need
                 .last
-                .unwrap_or_else(|| self.last_of(newest).unwrap_or(need.first).max(need.first));
+                .unwrap_or_else(|| self.last_archived(newest).unwrap_or(need.first).max(need.first));
             let mut number = need.first;
             while number <= last {
                 let archived = need
                     .any_of
                     .iter()
-                    .find_map(|timeline| self.run_of(*timeline, number));
+                    .find_map(|timeline| self.run_containing(*timeline, number));
                 let (timeline, until) = match archived {
                     Some(run) => (run.timeline, run.last.min(last)),
                     None => (newest, self.next_archived(need, number).min(last + 1) - 1),
                 };
                 if archived.is_none() {
-                    coverage.missing.push(Run {
+                    coverage.missing.push(SegmentRun {
                         timeline,
                         first: number,
                         last: until,
@@ -215,7 +217,7 @@ impl ArchivedSegments {
     }
 
     /// Returns the first archived segment number at or after `number` on any of the range's timelines.
-    fn next_archived(&self, need: &Need, number: u64) -> u64 {
+    fn next_archived(&self, need: &NeededRange, number: u64) -> u64 {
         let next_on_timeline = |timeline| Some(*self.timelines.get(timeline)?.range(number..).next()?.0);
         need.any_of
             .iter()
@@ -227,7 +229,7 @@ impl ArchivedSegments {
 
 /// A range of consecutive segments that WAL replay reads.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Need {
+pub struct NeededRange {
     /// The timelines under which each segment may be archived, newest first, as the server requests them. Only the last
     /// segment can have more than one, if replay ends before a timeline switch within it.
     pub any_of: Vec<TimelineId>,
@@ -237,8 +239,8 @@ pub struct Need {
     pub last: Option<u64>,
 }
 
-impl Need {
-    fn newest(&self) -> TimelineId {
+impl NeededRange {
+    fn newest_timeline(&self) -> TimelineId {
         self.any_of.first().copied().unwrap_or(TimelineId::FIRST)
     }
 }
@@ -247,7 +249,7 @@ impl Need {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Coverage {
     /// The missing runs in replay order, each attributed to the newest timeline that could supply it.
-    pub missing: Vec<Run>,
+    pub missing: Vec<SegmentRun>,
     /// The last segment before the first missing one; `None` if the first needed segment is missing.
     pub reaches: Option<Segment>,
 }
@@ -265,11 +267,11 @@ pub fn needed_segments(
     timeline: TimelineId,
     from: Lsn,
     to: Option<Lsn>,
-) -> Result<Vec<Need>, PgError> {
+) -> Result<Vec<NeededRange>, PgError> {
     // Called only for validation: it rejects an end before the start.
     history.legs(timeline, from, to)?;
     let Some(end) = to else {
-        return Ok(runs_of(&history.legs(timeline, from, None)?, size, None));
+        return Ok(ranges_of_legs(&history.legs(timeline, from, None)?, size, None));
     };
     let Some(last) = end.checked_sub(1).filter(|last| *last >= from) else {
         return Ok(Vec::new());
@@ -281,7 +283,7 @@ pub fn needed_segments(
         .into_iter()
         .filter(|leg| size.number_at(leg.from) <= last)
         .collect();
-    let mut needs = runs_of(&legs, size, Some(last));
+    let mut needs = ranges_of_legs(&legs, size, Some(last));
     let covers_end = |leg: &&Leg| leg.to.is_none_or(|to| to >= end || size.number_at(to) > last);
     let any_of: Vec<_> = legs
         .iter()
@@ -293,12 +295,12 @@ pub fn needed_segments(
         && let Some(last_range) = needs.pop()
     {
         if last_range.first < last {
-            needs.push(Need {
+            needs.push(NeededRange {
                 last: Some(last - 1),
                 ..last_range
             });
         }
-        needs.push(Need {
+        needs.push(NeededRange {
             any_of,
             first: last,
             last: Some(last),
@@ -308,7 +310,7 @@ pub fn needed_segments(
 }
 
 /// Returns the segment range of each leg. A segment that a leg shares with the next one is assigned to the next.
-fn runs_of(legs: &[Leg], size: SegmentSize, last: Option<u64>) -> Vec<Need> {
+fn ranges_of_legs(legs: &[Leg], size: SegmentSize, last: Option<u64>) -> Vec<NeededRange> {
     let firsts = legs.iter().map(|leg| size.number_at(leg.from));
     let ends = firsts
         .clone()
@@ -318,7 +320,7 @@ fn runs_of(legs: &[Leg], size: SegmentSize, last: Option<u64>) -> Vec<Need> {
     legs.iter()
         .zip(firsts.zip(ends))
         .filter(|(_, (first, end))| end.is_none_or(|end| *first < end))
-        .map(|(leg, (first, end))| Need {
+        .map(|(leg, (first, end))| NeededRange {
             any_of: vec![leg.timeline],
             first,
             last: end.map(|end| end - 1),
@@ -350,8 +352,8 @@ mod tests {
         TimelineId::new(number).unwrap()
     }
 
-    fn run(number: u32, first: u64, last: u64) -> Run {
-        Run {
+    fn run(number: u32, first: u64, last: u64) -> SegmentRun {
+        SegmentRun {
             timeline: timeline(number),
             first,
             last,
@@ -366,8 +368,8 @@ mod tests {
         archive
     }
 
-    fn need(any_of: &[u32], first: u64, last: impl Into<Option<u64>>) -> Need {
-        Need {
+    fn need(any_of: &[u32], first: u64, last: impl Into<Option<u64>>) -> NeededRange {
+        NeededRange {
             any_of: any_of.iter().copied().map(timeline).collect(),
             first,
             last: last.into(),
@@ -383,7 +385,7 @@ mod tests {
             .unwrap()
     }
 
-    fn needs(from: u64, to: Option<u64>) -> Vec<Need> {
+    fn needs(from: u64, to: Option<u64>) -> Vec<NeededRange> {
         needed_segments(&history(), SIZE, timeline(1), Lsn(from), to.map(Lsn)).unwrap()
     }
 
@@ -403,13 +405,13 @@ mod tests {
                     prop_assert_eq!(archive.contains(timeline(number), segment), set.contains(&(number, segment)));
                 }
             }
-            let runs: Vec<Run> = archive.runs().collect();
-            prop_assert_eq!(runs.len(), archive.count);
+            let runs: Vec<SegmentRun> = archive.runs().collect();
+            prop_assert_eq!(runs.len(), archive.run_count);
             // Runs neither overlap nor touch, and the gaps are exactly the ranges between them.
-            let between: Vec<Run> = runs
+            let between: Vec<SegmentRun> = runs
                 .windows(2)
                 .filter(|pair| pair[0].timeline == pair[1].timeline)
-                .map(|pair| Run { timeline: pair[0].timeline, first: pair[0].last + 1, last: pair[1].first - 1 })
+                .map(|pair| SegmentRun { timeline: pair[0].timeline, first: pair[0].last + 1, last: pair[1].first - 1 })
                 .collect();
             prop_assert!(between.iter().all(|gap| gap.first <= gap.last));
             prop_assert_eq!(archive.gaps().collect::<Vec<_>>(), between);
@@ -443,8 +445,8 @@ mod tests {
                 for number in need.first..=end {
                     let holder = need.any_of.iter().find(|timeline| archive.contains(**timeline, number));
                     let beyond = need.last.is_none() && number > need.first
-                        && !(number..60).any(|later| archive.contains(need.newest(), later));
-                    prop_assert_eq!(is_missing(need.newest(), number), holder.is_none() && !beyond);
+                        && !(number..60).any(|later| archive.contains(need.newest_timeline(), later));
+                    prop_assert_eq!(is_missing(need.newest_timeline(), number), holder.is_none() && !beyond);
                     if let Some(holder) = holder.filter(|_| coverage.missing.iter().all(|run| number < run.first)) {
                         reaches = Segment::new(*holder, number, SIZE);
                     }
@@ -455,7 +457,7 @@ mod tests {
     }
 
     #[test]
-    fn a_switch_in_a_segment_is_read_under_the_new_name_and_one_between_two_needs_both() {
+    fn a_segment_with_a_switch_is_read_from_the_new_timeline() {
         let expected = [need(&[1], 3, 9), need(&[2], 10, 19), need(&[3], 20, None)];
         assert_eq!(needs(3 * MIB, None), expected);
         assert_eq!(needs(3 * MIB, Some(20 * MIB)), expected[..2]);
@@ -465,7 +467,7 @@ mod tests {
     }
 
     #[test]
-    fn a_target_before_a_switch_in_its_segment_takes_either_name() {
+    fn a_target_before_a_switch_in_its_segment_accepts_either_timeline() {
         assert_eq!(
             needs(3 * MIB, Some(10 * MIB + 400)),
             [need(&[1], 3, 9), need(&[2, 1], 10, 10)]
@@ -491,7 +493,7 @@ mod tests {
     }
 
     #[test]
-    fn an_empty_way_needs_nothing_and_a_wrong_one_is_refused() {
+    fn an_empty_range_needs_nothing_and_an_invalid_one_is_rejected() {
         assert_eq!(needs(5, Some(5)), []);
         assert_eq!(needs(0, Some(0)), []);
         assert!(needed_segments(&history(), SIZE, timeline(1), Lsn(5), Some(Lsn(4))).is_err());
@@ -499,7 +501,7 @@ mod tests {
     }
 
     #[test]
-    fn to_the_end_means_as_far_as_there_is_wal_without_holes() {
+    fn open_ended_coverage_stops_at_the_first_gap() {
         let open = needs(8 * MIB, None);
         let full = archive(&[(1, 0, 9), (2, 10, 19), (3, 20, 25)]).coverage(&open);
         assert_eq!((full.missing.len(), full.reaches.unwrap().number()), (0, 25));

@@ -2,7 +2,7 @@
 //!
 //! Sources: "Managing Configuration File Contents" and "The `pg_hba.conf` File" in the PostgreSQL documentation.
 
-use crate::settings_file::{split_name, value};
+use crate::settings_file::{parse_value, split_name};
 use holdfast_core::limits::PG_SETTINGS_MAX;
 use std::{
     ffi::{OsStr, OsString},
@@ -61,13 +61,13 @@ impl FlatConfig {
     #[must_use]
     pub fn read(path: &Path, syntax: ConfigSyntax, source: &impl ConfigFiles) -> Self {
         let mut config = Self::default();
-        if let Err(error) = config.file(path, syntax, source, 0) {
+        if let Err(error) = config.append_file(path, syntax, source, 0) {
             config.unread.push(format!("{}: {error}", path.display()));
         }
         config
     }
 
-    fn count(&mut self, depth: usize) -> io::Result<()> {
+    fn count_open(&mut self, depth: usize) -> io::Result<()> {
         self.opened += 1;
         if depth > DEPTH_MAX || self.opened > OPENED_MAX {
             return Err(io::Error::other("too many nested includes"));
@@ -75,14 +75,14 @@ impl FlatConfig {
         Ok(())
     }
 
-    fn file(
+    fn append_file(
         &mut self,
         path: &Path,
         syntax: ConfigSyntax,
         source: &impl ConfigFiles,
         depth: usize,
     ) -> io::Result<()> {
-        self.count(depth)?;
+        self.count_open(depth)?;
         let text = source.read(path)?;
         self.bytes += text.len() + 1;
         if self.bytes > PG_SETTINGS_MAX {
@@ -90,12 +90,14 @@ impl FlatConfig {
         }
         self.files.push(path.to_owned());
         for line in text.split_inclusive(|byte| *byte == b'\n') {
-            if let Some((kind, name)) = directive(line, syntax) {
+            if let Some((kind, name)) = parse_directive(line, syntax) {
                 self.has_absolute_path |= name.is_absolute();
                 let included = path.parent().unwrap_or(path).join(name);
                 let outcome = match kind {
-                    Include::Dir => self.dir(&included, syntax, source, depth + 1),
-                    Include::File | Include::IfExists => self.file(&included, syntax, source, depth + 1),
+                    Include::Dir => self.append_dir(&included, syntax, source, depth + 1),
+                    Include::File | Include::IfExists => {
+                        self.append_file(&included, syntax, source, depth + 1)
+                    }
                 };
                 match outcome {
                     Ok(()) => continue,
@@ -115,20 +117,20 @@ impl FlatConfig {
         Ok(())
     }
 
-    fn dir(
+    fn append_dir(
         &mut self,
         dir: &Path,
         syntax: ConfigSyntax,
         source: &impl ConfigFiles,
         depth: usize,
     ) -> io::Result<()> {
-        self.count(depth)?;
+        self.count_open(depth)?;
         let mut names = source.list(dir)?;
         names.retain(|name| name.as_bytes().ends_with(b".conf") && !name.as_bytes().starts_with(b"."));
         names.sort();
         let mut outcome = Ok(());
         for name in names {
-            match self.file(&dir.join(&name), syntax, source, depth) {
+            match self.append_file(&dir.join(&name), syntax, source, depth) {
                 Err(error) if error.kind() != io::ErrorKind::IsADirectory => {
                     outcome = Err(io::Error::other(format!("{}: {error}", name.display())));
                 }
@@ -146,7 +148,7 @@ enum Include {
     Dir,
 }
 
-fn directive(line: &[u8], syntax: ConfigSyntax) -> Option<(Include, PathBuf)> {
+fn parse_directive(line: &[u8], syntax: ConfigSyntax) -> Option<(Include, PathBuf)> {
     let (word, rest) = split_name(line)?;
     let kind = match &word.to_ascii_lowercase()[..] {
         b"include" => Include::File,
@@ -155,7 +157,7 @@ fn directive(line: &[u8], syntax: ConfigSyntax) -> Option<(Include, PathBuf)> {
         _ => return None,
     };
     let name = match syntax {
-        ConfigSyntax::Settings => value(rest)?,
+        ConfigSyntax::Settings => parse_value(rest)?,
         ConfigSyntax::Access => only_field(rest)?.to_vec(),
     };
     Some((kind, OsStr::from_bytes(&name).into()))

@@ -7,10 +7,11 @@ use crate::{
 
 /// Settings that isolate a copy from the original, which may still be running. The copy must neither archive WAL into
 /// the original's journal nor consume the changes that publishers hold for the original's subscriptions.
-const DETACHED: [(&str, &str); 2] = [("archive_mode", "off"), ("max_logical_replication_workers", "0")];
+const ISOLATION_SETTINGS: [(&str, &str); 2] =
+    [("archive_mode", "off"), ("max_logical_replication_workers", "0")];
 /// Set to `on` in a restored primary. An agent does not stream such a server, because it may be only a trial.
 pub const RESTORED_SETTING: &str = "holdfast.restored";
-const SYNCHRONOUS: &str = "synchronous_standby_names";
+const SYNCHRONOUS_STANDBY_NAMES: &str = "synchronous_standby_names";
 /// Recovery settings, from all versions, that are harmful if another file sets them. They are always set, because a
 /// service may start the server with files that the restore never saw.
 const ALWAYS_SET: [&str; 6] = [
@@ -66,10 +67,10 @@ pub fn adjust_settings(
             .and(needed)
             .map(|needed| configured.too_low_for(&needed))
             .unwrap_or_default(),
-        is_asynchronous: is_copy && value(SYNCHRONOUS).is_some_and(|names| !names.is_empty()),
+        is_asynchronous: is_copy && value(SYNCHRONOUS_STANDBY_NAMES).is_some_and(|names| !names.is_empty()),
     };
     if is_copy {
-        DETACHED
+        ISOLATION_SETTINGS
             .iter()
             .try_for_each(|(name, value)| auto.set(name, value))?;
         auto.set(RESTORED_SETTING, "on")?;
@@ -77,7 +78,7 @@ pub fn adjust_settings(
         auto.remove(|name| name == RESTORED_SETTING);
     }
     if adjustments.is_asynchronous {
-        auto.set(SYNCHRONOUS, "")?;
+        auto.set(SYNCHRONOUS_STANDBY_NAMES, "")?;
     }
     for limit in &adjustments.raised {
         auto.set(limit.setting, &limit.needed.to_string())?;
@@ -116,10 +117,10 @@ mod tests {
             (Primary, "", "", RESTORED_SETTING, Some("on")),
             (Standby, "", "holdfast.restored = on", RESTORED_SETTING, None),
             (Standby, "", "", "max_logical_replication_workers", None),
-            (Primary, synchronous, "", SYNCHRONOUS, Some("")),
-            (Primary, "", synchronous, SYNCHRONOUS, Some("")),
-            (Primary, "", "", SYNCHRONOUS, None),
-            (Standby, "", synchronous, SYNCHRONOUS, Some("s1")),
+            (Primary, synchronous, "", SYNCHRONOUS_STANDBY_NAMES, Some("")),
+            (Primary, "", synchronous, SYNCHRONOUS_STANDBY_NAMES, Some("")),
+            (Primary, "", "", SYNCHRONOUS_STANDBY_NAMES, None),
+            (Standby, "", synchronous, SYNCHRONOUS_STANDBY_NAMES, Some("s1")),
             (Standby, "", "", "max_connections", Some("300")),
             (Primary, "max_connections = 500", "", "max_connections", None),
             (Primary, "max_connections = 500", "max_connections = 50", "max_connections", Some("300")),

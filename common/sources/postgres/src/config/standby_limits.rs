@@ -93,7 +93,7 @@ mod tests {
     };
 
     #[test]
-    fn as_much_as_the_primary_or_more_will_do() {
+    fn equal_or_higher_limits_suffice() {
         assert_eq!(PRIMARY.too_low_for(&PRIMARY), []);
         let larger = StandbyLimits {
             max_connections: 101,
@@ -104,7 +104,7 @@ mod tests {
     }
 
     #[test]
-    fn each_that_is_lower_is_told_with_both_values() {
+    fn each_low_limit_is_reported_with_both_values() {
         for (index, (setting, value)) in PRIMARY.by_name().into_iter().enumerate() {
             let mut primary = PRIMARY;
             let field = match index {

@@ -9,7 +9,7 @@
 //! line. An injected line is rejected because it is unknown, duplicated or out of order.
 
 use crate::{
-    error::{PgError, bounded, malformed},
+    error::{PgError, check_limit, malformed},
     lsn::{Lsn, TimelineId},
     parse::decimal_u32,
     segment::{Segment, SegmentSize},
@@ -17,7 +17,7 @@ use crate::{
 use holdfast_core::limits::PG_BACKUP_LABEL_MAX;
 use std::str::FromStr;
 
-const WHAT: &str = "a backup label";
+const FORMAT_NAME: &str = "a backup label";
 
 /// How a backup was started.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -65,19 +65,19 @@ impl BackupLabel {
     /// # Errors
     /// `TooLarge`; `Malformed` for unknown, missing or contradictory lines.
     pub fn parse(bytes: &[u8], size: SegmentSize) -> Result<Self, PgError> {
-        bounded(WHAT, bytes.len(), PG_BACKUP_LABEL_MAX)?;
+        check_limit(FORMAT_NAME, bytes.len(), PG_BACKUP_LABEL_MAX)?;
         let lines = Lines::read(bytes)?;
-        let (start, segment) = start(lines.required(Key::Start)?, size)?;
-        let timeline = number_of_timeline(lines.required(Key::Timeline)?)?;
+        let (start, segment) = parse_start(lines.required(Key::Start)?, size)?;
+        let timeline = parse_timeline(lines.required(Key::Timeline)?)?;
         if !segment.holds(start) || segment.timeline() != timeline {
             return Err(malformed(
-                WHAT,
+                FORMAT_NAME,
                 "its file, start position and timeline are inconsistent",
             ));
         }
-        let checkpoint = lsn(lines.required(Key::Checkpoint)?)?;
+        let checkpoint = parse_lsn(lines.required(Key::Checkpoint)?)?;
         if checkpoint < start {
-            return Err(malformed(WHAT, "its checkpoint is before its start"));
+            return Err(malformed(FORMAT_NAME, "its checkpoint is before its start"));
         }
         Ok(Self {
             start,
@@ -86,7 +86,7 @@ impl BackupLabel {
             method: match lines.required(Key::Method)? {
                 "streamed" => BackupMethod::Streamed,
                 "pg_start_backup" => BackupMethod::Exclusive,
-                _ => return Err(malformed(WHAT, "its method is unknown")),
+                _ => return Err(malformed(FORMAT_NAME, "its method is unknown")),
             },
             from_standby: match lines.required(Key::From)? {
                 // PostgreSQL 13 and earlier write `master`.
@@ -94,7 +94,7 @@ impl BackupLabel {
                 "standby" => true,
                 _ => {
                     return Err(malformed(
-                        WHAT,
+                        FORMAT_NAME,
                         "it comes neither from a primary nor from a standby",
                     ));
                 }
@@ -107,10 +107,15 @@ impl BackupLabel {
             ) {
                 (None, None) => None,
                 (Some(from), Some(timeline)) => Some(IncrementalFrom {
-                    lsn: lsn(from)?,
-                    timeline: number_of_timeline(timeline)?,
+                    lsn: parse_lsn(from)?,
+                    timeline: parse_timeline(timeline)?,
                 }),
-                _ => return Err(malformed(WHAT, "its incremental backup fields are incomplete")),
+                _ => {
+                    return Err(malformed(
+                        FORMAT_NAME,
+                        "its incremental backup fields are incomplete",
+                    ));
+                }
             },
         })
     }
@@ -154,7 +159,7 @@ impl Key {
             .iter()
             .find(|row| row.1 == name)
             .map(|row| row.0)
-            .ok_or_else(|| malformed(WHAT, "it has a line that supported versions do not write"))
+            .ok_or_else(|| malformed(FORMAT_NAME, "it has a line that supported versions do not write"))
     }
 }
 
@@ -168,17 +173,17 @@ impl Lines {
     fn read(bytes: &[u8]) -> Result<Self, PgError> {
         let text = bytes
             .strip_suffix(b"\n")
-            .ok_or_else(|| malformed(WHAT, "its last line is incomplete"))?;
+            .ok_or_else(|| malformed(FORMAT_NAME, "its last line is incomplete"))?;
         let mut lines = Self::default();
         let mut last: Option<Key> = None;
         for line in text.split(|byte| *byte == b'\n') {
             let colon = line.windows(2).position(|pair| pair == b": ");
             let (name, value) = colon
                 .and_then(|at| Some((line.get(..at)?, line.get(at + 2..)?)))
-                .ok_or_else(|| malformed(WHAT, "it has a line without a name"))?;
+                .ok_or_else(|| malformed(FORMAT_NAME, "it has a line without a name"))?;
             let key = Key::find(name)?;
             if last.is_some_and(|last| last as usize >= key as usize) {
-                return Err(malformed(WHAT, "it has a duplicate or misplaced line"));
+                return Err(malformed(FORMAT_NAME, "it has a duplicate or misplaced line"));
             }
             last = Some(key);
             if let Some(slot) = lines.values.get_mut(key as usize) {
@@ -194,30 +199,30 @@ impl Lines {
 
     fn required(&self, key: Key) -> Result<&str, PgError> {
         self.get(key)
-            .ok_or_else(|| malformed(WHAT, "a required line is missing"))
+            .ok_or_else(|| malformed(FORMAT_NAME, "a required line is missing"))
     }
 }
 
 /// Parses a start location such as `0/2000028 (file 000000010000000000000002)`.
-fn start(value: &str, size: SegmentSize) -> Result<(Lsn, Segment), PgError> {
+fn parse_start(value: &str, size: SegmentSize) -> Result<(Lsn, Segment), PgError> {
     let (position, file) = value
         .strip_suffix(')')
         .and_then(|value| value.split_once(" (file "))
-        .ok_or_else(|| malformed(WHAT, "its start is not a position and a file"))?;
-    Ok((lsn(position)?, Segment::parse(file, size)?))
+        .ok_or_else(|| malformed(FORMAT_NAME, "its start is not a position and a file"))?;
+    Ok((parse_lsn(position)?, Segment::parse(file, size)?))
 }
 
-fn lsn(value: &str) -> Result<Lsn, PgError> {
+fn parse_lsn(value: &str) -> Result<Lsn, PgError> {
     match Lsn::from_str(value) {
         Ok(lsn) if !lsn.is_zero() => Ok(lsn),
-        _ => Err(malformed(WHAT, "it has an invalid WAL position")),
+        _ => Err(malformed(FORMAT_NAME, "it has an invalid WAL position")),
     }
 }
 
-fn number_of_timeline(value: &str) -> Result<TimelineId, PgError> {
+fn parse_timeline(value: &str) -> Result<TimelineId, PgError> {
     decimal_u32(value.as_bytes())
         .and_then(TimelineId::new)
-        .ok_or_else(|| malformed(WHAT, "it has an invalid timeline"))
+        .ok_or_else(|| malformed(FORMAT_NAME, "it has an invalid timeline"))
 }
 
 #[cfg(test)]
@@ -242,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn a_label_says_where_recovery_begins() {
+    fn a_label_is_parsed() {
         let label = parse(TEXT).unwrap();
         assert_eq!(label.start, Lsn(0x500_0028));
         assert_eq!(label.checkpoint, Lsn(0x500_0060));
@@ -258,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn other_versions_and_ways_are_read_too() {
+    fn standby_exclusive_and_incremental_labels_are_parsed() {
         let label = parse(&TEXT.replace("primary", "standby")).unwrap();
         assert!(label.from_standby);
         let label = parse(
@@ -283,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn each_line_is_needed_and_none_stands_twice() {
+    fn missing_duplicate_and_injected_lines_are_rejected() {
         for line in TEXT.split_inclusive('\n') {
             assert!(parse(&TEXT.replace(line, "")).is_err(), "{line}");
             assert!(parse(&format!("{TEXT}{line}")).is_err(), "{line}");
@@ -298,7 +303,7 @@ mod tests {
     }
 
     #[test]
-    fn contradictions_and_parts_are_refused() {
+    fn inconsistent_and_truncated_labels_are_rejected() {
         for (from, to) in [
             ("0/5000028", "0/6000028"),
             ("0/5000028", "0/4000028"),
@@ -326,7 +331,7 @@ mod tests {
     }
 
     #[test]
-    fn a_label_beyond_its_bound_is_refused_unread() {
+    fn an_oversized_label_is_rejected() {
         let long = TEXT.replace("nightly: all of it", &"x".repeat(PG_BACKUP_LABEL_MAX));
         assert!(matches!(parse(&long), Err(PgError::TooLarge { .. })));
     }

@@ -40,7 +40,7 @@ const OMITTED_AT_TOP: [&[u8]; 11] = [
 
 /// The entries at the top of the data directory that make up the cluster itself. Other entries are configuration,
 /// certificates, logs and any files that the server's owner keeps there.
-const PARTS_AT_TOP: [&[u8]; 11] = [
+const CLUSTER_ENTRIES_AT_TOP: [&[u8]; 11] = [
     b"base",
     b"global",
     b"pg_commit_ts",
@@ -127,15 +127,15 @@ impl Layout {
             .filter(|(_, byte)| **byte == b'/')
             .filter_map(|(at, _)| path.get(..at));
         for ancestor in ancestors {
-            if self.of_entry(place, ancestor, EntryKind::Directory) != Treatment::Keep {
+            if self.entry_treatment(place, ancestor, EntryKind::Directory) != Treatment::Keep {
                 return Treatment::Omit;
             }
         }
-        self.of_entry(place, path, kind)
+        self.entry_treatment(place, path, kind)
     }
 
     /// Decides how to treat an entry whose parent directory is backed up.
-    fn of_entry(&self, place: Place, path: &[u8], kind: EntryKind) -> Treatment {
+    fn entry_treatment(&self, place: Place, path: &[u8], kind: EntryKind) -> Treatment {
         let names: Vec<&[u8]> = path.split(|byte| *byte == b'/').collect();
         let (directory, name) = match names.split_last() {
             Some((name, directory)) if !path.is_empty() => (directory, *name),
@@ -153,7 +153,7 @@ impl Layout {
             return Treatment::Omit;
         }
         match (place, directory) {
-            (Place::DataDirectory, []) => at_top(name, kind),
+            (Place::DataDirectory, []) => top_level_treatment(name, kind),
             (Place::DataDirectory, [b"global"]) if name == b"pg_control" => Treatment::KeepLast,
             (Place::DataDirectory, [b"pg_tblspc"]) => match decimal_u32(name) {
                 Some(oid) if kind == EntryKind::Link && oid != 0 => Treatment::Tablespace(oid),
@@ -189,7 +189,7 @@ impl Layout {
     #[must_use]
     pub fn is_moved_part(&self, place: Place, path: &[u8]) -> bool {
         let top = path.split(|byte| *byte == b'/').next().unwrap_or_default();
-        let is_part = place == Place::Tablespace || PARTS_AT_TOP.contains(&top);
+        let is_part = place == Place::Tablespace || CLUSTER_ENTRIES_AT_TOP.contains(&top);
         is_part && !path.is_empty() && self.treatment(place, path, EntryKind::Link) == Treatment::Keep
     }
 
@@ -223,7 +223,7 @@ impl Layout {
     }
 }
 
-fn at_top(name: &[u8], kind: EntryKind) -> Treatment {
+fn top_level_treatment(name: &[u8], kind: EntryKind) -> Treatment {
     let may_be_directory = matches!(kind, EntryKind::Directory | EntryKind::Link);
     if may_be_directory && EMPTY_DIRECTORIES.contains(&name) {
         Treatment::KeepEmpty
@@ -319,7 +319,7 @@ mod tests {
     }
 
     #[test]
-    fn what_belongs_to_this_server_alone_is_left_out() {
+    fn files_specific_to_the_running_server_are_omitted() {
         for file in [
             "postmaster.pid",
             "postmaster.opts",
@@ -348,14 +348,14 @@ mod tests {
     }
 
     #[test]
-    fn pg_control_is_taken_last() {
+    fn pg_control_is_read_last() {
         assert_eq!(data("global/pg_control", File), KeepLast);
         assert_eq!(data("base/5/pg_control", File), Keep);
         assert_eq!(tablespace("global/pg_control", File), Omit);
     }
 
     #[test]
-    fn links_of_tablespaces_are_told_with_their_number() {
+    fn tablespace_links_are_recognised_with_their_oid() {
         assert_eq!(data("pg_tblspc/16390", Link), Tablespace(16390));
         assert_eq!(data("pg_tblspc/4294967296", Link), Keep);
         assert_eq!(data("pg_tblspc/016390", Link), Keep);
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn links_to_moved_parts_of_the_cluster_are_told_from_others() {
+    fn links_to_moved_cluster_data_are_distinguished_from_other_links() {
         let is_moved = |place, path: &str| layout().is_moved_part(place, path.as_bytes());
         for path in [
             "base",
@@ -422,7 +422,7 @@ mod tests {
     }
 
     #[test]
-    fn of_a_tablespace_only_this_versions_directory_is_kept() {
+    fn only_this_versions_tablespace_directory_is_kept() {
         assert_eq!(tablespace("", Directory), Keep);
         assert_eq!(tablespace("PG_15_202209061", Directory), Keep);
         assert_eq!(tablespace("PG_15_202209061/5/16384", File), Keep);
@@ -447,7 +447,7 @@ mod tests {
     }
 
     #[test]
-    fn directories_of_databases_are_known() {
+    fn database_directories_are_recognised() {
         let holds = |place, path: &str| layout().holds_relations(place, path.as_bytes());
         assert!(holds(Place::DataDirectory, "base/5"));
         assert!(holds(Place::DataDirectory, "pg_tblspc/16390/PG_15_202209061/5"));
@@ -468,7 +468,7 @@ mod tests {
     }
 
     #[test]
-    fn files_with_pages_are_known_by_their_place() {
+    fn relation_files_are_recognised_by_their_path() {
         let file = |place, path: &str| layout().relation_file(place, path.as_bytes());
         let found = file(Place::DataDirectory, "base/5/16384_vm.3").unwrap();
         assert_eq!(

@@ -16,7 +16,7 @@ const HEADER_LEN: u16 = 24;
 /// The page size combined with layout version 4, which is used since PostgreSQL 8.3.
 const LEN_AND_VERSION: u16 = 0x2004;
 /// All valid page flags: free line pointers, full, all visible.
-const FLAGS: u16 = 0x0007;
+const VALID_FLAGS: u16 = 0x0007;
 
 /// Number of checksums computed in parallel.
 const LANES: usize = 32;
@@ -24,7 +24,7 @@ const LANES: usize = 32;
 const ROW_LEN: usize = LANES * 4;
 const FNV_PRIME: u32 = 16_777_619;
 /// Initial lane values. They are random, so that equal lanes do not cancel each other out.
-const LANES_BEGIN: [u32; LANES] = [
+const LANE_SEEDS: [u32; LANES] = [
     0x5b1f_36e9,
     0xb852_5960,
     0x02ab_50aa,
@@ -64,7 +64,7 @@ const LANES_BEGIN: [u32; LANES] = [
 #[must_use]
 pub fn page_checksum(page: &[u8; PAGE_LEN], block: u32) -> u16 {
     let (rows, _) = page.as_chunks::<ROW_LEN>();
-    let mut sums = LANES_BEGIN;
+    let mut sums = LANE_SEEDS;
     let mut rows = rows.iter();
     if let Some(first) = rows.next() {
         let mut first = *first;
@@ -235,7 +235,7 @@ impl Header {
     fn fault(&self) -> Option<PageFault> {
         let reason = if self.len_and_version != LEN_AND_VERSION {
             "its size and version do not match the page layout"
-        } else if self.flags & !FLAGS != 0 {
+        } else if self.flags & !VALID_FLAGS != 0 {
             "it has unknown flags"
         } else if self.lower < HEADER_LEN || self.lower > self.upper || self.upper > self.special {
             "its parts overlap"
@@ -257,9 +257,9 @@ mod tests {
     const UNCHECKED: PageCheck = PageCheck { checksums: false };
 
     /// A slow, straightforward reference implementation, one word and lane at a time.
-    fn plain_checksum(page: &[u8], block: u32) -> u16 {
+    fn reference_checksum(page: &[u8], block: u32) -> u16 {
         let mut all = 0;
-        for (lane, begin) in LANES_BEGIN.into_iter().enumerate() {
+        for (lane, begin) in LANE_SEEDS.into_iter().enumerate() {
             let mut sum = u64::from(begin);
             for row in 0..PAGE_LEN / ROW_LEN + 2 {
                 let at = row * ROW_LEN + lane * 4;
@@ -286,26 +286,26 @@ mod tests {
         number(14, 4096);
         number(16, 8176);
         number(18, LEN_AND_VERSION);
-        sum_up(&mut page, block);
+        set_checksum(&mut page, block);
         page
     }
 
-    fn sum_up(page: &mut [u8; PAGE_LEN], block: u32) {
+    fn set_checksum(page: &mut [u8; PAGE_LEN], block: u32) {
         let sum = page_checksum(page, block);
         page[8..10].copy_from_slice(&sum.to_le_bytes());
     }
 
-    fn bad(bytes: &[u8], first_block: u32) -> Vec<BadPage> {
+    fn find_bad_pages(bytes: &[u8], first_block: u32) -> Vec<BadPage> {
         CHECKED.bad_pages(bytes, first_block).unwrap().collect()
     }
 
     #[test]
-    fn each_bad_page_is_told_with_its_number() {
+    fn bad_pages_are_reported_with_their_block_numbers() {
         let mut bytes: Vec<u8> = (7..12).flat_map(|block| page(block, block as u8)).collect();
-        assert_eq!(bad(&bytes, 7), []);
+        assert_eq!(find_bad_pages(&bytes, 7), []);
         bytes[PAGE_LEN + 5000] ^= 1;
         bytes[4 * PAGE_LEN + 8] ^= 0x80;
-        let found = bad(&bytes, 7);
+        let found = find_bad_pages(&bytes, 7);
         assert_eq!(found.iter().map(|page| page.block).collect::<Vec<_>>(), [8, 11]);
         assert!(
             found
@@ -314,16 +314,16 @@ mod tests {
         );
         assert_eq!(found[0].lsn, Lsn(0x2_b374_d848));
         // With the wrong block numbers, every page fails.
-        assert_eq!(bad(&bytes, 6).len(), 5);
+        assert_eq!(find_bad_pages(&bytes, 6).len(), 5);
     }
 
     #[test]
     fn unused_pages_are_valid() {
-        assert_eq!(bad(&[0; 3 * PAGE_LEN], 0), []);
+        assert_eq!(find_bad_pages(&[0; 3 * PAGE_LEN], 0), []);
     }
 
     #[test]
-    fn a_page_whose_beginning_was_zeroed_is_none_that_was_never_used() {
+    fn partly_zeroed_page_does_not_count_as_unused() {
         for zeroed in [512, 4096, PAGE_LEN - 1] {
             let mut page = page(7, 5);
             page[..zeroed].fill(0);
@@ -335,7 +335,7 @@ mod tests {
     }
 
     #[test]
-    fn headers_that_no_server_writes_are_found_without_checksums_too() {
+    fn invalid_headers_are_detected_without_checksums() {
         for (at, number) in [
             (10, 8_u16),
             (12, 20),
@@ -352,7 +352,7 @@ mod tests {
                 matches!(fault, Some(PageFault::Header(_))),
                 "{at} {number}: {fault:?}"
             );
-            sum_up(&mut page, 3);
+            set_checksum(&mut page, 3);
             assert_eq!(CHECKED.fault(&page, 3), fault);
         }
         let mut page = page(3, 5);
@@ -361,16 +361,16 @@ mod tests {
     }
 
     #[test]
-    fn parts_of_pages_and_numbers_beyond_those_of_servers_are_refused() {
+    fn partial_pages_and_overflowing_block_numbers_are_rejected() {
         assert!(CHECKED.bad_pages(&[0; PAGE_LEN - 1], 0).is_err());
         assert!(CHECKED.bad_pages(&[0; PAGE_LEN + 1], 0).is_err());
         assert!(CHECKED.bad_pages(&[0; 2 * PAGE_LEN], u32::MAX - 1).is_err());
-        assert_eq!(bad(&[0; 2 * PAGE_LEN], u32::MAX - 2), []);
-        assert_eq!(bad(&[], u32::MAX), []);
+        assert_eq!(find_bad_pages(&[0; 2 * PAGE_LEN], u32::MAX - 2), []);
+        assert_eq!(find_bad_pages(&[], u32::MAX), []);
     }
 
     #[test]
-    fn clusters_with_other_pages_are_refused() {
+    fn other_page_sizes_are_rejected() {
         let mut file = include_bytes!("../../tests/golden/pg_control-15.bin").to_vec();
         file.resize(crate::CONTROL_FILE_LEN, 0);
         let mut control = ControlFile::decode(&file).unwrap();
@@ -384,7 +384,7 @@ mod tests {
         fn the_fast_way_and_the_plain_way_agree(
             bytes in proptest::collection::vec(any::<u8>(), PAGE_LEN..=PAGE_LEN), block: u32,
         ) {
-            prop_assert_eq!(page_checksum(bytes.as_slice().try_into().unwrap(), block), plain_checksum(&bytes, block));
+            prop_assert_eq!(page_checksum(bytes.as_slice().try_into().unwrap(), block), reference_checksum(&bytes, block));
         }
 
         #[test]

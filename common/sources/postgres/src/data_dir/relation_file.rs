@@ -8,7 +8,7 @@
 use crate::parse::decimal_u32;
 
 /// PostgreSQL's invalid block number. No relation has this many blocks.
-const BLOCK_NONE: u32 = u32::MAX;
+const INVALID_BLOCK: u32 = u32::MAX;
 
 /// Which part of a relation a file holds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -42,17 +42,17 @@ impl RelationFile {
     pub fn parse(name: &[u8]) -> Option<Self> {
         let (session, rest) = match name.strip_prefix(b"t") {
             Some(rest) => {
-                let (session, rest) = split(rest, b'_')?;
+                let (session, rest) = split_once(rest, b'_')?;
                 (Some(decimal_u32(session)?), rest)
             }
             None => (None, name),
         };
-        let (rest, segment) = match split(rest, b'.') {
+        let (rest, segment) = match split_once(rest, b'.') {
             // The first file of a fork has no number.
             Some((rest, segment)) => (rest, decimal_u32(segment).filter(|segment| *segment != 0)?),
             None => (rest, 0),
         };
-        let (relation, fork) = match split(rest, b'_') {
+        let (relation, fork) = match split_once(rest, b'_') {
             Some((relation, b"fsm")) => (relation, Fork::FreeSpace),
             Some((relation, b"vm")) => (relation, Fork::Visibility),
             Some((relation, b"init")) => (relation, Fork::Init),
@@ -78,14 +78,14 @@ impl RelationFile {
     #[must_use]
     pub const fn first_block(self, blocks_per_file: u32) -> Option<u32> {
         match self.segment.checked_mul(blocks_per_file) {
-            Some(block) if block != BLOCK_NONE => Some(block),
+            Some(block) if block != INVALID_BLOCK => Some(block),
             _ => None,
         }
     }
 }
 
 /// Splits `bytes` at the first `separator`.
-fn split(bytes: &[u8], separator: u8) -> Option<(&[u8], &[u8])> {
+fn split_once(bytes: &[u8], separator: u8) -> Option<(&[u8], &[u8])> {
     let index = bytes.iter().position(|byte| *byte == separator)?;
     Some((bytes.get(..index)?, bytes.get(index + 1..)?))
 }
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn other_files_beside_relations_are_none() {
+    fn other_file_names_are_not_relation_files() {
         for name in [
             "",
             "t",
@@ -183,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_are_numbered_on_from_file_to_file() {
+    fn block_numbers_continue_across_files() {
         let first = |name: &str, per_file| {
             RelationFile::parse(name.as_bytes())
                 .unwrap()

@@ -6,12 +6,12 @@
 //! backslash if it looks like an escape.) Sources: the documentation of `pg_backup_stop`, and maps of real servers.
 
 use crate::{
-    error::{PgError, bounded, malformed},
+    error::{PgError, check_limit, malformed},
     parse::decimal_u32,
 };
 use holdfast_core::limits::PG_TABLESPACE_MAP_MAX;
 
-const WHAT: &str = "a tablespace map";
+const ERROR_SUBJECT: &str = "a tablespace map";
 
 /// One tablespace and its location.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -36,7 +36,7 @@ impl TablespaceMap {
     /// `Malformed` for a zero or duplicate OID or a path that is not absolute; `TooLarge`.
     pub fn new(tablespaces: Vec<MappedTablespace>) -> Result<Self, PgError> {
         let map = Self::checked(tablespaces)?;
-        bounded(WHAT, map.render().len(), PG_TABLESPACE_MAP_MAX)?;
+        check_limit(ERROR_SUBJECT, map.render().len(), PG_TABLESPACE_MAP_MAX)?;
         Ok(map)
     }
 
@@ -45,7 +45,7 @@ impl TablespaceMap {
     /// # Errors
     /// `TooLarge`, or `Malformed` for invalid input.
     pub fn parse(bytes: &[u8]) -> Result<Self, PgError> {
-        bounded(WHAT, bytes.len(), PG_TABLESPACE_MAP_MAX)?;
+        check_limit(ERROR_SUBJECT, bytes.len(), PG_TABLESPACE_MAP_MAX)?;
         let mut tablespaces = Vec::new();
         let mut line = Vec::new();
         let mut rest = bytes.iter().copied();
@@ -53,29 +53,34 @@ impl TablespaceMap {
             match byte {
                 b'\\' => match rest.next() {
                     Some(escaped @ (b'\\' | b'\n' | b'\r')) => line.push(escaped),
-                    _ => return Err(malformed(WHAT, "it has an unnecessary backslash")),
+                    _ => return Err(malformed(ERROR_SUBJECT, "it has an unnecessary backslash")),
                 },
-                b'\n' => tablespaces.push(tablespace(&std::mem::take(&mut line))?),
-                b'\r' => return Err(malformed(WHAT, "it has a carriage return without a backslash")),
+                b'\n' => tablespaces.push(parse_line(&std::mem::take(&mut line))?),
+                b'\r' => {
+                    return Err(malformed(
+                        ERROR_SUBJECT,
+                        "it has a carriage return without a backslash",
+                    ));
+                }
                 byte => line.push(byte),
             }
         }
         if line.is_empty() {
             Self::checked(tablespaces)
         } else {
-            Err(malformed(WHAT, "its last line is incomplete"))
+            Err(malformed(ERROR_SUBJECT, "its last line is incomplete"))
         }
     }
 
     fn checked(tablespaces: Vec<MappedTablespace>) -> Result<Self, PgError> {
         let is_path = |path: &[u8]| path.starts_with(b"/") && !path.contains(&0);
         if !tablespaces.iter().all(|tablespace| is_path(&tablespace.path)) {
-            return Err(malformed(WHAT, "a path in it is not absolute"));
+            return Err(malformed(ERROR_SUBJECT, "a path in it is not absolute"));
         }
         let mut oids: Vec<u32> = tablespaces.iter().map(|tablespace| tablespace.oid).collect();
         oids.sort_unstable();
         if oids.first() == Some(&0) || oids.windows(2).any(|pair| pair.first() == pair.last()) {
-            return Err(malformed(WHAT, "it has a zero or duplicate OID"));
+            return Err(malformed(ERROR_SUBJECT, "it has a zero or duplicate OID"));
         }
         Ok(Self { tablespaces })
     }
@@ -114,7 +119,7 @@ impl TablespaceMap {
     }
 }
 
-fn tablespace(line: &[u8]) -> Result<MappedTablespace, PgError> {
+fn parse_line(line: &[u8]) -> Result<MappedTablespace, PgError> {
     let space = line.iter().position(|byte| *byte == b' ');
     space
         .and_then(|at| {
@@ -123,7 +128,7 @@ fn tablespace(line: &[u8]) -> Result<MappedTablespace, PgError> {
                 path: line.get(at + 1..)?.to_vec(),
             })
         })
-        .ok_or_else(|| malformed(WHAT, "it has a line that is not an OID and a path"))
+        .ok_or_else(|| malformed(ERROR_SUBJECT, "it has a line that is not an OID and a path"))
 }
 
 #[cfg(test)]
@@ -139,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn maps_say_where_each_tablespace_is() {
+    fn maps_give_the_path_of_each_tablespace() {
         let map = TablespaceMap::parse(b"16390 /srv/fast disk\n16400 /srv/a\\\nb\\\\c\\\r\n").unwrap();
         let expected = [mapped(16390, b"/srv/fast disk"), mapped(16400, b"/srv/a\nb\\c\r")];
         assert_eq!(map.tablespaces(), expected);
@@ -149,7 +154,7 @@ mod tests {
     }
 
     #[test]
-    fn what_no_server_writes_is_refused() {
+    fn malformed_maps_are_rejected() {
         for text in [
             &b"\n"[..],
             b"16390 /a",
@@ -173,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn a_map_beyond_its_bound_is_refused() {
+    fn oversized_maps_are_rejected() {
         let long = vec![b'/'; PG_TABLESPACE_MAP_MAX];
         let result = TablespaceMap::new(vec![mapped(1, &long)]);
         assert!(matches!(result, Err(PgError::TooLarge { .. })));

@@ -5,7 +5,7 @@
 
 use crate::{
     data_dir::relation_file::{Fork, RelationFile},
-    error::{PgError, bounded},
+    error::{PgError, check_limit},
 };
 use holdfast_core::limits::PG_UNLOGGED_RELATIONS_MAX;
 use std::collections::HashSet;
@@ -33,7 +33,7 @@ impl UnloggedRelations {
         }) = RelationFile::parse(name)
             && !self.relations.contains(&relation)
         {
-            bounded(
+            check_limit(
                 "the number of unlogged relations of a database",
                 self.relations.len() + 1,
                 PG_UNLOGGED_RELATIONS_MAX,
@@ -58,7 +58,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn unlogged_relations_keep_what_they_are_reset_to() {
+    fn only_the_init_fork_of_unlogged_relations_is_kept() {
         let mut unlogged = UnloggedRelations::default();
         for name in [
             "16384",
@@ -88,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn no_more_unlogged_relations_are_held_than_the_bound() {
+    fn number_of_unlogged_relations_is_bounded() {
         let mut unlogged = UnloggedRelations {
             relations: (1..=PG_UNLOGGED_RELATIONS_MAX as u32).collect(),
         };

@@ -8,7 +8,7 @@
 //! behaviour of servers with such archives.
 
 use crate::{
-    archive::gaps::{Archive, Coverage, Need, Run},
+    archive::gaps::{Archive, Coverage, NeededRange, SegmentRun},
     lsn::{Lsn, TimelineId},
     segment::Segment,
     wal::history::{Leg, TimelineHistory},
@@ -37,9 +37,9 @@ pub fn partial_end(segment: Segment, histories: &BTreeMap<TimelineId, TimelineHi
 
 /// Finds a partly usable segment with which replay can end, and adds it to `coverage`. `legs` extend to the end of the
 /// WAL, regardless of the target. `to` is the exclusive end of the needed WAL, if known.
-pub(crate) fn end_in_part(
+pub(crate) fn extend_with_last_part(
     archive: Archive<'_>,
-    needs: &[Need],
+    needs: &[NeededRange],
     legs: &[Leg],
     to: Option<Lsn>,
     coverage: &mut Coverage,
@@ -49,8 +49,9 @@ pub(crate) fn end_in_part(
     let last = last_range.last.unwrap_or(last_range.first);
     let number = match coverage.missing[..] {
         [] if to.is_none() => coverage.reaches?.number() + 1,
-        [Run { first, .. }]
-            if first == last && (to.is_some() || !archive.segments.goes_beyond(newest.timeline, last)) =>
+        [SegmentRun { first, .. }]
+            if first == last
+                && (to.is_some() || !archive.segments.has_segment_after(newest.timeline, last)) =>
         {
             first
         }
@@ -118,7 +119,7 @@ mod tests {
 
     /// Plans replay from segment 5 towards timeline `along`. Returns the last part, the last reachable segment and the
     /// number of missing runs.
-    fn ends(
+    fn replay_end(
         runs: &[(u32, u64, u64)],
         partials: &[(u32, u64)],
         along: u32,
@@ -147,7 +148,7 @@ mod tests {
         let needs = needed_segments(history, SIZE, timeline(1), from, to).unwrap();
         let legs = history.legs(timeline(1), from, None).unwrap();
         let mut coverage = segments.coverage(&needs);
-        let part = end_in_part(archive, &needs, &legs, to, &mut coverage);
+        let part = extend_with_last_part(archive, &needs, &legs, to, &mut coverage);
         (part, coverage.reaches, coverage.missing.len())
     }
 
@@ -161,51 +162,51 @@ mod tests {
     const SWITCH: u64 = 9 * MIB + 500;
 
     #[test]
-    fn the_old_timelines_last_segment_leads_to_the_switch() {
+    fn the_old_timelines_last_segment_is_replayed_up_to_the_switch() {
         let (old, complete) = (segment(1, 9), [(1, 5, 8)]);
         assert_eq!(
-            ends(&complete, &[(1, 9)], 2, None),
+            replay_end(&complete, &[(1, 9)], 2, None),
             (part(old, SWITCH), Some(old), 0)
         );
         // A complete segment works too, regardless of what follows it on the old timeline.
         assert_eq!(
-            ends(&[(1, 5, 12)], &[], 2, None),
+            replay_end(&[(1, 5, 12)], &[], 2, None),
             (part(old, SWITCH), Some(old), 0)
         );
-        assert_eq!(ends(&complete, &[], 2, None).2, 1);
+        assert_eq!(replay_end(&complete, &[], 2, None).2, 1);
         // The preceding segments must be archived.
-        assert_eq!(ends(&[(1, 5, 7)], &[(1, 9)], 2, None).2, 2);
+        assert_eq!(replay_end(&[(1, 5, 7)], &[(1, 9)], 2, None).2, 2);
     }
 
     #[test]
-    fn it_is_no_substitute_for_what_the_new_one_wrote() {
+    fn a_partial_segment_cannot_replace_the_new_timelines_wal() {
         let new = segment(2, 11);
         assert_eq!(
-            ends(&[(1, 5, 8), (2, 9, 11)], &[(1, 9)], 2, None),
+            replay_end(&[(1, 5, 8), (2, 9, 11)], &[(1, 9)], 2, None),
             (None, Some(new), 0)
         );
-        assert_eq!(ends(&[(1, 5, 8), (2, 10, 11)], &[(1, 9)], 2, None).2, 1);
-        assert_eq!(ends(&[(1, 5, 8)], &[(1, 9)], 2, Some(SWITCH + 1)).2, 1);
-        assert_eq!(ends(&[(1, 5, 8)], &[(1, 9)], 2, Some(10 * MIB + 1)).2, 1);
-        let before = ends(&[(1, 5, 8)], &[(1, 9)], 2, Some(SWITCH));
+        assert_eq!(replay_end(&[(1, 5, 8), (2, 10, 11)], &[(1, 9)], 2, None).2, 1);
+        assert_eq!(replay_end(&[(1, 5, 8)], &[(1, 9)], 2, Some(SWITCH + 1)).2, 1);
+        assert_eq!(replay_end(&[(1, 5, 8)], &[(1, 9)], 2, Some(10 * MIB + 1)).2, 1);
+        let before = replay_end(&[(1, 5, 8)], &[(1, 9)], 2, Some(SWITCH));
         assert_eq!(before, (part(segment(1, 9), SWITCH), Some(segment(1, 9)), 0));
     }
 
     #[test]
-    fn along_the_old_timeline_all_of_it_counts() {
+    fn on_the_old_timeline_the_whole_partial_segment_is_replayed() {
         let old = segment(1, 9);
         assert_eq!(
-            ends(&[(1, 5, 8)], &[(1, 9)], 1, None),
+            replay_end(&[(1, 5, 8)], &[(1, 9)], 1, None),
             (part(old, None), Some(old), 0)
         );
-        assert_eq!(ends(&[(1, 5, 8)], &[(1, 9)], 1, Some(SWITCH)).2, 0);
-        assert_eq!(ends(&[(1, 5, 8)], &[(1, 9)], 1, Some(SWITCH + 1)).2, 1);
+        assert_eq!(replay_end(&[(1, 5, 8)], &[(1, 9)], 1, Some(SWITCH)).2, 0);
+        assert_eq!(replay_end(&[(1, 5, 8)], &[(1, 9)], 1, Some(SWITCH + 1)).2, 1);
         // Complete segments take precedence, and a partial segment cannot fill a gap between them.
         assert_eq!(
-            ends(&[(1, 5, 12)], &[(1, 9)], 1, None),
+            replay_end(&[(1, 5, 12)], &[(1, 9)], 1, None),
             (None, Some(segment(1, 12)), 0)
         );
-        assert_eq!(ends(&[(1, 5, 8), (1, 10, 12)], &[(1, 9)], 1, None).2, 1);
+        assert_eq!(replay_end(&[(1, 5, 8), (1, 10, 12)], &[(1, 9)], 1, None).2, 1);
     }
 
     #[test]
@@ -224,7 +225,10 @@ mod tests {
         let legs = history.legs(timeline(1), Lsn(5 * MIB), None).unwrap();
         let mut coverage = segments.coverage(&needs);
         assert_eq!(coverage.missing.len(), 1);
-        assert_eq!(end_in_part(archive, &needs, &legs, None, &mut coverage), None);
+        assert_eq!(
+            extend_with_last_part(archive, &needs, &legs, None, &mut coverage),
+            None
+        );
         assert_eq!(
             (coverage.missing.len(), coverage.reaches),
             (0, Some(segment(1, 8)))
@@ -232,7 +236,7 @@ mod tests {
     }
 
     #[test]
-    fn a_partial_goes_to_the_first_place_where_its_timeline_was_left() {
+    fn a_partial_segment_ends_at_the_earliest_switch() {
         let mut histories = histories();
         assert_eq!(partial_end(segment(1, 9), &histories), Lsn(SWITCH));
         assert_eq!(partial_end(segment(1, 8), &histories), Lsn(8 * MIB));

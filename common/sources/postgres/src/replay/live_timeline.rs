@@ -213,7 +213,7 @@ mod tests {
     }
 
     #[test]
-    fn recovery_follows_what_was_alive() {
+    fn recovery_follows_the_live_timeline() {
         let end = || RecoveryTarget::Latest;
         let at = |hour: i64| RecoveryTarget::Time(jiff::Timestamp::from_second(hour * 3600).unwrap());
         let lsn = |lsn| RecoveryTarget::Lsn(Lsn(lsn));

@@ -5,11 +5,11 @@
 //! are missing. Source: the documentation, "Timelines", and how real servers choose them (`tests/real_server`).
 
 use crate::{
-    archive::gaps::{Archive, Coverage, Need, Run, needed_segments},
+    archive::gaps::{Archive, Coverage, NeededRange, SegmentRun, needed_segments},
     error::PgError,
     lsn::{Lsn, TimelineId},
     replay::{
-        last_part::{LastPart, end_in_part},
+        last_part::{LastPart, extend_with_last_part},
         recovery::{RecoveryTarget, TargetTimeline},
     },
     segment::Segment,
@@ -33,13 +33,13 @@ pub struct WalPlan {
     /// The timeline number to configure on the server.
     pub timeline: TimelineId,
     /// The segments that the server reads, in order.
-    pub needs: Vec<Need>,
+    pub needs: Vec<NeededRange>,
     /// The last segment before the first gap, or before the end.
     pub reaches: Option<Segment>,
     /// Set if that last segment is only partly available, or only partly on the path.
     pub part: Option<LastPart>,
     /// The missing segments, in replay order. WAL after the first gap is unreachable.
-    pub missing: Vec<Run>,
+    pub missing: Vec<SegmentRun>,
 }
 
 impl WalPlan {
@@ -74,7 +74,7 @@ pub fn plan_wal(
     let history = match timeline {
         TargetTimeline::Current => history_of(archive, backup.timeline)?,
         TargetTimeline::Is(timeline) => history_of(archive, timeline)?,
-        TargetTimeline::Latest => latest(backup, archive)?,
+        TargetTimeline::Latest => latest_history(backup, archive)?,
     };
     let to = match target {
         RecoveryTarget::Immediate => Some(backup.stop),
@@ -98,7 +98,7 @@ pub fn plan_wal(
     let needs = needed_segments(&history, size, backup.timeline, backup.start, to)?;
     let legs = history.legs(backup.timeline, backup.start, None)?;
     let mut coverage = archive.segments.coverage(&needs);
-    let part = end_in_part(archive, &needs, &legs, to, &mut coverage);
+    let part = extend_with_last_part(archive, &needs, &legs, to, &mut coverage);
     let Coverage { missing, reaches } = coverage;
     let mut plan = WalPlan {
         timeline: history.timeline(),
@@ -110,7 +110,7 @@ pub fn plan_wal(
     // Nor can a backup become consistent if the WAL ends before it does.
     if plan.is_whole() && plan.end().is_some_and(|end| end < backup.stop) {
         let number = size.number_at(last);
-        plan.missing.push(Run {
+        plan.missing.push(SegmentRun {
             timeline: backup.timeline,
             first: number,
             last: number,
@@ -132,7 +132,7 @@ fn history_of(archive: Archive<'_>, timeline: TimelineId) -> Result<TimelineHist
 
 /// Returns the history of the newest timeline, as PostgreSQL would choose it. If that timeline forked before the backup
 /// ended, this is an error: silently choosing an older one would bring back the changes that the fork abandoned.
-fn latest(backup: BackupRange, archive: Archive<'_>) -> Result<TimelineHistory, PgError> {
+fn latest_history(backup: BackupRange, archive: Archive<'_>) -> Result<TimelineHistory, PgError> {
     let newest = archive.histories.range(backup.timeline..).next_back();
     match newest {
         Some((_, history)) if history.holds_until(backup.timeline, backup.stop) => Ok(history.clone()),
@@ -165,7 +165,7 @@ mod tests {
         let mut archive = ArchivedSegments::new(SIZE);
         for (number, first, last) in runs {
             archive
-                .insert_run(Run {
+                .insert_run(SegmentRun {
                     timeline: timeline(*number),
                     first: *first,
                     last: *last,
@@ -207,7 +207,7 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_timeline_is_the_newest_and_nothing_else_in_silence() {
+    fn latest_never_falls_back_to_an_older_timeline() {
         let all = [(1, 1, 20), (2, 20, 30), (3, 10, 12)];
         let latest = |backup| plan(&all, backup, RecoveryTarget::Latest, TargetTimeline::Latest);
         let early = latest(backup(1, 5, 6)).unwrap();
@@ -222,7 +222,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timeline_that_is_asked_for_must_be_reachable() {
+    fn a_requested_timeline_must_be_reachable() {
         let all = [(1, 1, 20), (2, 20, 30), (3, 10, 12)];
         let plan_to = |backup, number| {
             plan(
@@ -251,7 +251,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_missing_on_the_way_is_named_and_what_is_off_it_is_not() {
+    fn only_gaps_before_the_target_are_reported() {
         let gap = [(1, 1, 7), (1, 9, 20)];
         let lsn = |mib: u64| RecoveryTarget::Lsn(Lsn(mib * MIB + 5));
         let plan_to = |target| plan(&gap, backup(1, 5, 6), target, TargetTimeline::Current).unwrap();
@@ -259,7 +259,7 @@ mod tests {
         assert!(!latest.is_whole());
         assert_eq!(
             latest.missing,
-            [Run {
+            [SegmentRun {
                 timeline: timeline(1),
                 first: 8,
                 last: 8
@@ -274,7 +274,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_whose_own_end_is_not_there_lacks_it() {
+    fn a_missing_last_segment_of_the_backup_is_reported() {
         let short = plan(
             &[(1, 1, 5)],
             backup(1, 5, 6),

@@ -13,9 +13,9 @@ use holdfast_core::UnixMillis;
 use std::{collections::BTreeMap, fmt};
 
 /// A server with working archiving sends its first file within this time after a backup.
-const FIRST_FILE_MS: u64 = 10 * 60 * 1000;
+const FIRST_FILE_TIMEOUT_MS: u64 = 10 * 60 * 1000;
 /// Concurrent timelines are reported for at least this long after one of them has ended.
-const SPLIT_MS: u64 = 24 * 3600 * 1000;
+const SPLIT_REPORT_MS: u64 = 24 * 3600 * 1000;
 
 /// A file in the WAL archive.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -123,7 +123,7 @@ impl fmt::Display for Limit {
                 f,
                 "WAL has been rejected since {}: it conflicts with the archived file of the same name, so the \
                  server was rolled back or a copy of it also archived",
-                time(*since)
+                to_timestamp(*since)
             ),
             Self::OtherCluster => {
                 f.write_str("the server now runs a different cluster from the one that was backed up")
@@ -155,28 +155,29 @@ impl fmt::Display for Recoverable {
         write!(
             f,
             "recoverable {only}until {}, because {}",
-            time(self.until),
+            to_timestamp(self.until),
             self.limit
         )
     }
 }
 
-fn time(at: UnixMillis) -> jiff::Timestamp {
+fn to_timestamp(at: UnixMillis) -> jiff::Timestamp {
     jiff::Timestamp::from_second((at / 1000).cast_signed()).unwrap_or(jiff::Timestamp::MAX)
 }
 
 /// Follows the archive from `backup` to its end. Returns `None` if the backup's segment names are invalid.
 #[must_use]
 pub fn recoverable(backup: &BaseBackup, archive: &ArchiveState, now: UnixMillis) -> Option<Recoverable> {
-    let timelines = Timelines::of(archive, backup);
+    let timelines = Timelines::new(archive, backup);
     let parse = |name: &str| Segment::parse(name, timelines.size).ok();
     let (first, last) = (parse(&backup.first)?, parse(&backup.last)?);
-    let live = timelines.alive(last, backup.finished_at);
+    let live = timelines.live_timeline(last, backup.finished_at);
     let server = &archive.server;
     let parse_on_path = |name: &str| {
         parse(name).filter(|segment| {
             segment.number() >= first.number()
-                && timelines.writer(last.timeline(), live, segment.number()) == segment.timeline()
+                && timelines.timeline_for_segment(last.timeline(), live, segment.number())
+                    == segment.timeline()
         })
     };
     let minimal = server.minimal_in.as_deref().and_then(parse_on_path);
@@ -216,7 +217,7 @@ pub fn recoverable(backup: &BaseBackup, archive: &ArchiveState, now: UnixMillis)
         if end.is_none_or(|end| end < number) {
             break None;
         }
-        let timeline = timelines.writer(last.timeline(), live, number);
+        let timeline = timelines.timeline_for_segment(last.timeline(), live, number);
         match timelines.written.get(&(timeline, number)) {
             Some(at) => until = until.max(*at),
             None => break Segment::new(timeline, number, timelines.size).map(Limit::Gap),
@@ -235,7 +236,7 @@ pub fn recoverable(backup: &BaseBackup, archive: &ArchiveState, now: UnixMillis)
     {
         until = until.max(at);
     }
-    let is_due = now.saturating_sub(backup.finished_at) > FIRST_FILE_MS;
+    let is_due = now.saturating_sub(backup.finished_at) > FIRST_FILE_TIMEOUT_MS;
     // A server whose file is rejected sends no later files, even if new backups are taken.
     let blocking_rejection = refused.filter(|(_, since)| archive.last_at <= Some(*since));
     // A promoted standby whose `archive_command` points elsewhere: its timeline is known only from the server's report.
@@ -253,7 +254,7 @@ pub fn recoverable(backup: &BaseBackup, archive: &ArchiveState, now: UnixMillis)
         (None, None) if server.is_archiving_off => Limit::ArchivingOff,
         (None, None) => unknown_timeline_segment.map_or(Limit::EndOfArchive, Limit::Gap),
     };
-    let split = timelines.split(backup.finished_at.min(now.saturating_sub(SPLIT_MS)));
+    let split = timelines.find_split(backup.finished_at.min(now.saturating_sub(SPLIT_REPORT_MS)));
     Some(Recoverable { until, limit, split })
 }
 
@@ -272,7 +273,7 @@ struct Timelines<'a> {
 }
 
 impl<'a> Timelines<'a> {
-    fn of(archive: &'a ArchiveState, backup: &BaseBackup) -> Self {
+    fn new(archive: &'a ArchiveState, backup: &BaseBackup) -> Self {
         // Streamed positions need the real size, even before a segment is finished.
         let size = segment_size_of(&backup.last, backup.stop).filter(|_| !archive.streamed.is_empty());
         let mut this = Self {
@@ -328,7 +329,7 @@ impl<'a> Timelines<'a> {
     }
 
     /// Returns the number of the segment in which `timeline` began.
-    fn begin(&self, timeline: TimelineId) -> u64 {
+    fn start_segment(&self, timeline: TimelineId) -> u64 {
         match self
             .history(timeline)
             .and_then(|history| history.branches().last())
@@ -339,17 +340,17 @@ impl<'a> Timelines<'a> {
     }
 
     /// Returns when the last segment of `older` arrived, if that segment comes after the start of `newer`.
-    fn went_on(&self, older: TimelineId, newer: TimelineId) -> Option<UnixMillis> {
+    fn last_arrival_after_fork(&self, older: TimelineId, newer: TimelineId) -> Option<UnixMillis> {
         let (number, at) = self.segments(older).next_back()?;
-        (number > self.begin(newer)).then_some(at)
+        (number > self.start_segment(newer)).then_some(at)
     }
 
     /// Returns the newest timeline that no older one has outlived.
-    fn alive(&self, backup: Segment, finished_at: UnixMillis) -> TimelineId {
+    fn live_timeline(&self, backup: Segment, finished_at: UnixMillis) -> TimelineId {
         let is_outlived = |newer: TimelineId, last_at: UnixMillis| {
             let mut older = self.periods.range(backup.timeline()..newer);
-            (finished_at > last_at && backup.number() > self.begin(newer))
-                || older.any(|(older, _)| self.went_on(*older, newer) > Some(last_at))
+            (finished_at > last_at && backup.number() > self.start_segment(newer))
+                || older.any(|(older, _)| self.last_arrival_after_fork(*older, newer) > Some(last_at))
         };
         let mut newest_first = self.periods.range(backup.timeline()..).rev();
         let live = newest_first.find(|(timeline, period)| !is_outlived(**timeline, period.1));
@@ -358,7 +359,7 @@ impl<'a> Timelines<'a> {
 
     /// Returns the first segment of the `live` timeline, if that timeline does not descend from the backup.
     fn fork_before(&self, backup: Segment, stop: Lsn, live: TimelineId) -> Option<Segment> {
-        let begin = self.begin(live);
+        let begin = self.start_segment(live);
         let descends = match self.history(live) {
             _ if live == backup.timeline() => true,
             Some(history) => {
@@ -371,8 +372,8 @@ impl<'a> Timelines<'a> {
     }
 
     /// Returns the timeline from which segment `number` is read when recovering from `from` along `live`.
-    fn writer(&self, from: TimelineId, live: TimelineId, number: u64) -> TimelineId {
-        if from == live || number >= self.begin(live) {
+    fn timeline_for_segment(&self, from: TimelineId, live: TimelineId, number: u64) -> TimelineId {
+        if from == live || number >= self.start_segment(live) {
             return live;
         }
         if let Some(history) = self.history(live) {
@@ -389,11 +390,12 @@ impl<'a> Timelines<'a> {
     }
 
     /// Returns two timelines that ran concurrently and both received WAL after `since`.
-    fn split(&self, since: UnixMillis) -> Option<(TimelineId, TimelineId)> {
+    fn find_split(&self, since: UnixMillis) -> Option<(TimelineId, TimelineId)> {
         let mut recent = self.periods.iter().rev().filter(|(_, period)| period.1 >= since);
         recent.find_map(|(newer, period)| {
             let mut older = self.periods.range(..newer).map(|(older, _)| *older);
-            let older = older.rfind(|older| self.went_on(*older, *newer) > Some(period.0.max(since)))?;
+            let older = older
+                .rfind(|older| self.last_arrival_after_fork(*older, *newer) > Some(period.0.max(since)))?;
             Some((older, *newer))
         })
     }

@@ -6,7 +6,7 @@
 
 use crate::{
     Lsn, SettingsFile, TimelineId,
-    error::{PgError, not_one},
+    error::{PgError, invalid_text},
 };
 use jiff::Timestamp;
 use std::fmt;
@@ -227,7 +227,7 @@ impl Recovery {
 }
 
 fn target_setting(target: &RecoveryTarget) -> Result<Option<(&'static str, String)>, PgError> {
-    let bad = |text: &str, why| Err(not_one("a recovery target", text, why));
+    let bad = |text: &str, why| Err(invalid_text("a recovery target", text, why));
     Ok(Some(match target {
         RecoveryTarget::Latest => return Ok(None),
         RecoveryTarget::Immediate => ("recovery_target", "immediate".to_owned()),
@@ -266,7 +266,7 @@ pub fn forget_recovery(file: &mut SettingsFile, other_settings: &[String]) -> Re
     file.remove(is_recovery_setting);
     for name in other_settings {
         // Names that are not recovery settings have no neutral value and are skipped.
-        if let Some(neutral) = nothing_of(name) {
+        if let Some(neutral) = neutral_value(name) {
             file.set(name, neutral)?;
         }
     }
@@ -290,7 +290,7 @@ pub fn is_recovery_setting(name: &str) -> bool {
 }
 
 /// Returns the value that makes a recovery setting have no effect.
-fn nothing_of(name: &str) -> Option<&'static str> {
+fn neutral_value(name: &str) -> Option<&'static str> {
     match name {
         "recovery_target_inclusive" => Some("on"),
         "recovery_target_action" => Some("pause"),
@@ -315,7 +315,7 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn to(target: RecoveryTarget) -> Recovery {
+    fn recovery_to(target: RecoveryTarget) -> Recovery {
         Recovery {
             mode: RecoveryMode::Primary,
             primary: None,
@@ -346,19 +346,19 @@ mod tests {
         ]
     }
 
-    fn written(recovery: &Recovery, before: &str) -> String {
+    fn render_over(recovery: &Recovery, before: &str) -> String {
         let mut file = SettingsFile::parse(before.as_bytes()).unwrap();
         recovery.write_to(&mut file, &[]).unwrap();
         String::from_utf8(file.render().to_vec()).unwrap()
     }
 
     #[test]
-    fn a_standby_follows_its_primary_and_answers() {
-        let mut recovery = to(RecoveryTarget::Latest);
+    fn standby_gets_primary_conninfo_and_hot_standby() {
+        let mut recovery = recovery_to(RecoveryTarget::Latest);
         recovery.primary = Some("host=db1 user=copy".to_owned());
         assert!(recovery.settings().is_err());
         recovery.mode = RecoveryMode::Standby;
-        let text = written(&recovery, "primary_conninfo = 'host=old'\nhot_standby = off\n");
+        let text = render_over(&recovery, "primary_conninfo = 'host=old'\nhot_standby = off\n");
         assert!(text.contains("primary_conninfo = 'host=db1 user=copy'"), "{text}");
         assert!(
             text.contains("hot_standby = 'on'") && !text.contains("old"),
@@ -367,12 +367,12 @@ mod tests {
     }
 
     #[test]
-    fn what_another_file_says_of_recovery_counts_no_more() {
+    fn recovery_settings_of_other_files_are_overridden() {
         let conf =
             b"recovery_target_time = '2020-01-01 00:00:00+00'\nrecovery_end_command = 'rm -r /'\nport = 1\n";
         let names = recovery_settings_in(&SettingsFile::parse(conf).unwrap());
         let mut file = SettingsFile::parse(b"").unwrap();
-        to(RecoveryTarget::Lsn(Lsn(77)))
+        recovery_to(RecoveryTarget::Lsn(Lsn(77)))
             .write_to(&mut file, &names)
             .unwrap();
         let text = String::from_utf8(file.render().to_vec()).unwrap();
@@ -385,7 +385,7 @@ mod tests {
 
     #[test]
     fn each_target_is_one_setting() {
-        let settings = |target| to(target).settings().unwrap();
+        let settings = |target| recovery_to(target).settings().unwrap();
         let value = |target, name: &str| {
             let found = settings(target);
             found.into_iter().find(|row| row.0 == name).map(|row| row.1)
@@ -431,7 +431,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_set_of_another_recovery_goes() {
+    fn earlier_recovery_settings_are_removed() {
         let before = "# kept\n\
             recovery_target = 'immediate'\n\
             RECOVERY_TARGET_XID = '9'\n\
@@ -444,7 +444,7 @@ mod tests {
         let recovery = Recovery {
             inclusive: false,
             action: TargetAction::Pause,
-            ..to(time("2026-11-27T14:00:00Z"))
+            ..recovery_to(time("2026-11-27T14:00:00Z"))
         };
         let expected = "# kept\n\
             work_mem = '1MB'\n\
@@ -455,22 +455,22 @@ mod tests {
             recovery_target_inclusive = 'off'\n\
             hot_standby = 'on'\n\
             archive_mode = 'off'\n";
-        assert_eq!(written(&recovery, before), expected);
+        assert_eq!(render_over(&recovery, before), expected);
         // Writing again replaces the settings instead of duplicating them.
-        assert_eq!(written(&recovery, expected), expected);
+        assert_eq!(render_over(&recovery, expected), expected);
         let archiving = Recovery {
             keeps_archiving: true,
-            ..to(RecoveryTarget::Latest)
+            ..recovery_to(RecoveryTarget::Latest)
         };
         assert_eq!(
-            written(&archiving, before),
+            render_over(&archiving, before),
             "# kept\narchive_mode = 'on'\nwork_mem = '1MB'\n\
             restore_command = 'get %f %p'\nrecovery_target_timeline = 'latest'\n"
         );
     }
 
     #[test]
-    fn what_contradicts_itself_is_refused() {
+    fn contradictory_options_are_rejected() {
         let refused = |recovery: Recovery| {
             let error = recovery.settings().unwrap_err();
             assert!(matches!(error, PgError::Refused { .. }), "{error}");
@@ -478,7 +478,7 @@ mod tests {
         for target in all_targets() {
             let exclusive = Recovery {
                 inclusive: false,
-                ..to(target.clone())
+                ..recovery_to(target.clone())
             };
             match target {
                 RecoveryTarget::Time(_) | RecoveryTarget::Xid(_) | RecoveryTarget::Lsn(_) => {
@@ -486,7 +486,7 @@ mod tests {
                 }
                 _ => refused(exclusive),
             }
-            let mut without_command = to(target);
+            let mut without_command = recovery_to(target);
             without_command.restore_command = " ".to_owned();
             refused(without_command.clone());
             without_command.mode = RecoveryMode::Standby;
@@ -495,19 +495,19 @@ mod tests {
         for timeline in [TargetTimeline::Latest, TargetTimeline::Is(TimelineId::FIRST)] {
             refused(Recovery {
                 timeline,
-                ..to(RecoveryTarget::Immediate)
+                ..recovery_to(RecoveryTarget::Immediate)
             });
         }
         for action in [TargetAction::Pause, TargetAction::Shutdown] {
             refused(Recovery {
                 action,
-                ..to(RecoveryTarget::Latest)
+                ..recovery_to(RecoveryTarget::Latest)
             });
         }
     }
 
     #[test]
-    fn targets_that_no_server_takes_are_refused() {
+    fn invalid_targets_are_rejected() {
         for target in [
             time("1969-12-31T23:59:59Z"),
             RecoveryTarget::Xid(0),
@@ -517,33 +517,40 @@ mod tests {
             RecoveryTarget::Name(String::new()),
             RecoveryTarget::Name("é".repeat(32)),
         ] {
-            let error = to(target.clone()).settings().unwrap_err();
+            let error = recovery_to(target.clone()).settings().unwrap_err();
             assert!(matches!(error, PgError::NotOne { .. }), "{target:?}: {error}");
         }
-        assert!(to(RecoveryTarget::Name("x".repeat(63))).settings().is_ok());
+        assert!(
+            recovery_to(RecoveryTarget::Name("x".repeat(63)))
+                .settings()
+                .is_ok()
+        );
         let mut file = SettingsFile::default();
-        let broken = to(RecoveryTarget::Name("a\nfsync = off".to_owned()));
+        let broken = recovery_to(RecoveryTarget::Name("a\nfsync = off".to_owned()));
         assert!(broken.write_to(&mut file, &[]).is_err());
         assert_eq!(file, SettingsFile::default());
     }
 
     #[test]
     fn a_position_within_the_backup_is_refused() {
-        let recovery = to(RecoveryTarget::Lsn(Lsn(100)));
+        let recovery = recovery_to(RecoveryTarget::Lsn(Lsn(100)));
         assert!(recovery.check_reaches(Lsn(101)).is_err());
         assert_eq!(recovery.check_reaches(Lsn(100)), Ok(()));
-        assert_eq!(to(RecoveryTarget::Immediate).check_reaches(Lsn(101)), Ok(()));
+        assert_eq!(
+            recovery_to(RecoveryTarget::Immediate).check_reaches(Lsn(101)),
+            Ok(())
+        );
     }
 
     #[test]
-    fn settings_of_recoveries_in_another_file_are_found() {
+    fn recovery_settings_in_another_file_are_found() {
         let text = "recovery_target_xid = 5\nport = 1\n#restore_command = 'x'\nRecovery_Target_Xid = 6\n";
         let file = SettingsFile::parse(text.as_bytes()).unwrap();
         assert_eq!(recovery_settings_in(&file), ["recovery_target_xid"]);
     }
 
     #[test]
-    fn each_mode_has_its_signal() {
+    fn each_mode_has_its_signal_file() {
         assert_eq!(RecoveryMode::Primary.signal_file(), "recovery.signal");
         assert_eq!(RecoveryMode::Standby.signal_file(), "standby.signal");
     }
@@ -570,7 +577,7 @@ mod tests {
         ) {
             let before = lines.concat();
             let mut file = SettingsFile::parse(before.as_bytes()).unwrap();
-            let recovery = to(all_targets().swap_remove(index));
+            let recovery = recovery_to(all_targets().swap_remove(index));
             recovery.write_to(&mut file, &[]).unwrap();
             let names: Vec<String> = file.names().filter(|name| is_recovery_setting(name)).collect();
             let settings = recovery.settings().unwrap().into_iter();

@@ -19,7 +19,7 @@ use std::io::{self, Write};
 
 /// Record types that end a transaction: commit and abort, of ordinary and prepared transactions. The highest bit is an
 /// unrelated flag.
-const ENDS: [u8; 4] = [0x00, 0x20, 0x30, 0x40];
+const TRANSACTION_ENDS: [u8; 4] = [0x00, 0x20, 0x30, 0x40];
 /// Record types that end a prepared transaction. They store its ID at a variable offset.
 const PREPARED_ENDS: [u8; 2] = [0x30, 0x40];
 /// The record of a restore point.
@@ -28,17 +28,17 @@ const RESTORE_POINT: RecordKind = RecordKind {
     info: 0x70,
 };
 /// Number of bytes to capture from these records: the header, the blocks before the data, a time, and a 64-byte name.
-const KEPT: usize = 128;
+const CAPTURE_LEN: usize = 128;
 /// The record that prepares a transaction, and the offset of the time in its data.
 const PREPARE: RecordKind = RecordKind {
     manager: TRANSACTIONS,
     info: 0x10,
 };
-const PREPARED_AT: usize = 16;
+const PREPARE_TIME_OFFSET: usize = 16;
 
 /// The recovery target, in the form that is compared with records.
 #[derive(Debug, Clone)]
-enum Wanted {
+enum SearchTarget {
     /// The first transaction that ended after `at`, or exactly at `at` if the target is exclusive.
     Time {
         at: i64,
@@ -53,7 +53,7 @@ enum Wanted {
 /// Searches consecutive segments for a recovery target. Their bytes are passed in through `Write`.
 #[derive(Debug)]
 pub struct TargetScan {
-    wanted: Wanted,
+    target: SearchTarget,
     /// Records that start before this position are not replayed.
     from: Lsn,
     records: Records,
@@ -70,21 +70,21 @@ impl TargetScan {
     #[must_use]
     pub fn new(target: &RecoveryTarget, inclusive: bool, from: Lsn, segment: Segment) -> Option<Self> {
         let wanted = match target {
-            RecoveryTarget::Time(time) => Wanted::Time {
+            RecoveryTarget::Time(time) => SearchTarget::Time {
                 at: time.as_microsecond(),
                 inclusive,
             },
             // PostgreSQL uses only the low 32 bits.
-            RecoveryTarget::Xid(xid) => Wanted::Xid(*xid as u32),
-            RecoveryTarget::Name(name) => Wanted::Name(name.clone()),
-            RecoveryTarget::Lsn(lsn) => Wanted::Lsn(*lsn),
+            RecoveryTarget::Xid(xid) => SearchTarget::Xid(*xid as u32),
+            RecoveryTarget::Name(name) => SearchTarget::Name(name.clone()),
+            RecoveryTarget::Lsn(lsn) => SearchTarget::Lsn(*lsn),
             RecoveryTarget::Latest | RecoveryTarget::Immediate => return None,
         };
         Some(Self {
-            wanted,
+            target: wanted,
             from,
             records: Records::default(),
-            pages: Pages::of(segment),
+            pages: Pages::new(segment),
             last_before: None,
             reached: None,
             is_sure: true,
@@ -94,7 +94,7 @@ impl TargetScan {
 
     /// Starts another segment. A pending record continues there if the segment is the next in sequence.
     pub fn begin(&mut self, segment: Segment) {
-        self.pages = Pages::of(segment);
+        self.pages = Pages::new(segment);
     }
 
     /// Returns the start of the record at which recovery would stop, if the target was found.
@@ -127,7 +127,7 @@ impl TargetScan {
     /// Scans one page. Returns `false` if the rest of the segment is not needed.
     fn page(&mut self, page: &[u8], position: u64) -> bool {
         let mut records = std::mem::take(&mut self.records);
-        let has_more = records.page(page, position, kept, |record| self.record(record));
+        let has_more = records.page(page, position, capture_len, |record| self.record(record));
         self.records = records;
         has_more && self.reached.is_none()
     }
@@ -137,17 +137,17 @@ impl TargetScan {
         if self.reached.is_some() || position < self.from {
             return;
         }
-        if let Wanted::Lsn(lsn) = self.wanted {
+        if let SearchTarget::Lsn(lsn) = self.target {
             self.reached = (position >= lsn).then_some(position);
             return;
         }
-        let Some(kind) = record.kind().filter(|kind| kept(*kind) > 0) else {
+        let Some(kind) = record.kind().filter(|kind| capture_len(*kind) > 0) else {
             return;
         };
         if kind == PREPARE {
             if record
-                .time_at(PREPARED_AT)
-                .is_some_and(|at| !self.wanted.is_before(at))
+                .time_at(PREPARE_TIME_OFFSET)
+                .is_some_and(|at| !self.target.is_before(at))
             {
                 self.last_before = Some(position);
             }
@@ -157,38 +157,40 @@ impl TargetScan {
             self.is_sure = false;
             return;
         };
-        if is_end(kind) {
+        if is_transaction_end(kind) {
             self.newest = self.newest.max(Some(at));
         }
-        match self.wanted.is_met(kind, at, record) {
+        match self.target.is_reached_by(kind, at, record) {
             Some(true) => self.reached = Some(position),
-            Some(false) if is_end(kind) => self.last_before = Some(position),
+            Some(false) if is_transaction_end(kind) => self.last_before = Some(position),
             Some(false) => {}
             None => self.is_sure = false,
         }
     }
 }
 
-fn kept(kind: RecordKind) -> usize {
-    if is_end(kind) || kind == RESTORE_POINT || kind == PREPARE {
-        KEPT
+fn capture_len(kind: RecordKind) -> usize {
+    if is_transaction_end(kind) || kind == RESTORE_POINT || kind == PREPARE {
+        CAPTURE_LEN
     } else {
         0
     }
 }
 
-impl Wanted {
+impl SearchTarget {
     /// Whether the target is a time that excludes an event at `time`.
     fn is_before(&self, time: i64) -> bool {
         matches!(*self, Self::Time { at, inclusive } if time > at || (time == at && !inclusive))
     }
 
     /// Whether recovery stops at `record`, whose time is `at`. Returns `None` if that cannot be determined.
-    fn is_met(&self, kind: RecordKind, at: i64, record: &Record) -> Option<bool> {
+    fn is_reached_by(&self, kind: RecordKind, at: i64, record: &Record) -> Option<bool> {
         Some(match self {
-            Self::Time { .. } if is_end(kind) => self.is_before(at),
-            Self::Xid(_) if is_end(kind) && PREPARED_ENDS.contains(&(kind.info & 0x70)) => return None,
-            Self::Xid(xid) if is_end(kind) => record.xid()? == *xid,
+            Self::Time { .. } if is_transaction_end(kind) => self.is_before(at),
+            Self::Xid(_) if is_transaction_end(kind) && PREPARED_ENDS.contains(&(kind.info & 0x70)) => {
+                return None;
+            }
+            Self::Xid(xid) if is_transaction_end(kind) => record.xid()? == *xid,
             Self::Name(name) if kind == RESTORE_POINT => {
                 let text = record.data()?.get(8..)?;
                 let end = text.iter().position(|byte| *byte == 0)?;
@@ -199,8 +201,8 @@ impl Wanted {
     }
 }
 
-fn is_end(kind: RecordKind) -> bool {
-    kind.manager == TRANSACTIONS && ENDS.contains(&(kind.info & 0x70))
+fn is_transaction_end(kind: RecordKind) -> bool {
+    kind.manager == TRANSACTIONS && TRANSACTION_ENDS.contains(&(kind.info & 0x70))
 }
 
 /// Writes never fail. Data that is not WAL yields no results.
@@ -235,23 +237,23 @@ mod tests {
     const ABORT: u8 = 0x20;
     const COMMIT_PREPARED: u8 = 0x30;
     /// Flag: the record has more data after the time.
-    const HAS_MORE: u8 = 0x80;
+    const HAS_INFO: u8 = 0x80;
     const SIZE: SegmentSize = SegmentSize::MIN;
-    const AT: i64 = 1_797_000_000_123_456;
+    const TARGET_TIME: i64 = 1_797_000_000_123_456;
 
     fn segment(index: usize) -> Segment {
         let number = START / u64::from(SIZE.bytes()) + index as u64;
         Segment::new(TimelineId::FIRST, number, SIZE).unwrap()
     }
 
-    fn end(kind: u8, at: i64, xid: u32) -> Vec<u8> {
+    fn transaction_record(kind: u8, at: i64, xid: u32) -> Vec<u8> {
         let mut record = record(TRANSACTIONS, kind, &(at - EPOCH_2000).to_le_bytes());
         record[4..8].copy_from_slice(&xid.to_le_bytes());
         record
     }
 
-    fn point(name: &str) -> Vec<u8> {
-        let mut data = (AT - EPOCH_2000).to_le_bytes().to_vec();
+    fn restore_point(name: &str) -> Vec<u8> {
+        let mut data = (TARGET_TIME - EPOCH_2000).to_le_bytes().to_vec();
         data.extend(name.as_bytes());
         data.resize(8 + 64, 0);
         record(RESTORE_POINT.manager, RESTORE_POINT.info, &data)
@@ -264,12 +266,12 @@ mod tests {
     /// Builds WAL from `records`, with a segment header on the first page.
     fn wal(records: &[Vec<u8>]) -> Vec<u8> {
         let mut bytes = pages(records).concat();
-        head(&mut bytes);
+        fill_segment_header(&mut bytes);
         bytes
     }
 
     /// Fills in the segment header's timeline and sizes.
-    fn head(bytes: &mut [u8]) {
+    fn fill_segment_header(bytes: &mut [u8]) {
         bytes[4..8].copy_from_slice(&1_u32.to_le_bytes());
         bytes[32..36].copy_from_slice(&SIZE.bytes().to_le_bytes());
         bytes[36..40].copy_from_slice(&(PAGE as u32).to_le_bytes());
@@ -291,18 +293,18 @@ mod tests {
     fn a_time_is_reached_at_the_end_of_a_later_transaction() {
         let others = [
             record(10, COMMIT, b"heap"),
-            end(PREPARE, AT + 1, 7),
-            point("x"),
+            transaction_record(PREPARE, TARGET_TIME + 1, 7),
+            restore_point("x"),
             record(0, 0x40, b""),
         ];
-        assert!(!reaches(&time(AT), &others));
-        for kind in [COMMIT, ABORT, COMMIT_PREPARED, 0x40, COMMIT | HAS_MORE] {
-            let with = |at| [&others[..3], &[end(kind, at, 7)]].concat();
-            assert!(reaches(&time(AT), &with(AT + 1)), "{kind:x}");
-            assert!(!reaches(&time(AT), &with(AT)), "{kind:x}");
-            let exclusive = scan(&time(AT), false, &wal(&with(AT)), 1000);
+        assert!(!reaches(&time(TARGET_TIME), &others));
+        for kind in [COMMIT, ABORT, COMMIT_PREPARED, 0x40, COMMIT | HAS_INFO] {
+            let with = |at| [&others[..3], &[transaction_record(kind, at, 7)]].concat();
+            assert!(reaches(&time(TARGET_TIME), &with(TARGET_TIME + 1)), "{kind:x}");
+            assert!(!reaches(&time(TARGET_TIME), &with(TARGET_TIME)), "{kind:x}");
+            let exclusive = scan(&time(TARGET_TIME), false, &wal(&with(TARGET_TIME)), 1000);
             assert!(exclusive.reached().is_some() && exclusive.is_sure());
-            assert_eq!(exclusive.newest().unwrap().as_microsecond(), AT);
+            assert_eq!(exclusive.newest().unwrap().as_microsecond(), TARGET_TIME);
         }
     }
 
@@ -315,16 +317,32 @@ mod tests {
                 &[&[0; 16][..], &(at - EPOCH_2000).to_le_bytes()].concat(),
             )
         };
-        let (commit, drop_database) = (|at| end(COMMIT, at, 7), || record(4, 0x20, b"shop"));
+        let (commit, drop_database) = (
+            |at| transaction_record(COMMIT, at, 7),
+            || record(4, 0x20, b"shop"),
+        );
         for (records, last) in [
             (
-                vec![commit(AT - 1), commit(AT), drop_database(), commit(AT + 1)],
+                vec![
+                    commit(TARGET_TIME - 1),
+                    commit(TARGET_TIME),
+                    drop_database(),
+                    commit(TARGET_TIME + 1),
+                ],
                 Some(1),
             ),
-            (vec![commit(AT), drop_database()], Some(0)),
-            (vec![drop_database(), commit(AT + 1), commit(AT)], None),
+            (vec![commit(TARGET_TIME), drop_database()], Some(0)),
             (
-                vec![commit(AT), prepare(AT), prepare(AT + 1), commit(AT + 1)],
+                vec![drop_database(), commit(TARGET_TIME + 1), commit(TARGET_TIME)],
+                None,
+            ),
+            (
+                vec![
+                    commit(TARGET_TIME),
+                    prepare(TARGET_TIME),
+                    prepare(TARGET_TIME + 1),
+                    commit(TARGET_TIME + 1),
+                ],
                 Some(1),
             ),
         ] {
@@ -335,19 +353,19 @@ mod tests {
                 Lsn(START + 40 + before.sum::<u64>())
             };
             assert_eq!(
-                scan(&time(AT), true, &wal(&records), 1000).last_before(),
+                scan(&time(TARGET_TIME), true, &wal(&records), 1000).last_before(),
                 last.map(position)
             );
         }
     }
 
     #[test]
-    fn transactions_and_restore_points_are_found_by_what_they_are_called() {
+    fn transactions_and_restore_points_are_found_by_id_and_name() {
         let xid = |xid| RecoveryTarget::Xid(xid);
         let records = [
-            end(COMMIT, AT, 700),
-            end(ABORT, AT, 701),
-            point("before the change"),
+            transaction_record(COMMIT, TARGET_TIME, 700),
+            transaction_record(ABORT, TARGET_TIME, 701),
+            restore_point("before the change"),
         ];
         for found in [xid(700), xid(701), xid((5 << 32) + 700)] {
             assert!(reaches(&found, &records), "{found:?}");
@@ -359,7 +377,12 @@ mod tests {
         ));
         assert!(!reaches(&RecoveryTarget::Name("before".into()), &records));
         // This record stores its transaction ID elsewhere.
-        let prepared = scan(&xid(702), true, &wal(&[end(COMMIT_PREPARED, AT, 0)]), 1000);
+        let prepared = scan(
+            &xid(702),
+            true,
+            &wal(&[transaction_record(COMMIT_PREPARED, TARGET_TIME, 0)]),
+            1000,
+        );
         assert!(prepared.reached().is_none() && !prepared.is_sure());
         for target in [RecoveryTarget::Latest, RecoveryTarget::Immediate] {
             assert!(TargetScan::new(&target, true, Lsn::ZERO, segment(0)).is_none());
@@ -367,10 +390,10 @@ mod tests {
     }
 
     #[test]
-    fn a_position_is_met_by_the_first_record_that_begins_there_or_behind_it() {
+    fn a_position_is_reached_by_the_first_record_at_or_after_it() {
         let first = START + 40;
-        let second = first + point("x").len().next_multiple_of(8) as u64;
-        let all = wal(&[point("x"), point("x")]);
+        let second = first + restore_point("x").len().next_multiple_of(8) as u64;
+        let all = wal(&[restore_point("x"), restore_point("x")]);
         for (wanted, reached) in [
             (START - 1, Some(Lsn(first))),
             (first, Some(Lsn(first))),
@@ -384,10 +407,10 @@ mod tests {
     }
 
     #[test]
-    fn what_lies_before_the_beginning_of_the_replay_is_not_met() {
-        let all = wal(&[point("nightly"), point("nightly")]);
+    fn records_before_the_replay_start_are_ignored() {
+        let all = wal(&[restore_point("nightly"), restore_point("nightly")]);
         let target = RecoveryTarget::Name("nightly".into());
-        let second = Lsn(START + 40 + point("nightly").len().next_multiple_of(8) as u64);
+        let second = Lsn(START + 40 + restore_point("nightly").len().next_multiple_of(8) as u64);
         for (from, reached) in [
             (Lsn::ZERO, Some(Lsn(START + 40))),
             (second, Some(second)),
@@ -405,14 +428,17 @@ mod tests {
         // The commit starts eight bytes before the end of the segment. Page headers have 24 bytes, and the first
         // has 40.
         let filled = size / PAGE * (PAGE - 24) - 16 - 8;
-        let mut all = wal(&[record(10, 0, &vec![1; filled - 24 - 5]), end(COMMIT, AT + 1, 7)]);
+        let mut all = wal(&[
+            record(10, 0, &vec![1; filled - 24 - 5]),
+            transaction_record(COMMIT, TARGET_TIME + 1, 7),
+        ]);
         // A segment's first page has the longer header.
         all.truncate(size + PAGE);
         let moved = all[size + 24..size + PAGE - 16].to_vec();
         all[size + 40..].copy_from_slice(&moved);
         all[size + 2] |= 2;
-        head(&mut all[size..]);
-        let mut scan = scan(&time(AT), true, &all[..size], size);
+        fill_segment_header(&mut all[size..]);
+        let mut scan = scan(&time(TARGET_TIME), true, &all[..size], size);
         assert!(scan.reached().is_none() && scan.newest().is_none());
         scan.begin(segment(1));
         scan.write_all(&all[size..]).unwrap();
@@ -421,13 +447,17 @@ mod tests {
     }
 
     #[test]
-    fn in_what_is_no_such_segment_nothing_is_found() {
-        let right = wal(&[end(COMMIT, AT + 1, 7)]);
+    fn nothing_is_found_in_an_invalid_or_wrong_segment() {
+        let right = wal(&[transaction_record(COMMIT, TARGET_TIME + 1, 7)]);
         let mut long_pages = right.clone();
         long_pages[36..40].copy_from_slice(&u32::MAX.to_le_bytes());
-        assert!(scan(&time(AT), true, &long_pages, 100).reached().is_none());
-        assert!(scan(&time(AT), true, &[0; 100], 7).reached().is_none());
-        let mut other = TargetScan::new(&time(AT), true, Lsn::ZERO, segment(1)).unwrap();
+        assert!(
+            scan(&time(TARGET_TIME), true, &long_pages, 100)
+                .reached()
+                .is_none()
+        );
+        assert!(scan(&time(TARGET_TIME), true, &[0; 100], 7).reached().is_none());
+        let mut other = TargetScan::new(&time(TARGET_TIME), true, Lsn::ZERO, segment(1)).unwrap();
         other.write_all(&right).unwrap();
         assert!(other.reached().is_none());
     }
@@ -438,17 +468,17 @@ mod tests {
             lens in proptest::collection::vec(0..9000_usize, 1..20), piece in 1..20_000_usize, at in 0..19_usize,
         ) {
             let mut records: Vec<Vec<u8>> = lens.iter().map(|len| record(10, 0, &vec![7; *len])).collect();
-            records.insert(at.min(lens.len()), end(COMMIT, AT, 7));
+            records.insert(at.min(lens.len()), transaction_record(COMMIT, TARGET_TIME, 7));
             let found = |target| scan(&target, true, &wal(&records), piece).reached().is_some();
-            prop_assert!(found(time(AT - 1)) && !found(time(AT)) && found(RecoveryTarget::Xid(7)));
+            prop_assert!(found(time(TARGET_TIME - 1)) && !found(time(TARGET_TIME)) && found(RecoveryTarget::Xid(7)));
         }
 
         #[test]
         fn any_bytes_are_taken_without_panic(any: Vec<u8>, at in 0..9000_usize, piece in 1..9000_usize) {
-            let mut all = wal(&[end(COMMIT, AT, 7), record(10, 0, &[1; 9000])]);
+            let mut all = wal(&[transaction_record(COMMIT, TARGET_TIME, 7), record(10, 0, &[1; 9000])]);
             let end = (at + any.len()).min(all.len());
             all[at..end].copy_from_slice(&any[..end - at]);
-            for target in [time(AT), RecoveryTarget::Name("x".into())] {
+            for target in [time(TARGET_TIME), RecoveryTarget::Name("x".into())] {
                 let _ = scan(&target, true, &all, piece).newest();
                 let _ = scan(&target, true, &any, piece).newest();
             }

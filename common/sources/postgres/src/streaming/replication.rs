@@ -3,13 +3,13 @@
 //! Source: the PostgreSQL manual, "Streaming Replication Protocol" and "Message Formats".
 
 use crate::{
-    error::{PgError, bounded, malformed},
+    error::{PgError, check_limit, malformed},
     lsn::{Lsn, SystemId, TimelineId},
 };
 use holdfast_core::{UnixMillis, limits::PG_HISTORY_MAX};
 
 /// The subject of error messages.
-const WHAT: &str = "a replication message";
+const ERROR_SUBJECT: &str = "a replication message";
 /// Size of the type byte and the length field.
 const HEADER_LEN: usize = 5;
 /// Maximum message size: a timeline history, or 16 WAL pages of 64 KiB.
@@ -103,9 +103,9 @@ impl<'a> ServerMessage<'a> {
             return Ok(None);
         };
         let len = (u32::from_be_bytes(*length) as usize).saturating_add(1);
-        bounded(WHAT, len, MESSAGE_MAX)?;
+        check_limit(ERROR_SUBJECT, len, MESSAGE_MAX)?;
         if len < HEADER_LEN {
-            return Err(malformed(WHAT, "it is shorter than its header"));
+            return Err(malformed(ERROR_SUBJECT, "it is shorter than its header"));
         }
         Ok((len <= input.len()).then_some(len))
     }
@@ -116,19 +116,19 @@ impl<'a> ServerMessage<'a> {
     /// `Malformed` or `TooLarge`.
     pub fn parse(message: &'a [u8]) -> Result<Self, PgError> {
         if Self::complete_len(message)? != Some(message.len()) {
-            return Err(malformed(WHAT, "its length is wrong"));
+            return Err(malformed(ERROR_SUBJECT, "its length is wrong"));
         }
         let mut body = Reader(message);
         let [kind, ..] = body.array::<HEADER_LEN>()?;
         match kind {
-            b'R' => authentication(body).map(Self::Authentication),
-            b'E' => Ok(error(body.0)),
-            b'D' => row(body).map(Self::Row),
+            b'R' => parse_authentication(body).map(Self::Authentication),
+            b'E' => Ok(parse_error(body.0)),
+            b'D' => parse_row(body).map(Self::Row),
             b'Z' => Ok(Self::Ready),
             b'C' | b'c' => Ok(Self::Done),
-            b'd' => copy_data(body),
+            b'd' => parse_copy_data(body),
             b'K' | b'N' | b'S' | b'T' | b'W' => Ok(Self::Other),
-            _ => Err(malformed(WHAT, "its type is unknown")),
+            _ => Err(malformed(ERROR_SUBJECT, "its type is unknown")),
         }
     }
 }
@@ -143,7 +143,7 @@ impl ServerIdentity {
             let value = row.get(index).and_then(Option::as_ref);
             value
                 .and_then(|bytes| std::str::from_utf8(bytes.as_ref()).ok())
-                .ok_or(malformed(WHAT, "a column of IDENTIFY_SYSTEM is missing"))
+                .ok_or(malformed(ERROR_SUBJECT, "a column of IDENTIFY_SYSTEM is missing"))
         };
         Ok(Self {
             system_id: text(0)?.parse()?,
@@ -191,9 +191,9 @@ impl<'a> Reader<'a> {
     }
 }
 
-const TRUNCATED: PgError = malformed(WHAT, "it is truncated");
+const TRUNCATED: PgError = malformed(ERROR_SUBJECT, "it is truncated");
 
-fn authentication(mut body: Reader<'_>) -> Result<Authentication<'_>, PgError> {
+fn parse_authentication(mut body: Reader<'_>) -> Result<Authentication<'_>, PgError> {
     Ok(match u32::from_be_bytes(body.array()?) {
         0 => Authentication::Ok,
         3 => Authentication::Password,
@@ -211,7 +211,7 @@ fn authentication(mut body: Reader<'_>) -> Result<Authentication<'_>, PgError> {
     })
 }
 
-fn error(body: &[u8]) -> ServerMessage<'static> {
+fn parse_error(body: &[u8]) -> ServerMessage<'static> {
     let field = |wanted: u8| {
         let mut fields = body.split(|byte| *byte == 0);
         let value = fields.find_map(|field| field.strip_prefix(&[wanted]))?;
@@ -229,9 +229,9 @@ fn error(body: &[u8]) -> ServerMessage<'static> {
     }
 }
 
-fn row(mut body: Reader<'_>) -> Result<Vec<Option<&[u8]>>, PgError> {
+fn parse_row(mut body: Reader<'_>) -> Result<Vec<Option<&[u8]>>, PgError> {
     let count = usize::from(u16::from_be_bytes(body.array()?));
-    bounded("the columns of a replication result", count, COLUMNS_MAX)?;
+    check_limit("the columns of a replication result", count, COLUMNS_MAX)?;
     let mut columns = Vec::with_capacity(count);
     for _ in 0..count {
         columns.push(match u32::from_be_bytes(body.array()?) {
@@ -242,12 +242,12 @@ fn row(mut body: Reader<'_>) -> Result<Vec<Option<&[u8]>>, PgError> {
     Ok(columns)
 }
 
-fn copy_data(mut body: Reader<'_>) -> Result<ServerMessage<'_>, PgError> {
+fn parse_copy_data(mut body: Reader<'_>) -> Result<ServerMessage<'_>, PgError> {
     match body.array::<1>()? {
         [b'w'] => {
             let (start, server_end, sent_at) = (body.lsn()?, body.lsn()?, body.time()?);
             if start.checked_add(body.0.len() as u64).is_none() {
-                return Err(malformed(WHAT, "its WAL ends beyond the last position"));
+                return Err(malformed(ERROR_SUBJECT, "its WAL ends beyond the last position"));
             }
             Ok(ServerMessage::Wal {
                 start,
@@ -261,7 +261,7 @@ fn copy_data(mut body: Reader<'_>) -> Result<ServerMessage<'_>, PgError> {
             sent_at: body.time()?,
             wants_reply: body.array::<1>()? != [0],
         }),
-        _ => Err(malformed(WHAT, "it is neither WAL nor a keepalive")),
+        _ => Err(malformed(ERROR_SUBJECT, "it is neither WAL nor a keepalive")),
     }
 }
 

@@ -10,7 +10,7 @@ use holdfast_core::{StreamId, StreamPosition, StreamRange, UnixMillis, coalesce_
 /// next, so earlier ones exist as files; otherwise they count as missing.
 const SPAN_SEGMENTS_MAX: u64 = 8;
 /// The segment size that `initdb` uses by default.
-const USUAL_SIZE: u64 = 16 << 20;
+const DEFAULT_SEGMENT_SIZE: u64 = 16 << 20;
 
 /// The WAL that was streamed into a journal.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -77,7 +77,7 @@ impl StreamedWal {
     /// The furthest position that a timeline is known to have reached, and the time until which it stayed there.
     #[must_use]
     pub fn end(&self, timeline: TimelineId) -> Option<(Lsn, UnixMillis)> {
-        let last = self.of(timeline).last()?;
+        let last = self.spans_of(timeline).last()?;
         Some((Lsn(last.end), last.last_time))
     }
 
@@ -86,7 +86,7 @@ impl StreamedWal {
     pub fn segment(&self, segment: Segment) -> Option<StreamedSegment> {
         let start = segment.start().0;
         let span = self
-            .of(segment.timeline())
+            .spans_of(segment.timeline())
             .iter()
             .find(|span| span.start <= start && start < span.end)?;
         Some(StreamedSegment {
@@ -120,7 +120,7 @@ impl StreamedWal {
     /// The latest time at which the WAL was known to end within a finished segment, or exactly at its end.
     #[must_use]
     pub fn complete_at(&self, segment: Segment) -> Option<UnixMillis> {
-        let spans = self.of(segment.timeline()).iter();
+        let spans = self.spans_of(segment.timeline()).iter();
         spans
             .filter(|span| segment.size().segment_before(segment.timeline(), Lsn(span.end)) == Some(segment))
             .map(|span| span.last_time)
@@ -131,9 +131,13 @@ impl StreamedWal {
     #[must_use]
     pub fn possible_headers(&self, timeline: TimelineId) -> Vec<StreamPosition> {
         let mut found = Vec::new();
-        let spans = self.of(timeline).iter().rev().filter(|span| !span.is_empty());
+        let spans = self
+            .spans_of(timeline)
+            .iter()
+            .rev()
+            .filter(|span| !span.is_empty());
         for span in spans.take(2) {
-            for size in sizes().rev() {
+            for size in valid_sizes().rev() {
                 let bytes = u64::from(size.bytes());
                 let position = StreamPosition {
                     stream: span.stream,
@@ -147,7 +151,7 @@ impl StreamedWal {
         found
     }
 
-    fn of(&self, timeline: TimelineId) -> &[StreamRange] {
+    fn spans_of(&self, timeline: TimelineId) -> &[StreamRange] {
         let stream = stream_of(timeline);
         let first = self.spans.partition_point(|span| span.stream < stream);
         let end = self.spans.partition_point(|span| span.stream <= stream);
@@ -168,11 +172,13 @@ pub fn segments_of_range(range: &StreamRange, size: SegmentSize) -> Option<(Segm
 #[must_use]
 pub fn segment_size_of(name: &str, end: Lsn) -> Option<SegmentSize> {
     let last = end.checked_sub(1)?;
-    let mut sizes = SegmentSize::new(USUAL_SIZE).into_iter().chain(sizes());
+    let mut sizes = SegmentSize::new(DEFAULT_SEGMENT_SIZE)
+        .into_iter()
+        .chain(valid_sizes());
     sizes.find(|size| Segment::parse(name, *size).is_ok_and(|segment| segment.holds(last)))
 }
 
-fn sizes() -> impl DoubleEndedIterator<Item = SegmentSize> {
+fn valid_sizes() -> impl DoubleEndedIterator<Item = SegmentSize> {
     let shifts = SegmentSize::MIN.bytes().ilog2()..=SegmentSize::MAX.bytes().ilog2();
     shifts.filter_map(|shift| SegmentSize::new(1_u64 << shift).ok())
 }

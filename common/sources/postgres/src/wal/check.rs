@@ -41,9 +41,9 @@ pub(crate) struct WalCheck {
     /// The segment in which the record chain ended.
     ended_in: Option<Segment>,
     /// Whether an intact record was found after the end of the chain.
-    goes_on: bool,
+    has_later_wal: bool,
     /// The previous page and its position. A wrong record length becomes apparent only on the next page.
-    before: (Vec<u8>, u64),
+    previous_page: (Vec<u8>, u64),
 }
 
 impl WalCheck {
@@ -59,14 +59,14 @@ impl WalCheck {
         (self.segment, self.is_switched) = (Some(segment), false);
     }
 
-    pub(crate) fn found(&self) -> Option<WalBreak> {
+    pub(crate) fn wal_break(&self) -> Option<WalBreak> {
         Some(WalBreak {
-            last: Lsn(self.last_begin()),
-            segment: self.ended_in.filter(|_| self.goes_on)?,
+            last: Lsn(self.last_record_start()),
+            segment: self.ended_in.filter(|_| self.has_later_wal)?,
         })
     }
 
-    fn last_begin(&self) -> u64 {
+    fn last_record_start(&self) -> u64 {
         self.last.map_or(self.from, |(begin, _)| begin)
     }
 
@@ -76,10 +76,10 @@ impl WalCheck {
             .last
             .zip(self.until)
             .is_some_and(|((_, end), until)| end > until.0);
-        is_reached || self.is_switched || self.goes_on
+        is_reached || self.is_switched || self.has_later_wal
     }
 
-    fn end(&mut self) {
+    fn end_chain(&mut self) {
         self.ended_in = self.ended_in.or(self.segment);
     }
 
@@ -96,7 +96,7 @@ impl WalCheck {
             self.last = Some((record.at, record.end));
             self.is_switched = record.kind() == Some(SWITCH);
         } else {
-            self.end();
+            self.end_chain();
         }
     }
 
@@ -110,28 +110,28 @@ impl WalCheck {
         let newest = self.segment.map_or(0, |segment| segment.timeline().get());
         match timeline.filter(|timeline| (self.timeline..=newest).contains(timeline)) {
             Some(timeline) if self.ended_in.is_none() => self.timeline = timeline,
-            _ => self.end(),
+            _ => self.end_chain(),
         }
         if !is_full {
-            self.end();
+            self.end_chain();
         }
         if self.ended_in.is_none() {
-            page.clone_into(&mut self.before.0);
-            self.before.1 = position;
+            page.clone_into(&mut self.previous_page.0);
+            self.previous_page.1 = position;
             return true;
         }
         // A promotion recycles the segments of the old timeline, possibly for the same positions.
         let is_leftover = timeline.is_some_and(|timeline| timeline < self.timeline);
-        let (previous_page, previous_position) = std::mem::take(&mut self.before);
-        self.goes_on = self.has_later(&previous_page, previous_position)
-            || !is_leftover && self.has_later(page, position);
-        !self.goes_on
+        let (previous_page, previous_position) = std::mem::take(&mut self.previous_page);
+        self.has_later_wal = self.has_later_record(&previous_page, previous_position)
+            || !is_leftover && self.has_later_record(page, position);
+        !self.has_later_wal
     }
 
     /// Whether `page` has an intact record after the last replayable one. Leftovers in a recycled segment point to
     /// older predecessors.
-    fn has_later(&self, page: &[u8], position: u64) -> bool {
-        let last = self.last_begin();
+    fn has_later_record(&self, page: &[u8], position: u64) -> bool {
+        let last = self.last_record_start();
         let is_evidence = if self.until.is_none() && self.ended_in == self.segment {
             may_end_transaction
         } else {
@@ -139,7 +139,8 @@ impl WalCheck {
         };
         (0..page.len()).step_by(8).any(|at| {
             let between = last..position.saturating_add(at as u64);
-            previous(&page[at..]).is_some_and(|previous| between.contains(&previous)) && counts(&page[at..])
+            previous(&page[at..]).is_some_and(|previous| between.contains(&previous))
+                && is_evidence(&page[at..])
         })
     }
 }
@@ -165,12 +166,12 @@ mod tests {
         (6, 24_768),
     ];
 
-    fn at(index: usize) -> usize {
+    fn offset(index: usize) -> usize {
         RECORDS[index].1
     }
 
     fn lsn(index: usize) -> Lsn {
-        Lsn(START + at(index) as u64)
+        Lsn(START + offset(index) as u64)
     }
 
     /// Sets a record's predecessor and updates its checksum.
@@ -195,24 +196,24 @@ mod tests {
     }
 
     #[test]
-    fn an_unreadable_record_is_damage_if_it_is_needed_and_wal_follows() {
+    fn unreadable_record_is_damage_if_needed_and_more_wal_follows() {
         type Change = fn(&mut [u8]);
         #[rustfmt::skip]
         let cases: [(&str, Change, Option<usize>, Option<usize>); 14] = [
             ("intact", |_| {}, None, None),
-            ("a bit of data", |wal| wal[at(3) + 9000] ^= 1, None, Some(2)),
-            ("a bit of a split header", |wal| wal[at(2) + 4] ^= 1, None, Some(1)),
+            ("a bit of data", |wal| wal[offset(3) + 9000] ^= 1, None, Some(2)),
+            ("a bit of a split header", |wal| wal[offset(2) + 4] ^= 1, None, Some(1)),
             ("a page of zeros", |wal| wal[2 * PAGE..3 * PAGE].fill(0), None, Some(2)),
             ("the last page's header", |wal| wal[3 * PAGE] = 0, None, Some(2)),
-            ("no length", |wal| wal[at(5)] = 0, None, Some(4)),
-            ("a length beyond the page", |wal| wal[at(5) + 2] = 1, None, Some(4)),
-            ("another server's WAL", |wal| seal(&mut wal[at(5)..at(6)], Lsn(START)), None, Some(4)),
-            ("at the target", |wal| wal[at(5) + 30] ^= 1, Some(5), Some(4)),
-            ("after the target", |wal| wal[at(5) + 30] ^= 1, Some(4), None),
-            ("a hole followed by no commit", |wal| { wal[at(6)] = 0; wal[at(7) + 17] = 10; seal(&mut wal[at(7)..at(7) + 32], lsn(6)) }, None, None),
-            ("a torn end", |wal| wal[at(3) + 9000..].fill(0), None, None),
-            ("leftovers of an old segment", |wal| seal(&mut wal[at(7)..at(7) + 32], Lsn(8)), None, None),
-            ("leftovers of an old timeline", |wal| { wal[at(3)..3 * PAGE].fill(0); wal[3 * PAGE + 4] = 1 }, None, None),
+            ("no length", |wal| wal[offset(5)] = 0, None, Some(4)),
+            ("a length beyond the page", |wal| wal[offset(5) + 2] = 1, None, Some(4)),
+            ("another server's WAL", |wal| seal(&mut wal[offset(5)..offset(6)], Lsn(START)), None, Some(4)),
+            ("at the target", |wal| wal[offset(5) + 30] ^= 1, Some(5), Some(4)),
+            ("after the target", |wal| wal[offset(5) + 30] ^= 1, Some(4), None),
+            ("a hole followed by no commit", |wal| { wal[offset(6)] = 0; wal[offset(7) + 17] = 10; seal(&mut wal[offset(7)..offset(7) + 32], lsn(6)) }, None, None),
+            ("a torn end", |wal| wal[offset(3) + 9000..].fill(0), None, None),
+            ("leftovers of an old segment", |wal| seal(&mut wal[offset(7)..offset(7) + 32], Lsn(8)), None, None),
+            ("leftovers of an old timeline", |wal| { wal[offset(3)..3 * PAGE].fill(0); wal[3 * PAGE + 4] = 1 }, None, None),
         ];
         for (case, change, until, last) in cases {
             let mut wal = wal();

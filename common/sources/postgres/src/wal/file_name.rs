@@ -1,7 +1,7 @@
 //! Parses the names of the files that PostgreSQL passes to `archive_command`.
 
 use crate::{
-    error::{PgError, not_one},
+    error::{PgError, invalid_text},
     lsn::TimelineId,
     segment::{NAME_LEN, Segment, SegmentSize, hex_8},
 };
@@ -33,7 +33,7 @@ impl WalFile {
     /// # Errors
     /// `NotOne` for a name that a server with this segment size would never archive.
     pub fn parse(name: &str, size: SegmentSize) -> Result<Self, PgError> {
-        let bad = |why| not_one("the name of a file to archive", name, why);
+        let bad = |why| invalid_text("the name of a file to archive", name, why);
         if let Some(timeline) = name.strip_suffix(".history") {
             return hex_8(timeline.as_bytes())
                 .and_then(TimelineId::new)
@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn what_lies_beside_segments_in_pg_wal_is_not_archived() {
+    fn other_files_in_pg_wal_are_rejected() {
         for name in [
             "",
             "archive_status",

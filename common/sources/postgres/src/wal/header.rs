@@ -17,12 +17,12 @@ use std::fmt;
 /// Size of a segment's header in bytes. The checks here need no more than this.
 pub const WAL_HEADER_LEN: usize = 40;
 /// Flag: the page starts with the continuation of a record.
-const CONTINUES: u16 = 1;
+const FLAG_CONTINUATION: u16 = 1;
 /// Flag: the page has a long header.
-const LONG: u16 = 2;
+const FLAG_LONG_HEADER: u16 = 2;
 /// All valid flags.
-const FLAGS: u16 = 0x000f;
-const WHAT: &str = "a WAL segment";
+const VALID_FLAGS: u16 = 0x000f;
+const ERROR_SUBJECT: &str = "a WAL segment";
 
 /// The header of a segment's first page.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -60,23 +60,24 @@ impl WalHeader {
     pub fn decode(head: &[u8]) -> Result<Self, PgError> {
         let head = head
             .get(..WAL_HEADER_LEN)
-            .ok_or(malformed(WHAT, "it is shorter than its header"))?;
+            .ok_or(malformed(ERROR_SUBJECT, "it is shorter than its header"))?;
         if head.iter().all(|byte| *byte == 0) {
             return Err(malformed(
-                WHAT,
+                ERROR_SUBJECT,
                 "it starts with zeros: nothing has been written to it yet",
             ));
         }
-        let fields = Fields::new(WHAT, head);
+        let fields = Fields::new(ERROR_SUBJECT, head);
         let version = PgVersion::from_wal_magic(fields.u16(0)?)?;
         let flags = fields.u16(2)?;
-        if flags & LONG == 0 || flags & !FLAGS != 0 {
-            return Err(fields.bad("its first page is not the first of a segment"));
+        if flags & FLAG_LONG_HEADER == 0 || flags & !VALID_FLAGS != 0 {
+            return Err(fields.malformed("its first page is not the first of a segment"));
         }
         Ok(Self {
             version,
-            continues: flags & CONTINUES != 0,
-            timeline: TimelineId::new(fields.u32(4)?).ok_or_else(|| fields.bad("it is on timeline 0"))?,
+            continues: flags & FLAG_CONTINUATION != 0,
+            timeline: TimelineId::new(fields.u32(4)?)
+                .ok_or_else(|| fields.malformed("it is on timeline 0"))?,
             start: Lsn(fields.u64(8)?),
             system_id: SystemId(fields.u64(24)?),
             segment_len: fields.u32(32)?,
@@ -208,7 +209,7 @@ mod tests {
     }
 
     /// Returns the header, segment, length and cluster of the golden file for version 15.
-    fn one() -> (Vec<u8>, Segment, u64, Cluster) {
+    fn sample_segment() -> (Vec<u8>, Segment, u64, Cluster) {
         let (version, head, name, len) = GOLDEN[2];
         let segment = Segment::parse(name, SegmentSize::new(len).unwrap()).unwrap();
         let system_id = WalHeader::decode(head).unwrap().system_id;
@@ -223,7 +224,7 @@ mod tests {
     }
 
     #[test]
-    fn segments_of_every_version_are_what_their_names_say() {
+    fn golden_segments_of_every_version_match_their_names() {
         for (version, head, name, len) in GOLDEN {
             let header = WalHeader::decode(head).unwrap();
             let segment = Segment::parse(name, SegmentSize::new(len).unwrap()).unwrap();
@@ -241,16 +242,19 @@ mod tests {
     }
 
     #[test]
-    fn the_head_names_the_same_cluster_as_its_control_file() {
+    fn header_and_control_file_have_the_same_system_id() {
         let mut file = include_bytes!("../../tests/golden/pg_control-15.bin").to_vec();
         file.resize(crate::CONTROL_FILE_LEN, 0);
         let control = crate::ControlFile::decode(&file).unwrap();
-        assert_eq!(WalHeader::decode(&one().0).unwrap().system_id, control.system_id);
+        assert_eq!(
+            WalHeader::decode(&sample_segment().0).unwrap().system_id,
+            control.system_id
+        );
     }
 
     #[test]
-    fn segments_of_another_cluster_version_size_or_place_are_refused() {
-        let (head, segment, len, cluster) = one();
+    fn wrong_cluster_version_size_or_position_is_rejected() {
+        let (head, segment, len, cluster) = sample_segment();
         let other = Cluster {
             system_id: SystemId(cluster.system_id.0 + 1),
             ..cluster
@@ -275,8 +279,8 @@ mod tests {
     }
 
     #[test]
-    fn a_segment_may_begin_with_an_older_timeline_but_only_with_the_right_one() {
-        let (mut head, segment, len, cluster) = one();
+    fn first_page_timeline_must_match_the_history() {
+        let (mut head, segment, len, cluster) = sample_segment();
         let on = |number| Segment::new(timeline(number), segment.number(), segment.size()).unwrap();
         let inside = segment.start().checked_add(100).unwrap();
         let switched_inside = TimelineHistory::root(timeline(1))
@@ -299,8 +303,8 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_head_of_a_segment_is_refused() {
-        let (head, ..) = one();
+    fn invalid_headers_are_rejected() {
+        let (head, ..) = sample_segment();
         assert!(WalHeader::decode(&head[..WAL_HEADER_LEN - 1]).is_err());
         let zeros = WalHeader::decode(&[0; 8192]).unwrap_err();
         assert!(zeros.to_string().contains("nothing has been written"), "{zeros}");
@@ -317,7 +321,7 @@ mod tests {
     proptest! {
         #[test]
         fn any_bytes_are_read_without_panic(bytes: Vec<u8>, len: u64) {
-            let (mut head, segment, _, cluster) = one();
+            let (mut head, segment, _, cluster) = sample_segment();
             let _ = WalHeader::decode(&bytes);
             head.truncate(4);
             head.extend_from_slice(&bytes);

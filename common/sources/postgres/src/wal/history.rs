@@ -4,14 +4,14 @@
 //! of its ancestors, oldest first. Sources: "Timelines" in the PostgreSQL documentation, and files from real servers.
 
 use crate::{
-    error::{PgError, bounded, malformed, not_one},
+    error::{PgError, check_limit, invalid_text, malformed},
     lsn::{Lsn, TimelineId},
     parse::decimal_u32,
 };
 use holdfast_core::limits::PG_HISTORY_MAX;
 use std::fmt::Write as _;
 
-const WHAT: &str = "a timeline history";
+const FORMAT_NAME: &str = "a timeline history";
 
 /// One line of a history file: an ancestor timeline and its switch point.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -73,11 +73,11 @@ impl TimelineHistory {
     /// # Errors
     /// `TooLarge`, or `Malformed` for invalid lines and for timeline IDs that do not increase.
     pub fn parse(timeline: TimelineId, bytes: &[u8]) -> Result<Self, PgError> {
-        bounded(WHAT, bytes.len(), PG_HISTORY_MAX)?;
+        check_limit(FORMAT_NAME, bytes.len(), PG_HISTORY_MAX)?;
         let mut history = Self::root(timeline);
         for line in bytes.split(|byte| *byte == b'\n').map(<[u8]>::trim_ascii) {
             if !line.is_empty() && !line.starts_with(b"#") {
-                history.push(branch(line)?)?;
+                history.push(parse_branch(line)?)?;
             }
         }
         Ok(history)
@@ -89,7 +89,10 @@ impl TimelineHistory {
             .last()
             .is_none_or(|last| last.timeline < branch.timeline);
         if !increases || branch.timeline >= self.timeline {
-            return Err(malformed(WHAT, "its timelines do not increase up to its own"));
+            return Err(malformed(
+                FORMAT_NAME,
+                "its timelines do not increase up to its own",
+            ));
         }
         self.branches.push(branch);
         Ok(())
@@ -102,14 +105,14 @@ impl TimelineHistory {
     pub fn branch_off(&self, timeline: TimelineId, left_at: Lsn, reason: &str) -> Result<Self, PgError> {
         if timeline <= self.timeline {
             let number = timeline.to_string();
-            return Err(not_one(
+            return Err(invalid_text(
                 "a new timeline",
                 &number,
                 "it must be higher than its parent timeline",
             ));
         }
         if left_at.is_zero() {
-            return Err(not_one(
+            return Err(invalid_text(
                 "the end of a timeline",
                 "0/0",
                 "nothing was written before it",
@@ -123,7 +126,7 @@ impl TimelineHistory {
             reason: reason.split_ascii_whitespace().collect::<Vec<_>>().join(" "),
         });
         let history = Self { timeline, branches };
-        bounded(WHAT, history.render().len(), PG_HISTORY_MAX)?;
+        check_limit(FORMAT_NAME, history.render().len(), PG_HISTORY_MAX)?;
         Ok(history)
     }
 
@@ -161,15 +164,15 @@ impl TimelineHistory {
     pub fn conflicts_with(&self, other: &Self) -> bool {
         let other_starts = || {
             other
-                .begins()
+                .start_positions()
                 .skip_while(|(timeline, _)| *timeline != self.timeline)
         };
         // A history without branches does not record where its timeline started.
-        !self.branches.is_empty() && other_starts().count() > 1 && !other_starts().eq(self.begins())
+        !self.branches.is_empty() && other_starts().count() > 1 && !other_starts().eq(self.start_positions())
     }
 
     /// All timelines with their start positions, newest first.
-    fn begins(&self) -> impl Iterator<Item = (TimelineId, Lsn)> {
+    fn start_positions(&self) -> impl Iterator<Item = (TimelineId, Lsn)> {
         let older = self.branches.iter().rev();
         let timelines = std::iter::once(self.timeline).chain(older.clone().map(|branch| branch.timeline));
         let begins = older.map(|branch| branch.left_at).chain([Lsn::ZERO]);
@@ -178,7 +181,7 @@ impl TimelineHistory {
 
     /// The switches that lead to this timeline, newest first.
     pub fn switches(&self) -> impl Iterator<Item = Switch> {
-        self.begins().filter_map(|(begun, at)| {
+        self.start_positions().filter_map(|(begun, at)| {
             let left = self.timeline_at(at.checked_sub(1)?);
             (self.timeline_at(at) == begun).then_some(Switch { left, begun, at })
         })
@@ -187,7 +190,7 @@ impl TimelineHistory {
     /// The timeline that wrote the byte at `lsn` in this history.
     #[must_use]
     pub fn timeline_at(&self, lsn: Lsn) -> TimelineId {
-        self.begins()
+        self.start_positions()
             .find(|(_, begin)| *begin <= lsn)
             .map_or(self.timeline, |(timeline, _)| timeline)
     }
@@ -227,7 +230,7 @@ impl TimelineHistory {
         }
         let mut legs = Vec::new();
         let mut end = to;
-        for (timeline, begin) in self.begins() {
+        for (timeline, begin) in self.start_positions() {
             let leg = Leg {
                 timeline,
                 from: begin.max(from),
@@ -253,7 +256,7 @@ impl TimelineHistory {
 }
 
 /// Parses one line: timeline, position and reason.
-fn branch(line: &[u8]) -> Result<Branch, PgError> {
+fn parse_branch(line: &[u8]) -> Result<Branch, PgError> {
     let is_space = |byte: &u8| byte.is_ascii_whitespace();
     let mut fields = line.splitn(2, is_space);
     let timeline = fields.next().and_then(decimal_u32).and_then(TimelineId::new);
@@ -271,7 +274,7 @@ fn branch(line: &[u8]) -> Result<Branch, PgError> {
             reason: String::from_utf8_lossy(reason).into_owned(),
         }),
         _ => Err(malformed(
-            WHAT,
+            FORMAT_NAME,
             "a line is not a timeline, a position and a reason",
         )),
     }
@@ -303,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn one_number_for_timelines_that_began_apart_is_a_conflict() {
+    fn the_same_id_with_a_different_origin_is_a_conflict() {
         let parse_history = |number, text: &str| {
             TimelineHistory::parse(TimelineId::new(number).unwrap(), text.as_bytes()).unwrap()
         };
@@ -373,7 +376,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_as_servers_write_it_is_read() {
+    fn a_history_file_from_a_server_is_parsed() {
         // The server writes an empty line between the copied lines and the one that it adds.
         let text = b"1\t0/3000150\tno recovery target specified\n\n# by hand\n   \n2\t0/5000000\tbefore 2026-11-27 10:00:00+00\n";
         let history = TimelineHistory::parse(timeline(3), text).unwrap();
@@ -389,7 +392,7 @@ mod tests {
     }
 
     #[test]
-    fn lines_that_no_server_writes_are_refused() {
+    fn invalid_lines_are_rejected() {
         for text in [
             "1",
             "1\t",
@@ -415,7 +418,7 @@ mod tests {
     }
 
     #[test]
-    fn the_byte_at_a_switch_is_the_new_timelines_and_the_point_is_both() {
+    fn a_switch_point_ends_the_old_timeline_and_starts_the_new_one() {
         let history = history(3, &[(1, 100), (2, 200)]);
         assert!(history.holds(timeline(1), Lsn(99)) && !history.holds(timeline(1), Lsn(100)));
         assert!(history.holds(timeline(2), Lsn(100)) && history.holds(timeline(3), Lsn(200)));
@@ -425,7 +428,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_behind_the_point_where_its_timeline_was_left_is_refused() {
+    fn a_start_after_its_timelines_switch_point_is_rejected() {
         let error = history(3, &[(1, 100), (2, 200)])
             .legs(timeline(1), Lsn(150), None)
             .unwrap_err();
@@ -448,7 +451,7 @@ mod tests {
     }
 
     #[test]
-    fn legs_end_at_the_target_and_skip_what_was_not_reached() {
+    fn legs_end_at_the_target_and_omit_later_timelines() {
         let history = history(3, &[(1, 100), (2, 200)]);
         let all = history.legs(timeline(1), Lsn(40), None).unwrap();
         assert_eq!(all, [leg(1, 40, 100), leg(2, 100, 200), leg(3, 200, 0)]);
@@ -460,7 +463,7 @@ mod tests {
     }
 
     #[test]
-    fn a_timeline_that_was_left_before_it_began_has_no_part() {
+    fn a_timeline_that_ended_before_it_began_contributes_no_wal() {
         // Recovery targeted timeline 2 but stopped at 50, while it was still replaying timeline 1.
         let history = history(3, &[(1, 100), (2, 50)]);
         assert_eq!(

@@ -11,9 +11,9 @@ const PARAMETER_CHANGE: RecordKind = RecordKind {
     info: 0x60,
 };
 /// Number of bytes to capture from such a record, which covers all of it.
-const KEPT: usize = 128;
+const CAPTURE_LEN: usize = 128;
 /// Offset of `wal_level` in the record data, after five limit settings.
-const WAL_LEVEL_AT: usize = 20;
+const WAL_LEVEL_OFFSET: usize = 20;
 
 /// Scans the pages of a segment in order.
 #[derive(Debug, Default)]
@@ -25,11 +25,11 @@ pub struct MinimalWalScan {
 impl MinimalWalScan {
     /// Scans the page at `position`. Returns `false` if no more pages are needed.
     pub fn page(&mut self, page: &[u8], position: u64) -> bool {
-        let capture_len = |kind| if kind == PARAMETER_CHANGE { KEPT } else { 0 };
+        let capture_len = |kind| if kind == PARAMETER_CHANGE { CAPTURE_LEN } else { 0 };
         let is_found = &mut self.is_found;
         let has_more = self.records.page(page, position, capture_len, |record| {
             *is_found |= record.kind() == Some(PARAMETER_CHANGE)
-                && record.data().and_then(|data| u32_at(data, WAL_LEVEL_AT)) == Some(0);
+                && record.data().and_then(|data| u32_at(data, WAL_LEVEL_OFFSET)) == Some(0);
         });
         has_more && !self.is_found
     }
@@ -50,7 +50,7 @@ mod tests {
     fn only_a_change_to_minimal_is_found() {
         for (manager, level, is_found) in [(0, 0, true), (0, 1, false), (10, 0, false)] {
             let mut data = [0; 28];
-            data[WAL_LEVEL_AT] = level;
+            data[WAL_LEVEL_OFFSET] = level;
             let mut scan = MinimalWalScan::default();
             scan.page(&pages(&[record(manager, 0x60, &data)])[0], START);
             assert_eq!(scan.is_found(), is_found);

@@ -21,7 +21,7 @@ pub(crate) struct Pages {
 }
 
 impl Pages {
-    pub(crate) fn of(segment: Segment) -> Self {
+    pub(crate) fn new(segment: Segment) -> Self {
         Self {
             position: segment.start().0,
             ..Self::default()

@@ -6,16 +6,16 @@
 use crate::version::PgVersion;
 
 /// Page flag: the page starts with the continuation of a record.
-const CONTINUES: u16 = 1;
+const FLAG_CONTINUATION: u16 = 1;
 /// Page flag: the page has the long header of a segment's first page.
-const LONG: u16 = 2;
+const FLAG_LONG_HEADER: u16 = 2;
 /// Sizes of the short and long page headers in bytes.
 const PAGE_HEADER: usize = 24;
 pub(crate) const LONG_PAGE_HEADER: usize = 40;
 /// Size of a record header in bytes.
 const RECORD_HEADER: usize = 24;
 /// Offset of the CRC-32C in the record header. It covers the record body, followed by the header up to this offset.
-const CRC_AT: usize = 20;
+const CRC_OFFSET: usize = 20;
 /// Block IDs within a record: main data with a short or long length, and the blocks that may precede it.
 const DATA_SHORT: u8 = 255;
 const DATA_LONG: u8 = 254;
@@ -47,7 +47,7 @@ pub(crate) struct Record {
     /// The CRC of the body bytes seen so far, or `None` if checksums are not computed.
     crc: Option<u32>,
     /// Number of bytes not yet seen.
-    left: usize,
+    remaining: usize,
 }
 
 impl Record {
@@ -113,7 +113,7 @@ impl Record {
             self.head.extend_from_slice(captured);
             rest = later;
         }
-        self.left = self.left.saturating_sub(bytes.len());
+        self.remaining = self.remaining.saturating_sub(bytes.len());
     }
 }
 
@@ -132,11 +132,12 @@ pub(crate) fn begins_with_record(bytes: &[u8]) -> bool {
 /// next page cannot be verified and counts as a match.
 pub(crate) fn may_end_transaction(bytes: &[u8]) -> bool {
     let is_continued = u32_at(bytes, 0).is_some_and(|len| len as usize > bytes.len());
-    bytes.get(17..CRC_AT) == Some(&[TRANSACTIONS, 0, 0]) && (is_continued || begins_with_record(bytes))
+    bytes.get(17..CRC_OFFSET) == Some(&[TRANSACTIONS, 0, 0]) && (is_continued || begins_with_record(bytes))
 }
 
 fn has_crc(header: &[u8], body_crc: u32) -> bool {
-    u32_at(header, CRC_AT).is_some_and(|crc| crc == crc32c::crc32c_append(body_crc, &header[..CRC_AT]))
+    u32_at(header, CRC_OFFSET)
+        .is_some_and(|crc| crc == crc32c::crc32c_append(body_crc, &header[..CRC_OFFSET]))
 }
 
 /// Parses the records of consecutive WAL pages.
@@ -167,14 +168,14 @@ impl Records {
         capture_len: impl Fn(RecordKind) -> usize,
         mut on_record: impl FnMut(&Record),
     ) -> bool {
-        let Some((header, continued)) = header(page, position) else {
+        let Some((header, continued)) = parse_page_header(page, position) else {
             self.pending = None;
             return false;
         };
         let mut feed = |mut record: Record, at: usize, len: usize, spare: &mut Vec<u8>| {
             record.feed(&page[at..at + len], &capture_len);
             record.end = position.saturating_add((at + len.next_multiple_of(8)) as u64);
-            if record.left > 0 {
+            if record.remaining > 0 {
                 return Some(record);
             }
             on_record(&record);
@@ -187,7 +188,7 @@ impl Records {
         let pending = self.pending.take();
         if let Some(len) = continued {
             let len_in_page = len.min(page.len() - at);
-            if let Some(record) = pending.filter(|record| record.left == len) {
+            if let Some(record) = pending.filter(|record| record.remaining == len) {
                 self.pending = feed(record, at, len_in_page, &mut self.spare);
             }
             at += len_in_page.next_multiple_of(8);
@@ -203,7 +204,7 @@ impl Records {
                 end: 0,
                 head: std::mem::take(&mut self.spare),
                 crc: self.computes_checksums.then_some(0),
-                left: len,
+                remaining: len,
             };
             self.pending = feed(record, at, len_in_page, &mut self.spare);
             at += len_in_page.next_multiple_of(8);
@@ -214,7 +215,7 @@ impl Records {
 
 /// Returns the header length and, if the page continues a record, that record's remaining length. Returns `None` unless
 /// this is a valid page for `position`.
-fn header(page: &[u8], position: u64) -> Option<(usize, Option<usize>)> {
+fn parse_page_header(page: &[u8], position: u64) -> Option<(usize, Option<usize>)> {
     let flags = u16_at(page, 2)?;
     let _: PgVersion = PgVersion::from_wal_magic(u16_at(page, 0)?).ok()?;
     let at = page.get(8..16)?.first_chunk().copied().map(u64::from_le_bytes)?;
@@ -222,18 +223,18 @@ fn header(page: &[u8], position: u64) -> Option<(usize, Option<usize>)> {
     if at != position {
         return None;
     }
-    let len = if flags & LONG == 0 {
+    let len = if flags & FLAG_LONG_HEADER == 0 {
         PAGE_HEADER
     } else {
         LONG_PAGE_HEADER
     };
     let continued = u32_at(page, 16)? as usize;
-    (page.len() > len).then_some((len, (flags & CONTINUES != 0).then_some(continued)))
+    (page.len() > len).then_some((len, (flags & FLAG_CONTINUATION != 0).then_some(continued)))
 }
 
 /// Returns the timeline in a page header, or `None` unless this is a valid page for `position`.
 pub(crate) fn timeline_of(page: &[u8], position: u64) -> Option<u32> {
-    header(page, position).and_then(|_| u32_at(page, 4))
+    parse_page_header(page, position).and_then(|_| u32_at(page, 4))
 }
 
 fn u16_at(bytes: &[u8], at: usize) -> Option<u16> {
@@ -279,7 +280,7 @@ pub(crate) mod made {
             let first = pages.is_empty();
             let mut page = vec![0; if first { LONG_PAGE_HEADER } else { PAGE_HEADER }];
             page[..2].copy_from_slice(&0xD110_u16.to_le_bytes());
-            let flags = u16::from(first) * LONG + u16::from(remaining > 0) * CONTINUES;
+            let flags = u16::from(first) * FLAG_LONG_HEADER + u16::from(remaining > 0) * FLAG_CONTINUATION;
             page[2..4].copy_from_slice(&flags.to_le_bytes());
             let position = START + (pages.len() * PAGE) as u64;
             page[8..16].copy_from_slice(&position.to_le_bytes());

@@ -25,11 +25,11 @@ const PARAMETER_CHANGE: RecordKind = RecordKind {
 /// Record types that commit an ordinary or a prepared transaction.
 const COMMITS: [u8; 2] = [0x00, 0x30];
 /// Number of bytes to capture from commit and parameter change records.
-const KEPT_SHORT: usize = 64;
+const SHORT_CAPTURE_LEN: usize = 64;
 /// The record that creates a tablespace.
-const CREATE: RecordKind = RecordKind { manager: 5, info: 0 };
+const CREATE_TABLESPACE: RecordKind = RecordKind { manager: 5, info: 0 };
 /// Number of bytes to capture from such a record. A path has at most 1024.
-const KEPT: usize = 2048;
+const TABLESPACE_CAPTURE_LEN: usize = 2048;
 
 /// A tablespace that the WAL creates.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -100,12 +100,12 @@ impl WalSurvey {
     /// Returns where replay would end early, if checking is enabled.
     #[must_use]
     pub fn wal_break(&self) -> Option<WalBreak> {
-        self.check.as_ref()?.found()
+        self.check.as_ref()?.wal_break()
     }
 
     /// Starts the next segment.
     pub fn begin(&mut self, segment: Segment) {
-        self.pages = Pages::of(segment);
+        self.pages = Pages::new(segment);
         self.has_ended = false;
         if let Some(check) = &mut self.check {
             check.begin(segment);
@@ -151,8 +151,8 @@ impl WalSurvey {
     /// Scans one page. Returns `false` if no WAL follows in this segment.
     fn page(&mut self, page: &[u8], position: u64) -> bool {
         let capture_len = |kind| match kind {
-            CREATE => KEPT,
-            kind if kind == PARAMETER_CHANGE || is_commit(kind) => KEPT_SHORT,
+            CREATE_TABLESPACE => TABLESPACE_CAPTURE_LEN,
+            kind if kind == PARAMETER_CHANGE || is_commit(kind) => SHORT_CAPTURE_LEN,
             _ => 0,
         };
         // A server does not read these pages, so damage in them does not count.
@@ -181,12 +181,12 @@ impl WalSurvey {
         self.is_chained
             .get_or_insert_with(|| record.previous() == previous);
         match record.kind() {
-            Some(CREATE) => self.tablespaces.push(made(record)),
+            Some(CREATE_TABLESPACE) => self.tablespaces.push(parse_tablespace(record)),
             Some(PARAMETER_CHANGE) => {
                 self.limits = self
                     .limits
                     .into_iter()
-                    .chain(limits(record))
+                    .chain(parse_limits(record))
                     .reduce(StandbyLimits::highest);
             }
             Some(kind) if is_commit(kind) => {
@@ -227,7 +227,7 @@ fn is_commit(kind: RecordKind) -> bool {
     kind.manager == TRANSACTIONS && COMMITS.contains(&(kind.info & 0x70))
 }
 
-fn limits(record: &Record) -> Option<StandbyLimits> {
+fn parse_limits(record: &Record) -> Option<StandbyLimits> {
     let data = record.data()?;
     Some(StandbyLimits {
         max_connections: u32_at(data, 0)?,
@@ -238,7 +238,7 @@ fn limits(record: &Record) -> Option<StandbyLimits> {
     })
 }
 
-fn made(record: &Record) -> MadeTablespace {
+fn parse_tablespace(record: &Record) -> MadeTablespace {
     let data = record.data().unwrap_or_default();
     let location = data.get(4..).and_then(|text| {
         let end = text.iter().position(|byte| *byte == 0)?;
@@ -259,7 +259,7 @@ mod tests {
     };
     use proptest::prelude::*;
 
-    const TABLESPACES: u8 = CREATE.manager;
+    const TABLESPACES: u8 = CREATE_TABLESPACE.manager;
 
     fn create(oid: u32, path: &str) -> Vec<u8> {
         let mut data = oid.to_le_bytes().to_vec();
@@ -278,7 +278,7 @@ mod tests {
         scan.tablespaces().to_vec()
     }
 
-    fn made(oid: u32, path: &str) -> MadeTablespace {
+    fn tablespace(oid: u32, path: &str) -> MadeTablespace {
         MadeTablespace {
             oid,
             location: Some(path.into()),
@@ -286,7 +286,7 @@ mod tests {
     }
 
     #[test]
-    fn only_records_that_make_tablespaces_are_found() {
+    fn only_create_tablespace_records_are_found() {
         let records = [
             record(10, 0, b"heap"),
             create(16384, "/srv/a"),
@@ -294,11 +294,14 @@ mod tests {
             create(16385, ""),
             record(4, 0, b"/srv/database"),
         ];
-        assert_eq!(scan(&pages(&records)), [made(16384, "/srv/a"), made(16385, "")]);
+        assert_eq!(
+            scan(&pages(&records)),
+            [tablespace(16384, "/srv/a"), tablespace(16385, "")]
+        );
     }
 
     #[test]
-    fn what_was_made_before_the_recovery_begins_is_not_replayed() {
+    fn records_before_the_replay_start_are_ignored() {
         let records = [create(1, "/srv/before"), create(2, "/srv/behind")];
         let second = START + (LONG_PAGE_HEADER + records[0].len().next_multiple_of(8)) as u64;
         let found = |from| {
@@ -306,8 +309,8 @@ mod tests {
             assert!(!scan.page(&pages(&records)[0], START));
             scan.tablespaces().to_vec()
         };
-        assert_eq!(found(second), [made(2, "/srv/behind")]);
-        assert_eq!(found(second - 8), [made(2, "/srv/behind")]);
+        assert_eq!(found(second), [tablespace(2, "/srv/behind")]);
+        assert_eq!(found(second - 8), [tablespace(2, "/srv/behind")]);
         assert_eq!(found(second + 8), []);
         assert_eq!(found(START).len(), 2);
     }
@@ -330,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn wal_goes_on_where_a_record_names_the_one_before() {
+    fn wal_is_chained_if_a_record_points_to_its_predecessor() {
         for (previous, from, is_chained) in
             [(40, 41, true), (48, 41, false), (40, 0, false), (40, 999, false)]
         {
@@ -343,9 +346,9 @@ mod tests {
     }
 
     #[test]
-    fn what_lies_behind_the_end_of_the_wal_is_not_read() {
+    fn data_after_the_end_of_the_wal_is_ignored() {
         let mut all = pages(&[record(10, 0, &vec![1; 9000]), create(1, "/srv/a")]);
-        assert_eq!(scan(&all), [made(1, "/srv/a")]);
+        assert_eq!(scan(&all), [tablespace(1, "/srv/a")]);
         // Make the second page look like a leftover from a recycled segment.
         all[1][8] ^= 1;
         assert_eq!(scan(&all), []);
@@ -354,7 +357,7 @@ mod tests {
     }
 
     #[test]
-    fn a_location_that_cannot_be_read_is_told_as_unknown() {
+    fn an_unparsable_location_is_reported_as_unknown() {
         let broken = record(TABLESPACES, 0, &[1, 0, 0, 0, b'/', b'x']);
         let found = scan(&pages(&[broken]));
         assert_eq!((found[0].oid, found[0].location.clone()), (1, None));
@@ -368,7 +371,7 @@ mod tests {
             records.push(create(5, &path));
             records.push(record(10, 0, b"after"));
             records.push(create(6, "/b"));
-            prop_assert_eq!(scan(&pages(&records)), [made(5, &path), made(6, "/b")]);
+            prop_assert_eq!(scan(&pages(&records)), [tablespace(5, &path), tablespace(6, "/b")]);
         }
 
         #[test]

@@ -59,7 +59,7 @@ mod tests {
         wal::records::made::{START, pages, record},
     };
 
-    fn judge(records: &[Vec<u8>]) -> bool {
+    fn is_unfinished_with(records: &[Vec<u8>]) -> bool {
         let size = SegmentSize::MIN;
         let mut bytes = pages(records).concat();
         bytes.resize(size.bytes() as usize, 0);
@@ -75,10 +75,10 @@ mod tests {
         let filler = |count| vec![record(10, 0, &[7; 1000]); count];
         for count in [1, 8, 500] {
             let mut records = filler(count);
-            assert!(judge(&records), "{count}");
+            assert!(is_unfinished_with(&records), "{count}");
             records.push(record(0, 0x40, &[]));
-            assert!(!judge(&records), "{count}");
+            assert!(!is_unfinished_with(&records), "{count}");
         }
-        assert!(!judge(&filler(1100)));
+        assert!(!is_unfinished_with(&filler(1100)));
     }
 }

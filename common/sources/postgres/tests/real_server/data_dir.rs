@@ -12,7 +12,7 @@ use std::{
 };
 
 /// The treatment of each included entry, by relative path.
-pub type Kept = BTreeMap<PathBuf, Treatment>;
+pub type IncludedEntries = BTreeMap<PathBuf, Treatment>;
 
 pub fn layout() -> Layout {
     Layout::new(PgVersion::V15)
@@ -23,13 +23,13 @@ pub fn control_file(data: &Path) -> ControlFile {
 }
 
 /// Lists the entries below `top` that a backup includes.
-pub fn kept(top: &Path, place: Place) -> Kept {
-    let mut included = Kept::new();
+pub fn included_entries(top: &Path, place: Place) -> IncludedEntries {
+    let mut included = IncludedEntries::new();
     walk(top, place, Path::new(""), &mut included);
     included
 }
 
-fn walk(top: &Path, place: Place, relative: &Path, included: &mut Kept) {
+fn walk(top: &Path, place: Place, relative: &Path, included: &mut IncludedEntries) {
     let layout = layout();
     let names: Vec<_> = fs::read_dir(top.join(relative))
         .unwrap()
@@ -65,7 +65,7 @@ fn walk(top: &Path, place: Place, relative: &Path, included: &mut Kept) {
 }
 
 /// Lists all entries below `top`, following links to directories.
-pub fn everything(top: &Path) -> Vec<PathBuf> {
+pub fn all_entries(top: &Path) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut pending = vec![PathBuf::new()];
     while let Some(relative) = pending.pop() {
@@ -83,18 +83,18 @@ pub fn everything(top: &Path) -> Vec<PathBuf> {
 
 /// The number of relation files and pages, and the path and block number of each bad page.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Pages {
+pub struct PageSummary {
     pub files: u64,
     pub pages: u64,
     pub bad: Vec<(PathBuf, u32)>,
 }
 
 /// Verifies all pages of a stopped cluster, including its tablespaces.
-pub fn check_pages(data: &Path) -> Pages {
+pub fn check_pages(data: &Path) -> PageSummary {
     let control = control_file(data);
     let check = PageCheck::new(&control).unwrap();
-    let mut pages = Pages::default();
-    for path in everything(data) {
+    let mut pages = PageSummary::default();
+    for path in all_entries(data) {
         let Some(file) = relation_at(&path) else {
             continue;
         };

@@ -14,9 +14,9 @@ mod data_dir;
 mod recovery;
 mod server;
 
-use data_dir::{check_pages, control_file, everything, kept};
+use data_dir::{all_entries, check_pages, control_file, included_entries};
 use holdfast_postgres::{BackupLabel, BackupMethod, Lsn, PAGE_LEN, Place, Segment, TablespaceMap, Treatment};
-use server::{Server, Session, directory, program, said_by, subdirectory};
+use server::{Server, Session, program, stdout_of, subdirectory, temp_directory};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
@@ -28,7 +28,7 @@ const ODD_NAME: &str = "fast \\disk\nof two lines";
 
 /// Creates relations of all kinds in the default tablespace and two others, one of which is inside the data directory.
 /// Returns the location of the external one.
-fn fill(session: &mut Session, directory: &Path) -> PathBuf {
+fn create_relations(session: &mut Session, directory: &Path) -> PathBuf {
     let location = subdirectory(directory, ODD_NAME);
     session.run(&format!(
         "CREATE TABLESPACE outside LOCATION '{}'",
@@ -52,9 +52,9 @@ fn fill(session: &mut Session, directory: &Path) -> PathBuf {
 }
 
 #[test]
-fn the_control_file_says_what_pg_controldata_says() {
-    let directory = directory();
-    let server = Server::make(
+fn control_file_matches_pg_controldata() {
+    let directory = temp_directory();
+    let server = Server::init(
         directory.path(),
         "wal_log_hints = on\nmax_locks_per_transaction = 77\n",
     );
@@ -66,7 +66,7 @@ fn the_control_file_says_what_pg_controldata_says() {
                 .run("CREATE TABLE t (id int); CHECKPOINT; SELECT pg_switch_wal(); CHECKPOINT;");
         }
         let control = control_file(&server.data);
-        let output = said_by(program("pg_controldata").arg(&server.data).env("TZ", "UTC"));
+        let output = stdout_of(program("pg_controldata").arg(&server.data).env("TZ", "UTC"));
         let output: BTreeMap<&str, &str> = output
             .lines()
             .filter_map(|line| line.split_once(':'))
@@ -190,12 +190,12 @@ fn the_control_file_says_what_pg_controldata_says() {
 }
 
 #[test]
-fn every_page_passes_and_a_flipped_byte_is_found_where_it_is() {
-    let directory = directory();
-    let server = Server::make(directory.path(), "");
+fn valid_pages_pass_and_flipped_bytes_are_located() {
+    let directory = temp_directory();
+    let server = Server::init(directory.path(), "");
     server.start();
     let mut session = server.session();
-    let location = fill(&mut session, directory.path());
+    let location = create_relations(&mut session, directory.path());
     let table = session.value("SELECT pg_relation_filepath('kept_0')");
     let outside = session.value("SELECT pg_relation_filepath('kept_1')");
     drop(session);
@@ -203,7 +203,7 @@ fn every_page_passes_and_a_flipped_byte_is_found_where_it_is() {
 
     let found = check_pages(&server.data);
     assert_eq!(found.bad, []);
-    let report = said_by(program("pg_checksums").args(["--check", "-D"]).arg(&server.data));
+    let report = stdout_of(program("pg_checksums").args(["--check", "-D"]).arg(&server.data));
     let counted = |key: &str| -> u64 {
         let line = report.lines().find_map(|line| line.strip_prefix(key)).unwrap();
         line.trim().parse().unwrap()
@@ -253,7 +253,7 @@ fn every_page_passes_and_a_flipped_byte_is_found_where_it_is() {
 fn base_backup(server: &Server, directory: &Path, location: &Path) -> (BTreeSet<PathBuf>, BTreeSet<PathBuf>) {
     let (copy, tablespace_copy) = (directory.join("copy"), directory.join("copied space"));
     let mapping = format!("{}={}", location.display(), tablespace_copy.display());
-    said_by(
+    stdout_of(
         server
             .client("pg_basebackup")
             .args([
@@ -269,7 +269,7 @@ fn base_backup(server: &Server, directory: &Path, location: &Path) -> (BTreeSet<
             ])
             .arg(&copy),
     );
-    let data = everything(&copy).into_iter();
+    let data = all_entries(&copy).into_iter();
     // Through its link, the tablespace also appears in the data directory.
     let link = fs::read_dir(copy.join("pg_tblspc")).unwrap().find_map(|entry| {
         let entry = entry.unwrap();
@@ -283,20 +283,20 @@ fn base_backup(server: &Server, directory: &Path, location: &Path) -> (BTreeSet<
     let data = data
         .filter(|path| *path == link || !path.starts_with(&link))
         .collect();
-    (data, everything(&tablespace_copy).into_iter().collect())
+    (data, all_entries(&tablespace_copy).into_iter().collect())
 }
 
-fn paths(entries: data_dir::Kept) -> BTreeSet<PathBuf> {
+fn paths(entries: data_dir::IncludedEntries) -> BTreeSet<PathBuf> {
     entries.into_keys().collect()
 }
 
 #[test]
-fn the_layout_keeps_and_omits_what_pg_basebackup_does() {
-    let directory = directory();
-    let server = Server::make(directory.path(), "");
+fn layout_includes_the_same_files_as_pg_basebackup() {
+    let directory = temp_directory();
+    let server = Server::init(directory.path(), "");
     server.start();
     let mut session = server.session();
-    let location = fill(&mut session, directory.path());
+    let location = create_relations(&mut session, directory.path());
     // Create temporary relations, and temporary files of an unfinished sort.
     session.run("CREATE TEMP TABLE gone_0 AS SELECT n FROM generate_series(1, 5000) n");
     session.run("CREATE TEMP TABLE gone_1 TABLESPACE outside AS SELECT n FROM generate_series(1, 5000) n");
@@ -321,12 +321,12 @@ fn the_layout_keeps_and_omits_what_pg_basebackup_does() {
     for path in omitted {
         fs::write(server.data.join(path), "").unwrap();
     }
-    server::give_to_server(&server.data);
+    server::chown_to_server(&server.data);
     let other_version = subdirectory(&location, "PG_14_202107181/5");
     fs::write(other_version.join("16384"), "").unwrap();
 
     let (data, tablespace_paths) = base_backup(&server, directory.path(), &location);
-    let included = kept(&server.data, Place::DataDirectory);
+    let included = included_entries(&server.data, Place::DataDirectory);
     let tablespaces = included
         .values()
         .filter(|treatment| matches!(treatment, Treatment::Tablespace(_)))
@@ -345,10 +345,13 @@ fn the_layout_keeps_and_omits_what_pg_basebackup_does() {
     // `backup_label` belongs to that backup, and the server recreates `archive_status` at startup.
     assert_eq!(only_in_basebackup, ["backup_label", "pg_wal/archive_status"]);
     assert_eq!(only_in_layout, [] as [&PathBuf; 0]);
-    assert_eq!(paths(kept(&location, Place::Tablespace)), tablespace_paths);
+    assert_eq!(
+        paths(included_entries(&location, Place::Tablespace)),
+        tablespace_paths
+    );
 
     // Make sure that the files under test really existed.
-    let all = everything(&server.data);
+    let all = all_entries(&server.data);
     let exists = |part: &str| all.iter().any(|path| path.to_string_lossy().contains(part));
     for part in [
         "base/5/t",
@@ -374,11 +377,11 @@ fn the_layout_keeps_and_omits_what_pg_basebackup_does() {
 
 #[test]
 fn labels_and_maps_of_a_real_backup_are_read() {
-    let directory = directory();
-    let server = Server::make(directory.path(), "");
+    let directory = temp_directory();
+    let server = Server::init(directory.path(), "");
     server.start();
     let mut session = server.session();
-    let location = fill(&mut session, directory.path());
+    let location = create_relations(&mut session, directory.path());
     let start: Lsn = session
         .value("SELECT pg_backup_start('it''s: \"nightly\"', true)")
         .parse()

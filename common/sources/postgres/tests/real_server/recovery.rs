@@ -2,9 +2,9 @@
 //! point.
 
 use crate::{
-    data_dir::{Kept, check_pages, kept},
-    fill,
-    server::{Server, directory, give_to_server, said_by, subdirectory, wait_until},
+    create_relations,
+    data_dir::{IncludedEntries, check_pages, included_entries},
+    server::{Server, chown_to_server, stdout_of, subdirectory, temp_directory, wait_until},
 };
 use holdfast_postgres::{
     BackupLabel, Lsn, MappedTablespace, Place, Recovery, RecoveryMode, RecoveryTarget, Segment, SegmentSize,
@@ -34,7 +34,7 @@ pub fn unhex(digits: &str) -> Vec<u8> {
 const ODD_VALUE: &str = "it's \"50%\" \\ \\n #x = ";
 
 /// Copies the included entries, with the `KeepLast` entries at the end.
-fn copy(from: &Path, to: &Path, entries: &Kept) {
+fn copy(from: &Path, to: &Path, entries: &IncludedEntries) {
     let mut last = Vec::new();
     for (path, treatment) in entries {
         let (source, target) = (from.join(path), to.join(path));
@@ -54,7 +54,7 @@ fn copy(from: &Path, to: &Path, entries: &Kept) {
 
 /// Writes a shell script to a path that needs quoting for both the shell and the server. The tests use it to copy WAL
 /// to and from the archive.
-fn copier(directory: &Path, name: &str, script: &str) -> PathBuf {
+fn write_script(directory: &Path, name: &str, script: &str) -> PathBuf {
     let path = subdirectory(directory, "100% it's \"odd\" $HOME").join(name);
     fs::write(&path, format!("#!/bin/sh\n{script}\n")).unwrap();
     fs::set_permissions(&path, fs::Permissions::from_mode(0o755)).unwrap();
@@ -62,7 +62,7 @@ fn copier(directory: &Path, name: &str, script: &str) -> PathBuf {
 }
 
 /// Returns the position in the archived WAL at which recovery to `target` would stop.
-fn end_in(archive: &Path, size: SegmentSize, target: &RecoveryTarget) -> Option<Lsn> {
+fn find_target(archive: &Path, size: SegmentSize, target: &RecoveryTarget) -> Option<Lsn> {
     let names = fs::read_dir(archive)
         .unwrap()
         .map(|entry| entry.unwrap().file_name());
@@ -79,21 +79,21 @@ fn end_in(archive: &Path, size: SegmentSize, target: &RecoveryTarget) -> Option<
 }
 
 #[test]
-fn a_backup_by_these_rules_recovers_to_its_target() {
-    let directory = directory();
+fn a_backup_recovers_to_its_target() {
+    let directory = temp_directory();
     let top = directory.path();
     let archive = subdirectory(top, "archive & %f %%");
     let archive_name = archive.to_str().unwrap();
-    let push = copier(
+    let push = write_script(
         top,
         "push",
         r#"[ ! -e "$1/$3" ] && cp "$2" "$1/$3.new" && mv "$1/$3.new" "$1/$3""#,
     );
-    let pull = copier(top, "pull", r#"[ -e "$1/$2" ] && cp "$1/$2" "$3""#);
+    let pull = write_script(top, "pull", r#"[ -e "$1/$2" ] && cp "$1/$2" "$3""#);
     let push = archive_command(push.to_str().unwrap(), &[archive_name]).unwrap();
     let pull = restore_command(pull.to_str().unwrap(), &[archive_name]).unwrap();
 
-    let server = Server::make(top, "archive_mode = on\nallow_in_place_tablespaces = on\n");
+    let server = Server::init(top, "archive_mode = on\nallow_in_place_tablespaces = on\n");
     // The settings are written by this crate, and the server starts with them.
     let file = server.data.join("postgresql.auto.conf");
     let mut settings = SettingsFile::parse(&fs::read(&file).unwrap()).unwrap();
@@ -103,7 +103,7 @@ fn a_backup_by_these_rules_recovers_to_its_target() {
     server.start();
     let mut session = server.session();
     assert_eq!(session.value("SHOW archive_command"), push);
-    let location = fill(&mut session, top);
+    let location = create_relations(&mut session, top);
     let quoted = ODD_VALUE.replace('\'', "''");
     session.run(&format!("ALTER SYSTEM SET log_line_prefix = '{quoted}'"));
     session.run(
@@ -113,8 +113,16 @@ fn a_backup_by_these_rules_recovers_to_its_target() {
 
     session.run("SELECT pg_backup_start('holdfast', true)");
     let (data, tablespace_copy) = (subdirectory(top, "restored"), subdirectory(top, "restored space"));
-    copy(&server.data, &data, &kept(&server.data, Place::DataDirectory));
-    copy(&location, &tablespace_copy, &kept(&location, Place::Tablespace));
+    copy(
+        &server.data,
+        &data,
+        &included_entries(&server.data, Place::DataDirectory),
+    );
+    copy(
+        &location,
+        &tablespace_copy,
+        &included_entries(&location, Place::Tablespace),
+    );
     let row = session.value(
         "SELECT encode(convert_to(labelfile, 'UTF8'), 'hex'), encode(convert_to(spcmapfile, 'UTF8'), 'hex')
          FROM pg_backup_stop(true)",
@@ -143,7 +151,7 @@ fn a_backup_by_these_rules_recovers_to_its_target() {
     let label = BackupLabel::parse(&label_file, control.wal_segment_size).unwrap();
     assert!(archive.join(label.segment.to_string()).exists());
 
-    let locate = |target| end_in(&archive, control.wal_segment_size, &target);
+    let locate = |target| find_target(&archive, control.wal_segment_size, &target);
     assert!(
         locate(RecoveryTarget::Name("it's here".into())).is_some_and(|at| at < point && at >= label.start)
     );
@@ -201,10 +209,10 @@ fn a_backup_by_these_rules_recovers_to_its_target() {
     fs::write(&file, settings.render()).unwrap();
     fs::write(data.join(recovery.mode.signal_file()), "").unwrap();
     fs::set_permissions(&data, fs::Permissions::from_mode(0o700)).unwrap();
-    give_to_server(&data);
-    give_to_server(&tablespace_copy);
+    chown_to_server(&data);
+    chown_to_server(&tablespace_copy);
 
-    let restored = Server::of(top, data, 5433);
+    let restored = Server::from_data_dir(top, data, 5433);
     restored.start();
     let mut session = restored.session();
     wait_until("the restored server is promoted", || {
@@ -242,6 +250,6 @@ fn a_backup_by_these_rules_recovers_to_its_target() {
     let word = holdfast_postgres::command_word(ODD_VALUE)
         .unwrap()
         .replace("%%", "%");
-    let output = said_by(Command::new("/bin/sh").args(["-c", &format!("printf %s {word}")]));
+    let output = stdout_of(Command::new("/bin/sh").args(["-c", &format!("printf %s {word}")]));
     assert_eq!(output, ODD_VALUE);
 }

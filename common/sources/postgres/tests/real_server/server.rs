@@ -15,12 +15,12 @@ use std::{
 use tempfile::TempDir;
 
 /// Timeout for any single operation in a test.
-const PATIENCE: Duration = Duration::from_secs(300);
-const PROGRAMS: &str = "/usr/lib/postgresql/15/bin";
+const TIMEOUT: Duration = Duration::from_secs(300);
+const BIN_DIR: &str = "/usr/lib/postgresql/15/bin";
 
 /// Returns a command for one of the PostgreSQL programs.
 pub fn program(name: &str) -> Command {
-    let path = Path::new(PROGRAMS).join(name);
+    let path = Path::new(BIN_DIR).join(name);
     assert!(
         path.exists(),
         "{} is missing: install Debian's package postgresql-15, or run integration/run.sh once",
@@ -39,7 +39,7 @@ pub fn program(name: &str) -> Command {
 }
 
 /// Runs a command that must succeed, and returns its standard output.
-pub fn said_by(command: &mut Command) -> String {
+pub fn stdout_of(command: &mut Command) -> String {
     let Output {
         status,
         stdout,
@@ -55,9 +55,9 @@ fn is_root() -> bool {
 }
 
 /// Recursively changes the owner of `path` to the user that runs the server.
-pub fn give_to_server(path: &Path) {
+pub fn chown_to_server(path: &Path) {
     if is_root() {
-        said_by(Command::new("chown").args(["-hR", "postgres:"]).arg(path));
+        stdout_of(Command::new("chown").args(["-hR", "postgres:"]).arg(path));
     }
 }
 
@@ -65,19 +65,16 @@ pub fn give_to_server(path: &Path) {
 pub fn wait_until(description: &str, mut condition: impl FnMut() -> bool) {
     let start = Instant::now();
     while !condition() {
-        assert!(
-            start.elapsed() < PATIENCE,
-            "timed out waiting until {description}"
-        );
+        assert!(start.elapsed() < TIMEOUT, "timed out waiting until {description}");
         std::thread::park_timeout(Duration::from_millis(20));
     }
 }
 
 /// Creates a temporary directory that the server can use for data directories, sockets and tablespaces.
-pub fn directory() -> TempDir {
+pub fn temp_directory() -> TempDir {
     let directory = tempfile::Builder::new().prefix("holdfast-pg-").tempdir().unwrap();
     fs::set_permissions(directory.path(), fs::Permissions::from_mode(0o755)).unwrap();
-    give_to_server(directory.path());
+    chown_to_server(directory.path());
     directory
 }
 
@@ -85,7 +82,7 @@ pub fn directory() -> TempDir {
 pub fn subdirectory(directory: &Path, name: &str) -> PathBuf {
     let path = directory.join(name);
     fs::create_dir_all(&path).unwrap();
-    give_to_server(&path);
+    chown_to_server(&path);
     path
 }
 
@@ -98,9 +95,9 @@ pub struct Server {
 
 impl Server {
     /// Creates a cluster with checksums and without autovacuum, so that only the test changes it.
-    pub fn make(directory: &Path, settings: &str) -> Self {
+    pub fn init(directory: &Path, settings: &str) -> Self {
         let data = directory.join("data");
-        said_by(
+        stdout_of(
             program("initdb")
                 .args([
                     "-k",
@@ -124,11 +121,11 @@ impl Server {
             directory.display()
         ));
         fs::write(&file, text).unwrap();
-        Self::of(directory, data, 5432)
+        Self::from_data_dir(directory, data, 5432)
     }
 
     /// Wraps an existing data directory. `port` must match its configuration.
-    pub fn of(directory: &Path, data: PathBuf, port: u16) -> Self {
+    pub fn from_data_dir(directory: &Path, data: PathBuf, port: u16) -> Self {
         Self {
             data,
             directory: directory.to_path_buf(),
@@ -140,9 +137,9 @@ impl Server {
         self.directory.join(format!("{}.log", self.port))
     }
 
-    fn control(&self, arguments: &[&str]) -> Command {
+    fn pg_ctl(&self, arguments: &[&str]) -> Command {
         let mut command = program("pg_ctl");
-        let timeout = PATIENCE.as_secs().to_string();
+        let timeout = TIMEOUT.as_secs().to_string();
         command
             .args(["-w", "-s", "-t", &timeout, "-D"])
             .arg(&self.data)
@@ -153,7 +150,7 @@ impl Server {
     /// Starts the server and waits until it accepts connections.
     pub fn start(&self) {
         let log = self.log();
-        let mut command = self.control(&["start", "-l"]);
+        let mut command = self.pg_ctl(&["start", "-l"]);
         // Do not capture the output: the server would keep the pipes open.
         let status = command
             .arg(&log)
@@ -171,7 +168,7 @@ impl Server {
 
     /// Shuts the server down cleanly.
     pub fn stop(&self) {
-        said_by(&mut self.control(&["stop", "-m", "fast"]));
+        stdout_of(&mut self.pg_ctl(&["stop", "-m", "fast"]));
     }
 
     pub fn session(&self) -> Session {
@@ -192,7 +189,7 @@ impl Drop for Server {
     fn drop(&mut self) {
         if self.data.join("postmaster.pid").exists() {
             // Ignore errors, so that they do not obscure the failure of a test.
-            let _ = self.control(&["stop", "-m", "immediate"]).output();
+            let _ = self.pg_ctl(&["stop", "-m", "immediate"]).output();
         }
     }
 }
@@ -206,7 +203,7 @@ pub struct Session {
 
 impl Session {
     fn open(directory: &Path, port: u16) -> Self {
-        let mut client = Command::new(Path::new(PROGRAMS).join("psql"))
+        let mut client = Command::new(Path::new(BIN_DIR).join("psql"))
             .args([
                 "-X",
                 "-A",
@@ -247,7 +244,7 @@ impl Session {
         input.flush().unwrap();
         let mut rows = Vec::new();
         loop {
-            match self.lines.recv_timeout(PATIENCE) {
+            match self.lines.recv_timeout(TIMEOUT) {
                 Ok(line) if line == END => return rows,
                 Ok(line) => rows.push(line),
                 Err(error) => panic!("{error} after {rows:?} of {statements}"),

@@ -100,7 +100,11 @@ fn describe(command: &Command) -> (&'static str, String) {
             source, snapshots, ..
         } => (
             "retention.apply",
-            format!("{source}: {} snapshots: {}", snapshots.len(), list(snapshots)),
+            format!(
+                "{source}: {} snapshots: {}",
+                snapshots.len(),
+                format_snapshot_ids(snapshots)
+            ),
         ),
         Command::PruneJournal { source, files, .. } => (
             "journal.prune",
@@ -208,7 +212,7 @@ fn describe(command: &Command) -> (&'static str, String) {
         Command::GcBegin | Command::GcBeginBeside => ("gc.begin", String::new()),
         Command::GcCondemn { packs, .. } => ("gc.condemn", format!("{} packs", packs.len())),
         Command::GcSpare { packs, .. } => ("gc.spare", format!("{} packs", packs.len())),
-        Command::ForgetSnapshots { snapshots, .. } => ("snapshot.forget", list(snapshots)),
+        Command::ForgetSnapshots { snapshots, .. } => ("snapshot.forget", format_snapshot_ids(snapshots)),
         Command::GcRegister { packs, .. } => ("gc.register", packs.len().to_string()),
         Command::GcDelete { packs, .. } => ("gc.delete", format!("{} packs", packs.len())),
         Command::GcEnd { .. } => ("gc.end", String::new()),
@@ -224,7 +228,7 @@ fn describe(command: &Command) -> (&'static str, String) {
     }
 }
 
-fn list(snapshots: &[holdfast_core::SnapshotId]) -> String {
+fn format_snapshot_ids(snapshots: &[holdfast_core::SnapshotId]) -> String {
     const SHOWN: usize = 16;
     let mut text = snapshots
         .iter()

@@ -45,7 +45,7 @@ pub(crate) fn operation(view: &impl Queries, command: &Command) -> Result<Option
                     let is_only = source.snapshots == 1;
                     details["warning"] = json!(if is_only { ONLY_SNAPSHOT } else { NEWEST_SNAPSHOT });
                 }
-                on_snapshot(DELETE_SNAPSHOT, &found, details)
+                snapshot_operation(DELETE_SNAPSHOT, &found, details)
             }
             None => None,
         },
@@ -58,47 +58,47 @@ pub(crate) fn operation(view: &impl Queries, command: &Command) -> Result<Option
             if found.hold.is_empty() || !(reason.is_empty() || is_shorter) {
                 return None;
             }
-            let before = json!({"reason": found.hold, "until": time(found.hold_until)});
-            let after = (!reason.is_empty()).then(|| json!({"reason": reason, "until": time(*until)}));
-            on_snapshot("snapshot.release", &found, json!({"hold": {"before": before, "after": after}}))
+            let before = json!({"reason": found.hold, "until": format_time(found.hold_until)});
+            let after = (!reason.is_empty()).then(|| json!({"reason": reason, "until": format_time(*until)}));
+            snapshot_operation("snapshot.release", &found, json!({"hold": {"before": before, "after": after}}))
         }),
-        Command::DeleteSource { source } => needs("source.delete", source, json!({})),
+        Command::DeleteSource { source } => needs_approval("source.delete", source, json!({})),
         Command::DeleteAgent {
             agent,
             keep_until,
             is_chosen,
         } => {
-            let kept = match (*is_chosen, time(*keep_until)) {
+            let kept = match (*is_chosen, format_time(*keep_until)) {
                 (false, _) => "default".to_owned(),
                 (true, until) => until.unwrap_or_else(|| "forever".to_owned()),
             };
-            needs("agent.delete", agent, json!({"keep_until": kept}))
+            needs_approval("agent.delete", agent, json!({"keep_until": kept}))
         }
         Command::CreateToken {
             name, replace: true, ..
-        } => needs("agent.replace", name, json!({})),
-        Command::Recovery(change) => crate::apply::recovery::sensitive(view, change)?,
-        Command::ResetJournal { source } => needs("journal.reset", source, json!({})),
+        } => needs_approval("agent.replace", name, json!({})),
+        Command::Recovery(change) => crate::apply::recovery::operation_to_approve(view, change)?,
+        Command::ResetJournal { source } => needs_approval("journal.reset", source, json!({})),
         Command::GiveUpTails { source, agent, .. } => {
-            needs("journal.give-up-tail", source, json!({"agent": agent}))
+            needs_approval("journal.give-up-tail", source, json!({"agent": agent}))
         }
-        Command::AcceptChange { source } => needs("source.accept", source, json!({})),
-        Command::Split(SplitChange::Lost { name }) => needs("member.declare-lost", name, json!({})),
-        Command::ResumeRetention => needs("retention.resume", "", json!({})),
+        Command::AcceptChange { source } => needs_approval("source.accept", source, json!({})),
+        Command::Split(SplitChange::Lost { name }) => needs_approval("member.declare-lost", name, json!({})),
+        Command::ResumeRetention => needs_approval("retention.resume", "", json!({})),
         Command::PutPolicy {
             name,
             document,
             time_zone,
         } => match stored_policy(view, name)? {
-            Some(before) => weaker("policy.put", name, Some(&before), &Plan::of(document, time_zone)),
+            Some(before) => weakened_policy("policy.put", name, Some(&before), &EffectivePolicy::of(document, time_zone)),
             None => None,
         },
         // Any other policy can be deleted only while no source uses it.
-        Command::DeletePolicy { name } if name.as_str() == STANDARD => weaker(
+        Command::DeletePolicy { name } if name.as_str() == STANDARD => weakened_policy(
             "policy.delete",
             name,
             stored_policy(view, name)?.as_ref(),
-            &Plan::built_in(name),
+            &EffectivePolicy::built_in(name),
         ),
         Command::PutSource { source, document, files, postgres, limits, policy } => {
             let settings = Settings { files, postgres, spec: None, limits };
@@ -109,20 +109,20 @@ pub(crate) fn operation(view: &impl Queries, command: &Command) -> Result<Option
             changed_source(view, source, document, &settings, policy)?
         }
         Command::Group(GroupChange::Put(spec)) => changed_group(view, spec)?,
-        Command::Group(GroupChange::Delete { name }) => needs("group.delete", name, json!({})),
-        Command::Replica(ReplicaChange::Delete { name }) => needs("store.delete", name, json!({})),
+        Command::Group(GroupChange::Delete { name }) => needs_approval("group.delete", name, json!({})),
+        Command::Replica(ReplicaChange::Delete { name }) => needs_approval("store.delete", name, json!({})),
         Command::Replica(ReplicaChange::Put { name, document, .. }) => {
             let before = view.replicas()?.into_iter().find(|store| store.name == *name);
             before.filter(|before| before.document != *document).and_then(|before| {
-                let details = json!({"before": parsed(&before.document), "after": parsed(document)});
-                needs("store.put", name, details)
+                let details = json!({"before": parse_document(&before.document), "after": parse_document(document)});
+                needs_approval("store.put", name, details)
             })
         }
         Command::CreateJob {
             work, source, agent, ..
-        } => restore(work, source, agent)?,
+        } => restore_operation(work, source, agent)?,
         Command::Access(AccessChange::CreateUser { spec, .. }) => new_user(view, spec)?,
-        Command::Access(AccessChange::SetRule { required: false }) => needs("approval.disable", "", json!({})),
+        Command::Access(AccessChange::SetRule { required: false }) => needs_approval("approval.disable", "", json!({})),
         Command::Access(AccessChange::Authorize(operation)) => Some(operation.clone()),
 
         // These commands destroy nothing. Revocation must not wait for a second person.
@@ -186,7 +186,7 @@ pub(crate) fn operation(view: &impl Queries, command: &Command) -> Result<Option
     })
 }
 
-fn needs(action: &str, object: impl ToString, details: Value) -> Option<Operation> {
+fn needs_approval(action: &str, object: impl ToString, details: Value) -> Option<Operation> {
     Some(Operation {
         action: action.to_owned(),
         object: object.to_string(),
@@ -194,12 +194,12 @@ fn needs(action: &str, object: impl ToString, details: Value) -> Option<Operatio
     })
 }
 
-fn on_snapshot(action: &str, snapshot: &Snapshot, mut details: Value) -> Option<Operation> {
-    details["finished_at"] = json!(time(snapshot.finished_at));
-    needs(action, format!("{}@{}", snapshot.source, snapshot.id), details)
+fn snapshot_operation(action: &str, snapshot: &Snapshot, mut details: Value) -> Option<Operation> {
+    details["finished_at"] = json!(format_time(snapshot.finished_at));
+    needs_approval(action, format!("{}@{}", snapshot.source, snapshot.id), details)
 }
 
-fn restore(work: &JobWork, source: &SourceRef, agent: &Name) -> Result<Option<Operation>> {
+fn restore_operation(work: &JobWork, source: &SourceRef, agent: &Name) -> Result<Option<Operation>> {
     let (snapshot, target, parameters) = match work {
         JobWork::Backup
         | JobWork::Check
@@ -212,12 +212,12 @@ fn restore(work: &JobWork, source: &SourceRef, agent: &Name) -> Result<Option<Op
         // Only recovery plans create actions, and they are approved as a whole.
         JobWork::Action(_) => return Ok(None),
         JobWork::RestoreSource(spec) if spec.dry_run => return Ok(None),
-        JobWork::Restore(spec) => (spec.snapshot, &spec.target, value(spec)?),
-        JobWork::RestoreSource(spec) => (spec.snapshot, &spec.target, value(spec)?),
-        JobWork::RestoreCluster(spec) => (spec.snapshot, &spec.target, value(spec)?),
+        JobWork::Restore(spec) => (spec.snapshot, &spec.target, json_value(spec)?),
+        JobWork::RestoreSource(spec) => (spec.snapshot, &spec.target, json_value(spec)?),
+        JobWork::RestoreCluster(spec) => (spec.snapshot, &spec.target, json_value(spec)?),
     };
     let object = format!("{source}@{snapshot} to {agent}:{target}");
-    Ok(needs("restore.run", object, parameters))
+    Ok(needs_approval("restore.run", object, parameters))
 }
 
 fn new_user(view: &impl Queries, spec: &UserSpec) -> Result<Option<Operation>> {
@@ -234,17 +234,17 @@ fn new_user(view: &impl Queries, spec: &UserSpec) -> Result<Option<Operation>> {
         "lifetime_seconds": spec.lifetime_ms / 1000,
         "keys": spec.has_keys,
     });
-    Ok(needs("user.create", &spec.name, details))
+    Ok(needs_approval("user.create", &spec.name, details))
 }
 
 /// A policy document and the time zone in which retention evaluates it.
-struct Plan {
+struct EffectivePolicy {
     document: String,
     /// `None` for the built-in policy, which follows the controller's zone.
     time_zone: Option<String>,
 }
 
-impl Plan {
+impl EffectivePolicy {
     fn of(document: &str, time_zone: &str) -> Self {
         Self {
             document: document.to_owned(),
@@ -269,15 +269,15 @@ impl Plan {
         Some(policy)
     }
 
-    fn shown(&self) -> Value {
-        parsed(&self.document)
+    fn to_json(&self) -> Value {
+        parse_document(&self.document)
     }
 }
 
-fn stored_policy(view: &impl Queries, name: &Name) -> Result<Option<Plan>> {
+fn stored_policy(view: &impl Queries, name: &Name) -> Result<Option<EffectivePolicy>> {
     let stored = view.policy(name)?;
-    let stored = stored.map(|record| Plan::of(&record.document, &record.time_zone));
-    Ok(stored.or_else(|| (name.as_str() == STANDARD).then(|| Plan::built_in(name))))
+    let stored = stored.map(|record| EffectivePolicy::of(&record.document, &record.time_zone));
+    Ok(stored.or_else(|| (name.as_str() == STANDARD).then(|| EffectivePolicy::built_in(name))))
 }
 
 /// Returns the operation to approve if an existing source gets a weaker policy, or if the data it backs up changes.
@@ -314,14 +314,13 @@ fn changed_source(
         return Ok(None);
     }
     // Backups use the settings, which an API client can send independently of the document.
-    let shown = |settings: &Settings<'_>, load_policy: Option<Plan>| -> Result<Value> {
-        let mut shown = value(settings)?;
-        shown["policy"] = load_policy.map_or_else(|| "none".into(), |load_policy| load_policy.shown());
+    let shown = |settings: &Settings<'_>, load_policy: Option<EffectivePolicy>| -> Result<Value> {
+        let mut shown = json_value(settings)?;
+        shown["policy"] = load_policy.map_or_else(|| "none".into(), |load_policy| load_policy.to_json());
         Ok(shown)
     };
-    let details =
-        json!({"before": shown(&old, before)?, "after": shown(new, after)?, "document": parsed(document)});
-    Ok(needs("source.put", name, details))
+    let details = json!({"before": shown(&old, before)?, "after": shown(new, after)?, "document": parse_document(document)});
+    Ok(needs_approval("source.put", name, details))
 }
 
 /// Returns the operation to approve if an existing group changes, or if a new one could cause existing snapshots to
@@ -336,25 +335,29 @@ fn changed_group(view: &impl Queries, spec: &GroupSpec) -> Result<Option<Operati
             is_sensitive |= has_snapshots && inherits_policy(view, member)?;
         }
     }
-    let details =
-        json!({"before": before.map(|before| parsed(&before.document)), "after": parsed(&spec.document)});
-    Ok(needs("group.put", &spec.name, details).filter(|_| is_sensitive))
+    let details = json!({"before": before.map(|before| parse_document(&before.document)), "after": parse_document(&spec.document)});
+    Ok(needs_approval("group.put", &spec.name, details).filter(|_| is_sensitive))
 }
 
 /// Returns the operation to approve if `after` could protect less than `before`.
-fn weaker(action: &str, name: &Name, before: Option<&Plan>, after: &Plan) -> Option<Operation> {
+fn weakened_policy(
+    action: &str,
+    name: &Name,
+    before: Option<&EffectivePolicy>,
+    after: &EffectivePolicy,
+) -> Option<Operation> {
     if protects_as_much(after, before) {
         return None;
     }
-    needs(
+    needs_approval(
         action,
         name,
-        json!({"before": before.map(Plan::shown), "after": after.shown()}),
+        json!({"before": before.map(EffectivePolicy::to_json), "after": after.to_json()}),
     )
 }
 
 /// Whether `after` backs up and retains at least what `before` does. Without a policy, nothing expires.
-fn protects_as_much(after: &Plan, before: Option<&Plan>) -> bool {
+fn protects_as_much(after: &EffectivePolicy, before: Option<&EffectivePolicy>) -> bool {
     match (
         after.policy(before),
         before.map(|before| before.policy(Some(after))),
@@ -366,17 +369,17 @@ fn protects_as_much(after: &Plan, before: Option<&Plan>) -> bool {
     }
 }
 
-fn parsed(document: &str) -> Value {
+fn parse_document(document: &str) -> Value {
     serde_json::from_str(document).unwrap_or_else(|_| document.into())
 }
 
-fn value(parameters: &impl Serialize) -> Result<Value> {
+fn json_value(parameters: &impl Serialize) -> Result<Value> {
     serde_json::to_value(parameters)
         .map_err(|error| Error::Internal(format!("cannot describe a request: {error}")))
 }
 
 /// Formats a time as RFC 3339. Returns `None` for 0, which means no limit.
-fn time(at: UnixMillis) -> Option<String> {
+fn format_time(at: UnixMillis) -> Option<String> {
     let time = i64::try_from(at).ok();
     let time = time.and_then(|at| jiff::Timestamp::from_millisecond(at).ok());
     (at != 0).then(|| time.map_or_else(|| at.to_string(), |time| time.to_string()))

@@ -9,17 +9,17 @@ use crate::{
 use holdfast_core::UnixMillis;
 
 /// Tokens are scanned at the start of each hour of catalog time.
-const HOUR: u64 = 3600 * 1000;
+const SCAN_INTERVAL_MS: u64 = 3600 * 1000;
 /// Maximum number of tokens that one entry removes. The rest are removed an hour later.
 const REMOVED_PER_ENTRY: usize = 4096;
 
 /// Removes expired tokens if a new hour has begun since the previous entry.
-pub(crate) fn remove_ended<R: Read>(
+pub(crate) fn remove_expired<R: Read>(
     txn: &mut Txn<'_, R>,
     previous_time: UnixMillis,
     now: UnixMillis,
 ) -> Result<()> {
-    if previous_time / HOUR == now / HOUR {
+    if previous_time / SCAN_INTERVAL_MS == now / SCAN_INTERVAL_MS {
         return Ok(());
     }
     let mut expired = Vec::new();

@@ -86,7 +86,7 @@ fn create<R: Read>(
             );
         }
         Some(old) => remove(cx, &old)?,
-        None => make_room(cx)?,
+        None => evict_if_full(cx)?,
     }
     let creator = &cx.proposal.actor;
     let counts_as = if cx.txn.requires_approval()? {
@@ -109,7 +109,7 @@ fn create<R: Read>(
 
 /// Removes the oldest inactive user if the limit is reached. This is safe, because a certificate without a record is
 /// invalid.
-fn make_room<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
+fn evict_if_full<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
     let users = cx.txn.users()?;
     if users.len() < USERS_MAX {
         return Ok(());

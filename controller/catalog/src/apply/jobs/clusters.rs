@@ -16,7 +16,7 @@ use holdfast_core::Generation;
 use holdfast_core::{ErrorKind, JobId, SourceRef};
 
 /// Returns the system identifier of the source's cluster, if it is known.
-pub(crate) fn of(source: &Source) -> Option<u64> {
+pub(crate) fn system_id_of(source: &Source) -> Option<u64> {
     // A journal's system identifier is provisional until the journal has a page.
     let journal = source
         .journal
@@ -26,7 +26,11 @@ pub(crate) fn of(source: &Source) -> Option<u64> {
 }
 
 /// Refuses if another job is backing up the cluster.
-pub(super) fn check_free<R: Read>(cx: &Context<'_, '_, R>, system_id: u64, job: JobId) -> Outcome<()> {
+pub(super) fn check_no_other_backup<R: Read>(
+    cx: &Context<'_, '_, R>,
+    system_id: u64,
+    job: JobId,
+) -> Outcome<()> {
     if let Some(other) = cx.txn.cluster_job(system_id)?
         && other != job
         && let Some(other) = cx.txn.job(other)?
@@ -52,8 +56,8 @@ pub(crate) fn bind<R: Read>(
     system_id: u64,
     job: JobId,
 ) -> Outcome<()> {
-    check_same(cx, source, system_id, ErrorKind::Invalid)?;
-    check_free(cx, system_id, job)?;
+    check_same_cluster(cx, source, system_id, ErrorKind::Invalid)?;
+    check_no_other_backup(cx, system_id, job)?;
     source.system_id = Some(system_id);
     cx.txn.put(keys::cluster_job(system_id), &job)?;
     Ok(())
@@ -61,13 +65,13 @@ pub(crate) fn bind<R: Read>(
 
 /// Refuses a cluster other than the source's, unless no data of the source's cluster was stored since the last journal
 /// reset.
-pub(crate) fn check_same<R: Read>(
+pub(crate) fn check_same_cluster<R: Read>(
     cx: &Context<'_, '_, R>,
     source: &Source,
     system_id: u64,
     kind: ErrorKind,
 ) -> Outcome<()> {
-    let Some(previous_id) = of(source).filter(|previous_id| *previous_id != system_id) else {
+    let Some(previous_id) = system_id_of(source).filter(|previous_id| *previous_id != system_id) else {
         return Ok(());
     };
     let name = &source.source;

@@ -11,7 +11,7 @@ use crate::{
 use holdfast_core::{JobId, UnixMillis};
 
 /// How long finished jobs and sessions are retained.
-const KEPT_MS: u64 = 90 * 24 * 3600 * 1000;
+const RETENTION_MS: u64 = 90 * 24 * 3600 * 1000;
 
 /// Removes up to one batch each of expired jobs and sessions. The leader proposes this once an hour. Does nothing while
 /// a clock leap is recorded, because the date may be wrong.
@@ -19,7 +19,7 @@ pub(crate) fn prune<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
     if cx.txn.clock_leap()?.is_some() {
         return Ok(());
     }
-    let Some(cutoff) = cx.now.checked_sub(KEPT_MS) else {
+    let Some(cutoff) = cx.now.checked_sub(RETENTION_MS) else {
         return Ok(());
     };
     // IDs begin with their creation time, and job keys sort newest first, so start the scan at the cutoff.

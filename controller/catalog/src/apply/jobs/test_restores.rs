@@ -9,7 +9,11 @@ use crate::{
 };
 
 /// Stores the verdict of a test restore in the records of its snapshot and source, if they still exist.
-pub(super) fn remember<R: Read>(cx: &mut Context<'_, '_, R>, job: &Job, outcome: &JobOutcome) -> Outcome<()> {
+pub(super) fn record_verdict<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    job: &Job,
+    outcome: &JobOutcome,
+) -> Outcome<()> {
     let (JobWork::TestRestore(spec), Some(report)) = (&job.work, &outcome.test) else {
         return Ok(());
     };

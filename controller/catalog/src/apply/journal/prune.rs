@@ -14,7 +14,7 @@ use holdfast_core::Generation;
 use holdfast_core::{ErrorKind, SnapshotId, SourceRef, StreamRange, VaultId};
 
 /// Removes files from a source's journal.
-pub(crate) fn files<R: Read>(
+pub(crate) fn prune_files<R: Read>(
     cx: &mut Context<'_, '_, R>,
     name: &SourceRef,
     generation: Generation,
@@ -66,7 +66,7 @@ pub(crate) fn files<R: Read>(
 
 /// Removes page records. A tombstone remains until the root object is deleted, because the root would otherwise count
 /// as unknown to the catalog.
-pub(crate) fn pages<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, ids: &[SnapshotId]) -> Outcome {
+pub(crate) fn forget_pages<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, ids: &[SnapshotId]) -> Outcome {
     gc::check(cx, fence, ids.len())?;
     let mut count = 0;
     for id in ids {
@@ -75,7 +75,7 @@ pub(crate) fn pages<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, ids: &[Sna
         };
         cx.txn.delete(keys::journal_page(*id));
         cx.txn.delete(keys::root_damage(&page.source, *id));
-        crate::apply::storage::replicas::note_forgotten(cx, *id)?;
+        crate::apply::storage::replicas::record_tombstone(cx, *id)?;
         cx.txn.put(keys::root_gone(page.vault, *id), &(page.vault, *id))?;
         count += 1;
     }

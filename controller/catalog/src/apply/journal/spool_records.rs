@@ -5,20 +5,20 @@ use crate::{
     command::Reply,
     keys,
     kv::Read,
-    model::{Journal, Tail},
+    model::{Journal, SpoolRecord},
     query::Queries,
 };
 use holdfast_core::{ErrorKind, Name, SourceRef, limits};
 
 /// Identifies an agent's spool. The agent generates a new `mark` each time it opens the spool.
-pub(crate) struct Mark<'a> {
+pub(crate) struct SpoolMark<'a> {
     pub agent: &'a Name,
     pub incarnation: u32,
     pub mark: [u8; 16],
 }
 
-impl Mark<'_> {
-    fn is_of(&self, spool: &Tail) -> bool {
+impl SpoolMark<'_> {
+    fn has_same_host(&self, spool: &SpoolRecord) -> bool {
         spool.agent == *self.agent && spool.incarnation == self.incarnation
     }
 }
@@ -28,7 +28,7 @@ pub(crate) fn open<R: Read>(
     cx: &mut Context<'_, '_, R>,
     name: &SourceRef,
     system_id: u64,
-    mark: Mark<'_>,
+    mark: SpoolMark<'_>,
 ) -> Outcome {
     check_agent(cx, &mark)?;
     let Some(mut source) = cx.txn.source(name)? else {
@@ -44,25 +44,25 @@ pub(crate) fn open<R: Read>(
             format!("source {name} has no journal; only PostgreSQL sources have one"),
         );
     }
-    clusters::check_same(cx, &source, system_id, ErrorKind::Conflict)?;
+    clusters::check_same_cluster(cx, &source, system_id, ErrorKind::Conflict)?;
     let mut journal = source.journal.take().unwrap_or_else(|| Journal::new(system_id));
     // An agent registers a different PostgreSQL cluster only if its spool is empty. Other agents may still have WAL of
     // the previous cluster.
-    let may_rebind = journal.tails.iter().all(|spool| mark.is_of(spool));
+    let may_rebind = journal.tails.iter().all(|spool| mark.has_same_host(spool));
     super::bind(&mut journal, name, system_id, may_rebind)?;
     // Agents repeat the registration on every connection.
     if journal
         .tails
         .iter()
-        .any(|spool| mark.is_of(spool) && spool.mark == mark.mark)
+        .any(|spool| mark.has_same_host(spool) && spool.mark == mark.mark)
     {
         return Ok(Reply::Done);
     }
     // An agent that presents an old mark under a new incarnation has the old host's disk, so that record is replaced
     // too.
-    journal
-        .tails
-        .retain(|spool| !mark.is_of(spool) && (spool.agent != *mark.agent || spool.mark != mark.mark));
+    journal.tails.retain(|spool| {
+        !mark.has_same_host(spool) && (spool.agent != *mark.agent || spool.mark != mark.mark)
+    });
     if journal.tails.len() >= limits::JOURNAL_TAILS_MAX {
         return refuse(
             ErrorKind::TooLarge,
@@ -72,7 +72,7 @@ pub(crate) fn open<R: Read>(
             ),
         );
     }
-    journal.tails.push(Tail {
+    journal.tails.push(SpoolRecord {
         agent: mark.agent.clone(),
         incarnation: mark.incarnation,
         mark: mark.mark,
@@ -86,7 +86,7 @@ pub(crate) fn open<R: Read>(
 /// Removes the spool record with exactly this mark. A newer record of the same agent is kept, however late this command
 /// arrives. The incarnation need not match: an agent that presents the mark has the spool's disk, even if its host has
 /// rejoined.
-pub(crate) fn close<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef, mark: Mark<'_>) -> Outcome {
+pub(crate) fn close<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef, mark: SpoolMark<'_>) -> Outcome {
     check_agent(cx, &mark)?;
     let Some(mut source) = cx.txn.source(name)? else {
         return Ok(Reply::Done);
@@ -114,7 +114,7 @@ pub(crate) fn give_up<R: Read>(
     let Some(mut source) = cx.txn.source(name)? else {
         return refuse(ErrorKind::NotFound, format!("there is no source {name}"));
     };
-    let is_lost = |spool: &Tail| spool.agent == *agent && marks.contains(&spool.mark);
+    let is_lost = |spool: &SpoolRecord| spool.agent == *agent && marks.contains(&spool.mark);
     let journal = source.journal.as_mut();
     let Some(journal) = journal.filter(|journal| journal.tails.iter().any(is_lost)) else {
         return refuse(
@@ -127,7 +127,7 @@ pub(crate) fn give_up<R: Read>(
     Ok(Reply::Done)
 }
 
-fn check_agent<R: Read>(cx: &Context<'_, '_, R>, mark: &Mark<'_>) -> Outcome<()> {
+fn check_agent<R: Read>(cx: &Context<'_, '_, R>, mark: &SpoolMark<'_>) -> Outcome<()> {
     match cx.txn.agent(mark.agent)? {
         Some(agent) if agent.incarnation == mark.incarnation => Ok(()),
         _ => refuse(

@@ -2,7 +2,7 @@
 
 use super::sites;
 use crate::{
-    apply::{Context, Outcome, Stop, identity, refuse},
+    apply::{CommandError, Context, Outcome, identity, refuse},
     command::{Command, Proposal, Reply},
     error::{Refusal, Result},
     keys,
@@ -17,7 +17,7 @@ use holdfast_repo::Root;
 /// Maximum number of members: all voters, and replacements for the two that may fail.
 const MEMBERS_MAX: usize = VOTERS_MAX + 2;
 /// Maximum number of applicants, and of retired keys. The oldest are dropped.
-const REMEMBERED_MAX: usize = 16;
+const LIST_LEN_MAX: usize = 16;
 /// How long leadership stays outside the preferred site after a transfer, so that the operator can stop the previous
 /// leader.
 const TRANSFER_HOLD_MS: u64 = 10 * 60 * 1000;
@@ -103,7 +103,7 @@ pub(crate) fn enrol<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, peer: &Pe
     let mut applicants = cx.txn.applicants()?;
     applicants.last_id = peer.id.max(applicants.last_id.saturating_add(1));
     applicants.waiting.retain(|(known, _)| known != name);
-    remember(
+    push_bounded(
         &mut applicants.waiting,
         (
             name.clone(),
@@ -117,9 +117,9 @@ pub(crate) fn enrol<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, peer: &Pe
 }
 
 /// Appends an item, and drops the oldest ones beyond `LIST_LEN_MAX`.
-pub(super) fn remember<T>(list: &mut Vec<T>, item: T) {
+pub(super) fn push_bounded<T>(list: &mut Vec<T>, item: T) {
     list.push(item);
-    list.drain(..list.len().saturating_sub(REMEMBERED_MAX));
+    list.drain(..list.len().saturating_sub(LIST_LEN_MAX));
 }
 
 pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &RosterChange) -> Outcome {
@@ -200,11 +200,11 @@ fn update<R: Read>(cx: &mut Context<'_, '_, R>, roster: &mut Roster, change: &Ro
             allow_fewer_copies,
         } => {
             let peer = check_removal(roster, name, *allow_fewer_copies)
-                .map_err(Stop::Refused)?
+                .map_err(CommandError::Refused)?
                 .clone();
             identity::put_address(cx, &peer.address, true)?;
             roster.members.retain(|member| member.peer != peer);
-            remember(&mut roster.retired, peer.key);
+            push_bounded(&mut roster.retired, peer.key);
             roster.changed_at = cx.index;
         }
         RosterChange::Activate { id } => {
@@ -223,7 +223,7 @@ fn update<R: Read>(cx: &mut Context<'_, '_, R>, roster: &mut Roster, change: &Ro
             let member = follower(roster, *id)?;
             member.is_failed = true;
             let key = member.peer.key.clone();
-            remember(&mut roster.retired, key);
+            push_bounded(&mut roster.retired, key);
             roster.changed_at = cx.index;
         }
         RosterChange::RootStored { id, .. } => cx.txn.delete(keys::pending_root(*id)),

@@ -1,6 +1,6 @@
 //! Applies a forced failover, and resolves the members that it removed: each is either imported or declared lost.
 
-use super::roster::remember;
+use super::roster::push_bounded;
 use crate::{
     apply::{Context, Outcome, identity, refuse, sessions, storage::gc},
     command::Reply,
@@ -55,7 +55,7 @@ fn force<R: Read>(cx: &mut Context<'_, '_, R>, id: u64, generation: u64) -> Outc
             continue;
         }
         identity::put_address(cx, &member.peer.address, true)?;
-        remember(&mut roster.retired, member.peer.key);
+        push_bounded(&mut roster.retired, member.peer.key);
         if !member.is_witness {
             split.former.push(FormerMember {
                 name: member.name,

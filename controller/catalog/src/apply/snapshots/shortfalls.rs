@@ -32,7 +32,7 @@ pub(crate) fn update<R: Read, T>(
 }
 
 /// Records a deadline that only a newer restorable snapshot can lift.
-pub(crate) fn fix_deadline<R: Read>(
+pub(crate) fn record_deadline<R: Read>(
     cx: &mut Context<'_, '_, R>,
     source: &SourceRef,
     deadline: Deadline,
@@ -44,7 +44,7 @@ pub(crate) fn fix_deadline<R: Read>(
 }
 
 /// Adds the losses that a new snapshot reports, and removes those whose files have returned.
-pub(super) fn count_files<R: Read>(
+pub(super) fn update_losses<R: Read>(
     cx: &mut Context<'_, '_, R>,
     session: &Session,
     counts: &[FileCount],

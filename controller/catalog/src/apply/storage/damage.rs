@@ -11,7 +11,7 @@ use crate::{
 use holdfast_core::{ErrorKind, PackId, SnapshotId, SourceRef, VaultId, limits};
 
 /// Records the `damaged` packs, and clears the damage records of the `intact` ones.
-pub(crate) fn note<R: Read>(
+pub(crate) fn record_packs<R: Read>(
     cx: &mut Context<'_, '_, R>,
     damaged: &[PackId],
     intact: &[PackId],
@@ -49,7 +49,7 @@ pub(crate) fn note<R: Read>(
 }
 
 /// Records the `damaged` roots, and clears the damage records of the `intact` ones.
-pub(crate) fn note_roots<R: Read>(
+pub(crate) fn record_roots<R: Read>(
     cx: &mut Context<'_, '_, R>,
     damaged: &[SnapshotId],
     intact: &[(VaultId, SnapshotId)],

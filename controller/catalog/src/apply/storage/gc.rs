@@ -4,7 +4,7 @@
 //! A collection runs either exclusively or concurrently with backups (`GcRun::is_beside`).
 
 use crate::{
-    apply::{Context, Outcome, Stop, refuse, sessions, snapshots},
+    apply::{CommandError, Context, Outcome, refuse, sessions, snapshots},
     command::{PackOutcome, Reply, RewrittenPack},
     keys,
     kv::Read,
@@ -17,7 +17,7 @@ use std::collections::BTreeSet;
 /// Maximum number of packs or snapshots in one command. This bounds the log entry and the resulting database batch.
 pub const GC_BATCH: usize = 1024;
 
-fn check_none_runs<R: Read>(cx: &Context<'_, '_, R>) -> Outcome<()> {
+fn check_not_running<R: Read>(cx: &Context<'_, '_, R>) -> Outcome<()> {
     match cx.txn.gc_run()? {
         Some(run) => refuse(
             ErrorKind::Conflict,
@@ -31,8 +31,8 @@ fn check_none_runs<R: Read>(cx: &Context<'_, '_, R>) -> Outcome<()> {
 }
 
 /// Begins a collection that runs concurrently with backups.
-pub(crate) fn begin_beside<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
-    check_none_runs(cx)?;
+pub(crate) fn begin_concurrent<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
+    check_not_running(cx)?;
     put_run(cx, true)
 }
 
@@ -50,7 +50,7 @@ fn put_run<R: Read>(cx: &mut Context<'_, '_, R>, is_concurrent: bool) -> Outcome
 
 /// Begins an exclusive collection. Refused while a backup is running; journal sessions are closed.
 pub(crate) fn begin<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
-    check_none_runs(cx)?;
+    check_not_running(cx)?;
     let (journals, open): (Vec<_>, Vec<_>) = cx
         .txn
         .open_sessions()?
@@ -122,7 +122,7 @@ pub(crate) fn forget<R: Read>(
         cx.txn.delete(keys::snapshot(*id));
         crate::apply::groups::turns::note_forgotten(cx, *id)?;
         cx.txn.delete(keys::root_damage(&snapshot.source, *id));
-        super::replicas::note_forgotten(cx, *id)?;
+        super::replicas::record_tombstone(cx, *id)?;
         // Keep a tombstone until the root object is deleted. Otherwise it would count as a root that is unknown to the
         // catalog.
         cx.txn
@@ -155,7 +155,7 @@ pub(super) fn add_all<R: Read>(cx: &mut Context<'_, '_, R>, packs: &[RewrittenPa
         };
         outcomes.push(match sessions::add_pack(cx, ordinal, &pack) {
             Ok(outcome) => outcome,
-            Err(Stop::Refused(refusal)) => PackOutcome::Refused(refusal),
+            Err(CommandError::Refused(refusal)) => PackOutcome::Refused(refusal),
             Err(failed) => return Err(failed),
         });
     }

@@ -13,12 +13,12 @@ use crate::{
 use holdfast_core::Generation;
 use holdfast_core::{ErrorKind, SessionId, SnapshotId};
 
-pub(crate) fn packs<R: Read>(cx: &mut Context<'_, '_, R>, packs: &[RewrittenPack]) -> Outcome {
+pub(crate) fn import_packs<R: Read>(cx: &mut Context<'_, '_, R>, packs: &[RewrittenPack]) -> Outcome {
     gc::check_batch(packs.len())?;
     gc::add_all(cx, packs)
 }
 
-pub(crate) fn snapshot<R: Read>(
+pub(crate) fn import_snapshot<R: Read>(
     cx: &mut Context<'_, '_, R>,
     as_of_index: u64,
     snapshot: &Snapshot,

@@ -106,7 +106,7 @@ fn put<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, id: StoreId, document:
         scrubbed_day: before.map_or(cx.now / DAY_MS, |before| before.scrubbed_day),
         // With a different `lock_for`, new objects may be locked for a shorter time or not at all.
         locked_until: before
-            .filter(|before| lock_of(&before.document) == lock_of(document))
+            .filter(|before| lock_settings(&before.document) == lock_settings(document))
             .map_or(0, |before| before.locked_until),
         stamp: before.and_then(|before| before.stamp),
         contested_at: before.map_or(0, |before| before.contested_at),
@@ -120,7 +120,7 @@ fn put<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, id: StoreId, document:
 
 /// Returns the fields of a store document that determine object locks. The JSON is parsed untyped, so that every
 /// version gets the same result.
-fn lock_of(document: &str) -> [serde_json::Value; 2] {
+fn lock_settings(document: &str) -> [serde_json::Value; 2] {
     let document: serde_json::Value = serde_json::from_str(document).unwrap_or_default();
     ["location", "lock_for"].map(|name| document[name].clone())
 }
@@ -138,7 +138,7 @@ fn update<R: Read>(
 }
 
 /// Records a tombstone for a snapshot or journal page. Without one, its copies are never deleted.
-pub(crate) fn note_forgotten<R: Read>(cx: &mut Context<'_, '_, R>, id: SnapshotId) -> Outcome<()> {
+pub(crate) fn record_tombstone<R: Read>(cx: &mut Context<'_, '_, R>, id: SnapshotId) -> Outcome<()> {
     if !cx.txn.page(&[keys::REPLICA], None, 1)?.is_empty() || cx.txn.roster()?.is_some() {
         cx.txn.put(keys::root_forgotten(id), &cx.now)?;
         cx.txn.delete(keys::protection(id));
@@ -149,7 +149,7 @@ pub(crate) fn note_forgotten<R: Read>(cx: &mut Context<'_, '_, R>, id: SnapshotI
 
 /// Returns the outcome of a backup whose agent received no reply to its commit. If the policy has `after`, the backup
 /// does not count as successful, because the copies at those sites are unconfirmed.
-pub(crate) fn unacknowledged<R: Read>(
+pub(crate) fn unacknowledged_outcome<R: Read>(
     cx: &Context<'_, '_, R>,
     job: &Job,
     committed: JobOutcome,

@@ -3,7 +3,7 @@
 use crate::{
     apply::{
         Context, Outcome,
-        journal::{is_name, reset, streams::Contents},
+        journal::{is_valid_file_name, reset, streams::Contents},
         policies, refuse,
         snapshots::{self, shortfalls},
         sources,
@@ -22,7 +22,7 @@ use holdfast_core::Generation;
 use holdfast_core::{ErrorKind, Name, SourceRef, UnixMillis, VaultId, limits};
 
 /// Imports a source and its agent. A source that already exists keeps its settings.
-pub(crate) fn source<R: Read>(
+pub(crate) fn import_source<R: Read>(
     cx: &mut Context<'_, '_, R>,
     (agent, is_retired): (&Agent, bool),
     old: &Source,
@@ -171,7 +171,7 @@ fn add_findings<R: Read>(cx: &mut Context<'_, '_, R>, source: &Source, findings:
 }
 
 /// Imports a journal page. Pages arrive in order, but with gaps where retention has deleted some.
-pub(crate) fn page<R: Read>(
+pub(crate) fn import_page<R: Read>(
     cx: &mut Context<'_, '_, R>,
     name: &SourceRef,
     vault: VaultId,
@@ -184,7 +184,9 @@ pub(crate) fn page<R: Read>(
     let Some(mut source) = cx.txn.source(name)? else {
         return refuse(ErrorKind::NotFound, format!("there is no source {name}"));
     };
-    if new.files.len() > limits::JOURNAL_PAGE_FILES || !new.files.iter().all(|file| is_name(&file.name)) {
+    if new.files.len() > limits::JOURNAL_PAGE_FILES
+        || !new.files.iter().all(|file| is_valid_file_name(&file.name))
+    {
         return refuse(
             ErrorKind::Invalid,
             format!("page {} of {name} contains data other than WAL", new.id),

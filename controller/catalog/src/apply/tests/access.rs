@@ -87,7 +87,7 @@ fn a_retry_neither_needs_nor_consumes_a_second_approval() {
 }
 
 #[test]
-fn approvals_end_after_a_day_or_when_the_approver_is_revoked() {
+fn approvals_expire_after_a_day_or_when_the_approver_is_revoked() {
     let mut world = World::with_approvals();
     let id = world.request(&alice(), Command::ResumeRetention);
     world.time += DAY_MS;

@@ -13,7 +13,7 @@ fn catalog_time_never_goes_back() {
 }
 
 #[test]
-fn one_start_with_a_clock_far_ahead_does_not_date_everything_wrong() {
+fn catalog_time_recovers_from_a_clock_that_was_far_ahead() {
     const DAY: u64 = 24 * 3600 * 1000;
     let mut world = World::new();
     let start = world.kv.catalog_time().unwrap();

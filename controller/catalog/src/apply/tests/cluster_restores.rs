@@ -49,7 +49,7 @@ fn report() -> ClusterReport {
 }
 
 /// Returns a command that finishes the job with a report.
-fn ended(job: JobId) -> Command {
+fn finish_with_report(job: JobId) -> Command {
     let Command::FinishJob { outcome, .. } = finish(job, JobState::Succeeded) else {
         unreachable!()
     };
@@ -64,7 +64,7 @@ fn ended(job: JobId) -> Command {
 }
 
 #[test]
-fn only_clusters_are_restored_as_such_and_within_bounds() {
+fn cluster_restore_needs_a_postgres_snapshot_and_bounded_fields() {
     let (mut world, snapshot) = world();
     world.refused(ErrorKind::NotFound, restore(spec(SnapshotId([9; 16]))));
     let with = |change: &dyn Fn(&mut ClusterRestoreSpec)| {
@@ -90,12 +90,12 @@ fn only_clusters_are_restored_as_such_and_within_bounds() {
 }
 
 #[test]
-fn the_report_is_kept_and_a_lost_one_is_not_begun_again() {
+fn the_report_is_stored_and_a_lost_job_is_not_restarted() {
     let job = JobId([2; 16]);
     let (mut world, snapshot) = world();
     world.ok(restore(spec(snapshot)));
     world.ok(Command::StartJob { job, attempt: 1 });
-    world.ok(ended(job));
+    world.ok(finish_with_report(job));
     let stored = world.kv.job(job).unwrap().unwrap().outcome.unwrap();
     assert_eq!(stored.cluster.as_deref(), Some(&report()));
 
@@ -153,7 +153,7 @@ struct EarlierOutcome {
 }
 
 #[test]
-fn jobs_of_an_earlier_version_are_read_and_written_as_they_were() {
+fn jobs_of_an_earlier_version_round_trip_unchanged() {
     let snapshot = SnapshotId([3; 16]);
     let earlier = EarlierJob {
         id: JobId([2; 16]),

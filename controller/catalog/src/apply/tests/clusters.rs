@@ -106,7 +106,7 @@ fn a_cluster_is_backed_up_by_one_job_at_a_time() {
 }
 
 #[test]
-fn a_source_with_snapshots_stays_that_of_its_cluster() {
+fn a_source_with_snapshots_is_bound_to_its_cluster() {
     let mut world = world();
     world.ok(create(2, "web1/one"));
     world.ok(start(2));

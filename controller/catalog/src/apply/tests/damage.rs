@@ -4,7 +4,7 @@ use super::*;
 use crate::kv::{decode, encode};
 use serde::{Deserialize, Serialize};
 
-fn note(damaged: &[u8], intact: &[u8]) -> Command {
+fn record_damage(damaged: &[u8], intact: &[u8]) -> Command {
     let ids = |packs: &[u8]| packs.iter().map(|pack| PackId([*pack; 32])).collect();
     Command::RegisterPacks {
         packs: Vec::new(),
@@ -19,21 +19,21 @@ fn damaged(world: &World) -> Vec<u8> {
 }
 
 #[test]
-fn what_was_checked_before_damage_was_noted_is_checked_again() {
+fn a_commit_checked_before_damage_was_recorded_is_refused() {
     let mut world = World::new();
     world.commit(1);
     world.commit(2);
     let (session, fence, _) = world.session(3);
     let as_of = world.index;
-    world.ok(note(&[1, 9], &[]));
+    world.ok(record_damage(&[1, 9], &[]));
     assert_eq!(damaged(&world), [1], "the unregistered pack is ignored");
     world.refused(ErrorKind::Conflict, commit(session, fence, as_of));
     let as_of = world.index;
-    world.ok(note(&[1], &[2]));
+    world.ok(record_damage(&[1], &[2]));
     world.ok(commit(session, fence, as_of));
-    world.ok(note(&[], &[1]));
+    world.ok(record_damage(&[], &[1]));
     assert!(damaged(&world).is_empty());
-    world.ok(note(&[1, 2], &[]));
+    world.ok(record_damage(&[1, 2], &[]));
     world.ok(finish(JobId([3; 16]), JobState::Succeeded));
     let Reply::Gc { fence } = world.ok(Command::GcBegin) else {
         panic!("no gc")
@@ -50,8 +50,8 @@ enum Released {
 }
 
 #[test]
-fn the_first_released_program_reads_it_as_an_entry_that_registers_nothing() {
-    let decoded: Released = decode(&encode(&note(&[1], &[2])).unwrap()).unwrap();
+fn the_first_release_decodes_a_damage_entry_as_an_empty_registration() {
+    let decoded: Released = decode(&encode(&record_damage(&[1], &[2])).unwrap()).unwrap();
     assert_eq!(decoded, Released::RegisterPacks { packs: Vec::new() });
     let command = register(SessionId([1; 16]), 7, 3);
     let Command::RegisterPacks { packs, .. } = command.clone() else {

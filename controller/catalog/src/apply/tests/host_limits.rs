@@ -19,7 +19,7 @@ fn put(limits: HostLimits) -> Command {
 }
 
 #[test]
-fn limits_are_kept_with_their_source_and_bad_ones_refused() {
+fn valid_limits_are_stored_and_invalid_ones_refused() {
     let mut world = World::new();
     let slow = HostLimits {
         bandwidth: Some(1 << 20),
@@ -61,7 +61,7 @@ fn sources_of_an_earlier_version_have_no_limits() {
 }
 
 #[test]
-fn what_an_agent_said_of_limits_stays_with_the_job() {
+fn limits_reported_by_the_agent_are_stored_with_the_job() {
     let mut world = World::new();
     let job = JobId([7; 16]);
     world.ok(Command::CreateJob {

@@ -8,7 +8,7 @@ use crate::{
 use JournalOutcome::{Divergent, Kept, There};
 use holdfast_core::Generation;
 
-const SYSTEM: u64 = 77;
+const SYSTEM_ID: u64 = 77;
 
 /// A catalog whose source is a PostgreSQL source.
 fn world() -> World {
@@ -40,7 +40,7 @@ fn open_journal(n: u8, system_id: u64) -> Command {
 }
 
 /// Unpacks the reply to `OpenJournal`: session, fence, next page number and last root hash.
-fn opened(reply: Reply) -> (SessionId, u64, u64, [u8; 32]) {
+fn journal_reply(reply: Reply) -> (SessionId, u64, u64, [u8; 32]) {
     match reply {
         Reply::Journal {
             session,
@@ -85,9 +85,9 @@ fn outcomes(reply: Reply) -> Vec<JournalOutcome> {
 }
 
 #[test]
-fn a_name_has_one_content_and_another_one_is_kept_beside_it() {
+fn different_content_under_an_existing_name_is_stored_as_divergent() {
     let mut world = world();
-    let (session, fence, next, last) = opened(world.ok(open_journal(1, SYSTEM)));
+    let (session, fence, next, last) = journal_reply(world.ok(open_journal(1, SYSTEM_ID)));
     assert_eq!((next, last), (1, [0; 32]));
     let first = page(
         1,
@@ -136,9 +136,9 @@ fn a_name_has_one_content_and_another_one_is_kept_beside_it() {
 }
 
 #[test]
-fn pages_follow_each_other_and_are_of_one_cluster() {
+fn pages_must_be_consecutive_and_from_one_cluster() {
     let mut world = world();
-    let (session, fence, ..) = opened(world.ok(open_journal(1, SYSTEM)));
+    let (session, fence, ..) = journal_reply(world.ok(open_journal(1, SYSTEM_ID)));
     let index = world.index;
     for bad in [page(2, [0; 32], &[("A", 1)]), page(1, [9; 32], &[("A", 1)])] {
         world.refused(ErrorKind::Fenced, append(session, fence, index, bad));
@@ -159,24 +159,24 @@ fn pages_follow_each_other_and_are_of_one_cluster() {
         append(session, fence, later, page(1, [0; 32], &[("A", 1)])),
     );
     // The journal is still empty, so a first attempt with the wrong cluster does not bind it.
-    let _ = opened(world.ok(open_journal(2, SYSTEM + 1)));
+    let _ = journal_reply(world.ok(open_journal(2, SYSTEM_ID + 1)));
     // The same agent opens the journal again, as after a restart. This ends its previous session.
-    let (new, new_fence, ..) = opened(world.ok(open_journal(3, SYSTEM)));
+    let (new, new_fence, ..) = journal_reply(world.ok(open_journal(3, SYSTEM_ID)));
     let index = world.index;
     world.refused(
         ErrorKind::Fenced,
         append(session, fence, index, page(1, [0; 32], &[("A", 1)])),
     );
     world.ok(append(new, new_fence, index, page(1, [0; 32], &[("A", 1)])));
-    world.refused(ErrorKind::Conflict, open_journal(4, SYSTEM + 1));
+    world.refused(ErrorKind::Conflict, open_journal(4, SYSTEM_ID + 1));
     // A source with a journal cannot be deleted.
     world.refused(ErrorKind::Conflict, Command::DeleteSource { source: source() });
 }
 
 #[test]
-fn a_backup_and_a_journal_of_one_source_go_on_side_by_side() {
+fn backup_and_journal_sessions_of_one_source_run_concurrently() {
     let mut world = world();
-    let (journal, journal_fence, ..) = opened(world.ok(open_journal(9, SYSTEM)));
+    let (journal, journal_fence, ..) = journal_reply(world.ok(open_journal(9, SYSTEM_ID)));
     let (backup, backup_fence, _) = world.session(1);
     let index = world.index;
     world.refused(
@@ -195,9 +195,9 @@ fn a_backup_and_a_journal_of_one_source_go_on_side_by_side() {
 }
 
 #[test]
-fn garbage_collection_ends_journals_and_none_opens_meanwhile() {
+fn exclusive_gc_ends_journal_sessions_and_refuses_new_ones() {
     let mut world = world();
-    let (session, fence, ..) = opened(world.ok(open_journal(1, SYSTEM)));
+    let (session, fence, ..) = journal_reply(world.ok(open_journal(1, SYSTEM_ID)));
     let Reply::Gc { fence: gc } = world.ok(Command::GcBegin) else {
         panic!("garbage collection did not start");
     };
@@ -206,9 +206,9 @@ fn garbage_collection_ends_journals_and_none_opens_meanwhile() {
         ErrorKind::Fenced,
         append(session, fence, index, page(1, [0; 32], &[("A", 1)])),
     );
-    world.refused(ErrorKind::Unavailable, open_journal(2, SYSTEM));
+    world.refused(ErrorKind::Unavailable, open_journal(2, SYSTEM_ID));
     world.ok(Command::GcEnd { fence: gc });
-    world.ok(open_journal(2, SYSTEM));
+    world.ok(open_journal(2, SYSTEM_ID));
 }
 
 #[test]
@@ -226,7 +226,7 @@ fn a_page_that_was_checked_before_a_deletion_is_checked_again() {
         packs: vec![PackId([1; 32])],
     });
     world.ok(Command::GcEnd { fence: gc });
-    let (session, fence, ..) = opened(world.ok(open_journal(2, SYSTEM)));
+    let (session, fence, ..) = journal_reply(world.ok(open_journal(2, SYSTEM_ID)));
     world.refused(
         ErrorKind::Conflict,
         append(session, fence, checked, page(1, [0; 32], &[("A", 1)])),
@@ -235,7 +235,7 @@ fn a_page_that_was_checked_before_a_deletion_is_checked_again() {
     world.ok(append(session, fence, index, page(1, [0; 32], &[("A", 1)])));
 }
 
-fn mark(n: u8, system_id: u64, is_open: bool) -> Command {
+fn mark_spool(n: u8, system_id: u64, is_open: bool) -> Command {
     Command::MarkTail {
         source: source(),
         agent: name("web1"),
@@ -247,34 +247,34 @@ fn mark(n: u8, system_id: u64, is_open: bool) -> Command {
 }
 
 #[test]
-fn a_tail_is_open_until_that_very_mark_is_taken_back() {
+fn a_spool_record_is_removed_only_by_its_own_mark() {
     let mut world = world();
     let marks = |world: &World| -> Vec<u8> {
         let journal = world.kv.source(&source()).unwrap().unwrap().journal.unwrap();
         journal.tails.iter().map(|spool| spool.mark[0]).collect()
     };
-    world.ok(mark(1, SYSTEM, true));
+    world.ok(mark_spool(1, SYSTEM_ID, true));
     assert_eq!(marks(&world), [1]);
     // The journal is now bound to the cluster. While it is empty, only the agent with the spool can change that.
-    world.refused(ErrorKind::Conflict, open_journal(1, SYSTEM + 1));
+    world.refused(ErrorKind::Conflict, open_journal(1, SYSTEM_ID + 1));
     world.refused(ErrorKind::Conflict, Command::DeleteSource { source: source() });
-    world.ok(mark(2, SYSTEM, true));
+    world.ok(mark_spool(2, SYSTEM_ID, true));
     assert_eq!(marks(&world), [2]);
     // A delayed removal of the old mark changes nothing.
-    world.ok(mark(1, SYSTEM, false));
+    world.ok(mark_spool(1, SYSTEM_ID, false));
     assert_eq!(marks(&world), [2]);
-    world.ok(mark(2, SYSTEM, false));
+    world.ok(mark_spool(2, SYSTEM_ID, false));
     assert_eq!(marks(&world), Vec::<u8>::new());
-    world.ok(mark(3, SYSTEM, true));
-    let (session, fence, next, last) = opened(world.ok(open_journal(1, SYSTEM)));
+    world.ok(mark_spool(3, SYSTEM_ID, true));
+    let (session, fence, next, last) = journal_reply(world.ok(open_journal(1, SYSTEM_ID)));
     let index = world.index;
     world.ok(append(session, fence, index, page(next, last, &[("a", 1)])));
-    world.refused(ErrorKind::Conflict, mark(4, SYSTEM + 1, true));
+    world.refused(ErrorKind::Conflict, mark_spool(4, SYSTEM_ID + 1, true));
     assert_eq!(marks(&world), [3]);
 }
 
 #[test]
-fn a_tail_that_was_given_up_counts_again_when_its_agent_shows_it() {
+fn an_agent_can_register_a_spool_again_after_it_was_given_up() {
     let mut world = world();
     let marks = |world: &World| -> Vec<u8> {
         let journal = world.kv.source(&source()).unwrap().unwrap().journal.unwrap();
@@ -285,22 +285,22 @@ fn a_tail_that_was_given_up_counts_again_when_its_agent_shows_it() {
         agent: name("web1"),
         marks: vec![[mark; 16]],
     };
-    world.ok(mark(1, SYSTEM, true));
+    world.ok(mark_spool(1, SYSTEM_ID, true));
     world.refused(ErrorKind::NotFound, give_up(2));
     assert_eq!(marks(&world), [1], "the mark belongs to another spool");
     world.ok(give_up(1));
     assert_eq!(marks(&world), Vec::<u8>::new());
     for _ in 0..2 {
-        world.ok(mark(1, SYSTEM, true));
+        world.ok(mark_spool(1, SYSTEM_ID, true));
         assert_eq!(marks(&world), [1]);
     }
 }
 
 #[test]
-fn a_reset_frees_names_and_cluster_and_keeps_the_old_files_until_they_are_pruned() {
+fn a_reset_starts_a_new_journal_and_keeps_old_files_until_pruned() {
     const NAME: &str = "00000001000000000000000A";
     let mut world = world();
-    let (old, old_fence, ..) = opened(world.ok(open_journal(1, SYSTEM)));
+    let (old, old_fence, ..) = journal_reply(world.ok(open_journal(1, SYSTEM_ID)));
     world.ok(append(
         old,
         old_fence,
@@ -313,7 +313,7 @@ fn a_reset_frees_names_and_cluster_and_keeps_the_old_files_until_they_are_pruned
     );
     assert!(world.kv.open_sessions().unwrap().is_empty());
 
-    let (session, fence, next, last) = opened(world.ok(open_journal(2, SYSTEM + 1)));
+    let (session, fence, next, last) = journal_reply(world.ok(open_journal(2, SYSTEM_ID + 1)));
     let again = NewPage {
         number: next,
         ..page(2, last, &[(NAME, 2)])

@@ -7,16 +7,16 @@ use crate::{
     testing::join,
 };
 
-const SYSTEM: u64 = 77;
+const SYSTEM_ID: u64 = 77;
 const OTHER_VAULT: VaultId = VaultId([2; 16]);
 
-fn main() -> SourceRef {
+fn shared_source() -> SourceRef {
     "web1/main".parse().unwrap()
 }
 
 fn put(members: &[&str]) -> Command {
     Command::PutSource {
-        source: main(),
+        source: shared_source(),
         document: format!("{members:?}"),
         files: None,
         postgres: Some(PostgresSpec {
@@ -50,7 +50,7 @@ fn job(n: u8, agent: &str) -> Command {
     Command::CreateJob {
         job: JobId([n; 16]),
         work: JobWork::Backup,
-        source: main(),
+        source: shared_source(),
         agent: name(agent),
     }
 }
@@ -66,71 +66,71 @@ fn open(n: u8, agent: &str) -> Command {
     Command::OpenSession {
         session: SessionId([n; 16]),
         snapshot: SnapshotId([n; 16]),
-        source: main(),
+        source: shared_source(),
         agent: name(agent),
         incarnation: 1,
         job: JobId([n; 16]),
         attempt: 1,
-        system_id: Some(SYSTEM),
+        system_id: Some(SYSTEM_ID),
     }
 }
 
 fn open_journal(n: u8, agent: &str) -> Command {
     Command::OpenJournal {
         session: SessionId([n; 16]),
-        source: main(),
+        source: shared_source(),
         agent: name(agent),
         incarnation: 1,
-        system_id: SYSTEM,
+        system_id: SYSTEM_ID,
     }
 }
 
-fn mark(n: u8, agent: &str, is_open: bool) -> Command {
+fn mark_spool(n: u8, agent: &str, is_open: bool) -> Command {
     Command::MarkTail {
-        source: main(),
+        source: shared_source(),
         agent: name(agent),
         incarnation: 1,
-        system_id: SYSTEM,
+        system_id: SYSTEM_ID,
         mark: [n; 16],
         is_open,
     }
 }
 
 /// An open journal session, with the next page number and the last root hash.
-struct Opened {
+struct JournalSession {
     session: SessionId,
     fence: u64,
-    next: u64,
-    last: [u8; 32],
+    next_page: u64,
+    last_root: [u8; 32],
 }
 
-fn opened(reply: Reply) -> Opened {
+fn journal_session(reply: Reply) -> JournalSession {
     match reply {
         Reply::Journal {
             session,
             next_page,
             last_root,
-        } => Opened {
+        } => JournalSession {
             session: session.id,
             fence: session.fence,
-            next: next_page,
-            last: last_root,
+            next_page,
+            last_root,
         },
         other => panic!("{other:?}"),
     }
 }
 
-fn append(world: &World, journal: &Opened, root: u8, file: &str) -> Command {
+fn append(world: &World, journal: &JournalSession, root: u8, file: &str) -> Command {
     Command::AppendJournal {
         session: journal.session,
         fence: journal.fence,
         as_of_index: world.index,
         page: NewPage {
             id: SnapshotId([100 + root; 16]),
-            number: journal.next,
+            number: journal.next_page,
             root_hash: [root; 32],
             root_len: 10,
-            previous: journal.last,
+            previous: journal.last_root,
             files: vec![NewFile {
                 written_at: 0,
                 name: file.into(),
@@ -149,7 +149,7 @@ fn outcomes(reply: Reply) -> Vec<JournalOutcome> {
 }
 
 #[test]
-fn members_are_agents_of_the_same_vault_each_named_once() {
+fn members_must_be_distinct_agents_of_the_same_vault() {
     let mut world = world();
     world.refused(ErrorKind::NotFound, put(&["web2", "nobody"]));
     world.refused(ErrorKind::Invalid, put(&["web2", "away4"]));
@@ -160,13 +160,13 @@ fn members_are_agents_of_the_same_vault_each_named_once() {
         .collect();
     let many: Vec<&str> = many.iter().map(String::as_str).collect();
     world.refused(ErrorKind::TooLarge, put(&many));
-    let source = world.kv.source(&main()).unwrap().unwrap();
+    let source = world.kv.source(&shared_source()).unwrap().unwrap();
     assert!(source.is_served_by(&name("web1")) && source.is_served_by(&name("web2")));
     assert!(!source.is_served_by(&name("web3")) && !source.is_served_by(&name("away4")));
 }
 
 #[test]
-fn who_is_no_member_opens_nothing() {
+fn non_members_cannot_create_jobs_or_open_sessions() {
     let mut world = world();
     world.ok(job(1, "web1"));
     world.ok(start(1));
@@ -174,7 +174,7 @@ fn who_is_no_member_opens_nothing() {
         world.refused(ErrorKind::Denied, job(2, agent));
         world.refused(ErrorKind::Denied, open(1, agent));
         world.refused(ErrorKind::Denied, open_journal(2, agent));
-        world.refused(ErrorKind::Denied, mark(2, agent, true));
+        world.refused(ErrorKind::Denied, mark_spool(2, agent, true));
     }
     // A member cannot open a session for another member's job, and membership applies to one source only.
     world.refused(ErrorKind::Denied, open(1, "web2"));
@@ -188,7 +188,7 @@ fn who_is_no_member_opens_nothing() {
 }
 
 #[test]
-fn members_back_up_one_after_the_other_and_each_goes_on_from_the_last() {
+fn members_back_up_in_turn_and_share_one_snapshot_chain() {
     let mut world = world();
     world.ok(job(1, "web2"));
     world.refused(ErrorKind::Conflict, job(2, "web1"));
@@ -209,24 +209,24 @@ fn members_back_up_one_after_the_other_and_each_goes_on_from_the_last() {
 }
 
 #[test]
-fn members_append_side_by_side_and_no_page_is_lost() {
+fn members_append_concurrently_and_no_page_is_lost() {
     let mut world = world();
-    let first = opened(world.ok(open_journal(1, "web1")));
-    let second = opened(world.ok(open_journal(2, "web2")));
+    let first = journal_session(world.ok(open_journal(1, "web1")));
+    let second = journal_session(world.ok(open_journal(2, "web2")));
     let page = append(&world, &first, 1, "A");
     assert_eq!(outcomes(world.ok(page)), [JournalOutcome::Kept]);
     // The second member's page no longer follows the last page. After reopening it does, and the first member's session
     // stays open.
     let late = append(&world, &second, 2, "A");
     world.refused(ErrorKind::Fenced, late);
-    let second = opened(world.ok(open_journal(3, "web2")));
-    assert_eq!((second.next, second.last), (2, [1; 32]));
+    let second = journal_session(world.ok(open_journal(3, "web2")));
+    assert_eq!((second.next_page, second.last_root), (2, [1; 32]));
     let same = append(&world, &second, 2, "A");
     assert_eq!(outcomes(world.ok(same)), [JournalOutcome::There]);
     assert_eq!(world.kv.open_sessions().unwrap().len(), 2);
-    let first = Opened {
-        next: 3,
-        last: [2; 32],
+    let first = JournalSession {
+        next_page: 3,
+        last_root: [2; 32],
         ..first
     };
     let page = append(&world, &first, 3, "B");
@@ -234,7 +234,13 @@ fn members_append_side_by_side_and_no_page_is_lost() {
 
     // Closing one session leaves the other registered.
     for session in [&first, &second] {
-        let journal = world.kv.source(&main()).unwrap().unwrap().journal.unwrap();
+        let journal = world
+            .kv
+            .source(&shared_source())
+            .unwrap()
+            .unwrap()
+            .journal
+            .unwrap();
         assert!(journal.sessions().any(|open| open == session.session));
         world.ok(Command::CloseSession {
             session: session.session,
@@ -242,43 +248,55 @@ fn members_append_side_by_side_and_no_page_is_lost() {
             reason: "done".into(),
         });
     }
-    let journal = world.kv.source(&main()).unwrap().unwrap().journal.unwrap();
+    let journal = world
+        .kv
+        .source(&shared_source())
+        .unwrap()
+        .unwrap()
+        .journal
+        .unwrap();
     assert_eq!(journal.sessions().count(), 0);
     assert!(world.kv.open_sessions().unwrap().is_empty());
 }
 
 #[test]
-fn each_member_has_a_tail_of_its_own() {
+fn each_member_has_its_own_spool_record() {
     let mut world = world();
     let spool_owners = |world: &World| -> Vec<String> {
-        let journal = world.kv.source(&main()).unwrap().unwrap().journal.unwrap();
+        let journal = world
+            .kv
+            .source(&shared_source())
+            .unwrap()
+            .unwrap()
+            .journal
+            .unwrap();
         journal
             .tails
             .iter()
             .map(|spool| spool.agent.to_string())
             .collect()
     };
-    world.ok(mark(1, "web1", true));
-    world.ok(mark(2, "web2", true));
+    world.ok(mark_spool(1, "web1", true));
+    world.ok(mark_spool(2, "web2", true));
     assert_eq!(spool_owners(&world), ["web1", "web2"]);
     // Only the agent that registered a mark can remove it.
-    world.ok(mark(1, "web2", false));
+    world.ok(mark_spool(1, "web2", false));
     assert_eq!(spool_owners(&world), ["web1", "web2"]);
-    world.ok(mark(1, "web1", false));
+    world.ok(mark_spool(1, "web1", false));
     assert_eq!(spool_owners(&world), ["web2"]);
     // A former member may still have WAL that was reported as archived, and can report when its spool is empty.
     world.ok(put(&[]));
     assert_eq!(spool_owners(&world), ["web2"]);
-    world.refused(ErrorKind::Denied, mark(3, "web2", true));
-    world.ok(mark(2, "web2", false));
+    world.refused(ErrorKind::Denied, mark_spool(3, "web2", true));
+    world.ok(mark_spool(2, "web2", false));
     assert!(spool_owners(&world).is_empty());
 }
 
 #[test]
-fn who_was_a_member_is_stopped_at_once() {
+fn removing_a_member_ends_its_sessions_at_once() {
     let mut world = world();
-    let owner = opened(world.ok(open_journal(1, "web1")));
-    let member = opened(world.ok(open_journal(2, "web2")));
+    let owner = journal_session(world.ok(open_journal(1, "web1")));
+    let member = journal_session(world.ok(open_journal(2, "web2")));
     world.ok(job(3, "web2"));
     world.ok(start(3));
     let Reply::Session { session, .. } = world.ok(open(3, "web2")) else {
@@ -307,14 +325,14 @@ fn who_was_a_member_is_stopped_at_once() {
 
 /// `PostgresSpec` as written by versions without members.
 #[derive(serde::Serialize)]
-struct Earlier {
+struct EarlierSpec {
     cluster: Name,
     fast_checkpoint: bool,
 }
 
 #[test]
 fn settings_of_an_earlier_version_have_no_members() {
-    let earlier = Earlier {
+    let earlier = EarlierSpec {
         cluster: name("main"),
         fast_checkpoint: true,
     };
@@ -325,7 +343,7 @@ fn settings_of_an_earlier_version_have_no_members() {
 }
 
 #[test]
-fn a_retry_acts_once_also_when_another_member_is_connected_by_then() {
+fn a_retry_is_deduplicated_even_if_it_selects_another_member() {
     let mut world = world();
     let request = Some(RequestId([7; 16]));
     let Reply::Job(first) = world.propose(Actor::System, request, job(1, "web1")) else {

@@ -9,7 +9,7 @@ use crate::{
 const DAY: u64 = 24 * 3600 * 1000;
 const WEEK: u64 = 7 * DAY;
 
-fn planned(n: u8, planned: u64) -> Command {
+fn scheduled_backup(n: u8, planned: u64) -> Command {
     Command::RunPlanned {
         job: JobId([n; 16]),
         source: source(),
@@ -18,7 +18,7 @@ fn planned(n: u8, planned: u64) -> Command {
     }
 }
 
-fn by_policy(world: &World, snapshots: &[SnapshotId]) -> Command {
+fn delete_by_policy(world: &World, snapshots: &[SnapshotId]) -> Command {
     Command::DeleteByPolicy {
         source: source(),
         snapshots: snapshots.to_vec(),
@@ -62,11 +62,11 @@ fn a_source_gets_the_policy_that_its_document_names() {
 }
 
 #[test]
-fn who_asks_for_a_backup_gets_the_planned_one_unless_it_has_begun() {
+fn a_manual_backup_takes_over_a_scheduled_one_that_has_not_started() {
     let mut world = World::new();
     world.ok(put_source(PolicyChange::Is(name("standard"))));
-    world.ok(planned(1, 500));
-    world.refused(ErrorKind::Conflict, planned(2, 500));
+    world.ok(scheduled_backup(1, 500));
+    world.refused(ErrorKind::Conflict, scheduled_backup(2, 500));
     let request_backup =
         |world: &mut World, n| world.propose(Actor::Admin(name("alice")), None, create_job(n));
     match request_backup(&mut world, 3) {
@@ -80,7 +80,7 @@ fn who_asks_for_a_backup_gets_the_planned_one_unless_it_has_begun() {
     world.ok(finish(JobId([1; 16]), JobState::Failed));
     let schedule = |world: &World| world.kv.source_plan(&source()).unwrap().unwrap();
     assert_eq!((schedule(&world).planned, schedule(&world).failures), (500, 0));
-    world.ok(planned(4, 600));
+    world.ok(scheduled_backup(4, 600));
     world.ok(Command::StartJob {
         job: JobId([4; 16]),
         attempt: 1,
@@ -91,15 +91,15 @@ fn who_asks_for_a_backup_gets_the_planned_one_unless_it_has_begun() {
     world.ok(finish(JobId([4; 16]), JobState::Failed));
     assert_eq!((schedule(&world).planned, schedule(&world).failures), (600, 1));
     // Retry the same scheduled run, then start the next one.
-    world.ok(planned(6, 600));
+    world.ok(scheduled_backup(6, 600));
     assert_eq!(schedule(&world).failures, 1);
     world.ok(finish(JobId([6; 16]), JobState::Cancelled));
-    world.ok(planned(7, 700));
+    world.ok(scheduled_backup(7, 700));
     assert_eq!(schedule(&world).failures, 0);
 }
 
 #[test]
-fn only_a_new_schedule_makes_runs_count_anew() {
+fn schedule_at_changes_only_with_the_schedule() {
     let mut world = World::new();
     let mut put = |document: &str| {
         world.time += DAY;
@@ -118,7 +118,7 @@ fn only_a_new_schedule_makes_runs_count_anew() {
 }
 
 #[test]
-fn what_lost_most_of_its_files_is_not_whole() {
+fn a_backup_that_lost_most_files_does_not_count_as_complete() {
     let mut world = World::new();
     world.ok(put_source(PolicyChange::Is(name("standard"))));
     let mut back_up = |n: u8, files| {
@@ -152,31 +152,31 @@ fn what_lost_most_of_its_files_is_not_whole() {
 }
 
 #[test]
-fn a_plan_that_is_out_of_date_deletes_nothing() {
+fn a_stale_retention_decision_deletes_nothing() {
     let mut world = World::new();
     let [first, second, third] = [1, 2, 3].map(|n| world.commit(n));
-    let stale = by_policy(&world, &[first, second]);
+    let stale = delete_by_policy(&world, &[first, second]);
     world.ok(Command::DeleteSnapshot {
         snapshot: third,
         undo_ms: WEEK,
     });
     world.refused(ErrorKind::Conflict, stale);
     // Retention never deletes the last snapshot, whatever the rules specify.
-    let all = by_policy(&world, &[first, second]);
+    let all = delete_by_policy(&world, &[first, second]);
     world.refused(ErrorKind::Internal, all);
     world.ok(Command::HoldSnapshot {
         snapshot: first,
         reason: "the audit of 2026".into(),
         until: world.time + DAY,
     });
-    let held = by_policy(&world, &[first]);
+    let held = delete_by_policy(&world, &[first]);
     world.refused(ErrorKind::Conflict, held);
     // A hold does not expire when only the date advances.
     world.time += 2 * DAY;
-    let held = by_policy(&world, &[first]);
+    let held = delete_by_policy(&world, &[first]);
     assert!(matches!(world.system(held), Reply::Refused(refusal) if refusal.text.contains("held")));
     world.elapsed = 2 * DAY;
-    let after_hold = by_policy(&world, &[first]);
+    let after_hold = delete_by_policy(&world, &[first]);
     world.ok(after_hold);
     assert_eq!(
         world.kv.snapshot(first).unwrap().unwrap().state,
@@ -186,7 +186,7 @@ fn a_plan_that_is_out_of_date_deletes_nothing() {
 
 /// Invariant 9: a clock that jumps deletes nothing early.
 #[test]
-fn a_clock_that_jumps_by_years_ends_no_undo_period() {
+fn a_clock_jump_does_not_shorten_the_undo_period() {
     let mut world = World::new();
     let [first, _] = [1, 2].map(|n| world.commit(n));
     world.elapsed = 5;
@@ -216,7 +216,7 @@ fn a_clock_that_jumps_by_years_ends_no_undo_period() {
 }
 
 #[test]
-fn jobs_and_sessions_of_long_ago_are_forgotten_and_their_snapshots_stay() {
+fn old_jobs_and_sessions_are_removed_but_their_snapshots_are_kept() {
     let mut world = World::new();
     // IDs begin with a timestamp. These date from 1970.
     let snapshot = world.commit(0);

@@ -39,7 +39,7 @@ fn changed(changed: bool) -> Reply {
 }
 
 #[test]
-fn a_source_is_of_files_or_of_postgresql() {
+fn a_source_specifies_either_files_or_postgresql() {
     let mut world = World::new();
     assert_eq!(world.ok(put(None, Some(postgres(true)))), changed(true));
     assert_eq!(world.ok(put(None, Some(postgres(true)))), changed(false));
@@ -60,7 +60,7 @@ fn a_source_is_of_files_or_of_postgresql() {
 
 /// A source record as written by versions that supported only file sources.
 #[derive(Serialize)]
-struct Earlier {
+struct EarlierSource {
     source: SourceRef,
     document: String,
     files: FilesSpec,
@@ -75,7 +75,7 @@ struct Earlier {
 }
 
 #[test]
-fn sources_of_an_earlier_version_are_of_files() {
+fn sources_of_an_earlier_version_decode_as_file_sources() {
     let mut world = World::new();
     world.ok(put(Some(files()), None));
     let current = world.kv.source(&source()).unwrap().unwrap();
@@ -92,7 +92,7 @@ fn sources_of_an_earlier_version_are_of_files() {
         open_session,
         ..
     } = current.clone();
-    let earlier = Earlier {
+    let earlier = EarlierSource {
         source,
         document,
         files: files(),

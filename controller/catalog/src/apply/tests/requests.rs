@@ -4,7 +4,7 @@ use super::*;
 use holdfast_net::audit;
 
 #[test]
-fn requests_act_once_and_are_forgotten_after_a_day() {
+fn requests_are_deduplicated_for_a_day() {
     let mut world = World::new();
     let alice = Actor::Admin(name("alice"));
     let request = Some(RequestId([1; 16]));
@@ -29,7 +29,7 @@ fn requests_act_once_and_are_forgotten_after_a_day() {
 }
 
 #[test]
-fn what_operators_do_is_audited_in_a_chain_refusals_too() {
+fn operator_commands_and_refusals_are_audited_in_a_hash_chain() {
     let mut world = World::new();
     let alice = Actor::Admin(name("alice"));
     world.propose(alice.clone(), None, create_job(1));

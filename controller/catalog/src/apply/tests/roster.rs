@@ -56,7 +56,7 @@ fn cluster_with(witness: Option<u64>) -> (World, SessionId, u64) {
             site,
             is_witness,
         }));
-        world.fill(id, world.index);
+        world.report_filled(id, world.index);
         world.refused_with_audit(activate(id));
         world.ok(Command::Roster(RosterChange::Promote { ids: vec![2, 3] }));
     }
@@ -76,7 +76,7 @@ impl World {
         self.kv.roster().unwrap().unwrap()
     }
 
-    fn fill(&mut self, id: u64, index: u64) {
+    fn report_filled(&mut self, id: u64, index: u64) {
         self.ok(Command::Roster(RosterChange::Filled { id, index }));
     }
 
@@ -163,11 +163,11 @@ fn a_scan_does_not_cover_packs_registered_after_it_began() {
     world.held_by(&[2]).ok(register(session, fence, 1));
     let scanned = world.index;
     world.ok(register(session, fence, 2));
-    world.fill(3, scanned);
+    world.report_filled(3, scanned);
     assert!(!world.roster().is_in_sync(3));
     let scanned = world.index;
     world.held_by(&[2, 3]).ok(register(session, fence, 3));
-    world.fill(3, scanned);
+    world.report_filled(3, scanned);
     world.ok(activate(3));
 }
 

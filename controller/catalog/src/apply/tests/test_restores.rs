@@ -96,16 +96,16 @@ fn run(world: &mut World, job: u8, snapshot: SnapshotId, state: JobState, test: 
 }
 
 /// Returns the last test summaries of the snapshot and of the source.
-fn remembered(world: &World, snapshot: SnapshotId) -> (Option<TestSummary>, Option<TestSummary>) {
+fn last_tests(world: &World, snapshot: SnapshotId) -> (Option<TestSummary>, Option<TestSummary>) {
     let snapshot = world.kv.snapshot(snapshot).unwrap().unwrap();
     let source = world.kv.source(&source()).unwrap().unwrap();
     (snapshot.last_test, source.last_test)
 }
 
 #[test]
-fn a_verdict_is_remembered_by_snapshot_and_source() {
+fn a_verdict_is_recorded_for_the_snapshot_and_the_source() {
     let (mut world, snapshot) = world();
-    assert_eq!(remembered(&world, snapshot), (None, None));
+    assert_eq!(last_tests(&world, snapshot), (None, None));
     let with_findings = report(Verdict::Findings, 2);
     let job = run(
         &mut world,
@@ -115,7 +115,7 @@ fn a_verdict_is_remembered_by_snapshot_and_source() {
         Some(with_findings.clone()),
     );
     assert_eq!(job.outcome.unwrap().test.as_deref(), Some(&with_findings));
-    let (snapshot_test, source_test) = remembered(&world, snapshot);
+    let (snapshot_test, source_test) = last_tests(&world, snapshot);
     let summary = snapshot_test.unwrap();
     assert_eq!(Some(&summary), source_test.as_ref());
     assert_eq!((summary.verdict, summary.findings), (Verdict::Findings, 2));
@@ -124,7 +124,7 @@ fn a_verdict_is_remembered_by_snapshot_and_source() {
 
     // A job that reaches no verdict leaves the snapshot's summary unchanged.
     run(&mut world, 3, snapshot, JobState::Failed, None);
-    assert_eq!(remembered(&world, snapshot).0, Some(summary));
+    assert_eq!(last_tests(&world, snapshot).0, Some(summary));
     run(
         &mut world,
         4,
@@ -132,13 +132,13 @@ fn a_verdict_is_remembered_by_snapshot_and_source() {
         JobState::Failed,
         Some(report(Verdict::Failed, 1)),
     );
-    let (snapshot_test, source_test) = remembered(&world, snapshot);
+    let (snapshot_test, source_test) = last_tests(&world, snapshot);
     assert_eq!(snapshot_test.unwrap().verdict, Verdict::Failed);
     assert_eq!(source_test.unwrap().job, JobId([4; 16]));
 }
 
 #[test]
-fn a_lost_one_is_over_and_not_begun_again() {
+fn a_lost_test_restore_is_interrupted_and_not_restarted() {
     let (mut world, snapshot) = world();
     world.ok(test_restore(2, spec(snapshot)));
     let job = JobId([2; 16]);
@@ -149,11 +149,11 @@ fn a_lost_one_is_over_and_not_begun_again() {
         reason: "gone".into(),
     });
     assert_eq!(world.kv.job(job).unwrap().unwrap().state, JobState::Interrupted);
-    assert_eq!(remembered(&world, snapshot), (None, None));
+    assert_eq!(last_tests(&world, snapshot), (None, None));
 }
 
 #[test]
-fn what_cannot_be_tried_is_refused() {
+fn invalid_test_restores_are_refused() {
     let (mut world, snapshot) = world();
     world.refused(ErrorKind::NotFound, test_restore(2, spec(SnapshotId([9; 16]))));
     let mut long = spec(snapshot);

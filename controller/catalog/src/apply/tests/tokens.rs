@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn tokens_go_when_their_time_is_over() {
+fn expired_tokens_are_removed() {
     const HOUR: u64 = 3600 * 1000;
     let mut world = World::new();
     let create = |world: &mut World, token: u8, ttl_ms| {

@@ -41,12 +41,12 @@ fn read_all(log: &Log) -> Result<Vec<Entry>> {
         .collect()
 }
 
-fn same(a: &[Entry], b: &[Entry]) -> bool {
+fn same_entries(a: &[Entry], b: &[Entry]) -> bool {
     encoded(a) == encoded(b)
 }
 
 /// Writes a log with several frames and segments, including a truncation, and returns its entries.
-fn sample(dir: &Path) -> Vec<Entry> {
+fn write_sample_log(dir: &Path) -> Vec<Entry> {
     let mut log = Log::open_with(dir, 400).unwrap();
     let mut all = Vec::new();
     let append = |log: &mut Log, all: &mut Vec<Entry>, entries: Vec<Entry>| {
@@ -65,25 +65,25 @@ fn sample(dir: &Path) -> Vec<Entry> {
 }
 
 #[test]
-fn what_was_appended_is_there_after_reopening() {
+fn appended_entries_survive_reopening() {
     let dir = tempfile::tempdir().unwrap();
-    let all = sample(dir.path());
+    let all = write_sample_log(dir.path());
     let log = Log::open_with(dir.path(), 400).unwrap();
-    assert!(same(&read_all(&log).unwrap(), &all));
+    assert!(same_entries(&read_all(&log).unwrap(), &all));
     assert_eq!(log.last(), Some(log_id(2, 6)));
 }
 
 #[test]
 fn purging_removes_segments_and_survives_reopening() {
     let dir = tempfile::tempdir().unwrap();
-    let all = sample(dir.path());
+    let all = write_sample_log(dir.path());
     let before = segment_numbers(dir.path()).unwrap().len();
     let mut log = Log::open_with(dir.path(), 400).unwrap();
     log.purge(log_id(2, 5)).unwrap();
     assert!(segment_numbers(dir.path()).unwrap().len() < before);
     drop(log);
     let mut log = Log::open_with(dir.path(), 400).unwrap();
-    assert!(same(&read_all(&log).unwrap(), &all[6..]));
+    assert!(same_entries(&read_all(&log).unwrap(), &all[6..]));
     assert_eq!(
         (log.purged(), log.last()),
         (Some(log_id(2, 5)), Some(log_id(2, 6)))
@@ -93,13 +93,13 @@ fn purging_removes_segments_and_survives_reopening() {
     log.append(&encoded(&[entry(3, 101)])).unwrap();
     drop(log);
     let log = Log::open_with(dir.path(), 400).unwrap();
-    assert!(same(&read_all(&log).unwrap(), &[entry(3, 101)]));
+    assert!(same_entries(&read_all(&log).unwrap(), &[entry(3, 101)]));
 }
 
 #[test]
-fn a_purged_log_that_is_empty_goes_on_behind_the_purge() {
+fn fully_purged_log_continues_after_the_last_purged_entry() {
     let dir = tempfile::tempdir().unwrap();
-    sample(dir.path());
+    write_sample_log(dir.path());
     let mut log = Log::open_with(dir.path(), 400).unwrap();
     log.purge(log_id(2, 6)).unwrap();
     drop(log);
@@ -111,7 +111,7 @@ fn a_purged_log_that_is_empty_goes_on_behind_the_purge() {
 #[test]
 fn a_log_cut_at_any_byte_of_its_last_segment_is_a_clean_prefix() {
     let dir = tempfile::tempdir().unwrap();
-    let all = sample(dir.path());
+    let all = write_sample_log(dir.path());
     let last = segment_path(dir.path(), *segment_numbers(dir.path()).unwrap().last().unwrap());
     let original = std::fs::read(&last).unwrap();
     for cut in 0..original.len() {
@@ -119,7 +119,7 @@ fn a_log_cut_at_any_byte_of_its_last_segment_is_a_clean_prefix() {
         let mut log = Log::open_with(dir.path(), 400).unwrap();
         let found = read_all(&log).unwrap();
         // Cutting off a void frame restores the entries that it voided. Their removal was never acknowledged.
-        let is_prefix = found.len() <= all.len() && same(&found, &all[..found.len()]);
+        let is_prefix = found.len() <= all.len() && same_entries(&found, &all[..found.len()]);
         assert!(
             is_prefix || found.iter().all(|e| e.log_id.leader_id.term == 1),
             "cut at {cut}"
@@ -141,7 +141,7 @@ fn a_log_cut_at_any_byte_of_its_last_segment_is_a_clean_prefix() {
 #[test]
 fn a_log_cut_in_an_earlier_segment_is_refused() {
     let dir = tempfile::tempdir().unwrap();
-    sample(dir.path());
+    write_sample_log(dir.path());
     let first = segment_path(dir.path(), segment_numbers(dir.path()).unwrap()[0]);
     let original = std::fs::read(&first).unwrap();
     for cut in 0..original.len() {
@@ -159,7 +159,7 @@ fn a_log_cut_in_an_earlier_segment_is_refused() {
 #[test]
 fn any_flipped_bit_is_an_error_or_leaves_a_clean_prefix() {
     let dir = tempfile::tempdir().unwrap();
-    let all = sample(dir.path());
+    let all = write_sample_log(dir.path());
     for number in segment_numbers(dir.path()).unwrap() {
         let path = segment_path(dir.path(), number);
         let original = std::fs::read(&path).unwrap();
@@ -170,7 +170,7 @@ fn any_flipped_bit_is_an_error_or_leaves_a_clean_prefix() {
             if let Ok(log) = Log::open_with(dir.path(), 400) {
                 let found = read_all(&log).unwrap();
                 assert!(
-                    found.len() < all.len() && same(&found, &all[..found.len()]),
+                    found.len() < all.len() && same_entries(&found, &all[..found.len()]),
                     "byte {at} of segment {number}"
                 );
             }
@@ -181,9 +181,9 @@ fn any_flipped_bit_is_an_error_or_leaves_a_clean_prefix() {
 }
 
 #[test]
-fn damage_while_running_is_noticed_when_it_is_read() {
+fn damage_to_an_open_log_is_detected_on_read() {
     let dir = tempfile::tempdir().unwrap();
-    sample(dir.path());
+    write_sample_log(dir.path());
     let log = Log::open_with(dir.path(), 400).unwrap();
     let path = segment_path(dir.path(), log.segments.back().unwrap().number);
     let mut bytes = std::fs::read(&path).unwrap();
@@ -255,7 +255,7 @@ proptest! {
                 }
             }
             let expected: Vec<Entry> = model.values().cloned().collect();
-            prop_assert!(same(&read_all(&log).unwrap(), &expected));
+            prop_assert!(same_entries(&read_all(&log).unwrap(), &expected));
             prop_assert_eq!(log.last().map(|id| id.index), next.checked_sub(1));
         }
     }
@@ -265,7 +265,7 @@ proptest! {
 fn a_raised_level_survives_purges_and_locks_older_programs_out() {
     let dir = tempfile::tempdir().unwrap();
     // This is how releases without levels read the file.
-    let as_released = || read_small::<Option<LogId>>(&dir.path().join(PURGED));
+    let as_released = || read_small::<Option<LogId>>(&dir.path().join(PURGED_FILE));
     let mut log = Log::open(dir.path()).unwrap();
     log.purge(LogId::new(Default::default(), 1)).unwrap();
     assert!(as_released().is_ok());
@@ -283,7 +283,7 @@ fn a_single_controller_locks_out_older_programs_without_becoming_a_member() {
     let dir = tempfile::tempdir().unwrap();
     Log::open(dir.path()).unwrap().require_level(2).unwrap();
     // Programs of level 1 accept the version bytes 1 and 2.
-    let version = || std::fs::read(dir.path().join(PURGED)).unwrap()[0];
+    let version = || std::fs::read(dir.path().join(PURGED_FILE)).unwrap()[0];
     assert!(version() > 2);
     let mut log = Log::open(dir.path()).unwrap();
     assert_eq!(log.level(), 0);

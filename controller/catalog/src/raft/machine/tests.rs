@@ -81,7 +81,7 @@ fn entries(n: u64) -> Vec<Entry> {
 }
 
 #[tokio::test]
-async fn a_catalog_that_is_gone_or_damaged_is_rebuilt_from_its_snapshot() {
+async fn missing_or_damaged_catalog_is_rebuilt_from_its_snapshot() {
     let dir = tempfile::tempdir().unwrap();
     let (expected, at_snapshot) = {
         let mut machine = open(&dir);
@@ -127,7 +127,7 @@ async fn a_catalog_that_is_gone_or_damaged_is_rebuilt_from_its_snapshot() {
 }
 
 #[tokio::test]
-async fn a_snapshot_makes_another_node_equal() {
+async fn installed_snapshot_reproduces_the_leaders_catalog() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let mut leader = open(&from);
     leader.apply(entries(20)).await.unwrap();
@@ -180,7 +180,7 @@ async fn a_damaged_snapshot_is_refused_and_leaves_the_catalog_alone() {
 }
 
 #[tokio::test]
-async fn a_received_snapshot_survives_a_late_build_and_a_crash_before_its_installation() {
+async fn received_snapshot_survives_a_build_and_a_crash_before_install() {
     let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
     let (mut leader, mut follower) = (open(&from), open(&to));
     leader.apply(entries(20)).await.unwrap();

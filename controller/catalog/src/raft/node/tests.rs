@@ -5,7 +5,7 @@ use crate::{Reply, model::FilesSpec};
 use holdfast_core::{ClusterId, ErrorKind, HasKind as _, ManualClock, RequestId, VaultId};
 use std::sync::Arc;
 
-const WAIT: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 fn meta() -> Meta {
     Meta {
@@ -46,7 +46,7 @@ fn put_vault(n: u64) -> Command {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn founds_restarts_and_remembers() {
+async fn state_and_request_ids_survive_a_restart() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path(), SNAPSHOT_LOG_BYTES, 1_000_000).await;
     let request = RequestId::generate();
@@ -112,7 +112,7 @@ async fn another_clusters_seed_is_refused() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn snapshots_follow_the_bytes_of_the_log_and_purge_it_and_state_survives() {
+async fn log_size_triggers_a_snapshot_and_purge_without_losing_state() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path(), 100_000, 0).await;
     for n in 0..600 {
@@ -123,7 +123,7 @@ async fn snapshots_follow_the_bytes_of_the_log_and_purge_it_and_state_survives()
     }
     node.catalog()
         .raft()
-        .wait(Some(WAIT))
+        .wait(Some(TIMEOUT))
         .metrics(|metrics| metrics.purged.is_some(), "the log is purged")
         .await
         .unwrap();
@@ -142,7 +142,7 @@ async fn snapshots_follow_the_bytes_of_the_log_and_purge_it_and_state_survives()
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn refusals_come_back_as_errors_and_waiters_see_applied_entries() {
+async fn refusals_are_errors_and_waiters_see_applied_entries() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path(), SNAPSHOT_LOG_BYTES, 0).await;
     let command = Command::PutSource {
@@ -165,8 +165,8 @@ async fn refusals_come_back_as_errors_and_waiters_see_applied_entries() {
         .propose_indexed(alice(), None, put_vault(1))
         .await
         .unwrap();
-    node.catalog().wait_applied(index, WAIT).await.unwrap();
-    tokio::time::timeout(WAIT, changes.changed())
+    node.catalog().wait_applied(index, TIMEOUT).await.unwrap();
+    tokio::time::timeout(TIMEOUT, changes.changed())
         .await
         .unwrap()
         .unwrap();
@@ -186,7 +186,7 @@ async fn refusals_come_back_as_errors_and_waiters_see_applied_entries() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cleared_log_holds_nothing_of_old_entries() {
+async fn cleared_log_contains_no_data_of_old_entries() {
     let dir = tempfile::tempdir().unwrap();
     let node = start(dir.path(), SNAPSHOT_LOG_BYTES, 0).await;
     let propose = |n| node.catalog().propose_indexed(Actor::System, None, put_vault(n));
@@ -202,7 +202,7 @@ async fn a_cleared_log_holds_nothing_of_old_entries() {
     clear_log(node.catalog().raft(), index).await.unwrap();
     node.catalog()
         .raft()
-        .wait(Some(WAIT))
+        .wait(Some(TIMEOUT))
         .metrics(
             |metrics| metrics.purged.is_some_and(|last| last.index >= index),
             "the log is purged",
@@ -231,7 +231,7 @@ async fn a_panic_of_the_core_is_a_failure_and_a_shutdown_is_not() {
         } else {
             raft.shutdown().await.unwrap();
         }
-        assert_eq!(failure(raft).await.is_some(), is_panic);
+        assert_eq!(wait_for_failure(raft).await.is_some(), is_panic);
     }
 }
 
@@ -246,7 +246,7 @@ async fn a_start_does_not_wait_for_a_missing_snapshot() {
         .unwrap();
     let raft = node.catalog().raft().clone();
     clear_log(&raft, index).await.unwrap();
-    raft.wait(Some(WAIT))
+    raft.wait(Some(TIMEOUT))
         .metrics(|metrics| metrics.purged.is_some(), "a purge")
         .await
         .unwrap();
@@ -268,6 +268,6 @@ async fn a_start_does_not_wait_for_a_missing_snapshot() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(WAIT, rebuilt).await.unwrap();
+    tokio::time::timeout(TIMEOUT, rebuilt).await.unwrap();
     node.shutdown().await;
 }

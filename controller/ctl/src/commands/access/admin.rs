@@ -66,7 +66,7 @@ pub(crate) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
         }
     };
     let kit_identity = issue(&kit, KIT.parse().map_err(lift_display)?, 1)?;
-    let renewal = match control(&kit, &addresses, &kit_identity).await {
+    let renewal = match connect_for_renewal(&kit, &addresses, &kit_identity).await {
         Ok(mut control) => control
             .begin_renewal(v1::BeginRenewalRequest {})
             .await
@@ -113,7 +113,7 @@ pub(crate) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
             admin_public_keys: kit.trusted_signers().map_err(lift)?,
             ..context
         },
-        None => anew(dir, &kit, tls, addresses)?,
+        None => recreate_context(dir, &kit, tls, addresses)?,
     };
     // Save the certificate before presenting it, because the controllers then reject all older ones.
     context.save()?;
@@ -132,7 +132,7 @@ pub(crate) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
         );
         return Ok(());
     };
-    let ca_expiry = finish(&kit, &context, &renewal.issuing_ca_csr_der)
+    let ca_expiry = finish_renewal(&kit, &context, &renewal.issuing_ca_csr_der)
         .await
         .map_err(|fault| Fault {
             message: format!(
@@ -179,7 +179,11 @@ pub(crate) fn issue(kit: &RecoveryKit, name: Name, incarnation: u32) -> Result<T
 
 /// Connects for a renewal. The controllers' certificates may have expired, so no secret may be sent over this
 /// connection.
-async fn control(kit: &RecoveryKit, addresses: &[String], identity: &TlsIdentity) -> Result<Control> {
+async fn connect_for_renewal(
+    kit: &RecoveryKit,
+    addresses: &[String],
+    identity: &TlsIdentity,
+) -> Result<Control> {
     let tls = ClientTls::for_renewal(identity, kit.root.certificate()).map_err(lift)?;
     let connection = connect(addresses, &tls, &ConnectOptions::default())
         .await
@@ -213,7 +217,12 @@ fn only_admin(known: &[v1::AdminIncarnation]) -> Result<Name> {
 }
 
 /// Creates a replacement for a lost context. Its vault keys are decrypted with the kit.
-fn anew(dir: PathBuf, kit: &RecoveryKit, tls: TlsIdentity, addresses: Vec<String>) -> Result<Context> {
+fn recreate_context(
+    dir: PathBuf,
+    kit: &RecoveryKit,
+    tls: TlsIdentity,
+    addresses: Vec<String>,
+) -> Result<Context> {
     Ok(Context {
         dir,
         cluster: kit.cluster,
@@ -229,12 +238,12 @@ fn anew(dir: PathBuf, kit: &RecoveryKit, tls: TlsIdentity, addresses: Vec<String
 }
 
 /// Sends the newly signed CA to the controllers and updates the keyring. Returns the CA's expiry time.
-async fn finish(kit: &RecoveryKit, context: &Context, csr: &[u8]) -> Result<u64> {
+async fn finish_renewal(kit: &RecoveryKit, context: &Context, csr: &[u8]) -> Result<u64> {
     let issuing = kit
         .root
         .certify_issuing_ca(kit.cluster, csr, holdfast_core::now())
         .map_err(lift)?;
-    let mut control = control(kit, &context.addresses, &context.tls).await?;
+    let mut control = connect_for_renewal(kit, &context.addresses, &context.tls).await?;
     control
         .finish_renewal(v1::FinishRenewalRequest {
             issuing_ca_der: bytes_of(&issuing),
@@ -281,7 +290,7 @@ mod tests {
     use holdfast_net::pki::RootCa;
 
     #[tokio::test]
-    async fn a_foreign_kit_renews_nothing() {
+    async fn kit_of_another_cluster_is_refused() {
         let dir = tempfile::tempdir().unwrap();
         let context = context(dir.path());
         context.save().unwrap();

@@ -64,7 +64,7 @@ async fn export(cluster: &Cluster, out: Option<&Path>) -> Result<()> {
     message!("Exported {}.", count_of(records, "audit record"));
     match broken {
         None => Ok(()),
-        Some(broken) => Err(fault(ErrorKind::Findings, format!("{LIVE}: {broken}"))),
+        Some(broken) => Err(fault(ErrorKind::Findings, format!("{LIVE_LOG_NAME}: {broken}"))),
     }
 }
 
@@ -103,17 +103,17 @@ async fn write_log(cluster: &Cluster, out: impl Write) -> Result<(u64, Option<Br
     Ok((count, broken))
 }
 
-fn verify_file(path: &Path, earlier: Option<Export>) -> Result<Verified> {
+fn verify_file(path: &Path, earlier: Option<Export>) -> Result<VerificationReport> {
     let mut export = Export::open(path)?;
-    let mut check = Check::new(export.name.clone(), export.cluster(), earlier)?;
+    let mut check = ChainVerifier::new(export.name.clone(), export.cluster(), earlier)?;
     while let Some(record) = export.next_record()? {
         check.push(&record)?;
     }
     check.finish()
 }
 
-async fn verify_live(cluster: &Cluster, earlier: Option<Export>) -> Result<Verified> {
-    let mut check = Check::new(LIVE.into(), cluster.context.cluster, earlier)?;
+async fn verify_live(cluster: &Cluster, earlier: Option<Export>) -> Result<VerificationReport> {
+    let mut check = ChainVerifier::new(LIVE_LOG_NAME.into(), cluster.context.cluster, earlier)?;
     let mut log = LiveLog::open(cluster).await?;
     while let Some(record) = log.next_record().await? {
         check.push(&record)?;
@@ -122,10 +122,10 @@ async fn verify_live(cluster: &Cluster, earlier: Option<Export>) -> Result<Verif
 }
 
 /// The name of the cluster's log in messages.
-const LIVE: &str = "the cluster's audit log";
+const LIVE_LOG_NAME: &str = "the cluster's audit log";
 
 /// Verifies a log one record at a time, and compares it with an earlier export.
-struct Check {
+struct ChainVerifier {
     name: String,
     cluster: ClusterId,
     head: Head,
@@ -133,7 +133,7 @@ struct Check {
     compared: u64,
 }
 
-impl Check {
+impl ChainVerifier {
     fn new(name: String, cluster: ClusterId, earlier: Option<Export>) -> Result<Self> {
         if let Some(earlier) = earlier.as_ref().filter(|earlier| earlier.cluster() != cluster) {
             return Err(invalid(format!(
@@ -171,7 +171,7 @@ impl Check {
         Ok(())
     }
 
-    fn finish(mut self) -> Result<Verified> {
+    fn finish(mut self) -> Result<VerificationReport> {
         let name = &self.name;
         if self.head.sequence == 0 {
             // Every log starts with the record of `init`.
@@ -187,7 +187,7 @@ impl Check {
             );
             return Err(fault(ErrorKind::Findings, text));
         }
-        Ok(Verified {
+        Ok(VerificationReport {
             cluster: self.cluster,
             records: self.head.sequence,
             last_hash: hex::encode(self.head.hash),
@@ -197,7 +197,7 @@ impl Check {
 }
 
 #[derive(Serialize)]
-struct Verified {
+struct VerificationReport {
     cluster: ClusterId,
     records: u64,
     last_hash: String,
@@ -205,7 +205,7 @@ struct Verified {
     compared_records: u64,
 }
 
-impl Verified {
+impl VerificationReport {
     fn text(&self) -> String {
         let comparison = match self.compared_records {
             0 => "To detect a rewritten history, add --against with an earlier export.".to_owned(),

@@ -8,10 +8,10 @@ use serde::Serialize;
 
 const DAY: UnixMillis = 24 * 3600 * 1000;
 /// How long before expiry to warn. It leaves time to fetch the recovery kit.
-const TELL_BEFORE: UnixMillis = 30 * DAY;
+const EXPIRY_WARNING_PERIOD: UnixMillis = 30 * DAY;
 /// How long an automatic renewal may be overdue. A controller checks every minute whether its certificate is due.
-const RENEWAL_LATE: UnixMillis = DAY;
-const RENEW: &str = "holdfastctl admin renew --kit FILE";
+const RENEWAL_GRACE_PERIOD: UnixMillis = DAY;
+const RENEW_COMMAND: &str = "holdfastctl admin renew --kit FILE";
 
 /// The status of a certificate that the cluster depends on.
 #[derive(Debug, Serialize)]
@@ -50,7 +50,7 @@ impl Certificate {
         }
     }
 
-    fn needs(mut self, problem: String, next: &str) -> Self {
+    fn with_problem(mut self, problem: String, next: &str) -> Self {
         self.problem = Some(problem);
         self.next = Some(next.into());
         self
@@ -85,17 +85,17 @@ pub(crate) fn of_context(context: &Context, now: UnixMillis) -> Result<Vec<Certi
     );
     let root = Certificate::new("root-ca", "", unix_millis(ends_at(&context.root)?), now);
     Ok(vec![
-        if unix_millis(context.tls.expires_at()?) <= now + TELL_BEFORE {
+        if unix_millis(context.tls.expires_at()?) <= now + EXPIRY_WARNING_PERIOD {
             let problem = format!(
                 "{}; no command can reach the cluster once it has expired",
                 own.detail
             );
-            own.needs(
+            own.with_problem(
                 problem,
                 if context.is_user() {
                     "ask an administrator for new credentials"
                 } else {
-                    RENEW
+                    RENEW_COMMAND
                 },
             )
         } else {
@@ -116,12 +116,12 @@ pub(crate) fn of_controller(reported: Vec<v1::CertificateStatus>, now: UnixMilli
             renewal_due_at,
         } = reported;
         let certificate = Certificate::new(&kind, &name, ends_at, now);
-        if kind == "issuing-ca" && ends_at <= now + TELL_BEFORE {
+        if kind == "issuing-ca" && ends_at <= now + EXPIRY_WARNING_PERIOD {
             let problem = format!("{}; no host can connect once it has expired", certificate.detail);
-            certificate.needs(problem, RENEW)
-        } else if renewal_due_at > 0 && renewal_due_at + RENEWAL_LATE <= now {
+            certificate.with_problem(problem, RENEW_COMMAND)
+        } else if renewal_due_at > 0 && renewal_due_at + RENEWAL_GRACE_PERIOD <= now {
             let problem = format!("{}; automatic renewal is overdue", certificate.detail);
-            certificate.needs(
+            certificate.with_problem(
                 problem,
                 "check that controller's log, then restart it: systemctl restart holdfast-controller",
             )
@@ -137,7 +137,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_month_ahead_it_is_said_what_helps() {
+    fn warns_a_month_before_expiry_with_a_remedy() {
         let dir = tempfile::tempdir().unwrap();
         let context = crate::context::tests::context(dir.path());
         let end = unix_millis(context.tls.expires_at().unwrap());

@@ -14,7 +14,7 @@ use holdfast_net::{Role, client::are_loopback, durable, pki::Fingerprint, token:
 use holdfast_proto::v1;
 use serde::Serialize;
 use std::time::Duration;
-use vault::Invited;
+use vault::AgentVault;
 use zeroize::Zeroizing;
 
 /// Lifetime of a token that is used by the command that creates it.
@@ -28,7 +28,7 @@ pub(crate) async fn create(cluster: &Cluster, args: &TokenArgs) -> Result<()> {
         );
     }
     let (token, vault) = issue(cluster, args).await?;
-    hand_out(args, &token, vault.as_ref())
+    output_token(args, &token, vault.as_ref())
 }
 
 /// Returns the text of a token for an agent that joins immediately.
@@ -47,9 +47,9 @@ pub(crate) async fn for_agent(cluster: &Cluster, name: &Name) -> Result<Zeroizin
     Ok(issue(cluster, &args).await?.0.to_text())
 }
 
-async fn issue(cluster: &Cluster, args: &TokenArgs) -> Result<(JoinToken, Option<Invited>)> {
+async fn issue(cluster: &Cluster, args: &TokenArgs) -> Result<(JoinToken, Option<AgentVault>)> {
     let vault = match args.role {
-        Role::Agent => Some(vault::invite(cluster, args).await?),
+        Role::Agent => Some(vault::find_or_create(cluster, args).await?),
         Role::Controller | Role::Admin | Role::User => None,
     };
     let context = &cluster.context;
@@ -94,7 +94,7 @@ async fn issue(cluster: &Cluster, args: &TokenArgs) -> Result<(JoinToken, Option
 
 /// A new token in its JSON form. `token` is set only if the token was not written to a file.
 #[derive(Serialize)]
-struct Created<'a> {
+struct CreatedToken<'a> {
     name: &'a Name,
     role: String,
     vault: Option<&'a Name>,
@@ -106,10 +106,10 @@ struct Created<'a> {
 }
 
 /// Writes the token to the `--out` file or to standard output, with instructions for its use.
-fn hand_out(args: &TokenArgs, token: &JoinToken, vault: Option<&Invited>) -> Result<()> {
+fn output_token(args: &TokenArgs, token: &JoinToken, vault: Option<&AgentVault>) -> Result<()> {
     let text = token.to_text();
     let format = args.output.output;
-    let created = Created {
+    let created = CreatedToken {
         name: &args.name,
         role: args.role.to_string(),
         vault: vault.map(|vault| &vault.name),
@@ -124,11 +124,13 @@ fn hand_out(args: &TokenArgs, token: &JoinToken, vault: Option<&Invited>) -> Res
         _ => ("holdfast-agent", "--allow DIR"),
     };
     let until = output::short_time(token.expires_at);
-    let mut notes = vault.map(|vault| vault.in_words() + "\n").unwrap_or_default();
+    let mut notes = vault
+        .map(|vault| vault.describe_sharing() + "\n")
+        .unwrap_or_default();
     if are_loopback(&token.addresses) {
         notes.push_str(&format!(
             "The token works only on the controller's host, because it has only a loopback address. For another host, {}; then create a new token.\n",
-            crate::commands::cluster::address::HOW_TO_ADMIT_HOSTS
+            crate::commands::cluster::address::REMOTE_ACCESS_HINT
         ));
     }
     match &args.out {

@@ -13,7 +13,7 @@ use holdfast_proto::v1;
 use serde::Serialize;
 
 #[derive(Serialize)]
-struct Checked<'a> {
+struct CheckReport<'a> {
     source: &'a SourceRef,
     findings: &'a [Finding],
     recoverable: Option<&'a Recoverable>,
@@ -51,7 +51,7 @@ pub(crate) async fn run(cluster: &Cluster, source: &SourceRef, format: Format) -
     }
     let (findings, recoverable) = (&findings, recoverable.as_ref());
     output::report_as(
-        &Checked {
+        &CheckReport {
             source,
             findings,
             recoverable,

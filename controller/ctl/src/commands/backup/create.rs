@@ -1,6 +1,6 @@
 //! `backup create`: defines a file source from the command line and backs it up.
 
-use super::{Wanted, run};
+use super::{BackupTarget, run};
 use crate::{
     cli::CreateBackupArgs,
     cluster::Cluster,
@@ -10,7 +10,7 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, message};
 
-pub(in crate::commands) async fn create(cluster: &Cluster, args: &CreateBackupArgs) -> Result<()> {
+pub(crate) async fn create(cluster: &Cluster, args: &CreateBackupArgs) -> Result<()> {
     let (source, document) = (&args.source, source_document(args)?);
     let sources = apply::sources(cluster).await?;
     match sources.iter().find(|row| row.name == *source) {
@@ -29,7 +29,7 @@ pub(in crate::commands) async fn create(cluster: &Cluster, args: &CreateBackupAr
             )));
         }
     }
-    let target = Wanted {
+    let target = BackupTarget {
         source: source.clone(),
         agent: None,
     };

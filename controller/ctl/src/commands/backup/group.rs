@@ -13,11 +13,11 @@ use holdfast_proto::v1;
 use std::time::{Duration, Instant};
 
 /// Interval at which a run is polled between its jobs.
-const POLL: Duration = Duration::from_millis(250);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How long the controllers may be unavailable during `--wait`.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(180);
 /// The number of recent runs that `--wait` searches for the run it started.
-const RECENT: u32 = 16;
+const RECENT_RUNS: u32 = 16;
 
 /// Returns whether the group was created, and whether it changed.
 pub(crate) async fn put(cluster: &Cluster, document: &GroupDocument) -> Result<(bool, bool)> {
@@ -98,7 +98,7 @@ pub(crate) async fn back_up(cluster: &Cluster, name: &Name, wait: bool, format: 
                 };
                 message!("note: a run of group {name} is in progress; this one starts when it finishes");
                 follow(cluster, name, other.number).await?;
-                tokio::time::sleep(POLL).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
             Err(fault) => return Err(fault),
         }
@@ -157,7 +157,7 @@ async fn follow(cluster: &Cluster, name: &Name, number: u64) -> Result<GroupRunR
             if let Some(id) = current.and_then(|member| member.job) {
                 job::follow(cluster, id).await?;
             }
-            tokio::time::sleep(POLL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     };
     tokio::select! {
@@ -174,7 +174,7 @@ async fn follow(cluster: &Cluster, name: &Name, number: u64) -> Result<GroupRunR
 async fn recent_runs(cluster: &Cluster, name: &Name) -> Result<Vec<GroupRunRow>> {
     let request = v1::ListGroupRunsRequest {
         group: name.to_string(),
-        limit: RECENT,
+        limit: RECENT_RUNS,
         include_expired: true,
         ..v1::ListGroupRunsRequest::default()
     };
@@ -194,7 +194,7 @@ async fn recent_runs(cluster: &Cluster, name: &Name) -> Result<Vec<GroupRunRow>>
                     .collect();
             }
             Err(fault) if fault.kind.is_transient() && began.elapsed() < RETRY_TIMEOUT => {
-                tokio::time::sleep(POLL).await
+                tokio::time::sleep(POLL_INTERVAL).await
             }
             Err(fault) => return Err(fault),
         }

@@ -16,11 +16,11 @@ use serde::Serialize;
 use std::time::{Duration, Instant};
 
 /// How long the cluster may be unreachable while a job is watched. A controller restart takes only seconds.
-const PATIENCE: Duration = Duration::from_secs(180);
+const RECONNECT_TIMEOUT: Duration = Duration::from_secs(180);
 /// How long a job may wait for its agent before the user is notified.
-const QUEUED_PATIENCE: Duration = Duration::from_secs(3);
+const QUEUED_NOTICE_DELAY: Duration = Duration::from_secs(3);
 /// Delay before the watch stream is reopened.
-const PAUSE: Duration = Duration::from_millis(500);
+const RECONNECT_DELAY: Duration = Duration::from_millis(500);
 
 #[derive(Serialize)]
 struct Cancelled {
@@ -78,28 +78,28 @@ async fn follow_uninterrupted(cluster: &Cluster, job: JobId) -> Result<JobRow> {
     let progress = Progress::new();
     let mut last_update = Instant::now();
     loop {
-        match one_stream(cluster, job, &progress, &mut last_update).await {
+        match watch_once(cluster, job, &progress, &mut last_update).await {
             Ok(Some(finished)) => return Ok(finished),
             // The server closed the stream or the connection broke. It may come back.
             Ok(None) => {}
-            Err(fault) if fault.kind.is_transient() && last_update.elapsed() < PATIENCE => {
+            Err(fault) if fault.kind.is_transient() && last_update.elapsed() < RECONNECT_TIMEOUT => {
                 tracing::debug!(%fault, "lost the connection while watching the job");
             }
             Err(fault) => return Err(fault),
         }
-        if last_update.elapsed() >= PATIENCE {
+        if last_update.elapsed() >= RECONNECT_TIMEOUT {
             return Err(fault(
                 ErrorKind::Unavailable,
-                format!("no update on job {job} for {} s", PATIENCE.as_secs()),
+                format!("no update on job {job} for {} s", RECONNECT_TIMEOUT.as_secs()),
             )
             .with_hint(format!("holdfastctl job watch {job}")));
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(RECONNECT_DELAY).await;
     }
 }
 
 /// Reads one watch stream. Returns the job if it finished, or `None` if the stream ended first.
-async fn one_stream(
+async fn watch_once(
     cluster: &Cluster,
     job: JobId,
     progress: &Progress,
@@ -115,7 +115,7 @@ async fn one_stream(
     loop {
         let message = match queued_job.take() {
             None => stream.message().await?,
-            Some(row) => match tokio::time::timeout(QUEUED_PATIENCE, stream.message()).await {
+            Some(row) => match tokio::time::timeout(QUEUED_NOTICE_DELAY, stream.message()).await {
                 Ok(message) => message?,
                 Err(_) => {
                     message!(
@@ -292,13 +292,13 @@ mod tests {
         JobRow::try_from(job).unwrap()
     }
 
-    fn ended(state: &str, error_kind: &str) -> Result<()> {
+    fn outcome_of(state: &str, error_kind: &str) -> Result<()> {
         outcome(&row(state, error_kind))
     }
 
     #[test]
-    fn ends_become_exit_codes() {
-        assert!(ended("succeeded", "").is_ok());
+    fn final_states_map_to_exit_codes() {
+        assert!(outcome_of("succeeded", "").is_ok());
         for (state, kind, code) in [
             ("partial", "", 3),
             ("failed", "not-found", 10),
@@ -308,7 +308,7 @@ mod tests {
             ("cancelled", "", 130),
             ("interrupted", "", 130),
         ] {
-            let fault = ended(state, kind).unwrap_err();
+            let fault = outcome_of(state, kind).unwrap_err();
             assert_eq!(fault.kind.exit_code(), code, "{state} {kind}");
             assert!(fault.hint.is_some());
         }

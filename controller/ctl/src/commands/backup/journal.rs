@@ -10,14 +10,14 @@ use holdfast_proto::v1;
 use serde::Serialize;
 
 #[derive(Serialize)]
-struct GivenUp<'a> {
+struct GiveUpReport<'a> {
     source: &'a SourceRef,
     agent: &'a Name,
     outcome: &'static str,
 }
 
 #[derive(Serialize)]
-struct Reset<'a> {
+struct ResetReport<'a> {
     source: &'a SourceRef,
     generation: u64,
 }
@@ -45,7 +45,7 @@ pub(crate) async fn reset(
     );
     if !with_backup {
         report_as(
-            &Reset {
+            &ResetReport {
                 source: &source,
                 generation,
             },
@@ -56,7 +56,7 @@ pub(crate) async fn reset(
         return Ok(());
     }
     message!("{done}");
-    let target = super::Wanted { source, agent: None };
+    let target = super::BackupTarget { source, agent: None };
     super::run(cluster, &target, true, format)
         .await
         .inspect_err(|_| message!("note: the journal was reset, but {next}"))
@@ -79,7 +79,7 @@ pub(crate) async fn give_up(
         async move { control.give_up_tail(request).await }
     })
     .await?;
-    let report = GivenUp {
+    let report = GiveUpReport {
         source,
         agent,
         outcome: "given-up",

@@ -4,7 +4,7 @@ use crate::{
     cluster::{Cluster, request_id, retry, wire_source},
     error::Result,
     output::{self, Format, report_as},
-    rows::FateRow,
+    rows::RetentionRow,
 };
 use holdfast_core::{SourceRef, message};
 use holdfast_proto::v1;
@@ -16,8 +16,8 @@ pub(crate) async fn plan(cluster: &Cluster, source: &SourceRef, format: Format) 
         source: Some(wire_source(source)),
     };
     let answer = cluster.control().plan_retention(request).await?.into_inner();
-    let rows = answer.snapshots.into_iter().map(FateRow::try_from);
-    let rows: Vec<FateRow> = rows.collect::<Result<_>>()?;
+    let rows = answer.snapshots.into_iter().map(RetentionRow::try_from);
+    let rows: Vec<RetentionRow> = rows.collect::<Result<_>>()?;
     output::print(&output::rows(&rows, format)?)?;
     if matches!(format, Format::Table | Format::Wide) {
         let to_delete = rows.iter().filter(|row| row.goes).count();
@@ -32,7 +32,7 @@ pub(crate) async fn plan(cluster: &Cluster, source: &SourceRef, format: Format) 
 
 /// The result of `retention accept`.
 #[derive(Serialize)]
-struct Accepted<'s> {
+struct AcceptResult<'s> {
     source: &'s SourceRef,
     was_in_doubt: bool,
 }
@@ -49,7 +49,7 @@ pub(crate) async fn accept(cluster: &Cluster, source: &SourceRef, format: Format
     })
     .await?
     .into_inner();
-    let accepted = Accepted {
+    let accepted = AcceptResult {
         source,
         was_in_doubt: answer.was_in_doubt,
     };

@@ -9,16 +9,19 @@ use holdfast_core::message;
 use std::collections::BTreeMap;
 
 /// Number of recent snapshots to fetch; enough to include the new snapshot's predecessors.
-const LOOKED_AT: u32 = 50;
+const RECENT_SNAPSHOTS: u32 = 50;
 /// Maximum number of problems, and of paths or patterns on one line. `describe snapshots` lists all of them.
-const LISTED: usize = 5;
+const LISTED_MAX: usize = 5;
 
 /// Prints the notes on standard error. The backup has already finished, so errors here are ignored.
 pub(super) async fn print(cluster: &Cluster, job: &JobRow) {
     let Some(id) = job.snapshot.filter(|_| job.kind == "backup") else {
         return;
     };
-    let newest = match cluster.newest_snapshots(Some(&job.source), LOOKED_AT).await {
+    let newest = match cluster
+        .newest_snapshots(Some(&job.source), RECENT_SNAPSHOTS)
+        .await
+    {
         Ok(newest) => newest,
         Err(fault) => return tracing::debug!(%fault, "cannot read the new snapshot's details"),
     };
@@ -51,7 +54,7 @@ pub(super) async fn print(cluster: &Cluster, job: &JobRow) {
 /// Formats the snapshot's failed paths, omitted paths and unused exclude patterns. A pattern that was already unused in
 /// the previous snapshot is skipped, because a mistake rarely stays uncorrected for long.
 fn lines(snapshot: &SnapshotRow, previous: Option<&SnapshotRow>) -> Vec<String> {
-    let problems = snapshot.problems.iter().take(LISTED);
+    let problems = snapshot.problems.iter().take(LISTED_MAX);
     let mut lines: Vec<String> = problems
         .map(|ProblemRow { path, reason, .. }| format!("FAILED {path}: {reason}"))
         .collect();
@@ -60,7 +63,10 @@ fn lines(snapshot: &SnapshotRow, previous: Option<&SnapshotRow>) -> Vec<String> 
         left_out.entry(reason).or_default().push(path);
     }
     for (reason, paths) in left_out {
-        lines.push(format!("note: not in the snapshot: {}: {reason}", some(&paths)));
+        lines.push(format!(
+            "note: not in the snapshot: {}: {reason}",
+            abbreviated_list(&paths)
+        ));
     }
     let previously_unused = previous
         .map(|previous| &previous.unused_excludes[..])
@@ -73,15 +79,15 @@ fn lines(snapshot: &SnapshotRow, previous: Option<&SnapshotRow>) -> Vec<String> 
     if !patterns.is_empty() {
         lines.push(format!(
             "note: exclude patterns that matched nothing: {}",
-            some(&patterns)
+            abbreviated_list(&patterns)
         ));
     }
     lines
 }
 
-fn some(all: &[&str]) -> String {
-    let listed = all[..all.len().min(LISTED)].join(", ");
-    match all.len().saturating_sub(LISTED) {
+fn abbreviated_list(all: &[&str]) -> String {
+    let listed = all[..all.len().min(LISTED_MAX)].join(", ");
+    match all.len().saturating_sub(LISTED_MAX) {
         0 => listed,
         more => format!("{listed}, and {more} more"),
     }
@@ -93,7 +99,7 @@ mod tests {
     use crate::rows::tests::snapshot;
 
     #[test]
-    fn what_is_not_in_a_snapshot_is_named() {
+    fn omitted_paths_and_unused_patterns_are_listed() {
         let mut current = snapshot(2);
         let mount = |path: String| ProblemRow {
             path,

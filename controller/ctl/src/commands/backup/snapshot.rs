@@ -13,7 +13,7 @@ use serde::Serialize;
 
 /// The result of deleting or undeleting a snapshot.
 #[derive(Serialize)]
-struct Changed {
+struct StateChange {
     snapshot: SnapshotId,
     state: &'static str,
     /// The time until which the deletion can be undone.
@@ -21,7 +21,7 @@ struct Changed {
 }
 
 pub(crate) async fn delete(cluster: &Cluster, text: &str, format: Format) -> Result<()> {
-    let snapshot = named(cluster, text).await?;
+    let snapshot = resolve_snapshot(cluster, text).await?;
     let request = v1::DeleteSnapshotRequest {
         request_id: request_id(),
         snapshot: bytes_of(snapshot.as_bytes()),
@@ -32,7 +32,7 @@ pub(crate) async fn delete(cluster: &Cluster, text: &str, format: Format) -> Res
     })
     .await?
     .into_inner();
-    let changed = Changed {
+    let changed = StateChange {
         snapshot,
         state: "deleted",
         undo_until: time(answer.undo_until),
@@ -46,7 +46,7 @@ pub(crate) async fn delete(cluster: &Cluster, text: &str, format: Format) -> Res
 }
 
 pub(crate) async fn undelete(cluster: &Cluster, text: &str, format: Format) -> Result<()> {
-    let snapshot = named(cluster, text).await?;
+    let snapshot = resolve_snapshot(cluster, text).await?;
     let request = v1::UndeleteSnapshotRequest {
         request_id: request_id(),
         snapshot: bytes_of(snapshot.as_bytes()),
@@ -56,7 +56,7 @@ pub(crate) async fn undelete(cluster: &Cluster, text: &str, format: Format) -> R
         async move { control.undelete_snapshot(request).await }
     })
     .await?;
-    let changed = Changed {
+    let changed = StateChange {
         snapshot,
         state: "visible",
         undo_until: None,
@@ -69,17 +69,17 @@ pub(crate) async fn undelete(cluster: &Cluster, text: &str, format: Format) -> R
 /// The reason and expiry time of a hold on a snapshot. An empty reason releases the hold.
 #[derive(Default)]
 pub(crate) struct Hold {
-    pub(super) reason: String,
-    pub(super) until: Option<u64>,
+    pub(crate) reason: String,
+    pub(crate) until: Option<u64>,
 }
 
 /// Parses the value of `--until`.
-pub(crate) fn end_of_hold(text: &str) -> Result<u64> {
-    time_of("--until", text)
+pub(crate) fn parse_hold_expiry(text: &str) -> Result<u64> {
+    parse_time_option("--until", text)
 }
 
 /// Parses the value of a time option into Unix milliseconds.
-pub(crate) fn time_of(option: &str, text: &str) -> Result<u64> {
+pub(crate) fn parse_time_option(option: &str, text: &str) -> Result<u64> {
     match parse_at(text) {
         Ok(At::Time(millis)) => Ok(millis),
         Err(fault) if lacks_zone(text) => Err(fault),
@@ -90,14 +90,14 @@ pub(crate) fn time_of(option: &str, text: &str) -> Result<u64> {
 
 /// The result of placing or releasing a hold.
 #[derive(Serialize)]
-struct Held<'h> {
+struct HoldResult<'h> {
     snapshot: SnapshotId,
     hold: Option<&'h str>,
     until: Option<String>,
 }
 
 pub(crate) async fn hold(cluster: &Cluster, text: &str, hold: &Hold, format: Format) -> Result<()> {
-    let snapshot = named(cluster, text).await?;
+    let snapshot = resolve_snapshot(cluster, text).await?;
     let until = hold.until.unwrap_or_default();
     let request = v1::HoldSnapshotRequest {
         request_id: request_id(),
@@ -110,7 +110,7 @@ pub(crate) async fn hold(cluster: &Cluster, text: &str, hold: &Hold, format: For
         async move { control.hold_snapshot(request).await }
     })
     .await?;
-    let held = Held {
+    let held = HoldResult {
         snapshot,
         hold: Some(hold.reason.as_str()).filter(|reason| !reason.is_empty()),
         until: time(until),
@@ -124,7 +124,7 @@ pub(crate) async fn hold(cluster: &Cluster, text: &str, hold: &Hold, format: For
 
 /// Resolves `text` to a snapshot ID. If `text` also names a source, the snapshot must belong to it, which catches a
 /// typing error in either part.
-async fn named(cluster: &Cluster, text: &str) -> Result<SnapshotId> {
+async fn resolve_snapshot(cluster: &Cluster, text: &str) -> Result<SnapshotId> {
     let (source, snapshot) = resolve_id(cluster, text).await?;
     if let Some(source) = source {
         let found = cluster.snapshot(snapshot).await?;

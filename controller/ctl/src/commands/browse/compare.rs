@@ -4,7 +4,7 @@ mod secrets;
 mod text;
 
 use super::{
-    gather::{Gathered, bounded},
+    gather::{Collector, bounded},
     kind_and_size, modified_at,
 };
 use crate::{
@@ -40,8 +40,8 @@ struct DifferenceRow {
     path_hex: Option<String>,
     /// The attributes that changed: type, content, mode, owner or mtime.
     changed: Vec<&'static str>,
-    before: Option<State>,
-    after: Option<State>,
+    before: Option<EntryState>,
+    after: Option<EntryState>,
     /// The changed lines, with `--text`.
     #[serde(skip_serializing_if = "String::is_empty")]
     text: String,
@@ -49,7 +49,7 @@ struct DifferenceRow {
 
 /// The attributes of an entry in one of the snapshots.
 #[derive(Debug, Serialize)]
-struct State {
+struct EntryState {
     #[serde(rename = "type")]
     kind: &'static str,
     mode: String,
@@ -59,7 +59,7 @@ struct State {
     modified_at: String,
 }
 
-impl From<&Entry> for State {
+impl From<&Entry> for EntryState {
     fn from(entry: &Entry) -> Self {
         let (kind, size) = kind_and_size(&entry.kind);
         Self {
@@ -83,7 +83,7 @@ impl From<Difference> for DifferenceRow {
                 path_hex: output::path_hex(&path),
                 changed: Vec::new(),
                 before: None,
-                after: Some(State::from(&entry)),
+                after: Some(EntryState::from(&entry)),
             },
             Difference::Removed(TreeEntry { path, entry }) => Self {
                 text: String::new(),
@@ -91,7 +91,7 @@ impl From<Difference> for DifferenceRow {
                 path: shown(&path),
                 path_hex: output::path_hex(&path),
                 changed: Vec::new(),
-                before: Some(State::from(&entry)),
+                before: Some(EntryState::from(&entry)),
                 after: None,
             },
             Difference::Changed {
@@ -104,15 +104,15 @@ impl From<Difference> for DifferenceRow {
                 change: "changed",
                 path: shown(&path),
                 path_hex: output::path_hex(&path),
-                changed: respects(change),
-                before: Some(State::from(&before)),
-                after: Some(State::from(&after)),
+                changed: changed_attributes(change),
+                before: Some(EntryState::from(&before)),
+                after: Some(EntryState::from(&after)),
             },
         }
     }
 }
 
-fn respects(change: Change) -> Vec<&'static str> {
+fn changed_attributes(change: Change) -> Vec<&'static str> {
     let Change {
         kind,
         content,
@@ -143,7 +143,7 @@ impl Row for DifferenceRow {
     }
 
     fn cells(&self) -> Vec<String> {
-        let size = |state: &Option<State>| {
+        let size = |state: &Option<EntryState>| {
             state
                 .as_ref()
                 .map_or_else(|| "-".into(), |s| output::bytes(s.size))
@@ -172,7 +172,7 @@ pub(crate) async fn run(
     let after = opener
         .open(&cluster.resolve_to(Purpose::Examine, after, false).await?)
         .await?;
-    let found = Gathered::new();
+    let found = Collector::new();
     let rows = match text {
         None => {
             let mut sink = found.sink();
@@ -207,7 +207,7 @@ async fn rows_with_text(
     after: &Snapshot,
     options: TextOptions,
 ) -> Result<Vec<DifferenceRow>> {
-    let found = Gathered::new();
+    let found = Collector::new();
     compare(before, after, found.sink()).await.map_err(lift)?;
     let (mut rows, mut total) = (Vec::new(), 0);
     for difference in bounded(found.take(), "differences")? {

@@ -9,9 +9,9 @@ use std::{ops::ControlFlow, sync::Arc};
 const LISTED_MAX: usize = 2_000_000;
 
 /// The items collected so far.
-pub(super) struct Gathered<T>(Arc<Mutex<Vec<T>>>);
+pub(super) struct Collector<T>(Arc<Mutex<Vec<T>>>);
 
-impl<T: Send + 'static> Gathered<T> {
+impl<T: Send + 'static> Collector<T> {
     pub(super) fn new() -> Self {
         Self(Arc::default())
     }

@@ -14,11 +14,11 @@ use serde::Serialize;
 use std::net::SocketAddr;
 
 /// Instructions for making a controller that listens on loopback reachable from other hosts.
-pub(crate) const HOW_TO_ADMIT_HOSTS: &str = "set `listen = \"0.0.0.0:PORT\"` in controller.toml with the current port, restart the controller, and run \
+pub(crate) const REMOTE_ACCESS_HINT: &str = "set `listen = \"0.0.0.0:PORT\"` in controller.toml with the current port, restart the controller, and run \
          `holdfastctl address add HOST:PORT`";
 
 #[derive(Serialize)]
-struct Told {
+struct AdvertisedAddresses {
     addresses: Vec<String>,
 }
 
@@ -36,9 +36,9 @@ pub(crate) async fn run(cluster: &Cluster, command: AddressCommand) -> Result<()
             (addresses, output.output)
         }
         AddressCommand::Remove { address, output } => (put(cluster, address, true).await?, output.output),
-        AddressCommand::List(output) => (status::ask(cluster).await?.addresses, output.output),
+        AddressCommand::List(output) => (status::fetch(cluster).await?.addresses, output.output),
     };
-    let advertised = Told { addresses };
+    let advertised = AdvertisedAddresses { addresses };
     output::report_as(&advertised, format, || match format {
         Format::Name => advertised
             .addresses
@@ -58,7 +58,7 @@ pub(crate) async fn advertise_host_name(cluster: &Cluster) -> Result<()> {
     let is_named =
         |address: &String| address.parse::<SocketAddr>().is_err() && !address.starts_with("localhost:");
     if let Some(address) = cluster.addresses.in_order().into_iter().next().filter(is_named)
-        && status::ask(cluster).await?.addresses.is_empty()
+        && status::fetch(cluster).await?.addresses.is_empty()
     {
         put(cluster, address.clone(), false).await?;
         message!("note: advertised {address}, so that the controller's certificate is valid for it");

@@ -19,19 +19,19 @@ use holdfast_net::{
     kit::RecoveryKit,
 };
 use holdfast_proto::v1::{self, failover_service_client::FailoverServiceClient};
-use holdfast_restore::{Cause, Recovery};
+use holdfast_restore::{Cause, OfflineRepository};
 use holdfast_store::{Area, ObjectKind, ObjectName, Store};
 use std::{collections::BTreeSet, sync::Arc, time::Duration};
 use tokio::time::{Instant, sleep};
 
 /// Number of concurrent uploads. Each holds one object in memory.
-const TRANSFERS: usize = 2;
+const CONCURRENT_UPLOADS: usize = 2;
 /// How long an import waits for running backups to finish.
-const QUIET_TIMEOUT: Duration = Duration::from_secs(600);
-const QUIET_POLL: Duration = Duration::from_secs(2);
+const IDLE_WAIT_TIMEOUT: Duration = Duration::from_secs(600);
+const IDLE_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A former member's store whose objects were uploaded.
-struct Uploaded<'a> {
+struct UploadedStore<'a> {
     name: &'a Name,
     path: &'a str,
     store: Arc<dyn Store>,
@@ -76,7 +76,7 @@ pub(super) async fn resolve_former_members(cluster: &Cluster, args: &FormerMembe
         return Ok(Resolved::Nothing);
     }
     if !named.iter().any(|name| is_former(name)) {
-        return Err(fault(ErrorKind::Conflict, unresolved(&before.members)));
+        return Err(fault(ErrorKind::Conflict, unresolved_message(&before.members)));
     }
     check_stopped(cluster, &before).await?;
     let lost: Vec<&str> = args
@@ -120,7 +120,7 @@ pub(super) async fn resolve_former_members(cluster: &Cluster, args: &FormerMembe
     }
     let after = list(cluster).await?.members;
     if !after.is_empty() {
-        message!("Next: {}.", unresolved(&after));
+        message!("Next: {}.", unresolved_message(&after));
         return Ok(Resolved::Some);
     }
     message!("All former members are resolved. Retention and garbage collection have resumed.");
@@ -150,7 +150,7 @@ async fn resolve(cluster: &Cluster, name: &str, store: &[u8], reopen: bool) -> R
     Ok(())
 }
 
-fn unresolved(members: &[v1::FormerMember]) -> String {
+fn unresolved_message(members: &[v1::FormerMember]) -> String {
     let names: Vec<&str> = members.iter().map(|member| member.name.as_str()).collect();
     format!(
         "the former members {} must be imported with `--import NAME=STORE --kit FILE`, or declared lost with `--lost NAME`",
@@ -213,7 +213,9 @@ async fn open(kit: &RecoveryKit, name: &Name, path: &str, generation: u64) -> Re
             .map(|hint| hint.replace("as --from", &format!("as {option}"))),
         ..fault
     })?;
-    let keys = Recovery::open_keys(Arc::clone(&store), kit).await.map_err(lift)?;
+    let keys = OfflineRepository::open_keys(Arc::clone(&store), kit)
+        .await
+        .map_err(lift)?;
     if keys.catalog_time().is_none() {
         let text = format!("{path} contains no catalog copy that this kit opens");
         return Err(fault(ErrorKind::NotFound, text).with_hint(format!("specify the store of {name}")));
@@ -230,7 +232,7 @@ async fn upload<'a>(
     store: Arc<dyn Store>,
     name: &'a Name,
     path: &'a str,
-) -> Result<Uploaded<'a>> {
+) -> Result<UploadedStore<'a>> {
     let (mut roots, mut sent) = (BTreeSet::new(), 0);
     for area in [Area::Packs, Area::Roots] {
         let mut after = None;
@@ -258,14 +260,14 @@ async fn upload<'a>(
                 sends.push(send(cluster, &*store, &listed.name));
             }
             let lens: Vec<u64> = stream::iter(sends)
-                .buffer_unordered(TRANSFERS)
+                .buffer_unordered(CONCURRENT_UPLOADS)
                 .try_collect()
                 .await?;
             sent += lens.iter().sum::<u64>();
         }
     }
     message!("{name}: uploaded {}", output::bytes(sent));
-    Ok(Uploaded {
+    Ok(UploadedStore {
         name,
         path,
         store,
@@ -296,9 +298,11 @@ async fn send(cluster: &Cluster, store: &dyn Store, name: &ObjectName) -> Result
 
 /// Adds the uploaded roots to the catalog, and fails if any of them is not imported. Returns the sources whose policies
 /// retain less than the former member's.
-async fn merge(cluster: &Cluster, kit: &RecoveryKit, from: &Uploaded<'_>) -> Result<Vec<String>> {
-    let Uploaded { name, path, .. } = from;
-    let recovery = Recovery::open(Arc::clone(&from.store), kit).await.map_err(lift)?;
+async fn merge(cluster: &Cluster, kit: &RecoveryKit, from: &UploadedStore<'_>) -> Result<Vec<String>> {
+    let UploadedStore { name, path, .. } = from;
+    let recovery = OfflineRepository::open(Arc::clone(&from.store), kit)
+        .await
+        .map_err(lift)?;
     let refused = recovery.refused();
     if refused.iter().any(|refused| refused.cause == Cause::Unreadable) {
         recover::findings::verdict(refused, &Default::default())?;
@@ -376,7 +380,7 @@ async fn divergent_wal(cluster: &Cluster) -> Result<u64> {
 
 /// Runs a takeover, retrying while backups are running, because the catalog refuses it until they finish.
 async fn take_over(cluster: &Cluster, parts: Vec<v1::TakeOverRequest>) -> Result<v1::TakeOverResponse> {
-    let (deadline, mut is_waiting) = (Instant::now() + QUIET_TIMEOUT, false);
+    let (deadline, mut is_waiting) = (Instant::now() + IDLE_WAIT_TIMEOUT, false);
     loop {
         let attempt = retry(|| async { cluster.control().take_over(stream::iter(parts.clone())).await });
         match attempt.await {
@@ -388,7 +392,7 @@ async fn take_over(cluster: &Cluster, parts: Vec<v1::TakeOverRequest>) -> Result
                 if !std::mem::replace(&mut is_waiting, true) {
                     message!("Waiting for running backups to finish.");
                 }
-                sleep(QUIET_POLL).await;
+                sleep(IDLE_POLL_INTERVAL).await;
             }
             outcome => return Ok(outcome?.into_inner()),
         }

@@ -57,7 +57,7 @@ pub(super) async fn fail_over(dir: PathBuf, site: &Name, args: &ForceArgs) -> Re
     }
 
     let previews = join_all(known.iter().map(|address| preview(&addresses, address, &tls))).await;
-    let (address, survivor) = choose(site, known.iter().zip(previews).collect())?;
+    let (address, survivor) = choose_survivor(site, known.iter().zip(previews).collect())?;
     let replaced = newest_seen().max(args.after_generation.unwrap_or(0));
     if survivor.is_forced && survivor.generation < replaced {
         let text = format!(
@@ -152,7 +152,10 @@ async fn preview(all: &Addresses, address: &str, tls: &ClientTls) -> Result<Prev
 }
 
 /// Chooses the most up-to-date controller at the site. Refuses if any controller reports a quorum.
-fn choose<'a>(site: &Name, previews: Vec<(&'a String, Result<Preview>)>) -> Result<(&'a String, Preview)> {
+fn choose_survivor<'a>(
+    site: &Name,
+    previews: Vec<(&'a String, Result<Preview>)>,
+) -> Result<(&'a String, Preview)> {
     let (mut answers, mut others) = (Vec::new(), Vec::new());
     for (address, preview) in previews {
         match preview {

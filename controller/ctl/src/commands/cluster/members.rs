@@ -34,7 +34,7 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, command: ClusterCommand) ->
     let format = match command {
         ClusterCommand::SetAddress(args) => args.output.output,
         ClusterCommand::Status(output) => {
-            return crate::commands::status::of_controllers(cluster, output.output).await;
+            return crate::commands::status::print_controllers(cluster, output.output).await;
         }
         ClusterCommand::Members(output) => output.output,
         ClusterCommand::Upgrade(output) => return upgrade(cluster, output.output).await,

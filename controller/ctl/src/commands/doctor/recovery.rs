@@ -15,7 +15,7 @@ use holdfast_proto::v1;
 use std::path::Path;
 
 /// Checks that the store has all objects that an offline restore needs.
-pub(super) async fn store(cluster: &Cluster, checks: &mut Checks) {
+pub(super) async fn check_store(cluster: &Cluster, checks: &mut Checks) {
     const CHECK: &str = "recovery";
     let response = match cluster
         .control()
@@ -37,7 +37,7 @@ pub(super) async fn store(cluster: &Cluster, checks: &mut Checks) {
         }
     };
     if !response.repaired.is_empty() {
-        checks.bad(
+        checks.fail(
             CHECK,
             format!(
                 "missing or corrupt in the store, and now repaired: {}",
@@ -47,7 +47,7 @@ pub(super) async fn store(cluster: &Cluster, checks: &mut Checks) {
         );
     }
     if response.roots_missing > 0 || response.packs_missing > 0 {
-        checks.bad(
+        checks.fail(
             CHECK,
             format!(
                 "the store is missing {} and {}",
@@ -57,7 +57,7 @@ pub(super) async fn store(cluster: &Cluster, checks: &mut Checks) {
             "holdfastctl verify",
         );
     } else {
-        checks.good(
+        checks.pass(
             CHECK,
             "the store has every root object and pack in the catalog, and two copies of the keys and the catalog",
         );
@@ -65,9 +65,9 @@ pub(super) async fn store(cluster: &Cluster, checks: &mut Checks) {
 }
 
 /// Checks that the recovery kit decrypts the keys of every vault.
-pub(super) async fn kit(cluster: &Cluster, path: &Path, checks: &mut Checks) {
+pub(super) async fn check_kit(cluster: &Cluster, path: &Path, checks: &mut Checks) {
     match open_vaults(cluster, path).await {
-        Ok(count) => checks.good("recovery kit", format!("decrypts every vault ({count})")),
+        Ok(count) => checks.pass("recovery kit", format!("decrypts every vault ({count})")),
         Err(fault) => checks.fault(
             "recovery kit",
             &fault,

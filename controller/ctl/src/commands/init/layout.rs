@@ -45,8 +45,8 @@ impl Layout {
         };
         if layout.config().exists() {
             // An existing configuration is not changed, so the identity must be stored where it specifies.
-            layout.identity =
-                identity_in(&layout.config()).unwrap_or_else(|| layout.config_dir.join("identity"));
+            layout.identity = configured_identity_dir(&layout.config())
+                .unwrap_or_else(|| layout.config_dir.join("identity"));
         }
         Ok(layout)
     }
@@ -62,7 +62,7 @@ impl Layout {
         if !config.exists() {
             return Ok(self.state_dir.join("store"));
         }
-        let path = table_in(&config)
+        let path = read_config(&config)
             .and_then(|table| Some(PathBuf::from(table.get("store")?.get(0)?.get("path")?.as_str()?)));
         path.filter(|path| path.is_absolute()).ok_or_else(|| {
             invalid(format!(
@@ -73,8 +73,8 @@ impl Layout {
     }
 
     /// Makes the service's user the owner of a store that root has just filled.
-    pub(crate) fn give_store_to_service(&self, store: &Path) -> Result<()> {
-        if !self.is_of_service() {
+    pub(crate) fn chown_store_to_service(&self, store: &Path) -> Result<()> {
+        if !self.is_for_service() {
             return Ok(());
         }
         let Some((uid, gid)) = service_account()? else {
@@ -102,7 +102,7 @@ impl Layout {
     }
 
     /// Whether this is the layout of the packaged systemd unit.
-    pub(super) fn is_of_service(&self) -> bool {
+    pub(super) fn is_for_service(&self) -> bool {
         self.config_dir == Path::new(SERVICE_CONFIG_DIR)
     }
 
@@ -111,7 +111,7 @@ impl Layout {
         let dir = &self.config_dir;
         let is_new = !dir.exists();
         fs::create_dir_all(dir).map_err(io(format!("create {}", dir.display())))?;
-        if is_new && self.is_of_service() {
+        if is_new && self.is_for_service() {
             fs::set_permissions(dir, fs::Permissions::from_mode(0o755))
                 .map_err(io(format!("set the mode of {}", dir.display())))?;
         }
@@ -120,7 +120,7 @@ impl Layout {
 
     /// Makes the service's user the owner of the files that it must read and write. Returns whether that user exists.
     /// The unit also assigns the state directory to the user when it first starts.
-    pub(super) fn give_to_service(&self) -> Result<bool> {
+    pub(super) fn chown_to_service(&self) -> Result<bool> {
         let Some((uid, gid)) = service_account()? else {
             return Ok(false);
         };
@@ -150,14 +150,14 @@ fn service_account() -> Result<Option<(u32, u32)>> {
     Ok(number(Accounts::USERS)?.zip(number(Accounts::GROUPS)?))
 }
 
-fn table_in(config: &Path) -> Option<toml::Table> {
+fn read_config(config: &Path) -> Option<toml::Table> {
     let bytes = durable::read(config, CONFIG_MAX).ok()?;
     std::str::from_utf8(&bytes).ok()?.parse().ok()
 }
 
 /// Returns the `identity_dir` of a configuration file.
-fn identity_in(config: &Path) -> Option<PathBuf> {
-    let table = table_in(config)?;
+fn configured_identity_dir(config: &Path) -> Option<PathBuf> {
+    let table = read_config(config)?;
     let dir = PathBuf::from(table.get("identity_dir")?.as_str()?);
     dir.is_absolute().then_some(dir)
 }
@@ -167,13 +167,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_services_state_lies_where_it_may_write() {
+    fn service_layout_matches_the_systemd_unit() {
         let layout = Layout {
             config_dir: SERVICE_CONFIG_DIR.into(),
             state_dir: SERVICE_STATE_DIR.into(),
             identity: PathBuf::new(),
         };
-        assert!(layout.is_of_service());
+        assert!(layout.is_for_service());
         let unit = include_str!("../../../../../deploy/systemd/holdfast-controller.service");
         let state = SERVICE_STATE_DIR.strip_prefix("/var/lib/").unwrap();
         for line in [
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn a_configuration_that_is_there_says_where_the_identity_goes() {
+    fn existing_configuration_determines_the_identity_directory() {
         let dir = tempfile::tempdir().unwrap();
         let identity = || Layout::of(dir.path()).unwrap().identity;
         assert_eq!(identity(), dir.path().join("identity"));

@@ -33,7 +33,7 @@ pub(super) trait Sink {
 
 /// Passes the selected data to `sink`. Returns the number of gaps.
 pub(super) async fn run(journals: &[StreamReader], query: &Query, sink: &mut dyn Sink) -> Result<u64> {
-    let mut reader = Reading {
+    let mut reader = RangeReader {
         query,
         sink,
         gaps: 0,
@@ -64,14 +64,14 @@ pub(super) async fn run(journals: &[StreamReader], query: &Query, sink: &mut dyn
     Ok(reader.gaps)
 }
 
-struct Reading<'a> {
+struct RangeReader<'a> {
     query: &'a Query,
     sink: &'a mut dyn Sink,
     gaps: u64,
     has_matched: bool,
 }
 
-impl Reading<'_> {
+impl RangeReader<'_> {
     async fn stream(&mut self, journal: &StreamReader, stream: StreamId) -> Result<()> {
         let Query { since, until, .. } = *self.query;
         let first = journal.spans().iter().find(|span| span.stream == stream);

@@ -23,7 +23,7 @@ use std::{
 };
 
 /// How often the report is requested during the cleanup.
-const POLL: Duration = Duration::from_millis(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(300);
 /// Maximum size of a report or certificate file.
 const FILE_MAX: usize = holdfast_core::limits::MESSAGE_MAX;
 
@@ -38,7 +38,7 @@ pub(super) async fn run(cluster: &Cluster, command: DrillCommand) -> Result<()> 
         } => {
             let at = at
                 .as_deref()
-                .map(|text| crate::commands::backup::snapshot::time_of("--at", text))
+                .map(|text| crate::commands::backup::snapshot::parse_time_option("--at", text))
                 .transpose()?;
             let run = drills::start(cluster, &name, at, backup.as_deref().unwrap_or_default()).await?;
             drill(cluster, &name, &run, detach, output.output).await
@@ -72,7 +72,7 @@ async fn drill(cluster: &Cluster, plan: &str, run: &str, detach: bool, format: F
     let cleaned_up = async {
         loop {
             match drills::report(cluster, plan, Some(run)).await {
-                Err(error) if error.kind == ErrorKind::Conflict => tokio::time::sleep(POLL).await,
+                Err(error) if error.kind == ErrorKind::Conflict => tokio::time::sleep(POLL_INTERVAL).await,
                 report => break report,
             }
         }
@@ -121,7 +121,7 @@ async fn export(
 }
 
 #[derive(Serialize)]
-struct Verified {
+struct VerifiedSignature {
     cluster: ClusterId,
     signed_by: String,
     signed_at: Option<String>,
@@ -149,7 +149,7 @@ pub(crate) fn verify(
     };
     let file = std::str::from_utf8(&file).map_err(|error| invalid(&error))?;
     let signer = signed_file::verify(file, Fingerprint::of(&root)).map_err(|error| invalid(&error))?;
-    let verified = Verified {
+    let verified = VerifiedSignature {
         cluster: signer.identity.cluster,
         signed_by: signer.identity.actor(),
         signed_at: output::time(signer.signed_at),

@@ -22,7 +22,7 @@ use std::collections::BTreeSet;
 const NO_POLICY: &str = "none";
 
 /// The data of one source, at its old and its new location.
-struct Moved {
+struct MovedSource {
     original: Option<SourceRef>,
     source: SourceRef,
     agent: Name,
@@ -34,7 +34,7 @@ struct Moved {
 }
 
 /// The existing sources and groups.
-struct Existing {
+struct ExistingResources {
     sources: Vec<SourceRow>,
     groups: Vec<GroupDocument>,
 }
@@ -54,7 +54,10 @@ pub(super) async fn run(cluster: &Cluster, args: &ProtectPlanArgs) -> Result<()>
         ));
         return Ok(());
     }
-    let (moved, existing) = (moved(cluster, plan).await?, Existing::read(cluster).await?);
+    let (moved, existing) = (
+        moved(cluster, plan).await?,
+        ExistingResources::read(cluster).await?,
+    );
     let mut documents = existing.new_sources(&moved)?;
     documents.extend(existing.new_groups(&moved, args.group.as_ref())?);
     let retired = if args.retire {
@@ -77,7 +80,7 @@ pub(super) async fn run(cluster: &Cluster, args: &ProtectPlanArgs) -> Result<()>
         return output::print(&texts.collect::<Result<Vec<_>>>()?.join("---\n"));
     }
     put(cluster, &documents).await?;
-    let current = Existing::read(cluster).await?;
+    let current = ExistingResources::read(cluster).await?;
     back_up(cluster, &current, &moved).await?;
     if let Some(data) = self::moved(cluster, plan)
         .await?
@@ -94,7 +97,7 @@ pub(super) async fn run(cluster: &Cluster, args: &ProtectPlanArgs) -> Result<()>
     }
     put(cluster, &retired).await?;
     let mut text = format!("The data that plan {plan} recovered is backed up.\n");
-    for Moved { source, .. } in &moved {
+    for MovedSource { source, .. } in &moved {
         if current.policy(source).is_none()
             && current.group_of(source).is_none_or(|group| !is_scheduled(group))
         {
@@ -116,7 +119,7 @@ pub(super) async fn run(cluster: &Cluster, args: &ProtectPlanArgs) -> Result<()>
     Ok(())
 }
 
-async fn moved(cluster: &Cluster, plan: &Name) -> Result<Vec<Moved>> {
+async fn moved(cluster: &Cluster, plan: &Name) -> Result<Vec<MovedSource>> {
     let row = recovery::plans(cluster)
         .await?
         .into_iter()
@@ -133,7 +136,7 @@ async fn moved(cluster: &Cluster, plan: &Name) -> Result<Vec<Moved>> {
         );
         return Err(fault(ErrorKind::NotFound, text).with_hint(format!("holdfastctl plan runs {plan}")));
     }
-    let mut all = Vec::<Moved>::new();
+    let mut all = Vec::<MovedSource>::new();
     for data in row.recovered {
         let mut proposal = serde_json::from_str::<Value>(&data.document).ok();
         let name = proposal.as_ref().and_then(|document| document["name"].as_str());
@@ -154,7 +157,7 @@ async fn moved(cluster: &Cluster, plan: &Name) -> Result<Vec<Moved>> {
             }
             document["name"] = json!(source);
         }
-        all.push(Moved {
+        all.push(MovedSource {
             original: data.original.parse().ok(),
             source,
             agent: data.agent.parse().map_err(lift_display)?,
@@ -166,7 +169,7 @@ async fn moved(cluster: &Cluster, plan: &Name) -> Result<Vec<Moved>> {
     Ok(all)
 }
 
-impl Existing {
+impl ExistingResources {
     async fn read(cluster: &Cluster) -> Result<Self> {
         let groups = group::list(cluster).await?.into_iter();
         let groups = groups.map(|row| serde_json::from_value(row.document).map_err(lift_display));
@@ -193,7 +196,7 @@ impl Existing {
 
     /// Returns documents for the sources that are missing, and for those that lack the policy of their originals, as
     /// after a failback.
-    fn new_sources(&self, moved: &[Moved]) -> Result<Vec<Document>> {
+    fn new_sources(&self, moved: &[MovedSource]) -> Result<Vec<Document>> {
         let mut documents = Vec::new();
         for data in moved {
             let policy = data.original.as_ref().and_then(|original| self.policy(original));
@@ -211,11 +214,11 @@ impl Existing {
     }
 
     /// Returns documents for the groups that are missing or that lack the members or policy of their originals.
-    fn new_groups(&self, moved: &[Moved], name: Option<&Name>) -> Result<Vec<Document>> {
+    fn new_groups(&self, moved: &[MovedSource], name: Option<&Name>) -> Result<Vec<Document>> {
         let mut groups = Vec::<GroupDocument>::new();
         for original in &self.groups {
             let moved_member = |member| moved.iter().find(|data| data.original.as_ref() == Some(member));
-            let members: Vec<&Moved> = original.members.iter().filter_map(moved_member).collect();
+            let members: Vec<&MovedSource> = original.members.iter().filter_map(moved_member).collect();
             let Some(first) = members.first() else { continue };
             let mut group = match members.iter().find_map(|data| self.group_of(&data.source)) {
                 Some(group) => group.clone(),
@@ -260,7 +263,7 @@ impl Existing {
 
     /// Returns documents that remove the policy from originals that were moved completely. A group keeps its policy if
     /// it has a member that was not moved.
-    fn retired(&self, moved: &[Moved]) -> Result<Vec<Document>> {
+    fn retired(&self, moved: &[MovedSource]) -> Result<Vec<Document>> {
         let complete = moved.iter().filter(|data| !data.is_partial);
         let originals = complete.filter_map(|data| data.original.as_ref());
         let originals: BTreeSet<_> = originals
@@ -307,14 +310,14 @@ async fn put(cluster: &Cluster, documents: &[Document]) -> Result<()> {
 }
 
 /// Tries every backup, so that one failure does not leave the other data unprotected. Returns the first error.
-async fn back_up(cluster: &Cluster, current: &Existing, moved: &[Moved]) -> Result<()> {
+async fn back_up(cluster: &Cluster, current: &ExistingResources, moved: &[MovedSource]) -> Result<()> {
     let (mut groups, mut result) = (BTreeSet::new(), Ok(()));
     for data in moved.iter().filter(|data| !data.is_backed_up) {
         let outcome = match current.group_of(&data.source) {
             Some(group) if !groups.insert(&group.name) => continue,
             Some(group) => group::back_up(cluster, &group.name, true, Format::Table).await,
             None => {
-                let target = backup::Wanted {
+                let target = backup::BackupTarget {
                     source: data.source.clone(),
                     agent: Some(data.agent.clone()),
                 };

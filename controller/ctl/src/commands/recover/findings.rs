@@ -6,7 +6,7 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, SnapshotId, SourceRef, message};
 use holdfast_net::Fault;
-use holdfast_restore::{Cause, Gaps, Recovery, Refused, Snapshot};
+use holdfast_restore::{Cause, Gaps, OfflineRepository, Refused, Snapshot};
 use holdfast_store::ObjectName;
 use std::collections::BTreeMap;
 
@@ -59,7 +59,7 @@ fn warn(mut lines: impl Iterator<Item = String>) {
 
 /// Fails if the service refuses to return a root that may hold WAL from after this snapshot. WAL replay would silently
 /// stop before it.
-pub(super) fn check_later_roots(recovery: &Recovery, snapshot: &Snapshot) -> Result<()> {
+pub(super) fn check_later_roots(recovery: &OfflineRepository, snapshot: &Snapshot) -> Result<()> {
     let clear = &snapshot.root().clear;
     let own = ObjectName::root(&clear.vault, &clear.snapshot);
     let is_later =
@@ -75,7 +75,7 @@ pub(super) fn check_later_roots(recovery: &Recovery, snapshot: &Snapshot) -> Res
 }
 
 /// Adds a hint to the error for a snapshot that cannot be opened.
-pub(super) fn explain(recovery: &Recovery, id: SnapshotId, error: Fault) -> Fault {
+pub(super) fn explain(recovery: &OfflineRepository, id: SnapshotId, error: Fault) -> Fault {
     let refused = recovery
         .refused()
         .iter()

@@ -12,12 +12,12 @@ use holdfast_repo::{
     Root,
     pack::{PackDirectory, pack_vault},
 };
-use holdfast_restore::Recovery;
+use holdfast_restore::OfflineRepository;
 use holdfast_store::{Area, BucketStore, ObjectKind, ObjectName};
 use std::sync::Arc;
 
 /// Number of concurrent downloads.
-const TRANSFERS: usize = 8;
+const CONCURRENT_DOWNLOADS: usize = 8;
 
 /// Selects the authentic version of each object that has several.
 pub(super) async fn choose_versions(bucket: &Arc<BucketStore>, kit: &RecoveryKit) -> Result<()> {
@@ -27,7 +27,9 @@ pub(super) async fn choose_versions(bucket: &Arc<BucketStore>, kit: &RecoveryKit
     choose(bucket, others, kit, None).await?;
     // Roots come last, because they are verified with the keys that were chosen above.
     if !roots.is_empty() {
-        let recovery = Recovery::open_keys(bucket.clone(), kit).await.map_err(lift)?;
+        let recovery = OfflineRepository::open_keys(bucket.clone(), kit)
+            .await
+            .map_err(lift)?;
         choose(bucket, roots, kit, Some(&recovery)).await?;
     }
     Ok(())
@@ -39,33 +41,41 @@ async fn choose(
     bucket: &BucketStore,
     names: Vec<ObjectName>,
     kit: &RecoveryKit,
-    recovery: Option<&Recovery>,
+    recovery: Option<&OfflineRepository>,
 ) -> Result<()> {
     let choices = stream::iter(names).map(|name| async move {
         let accepts = |bytes: &[u8]| {
             name.kind()
                 .is_some_and(|kind| is_genuine(kind, bytes, kit, recovery))
         };
-        bucket.choose(&name, longest(&name), accepts).await.map(drop)
+        bucket
+            .choose(&name, max_object_len(&name), accepts)
+            .await
+            .map(drop)
     });
     choices
-        .buffer_unordered(TRANSFERS)
+        .buffer_unordered(CONCURRENT_DOWNLOADS)
         .try_collect()
         .await
         .map_err(lift)
 }
 
 /// The maximum size of an object with this name, in bytes.
-pub(super) fn longest(name: &ObjectName) -> usize {
+pub(super) fn max_object_len(name: &ObjectName) -> usize {
     match name.area() {
         Area::Catalog => catalog_copy::COPY_MAX,
         _ => limits::PACK_MAX,
     }
 }
 
-fn is_genuine(kind: ObjectKind, bytes: &[u8], kit: &RecoveryKit, recovery: Option<&Recovery>) -> bool {
+fn is_genuine(
+    kind: ObjectKind,
+    bytes: &[u8],
+    kit: &RecoveryKit,
+    recovery: Option<&OfflineRepository>,
+) -> bool {
     match kind {
-        ObjectKind::Pack(id) => is_whole_pack(id, bytes),
+        ObjectKind::Pack(id) => is_intact_pack(id, bytes),
         ObjectKind::Catalog(_) => catalog_copy::open(bytes, &kit.recovery_key).is_ok(),
         ObjectKind::Key(vault, _) => kit.trusted_signers().is_ok_and(|trusted| {
             sealed::open(bytes, &kit.recovery_key, &trusted, vault, SealedKind::VaultKeys).is_ok()
@@ -77,7 +87,7 @@ fn is_genuine(kind: ObjectKind, bytes: &[u8], kit: &RecoveryKit, recovery: Optio
     }
 }
 
-pub(super) fn is_whole_pack(id: PackId, bytes: &[u8]) -> bool {
+pub(super) fn is_intact_pack(id: PackId, bytes: &[u8]) -> bool {
     pack_vault(bytes)
         .and_then(|vault| PackDirectory::verify(bytes, id, vault))
         .is_ok()

@@ -4,7 +4,7 @@
 
 use super::{
     findings,
-    locked::{is_whole_pack, longest},
+    locked::{is_intact_pack, max_object_len},
     open_store,
 };
 use crate::{
@@ -15,7 +15,7 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, StoreId, limits, message};
 use holdfast_net::{address::with_port, kit::RecoveryKit};
-use holdfast_restore::Recovery;
+use holdfast_restore::OfflineRepository;
 use holdfast_store::{Area, DirStore, Listed, ObjectKind, Store, record_suspect_pack};
 use std::{
     path::{Path, PathBuf},
@@ -24,11 +24,11 @@ use std::{
 use tokio::task::JoinSet;
 
 /// Maximum number of objects that are copied concurrently.
-const TRANSFERS: usize = 64;
+const CONCURRENT_COPIES_MAX: usize = 64;
 /// No new copy starts while this many bytes are in flight.
 const BYTES_IN_FLIGHT: u64 = 128 << 20;
 /// Number of newest catalog backups that are copied. A locked bucket retains all of those from recent weeks.
-const CATALOG_COPIES: usize = 32;
+const CATALOG_BACKUPS_MAX: usize = 32;
 /// Progress is printed each time this many bytes have been copied.
 const PROGRESS_BYTES: u64 = 1 << 30;
 
@@ -54,7 +54,9 @@ pub(crate) async fn run(config_dir: PathBuf, args: &RecoverArgs) -> Result<()> {
     init::refuse_leftovers(&config_dir, &layout, new_kit)?;
 
     let from = open_store(args, &kit).await?;
-    let recovery = Recovery::open_keys(Arc::clone(&from), &kit).await.map_err(lift)?;
+    let recovery = OfflineRepository::open_keys(Arc::clone(&from), &kit)
+        .await
+        .map_err(lift)?;
     findings::warn_refused(recovery.refused());
     if recovery.vaults().next().is_none() {
         return Err(fault(
@@ -64,13 +66,13 @@ pub(crate) async fn run(config_dir: PathBuf, args: &RecoverArgs) -> Result<()> {
     }
     let path = layout.store()?;
     let unreadable = copy(&from, &primary_store(&path, from.id())?).await?;
-    layout.give_store_to_service(&path)?;
+    layout.chown_store_to_service(&path)?;
     let takeover = format!(
         "holdfastctl takeover --from {} --kit {}",
         quoted(&path),
         quoted(&args.kit)
     );
-    init::found(config_dir, &init_args, &takeover)?;
+    init::create_and_report(config_dir, &init_args, &takeover)?;
     match unreadable {
         0 => Ok(()),
         count => Err(fault(
@@ -109,7 +111,7 @@ async fn copy(from: &Arc<dyn Store>, to: &DirStore) -> Result<u64> {
             objects.extend(page);
         }
         if area == Area::Catalog {
-            objects.drain(..objects.len().saturating_sub(CATALOG_COPIES));
+            objects.drain(..objects.len().saturating_sub(CATALOG_BACKUPS_MAX));
         }
         for listed in objects {
             if to.head(&listed.name).await.map_err(lift)? != Some(listed.len) {
@@ -138,11 +140,11 @@ async fn copy(from: &Arc<dyn Store>, to: &DirStore) -> Result<u64> {
     );
     let (mut tasks, mut in_flight, mut done, mut unreadable) = (JoinSet::new(), 0, 0, 0);
     loop {
-        while tasks.len() < TRANSFERS
+        while tasks.len() < CONCURRENT_COPIES_MAX
             && in_flight < BYTES_IN_FLIGHT
             && let Some(listed) = missing.pop()
         {
-            let len = listed.len.min(longest(&listed.name) as u64);
+            let len = listed.len.min(max_object_len(&listed.name) as u64);
             in_flight += len;
             let copy = copy_object(Arc::clone(from), to.clone(), listed);
             tasks.spawn(async move { (len, copy.await) });
@@ -162,7 +164,7 @@ async fn copy(from: &Arc<dyn Store>, to: &DirStore) -> Result<u64> {
 
 /// Copies one object. Returns `false` if it is damaged or unreadable.
 async fn copy_object(from: Arc<dyn Store>, to: DirStore, listed: Listed) -> Result<bool> {
-    let body = match from.get(&listed.name, longest(&listed.name)).await {
+    let body = match from.get(&listed.name, max_object_len(&listed.name)).await {
         Ok(body) => body,
         Err(error) if error.is_outage() || error.is_denied() => return Err(lift(error)),
         Err(error) => {
@@ -171,7 +173,7 @@ async fn copy_object(from: Arc<dyn Store>, to: DirStore, listed: Listed) -> Resu
         }
     };
     let damaged = match listed.name.kind() {
-        Some(ObjectKind::Pack(id)) if !is_whole_pack(id, &body) => Some(id),
+        Some(ObjectKind::Pack(id)) if !is_intact_pack(id, &body) => Some(id),
         _ => None,
     };
     if let Some(id) = damaged {

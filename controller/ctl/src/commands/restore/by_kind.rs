@@ -231,7 +231,7 @@ pub(in super::super) struct KindRestore<'a> {
 }
 
 #[derive(Serialize)]
-struct Restored<'a> {
+struct KindRestoreReport<'a> {
     #[serde(flatten)]
     origin: Origin,
     source_kind: &'a str,
@@ -284,7 +284,7 @@ impl KindRestore<'_> {
         };
         ticker.stop().await;
         let report = &outcome.map_err(lift)?;
-        let restored = Restored {
+        let restored = KindRestoreReport {
             origin,
             source_kind: self.kind,
             dry_run: files.dry_run,

@@ -16,7 +16,7 @@ use std::io::{IsTerminal as _, stderr, stdin, stdout};
 use tokio::sync::{mpsc, oneshot};
 
 /// Number of paths that are shown per section of a restore plan. `-o wide` shows all that the plan lists.
-const NAMED: usize = 10;
+const SHOWN_PATHS_MAX: usize = 10;
 
 /// The snapshot that is restored, and the host that it is restored to.
 #[derive(Debug, Default, Serialize)]
@@ -88,7 +88,7 @@ pub(super) async fn approve(plan: &Plan, origin: &Origin, args: &FilesArgs, form
     let shown_paths = if format == Format::Wide {
         LISTED_PROBLEMS_MAX
     } else {
-        NAMED
+        SHOWN_PATHS_MAX
     };
     for (head, paths) in plan.sections(shown_paths, shown_paths) {
         print_line(&format!("  {head}"), format);

@@ -15,7 +15,7 @@ use serde::Serialize;
 
 /// The outcome in its stable JSON form.
 #[derive(Serialize)]
-struct Restored<'r> {
+struct GroupRestoreReport<'r> {
     group: &'r str,
     number: u64,
     recovery_point: Option<String>,
@@ -89,7 +89,7 @@ pub(crate) async fn run(cluster: &Cluster, mut args: RestoreArgs) -> Result<()> 
             failures.push((source.to_string(), failure.kind));
         }
     }
-    let restored = Restored {
+    let restored = GroupRestoreReport {
         group: &run.group,
         number: run.number,
         recovery_point: output::time(run.started_millis),

@@ -77,7 +77,7 @@ pub(super) fn describe_cluster(
     lines: &mut Vec<String>,
 ) -> Result<()> {
     if !matches!(job.state.as_str(), "succeeded" | "partial") {
-        postgres_report::tell_kept(cluster, lines);
+        postgres_report::describe_preserved_wal(cluster, lines);
         return job::outcome(job);
     }
     if let (Some(error), 1..) = (&job.error, job.stats.unreadable) {
@@ -115,7 +115,7 @@ mod tests {
     use super::*;
     use holdfast_proto::v1;
 
-    fn ended(
+    fn outcome_of(
         state: &str,
         error_kind: &str,
         unreadable: u64,
@@ -141,7 +141,7 @@ mod tests {
     }
 
     #[test]
-    fn exit_codes_are_those_of_a_restore_to_this_machine() {
+    fn exit_codes_match_a_local_restore() {
         let report = |complete, damaged_count| {
             Some(v1::ClusterReport {
                 complete,
@@ -149,7 +149,7 @@ mod tests {
                 ..v1::ClusterReport::default()
             })
         };
-        assert!(ended("succeeded", "", 0, report(true, 0)).is_ok());
+        assert!(outcome_of("succeeded", "", 0, report(true, 0)).is_ok());
         for (state, kind, unreadable, report, code) in [
             ("partial", "partial", 0, report(true, 4), 3),
             ("partial", "partial", 2, report(false, 0), 3),
@@ -160,7 +160,7 @@ mod tests {
             ("failed", "conflict", 0, None, 11),
             ("interrupted", "interrupted", 0, None, 130),
         ] {
-            let fault = ended(state, kind, unreadable, report).unwrap_err();
+            let fault = outcome_of(state, kind, unreadable, report).unwrap_err();
             assert_eq!(fault.kind.exit_code(), code, "{state} {kind}: {fault}");
         }
     }

@@ -5,7 +5,7 @@ use holdfast_restore::{OwnerInDoubt, shown};
 use serde::Serialize;
 
 /// Maximum number of owners listed in text output. JSON lists all of them.
-const SHOWN: usize = 10;
+const OWNERS_SHOWN_MAX: usize = 10;
 
 /// A mismatched user or group, in its stable JSON form.
 #[derive(Debug, Serialize)]
@@ -38,13 +38,13 @@ pub(super) fn notes<T: ToString>(owners: &[T]) -> Vec<String> {
     if owners.is_empty() {
         return lines;
     }
-    for owner in owners.iter().take(SHOWN) {
+    for owner in owners.iter().take(OWNERS_SHOWN_MAX) {
         lines.push(format!("note: {}", owner.to_string()));
     }
-    if owners.len() > SHOWN {
+    if owners.len() > OWNERS_SHOWN_MAX {
         lines.push(format!(
             "note: and {}",
-            count_of(owners.len() - SHOWN, "more owner")
+            count_of(owners.len() - OWNERS_SHOWN_MAX, "more owner")
         ));
     }
     lines.push(

@@ -21,9 +21,9 @@ use std::{
 };
 
 /// Interval between progress messages while the server replays WAL.
-const TELL_INTERVAL: Duration = Duration::from_secs(5);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 /// The interval while replay does not advance, because the server may be waiting for an operator.
-const STILL_INTERVAL: Duration = Duration::from_secs(60);
+const STALLED_PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Formats a note about a restored cluster, with its advice.
 pub(super) fn note_text(note: &Note) -> String {
@@ -45,9 +45,9 @@ pub(crate) async fn start(cluster: &mut ClusterReportRow, start: Start, stop: Ar
     let starting = tokio::task::spawn_blocking(move || {
         postgres::start(&start, |lsn| {
             let interval = if last_report.1 == Some(lsn) {
-                STILL_INTERVAL
+                STALLED_PROGRESS_INTERVAL
             } else {
-                TELL_INTERVAL
+                PROGRESS_INTERVAL
             };
             if last_report.0.elapsed() >= interval {
                 message!("the server has replayed WAL at least up to {lsn}");

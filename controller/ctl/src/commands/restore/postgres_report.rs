@@ -26,7 +26,7 @@ pub(super) fn describe(
     dry_run: bool,
     lines: &mut Vec<String>,
 ) -> Result<()> {
-    tell_kept(cluster, lines);
+    describe_preserved_wal(cluster, lines);
     let printable = |text: &str| shown(text.as_bytes());
     for DamagedRow { file, block } in cluster.damaged.iter().take(DAMAGED_SHOWN) {
         lines.push(format!("DAMAGED {}: block {block}", printable(file)));
@@ -117,19 +117,19 @@ pub(super) fn describe(
 }
 
 /// Reports the WAL that was preserved from the replaced cluster. This applies whether or not the restore succeeded.
-pub(super) fn tell_kept(cluster: &ClusterReportRow, lines: &mut Vec<String>) {
+pub(super) fn describe_preserved_wal(cluster: &ClusterReportRow, lines: &mut Vec<String>) {
     if let Some(path) = &cluster.wal_aside {
         lines.push(format!(
             "note: the previous WAL was moved to {path}; remove it when you no longer need it"
         ));
     }
     if let Some(recovery) = &cluster.recovery {
-        tell_wal(recovery, cluster.wal_aside.as_deref(), lines);
+        describe_unarchived_wal(recovery, cluster.wal_aside.as_deref(), lines);
     }
 }
 
 /// Reports WAL of the replaced cluster that is missing from the archive.
-fn tell_wal(recovery: &RecoveryRow, preserved_dir: Option<&str>, lines: &mut Vec<String>) {
+fn describe_unarchived_wal(recovery: &RecoveryRow, preserved_dir: Option<&str>, lines: &mut Vec<String>) {
     let location = preserved_dir.unwrap_or("its preserved pg_wal");
     if !recovery.taken_over.is_empty() {
         lines.push(format!(
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn damage_and_gaps_exit_with_3() {
+    fn damaged_blocks_and_failed_paths_exit_with_3() {
         assert!(finish(&cluster(true, 0), 0, false).is_ok());
         assert!(finish(&cluster(false, 0), 0, true).is_ok());
         let damaged = finish(&cluster(true, 4), 0, false).unwrap_err();

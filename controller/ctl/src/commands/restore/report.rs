@@ -15,7 +15,7 @@ use std::{path::Path, sync::Arc};
 
 /// The result of a restore, in its stable JSON form.
 #[derive(Debug, Serialize)]
-struct Restored {
+struct RestoreOutput {
     dry_run: bool,
     #[serde(flatten)]
     origin: Origin,
@@ -38,13 +38,13 @@ struct Restored {
     #[serde(skip_serializing_if = "Option::is_none")]
     plan: Option<Plan>,
     problems_count: u64,
-    problems: Vec<Failed>,
+    problems: Vec<FailedPath>,
     #[serde(skip_serializing_if = "Option::is_none")]
     postgres: Option<ClusterReportRow>,
 }
 
 #[derive(Debug, Serialize)]
-struct Failed {
+struct FailedPath {
     path: String,
     /// The path's bytes in hexadecimal, if `path` does not represent them exactly.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -123,7 +123,7 @@ pub(super) fn finish(
         privileges_left: _,
         problems,
     } = report;
-    let restored = Restored {
+    let restored = RestoreOutput {
         dry_run,
         target: target.display().to_string(),
         files,
@@ -153,7 +153,7 @@ pub(super) fn finish(
                      kind,
                      reason,
                      hint,
-                 }| Failed {
+                 }| FailedPath {
                     path: shown(&path),
                     path_hex: output::path_hex(&path),
                     kind,
@@ -257,7 +257,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_restore_with_gaps_exits_with_3() {
+    fn a_restore_with_failed_paths_exits_with_3() {
         assert!(
             finish(
                 RestoreReport::default(),

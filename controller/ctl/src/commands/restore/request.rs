@@ -52,7 +52,7 @@ pub(in super::super) fn recovery_options(target: &TargetArgs) -> RecoveryOptions
         timeline: target.timeline.map(|timeline| match timeline {
             Timeline::Latest => TargetTimeline::Latest,
             Timeline::Current => TargetTimeline::Current,
-            Timeline::Is(timeline) => TargetTimeline::Is(timeline),
+            Timeline::Id(timeline) => TargetTimeline::Is(timeline),
         }),
         standby: target.standby,
         primary: target.primary.clone(),

@@ -1,7 +1,7 @@
 //! The PostgreSQL standbys in the output of `status`.
 
 use crate::output::{bytes, time};
-use holdfast_policy::words;
+use holdfast_policy::format_duration;
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -36,9 +36,9 @@ impl Standby {
     pub(super) fn line(&self) -> String {
         let lag = match (self.lag_bytes, self.lag_ms) {
             (Some(0), _) => ", no lag".into(),
-            (Some(behind), Some(millis)) => format!(", lag {} ({})", words(millis), bytes(behind)),
+            (Some(behind), Some(millis)) => format!(", lag {} ({})", format_duration(millis), bytes(behind)),
             (Some(behind), None) => format!(", lag {}", bytes(behind)),
-            (None, Some(millis)) => format!(", last replayed commit {} ago", words(millis)),
+            (None, Some(millis)) => format!(", last replayed commit {} ago", format_duration(millis)),
             (None, None) => String::new(),
         };
         let Self {

@@ -10,7 +10,7 @@ use holdfast_proto::v1;
 use serde::Serialize;
 
 #[derive(Serialize)]
-struct Freed {
+struct GcReport {
     dry_run: bool,
     snapshots_forgotten: u64,
     packs_kept: u64,
@@ -49,7 +49,7 @@ pub(crate) async fn run(cluster: &Cluster, args: &GcArgs) -> Result<()> {
         snapshots_too_new,
         too_new_until,
     } = cluster.control().gc(request).await?.into_inner();
-    let report = Freed {
+    let report = GcReport {
         dry_run,
         snapshots_forgotten,
         packs_kept,
@@ -65,7 +65,7 @@ pub(crate) async fn run(cluster: &Cluster, args: &GcArgs) -> Result<()> {
     output::report_as(&report, format, || text(&report))
 }
 
-fn text(report: &Freed) -> String {
+fn text(report: &GcReport) -> String {
     let verb = if report.dry_run { "would free" } else { "freed" };
     let unknown = match report.unknown_roots {
         0 => String::new(),

@@ -16,7 +16,7 @@ use crate::{
 use holdfast_core::{ErrorKind, Name, StoreId, limits, message};
 use holdfast_net::{Fault, kit::RecoveryKit};
 use holdfast_proto::v1;
-use holdfast_restore::{Cause, RecoveredVault, Recovery};
+use holdfast_restore::{Cause, OfflineRepository, RecoveredVault};
 use serde::Serialize;
 
 /// Maximum number of bytes of the old catalog in one message. `PART_ROOTS` is the limit for roots.
@@ -146,7 +146,7 @@ async fn check_store(cluster: &Cluster, id: StoreId) -> Result<()> {
 /// Builds the request messages. Also returns the number of roots that were skipped.
 pub(crate) async fn parts(
     cluster: &Cluster,
-    recovery: &Recovery,
+    recovery: &OfflineRepository,
     kit: &RecoveryKit,
 ) -> Result<(Vec<v1::TakeOverRequest>, u64)> {
     let context = &cluster.context;

@@ -74,7 +74,7 @@ impl Report {
 
     /// Adds the result for one snapshot or journal page. `object` formats a path for a finding, and `snapshots` are the
     /// affected snapshots.
-    fn take(
+    fn add_result(
         &mut self,
         found: VerifyReport,
         object: impl Fn(&str) -> String,
@@ -105,10 +105,10 @@ pub(crate) async fn run(
 ) -> Result<()> {
     let mut report = Report::default();
     if source.is_none() {
-        stores(cluster, read_data, format, &mut report).await?;
+        verify_stores(cluster, read_data, format, &mut report).await?;
     }
-    snapshots(cluster, source, read_data, format, &mut report).await?;
-    journals(cluster, source, read_data, format, &mut report).await?;
+    verify_snapshots(cluster, source, read_data, format, &mut report).await?;
+    verify_journals(cluster, source, read_data, format, &mut report).await?;
     output::report_as(&report, format, || text(&report, read_data))?;
     match report.findings_count {
         0 if source.is_some() && !report.without_keys.is_empty() => Err(fault(
@@ -184,7 +184,12 @@ fn text(report: &Report, read_data: bool) -> String {
 }
 
 /// Has the controllers check everything in their stores, which needs no keys.
-async fn stores(cluster: &Cluster, read_data: bool, format: Format, report: &mut Report) -> Result<()> {
+async fn verify_stores(
+    cluster: &Cluster,
+    read_data: bool,
+    format: Format,
+    report: &mut Report,
+) -> Result<()> {
     let request = v1::VerifyStoresRequest { read_data };
     let mut stream = cluster.control().verify_stores(request).await?.into_inner();
     let mut summary = None;
@@ -231,7 +236,7 @@ async fn stores(cluster: &Cluster, read_data: bool, format: Format, report: &mut
 
 /// Verifies the data of the visible snapshots, using the vault keys. Data that snapshots of one vault share is read
 /// once.
-async fn snapshots(
+async fn verify_snapshots(
     cluster: &Cluster,
     source: Option<&SourceRef>,
     read_data: bool,
@@ -259,7 +264,7 @@ async fn snapshots(
         let verifier = Verifier::new(read_data, Arc::clone(&progress), Arc::clone(&cancel));
         for row in rows {
             let outcome = tokio::select! {
-                outcome = one(&opener, &verifier, &row, report, format) => outcome,
+                outcome = verify_snapshot(&opener, &verifier, &row, report, format) => outcome,
                 _ = tokio::signal::ctrl_c() => Err(fault(ErrorKind::Interrupted, "interrupted before verification was complete")),
             };
             report.snapshots += 1;
@@ -283,7 +288,7 @@ async fn snapshots(
 }
 
 /// Verifies the journals, such as archived WAL: everything that a page lists must be stored.
-async fn journals(
+async fn verify_journals(
     cluster: &Cluster,
     source: Option<&SourceRef>,
     read_data: bool,
@@ -364,7 +369,7 @@ async fn journals(
                 }
                 other => other?,
             };
-            report.take(found, object, &[], format);
+            report.add_result(found, object, &[], format);
         }
         streams::check(cluster, (&row.name, vault), &closed, read_data, format, report).await?;
     }
@@ -384,7 +389,7 @@ fn is_damage(fault: &Fault) -> bool {
     )
 }
 
-async fn one(
+async fn verify_snapshot(
     opener: &Opener<'_>,
     verifier: &Verifier,
     row: &SnapshotRow,
@@ -394,6 +399,6 @@ async fn one(
     let snapshot = opener.open(row).await?;
     let found = verifier.verify(&snapshot).await.map_err(lift)?;
     let object = |path: &str| format!("{}@{} {path}", row.source, row.id);
-    report.take(found, object, &[row.id], format);
+    report.add_result(found, object, &[row.id], format);
     Ok(())
 }

@@ -32,7 +32,7 @@ const NAME_MAX: usize = 1024;
 static SEARCHES: Semaphore = Semaphore::const_new(2);
 
 /// The matches in one page of a source's snapshots.
-struct Searched {
+struct SearchResult {
     /// Newest first.
     rows: Vec<SnapshotRow>,
     matches: Matches,
@@ -107,7 +107,7 @@ pub(super) async fn versions(page: Page, Query(location): Query<Location>) -> Re
     page.render("versions.html", values)
 }
 
-impl Searched {
+impl SearchResult {
     fn version_view(&self, version: &Version) -> Value {
         let snapshot = |index: Option<&usize>| Some(snapshot_view(self.rows.get(*index?)?));
         context! {
@@ -119,7 +119,7 @@ impl Searched {
     }
 }
 
-async fn run(page: &Page, location: &Location, query: find::Query) -> Result<Searched> {
+async fn run(page: &Page, location: &Location, query: find::Query) -> Result<SearchResult> {
     let cluster = page.cluster().for_request();
     let (source, number) = (location.source()?, location.page_number());
     let mut all = cluster.snapshots(Some(&source), false).await?;
@@ -150,7 +150,7 @@ async fn search_rows(
     query: &find::Query,
     number: u32,
     total: usize,
-) -> Result<Searched> {
+) -> Result<SearchResult> {
     let matches = search(cluster, &Opener::shared(cluster), &rows, query).await?;
     let extent = context! {
         extent => context! {
@@ -164,7 +164,7 @@ async fn search_rows(
         },
         notices => location::notices(cluster),
     };
-    Ok(Searched {
+    Ok(SearchResult {
         rows,
         matches,
         extent,

@@ -10,7 +10,7 @@ use crate::{
     error::{Result, fault},
     rows::{ClusterReportRow, JobRow},
 };
-use holdfast_client::restore::{LocalRestore, Work, beside_tail};
+use holdfast_client::restore::{LocalRestore, Work, with_spool_hint};
 use holdfast_core::{ErrorKind, JobId, message};
 use holdfast_net::Fault;
 use holdfast_proto::v1;
@@ -49,7 +49,7 @@ async fn run(cluster: &Cluster, pending: Pending, controls: Controls) -> State {
     match &prepared.work {
         Work::Local(restore) => {
             let outcome = restore_here(restore, changes.clone(), &controls).await;
-            let failed = |fault| Description::of_failure(beside_tail(fault, prepared.open_tail.clone()));
+            let failed = |fault| Description::of_failure(with_spool_hint(fault, prepared.open_tail.clone()));
             State::Finished(result_view(outcome.unwrap_or_else(failed)))
         }
         Work::Agent(restore) => match restore.submit(cluster).await {

@@ -12,14 +12,14 @@ use crate::{
 };
 use holdfast_client::{
     Notice,
-    restore::{LocalRestore, Prepared, RestoreRequest, Work, beside_tail, prepare, select},
+    restore::{LocalRestore, Prepared, RestoreRequest, Work, prepare, select, with_spool_hint},
 };
 use holdfast_proto::v1;
 use holdfast_repo::EntryKind;
 use holdfast_restore::{
     RestoreOptions, Snapshot,
     plan::Plan,
-    postgres::{Backup, RecoverTo, way},
+    postgres::{Backup, RecoverTo, find_recovery_path},
     shown,
 };
 use minijinja::{Value, context, value::Serde};
@@ -59,7 +59,7 @@ pub(super) async fn create(cluster: &Cluster, fields: &Fields) -> Result<Preview
             wal.map(|wal| (context! { wal }, None))
         }
     };
-    let (examined, changes) = examined.map_err(|fault| beside_tail(fault, prepared.open_tail.clone()))?;
+    let (examined, changes) = examined.map_err(|fault| with_spool_hint(fault, prepared.open_tail.clone()))?;
     let plan = &mut prepared.plan;
     if snapshot.root().clear.partial && !plan.is_postgres {
         warnings.push("this snapshot is partial: some files could not be read during the backup".into());
@@ -165,7 +165,7 @@ async fn archived_wal(
     let Some(backup) = Backup::find(snapshot).await.map_err(lift)? else {
         return Ok(None);
     };
-    match way(to, &backup).await.map_err(lift) {
+    match find_recovery_path(to, &backup).await.map_err(lift) {
         Ok(way) => {
             warnings.extend(
                 way.missing

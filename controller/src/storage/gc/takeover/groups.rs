@@ -1,14 +1,14 @@
 //! Imports groups and their runs from a backup of an earlier catalog.
 
-use super::Run;
+use super::TakeoverRun;
 use crate::{
     catalog::{Actor, Command, Queries as _, model::GroupChange, query::groups::GroupQueries as _},
     error::Result,
 };
 
-impl Run<'_> {
+impl TakeoverRun<'_> {
     /// Call this after the snapshots were imported, because a run is linked only to those that exist.
-    pub(super) async fn groups(&mut self) -> Result<()> {
+    pub(super) async fn import_groups(&mut self) -> Result<()> {
         let (takeover, view) = (self.takeover, self.gc.catalog.view());
         let copy = &takeover.copy;
         for spec in &copy.groups {
@@ -25,7 +25,7 @@ impl Run<'_> {
                     .policy(&old.name)?
                     .is_some_and(|new| new.document != old.document)
             {
-                self.note(format!(
+                self.report_skipped(format!(
                     "group {} has no policy, because policy {} has different settings in this cluster; apply the \
                      group again",
                     spec.name, old.name

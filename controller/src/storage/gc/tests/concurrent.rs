@@ -4,11 +4,11 @@ use super::*;
 use crate::catalog::model::Session;
 use holdfast_core::ChunkId;
 
-const BESIDE: GcOptions = GcOptions {
+const CONCURRENT: GcOptions = GcOptions {
     beside: true,
-    ..DRY_OFF
+    ..DEFAULT_OPTIONS
 };
-const DRY_OFF: GcOptions = GcOptions {
+const DEFAULT_OPTIONS: GcOptions = GcOptions {
     dry_run: false,
     ignore_undo: false,
     discard_unknown: false,
@@ -113,7 +113,7 @@ async fn back_up(world: &World, rng: &Rng, contents: &[u64]) {
 }
 
 #[tokio::test]
-async fn nothing_that_a_snapshot_needs_goes_while_backups_run() {
+async fn concurrent_collection_deletes_no_needed_data() {
     let mut deleted = 0;
     for seed in 0..10 {
         let rng = Rng(std::cell::Cell::new(seed));
@@ -122,7 +122,7 @@ async fn nothing_that_a_snapshot_needs_goes_while_backups_run() {
             let contents: Vec<u64> = (0..CONTENTS).filter(|_| rng.below(2) == 0).collect();
             let collect = async {
                 rng.pause().await;
-                world.gc.run(Actor::System, BESIDE).await
+                world.gc.run(Actor::System, CONCURRENT).await
             };
             let (report, ()) = tokio::join!(collect, back_up(&world, &rng, &contents));
             deleted += report
@@ -135,12 +135,12 @@ async fn nothing_that_a_snapshot_needs_goes_while_backups_run() {
             }
         }
         // A run fails unless it finds every reachable chunk.
-        let report = gc(&world, ALL)
+        let report = gc(&world, IGNORE_UNDO)
             .await
             .unwrap_or_else(|error| panic!("seed {seed}: {error}"));
         assert_eq!(report.unknown_roots, 0, "seed {seed}");
         world.assert_clean().await;
-        let report = gc(&world, ALL).await.unwrap();
+        let report = gc(&world, IGNORE_UNDO).await.unwrap();
         assert_eq!(
             (report.packs_deleted, report.packs_rewritten),
             (0, 0),
@@ -151,7 +151,7 @@ async fn nothing_that_a_snapshot_needs_goes_while_backups_run() {
 }
 
 #[tokio::test]
-async fn a_collection_that_broke_off_leaves_no_pack_condemned() {
+async fn interrupted_collection_leaves_no_pack_condemned() {
     let Garbage { world, live, .. } = garbage().await;
     let Reply::Gc { fence } = world.propose(Command::GcBeginBeside).await else {
         panic!("no run")
@@ -161,13 +161,13 @@ async fn a_collection_that_broke_off_leaves_no_pack_condemned() {
     world.propose(Command::GcCondemn { fence, packs }).await;
     let world = world.restart(|_| {}).await;
     world.gc.resume().await.unwrap();
-    assert_whole(&world, &live).await;
-    gc(&world, ALL).await.unwrap();
-    assert_whole(&world, &live).await;
+    assert_intact(&world, &live).await;
+    gc(&world, IGNORE_UNDO).await.unwrap();
+    assert_intact(&world, &live).await;
 }
 
 /// Begins a run and computes its plan. The only garbage is one deleted snapshot with contents 1 and 2.
-async fn planned(world: &World, rng: &Rng) -> (u64, Plan, Live) {
+async fn begin_and_plan(world: &World, rng: &Rng) -> (u64, Plan, LiveSet) {
     back_up(world, rng, &[1, 2]).await;
     back_up(world, rng, &[3]).await;
     let oldest = world
@@ -190,7 +190,7 @@ async fn planned(world: &World, rng: &Rng) -> (u64, Plan, Live) {
     };
     assert_eq!(world.propose(forget).await, Reply::Count(1));
     let view = world.catalog.view();
-    let (as_of, mut live) = (view.applied_index(), Live::default());
+    let (as_of, mut live) = (view.applied_index(), LiveSet::default());
     let gc = &world.gc;
     gc.mark(&view, VAULT, &HashSet::new(), &mut live).await.unwrap();
     let when = (as_of, world.catalog.now());
@@ -200,22 +200,26 @@ async fn planned(world: &World, rng: &Rng) -> (u64, Plan, Live) {
 }
 
 #[tokio::test]
-async fn what_a_snapshot_uses_again_after_the_marking_stays() {
+async fn chunks_reused_after_marking_are_retained() {
     let (world, rng) = (World::new().await, Rng(std::cell::Cell::new(1)));
-    let (fence, plan, mut live) = planned(&world, &rng).await;
+    let (fence, plan, mut live) = begin_and_plan(&world, &rng).await;
     back_up(&world, &rng, &[1]).await;
-    world.gc.execute_beside(fence, &plan, &mut live).await.unwrap();
+    world
+        .gc
+        .execute_concurrently(fence, &plan, &mut live)
+        .await
+        .unwrap();
     assert!(world.index.contains(VAULT, &[link_of(1).id]).unwrap()[0]);
     assert!(!world.index.contains(VAULT, &[link_of(2).id]).unwrap()[0]);
     world.gc.end(fence).await.unwrap();
-    gc(&world, ALL).await.unwrap();
+    gc(&world, IGNORE_UNDO).await.unwrap();
     world.assert_clean().await;
 }
 
 #[tokio::test]
-async fn no_commit_relies_on_a_condemned_pack_until_its_content_is_sent_again() {
+async fn content_of_a_condemned_pack_must_be_uploaded_again() {
     let (world, rng) = (World::new().await, Rng(std::cell::Cell::new(1)));
-    let (fence, plan, _) = planned(&world, &rng).await;
+    let (fence, plan, _) = begin_and_plan(&world, &rng).await;
     let (opened, session) = world.open("web1").await;
     // Condemning the packs invalidates any earlier check.
     let packs: Vec<PackId> = plan.delete.iter().map(|pack| pack.id).collect();
@@ -243,13 +247,13 @@ async fn no_commit_relies_on_a_condemned_pack_until_its_content_is_sent_again() 
     world.gc.delete(fence, &plan.delete).await.unwrap();
     world.gc.end(fence).await.unwrap();
     world.finish(&session).await;
-    gc(&world, ALL).await.unwrap();
+    gc(&world, IGNORE_UNDO).await.unwrap();
     world.assert_clean().await;
 }
 
 /// The store is listed before the catalog is read, and a commit can happen in between.
 #[tokio::test]
-async fn a_root_that_was_committed_since_the_store_was_listed_is_not_dead() {
+async fn root_committed_after_the_listing_is_not_dead() {
     let (world, rng) = (World::new().await, Rng(std::cell::Cell::new(1)));
     back_up(&world, &rng, &[1]).await;
     let view = world.catalog.view();

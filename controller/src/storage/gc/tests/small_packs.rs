@@ -3,7 +3,7 @@
 use super::*;
 
 #[tokio::test]
-async fn many_small_packs_become_few_and_stay_so() {
+async fn small_packs_are_merged_once() {
     let world = World::new().await;
     let (mut packs, mut nodes, mut live) = (Vec::new(), Vec::new(), Vec::new());
     for run in 0..70 {
@@ -23,7 +23,7 @@ async fn many_small_packs_become_few_and_stay_so() {
     packs.push(large);
     world.back_up(&packs, &nodes).await;
 
-    for options in [DRY, ALL] {
+    for options in [DRY_RUN, IGNORE_UNDO] {
         let report = gc(&world, options).await.unwrap();
         assert_eq!(
             (report.packs_rewritten, report.packs_kept, report.packs_deleted),
@@ -34,7 +34,7 @@ async fn many_small_packs_become_few_and_stay_so() {
     // The large pack, one merged pack of nodes, and one of data.
     assert_eq!(world.pack_ids().len(), 3);
     assert!(world.pack_ids().contains(&large_id));
-    assert_whole(&world, &live).await;
-    let again = gc(&world, ALL).await.unwrap();
+    assert_intact(&world, &live).await;
+    let again = gc(&world, IGNORE_UNDO).await.unwrap();
     assert_eq!((again.packs_rewritten, again.packs_kept), (0, 3));
 }

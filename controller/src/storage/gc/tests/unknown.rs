@@ -25,7 +25,7 @@ async fn copy_state(world: World) -> World {
 }
 
 /// Rolls the controller's state back to that copy. The store is unchanged.
-async fn return_to_copy(world: World) -> World {
+async fn roll_back_state(world: World) -> World {
     world
         .restart(|dir| {
             std::fs::remove_dir_all(dir.join("state")).unwrap();
@@ -49,7 +49,7 @@ async fn archive(world: &World, file: &str) -> (SnapshotId, PackId) {
     (world.append(&session, root, file).await, pack.0)
 }
 
-async fn is_there(world: &World, name: &ObjectName) -> bool {
+async fn is_stored(world: &World, name: &ObjectName) -> bool {
     world.store.head(name).await.unwrap().is_some()
 }
 
@@ -58,7 +58,7 @@ fn has_chunk(world: &World, id: ChunkId) -> bool {
 }
 
 #[tokio::test]
-async fn what_a_newer_catalog_knew_stays_however_far_the_numbers_go_on() {
+async fn roots_lost_in_a_rollback_survive_reuse_of_their_numbers() {
     let world = World::new().await;
     back_up(&world, "old").await;
     archive(&world, "WAL.old").await;
@@ -68,7 +68,7 @@ async fn what_a_newer_catalog_knew_stays_however_far_the_numbers_go_on() {
         lost.push(back_up(&world, &format!("lost {n}")).await);
         lost.push(archive(&world, &format!("WAL.lost.{n}")).await);
     }
-    let world = return_to_copy(world).await;
+    let world = roll_back_state(world).await;
     for n in 0..4 {
         back_up(&world, &format!("new {n}")).await;
         archive(&world, &format!("WAL.new.{n}")).await;
@@ -76,7 +76,7 @@ async fn what_a_newer_catalog_knew_stays_however_far_the_numbers_go_on() {
     let source = world.catalog.view().source(&"web1/db".parse().unwrap());
     assert_eq!(source.unwrap().unwrap().journal.unwrap().next_page, 6);
 
-    for options in [DRY, ALL, ALL] {
+    for options in [DRY_RUN, IGNORE_UNDO, IGNORE_UNDO] {
         let error = gc(&world, options).await.unwrap_err();
         assert_eq!(error.kind(), ErrorKind::Conflict);
         assert!(
@@ -84,25 +84,25 @@ async fn what_a_newer_catalog_knew_stays_however_far_the_numbers_go_on() {
             "the error suggests a remedy: {error}"
         );
         for (root, pack) in &lost {
-            assert!(is_there(&world, &ObjectName::root(&VAULT, root)).await);
-            assert!(is_there(&world, &ObjectName::pack(pack)).await);
+            assert!(is_stored(&world, &ObjectName::root(&VAULT, root)).await);
+            assert!(is_stored(&world, &ObjectName::pack(pack)).await);
         }
     }
 
     let discard = GcOptions {
         discard_unknown: true,
-        ..ALL
+        ..IGNORE_UNDO
     };
     assert_eq!(gc(&world, discard).await.unwrap().unknown_roots, 0);
     for (root, pack) in &lost {
-        assert!(!is_there(&world, &ObjectName::root(&VAULT, root)).await);
-        assert!(!is_there(&world, &ObjectName::pack(pack)).await);
+        assert!(!is_stored(&world, &ObjectName::root(&VAULT, root)).await);
+        assert!(!is_stored(&world, &ObjectName::pack(pack)).await);
     }
     world.assert_clean().await;
 }
 
 #[tokio::test]
-async fn a_commit_that_only_a_newer_catalog_saw_keeps_its_content() {
+async fn commit_lost_in_a_rollback_keeps_its_content() {
     let world = World::new().await;
     let (opened, session) = world.open("web1").await;
     let (pack, top, files) = tree("lost", 2, 1000);
@@ -110,20 +110,20 @@ async fn a_commit_that_only_a_newer_catalog_saw_keeps_its_content() {
     let world = copy_state(world).await;
     let root = world.root(&session, &opened, &[top.id]);
     assert_eq!(world.commit(&session, root).await.unwrap().missing_count, 0);
-    let world = return_to_copy(world).await;
+    let world = roll_back_state(world).await;
     // According to this catalog, the backup never finished.
     world.propose(Command::CancelJob { job: session.job }).await;
     world.clock.advance(limits::ORPHAN_PACKS_KEPT);
     back_up(&world, "new").await;
 
-    let report = gc(&world, ALL).await.unwrap();
+    let report = gc(&world, IGNORE_UNDO).await.unwrap();
     assert_eq!((report.unknown_roots, report.packs_deleted), (1, 0));
-    assert!(is_there(&world, &ObjectName::root(&VAULT, &session.snapshot)).await);
+    assert!(is_stored(&world, &ObjectName::root(&VAULT, &session.snapshot)).await);
     assert!(has_chunk(&world, files[0].id));
 }
 
 #[tokio::test]
-async fn a_page_whose_append_was_interrupted_goes_once_its_files_are_kept() {
+async fn interrupted_page_is_removed_once_its_files_are_appended_again() {
     let world = World::new().await;
     let (opened, session) = world.open_journal().await;
     let (pack, top, _) = tree("WAL", 2, 1000);
@@ -135,14 +135,14 @@ async fn a_page_whose_append_was_interrupted_goes_once_its_files_are_kept() {
 
     // The page was not submitted again, so it may be the only copy.
     world.clock.advance(limits::ORPHAN_PACKS_KEPT);
-    let report = gc(&world, ALL).await.unwrap();
+    let report = gc(&world, IGNORE_UNDO).await.unwrap();
     assert_eq!((report.unknown_roots, report.packs_deleted), (1, 0));
-    assert!(is_there(&world, &name).await);
+    assert!(is_stored(&world, &name).await);
 
     let (opened, session) = world.open_journal().await;
     let again = world.page(&session, &opened, &[top.id]);
     world.append(&session, again, "WAL").await;
-    assert_eq!(gc(&world, ALL).await.unwrap().unknown_roots, 0);
-    assert!(!is_there(&world, &name).await);
+    assert_eq!(gc(&world, IGNORE_UNDO).await.unwrap().unknown_roots, 0);
+    assert!(!is_stored(&world, &name).await);
     world.assert_clean().await;
 }

@@ -46,7 +46,7 @@ async fn only_packs_that_a_lost_tree_cannot_need_are_collected() {
             upload(&world, &["needed", "a", "b", "c"]).await;
         }
         if matches!(location, "rewritten" | "repaired") {
-            gc(&world, ALL).await.unwrap();
+            gc(&world, IGNORE_UNDO).await.unwrap();
             assert!(!world.pack_ids().contains(&data_id), "{case}");
         }
         let name = match lost {
@@ -62,7 +62,15 @@ async fn only_packs_that_a_lost_tree_cannot_need_are_collected() {
 
         for beside in [false, true] {
             upload(&world, &["garbage"]).await;
-            let error = gc(&world, GcOptions { beside, ..ALL }).await.unwrap_err();
+            let error = gc(
+                &world,
+                GcOptions {
+                    beside,
+                    ..IGNORE_UNDO
+                },
+            )
+            .await
+            .unwrap_err();
             assert_eq!(error.kind(), ErrorKind::Corrupt, "{case}: {error}");
             assert!(
                 error.to_string().contains(&snapshot.to_string()),
@@ -72,7 +80,7 @@ async fn only_packs_that_a_lost_tree_cannot_need_are_collected() {
         }
         world.store.put(&name, bytes).await.unwrap();
         world.findings(true).await;
-        gc(&world, ALL).await.unwrap();
-        assert_whole(&world, &[links[0], top, later]).await;
+        gc(&world, IGNORE_UNDO).await.unwrap();
+        assert_intact(&world, &[links[0], top, later]).await;
     }
 }

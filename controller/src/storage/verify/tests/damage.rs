@@ -2,7 +2,7 @@
 //! again.
 
 use super::{super::Verify, *};
-use crate::{data::fixture::until, storage::gc::GcOptions};
+use crate::{data::fixture::wait_until, storage::gc::GcOptions};
 use holdfast_proto::v1 as pb;
 use holdfast_store::fault::{Fault, Step};
 use tokio_util::sync::CancellationToken;
@@ -15,7 +15,7 @@ fn verify(world: &World) -> Verify {
     }
 }
 
-fn damaged(world: &World) -> Vec<PackId> {
+fn damaged_packs(world: &World) -> Vec<PackId> {
     let damaged = world.catalog.view().damaged_packs(None).unwrap();
     damaged.into_iter().map(|damage| damage.id).collect()
 }
@@ -26,14 +26,14 @@ async fn gc(world: &World) -> crate::storage::gc::GcReport {
 }
 
 #[tokio::test]
-async fn content_of_a_damaged_pack_is_asked_for_again_which_mends_older_snapshots() {
+async fn damaged_content_is_uploaded_again_and_repairs_older_snapshots() {
     let world = World::new().await;
     let (pack, top, _) = tree("one", 20, 2_000);
     let id = pack.0;
     world.back_up(&[pack], &[top.id]).await;
-    flip(&world.pack_file(&id), 3_000);
+    flip_bit(&world.pack_file(&id), 3_000);
     assert_eq!(world.findings(true).await.len(), 1);
-    assert_eq!(damaged(&world), [id]);
+    assert_eq!(damaged_packs(&world), [id]);
     assert_eq!(gc(&world).await.packs_deleted, 0, "most of it can still be read");
 
     let world = world.restart(|_| {}).await;
@@ -61,46 +61,46 @@ async fn content_of_a_damaged_pack_is_asked_for_again_which_mends_older_snapshot
     assert!(findings[0].snapshots.is_empty(), "{findings:?}");
     assert_eq!(world.index.locate(VAULT, &[top.id]).unwrap()[0][0].pack, good);
     assert_eq!(gc(&world).await.packs_deleted, 1);
-    assert_eq!((damaged(&world), world.pack_ids()), (vec![], vec![good]));
+    assert_eq!((damaged_packs(&world), world.pack_ids()), (vec![], vec![good]));
     world.assert_clean().await;
 }
 
 #[tokio::test]
-async fn a_damaged_pack_stays_while_what_stands_for_it_is_not_whole() {
-    let (world, packs, _) = world().await;
+async fn damaged_pack_is_retained_while_its_replacement_is_damaged_too() {
+    let (world, packs, _) = world_with_two_snapshots().await;
     let (_, session) = world.open("web1").await;
     let (again, ..) = tree("one", 20, 2_000);
     world.send(&session, &again).await.unwrap();
     world.finish(&session).await;
-    flip(&world.pack_file(&packs[0]), 3_000);
+    flip_bit(&world.pack_file(&packs[0]), 3_000);
     world.findings(true).await;
-    flip(&world.pack_file(&again.0), 9_000);
+    flip_bit(&world.pack_file(&again.0), 9_000);
     assert_eq!(gc(&world).await.packs_deleted, 0);
     assert_eq!(
-        damaged(&world).len(),
+        damaged_packs(&world).len(),
         2,
         "garbage collection found the second damaged pack"
     );
 }
 
 #[tokio::test]
-async fn damage_ends_when_the_pack_is_whole_again() {
-    let (world, packs, _) = world().await;
+async fn damage_is_cleared_when_the_pack_is_intact_again() {
+    let (world, packs, _) = world_with_two_snapshots().await;
     let path = world.pack_file(&packs[0]);
     let good = std::fs::read(&path).unwrap();
     std::fs::remove_file(&path).unwrap();
     assert_eq!(world.findings(false).await.len(), 1);
-    assert_eq!(damaged(&world), [packs[0]]);
+    assert_eq!(damaged_packs(&world), [packs[0]]);
     std::fs::write(&path, &good).unwrap();
     assert_eq!(world.findings(false).await, []);
-    assert!(damaged(&world).is_empty());
+    assert!(damaged_packs(&world).is_empty());
     let (_, _, files) = tree("one", 20, 2_000);
     assert_eq!(world.index.contains(VAULT, &[files[0].id]).unwrap(), [true]);
 }
 
 #[tokio::test]
-async fn an_error_of_the_moment_is_told_and_is_no_damage() {
-    let (world, ..) = world().await;
+async fn transient_error_is_reported_but_not_recorded_as_damage() {
+    let (world, ..) = world_with_two_snapshots().await;
     let before = world.faults.count(Step::Read);
     assert_eq!(world.findings(true).await, []);
     let reads = world.faults.count(Step::Read) - before;
@@ -112,13 +112,13 @@ async fn an_error_of_the_moment_is_told_and_is_no_damage() {
         findings[0].problem.contains("intact on a second read"),
         "{findings:?}"
     );
-    assert!(damaged(&world).is_empty());
+    assert!(damaged_packs(&world).is_empty());
 }
 
 #[tokio::test]
-async fn what_a_reader_finds_damaged_is_examined_and_noted() {
-    let (world, packs, _) = world().await;
-    flip(&world.pack_file(&packs[0]), 3_000);
+async fn pack_suspected_by_a_reader_is_examined_and_recorded() {
+    let (world, packs, _) = world_with_two_snapshots().await;
+    flip_bit(&world.pack_file(&packs[0]), 3_000);
     let stop = CancellationToken::new();
     let task = tokio::spawn(verify(&world).examine_suspected(stop.clone()));
     let (_, top, _) = tree("one", 20, 2_000);
@@ -129,8 +129,8 @@ async fn what_a_reader_finds_damaged_is_examined_and_noted() {
         ..pb::FetchRequest::default()
     };
     world.fetch(request).await;
-    until(|| !damaged(&world).is_empty()).await;
-    assert_eq!(damaged(&world), [packs[0]]);
+    wait_until(|| !damaged_packs(&world).is_empty()).await;
+    assert_eq!(damaged_packs(&world), [packs[0]]);
     stop.cancel();
     task.await.unwrap();
 }

@@ -39,7 +39,7 @@ pub(super) const ODD_NAMES: &[(&[u8], &str)] = &[
 ];
 
 /// A cluster with a source whose directory `odd` has a file for each odd name. Each file contains its own name.
-pub(super) fn site() -> (Cluster, PathBuf) {
+pub(super) fn start_with_odd_names() -> (Cluster, PathBuf) {
     let mut cluster = Cluster::start();
     let root = cluster.dir().join("site");
     fs::create_dir_all(root.join("odd")).unwrap();
@@ -95,8 +95,8 @@ pub(super) fn files_below(dir: &Path) -> BTreeSet<PathBuf> {
 }
 
 #[test]
-fn files_are_browsed_found_and_downloaded_and_corruption_aborts_a_download() {
-    let (cluster, root) = site();
+fn browse_search_and_download_work_and_corruption_aborts() {
+    let (cluster, root) = start_with_odd_names();
     // More entries than one tree node holds.
     let count = seed::count(1100, 100_000);
     fs::create_dir(root.join("many")).unwrap();

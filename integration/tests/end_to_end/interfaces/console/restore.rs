@@ -1,6 +1,6 @@
 //! The console's restores: a preview writes nothing, and starting it executes exactly that plan, once.
 
-use super::files::{ODD_NAMES, SOURCE, files_at, links, site};
+use super::files::{ODD_NAMES, SOURCE, files_at, links, start_with_odd_names};
 use holdfast_integration::{
     harness::{
         Archiving, Cluster, Output, Server, archiving,
@@ -21,10 +21,10 @@ fn preview(console: &Console, fields: &[(&str, &str)]) -> (String, Response) {
 /// Starts a previewed restore and waits until its page no longer reloads itself.
 fn run(console: &Console, address: &str) -> Response {
     let _ = console.post(&format!("{address}/start"), &[]).expect(303);
-    settled(console, address)
+    wait_until_finished(console, address)
 }
 
-fn settled(console: &Console, address: &str) -> Response {
+fn wait_until_finished(console: &Console, address: &str) -> Response {
     wait::until("the end of the restore", || {
         let page = console.get(address).expect(200);
         (!page.html().contains("http-equiv=\"refresh\"")).then_some(page)
@@ -49,7 +49,7 @@ fn text(path: &Path) -> &str {
 
 #[test]
 fn files_are_restored_exactly_as_previewed() {
-    let (mut cluster, root) = site();
+    let (mut cluster, root) = start_with_odd_names();
     fs::create_dir(root.join("docs")).unwrap();
     fs::write(root.join("docs/a"), "first").unwrap();
     fs::write(root.join("docs/b"), "first").unwrap();
@@ -168,7 +168,7 @@ fn files_are_restored_exactly_as_previewed() {
             .then_some(())
     });
     let _ = console.post(&format!("{address}/cancel"), &[]).expect(303);
-    let _ = settled(&console, &address).shows(&["Dry run was interrupted"]);
+    let _ = wait_until_finished(&console, &address).shows(&["Dry run was interrupted"]);
 }
 
 fn other_kinds_are_restored_as_files(cluster: &Cluster, console: &Console) {
@@ -209,7 +209,7 @@ fn a_local_restore_stops_on_request_and_with_the_console(cluster: &Cluster) {
     let _ = post(&second, "start").expect(409).shows(&["Another restore"]);
     let _ = post(&first, "cancel").expect(303);
     cluster.controller().resume();
-    let _ = settled(&console, &first).shows(&["Restore was interrupted"]);
+    let _ = wait_until_finished(&console, &first).shows(&["Restore was interrupted"]);
 
     cluster.controller().suspend();
     let _ = console.follow(post(&second, "start")).shows(&["Restoring"]);
@@ -217,7 +217,7 @@ fn a_local_restore_stops_on_request_and_with_the_console(cluster: &Cluster) {
     cluster.controller().resume();
     let warning = console
         .process
-        .wait_for_line(0, wait::PATIENCE, |line| line.contains("was interrupted"));
+        .wait_for_line(0, wait::TIMEOUT, |line| line.contains("was interrupted"));
     let output = console.process.tail(20);
     assert!(
         status.success() && warning.is_some() && !output.contains("panicked"),

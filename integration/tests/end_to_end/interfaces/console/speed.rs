@@ -36,7 +36,7 @@ fn large_pages() {
             .post("/backup", &[("source", &format!("web1/s{number}"))])
             .expect(303);
     }
-    let finished = wait::poll(wait::PATIENCE * 10, || {
+    let finished = wait::poll(wait::TIMEOUT * 10, || {
         wait::pause_for(std::time::Duration::from_secs(1));
         (cluster.ctl(["status", "-o", "json"]).ok().json()["snapshots"] == sources).then_some(())
     });

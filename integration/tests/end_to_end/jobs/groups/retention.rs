@@ -23,7 +23,7 @@ fn numbers(runs: &[Value]) -> Vec<u64> {
 }
 
 #[test]
-fn scheduled_runs_expire_whole() {
+fn scheduled_runs_expire_as_a_unit() {
     let mut cluster = Cluster::start_with(Options::with_test_clock());
     for agent in ["web1", "web2"] {
         let dir = cluster.dir().join(agent);

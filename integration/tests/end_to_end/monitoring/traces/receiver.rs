@@ -30,7 +30,7 @@ use tonic::{Request, Response, Status, service::Routes, transport::Server};
 
 /// A received span.
 #[derive(Debug, Clone)]
-pub struct Seen {
+pub struct ReceivedSpan {
     pub span: Span,
     /// The string attributes of the span and its resource.
     pub attributes: BTreeMap<String, String>,
@@ -39,7 +39,7 @@ pub struct Seen {
 }
 
 #[derive(Clone, Default)]
-struct Sink(Arc<Mutex<Vec<Seen>>>);
+struct Sink(Arc<Mutex<Vec<ReceivedSpan>>>);
 
 impl Sink {
     fn add(&self, request: ExportTraceServiceRequest, protocol: &'static str, headers: &HeaderMap) {
@@ -55,7 +55,7 @@ impl Sink {
                     _ => None,
                 });
                 let attributes = attributes.collect();
-                self.0.lock().unwrap().push(Seen {
+                self.0.lock().unwrap().push(ReceivedSpan {
                     span,
                     attributes,
                     protocol,
@@ -118,7 +118,7 @@ impl Receiver {
         }
     }
 
-    pub fn spans(&self) -> Vec<Seen> {
+    pub fn spans(&self) -> Vec<ReceivedSpan> {
         self.sink.0.lock().unwrap().clone()
     }
 }

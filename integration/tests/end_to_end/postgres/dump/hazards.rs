@@ -23,7 +23,7 @@ const TABLES: &str = "
 const STAMPED: &str = "SELECT n, tags[1] IS NULL FROM stamped";
 
 #[test]
-fn rows_are_exact_and_a_peripheral_error_keeps_the_load() {
+fn rows_are_exact_and_minor_errors_keep_the_loaded_database() {
     let (mut cluster, base) = (Cluster::start(), Server::base());
     let mut server = Server::init(base.path(), "main");
     server.start();

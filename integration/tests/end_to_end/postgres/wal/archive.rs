@@ -15,22 +15,22 @@ use std::{
 };
 
 /// An archiving server, with helpers to push and fetch WAL.
-struct World(Archiving);
+struct Fixture(Archiving);
 
-impl std::ops::Deref for World {
+impl std::ops::Deref for Fixture {
     type Target = Archiving;
     fn deref(&self) -> &Archiving {
         &self.0
     }
 }
 
-impl std::ops::DerefMut for World {
+impl std::ops::DerefMut for Fixture {
     fn deref_mut(&mut self) -> &mut Archiving {
         &mut self.0
     }
 }
 
-impl World {
+impl Fixture {
     fn start() -> Self {
         let fixture = Archiving::start("");
         fixture.server.execute("CREATE TABLE rows (i int, text text)");
@@ -38,7 +38,7 @@ impl World {
     }
 
     /// Inserts rows, switches the WAL segment and returns the name of the finished one.
-    fn segment(&self, n: i64) -> String {
+    fn write_segment(&self, n: i64) -> String {
         self.server.execute(&format!(
             "INSERT INTO rows SELECT i, md5(i::text || '{n}') FROM generate_series(1, 2000) i"
         ));
@@ -74,22 +74,22 @@ impl World {
         );
     }
 
-    fn in_pg_wal(&self, name: &str) -> Vec<u8> {
+    fn read_pg_wal(&self, name: &str) -> Vec<u8> {
         fs::read(self.server.data().join("pg_wal").join(name)).unwrap()
     }
 }
 
 #[test]
-fn what_is_archived_is_kept_and_comes_back() {
-    let mut fixture = World::start();
-    let names: Vec<String> = (0..6).map(|n| fixture.segment(n)).collect();
+fn archived_wal_is_retained_and_can_be_fetched() {
+    let mut fixture = Fixture::start();
+    let names: Vec<String> = (0..6).map(|n| fixture.write_segment(n)).collect();
     for name in &names {
         fixture.wait_archived(name);
     }
-    let archived = fixture.kept();
+    let archived = fixture.archived_names();
     for name in &names {
         assert!(archived.contains(name), "{name} of {archived:?}");
-        fixture.assert_fetched(name, &fixture.in_pg_wal(name));
+        fixture.assert_fetched(name, &fixture.read_pg_wal(name));
     }
     let rows = fixture.cluster.ctl(["get", "sources", "-o", "json"]).ok().rows();
     assert_eq!(rows[0]["journal"]["divergent"], 0);
@@ -112,15 +112,15 @@ fn what_is_archived_is_kept_and_comes_back() {
     // Archived WAL survives a backup followed by garbage collection.
     let _ = fixture.cluster.backup(SOURCE).ok();
     let _ = fixture.cluster.ctl(["gc"]).ok();
-    let after = fixture.segment(7);
+    let after = fixture.write_segment(7);
     fixture.wait_archived(&after);
-    fixture.assert_fetched(&names[0], &fixture.in_pg_wal(&names[0]));
-    fixture.assert_fetched(&after, &fixture.in_pg_wal(&after));
+    fixture.assert_fetched(&names[0], &fixture.read_pg_wal(&names[0]));
+    fixture.assert_fetched(&after, &fixture.read_pg_wal(&after));
     let _ = fixture.cluster.ctl(["verify", "--read-data"]).ok();
 
     // Without a controller, no file is reported as archived or as absent.
     fixture.cluster.stop_controller();
-    let waiting = fixture.segment(8);
+    let waiting = fixture.write_segment(8);
     let (offline, _) = fixture.fetch("00000009.history", &["--fetch-timeout", "1"]);
     assert_eq!(offline.code, 126, "{}", offline.stderr);
     let (offline, _) = fixture.fetch("00000009.history", &["--fetch-timeout", "1", "--standby"]);
@@ -129,14 +129,14 @@ fn what_is_archived_is_kept_and_comes_back() {
     fixture.cluster.start_controller(None);
     fixture.cluster.wait_ready();
     fixture.wait_archived(&waiting);
-    fixture.assert_fetched(&waiting, &fixture.in_pg_wal(&waiting));
+    fixture.assert_fetched(&waiting, &fixture.read_pg_wal(&waiting));
     fixture.server.stop();
 }
 
 #[test]
-fn nothing_keeps_the_servers_disk_busy_once_it_is_stopped() {
-    let mut fixture = World::start();
-    let name = fixture.segment(1);
+fn agent_keeps_no_files_open_once_the_server_stops() {
+    let mut fixture = Fixture::start();
+    let name = fixture.write_segment(1);
     fixture.wait_archived(&name);
     fixture.server.stop();
     let handles = format!("/proc/{}/fd", fixture.cluster.agent_process(AGENT).pid());
@@ -151,11 +151,11 @@ fn nothing_keeps_the_servers_disk_busy_once_it_is_stopped() {
 }
 
 #[test]
-fn one_name_has_one_content() {
-    let mut fixture = World::start();
-    let name = fixture.segment(1);
+fn archived_file_cannot_be_replaced_by_different_content() {
+    let mut fixture = Fixture::start();
+    let name = fixture.write_segment(1);
     fixture.wait_archived(&name);
-    let original = fixture.in_pg_wal(&name);
+    let original = fixture.read_pg_wal(&name);
     fixture.server.stop();
     assert_eq!(fixture.push(&name).ok().code, 0);
 
@@ -224,9 +224,9 @@ fn one_name_has_one_content() {
 }
 
 #[test]
-fn wal_that_was_lost_is_found_by_verify() {
-    let mut fixture = World::start();
-    let name = fixture.segment(1);
+fn verify_detects_corrupt_archived_wal() {
+    let mut fixture = Fixture::start();
+    let name = fixture.write_segment(1);
     fixture.wait_archived(&name);
     fixture.server.stop();
     let verify = || fixture.cluster.ctl(["verify", SOURCE, "--read-data"]);

@@ -2,38 +2,38 @@
 //! killed in whichever phase, and archiving resumes afterwards.
 
 use holdfast_integration::{
-    harness::{Archiving, Output, Server, Who},
+    harness::{Archiving, Output, Participant, Server},
     seed::{self, Rng},
 };
 use std::{collections::BTreeMap, fs, time::Duration};
 
 /// The phases of a push: the process that logs each, and its name in the log.
-const PHASES: &[(Who, &str)] = &[
-    (Who::Agent, "wal-seal"),
-    (Who::Agent, "wal-append"),
-    (Who::Agent, "wal-kept"),
-    (Who::Controller, "upload"),
-    (Who::Controller, "register"),
-    (Who::Controller, "journal-check"),
-    (Who::Controller, "journal-page"),
-    (Who::Controller, "journal-append"),
+const PHASES: &[(Participant, &str)] = &[
+    (Participant::Agent, "wal-seal"),
+    (Participant::Agent, "wal-append"),
+    (Participant::Agent, "wal-kept"),
+    (Participant::Controller, "upload"),
+    (Participant::Controller, "register"),
+    (Participant::Controller, "journal-check"),
+    (Participant::Controller, "journal-page"),
+    (Participant::Controller, "journal-append"),
 ];
 
 /// The phases of a push when the agent spools WAL first.
-const SPOOL_PHASES: &[(Who, &str)] = &[
-    (Who::Agent, "spool-seal"),
-    (Who::Agent, "spool-write"),
-    (Who::Agent, "spool-note"),
-    (Who::Agent, "spool-sync"),
-    (Who::Agent, "spool-rename"),
-    (Who::Agent, "spool-kept"),
-    (Who::Agent, "drain-send"),
-    (Who::Agent, "drain-append"),
-    (Who::Agent, "drain-kept"),
-    (Who::Controller, "journal-page"),
+const SPOOL_PHASES: &[(Participant, &str)] = &[
+    (Participant::Agent, "spool-seal"),
+    (Participant::Agent, "spool-write"),
+    (Participant::Agent, "spool-note"),
+    (Participant::Agent, "spool-sync"),
+    (Participant::Agent, "spool-rename"),
+    (Participant::Agent, "spool-kept"),
+    (Participant::Agent, "drain-send"),
+    (Participant::Agent, "drain-append"),
+    (Participant::Agent, "drain-kept"),
+    (Participant::Controller, "journal-page"),
 ];
 
-struct Run {
+struct KillTest {
     archiving: Archiving,
     rng: Rng,
     kills: BTreeMap<String, usize>,
@@ -41,12 +41,12 @@ struct Run {
     archived: BTreeMap<String, Vec<u8>>,
 }
 
-impl Run {
+impl KillTest {
     fn start(name: &str) -> Self {
-        Self::of(Archiving::start(""), name)
+        Self::new(Archiving::start(""), name)
     }
 
-    fn of(archiving: Archiving, name: &str) -> Self {
+    fn new(archiving: Archiving, name: &str) -> Self {
         archiving.server.execute("CREATE TABLE rows (i int, text text)");
         Self {
             archiving,
@@ -57,7 +57,7 @@ impl Run {
     }
 
     /// Inserts rows, switches the WAL segment and returns the name of the finished one.
-    fn segment(&mut self) -> String {
+    fn write_segment(&mut self) -> String {
         let n = self.rng.below(1 << 40);
         let server = &self.archiving.server;
         server.execute(&format!(
@@ -70,7 +70,7 @@ impl Run {
 
     /// Kills `victim` when `watched` reaches `phase` of a push, then waits for the segment and records the archived
     /// files.
-    fn kill_in(&mut self, watched: Who, phase: &str, victim: Who) {
+    fn kill_in(&mut self, watched: Participant, phase: &str, victim: Participant) {
         let name = format!("{victim:?} in {watched:?}'s {phase}").to_lowercase();
         let delay = Duration::from_micros(if self.rng.chance(0.5) {
             0
@@ -79,16 +79,18 @@ impl Run {
         });
         let mark = self.archiving.watched(watched).mark();
         self.archiving.arm(watched, phase, delay, victim);
-        let segment = self.segment();
-        let _ = self.archiving.spring(watched, (phase, mark), victim, || false);
+        let segment = self.write_segment();
+        let _ = self
+            .archiving
+            .kill_and_restart_in_phase(watched, (phase, mark), victim, || false);
         self.archiving.cluster.wait_ready();
         self.archiving.wait_archived(&segment);
-        self.note_archived();
+        self.record_archived();
         *self.kills.entry(name).or_default() += 1;
     }
 
     /// Records the content of each file that the server has marked as archived. These files no longer change.
-    fn note_archived(&mut self) {
+    fn record_archived(&mut self) {
         let wal = self.archiving.server.data().join("pg_wal");
         for entry in fs::read_dir(wal.join("archive_status")).unwrap() {
             let name = entry.unwrap().file_name().into_string().unwrap();
@@ -121,11 +123,11 @@ impl Run {
     }
 
     fn finish(mut self) {
-        self.note_archived();
+        self.record_archived();
         self.assert_none_lost();
         // If there is a spool, the files must also have reached the journal.
         self.archiving.wait_drained();
-        let in_journal = self.archiving.kept();
+        let in_journal = self.archiving.archived_names();
         for name in self.archived.keys() {
             assert!(in_journal.contains(name), "{name} did not reach the journal");
         }
@@ -145,8 +147,8 @@ impl Run {
     }
 }
 
-fn in_every_phase(victim: Who) {
-    let mut run = Run::start(&format!("wal_is_never_lost {victim:?}"));
+fn kill_in_every_phase(victim: Participant) {
+    let mut run = KillTest::start(&format!("wal_is_never_lost {victim:?}"));
     for (watched, phase) in PHASES {
         for _ in 0..seed::count(1, 10) {
             run.kill_in(*watched, phase, victim);
@@ -157,22 +159,22 @@ fn in_every_phase(victim: Who) {
 
 #[test]
 fn the_agent_dies_in_every_phase_of_a_push() {
-    in_every_phase(Who::Agent);
+    kill_in_every_phase(Participant::Agent);
 }
 
 #[test]
 fn the_controller_dies_in_every_phase_of_a_push() {
-    in_every_phase(Who::Controller);
+    kill_in_every_phase(Participant::Controller);
 }
 
 #[test]
 fn the_server_dies_in_every_phase_of_a_push() {
-    in_every_phase(Who::Server);
+    kill_in_every_phase(Participant::Server);
 }
 
-fn in_every_phase_with_a_spool(victim: Who) {
+fn kill_in_every_spool_phase(victim: Participant) {
     let archiving = Archiving::start_spooling("1GiB");
-    let mut run = Run::of(archiving, &format!("wal_is_never_lost spool {victim:?}"));
+    let mut run = KillTest::new(archiving, &format!("wal_is_never_lost spool {victim:?}"));
     for (watched, phase) in SPOOL_PHASES {
         for _ in 0..seed::count(1, 10) {
             run.kill_in(*watched, phase, victim);
@@ -183,47 +185,49 @@ fn in_every_phase_with_a_spool(victim: Who) {
 
 #[test]
 fn the_agent_dies_in_every_phase_of_spooling_and_draining() {
-    in_every_phase_with_a_spool(Who::Agent);
+    kill_in_every_spool_phase(Participant::Agent);
 }
 
 #[test]
 fn the_controller_dies_while_the_spool_is_drained() {
-    in_every_phase_with_a_spool(Who::Controller);
+    kill_in_every_spool_phase(Participant::Controller);
 }
 
 #[test]
 fn the_server_dies_while_its_wal_is_spooled() {
-    in_every_phase_with_a_spool(Who::Server);
+    kill_in_every_spool_phase(Participant::Server);
 }
 
 /// A recovering server's fetch returns the file, and never reports it as absent, even if the agent or the controller is
 /// killed meanwhile.
 #[test]
-fn whoever_dies_in_a_fetch_the_file_comes() {
-    let mut run = Run::start("wal_is_never_lost fetch");
+fn fetch_succeeds_when_the_agent_or_controller_is_killed() {
+    let mut run = KillTest::start("wal_is_never_lost fetch");
     for _ in 0..seed::count(6, 12) {
-        let name = run.segment();
+        let name = run.write_segment();
         run.archiving.wait_archived(&name);
     }
-    run.note_archived();
+    run.record_archived();
     let dir = run.archiving.path("fetched");
     Server::make_dir(&dir);
     // Fetch in reverse order, so that no file has been prefetched.
     let names: Vec<String> = run.archived.keys().rev().cloned().collect();
     let kills = seed::count(4, 20);
     for (round, name) in (0..kills).zip(names.iter().cycle()) {
-        let victim = [Who::Agent, Who::Controller][round % 2];
+        let victim = [Participant::Agent, Participant::Controller][round % 2];
         let delay = Duration::from_micros(run.rng.below(20_000));
         let to = dir.join(name);
-        let mark = run.archiving.watched(Who::Agent).mark();
-        run.archiving.arm(Who::Agent, "wal-fetch", delay, victim);
+        let mark = run.archiving.watched(Participant::Agent).mark();
+        run.archiving.arm(Participant::Agent, "wal-fetch", delay, victim);
         let command = run
             .archiving
             .agent_command(&["wal", "fetch", name, to.to_str().unwrap()]);
         let running = std::thread::spawn(move || Output::of(command));
-        let was_killed = run
-            .archiving
-            .spring(Who::Agent, ("wal-fetch", mark), victim, || running.is_finished());
+        let was_killed =
+            run.archiving
+                .kill_and_restart_in_phase(Participant::Agent, ("wal-fetch", mark), victim, || {
+                    running.is_finished()
+                });
         let output = running.join().unwrap();
         assert_eq!(output.code, 0, "{victim:?} killed: {}", output.stderr);
         assert!(

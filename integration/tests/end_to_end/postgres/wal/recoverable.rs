@@ -7,7 +7,7 @@ use holdfast_integration::{
 };
 use std::{fs::File, time::SystemTime};
 
-fn set(fixture: &Archiving, setting: &str) {
+fn alter_system(fixture: &Archiving, setting: &str) {
     fixture.server.execute(&format!("ALTER SYSTEM {setting}"));
 }
 
@@ -26,7 +26,7 @@ fn wait_for_reason(fixture: &Archiving, reason: &str) {
 }
 
 #[test]
-fn what_breaks_the_archive_is_told_until_the_next_backup() {
+fn broken_archive_is_reported_until_the_next_backup() {
     let mut fixture = Archiving::start("");
     let _ = fixture.cluster.backup(SOURCE).ok();
     for setting in [
@@ -34,21 +34,21 @@ fn what_breaks_the_archive_is_told_until_the_next_backup() {
         "SET archive_mode = off",
         "SET max_wal_senders = 0",
     ] {
-        set(&fixture, setting);
+        alter_system(&fixture, setting);
     }
     restart(&mut fixture);
     let _ = fixture.cluster.ctl(["check", SOURCE]).expect_code(4);
     wait_for_reason(&fixture, "archiving-off");
 
     // No segment is missing in this case.
-    set(&fixture, "RESET ALL");
+    alter_system(&fixture, "RESET ALL");
     restart(&mut fixture);
     fixture.archive_all();
     wait_for_reason(&fixture, "minimal-wal");
     let _ = fixture.cluster.backup(SOURCE).ok();
     wait_for_reason(&fixture, "end-of-archive");
 
-    set(&fixture, "SET archive_command = '/bin/true'");
+    alter_system(&fixture, "SET archive_command = '/bin/true'");
     restart(&mut fixture);
     fixture.archive_all();
     let stalled = fixture.server.data().join("pg_wal/archive_status/stalled.ready");
@@ -64,12 +64,12 @@ fn what_breaks_the_archive_is_told_until_the_next_backup() {
 }
 
 #[test]
-fn a_promoted_standby_hands_in_what_its_primary_did_not_archive() {
+fn promoted_standby_pushes_wal_that_its_primary_did_not_archive() {
     let mut fixture = Archiving::start("");
     fixture.server.execute("CREATE TABLE t (n int)");
     let _ = fixture.cluster.backup(SOURCE).ok();
     let mut standby = fixture.server.standby(fixture.base.path(), "standby");
-    set(&fixture, "SET archive_command = '/bin/false'");
+    alter_system(&fixture, "SET archive_command = '/bin/false'");
     restart(&mut fixture);
     standby.start();
     for _ in 0..3 {
@@ -93,6 +93,6 @@ fn a_promoted_standby_hands_in_what_its_primary_did_not_archive() {
     fixture.archive_all();
 
     wait_for_reason(&fixture, "end-of-archive");
-    let (copy, _) = fixture.started_copy("copy", &["restore", SOURCE]);
+    let (copy, _) = fixture.restore_and_start("copy", &["restore", SOURCE]);
     assert_eq!(copy.number("SELECT count(*) FROM t"), 4);
 }

@@ -22,7 +22,7 @@ pub fn reload(cluster: &Cluster, name: &str, change: impl FnOnce(String) -> Stri
     )
     .unwrap();
     let is_done = |line: &str| line.contains("configuration reloaded") || line.contains("cannot reload");
-    assert!(agent.wait_for_line(mark, wait::PATIENCE, is_done).is_some());
+    assert!(agent.wait_for_line(mark, wait::TIMEOUT, is_done).is_some());
 }
 
 #[test]

@@ -1,7 +1,7 @@
 //! Tests `journal reset`: after this one command a rolled-back server archives again, and both of its histories remain
 //! restorable.
 
-use crate::stores::takeover::{found_anew, with_kit};
+use crate::stores::takeover::{reinit_cluster, with_kit};
 use holdfast_integration::{
     harness::{Archiving, Output, archiving::SOURCE},
     wait,
@@ -9,7 +9,7 @@ use holdfast_integration::{
 use std::{fs, process::Command};
 
 #[test]
-fn each_snapshot_recovers_through_the_wal_of_its_own_past() {
+fn each_snapshot_replays_the_wal_of_its_own_history() {
     let mut fixture = Archiving::start("");
     let write = |fixture: &Archiving, word: &str| {
         fixture
@@ -49,7 +49,7 @@ fn each_snapshot_recovers_through_the_wal_of_its_own_past() {
         suggests_reset(&["status"]).then_some(())
     });
     assert!(suggests_reset(&["check", SOURCE]));
-    let (_, stderr) = fixture.started_copy("refused", &["restore", SOURCE]);
+    let (_, stderr) = fixture.restore_and_start("refused", &["restore", SOURCE]);
     assert!(stderr.contains("WAL has been rejected since"), "{stderr}");
 
     fixture.server.kill();
@@ -73,7 +73,7 @@ fn each_snapshot_recovers_through_the_wal_of_its_own_past() {
 
     let words = |name, command: &[&str]| {
         fixture
-            .started_copy(name, command)
+            .restore_and_start(name, command)
             .0
             .query("SELECT string_agg(word, '' ORDER BY word) FROM t")
     };
@@ -118,7 +118,7 @@ fn each_snapshot_recovers_through_the_wal_of_its_own_past() {
     };
     let before = journals(&fixture);
     assert_ne!(before[0], before[1]);
-    let old_kit = found_anew(&mut fixture.cluster);
+    let old_kit = reinit_cluster(&mut fixture.cluster);
     let _ = with_kit(&fixture.cluster, &old_kit, &["takeover"]).ok();
     assert_eq!(journals(&fixture), before);
 }

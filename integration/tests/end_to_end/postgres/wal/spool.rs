@@ -18,22 +18,22 @@ use std::{
 };
 
 /// An archiving server whose WAL is spooled, with helpers for these tests.
-struct World(Archiving);
+struct Fixture(Archiving);
 
-impl std::ops::Deref for World {
+impl std::ops::Deref for Fixture {
     type Target = Archiving;
     fn deref(&self) -> &Archiving {
         &self.0
     }
 }
 
-impl std::ops::DerefMut for World {
+impl std::ops::DerefMut for Fixture {
     fn deref_mut(&mut self) -> &mut Archiving {
         &mut self.0
     }
 }
 
-impl World {
+impl Fixture {
     fn start(size: &str) -> Self {
         let fixture = Archiving::start_spooling(size);
         fixture.server.execute("CREATE TABLE rows (i int, text text)");
@@ -41,7 +41,7 @@ impl World {
     }
 
     /// Inserts rows, switches the WAL segment and returns the name of the finished one.
-    fn segment(&self) -> String {
+    fn write_segment(&self) -> String {
         self.server.execute(
             "INSERT INTO rows SELECT i, md5(i::text || random()::text) FROM generate_series(1, 2000) i",
         );
@@ -53,24 +53,24 @@ impl World {
     }
 
     /// Writes a segment with enough random data that it stays large when compressed.
-    fn large_segment(&self) -> String {
+    fn write_large_segment(&self) -> String {
         self.server
             .execute("INSERT INTO rows SELECT i, md5(random()::text) FROM generate_series(1, 120000) i");
-        self.segment()
+        self.write_segment()
     }
 
     /// Writes a segment and waits until it is acknowledged to the server as archived. Returns its name.
-    fn archived(&self) -> String {
-        let name = self.segment();
+    fn archive_segment(&self) -> String {
+        let name = self.write_segment();
         self.wait_archived(&name);
         name
     }
 
-    fn pushed(&self, name: &str) -> Output {
+    fn push(&self, name: &str) -> Output {
         self.agent(&["wal", "push", &format!("pg_wal/{name}")])
     }
 
-    fn in_pg_wal(&self, name: &str) -> PathBuf {
+    fn pg_wal_path(&self, name: &str) -> PathBuf {
         self.server.data().join("pg_wal").join(name)
     }
 
@@ -111,7 +111,7 @@ impl World {
     }
 
     /// The controllers' spool records for the source. A record is `open` while its spool may hold unarchived WAL.
-    fn tails(&self) -> serde_json::Value {
+    fn spool_records(&self) -> serde_json::Value {
         let described = self.cluster.ctl(["describe", "journal", SOURCE, "-o", "json"]);
         described.ok().json()["tails"].clone()
     }
@@ -127,7 +127,7 @@ impl World {
     }
 
     /// Starts a server on a restored directory and waits until it accepts writes.
-    fn recovered(&self, to: &str) -> Server {
+    fn start_recovered(&self, to: &str) -> Server {
         let mut server = Server::at(&self.path(to), &self.path("restored.socket"));
         server.start();
         wait::until("the server to be promoted", || {
@@ -138,7 +138,7 @@ impl World {
 }
 
 /// Asserts that the journal received the segments in name order, and that none is missing.
-fn assert_in_order(fixture: &World) {
+fn assert_in_order(fixture: &Fixture) {
     let rows = fixture
         .cluster
         .ctl(["get", "journal", SOURCE, "-o", "json"])
@@ -158,13 +158,13 @@ fn assert_in_order(fixture: &World) {
 }
 
 #[test]
-fn with_the_controllers_away_commits_go_on_and_all_of_it_arrives_in_order() {
+fn commits_continue_during_an_outage_and_wal_arrives_in_order() {
     const LIMIT: u64 = 64 << 20;
-    let mut fixture = World::start("64MiB");
-    transfers::make(&fixture.server, "");
+    let mut fixture = Fixture::start("64MiB");
+    transfers::create_tables(&fixture.server, "");
     let workload = fixture.workload(4, 400);
     let _ = fixture.cluster.backup(SOURCE).ok();
-    fixture.archived();
+    fixture.archive_segment();
     fixture.wait_drained();
 
     fixture.cluster.kill_controller();
@@ -173,7 +173,7 @@ fn with_the_controllers_away_commits_go_on_and_all_of_it_arrives_in_order() {
     let (mut peak_bytes, mut last_count) = (0, transfers::count(&fixture.server));
     // Write until the spool is full and WAL accumulates on the server.
     loop {
-        fixture.large_segment();
+        fixture.write_large_segment();
         peak_bytes = peak_bytes.max(fixture.spooled().1);
         assert!(peak_bytes <= LIMIT, "{peak_bytes} bytes in a spool of {LIMIT}");
         let count = transfers::count(&fixture.server);
@@ -182,10 +182,10 @@ fn with_the_controllers_away_commits_go_on_and_all_of_it_arrives_in_order() {
             "no transfer committed while the controllers were offline"
         );
         last_count = count;
-        if fixture.ready() >= 6 && outage_start.elapsed() >= min_outage {
+        if fixture.ready_count() >= 6 && outage_start.elapsed() >= min_outage {
             break;
         }
-        if fixture.ready() >= 6 {
+        if fixture.ready_count() >= 6 {
             // Slow down, so that a ten-minute outage does not fill the disk.
             wait::pause_for(Duration::from_secs(5));
         }
@@ -194,7 +194,7 @@ fn with_the_controllers_away_commits_go_on_and_all_of_it_arrives_in_order() {
         "offline for {:?}: at most {} MiB spooled, {} files ready at the server",
         outage_start.elapsed(),
         peak_bytes >> 20,
-        fixture.ready()
+        fixture.ready_count()
     );
     assert!(peak_bytes > LIMIT / 2, "the spool was never used: {peak_bytes}");
 
@@ -202,14 +202,14 @@ fn with_the_controllers_away_commits_go_on_and_all_of_it_arrives_in_order() {
     fixture.cluster.wait_connected(AGENT);
     workload.terminate();
     let total = transfers::count(&fixture.server);
-    let last = fixture.segment();
+    let last = fixture.write_segment();
     fixture.wait_archived(&last);
     fixture.wait_drained();
     assert_in_order(&fixture);
-    assert!(fixture.kept().contains(&last));
+    assert!(fixture.archived_names().contains(&last));
 
     let _ = fixture.restore("restored", &["--latest"]).ok();
-    let mut restored = fixture.recovered("restored");
+    let mut restored = fixture.start_recovered("restored");
     assert_eq!(transfers::count(&restored), total);
     transfers::check(&restored);
     restored.stop();
@@ -217,21 +217,26 @@ fn with_the_controllers_away_commits_go_on_and_all_of_it_arrives_in_order() {
 }
 
 #[test]
-fn what_waits_in_a_spool_keeps_its_tail_open() {
-    let mut fixture = World::start("1GiB");
+fn spooled_wal_keeps_the_spool_record_open() {
+    let mut fixture = Fixture::start("1GiB");
     let _ = fixture.cluster.backup(SOURCE).ok();
-    let first = fixture.archived();
+    let first = fixture.archive_segment();
     fixture.wait_drained();
-    assert_eq!(fixture.tails()[0]["open"], false, "{}", fixture.tails());
+    assert_eq!(
+        fixture.spool_records()[0]["open"],
+        false,
+        "{}",
+        fixture.spool_records()
+    );
     let _ = fixture.restore("closed", &["--latest"]).ok();
     let rows = fixture.server.number("SELECT count(*) FROM rows");
 
     fixture.cluster.kill_controller();
-    let waiting = fixture.archived();
+    let waiting = fixture.archive_segment();
     assert_eq!(fixture.spooled().0, [waiting.as_str()]);
     // Spooled WAL can be fetched on its own host. Without the controllers, a file that is not in the spool is not
     // reported as absent.
-    let content = fs::read(fixture.in_pg_wal(&waiting)).unwrap();
+    let content = fs::read(fixture.pg_wal_path(&waiting)).unwrap();
     fixture.assert_fetched(&waiting, &content);
     let (unknown, _) = fixture.fetch("00000009.history", &[]);
     assert_eq!(unknown.code, 126, "{}", unknown.stderr);
@@ -244,11 +249,11 @@ fn what_waits_in_a_spool_keeps_its_tail_open() {
     // A restore without a target means `--latest`, so it is refused too.
     let _ = fixture.restore("refused", &[]).expect_code(11);
     assert!(!fixture.path("refused").exists());
-    assert_eq!(fixture.tails()[0]["open"], true);
+    assert_eq!(fixture.spool_records()[0]["open"], true);
     fixture.wait_status("may contain unarchived WAL");
 
     let _ = fixture.restore("accepted", &["--latest", "--accept-loss"]).ok();
-    let mut accepted = fixture.recovered("accepted");
+    let mut accepted = fixture.start_recovered("accepted");
     assert_eq!(accepted.number("SELECT count(*) FROM rows"), rows);
     accepted.stop();
     // The archived WAL is enough to reach the end of the backup, whatever the spool holds.
@@ -257,10 +262,10 @@ fn what_waits_in_a_spool_keeps_its_tail_open() {
     fixture.start_agent_again();
     fixture.wait_drained();
     let _ = fixture.restore("complete", &["--latest"]).ok();
-    let mut complete = fixture.recovered("complete");
+    let mut complete = fixture.start_recovered("complete");
     assert_eq!(complete.number("SELECT count(*) FROM rows"), rows + 2000);
     complete.stop();
-    assert!(fixture.kept().contains(&first) && fixture.kept().contains(&waiting));
+    assert!(fixture.archived_names().contains(&first) && fixture.archived_names().contains(&waiting));
     // The spool is empty, so a missing file is reported as absent again.
     let (absent, _) = fixture.fetch("00000009.history", &[]);
     assert_eq!(absent.code, 1, "{}", absent.stderr);
@@ -268,12 +273,12 @@ fn what_waits_in_a_spool_keeps_its_tail_open() {
 }
 
 #[test]
-fn a_spool_that_was_given_up_holds_nothing_up_until_it_is_there_again() {
-    let mut fixture = World::start("1GiB");
+fn given_up_spool_blocks_no_restore_until_it_returns() {
+    let mut fixture = Fixture::start("1GiB");
     let _ = fixture.cluster.backup(SOURCE).ok();
-    fixture.archived();
+    fixture.archive_segment();
     fixture.wait_drained();
-    let give_up = |fixture: &World| {
+    let give_up = |fixture: &Fixture| {
         fixture
             .cluster
             .ctl(["journal", "give-up", SOURCE, "--agent", AGENT])
@@ -281,9 +286,9 @@ fn a_spool_that_was_given_up_holds_nothing_up_until_it_is_there_again() {
     let refused = give_up(&fixture).expect_code(11);
     assert!(refused.stderr.contains("has that spool"), "{}", refused.stderr);
 
-    let lose_spool = |fixture: &mut World| {
+    let lose_spool = |fixture: &mut Fixture| {
         fixture.cluster.kill_controller();
-        let waiting = fixture.archived();
+        let waiting = fixture.archive_segment();
         fixture.cluster.kill_agent(AGENT);
         fixture.start_controller_again();
         let _ = fixture.restore("refused", &["--latest"]).expect_code(11);
@@ -291,49 +296,49 @@ fn a_spool_that_was_given_up_holds_nothing_up_until_it_is_there_again() {
     };
     let waiting = lose_spool(&mut fixture);
     let _ = give_up(&fixture).ok();
-    assert!(fixture.tails().is_null(), "{}", fixture.tails());
+    assert!(fixture.spool_records().is_null(), "{}", fixture.spool_records());
     let _ = give_up(&fixture).expect_code(10);
     let _ = fixture.restore("without", &["--latest"]).ok();
 
     // The spool's disk was not lost after all: its WAL arrives, and the spool is registered again.
     fixture.start_agent_again();
     fixture.wait_drained();
-    assert!(fixture.kept().contains(&waiting));
+    assert!(fixture.archived_names().contains(&waiting));
     wait::until("the spool to be registered again", || {
-        (!fixture.tails().is_null()).then_some(())
+        (!fixture.spool_records().is_null()).then_some(())
     });
     lose_spool(&mut fixture);
     fixture.server.stop();
 }
 
 #[test]
-fn a_spool_that_is_taken_out_of_the_configuration_is_drained_and_closed() {
-    let mut fixture = World::start("1GiB");
-    fixture.archived();
+fn spool_removed_from_the_configuration_is_drained_and_closed() {
+    let mut fixture = Fixture::start("1GiB");
+    fixture.archive_segment();
     fixture.wait_drained();
     fixture.cluster.kill_controller();
-    let waiting = fixture.archived();
+    let waiting = fixture.archive_segment();
     fixture.cluster.kill_agent(AGENT);
     let config = fixture.cluster.agent(AGENT).config.clone();
     let text = fs::read_to_string(&config).unwrap();
     fs::write(&config, text.replace("spool = \"1GiB\"", "")).unwrap();
     fixture.start_controller_again();
-    assert_eq!(fixture.tails()[0]["open"], true);
+    assert_eq!(fixture.spool_records()[0]["open"], true);
     fixture.start_agent_again();
     fixture.wait_drained();
-    assert!(fixture.kept().contains(&waiting));
+    assert!(fixture.archived_names().contains(&waiting));
     wait::until("the spool record to be removed", || {
-        fixture.tails().is_null().then_some(())
+        fixture.spool_records().is_null().then_some(())
     });
-    let next = fixture.archived();
+    let next = fixture.archive_segment();
     assert!(
-        fixture.kept().contains(&next),
+        fixture.archived_names().contains(&next),
         "the segment was acknowledged but is not in the journal"
     );
     fixture.server.stop();
 }
 
-fn flip(path: &Path) {
+fn flip_byte(path: &Path) {
     let file = File::options().read(true).write(true).open(path).unwrap();
     let middle = file.metadata().unwrap().len() / 2;
     let mut byte = [0];
@@ -342,28 +347,28 @@ fn flip(path: &Path) {
 }
 
 #[test]
-fn a_flipped_byte_in_the_spool_is_seen_and_healed_where_it_can_be() {
-    let mut fixture = World::start("1GiB");
+fn spool_corruption_is_detected_and_repaired_if_possible() {
+    let mut fixture = Fixture::start("1GiB");
     let _ = fixture.cluster.backup(SOURCE).ok();
-    fixture.archived();
+    fixture.archive_segment();
     fixture.wait_drained();
     fixture.cluster.kill_controller();
-    let repairable = fixture.archived();
-    let lost = fixture.archived();
-    let after = fixture.archived();
+    let repairable = fixture.archive_segment();
+    let lost = fixture.archive_segment();
+    let after = fixture.archive_segment();
     assert_eq!(fixture.spooled().0.len(), 3);
     fixture.cluster.kill_agent(AGENT);
-    flip(&fixture.spool().join(&repairable));
-    flip(&fixture.spool().join(&lost));
-    let original = fs::read(fixture.in_pg_wal(&repairable)).unwrap();
-    let lost_content = fs::read(fixture.in_pg_wal(&lost)).unwrap();
+    flip_byte(&fixture.spool().join(&repairable));
+    flip_byte(&fixture.spool().join(&lost));
+    let original = fs::read(fixture.pg_wal_path(&repairable)).unwrap();
+    let lost_content = fs::read(fixture.pg_wal_path(&lost)).unwrap();
     fixture.server.stop();
-    fs::remove_file(fixture.in_pg_wal(&lost)).unwrap();
+    fs::remove_file(fixture.pg_wal_path(&lost)).unwrap();
 
     fixture.start_controller_again();
     fixture.start_agent_again();
     fixture.wait_drained();
-    let archived = fixture.kept();
+    let archived = fixture.archived_names();
     assert!(
         archived.contains(&repairable) && archived.contains(&after) && !archived.contains(&lost),
         "{archived:?}"
@@ -377,35 +382,35 @@ fn a_flipped_byte_in_the_spool_is_seen_and_healed_where_it_can_be() {
     assert_eq!(set_aside.len(), 1, "{set_aside:?}");
     assert!(set_aside[0].to_str().unwrap().contains(&lost));
     fixture.wait_status("set aside");
-    assert_eq!(fixture.tails()[0]["open"], true);
+    assert_eq!(fixture.spool_records()[0]["open"], true);
     let _ = fixture.restore("refused", &["--latest"]).expect_code(11);
 
     // An operator pushes an intact copy from elsewhere, and deletes the damaged file.
-    fs::write(fixture.in_pg_wal(&lost), lost_content).unwrap();
+    fs::write(fixture.pg_wal_path(&lost), lost_content).unwrap();
     let owner = fs::metadata(fixture.server.data()).unwrap();
     let (uid, gid) = (
         std::os::unix::fs::MetadataExt::uid(&owner),
         std::os::unix::fs::MetadataExt::gid(&owner),
     );
-    std::os::unix::fs::chown(fixture.in_pg_wal(&lost), Some(uid), Some(gid)).unwrap();
-    let _ = fixture.pushed(&lost).ok();
+    std::os::unix::fs::chown(fixture.pg_wal_path(&lost), Some(uid), Some(gid)).unwrap();
+    let _ = fixture.push(&lost).ok();
     fs::remove_file(&set_aside[0]).unwrap();
     fixture.wait_drained();
-    assert!(fixture.kept().contains(&lost));
+    assert!(fixture.archived_names().contains(&lost));
     wait::until("the spool record to be closed", || {
-        (fixture.tails()[0]["open"] == false).then_some(())
+        (fixture.spool_records()[0]["open"] == false).then_some(())
     });
 }
 
 #[test]
-fn what_cannot_be_read_for_a_while_arrives_all_the_same() {
-    let mut fixture = World::start("1GiB");
-    fixture.archived();
+fn temporarily_unreadable_spool_file_is_archived_later() {
+    let mut fixture = Fixture::start("1GiB");
+    fixture.archive_segment();
     fixture.wait_drained();
     fixture.cluster.kill_controller();
-    let name = fixture.archived();
+    let name = fixture.archive_segment();
     fixture.server.stop();
-    fs::remove_file(fixture.in_pg_wal(&name)).unwrap();
+    fs::remove_file(fixture.pg_wal_path(&name)).unwrap();
     // Make the spooled file temporarily unreadable by replacing it with a symlink loop.
     let (path, saved) = (fixture.spool().join(&name), fixture.path("elsewhere"));
     fs::copy(&path, &saved).unwrap();
@@ -416,7 +421,7 @@ fn what_cannot_be_read_for_a_while_arrives_all_the_same() {
         let log = fixture.cluster.agent_process(AGENT).tail(40);
         log.contains("symbolic links").then_some(())
     });
-    assert!(!fixture.kept().contains(&name));
+    assert!(!fixture.archived_names().contains(&name));
     let aside = fs::read_dir(fixture.spool().join("aside")).unwrap().count();
     assert_eq!(aside, 0);
     // Put the original content back.
@@ -424,30 +429,30 @@ fn what_cannot_be_read_for_a_while_arrives_all_the_same() {
     fs::copy(&saved, &temporary).unwrap();
     rustix::fs::rename(&temporary, &path).unwrap();
     wait::until("the file to arrive", || {
-        fixture.kept().contains(&name).then_some(())
+        fixture.archived_names().contains(&name).then_some(())
     });
     fixture.wait_drained();
 }
 
 #[test]
-fn another_content_under_a_name_is_refused_or_set_aside() {
-    let mut fixture = World::start("1GiB");
-    let name = fixture.archived();
+fn conflicting_content_is_refused_or_set_aside() {
+    let mut fixture = Fixture::start("1GiB");
+    let name = fixture.archive_segment();
     fixture.wait_drained();
-    let second = fixture.segment();
+    let second = fixture.write_segment();
     fixture.wait_archived(&second);
     fixture.wait_drained();
-    let original = fs::read(fixture.in_pg_wal(&name)).unwrap();
+    let original = fs::read(fixture.pg_wal_path(&name)).unwrap();
     fixture.server.stop();
     // Pushing identical content again succeeds, whether the file is in the journal or in the spool.
-    assert_eq!(fixture.pushed(&name).ok().code, 0);
+    assert_eq!(fixture.push(&name).ok().code, 0);
     let file = File::options()
         .write(true)
-        .open(fixture.in_pg_wal(&name))
+        .open(fixture.pg_wal_path(&name))
         .unwrap();
     file.write_all_at(b"scribbled", original.len() as u64 / 2)
         .unwrap();
-    let refused = fixture.pushed(&name);
+    let refused = fixture.push(&name);
     assert_eq!(refused.code, 1);
     assert!(refused.stderr.contains("different content"), "{}", refused.stderr);
 
@@ -456,11 +461,11 @@ fn another_content_under_a_name_is_refused_or_set_aside() {
     fixture.cluster.kill_controller();
     file.write_all_at(b"scribbled again", original.len() as u64 / 2)
         .unwrap();
-    let _ = fixture.pushed(&name).ok();
-    let _ = fixture.pushed(&name).ok();
+    let _ = fixture.push(&name).ok();
+    let _ = fixture.push(&name).ok();
     file.write_all_at(b"and otherwise", original.len() as u64 / 4)
         .unwrap();
-    assert_eq!(fixture.pushed(&name).code, 1);
+    assert_eq!(fixture.push(&name).code, 1);
     fixture.start_controller_again();
     fixture.cluster.wait_connected(AGENT);
     fixture.wait_drained();
@@ -469,7 +474,7 @@ fn another_content_under_a_name_is_refused_or_set_aside() {
     assert_eq!(aside, 1);
     fixture.wait_status("set aside");
     fixture.wait_status("of the same name");
-    assert_eq!(fixture.tails()[0]["open"], true);
+    assert_eq!(fixture.spool_records()[0]["open"], true);
 }
 
 /// A small tmpfs, unmounted on drop.
@@ -501,27 +506,27 @@ impl Drop for SmallDisk {
 }
 
 #[test]
-fn with_a_full_disk_wal_goes_to_the_controllers_or_stays_at_the_server() {
+fn full_spool_disk_is_bypassed_or_wal_stays_on_the_server() {
     if !rustix::process::geteuid().is_root() {
         println!("skipped: mounting a tmpfs needs root");
         return;
     }
-    let mut fixture = World::start("1GiB");
-    fixture.archived();
+    let mut fixture = Fixture::start("1GiB");
+    fixture.archive_segment();
     fixture.wait_drained();
     fixture.cluster.kill_agent(AGENT);
     // The agent leaves 64 MiB free, so there is space for only one or two segments.
     let disk = SmallDisk::mount(&fixture.spool(), 90);
     fixture.start_agent_again();
-    let before = fixture.archived();
+    let before = fixture.archive_segment();
     fixture.wait_drained();
     fixture.cluster.kill_controller();
-    let names: Vec<String> = (0..6).map(|_| fixture.large_segment()).collect();
+    let names: Vec<String> = (0..6).map(|_| fixture.write_large_segment()).collect();
     wait::until("the disk to be full", || {
         let (spooled, _) = fixture.spooled();
-        (!spooled.is_empty() && fixture.ready() > 0).then_some(())
+        (!spooled.is_empty() && fixture.ready_count() > 0).then_some(())
     });
-    let refused = fixture.pushed(names.last().unwrap());
+    let refused = fixture.push(names.last().unwrap());
     assert_eq!(refused.code, 1, "{}", refused.stderr);
     fixture.start_controller_again();
     for name in &names {
@@ -530,9 +535,9 @@ fn with_a_full_disk_wal_goes_to_the_controllers_or_stays_at_the_server() {
     fixture.wait_drained();
     // When not even one segment fits, WAL goes directly to the controllers.
     fs::write(fixture.spool().join("ballast"), vec![0; 24 << 20]).unwrap();
-    let unspooled = fixture.archived();
+    let unspooled = fixture.archive_segment();
     assert!(fixture.spooled().0.is_empty());
-    let archived = fixture.kept();
+    let archived = fixture.archived_names();
     for name in names.iter().chain([&before, &unspooled]) {
         assert!(archived.contains(name), "{name} of {archived:?}");
     }

@@ -15,22 +15,22 @@ use holdfast_integration::{
 use rustix::process::{Pid, Signal, kill_process};
 use std::{fs, os::unix::fs::MetadataExt as _, process::Command};
 
-const NAMES: &str = "synchronous_standby_names";
-const TRUST: &str = "local all postgres trust\nlocal replication postgres trust\n";
-const TABLE: &str = "CREATE TABLE t (word text)";
+const SYNC_NAMES_SETTING: &str = "synchronous_standby_names";
+const TRUST_HBA: &str = "local all postgres trust\nlocal replication postgres trust\n";
+const CREATE_TABLE: &str = "CREATE TABLE t (word text)";
 
 fn write(server: &Server, word: &str) {
     server.execute(&format!("INSERT INTO t VALUES ('{word}')"));
 }
 
 /// Restores and starts a copy, and returns the words in its table, sorted and concatenated.
-fn restored(fixture: &Archiving, name: &str, options: &[&str]) -> String {
-    let (copy, _) = fixture.started_copy(name, &[&["restore", SOURCE], options].concat());
+fn restored_words(fixture: &Archiving, name: &str, options: &[&str]) -> String {
+    let (copy, _) = fixture.restore_and_start(name, &[&["restore", SOURCE], options].concat());
     copy.query("SELECT string_agg(word, '' ORDER BY word) FROM t")
 }
 
 /// Switches the WAL segment and returns the name of the finished one.
-fn end_segment(server: &Server) -> String {
+fn switch_segment(server: &Server) -> String {
     server.execute("SELECT pg_create_restore_point('filler')");
     server.query("SELECT pg_walfile_name(pg_switch_wal())")
 }
@@ -50,7 +50,7 @@ fn status(fixture: &Archiving) -> String {
 }
 
 fn wait_for_status(fixture: &Archiving, text: &str) {
-    let found = wait::poll(wait::PATIENCE, || status(fixture).contains(text).then_some(()));
+    let found = wait::poll(wait::TIMEOUT, || status(fixture).contains(text).then_some(()));
     assert!(
         found.is_some(),
         "status does not report {text:?}:\n{}",
@@ -60,7 +60,7 @@ fn wait_for_status(fixture: &Archiving, text: &str) {
 
 fn wait_for_log(fixture: &Archiving, text: &str) {
     let agent = fixture.cluster.agent_process(AGENT);
-    let found = agent.wait_for_line(0, wait::PATIENCE, |line| line.contains(text));
+    let found = agent.wait_for_line(0, wait::TIMEOUT, |line| line.contains(text));
     assert!(found.is_some(), "{text:?} was not logged:\n{}", agent.tail(20));
 }
 
@@ -74,7 +74,7 @@ fn findings(fixture: &Archiving) -> Vec<(String, String)> {
         .collect()
 }
 
-fn subjects(fixture: &Archiving) -> Vec<String> {
+fn finding_subjects(fixture: &Archiving) -> Vec<String> {
     findings(fixture)
         .into_iter()
         .map(|(subject, _)| subject)
@@ -131,7 +131,7 @@ fn a_server_without_archive_command_is_streamed_until_that_is_turned_off() {
         "CREATE ROLE holdfast LOGIN REPLICATION PASSWORD 'secret'; GRANT pg_read_all_settings TO holdfast; \
          GRANT EXECUTE ON FUNCTION pg_backup_start(text, boolean), pg_backup_stop(boolean) TO holdfast",
     );
-    let hba = format!("{TRUST}local all holdfast scram-sha-256\n");
+    let hba = format!("{TRUST_HBA}local all holdfast scram-sha-256\n");
     set_hba(server, &hba);
     let password = fixture.path("password");
     fs::write(&password, "secret\n").unwrap();
@@ -141,23 +141,23 @@ fn a_server_without_archive_command_is_streamed_until_that_is_turned_off() {
             .replace("[postgres.main]", &section)
     });
     let server = &fixture.server;
-    assert_eq!(subjects(&fixture), ["replication connection"]);
+    assert_eq!(finding_subjects(&fixture), ["replication connection"]);
     set_hba(
         server,
         &format!("{hba}local replication holdfast scram-sha-256\n"),
     );
-    server.set(NAMES, "*");
-    assert_eq!(subjects(&fixture), [NAMES]);
-    server.set(NAMES, "");
+    server.set(SYNC_NAMES_SETTING, "*");
+    assert_eq!(finding_subjects(&fixture), [SYNC_NAMES_SETTING]);
+    server.set(SYNC_NAMES_SETTING, "");
     assert_eq!(findings(&fixture), []);
 
-    server.execute(TABLE);
+    server.execute(CREATE_TABLE);
     let _ = fixture.cluster.backup(SOURCE).ok();
     write(server, "a");
     fixture.wait_streamed();
     let first = server.query("SELECT pg_walfile_name(pg_current_wal_insert_lsn())");
     server.execute("CREATE TABLE filler AS SELECT md5(i::text) FROM generate_series(1, 40000) i");
-    let switched = end_segment(server);
+    let switched = switch_segment(server);
     write(server, "b");
     fixture.wait_streamed();
     for name in [first, switched] {
@@ -168,7 +168,7 @@ fn a_server_without_archive_command_is_streamed_until_that_is_turned_off() {
         let original = fs::read(server.data().join("pg_wal").join(&name)).unwrap();
         assert!(fs::read(fetched).unwrap() == original, "{name} differs");
     }
-    assert_eq!(restored(&fixture, "copy", &[]), "ab");
+    assert_eq!(restored_words(&fixture, "copy", &[]), "ab");
 
     // A trial restore that takes the server's place is not streamed, so the original server can return.
     let (data, aside) = (server.data().to_owned(), fixture.path("original"));
@@ -187,7 +187,12 @@ fn a_server_without_archive_command_is_streamed_until_that_is_turned_off() {
     fixture.server.start();
     write(&fixture.server, "c");
     fixture.wait_streamed();
-    assert!(!fixture.kept().iter().any(|name| name.ends_with(".history")));
+    assert!(
+        !fixture
+            .archived_names()
+            .iter()
+            .any(|name| name.ends_with(".history"))
+    );
 
     stop_streaming(&fixture);
     wait_for_no_slot(&fixture.server);
@@ -200,17 +205,17 @@ fn synchronous_commits_wait_for_the_controller_but_a_shutdown_does_not() {
     let server = &fixture.server;
     wait_for_status(&fixture, "commits do not wait for the agent");
     let found = findings(&fixture);
-    assert!(found.len() == 1 && found[0].0 == NAMES, "{found:?}");
+    assert!(found.len() == 1 && found[0].0 == SYNC_NAMES_SETTING, "{found:?}");
     found[0].1.lines().for_each(|statement| server.execute(statement));
     wait_for(
         server,
         "EXISTS (SELECT FROM pg_stat_replication WHERE sync_state = 'sync')",
     );
     assert_eq!(findings(&fixture), []);
-    server.execute(TABLE);
+    server.execute(CREATE_TABLE);
     server.execute("SET synchronous_commit = remote_apply; INSERT INTO t VALUES ('a')");
     server.execute("ALTER DATABASE template1 SET synchronous_commit = off");
-    assert_eq!(subjects(&fixture), ["synchronous_commit"]);
+    assert_eq!(finding_subjects(&fixture), ["synchronous_commit"]);
     server.execute("ALTER DATABASE template1 RESET synchronous_commit");
     let _ = fixture.cluster.backup(SOURCE).ok();
     fixture.wait_streamed();
@@ -231,13 +236,17 @@ fn synchronous_commits_wait_for_the_controller_but_a_shutdown_does_not() {
     assert!(insert.exited().is_none());
     fixture.cluster.controller().resume();
     assert!(wait::until("the commit", || insert.exited()).success());
-    assert_eq!(restored(&fixture, "copy", &[]), "abc");
+    assert_eq!(restored_words(&fixture, "copy", &[]), "abc");
 
     // The agent does not change the server's settings, but reports which one to change.
     stop_streaming(&fixture);
     wait_for_no_slot(&fixture.server);
     wait_for_status(&fixture, "commits can wait indefinitely");
-    assert!(subjects(&fixture).iter().any(|subject| subject == NAMES));
+    assert!(
+        finding_subjects(&fixture)
+            .iter()
+            .any(|subject| subject == SYNC_NAMES_SETTING)
+    );
 }
 
 #[test]
@@ -247,7 +256,7 @@ fn a_lost_slot_is_filled_from_the_archive_or_reported_as_a_gap() {
     let settings = "wal_keep_size = 0\nmax_slot_wal_keep_size = '6MB'\ncheckpoint_timeout = '1h'";
     let mut fixture = Archiving::start_on(Cluster::start(), base, server, settings, "spool = \"32MiB\"");
     fixture.set_streaming("async", "");
-    fixture.server.execute(TABLE);
+    fixture.server.execute(CREATE_TABLE);
     let _ = fixture.cluster.backup(SOURCE).ok();
     // Only the replication connection is cut, so that `archive_command` continues.
     let disconnect = |fixture: &Archiving| {
@@ -264,7 +273,7 @@ fn a_lost_slot_is_filled_from_the_archive_or_reported_as_a_gap() {
         wait_for(&fixture.server, "wal_status = 'lost' FROM pg_replication_slots");
     };
     let reconnect = |fixture: &mut Archiving| {
-        set_hba(&fixture.server, TRUST);
+        set_hba(&fixture.server, TRUST_HBA);
         fixture.reconfigure(|text| text);
         fixture.wait_streamed();
     };
@@ -272,13 +281,13 @@ fn a_lost_slot_is_filled_from_the_archive_or_reported_as_a_gap() {
     disconnect(&fixture);
     (0..4).for_each(|_| fixture.archive_all());
     wait_for_status(&fixture, "beyond max_slot_wal_keep_size");
-    assert!(subjects(&fixture).contains(&format!("slot {SLOT}")));
+    assert!(finding_subjects(&fixture).contains(&format!("slot {SLOT}")));
     invalidate(&fixture, "a");
     reconnect(&mut fixture);
     write(&fixture.server, "b");
     fixture.wait_streamed();
     fixture.wait_drained();
-    assert_eq!(restored(&fixture, "filled", &[]), "ab");
+    assert_eq!(restored_words(&fixture, "filled", &[]), "ab");
     assert_eq!(fixture.cluster.snapshots(SOURCE).len(), 1);
     let gap = "before it was stored";
     let logged = |fixture: &Archiving| {
@@ -301,7 +310,7 @@ fn a_lost_slot_is_filled_from_the_archive_or_reported_as_a_gap() {
     assert!(logged(&fixture));
     write(&fixture.server, "d");
     fixture.wait_streamed();
-    assert_eq!(restored(&fixture, "after", &[]), "abcd");
+    assert_eq!(restored_words(&fixture, "after", &[]), "abcd");
 }
 
 /// Adds the agent `db2` with `server` as a member of the source.
@@ -337,7 +346,7 @@ fn add_member(fixture: &mut Archiving, server: &Server) {
 #[test]
 fn a_promoted_member_takes_over_at_its_fork_and_both_branches_are_kept() {
     let mut fixture = Archiving::start_streaming(Cluster::start(), "async", "wal_keep_size = '64MB'");
-    fixture.server.execute(TABLE);
+    fixture.server.execute(CREATE_TABLE);
     let _ = fixture.cluster.backup(SOURCE).ok();
     let mut standby = fixture.server.standby(fixture.base.path(), "standby");
     standby.start();
@@ -354,7 +363,7 @@ fn a_promoted_member_takes_over_at_its_fork_and_both_branches_are_kept() {
 
     // The old primary streams more than a segment past the fork into the journal.
     write(&fixture.server, "x");
-    let old = end_segment(&fixture.server);
+    let old = switch_segment(&fixture.server);
     write(&fixture.server, "y");
     fixture.wait_streamed();
     standby.execute("SELECT pg_promote()");
@@ -370,21 +379,21 @@ fn a_promoted_member_takes_over_at_its_fork_and_both_branches_are_kept() {
     fixture.cluster.start_agent("db2", None);
     wait_for_status(&fixture, "restore a copy with --timeline 1");
 
-    let new = end_segment(&standby);
+    let new = switch_segment(&standby);
     write(&standby, "c");
     standby.wait_streamed();
-    let kept = fixture.kept();
+    let kept = fixture.archived_names();
     for name in [old.as_str(), new.as_str(), "00000002.history"] {
         assert!(kept.iter().any(|kept| kept == name), "{name} is not in {kept:?}");
     }
-    assert_eq!(restored(&fixture, "new", &[]), "abc");
-    assert_eq!(restored(&fixture, "old", &["--timeline", "1"]), "axy");
+    assert_eq!(restored_words(&fixture, "new", &[]), "abc");
+    assert_eq!(restored_words(&fixture, "old", &["--timeline", "1"]), "axy");
 }
 
 #[test]
 fn wal_is_not_confirmed_inside_a_segment_that_a_copy_has_archived() {
     let mut fixture = Archiving::start_streaming(Cluster::start(), "async", "autovacuum = off");
-    fixture.server.execute(TABLE);
+    fixture.server.execute(CREATE_TABLE);
     let _ = fixture.cluster.backup(SOURCE).ok();
     let mut copy = fixture.server.standby(fixture.base.path(), "copy");
     copy.start();
@@ -408,9 +417,9 @@ fn wal_is_not_confirmed_inside_a_segment_that_a_copy_has_archived() {
         &format!("{agent} wal push --source main --socket {socket} %p"),
     );
     write(&copy, "x");
-    let segment = end_segment(&copy);
+    let segment = switch_segment(&copy);
     wait::until("the copy's segment", || {
-        fixture.kept().contains(&segment).then_some(())
+        fixture.archived_names().contains(&segment).then_some(())
     });
 
     write(&fixture.server, "b");
@@ -424,7 +433,7 @@ fn wal_is_not_confirmed_inside_a_segment_that_a_copy_has_archived() {
 #[test]
 fn a_server_with_another_history_is_refused_until_the_journal_is_reset() {
     let mut fixture = Archiving::start_streaming(Cluster::start(), "async", "autovacuum = off");
-    fixture.server.execute(TABLE);
+    fixture.server.execute(CREATE_TABLE);
     let _ = fixture.cluster.backup(SOURCE).ok();
     fixture.server.stop();
     let mut copy = Command::new("cp");
@@ -455,21 +464,21 @@ fn a_server_with_another_history_is_refused_until_the_journal_is_reset() {
     fixture.server.execute(&padding(200_000));
     wait_for_status(&fixture, "differs from the journal");
     assert_nothing_confirmed(&fixture.server);
-    assert_eq!(restored(&fixture, "old", &[]), "a");
+    assert_eq!(restored_words(&fixture, "old", &[]), "a");
     reset(&fixture);
     write(&fixture.server, "y");
     fixture.wait_streamed();
-    assert_eq!(restored(&fixture, "new", &[]), "xy");
+    assert_eq!(restored_words(&fixture, "new", &[]), "xy");
 
     let _ = Server::init_small(fixture.base.path(), "other");
     replace(&mut fixture, "other");
     wait_for_log(&fixture, "a second cluster needs its own source");
     wait_for_no_slot(&fixture.server);
     reset(&fixture);
-    fixture.server.execute(TABLE);
+    fixture.server.execute(CREATE_TABLE);
     write(&fixture.server, "z");
     fixture.wait_streamed();
-    assert_eq!(restored(&fixture, "other-copy", &[]), "z");
+    assert_eq!(restored_words(&fixture, "other-copy", &[]), "z");
 }
 
 #[test]
@@ -484,7 +493,7 @@ fn a_pushed_segment_that_differs_from_the_stream_is_refused() {
         "spool = \"32MiB\"",
     );
     fixture.set_streaming("sync", "");
-    fixture.server.execute(TABLE);
+    fixture.server.execute(CREATE_TABLE);
     let _ = fixture.cluster.backup(SOURCE).ok();
     fixture.archive_all();
     write(&fixture.server, "a");
@@ -503,15 +512,15 @@ fn a_pushed_segment_that_differs_from_the_stream_is_refused() {
         rustix::fs::rename(fixture.path(image), fixture.server.data()).unwrap();
         fixture.server.start();
         write(&fixture.server, "x");
-        end_segment(&fixture.server)
+        switch_segment(&fixture.server)
     };
     let refusal = "differs from the streamed WAL";
 
     let segment = roll_back(&mut fixture, "pushed");
     wait_for_status(&fixture, refusal);
-    assert!(!fixture.kept().contains(&segment));
+    assert!(!fixture.archived_names().contains(&segment));
     assert_nothing_confirmed(&fixture.server);
-    assert_eq!(restored(&fixture, "old", &[]), "ab");
+    assert_eq!(restored_words(&fixture, "old", &[]), "ab");
 
     // During an outage the segment enters the spool. It is compared later, even if streaming was turned off.
     stop_streaming(&fixture);
@@ -523,7 +532,7 @@ fn a_pushed_segment_that_differs_from_the_stream_is_refused() {
     fixture.cluster.start_controller(None);
     fixture.cluster.start_agent(AGENT, None);
     wait_for_status(&fixture, "set aside");
-    assert!(!fixture.kept().contains(&segment));
+    assert!(!fixture.archived_names().contains(&segment));
     fs::remove_dir_all(fixture.spool().join("aside")).unwrap();
 
     let _ = fixture.cluster.ctl(["journal", "reset", SOURCE]).ok();

@@ -88,7 +88,10 @@ fn restores_reach_targets_inside_the_unfinished_segment() {
     commit(&fixture.server, 3);
     let after_last = commit(&fixture.server, 4);
     let segment = current_segment(&fixture.server);
-    assert!(!fixture.kept().contains(&segment), "{segment} is finished");
+    assert!(
+        !fixture.archived_names().contains(&segment),
+        "{segment} is finished"
+    );
 
     // Heartbeats make a time after the last commit recoverable.
     wait::until("a heartbeat after the last commit", || {
@@ -104,10 +107,10 @@ fn restores_reach_targets_inside_the_unfinished_segment() {
         ("position", ["--lsn", &position], 2),
         ("idle", ["--at", &after_last], 4),
     ] {
-        let (copy, _) = fixture.started_copy(name, &["restore", SOURCE, target[0], target[1]]);
+        let (copy, _) = fixture.restore_and_start(name, &["restore", SOURCE, target[0], target[1]]);
         assert_eq!(last_row(&copy), row, "{name}");
     }
-    let (early, _) = fixture.started_copy("early", &["restore", SOURCE, "--in-place"]);
+    let (early, _) = fixture.restore_and_start("early", &["restore", SOURCE, "--in-place"]);
     assert_eq!(last_row(&early), 4, "the shorter local segment was preferred");
     drop(early);
 
@@ -239,7 +242,7 @@ fn a_standby_fetches_the_growing_segment_and_cannot_archive_it() {
     });
     standby.stop();
     assert!(
-        !fixture.kept().contains(&segment),
+        !fixture.archived_names().contains(&segment),
         "the padded segment was archived"
     );
 
@@ -247,7 +250,7 @@ fn a_standby_fetches_the_growing_segment_and_cannot_archive_it() {
     commit(&fixture.server, 5);
     fixture.server.execute("SELECT pg_switch_wal()");
     wait::until("the segment to be archived", || {
-        fixture.kept().contains(&segment).then_some(())
+        fixture.archived_names().contains(&segment).then_some(())
     });
 
     // A server that is promoted inside the next, unfinished segment archives its own timeline.
@@ -271,9 +274,9 @@ fn a_standby_fetches_the_growing_segment_and_cannot_archive_it() {
     promoted.execute("INSERT INTO rows VALUES (8)");
     let first = promoted.query("SELECT pg_walfile_name(pg_switch_wal())");
     wait::until("the promoted server to archive", || {
-        fixture.kept().contains(&first).then_some(())
+        fixture.archived_names().contains(&first).then_some(())
     });
-    assert!(!fixture.kept().contains(&unfinished));
+    assert!(!fixture.archived_names().contains(&unfinished));
     let status = fixture.cluster.ctl(["status", "-o", "json"]).text();
     assert!(!status.contains("journal reset"), "{status}");
     let rows = fixture
@@ -282,7 +285,7 @@ fn a_standby_fetches_the_growing_segment_and_cannot_archive_it() {
         .ok()
         .rows();
     assert!(rows.iter().all(|row| row["divergent"] == 0), "{rows:?}");
-    let (copy, _) = fixture.started_copy("copy", &["restore", SOURCE, "--timeline", "1"]);
+    let (copy, _) = fixture.restore_and_start("copy", &["restore", SOURCE, "--timeline", "1"]);
     assert_eq!(last_row(&copy), 7);
 }
 

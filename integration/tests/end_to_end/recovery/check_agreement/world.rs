@@ -50,13 +50,13 @@ pub struct World {
 }
 
 /// An object that was removed from the store and that verification has found missing. Dropping this puts it back.
-pub struct Loss<'w> {
+pub struct MissingObject<'w> {
     cluster: &'w Cluster,
     path: PathBuf,
     content: Vec<u8>,
 }
 
-impl Drop for Loss<'_> {
+impl Drop for MissingObject<'_> {
     fn drop(&mut self) {
         if !std::thread::panicking() {
             fs::write(&self.path, &self.content).unwrap();
@@ -253,11 +253,11 @@ impl World {
         }
     }
 
-    pub fn lose_pack(&self, kind: Kind) -> Loss<'_> {
+    pub fn lose_pack(&self, kind: Kind) -> MissingObject<'_> {
         self.lose(self.packs[kind.name()].clone())
     }
 
-    pub fn lose_root(&self, kind: Kind) -> Loss<'_> {
+    pub fn lose_root(&self, kind: Kind) -> MissingObject<'_> {
         let newer = self.cluster().snapshots(&kind.source()).remove(0);
         let mut roots = self.objects("roots").into_iter();
         self.lose(
@@ -267,11 +267,11 @@ impl World {
         )
     }
 
-    fn lose(&self, path: PathBuf) -> Loss<'_> {
+    fn lose(&self, path: PathBuf) -> MissingObject<'_> {
         let (cluster, content) = (self.cluster(), fs::read(&path).unwrap());
         fs::remove_file(&path).unwrap();
         assert_ne!(cluster.ctl(["verify"]).code, 0);
-        Loss {
+        MissingObject {
             cluster,
             path,
             content,

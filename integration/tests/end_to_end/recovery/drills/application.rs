@@ -1,7 +1,7 @@
 //! A drill runs an application on its restored servers and checks the real plan. A recovered application is unprotected
 //! until it is backed up.
 
-use super::{assert_clean, drill, files_cluster, status};
+use super::{add_files_agent, assert_clean, drill, status};
 use holdfast_integration::{
     harness::{Cluster, Server, redis},
     wait,
@@ -114,9 +114,9 @@ fn add_standby(cluster: &mut Cluster) {
 }
 
 #[test]
-fn a_plan_is_ready_only_if_it_could_run_and_its_result_is_unprotected_until_backed_up() {
+fn ready_plan_can_run_and_its_result_is_unprotected_until_backed_up() {
     let mut cluster = Cluster::start();
-    files_cluster(&mut cluster);
+    add_files_agent(&mut cluster);
     add_standby(&mut cluster);
     let ctl = |line: &str| cluster.ctl(line.split(' '));
     let readiness = || ctl("get plans -o json").ok().rows()[0]["readiness"].clone();
@@ -184,9 +184,9 @@ fn a_plan_is_ready_only_if_it_could_run_and_its_result_is_unprotected_until_back
 }
 
 #[test]
-fn a_partly_recovered_source_keeps_its_policy_and_an_encrypted_member_is_refused() {
+fn partial_recovery_keeps_the_policy_and_encrypted_member_is_refused() {
     let mut cluster = Cluster::start();
-    files_cluster(&mut cluster);
+    add_files_agent(&mut cluster);
     add_standby(&mut cluster);
     let ctl = |line: &str| cluster.ctl(line.split(' '));
     let (data, targets) = (cluster.dir().join("data"), cluster.dir().join("agent-restores"));

@@ -15,8 +15,8 @@ use std::{
     os::unix::fs::{MetadataExt as _, chown},
 };
 
-const HOST: &str = "db2";
-const COUNT: &str = "SELECT count(*) FROM orders";
+const STANDBY_AGENT: &str = "db2";
+const COUNT_ORDERS: &str = "SELECT count(*) FROM orders";
 
 #[test]
 fn a_standby_is_built_monitored_and_promoted() {
@@ -33,7 +33,7 @@ fn a_standby_is_built_monitored_and_promoted() {
     let _ = fixture.cluster.backup(SOURCE).ok();
     fixture.server.execute("INSERT INTO orders VALUES (2)");
     fixture.archive_all();
-    join(&mut fixture, &[("standby", &standby), ("forced", &forced)]);
+    join_standby_agent(&mut fixture, &[("standby", &standby), ("forced", &forced)]);
     let (cluster, primary) = (&fixture.cluster, &fixture.server);
     let build =
         |name: &str| format!("{{name: {name}, standby: {{agent: db2, name: {name}, source: db1/main}}}}");
@@ -105,7 +105,7 @@ fn a_standby_is_built_monitored_and_promoted() {
     let before = primary.query("SELECT date_trunc('second', clock_timestamp())");
     primary.execute("INSERT INTO orders VALUES (4)");
     wait::until("the last row to arrive", || {
-        (standby.number(COUNT) == 4).then_some(())
+        (standby.number(COUNT_ORDERS) == 4).then_some(())
     });
     fixture.server.stop();
     let stopped = standby.query("SELECT clock_timestamp()");
@@ -139,7 +139,7 @@ fn a_standby_is_built_monitored_and_promoted() {
         "may contain newer data",
     );
     standby.start();
-    assert_eq!(standby.number(COUNT), 5);
+    assert_eq!(standby.number(COUNT_ORDERS), 5);
 }
 
 /// Checks that a standby that lacks archived commits, or whose commits would hang, is promoted only by force, and only
@@ -239,15 +239,15 @@ fn fork_archive(fixture: &Archiving, promoted: &Server, standby: &Server) {
 }
 
 /// Starts an agent in the source's vault with a section for each standby.
-fn join(fixture: &mut Archiving, standbys: &[(&str, &Server)]) {
+fn join_standby_agent(fixture: &mut Archiving, standbys: &[(&str, &Server)]) {
     let token = fixture.cluster.dir().join("db2.token");
     let out = token.to_str().unwrap();
     let _ = fixture
         .cluster
-        .ctl(["token", "create", HOST, "--vault", AGENT, "--out", out])
+        .ctl(["token", "create", STANDBY_AGENT, "--vault", AGENT, "--out", out])
         .ok();
-    fixture.cluster.rejoin_agent(HOST, &token, &[]);
-    let path = fixture.cluster.agent(HOST).config.clone();
+    fixture.cluster.rejoin_agent(STANDBY_AGENT, &token, &[]);
+    let path = fixture.cluster.agent(STANDBY_AGENT).config.clone();
     let mut config: toml::Table = fs::read_to_string(&path).unwrap().parse().unwrap();
     config.insert(
         "restore_targets".into(),
@@ -277,8 +277,8 @@ fn join(fixture: &mut Archiving, standbys: &[(&str, &Server)]) {
         );
     }
     fs::write(path, text).unwrap();
-    fixture.cluster.start_agent(HOST, None);
-    fixture.cluster.wait_connected(HOST);
+    fixture.cluster.start_agent(STANDBY_AGENT, None);
+    fixture.cluster.wait_connected(STANDBY_AGENT);
 }
 
 fn wait_for_status(cluster: &Cluster, is_expected: impl Fn(&Value) -> bool) {

@@ -29,7 +29,7 @@ pub(crate) fn step<'r>(run: &'r Value, name: &str) -> &'r Value {
 }
 
 /// Returns a command, as a TOML array, that logs its name and then blocks while it is held.
-fn logged(dir: &Path, name: &str) -> String {
+fn logging_command(dir: &Path, name: &str) -> String {
     let script = format!(
         "cat >/dev/null; echo {name} >>{dir}/log; while [ -e {dir}/hold-{name} ]; do sleep 0.05; done; [ {name} != fail ]",
         dir = dir.display()
@@ -41,7 +41,7 @@ fn logged(dir: &Path, name: &str) -> String {
 pub(crate) fn add_channel(cluster: &Cluster, config: &Path) {
     let (text, program) = (
         fs::read_to_string(config).unwrap(),
-        logged(cluster.dir(), "announce"),
+        logging_command(cluster.dir(), "announce"),
     );
     fs::write(config, format!("{text}\n[notify.ops]\nprogram = {program}\n")).unwrap();
 }
@@ -55,7 +55,7 @@ impl App {
         let dir = cluster.dir().to_owned();
         let actions = ["stop", "prepare", "start", "unstop", "unstart", "fail"];
         let actions = actions
-            .map(|name| format!("[action.{name}]\nrun = {}\n", logged(&dir, name)))
+            .map(|name| format!("[action.{name}]\nrun = {}\n", logging_command(&dir, name)))
             .concat();
         let hold = dir.join("hold-health");
         let port = http_mock::serve(move |_| http_mock::response(if hold.exists() { 503 } else { 200 }, ""));
@@ -157,7 +157,7 @@ steps:
     }
 
     pub(crate) fn wait_for_run(&self, state: &str) -> Value {
-        let found = wait::poll(wait::PATIENCE, || self.run().filter(|run| run["state"] == state));
+        let found = wait::poll(wait::TIMEOUT, || self.run().filter(|run| run["state"] == state));
         found.unwrap_or_else(|| panic!("the run was never {state}: {:?}", self.run()))
     }
 }

@@ -5,7 +5,7 @@ use holdfast_integration::harness::{Cluster, Members, Options, Output, source_do
 use std::{fs, path::Path};
 
 /// Requires exit code 14, and returns the ID of the request.
-fn requested(output: Output) -> String {
+fn expect_approval_request(output: Output) -> String {
     let output = output.expect_code(14);
     let (_, rest) = output
         .stderr
@@ -15,8 +15,8 @@ fn requested(output: Output) -> String {
 }
 
 /// Runs a command of the first administrator with bob's approval.
-fn approved(cluster: &Cluster, line: &str) {
-    let id = requested(admin(cluster, line));
+fn run_with_approval(cluster: &Cluster, line: &str) {
+    let id = expect_approval_request(admin(cluster, line));
     let _ = as_user(cluster, "bob", &format!("approve {id} --yes")).ok();
     let _ = admin(cluster, line).ok();
 }
@@ -58,12 +58,12 @@ fn less_protection_needs_approval(cluster: &Cluster) {
         source(&root, &["/db/"], "keep"),
         source(&root.join("file"), &[], "keep"),
     ] {
-        requested(apply(&weaker));
+        expect_approval_request(apply(&weaker));
     }
     let _ = apply(standard).ok();
 
     // The approval covers the whole document.
-    let id = requested(apply(&source(&root, &[], "none")));
+    let id = expect_approval_request(apply(&source(&root, &[], "none")));
     let _ = as_user(cluster, "bob", &format!("approve {id} --yes")).ok();
     let refused = apply(&source(&root, &["*.db"], "none"));
     assert!(
@@ -71,7 +71,7 @@ fn less_protection_needs_approval(cluster: &Cluster) {
         "{}",
         refused.stderr
     );
-    let other = requested(refused);
+    let other = expect_approval_request(refused);
     let shown = as_user(cluster, "bob", &format!("approve {other}")).ok().text();
     assert!(shown.contains("effect     `exclude` now omits *.db\n"), "{shown}");
     assert!(other != id && shown.contains("*.db"), "{shown}");
@@ -155,14 +155,14 @@ pub(super) fn every_destructive_command_needs_approval(cluster: &Cluster) {
         "user create puppet --role admin --out puppet".into(),
         "approve --disable".into(),
     ] {
-        requested(admin(cluster, &destructive));
+        expect_approval_request(admin(cluster, &destructive));
     }
     assert_eq!(cluster.snapshots(OWN), snapshots);
     assert!(!cluster.dir().join("agent-restores/approved").exists());
 
     less_protection_needs_approval(cluster);
     let details = |snapshot: &str| {
-        let id = requested(admin(cluster, &format!("snapshot delete {snapshot}")));
+        let id = expect_approval_request(admin(cluster, &format!("snapshot delete {snapshot}")));
         as_user(cluster, "bob", &format!("approve {id}")).ok().text()
     };
     assert!(!details(other).contains("warning"));
@@ -172,39 +172,42 @@ pub(super) fn every_destructive_command_needs_approval(cluster: &Cluster) {
     let newest = cluster.snapshots(FOREIGN).remove(0);
     assert!(details(&newest).contains("the newest snapshot"));
     let delete = format!("snapshot delete {newest}");
-    let id = requested(admin(cluster, &delete));
+    let id = expect_approval_request(admin(cluster, &delete));
     let _ = as_user(cluster, "bob", &format!("approve {id} --yes")).ok();
     let _ = cluster.backup(FOREIGN).ok();
     let _ = admin(cluster, &delete).ok();
 
     // An approval covers neither other parameters nor another requester.
-    let id = requested(admin(cluster, &restore));
+    let id = expect_approval_request(admin(cluster, &restore));
     let shown = as_user(cluster, "bob", &format!("approve {id}")).ok().text();
     assert!(
         shown.contains(held) && shown.contains("\"in_place\": false"),
         "{shown}"
     );
     let _ = as_user(cluster, "bob", &format!("approve {id} --yes")).ok();
-    assert_ne!(requested(admin(cluster, &format!("{restore} --in-place"))), id);
-    let operator_request = requested(as_user(cluster, "own-operator", &restore));
+    assert_ne!(
+        expect_approval_request(admin(cluster, &format!("{restore} --in-place"))),
+        id
+    );
+    let operator_request = expect_approval_request(as_user(cluster, "own-operator", &restore));
     let listed = as_user(cluster, "own-operator", "approve -o name").ok().text();
     assert_eq!(listed.trim(), operator_request);
     let _ = admin(cluster, &restore).ok();
-    let again = requested(admin(cluster, &restore));
+    let again = expect_approval_request(admin(cluster, &restore));
     let _ = as_user(cluster, "bob", &format!("approve {again} --reject")).ok();
     let _ = as_user(cluster, "bob", &format!("approve {again} --yes")).expect_code(10);
 
-    approved(cluster, "gc --ignore-undo-period");
-    requested(admin(cluster, "gc --ignore-undo-period"));
+    run_with_approval(cluster, "gc --ignore-undo-period");
+    expect_approval_request(admin(cluster, "gc --ignore-undo-period"));
 
     // Nobody can approve their own request: not directly, and not through a user that they created. Nor can they
     // approve that user's requests.
-    approved(cluster, "user create puppet --role admin --out puppet");
-    let own = requested(admin(cluster, "approve --disable"));
+    run_with_approval(cluster, "user create puppet --role admin --out puppet");
+    let own = expect_approval_request(admin(cluster, "approve --disable"));
     let refused = admin(cluster, &format!("approve {own} --yes")).expect_code(DENIED);
     assert!(refused.stderr.contains("your own request"), "{}", refused.stderr);
     let _ = as_user(cluster, "puppet", &format!("approve {own} --yes")).expect_code(DENIED);
-    let puppet_request = requested(as_user(cluster, "puppet", "approve --disable"));
+    let puppet_request = expect_approval_request(as_user(cluster, "puppet", "approve --disable"));
     let _ = admin(cluster, &format!("approve {puppet_request} --yes")).expect_code(DENIED);
 
     // The recovery kit can replace a second administrator who is no longer available.
@@ -231,7 +234,7 @@ fn approvals_and_revocations_survive_a_failover() {
     let _ = admin(cluster, "approve --enable").ok();
     let snapshot = cluster.snapshots(FOREIGN).remove(0);
     let delete = format!("snapshot delete {snapshot}");
-    let id = requested(admin(cluster, &delete));
+    let id = expect_approval_request(admin(cluster, &delete));
     let _ = as_user(cluster, "bob", &format!("approve {id} --yes")).ok();
 
     let (leader, job) = (cluster.wait_in_sync(), cluster.start_backup(OWN));
@@ -250,11 +253,11 @@ fn approvals_and_revocations_survive_a_failover() {
     let _ = admin(cluster, &delete).ok();
     assert_eq!(cluster.snapshots(FOREIGN), [""; 0]);
     let _ = admin(cluster, &format!("snapshot undelete {snapshot}")).ok();
-    assert_ne!(requested(admin(cluster, &delete)), id);
+    assert_ne!(expect_approval_request(admin(cluster, &delete)), id);
     assert_eq!(cluster.snapshots(FOREIGN), [snapshot]);
 
     // A user who counts as the first administrator does not replace bob.
-    approved(cluster, "user create puppet --role admin --out puppet");
+    run_with_approval(cluster, "user create puppet --role admin --out puppet");
     assert!(!lacks_approvers(cluster));
     let _ = admin(cluster, "user revoke bob").ok();
     assert!(lacks_approvers(cluster));

@@ -24,7 +24,7 @@ pub(super) const LIMITED: &str = "Status ListAgents ListApprovals ListJobs ListJ
     PutSource ResetJournal UndeleteSnapshot";
 
 /// Whether the documented roles allow this call.
-fn is_expected(role: &str, is_limited: bool, service: &str, method: &str) -> bool {
+fn is_allowed(role: &str, is_limited: bool, service: &str, method: &str) -> bool {
     let within = |list: &str| list.split(' ').any(|name| name == method);
     match (service, role) {
         ("AgentService", _) => method == "Join" || role == "agent",
@@ -120,7 +120,7 @@ pub(super) fn every_rpc_has_a_rule_for_every_role(cluster: &Cluster) {
                         .is_some_and(|status| status.message().contains("not permitted to"));
                 if code == Some(Code::Unimplemented) {
                     wrong.push(format!("{service}/{method} has no rule"));
-                } else if is_refused == is_expected(role, *is_limited, service, method) {
+                } else if is_refused == is_allowed(role, *is_limited, service, method) {
                     wrong.push(format!(
                         "{role} (limited: {is_limited}), {service}/{method}: {status:?}"
                     ));

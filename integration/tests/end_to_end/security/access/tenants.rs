@@ -49,7 +49,7 @@ pub(super) fn other_vaults_are_invisible(cluster: &Cluster) {
         let errors = refusals(&connection, &foreign, own_snapshot).await;
         assert_eq!(errors, refusals(&connection, &absent, own_snapshot).await);
         let mut checked: BTreeSet<String> = errors.into_iter().map(|(method, ..)| method).collect();
-        checked.extend(lists(&connection).await);
+        checked.extend(check_lists(&connection).await);
         for method in LIMITED.split(' ') {
             assert!(
                 checked.contains(&method.to_lowercase()),
@@ -69,7 +69,7 @@ pub(super) fn other_vaults_are_invisible(cluster: &Cluster) {
 }
 
 /// Reads every list one row at a time, and returns the names of the methods.
-async fn lists(connection: &Connection) -> Vec<String> {
+async fn check_lists(connection: &Connection) -> Vec<String> {
     let mut control = ControlServiceClient::new(connection.clone());
     let mut checked = Vec::new();
     let mut check = |method: &str, response: String| {

@@ -56,7 +56,7 @@ pub(super) fn keys_are_granted_only_on_request(cluster: &Cluster) {
     assert!(audit.iter().any(is_recorded), "{audit:?}");
 }
 
-pub(super) fn a_second_admin_creates_nothing_that_the_kit_cannot_recover(cluster: &Cluster) {
+pub(super) fn second_admin_cannot_create_what_the_kit_cannot_recover(cluster: &Cluster) {
     create_user(cluster, "bob", "--role admin --keys");
     let refused = as_user(cluster, "bob", "token create new").expect_code(DENIED);
     assert!(refused.stderr.contains("recovery kit"), "{}", refused.stderr);

@@ -39,7 +39,7 @@ impl Fixture for Redis {
 
     fn back_up_truncated(&self, cluster: &Cluster) -> Output {
         self.0.run("CONFIG SET rdb-key-save-delay 500000");
-        let backup = cluster.ctl_beside(&["backup", "run", SOURCE, "--wait"]);
+        let backup = cluster.ctl_in_background(&["backup", "run", SOURCE, "--wait"]);
         self.0.wait_for("rdb_bgsave_in_progress", "1");
         wait::until("the replication link", || {
             (self.0.query::<u64>("CLIENT KILL TYPE replica") > 0).then_some(())

@@ -126,7 +126,7 @@ fn remotes_are_mirrored_and_fail_independently() {
     silent.set_nonblocking(true).unwrap();
     let (mut connection, _) = wait::until("Git to connect", || silent.accept().ok());
     let _ = cluster.ctl(["job", "cancel", &job]).ok();
-    connection.set_read_timeout(Some(wait::PATIENCE)).unwrap();
+    connection.set_read_timeout(Some(wait::TIMEOUT)).unwrap();
     std::io::copy(&mut connection, &mut std::io::sink()).unwrap();
     cluster.wait_for_job(&job, "the job to be cancelled", |job| job["state"] == "cancelled");
 }

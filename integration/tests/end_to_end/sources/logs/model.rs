@@ -28,7 +28,7 @@ struct Setup {
     /// Files end with NUL bytes, which later lines replace.
     preallocates: bool,
     /// The length of a line that starts every file.
-    banner: usize,
+    banner_len: usize,
 }
 
 #[derive(Default)]
@@ -63,7 +63,7 @@ enum Step {
 }
 
 /// A simulated log directory with a writer and logrotate.
-struct World {
+struct Simulation {
     setup: Setup,
     rng: Rng,
     now: u64,
@@ -72,7 +72,7 @@ struct World {
     names: BTreeMap<String, usize>,
     /// The names at the time of the last listing.
     listed: BTreeMap<String, usize>,
-    held: BTreeSet<usize>,
+    open_inodes: BTreeSet<usize>,
     steps: VecDeque<Step>,
     writer: usize,
     /// The rest of a half-written line.
@@ -103,7 +103,7 @@ fn every_line_is_stored_once_or_a_gap_is_recorded() {
 }
 
 #[test]
-fn rare_histories_store_every_line_once() {
+fn regression_seeds_store_every_line_once() {
     // Regression seeds: a deleted file next to its compressed copy (three cases), a write after the listing, and a
     // refilled file.
     for seed in [347_212, 351_573, 352_645, 347_407, 354_200] {
@@ -113,7 +113,7 @@ fn rare_histories_store_every_line_once() {
 
 /// Runs one seeded case. Returns the number of rotations, and whether lines were lost.
 fn run(seed: u64) -> (usize, bool) {
-    let mut simulation = World::new(seed);
+    let mut simulation = Simulation::new(seed);
     let setup = simulation.setup;
     let mut tracker = Tracker::default();
     let mut stored = vec![simulation.round(&mut tracker)];
@@ -123,7 +123,7 @@ fn run(seed: u64) -> (usize, bool) {
             // Simulate an agent restart in which the last records had not become durable.
             let kept = stored.len().saturating_sub(simulation.rng.index(3)).max(1);
             stored.truncate(kept);
-            simulation.held.clear();
+            simulation.open_inodes.clear();
             simulation.history.push(format!("restart after round {kept}"));
             tracker = Tracker::resume(&stored[kept - 1].1, simulation.now).unwrap();
             simulation.run_steps(200);
@@ -161,11 +161,11 @@ fn run(seed: u64) -> (usize, bool) {
         simulation.history.join("\n")
     );
     let mut seen = BTreeSet::new();
-    for number in numbers(&data, &case) {
+    for number in line_numbers(&data, &case) {
         assert!(seen.insert(number), "line {number} was stored twice: {case}");
     }
     for inode in simulation.names.values() {
-        for number in numbers(&simulation.inodes[*inode].data, &case) {
+        for number in line_numbers(&simulation.inodes[*inode].data, &case) {
             assert!(
                 seen.contains(&number),
                 "line {number} is on disk but not stored: {case}"
@@ -184,11 +184,11 @@ fn run(seed: u64) -> (usize, bool) {
         !has_gap || setup.deletes || setup.reopens_late,
         "false alarm: {case}"
     );
-    assert!(simulation.held.len() <= 1, "files stay open: {case}");
+    assert!(simulation.open_inodes.len() <= 1, "files stay open: {case}");
     (simulation.rotations, has_lost)
 }
 
-fn numbers(data: &[u8], case: &str) -> Vec<usize> {
+fn line_numbers(data: &[u8], case: &str) -> Vec<usize> {
     let lines = std::str::from_utf8(data).unwrap().lines();
     let number = |line: &str| {
         line.strip_prefix("line ")?
@@ -202,7 +202,7 @@ fn numbers(data: &[u8], case: &str) -> Vec<usize> {
         .collect()
 }
 
-impl World {
+impl Simulation {
     fn new(seed: u64) -> Self {
         let mut rng = Rng::new(seed);
         let (is_copytruncate, deletes) = (rng.chance(0.5), rng.chance(0.3));
@@ -214,7 +214,7 @@ impl World {
             // Without inodes or first lines to tell them apart, a deleted file can be mistaken for its successor.
             reuses_inodes: !deletes && rng.chance(0.5),
             preallocates: seed.is_multiple_of(4),
-            banner: if deletes { 0 } else { [0, 20, 1500][rng.index(3)] },
+            banner_len: if deletes { 0 } else { [0, 20, 1500][rng.index(3)] },
         };
         let mut simulation = Self {
             setup,
@@ -224,7 +224,7 @@ impl World {
             inodes: Vec::new(),
             names: BTreeMap::new(),
             listed: BTreeMap::new(),
-            held: BTreeSet::new(),
+            open_inodes: BTreeSet::new(),
             steps: VecDeque::new(),
             writer: 0,
             unwritten: Vec::new(),
@@ -248,7 +248,7 @@ impl World {
                 if name == LOG { Role::Current } else { Role::Rotated },
             )
         });
-        let detached = self.held.iter().filter(|held| !self.is_named(**held));
+        let detached = self.open_inodes.iter().filter(|held| !self.is_named(**held));
         let detached = detached.map(|inode| self.describe(LOG, *inode, Role::Detached));
         let mut listing = Listing::default();
         listing
@@ -256,11 +256,11 @@ impl World {
             .insert(PATH.to_vec(), named.chain(detached).collect());
         let (mut round, now) = (Round::default(), self.now);
         tracker.advance(self, &listing, now, &mut round);
-        self.remember(&listing, &round);
+        self.record_history(&listing, &round);
         (round.record, tracker.cursor().unwrap())
     }
 
-    fn remember(&mut self, listing: &Listing, round: &Round) {
+    fn record_history(&mut self, listing: &Listing, round: &Round) {
         let files = listing.logs.values().flatten().map(|file| {
             let name = String::from_utf8_lossy(&file.name);
             format!("{name}#{}/{}:{}", file.key.1, file.stamp.inode, file.stamp.size)
@@ -327,7 +327,7 @@ impl World {
                     self.steps.push_front(Step::Copy(from, to));
                 }
             }
-            Some(Step::Truncate) => self.change(self.writer).data.clear(),
+            Some(Step::Truncate) => self.touch(self.writer).data.clear(),
             Some(Step::Reopen) if self.unwritten.is_empty() => self.writer = self.names[LOG],
             Some(Step::Reopen) => self.steps.push_front(Step::Reopen),
         }
@@ -337,8 +337,8 @@ impl World {
         let setup = self.setup;
         let mut bytes = std::mem::take(&mut self.unwritten);
         if bytes.is_empty() {
-            if self.inodes[self.writer].data.is_empty() && setup.banner > 0 {
-                bytes = format!("{}\n", "#".repeat(setup.banner)).into_bytes();
+            if self.inodes[self.writer].data.is_empty() && setup.banner_len > 0 {
+                bytes = format!("{}\n", "#".repeat(setup.banner_len)).into_bytes();
             }
             let padding = ".".repeat([0, 30, 700][self.rng.index(3)]);
             bytes.extend_from_slice(format!("line {}{padding}\n", self.lines).as_bytes());
@@ -348,10 +348,10 @@ impl World {
                 self.unwritten = bytes.split_off(at);
             }
         }
-        self.change(self.writer).data.extend(bytes);
+        self.touch(self.writer).data.extend(bytes);
     }
 
-    fn change(&mut self, inode: usize) -> &mut Inode {
+    fn touch(&mut self, inode: usize) -> &mut Inode {
         self.ticks += 1;
         let inode = &mut self.inodes[inode];
         (inode.modified, inode.changed_at) = (self.now as i64 * 1_000_000 + self.ticks, self.now);
@@ -359,7 +359,7 @@ impl World {
     }
 
     fn create(&mut self, name: String) {
-        let open = self.names.values().chain(&self.held).chain([&self.writer]);
+        let open = self.names.values().chain(&self.open_inodes).chain([&self.writer]);
         let used: BTreeSet<u64> = open.filter_map(|at| Some(self.inodes.get(*at)?.number)).collect();
         let index = self.inodes.len();
         let lowest = if self.setup.reuses_inodes {
@@ -372,7 +372,7 @@ impl World {
             is_unfinished: name.ends_with(".gz"),
             ..Inode::default()
         });
-        self.change(index);
+        self.touch(index);
         self.names.insert(name, index);
     }
 
@@ -383,7 +383,7 @@ impl World {
         if !is_last {
             rest.truncate(self.rng.index(rest.len() + 1));
         }
-        let copy = self.change(to);
+        let copy = self.touch(to);
         copy.data.extend(rest);
         if is_last && is_compressed {
             (copy.is_unfinished, copy.modified) = (false, modified);
@@ -441,7 +441,7 @@ impl World {
         let index = file.key.1 as usize;
         let has_name =
             |(name, inode): (&String, &usize)| *inode == index && self.listed.get(name) == Some(inode);
-        if self.held.contains(&index) || self.names.iter().any(has_name) {
+        if self.open_inodes.contains(&index) || self.names.iter().any(has_name) {
             Ok(&self.inodes[index])
         } else {
             Err(ReadError::Changed)
@@ -449,7 +449,7 @@ impl World {
     }
 }
 
-impl Files for World {
+impl Files for Simulation {
     fn read(&mut self, file: &File, offset: u64, len: usize) -> Result<Vec<u8>, ReadError> {
         let setup = self.setup;
         let inode = self.open(file)?;
@@ -473,11 +473,11 @@ impl Files for World {
 
     fn hold(&mut self, _: &[u8], file: &File) {
         if self.open(file).is_ok() {
-            self.held.insert(file.key.1 as usize);
+            self.open_inodes.insert(file.key.1 as usize);
         }
     }
 
     fn release(&mut self, file: &File) {
-        self.held.remove(&(file.key.1 as usize));
+        self.open_inodes.remove(&(file.key.1 as usize));
     }
 }

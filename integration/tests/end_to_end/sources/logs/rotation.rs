@@ -29,7 +29,7 @@ const LOGS: [(&str, &str); 4] = [
 const BATCHES: usize = 60;
 
 #[test]
-fn every_line_comes_back_once_through_rotations_and_kills() {
+fn every_line_is_stored_once_across_rotations_and_kills() {
     let mut rng = Rng::new(seed::of_run("log rotation"));
     let (mut cluster, dir) = start("");
     let kills = seed::count(5, 25);

@@ -28,16 +28,16 @@ fn date(arguments: [&str; 2]) -> String {
     String::from_utf8(output.stdout).unwrap().trim().into()
 }
 
-fn time(millis: u64) -> String {
+fn format_time(millis: u64) -> String {
     date([&format!("@{}.{:03}", millis / 1000, millis % 1000), "+%FT%T.%3NZ"])
 }
 
-fn millis(time: &str) -> u64 {
+fn parse_time(time: &str) -> u64 {
     date([time, "+%s%3N"]).parse().unwrap()
 }
 
 /// Declares a continuous source, and waits for the base snapshot that its agent requests.
-fn follow(cluster: &mut Cluster, server: &Server) {
+fn start_following(cluster: &mut Cluster, server: &Server) {
     cluster.add_redis_agent(&format!("[redis.main]\nurl = '{}'", server.url));
     cluster.apply_redis(SOURCE, "continuous: true");
     wait::until("the first base", || {
@@ -81,13 +81,13 @@ fn nearest_times(refusal: &Output) -> Vec<u64> {
     let (_, rest) =
         (refusal.stderr.split_once("nearest recoverable")).unwrap_or_else(|| panic!("{refusal:?}"));
     let words = rest.split([' ', ';']);
-    words.filter(|word| word.ends_with('Z')).map(millis).collect()
+    words.filter(|word| word.ends_with('Z')).map(parse_time).collect()
 }
 
 /// Returns `target` if it is recoverable. If an overloaded machine has left that period uncertain, returns the
 /// preceding recoverable time.
-fn certain(cluster: &Cluster, target: u64) -> u64 {
-    let output = dry_run(cluster, &format!("--at {}", time(target)));
+fn recoverable_time(cluster: &Cluster, target: u64) -> u64 {
+    let output = dry_run(cluster, &format!("--at {}", format_time(target)));
     if output.code == 0 {
         return target;
     }
@@ -113,7 +113,7 @@ fn restore(cluster: &Cluster, options: &str) -> (Output, Server) {
 }
 
 fn assert_restores(cluster: &Cluster, record: &Record, target: u64) -> Server {
-    let (output, server) = restore(cluster, &format!("--at {} -o json", time(target)));
+    let (output, server) = restore(cluster, &format!("--at {} -o json", format_time(target)));
     record.assert_matches(&server, complete_until(&output), target);
     let increment = fs::read(server.dir.join("appendonlydir/appendonly.aof.1.incr.aof")).unwrap();
     let increment = String::from_utf8_lossy(&increment).to_lowercase();
@@ -135,7 +135,7 @@ fn flushall_under_load_is_undone_by_every_kind_of_restore() {
     let mut cluster = Cluster::start();
     let server = Server::start(&cluster.dir().join("redis"), BACKLOG);
     let load = Load::start(&server, Record::default());
-    follow(&mut cluster, &server);
+    start_following(&mut cluster, &server);
     let base = cluster.snapshots(SOURCE).pop().unwrap();
     assert_reports(cluster.ctl(["check", SOURCE]), 0, "no problems found");
     server.run("SET marker yes");
@@ -147,8 +147,8 @@ fn flushall_under_load_is_undone_by_every_kind_of_restore() {
     let record = load.stop();
     wait_stored(&cluster);
 
-    let target = certain(&cluster, flushed_at - 1000);
-    let at = time(target);
+    let target = recoverable_time(&cluster, flushed_at - 1000);
+    let at = format_time(target);
     let undone = assert_restores(&cluster, &record, target);
     assert!(undone.query::<bool>("EXISTS marker"));
     let digest = undone.digest();
@@ -181,12 +181,12 @@ fn flushall_under_load_is_undone_by_every_kind_of_restore() {
     let drill = ctl(&cluster, &format!("plan drill undo --at {at} -o json"))
         .ok()
         .json();
-    let point = millis(drill["snapshots"][0]["recovery_point"].as_str().unwrap());
+    let point = parse_time(drill["snapshots"][0]["recovery_point"].as_str().unwrap());
     assert!((target - 3500..=target).contains(&point), "{drill}");
     let run = ctl(&cluster, &format!("plan run undo --at {at} -o json"))
         .ok()
         .json();
-    let point = millis(run["recovery_point"].as_str().unwrap());
+    let point = parse_time(run["recovery_point"].as_str().unwrap());
     assert!((target - 3500..=target).contains(&point), "{point} {target}");
     assert_eq!(Server::start(&dir, "").digest(), digest);
     assert_reports(
@@ -224,7 +224,7 @@ fn random_targets_match_the_writer_across_a_sentinel_failover() {
         sentinel.info("master0").contains("slaves=1").then_some(())
     });
     let load = Load::start(&primary, Record::default());
-    follow(&mut cluster, &sentinel);
+    start_following(&mut cluster, &sentinel);
     replica.wait_for("connected_slaves", "1");
     primary.wait_for("connected_slaves", "1");
     wait_stored(&cluster);
@@ -253,7 +253,7 @@ fn random_targets_match_the_writer_across_a_sentinel_failover() {
     let mut targets = vec![before_failover, after_failover];
     targets.extend((0..seed::count(5, 30)).map(|_| first + random.below(after_failover - first)));
     for target in targets {
-        assert_restores(&cluster, &record, certain(&cluster, target));
+        assert_restores(&cluster, &record, recoverable_time(&cluster, target));
     }
     let (_, latest) = restore(&cluster, "");
     assert_eq!(
@@ -275,7 +275,7 @@ fn an_outage_of_the_agent_is_bridged_by_the_backlog_or_refused_as_a_gap() {
     let mut cluster = Cluster::start();
     let options = format!("{BACKLOG} --rename-command FLUSHDB wipe");
     let server = Server::start(&cluster.dir().join("redis"), &options);
-    follow(&mut cluster, &server);
+    start_following(&mut cluster, &server);
     let value = |cluster: &Cluster, options: &str| restore(cluster, options).1.query::<String>("GET key");
     server.run("SET key first");
     wait_stored(&cluster);
@@ -283,7 +283,7 @@ fn an_outage_of_the_agent_is_bridged_by_the_backlog_or_refused_as_a_gap() {
     cluster.kill_agent(AGENT);
     server.run("SET key late");
     wait::pause_for(OUTAGE);
-    let during = time(now());
+    let during = format_time(now());
     server.run("SET key later");
     cluster.start_agent(AGENT, None);
     wait_stored(&cluster);
@@ -291,7 +291,7 @@ fn an_outage_of_the_agent_is_bridged_by_the_backlog_or_refused_as_a_gap() {
     assert!(refusal.stderr.contains("uncertain"), "{refusal:?}");
     let values = nearest_times(&refusal).into_iter();
     let values: Vec<_> = values
-        .map(|at| value(&cluster, &format!("--at {}", time(at))))
+        .map(|at| value(&cluster, &format!("--at {}", format_time(at))))
         .collect();
     assert_eq!(values, ["first", "later"]);
     assert_eq!(value(&cluster, &format!("--at {during} --accept-loss")), "first");
@@ -303,7 +303,7 @@ fn an_outage_of_the_agent_is_bridged_by_the_backlog_or_refused_as_a_gap() {
     }
     server.run("SET key unseen");
     wait::pause_for(Duration::from_millis(300));
-    let during = time(now());
+    let during = format_time(now());
     cluster.start_agent(AGENT, None);
     cluster.wait_connected(AGENT);
     let _ = cluster.backup(SOURCE).ok();
@@ -312,7 +312,7 @@ fn an_outage_of_the_agent_is_bridged_by_the_backlog_or_refused_as_a_gap() {
     assert!(refusal.stderr.contains("gap"), "{refusal:?}");
     let values = nearest_times(&refusal).into_iter();
     let values: Vec<_> = values
-        .map(|at| value(&cluster, &format!("--at {}", time(at))))
+        .map(|at| value(&cluster, &format!("--at {}", format_time(at))))
         .collect();
     assert_eq!(values, ["later", "unseen"]);
     assert_reports(
@@ -324,7 +324,7 @@ fn an_outage_of_the_agent_is_bridged_by_the_backlog_or_refused_as_a_gap() {
 
     // A renamed command cannot be replayed, so it leaves a gap as well.
     server.run("wipe; SET key wiped");
-    let during = time(now() + 1);
+    let during = format_time(now() + 1);
     wait::until("the gap", || {
         let journal = cluster.ctl(["describe", "journal", SOURCE]);
         journal
@@ -337,7 +337,7 @@ fn an_outage_of_the_agent_is_bridged_by_the_backlog_or_refused_as_a_gap() {
     let values = nearest_times(&dry_run(&cluster, &format!("--at {during}")).expect_code(10));
     let values: Vec<_> = values
         .into_iter()
-        .map(|at| value(&cluster, &format!("--at {}", time(at))))
+        .map(|at| value(&cluster, &format!("--at {}", format_time(at))))
         .collect();
     assert_eq!(values, ["unseen", "wiped"]);
     assert_reports(
@@ -354,7 +354,7 @@ fn a_disconnected_replica_confirms_nothing_and_a_scan_is_never_a_base() {
     let replica = replica_of(&cluster, &primary);
     // The stream does not repeat this SELECT after the snapshot.
     primary.run("CONFIG SET repl-ping-replica-period 1; SELECT 5; SET key first; WAIT 1 0");
-    follow(&mut cluster, &replica);
+    start_following(&mut cluster, &replica);
     let mut connection = primary.connect();
     let mut commands = redis::pipe();
     commands.cmd("SELECT").arg(5).set("large", vec![b'\n'; 6 << 20]);
@@ -364,7 +364,7 @@ fn a_disconnected_replica_confirms_nothing_and_a_scan_is_never_a_base() {
     replica.run("CONFIG SET masteruser unknown masterauth wrong; CLIENT KILL TYPE master");
     primary.run("SELECT 5; SET key unseen");
     wait::pause_for(Duration::from_millis(300));
-    let during = format!("--at {}", time(now()));
+    let during = format!("--at {}", format_time(now()));
     wait::pause_for(OUTAGE);
     assert_reports(dry_run(&cluster, &during), 10, "after the end");
     for setting in ["masteruser", "masterauth"] {
@@ -398,7 +398,7 @@ fn the_agent_is_never_promoted_and_risky_settings_are_reported() {
         &cluster.dir().join("redis"),
         "--repl-backlog-size 1mb --repl-ping-replica-period 3600",
     );
-    follow(&mut cluster, &server);
+    start_following(&mut cluster, &server);
     // At offset 0, the agent's acknowledgement would make it a failover candidate, so it has no replication link yet.
     // It attaches only briefly, so that the backlog does not expire.
     wait::until("the renewal of the backlog", || {

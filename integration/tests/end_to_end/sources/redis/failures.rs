@@ -161,7 +161,7 @@ fn stale_corrupt_or_forbidden_files_leave_no_snapshot() {
     fs::remove_file(server.dir.join("dump.rdb")).unwrap();
     assert_reports(cluster.ctl(["check", SOURCE]), 4, "container");
     server.run("SAVE; CONFIG SET rdb-key-save-delay 100000");
-    let backup = cluster.ctl_beside(&["backup", "run", SOURCE, "--wait"]);
+    let backup = cluster.ctl_in_background(&["backup", "run", SOURCE, "--wait"]);
     let child = wait::until("BGSAVE to start", || {
         entries(&server.dir)
             .iter()

@@ -265,7 +265,7 @@ async fn azure_accepts_tokens_and_reports_archived_blobs() {
 
 /// The mock is virtual-hosted, throttles once, lists in reverse order, and fails for two objects.
 #[tokio::test]
-async fn listings_in_any_order_are_complete_and_one_failing_object_is_not_an_outage() {
+async fn unordered_listings_are_complete_and_one_bad_object_is_no_outage() {
     let (marker, requests) = (
         format!("version = 1\nid = '{}'", StoreId::generate()),
         Arc::new(AtomicUsize::new(0)),

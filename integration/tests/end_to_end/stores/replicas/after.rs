@@ -31,7 +31,7 @@ fn acknowledged_backups_outlive_the_primary_store() {
         rename(&scenario.cluster.store_dir(), &copy.with_file_name("lost"));
         let _ = scenario.cluster.ctl(["job", "cancel", &job]);
         if scenario.cluster.job(&job)["state"] == "succeeded" {
-            acknowledged.extend(scenario.adopt());
+            acknowledged.extend(scenario.record_new_snapshots());
         }
         scenario.cluster.kill_controller();
         acknowledged
@@ -41,14 +41,14 @@ fn acknowledged_backups_outlive_the_primary_store() {
 }
 
 #[test]
-fn a_site_that_is_away_is_waited_for_or_done_without() {
-    let (mut scenario, copy, _) = copied("wait");
+fn offline_site_blocks_or_degrades_the_acknowledgement() {
+    let (mut scenario, copy, _) = replicated_scenario("wait");
     let offline_path = copy.with_file_name("drawer");
     set_policy(&scenario, "after: [primary, standby]");
     rename(&copy, &offline_path);
     for final_state in ["cancelled", "succeeded"] {
         let job = scenario.cluster.start_backup(SOURCE);
-        let id = wait::until("a visible snapshot", || scenario.adopt().pop());
+        let id = wait::until("a visible snapshot", || scenario.record_new_snapshots().pop());
         scenario.assert_restores(&id);
         let cluster = &scenario.cluster;
         assert_eq!(cluster.job(&job)["state"], "running");
@@ -97,9 +97,9 @@ fn archived_wal_outlives_the_primary_store() {
         fixture
             .cluster
             .agent_process(archiving::AGENT)
-            .wait_for_line(0, wait::PATIENCE, |line| line.contains("which is unavailable"))
+            .wait_for_line(0, wait::TIMEOUT, |line| line.contains("which is unavailable"))
             .unwrap();
-        assert!(!fixture.kept().contains(&waiting));
+        assert!(!fixture.archived_names().contains(&waiting));
         rename(&copy.with_file_name("drawer"), &copy);
         fixture.wait_archived(&waiting);
         fixture.archive_all();

@@ -18,7 +18,7 @@ pub(super) fn bucket_document(location: &str, credentials: &Path) -> String {
     )
 }
 
-async fn names(store: &BucketStore) -> Vec<PathBuf> {
+async fn object_names(store: &BucketStore) -> Vec<PathBuf> {
     let mut names = Vec::new();
     for area in [Area::Packs, Area::Roots] {
         let mut after = None;
@@ -32,7 +32,7 @@ async fn names(store: &BucketStore) -> Vec<PathBuf> {
     names
 }
 
-async fn keeps_the_contract(server: &ObjectServer) {
+async fn check_store_contract(server: &ObjectServer) {
     let credentials = server.credentials(server.port, ObjectServer::SECRET);
     let has_locks = server.has_locks;
     let create = async |prefix| {
@@ -68,19 +68,19 @@ async fn keeps_the_contract(server: &ObjectServer) {
         written.push(PathBuf::from(name.as_str()));
     }
     written.sort();
-    assert_eq!(names(&store).await, written);
+    assert_eq!(object_names(&store).await, written);
     if has_locks {
         let versions = BucketStore::open_versions(&server.location("a/b"), &credentials)
             .await
             .unwrap();
-        let listed = names(&versions).await;
+        let listed = object_names(&versions).await;
         assert!(written.iter().all(|name| listed.contains(name)));
     }
 }
 
-fn holds_a_copy_through_faults(server: &ObjectServer) {
+fn check_replication_with_faults(server: &ObjectServer) {
     let runtime = Runtime::new().unwrap();
-    runtime.block_on(keeps_the_contract(server));
+    runtime.block_on(check_store_contract(server));
     let (mut scenario, location) = (scenario("bucket"), server.location("copy"));
     if server.checks_keys {
         let refused = try_apply(
@@ -102,25 +102,25 @@ fn holds_a_copy_through_faults(server: &ObjectServer) {
     set_policy(&scenario, "sites: [standby]");
     let store = runtime.block_on(BucketStore::open(&location, &direct)).unwrap();
     let primary = scenario.cluster.store_dir();
-    let is_equal = || runtime.block_on(names(&store)) == objects(&primary);
+    let is_equal = || runtime.block_on(object_names(&store)) == objects(&primary);
 
     faults.store(seed::count(40, 200), Ordering::SeqCst);
     let first = scenario.backup();
-    wait_for(&scenario.cluster, "cloud", "ok");
-    let mut last = super::deletion::replace(&mut scenario, &first, 20);
+    wait_for_state(&scenario.cluster, "cloud", "ok");
+    let mut last = super::deletion::replace_snapshot(&mut scenario, &first, 20);
     wait::until("the deletion", || is_equal().then_some(()));
     while faults.load(Ordering::SeqCst) > 0 {
         fs::write(scenario.root().join(&last), &last).unwrap();
-        scenario.look();
+        scenario.reread_source();
         last = scenario.backup();
-        wait_for(&scenario.cluster, "cloud", "ok");
+        wait_for_state(&scenario.cluster, "cloud", "ok");
         assert!(is_equal());
     }
     let verified = scenario.cluster.ctl(["verify", "--read-data", "-o", "json"]).ok();
     assert_eq!(verified.json()["healed"], 0);
     objects(&primary)
         .iter()
-        .for_each(|name| flip(&primary.join(name), 50));
+        .for_each(|name| flip_byte(&primary.join(name), 50));
     scenario.assert_restores(&last);
     assert!(
         !scenario
@@ -138,22 +138,22 @@ fn holds_a_copy_through_faults(server: &ObjectServer) {
 
 #[test]
 fn s3_holds_a_copy_through_faults() {
-    holds_a_copy_through_faults(&ObjectServer::s3());
+    check_replication_with_faults(&ObjectServer::s3());
 }
 
 #[test]
 fn azure_holds_a_copy_through_faults() {
-    holds_a_copy_through_faults(&ObjectServer::azure());
+    check_replication_with_faults(&ObjectServer::azure());
 }
 
 #[test]
 #[ignore = "needs SeaweedFS: integration/run.sh --long"]
 fn seaweedfs_holds_a_copy_through_faults() {
-    holds_a_copy_through_faults(&ObjectServer::seaweedfs());
+    check_replication_with_faults(&ObjectServer::seaweedfs());
 }
 
 #[test]
 #[ignore = "needs rclone: integration/run.sh --long"]
 fn rclone_holds_a_copy_through_faults() {
-    holds_a_copy_through_faults(&ObjectServer::rclone());
+    check_replication_with_faults(&ObjectServer::rclone());
 }

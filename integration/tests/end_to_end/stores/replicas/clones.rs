@@ -29,15 +29,15 @@ fn clone_controller(cluster: &Cluster) -> PathBuf {
 }
 
 #[test]
-fn a_clone_is_detected_across_failovers_and_nothing_is_acknowledged_without_its_packs() {
-    let (mut scenario, copy, first) = copied("clone");
+fn clone_is_detected_across_failovers_and_deleted_packs_are_recopied() {
+    let (mut scenario, copy, first) = replicated_scenario("clone");
     set_policy(&scenario, "after: [standby]");
     // An owner file of an earlier release is accepted and upgraded.
     scenario.cluster.stop_controller();
     let released = format!("{}\n", owner(&copy).lines().next().unwrap());
     fs::write(copy.join("holdfast-store.owner"), &released).unwrap();
     restart(&mut scenario.cluster);
-    wait_for(&scenario.cluster, "copy", "ok");
+    wait_for_state(&scenario.cluster, "copy", "ok");
     assert!(owner(&copy).starts_with(&(released + "instance ")));
     assert!(!status(&scenario.cluster).contains(ALERT));
 
@@ -73,7 +73,7 @@ fn a_clone_is_detected_across_failovers_and_nothing_is_acknowledged_without_its_
         });
         members.start(cluster, &leader);
         cluster.wait_in_sync();
-        wait_for(cluster, "copy", "ok");
+        wait_for_state(cluster, "copy", "ok");
     };
     fail_over(&scenario.cluster);
     assert!(!status(&scenario.cluster).contains(ALERT));
@@ -93,7 +93,7 @@ fn a_clone_is_detected_across_failovers_and_nothing_is_acknowledged_without_its_
 
     // The alert and the ban on deletions outlast a failover, until the store is claimed.
     let cluster = &scenario.cluster;
-    wait_for(cluster, "copy", "ok");
+    wait_for_state(cluster, "copy", "ok");
     fail_over(cluster);
     assert!(
         cluster
@@ -108,7 +108,7 @@ fn a_clone_is_detected_across_failovers_and_nothing_is_acknowledged_without_its_
         (cluster.ctl(["gc"]).code == 0).then_some(())
     });
     let has_first = || objects(&copy).iter().any(|name| name.ends_with(&first));
-    wait_for(cluster, "copy", "ok");
+    wait_for_state(cluster, "copy", "ok");
     assert!(
         cluster
             .ctl(["store", "prune", "copy", "--yes"])

@@ -49,7 +49,7 @@ fn a_bucket_gets_few_requests_and_needs_no_permission_to_delete() {
                 .any(|line: &String| line.contains(".owner"))
                 .then_some(())
         });
-        wait_for(cluster, "cloud", "ok");
+        wait_for_state(cluster, "cloud", "ok");
         lines.extend(log.try_iter());
         lines
     };
@@ -58,7 +58,7 @@ fn a_bucket_gets_few_requests_and_needs_no_permission_to_delete() {
         lines.iter().filter(is_upload).count()
     };
     let cluster = &scenario.cluster;
-    wait_for(cluster, "cloud", "ok");
+    wait_for_state(cluster, "cloud", "ok");
     // After an hour, the store is `ok` only once it has responded again. By then, the previous round has finished.
     idle(cluster, 3600);
     idle(cluster, 3600);
@@ -85,7 +85,7 @@ fn a_bucket_gets_few_requests_and_needs_no_permission_to_delete() {
     let mut last = first.clone();
     for _ in 0..6 {
         last = scenario.backup();
-        wait_for(&scenario.cluster, "cloud", "ok");
+        wait_for_state(&scenario.cluster, "cloud", "ok");
     }
     let uploads = catalog_uploads(&log.try_iter().collect::<Vec<_>>());
     assert!((2..=8).contains(&uploads), "{uploads} uploads");
@@ -98,11 +98,11 @@ fn a_bucket_gets_few_requests_and_needs_no_permission_to_delete() {
     let _ = cluster.ctl(["gc"]).ok();
     cluster
         .controller()
-        .wait_for_line(0, wait::PATIENCE, |line| {
+        .wait_for_line(0, wait::TIMEOUT, |line| {
             line.contains("cannot delete expired data")
         })
         .unwrap();
-    wait_for(cluster, "cloud", "ok");
+    wait_for_state(cluster, "cloud", "ok");
     idle(cluster, 3600);
     idle(cluster, 3600);
     let refused = [DAY, 3600].map(|seconds| idle(cluster, seconds)).concat();
@@ -116,7 +116,7 @@ fn a_bucket_gets_few_requests_and_needs_no_permission_to_delete() {
     // An outage is noticed by the probe alone.
     is_down.store(true, Ordering::SeqCst);
     set_clock(cluster, clock_offset + PROBE_INTERVAL);
-    wait_for(cluster, "cloud", "away");
+    wait_for_state(cluster, "cloud", "away");
 }
 
 #[test]
@@ -145,6 +145,6 @@ fn a_large_backlog_does_not_hold_back_another_host() {
     assert_eq!(row(cluster, "copy")["state"], "copying");
 
     cluster.apply(&store_document("copy", &copy));
-    wait_for(cluster, "copy", "ok");
+    wait_for_state(cluster, "copy", "ok");
     assert_eq!(objects(&copy), objects(&cluster.store_dir()));
 }

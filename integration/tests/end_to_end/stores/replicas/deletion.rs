@@ -5,20 +5,20 @@ use super::*;
 
 /// Replaces all source data and backs it up, then deletes snapshot `old` and collects it on `day`. Returns the new
 /// snapshot ID.
-pub(super) fn replace(scenario: &mut Scenario, old: &str, day: u64) -> String {
+pub(super) fn replace_snapshot(scenario: &mut Scenario, old: &str, day: u64) -> String {
     fs::remove_dir_all(scenario.root()).unwrap();
     fs::create_dir(scenario.root()).unwrap();
     for n in 0..30 {
         fs::write(scenario.root().join(n.to_string()), old).unwrap();
     }
-    scenario.look();
+    scenario.reread_source();
     let new = scenario.backup();
-    collect(scenario, old, day);
+    delete_and_collect(scenario, old, day);
     new
 }
 
 /// Deletes snapshot `old`, moves the clock to `day`, and waits until garbage collection has removed it.
-fn collect(scenario: &Scenario, old: &str, day: u64) {
+fn delete_and_collect(scenario: &Scenario, old: &str, day: u64) {
     let _ = scenario.cluster.ctl(["snapshot", "delete", old]).ok();
     set_clock(&scenario.cluster, day * DAY);
     wait::until("garbage collection", || {
@@ -32,21 +32,21 @@ fn collect(scenario: &Scenario, old: &str, day: u64) {
 }
 
 #[test]
-fn deletions_follow_at_once_or_wait_for_a_yes() {
-    let (mut scenario, copy, first) = copied("deletion");
+fn deletions_propagate_or_wait_for_confirmation() {
+    let (mut scenario, copy, first) = replicated_scenario("deletion");
     let (primary, offline_path) = (scenario.cluster.store_dir(), copy.with_file_name("drawer"));
-    let second = replace(&mut scenario, &first, 20);
+    let second = replace_snapshot(&mut scenario, &first, 20);
     wait::until("equal stores", || {
         (objects(&copy) == objects(&primary)).then_some(())
     });
-    wait_for(&scenario.cluster, "copy", "ok");
+    wait_for_state(&scenario.cluster, "copy", "ok");
 
     rename(&copy, &offline_path);
-    let third = replace(&mut scenario, &second, 40);
+    let third = replace_snapshot(&mut scenario, &second, 40);
     let cluster = &scenario.cluster;
     set_clock(cluster, 42 * DAY);
     rename(&offline_path, &copy);
-    assert_eq!(wait_for(cluster, "copy", "ok")["deletions_waiting"], 1);
+    assert_eq!(wait_for_state(cluster, "copy", "ok")["deletions_waiting"], 1);
     assert!(
         cluster
             .ctl(["store", "prune", "copy"])
@@ -81,43 +81,43 @@ fn assert_prune_is_refused(cluster: &Cluster) {
 
 #[test]
 fn a_full_store_keeps_its_last_snapshot() {
-    let (mut scenario, copy, first) = copied("last");
+    let (mut scenario, copy, first) = replicated_scenario("last");
     scenario
         .cluster
         .apply(&(store_document("copy", &copy) + "capacity: 1KiB\n"));
     // The data is unchanged, so the old packs stay in use.
     scenario.backup();
-    collect(&scenario, &first, 20);
+    delete_and_collect(&scenario, &first, 20);
     assert_prune_is_refused(&scenario.cluster);
     assert_recovers(&scenario, &["copy"], &first);
 }
 
 #[test]
 fn nothing_is_deleted_in_favour_of_packs_that_vanished() {
-    let (mut scenario, copy, first) = copied("vanished");
+    let (mut scenario, copy, first) = replicated_scenario("vanished");
     let (before, offline_path) = (objects(&copy), copy.with_file_name("drawer"));
     rename(&copy, &offline_path);
-    replace(&mut scenario, &first, 20);
+    replace_snapshot(&mut scenario, &first, 20);
     let cluster = &scenario.cluster;
     set_clock(cluster, 22 * DAY);
     rename(&offline_path, &copy);
-    wait_for(cluster, "copy", "ok");
+    wait_for_state(cluster, "copy", "ok");
     // Limit the capacity, so that the packs cannot be copied again.
     cluster.apply(&(store_document("copy", &copy) + "capacity: 1KiB\n"));
-    wait_for(cluster, "copy", "ok");
+    wait_for_state(cluster, "copy", "ok");
     for name in objects(&copy) {
         if name.starts_with("packs") && !before.contains(&name) {
             fs::remove_file(copy.join(name)).unwrap();
         }
     }
     assert_prune_is_refused(cluster);
-    wait_for(cluster, "copy", "failing");
+    wait_for_state(cluster, "copy", "failing");
     assert_recovers(&scenario, &["copy"], &first);
 }
 
 #[test]
-fn a_full_store_catches_up_once_room_is_made() {
-    let (mut scenario, copy, first) = copied("room");
+fn full_store_catches_up_once_space_is_freed() {
+    let (mut scenario, copy, first) = replicated_scenario("room");
     let used: u64 = objects(&copy)
         .iter()
         .map(|name| copy.join(name).metadata().unwrap().len())
@@ -127,12 +127,12 @@ fn a_full_store_catches_up_once_room_is_made() {
         store_document("copy", &copy),
         used / 1024
     ));
-    let second = replace(&mut scenario, &first, 20);
+    let second = replace_snapshot(&mut scenario, &first, 20);
     let cluster = &scenario.cluster;
     assert_prune_is_refused(cluster);
     let _ = cluster
         .ctl(["store", "prune", "copy", "--yes", "--make-room"])
         .ok();
-    wait_for(cluster, "copy", "ok");
+    wait_for_state(cluster, "copy", "ok");
     assert_recovers(&scenario, &["copy"], &second);
 }

@@ -109,7 +109,7 @@ fn an_archived_pack_is_reported_and_blocks_only_the_files_in_it() {
     scenario.cluster.apply(&document);
     set_policy(&scenario, "sites: [standby]");
     fs::write(scenario.root().join("kept"), "kept").unwrap();
-    scenario.look();
+    scenario.reread_source();
     let first = scenario.backup();
     let primary = scenario.cluster.store_dir();
     let before = objects(&primary);
@@ -120,7 +120,7 @@ fn an_archived_pack_is_reported_and_blocks_only_the_files_in_it() {
         .filter(|name| !before.contains(name));
     let pack = added.max_by_key(|name| primary.join(name).metadata().unwrap().len());
     let pack = pack.unwrap().display().to_string();
-    wait_for(&scenario.cluster, "cloud", "ok");
+    wait_for_state(&scenario.cluster, "cloud", "ok");
     scenario.cluster.kill_controller();
 
     *gateway.lock().unwrap() = Gateway {
@@ -181,7 +181,7 @@ fn an_archived_pack_is_reported_and_blocks_only_the_files_in_it() {
 
     cluster.start_controller(None);
     cluster.wait_ready();
-    wait_for(cluster, "cloud", "failing");
+    wait_for_state(cluster, "cloud", "failing");
     assert!(
         cluster
             .ctl(["status", "--check"])
@@ -201,7 +201,7 @@ fn an_archived_pack_is_reported_and_blocks_only_the_files_in_it() {
     assert!(unrepaired.stderr.contains("still unreadable"), "{unrepaired:?}");
     gateway.lock().unwrap().stays_unreadable = false;
     let _ = cluster.ctl(["verify", "--read-data"]).ok();
-    wait_for(cluster, "cloud", "ok");
+    wait_for_state(cluster, "cloud", "ok");
     let restored = restored_root(&cluster.dir().join("partial"), scenario.root());
     assert!(restored.join("kept").exists() && !restored.join("blob").exists());
     assert_recovers(&scenario, &from, &second);
@@ -237,7 +237,7 @@ fn one_file_is_recovered_without_reading_the_wal_archive() {
         (row(&fixture.cluster, "cloud")["state"] == "ok").then_some(())
     })
     .unwrap();
-    assert!(fixture.kept().len() >= segments);
+    assert!(fixture.archived_names().len() >= segments);
     fixture.server.kill();
     fixture.cluster.kill_controller();
 

@@ -2,7 +2,7 @@
 
 use super::*;
 
-fn contents(store: &Path) -> Vec<blake3::Hash> {
+fn content_hashes(store: &Path) -> Vec<blake3::Hash> {
     objects(store)
         .iter()
         .map(|name| blake3::hash(&fs::read(store.join(name)).unwrap()))
@@ -10,11 +10,11 @@ fn contents(store: &Path) -> Vec<blake3::Hash> {
 }
 
 #[test]
-fn restores_verify_and_the_scrub_heal() {
-    let (scenario, copy, id) = copied("heal");
+fn restore_verify_and_scrub_repair_damaged_objects() {
+    let (scenario, copy, id) = replicated_scenario("heal");
     let (cluster, primary) = (&scenario.cluster, scenario.cluster.store_dir());
-    let (names, intact) = (objects(&primary), contents(&primary));
-    names.iter().for_each(|name| flip(&primary.join(name), 50));
+    let (names, intact) = (objects(&primary), content_hashes(&primary));
+    names.iter().for_each(|name| flip_byte(&primary.join(name), 50));
     scenario.assert_restores(&id);
     assert!(status(cluster).contains("were repaired"));
     let _ = cluster.ctl(["verify", "--read-data"]).ok();
@@ -27,20 +27,23 @@ fn restores_verify_and_the_scrub_heal() {
             match rng.below(3) {
                 0 => fs::remove_file(path).unwrap(),
                 1 => fs::write(path, "cut").unwrap(),
-                _ => flip(&path, rng.below(100)),
+                _ => flip_byte(&path, rng.below(100)),
             }
         }
         let _ = cluster.ctl(["verify", "--read-data"]).ok();
-        wait_for(cluster, "copy", "ok");
-        assert_eq!((&contents(&primary), &contents(&copy)), (&intact, &intact));
+        wait_for_state(cluster, "copy", "ok");
+        assert_eq!(
+            (&content_hashes(&primary), &content_hashes(&copy)),
+            (&intact, &intact)
+        );
     }
 
     let longest = names
         .iter()
         .max_by_key(|name| copy.join(name).metadata().unwrap().len())
         .unwrap();
-    flip(&primary.join(longest), 20);
-    flip(&copy.join(longest), 80);
+    flip_byte(&primary.join(longest), 20);
+    flip_byte(&copy.join(longest), 80);
     assert!(
         cluster
             .ctl(["verify", "--read-data"])
@@ -48,18 +51,21 @@ fn restores_verify_and_the_scrub_heal() {
             .text()
             .contains("repaired")
     );
-    assert_eq!((&contents(&primary), &contents(&copy)), (&intact, &intact));
+    assert_eq!(
+        (&content_hashes(&primary), &content_hashes(&copy)),
+        (&intact, &intact)
+    );
 
-    flip(&copy.join(longest), 80);
+    flip_byte(&copy.join(longest), 80);
     set_clock(cluster, 31 * DAY);
-    wait::until("the scrub", || (contents(&copy) == intact).then_some(()));
+    wait::until("the scrub", || (content_hashes(&copy) == intact).then_some(()));
 }
 
 #[test]
-fn a_lost_primary_store_takes_nothing_with_it_and_is_filled_again() {
-    let (mut scenario, copy, id) = copied("refill");
+fn lost_primary_store_loses_no_data_and_is_refilled() {
+    let (mut scenario, copy, id) = replicated_scenario("refill");
     let (primary, offline_path) = (scenario.cluster.store_dir(), copy.with_file_name("drawer"));
-    let intact = contents(&copy);
+    let intact = content_hashes(&copy);
     restart(&mut scenario.cluster);
     rename(&primary, &copy.with_file_name("lost"));
     scenario.assert_restores(&id);
@@ -92,27 +98,30 @@ fn a_lost_primary_store_takes_nothing_with_it_and_is_filled_again() {
     wait::until("the primary store to be refilled", || {
         (cluster.ctl(["status", "--check"]).code == 0).then_some(())
     });
-    assert_eq!((&contents(&primary), &contents(&copy)), (&intact, &intact));
+    assert_eq!(
+        (&content_hashes(&primary), &content_hashes(&copy)),
+        (&intact, &intact)
+    );
     let _ = cluster.ctl(["verify", "--read-data"]).ok();
     scenario.backup();
     scenario.assert_all_restore();
 }
 
 #[test]
-fn damage_stays_known_through_a_restart_and_new_settings() {
-    let (mut scenario, copy, id) = copied("settings");
+fn damage_is_remembered_across_restarts_and_setting_changes() {
+    let (mut scenario, copy, id) = replicated_scenario("settings");
     let cluster = &mut scenario.cluster;
     cluster.apply(&(store_document("copy", &copy) + "capacity: 1KiB\n"));
-    wait_for(cluster, "copy", "ok");
+    wait_for_state(cluster, "copy", "ok");
     let paths = objects(&copy).into_iter().map(|name| copy.join(name));
     let pack = paths.max_by_key(|path| path.metadata().unwrap().len()).unwrap();
     let intact = fs::read(&pack).unwrap();
-    flip(&pack, 50);
+    flip_byte(&pack, 50);
     assert_ne!(cluster.ctl(["verify", "--read-data"]).code, 0);
     restart(cluster);
-    wait_for(cluster, "copy", "failing");
+    wait_for_state(cluster, "copy", "failing");
     cluster.apply(&store_document("copy", &copy));
-    wait_for(cluster, "copy", "ok");
+    wait_for_state(cluster, "copy", "ok");
     assert_eq!(blake3::hash(&fs::read(&pack).unwrap()), blake3::hash(&intact));
     assert_recovers(&scenario, &["copy"], &id);
 }

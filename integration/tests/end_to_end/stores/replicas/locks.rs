@@ -94,7 +94,7 @@ fn a_protected_snapshot_outlives_deletion_and_overwriting() {
     );
     scenario.change();
     let later = scenario.backup();
-    wait_for(&scenario.cluster, "cloud", "ok");
+    wait_for_state(&scenario.cluster, "cloud", "ok");
     scenario.cluster.kill_controller();
 
     delete_and_overwrite(&server, false);
@@ -125,7 +125,7 @@ fn lock_for_locks_every_backup_and_renews_at_half_time() {
     set_policy(&scenario, "sites: [standby]");
     let before = scenario.backup();
     let cluster = &scenario.cluster;
-    assert!(wait_for(cluster, "cloud", "ok")["locked_until"].is_null());
+    assert!(wait_for_state(cluster, "cloud", "ok")["locked_until"].is_null());
     assert!(
         try_apply(cluster, &format!("{document}lock_for: 3000d\n"))
             .stderr
@@ -155,7 +155,7 @@ fn lock_for_locks_every_backup_and_renews_at_half_time() {
 
     scenario.change();
     let after = scenario.backup();
-    wait_for(&scenario.cluster, "cloud", "ok");
+    wait_for_state(&scenario.cluster, "cloud", "ok");
     scenario.cluster.kill_controller();
     delete_and_overwrite(&server, true);
     let from = [
@@ -170,7 +170,7 @@ fn lock_for_locks_every_backup_and_renews_at_half_time() {
 }
 
 #[test]
-fn locks_that_stayed_behind_at_another_service_are_not_counted() {
+fn locks_that_remain_at_the_previous_service_are_not_counted() {
     let (old, new, mut scenario) = (ObjectServer::s3(), ObjectServer::s3(), scenario("moved"));
     let location = old.location("prod");
     let [credentials, new_credentials] =

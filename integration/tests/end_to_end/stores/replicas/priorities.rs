@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn an_urgent_vault_is_copied_first_and_a_low_one_is_not_starved() {
-    let (mut scenario, copy, _) = copied("priorities");
+    let (mut scenario, copy, _) = replicated_scenario("priorities");
     let (offline_path, other) = (
         copy.with_file_name("drawer"),
         scenario.cluster.dir().join("other"),
@@ -13,9 +13,9 @@ fn an_urgent_vault_is_copied_first_and_a_low_one_is_not_starved() {
     // At this bandwidth, one turn of the urgent vault copies only some of its packs.
     let slow = store_document("copy", &copy) + "bandwidth: 64KiB/s\n";
     scenario.cluster.apply(&slow);
-    wait_for(&scenario.cluster, "copy", "ok");
+    wait_for_state(&scenario.cluster, "copy", "ok");
     rename(&copy, &offline_path);
-    wait_for(&scenario.cluster, "copy", "away");
+    wait_for_state(&scenario.cluster, "copy", "away");
 
     let added_to = |known: &[PathBuf]| {
         let mut added = objects(&primary);

@@ -7,7 +7,7 @@ use holdfast_integration::harness::{
 };
 
 #[test]
-fn a_bucket_and_the_kit_found_a_controller() {
+fn controller_is_rebuilt_from_a_bucket_and_the_kit() {
     let (bucket, mut fixture) = (ObjectServer::s3(), Archiving::start(""));
     let (location, credentials) = (
         bucket.location("prod"),
@@ -19,7 +19,7 @@ fn a_bucket_and_the_kit_found_a_controller() {
     ));
     fixture.server.execute("CREATE TABLE t (n int)");
     let _ = fixture.cluster.backup(archiving::SOURCE).ok();
-    wait_for(&fixture.cluster, "cloud", "ok");
+    wait_for_state(&fixture.cluster, "cloud", "ok");
     fixture.server.execute("INSERT INTO t VALUES (1)");
     let at = fixture.server.query("SELECT to_json(clock_timestamp()) #>> '{}'");
     fixture.server.execute("INSERT INTO t VALUES (2)");
@@ -66,12 +66,12 @@ fn a_bucket_and_the_kit_found_a_controller() {
         .find_map(|line| line.strip_prefix("Then: holdfastctl "))
         .unwrap();
     let _ = cluster.ctl(next.split(' ')).ok();
-    wait_for(cluster, "cloud", "foreign");
+    wait_for_state(cluster, "cloud", "foreign");
     let _ = cluster.ctl(["store", "claim", "cloud"]).ok();
     let _ = cluster
         .ctl([&["takeover", "--kit", "kit.txt", "--from"], &from[..]].concat())
         .ok();
-    wait_for(cluster, "cloud", "ok");
+    wait_for_state(cluster, "cloud", "ok");
     let _ = cluster
         .ctl([
             "token",
@@ -121,13 +121,13 @@ fn a_bucket_and_the_kit_found_a_controller() {
 }
 
 #[test]
-fn a_rebuilt_controller_knows_of_corruption_in_its_origin() {
-    let (mut scenario, copy, id) = copied("corrupt origin");
+fn rebuilt_controller_reports_corruption_in_the_source_store() {
+    let (mut scenario, copy, id) = replicated_scenario("corrupt origin");
     let cluster = &mut scenario.cluster;
     cluster.kill_agent("web1");
     cluster.kill_controller();
     let paths = objects(&copy).into_iter().map(|name| copy.join(name));
-    flip(
+    flip_byte(
         &paths.max_by_key(|path| path.metadata().unwrap().len()).unwrap(),
         50,
     );
@@ -184,7 +184,7 @@ fn a_rebuilt_controller_knows_of_corruption_in_its_origin() {
 }
 
 /// Starts a new cluster that takes over a copy of the old cluster's primary store. The old cluster keeps running.
-fn successor(old: &mut Scenario) -> Cluster {
+fn start_successor(old: &mut Scenario) -> Cluster {
     let mut new = Cluster::init(Options::default());
     let mut cp = std::process::Command::new("cp");
     cp.arg("-aT").arg(old.cluster.store_dir()).arg(new.store_dir());
@@ -206,7 +206,7 @@ fn successor(old: &mut Scenario) -> Cluster {
         ])
         .ok();
     assert!(output.text().contains("store claim copy"), "{output:?}");
-    wait_for(&new, "copy", "foreign");
+    wait_for_state(&new, "copy", "foreign");
 
     old.cluster.wait_ready();
     old.cluster.wait_connected("web1");
@@ -215,8 +215,8 @@ fn successor(old: &mut Scenario) -> Cluster {
 
 #[test]
 fn an_interrupted_import_is_finished_by_repeating_it() {
-    let (mut old, copy, first) = copied("import");
-    let mut new = successor(&mut old);
+    let (mut old, copy, first) = replicated_scenario("import");
+    let mut new = start_successor(&mut old);
     let [(second, second_objects), (_, lost_objects)] = [(); 2].map(|()| {
         let before = objects(&old.cluster.store_dir());
         old.rewrite_blob(1 << 16);
@@ -225,7 +225,7 @@ fn an_interrupted_import_is_finished_by_repeating_it() {
         added.retain(|name| !before.contains(name));
         (id, added)
     });
-    wait_for(&old.cluster, "copy", "ok");
+    wait_for_state(&old.cluster, "copy", "ok");
     old.cluster.stop_controller();
     let (lost_root, lost_packs) = lost_objects.split_last().unwrap();
     for pack in lost_packs {
@@ -271,17 +271,17 @@ fn an_interrupted_import_is_finished_by_repeating_it() {
 
 #[test]
 fn a_store_stays_with_the_old_cluster_until_it_is_claimed() {
-    let (mut old, copy, first) = copied("claim");
-    let (mut new, kit) = (successor(&mut old), old.cluster.kit());
+    let (mut old, copy, first) = replicated_scenario("claim");
+    let (mut new, kit) = (start_successor(&mut old), old.cluster.kit());
     old.change();
     let second = old.backup();
-    wait_for(&old.cluster, "copy", "ok");
+    wait_for_state(&old.cluster, "copy", "ok");
     assert_ne!(new.ctl(["store", "prune", "copy", "--yes"]).code, 0);
 
     wait::until("the old controller to release its lock on the store", || {
         (new.ctl(["store", "claim", "copy"]).code == 0).then_some(())
     });
-    assert_eq!(wait_for(&new, "copy", "ok")["deletions_waiting"], 1);
+    assert_eq!(wait_for_state(&new, "copy", "ok")["deletions_waiting"], 1);
     let restored = new.restore(SOURCE, &new.dir().join("older")).ok();
     assert!(restored.stderr.contains("newer backups"), "{restored:?}");
 
@@ -299,15 +299,15 @@ fn a_store_stays_with_the_old_cluster_until_it_is_claimed() {
         assert_eq!(new.snapshots(SOURCE), [second.clone(), first.clone()]);
     }
     new.assert_restores(SOURCE, old.root(), old.expected(&second));
-    assert_eq!(wait_for(&new, "copy", "ok")["deletions_waiting"], 0);
+    assert_eq!(wait_for_state(&new, "copy", "ok")["deletions_waiting"], 0);
     let _ = new.ctl(["verify", "--read-data"]).ok();
     // Every member has the imported snapshot, so it survives a failover.
     for member in members.all.values() {
         assert_recovers(&old, &[member.store_dir.to_str().unwrap()], &second);
     }
     let before = objects(&copy);
-    deletion::replace(&mut old, &first, 20);
-    wait_for(&old.cluster, "copy", "foreign");
+    deletion::replace_snapshot(&mut old, &first, 20);
+    wait_for_state(&old.cluster, "copy", "foreign");
     let _ = old.cluster.ctl(["status", "--check"]).expect_code(4);
     assert_eq!(objects(&copy), before);
     assert_recovers(&old, &["copy"], &first);

@@ -159,7 +159,7 @@ impl Client {
     }
 
     fn run<T>(&self, work: impl Future<Output = T>) -> T {
-        let limited = async { tokio::time::timeout(wait::PATIENCE, work).await };
+        let limited = async { tokio::time::timeout(wait::TIMEOUT, work).await };
         self.runtime.block_on(limited).expect("an answer")
     }
 
@@ -170,7 +170,7 @@ impl Client {
 
 impl Writer<'_> {
     /// Opens a competing writer in the same session.
-    pub fn rival(&self) -> Self {
+    pub fn open_competing_writer(&self) -> Self {
         let opened = self
             .client
             .open_tail(self.connection.clone(), self.session.clone(), false);

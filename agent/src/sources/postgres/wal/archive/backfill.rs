@@ -23,7 +23,7 @@ impl Archive {
             if !error.kind().is_transient() || !backoff.pause().await {
                 tracing::warn!(%error, source = %self.source, "cannot archive WAL from before the promotion");
                 if error.kind().is_transient() {
-                    *self.history.lock() = None;
+                    *self.history_timeline.lock() = None;
                 }
                 return;
             }
@@ -40,7 +40,7 @@ impl Archive {
             let files = ClusterFiles::open(&data, uid, &this.allow())?;
             let history = files.history_of(timeline)?;
             let inherited = files.inherited(&history)?;
-            this.note_history(history);
+            this.record_history(history);
             Ok((Arc::new(files), inherited))
         })
         .await?;
@@ -48,13 +48,13 @@ impl Archive {
         for names in inherited.chunks(JOURNAL_NAMES_ASKED) {
             let archived = self
                 .journal
-                .known(&connection, names.iter().map(WalFile::to_string).collect())
+                .find_files(&connection, names.iter().map(WalFile::to_string).collect())
                 .await?;
             for name in names
                 .iter()
                 .filter(|name| !archived.contains_key(&name.to_string()))
             {
-                match self.keep_one(Arc::clone(&files), *name).await {
+                match self.archive_one(Arc::clone(&files), *name).await {
                     Ok(()) => {
                         tracing::info!(source = %self.source, file = %name, "archived WAL from before the promotion")
                     }

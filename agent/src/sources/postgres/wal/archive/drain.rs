@@ -5,16 +5,17 @@
 //! and needs an operator's attention. Temporary read errors are retried.
 
 use super::{
-    Archive, PAUSE, Spooling, TRIES, blocking, candidates, duplicates::is_listed, stream_check::Verdict,
+    Archive, REOPEN_RETRIES_MAX, RETRY_PAUSE, Spooling, blocking, duplicates::is_divergent_copy_listed,
+    open_candidates, stream_check::Verdict,
 };
 use crate::{
     error::{AgentError, Result},
-    journal::{Opened, Session, is_over},
+    journal::{PageSession, Session, is_session_ended},
     remote::{GrpcRemote, Remote as _},
     sources::postgres::wal::{
         cluster_files::{Candidate, ClusterFiles},
-        spool::{Fill, Held, Spool, UNREAD_MAX},
-        spooled_file::{Spooled, is_damage},
+        spool::{READ_FAILURES_MAX, Spool, SpoolEntry, SpoolUsage},
+        spooled_file::{SpooledFile, is_damage},
     },
 };
 use bytes::Bytes;
@@ -33,53 +34,53 @@ use std::{
 use tokio::{sync::watch, time::Instant};
 
 /// Maximum files and bytes per page. Several segments share the cost of the page's two syncs and its catalog entry.
-const PAGE_FILES: usize = 4;
-const PAGE_BYTES: u64 = 64 << 20;
+const PAGE_FILES_MAX: usize = 4;
+const PAGE_BYTES_MAX: u64 = 64 << 20;
 /// Number of packs that are uploaded in parallel. Each is held in memory.
-const SENDERS: usize = 2;
+const PARALLEL_UPLOADS: usize = 2;
 /// The initial and the maximum pause between retries while the controllers accept nothing.
-const PAUSES: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
+const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
 /// Maximum time for which the drain yields while a burst of files enters an empty spool. Both compete for CPU and disk,
 /// and spooling has priority because it keeps the server's disk from filling up.
-const STAND_BACK: Duration = Duration::from_secs(5);
+const YIELD_TIME_MAX: Duration = Duration::from_secs(5);
 /// A burst has ended once no file has arrived for this long.
-const QUIET: Duration = Duration::from_millis(150);
+const BURST_GAP: Duration = Duration::from_millis(150);
 /// The drain stops yielding once the spool holds more than its limit divided by this number.
-const STAND_BACK_SHARE: u64 = 4;
+const YIELD_FILL_DIVISOR: u64 = 4;
 /// How often a persistent upload failure is logged.
-const SAID_EVERY: Duration = Duration::from_secs(60);
+const LOG_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Delays the drain briefly while the server is pushing a burst of files.
-async fn stand_back(spooling: &Spooling, changes: &mut watch::Receiver<u64>) {
-    let deadline = Instant::now() + STAND_BACK;
+async fn yield_to_burst(spooling: &Spooling, changes: &mut watch::Receiver<u64>) {
+    let deadline = Instant::now() + YIELD_TIME_MAX;
     loop {
         changes.borrow_and_update();
-        let Fill { bytes, limit, .. } = spooling.spool.fill();
-        if bytes > limit / STAND_BACK_SHARE || Instant::now() >= deadline {
+        let SpoolUsage { bytes, limit, .. } = spooling.spool.usage();
+        if bytes > limit / YIELD_FILL_DIVISOR || Instant::now() >= deadline {
             return;
         }
         let changed = tokio::select! {
             () = spooling.stop.cancelled() => return,
-            changed = tokio::time::timeout(QUIET, changes.changed()) => changed,
+            changed = tokio::time::timeout(BURST_GAP, changes.changed()) => changed,
         };
         // If a slow write is still in progress, the burst has not ended.
-        if changed.is_err() && spooling.writing.try_lock().is_ok() {
+        if changed.is_err() && spooling.write_lock.try_lock().is_ok() {
             return;
         }
     }
 }
 
 /// A spooled file that is being uploaded.
-struct Sending {
+struct PendingFile {
     name: String,
-    held: Held,
-    spooled: Spooled,
+    entry: SpoolEntry,
+    spooled: SpooledFile,
 }
 
 /// The reason why an upload stopped.
-enum Stopped {
+enum DrainError {
     /// The file at this index could not be read.
-    Unread(usize, AgentError),
+    Unreadable(usize, AgentError),
     /// A follower may still be writing the first file.
     Streaming,
     Failed(AgentError),
@@ -90,41 +91,41 @@ impl Archive {
     pub async fn drain(self: Arc<Self>) {
         let Some(spooling) = &self.spooling else { return };
         let mut changes = spooling.spool.changes();
-        let (mut pause, mut last_logged) = (PAUSES.0, None::<Instant>);
+        let (mut pause, mut last_logged) = (BACKOFF_RANGE.0, None::<Instant>);
         while !spooling.stop.is_cancelled() {
             changes.borrow_and_update();
-            match self.drain_some(spooling).await {
+            match self.drain_page(spooling).await {
                 Ok(has_more) => {
-                    pause = PAUSES.0;
-                    *spooling.trouble.lock() = None;
+                    pause = BACKOFF_RANGE.0;
+                    *spooling.last_error.lock() = None;
                     spooling.is_refused.store(false, Ordering::Relaxed);
                     if has_more {
                         spooling.is_reachable.store(true, Ordering::Relaxed);
                         continue;
                     }
                     last_logged = None;
-                    if self.is_given_up(spooling).await {
+                    if self.deregister_if_done(spooling).await {
                         return;
                     }
                     tokio::select! {
                         () = spooling.stop.cancelled() => return,
                         _ = changes.changed() => {}
                     }
-                    stand_back(spooling, &mut changes).await;
+                    yield_to_burst(spooling, &mut changes).await;
                 }
                 Err(error) => {
                     if error.kind().is_transient() {
                         spooling.is_reachable.store(false, Ordering::Relaxed);
                     }
-                    if last_logged.is_none_or(|last_logged| last_logged.elapsed() >= SAID_EVERY) {
-                        let fill = spooling.spool.fill();
+                    if last_logged.is_none_or(|last_logged| last_logged.elapsed() >= LOG_INTERVAL) {
+                        let fill = spooling.spool.usage();
                         tracing::warn!(
                             %error, source = %self.source, files = fill.files, bytes = fill.bytes,
                             "cannot upload spooled WAL to the controllers; retrying"
                         );
                         last_logged = Some(Instant::now());
                     }
-                    *spooling.trouble.lock() = Some(error.to_string());
+                    *spooling.last_error.lock() = Some(error.to_string());
                     if error.kind() == ErrorKind::Denied {
                         spooling.is_refused.store(true, Ordering::Relaxed);
                     }
@@ -132,18 +133,18 @@ impl Archive {
                         () = spooling.stop.cancelled() => return,
                         () = tokio::time::sleep(pause) => {}
                     }
-                    pause = (pause * 2).min(PAUSES.1);
+                    pause = (pause * 2).min(BACKOFF_RANGE.1);
                 }
             }
         }
     }
 
     /// Deregisters the spool with the controllers if it is disabled and empty. Returns whether the drain can stop.
-    async fn is_given_up(&self, spooling: &Spooling) -> bool {
-        if spooling.spool.fill().limit > 0 || !spooling.spool.is_empty() {
+    async fn deregister_if_done(&self, spooling: &Spooling) -> bool {
+        if spooling.spool.usage().limit > 0 || !spooling.spool.is_empty() {
             return false;
         }
-        match spooling.tail.take_back().await {
+        match spooling.record.close().await {
             Ok(()) => true,
             Err(error) => {
                 tracing::warn!(%error, source = %self.source, "cannot report the empty spool to the controllers");
@@ -154,50 +155,48 @@ impl Archive {
     }
 
     /// Uploads one page of files. Returns whether the spool had any.
-    async fn drain_some(&self, spooling: &Spooling) -> Result<bool> {
-        let next = spooling.spool.first(PAGE_FILES, PAGE_BYTES);
+    async fn drain_page(&self, spooling: &Spooling) -> Result<bool> {
+        let next = spooling.spool.next_batch(PAGE_FILES_MAX, PAGE_BYTES_MAX);
         let Some((name, entry)) = next.first().cloned() else {
             return Ok(false);
         };
         if entry.is_damaged {
-            self.rescue(spooling, &name, &entry).await?;
+            self.replace_damaged(spooling, &name, &entry).await?;
             return Ok(true);
         }
         let spool = Arc::clone(&spooling.spool);
-        let batch = blocking(move || sound(&spool, next)).await?;
+        let batch = blocking(move || open_readable(&spool, next)).await?;
         let Some(first) = batch.first() else {
             // The first file has just been marked as damaged.
             return Ok(true);
         };
-        let system_id = SystemId(first.spooled.note.system_id);
+        let system_id = SystemId(first.spooled.metadata.system_id);
         let batch = Arc::new(batch);
-        let mut session_slot = self.journal.turn.lock().await;
-        let mut retries_left = TRIES;
+        let mut session_slot = self.journal.page_session.lock().await;
+        let mut retries_left = REOPEN_RETRIES_MAX;
         loop {
             match self
-                .send_run(&mut session_slot, spooling, system_id, &batch)
+                .send_batch(&mut session_slot, spooling, system_id, &batch)
                 .await
             {
                 Ok(()) => return Ok(true),
-                Err(Stopped::Streaming) => {
+                Err(DrainError::Streaming) => {
                     drop(session_slot);
-                    tokio::time::sleep(PAUSE).await;
+                    tokio::time::sleep(RETRY_PAUSE).await;
                     return Ok(true);
                 }
-                Err(Stopped::Unread(index, error)) => {
-                    let Sending {
-                        name, held: entry, ..
-                    } = &batch[index];
-                    return unread(&spooling.spool, name, entry, error).map(|()| true);
+                Err(DrainError::Unreadable(index, error)) => {
+                    let PendingFile { name, entry, .. } = &batch[index];
+                    return record_read_error(&spooling.spool, name, entry, error).map(|()| true);
                 }
-                Err(Stopped::Failed(error))
-                    if retries_left > 0 && is_over(&error) && !spooling.stop.is_cancelled() =>
+                Err(DrainError::Failed(error))
+                    if retries_left > 0 && is_session_ended(&error) && !spooling.stop.is_cancelled() =>
                 {
                     tracing::info!(%error, source = %self.source, "reopening the journal");
                     *session_slot = None;
                     retries_left -= 1;
                 }
-                Err(Stopped::Failed(error)) => {
+                Err(DrainError::Failed(error)) => {
                     // After any other error, the next attempt uses new connections.
                     *session_slot = None;
                     return Err(error);
@@ -206,51 +205,51 @@ impl Archive {
         }
     }
 
-    async fn send_run(
+    async fn send_batch(
         &self,
-        session_slot: &mut Option<Opened>,
+        session_slot: &mut Option<PageSession>,
         spooling: &Spooling,
         system_id: SystemId,
-        batch: &Arc<Vec<Sending>>,
-    ) -> std::result::Result<(), Stopped> {
+        batch: &Arc<Vec<PendingFile>>,
+    ) -> std::result::Result<(), DrainError> {
         let session = self
-            .open(session_slot, system_id)
+            .open_session(session_slot, system_id)
             .await
-            .map_err(Stopped::Failed)?;
-        *spooling.sending.lock() = Some(session.over());
+            .map_err(DrainError::Failed)?;
+        *spooling.cancel_upload.lock() = Some(session.ended_flag());
         let names = batch.iter().map(|file| file.name.clone()).collect();
         let archived = self
             .journal
-            .known(&session.connections[0], names)
+            .find_files(&session.connections[0], names)
             .await
-            .map_err(Stopped::Failed)?;
+            .map_err(DrainError::Failed)?;
         let mut new = Vec::new();
         for (index, file) in batch.iter().enumerate() {
-            let entry = spooling.spool.held(&file.name);
-            if entry.is_none_or(|entry| entry.generation != file.held.generation) {
+            let entry = spooling.spool.entry(&file.name);
+            if entry.is_none_or(|entry| entry.generation != file.entry.generation) {
                 // An earlier attempt has already removed this file.
                 continue;
             }
             let Some(archived_file) = archived.get(&file.name) else {
                 match self.check_spooled(session, spooling, (index, file)).await? {
                     Verdict::Store => new.push(index),
-                    Verdict::Redundant => self.sent(spooling, file)?,
-                    Verdict::Differs => self.refused(spooling, file)?,
-                    Verdict::Wait if new.is_empty() => return Err(Stopped::Streaming),
+                    Verdict::Redundant => self.remove_archived(spooling, file)?,
+                    Verdict::Differs => self.set_aside_conflicting(spooling, file)?,
+                    Verdict::Wait if new.is_empty() => return Err(DrainError::Streaming),
                     Verdict::Wait => break,
                 }
                 continue;
             };
-            let metadata = &file.spooled.note;
+            let metadata = &file.spooled.metadata;
             let is_same = archived_file.len == metadata.len && archived_file.content[..] == metadata.content;
             if is_same
                 || self
-                    .is_kept_to_its_end(session, spooling, archived_file, (index, file))
+                    .is_archived_to_timeline_end(session, spooling, archived_file, (index, file))
                     .await?
             {
-                self.sent(spooling, file)?;
-            } else if is_listed(archived_file, &metadata.content) {
-                self.refused(spooling, file)?;
+                self.remove_archived(spooling, file)?;
+            } else if is_divergent_copy_listed(archived_file, &metadata.content) {
+                self.set_aside_conflicting(spooling, file)?;
             } else {
                 // Upload it anyway. The controllers store it as a divergent copy, and then reject it.
                 new.push(index);
@@ -263,27 +262,27 @@ impl Archive {
         let remote = Arc::new(self.journal.remote(session));
         let (files, chosen) = (Arc::clone(batch), new.clone());
         let uploaded = tokio::task::spawn_blocking(move || upload(&files, &chosen, &remote)).await;
-        uploaded.map_err(|error| Stopped::Failed(AgentError::Internal(error.to_string())))??;
+        uploaded.map_err(|error| DrainError::Failed(AgentError::Internal(error.to_string())))??;
         let mut sealed = Vec::with_capacity(new.len());
         for index in &new {
             let file = batch[*index].spooled.sealed();
-            sealed.push(file.map_err(|error| Stopped::Unread(*index, error))?);
+            sealed.push(file.map_err(|error| DrainError::Unreadable(*index, error))?);
         }
         tracing::debug!(target: "holdfast::phase", phase = "drain-append");
         let response = self
             .journal
             .append(session, &sealed)
             .await
-            .map_err(Stopped::Failed)?;
+            .map_err(DrainError::Failed)?;
         tracing::debug!(target: "holdfast::phase", phase = "drain-kept");
         if response.outcomes.len() != new.len() {
             let message = "the controllers returned results for the wrong number of files".into();
-            return Err(Stopped::Failed(AgentError::Internal(message)));
+            return Err(DrainError::Failed(AgentError::Internal(message)));
         }
         for (index, outcome) in new.iter().zip(&response.outcomes) {
             match outcome.state.as_str() {
-                "kept" | "there" => self.sent(spooling, &batch[*index])?,
-                _ => self.refused(spooling, &batch[*index])?,
+                "kept" | "there" => self.remove_archived(spooling, &batch[*index])?,
+                _ => self.set_aside_conflicting(spooling, &batch[*index])?,
             }
         }
         Ok(())
@@ -294,13 +293,13 @@ impl Archive {
         &self,
         session: &Session,
         spooling: &Spooling,
-        (index, file): (usize, &Sending),
-    ) -> std::result::Result<Verdict, Stopped> {
-        let size = SegmentSize::new(file.spooled.note.len);
+        (index, file): (usize, &PendingFile),
+    ) -> std::result::Result<Verdict, DrainError> {
+        let size = SegmentSize::new(file.spooled.metadata.len);
         let Ok(segment) = size.and_then(|size| Segment::parse(&file.name, size)) else {
             return Ok(Verdict::Store);
         };
-        if !self.may_be_streamed(session).await.map_err(Stopped::Failed)? {
+        if !self.may_be_streamed(session).await.map_err(DrainError::Failed)? {
             return Ok(Verdict::Store);
         }
         if self.is_being_streamed(segment) {
@@ -316,27 +315,27 @@ impl Archive {
                 .into()
             })
         });
-        let local_file = local_file.map_err(|error| Stopped::Unread(index, error))?;
+        let local_file = local_file.map_err(|error| DrainError::Unreadable(index, error))?;
         let files = match self.server_files(spooling).await {
-            Err(error) if error.kind() == ErrorKind::Io => return Err(Stopped::Failed(error)),
+            Err(error) if error.kind() == ErrorKind::Io => return Err(DrainError::Failed(error)),
             files => files.ok(),
         };
         self.check_stream(session, files, segment, local_file)
             .await
-            .map_err(Stopped::Failed)
+            .map_err(DrainError::Failed)
     }
 
     /// Whether the relevant part of a segment is already archived; see [`Self::matches_to_timeline_end`].
-    async fn is_kept_to_its_end(
+    async fn is_archived_to_timeline_end(
         &self,
         session: &Session,
         spooling: &Spooling,
         archived_file: &JournalFile,
-        (index, file): (usize, &Sending),
-    ) -> std::result::Result<bool, Stopped> {
+        (index, file): (usize, &PendingFile),
+    ) -> std::result::Result<bool, DrainError> {
         let files = match self.server_files(spooling).await {
             Ok(files) => files,
-            Err(error) if error.kind() == ErrorKind::Io => return Err(Stopped::Failed(error)),
+            Err(error) if error.kind() == ErrorKind::Io => return Err(DrainError::Failed(error)),
             // Without the server's files, the point at which the timeline ended is unknown.
             Err(_) => return Ok(false),
         };
@@ -344,23 +343,31 @@ impl Archive {
             return Ok(false);
         };
         let local_file = self.fetch_spooled(&file.name).await;
-        let Some(local_file) = local_file.map_err(|error| Stopped::Unread(index, error))? else {
+        let Some(local_file) = local_file.map_err(|error| DrainError::Unreadable(index, error))? else {
             return Ok(false);
         };
-        self.ends_alike(session, &files, archived_file, name, local_file)
+        self.matches_to_timeline_end(session, &files, archived_file, name, local_file)
             .await
-            .map_err(Stopped::Failed)
+            .map_err(DrainError::Failed)
     }
 
-    fn sent(&self, spooling: &Spooling, file: &Sending) -> std::result::Result<(), Stopped> {
+    fn remove_archived(
+        &self,
+        spooling: &Spooling,
+        file: &PendingFile,
+    ) -> std::result::Result<(), DrainError> {
         tracing::debug!(source = %self.source, file = %file.name, "archived spooled WAL");
         spooling
             .spool
-            .remove(&file.name, file.held.generation)
-            .map_err(Stopped::Failed)
+            .remove(&file.name, file.entry.generation)
+            .map_err(DrainError::Failed)
     }
 
-    fn refused(&self, spooling: &Spooling, file: &Sending) -> std::result::Result<(), Stopped> {
+    fn set_aside_conflicting(
+        &self,
+        spooling: &Spooling,
+        file: &PendingFile,
+    ) -> std::result::Result<(), DrainError> {
         tracing::error!(
             source = %self.source, file = %file.name, dir = %spooling.spool.dir().display(),
             "spooled WAL conflicts with an archived file of the same name; the archived file is retained and the \
@@ -368,23 +375,23 @@ impl Archive {
         );
         spooling
             .spool
-            .set_aside(&file.name, file.held.generation)
-            .map_err(Stopped::Failed)
+            .set_aside(&file.name, file.entry.generation)
+            .map_err(DrainError::Failed)
     }
 
     /// Handles a spooled file that is marked as damaged. If a second check confirms the damage, archives the server's
     /// copy instead, provided that it still exists.
-    async fn rescue(&self, spooling: &Spooling, name: &str, entry: &Held) -> Result<()> {
+    async fn replace_damaged(&self, spooling: &Spooling, name: &str, entry: &SpoolEntry) -> Result<()> {
         let (spool, file, generation) = (Arc::clone(&spooling.spool), name.to_owned(), entry.generation);
-        match blocking(move || spool.look_again(&file, generation)).await {
+        match blocking(move || spool.recheck(&file, generation)).await {
             Ok(()) => {
                 tracing::warn!(source = %self.source, file = name, "spooled WAL was reported as damaged but is intact");
                 // Pause to avoid a busy loop if this keeps happening.
-                tokio::time::sleep(PAUSES.0).await;
+                tokio::time::sleep(BACKOFF_RANGE.0).await;
                 return Ok(());
             }
-            Err(error) if !is_damage(&error) && entry.unread < UNREAD_MAX => {
-                spooling.spool.note_unread(name, generation);
+            Err(error) if !is_damage(&error) && entry.read_failures < READ_FAILURES_MAX => {
+                spooling.spool.record_read_failure(name, generation);
                 return Err(error);
             }
             Err(_) => {}
@@ -407,9 +414,9 @@ impl Archive {
                 return spooling.spool.set_aside(name, entry.generation);
             }
         };
-        let mut session_slot = self.journal.turn.lock().await;
+        let mut session_slot = self.journal.page_session.lock().await;
         let copies = Arc::new(vec![copy]);
-        match self.keep_batch(&mut session_slot, &files, &copies).await {
+        match self.archive_batch(&mut session_slot, &files, &copies).await {
             Ok(()) => {
                 tracing::warn!(source = %self.source, file = name, "spooled WAL was damaged; archived the server's copy instead");
                 spooling.spool.remove(name, entry.generation)
@@ -428,10 +435,12 @@ impl Archive {
     /// Opens the server's files at the location given by the last client, which may date from before the agent's
     /// restart.
     async fn server_files(&self, spooling: &Spooling) -> Result<Arc<ClusterFiles>> {
-        let last_seen = self.place.lock().clone();
-        let (data, uid) = last_seen.or_else(|| spooling.tail.place()).ok_or_else(|| {
-            AgentError::Invalid("the location of the server's files is no longer known".into())
-        })?;
+        let last_seen = self.data_dir_and_uid.lock().clone();
+        let (data, uid) = last_seen
+            .or_else(|| spooling.record.data_dir_and_owner())
+            .ok_or_else(|| {
+                AgentError::Invalid("the location of the server's files is no longer known".into())
+            })?;
         let allow = self.allow();
         blocking(move || ClusterFiles::open(&data, uid, &allow).map(Arc::new)).await
     }
@@ -439,27 +448,25 @@ impl Archive {
 
 /// Opens the files up to the first one that is unreadable or belongs to another cluster. Only the drain removes files,
 /// so a missing file counts as damaged.
-fn sound(spool: &Spool, files: Vec<(String, Held)>) -> Result<Vec<Sending>> {
-    let mut batch: Vec<Sending> = Vec::new();
+fn open_readable(spool: &Spool, files: Vec<(String, SpoolEntry)>) -> Result<Vec<PendingFile>> {
+    let mut batch: Vec<PendingFile> = Vec::new();
     for (name, entry) in files {
         // A file that was unreadable before must not delay the files that precede it.
-        if entry.is_damaged || (entry.unread > 0 && !batch.is_empty()) {
+        if entry.is_damaged || (entry.read_failures > 0 && !batch.is_empty()) {
             break;
         }
         match spool.read(&name) {
             Ok(spooled) => {
                 let is_other_cluster =
-                    |first: &Sending| first.spooled.note.system_id != spooled.note.system_id;
+                    |first: &PendingFile| first.spooled.metadata.system_id != spooled.metadata.system_id;
                 if batch.first().is_some_and(is_other_cluster) {
                     break;
                 }
-                batch.push(Sending {
-                    name,
-                    held: entry,
-                    spooled,
-                });
+                batch.push(PendingFile { name, entry, spooled });
             }
-            Err(error) if batch.is_empty() => return unread(spool, &name, &entry, error).map(|()| batch),
+            Err(error) if batch.is_empty() => {
+                return record_read_error(spool, &name, &entry, error).map(|()| batch);
+            }
             // The error is handled once this file is the first.
             Err(_) => break,
         }
@@ -468,18 +475,22 @@ fn sound(spool: &Spool, files: Vec<(String, Held)>) -> Result<Vec<Sending>> {
 }
 
 /// Records a read error. A damaged file is marked as such. Any other error is returned, so that the file is retried.
-fn unread(spool: &Spool, name: &str, entry: &Held, error: AgentError) -> Result<()> {
+fn record_read_error(spool: &Spool, name: &str, entry: &SpoolEntry, error: AgentError) -> Result<()> {
     if is_damage(&error) {
         tracing::error!(%error, file = name, dir = %spool.dir().display(), "spooled WAL is damaged");
-        spool.note_damage(name, entry.generation);
+        spool.mark_damaged(name, entry.generation);
         return Ok(());
     }
-    spool.note_unread(name, entry.generation);
+    spool.record_read_failure(name, entry.generation);
     Err(error)
 }
 
 /// Uploads the packs of the chosen files, verifying each just before it is sent. Blocks.
-fn upload(batch: &[Sending], chosen: &[usize], remote: &GrpcRemote) -> std::result::Result<(), Stopped> {
+fn upload(
+    batch: &[PendingFile],
+    chosen: &[usize],
+    remote: &GrpcRemote,
+) -> std::result::Result<(), DrainError> {
     let packs: Vec<(usize, usize)> = chosen
         .iter()
         .flat_map(|index| (0..batch[*index].spooled.packs()).map(|pack| (*index, pack)))
@@ -497,7 +508,7 @@ fn upload(batch: &[Sending], chosen: &[usize], remote: &GrpcRemote) -> std::resu
         }
     };
     std::thread::scope(|scope| {
-        for _ in 1..SENDERS.min(packs.len()) {
+        for _ in 1..PARALLEL_UPLOADS.min(packs.len()) {
             scope.spawn(work);
         }
         work();
@@ -506,22 +517,22 @@ fn upload(batch: &[Sending], chosen: &[usize], remote: &GrpcRemote) -> std::resu
 }
 
 fn upload_pack(
-    spooled: &Spooled,
+    spooled: &SpooledFile,
     index: usize,
     pack: usize,
     remote: &GrpcRemote,
-) -> std::result::Result<(), Stopped> {
-    let unreadable = |error| Stopped::Unread(index, error);
+) -> std::result::Result<(), DrainError> {
+    let unreadable = |error| DrainError::Unreadable(index, error);
     let (id, bytes) = spooled.pack(pack).map_err(unreadable)?;
     match remote.upload(id, Bytes::from(bytes)) {
         Err(error) if error.kind() == ErrorKind::Conflict => {
             // The pack was uploaded before, but no page referenced it in time and garbage collection deleted it. Its ID
             // can never be reused.
             tracing::info!(%error, "uploading a spooled pack again");
-            let (id, bytes) = spooled.pack_anew(pack).map_err(unreadable)?;
-            remote.upload(id, Bytes::from(bytes)).map_err(Stopped::Failed)
+            let (id, bytes) = spooled.repack(pack).map_err(unreadable)?;
+            remote.upload(id, Bytes::from(bytes)).map_err(DrainError::Failed)
         }
-        other => other.map_err(Stopped::Failed),
+        other => other.map_err(DrainError::Failed),
     }
 }
 
@@ -529,17 +540,17 @@ fn upload_pack(
 async fn server_copy(
     files: &Arc<ClusterFiles>,
     name: &str,
-    entry: &Held,
+    entry: &SpoolEntry,
     sealing: &super::Sealing,
 ) -> Result<Candidate> {
     let parsed = WalFile::parse(name, files.size)?;
     let open = async || -> Result<Candidate> {
-        let opened = candidates(Arc::clone(files), vec![parsed]).await?.pop();
+        let opened = open_candidates(Arc::clone(files), vec![parsed]).await?.pop();
         opened.ok_or_else(|| AgentError::Internal("a file is missing from the batch".into()))?
     };
     if let Some(content) = entry.content {
         let (candidate, sealing) = (open().await?, sealing.clone());
-        let local_file = blocking(move || sealing.content(&candidate)).await?;
+        let local_file = blocking(move || sealing.content_hash(&candidate)).await?;
         if local_file != content {
             return Err(AgentError::Invalid(
                 "the server's copy has different content".into(),

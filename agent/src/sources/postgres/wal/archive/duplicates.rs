@@ -3,14 +3,14 @@
 //! The content under a name never changes. Only a timeline's last segment may differ between the servers that archive
 //! it: its WAL ends where the timeline ended, and the rest is leftover data from the recycled file (`timeline_end.rs`).
 
-use super::{Archive, blocking, divergent};
+use super::{Archive, blocking, divergent_error};
 use crate::{
     error::{AgentError, Result},
     journal::Session,
     sources::postgres::wal::{
         cluster_files::{Candidate, ClusterFiles},
-        fetcher::bring,
-        spool::nameless,
+        fetcher::download_journal_file,
+        spool::create_unlinked,
         spooled_file::is_damage,
         timeline_end,
     },
@@ -22,12 +22,12 @@ use std::{collections::HashMap, fs::File, sync::Arc};
 
 /// The prefix of the temporary file that holds an archived file during a comparison. Each source has one in the state
 /// directory.
-const COMPARED: &str = "wal-compared";
+const COMPARE_FILE_PREFIX: &str = "wal-compared";
 
 impl Archive {
     /// Returns the indexes of the batch's files that must be uploaded. The first file must end up archived. Other files
     /// that the journal already has are checked when the server pushes them.
-    pub(super) async fn judge(
+    pub(super) async fn select_uploads(
         &self,
         session: &Session,
         files: &Arc<ClusterFiles>,
@@ -36,7 +36,9 @@ impl Archive {
     ) -> Result<Vec<usize>> {
         let archived = |index: usize| known.get(&batch[index].name.to_string());
         if let Some(archived) = archived(0)
-            && self.is_other(session, files, archived, batch).await?
+            && self
+                .is_new_divergent_copy(session, files, archived, batch)
+                .await?
         {
             // Upload it alone, because the following files belong to a different history than the journal's.
             return Ok(vec![0]);
@@ -47,7 +49,7 @@ impl Archive {
     }
 
     /// Whether the first file differs from the archived one, and must be stored as a divergent copy.
-    async fn is_other(
+    async fn is_new_divergent_copy(
         &self,
         session: &Session,
         files: &Arc<ClusterFiles>,
@@ -55,7 +57,7 @@ impl Archive {
         batch: &Arc<Vec<Candidate>>,
     ) -> Result<bool> {
         let (sealing, shared_batch) = (self.sealing(), Arc::clone(batch));
-        let content = blocking(move || sealing.content(&shared_batch[0])).await?;
+        let content = blocking(move || sealing.content_hash(&shared_batch[0])).await?;
         let pushed = &batch[0];
         if archived.len == pushed.len && archived.content[..] == content {
             return Ok(false);
@@ -63,20 +65,20 @@ impl Archive {
         let local_file = pushed.file.try_clone();
         let local_file = local_file.map_err(AgentError::io("open", pushed.name.to_string().as_ref()))?;
         if self
-            .ends_alike(session, files, archived, pushed.name, local_file)
+            .matches_to_timeline_end(session, files, archived, pushed.name, local_file)
             .await?
         {
             return Ok(false);
         }
-        if is_listed(archived, &content) {
-            return Err(divergent(&self.source, pushed.name));
+        if is_divergent_copy_listed(archived, &content) {
+            return Err(divergent_error(&self.source, pushed.name));
         }
         Ok(true)
     }
 
     /// Whether a segment differs from the archived one only in irrelevant bytes. That is the case if its timeline ended
     /// in it, both copies are equal up to that point, and the timeline wrote nothing after it.
-    pub(super) async fn ends_alike(
+    pub(super) async fn matches_to_timeline_end(
         &self,
         session: &Session,
         files: &Arc<ClusterFiles>,
@@ -90,7 +92,7 @@ impl Archive {
         let (files, local_file) = (Arc::clone(files), Arc::new(local_file));
         let shared_file = Arc::clone(&local_file);
         let end = blocking(move || {
-            let switch_points = files.left_in(segment)?;
+            let switch_points = files.switch_points_in(segment)?;
             timeline_end::find(&shared_file, segment, &switch_points)
                 .map_err(AgentError::io("read", name.to_string().as_ref()))
         });
@@ -98,10 +100,10 @@ impl Archive {
             return Ok(false);
         };
         let local = self.state.local_name(&self.source);
-        let path = self.state.dir().join(format!("{COMPARED}.{local}"));
-        let (out, downloaded) = nameless(&path)?;
+        let path = self.state.dir().join(format!("{COMPARE_FILE_PREFIX}.{local}"));
+        let (out, downloaded) = create_unlinked(&path)?;
         let connections = session.connections.clone();
-        match bring(&self.state, connections, &self.source, archived, Arc::new(out)).await {
+        match download_journal_file(&self.state, connections, &self.source, archived, Arc::new(out)).await {
             Err(error) if is_damage(&error) => {
                 tracing::warn!(%error, source = %self.source, file = %name, "cannot compare with the archived file");
                 return Ok(false);
@@ -124,7 +126,7 @@ impl Archive {
 }
 
 /// Whether this content needs no upload as a divergent copy, because it is already listed or the list is full.
-pub(super) fn is_listed(archived: &JournalFile, content: &[u8; 32]) -> bool {
+pub(super) fn is_divergent_copy_listed(archived: &JournalFile, content: &[u8; 32]) -> bool {
     let listed = &archived.divergent;
     listed.len() >= JOURNAL_DIVERGENT_LISTED || listed.iter().any(|other| other[..] == content[..])
 }

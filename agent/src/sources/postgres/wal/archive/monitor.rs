@@ -8,9 +8,9 @@ use crate::{
     sources::postgres::{
         Probe,
         wal::{
-            backlog::Waiting,
-            cluster_files::{ClusterFiles, Postmaster, Ready},
-            spool::Fill,
+            backlog::WalBacklog,
+            cluster_files::{ClusterFiles, Postmaster, ReadySummary},
+            spool::SpoolUsage,
         },
     },
 };
@@ -26,7 +26,7 @@ const REFUSAL_REPORTED: Duration = Duration::from_secs(5 * 60);
 #[derive(Default)]
 pub(super) struct Monitor {
     probe: Option<Probe>,
-    ready: Ready,
+    ready: ReadySummary,
     /// The history of the timeline that the server pushes.
     history: Option<TimelineHistory>,
     /// The cluster whose pushes are accepted without querying the server again.
@@ -34,7 +34,7 @@ pub(super) struct Monitor {
     /// The postmaster that pushed the last segment.
     postmaster: Option<Postmaster>,
     /// Why the last push failed.
-    trouble: Option<String>,
+    last_error: Option<String>,
     /// Why `agent.toml` does not allow the files of a server that archives.
     not_allowed: Option<String>,
 }
@@ -78,7 +78,7 @@ impl Archive {
                      --source in its archive_command, or `connection` in agent.toml",
                     self.source,
                     configured.data_directory.display(),
-                    files.place.0.display()
+                    files.data_dir_and_uid.0.display()
                 ),
                 kind: ErrorKind::Conflict,
             });
@@ -91,7 +91,11 @@ impl Archive {
     ///
     /// That change needs a restart, and after a clean shutdown its record is on the first page of a segment. Therefore
     /// only the first segment of each postmaster is read in full.
-    pub(super) async fn inspect(self: &Arc<Self>, files: &Arc<ClusterFiles>, name: WalFile) -> Result<()> {
+    pub(super) async fn check_wal_level(
+        self: &Arc<Self>,
+        files: &Arc<ClusterFiles>,
+        name: WalFile,
+    ) -> Result<()> {
         let WalFile::Segment(segment) = name else {
             return Ok(());
         };
@@ -119,12 +123,12 @@ impl Archive {
     }
 
     /// Records the outcome of a push.
-    pub(super) fn note_push(&self, error: Option<&AgentError>) {
-        self.monitor.lock().trouble = error.map(ToString::to_string);
+    pub(super) fn record_push(&self, error: Option<&AgentError>) {
+        self.monitor.lock().last_error = error.map(ToString::to_string);
     }
 
     /// Records that the server has switched to another timeline.
-    pub(super) fn note_history(&self, history: TimelineHistory) {
+    pub(super) fn record_history(&self, history: TimelineHistory) {
         self.monitor.lock().history = Some(history);
         self.state.servers.refresh.notify_one();
     }
@@ -162,42 +166,42 @@ impl Archive {
     }
 
     /// The WAL that has not reached the controllers yet. The figures for the server's files date from the last refresh.
-    pub fn waiting(&self) -> Waiting {
+    pub fn backlog(&self) -> WalBacklog {
         let spooling = self.spooling.as_ref();
         let (ready, last_error, not_allowed) = {
             let monitor = self.monitor.lock();
             (
                 monitor.ready,
-                monitor.trouble.clone(),
+                monitor.last_error.clone(),
                 monitor.not_allowed.clone(),
             )
         };
-        let refused = self.refused.lock().clone();
-        let fill = spooling.map_or_else(Fill::default, |spooling| spooling.spool.fill());
-        Waiting {
+        let refused = self.last_refusal.lock().clone();
+        let fill = spooling.map_or_else(SpoolUsage::default, |spooling| spooling.spool.usage());
+        WalBacklog {
             not_allowed,
             pending: self.pending_spool(fill.limit),
             refused: refused
                 .filter(|(at, _)| at.elapsed() < REFUSAL_REPORTED)
                 .map(|(_, text)| text),
-            fill,
+            spool: fill,
             dir: spooling.map_or_else(String::new, |s| s.spool.dir().display().to_string()),
             ready_files: ready.files,
             ready_bytes: ready.bytes,
             ready_age: ready.age,
-            trouble: spooling
-                .and_then(|spooling| spooling.trouble.lock().clone())
+            last_error: spooling
+                .and_then(|spooling| spooling.last_error.lock().clone())
                 .or(last_error),
         }
     }
 
     /// Counts the server's ready files and the spool's set-aside files. Blocks.
-    pub fn look(&self) {
+    pub fn refresh_backlog(&self) {
         let probe = self.monitor.lock().probe.clone();
         let data = match probe {
             // Files that a standby has marked as ready are not archived until its promotion.
             Some(probe) => probe.is_archiving.then_some(probe.data_directory),
-            None => self.place.lock().clone().map(|(data, _)| data),
+            None => self.data_dir_and_uid.lock().clone().map(|(data, _)| data),
         };
         // Only the control file is read, so the owner of the files does not matter.
         let ready =
@@ -213,10 +217,10 @@ impl Archive {
             Some(Err(error)) if error.kind() != ErrorKind::NotFound => {
                 tracing::debug!(%error, source = %self.source, "cannot inspect the server");
             }
-            _ => self.monitor.lock().ready = Ready::default(),
+            _ => self.monitor.lock().ready = ReadySummary::default(),
         }
         if let Some(spooling) = &self.spooling
-            && let Err(error) = spooling.spool.look_aside()
+            && let Err(error) = spooling.spool.recount_aside()
         {
             tracing::warn!(%error, source = %self.source, "cannot list the WAL files that were set aside");
         }

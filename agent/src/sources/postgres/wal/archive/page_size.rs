@@ -1,25 +1,25 @@
 //! Adapts the size of journal pages to the link's speed. On a slow link, a full page would never be stored within the
 //! timeout.
 
-use super::TOGETHER;
+use super::BATCH_TIMEOUT;
 use std::{
     sync::atomic::{AtomicU64, Ordering},
     time::Duration,
 };
 
 /// The initial budget of a page, in bytes of segments. A larger segment gets a page of its own.
-const PAGE_BYTES: u64 = 64 << 20;
+const INITIAL_PAGE_BYTES: u64 = 64 << 20;
 /// The size to which pages grow on a fast link. Nothing is compressed while a page is committed.
 const PAGE_BYTES_MAX: u64 = 256 << 20;
 /// The budget grows to twice a page's size if that page took less than the timeout divided by this number.
-const QUICK_SHARE: u32 = 4;
+const FAST_PAGE_DIVISOR: u32 = 4;
 
 /// The number of bytes that the next page may contain.
-pub(super) struct PageRoom(AtomicU64);
+pub(super) struct PageBudget(AtomicU64);
 
-impl PageRoom {
+impl PageBudget {
     pub fn new() -> Self {
-        Self(AtomicU64::new(PAGE_BYTES))
+        Self(AtomicU64::new(INITIAL_PAGE_BYTES))
     }
 
     /// The budget of the next page, in bytes.
@@ -28,13 +28,13 @@ impl PageRoom {
     }
 
     /// Records that a page of several files timed out. Files are sent one at a time until the budget grows again.
-    pub fn was_too_much(&self) {
+    pub fn record_timeout(&self) {
         self.0.store(0, Ordering::Relaxed);
     }
 
     /// Records the size of a stored page, and how long storing it took.
-    pub fn was_kept(&self, bytes: u64, elapsed: Duration) {
-        if elapsed < TOGETHER / QUICK_SHARE {
+    pub fn record_success(&self, bytes: u64, elapsed: Duration) {
+        if elapsed < BATCH_TIMEOUT / FAST_PAGE_DIVISOR {
             let doubled = bytes.saturating_mul(2).min(PAGE_BYTES_MAX);
             self.0.fetch_max(doubled, Ordering::Relaxed);
         }
@@ -48,18 +48,18 @@ mod tests {
     const SEGMENT: u64 = 16 << 20;
 
     #[test]
-    fn on_a_slow_link_a_page_is_sent_in_vain_only_once() {
-        for (secs, expected) in [(30, 0), (12, 0), (9, PAGE_BYTES), (0, PAGE_BYTES_MAX)] {
-            let budget = PageRoom::new();
+    fn slow_link_causes_at_most_one_timeout() {
+        for (secs, expected) in [(30, 0), (12, 0), (9, INITIAL_PAGE_BYTES), (0, PAGE_BYTES_MAX)] {
+            let budget = PageBudget::new();
             let mut timeouts = 0;
             for _ in 0..20 {
                 let segments = (budget.bytes() / SEGMENT).max(1);
                 let elapsed = Duration::from_secs(secs * segments);
-                if segments > 1 && elapsed > TOGETHER {
+                if segments > 1 && elapsed > BATCH_TIMEOUT {
                     timeouts += 1;
-                    budget.was_too_much();
+                    budget.record_timeout();
                 } else {
-                    budget.was_kept(segments * SEGMENT, elapsed);
+                    budget.record_success(segments * SEGMENT, elapsed);
                 }
             }
             assert_eq!((budget.bytes(), timeouts <= 1), (expected, true), "{secs} s each");
@@ -68,10 +68,10 @@ mod tests {
 
     #[test]
     fn pages_grow_again_when_the_link_is_faster() {
-        let budget = PageRoom::new();
-        budget.was_too_much();
+        let budget = PageBudget::new();
+        budget.record_timeout();
         for (segments, secs, expected) in [(1, 9, 2), (2, 18, 2), (2, 4, 4), (4, 1, 8), (1, 1, 8)] {
-            budget.was_kept(segments * SEGMENT, Duration::from_secs(secs));
+            budget.record_success(segments * SEGMENT, Duration::from_secs(secs));
             assert_eq!(budget.bytes(), expected * SEGMENT);
         }
     }

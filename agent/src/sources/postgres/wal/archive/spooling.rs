@@ -2,14 +2,14 @@
 //! uploaded in the background.
 
 use super::{
-    super::{spool::Spool, spool_record::Tail, spool_registration::Told},
-    Archive, PATIENCE, blocking, candidates, divergent, one,
+    super::{spool::Spool, spool_record::SpoolRecord, spool_registration::SpoolRegistration},
+    Archive, RETRY_TIMEOUT, blocking, divergent_error, open_candidate, open_candidates,
 };
 use crate::{
     error::{AgentError, Result},
     sources::postgres::wal::{
         cluster_files::{Candidate, ClusterFiles},
-        spool::{Fill, Held},
+        spool::{SpoolEntry, SpoolUsage},
         spooled_file::is_damage,
     },
 };
@@ -35,47 +35,47 @@ use tokio_util::sync::CancellationToken;
 
 /// Maximum number of files that are spooled before the server pushes them. The server starts a process for each file,
 /// which would leave the CPUs idle.
-const AHEAD_FILES: usize = 16;
+const AHEAD_FILES_MAX: usize = 16;
 /// The fraction of the spool that such files may fill. The rest is reserved for pushed files.
-const AHEAD_SHARE: (u64, u64) = (3, 4);
+const AHEAD_FRACTION: (u64, u64) = (3, 4);
 /// Timeout for checking whether the journal already has some files. Without a response, they are checked when they are
 /// uploaded.
-const ASK_PATIENCE: Duration = Duration::from_secs(2);
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The initial and the maximum pause between attempts to register the spool with the controllers.
-const CONFIRM_PAUSES: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
+const REGISTER_BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(30));
 /// Timeout for deregistering an empty spool when the agent stops.
-const CLOSE_PATIENCE: Duration = Duration::from_secs(3);
+const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A spool, and the state shared by the tasks that fill and drain it.
 pub(in crate::sources::postgres::wal) struct Spooling {
     pub(super) spool: Arc<Spool>,
-    pub(super) tail: Tail,
-    told: Told,
+    pub(super) record: SpoolRecord,
+    registration: SpoolRegistration,
     /// Stops all background tasks.
     pub(super) stop: CancellationToken,
     /// The write lock. It is held until a write ends, even if its push was abandoned. The value is true once the spool
     /// is closed for writing.
-    pub(super) writing: Arc<AsyncMutex<bool>>,
-    is_ahead: AtomicBool,
+    pub(super) write_lock: Arc<AsyncMutex<bool>>,
+    is_spooling_ahead: AtomicBool,
     /// The last request to the controllers received a response.
     pub(super) is_reachable: AtomicBool,
     /// The controllers denied access, because this agent no longer serves the source. Spooled files are kept, but no
     /// new ones are accepted.
     pub(super) is_refused: AtomicBool,
-    asking: AsyncMutex<Option<Connection>>,
+    lookup_connection: AsyncMutex<Option<Connection>>,
     /// The reason why uploads are failing, if they are.
-    pub(super) trouble: Mutex<Option<String>>,
+    pub(super) last_error: Mutex<Option<String>>,
     /// The flag that cancels the upload in progress.
-    pub(super) sending: Mutex<Option<Arc<AtomicBool>>>,
-    fetched: AtomicU64,
+    pub(super) cancel_upload: Mutex<Option<Arc<AtomicBool>>>,
+    fetch_counter: AtomicU64,
 }
 
 /// The outcome of an attempt to spool a file.
-enum Put {
-    Kept,
+enum PutOutcome {
+    Spooled,
     /// Upload the file directly, because the journal already has its name or the spool cannot be used.
-    Straight,
+    Bypass,
     /// The spool is currently full.
     Full(AgentError),
 }
@@ -83,27 +83,27 @@ enum Put {
 impl Spooling {
     pub(in crate::sources::postgres::wal) fn new(
         spool: Spool,
-        record: Tail,
+        record: SpoolRecord,
         stop: CancellationToken,
     ) -> Self {
         Self {
             spool: Arc::new(spool),
-            tail: record,
-            told: Told::new(),
+            record,
+            registration: SpoolRegistration::new(),
             stop,
-            writing: Arc::default(),
-            is_ahead: AtomicBool::new(false),
+            write_lock: Arc::default(),
+            is_spooling_ahead: AtomicBool::new(false),
             is_reachable: AtomicBool::new(true),
             is_refused: AtomicBool::new(false),
-            asking: AsyncMutex::default(),
-            trouble: Mutex::default(),
-            sending: Mutex::default(),
-            fetched: AtomicU64::new(0),
+            lookup_connection: AsyncMutex::default(),
+            last_error: Mutex::default(),
+            cancel_upload: Mutex::default(),
+            fetch_counter: AtomicU64::new(0),
         }
     }
 
-    fn takes(&self) -> bool {
-        self.spool.fill().limit > 0
+    fn is_enabled(&self) -> bool {
+        self.spool.usage().limit > 0
     }
 }
 
@@ -115,31 +115,31 @@ impl Archive {
 
     /// The ID under which the spool is registered with the controllers.
     pub fn mark(&self) -> Option<[u8; 16]> {
-        self.spooling.as_ref().and_then(|spooling| spooling.tail.mark())
+        self.spooling.as_ref().and_then(|spooling| spooling.record.mark())
     }
 
     /// Spools a file. Returns `false` if it must be uploaded directly instead.
     ///
     /// # Errors
     /// If the spool has different content under that name, or stays full for too long.
-    pub(super) async fn into_spool(
+    pub(super) async fn spool_file(
         self: &Arc<Self>,
         spooling: &Spooling,
         files: &Arc<ClusterFiles>,
         pushed: &Candidate,
     ) -> Result<bool> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + RETRY_TIMEOUT;
         let mut changes = spooling.spool.changes();
         loop {
             changes.borrow_and_update();
             let full = match self.put(spooling, files, pushed).await? {
-                Put::Kept => {
-                    spooling.told.wait(deadline).await?;
-                    self.go_ahead(spooling, files, pushed.name);
+                PutOutcome::Spooled => {
+                    spooling.registration.wait(deadline).await?;
+                    self.start_spooling_ahead(spooling, files, pushed.name);
                     return Ok(true);
                 }
-                Put::Straight => return Ok(false),
-                Put::Full(error) => error,
+                PutOutcome::Bypass => return Ok(false),
+                PutOutcome::Full(error) => error,
             };
             // Preserve the order: no file may overtake the spooled ones. If none is waiting, upload directly.
             if spooling.spool.is_drained() {
@@ -148,7 +148,7 @@ impl Archive {
             tracing::debug!(error = %full, source = %self.source, "the spool is full");
             let waited = tokio::time::timeout_at(deadline, changes.changed()).await;
             if !matches!(waited, Ok(Ok(()))) {
-                let reason = spooling.trouble.lock().clone();
+                let reason = spooling.last_error.lock().clone();
                 let reason = reason.map_or_else(String::new, |reason| format!(" ({reason})"));
                 return Err(AgentError::Server {
                     action: "archive WAL",
@@ -166,57 +166,57 @@ impl Archive {
         spooling: &Spooling,
         files: &Arc<ClusterFiles>,
         pushed: &Candidate,
-    ) -> Result<Put> {
+    ) -> Result<PutOutcome> {
         let mut changes = spooling.spool.changes();
         let write_guard = loop {
             changes.borrow_and_update();
-            if self.is_held(spooling, files, pushed).await? {
-                return Ok(Put::Kept);
+            if self.is_in_spool(spooling, files, pushed).await? {
+                return Ok(PutOutcome::Spooled);
             }
             // The current writer may be writing this same file.
             tokio::select! {
-                write_guard = Arc::clone(&spooling.writing).lock_owned() => break write_guard,
+                write_guard = Arc::clone(&spooling.write_lock).lock_owned() => break write_guard,
                 _ = changes.changed() => {}
             }
         };
-        if self.is_held(spooling, files, pushed).await? {
-            return Ok(Put::Kept);
+        if self.is_in_spool(spooling, files, pushed).await? {
+            return Ok(PutOutcome::Spooled);
         }
         if *write_guard {
             return Err(unavailable("the agent is shutting down"));
         }
         if spooling.is_refused.load(Ordering::Relaxed) {
-            let reason = spooling.trouble.lock().clone().unwrap_or_default();
+            let reason = spooling.last_error.lock().clone().unwrap_or_default();
             return Err(AgentError::NotAllowed(format!(
                 "the controllers are not accepting the spooled WAL: {reason}"
             )));
         }
-        if !spooling.takes() || !spooling.spool.could_take(pushed.len) {
+        if !spooling.is_enabled() || !spooling.spool.could_fit(pushed.len) {
             return Ok(if spooling.spool.is_drained() {
-                Put::Straight
+                PutOutcome::Bypass
             } else {
-                Put::Full(unavailable(
+                PutOutcome::Full(unavailable(
                     "the spool no longer accepts WAL and is not drained yet",
                 ))
             });
         }
-        if let Err(error) = self.announced(spooling, files).await {
+        if let Err(error) = self.ensure_registered(spooling, files).await {
             if error.kind() == ErrorKind::Conflict || !spooling.spool.is_drained() {
                 return Err(error);
             }
             tracing::info!(%error, source = %self.source, "the spool cannot be used yet");
-            return Ok(Put::Straight);
+            return Ok(PutOutcome::Bypass);
         }
         let name = pushed.name.to_string();
-        let archived = self.in_journal(spooling, vec![name.clone()]).await;
+        let archived = self.find_in_journal(spooling, vec![name.clone()]).await;
         // A streamed source spools only during an outage, so that the server learns of a segment that differs from the stream.
         let is_direct = self.journal.is_followed()
             && spooling.is_reachable.load(Ordering::Relaxed)
             && spooling.spool.is_drained();
         if is_direct || archived.contains_key(&name) {
-            return Ok(Put::Straight);
+            return Ok(PutOutcome::Bypass);
         }
-        let file = one(files, pushed.name).await?;
+        let file = open_candidate(files, pushed.name).await?;
         self.write(spooling, files, vec![file], write_guard).await
     }
 
@@ -224,7 +224,7 @@ impl Archive {
     ///
     /// # Errors
     /// `Conflict` if the spooled content differs.
-    async fn is_held(
+    async fn is_in_spool(
         &self,
         spooling: &Spooling,
         files: &Arc<ClusterFiles>,
@@ -232,19 +232,19 @@ impl Archive {
     ) -> Result<bool> {
         let name = pushed.name.to_string();
         // An unreadable copy is written again, since the server still has the file.
-        let is_good = |entry: &Held| !entry.is_damaged && entry.unread == 0;
-        let Some(mut entry) = spooling.spool.held(&name).filter(is_good) else {
+        let is_good = |entry: &SpoolEntry| !entry.is_damaged && entry.read_failures == 0;
+        let Some(mut entry) = spooling.spool.entry(&name).filter(is_good) else {
             return Ok(false);
         };
         if entry.content.is_none() {
             // The file could not be read when the agent started.
             let (spool, file, generation) = (Arc::clone(&spooling.spool), name.clone(), entry.generation);
-            match blocking(move || spool.look_again(&file, generation)).await {
+            match blocking(move || spool.recheck(&file, generation)).await {
                 Err(error) if !is_damage(&error) => return Err(error),
                 Err(_) => return Ok(false),
                 Ok(()) => {}
             }
-            let Some(rechecked) = spooling.spool.held(&name) else {
+            let Some(rechecked) = spooling.spool.entry(&name) else {
                 return Ok(false);
             };
             entry = rechecked;
@@ -252,19 +252,19 @@ impl Archive {
         let is_same = entry.stamp == Some(pushed.stamp())
             || entry.content == Some(self.content_of(files, pushed.name).await?);
         if !is_same {
-            return Err(divergent(&self.source, pushed.name));
+            return Err(divergent_error(&self.source, pushed.name));
         }
-        spooling.spool.note_stamp(&name, pushed.stamp());
+        spooling.spool.set_stamp(&name, pushed.stamp());
         Ok(true)
     }
 
     /// Ensures that the controllers know that WAL of this cluster may be waiting in the spool.
-    async fn announced(&self, spooling: &Spooling, files: &ClusterFiles) -> Result<()> {
+    async fn ensure_registered(&self, spooling: &Spooling, files: &ClusterFiles) -> Result<()> {
         let system_id = files.cluster.system_id;
-        if spooling.tail.is_known(system_id) {
+        if spooling.record.is_open_for(system_id) {
             return Ok(());
         }
-        if spooling.tail.mark().is_some() && !spooling.spool.is_drained() {
+        if spooling.record.mark().is_some() && !spooling.spool.is_drained() {
             return Err(AgentError::Server {
                 action: "spool WAL",
                 message: format!(
@@ -274,7 +274,10 @@ impl Archive {
                 kind: ErrorKind::Conflict,
             });
         }
-        spooling.tail.announce(system_id, files.place.clone()).await
+        spooling
+            .record
+            .register(system_id, files.data_dir_and_uid.clone())
+            .await
     }
 
     /// Writes the files to the spool in order, up to the first failure.
@@ -284,7 +287,7 @@ impl Archive {
         files: &ClusterFiles,
         batch: Vec<Candidate>,
         write_guard: OwnedMutexGuard<bool>,
-    ) -> Result<Put> {
+    ) -> Result<PutOutcome> {
         let (spool, sealing) = (Arc::clone(&spooling.spool), self.sealing());
         let system_id = files.cluster.system_id.0;
         let stop = spooling.stop.clone();
@@ -299,39 +302,39 @@ impl Archive {
         .await
         .map_err(|error| AgentError::Internal(error.to_string()))?;
         match failure {
-            None => Ok(Put::Kept),
+            None => Ok(PutOutcome::Spooled),
             Some(error) if matches!(error.kind(), ErrorKind::NoSpace | ErrorKind::Io) => {
                 tracing::info!(%error, source = %self.source, "cannot spool WAL at the moment");
-                Ok(Put::Full(error))
+                Ok(PutOutcome::Full(error))
             }
             Some(error) => Err(error),
         }
     }
 
     async fn content_of(&self, files: &Arc<ClusterFiles>, name: WalFile) -> Result<[u8; 32]> {
-        let (candidate, sealing) = (one(files, name).await?, self.sealing());
-        tokio::task::spawn_blocking(move || sealing.content(&candidate))
+        let (candidate, sealing) = (open_candidate(files, name).await?, self.sealing());
+        tokio::task::spawn_blocking(move || sealing.content_hash(&candidate))
             .await
             .map_err(|error| AgentError::Internal(error.to_string()))?
     }
 
     /// Looks up names in the journal. Returns nothing if there is no prompt response; the files are then checked when
     /// they are uploaded.
-    async fn in_journal(&self, spooling: &Spooling, names: Vec<String>) -> HashMap<String, JournalFile> {
+    async fn find_in_journal(&self, spooling: &Spooling, names: Vec<String>) -> HashMap<String, JournalFile> {
         debug_assert!(names.len() <= JOURNAL_NAMES_ASKED);
         if !spooling.is_reachable.load(Ordering::Relaxed) {
             return HashMap::new();
         }
-        let mut cached = spooling.asking.lock().await;
+        let mut cached = spooling.lookup_connection.lock().await;
         let lookup = async {
             let connection = match &*cached {
                 Some(connection) => connection.clone(),
                 None => connect(&self.state.addresses, &self.tls, &ConnectOptions::default()).await?,
             };
-            let archived = self.journal.known(&connection, names).await?;
+            let archived = self.journal.find_files(&connection, names).await?;
             Ok::<_, AgentError>((connection, archived))
         };
-        match tokio::time::timeout(ASK_PATIENCE, lookup).await {
+        match tokio::time::timeout(LOOKUP_TIMEOUT, lookup).await {
             Ok(Ok((connection, archived))) => {
                 *cached = Some(connection);
                 archived
@@ -346,8 +349,13 @@ impl Archive {
     }
 
     /// Starts spooling the server's other ready files in the background, unless that is already running.
-    fn go_ahead(self: &Arc<Self>, spooling: &Spooling, files: &Arc<ClusterFiles>, except: WalFile) {
-        if spooling.is_ahead.swap(true, Ordering::AcqRel) {
+    fn start_spooling_ahead(
+        self: &Arc<Self>,
+        spooling: &Spooling,
+        files: &Arc<ClusterFiles>,
+        except: WalFile,
+    ) {
+        if spooling.is_spooling_ahead.swap(true, Ordering::AcqRel) {
             return;
         }
         let (this, files) = (Arc::clone(self), Arc::clone(files));
@@ -356,7 +364,7 @@ impl Archive {
             if let Err(error) = this.spool_ahead(spooling, &files, except).await {
                 tracing::debug!(%error, source = %this.source, "stopped spooling WAL ahead");
             }
-            spooling.is_ahead.store(false, Ordering::Release);
+            spooling.is_spooling_ahead.store(false, Ordering::Release);
         });
     }
 
@@ -368,25 +376,29 @@ impl Archive {
     ) -> Result<()> {
         loop {
             let cluster_files = Arc::clone(files);
-            let ready = tokio::task::spawn_blocking(move || cluster_files.ready(except, AHEAD_FILES))
+            let ready = tokio::task::spawn_blocking(move || cluster_files.ready(except, AHEAD_FILES_MAX))
                 .await
                 .map_err(|error| AgentError::Internal(error.to_string()))?;
-            let is_new = |name: &WalFile| spooling.spool.held(&name.to_string()).is_none();
+            let is_new = |name: &WalFile| spooling.spool.entry(&name.to_string()).is_none();
             let ready: Vec<WalFile> = ready.into_iter().filter(is_new).collect();
             let names = ready.iter().map(WalFile::to_string).collect();
-            let archived = self.in_journal(spooling, names).await;
-            let write_guard = Arc::clone(&spooling.writing).lock_owned().await;
-            let is_registered = spooling.tail.is_known(files.cluster.system_id);
+            let archived = self.find_in_journal(spooling, names).await;
+            let write_guard = Arc::clone(&spooling.write_lock).lock_owned().await;
+            let is_registered = spooling.record.is_open_for(files.cluster.system_id);
             if *write_guard || !is_registered || spooling.is_refused.load(Ordering::Relaxed) {
                 return Ok(());
             }
             let is_new = |name: &WalFile| !archived.contains_key(&name.to_string()) && is_new(name);
             let ready = ready.into_iter().filter(is_new).collect();
-            let Fill { bytes, limit, .. } = spooling.spool.fill();
-            let mut bytes_left = (limit / AHEAD_SHARE.1 * AHEAD_SHARE.0).saturating_sub(bytes);
+            let SpoolUsage { bytes, limit, .. } = spooling.spool.usage();
+            let mut bytes_left = (limit / AHEAD_FRACTION.1 * AHEAD_FRACTION.0).saturating_sub(bytes);
             let mut batch = Vec::new();
             // An unreadable file is skipped until the server pushes it.
-            for candidate in candidates(Arc::clone(files), ready).await?.into_iter().flatten() {
+            for candidate in open_candidates(Arc::clone(files), ready)
+                .await?
+                .into_iter()
+                .flatten()
+            {
                 let Some(remaining) = bytes_left.checked_sub(candidate.len) else {
                     break;
                 };
@@ -394,7 +406,10 @@ impl Archive {
                 batch.push(candidate);
             }
             if batch.is_empty()
-                || !matches!(self.write(spooling, files, batch, write_guard).await?, Put::Kept)
+                || !matches!(
+                    self.write(spooling, files, batch, write_guard).await?,
+                    PutOutcome::Spooled
+                )
             {
                 return Ok(());
             }
@@ -403,26 +418,26 @@ impl Archive {
 
     /// Schedules a new registration after the agent has connected, because the controllers may have lost the spool
     /// record.
-    pub fn doubt_tail(&self) {
+    pub fn request_registration(&self) {
         if let Some(spooling) = &self.spooling {
-            spooling.told.connected();
+            spooling.registration.connected();
         }
     }
 
     /// Registers the spool after each connection to the controllers, retrying until it succeeds. Runs until the agent
     /// stops.
-    pub async fn confirm_tail(self: Arc<Self>) {
+    pub async fn keep_registered(self: Arc<Self>) {
         let Some(spooling) = &self.spooling else { return };
-        let mut pause = CONFIRM_PAUSES.0;
+        let mut pause = REGISTER_BACKOFF_RANGE.0;
         loop {
             let connection = tokio::select! {
                 () = spooling.stop.cancelled() => return,
-                connection = spooling.told.due() => connection,
+                connection = spooling.registration.due() => connection,
             };
-            let confirmed = spooling.tail.confirm().await;
-            spooling.told.note(connection, &confirmed);
+            let confirmed = spooling.record.confirm().await;
+            spooling.registration.record_attempt(connection, &confirmed);
             let Err(error) = confirmed else {
-                pause = CONFIRM_PAUSES.0;
+                pause = REGISTER_BACKOFF_RANGE.0;
                 continue;
             };
             tracing::warn!(
@@ -431,10 +446,10 @@ impl Archive {
             );
             tokio::select! {
                 () = spooling.stop.cancelled() => return,
-                () = spooling.told.connected_after(connection) => {}
+                () = spooling.registration.connected_after(connection) => {}
                 () = tokio::time::sleep(pause) => {}
             }
-            pause = (pause * 2).min(CONFIRM_PAUSES.1);
+            pause = (pause * 2).min(REGISTER_BACKOFF_RANGE.1);
         }
     }
 
@@ -447,13 +462,13 @@ impl Archive {
             return Ok(None);
         };
         let (spool, name) = (Arc::clone(&spooling.spool), name.to_owned());
-        if spool.held(&name).is_none() {
+        if spool.entry(&name).is_none() {
             let checked = tokio::task::spawn_blocking(move || spool.check_aside(&name)).await;
             return checked
                 .map_err(|error| AgentError::Internal(error.to_string()))?
                 .map(|()| None);
         }
-        let number = spooling.fetched.fetch_add(1, Ordering::Relaxed);
+        let number = spooling.fetch_counter.fetch_add(1, Ordering::Relaxed);
         let read = tokio::task::spawn_blocking(move || spool.copy_out(&name, number));
         match read
             .await
@@ -470,12 +485,12 @@ impl Archive {
     pub async fn close_spool(&self) {
         let Some(spooling) = &self.spooling else { return };
         spooling.stop.cancel();
-        if let Some(cancel_upload) = &*spooling.sending.lock() {
+        if let Some(cancel_upload) = &*spooling.cancel_upload.lock() {
             cancel_upload.store(true, Ordering::Relaxed);
         }
-        *spooling.writing.lock().await = true;
+        *spooling.write_lock.lock().await = true;
         if spooling.spool.is_empty() {
-            match tokio::time::timeout(CLOSE_PATIENCE, spooling.tail.take_back()).await {
+            match tokio::time::timeout(DEREGISTER_TIMEOUT, spooling.record.close()).await {
                 Ok(Ok(())) => {}
                 Ok(Err(_)) | Err(_) => {
                     tracing::info!(source = %self.source, "cannot report the empty spool to the controllers");

@@ -11,7 +11,7 @@ use crate::{
     sources::postgres::wal::{
         cluster_files::ClusterFiles,
         spooled_file::is_damage,
-        streamed::{Streams, lift},
+        streamed::{Streams, to_agent_error},
         timeline_end,
     },
 };
@@ -76,7 +76,7 @@ impl Archive {
         };
         let left_at = blocking(move || {
             let Some(files) = files else { return Ok(None) };
-            timeline_end::find(&local_file, segment, &files.left_in(segment)?)
+            timeline_end::find(&local_file, segment, &files.switch_points_in(segment)?)
                 .map_err(AgentError::io("read", segment.to_string().as_ref()))
         });
         if left_at.await?.is_some_and(|left_at| left_at <= differs_at) {
@@ -84,7 +84,7 @@ impl Archive {
             return Ok(Verdict::Redundant);
         }
         tracing::warn!(source = %self.source, file = %segment, %differs_at, "refusing a segment that differs from the streamed WAL");
-        *self.refused.lock() = Some((Instant::now(), self.differs(segment)));
+        *self.last_refusal.lock() = Some((Instant::now(), self.mismatch_message(segment)));
         Ok(Verdict::Differs)
     }
 
@@ -114,7 +114,7 @@ impl Archive {
                 ErrorKind::Unavailable,
                 format!("{segment} is still being streamed"),
             ),
-            Verdict::Differs => (ErrorKind::Conflict, self.differs(segment)),
+            Verdict::Differs => (ErrorKind::Conflict, self.mismatch_message(segment)),
         };
         Err(AgentError::Server {
             action: "archive WAL",
@@ -123,7 +123,7 @@ impl Archive {
         })
     }
 
-    fn differs(&self, segment: Segment) -> String {
+    fn mismatch_message(&self, segment: Segment) -> String {
         format!(
             "{segment} was refused because it differs from the streamed WAL, which is retained; the server was rolled \
              back or is a copy. If this is the correct server, stop any others and run `holdfastctl journal reset {}`",
@@ -160,7 +160,7 @@ async fn first_difference(
             .read(StreamPosition { stream, offset })
             .until_offset(until);
         loop {
-            let batch = match records.next().await.map_err(lift) {
+            let batch = match records.next().await.map_err(to_agent_error) {
                 Ok(Some(batch)) => batch,
                 Ok(None) => break,
                 // No restore can pass the damage, and the finished segment repairs it.

@@ -1,46 +1,46 @@
 //! Writes a batch of files to a spool. The files are encrypted in parallel, and each is synced while others are still
 //! being encrypted. They are renamed in order, and all that are ready share one sync of the directory.
 
-use super::{Spool, UNFINISHED, room_for, spooled_file, sync};
+use super::{Spool, UNFINISHED, spooled_file, spooled_size_max, sync};
 use crate::{
     error::{AgentError, Result},
     journal::Sealing,
-    sources::postgres::wal::{cluster_files::Candidate, spool::Held, spooled_file::Note},
+    sources::postgres::wal::{cluster_files::Candidate, spool::SpoolEntry, spooled_file::SpoolMetadata},
 };
 use parking_lot::Mutex;
 use std::{fs, path::PathBuf, sync::atomic::Ordering};
 
 /// A file that is durable on disk, but still has its temporary name.
-struct Written {
-    note: Note,
-    unfinished: PathBuf,
-    disk: u64,
+struct WrittenFile {
+    metadata: SpoolMetadata,
+    temp_path: PathBuf,
+    disk_len: u64,
 }
 
 /// The files of one `put_all` call, and their progress.
-struct Line<'a> {
+struct BatchWriter<'a> {
     spool: &'a Spool,
     sealing: Sealing,
     files: &'a [Candidate],
     system_id: u64,
-    is_over: &'a (dyn Fn() -> bool + Sync),
-    state: Mutex<State>,
+    should_stop: &'a (dyn Fn() -> bool + Sync),
+    state: Mutex<BatchState>,
 }
 
 #[derive(Default)]
-struct State {
+struct BatchState {
     /// The index of the next file to start.
     next: usize,
     /// The files that are written but not yet renamed, by index.
-    written: Vec<Option<Written>>,
+    written: Vec<Option<WrittenFile>>,
     /// The number of leading files that have been renamed.
-    named: usize,
+    renamed: usize,
     /// A thread is currently renaming files.
-    is_naming: bool,
+    is_renaming: bool,
     /// The space reserved for files that are not yet renamed.
-    pending: u64,
+    reserved_bytes: u64,
     /// The index and error of the first file that failed. No further file is started.
-    failed: Option<(usize, AgentError)>,
+    first_failure: Option<(usize, AgentError)>,
 }
 
 impl Spool {
@@ -61,7 +61,7 @@ impl Spool {
             1 => (1, sealing.workers),
             many => (many.min(sealing.workers + 1), 1),
         };
-        let batch = Line {
+        let batch = BatchWriter {
             spool: self,
             sealing: Sealing {
                 workers,
@@ -69,10 +69,10 @@ impl Spool {
             },
             files,
             system_id,
-            is_over: should_stop,
-            state: Mutex::new(State {
+            should_stop,
+            state: Mutex::new(BatchState {
                 written: files.iter().map(|_| None).collect(),
-                ..State::default()
+                ..BatchState::default()
             }),
         };
         std::thread::scope(|scope| {
@@ -83,97 +83,101 @@ impl Spool {
         });
         let state = batch.state.into_inner();
         for leftover in state.written.into_iter().flatten() {
-            let _ = fs::remove_file(leftover.unfinished);
+            let _ = fs::remove_file(leftover.temp_path);
         }
-        (state.named, state.failed.map(|(_, error)| error))
+        (state.renamed, state.first_failure.map(|(_, error)| error))
     }
 }
 
-impl Line<'_> {
+impl BatchWriter<'_> {
     fn work(&self) {
-        while let Some(index) = self.begin() {
+        while let Some(index) = self.claim_next() {
             match self.write(index) {
                 Ok(written) => self.state.lock().written[index] = Some(written),
                 Err(error) => self.fail(index, error),
             }
-            self.name_what_is_ready();
+            self.rename_ready();
         }
     }
 
     /// Claims the next file and returns its index, if one may be started.
-    fn begin(&self) -> Option<usize> {
+    fn claim_next(&self) -> Option<usize> {
         let mut state = self.state.lock();
-        if state.failed.is_some() || (self.is_over)() {
+        if state.first_failure.is_some() || (self.should_stop)() {
             return None;
         }
         let index = state.next;
         let len = self.files.get(index)?.len;
-        let waiting = (index - state.named) as u64;
-        let check_space = || self.spool.check_room(len, waiting, state.pending);
+        let waiting = (index - state.renamed) as u64;
+        let check_space = || self.spool.check_space(len, waiting, state.reserved_bytes);
         if let Err(error) = self.spool.check_intact().and_then(|()| check_space()) {
-            state.failed = Some((index, error));
+            state.first_failure = Some((index, error));
             return None;
         }
-        state.pending += room_for(len);
+        state.reserved_bytes += spooled_size_max(len);
         state.next += 1;
         Some(index)
     }
 
-    fn write(&self, index: usize) -> Result<Written> {
+    fn write(&self, index: usize) -> Result<WrittenFile> {
         let candidate = &self.files[index];
-        let number = self.spool.begun.fetch_add(1, Ordering::Relaxed);
+        let number = self.spool.file_counter.fetch_add(1, Ordering::Relaxed);
         let temp_path = self
             .spool
             .dir
             .join(format!("{}.{number}{UNFINISHED}", candidate.name));
         let written = spooled_file::write(&self.sealing, candidate, self.system_id, &temp_path);
-        let metadata = self.spool.synced(written)?;
+        let metadata = self.spool.disable_on_sync_error(written)?;
         let stat = fs::metadata(&temp_path).map_err(AgentError::io("inspect", &temp_path))?;
-        Ok(Written {
-            note: metadata,
-            disk: stat.len(),
-            unfinished: temp_path,
+        Ok(WrittenFile {
+            metadata,
+            disk_len: stat.len(),
+            temp_path,
         })
     }
 
     fn fail(&self, index: usize, error: AgentError) {
         let mut state = self.state.lock();
-        if state.failed.as_ref().is_none_or(|(first, _)| index < *first) {
-            state.failed = Some((index, error));
+        if state
+            .first_failure
+            .as_ref()
+            .is_none_or(|(first, _)| index < *first)
+        {
+            state.first_failure = Some((index, error));
         }
     }
 
     /// Renames the written files, starting from the first one that is not renamed yet. One thread does this at a time,
     /// and also handles the files that others finish meanwhile.
-    fn name_what_is_ready(&self) {
+    fn rename_ready(&self) {
         loop {
             let (start, ready) = {
                 let mut state = self.state.lock();
-                let start = state.named;
-                if state.is_naming {
+                let start = state.renamed;
+                if state.is_renaming {
                     return;
                 }
-                let ready: Vec<Written> = state.written[start..]
+                let ready: Vec<WrittenFile> = state.written[start..]
                     .iter_mut()
                     .map_while(Option::take)
                     .collect();
                 if ready.is_empty() {
                     return;
                 }
-                state.is_naming = true;
+                state.is_renaming = true;
                 (start, ready)
             };
             let files = &self.files[start..][..ready.len()];
-            let result = self.spool.name(files, &ready);
+            let result = self.spool.commit_files(files, &ready);
             let mut state = self.state.lock();
-            state.is_naming = false;
+            state.is_renaming = false;
             match result {
                 Ok(()) => {
-                    state.named += files.len();
-                    state.pending -= files.iter().map(|file| room_for(file.len)).sum::<u64>();
+                    state.renamed += files.len();
+                    state.reserved_bytes -= files.iter().map(|file| spooled_size_max(file.len)).sum::<u64>();
                 }
                 Err(error) => {
-                    state.failed = Some((start, error));
+                    state.first_failure = Some((start, error));
                     return;
                 }
             }
@@ -183,32 +187,32 @@ impl Line<'_> {
 
 impl Spool {
     /// Durably renames written files, and adds them to the index.
-    fn name(&self, files: &[Candidate], ready: &[Written]) -> Result<()> {
+    fn commit_files(&self, files: &[Candidate], ready: &[WrittenFile]) -> Result<()> {
         self.check_intact()?;
         tracing::debug!(target: "holdfast::phase", phase = "spool-rename");
         {
             // Hold the lock, so that a removal by generation always removes the matching file.
             let mut index = self.index.lock();
             for written in ready {
-                let path = self.dir.join(&written.note.name);
-                rustix::fs::rename(&written.unfinished, &path)
-                    .map_err(AgentError::io("rename", &written.unfinished))?;
+                let path = self.dir.join(&written.metadata.name);
+                rustix::fs::rename(&written.temp_path, &path)
+                    .map_err(AgentError::io("rename", &written.temp_path))?;
             }
-            self.synced(sync(&self.dir))?;
+            self.disable_on_sync_error(sync(&self.dir))?;
             for (candidate, written) in files.iter().zip(ready) {
                 index.generation += 1;
-                let entry = Held {
+                let entry = SpoolEntry {
                     generation: index.generation,
-                    len: written.note.len,
-                    disk: written.disk,
-                    content: Some(written.note.content),
+                    len: written.metadata.len,
+                    disk_len: written.disk_len,
+                    content: Some(written.metadata.content),
                     stamp: Some(candidate.stamp()),
-                    at: written.note.spooled_at,
+                    spooled_at: written.metadata.spooled_at,
                     is_damaged: false,
-                    unread: 0,
+                    read_failures: 0,
                 };
-                let before = index.files.insert(written.note.name.clone(), entry);
-                index.bytes = index.bytes + written.disk - before.map_or(0, |before| before.disk);
+                let before = index.files.insert(written.metadata.name.clone(), entry);
+                index.bytes = index.bytes + written.disk_len - before.map_or(0, |before| before.disk_len);
             }
         }
         self.changes.send_modify(|count| *count += 1);

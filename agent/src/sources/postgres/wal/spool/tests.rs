@@ -6,14 +6,14 @@ use holdfast_postgres::{SegmentSize, WalFile};
 use holdfast_repo::PackDirectory;
 use std::io::Read as _;
 
-const SYSTEM: u64 = 77;
+const SYSTEM_ID: u64 = 77;
 
-struct World {
+struct Fixture {
     dir: tempfile::TempDir,
     sealing: Sealing,
 }
 
-impl World {
+impl Fixture {
     fn new() -> Self {
         let keys = VaultKeys::from_secrets(VaultId([1; 16]), [2; 32], [3; 32]);
         Self {
@@ -55,7 +55,7 @@ impl World {
     }
 }
 
-fn out(spool: &Spool, name: &str) -> Result<Vec<u8>> {
+fn read_back(spool: &Spool, name: &str) -> Result<Vec<u8>> {
     let mut bytes = Vec::new();
     spool.copy_out(name, 0)?.read_to_end(&mut bytes).unwrap();
     Ok(bytes)
@@ -67,22 +67,22 @@ const NEXT: &str = "000000020000000000000002";
 const HISTORY: &str = "00000002.history";
 
 #[test]
-fn what_goes_in_comes_out_in_order_also_after_a_restart() {
-    let fixture = World::new();
+fn files_round_trip_in_order_across_a_restart() {
+    let fixture = Fixture::new();
     let spool = fixture.spool(1 << 30);
     for (name, len) in [(TWO, 3 << 20), (NEXT, 5), (HISTORY, 40), (ONE, 16 << 20)] {
         spool
-            .put(&fixture.sealing, &fixture.file(name, len, 1), SYSTEM)
+            .put(&fixture.sealing, &fixture.file(name, len, 1), SYSTEM_ID)
             .unwrap();
     }
     let order = |spool: &Spool| -> Vec<String> {
-        let files = spool.first(10, u64::MAX);
+        let files = spool.next_batch(10, u64::MAX);
         files.into_iter().map(|(name, _)| name).collect()
     };
     assert_eq!(order(&spool), [ONE, TWO, HISTORY, NEXT]);
-    assert_eq!(spool.first(10, 17 << 20).len(), 1);
-    assert_eq!(spool.first(10, 19 << 20).len(), 2);
-    let usage = spool.fill();
+    assert_eq!(spool.next_batch(10, 17 << 20).len(), 1);
+    assert_eq!(spool.next_batch(10, 19 << 20).len(), 2);
+    let usage = spool.usage();
     drop(spool);
 
     fs::write(
@@ -96,22 +96,25 @@ fn what_goes_in_comes_out_in_order_also_after_a_restart() {
     .unwrap();
     let spool = fixture.spool(1 << 30);
     assert_eq!(order(&spool), [ONE, TWO, HISTORY, NEXT]);
-    let reopened = spool.fill();
+    let reopened = spool.usage();
     assert_eq!((reopened.files, reopened.bytes), (usage.files, usage.bytes));
     for name in [ONE, TWO, HISTORY, NEXT] {
-        assert!(out(&spool, name).unwrap() == fixture.original(name), "{name}");
-        let (spooled, spool_entry) = (spool.read(name).unwrap(), spool.held(name).unwrap());
-        assert_eq!(spooled.note.system_id, SYSTEM);
+        assert!(
+            read_back(&spool, name).unwrap() == fixture.original(name),
+            "{name}"
+        );
+        let (spooled, spool_entry) = (spool.read(name).unwrap(), spool.entry(name).unwrap());
+        assert_eq!(spooled.metadata.system_id, SYSTEM_ID);
         let sealed = spooled.sealed().unwrap();
         assert_eq!(Some(sealed.content), spool_entry.content);
         let expected = fixture
             .sealing
-            .content(&fixture.file(name, spool_entry.len as usize, 1))
+            .content_hash(&fixture.file(name, spool_entry.len as usize, 1))
             .unwrap();
         assert_eq!(sealed.content, expected);
         for index in 0..spooled.packs() {
             let (id, bytes) = spooled.pack(index).unwrap();
-            let (new_id, repacked) = spooled.pack_anew(index).unwrap();
+            let (new_id, repacked) = spooled.repack(index).unwrap();
             assert_ne!(id, new_id);
             let vault = fixture.sealing.keys.vault();
             let ids = |bytes: &[u8], id| -> Vec<_> {
@@ -125,65 +128,65 @@ fn what_goes_in_comes_out_in_order_also_after_a_restart() {
         assert_eq!(spool.copy_out(name, 0).unwrap_err().kind(), ErrorKind::NotFound);
     }
     assert!(spool.is_empty());
-    assert_eq!(spool.fill().bytes, 0);
+    assert_eq!(spool.usage().bytes, 0);
 }
 
 #[test]
-fn it_never_grows_beyond_its_limit() {
-    let fixture = World::new();
+fn spool_stays_within_its_limit() {
+    let fixture = Fixture::new();
     let spool = fixture.spool(3 << 20);
     let mut kept = 0;
     let refused = loop {
         let name = format!("0000000100000000000000{:02X}", kept + 1);
-        match spool.put(&fixture.sealing, &fixture.file(&name, 1 << 20, kept), SYSTEM) {
+        match spool.put(&fixture.sealing, &fixture.file(&name, 1 << 20, kept), SYSTEM_ID) {
             Ok(()) => kept += 1,
             Err(error) => break error,
         }
-        assert!(spool.fill().bytes <= 3 << 20);
+        assert!(spool.usage().bytes <= 3 << 20);
     };
     assert_eq!((kept, refused.kind()), (2, ErrorKind::NoSpace));
-    assert!(spool.could_take(1 << 20) && !spool.could_take(3 << 20));
+    assert!(spool.could_fit(1 << 20) && !spool.could_fit(3 << 20));
     // Set-aside files also count towards the limit.
-    let (name, entry) = spool.first(1, 0).pop().unwrap();
+    let (name, entry) = spool.next_batch(1, 0).pop().unwrap();
     spool.set_aside(&name, entry.generation).unwrap();
-    let usage = spool.fill();
+    let usage = spool.usage();
     assert_eq!((usage.files, usage.aside), (1, 1));
     assert!(!spool.is_empty() && !spool.is_drained());
     let third = fixture.file(NEXT, 1 << 20, 9);
     assert_eq!(
-        spool.put(&fixture.sealing, &third, SYSTEM).unwrap_err().kind(),
+        spool.put(&fixture.sealing, &third, SYSTEM_ID).unwrap_err().kind(),
         ErrorKind::NoSpace
     );
     // An operator removes the set-aside file.
-    for (_, path, _) in listed(&spool.dir().join(ASIDE)).unwrap() {
+    for (_, path, _) in list_files(&spool.dir().join(ASIDE_DIR)).unwrap() {
         fs::remove_file(path).unwrap();
     }
-    spool.look_aside().unwrap();
-    assert_eq!(spool.fill().aside, 0);
-    spool.put(&fixture.sealing, &third, SYSTEM).unwrap();
+    spool.recount_aside().unwrap();
+    assert_eq!(spool.usage().aside, 0);
+    spool.put(&fixture.sealing, &third, SYSTEM_ID).unwrap();
 }
 
 #[test]
-fn a_later_file_of_the_name_is_not_removed_for_an_earlier_one() {
-    let fixture = World::new();
+fn stale_generation_does_not_remove_a_newer_file() {
+    let fixture = Fixture::new();
     let spool = fixture.spool(1 << 30);
     spool
-        .put(&fixture.sealing, &fixture.file(ONE, 100, 1), SYSTEM)
+        .put(&fixture.sealing, &fixture.file(ONE, 100, 1), SYSTEM_ID)
         .unwrap();
-    let first = spool.held(ONE).unwrap().generation;
+    let first = spool.entry(ONE).unwrap().generation;
     spool
-        .put(&fixture.sealing, &fixture.file(ONE, 200, 2), SYSTEM)
+        .put(&fixture.sealing, &fixture.file(ONE, 200, 2), SYSTEM_ID)
         .unwrap();
     spool.remove(ONE, first).unwrap();
-    assert_eq!(out(&spool, ONE).unwrap().len(), 200);
+    assert_eq!(read_back(&spool, ONE).unwrap().len(), 200);
 }
 
 #[test]
-fn a_changed_byte_is_always_seen() {
-    let fixture = World::new();
+fn corruption_is_always_detected() {
+    let fixture = Fixture::new();
     let spool = fixture.spool(1 << 30);
     spool
-        .put(&fixture.sealing, &fixture.file(ONE, 3 << 20, 1), SYSTEM)
+        .put(&fixture.sealing, &fixture.file(ONE, 3 << 20, 1), SYSTEM_ID)
         .unwrap();
     let path = spool.dir().join(ONE);
     let good = fs::read(&path).unwrap();
@@ -200,7 +203,7 @@ fn a_changed_byte_is_always_seen() {
             (0..spooled.packs()).try_for_each(|pack| spooled.pack(pack).map(|_| ()))
         });
         assert_eq!(sent.unwrap_err().kind(), ErrorKind::Corrupt, "byte {at}");
-        if let Ok(bytes) = out(&spool, ONE) {
+        if let Ok(bytes) = read_back(&spool, ONE) {
             assert!(bytes == fixture.original(ONE), "byte {at}");
         }
     }
@@ -215,21 +218,21 @@ fn a_changed_byte_is_always_seen() {
     drop(spool);
     // After a restart, the file is kept and marked as damaged.
     let spool = fixture.spool(1 << 30);
-    assert!(spool.held(ONE).unwrap().is_damaged);
+    assert!(spool.entry(ONE).unwrap().is_damaged);
     // A file that was copied to another name is rejected.
     fs::write(&path, &good).unwrap();
     fs::copy(&path, spool.dir().join(TWO)).unwrap();
     assert_eq!(spool.read(TWO).err().map(|e| e.kind()), Some(ErrorKind::Corrupt));
 }
 
-fn several(fixture: &World, len: usize) -> Vec<Candidate> {
+fn eight_files(fixture: &Fixture, len: usize) -> Vec<Candidate> {
     let name = |number| format!("0000000100000000000000{number:02X}");
     let file = |number| fixture.file(&name(number), len, number);
     (1..=8).map(file).collect()
 }
 
-fn left(spool: &Spool) -> usize {
-    let names = listed(spool.dir()).unwrap();
+fn unfinished_count(spool: &Spool) -> usize {
+    let names = list_files(spool.dir()).unwrap();
     names
         .iter()
         .filter(|(name, _, _)| name.ends_with(UNFINISHED))
@@ -237,99 +240,117 @@ fn left(spool: &Spool) -> usize {
 }
 
 #[test]
-fn of_several_files_one_is_there_only_with_all_before_it() {
-    let fixture = World::new();
+fn batch_stops_at_the_first_failed_file() {
+    let fixture = Fixture::new();
     for bad in [0, 4, 7] {
         let spool = fixture.spool(1 << 30);
-        let files = several(&fixture, 1 << 20);
+        let files = eight_files(&fixture, 1 << 20);
         let name = files[bad].name.to_string();
         // The server modifies the file after it was opened.
         fs::write(fixture.dir.path().join(&name), b"other").unwrap();
-        let (added, failed) = spool.put_all(&fixture.sealing, &files, SYSTEM, &|| false);
+        let (added, failed) = spool.put_all(&fixture.sealing, &files, SYSTEM_ID, &|| false);
         assert_eq!(added, bad);
         assert!(failed.is_some());
-        assert_eq!((spool.fill().files, left(&spool)), (bad as u64, 0));
+        assert_eq!((spool.usage().files, unfinished_count(&spool)), (bad as u64, 0));
         let (added, failed) = spool.put_all(
             &fixture.sealing,
-            &several(&fixture, 1 << 20)[bad..],
-            SYSTEM,
+            &eight_files(&fixture, 1 << 20)[bad..],
+            SYSTEM_ID,
             &|| false,
         );
         assert_eq!((added, failed.is_none()), (8 - bad, true));
         for file in files {
             let name = file.name.to_string();
-            assert!(out(&spool, &name).unwrap() == fixture.original(&name), "{name}");
+            assert!(
+                read_back(&spool, &name).unwrap() == fixture.original(&name),
+                "{name}"
+            );
         }
-        assert_eq!(spool.fill().files, 8);
+        assert_eq!(spool.usage().files, 8);
         let spool = fixture.spool(1 << 30);
-        for (name, entry) in spool.first(8, u64::MAX) {
+        for (name, entry) in spool.next_batch(8, u64::MAX) {
             spool.remove(&name, entry.generation).unwrap();
         }
     }
 }
 
 #[test]
-fn several_files_stay_within_the_limit_and_stop_when_told() {
-    let fixture = World::new();
+fn batch_respects_the_limit_and_the_stop_request() {
+    let fixture = Fixture::new();
     let spool = fixture.spool(5 << 20);
-    let (added, failed) = spool.put_all(&fixture.sealing, &several(&fixture, 1 << 20), SYSTEM, &|| false);
-    assert!(spool.fill().bytes <= 5 << 20);
+    let (added, failed) = spool.put_all(
+        &fixture.sealing,
+        &eight_files(&fixture, 1 << 20),
+        SYSTEM_ID,
+        &|| false,
+    );
+    assert!(spool.usage().bytes <= 5 << 20);
     assert_eq!(failed.unwrap().kind(), ErrorKind::NoSpace);
     assert!((2..=4).contains(&added), "{added}");
-    assert_eq!((spool.fill().files, left(&spool)), (added as u64, 0));
+    assert_eq!((spool.usage().files, unfinished_count(&spool)), (added as u64, 0));
 
-    let other = World::new();
+    let other = Fixture::new();
     let spool = other.spool(1 << 30);
     let calls = std::sync::atomic::AtomicUsize::new(0);
     let should_stop = || calls.fetch_add(1, Ordering::Relaxed) >= 3;
-    let (added, failed) = spool.put_all(&other.sealing, &several(&other, 1 << 20), SYSTEM, &should_stop);
-    assert_eq!((added, failed.is_none(), left(&spool)), (3, true, 0));
+    let (added, failed) = spool.put_all(
+        &other.sealing,
+        &eight_files(&other, 1 << 20),
+        SYSTEM_ID,
+        &should_stop,
+    );
+    assert_eq!((added, failed.is_none(), unfinished_count(&spool)), (3, true, 0));
 }
 
 #[test]
-fn after_a_failed_sync_nothing_is_taken_in() {
-    let fixture = World::new();
+fn failed_sync_disables_the_spool() {
+    let fixture = Fixture::new();
     let spool = fixture.spool(1 << 30);
     let failed = AgentError::io("sync", spool.dir())(std::io::Error::other("the disk is gone"));
-    assert!(spool.synced::<()>(Err(failed)).is_err());
-    let (added, refused) = spool.put_all(&fixture.sealing, &several(&fixture, 1 << 20), SYSTEM, &|| false);
+    assert!(spool.disable_on_sync_error::<()>(Err(failed)).is_err());
+    let (added, refused) = spool.put_all(
+        &fixture.sealing,
+        &eight_files(&fixture, 1 << 20),
+        SYSTEM_ID,
+        &|| false,
+    );
     assert_eq!((added, refused.unwrap().kind()), (0, ErrorKind::NoSpace));
-    assert_eq!((spool.fill().files, left(&spool)), (0, 0));
-    assert!(!spool.could_take(1));
+    assert_eq!((spool.usage().files, unfinished_count(&spool)), (0, 0));
+    assert!(!spool.could_fit(1));
 }
 
 /// A server that was told to retry may do so while the first write is still running.
 #[test]
-fn two_writers_of_one_file_never_share_what_they_write() {
-    let fixture = World::new();
+fn concurrent_writers_of_one_file_do_not_interfere() {
+    let fixture = Fixture::new();
     let spool = fixture.spool(1 << 30);
     let file = fixture.file(ONE, 3 << 20, 1);
     for _ in 0..20 {
         std::thread::scope(|scope| {
-            let put = || spool.put(&fixture.sealing, &file, SYSTEM).unwrap();
+            let put = || spool.put(&fixture.sealing, &file, SYSTEM_ID).unwrap();
             let writers = [scope.spawn(put), scope.spawn(put)];
             for writer in writers {
                 writer.join().unwrap();
             }
         });
-        assert!(out(&spool, ONE).unwrap() == fixture.original(ONE));
+        assert!(read_back(&spool, ONE).unwrap() == fixture.original(ONE));
     }
 }
 
 #[test]
-fn a_file_that_somebody_removed_is_remembered_aside_and_never_called_absent() {
-    let fixture = World::new();
+fn deleted_file_is_set_aside_and_not_reported_as_absent() {
+    let fixture = Fixture::new();
     let spool = fixture.spool(1 << 30);
     for name in [ONE, TWO] {
         spool
-            .put(&fixture.sealing, &fixture.file(name, 1 << 20, 1), SYSTEM)
+            .put(&fixture.sealing, &fixture.file(name, 1 << 20, 1), SYSTEM_ID)
             .unwrap();
     }
     spool.check_aside(ONE).unwrap();
     fs::remove_file(spool.dir().join(ONE)).unwrap();
-    let entry = spool.held(ONE).unwrap();
+    let entry = spool.entry(ONE).unwrap();
     spool.set_aside(ONE, entry.generation).unwrap();
-    assert_eq!((spool.fill().files, spool.fill().aside), (1, 1));
+    assert_eq!((spool.usage().files, spool.usage().aside), (1, 1));
     assert!(!spool.is_empty());
     assert_eq!(spool.check_aside(ONE).unwrap_err().kind(), ErrorKind::Corrupt);
     // Other files are not affected, even if their name starts with this one.
@@ -341,11 +362,11 @@ fn a_file_that_somebody_removed_is_remembered_aside_and_never_called_absent() {
 }
 
 #[test]
-fn what_is_given_away_can_only_be_read() {
-    let fixture = World::new();
+fn copied_out_file_is_read_only() {
+    let fixture = Fixture::new();
     let spool = fixture.spool(1 << 30);
     spool
-        .put(&fixture.sealing, &fixture.file(ONE, 1 << 20, 1), SYSTEM)
+        .put(&fixture.sealing, &fixture.file(ONE, 1 << 20, 1), SYSTEM_ID)
         .unwrap();
     let copy = spool.copy_out(ONE, 0).unwrap();
     assert!(copy.set_len(1 << 30).is_err());
@@ -353,34 +374,34 @@ fn what_is_given_away_can_only_be_read() {
 }
 
 #[test]
-fn what_cannot_be_read_now_counts_again_when_it_can() {
-    let fixture = World::new();
+fn temporarily_unreadable_file_recovers() {
+    let fixture = Fixture::new();
     let spool = fixture.spool(1 << 30);
     spool
-        .put(&fixture.sealing, &fixture.file(ONE, 1 << 20, 1), SYSTEM)
+        .put(&fixture.sealing, &fixture.file(ONE, 1 << 20, 1), SYSTEM_ID)
         .unwrap();
-    let entry = spool.held(ONE).unwrap();
+    let entry = spool.entry(ONE).unwrap();
     let (path, elsewhere) = (spool.dir().join(ONE), fixture.dir.path().join("elsewhere"));
     rustix::fs::rename(&path, &elsewhere).unwrap();
     // A symlink loop cannot be opened, but that does not indicate damage.
     std::os::unix::fs::symlink(&path, &path).unwrap();
-    let refused = spool.look_again(ONE, entry.generation).unwrap_err();
+    let refused = spool.recheck(ONE, entry.generation).unwrap_err();
     assert!(!spooled_file::is_damage(&refused), "{refused}");
-    let at_start = found(&path, &fixture.sealing.keys, 1, 1);
+    let at_start = load_entry(&path, &fixture.sealing.keys, 1, 1);
     assert!(!at_start.is_damaged && at_start.content.is_none());
-    for _ in 1..UNREAD_MAX {
-        spool.note_unread(ONE, entry.generation);
+    for _ in 1..READ_FAILURES_MAX {
+        spool.record_read_failure(ONE, entry.generation);
     }
-    assert!(!spool.held(ONE).unwrap().is_damaged);
-    spool.note_unread(ONE, entry.generation);
-    assert!(spool.held(ONE).unwrap().is_damaged);
+    assert!(!spool.entry(ONE).unwrap().is_damaged);
+    spool.record_read_failure(ONE, entry.generation);
+    assert!(spool.entry(ONE).unwrap().is_damaged);
 
     rustix::fs::rename(&elsewhere, &path).unwrap();
-    spool.look_again(ONE, entry.generation).unwrap();
-    let rechecked = spool.held(ONE).unwrap();
+    spool.recheck(ONE, entry.generation).unwrap();
+    let rechecked = spool.entry(ONE).unwrap();
     assert_eq!((rechecked.is_damaged, rechecked.content), (false, entry.content));
     fs::remove_file(&path).unwrap();
     assert!(spooled_file::is_damage(
-        &spool.look_again(ONE, entry.generation).unwrap_err()
+        &spool.recheck(ONE, entry.generation).unwrap_err()
     ));
 }

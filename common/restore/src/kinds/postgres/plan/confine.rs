@@ -16,9 +16,9 @@ pub(crate) fn check(
     tablespaces: &[TablespaceTarget],
     map: Option<&[u8]>,
 ) -> Result<()> {
-    place(allowed, "the data directory", dir)?;
+    check_dir(allowed, "the data directory", dir)?;
     for target in tablespaces {
-        place(allowed, &format!("tablespace {}", target.name), &target.dir)?;
+        check_dir(allowed, &format!("tablespace {}", target.name), &target.dir)?;
     }
     let map = TablespaceMap::parse(map.unwrap_or_default()).map_err(|source| PostgresError::File {
         what: "the backup's tablespace_map".into(),
@@ -26,20 +26,20 @@ pub(crate) fn check(
     })?;
     for mapped in map.tablespaces() {
         let dir = Path::new(OsStr::from_bytes(&mapped.path));
-        place(allowed, &format!("tablespace {}", mapped.oid), dir)?;
+        check_dir(allowed, &format!("tablespace {}", mapped.oid), dir)?;
     }
     Ok(())
 }
 
 /// Refuses `dir` unless it is allowed. `what` names it in the error.
-pub(crate) fn place(allowed: &AllowedTargets, what: &str, dir: &Path) -> Result<()> {
-    match allowed.find(dir).map_err(failed(dir))? {
+pub(crate) fn check_dir(allowed: &AllowedTargets, what: &str, dir: &Path) -> Result<()> {
+    match allowed.find(dir).map_err(resolve_error(dir))? {
         Some(_) => Ok(()),
-        None => Err(refused(what, dir)),
+        None => Err(not_allowed_error(what, dir)),
     }
 }
 
-fn refused(what: &str, dir: &Path) -> RestoreError {
+fn not_allowed_error(what: &str, dir: &Path) -> RestoreError {
     PostgresError::NotAllowed {
         what: what.to_owned(),
         place: dir.display().to_string(),
@@ -47,7 +47,7 @@ fn refused(what: &str, dir: &Path) -> RestoreError {
     .into()
 }
 
-fn failed(dir: &Path) -> impl FnOnce(std::io::Error) -> RestoreError {
+fn resolve_error(dir: &Path) -> impl FnOnce(std::io::Error) -> RestoreError {
     let what = dir.display().to_string();
     move |source| RestoreError::Io {
         doing: "resolve",

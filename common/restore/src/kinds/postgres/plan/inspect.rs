@@ -1,9 +1,9 @@
 //! Inspects the target directories of a cluster restore, without changing anything.
 
-use super::{Holds, Looked, LookedAt, TablespaceTarget, shared_links};
+use super::{DirContent, TablespaceState, TablespaceTarget, TargetState, shared_links};
 use crate::{
     RestoreError, Result,
-    allowed::real as resolve,
+    allowed::resolve_existing as resolve,
     error::postgres::PostgresError,
     kinds::postgres::{
         Request,
@@ -28,7 +28,7 @@ use std::{
 /// Maximum size of `postmaster.pid`. A server writes eight lines, two of which are paths.
 const PID_FILE_MAX: usize = 64 * 1024;
 /// Entries that only a data directory has. One that lost its control file is recognised by any two.
-const LANDMARKS: [&str; 5] = [
+const DATA_DIR_ENTRIES: [&str; 5] = [
     "PG_VERSION",
     "pg_xact",
     "pg_multixact",
@@ -40,30 +40,32 @@ const LANDMARKS: [&str; 5] = [
 ///
 /// # Errors
 /// `Corrupt` if the control file is invalid, or a file system error.
-pub(crate) fn look(request: &Request, tablespaces: &[TablespaceTarget]) -> Result<Looked> {
+pub(crate) fn inspect_targets(request: &Request, tablespaces: &[TablespaceTarget]) -> Result<TargetState> {
     let allowed = request.allowed.as_ref();
-    let dir = target_dir::look(&request.dir, allowed)?;
+    let dir = target_dir::open_existing(&request.dir, allowed)?;
     let ((content, control), running_pid) = match &dir {
-        None => ((Holds::Nothing, None), None),
+        None => ((DirContent::Empty, None), None),
         Some(dir) => (
-            holds(dir.as_fd(), &request.dir)?,
-            running(dir.as_fd(), &request.dir)?,
+            classify_content(dir.as_fd(), &request.dir)?,
+            running_server(dir.as_fd(), &request.dir)?,
         ),
     };
     let mut relocated = Vec::new();
     let mut found = Vec::with_capacity(tablespaces.len());
     for target in tablespaces {
-        let real_dir = real(&target.dir)?;
-        let is_empty = match target_dir::look(&target.dir, allowed)? {
+        let real_dir = resolve_path(&target.dir)?;
+        let is_empty = match target_dir::open_existing(&target.dir, allowed)? {
             None => true,
-            Some(handle) => files::is_empty_but(handle.as_fd(), b"").map_err(listing(&target.dir))?,
+            Some(handle) => files::is_empty_except(handle.as_fd(), b"").map_err(list_error(&target.dir))?,
         };
-        let link = dir.as_ref().and_then(|dir| link(dir.as_fd(), target.oid));
-        let is_linked = link.is_some_and(|link| real(&link).is_ok_and(|link| link == real_dir));
+        let link = dir
+            .as_ref()
+            .and_then(|dir| tablespace_link(dir.as_fd(), target.oid));
+        let is_linked = link.is_some_and(|link| resolve_path(&link).is_ok_and(|link| link == real_dir));
         if !is_linked {
             relocated.push(target.oid);
         }
-        found.push(LookedAt {
+        found.push(TablespaceState {
             dir: real_dir,
             is_empty,
             is_linked,
@@ -72,21 +74,21 @@ pub(crate) fn look(request: &Request, tablespaces: &[TablespaceTarget]) -> Resul
     if let (None, Some(dir)) = (running_pid, &dir) {
         shared_links::refuse(dir.as_fd(), &request.dir, &relocated)?;
     }
-    Ok(Looked {
-        dir: real(&request.dir)?,
-        holds: content,
+    Ok(TargetState {
+        dir: resolve_path(&request.dir)?,
+        content,
         control,
-        running: running_pid,
+        running_pid,
         tablespaces: found,
     })
 }
 
-fn listing(path: &Path) -> impl FnOnce(Errno) -> RestoreError {
+fn list_error(path: &Path) -> impl FnOnce(Errno) -> RestoreError {
     let what = path.display().to_string();
     move |errno| RestoreError::io("list", what, errno)
 }
 
-fn real(path: &Path) -> Result<PathBuf> {
+fn resolve_path(path: &Path) -> Result<PathBuf> {
     resolve(path).map_err(|source| RestoreError::Io {
         doing: "resolve",
         what: path.display().to_string(),
@@ -95,9 +97,9 @@ fn real(path: &Path) -> Result<PathBuf> {
 }
 
 /// Classifies the content of the data directory. For a cluster, also returns its control file.
-fn holds(dir: BorrowedFd<'_>, path: &Path) -> Result<(Holds, Option<Vec<u8>>)> {
-    if files::is_empty_but(dir, marker::NAME.as_bytes()).map_err(listing(path))? {
-        return Ok((Holds::Nothing, None));
+fn classify_content(dir: BorrowedFd<'_>, path: &Path) -> Result<(DirContent, Option<Vec<u8>>)> {
+    if files::is_empty_except(dir, marker::NAME.as_bytes()).map_err(list_error(path))? {
+        return Ok((DirContent::Empty, None));
     }
     let control = match open_dir(dir, b"global") {
         Ok(global) => files::read(global.as_fd(), b"pg_control", CONTROL_FILE_LEN)?,
@@ -105,8 +107,8 @@ fn holds(dir: BorrowedFd<'_>, path: &Path) -> Result<(Holds, Option<Vec<u8>>)> {
     };
     if let Some(bytes) = control {
         let content = match ControlFile::decode(&bytes) {
-            Ok(control) => Holds::Cluster(control.system_id),
-            Err(source) => by_its_wal(dir).ok_or_else(|| PostgresError::File {
+            Ok(control) => DirContent::Cluster(control.system_id),
+            Err(source) => identify_by_wal(dir).ok_or_else(|| PostgresError::File {
                 what: path.join("global/pg_control").display().to_string(),
                 source,
             })?,
@@ -115,27 +117,27 @@ fn holds(dir: BorrowedFd<'_>, path: &Path) -> Result<(Holds, Option<Vec<u8>>)> {
     }
     let marker_bytes = files::read(dir, marker::NAME.as_bytes(), marker::LEN_MAX)?;
     let content = match marker_bytes.as_deref().and_then(Marker::parse) {
-        Some((system_id, _)) => Holds::Unfinished(system_id),
-        None if files::is_empty_but(dir, directory::NAME.as_bytes()).map_err(listing(path))? => {
-            Holds::Wal(directory::system_id(dir)?)
+        Some((system_id, _)) => DirContent::Unfinished(system_id),
+        None if files::is_empty_except(dir, directory::NAME.as_bytes()).map_err(list_error(path))? => {
+            DirContent::Wal(directory::system_id(dir)?)
         }
-        None => by_its_wal(dir).unwrap_or(Holds::Something),
+        None => identify_by_wal(dir).unwrap_or(DirContent::Other),
     };
     Ok((content, None))
 }
 
 /// Identifies a data directory without a readable control file by its WAL, which may also hold the last commits.
-fn by_its_wal(dir: BorrowedFd<'_>) -> Option<Holds> {
-    LANDMARKS
+fn identify_by_wal(dir: BorrowedFd<'_>) -> Option<DirContent> {
+    DATA_DIR_ENTRIES
         .iter()
         .filter(|name| fs::statat(dir, **name, fs::AtFlags::SYMLINK_NOFOLLOW).is_ok())
         .nth(1)?;
-    Some(Holds::Wal(Some(directory::system_id(dir).ok()??)))
+    Some(DirContent::Wal(Some(directory::system_id(dir).ok()??)))
 }
 
 /// Fails if a server, or a session of a killed server, is running in the directory.
 pub(crate) fn refuse_running(dir: BorrowedFd<'_>, path: &Path) -> Result<()> {
-    match running(dir, path)? {
+    match running_server(dir, path)? {
         Some(pid) => {
             let dir = path.display().to_string();
             Err(PostgresError::Running { dir, pid }.into())
@@ -145,7 +147,7 @@ pub(crate) fn refuse_running(dir: BorrowedFd<'_>, path: &Path) -> Result<()> {
 }
 
 /// The process ID of a server that runs in the directory, found through `postmaster.pid` or its working directory.
-fn running(dir: BorrowedFd<'_>, path: &Path) -> Result<Option<i32>> {
+fn running_server(dir: BorrowedFd<'_>, path: &Path) -> Result<Option<i32>> {
     let Some(bytes) = files::read(dir, b"postmaster.pid", PID_FILE_MAX)? else {
         return Ok(server_using(dir, ".", None));
     };
@@ -169,7 +171,7 @@ fn running(dir: BorrowedFd<'_>, path: &Path) -> Result<Option<i32>> {
 }
 
 /// The absolute target of a tablespace's symlink.
-pub(crate) fn link(dir: BorrowedFd<'_>, oid: u32) -> Option<PathBuf> {
+pub(crate) fn tablespace_link(dir: BorrowedFd<'_>, oid: u32) -> Option<PathBuf> {
     let links = open_dir(dir, b"pg_tblspc").ok()?;
     let target = fs::readlinkat(links, oid.to_string(), Vec::new()).ok()?;
     Some(PathBuf::from(OsStr::from_bytes(target.to_bytes()))).filter(|path| path.is_absolute())

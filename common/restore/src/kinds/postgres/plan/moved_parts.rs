@@ -6,7 +6,7 @@
 use crate::{
     BlobOpener, RestoreError, Result, Snapshot,
     error::postgres::PostgresError,
-    kinds::postgres::{Backup, DATA, backup::tree_of},
+    kinds::postgres::{Backup, DATA, backup::tablespace_tree},
     read::{
         walk::{self, Visitor},
         wanted::Wanted,
@@ -31,13 +31,13 @@ pub(crate) fn refuse(
     })?;
     let outside = backup.manifest.tablespaces.iter().filter(|t| t.is_outside());
     let mut places = vec![(DATA.to_owned(), Place::DataDirectory)];
-    places.extend(outside.map(|tablespace| (tree_of(tablespace.oid), Place::Tablespace)));
+    places.extend(outside.map(|tablespace| (tablespace_tree(tablespace.oid), Place::Tablespace)));
     for tree in &snapshot.root().sealed.trees {
         let place = places.iter().find(|(path, _)| path.as_bytes() == tree.path);
         let (Some((_, place)), EntryKind::Dir { node, .. }) = (place, &tree.entry.kind) else {
             continue;
         };
-        let mut finder = Looking {
+        let mut finder = SymlinkFinder {
             layout: Layout::new(control.version),
             place: *place,
             cancel,
@@ -48,25 +48,25 @@ pub(crate) fn refuse(
 }
 
 /// A tree visitor that fails at the first symlink that replaces part of the cluster.
-struct Looking<'l> {
+struct SymlinkFinder<'l> {
     layout: Layout,
     place: Place,
     cancel: &'l AtomicBool,
 }
 
-impl Visitor for Looking<'_> {
+impl Visitor for SymlinkFinder<'_> {
     /// The directory's path relative to the tree, with `/` between names.
     type Dir = Vec<u8>;
 
     fn enter(&mut self, parent: &Vec<u8>, entry: &Entry, _: bool) -> Result<Option<Vec<u8>>> {
-        Ok(Some(below(parent, &entry.name)))
+        Ok(Some(child_path(parent, &entry.name)))
     }
 
     fn entry(&mut self, _opener: &mut BlobOpener, dir: &Vec<u8>, entry: Entry) -> Result<()> {
         let EntryKind::Symlink { target } = &entry.kind else {
             return Ok(());
         };
-        let path = below(dir, &entry.name);
+        let path = child_path(dir, &entry.name);
         if !self.layout.is_moved_part(self.place, &path) {
             return Ok(());
         }
@@ -87,7 +87,7 @@ impl Visitor for Looking<'_> {
     }
 }
 
-fn below(dir: &[u8], name: &[u8]) -> Vec<u8> {
+fn child_path(dir: &[u8], name: &[u8]) -> Vec<u8> {
     match dir {
         b"" => name.to_vec(),
         dir => [dir, name].join(&b'/'),

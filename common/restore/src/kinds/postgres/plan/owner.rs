@@ -20,11 +20,11 @@ pub(crate) fn of(snapshot: &Snapshot, owners: Owners) -> Result<(Owner, Renumber
     let tree = tree.ok_or_else(|| PostgresError::bad("it has no data directory"))?;
     let Entry { mode, uid, gid, .. } = tree.entry;
     let local_ids = if owners != Owners::ByNumber && rustix::process::geteuid().is_root() {
-        let users = accounts(Accounts::USERS)?;
-        let groups = accounts(Accounts::GROUPS)?;
+        let users = read_accounts(Accounts::USERS)?;
+        let groups = read_accounts(Accounts::GROUPS)?;
         let name = sealed.users.get(&uid).map(Vec::as_slice);
         let group = sealed.groups.get(&gid).map(Vec::as_slice);
-        (here(uid, name, &users)?, here(gid, group, &groups)?)
+        (local_id(uid, name, &users)?, local_id(gid, group, &groups)?)
     } else {
         (uid, gid)
     };
@@ -42,7 +42,7 @@ pub(crate) fn of(snapshot: &Snapshot, owners: Owners) -> Result<(Owner, Renumber
 
 /// The ID of the local account with this name. Without such an account, the original ID is kept unless another account
 /// has it. Only local account files are consulted.
-fn here(id: u32, name: Option<&[u8]>, accounts: &Accounts) -> Result<u32, PostgresError> {
+fn local_id(id: u32, name: Option<&[u8]>, accounts: &Accounts) -> Result<u32, PostgresError> {
     let Some(name) = name else {
         return Ok(id);
     };
@@ -57,7 +57,7 @@ fn here(id: u32, name: Option<&[u8]>, accounts: &Accounts) -> Result<u32, Postgr
     }
 }
 
-fn accounts(path: &str) -> Result<Accounts> {
+fn read_accounts(path: &str) -> Result<Accounts> {
     Accounts::read(path).map_err(|source| RestoreError::Io {
         doing: "read",
         what: path.to_owned(),
@@ -71,11 +71,11 @@ mod tests {
     use holdfast_core::{ErrorKind, HasKind as _};
 
     #[test]
-    fn the_account_of_that_name_counts_and_nobody_elses() {
+    fn owner_is_matched_by_name_and_never_another_account() {
         let accounts = Accounts::parse(
             b"root:x:0:0:root:/root:/bin/sh\nbad\nredis:x:106:110::/:\npostgres:x:114:120::/:\n",
         );
-        let found = |id, name: Option<&str>| here(id, name.map(str::as_bytes), &accounts);
+        let found = |id, name: Option<&str>| local_id(id, name.map(str::as_bytes), &accounts);
         assert_eq!(found(106, Some("postgres")).unwrap(), 114);
         assert_eq!(found(114, Some("postgres")).unwrap(), 114);
         // An owner without a name, and an ID that no local account has.

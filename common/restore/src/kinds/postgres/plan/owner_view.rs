@@ -41,7 +41,7 @@ pub(crate) struct OwnerView {
 
 impl OwnerView {
     pub(crate) fn of(owner: RunAs) -> Self {
-        let mut groups = owner.further_groups();
+        let mut groups = owner.supplementary_groups();
         // Prefer the login group to the directory's group, which is still root's after `chown postgres DIR`.
         groups.extend(owner.login_group().or((owner.gid != 0).then_some(owner.gid)));
         Self {
@@ -94,7 +94,7 @@ impl OwnerView {
             Err(Errno::NODATA | Errno::NOTSUP) => 0,
             len => len?,
         };
-        if self.rights((stat.st_mode, stat.st_uid, stat.st_gid), &acl[..len]) & permission == 0 {
+        if self.permissions((stat.st_mode, stat.st_uid, stat.st_gid), &acl[..len]) & permission == 0 {
             return Err(io::Error::new(
                 io::ErrorKind::PermissionDenied,
                 "the cluster's owner cannot read it",
@@ -104,7 +104,7 @@ impl OwnerView {
     }
 
     /// The user's `rwx` bits for a file. With an ACL, the mode's group bits are the ACL mask.
-    fn rights(&self, (mode, uid, gid): (u32, u32, u32), acl: &[u8]) -> u32 {
+    fn permissions(&self, (mode, uid, gid): (u32, u32, u32), acl: &[u8]) -> u32 {
         if uid == self.uid {
             return (mode >> 6) & 7;
         }
@@ -167,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn rights_are_those_that_the_kernel_gives() {
+    fn permissions_match_the_kernels_rules() {
         let acl = |tag, bits, id| vec![2, 0, 0, 0, tag, 0, bits, 0, id, 0, 0, 0];
         for (file, acl, rights) in [
             ((0o640, 77, 0), vec![], 6),
@@ -179,12 +179,12 @@ mod tests {
             ((0o640, 0, 78), acl(ACL_GROUP_OBJ, 0, 255), 0),
             ((0o640, 0, 0), acl(ACL_GROUP, 4, 78), 4),
         ] {
-            assert_eq!(user().rights(file, &acl), rights, "{file:?} {acl:?}");
+            assert_eq!(user().permissions(file, &acl), rights, "{file:?} {acl:?}");
         }
     }
 
     #[test]
-    fn only_regular_files_within_the_owners_reach_are_read() {
+    fn only_regular_files_the_owner_may_read_are_read() {
         let temporary = tempfile::tempdir().unwrap();
         let at = |name: &str| temporary.path().join(name);
         std::fs::create_dir(at("closed")).unwrap();

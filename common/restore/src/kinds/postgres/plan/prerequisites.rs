@@ -7,7 +7,7 @@ use crate::{
     error::postgres::PostgresError,
     kinds::postgres::{
         Backup, DATA, SavedConfig, programs,
-        saved_config::{FILES, MAIN},
+        saved_config::{FILE_SETTINGS, MAIN_CONF},
     },
 };
 use holdfast_core::limits::PG_SETTINGS_MAX;
@@ -22,7 +22,7 @@ use std::{
     time::Duration,
 };
 
-const AUTO: &str = "postgresql.auto.conf";
+const AUTO_CONF: &str = "postgresql.auto.conf";
 pub(crate) const PRELOAD: &str = "shared_preload_libraries";
 const SOCKET_DIRECTORIES: &str = "unix_socket_directories";
 const LOG_DIRECTORY: &str = "log_directory";
@@ -57,7 +57,7 @@ pub async fn missing_files(snapshot: &Snapshot, backup: &Backup) -> Result<Vec<M
     let (this, major) = (snapshot.clone(), backup.manifest.version);
     snapshot
         .reader()
-        .blocking(move |opener| find(opener, &this, major))
+        .blocking(move |opener| find_missing_files(opener, &this, major))
         .await
 }
 
@@ -87,10 +87,10 @@ impl BackedUpSettings {
         let saved = SavedConfig::read(opener, snapshot)?
             .map(|saved| saved.contents)
             .unwrap_or_default();
-        let auto = snapshot.read_small(opener, format!("{DATA}/{AUTO}").as_bytes(), PG_SETTINGS_MAX)?;
-        let main = saved.get(MAIN).cloned().unwrap_or_else(|| {
+        let auto = snapshot.read_small(opener, format!("{DATA}/{AUTO_CONF}").as_bytes(), PG_SETTINGS_MAX)?;
+        let main = saved.get(MAIN_CONF).cloned().unwrap_or_else(|| {
             let files = SnapshotFiles(snapshot, RefCell::new(&mut *opener));
-            FlatConfig::read(&Path::new(DATA).join(MAIN), ConfigSyntax::Settings, &files).text
+            FlatConfig::read(&Path::new(DATA).join(MAIN_CONF), ConfigSyntax::Settings, &files).text
         });
         let parse = |text: &[u8]| {
             SettingsFile::parse(text).map_err(|source| PostgresError::File {
@@ -110,14 +110,14 @@ impl BackedUpSettings {
     }
 }
 
-fn find(opener: &mut BlobOpener, snapshot: &Snapshot, major: u32) -> Result<Vec<MissingFile>> {
+fn find_missing_files(opener: &mut BlobOpener, snapshot: &Snapshot, major: u32) -> Result<Vec<MissingFile>> {
     let settings = BackedUpSettings::read(opener, snapshot)?;
     let value = |name: &str| settings.value(name);
     let owner = owner::of(snapshot, RestoreOptions::default().owners)?.0.run_as();
 
     let mut missing = Vec::new();
     let uses_tls = value("ssl").is_some_and(|text| is_on(&text));
-    for (setting, name, syntax) in FILES {
+    for (setting, name, syntax) in FILE_SETTINGS {
         if !uses_tls || syntax.is_some() || settings.saved.iter().any(|saved| saved == name) {
             continue;
         }

@@ -29,20 +29,20 @@ pub(super) fn refuse(dir: BorrowedFd<'_>, path: &Path, relocated: &[u32]) -> Res
         .map(|oid| format!("pg_tblspc/{oid}"));
     let options = files::read(dir, b"postmaster.opts", OPTIONS_MAX)?.unwrap_or_default();
     let options = String::from_utf8_lossy(&options);
-    let origin = started_in(&options)
-        .filter(|origin| !is_same(dir, origin) && origin.join("global/pg_control").exists());
+    let origin = recorded_data_dir(&options)
+        .filter(|origin| !is_same_dir(dir, origin) && origin.join("global/pg_control").exists());
     for name in tablespaces.chain([directory::NAME.to_owned()]) {
-        let Ok(target) = directory::follow(dir, &name) else {
+        let Ok(target) = directory::open_following_links(dir, &name) else {
             continue;
         };
-        let user = if let Some(origin) = origin.filter(|origin| is_same(target.as_fd(), &origin.join(&name)))
-        {
-            format!("the cluster in {origin:?}, of which this directory is a copy")
-        } else if let Some(pid) = server_using(target.as_fd(), &name, None) {
-            format!("a server running in another directory (process {pid})")
-        } else {
-            continue;
-        };
+        let user =
+            if let Some(origin) = origin.filter(|origin| is_same_dir(target.as_fd(), &origin.join(&name))) {
+                format!("the cluster in {origin:?}, of which this directory is a copy")
+            } else if let Some(pid) = server_using(target.as_fd(), &name, None) {
+                format!("a server running in another directory (process {pid})")
+            } else {
+                continue;
+            };
         let link = path.join(name).display().to_string();
         return Err(PostgresError::LinkInUse { link, user }.into());
     }
@@ -50,12 +50,12 @@ pub(super) fn refuse(dir: BorrowedFd<'_>, path: &Path, relocated: &[u32]) -> Res
 }
 
 /// The data directory in the command line that a server recorded at its last start.
-fn started_in(options: &str) -> Option<&Path> {
+fn recorded_data_dir(options: &str) -> Option<&Path> {
     let (_, rest) = options.split_once(r#" "-D" ""#)?;
     Some(Path::new(rest.split_once('"')?.0)).filter(|path| path.is_absolute())
 }
 
-fn is_same(dir: BorrowedFd<'_>, path: &Path) -> bool {
+fn is_same_dir(dir: BorrowedFd<'_>, path: &Path) -> bool {
     let identity = |stat: Stat| (stat.st_dev, stat.st_ino);
     matches!((fs::fstat(dir), fs::stat(path)), (Ok(one), Ok(other)) if identity(one) == identity(other))
 }
@@ -82,7 +82,7 @@ mod tests {
                 symlink(&disk, data.join(link)).unwrap();
             }
             let is_accepted = |path: &Path, relocated: &[u32]| {
-                let dir = target_dir::look(path, None).unwrap().unwrap();
+                let dir = target_dir::open_existing(path, None).unwrap().unwrap();
                 refuse(dir.as_fd(), path, relocated).is_ok()
             };
             assert!(is_accepted(&origin, &[]) && !is_accepted(&copy, &[]), "{link}");

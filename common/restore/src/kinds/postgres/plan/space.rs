@@ -6,7 +6,7 @@
 
 use crate::{
     Result,
-    error::postgres::{PostgresError, space_shortfall::Lack},
+    error::postgres::{PostgresError, space_shortfall::SpaceShortfall},
     kinds::postgres::files::failed,
 };
 use rustix::{
@@ -39,29 +39,29 @@ pub(crate) enum Replaced {
 
 /// The space that the restore needs in one directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Share {
+pub(super) struct SpaceDemand {
     /// The directory.
     pub(super) dir: PathBuf,
     /// The device ID of its file system.
     pub(super) device: u64,
     /// The number of bytes that are restored.
-    pub(super) comes: u64,
+    pub(super) restored_bytes: u64,
     /// The size of the existing files that they replace.
-    pub(super) replaces: u64,
+    pub(super) replaced_bytes: u64,
 }
 
 /// The file systems that lack space. The demands on one file system are added up.
-pub(super) fn lacks(demands: &[Share], free: impl Fn(u64) -> u64) -> Vec<Lack> {
-    let mut by_device: Vec<(u64, Lack)> = Vec::new();
+pub(super) fn find_shortfalls(demands: &[SpaceDemand], free: impl Fn(u64) -> u64) -> Vec<SpaceShortfall> {
+    let mut by_device: Vec<(u64, SpaceShortfall)> = Vec::new();
     for entry in demands {
-        let needs = entry.comes.saturating_sub(entry.replaces);
+        let needs = entry.restored_bytes.saturating_sub(entry.replaced_bytes);
         match by_device.iter_mut().find(|(device, _)| *device == entry.device) {
             Some((_, shortfall)) => {
                 shortfall.needs = shortfall.needs.saturating_add(needs);
                 shortfall.dirs.push(entry.dir.clone());
             }
             None => {
-                let shortfall = Lack {
+                let shortfall = SpaceShortfall {
                     dirs: vec![entry.dir.clone()],
                     needs,
                     free: free(entry.device),
@@ -81,7 +81,7 @@ pub(super) fn lacks(demands: &[Share], free: impl Fn(u64) -> u64) -> Vec<Lack> {
 pub(crate) fn check(sizes: Vec<(PathBuf, u64)>, replaced: Replaced) -> Result<()> {
     let (mut demands, mut free) = (Vec::new(), Vec::new());
     for (dir, restored_bytes) in sizes {
-        let existing = existing(&dir);
+        let existing = nearest_existing(&dir);
         let path = existing.as_os_str().as_bytes();
         let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let handle = fs::open(existing, flags, Mode::empty()).map_err(failed("open", path))?;
@@ -91,15 +91,15 @@ pub(crate) fn check(sizes: Vec<(PathBuf, u64)>, replaced: Replaced) -> Result<()
         free.push((device, stats.f_bavail.saturating_mul(stats.f_frsize)));
         let is_kept = replaced == Replaced::Files && dir.ends_with("pg_wal");
         let replaced_bytes = if replaced != Replaced::Nothing && existing == dir && !is_kept {
-            taken(&handle, device, DEPTH_MAX, replaced).map_err(failed("scan", path))?
+            disk_usage(&handle, device, DEPTH_MAX, replaced).map_err(failed("scan", path))?
         } else {
             0
         };
-        demands.push(Share {
+        demands.push(SpaceDemand {
             dir,
             device,
-            comes: restored_bytes,
-            replaces: replaced_bytes,
+            restored_bytes,
+            replaced_bytes,
         });
     }
     let free_of = |device| {
@@ -107,7 +107,7 @@ pub(crate) fn check(sizes: Vec<(PathBuf, u64)>, replaced: Replaced) -> Result<()
             .find(|(of, _)| *of == device)
             .map_or(0, |(_, free)| *free)
     };
-    let shortfalls = lacks(&demands, free_of);
+    let shortfalls = find_shortfalls(&demands, free_of);
     if shortfalls.is_empty() {
         return Ok(());
     }
@@ -115,13 +115,13 @@ pub(crate) fn check(sizes: Vec<(PathBuf, u64)>, replaced: Replaced) -> Result<()
 }
 
 /// The directory, or its nearest existing ancestor.
-fn existing(dir: &Path) -> &Path {
+fn nearest_existing(dir: &Path) -> &Path {
     let mut ancestors = dir.ancestors();
     ancestors.find(|path| path.is_dir()).unwrap_or(Path::new("/"))
 }
 
 /// The disk usage of the files below a directory, excluding WAL that is kept and other file systems.
-fn taken(dir: &OwnedFd, device: u64, depth: usize, replaced: Replaced) -> rustix::io::Result<u64> {
+fn disk_usage(dir: &OwnedFd, device: u64, depth: usize, replaced: Replaced) -> rustix::io::Result<u64> {
     let mut sum = 0_u64;
     for entry in fs::Dir::read_from(dir)? {
         let entry = entry?;
@@ -145,7 +145,7 @@ fn taken(dir: &OwnedFd, device: u64, depth: usize, replaced: Replaced) -> rustix
         } else if kind == FileType::Directory && stat.st_dev == device && depth > 0 {
             let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::NOFOLLOW | OFlags::CLOEXEC;
             let subdir = fs::openat(dir.as_fd(), name, flags, Mode::empty())?;
-            sum = sum.saturating_add(taken(&subdir, device, depth - 1, replaced)?);
+            sum = sum.saturating_add(disk_usage(&subdir, device, depth - 1, replaced)?);
         }
     }
     Ok(sum)
@@ -154,46 +154,46 @@ fn taken(dir: &OwnedFd, device: u64, depth: usize, replaced: Replaced) -> rustix
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::error::postgres::space_shortfall::told;
+    use crate::error::postgres::space_shortfall::describe_shortfalls;
 
-    fn share(dir: &str, device: u64, restored_bytes: u64, replaced_bytes: u64) -> Share {
-        Share {
+    fn demand(dir: &str, device: u64, restored_bytes: u64, replaced_bytes: u64) -> SpaceDemand {
+        SpaceDemand {
             dir: dir.into(),
             device,
-            comes: restored_bytes,
-            replaces: replaced_bytes,
+            restored_bytes,
+            replaced_bytes,
         }
     }
 
     #[test]
-    fn shares_of_one_file_system_add_up() {
+    fn demands_on_one_file_system_add_up() {
         let demands = [
-            share("/a", 1, 60, 0),
-            share("/b", 2, 60, 0),
-            share("/c", 1, 41, 0),
+            demand("/a", 1, 60, 0),
+            demand("/b", 2, 60, 0),
+            demand("/c", 1, 41, 0),
         ];
-        assert!(lacks(&demands, |_| 101).is_empty());
-        let shortfall = Lack {
+        assert!(find_shortfalls(&demands, |_| 101).is_empty());
+        let shortfall = SpaceShortfall {
             dirs: vec!["/a".into(), "/c".into()],
             needs: 101,
             free: 100,
         };
-        assert_eq!(lacks(&demands, |_| 100), [shortfall]);
-        assert_eq!(lacks(&demands, |_| 0).len(), 2);
-        assert!(told(&lacks(&demands, |_| 0)).contains("/a and /c"));
+        assert_eq!(find_shortfalls(&demands, |_| 100), [shortfall]);
+        assert_eq!(find_shortfalls(&demands, |_| 0).len(), 2);
+        assert!(describe_shortfalls(&find_shortfalls(&demands, |_| 0)).contains("/a and /c"));
     }
 
     #[test]
-    fn what_is_replaced_makes_room_where_it_is() {
-        assert!(lacks(&[share("/a", 1, 100, 95)], |_| 5).is_empty());
-        assert_eq!(lacks(&[share("/a", 1, 101, 95)], |_| 5)[0].needs, 6);
+    fn replaced_files_count_only_for_their_own_directory() {
+        assert!(find_shortfalls(&[demand("/a", 1, 100, 95)], |_| 5).is_empty());
+        assert_eq!(find_shortfalls(&[demand("/a", 1, 101, 95)], |_| 5)[0].needs, 6);
         // Space that one directory releases may be needed by another before it is free.
-        let demands = [share("/a", 1, 0, 50), share("/b", 1, 10, 0)];
-        assert_eq!(lacks(&demands, |_| 5)[0].needs, 10);
+        let demands = [demand("/a", 1, 0, 50), demand("/b", 1, 10, 0)];
+        assert_eq!(find_shortfalls(&demands, |_| 5)[0].needs, 10);
     }
 
     #[test]
-    fn what_lies_there_is_counted_without_the_wal() {
+    fn disk_usage_excludes_wal_that_is_kept() {
         let dir = tempfile::tempdir().unwrap();
         for (name, len) in [
             ("base/1/2", 100_000),
@@ -206,12 +206,12 @@ mod tests {
         }
         let handle = fs::open(dir.path(), OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()).unwrap();
         let device = fs::fstat(&handle).unwrap().st_dev;
-        let without = taken(&handle, device, DEPTH_MAX, Replaced::Files).unwrap();
+        let without = disk_usage(&handle, device, DEPTH_MAX, Replaced::Files).unwrap();
         assert!((100_000..1 << 20).contains(&without), "{without}");
         // WAL that an interrupted restore wrote is replaced; WAL that it moved aside is kept.
-        let with = taken(&handle, device, DEPTH_MAX, Replaced::FilesAndWal).unwrap();
+        let with = disk_usage(&handle, device, DEPTH_MAX, Replaced::FilesAndWal).unwrap();
         assert!((1 << 20..2 << 20).contains(&with), "{with}");
-        assert_eq!(existing(&dir.path().join("no/such")), dir.path());
+        assert_eq!(nearest_existing(&dir.path().join("no/such")), dir.path());
         assert!(check(vec![(dir.path().join("new"), 1)], Replaced::Nothing).is_ok());
         assert!(check(vec![(dir.path().join("new"), u64::MAX)], Replaced::Nothing).is_err());
     }

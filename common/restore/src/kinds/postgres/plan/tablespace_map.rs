@@ -10,7 +10,7 @@ use std::os::unix::ffi::OsStrExt as _;
 /// # Errors
 /// `Invalid` if a moved tablespace is not in the map, because replay would still create it at its original location.
 /// `Corrupt` for a malformed map.
-pub(crate) fn moved(
+pub(crate) fn relocate(
     map: Option<&[u8]>,
     tablespaces: &[TablespaceTarget],
 ) -> Result<Option<Vec<u8>>, PostgresError> {
@@ -59,14 +59,14 @@ mod tests {
     }
 
     #[test]
-    fn only_moved_tablespaces_change_their_line() {
+    fn only_lines_of_moved_tablespaces_change() {
         let map = b"16384 /srv/a\n16385 /srv/b\\\n16386 c\n16386 /srv/d\n".as_slice();
         let all = [
             target(16384, "/new/a", true),
             target(16385, "/srv/b\n16386 c", false),
             target(16386, "/new d", true),
         ];
-        let moved_map = moved(Some(map), &all).unwrap().unwrap();
+        let moved_map = relocate(Some(map), &all).unwrap().unwrap();
         assert_eq!(
             moved_map.escape_ascii().to_string(),
             "16384 /new/a\\n16385 /srv/b\\\\\\n16386 c\\n16386 /new d\\n"
@@ -75,9 +75,9 @@ mod tests {
             moved: false,
             ..target
         });
-        assert_eq!(moved(Some(map), &none).unwrap().unwrap(), map);
-        assert_eq!(moved(None, &none).unwrap(), None);
+        assert_eq!(relocate(Some(map), &none).unwrap().unwrap(), map);
+        assert_eq!(relocate(None, &none).unwrap(), None);
         let unknown = [target(16387, "/new", true)];
-        assert!(moved(Some(map), &unknown).is_err() && moved(None, &unknown).is_err());
+        assert!(relocate(Some(map), &unknown).is_err() && relocate(None, &unknown).is_err());
     }
 }

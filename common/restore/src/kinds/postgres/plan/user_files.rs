@@ -24,18 +24,18 @@ use std::{
 };
 
 /// Name prefix of the directories that receive the moved files.
-const ASIDE: &str = "files.before-restore-";
+const ASIDE_PREFIX: &str = "files.before-restore-";
 /// Directories below this depth are moved as a whole.
 const DEPTH_MAX: usize = 8;
 /// Maximum number of files that the note for the operator lists.
-const NAMED_MAX: usize = 10;
+const LISTED_MAX: usize = 10;
 /// The top-level entries that PostgreSQL itself manages; see "Database File Layout" in its documentation.
-const SERVERS: &str = "PG_VERSION backup_label backup_label.old backup_manifest base current_logfiles global pg_commit_ts \
+const SERVER_ENTRIES: &str = "PG_VERSION backup_label backup_label.old backup_manifest base current_logfiles global pg_commit_ts \
     pg_dynshmem pg_logical pg_multixact pg_notify pg_replslot pg_serial pg_snapshots pg_stat pg_stat_tmp pg_subtrans pg_tblspc \
     pg_twophase pg_wal pg_xact postmaster.opts postmaster.pid recovery.signal standby.signal tablespace_map tablespace_map.old";
 
-fn is_servers(name: &[u8]) -> bool {
-    name.starts_with(b".holdfast-") || SERVERS.split(' ').any(|known| known.as_bytes() == name)
+fn is_server_entry(name: &[u8]) -> bool {
+    name.starts_with(b".holdfast-") || SERVER_ENTRIES.split(' ').any(|known| known.as_bytes() == name)
 }
 
 /// The top-level names that a restore leaves untouched: directories that restores moved aside, `lost+found`, and user
@@ -43,11 +43,11 @@ fn is_servers(name: &[u8]) -> bool {
 pub(crate) fn kept_names(dir: BorrowedFd<'_>) -> Result<Vec<Vec<u8>>> {
     let all = files::list(dir).map_err(failed("list", b"the data directory"))?;
     let is_kept = |name: &Vec<u8>| {
-        [ASIDE, directory::ASIDE]
+        [ASIDE_PREFIX, directory::ASIDE_PREFIX]
             .iter()
             .any(|prefix| name.starts_with(prefix.as_bytes()))
             || name == files::LOST_AND_FOUND
-            || (!is_servers(name) && is_mount(dir, name))
+            || (!is_server_entry(name) && is_mount(dir, name))
     };
     Ok(all.into_iter().map(|(name, _)| name).filter(is_kept).collect())
 }
@@ -63,20 +63,20 @@ pub(crate) fn set_aside(
     let numbers = kept.iter().filter_map(|name| {
         std::str::from_utf8(name)
             .ok()?
-            .strip_prefix(ASIDE)?
+            .strip_prefix(ASIDE_PREFIX)?
             .parse::<u32>()
             .ok()
     });
-    let name = format!("{ASIDE}{}", numbers.max().unwrap_or(0).saturating_add(1));
+    let name = format!("{ASIDE_PREFIX}{}", numbers.max().unwrap_or(0).saturating_add(1));
     let mut mover = Mover {
         opener,
         snapshot,
         owner,
         kept,
     };
-    let mut moved = mover.dir(data, DATA.as_bytes(), (data, name.as_bytes()), 0)?;
-    if moved.len() > NAMED_MAX {
-        let more = moved.split_off(NAMED_MAX).len();
+    let mut moved = mover.move_changed(data, DATA.as_bytes(), (data, name.as_bytes()), 0)?;
+    if moved.len() > LISTED_MAX {
+        let more = moved.split_off(LISTED_MAX).len();
         moved.push(format!("and {more} more"));
     }
     Ok((!moved.is_empty()).then(|| Note {
@@ -99,7 +99,7 @@ struct Mover<'m> {
 impl Mover<'_> {
     /// Moves the entries that differ from the snapshot's `tree` into a new directory. Returns the names of the entries
     /// that were moved, completely or in part.
-    fn dir(
+    fn move_changed(
         &mut self,
         from: BorrowedFd<'_>,
         tree: &[u8],
@@ -109,7 +109,7 @@ impl Mover<'_> {
         let saved = self.snapshot.list_blocking(self.opener, tree)?;
         let mut names = files::list(from).map_err(failed("list", tree))?;
         names.retain(|(name, _)| {
-            !is_mount(from, name) && (depth > 0 || !(is_servers(name) || self.kept.contains(name)))
+            !is_mount(from, name) && (depth > 0 || !(is_server_entry(name) || self.kept.contains(name)))
         });
         names.sort();
         let to = make_dir(parent, aside)?;
@@ -121,7 +121,7 @@ impl Mover<'_> {
                 depth < DEPTH_MAX && entry.is_some_and(|entry| matches!(entry.kind, EntryKind::Dir { .. }));
             if is_dir && let Ok(subdir) = open_dir(from, &name) {
                 if self
-                    .dir(
+                    .move_changed(
                         subdir.as_fd(),
                         &join_path(tree, &name),
                         (to.as_fd(), &name),
@@ -142,7 +142,7 @@ impl Mover<'_> {
         let finished = if moved.is_empty() {
             fs::unlinkat(parent, aside, AtFlags::REMOVEDIR)
         } else {
-            let result = self.owner.give(to.as_fd(), self.owner.dir_mode());
+            let result = self.owner.apply_to(to.as_fd(), self.owner.dir_mode());
             result.and_then(|()| [to.as_fd(), parent, from].into_iter().try_for_each(fs::fsync))
         };
         finished.map_err(failed("finish", aside))?;

@@ -12,18 +12,18 @@ use std::{
 };
 
 /// How long to wait for a stopped server's processes to exit. Most sessions notice at once; busy ones do not.
-const PATIENCE: Duration = Duration::from_secs(5);
-const PAUSE: Duration = Duration::from_millis(50);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Whether the process is running. A zombie still has its PID, but does not count.
 pub(crate) fn is_running(pid: Pid) -> bool {
-    test_kill_process(pid) != Err(Errno::SRCH) && !has_ended(pid)
+    test_kill_process(pid) != Err(Errno::SRCH) && !is_zombie(pid)
 }
 
 /// Whether sessions of a dead server are still attached to the shared memory named in `pid_file`. They may still write,
 /// and PostgreSQL also refuses to start while they exist.
 pub(crate) fn has_sessions(pid_file: &str) -> bool {
-    let Some(memory) = memory_in(pid_file) else {
+    let Some(memory) = shared_memory_id(pid_file) else {
         return false;
     };
     let started = Instant::now();
@@ -33,10 +33,10 @@ pub(crate) fn has_sessions(pid_file: &str) -> bool {
         if !is_attached(&table, memory) {
             return false;
         }
-        if started.elapsed() >= PATIENCE {
+        if started.elapsed() >= EXIT_TIMEOUT {
             return true;
         }
-        thread::park_timeout(PAUSE);
+        thread::park_timeout(POLL_INTERVAL);
     }
 }
 
@@ -62,10 +62,10 @@ pub(crate) fn server_using(dir: BorrowedFd<'_>, path: &str, container_pid: Optio
             .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
             .find(is_match)?;
         // The last processes of a server that was just stopped need a moment to exit.
-        if started.elapsed() >= PATIENCE {
+        if started.elapsed() >= EXIT_TIMEOUT {
             return Some(pid);
         }
-        thread::park_timeout(PAUSE);
+        thread::park_timeout(POLL_INTERVAL);
     }
 }
 
@@ -76,7 +76,7 @@ fn inner_pid(status: &str) -> Option<i32> {
 }
 
 /// The key and ID of the shared memory segment, from the seventh line of `postmaster.pid`.
-fn memory_in(pid_file: &str) -> Option<(i32, i32)> {
+fn shared_memory_id(pid_file: &str) -> Option<(i32, i32)> {
     let mut numbers = pid_file.lines().nth(6)?.split_whitespace();
     // The key is written as an unsigned number, and may not fit an `i32`.
     let mut next = || Some(numbers.next()?.parse::<u64>().ok()? as i32);
@@ -96,15 +96,15 @@ fn is_attached(table: &str, (key, id): (i32, i32)) -> bool {
     })
 }
 
-fn has_ended(pid: Pid) -> bool {
+fn is_zombie(pid: Pid) -> bool {
     // If other users' processes are hidden, the process is assumed to be alive.
     let stat = fs::read(format!("/proc/{}/stat", pid.as_raw_nonzero())).unwrap_or_default();
-    matches!(state_in(&stat), Some(b'Z' | b'X'))
+    matches!(parse_state(&stat), Some(b'Z' | b'X'))
 }
 
 /// The state field of a `/proc/PID/stat` file. It follows the program name, which is in parentheses and may itself
 /// contain them.
-fn state_in(stat: &[u8]) -> Option<u8> {
+fn parse_state(stat: &[u8]) -> Option<u8> {
     let name_end = stat.iter().rposition(|byte| *byte == b')')?;
     stat.get(name_end + 2).copied()
 }
@@ -115,24 +115,24 @@ mod tests {
     use std::process::{Command, Stdio};
 
     #[test]
-    fn the_state_is_found_behind_any_name() {
-        assert_eq!(state_in(b"5 (a) Z) S 1 5"), Some(b'S'));
-        assert_eq!(state_in(b"5 (postgres) Z 1 5"), Some(b'Z'));
-        assert_eq!(state_in(b""), None);
-        assert_eq!(state_in(b"5 (x)"), None);
+    fn state_is_parsed_after_any_program_name() {
+        assert_eq!(parse_state(b"5 (a) Z) S 1 5"), Some(b'S'));
+        assert_eq!(parse_state(b"5 (postgres) Z 1 5"), Some(b'Z'));
+        assert_eq!(parse_state(b""), None);
+        assert_eq!(parse_state(b"5 (x)"), None);
     }
 
     #[test]
-    fn a_process_in_a_container_has_two_numbers() {
+    fn process_in_a_container_has_two_pids() {
         assert_eq!(inner_pid("Pid:\t900\nNSpid:\t900\t7\n"), Some(7));
         assert_eq!(inner_pid("Pid:\t900\nNSpid:\t900\n"), None);
     }
 
     #[test]
-    fn memory_is_known_by_key_and_number() {
+    fn shared_memory_is_matched_by_key_and_id() {
         let file = "7\n/data\n1797000000\n5432\n/run\n\n 4294967290         3\nready   \n";
-        assert_eq!(memory_in(file), Some((-6, 3)));
-        assert_eq!(memory_in("7\n/data\n"), None);
+        assert_eq!(shared_memory_id(file), Some((-6, 3)));
+        assert_eq!(shared_memory_id("7\n/data\n"), None);
         let all = "       key      shmid perms                  size  cpid  lpid nattch   uid\n\
                    \u{20}       -6          3   600                    56  11    12      2  106\n\
                    \u{20}        5          4   600                    56  11    12      0  106\n";
@@ -143,7 +143,7 @@ mod tests {
     }
 
     #[test]
-    fn a_process_that_nobody_waited_for_does_not_run() {
+    fn zombie_is_not_running() {
         let mut child = Command::new("cat").stdin(Stdio::piped()).spawn().unwrap();
         let pid = Pid::from_child(&child);
         assert!(is_running(pid));

@@ -38,7 +38,7 @@ impl RunAs {
     #[must_use]
     pub fn command(self, program: &Path, network: Network) -> Command {
         let is_root = rustix::process::geteuid().is_root();
-        let groups: Vec<String> = self.further_groups().iter().map(u32::to_string).collect();
+        let groups: Vec<String> = self.supplementary_groups().iter().map(u32::to_string).collect();
         let mut command = match network {
             // Debian's servers read their TLS key as members of the group ssl-cert.
             Network::Shared if is_root && !groups.is_empty() && Path::new(SETPRIV).exists() => {
@@ -100,7 +100,7 @@ impl RunAs {
     }
 
     /// The groups that list the user as a member in `/etc/group`.
-    pub(crate) fn further_groups(self) -> Vec<u32> {
+    pub(crate) fn supplementary_groups(self) -> Vec<u32> {
         let users = Accounts::read(Accounts::USERS).unwrap_or_default();
         let groups = std::fs::read(Accounts::GROUPS).unwrap_or_default();
         let groups = String::from_utf8_lossy(&groups);
@@ -153,7 +153,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn root_gives_itself_up_after_it_made_the_namespace() {
+    fn root_drops_privileges_after_creating_the_namespace() {
         let arguments = RunAs { uid: 7, gid: 8 }.unshare_arguments(true);
         let index_of = |prefix: &str| {
             arguments

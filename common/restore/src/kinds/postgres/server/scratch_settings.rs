@@ -64,10 +64,10 @@ pub fn settings(
     let two_segments = 2 * (segment.bytes() >> 20);
     set("min_wal_size", &format!("{two_segments}MB"))?;
     set("max_wal_size", &format!("{}MB", two_segments.max(WAL_MAX_MB)))?;
-    for (name, value) in FIXED {
+    for (name, value) in FIXED_SETTINGS {
         set(name, value)?;
     }
-    for (name, value, since) in SINCE {
+    for (name, value, since) in VERSIONED_SETTINGS {
         if major >= *since {
             set(name, value)?;
         }
@@ -83,7 +83,7 @@ pub fn settings(
     Ok(text)
 }
 
-const FIXED: &[(&str, &str)] = &[
+const FIXED_SETTINGS: &[(&str, &str)] = &[
     // No incoming or outgoing network connections.
     ("listen_addresses", ""),
     ("unix_socket_permissions", "0700"),
@@ -121,7 +121,7 @@ const FIXED: &[(&str, &str)] = &[
 ];
 
 /// Settings that exist only in newer versions, each with the first major version that has it.
-const SINCE: &[(&str, &str, u32)] = &[
+const VERSIONED_SETTINGS: &[(&str, &str, u32)] = &[
     // Do not stop at a tablespace inside the data directory.
     ("allow_in_place_tablespaces", "on", 15),
     // Do not run the cluster's login triggers.
@@ -156,15 +156,15 @@ mod tests {
         max_locks_per_transaction: 640,
     };
 
-    fn written(major: u32) -> SettingsFile {
+    fn settings_for(major: u32) -> SettingsFile {
         let (socket, access) = (Path::new("/s/it's"), Path::new("/s/hba"));
         let text = settings(major, SegmentSize::MAX, Some(LIMITS), socket, access).unwrap();
         SettingsFile::parse(text.as_bytes()).unwrap()
     }
 
     #[test]
-    fn the_server_is_alone_and_as_large_as_recovery_needs() {
-        let file = written(15);
+    fn server_is_isolated_and_has_the_limits_recovery_needs() {
+        let file = settings_for(15);
         for (name, value) in [
             ("listen_addresses", ""),
             ("unix_socket_directories", "/s/it's"),
@@ -190,13 +190,13 @@ mod tests {
 
     #[test]
     fn settings_of_later_versions_are_left_out() {
-        let has = |major, name: &str| written(major).get(name).is_some();
+        let has = |major, name: &str| settings_for(major).get(name).is_some();
         assert!(!has(14, "allow_in_place_tablespaces") && has(15, "allow_in_place_tablespaces"));
         assert!(!has(16, "event_triggers") && has(17, "event_triggers"));
     }
 
     #[test]
-    fn only_the_recovery_is_kept() {
+    fn only_recovery_settings_are_kept() {
         let auto =
             b"restore_command = '/bin/false'\nshared_preload_libraries = 'x'\nrecovery_target_lsn = '0/1'\n\
             log_directory = '/srv'\n";
@@ -215,7 +215,7 @@ mod tests {
     }
 
     #[test]
-    fn words_are_one_word_to_a_shell() {
+    fn shell_word_quotes_spaces_and_apostrophes() {
         assert_eq!(shell_word("/a b/it's"), r"'/a b/it'\''s'");
     }
 }

@@ -14,14 +14,14 @@ use std::{
 /// The file in the data directory that receives the server's output.
 pub(super) const LOG: &str = "holdfast-start.log";
 /// The file that lists the logging collector's current log files.
-const CURRENT: &str = "current_logfiles";
-const CURRENT_MAX: usize = 4096;
+const CURRENT_LOGFILES: &str = "current_logfiles";
+const CURRENT_LOGFILES_MAX: usize = 4096;
 /// Maximum number of bytes that are quoted from the end of a log.
-pub(super) const TAIL: u64 = 2000;
+pub(super) const QUOTED_LEN_MAX: u64 = 2000;
 /// Text in the first line that a server sends to its logging collector.
-const FIRST_WORDS: &str = "starting PostgreSQL";
+const STARTUP_MESSAGE: &str = "starting PostgreSQL";
 /// Logged when replay pauses at its target.
-const PAUSED: &str = "pausing at the end of recovery";
+const PAUSE_MESSAGE: &str = "pausing at the end of recovery";
 /// Maximum number of bytes that one search reads.
 const SEARCH_MAX: u64 = 1 << 20;
 
@@ -37,7 +37,7 @@ pub(super) struct StartLog {
 impl StartLog {
     pub(super) fn before_start(dir: &DataDir) -> Self {
         Self {
-            len: about(dir, LOG).map_or(0, |metadata| metadata.len()),
+            len: file_metadata(dir, LOG).map_or(0, |metadata| metadata.len()),
             searched: 0,
             collector_began: collector_began(dir),
         }
@@ -52,21 +52,21 @@ impl StartLog {
         let mut bytes = Vec::new();
         file.seek(SeekFrom::Start(from))
             .and_then(|_| file.take(SEARCH_MAX).read_to_end(&mut bytes))
-            .map_err(failed("read", Path::new(&dir.shown(LOG))))?;
-        let has_paused = String::from_utf8_lossy(&bytes).contains(PAUSED);
+            .map_err(failed("read", Path::new(&dir.display_path(LOG))))?;
+        let has_paused = String::from_utf8_lossy(&bytes).contains(PAUSE_MESSAGE);
         if !has_paused {
             // The message may straddle two reads.
-            self.searched = from + bytes.len().saturating_sub(PAUSED.len()) as u64;
+            self.searched = from + bytes.len().saturating_sub(PAUSE_MESSAGE.len()) as u64;
         }
         Ok(has_paused)
     }
 
     /// The end of the output since the start.
     pub(super) fn printed(&self, dir: &DataDir) -> Result<String> {
-        let new = about(dir, LOG)
+        let new = file_metadata(dir, LOG)
             .map_or(0, |metadata| metadata.len())
             .saturating_sub(self.len);
-        let bytes = dir.read_end(LOG, new.min(TAIL))?.unwrap_or_default();
+        let bytes = dir.read_end(LOG, new.min(QUOTED_LEN_MAX))?.unwrap_or_default();
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
@@ -76,28 +76,29 @@ impl StartLog {
         if collector_began(dir) == self.collector_began {
             return None;
         }
-        let current = String::from_utf8(dir.read(CURRENT, CURRENT_MAX).ok()??).ok()?;
+        let current = String::from_utf8(dir.read(CURRENT_LOGFILES, CURRENT_LOGFILES_MAX).ok()??).ok()?;
         let log = path.join(current.lines().next()?.split_once(' ')?.1);
         let mut file = OwnerView::of(dir.owner()).open(&log).ok()?;
         let len = file.metadata().ok()?.len();
-        file.seek(SeekFrom::Start(len.saturating_sub(TAIL))).ok()?;
+        file.seek(SeekFrom::Start(len.saturating_sub(QUOTED_LEN_MAX)))
+            .ok()?;
         let mut bytes = Vec::new();
-        file.take(len.min(TAIL)).read_to_end(&mut bytes).ok()?;
+        file.take(len.min(QUOTED_LEN_MAX)).read_to_end(&mut bytes).ok()?;
         let text = String::from_utf8_lossy(&bytes);
         let first = text
-            .rfind(FIRST_WORDS)
+            .rfind(STARTUP_MESSAGE)
             .and_then(|at| text[..at].rfind('\n'))
             .unwrap_or(0);
         Some((log, text[first..].to_owned()))
     }
 }
 
-fn about(dir: &DataDir, name: &str) -> Option<Metadata> {
+fn file_metadata(dir: &DataDir, name: &str) -> Option<Metadata> {
     dir.file(name).ok()??.metadata().ok()
 }
 
 fn collector_began(dir: &DataDir) -> Option<SystemTime> {
-    about(dir, CURRENT)?.modified().ok()
+    file_metadata(dir, CURRENT_LOGFILES)?.modified().ok()
 }
 
 #[cfg(test)]
@@ -114,7 +115,7 @@ mod tests {
         let log = StartLog::before_start(dir);
         write(LOG, "FATAL: old\nnew\n");
         assert_eq!(log.printed(dir).unwrap(), "new\n");
-        write(CURRENT, "stderr Mon.log\n");
+        write(CURRENT_LOGFILES, "stderr Mon.log\n");
         write("Mon.log", "FATAL: old\nLOG: starting PostgreSQL 15\nFATAL: new\n");
         assert_eq!(
             log.collected(dir, path).unwrap().1.trim(),
@@ -126,14 +127,17 @@ mod tests {
     #[test]
     fn only_a_pause_of_this_start_counts() {
         let temporary = tempfile::tempdir().unwrap();
-        let write =
-            |text: &str| std::fs::write(temporary.path().join(LOG), format!("{PAUSED}\n{text}")).unwrap();
+        let write = |text: &str| {
+            std::fs::write(temporary.path().join(LOG), format!("{PAUSE_MESSAGE}\n{text}")).unwrap()
+        };
         let dir = &DataDir::open(temporary.path()).unwrap();
         write("");
         let mut log = StartLog::before_start(dir);
         write("ready to accept read-only connections\npausing at");
         assert!(!log.has_paused(dir).unwrap());
-        write(&format!("ready to accept read-only connections\n{PAUSED}\n"));
+        write(&format!(
+            "ready to accept read-only connections\n{PAUSE_MESSAGE}\n"
+        ));
         assert!(log.has_paused(dir).unwrap());
     }
 }

@@ -9,7 +9,7 @@ use holdfast_postgres::{
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The available WAL, excluding that of a cluster that is being replaced.
-pub(super) struct Known {
+pub(super) struct AvailableWal {
     /// The complete segments.
     pub(super) segments: ArchivedSegments,
     /// The partial segments, each with the position up to which it is known to be valid.
@@ -17,12 +17,12 @@ pub(super) struct Known {
     /// The timeline histories.
     pub(super) histories: BTreeMap<TimelineId, TimelineHistory>,
     /// The entry of `partials` that comes from the backup itself.
-    own_part: Option<Segment>,
+    backup_partial: Option<Segment>,
     /// The `partials` that come from a stream.
     streamed: BTreeSet<Segment>,
 }
 
-impl Known {
+impl AvailableWal {
     /// Collects the archived WAL and the backup's own segments.
     pub(super) fn of(
         opener: &mut BlobOpener,
@@ -70,13 +70,13 @@ impl Known {
             streamed,
             segments,
             histories,
-            own_part: None,
+            backup_partial: None,
         })
     }
 
     /// The timeline setting that leads a server from the backup's timeline to the live one. It is `latest` only if no
     /// history has a higher number.
-    pub(super) fn aim_at(
+    pub(super) fn target_timeline(
         &mut self,
         live: TimelineId,
         backup_timeline: TimelineId,
@@ -107,10 +107,10 @@ impl Known {
     }
 
     /// Adds the segment in which a standby's backup ends, unless the archive has more of it.
-    pub(super) fn add_own_part(&mut self, segment: Segment, stop: Lsn) {
+    pub(super) fn add_backup_partial(&mut self, segment: Segment, stop: Lsn) {
         if self.partials.get(&segment).is_none_or(|end| *end < stop) {
             self.partials.insert(segment, stop);
-            self.own_part = Some(segment);
+            self.backup_partial = Some(segment);
             self.streamed.remove(&segment);
         }
     }
@@ -144,7 +144,7 @@ impl Known {
             let is_next = part.is_none()
                 && plan.reaches.is_some_and(|last| last.number() < segment.number())
                 && self.streamed_to(*segment).is_some();
-            if is_next || (!self.has(*segment) && part == Some(*segment) && self.own_part != part) {
+            if is_next || (!self.has(*segment) && part == Some(*segment) && self.backup_partial != part) {
                 WalFile::Partial(*segment)
             } else {
                 WalFile::Segment(*segment)

@@ -26,13 +26,13 @@ use std::{
 
 pub(crate) const NAME: &str = "pg_wal";
 /// Name prefix of the directories in which old WAL is kept.
-pub(crate) const ASIDE: &str = "pg_wal.before-restore-";
-pub(crate) const STATUS: &[u8] = b"archive_status";
+pub(crate) const ASIDE_PREFIX: &str = "pg_wal.before-restore-";
+pub(crate) const ARCHIVE_STATUS: &[u8] = b"archive_status";
 /// The subdirectories that PostgreSQL keeps in `pg_wal`.
-const SUBDIRS: [&[u8]; 2] = [STATUS, b"summaries"];
+const SUBDIRS: [&[u8]; 2] = [ARCHIVE_STATUS, b"summaries"];
 
 /// Opens a directory, following symlinks.
-pub(crate) fn follow(data: BorrowedFd<'_>, name: &str) -> rustix::io::Result<OwnedFd> {
+pub(crate) fn open_following_links(data: BorrowedFd<'_>, name: &str) -> rustix::io::Result<OwnedFd> {
     fs::openat(
         data,
         name,
@@ -49,7 +49,7 @@ pub(crate) fn is_link(data: BorrowedFd<'_>) -> bool {
 ///
 /// The cluster's owner can point a symlink anywhere. So it is kept only if its target belongs to that owner, is outside
 /// the data directory, and is an allowed restore target.
-pub(crate) fn separate(
+pub(crate) fn open_if_separate(
     data: BorrowedFd<'_>,
     owner: Owner,
     allowed: Option<&AllowedTargets>,
@@ -57,22 +57,27 @@ pub(crate) fn separate(
     if is_mount(data, NAME.as_bytes()) {
         return open_dir(data, NAME.as_bytes()).ok();
     }
-    let wal = follow(data, NAME).ok()?;
+    let wal = open_following_links(data, NAME).ok()?;
     let target = place_of(&wal).ok()?;
     let is_kept = !target.starts_with(place_of(data).ok()?)
         && fs::fstat(&wal).ok()?.st_uid == owner.run_as().uid
-        && allowed.is_none_or(|allowed| allowed.hold(&target));
+        && allowed.is_none_or(|allowed| allowed.contains_resolved(&target));
     is_kept.then_some(wal)
 }
 
 /// The directories in which earlier restores kept WAL, by number. The paths are relative to the data directory.
-pub(super) fn kept(data: BorrowedFd<'_>) -> Result<BTreeMap<u32, String>> {
+pub(super) fn aside_dirs(data: BorrowedFd<'_>) -> Result<BTreeMap<u32, String>> {
     let mut found = BTreeMap::new();
     for parent in [".", NAME] {
-        let Ok(dir) = follow(data, parent) else { continue };
+        let Ok(dir) = open_following_links(data, parent) else {
+            continue;
+        };
         for (name, _) in files::list(dir.as_fd()).map_err(failed("list", parent.as_bytes()))? {
             let name = String::from_utf8_lossy(&name);
-            if let Some(number) = name.strip_prefix(ASIDE).and_then(|number| number.parse().ok()) {
+            if let Some(number) = name
+                .strip_prefix(ASIDE_PREFIX)
+                .and_then(|number| number.parse().ok())
+            {
                 found.insert(number, format!("{parent}/{name}"));
             }
         }
@@ -86,8 +91,8 @@ pub(crate) fn set_aside(
     separate: Option<&OwnedFd>,
     owner: Owner,
 ) -> Result<Option<String>> {
-    let last = kept(data)?.into_keys().next_back().unwrap_or(0);
-    let name = format!("{ASIDE}{}", last.saturating_add(1));
+    let last = aside_dirs(data)?.into_keys().next_back().unwrap_or(0);
+    let name = format!("{ASIDE_PREFIX}{}", last.saturating_add(1));
     let Some(wal) = separate else {
         if fs::statat(data, NAME, AtFlags::SYMLINK_NOFOLLOW).is_err() {
             return Ok(None);
@@ -97,7 +102,7 @@ pub(crate) fn set_aside(
         }
         return Ok(Some(name));
     };
-    if servers_files(wal.as_fd())?.is_empty() {
+    if wal_files(wal.as_fd())?.is_empty() {
         return Ok(None);
     }
     let aside = link_all(wal.as_fd(), wal.as_fd(), name.as_bytes(), owner)?;
@@ -112,11 +117,11 @@ pub(crate) fn set_aside(
 /// Creates the directory `name` in `parent`, and durably hard-links the WAL files of `from` into it.
 fn link_all(from: BorrowedFd<'_>, parent: BorrowedFd<'_>, name: &[u8], owner: Owner) -> Result<OwnedFd> {
     let to = make_dir(parent, name)?;
-    for file in servers_files(from)? {
+    for file in wal_files(from)? {
         fs::linkat(from, &file[..], &to, &file[..], AtFlags::empty()).map_err(failed("keep aside", &file))?;
     }
     let synced = owner
-        .give(to.as_fd(), owner.dir_mode())
+        .apply_to(to.as_fd(), owner.dir_mode())
         .and_then(|()| fs::fsync(&to))
         .and_then(|()| fs::fsync(parent));
     synced.map_err(failed("sync", name))?;
@@ -130,7 +135,7 @@ pub(crate) fn clear(wal: BorrowedFd<'_>) -> Result<()> {
         .filter_map(|name| open_dir(wal, name).ok())
         .collect();
     for dir in subdirs.iter().map(OwnedFd::as_fd).chain([wal]) {
-        for name in servers_files(dir)? {
+        for name in wal_files(dir)? {
             fs::unlinkat(dir, &name[..], AtFlags::empty()).map_err(failed("remove", &name))?;
         }
     }
@@ -139,16 +144,16 @@ pub(crate) fn clear(wal: BorrowedFd<'_>) -> Result<()> {
 
 /// Gives the WAL to the cluster's owner, whoever owned it when the agent collected it. Syncs its file system if that is
 /// separate.
-pub(crate) fn hand_over(wal: BorrowedFd<'_>, owner: Owner, is_separate: bool) -> Result<()> {
-    let status = make_dir(wal, STATUS)?;
+pub(crate) fn set_owner(wal: BorrowedFd<'_>, owner: Owner, is_separate: bool) -> Result<()> {
+    let status = make_dir(wal, ARCHIVE_STATUS)?;
     for dir in [status.as_fd(), wal] {
-        for name in servers_files(dir)? {
+        for name in wal_files(dir)? {
             holdfast_fs::open_below(dir, &name, OFlags::RDONLY | OFlags::NONBLOCK, Mode::empty())
-                .and_then(|file| owner.give(file.as_fd(), owner.file_mode()))
+                .and_then(|file| owner.apply_to(file.as_fd(), owner.file_mode()))
                 .map_err(failed("set the owner of", &name))?;
         }
         owner
-            .give(dir, owner.dir_mode())
+            .apply_to(dir, owner.dir_mode())
             .map_err(failed("set the owner of", NAME.as_bytes()))?;
     }
     if is_separate {
@@ -159,7 +164,7 @@ pub(crate) fn hand_over(wal: BorrowedFd<'_>, owner: Owner, is_separate: bool) ->
 
 /// Lists the segments, history files, status files and summaries, whose names all begin with a timeline ID. Temporary
 /// files of a restore are included.
-fn servers_files(dir: BorrowedFd<'_>) -> Result<Vec<Vec<u8>>> {
+fn wal_files(dir: BorrowedFd<'_>) -> Result<Vec<Vec<u8>>> {
     let is_wal_file = |name: &[u8]| {
         name.starts_with(b".holdfast-")
             || name
@@ -175,8 +180,8 @@ fn servers_files(dir: BorrowedFd<'_>) -> Result<Vec<Vec<u8>>> {
 
 /// The system identifier in the segments in `pg_wal`, or `None` if there are none.
 pub(crate) fn system_id(data: BorrowedFd<'_>) -> Result<Option<SystemId>> {
-    let wal = follow(data, NAME).map_err(failed("open", NAME.as_bytes()))?;
-    Ok(servers_files(wal.as_fd())?.iter().find_map(|name| {
+    let wal = open_following_links(data, NAME).map_err(failed("open", NAME.as_bytes()))?;
+    Ok(wal_files(wal.as_fd())?.iter().find_map(|name| {
         WalFile::parse(std::str::from_utf8(name).ok()?, SegmentSize::MIN).ok()?;
         let mut head = [0; WAL_HEADER_LEN];
         open_file(&wal, name).ok()?.read_exact_at(&mut head, 0).ok()?;

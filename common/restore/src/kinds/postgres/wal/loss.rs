@@ -3,12 +3,12 @@
 use super::{
     source::WalSource,
     streamed,
-    wal_tablespaces::{look_through, replayed},
+    wal_tablespaces::{segments_to_replay, survey_segment},
 };
 use crate::{
     BlobOpener, Result, Snapshot,
     error::postgres::PostgresError,
-    kinds::postgres::{Manifest, Note, Plan, RecoverTo, Request, WAL, Way, files},
+    kinds::postgres::{Manifest, Note, Plan, RecoverTo, RecoveryPath, Request, WAL, files},
 };
 use holdfast_core::UnixMillis;
 use holdfast_postgres::{Lsn, RecoveryMode, RecoveryTarget, Segment, WalSurvey};
@@ -18,7 +18,11 @@ use std::{
 };
 
 /// Refuses a recovery to the latest state that would silently end at an older one.
-pub(crate) fn refuse_loss(plan: &Plan, recovery_path: &Way, to: &RecoverTo) -> Result<(), PostgresError> {
+pub(crate) fn refuse_loss(
+    plan: &Plan,
+    recovery_path: &RecoveryPath,
+    to: &RecoverTo,
+) -> Result<(), PostgresError> {
     streamed::refuse_damaged_tail(to)?;
     let wants_latest = to.recovery.target == RecoveryTarget::Latest || recovery_path.is_open_ended;
     if wants_latest && !recovery_path.diverged.is_empty() {
@@ -44,7 +48,7 @@ pub(crate) fn refuse_loss(plan: &Plan, recovery_path: &Way, to: &RecoverTo) -> R
 }
 
 /// An empty survey that covers the WAL a server replays: the backup's own, and then the recovery path.
-fn survey(manifest: &Manifest, recovery_path: Option<&Way>) -> WalSurvey {
+fn new_survey(manifest: &Manifest, recovery_path: Option<&RecoveryPath>) -> WalSurvey {
     let survey = WalSurvey::replayed_from(manifest.start_lsn);
     let Some(recovery_path) = recovery_path else {
         return survey.checking(manifest.stop_lsn.checked_sub(1));
@@ -60,7 +64,7 @@ fn survey(manifest: &Manifest, recovery_path: Option<&Way>) -> WalSurvey {
 pub(crate) fn last_commit_at(
     survey: &WalSurvey,
     manifest: &Manifest,
-    recovery_path: Option<&Way>,
+    recovery_path: Option<&RecoveryPath>,
 ) -> Option<UnixMillis> {
     let (_, last) = survey.commits()?;
     let is_before_end = match recovery_path.map(|recovery_path| &recovery_path.recovery.target) {
@@ -79,10 +83,10 @@ pub(crate) fn last_commit_at(
 }
 
 /// Surveys the segments that will go into `pg_wal`, before an existing cluster is overwritten.
-pub(crate) fn survey_ahead(
+pub(crate) fn survey_before_restore(
     opener: &mut BlobOpener,
     (snapshot, manifest): (&Snapshot, &Manifest),
-    recovery_path: Option<&Way>,
+    recovery_path: Option<&RecoveryPath>,
     wal: Option<WalSource<'_>>,
     check_cancelled: impl Fn() -> Result<()>,
 ) -> Result<WalSurvey> {
@@ -101,8 +105,8 @@ pub(crate) fn survey_ahead(
     let names = backup_segments
         .map(|segment| segment.to_string())
         .chain(later.iter().cloned());
-    let mut survey = survey(manifest, recovery_path);
-    for segment in replayed(names, size) {
+    let mut survey = new_survey(manifest, recovery_path);
+    for segment in segments_to_replay(names, size) {
         check_cancelled()?;
         survey.begin(segment);
         match wal.filter(|_| later.contains(&segment.to_string())) {
@@ -135,20 +139,20 @@ pub(crate) fn refuse_break(survey: &WalSurvey, request: &Request) -> Result<Opti
 }
 
 /// Surveys the segments in `pg_wal`.
-pub(crate) fn survey_placed(
+pub(crate) fn survey_pg_wal(
     wal: &OwnedFd,
     manifest: &Manifest,
-    recovery_path: Option<&Way>,
+    recovery_path: Option<&RecoveryPath>,
     check_cancelled: impl Fn() -> Result<()>,
 ) -> Result<WalSurvey> {
     let names = files::list(wal.as_fd()).map_err(files::failed("list", b"pg_wal"))?;
     let names = names
         .into_iter()
         .filter_map(|(name, _)| String::from_utf8(name).ok());
-    let mut survey = survey(manifest, recovery_path);
-    for segment in replayed(names, manifest.wal_segment_size) {
+    let mut survey = new_survey(manifest, recovery_path);
+    for segment in segments_to_replay(names, manifest.wal_segment_size) {
         check_cancelled()?;
-        look_through(
+        survey_segment(
             &mut survey,
             segment,
             holdfast_fs::open_file(wal, segment.to_string().as_bytes()),

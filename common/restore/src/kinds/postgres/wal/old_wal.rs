@@ -10,9 +10,9 @@
 mod classify;
 mod streamed;
 
-pub(super) use classify::Sorted;
+pub(super) use classify::ClassifiedSegments;
 
-use super::{available_wal::Known, directory, source::WalSource};
+use super::{available_wal::AvailableWal, directory, source::WalSource};
 use crate::{
     AllowedTargets, BlobOpener, RestoreError, Result,
     error::postgres::PostgresError,
@@ -20,12 +20,12 @@ use crate::{
         Backup,
         files::{self, failed, open_dir},
         marker::{Marker, Phase},
-        plan::{Begin, Plan},
+        plan::{Plan, StartMode},
     },
     read::journal::Journal,
     target_dir,
 };
-use classify::{Link, sort};
+use classify::{Link, classify};
 use holdfast_core::{UnixMillis, limits::PG_HISTORY_MAX};
 use holdfast_fs::open_below;
 use holdfast_postgres::{
@@ -45,7 +45,7 @@ use std::{
 };
 
 /// Size of the read buffer, in bytes.
-const PIECE: usize = 256 * 1024;
+const READ_BUFFER_LEN: usize = 256 * 1024;
 /// Maximum number of directories to search; each is held open. After more in-place restores than this, a newer backup
 /// is expected to exist.
 const DIRS_MAX: usize = 16;
@@ -71,7 +71,7 @@ impl OldWal {
     ///
     /// # Errors
     /// File system errors.
-    pub(crate) fn look(
+    pub(crate) fn scan(
         plan: &Plan,
         backup: &Backup,
         allowed: Option<&AllowedTargets>,
@@ -87,7 +87,7 @@ impl OldWal {
         let size = backup.manifest.wal_segment_size;
         let dirs = old_dirs(plan, allowed)?.into_iter();
         let dirs: Vec<WalDir> = dirs
-            .map(|dir| WalDir::look(dir, size, &cluster))
+            .map(|dir| WalDir::scan(dir, size, &cluster))
             .collect::<Result<_>>()?;
         Ok((!dirs.is_empty()).then_some(Self {
             dirs,
@@ -100,40 +100,42 @@ impl OldWal {
     ///
     /// # Errors
     /// If the archive or the files cannot be read.
-    pub(super) fn sort(
+    pub(super) fn classify(
         &mut self,
         opener: &mut BlobOpener,
         journal: &Journal,
-        known: &Known,
-    ) -> Result<Sorted> {
+        known: &AvailableWal,
+    ) -> Result<ClassifiedSegments> {
         let histories = known.histories.values();
         let switches: Vec<Switch> = histories.flat_map(TimelineHistory::switches).collect();
-        let mut replaced = Sorted::default();
+        let mut replaced = ClassifiedSegments::default();
         let diverged = self.drop_outdated(opener, journal, known)?;
         // Repeat until nothing is added: segments in one directory may continue those in another.
         loop {
             let count_before = self.follows.len();
             for (index, dir) in self.dirs.iter().enumerate() {
                 let follows = &self.follows;
-                let (same_history, other_history) = dir.split(known);
-                let mut sorted = sort(
+                let (same_history, other_history) = dir.split_by_history(known);
+                let mut sorted = classify(
                     &same_history,
                     &switches,
                     |segment| known.has(segment) || follows.contains_key(&segment),
-                    |link| known.has_part(link.before, link.len),
-                    |link| self.is_same(opener, journal, dir, link),
+                    |link| known.has_part(link.predecessor, link.len),
+                    |link| self.matches_counterpart(opener, journal, dir, link),
                 )?;
-                let found = sorted.follow.iter();
-                let found = found.map(|segment| Ok((*segment, self.fullest(*segment, index)?)));
+                let found = sorted.continuing.iter();
+                let found = found.map(|segment| Ok((*segment, self.dir_with_longest_copy(*segment, index)?)));
                 self.follows.extend(found.collect::<Result<Vec<_>>>()?);
                 if index == 0 {
                     sorted.diverged.extend(other_history);
-                    sorted.follow.append(&mut replaced.follow);
+                    sorted.continuing.append(&mut replaced.continuing);
                     replaced = sorted;
                 }
             }
             if self.follows.len() == count_before {
-                replaced.diverged.extend(self.refused(opener, journal));
+                replaced
+                    .diverged
+                    .extend(self.rejected_by_archive(opener, journal));
                 replaced.overwritten = diverged;
                 return Ok(replaced);
             }
@@ -143,7 +145,7 @@ impl OldWal {
     /// If the archive has different content under the name of the segment that the replaced server must archive next,
     /// returns that segment and its successors. Damage in the archive is ignored here; the recovery reports it if it
     /// needs the segment.
-    fn refused(&self, opener: &mut BlobOpener, journal: &Journal) -> Vec<Segment> {
+    fn rejected_by_archive(&self, opener: &mut BlobOpener, journal: &Journal) -> Vec<Segment> {
         let Some(dir) = self.dirs.first() else {
             return Vec::new();
         };
@@ -153,9 +155,9 @@ impl OldWal {
             .copied()
             .skip_while(|segment| !self.is_ready(*segment));
         let refused = waiting.clone().next().filter(|next| {
-            !self.is_followed(*next)
+            !self.continues_archive(*next)
                 && matches!(
-                    self.is_same(opener, journal, dir, Link::itself(*next)),
+                    self.matches_counterpart(opener, journal, dir, Link::same_name(*next)),
                     Ok(Some(false))
                 )
         });
@@ -166,12 +168,12 @@ impl OldWal {
 
     /// The index of the directory, from `first` on, that has the longest copy of a segment. A recovery that left the
     /// timeline within the segment has a copy with only zeros after that point.
-    fn fullest(&self, segment: Segment, first: usize) -> Result<usize> {
+    fn dir_with_longest_copy(&self, segment: Segment, first: usize) -> Result<usize> {
         let mut longest = first;
         for (other, dir) in self.dirs.iter().enumerate().skip(first + 1) {
             if dir.segments.contains_key(&segment) {
                 let (short, long) = (self.dirs[longest].open(segment)?, dir.open(segment)?);
-                if goes_on(&short, &long).map_err(reading(&segment.to_string()))? {
+                if is_zero_padded_prefix(&short, &long).map_err(read_error(&segment.to_string()))? {
                     longest = other;
                 }
             }
@@ -181,7 +183,7 @@ impl OldWal {
 
     /// Compares a segment in `dir` with its counterpart in the archive or in `follows`. Returns `None` if there is no
     /// counterpart to read.
-    fn is_same(
+    fn matches_counterpart(
         &self,
         opener: &mut BlobOpener,
         journal: &Journal,
@@ -189,28 +191,28 @@ impl OldWal {
         link: Link,
     ) -> Result<Option<bool>> {
         if link.is_by_record {
-            let mut survey = WalSurvey::replayed_from(link.here.start());
-            survey.begin(link.before);
+            let mut survey = WalSurvey::replayed_from(link.local.start());
+            survey.begin(link.predecessor);
             WalSource {
                 journal,
                 old_wal: Some(self),
             }
-            .write(opener, link.before, &mut survey)?;
-            survey.begin(link.here);
-            io::copy(&mut dir.open(link.here)?, &mut survey).map_err(reading(&link.here.to_string()))?;
+            .write(opener, link.predecessor, &mut survey)?;
+            survey.begin(link.local);
+            io::copy(&mut dir.open(link.local)?, &mut survey).map_err(read_error(&link.local.to_string()))?;
             return Ok(Some(survey.is_chained()));
         }
-        let mut comparer = Comparing {
-            file: dir.open(link.here)?,
-            left: link.len.map_or(u64::MAX, u64::from),
+        let mut comparer = FileComparer {
+            file: dir.open(link.local)?,
+            remaining: link.len.map_or(u64::MAX, u64::from),
             is_same: true,
         };
-        let name = link.before.to_string();
-        let partial = WalFile::Partial(link.before).to_string();
-        let found = self.follows.get(&link.before);
+        let name = link.predecessor.to_string();
+        let partial = WalFile::Partial(link.predecessor).to_string();
+        let found = self.follows.get(&link.predecessor);
         if let Some(other) = found.and_then(|index| self.dirs.get(*index)) {
-            let copied = io::copy(&mut other.open(link.before)?, &mut comparer);
-            copied.map_err(reading(&name))?;
+            let copied = io::copy(&mut other.open(link.predecessor)?, &mut comparer);
+            copied.map_err(read_error(&name))?;
         } else if journal.files().contains_key(&name) {
             journal.write(opener, &name, &mut comparer)?;
         } else if link.len.is_some() && journal.files().contains_key(&partial) {
@@ -222,7 +224,7 @@ impl OldWal {
     }
 
     /// From now on, reads the replaced cluster's WAL from the directory to which it was moved.
-    pub(crate) fn moved_to(&mut self, aside: OwnedFd) {
+    pub(crate) fn set_replaced_dir(&mut self, aside: OwnedFd) {
         if let Some(first) = self.dirs.first_mut() {
             first.dir = aside;
         }
@@ -234,7 +236,7 @@ impl OldWal {
     }
 
     /// Whether this segment continues the archive.
-    pub(super) fn is_followed(&self, segment: Segment) -> bool {
+    pub(super) fn continues_archive(&self, segment: Segment) -> bool {
         self.follows.contains_key(&segment)
     }
 
@@ -270,7 +272,7 @@ impl OldWal {
             {
                 let file = dir.open(*segment)?;
                 let written = file.metadata().and_then(|metadata| metadata.modified());
-                let written = written.map_err(reading(&segment.to_string()))?;
+                let written = written.map_err(read_error(&segment.to_string()))?;
                 let since = written.duration_since(UNIX_EPOCH).unwrap_or_default();
                 newest = newest.max(UnixMillis::try_from(since.as_millis()).ok());
             }
@@ -308,8 +310,8 @@ impl OldWal {
 }
 
 impl WalDir {
-    fn look(dir: OwnedFd, size: SegmentSize, cluster: &Cluster) -> Result<Self> {
-        let ready = ready(&dir);
+    fn scan(dir: OwnedFd, size: SegmentSize, cluster: &Cluster) -> Result<Self> {
+        let ready = ready_names(&dir);
         let (mut candidates, mut histories) = (Vec::new(), BTreeMap::new());
         for (name, is_file) in files::list(dir.as_fd()).map_err(failed("list", b"pg_wal"))? {
             let text = std::str::from_utf8(&name).ok().filter(|_| is_file);
@@ -325,7 +327,7 @@ impl WalDir {
         }
         let mut segments = BTreeMap::new();
         for segment in candidates {
-            if is_that(&dir, segment, cluster, histories.get(&segment.timeline()))? {
+            if header_matches_name(&dir, segment, cluster, histories.get(&segment.timeline()))? {
                 segments.insert(segment, ready.contains(&segment.to_string()));
             }
         }
@@ -338,7 +340,7 @@ impl WalDir {
 
     /// Splits the segments in two. The second set belongs to timelines that share an archived timeline's ID but have a
     /// different history.
-    fn split(&self, known: &Known) -> (BTreeMap<Segment, bool>, BTreeSet<Segment>) {
+    fn split_by_history(&self, known: &AvailableWal) -> (BTreeMap<Segment, bool>, BTreeSet<Segment>) {
         let is_other = |segment: &Segment| {
             let timeline = segment.timeline();
             let both = self.histories.get(&timeline).zip(known.histories.get(&timeline));
@@ -372,21 +374,24 @@ impl WalDir {
 
 /// Opens the directories that hold old WAL, newest first.
 fn old_dirs(plan: &Plan, allowed: Option<&AllowedTargets>) -> Result<Vec<OwnedFd>> {
-    if plan.begin == Begin::Fresh {
+    if plan.begin == StartMode::Fresh {
         return Ok(Vec::new());
     }
-    let Some(dir) = target_dir::look(&plan.dir, allowed)? else {
+    let Some(dir) = target_dir::open_existing(&plan.dir, allowed)? else {
         return Ok(Vec::new());
     };
-    let is_in_place = plan.begin == Begin::Replace || Marker::phase_in(dir.as_fd())? == Some(Phase::Aside);
+    let is_in_place =
+        plan.begin == StartMode::Replace || Marker::phase_in(dir.as_fd())? == Some(Phase::Aside);
     let names = files::list(dir.as_fd()).map_err(failed("list", b"the data directory"))?;
     let has_wal = names.iter().any(|(name, _)| name == b"pg_wal");
     // If this restore has already moved a directory aside, that one is the newest.
     let in_place = (is_in_place && has_wal).then(|| "pg_wal".to_owned());
-    let aside = directory::kept(dir.as_fd())?.into_values().rev();
+    let aside = directory::aside_dirs(dir.as_fd())?.into_values().rev();
     // `pg_wal` is often a symlink to another file system. Following it is safe, because only segments of this cluster
     // are read.
-    let open = |name: String| directory::follow(dir.as_fd(), &name).map_err(failed("open", name.as_bytes()));
+    let open = |name: String| {
+        directory::open_following_links(dir.as_fd(), &name).map_err(failed("open", name.as_bytes()))
+    };
     in_place
         .into_iter()
         .chain(aside)
@@ -396,7 +401,7 @@ fn old_dirs(plan: &Plan, allowed: Option<&AllowedTargets>) -> Result<Vec<OwnedFd
 }
 
 /// The names of the files that have a `.ready` status file, and so are waiting to be archived.
-fn ready(wal: &OwnedFd) -> BTreeSet<String> {
+fn ready_names(wal: &OwnedFd) -> BTreeSet<String> {
     let Ok(status) = open_dir(wal, b"archive_status") else {
         return BTreeSet::new();
     };
@@ -420,7 +425,7 @@ fn open(wal: &OwnedFd, name: &str) -> Result<File> {
 }
 
 /// Returns a function that wraps an error from reading the file `name`.
-fn reading(name: &str) -> impl Fn(io::Error) -> RestoreError {
+fn read_error(name: &str) -> impl Fn(io::Error) -> RestoreError {
     move |source| RestoreError::Io {
         doing: "read",
         what: name.to_owned(),
@@ -430,7 +435,7 @@ fn reading(name: &str) -> impl Fn(io::Error) -> RestoreError {
 
 /// Whether a file's header matches its segment name. A recycled segment does not match. After a promotion, it may even
 /// be an old timeline's segment with the same position.
-fn is_that(
+fn header_matches_name(
     wal: &OwnedFd,
     segment: Segment,
     cluster: &Cluster,
@@ -438,7 +443,7 @@ fn is_that(
 ) -> Result<bool> {
     let name = segment.to_string();
     let file = open(wal, &name)?;
-    let metadata = file.metadata().map_err(reading(&name))?;
+    let metadata = file.metadata().map_err(read_error(&name))?;
     let mut head = [0; WAL_HEADER_LEN];
     if !metadata.is_file() || file.read_exact_at(&mut head, 0).is_err() {
         return Ok(false);
@@ -451,13 +456,16 @@ fn is_that(
 }
 
 /// Whether `short` is a proper prefix of `long`, padded with zeros to the same length.
-fn goes_on(short: &File, long: &File) -> io::Result<bool> {
-    let (mut short_buffer, mut long_buffer) = (Vec::with_capacity(PIECE), Vec::with_capacity(PIECE));
+fn is_zero_padded_prefix(short: &File, long: &File) -> io::Result<bool> {
+    let (mut short_buffer, mut long_buffer) = (
+        Vec::with_capacity(READ_BUFFER_LEN),
+        Vec::with_capacity(READ_BUFFER_LEN),
+    );
     let mut differs = false;
     loop {
         for (file, buffer) in [(short, &mut short_buffer), (long, &mut long_buffer)] {
             buffer.clear();
-            file.take(PIECE as u64).read_to_end(buffer)?;
+            file.take(READ_BUFFER_LEN as u64).read_to_end(buffer)?;
         }
         if short_buffer.is_empty() || short_buffer.len() != long_buffer.len() {
             return Ok(differs && short_buffer.len() == long_buffer.len());
@@ -479,26 +487,26 @@ fn goes_on(short: &File, long: &File) -> io::Result<bool> {
 }
 
 /// A writer that compares the bytes it receives with a file.
-struct Comparing {
+struct FileComparer {
     file: File,
     /// The number of bytes that remain to be compared.
-    left: u64,
+    remaining: u64,
     is_same: bool,
 }
 
-impl Write for Comparing {
+impl Write for FileComparer {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let accepted = &bytes[..bytes.len().min(PIECE)];
+        let accepted = &bytes[..bytes.len().min(READ_BUFFER_LEN)];
         let compared = &accepted[..accepted
             .len()
-            .min(usize::try_from(self.left).unwrap_or(usize::MAX))];
+            .min(usize::try_from(self.remaining).unwrap_or(usize::MAX))];
         if self.is_same && !compared.is_empty() {
             let mut expected = Vec::with_capacity(compared.len());
             (&self.file)
                 .take(compared.len() as u64)
                 .read_to_end(&mut expected)?;
             self.is_same = expected == compared;
-            self.left -= compared.len() as u64;
+            self.remaining -= compared.len() as u64;
         }
         Ok(accepted.len())
     }
@@ -509,7 +517,7 @@ impl Write for Comparing {
 }
 
 /// Formats each run of consecutive segments, such as `A to B` or `C`.
-pub(super) fn named(segments: &BTreeSet<Segment>) -> Vec<String> {
+pub(super) fn format_runs(segments: &BTreeSet<Segment>) -> Vec<String> {
     let mut runs: Vec<(Segment, Segment)> = Vec::new();
     for segment in segments {
         match runs.last_mut() {
@@ -541,7 +549,7 @@ mod tests {
         include_bytes!("../../../../../sources/postgres/tests/golden/wal-15-000000010000000000000003.bin");
 
     #[test]
-    fn a_segment_of_the_old_timeline_under_a_new_name_is_not_that() {
+    fn recycled_segment_of_the_old_timeline_is_ignored() {
         let header = WalHeader::decode(HEAD).unwrap();
         let size = SegmentSize::new(u64::from(header.segment_len)).unwrap();
         let cluster = Cluster {
@@ -559,14 +567,16 @@ mod tests {
         for (left_at, found) in [("0/C00100", 2), ("0/800100", 1)] {
             let history = format!("1\t{left_at}\tno recovery target specified\n");
             std::fs::write(temporary.path().join("00000002.history"), history).unwrap();
-            let dir = target_dir::look(temporary.path(), None).unwrap().unwrap();
-            let scanned = WalDir::look(dir, size, &cluster).unwrap();
+            let dir = target_dir::open_existing(temporary.path(), None)
+                .unwrap()
+                .unwrap();
+            let scanned = WalDir::scan(dir, size, &cluster).unwrap();
             assert_eq!(scanned.segments.len(), found, "{left_at}");
         }
     }
 
     #[test]
-    fn a_copy_that_ends_in_zeros_is_known_by_the_other() {
+    fn zero_padded_prefix_is_detected() {
         let goes_on = |short: &[u8], long: &[u8]| {
             let file = |bytes: &[u8]| {
                 let mut file = tempfile::tempfile().unwrap();
@@ -574,29 +584,35 @@ mod tests {
                 file.seek(SeekFrom::Start(0)).unwrap();
                 file
             };
-            super::goes_on(&file(short), &file(long)).unwrap()
+            super::is_zero_padded_prefix(&file(short), &file(long)).unwrap()
         };
-        let long = vec![7; 3 * PIECE];
-        for cut in [0, 1, PIECE - 1, PIECE, 2 * PIECE + 5] {
+        let long = vec![7; 3 * READ_BUFFER_LEN];
+        for cut in [
+            0,
+            1,
+            READ_BUFFER_LEN - 1,
+            READ_BUFFER_LEN,
+            2 * READ_BUFFER_LEN + 5,
+        ] {
             let mut short = long.clone();
             short[cut..].fill(0);
             assert!(goes_on(&short, &long) && !goes_on(&long, &short), "{cut}");
-            short[3 * PIECE - 1] = 1;
+            short[3 * READ_BUFFER_LEN - 1] = 1;
             assert!(!goes_on(&short, &long), "{cut}");
         }
         assert!(!goes_on(&long, &long) && !goes_on(&[], &[]) && !goes_on(&[1], &[1, 2]));
     }
 
     #[test]
-    fn runs_are_named_by_their_ends() {
+    fn runs_are_formatted_as_ranges() {
         let set = [1, 2, 3, 9].map(segment).into();
         assert_eq!(
-            named(&set),
+            format_runs(&set),
             [
                 "000000010000000000000001 to 000000010000000000000003",
                 "000000010000000000000009"
             ]
         );
-        assert!(named(&BTreeSet::new()).is_empty());
+        assert!(format_runs(&BTreeSet::new()).is_empty());
     }
 }

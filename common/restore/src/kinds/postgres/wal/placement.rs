@@ -2,7 +2,7 @@
 
 use crate::{
     BlobOpener, RestoreError, Result,
-    kinds::postgres::{Way, files::failed},
+    kinds::postgres::{RecoveryPath, files::failed},
     read::journal::Journal,
 };
 use holdfast_fs::{open_below, open_file};
@@ -22,7 +22,7 @@ use std::{
 pub(crate) fn place(
     opener: &mut BlobOpener,
     journal: &Journal,
-    path: &Way,
+    path: &RecoveryPath,
     wal: BorrowedFd<'_>,
     mut on_written: impl FnMut(u64) -> Result<()>,
 ) -> Result<()> {
@@ -57,7 +57,7 @@ pub(crate) fn place(
 
 /// Zeroes the part of the last segment that is not on the recovery path, as a promotion does in its copy. The server
 /// would otherwise replay every readable record there.
-pub(crate) fn cut(part: LastPart, wal: BorrowedFd<'_>) -> Result<()> {
+pub(crate) fn zero_remainder(part: LastPart, wal: BorrowedFd<'_>) -> Result<()> {
     let LastPart {
         segment,
         until: Some(until),
@@ -108,7 +108,7 @@ pub(crate) fn complete_timeline(switch: Switch, size: SegmentSize, wal: Borrowed
         what: name,
         source,
     })?;
-    cut(
+    zero_remainder(
         LastPart {
             segment,
             until: Some(switch.at),

@@ -6,11 +6,11 @@
 //! during replay.
 
 use super::{
-    available_wal::Known,
-    old_wal::{self, OldWal, Sorted},
+    available_wal::AvailableWal,
+    old_wal::{self, ClassifiedSegments, OldWal},
     source::WalSource,
     streamed,
-    target::{self, End, Lookup, Needed},
+    target::{self, NeededWal, TargetLocation, TargetLookup},
     timelines,
 };
 use crate::{
@@ -21,15 +21,16 @@ use crate::{
 };
 use holdfast_core::UnixMillis;
 use holdfast_postgres::{
-    Archive, BackupRange, LastPart, Lsn, Need, Recovery, RecoveryMode, RecoveryTarget, Run, Segment, Switch,
-    TargetAction, TargetTimeline, TimelineHistory, TimelineId, WalFile, WalPlan, plan_wal,
+    Archive, BackupRange, LastPart, Lsn, NeededRange, Recovery, RecoveryMode, RecoveryTarget, Segment,
+    SegmentRun, Switch, TargetAction, TargetTimeline, TimelineHistory, TimelineId, WalFile, WalPlan,
+    plan_wal,
 };
 use std::{collections::BTreeSet, sync::atomic::AtomicBool};
 
 /// A `restore_command` that always fails, so that the server falls back to `pg_wal`.
 pub const NO_ARCHIVE: &str = "/bin/false";
 /// Maximum number of runs of missing segments that a message lists.
-const MISSING_NAMED: usize = 5;
+const LISTED_RUNS_MAX: usize = 5;
 
 /// The recovery target of a restored cluster, and the archive from which it recovers.
 #[derive(Debug, Clone)]
@@ -57,7 +58,7 @@ impl RecoverTo {
 
 /// The timeline and WAL that lead from a backup to the recovery target. All required WAL is available.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Way {
+pub struct RecoveryPath {
     /// The recovery settings for the server.
     pub recovery: Recovery,
     /// The timeline that leads to the target.
@@ -105,7 +106,7 @@ impl SegmentSet {
     /// Formats each run of consecutive segments for display.
     #[must_use]
     pub fn named(&self) -> Vec<String> {
-        old_wal::named(&self.0)
+        old_wal::format_runs(&self.0)
     }
 
     /// Whether the set is empty.
@@ -123,7 +124,7 @@ impl SegmentSet {
 ///
 /// # Errors
 /// If the target cannot be reached from this backup.
-pub async fn way(to: &RecoverTo, backup: &Backup) -> Result<Way> {
+pub async fn find_recovery_path(to: &RecoverTo, backup: &Backup) -> Result<RecoveryPath> {
     let to = to.with_streamed_segments(backup.manifest.wal_segment_size);
     let (reader, backup) = (to.journal.reader().clone(), backup.clone());
     reader
@@ -138,17 +139,17 @@ pub(crate) fn find(
     to: &RecoverTo,
     mut old_wal: Option<&mut OldWal>,
     cancel: &AtomicBool,
-) -> Result<Way> {
+) -> Result<RecoveryPath> {
     let manifest = &backup.manifest;
     let (target, timeline) = (&to.recovery.target, to.recovery.timeline);
     let journal = &to.journal;
-    let (in_backup, partial_in_backup) = own_segments(backup, target, journal);
-    let mut known = Known::of(opener, journal, manifest.wal_segment_size, &in_backup)?;
+    let (in_backup, partial_in_backup) = backup_segments(backup, target, journal);
+    let mut known = AvailableWal::of(opener, journal, manifest.wal_segment_size, &in_backup)?;
     if let Some(part) = partial_in_backup {
-        known.add_own_part(part, manifest.stop_lsn);
+        known.add_backup_partial(part, manifest.stop_lsn);
     }
     let mut histories = Vec::new();
-    let mut old_segments = Sorted::default();
+    let mut old_segments = ClassifiedSegments::default();
     if let Some(old_wal) = &mut old_wal {
         // An unarchived timeline is followed only if it is requested explicitly.
         if let TargetTimeline::Is(timeline) = timeline
@@ -158,7 +159,7 @@ pub(crate) fn find(
             known.histories.insert(timeline, lookup.clone());
             histories.push(timeline);
         }
-        old_segments = old_wal.sort(opener, journal, &known)?;
+        old_segments = old_wal.classify(opener, journal, &known)?;
         for segment in old_wal.follows() {
             known.segments.insert(segment).map_err(PostgresError::Way)?;
         }
@@ -168,7 +169,7 @@ pub(crate) fn find(
     let (timeline, mut notes) = if timeline == TargetTimeline::Latest && *target != RecoveryTarget::Immediate
     {
         let (live, notes) = timelines::choose(opener, wal, &known, backup, target)?;
-        (known.aim_at(live, manifest.timeline)?, notes)
+        (known.target_timeline(live, manifest.timeline)?, notes)
     } else {
         (timeline, Vec::new())
     };
@@ -198,20 +199,21 @@ pub(crate) fn find(
         let used = old_wal.timelines().into_iter();
         histories.extend(used.filter(|id| *id > plan.timeline && !known.histories.contains_key(id)));
     }
-    let on_path = on_way(&plan, target, &in_backup);
+    let on_path = segments_on_path(&plan, target, &in_backup);
     let all = on_path.iter().chain(&in_backup);
     let lookup = target::find(opener, to, &plan, all, wal, (manifest, cancel))?;
-    let needed = Needed::of(lookup.end, to, &plan, on_path, &in_backup);
+    let needed = NeededWal::of(lookup.end, to, &plan, on_path, &in_backup);
     let mut files = known.files(&needed.segments, &plan, journal);
     if is_shared {
         let in_backup = format!("{:08X}", manifest.timeline.get());
         files.retain(|name| !name.starts_with(&in_backup));
     }
-    let follows = |segment: &Segment| old_wal.is_some_and(|old_segments| old_segments.is_followed(*segment));
+    let follows =
+        |segment: &Segment| old_wal.is_some_and(|old_segments| old_segments.continues_archive(*segment));
     let taken_over: BTreeSet<Segment> = needed.segments.iter().copied().filter(follows).collect();
-    let missing = check(&plan, to, wal, lookup)?;
-    if let End::Nowhere(last) = lookup.end {
-        notes.push(open_end(last));
+    let missing = check_reachable(&plan, to, wal, lookup)?;
+    if let TargetLocation::NotFound(last) = lookup.end {
+        notes.push(open_end_note(last));
     }
     if to.recovery.mode == RecoveryMode::Standby && timeline != TargetTimeline::Latest {
         notes.push(Note {
@@ -220,7 +222,7 @@ pub(crate) fn find(
         });
     }
     let recovery = lookup
-        .by_position(&to.recovery, manifest.stop_lsn)
+        .as_lsn_target(&to.recovery, manifest.stop_lsn)
         .unwrap_or_else(|| to.recovery.clone());
     let until = match recovery.target {
         // A server that pauses or shuts down at its target can later be told to replay further.
@@ -238,7 +240,7 @@ pub(crate) fn find(
         .get(&plan.timeline)
         .into_iter()
         .flat_map(TimelineHistory::switches);
-    let (left_aside, cut_off) = left(
+    let (left_aside, cut_off) = unused_segments(
         (plan.timeline, needed.reaches),
         &old_segments,
         &taken_over,
@@ -246,12 +248,12 @@ pub(crate) fn find(
     );
     let mut diverged = &(&left_aside & &old_segments.diverged) | &old_segments.overwritten;
     diverged.retain(|segment| segment.timeline() >= plan.timeline);
-    Ok(Way {
+    Ok(RecoveryPath {
         recovery: Recovery {
-            timeline: told(&plan, manifest.timeline, &recovery, timeline),
+            timeline: timeline_setting(&plan, manifest.timeline, &recovery, timeline),
             ..recovery
         },
-        is_open_ended: matches!(lookup.end, End::Nowhere(_)),
+        is_open_ended: matches!(lookup.end, TargetLocation::NotFound(_)),
         until,
         needed_until: if ends_with_backup {
             manifest.stop_lsn.checked_sub(1)
@@ -280,7 +282,7 @@ pub(crate) fn find(
 }
 
 /// The note for a time target that no later transaction follows.
-fn open_end(last: Option<jiff::Timestamp>) -> Note {
+fn open_end_note(last: Option<jiff::Timestamp>) -> Note {
     Note {
         text: format!(
             "{}; the server recovers all archived WAL",
@@ -295,20 +297,24 @@ fn open_end(last: Option<jiff::Timestamp>) -> Note {
 /// Returns the `left_aside` and `cut_off` sets of a `RecoveryPath`. The first holds the replaced cluster's relevant
 /// segments that the path does not use. The second holds those that only a gap, or a timeline unknown to the archive,
 /// keeps off the path.
-fn left(
+fn unused_segments(
     (timeline, reaches): (TimelineId, Option<Segment>),
-    old: &Sorted,
+    old: &ClassifiedSegments,
     taken_over: &BTreeSet<Segment>,
     is_ready: impl Fn(Segment) -> bool,
 ) -> (BTreeSet<Segment>, BTreeSet<Segment>) {
     // Every segment of a newer timeline is beyond the path, wherever that timeline began.
     let is_beyond = |segment: &Segment| segment.timeline() >= timeline && Some(*segment) > reaches;
     let is_unused = |segment: &Segment| !taken_over.contains(segment);
-    let all = old.follow.union(&old.diverged).chain(&old.apart).copied();
+    let all = old
+        .continuing
+        .union(&old.diverged)
+        .chain(&old.disconnected)
+        .copied();
     let unused = all
         .filter(is_unused)
         .filter(|segment| is_beyond(segment) || is_ready(*segment));
-    let disconnected = old.apart.iter().copied();
+    let disconnected = old.disconnected.iter().copied();
     (
         unused.collect(),
         disconnected.filter(is_unused).filter(is_beyond).collect(),
@@ -317,7 +323,7 @@ fn left(
 
 /// Returns the complete segments that the backup contains, and the partial segment in which a standby's backup ends.
 /// The partial one is returned only if no later WAL is wanted or archived.
-fn own_segments(
+fn backup_segments(
     backup: &Backup,
     target: &RecoveryTarget,
     journal: &Journal,
@@ -350,7 +356,7 @@ impl Backup {
 /// The `recovery_target_timeline` for the server. The timeline is given by ID, so that the server follows exactly the
 /// one whose WAL was found. The backup's own timeline needs no ID. A standby keeps `latest`, to follow the timelines
 /// that its primary begins later.
-fn told(
+fn timeline_setting(
     plan: &WalPlan,
     backup_timeline: TimelineId,
     recovery: &Recovery,
@@ -368,20 +374,22 @@ fn told(
 
 /// Refuses a target that no server could reach. If WAL is missing only after the target, returns a description of the
 /// gap.
-fn check(
+fn check_reachable(
     plan: &WalPlan,
     to: &RecoverTo,
     wal: WalSource<'_>,
-    Lookup { end, last_before, .. }: Lookup,
+    TargetLookup { end, last_before, .. }: TargetLookup,
 ) -> Result<Option<String>> {
     let target = &to.recovery.target;
-    let missing = || named(&plan.missing, plan);
+    let missing = || format_missing(&plan.missing, plan);
     match end {
         // Only a server that pauses or shuts down at the target can later be told to continue into the gap.
-        End::In(_) if plan.is_whole() || to.recovery.action == TargetAction::Promote => return Ok(None),
-        End::In(_) => return Ok(Some(missing())),
-        End::Early => return Err(PostgresError::TooEarly.into()),
-        End::Nowhere(_) | End::Unknown => {}
+        TargetLocation::InSegment(_) if plan.is_whole() || to.recovery.action == TargetAction::Promote => {
+            return Ok(None);
+        }
+        TargetLocation::InSegment(_) => return Ok(Some(missing())),
+        TargetLocation::BeforeBackupEnd => return Err(PostgresError::TooEarly.into()),
+        TargetLocation::NotFound(_) | TargetLocation::Unknown => {}
     }
     let wanted = match target {
         RecoveryTarget::Time(time) => UnixMillis::try_from(time.as_millisecond()).ok(),
@@ -393,7 +401,9 @@ fn check(
     let written_at = last.map(|last| wal.written_at(last)).transpose()?.flatten();
     if !plan.is_whole() {
         return match (wanted, written_at) {
-            (Some(wanted), Some(reached)) if wanted <= reached && end == End::Unknown => Ok(Some(missing())),
+            (Some(wanted), Some(reached)) if wanted <= reached && end == TargetLocation::Unknown => {
+                Ok(Some(missing()))
+            }
             _ => Err(PostgresError::WalMissing {
                 missing: missing(),
                 reaches: plan.reaches.map(|segment| segment.to_string()),
@@ -408,21 +418,21 @@ fn check(
     }
     match end {
         // The server was idle: its last segment was closed after the target.
-        End::Nowhere(_) if wanted.is_some() && last_before.is_some() => Ok(None),
-        End::Nowhere(last) => Err(target::nowhere(target, last).into()),
+        TargetLocation::NotFound(_) if wanted.is_some() && last_before.is_some() => Ok(None),
+        TargetLocation::NotFound(last) => Err(target::not_found_error(target, last).into()),
         _ => Ok(None),
     }
 }
 
 /// Formats runs of missing segments for a message.
-fn named(missing: &[Run], plan: &WalPlan) -> String {
+fn format_missing(missing: &[SegmentRun], plan: &WalPlan) -> String {
     let size = plan
         .reaches
         .map_or(holdfast_postgres::SegmentSize::MIN, Segment::size);
     let name = |timeline, number| {
         Segment::new(timeline, number, size).map_or_else(String::new, |segment| segment.to_string())
     };
-    let runs = missing.iter().take(MISSING_NAMED).map(|run| {
+    let runs = missing.iter().take(LISTED_RUNS_MAX).map(|run| {
         if run.first == run.last {
             name(run.timeline, run.first)
         } else {
@@ -434,18 +444,18 @@ fn named(missing: &[Run], plan: &WalPlan) -> String {
         }
     });
     let mut text = runs.collect::<Vec<_>>().join(", ");
-    if missing.len() > MISSING_NAMED {
-        text.push_str(&format!(" and {} more", missing.len() - MISSING_NAMED));
+    if missing.len() > LISTED_RUNS_MAX {
+        text.push_str(&format!(" and {} more", missing.len() - LISTED_RUNS_MAX));
     }
     text
 }
 
 /// The segments on the path that the backup does not contain, whether or not they are archived.
-fn on_way(plan: &WalPlan, target: &RecoveryTarget, in_backup: &[Segment]) -> BTreeSet<Segment> {
+fn segments_on_path(plan: &WalPlan, target: &RecoveryTarget, in_backup: &[Segment]) -> BTreeSet<Segment> {
     let in_backup: BTreeSet<Segment> = in_backup.iter().copied().collect();
     let size = plan.reaches.map(Segment::size);
     let mut found = BTreeSet::new();
-    for Need { any_of, first, last } in &plan.needs {
+    for NeededRange { any_of, first, last } in &plan.needs {
         let reaches = plan.reaches.map(Segment::number);
         let mut last = last.or(reaches).unwrap_or(*first);
         if !plan.is_whole() {

@@ -16,7 +16,7 @@ pub(crate) struct WalSource<'w> {
 
 impl WalSource<'_> {
     fn local(&self, segment: Segment) -> Option<&OldWal> {
-        self.old_wal.filter(|old| old.is_followed(segment))
+        self.old_wal.filter(|old| old.continues_archive(segment))
     }
 
     fn archived(&self, segment: Segment) -> Option<String> {

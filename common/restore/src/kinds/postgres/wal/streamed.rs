@@ -1,7 +1,7 @@
 //! Accounts for streamed WAL in a `WalPlan`: how far replay can go, and which WAL is missing before the end of the
 //! stream.
 
-use super::available_wal::Known;
+use super::available_wal::AvailableWal;
 use crate::{
     Result, TailState,
     error::postgres::PostgresError,
@@ -9,7 +9,9 @@ use crate::{
     read::journal::Journal,
 };
 use holdfast_core::UnixMillis;
-use holdfast_postgres::{LastPart, Lsn, RecoveryMode, RecoveryTarget, Run, Segment, SegmentSize, WalPlan};
+use holdfast_postgres::{
+    LastPart, Lsn, RecoveryMode, RecoveryTarget, Segment, SegmentRun, SegmentSize, WalPlan,
+};
 
 impl RecoverTo {
     /// The same recovery, with the streamed segments among the journal's files.
@@ -23,7 +25,7 @@ impl RecoverTo {
 
 /// Adjusts a plan that leads to the end of the WAL. The streamed beginning of the first missing segment can still be replayed, and
 /// WAL is missing if the stream continued beyond the plan's end.
-pub(super) fn adjust(plan: &mut WalPlan, known: &Known, journal: &Journal, target: &RecoveryTarget) {
+pub(super) fn adjust(plan: &mut WalPlan, known: &AvailableWal, journal: &Journal, target: &RecoveryTarget) {
     if matches!(target, RecoveryTarget::Immediate | RecoveryTarget::Lsn(_)) {
         return;
     }
@@ -41,7 +43,7 @@ pub(super) fn adjust(plan: &mut WalPlan, known: &Known, journal: &Journal, targe
     if let (Some(reached), Some((streamed, _))) = (end(plan, known), journal.added_wal().end(plan.timeline))
         && let Some(last) = streamed.checked_sub(1).filter(|last| *last >= reached)
     {
-        plan.missing.push(Run {
+        plan.missing.push(SegmentRun {
             timeline: plan.timeline,
             first: size.number_at(reached),
             last: size.number_at(last),
@@ -51,12 +53,12 @@ pub(super) fn adjust(plan: &mut WalPlan, known: &Known, journal: &Journal, targe
 
 /// The last byte of a recovery path that ends in streamed data. The record there may be incomplete, which is not
 /// damage.
-pub(super) fn last_byte(part: Option<LastPart>, known: &Known) -> Option<Lsn> {
+pub(super) fn last_byte(part: Option<LastPart>, known: &AvailableWal) -> Option<Lsn> {
     known.streamed_to(part?.segment)?.checked_sub(1)
 }
 
 /// The time up to which a recovery to the latest state has every commit, if it reaches the end of a stream.
-pub(super) fn complete_at(plan: &WalPlan, known: &Known, to: &RecoverTo) -> Option<UnixMillis> {
+pub(super) fn complete_at(plan: &WalPlan, known: &AvailableWal, to: &RecoverTo) -> Option<UnixMillis> {
     let (streamed, at) = to.journal.added_wal().end(plan.timeline)?;
     let is_reached = to.recovery.target == RecoveryTarget::Latest && end(plan, known) == Some(streamed);
     is_reached.then_some(at)
@@ -85,7 +87,7 @@ pub(super) fn refuse_damaged_tail(to: &RecoverTo) -> Result<(), PostgresError> {
 }
 
 /// The known end of the WAL on the recovery path.
-fn end(plan: &WalPlan, known: &Known) -> Option<Lsn> {
+fn end(plan: &WalPlan, known: &AvailableWal) -> Option<Lsn> {
     match plan.part {
         Some(LastPart { segment, until: None }) if !known.has(segment) => {
             known.partials.get(&segment).copied()

@@ -18,29 +18,29 @@ use std::{
 
 /// Where the recovery target is in the WAL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum End {
+pub(super) enum TargetLocation {
     /// At the latest in the segment with this number.
-    In(u64),
+    InSegment(u64),
     /// Before the end of the backup, where a server cannot stop.
-    Early,
+    BeforeBackupEnd,
     /// Not on the recovery path. Holds the time at which the last transaction ended.
-    Nowhere(Option<jiff::Timestamp>),
+    NotFound(Option<jiff::Timestamp>),
     /// Only the server can determine it.
     Unknown,
 }
 
 /// The result of searching for the target.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Lookup {
-    pub(super) end: End,
+pub(super) struct TargetLookup {
+    pub(super) end: TargetLocation,
     /// The position of the record that satisfies the target.
     pub(super) reached: Option<Lsn>,
     /// Where the last transaction before the target ended. Zero if none has ended since the backup; `None` if unknown.
     pub(super) last_before: Option<Lsn>,
 }
 
-impl From<End> for Lookup {
-    fn from(end: End) -> Self {
+impl From<TargetLocation> for TargetLookup {
+    fn from(end: TargetLocation) -> Self {
         Self {
             end,
             reached: None,
@@ -49,10 +49,10 @@ impl From<End> for Lookup {
     }
 }
 
-impl Lookup {
+impl TargetLookup {
     /// Converts the target to an LSN in the cases where the server would otherwise replay part of the first unwanted
     /// transaction.
-    pub(super) fn by_position(&self, recovery: &Recovery, end_of_backup: Lsn) -> Option<Recovery> {
+    pub(super) fn as_lsn_target(&self, recovery: &Recovery, end_of_backup: Lsn) -> Option<Recovery> {
         let stops_before = match recovery.target {
             RecoveryTarget::Time(_) => true,
             RecoveryTarget::Xid(_) => !recovery.inclusive,
@@ -78,21 +78,21 @@ pub(super) fn find<'s>(
     candidates: impl Iterator<Item = &'s Segment>,
     wal: WalSource<'_>,
     (manifest, cancel): (&Manifest, &AtomicBool),
-) -> Result<Lookup> {
+) -> Result<TargetLookup> {
     let is_searchable = matches!(
         to.recovery.target,
         RecoveryTarget::Time(_) | RecoveryTarget::Xid(_) | RecoveryTarget::Name(_) | RecoveryTarget::Lsn(_)
     );
     // A standby continues with WAL from its primary.
     if !is_searchable || to.recovery.mode == RecoveryMode::Standby {
-        return Ok(End::Unknown.into());
+        return Ok(TargetLocation::Unknown.into());
     }
     if let RecoveryTarget::Time(time) = to.recovery.target
         && UnixMillis::try_from(time.as_millisecond()).is_ok_and(|time| time < manifest.started_at_ms)
     {
-        return Ok(End::Early.into());
+        return Ok(TargetLocation::BeforeBackupEnd.into());
     }
-    let mut searcher = Looking {
+    let mut searcher = TargetSearch {
         opener,
         to,
         wal,
@@ -111,20 +111,22 @@ pub(super) fn find<'s>(
         _ => u64::MAX,
     };
     let candidates = candidates.filter(|segment| segment.number() < first_optional || wal.has(*segment));
-    let (path, is_complete) = path(candidates, |segment| wal.has(segment));
-    let mut found = searcher.along(&path)?;
+    let (path, is_complete) = readable_suffix(candidates, |segment| wal.has(segment));
+    let mut found = searcher.search(&path)?;
     // The backup's own WAL is always replayed.
     let is_from_backup = path
         .first()
         .is_some_and(|first| first.start() <= manifest.stop_lsn);
     let is_time = matches!(to.recovery.target, RecoveryTarget::Time(_));
     let is_xid = matches!(to.recovery.target, RecoveryTarget::Xid(_)) && found.reached.is_some();
-    if (is_time || is_xid) && is_from_backup && found.end != End::Unknown {
+    if (is_time || is_xid) && is_from_backup && found.end != TargetLocation::Unknown {
         found.last_before.get_or_insert(Lsn::ZERO);
     }
     Ok(match found.end {
-        End::Nowhere(_) if part.is_some() || !(is_complete || found.last_before.is_some() && is_time) => {
-            End::Unknown.into()
+        TargetLocation::NotFound(_)
+            if part.is_some() || !(is_complete || found.last_before.is_some() && is_time) =>
+        {
+            TargetLocation::Unknown.into()
         }
         _ => found,
     })
@@ -132,7 +134,7 @@ pub(super) fn find<'s>(
 
 /// Selects the segments that a server reads, one per number, and drops everything up to the last unavailable one. Also
 /// returns whether all were available.
-fn path(
+fn readable_suffix(
     candidates: impl Iterator<Item = Segment>,
     is_available: impl Fn(Segment) -> bool,
 ) -> (Vec<Segment>, bool) {
@@ -153,7 +155,7 @@ fn path(
     (path, is_complete)
 }
 
-struct Looking<'l> {
+struct TargetSearch<'l> {
     opener: &'l mut BlobOpener,
     to: &'l RecoverTo,
     wal: WalSource<'l>,
@@ -161,16 +163,16 @@ struct Looking<'l> {
     cancel: &'l AtomicBool,
 }
 
-impl Looking<'_> {
+impl TargetSearch<'_> {
     /// Searches a path, skipping the segments that must precede the target unless they are needed for `last_before`.
-    fn along(&mut self, path: &[Segment]) -> Result<Lookup> {
+    fn search(&mut self, path: &[Segment]) -> Result<TargetLookup> {
         let size = self.manifest.wal_segment_size;
         // A segment that was archived before the target time was also written before it, as far as the clocks agree.
         let begin = match self.to.recovery.target {
             RecoveryTarget::Lsn(lsn) => {
                 let is_later = |segment: &Segment| segment.number() >= size.number_at(lsn);
                 let begin = path.iter().position(is_later).unwrap_or(path.len());
-                return self.through(&path[begin..]);
+                return self.scan_segments(&path[begin..]);
             }
             RecoveryTarget::Time(time) => {
                 let time = UnixMillis::try_from(time.as_millisecond()).unwrap_or_default();
@@ -180,16 +182,23 @@ impl Looking<'_> {
             }
             _ => 0,
         };
-        let mut found = self.through(&path[begin..])?;
+        let mut found = self.scan_segments(&path[begin..])?;
         // Search backwards for a segment in which a transaction ended before the target.
         for index in (0..begin).rev() {
-            if found.last_before.is_some() || matches!(found.end, End::Early | End::Unknown) {
+            if found.last_before.is_some()
+                || matches!(
+                    found.end,
+                    TargetLocation::BeforeBackupEnd | TargetLocation::Unknown
+                )
+            {
                 break;
             }
             // Include the next segment, in which a record may end.
-            let earlier = self.through(&path[index..path.len().min(index + 2)])?;
+            let earlier = self.scan_segments(&path[index..path.len().min(index + 2)])?;
             match (earlier.end, found.end) {
-                (End::Nowhere(_), End::In(_)) => found.last_before = earlier.last_before,
+                (TargetLocation::NotFound(_), TargetLocation::InSegment(_)) => {
+                    found.last_before = earlier.last_before
+                }
                 _ => found = earlier,
             }
         }
@@ -197,14 +206,14 @@ impl Looking<'_> {
     }
 
     /// Scans all of these segments in order, until the target is found.
-    fn through(&mut self, path: &[Segment]) -> Result<Lookup> {
+    fn scan_segments(&mut self, path: &[Segment]) -> Result<TargetLookup> {
         let recovery = &self.to.recovery;
         let Some(first) = path.first() else {
-            return Ok(End::Nowhere(None).into());
+            return Ok(TargetLocation::NotFound(None).into());
         };
         let from = self.manifest.start_lsn;
         let Some(mut scan) = TargetScan::new(&recovery.target, recovery.inclusive, from, *first) else {
-            return Ok(End::Unknown.into());
+            return Ok(TargetLocation::Unknown.into());
         };
         for segment in path {
             if self.cancel.load(Ordering::Relaxed) {
@@ -213,11 +222,11 @@ impl Looking<'_> {
             scan.begin(*segment);
             self.wal.write(self.opener, *segment, &mut scan)?;
             if let Some(at) = scan.reached() {
-                return Ok(Lookup {
+                return Ok(TargetLookup {
                     end: if at < self.manifest.stop_lsn {
-                        End::Early
+                        TargetLocation::BeforeBackupEnd
                     } else {
-                        End::In(segment.number())
+                        TargetLocation::InSegment(segment.number())
                     },
                     reached: Some(at),
                     last_before: scan.last_before().filter(|_| scan.is_sure()),
@@ -225,10 +234,10 @@ impl Looking<'_> {
             }
         }
         if !scan.is_sure() {
-            return Ok(End::Unknown.into());
+            return Ok(TargetLocation::Unknown.into());
         }
-        Ok(Lookup {
-            end: End::Nowhere(scan.newest()),
+        Ok(TargetLookup {
+            end: TargetLocation::NotFound(scan.newest()),
             reached: None,
             last_before: scan.last_before(),
         })
@@ -236,7 +245,7 @@ impl Looking<'_> {
 }
 
 /// The part of the recovery path that the server needs.
-pub(super) struct Needed {
+pub(super) struct NeededWal {
     /// The segments that the backup does not contain, whether or not they are archived.
     pub(super) segments: BTreeSet<Segment>,
     /// The last segment, if only part of it belongs to the path.
@@ -245,17 +254,17 @@ pub(super) struct Needed {
     pub(super) reaches: Option<Segment>,
 }
 
-impl Needed {
+impl NeededWal {
     /// Trims the path to the target. `in_backup` lists the segments that the backup contains.
     pub(super) fn of(
-        end: End,
+        end: TargetLocation,
         to: &RecoverTo,
         plan: &WalPlan,
         mut on_path: BTreeSet<Segment>,
         in_backup: &[Segment],
     ) -> Self {
         // A server that pauses or shuts down at the target may be given a later one, so it keeps all segments.
-        let End::In(last) = end else {
+        let TargetLocation::InSegment(last) = end else {
             return Self::all(plan, on_path);
         };
         if to.recovery.action != TargetAction::Promote {
@@ -279,7 +288,7 @@ impl Needed {
 }
 
 /// The error for a target that is not on the recovery path.
-pub(super) fn nowhere(target: &RecoveryTarget, last: Option<jiff::Timestamp>) -> PostgresError {
+pub(super) fn not_found_error(target: &RecoveryTarget, last: Option<jiff::Timestamp>) -> PostgresError {
     let what = match target {
         RecoveryTarget::Xid(xid) => format!("the end of transaction {xid}"),
         RecoveryTarget::Name(name) => format!("a restore point {name:?}"),

@@ -1,7 +1,7 @@
 //! Collects what the archive records about each timeline, so that [`live_timeline`] can choose the one that a recovery
 //! follows.
 
-use super::{available_wal::Known, source::WalSource};
+use super::{available_wal::AvailableWal, source::WalSource};
 use crate::{
     BlobOpener, RestoreError, Result,
     error::postgres::PostgresError,
@@ -27,7 +27,7 @@ pub async fn followed(to: &RecoverTo, backup: &Backup) -> Result<Option<Timeline
     let to = to.with_streamed_segments(backup.manifest.wal_segment_size);
     let (reader, backup) = (to.journal.reader().clone(), backup.clone());
     let find = move |opener: &mut BlobOpener| {
-        let mut known = Known::of(opener, &to.journal, backup.manifest.wal_segment_size, &[])?;
+        let mut known = AvailableWal::of(opener, &to.journal, backup.manifest.wal_segment_size, &[])?;
         let wal = WalSource {
             journal: &to.journal,
             old_wal: None,
@@ -47,12 +47,12 @@ pub async fn followed(to: &RecoverTo, backup: &Backup) -> Result<Option<Timeline
 pub(super) fn choose(
     opener: &mut BlobOpener,
     wal: WalSource<'_>,
-    known: &Known,
+    known: &AvailableWal,
     backup: &Backup,
     target: &RecoveryTarget,
 ) -> Result<(TimelineId, Vec<Note>)> {
     let manifest = &backup.manifest;
-    let timeline_files = traces(wal, backup);
+    let timeline_files = files_by_timeline(wal, backup);
     let timelines: Vec<KnownTimeline> = timeline_files
         .iter()
         .map(|(id, files)| KnownTimeline {
@@ -65,11 +65,11 @@ pub(super) fn choose(
             backup_at: (*id == manifest.timeline).then_some(manifest.started_at_ms),
         })
         .collect();
-    let mut commits = Probe {
+    let mut commits = CommitReader {
         opener,
         wal,
         known,
-        traces: &timeline_files,
+        timeline_files: &timeline_files,
         last_commits: BTreeMap::new(),
         failure: None,
     };
@@ -80,7 +80,7 @@ pub(super) fn choose(
             let notes = live.passed_over.iter().map(|other| Note {
                 text: format!(
                     "this recovery follows timeline {id}, so it omits the commits that only timeline {other} has{}",
-                    commits.last_commit(*other).map_or_else(String::new, |last| format!("; the last one is from {}", time(last.at)))
+                    commits.last_commit(*other).map_or_else(String::new, |last| format!("; the last one is from {}", format_time(last.at)))
                 ),
                 next: format!("to recover that timeline instead, use --timeline {other}"),
             });
@@ -89,7 +89,7 @@ pub(super) fn choose(
         Err(RivalTimelines { older, younger }) => {
             let fork = commits.fork(younger);
             Err(PostgresError::SideBySide {
-                since: time(commits.began_at(younger)),
+                since: format_time(commits.began_at(younger)),
                 older: commits.describe(older, fork),
                 younger: commits.describe(younger, fork),
             }
@@ -100,17 +100,17 @@ pub(super) fn choose(
 }
 
 /// The segments of one timeline, and when its first and last files arrived.
-struct Trace {
+struct TimelineFiles {
     segments: BTreeSet<Segment>,
     first_at: UnixMillis,
     last_at: UnixMillis,
 }
 
-fn traces(wal: WalSource<'_>, backup: &Backup) -> BTreeMap<TimelineId, Trace> {
+fn files_by_timeline(wal: WalSource<'_>, backup: &Backup) -> BTreeMap<TimelineId, TimelineFiles> {
     let manifest = &backup.manifest;
     let mut by_timeline = BTreeMap::new();
     let mut add = |timeline, segment: Option<Segment>, at: UnixMillis| {
-        let files = by_timeline.entry(timeline).or_insert(Trace {
+        let files = by_timeline.entry(timeline).or_insert(TimelineFiles {
             segments: BTreeSet::new(),
             first_at: at,
             last_at: at,
@@ -139,17 +139,17 @@ fn traces(wal: WalSource<'_>, backup: &Backup) -> BTreeMap<TimelineId, Trace> {
 }
 
 /// Reads the times of commits from the WAL.
-struct Probe<'p> {
+struct CommitReader<'p> {
     opener: &'p mut BlobOpener,
     wal: WalSource<'p>,
-    known: &'p Known,
-    traces: &'p BTreeMap<TimelineId, Trace>,
+    known: &'p AvailableWal,
+    timeline_files: &'p BTreeMap<TimelineId, TimelineFiles>,
     last_commits: BTreeMap<TimelineId, Option<Commit>>,
     /// The first read error. Once it is set, all results are invalid.
     failure: Option<RestoreError>,
 }
 
-impl Probe<'_> {
+impl CommitReader<'_> {
     /// The position at which a timeline branched from its parent.
     fn fork(&self, timeline: TimelineId) -> Lsn {
         let branch = self
@@ -170,14 +170,16 @@ impl Probe<'_> {
                 if !matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::NotFound) {
                     self.failure = Some(error);
                 }
-                return self.assumed(segment).map(|commit| (commit, commit));
+                return self
+                    .latest_possible_commit(segment)
+                    .map(|commit| (commit, commit));
             }
         }
         survey.commits()
     }
 
     /// The latest commit that a segment could contain.
-    fn assumed(&self, segment: Segment) -> Option<Commit> {
+    fn latest_possible_commit(&self, segment: Segment) -> Option<Commit> {
         Some(Commit {
             lsn: segment.end()?.checked_sub(1)?,
             at: self.wal.closed_at(segment)?,
@@ -187,7 +189,7 @@ impl Probe<'_> {
     /// Describes a timeline for a message, with the amount of its WAL after `from`.
     fn describe(&mut self, timeline: TimelineId, from: Lsn) -> String {
         let segments = self
-            .traces
+            .timeline_files
             .get(&timeline)
             .into_iter()
             .flat_map(|files| &files.segments);
@@ -196,16 +198,16 @@ impl Probe<'_> {
         match self.last_commit(timeline) {
             Some(last) => format!(
                 "timeline {timeline} ({mib} MiB of WAL, last commit at {})",
-                time(last.at)
+                format_time(last.at)
             ),
             None => format!("timeline {timeline} (no commit archived)"),
         }
     }
 }
 
-impl TimelineActivity for Probe<'_> {
+impl TimelineActivity for CommitReader<'_> {
     fn began_at(&mut self, timeline: TimelineId) -> UnixMillis {
-        let Some(files) = self.traces.get(&timeline) else {
+        let Some(files) = self.timeline_files.get(&timeline) else {
             return 0;
         };
         // A restored server archives only once archiving is enabled again, so its first commit may be earlier.
@@ -230,7 +232,7 @@ impl TimelineActivity for Probe<'_> {
         if let Some(known) = self.last_commits.get(&timeline) {
             return *known;
         }
-        let mut segments = self.traces.get(&timeline)?.segments.iter().rev();
+        let mut segments = self.timeline_files.get(&timeline)?.segments.iter().rev();
         // Include the next segment, in which a record may end.
         let found = segments
             .by_ref()
@@ -238,13 +240,13 @@ impl TimelineActivity for Probe<'_> {
             .find_map(|segment| self.commits(*segment, segment.next()));
         let last = found
             .map(|(_, last)| last)
-            .or_else(|| self.assumed(*segments.next()?));
+            .or_else(|| self.latest_possible_commit(*segments.next()?));
         self.last_commits.insert(timeline, last);
         last
     }
 }
 
-fn time(at: UnixMillis) -> String {
+fn format_time(at: UnixMillis) -> String {
     let time = i64::try_from(at)
         .ok()
         .and_then(|at| jiff::Timestamp::from_millisecond(at).ok());

@@ -28,10 +28,10 @@ use std::{
 };
 
 /// Size of the read buffer, in bytes.
-const READ: usize = 1 << 20;
+const READ_BUFFER_LEN: usize = 1 << 20;
 
 /// Selects the segments that a server would replay, in replay order. For each segment number, the newest timeline wins.
-pub(super) fn replayed(names: impl IntoIterator<Item = String>, size: SegmentSize) -> Vec<Segment> {
+pub(super) fn segments_to_replay(names: impl IntoIterator<Item = String>, size: SegmentSize) -> Vec<Segment> {
     let mut newest = BTreeMap::new();
     for segment in names
         .into_iter()
@@ -44,10 +44,10 @@ pub(super) fn replayed(names: impl IntoIterator<Item = String>, size: SegmentSiz
 }
 
 /// Feeds a segment file to `survey` until the valid WAL in it ends.
-pub(super) fn look_through(survey: &mut WalSurvey, segment: Segment, file: io::Result<File>) -> Result<()> {
+pub(super) fn survey_segment(survey: &mut WalSurvey, segment: Segment, file: io::Result<File>) -> Result<()> {
     survey.begin(segment);
     let read = file.and_then(|file| {
-        let mut file = BufReader::with_capacity(READ, file);
+        let mut file = BufReader::with_capacity(READ_BUFFER_LEN, file);
         while !survey.is_at_end() && !file.fill_buf()?.is_empty() {
             let len = survey.write(file.buffer())?;
             file.consume(len);
@@ -62,7 +62,7 @@ pub(super) fn look_through(survey: &mut WalSurvey, segment: Segment, file: io::R
 }
 
 /// The tablespaces in the survey that are outside the data directory, or whose location is unreadable.
-pub(crate) fn outside(survey: &WalSurvey) -> impl Iterator<Item = &MadeTablespace> {
+pub(crate) fn external_tablespaces(survey: &WalSurvey) -> impl Iterator<Item = &MadeTablespace> {
     survey.tablespaces().iter().filter(|tablespace| {
         tablespace
             .location
@@ -72,25 +72,25 @@ pub(crate) fn outside(survey: &WalSurvey) -> impl Iterator<Item = &MadeTablespac
 }
 
 /// The locations of tablespaces that were created after the backup began.
-pub(crate) struct YoungTablespaces<'y> {
+pub(crate) struct WalTablespaces<'y> {
     /// Each location, and whether it holds files of the cluster that is being replaced.
     locations: Vec<(PathBuf, bool)>,
     allowed: Option<&'y AllowedTargets>,
 }
 
-impl<'y> YoungTablespaces<'y> {
+impl<'y> WalTablespaces<'y> {
     /// Refuses WAL that creates a tablespace in a directory that holds unrelated files or is not an allowed target.
     pub(crate) fn check(plan: &Plan, survey: &WalSurvey, request: &'y Request) -> Result<Self> {
         let allowed = request.allowed.as_ref();
         let path_of =
             |created: &MadeTablespace| Some(PathBuf::from(OsStr::from_bytes(created.location.as_ref()?)));
-        let data = target_dir::look(&plan.dir, allowed)?;
+        let data = target_dir::open_existing(&plan.dir, allowed)?;
         // A tablespace that was dropped and recreated has a different OID at the same location.
-        let linked: Vec<PathBuf> = outside(survey)
-            .filter_map(|created| inspect::link(data.as_ref()?.as_fd(), created.oid))
+        let linked: Vec<PathBuf> = external_tablespaces(survey)
+            .filter_map(|created| inspect::tablespace_link(data.as_ref()?.as_fd(), created.oid))
             .collect();
         let mut locations = Vec::new();
-        for created in outside(survey).filter(|_| request.guards_tablespaces) {
+        for created in external_tablespaces(survey).filter(|_| request.guards_tablespaces) {
             let oid = created.oid;
             let conflict = |location: &Path| PostgresError::MakesTablespace {
                 oid,
@@ -100,7 +100,7 @@ impl<'y> YoungTablespaces<'y> {
             let location = path_of(created).filter(|location| location.is_absolute());
             let location = location.ok_or_else(|| conflict(Path::new("an unreadable location")))?;
             if let Some(allowed) = allowed {
-                confine::place(
+                confine::check_dir(
                     allowed,
                     &format!("tablespace {oid}, which is created during WAL replay,"),
                     &location,
@@ -117,8 +117,8 @@ impl<'y> YoungTablespaces<'y> {
             }
             let is_replaced = linked.contains(&location);
             let is_free = plan.tablespaces.iter().all(|target| target.dir != location)
-                && target_dir::look(&location, allowed)?
-                    .is_none_or(|dir| files::is_empty_but(dir.as_fd(), b"").unwrap_or(false));
+                && target_dir::open_existing(&location, allowed)?
+                    .is_none_or(|dir| files::is_empty_except(dir.as_fd(), b"").unwrap_or(false));
             if !is_replaced && !is_free {
                 return Err(conflict(&location).into());
             }
@@ -130,7 +130,7 @@ impl<'y> YoungTablespaces<'y> {
     /// Removes the replaced cluster's `version_dir` from each location. Replay recreates its contents.
     pub(crate) fn clear(&self, version_dir: &str) -> Result<()> {
         for (location, _) in self.locations.iter().filter(|(_, is_replaced)| *is_replaced) {
-            let dir = locked_data_dir::make(location, self.allowed)?;
+            let dir = locked_data_dir::open_or_create(location, self.allowed)?;
             // Go through the open handle, in case the path is swapped. Symlinks below it are not followed.
             match fs::remove_dir_all(format!("/proc/self/fd/{}/{version_dir}", dir.as_raw_fd())) {
                 Err(source) if source.kind() != io::ErrorKind::NotFound => {
@@ -147,11 +147,11 @@ impl<'y> YoungTablespaces<'y> {
     }
 
     /// Creates the directories, which the server expects to exist.
-    pub(crate) fn make(&self, owner: Owner) -> Result<()> {
+    pub(crate) fn create_dirs(&self, owner: Owner) -> Result<()> {
         for (location, _) in &self.locations {
-            let dir = locked_data_dir::make(location, self.allowed)?;
+            let dir = locked_data_dir::open_or_create(location, self.allowed)?;
             let result = owner
-                .give(dir.as_fd(), owner.dir_mode())
+                .apply_to(dir.as_fd(), owner.dir_mode())
                 .and_then(|()| rustix::fs::fsync(&dir));
             result.map_err(failed("set the owner of", location.as_os_str().as_bytes()))?;
         }

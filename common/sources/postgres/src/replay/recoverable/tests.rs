@@ -36,7 +36,7 @@ fn archive(arrivals: Arrivals<'_>) -> ArchiveState {
 
 /// Evaluates `archive` for a backup that contains segments 253 and 254 of timeline 1 and ended at time 10. The low part
 /// of a segment name wraps after 255.
-fn judge(archive: &ArchiveState, now: UnixMillis) -> Recoverable {
+fn evaluate(archive: &ArchiveState, now: UnixMillis) -> Recoverable {
     let backup = BaseBackup {
         first: name(1, 253),
         last: name(1, 254),
@@ -47,7 +47,7 @@ fn judge(archive: &ArchiveState, now: UnixMillis) -> Recoverable {
 }
 
 #[test]
-fn the_way_follows_the_timeline_that_is_alive_up_to_its_first_gap() {
+fn recovery_follows_the_live_timeline_to_its_first_gap() {
     let (end, gap) = (Limit::EndOfArchive, |timeline, number| {
         Limit::Gap(segment(timeline, number))
     });
@@ -67,7 +67,7 @@ fn the_way_follows_the_timeline_that_is_alive_up_to_its_first_gap() {
         ("before the backup", &[(2, 250, 5), (1, 255, 11)], 11, end, true),
     ];
     for (case, arrivals, until, limit, is_split) in cases {
-        let found = judge(&archive(arrivals), 20);
+        let found = evaluate(&archive(arrivals), 20);
         assert_eq!(
             (found.until, found.limit, found.split.is_some()),
             (until, limit, is_split),
@@ -77,7 +77,7 @@ fn the_way_follows_the_timeline_that_is_alive_up_to_its_first_gap() {
 }
 
 #[test]
-fn what_servers_report_ends_the_way() {
+fn reported_server_state_limits_recovery() {
     type Change = fn(&mut ArchiveState);
     #[rustfmt::skip]
     let cases: [(Change, UnixMillis, Limit); 9] = [
@@ -94,7 +94,7 @@ fn what_servers_report_ends_the_way() {
     for (case, (change, until, limit)) in cases.into_iter().enumerate() {
         let mut archive = archive(&[(1, 255, 11), (1, 256, 12)]);
         change(&mut archive);
-        let found = judge(&archive, 20);
+        let found = evaluate(&archive, 20);
         assert_eq!((found.until, found.limit), (until, limit), "case {case}");
     }
 }
@@ -106,16 +106,19 @@ fn a_history_shows_that_a_timeline_began_before_it_was_archived() {
     let history =
         TimelineHistory::root(TimelineId::FIRST).branch_off(fork.timeline(), Lsn(fork.start().0 + 800), "");
     archive.server.histories.push(history.unwrap());
-    assert_eq!(judge(&archive, 20).limit, Limit::Gap(fork));
+    assert_eq!(evaluate(&archive, 20).limit, Limit::Gap(fork));
 }
 
 #[test]
-fn time_shows_an_empty_archive_and_ends_a_split_that_a_backup_followed() {
-    let later = 2 * SPLIT_MS;
-    assert_eq!(judge(&archive(&[]), later).limit, Limit::NoArchive);
-    assert_eq!(judge(&archive(&[(2, 250, 5), (1, 255, 11)]), later).split, None);
+fn empty_archive_is_reported_and_old_split_expires_over_time() {
+    let later = 2 * SPLIT_REPORT_MS;
+    assert_eq!(evaluate(&archive(&[]), later).limit, Limit::NoArchive);
+    assert_eq!(
+        evaluate(&archive(&[(2, 250, 5), (1, 255, 11)]), later).split,
+        None
+    );
     assert!(
-        judge(&archive(&[(2, 255, 11), (1, 256, 13)]), later)
+        evaluate(&archive(&[(2, 255, 11), (1, 256, 13)]), later)
             .split
             .is_some()
     );
@@ -125,7 +128,7 @@ fn time_shows_an_empty_archive_and_ends_a_split_that_a_backup_followed() {
 fn a_promoted_server_whose_wal_never_arrives_is_a_gap() {
     let mut archive = archive(&[(1, 255, 11)]);
     archive.server.last_archived = Some(name(2, 258));
-    let found = judge(&archive, 20);
+    let found = evaluate(&archive, 20);
     assert_eq!((found.until, found.limit), (11, Limit::Gap(segment(2, 258))));
 }
 
@@ -139,7 +142,7 @@ fn the_time_is_when_the_last_segment_was_written() {
     ] {
         let mut archive = archive(&[(1, number, 19)]);
         archive.files[0].written_at = written_at;
-        assert_eq!(judge(&archive, 20).until, until, "{case}");
+        assert_eq!(evaluate(&archive, 20).until, until, "{case}");
     }
 }
 
@@ -158,7 +161,7 @@ fn a_fork_in_the_last_segment_of_a_backup_must_not_precede_its_end() {
             "",
         );
         archive.server.histories.push(history.unwrap());
-        assert_eq!(judge(&archive, 20).limit, limit, "{offset}");
+        assert_eq!(evaluate(&archive, 20).limit, limit, "{offset}");
     }
 }
 
@@ -178,7 +181,7 @@ fn streamed_wal_extends_the_period_up_to_its_first_hole() {
             streamed: StreamedWal::new(ranges),
             ..archive(&[(1, 254, 11), (1, 255, 20)])
         };
-        let found = judge(&archive, 100);
+        let found = evaluate(&archive, 100);
         (found.until, found.limit)
     };
     let gap = Limit::Gap(segment(1, 256));

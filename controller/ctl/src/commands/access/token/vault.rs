@@ -16,16 +16,16 @@ use holdfast_proto::v1;
 use holdfast_repo::VaultKeys;
 
 /// The vault of an invited agent.
-pub(super) struct Invited {
+pub(super) struct AgentVault {
     pub(super) keys: VaultKeys,
     pub(super) name: Name,
     /// The other agents that use it.
     pub(super) others: Vec<String>,
 }
 
-impl Invited {
+impl AgentVault {
     /// Describes which other agents share the vault. They and the new agent can read each other's backups.
-    pub(super) fn in_words(&self) -> String {
+    pub(super) fn describe_sharing(&self) -> String {
         let name = &self.name;
         match self.others.split_last() {
             None => format!("The token grants access to vault {name}, which no other agent uses."),
@@ -39,17 +39,17 @@ impl Invited {
 }
 
 /// A vault as the controllers report it.
-struct Told<'a> {
+struct ReportedVault<'a> {
     id: VaultId,
     name: &'a Name,
     /// The vault name that was signed together with the keys.
-    signed: Option<&'a Name>,
+    signed_name: Option<&'a Name>,
     /// Whether the vault was selected because the agent already uses it, rather than by `--vault`.
     is_of_agent: bool,
 }
 
 /// Returns the vault for the new agent, and creates it if it does not exist.
-pub(super) async fn invite(cluster: &Cluster, args: &TokenArgs) -> Result<Invited> {
+pub(super) async fn find_or_create(cluster: &Cluster, args: &TokenArgs) -> Result<AgentVault> {
     let (vaults, agents) = (get::vaults(cluster).await?, get::agents(cluster).await?);
     let existing_agent = agents.iter().find(|agent| agent.name == args.name.as_str());
     let found = match (&args.vault, existing_agent) {
@@ -62,10 +62,10 @@ pub(super) async fn invite(cluster: &Cluster, args: &TokenArgs) -> Result<Invite
     };
     let is_of_agent = args.vault.is_none() && existing_agent.is_some();
     let (keys, name) = match found {
-        Some(found) => known(cluster, found, &args.name, is_of_agent).await?,
+        Some(found) => existing_keys(cluster, found, &args.name, is_of_agent).await?,
         None => {
             let name = args.vault.clone().unwrap_or_else(|| args.name.clone());
-            (make(cluster, &name).await?, name)
+            (create_vault(cluster, &name).await?, name)
         }
     };
     cluster
@@ -73,7 +73,7 @@ pub(super) async fn invite(cluster: &Cluster, args: &TokenArgs) -> Result<Invite
         .note_vault(keys.vault(), &name, Some(&args.name))?;
     let others = |agent: &&AgentRow| agent.vault == keys.vault() && agent.name != args.name.as_str();
     let others = agents.iter().filter(others).map(|agent| agent.name.clone());
-    Ok(Invited {
+    Ok(AgentVault {
         others: others.collect(),
         keys,
         name,
@@ -81,7 +81,7 @@ pub(super) async fn invite(cluster: &Cluster, args: &TokenArgs) -> Result<Invite
 }
 
 /// Returns the keys and name of an existing vault, after verifying its identity.
-async fn known(
+async fn existing_keys(
     cluster: &Cluster,
     found: &VaultRow,
     agent: &Name,
@@ -91,10 +91,10 @@ async fn known(
     let name: Name = found.name.parse().map_err(lift_display)?;
     let newest = context.newest_keys(found);
     let signed = newest.as_ref().and_then(|(_, signed, _)| signed.as_ref());
-    let reported = Told {
+    let reported = ReportedVault {
         id: found.id,
         name: &name,
-        signed,
+        signed_name: signed,
         is_of_agent,
     };
     let notes = context.vault_notes()?;
@@ -114,11 +114,11 @@ async fn known(
 }
 
 /// Fails if the reported vault contradicts the signed name or this machine's records.
-fn check(reported: &Told<'_>, agent: &Name, notes: &VaultNotes) -> Result<()> {
-    let Told { id, name, .. } = reported;
+fn check(reported: &ReportedVault<'_>, agent: &Name, notes: &VaultNotes) -> Result<()> {
+    let ReportedVault { id, name, .. } = reported;
     let noted = notes.get(id).map(|note| &note.name);
     let conflicting_name = reported
-        .signed
+        .signed_name
         .into_iter()
         .chain(noted)
         .find(|known| known != name);
@@ -146,7 +146,7 @@ fn check(reported: &Told<'_>, agent: &Name, notes: &VaultNotes) -> Result<()> {
 }
 
 /// Creates a vault. If this machine has keys for a vault of this name that the cluster has lost, they are reused.
-async fn make(cluster: &Cluster, name: &Name) -> Result<VaultKeys> {
+async fn create_vault(cluster: &Cluster, name: &Name) -> Result<VaultKeys> {
     let context = &cluster.context;
     context.check_can_sign(name)?;
     let notes = context.vault_notes()?;
@@ -196,10 +196,10 @@ mod tests {
         let notes = VaultNotes::from([(db, note("db1", "db1")), (web, note("web", "web1"))]);
         let refused = |id, reported_name: &str, signed: Option<&str>, agent: &str, is_of_agent| {
             let (reported_name, signed) = (name(reported_name), signed.map(name));
-            let reported = Told {
+            let reported = ReportedVault {
                 id,
                 name: &reported_name,
-                signed: signed.as_ref(),
+                signed_name: signed.as_ref(),
                 is_of_agent,
             };
             check(&reported, &name(agent), &notes)
@@ -232,14 +232,14 @@ mod tests {
     }
 
     #[test]
-    fn who_shares_the_vault_is_said() {
+    fn the_description_names_the_agents_that_share_the_vault() {
         let description = |others: &[&str]| {
-            let invited = Invited {
+            let invited = AgentVault {
                 keys: VaultKeys::generate(VaultId([1; 16])).unwrap(),
                 name: name("db1"),
                 others: others.iter().map(ToString::to_string).collect(),
             };
-            invited.in_words()
+            invited.describe_sharing()
         };
         assert!(description(&[]).ends_with("which no other agent uses."));
         assert!(description(&["db1"]).ends_with("which db1 also uses."));

@@ -16,7 +16,7 @@ use std::{
 /// Larger files are not compared.
 const FILE_MAX: u64 = 4 << 20;
 /// Time limit for comparing a file. If it is exceeded, the diff is longer but still correct.
-const COMPARISON_TIME: Duration = Duration::from_secs(2);
+const COMPARISON_TIMEOUT: Duration = Duration::from_secs(2);
 const CONTEXT_LINES: usize = 3;
 
 /// One version of a path; the entry is absent if the snapshot does not contain the path.
@@ -57,7 +57,7 @@ fn unified(name: &str, before: &str, after: &str, show_secrets: bool) -> String 
             secrets::hide(name, lines)
         }
     });
-    let deadline = Some(Instant::now() + COMPARISON_TIME);
+    let deadline = Some(Instant::now() + COMPARISON_TIMEOUT);
     let operations = similar::capture_diff_slices_deadline(Algorithm::Myers, &old, &new, deadline);
     let mut output = String::new();
     for hunk in similar::group_diff_ops(operations, CONTEXT_LINES) {

@@ -18,7 +18,7 @@ use holdfast_proto::v1;
 use serde::Serialize;
 
 #[derive(Serialize)]
-struct Started {
+struct StartedJob {
     job: JobId,
 }
 
@@ -53,7 +53,7 @@ pub(crate) async fn run(
         return finish(job::follow(cluster, job).await?, format);
     }
     match format {
-        Format::Json | Format::Yaml => output::report(&output::value(&Started { job }, format)?),
+        Format::Json | Format::Yaml => output::report(&output::value(&StartedJob { job }, format)?),
         Format::Table | Format::Wide | Format::Name => {
             output::report(&format!("{job}\n"));
             message!("Next: holdfastctl job watch {job}");
@@ -109,7 +109,7 @@ fn text(job: &JobRow) -> String {
 mod tests {
     use super::*;
 
-    fn ended(state: &str, verdict: &str, findings: u64) -> Result<()> {
+    fn outcome_of(state: &str, verdict: &str, findings: u64) -> Result<()> {
         let wire = v1::Job {
             id: vec![1; 16].into(),
             kind: "test-restore".into(),
@@ -131,7 +131,7 @@ mod tests {
 
     #[test]
     fn verdicts_become_exit_codes() {
-        assert!(ended("succeeded", "ok", 0).is_ok());
+        assert!(outcome_of("succeeded", "ok", 0).is_ok());
         for (state, verdict, findings, code) in [
             ("succeeded", "findings", 2, 4),
             ("failed", "failed", 1, 1),
@@ -139,7 +139,7 @@ mod tests {
             ("cancelled", "", 0, 130),
             ("succeeded", "", 0, 1),
         ] {
-            let fault = ended(state, verdict, findings).unwrap_err();
+            let fault = outcome_of(state, verdict, findings).unwrap_err();
             assert_eq!(fault.kind.exit_code(), code, "{state} {verdict}");
         }
     }

@@ -132,7 +132,7 @@ struct Fleet<'a> {
     cluster: &'a Cluster,
     rng: Rng,
     /// Seconds by which the programs' clocks are ahead.
-    ahead: u64,
+    clock_offset: u64,
 }
 
 impl<'a> Fleet<'a> {
@@ -171,7 +171,7 @@ impl<'a> Fleet<'a> {
         let mut fleet = Self {
             cluster,
             rng: Rng::new(1),
-            ahead: clock_offset,
+            clock_offset,
         };
         for source in SCHEDULED.into_iter().chain([MANUAL]) {
             fleet.add_file(source, "first", 1 << 20);
@@ -187,9 +187,9 @@ impl<'a> Fleet<'a> {
         fs::write(root(self.cluster, source).join(name), bytes).unwrap();
     }
 
-    fn pass(&mut self, seconds: u64) {
-        self.ahead += seconds;
-        self.cluster.set_clock_ahead(self.ahead);
+    fn advance(&mut self, seconds: u64) {
+        self.clock_offset += seconds;
+        self.cluster.set_clock_ahead(self.clock_offset);
         HOSTS.iter().for_each(|host| self.cluster.wait_connected(host));
     }
 
@@ -219,7 +219,7 @@ impl<'a> Fleet<'a> {
             _ => {}
         }
         let before = self.jobs().len();
-        self.pass(DAY);
+        self.advance(DAY);
         wait::until("the night's backups", || {
             let jobs = self.jobs();
             let new = &jobs[..jobs.len() - before];
@@ -239,7 +239,7 @@ impl<'a> Fleet<'a> {
                 .ctl(["verify", source, "--test-restore", "--wait"])
                 .ok();
         }
-        self.pass(7 * HOUR);
+        self.advance(7 * HOUR);
         wait::until("replication to the secondary store", || {
             let status = self.cluster.ctl(["status", "-o", "json"]).ok().json();
             (status["sources_by_state"]["protected"] == 4).then_some(())

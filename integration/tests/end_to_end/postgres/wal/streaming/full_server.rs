@@ -1,7 +1,7 @@
 //! Tests that synchronous commits resume after every kind of interruption, even though the application occupies all
 //! ordinary connections.
 
-use super::{NAMES, TABLE, wait_for};
+use super::{CREATE_TABLE, SYNC_NAMES_SETTING, wait_for};
 use holdfast_integration::{
     harness::{
         Archiving, Cluster, Process, Server,
@@ -36,11 +36,11 @@ enum Interruption {
 fn commits_resume_without_a_free_connection() {
     let mut fixture = Archiving::start_streaming(Cluster::start(), "sync", SETTINGS);
     fixture.server.execute(&format!(
-        "{TABLE}; CREATE ROLE app LOGIN; GRANT INSERT ON t TO app; \
+        "{CREATE_TABLE}; CREATE ROLE app LOGIN; GRANT INSERT ON t TO app; \
          CREATE ROLE holdfast LOGIN REPLICATION IN ROLE pg_read_all_settings"
     ));
     let _ = fixture.cluster.backup(SOURCE).ok();
-    fixture.server.set(NAMES, SLOT);
+    fixture.server.set(SYNC_NAMES_SETTING, SLOT);
     fixture.cluster.kill_agent(AGENT);
     let config = &fixture.cluster.agent(AGENT).config;
     let text = fs::read_to_string(config).unwrap();
@@ -85,7 +85,7 @@ fn commits_resume_without_a_free_connection() {
         &fixture.server,
         "count(*) = 0 FROM pg_stat_activity WHERE usename = 'app'",
     );
-    let (copy, _) = fixture.started_copy("copy", &["restore", SOURCE]);
+    let (copy, _) = fixture.restore_and_start("copy", &["restore", SOURCE]);
     assert_eq!(copy.number(COUNT), fixture.server.number(COUNT));
 }
 

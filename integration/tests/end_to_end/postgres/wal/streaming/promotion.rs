@@ -1,7 +1,7 @@
 //! Tests that a standby that inherits `synchronous_standby_names` is promoted without force if its agent will confirm
 //! the commits.
 
-use super::{NAMES, TABLE, add_member, wait_for, write};
+use super::{CREATE_TABLE, SYNC_NAMES_SETTING, add_member, wait_for, write};
 use crate::postgres::wal::reload::reload;
 use holdfast_integration::{
     harness::{
@@ -15,7 +15,7 @@ use holdfast_integration::{
 #[test]
 fn the_standby_of_a_synchronous_source_is_promoted_without_force() {
     let mut fixture = Archiving::start_streaming(Cluster::start(), "async", "wal_keep_size = '64MB'");
-    fixture.server.execute(TABLE);
+    fixture.server.execute(CREATE_TABLE);
     let mut standby = fixture.server.standby(fixture.base.path(), "standby");
     standby.start();
     add_member(&mut fixture, &standby);
@@ -32,15 +32,15 @@ fn the_standby_of_a_synchronous_source_is_promoted_without_force() {
         let checked = fixture.cluster.ctl(["plan", "check", "over", "-o", "json"]);
         checked.text().contains("synchronous_standby_names is set")
     };
-    standby.set(NAMES, SLOT);
+    standby.set(SYNC_NAMES_SETTING, SLOT);
     wait::until("the obstacle", || is_obstacle(&fixture).then_some(()));
     fixture.set_streaming("sync", "db2");
     wait::until("the synchronous follower", || {
         (!is_obstacle(&fixture)).then_some(())
     });
-    standby.set(NAMES, &format!("FIRST 2 ({SLOT}, other)"));
+    standby.set(SYNC_NAMES_SETTING, &format!("FIRST 2 ({SLOT}, other)"));
     assert!(is_obstacle(&fixture));
-    standby.set(NAMES, &format!("FIRST 1 ({SLOT}, other)"));
+    standby.set(SYNC_NAMES_SETTING, &format!("FIRST 1 ({SLOT}, other)"));
 
     fixture.server.stop();
     wait_for(&standby, "NOT EXISTS (SELECT FROM pg_stat_wal_receiver)");

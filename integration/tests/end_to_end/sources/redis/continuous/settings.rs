@@ -2,7 +2,8 @@
 //! period.
 
 use super::{
-    BACKLOG, certain, dry_run, follow, new_dir, now, replica_of, restore, time, wait_status, wait_stored,
+    BACKLOG, dry_run, format_time, new_dir, now, recoverable_time, replica_of, restore, start_following,
+    wait_status, wait_stored,
 };
 use crate::sources::redis::{SOURCE, assert_reports, ctl};
 use holdfast_integration::{
@@ -66,14 +67,18 @@ fn a_first_write_to_a_high_database_is_restored_and_offered_by_the_console() {
     let options =
         format!("{BACKLOG} --databases 32 --rename-command CONFIG hidden --repl-ping-replica-period 3600");
     let server = Server::start(&cluster.dir().join("redis"), &options);
-    follow(&mut cluster, &server);
+    start_following(&mut cluster, &server);
     wait_stored(&cluster);
     // The agent has no replication link yet, so it receives this write late.
     server.run("SELECT 20; SET key value");
     let target = now();
     server.run("SELECT 20; MOVE key 25");
     wait_stored(&cluster);
-    assert!(certain(&cluster, target) < target, "{}", time(target));
+    assert!(
+        recoverable_time(&cluster, target) < target,
+        "{}",
+        format_time(target)
+    );
     let dir = new_dir(&cluster);
     let output = ctl(&cluster, &format!("restore {SOURCE} --to {}", dir.display()));
     assert_reports(output, 0, "--databases 26");
@@ -106,7 +111,7 @@ fn an_idle_replica_with_a_long_ping_period_stays_confirmed() {
     let replica = replica_of(&cluster, &primary);
     replica.run("CONFIG SET repl-ping-replica-period 3600");
     primary.run("SET key value; WAIT 1 0");
-    follow(&mut cluster, &replica);
+    start_following(&mut cluster, &replica);
     wait::until("a long silence", || {
         let silence = replica.info("master_last_io_seconds_ago").parse::<u32>();
         silence.is_ok_and(|seconds| seconds > 13).then_some(())

@@ -7,16 +7,16 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The classification of the segments that the archive lacks.
 #[derive(Debug, Default, Clone, PartialEq, Eq)]
-pub(in crate::kinds::postgres) struct Sorted {
+pub(in crate::kinds::postgres) struct ClassifiedSegments {
     /// Segments that continue the archive.
-    pub(in crate::kinds::postgres) follow: BTreeSet<Segment>,
+    pub(in crate::kinds::postgres) continuing: BTreeSet<Segment>,
     /// Segments whose predecessor has different content in the archive. They belong to another history of the same
     /// cluster.
     pub(in crate::kinds::postgres) diverged: BTreeSet<Segment>,
     /// Segments whose commits differ from those in the streamed segment of the same name.
     pub(in crate::kinds::postgres) overwritten: BTreeSet<Segment>,
     /// Segments that nothing links to the archive.
-    pub(in crate::kinds::postgres) apart: BTreeSet<Segment>,
+    pub(in crate::kinds::postgres) disconnected: BTreeSet<Segment>,
 }
 
 /// Connects a segment with its predecessor, and describes how to verify the connection.
@@ -24,13 +24,13 @@ pub(in crate::kinds::postgres) struct Sorted {
 pub(super) struct Link {
     /// The preceding segment or, after a timeline switch within the segment, the parent timeline's segment with the
     /// same number.
-    pub(super) before: Segment,
+    pub(super) predecessor: Segment,
     /// The local segment whose content must equal that of `predecessor`.
-    pub(super) here: Segment,
+    pub(super) local: Segment,
     /// The number of bytes to compare; `None` for the whole segment.
     pub(super) len: Option<u32>,
     /// Whether a timeline begins in this segment.
-    begins: bool,
+    begins_timeline: bool,
     /// No common content is available, so the first record of `local` must point back to the last record of
     /// `predecessor`.
     pub(super) is_by_record: bool,
@@ -38,12 +38,12 @@ pub(super) struct Link {
 
 impl Link {
     /// A link that compares a segment with the archived segment of the same name.
-    pub(super) fn itself(segment: Segment) -> Self {
+    pub(super) fn same_name(segment: Segment) -> Self {
         Self {
-            before: segment,
-            here: segment,
+            predecessor: segment,
+            local: segment,
             len: None,
-            begins: false,
+            begins_timeline: false,
             is_by_record: false,
         }
     }
@@ -60,10 +60,10 @@ impl Link {
         };
         let before = Segment::new(previous_timeline, number, segment.size())?;
         Some(Self {
-            before,
-            here: if len.is_some() { segment } else { before },
+            predecessor: before,
+            local: if len.is_some() { segment } else { before },
             len,
-            begins: switch.is_some(),
+            begins_timeline: switch.is_some(),
             is_by_record: false,
         })
     }
@@ -74,42 +74,42 @@ impl Link {
 ///
 /// `has_part` returns whether enough of an incomplete predecessor is available. `is_same` compares the two sides of a
 /// link, and returns `None` if there is nothing to read.
-pub(super) fn sort(
+pub(super) fn classify(
     segments: &BTreeMap<Segment, bool>,
     switches: &[Switch],
     is_known: impl Fn(Segment) -> bool,
     has_part: impl Fn(Link) -> bool,
     mut is_same: impl FnMut(Link) -> Result<Option<bool>>,
-) -> Result<Sorted> {
-    let mut classes = Sorted::default();
+) -> Result<ClassifiedSegments> {
+    let mut classes = ClassifiedSegments::default();
     let missing = segments.iter().filter(|(segment, _)| !is_known(**segment));
     for (segment, is_ready) in missing {
         let class = match Link::of(*segment, switches) {
-            Some(link) if classes.follow.contains(&link.before) => &mut classes.follow,
-            Some(link) if classes.diverged.contains(&link.before) => &mut classes.diverged,
-            Some(link) if is_known(link.before) || has_part(link) => {
-                let same = if segments.contains_key(&link.here) {
+            Some(link) if classes.continuing.contains(&link.predecessor) => &mut classes.continuing,
+            Some(link) if classes.diverged.contains(&link.predecessor) => &mut classes.diverged,
+            Some(link) if is_known(link.predecessor) || has_part(link) => {
+                let same = if segments.contains_key(&link.local) {
                     is_same(link)?
                 } else {
                     None
                 };
                 match same {
-                    Some(true) => &mut classes.follow,
+                    Some(true) => &mut classes.continuing,
                     Some(false) => &mut classes.diverged,
                     // The server removes archived segments, so there is nothing to compare. If this segment was waiting
                     // to be archived, both belong to one history. The same holds if its timeline's history leads here.
-                    None if *is_ready || link.begins => &mut classes.follow,
+                    None if *is_ready || link.begins_timeline => &mut classes.continuing,
                     None => match is_same(Link {
-                        here: *segment,
+                        local: *segment,
                         is_by_record: true,
                         ..link
                     })? {
-                        Some(true) => &mut classes.follow,
-                        _ => &mut classes.apart,
+                        Some(true) => &mut classes.continuing,
+                        _ => &mut classes.disconnected,
                     },
                 }
             }
-            _ => &mut classes.apart,
+            _ => &mut classes.disconnected,
         };
         class.insert(*segment);
     }
@@ -122,77 +122,83 @@ mod tests {
     use holdfast_postgres::{Lsn, SegmentSize, TimelineId};
 
     fn segment(number: u64) -> Segment {
-        on(1, number)
+        segment_on(1, number)
     }
 
-    fn on(timeline: u32, number: u64) -> Segment {
+    fn segment_on(timeline: u32, number: u64) -> Segment {
         let timeline = TimelineId::new(timeline).unwrap();
         Segment::new(timeline, number, SegmentSize::MIN).unwrap()
     }
 
     /// Classifies the `local` segment numbers, of which the negative ones are waiting to be archived. Segments 1 to 5
     /// are archived. Returns the continuing, diverged and disconnected ones.
-    fn sorted(local: &[i64], same: bool) -> [Vec<u64>; 3] {
+    fn classify_numbers(local: &[i64], same: bool) -> [Vec<u64>; 3] {
         let local = local
             .iter()
             .map(|number| (segment(number.unsigned_abs()), *number < 0))
             .collect();
         let archived = |segment: Segment| (1..=5).contains(&segment.number());
-        let Sorted {
-            follow,
+        let ClassifiedSegments {
+            continuing: follow,
             diverged,
-            apart,
+            disconnected: apart,
             overwritten: _,
-        } = sort(&local, &[], archived, |_| false, |_| Ok(Some(same))).unwrap();
+        } = classify(&local, &[], archived, |_| false, |_| Ok(Some(same))).unwrap();
         [follow, diverged, apart].map(|set| set.into_iter().map(Segment::number).collect())
     }
 
     #[test]
-    fn what_goes_on_where_the_archive_ends_follows() {
-        assert_eq!(sorted(&[4, 5, -6, -7, 8], true), [vec![6, 7, 8], vec![], vec![]]);
+    fn segments_after_the_archives_end_continue_it() {
+        assert_eq!(
+            classify_numbers(&[4, 5, -6, -7, 8], true),
+            [vec![6, 7, 8], vec![], vec![]]
+        );
         // Only the last segment is new, and its archived predecessor still exists locally.
-        assert_eq!(sorted(&[5, 6], true), [vec![6], vec![], vec![]]);
+        assert_eq!(classify_numbers(&[5, 6], true), [vec![6], vec![], vec![]]);
         // The server has removed the earlier segments after archiving them.
-        assert_eq!(sorted(&[-6, 7], true), [vec![6, 7], vec![], vec![]]);
-        assert_eq!(sorted(&[6], true), [vec![6], vec![], vec![]]);
-        assert_eq!(sorted(&[2, 3], true), [Vec::<u64>::new(), vec![], vec![]]);
+        assert_eq!(classify_numbers(&[-6, 7], true), [vec![6, 7], vec![], vec![]]);
+        assert_eq!(classify_numbers(&[6], true), [vec![6], vec![], vec![]]);
+        assert_eq!(
+            classify_numbers(&[2, 3], true),
+            [Vec::<u64>::new(), vec![], vec![]]
+        );
     }
 
     #[test]
-    fn another_history_and_what_lies_behind_a_gap_do_not() {
-        assert_eq!(sorted(&[5, 6, 7], false), [vec![], vec![6, 7], vec![]]);
-        assert_eq!(sorted(&[5, -7, 8], true), [vec![], vec![], vec![7, 8]]);
+    fn diverged_segments_and_those_after_a_gap_are_excluded() {
+        assert_eq!(classify_numbers(&[5, 6, 7], false), [vec![], vec![6, 7], vec![]]);
+        assert_eq!(classify_numbers(&[5, -7, 8], true), [vec![], vec![], vec![7, 8]]);
         // Its first record does not point back to the archive's last record.
-        assert_eq!(sorted(&[6], false), [vec![], vec![], vec![6]]);
+        assert_eq!(classify_numbers(&[6], false), [vec![], vec![], vec![6]]);
         // Segment 0 precedes the archive.
-        assert_eq!(sorted(&[0, 1], true), [vec![], vec![], vec![0]]);
+        assert_eq!(classify_numbers(&[0, 1], true), [vec![], vec![], vec![0]]);
     }
 
     #[test]
-    fn a_new_timeline_goes_on_from_where_it_left_the_old_one() {
+    fn new_timeline_continues_from_its_switch_point() {
         let archived = |segment: Segment| segment.timeline() == TimelineId::FIRST && segment.number() <= 5;
         let follow = |at: u64, first: u64, same| {
             let switch = Switch {
                 left: TimelineId::FIRST,
-                begun: on(2, 0).timeline(),
+                begun: segment_on(2, 0).timeline(),
                 at: Lsn(at),
             };
-            let local = [(on(2, first), false), (on(2, first + 1), false)].into();
+            let local = [(segment_on(2, first), false), (segment_on(2, first + 1), false)].into();
             let mut compared = None;
-            let sorted = sort(
+            let sorted = classify(
                 &local,
                 &[switch],
                 archived,
                 |_| false,
                 |link| {
-                    compared = Some((link.before, link.here, link.len));
+                    compared = Some((link.predecessor, link.local, link.len));
                     Ok(Some(same))
                 },
             );
-            (sorted.unwrap().follow.len(), compared)
+            (sorted.unwrap().continuing.len(), compared)
         };
         let mib = 1 << 20;
-        let in_5 = Some((segment(5), on(2, 5), Some(7)));
+        let in_5 = Some((segment(5), segment_on(2, 5), Some(7)));
         assert_eq!(follow(5 * mib + 7, 5, true), (2, in_5));
         assert_eq!(follow(5 * mib + 7, 5, false), (0, in_5));
         // The old timeline ended at a segment boundary, and its last segment no longer exists locally.

@@ -1,7 +1,7 @@
 //! Compares the replaced cluster's segments with streamed ones, so that a shorter local copy never hides acknowledged WAL.
 
-use super::{OldWal, PIECE, reading};
-use crate::{BlobOpener, Result, kinds::postgres::wal::available_wal::Known, read::journal::Journal};
+use super::{OldWal, READ_BUFFER_LEN, read_error};
+use crate::{BlobOpener, Result, kinds::postgres::wal::available_wal::AvailableWal, read::journal::Journal};
 use holdfast_postgres::{Segment, WalFile, WalSurvey};
 use std::{
     collections::BTreeSet,
@@ -17,7 +17,7 @@ impl OldWal {
         &mut self,
         opener: &mut BlobOpener,
         journal: &Journal,
-        known: &Known,
+        known: &AvailableWal,
     ) -> Result<BTreeSet<Segment>> {
         let mut diverged = BTreeSet::new();
         for (index, dir) in self.dirs.iter_mut().enumerate() {
@@ -35,7 +35,7 @@ impl OldWal {
                 let mut prefix = CommonPrefix {
                     file: dir.open(segment)?,
                     len: 0,
-                    left: len,
+                    remaining: len,
                 };
                 journal.write(opener, &WalFile::Partial(segment).to_string(), &mut prefix)?;
                 if prefix.len == len {
@@ -44,7 +44,7 @@ impl OldWal {
                 dir.segments.remove(&segment);
                 let mut survey = WalSurvey::default();
                 survey.begin(segment);
-                io::copy(&mut prefix.file, &mut survey).map_err(reading(&segment.to_string()))?;
+                io::copy(&mut prefix.file, &mut survey).map_err(read_error(&segment.to_string()))?;
                 if index == 0 && survey.last_chained_commit() >= segment.start().checked_add(prefix.len) {
                     diverged.insert(segment);
                 }
@@ -59,18 +59,18 @@ struct CommonPrefix {
     file: File,
     len: u64,
     /// Bytes that remain to be compared; 0 after a difference.
-    left: u64,
+    remaining: u64,
 }
 
 impl Write for CommonPrefix {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        if self.left == 0 {
+        if self.remaining == 0 {
             return Ok(bytes.len());
         }
         let count = bytes
             .len()
-            .min(PIECE)
-            .min(usize::try_from(self.left).unwrap_or(usize::MAX));
+            .min(READ_BUFFER_LEN)
+            .min(usize::try_from(self.remaining).unwrap_or(usize::MAX));
         let mut local = vec![0; count];
         self.file.read_exact_at(&mut local, self.len)?;
         let equal = local
@@ -79,8 +79,8 @@ impl Write for CommonPrefix {
             .take_while(|(one, other)| one == other)
             .count();
         self.len += equal as u64;
-        self.left = if equal == count {
-            self.left - count as u64
+        self.remaining = if equal == count {
+            self.remaining - count as u64
         } else {
             0
         };
