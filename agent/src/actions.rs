@@ -11,6 +11,8 @@ mod promote;
 mod replica;
 mod standby;
 
+pub use crate::compat::in_actions::*;
+
 pub(crate) use ledger::record_start;
 pub(crate) use monitor::Standbys;
 

@@ -5,6 +5,8 @@ pub mod backup;
 pub mod restore_process;
 mod slots;
 
+pub use crate::compat::in_jobs::*;
+
 use crate::{
     actions,
     config::Config,

@@ -15,6 +15,7 @@
 pub mod actions;
 pub mod check;
 pub mod cli;
+mod compat;
 pub mod config;
 pub mod daemon;
 pub mod engine;
@@ -35,4 +36,5 @@ pub mod sources;
 pub mod state;
 mod supervisor;
 
+pub use compat::*;
 pub use error::{AgentError, Result};

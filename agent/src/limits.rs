@@ -5,6 +5,7 @@ mod bucket;
 mod priority;
 mod rate;
 
+pub use crate::compat::in_limits::*;
 pub use rate::Rate;
 
 use holdfast_core::{HostLimits, IoClass, limits::LIMIT_WARNINGS_MAX, nice_of_weight, weight_of_nice};

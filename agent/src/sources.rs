@@ -14,6 +14,7 @@ mod postgres_dump;
 pub(crate) mod redis;
 mod writer;
 
+pub use crate::compat::in_sources::*;
 pub use interface::{Capture, Follower, SourceKind};
 pub use writer::SnapshotWriter;
 

@@ -19,6 +19,8 @@ pub(crate) mod spools;
 mod streams;
 mod wire;
 
+pub use crate::compat::in_data::*;
+
 pub(crate) use streams::Streams;
 
 use crate::{

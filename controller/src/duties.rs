@@ -15,6 +15,7 @@ mod stream_retention;
 mod test_restores;
 mod tick;
 
+pub use crate::compat::in_duties::*;
 pub use alerts::{AlertDuty, Channels};
 pub use automatic_tests::AutomaticTests;
 pub use base_backups::BaseBackups;

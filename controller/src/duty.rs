@@ -1,6 +1,8 @@
 //! Duties: background tasks that run only while this node is the leader. Contains the `Duty` trait, the supervisor loop
 //! that runs each duty, and the status board that `get tasks` reads.
 
+pub use crate::compat::in_duty::*;
+
 use crate::{
     catalog::{Actor, CatalogView, Command, Reply},
     error::{Error, Result},

@@ -14,6 +14,7 @@
 mod anomalies;
 pub mod api;
 pub mod cluster;
+mod compat;
 pub mod config;
 pub mod data;
 pub mod duties;
@@ -36,6 +37,7 @@ pub mod stream_tail;
 mod tests;
 pub mod wire;
 
+pub use compat::*;
 pub use error::{Error, Result};
 pub use holdfast_controller_catalog::{self as catalog, error, index, raft};
 

@@ -1,9 +1,9 @@
 //! Decides which snapshots of a source are deleted, and records why each of the others is retained.
 
-pub(crate) mod groups;
+pub mod groups;
 pub mod retired;
-pub(crate) mod streams;
-pub(crate) mod wal;
+pub mod streams;
+pub mod wal;
 
 use crate::{
     anomalies,

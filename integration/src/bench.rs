@@ -21,3 +21,5 @@ pub mod run;
 mod source;
 pub mod streaming;
 mod work_dirs;
+
+pub use crate::compat::in_bench::*;

@@ -10,7 +10,7 @@ mod dump;
 pub mod git;
 pub mod http_mock;
 mod jobs;
-mod kills;
+pub(crate) mod kills;
 pub mod kubernetes;
 mod members;
 mod object_server;
@@ -23,6 +23,7 @@ pub mod streaming;
 mod tcp_proxy;
 pub mod transfers;
 
+pub use crate::compat::in_harness::*;
 pub use archiving::Archiving;
 pub use binaries::Binaries;
 pub use cluster::{Agent, Cluster, Options, free_port, restored_root, source_document};

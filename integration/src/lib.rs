@@ -15,6 +15,7 @@
 )]
 
 pub mod bench;
+mod compat;
 pub mod dataset;
 pub mod harness;
 pub mod powercut;

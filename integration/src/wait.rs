@@ -1,5 +1,7 @@
 //! Waits for conditions in other processes, always with a deadline.
 
+pub use crate::compat::in_wait::*;
+
 use std::time::{Duration, Instant};
 
 /// The shortest pause between two checks of a condition.

@@ -1,6 +1,6 @@
 //! Decides which entries of a PostgreSQL cluster's directories are backed up, and which files consist of pages.
 
-pub(crate) mod pages;
+pub mod pages;
 
 use crate::selection::{EntryAction, postgres::pages::PageWatch};
 use holdfast_postgres::{EntryKind, Fork, Layout, PgVersion, Place, RelationFile, Treatment};

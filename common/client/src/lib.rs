@@ -15,6 +15,7 @@
 
 pub mod address;
 pub mod cluster;
+mod compat;
 pub mod context;
 pub mod data;
 pub mod error;

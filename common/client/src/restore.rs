@@ -10,6 +10,7 @@ mod recovery;
 mod redis;
 mod request;
 
+pub use crate::compat::in_restore::*;
 pub use agent::{AgentRestore, recovery_spec};
 pub use local::{LocalOutcome, LocalRestore};
 pub use recovery::{Chosen, choose, choose_to};

@@ -13,6 +13,7 @@
 
 mod accounts;
 mod clock;
+mod compat;
 mod console;
 mod error;
 mod generation;

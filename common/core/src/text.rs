@@ -1,6 +1,8 @@
 //! Decodes user-supplied text files, and diagnoses other encodings, byte-order marks and characters that word
 //! processors or web pages substitute.
 
+pub use crate::compat::in_text::*;
+
 use std::borrow::Cow;
 
 /// Maximum number of lines, nearest to the error first, that are tried in the search for a misprint.

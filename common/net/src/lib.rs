@@ -14,6 +14,7 @@
 
 pub mod address;
 pub mod client;
+mod compat;
 mod credentials;
 mod error;
 mod host;

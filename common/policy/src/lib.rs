@@ -15,6 +15,7 @@
 
 mod adaptive;
 mod anomaly;
+mod compat;
 mod duration;
 mod error;
 mod file_loss;
@@ -36,6 +37,7 @@ mod window;
 
 pub use adaptive::{Adaptive, Bounds, Interval, Sample};
 pub use anomaly::{Anomaly, Assessment, Backup, DENSITY_PERCENT, DataKind, History, Measures, Tally, Unit};
+pub use compat::*;
 pub use duration::{format_duration, millis};
 pub use error::PolicyError;
 pub use file_loss::{FileCountBaseline, lost_most};

@@ -18,6 +18,7 @@ pub mod acl;
 pub mod blob;
 pub mod chunker;
 mod codec;
+mod compat;
 pub mod delta;
 mod entry;
 mod error;
@@ -32,6 +33,7 @@ pub mod tail;
 
 pub use blob::{BlobHeader, Codec, Kind, Link, Links};
 pub use chunker::Chunker;
+pub use compat::*;
 pub use entry::{
     ChunkRef, Content, Entry, EntryKind, Strategy, Timestamp,
     attributes::{Attributes, HardLink, Xattrs},

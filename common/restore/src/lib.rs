@@ -17,6 +17,7 @@
 
 mod allowed;
 pub mod bounds;
+mod compat;
 mod error;
 mod excludes;
 mod files;
@@ -40,6 +41,7 @@ mod testing;
 mod tests;
 
 pub use allowed::AllowedTargets;
+pub use compat::*;
 pub use error::{RestoreError, stream::StreamError};
 pub use excludes::{Decision, ExcludeRules};
 pub use files::{

@@ -18,6 +18,7 @@ use holdfast_core::{
 use serde::{Deserialize, Serialize};
 
 pub use crate::actor::Actor;
+pub use crate::compat::in_command::*;
 
 /// The content of one Raft entry: a command, and all other input that `apply` needs to be a pure function.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

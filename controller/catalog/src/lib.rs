@@ -21,6 +21,7 @@ mod actor;
 pub mod apply;
 pub mod blocking;
 pub mod command;
+mod compat;
 mod database;
 pub mod drills;
 pub mod dump;
@@ -44,5 +45,6 @@ pub use command::{
     Actor, Command, NewFile, NewPage, NewSnapshot, PackOutcome, PackRegistration, Proposal, Reply,
     RewrittenPack,
 };
+pub use compat::*;
 pub use error::Refusal;
 pub use query::{CatalogView, Page, Queries};

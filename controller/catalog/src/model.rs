@@ -21,6 +21,7 @@ mod source_spec;
 mod stream;
 mod test_restore;
 
+pub use crate::compat::in_model::*;
 pub use action::{Action, ActionSpec, Requirement};
 pub use anomaly::{Anomalies, Comparison, Incident};
 pub use cluster_restore::{

@@ -1,5 +1,9 @@
 //! Test fixture: a small controller on real files, and helpers that seal, pack and sign data as an agent does.
 
+mod packer;
+
+pub use packer::{Packer, tree};
+
 use super::{Data, DataParts, access};
 use crate::{
     catalog::{
@@ -31,6 +35,7 @@ use holdfast_repo::{
     Sealer, SigningKey, Timestamp, VaultKeys,
 };
 use holdfast_store::{DirStore, ObjectName, Store, fault::Faults};
+use packer::draft;
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 use tempfile::TempDir;
 
@@ -530,77 +535,4 @@ pub async fn wait_until(condition: impl Fn() -> bool) {
     tokio::time::timeout(std::time::Duration::from_secs(30), waiting)
         .await
         .expect("the condition holds within 30 seconds");
-}
-
-/// Seals blobs into one pack.
-pub struct Packer {
-    keys: Arc<VaultKeys>,
-    sealer: Sealer,
-    writer: PackWriter,
-}
-
-impl Packer {
-    pub fn new(vault: VaultId) -> Self {
-        let keys = Arc::new(VaultKeys::from_secrets(vault, [2; 32], [3; 32]));
-        let sealer = Sealer::new(keys.clone(), 1).unwrap();
-        Self {
-            keys,
-            sealer,
-            writer: PackWriter::new(vault, Vec::new()),
-        }
-    }
-
-    /// Adds an incompressible data blob.
-    pub fn data(&mut self, seed: &str, len: usize) -> Link {
-        let mut content = vec![0; len];
-        blake3::Hasher::new()
-            .update(seed.as_bytes())
-            .finalize_xof()
-            .fill(&mut content);
-        let id = self.keys.data_id(&content);
-        self.writer.push(&self.sealer.seal_data(id, &content).unwrap());
-        Link { id, is_node: false }
-    }
-
-    /// Adds a directory node with these links. The payload is a placeholder, because controllers cannot read it.
-    pub fn node(&mut self, links: &[Link]) -> Link {
-        let (draft, link) = draft(&self.keys, links);
-        self.writer.push(&self.sealer.seal_node(draft).unwrap());
-        link
-    }
-
-    /// Returns the link to a node without adding the node to the pack.
-    pub fn absent_node(&self, links: &[Link]) -> Link {
-        draft(&self.keys, links).1
-    }
-
-    pub fn finish(self) -> (PackId, Vec<u8>) {
-        self.writer.finish()
-    }
-}
-
-fn draft(keys: &VaultKeys, links: &[Link]) -> (NodeDraft, Link) {
-    let links = Links(links.to_vec());
-    let mut section = Vec::new();
-    links.encode_into(&mut section);
-    let id = keys.node_id(Kind::Dir, &section, b"payload");
-    (
-        NodeDraft {
-            id,
-            kind: Kind::Dir,
-            links,
-            payload: b"payload".to_vec(),
-        },
-        Link { id, is_node: true },
-    )
-}
-
-/// Builds one pack with a directory of `count` files. Returns the pack, the directory's link and the files' links.
-pub fn tree(seed: &str, count: usize, len: usize) -> ((PackId, Vec<u8>), Link, Vec<Link>) {
-    let mut packer = Packer::new(VAULT);
-    let files: Vec<Link> = (0..count)
-        .map(|n| packer.data(&format!("{seed} {n}"), len))
-        .collect();
-    let top = packer.node(&files);
-    (packer.finish(), top, files)
 }

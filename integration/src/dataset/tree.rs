@@ -1,5 +1,7 @@
 //! Generates a tree of many small files, like a large source code repository.
 
+pub use crate::compat::in_dataset_tree::*;
+
 use super::text::Vocabulary;
 use crate::seed::{Rng, mix};
 use anyhow::Context as _;

@@ -6,7 +6,10 @@
 //! directory are kept. Entries that the backup excluded are kept too.
 
 mod exclusions;
+mod inspect;
 pub(super) mod on_removal;
+
+pub(crate) use inspect::is_mount;
 
 use super::{
     OnRemoval, RestoreOptions,
@@ -37,8 +40,9 @@ use holdfast_core::{ChunkId, ErrorKind, limits::DIR_DEPTH_MAX};
 use holdfast_fs::open_dir_of_same_mount;
 use holdfast_repo::{Entry, EntryKind};
 use holdfast_store::is_foreign;
+use inspect::{is_empty_dir, is_socket};
 use rustix::{
-    fs::{self, AtFlags, FileType, StatxAttributes, StatxFlags},
+    fs::{self, AtFlags, FileType},
     io::Errno,
 };
 use std::{
@@ -586,24 +590,4 @@ fn open_error(source: std::io::Error) -> RestoreError {
         what: "the target".into(),
         source,
     }
-}
-
-/// Whether a file system is mounted at this name. The preview and the actual deletion must both detect this.
-pub(crate) fn is_mount(dir: BorrowedFd<'_>, name: &[u8]) -> bool {
-    let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT;
-    fs::statx(dir, name, flags, StatxFlags::TYPE)
-        .is_ok_and(|stat| stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
-}
-
-/// Whether the entry is an empty directory. A mount is not opened, because it may hang.
-fn is_empty_dir(parent: BorrowedFd<'_>, name: &[u8]) -> bool {
-    let entries = open_dir_of_same_mount(parent, name).and_then(fs::Dir::new);
-    entries.is_ok_and(|mut entries| {
-        entries.all(|entry| entry.is_ok_and(|entry| matches!(entry.file_name().to_bytes(), b"." | b"..")))
-    })
-}
-
-fn is_socket(dir: BorrowedFd<'_>, name: &[u8]) -> bool {
-    fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)
-        .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::Socket)
 }

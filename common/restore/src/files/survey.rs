@@ -1,14 +1,18 @@
 //! The survey: a read-only walk before the first write, which compares the snapshot, the target and the store to build
 //! a [`Plan`].
 
+mod free_space;
 mod survey_dir;
+
+pub(crate) use free_space::disk_space_of;
+pub(super) use free_space::{block_size, free_inodes};
 
 use super::{
     RestoreOptions,
     content::{existing::ExistingFile, large::LargeFiles},
     dir::open_dir,
     leftovers,
-    lookup::{self, magic},
+    lookup::{self},
     metadata::{attributes::Attributes, hard_links::LinkKey, owners::OwnerMap, unlocked::PROTECTION_FLAGS},
     name_collisions::{NameCollisions, ignores_case},
     selection::{Placement, SelectedTree},
@@ -35,7 +39,7 @@ use rustix::{
 use std::{
     cell::{OnceCell, RefCell},
     collections::{BTreeMap, HashSet},
-    os::fd::{AsFd as _, BorrowedFd, OwnedFd},
+    os::fd::{AsFd as _, OwnedFd},
     rc::Rc,
     sync::atomic::Ordering::Relaxed,
 };
@@ -121,48 +125,6 @@ pub(super) fn survey(
     result.report.problems = problems.take();
     result.report.owners_in_doubt = owners.in_doubt();
     Ok(result)
-}
-
-/// The unit in which a directory's file system allocates space. It is 1 for those that pack or compress small files.
-pub(super) fn block_size(dir: BorrowedFd<'_>) -> u64 {
-    let found = fs::fstatvfs(dir).ok().filter(|_| has_exact_space(dir));
-    found.map_or(1, |found| found.f_frsize.max(1))
-}
-
-/// The number of files that can be created in a directory's file system, if that is fixed.
-pub(super) fn free_inodes(dir: BorrowedFd<'_>) -> Option<u64> {
-    let found = fs::fstatvfs(dir).ok().filter(|found| found.f_files > 0)?;
-    matches!(lookup::file_system(dir), Some(magic::EXT | magic::TMPFS)).then_some(found.f_ffree)
-}
-
-/// Whether the file system is known to store data uncompressed, so that space estimates are reliable.
-fn has_exact_space(dir: BorrowedFd<'_>) -> bool {
-    matches!(
-        lookup::file_system(dir),
-        Some(magic::EXT | magic::XFS | magic::TMPFS | magic::FAT | magic::EXFAT)
-    )
-}
-
-/// The free space of a directory's file system, with no planned writes yet.
-pub(crate) fn disk_space_of(dir: BorrowedFd<'_>, at: &[u8]) -> DiskSpace {
-    // Some file systems have no size, or do not report it.
-    let free = fs::fstatvfs(dir)
-        .ok()
-        .filter(|found| found.f_blocks > 0)
-        .map(|found| {
-            let blocks = if rustix::process::geteuid().is_root() {
-                found.f_bfree
-            } else {
-                found.f_bavail
-            };
-            blocks.saturating_mul(found.f_frsize)
-        });
-    DiskSpace {
-        at: shown(at),
-        free: free.unwrap_or(u64::MAX),
-        is_exact: has_exact_space(dir),
-        ..DiskSpace::default()
-    }
 }
 
 impl Surveyor<'_> {

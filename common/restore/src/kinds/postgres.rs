@@ -58,6 +58,7 @@ pub use wal::{
     timelines::followed,
 };
 
+pub use crate::compat::in_kinds_postgres::*;
 pub use holdfast_postgres::{
     Generation, Lsn, Recovery, RecoveryMode, RecoveryTarget, Segment, TargetAction, TargetTimeline,
     TimelineContents, TimelineHistory, TimelineId, contents,

@@ -20,6 +20,7 @@
 )]
 
 mod archive;
+mod compat;
 mod config;
 mod control_file;
 mod data_dir;
@@ -39,6 +40,7 @@ pub use archive::{
     contents::{TimelineContents, contents},
     gaps::{Archive, ArchivedSegments, Coverage, NeededRange, SegmentRun, needed_segments},
 };
+pub use compat::*;
 pub use config::{
     includes::{ConfigFiles, ConfigSyntax, FlatConfig},
     restored_settings::{Adjustments, RESTORED_SETTING, adjust_settings},

@@ -8,6 +8,7 @@
 //! moved aside are searched too, because they may hold WAL that the current one has since lost.
 
 mod classify;
+mod compare;
 mod streamed;
 
 pub(super) use classify::ClassifiedSegments;
@@ -26,6 +27,7 @@ use crate::{
     target_dir,
 };
 use classify::{Link, classify};
+use compare::{FileComparer, is_zero_padded_prefix};
 use holdfast_core::{UnixMillis, limits::PG_HISTORY_MAX};
 use holdfast_fs::open_below;
 use holdfast_postgres::{
@@ -36,7 +38,7 @@ use rustix::fs::{self, Mode, OFlags};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs::File,
-    io::{self, Read as _, Write},
+    io,
     os::{
         fd::{AsFd as _, BorrowedFd, OwnedFd},
         unix::fs::FileExt as _,
@@ -455,67 +457,6 @@ fn header_matches_name(
     Ok(checked.is_ok())
 }
 
-/// Whether `short` is a proper prefix of `long`, padded with zeros to the same length.
-fn is_zero_padded_prefix(short: &File, long: &File) -> io::Result<bool> {
-    let (mut short_buffer, mut long_buffer) = (
-        Vec::with_capacity(READ_BUFFER_LEN),
-        Vec::with_capacity(READ_BUFFER_LEN),
-    );
-    let mut differs = false;
-    loop {
-        for (file, buffer) in [(short, &mut short_buffer), (long, &mut long_buffer)] {
-            buffer.clear();
-            file.take(READ_BUFFER_LEN as u64).read_to_end(buffer)?;
-        }
-        if short_buffer.is_empty() || short_buffer.len() != long_buffer.len() {
-            return Ok(differs && short_buffer.len() == long_buffer.len());
-        }
-        let common_len = if differs {
-            0
-        } else {
-            short_buffer
-                .iter()
-                .zip(&long_buffer)
-                .take_while(|(short_buffer, long_buffer)| short_buffer == long_buffer)
-                .count()
-        };
-        differs |= common_len < short_buffer.len();
-        if short_buffer[common_len..].iter().any(|byte| *byte != 0) {
-            return Ok(false);
-        }
-    }
-}
-
-/// A writer that compares the bytes it receives with a file.
-struct FileComparer {
-    file: File,
-    /// The number of bytes that remain to be compared.
-    remaining: u64,
-    is_same: bool,
-}
-
-impl Write for FileComparer {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let accepted = &bytes[..bytes.len().min(READ_BUFFER_LEN)];
-        let compared = &accepted[..accepted
-            .len()
-            .min(usize::try_from(self.remaining).unwrap_or(usize::MAX))];
-        if self.is_same && !compared.is_empty() {
-            let mut expected = Vec::with_capacity(compared.len());
-            (&self.file)
-                .take(compared.len() as u64)
-                .read_to_end(&mut expected)?;
-            self.is_same = expected == compared;
-            self.remaining -= compared.len() as u64;
-        }
-        Ok(accepted.len())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
-}
-
 /// Formats each run of consecutive segments, such as `A to B` or `C`.
 pub(super) fn format_runs(segments: &BTreeSet<Segment>) -> Vec<String> {
     let mut runs: Vec<(Segment, Segment)> = Vec::new();
@@ -538,6 +479,7 @@ pub(super) fn format_runs(segments: &BTreeSet<Segment>) -> Vec<String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::io::Write as _;
     use std::io::{Seek as _, SeekFrom};
 
     fn segment(number: u64) -> Segment {

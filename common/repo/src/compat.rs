@@ -1,0 +1,10 @@
+//! Deprecated aliases that keep the public paths of version 0.1.0 working. Holdfast itself does not use them.
+
+#[deprecated(since = "0.2.0", note = "renamed or moved")]
+pub use crate::SeekResult as Sought;
+
+/// Exported by `acl`.
+pub(crate) mod in_acl {
+    #[deprecated(since = "0.2.0", note = "renamed or moved")]
+    pub use crate::acl::AclPrincipal as Named;
+}

@@ -1,0 +1,30 @@
+//! Deprecated aliases that keep the public paths of version 0.1.0 working. Holdfast itself does not use them.
+
+#[deprecated(since = "0.2.0", note = "renamed or moved")]
+pub use crate::OfflineRepository as Recovery;
+
+/// Exported by `kinds::postgres`.
+pub(crate) mod in_kinds_postgres {
+    #[deprecated(since = "0.2.0", note = "renamed or moved")]
+    pub use crate::postgres::{
+        RecoveryPath as Way, SpaceShortfall as Lack, StartMode as Begin, find_recovery_path as way,
+    };
+}
+
+/// Exported by `latest`.
+pub(crate) mod in_latest {
+    #[deprecated(since = "0.2.0", note = "renamed or moved")]
+    pub use crate::latest::LatestRule as Wanted;
+}
+
+/// Exported by `pattern`.
+pub(crate) mod in_pattern {
+    #[deprecated(since = "0.2.0", note = "renamed or moved")]
+    pub use crate::pattern::MatchState as Reached;
+}
+
+/// Exported by `plan`.
+pub(crate) mod in_plan {
+    #[deprecated(since = "0.2.0", note = "renamed or moved")]
+    pub use crate::plan::DiskSpace as Room;
+}

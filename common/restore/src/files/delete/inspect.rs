@@ -1,0 +1,25 @@
+//! Checks of directory entries that decide whether they may be deleted.
+
+use holdfast_fs::open_dir_of_same_mount;
+use rustix::fs::{self, AtFlags, FileType, StatxAttributes, StatxFlags};
+use std::os::fd::BorrowedFd;
+
+/// Whether a file system is mounted at this name. The preview and the actual deletion must both detect this.
+pub(crate) fn is_mount(dir: BorrowedFd<'_>, name: &[u8]) -> bool {
+    let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT;
+    fs::statx(dir, name, flags, StatxFlags::TYPE)
+        .is_ok_and(|stat| stat.stx_attributes.contains(StatxAttributes::MOUNT_ROOT))
+}
+
+/// Whether the entry is an empty directory. A mount is not opened, because it may hang.
+pub(super) fn is_empty_dir(parent: BorrowedFd<'_>, name: &[u8]) -> bool {
+    let entries = open_dir_of_same_mount(parent, name).and_then(fs::Dir::new);
+    entries.is_ok_and(|mut entries| {
+        entries.all(|entry| entry.is_ok_and(|entry| matches!(entry.file_name().to_bytes(), b"." | b"..")))
+    })
+}
+
+pub(super) fn is_socket(dir: BorrowedFd<'_>, name: &[u8]) -> bool {
+    fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW)
+        .is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode) == FileType::Socket)
+}

@@ -1,0 +1,4 @@
+//! Deprecated aliases that keep the public paths of version 0.1.0 working. Holdfast itself does not use them.
+
+#[deprecated(since = "0.2.0", note = "renamed or moved")]
+pub use crate::{NeededRange as Need, SegmentRun as Run};

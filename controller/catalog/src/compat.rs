@@ -1,0 +1,38 @@
+//! Deprecated aliases that keep the public paths of version 0.1.0 working. Holdfast itself does not use them.
+
+#[deprecated(since = "0.2.0", note = "moved to `catalog::query::groups`")]
+pub mod groups {
+    pub use crate::catalog::query::groups::*;
+}
+
+#[deprecated(since = "0.2.0", note = "moved to `catalog::query::ranges`")]
+pub mod ranges {
+    pub use crate::catalog::query::ranges::*;
+}
+
+/// Exported by `command`.
+pub(crate) mod in_command {
+    #[deprecated(since = "0.2.0", note = "renamed or moved")]
+    pub use crate::catalog::Refusal;
+}
+
+/// Exported by `model`.
+pub(crate) mod in_model {
+    #[deprecated(since = "0.2.0", note = "renamed or moved")]
+    pub use crate::catalog::model::{FreeSpaceHistory as Room, SentAlert as Told, SpoolRecord as Tail};
+}
+
+/// Exported by `raft`.
+pub(crate) mod in_raft {
+
+    #[deprecated(since = "0.2.0", note = "moved to `catalog::durable`")]
+    pub mod files {
+        pub use crate::catalog::durable::*;
+    }
+}
+
+/// Exported by `raft::types`.
+pub(crate) mod in_raft_types {
+    #[deprecated(since = "0.2.0", note = "renamed or moved")]
+    pub use crate::catalog::store::{LogId, Membership};
+}
