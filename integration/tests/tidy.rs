@@ -7,8 +7,9 @@
     reason = "tests fail by panicking"
 )]
 
+use proc_macro2::{Delimiter, TokenStream, TokenTree};
 use std::{
-    collections::BTreeMap,
+    collections::{BTreeMap, BTreeSet},
     fs,
     path::{Path, PathBuf},
 };
@@ -67,8 +68,20 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         ],
     ),
     (
+        "holdfast-controller-catalog",
+        &[
+            "holdfast-core",
+            "holdfast-net",
+            "holdfast-policy",
+            "holdfast-recovery",
+            "holdfast-repo",
+            "holdfast-store",
+        ],
+    ),
+    (
         "holdfast-controller",
         &[
+            "holdfast-controller-catalog",
             "holdfast-core",
             "holdfast-repo",
             "holdfast-store",
@@ -154,6 +167,7 @@ const FORBIDDEN_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("holdfast-notify", &["tonic", "prost", "sled", "openraft"]),
     ("holdfast-restore", &["sled", "openraft"]),
     ("holdfast-agent", &["sled", "openraft"]),
+    ("holdfast-controller-catalog", &["tonic", "prost"]),
     ("holdfast-client", &["clap", "axum", "sled", "openraft"]),
     ("holdfastctl", &["sled", "openraft"]),
 ];
@@ -340,4 +354,196 @@ fn every_dependency_comes_from_the_workspace_table() {
         }
     }
     assert_none(&problems);
+}
+
+/// The modules of one crate and the paths that they mention. Test code and compatibility aliases are ignored.
+#[derive(Default)]
+struct ModuleGraph {
+    /// For each top-level module, the names in the crate root that it refers to.
+    references: BTreeMap<String, BTreeSet<String>>,
+    /// For each name that the crate root imports, the first segment of its path.
+    reexports: BTreeMap<String, String>,
+}
+
+impl ModuleGraph {
+    fn read(src: &Path) -> Self {
+        let mut graph = Self::default();
+        graph.scan(tokens_of(&src.join("lib.rs")), src, &[]);
+        graph
+    }
+
+    /// Records the references in `tokens`, which belong to the module with the path `module`.
+    fn scan(&mut self, tokens: TokenStream, src: &Path, module: &[String]) {
+        let tokens: Vec<TokenTree> = tokens.into_iter().collect();
+        let mut rest = &tokens[..];
+        while let [first, tail @ ..] = rest {
+            rest = tail;
+            match (first, tail) {
+                (TokenTree::Group(group), _) if is_test_attribute(group.stream()) => rest = after_item(tail),
+                (TokenTree::Group(group), _) => self.scan(group.stream(), src, module),
+                (TokenTree::Ident(word), [TokenTree::Ident(name), body, ..]) if word == "mod" => {
+                    rest = &tail[2..];
+                    let path = [module, &[name.to_string()]].concat();
+                    match body {
+                        _ if name == "compat" => {}
+                        TokenTree::Group(body) => self.scan(body.stream(), src, &path),
+                        _ => self.scan(tokens_of(&src.join(path.join("/") + ".rs")), src, &path),
+                    }
+                }
+                (TokenTree::Ident(word), _) if word == "use" && module.is_empty() => {
+                    rest = after_use(tail);
+                    let names = identifiers(tail[..tail.len() - rest.len()].iter().cloned().collect());
+                    let mut names = names.into_iter().filter(|name| name != "crate");
+                    let origin = names.next().unwrap();
+                    self.reexports.extend(names.map(|name| (name, origin.clone())));
+                }
+                (TokenTree::Ident(word), [TokenTree::Punct(_), TokenTree::Punct(_), next, ..])
+                    if word == "crate" =>
+                {
+                    self.record(module, next);
+                }
+                (TokenTree::Ident(word), _) if word == "super" => {
+                    let mut levels = 1;
+                    while rest.get(2).is_some_and(|next| next.to_string() == "super") {
+                        (rest, levels) = (&rest[3..], levels + 1);
+                    }
+                    if let Some(next) = rest.get(2).filter(|_| levels == module.len()) {
+                        self.record(module, next);
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+
+    /// Records the name, or the first name of each entry in the list, that follows a path to the crate root.
+    fn record(&mut self, module: &[String], next: &TokenTree) {
+        let Some(top) = module.first() else { return };
+        let entries: Vec<TokenTree> = match next {
+            TokenTree::Group(list) => list.stream().into_iter().collect(),
+            name => vec![name.clone()],
+        };
+        let names = entries
+            .split(|token| token.to_string() == ",")
+            .filter_map(<[_]>::first);
+        self.references
+            .entry(top.clone())
+            .or_default()
+            .extend(names.map(ToString::to_string));
+    }
+
+    /// The other top-level modules that `module` uses, directly or through a re-export in the crate root.
+    fn uses<'g>(&'g self, module: &'g str) -> impl Iterator<Item = &'g str> {
+        let names = self.references.get(module).into_iter().flatten();
+        names
+            .map(|name| match self.reexports.get(name) {
+                Some(origin) if !self.references.contains_key(name) => origin.as_str(),
+                _ => name.as_str(),
+            })
+            .filter(move |used| *used != module)
+    }
+
+    /// One import cycle, if there is any. Its first module is repeated at the end.
+    fn cycle(&self) -> Option<Vec<&str>> {
+        let mut remaining: BTreeSet<&str> = self.references.keys().map(String::as_str).collect();
+        let next =
+            |remaining: &BTreeSet<&str>, module| self.uses(module).find(|used| remaining.contains(used));
+        while let Some(leaf) = remaining
+            .iter()
+            .copied()
+            .find(|module| next(&remaining, module).is_none())
+        {
+            remaining.remove(leaf);
+        }
+        // Every remaining module uses another remaining one, so any walk returns to a module that it has visited.
+        let mut walk = vec![*remaining.first()?];
+        loop {
+            let module = next(&remaining, walk[walk.len() - 1])?;
+            let start = walk.iter().position(|visited| *visited == module);
+            walk.push(module);
+            if let Some(start) = start {
+                return Some(walk.split_off(start));
+            }
+        }
+    }
+}
+
+fn tokens_of(file: &Path) -> TokenStream {
+    fs::read_to_string(file).unwrap().parse().unwrap()
+}
+
+fn identifiers(tokens: TokenStream) -> Vec<String> {
+    let names = tokens.into_iter().flat_map(|token| match token {
+        TokenTree::Group(group) => identifiers(group.stream()),
+        TokenTree::Ident(name) => vec![name.to_string()],
+        _ => Vec::new(),
+    });
+    names.collect()
+}
+
+fn is_test_attribute(tokens: TokenStream) -> bool {
+    identifiers(tokens) == ["cfg", "test"]
+}
+
+/// The tokens after the first item, field or statement.
+fn after_item(tokens: &[TokenTree]) -> &[TokenTree] {
+    let end = tokens.iter().position(|token| match token {
+        TokenTree::Group(group) => group.delimiter() == Delimiter::Brace,
+        other => matches!(other.to_string().as_str(), ";" | ","),
+    });
+    end.map_or(&[], |end| &tokens[end + 1..])
+}
+
+fn after_use(tokens: &[TokenTree]) -> &[TokenTree] {
+    let end = tokens.iter().position(|token| token.to_string() == ";");
+    end.map_or(&[], |end| &tokens[end + 1..])
+}
+
+#[test]
+fn top_level_modules_have_no_import_cycle() {
+    let mut libraries = Vec::new();
+    collect_files(&workspace(), "lib.rs", &mut libraries);
+    libraries.retain(|library| library.ends_with("src/lib.rs"));
+    assert!(libraries.len() >= ALLOWED_DEPENDENCIES.len());
+    let problems = libraries.iter().filter_map(|library| {
+        let graph = ModuleGraph::read(library.parent().unwrap());
+        Some(format!(
+            "{}: import cycle {}",
+            library.display(),
+            graph.cycle()?.join(" -> ")
+        ))
+    });
+    assert_none(&problems.collect::<Vec<_>>());
+}
+
+#[test]
+fn planted_import_cycles_are_found() {
+    let cycle_with = |inner: &str| {
+        let src = tempfile::tempdir().unwrap();
+        fs::create_dir(src.path().join("low")).unwrap();
+        for (file, text) in [
+            ("lib.rs", "mod high; mod low; pub use high::Top;"),
+            ("high.rs", "use crate::low::Bottom;"),
+            ("low.rs", "mod inner;"),
+            ("low/inner.rs", inner),
+        ] {
+            fs::write(src.path().join(file), text).unwrap();
+        }
+        ModuleGraph::read(src.path()).cycle().map(|cycle| cycle.join(" "))
+    };
+    for planted in [
+        "use crate::{low::Bottom, high::{A, B}};",
+        "use crate::Top;",
+        "use super::super::high;",
+        "fn run() { assert!(crate::high::is_ready()); }",
+    ] {
+        assert_eq!(cycle_with(planted).as_deref(), Some("high low high"), "{planted}");
+    }
+    for harmless in [
+        "use super::high;",
+        "/// See [`crate::high`].\nfn run() {}",
+        "#[cfg(test)] mod tests { use crate::high; }",
+    ] {
+        assert_eq!(cycle_with(harmless), None, "{harmless}");
+    }
 }
