@@ -17,7 +17,7 @@ TEXT
 }
 
 readonly MARKER=.holdfast-quickstart
-# The part of DIR that is copied, changed and backed up again: enough to see what an increment is.
+# Limits on the sample of DIR that is copied, changed and backed up again: enough to show an incremental backup.
 readonly SCRATCH_FILES=3000 SCRATCH_BYTES=$((200 * 1024 * 1024))
 # What a first build takes on 2 cores.
 readonly BUILD_MINUTES=25 BUILD_BYTES=$((2 * 1024 * 1024 * 1024))
@@ -28,24 +28,24 @@ fail() {
     printf 'quickstart: %s\n' "$*" >&2
     exit 1
 }
-# Nothing ends without a word, whatever `set -e` stumbles over.
-ended() {
+# Reports the failed command, so that `set -e` never ends the script silently.
+report_exit() {
     case $2 in exit*) return ;; esac
     [ "$1" = 0 ] || printf 'quickstart: exited with %s at: %s\n' "$1" "$2" >&2
 }
-trap 'ended $? "$BASH_COMMAND"' EXIT
+trap 'report_exit $? "$BASH_COMMAND"' EXIT
 
 repo=$(cd "$(dirname "$0")/.." && pwd)
 base=$(realpath -m "${HOLDFAST_QUICKSTART_DIR:-${XDG_DATA_HOME:-$HOME/.local/share}/holdfast-quickstart}")
 
-# --- Processes of ours --------------------------------------------------------
+# --- Demo processes -----------------------------------------------------------
 
-# pid_of NAME: the process id, if that process still runs and is the program that we started.
+# pid_of NAME: prints the process ID, if that process is still running and is the program that the demo started.
 pid_of() {
     local pid
     pid=$(cat "$base/run/$1.pid" 2>/dev/null) || return 1
     [[ $pid =~ ^[0-9]+$ ]] || return 1
-    # A number alone proves nothing: the process must be our own copy of the program.
+    # Process IDs are reused, so check that the process runs the demo's copy of the program.
     [[ $(readlink "/proc/$pid/exe" 2>/dev/null) == "$base/bin/holdfast-${1%[0-9]}"* ]] || return 1
     echo "$pid"
 }
@@ -70,7 +70,7 @@ stop() {
     rm -f "$base/run/$name.pid"
 }
 
-# wait_for NAME SECONDS COMMAND…: until the command works; at most as long as that process lives
+# wait_for NAME SECONDS COMMAND…: retries the command until it succeeds. Fails early if the process NAME exits.
 wait_for() {
     local name=$1 seconds=$2
     shift 2
@@ -87,8 +87,8 @@ wait_for() {
 
 ctl() { HOLDFAST_CONFIG_DIR=$base/admin "$base/bin/holdfastctl" "$@"; }
 
-# discard DIR…: also directories that came back without their owner's right to write
-discard() {
+# remove_dirs DIR…: also removes directories that were restored without write permission for their owner.
+remove_dirs() {
     local dir
     for dir in "$@"; do
         [ ! -d "$dir" ] || find "$dir" -type d ! -perm -u+rwx -exec chmod u+rwx {} +
@@ -106,36 +106,36 @@ down() {
     stop agent
     stop controller
     cluster_down
-    discard "$base"
+    remove_dirs "$base"
     echo "quickstart: stopped, and removed $base"
 }
 
 # --- Comparing ----------------------------------------------------------------
 
-# facts DIR: every entry's name, type, mode, owner (for root), time to the nanosecond, length, link target.
-facts() {
+# list_metadata DIR: prints each entry's name, type, mode, owner (if run as root), mtime in ns, size and link target.
+list_metadata() {
     local owner=''
     if [ "$(id -u)" = 0 ]; then owner=' %U:%G'; fi
     (cd "$1" && find . -xdev -mindepth 1 ! -type s \( -type d -printf "%p d %m$owner %T@\0" \
         -o -type l -printf "%p l$owner %T@ -> %l\0" -o -printf "%p %y %m$owner %T@ %s\0" \) | LC_ALL=C sort -z)
 }
 
-# contents DIR: a hash of every file.
-contents() { (cd "$1" && find . -xdev -type f -print0 | LC_ALL=C sort -z | xargs -0r sha256sum); }
+# list_hashes DIR: prints the hash of every file.
+list_hashes() { (cd "$1" && find . -xdev -type f -print0 | LC_ALL=C sort -z | xargs -0r sha256sum); }
 
-# same WHAT WANTED GOT
-same() {
-    local what=$1 wanted=$2 got=$3 compare
-    for compare in facts contents; do
-        cmp -s <("$compare" "$wanted") <("$compare" "$got") && continue
-        diff <("$compare" "$wanted" | tr '\0' '\n') <("$compare" "$got" | tr '\0' '\n') | head -n 20 >&2 || true
-        fail "$what: $wanted and $got differ as shown above; was $wanted modified during the demo?"
+# compare_dirs LABEL EXPECTED ACTUAL: fails unless both directories have the same metadata and contents.
+compare_dirs() {
+    local label=$1 expected=$2 actual=$3 compare
+    for compare in list_metadata list_hashes; do
+        cmp -s <("$compare" "$expected") <("$compare" "$actual") && continue
+        diff <("$compare" "$expected" | tr '\0' '\n') <("$compare" "$actual" | tr '\0' '\n') | head -n 20 >&2 || true
+        fail "$label: $expected and $actual differ as shown above; was $expected modified during the demo?"
     done
-    note "$what: $(find "$got" -xdev -mindepth 1 | wc -l) entries, $(du -sh --apparent-size "$got" | cut -f1), equal byte by byte"
+    note "$label: $(find "$actual" -xdev -mindepth 1 | wc -l) entries, $(du -sh --apparent-size "$actual" | cut -f1), equal byte by byte"
 }
 
-# Where a restore below $1 put the directory $2.
-restored() { if [ -d "$1$2" ]; then echo "$1$2"; else echo "$1"; fi; }
+# restored_path TARGET DIR: prints the path at which a restore into TARGET placed DIR.
+restored_path() { if [ -d "$1$2" ]; then echo "$1$2"; else echo "$1"; fi; }
 
 # --- Steps --------------------------------------------------------------------
 
@@ -194,12 +194,12 @@ build() {
     done
 }
 
-is_taken() { (exec 3<>"/dev/tcp/127.0.0.1/$1") 2>/dev/null; }
+is_port_in_use() { (exec 3<>"/dev/tcp/127.0.0.1/$1") 2>/dev/null; }
 
 free_port() {
     local port
     for port in $(seq 7443 7543); do
-        is_taken "$port" || {
+        is_port_in_use "$port" || {
             echo "$port"
             return
         }
@@ -210,7 +210,7 @@ free_port() {
 start_controller() {
     local port
     port=$(sed -n 's/^listen = .*:\([0-9]*\)"$/\1/p' "$base/controller/controller.toml")
-    if ! pid_of controller >/dev/null && is_taken "$port"; then
+    if ! pid_of controller >/dev/null && is_port_in_use "$port"; then
         fail "the demo's port $port is in use: stop the program that uses it" \
             "(ss -ltnp 'sport = :$port' names it), or run $0 --down and start again"
     fi
@@ -218,15 +218,15 @@ start_controller() {
     wait_for controller 60 ctl status
 }
 
-found_cluster() {
+create_cluster() {
     if [ -e "$base/admin-ready" ]; then
         note "using the cluster of the last run"
         return
     fi
-    # A first run that broke off half-way left nothing worth keeping.
+    # Start over: an interrupted first run leaves nothing worth keeping.
     stop agent
     stop controller
-    discard "$base/controller" "$base/admin" "$base/store" "$base/agent" "$base/agent.toml" "$base/kit.txt"
+    remove_dirs "$base/controller" "$base/admin" "$base/store" "$base/agent" "$base/agent.toml" "$base/kit.txt"
     local port
     port=$(free_port)
     mkdir -p "$base/controller" "$base/store"
@@ -264,7 +264,8 @@ TOML
     touch "$base/admin-ready"
 }
 
-# The agent obeys only what its own file allows: the directories asked for so far, and where to restore.
+# allow DIR: the agent accesses only the paths in its agent.toml. Rewrites that file with all directories requested so
+# far and the restore target, and stops the agent if DIR is new.
 allow() {
     touch "$base/allowed"
     grep -qxF -- "$1" "$base/allowed" || {
@@ -283,8 +284,8 @@ log = "console"
 TOML
 }
 
-# source_of NAME DIR
-source_of() {
+# create_source NAME DIR
+create_source() {
     cat >"$base/$1.yaml" <<YAML
 kind: Source
 name: local/$1
@@ -295,33 +296,33 @@ YAML
     ctl apply -f "$base/$1.yaml"
 }
 
-# backup NAME: says in `whole` whether everything could be read
+# backup NAME: sets `backup_status` to 0 if every file was read, or to 3 if the snapshot is partial.
 backup() {
-    local code=0 began=$SECONDS
+    local code=0 started=$SECONDS
     ctl backup run "local/$1" --wait || code=$?
-    whole=$code
+    backup_status=$code
     case $code in
-        0) note "local/$1: done in $((SECONDS - began)) s" ;;
-        3) note "local/$1: done in $((SECONDS - began)) s, without the files that $(id -un) cannot read (see: holdfastctl get snapshots)" ;;
+        0) note "local/$1: done in $((SECONDS - started)) s" ;;
+        3) note "local/$1: done in $((SECONDS - started)) s, without the files that $(id -un) cannot read (see: holdfastctl get snapshots)" ;;
         *) fail "the backup of local/$1 failed (exit code $code); the logs are in $base/log" ;;
     esac
 }
 
-# restore SNAPSHOT DIR: exit code 3 says that something is missing, which a comparison shows
+# restore SNAPSHOT DIR: accepts exit code 3 (partial restore), because a comparison shows which files are missing.
 restore() {
     local code=0
     ctl restore "$1" --to "$2" || code=$?
     case $code in 0 | 3) ;; *) fail "the restore of $1 failed (exit code $code); the logs are in $base/log" ;; esac
 }
 
-newest() {
+newest_snapshot() {
     local names
     names=$(ctl get snapshots "local/$1" -o name)
     echo "${names%%$'\n'*}"
 }
 
-# Names of small files below DIR that may be read, as many as are copied. What may not be read is no part of it.
-some_of() {
+# sample_files DIR: prints the names of small, readable files below DIR, up to the SCRATCH_ limits.
+sample_files() {
     local size name count=0 sum=0
     while count=$((count + 1)) && [ "$count" -le "$SCRATCH_FILES" ] && IFS=' ' read -r -d '' size name; do
         sum=$((sum + size))
@@ -330,10 +331,10 @@ some_of() {
 }
 
 make_scratch() {
-    discard "$base/scratch" "$base/scratch-before"
+    remove_dirs "$base/scratch" "$base/scratch-before"
     mkdir -p "$base/scratch"
-    # Files that vanish or change meanwhile are no reason to end.
-    { some_of "$1" | tar -C "$1" --null -T - --ignore-failed-read -cf - 2>/dev/null || true; } |
+    # Tolerate files that vanish or change during the copy.
+    { sample_files "$1" | tar -C "$1" --null -T - --ignore-failed-read -cf - 2>/dev/null || true; } |
         tar -C "$base/scratch" -xf - || fail "a part of $1 cannot be copied to $base/scratch"
     chmod -R u+rwX "$base/scratch"
     [ -n "$(ls -A "$base/scratch")" ] || echo "an empty directory was given" >"$base/scratch/first"
@@ -344,7 +345,7 @@ change_scratch() {
     while IFS= read -r -d '' file; do
         seen=$((seen + 1))
         [ $((seen % 50)) = 1 ] || continue
-        # One that does not work, for example since a name grows too long, is no change.
+        # A change can fail, for example because a name becomes too long. It is then not counted.
         case $((seen / 50 % 5)) in
             0) echo "changed by quickstart" >>"$file" ;;
             1) mv -- "$file" "$file.renamed" ;;
@@ -357,9 +358,9 @@ change_scratch() {
     note "$count files of $base/scratch changed, removed, renamed, copied or made executable"
 }
 
-enough_space() {
+require_free_space() {
     local size needed free
-    # What may not be read is not backed up: du's complaint about it is no reason to end.
+    # Ignore errors from du: unreadable files are not backed up either.
     size=$(du -sx -B1 --apparent-size "$1" 2>/dev/null | cut -f1) || true
     needed=$((size * 2 + 4 * SCRATCH_BYTES))
     free=$(df -B1 --output=avail "$base" | tail -n 1)
@@ -387,11 +388,11 @@ up() {
     case $base/ in "$dir"/*) fail "$dir contains the demo directory $base: choose another directory, or set HOLDFAST_QUICKSTART_DIR" ;; esac
     case $dir$base in *[\"\\$'\n']*) fail "quotes, backslashes and line breaks in $dir or $base are not supported" ;; esac
     claim_base
-    enough_space "$dir"
+    require_free_space "$dir"
     build 9>&-
 
     say "Starting a controller and an agent"
-    found_cluster 9>&-
+    create_cluster 9>&-
     start_controller 9>&-
     allow "$base/scratch"
     allow "$dir"
@@ -402,17 +403,17 @@ up() {
     name=$(basename "$dir" | LC_ALL=C tr '[:upper:]' '[:lower:]' | LC_ALL=C tr -c '[:lower:][:digit:]\n' '-' | sed 's/^-*//; s/-*$//')
     name=${name:0:40}
     name=dir-${name:-root}
-    source_of "$name" "$dir"
-    source_of scratch "$base/scratch"
+    create_source "$name" "$dir"
+    create_source scratch "$base/scratch"
 
     say "Backing up $dir, and a sample copied from it"
-    local whole
+    local backup_status
     backup "$name"
     make_scratch "$dir"
     cp -a "$base/scratch" "$base/scratch-before"
     backup scratch
     local before
-    before=$(newest scratch)
+    before=$(newest_snapshot scratch)
 
     say "Changing the copy, and backing up both again"
     change_scratch
@@ -420,20 +421,20 @@ up() {
     backup "$name"
 
     say "Restoring, and comparing byte by byte"
-    discard "$base/restored"
+    remove_dirs "$base/restored"
     mkdir -p "$base/restored"
     restore "local/scratch@$before" "$base/restored/scratch-before"
-    same "the copy before its changes" "$base/scratch-before" "$(restored "$base/restored/scratch-before" "$base/scratch")"
+    compare_dirs "the copy before its changes" "$base/scratch-before" "$(restored_path "$base/restored/scratch-before" "$base/scratch")"
     restore local/scratch "$base/restored/scratch"
-    same "the copy after its changes" "$base/scratch" "$(restored "$base/restored/scratch" "$base/scratch")"
-    if [ "$whole" = 0 ]; then
+    compare_dirs "the copy after its changes" "$base/scratch" "$(restored_path "$base/restored/scratch" "$base/scratch")"
+    if [ "$backup_status" = 0 ]; then
         restore "local/$name" "$base/restored/$name"
-        same "$dir" "$dir" "$(restored "$base/restored/$name" "$dir")"
+        compare_dirs "$dir" "$dir" "$(restored_path "$base/restored/$name" "$dir")"
     else
         note "$dir contains files that $(id -un) cannot read, so its restore is not compared"
-        restore "local/$name@$(newest "$name")" "$base/restored/$name"
+        restore "local/$name@$(newest_snapshot "$name")" "$base/restored/$name"
     fi
-    discard "$base/scratch-before"
+    remove_dirs "$base/scratch-before"
 
     say "Done"
     ctl get snapshots

@@ -2,7 +2,7 @@
 rule_files: [alerts.yaml]
 evaluation_interval: 5m
 tests:
-  # Nightly backups that stop after the first night, and a source that goes on.
+  # Nightly backups that stop after the first night, and a source whose backups continue.
   - interval: 5m
     input_series:
       - {series: 'holdfast_catalog_has_leader', values: '1x600'}

@@ -38,7 +38,7 @@ quietly() {
     fail "failed: $*"
 }
 
-# retry WHAT COMMAND…: for up to a minute
+# retry DESCRIPTION COMMAND…: retries the command for up to a minute.
 retry() {
     local deadline=$((SECONDS + 60))
     until "${@:2}" >/dev/null 2>&1; do
@@ -64,15 +64,15 @@ cluster_down() {
             pg pg_ctl stop -m immediate -D "$servers/postgres$name" >/dev/null 2>&1 || true
             redis "redis$name" shutdown nosave >/dev/null 2>&1 || true
         done
-        discard "$servers"
+        remove_dirs "$servers"
     fi
     for name in agent controller controller2 controller3; do stop "$name"; done
-    discard "$base"
+    remove_dirs "$base"
 }
 
 start_controllers() {
     local number port
-    found_cluster
+    create_cluster
     for number in 2 3; do
         port=$(free_port)
         quietly ctl token create "ctl$number" --role controller --out "$base/controller.token"
@@ -80,7 +80,7 @@ start_controllers() {
             --config "$base/controller$number/controller.toml" --state-dir "$base/controller$number"
         rm "$base/controller.token"
         start "controller$number" "$base/controller$number/controller.toml"
-        wait_for "controller$number" 60 is_taken "$port"
+        wait_for "controller$number" 60 is_port_in_use "$port"
     done
     ctl cluster add ctl2 ctl3 --kit "$base/kit.txt" --wait
 }
@@ -119,7 +119,7 @@ TOML
     sql 5432 'CREATE TABLE orders AS SELECT n, md5(n::text) AS item FROM generate_series(1, 100000) n'
     start_redis redis
     quietly redis redis eval "for n = 1, 10000 do redis.call('set', 'session:' .. n, redis.sha1hex(n)) end" 0
-    source_of files "$base/scratch"
+    create_source files "$base/scratch"
     ctl apply -f - <<YAML
 kind: Source
 name: local/postgres
@@ -143,8 +143,8 @@ kill_leader() {
     ctl cluster members
 }
 
-# equal WHAT EXPECTED ACTUAL
-equal() {
+# compare_values LABEL EXPECTED ACTUAL
+compare_values() {
     [ "$2" = "$3" ] || fail "$1: the restore has $3, but the source has $2"
     note "$1: $3; equal to the source"
 }
@@ -158,18 +158,18 @@ restore_and_compare() {
         return #keys .. ' keys, checksum ' .. sum"
     local expected actual
     quietly ctl restore local/files --to "$base/restored"
-    same files "$base/scratch" "$(restored "$base/restored" "$base/scratch")"
+    compare_dirs files "$base/scratch" "$(restored_path "$base/restored" "$base/scratch")"
 
     PATH=$pg_bin:$PATH quietly ctl restore local/postgres --to "$servers/postgres-restored" --start --server-options '-c port=5433'
     expected=$(sql 5432 "$rows")
     actual=$(sql 5433 "$rows")
-    equal PostgreSQL "$expected" "$actual"
+    compare_values PostgreSQL "$expected" "$actual"
 
     quietly ctl restore local/redis --to "$servers/redis-restored"
     start_redis redis-restored
     expected=$(redis redis eval "$keys" 0)
     actual=$(redis redis-restored eval "$keys" 0)
-    equal Redis "$expected" "$actual"
+    compare_values Redis "$expected" "$actual"
 }
 
 cluster_demo() {

@@ -1,4 +1,5 @@
-# The shop's data at one site, backed up in order as one recovery point. `plan protect` derives those of the other site.
+# The shop's data at one site, backed up in order as one recovery point.
+# `plan protect` derives the other site's sources and group from these.
 kind: Source
 name: app-@SITE@/orders
 policy: none

@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # Background processes and ports of the example in $base. Sourced by shop.sh and services.sh.
 
-# identity PID: the boot and the start time of a live process, which distinguish it from a later one with the same ID.
+# identity PID: prints the boot ID and start time of a live process. They distinguish it from a later one with that PID.
 identity() {
     local stat fields
     stat=$(cat "/proc/$1/stat" 2>/dev/null) || return 1

@@ -53,7 +53,7 @@ quietly() {
     fail "failed: $*"
 }
 
-# retry WHAT COMMAND…: until the command succeeds
+# retry DESCRIPTION COMMAND…: retries the command until it succeeds, for up to WAIT_SECONDS
 retry() {
     local deadline=$((SECONDS + WAIT_SECONDS))
     until "${@:2}" >"$base/log/step.log" 2>&1; do
@@ -207,10 +207,10 @@ start_load() { start load python3 "$here/load.py" run "$(url "$1")" "$base/$1-or
 count_orders() { if [ -e "$base/$1-orders.log" ]; then wc -l <"$base/$1-orders.log"; else echo 0; fi; }
 has_orders() { [ "$(count_orders "$1")" -ge "$2" ]; }
 
-# wait_for_orders SITE COUNT: until that many more are acknowledged
+# wait_for_orders SITE COUNT: waits until COUNT more orders are acknowledged
 wait_for_orders() { retry "orders at the $1 site" has_orders "$1" $(($(count_orders "$1") + $2)); }
 
-# A scheduled run may be in progress.
+# Retries, because a scheduled run may be in progress.
 back_up() { retry "a backup of the $1 site" ctl backup run --group "shop-$1" --wait; }
 
 # is_copied_offsite TIME: whether the bucket has everything up to that Unix time. Under load it may never be fully current.
