@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
-# Runs a command of this repository in a fresh Debian root that has only Rust, a C compiler, git and curl:
-# what a newcomer's machine has. Needs root, debootstrap and a committed state; the working tree is cloned.
+# Runs a command of this repository in a fresh Debian root that, like a newcomer's machine, has only Rust, a C compiler,
+# git and curl. Needs root and debootstrap. The repository is cloned, so uncommitted changes are not included.
 #
 #   integration/in-fresh-root.sh ./deploy/quickstart.sh
 #   integration/in-fresh-root.sh ./integration/run.sh
 #
-# HOLDFAST_FRESH_ROOT (default /var/tmp/holdfast-fresh-root) is kept for the next call; its clone and what was
-# built in it are not. HOLDFAST_FRESH_USER=1 runs as an ordinary user, who may use sudo to install packages.
+# HOLDFAST_FRESH_ROOT (default /var/tmp/holdfast-fresh-root) is reused by the next run, but the clone and its build
+# output are not. HOLDFAST_FRESH_USER=1 runs the command as an ordinary user, who may use sudo to install packages.
 set -euo pipefail
 
 fail() {
@@ -24,7 +24,7 @@ fresh=$(realpath -m "${HOLDFAST_FRESH_ROOT:-/var/tmp/holdfast-fresh-root}")
 if [ ! -e "$fresh/.complete" ]; then
     rm -rf -- "${fresh:?}"
     debootstrap --variant=minbase --include=gcc,libc6-dev,git,curl,ca-certificates,sudo bookworm "$fresh"
-    # The toolchain itself, without rustup: nothing else of this machine gets in.
+    # Copy only the toolchain, without rustup, so that nothing else leaks in from this machine.
     mkdir -p "$fresh/opt"
     cp -a "$(rustc --print sysroot)" "$fresh/opt/rust"
     chroot "$fresh" useradd --create-home newcomer
@@ -32,14 +32,14 @@ if [ ! -e "$fresh/.complete" ]; then
     touch "$fresh/.complete"
 fi
 
-# In a mount namespace of its own, so that nothing stays mounted whatever happens.
+# Use a private mount namespace, so that no mounts are left behind after a failure.
 export fresh repo
 export as_user=${HOLDFAST_FRESH_USER:-0}
 exec unshare --mount --propagation private bash -euo pipefail -s "$@" <<'INNER'
 mount --bind "$fresh" "$fresh"
 for dir in proc sys dev; do mount --rbind "/$dir" "$fresh/$dir"; done
 mount -t tmpfs tmpfs "$fresh/dev/shm"
-# What the network asks of every machine in it: its resolver, and the authorities of its proxy if it has one.
+# Network access needs the host's resolver and, if there is a proxy, its CA certificates.
 cp /etc/resolv.conf "$fresh/etc/resolv.conf"
 printf '127.0.0.1 localhost %s\n' "$(uname -n)" >"$fresh/etc/hosts"
 cp -a /usr/local/share/ca-certificates/. "$fresh/usr/local/share/ca-certificates/"
@@ -49,7 +49,7 @@ if [ "$as_user" = 1 ]; then home=/home/newcomer user=newcomer; fi
 rm -rf "$fresh$home/holdfast"
 git -c safe.directory='*' clone -q "$repo" "$fresh$home/holdfast"
 chroot "$fresh" chown -R "$user:" "$home/holdfast"
-# Not chroot: it forbids user namespaces, which test restores need when they run without root.
+# Use pivot_root because chroot forbids user namespaces, which test restores need when they run without root.
 cd "$fresh"
 pivot_root . .
 /usr/bin/umount -l .

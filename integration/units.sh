@@ -20,7 +20,7 @@ boot() {
     mkdir "$dir/layer/upper" "$dir/layer/work"
     mount -t overlay overlay -o "lowerdir=/,upperdir=$dir/layer/upper,workdir=$dir/layer/work" "$root"
     mount -t proc proc "$root/proc"
-    # Kernel settings are those of the machine.
+    # Kernel settings are shared with the real machine, so make them read-only.
     mount --bind "$root/proc/sys" "$root/proc/sys"
     mount -o remount,bind,ro "$root/proc/sys"
     mount -t sysfs -o ro sysfs "$root/sys"
@@ -34,7 +34,7 @@ boot() {
     ln -s pts/ptmx "$root/dev/ptmx"
     ln -s /proc/self/fd "$root/dev/fd"
 
-    # Of the machine's own units only the journal starts, and of an installed Holdfast nothing is left.
+    # Disable all of the machine's units except the journal, and remove any existing Holdfast installation.
     rm -rf "$root"/etc/systemd/system/*.{wants,requires} "$root"/etc/systemd/system/holdfast* \
         "$root"/etc/holdfast "$root"/var/lib/holdfast* "$root/root/.config/holdfast"
     find "$root"/usr/lib/systemd/system -path '*.wants/*' ! -name 'systemd-journald*' -delete
@@ -56,18 +56,20 @@ boot() {
     exec env -i container=holdfast-test PATH="$PATH" /lib/systemd/systemd --system --unit=basic.target </dev/null
 }
 
-wrong() {
+# Prints the message and the end of the services' logs, and exits.
+fail() {
     printf 'units.sh: %s\n' "$*" >&2
     journalctl --no-pager -o short -u 'holdfast*' | tail -n 60 >&2
     exit 1
 }
 
-soon() {
+# retry COMMAND...: retries the command for about a minute.
+retry() {
     for _ in $(seq 600); do
         "$@" >/dev/null 2>&1 && return
         sleep 0.1
     done
-    wrong "timed out: $*"
+    fail "timed out: $*"
 }
 
 is_connected() { holdfastctl get agents -o json | tr -d ' \n' | grep -q '"connected":true'; }
@@ -75,12 +77,12 @@ is_connected() { holdfastctl get agents -o json | tr -d ' \n' | grep -q '"connec
 # Runs the commands of the installation guide on a host without Holdfast.
 tutorial() {
     cd /root/files
-    [ "$(wc -l <tutorial.sh)" = 5 ] || wrong "the guide no longer has five commands"
-    bash -ex tutorial.sh || wrong "the guide's commands failed"
-    [ ! -e /etc/systemd/system/holdfast-agent.service ] || wrong "the packaged unit is overridden"
-    grep 'holdfastctl setup' tutorial.sh | bash -e || wrong "setup cannot be repeated"
-    if holdfastctl backup create web1/etc /etc/apt; then wrong "backup create replaced a source"; fi
-    holdfastctl backup create web1/etc /etc || wrong "backup create cannot be repeated"
+    [ "$(wc -l <tutorial.sh)" = 5 ] || fail "the guide no longer has five commands"
+    bash -ex tutorial.sh || fail "the guide's commands failed"
+    [ ! -e /etc/systemd/system/holdfast-agent.service ] || fail "the packaged unit is overridden"
+    grep 'holdfastctl setup' tutorial.sh | bash -e || fail "setup cannot be repeated"
+    if holdfastctl backup create web1/etc /etc/apt; then fail "backup create replaced a source"; fi
+    holdfastctl backup create web1/etc /etc || fail "backup create cannot be repeated"
 }
 
 # Installs the packages over the manual installation, purges them, and installs them again.
@@ -88,20 +90,20 @@ upgrade() {
     local before
     before=$(systemctl show -P MainPID holdfast-controller)
     dpkg -i /root/files/*.deb
-    [ "$before" != "$(systemctl show -P MainPID holdfast-controller)" ] || wrong "the old controller is still running"
-    soon is_connected
-    holdfastctl backup run box/all --wait || wrong "no backup after the upgrade"
+    [ "$before" != "$(systemctl show -P MainPID holdfast-controller)" ] || fail "the old controller is still running"
+    retry is_connected
+    holdfastctl backup run box/all --wait || fail "no backup after the upgrade"
     rm /etc/systemd/system/holdfast*
     dpkg --remove holdfastctl holdfast-agent holdfast-controller
-    if systemctl --quiet is-active holdfast-agent holdfast-controller; then wrong "a removed service is running"; fi
-    [ -L /etc/systemd/system/multi-user.target.wants/holdfast-agent.service ] || wrong "a removal disabled the service"
+    if systemctl --quiet is-active holdfast-agent holdfast-controller; then fail "a removed service is running"; fi
+    [ -L /etc/systemd/system/multi-user.target.wants/holdfast-agent.service ] || fail "a removal disabled the service"
     before=$(find /etc/holdfast /var/lib/holdfast-* -type f -exec sha256sum {} + | sort)
     dpkg --purge holdfastctl holdfast-agent holdfast-controller
-    [ "$before" = "$(find /etc/holdfast /var/lib/holdfast-* -type f -exec sha256sum {} + | sort)" ] || wrong "purge changed data"
-    [ ! -L /etc/systemd/system/multi-user.target.wants/holdfast-agent.service ] || wrong "a purged service is enabled"
+    [ "$before" = "$(find /etc/holdfast /var/lib/holdfast-* -type f -exec sha256sum {} + | sort)" ] || fail "purge changed data"
+    [ ! -L /etc/systemd/system/multi-user.target.wants/holdfast-agent.service ] || fail "a purged service is enabled"
     dpkg -i /root/files/*.deb
     systemctl enable --now holdfast-controller holdfast-agent
-    holdfastctl verify --read-data || wrong "the backups are corrupt after a purge"
+    holdfastctl verify --read-data || fail "the backups are corrupt after a purge"
     holdfastctl restore box/all --to /srv/back/purged
     cmp /srv/shop/orders /srv/back/purged/srv/shop/orders
 }
@@ -112,14 +114,14 @@ manual() {
     useradd --system --home-dir /var/lib/holdfast-controller --no-create-home --shell /usr/sbin/nologin holdfast
     holdfastctl init --name units --address "127.0.0.1:$port" --recovery-kit /root/units.kit --controller-dir /etc/holdfast
     runuser -u holdfast -- holdfast-controller run --check --config /etc/holdfast/controller.toml
-    systemctl enable --now holdfast-controller || wrong "the controller does not start"
+    systemctl enable --now holdfast-controller || fail "the controller does not start"
     holdfastctl token create box --out /root/box.token
     holdfast-agent join --token-file /root/box.token --allow /srv --allow /home --allow /usr/lib/modules
     sed -i 's|^restore_targets = .*|restore_targets = ["/srv/back"]|' /etc/holdfast/agent.toml
-    systemctl enable --now holdfast-agent || wrong "the agent does not start"
-    soon is_connected
+    systemctl enable --now holdfast-agent || fail "the agent does not start"
+    retry is_connected
 
-    # What units hide or forbid: homes, modules, files of others, attributes for the system alone.
+    # Files that a unit's sandbox could hide or deny: home directories, kernel modules, other users' files, trusted xattrs.
     mkdir -p /srv/shop /srv/back /home/ann /usr/lib/modules/0-units
     for file in /srv/shop/orders /home/ann/letter /usr/lib/modules/0-units/card.ko; do echo "$file" >"$file"; done
     chown -R nobody /home/ann
@@ -128,16 +130,16 @@ manual() {
     python3 -c 'import os; os.setxattr("/srv/shop/orders", "trusted.units", b"1")' 2>/dev/null || true
     printf 'kind: Source\nname: box/all\nfiles:\n  roots: [/srv/shop, /home, /usr/lib/modules]\n' >/root/all.yaml
     holdfastctl apply -f /root/all.yaml
-    holdfastctl backup run box/all --wait || wrong "the backup ends with $?"
-    holdfastctl restore box/all --to /srv/back/all --agent box || wrong "the restore onto the agent's host ends with $?"
+    holdfastctl backup run box/all --wait || fail "the backup exited with $?"
+    holdfastctl restore box/all --to /srv/back/all --agent box || fail "the restore onto the agent's host exited with $?"
     local file
     for file in /srv/shop/orders /home/ann/letter /usr/lib/modules/0-units/card.ko; do
-        cmp "$file" "/srv/back/all$file" || wrong "$file did not come back"
-        [ "$(stat -c '%a %U' "$file")" = "$(stat -c '%a %U' "/srv/back/all$file")" ] || wrong "$file came back with other rights"
+        cmp "$file" "/srv/back/all$file" || fail "$file was not restored correctly"
+        [ "$(stat -c '%a %U' "$file")" = "$(stat -c '%a %U' "/srv/back/all$file")" ] || fail "$file was restored with a different mode or owner"
     done
     if command -v getfattr >/dev/null; then
         [ "$(getfattr -d -m - --absolute-names /srv/shop/orders | tail -n +2)" = \
-            "$(getfattr -d -m - --absolute-names /srv/back/all/srv/shop/orders | tail -n +2)" ] || wrong "attributes did not come back"
+            "$(getfattr -d -m - --absolute-names /srv/back/all/srv/shop/orders | tail -n +2)" ] || fail "extended attributes were not restored"
     fi
 }
 
@@ -145,22 +147,22 @@ manual() {
 sandboxes() {
     local pids
     pids=$(systemctl show -P MainPID holdfast-agent holdfast-controller)
-    # Not even somebody with all rights writes where the agent is.
+    # Even a fully privileged process cannot write in the agent's mount namespace.
     if nsenter -t "$(systemctl show -P MainPID holdfast-agent)" -m touch /srv/shop/x /home/x /etc/x 2>/dev/null; then
-        wrong "the agent's unit may write"
+        fail "the agent's unit has write access"
     fi
     systemctl reload holdfast-agent holdfast-controller
-    soon sh -c 'journalctl -u holdfast-agent -o cat | grep -q "configuration reloaded"'
-    soon sh -c 'journalctl -u holdfast-controller -o cat | grep -q "configuration reloaded"'
-    [ "$pids" = "$(systemctl show -P MainPID holdfast-agent holdfast-controller)" ] || wrong "a reload ends a service"
-    # One time a line, which is the journal's, and a priority.
-    journalctl -u holdfast-agent -p info -o cat | grep -q 'connected to the controllers' || wrong "the log has no priorities"
-    if journalctl -u holdfast-agent -o cat | grep -qE '^[0-9]{4}-[0-9]{2}'; then wrong "the log has two times"; fi
-    programs
+    retry sh -c 'journalctl -u holdfast-agent -o cat | grep -q "configuration reloaded"'
+    retry sh -c 'journalctl -u holdfast-controller -o cat | grep -q "configuration reloaded"'
+    [ "$pids" = "$(systemctl show -P MainPID holdfast-agent holdfast-controller)" ] || fail "a reload stopped a service"
+    # Each log line has a priority, and no timestamp other than the journal's.
+    journalctl -u holdfast-agent -p info -o cat | grep -q 'connected to the controllers' || fail "the log has no priorities"
+    if journalctl -u holdfast-agent -o cat | grep -qE '^[0-9]{4}-[0-9]{2}'; then fail "the log has two times"; fi
+    child_programs
 }
 
 # Tests the sources and hooks that start other programs, which inherit the sandboxes. Part of `sandboxes`.
-programs() {
+child_programs() {
     local pg=/usr/lib/postgresql/15/bin source
     install -d -o postgres /srv/pg
     runuser -u postgres -- "$pg/initdb" --no-sync --auth=trust /srv/pg/data >/dev/null
@@ -169,7 +171,7 @@ programs() {
     git init -q -b main /srv/git/app
     git -C /srv/git/app -c user.name=Test -c user.email=test@example.org commit -q --allow-empty -m first
     systemd-run --quiet --unit git-daemon git daemon --listen=127.0.0.1 --export-all --base-path=/srv/git
-    soon git ls-remote git://127.0.0.1/app
+    retry git ls-remote git://127.0.0.1/app
     install -d -o nobody /srv/app
     sed -i '1i scratch = "/var/lib/holdfast-scratch"' /etc/holdfast/agent.toml
     cat >>/etc/holdfast/agent.toml <<'END'
@@ -202,34 +204,34 @@ END
         local 'git: {roots: [/srv/git]}' remote 'git: {remotes: [app]}' | holdfastctl apply -f -
     systemctl restart holdfast-agent
     for source in plain dump local remote; do
-        holdfastctl backup run "box/$source" --wait || wrong "the backup of box/$source ends with $?"
-        holdfastctl verify "box/$source" --test-restore --wait || wrong "the test restore of box/$source ends with $?"
+        holdfastctl backup run "box/$source" --wait || fail "the backup of box/$source exited with $?"
+        holdfastctl verify "box/$source" --test-restore --wait || fail "the test restore of box/$source exited with $?"
     done
-    holdfastctl restore box/dump --agent box --into dump --database postgres --as copy || wrong "the dump is not restored"
-    [ "$(psql -Ath /srv/pg -U postgres -d copy -c 'TABLE orders')" = 7 ] || wrong "the restored database differs"
+    holdfastctl restore box/dump --agent box --into dump --database postgres --as copy || fail "the dump is not restored"
+    [ "$(psql -Ath /srv/pg -U postgres -d copy -c 'TABLE orders')" = 7 ] || fail "the restored database differs"
 
     # The steps of a plan may control services and start daemons.
     printf 'kind: RecoveryPlan\nname: units\nsteps:\n' >/root/plan.yaml
     printf -- '- {name: %s, %s: {agent: box, name: %s}}\n' a command stop b command daemon c check orders >>/root/plan.yaml
     holdfastctl apply -f /root/plan.yaml
-    holdfastctl plan check units || wrong "the check of the plan ends with $?"
-    holdfastctl plan run units || wrong "the plan ends with $?"
-    if systemctl --quiet is-active git-daemon; then wrong "the plan did not stop the service"; fi
+    holdfastctl plan check units || fail "the check of the plan exited with $?"
+    holdfastctl plan run units || fail "the plan exited with $?"
+    if systemctl --quiet is-active git-daemon; then fail "the plan did not stop the service"; fi
     systemctl restart holdfast-agent
     touch /srv/app/go
-    soon test -e /srv/app/survived
+    retry test -e /srv/app/survived
 
     # Another user, its directory and temporary files need the settings that the guide lists.
-    holdfastctl backup run box/user --wait 2>/root/refused && wrong "the agent's unit may change its user"
-    grep -q CAP_SETUID /root/refused || wrong "the refusal does not name the remedy: $(cat /root/refused)"
+    holdfastctl backup run box/user --wait 2>/root/refused && fail "the agent's unit can change its user"
+    grep -q CAP_SETUID /root/refused || fail "the refusal does not name the remedy: $(cat /root/refused)"
     mkdir /etc/systemd/system/holdfast-agent.service.d
     printf '[Service]\nCapabilityBoundingSet=CAP_SETUID CAP_SETGID CAP_KILL CAP_CHOWN\nReadWritePaths=/srv/app /tmp /var/tmp\n' \
         >/etc/systemd/system/holdfast-agent.service.d/override.conf
     systemctl daemon-reload
     systemctl restart holdfast-agent
-    holdfastctl backup run box/user --wait || wrong "the backup as another user ends with $?"
-    holdfastctl restore box/user --agent box --into user || wrong "the restore as another user ends with $?"
-    [ "$(cat /srv/app/restored) $(stat -c %U /srv/app/restored)" = "nobody nobody" ] || wrong "the commands ran as another user"
+    holdfastctl backup run box/user --wait || fail "the backup as another user exited with $?"
+    holdfastctl restore box/user --agent box --into user || fail "the restore as another user exited with $?"
+    [ "$(cat /srv/app/restored) $(stat -c %U /srv/app/restored)" = "nobody nobody" ] || fail "the commands ran as another user"
     rm -r /etc/systemd/system/holdfast-agent.service.d
     systemctl daemon-reload
     runuser -u postgres -- "$pg/pg_ctl" stop -s -D /srv/pg/data -m immediate
@@ -250,59 +252,59 @@ case ${1:-} in
 esac
 
 bin=$(realpath -e "$1")
-me=$(readlink -f "$0")
-repo=$(dirname "$(dirname "$me")")
+script=$(readlink -f "$0")
+repo=$(dirname "$(dirname "$script")")
 [ "$(id -u)" = 0 ] || skip "needs root"
 [ -x /lib/systemd/systemd ] || skip "systemd is not installed"
-groups=/sys/fs/cgroup/unified
-[ -d "$groups" ] || groups=/sys/fs/cgroup
-group=$groups/holdfast-units-$$
-mkdir "$group" 2>/dev/null || skip "no control group can be made"
+cgroups=/sys/fs/cgroup/unified
+[ -d "$cgroups" ] || cgroups=/sys/fs/cgroup
+cgroup=$cgroups/holdfast-units-$$
+mkdir "$cgroup" 2>/dev/null || skip "cannot create a control group"
 dir=$(mktemp -d)
 mkdir "$dir/root" "$dir/layer" "$dir/files"
-booted=
-# The first process of the namespace takes all others with it.
+host_pid=
+# Killing PID 1 of the namespace kills all its other processes.
 halt() {
-    [ -n "$booted" ] || return 0
-    kill -KILL "$booted" 2>/dev/null || true
-    wait "$booted" 2>/dev/null || true
-    booted=
+    [ -n "$host_pid" ] || return 0
+    kill -KILL "$host_pid" 2>/dev/null || true
+    wait "$host_pid" 2>/dev/null || true
+    host_pid=
 }
-finish() {
+cleanup() {
     halt
     for _ in $(seq 50); do
-        find "$group" -depth -type d -exec rmdir {} + 2>/dev/null && break
+        find "$cgroup" -depth -type d -exec rmdir {} + 2>/dev/null && break
         sleep 0.1
     done
     rm -rf --one-file-system "$dir"
 }
-trap finish EXIT
-inside() { nsenter -t "$(pgrep -P "$booted" | head -n 1)" -m -p -u -i -C -n "$@"; }
+trap cleanup EXIT
+inside() { nsenter -t "$(pgrep -P "$host_pid" | head -n 1)" -m -p -u -i -C -n "$@"; }
 
 # on_new_host BIN SCENARIO...: boots a host, runs the scenarios on it, and halts it.
 on_new_host() {
     local state=
-    mkdir "$group/$2"
+    mkdir "$cgroup/$2"
     # shellcheck disable=SC2016 # The inner shell expands them.
     setsid bash -c 'echo $$ >"$1/cgroup.procs"; shift; exec unshare --pid --fork --kill-child --mount --uts --ipc --cgroup --net "$@"' \
-        _ "$group/$2" bash "$me" boot "$dir" "$1" "$repo" >"$dir/log" 2>&1 </dev/null &
-    booted=$!
+        _ "$cgroup/$2" bash "$script" boot "$dir" "$1" "$repo" >"$dir/log" 2>&1 </dev/null &
+    host_pid=$!
     for _ in $(seq 600); do
         sleep 0.1
         state=$(inside systemctl is-system-running 2>/dev/null || true)
         case $state in running | degraded) break ;; esac
-        kill -0 "$booted" 2>/dev/null || break
+        kill -0 "$host_pid" 2>/dev/null || break
     done
     case $state in
         running | degraded) ;;
         *) skip "systemd did not start: $(tail -n 1 "$dir/log")" ;;
     esac
-    inside bash -s inside "${@:2}" <"$me"
+    inside bash -s inside "${@:2}" <"$script"
     halt
 }
 
 DPKG_DEB_COMPRESSOR_TYPE=none HOLDFAST_BIN_DIR=$bin HOLDFAST_PACKAGE_DIR=$dir/files "$repo/deploy/package.sh" deb
-# The first code block of that section.
+# Extract the first code block of the section "One host".
 awk '/^## One host/ { section = 1 } section && /^```$/ { exit } block; section && /^```sh$/ { block = 1 }' \
     "$repo/docs/install.md" >"$dir/files/tutorial.sh"
 on_new_host "" tutorial
