@@ -1,8 +1,8 @@
 #!/usr/bin/env python3
-"""Holds schedules and retention against a second, naive model of what the documents promise.
+"""Compares the crate's schedules and retention with an independent, naive model of the documented behaviour.
 
-It tries each minute on the clock of the zone, as cron does, and looks at each snapshot by itself. Policies, calendars
-and mishaps are random. What differs is printed with its question, which `examples/answers.rs` answers again.
+The model tests each minute of local time, as cron does, and evaluates each snapshot separately. Policies, dates and
+failures are random. Each mismatch is printed with its JSON question, which can be replayed with `examples/answers.rs`.
 
     python3 common/policy/tests/model.py --cases 10000 --seed 1
 """
@@ -22,72 +22,73 @@ from itertools import islice
 from typing import Any
 from zoneinfo import ZoneInfo, available_timezones
 
+# Durations in milliseconds.
 MINUTE = 60_000
 HOUR = 60 * MINUTE
 DAY = 24 * HOUR
 DAY_MINUTES = 24 * 60
 EPOCH = date(1970, 1, 1)
-PAUSES = (10 * MINUTE, 30 * MINUTE, 90 * MINUTE)
-LATE = HOUR
+RETRY_DELAYS = (10 * MINUTE, 30 * MINUTE, 90 * MINUTE)
+LATENESS_MAX = HOUR
 MISSED_MAX = 100
-# Differences of one kind that are printed.
-SHOWN = 5
+# Maximum number of mismatches printed for each kind of question.
+PRINTED_MAX = 5
 
 
 class Zone:
-    """The clock on the wall. It and all else here counts minutes since 1970."""
+    """A time zone. Its methods count minutes since 1970: `minute` in UTC, and `local` in local time."""
 
     def __init__(self, name: str) -> None:
         self.name = name
         self.info = ZoneInfo(name)
-        self.steady: dict[int, int | None] = {}
-        self.turns: dict[int, list[int]] = {}
+        self.constant_offsets: dict[int, int | None] = {}
+        self.transitions_by_day: dict[int, list[int]] = {}
 
     def offset(self, minute: int) -> int:
         delta = datetime.fromtimestamp(minute * 60, self.info).utcoffset()
         return int((delta or timedelta()).total_seconds() // 60)
 
-    def steady_offset(self, minute: int) -> int | None:
-        """The offset all through that day and the last minute before; None when it changes."""
+    def constant_offset(self, minute: int) -> int | None:
+        """The UTC offset throughout that day and the minute before it, or None if it changes."""
         day = minute // DAY_MINUTES
-        if day not in self.steady:
+        if day not in self.constant_offsets:
             probes = {self.offset(day * DAY_MINUTES + at) for at in (-1, 480, 960, DAY_MINUTES - 1)}
-            self.steady[day] = probes.pop() if len(probes) == 1 else None
-        return self.steady[day]
+            self.constant_offsets[day] = probes.pop() if len(probes) == 1 else None
+        return self.constant_offsets[day]
 
-    def wall(self, minute: int) -> int:
-        steady = self.steady_offset(minute)
-        return minute + (self.offset(minute) if steady is None else steady)
+    def local(self, minute: int) -> int:
+        constant = self.constant_offset(minute)
+        return minute + (self.offset(minute) if constant is None else constant)
 
-    def changes(self, day: int) -> list[int]:
-        """The minutes of a day at which the clock is changed."""
-        if self.steady_offset(day * DAY_MINUTES) is not None:
+    def transitions(self, day: int) -> list[int]:
+        """The minutes of a day at which the UTC offset changes."""
+        if self.constant_offset(day * DAY_MINUTES) is not None:
             return []
-        if day not in self.turns:
+        if day not in self.transitions_by_day:
             minutes = range(day * DAY_MINUTES, (day + 1) * DAY_MINUTES)
-            self.turns[day] = [at for at in minutes if self.offset(at) != self.offset(at - 1)]
-        return self.turns[day]
+            self.transitions_by_day[day] = [at for at in minutes if self.offset(at) != self.offset(at - 1)]
+        return self.transitions_by_day[day]
 
-    def reached(self, minute: int) -> range:
-        """What the clock shows or has passed at that minute, and never before."""
+    def newly_reached(self, minute: int) -> range:
+        """The local times that the clock reaches or skips for the first time at that minute."""
         day = minute // DAY_MINUTES
-        turns = [turn for near in (day - 1, day) for turn in self.changes(near) if turn <= minute]
-        highest = max(self.wall(at - 1) for at in (minute, *turns))
-        return range(highest + 1, self.wall(minute) + 1)
+        transitions = [transition for near in (day - 1, day) for transition in self.transitions(near) if transition <= minute]
+        highest = max(self.local(at - 1) for at in (minute, *transitions))
+        return range(highest + 1, self.local(minute) + 1)
 
-    def first(self, wall: int) -> int:
-        """The minute at which the clock first shows that, or has passed it."""
-        minute = wall - 16 * 60
-        while wall not in self.reached(minute):
-            behind = wall - self.wall(minute)
+    def first_reaching(self, local: int) -> int:
+        """The first minute at which the clock shows that local time or has skipped it."""
+        minute = local - 16 * 60
+        while local not in self.newly_reached(minute):
+            behind = local - self.local(minute)
             minute += max(behind - 26 * 60, 1) if behind > 0 else 1
-            if self.steady_offset(minute) is not None and behind > 60:
+            if self.constant_offset(minute) is not None and behind > 60:
                 minute = min(minute + behind - 60, (minute // DAY_MINUTES + 1) * DAY_MINUTES)
         return minute
 
 
-def numbers(text: str, low: int, high: int, names: str = "") -> set[int]:
-    """What a field of a line of cron's stands for."""
+def parse_cron_field(text: str, low: int, high: int, names: str = "") -> set[int]:
+    """Returns the values that a cron field matches."""
     words = names.split()
     found: set[int] = set()
     for part in text.lower().split(","):
@@ -112,37 +113,37 @@ class Cron:
 
     def __init__(self, text: str) -> None:
         minute, hour, day, month, weekday = self.NAMES.get(text, text).split()
-        self.minutes = numbers(minute, 0, 59)
-        self.hours = numbers(hour, 0, 23)
-        self.days = numbers(day, 1, 31)
-        self.months = numbers(month, 1, 12, "jan feb mar apr may jun jul aug sep oct nov dec")
-        self.weekdays = {number % 7 for number in numbers(weekday, 0, 7, "sun mon tue wed thu fri sat")}
+        self.minutes = parse_cron_field(minute, 0, 59)
+        self.hours = parse_cron_field(hour, 0, 23)
+        self.days = parse_cron_field(day, 1, 31)
+        self.months = parse_cron_field(month, 1, 12, "jan feb mar apr may jun jul aug sep oct nov dec")
+        self.weekdays = {number % 7 for number in parse_cron_field(weekday, 0, 7, "sun mon tue wed thu fri sat")}
         self.either_day = day != "*" and weekday != "*"
-        # Other runs belong to an hour of the day: they take place once, also when the clock skips or repeats it.
+        # Other schedules name specific hours. They run exactly once, even if the clock skips or repeats the hour.
         self.is_hourly = hour.startswith("*")
 
-    def is_day(self, wall: int) -> bool:
-        day = EPOCH + timedelta(days=wall // DAY_MINUTES)
+    def matches_day(self, local: int) -> bool:
+        day = EPOCH + timedelta(days=local // DAY_MINUTES)
         tests = day.day in self.days, day.isoweekday() % 7 in self.weekdays
         return day.month in self.months and (any(tests) if self.either_day else all(tests))
 
-    def matches(self, wall: int) -> bool:
-        return wall % 60 in self.minutes and wall // 60 % 24 in self.hours and self.is_day(wall)
+    def matches(self, local: int) -> bool:
+        return local % 60 in self.minutes and local // 60 % 24 in self.hours and self.matches_day(local)
 
     def is_due(self, zone: Zone, minute: int) -> bool:
-        return any(map(self.matches, [zone.wall(minute)] if self.is_hourly else zone.reached(minute)))
+        return any(map(self.matches, [zone.local(minute)] if self.is_hourly else zone.newly_reached(minute)))
 
     def times(self, zone: Zone, after: int) -> Iterator[int]:
         minute = after // MINUTE + 1
         end = minute + 12 * 366 * DAY_MINUTES
         while minute < end:
-            offset = zone.steady_offset(minute)
+            offset = zone.constant_offset(minute)
             tomorrow = DAY_MINUTES - minute % DAY_MINUTES
-            wall = minute + (offset or 0)
-            if offset is not None and not self.is_day(wall):
-                minute += min(DAY_MINUTES - wall % DAY_MINUTES, tomorrow)
-            elif offset is not None and wall // 60 % 24 not in self.hours:
-                minute += min(60 - wall % 60, tomorrow)
+            local = minute + (offset or 0)
+            if offset is not None and not self.matches_day(local):
+                minute += min(DAY_MINUTES - local % DAY_MINUTES, tomorrow)
+            elif offset is not None and local // 60 % 24 not in self.hours:
+                minute += min(60 - local % 60, tomorrow)
             else:
                 if self.is_due(zone, minute):
                     yield minute * MINUTE
@@ -150,7 +151,7 @@ class Cron:
                 minute += 1
 
 
-def length(text: str) -> int:
+def parse_duration(text: str) -> int:
     return int(text[:-1]) * {"s": 1000, "m": MINUTE, "h": HOUR, "d": DAY, "w": 7 * DAY}[text[-1]]
 
 
@@ -162,107 +163,110 @@ class Run:
     is_retry: bool = False
 
 
-class Timetable:
-    """When a source is backed up. `offset` is its place in the policy's spread."""
+class SourceSchedule:
+    """The backup times of one source, in milliseconds. `offset` is its delay within the policy's spread."""
 
     def __init__(self, policy: dict[str, Any], zone: Zone, offset: int) -> None:
         self.schedule: str = policy["schedule"]
         self.zone, self.offset = zone, offset
-        self.skips = policy.get("missed") == "skip"
+        self.skips_missed = policy.get("missed") == "skip"
         self.window: tuple[int, int] | None = None
         if window := policy.get("window"):
             opens, closes = (int(end[:-3]) * 60 + int(end[-2:]) for end in window.split("-"))
             self.window = opens, closes
 
     def times(self, after: int) -> Iterator[int]:
-        """For when the source's runs are planned."""
+        """Yields the scheduled times of the source's runs."""
         after -= self.offset
         if not self.schedule.startswith("@every "):
             yield from (time + self.offset for time in Cron(self.schedule).times(self.zone, after))
             return
-        step = length(self.schedule.removeprefix("@every "))
+        step = parse_duration(self.schedule.removeprefix("@every "))
         while True:
             after = (after // step + 1) * step
             yield after + self.offset
 
-    def opens(self, at: int) -> int:
-        """The first moment from then on within the window. One that the clock skips is as long after that."""
+    def next_in_window(self, at: int) -> int:
+        """The first time from `at` on that is within the window.
+
+        A window that the clock skips entirely opens after the jump and keeps its length.
+        """
         if not self.window:
             return at
         opens, closes = self.window
-        lasts = (closes - opens) % DAY_MINUTES
-        midnight = self.zone.wall(at // MINUTE) // DAY_MINUTES * DAY_MINUTES - DAY_MINUTES
+        duration = (closes - opens) % DAY_MINUTES
+        midnight = self.zone.local(at // MINUTE) // DAY_MINUTES * DAY_MINUTES - DAY_MINUTES
         while True:
-            first, last = (self.zone.first(midnight + opens + more) for more in (0, lasts))
-            last = last if last > first else first + lasts
+            first, last = (self.zone.first_reaching(midnight + opens + delta) for delta in (0, duration))
+            last = last if last > first else first + duration
             if at < last * MINUTE:
                 return max(at, first * MINUTE)
             midnight += DAY_MINUTES
 
-    def can_begin(self, at: int, now: int) -> int | None:
-        """When what is due at `at` begins, as of now; None when that is skipped."""
-        wanted = self.opens(at)
-        begins = wanted if wanted > now else self.opens(now)
-        return None if self.skips and begins > wanted + LATE else begins
+    def start_time(self, at: int, now: int) -> int | None:
+        """The start time, as of `now`, of a run that is due at `at`, or None if the run is skipped."""
+        wanted = self.next_in_window(at)
+        begins = wanted if wanted > now else self.next_in_window(now)
+        return None if self.skips_missed and begins > wanted + LATENESS_MAX else begins
 
     def next(self, planned: int, now: int, failures: int = 0, failed_at: int = 0) -> Run | None:
-        """The next run after the one that was planned for then."""
+        """The next run after the one that was scheduled for `planned`."""
         if planned > now:
-            return Run(now, self.opens(now))
+            return Run(now, self.next_in_window(now))
         upcoming, due, missed = None, None, -1
         for time in self.times(planned):
             if time > now:
-                upcoming = Run(time, self.opens(time))
+                upcoming = Run(time, self.next_in_window(time))
                 break
             due, missed = time, missed + 1
         if due is not None:
-            begins = self.can_begin(due, now)
+            begins = self.start_time(due, now)
             if begins is not None:
                 upcoming = Run(due, begins, min(missed, MISSED_MAX))
-        if 1 <= failures <= len(PAUSES):
-            begins = self.can_begin(min(failed_at, now) + PAUSES[failures - 1], now)
+        if 1 <= failures <= len(RETRY_DELAYS):
+            begins = self.start_time(min(failed_at, now) + RETRY_DELAYS[failures - 1], now)
             if begins is not None and (not upcoming or begins < upcoming.begins):
                 return Run(planned, begins, 0, True)
         return upcoming
 
     def following(self, run: Run, now: int, count: int) -> list[int]:
-        """When a controller that is never off begins the runs after that one."""
-        begun: list[int] = []
+        """The start times of the runs after `run`, if the controller is never down."""
+        starts: list[int] = []
         planned, now = run.planned, max(run.begins, now)
-        while len(begun) <= count:
-            # What is due by then is made up for by the same run.
-            if (also := self.next(planned, now)) and also.begins <= now:
-                planned = also.planned
-            begun.append(now)
+        while len(starts) <= count:
+            # The same run also covers any other run that is due by then.
+            if (overlapping := self.next(planned, now)) and overlapping.begins <= now:
+                planned = overlapping.planned
+            starts.append(now)
             upcoming = self.next(planned, now)
             if not upcoming:
                 break
             planned, now = upcoming.planned, upcoming.begins
-        return begun[1:]
+        return starts[1:]
 
     def overdue_at(self, finished: int) -> int | None:
-        """A quarter of the time between runs after the next one begins."""
+        """The next run's start plus a quarter of the interval between runs, limited to between 15 minutes and 6 hours."""
         times = self.times(finished)
         planned = next(times, None)
         if planned is None:
             return None
         between = next(times, planned) - planned
-        return self.opens(planned) + min(max(between // 4, 15 * MINUTE), 6 * HOUR)
+        return self.next_in_window(planned) + min(max(between // 4, 15 * MINUTE), 6 * HOUR)
 
 
 @dataclass
-class Taken:
+class Snapshot:
     at: int
-    counted: int | None
-    is_whole: bool
+    monotonic: int | None  # The time on a clock that date changes do not affect, if known.
+    is_complete: bool
 
 
 def period(rule: str, zone: Zone, at: int) -> object:
     minute = at // MINUTE
-    wall = zone.wall(minute)
-    day = EPOCH + timedelta(days=wall // DAY_MINUTES)
+    local = zone.local(minute)
+    day = EPOCH + timedelta(days=local // DAY_MINUTES)
     return {
-        "hourly": (wall // 60, wall - minute),
+        "hourly": (local // 60, local - minute),
         "daily": day,
         "weekly": day.isocalendar()[:2],
         "monthly": (day.year, day.month),
@@ -270,54 +274,55 @@ def period(rule: str, zone: Zone, at: int) -> object:
     }[rule]
 
 
-def plan(taken: list[Taken], keep: dict[str, Any], zone: Zone) -> list[set[str]]:
-    """Why each snapshot stays; they are given newest first."""
-    reasons: list[set[str]] = [set() for _ in taken]
-    whole = [index for index, one in enumerate(taken) if one.is_whole]
+def retention_reasons(snapshots: list[Snapshot], keep: dict[str, Any], zone: Zone) -> list[set[str]]:
+    """Returns the rules that retain each snapshot. The snapshots are ordered newest first."""
+    reasons: list[set[str]] = [set() for _ in snapshots]
+    complete = [index for index, snapshot in enumerate(snapshots) if snapshot.is_complete]
 
-    def age(one: Taken) -> int:
-        dates, known = taken[0].at - one.at, taken[0].counted is not None and one.counted is not None
-        counted = (taken[0].counted or 0) - (one.counted or 0) if known else max(dates, 0)
-        return counted if dates < 0 else min(dates, counted)
+    def age(snapshot: Snapshot) -> int:
+        date_age = snapshots[0].at - snapshot.at
+        has_monotonic = snapshots[0].monotonic is not None and snapshot.monotonic is not None
+        monotonic_age = (snapshots[0].monotonic or 0) - (snapshot.monotonic or 0) if has_monotonic else max(date_age, 0)
+        return monotonic_age if date_age < 0 else min(date_age, monotonic_age)
 
-    for index in [0, *whole[:1]]:
+    for index in [0, *complete[:1]]:
         reasons[index].add("newest")
     last = keep.get("last", 0)
-    for index in [*range(len(taken))[:last], *whole[:last]]:
+    for index in [*range(len(snapshots))[:last], *complete[:last]]:
         reasons[index].add("last")
-    for index, one in enumerate(taken):
-        if "within" in keep and age(one) <= length(keep["within"]):
+    for index, snapshot in enumerate(snapshots):
+        if "within" in keep and age(snapshot) <= parse_duration(keep["within"]):
             reasons[index].add("within")
     for rule in ("hourly", "daily", "weekly", "monthly", "yearly"):
         count = keep.get(rule, 0)
         if not count:
             continue
-        counts_running = rule in ("hourly", "daily")
-        keys = [period(rule, zone, one.at) for one in taken]
+        counts_current = rule in ("hourly", "daily")
+        keys = [period(rule, zone, snapshot.at) for snapshot in snapshots]
         order = list(dict.fromkeys(keys))
-        places = 0
+        slots_used = 0
         for rank, key in enumerate(order):
             members = [index for index, other in enumerate(keys) if other == key]
-            chosen = next((index for index in members if taken[index].is_whole), members[0])
-            one = taken[chosen]
-            is_over = period(rule, zone, one.at + age(one)) != key
-            if places == count:
+            chosen = next((index for index in members if snapshots[index].is_complete), members[0])
+            snapshot = snapshots[chosen]
+            is_over = period(rule, zone, snapshot.at + age(snapshot)) != key
+            if slots_used == count:
                 break
-            if one.is_whole and one.at <= taken[0].at:
-                places += counts_running if rank == 0 else is_over
-            elif rank >= count + (not counts_running):
+            if snapshot.is_complete and snapshot.at <= snapshots[0].at:
+                slots_used += counts_current if rank == 0 else is_over
+            elif rank >= count + (not counts_current):
                 continue
             reasons[chosen].add(rule)
-    lacking = keep.get("at_least", 3) - sum(bool(reasons[index]) for index in whole)
-    for index in [index for index in whole if not reasons[index]][: max(lacking, 0)]:
+    shortfall = keep.get("at_least", 3) - sum(bool(reasons[index]) for index in complete)
+    for index in [index for index in complete if not reasons[index]][: max(shortfall, 0)]:
         reasons[index].add("at_least")
     return reasons
 
 
 class Calendar:
-    """Random times, most of them near a change of the clock, a leap day or the turn of a year."""
+    """Generates random times, mostly near a UTC offset change, a leap day or New Year."""
 
-    ODD = """Europe/Berlin America/New_York Australia/Lord_Howe Europe/London Europe/Dublin Africa/Casablanca Africa/Cairo
+    ODD_ZONES = """Europe/Berlin America/New_York Australia/Lord_Howe Europe/London Europe/Dublin Africa/Casablanca Africa/Cairo
         America/Havana America/Santiago America/Sao_Paulo America/Asuncion America/Nuuk America/Scoresbysund America/Caracas
         America/St_Johns Antarctica/Troll Antarctica/Casey Antarctica/Vostok Asia/Beirut Asia/Gaza Asia/Kathmandu
         Asia/Pyongyang Asia/Tehran Asia/Amman Asia/Kolkata Europe/Istanbul Europe/Moscow Europe/Volgograd Pacific/Apia
@@ -329,19 +334,19 @@ class Calendar:
         self.zones: dict[str, Zone] = {}
 
     def zone(self) -> Zone:
-        name = self.rng.choice(self.ODD if self.rng.random() < 0.7 else self.all)
+        name = self.rng.choice(self.ODD_ZONES if self.rng.random() < 0.7 else self.all)
         return self.zones.setdefault(name, Zone(name))
 
     def time(self, zone: Zone) -> int:
         rng = self.rng
         year = rng.choice((rng.randint(1985, 2060), rng.randint(2024, 2030)))
         begin = (date(year, 1, 1) - EPOCH).days
-        days = [day for day in range(begin, begin + 366) if zone.changes(day)] if rng.random() < 0.6 else []
+        days = [day for day in range(begin, begin + 366) if zone.transitions(day)] if rng.random() < 0.6 else []
         days = days or [begin, begin + 58, begin + rng.randrange(366)]
         return rng.choice(days) * DAY + rng.randint(-36 * 60, 48 * 60) * MINUTE + rng.choice((0, 0, rng.randrange(MINUTE)))
 
 
-def schedule(rng: random.Random) -> str:
+def random_schedule(rng: random.Random) -> str:
     if rng.random() < 0.15:
         return rng.choice((*Cron.NAMES, "@every 6h", "@every 45m", "@every 7d", "@every 26h"))
     hour = str(rng.choice((0, 1, 2, 2, 3, rng.randrange(24))))
@@ -360,8 +365,8 @@ def schedule(rng: random.Random) -> str:
     return f"{minute} {hour} {day} {month} {weekday}"
 
 
-def timing(rng: random.Random) -> dict[str, Any]:
-    policy: dict[str, Any] = {"kind": "Policy", "name": "a", "schedule": schedule(rng)}
+def random_policy(rng: random.Random) -> dict[str, Any]:
+    policy: dict[str, Any] = {"kind": "Policy", "name": "a", "schedule": random_schedule(rng)}
     if rng.random() < 0.5:
         policy["spread"] = rng.choice(("30m", "2h", "90m", "24h"))
     if rng.random() < 0.5:
@@ -373,9 +378,9 @@ def timing(rng: random.Random) -> dict[str, Any]:
     return policy
 
 
-def keeping(rng: random.Random) -> dict[str, Any]:
-    most = {"last": 6, "hourly": 30, "daily": 14, "weekly": 8, "monthly": 12, "yearly": 4}
-    keep: dict[str, Any] = {rule: rng.randint(1, high) for rule, high in most.items() if rng.random() < 0.4}
+def random_keep_rules(rng: random.Random) -> dict[str, Any]:
+    limits = {"last": 6, "hourly": 30, "daily": 14, "weekly": 8, "monthly": 12, "yearly": 4}
+    keep: dict[str, Any] = {rule: rng.randint(1, high) for rule, high in limits.items() if rng.random() < 0.4}
     if rng.random() < 0.3 or not keep:
         keep["within"] = rng.choice(("36h", "2d", "7d", "4w"))
     if rng.random() < 0.5:
@@ -383,25 +388,26 @@ def keeping(rng: random.Random) -> dict[str, Any]:
     return keep
 
 
-def history(rng: random.Random, begin: int) -> list[Taken]:
-    """Snapshots, newest first: of a fleet with weeks without power, and a date that was years ahead for a while."""
-    at, counted, ahead = begin, 10 * DAY, 0
-    found: list[Taken] = []
-    partial, longest = rng.choice((0, 0.2, 0.8, 1)), rng.choice((2 * HOUR, DAY, 5 * DAY, 40 * DAY))
-    knows, leaps = rng.random() < 0.8, rng.random() < 0.3
+def random_history(rng: random.Random, begin: int) -> list[Snapshot]:
+    """Returns snapshots, newest first. The history can include weeks of downtime and a clock that was years ahead."""
+    at, monotonic, clock_error = begin, 10 * DAY, 0
+    snapshots: list[Snapshot] = []
+    partial_rate, max_step = rng.choice((0, 0.2, 0.8, 1)), rng.choice((2 * HOUR, DAY, 5 * DAY, 40 * DAY))
+    has_monotonic, has_clock_jumps = rng.random() < 0.8, rng.random() < 0.3
     for _ in range(rng.randint(1, 90)):
-        step = rng.randint(MINUTE, longest)
-        at, counted = at + step, counted + step
+        step = rng.randint(MINUTE, max_step)
+        at, monotonic = at + step, monotonic + step
         if rng.random() < 0.03:
             at += rng.randint(1, 40) * DAY
-        if leaps and rng.random() < 0.08:
-            ahead = 0 if ahead else rng.randint(8, 4000) * DAY
-        found.insert(0, Taken(at + ahead, counted if knows and rng.random() < 0.97 else None, rng.random() >= partial))
-    return found
+        if has_clock_jumps and rng.random() < 0.08:
+            clock_error = 0 if clock_error else rng.randint(8, 4000) * DAY
+        recorded = monotonic if has_monotonic and rng.random() < 0.97 else None
+        snapshots.insert(0, Snapshot(at + clock_error, recorded, rng.random() >= partial_rate))
+    return snapshots
 
 
 class Crate:
-    """The crate's answers."""
+    """Queries the Rust implementation through the example program `answers`."""
 
     def __init__(self, command: list[str]) -> None:
         self.process = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
@@ -413,87 +419,88 @@ class Crate:
         return json.loads(self.process.stdout.readline())
 
     def offset(self, policy: dict[str, Any], source: str) -> int:
-        """A source's place in the spread, which only the crate knows."""
+        """A source's delay within the spread, which the model cannot compute itself."""
         policy = {**policy, "schedule": "0 0 1 1 *", "time_zone": "UTC"}
         policy.pop("window", None)
         run = self.ask({"ask": "next", "policy": policy, "zone": "UTC", "source": source, "now": 1})
         offset: int = run["begins"] - 365 * DAY
-        assert 0 <= offset < length(policy.get("spread", "1m")) and offset % MINUTE == 0, (policy, source, offset)
+        assert 0 <= offset < parse_duration(policy.get("spread", "1m")) and offset % MINUTE == 0, (policy, source, offset)
         return offset
 
 
-def case(rng: random.Random, calendar: Calendar, crate: Crate) -> tuple[dict[str, Any], Callable[[], Any]]:
-    """A question, and what the model says."""
+def random_case(rng: random.Random, calendar: Calendar, crate: Crate) -> tuple[dict[str, Any], Callable[[], Any]]:
+    """Returns a random question and a function that computes the model's answer."""
     zone = calendar.zone()
     now = calendar.time(zone)
     kind = rng.choice(("times", "next", "next", "next", "following", "overdue", "plan", "plan"))
     question: dict[str, Any] = {"ask": kind, "zone": zone.name}
     if kind == "times":
-        text = schedule(rng)
+        text = random_schedule(rng)
         question |= {"schedule": text, "after": now, "count": 4}
-        return question, lambda: list(islice(Timetable({"schedule": text}, zone, 0).times(now), 4))
+        return question, lambda: list(islice(SourceSchedule({"schedule": text}, zone, 0).times(now), 4))
     if kind == "plan":
-        keep, taken = keeping(rng), history(rng, now)
-        question |= {"policy": {"kind": "Policy", "name": "a", "keep": keep}, "taken": [[*asdict(one).values()] for one in taken]}
-        return question, lambda: [sorted(reasons) for reasons in plan(taken, keep, zone)]
-    policy, source = timing(rng), f"web{rng.randrange(99)}/data"
-    table = Timetable(policy, zone, crate.offset(policy, source))
+        keep, snapshots = random_keep_rules(rng), random_history(rng, now)
+        rows = [[*asdict(snapshot).values()] for snapshot in snapshots]
+        question |= {"policy": {"kind": "Policy", "name": "a", "keep": keep}, "taken": rows}
+        return question, lambda: [sorted(reasons) for reasons in retention_reasons(snapshots, keep, zone)]
+    policy, source = random_policy(rng), f"web{rng.randrange(99)}/data"
+    timetable = SourceSchedule(policy, zone, crate.offset(policy, source))
     question |= {"policy": policy, "source": source}
     if kind == "overdue":
-        return question | {"finished": now}, lambda: table.overdue_at(now)
+        return question | {"finished": now}, lambda: timetable.overdue_at(now)
     planned = now - rng.choice((rng.randrange(2 * HOUR), rng.randrange(2 * DAY), rng.randrange(40 * DAY), -4000 * DAY))
     failures = rng.choice((0, 0, 1, 2, 3, 4))
     failed_at = planned + rng.randrange(3 * HOUR) if failures else 0
     question |= {"planned": planned, "now": now, "failures": failures, "failed_at": failed_at}
-    run = table.next(planned, now, failures, failed_at)
+    run = timetable.next(planned, now, failures, failed_at)
     if kind == "next":
         return question, lambda: run and asdict(run)
-    return question | {"count": 4}, lambda: table.following(run, now, 4) if run else []
+    return question | {"count": 4}, lambda: timetable.following(run, now, 4) if run else []
 
 
-def story(rng: random.Random, calendar: Calendar, crate: Crate) -> str | None:
-    """Follows a source for a while, as a controller does, and says which promise was broken."""
+def simulate(rng: random.Random, calendar: Calendar, crate: Crate) -> str | None:
+    """Simulates a controller that schedules one source. Returns a description of the first violated guarantee, if any."""
     zone = calendar.zone()
     now = calendar.time(zone)
-    policy, source = timing(rng), f"web{rng.randrange(99)}/data"
-    table = Timetable(policy, zone, crate.offset(policy, source))
-    is_calm = rng.random() < 0.4
-    about = {"policy": policy, "zone": zone.name, "source": source}
+    policy, source = random_policy(rng), f"web{rng.randrange(99)}/data"
+    timetable = SourceSchedule(policy, zone, crate.offset(policy, source))
+    is_fault_free = rng.random() < 0.4
+    common = {"policy": policy, "zone": zone.name, "source": source}
     state = {"planned": now, "failures": 0, "failed_at": 0}
-    begun = 0
-    overdue = crate.ask({"ask": "overdue", "finished": now, **about})
+    last_start = 0
+    overdue = crate.ask({"ask": "overdue", "finished": now, **common})
     for _ in range(40):
-        question = {"ask": "next", "now": now, **state, **about}
+        question = {"ask": "next", "now": now, **state, **common}
         run = crate.ask(question)
         if run["begins"] > now:
             now = run["begins"]
-            if not is_calm and rng.random() < 0.1:
+            if not is_fault_free and rng.random() < 0.1:
                 now += rng.choice((rng.randrange(3 * HOUR), rng.randrange(40 * DAY)))
             continue
-        wrong = {
-            "begins outside its window": table.opens(now) != now,
-            "is overdue though all went well": is_calm and now > overdue,
-            "makes up for what was made up for": not run["is_retry"] and run["planned"] <= begun <= now,
-            "is tried again too soon": run["is_retry"] and 0 <= now - state["failed_at"] < PAUSES[state["failures"] - 1],
+        checks = {
+            "starts outside its window": timetable.next_in_window(now) != now,
+            "is overdue although nothing failed": is_fault_free and now > overdue,
+            "repeats a run that was already caught up": not run["is_retry"] and run["planned"] <= last_start <= now,
+            "is retried too soon": run["is_retry"] and 0 <= now - state["failed_at"] < RETRY_DELAYS[state["failures"] - 1],
         }
-        if broken := [promise for promise, is_broken in wrong.items() if is_broken]:
-            return f"{json.dumps(question)}\n  crate: {run}\n  {broken}; last begun at {begun}, overdue at {overdue}"
-        begun = now
+        if violated := [name for name, is_violated in checks.items() if is_violated]:
+            return f"{json.dumps(question)}\n  crate: {run}\n  {violated}; last started at {last_start}, overdue at {overdue}"
+        last_start = now
         if run["planned"] != state["planned"]:
             state = {"planned": run["planned"], "failures": 0, "failed_at": 0}
         now += rng.randrange(10 * MINUTE)
-        if not is_calm and rng.random() < 0.3:
+        if not is_fault_free and rng.random() < 0.3:
             state["failures"], state["failed_at"] = state["failures"] + 1, now
         else:
             state["failures"] = 0
-            overdue = crate.ask({"ask": "overdue", "finished": now, **about})
-        if not is_calm and rng.random() < 0.05:
+            overdue = crate.ask({"ask": "overdue", "finished": now, **common})
+        if not is_fault_free and rng.random() < 0.05:
             now += rng.choice((-1, 1)) * rng.randrange(3000 * DAY)
     return None
 
 
-def settle(question: dict[str, Any], answer: Any) -> Any:
-    """Without what makes no difference: what could have begun earlier begins now."""
+def normalize(question: dict[str, Any], answer: Any) -> Any:
+    """Removes irrelevant differences: a start time in the past becomes now, and retention reasons are sorted."""
     if question["ask"] == "next" and answer:
         return {**answer, "begins": max(answer["begins"], question["now"])}
     if question["ask"] == "plan":
@@ -505,28 +512,28 @@ def main() -> int:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--cases", type=int, default=10_000)
     parser.add_argument("--seed", type=int, default=1)
-    parser.add_argument("--program", help="the example `answers`, where it is built already")
+    parser.add_argument("--program", help="path of the example program `answers`, if it is already built")
     options = parser.parse_args()
     build = ["cargo", "run", "--quiet", "--package", "holdfast-policy", "--example", "answers"]
     crate, rng = Crate([options.program] if options.program else build), random.Random(options.seed)
     calendar = Calendar(rng)
-    asked, differ = Counter[str](), Counter[str]()
+    totals, mismatches = Counter[str](), Counter[str]()
     for number in range(options.cases):
         if number % 10 == 0:
-            asked["story"] += 1
-            if broken := story(rng, calendar, crate):
-                differ["story"] += 1
-                print(broken)
-        question, model = case(rng, calendar, crate)
+            totals["simulation"] += 1
+            if violation := simulate(rng, calendar, crate):
+                mismatches["simulation"] += 1
+                print(violation)
+        question, model = random_case(rng, calendar, crate)
         answer, expected = crate.ask(question), model()
-        asked[question["ask"]] += 1
-        if settle(question, answer) != settle(question, expected):
-            differ[question["ask"]] += 1
-            if differ[question["ask"]] <= SHOWN:
+        totals[question["ask"]] += 1
+        if normalize(question, answer) != normalize(question, expected):
+            mismatches[question["ask"]] += 1
+            if mismatches[question["ask"]] <= PRINTED_MAX:
                 print(json.dumps(question), f"  crate: {answer}", f"  model: {expected}", sep="\n")
-    for kind, count in asked.items():
-        print(f"{kind}: {count} tried, {differ[kind]} differ")
-    return 1 if differ else 0
+    for kind, count in totals.items():
+        print(f"{kind}: {count} tried, {mismatches[kind]} differ")
+    return 1 if mismatches else 0
 
 
 if __name__ == "__main__":
