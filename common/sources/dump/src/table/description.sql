@@ -1,4 +1,4 @@
--- Describes the table with a given name, as `Lookup` in description.rs.
+-- Describes the named table. Returns JSON in the format of `Lookup` in description.rs.
 WITH wanted AS (
     SELECT CASE cardinality(parts) WHEN 1 THEN 'public' ELSE parts[1] END::name AS schema, parts[cardinality(parts)]::name AS name
     FROM parse_ident({name}) parts WHERE cardinality(parts) <= 2
