@@ -64,12 +64,6 @@ pub(crate) mod in_actions {
     }
 }
 
-/// Exported by `jobs`.
-pub(crate) mod in_jobs {
-    #[deprecated(since = "0.2.0", note = "renamed or moved")]
-    pub use crate::job_context::{JobContext, Phase};
-}
-
 /// Exported by `limits`.
 pub(crate) mod in_limits {
     #[deprecated(since = "0.2.0", note = "renamed or moved")]

@@ -5,13 +5,13 @@ pub mod backup;
 pub mod restore_process;
 mod slots;
 
-pub use crate::compat::in_jobs::*;
+pub use crate::job_context::{JobContext, Phase};
 
 use crate::{
     actions,
     config::Config,
     error::{AgentError, Result},
-    job_context::{JobContext, PROGRESS_INTERVAL, failed},
+    job_context::{PROGRESS_INTERVAL, failed},
     jobs::backup::Work,
     limits::JobLimits,
     on_change::Watches,

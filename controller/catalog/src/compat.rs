@@ -2,24 +2,24 @@
 
 #[deprecated(since = "0.2.0", note = "moved to `catalog::query::groups`")]
 pub mod groups {
-    pub use crate::catalog::query::groups::*;
+    pub use crate::query::groups::*;
 }
 
 #[deprecated(since = "0.2.0", note = "moved to `catalog::query::ranges`")]
 pub mod ranges {
-    pub use crate::catalog::query::ranges::*;
+    pub use crate::query::ranges::*;
 }
 
 /// Exported by `command`.
 pub(crate) mod in_command {
     #[deprecated(since = "0.2.0", note = "renamed or moved")]
-    pub use crate::catalog::Refusal;
+    pub use crate::Refusal;
 }
 
 /// Exported by `model`.
 pub(crate) mod in_model {
     #[deprecated(since = "0.2.0", note = "renamed or moved")]
-    pub use crate::catalog::model::{FreeSpaceHistory as Room, SentAlert as Told, SpoolRecord as Tail};
+    pub use crate::model::{FreeSpaceHistory as Room, SentAlert as Told, SpoolRecord as Tail};
 }
 
 /// Exported by `raft`.
@@ -27,12 +27,12 @@ pub(crate) mod in_raft {
 
     #[deprecated(since = "0.2.0", note = "moved to `catalog::durable`")]
     pub mod files {
-        pub use crate::catalog::durable::*;
+        pub use crate::durable::*;
     }
 }
 
 /// Exported by `raft::types`.
 pub(crate) mod in_raft_types {
     #[deprecated(since = "0.2.0", note = "renamed or moved")]
-    pub use crate::catalog::store::{LogId, Membership};
+    pub use crate::store::{LogId, Membership};
 }
