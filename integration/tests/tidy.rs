@@ -32,12 +32,14 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("holdfast-notify", &["holdfast-core"]),
     ("holdfast-policy", &["holdfast-core"]),
     ("holdfast-postgres", &["holdfast-core"]),
+    ("holdfast-process", &["holdfast-core"]),
     ("holdfast-recovery", &["holdfast-core", "holdfast-policy"]),
     ("holdfast-redis", &["holdfast-core", "holdfast-net"]),
     (
         "holdfast-restore",
         &[
             "holdfast-core",
+            "holdfast-process",
             "holdfast-dump",
             "holdfast-kubernetes",
             "holdfast-redis",

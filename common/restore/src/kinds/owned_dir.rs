@@ -1,7 +1,8 @@
 //! File operations relative to an open directory. The server's account may own the directory, so no operation follows a
 //! symbolic link.
 
-use crate::{RestoreError, Result, kinds::postgres::RunAs, target_dir::PRIVATE};
+use crate::{RestoreError, Result, target_dir::PRIVATE};
+use holdfast_process::RunAs;
 use rustix::fs::{self, Mode, OFlags};
 use std::{
     fs::File,

@@ -38,6 +38,7 @@ pub use crate::error::postgres::{PostgresError, space_shortfall::SpaceShortfall}
 pub use apply::{Note, PostgresReport};
 pub use backup::Backup;
 pub use data_dir::DataDir;
+pub use holdfast_process::{Network, RunAs};
 pub use manifest::{DamagedBlock, Manifest, Tablespace};
 pub use plan::{
     Plan, StartMode, TablespaceTarget,
@@ -46,11 +47,7 @@ pub use plan::{
 pub use saved_config::{ConfigPaths, SavedConfig};
 pub(crate) use server::scratch::{SUPERUSER as SCRATCH_SUPERUSER, ScratchServer};
 pub use server::{
-    ServerState, Start, Started, Until,
-    preload::preloaded_extensions,
-    programs,
-    run_as::{Network, RunAs},
-    scratch_settings, start,
+    ServerState, Start, Started, Until, preload::preloaded_extensions, programs, scratch_settings, start,
 };
 pub use wal::{
     recovery::{NO_ARCHIVE, RecoverTo, RecoveryPath, SegmentSet, find_recovery_path},

@@ -2,10 +2,10 @@
 
 use crate::{
     error::command::CommandError,
-    kinds::postgres::{Network, RunAs},
     scratch_processes::{MARK_VARIABLE, Mark},
 };
 use holdfast_core::{Accounts, ErrorKind};
+use holdfast_process::{Network, RunAs};
 use rustix::thread::CapabilitySet;
 use serde::Deserialize;
 use std::{

@@ -1,12 +1,9 @@
 //! Runs the `git` program without hooks, prompts, network access or the user's configuration.
 
 use super::error;
-use crate::{
-    RestoreError, Result,
-    kinds::postgres::{Network, RunAs},
-    shown,
-};
+use crate::{RestoreError, Result, shown};
 use holdfast_core::ErrorKind;
+use holdfast_process::{Network, RunAs};
 use rustix::{
     fs::{MemfdFlags, memfd_create},
     process::{Pid, Signal, kill_process_group},

@@ -4,12 +4,9 @@
 //! and if this process is root, it belongs to an unprivileged user, who also runs Git.
 
 use super::{error, files, manifest::Repository, program::Git};
-use crate::{
-    RestoreError, Result,
-    kinds::{owned_dir::Dir, postgres::RunAs},
-    restorer::RestoreJob,
-};
+use crate::{RestoreError, Result, kinds::owned_dir::Dir, restorer::RestoreJob};
 use holdfast_core::{Clock as _, ErrorKind, HasKind as _, SystemClock};
+use holdfast_process::RunAs;
 use rustix::fs::Mode;
 use std::{
     fmt::Write as _,

@@ -6,7 +6,6 @@
 
 pub(super) mod preload;
 pub(super) mod process;
-pub(super) mod run_as;
 pub(super) mod scratch;
 pub mod scratch_settings;
 mod start_log;
@@ -18,8 +17,8 @@ use crate::{
 };
 use holdfast_core::limits::PG_HISTORY_MAX;
 use holdfast_postgres::{Branch, CONTROL_FILE_LEN, ControlFile, DbState, Lsn, TimelineHistory, TimelineId};
+use holdfast_process::{Network, RunAs};
 use process::is_running;
-use run_as::{Network, RunAs};
 use start_log::{LOG, QUOTED_LEN_MAX, StartLog};
 use std::{
     collections::BTreeSet,

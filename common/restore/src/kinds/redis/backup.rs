@@ -6,13 +6,11 @@ use super::{
     server::{Purpose, Server},
 };
 use crate::{
-    RestoreOptions, Result, StreamReader,
-    files::disk_space_of,
-    kinds::{owned_dir::Dir, postgres::RunAs},
-    restorer::RestoreJob,
+    RestoreOptions, Result, StreamReader, files::disk_space_of, kinds::owned_dir::Dir, restorer::RestoreJob,
     target_dir,
 };
 use holdfast_core::ErrorKind;
+use holdfast_process::RunAs;
 use holdfast_redis::{
     RedisError, ServerVersion, aof,
     manifest::{self, CONFIG_FILE, Manifest, RDB_FILE, ShardManifest, USERS_FILE, shard_name},

@@ -11,11 +11,12 @@ use super::{
 };
 use crate::{
     RestoreError, Result,
-    kinds::{owned_dir::Dir, postgres::RunAs},
+    kinds::owned_dir::Dir,
     restorer::{Report, RestoreJob},
     target_dir,
 };
 use holdfast_core::{ErrorKind, RequestId, format_size};
+use holdfast_process::RunAs;
 use holdfast_redis::{
     RedisError, aof, cluster,
     manifest::{RDB_FILE, shard_name},

@@ -1,7 +1,8 @@
 //! Selects a server executable that can load a snapshot, and the account that runs it.
 
-use crate::{Result, kinds::postgres::RunAs};
+use crate::Result;
 use holdfast_core::{Accounts, ErrorKind};
+use holdfast_process::RunAs;
 use holdfast_redis::{Product, RedisError, ServerVersion};
 use std::{
     collections::BTreeSet,

@@ -4,14 +4,9 @@ use super::{
     modules::MODULES_REMEDY,
     program::{Program, list},
 };
-use crate::{
-    RestoreError, Result,
-    kinds::{
-        owned_dir::Dir,
-        postgres::{Network, RunAs},
-    },
-};
+use crate::{RestoreError, Result, kinds::owned_dir::Dir};
 use holdfast_core::ErrorKind;
+use holdfast_process::{Network, RunAs};
 use holdfast_redis::{Connection, Info, RedisError, manifest::ShardManifest};
 use std::{
     collections::BTreeSet,

@@ -1,4 +1,4 @@
-//! Runs PostgreSQL programs as the cluster's owner, optionally without network access.
+//! Runs programs as another user, optionally without network access.
 
 use holdfast_core::Accounts;
 use std::{
@@ -13,7 +13,7 @@ const SETPRIV: &str = "/usr/bin/setpriv";
 /// contains a colon, so none matches.
 const NO_PEER: &str = "nobody: this is a Holdfast drill";
 
-/// The owner of a data directory. PostgreSQL refuses to run as any other user.
+/// The user and group that a program runs as, such as the owner of a PostgreSQL data directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RunAs {
     /// The user ID.
@@ -75,7 +75,8 @@ impl RunAs {
     }
 
     /// The user's primary group in `/etc/passwd`.
-    pub(crate) fn login_group(self) -> Option<u32> {
+    #[must_use]
+    pub fn login_group(self) -> Option<u32> {
         let users = std::fs::read(Accounts::USERS).ok()?;
         String::from_utf8_lossy(&users).lines().find_map(|line| {
             let mut numbers = line.split(':').skip(2).map(|field| field.parse().ok());
@@ -87,7 +88,8 @@ impl RunAs {
     }
 
     /// The user's name and home directory in `/etc/passwd`.
-    pub(crate) fn name_and_home(self) -> Option<(String, String)> {
+    #[must_use]
+    pub fn name_and_home(self) -> Option<(String, String)> {
         let users = std::fs::read(Accounts::USERS).ok()?;
         String::from_utf8_lossy(&users)
             .lines()
@@ -100,7 +102,8 @@ impl RunAs {
     }
 
     /// The groups that list the user as a member in `/etc/group`.
-    pub(crate) fn supplementary_groups(self) -> Vec<u32> {
+    #[must_use]
+    pub fn supplementary_groups(self) -> Vec<u32> {
         let users = Accounts::read(Accounts::USERS).unwrap_or_default();
         let groups = std::fs::read(Accounts::GROUPS).unwrap_or_default();
         let groups = String::from_utf8_lossy(&groups);
