@@ -22,7 +22,10 @@ const LINES_MAX: usize = 600;
 const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("holdfast-proto", &[]),
     ("holdfast-core", &[]),
-    ("holdfast-dump", &["holdfast-core", "holdfast-net"]),
+    (
+        "holdfast-dump",
+        &["holdfast-core", "holdfast-process", "holdfast-net"],
+    ),
     ("holdfast-fs", &[]),
     ("holdfast-kubernetes", &["holdfast-core"]),
     ("holdfast-logs", &[]),

@@ -11,6 +11,9 @@
     )
 )]
 
+mod group;
 mod run_as;
 
+pub use group::{ProcessGroup, spawn_group, supervise};
 pub use run_as::{Network, RunAs};
+pub use rustix::process::Signal;

@@ -5,10 +5,9 @@ use crate::{
     error::{STDERR_MAX, failure::Failure},
 };
 use holdfast_core::ErrorKind;
-use rustix::process::{Pid, Signal, kill_process_group};
+use holdfast_process::{Signal, spawn_group};
 use std::{
-    io::{self, Read, Write as _},
-    os::unix::process::CommandExt as _,
+    io::{Read, Write as _},
     path::Path,
     process::{Child, ChildStdin, ChildStdout, Command, ExitStatus, Stdio},
     sync::atomic::{AtomicBool, Ordering::Relaxed},
@@ -18,8 +17,6 @@ use std::{
 
 /// The longest interval between two checks of a running program.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// How long a program may take to cancel its query before it is killed.
-const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum size of output that is held in memory: the result of a catalog query, or a table's definition.
 const OUTPUT_MAX: u64 = 64 << 20;
 
@@ -43,15 +40,11 @@ impl Process<'_> {
             .unwrap_or_default()
             .display()
             .to_string();
-        // In its own process group, the program and its workers are stopped together, and only by this process.
         self.command
             .stdin(Stdio::piped())
             .stdout(Stdio::piped())
-            .stderr(Stdio::piped())
-            .process_group(0);
-        let mut child = self
-            .command
-            .spawn()
+            .stderr(Stdio::piped());
+        let mut child = spawn_group(&mut self.command)
             .map_err(|error| DumpError::from(error).context(format!("cannot run {name}")))?;
         let (Some(stdin), Some(stdout), Some(stderr)) =
             (child.stdin.take(), child.stdout.take(), child.stderr.take())
@@ -113,50 +106,27 @@ impl Process<'_> {
     }
 }
 
+/// Waits for the program. It is stopped with SIGINT, which makes it cancel its query, so that the server releases the
+/// locks at once.
 fn supervise(
-    mut child: Child,
+    child: Child,
     cancel: &AtomicBool,
     abort: &AtomicBool,
     mut watch: impl FnMut() -> Result<()>,
 ) -> Result<ExitStatus> {
-    let mut interval = Duration::from_millis(1);
-    loop {
-        if let Some(status) = child.try_wait()? {
-            return Ok(status);
-        }
+    let (status, verdict) = holdfast_process::supervise(child, Signal::INT, POLL_INTERVAL, || {
         let verdict = if cancel.load(Relaxed) {
             Err(DumpError::cancelled())
         } else {
             watch()
         };
-        if verdict.is_err() || abort.load(Relaxed) {
-            let status = stop(&mut child)?;
-            // A program that finished meanwhile may have committed its transaction.
-            return if status.success() {
-                Ok(status)
-            } else {
-                verdict.map(|()| status)
-            };
-        }
-        thread::park_timeout(interval);
-        interval = (interval * 2).min(POLL_INTERVAL);
+        (verdict.is_err() || abort.load(Relaxed)).then_some(verdict)
+    })?;
+    match verdict {
+        // A program that finished meanwhile may have committed its transaction.
+        Some(Err(error)) if !status.success() => Err(error),
+        _ => Ok(status),
     }
-}
-
-/// Stops a program with SIGINT, and kills it after a timeout. SIGINT makes it cancel its query, so that the server
-/// releases the locks at once.
-fn stop(child: &mut Child) -> io::Result<ExitStatus> {
-    let (group, started) = (Pid::from_child(child), Instant::now());
-    // Signals fail only if the group has already exited.
-    let _ = kill_process_group(group, Signal::INT);
-    while started.elapsed() < STOP_TIMEOUT {
-        if let Some(status) = child.try_wait()? {
-            return Ok(status);
-        }
-        thread::park_timeout(POLL_INTERVAL);
-    }
-    let _ = kill_process_group(group, Signal::KILL);
-    child.wait()
 }
 
 fn read_tail(mut input: impl Read) -> Vec<u8> {

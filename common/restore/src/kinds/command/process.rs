@@ -4,11 +4,12 @@ use super::Invocation;
 use crate::error::command::CommandError;
 use holdfast_core::ErrorKind;
 use holdfast_net::durable;
-use rustix::process::{Pid, Signal, WaitId, WaitIdOptions, WaitIdStatus, kill_process_group, waitid};
+use holdfast_process::{ProcessGroup, Signal, spawn_group};
+use rustix::process::WaitIdStatus;
 use std::{
     fs::File,
     io::{self, PipeWriter},
-    os::unix::{fs::fchown, process::CommandExt as _},
+    os::unix::fs::fchown,
     path::PathBuf,
     process::{Child, Stdio},
     sync::{
@@ -21,8 +22,6 @@ use tokio::{io::AsyncReadExt as _, net::unix::pipe::Receiver, runtime::Runtime};
 
 /// How often cancellation, the deadline and the exit status are checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// The time between SIGTERM and SIGKILL. It leaves time for a post-hook when the agent stops.
-const TERMINATION_GRACE: Duration = Duration::from_secs(3);
 /// Maximum number of bytes kept from the end of a command's messages. This is also the capacity of a pipe.
 const MESSAGES_MAX: usize = 64 << 10;
 /// How long a background process may keep the output of a finished command open without writing to it.
@@ -34,7 +33,7 @@ const SHELL_STATUSES: std::ops::RangeFrom<i32> = 126..;
 /// A running command. Its process group is terminated on drop, unless [`Self::wait`] succeeded.
 pub struct Process {
     child: Option<Child>,
-    group: Pid,
+    group: ProcessGroup,
     stdout: Option<Receiver>,
     stderr: Option<Receiver>,
     /// Waits for both pipes with a timeout. A descendant that left the group may keep them open indefinitely.
@@ -102,7 +101,7 @@ impl Process {
             Ok((Receiver::from_owned_fd(reader.into())?, writer))
         };
         let (mut stdout, mut stderr) = (None, None);
-        command.stdin(input).stdout(io::stderr()).process_group(0);
+        command.stdin(input).stdout(io::stderr());
         if let Some(log) = log {
             if let Some(user) = user {
                 let _ = fchown(&log, Some(user.uid), Some(user.gid));
@@ -118,10 +117,10 @@ impl Process {
             command.stdout(writer);
             stdout = Some(reader);
         }
-        let child = command.spawn().map_err(failed)?;
+        let child = spawn_group(&mut command).map_err(failed)?;
         let isolation = invocation.isolation.as_ref();
         Ok(Self {
-            group: Pid::from_child(&child),
+            group: ProcessGroup::led_by(&child),
             child: Some(child),
             stdout,
             stderr,
@@ -154,7 +153,11 @@ impl Process {
             if len > 0 {
                 return Ok(len);
             }
-            if let Some(status) = self.status().map_err(|error| self.io_error(&error))? {
+            if let Some(status) = self
+                .group
+                .leader_status()
+                .map_err(|error| self.io_error(&error))?
+            {
                 self.check_status(&status)?;
                 if self.stdout.is_none() {
                     return Ok(0);
@@ -180,7 +183,7 @@ impl Process {
     /// Whether the command, or the last program of its shell, was ended by SIGTERM, SIGKILL, SIGINT or SIGHUP.
     #[must_use]
     pub fn was_terminated(&self) -> bool {
-        let Ok(Some(status)) = self.status() else {
+        let Ok(Some(status)) = self.group.leader_status() else {
             return false;
         };
         let signal = status
@@ -219,7 +222,9 @@ impl Process {
         match self.timeout.filter(|timeout| self.started.elapsed() > *timeout) {
             Some(timeout) => {
                 let mut reason = format!("exceeded its timeout of {} s", timeout.as_secs_f64());
-                if self.stdout.as_ref().is_some_and(has_writer) && matches!(self.status(), Ok(Some(_))) {
+                if self.stdout.as_ref().is_some_and(has_writer)
+                    && matches!(self.group.leader_status(), Ok(Some(_)))
+                {
                     reason += &format!(": it has exited, but {OUTPUT_LEFT_OPEN}");
                 }
                 Err(self.error(ErrorKind::Timeout, &reason))
@@ -241,13 +246,6 @@ impl Process {
             }
         };
         Err(self.error(kind, &reason))
-    }
-
-    /// The exit status, if the command has exited. Does not reap the command, so that its group ID cannot be reused
-    /// before the group is signalled.
-    fn status(&self) -> io::Result<Option<WaitIdStatus>> {
-        let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
-        Ok(waitid(WaitId::Pid(self.group), options)?)
     }
 
     /// Waits briefly for either pipe. Returns the number of bytes of standard output, which may be 0.
@@ -279,15 +277,6 @@ impl Process {
         }
     }
 
-    /// Sends the signal to the group, and waits a limited time for the command to exit.
-    fn signal(&mut self, signal: Signal) {
-        let _ = kill_process_group(self.group, signal);
-        let (sent, mut discarded) = (Instant::now(), [0; 4096]);
-        while matches!(self.status(), Ok(None)) && sent.elapsed() < TERMINATION_GRACE {
-            let _ = self.receive(&mut discarded);
-        }
-    }
-
     fn save_messages(&mut self) {
         self.drain_messages();
         let Some(file) = &self.messages_file else { return };
@@ -309,8 +298,11 @@ impl Process {
 impl Drop for Process {
     fn drop(&mut self) {
         if !self.has_succeeded {
-            self.signal(Signal::TERM);
-            self.signal(Signal::KILL);
+            let group = self.group;
+            for signal in [Signal::TERM, Signal::KILL] {
+                // Keep reading, so that the command does not block on a full pipe.
+                group.signal_and_wait(signal, || drop(self.receive(&mut [0; 4096])));
+            }
         }
         if let Some(mut child) = self.child.take()
             && matches!(child.try_wait(), Ok(None))

@@ -3,16 +3,13 @@
 use super::error;
 use crate::{RestoreError, Result, shown};
 use holdfast_core::ErrorKind;
-use holdfast_process::{Network, RunAs};
-use rustix::{
-    fs::{MemfdFlags, memfd_create},
-    process::{Pid, Signal, kill_process_group},
-};
+use holdfast_process::{Network, RunAs, Signal, spawn_group, supervise};
+use rustix::fs::{MemfdFlags, memfd_create};
 use std::{
     ffi::OsString,
     fs::File,
     io::{self, Write as _},
-    os::unix::{fs::FileExt as _, process::CommandExt as _},
+    os::unix::fs::FileExt as _,
     path::{Path, PathBuf},
     process::{Child, Command, ExitStatus, Stdio},
     sync::{
@@ -24,8 +21,6 @@ use std::{
 
 /// Long enough to fetch or check a very large repository.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(12 * 3600);
-/// The time that Git gets to remove its lock files before it is killed.
-const TERMINATE_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(4);
 /// The largest output that is collected in memory: about 400,000 refs.
 const OUTPUT_LEN_MAX: u64 = 32 << 20;
@@ -112,9 +107,8 @@ impl Git {
             .stdin(input.map_or_else(Stdio::null, Stdio::from))
             .stdout(output.unwrap_or(&stdout).try_clone().map_err(failed)?)
             .stderr(stderr.try_clone().map_err(failed)?);
-        let mut child = command.spawn().map_err(failed)?;
-        let status = self.wait(&name, &mut child, [&stdout, &stderr]);
-        let status = status.inspect_err(|_| terminate(&mut child))?;
+        let child = spawn_group(&mut command).map_err(failed)?;
+        let status = self.wait(&name, child, [&stdout, &stderr])?;
         let printed = contents(&stdout).map_err(failed)?;
         let kind = match status.code() {
             Some(0) => return Ok(printed),
@@ -144,7 +138,6 @@ impl Git {
                 &format!("{:03o}", self.umask),
             ])
             .current_dir(&self.dir)
-            .process_group(0)
             .env_clear()
             .envs(std::env::var_os("PATH").map(|path| ("PATH", path)))
             .envs([
@@ -170,30 +163,31 @@ impl Git {
         command
     }
 
-    fn wait(&self, name: &str, child: &mut Child, outputs: [&File; 2]) -> Result<ExitStatus> {
+    /// Waits for Git. It is stopped with SIGTERM, so that it removes its lock files.
+    fn wait(&self, name: &str, child: Child, outputs: [&File; 2]) -> Result<ExitStatus> {
         let started = Instant::now();
-        loop {
-            let status = (child.try_wait())
-                .map_err(|cause| error(ErrorKind::Io, format!("wait for {name}: {cause}")))?;
-            if (outputs.iter()).any(|file| {
-                file.metadata()
-                    .is_ok_and(|metadata| metadata.len() > OUTPUT_LEN_MAX)
-            }) {
+        let too_large = || {
+            let mut sizes = outputs.iter().filter_map(|file| file.metadata().ok());
+            sizes.any(|metadata| metadata.len() > OUTPUT_LEN_MAX).then(|| {
                 let message = format!("{name} printed more than {} MiB", OUTPUT_LEN_MAX >> 20);
-                return Err(error(ErrorKind::TooLarge, message));
-            }
-            if let Some(status) = status {
-                return Ok(status);
-            }
-            if self.cancel.load(Ordering::Relaxed) {
-                return Err(RestoreError::Interrupted);
-            }
-            if started.elapsed() > self.timeout {
+                error(ErrorKind::TooLarge, message)
+            })
+        };
+        let watch = || {
+            if let Some(reason) = too_large() {
+                Some(reason)
+            } else if self.cancel.load(Ordering::Relaxed) {
+                Some(RestoreError::Interrupted)
+            } else if started.elapsed() > self.timeout {
                 let message = format!("{name} timed out after {} s", self.timeout.as_secs());
-                return Err(error(ErrorKind::Timeout, message));
+                Some(error(ErrorKind::Timeout, message))
+            } else {
+                None
             }
-            std::thread::park_timeout(POLL_INTERVAL);
-        }
+        };
+        let (status, reason) = supervise(child, Signal::TERM, POLL_INTERVAL, watch)
+            .map_err(|cause| error(ErrorKind::Io, format!("wait for {name}: {cause}")))?;
+        reason.or_else(too_large).map_or(Ok(status), Err)
     }
 }
 
@@ -209,20 +203,6 @@ fn contents(file: &File) -> io::Result<Vec<u8>> {
     let mut bytes = vec![0; file.metadata()?.len().min(OUTPUT_LEN_MAX) as usize];
     file.read_exact_at(&mut bytes, 0)?;
     Ok(bytes)
-}
-
-fn terminate(child: &mut Child) {
-    let (group, started) = (Pid::from_child(child), Instant::now());
-    let mut signal = Some(Signal::TERM);
-    while matches!(child.try_wait(), Ok(None)) {
-        if started.elapsed() > TERMINATE_TIMEOUT {
-            let _ = kill_process_group(group, Signal::KILL);
-            let _ = child.wait();
-        } else if let Some(signal) = signal.take() {
-            let _ = kill_process_group(group, signal);
-        }
-        std::thread::park_timeout(POLL_INTERVAL);
-    }
 }
 
 /// The first messages on one line. `git fsck` reports missing objects on standard output.
