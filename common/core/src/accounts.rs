@@ -54,24 +54,21 @@ impl Accounts {
     #[must_use]
     pub fn parse(bytes: &[u8]) -> Self {
         let mut found = Self::default();
-        for line in bytes.split(|byte| *byte == b'\n') {
-            // As in glibc, such a line is a comment.
-            if line.starts_with(b"#") {
-                continue;
-            }
-            let mut fields = line.split(|byte| *byte == b':');
-            let (Some(name), Some(number)) = (fields.next(), fields.nth(1)) else {
-                continue;
-            };
-            let number = std::str::from_utf8(number)
-                .ok()
-                .and_then(|text| text.parse().ok());
-            if let (Some(number), false) = (number, name.is_empty()) {
-                found.numbers.entry(name.to_vec()).or_insert(number);
-                found.names.entry(number).or_insert_with(|| name.to_vec());
-            }
+        for (number, fields) in Self::entries(bytes) {
+            found.numbers.entry(fields[0].to_vec()).or_insert(number);
+            found.names.entry(number).or_insert_with(|| fields[0].to_vec());
         }
         found
+    }
+
+    /// The numeric ID and all fields of each line of the form `NAME:x:NUMBER:…`. There are at least three fields.
+    pub fn entries(bytes: &[u8]) -> impl Iterator<Item = (u32, Vec<&[u8]>)> {
+        bytes.split(|byte| *byte == b'\n').filter_map(|line| {
+            let fields: Vec<&[u8]> = line.split(|byte| *byte == b':').collect();
+            let number = std::str::from_utf8(fields.get(2)?).ok()?.parse().ok()?;
+            // As in glibc, a line that starts with `#` is a comment.
+            (!line.starts_with(b"#") && !fields[0].is_empty()).then_some((number, fields))
+        })
     }
 
     /// The numeric ID for a name.

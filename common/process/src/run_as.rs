@@ -77,28 +77,14 @@ impl RunAs {
     /// The user's primary group in `/etc/passwd`.
     #[must_use]
     pub fn login_group(self) -> Option<u32> {
-        let users = std::fs::read(Accounts::USERS).ok()?;
-        String::from_utf8_lossy(&users).lines().find_map(|line| {
-            let mut numbers = line.split(':').skip(2).map(|field| field.parse().ok());
-            numbers
-                .next()?
-                .filter(|uid| *uid == self.uid)
-                .and(numbers.next()?)
-        })
+        self.passwd_fields()?.get(3)?.parse().ok()
     }
 
     /// The user's name and home directory in `/etc/passwd`.
     #[must_use]
     pub fn name_and_home(self) -> Option<(String, String)> {
-        let users = std::fs::read(Accounts::USERS).ok()?;
-        String::from_utf8_lossy(&users)
-            .lines()
-            .find_map(|line| match line.split(':').collect::<Vec<_>>()[..] {
-                [name, _, uid, _, _, home, ..] if uid.parse() == Ok(self.uid) => {
-                    Some((name.into(), home.into()))
-                }
-                _ => None,
-            })
+        let fields = self.passwd_fields()?;
+        Some((fields.first()?.clone(), fields.get(5)?.clone()))
     }
 
     /// The groups that list the user as a member in `/etc/group`.
@@ -106,18 +92,26 @@ impl RunAs {
     pub fn supplementary_groups(self) -> Vec<u32> {
         let users = Accounts::read(Accounts::USERS).unwrap_or_default();
         let groups = std::fs::read(Accounts::GROUPS).unwrap_or_default();
-        let groups = String::from_utf8_lossy(&groups);
-        let lines = groups.lines().filter(|line| !line.starts_with('#'));
-        lines
-            .filter_map(|line| {
-                let mut fields = line.split(':').skip(2);
-                let number = fields.next()?.parse().ok()?;
-                let mut members = fields.next()?.split(',');
+        Accounts::entries(&groups)
+            .filter_map(|(gid, fields)| {
+                let mut members = fields.get(3)?.split(|byte| *byte == b',');
                 members
-                    .any(|member| Some(member.as_bytes()) == users.name(self.uid))
-                    .then_some(number)
+                    .any(|member| Some(member) == users.name(self.uid))
+                    .then_some(gid)
             })
             .collect()
+    }
+
+    /// The fields of the user's line in `/etc/passwd`.
+    fn passwd_fields(self) -> Option<Vec<String>> {
+        let users = std::fs::read(Accounts::USERS).ok()?;
+        let (_, fields) = Accounts::entries(&users).find(|(uid, _)| *uid == self.uid)?;
+        Some(
+            fields
+                .iter()
+                .map(|field| String::from_utf8_lossy(field).into_owned())
+                .collect(),
+        )
     }
 
     /// The arguments for `unshare`. Creating a network namespace needs privileges, so root drops its own only

@@ -7,14 +7,11 @@ use crate::{
     },
     error::{AgentError, Result},
 };
-use holdfast_core::{Name, SourceRef};
+use holdfast_core::{Accounts, Name, SourceRef, limits::ACCOUNTS_LEN_MAX};
 use std::path::Path;
 
 /// The default user of a PostgreSQL server.
 const DEFAULT_USER: &str = "postgres";
-const PASSWD_PATH: &str = "/etc/passwd";
-/// Maximum size of the account file.
-const PASSWD_LEN_MAX: usize = 4 << 20;
 
 /// Rejects a caller that is neither root nor the user that is configured for the cluster.
 ///
@@ -28,7 +25,7 @@ pub(crate) fn check(uid: u32, cluster: &ClusterConfig, name: &str) -> Result<()>
     let user = cluster.user.as_deref().unwrap_or(DEFAULT_USER);
     let allowed = match user.parse() {
         Ok(number) => number,
-        Err(_) => uid_of(user, Path::new(PASSWD_PATH))?.ok_or_else(|| {
+        Err(_) => uid_of(user, Path::new(Accounts::USERS))?.ok_or_else(|| {
             AgentError::Invalid(format!(
                 "there is no user {user} on this host; specify the name or UID of the server's user in \
                  agent.toml:\n\
@@ -80,25 +77,14 @@ pub(super) fn check_fetch(uid: u32, config: &Config, own_agent: &Name, source: &
 
 /// Looks up a user's name in this host's account file.
 pub(crate) fn user_name(uid: u32) -> Option<String> {
-    let bytes = holdfast_net::durable::read(Path::new(PASSWD_PATH), PASSWD_LEN_MAX).ok()?;
-    let text = String::from_utf8_lossy(&bytes);
-    text.lines().find_map(|line| {
-        let mut fields = line.split(':');
-        let name = fields.next()?;
-        (fields.nth(1)?.parse() == Ok(uid)).then(|| name.to_owned())
-    })
+    let users = Accounts::read(Accounts::USERS).ok()?;
+    Some(String::from_utf8_lossy(users.name(uid)?).into_owned())
 }
 
 /// Looks up a UID in a file in passwd format. Remote directory services are not queried, because that could hang.
 fn uid_of(user: &str, accounts: &Path) -> Result<Option<u32>> {
-    let bytes = holdfast_net::durable::read(accounts, PASSWD_LEN_MAX)?;
-    let found = bytes.split(|byte| *byte == b'\n').find_map(|line| {
-        let mut fields = line.split(|byte| *byte == b':');
-        let is_match = fields.next() == Some(user.as_bytes());
-        let number = std::str::from_utf8(fields.nth(1)?).ok()?;
-        if is_match { number.parse().ok() } else { None }
-    });
-    Ok(found)
+    let bytes = holdfast_net::durable::read(accounts, ACCOUNTS_LEN_MAX)?;
+    Ok(Accounts::parse(&bytes).number(user.as_bytes()))
 }
 
 #[cfg(test)]
