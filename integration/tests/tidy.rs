@@ -31,7 +31,10 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
     ("holdfast-logs", &[]),
     ("holdfast-repo", &["holdfast-core"]),
     ("holdfast-store", &["holdfast-core", "holdfast-repo"]),
-    ("holdfast-net", &["holdfast-core", "holdfast-proto"]),
+    (
+        "holdfast-net",
+        &["holdfast-core", "holdfast-fs", "holdfast-proto"],
+    ),
     ("holdfast-notify", &["holdfast-core"]),
     ("holdfast-policy", &["holdfast-core"]),
     ("holdfast-postgres", &["holdfast-core"]),
@@ -76,6 +79,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
         "holdfast-controller-catalog",
         &[
             "holdfast-core",
+            "holdfast-fs",
             "holdfast-net",
             "holdfast-policy",
             "holdfast-recovery",
@@ -114,6 +118,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &[&str])] = &[
             "holdfast-client",
             "holdfast-recovery",
             "holdfast-core",
+            "holdfast-fs",
             "holdfast-dump",
             "holdfast-kubernetes",
             "holdfast-logs",

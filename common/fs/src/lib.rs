@@ -1,4 +1,4 @@
-//! Symlink-safe access to a host's files through open directory handles.
+//! Symlink-safe access to a host's files through open directory handles, and directory syncs.
 
 #![forbid(unsafe_code)]
 #![cfg_attr(
@@ -12,9 +12,11 @@
 )]
 
 mod below;
+mod durable;
 mod resolved_dir;
 mod trust;
 
 pub use below::{open_below, open_dir_of_same_mount, open_file};
+pub use durable::{parent_dir, sync_dir};
 pub use resolved_dir::{Named, place_of};
 pub use trust::{is_fixed, is_ours, is_ours_alone};

@@ -11,9 +11,7 @@ use std::{
 
 /// Syncs a directory, which makes the creation and removal of its entries durable.
 pub fn sync_dir(dir: &Path) -> Result<()> {
-    File::open(dir)
-        .and_then(|file| file.sync_all())
-        .map_err(|e| Error::io("sync the directory", dir, e))
+    holdfast_fs::sync_dir(dir).map_err(|e| Error::io("sync the directory", dir, e))
 }
 
 /// Creates a directory that only the current user can access, and syncs its parent. If an older version left it

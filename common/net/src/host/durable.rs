@@ -2,6 +2,7 @@
 
 use crate::error::{NetError, Result};
 use holdfast_core::text;
+use holdfast_fs::{parent_dir, sync_dir};
 use std::{
     fs::{self, File, OpenOptions},
     io::{Read as _, Write as _},
@@ -78,7 +79,7 @@ fn apply_shared_mode(file: &File, mode: u32) -> std::io::Result<()> {
 /// # Errors
 /// `Io` if a directory cannot be created.
 pub fn create_private_dir(path: &Path) -> Result<()> {
-    let parent = parent(path);
+    let parent = parent_dir(path);
     if !parent.exists() {
         create_private_dir(parent)?;
     }
@@ -121,18 +122,9 @@ pub fn read_text(path: &Path, max: usize) -> Result<Zeroizing<String>> {
     }
 }
 
-fn parent(path: &Path) -> &Path {
-    match path.parent() {
-        Some(parent) if parent != Path::new("") => parent,
-        _ => Path::new("."),
-    }
-}
-
 fn sync_parent(path: &Path) -> Result<()> {
-    let parent = parent(path);
-    File::open(parent)
-        .and_then(|dir| dir.sync_all())
-        .map_err(NetError::file("sync directory", parent))
+    let parent = parent_dir(path);
+    sync_dir(parent).map_err(NetError::file("sync directory", parent))
 }
 
 fn temporary_beside(path: &Path) -> Result<std::path::PathBuf> {
@@ -144,7 +136,7 @@ fn temporary_beside(path: &Path) -> Result<std::path::PathBuf> {
     let mut temporary = std::ffi::OsString::from(".");
     temporary.push(name);
     temporary.push(format!(".{}.tmp", hex::encode(random)));
-    Ok(parent(path).join(temporary))
+    Ok(parent_dir(path).join(temporary))
 }
 
 #[cfg(test)]

@@ -512,9 +512,7 @@ fn list_files(dir: &Path) -> Result<Vec<(String, PathBuf, u64)>> {
 }
 
 fn sync(dir: &Path) -> Result<()> {
-    File::open(dir)
-        .and_then(|dir| dir.sync_all())
-        .map_err(AgentError::io("sync", dir))
+    holdfast_fs::sync_dir(dir).map_err(AgentError::io("sync", dir))
 }
 
 #[cfg(test)]

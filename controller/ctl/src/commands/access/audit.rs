@@ -18,7 +18,6 @@ use holdfast_proto::v1;
 use live::LiveLog;
 use serde::Serialize;
 use std::{
-    fs::File,
     io::{BufWriter, Write},
     path::{Path, PathBuf},
 };
@@ -77,14 +76,13 @@ async fn export_to_file(cluster: &Cluster, path: &Path) -> Result<(u64, Option<B
         );
     }
     let failed = || io(format!("write {}", path.display()));
-    let dir = path.parent().filter(|dir| !dir.as_os_str().is_empty());
-    let dir = dir.unwrap_or(Path::new("."));
+    let dir = holdfast_fs::parent_dir(path);
     let file = tempfile::NamedTempFile::new_in(dir).map_err(failed())?;
     let written = write_log(cluster, file.as_file()).await?;
     file.as_file().sync_all().map_err(failed())?;
     file.persist_noclobber(path)
         .map_err(|error| failed()(error.error))?;
-    File::open(dir).and_then(|dir| dir.sync_all()).map_err(failed())?;
+    holdfast_fs::sync_dir(dir).map_err(failed())?;
     Ok(written)
 }
 
