@@ -7,9 +7,10 @@ mod saved;
 pub use report::{FollowerReport, FollowerState, Gap};
 
 use crate::{
+    blocking::blocking,
     config::Config,
     error::{AgentError, Result},
-    journal::{self, Journal, Resume, StreamWriter, WriterOptions, blocking, page_interval, within},
+    journal::{self, Journal, Resume, StreamWriter, WriterOptions, page_interval, within},
     state::State,
 };
 use holdfast_core::{Name, SourceRef, StreamRange, UnixMillis};

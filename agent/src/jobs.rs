@@ -9,6 +9,7 @@ pub use crate::job_context::{JobContext, Phase};
 
 use crate::{
     actions,
+    blocking::blocking,
     config::Config,
     error::{AgentError, Result},
     job_context::{PROGRESS_INTERVAL, failed},
@@ -160,7 +161,7 @@ impl Jobs {
             };
             let cleared = match delegated {
                 Ok(true) => Ok(()),
-                Ok(false) => test_restore::blocking(move || test_restore::clear(&root)).await,
+                Ok(false) => blocking(move || test_restore::clear(&root)).await,
                 Err(error) => Err(error),
             };
             if let Err(error) = cleared {

@@ -12,7 +12,7 @@ mod writer;
 pub use resume::Resume;
 pub(crate) use resume::{journal_end, tail_end};
 pub(crate) use sealing::{FileMetadata, PageFile, SealedFile, Sealing, piece_lengths};
-pub(crate) use session::{Journal, Journals, PageSession, Session, blocking, is_session_ended, wire, within};
+pub(crate) use session::{Journal, Journals, PageSession, Session, is_session_ended, wire, within};
 pub use shared::WriterOptions;
 pub(crate) use shared::{WriterStatus, page_interval};
 pub use writer::{APPEND_MAX, StreamWriter};

@@ -13,6 +13,7 @@
 )]
 
 pub mod actions;
+mod blocking;
 pub mod check;
 pub mod cli;
 mod compat;

@@ -5,7 +5,7 @@
 mod debounce;
 mod watcher;
 
-use crate::{config::Config, error::AgentError, restore::test_restore::blocking};
+use crate::{blocking::blocking, config::Config, error::AgentError};
 use debounce::Debounce;
 use holdfast_proto::v1::{FilesSpec, WatchedSources};
 use parking_lot::Mutex;

@@ -1,10 +1,11 @@
 //! Repeats the check of a `[check.NAME]` section until it passes. Errors contain no text from the response.
 
 use crate::{
+    blocking::blocking,
     config::actions::{self, CheckConfig, Target},
     error::{AgentError, Result},
     job_context::JobContext,
-    restore::test_restore::{blocking, drill::directory},
+    restore::test_restore::drill::directory,
 };
 use holdfast_core::{ErrorKind, count_of};
 use holdfast_net::{Fault, durable};

@@ -1,16 +1,14 @@
 //! Runs the command of an `[action.NAME]` section.
 
 use crate::{
+    blocking::blocking,
     config::{
         actions::{self, ActionConfig},
         commands::Interval,
     },
     error::{AgentError, Result},
     job_context::JobContext,
-    restore::test_restore::{
-        blocking,
-        drill::{access, directory},
-    },
+    restore::test_restore::drill::{access, directory},
 };
 use holdfast_net::durable;
 use holdfast_restore::{

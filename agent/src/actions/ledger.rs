@@ -1,9 +1,9 @@
 //! Records each job that must not run twice before it starts. The record outlasts restarts and catalog rollbacks.
 
 use crate::{
+    blocking::blocking,
     error::{AgentError, Result},
     job_context::JobContext,
-    restore::test_restore::blocking,
 };
 use holdfast_core::JobId;
 use holdfast_net::durable;

@@ -10,13 +10,14 @@ use super::{
     promote, standby,
 };
 use crate::{
+    blocking::blocking,
     config::actions,
     error::{AgentError, Result, error_with_hint},
     job_context::JobContext,
     restore::{
         by_kind,
         job::{self, OpenSnapshot, allowed_targets, check_target, cluster},
-        test_restore::{blocking, drill::describe_missing},
+        test_restore::drill::describe_missing,
     },
 };
 use holdfast_core::{ErrorKind, HasKind as _, SnapshotId};

@@ -2,10 +2,10 @@
 
 use super::{obstacles::Obstacles, replica::Replica};
 use crate::{
+    blocking::blocking,
     config::actions::StandbyConfig,
     error::{AgentError, Result, error_with_hint},
     job_context::{JobContext, Phase},
-    restore::test_restore::blocking,
     sources,
 };
 use holdfast_core::ErrorKind;

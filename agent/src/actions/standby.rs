@@ -2,13 +2,11 @@
 
 use super::replica::{Replica, is_built};
 use crate::{
+    blocking::blocking,
     config::actions::StandbyConfig,
     error::{AgentError, Result, error_with_hint},
     job_context::{JobContext, Phase},
-    restore::{
-        job::{self, OpenSnapshot, allowed_targets, check_target, cluster, journal::journal},
-        test_restore::blocking,
-    },
+    restore::job::{self, OpenSnapshot, allowed_targets, check_target, cluster, journal::journal},
     sources,
 };
 use holdfast_core::{ErrorKind, SnapshotId};

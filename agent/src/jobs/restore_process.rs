@@ -2,6 +2,7 @@
 //! input.
 
 use crate::{
+    blocking::blocking,
     config::Config,
     error::{AgentError, Result},
     job_context::{self, JobContext, PROGRESS_INTERVAL},
@@ -183,7 +184,7 @@ fn job_context(config: Config, state: State, offer: &JobOffer) -> Result<JobCont
 
 async fn clear_scratch(config: &Config) -> Result<JobResult> {
     if let Some(root) = config.scratch.clone() {
-        test_restore::blocking(move || test_restore::clear(&root)).await?;
+        blocking(move || test_restore::clear(&root)).await?;
     }
     Ok(JobResult {
         state: "succeeded".into(),

@@ -4,10 +4,13 @@
 use super::{
     buffer,
     sealing::{FileMetadata, PageFile, Sealing},
-    session::{PageSession, blocking, is_session_ended},
+    session::{PageSession, is_session_ended},
     shared::{Shared, page_interval},
 };
-use crate::error::{AgentError, Result};
+use crate::{
+    blocking::blocking,
+    error::{AgentError, Result},
+};
 use holdfast_core::{ErrorKind, HasKind as _, StreamRange, limits::INTERRUPTION_MAX};
 use holdfast_net::{Fault, retry::Backoff};
 use holdfast_postgres::WalFile;

@@ -2,10 +2,11 @@
 
 use super::{
     buffer::order,
-    session::{Journal, blocking, wire},
+    session::{Journal, wire},
     shared::Shared,
 };
 use crate::{
+    blocking::blocking,
     error::{AgentError, Result},
     remote::data_client,
 };

@@ -5,6 +5,7 @@
 
 use super::sealing::{PageFile, SealedFile, Sealing};
 use crate::{
+    blocking::blocking,
     error::{AgentError, Result},
     lease,
     limits::JobLimits,
@@ -470,15 +471,6 @@ pub(crate) fn wire(source: &SourceRef) -> holdfast_proto::v1::SourceRef {
         agent: source.agent.to_string(),
         source: source.source.to_string(),
     }
-}
-
-/// Runs `work`, which may block on disk I/O, on a blocking thread.
-pub(crate) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T> + Send + 'static,
-) -> Result<T> {
-    tokio::task::spawn_blocking(work)
-        .await
-        .map_err(|error| AgentError::Internal(error.to_string()))?
 }
 
 /// Limits the duration of a call to the controllers.

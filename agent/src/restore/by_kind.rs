@@ -1,12 +1,10 @@
 //! The restore job for source kinds that have their own restorer.
 
 use crate::{
+    blocking::blocking,
     error::{self, AgentError, Result},
     job_context::{JobContext, Phase},
-    restore::{
-        job, replay,
-        test_restore::{Scratch, blocking},
-    },
+    restore::{job, replay, test_restore::Scratch},
     sources,
 };
 use holdfast_core::{SnapshotId, SourceRef};

@@ -21,6 +21,7 @@ mod wal_tablespaces;
 pub(crate) use scratch::Scratch;
 
 use crate::{
+    blocking::blocking,
     error::{self, AgentError, Result},
     job_context::{JobContext, Phase},
     restore::{
@@ -135,15 +136,6 @@ async fn run_test(context: &JobContext, source: &SourceRef, work: &TestRestoreWo
 pub fn clear(root: &std::path::Path) -> Result<()> {
     directory::clear(root);
     scratch::clear(root)
-}
-
-/// Runs blocking work on another thread.
-pub(crate) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T> + Send + 'static,
-) -> Result<T> {
-    tokio::task::spawn_blocking(work)
-        .await
-        .map_err(|error| AgentError::Internal(format!("a test restore thread failed: {error}")))?
 }
 
 fn cancelled_error() -> AgentError {

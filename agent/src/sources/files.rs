@@ -5,9 +5,10 @@ mod lost;
 use super::{
     ancestors,
     interface::{Capture, SourceKind},
-    writer::{Pass, SnapshotWriter, blocking},
+    writer::{Pass, SnapshotWriter},
 };
 use crate::{
+    blocking::blocking,
     engine::{self, Outcome},
     error::Result,
     job_context::JobContext,

@@ -8,9 +8,10 @@ mod mirror;
 
 use super::{
     interface::{Capture, SourceKind},
-    writer::{SnapshotWriter, blocking},
+    writer::SnapshotWriter,
 };
 use crate::{
+    blocking::blocking,
     config::{Config, git::RemoteConfig},
     engine::Outcome,
     error::{AgentError, Result},

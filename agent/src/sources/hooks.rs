@@ -3,8 +3,9 @@
 //! A marker file exists from before the pre-hook until after the post-hook. If the agent or the post-hook is killed in
 //! between, the agent runs the post-hook at its next start.
 
-use super::{command::finding, writer::blocking};
+use super::command::finding;
 use crate::{
+    blocking::blocking,
     config::{
         Config,
         commands::{HooksConfig, STATE_SUBDIR},

@@ -2,9 +2,10 @@
 
 use super::{
     interface::{Capture, SourceKind},
-    writer::{SnapshotWriter, blocking},
+    writer::SnapshotWriter,
 };
 use crate::{
+    blocking::blocking,
     config::Config,
     engine::{self, Outcome, StreamWriter, TreeWriter},
     error::{AgentError, Result},

@@ -11,9 +11,9 @@ mod scan;
 use super::{
     Follower,
     interface::{Capture, SourceKind},
-    writer::blocking,
 };
 use crate::{
+    blocking::blocking,
     error::{AgentError, Result},
     job_context::JobContext,
 };

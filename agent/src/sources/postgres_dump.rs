@@ -4,9 +4,10 @@
 
 use super::{
     interface::{Capture, SourceKind},
-    writer::{SnapshotWriter, blocking},
+    writer::SnapshotWriter,
 };
 use crate::{
+    blocking::blocking,
     config::Config,
     engine::{self, Outcome, StreamWriter},
     error::{AgentError, Result},

@@ -12,9 +12,10 @@ mod modules;
 use super::{
     Follower,
     interface::{Capture, SourceKind},
-    writer::{SnapshotWriter, blocking},
+    writer::SnapshotWriter,
 };
 use crate::{
+    blocking::blocking,
     config::Config,
     engine::Outcome,
     error::{AgentError, Result},

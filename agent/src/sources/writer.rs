@@ -1,6 +1,7 @@
 //! Gives a source kind access to the engine within an open session.
 
 use crate::{
+    blocking::blocking,
     engine::{self, Caches, Outcome, Settings, StreamProducer, StreamWriter, Width},
     error::{AgentError, Result},
     job_context::JobContext,
@@ -120,14 +121,4 @@ impl SnapshotWriter<'_> {
         })
         .await
     }
-}
-
-/// Runs blocking work on another thread, within the current tracing span.
-pub(super) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> Result<T> + Send + 'static,
-) -> Result<T> {
-    let span = tracing::Span::current();
-    tokio::task::spawn_blocking(move || span.in_scope(work))
-        .await
-        .map_err(|error| AgentError::Internal(error.to_string()))?
 }

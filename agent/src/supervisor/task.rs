@@ -1,10 +1,10 @@
 //! The task of one followed source: runs its follower, restarts it, and cleans up after it.
 
 use crate::{
+    blocking::blocking,
     config::Config,
     error::{AgentError, Result},
     follow::{FollowerContext, SharedFollower},
-    journal::blocking,
     sources::{self, Follower, Work},
 };
 use holdfast_core::{ErrorKind, HasKind as _, Name};

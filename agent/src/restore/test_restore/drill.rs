@@ -7,12 +7,13 @@ pub(super) mod isolation;
 mod servers;
 
 use super::{
-    blocking, cancelled_error,
+    cancelled_error,
     files::{check_space, make_target},
     scratch::Scratch,
     trial::Trial,
 };
 use crate::{
+    blocking::blocking,
     error::{self, AgentError, Result, error_with_hint},
     job_context::{JobContext, Phase},
     restore::{

@@ -2,7 +2,7 @@
 //! cleans up afterwards.
 
 use super::{
-    amcheck, blocking, cancelled_error,
+    amcheck, cancelled_error,
     collations::CollationMismatches,
     drill::isolation,
     findings::Findings,
@@ -11,6 +11,7 @@ use super::{
     verdict, wal_tablespaces,
 };
 use crate::{
+    blocking::blocking,
     error::{self, AgentError, Result},
     job_context::{JobContext, Phase},
     restore::job::{self, OpenSnapshot, describe_problems, journal::journal, restore_stats},

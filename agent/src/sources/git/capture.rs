@@ -5,6 +5,7 @@ use super::{
     discover::{Inventory, snapshot_path},
 };
 use crate::{
+    blocking::blocking,
     engine::{self, Outcome, StreamProducer},
     error::{AgentError, Result},
     selection::{
@@ -12,7 +13,7 @@ use crate::{
         git::{GitRules, ReadResult},
         open_allowed,
     },
-    sources::writer::{Pass, SnapshotWriter, blocking},
+    sources::writer::{Pass, SnapshotWriter},
 };
 use holdfast_proto::v1::FileCount;
 use holdfast_repo::EntryKind;

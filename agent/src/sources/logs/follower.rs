@@ -1,12 +1,13 @@
 //! Appends new log data to the source's stream. Each record carries the read positions that follow it.
 
 use super::{
-    super::{Follower, writer::blocking},
+    super::Follower,
     disk::{Disk, HOLD_MAX},
     journald::Journal,
     scan::Scanner,
 };
 use crate::{
+    blocking::blocking,
     error::{AgentError, Result},
     follow::{FollowerContext, FollowerState, Gap},
     journal::{StreamWriter, WriterOptions},

@@ -1,7 +1,7 @@
 //! Follows the systemd journal through `journalctl`.
 
-use super::{super::writer::blocking, journal_files::JournalFiles};
-use crate::config::journald::JournaldConfig;
+use super::journal_files::JournalFiles;
+use crate::{blocking::blocking, config::journald::JournaldConfig};
 use holdfast_logs::{
     Continuity, Event, GapReason, JournaldSettings, Round, Tracker,
     journald::{self, Entry},

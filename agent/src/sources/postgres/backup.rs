@@ -15,6 +15,7 @@ use super::{
     session::Session,
 };
 use crate::{
+    blocking::blocking,
     engine::{Outcome, Stats, record_problem},
     error::{AgentError, Result},
     selection::{Selection, postgres::pages::PageWatch},
@@ -251,9 +252,7 @@ async fn stop_backup(
     };
     let (dir, display_path) = (Arc::clone(&backup.places.wal_dir), backup.places.wal.clone());
     // Checking each segment may block on the disk.
-    let wal = tokio::task::spawn_blocking(move || needed.find(&dir, &display_path))
-        .await
-        .map_err(|error| AgentError::Internal(error.to_string()))??;
+    let wal = blocking(move || needed.find(&dir, &display_path)).await?;
     Ok((wal, staging))
 }
 

@@ -10,10 +10,11 @@ use super::{
     modules::ModuleCheck,
 };
 use crate::{
+    blocking::blocking,
     error::{AgentError, Result},
     follow::{FollowerContext, FollowerState, Gap},
     journal::{StreamWriter, WriterOptions},
-    sources::{Follower, writer::blocking},
+    sources::Follower,
 };
 use async_trait::async_trait;
 use holdfast_core::{ErrorKind, HasKind as _, StreamPosition, UnixMillis};

@@ -4,13 +4,13 @@
 
 use super::isolation;
 use crate::{
+    blocking::blocking,
     error::{self, AgentError, Result, error_with_hint},
     job_context::JobContext,
     restore::{
         job::{self, OpenSnapshot},
         replay,
         test_restore::{
-            blocking,
             files::{PRIVATE_DIR, TARGET_DIR},
             queries::Server,
             scratch::Scratch,

@@ -6,6 +6,7 @@
 
 use super::directories::ClusterDirs;
 use crate::{
+    blocking::blocking,
     error::{AgentError, Result},
     sources::postgres::{
         server::Server,
@@ -49,8 +50,7 @@ pub(super) async fn save(session: &Session, server: &Server, dirs: &ClusterDirs)
         uid: stat.st_uid,
         gid: stat.st_gid,
     };
-    let saved = tokio::task::spawn_blocking(move || SavedConfig::collect(paths, owner)).await;
-    let Some(saved) = saved.map_err(|error| AgentError::Internal(error.to_string()))? else {
+    let Some(saved) = blocking(move || Ok(SavedConfig::collect(paths, owner))).await? else {
         return Ok(Files::new());
     };
     for file in &saved.unread {

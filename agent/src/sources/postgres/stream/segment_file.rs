@@ -3,8 +3,8 @@
 //! The file is never synced: after a restart, the segment is received again from its start.
 
 use crate::{
+    blocking::blocking,
     error::{AgentError, Result},
-    journal::blocking,
 };
 use holdfast_postgres::{Lsn, Segment};
 use std::{

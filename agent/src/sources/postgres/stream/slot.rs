@@ -5,8 +5,8 @@
 
 use super::connection::{Replication, unavailable};
 use crate::{
+    blocking::blocking,
     error::{AgentError, Result},
-    journal::blocking,
     sources::postgres::session::{Session, column},
 };
 use holdfast_core::{ErrorKind, HasKind as _, SourceRef};

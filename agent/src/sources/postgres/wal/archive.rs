@@ -13,9 +13,10 @@ pub(super) use spooling::Spooling;
 
 use super::cluster_files::{Candidate, ClusterFiles, Stamp};
 use crate::{
+    blocking::blocking,
     config::Config,
     error::{AgentError, Result},
-    journal::{Journal, PageSession, Sealing, Session, blocking, is_session_ended, wire},
+    journal::{Journal, PageSession, Sealing, Session, is_session_ended, wire},
     remote::data_client,
     state::State,
 };
@@ -259,9 +260,7 @@ impl Archive {
     /// until the server pushes it.
     async fn build_batch(&self, files: &Arc<ClusterFiles>, pushed: Candidate) -> Result<Vec<Candidate>> {
         let (cluster_files, name) = (Arc::clone(files), pushed.name);
-        let ready = tokio::task::spawn_blocking(move || cluster_files.ready(name, EXTRA_FILES_MAX))
-            .await
-            .map_err(|error| AgentError::Internal(error.to_string()))?;
+        let ready = blocking(move || Ok(cluster_files.ready(name, EXTRA_FILES_MAX))).await?;
         let ready = {
             let mut ahead = self.archived_ahead.lock();
             if ahead.len() >= ARCHIVED_AHEAD_MAX {

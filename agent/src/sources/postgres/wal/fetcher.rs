@@ -7,6 +7,7 @@ use super::{
     tmpfiles::ClientTmpFile,
 };
 use crate::{
+    blocking::blocking,
     error::{AgentError, Result},
     journal::wire,
     remote::data_client,
@@ -334,9 +335,8 @@ impl Inner {
             // The server waits until a segment is on disk, so sync it in advance. If the sync fails, the file is
             // fetched again.
             let file = Arc::clone(&downloaded);
-            tokio::task::spawn_blocking(move || file.sync_data())
-                .await
-                .map_err(|error| AgentError::Internal(error.to_string()))?
+            blocking(move || Ok(file.sync_data()))
+                .await?
                 .map_err(|error| AgentError::io("sync", name.as_ref())(error))?;
         }
         Ok(Some(downloaded))

@@ -11,6 +11,7 @@ use super::{
     tmpfiles::ClientTmpFile,
 };
 use crate::{
+    blocking::blocking,
     config::{
         Config,
         postgres::{archiving_section, not_a_member, section_of},
@@ -249,9 +250,7 @@ impl Service {
             Vec::new()
         } else {
             // The caller's file system may block, even when a file is only closed.
-            tokio::task::spawn_blocking(move || ClientTmpFile::from_handles(handles, caller))
-                .await
-                .map_err(|error| AgentError::Internal(error.to_string()))?
+            blocking(move || Ok(ClientTmpFile::from_handles(handles, caller))).await?
         };
         let request =
             received.map_err(|_| failure(ErrorKind::Timeout, "timed out waiting for a request"))??;
@@ -336,14 +335,12 @@ impl Service {
         let (name, section) = section;
         caller::check(caller, section, name.as_str())?;
         let allow = config.allow.clone();
-        let opened = tokio::task::spawn_blocking(move || {
+        let (files, name) = blocking(move || {
             let files = ClusterFiles::open(&data, caller, &allow)?;
             let name = files.name_of(&data, &path)?;
-            Ok::<_, AgentError>((Arc::new(files), name))
-        });
-        let (files, name) = opened
-            .await
-            .map_err(|error| AgentError::Internal(error.to_string()))??;
+            Ok((Arc::new(files), name))
+        })
+        .await?;
         let archive = self.archives.archive(&source)?;
         archive.admit(section, &files).await?;
         archive.archive_file(files, name).await?;

@@ -2,8 +2,8 @@
 //!
 //! A standby marks the segments that it receives as archived, so its `archive_command` is never called for them.
 
-use super::{Archive, blocking};
-use crate::{error::Result, sources::postgres::wal::cluster_files::ClusterFiles};
+use super::Archive;
+use crate::{blocking::blocking, error::Result, sources::postgres::wal::cluster_files::ClusterFiles};
 use holdfast_core::{HasKind as _, limits::JOURNAL_NAMES_ASKED};
 use holdfast_net::{
     client::{ConnectOptions, connect},

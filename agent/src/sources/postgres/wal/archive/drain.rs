@@ -5,10 +5,11 @@
 //! and needs an operator's attention. Temporary read errors are retried.
 
 use super::{
-    Archive, REOPEN_RETRIES_MAX, RETRY_PAUSE, Spooling, blocking, duplicates::is_divergent_copy_listed,
+    Archive, REOPEN_RETRIES_MAX, RETRY_PAUSE, Spooling, duplicates::is_divergent_copy_listed,
     open_candidates, stream_check::Verdict,
 };
 use crate::{
+    blocking::blocking,
     error::{AgentError, Result},
     journal::{PageSession, Session, is_session_ended},
     remote::{GrpcRemote, Remote as _},

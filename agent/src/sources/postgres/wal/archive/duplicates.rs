@@ -3,8 +3,9 @@
 //! The content under a name never changes. Only a timeline's last segment may differ between the servers that archive
 //! it: its WAL ends where the timeline ended, and the rest is leftover data from the recycled file (`timeline_end.rs`).
 
-use super::{Archive, blocking, divergent_error};
+use super::{Archive, divergent_error};
 use crate::{
+    blocking::blocking,
     error::{AgentError, Result},
     journal::Session,
     sources::postgres::wal::{

@@ -1,8 +1,9 @@
 //! Monitors a source's server, even if it pushes nothing: its backlog of WAL, whether it archives, and which cluster it
 //! belongs to.
 
-use super::{Archive, blocking};
+use super::Archive;
 use crate::{
+    blocking::blocking,
     config::postgres::{ClusterConfig, archiving_section},
     error::{AgentError, Result},
     sources::postgres::{

@@ -3,9 +3,10 @@
 
 use super::{
     super::{spool::Spool, spool_record::SpoolRecord, spool_registration::SpoolRegistration},
-    Archive, RETRY_TIMEOUT, blocking, divergent_error, open_candidate, open_candidates,
+    Archive, RETRY_TIMEOUT, divergent_error, open_candidate, open_candidates,
 };
 use crate::{
+    blocking::blocking,
     error::{AgentError, Result},
     sources::postgres::wal::{
         cluster_files::{Candidate, ClusterFiles},
@@ -293,14 +294,13 @@ impl Archive {
         let stop = spooling.stop.clone();
         let is_ahead = batch.len() > 1;
         tracing::debug!(target: "holdfast::phase", phase = "spool-seal");
-        let (_, failure) = tokio::task::spawn_blocking(move || {
+        let (_, failure) = blocking(move || {
             // Hold the lock until the write ends, even if the push is abandoned.
             let _writing = write_guard;
             // A shutdown interrupts only spooling ahead. A pushed file is still written.
-            spool.put_all(&sealing, &batch, system_id, &|| is_ahead && stop.is_cancelled())
+            Ok(spool.put_all(&sealing, &batch, system_id, &|| is_ahead && stop.is_cancelled()))
         })
-        .await
-        .map_err(|error| AgentError::Internal(error.to_string()))?;
+        .await?;
         match failure {
             None => Ok(PutOutcome::Spooled),
             Some(error) if matches!(error.kind(), ErrorKind::NoSpace | ErrorKind::Io) => {
@@ -313,9 +313,7 @@ impl Archive {
 
     async fn content_of(&self, files: &Arc<ClusterFiles>, name: WalFile) -> Result<[u8; 32]> {
         let (candidate, sealing) = (open_candidate(files, name).await?, self.sealing());
-        tokio::task::spawn_blocking(move || sealing.content_hash(&candidate))
-            .await
-            .map_err(|error| AgentError::Internal(error.to_string()))?
+        blocking(move || sealing.content_hash(&candidate)).await
     }
 
     /// Looks up names in the journal. Returns nothing if there is no prompt response; the files are then checked when
@@ -376,9 +374,7 @@ impl Archive {
     ) -> Result<()> {
         loop {
             let cluster_files = Arc::clone(files);
-            let ready = tokio::task::spawn_blocking(move || cluster_files.ready(except, AHEAD_FILES_MAX))
-                .await
-                .map_err(|error| AgentError::Internal(error.to_string()))?;
+            let ready = blocking(move || Ok(cluster_files.ready(except, AHEAD_FILES_MAX))).await?;
             let is_new = |name: &WalFile| spooling.spool.entry(&name.to_string()).is_none();
             let ready: Vec<WalFile> = ready.into_iter().filter(is_new).collect();
             let names = ready.iter().map(WalFile::to_string).collect();
@@ -463,17 +459,10 @@ impl Archive {
         };
         let (spool, name) = (Arc::clone(&spooling.spool), name.to_owned());
         if spool.entry(&name).is_none() {
-            let checked = tokio::task::spawn_blocking(move || spool.check_aside(&name)).await;
-            return checked
-                .map_err(|error| AgentError::Internal(error.to_string()))?
-                .map(|()| None);
+            return blocking(move || spool.check_aside(&name)).await.map(|()| None);
         }
         let number = spooling.fetch_counter.fetch_add(1, Ordering::Relaxed);
-        let read = tokio::task::spawn_blocking(move || spool.copy_out(&name, number));
-        match read
-            .await
-            .map_err(|error| AgentError::Internal(error.to_string()))?
-        {
+        match blocking(move || spool.copy_out(&name, number)).await {
             Ok(file) => Ok(Some(file)),
             // The file has just been uploaded and removed.
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),

@@ -4,8 +4,9 @@
 //! controllers have no keys, so only the agent can compare the two. The follower skips this check, because it archives
 //! the bytes that it streamed.
 
-use super::{Archive, blocking};
+use super::Archive;
 use crate::{
+    blocking::blocking,
     error::{AgentError, Result},
     journal::{Session, within},
     sources::postgres::wal::{

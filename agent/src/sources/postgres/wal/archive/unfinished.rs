@@ -3,8 +3,9 @@
 //! A standby with `archive_mode = always` pushes every segment that it fetched, including one that was padded with zeros. Under its
 //! final name it would hide the rest of the stream, and the primary's segment would be rejected as divergent.
 
-use super::{Archive, blocking};
+use super::Archive;
 use crate::{
+    blocking::blocking,
     error::Result,
     sources::postgres::wal::{cluster_files::ClusterFiles, streamed::Streams},
 };
