@@ -84,7 +84,8 @@ pub(crate) fn user_name(uid: u32) -> Option<String> {
 /// Looks up a UID in a file in passwd format. Remote directory services are not queried, because that could hang.
 fn uid_of(user: &str, accounts: &Path) -> Result<Option<u32>> {
     let bytes = holdfast_net::durable::read(accounts, ACCOUNTS_LEN_MAX)?;
-    Ok(Accounts::parse(&bytes).number(user.as_bytes()))
+    let entry = Accounts::entries(&bytes).find(|(_, fields)| fields[0] == user.as_bytes());
+    Ok(entry.map(|(uid, _)| uid))
 }
 
 #[cfg(test)]
