@@ -3,7 +3,7 @@
 use super::{RecoveryOptions, RestoreRequest};
 use crate::{
     address::{At, parse_at},
-    cluster::{Cluster, pages, wire_source},
+    cluster::Cluster,
     data::Opener,
     error::{Result, fault, invalid, lift},
     latest::{self, Purpose},
@@ -11,7 +11,6 @@ use crate::{
     streams::open_streams,
 };
 use holdfast_core::{ErrorKind, SourceRef, UnixMillis};
-use holdfast_proto::v1;
 use holdfast_restore::{
     Snapshot, StreamReader,
     latest::selection::{Measure, Rule},
@@ -113,14 +112,7 @@ pub async fn select_replay(
 
 /// The visible snapshots, newest first, of a Redis source that is or was continuous.
 async fn snapshots_if_continuous(cluster: &Cluster, source: &SourceRef) -> Result<Option<Vec<SnapshotRow>>> {
-    let sources = pages(|after| async {
-        let request = v1::ListRequest { after, limit: 0 };
-        let answer = cluster.control().list_sources(request).await?.into_inner();
-        Ok((answer.sources, answer.next))
-    })
-    .await?;
-    let wanted = Some(wire_source(source));
-    let is_continuous = match sources.into_iter().find(|found| found.r#ref == wanted) {
+    let is_continuous = match cluster.source(source).await? {
         Some(found) => match found
             .spec
             .filter(|spec| spec.kind == holdfast_restore::redis::KIND)
