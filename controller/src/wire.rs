@@ -1,4 +1,5 @@
-//! Converts catalog records to wire messages and back. No other module knows both representations.
+//! Converts catalog records to wire messages and back. Records with the same fields in both forms are
+//! converted in `holdfast_net::job_records`; this module validates and truncates them.
 
 mod action;
 mod cluster_restore;
@@ -189,41 +190,17 @@ pub fn wire_postgres(spec: &PostgresSpec) -> v1::PostgresSpec {
     }
 }
 
-macro_rules! same_fields {
-    ($($field:ident),* $(,)?) => {
-        /// Converts a run's statistics to their wire message.
-        #[must_use]
-        pub fn wire_stats(stats: &RunStats) -> v1::RunStats {
-            let RunStats { $($field),* } = *stats;
-            v1::RunStats { $($field),* }
-        }
-
-        /// Reads a run's statistics from a request.
-        #[must_use]
-        pub fn run_stats(wire: Option<v1::RunStats>) -> RunStats {
-            let v1::RunStats { $($field),* } = wire.unwrap_or_default();
-            RunStats { $($field),* }
-        }
-    };
+/// Converts a run's statistics to their wire message.
+#[must_use]
+pub fn wire_stats(stats: &RunStats) -> v1::RunStats {
+    (*stats).into()
 }
 
-same_fields!(
-    files,
-    dirs,
-    symlinks,
-    others,
-    skipped,
-    bytes,
-    files_unchanged,
-    bytes_read,
-    chunks_new,
-    bytes_new,
-    bytes_stored,
-    files_vanished,
-    files_changing,
-    unreadable,
-    packs,
-);
+/// Reads a run's statistics from a request.
+#[must_use]
+pub fn run_stats(wire: Option<v1::RunStats>) -> RunStats {
+    wire.unwrap_or_default().into()
+}
 
 /// Converts a snapshot to its wire message.
 #[must_use]
@@ -391,7 +368,7 @@ pub fn wire_job(job: &Job, progress: Option<&v1::JobProgress>) -> v1::Job {
             None => progress.and_then(|progress| progress.limits.clone()),
         },
         findings: outcome.map_or_else(Vec::new, |outcome| {
-            outcome.findings.iter().map(wire_finding).collect()
+            outcome.findings.iter().cloned().map(Into::into).collect()
         }),
         test: outcome.and_then(|outcome| outcome.test.as_deref().map(wire_test_report)),
         cluster: outcome.and_then(|outcome| outcome.cluster.as_deref().map(wire_cluster_report)),
@@ -407,31 +384,14 @@ fn job_error(job: &Job, outcome: &JobOutcome) -> String {
     }
 }
 
-fn wire_finding(finding: &CheckFinding) -> v1::CheckFinding {
-    let CheckFinding {
-        what,
-        why: reason,
-        fix,
-    } = finding.clone();
-    v1::CheckFinding {
-        what,
-        why: reason,
-        fix,
-    }
-}
-
 /// Converts a finding that an agent reports, truncating its texts.
 #[must_use]
 pub fn check_finding(wire: v1::CheckFinding) -> CheckFinding {
     let truncate = |text| truncate_chars(text, FINDING_TEXT_MAX);
-    let v1::CheckFinding {
-        what,
-        why: reason,
-        fix,
-    } = wire;
+    let v1::CheckFinding { what, why, fix } = wire;
     CheckFinding {
         what: truncate(what),
-        why: truncate(reason),
+        why: truncate(why),
         fix: truncate(fix),
     }
 }

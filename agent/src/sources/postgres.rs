@@ -24,7 +24,8 @@ pub use backup::{
     staging::Staging,
     take,
 };
-pub use check::{CheckRequest, check, finding::Finding};
+pub use check::{CheckRequest, check};
+pub use holdfast_net::job_records::CheckFinding as Finding;
 pub(crate) use probe::Probe;
 pub(crate) use session::{Session, column};
 pub(crate) use stream::{WalFollower, will_confirm};

@@ -161,7 +161,7 @@ fn candidate(row: &SnapshotRow, purpose: Purpose) -> Candidate {
 /// Describes the chosen snapshot's flaws and why a newer one was skipped; `None` if there is nothing to report.
 fn note(rows: &[&SnapshotRow], index: usize, selection: &Selection, rule: Rule) -> Option<String> {
     let chosen = rows[index];
-    let stats = |row: &SnapshotRow| row.stats.clone().unwrap_or_default();
+    let stats = |row: &SnapshotRow| row.stats.unwrap_or_default();
     let doubts = selection.doubts.iter().map(|flaw| match flaw {
         Flaw::Partial => format!(
             "is partial: {} could not be read (holdfastctl describe snapshots {})",

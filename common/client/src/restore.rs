@@ -12,6 +12,7 @@ mod request;
 
 pub use crate::compat::in_restore::*;
 pub use agent::{AgentRestore, recovery_spec};
+pub use holdfast_net::job_records::RecoverySpec as RecoveryPlan;
 pub use local::{LocalOutcome, LocalRestore};
 pub use recovery::{Chosen, choose, choose_to};
 pub use redis::{RedisReplay, requested_replay, select_replay};
@@ -48,16 +49,6 @@ pub struct RestorePlan {
     pub recovery: Option<RecoveryPlan>,
     /// The warnings and notes that were reported during planning.
     pub notices: Vec<Notice>,
-}
-
-/// The PostgreSQL recovery target of a restore.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub struct RecoveryPlan {
-    /// `latest`, `immediate`, `time`, `xid`, `lsn` or `name`.
-    pub target: String,
-    /// The time, transaction ID, LSN or restore point name; otherwise empty.
-    pub value: String,
-    pub timeline: String,
 }
 
 /// A plan, and the work that executes exactly that plan.
@@ -157,11 +148,7 @@ pub async fn prepare(cluster: &Cluster, request: &RestoreRequest, chosen: Chosen
         agent: request.agent.clone(),
         target: shown(request.to.as_os_str().as_bytes()),
         is_postgres: backup.is_some(),
-        recovery: spec.filter(|_| backup.is_some()).map(|spec| RecoveryPlan {
-            target: spec.target,
-            value: spec.value,
-            timeline: spec.timeline,
-        }),
+        recovery: spec.filter(|_| backup.is_some()).map(RecoveryPlan::from),
         notices: cluster.notices.recorded(),
     };
     Ok(Prepared {

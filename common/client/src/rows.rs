@@ -5,8 +5,9 @@ mod snapshot;
 mod test_restore;
 mod vault;
 
+pub use holdfast_net::job_records::RunStats as Stats;
 pub use journal::{JournalDescription, JournalFileRow, TailRow, TimelineRow};
-pub use snapshot::{ProblemRow, SnapshotRow, Stats};
+pub use snapshot::{ProblemRow, SnapshotRow};
 pub use test_restore::{TestReportRow, TestSummaryRow};
 pub use vault::VaultRow;
 

@@ -20,18 +20,21 @@ mod source;
 mod source_spec;
 mod stream;
 mod test_restore;
+#[cfg(test)]
+mod tests;
 
 pub use crate::compat::in_model::*;
 pub use action::{Action, ActionSpec, Requirement};
 pub use anomaly::{Anomalies, Comparison, Incident};
-pub use cluster_restore::{
-    ClusterRecovery, ClusterReport, ClusterRestoreSpec, DamagedBlock, ReplayedWal, RestoredTablespace,
-    StartedServer,
-};
+pub use cluster_restore::ClusterRestoreSpec;
 pub use drill::{DrillRestoreSpec, StoreContents};
 pub use group::{Group, GroupChange, GroupRun, GroupRunRef, GroupRunState, GroupSpec, RunMember};
 pub use holdfast_core::StreamPosition;
 pub use holdfast_net::audit::Record as Audit;
+pub use holdfast_net::job_records::{
+    CheckFinding, ClusterRecovery, ClusterReport, DamagedBlock, Recovered, RecoverySpec, ReplayedWal,
+    RestoreOptions, RestoredTablespace, RunStats, StartedServer, TableRows, TestCheck,
+};
 pub use holdfast_policy::{RecoveryPoint, Replay, RestoreStep};
 pub use journal::{
     ClosedJournal, Divergent, Journal, JournalFile, JournalOutcome, JournalPage, RefusedFile, SpoolRecord,
@@ -40,7 +43,7 @@ pub use journal::{
 pub use packs::{ClockLeap, GcRun, Pack, Store};
 pub use policies::{FreeSpaceHistory, PolicyChange, PolicyRecord, Retirement, Scrub, SentAlert, SourcePlan};
 pub use replica::{Degraded, ReplicaChange, ReplicaRecord, Watermark};
-pub use restore::{RestoreOptions, RestoreSpec};
+pub use restore::RestoreSpec;
 pub use roster::{
     Applicants, CLUSTER_LEVEL, Member, Peer, PendingRoot, Replication, Roster, RosterChange, SiteChange,
     VOTERS_MAX,
@@ -51,9 +54,7 @@ pub use snapshot::{Now, RootDamage, Snapshot, SnapshotState, WalRange};
 pub use source::Source;
 pub use source_spec::{FilesSpec, PostgresSpec, SourceRestoreSpec, SourceSpec};
 pub use stream::{ExpiredRanges, JournalMode, Streaming};
-pub use test_restore::{
-    Recovered, RecoverySpec, TableRows, TestCheck, TestReport, TestRestoreSpec, TestSummary, Verdict,
-};
+pub use test_restore::{TestReport, TestRestoreSpec, TestSummary, Verdict};
 
 use holdfast_core::{
     ClusterId, ErrorKind, HostLimits, JobId, Name, SessionId, SnapshotId, SourceRef, UnixMillis, VaultId,
@@ -210,30 +211,6 @@ impl std::fmt::Debug for Token {
     }
 }
 
-/// Statistics of one backup; see `RunStats` in types.proto.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(
-    missing_docs,
-    reason = "each field is documented where it is defined, in types.proto"
-)]
-pub struct RunStats {
-    pub files: u64,
-    pub dirs: u64,
-    pub symlinks: u64,
-    pub others: u64,
-    pub skipped: u64,
-    pub bytes: u64,
-    pub files_unchanged: u64,
-    pub bytes_read: u64,
-    pub chunks_new: u64,
-    pub bytes_new: u64,
-    pub bytes_stored: u64,
-    pub files_vanished: u64,
-    pub files_changing: u64,
-    pub unreadable: u64,
-    pub packs: u64,
-}
-
 /// A path that could not be backed up.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Problem {
@@ -355,17 +332,6 @@ pub struct JobOutcome {
     /// The report of a PostgreSQL cluster restore.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<Box<ClusterReport>>,
-}
-
-/// A problem that a check found.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CheckFinding {
-    /// The subject, such as a setting, a path or a permission.
-    pub what: String,
-    /// Why it is wrong.
-    pub why: String,
-    /// The command or configuration line that fixes it.
-    pub fix: String,
 }
 
 /// The limits that a job runs under; see `LimitsInForce` in types.proto.

@@ -16,9 +16,9 @@ mod tolerance;
 
 pub(crate) use agent::AgentRow;
 pub(crate) use cluster::{AuditRow, MemberRow};
-pub(crate) use cluster_report::{ClusterReportRow, DamagedRow, RecoveryRow, ServerRow};
+pub(crate) use cluster_report::{ClusterReportRow, RecoveryRow, ServerRow};
 pub(crate) use group::{GroupRow, GroupRunRow};
-pub(crate) use job::{Finding, JobRow};
+pub(crate) use job::JobRow;
 pub(crate) use policy::{PolicyRow, RetentionRow, ScheduleRow, TaskRow};
 pub(crate) use site::SiteRow;
 pub(crate) use source::SourceRow;
@@ -27,6 +27,7 @@ pub(crate) use stream::{StreamDescription, StreamRow};
 pub(crate) use tolerance::ToleranceRow;
 
 pub(crate) use holdfast_client::rows::*;
+pub(crate) use holdfast_net::job_records::{CheckFinding, DamagedBlock};
 
 fn or_dash(text: &Option<impl ToString>) -> String {
     text.as_ref().map_or_else(|| "-".into(), ToString::to_string)

@@ -3,13 +3,12 @@
 
 use super::{
     id, invalid,
-    test_restore::{recovered, recovery_spec, wire_recovered, wire_recovery},
+    test_restore::{recovery_spec, truncate_recovered},
     truncate_chars,
 };
 use crate::{
     catalog::model::{
-        ClusterRecovery, ClusterReport, ClusterRestoreSpec, DamagedBlock, ReplayedWal, RestoredTablespace,
-        StartedServer,
+        ClusterRecovery, ClusterReport, ClusterRestoreSpec, DamagedBlock, RestoredTablespace, StartedServer,
     },
     error::Result,
 };
@@ -74,7 +73,7 @@ pub fn wire_cluster_restore(spec: &ClusterRestoreSpec) -> v1::ClusterRestoreSpec
         target,
         in_place,
         tablespaces,
-        recovery: recovery.map(wire_recovery),
+        recovery: recovery.map(Into::into),
         exclusive,
         action,
         accept_loss,
@@ -86,75 +85,33 @@ pub fn wire_cluster_restore(spec: &ClusterRestoreSpec) -> v1::ClusterRestoreSpec
 /// Converts an agent's report, truncating its texts and lists.
 #[must_use]
 pub fn cluster_report(wire: v1::ClusterReport) -> ClusterReport {
-    let v1::ClusterReport {
-        dir,
-        complete,
-        system_id,
-        server_version,
-        tablespaces,
-        wal_aside,
-        recovery,
-        server,
-        damaged_count,
-        damaged,
-        replayed,
-    } = wire;
-    let tablespace = |v1::RestoredTablespace { oid, name, dir }| RestoredTablespace {
-        oid,
-        name: truncate_text(name),
-        dir: truncate_text(dir),
-    };
-    let block = |v1::DamagedBlock { file, block }| DamagedBlock {
-        file: truncate_text(file),
-        block,
-    };
+    let report = ClusterReport::from(wire);
     ClusterReport {
-        dir: truncate_text(dir),
-        complete,
-        system_id,
-        server_version: truncate_text(server_version),
-        tablespaces: truncate_list(tablespaces, tablespace),
-        wal_aside: truncate_text(wal_aside),
-        recovery: recovery.map(cluster_recovery),
-        server: server.map(
-            |v1::StartedServer {
-                 state,
-                 recovered: recovery_end,
-                 log,
-             }| StartedServer {
-                state: truncate_text(state),
-                recovered: recovery_end.map(recovered),
-                log: truncate_text(log),
-            },
-        ),
-        damaged_count,
-        damaged: truncate_list(damaged, block),
-        replayed: replayed.map(|replayed| ReplayedWal {
-            until: replayed.until,
-            backup_started_at: replayed.backup_started_at,
-            from_standby: replayed.from_standby,
+        dir: truncate_text(report.dir),
+        server_version: truncate_text(report.server_version),
+        tablespaces: truncate_list(report.tablespaces, |tablespace| RestoredTablespace {
+            oid: tablespace.oid,
+            name: truncate_text(tablespace.name),
+            dir: truncate_text(tablespace.dir),
         }),
-    }
-}
-
-fn cluster_recovery(wire: v1::ClusterRecovery) -> ClusterRecovery {
-    let v1::ClusterRecovery {
-        timeline,
-        reaches,
-        wal_files,
-        wal_bytes,
-        missing,
-        taken_over,
-        left_aside,
-    } = wire;
-    ClusterRecovery {
-        timeline,
-        reaches: truncate_text(reaches),
-        wal_files,
-        wal_bytes,
-        missing: truncate_text(missing),
-        taken_over: truncate_list(taken_over, truncate_text),
-        left_aside: truncate_list(left_aside, truncate_text),
+        wal_aside: truncate_text(report.wal_aside),
+        recovery: report.recovery.map(|recovery| ClusterRecovery {
+            reaches: truncate_text(recovery.reaches),
+            missing: truncate_text(recovery.missing),
+            taken_over: truncate_list(recovery.taken_over, truncate_text),
+            left_aside: truncate_list(recovery.left_aside, truncate_text),
+            ..recovery
+        }),
+        server: report.server.map(|server| StartedServer {
+            state: truncate_text(server.state),
+            recovered: server.recovered.map(truncate_recovered),
+            log: truncate_text(server.log),
+        }),
+        damaged: truncate_list(report.damaged, |damaged| DamagedBlock {
+            file: truncate_text(damaged.file),
+            block: damaged.block,
+        }),
+        ..report
     }
 }
 
@@ -162,76 +119,18 @@ fn truncate_text(text: String) -> String {
     truncate_chars(text, TEXT_MAX)
 }
 
-fn truncate_list<T, U>(items: Vec<T>, convert: impl FnMut(T) -> U) -> Vec<U> {
-    items.into_iter().take(LISTED_PROBLEMS_MAX).map(convert).collect()
+fn truncate_list<T>(items: Vec<T>, truncate_item: impl FnMut(T) -> T) -> Vec<T> {
+    items
+        .into_iter()
+        .take(LISTED_PROBLEMS_MAX)
+        .map(truncate_item)
+        .collect()
 }
 
 /// Converts a report to its wire message.
 #[must_use]
 pub fn wire_cluster_report(report: &ClusterReport) -> v1::ClusterReport {
-    let ClusterReport {
-        dir,
-        complete,
-        system_id,
-        server_version,
-        tablespaces,
-        wal_aside,
-        recovery,
-        server,
-        damaged_count,
-        damaged,
-        replayed,
-    } = report.clone();
-    let tablespace = |RestoredTablespace { oid, name, dir }| v1::RestoredTablespace { oid, name, dir };
-    let block = |DamagedBlock { file, block }| v1::DamagedBlock { file, block };
-    v1::ClusterReport {
-        dir,
-        complete,
-        system_id,
-        server_version,
-        tablespaces: tablespaces.into_iter().map(tablespace).collect(),
-        wal_aside,
-        recovery: recovery.map(wire_cluster_recovery),
-        server: server.map(
-            |StartedServer {
-                 state,
-                 recovered,
-                 log,
-             }| v1::StartedServer {
-                state,
-                recovered: recovered.map(wire_recovered),
-                log,
-            },
-        ),
-        damaged_count,
-        damaged: damaged.into_iter().map(block).collect(),
-        replayed: replayed.map(|replayed| v1::ReplayedWal {
-            until: replayed.until,
-            backup_started_at: replayed.backup_started_at,
-            from_standby: replayed.from_standby,
-        }),
-    }
-}
-
-fn wire_cluster_recovery(recovery: ClusterRecovery) -> v1::ClusterRecovery {
-    let ClusterRecovery {
-        timeline,
-        reaches,
-        wal_files,
-        wal_bytes,
-        missing,
-        taken_over,
-        left_aside,
-    } = recovery;
-    v1::ClusterRecovery {
-        timeline,
-        reaches,
-        wal_files,
-        wal_bytes,
-        missing,
-        taken_over,
-        left_aside,
-    }
+    report.clone().into()
 }
 
 #[cfg(test)]

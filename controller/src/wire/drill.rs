@@ -1,6 +1,5 @@
 //! Wire conversion for the restore job of a drill.
 
-use super::test_restore::wire_recovery;
 use crate::catalog::model::DrillRestoreSpec;
 use holdfast_proto::v1;
 
@@ -21,7 +20,7 @@ pub fn wire_drill_restore(spec: &DrillRestoreSpec) -> v1::DrillRestoreWork {
         plan: plan.to_string(),
         directory,
         snapshot: snapshot.as_bytes().to_vec().into(),
-        recovery: recovery.map(wire_recovery),
+        recovery: recovery.map(Into::into),
         paths,
         strip_prefix,
         options,

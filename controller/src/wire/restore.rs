@@ -1,10 +1,7 @@
 //! Wire conversions for file restores.
 
 use super::{id, invalid};
-use crate::{
-    catalog::model::{RestoreOptions, RestoreSpec},
-    error::Result,
-};
+use crate::{catalog::model::RestoreSpec, error::Result};
 use holdfast_proto::v1;
 
 /// Maximum length of the prefix to strip; the same as for the other paths of a restore.
@@ -40,14 +37,7 @@ pub fn restore_spec(wire: Option<v1::RestoreSpec>) -> Result<RestoreSpec> {
         paths,
         in_place,
         numeric_owner,
-        options: options.map(|requested| RestoreOptions {
-            dry_run: requested.dry_run,
-            keep_newer: requested.keep_newer,
-            only_missing: requested.only_missing,
-            overwrite: requested.overwrite,
-            no_space_check: requested.no_space_check,
-            strip_prefix: requested.strip_prefix,
-        }),
+        options: options.map(Into::into),
     })
 }
 
@@ -68,13 +58,6 @@ pub fn wire_restore(spec: &RestoreSpec) -> v1::RestoreSpec {
         paths,
         in_place,
         numeric_owner,
-        options: options.map(|requested| v1::RestoreOptions {
-            dry_run: requested.dry_run,
-            keep_newer: requested.keep_newer,
-            only_missing: requested.only_missing,
-            overwrite: requested.overwrite,
-            no_space_check: requested.no_space_check,
-            strip_prefix: requested.strip_prefix,
-        }),
+        options: options.map(Into::into),
     }
 }

@@ -33,19 +33,10 @@ pub fn test_restore_spec(snapshot: &[u8], recovery: Option<v1::RecoverySpec>) ->
 
 /// Parses a PostgreSQL recovery target from a request.
 pub(super) fn recovery_spec(wire: v1::RecoverySpec) -> Result<RecoverySpec> {
-    let v1::RecoverySpec {
-        target,
-        value,
-        timeline,
-    } = wire;
-    if target.is_empty() {
+    if wire.target.is_empty() {
         return Err(invalid("the request does not specify a recovery target"));
     }
-    Ok(RecoverySpec {
-        target,
-        value,
-        timeline,
-    })
+    Ok(wire.into())
 }
 
 /// Converts a test restore specification to its wire message.
@@ -54,22 +45,8 @@ pub fn wire_test_restore(spec: &TestRestoreSpec) -> v1::TestRestoreWork {
     let TestRestoreSpec { snapshot, recovery } = spec.clone();
     v1::TestRestoreWork {
         snapshot: snapshot.as_bytes().to_vec().into(),
-        recovery: recovery.map(wire_recovery),
+        recovery: recovery.map(Into::into),
         is_automatic: false,
-    }
-}
-
-/// Converts a PostgreSQL recovery target to its wire message.
-pub(super) fn wire_recovery(recovery: RecoverySpec) -> v1::RecoverySpec {
-    let RecoverySpec {
-        target,
-        value,
-        timeline,
-    } = recovery;
-    v1::RecoverySpec {
-        target,
-        value,
-        timeline,
     }
 }
 
@@ -96,7 +73,7 @@ pub fn test_report(wire: v1::TestReport) -> Option<TestReport> {
     let truncate_name = |text: String| truncate_chars(text, NAME_MAX);
     Some(TestReport {
         verdict: Verdict::from_wire(&verdict)?,
-        recovered: recovered.map(self::recovered),
+        recovered: recovered.map(Recovered::from).map(truncate_recovered),
         checks: checks
             .into_iter()
             .take(CHECKS_MAX)
@@ -128,19 +105,12 @@ pub fn test_report(wire: v1::TestReport) -> Option<TestReport> {
     })
 }
 
-/// Converts an agent's report of where PostgreSQL recovery ended, truncating its texts.
-pub(super) fn recovered(wire: v1::Recovered) -> Recovered {
-    let v1::Recovered {
-        lsn,
-        timeline,
-        last_commit_at,
-        reason,
-    } = wire;
+/// Truncates the texts in an agent's report of where PostgreSQL recovery ended.
+pub(super) fn truncate_recovered(recovered: Recovered) -> Recovered {
     Recovered {
-        lsn: truncate_chars(lsn, NAME_MAX),
-        timeline,
-        last_commit_at,
-        reason: truncate_chars(reason, TEXT_MAX),
+        lsn: truncate_chars(recovered.lsn, NAME_MAX),
+        reason: truncate_chars(recovered.reason, TEXT_MAX),
+        ..recovered
     }
 }
 
@@ -165,28 +135,12 @@ pub fn wire_test_report(report: &TestReport) -> v1::TestReport {
     } = report.clone();
     v1::TestReport {
         verdict: verdict.as_str().into(),
-        recovered: recovered.map(wire_recovered),
-        checks: checks
-            .into_iter()
-            .map(|TestCheck { name, state, detail }| v1::TestCheck { name, state, detail })
-            .collect(),
+        recovered: recovered.map(Into::into),
+        checks: checks.into_iter().map(Into::into).collect(),
         databases,
         tables,
         rows,
-        largest: largest
-            .into_iter()
-            .map(
-                |TableRows {
-                     database,
-                     table,
-                     rows,
-                 }| v1::TableRows {
-                    database,
-                    table,
-                    rows,
-                },
-            )
-            .collect(),
+        largest: largest.into_iter().map(Into::into).collect(),
         findings,
         bytes,
         restore_ms,
@@ -221,28 +175,12 @@ pub fn wire_test_summary(summary: &TestSummary) -> v1::TestSummary {
         verdict: verdict.as_str().into(),
         at,
         duration_ms,
-        recovered: recovered.map(wire_recovered),
+        recovered: recovered.map(Into::into),
         databases,
         tables,
         rows,
         findings,
         not_run,
-    }
-}
-
-/// Converts the point at which PostgreSQL recovery ended to its wire message.
-pub(super) fn wire_recovered(recovered: Recovered) -> v1::Recovered {
-    let Recovered {
-        lsn,
-        timeline,
-        last_commit_at,
-        reason,
-    } = recovered;
-    v1::Recovered {
-        lsn,
-        timeline,
-        last_commit_at,
-        reason,
     }
 }
 

@@ -1,9 +1,9 @@
 //! Queries a PostgreSQL server and inspects its directories, to check that it can be backed up and can archive its WAL.
 
-pub(super) mod finding;
 mod findings;
 
 use super::{
+    Finding,
     backup::{BackupRequest, standby},
     server::{BackupBlocker, Server, ServerOverview, Tablespace},
     session::{Session, column},
@@ -15,7 +15,6 @@ use crate::{
     selection::check_allowed,
     sources::postgres::wal::{check_caller, user_name},
 };
-use finding::Finding;
 use findings::{Facts, PushCommand, WalSpace, findings};
 use holdfast_core::SourceRef;
 use holdfast_postgres::{Layout, Place};

@@ -56,11 +56,7 @@ impl SourceKind for Postgres {
             streaming: &spec.streaming,
         };
         let problems = postgres::check(&request, check_request).await?;
-        let findings = problems.into_iter().map(|finding| {
-            let postgres::Finding { what, why, fix } = finding;
-            CheckFinding { what, why, fix }
-        });
-        Ok(findings.collect())
+        Ok(problems.into_iter().map(CheckFinding::from).collect())
     }
 
     fn follower(&self) -> Option<Box<dyn Follower>> {

@@ -11,7 +11,7 @@ mod segment_file;
 mod slot;
 mod transfer;
 
-use super::{check::finding::Finding, server::resolve_data_dir, session::Session};
+use super::{Finding, server::resolve_data_dir, session::Session};
 use crate::{
     config::postgres::cluster_of,
     error::{AgentError, Result},

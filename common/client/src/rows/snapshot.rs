@@ -1,6 +1,6 @@
-//! JSON rows for snapshots and their backup statistics.
+//! JSON rows for snapshots.
 
-use super::{TestSummaryRow, id, optional_id, source, text};
+use super::{Stats, TestSummaryRow, id, optional_id, source, text};
 use crate::{
     error::Result,
     format::{path_hex, time},
@@ -10,65 +10,6 @@ use holdfast_net::Fault;
 use holdfast_proto::v1;
 use holdfast_restore::shown;
 use serde::Serialize;
-
-/// The statistics of one backup.
-#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize)]
-pub struct Stats {
-    pub files: u64,
-    pub dirs: u64,
-    pub symlinks: u64,
-    pub others: u64,
-    pub skipped: u64,
-    pub bytes: u64,
-    pub files_unchanged: u64,
-    pub bytes_read: u64,
-    pub chunks_new: u64,
-    pub bytes_new: u64,
-    pub bytes_stored: u64,
-    pub files_vanished: u64,
-    pub files_changing: u64,
-    pub unreadable: u64,
-    pub packs: u64,
-}
-
-impl From<v1::RunStats> for Stats {
-    fn from(stats: v1::RunStats) -> Self {
-        let v1::RunStats {
-            files,
-            dirs,
-            symlinks,
-            others,
-            skipped,
-            bytes,
-            files_unchanged,
-            bytes_read,
-            chunks_new,
-            bytes_new,
-            bytes_stored,
-            files_vanished,
-            files_changing,
-            unreadable,
-            packs,
-        } = stats;
-        Self {
-            files,
-            dirs,
-            symlinks,
-            others,
-            skipped,
-            bytes,
-            files_unchanged,
-            bytes_read,
-            chunks_new,
-            bytes_new,
-            bytes_stored,
-            files_vanished,
-            files_changing,
-            unreadable,
-            packs,
-        }
-    }
-}
 
 /// A path that could not be backed up, or was left out.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

@@ -6,7 +6,10 @@ use crate::{
     format::{bytes, count_of, short_time, time},
 };
 use holdfast_core::{JobId, SnapshotId};
-use holdfast_net::Fault;
+use holdfast_net::{
+    Fault,
+    job_records::{TableRows, TestCheck},
+};
 use holdfast_proto::v1;
 use serde::Serialize;
 use std::fmt::Write as _;
@@ -16,12 +19,12 @@ use std::fmt::Write as _;
 pub struct TestReportRow {
     pub verdict: String,
     recovered: Option<RecoveredRow>,
-    checks: Vec<CheckRow>,
+    checks: Vec<TestCheck>,
     databases: u32,
     tables: u64,
     rows: u64,
     /// The tables with the most rows.
-    largest: Vec<TableRow>,
+    largest: Vec<TableRows>,
     pub findings: u64,
     bytes: u64,
     restore_ms: u64,
@@ -39,21 +42,6 @@ struct RecoveredRow {
     last_commit_at: Option<String>,
     /// Why WAL replay ended there, as the server reported it.
     reason: Option<String>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-struct CheckRow {
-    name: String,
-    /// `ok`, `findings` or `not-run`.
-    state: String,
-    detail: String,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-struct TableRow {
-    database: String,
-    table: String,
-    rows: u64,
 }
 
 /// The stored summary of a test restore.
@@ -111,24 +99,14 @@ impl From<v1::TestReport> for TestReportRow {
             server_version,
             notes,
         } = wire;
-        let check = |v1::TestCheck { name, state, detail }| CheckRow { name, state, detail };
-        let table = |v1::TableRows {
-                         database,
-                         table,
-                         rows,
-                     }| TableRow {
-            database,
-            table,
-            rows,
-        };
         Self {
             verdict,
             recovered: recovered.map(RecoveredRow::from),
-            checks: checks.into_iter().map(check).collect(),
+            checks: checks.into_iter().map(TestCheck::from).collect(),
             databases,
             tables,
             rows,
-            largest: largest.into_iter().map(table).collect(),
+            largest: largest.into_iter().map(TableRows::from).collect(),
             findings,
             bytes,
             restore_ms,
@@ -201,7 +179,10 @@ impl TestReportRow {
 
     /// The checks that could not be run or completed, with the reasons.
     pub fn not_run(&self) -> impl Iterator<Item = (&str, &str)> {
-        let not_run = self.checks.iter().filter(|check| check.state == "not-run");
+        let not_run = self
+            .checks
+            .iter()
+            .filter(|check| check.state == TestCheck::NOT_RUN);
         not_run.map(|check| (check.name.as_str(), check.detail.as_str()))
     }
 
@@ -262,7 +243,7 @@ impl TestReportRow {
                 count_of(self.rows, "row")
             );
         }
-        for CheckRow { name, state, detail } in &self.checks {
+        for TestCheck { name, state, detail } in &self.checks {
             let _ = writeln!(text, "{name:<12} {state:<9} {detail}");
         }
         text

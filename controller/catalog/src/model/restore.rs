@@ -1,5 +1,6 @@
 //! The parameters of a job in which an agent restores files.
 
+use super::RestoreOptions;
 use holdfast_core::SnapshotId;
 use serde::{Deserialize, Serialize};
 
@@ -20,21 +21,4 @@ pub struct RestoreSpec {
     /// Additional options. An agent that does not support them must refuse the job.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub options: Option<RestoreOptions>,
-}
-
-/// Options of a file restore, mostly about existing files in the target.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RestoreOptions {
-    /// Only report the restore plan.
-    pub dry_run: bool,
-    /// Keep files that have changed since the snapshot.
-    pub keep_newer: bool,
-    /// Keep all existing files.
-    pub only_missing: bool,
-    /// Overwrite large files in place.
-    pub overwrite: bool,
-    /// Start even if there appears to be too little free space.
-    pub no_space_check: bool,
-    /// The snapshot path whose contents are restored directly into the target; empty if none is stripped.
-    pub strip_prefix: String,
 }

@@ -1,6 +1,6 @@
 //! The parameters, reports and summaries of test restores.
 
-use super::{Job, JobWork, Source};
+use super::{Job, JobWork, Recovered, RecoverySpec, Source, TableRows, TestCheck};
 use crate::Actor;
 use holdfast_core::{JobId, Name, SnapshotId, UnixMillis};
 use serde::{Deserialize, Serialize};
@@ -33,18 +33,6 @@ pub struct TestRestoreSpec {
     pub snapshot: SnapshotId,
     /// The point to which PostgreSQL recovers; `None` for the end of the backup.
     pub recovery: Option<RecoverySpec>,
-}
-
-/// A PostgreSQL recovery target, which the agent validates; see `RecoverySpec` in types.proto.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(
-    missing_docs,
-    reason = "each field is documented where it is defined, in types.proto"
-)]
-pub struct RecoverySpec {
-    pub target: String,
-    pub value: String,
-    pub timeline: String,
 }
 
 /// The overall result of a test restore.
@@ -100,48 +88,6 @@ pub struct TestReport {
     pub check_ms: u64,
     pub server_version: String,
     pub notes: Vec<String>,
-}
-
-/// The point at which PostgreSQL recovery ended; see types.proto.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(
-    missing_docs,
-    reason = "each field is documented where it is defined, in types.proto"
-)]
-pub struct Recovered {
-    pub lsn: String,
-    pub timeline: u32,
-    pub last_commit_at: UnixMillis,
-    pub reason: String,
-}
-
-/// The result of one check in a test restore; see types.proto.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(
-    missing_docs,
-    reason = "each field is documented where it is defined, in types.proto"
-)]
-pub struct TestCheck {
-    pub name: String,
-    pub state: String,
-    pub detail: String,
-}
-
-impl TestCheck {
-    /// The state of a check that could not be run.
-    pub const NOT_RUN: &'static str = "not-run";
-}
-
-/// The row count of a table.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-#[allow(
-    missing_docs,
-    reason = "each field is documented where it is defined, in types.proto"
-)]
-pub struct TableRows {
-    pub database: String,
-    pub table: String,
-    pub rows: u64,
 }
 
 /// The summary of a test restore that is stored with its snapshot and source; see types.proto.

@@ -1,6 +1,7 @@
 //! The JSON form of the result of a PostgreSQL restore, whether it ran locally or on an agent.
 
 use super::text;
+use holdfast_net::job_records::{DamagedBlock, RestoredTablespace};
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -17,7 +18,7 @@ pub(crate) struct ClusterReportRow {
     pub(crate) is_standby: bool,
     system_id: String,
     version: String,
-    tablespaces: Vec<TablespaceRow>,
+    tablespaces: Vec<RestoredTablespace>,
     /// The directory to which the WAL of the replaced cluster was moved.
     pub(crate) wal_aside: Option<String>,
     /// The WAL replay that the server performs when it starts.
@@ -27,14 +28,7 @@ pub(crate) struct ClusterReportRow {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) server: Option<ServerRow>,
     pub(crate) damaged_count: u64,
-    pub(crate) damaged: Vec<DamagedRow>,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-struct TablespaceRow {
-    oid: u32,
-    name: String,
-    dir: String,
+    pub(crate) damaged: Vec<DamagedBlock>,
 }
 
 /// The WAL replay that a restored server performs when it starts.
@@ -67,12 +61,6 @@ pub(crate) struct ServerRow {
     pub(crate) log: String,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct DamagedRow {
-    pub(crate) file: String,
-    pub(crate) block: u64,
-}
-
 impl From<v1::ClusterReport> for ClusterReportRow {
     fn from(wire: v1::ClusterReport) -> Self {
         let v1::ClusterReport {
@@ -88,20 +76,18 @@ impl From<v1::ClusterReport> for ClusterReportRow {
             damaged,
             replayed: _,
         } = wire;
-        let tablespace = |v1::RestoredTablespace { oid, name, dir }| TablespaceRow { oid, name, dir };
-        let block = |v1::DamagedBlock { file, block }| DamagedRow { file, block };
         Self {
             dir,
             complete,
             is_standby: false,
             system_id: system_id.to_string(),
             version: server_version,
-            tablespaces: tablespaces.into_iter().map(tablespace).collect(),
+            tablespaces: tablespaces.into_iter().map(RestoredTablespace::from).collect(),
             wal_aside: text(wal_aside),
             recovery: recovery.map(RecoveryRow::from),
             server: server.map(ServerRow::from),
             damaged_count,
-            damaged: damaged.into_iter().map(block).collect(),
+            damaged: damaged.into_iter().map(DamagedBlock::from).collect(),
         }
     }
 }

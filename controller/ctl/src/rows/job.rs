@@ -8,7 +8,7 @@ use crate::{
     output::{Row, short_time, time},
 };
 use holdfast_core::{JobId, SnapshotId, SourceRef};
-use holdfast_net::Fault;
+use holdfast_net::{Fault, job_records::CheckFinding};
 use holdfast_proto::v1;
 use serde::Serialize;
 
@@ -33,7 +33,7 @@ pub(crate) struct JobRow {
     limits: Option<LimitsRow>,
     /// The problems that a check or a test restore found.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub(crate) findings: Vec<Finding>,
+    pub(crate) findings: Vec<CheckFinding>,
     /// The result of a test restore.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) test: Option<TestReportRow>,
@@ -42,21 +42,6 @@ pub(crate) struct JobRow {
     pub(crate) postgres: Option<ClusterReportRow>,
     #[serde(skip)]
     pub(crate) created_millis: u64,
-}
-
-/// A problem that a check found, with its cause and fix.
-#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
-pub(crate) struct Finding {
-    pub(crate) what: String,
-    pub(crate) why: String,
-    pub(crate) fix: String,
-}
-
-impl From<v1::CheckFinding> for Finding {
-    fn from(wire: v1::CheckFinding) -> Self {
-        let v1::CheckFinding { what, why, fix } = wire;
-        Self { what, why, fix }
-    }
 }
 
 impl TryFrom<v1::Job> for JobRow {
@@ -98,7 +83,7 @@ impl TryFrom<v1::Job> for JobRow {
             finished_at: time(finished_at),
             stats: stats.unwrap_or_default().into(),
             limits: limits.map(LimitsRow::from),
-            findings: findings.into_iter().map(Finding::from).collect(),
+            findings: findings.into_iter().map(CheckFinding::from).collect(),
             test: test.map(TestReportRow::from),
             postgres: cluster.map(ClusterReportRow::from),
             created_millis: created_at,

@@ -1,7 +1,7 @@
 //! Derives the problems of a PostgreSQL server and its host from collected facts, each with the command or setting that
 //! fixes it. It does no I/O.
 
-use crate::sources::postgres::check::finding::Finding;
+use crate::sources::postgres::Finding;
 use holdfast_core::count_of;
 use std::{
     path::{Path, PathBuf},

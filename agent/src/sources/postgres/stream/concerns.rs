@@ -2,7 +2,7 @@
 //! I/O.
 
 use super::slot::{ServerView, Slot};
-use crate::sources::postgres::check::finding::Finding;
+use crate::sources::postgres::Finding;
 use holdfast_core::{count_of, format_size};
 use holdfast_postgres::RESTORED_SETTING;
 

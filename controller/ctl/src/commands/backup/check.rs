@@ -6,7 +6,7 @@ use crate::{
     commands::{get, status::Recoverable},
     error::{Result, fault},
     output::{self, Format, count_of},
-    rows::Finding,
+    rows::CheckFinding,
 };
 use holdfast_core::{ErrorKind, SourceRef, message};
 use holdfast_proto::v1;
@@ -15,7 +15,7 @@ use serde::Serialize;
 #[derive(Serialize)]
 struct CheckReport<'a> {
     source: &'a SourceRef,
-    findings: &'a [Finding],
+    findings: &'a [CheckFinding],
     recoverable: Option<&'a Recoverable>,
 }
 
@@ -41,7 +41,7 @@ pub(crate) async fn run(cluster: &Cluster, source: &SourceRef, format: Format) -
         match &window.remedy {
             // The agent's check has already covered these settings.
             Some(_) if matches!(window.reason.as_str(), "no-archive" | "archiving-off") => {}
-            Some(remedy) => findings.push(Finding {
+            Some(remedy) => findings.push(CheckFinding {
                 what: "journal".into(),
                 why: window.text.clone(),
                 fix: remedy.clone(),
@@ -61,7 +61,7 @@ pub(crate) async fn run(cluster: &Cluster, source: &SourceRef, format: Format) -
             if findings.is_empty() {
                 return format!("{source}: no problems found\n");
             }
-            let lines = findings.iter().map(|Finding { what, why, fix }| {
+            let lines = findings.iter().map(|CheckFinding { what, why, fix }| {
                 format!("FOUND {what}: {why}\n    {}\n", fix.replace('\n', "\n    "))
             });
             lines.collect()

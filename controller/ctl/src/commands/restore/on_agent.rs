@@ -7,7 +7,7 @@ use crate::{
     commands::backup::job,
     error::Result,
     output::{self, Format},
-    rows::{ClusterReportRow, Finding, JobRow},
+    rows::{CheckFinding, ClusterReportRow, JobRow},
 };
 use holdfast_client::restore::{AgentRestore, RestorePlan};
 use holdfast_core::message;
@@ -103,7 +103,7 @@ pub(super) fn describe_cluster(
 pub(super) fn notes(job: &JobRow) -> Vec<String> {
     let (owners, others): (Vec<_>, Vec<_>) = job.findings.iter().partition(|finding| finding.what == "owner");
     let mut lines = owners::notes(&owners.iter().map(|finding| &finding.why).collect::<Vec<_>>());
-    for Finding { why, fix, .. } in others.into_iter().filter(|finding| finding.what != "plan") {
+    for CheckFinding { why, fix, .. } in others.into_iter().filter(|finding| finding.what != "plan") {
         lines.push(format!("note: {why}"));
         lines.push(format!("note: {fix}"));
     }

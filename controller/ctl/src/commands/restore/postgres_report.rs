@@ -3,7 +3,7 @@
 use crate::{
     error::{Result, fault},
     output::count_of,
-    rows::{ClusterReportRow, DamagedRow, RecoveryRow, ServerRow},
+    rows::{ClusterReportRow, DamagedBlock, RecoveryRow, ServerRow},
 };
 use holdfast_core::ErrorKind;
 use holdfast_restore::shown;
@@ -28,7 +28,7 @@ pub(super) fn describe(
 ) -> Result<()> {
     describe_preserved_wal(cluster, lines);
     let printable = |text: &str| shown(text.as_bytes());
-    for DamagedRow { file, block } in cluster.damaged.iter().take(DAMAGED_SHOWN) {
+    for DamagedBlock { file, block } in cluster.damaged.iter().take(DAMAGED_SHOWN) {
         lines.push(format!("DAMAGED {}: block {block}", printable(file)));
     }
     let printed = cluster.damaged.len().min(DAMAGED_SHOWN) as u64;

@@ -7,7 +7,7 @@ use crate::{
     commands::backup::job,
     error::{Result, fault},
     output::{self, Format, count_of},
-    rows::{Finding, JobRow},
+    rows::{CheckFinding, JobRow},
 };
 use holdfast_client::{
     latest::Purpose,
@@ -93,7 +93,7 @@ fn text(job: &JobRow) -> String {
     let snapshot = job.snapshot.map_or_else(String::new, |id| format!("@{id}"));
     let mut text = format!("test restore of {}{snapshot}: {}\n", job.source, report.verdict);
     text.push_str(&report.text());
-    for Finding { what, why, fix } in &job.findings {
+    for CheckFinding { what, why, fix } in &job.findings {
         text.push_str(&format!("FOUND {what}: {why}\n"));
         if !fix.is_empty() {
             text.push_str(&format!("    {}\n", fix.replace('\n', "\n    ")));
