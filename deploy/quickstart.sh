@@ -139,10 +139,10 @@ restored_path() { if [ -d "$1$2" ]; then echo "$1$2"; else echo "$1"; fi; }
 
 # --- Steps --------------------------------------------------------------------
 
-# Only of what has to be built: a target directory with the programs grows little.
+# Checks only before the first build. A target directory that already has the programs grows little.
 enough_space_to_build() {
     local target=$1 dir=$1 free
-    [ ! -x "$target/release/holdfast-controller" ] || return 0
+    [ ! -x "$target/demo/holdfast-controller" ] || return 0
     while [ ! -d "$dir" ]; do dir=$(dirname "$dir"); done
     free=$(df -B1 --output=avail "$dir" | tail -n 1)
     [ "$free" -gt "$BUILD_BYTES" ] ||
@@ -157,7 +157,7 @@ compile() {
     command -v cargo >/dev/null || fail "cargo is missing: install Rust (https://rustup.rs) and run this again"
     command -v cc >/dev/null || fail "a C compiler is missing (Debian: apt-get install gcc): install it and run this again"
     enough_space_to_build "$target"
-    (cd "$repo" && cargo build --release --locked -p holdfast-controller -p holdfast-agent -p holdfastctl) ||
+    (cd "$repo" && cargo build --profile demo --locked -p holdfast-controller -p holdfast-agent -p holdfastctl) ||
         fail "the build failed; see the errors above"
 }
 
@@ -177,13 +177,13 @@ build() {
     elif programs=$(installed); then
         note "using the programs installed in $programs"
     else
-        programs=$target/release
+        programs=$target/demo
         compile "$target"
     fi
     mkdir -p "$base/bin"
     local program
     for program in holdfast-controller holdfast-agent holdfastctl; do
-        # A running program cannot be overwritten, and need not be: an older one goes on until --down.
+        # A running program cannot be overwritten, so it is stopped and replaced.
         if ! cmp -s "$programs/$program" "$base/bin/$program"; then
             if [ "$program" != holdfastctl ] && pid_of "${program#holdfast-}" >/dev/null; then
                 stop "${program#holdfast-}"

@@ -1,30 +1,33 @@
 #!/usr/bin/env bash
-# The one test command: checks and tests the whole workspace on a Debian that has only Rust, a C
-# compiler, git and curl. Installs what is missing, asks nothing, and prints what it does.
+# Tests the whole workspace on a Debian system that has only Rust, a C compiler, git and curl. Installs missing tools
+# without asking, and prints each step.
 set -euo pipefail
 
 usage() {
     cat <<'TEXT'
-usage: integration/run.sh [--long | --bench | --fuzz] [--no-install]
+usage: integration/run.sh [--lint | --long | --bench | --fuzz] [--no-install]
 
-  (nothing)     format, lints, documentation and tests with short counts
-  --long        the same with the long counts (HOLDFAST_LONG=1), cargo-deny, PostgreSQL 13 to 19, Redis 8, Valkey 9, Gitea, Kubernetes, Rotel, SeaweedFS and rclone (needs micromamba and npm)
-  --bench       the bench against restic, borg, rustic, rsync, cp and tar|zstd; nothing else
-  --fuzz        each fuzz target from its committed corpus, one after the other; needs a nightly Rust
+  (nothing)     run the tests with short counts
+  --lint        check format, lints, documentation and lock files, and run cargo-deny if it is installed
+  --long        run the lints, cargo-deny and the tests with long counts (HOLDFAST_LONG=1), then test PostgreSQL 13 to 19,
+                Redis 8, Valkey 9, Gitea, Kubernetes, Rotel, SeaweedFS and rclone; needs micromamba and npm
+  --bench       benchmark against restic, borg, rustic, rsync, cp and tar|zstd
+  --fuzz        run each fuzz target from its committed corpus; needs nightly Rust
   --no-install  fail instead of installing what is missing
 
 Environment: CARGO_TARGET_DIR is honoured. HOLDFAST_SEED repeats a seeded test run.
              HOLDFAST_BENCH_ROUNDS (3), HOLDFAST_BENCH_SCALE (1.0), HOLDFAST_BENCH_DIR, HOLDFAST_BENCH_JSON,
-             HOLDFAST_BENCH_MINUTES (60: no round is begun that would end later), HOLDFAST_BENCH_TOOLS,
+             HOLDFAST_BENCH_MINUTES (60: no round starts that would end later), HOLDFAST_BENCH_TOOLS,
              HOLDFAST_BENCH_PIPELINE (as in level=1,workers=3: the agent's settings) and HOLDFAST_BENCH_DATA
-             (tree,image,text; also many; or copies, daily, dump, git, plan, postgres, redis, replay, streaming or load alone) change the bench.
+             (tree,image,text; also many; or copies, daily, dump, git, plan, postgres, redis, replay, streaming or load alone) configure the benchmark.
              The tool holdfast-cluster has three controllers; holdfast-baseline runs the programs in HOLDFAST_BENCH_BASELINE.
              HOLDFAST_SCREENSHOTS names a directory for the screenshots that --long takes of the console in Chromium.
-             HOLDFAST_FUZZ_SECONDS (300) per target, HOLDFAST_FUZZ_TARGETS (all) change the fuzzing.
+             HOLDFAST_FUZZ_SECONDS (300) per target, HOLDFAST_FUZZ_TARGETS (all) configure the fuzzing.
 TEXT
 }
 
-# Pinned, so that a bench of next year measures the same peer.
+# Tools are pinned, so that later runs are comparable.
+readonly NEXTEST_VERSION=0.9.132
 readonly RUSTIC_VERSION=0.11.4
 readonly CARGO_DENY_VERSION=0.20.2
 readonly CARGO_FUZZ_VERSION=0.13.2
@@ -34,18 +37,19 @@ readonly MINIO_VERSION=2025.01.20.14.49.07
 readonly MOTO_VERSION=5.2.1
 readonly ROTEL_VERSION=0.0.1a15
 readonly AZURITE_VERSION=3.35.0
-# These tests mount file systems, create namespaces or switch users. Each entry is a prefix of test names.
+# These tests mount file systems, create namespaces or switch users. Each entry is a part of test names.
 readonly ROOT_TESTS="controllers::partitions:: controllers::tolerance:: git::repositories_refs_ agent_socket:: full_disk:: \
 left_out::disks_ odd_targets:: power_cut:: powercut:: units::"
 # The shop example starts MinIO. The others use Object Lock requests that moto does not support.
-readonly MINIO_TESTS="controllers::shop:: sites::accounts::s3_accepts_ sites::locks::lock_for_ sites::locks::locks_that_"
-# Workspaces of their own, with lock files of their own.
+readonly MINIO_TESTS="controllers::shop:: replicas::accounts::s3_accepts_ replicas::locks::lock_for_ replicas::locks::locks_that_"
+# Separate workspaces with their own lock files.
 readonly FUZZ_WORKSPACES="common/repo/fuzz integration/fuzz"
 
-mode=ci
+mode=tests
 install=yes
 for argument in "$@"; do
     case $argument in
+        --lint) mode=lint ;;
         --long) mode=long ;;
         --bench) mode=bench ;;
         --fuzz) mode=fuzz ;;
@@ -58,9 +62,11 @@ done
 cd "$(dirname "$0")/.."
 root=$PWD
 export DEBIAN_FRONTEND=noninteractive CARGO_TERM_COLOR=${CARGO_TERM_COLOR:-never}
-# Every caller sees the same directory, whatever its own working directory is.
+# An absolute path, because some steps change the working directory.
 CARGO_TARGET_DIR=$(realpath -m "${CARGO_TARGET_DIR:-$root/target}")
 export CARGO_TARGET_DIR
+# Incremental compilation makes a full build slower and much larger.
+export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
 began=$SECONDS
 
 fail() {
@@ -68,7 +74,7 @@ fail() {
     exit 1
 }
 
-# step NAME COMMAND…: says what runs and how long it took.
+# step NAME COMMAND…: runs the command, and prints it and its duration.
 step() {
     local name=$1 start=$SECONDS
     shift
@@ -88,7 +94,7 @@ as_root() {
 }
 
 apt_updated=no
-# need COMMAND PACKAGE: installs PACKAGE when COMMAND is not there.
+# need COMMAND PACKAGE: installs PACKAGE if COMMAND is missing.
 need() {
     command -v "$1" >/dev/null && return
     [ "$install" = yes ] || fail "$1 is missing (Debian package $2), and --no-install was given"
@@ -105,18 +111,33 @@ need() {
 need_rust() {
     command -v cargo >/dev/null || [ ! -x "$HOME/.cargo/bin/cargo" ] || PATH=$HOME/.cargo/bin:$PATH
     command -v cargo >/dev/null || fail "cargo is missing: install Rust (https://rustup.rs) and start again"
-    local part
-    for part in fmt clippy; do
-        cargo "$part" --version >/dev/null 2>&1 && continue
-        command -v rustup >/dev/null || fail "cargo $part is missing: install that part of your Rust and start again"
-        [ "$install" = yes ] || fail "cargo $part is missing, and --no-install was given"
-        echo "+ rustup component add ${part/fmt/rustfmt}"
-        rustup component add "${part/fmt/rustfmt}"
-    done
 }
 
-# The power-cut tests mount a file system of their own. A bare root made by debootstrap has the
-# kernel's FUSE but no device node for it.
+# need_rust_component SUBCOMMAND COMPONENT
+need_rust_component() {
+    cargo "$1" --version >/dev/null 2>&1 && return
+    command -v rustup >/dev/null || fail "cargo $1 is missing: install that component of Rust and start again"
+    [ "$install" = yes ] || fail "cargo $1 is missing, and --no-install was given"
+    echo "+ rustup component add $2"
+    rustup component add "$2"
+}
+
+# Only nextest applies the limits on concurrent tests in .config/nextest.toml. Debian 12 has no package of it.
+need_nextest() {
+    local tools=$CARGO_TARGET_DIR/tools/nextest
+    PATH=$PATH:$tools/bin
+    cargo nextest --version >/dev/null 2>&1 && return
+    [ "$install" = yes ] || fail "cargo-nextest is missing, and --no-install was given"
+    if command -v micromamba >/dev/null &&
+        micromamba create -q -y -p "$tools" --override-channels -c conda-forge "cargo-nextest=$NEXTEST_VERSION"; then
+        return
+    fi
+    # An unoptimised build is much quicker, and the runner mostly waits.
+    step "install cargo-nextest" env -u CARGO_TARGET_DIR CARGO_PROFILE_DEV_DEBUG=false \
+        cargo install cargo-nextest --version "=$NEXTEST_VERSION" --locked --debug --root "$tools"
+}
+
+# The power-cut tests mount a FUSE file system. A root directory created by debootstrap lacks the device node.
 need_fuse() {
     need fusermount3 fuse3
     [ -e /dev/fuse ] && return
@@ -124,12 +145,12 @@ need_fuse() {
     as_root mknod -m 666 /dev/fuse c 10 229 || true
 }
 
-# The tests of common/sources/postgres run servers of their own, as the user that the package makes. Where the package is new, it
-# would make and start a server beside them: it is told not to.
+# The tests start their own servers as the user that the package creates. The package is configured not to create and
+# start a default cluster.
 need_postgres() {
     local initdb=/usr/lib/postgresql/15/bin/initdb
     if [ ! -x "$initdb" ] && [ "$install" = yes ]; then
-        echo "+ no server of the package's own: /etc/postgresql-common/createcluster.d/holdfast.conf"
+        echo "+ disable the package's default cluster: /etc/postgresql-common/createcluster.d/holdfast.conf"
         as_root mkdir -p /etc/postgresql-common/createcluster.d
         echo "create_main_cluster = false" | as_root tee /etc/postgresql-common/createcluster.d/holdfast.conf >/dev/null
     fi
@@ -137,7 +158,7 @@ need_postgres() {
     need runuser util-linux
 }
 
-# Unpacked beside the build, since the package would start a server of its own.
+# Unpacked into the target directory, because installing the package would start a server.
 need_prometheus() {
     command -v promtool >/dev/null && command -v prometheus >/dev/null && return
     local tools=$CARGO_TARGET_DIR/tools/prometheus
@@ -153,7 +174,7 @@ need_prometheus() {
     PATH=$tools/usr/bin:$PATH
 }
 
-# Unpacked beside the build for the same reason; only what it depends on is installed.
+# Unpacked for the same reason. Only its dependencies are installed.
 need_pgbouncer() {
     local tools=$CARGO_TARGET_DIR/tools/pgbouncer
     PATH=$PATH:$tools/usr/sbin
@@ -167,7 +188,7 @@ need_pgbouncer() {
     as_root apt-get satisfy -y -qq --no-install-recommends "$(dpkg-deb -f "$tools/package.deb" Depends)" >/dev/null
 }
 
-# fetch_postgres VERSION DIR: that server as DIR/bin. Fails where it cannot be had.
+# fetch_postgres VERSION DIR: installs that version in DIR/bin. Fails if it is not available.
 fetch_postgres() {
     [ -x "/usr/lib/postgresql/$1/bin/initdb" ] && return
     [ "$install" = yes ] || return 1
@@ -181,7 +202,7 @@ fetch_postgres() {
     )
 }
 
-# One short test on each other version, installed where the servers' user reaches it.
+# Runs one short test on each other version, installed in a directory that the servers' user can read.
 test_postgres_versions() {
     local version
     HOLDFAST_POSTGRES_DIR=$(mktemp -d)
@@ -190,7 +211,7 @@ test_postgres_versions() {
     chmod 755 "$HOLDFAST_POSTGRES_DIR"
     for version in 13 14 16 17 18 19; do
         if fetch_postgres "$version" "$HOLDFAST_POSTGRES_DIR/$version"; then
-            step "PostgreSQL $version" cargo test --workspace --locked --test end_to_end -- --ignored --exact "postgres_versions::version_$version"
+            step "PostgreSQL $version" cargo test --workspace --locked --test end_to_end -- --ignored --exact "postgres::versions::version_$version"
         else
             printf '\n=== PostgreSQL %s: NOT TESTED, it could not be installed (that takes micromamba, for 19 npm)\n' "$version"
         fi
@@ -217,7 +238,7 @@ test_redis_versions() (
         prefix=$servers/${package%=*}
         if [ "$install" = yes ] && command -v micromamba >/dev/null &&
             micromamba create -q -y -p "$prefix" --override-channels -c conda-forge "$package"; then
-            PATH=$prefix/bin:$PATH step "$package" cargo test --workspace --locked --test end_to_end -- redis:: redis_deployments:: redis_failures::
+            PATH=$prefix/bin:$PATH step "$package" cargo test --workspace --locked --test end_to_end -- --skip redis::continuous:: redis::
         else
             printf '\n=== %s: NOT TESTED, it could not be installed with micromamba\n' "$package"
         fi
@@ -232,7 +253,7 @@ test_gitea() (
     if [ "$install" = yes ] && command -v micromamba >/dev/null &&
         micromamba create -q -y -p "$prefix/env" --override-channels -c conda-forge gitea git-lfs; then
         need ssh-keygen openssh-client
-        PATH=$prefix/env/bin:$PATH step "Gitea" cargo test --workspace --locked --test end_to_end -- --include-ignored git:: git_remotes::
+        PATH=$prefix/env/bin:$PATH step "Gitea" cargo test --workspace --locked --test end_to_end -- --include-ignored git::
     else
         printf '\n=== Gitea: NOT TESTED, it could not be installed with micromamba\n'
     fi
@@ -253,13 +274,13 @@ test_kubernetes() (
     fi
 )
 
-# Servers of S3 and Azure, beside the build. MinIO checks signatures, which moto does not; Debian has no package of it.
+# Installs S3 and Azure servers in the target directory. Unlike moto, MinIO checks signatures, but Debian does not have it.
 need_object_servers() {
     local tools=$CARGO_TARGET_DIR/tools
     PATH=$PATH:$tools/minio/bin:$tools/moto/bin:$tools/azurite/node_modules/.bin
     if ! command -v minio >/dev/null && [ "$install" = yes ] && command -v micromamba >/dev/null; then
         echo "+ micromamba create minio-server"
-        micromamba create -q -y -p "$tools/minio" --override-channels -c conda-forge "minio-server=$MINIO_VERSION" || echo "no MinIO: taking moto"
+        micromamba create -q -y -p "$tools/minio" --override-channels -c conda-forge "minio-server=$MINIO_VERSION" || echo "MinIO is not available; using moto"
     fi
     if ! command -v minio >/dev/null && ! command -v moto_server >/dev/null; then
         [ "$install" = yes ] || fail "minio or moto_server is missing, and --no-install was given"
@@ -317,7 +338,7 @@ test_real_collector() {
         virtualenv -q "$tools"
         step "install Rotel" "$tools/bin/pip" install -q --target "$tools/packages" "rotel==$ROTEL_VERSION"
     fi
-    PATH=$tools/packages/rotel:$PATH step "Rotel" cargo test --workspace --locked --test end_to_end -- --ignored one_trace::
+    PATH=$tools/packages/rotel:$PATH step "Rotel" cargo test --workspace --locked --test end_to_end -- --ignored monitoring::traces::
 }
 
 # Repeats the store contract and a recovery on other S3 implementations.
@@ -327,17 +348,18 @@ test_s3_gateways() {
         prefix=$CARGO_TARGET_DIR/tools/${package/=/-}
         if [ -d "$prefix/bin" ] || { [ "$install" = yes ] && command -v micromamba >/dev/null &&
             micromamba create -q -y -p "$prefix" --override-channels -c conda-forge "$package"; }; then
-            PATH=$prefix/bin:$PATH step "$package" cargo test --workspace --locked --test end_to_end -- --ignored "sites::buckets::${package%=*}"
+            PATH=$prefix/bin:$PATH step "$package" cargo test --workspace --locked --test end_to_end -- --ignored "replicas::buckets::${package%=*}"
         else
             printf '\n=== %s: NOT TESTED, it could not be installed with micromamba\n' "$package"
         fi
     done
 }
 
-# The workspace's own lock file is checked by every step; these by none.
+# Every other step checks the main lock file, but none checks these.
 check_fuzz_locks() {
     local workspace
     for workspace in $FUZZ_WORKSPACES; do
+        # shellcheck disable=SC2016 # the inner shell expands $1
         step "lock file of $workspace" sh -c \
             'cargo metadata --locked --format-version 1 --manifest-path "$1/Cargo.toml" >/dev/null' sh "$workspace"
     done
@@ -346,7 +368,7 @@ check_fuzz_locks() {
 check_licences() {
     if ! command -v cargo-deny >/dev/null; then
         if [ "$mode" != long ] || [ "$install" = no ]; then
-            printf '\n=== cargo deny: not installed, left to --long\n'
+            printf '\n=== cargo deny: not installed, only --long installs it\n'
             return
         fi
         step "install cargo-deny" cargo install cargo-deny --version "=$CARGO_DENY_VERSION" --locked \
@@ -359,9 +381,9 @@ check_licences() {
     else
         printf '\n=== advisories: the database cannot be reached from here, not checked\n'
     fi
-    # shellcheck disable=SC2086 # several words on purpose
+    # shellcheck disable=SC2086 # the list is split into words
     for workspace in . $FUZZ_WORKSPACES; do
-        step "what $workspace links" cargo deny --locked --manifest-path "$workspace/Cargo.toml" \
+        step "dependencies of $workspace" cargo deny --locked --manifest-path "$workspace/Cargo.toml" \
             --config "$root/deny.toml" --workspace check $checks
     done
 }
@@ -378,11 +400,11 @@ run_fuzz() {
     for workspace in $FUZZ_WORKSPACES; do
         for target in $(cargo fuzz list --fuzz-dir "$workspace"); do
             case " ${HOLDFAST_FUZZ_TARGETS:-$target} " in *" $target "*) ;; *) continue ;; esac
-            # What is new goes to a directory of its own: the committed corpus is small and stays so.
+            # New inputs go to a separate directory, so that the committed corpus stays small.
             mkdir -p "$CARGO_TARGET_DIR/corpus/$target"
             local words=()
             if [ -f "$workspace/$target.dict" ]; then words=(-dict="$workspace/$target.dict"); fi
-            # No address sanitizer: there is no unsafe code of ours, and without it more is tried.
+            # Holdfast has no unsafe code, and the fuzzer tries more inputs without the address sanitizer.
             step "fuzz $target" cargo fuzz run -s none --fuzz-dir "$workspace" "$target" \
                 "$CARGO_TARGET_DIR/corpus/$target" "$workspace/corpus/$target" -- \
                 -max_total_time="${HOLDFAST_FUZZ_SECONDS:-300}" -rss_limit_mb=2048 -timeout=10 \
@@ -406,7 +428,7 @@ run_bench() {
     fi
     local tools=$CARGO_TARGET_DIR/tools
     if ! "$tools/bin/rustic" --version 2>/dev/null | grep -qF "$RUSTIC_VERSION"; then
-        # Without its web, metrics and terminal interfaces: the backup path is the same, the build shorter.
+        # Omitting the web, metrics and terminal interfaces shortens the build and does not affect backups.
         step "install rustic $RUSTIC_VERSION" env CARGO_TARGET_DIR="$CARGO_TARGET_DIR/rustic-build" \
             cargo install rustic-rs --version "=$RUSTIC_VERSION" --locked --no-default-features --force --root "$tools"
         rm -rf "$CARGO_TARGET_DIR/rustic-build"
@@ -432,7 +454,25 @@ need_for_root_tests() {
     need pgrep procps
 }
 
+run_lints() {
+    need_rust_component fmt rustfmt
+    need_rust_component clippy clippy
+    need shellcheck shellcheck
+    step "format" cargo fmt --all --check
+    step "shell lints" shellcheck --external-sources .ci/run deploy/*.sh deploy/*/*.sh deploy/examples/*/*.sh integration/*.sh
+    step "lints" cargo clippy --workspace --all-targets --locked -- -D warnings
+    step "documentation" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
+    check_fuzz_locks
+    check_licences
+    if fetch_grpc_clients; then
+        check_python_examples
+    else
+        printf '\n=== Python lints: NOT RUN, the linters could not be installed with micromamba\n'
+    fi
+}
+
 run_tests() {
+    need_nextest
     # Debian omits these directories from the PATH of ordinary users.
     PATH=$PATH:/usr/sbin:/sbin
     if [ "$(id -u)" = 0 ]; then need_for_root_tests; fi
@@ -458,19 +498,11 @@ run_tests() {
     need_prometheus
     need_object_servers
     if [ "$mode" = long ]; then export HOLDFAST_LONG=1; fi
-    need shellcheck shellcheck
-    step "format" cargo fmt --all --check
-    step "shell lints" shellcheck --external-sources deploy/*.sh deploy/*/*.sh deploy/examples/*/*.sh integration/units.sh
-    step "lints" cargo clippy --workspace --all-targets --locked -- -D warnings
-    step "documentation" env RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked
-    check_fuzz_locks
-    check_licences
-    # In one go, since cargo gives dependencies other features where tests are not built. The tests start the programs.
+    # The tests start the programs. Both are built together, because Cargo otherwise selects different features and
+    # compiles dependencies twice.
     step "programs and tests" cargo build --workspace --bins --tests --locked
     local skip=() name
-    if fetch_grpc_clients; then
-        check_python_examples
-    else
+    if ! fetch_grpc_clients; then
         printf '\n=== grpcurl and Python examples: NOT TESTED, the clients could not be installed with micromamba\n'
         skip+=(--skip third_party_clients::)
     fi
@@ -482,22 +514,20 @@ run_tests() {
         printf '\n=== NOT TESTED, because they need root: %s\n' "$ROOT_TESTS"
         for name in $ROOT_TESTS; do skip+=(--skip "$name"); done
     fi
-    if cargo nextest --version >/dev/null 2>&1; then
-        local profile=(--profile default)
-        # The long run's counts (seeds, kills per phase) belong into its log.
-        if [ "$mode" = long ]; then profile=(--profile long --success-output final); fi
-        step "tests" cargo nextest run --workspace --locked --no-fail-fast "${profile[@]}" -- "${skip[@]}"
-        step "documentation tests" cargo test --workspace --locked --doc
-    else
-        step "tests" cargo test --workspace --locked --no-fail-fast -- "${skip[@]}"
-    fi
-    if [ "$mode" = long ]; then test_postgres_versions; fi
-    if [ "$mode" = long ]; then test_redis_versions; fi
-    if [ "$mode" = long ]; then test_gitea; fi
-    if [ "$mode" = long ]; then test_kubernetes; fi
-    if [ "$mode" = long ]; then test_real_collector; fi
-    if [ "$mode" = long ]; then test_s3_gateways; fi
-    if [ "$mode" = long ]; then test_console_in_browser; fi
+    local profile=(--profile default)
+    # The log of a long run records its counts, such as seeds and kills per phase.
+    if [ "$mode" = long ]; then profile=(--profile long --success-output final); fi
+    step "tests" cargo nextest run --workspace --locked --no-fail-fast "${profile[@]}" -- "${skip[@]}"
+}
+
+test_other_implementations() {
+    test_postgres_versions
+    test_redis_versions
+    test_gitea
+    test_kubernetes
+    test_real_collector
+    test_s3_gateways
+    test_console_in_browser
 }
 
 printf 'integration/run.sh: mode %s, %s, %s cores, target directory %s\n' \
@@ -507,6 +537,13 @@ need cc gcc
 case $mode in
     bench) run_bench ;;
     fuzz) run_fuzz ;;
-    *) run_tests ;;
+    lint) run_lints ;;
+    long)
+        run_lints
+        run_tests
+        step "documentation tests" cargo test --workspace --locked --doc
+        test_other_implementations
+        ;;
+    tests) run_tests ;;
 esac
 printf '\nintegration/run.sh: %s passed in %d s\n' "$mode" $((SECONDS - began))
