@@ -1,4 +1,4 @@
-//! Applies policies to sources: when the next backup runs, and which snapshots are retained. Everything is computed
+//! Applies policies to sources: when the next backup runs, and on which agent. Everything is computed
 //! from the catalog on demand.
 
 mod adaptive;

@@ -1,6 +1,6 @@
 //! Stream tails: for each journal, a file of the frames that are acknowledged but not yet covered by a page.
 //!
-//! This module keeps one controller's files. `cluster/stream_mirror.rs` keeps the members' copies equal, and
+//! This module keeps one controller's files. `cluster/mirror/stream_mirror.rs` keeps the members' copies equal, and
 //! `data/streams.rs` serves agents and readers.
 //!
 //! **Architecture invariants.** A frame is removed only when the catalog shows that a stored page covers it, or that it has
