@@ -56,7 +56,10 @@ mod tests {
 
     #[test]
     fn only_directives_for_moved_modules_are_repeated() {
-        assert_eq!(extend_filter("info,holdfast_agent=debug"), "info,holdfast_agent=debug");
+        assert_eq!(
+            extend_filter("info,holdfast_agent=debug"),
+            "info,holdfast_agent=debug"
+        );
         assert_eq!(
             extend_filter("holdfast_controller::gc::mark=debug,warn"),
             "holdfast_controller::gc::mark=debug,holdfast_controller::storage::gc::mark=debug,warn"
