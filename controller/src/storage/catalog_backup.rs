@@ -14,6 +14,7 @@ pub(crate) use partial::{PartialCatalogBackups, PreparedBackup};
 pub use records::CatalogCopy;
 
 use crate::{
+    blocking::blocking,
     catalog::{Actor, Command, Queries as _, model::Meta},
     error::{Error, Result},
     raft::Catalog,
@@ -215,12 +216,7 @@ impl CatalogBackupWriter {
             self.detect_rollback().await?;
         }
         let (view, now) = (self.catalog.view(), self.catalog.now());
-        let sealed = tokio::task::spawn_blocking(move || CatalogCopy::of(&view, now)?.seal());
-        let bytes = Bytes::from(
-            sealed
-                .await
-                .map_err(|error| Error::Internal(error.to_string()))??,
-        );
+        let bytes = Bytes::from(blocking(move || CatalogCopy::of(&view, now)?.seal()).await?);
         self.put_twice(tag, bytes).await
     }
 

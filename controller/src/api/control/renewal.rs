@@ -2,12 +2,13 @@
 
 use super::Control;
 use crate::{
+    blocking::blocking,
     catalog::{
         Actor, CatalogView, Command, Queries as _,
         access::AccessQueries as _,
         model::{Admin, AdminKey},
     },
-    error::{Error, Result},
+    error::Result,
     wire::invalid,
 };
 use holdfast_core::{Name, limits, unix_millis};
@@ -74,9 +75,7 @@ impl Control {
             return Err(invalid("signing_key is not an Ed25519 public key of 32 bytes"));
         }
         let certificates = Arc::clone(&self.certificates);
-        tokio::task::spawn_blocking(move || certificates.install_ca(issuing_ca_der.into()))
-            .await
-            .map_err(|error| Error::Internal(error.to_string()))??;
+        blocking(move || certificates.install_ca(issuing_ca_der.into())).await?;
         let name: Name = caller.name.clone();
         let command = Command::AddAdminKey {
             key: AdminKey(signing_key.into()),
