@@ -233,6 +233,25 @@ async fn entries_excluded_from_the_backup_are_kept() {
 }
 
 #[tokio::test]
+async fn an_invalid_exclude_pattern_does_not_disable_the_others() {
+    let (snapshot, _) = snapshot(&mut Repo::new(), &[("/t", dir([("x", file("x"))]))]).await;
+    let to = tempfile::tempdir().unwrap();
+    let root = to.path().join("t");
+    fs::create_dir(&root).unwrap();
+    for name in ["big.iso", "extra"] {
+        fs::write(root.join(name), "x").unwrap();
+    }
+    let options = RestoreOptions {
+        in_place: true,
+        delete: true,
+        excludes: vec!["a{b".into(), "*.iso".into()],
+        ..Default::default()
+    };
+    restore(&snapshot, to.path(), options).await.unwrap();
+    assert!(root.join("big.iso").exists() && !root.join("extra").exists());
+}
+
+#[tokio::test]
 async fn very_deep_directories_are_removed_without_a_deep_stack() {
     let (snapshot, _) = snapshot(&mut Repo::new(), &[("/t", dir([("x", file("x"))]))]).await;
     let to = tempfile::tempdir().unwrap();

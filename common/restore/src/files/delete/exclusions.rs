@@ -48,9 +48,8 @@ impl Exclusions {
             .attributes
             .as_ref()
             .and_then(|attrs| attrs.excludes.as_ref());
-        let rules = recorded.map(|lines| ExcludeRules::new(lines.iter().map(String::as_str)));
-        let rules = match rules.transpose() {
-            Ok(rules) => rules,
+        let compile = |lines: &[String]| match ExcludeRules::new(lines.iter().map(String::as_str)) {
+            Ok(rules) => Some(rules),
             Err(cause) => {
                 let reason = format!(
                     "nothing is deleted here, because the paths excluded from the backup cannot be \
@@ -60,6 +59,7 @@ impl Exclusions {
                 ExcludeRules::new(["*"]).ok()
             }
         };
+        let rules = recorded.and_then(|lines| compile(&lines[..]));
         let root = Path::new(OsStr::from_bytes(&selected.tree.path));
         // An absolute pattern has two possible meanings, depending on the root's content, so apply both. An invalid
         // pattern excludes nothing.
@@ -67,8 +67,9 @@ impl Exclusions {
             let lines: Vec<String> = current_patterns
                 .iter()
                 .map(|pattern| ExcludeRules::line(pattern, [root; 2], |_| has))
+                .filter(|line| ExcludeRules::new([line.as_str()]).is_ok())
                 .collect();
-            ExcludeRules::new(lines.iter().map(String::as_str)).ok()
+            compile(&lines)
         });
         Self {
             rules: current_patterns
