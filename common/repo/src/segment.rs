@@ -5,7 +5,7 @@ use crate::{
     blob::Link,
     codec::{Reader, put_varint},
     entry::{ChunkRef, is_valid_chunk_len, next_link},
-    error::RepoError,
+    error::{RepoError, malformed},
     keys::VaultKeys,
 };
 use holdfast_core::{
@@ -96,7 +96,7 @@ impl Parts {
 
     /// Checks that a reader would accept this segment.
     fn check(&self) -> Result<(), RepoError> {
-        let bad = |why| Err(crate::error::malformed("a segment", why));
+        let bad = |why| Err(malformed("a segment", why));
         let total: u64 = self.extents.iter().map(|extent| u64::from(extent.len)).sum();
         if self.extents.is_empty() || self.extents.len() > SEGMENT_EXTENTS_MAX {
             bad("it has no parts or too many")
@@ -201,6 +201,12 @@ impl Encoder {
 
     pub fn push(&mut self, segment: &Segment) -> Result<(), RepoError> {
         match segment {
+            Segment::Whole(chunk) if !is_valid_chunk_len(chunk.len) => {
+                return Err(malformed("a segment", "a chunk length is out of range"));
+            }
+            Segment::Hole(len) if !is_valid_hole_len(*len) => {
+                return Err(malformed("a segment", "a hole length is out of range"));
+            }
             Segment::Whole(chunk) => {
                 self.body.push(TAG_WHOLE);
                 put_varint(&mut self.body, chunk.len.into());
@@ -234,6 +240,10 @@ impl Encoder {
         self.link_indexes.entry(id).or_insert(at);
         at
     }
+}
+
+fn is_valid_hole_len(len: u64) -> bool {
+    (1..=i64::MAX as u64).contains(&len)
 }
 
 /// Decodes one segment of a leaf. `used` holds the links that the leaf has used so far, and new ones are taken from
@@ -280,7 +290,7 @@ pub(crate) fn decode(
         }
         TAG_HOLE => {
             let len = reader.varint()?;
-            if len == 0 || len > i64::MAX as u64 {
+            if !is_valid_hole_len(len) {
                 return Err(reader.malformed_error("a hole length is out of range"));
             }
             Ok(Segment::Hole(len))
@@ -464,5 +474,14 @@ mod tests {
             &mut Vec::new(),
         );
         assert!(decoded.is_err());
+    }
+
+    #[test]
+    fn lengths_that_readers_reject_are_not_encoded() {
+        let id = ChunkId([1; 32]);
+        let chunks = [0, CHUNK_MAX as u32 + 1].map(|len| Segment::Whole(ChunkRef { id, len }));
+        for segment in chunks.into_iter().chain([0, 1 << 63].map(Segment::Hole)) {
+            assert!(Encoder::default().push(&segment).is_err(), "{segment:?}");
+        }
     }
 }
