@@ -182,8 +182,7 @@ impl CatalogBackupWriter {
         let (Some(meta), None) = (view.meta()?, view.retention_paused_at()?) else {
             return Ok(());
         };
-        let newest = self
-            .list()
+        let newest = list_backups(&*self.store)
             .await?
             .into_iter()
             .rfind(|(number, _)| *number as u32 == tag(&meta));
@@ -222,7 +221,10 @@ impl CatalogBackupWriter {
 
     async fn put_twice(&self, tag: u32, bytes: Bytes) -> Result<Vec<ObjectName>> {
         let (now, audit_sequence) = (self.catalog.now(), self.last_audit_sequence()?);
-        let mut number = self.list().await?.last().map_or(0, |(number, _)| *number);
+        let mut number = list_backups(&*self.store)
+            .await?
+            .last()
+            .map_or(0, |(number, _)| *number);
         let mut names = Vec::new();
         for _ in 0..FILES_PER_BACKUP {
             number = next_number(number, now, audit_sequence, tag);
@@ -244,7 +246,7 @@ impl CatalogBackupWriter {
     /// it.
     async fn remove_old(&self, tag: u32, also_damaged: bool) -> Result<()> {
         let mut own = 0;
-        for (number, name) in self.list().await?.iter().rev() {
+        for (number, name) in list_backups(&*self.store).await?.iter().rev() {
             let is_own = *number as u32 == tag;
             own += usize::from(is_own);
             let is_damaged = |bytes: Bytes| !catalog_copy::is_whole(&bytes);
@@ -263,15 +265,24 @@ impl CatalogBackupWriter {
             .await
             .is_ok_and(|bytes| catalog_copy::is_whole(&bytes))
     }
+}
 
-    /// Lists the backup files with their numbers, oldest first.
-    async fn list(&self) -> Result<Vec<(u128, ObjectName)>> {
-        let listed = self.store.list(Area::Catalog, None, limits::LIST_PAGE).await?;
-        let numbered = listed.into_iter().filter_map(|listed| match listed.name.kind()? {
+/// Lists all backup files with their numbers, oldest first. A store that refuses deletions can hold many.
+pub(crate) async fn list_backups(store: &dyn Store) -> Result<Vec<(u128, ObjectName)>> {
+    let (mut backups, mut after) = (Vec::new(), None);
+    loop {
+        let page = store
+            .list(Area::Catalog, after.as_ref(), limits::LIST_PAGE)
+            .await?;
+        let is_last = page.len() < limits::LIST_PAGE;
+        after = page.last().map(|listed| listed.name.clone());
+        backups.extend(page.into_iter().filter_map(|listed| match listed.name.kind()? {
             ObjectKind::Catalog(ulid) => Some((u128::from_be_bytes(ulid), listed.name)),
             _ => None,
-        });
-        Ok(numbered.collect())
+        }));
+        if is_last {
+            return Ok(backups);
+        }
     }
 }
 
@@ -303,5 +314,17 @@ mod tests {
             assert!(next > last && next as u32 == tag && audit_sequence_of(next) == 10_000 - now);
             last = next;
         }
+    }
+
+    #[tokio::test]
+    async fn backups_beyond_the_first_page_are_listed() {
+        let store = holdfast_store::MemStore::new(holdfast_core::StoreId([1; 16]), 1 << 20);
+        let numbers: Vec<u128> = (0..=limits::LIST_PAGE as u128).collect();
+        for number in &numbers {
+            let name = ObjectName::catalog(number.to_be_bytes());
+            store.put(&name, Bytes::from_static(b"x")).await.unwrap();
+        }
+        let listed = list_backups(&store).await.unwrap();
+        assert!(listed.into_iter().map(|(number, _)| number).eq(numbers));
     }
 }

@@ -9,6 +9,7 @@ use super::{
 use crate::{
     catalog::{Queries as _, keys, model::ReplicaChange},
     error::{Error, Result},
+    storage::catalog_backup::list_backups,
 };
 use futures::{StreamExt as _, stream};
 use holdfast_core::{ErrorKind, SnapshotId, UnixMillis, VaultId, limits};
@@ -126,7 +127,7 @@ pub(super) struct Locker<'a> {
 
 impl<'a> Locker<'a> {
     pub async fn open(sites: &'a Sites, replica: &'a Replica, store: &dyn Store) -> Result<Self> {
-        let listed = store.list(Area::Catalog, None, limits::LIST_PAGE).await?;
+        let listed = list_backups(store).await?;
         let document = &replica.document;
         let credentials = Path::new(document.credentials.as_deref().unwrap_or_default());
         Ok(Self {
@@ -136,7 +137,7 @@ impl<'a> Locker<'a> {
                 .record(&sites.catalog.view())?
                 .is_some_and(|record| record.locked_until > sites.catalog.now()),
             bucket: BucketStore::open_versions(&document.location, credentials).await?,
-            catalog_backups: listed.into_iter().map(|copy| copy.name).collect(),
+            catalog_backups: listed.into_iter().map(|(_, name)| name).collect(),
         })
     }
 
