@@ -98,7 +98,10 @@ impl Verify {
                 if problem.is_some() != view.root_damage(&page.source, page.id)?.is_some() {
                     changed.push(page.id);
                 }
-                if let Some(problem) = problem {
+                // A concurrent garbage collection may have deleted the page.
+                if let Some(problem) = problem
+                    && view.journal_page(page.id)?.is_some()
+                {
                     let name = ObjectName::root(&page.vault, &page.id);
                     let text = format!("{problem} (a page of the journal of {})", page.source);
                     report.finding(name.as_str(), &text, &[]).await?;
