@@ -126,7 +126,7 @@ pub(crate) fn default_scratch(state_dir: &Path) -> PathBuf {
 #[derive(Debug, Clone, Default, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Pipeline {
-    /// The number of threads that read, hash, compress and encrypt. Defaults to one per core.
+    /// The number of threads that read, hash, compress and encrypt. Defaults to one per core, up to 64.
     pub workers: Option<usize>,
     /// A single zstd level for all data, instead of the default levels.
     pub level: Option<i32>,
@@ -140,7 +140,7 @@ impl Pipeline {
     #[must_use]
     pub fn workers(&self) -> usize {
         self.workers
-            .unwrap_or_else(|| std::thread::available_parallelism().map_or(2, |n| n.get()))
+            .unwrap_or_else(|| std::thread::available_parallelism().map_or(2, |n| n.get().min(WORKERS_MAX)))
     }
 
     /// The maximum number of chunks per segment.
