@@ -55,6 +55,8 @@ const FETCH_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 const PUSH_TIMEOUT: Duration = Duration::from_secs(120);
 /// How often idle journal sessions and expired prefetches are cleaned up.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// Pause after a failed `accept`. Errors such as `EMFILE` persist, and would otherwise cause a busy loop.
+const ACCEPT_BACKOFF: Duration = Duration::from_millis(200);
 /// Timeout for closing the socket.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(8);
 
@@ -207,6 +209,7 @@ impl Service {
                     Ok((connection, _)) => connection,
                     Err(error) => {
                         tracing::warn!(%error, "a connection to the agent's socket failed");
+                        tokio::time::sleep(ACCEPT_BACKOFF).await;
                         continue;
                     }
                 },
