@@ -291,6 +291,8 @@ impl Jobs {
             running.cancel.store(true, Ordering::Relaxed);
             table.cancelled.insert(job);
         }
+        drop(table);
+        self.accept_waiting();
     }
 
     /// Applies new resource limits to a job after those of its source have changed.
