@@ -56,7 +56,10 @@ impl Watches {
         let mut previous = std::mem::take(&mut *watches);
         for (index, source) in wanted.sources.into_iter().enumerate() {
             let (name, files) = (source.name, source.files.unwrap_or_default());
-            let unchanged = previous.remove(&name).filter(|watch| watch.files == files);
+            // A source that was over the limit gets a task as soon as it fits.
+            let is_current =
+                |watch: &Watch| watch.files == files && (watch.task.is_some() || index >= SOURCES_MAX);
+            let unchanged = previous.remove(&name).filter(is_current);
             let watch = unchanged.unwrap_or_else(|| {
                 let status = Arc::<Mutex<Status>>::default();
                 let task = if index < SOURCES_MAX {
