@@ -255,13 +255,7 @@ impl IssuingCa {
         if identity.cluster != self.cluster {
             return Err(NetError::Denied(format!("{identity} belongs to another cluster")));
         }
-        let end = ends_at(&self.certificate)?;
-        if end <= now {
-            return Err(NetError::Unavailable(
-                "the controller CA has expired; an administrator must renew it: holdfastctl admin renew --kit FILE".into(),
-            ));
-        }
-        let validity = (now, end.min(now + LEAF_LIFETIME));
+        let validity = self.validity(now, now + LEAF_LIFETIME)?;
         let mut chain = match identity.role {
             Role::Admin => {
                 return Err(NetError::Denied(
@@ -299,7 +293,7 @@ impl IssuingCa {
                 "{identity} is not a user of this cluster"
             )));
         }
-        let validity = (now, until.min(ends_at(&self.certificate)?));
+        let validity = self.validity(now, until)?;
         let leaf = issue_leaf(
             identity,
             &HostNames::default(),
@@ -308,6 +302,17 @@ impl IssuingCa {
             &self.issuer()?,
         )?;
         Ok(vec![leaf, self.certificate.clone()])
+    }
+
+    /// The validity period of a new certificate, which must not outlive the CA. Fails if the CA has expired.
+    fn validity(&self, now: SystemTime, until: SystemTime) -> Result<(SystemTime, SystemTime)> {
+        let end = ends_at(&self.certificate)?;
+        if end <= now {
+            return Err(NetError::Unavailable(
+                "the controller CA has expired; an administrator must renew it: holdfastctl admin renew --kit FILE".into(),
+            ));
+        }
+        Ok((now, end.min(until)))
     }
 
     fn issuer(&self) -> Result<Issuer<'static, rcgen::KeyPair>> {

@@ -130,6 +130,12 @@ async fn a_new_issuing_ca_replaces_an_expired_one() {
     let request = agent.key().certificate_request().unwrap();
     let error = pki.issuing.issue(agent.identity(), &request, now).unwrap_err();
     assert!(error.to_string().contains("admin renew"), "{error}");
+    let user = pki.identity(Role::User, "bob");
+    let error = pki
+        .issuing
+        .issue_user(&user, &request, (now, now + day))
+        .unwrap_err();
+    assert!(error.to_string().contains("admin renew"), "{error}");
 
     pki.issuing = pki.root.make_issuing_ca(cluster, now).unwrap();
     let running = open_server(&pki).await;
