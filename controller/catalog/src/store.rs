@@ -235,8 +235,7 @@ impl CatalogStore {
             inner.before_images = Some(BeforeImages::default());
             inner.applied.clone()
         };
-        each(&applied, None)?;
-        let result = self.dump_rows(&applied, &mut each);
+        let result = each(&applied, None).and_then(|()| self.dump_rows(&applied, &mut each));
         self.inner.write().before_images = None;
         result
     }
@@ -488,6 +487,14 @@ mod tests {
                 },
             )
             .unwrap();
+    }
+
+    #[test]
+    fn a_failed_dump_stops_recording_before_images() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = CatalogStore::open(dir.path()).unwrap();
+        assert!(store.dump(|_, _| Err(Error::Internal("test".into()))).is_err());
+        assert!(store.inner.read().before_images.is_none());
     }
 
     #[test]
