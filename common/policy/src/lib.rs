@@ -48,6 +48,6 @@ pub use restore_step::{ExistingObjects, RecoveryPoint, Replay, RestoreStep};
 pub use retention::{Reason, RetentionCandidate, Rules, retention_reasons};
 pub use schedule::{Due, Schedule, ScheduleError};
 pub use store::StoreDocument;
-pub use strength::{keeps_schedule, retains_as_much};
+pub use strength::{keeps_required_sites, keeps_schedule, retains_as_much};
 pub use surge::ChangeBaseline;
 pub use timetable::{Missed, Progress, Run, Timetable};

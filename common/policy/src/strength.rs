@@ -1,9 +1,10 @@
-//! Compares how much protection two policies give.
+//! Compares how much protection two policies give. The catalog uses the results to require approvals, so changing one
+//! needs a new cluster level.
 
 use crate::Policy;
 
-/// Whether `new` retains at least the snapshots, WAL and copies that `old` does. `None` is a source without a policy,
-/// whose snapshots never expire.
+/// Whether `new` retains at least the snapshots, WAL and `sites` that `old` does. `None` is a source without a policy,
+/// whose snapshots never expire. See [`keeps_required_sites`] for `after`.
 ///
 /// Each rule is compared separately, so the result can be false for a change that loses nothing.
 #[must_use]
@@ -24,7 +25,16 @@ pub fn retains_as_much(new: Option<&Policy>, old: Option<&Policy>) -> bool {
     }
 }
 
-/// Whether `new` starts every backup that `old` does. Any change to an existing schedule counts as a loss.
+/// Whether `new` waits for every site that `old` waits for before it acknowledges a backup, and at least as strictly.
+#[must_use]
+pub fn keeps_required_sites(new: &Policy, old: &Policy) -> bool {
+    old.after.is_empty()
+        || (old.after.iter().all(|site| new.after.contains(site))
+            && (new.on_unavailable.is_wait() || !old.on_unavailable.is_wait()))
+}
+
+/// Whether `new` starts every backup that `old` does. Any change to an existing schedule counts as a loss, except to
+/// `time_zone` and `spread`, which only shift the runs.
 #[must_use]
 pub fn keeps_schedule(new: &Policy, old: &Policy) -> bool {
     (!old.is_scheduled() && old.run_after.is_none())

@@ -4,8 +4,9 @@
 pub(crate) mod approval;
 
 use holdfast_core::Name;
-use holdfast_policy::{Policy, keeps_schedule, retains_as_much};
+use holdfast_policy::{Policy, keeps_required_sites, keeps_schedule, retains_as_much};
 use serde_json::Value;
+use std::collections::BTreeSet;
 
 /// The keys of a source document that select its kind.
 const KINDS: [&str; 8] = [
@@ -184,18 +185,19 @@ pub(crate) fn of_policy(old: Option<&Policy>, new: Option<&Policy>) -> Vec<Strin
         }
         _ => {}
     }
-    let sites = |policy: Option<&Policy>| policy.map(|policy| policy.sites.clone()).unwrap_or_default();
+    let sites = |policy: Option<&Policy>| -> BTreeSet<Name> {
+        policy.into_iter().flat_map(Policy::all_sites).cloned().collect()
+    };
     let (before, after) = (sites(old), sites(new));
-    let dropped: Vec<&str> = before
-        .iter()
-        .filter(|site| !after.contains(site))
-        .map(Name::as_str)
-        .collect();
+    let dropped: Vec<&str> = before.difference(&after).map(Name::as_str).collect();
     if !dropped.is_empty() {
         effects.push(format!(
             "these sites no longer receive copies: {}",
             dropped.join(", ")
         ));
+    }
+    if old.is_some_and(|old| new.map_or(!old.after.is_empty(), |new| !keeps_required_sites(new, old))) {
+        effects.push("backups may be acknowledged before every site now in `after` has them".into());
     }
     // Ignore sites here, because they are reported above.
     let mut local = old.cloned();
@@ -333,5 +335,19 @@ mod tests {
             assert!(stated.contains(expected), "{old} to {new}: {stated}");
             assert_eq!(effects(new, old), "", "{new} to {old}");
         }
+    }
+
+    #[test]
+    fn changes_to_required_sites_are_stated() {
+        let stated = |old: &str, new: &str| {
+            let [old, new] = [old, new].map(|fields| {
+                Policy::from_json(&format!(r#"{{"kind":"Policy","name":"p",{fields}}}"#)).unwrap()
+            });
+            of_policy(Some(&old), Some(&new)).join("\n")
+        };
+        let (required, copied) = (r#""after":["a"]"#, r#""sites":["a"]"#);
+        assert!(stated(required, r#""after":[]"#).contains("no longer receive copies: a"));
+        assert!(stated(required, copied).starts_with("backups may be acknowledged"));
+        assert_eq!(stated(copied, required), "");
     }
 }
