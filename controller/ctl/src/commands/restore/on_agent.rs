@@ -105,7 +105,9 @@ pub(super) fn notes(job: &JobRow) -> Vec<String> {
     let mut lines = owners::notes(&owners.iter().map(|finding| &finding.why).collect::<Vec<_>>());
     for CheckFinding { why, fix, .. } in others.into_iter().filter(|finding| finding.what != "plan") {
         lines.push(format!("note: {why}"));
-        lines.push(format!("note: {fix}"));
+        if !fix.is_empty() {
+            lines.push(format!("note: {fix}"));
+        }
     }
     lines
 }
