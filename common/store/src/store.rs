@@ -109,6 +109,9 @@ pub trait Upload: Send {
     async fn finish(self: Box<Self>, name: &ObjectName) -> Result<Finished, StoreError>;
 
     /// Like `finish`, but atomically replaces any existing object with this name. Used to repair a damaged object.
+    ///
+    /// The exception is an archived Azure blob. It cannot be overwritten, so it is deleted first, and is missing if the
+    /// upload then fails.
     async fn replace(self: Box<Self>, name: &ObjectName) -> Result<(), StoreError>;
 
     /// Cancels the upload and removes the data written so far.
