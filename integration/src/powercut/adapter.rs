@@ -423,7 +423,9 @@ impl Filesystem for Adapter {
             let current_len = model.read(ino, 0, usize::MAX / 2)?.len();
             if mode & FALLOC_PUNCH_HOLE != 0 {
                 let end = (offset + length).min(current_len);
-                let zeros = vec![0; end.saturating_sub(offset)];
+                // A hole beyond the end must not extend the file.
+                let offset = offset.min(end);
+                let zeros = vec![0; end - offset];
                 model.write(ino, offset, &zeros)
             } else if mode & FALLOC_KEEP_SIZE == 0 && offset + length > current_len {
                 model.set_len(ino, offset + length)
