@@ -14,7 +14,7 @@ use holdfast_controller::{
     raft::frame,
 };
 use holdfast_core::{ChunkId, ClusterId, JobId, Name, PackId, SessionId, SnapshotId, StoreId, VaultId};
-use holdfast_fuzz::file_of;
+use holdfast_fuzz::in_memory_file;
 use holdfast_net::{
     Identity, Role,
     keys::{SealingKey, SigningKey, TlsKey},
@@ -35,12 +35,12 @@ const VAULT: VaultId = VaultId([0x11; 16]);
 const SNAPSHOT: SnapshotId = SnapshotId([0x44; 16]);
 
 fn main() -> Fallible {
-    joining()?;
+    join_inputs()?;
     certificates()?;
     raft_log()?;
     records()?;
-    dumped()?;
-    cached()?;
+    catalog_dumps()?;
+    record_caches()?;
     index_rows()?;
     documents()?;
     patterns()
@@ -193,6 +193,7 @@ fn meta() -> model::Meta {
         admin_keys: vec![model::AdminKey(vec![3; 32])],
         root_ca_fingerprint: vec![5; 32],
         founded_at: 1_700_000_000_000,
+        addresses: Vec::new(),
     }
 }
 
@@ -201,6 +202,7 @@ fn records() -> Fallible {
         replication: Default::default(),
         request: None,
         time: 1_700_000_000_000,
+        elapsed: 0,
         actor: Actor::Admin(name("alice")),
         trace: String::new(),
         command: Command::Init { meta: meta() },
@@ -239,7 +241,8 @@ fn records() -> Fallible {
         &model::VaultUse {
             packs: 1,
             bytes: 70_000,
-            last_deletion_index: 0,
+            last_loss_index: 0,
+            last_repair_index: 0,
         },
     )?;
     let session = model::Session {
@@ -259,6 +262,8 @@ fn records() -> Fallible {
         ended_at: 2,
         reason: "its lease ended".into(),
         packs: 3,
+        is_journal: false,
+        given_up: false,
     };
     record(13, "session", &session)?;
     let pack = model::Pack {
@@ -285,13 +290,14 @@ fn records() -> Fallible {
         &model::GcRun {
             fence: 1,
             started_at: 2,
+            is_beside: false,
         },
     )?;
     record(19, "admin-key", &model::AdminKey(vec![3; 32]))
 }
 
 fn catalog_dumps() -> Fallible {
-    let dir = file_of("catalog", b"");
+    let dir = in_memory_file("catalog", b"");
     fs::remove_file(&dir)?;
     let store = CatalogStore::open(&dir)?;
     let path = dir.join("dump");
@@ -312,7 +318,7 @@ fn catalog_dumps() -> Fallible {
 }
 
 fn record_caches() -> Fallible {
-    let path = file_of("cache", b"");
+    let path = in_memory_file("cache", b"");
     let cache = RecordCache::open(&path, Keep::Used, 1 << 20);
     for n in 0..4_u8 {
         cache.put(&ChunkId([n; 32]), &[&vec![n; usize::from(n) * 9]]);

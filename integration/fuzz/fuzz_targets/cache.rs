@@ -5,14 +5,14 @@
 
 use holdfast_agent::engine::{Keep, RecordCache};
 use holdfast_core::ChunkId;
-use holdfast_fuzz::file_of;
+use holdfast_fuzz::in_memory_file;
 use libfuzzer_sys::fuzz_target;
 
 const MAX: u64 = 1 << 20;
 
 fuzz_target!(|bytes: &[u8]| {
     for keep in [Keep::Used, Keep::Newest] {
-        let path = file_of("cache", bytes);
+        let path = in_memory_file("cache", bytes);
         let cache = RecordCache::open(&path, keep, MAX);
         let own = ChunkId([0xab; 32]);
         let asked = bytes

@@ -16,11 +16,11 @@ fuzz_target!(|bytes: &[u8]| {
     let Ok(text) = std::str::from_utf8(bytes) else {
         return;
     };
-    documents(text);
-    kept(text);
-    held(text);
-    rate(text);
-    address(text);
+    check_yaml_documents(text);
+    check_catalog_json(text);
+    check_path_and_pattern(text);
+    check_rate(text);
+    check_address(text);
 });
 
 /// Parses the text as a YAML file of documents.
@@ -30,7 +30,7 @@ fn check_yaml_documents(text: &str) {
     let mut written = String::new();
     for document in &parsed {
         if let Document::Source(source) = document {
-            sound(source);
+            check_source_invariants(source);
         }
         written.push_str("---\n");
         written.push_str(&document.to_yaml().expect("a checked document"));
@@ -65,7 +65,10 @@ fn check_source_invariants(document: &SourceDocument) {
     let limits = document.wire_limits().expect("a checked document");
     assert_eq!(reparsed.wire_limits().expect("a reparsed document"), limits);
     let accepted = host_limits::from_wire(limits.clone()).expect("a controller accepts the limits");
-    assert_eq!(limits, (!accepted.is_none()).then(|| host_limits::to_wire(&accepted)));
+    assert_eq!(
+        limits,
+        (!accepted.is_none()).then(|| host_limits::to_wire(&accepted))
+    );
     let files = match spec {
         SourceSpec::Files(files) => files,
         SourceSpec::Other(spec) => {
@@ -97,7 +100,7 @@ fn check_catalog_json(text: &str) {
     assert_eq!(again.to_json().expect("a reparsed document"), json);
     let yaml = document.to_yaml().expect("a document with a JSON form");
     if let Ok(again) = document::parse(&yaml) {
-        assert_eq!(source(&again).to_json().expect("a reparsed document"), json);
+        assert_eq!(first_source(&again).to_json().expect("a reparsed document"), json);
     }
 }
 
@@ -111,7 +114,11 @@ fn check_path_and_pattern(text: &str) {
     let is_path = !text.contains('\0') && !text.split('/').any(|name| matches!(name, "." | ".."));
     if is_path && (1..4096).contains(&text.len()) {
         let again = document::parse(&yaml).expect("the serialised form parses");
-        assert_eq!(source(&again).to_json().ok(), document.to_json().ok(), "{yaml}");
+        assert_eq!(
+            first_source(&again).to_json().ok(),
+            document.to_json().ok(),
+            "{yaml}"
+        );
     } else {
         assert!(document::parse(&yaml).is_err());
     }
@@ -138,16 +145,17 @@ fn check_rate(text: &str) {
         let limits = document.wire_limits().expect("a checked document");
         limits.expect("a limit").bandwidth
     };
-    assert!(bounds.contains(&rate(source(&read))));
+    assert!(bounds.contains(&rate(first_source(&read))));
     // Whitespace around a number is ignored.
     let bare = text.trim();
     assert!(
-        bare.parse().is_ok_and(|bytes: u64| bytes == rate(source(&read)))
+        bare.parse()
+            .is_ok_and(|bytes: u64| bytes == rate(first_source(&read)))
             || !bare.ends_with(char::is_numeric)
     );
-    let written = source(&read).to_yaml().expect("a checked document");
+    let written = first_source(&read).to_yaml().expect("a checked document");
     let again = document::parse(&written).expect("the serialised form parses");
-    assert_eq!(rate(source(&again)), rate(source(&read)), "{written}");
+    assert_eq!(rate(first_source(&again)), rate(first_source(&read)), "{written}");
 }
 
 fn check_address(text: &str) {

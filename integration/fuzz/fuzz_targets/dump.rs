@@ -3,7 +3,7 @@
 #![no_main]
 
 use holdfast_controller::catalog::dump::{self, DumpReader};
-use holdfast_fuzz::file_of;
+use holdfast_fuzz::in_memory_file;
 use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
@@ -14,7 +14,7 @@ fuzz_target!(|bytes: &[u8]| {
 });
 
 fn read(bytes: &[u8]) {
-    let path = file_of("dump", bytes);
+    let path = in_memory_file("dump", bytes);
     if let Ok(reader) = DumpReader::open(&path) {
         let mut length = 0;
         for row in reader {

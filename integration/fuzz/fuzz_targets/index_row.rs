@@ -20,8 +20,8 @@ fuzz_target!(|bytes: &[u8]| {
         }
         Err(_) => assert_ne!(bytes.len() % ROW_LEN, 0),
     }
-    written(bytes);
-    keys(bytes);
+    check_round_trip(bytes);
+    check_key_order(bytes);
 });
 
 /// Builds rows from the bytes, and checks that they round-trip and that a new row is simply appended.
@@ -48,10 +48,10 @@ fn check_round_trip(bytes: &[u8]) {
 
 /// Reads the bytes as two chunk IDs with their vault numbers, and checks the order of their keys.
 fn check_key_order(bytes: &[u8]) {
-    let (chunks, _) = bytes.as_chunks::<PLACE_LEN>();
+    let (chunks, _) = bytes.as_chunks::<VAULT_AND_ID_LEN>();
     let [one, other, ..] = chunks else { return };
     let chunk =
-        |[a, b, c, d, id @ ..]: &[u8; PLACE_LEN]| (u32::from_be_bytes([*a, *b, *c, *d]), ChunkId(*id));
+        |[a, b, c, d, id @ ..]: &[u8; VAULT_AND_ID_LEN]| (u32::from_be_bytes([*a, *b, *c, *d]), ChunkId(*id));
     let key = |(vault, id): (u32, ChunkId)| rows::key(vault, &id);
     let (one, other) = (chunk(one), chunk(other));
     assert_eq!(key(one).cmp(&key(other)), one.cmp(&other));

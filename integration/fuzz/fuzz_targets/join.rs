@@ -17,26 +17,27 @@ use libfuzzer_sys::fuzz_target;
 use std::{fmt::Display, str::FromStr};
 
 fuzz_target!(|bytes: &[u8]| {
-    token(&forged_token(bytes));
+    check_token(&forged_token(bytes));
     let Ok(text) = std::str::from_utf8(bytes) else {
         return;
     };
-    token(text);
-    kit(text);
+    check_token(text);
+    check_kit(text);
     if let Some(text) = forged_kit(text) {
-        kit(&text);
+        check_kit(&text);
     }
     if let Ok(seed) = ClusterSeed::from_toml(text) {
-        let again = ClusterSeed::from_toml(&seed.to_toml().expect("a seed")).expect("the serialised form parses");
+        let again =
+            ClusterSeed::from_toml(&seed.to_toml().expect("a seed")).expect("the serialised form parses");
         assert_eq!((again.cluster, again.name), (seed.cluster, seed.name));
         assert_eq!(again.admin_public_keys, seed.admin_public_keys);
     }
-    reads_again::<Identity>(text);
-    reads_again::<Name>(text);
-    reads_again::<SourceRef>(text);
-    reads_again::<Role>(text);
-    reads_again::<Fingerprint>(text);
-    reads_again::<PublicKey>(text);
+    check_round_trip::<Identity>(text);
+    check_round_trip::<Name>(text);
+    check_round_trip::<SourceRef>(text);
+    check_round_trip::<Role>(text);
+    check_round_trip::<Fingerprint>(text);
+    check_round_trip::<PublicKey>(text);
     let _ = text.parse::<SealingRecipient>();
     let _ = text.parse::<SealingKey>();
 });

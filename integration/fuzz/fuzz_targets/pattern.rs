@@ -18,12 +18,12 @@ fuzz_target!(|bytes: &[u8]| {
     let mut paths = bytes.split(|byte| *byte == 0);
     let pattern = paths.next().unwrap_or_default();
     for path in paths.take(4) {
-        compare(pattern, path);
-        compare(&escaped(path), path);
-        literal(path);
+        compare_with_reference(pattern, path);
+        compare_with_reference(&escaped(path), path);
+        check_literal_path(path);
     }
-    literal(pattern);
-    path(pattern);
+    check_literal_path(pattern);
+    check_path_functions(pattern);
 });
 
 /// The matcher's state before the first name and after each name.
@@ -39,8 +39,8 @@ fn match_states(pattern: &Pattern, names: &[Vec<u8>]) -> Vec<Reached> {
 /// Compares the matcher with the reference implementation for one pattern and path.
 fn compare_with_reference(pattern: &[u8], path: &[u8]) {
     let (steps, names) = (steps(pattern), names(path));
-    let expected = table(&steps, &names);
-    let reached = walked(&Pattern::new(pattern), &names);
+    let expected = reference_match(&steps, &names);
+    let reached = match_states(&Pattern::new(pattern), &names);
     assert_eq!(reached.len(), expected.len());
     for (depth, (reached, (is_match, alive))) in reached.iter().zip(expected).enumerate() {
         let actual = (reached.is_match(), reached.is_alive());
@@ -52,10 +52,14 @@ fn compare_with_reference(pattern: &[u8], path: &[u8]) {
 fn check_literal_path(path: &[u8]) {
     let components = names(path);
     let pattern = Pattern::new(&escaped(path));
-    let mut reached = walked(&pattern, &components);
+    let mut reached = match_states(&pattern, &components);
     let end = reached.pop().expect("the initial state");
     assert!(end.is_match() && !end.is_alive());
-    assert!(reached.iter().all(|ancestor| !ancestor.is_match() && ancestor.is_alive()));
+    assert!(
+        reached
+            .iter()
+            .all(|ancestor| !ancestor.is_match() && ancestor.is_alive())
+    );
     assert!(!pattern.next(&end, b"x").is_match());
     if let (Some(ancestor), Some(last)) = (reached.last(), components.last()) {
         for other in [&[&last[..], b"x"].concat(), &last[1..]] {
@@ -121,8 +125,8 @@ fn tokens(name: &[u8]) -> Vec<Token<'_>> {
         tokens.push(match character {
             b"*" => Token::Any,
             b"?" => Token::One,
-            b"\\" => Token::This(characters.next().unwrap_or(character)),
-            _ => Token::This(character),
+            b"\\" => Token::Literal(characters.next().unwrap_or(character)),
+            _ => Token::Literal(character),
         });
     }
     tokens
@@ -136,7 +140,8 @@ fn characters(text: &[u8]) -> Vec<&[u8]> {
         lengths.extend(chunk.invalid().iter().map(|_| 1));
     }
     let mut rest = text;
-    lengths.into_iter()
+    lengths
+        .into_iter()
         .map(|len| {
             let (character, after) = rest.split_at(len);
             rest = after;
@@ -163,7 +168,7 @@ fn reference_match(steps: &[Step<'_>], names: &[Vec<u8>]) -> Vec<(bool, bool)> {
                 // A trailing `**` matches the contents of a directory, but not the directory itself.
                 Step::AnyDepth if is_last => before[..n].contains(&true),
                 Step::AnyDepth => before[..=n].contains(&true),
-                Step::Name(tokens) => n > 0 && before[n - 1] && name_fits(tokens, &names[n - 1]),
+                Step::Name(tokens) => n > 0 && before[n - 1] && name_matches(tokens, &names[n - 1]),
             };
             if matches!(step, Step::AnyDepth) {
                 alive[n] |= matched[n];
@@ -187,7 +192,7 @@ fn name_matches(tokens: &[Token<'_>], name: &[&[u8]]) -> bool {
             matched[n] = match token {
                 Token::Any => any,
                 Token::One => stepped,
-                Token::This(character) => stepped && name[n - 1] == *character,
+                Token::Literal(character) => stepped && name[n - 1] == *character,
             };
         }
     }

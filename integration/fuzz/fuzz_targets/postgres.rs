@@ -17,7 +17,7 @@ use std::{
 /// A fake file system in which every file has this content and every directory has two files.
 struct UniformFiles<'a>(&'a [u8]);
 
-impl ConfigFiles for Everywhere<'_> {
+impl ConfigFiles for UniformFiles<'_> {
     fn read(&self, _: &Path) -> io::Result<Vec<u8>> {
         Ok(self.0.to_vec())
     }
@@ -30,7 +30,7 @@ impl ConfigFiles for Everywhere<'_> {
 fuzz_target!(|bytes: &[u8]| {
     let timeline = TimelineId::new(9).unwrap();
     for syntax in [ConfigSyntax::Settings, ConfigSyntax::Access] {
-        let _ = FlatConfig::read(Path::new("/etc/main.conf"), syntax, &Everywhere(bytes));
+        let _ = FlatConfig::read(Path::new("/etc/main.conf"), syntax, &UniformFiles(bytes));
     }
     if let Ok(mut settings) = SettingsFile::parse(bytes) {
         settings.set("archive_mode", "it's off").unwrap();

@@ -12,11 +12,11 @@ const NUMBER: u64 = 7;
 
 fuzz_target!(|bytes: &[u8]| {
     for is_last in [false, true] {
-        check(bytes, scan(bytes, NUMBER, is_last));
+        check_scan(bytes, scan(bytes, NUMBER, is_last));
         let with_header = [&segment_header(NUMBER)[..], bytes].concat();
-        check(&with_header, scan(&with_header, NUMBER, is_last));
+        check_scan(&with_header, scan(&with_header, NUMBER, is_last));
     }
-    written(bytes);
+    check_truncated_segment(bytes);
 });
 
 fn check_scan(bytes: &[u8], found: Result<Option<Scan>, holdfast_controller::Error>) {
@@ -58,5 +58,8 @@ fn check_truncated_segment(script: &[u8]) {
     let found = scan(&segment[..cut], NUMBER, true)
         .expect("a torn end is not corruption")
         .expect("a header");
-    assert_eq!((found.frames.len(), found.end), (complete_frames, ends[complete_frames]));
+    assert_eq!(
+        (found.frames.len(), found.end),
+        (complete_frames, ends[complete_frames])
+    );
 }

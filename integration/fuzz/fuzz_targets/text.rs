@@ -4,7 +4,7 @@
 #![no_main]
 
 use holdfast_core::{ChunkId, Name, PackId, SnapshotId, SourceRef};
-use holdfast_fuzz::file_of;
+use holdfast_fuzz::in_memory_file;
 use holdfast_store::ObjectName;
 use libfuzzer_sys::fuzz_target;
 use std::{fmt::Display, str::FromStr};
@@ -13,13 +13,13 @@ fuzz_target!(|bytes: &[u8]| {
     let Ok(text) = std::str::from_utf8(bytes) else {
         return;
     };
-    same::<Name>(text);
-    same::<SourceRef>(text);
-    same::<ObjectName>(text);
-    same::<ChunkId>(text);
-    same::<PackId>(text);
-    same::<SnapshotId>(text);
-    let path = file_of("config", bytes);
+    check_round_trip::<Name>(text);
+    check_round_trip::<SourceRef>(text);
+    check_round_trip::<ObjectName>(text);
+    check_round_trip::<ChunkId>(text);
+    check_round_trip::<PackId>(text);
+    check_round_trip::<SnapshotId>(text);
+    let path = in_memory_file("config", bytes);
     if let Ok(config) = holdfast_agent::config::Config::load(&path) {
         assert!(config.state_dir.is_absolute());
         assert!(config.allow.iter().all(|dir| dir.is_absolute()));

@@ -19,9 +19,9 @@ thread_local! {
 
 fuzz_target!(|bytes: &[u8]| {
     TOOLS.with_borrow_mut(|(opener, sealer)| {
-        read(opener, bytes);
-        if let Some(mended) = with_right_checksum(bytes) {
-            read(opener, &mended);
+        check_decode(opener, bytes);
+        if let Some(mended) = with_valid_checksum(bytes) {
+            check_decode(opener, &mended);
         }
         if let [a, b, c, coded @ ..] = bytes {
             let raw_len = u32::from_le_bytes([*a, *b, *c & 0x7f, 0]);

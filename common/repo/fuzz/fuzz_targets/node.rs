@@ -18,7 +18,7 @@ fuzz_target!(|bytes: &[u8]| {
         Ok(Node::Dir(DirNode::Leaf(entries))) => {
             assert!(entries.iter().all(|entry| Entry::is_safe_name(&entry.name)));
             assert!(entries.is_sorted_by(|a, b| a.name < b.name));
-            assert_eq!(entries_again(&entries), entries);
+            assert_eq!(round_trip_entries(&entries), entries);
         }
         Ok(Node::Dir(DirNode::Index(children))) => {
             assert!(children.is_sorted_by(|a, b| a.first_name < b.first_name));
@@ -31,7 +31,7 @@ fuzz_target!(|bytes: &[u8]| {
                     assert!(parts.chunks().len() <= limits::SEGMENT_CHUNKS_MAX);
                 }
             }
-            assert_eq!(segments_again(segments.clone()), segments);
+            assert_eq!(round_trip_segments(segments.clone()), segments);
         }
         Ok(Node::File(FileNode::Index(children))) => assert!(!children.is_empty()),
         Err(_) => {}

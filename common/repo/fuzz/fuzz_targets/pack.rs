@@ -16,12 +16,15 @@ fuzz_target!(|bytes: &[u8]| {
     let _ = Trailer::decode(bytes, total);
     let _ = PackDirectory::decode(bytes, 32);
     assert!(PackDirectory::verify(bytes, PackId([7; 32]), VAULT).is_err());
-    if let Some((id, mended)) = with_right_hash(bytes)
+    if let Some((id, mended)) = with_valid_trailer(bytes)
         && let Ok(vault) = pack_vault(&mended)
         && let Ok(directory) = PackDirectory::verify(&mended, id, vault)
     {
         let found = PackDirectory::salvage(&mended);
-        assert_eq!(found.entries, directory.entries, "a valid pack is salvaged completely");
+        assert_eq!(
+            found.entries, directory.entries,
+            "a valid pack is salvaged completely"
+        );
     }
     let salvaged = PackDirectory::salvage(bytes);
     assert!(salvaged.entries.len() <= limits::PACK_BLOBS_MAX);

@@ -12,9 +12,9 @@ fuzz_target!(|bytes: &[u8]| {
     let _ = RootClear::decode(bytes);
     let stranger = VaultKeys::from_secrets(VaultId([1; 16]), [2; 32], [0x77; 32]);
     assert!(Root::open(bytes, &stranger).is_err(), "opened without its key");
-    check(bytes);
+    check_round_trip(bytes);
     if let [count, nodes, plain @ ..] = bytes {
-        check(&forged_root(&links(*count, *nodes), plain));
+        check_round_trip(&forged_root(&links(*count, *nodes), plain));
     }
 });
 
@@ -26,9 +26,7 @@ fn check_round_trip(bytes: &[u8]) {
     for tree in &root.sealed.trees {
         assert!(tree.path.starts_with(b"/") && !tree.path.contains(&0));
     }
-    let round_tripped = root
-        .encode(&keys, &signer())
-        .expect("a decoded root encodes");
+    let round_tripped = root.encode(&keys, &signer()).expect("a decoded root encodes");
     let round_tripped = Root::open(&round_tripped, &keys).expect("an encoded root opens");
     assert_eq!(round_tripped.sealed, root.sealed);
     assert_eq!(round_tripped.clear.source, root.clear.source);

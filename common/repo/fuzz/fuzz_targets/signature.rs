@@ -21,12 +21,12 @@ fuzz_target!(|bytes: &[u8]| {
         "decoded without its key"
     );
     let old: Vec<u8> = (0..40_960_u32).map(|i| (i / 7 ^ i >> 5) as u8).collect();
-    let new = scripted(&old, bytes);
+    let new = apply_script(&old, bytes);
     let signature = Signature::shifted(&keys, &old);
     let parts = compare_shifted(&keys, &[&signature], &new).expect("a comparison");
-    assert_eq!(put_together(&parts, &old, &new), new);
-    aligned(&keys, &old, &new);
-    any_signature(&keys, bytes, &old, &new);
+    assert_eq!(reassemble(&parts, &old, &new), new);
+    check_aligned(&keys, &old, &new);
+    check_arbitrary_signature(&keys, bytes, &old, &new);
 });
 
 /// Builds a new version from `script`. Each byte appends a range of `old` or literal bytes.
@@ -67,9 +67,9 @@ fn check_aligned(keys: &VaultKeys, old: &[u8], new: &[u8]) {
     };
     let parts = compare_aligned(&before, &after, new.len());
     if old.len() == new.len() {
-        assert_eq!(put_together(&parts, old, new), new);
+        assert_eq!(reassemble(&parts, old, new), new);
     } else {
-        assert_eq!(put_together(&parts, old, new).len(), new.len());
+        assert_eq!(reassemble(&parts, old, new).len(), new.len());
     }
 }
 

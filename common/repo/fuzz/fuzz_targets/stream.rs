@@ -25,13 +25,13 @@ fuzz_target!(|bytes: &[u8]| {
             assert_eq!(frame.to_bytes(), bytes);
             let _ = codec.open(&frame);
         }
-        entry(codec, bytes);
+        check_entry(codec, bytes);
     });
-    tail(bytes);
+    check_tail(bytes);
     if bytes.len() >= TAIL_HEADER_LEN {
         let (mut repaired, crc_at) = (bytes.to_vec(), TAIL_HEADER_LEN - 4);
         repaired[crc_at..TAIL_HEADER_LEN].copy_from_slice(&crc32c::crc32c(&bytes[..crc_at]).to_le_bytes());
-        tail(&repaired);
+        check_tail(&repaired);
     }
     if let Some(range) = str::from_utf8(bytes).ok().and_then(StreamRange::from_entry_name) {
         assert_eq!(range.entry_name().as_bytes(), bytes);
@@ -64,5 +64,8 @@ fn check_tail(bytes: &[u8]) {
         return;
     };
     let again = TailFile::decode(&encode_tail(&file.id, &file.frames)).expect("a new file");
-    assert_eq!((again.frames, again.len, again.end), (file.frames, file.len, TailEnd::Clean));
+    assert_eq!(
+        (again.frames, again.len, again.end),
+        (file.frames, file.len, TailEnd::Clean)
+    );
 }
