@@ -6,10 +6,11 @@ use crate::{
     catalog::{
         Queries,
         model::{Incident, RunStats, Snapshot, SnapshotState},
+        paged,
     },
     error::Result,
 };
-use holdfast_core::{SnapshotId, SourceRef, limits};
+use holdfast_core::{SnapshotId, SourceRef};
 use holdfast_policy::FileCountBaseline;
 use std::collections::BTreeMap;
 
@@ -18,15 +19,9 @@ const JOURNAL_HOLD_MS: u64 = 30 * 24 * 3600 * 1000;
 
 /// The visible snapshots of a source that are suspect and not accepted, each with the reason.
 pub(crate) fn unaccepted(view: &impl Queries, source: &SourceRef) -> Result<BTreeMap<SnapshotId, String>> {
-    let (mut visible, mut after) = (Vec::new(), None);
-    loop {
-        let page = view.snapshots_of(source, after.as_deref(), limits::LIST_PAGE)?;
-        visible.extend((page.items.into_iter()).filter(|snapshot| snapshot.state == SnapshotState::Visible));
-        after = page.next;
-        if after.is_none() {
-            return unaccepted_among(view, source, &visible);
-        }
-    }
+    let visible = paged(|after, limit| view.snapshots_of(source, after, limit))
+        .select(|snapshot| (snapshot.state == SnapshotState::Visible).then_some(snapshot))?;
+    unaccepted_among(view, source, &visible)
 }
 
 /// Like `unaccepted`, for snapshots that the caller has already read.

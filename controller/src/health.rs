@@ -31,6 +31,7 @@ use crate::{
     catalog::{
         CatalogView, Queries as _,
         model::{Job, JobState},
+        paged,
     },
     cluster::{LocalMember, mirror::tail_spans::TailSpans},
     duty::Board,
@@ -43,7 +44,7 @@ use crate::{
     startup::certificate::Certificates,
     storage::{maintenance::Maintenance, replicas::Sites},
 };
-use holdfast_core::{SourceRef, UnixMillis, limits};
+use holdfast_core::{SourceRef, UnixMillis};
 use holdfast_notify::Severity;
 use holdfast_proto::v1;
 use std::{collections::BTreeMap, fmt, sync::Arc};
@@ -333,19 +334,10 @@ impl Health {
 }
 
 fn count_agents(view: &CatalogView, scope: &Scope, counts: &mut Counts) -> Result<()> {
-    let mut after = None;
-    loop {
-        let page = view.agents(after.as_deref(), limits::LIST_PAGE)?;
-        counts.agents += page
-            .items
-            .iter()
-            .filter(|agent| scope.has_vault(agent.vault))
-            .count() as u64;
-        after = page.next;
-        if after.is_none() {
-            return Ok(());
-        }
+    for agent in paged(|after, limit| view.agents(after, limit)) {
+        counts.agents += u64::from(scope.has_vault(agent?.vault));
     }
+    Ok(())
 }
 
 /// Counts the failed jobs of the last day.
@@ -366,20 +358,14 @@ fn for_jobs_of_last_day(
     now: UnixMillis,
     mut visit: impl FnMut(Job) -> Result<()>,
 ) -> Result<()> {
-    let mut after = None;
-    loop {
-        let page = view.jobs(after.as_deref(), limits::LIST_PAGE)?;
-        for job in page.items {
-            if job.created_at + DAY_MS <= now {
-                return Ok(());
-            }
-            visit(job)?;
-        }
-        after = page.next;
-        if after.is_none() {
+    for job in paged(|after, limit| view.jobs(after, limit)) {
+        let job = job?;
+        if job.created_at + DAY_MS <= now {
             return Ok(());
         }
+        visit(job)?;
     }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -6,10 +6,7 @@ mod drills;
 mod streams;
 
 use crate::{
-    catalog::{
-        CatalogView, Queries as _,
-        model::{JobState, Source},
-    },
+    catalog::{CatalogView, Queries as _, model::JobState, paged},
     error::Result,
     fleet::Fleet,
     health::{Health, Protection, Report},
@@ -18,7 +15,7 @@ use crate::{
     recovery::drills::drill_statuses,
     scheduling::forecast_schedule,
 };
-use holdfast_core::{UnixMillis, limits};
+use holdfast_core::UnixMillis;
 use holdfast_net::metrics::Metrics;
 use parking_lot::Mutex;
 use prometheus_client::{
@@ -125,7 +122,8 @@ fn source_gauges(view: &CatalogView, now: UnixMillis) -> Result<[Gauge; 5]> {
     let (mut newest, mut last_success, mut overdue, mut snapshots) =
         (Vec::new(), Vec::new(), Vec::new(), Vec::new());
     let mut anomalies = Vec::new();
-    let mut add_source = |source: &Source| -> Result<()> {
+    for source in paged(|after, limit| view.sources(after, limit)) {
+        let source = &source?;
         let labels = vec![("source", source.source.to_string())];
         snapshots.push((labels.clone(), source.snapshots));
         anomalies.push((
@@ -141,16 +139,6 @@ fn source_gauges(view: &CatalogView, now: UnixMillis) -> Result<[Gauge; 5]> {
             let since = outlook.saved_at.unwrap_or(source.created_at);
             last_success.push((labels.clone(), since / 1000));
             overdue.push((labels, at.saturating_sub(since) / 1000));
-        }
-        Ok(())
-    };
-    let mut after = None;
-    loop {
-        let page = view.sources(after.as_deref(), limits::LIST_PAGE)?;
-        page.items.iter().try_for_each(&mut add_source)?;
-        after = page.next;
-        if after.is_none() {
-            break;
         }
     }
     let gauge = |name, help, values| Gauge { name, help, values };

@@ -10,13 +10,14 @@ use crate::{
     catalog::{
         Queries,
         model::{Now, Snapshot, SnapshotState, Source},
+        paged,
         query::{PackDamage, groups::GroupQueries as _},
     },
     error::{Error, Result},
     policies::CompiledPolicy,
     selection,
 };
-use holdfast_core::{SnapshotId, SourceRef, UnixMillis, count_of, limits};
+use holdfast_core::{SnapshotId, SourceRef, UnixMillis, count_of};
 use holdfast_policy::{
     RetentionCandidate, Rules, format_duration, retention_reasons,
     selection::{Measure, shrunk},
@@ -146,20 +147,8 @@ pub(super) fn retention_releasing(
 ) -> Result<RetentionPlan> {
     // Read the hash before the snapshots, so that any concurrent change invalidates the decisions.
     let history = view.history_hash(source)?;
-    let mut visible: Vec<Snapshot> = Vec::new();
-    let mut after = None;
-    loop {
-        let page = view.snapshots_of(source, after.as_deref(), limits::LIST_PAGE)?;
-        let page_of_visible = page
-            .items
-            .into_iter()
-            .filter(|s| s.state == SnapshotState::Visible);
-        visible.extend(page_of_visible);
-        after = page.next;
-        if after.is_none() {
-            break;
-        }
-    }
+    let visible = paged(|after, limit| view.snapshots_of(source, after, limit))
+        .select(|snapshot| (snapshot.state == SnapshotState::Visible).then_some(snapshot))?;
     let rules = policy
         .policy
         .rules()

@@ -47,4 +47,4 @@ pub use command::{
 };
 pub use compat::*;
 pub use error::Refusal;
-pub use query::{CatalogView, Page, Queries};
+pub use query::{CatalogView, Page, Paged, Queries, paged};

@@ -1,7 +1,10 @@
 //! Typed queries of the catalog, shared by `apply`, services and tools.
 
 pub mod groups;
+mod paging;
 pub mod ranges;
+
+pub use paging::{Paged, paged};
 
 use crate::{
     error::Result,
@@ -302,18 +305,14 @@ pub trait Queries: Read + Sized {
         mut predicate: impl FnMut(&Snapshot) -> bool,
     ) -> Result<Option<Snapshot>> {
         // The newest snapshot usually matches, so pages start small.
-        let (mut after, mut limit) = (None, 1);
-        loop {
-            let page = self.snapshots_of(source, after.as_deref(), limit)?;
-            let found = page
-                .items
-                .into_iter()
-                .find(|snapshot| snapshot.state == SnapshotState::Visible && predicate(snapshot));
-            (after, limit) = (page.next, holdfast_core::limits::LIST_PAGE.min(limit * 4));
-            if found.is_some() || after.is_none() {
-                return Ok(found);
+        let snapshots = paged(|after, limit| self.snapshots_of(source, after, limit));
+        for snapshot in snapshots.page_size(1).growing() {
+            let snapshot = snapshot?;
+            if snapshot.state == SnapshotState::Visible && predicate(&snapshot) {
+                return Ok(Some(snapshot));
             }
         }
+        Ok(None)
     }
 
     /// A hash of all inputs to the retention decision for a source: its policy and the state of its snapshots.
@@ -324,24 +323,18 @@ pub trait Queries: Read + Sized {
             let changed_at = self.policy(&plan.policy)?.map_or(0, |policy| policy.changed_at);
             hasher.update(&changed_at.to_le_bytes());
         }
-        let mut after = None;
-        loop {
-            let page = self.snapshots_of(source, after.as_deref(), 256)?;
-            for snapshot in &page.items {
-                hasher.update(snapshot.id.as_bytes());
-                hasher.update(&[
-                    u8::from(snapshot.state == SnapshotState::Visible),
-                    u8::from(snapshot.partial),
-                    u8::from(snapshot.hold.is_empty()),
-                    u8::from(snapshot.is_brought_back),
-                ]);
-                hasher.update(&snapshot.hold_until.to_le_bytes());
-            }
-            after = page.next;
-            if after.is_none() {
-                return Ok(*hasher.finalize().as_bytes());
-            }
+        for snapshot in paged(|after, limit| self.snapshots_of(source, after, limit)).page_size(256) {
+            let snapshot = snapshot?;
+            hasher.update(snapshot.id.as_bytes());
+            hasher.update(&[
+                u8::from(snapshot.state == SnapshotState::Visible),
+                u8::from(snapshot.partial),
+                u8::from(snapshot.hold.is_empty()),
+                u8::from(snapshot.is_brought_back),
+            ]);
+            hasher.update(&snapshot.hold_until.to_le_bytes());
         }
+        Ok(*hasher.finalize().as_bytes())
     }
 
     /// The job with that ID.
@@ -514,19 +507,10 @@ pub trait Queries: Read + Sized {
 
     /// Packs that a session registered, oldest first.
     fn packs_of_session(&self, session: &Session) -> Result<Vec<Pack>> {
-        let mut found = Vec::new();
         // A session registers no packs before the entry that opened it.
-        let mut after = Some(keys::pack(session.vault, session.fence, 0));
-        while let Some(from) = after {
-            let page = self.packs_of(session.vault, Some(&from), 1000)?;
-            found.extend(
-                page.items
-                    .into_iter()
-                    .filter(|pack| pack.session == Some(session.id)),
-            );
-            after = page.next;
-        }
-        Ok(found)
+        paged(|after, limit| self.packs_of(session.vault, after, limit))
+            .after(Some(keys::pack(session.vault, session.fence, 0)))
+            .select(|pack| (pack.session == Some(session.id)).then_some(pack))
     }
 
     /// The members of the cluster; `None` on a single controller.

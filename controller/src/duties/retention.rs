@@ -2,7 +2,7 @@
 //! their undo period ends.
 
 use crate::{
-    catalog::{Command, Queries as _, Reply, apply::GC_BATCH, model::Source, split::Split},
+    catalog::{Command, Queries as _, Reply, apply::GC_BATCH, model::Source, paged, split::Split},
     duty::{Duty, LeaderTerm, Next},
     error::{Error, Result},
     policies::{CompiledPolicy, Policies},
@@ -48,70 +48,63 @@ impl Duty for Retention {
         }
         let policies = Policies::read(&view)?;
         let mut deleted = Vec::new();
-        let mut after = None;
-        loop {
-            let page = view.sources(after.as_deref(), limits::LIST_PAGE)?;
-            for source in page.items {
-                let name = source.source.clone();
-                let plan = view.source_plan(&name)?;
-                let Some(policy) = plan.as_ref().and_then(|plan| policies.get(&plan.policy)) else {
-                    self.last_applied.remove(&name);
-                    continue;
+        for source in paged(|after, limit| view.sources(after, limit)) {
+            let source = source?;
+            let name = source.source.clone();
+            let plan = view.source_plan(&name)?;
+            let Some(policy) = plan.as_ref().and_then(|plan| policies.get(&plan.policy)) else {
+                self.last_applied.remove(&name);
+                continue;
+            };
+            let changed_at = plan
+                .map_or(0, |plan| plan.assigned_at)
+                .max(policy.record.changed_at);
+            let state = SourceState {
+                latest: source.latest,
+                snapshots: source.snapshots,
+                policy_changed_at: changed_at,
+            };
+            if let Some((before, at)) = self.last_applied.get(&name)
+                && *before == state
+                && now.saturating_sub(*at) < REEVALUATE_INTERVAL_MS
+            {
+                continue;
+            }
+            if now.saturating_sub(changed_at) < PREVIEW_MS {
+                continue;
+            }
+            // `state` was read before this evaluation, so any later change is noticed in the next step.
+            let plan = retention(&view, &name, policy, leader.catalog().both_clocks()?)?;
+            let expired: Vec<SnapshotId> = plan.going().take(GC_BATCH).map(|s| s.id).collect();
+            if !expired.is_empty() {
+                let command = Command::DeleteByPolicy {
+                    source: name.clone(),
+                    snapshots: expired.clone(),
+                    history: plan.history,
+                    undo_ms: u64::try_from(limits::UNDO_PERIOD.as_millis()).unwrap_or(u64::MAX),
                 };
-                let changed_at = plan
-                    .map_or(0, |plan| plan.assigned_at)
-                    .max(policy.record.changed_at);
-                let state = SourceState {
-                    latest: source.latest,
-                    snapshots: source.snapshots,
-                    policy_changed_at: changed_at,
-                };
-                if let Some((before, at)) = self.last_applied.get(&name)
-                    && *before == state
-                    && now.saturating_sub(*at) < REEVALUATE_INTERVAL_MS
-                {
-                    continue;
-                }
-                if now.saturating_sub(changed_at) < PREVIEW_MS {
-                    continue;
-                }
-                // `state` was read before this evaluation, so any later change is noticed in the next step.
-                let plan = retention(&view, &name, policy, leader.catalog().both_clocks()?)?;
-                let expired: Vec<SnapshotId> = plan.going().take(GC_BATCH).map(|s| s.id).collect();
-                if !expired.is_empty() {
-                    let command = Command::DeleteByPolicy {
-                        source: name.clone(),
-                        snapshots: expired.clone(),
-                        history: plan.history,
-                        undo_ms: u64::try_from(limits::UNDO_PERIOD.as_millis()).unwrap_or(u64::MAX),
-                    };
-                    match leader.propose(command).await {
-                        Ok(Reply::Count(count)) => {
-                            tracing::info!(source = %name, count, policy = %policy.record.name, "deleted expired snapshots");
-                            deleted.push(format!("{count} of {name}", count = count_of(count, "snapshot")));
-                        }
-                        Ok(_) => {}
-                        Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::Conflict => {
-                            tracing::debug!(source = %name, %refusal, "recomputing the retention plan");
-                        }
-                        Err(error) => return Err(error),
+                match leader.propose(command).await {
+                    Ok(Reply::Count(count)) => {
+                        tracing::info!(source = %name, count, policy = %policy.record.name, "deleted expired snapshots");
+                        deleted.push(format!("{count} of {name}", count = count_of(count, "snapshot")));
                     }
-                }
-                // Prune WAL even if snapshots were deleted. Otherwise WAL would never be pruned while every step
-                // deletes snapshots.
-                let pruned = prune_wal(leader, &source, policy).await?;
-                if let Some(count @ 1..) = pruned {
-                    deleted.push(format!("{count} of {name}", count = count_of(count, "WAL file")));
-                }
-                // Evaluate again if more snapshots or WAL may have expired, or if a running backup may need some of the
-                // WAL.
-                if expired.is_empty() && pruned.is_some_and(|count| count < GC_BATCH as u64) {
-                    self.last_applied.insert(name, (state, now));
+                    Ok(_) => {}
+                    Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::Conflict => {
+                        tracing::debug!(source = %name, %refusal, "recomputing the retention plan");
+                    }
+                    Err(error) => return Err(error),
                 }
             }
-            after = page.next;
-            if after.is_none() {
-                break;
+            // Prune WAL even if snapshots were deleted. Otherwise WAL would never be pruned while every step
+            // deletes snapshots.
+            let pruned = prune_wal(leader, &source, policy).await?;
+            if let Some(count @ 1..) = pruned {
+                deleted.push(format!("{count} of {name}", count = count_of(count, "WAL file")));
+            }
+            // Evaluate again if more snapshots or WAL may have expired, or if a running backup may need some of the
+            // WAL.
+            if expired.is_empty() && pruned.is_some_and(|count| count < GC_BATCH as u64) {
+                self.last_applied.insert(name, (state, now));
             }
         }
         Ok(if deleted.is_empty() {

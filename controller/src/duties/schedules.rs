@@ -4,6 +4,7 @@ use crate::{
     catalog::{
         Command, Queries as _,
         model::{JobState, JobWork},
+        paged,
     },
     duty::{Duty, LeaderTerm, Next},
     error::{Error, Result},
@@ -11,7 +12,7 @@ use crate::{
     policies::Policies,
     scheduling::{Wait, backup_agent, forecast_schedule, waits_for_window},
 };
-use holdfast_core::{ErrorKind, JobId, Name, SourceRef, UnixMillis, limits};
+use holdfast_core::{ErrorKind, JobId, Name, SourceRef, UnixMillis};
 use holdfast_policy::{Priority, admit};
 use std::{sync::Arc, time::Duration};
 
@@ -65,41 +66,34 @@ impl Duty for Schedules {
         let mut next_check = now + RECHECK_INTERVAL_MS;
         let mut due = Vec::new();
         let policies = Policies::read(&view)?;
-        let mut after = None;
-        loop {
-            let page = view.sources(after.as_deref(), limits::LIST_PAGE)?;
-            for source in &page.items {
-                let Some(outlook) = forecast_schedule(&view, &policies, source, now)? else {
-                    continue;
-                };
-                if let Some(deadline) = outlook.deadline_to_fix {
-                    let source = source.source.clone();
-                    leader.propose(Command::FixDeadline { source, deadline }).await?;
-                }
-                if let Some(at) = outlook.fresh_until.filter(|at| *at >= now) {
-                    next_check = next_check.min(at);
-                }
-                let Some(run) = outlook.run else { continue };
-                if run.begins > now {
-                    next_check = next_check.min(run.begins);
-                } else if source.active_job.is_none() && source.open_session.is_none() {
-                    // Agents connect and disconnect without changing the applied index, so evaluate again in the next
-                    // step.
-                    next_check = now;
-                    if let Ok(agent) = backup_agent(source, self.fleet.as_ref()) {
-                        due.push(DueRun {
-                            source: source.source.clone(),
-                            agent,
-                            planned: run.planned,
-                            begins: run.begins,
-                            priority: outlook.policy.policy.priority,
-                        });
-                    }
-                }
+        for source in paged(|after, limit| view.sources(after, limit)) {
+            let source = &source?;
+            let Some(outlook) = forecast_schedule(&view, &policies, source, now)? else {
+                continue;
+            };
+            if let Some(deadline) = outlook.deadline_to_fix {
+                let source = source.source.clone();
+                leader.propose(Command::FixDeadline { source, deadline }).await?;
             }
-            after = page.next;
-            if after.is_none() {
-                break;
+            if let Some(at) = outlook.fresh_until.filter(|at| *at >= now) {
+                next_check = next_check.min(at);
+            }
+            let Some(run) = outlook.run else { continue };
+            if run.begins > now {
+                next_check = next_check.min(run.begins);
+            } else if source.active_job.is_none() && source.open_session.is_none() {
+                // Agents connect and disconnect without changing the applied index, so evaluate again in the next
+                // step.
+                next_check = now;
+                if let Ok(agent) = backup_agent(source, self.fleet.as_ref()) {
+                    due.push(DueRun {
+                        source: source.source.clone(),
+                        agent,
+                        planned: run.planned,
+                        begins: run.begins,
+                        priority: outlook.policy.policy.priority,
+                    });
+                }
             }
         }
         self.last_evaluation = (index, next_check);

@@ -5,6 +5,7 @@ use crate::{
     catalog::{
         CatalogView, Command, Queries as _,
         model::{RecoverySpec, Snapshot, Source},
+        paged,
     },
     duty::{Duty, LeaderTerm, Next},
     error::{Error, Result},
@@ -12,7 +13,7 @@ use crate::{
     policies::Policies,
     scheduling::connected_agent,
 };
-use holdfast_core::{ErrorKind, JobId, limits};
+use holdfast_core::{ErrorKind, JobId};
 use std::{sync::Arc, time::Duration};
 
 /// How often to check whether a test is due.
@@ -44,46 +45,39 @@ impl Duty for TestRestores {
             return Ok(Next::idle(POLL_INTERVAL));
         }
         let mut started = Vec::new();
-        let mut after = None;
-        loop {
-            let page = view.sources(after.as_deref(), limits::LIST_PAGE)?;
-            for source in &page.items {
-                let name = &source.source;
-                let Some(plan) = view.source_plan(name)? else {
-                    continue;
-                };
-                let Some(policy) = policies.get(&plan.policy) else {
-                    continue;
-                };
-                let Some(schedule) = policy.tests()? else { continue };
-                let since = plan.tested.max(plan.assigned_at).max(policy.record.changed_at);
-                let since = if since > now { 0 } else { since };
-                let Some((due, agent)) = schedule
-                    .due(since, now)
-                    .zip(connected_agent(source, &*self.fleet))
-                else {
-                    continue;
-                };
-                let Some(snapshot) = snapshot_to_test(&view, source)? else {
-                    continue;
-                };
-                let command = Command::TestPlanned {
-                    agent: Some(agent.clone()),
-                    job: JobId::generate(),
-                    source: name.clone(),
-                    snapshot: snapshot.id,
-                    planned: due.planned,
-                    recovery: recovery_spec(source),
-                };
-                match leader.propose(command).await {
-                    Ok(_) => started.push(name.to_string()),
-                    Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::Conflict => {}
-                    Err(error) => return Err(error),
-                }
-            }
-            after = page.next;
-            if after.is_none() {
-                break;
+        for source in paged(|after, limit| view.sources(after, limit)) {
+            let source = &source?;
+            let name = &source.source;
+            let Some(plan) = view.source_plan(name)? else {
+                continue;
+            };
+            let Some(policy) = policies.get(&plan.policy) else {
+                continue;
+            };
+            let Some(schedule) = policy.tests()? else { continue };
+            let since = plan.tested.max(plan.assigned_at).max(policy.record.changed_at);
+            let since = if since > now { 0 } else { since };
+            let Some((due, agent)) = schedule
+                .due(since, now)
+                .zip(connected_agent(source, &*self.fleet))
+            else {
+                continue;
+            };
+            let Some(snapshot) = snapshot_to_test(&view, source)? else {
+                continue;
+            };
+            let command = Command::TestPlanned {
+                agent: Some(agent.clone()),
+                job: JobId::generate(),
+                source: name.clone(),
+                snapshot: snapshot.id,
+                planned: due.planned,
+                recovery: recovery_spec(source),
+            };
+            match leader.propose(command).await {
+                Ok(_) => started.push(name.to_string()),
+                Err(Error::Refused(refusal)) if refusal.kind == ErrorKind::Conflict => {}
+                Err(error) => return Err(error),
             }
         }
         Ok(if started.is_empty() {

@@ -2,11 +2,11 @@
 
 use super::Concern;
 use crate::{
-    catalog::{CatalogView, Queries as _, model::Agent},
+    catalog::{CatalogView, Queries as _, model::Agent, paged},
     error::Result,
     storage::key_epoch,
 };
-use holdfast_core::{UnixMillis, VaultId, limits};
+use holdfast_core::{UnixMillis, VaultId};
 use holdfast_net::sealed::FIRST_EPOCH;
 use std::collections::{BTreeMap, HashMap};
 
@@ -34,18 +34,13 @@ pub(super) fn concerns(
         vaults.insert(vault.id, (name, epoch));
     }
     let is_rolled_back = view.retention_paused_at()?.is_some();
-    let mut after = None;
-    loop {
-        let page = view.agents(after.as_deref(), limits::LIST_PAGE)?;
-        concerns.extend(page.items.iter().filter_map(|agent| {
-            let (vault, epoch) = vaults.get(&agent.vault)?;
-            concern(agent, vault.as_str(), *epoch, is_rolled_back, now)
-        }));
-        after = page.next;
-        if after.is_none() {
-            return Ok(());
+    for agent in paged(|after, limit| view.agents(after, limit)) {
+        let agent = agent?;
+        if let Some((vault, epoch)) = vaults.get(&agent.vault) {
+            concerns.extend(concern(&agent, vault.as_str(), *epoch, is_rolled_back, now));
         }
     }
+    Ok(())
 }
 
 fn concern(agent: &Agent, vault: &str, epoch: u32, is_rolled_back: bool, now: UnixMillis) -> Option<Concern> {

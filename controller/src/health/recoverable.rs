@@ -6,12 +6,13 @@ use crate::{
     catalog::{
         CatalogView, Queries as _, keys,
         model::{JournalFile, Snapshot, Source, WalRange},
+        paged,
     },
     cluster::mirror::tail_spans::TailSpans,
     error::Result,
     fleet::queue_of,
 };
-use holdfast_core::{SourceRef, StreamRange, UnixMillis, count_of, limits};
+use holdfast_core::{SourceRef, StreamRange, UnixMillis, count_of};
 use holdfast_postgres::{
     ArchiveState, ArchivedFile, BaseBackup, Generation, Limit, Lsn, Recoverable, Segment, SegmentSize,
     ServerState, StreamedWal, TimelineHistory, TimelineId, recoverable,
@@ -248,13 +249,9 @@ fn newest_complete(
 fn files_from(view: &CatalogView, source: &Source, segment: &str) -> Result<Vec<ArchivedFile>> {
     let key = |name: &str| keys::journal_file(&source.source, source.generation(), name);
     let mut files: Vec<JournalFile> = Vec::new();
-    let mut read = |prefix: &str, after: &str| -> Result<()> {
-        let mut after = Some(key(after));
-        while after.is_some() {
-            let page = view.list::<JournalFile>(&key(prefix), after.as_deref(), limits::LIST_PAGE)?;
-            files.extend(page.items);
-            after = page.next;
-        }
+    let mut read = |prefix: &str, start: &str| -> Result<()> {
+        let list = paged(|after, limit| view.list::<JournalFile>(&key(prefix), after, limit));
+        files.extend(list.after(Some(key(start))).into_vec()?);
         Ok(())
     };
     read("", segment)?;

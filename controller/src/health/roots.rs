@@ -5,11 +5,12 @@ use crate::{
     catalog::{
         CatalogView, Queries as _,
         model::{RootDamage, Source, segment_of},
+        paged,
         split::Split,
     },
     error::Result,
 };
-use holdfast_core::{SnapshotId, count_of, is_range_entry, limits};
+use holdfast_core::{SnapshotId, count_of, is_range_entry};
 use holdfast_store::ObjectName;
 use std::collections::HashSet;
 
@@ -90,19 +91,16 @@ fn remedy_for_pages(
     let name = &source.source;
     let newest = crate::selection::newest_base(view, name, |_| true)?;
     let since = newest.map_or(0, |snapshot| snapshot.started_at);
-    let (mut after, mut is_needed) = (None, false);
-    loop {
-        let files = view.journal_files(name, source.generation(), after.as_deref(), limits::LIST_PAGE)?;
-        for file in files.items.iter().filter(|file| pages.contains(&file.page)) {
+    let mut is_needed = false;
+    for file in paged(|after, limit| view.journal_files(name, source.generation(), after, limit)) {
+        let file = file?;
+        if pages.contains(&file.page) {
             // Later backups also need a timeline's history file, so a new backup does not help.
             if segment_of(&file.name).is_none() && !is_range_entry(&file.name) {
                 return Ok(Some(format!("run `holdfastctl journal reset {name}`")));
             }
             is_needed |= file.at >= since;
         }
-        after = files.next;
-        if after.is_none() {
-            return Ok(is_needed.then(|| format!("take a backup: `holdfastctl backup run {name}`")));
-        }
     }
+    Ok(is_needed.then(|| format!("take a backup: `holdfastctl backup run {name}`")))
 }

@@ -12,6 +12,7 @@ use crate::{
     catalog::{
         CatalogView, Queries as _,
         model::{JobState, JobWork, Snapshot, Source, Verdict},
+        paged,
     },
     error::Result,
     fleet::queue_of,
@@ -22,7 +23,7 @@ use crate::{
     },
     scope::Scope,
 };
-use holdfast_core::{UnixMillis, count_of, limits};
+use holdfast_core::{UnixMillis, count_of};
 use jiff::tz::{Offset, TimeZone};
 
 /// How long before a deleted host's snapshots expire the warning starts.
@@ -43,82 +44,76 @@ impl Health {
         // Earlier concerns about copies can also name a source.
         let earlier = report.concerns.len();
         let mut defaults_to_utc = false;
-        let mut after = None;
-        loop {
-            let page = view.sources(after.as_deref(), limits::LIST_PAGE)?;
-            for source in &page.items {
-                if !scope.has_source(&source.source)? {
-                    continue;
-                }
-                let outlook = forecast_schedule(view, policies, source, now)?;
-                let policy = outlook.as_ref().map(|outlook| outlook.policy);
-                defaults_to_utc |= policy
-                    .is_some_and(|used| used.policy.time_zone.is_none() && used.record.time_zone == "UTC");
-                let first = report.concerns.len();
-                roots::add_damage_concerns(view, source, &mut report.concerns)?;
-                report.concerns.extend(super::anomalies::concern(view, source)?);
-                add_backup_concerns(view, source, outlook.as_ref(), &mut report.concerns)?;
-                report.concerns.extend(expiry_concern(
-                    source,
-                    retired::kept_until(view, policies, &source.source)?,
-                    now,
-                ));
-                report.concerns.extend(reload::unapplied(source, &*self.fleet));
-                if source.postgres.is_some() {
-                    report
-                        .recoverable
-                        .extend(self.recoverable(source, &mut report.concerns)?);
-                    self.check_spools(source, &mut report.concerns);
-                }
-                let waiting = self.check_stream(view, source, now, report)?;
-                let copy_concerns = report.concerns[..earlier]
-                    .iter()
-                    .filter(|concern| concern.source.as_ref() == Some(&source.source));
-                let defect = report.concerns[first..]
-                    .iter()
-                    .chain(copy_concerns)
-                    .find(|concern| concern.is_broken);
-                let defect = defect.map(|concern| concern.text.clone()).or_else(|| {
-                    match backup_agent(source, &*self.fleet) {
-                        Err(wait @ Wait::Double(_)) => Some(wait.to_string()),
-                        _ => None,
-                    }
-                });
-                let mut health = if source.is_journal_only() || source.is_deleted() {
-                    let policy = view
-                        .source_plan(&source.source)?
-                        .and_then(|plan| policies.get(&plan.policy));
-                    let copies = storage.journal_copies(view, policy.map(|used| &used.policy), source)?;
-                    self.journal_health(view, source, (defect, copies), report)?
-                } else {
-                    let copies = storage.copies(
-                        view,
-                        policy.map(|used| &used.policy),
-                        newest_restorable(view, source)?.as_ref(),
-                    )?;
-                    let evidence = Evidence::read(view, source, outlook.as_ref(), copies, defect)?;
-                    update_counts(source, &evidence, now, &mut report.counts);
-                    report
-                        .concerns
-                        .splice(first..first, evidence_concerns(source, &evidence, now));
-                    self.source_health(source, &evidence, now)
-                };
-                if let (Protection::Protected | Protection::Manual, Some(reason)) = (health.state, waiting) {
-                    (health.state, health.reason) = (Protection::Pending, reason);
-                }
-                report.sources.insert(source.source.clone(), health);
-                for concern in &mut report.concerns[first..] {
-                    concern.source = Some(source.source.clone());
-                }
+        for source in paged(|after, limit| view.sources(after, limit)) {
+            let source = &source?;
+            if !scope.has_source(&source.source)? {
+                continue;
             }
-            after = page.next;
-            if after.is_none() {
-                if defaults_to_utc {
-                    report.concerns.extend(unnamed_zone(&TimeZone::system(), now));
+            let outlook = forecast_schedule(view, policies, source, now)?;
+            let policy = outlook.as_ref().map(|outlook| outlook.policy);
+            defaults_to_utc |=
+                policy.is_some_and(|used| used.policy.time_zone.is_none() && used.record.time_zone == "UTC");
+            let first = report.concerns.len();
+            roots::add_damage_concerns(view, source, &mut report.concerns)?;
+            report.concerns.extend(super::anomalies::concern(view, source)?);
+            add_backup_concerns(view, source, outlook.as_ref(), &mut report.concerns)?;
+            report.concerns.extend(expiry_concern(
+                source,
+                retired::kept_until(view, policies, &source.source)?,
+                now,
+            ));
+            report.concerns.extend(reload::unapplied(source, &*self.fleet));
+            if source.postgres.is_some() {
+                report
+                    .recoverable
+                    .extend(self.recoverable(source, &mut report.concerns)?);
+                self.check_spools(source, &mut report.concerns);
+            }
+            let waiting = self.check_stream(view, source, now, report)?;
+            let copy_concerns = report.concerns[..earlier]
+                .iter()
+                .filter(|concern| concern.source.as_ref() == Some(&source.source));
+            let defect = report.concerns[first..]
+                .iter()
+                .chain(copy_concerns)
+                .find(|concern| concern.is_broken);
+            let defect = defect.map(|concern| concern.text.clone()).or_else(|| {
+                match backup_agent(source, &*self.fleet) {
+                    Err(wait @ Wait::Double(_)) => Some(wait.to_string()),
+                    _ => None,
                 }
-                return Ok(());
+            });
+            let mut health = if source.is_journal_only() || source.is_deleted() {
+                let policy = view
+                    .source_plan(&source.source)?
+                    .and_then(|plan| policies.get(&plan.policy));
+                let copies = storage.journal_copies(view, policy.map(|used| &used.policy), source)?;
+                self.journal_health(view, source, (defect, copies), report)?
+            } else {
+                let copies = storage.copies(
+                    view,
+                    policy.map(|used| &used.policy),
+                    newest_restorable(view, source)?.as_ref(),
+                )?;
+                let evidence = Evidence::read(view, source, outlook.as_ref(), copies, defect)?;
+                update_counts(source, &evidence, now, &mut report.counts);
+                report
+                    .concerns
+                    .splice(first..first, evidence_concerns(source, &evidence, now));
+                self.source_health(source, &evidence, now)
+            };
+            if let (Protection::Protected | Protection::Manual, Some(reason)) = (health.state, waiting) {
+                (health.state, health.reason) = (Protection::Pending, reason);
+            }
+            report.sources.insert(source.source.clone(), health);
+            for concern in &mut report.concerns[first..] {
+                concern.source = Some(source.source.clone());
             }
         }
+        if defaults_to_utc {
+            report.concerns.extend(unnamed_zone(&TimeZone::system(), now));
+        }
+        Ok(())
     }
 
     fn source_health(&self, source: &Source, evidence: &Evidence, now: UnixMillis) -> SourceHealth {

@@ -1,11 +1,11 @@
 //! The followed sources of every agent, computed once for all control streams.
 
 use crate::{
-    catalog::{CatalogView, Queries as _},
+    catalog::{CatalogView, Queries as _, paged},
     error::Result,
     wire::{wire_opaque_spec, wire_postgres, wire_ref},
 };
-use holdfast_core::{Name, limits::LIST_PAGE};
+use holdfast_core::Name;
 use holdfast_proto::v1::{FollowedSource, FollowedSources};
 use std::{collections::BTreeMap, time::Duration};
 use tokio::{sync::Mutex, time::Instant};
@@ -46,31 +46,28 @@ impl FollowedLists {
 fn scan(view: &CatalogView) -> Result<Lists> {
     let (index, started) = (view.applied_index(), Instant::now());
     let mut by_agent = BTreeMap::<Name, FollowedSources>::new();
-    let mut after = None;
-    loop {
-        let page = view.sources(after.as_deref(), LIST_PAGE)?;
-        for source in page.items.iter().filter(|source| source.is_followed()) {
-            let followed = FollowedSource {
-                source: Some(wire_ref(&source.source)),
-                postgres: source.postgres.as_ref().map(wire_postgres),
-                spec: source.spec.as_ref().map(wire_opaque_spec),
-                generation: source.generation().0,
-            };
-            for agent in source.agents() {
-                by_agent
-                    .entry(agent.clone())
-                    .or_default()
-                    .sources
-                    .push(followed.clone());
-            }
+    for source in paged(|after, limit| view.sources(after, limit)) {
+        let source = source?;
+        if !source.is_followed() {
+            continue;
         }
-        after = page.next;
-        if after.is_none() {
-            return Ok(Lists {
-                index,
-                reuse_until: Instant::now() + (started.elapsed() * REUSE_FACTOR).max(REUSE_MIN),
-                by_agent,
-            });
+        let followed = FollowedSource {
+            source: Some(wire_ref(&source.source)),
+            postgres: source.postgres.as_ref().map(wire_postgres),
+            spec: source.spec.as_ref().map(wire_opaque_spec),
+            generation: source.generation().0,
+        };
+        for agent in source.agents() {
+            by_agent
+                .entry(agent.clone())
+                .or_default()
+                .sources
+                .push(followed.clone());
         }
     }
+    Ok(Lists {
+        index,
+        reuse_until: Instant::now() + (started.elapsed() * REUSE_FACTOR).max(REUSE_MIN),
+        by_agent,
+    })
 }

@@ -1,11 +1,11 @@
 //! How long the snapshots of a deleted host are kept.
 
 use crate::{
-    catalog::{CatalogView, Queries as _},
+    catalog::{CatalogView, Queries as _, paged},
     error::Result,
     policies::Policies,
 };
-use holdfast_core::{Name, SourceRef, UnixMillis, limits};
+use holdfast_core::{Name, SourceRef, UnixMillis};
 use holdfast_policy::Rules;
 
 const HOUR_MS: u64 = 3600 * 1000;
@@ -19,21 +19,14 @@ const YEAR_MS: u64 = 366 * DAY_MS;
 /// When the catalog cannot be read.
 pub fn kept_for(view: &CatalogView, agent: &Name) -> Result<Option<u64>> {
     let policies = Policies::read(view)?;
-    let (mut longest, mut after) = (None, None);
-    loop {
-        let page = view.sources(after.as_deref(), limits::LIST_PAGE)?;
-        for source in page.items.iter().filter(|source| source.source.agent == *agent) {
-            longest = longest.max(
-                rules(view, &policies, &source.source)?
-                    .as_ref()
-                    .map(longest_period),
-            );
-        }
-        after = page.next;
-        if after.is_none() {
-            return Ok(longest);
+    let mut longest = None;
+    for source in paged(|after, limit| view.sources(after, limit)) {
+        let name = source?.source;
+        if name.agent == *agent {
+            longest = longest.max(rules(view, &policies, &name)?.as_ref().map(longest_period));
         }
     }
+    Ok(longest)
 }
 
 /// Returns when the scheduled snapshots of a source expire because its host was deleted.

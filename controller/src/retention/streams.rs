@@ -10,6 +10,7 @@ use crate::{
         Queries,
         apply::GC_BATCH,
         model::{Now, Snapshot, SnapshotState, Source},
+        paged,
         query::ranges::{RangeQueries as _, Span},
     },
     error::{Error, Result},
@@ -88,15 +89,7 @@ fn needed_ranges(
     now: Now,
 ) -> Result<Option<NeededRanges>> {
     let name = &source.source;
-    let (mut snapshots, mut after) = (Vec::new(), None);
-    loop {
-        let page = view.snapshots_of(name, after.as_deref(), limits::LIST_PAGE)?;
-        snapshots.extend(page.items);
-        after = page.next;
-        if after.is_none() {
-            break;
-        }
-    }
+    let snapshots = paged(|after, limit| view.snapshots_of(name, after, limit)).into_vec()?;
     let Some(journal) = &source.journal else {
         return Ok(None);
     };

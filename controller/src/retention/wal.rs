@@ -9,11 +9,11 @@ use crate::{
         Queries,
         apply::GC_BATCH,
         model::{JournalFile, Now, Snapshot, SnapshotState, Source, segment_of},
+        paged,
     },
     error::{Error, Result},
     policies::CompiledPolicy,
 };
-use holdfast_core::{SourceRef, limits};
 use holdfast_postgres::Generation;
 use std::{cmp::Ordering, collections::BTreeMap};
 
@@ -53,17 +53,8 @@ pub fn expired_wal(
         return Ok(None);
     }
     let history = view.history_hash(name)?;
-    let mut snapshots: Vec<Snapshot> = Vec::new();
-    let mut after = None;
-    loop {
-        // Include deleted snapshots: they may be undeleted, and their recovery points must then still work.
-        let page = view.snapshots_of(name, after.as_deref(), limits::LIST_PAGE)?;
-        snapshots.extend(page.items);
-        after = page.next;
-        if after.is_none() {
-            break;
-        }
-    }
+    // Include deleted snapshots: they may be undeleted, and their recovery points must then still work.
+    let mut snapshots = paged(|after, limit| view.snapshots_of(name, after, limit)).into_vec()?;
     if deletion_suspension(view, &snapshots)?.is_some() || holds_journal(view, name)? {
         return Ok(None);
     }
@@ -101,13 +92,16 @@ pub fn expired_wal(
     }
     let size = ranges::segment_size(view, source)?;
     let mut files = Vec::new();
-    each_file(view, name, generation, |file| {
+    for file in current_files(view, source) {
+        let file = file?;
         let is_needed = |needed: &NeededWal| ranges::is_needed(needed, &file.name, size);
         if !is_recent(file.at) && !needed.as_ref().is_some_and(is_needed) {
             files.push(file.name);
         }
-        files.len() < GC_BATCH
-    })?;
+        if files.len() >= GC_BATCH {
+            break;
+        }
+    }
     if files.is_empty() {
         files = ranges::superseded(view, source, size, now, GC_BATCH)?;
     }
@@ -179,26 +173,9 @@ fn age(base: &Snapshot, newest: &Snapshot) -> u64 {
     by_date.min(newest.finished_counted.saturating_sub(base.finished_counted))
 }
 
-/// Calls `visit` for each file of a journal until it returns `false`.
-fn each_file(
-    view: &impl Queries,
-    source: &SourceRef,
-    generation: Generation,
-    mut visit: impl FnMut(JournalFile) -> bool,
-) -> Result<()> {
-    let mut after = None;
-    loop {
-        let page = view.journal_files(source, generation, after.as_deref(), limits::LIST_PAGE)?;
-        for file in page.items {
-            if !visit(file) {
-                return Ok(());
-            }
-        }
-        after = page.next;
-        if after.is_none() {
-            return Ok(());
-        }
-    }
+/// The files of a source's current journal, sorted by name.
+fn current_files(view: &impl Queries, source: &Source) -> impl Iterator<Item = Result<JournalFile>> {
+    paged(move |after, limit| view.journal_files(&source.source, source.generation(), after, limit))
 }
 
 /// Returns the timeline and position of a segment, partial segment or backup label; `None` for a timeline history file.
@@ -225,7 +202,8 @@ fn archived_timelines(
 ) -> Result<Timelines> {
     let mut timelines: Timelines = BTreeMap::new();
     let size = ranges::segment_size(view, source)?;
-    each_file(view, &source.source, source.generation(), |file| {
+    for file in current_files(view, source) {
+        let file = file?;
         let streamed = ranges::segments(&file.name, size).map(|(_, last)| last.to_string());
         if let Some((timeline, position)) = timeline_and_position(streamed.as_deref().unwrap_or(&file.name)) {
             let summary = timelines.entry(timeline.to_owned()).or_insert_with(|| Timeline {
@@ -239,8 +217,7 @@ fn archived_timelines(
                 position.clone_into(&mut summary.begin);
             }
         }
-        true
-    })?;
+    }
     Ok(timelines)
 }
 

@@ -30,13 +30,14 @@ use crate::{
     catalog::{
         Actor, CatalogView, Command, Queries, Reply, keys,
         model::{JournalMode, Now, SnapshotState, Source, Streaming, Vault},
+        paged,
         split::Split,
     },
     error::{Error, Result},
     index::{ChunkIndex, sync},
     raft::Catalog,
 };
-use holdfast_core::{ErrorKind, SnapshotId, UnixMillis, limits};
+use holdfast_core::{ErrorKind, SnapshotId, UnixMillis};
 use holdfast_store::Store;
 use mark::LiveSet;
 use std::{collections::HashSet, sync::Arc, time::Duration};
@@ -423,27 +424,21 @@ fn classify_deleted(view: &CatalogView, now: Now, ignore_undo: bool) -> Result<D
         .filter_map(|s| s.parent)
         .collect();
     let mut deleted = DeletedSnapshots::default();
-    let mut after = None;
-    loop {
-        let page = view.snapshots(after.as_deref(), limits::LIST_PAGE)?;
-        let candidates = page
-            .items
-            .iter()
-            .filter(|s| s.state == SnapshotState::Deleted && !s.is_held(now) && !pinned.contains(&s.id));
-        for snapshot in candidates {
-            let remaining_ms = snapshot.undo_left(now, ignore_undo);
-            if remaining_ms == 0 {
-                deleted.forgettable.push(snapshot.id);
-            } else if ignore_undo {
-                deleted.too_new += 1;
-                deleted.too_new_until = deleted.too_new_until.max(now.date.saturating_add(remaining_ms));
-            }
+    for snapshot in paged(|after, limit| view.snapshots(after, limit)) {
+        let snapshot = snapshot?;
+        if snapshot.state != SnapshotState::Deleted || snapshot.is_held(now) || pinned.contains(&snapshot.id)
+        {
+            continue;
         }
-        after = page.next;
-        if after.is_none() {
-            return Ok(deleted);
+        let remaining_ms = snapshot.undo_left(now, ignore_undo);
+        if remaining_ms == 0 {
+            deleted.forgettable.push(snapshot.id);
+        } else if ignore_undo {
+            deleted.too_new += 1;
+            deleted.too_new_until = deleted.too_new_until.max(now.date.saturating_add(remaining_ms));
         }
     }
+    Ok(deleted)
 }
 
 #[cfg(test)]

@@ -4,8 +4,9 @@
 use crate::{
     blocking::blocking,
     catalog::{
-        CatalogView, Page, Queries, keys,
+        CatalogView, Queries, keys,
         model::{JournalPage, Pack, Snapshot, Watermark},
+        paged,
     },
     error::{Error, Result},
 };
@@ -198,12 +199,9 @@ pub(crate) fn newest_unknown(
 
 /// Returns the catalog's roots that match `filter`.
 pub(crate) fn roots(view: &CatalogView, filter: impl Fn(&Object) -> bool) -> Result<Vec<Object>> {
-    let mut roots = select(None, |after| view.snapshots(after, limits::LIST_PAGE), &filter)?;
-    roots.extend(select(
-        None,
-        |after| view.journal_pages(after, limits::LIST_PAGE),
-        &filter,
-    )?);
+    let mut roots = paged(|after, limit| view.snapshots(after, limit)).select(matching(&filter))?;
+    let pages = paged(|after, limit| view.journal_pages(after, limit));
+    roots.extend(pages.select(matching(&filter))?);
     Ok(roots)
 }
 
@@ -214,36 +212,25 @@ pub(crate) fn packs(
     after: u64,
     filter: impl Fn(&Object) -> bool,
 ) -> Result<Vec<Object>> {
-    let from = Some(keys::pack(vault, after, u32::MAX));
-    let mut packs = select(
-        from,
-        |after| view.packs_of(vault, after, limits::LIST_PAGE),
-        filter,
-    )?;
+    let mut packs = paged(|after, limit| view.packs_of(vault, after, limit))
+        .after(Some(keys::pack(vault, after, u32::MAX)))
+        .select(matching(filter))?;
     packs.reverse();
     Ok(packs)
 }
 
 /// Returns all the catalog's objects that match `filter`, packs first.
 pub(crate) fn all(view: &CatalogView, filter: impl Fn(&Object) -> bool) -> Result<Vec<Object>> {
-    let mut all = select(None, |after| view.packs(after, limits::LIST_PAGE), &filter)?;
+    let mut all = paged(|after, limit| view.packs(after, limit)).select(matching(&filter))?;
     all.extend(roots(view, filter)?);
     Ok(all)
 }
 
-fn select<T: Into<Object>>(
-    mut after: Option<Vec<u8>>,
-    page: impl Fn(Option<&[u8]>) -> Result<Page<T>>,
-    filter: impl Fn(&Object) -> bool,
-) -> Result<Vec<Object>> {
-    let mut found = Vec::new();
-    loop {
-        let page = page(after.as_deref())?;
-        found.extend(page.items.into_iter().map(Into::into).filter(&filter));
-        after = page.next;
-        if after.is_none() {
-            return Ok(found);
-        }
+/// Converts a record to an object if that matches `filter`.
+fn matching<T: Into<Object>>(filter: impl Fn(&Object) -> bool) -> impl Fn(T) -> Option<Object> {
+    move |record| {
+        let object: Object = record.into();
+        filter(&object).then_some(object)
     }
 }
 

@@ -4,6 +4,7 @@ use crate::{
     catalog::{
         CatalogView, Queries as _, keys,
         model::{ExpiredRanges, Journal, JournalFile},
+        paged,
         query::ranges::RangeQueries as _,
     },
     error::Result,
@@ -231,15 +232,13 @@ fn visit_files(
     mut each: impl FnMut(&JournalFile) -> Result<bool>,
 ) -> Result<()> {
     let generation = Generation(id.generation);
-    let mut next = Some(keys::journal_file(&id.source, generation, after));
-    while let Some(after) = next {
-        let page = view.journal_files(&id.source, generation, Some(&after), FILES_PER_READ)?;
-        for file in &page.items {
-            if file.name.as_str() >= before || !each(file)? {
-                return Ok(());
-            }
+    let start = keys::journal_file(&id.source, generation, after);
+    let files = paged(|after, limit| view.journal_files(&id.source, generation, after, limit));
+    for file in files.after(Some(start)).page_size(FILES_PER_READ) {
+        let file = file?;
+        if file.name.as_str() >= before || !each(&file)? {
+            break;
         }
-        next = page.next;
     }
     Ok(())
 }

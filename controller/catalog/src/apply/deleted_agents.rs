@@ -6,9 +6,10 @@ use crate::{
     keys,
     kv::Read,
     model::{Agent, Retirement, Source},
+    paged,
     query::Queries,
 };
-use holdfast_core::{ErrorKind, Name, SourceRef, UnixMillis, VaultId, limits};
+use holdfast_core::{ErrorKind, Name, SourceRef, UnixMillis, VaultId};
 
 /// Deletes an agent. Refused while it has an unfinished job, may hold spooled WAL, or is a member of another host's
 /// source.
@@ -33,34 +34,27 @@ pub(super) fn delete<R: Read>(
             ),
         );
     }
-    let mut after = None;
-    loop {
-        let page = cx.txn.sources(after.as_deref(), limits::LIST_PAGE)?;
-        for source in &page.items {
-            let source_name = &source.source;
-            let mut spool_records = source.journal.iter().flat_map(|journal| &journal.tails);
-            if spool_records.any(|record| record.agent == *name) {
-                return refuse(
-                    ErrorKind::Conflict,
-                    format!(
-                        "agent {name} may have WAL of {source_name} in its spool; if the spool was lost with the \
+    for source in paged(|after, limit| cx.txn.sources(after, limit)) {
+        let source = source?;
+        let source_name = &source.source;
+        let mut spool_records = source.journal.iter().flat_map(|journal| &journal.tails);
+        if spool_records.any(|record| record.agent == *name) {
+            return refuse(
+                ErrorKind::Conflict,
+                format!(
+                    "agent {name} may have WAL of {source_name} in its spool; if the spool was lost with the \
                          host, run: holdfastctl journal give-up {source_name} --agent {name}"
-                    ),
-                );
-            }
-            if source_name.agent != *name && source.is_served_by(name) {
-                return refuse(
-                    ErrorKind::Conflict,
-                    format!(
-                        "agent {name} is a member of {source_name}; remove it from `members` in that source's \
-                         file, then run: holdfastctl apply -f FILE"
-                    ),
-                );
-            }
+                ),
+            );
         }
-        after = page.next;
-        if after.is_none() {
-            break;
+        if source_name.agent != *name && source.is_served_by(name) {
+            return refuse(
+                ErrorKind::Conflict,
+                format!(
+                    "agent {name} is a member of {source_name}; remove it from `members` in that source's \
+                         file, then run: holdfastctl apply -f FILE"
+                ),
+            );
         }
     }
     identity::end_sessions_of(cx, name, "its host was deleted")?;

@@ -11,6 +11,7 @@ use crate::{
     keys,
     kv::Read,
     model::{Now, RunStats, Session, SessionState, Snapshot, SnapshotState, Source},
+    paged,
     query::{Queries, groups::GroupQueries as _},
 };
 use holdfast_core::{ErrorKind, SessionId, SnapshotId, SourceRef, UnixMillis, limits};
@@ -258,18 +259,13 @@ fn has_visible_snapshot<R: Read>(
     source: &SourceRef,
     must_be_complete: bool,
 ) -> Outcome<bool> {
-    let mut after = None;
-    loop {
-        let page = cx.txn.snapshots_of(source, after.as_deref(), 256)?;
-        let mut visible = page.items.iter().filter(|s| s.state == SnapshotState::Visible);
-        if visible.any(|snapshot| !must_be_complete || !snapshot.partial) {
+    for snapshot in paged(|after, limit| cx.txn.snapshots_of(source, after, limit)).page_size(256) {
+        let snapshot = snapshot?;
+        if snapshot.state == SnapshotState::Visible && (!must_be_complete || !snapshot.partial) {
             return Ok(true);
         }
-        after = page.next;
-        if after.is_none() {
-            return Ok(false);
-        }
     }
+    Ok(false)
 }
 
 pub(super) fn hold<R: Read>(
@@ -324,20 +320,11 @@ pub(super) fn refresh_latest<R: Read>(cx: &mut Context<'_, '_, R>, name: &Source
     };
     let mut latest: Option<Snapshot> = None;
     let mut count = 0;
-    let mut after = None;
-    loop {
-        let page = cx.txn.snapshots_of(name, after.as_deref(), 256)?;
-        for snapshot in page
-            .items
-            .into_iter()
-            .filter(|s| s.state == SnapshotState::Visible)
-        {
+    for snapshot in paged(|after, limit| cx.txn.snapshots_of(name, after, limit)).page_size(256) {
+        let snapshot = snapshot?;
+        if snapshot.state == SnapshotState::Visible {
             count += 1;
             latest.get_or_insert(snapshot);
-        }
-        after = page.next;
-        if after.is_none() {
-            break;
         }
     }
     let source = Source {

@@ -2,10 +2,11 @@
 
 use super::{ChunkIndex, IndexedPack};
 use crate::{
-    CatalogView, Page, Queries,
+    CatalogView, Page, Paged, Queries,
     error::{Error, Result},
     keys,
     model::Pack,
+    paged,
 };
 use holdfast_core::{HasKind as _, PackId, VaultId, limits};
 use holdfast_repo::{
@@ -44,14 +45,8 @@ pub async fn sync(index: &Arc<ChunkIndex>, view: &CatalogView, store: &dyn Store
         dropped: drop_gone(index, view).await?,
         ..SyncReport::default()
     };
-    add_missing(
-        index,
-        store,
-        None,
-        |after| view.packs(after, limits::LIST_PAGE),
-        &mut report,
-    )
-    .await?;
+    let packs = paged(|after, limit| view.packs(after, limit));
+    add_missing(index, store, packs, &mut report).await?;
     load_verdicts(index, view).await?;
     if index.blocking(ChunkIndex::needs_sweep).await? {
         index.blocking(ChunkIndex::sweep).await?;
@@ -72,14 +67,8 @@ pub async fn add_since(
     let mut report = SyncReport::default();
     for vault in view.vaults()? {
         let from = Some(keys::pack(vault.id, since, u32::MAX));
-        add_missing(
-            index,
-            store,
-            from,
-            |after| view.packs_of(vault.id, after, limits::LIST_PAGE),
-            &mut report,
-        )
-        .await?;
+        let packs = paged(|after, limit| view.packs_of(vault.id, after, limit));
+        add_missing(index, store, packs.after(from), &mut report).await?;
     }
     Ok(report)
 }
@@ -87,17 +76,12 @@ pub async fn add_since(
 async fn add_missing(
     index: &Arc<ChunkIndex>,
     store: &dyn Store,
-    mut after: Option<Vec<u8>>,
-    packs: impl Fn(Option<&[u8]>) -> Result<Page<Pack>>,
+    mut packs: Paged<Pack, impl FnMut(Option<&[u8]>, usize) -> Result<Page<Pack>>>,
     report: &mut SyncReport,
 ) -> Result<()> {
     let mut ready: Vec<IndexedPack> = Vec::new();
-    loop {
-        let page = packs(after.as_deref())?;
-        if page.items.is_empty() {
-            break;
-        }
-        let ids: Vec<PackId> = page.items.iter().map(|pack| pack.id).collect();
+    while let Some(page) = packs.next_page()?.filter(|page| !page.is_empty()) {
+        let ids: Vec<PackId> = page.iter().map(|pack| pack.id).collect();
         let known = index
             .blocking(move |index| {
                 ids.iter()
@@ -105,7 +89,7 @@ async fn add_missing(
                     .collect::<Result<Vec<_>>>()
             })
             .await?;
-        for (pack, _) in page.items.iter().zip(known).filter(|(_, known)| !known) {
+        for (pack, _) in page.iter().zip(known).filter(|(_, known)| !known) {
             match read_pack(store, pack.id, pack.vault, pack.len).await {
                 Ok(read) => ready.push(read),
                 Err(Error::Store(error)) if error.kind() == holdfast_core::ErrorKind::Unavailable => {
@@ -124,10 +108,6 @@ async fn add_missing(
             if ready.len() >= BATCH_PACKS || blobs >= BATCH_BLOBS {
                 report.indexed += add(index, std::mem::take(&mut ready)).await?;
             }
-        }
-        after = page.next;
-        if after.is_none() {
-            break;
         }
     }
     if !ready.is_empty() {

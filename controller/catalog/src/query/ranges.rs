@@ -1,6 +1,6 @@
 //! Queries about journals that contain streams.
 
-use super::Queries;
+use super::{Queries, paged};
 use crate::{
     error::Result,
     keys,
@@ -8,9 +8,7 @@ use crate::{
     model::{ClosedJournal, ExpiredRanges, Journal, JournalFile, JournalPage, Source},
 };
 use holdfast_core::Generation;
-use holdfast_core::{
-    RANGE_ENTRY_PREFIX, SnapshotId, SourceRef, StreamPosition, StreamRange, UnixMillis, limits,
-};
+use holdfast_core::{RANGE_ENTRY_PREFIX, SnapshotId, SourceRef, StreamPosition, StreamRange, UnixMillis};
 use std::collections::BTreeSet;
 
 /// A contiguous part of a stream.
@@ -78,21 +76,16 @@ pub trait RangeQueries: Read + Sized {
         mut visit: impl FnMut(StreamRange, JournalFile) -> bool,
     ) -> Result<()> {
         let key = |name: &str| keys::journal_file(&source.source, source.generation(), name);
-        let mut after = after.map(|range| key(&range.entry_name()));
+        let files = paged(|after, limit| self.list::<JournalFile>(&key(RANGE_ENTRY_PREFIX), after, limit))
+            .after(after.map(|range| key(&range.entry_name())));
         // Many callers need only the first entries, so pages start small.
-        let mut limit = 4;
-        loop {
-            let page = self.list::<JournalFile>(&key(RANGE_ENTRY_PREFIX), after.as_deref(), limit)?;
-            for file in page.items {
-                if StreamRange::from_entry_name(&file.name).is_some_and(|range| !visit(range, file)) {
-                    return Ok(());
-                }
-            }
-            (after, limit) = (page.next, limits::LIST_PAGE.min(limit * 4));
-            if after.is_none() {
-                return Ok(());
+        for file in files.page_size(4).growing() {
+            let file = file?;
+            if StreamRange::from_entry_name(&file.name).is_some_and(|range| !visit(range, file)) {
+                break;
             }
         }
+        Ok(())
     }
 
     /// The oldest page that holds a range entry of a source.

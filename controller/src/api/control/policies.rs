@@ -9,6 +9,7 @@ use crate::{
     catalog::{
         Actor, CatalogView, Command, Queries as _, Reply,
         model::{JobWork, PolicyChange, Source},
+        paged,
         query::groups::GroupQueries as _,
     },
     duties::wait_reason,
@@ -145,14 +146,14 @@ impl Control {
         let mut used: BTreeMap<Name, u64> = BTreeMap::new();
         let scope = self.scope(&actor)?;
         let redact = scope.redactor()?;
-        for_each_source(&view, |source| {
+        for source in paged(|after, limit| view.sources(after, limit)) {
+            let source = source?;
             if scope.has_source(&source.source)?
                 && let Some(plan) = view.source_plan(&source.source)?
             {
                 *used.entry(plan.policy).or_default() += 1;
             }
-            Ok(())
-        })?;
+        }
         let policies = Policies::read(&view)?;
         let policies = policies
             .iter()
@@ -428,16 +429,4 @@ fn no_source(name: &holdfast_core::SourceRef) -> Error {
         ErrorKind::NotFound,
         format!("there is no source {name}; see `get sources`"),
     )
-}
-
-fn for_each_source(view: &CatalogView, mut visit: impl FnMut(&Source) -> Result<()>) -> Result<()> {
-    let mut after = None;
-    loop {
-        let page = view.sources(after.as_deref(), limits::LIST_PAGE)?;
-        page.items.iter().try_for_each(&mut visit)?;
-        after = page.next;
-        if after.is_none() {
-            return Ok(());
-        }
-    }
 }

@@ -9,6 +9,7 @@ use crate::{
         Actor, CatalogView, Command, Queries as _,
         apply::CONCURRENT_ROTATION,
         model::{AgentGrant, KeyChange},
+        paged,
         split::Split,
     },
     error::{Error, Result},
@@ -124,21 +125,13 @@ impl Control {
 
 /// Whether an agent of the vault has reported that epoch or a later one.
 fn is_in_use(view: &CatalogView, vault: VaultId, epoch: u32) -> Result<bool> {
-    let mut after = None;
-    loop {
-        let page = view.agents(after.as_deref(), limits::LIST_PAGE)?;
-        if page
-            .items
-            .iter()
-            .any(|agent| agent.vault == vault && agent.rotation.epoch >= epoch)
-        {
+    for agent in paged(|after, limit| view.agents(after, limit)) {
+        let agent = agent?;
+        if agent.vault == vault && agent.rotation.epoch >= epoch {
             return Ok(true);
         }
-        after = page.next;
-        if after.is_none() {
-            return Ok(false);
-        }
     }
+    Ok(false)
 }
 
 fn vault_name(view: &CatalogView, vault: VaultId) -> Result<Name> {

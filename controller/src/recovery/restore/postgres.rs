@@ -5,11 +5,12 @@ use crate::{
     catalog::{
         Queries, keys,
         model::{JournalFile, RecoverySpec, Replay, ReplayedWal, RestoreStep, Snapshot, Source},
+        paged,
     },
     cluster::mirror::tail_spans::TailSpans,
     error::{Error, Result},
 };
-use holdfast_core::{ErrorKind, RANGE_ENTRY_PREFIX, StreamRange, UnixMillis, limits};
+use holdfast_core::{ErrorKind, RANGE_ENTRY_PREFIX, StreamRange, UnixMillis};
 use holdfast_postgres::{
     ArchiveState, ArchivedFile, BaseBackup, Generation, Limit, Lsn, Recoverable, StreamedWal, recoverable,
 };
@@ -236,15 +237,9 @@ pub(super) fn segments(
     if let Some(first) = first {
         files.extend(view.journal_file(source, generation, first)?);
     }
-    let mut after = first.map(|first| keys::journal_file(source, generation, first));
-    loop {
-        let page = view.journal_files(source, generation, after.as_deref(), limits::LIST_PAGE)?;
-        files.extend(page.items);
-        after = page.next;
-        if after.is_none() {
-            break;
-        }
-    }
+    let start = first.map(|first| keys::journal_file(source, generation, first));
+    let later = paged(|after, limit| view.journal_files(source, generation, after, limit));
+    files.extend(later.after(start).into_vec()?);
     files.retain(|file| file.name.len() == SEGMENT_NAME_LEN && file.at <= until);
     Ok(files)
 }
@@ -259,13 +254,11 @@ fn streamed(
     let (source, generation) = (&snapshot.source, Generation::of_snapshot(snapshot.sequence));
     let mut ranges = tails.get(source, generation);
     ranges.retain(|range| range.last_time <= until);
-    let mut after = Some(keys::journal_file(source, generation, RANGE_ENTRY_PREFIX));
-    while after.is_some() {
-        let page = view.journal_files(source, generation, after.as_deref(), limits::LIST_PAGE)?;
-        let arrived = page.items.iter().filter(|file| file.at <= until);
-        ranges.extend(arrived.filter_map(|file| StreamRange::from_entry_name(&file.name)));
-        after = page.next;
-    }
+    let entries = paged(|after, limit| view.journal_files(source, generation, after, limit))
+        .after(Some(keys::journal_file(source, generation, RANGE_ENTRY_PREFIX)));
+    ranges.extend(
+        entries.select(|file| StreamRange::from_entry_name(&file.name).filter(|_| file.at <= until))?,
+    );
     Ok(StreamedWal::new(ranges))
 }
 

@@ -1,6 +1,6 @@
 //! Retention of range entries, which hold WAL that was streamed before its segment was finished.
 
-use super::{NeededWal, RECENT_MS, each_file};
+use super::{NeededWal, RECENT_MS, current_files};
 use crate::{
     catalog::{
         Queries,
@@ -13,15 +13,16 @@ use holdfast_postgres::{Lsn, Segment, SegmentSize, segment_size_of, segments_of_
 
 /// The segment size of a source's current journal; `None` if neither a finished segment nor a snapshot reveals it.
 pub(super) fn segment_size(view: &impl Queries, source: &Source) -> Result<Option<SegmentSize>> {
-    let mut found = None;
-    each_file(view, &source.source, source.generation(), |file| {
-        found = SegmentSize::new(file.len)
-            .ok()
-            .filter(|size| Segment::parse(&file.name, *size).is_ok());
-        found.is_none() && !is_range_entry(&file.name)
-    })?;
-    if found.is_some() {
-        return Ok(found);
+    for file in current_files(view, source) {
+        let file = file?;
+        if let Ok(size) = SegmentSize::new(file.len)
+            && Segment::parse(&file.name, size).is_ok()
+        {
+            return Ok(Some(size));
+        }
+        if is_range_entry(&file.name) {
+            break;
+        }
     }
     let newest = view.find_snapshot(&source.source, |snapshot| snapshot.wal.is_some())?;
     let wal = newest.and_then(|snapshot| snapshot.wal);
@@ -67,24 +68,24 @@ pub(super) fn superseded(
             _ => Ok(false),
         }
     };
-    let (mut found, mut failure) = (Vec::new(), None);
+    let mut found = Vec::new();
     let mut previous: Option<(JournalFile, StreamRange)> = None;
-    each_file(view, name, generation, |file| {
+    for file in current_files(view, source) {
+        let file = file?;
         let Some(range) = StreamRange::from_entry_name(&file.name) else {
-            return true;
+            continue;
         };
         if let Some((previous_file, previous_range)) = previous.replace((file, range))
             && previous_range.stream == range.stream
+            && is_superseded(&previous_file, previous_range)?
         {
-            match is_superseded(&previous_file, previous_range) {
-                Ok(true) => found.push(previous_file.name),
-                Ok(false) => {}
-                Err(error) => failure = Some(error),
-            }
+            found.push(previous_file.name);
         }
-        failure.is_none() && found.len() < max
-    })?;
-    failure.map_or(Ok(found), Err)
+        if found.len() >= max {
+            break;
+        }
+    }
+    Ok(found)
 }
 
 #[cfg(test)]

@@ -1,22 +1,16 @@
 //! Counts the registered roots and packs that are missing from the store. Only existence and length are checked.
 
-use super::records::collect;
 use crate::{
-    catalog::{CatalogView, Queries as _},
+    catalog::{CatalogView, Queries as _, paged},
     error::Result,
 };
-use holdfast_core::limits::LIST_PAGE;
 use holdfast_store::{ObjectName, Store};
 
 pub(super) async fn roots_missing(view: &CatalogView, store: &dyn Store) -> Result<u64> {
-    let mut roots = collect(
-        |after| view.snapshots(after, LIST_PAGE),
-        |root| (root.vault, root.id, root.root_len),
-    )?;
-    roots.extend(collect(
-        |after| view.journal_pages(after, LIST_PAGE),
-        |root| (root.vault, root.id, root.root_len),
-    )?);
+    let mut roots = paged(|after, limit| view.snapshots(after, limit))
+        .select(|root| Some((root.vault, root.id, root.root_len)))?;
+    let pages = paged(|after, limit| view.journal_pages(after, limit));
+    roots.extend(pages.select(|root| Some((root.vault, root.id, root.root_len)))?);
     let mut missing = 0;
     for (vault, id, len) in roots {
         // Garbage collection may have deleted the root in the meantime.
@@ -31,7 +25,8 @@ pub(super) async fn roots_missing(view: &CatalogView, store: &dyn Store) -> Resu
 
 pub(super) async fn packs_missing(view: &CatalogView, store: &dyn Store) -> Result<u64> {
     let mut missing = 0;
-    for (id, len) in collect(|after| view.packs(after, LIST_PAGE), |pack| (pack.id, pack.len))? {
+    let packs = paged(|after, limit| view.packs(after, limit));
+    for (id, len) in packs.select(|pack| Some((pack.id, pack.len)))? {
         if store.head(&ObjectName::pack(&id)).await? != Some(len) && view.pack_exists(id)? {
             missing += 1;
         }

@@ -2,22 +2,22 @@
 
 use crate::{
     catalog::{
-        CatalogView, Page, Queries as _, keys,
+        CatalogView, Queries as _, keys,
         model::{
             Agent, Findings, GroupRun, GroupSpec, Meta, PolicyRecord, ReplicaRecord, Snapshot, Source, Vault,
             Verdict,
         },
+        paged,
         query::groups::GroupQueries as _,
         recovery::{PlanRecord, RecoveryQueries as _},
     },
     error::{Error, Result, from_net_error},
 };
-use holdfast_core::{Name, PackId, SnapshotId, SourceRef, UnixMillis, VaultId, limits::LIST_PAGE};
+use holdfast_core::{Name, PackId, SnapshotId, SourceRef, UnixMillis, VaultId};
 use holdfast_net::catalog_copy::{self, pack_mark};
 use serde::{Deserialize, Serialize};
 use std::{
     collections::BTreeSet,
-    convert::identity,
     hash::{DefaultHasher, Hash as _, Hasher as _},
 };
 
@@ -80,14 +80,12 @@ impl CatalogCopy {
             applied_index: view.applied_index(),
             meta: view.meta()?,
             // Read before the snapshots, so that the backup contains every snapshot that the runs refer to.
-            group_runs: collect(
-                |after| view.list::<GroupRun>(&[keys::GROUP_RUN], after, LIST_PAGE),
-                identity,
-            )?,
+            group_runs: paged(|after, limit| view.list::<GroupRun>(&[keys::GROUP_RUN], after, limit))
+                .into_vec()?,
             groups: view.groups()?.into_iter().map(|group| group.spec).collect(),
-            snapshots: collect(|after| view.snapshots(after, LIST_PAGE), identity)?,
-            sources: collect(|after| view.sources(after, LIST_PAGE), identity)?,
-            agents: collect(|after| view.agents(after, LIST_PAGE), identity)?,
+            snapshots: paged(|after, limit| view.snapshots(after, limit)).into_vec()?,
+            sources: paged(|after, limit| view.sources(after, limit)).into_vec()?,
+            agents: paged(|after, limit| view.agents(after, limit)).into_vec()?,
             vaults: view.vaults()?,
             written_at: now,
             policies: view.policies()?,
@@ -104,10 +102,9 @@ impl CatalogCopy {
             if let Some(current) = journal {
                 let (closed, mut pages) = (view.closed_journals(source)?, Vec::new());
                 for journal in closed.iter().map(|closed| &closed.journal).chain([current]) {
-                    pages.extend(collect(
-                        |after| view.journal_files(source, journal.generation(), after, LIST_PAGE),
-                        |file| file.page,
-                    )?);
+                    let files =
+                        paged(|after, limit| view.journal_files(source, journal.generation(), after, limit));
+                    pages.extend(files.select(|file| Some(file.page))?);
                 }
                 pages.sort_unstable();
                 pages.dedup();
@@ -119,10 +116,8 @@ impl CatalogCopy {
             copy.contents.push(VaultContent {
                 vault: vault.id,
                 key_objects: view.key_objects(vault.id)?,
-                packs: collect(
-                    |after| view.packs_of(vault.id, after, LIST_PAGE),
-                    |pack| pack_mark(&pack.id, pack.len),
-                )?,
+                packs: paged(|after, limit| view.packs_of(vault.id, after, limit))
+                    .select(|pack| Some(pack_mark(&pack.id, pack.len)))?,
             });
         }
         Ok(copy)
@@ -190,7 +185,7 @@ impl Fingerprint {
         }
         hash_settings(view, &mut urgent)?;
         damaged_packs(view)?.hash(&mut urgent);
-        for source in collect(|after| view.sources(after, LIST_PAGE), identity)? {
+        for source in paged(|after, limit| view.sources(after, limit)).into_vec()? {
             let policy = view.source_plan(&source.source)?.map(|plan| plan.policy);
             (source.changed_at, source.latest, source.snapshots, policy).hash(&mut urgent);
             hash_findings(view, &source, &mut urgent)?;
@@ -233,16 +228,13 @@ impl PartialFingerprint {
                 .contains(&snapshot.vault)
                 .then_some((snapshot.id, snapshot.deleted_at, hold))
         };
-        for (id, deleted_at, hold) in collect(|after| view.snapshots(after, LIST_PAGE), placed)?
-            .into_iter()
-            .flatten()
-        {
+        for (id, deleted_at, hold) in paged(|after, limit| view.snapshots(after, limit)).select(placed)? {
             (id, deleted_at).hash(&mut snapshots);
             if let Some(hold) = hold {
                 (id, hold).hash(&mut settings);
             }
         }
-        for source in collect(|after| view.sources(after, LIST_PAGE), identity)? {
+        for source in paged(|after, limit| view.sources(after, limit)).into_vec()? {
             let policy = view.source_plan(&source.source)?.map(|plan| plan.policy);
             (source.changed_at, policy).hash(&mut settings);
             let host = &source.source.agent;
@@ -281,7 +273,8 @@ fn hash_settings(view: &CatalogView, hasher: &mut DefaultHasher) -> Result<()> {
     for policy in view.policies()? {
         policy.changed_at.hash(hasher);
     }
-    collect(|after| view.agents(after, LIST_PAGE), |agent| agent.signing_key)?.hash(hasher);
+    let agents = paged(|after, limit| view.agents(after, limit));
+    agents.select(|agent| Some(agent.signing_key))?.hash(hasher);
     Ok(())
 }
 
@@ -318,20 +311,4 @@ fn hash_findings(view: &CatalogView, source: &Source, hasher: &mut DefaultHasher
 
 fn damaged_packs(view: &CatalogView) -> Result<Vec<PackId>> {
     Ok(view.damaged_packs(None)?.iter().map(|damage| damage.id).collect())
-}
-
-/// Reads all pages of a list, and maps each record with `extract`.
-pub(super) fn collect<T, U>(
-    read_page: impl Fn(Option<&[u8]>) -> Result<Page<T>>,
-    extract: impl Fn(T) -> U,
-) -> Result<Vec<U>> {
-    let (mut all, mut after) = (Vec::new(), None);
-    loop {
-        let next = read_page(after.as_deref())?;
-        all.extend(next.items.into_iter().map(&extract));
-        after = next.next;
-        if after.is_none() {
-            return Ok(all);
-        }
-    }
 }

@@ -10,6 +10,7 @@ use crate::{
     catalog::{
         CatalogView, Queries,
         model::{JournalPage, Snapshot, Vault},
+        paged,
     },
     error::{Error, Result},
     index::Location,
@@ -182,22 +183,14 @@ impl Gc {
             let damaged = view.damaged_packs(Some(vault))?.into_iter();
             live.damaged = damaged.map(|damage| (damage.id, Some(BTreeSet::new()))).collect();
         }
-        let mut after = None;
-        loop {
-            let page = view.snapshots(after.as_deref(), limits::LIST_PAGE)?;
-            for snapshot in page
-                .items
-                .iter()
-                .filter(|s| s.vault == vault && !without.contains(&s.id))
+        for snapshot in paged(|after, limit| view.snapshots(after, limit)) {
+            let snapshot = &snapshot?;
+            if snapshot.vault == vault
+                && !without.contains(&snapshot.id)
+                && !live.roots.contains(&snapshot.id)
             {
-                if !live.roots.contains(&snapshot.id) {
-                    self.mark_snapshot(&reader, snapshot, live).await?;
-                    live.roots.insert(snapshot.id);
-                }
-            }
-            after = page.next;
-            if after.is_none() {
-                break;
+                self.mark_snapshot(&reader, snapshot, live).await?;
+                live.roots.insert(snapshot.id);
             }
         }
         self.mark_journals(view, &reader, live).await
@@ -255,33 +248,27 @@ impl Gc {
 
     /// Marks from every recorded journal page, even if its files have been pruned.
     async fn mark_journals(&self, view: &CatalogView, reader: &LinkReader, live: &mut LiveSet) -> Result<()> {
-        let mut after = None;
-        loop {
-            let pages = view.journal_pages(after.as_deref(), limits::LIST_PAGE)?;
-            for page in pages.items.iter().filter(|page| page.vault == reader.vault) {
-                let JournalPage { id, source, .. } = page;
-                if live.roots.contains(id) {
-                    continue;
-                }
-                let owner = format!("journal page {id} of {source}");
-                if self.store.head(&root_name(&(page.vault, *id))).await?.is_none() {
-                    tracing::warn!(
-                        whose = owner,
-                        "the root is missing from the store; earlier packs are retained"
-                    );
-                    live.kept_until = live.kept_until.max(page.at);
-                    live.roots.insert(*id);
-                    continue;
-                }
-                let root = page_object(&*self.store, page).await;
-                self.mark_root(reader, &owner, root, None, live).await?;
+        for page in paged(|after, limit| view.journal_pages(after, limit)) {
+            let page = &page?;
+            let JournalPage { id, source, .. } = page;
+            if page.vault != reader.vault || live.roots.contains(id) {
+                continue;
+            }
+            let owner = format!("journal page {id} of {source}");
+            if self.store.head(&root_name(&(page.vault, *id))).await?.is_none() {
+                tracing::warn!(
+                    whose = owner,
+                    "the root is missing from the store; earlier packs are retained"
+                );
+                live.kept_until = live.kept_until.max(page.at);
                 live.roots.insert(*id);
+                continue;
             }
-            after = pages.next;
-            if after.is_none() {
-                return Ok(());
-            }
+            let root = page_object(&*self.store, page).await;
+            self.mark_root(reader, &owner, root, None, live).await?;
+            live.roots.insert(*id);
         }
+        Ok(())
     }
 
     async fn mark_root(

@@ -3,10 +3,10 @@
 
 use super::{BATCH, Gc};
 use crate::{
-    catalog::{Actor, CatalogView, Command, Queries as _},
+    catalog::{Actor, CatalogView, Command, Queries as _, paged},
     error::Result,
 };
-use holdfast_core::{SnapshotId, SourceRef, limits};
+use holdfast_core::{SnapshotId, SourceRef};
 use holdfast_postgres::Generation;
 use std::collections::{HashMap, HashSet};
 
@@ -17,51 +17,32 @@ impl Gc {
     /// Forgets the pages without files, for sources whose journals are subject to retention.
     pub(super) async fn forget_pages(&self, fence: u64, view: &CatalogView) -> Result<()> {
         let mut kept: HashMap<SourceRef, HashSet<SnapshotId>> = HashMap::new();
-        let mut after = None;
-        loop {
-            let page = view.sources(after.as_deref(), limits::LIST_PAGE)?;
-            for source in page.items {
-                let current = source.generation();
-                let mut journal = source.journal.iter();
-                let has_expired =
-                    journal.any(|journal| !journal.pruned.is_empty() || journal.expired.is_some());
-                // Finished segments replace the range entries of streamed WAL without leaving a record of pruning.
-                if !current.is_first() || has_expired || source.streaming().is_some() {
-                    let mut pages = pages_with_files(view, &source.source, current)?;
-                    for closed in view.closed_journals(&source.source)? {
-                        pages.extend(pages_with_files(
-                            view,
-                            &source.source,
-                            closed.journal.generation(),
-                        )?);
-                    }
-                    kept.insert(source.source, pages);
+        for source in paged(|after, limit| view.sources(after, limit)) {
+            let source = source?;
+            let current = source.generation();
+            let mut journal = source.journal.iter();
+            let has_expired = journal.any(|journal| !journal.pruned.is_empty() || journal.expired.is_some());
+            // Finished segments replace the range entries of streamed WAL without leaving a record of pruning.
+            if !current.is_first() || has_expired || source.streaming().is_some() {
+                let mut pages = pages_with_files(view, &source.source, current)?;
+                for closed in view.closed_journals(&source.source)? {
+                    pages.extend(pages_with_files(
+                        view,
+                        &source.source,
+                        closed.journal.generation(),
+                    )?);
                 }
-            }
-            after = page.next;
-            if after.is_none() {
-                break;
+                kept.insert(source.source, pages);
             }
         }
         if kept.is_empty() {
             return Ok(());
         }
-        let (now, mut empty) = (self.catalog.now(), Vec::new());
-        loop {
-            let pages = view.journal_pages(after.as_deref(), limits::LIST_PAGE)?;
-            let unused = pages.items.iter().filter(|page| {
-                let is_old = now.saturating_sub(page.at) > RECENT_MS;
-                is_old
-                    && kept
-                        .get(&page.source)
-                        .is_some_and(|kept| !kept.contains(&page.id))
-            });
-            empty.extend(unused.map(|page| page.id));
-            after = pages.next;
-            if after.is_none() {
-                break;
-            }
-        }
+        let now = self.catalog.now();
+        let empty = paged(|after, limit| view.journal_pages(after, limit)).select(|page| {
+            let is_old = now.saturating_sub(page.at) > RECENT_MS;
+            (is_old && !kept.get(&page.source)?.contains(&page.id)).then_some(page.id)
+        })?;
         for pages in empty.chunks(BATCH) {
             let pages = pages.to_vec();
             let command = Command::ForgetPages { fence, pages };
@@ -78,16 +59,10 @@ fn pages_with_files(
     generation: Generation,
 ) -> Result<HashSet<SnapshotId>> {
     let mut pages = HashSet::new();
-    let mut after = None;
-    loop {
-        let files = view.journal_files(source, generation, after.as_deref(), limits::LIST_PAGE)?;
-        for file in files.items {
-            pages.insert(file.page);
-            pages.extend(file.divergent.iter().map(|other| other.page));
-        }
-        after = files.next;
-        if after.is_none() {
-            return Ok(pages);
-        }
+    for file in paged(|after, limit| view.journal_files(source, generation, after, limit)) {
+        let file = file?;
+        pages.insert(file.page);
+        pages.extend(file.divergent.iter().map(|other| other.page));
     }
+    Ok(pages)
 }

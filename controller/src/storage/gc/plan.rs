@@ -9,6 +9,7 @@ use crate::{
     catalog::{
         CatalogView, Queries,
         model::{Pack, SessionState},
+        paged,
     },
     error::{Error, Result},
     index::sync,
@@ -120,44 +121,36 @@ impl Gc {
             Some(unreadable) => Some(self.protected_until(view, vault, unreadable).await?),
             None => None,
         };
-        let mut after = None;
-        loop {
-            let page = view.packs_of(vault, after.as_deref(), limits::LIST_PAGE)?;
-            for pack in &page.items {
-                if pack.registered_index > as_of || pack.registered_at <= live.kept_until {
-                    plan.kept += 1;
-                    continue;
-                }
-                if let Some(until) = protected_until
-                    && self.may_be_needed(pack, live, until).await?
-                {
-                    plan.kept += 1;
-                    continue;
-                }
-                let number =
-                    u32::try_from(packs.len()).map_err(|_| Error::Internal("too many packs".into()))?;
-                let mut pack_plan = PackPlan {
-                    id: pack.id,
-                    len: pack.len,
-                    live: 0,
-                    blobs: 0,
-                    number,
-                };
-                if live.is_damaged(pack.id) {
-                    // A damaged pack is either deleted or kept whole. Nothing is copied from it, and its blobs never
-                    // replace duplicates elsewhere.
-                    let is_kept = !self.is_replaced(view, pack, live, &mut verified).await?;
-                    (pack_plan.live, pack_plan.blobs) = (u64::from(is_kept), u64::from(is_kept));
-                } else {
-                    self.count_blobs(pack, live, &mut pack_plan, &mut packs, &mut duplicates, &mut plan)
-                        .await?;
-                }
-                packs.push(pack_plan);
+        for pack in paged(|after, limit| view.packs_of(vault, after, limit)) {
+            let pack = &pack?;
+            if pack.registered_index > as_of || pack.registered_at <= live.kept_until {
+                plan.kept += 1;
+                continue;
             }
-            after = page.next;
-            if after.is_none() {
-                break;
+            if let Some(until) = protected_until
+                && self.may_be_needed(pack, live, until).await?
+            {
+                plan.kept += 1;
+                continue;
             }
+            let number = u32::try_from(packs.len()).map_err(|_| Error::Internal("too many packs".into()))?;
+            let mut pack_plan = PackPlan {
+                id: pack.id,
+                len: pack.len,
+                live: 0,
+                blobs: 0,
+                number,
+            };
+            if live.is_damaged(pack.id) {
+                // A damaged pack is either deleted or kept whole. Nothing is copied from it, and its blobs never
+                // replace duplicates elsewhere.
+                let is_kept = !self.is_replaced(view, pack, live, &mut verified).await?;
+                (pack_plan.live, pack_plan.blobs) = (u64::from(is_kept), u64::from(is_kept));
+            } else {
+                self.count_blobs(pack, live, &mut pack_plan, &mut packs, &mut duplicates, &mut plan)
+                    .await?;
+            }
+            packs.push(pack_plan);
         }
         let mut small = SmallPacks::default();
         for pack_plan in packs {

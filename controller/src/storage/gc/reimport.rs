@@ -12,6 +12,7 @@ use crate::{
     catalog::{
         Actor, CatalogView, Command, Queries, RewrittenPack,
         model::{RunStats, Snapshot, SnapshotState},
+        paged,
     },
     error::{Error, Result},
     index::sync,
@@ -124,21 +125,8 @@ impl Gc {
     /// missing.
     pub(super) async fn replace_missing_packs(&self, view: &CatalogView) -> Result<bool> {
         let present = self.stored_pack_prefixes().await?;
-        let mut missing = Vec::new();
-        let mut after = None;
-        loop {
-            let page = view.packs(after.as_deref(), limits::LIST_PAGE)?;
-            missing.extend(
-                page.items
-                    .iter()
-                    .map(|pack| pack.id)
-                    .filter(|id| !present.contains(&id_prefix(id))),
-            );
-            after = page.next;
-            if after.is_none() {
-                break;
-            }
-        }
+        let mut missing = paged(|after, limit| view.packs(after, limit))
+            .select(|pack| (!present.contains(&id_prefix(&pack.id))).then_some(pack.id))?;
         let known_damaged: HashSet<PackId> =
             view.damaged_packs(None)?.iter().map(|damage| damage.id).collect();
         missing.retain(|pack| !known_damaged.contains(pack));

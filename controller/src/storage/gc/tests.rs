@@ -7,7 +7,7 @@ mod unreadable;
 
 use super::*;
 use crate::data::fixture::{Packer, VAULT, World, tree};
-use holdfast_core::{HasKind, PackId};
+use holdfast_core::{HasKind, PackId, limits};
 use holdfast_repo::Link;
 use holdfast_store::{
     Area, ObjectName,

@@ -7,7 +7,7 @@
 
 use super::{Gc, GcOptions};
 use crate::{
-    catalog::{CatalogView, Queries, model::SessionState},
+    catalog::{CatalogView, Queries, model::SessionState, paged},
     error::Result,
     storage::objects::page_object,
 };
@@ -159,29 +159,23 @@ impl Gc {
 
     /// Removes from `chunks` those that known pages also link to.
     async fn remove_known_chunks(&self, view: &CatalogView, chunks: &mut PageChunks) -> Result<()> {
-        let mut after = None;
-        loop {
-            let pages = view.journal_pages(after.as_deref(), limits::LIST_PAGE)?;
-            for page in &pages.items {
-                let Some(chunks) = chunks.get_mut(&(page.vault, page.source.clone())) else {
-                    continue;
-                };
-                if chunks.is_empty() {
-                    continue;
-                }
-                // An unreadable page proves nothing. Marking reports it.
-                let root = page_object(&*self.store, page).await;
-                if let Ok(root) = root.and_then(|bytes| Ok(RootClear::decode(&bytes)?)) {
-                    for link in &root.links.0 {
-                        chunks.remove(&link.id);
-                    }
-                }
+        for page in paged(|after, limit| view.journal_pages(after, limit)) {
+            let page = &page?;
+            let Some(chunks) = chunks.get_mut(&(page.vault, page.source.clone())) else {
+                continue;
+            };
+            if chunks.is_empty() {
+                continue;
             }
-            after = pages.next;
-            if after.is_none() {
-                return Ok(());
+            // An unreadable page proves nothing. Marking reports it.
+            let root = page_object(&*self.store, page).await;
+            if let Ok(root) = root.and_then(|bytes| Ok(RootClear::decode(&bytes)?)) {
+                for link in &root.links.0 {
+                    chunks.remove(&link.id);
+                }
             }
         }
+        Ok(())
     }
 
     async fn unknown_page(&self, root: &RootId) -> Result<Option<RootClear>> {
@@ -205,24 +199,21 @@ pub(super) fn take_dead(
     all_sessions_ended: bool,
 ) -> Result<Vec<RootId>> {
     let mut dead = Vec::new();
-    let mut after = None;
-    loop {
-        let sessions = view.sessions(after.as_deref(), limits::LIST_PAGE)?;
-        for session in sessions.items.iter().filter(|session| !session.is_journal) {
-            let root = (session.vault, session.snapshot);
-            // If the session committed, its snapshot existed and has since been forgotten.
-            let is_dead = session.given_up || session.state == SessionState::Committed;
-            // An open session's root is stored just before its commit, unless all sessions have ended.
-            let is_decided = is_dead || (session.state == SessionState::Open && !all_sessions_ended);
-            // Check the catalog after reading the session, because a commit may have been applied since the store was
-            // listed.
-            if is_decided && roots.remove(&root) && is_dead && !has_record(view, root.1)? {
-                dead.push(root);
-            }
+    for session in paged(|after, limit| view.sessions(after, limit)) {
+        let session = session?;
+        if session.is_journal {
+            continue;
         }
-        after = sessions.next;
-        if after.is_none() {
-            return Ok(dead);
+        let root = (session.vault, session.snapshot);
+        // If the session committed, its snapshot existed and has since been forgotten.
+        let is_dead = session.given_up || session.state == SessionState::Committed;
+        // An open session's root is stored just before its commit, unless all sessions have ended.
+        let is_decided = is_dead || (session.state == SessionState::Open && !all_sessions_ended);
+        // Check the catalog after reading the session, because a commit may have been applied since the store was
+        // listed.
+        if is_decided && roots.remove(&root) && is_dead && !has_record(view, root.1)? {
+            dead.push(root);
         }
     }
+    Ok(dead)
 }

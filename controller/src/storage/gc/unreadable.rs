@@ -16,7 +16,7 @@
 
 use super::{Gc, mark::LiveSet};
 use crate::{
-    catalog::{CatalogView, Queries as _, model::Pack},
+    catalog::{CatalogView, Queries as _, model::Pack, paged},
     error::{Error, Result},
     index::sync,
 };
@@ -59,22 +59,15 @@ impl Gc {
         vault: VaultId,
         unreadable: &Unreadable,
     ) -> Result<u64> {
-        let mut after = None;
-        loop {
-            let page = view.packs_of(vault, after.as_deref(), limits::LIST_PAGE)?;
-            for pack in &page.items {
-                let id = pack.id;
-                // If a pack is not indexed, later copies of its chunks cannot be recognised.
-                if !self.index.blocking(move |index| index.has_pack(id)).await? {
-                    return Err(skip_vault_error(&unreadable.owner, &unreadable.reason));
-                }
-            }
-            after = page.next;
-            if after.is_none() {
-                let repaired = view.vault_use(vault)?.last_repair_index;
-                return Ok(repaired.max(unreadable.committed_index));
+        for pack in paged(|after, limit| view.packs_of(vault, after, limit)) {
+            let id = pack?.id;
+            // If a pack is not indexed, later copies of its chunks cannot be recognised.
+            if !self.index.blocking(move |index| index.has_pack(id)).await? {
+                return Err(skip_vault_error(&unreadable.owner, &unreadable.reason));
             }
         }
+        let repaired = view.vault_use(vault)?.last_repair_index;
+        Ok(repaired.max(unreadable.committed_index))
     }
 
     /// Whether a pack may hold a chunk below an unreadable object.

@@ -2,7 +2,7 @@
 
 use super::{AFFECTED_MAX, Verify, packs::DamagedPack};
 use crate::{
-    catalog::{CatalogView, Queries, model::SnapshotState},
+    catalog::{CatalogView, Queries, model::SnapshotState, paged},
     error::Result,
     storage::{
         links::{LinkReader, NODES_AT_ONCE},
@@ -93,34 +93,27 @@ impl<'a> DamageTracer<'a> {
             vault,
         };
         let mut walked = 0;
-        let mut after = None;
-        loop {
-            let page = self.view.snapshots(after.as_deref(), limits::LIST_PAGE)?;
-            for snapshot in page
-                .items
-                .iter()
-                .filter(|s| s.vault == vault && s.state == SnapshotState::Visible)
-            {
-                walked += 1;
-                if walked > WALKED_SNAPSHOTS_MAX || self.packs.iter().all(|(_, s)| s.len() >= AFFECTED_MAX) {
-                    return Ok(());
-                }
-                // An unreadable root is reported as a separate finding.
-                let Ok(bytes) = root_object(&*self.verify.store, snapshot).await else {
-                    continue;
-                };
-                let Ok(root) = RootClear::decode(&bytes) else {
-                    continue;
-                };
-                for number in walk(&reader, lost, root.links.0).await? {
-                    self.packs[number].1.insert(snapshot.id);
-                }
+        for snapshot in paged(|after, limit| self.view.snapshots(after, limit)) {
+            let snapshot = &snapshot?;
+            if snapshot.vault != vault || snapshot.state != SnapshotState::Visible {
+                continue;
             }
-            after = page.next;
-            if after.is_none() {
+            walked += 1;
+            if walked > WALKED_SNAPSHOTS_MAX || self.packs.iter().all(|(_, s)| s.len() >= AFFECTED_MAX) {
                 return Ok(());
             }
+            // An unreadable root is reported as a separate finding.
+            let Ok(bytes) = root_object(&*self.verify.store, snapshot).await else {
+                continue;
+            };
+            let Ok(root) = RootClear::decode(&bytes) else {
+                continue;
+            };
+            for number in walk(&reader, lost, root.links.0).await? {
+                self.packs[number].1.insert(snapshot.id);
+            }
         }
+        Ok(())
     }
 }
 

@@ -5,6 +5,7 @@ use crate::{
     catalog::{
         CatalogView, Queries,
         model::{JournalPage, Snapshot, SnapshotState},
+        paged,
     },
     error::{Error, Result},
     storage::{
@@ -43,11 +44,10 @@ impl Verify {
     /// Checks that every snapshot's root is present and is the one that was committed, and reports roots without a
     /// snapshot.
     pub(super) async fn check_roots(&self, view: &CatalogView, report: &mut Report) -> Result<()> {
-        let mut after = None;
-        loop {
-            let page = view.snapshots(after.as_deref(), limits::LIST_PAGE)?;
+        let mut list = paged(|after, limit| view.snapshots(after, limit));
+        while let Some(snapshots) = list.next_page()? {
             let mut changed = Vec::new();
-            for snapshot in &page.items {
+            for snapshot in &snapshots {
                 report.summary.objects += 1;
                 let problem = self.root_problem(snapshot).await?;
                 if problem.is_some() != view.root_damage(&snapshot.source, snapshot.id)?.is_some() {
@@ -68,10 +68,6 @@ impl Verify {
                 }
             }
             root_damage::examine(&self.catalog, &*self.store, &changed).await?;
-            after = page.next;
-            if after.is_none() {
-                break;
-            }
         }
         self.check_pages(view, report).await?;
         self.check_unreferenced(Area::Roots, report, |kind| match kind {
@@ -88,11 +84,10 @@ impl Verify {
 
     /// Checks that every page of every journal is present and is the one that was appended.
     async fn check_pages(&self, view: &CatalogView, report: &mut Report) -> Result<()> {
-        let mut after = None;
-        loop {
-            let pages = view.journal_pages(after.as_deref(), limits::LIST_PAGE)?;
+        let mut list = paged(|after, limit| view.journal_pages(after, limit));
+        while let Some(pages) = list.next_page()? {
             let mut changed = Vec::new();
-            for page in &pages.items {
+            for page in &pages {
                 report.summary.objects += 1;
                 let problem = self.page_problem(page).await?;
                 if problem.is_some() != view.root_damage(&page.source, page.id)?.is_some() {
@@ -108,11 +103,8 @@ impl Verify {
                 }
             }
             root_damage::examine(&self.catalog, &*self.store, &changed).await?;
-            after = pages.next;
-            if after.is_none() {
-                return Ok(());
-            }
         }
+        Ok(())
     }
 
     async fn page_problem(&self, page: &JournalPage) -> Result<Option<String>> {

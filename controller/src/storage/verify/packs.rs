@@ -3,7 +3,7 @@
 
 use super::{Report, Verify, affected::DamageTracer, objects::problem_text};
 use crate::{
-    catalog::{CatalogView, Queries, model::Pack},
+    catalog::{CatalogView, Queries, model::Pack, paged},
     error::{Error, Result},
     index::sync,
 };
@@ -41,11 +41,10 @@ impl Verify {
         let mut damage = DamageTracer::new(self, view);
         let known_damaged = view.damaged_packs(None)?;
         let known_damaged: HashSet<PackId> = known_damaged.into_iter().map(|damage| damage.id).collect();
-        let mut after = None;
-        loop {
-            let page = view.packs(after.as_deref(), limits::LIST_PAGE)?;
+        let mut list = paged(|after, limit| view.packs(after, limit));
+        while let Some(packs) = list.next_page()? {
             let (mut damaged, mut intact) = (Vec::new(), Vec::new());
-            for pack in &page.items {
+            for pack in &packs {
                 report.summary.packs += 1;
                 report.summary.pack_bytes += pack.len;
                 let was_damaged = known_damaged.contains(&pack.id);
@@ -72,10 +71,6 @@ impl Verify {
                 }
             }
             self.record_pack_states(&damaged, &intact).await?;
-            after = page.next;
-            if after.is_none() {
-                break;
-            }
         }
         for (found, snapshots) in damage.find_affected().await? {
             let snapshots: Vec<SnapshotId> = snapshots.into_iter().collect();
