@@ -5,7 +5,7 @@ use crate::{
     error::{Error, Result},
 };
 use holdfast_core::{Name, SourceRef, UnixMillis};
-use holdfast_policy::{Policy, Priority, STANDARD, Schedule, Timetable};
+use holdfast_policy::{Policy, Priority, Rules, STANDARD, Schedule, Timetable};
 use std::collections::BTreeMap;
 
 /// The timestamp that marks the built-in policy, which no operator has applied.
@@ -42,7 +42,22 @@ impl CompiledPolicy {
     /// If the schedule is invalid.
     pub fn tests(&self) -> Result<Option<Schedule>> {
         let tests = self.policy.tests(&self.record.time_zone);
-        tests.map_err(|error| Error::corrupt(format!("policy {}", self.record.name), error.to_string()))
+        tests.map_err(|error| self.corrupt(error))
+    }
+
+    /// The retention rules, or `None` if the policy keeps everything.
+    pub(crate) fn rules(&self) -> Result<Option<Rules>> {
+        self.policy.rules().map_err(|error| self.corrupt(error))
+    }
+
+    /// The recovery window in milliseconds, or `None` if there is none.
+    pub(crate) fn recovery_window_ms(&self) -> Result<Option<u64>> {
+        let window = self.policy.recovery().map_err(|error| self.corrupt(error))?;
+        Ok(window.map(|window| u64::try_from(window.as_millis()).unwrap_or(u64::MAX)))
+    }
+
+    fn corrupt(&self, error: impl ToString) -> Error {
+        Error::corrupt(format!("policy {}", self.record.name), error.to_string())
     }
 
     /// Whether this is the built-in standard policy, rather than one that an operator applied.

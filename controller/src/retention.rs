@@ -13,7 +13,7 @@ use crate::{
         paged,
         query::{PackDamage, groups::GroupQueries as _},
     },
-    error::{Error, Result},
+    error::Result,
     policies::CompiledPolicy,
     selection,
 };
@@ -149,11 +149,7 @@ pub(super) fn retention_releasing(
     let history = view.history_hash(source)?;
     let visible = paged(|after, limit| view.snapshots_of(source, after, limit))
         .select(|snapshot| (snapshot.state == SnapshotState::Visible).then_some(snapshot))?;
-    let rules = policy
-        .policy
-        .rules()
-        .map_err(|error| Error::corrupt(format!("policy {}", policy.record.name), error.to_string()))?;
-    let Some(rules) = rules.or((!released.is_empty()).then(Rules::default)) else {
+    let Some(rules) = policy.rules()?.or((!released.is_empty()).then(Rules::default)) else {
         let decisions = visible.into_iter().map(|snapshot| RetentionDecision {
             snapshot,
             stays: vec!["the policy keeps everything".into()],
@@ -289,8 +285,7 @@ pub(super) fn retention_releasing(
         .source(source)?
         .filter(|source| source.journal.is_some() && !is_retired)
     {
-        let window = policy.policy.recovery().ok().flatten();
-        let window = window.map(|window| u64::try_from(window.as_millis()).unwrap_or(u64::MAX));
+        let window = policy.recovery_window_ms().ok().flatten();
         if source.has_stream_journal() {
             if let Some(window) = window {
                 streams::keep_bases(view, &source, &mut decisions, window)?;
@@ -334,4 +329,15 @@ fn keep_selected(
         }
     }
     Ok(())
+}
+
+/// Whether a snapshot can be the base of a recovery.
+fn is_usable(snapshot: &Snapshot) -> bool {
+    snapshot.state == SnapshotState::Visible && !snapshot.partial
+}
+
+/// The time between two snapshots, by the date and by counted time, whichever is less.
+fn age(older: &Snapshot, newer: &Snapshot) -> u64 {
+    let by_date = newer.finished_at.saturating_sub(older.finished_at);
+    by_date.min(newer.finished_counted.saturating_sub(older.finished_counted))
 }

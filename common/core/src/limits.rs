@@ -170,6 +170,8 @@ pub const MISSING_NAMED_MAX: usize = MESSAGE_MAX / 2 / 32;
 pub const SUSPECTED_PACKS_MAX: usize = 64 * 1024;
 /// Default period during which a deleted snapshot can be undeleted.
 pub const UNDO_PERIOD: Duration = Duration::from_secs(7 * 24 * 3600);
+/// [`UNDO_PERIOD`] in milliseconds.
+pub const UNDO_PERIOD_MS: u64 = UNDO_PERIOD.as_secs() * 1000;
 /// How long the packs of an interrupted run are retained for reuse by the next run.
 pub const ORPHAN_PACKS_KEPT: Duration = Duration::from_secs(7 * 24 * 3600);
 /// Maximum lifetime of a join token.

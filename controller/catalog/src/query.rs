@@ -150,6 +150,11 @@ pub trait Queries: Read + Sized {
         self.record(&[keys::GC])
     }
 
+    /// Whether an exclusive garbage collection, which blocks backups, is running.
+    fn is_gc_exclusive(&self) -> Result<bool> {
+        Ok(self.gc_run()?.is_some_and(|run| !run.is_beside))
+    }
+
     /// The vault with that ID.
     fn vault(&self, id: VaultId) -> Result<Option<Vault>> {
         self.record(&keys::vault(id))

@@ -316,7 +316,7 @@ impl Control {
         request: v1::DeleteSnapshotRequest,
     ) -> Result<v1::DeleteSnapshotResponse> {
         let v1::DeleteSnapshotRequest { request_id, snapshot } = request;
-        let undo_ms = u64::try_from(limits::UNDO_PERIOD.as_millis()).unwrap_or(u64::MAX);
+        let undo_ms = limits::UNDO_PERIOD_MS;
         let command = Command::DeleteSnapshot {
             snapshot: self.snapshot_for(&actor, &snapshot)?,
             undo_ms,

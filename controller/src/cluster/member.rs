@@ -16,7 +16,7 @@ use super::{
         healing::HealingStore, leftovers::UNKNOWN_ROOTS, local_copy::LocalCopy, stream_mirror::StreamMirror,
     },
     network::{
-        peers::{POLL_INTERVAL, Peers},
+        peers::{POLL_INTERVAL, Peers, STALL_TIMEOUT},
         protocol::Report,
     },
     tolerance::ToleranceSample,
@@ -391,6 +391,16 @@ impl LocalMember {
                 && roster.as_ref().is_some_and(|roster| roster.is_in_sync(*id))
         });
         ready
+    }
+
+    /// Waits for the test of a disk, and records `problem` if the test takes longer than `STALL_TIMEOUT`.
+    pub(super) async fn await_probe<F: Future>(&self, problem: &'static str, probe: F) -> F::Output {
+        let mut probe = std::pin::pin!(probe);
+        if let Ok(outcome) = tokio::time::timeout(STALL_TIMEOUT, &mut probe).await {
+            return outcome;
+        }
+        self.set_problem(problem, Some("it does not respond"));
+        probe.await
     }
 
     /// Records or clears a problem for `status`, and logs it when it first appears.

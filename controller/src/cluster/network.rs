@@ -3,5 +3,5 @@
 pub(super) mod listener;
 pub(super) mod peers;
 pub(super) mod protocol;
-mod service;
+pub(super) mod service;
 pub(super) mod transport;

@@ -171,18 +171,12 @@ pub(super) async fn follow_leader(member: Arc<LocalMember>) {
 /// full store can still restore and collect garbage.
 pub(super) async fn probe_store(member: Arc<LocalMember>) {
     loop {
-        let mut probe = std::pin::pin!(async {
+        let probe = async {
             member.measure_store().await?;
             member.copy.store.begin_upload().await?.abort().await;
             Ok::<_, Error>(())
-        });
-        let outcome = match timeout(STALL_TIMEOUT, &mut probe).await {
-            Ok(outcome) => outcome,
-            Err(_) => {
-                member.set_problem(STORE_FAILED, Some("it does not respond"));
-                probe.await
-            }
         };
+        let outcome = member.await_probe(STORE_FAILED, probe).await;
         member.set_problem(
             STORE_FAILED,
             outcome.err().filter(|error| error.kind() != ErrorKind::NoSpace),

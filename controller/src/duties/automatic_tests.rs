@@ -2,7 +2,7 @@
 //!
 //! The job history limits the attempts to one a day, so a new leader needs no state of its own.
 
-use super::test_restores::{recovery_spec, snapshot_to_test};
+use super::test_restores::recovery_spec;
 use crate::{
     catalog::{
         CatalogView, Command, Queries as _, keys,
@@ -13,6 +13,7 @@ use crate::{
     fleet::Fleet,
     health::proof::{automatic_tester, is_test_due, recent_tests},
     policies::Policies,
+    selection::snapshot_to_test,
 };
 use holdfast_core::{Clock as _, JobId, Name, SourceRef, SystemClock, UnixMillis};
 use std::{collections::BTreeMap, sync::Arc, time::Duration};

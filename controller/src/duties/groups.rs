@@ -2,7 +2,7 @@
 
 use crate::{
     catalog::{
-        CatalogView, Command, Queries as _,
+        Command, Queries as _,
         model::{GroupChange, GroupRun, JobState},
         query::groups::GroupQueries as _,
     },
@@ -64,7 +64,7 @@ impl Groups {
         if let Some(job) = source.as_ref().and_then(|source| source.active_job) {
             return Ok(Some(format!("its earlier job {job} has not finished")));
         }
-        if is_collecting(&view)? {
+        if view.is_gc_exclusive()? {
             return Ok(None);
         }
         let agent = source.and_then(|source| backup_agent(&source, self.fleet.as_ref()).ok());
@@ -135,7 +135,7 @@ impl Duty for Groups {
                 continue;
             };
             next_check = next_check.min(next.begins);
-            if next.begins <= now && !is_collecting(&view)? {
+            if next.begins <= now && !view.is_gc_exclusive()? {
                 let name = group.spec.name;
                 done = Some(format!("started a run of group {name}"));
                 tracing::info!(group = %name, "starting a scheduled group run");
@@ -156,11 +156,6 @@ fn cannot_succeed(run: &GroupRun, now: UnixMillis) -> bool {
         started_at => started_at,
     };
     now.saturating_sub(since) > run.max_spread_ms || run.members.iter().any(|member| member.error.is_some())
-}
-
-/// Whether an exclusive garbage collection, which blocks backups, is running.
-fn is_collecting(view: &CatalogView) -> Result<bool> {
-    Ok(view.gc_run()?.is_some_and(|run| !run.is_beside))
 }
 
 async fn skip_member(leader: &LeaderTerm, run: &GroupRun, source: &SourceRef, reason: String) -> Result<()> {

@@ -81,7 +81,7 @@ impl Duty for Retention {
                     source: name.clone(),
                     snapshots: expired.clone(),
                     history: plan.history,
-                    undo_ms: u64::try_from(limits::UNDO_PERIOD.as_millis()).unwrap_or(u64::MAX),
+                    undo_ms: limits::UNDO_PERIOD_MS,
                 };
                 match leader.propose(command).await {
                     Ok(Reply::Count(count)) => {

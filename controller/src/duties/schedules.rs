@@ -97,7 +97,7 @@ impl Duty for Schedules {
             }
         }
         self.last_evaluation = (index, next_check);
-        if due.is_empty() || view.gc_run()?.is_some_and(|run| !run.is_beside) {
+        if due.is_empty() || view.is_gc_exclusive()? {
             return Ok(Next::idle(POLL_INTERVAL));
         }
         // Within a priority, the run that has waited longest is first.

@@ -3,8 +3,8 @@
 
 use crate::{
     catalog::{
-        CatalogView, Command, Queries as _,
-        model::{RecoverySpec, Snapshot, Source},
+        Command, Queries as _,
+        model::{RecoverySpec, Source},
         paged,
     },
     duty::{Duty, LeaderTerm, Next},
@@ -12,6 +12,7 @@ use crate::{
     fleet::Fleet,
     policies::Policies,
     scheduling::connected_agent,
+    selection::snapshot_to_test,
 };
 use holdfast_core::{ErrorKind, JobId};
 use std::{sync::Arc, time::Duration};
@@ -98,9 +99,4 @@ pub(super) fn recovery_spec(source: &Source) -> Option<RecoverySpec> {
         value: String::new(),
         timeline: "latest".into(),
     })
-}
-
-/// The snapshot that a restore would select.
-pub(super) fn snapshot_to_test(view: &CatalogView, source: &Source) -> Result<Option<Snapshot>> {
-    crate::selection::snapshot_to_test(view, source)
 }

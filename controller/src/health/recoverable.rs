@@ -11,6 +11,7 @@ use crate::{
     cluster::mirror::tail_spans::TailSpans,
     error::Result,
     fleet::queue_of,
+    selection::newest_base,
 };
 use holdfast_core::{SourceRef, StreamRange, UnixMillis, count_of};
 use holdfast_postgres::{
@@ -42,7 +43,7 @@ impl Health {
             return Ok(None);
         };
         let (mut message, mut found) = (None, None);
-        if let Some(newest) = newest_complete(&view, name, |_| true)? {
+        if let Some(newest) = newest_base(&view, name, |_| true)? {
             if Generation::of_snapshot(newest.sequence) == source.generation() {
                 found = evaluate(&view, &source, &newest, (&server, &tail), self.catalog.now())?;
                 message = found.map(|found| to_wire(name, &found));
@@ -211,7 +212,7 @@ fn evaluate(
             Generation::of_snapshot(snapshot.sequence) == source.generation()
                 && last.is_some_and(|last| last.timeline() == gap.timeline() && last > gap)
         };
-        return newest_complete(view, &source.source, is_past)?
+        return newest_base(view, &source.source, is_past)?
             .map_or(Ok(found), |past_gap| evaluate_from(&past_gap));
     }
 
@@ -233,15 +234,7 @@ fn evaluate(
             && Generation::of_snapshot(snapshot.sequence) == source.generation()
             && snapshot.wal.as_ref().is_some_and(leads_to_fork)
     };
-    newest_complete(view, &source.source, is_before)?.map_or(Ok(found), |older| evaluate_from(&older))
-}
-
-fn newest_complete(
-    view: &CatalogView,
-    name: &SourceRef,
-    fits: impl Fn(&Snapshot) -> bool,
-) -> Result<Option<Snapshot>> {
-    crate::selection::newest_base(view, name, fits)
+    newest_base(view, &source.source, is_before)?.map_or(Ok(found), |older| evaluate_from(&older))
 }
 
 /// Lists the journal's files from `segment` on. Also includes the first file of that segment's timeline, and the files

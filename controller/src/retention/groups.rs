@@ -10,7 +10,7 @@ use crate::{
         model::{Group, GroupChange, GroupRunRef, Now, Snapshot},
         query::groups::{Condition, GroupQueries as _, InspectedRun},
     },
-    error::{Error, Result},
+    error::Result,
     policies::Policies,
 };
 use holdfast_core::{SnapshotId, SourceRef, UnixMillis, limits};
@@ -43,7 +43,7 @@ impl GroupRetention {
             runs,
             settings: self.settings,
             histories: self.histories.clone(),
-            undo_ms: u64::try_from(limits::UNDO_PERIOD.as_millis()).unwrap_or(u64::MAX),
+            undo_ms: limits::UNDO_PERIOD_MS,
         })
     }
 }
@@ -75,11 +75,7 @@ pub fn group_retention(
     let Some(policy) = group.spec.policy.as_ref().and_then(|name| policies.get(name)) else {
         return Ok(retain_all("the group has no policy"));
     };
-    let rules = policy
-        .policy
-        .rules()
-        .map_err(|error| Error::corrupt(format!("policy {}", policy.record.name), error.to_string()))?;
-    let Some(rules) = rules else {
+    let Some(rules) = policy.rules()? else {
         return Ok(retain_all("the policy keeps everything"));
     };
     let mut by_source: BTreeMap<&SourceRef, Vec<Snapshot>> = BTreeMap::new();

@@ -3,7 +3,7 @@
 //!
 //! Entries expire strictly oldest first, so a single position in the catalog tells readers how much has been deleted.
 
-use super::{RetentionDecision, deletion_suspension, wal::JournalExpiry};
+use super::{RetentionDecision, age, deletion_suspension, is_usable, wal::JournalExpiry};
 use crate::{
     anomalies::holds_journal,
     catalog::{
@@ -13,13 +13,13 @@ use crate::{
         paged,
         query::ranges::{RangeQueries as _, Span},
     },
-    error::{Error, Result},
+    error::Result,
     policies::CompiledPolicy,
 };
 use holdfast_core::{SnapshotId, StreamPosition, StreamRange, UnixMillis, limits};
 
 /// A range entry cannot be undeleted. Instead, it outlives the recovery window, and any change of policy, by the undo period.
-const GRACE_MS: u64 = limits::UNDO_PERIOD.as_secs() * 1000;
+const GRACE_MS: u64 = limits::UNDO_PERIOD_MS;
 /// A snapshot without a position may come from a replica that was this far behind.
 const REPLICA_LAG_MS: u64 = 3600 * 1000;
 
@@ -102,10 +102,7 @@ fn needed_ranges(
     let Some(policy) = policy.filter(|policy| policy.policy.keep.is_some()) else {
         return Ok(None);
     };
-    let window = policy.policy.recovery();
-    let window = window
-        .map_err(|error| Error::corrupt(format!("policy {}", policy.record.name), error.to_string()))?;
-    let window = window.map(|window| u64::try_from(window.as_millis()).unwrap_or(u64::MAX));
+    let window = policy.recovery_window_ms()?;
     let assigned_at = view.source_plan(name)?.map_or(now.date, |plan| plan.assigned_at);
     let is_settled = now.date.saturating_sub(assigned_at.max(policy.record.changed_at)) >= GRACE_MS;
     if !is_settled || (source.is_journal_only() && window.is_none()) {
@@ -209,19 +206,6 @@ fn window_bases<'s>(
         }
     }
     kept
-}
-
-fn is_usable(snapshot: &Snapshot) -> bool {
-    snapshot.state == SnapshotState::Visible && !snapshot.partial
-}
-
-/// The time between two snapshots, by the date and by counted time, whichever is less.
-fn age(older: &Snapshot, newer: &Snapshot) -> u64 {
-    let finished = |snapshot: &Snapshot| Now {
-        date: snapshot.finished_at,
-        counted: snapshot.finished_counted,
-    };
-    finished(newer).since(finished(older))
 }
 
 #[cfg(test)]

@@ -2,16 +2,16 @@
 
 mod ranges;
 
-use super::{RetentionDecision, deletion_suspension};
+use super::{RetentionDecision, age, deletion_suspension, is_usable};
 use crate::{
     anomalies::holds_journal,
     catalog::{
         Queries,
         apply::GC_BATCH,
-        model::{JournalFile, Now, Snapshot, SnapshotState, Source, segment_of},
+        model::{JournalFile, Now, Snapshot, Source, segment_of},
         paged,
     },
-    error::{Error, Result},
+    error::Result,
     policies::CompiledPolicy,
 };
 use holdfast_postgres::Generation;
@@ -58,11 +58,7 @@ pub fn expired_wal(
     if deletion_suspension(view, &snapshots)?.is_some() || holds_journal(view, name)? {
         return Ok(None);
     }
-    let window = policy
-        .policy
-        .recovery()
-        .map_err(|error| Error::corrupt(format!("policy {}", policy.record.name), error.to_string()))?;
-    let window = window.map(|window| u64::try_from(window.as_millis()).unwrap_or(u64::MAX));
+    let window = policy.recovery_window_ms()?;
     let recent = window.map_or(RECENT_MS, |window| {
         window.saturating_add(RESTORE_MARGIN_MS).max(RECENT_MS)
     });
@@ -159,18 +155,9 @@ pub(super) fn keep_bases(newest_first: &mut [RetentionDecision], window: u64) {
     }
 }
 
-fn is_usable(snapshot: &Snapshot) -> bool {
-    snapshot.state == SnapshotState::Visible && !snapshot.partial
-}
-
 /// Whether the window, plus the restore margin, fits between two snapshots by both clocks.
 fn spans_window(base: &Snapshot, newest: &Snapshot, window: u64) -> bool {
     age(base, newest) >= window.saturating_add(RESTORE_MARGIN_MS)
-}
-
-fn age(base: &Snapshot, newest: &Snapshot) -> u64 {
-    let by_date = newest.finished_at.saturating_sub(base.finished_at);
-    by_date.min(newest.finished_counted.saturating_sub(base.finished_counted))
 }
 
 /// The files of a source's current journal, sorted by name.

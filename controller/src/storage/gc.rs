@@ -36,6 +36,7 @@ use crate::{
     error::{Error, Result},
     index::{ChunkIndex, sync},
     raft::Catalog,
+    storage::verify::Verify,
 };
 use holdfast_core::{ErrorKind, SnapshotId, UnixMillis};
 use holdfast_store::Store;
@@ -164,6 +165,14 @@ impl Gc {
         }
         drop(running);
         Ok(())
+    }
+
+    fn verifier(&self) -> Verify {
+        Verify {
+            catalog: self.catalog.clone(),
+            store: Arc::clone(&self.store),
+            index: Arc::clone(&self.index),
+        }
     }
 
     async fn collect(&self, actor: Actor, options: GcOptions) -> Result<GcReport> {

@@ -13,7 +13,7 @@ use crate::{
 use bytes::Bytes;
 use holdfast_core::{SnapshotId, UnixMillis, VaultId, limits};
 use holdfast_repo::Root;
-use holdfast_store::{Area, ObjectKind, ObjectName, Store};
+use holdfast_store::{Area, Listed, ObjectKind, ObjectName, Store};
 use std::collections::{HashMap, HashSet};
 use tokio::sync::{Mutex, MutexGuard};
 
@@ -152,6 +152,32 @@ pub(crate) async fn write(store: &dyn Store, kind: ObjectKind, bytes: Bytes) -> 
     Ok(upload.replace(&kind.into()).await?)
 }
 
+/// Lists one area of a store in name order, one page at a time.
+pub(crate) struct Listing<'a> {
+    store: &'a dyn Store,
+    area: Area,
+    after: Option<ObjectName>,
+}
+
+impl<'a> Listing<'a> {
+    pub fn new(store: &'a dyn Store, area: Area) -> Self {
+        Self {
+            store,
+            area,
+            after: None,
+        }
+    }
+
+    /// Reads the next page; `None` at the end.
+    pub async fn next_page(&mut self) -> Result<Option<Vec<Listed>>> {
+        let after = self.after.as_ref();
+        let page = self.store.list(self.area, after, limits::LIST_PAGE).await?;
+        let Some(last) = page.last() else { return Ok(None) };
+        self.after = Some(last.name.clone());
+        Ok(Some(page))
+    }
+}
+
 pub(crate) async fn list(store: &dyn Store) -> Result<Inventory> {
     Ok(list_with_archived(store).await?.0)
 }
@@ -160,11 +186,8 @@ pub(crate) async fn list(store: &dyn Store) -> Result<Inventory> {
 pub(crate) async fn list_with_archived(store: &dyn Store) -> Result<(Inventory, HashSet<ObjectKind>)> {
     let (mut inventory, mut archived) = (Inventory::new(), HashSet::new());
     for area in [Area::Roots, Area::Packs] {
-        let mut after = None;
-        loop {
-            let page = store.list(area, after.as_ref(), limits::LIST_PAGE).await?;
-            let Some(last) = page.last() else { break };
-            after = Some(last.name.clone());
+        let mut listing = Listing::new(store, area);
+        while let Some(page) = listing.next_page().await? {
             archived.extend(
                 page.iter()
                     .filter(|listed| listed.is_archived)

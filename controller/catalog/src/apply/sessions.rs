@@ -31,7 +31,7 @@ pub(super) fn check_may_open<R: Read>(
     name: &Name,
     incarnation: u32,
 ) -> Outcome<VaultId> {
-    if cx.txn.gc_run()?.is_some_and(|run| !run.is_beside) {
+    if cx.txn.is_gc_exclusive()? {
         return refuse(
             ErrorKind::Unavailable,
             "garbage collection is running; backups and WAL archiving resume when it finishes",

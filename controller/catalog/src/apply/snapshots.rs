@@ -295,7 +295,7 @@ pub(super) fn undelete<R: Read>(cx: &mut Context<'_, '_, R>, id: SnapshotId) -> 
     let mut snapshot = find(cx, id)?;
     // The content stays complete until garbage collection removes the record, even after the undo period. A running
     // exclusive collection may already have selected the snapshot, though.
-    if cx.txn.gc_run()?.is_some_and(|run| !run.is_beside) {
+    if cx.txn.is_gc_exclusive()? {
         return refuse(
             ErrorKind::Unavailable,
             "garbage collection is running; try again when it has finished",

@@ -237,7 +237,7 @@ impl Control {
         let waits_for = if outlook.is_due(now) {
             let jobs = view.active_jobs(None)?;
             let running = jobs.iter().filter(|job| job.work == JobWork::Backup).count();
-            let is_collecting = view.gc_run()?.is_some_and(|run| !run.is_beside);
+            let is_collecting = view.is_gc_exclusive()?;
             wait_reason(source, self.fleet.as_ref(), running, is_collecting)
         } else {
             None

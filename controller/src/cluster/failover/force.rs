@@ -12,7 +12,11 @@ use crate::{
         split::{self, GENERATION_MAX, Split, SplitChange},
         store::LogId,
     },
-    cluster::{member::LocalMember, membership::directory::Directory, network::peers::SILENCE_MAX},
+    cluster::{
+        member::LocalMember,
+        membership::{conflict, directory::Directory},
+        network::peers::SILENCE_MAX,
+    },
     error::{Error, Result},
     raft::types::{Entry, TypeConfig, Vote},
     storage::objects,
@@ -72,7 +76,6 @@ impl LocalMember {
 
     /// Starts a new generation, numbered `lowest` or higher. The member then elects and activates itself as usual.
     pub(super) async fn force(self: Arc<Self>, actor: Actor, lowest: u64) -> Result<()> {
-        let conflict = |text: String| Error::refused(ErrorKind::Conflict, text);
         if let Some(obstacle) = self.obstacle().await {
             return Err(conflict(obstacle.into()));
         }

@@ -7,7 +7,7 @@ use crate::{
         Actor, Command, Queries as _,
         split::{self, Split, SplitChange},
     },
-    cluster::{member::LocalMember, mirror::stream_copy::tail_id},
+    cluster::{member::LocalMember, mirror::stream_copy::tail_id, network::service::respond},
     error::{Error, Result},
     raft::Catalog,
     scope::actor_of,
@@ -309,8 +309,4 @@ fn is_intact(kind: ObjectKind, known: Option<Object>, bytes: &Bytes) -> bool {
         }
         (None, _) => false,
     }
-}
-
-fn respond<T>(outcome: Result<T>) -> Result<Response<T>, Status> {
-    outcome.map(Response::new).map_err(|error| to_status(&error))
 }

@@ -2,10 +2,7 @@
 
 use crate::{
     blocking::blocking,
-    cluster::{
-        member::{LOG_DISK_FAILED, LocalMember},
-        network::peers::STALL_TIMEOUT,
-    },
+    cluster::member::{LOG_DISK_FAILED, LocalMember},
     error::{Error, Result},
 };
 use std::{
@@ -15,7 +12,7 @@ use std::{
     sync::Arc,
     time::Duration,
 };
-use tokio::time::{sleep, timeout};
+use tokio::time::sleep;
 
 /// How often the disk of the Raft log is tested with a write.
 const PROBE_INTERVAL: Duration = Duration::from_secs(3);
@@ -33,14 +30,8 @@ pub(crate) async fn probe_log_disk(member: Arc<LocalMember>) {
             continue;
         }
         let path = member.config.data_dir.join(PROBE_FILE);
-        let mut probe = std::pin::pin!(blocking(move || write_and_remove(&path)));
-        let outcome = match timeout(STALL_TIMEOUT, &mut probe).await {
-            Ok(outcome) => outcome,
-            Err(_) => {
-                member.set_problem(LOG_DISK_FAILED, Some("it does not respond"));
-                probe.await
-            }
-        };
+        let probe = blocking(move || write_and_remove(&path));
+        let outcome = member.await_probe(LOG_DISK_FAILED, probe).await;
         member.set_problem(LOG_DISK_FAILED, outcome.err());
     }
 }

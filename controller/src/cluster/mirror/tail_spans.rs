@@ -20,13 +20,6 @@ impl TailSpans {
     pub(crate) fn get(&self, source: &SourceRef, generation: Generation) -> Vec<StreamRange> {
         let summary = (self.0.as_ref()).and_then(|member| member.stream_tail(source, generation));
         let ranges = summary.into_iter().flat_map(|summary| summary.ranges);
-        ranges
-            .map(|range| StreamRange {
-                stream: range.stream,
-                start: range.start,
-                end: range.end,
-                last_time: range.last_time,
-            })
-            .collect()
+        ranges.map(|range| range.range()).collect()
     }
 }

@@ -260,6 +260,6 @@ fn unavailable(cause: impl ToString) -> Error {
     Error::refused(ErrorKind::Unavailable, cause.to_string())
 }
 
-fn respond<T>(outcome: Result<T>) -> Result<Response<T>, Status> {
+pub(crate) fn respond<T>(outcome: Result<T>) -> Result<Response<T>, Status> {
     outcome.map(Response::new).map_err(|error| to_status(&error))
 }

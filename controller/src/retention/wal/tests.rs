@@ -1,7 +1,7 @@
 //! Tests of WAL retention with realistic histories of backups and timelines.
 
 use super::*;
-use crate::catalog::model::{RunStats, WalRange};
+use crate::catalog::model::{RunStats, SnapshotState, WalRange};
 use holdfast_core::{JobId, SnapshotId, VaultId};
 
 const DAY: u64 = 24 * 3600 * 1000;

@@ -3,6 +3,7 @@
 use crate::{
     catalog::{CatalogView, Queries as _},
     error::{Error, Result},
+    storage::objects::Listing,
 };
 use bytes::Bytes;
 use holdfast_core::{ErrorKind, HasKind as _, VaultId, limits};
@@ -13,11 +14,8 @@ use std::collections::BTreeMap;
 /// Reads all key objects, by vault and number. An unreadable one is returned as empty bytes.
 pub(crate) async fn key_objects_in(store: &dyn Store) -> Result<BTreeMap<VaultId, BTreeMap<u32, Bytes>>> {
     let mut all: BTreeMap<_, BTreeMap<_, _>> = BTreeMap::new();
-    let mut after = None;
-    loop {
-        let page = store.list(Area::Keys, after.as_ref(), limits::LIST_PAGE).await?;
-        let Some(last) = page.last() else { return Ok(all) };
-        after = Some(last.name.clone());
+    let mut listing = Listing::new(store, Area::Keys);
+    while let Some(page) = listing.next_page().await? {
         for listed in page {
             let Some(ObjectKind::Key(vault, number)) = listed.name.kind() else {
                 continue;
@@ -29,6 +27,7 @@ pub(crate) async fn key_objects_in(store: &dyn Store) -> Result<BTreeMap<VaultId
             all.entry(vault).or_default().insert(number, bytes);
         }
     }
+    Ok(all)
 }
 
 /// Fails unless all of these key objects of a vault can be read from the store.

@@ -9,13 +9,13 @@ use crate::{
         split::{Split, SplitChange},
     },
     error::Result,
-    storage::{catalog_backup::CatalogCopy, objects, root_damage, verify::Verify},
+    storage::{catalog_backup::CatalogCopy, objects, root_damage},
 };
 use holdfast_core::Name;
 use holdfast_policy::{Policy, STANDARD, retains_as_much};
 use holdfast_proto::v1::TakeOverResponse;
 use holdfast_store::ObjectKind;
-use std::{collections::HashMap, sync::Arc};
+use std::collections::HashMap;
 
 /// Maximum number of holds, and of sources, listed in the response to an import.
 const LISTED_MAX: usize = 200;
@@ -80,11 +80,7 @@ impl Gc {
         if Split::read(&view)?.is_none() {
             return Ok(());
         }
-        let verify = Verify {
-            catalog: self.catalog.clone(),
-            store: Arc::clone(&self.store),
-            index: Arc::clone(&self.index),
-        };
+        let verify = self.verifier();
         for damage in view.damaged_packs(None)? {
             if let Some(pack) = view.pack(damage.id)? {
                 report.repaired += u64::from(!verify.examine(&pack).await?);

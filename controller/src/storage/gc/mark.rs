@@ -226,7 +226,7 @@ impl Gc {
         Ok(())
     }
 
-    fn link_reader(&self, vault: VaultId) -> LinkReader {
+    pub(super) fn link_reader(&self, vault: VaultId) -> LinkReader {
         LinkReader {
             store: Arc::clone(&self.store),
             index: Arc::clone(&self.index),

@@ -7,8 +7,9 @@ use super::{
 use crate::{
     catalog::{CatalogView, Queries},
     error::Result,
+    storage::objects::Listing,
 };
-use holdfast_core::{PackId, VaultId, limits};
+use holdfast_core::{PackId, VaultId};
 use holdfast_repo::pack::{HEADER_LEN, pack_vault};
 use holdfast_store::{Area, ObjectKind, ObjectName};
 use std::collections::HashSet;
@@ -38,14 +39,8 @@ impl Gc {
         damaged_vaults: &HashSet<VaultId>,
         is_concurrent: bool,
     ) -> Result<()> {
-        let mut after = None;
-        loop {
-            let page = self
-                .store
-                .list(Area::Packs, after.as_ref(), limits::LIST_PAGE)
-                .await?;
-            let Some(last) = page.last() else { return Ok(()) };
-            after = Some(last.name.clone());
+        let mut listing = Listing::new(&*self.store, Area::Packs);
+        while let Some(page) = listing.next_page().await? {
             for listed in page {
                 if let Some(ObjectKind::Pack(id)) = listed.name.kind()
                     && if is_concurrent {
@@ -59,6 +54,7 @@ impl Gc {
                 }
             }
         }
+        Ok(())
     }
 
     async fn is_orphan(

@@ -13,7 +13,6 @@ use crate::{
     },
     error::{Error, Result},
     index::sync,
-    storage::verify::Verify,
 };
 use holdfast_core::{PackId, SessionId, UnixMillis, VaultId, limits};
 use std::{
@@ -193,11 +192,7 @@ impl Gc {
         let Some(others) = live.replacements_for(pack.id) else {
             return Ok(false);
         };
-        let verify = Verify {
-            catalog: self.catalog.clone(),
-            store: Arc::clone(&self.store),
-            index: Arc::clone(&self.index),
-        };
+        let verify = self.verifier();
         for id in others {
             if verified.contains(id) {
                 continue;

@@ -16,7 +16,7 @@ use crate::{
     },
     error::{Error, Result},
     index::sync,
-    storage::{closure, links::LinkReader},
+    storage::{closure, objects::Listing},
 };
 use holdfast_core::{ErrorKind, HasKind, JobId, PackId, SnapshotId, SourceRef, VaultId, limits};
 use holdfast_repo::{
@@ -151,22 +151,15 @@ impl Gc {
 
     async fn stored_pack_prefixes(&self) -> Result<HashSet<[u8; 16]>> {
         let mut present = HashSet::new();
-        let mut after = None;
-        loop {
-            let page = self
-                .store
-                .list(Area::Packs, after.as_ref(), limits::LIST_PAGE)
-                .await?;
-            let Some(last) = page.last() else {
-                return Ok(present);
-            };
-            after = Some(last.name.clone());
+        let mut listing = Listing::new(&*self.store, Area::Packs);
+        while let Some(page) = listing.next_page().await? {
             for listed in page {
                 if let Some(ObjectKind::Pack(id)) = listed.name.kind() {
                     present.insert(id_prefix(&id));
                 }
             }
         }
+        Ok(present)
     }
 
     /// Reads these roots, and returns those that an agent in this catalog signed.
@@ -205,11 +198,7 @@ impl Gc {
 
     /// Whether every chunk below `root` is stored. Subtrees shared with `parent` are assumed to be.
     pub(super) async fn is_complete(&self, root: &RootClear, parent: Option<&Links>) -> Result<bool> {
-        let reader = LinkReader {
-            store: self.store.clone(),
-            index: self.index.clone(),
-            vault: root.vault,
-        };
+        let reader = self.link_reader(root.vault);
         Ok(closure::check(&reader, &root.links, parent).await?.count == 0)
     }
 
@@ -217,14 +206,8 @@ impl Gc {
     /// among them.
     pub(super) async fn register_found_packs(&self, view: &CatalogView) -> Result<()> {
         let mut found = Vec::new();
-        let mut after = None;
-        loop {
-            let page = self
-                .store
-                .list(Area::Packs, after.as_ref(), limits::LIST_PAGE)
-                .await?;
-            let Some(last) = page.last() else { break };
-            after = Some(last.name.clone());
+        let mut listing = Listing::new(&*self.store, Area::Packs);
+        while let Some(page) = listing.next_page().await? {
             for listed in &page {
                 let Some(ObjectKind::Pack(pack)) = listed.name.kind() else {
                     continue;

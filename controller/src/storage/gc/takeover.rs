@@ -15,10 +15,7 @@ use crate::{
         recovery::{RecoveryChange, RecoveryQueries as _},
     },
     error::{Error, Result},
-    storage::{
-        catalog_backup::{CatalogCopy, repair_keys},
-        verify::Verify,
-    },
+    storage::catalog_backup::{CatalogCopy, repair_keys},
 };
 use holdfast_core::{ErrorKind, HasKind as _, Name, SnapshotId, SourceRef, VaultId, count_of, limits};
 use holdfast_proto::v1::TakeOverResponse;
@@ -268,11 +265,7 @@ impl<'t> TakeoverRun<'t> {
         if let Some(directory) = gc.store.directory() {
             suspects.extend(suspect_packs(directory)?);
         }
-        let verify = Verify {
-            catalog: gc.catalog.clone(),
-            store: Arc::clone(&gc.store),
-            index: Arc::clone(&gc.index),
-        };
+        let verify = gc.verifier();
         let mut damaged = 0_u64;
         for id in suspects {
             let Some(pack) = gc.catalog.view().pack(id)? else {
@@ -472,9 +465,7 @@ impl<'t> TakeoverRun<'t> {
         };
         if record.state == SnapshotState::Deleted {
             (record.deleted_at, record.deleted_counted) = (now.date, now.counted);
-            record.undo_until = now
-                .date
-                .saturating_add(u64::try_from(limits::UNDO_PERIOD.as_millis()).unwrap_or(u64::MAX));
+            record.undo_until = now.date.saturating_add(limits::UNDO_PERIOD_MS);
         }
         Ok(record)
     }

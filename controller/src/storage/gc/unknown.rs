@@ -9,7 +9,7 @@ use super::{Gc, GcOptions};
 use crate::{
     catalog::{CatalogView, Queries, model::SessionState, paged},
     error::Result,
-    storage::objects::page_object,
+    storage::objects::{Listing, page_object},
 };
 use holdfast_core::{ChunkId, ErrorKind, HasKind, SnapshotId, SourceRef, VaultId, limits};
 use holdfast_repo::RootClear;
@@ -112,14 +112,8 @@ impl Gc {
 
     async fn roots_without_record(&self, view: &CatalogView) -> Result<BTreeSet<RootId>> {
         let mut roots = BTreeSet::new();
-        let mut after = None;
-        loop {
-            let page = self
-                .store
-                .list(Area::Roots, after.as_ref(), limits::LIST_PAGE)
-                .await?;
-            let Some(last) = page.last() else { return Ok(roots) };
-            after = Some(last.name.clone());
+        let mut listing = Listing::new(&*self.store, Area::Roots);
+        while let Some(page) = listing.next_page().await? {
             for listed in page {
                 if let Some(ObjectKind::Root(vault, id)) = listed.name.kind()
                     && !has_record(view, id)?
@@ -128,6 +122,7 @@ impl Gc {
                 }
             }
         }
+        Ok(roots)
     }
 
     /// Returns the unknown pages whose content is entirely in known pages of the same journal. An agent resubmits the

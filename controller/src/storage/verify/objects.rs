@@ -10,7 +10,7 @@ use crate::{
     error::{Error, Result},
     storage::{
         gc::TAKEOVER_HINT,
-        objects::{page_object, root_object},
+        objects::{Listing, page_object, root_object},
         root_damage,
     },
 };
@@ -181,30 +181,19 @@ impl Verify {
 
     async fn key_names(&self, vault: VaultId) -> Result<Vec<ObjectName>> {
         let mut names = Vec::new();
-        let mut after = None;
-        loop {
-            let page = self
-                .store
-                .list(Area::Keys, after.as_ref(), limits::LIST_PAGE)
-                .await?;
-            let Some(last) = page.last() else { return Ok(names) };
-            after = Some(last.name.clone());
+        let mut listing = Listing::new(&*self.store, Area::Keys);
+        while let Some(page) = listing.next_page().await? {
             names.extend(page.into_iter().map(|listed| listed.name).filter(
                 |name| matches!(name.kind(), Some(ObjectKind::Key(key_vault, _)) if key_vault == vault),
             ));
         }
+        Ok(names)
     }
 
     /// Checks that every sealed catalog backup is intact.
     pub(super) async fn check_catalog_backups(&self, report: &mut Report) -> Result<()> {
-        let mut after = None;
-        loop {
-            let page = self
-                .store
-                .list(Area::Catalog, after.as_ref(), limits::LIST_PAGE)
-                .await?;
-            let Some(last) = page.last() else { return Ok(()) };
-            after = Some(last.name.clone());
+        let mut listing = Listing::new(&*self.store, Area::Catalog);
+        while let Some(page) = listing.next_page().await? {
             for listed in page {
                 report.summary.objects += 1;
                 let text = match self.store.get(&listed.name, COPY_MAX).await {
@@ -217,6 +206,7 @@ impl Verify {
                 report.finding(listed.name.as_str(), &text, &[]).await?;
             }
         }
+        Ok(())
     }
 
     /// Reports files in the store that are not part of its layout.
@@ -281,11 +271,8 @@ impl Verify {
         report: &mut Report,
         is_known: impl Fn(ObjectKind) -> Result<bool>,
     ) -> Result<()> {
-        let mut after = None;
-        loop {
-            let page = self.store.list(area, after.as_ref(), limits::LIST_PAGE).await?;
-            let Some(last) = page.last() else { return Ok(()) };
-            after = Some(last.name.clone());
+        let mut listing = Listing::new(&*self.store, area);
+        while let Some(page) = listing.next_page().await? {
             for listed in page {
                 if let Some(vault) = self.foreign_vault(&listed.name).await? {
                     if report.foreign_vaults.insert(vault) {
@@ -304,6 +291,7 @@ impl Verify {
                 }
             }
         }
+        Ok(())
     }
 }
 

@@ -6,6 +6,7 @@ use crate::{
     catalog::{CatalogView, Queries, model::Pack, paged},
     error::{Error, Result},
     index::sync,
+    storage::objects::Listing,
 };
 use holdfast_core::{ErrorKind, HasKind, PackId, SnapshotId, count_of, limits};
 use holdfast_repo::{BlobHeader, PackDirectory, PackEntry};
@@ -104,14 +105,11 @@ impl Verify {
     /// Returns the packs that are not registered. If there are any, it first waits long enough for an upload to
     /// register its pack.
     async fn overdue_packs(&self, view: &CatalogView) -> Result<HashSet<PackId>> {
-        let (mut found, mut after) = (HashSet::new(), None);
-        while found.len() < OVERDUE_MAX {
-            let page = self
-                .store
-                .list(Area::Packs, after.as_ref(), limits::LIST_PAGE)
-                .await?;
-            let Some(last) = page.last() else { break };
-            after = Some(last.name.clone());
+        let mut found = HashSet::new();
+        let mut listing = Listing::new(&*self.store, Area::Packs);
+        while found.len() < OVERDUE_MAX
+            && let Some(page) = listing.next_page().await?
+        {
             for listed in page {
                 if let Some(ObjectKind::Pack(id)) = listed.name.kind()
                     && !view.pack_exists(id)?

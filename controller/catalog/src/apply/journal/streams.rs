@@ -133,15 +133,14 @@ pub(crate) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, source: &Source) -> O
     let Some(journal) = &mut source.journal else {
         return Ok(None);
     };
-    let undo_ms = u64::try_from(limits::UNDO_PERIOD.as_millis()).unwrap_or(u64::MAX);
     // Even without a page, the stream tail may still hold data.
     let deleted = *journal.deleted.get_or_insert(now);
-    if now.since(deleted) >= undo_ms && journal.files == 0 && !cx.txn.has_pages(name)? {
+    if now.since(deleted) >= limits::UNDO_PERIOD_MS && journal.files == 0 && !cx.txn.has_pages(name)? {
         return Ok(None);
     }
     source.changed_at = deleted.date;
     cx.txn.put(keys::source(name), &source)?;
     Ok(Some(Reply::Deleted {
-        undo_until: deleted.date.saturating_add(undo_ms),
+        undo_until: deleted.date.saturating_add(limits::UNDO_PERIOD_MS),
     }))
 }
