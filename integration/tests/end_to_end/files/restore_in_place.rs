@@ -182,7 +182,13 @@ fn delete_preview_matches_its_effect() {
     // `--delete` is refused without `--in-place`, and for a restore on an agent.
     let _ = cluster.ctl(restore_args(&id, &to, &["--delete"])).expect_code(2);
     let on_agent = restore_args(&id, &to, &["--delete", "--in-place", "--agent", "web1"]);
-    assert_ne!(cluster.ctl(on_agent).code, 0);
+    let refused = cluster.ctl(on_agent);
+    assert_ne!(refused.code, 0);
+    assert!(
+        refused.stderr.contains("--delete is supported only"),
+        "{}",
+        refused.stderr
+    );
 }
 
 #[test]

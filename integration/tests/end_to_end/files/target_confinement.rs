@@ -51,9 +51,10 @@ fn symlinks_in_the_target_are_not_followed() {
         tree::read(&outside),
         "the restore wrote outside its target"
     );
-    if output.code == 0 {
-        tree::assert_same("in place", scenario.expected(&id), &tree::read(&root));
-    }
+    // The link in place of a directory is a conflict, which is skipped. The other link is replaced.
+    let _ = output.expect_code(3);
+    assert!(root.join("dir").is_symlink());
+    assert_eq!(fs::read(root.join("plain")).unwrap(), b"of the snapshot");
 }
 
 #[test]

@@ -198,6 +198,7 @@ fn agent_key_cannot_delete_data_or_read_another_vault() {
         );
 
         // A client without a certificate can only join as a new agent.
+        let mut has_connected = false;
         for root in &roots {
             let fingerprint = Fingerprint::of(&root.clone().into());
             let cluster = identity.identity().cluster;
@@ -209,6 +210,7 @@ fn agent_key_cannot_delete_data_or_read_another_vault() {
             )
             .await;
             if let Ok((anonymous, _)) = joined {
+                has_connected = true;
                 let refusals = [Code::PermissionDenied, Code::Unauthenticated];
                 let not_rejected = unrefused_operator_calls(anonymous, &refusals).await;
                 assert!(
@@ -218,6 +220,7 @@ fn agent_key_cannot_delete_data_or_read_another_vault() {
                 );
             }
         }
+        assert!(has_connected, "no connection without a certificate was tested");
     });
     assert!(scenario.cluster.snapshots("db1/files").contains(&foreign));
     scenario.assert_restores(&id);

@@ -1,9 +1,10 @@
 //! Invariant 11: logs, arguments, metrics and errors contain no secrets, at any log level.
 
+use crate::{monitoring::metrics, sources::commands::serve_metrics};
 use holdfast_integration::{
     harness::{Options, Output},
     scenario::{AGENT, SOURCE, Scenario},
-    seed,
+    seed, wait,
 };
 use std::{
     collections::BTreeSet,
@@ -172,6 +173,13 @@ fn secrets_never_appear_in_output_or_logs() {
         all_output.lines().count()
     );
 
+    let ports = serve_metrics(&mut scenario.cluster, AGENT);
+    scenario.backup();
+    for port in ports {
+        all_output += &wait::until("the metrics", || metrics::get(port, "/metrics"));
+    }
+
+    let cluster = &scenario.cluster;
     let mut secret_files = vec![kit, token];
     for dir in [
         cluster.controller_dir().join("identity"),

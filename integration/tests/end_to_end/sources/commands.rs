@@ -63,18 +63,18 @@ fn assert_no_secret(path: &Path) {
 }
 
 /// Restarts the controller and the agent with a metrics endpoint each, and returns the ports.
-fn serve_metrics(cluster: &mut Cluster) -> [u16; 2] {
-    cluster.kill_agent(AGENT);
+pub(crate) fn serve_metrics(cluster: &mut Cluster, agent: &str) -> [u16; 2] {
+    cluster.kill_agent(agent);
     cluster.stop_controller();
-    let ports = [cluster.controller_config(), cluster.agent(AGENT).config.clone()].map(|config| {
+    let ports = [cluster.controller_config(), cluster.agent(agent).config.clone()].map(|config| {
         let (text, port) = (fs::read_to_string(&config).unwrap(), free_port());
         let section = format!("[telemetry]\nmetrics_listen = \"127.0.0.1:{port}\"\n");
         fs::write(config, text.replace("[telemetry]\n", &section)).unwrap();
         port
     });
     cluster.start_controller(None);
-    cluster.start_agent(AGENT, None);
-    cluster.wait_connected(AGENT);
+    cluster.start_agent(agent, None);
+    cluster.wait_connected(agent);
     ports
 }
 
@@ -119,7 +119,7 @@ backup = 'trap "" TERM; echo data; sleep 600 & echo $! > DIR/pid; wait'
 "#
         ),
     );
-    let metrics_ports = serve_metrics(&mut cluster);
+    let metrics_ports = serve_metrics(&mut cluster, AGENT);
     let cases = [
         ("status", 1, "exited with status 3; its messages are in"),
         ("pipeline", 1, "exited with status 4"),
