@@ -85,6 +85,16 @@ impl Rng {
         let len = rest.len();
         rest.copy_from_slice(&last[..len]);
     }
+
+    /// The cases of a test matrix, in their original order: `ci` random ones in the short test run, and all in the long
+    /// one.
+    pub fn subset<T: Clone>(&mut self, cases: &[T], ci: usize) -> Vec<T> {
+        let mut chosen = cases.to_vec();
+        while chosen.len() > count(ci, cases.len()) {
+            chosen.remove(self.index(chosen.len()));
+        }
+        chosen
+    }
 }
 
 /// The seed of this test run. It is printed, so that a failure can be reproduced with `HOLDFAST_SEED`.
@@ -126,6 +136,14 @@ mod tests {
         assert_eq!(draw(Rng::part(7, 1)), draw(Rng::part(7, 1)));
         assert_ne!(draw(Rng::part(7, 1)), draw(Rng::part(7, 2)));
         assert_ne!(draw(Rng::part(8, 1)), draw(Rng::part(7, 1)));
+    }
+
+    #[test]
+    fn a_subset_repeats_and_keeps_the_order() {
+        let draw = || Rng::new(7).subset(&[1, 2, 3, 4, 5, 6], 3);
+        assert_eq!(draw().len(), count(3, 6));
+        assert_eq!(draw(), draw());
+        assert!(draw().is_sorted());
     }
 
     #[test]

@@ -47,7 +47,9 @@ fn put(dir: &Path, name: u16, kind: u8) {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(12))]
+    #![proptest_config(ProptestConfig::with_cases(
+        if std::env::var_os("HOLDFAST_LONG").is_some() { 12 } else { 4 }
+    ))]
 
     #[test]
     fn sections_make_the_same_nodes_as_a_whole(

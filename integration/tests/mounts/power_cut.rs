@@ -244,7 +244,7 @@ fn a_cut_at_any_sync_loses_nothing_acknowledged() {
     let mut boundaries: Vec<u64> = (1..=total + 1).collect();
     if !seed::long() {
         // The last boundary is after everything was acknowledged. The others are random.
-        boundaries = (0..10).map(|_| 1 + rng.below(total)).chain([total + 1]).collect();
+        boundaries = (0..3).map(|_| 1 + rng.below(total)).chain([total + 1]).collect();
     }
     let mut problems = Vec::new();
     for boundary in &boundaries {

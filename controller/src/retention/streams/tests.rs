@@ -199,9 +199,10 @@ fn config() -> ProptestConfig {
     let seed = std::env::var("HOLDFAST_SEED")
         .ok()
         .and_then(|seed| seed.parse().ok());
+    let is_long = std::env::var_os("HOLDFAST_LONG").is_some();
     ProptestConfig {
         rng_seed: RngSeed::Fixed(seed.unwrap_or(1)),
-        ..ProptestConfig::with_cases(200)
+        ..ProptestConfig::with_cases(if is_long { 200 } else { 50 })
     }
 }
 

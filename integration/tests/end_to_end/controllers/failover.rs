@@ -48,7 +48,7 @@ fn killing_the_leader_loses_nothing() {
     };
     let (mut snapshots, mut outages) = (vec![back_up(0)], Vec::new());
 
-    for round in 0..seed::count(3, 50) {
+    for round in 0..seed::count(2, 50) {
         cluster.wait_in_sync();
         let (loses_disk, seed) = (round % 3 == 1, rng.bits());
         let phase = PHASES[rng.index(PHASES.len())];

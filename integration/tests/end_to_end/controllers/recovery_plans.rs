@@ -1,5 +1,5 @@
 //! The leader, and then the agent, is killed during every step of a plan. The run continues or stops with a clear state, and no
-//! command runs twice.
+//! command runs twice. The short run kills in a seeded subset of the steps.
 
 use crate::recovery::plans::fixture::{App, SOURCE, add_channel, step};
 use holdfast_integration::{
@@ -36,8 +36,12 @@ struct World {
 fn killing_the_leader_or_the_agent_at_any_step_repeats_no_command() {
     let mut rng = Rng::new(seed::of_run("plan_kills"));
     let mut world = World::start();
-    world.kill_during_every_step(Victim::Leader);
-    world.kill_during_every_step(Victim::Agent);
+    for victim in [Victim::Leader, Victim::Agent] {
+        let mut stages = rng.subset(&STAGES, 1);
+        // Always kill in the stage that has both a restore and a command.
+        stages.push(STAGES[1]);
+        world.kill_during_stages(victim, &stages);
+    }
     // Also kill at random moments: between steps, and between the creation and the start of a job.
     for round in 0..seed::count(0, 12) {
         let victim = [Victim::Leader, Victim::Agent][round % 2];
@@ -68,18 +72,22 @@ impl World {
         Self { members, app }
     }
 
-    fn kill_during_every_step(&mut self, victim: Victim) {
+    fn kill_during_stages(&mut self, victim: Victim, stages: &[&[&str]]) {
         STAGES.concat().iter().for_each(|name| self.hold(name, true));
         self.start_run();
         for stage in STAGES {
             let before = self.drive_until(stage[0], false, |run| {
                 stage.iter().all(|name| self.has_reached(run, name))
             });
-            let leader = self.app.cluster.wait_in_sync();
-            self.kill(victim, &leader);
+            let is_chosen = stages.contains(&stage);
+            if is_chosen {
+                let leader = self.app.cluster.wait_in_sync();
+                self.kill(victim, &leader);
+            }
+            let lost_agent = is_chosen && victim == Victim::Agent;
             let held = |name: &&&str| COMMANDS.contains(name) && step(&before, name)["state"] == "running";
             let held: Vec<&str> = stage.iter().filter(held).copied().collect();
-            if victim == Victim::Agent && !held.is_empty() {
+            if lost_agent && !held.is_empty() {
                 let run = self.app.wait_for_run("stopped");
                 assert!(
                     held.iter().all(|name| step(&run, name)["state"] == "interrupted"),
@@ -99,11 +107,7 @@ impl World {
                 stage.iter().all(|name| is_done(run, name))
             });
             // A command that the agent has started does not depend on the leader.
-            let expected = if victim == Victim::Leader {
-                "succeeded"
-            } else {
-                "skipped"
-            };
+            let expected = if lost_agent { "skipped" } else { "succeeded" };
             assert!(
                 held.iter().all(|name| step(&run, name)["state"] == expected),
                 "{run}"

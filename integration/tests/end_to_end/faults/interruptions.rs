@@ -1,7 +1,7 @@
 //! Directories that are renamed during a backup, and more backups than can run at once, cause delays but no failures.
 
 use holdfast_integration::{
-    harness::Cluster,
+    harness::{Cluster, source_document},
     seed::{self, Rng},
     tree,
 };
@@ -47,7 +47,10 @@ fn backups_beyond_the_concurrency_limit_all_succeed() {
     }
     cluster.add_agent(AGENT, &[&root]);
     let name = |n: usize| format!("{AGENT}/s{n}");
-    (0..sources.len()).for_each(|n| cluster.apply_source(&name(n), &sources[n]));
+    let documents: Vec<String> = (0..sources.len())
+        .map(|n| source_document(&name(n), &sources[n], &[]) + "policy: none\n")
+        .collect();
+    cluster.apply(&documents.join("---\n"));
     let jobs: Vec<String> = (0..sources.len())
         .map(|n| cluster.start_backup(&name(n)))
         .collect();

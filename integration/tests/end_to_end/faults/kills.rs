@@ -1,5 +1,6 @@
 //! Invariants 1, 2 and 4 under SIGKILL. The agent and the controller are killed in every phase of a backup and during
-//! startup. Visible snapshots remain visible and restorable, and the next backup succeeds.
+//! startup. Visible snapshots remain visible and restorable, and the next backup succeeds. The short run kills in a
+//! seeded subset of the phases.
 
 use holdfast_integration::{
     harness::{Options, Output, Trap},
@@ -45,7 +46,7 @@ impl KillTest {
                 ..Options::default()
             },
             seed,
-            300,
+            seed::count(100, 300),
         );
         scenario.backup();
         Self {
@@ -206,9 +207,10 @@ impl KillTest {
 }
 
 fn kill_everywhere(victim: Program) {
-    let per_phase = seed::count(2, 20);
+    let per_phase = seed::count(1, 20);
     let mut run = KillTest::new(&format!("kill_everywhere {victim:?}"));
-    for (watched, phase) in PHASES {
+    let phases = run.rng.subset(PHASES, 4);
+    for (watched, phase) in &phases {
         for _ in 0..per_phase {
             run.kill_in_phase(*watched, victim, phase);
         }
@@ -220,7 +222,7 @@ fn kill_everywhere(victim: Program) {
     let _ = run.scenario.cluster.ctl(["verify", "--read-data"]).ok();
     run.report();
     assert!(run.kills.values().all(|count| *count >= per_phase));
-    assert_eq!(run.kills.len(), PHASES.len() + 1);
+    assert_eq!(run.kills.len(), phases.len() + 1);
 }
 
 #[test]

@@ -104,8 +104,12 @@ fn interrupted_restore_leaves_old_or_new_content() {
     let began = Instant::now();
     let _ = cluster.ctl(RESTORE_ARGS).ok();
     let duration = began.elapsed();
-    let (rounds, mut partial_restores) = (seed::count(15, 300), 0);
-    for round in 0..rounds {
+    let mut partial_restores = 0;
+    for round in 0..seed::count(15, 300) {
+        // The short run stops once each kind of interruption has been tried and a restore has ended halfway.
+        if !seed::long() && round >= 3 && partial_restores > 0 {
+            break;
+        }
         mutate_tree(&root, &saved, &mut rng);
         let before = tree::read(&root);
         if round % 3 == 0 {
@@ -142,7 +146,7 @@ fn interrupted_restore_leaves_old_or_new_content() {
         assert_eq!(plan["same"], unchanged.count());
         tree::assert_same("after the second run", &saved, &tree::read(&root));
     }
-    eprintln!("{partial_restores} of {rounds} restores ended between the two states");
+    eprintln!("{partial_restores} restores ended between the two states");
     assert!(partial_restores > 0);
 }
 

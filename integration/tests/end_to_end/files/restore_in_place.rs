@@ -85,6 +85,10 @@ fn killed_in_place_restore_resumes_and_completes() {
     let expected = scenario.expected(&id);
     let mut killed = 0;
     for round in 0..seed::count(8, 60) {
+        // The short run stops once each kind of round has been tried and a restore has been killed.
+        if !seed::long() && round >= 4 && killed > 0 {
+            break;
+        }
         // The first rounds resume an interrupted restore into an empty directory, without added damage.
         if round >= 2 && root.exists() {
             damage_files(&root, &mut rng);

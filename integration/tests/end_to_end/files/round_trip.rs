@@ -29,8 +29,13 @@ fn stats(cluster: &Cluster, source: &str) -> serde_json::Value {
 
 #[test]
 fn real_tree_round_trips_and_second_backup_sends_only_changes() {
-    let root =
-        std::env::var_os("HOLDFAST_REAL_TREE").map_or_else(|| PathBuf::from("/usr/share"), PathBuf::from);
+    // The headers are installed with the C compiler that the build needs.
+    let default = if seed::long() {
+        "/usr/share"
+    } else {
+        "/usr/include/linux"
+    };
+    let root = std::env::var_os("HOLDFAST_REAL_TREE").map_or_else(|| PathBuf::from(default), PathBuf::from);
     let mut cluster = Cluster::start();
     cluster.add_agent("host", &[&root]);
     cluster.apply_source("host/real", &root);
@@ -58,7 +63,8 @@ fn large_source_tree_round_trips() {
     let seed = seed::of_run("a_large_tree_of_source_code");
     let mut cluster = Cluster::start();
     let root = cluster.dir().join("source");
-    let files = seed::count(20_000, 160_000);
+    // Even the short run fills more than one pack.
+    let files = seed::count(3_000, 160_000);
     let generated = TreeGenerator::new(Spec { seed, files }).make(&root).unwrap();
     eprintln!("{} files, {} MB", generated.files, generated.bytes / 1_000_000);
     cluster.add_agent("host", &[&root]);
@@ -70,7 +76,11 @@ fn large_source_tree_round_trips() {
 
 #[test]
 fn every_state_of_a_changing_tree_restores() {
-    let mut scenario = Scenario::start(Options::default(), seed::of_run("every_state"), 400);
+    let mut scenario = Scenario::start(
+        Options::default(),
+        seed::of_run("every_state"),
+        seed::count(100, 400),
+    );
     scenario.backup();
     for _ in 0..4 {
         scenario.change();

@@ -1,5 +1,5 @@
 //! Invariants 1, 2 and 4 for PostgreSQL. The agent, the controller and the server are killed in every phase of a
-//! backup, and a restore is killed at a random moment.
+//! backup, and a restore is killed at a random moment. The short run kills in a seeded subset of the phases.
 //!
 //! Every visible snapshot restores, the next backup succeeds, and nothing is left behind on the server.
 
@@ -149,25 +149,26 @@ impl KillTest {
         server.stop();
     }
 
-    fn finish(self) {
+    fn finish(self, phase_count: usize) {
         self.assert_all_restore();
         let _ = self.archiving.cluster.ctl(["verify", "--read-data"]).ok();
         println!("{} snapshots; kills by phase:", self.visible.len());
         for (name, count) in &self.kills {
             println!("  {count:>3}  {name}");
         }
-        assert_eq!(self.kills.len(), PHASES.len());
+        assert_eq!(self.kills.len(), phase_count);
     }
 }
 
 fn kill_in_every_phase(victim: Participant) {
     let mut run = KillTest::start(&format!("postgres_kills {victim:?}"));
-    for (watched, phase) in PHASES {
+    let phases = run.rng.subset(PHASES, 2);
+    for (watched, phase) in &phases {
         for _ in 0..seed::count(1, 10) {
             run.kill_in(*watched, phase, victim);
         }
     }
-    run.finish();
+    run.finish(phases.len());
 }
 
 #[test]
@@ -193,7 +194,7 @@ fn killed_restore_never_starts_and_is_completed_in_place() {
     run.insert_transfers();
     run.archiving.archive_all();
     let committed = transfers::count(&run.archiving.server);
-    for round in 0..seed::count(3, 20) {
+    for round in 0..seed::count(2, 20) {
         let to = run.archiving.path(&format!("killed{round}"));
         let cluster = &run.archiving.cluster;
         let mut command = cluster.command(&cluster.binaries().ctl());

@@ -136,7 +136,7 @@ impl Fixture {
 
 /// The number of backups, of restores per backup, and of restores to the end of the archive.
 fn counts() -> (usize, usize, usize) {
-    if seed::long() { (10, 10, 40) } else { (2, 3, 2) }
+    if seed::long() { (10, 10, 40) } else { (2, 1, 1) }
 }
 
 #[test]

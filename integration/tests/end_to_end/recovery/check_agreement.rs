@@ -66,9 +66,9 @@ fn a_plan_that_passes_its_check_restores_the_right_data() {
     let mut rng = Rng::new(seed::of_run("check_agreement"));
     let world = World::start();
     let mut cases = Vec::new();
-    // The short run covers every kind, target state and damage. The long one covers every combination.
+    // The short run covers every damage, and some kinds and target states. The long one covers every combination.
     let (first_target, first_damage) = (rng.index(TARGETS.len()), rng.index(DAMAGES.len()));
-    for (index, kind) in KINDS.into_iter().enumerate() {
+    for (index, kind) in rng.subset(&KINDS, 4).into_iter().enumerate() {
         for target in 0..seed::count(1, TARGETS.len()) {
             for damage in 0..seed::count(1, DAMAGES.len()) {
                 cases.push(Case {

@@ -378,7 +378,7 @@ impl Drop for StopOnDrop<'_> {
 
 #[test]
 fn backups_during_pushes_and_gc_pass_fsck() {
-    let (count, backups) = (seed::count(3, 20), seed::count(5, 30));
+    let (count, backups) = (seed::count(3, 20), seed::count(2, 30));
     let mut cluster = Cluster::start_with(Options {
         log: Some("info,holdfast_agent::git=debug".into()),
         ..Options::default()

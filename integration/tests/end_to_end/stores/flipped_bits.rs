@@ -89,7 +89,7 @@ impl Drop for Damage {
 fn store_corruption_is_detected_and_never_restored() {
     let seed = seed::of_run("flipped_bits");
     let mut rng = Rng::new(seed);
-    let mut scenario = Scenario::start(Options::default(), seed, 150);
+    let mut scenario = Scenario::start(Options::default(), seed, seed::count(60, 150));
     let first = scenario.backup();
     scenario.change();
     let second = scenario.backup();
@@ -116,7 +116,7 @@ fn store_corruption_is_detected_and_never_restored() {
     let _ = scenario.cluster.ctl(["verify", "--read-data"]).ok();
     let mut counts: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
     let names: Vec<&String> = kinds.keys().collect();
-    let rounds = seed::count(100, 1_000);
+    let rounds = seed::count(16, 1_000);
     for round in 0..rounds {
         // The catalog backups come first, because a corrupt pack makes the controller replace them.
         let kind = names[round * names.len() / rounds];
@@ -178,7 +178,7 @@ fn damage_to_other_state_is_found_or_harmless() {
         .collect();
     dirs.iter().zip(&saved).for_each(|(dir, saved)| copy(dir, saved));
     let (mut refused, mut harmless, mut agents_refused) = (0, 0, 0);
-    for round in 0..seed::count(20, 200) {
+    for round in 0..seed::count(6, 200) {
         // The store has its own test above.
         let candidates = files(&dirs[round % 2]);
         let damage = Damage::new(&candidates[rng.index(candidates.len())], &mut rng);

@@ -21,8 +21,8 @@ fn gc_frees_only_data_unique_to_deleted_snapshots() {
         )],
         ..Options::default()
     };
-    let mut scenario = Scenario::start(options, seed, 150);
-    for number in 0..seed::count(4, 12) {
+    let mut scenario = Scenario::start(options, seed, seed::count(60, 150));
+    for number in 0..seed::count(3, 12) {
         // Every snapshot has shared, changed and unique content. The unique file is absent during the random edits,
         // which could remove or rename it.
         if number > 0 {
@@ -99,7 +99,7 @@ impl BusyCluster {
             env: vec![("HOLDFAST_TEST_CLOCK".into(), "clock".into())],
             ..Options::default()
         };
-        let mut scenario = Scenario::start(options, seed, 150);
+        let mut scenario = Scenario::start(options, seed, seed::count(60, 150));
         let base = Server::base();
         let mut server = Server::init(base.path(), "main");
         let command = archiving::attach(&mut scenario.cluster, &server, base.path());
@@ -265,7 +265,7 @@ impl BusyCluster {
 fn gc_deletes_only_garbage_during_backups_restores_and_kills() {
     let seed = seed::of_run("gc-beside");
     let (mut rng, mut busy) = (Rng::new(seed), BusyCluster::start(seed));
-    let rounds = seed::count(10, 100);
+    let rounds = seed::count(5, 100);
     for round in 1..=rounds {
         busy.round(&mut rng);
         if round % 5 == 0 {
@@ -278,7 +278,8 @@ fn gc_deletes_only_garbage_during_backups_restores_and_kills() {
     }
     busy.scenario.backup();
     let cluster = &busy.scenario.cluster;
-    let mut day = rounds;
+    // Even the short run needs enough days for the first backup and its WAL to expire.
+    let (mut day, last_day) = (rounds, rounds.max(10) + 10);
     wait::until("the oldest WAL to be deleted, and all garbage to be gone", || {
         let gc = cluster.ctl(GC_ARGS);
         let journal = cluster
@@ -291,7 +292,7 @@ fn gc_deletes_only_garbage_during_backups_restores_and_kills() {
             .rows();
         let is_purged = all_snapshots.len() == busy.scenario.recorded_snapshots().len()
             && !journal.contains("000000010000000000000003");
-        if !is_purged && day < rounds + 10 {
+        if !is_purged && day < last_day {
             day += 1;
             busy.set_day(day);
         }

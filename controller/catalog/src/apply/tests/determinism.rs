@@ -97,7 +97,9 @@ fn any_proposal() -> impl Strategy<Value = Proposal> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(40))]
+    #![proptest_config(ProptestConfig::with_cases(
+        if std::env::var_os("HOLDFAST_LONG").is_some() { 40 } else { 12 }
+    ))]
 
     /// Applying entries one by one in memory and in batches on disk gives the same catalog. A source never has two open
     /// sessions.

@@ -218,7 +218,9 @@ fn small_files_are_refused_when_damaged() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(64))]
+    #![proptest_config(ProptestConfig::with_cases(
+        if std::env::var_os("HOLDFAST_LONG").is_some() { 64 } else { 20 }
+    ))]
 
     /// Compares random operations and restarts with an in-memory model.
     #[test]

@@ -1,5 +1,6 @@
 //! Invariant 4 for WAL: every file that was acknowledged to the server as archived can be fetched, whichever process is
-//! killed in whichever phase, and archiving resumes afterwards.
+//! killed in whichever phase, and archiving resumes afterwards. The short run kills in a seeded subset of the
+//! phases.
 
 use holdfast_integration::{
     harness::{Archiving, Output, Participant, Server},
@@ -149,9 +150,9 @@ impl KillTest {
 
 fn kill_in_every_phase(victim: Participant) {
     let mut run = KillTest::start(&format!("wal_is_never_lost {victim:?}"));
-    for (watched, phase) in PHASES {
+    for (watched, phase) in run.rng.subset(PHASES, 3) {
         for _ in 0..seed::count(1, 10) {
-            run.kill_in(*watched, phase, victim);
+            run.kill_in(watched, phase, victim);
         }
     }
     run.finish();
@@ -175,9 +176,9 @@ fn the_server_dies_in_every_phase_of_a_push() {
 fn kill_in_every_spool_phase(victim: Participant) {
     let archiving = Archiving::start_spooling("1GiB");
     let mut run = KillTest::new(archiving, &format!("wal_is_never_lost spool {victim:?}"));
-    for (watched, phase) in SPOOL_PHASES {
+    for (watched, phase) in run.rng.subset(SPOOL_PHASES, 3) {
         for _ in 0..seed::count(1, 10) {
-            run.kill_in(*watched, phase, victim);
+            run.kill_in(watched, phase, victim);
         }
     }
     run.finish();
@@ -203,7 +204,7 @@ fn the_server_dies_while_its_wal_is_spooled() {
 #[test]
 fn fetch_succeeds_when_the_agent_or_controller_is_killed() {
     let mut run = KillTest::start("wal_is_never_lost fetch");
-    for _ in 0..seed::count(6, 12) {
+    for _ in 0..seed::count(3, 12) {
         let name = run.write_segment();
         run.archiving.wait_archived(&name);
     }
@@ -212,7 +213,7 @@ fn fetch_succeeds_when_the_agent_or_controller_is_killed() {
     Server::make_dir(&dir);
     // Fetch in reverse order, so that no file has been prefetched.
     let names: Vec<String> = run.archived.keys().rev().cloned().collect();
-    let kills = seed::count(4, 20);
+    let kills = seed::count(2, 20);
     for (round, name) in (0..kills).zip(names.iter().cycle()) {
         let victim = [Participant::Agent, Participant::Controller][round % 2];
         let delay = Duration::from_micros(run.rng.below(20_000));

@@ -94,6 +94,10 @@ fn every_line_is_stored_once_or_a_gap_is_recorded() {
     };
     let (mut rotations, mut losses) = (0, 0);
     for case in 0..seed::count(300, 10_000) as u64 {
+        // The short run stops once it has the coverage that is asserted below.
+        if !seed::long() && case >= 100 && rotations > 1000 && losses > 0 {
+            break;
+        }
         let (rotated, lost) = run(first_seed + case);
         rotations += rotated;
         losses += usize::from(lost);

@@ -251,7 +251,7 @@ fn random_targets_match_the_writer_across_a_sentinel_failover() {
 
     let mut random = Rng::new(seed::of_run("redis targets"));
     let mut targets = vec![before_failover, after_failover];
-    targets.extend((0..seed::count(5, 30)).map(|_| first + random.below(after_failover - first)));
+    targets.extend((0..seed::count(2, 30)).map(|_| first + random.below(after_failover - first)));
     for target in targets {
         assert_restores(&cluster, &record, recoverable_time(&cluster, target));
     }

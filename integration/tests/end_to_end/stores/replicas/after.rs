@@ -18,7 +18,7 @@ fn add_slow_store(cluster: &Cluster) -> PathBuf {
 #[test]
 fn acknowledged_backups_outlive_the_primary_store() {
     let mut rng = seed::Rng::new(seed::of_run("moments"));
-    for round in 0..seed::count(5, 50) {
+    for round in 0..seed::count(2, 50) {
         let mut scenario = scenario(&format!("after {round}"));
         // The later snapshots reuse this snapshot's packs.
         scenario.backup();

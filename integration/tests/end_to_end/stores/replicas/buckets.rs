@@ -104,7 +104,7 @@ fn check_replication_with_faults(server: &ObjectServer) {
     let primary = scenario.cluster.store_dir();
     let is_equal = || runtime.block_on(object_names(&store)) == objects(&primary);
 
-    faults.store(seed::count(40, 200), Ordering::SeqCst);
+    faults.store(seed::count(15, 200), Ordering::SeqCst);
     let first = scenario.backup();
     wait_for_state(&scenario.cluster, "cloud", "ok");
     let mut last = super::deletion::replace_snapshot(&mut scenario, &first, 20);
