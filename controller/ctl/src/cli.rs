@@ -20,6 +20,7 @@ mod setup;
 mod site;
 mod snapshots;
 pub(crate) mod stores;
+mod topics;
 
 pub(crate) use access::{ApproveArgs, CreateUserArgs, UserCommand};
 pub(crate) use audit::{AuditArgs, AuditCommand};
@@ -79,10 +80,13 @@ pub(crate) struct Cli {
 }
 
 impl Cli {
-    /// Parses the process's arguments. Unlike `try_parse`, its help groups the commands by task.
+    /// Parses the process's arguments. Unlike `try_parse`, its help groups the commands by task and has topics.
     pub(crate) fn from_args() -> Result<Self, clap::Error> {
-        let mut command = groups::grouped(Self::command());
-        let matches = command.try_get_matches_from_mut(std::env::args_os())?;
+        let args: Vec<OsString> = std::env::args_os().collect();
+        let mut command = groups::grouped(topics::summarised(Self::command()));
+        let matches = command
+            .try_get_matches_from_mut(&args)
+            .map_err(|error| topics::requested(&error, &args).unwrap_or(error))?;
         let mut cli = Self::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
         let words = std::iter::successors(Some((command.get_name(), &matches)), |(_, inner)| {
             inner.subcommand()
@@ -146,9 +150,9 @@ pub(crate) enum Command {
     #[command(subcommand)]
     Backup(BackupCommand),
     /// Restore a snapshot, or selected files or keys.
-    #[command(after_help = examples::RESTORE)]
+    #[command(after_help = topics::all_restore_examples())]
     #[command(override_usage = "holdfastctl restore [OPTIONS] --to <TO> <SOURCE>\n       \
-                                holdfastctl restore [OPTIONS] --into <SERVER> --keys <PATTERN> <SOURCE>\n       \
+                                holdfastctl restore [OPTIONS] --into <SERVER> <SOURCE>\n       \
                                 holdfastctl restore [OPTIONS] --to <TO> --group <GROUP>")]
     Restore(RestoreArgs),
     /// List the files in a snapshot.

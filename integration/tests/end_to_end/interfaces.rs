@@ -2,6 +2,7 @@
 
 mod console;
 mod destructive_changes;
+mod help_topics;
 mod reference;
 mod released_surface;
 mod third_party_clients;

@@ -117,7 +117,12 @@ pub(crate) struct FilesArgs {
     pub(crate) paths: Vec<OsString>,
     /// Relocate a PostgreSQL tablespace, as OID=DIR, NAME=DIR or LOCATION=DIR. May be repeated. Other tablespaces
     /// return to their original locations, which must be empty.
-    #[arg(long = "tablespace", value_name = "TABLESPACE=DIR", conflicts_with = "paths")]
+    #[arg(
+        long = "tablespace",
+        value_name = "TABLESPACE=DIR",
+        conflicts_with = "paths",
+        help_heading = "PostgreSQL"
+    )]
     pub(crate) tablespaces: Vec<OsString>,
     /// Layout of the restored data. By default, a PostgreSQL or Redis backup becomes a data directory that a server can
     /// start from.

@@ -1,4 +1,4 @@
-//! Tests of the command line's definition, command groups and examples.
+//! Tests of the command line's definition, command groups, help topics and examples.
 
 use super::*;
 
@@ -40,15 +40,39 @@ fn help_lists_every_command_once_even_without_a_group() {
 }
 
 #[test]
+fn topics_list_existing_options_and_every_option_with_a_heading() {
+    topics::summarised(Cli::command()).debug_assert();
+    let root = Cli::command();
+    let restore = root.find_subcommand("restore").unwrap();
+    for topic in &topics::TOPICS {
+        let found = restore.get_arguments().filter(|arg| topic.lists(arg)).count();
+        assert_eq!(found, topic.options.split(' ').count(), "{}", topic.name);
+    }
+    for arg in restore
+        .get_arguments()
+        .filter(|arg| arg.get_help_heading().is_some())
+    {
+        assert!(
+            topics::TOPICS.iter().any(|topic| topic.lists(arg)),
+            "{}",
+            arg.get_id()
+        );
+    }
+}
+
+#[test]
 fn examples_parse_and_fit_into_80_columns() {
-    let mut checked = 0;
+    let mut texts = Vec::new();
+    for (command, _) in topics::COMMANDS {
+        texts.extend(topics::TOPICS.iter().map(|topic| topic.examples(command)));
+    }
     let mut pending = vec![Cli::command()];
     while let Some(command) = pending.pop() {
         pending.extend(command.get_subcommands().cloned());
-        let text = command
-            .get_after_help()
-            .map(ToString::to_string)
-            .unwrap_or_default();
+        texts.extend(command.get_after_help().map(ToString::to_string));
+    }
+    let mut checked = 0;
+    for text in texts {
         assert!(text.lines().all(|line| line.len() <= 80), "too wide: {text}");
         let joined = text.replace("\\\n", "");
         for line in joined.lines().filter(|line| line.starts_with("  holdfastctl ")) {

@@ -3,6 +3,7 @@
 //! `released/` has one line for each. `HOLDFAST_BLESS=1` adds the new ones, as is done for a release, and removes
 //! nothing.
 
+use super::help_topics::topics;
 use holdfast_integration::{
     harness::{Binaries, Options, Output},
     scenario::{AGENT, SOURCE, Scenario},
@@ -44,11 +45,17 @@ fn assert_none_removed(name: &str, current: &BTreeSet<String>) {
     assert!(removed.is_empty(), "removed since the release: {removed:#?}");
 }
 
-/// Collects the subcommands and arguments that `--help` shows for a command, recursively.
+/// Collects the subcommands and arguments that `--help` shows for a command and its topics, recursively.
 fn list_command(program: &Path, words: &mut Vec<String>, found: &mut BTreeSet<String>) {
-    let mut command = Command::new(program);
-    command.args(&*words).arg("--help");
-    let help = Output::of(command).ok().text();
+    let help_of = |topic: Option<String>| {
+        let mut command = Command::new(program);
+        command.args(&*words).args(topic).arg("--help");
+        Output::of(command).ok().text()
+    };
+    let mut help = help_of(None);
+    for topic in topics(&help) {
+        help += &help_of(Some(topic));
+    }
     let name = format!(
         "{} {}",
         program.file_name().unwrap().to_string_lossy(),

@@ -1,6 +1,7 @@
 //! Generates each program's command reference from its `--help`, and checks that the pages are current.
 
 use super::assert_current;
+use crate::interfaces::help_topics::TOPICS_HEADING;
 use holdfast_integration::harness::{Binaries, Output};
 use std::{path::Path, process::Command};
 
@@ -55,7 +56,7 @@ fn help(program: &Path, words: &[&str], columns: usize) -> String {
     Output::of(command).ok().text()
 }
 
-/// Appends the section of one command, then those of its subcommands.
+/// Appends the section of one command, then those of its subcommands or help topics.
 fn document(program: &Path, words: &[&str], text: &mut String) {
     let help = help(program, words, 100);
     let (about, rest) = help.split_once("\nUsage: ").unwrap();
@@ -85,7 +86,9 @@ fn document(program: &Path, words: &[&str], text: &mut String) {
                 continue;
             }
             let mut cell = format!("`{name}`");
-            if heading.to_lowercase().ends_with("commands") {
+            if heading.to_lowercase().ends_with("commands") || heading == TOPICS_HEADING {
+                // A topic is listed as `holdfastctl help COMMAND TOPIC`.
+                let name = name.rsplit(' ').next().unwrap();
                 cell = format!("[{cell}](#{})", [&words[1..], &[name]].concat().join("-"));
                 subcommands.push(name);
             }

@@ -1,0 +1,80 @@
+//! Tests that the help of `restore` and `recover` is split into topics without losing an option.
+
+use holdfast_integration::harness::{Binaries, Output};
+use std::{collections::BTreeSet, process::Command};
+
+/// The heading of the section that lists a command's topics.
+pub(super) const TOPICS_HEADING: &str = "Options for each source kind";
+
+/// The names of the topics that a help text lists.
+pub(super) fn topics(help: &str) -> Vec<String> {
+    let section = help.lines().skip_while(|line| !line.starts_with(TOPICS_HEADING));
+    let entries = section.skip(1).take_while(|line| !line.is_empty());
+    // Each entry starts with `holdfastctl help COMMAND TOPIC`.
+    entries
+        .map(|line| line.split_whitespace().nth(3).unwrap().to_owned())
+        .collect()
+}
+
+fn ctl(args: &[&str]) -> Output {
+    let mut command = Command::new(Binaries::find().ctl());
+    command.args(args).env("COLUMNS", "100");
+    Output::of(command)
+}
+
+/// The long options that a help text describes.
+fn options(help: &str) -> BTreeSet<String> {
+    let entries = help
+        .lines()
+        .take_while(|line| *line != "Examples:")
+        .filter(|line| line.starts_with("  -") || line.starts_with("      --"));
+    let names = entries.filter_map(|line| line.split_whitespace().find(|word| word.starts_with("--")));
+    names.map(str::to_owned).collect()
+}
+
+#[test]
+fn every_option_is_in_the_common_help_or_in_a_topic() {
+    let completions = ctl(&["completion", "fish"]).ok().text();
+    for command in ["restore", "recover"] {
+        let help = ctl(&["help", command]).ok().text();
+        assert_eq!(help, ctl(&[command, "--help"]).ok().text());
+        let mut shown = options(&help);
+        assert!(
+            shown.contains("--to") && !shown.contains("--xid") && shown.len() < 25,
+            "{help}"
+        );
+
+        let topics = topics(&help);
+        assert_eq!(topics.len(), 8, "{help}");
+        for topic in &topics {
+            let page = ctl(&["help", command, topic]).ok().text();
+            assert_eq!(page, ctl(&[command, topic, "--help"]).ok().text());
+            let (_, examples) = page.split_once("\nExamples:\n").unwrap();
+            assert!(examples.contains(&format!("holdfastctl {command} ")), "{page}");
+            let of_topic = options(&page);
+            assert_eq!(of_topic.contains("--xid"), topic == "postgres", "{page}");
+            shown.extend(of_topic);
+        }
+
+        let completed: BTreeSet<String> = completions
+            .lines()
+            .filter(|line| line.contains(&format!("using_subcommand {command}\"")))
+            .filter_map(|line| line.split_once(" -l ")?.1.split(' ').next())
+            .map(|name| format!("--{name}"))
+            .collect();
+        assert_eq!(shown, completed, "{command}");
+        let manual = ctl(&["man", command]).ok().text().replace("\\-", "-");
+        for option in &shown {
+            assert!(
+                manual.contains(&format!("\\fB{option}\\fR")),
+                "{command} {option}"
+            );
+        }
+    }
+}
+
+#[test]
+fn an_unknown_topic_is_a_usage_error() {
+    let _ = ctl(&["help", "restore", "mysql"]).expect_code(2);
+    let _ = ctl(&["help", "status", "postgres"]).expect_code(2);
+}
