@@ -31,7 +31,7 @@ pub use jobs::{Thread, entries, threads};
 pub use kills::Participant;
 pub use members::{Member, Members};
 pub use object_server::ObjectServer;
-pub use output::Output;
+pub use output::{Output, stdout_of};
 pub use postgres::{Server, as_server};
 pub use process::{Process, Trap, Victim};
 pub use receiver::Receiver;

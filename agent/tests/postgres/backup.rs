@@ -42,7 +42,7 @@ impl Backups {
             cancel: Arc::default(),
             store_growth: Mutex::default(),
             allow: vec!["/".into()],
-            connection: format!("host={} user=postgres", server.dir().display()),
+            connection: format!("host={} user=postgres", server.socket_dir().display()),
             password_file: None,
             stats: Mutex::default(),
         }

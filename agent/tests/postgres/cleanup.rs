@@ -25,7 +25,7 @@ pub fn wait_until(description: &str, condition: impl Fn() -> bool) {
 
 /// Whether the server has no replication slot and no Holdfast session left.
 pub fn is_untouched(server: &Server) -> bool {
-    server.sql(
+    server.query(
         "SELECT (SELECT count(*) FROM pg_replication_slots) + \
                 (SELECT count(*) FROM pg_stat_activity WHERE application_name = 'holdfast')",
     ) == "0"
@@ -47,8 +47,9 @@ fn a_cancelled_backup_leaves_no_slot() {
     let backups = Backups::of(&server);
     let passes = BeforeEachPass(&backups, || {
         assert_eq!(
-            server
-                .sql("SELECT count(*) FROM pg_replication_slots WHERE temporary AND restart_lsn IS NOT NULL"),
+            server.query(
+                "SELECT count(*) FROM pg_replication_slots WHERE temporary AND restart_lsn IS NOT NULL"
+            ),
             "1"
         );
         stop(&backups.cancel);
@@ -58,13 +59,15 @@ fn a_cancelled_backup_leaves_no_slot() {
     };
     assert_eq!(error.kind(), ErrorKind::Interrupted, "{error}");
     wait_until("the slot and session are released", || is_untouched(&server));
-    assert!(server.log().contains("aborting backup"), "{}", server.log());
+    wait_until("the server logs the aborted backup", || {
+        server.log().contains("aborting backup")
+    });
 }
 
 #[test]
 fn a_backup_that_waits_for_a_checkpoint_stops_at_once() {
-    let server = Server::with(&[], "checkpoint_timeout = 1d\nmax_wal_size = 1GB");
-    server.sql("CREATE TABLE t AS SELECT generate_series(1, 300000) AS n");
+    let server = Server::without_checksums("checkpoint_timeout = 1d\nmax_wal_size = 1GB");
+    server.execute("CREATE TABLE t AS SELECT generate_series(1, 300000) AS n");
     let backups = Backups::of(&server);
     let mut request = backups.request();
     request.fast_checkpoint = false;
@@ -73,7 +76,7 @@ fn a_backup_that_waits_for_a_checkpoint_stops_at_once() {
         let running = scope.spawn(|| runtime.block_on(take(&request, &backups)).map(drop));
         wait_until("the backup waits for the checkpoint", || {
             let waits = "SELECT count(*) FROM pg_stat_activity WHERE application_name = 'holdfast' AND wait_event LIKE 'Checkpoint%'";
-            server.sql(waits) == "1"
+            server.query(waits) == "1"
         });
         stop(&backups.cancel);
         running.join().unwrap()
@@ -87,7 +90,7 @@ fn a_terminated_session_fails_the_backup() {
     let server = Server::new();
     let backups = Backups::of(&server);
     let passes = BeforeEachPass(&backups, || {
-        server.sql(
+        server.execute(
             "SELECT pg_terminate_backend(pid) FROM pg_stat_activity WHERE application_name = 'holdfast'",
         );
     });

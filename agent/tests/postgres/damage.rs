@@ -15,8 +15,8 @@ fn flip_bit(path: &Path, at: u64) {
 #[test]
 fn corrupt_pages_are_reported_with_file_and_block_until_repaired() {
     let server = Server::new();
-    server.sql("CREATE TABLE t AS SELECT n, md5(n::text) AS text FROM generate_series(1, 50000) AS n");
-    server.sql("CREATE TABLE small AS SELECT generate_series(1, 1000) AS n");
+    server.execute("CREATE TABLE t AS SELECT n, md5(n::text) AS text FROM generate_series(1, 50000) AS n");
+    server.execute("CREATE TABLE small AS SELECT generate_series(1, 1000) AS n");
     let (large, small) = (server.file_of("t"), server.file_of("small"));
     let backup_path = |path: &Path| format!("data/{}", path.strip_prefix(server.data()).unwrap().display());
     flip_bit(&large, 300 * PAGE + 5000);
@@ -68,7 +68,7 @@ fn corrupt_pages_are_reported_with_file_and_block_until_repaired() {
 #[test]
 fn a_page_with_a_future_lsn_counts_as_damaged() {
     let server = Server::new();
-    server.sql("CREATE TABLE t AS SELECT generate_series(1, 1000) AS n");
+    server.execute("CREATE TABLE t AS SELECT generate_series(1, 1000) AS n");
     let path = server.file_of("t");
     // Corrupt the upper half of the page's LSN.
     flip_bit(&path, 2 * PAGE + 1);
@@ -85,8 +85,8 @@ fn a_page_with_a_future_lsn_counts_as_damaged() {
 
 #[test]
 fn damage_is_not_detected_without_checksums() {
-    let server = Server::with(&[], "");
-    server.sql("CREATE TABLE t AS SELECT generate_series(1, 1000) AS n");
+    let server = Server::without_checksums("");
+    server.execute("CREATE TABLE t AS SELECT generate_series(1, 1000) AS n");
     let path = server.file_of("t");
     flip_bit(&path, 5000);
     let mut backups = Backups::of(&server);

@@ -1,9 +1,7 @@
 //! Tests that a backup has the same files as one by `pg_basebackup`, and restores to a working server.
 
-use crate::{
-    backup::Backups,
-    server::{Server, program, run},
-};
+use crate::{backup::Backups, server::Server};
+use holdfast_integration::harness::{self, stdout_of};
 use std::{
     collections::BTreeSet,
     fs,
@@ -27,11 +25,9 @@ fn names_below(dir: &Path, below: &Path, out: &mut BTreeSet<PathBuf>) {
 #[test]
 fn a_backup_under_write_load_restores_to_a_consistent_server() {
     let server = Server::new();
-    run(program("pgbench")
-        .args(server.connection_args())
-        .args(["-i", "-q", "-s", "2", "postgres"]));
-    let mut writer = program("pgbench")
-        .args(server.connection_args())
+    stdout_of(server.client("pgbench").args(["-i", "-q", "-s", "2", "postgres"]));
+    let mut writer = server
+        .client("pgbench")
         .args(["-n", "-c", "2", "-T", "600", "postgres"])
         .stdout(Stdio::null())
         .stderr(Stdio::null())
@@ -47,19 +43,21 @@ fn a_backup_under_write_load_restores_to_a_consistent_server() {
             (0, 0),
             "concurrent changes are not reported"
         );
-        let restored = Server::from_data(|data| backups.restore(&outcome, data));
+        let mut restored = Server::from_data(|data| backups.restore(&outcome, data));
         restored.configure("hot_standby = on");
         restored.start();
-        let sums = restored.sql(
+        let sums = restored.query(
             "SELECT count(*) > 0, (SELECT sum(abalance) FROM pgbench_accounts) = sum(delta), \
              (SELECT sum(bbalance) FROM pgbench_branches) = sum(delta) FROM pgbench_history",
         );
         assert_eq!(sums, "t|t|t", "round {round}: {}", restored.log());
-        restored.stop("fast");
-        run(program("pg_checksums")
-            .arg("--check")
-            .arg("-D")
-            .arg(restored.data()));
+        restored.stop_with("fast");
+        stdout_of(
+            harness::Server::tool("pg_checksums")
+                .arg("--check")
+                .arg("-D")
+                .arg(restored.data()),
+        );
         assert!(
             writer.try_wait().unwrap().is_none(),
             "pgbench must still be running"
@@ -73,44 +71,46 @@ fn a_backup_under_write_load_restores_to_a_consistent_server() {
 fn the_files_are_those_of_pg_basebackup() {
     let server = Server::new();
     let location = server.make_dir("ts");
-    server.sql(&format!(
+    server.execute(&format!(
         "CREATE TABLESPACE other LOCATION '{}'",
         location.display()
     ));
-    server.sql(
+    server.execute(
         "CREATE TABLE here AS SELECT generate_series(1, 5000) AS n; \
          CREATE TABLE there TABLESPACE other AS SELECT generate_series(1, 5000) AS n; \
          CREATE UNLOGGED TABLE quick AS SELECT generate_series(1, 5000) AS n; \
          CREATE INDEX ON quick (n)",
     );
-    let unlogged = server.sql("SELECT pg_relation_filepath('quick')");
+    let unlogged = server.query("SELECT pg_relation_filepath('quick')");
     // A session that keeps temporary files while the backup runs.
-    let mut session = program("psql")
-        .args(server.connection_args())
+    let mut session = server
+        .client("psql")
         .args(["-X", "-c"])
         .arg("CREATE TEMP TABLE mine AS SELECT generate_series(1, 5000) AS n; SELECT pg_sleep(600)")
         .stdout(Stdio::null())
         .spawn()
         .unwrap();
-    while server.sql("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'") != "1" {}
+    while server.query("SELECT count(*) FROM pg_stat_activity WHERE wait_event = 'PgSleep'") != "1" {}
     fs::write(server.data().join("of the owner"), b"x").unwrap();
     fs::create_dir(server.data().join("base/pgsql_tmp")).unwrap();
     fs::write(server.data().join("base/pgsql_tmp/pgsql_tmp1.0"), b"x").unwrap();
-    server.chown(server.data());
+    harness::Server::chown_all(server.data());
 
     let mut backups = Backups::of(&server);
     let (outcome, stats) = backups.back_up();
     assert_eq!((outcome.problems.len(), stats.snapshot().unreadable), (0, 0));
     let (base, mapped) = (server.dir().join("base"), server.dir().join("mapped"));
-    run(program("pg_basebackup")
-        .args(server.connection_args())
-        .args(["-c", "fast", "-X", "none", "--no-manifest", "-D"])
-        .arg(&base)
-        .arg(format!(
-            "--tablespace-mapping={}={}",
-            location.display(),
-            mapped.display()
-        )));
+    stdout_of(
+        server
+            .client("pg_basebackup")
+            .args(["-c", "fast", "-X", "none", "--no-manifest", "-D"])
+            .arg(&base)
+            .arg(format!(
+                "--tablespace-mapping={}={}",
+                location.display(),
+                mapped.display()
+            )),
+    );
     session.kill().unwrap();
     session.wait().unwrap();
 
@@ -130,7 +130,7 @@ fn the_files_are_those_of_pg_basebackup() {
         !backup_paths.contains(Path::new(&unlogged))
             && backup_paths.contains(Path::new(&format!("{unlogged}_init")))
     );
-    let oid = server.sql("SELECT oid FROM pg_tablespace WHERE spcname = 'other'");
+    let oid = server.query("SELECT oid FROM pg_tablespace WHERE spcname = 'other'");
     assert_eq!(
         names(&format!("/postgresql/tablespaces/{oid}")),
         basebackup_tablespace
@@ -155,7 +155,7 @@ fn the_files_are_those_of_pg_basebackup() {
         (&manifest["damaged"], &manifest["damaged_count"]),
         (&serde_json::json!([]), &0.into())
     );
-    let id = server.sql("SELECT system_identifier FROM pg_control_system()");
+    let id = server.query("SELECT system_identifier FROM pg_control_system()");
     assert_eq!(manifest["system_id"], id);
     let link = &backups.tree(&outcome, "/postgresql/data")[&Path::new("pg_tblspc").join(&oid)];
     assert_eq!(link.2, location.to_str().unwrap().as_bytes());
@@ -167,8 +167,8 @@ fn the_files_are_those_of_pg_basebackup() {
 
 #[test]
 fn a_symlinked_pg_wal_is_followed_and_stored_as_a_directory() {
-    let server = Server::new();
-    server.stop("fast");
+    let mut server = Server::new();
+    server.stop_with("fast");
     let (inside, outside) = (server.data().join("pg_wal"), server.dir().join("wal"));
     #[expect(
         clippy::disallowed_methods,
@@ -177,14 +177,14 @@ fn a_symlinked_pg_wal_is_followed_and_stored_as_a_directory() {
     fs::rename(&inside, &outside).unwrap();
     std::os::unix::fs::symlink(&outside, &inside).unwrap();
     server.start();
-    server.sql("CREATE TABLE t AS SELECT generate_series(1, 100) AS n");
+    server.execute("CREATE TABLE t AS SELECT generate_series(1, 100) AS n");
     let mut backups = Backups::of(&server);
     let (outcome, _) = backups.back_up();
     let data = backups.tree(&outcome, "/postgresql/data");
     let mode = fs::metadata(server.data()).unwrap().permissions().mode() & 0o7777;
     assert_eq!(data[Path::new("pg_wal")].0, mode);
     assert!(data[Path::new("pg_wal")].2.is_empty());
-    let restored = Server::from_data(|data| backups.restore(&outcome, data));
+    let mut restored = Server::from_data(|data| backups.restore(&outcome, data));
     restored.start();
-    assert_eq!(restored.sql("SELECT sum(n) FROM t"), "5050");
+    assert_eq!(restored.query("SELECT sum(n) FROM t"), "5050");
 }

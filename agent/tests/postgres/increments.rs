@@ -30,17 +30,17 @@ fn entry(server: &Server, backups: &Backups, outcome: &Outcome, file: &Path) -> 
 #[test]
 fn scattered_updates_cost_about_their_pages() {
     let server = Server::new();
-    server.sql(
+    server.execute(
         "CREATE TABLE wide WITH (fillfactor = 90) AS SELECT n, md5(n::text) || md5((n + 1)::text) AS text \
          FROM generate_series(1, 100000) AS n",
     );
-    server.sql("VACUUM FREEZE wide");
-    server.sql("CREATE INDEX ON wide (n)");
+    server.execute("VACUUM FREEZE wide");
+    server.execute("CREATE INDEX ON wide (n)");
     let mut backups = Backups::of(&server);
     backups.back_up();
     let pages = 60;
     let every = 100_000 / pages;
-    server.sql(&format!(
+    server.execute(&format!(
         "UPDATE wide SET text = reverse(text) WHERE n % {every} = 7"
     ));
     let (outcome, stats) = backups.back_up();
@@ -51,16 +51,18 @@ fn scattered_updates_cost_about_their_pages() {
         growth[1] < 4 * pages * PAGE && growth[1] * 4 < growth[0],
         "{growth:?}"
     );
-    let restored = Server::from_data(|data| backups.restore(&outcome, data));
+    let mut restored = Server::from_data(|data| backups.restore(&outcome, data));
     restored.start();
     let sum = "SELECT count(*), sum(hashtext(text)::int8) FROM wide";
-    assert_eq!(restored.sql(sum), server.sql(sum));
+    assert_eq!(restored.query(sum), server.query(sum));
 }
 
 #[test]
 fn relations_are_cut_in_segments_whatever_their_size_and_content() {
     let server = Server::new();
-    server.sql("CREATE TABLE t AS SELECT n, repeat('text ', 20) AS text FROM generate_series(1, 3000) AS n");
+    server.execute(
+        "CREATE TABLE t AS SELECT n, repeat('text ', 20) AS text FROM generate_series(1, 3000) AS n",
+    );
     let path = server.file_of("t");
     let len = fs::metadata(&path).unwrap().len();
     assert!((200_000..1 << 20).contains(&len), "{len}");
@@ -75,8 +77,8 @@ fn relations_are_cut_in_segments_whatever_their_size_and_content() {
 #[test]
 fn files_changed_while_read_are_not_reported_but_read_again() {
     let server = Server::new();
-    server.sql("CREATE TABLE small AS SELECT generate_series(1, 1000) AS n");
-    server.sql("CREATE TABLE large AS SELECT generate_series(1, 20000) AS n");
+    server.execute("CREATE TABLE small AS SELECT generate_series(1, 1000) AS n");
+    server.execute("CREATE TABLE large AS SELECT generate_series(1, 20000) AS n");
     let paths = [server.file_of("small"), server.file_of("large")];
     let mut backups = Backups::of(&server);
     let is_done = AtomicBool::new(false);

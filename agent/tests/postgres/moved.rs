@@ -1,6 +1,7 @@
 //! Tests clusters in which parts of the data directory were moved elsewhere and replaced by symlinks.
 
 use crate::{backup::Backups, server::Server};
+use holdfast_integration::harness;
 use std::{
     fs::{self, File},
     os::unix::fs::{FileExt as _, symlink},
@@ -22,19 +23,19 @@ fn move_out(server: &Server, path: &Path) {
 
 #[test]
 fn symlinked_data_is_reported_as_missing_along_with_damaged_pages() {
-    let server = Server::new();
-    server.sql("CREATE DATABASE moved");
-    server.sql("CREATE TABLE large AS SELECT generate_series(1, 1000) AS n");
-    server.sql("CREATE TABLE damaged AS SELECT generate_series(1, 1000) AS n");
-    let oid = server.sql("SELECT oid FROM pg_database WHERE datname = 'moved'");
+    let mut server = Server::new();
+    server.execute("CREATE DATABASE moved");
+    server.execute("CREATE TABLE large AS SELECT generate_series(1, 1000) AS n");
+    server.execute("CREATE TABLE damaged AS SELECT generate_series(1, 1000) AS n");
+    let oid = server.query("SELECT oid FROM pg_database WHERE datname = 'moved'");
     let (large, damaged) = (server.file_of("large"), server.file_of("damaged"));
-    server.stop("fast");
+    server.stop_with("fast");
     let database = server.data().join("base").join(oid);
     let parts = [database, large, server.data().join("pg_xact")];
     parts.iter().for_each(|part| move_out(&server, part));
     // A symlinked configuration file is common and allowed.
     move_out(&server, &server.data().join("pg_hba.conf"));
-    server.chown(server.dir());
+    harness::Server::chown_all(server.dir());
     let file = File::options().write(true).open(damaged).unwrap();
     file.write_all_at(&[0x55; 100], 8000).unwrap();
     server.start();

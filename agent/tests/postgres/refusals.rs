@@ -59,7 +59,7 @@ fn directories_outside_the_allow_list_are_refused() {
     );
     backups.allow = vec![server.data().to_owned()];
     assert!(backups.try_back_up().is_ok());
-    server.sql(&format!(
+    server.execute(&format!(
         "CREATE TABLESPACE other LOCATION '{}'",
         location.display()
     ));
@@ -74,9 +74,9 @@ fn directories_outside_the_allow_list_are_refused() {
 
 #[test]
 fn servers_that_cannot_be_backed_up_are_refused() {
-    let server = Server::new();
+    let mut server = Server::new();
     let backups = Backups::of(&server);
-    server.stop("fast");
+    server.stop_with("fast");
     assert_error(
         &refusal(&backups),
         ErrorKind::Unavailable,
@@ -91,10 +91,10 @@ fn servers_that_cannot_be_backed_up_are_refused() {
         &["wal_level = replica", "restart"],
     );
 
-    server.stop("fast");
+    server.stop_with("fast");
     server.configure("wal_level = replica\nmax_wal_senders = 1\nmax_replication_slots = 1");
     server.start();
-    server.sql("SELECT pg_create_physical_replication_slot('mine')");
+    server.execute("SELECT pg_create_physical_replication_slot('mine')");
     assert_error(
         &refusal(&backups),
         ErrorKind::Unavailable,
@@ -105,25 +105,28 @@ fn servers_that_cannot_be_backed_up_are_refused() {
 #[test]
 fn the_error_for_an_unprivileged_role_names_the_missing_grant() {
     let server = Server::new();
-    server.sql("CREATE ROLE \"Backup\" LOGIN");
+    server.execute("CREATE ROLE \"Backup\" LOGIN");
     let mut backups = Backups::of(&server);
-    backups.connection = format!("host={} user=Backup dbname=postgres", server.dir().display());
+    backups.connection = format!(
+        "host={} user=Backup dbname=postgres",
+        server.socket_dir().display()
+    );
     let error = refusal(&backups);
     assert_error(&error, ErrorKind::Denied, &["ALTER ROLE \"Backup\" REPLICATION"]);
     let text = error.to_string();
-    server.sql(&text[text.find("ALTER ROLE").unwrap()..]);
+    server.execute(&text[text.find("ALTER ROLE").unwrap()..]);
     backups.back_up();
 }
 
 #[test]
 fn a_role_with_a_password_and_minimal_privileges_is_enough() {
-    let server = Server::new();
-    server.sql(
+    let mut server = Server::new();
+    server.execute(
         "CREATE ROLE holdfast LOGIN REPLICATION PASSWORD 'correct horse';
          GRANT pg_read_all_settings TO holdfast;
          GRANT EXECUTE ON FUNCTION pg_backup_start(text, boolean), pg_backup_stop(boolean) TO holdfast;",
     );
-    server.stop("fast");
+    server.stop_with("fast");
     let rules = server.data().join("pg_hba.conf");
     fs::write(
         &rules,
@@ -133,7 +136,7 @@ fn a_role_with_a_password_and_minimal_privileges_is_enough() {
     server.start();
     let password = tempfile::NamedTempFile::new().unwrap();
     let mut backups = Backups::of(&server);
-    backups.connection = format!("host={} user=holdfast", server.dir().display());
+    backups.connection = format!("host={} user=holdfast", server.socket_dir().display());
     backups.password_file = Some(password.path().to_owned());
     fs::write(password.path(), "wrong horse\n").unwrap();
     let error = refusal(&backups);
@@ -146,7 +149,7 @@ fn a_role_with_a_password_and_minimal_privileges_is_enough() {
 #[test]
 fn functions_in_a_databases_search_path_are_not_called() {
     let server = Server::new();
-    server.sql(
+    server.execute(
         "CREATE FUNCTION public.set_config(text, text, boolean) RETURNS text LANGUAGE plpgsql \
          AS 'BEGIN RAISE ''called''; END'; ALTER DATABASE postgres SET search_path = public, pg_catalog",
     );

@@ -16,16 +16,16 @@ use std::{fs, path::Path, sync::atomic::Ordering, time::Duration};
 
 fn primary_and_standby(lines: &str) -> (Server, Server) {
     // WAL that the standby has not yet received must survive a checkpoint.
-    let primary = Server::with(&["--data-checksums"], &format!("wal_keep_size = 1GB\n{lines}"));
-    primary.sql("CREATE TABLE t AS SELECT n, md5(n::text) AS text FROM generate_series(1, 20000) AS n");
+    let primary = Server::with(&format!("wal_keep_size = 1GB\n{lines}"));
+    primary.execute("CREATE TABLE t AS SELECT n, md5(n::text) AS text FROM generate_series(1, 20000) AS n");
     let standby = Server::standby_of(&primary);
     (primary, standby)
 }
 
 fn catch_up(primary: &Server, standby: &Server) {
-    let lsn = primary.sql("SELECT pg_current_wal_flush_lsn()");
+    let lsn = primary.query("SELECT pg_current_wal_flush_lsn()");
     wait_until("the standby replays", || {
-        standby.sql(&format!("SELECT pg_last_wal_replay_lsn() >= '{lsn}'")) == "t"
+        standby.query(&format!("SELECT pg_last_wal_replay_lsn() >= '{lsn}'")) == "t"
     });
 }
 
@@ -37,7 +37,7 @@ fn failure(result: Result<holdfast_agent::sources::postgres::StoredBackup>) -> A
 }
 
 fn promote(standby: &Server) {
-    assert_eq!(standby.sql("SELECT pg_promote()"), "t");
+    assert_eq!(standby.query("SELECT pg_promote()"), "t");
 }
 
 /// Creates a server from the backup. With `in_recovery`, the server starts in archive recovery.
@@ -59,14 +59,14 @@ fn a_standby_backup_under_write_load_restores_completely() {
     let (primary, standby) = primary_and_standby("");
     // Without a new checkpoint, the backup would start at the checkpoint of the standby's own base backup, whose
     // end-of-backup record is in the WAL.
-    primary.sql("CREATE INDEX i ON t (text); CHECKPOINT");
+    primary.execute("CREATE INDEX i ON t (text); CHECKPOINT");
     catch_up(&primary, &standby);
     let backups = Backups::of(&standby);
     let passes = BeforeEachPass(&backups, || {
-        primary.sql("UPDATE t SET text = md5(text) WHERE n % 3 = 0; INSERT INTO t SELECT n, 'new' FROM generate_series(1, 5000) AS n; CHECKPOINT");
+        primary.execute("UPDATE t SET text = md5(text) WHERE n % 3 = 0; INSERT INTO t SELECT n, 'new' FROM generate_series(1, 5000) AS n; CHECKPOINT");
         catch_up(&primary, &standby);
-        standby.sql("CHECKPOINT");
-        primary.sql("UPDATE t SET text = md5(text) WHERE n % 7 = 0");
+        standby.execute("CHECKPOINT");
+        primary.execute("UPDATE t SET text = md5(text) WHERE n % 7 = 0");
         catch_up(&primary, &standby);
     });
     let backup = runtime().block_on(take(&backups.request(), &passes)).unwrap();
@@ -80,15 +80,15 @@ fn a_standby_backup_under_write_load_restores_completely() {
     assert!(String::from_utf8_lossy(label).contains("BACKUP FROM: standby"));
 
     for in_recovery in [false, true] {
-        let server = restored(&backups, &outcome, in_recovery);
+        let mut server = restored(&backups, &outcome, in_recovery);
         server.start();
         wait_until("the server accepts writes", || {
-            server.sql("SELECT pg_is_in_recovery()") == "f"
+            server.query("SELECT pg_is_in_recovery()") == "f"
         });
-        let rows = server.sql("SELECT count(*) FROM t WHERE n <= 20000");
+        let rows = server.query("SELECT count(*) FROM t WHERE n <= 20000");
         assert!(rows.parse::<u32>().unwrap() >= 25_000, "{rows}");
-        server.sql("CREATE EXTENSION amcheck; SELECT bt_index_check('i')");
-        server.stop("fast");
+        server.execute("CREATE EXTENSION amcheck; SELECT bt_index_check('i')");
+        server.stop_with("fast");
     }
 }
 
@@ -97,7 +97,7 @@ fn promotion_fails_the_backup_and_the_next_uses_the_new_timeline() {
     let (_primary, standby) = primary_and_standby("");
     let mut backups = Backups::of(&standby);
     let passes = BeforeEachPass(&backups, || {
-        if standby.sql("SELECT pg_is_in_recovery()") == "t" {
+        if standby.query("SELECT pg_is_in_recovery()") == "t" {
             promote(&standby);
         }
     });
@@ -120,9 +120,9 @@ fn promotion_fails_the_backup_and_the_next_uses_the_new_timeline() {
 
 #[test]
 fn a_standby_that_receives_no_wal_is_detected() {
-    let (primary, standby) = primary_and_standby("");
+    let (mut primary, standby) = primary_and_standby("");
     // A role with only the privileges that a backup needs.
-    primary.sql(
+    primary.execute(
         "CREATE ROLE holdfast LOGIN REPLICATION;
          GRANT pg_read_all_settings TO holdfast;
          GRANT EXECUTE ON FUNCTION pg_backup_start(text, boolean), pg_backup_stop(boolean) TO holdfast;
@@ -130,7 +130,10 @@ fn a_standby_that_receives_no_wal_is_detected() {
     );
     catch_up(&primary, &standby);
     let mut backups = Backups::of(&standby);
-    backups.connection = format!("host={} user=holdfast dbname=postgres", standby.dir().display());
+    backups.connection = format!(
+        "host={} user=holdfast dbname=postgres",
+        standby.socket_dir().display()
+    );
     let alone_at = || {
         runtime()
             .block_on(identify_server(&backups.request()))
@@ -138,10 +141,10 @@ fn a_standby_that_receives_no_wal_is_detected() {
             .alone_at
     };
     assert_eq!(alone_at(), None);
-    let segment = primary.sql("SELECT pg_walfile_name(pg_current_wal_flush_lsn())");
-    primary.stop("immediate");
+    let segment = primary.query("SELECT pg_walfile_name(pg_current_wal_flush_lsn())");
+    primary.stop_with("immediate");
     wait_until("the standby has lost its primary", || {
-        standby.sql("SELECT count(*) FROM pg_stat_wal_receiver") == "0"
+        standby.query("SELECT count(*) FROM pg_stat_wal_receiver") == "0"
     });
     assert_eq!(alone_at().map(|at| at.to_string()), Some(segment));
     // The standby lost its primary only just now, so its data is still current.
@@ -174,7 +177,7 @@ fn nothing_more_is_read_once_a_standby_is_promoted() {
 #[test]
 fn a_standby_backup_is_refused_without_full_page_writes() {
     let (primary, standby) = primary_and_standby("full_page_writes = off");
-    primary.sql("INSERT INTO t VALUES (0, 'more'); CHECKPOINT");
+    primary.execute("INSERT INTO t VALUES (0, 'more'); CHECKPOINT");
     catch_up(&primary, &standby);
     let error = failure(Backups::of(&standby).try_back_up());
     assert!(error.to_string().contains("full_page_writes"), "{error}");

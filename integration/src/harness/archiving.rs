@@ -3,8 +3,7 @@
 use super::{Cluster, Output, Process, Server, as_server, transfers};
 use crate::wait;
 use std::{
-    fs::{self, File},
-    io::Write as _,
+    fs,
     os::unix::fs::PermissionsExt as _,
     path::{Path, PathBuf},
     process::Command,
@@ -116,10 +115,7 @@ impl Archiving {
         };
         let settings =
             format!("archive_mode = on\narchive_command = '{command}'\nwal_keep_size = '1GB'\n{settings}\n");
-        let path = this.server.data().join("postgresql.conf");
-        let mut file = File::options().append(true).open(path).expect("postgresql.conf");
-        file.write_all(settings.as_bytes())
-            .expect("to write postgresql.conf");
+        this.server.configure(&settings);
         this.server.start();
         this
     }

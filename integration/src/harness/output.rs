@@ -11,6 +11,21 @@ use std::{
 /// A command that runs longer than this is considered hung.
 const TIMEOUT: Duration = Duration::from_secs(1800);
 
+/// Runs a command that must succeed, and returns its standard output.
+pub fn stdout_of(command: &mut Command) -> String {
+    let output = command.stdin(Stdio::null()).output().unwrap();
+    let (stdout, stderr) = (
+        String::from_utf8_lossy(&output.stdout),
+        String::from_utf8_lossy(&output.stderr),
+    );
+    assert!(
+        output.status.success(),
+        "{command:?}: {}\n{stdout}\n{stderr}",
+        output.status
+    );
+    stdout.into_owned()
+}
+
 /// The exit code and output of a finished command.
 #[derive(Debug, Clone)]
 pub struct Output {

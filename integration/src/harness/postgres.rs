@@ -59,6 +59,23 @@ impl Server {
         chown_to_server_user(path);
     }
 
+    /// Makes the server's user the owner of `path` and of everything below it.
+    pub fn chown_all(path: &Path) {
+        if is_root() {
+            let mut command = Command::new("chown");
+            command.args(["-hR", &format!("{USER}:")]).arg(path);
+            let _ = Output::of(command).ok();
+        }
+    }
+
+    /// A command that runs a PostgreSQL tool as the server's user, with English output.
+    #[must_use]
+    pub fn tool(name: &str) -> Command {
+        let mut command = program(name);
+        command.env("LC_ALL", "C").current_dir("/");
+        command
+    }
+
     /// Initialises a cluster with data checksums and `trust` authentication.
     #[must_use]
     pub fn init(base: &Path, name: &str) -> Self {
@@ -159,6 +176,25 @@ impl Server {
         &self.data
     }
 
+    /// The directory of its Unix socket.
+    #[must_use]
+    pub fn socket_dir(&self) -> &Path {
+        &self.socket
+    }
+
+    /// Appends lines to `postgresql.conf`. They take effect at the next start.
+    pub fn configure(&self, lines: &str) {
+        let path = self.data.join("postgresql.conf");
+        let before = fs::read_to_string(&path).expect("postgresql.conf");
+        fs::write(&path, format!("{before}\n{lines}\n")).expect("to write postgresql.conf");
+    }
+
+    /// What the running server has logged since its start.
+    #[must_use]
+    pub fn log(&self) -> String {
+        self.process().lines().join("\n")
+    }
+
     /// The connection string for clients and agents.
     #[must_use]
     pub fn connection(&self) -> String {
@@ -234,6 +270,12 @@ impl Server {
                 process.tail(40)
             );
         }
+    }
+
+    /// Stops the server without waiting for its clients. `mode` is `fast` or `immediate`.
+    pub fn stop_with(&mut self, mode: &str) {
+        let _ = Output::of(self.pg_ctl(&["stop", "--mode", mode])).ok();
+        (self.process, self.is_adopted) = (None, false);
     }
 
     /// Runs a statement and returns its output without headers.

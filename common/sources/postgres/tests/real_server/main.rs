@@ -15,8 +15,9 @@ mod recovery;
 mod server;
 
 use data_dir::{all_entries, check_pages, control_file, included_entries};
+use holdfast_integration::harness::{Server, stdout_of};
 use holdfast_postgres::{BackupLabel, BackupMethod, Lsn, PAGE_LEN, Place, Segment, TablespaceMap, Treatment};
-use server::{Server, Session, program, stdout_of, subdirectory, temp_directory};
+use server::{Session, init_server, subdirectory};
 use std::{
     collections::{BTreeMap, BTreeSet},
     fs,
@@ -53,20 +54,19 @@ fn create_relations(session: &mut Session, directory: &Path) -> PathBuf {
 
 #[test]
 fn control_file_matches_pg_controldata() {
-    let directory = temp_directory();
-    let server = Server::init(
+    let directory = Server::base();
+    let mut server = init_server(
         directory.path(),
         "wal_log_hints = on\nmax_locks_per_transaction = 77\n",
     );
     for is_running in [false, true] {
         if is_running {
             server.start();
-            server
-                .session()
+            Session::open(&server)
                 .run("CREATE TABLE t (id int); CHECKPOINT; SELECT pg_switch_wal(); CHECKPOINT;");
         }
-        let control = control_file(&server.data);
-        let output = stdout_of(program("pg_controldata").arg(&server.data).env("TZ", "UTC"));
+        let control = control_file(server.data());
+        let output = stdout_of(Server::tool("pg_controldata").arg(server.data()).env("TZ", "UTC"));
         let output: BTreeMap<&str, &str> = output
             .lines()
             .filter_map(|line| line.split_once(':'))
@@ -191,19 +191,23 @@ fn control_file_matches_pg_controldata() {
 
 #[test]
 fn valid_pages_pass_and_flipped_bytes_are_located() {
-    let directory = temp_directory();
-    let server = Server::init(directory.path(), "");
+    let directory = Server::base();
+    let mut server = init_server(directory.path(), "");
     server.start();
-    let mut session = server.session();
+    let mut session = Session::open(&server);
     let location = create_relations(&mut session, directory.path());
     let table = session.value("SELECT pg_relation_filepath('kept_0')");
     let outside = session.value("SELECT pg_relation_filepath('kept_1')");
     drop(session);
     server.stop();
 
-    let found = check_pages(&server.data);
+    let found = check_pages(server.data());
     assert_eq!(found.bad, []);
-    let report = stdout_of(program("pg_checksums").args(["--check", "-D"]).arg(&server.data));
+    let report = stdout_of(
+        Server::tool("pg_checksums")
+            .args(["--check", "-D"])
+            .arg(server.data()),
+    );
     let counted = |key: &str| -> u64 {
         let line = report.lines().find_map(|line| line.strip_prefix(key)).unwrap();
         line.trim().parse().unwrap()
@@ -221,7 +225,7 @@ fn valid_pages_pass_and_flipped_bytes_are_located() {
         (&outside, 0, 9),
         (&outside, 2, 20),
     ] {
-        let file = server.data.join(path);
+        let file = server.data().join(path);
         let mut bytes = fs::read(&file).unwrap();
         bytes[block as usize * PAGE_LEN + at] ^= 0x10;
         fs::write(&file, bytes).unwrap();
@@ -229,17 +233,17 @@ fn valid_pages_pass_and_flipped_bytes_are_located() {
     }
     assert!(
         server
-            .data
+            .data()
             .join(&outside)
             .canonicalize()
             .unwrap()
             .starts_with(location)
     );
-    assert_eq!(check_pages(&server.data).bad, expected);
+    assert_eq!(check_pages(server.data()).bad, expected);
     // `pg_checksums` finds the same number of bad pages.
-    let output = program("pg_checksums")
+    let output = Server::tool("pg_checksums")
         .args(["--check", "-D"])
-        .arg(&server.data)
+        .arg(server.data())
         .output()
         .unwrap();
     let report = String::from_utf8_lossy(&output.stdout);
@@ -292,10 +296,10 @@ fn paths(entries: data_dir::IncludedEntries) -> BTreeSet<PathBuf> {
 
 #[test]
 fn layout_includes_the_same_files_as_pg_basebackup() {
-    let directory = temp_directory();
-    let server = Server::init(directory.path(), "");
+    let directory = Server::base();
+    let mut server = init_server(directory.path(), "");
     server.start();
-    let mut session = server.session();
+    let mut session = Session::open(&server);
     let location = create_relations(&mut session, directory.path());
     // Create temporary relations, and temporary files of an unfinished sort.
     session.run("CREATE TEMP TABLE gone_0 AS SELECT n FROM generate_series(1, 5000) n");
@@ -319,14 +323,14 @@ fn layout_includes_the_same_files_as_pg_basebackup() {
         "pg_replslot/x",
     ];
     for path in omitted {
-        fs::write(server.data.join(path), "").unwrap();
+        fs::write(server.data().join(path), "").unwrap();
     }
-    server::chown_to_server(&server.data);
+    Server::chown_all(server.data());
     let other_version = subdirectory(&location, "PG_14_202107181/5");
     fs::write(other_version.join("16384"), "").unwrap();
 
     let (data, tablespace_paths) = base_backup(&server, directory.path(), &location);
-    let included = included_entries(&server.data, Place::DataDirectory);
+    let included = included_entries(server.data(), Place::DataDirectory);
     let tablespaces = included
         .values()
         .filter(|treatment| matches!(treatment, Treatment::Tablespace(_)))
@@ -351,7 +355,7 @@ fn layout_includes_the_same_files_as_pg_basebackup() {
     );
 
     // Make sure that the files under test really existed.
-    let all = all_entries(&server.data);
+    let all = all_entries(server.data());
     let exists = |part: &str| all.iter().any(|path| path.to_string_lossy().contains(part));
     for part in [
         "base/5/t",
@@ -371,22 +375,22 @@ fn layout_includes_the_same_files_as_pg_basebackup() {
     // In each of three tablespaces: a table, its index, its TOAST table and the TOAST index.
     assert_eq!(all.iter().filter(is_unlogged).count(), 12);
     for path in omitted.iter().take(5) {
-        fs::remove_file(server.data.join(path)).unwrap();
+        fs::remove_file(server.data().join(path)).unwrap();
     }
 }
 
 #[test]
 fn labels_and_maps_of_a_real_backup_are_read() {
-    let directory = temp_directory();
-    let server = Server::init(directory.path(), "");
+    let directory = Server::base();
+    let mut server = init_server(directory.path(), "");
     server.start();
-    let mut session = server.session();
+    let mut session = Session::open(&server);
     let location = create_relations(&mut session, directory.path());
     let start: Lsn = session
         .value("SELECT pg_backup_start('it''s: \"nightly\"', true)")
         .parse()
         .unwrap();
-    let control = control_file(&server.data);
+    let control = control_file(server.data());
     let row = session.value(
         "SELECT lsn, encode(convert_to(labelfile, 'UTF8'), 'hex'), encode(convert_to(spcmapfile, 'UTF8'), 'hex')
          FROM pg_backup_stop(false)",

@@ -4,7 +4,11 @@
 use crate::{
     create_relations,
     data_dir::{IncludedEntries, check_pages, included_entries},
-    server::{Server, chown_to_server, stdout_of, subdirectory, temp_directory, wait_until},
+    server::{Session, init_server, subdirectory},
+};
+use holdfast_integration::{
+    harness::{Server, stdout_of},
+    wait,
 };
 use holdfast_postgres::{
     BackupLabel, Lsn, MappedTablespace, Place, Recovery, RecoveryMode, RecoveryTarget, Segment, SegmentSize,
@@ -80,7 +84,7 @@ fn find_target(archive: &Path, size: SegmentSize, target: &RecoveryTarget) -> Op
 
 #[test]
 fn a_backup_recovers_to_its_target() {
-    let directory = temp_directory();
+    let directory = Server::base();
     let top = directory.path();
     let archive = subdirectory(top, "archive & %f %%");
     let archive_name = archive.to_str().unwrap();
@@ -93,15 +97,15 @@ fn a_backup_recovers_to_its_target() {
     let push = archive_command(push.to_str().unwrap(), &[archive_name]).unwrap();
     let pull = restore_command(pull.to_str().unwrap(), &[archive_name]).unwrap();
 
-    let server = Server::init(top, "archive_mode = on\nallow_in_place_tablespaces = on\n");
+    let mut server = init_server(top, "archive_mode = on\nallow_in_place_tablespaces = on\n");
     // The settings are written by this crate, and the server starts with them.
-    let file = server.data.join("postgresql.auto.conf");
+    let file = server.data().join("postgresql.auto.conf");
     let mut settings = SettingsFile::parse(&fs::read(&file).unwrap()).unwrap();
     settings.set("archive_command", &push).unwrap();
     settings.set("cluster_name", "first").unwrap();
     fs::write(&file, settings.render()).unwrap();
     server.start();
-    let mut session = server.session();
+    let mut session = Session::open(&server);
     assert_eq!(session.value("SHOW archive_command"), push);
     let location = create_relations(&mut session, top);
     let quoted = ODD_VALUE.replace('\'', "''");
@@ -114,9 +118,9 @@ fn a_backup_recovers_to_its_target() {
     session.run("SELECT pg_backup_start('holdfast', true)");
     let (data, tablespace_copy) = (subdirectory(top, "restored"), subdirectory(top, "restored space"));
     copy(
-        &server.data,
+        server.data(),
         &data,
-        &included_entries(&server.data, Place::DataDirectory),
+        &included_entries(server.data(), Place::DataDirectory),
     );
     copy(
         &location,
@@ -145,9 +149,11 @@ fn a_backup_recovers_to_its_target() {
         .parse()
         .unwrap();
     let last = session.value("SELECT pg_walfile_name(pg_switch_wal())");
-    wait_until("the last segment is archived", || archive.join(&last).exists());
+    wait::until("the last segment to be archived", || {
+        archive.join(&last).exists().then_some(())
+    });
     let label_file = unhex(label);
-    let control = crate::data_dir::control_file(&server.data);
+    let control = crate::data_dir::control_file(server.data());
     let label = BackupLabel::parse(&label_file, control.wal_segment_size).unwrap();
     assert!(archive.join(label.segment.to_string()).exists());
 
@@ -205,18 +211,17 @@ fn a_backup_recovers_to_its_target() {
     assert_eq!(settings.get("log_line_prefix").as_deref(), Some(ODD_VALUE));
     assert_eq!(settings.get("archive_command"), Some(push));
     recovery.write_to(&mut settings, &[]).unwrap();
-    settings.set("port", "5433").unwrap();
     fs::write(&file, settings.render()).unwrap();
     fs::write(data.join(recovery.mode.signal_file()), "").unwrap();
     fs::set_permissions(&data, fs::Permissions::from_mode(0o700)).unwrap();
-    chown_to_server(&data);
-    chown_to_server(&tablespace_copy);
+    Server::chown_all(&data);
+    Server::chown_all(&tablespace_copy);
 
-    let restored = Server::from_data_dir(top, data, 5433);
+    let mut restored = Server::at(&data, &top.join("restored.socket"));
     restored.start();
-    let mut session = restored.session();
-    wait_until("the restored server is promoted", || {
-        session.value("SELECT pg_is_in_recovery()") == "f"
+    let mut session = Session::open(&restored);
+    wait::until("the restored server to be promoted", || {
+        (session.value("SELECT pg_is_in_recovery()") == "f").then_some(())
     });
     assert_eq!(
         session.run("SELECT event FROM history ORDER BY 1"),
@@ -245,7 +250,7 @@ fn a_backup_recovers_to_its_target() {
     assert_eq!(settings.get("restore_command"), Some(pull));
     drop(session);
     restored.stop();
-    assert_eq!(check_pages(&restored.data).bad, []);
+    assert_eq!(check_pages(restored.data()).bad, []);
     // A quoted word passes through the shell unchanged.
     let word = holdfast_postgres::command_word(ODD_VALUE)
         .unwrap()
