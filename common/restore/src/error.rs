@@ -286,7 +286,7 @@ Self::Store(error) if error.is_denied() => Some(crate::Cause::Unreadable.hint().
             Self::Unreadable { .. } => Some("have the provider make that object readable, or use another store".into()),
             Self::Io { source, .. } => io_error_hint(source).map(str::to_owned),
             Self::NotAllowed { .. } => Some(
-                "add it to `restore_targets` in agent.toml on that host, and restart the agent. If the path \
+                "add it to `restore_targets` in agent.toml on that host, and reload the agent. If the path \
                  contains a symbolic link that another user can change, specify the link's target instead"
                     .into(),
             ),

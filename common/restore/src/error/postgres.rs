@@ -415,7 +415,7 @@ impl PostgresError {
             }
             Self::NotAllowed { .. } => {
                 "choose another location (--to, --tablespace NAME=DIR), or add this one to `restore_targets` in \
-                 agent.toml on that host and restart the agent"
+                 agent.toml on that host and reload the agent"
             }
             Self::MakesTablespace { .. } => {
                 "restore on another host, or from a backup that started after the tablespace was created; or, if \

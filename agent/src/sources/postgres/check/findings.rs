@@ -155,7 +155,7 @@ fn check_access(facts: &Facts, found: &mut FindingList) {
             "allow",
             format!("agent.toml does not allow the agent to read {}", paths.join(", ")),
             format!(
-                "replace the `allow` line in agent.toml (before the first section) with this line, and restart \
+                "replace the `allow` line in agent.toml (before the first section) with this line, and reload \
                  the agent:\n\
                  allow = {}",
                 toml::Value::Array(all.collect())
