@@ -203,7 +203,11 @@ pub(super) fn check(identity: &Identity, user: Option<&User>, path: &str) -> Res
     } else {
         return Ok(());
     };
-    let text = format!("{} is not permitted to call {method}: {reason}", identity.actor());
+    let action = match callers {
+        DataReaders => format!("read backup data ({method})"),
+        _ => format!("call {method}"),
+    };
+    let text = format!("{} is not permitted to {action}: {reason}", identity.actor());
     Err(Fault::new(ErrorKind::Denied, text))
 }
 

@@ -48,7 +48,7 @@ pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, new: OpenJournalRequest
         return refuse(
             ErrorKind::Invalid,
             format!(
-                "source {} has no journal; only PostgreSQL sources have one",
+                "source {} has no journal; only PostgreSQL, continuous Redis and log sources have one",
                 new.source
             ),
         );

@@ -114,7 +114,7 @@ impl Limit {
 impl fmt::Display for Limit {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::EndOfArchive => f.write_str("the archived WAL ends there"),
+            Self::EndOfArchive => f.write_str("no later WAL has been stored yet"),
             Self::NoArchive => f.write_str("no WAL is archived"),
             Self::ArchivingOff => f.write_str("the server's archive_mode is off"),
             Self::Gap(segment) => write!(f, "WAL segment {segment} is missing from the archive"),

@@ -82,13 +82,18 @@ pub(crate) fn check_same_cluster<R: Read>(
     if !has_journal && !has_snapshot {
         return Ok(());
     }
-    refuse(
-        kind,
+    let text = if source.postgres.is_some() {
         format!(
             "source {name} belongs to PostgreSQL cluster {previous_id}, but the server now runs cluster {system_id}; {}",
             remedy(name)
-        ),
-    )
+        )
+    } else {
+        format!(
+            "source {name} has backups of PostgreSQL cluster {previous_id}, so it cannot record a stream of another \
+             kind; give the new source another name"
+        )
+    };
+    refuse(kind, text)
 }
 
 /// Returns the advice for a server that runs a different cluster than its source.

@@ -27,7 +27,7 @@ pub(crate) fn reset<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> O
     if !source.has_journal() {
         return refuse(
             ErrorKind::Invalid,
-            format!("source {name} has no journal; only PostgreSQL sources have one"),
+            format!("source {name} has no journal to reset; it is not a PostgreSQL source"),
         );
     }
     if source.open_session.is_some() {

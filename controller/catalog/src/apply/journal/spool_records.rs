@@ -41,7 +41,7 @@ pub(crate) fn open<R: Read>(
     if source.postgres.is_none() {
         return refuse(
             ErrorKind::Invalid,
-            format!("source {name} has no journal; only PostgreSQL sources have one"),
+            format!("source {name} has no WAL archive; it is not a PostgreSQL source"),
         );
     }
     clusters::check_same_cluster(cx, &source, system_id, ErrorKind::Conflict)?;
