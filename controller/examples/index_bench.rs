@@ -265,7 +265,7 @@ fn lookup(engine: &str, dir: &Path, given_cache_mib: Option<usize>, threads: u64
             rate += lookups as f64 / cpu_time.as_secs_f64();
         }
         println!(
-            "pass {pass}: {threads} threads, all together {rate:.0} look-ups per second of CPU, making the keys not counted"
+            "pass {pass}: {threads} threads, {rate:.0} lookups per CPU second in total, excluding key generation"
         );
         print_memory_usage("after look-ups")?;
     }

@@ -188,7 +188,7 @@ async fn start_services(
     let catalog_backups = CatalogBackupWriter::new(catalog.clone(), Arc::clone(&store));
     // This must precede the duties. It is retried with each catalog backup, and `status` reports when that fails.
     if let Err(error) = catalog_backups.detect_rollback().await {
-        tracing::warn!(%error, "cannot compare the catalog with its copies");
+        tracing::warn!(%error, "cannot compare the catalog with its backups");
     }
     // This must follow the comparison, because an import adds audit records.
     if is_alone {

@@ -51,6 +51,6 @@ impl<T: Message> Encoder for RoomyEncoder<T> {
     fn encode(&mut self, item: T, buffer: &mut EncodeBuf<'_>) -> Result<(), Status> {
         buffer.reserve(item.encoded_len());
         item.encode(buffer)
-            .map_err(|error| Status::internal(format!("a message does not encode: {error}")))
+            .map_err(|error| Status::internal(format!("cannot encode the message: {error}")))
     }
 }

@@ -170,7 +170,7 @@ impl Root {
         let mut plain = self.sealed.encode(&mut links);
         // Verify the round trip: a root that readers reject would silently lose its snapshot.
         if RootSealed::decode(&plain, &Links(links.clone()))? != self.sealed {
-            return Err(malformed("a root", "it does not read back as it was written"));
+            return Err(malformed("a root", "decoding it gives a different root"));
         }
         let clear = RootClear {
             signer: signer.public(),

@@ -103,7 +103,7 @@ impl Parts {
         } else if self.extents.iter().any(|extent| {
             extent.len == 0 || u64::from(extent.offset) + u64::from(extent.len) > CHUNK_MAX as u64
         }) {
-            bad("a part is outside all chunks")
+            bad("a part is empty or ends beyond the maximum chunk length")
         } else if total > CHUNK_MAX as u64 {
             bad("it exceeds the maximum segment length")
         } else if self.chunks().len() > SEGMENT_CHUNKS_MAX {

@@ -309,11 +309,11 @@ fn io_error_hint(error: &io::Error) -> Option<&'static str> {
     use io::ErrorKind as Io;
     Some(match error.kind() {
         Io::StorageFull => {
-            "the target file system is full: free space there, and run the same command with --in-place to \
+            "the target file system is full: free up space, and run the same command with --in-place to \
              resume; with --overwrite, large files need no space for a temporary copy"
         }
         Io::QuotaExceeded => {
-            "the disk quota at the target is exceeded: free space there, and run the same command with \
+            "the disk quota at the target is exceeded: free up space, and run the same command with \
              --in-place to resume"
         }
         Io::ReadOnlyFilesystem => {

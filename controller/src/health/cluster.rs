@@ -44,7 +44,7 @@ impl Health {
         let unknown = self.maintenance.unknown_roots();
         if let Some(error) = self.maintenance.copies_error() {
             let text = format!(
-                "cannot write the keys and the catalog copy to the store; recovery without a controller needs \
+                "cannot write the keys and the catalog backup to the store; recovery without a controller needs \
                  them: {error}"
             );
             concerns.push(Concern::new("copies", "", text).broken());

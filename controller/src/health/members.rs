@@ -138,7 +138,7 @@ fn state_concerns(members: &[MemberStatus], min_copies: usize) -> Vec<Concern> {
                 Some(concern("state", format!("unreachable at {}", member.address)).with_remedy(remedy))
             }
             MemberState::Failed if member.is_diverged => Some(concern("state", "its catalog differs".into()).with_remedy(
-                "keep its store, which may hold the only copy of some backups; compare `holdfastctl recover --from STORE --kit KIT --list` with the catalog before you give up the member",
+                "keep its store, which may hold the only copy of some backups; compare `holdfastctl recover --from STORE --kit KIT --list` with the catalog before you remove the member",
             )),
             MemberState::Failed => Some(concern("state", "failed".into()).with_remedy(remedy)),
         };

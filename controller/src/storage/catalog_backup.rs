@@ -136,7 +136,7 @@ impl CatalogBackupWriter {
             .update_from(&mut *self.last_backup.lock().await, read_back)
             .await;
         if let Err(error) = &outcome {
-            tracing::warn!(%error, "cannot write the keys and the catalog copy to the store");
+            tracing::warn!(%error, "cannot write the keys and the catalog backup to the store");
         }
         *self.error.lock() = outcome.as_ref().err().map(ToString::to_string);
         outcome
@@ -150,7 +150,7 @@ impl CatalogBackupWriter {
         if read_back {
             for name in &last_backup.names {
                 if !self.is_intact(name).await {
-                    tracing::warn!(%name, "a catalog copy is missing or corrupt; writing a new one");
+                    tracing::warn!(%name, "a catalog backup is missing or corrupt; writing a new one");
                     repaired.push(name.clone());
                 }
             }

@@ -97,7 +97,7 @@ pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
     ));
     for round in 0..plan.rounds {
         if round > 0 && bench.started.elapsed() * (round as u32 + 1) / round as u32 > plan.time {
-            bench.log("time is over");
+            bench.log("the time limit was reached");
             break;
         }
         bench

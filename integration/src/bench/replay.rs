@@ -49,7 +49,7 @@ pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
     };
     let tools: Vec<&str> = TOOLS.into_iter().filter(is_wanted).collect();
     if tools.is_empty() {
-        bail!("no tool of {TOOLS:?} is wanted");
+        bail!("none of the tools {TOOLS:?} is selected");
     }
     plan.tools = Some(tools.iter().map(ToString::to_string).collect());
     let dirs = WorkDirs::acquire(&plan, segments as u64 * (24 << 20), segments as u64 * (16 << 20))?;
@@ -60,7 +60,7 @@ pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
     let started = Instant::now();
     for round in 0..plan.rounds {
         if round > 0 && started.elapsed() * (round as u32 + 1) / round as u32 > plan.time {
-            println!("time is over");
+            println!("the time limit was reached");
             break;
         }
         for offset in 0..tools.len() {

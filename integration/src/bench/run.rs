@@ -84,13 +84,13 @@ pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
     let mut with_tools = Vec::new();
     for data in sets {
         let source = bench.dirs.dir.join(data.name());
-        bench.clock.log(&format!("making the {} …", data.name()));
+        bench.clock.log(&format!("generating the {} …", data.name()));
         let bytes = data.make(&source)?;
         bench.report.sources.insert(data.name().into(), bytes);
         let tools = create_tools(&plan.tools_for(&data), &source, &bench.dirs.dir)?;
         with_tools.push((data, source, tools));
     }
-    bench.clock.finish_round("making the data");
+    bench.clock.finish_round("generating the data");
     let mut longest = Duration::ZERO;
     for round in 0..plan.rounds {
         if round > 0 && bench.clock.started.elapsed() + longest > plan.time {

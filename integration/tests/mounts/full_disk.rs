@@ -363,7 +363,7 @@ fn check_reports_a_full_wal_disk() {
     assert_eq!(found.as_array().unwrap().len(), 1, "{found}");
     assert_eq!(found[0]["what"], "pg_wal");
     let fix = found[0]["fix"].as_str().unwrap();
-    assert!(fix.starts_with("free space there"), "{fix}");
+    assert!(fix.starts_with("free up disk space"), "{fix}");
     fs::remove_file(disk.path.join("hog")).unwrap();
     let _ = check().ok();
     fixture.server.stop();

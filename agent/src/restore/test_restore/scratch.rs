@@ -77,8 +77,9 @@ impl Scratch {
             .map_err(AgentError::io("create", &marker_path))?;
         flock(&marker, FlockOperation::NonBlockingLockExclusive)
             .map_err(AgentError::io("lock", &marker_path))?;
-        let text =
-            format!("A test restore of a Holdfast agent, job {job}. The agent removes this directory.\n");
+        let text = format!(
+            "Scratch directory of Holdfast test restore {job}. The agent removes it automatically.\n"
+        );
         marker
             .write_all(text.as_bytes())
             .and_then(|()| marker.sync_all())

@@ -76,7 +76,7 @@ pub enum PostgresError {
         ours: SystemId,
     },
     /// A server is running in the data directory.
-    #[error("cannot restore into {dir}: a server is running there (process {pid})")]
+    #[error("cannot restore into {dir}: a server is using that directory (process {pid})")]
     Running {
         /// The data directory.
         dir: String,
@@ -120,7 +120,7 @@ pub enum PostgresError {
     },
     /// A server would be promoted before the end of its WAL.
     #[error(
-        "replay would end after the record at {}, although later WAL follows: segment {} is damaged, or another server wrote it",
+        "replay would end after the record at {}, although later WAL follows: segment {} is damaged or was written by another server",
         .0.last, .0.segment
     )]
     BrokenWal(WalBreak),
@@ -166,7 +166,7 @@ pub enum PostgresError {
     Way(PgError),
     /// Some of the WAL needed to reach the target is not archived.
     #[error(
-        "WAL needed to reach the target is not archived: {missing} (it can be replayed {})",
+        "WAL needed to reach the target is not archived: {missing} ({})",
         replay_limit_text(reaches)
     )]
     WalMissing {
@@ -226,7 +226,7 @@ pub enum PostgresError {
         timeline: TimelineId,
     },
     /// No WAL that was written after the target time is archived.
-    #[error("no WAL is archived for that time: {}", newest_wal_text(newest))]
+    #[error("the archived WAL does not cover that time: {}", newest_wal_text(newest))]
     NotThatFar {
         /// When the newest archived WAL was written.
         newest: Option<jiff::Timestamp>,
@@ -326,9 +326,10 @@ fn parenthesized(text: Option<String>) -> String {
 }
 
 fn replay_limit_text(reaches: &Option<String>) -> String {
-    reaches
-        .as_ref()
-        .map_or_else(|| "nowhere".into(), |name| format!("up to the end of {name}"))
+    reaches.as_ref().map_or_else(
+        || "no WAL can be replayed".into(),
+        |name| format!("WAL can be replayed up to the end of {name}"),
+    )
 }
 
 fn newest_wal_text(newest: &Option<jiff::Timestamp>) -> String {
@@ -433,7 +434,7 @@ impl PostgresError {
                  store: holdfastctl recover --from STORE --kit KIT"
             }
             Self::NoRoom { .. } => {
-                "free space there, choose another directory, or relocate tablespaces (--tablespace NAME=DIR); on \
+                "free up disk space, choose another directory, or relocate tablespaces (--tablespace NAME=DIR); on \
                  a compressing file system, use --no-space-check"
             }
             Self::WouldLose { .. } => {

@@ -61,7 +61,7 @@ pub enum PgError {
     },
     /// A position is not in the history of the requested timeline.
     #[error(
-        "{at} on timeline {timeline} is not in the history of timeline {target}, which left that timeline at \
+        "{at} on timeline {timeline} is not in the history of timeline {target}, which branched off at \
          {left}: choose a snapshot from before that, or another timeline"
     )]
     NotInHistory {

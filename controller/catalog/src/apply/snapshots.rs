@@ -213,7 +213,9 @@ pub(super) fn delete_by_policy<R: Read>(
     if cx.txn.history_hash(source)? != *history {
         return refuse(
             ErrorKind::Conflict,
-            format!("the snapshots of {source} changed after the plan was computed; it will be recomputed"),
+            format!(
+                "the snapshots of {source} changed after the retention decision was made; it will be recomputed"
+            ),
         );
     }
     let mut deletes_complete = false;

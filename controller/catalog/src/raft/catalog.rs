@@ -262,7 +262,7 @@ impl Catalog {
     /// The error to report when the Raft core does not answer in time.
     fn timeout_error(&self) -> Error {
         if self.log.is_disk_full() {
-            let text = "the disk of the controller's Raft log is full; free space there and try again";
+            let text = "the disk of the controller's Raft log is full; free up space and try again";
             return Error::refused(ErrorKind::NoSpace, text);
         }
         let text = "too few controllers answered in time; try again";

@@ -298,7 +298,7 @@ async fn list(recovery: &OfflineRepository, format: Format) -> Result<()> {
         .filter(|_| !is_complete || std::io::stderr().is_terminal())
     {
         message!(
-            "note: the newest copy of the catalog in this store was written at {}",
+            "note: the newest catalog backup in this store was written at {}",
             short_time(at)
         );
     }

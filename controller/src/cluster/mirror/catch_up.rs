@@ -248,7 +248,7 @@ pub(crate) async fn keep_tails_current(member: Arc<LocalMember>) {
 /// Writes key objects and catalog backups to this member's store while it is a follower. During a tenure, the services
 /// do that.
 pub(crate) async fn keep_recoverable(member: Arc<LocalMember>) {
-    const PROBLEM: &str = "cannot write keys and catalog copies to its store";
+    const PROBLEM: &str = "cannot write keys and catalog backups to its store";
     let is_follower = || member.copy.gate.try_read().is_ok();
     loop {
         if is_follower() && member.roster().is_some() {

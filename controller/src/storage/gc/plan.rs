@@ -80,7 +80,7 @@ impl fmt::Display for Plan {
         }
         write!(
             f,
-            "delete {} packs, rewrite {}, keep {} ({} of interrupted runs); {} blobs live, {} dead; {} MiB to free",
+            "delete {} packs, rewrite {}, keep {} ({} from interrupted backups); {} blobs live, {} dead; {} MiB to free",
             self.delete.len(),
             self.rewrite.len(),
             self.kept,

@@ -397,7 +397,7 @@ impl Reconciler<'_> {
         if !sites.is_contested(self.replica)? {
             let error = self.catalog_backups.remove_old(&sites.catalog, store).await.err();
             if let Some(error) = &error {
-                tracing::warn!(store = %self.replica.document.name, %error, "cannot delete old catalog copies");
+                tracing::warn!(store = %self.replica.document.name, %error, "cannot delete old catalog backups");
             }
             self.replica.state.lock().cleanup_error = error.map(|error| error.to_string());
         }

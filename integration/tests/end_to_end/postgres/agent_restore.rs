@@ -207,7 +207,7 @@ fn agent_restores_and_starts_a_cluster_on_its_host() {
         .restore(&["--tablespace", &tablespace, "--in-place"])
         .expect_code(11);
     assert!(
-        refused.stderr.contains("a server is running there"),
+        refused.stderr.contains("a server is using that directory"),
         "{}",
         refused.stderr
     );

@@ -197,7 +197,7 @@ fn running_server_is_detected_even_with_a_foreign_pid() {
         refused
             .expect_code(11)
             .stderr
-            .contains("a server is running there")
+            .contains("a server is using that directory")
     );
 }
 

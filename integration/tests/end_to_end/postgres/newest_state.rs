@@ -65,7 +65,10 @@ fn archiving_backlog_is_not_mistaken_for_an_idle_server() {
         .cluster
         .ctl(["restore", SOURCE, "--at", &time, "--to", to.to_str().unwrap()]);
     let stderr = refused.expect_code(10).stderr;
-    assert!(stderr.contains("no WAL is archived for that time"), "{stderr}");
+    assert!(
+        stderr.contains("the archived WAL does not cover that time"),
+        "{stderr}"
+    );
     let status = fixture.cluster.ctl(["status", "-o", "json"]).ok().json();
     let until = status["recoverable"][0]["until"].as_str().unwrap();
     assert_eq!(
@@ -111,7 +114,7 @@ fn replay_refuses_a_different_timeline_with_the_same_number() {
     }
     // The twin has an identical history file. Only its WAL records differ.
     for (server, code, expected) in [
-        (twin, 1, "another server wrote it"),
+        (twin, 1, "written by another server"),
         (later, 11, "used that number"),
     ] {
         switch_server(&mut fixture, server);

@@ -154,7 +154,7 @@ fn incomplete_store_copy_reports_missing_objects() {
         recover_list(cluster)
             .expect_code(4)
             .stderr
-            .contains("copy of the catalog")
+            .contains("a catalog backup")
     );
 }
 

@@ -133,7 +133,7 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
                 total >> 20
             ),
             format!(
-                "free space there, or move {} to a larger file system",
+                "free up disk space, or move {} to a larger file system",
                 facts.data_directory.join("pg_wal").display()
             ),
         );

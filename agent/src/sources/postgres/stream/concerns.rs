@@ -138,7 +138,7 @@ fn check_retention(view: &ServerView, slot: &str, found: &mut Concerns) {
                 "it retains {size} of WAL, and {} are free; the server stops when its disk is full",
                 format_size(free)
             ),
-            "get streaming running again, free disk space, or lower max_slot_wal_keep_size",
+            "resume streaming, free disk space, or lower max_slot_wal_keep_size",
         ));
     }
     if let Some(limit) = view.slot_limit.filter(|limit| retained > limit / 2) {
@@ -148,7 +148,7 @@ fn check_retention(view: &ServerView, slot: &str, found: &mut Concerns) {
                 "it retains {size} of WAL; beyond max_slot_wal_keep_size ({}), the server removes WAL that was not streamed",
                 format_size(limit)
             ),
-            "get streaming running again, or raise max_slot_wal_keep_size",
+            "resume streaming, or raise max_slot_wal_keep_size",
         ));
     }
 }

@@ -173,7 +173,9 @@ fn plan<'s>(client: &Client, dump: &'s Dump, options: &'s Options) -> Result<Vec
     for source in sources {
         let name = options.rename.as_ref().unwrap_or(&source.name);
         if !(1..=NAME_LEN_MAX).contains(&name.len()) {
-            return Err(DumpError::invalid(format!("a database name has 1 to {NAME_LEN_MAX} bytes")).into());
+            return Err(
+                DumpError::invalid(format!("a database name must have 1 to {NAME_LEN_MAX} bytes")).into(),
+            );
         }
         let sessions = database::sessions(client, name)?;
         let problem = match sessions {

@@ -277,7 +277,7 @@ mod tests {
         std::fs::write(&pid, format!("{}\n", std::process::id())).unwrap();
         let running = set_aside(&plan).unwrap_err();
         assert!(
-            running.to_string().contains("a server is running there"),
+            running.to_string().contains("a server is using that directory"),
             "{running}"
         );
         assert_untouched(INSPECTED_CONTROL);

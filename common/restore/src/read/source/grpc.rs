@@ -100,7 +100,7 @@ impl GrpcSource {
             let found = DirStore::open_read_only(Path::new(&reported.directory)).ok()?;
             (found.id().as_bytes()[..] == reported.id[..]).then_some(found)
         });
-        tracing::debug!(directly = self.local_store.is_some(), "how blobs are read");
+        tracing::debug!(directly = self.local_store.is_some(), "chose the source of blobs");
         self
     }
 
@@ -154,7 +154,7 @@ impl GrpcSource {
                     if !backoff.retry_after(&fault).await {
                         return Err(RestoreError::Fetch(fault));
                     }
-                    tracing::warn!(error = %fault, "a fetch failed and is tried again");
+                    tracing::warn!(error = %fault, "a fetch failed; retrying");
                 }
                 outcome => return outcome,
             }
@@ -213,7 +213,7 @@ impl GrpcSource {
             for fetched in message.blobs {
                 let (answer, len) = Answer::of(fetched, wants_locations);
                 if len > BLOB_MAX {
-                    return Err(RestoreError::Protocol("a blob is longer than any can be"));
+                    return Err(RestoreError::Protocol("a blob exceeds the maximum length"));
                 }
                 let rest = remaining.checked_sub(len);
                 remaining = rest.unwrap_or(remaining);
@@ -267,9 +267,9 @@ impl GrpcSource {
             Ok(read) => read,
             Err(error) => {
                 if error.is_denied() {
-                    tracing::debug!(%error, "the store on this host is not this user's to read");
+                    tracing::debug!(%error, "this user may not read the local store");
                 } else {
-                    tracing::warn!(%error, "the store on this host cannot be read; the controllers are asked for everything");
+                    tracing::warn!(%error, "cannot read the local store; fetching all data from the controllers");
                 }
                 self.local_store_failed.store(true, Ordering::Relaxed);
                 vec![None; locations.len()]

@@ -29,7 +29,9 @@ pub(crate) fn prune_files<R: Read>(
     if source.open_session.is_some() || cx.txn.history_hash(name)? != *history {
         return refuse(
             ErrorKind::Conflict,
-            format!("the snapshots of {name} changed after the plan was computed; it will be recomputed"),
+            format!(
+                "the snapshots of {name} changed after the retention decision was made; it will be recomputed"
+            ),
         );
     }
     let contents = Contents::of(cx, &source)?;

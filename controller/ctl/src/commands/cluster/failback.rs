@@ -217,7 +217,7 @@ async fn open(kit: &RecoveryKit, name: &Name, path: &str, generation: u64) -> Re
         .await
         .map_err(lift)?;
     if keys.catalog_time().is_none() {
-        let text = format!("{path} contains no catalog copy that this kit opens");
+        let text = format!("{path} contains no catalog backup that this kit opens");
         return Err(fault(ErrorKind::NotFound, text).with_hint(format!("specify the store of {name}")));
     }
     if keys.catalog_generation() == Some(generation) {

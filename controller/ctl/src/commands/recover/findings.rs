@@ -130,7 +130,7 @@ pub(in super::super) fn verdict(refused: &[Refused], gaps: &Gaps) -> Result<()> 
         // A catalog backup that exists but cannot be read or decrypted does not count as missing.
         (
             gaps.lacks_catalog && first >= Cause::Incomplete,
-            "a copy of the catalog, so missing snapshots cannot be detected".into(),
+            "a catalog backup, so missing snapshots cannot be detected".into(),
         ),
     ];
     let lacks: Vec<String> = lacks

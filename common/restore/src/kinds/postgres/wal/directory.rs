@@ -118,7 +118,7 @@ pub(crate) fn set_aside(
 fn link_all(from: BorrowedFd<'_>, parent: BorrowedFd<'_>, name: &[u8], owner: Owner) -> Result<OwnedFd> {
     let to = make_dir(parent, name)?;
     for file in wal_files(from)? {
-        fs::linkat(from, &file[..], &to, &file[..], AtFlags::empty()).map_err(failed("keep aside", &file))?;
+        fs::linkat(from, &file[..], &to, &file[..], AtFlags::empty()).map_err(failed("link", &file))?;
     }
     let synced = owner
         .apply_to(to.as_fd(), owner.dir_mode())
