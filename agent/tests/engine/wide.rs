@@ -52,26 +52,26 @@ proptest! {
     ))]
 
     #[test]
-    fn sections_make_the_same_nodes_as_a_whole(
+    fn reading_in_sections_produces_the_same_nodes(
         runs in proptest::collection::vec(proptest::collection::vec((0..60_u16, any::<u8>()), 0..80), 1..4),
         section in 1..9_usize,
         names_held in 1..2000_usize,
     ) {
         let dir = tempfile::tempdir().unwrap();
-        let (mut whole, mut cut) = (Host::new(), Host::new());
-        cut.width = Width { section, names_held };
+        let (mut unsplit, mut split) = (Host::new(), Host::new());
+        split.width = Width { section, names_held };
         for run in runs {
-            run.into_iter().for_each(|(name, what)| put(dir.path(), name, what));
-            let (expected, counted) = whole.back_up(&spec(dir.path()));
-            let (found, stats) = cut.back_up(&spec(dir.path()));
+            run.into_iter().for_each(|(name, choice)| put(dir.path(), name, choice));
+            let (expected, expected_stats) = unsplit.back_up(&spec(dir.path()));
+            let (found, stats) = split.back_up(&spec(dir.path()));
             prop_assert_eq!(&found.trees, &expected.trees);
-            let (counted, stats) = (counted.snapshot(), stats.snapshot());
+            let (expected_stats, stats) = (expected_stats.snapshot(), stats.snapshot());
             prop_assert_eq!(
                 (stats.files, stats.dirs, stats.files_unchanged, stats.bytes_read, stats.files_vanished),
-                (counted.files, counted.dirs, counted.files_unchanged, counted.bytes_read, 0)
+                (expected_stats.files, expected_stats.dirs, expected_stats.files_unchanged, expected_stats.bytes_read, 0)
             );
             prop_assert_eq!((&found.uids, &found.gids), (&expected.uids, &expected.gids));
-            prop_assert_eq!(cut.stored_tree(&found), real_tree(dir.path()));
+            prop_assert_eq!(split.stored_tree(&found), real_tree(dir.path()));
         }
     }
 }

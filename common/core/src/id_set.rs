@@ -67,7 +67,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_holds_what_a_usual_set_holds(all in prop::collection::vec((0..3_u8, 0..4_u8, 0..4_u8), 0..200)) {
+        fn behaves_like_a_hash_set(all in prop::collection::vec((0..3_u8, 0..4_u8, 0..4_u8), 0..200)) {
             let (mut ids, mut usual) = (IdSet::<30>::default(), HashSet::new());
             let id = |(first, third, last): (u8, u8, u8)| {
                 let mut id = [0; 32];

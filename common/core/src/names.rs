@@ -181,15 +181,15 @@ mod tests {
 
     proptest! {
         #[test]
-        fn in_whatever_room_all_names_come_in_order(
+        fn all_names_are_returned_in_order_with_any_budget(
             set in proptest::collection::btree_map(proptest::collection::vec(1..=255_u8, 1..400), any::<u8>(), 0..100),
-            room in 1..3000_usize,
+            budget in 1..3000_usize,
             seed in any::<u64>(),
         ) {
             let set: BTreeMap<Vec<u8>, u8> = set;
             let mut listing: Vec<(Vec<u8>, u8)> = set.clone().into_iter().collect();
             listing.sort_by_key(|(name, _)| name.iter().fold(seed, |sum, byte| sum.wrapping_mul(31) ^ u64::from(*byte)));
-            let (all, _) = read_all(&listing, room);
+            let (all, _) = read_all(&listing, budget);
             prop_assert_eq!(all, set.into_iter().collect::<Vec<_>>());
         }
     }

@@ -106,18 +106,18 @@ mod tests {
 
     proptest! {
         #[test]
-        fn what_was_sent_comes_out_in_pieces_of_any_size(
+        fn reads_of_any_size_return_the_sent_data(
             sent in proptest::collection::vec(any::<u8>(), 0..5000),
             pipe in 1_usize..2000,
-            asked in proptest::collection::vec(1_usize..700, 1..20),
+            read_sizes in proptest::collection::vec(1_usize..700, 1..20),
         ) {
             let got = run(async {
-                let (mut here, there) = tokio::io::duplex(pipe);
+                let (mut local, remote) = tokio::io::duplex(pipe);
                 let content = sent.clone();
-                let send = async move { here.write_all(&content).await.unwrap() };
+                let send = async move { local.write_all(&content).await.unwrap() };
                 let receive = async {
-                    let mut reading = ReadAhead::new(there);
-                    let (mut got, mut sizes) = (Vec::new(), asked.iter().cycle());
+                    let mut reading = ReadAhead::new(remote);
+                    let (mut got, mut sizes) = (Vec::new(), read_sizes.iter().cycle());
                     loop {
                         let mut piece = vec![0; *sizes.next().unwrap()];
                         let len = reading.read(&mut piece).await.unwrap();

@@ -23,9 +23,9 @@ pub enum Retry {
 
 /// A delivery that failed for some or all recipients. The text gives the reason and a hint, and contains no secrets.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("{why}{}", self.hint.as_ref().map(|hint| format!("; {hint}")).unwrap_or_default())]
+#[error("{reason}{}", self.hint.as_ref().map(|hint| format!("; {hint}")).unwrap_or_default())]
 pub struct SendError {
-    why: String,
+    reason: String,
     hint: Option<String>,
     retry: Retry,
     has_reached_some: bool,
@@ -33,13 +33,13 @@ pub struct SendError {
 }
 
 impl SendError {
-    pub(crate) fn new(retry: Retry, why: impl Into<String>) -> Self {
+    pub(crate) fn new(retry: Retry, reason: impl Into<String>) -> Self {
         let retry = match retry {
             Retry::After(pause) => Retry::After(pause.min(PAUSE_MAX)),
             retry => retry,
         };
         Self {
-            why: why.into(),
+            reason: reason.into(),
             hint: None,
             retry,
             has_reached_some: false,
@@ -47,12 +47,12 @@ impl SendError {
         }
     }
 
-    pub(crate) fn never(why: impl Into<String>) -> Self {
-        Self::new(Retry::Never, why)
+    pub(crate) fn never(reason: impl Into<String>) -> Self {
+        Self::new(Retry::Never, reason)
     }
 
-    pub(crate) fn soon(why: impl Into<String>) -> Self {
-        Self::new(Retry::Soon, why)
+    pub(crate) fn soon(reason: impl Into<String>) -> Self {
+        Self::new(Retry::Soon, reason)
     }
 
     pub(crate) fn hint(mut self, hint: impl Into<String>) -> Self {

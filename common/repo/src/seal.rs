@@ -370,7 +370,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_come_back(raw in proptest::collection::vec(any::<u8>(), 0..3000), repeat in 1_usize..20) {
+        fn any_bytes_round_trip(raw in proptest::collection::vec(any::<u8>(), 0..3000), repeat in 1_usize..20) {
             let raw = raw.repeat(repeat);
             let (id, blob) = blob_of(&raw);
             let mut back = Vec::new();

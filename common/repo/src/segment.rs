@@ -364,7 +364,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_segments_come_back(
+        fn any_segments_round_trip(
             shape in proptest::collection::vec(
                 (0_u8..3, proptest::collection::vec((0_u8..5, 0_u32..1000, 1_u32..1000), 1..40)), 0..20),
         ) {

@@ -396,7 +396,7 @@ pub(crate) struct DiffArgs {
     pub(crate) output: OutputArgs,
 }
 
-/// What `get` and `describe` know.
+/// The kinds of resource that `get` and `describe` can show.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Kind {
     #[value(alias = "agent")]
@@ -463,7 +463,7 @@ pub(crate) struct DescribeArgs {
     pub(crate) output: Format,
 }
 
-/// For commands that answer with one text or one JSON value.
+/// The `--output` option of commands that print a single result.
 #[derive(Debug, Clone, Copy, Args)]
 pub(crate) struct OutputArgs {
     /// Output format.

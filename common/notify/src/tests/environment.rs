@@ -94,7 +94,7 @@ async fn run_in_child(test: &str, dir: &Path, variable: (&str, String)) {
 }
 
 #[tokio::test]
-async fn certificates_decide() {
+async fn tls_requires_a_trusted_certificate() {
     const KINDS: [&str; 3] = ["https", "implicit", "starttls"];
     if let Some(dir) = std::env::var_os(DIR_VARIABLE) {
         for kind in KINDS {
@@ -114,11 +114,16 @@ async fn certificates_decide() {
         assert!(received.try_recv().is_err());
     }
     let ca = dir.path().join("ca.pem").display().to_string();
-    run_in_child("certificates_decide", dir.path(), ("SSL_CERT_FILE", ca)).await;
+    run_in_child(
+        "tls_requires_a_trusted_certificate",
+        dir.path(),
+        ("SSL_CERT_FILE", ca),
+    )
+    .await;
 }
 
 #[tokio::test]
-async fn proxies_are_used_but_for_this_machine() {
+async fn proxies_are_used_except_for_loopback() {
     let dir = tempfile::tempdir().unwrap();
     if std::env::var_os(DIR_VARIABLE).is_some() {
         let mut direct = receiver::http("200 OK", "").await;
@@ -131,7 +136,7 @@ async fn proxies_are_used_but_for_this_machine() {
     }
     let mut proxy = receiver::http("200 OK", "").await;
     let variable = ("HTTP_PROXY", proxy.url(""));
-    run_in_child("proxies_are_used_but_for_this_machine", dir.path(), variable).await;
+    run_in_child("proxies_are_used_except_for_loopback", dir.path(), variable).await;
     assert!(
         proxy
             .next()

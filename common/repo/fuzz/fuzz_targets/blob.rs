@@ -11,14 +11,14 @@ use libfuzzer_sys::fuzz_target;
 use std::{cell::RefCell, sync::Arc};
 
 thread_local! {
-    static TOOLS: RefCell<(Opener, Sealer)> = RefCell::new({
+    static OPENER_AND_SEALER: RefCell<(Opener, Sealer)> = RefCell::new({
         let keys = Arc::new(keys());
         (Opener::new(keys.clone()).expect("an opener"), Sealer::new(keys, 1).expect("a sealer"))
     });
 }
 
 fuzz_target!(|bytes: &[u8]| {
-    TOOLS.with_borrow_mut(|(opener, sealer)| {
+    OPENER_AND_SEALER.with_borrow_mut(|(opener, sealer)| {
         check_decode(opener, bytes);
         if let Some(mended) = with_valid_checksum(bytes) {
             check_decode(opener, &mended);

@@ -188,7 +188,7 @@ fn an_md4_collision_is_not_accepted_as_a_match() {
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
-    fn whatever_changed_the_parts_give_the_new_content(
+    fn parts_reassemble_to_the_new_content(
         len in 0_usize..300_000,
         edits in proptest::collection::vec((any::<proptest::sample::Index>(), 0_usize..20_000, 0_usize..20_000), 0..6),
     ) {

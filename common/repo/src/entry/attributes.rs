@@ -366,21 +366,21 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_attributes_come_back(attributes in any_attributes()) {
+        fn any_attributes_round_trip(attributes in any_attributes()) {
             prop_assert!(attributes.check(false).is_ok());
             let back = decoded(&encoded(&attributes), false).unwrap();
             prop_assert_eq!(back, attributes.boxed());
         }
 
         #[test]
-        fn any_bytes_are_read_without_panic_and_have_one_encoding(bytes: Vec<u8>) {
+        fn decoding_never_panics_and_encoding_is_canonical(bytes: Vec<u8>) {
             if let Ok(Some(found)) = decoded(&bytes, false) {
                 prop_assert!(found.check(false).is_ok());
             }
         }
 
         #[test]
-        fn damaged_attributes_are_sound_or_refused(
+        fn damaged_attributes_are_valid_or_rejected(
             attributes in any_attributes(), at: prop::sample::Index, bit in 0..8,
         ) {
             let mut bytes = encoded(&attributes);

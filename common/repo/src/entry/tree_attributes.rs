@@ -232,7 +232,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_a_tree_has_comes_back(
+        fn tree_attributes_round_trip(
             above in collection::vec(any_dir(), 0..6),
             users in collection::btree_map(any::<u32>(), collection::vec(any::<u8>(), 0..20), 0..5),
             groups in collection::btree_map(any::<u32>(), collection::vec(any::<u8>(), 0..20), 0..5),
@@ -243,7 +243,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_read_without_panic_and_have_one_encoding(bytes: Vec<u8>) {
+        fn decoding_never_panics_and_encoding_is_canonical(bytes: Vec<u8>) {
             let mut reader = Reader::new("test", &bytes);
             if let Ok(above) = TreeAttributes::decode_above(&mut reader) {
                 let read = bytes.len() - reader.remaining();

@@ -189,7 +189,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn finds_just_what_is_there(
+        fn finds_exactly_the_existing_names(
             names in proptest::collection::btree_set(0_u32..6000, 0..3000),
             wanted in proptest::collection::btree_set(0_u32..6000, 0..50),
         ) {

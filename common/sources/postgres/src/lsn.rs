@@ -128,7 +128,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn positions_read_back_as_they_are_written(number: u64) {
+        fn positions_round_trip_through_text(number: u64) {
             let lsn = Lsn(number);
             prop_assert_eq!(lsn.to_string().parse::<Lsn>().unwrap(), lsn);
             prop_assert_eq!(lsn.to_string().to_lowercase().parse::<Lsn>().unwrap(), lsn);

@@ -269,7 +269,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn every_position_is_in_the_segment_that_its_name_leads_back_to(
+        fn segment_names_round_trip_and_contain_their_position(
             size in sizes(), timeline in timelines(), lsn in any::<u64>().prop_map(Lsn),
         ) {
             let segment = size.segment_at(timeline, lsn);

@@ -3,7 +3,7 @@
 use super::{OutputArgs, examples};
 use clap::{Subcommand, ValueEnum};
 
-/// What `delete` knows.
+/// The kinds of resource that `delete` accepts.
 #[derive(Debug, Clone, Copy, ValueEnum)]
 pub(crate) enum DeleteKind {
     /// The definition of data to back up.

@@ -108,7 +108,7 @@ pub(crate) struct GitArgs {
     pub(crate) bundle: bool,
 }
 
-/// Which files are restored, where they go, and what becomes of those that are there.
+/// Options that select the files to restore, their destination, and the handling of existing files.
 #[derive(Debug, Args)]
 pub(crate) struct FilesArgs {
     /// Restore only this path, or the paths that match a pattern (*, ?, or ** for any number of directories). May be
@@ -168,8 +168,8 @@ pub(crate) struct FindArgs {
     pub(crate) output: OutputArgs,
 }
 
-/// Of a PostgreSQL backup with archived WAL: where the server recovers to when it starts. Without a target as far as there is
-/// WAL; of SOURCE@SNAPSHOT the end of that backup.
+/// The recovery target of a PostgreSQL backup with archived WAL. The default is the end of the WAL, or for
+/// SOURCE@SNAPSHOT the end of that backup.
 #[derive(Debug, Default, Args)]
 pub(crate) struct TargetArgs {
     /// Restore to a point in time, given with a time zone. PostgreSQL and continuous Redis sources recover every change
@@ -237,7 +237,7 @@ pub(crate) struct TargetArgs {
     pub(crate) server_options: Option<String>,
 }
 
-/// What a server does at its target.
+/// What a server does when it reaches the recovery target.
 #[derive(Debug, Default, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum Action {
     /// Accept writes on a new timeline.
@@ -312,7 +312,7 @@ pub(crate) struct RecoverArgs {
     pub(crate) output: OutputArgs,
 }
 
-/// How what is restored is laid out.
+/// The layout of the restored data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
 pub(crate) enum RestoreLayout {
     /// Choose the layout from the source kind.

@@ -107,7 +107,7 @@ const FACTS: &[(&str, &[&str])] = &[
         "recovery: one signal file and one target, with none left from an earlier recovery; 'immediate' stays on its timeline",
         &[
             "each_mode_has_its_signal_file",
-            "whatever_stood_there_one_target_is_left",
+            "only_the_new_recovery_settings_remain",
             "recovery_settings_of_other_files_are_overridden",
             "recovery_contains_exactly_the_commits_up_to_the_target",
         ],

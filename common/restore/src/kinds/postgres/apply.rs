@@ -333,7 +333,7 @@ impl ClusterRestore<'_> {
                     .map_err(failed("open", name.as_bytes()))?,
             );
         }
-        locked_dir.note(Phase::Place)?;
+        locked_dir.record_phase(Phase::Place)?;
         Ok(name.map(|name| self.plan.dir.join(name)))
     }
 

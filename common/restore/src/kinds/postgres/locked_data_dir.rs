@@ -75,7 +75,7 @@ impl LockedDataDir {
             }
             StartMode::Replace => Phase::Aside,
         };
-        locked.note(phase)?;
+        locked.record_phase(phase)?;
         Ok((locked, phase))
     }
 
@@ -93,7 +93,7 @@ impl LockedDataDir {
     }
 
     /// Durably records the phase in the marker file.
-    pub(super) fn note(&self, phase: Phase) -> Result<()> {
+    pub(super) fn record_phase(&self, phase: Phase) -> Result<()> {
         let bytes = Marker::new(self.system_id, phase).bytes();
         let written = (|| {
             let mut offset = 0;

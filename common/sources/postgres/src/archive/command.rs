@@ -141,7 +141,7 @@ mod tests {
     proptest! {
         /// Parses the word like a shell. Only quotes and backslashes may be special.
         #[test]
-        fn every_word_reaches_the_program_as_it_is(word in "[^\n\0]{0,20}") {
+        fn every_word_reaches_the_program_unchanged(word in "[^\n\0]{0,20}") {
             let quoted = expanded(&command_word(&word).unwrap(), "", "");
             let mut read = String::new();
             let (mut in_quotes, mut chars) = (false, quoted.chars());

@@ -391,7 +391,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn in_whatever_order_they_come_runs_hold_what_was_inserted(
+        fn runs_contain_the_inserted_segments_in_any_order(
             inserted in proptest::collection::vec((1..3_u32, 0..60_u64, 0..5_u64), 0..60),
         ) {
             let mut archive = ArchivedSegments::new(SIZE);
@@ -422,7 +422,7 @@ mod tests {
         }
 
         #[test]
-        fn what_is_not_missing_is_archived_and_the_other_way_round(
+        fn a_needed_segment_is_either_archived_or_missing(
             archived in proptest::collection::vec((1..4_u32, 0..30_u64, 0..6_u64), 0..12),
             from in 0..10 * MIB, len in 1..25 * MIB, open: bool,
         ) {

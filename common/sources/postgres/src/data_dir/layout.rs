@@ -517,7 +517,7 @@ mod tests {
     proptest! {
         /// The outcome is the same whether or not a directory walk descends into omitted directories.
         #[test]
-        fn below_what_is_left_out_all_is(path in any_path(), below in any_path(), in_tablespace: bool) {
+        fn everything_below_an_omitted_path_is_omitted(path in any_path(), below in any_path(), in_tablespace: bool) {
             let place = if in_tablespace { Place::Tablespace } else { Place::DataDirectory };
             let above = layout().treatment(place, path.as_bytes(), Directory);
             if above != Keep {
@@ -529,7 +529,7 @@ mod tests {
         }
 
         #[test]
-        fn any_path_is_treated_without_panic(path: Vec<u8>) {
+        fn any_path_is_classified_without_panic(path: Vec<u8>) {
             for place in [Place::DataDirectory, Place::Tablespace] {
                 for kind in [Directory, File, Link, Special] {
                     let _ = layout().treatment(place, &path, kind);

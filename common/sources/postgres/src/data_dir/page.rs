@@ -381,7 +381,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_fast_way_and_the_plain_way_agree(
+        fn checksum_matches_the_reference_implementation(
             bytes in proptest::collection::vec(any::<u8>(), PAGE_LEN..=PAGE_LEN), block: u32,
         ) {
             prop_assert_eq!(page_checksum(bytes.as_slice().try_into().unwrap(), block), reference_checksum(&bytes, block));

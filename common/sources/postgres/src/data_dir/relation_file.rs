@@ -136,7 +136,7 @@ mod tests {
         }
 
         #[test]
-        fn what_is_read_is_written_the_same(name in "t?[0-9_.]{0,6}(_fsm|_vm|_init)?[0-9.]{0,3}") {
+        fn parsed_input_renders_unchanged(name in "t?[0-9_.]{0,6}(_fsm|_vm|_init)?[0-9.]{0,3}") {
             if let Some(file) = RelationFile::parse(name.as_bytes()) {
                 prop_assert_eq!(render(file), name);
             }

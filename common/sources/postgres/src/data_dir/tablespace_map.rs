@@ -200,7 +200,7 @@ mod tests {
         }
 
         #[test]
-        fn what_is_read_is_written_the_same(text in "([1-9] /[ab\\\\\n\r]{0,4}\n){0,3}") {
+        fn parsed_input_renders_unchanged(text in "([1-9] /[ab\\\\\n\r]{0,4}\n){0,3}") {
             if let Ok(map) = TablespaceMap::parse(text.as_bytes()) {
                 prop_assert_eq!(map.render(), text.as_bytes());
             }

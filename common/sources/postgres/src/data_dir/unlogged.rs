@@ -102,7 +102,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_names_are_seen_without_panic(names: Vec<Vec<u8>>) {
+        fn any_names_are_accepted_without_panic(names: Vec<Vec<u8>>) {
             let mut unlogged = UnloggedRelations::default();
             for name in &names {
                 unlogged.see(name).unwrap();

@@ -572,7 +572,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn whatever_stood_there_one_target_is_left(
+        fn only_the_new_recovery_settings_remain(
             lines in proptest::collection::vec(any_line(), 0..6), index in 0..6_usize,
         ) {
             let before = lines.concat();

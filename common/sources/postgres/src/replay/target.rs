@@ -227,7 +227,7 @@ mod tests {
         segment::SegmentSize,
         wal::records::{
             EPOCH_2000,
-            made::{PAGE, START, pages, record},
+            test_wal::{PAGE, START, pages, record},
         },
     };
     use proptest::prelude::*;
@@ -464,7 +464,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn it_is_found_however_the_wal_is_written(
+        fn target_is_found_for_any_write_size(
             lens in proptest::collection::vec(0..9000_usize, 1..20), piece in 1..20_000_usize, at in 0..19_usize,
         ) {
             let mut records: Vec<Vec<u8>> = lens.iter().map(|len| record(10, 0, &vec![7; *len])).collect();
@@ -474,7 +474,7 @@ mod tests {
         }
 
         #[test]
-        fn any_bytes_are_taken_without_panic(any: Vec<u8>, at in 0..9000_usize, piece in 1..9000_usize) {
+        fn any_bytes_are_scanned_without_panic(any: Vec<u8>, at in 0..9000_usize, piece in 1..9000_usize) {
             let mut all = wal(&[transaction_record(COMMIT, TARGET_TIME, 7), record(10, 0, &[1; 9000])]);
             let end = (at + any.len()).min(all.len());
             all[at..end].copy_from_slice(&any[..end - at]);

@@ -150,7 +150,7 @@ mod tests {
     use super::*;
     use crate::{
         SegmentSize, TimelineId, WalSurvey,
-        wal::records::made::{PAGE, START, pages, record},
+        wal::records::test_wal::{PAGE, START, pages, record},
     };
     use std::io::Write as _;
 

@@ -104,7 +104,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn each_kind_reads_back_as_it_is_written(timeline in 1..=u32::MAX, lsn: u64) {
+        fn each_kind_round_trips(timeline in 1..=u32::MAX, lsn: u64) {
             let timeline = TimelineId::new(timeline).unwrap();
             let segment = SIZE.segment_at(timeline, Lsn(lsn));
             let offset = SIZE.offset_at(Lsn(lsn));
@@ -120,7 +120,7 @@ mod tests {
         }
 
         #[test]
-        fn a_name_with_anything_changed_is_refused_or_another(
+        fn a_mutated_name_is_rejected_or_round_trips(
             at in any::<proptest::sample::Index>(), with in any::<char>(), kind in 0..4_usize,
         ) {
             let names = [

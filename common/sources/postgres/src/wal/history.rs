@@ -343,7 +343,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn histories_read_back_as_they_are_written(history in histories()) {
+        fn histories_round_trip(history in histories()) {
             let read = TimelineHistory::parse(history.timeline(), history.render().as_bytes()).unwrap();
             prop_assert_eq!(&read, &history);
             let next = timeline(history.timeline().get() + 3);
@@ -352,7 +352,7 @@ mod tests {
         }
 
         #[test]
-        fn legs_follow_each_other_and_each_byte_is_on_the_leg_of_its_timeline(
+        fn legs_are_contiguous_and_match_each_bytes_timeline(
             history in histories(), from in 0..1000_u64, len in 0..1000_u64, open: bool,
         ) {
             let (from, to) = (Lsn(from), Some(Lsn(from + len)).filter(|_| !open));

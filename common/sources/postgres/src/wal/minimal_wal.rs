@@ -44,7 +44,7 @@ impl MinimalWalScan {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::wal::records::made::{START, pages, record};
+    use crate::wal::records::test_wal::{START, pages, record};
 
     #[test]
     fn only_a_change_to_minimal_is_found() {

@@ -248,7 +248,7 @@ pub(crate) fn u32_at(bytes: &[u8], at: usize) -> Option<u32> {
 
 /// Builds test WAL in the format of PostgreSQL 15.
 #[cfg(test)]
-pub(crate) mod made {
+pub(crate) mod test_wal {
     use super::*;
 
     pub(crate) const PAGE: usize = 8192;

@@ -255,7 +255,7 @@ mod tests {
     use super::*;
     use crate::wal::records::{
         LONG_PAGE_HEADER,
-        made::{PAGE, START, pages, record},
+        test_wal::{PAGE, START, pages, record},
     };
     use proptest::prelude::*;
 

@@ -56,7 +56,7 @@ mod tests {
     use crate::{
         lsn::{Lsn, TimelineId},
         segment::SegmentSize,
-        wal::records::made::{START, pages, record},
+        wal::records::test_wal::{START, pages, record},
     };
 
     fn is_unfinished_with(records: &[Vec<u8>]) -> bool {

@@ -205,8 +205,8 @@ pub(crate) fn find(
     let needed = NeededWal::of(lookup.end, to, &plan, on_path, &in_backup);
     let mut files = known.files(&needed.segments, &plan, journal);
     if is_shared {
-        let in_backup = format!("{:08X}", manifest.timeline.get());
-        files.retain(|name| !name.starts_with(&in_backup));
+        let timeline_prefix = format!("{:08X}", manifest.timeline.get());
+        files.retain(|name| !name.starts_with(&timeline_prefix));
     }
     let follows =
         |segment: &Segment| old_wal.is_some_and(|old_segments| old_segments.continues_archive(*segment));
