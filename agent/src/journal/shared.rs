@@ -20,16 +20,19 @@ use tokio_util::sync::CancellationToken;
 /// pack.
 const PAGE_INTERVAL: Duration = Duration::from_secs(120);
 /// Overrides [`PAGE_INTERVAL`] in tests, in milliseconds.
+#[cfg(debug_assertions)]
 const PAGE_INTERVAL_VARIABLE: &str = "HOLDFAST_TEST_PAGE_INTERVAL_MS";
 /// A failure that is being retried is reported after this time, so that a change of leader raises no alarm.
 const REPORT_AFTER: Duration = Duration::from_secs(20);
 
 pub(crate) fn page_interval() -> Duration {
-    let millis = std::env::var(PAGE_INTERVAL_VARIABLE)
-        .ok()
-        .and_then(|text| text.parse().ok());
-    let shortened = millis.filter(|millis| *millis > 0).map(Duration::from_millis);
-    shortened.map_or(PAGE_INTERVAL, |interval| interval.min(PAGE_INTERVAL))
+    #[cfg(debug_assertions)]
+    if let Ok(text) = std::env::var(PAGE_INTERVAL_VARIABLE)
+        && let Ok(millis @ 1..) = text.parse::<u64>()
+    {
+        return Duration::from_millis(millis).min(PAGE_INTERVAL);
+    }
+    PAGE_INTERVAL
 }
 
 /// How a stream is written.

@@ -308,12 +308,15 @@ async fn member_tasks(member: Arc<LocalMember>) -> Result<()> {
     Err(Error::Internal("a cluster task stopped unexpectedly".into()))
 }
 
-/// Bytes of Raft log between snapshots. Tests lower it with an environment variable, to get many snapshots.
+/// Bytes of Raft log between snapshots. In debug builds, tests can lower it to get many snapshots.
 fn snapshot_log_bytes() -> u64 {
-    std::env::var("HOLDFAST_SNAPSHOT_LOG_BYTES")
-        .ok()
-        .and_then(|text| text.parse().ok())
-        .unwrap_or(SNAPSHOT_LOG_BYTES)
+    #[cfg(debug_assertions)]
+    if let Ok(text) = std::env::var("HOLDFAST_SNAPSHOT_LOG_BYTES")
+        && let Ok(bytes) = text.parse()
+    {
+        return bytes;
+    }
+    SNAPSHOT_LOG_BYTES
 }
 
 fn meta_of(identity: &ControllerIdentity) -> Meta {
