@@ -261,7 +261,15 @@ fn read(path: &Path) -> Result<String, String> {
     let mut bytes = Zeroizing::new(Vec::new());
     File::open(path)
         .and_then(|file| file.take(FILE_MAX).read_to_end(&mut bytes))
-        .map_err(|error| format!("cannot read {}: {error}", path.display()))?;
+        .map_err(|error| {
+            let hint = match error.kind() {
+                std::io::ErrorKind::PermissionDenied => {
+                    "; it must belong to the user that reads it (`holdfast` for the packaged controller)"
+                }
+                _ => "",
+            };
+            format!("cannot read {}: {error}{hint}", path.display())
+        })?;
     text::decode(&bytes)
         .map(Into::into)
         .map_err(|error| format!("{}: {error}", path.display()))
