@@ -212,7 +212,7 @@ impl Data {
         peer: &access::Agent,
         request: pb::QueryRequest,
     ) -> Result<pb::QueryResponse> {
-        let session = self.open_session(peer, request.session.as_ref()).await?;
+        let session = self.writable_session(peer, request.session.as_ref()).await?;
         let ids = wire::chunk_ids(&request.ids)?;
         let known = self
             .parts
@@ -251,7 +251,7 @@ impl Data {
         let Some(pb::upload_frame::Body::Header(header)) = first.body else {
             return Err(missing());
         };
-        let session = self.open_session(&peer, header.session.as_ref()).await?;
+        let session = self.writable_session(&peer, header.session.as_ref()).await?;
         let announced = Announced {
             pack: wire::id::<PackId>(&header.pack)?,
             len: header.len,
@@ -285,7 +285,7 @@ impl Data {
         peer: &access::Agent,
         request: pb::GetUploadStateRequest,
     ) -> Result<pb::GetUploadStateResponse> {
-        let session = self.open_session(peer, request.session.as_ref()).await?;
+        let session = self.writable_session(peer, request.session.as_ref()).await?;
         let announced = Announced {
             pack: wire::id::<PackId>(&request.pack)?,
             len: request.len,
@@ -295,7 +295,7 @@ impl Data {
     }
 
     async fn close(&self, peer: &access::Agent, request: pb::CloseSessionRequest) -> Result<()> {
-        let session = self.open_session(peer, request.session.as_ref()).await?;
+        let session = self.writable_session(peer, request.session.as_ref()).await?;
         let command = Command::CloseSession {
             session: session.id,
             fence: session.fence,
@@ -422,7 +422,7 @@ impl DataService for Data {
         let renewed = async {
             let session_ref = request.get_ref().session.as_ref();
             let ttl = match self
-                .open_session(&peer, session_ref)
+                .writable_session(&peer, session_ref)
                 .await
                 .and_then(|session| self.parts.leases.renew(session.id))
             {

@@ -61,7 +61,7 @@ proptest! {
         let (mut unsplit, mut split) = (Host::new(), Host::new());
         split.width = Width { section, names_held };
         for run in runs {
-            run.into_iter().for_each(|(name, choice)| put(dir.path(), name, choice));
+            run.into_iter().for_each(|(name, kind)| put(dir.path(), name, kind));
             let (expected, expected_stats) = unsplit.back_up(&spec(dir.path()));
             let (found, stats) = split.back_up(&spec(dir.path()));
             prop_assert_eq!(&found.trees, &expected.trees);

@@ -36,7 +36,7 @@ pub(crate) use members::{AddMembersArgs, ClusterCommand, SetAddressArgs};
 pub(crate) use monitoring::{ConsoleArgs, NotifyCommand, StatusArgs};
 pub(crate) use plan::{FollowArgs, PlanCommand, ProtectPlanArgs, RunPlanArgs};
 pub(crate) use restore::{
-    Action, FilesArgs, FindArgs, GitArgs, RecoverArgs, RedisArgs, RestoreArgs, RestoreLayout, TargetArgs,
+    Action, FilesArgs, FindArgs, GitArgs, RecoverArgs, RestoreArgs, RestoreLayout, ServerArgs, TargetArgs,
     Timeline,
 };
 pub(crate) use setup::{CreateBackupArgs, SetupArgs};

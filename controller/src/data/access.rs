@@ -87,7 +87,7 @@ impl Reader {
 
 impl Data {
     /// Returns the session that a call refers to, if it is open and its lease is valid.
-    pub(super) async fn open_session(
+    pub(super) async fn writable_session(
         &self,
         peer: &Agent,
         session_ref: Option<&pb::SessionRef>,

@@ -98,7 +98,7 @@ impl Streams {
         let (catalog, tails) = (&self.data.parts.catalog, self.mirror.tails().await);
         let (mut applied, view) = (catalog.subscribe(), catalog.view());
         applied.mark_changed();
-        let session = self.data.open_session(&peer, Some(&session_ref)).await?;
+        let session = self.data.writable_session(&peer, Some(&session_ref)).await?;
         let name = &session.source;
         let source = view.source(name)?;
         let source = source
@@ -116,7 +116,7 @@ impl Streams {
             )));
         }
         // Check the session again, because a reset between the two reads would have closed it.
-        self.data.open_session(&peer, Some(&session_ref)).await?;
+        self.data.writable_session(&peer, Some(&session_ref)).await?;
         let sites = replicas::stream_sites(&view, name, first.is_synchronous)?;
         let writer = tails
             .entry(&id)?
@@ -284,7 +284,7 @@ impl Appender {
     async fn check(&mut self) -> Result<Session> {
         let has_changed = self.applied.borrow_and_update().has_changed();
         let data = &self.service.data;
-        let session = data.open_session(&self.peer, Some(&self.session_ref)).await?;
+        let session = data.writable_session(&self.peer, Some(&self.session_ref)).await?;
         if has_changed {
             self.sites =
                 replicas::stream_sites(&data.parts.catalog.view(), &session.source, self.is_synchronous)?;

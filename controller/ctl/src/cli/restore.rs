@@ -32,7 +32,7 @@ pub(crate) struct RestoreArgs {
     #[command(flatten)]
     pub(crate) target: TargetArgs,
     #[command(flatten)]
-    pub(crate) redis: RedisArgs,
+    pub(crate) server: ServerArgs,
     #[command(flatten)]
     pub(crate) dump: super::DumpArgs,
     #[command(flatten)]
@@ -60,7 +60,7 @@ impl RestoreArgs {
 
 /// Options for restores into a running server, and for Redis and Valkey snapshots.
 #[derive(Debug, Args)]
-pub(crate) struct RedisArgs {
+pub(crate) struct ServerArgs {
     /// Restore into a running server instead of a directory. Takes redis://HOST:PORT, postgresql://USER@HOST:PORT/DATABASE or
     /// a kubeconfig file, or with --agent the name of a section in agent.toml.
     #[arg(long, value_name = "SERVER", conflicts_with_all = ["to", "start", "in_place"])]
@@ -301,7 +301,7 @@ pub(crate) struct RecoverArgs {
     #[command(flatten)]
     pub(crate) target: TargetArgs,
     #[command(flatten)]
-    pub(crate) redis: RedisArgs,
+    pub(crate) server: ServerArgs,
     #[command(flatten)]
     pub(crate) dump: super::DumpArgs,
     #[command(flatten)]

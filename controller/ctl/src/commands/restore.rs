@@ -42,7 +42,7 @@ pub(crate) async fn run(cluster: &Cluster, address: Address, args: &mut RestoreA
     let mut request = request::from_args(address, args);
     if let Some((plan, restore)) = prepare_without_keys(cluster, &request).await? {
         git::check_kind(&args.git, None)?;
-        redis::reject_options(&args.redis)?;
+        redis::reject_options(&args.server)?;
         return on_agent::run(cluster, &restore, &plan, args).await;
     }
     if let Some((base, replay)) = select_replay(cluster, &request).await?
@@ -57,14 +57,14 @@ pub(crate) async fn run(cluster: &Cluster, address: Address, args: &mut RestoreA
     }
     let chosen = select(cluster, &mut request).await?;
     // WAL replay reaches the same state from any snapshot, so it needs no rollback check.
-    if chosen.recover_to.is_none() && (request.files.overwrites() || args.delete || args.redis.replace) {
+    if chosen.recover_to.is_none() && (request.files.overwrites() || args.delete || args.server.replace) {
         refuse_rollback(cluster, &request.address, chosen.snapshot.root().clear.snapshot).await?;
     }
     // A time that selected the snapshot is not a recovery target.
     args.target.at.clone_from(&request.recovery.at);
     let (args, format) = (&*args, args.output.output);
     if args.agent.is_some() && !request.files.is_whole() {
-        redis::reject_options(&args.redis)?;
+        redis::reject_options(&args.server)?;
     } else if let Some(restore) = by_kind::Request::from(args)
         .prepare_with_recovery(&chosen.snapshot, chosen.recover_to.as_ref())
         .await?

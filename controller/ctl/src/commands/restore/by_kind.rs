@@ -7,8 +7,8 @@ use super::{
 };
 use crate::{
     cli::{
-        Action, DumpArgs, FilesArgs, GitArgs, KubernetesArgs, RecoverArgs, RedisArgs, RestoreArgs,
-        RestoreLayout, TargetArgs,
+        Action, DumpArgs, FilesArgs, GitArgs, KubernetesArgs, RecoverArgs, RestoreArgs, RestoreLayout,
+        ServerArgs, TargetArgs,
     },
     cluster::{Cluster, bytes_of, job_id, request_id, retry},
     commands::backup::job,
@@ -40,7 +40,7 @@ pub(in super::super) struct Request<'a> {
     to: Option<&'a Path>,
     files: &'a FilesArgs,
     target: &'a TargetArgs,
-    redis: &'a RedisArgs,
+    server: &'a ServerArgs,
     is_on_agent: bool,
     git: &'a GitArgs,
     kubernetes: &'a KubernetesArgs,
@@ -56,7 +56,7 @@ impl<'a> From<&'a RestoreArgs> for Request<'a> {
             to: args.to.as_deref(),
             files: &args.files,
             target: &args.target,
-            redis: &args.redis,
+            server: &args.server,
             is_on_agent: args.agent.is_some(),
             git: &args.git,
             kubernetes: &args.kubernetes,
@@ -74,7 +74,7 @@ impl<'a> From<&'a RecoverArgs> for Request<'a> {
             to: args.to.as_deref(),
             files: &args.files,
             target: &args.target,
-            redis: &args.redis,
+            server: &args.server,
             is_on_agent: false,
             git: &args.git,
             kubernetes: &args.kubernetes,
@@ -98,35 +98,35 @@ impl<'a> Request<'a> {
         let files = self.files;
         let is_whole = files.paths.is_empty() && files.layout == RestoreLayout::Auto;
         let Some(kind) = snapshot.root().sealed.source_kind().filter(|_| is_whole) else {
-            return redis::reject_options(self.redis).map(|()| None);
+            return redis::reject_options(self.server).map(|()| None);
         };
         let (restorer, agent_options): (Box<dyn Restorer>, _) = match kind.as_str() {
             holdfast_restore::command::KIND if self.to.is_some() => {
-                return redis::reject_options(self.redis).map(|()| None);
+                return redis::reject_options(self.server).map(|()| None);
             }
             holdfast_restore::command::KIND => (
-                Box::new(command::restorer(self.redis, self.is_on_agent)?),
+                Box::new(command::restorer(self.server, self.is_on_agent)?),
                 Ok("{}".into()),
             ),
             holdfast_redis::KIND => (
-                Box::new(redis::restorer(self.redis, self.target, self.replay.as_ref())?),
-                redis::agent_options(self.redis, self.target, self.replay.as_ref()),
+                Box::new(redis::restorer(self.server, self.target, self.replay.as_ref())?),
+                redis::agent_options(self.server, self.target, self.replay.as_ref()),
             ),
             holdfast_dump::KIND | holdfast_kubernetes::KIND if self.to.is_some() => {
-                return redis::reject_options(self.redis).map(|()| None);
+                return redis::reject_options(self.server).map(|()| None);
             }
             holdfast_dump::KIND => (
                 Box::new(dump::restorer(
                     self.dump,
-                    self.redis,
+                    self.server,
                     self.target,
                     self.is_on_agent,
                 )?),
-                dump::agent_options(self.dump, self.redis),
+                dump::agent_options(self.dump, self.server),
             ),
-            holdfast_kubernetes::KIND => kubernetes::restorer(self.kubernetes, self.redis)?,
+            holdfast_kubernetes::KIND => kubernetes::restorer(self.kubernetes, self.server)?,
             holdfast_restore::git::KIND => {
-                redis::reject_options(self.redis)?;
+                redis::reject_options(self.server)?;
                 let temporary = std::env::var_os("TMPDIR").unwrap_or_else(|| TEMPORARY_DIR.into());
                 git::restorer(self.git, self.target, temporary.into())?
             }
@@ -145,7 +145,7 @@ impl<'a> Request<'a> {
         let inapplicable = [
             (
                 "--into-command",
-                self.redis.into_command.is_some() && kind.as_str() != holdfast_restore::command::KIND,
+                self.server.into_command.is_some() && kind.as_str() != holdfast_restore::command::KIND,
             ),
             ("--delete", self.delete),
             ("--keep-newer", files.keep_newer),
@@ -203,7 +203,7 @@ impl<'a> Request<'a> {
         }
         Ok(Some(KindRestore {
             restorer: Box::new(PhysicalTableRestorer {
-                restore: dump::restorer(self.dump, self.redis, target, self.is_on_agent)?,
+                restore: dump::restorer(self.dump, self.server, target, self.is_on_agent)?,
                 backup,
                 recover_to: recover_to.cloned(),
                 accept_loss: target.accept_loss,
@@ -302,12 +302,12 @@ impl KindRestore<'_> {
             to,
             files,
             target,
-            redis,
+            server,
             format,
             ..
         } = self.request;
         let options = self.agent_options?;
-        let destination = match (to, redis.into.as_deref()) {
+        let destination = match (to, server.into.as_deref()) {
             (Some(to), _) => to
                 .to_str()
                 .ok_or_else(|| invalid("with --agent, --to must be valid UTF-8"))?,

@@ -1,13 +1,13 @@
 //! Translates command-line options into the restore of a command snapshot.
 
 use crate::{
-    cli::RedisArgs,
+    cli::ServerArgs,
     error::{Result, invalid},
 };
 use holdfast_restore::command::{CommandLine, CommandRestorer, Invocation};
 
 /// Returns the restorer for this machine. An agent uses its own, with a command from `agent.toml`.
-pub(super) fn restorer(args: &RedisArgs, is_on_agent: bool) -> Result<CommandRestorer> {
+pub(super) fn restorer(args: &ServerArgs, is_on_agent: bool) -> Result<CommandRestorer> {
     if args.keys.is_some() || args.database.is_some() || args.replace {
         return Err(invalid(
             "--keys, --database and --replace do not apply to a command snapshot",

@@ -1,7 +1,7 @@
 //! Translates command-line options into a logical PostgreSQL restore.
 
 use crate::{
-    cli::{DumpArgs, RedisArgs, TargetArgs},
+    cli::{DumpArgs, ServerArgs, TargetArgs},
     error::{Result, invalid, io, lift, lift_display},
 };
 use holdfast_dump::{Server, ServerConfig, table::Triggers};
@@ -11,7 +11,7 @@ use std::path::PathBuf;
 /// The restorer for this machine. With `--agent`, `--into` is a section's name and is not parsed.
 pub(super) fn restorer(
     args: &DumpArgs,
-    shared: &RedisArgs,
+    shared: &ServerArgs,
     target: &TargetArgs,
     is_on_agent: bool,
 ) -> Result<DumpRestorer> {
@@ -48,7 +48,7 @@ pub(super) fn restorer(
 }
 
 /// The options for an agent, as JSON.
-pub(super) fn agent_options(args: &DumpArgs, shared: &RedisArgs) -> Result<String> {
+pub(super) fn agent_options(args: &DumpArgs, shared: &ServerArgs) -> Result<String> {
     if shared.password_file.is_some() || shared.tls_ca_file.is_some() {
         return Err(
             invalid("--password-file and --tls-ca-file cannot be used with --agent")
@@ -64,7 +64,7 @@ pub(super) fn agent_options(args: &DumpArgs, shared: &RedisArgs) -> Result<Strin
     serde_json::to_string(&options(args, shared)).map_err(lift_display)
 }
 
-fn options(args: &DumpArgs, shared: &RedisArgs) -> Options {
+fn options(args: &DumpArgs, shared: &ServerArgs) -> Options {
     Options {
         database: shared.database.clone(),
         table: args.table.clone(),

@@ -1,7 +1,7 @@
 //! Translates command-line options into a restore into a Kubernetes cluster.
 
 use crate::{
-    cli::{ExistingPolicy, KubernetesArgs, RedisArgs},
+    cli::{ExistingPolicy, KubernetesArgs, ServerArgs},
     error::{Result, invalid, io, lift, lift_display},
 };
 use holdfast_kubernetes::{
@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 /// The restorer for this machine, and the options for an agent as JSON.
 pub(super) fn restorer(
     args: &KubernetesArgs,
-    shared: &RedisArgs,
+    shared: &ServerArgs,
 ) -> Result<(Box<dyn Restorer>, Result<String>)> {
     let files = [&shared.password_file, &shared.tls_ca_file, &shared.server_program];
     if shared.keys.is_some() || shared.database.is_some() || files.iter().any(|file| file.is_some()) {
@@ -45,7 +45,7 @@ pub(super) fn restorer(
     Ok((Box::new(restorer), for_agent))
 }
 
-fn options(args: &KubernetesArgs, shared: &RedisArgs) -> Result<Options> {
+fn options(args: &KubernetesArgs, shared: &ServerArgs) -> Result<Options> {
     let mut map_namespaces = BTreeMap::new();
     for pair in &args.map_namespaces {
         let (old, new) = (pair.split_once('='))

@@ -1,7 +1,7 @@
 //! Translates command-line options into a Redis restore.
 
 use crate::{
-    cli::{RedisArgs, TargetArgs},
+    cli::{ServerArgs, TargetArgs},
     error::{Result, invalid, io, lift_display},
 };
 use holdfast_client::restore::RedisReplay;
@@ -11,7 +11,7 @@ use std::path::PathBuf;
 
 /// Builds the restorer for a restore on this machine.
 pub(super) fn restorer(
-    args: &RedisArgs,
+    args: &ServerArgs,
     target: &TargetArgs,
     replay: Option<&RedisReplay>,
 ) -> Result<RedisRestorer> {
@@ -48,7 +48,7 @@ pub(super) fn restorer(
 
 /// The options for an agent, as JSON.
 pub(super) fn agent_options(
-    args: &RedisArgs,
+    args: &ServerArgs,
     target: &TargetArgs,
     replay: Option<&RedisReplay>,
 ) -> Result<String> {
@@ -62,7 +62,7 @@ pub(super) fn agent_options(
 }
 
 /// Fails if Redis options were given for another type of restore.
-pub(super) fn reject_options(args: &RedisArgs) -> Result<()> {
+pub(super) fn reject_options(args: &ServerArgs) -> Result<()> {
     if args.into.is_some() || args.server_program.is_some() {
         return Err(invalid(
             "--into and --server-program do not apply to files; for a physical PostgreSQL backup, --into requires --table",
@@ -76,7 +76,7 @@ pub(super) fn reject_options(args: &RedisArgs) -> Result<()> {
     Ok(())
 }
 
-fn options(args: &RedisArgs, target: &TargetArgs, replay: Option<&RedisReplay>) -> Result<Options> {
+fn options(args: &ServerArgs, target: &TargetArgs, replay: Option<&RedisReplay>) -> Result<Options> {
     let database = args.database.as_deref().map(str::parse).transpose();
     Ok(Options {
         start: target.start,
