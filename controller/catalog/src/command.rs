@@ -2,7 +2,6 @@
 
 use crate::{
     access::{AccessChange, User},
-    error::Refusal,
     model::{
         Admin, AdminKey, Agent, Comparison, Deadline, FileCount, FilesSpec, Findings, GroupChange, Job,
         JobOutcome, JobWork, JournalOutcome, KeyChange, Meta, Peer, PolicyChange, PostgresSpec, Problem,
@@ -18,7 +17,7 @@ use holdfast_core::{
 use serde::{Deserialize, Serialize};
 
 pub use crate::actor::Actor;
-pub use crate::compat::in_command::*;
+pub use crate::error::Refusal;
 
 /// The content of one Raft entry: a command, and all other input that `apply` needs to be a pure function.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

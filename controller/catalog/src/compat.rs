@@ -10,12 +10,6 @@ pub mod ranges {
     pub use crate::query::ranges::*;
 }
 
-/// Exported by `command`.
-pub(crate) mod in_command {
-    #[deprecated(since = "0.2.0", note = "renamed or moved")]
-    pub use crate::Refusal;
-}
-
 /// Exported by `model`.
 pub(crate) mod in_model {
     #[deprecated(since = "0.2.0", note = "renamed or moved")]

@@ -31,11 +31,10 @@ use holdfast_net::{
 };
 use holdfast_proto::v1 as pb;
 use holdfast_repo::{
-    Entry, EntryKind, Kind, Link, Links, NodeDraft, PackWriter, Root, RootClear, RootSealed, RootTree,
-    Sealer, SigningKey, Timestamp, VaultKeys,
+    Entry, EntryKind, Links, Root, RootClear, RootSealed, RootTree,
+    SigningKey, Timestamp, VaultKeys,
 };
 use holdfast_store::{DirStore, ObjectName, Store, fault::Faults};
-use packer::draft;
 use std::{collections::BTreeMap, path::Path, sync::Arc};
 use tempfile::TempDir;
 
