@@ -31,8 +31,7 @@ use holdfast_net::{
 };
 use holdfast_proto::v1 as pb;
 use holdfast_repo::{
-    Entry, EntryKind, Links, Root, RootClear, RootSealed, RootTree,
-    SigningKey, Timestamp, VaultKeys,
+    Entry, EntryKind, Links, Root, RootClear, RootSealed, RootTree, SigningKey, Timestamp, VaultKeys,
 };
 use holdfast_store::{DirStore, ObjectName, Store, fault::Faults};
 use std::{collections::BTreeMap, path::Path, sync::Arc};
