@@ -44,6 +44,14 @@ pub fn open_file(dir: impl AsFd, path: &[u8]) -> std::io::Result<File> {
     ))
 }
 
+/// Opens a directory below `dir` for reading, never through a symlink.
+///
+/// # Errors
+/// Those of [`open_below`].
+pub fn open_dir(dir: impl AsFd, path: &[u8]) -> Result<OwnedFd> {
+    open_below(dir, path, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty())
+}
+
 /// Opens the subdirectory `name`, unless it is a mount point.
 ///
 /// # Errors

@@ -10,7 +10,11 @@ use holdfast_core::{ChunkId, ErrorKind, HasKind, PackId, SnapshotId};
 use holdfast_net::{Fault, NetError};
 use holdfast_repo::RepoError;
 use holdfast_store::{ObjectName, StoreError};
-use std::io;
+use std::{
+    io,
+    path::Path,
+    sync::atomic::{AtomicBool, Ordering::Relaxed},
+};
 
 /// Errors of restores, reads and verification. Paths refer to the snapshot unless stated otherwise.
 #[derive(Debug, thiserror::Error)]
@@ -187,11 +191,11 @@ impl RestoreError {
         }
     }
 
-    pub(crate) fn io(doing: &'static str, what: impl Into<String>, errno: rustix::io::Errno) -> Self {
+    pub(crate) fn io(doing: &'static str, what: impl Into<String>, source: impl Into<io::Error>) -> Self {
         Self::Io {
             doing,
             what: what.into(),
-            source: errno.into(),
+            source: source.into(),
         }
     }
 
@@ -338,5 +342,20 @@ fn io_error_hint(error: &io::Error) -> Option<&'static str> {
 impl From<NetError> for RestoreError {
     fn from(error: NetError) -> Self {
         Self::Fetch(error.into())
+    }
+}
+
+/// Returns a function that wraps an I/O error on `path`.
+pub(crate) fn io_error(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> RestoreError + use<> {
+    let what = path.display().to_string();
+    move |source| RestoreError::Io { doing, what, source }
+}
+
+/// Fails with `Interrupted` if the flag is set.
+pub(crate) fn check_cancelled(cancel: &AtomicBool) -> Result<(), RestoreError> {
+    if cancel.load(Relaxed) {
+        Err(RestoreError::Interrupted)
+    } else {
+        Ok(())
     }
 }

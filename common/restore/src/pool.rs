@@ -14,6 +14,7 @@ pub(crate) struct Pool<'c, T> {
     capacity: usize,
     cancel: &'c AtomicBool,
     failure: Mutex<Option<RestoreError>>,
+    budget: usize,
     free_bytes: Mutex<usize>,
     freed: Condvar,
 }
@@ -44,6 +45,7 @@ impl<'c, T: Send> Pool<'c, T> {
             capacity,
             cancel,
             failure: Mutex::new(None),
+            budget: bytes,
             free_bytes: Mutex::new(bytes),
             freed: Condvar::new(),
         };
@@ -146,10 +148,9 @@ impl<'c, T: Send> Pool<'c, T> {
         self.changed.notify_all();
     }
 
-    /// Blocks until `bytes` of the budget are available, and reserves them. The request is capped at `budget`, the
-    /// total.
-    pub(crate) fn reserve(&self, bytes: usize, budget: usize) -> MemoryReservation<'_, 'c, T> {
-        let bytes = bytes.min(budget);
+    /// Blocks until `bytes` of the budget are available, and reserves them. The request is capped at the total.
+    pub(crate) fn reserve(&self, bytes: usize) -> MemoryReservation<'_, 'c, T> {
+        let bytes = bytes.min(self.budget);
         let mut free = self.free_bytes.lock();
         while *free < bytes {
             self.freed.wait(&mut free);

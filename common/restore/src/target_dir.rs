@@ -3,7 +3,7 @@
 //! The directory is opened once, and its real path is then read from the handle. The owner of a parent directory could
 //! replace it with a symlink at any time, and so redirect a restore that runs as root.
 
-use crate::{AllowedTargets, RestoreError, Result};
+use crate::{AllowedTargets, RestoreError, Result, error::io_error};
 use holdfast_fs::{Named, place_of};
 use rustix::{
     fs::{self, Access, FileType, Mode, OFlags},
@@ -29,9 +29,11 @@ pub(crate) const TRAVERSABLE: Mode = Mode::RWXU
 /// # Errors
 /// `Denied` if it is, or would be, outside the allowed directories.
 pub(crate) fn make(path: &Path, parent_mode: Mode, allowed: Option<&AllowedTargets>) -> Result<OwnedFd> {
-    let named = Named::find(path).map_err(failed("open", path))?;
+    let named = Named::find(path).map_err(io_error("open", path))?;
     check_allowed(path, allowed, || named.place())?;
-    let dir = named.make(parent_mode, PRIVATE).map_err(failed("create", path))?;
+    let dir = named
+        .make(parent_mode, PRIVATE)
+        .map_err(io_error("create", path))?;
     check_allowed(path, allowed, || place_of(&dir))?;
     Ok(dir)
 }
@@ -48,7 +50,7 @@ pub(crate) fn open_existing(path: &Path, allowed: Option<&AllowedTargets>) -> Re
             Ok(Some(dir))
         }
         Err(Errno::NOENT) => Ok(None),
-        Err(errno) => Err(failed("open", path)(errno.into())),
+        Err(errno) => Err(io_error("open", path)(errno.into())),
     }
 }
 
@@ -69,7 +71,7 @@ pub(crate) fn check_writable(path: &Path) -> Result<()> {
         Err(errno) => errno,
         Ok(()) => return Ok(()),
     };
-    Err(failed("write to", nearest)(refusal.into()))
+    Err(io_error("write to", nearest)(refusal.into()))
 }
 
 fn check_allowed(
@@ -78,16 +80,11 @@ fn check_allowed(
     real_path: impl FnOnce() -> io::Result<PathBuf>,
 ) -> Result<()> {
     let Some(allowed) = allowed else { return Ok(()) };
-    let real_path = real_path().map_err(failed("resolve", path))?;
+    let real_path = real_path().map_err(io_error("resolve", path))?;
     if allowed.contains_resolved(&real_path) {
         return Ok(());
     }
     Err(RestoreError::NotAllowed {
         place: real_path.display().to_string(),
     })
-}
-
-fn failed(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> RestoreError {
-    let what = path.display().to_string();
-    move |source| RestoreError::Io { doing, what, source }
 }

@@ -7,7 +7,7 @@ use crate::{
     restore::job::{self, describe_problems, restore_stats},
 };
 use holdfast_core::count_of;
-use holdfast_fs::open_below;
+use holdfast_fs::{open_below, open_dir};
 use holdfast_proto::v1::{JobResult, TestReport};
 use holdfast_restore::{
     AllowedTargets, Owners, Problems, Progress, RestoreOptions, Snapshot, join_path, read_back, restore,
@@ -124,7 +124,7 @@ pub(super) fn check_space(snapshot: &Snapshot, scratch: &Scratch) -> Result<()> 
 pub(super) fn unlock(scratch: &OwnedFd) {
     let mut dirs = vec![PRIVATE_DIR.as_bytes().to_vec()];
     while let Some(path) = dirs.pop() {
-        let Ok(dir) = open_below(scratch, &path, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()) else {
+        let Ok(dir) = open_dir(scratch, &path) else {
             continue;
         };
         clear_flags(&dir);

@@ -9,7 +9,7 @@ use crate::{
     },
 };
 use holdfast_core::escape;
-use holdfast_fs::open_below;
+use holdfast_fs::{open_below, open_dir};
 use holdfast_restore::git::{
     Settings,
     manifest::{Manifest, Repository, base_of, partial_clones_note},
@@ -234,7 +234,7 @@ impl Search<'_> {
 
     fn enter(&mut self, parent: &OwnedFd, path: &Path, is_inside: bool) -> Result<()> {
         let name = path.file_name().unwrap_or_default().as_bytes();
-        match open_below(parent, name, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty()) {
+        match open_dir(parent, name) {
             Ok(_) if path.components().count() > DEPTH_MAX => {
                 self.report(path, "it is nested too deeply to search".into())
             }

@@ -13,7 +13,6 @@ pub(crate) use inspect::is_mount;
 
 use super::{
     OnRemoval, RestoreOptions,
-    dir::open_dir,
     leftovers::is_temporary,
     listing::{DirEntry, Lister, Listing},
     lookup::{self, is_holdfast_dir},
@@ -27,6 +26,7 @@ use super::{
 };
 use crate::{
     BlobOpener, RestoreError, RestoreReport, Result,
+    error::check_cancelled,
     path::{PathLink, shown},
     plan::Paths,
     read::{
@@ -37,7 +37,7 @@ use crate::{
 };
 use exclusions::Exclusions;
 use holdfast_core::{ChunkId, ErrorKind, limits::DIR_DEPTH_MAX};
-use holdfast_fs::open_dir_of_same_mount;
+use holdfast_fs::{open_dir, open_dir_of_same_mount};
 use holdfast_repo::{Entry, EntryKind};
 use holdfast_store::is_foreign;
 use inspect::{is_empty_dir, is_socket};
@@ -189,7 +189,10 @@ impl<'c> Cleaner<'c> {
             };
             // The ancestors of a tree belong to the operator and may cross mounts. If one is missing, there is nothing
             // to delete.
-            let (mut dir, mut path) = (target.try_clone().map_err(open_error)?, PathLink::root(b"/"));
+            let handle = target
+                .try_clone()
+                .map_err(|source| RestoreError::io("open", "the target", source))?;
+            let (mut dir, mut path) = (handle, PathLink::root(b"/"));
             let mut exists = true;
             for name in selected.ancestors.iter().chain(top_name.filter(|_| is_dir)) {
                 match open_dir(dir.as_fd(), name) {
@@ -224,7 +227,7 @@ impl<'c> Cleaner<'c> {
         let mut stack = Vec::new();
         self.push_dir(dir, path, top, 1, &mut stack);
         while let Some(common) = stack.last_mut() {
-            self.check_cancelled()?;
+            check_cancelled(self.cancel)?;
             let Some(subdir) = common.subdirs.pop() else {
                 if common.is_scanned {
                     self.lister.release(stack.pop().map(|common| common.listing));
@@ -292,7 +295,7 @@ impl<'c> Cleaner<'c> {
     fn scan(&mut self, common: &mut CommonDir) -> Result<()> {
         let mut snapshot_entries = Search::new(common.node);
         while common.subdirs.len() < QUEUED_SUBDIRS_MAX {
-            self.check_cancelled()?;
+            check_cancelled(self.cancel)?;
             let found = match self.lister.next(&mut common.listing, common.handle.as_fd()) {
                 Ok(Some(found)) => found,
                 Ok(None) => {
@@ -442,7 +445,7 @@ impl<'c> Cleaner<'c> {
             stack.push(entered);
         }
         loop {
-            self.check_cancelled()?;
+            check_cancelled(self.cancel)?;
             let is_deep = stack.len() >= DIR_DEPTH_MAX;
             let Some(top) = stack.last_mut() else { break };
             match self.lister.next(&mut top.listing, top.handle.as_fd()) {
@@ -573,21 +576,5 @@ impl<'c> Cleaner<'c> {
         let path = path.path();
         let error = RestoreError::io(doing, shown(&path), errno);
         self.problems.add(path, &error);
-    }
-
-    fn check_cancelled(&self) -> Result<()> {
-        if self.cancel.load(Relaxed) {
-            Err(RestoreError::Interrupted)
-        } else {
-            Ok(())
-        }
-    }
-}
-
-fn open_error(source: std::io::Error) -> RestoreError {
-    RestoreError::Io {
-        doing: "open",
-        what: "the target".into(),
-        source,
     }
 }

@@ -18,7 +18,7 @@ use crate::{
     plan::{Conflict, IfExists, Step},
 };
 use holdfast_core::ErrorKind;
-use holdfast_fs::open_below;
+use holdfast_fs::{open_below, open_dir};
 use holdfast_repo::{Entry, EntryKind};
 use parking_lot::Mutex;
 use rustix::{
@@ -475,8 +475,4 @@ impl Drop for Dir {
             self.target.add_problem(self.path.path(), ErrorKind::Io, reason);
         }
     }
-}
-
-pub(super) fn open_dir(parent: BorrowedFd<'_>, name: &[u8]) -> rustix::io::Result<OwnedFd> {
-    open_below(parent, name, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty())
 }

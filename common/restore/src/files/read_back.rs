@@ -2,6 +2,7 @@
 
 use crate::{
     BlobOpener, Problems, RestoreError, Result, Snapshot,
+    error::check_cancelled,
     path::{PathLink, names},
     read::{
         file_segments,
@@ -21,10 +22,7 @@ use std::{
     fs::File,
     io,
     os::unix::fs::FileExt as _,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering::Relaxed},
-    },
+    sync::{Arc, atomic::AtomicBool},
 };
 
 /// Size of the buffer for checking that an expected hole contains only zeros.
@@ -189,10 +187,6 @@ impl Visitor for Comparison {
     }
 
     fn check(&self) -> Result<()> {
-        if self.cancel.load(Relaxed) {
-            Err(RestoreError::Interrupted)
-        } else {
-            Ok(())
-        }
+        check_cancelled(&self.cancel)
     }
 }

@@ -10,9 +10,7 @@ pub(super) use free_space::{block_size, free_inodes};
 use super::{
     RestoreOptions,
     content::{existing::ExistingFile, large::LargeFiles},
-    dir::open_dir,
-    leftovers,
-    lookup::{self},
+    leftovers, lookup,
     metadata::{attributes::Attributes, hard_links::LinkKey, owners::OwnerMap, unlocked::PROTECTION_FLAGS},
     name_collisions::{NameCollisions, ignores_case},
     selection::{Placement, SelectedTree},
@@ -20,6 +18,7 @@ use super::{
 use crate::{
     BlobOpener, RestoreError, RestoreReport, Result,
     bounds::{BATCH_DIRS, REWRITE_MIN},
+    error::check_cancelled,
     path::{PathLink, shown},
     plan::{Conflict, DiskSpace, IfExists, Plan, Rules, Step},
     read::{
@@ -31,6 +30,7 @@ use crate::{
     report::ProblemList,
 };
 use holdfast_core::{ChunkId, limits::IDS_PER_QUERY};
+use holdfast_fs::open_dir;
 use holdfast_repo::{Content, Entry, EntryKind, Segment};
 use rustix::{
     fs::{self, Access, AtFlags, Stat},
@@ -41,7 +41,6 @@ use std::{
     collections::{BTreeMap, HashSet},
     os::fd::{AsFd as _, OwnedFd},
     rc::Rc,
-    sync::atomic::Ordering::Relaxed,
 };
 use survey_dir::{SurveyDir, is_protected, looks_same};
 
@@ -582,10 +581,6 @@ impl Visitor for Surveyor<'_> {
     }
 
     fn check(&self) -> Result<()> {
-        if self.options.cancel.load(Relaxed) {
-            Err(RestoreError::Interrupted)
-        } else {
-            Ok(())
-        }
+        check_cancelled(&self.options.cancel)
     }
 }

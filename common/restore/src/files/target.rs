@@ -266,11 +266,9 @@ impl Target {
     }
 
     pub(super) fn handle(&self) -> Result<OwnedFd> {
-        self.root.try_clone().map_err(|source| RestoreError::Io {
-            doing: "open the target",
-            what: self.display_path.clone(),
-            source,
-        })
+        self.root
+            .try_clone()
+            .map_err(|source| RestoreError::io("open the target", self.display_path.clone(), source))
     }
 
     /// The snapshot flags that permit lifting the protection of an existing entry. Another host's snapshot permits

@@ -1,13 +1,17 @@
 //! The worker threads of a restore, which fetch, decrypt and write file content.
 
 use super::{
-    content::{big_file::BigFile, direct::Staging, existing::ExistingFile, sparse::data_ranges},
+    content::{
+        big_file::BigFile,
+        direct::{Staging, write_all_at},
+        existing::ExistingFile,
+        sparse::data_ranges,
+    },
     dir::Dir,
     metadata::attributes::Attributes,
 };
 use crate::{
     ChunkReader, Fetched, Result,
-    bounds::CONTENT_IN_FLIGHT,
     pool::Pool,
     read::content::{PartsCache, SegmentReader},
 };
@@ -115,7 +119,7 @@ impl Worker {
                     !dir.target.reuses_existing
                         || !self.reuse_if_identical(dir, entry, &inline_segments(entry))
                 });
-                let _reservation = pool.reserve(bytes, CONTENT_IN_FLIGHT);
+                let _reservation = pool.reserve(bytes);
                 let segments: Vec<Segment> = files
                     .iter()
                     .flat_map(|(_, entry)| inline_segments(entry))
@@ -158,7 +162,7 @@ impl Worker {
                 if self.reuse_if_identical(&dir, &entry, &segments) {
                     return Ok(());
                 }
-                let _reservation = pool.reserve(bytes, CONTENT_IN_FLIGHT);
+                let _reservation = pool.reserve(bytes);
                 match BigFile::open_temporary(&dir, &entry) {
                     Ok(file) => {
                         let outcome = self.write_region(&file, 0, &segments);
@@ -174,7 +178,7 @@ impl Worker {
                 segments,
                 bytes,
             } => {
-                let _reservation = pool.reserve(bytes, CONTENT_IN_FLIGHT);
+                let _reservation = pool.reserve(bytes);
                 let outcome = self.write_region(&file, offset, &segments);
                 outcome.or_else(|error| file.fail(error))
             }
@@ -223,7 +227,7 @@ impl Worker {
                 if file.is_rewritten() {
                     file.punch_hole(offset, *len)?;
                 } else {
-                    file.skip(*len);
+                    file.count_done(*len);
                 }
                 continue;
             }
@@ -301,22 +305,7 @@ pub(super) fn inline_chunks(entry: &Entry) -> &[ChunkRef] {
 fn write_all(file: BorrowedFd<'_>, offset: u64, content: &[u8], skips_zeros: bool) -> rustix::io::Result<()> {
     if skips_zeros {
         return data_ranges(offset, content)
-            .try_for_each(|range| write_at(file, offset + range.start as u64, &content[range]));
+            .try_for_each(|range| write_all_at(file, offset + range.start as u64, &content[range]));
     }
-    write_at(file, offset, content)
-}
-
-fn write_at(file: BorrowedFd<'_>, mut offset: u64, mut bytes: &[u8]) -> rustix::io::Result<()> {
-    while !bytes.is_empty() {
-        match rustix::io::pwrite(file, bytes, offset) {
-            Err(rustix::io::Errno::INTR) => {}
-            Ok(0) => return Err(rustix::io::Errno::NOSPC),
-            outcome => {
-                let len = outcome?;
-                offset += len as u64;
-                bytes = &bytes[len..];
-            }
-        }
-    }
-    Ok(())
+    write_all_at(file, offset, content)
 }

@@ -155,11 +155,7 @@ impl LogDirectory {
 }
 
 fn write_error(log: &[u8], source: std::io::Error) -> RestoreError {
-    RestoreError::Io {
-        doing: "write",
-        what: shown(log),
-        source,
-    }
+    RestoreError::io("write", shown(log), source)
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use crate::{
     bounds::{COPIES_TRIED, FETCH_BYTES},
 };
 use holdfast_core::{ChunkId, ErrorKind, HasKind as _, PackId, limits::IDS_PER_QUERY};
-use holdfast_repo::{BlobHeader, ChunkRef, Kind, Node, Opener, RepoError, VaultKeys};
+use holdfast_repo::{BlobHeader, ChunkRef, DirNode, Kind, Node, Opener, RepoError, VaultKeys};
 use std::{
     collections::{HashMap, HashSet},
     sync::Arc,
@@ -227,6 +227,16 @@ impl BlobOpener {
             .and_then(|header| Ok(Node::decode(header.kind, &header.links, &raw)?));
         self.raw = raw;
         outcome
+    }
+
+    /// Like [`Self::open_node`], for a node that must belong to a directory.
+    pub(crate) fn open_dir_node(&mut self, id: ChunkId, fetched: Option<&Fetched>) -> Result<DirNode> {
+        match self.open_node(id, fetched)? {
+            Node::Dir(node) => Ok(node),
+            Node::File(_) => Err(RestoreError::BadTree(
+                "found a file node instead of a directory node",
+            )),
+        }
     }
 }
 

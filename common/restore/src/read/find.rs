@@ -15,7 +15,7 @@ use holdfast_core::{
     ChunkId,
     limits::{DIR_DEPTH_MAX, NODE_DEPTH_MAX},
 };
-use holdfast_repo::{DirNode, Entry, EntryKind, Node};
+use holdfast_repo::{DirNode, Entry, EntryKind};
 use std::collections::{BTreeMap, HashMap, HashSet};
 
 /// Maximum number of entries with a matching name, and of versions in the result.
@@ -129,7 +129,7 @@ fn summarize(opener: &mut BlobOpener, tops: Vec<ChunkId>, query: &Query) -> Resu
             pending: Vec::new(),
         };
         for id in batch {
-            let summary = summary_of(opener.open_node(id, fetched.get(&id)), query)?;
+            let summary = summary_of(opener.open_dir_node(id, fetched.get(&id)), query)?;
             hits += summary.hits.len();
             next.pending.extend(summary.children.iter().map(|(_, id)| *id));
             next.read.push((id, summary));
@@ -142,10 +142,10 @@ fn summarize(opener: &mut BlobOpener, tops: Vec<ChunkId>, query: &Query) -> Resu
     Ok(summaries)
 }
 
-fn summary_of(node: Result<Node>, query: &Query) -> Result<Summary> {
+fn summary_of(node: Result<DirNode>, query: &Query) -> Result<Summary> {
     let mut summary = Summary::default();
     match node {
-        Ok(Node::Dir(DirNode::Leaf(entries))) => {
+        Ok(DirNode::Leaf(entries)) => {
             for entry in entries {
                 if let Some(node) = node_of(&entry).filter(|_| query.may_match_below(&entry.name)) {
                     summary.children.push((entry.name.clone(), node));
@@ -155,13 +155,8 @@ fn summary_of(node: Result<Node>, query: &Query) -> Result<Summary> {
                 }
             }
         }
-        Ok(Node::Dir(DirNode::Index(children))) => {
+        Ok(DirNode::Index(children)) => {
             summary.children = children.into_iter().map(|child| (Vec::new(), child.id)).collect();
-        }
-        Ok(Node::File(_)) => {
-            summary.damage = Some(RestoreError::BadTree(
-                "found a file node instead of a directory node",
-            ))
         }
         Err(error) if error.is_local() => summary.damage = Some(error),
         Err(error) => return Err(error),

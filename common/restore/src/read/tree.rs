@@ -18,7 +18,7 @@ use crate::{
     read::{content::SegmentReader, file_segments},
 };
 use holdfast_core::limits::IDS_PER_QUERY;
-use holdfast_repo::{Content, DirNode, Entry, EntryKind, Node, Root, Segment, VaultKeys};
+use holdfast_repo::{Content, DirNode, Entry, EntryKind, Root, Segment, VaultKeys};
 use std::{
     io::{Read as _, Write},
     ops::ControlFlow,
@@ -172,18 +172,7 @@ impl Snapshot {
     pub async fn read_file(&self, path: &[u8], mut out: impl Write + Send + 'static) -> Result<u64> {
         let (this, path) = (self.clone(), path.to_vec());
         self.reader
-            .blocking(move |opener| {
-                let found = this.lookup_blocking(opener, &path)?;
-                let EntryKind::File { size, content, .. } = &found.entry.kind else {
-                    return Err(RestoreError::WrongKind {
-                        path: found.path,
-                        wanted: "a regular file",
-                    });
-                };
-                write_content(opener, content, *size, &found.path, &mut out)?;
-                out.flush().map_err(|source| write_error(&found.path, source))?;
-                Ok(*size)
-            })
+            .blocking(move |opener| this.write_file(opener, &path, &mut out))
             .await
     }
 
@@ -236,11 +225,7 @@ impl Snapshot {
 }
 
 fn write_error(path: &[u8], source: std::io::Error) -> RestoreError {
-    RestoreError::Io {
-        doing: "write the content of",
-        what: crate::shown(path),
-        source,
-    }
+    RestoreError::io("write the content of", crate::shown(path), source)
 }
 
 /// The number of bytes that a segment occupies in memory.
@@ -299,20 +284,15 @@ pub(crate) fn child(
 ) -> Result<Option<Entry>> {
     for _ in 0..holdfast_core::limits::NODE_DEPTH_MAX {
         let fetched = opener.fetch([node])?;
-        match opener.open_node(node, fetched.get(&node))? {
-            Node::Dir(DirNode::Leaf(mut entries)) => {
+        match opener.open_dir_node(node, fetched.get(&node))? {
+            DirNode::Leaf(mut entries) => {
                 let index = entries.binary_search_by(|entry| entry.name[..].cmp(name));
                 return Ok(index.ok().map(|index| entries.swap_remove(index)));
             }
-            Node::Dir(DirNode::Index(children)) => match crate::read::walk::child_of(&children, name) {
+            DirNode::Index(children) => match crate::read::walk::child_of(&children, name) {
                 Some(index) => node = children[index].id,
                 None => return Ok(None),
             },
-            Node::File(_) => {
-                return Err(RestoreError::BadTree(
-                    "found a file node instead of a directory node",
-                ));
-            }
         }
     }
     Err(RestoreError::BadTree("a directory's nodes are nested too deeply"))

@@ -125,10 +125,7 @@ fn verify(
     let threads = worker_count();
     let cache = Arc::new(PartsCache::default());
     let work = |state: &mut (SegmentReader, Vec<u8>), batch: Batch, pool: &Pool<'_, Batch>| {
-        let _reservation = pool.reserve(
-            batch.iter().map(|(segment, _)| segment.len() as usize).sum(),
-            CONTENT_IN_FLIGHT,
-        );
+        let _reservation = pool.reserve(batch.iter().map(|(segment, _)| segment.len() as usize).sum());
         check(state, batch, &counters, progress)
     };
     Pool::run(

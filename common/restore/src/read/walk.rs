@@ -6,7 +6,7 @@ use holdfast_core::{
     ChunkId,
     limits::{DIR_DEPTH_MAX, NODE_DEPTH_MAX},
 };
-use holdfast_repo::{DirNode, Entry, EntryKind, IndexChild, Node};
+use holdfast_repo::{DirNode, Entry, EntryKind, IndexChild};
 
 /// Returns the index of the child of an index node that can contain `name`.
 pub(crate) fn child_of(children: &[IndexChild], name: &[u8]) -> Option<usize> {
@@ -105,8 +105,8 @@ pub(crate) fn walk<V: Visitor>(
                 continue;
             }
             let (wanted, level, depth) = (job.wanted, job.level, job.depth);
-            match opener.open_node(job.node, fetched.get(&job.node)) {
-                Ok(Node::Dir(DirNode::Leaf(entries))) => {
+            match opener.open_dir_node(job.node, fetched.get(&job.node)) {
+                Ok(DirNode::Leaf(entries)) => {
                     for entry in entries {
                         let Some(wanted) = wanted.below(&entry.name) else {
                             continue;
@@ -128,7 +128,7 @@ pub(crate) fn walk<V: Visitor>(
                         }
                     }
                 }
-                Ok(Node::Dir(DirNode::Index(children))) => {
+                Ok(DirNode::Index(children)) => {
                     for node in wanted.children(children) {
                         let owner = NodeOwner::Entered(dir.clone());
                         child_jobs.push(Job {
@@ -139,10 +139,6 @@ pub(crate) fn walk<V: Visitor>(
                             depth,
                         });
                     }
-                }
-                Ok(Node::File(_)) => {
-                    let error = RestoreError::BadTree("found a file node instead of a directory node");
-                    visitor.damaged(&dir, job.node, error)?;
                 }
                 Err(error) if error.is_local() => visitor.damaged(&dir, job.node, error)?,
                 Err(error) => return Err(error),

@@ -2,17 +2,14 @@
 
 use crate::{
     BlobOpener, RestoreError, Result, Snapshot,
+    error::check_cancelled,
     path::{PathLink, names},
     pattern::{MatchState, Pattern},
     read::walk::{self, Visitor, child_of},
 };
 use holdfast_core::ChunkId;
 use holdfast_repo::{Entry, EntryKind, IndexChild};
-use std::{
-    collections::BTreeMap,
-    rc::Rc,
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
-};
+use std::{collections::BTreeMap, rc::Rc, sync::atomic::AtomicBool};
 
 /// Maximum number of pattern matches. Their paths are held in memory during the restore.
 const MATCHES_MAX: usize = 250_000;
@@ -281,11 +278,7 @@ impl Visitor for Finder<'_> {
     }
 
     fn check(&self) -> Result<()> {
-        if self.cancel.load(Relaxed) {
-            Err(RestoreError::Interrupted)
-        } else {
-            Ok(())
-        }
+        check_cancelled(self.cancel)
     }
 }
 

@@ -93,7 +93,7 @@ impl BigFile {
         } else {
             self.write_at(offset, bytes)?;
         }
-        self.count_written(bytes.len());
+        self.count_done(bytes.len() as u64);
         Ok(())
     }
 
@@ -102,7 +102,7 @@ impl BigFile {
         self.writer
             .write_aligned(self.file.as_fd(), offset, bytes)
             .map_err(|errno| self.dir.entry_error("write", &self.name, errno))?;
-        self.count_written(bytes.len());
+        self.count_done(bytes.len() as u64);
         Ok(())
     }
 
@@ -117,15 +117,8 @@ impl BigFile {
             .map_err(|errno| self.dir.entry_error("write", &self.name, errno))
     }
 
-    fn count_written(&self, bytes: usize) {
-        let len = bytes as u64;
-        self.written.fetch_add(len, AcqRel);
-        self.dir.target.counts.bytes.fetch_add(len, Relaxed);
-        self.dir.target.progress.add_bytes(len);
-    }
-
-    /// Counts a range as done without writing it. The file already has its final size.
-    pub(crate) fn skip(&self, len: u64) {
+    /// Counts a range as done. It was either written or needs no write, because the file already has its final size.
+    pub(crate) fn count_done(&self, len: u64) {
         self.written.fetch_add(len, AcqRel);
         self.dir.target.counts.bytes.fetch_add(len, Relaxed);
         self.dir.target.progress.add_bytes(len);

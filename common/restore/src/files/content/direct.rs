@@ -57,7 +57,7 @@ impl FileWriter {
             set_direct(file, false)?;
             *direct = false;
         }
-        write_all(file, offset, bytes).map(|_| ())
+        write_all_at(file, offset, bytes)
     }
 
     /// Writes the complete aligned blocks directly, and the rest through the page cache.
@@ -121,7 +121,12 @@ fn set_direct(file: BorrowedFd<'_>, on: bool) -> rustix::io::Result<()> {
     fs::fcntl_setfl(file, flags)
 }
 
-fn write_all(file: BorrowedFd<'_>, mut offset: u64, mut bytes: &[u8]) -> rustix::io::Result<()> {
+/// Writes all of `bytes` at `offset`, resuming after signals and short writes.
+pub(crate) fn write_all_at(
+    file: BorrowedFd<'_>,
+    mut offset: u64,
+    mut bytes: &[u8],
+) -> rustix::io::Result<()> {
     while !bytes.is_empty() {
         let len = match rustix::io::pwrite(file, bytes, offset) {
             Err(Errno::INTR) => continue,

@@ -32,16 +32,16 @@ struct Replaced {
 
 #[derive(Default)]
 pub(crate) struct LargeFiles {
-    record_same: BTreeMap<Version, EntryKind>,
-    record_replaced: Vec<Replaced>,
+    same: BTreeMap<Version, EntryKind>,
+    replaced: Vec<Replaced>,
     overwritten: BTreeSet<Version>,
 }
 
 impl LargeFiles {
     /// Records that an existing file was read and has the entry's content.
     pub(crate) fn record_same(&mut self, existing: &Stat, entry: &Entry) {
-        if entry.size() > REWRITE_MIN && self.record_same.len() < FILES_MAX {
-            self.record_same.insert(version(existing), entry.kind.clone());
+        if entry.size() > REWRITE_MIN && self.same.len() < FILES_MAX {
+            self.same.insert(version(existing), entry.kind.clone());
         }
     }
 
@@ -57,8 +57,8 @@ impl LargeFiles {
         let is_single = lookup::kind(existing) == FileType::RegularFile
             && existing.st_nlink == 1
             && LinkKey::of(entry).is_none();
-        if entry.size() > REWRITE_MIN && is_single && self.record_replaced.len() < FILES_MAX {
-            self.record_replaced.push(Replaced {
+        if entry.size() > REWRITE_MIN && is_single && self.replaced.len() < FILES_MAX {
+            self.replaced.push(Replaced {
                 version: version(existing),
                 path: path(),
                 size: entry.size(),
@@ -72,7 +72,7 @@ impl LargeFiles {
     /// result certainly fits.
     pub(crate) fn choose_overwrites(&mut self, spaces: &BTreeMap<u64, DiskSpace>, all: bool) -> Paths {
         let mut chosen = Paths::default();
-        for file in std::mem::take(&mut self.record_replaced) {
+        for file in std::mem::take(&mut self.replaced) {
             if all
                 || spaces.get(&file.device).is_some_and(|space| {
                     space.is_exact && space.is_enough() && !space.fits_with_copy(file.extra)
@@ -86,7 +86,7 @@ impl LargeFiles {
     }
 
     pub(crate) fn is_same(&self, existing: &Stat, entry: &Entry) -> bool {
-        self.record_same.get(&version(existing)) == Some(&entry.kind)
+        self.same.get(&version(existing)) == Some(&entry.kind)
     }
 
     pub(crate) fn is_overwritten(&self, existing: &Stat) -> bool {

@@ -10,6 +10,7 @@
 
 use super::{
     big_file::BigFile,
+    direct::write_all_at,
     existing::{ExistingFile, next_data},
 };
 use crate::{
@@ -131,7 +132,7 @@ impl BigFile {
                 .is_some_and(|file| file.matches_segment(offset, segment, keys, raw))
         };
         if has_segment(&self.reusable.overwritten) {
-            self.skip(segment.len());
+            self.count_done(segment.len());
         } else if !has_segment(&self.reusable.replaced) {
             return Ok(false);
         } else if let Segment::Hole(len) = segment {
@@ -170,18 +171,15 @@ impl BigFile {
             }
             at = stop;
         }
-        self.skip(len);
+        self.count_done(len);
         Ok(())
     }
 
     fn write_zeros(&self, mut at: u64, end: u64) -> rustix::io::Result<()> {
         while at < end {
             let piece = &ZEROS[..ZEROS.len().min(usize::try_from(end - at).unwrap_or(usize::MAX))];
-            match rustix::io::pwrite(&self.file, piece, at) {
-                Err(Errno::INTR) => {}
-                Ok(0) => return Err(Errno::NOSPC),
-                outcome => at += outcome? as u64,
-            }
+            write_all_at(self.file.as_fd(), at, piece)?;
+            at += piece.len() as u64;
         }
         Ok(())
     }

@@ -4,15 +4,11 @@
 use super::attributes::Attributes;
 use crate::{
     Result,
-    files::{
-        Layout,
-        dir::{Dir, open_dir},
-        lookup,
-        target::Target,
-    },
+    files::{Layout, dir::Dir, lookup, target::Target},
     path::{join_path, names},
 };
 use holdfast_core::ErrorKind;
+use holdfast_fs::open_dir;
 use holdfast_repo::{DirAbove, RootTree};
 use std::{os::fd::AsFd as _, sync::Arc};
 

@@ -6,14 +6,12 @@ use super::{
     unlocked::{PROTECTION_FLAGS, preserving_attributes},
 };
 use crate::{
-    files::{
-        dir::{Dir, open_dir},
-        target::Target,
-    },
+    files::{dir::Dir, target::Target},
     path::names,
     shown,
 };
 use holdfast_core::ErrorKind;
+use holdfast_fs::open_dir;
 use parking_lot::Mutex;
 use rustix::{
     fs::{self, AtFlags},

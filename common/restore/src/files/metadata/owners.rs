@@ -5,12 +5,12 @@
 
 use crate::{
     BlobOpener, Snapshot,
-    files::{Layout, RestoreOptions, dir::open_dir, selection::SelectedTree},
+    files::{Layout, RestoreOptions, selection::SelectedTree},
     path::names,
     report::OwnerInDoubt,
 };
 use holdfast_core::Accounts;
-use holdfast_fs::{is_ours_alone, open_file};
+use holdfast_fs::{is_ours_alone, open_dir, open_file};
 use holdfast_repo::acl::{self, AclPrincipal};
 use std::{
     collections::{HashMap, HashSet},

@@ -1,7 +1,7 @@
 //! Reads the manifest, the globals and the archives of a dump snapshot.
 
 use super::Options;
-use crate::{RestoreError, RestoreOptions, Result, files::disk_space_of, restorer::RestoreJob};
+use crate::{RestoreOptions, Result, error::io_error, files::disk_space_of, restorer::RestoreJob};
 use holdfast_core::ErrorKind;
 use holdfast_dump::{
     Client, DumpError,
@@ -16,7 +16,7 @@ use std::{
         fd::AsFd as _,
         unix::{ffi::OsStrExt as _, fs::OpenOptionsExt as _},
     },
-    path::{Path, PathBuf},
+    path::PathBuf,
     sync::atomic::Ordering,
 };
 
@@ -144,9 +144,4 @@ impl Write for Download<'_> {
     fn flush(&mut self) -> io::Result<()> {
         self.file.flush()
     }
-}
-
-fn io_error(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> RestoreError {
-    let what = path.display().to_string();
-    move |source| RestoreError::Io { doing, what, source }
 }

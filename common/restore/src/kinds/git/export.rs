@@ -10,6 +10,7 @@ use super::{
 };
 use crate::{
     RestoreError, Result,
+    error::io_error,
     kinds::owned_dir::Dir,
     restorer::{Report, RestoreJob},
 };
@@ -184,11 +185,7 @@ fn open_temporary(path: &Path) -> Result<Dir> {
     let passable = fs::Mode::from_raw_mode(0o711);
     let opened = holdfast_fs::Named::find(path).and_then(|named| named.make(passable, passable));
     Ok(Dir {
-        fd: opened.map_err(|source| RestoreError::Io {
-            doing: "open",
-            what: path.display().to_string(),
-            source,
-        })?,
+        fd: opened.map_err(io_error("open", path))?,
         path: path.into(),
     })
 }

@@ -24,14 +24,18 @@ use super::{
 };
 use crate::{
     BlobOpener, Layout, OnRemoval, Owners, Renumbered, RestoreError, RestoreOptions, RestoreReport, Result,
-    Snapshot, error::postgres::PostgresError, files::Destination, target_dir,
+    Snapshot,
+    error::{check_cancelled, postgres::PostgresError},
+    files::Destination,
+    target_dir,
 };
 use holdfast_core::UnixMillis;
+use holdfast_fs::open_dir;
 use holdfast_postgres::{ControlFile, MadeTablespace, StandbyLimits, WalSurvey};
 use std::{
     os::fd::{AsFd as _, BorrowedFd, OwnedFd},
     path::PathBuf,
-    sync::{Arc, atomic::Ordering::Relaxed},
+    sync::Arc,
 };
 
 /// The first version that has `summarize_wal`.
@@ -181,7 +185,7 @@ pub(super) fn run(
         let wal = restore.restore_pg_wal(opener, &locked_dir, separate_wal_dir, old_wal.as_ref())?;
         let survey_placed_wal = || {
             loss::survey_pg_wal(&wal, &backup.manifest, restore.recovery_path, || {
-                restore.check_cancelled()
+                check_cancelled(&restore.options.cancel)
             })
         };
         let survey = early_survey.map_or_else(survey_placed_wal, Ok)?;
@@ -259,13 +263,6 @@ struct ClusterRestore<'w> {
 }
 
 impl ClusterRestore<'_> {
-    fn check_cancelled(&self) -> Result<()> {
-        if self.options.cancel.load(Relaxed) {
-            return Err(RestoreError::Interrupted);
-        }
-        Ok(())
-    }
-
     /// The last steps before the first write: reads the saved configuration and, if a cluster is replaced, checks the
     /// WAL.
     fn prepare(
@@ -296,8 +293,9 @@ impl ClusterRestore<'_> {
             old_wal,
         });
         let backup = (self.snapshot, &self.backup.manifest);
-        let survey =
-            loss::survey_before_restore(opener, backup, self.recovery_path, wal, || self.check_cancelled())?;
+        let survey = loss::survey_before_restore(opener, backup, self.recovery_path, wal, || {
+            check_cancelled(&self.options.cancel)
+        })?;
         loss::refuse_break(&survey, self.request)?;
         WalTablespaces::check(self.plan, &survey, self.request)?;
         Ok(survey)
@@ -349,7 +347,7 @@ impl ClusterRestore<'_> {
         let wal = separate.map_or_else(|| files::make_dir(locked_dir.dir(), name), Ok)?;
         directory::clear(wal.as_fd())?;
         files::make_dir(wal.as_fd(), directory::ARCHIVE_STATUS)?;
-        let handle = files::open_dir(&wal, b"").map_err(failed("enter", name))?;
+        let handle = open_dir(&wal, b"").map_err(failed("enter", name))?;
         self.restore_backup_wal(
             opener,
             &Destination::handle(&self.plan.dir.join(directory::NAME), handle),
@@ -437,7 +435,7 @@ impl ClusterRestore<'_> {
                 .iter()
                 .filter(|name| to.journal.files().contains_key(*name))
             {
-                self.check_cancelled()?;
+                check_cancelled(&self.options.cancel)?;
                 to.journal.check_page(name)?;
             }
         }
@@ -523,9 +521,7 @@ impl ClusterRestore<'_> {
         };
         let (cancel, report) = (&self.options.cancel, &mut self.report);
         let mut count_file = |len| {
-            if cancel.load(Relaxed) {
-                return Err(RestoreError::Interrupted);
-            }
+            check_cancelled(cancel)?;
             report.files += 1;
             report.bytes += len;
             Ok(())
@@ -574,7 +570,7 @@ impl ClusterRestore<'_> {
         to: &Destination,
         options: &RestoreOptions,
     ) -> Result<()> {
-        self.check_cancelled()?;
+        check_cancelled(&self.options.cancel)?;
         let report = crate::files::run(opener, self.snapshot, to, options)?;
         self.report.add(report);
         Ok(())

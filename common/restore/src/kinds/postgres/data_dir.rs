@@ -8,8 +8,12 @@ use super::{
     files::{self, Owner},
     wal::directory,
 };
-use crate::{RestoreError, Result, error::postgres::PostgresError, target_dir};
-use holdfast_fs::open_file;
+use crate::{
+    Result,
+    error::{io_error, postgres::PostgresError},
+    target_dir,
+};
+use holdfast_fs::{open_dir, open_file};
 use rustix::{
     fs::{self, Mode, OFlags},
     io::Errno,
@@ -39,8 +43,8 @@ impl DataDir {
     /// If it does not exist.
     pub fn open(path: &Path) -> Result<Self> {
         let dir = target_dir::open_existing(path, None)?;
-        let dir = dir.ok_or_else(|| failed("open", path)(Errno::NOENT.into()))?;
-        let stat = fs::fstat(&dir).map_err(|errno| failed("inspect", path)(errno.into()))?;
+        let dir = dir.ok_or_else(|| io_error("open", path)(Errno::NOENT.into()))?;
+        let stat = fs::fstat(&dir).map_err(|errno| io_error("inspect", path)(errno.into()))?;
         let owner = RunAs {
             uid: stat.st_uid,
             gid: stat.st_gid,
@@ -56,7 +60,7 @@ impl DataDir {
     pub(super) fn wal(&self) -> Result<Self> {
         let path = self.path.join(directory::NAME);
         let dir = directory::open_following_links(self.dir.as_fd(), directory::NAME)
-            .map_err(|errno| failed("open", &path)(errno.into()))?;
+            .map_err(|errno| io_error("open", &path)(errno.into()))?;
         Ok(Self {
             dir,
             owner: self.owner,
@@ -83,8 +87,8 @@ impl DataDir {
 
     /// Lists the names in a subdirectory.
     pub(super) fn names(&self, dir: &str) -> Result<Vec<String>> {
-        let listed = files::open_dir(&self.dir, dir.as_bytes()).and_then(|dir| files::list(dir.as_fd()));
-        let listed = listed.map_err(|errno| failed("list", &self.path.join(dir))(errno.into()))?;
+        let listed = open_dir(&self.dir, dir.as_bytes()).and_then(|dir| files::list(dir.as_fd()));
+        let listed = listed.map_err(|errno| io_error("list", &self.path.join(dir))(errno.into()))?;
         let names = listed.into_iter().map(|(name, _)| String::from_utf8(name));
         Ok(names.filter_map(std::result::Result::ok).collect())
     }
@@ -114,12 +118,12 @@ impl DataDir {
         let mut bytes = Vec::new();
         let read = from(
             file.metadata()
-                .map_err(failed("inspect", &self.path.join(name)))?
+                .map_err(io_error("inspect", &self.path.join(name)))?
                 .len(),
         )
         .and_then(|from| file.seek(SeekFrom::Start(from)))
         .and_then(|_| file.take(max).read_to_end(&mut bytes));
-        read.map_err(failed("read", &self.path.join(name)))?;
+        read.map_err(io_error("read", &self.path.join(name)))?;
         Ok(Some(bytes))
     }
 
@@ -129,9 +133,9 @@ impl DataDir {
         let file = match open_file(&self.dir, name.as_bytes()) {
             Ok(file) => file,
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            Err(error) => return Err(failed("open", &path())(error)),
+            Err(error) => return Err(io_error("open", &path())(error)),
         };
-        let metadata = file.metadata().map_err(failed("inspect", &path()))?;
+        let metadata = file.metadata().map_err(io_error("inspect", &path()))?;
         if metadata.uid() != self.owner.uid {
             return Err(PostgresError::NotTheirs {
                 file: self.display_path(name),
@@ -161,7 +165,7 @@ impl DataDir {
         if !rustix::process::geteuid().is_root() {
             return Ok(());
         }
-        let failed = |errno: Errno| failed("inspect the parent of", &self.path)(errno.into());
+        let failed = |errno: Errno| io_error("inspect the parent of", &self.path)(errno.into());
         let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
         let mut current = fs::fstat(&self.dir).map_err(failed)?;
         let mut dir = fs::openat(&self.dir, "..", flags, Mode::empty()).map_err(failed)?;
@@ -191,11 +195,6 @@ impl DataDir {
             dir = fs::openat(&dir, "..", flags, Mode::empty()).map_err(failed)?;
         }
     }
-}
-
-pub(super) fn failed(doing: &'static str, path: &Path) -> impl FnOnce(io::Error) -> RestoreError {
-    let what = path.display().to_string();
-    move |source| RestoreError::Io { doing, what, source }
 }
 
 #[cfg(test)]

@@ -3,7 +3,7 @@
 use super::RunAs;
 use crate::{RestoreError, Result, path::shown};
 use holdfast_core::SnapshotId;
-use holdfast_fs::open_below;
+use holdfast_fs::{open_below, open_dir};
 use rustix::{
     fs::{self, AtFlags, FileType, Gid, Mode, OFlags, RenameFlags, Uid},
     io::Errno,
@@ -11,7 +11,7 @@ use rustix::{
 use std::{
     fs::File,
     io::{Read as _, Write as _},
-    os::fd::{AsFd, BorrowedFd, OwnedFd},
+    os::fd::{AsFd as _, BorrowedFd, OwnedFd},
 };
 
 /// A new file system contains this directory, and still counts as empty.
@@ -66,11 +66,6 @@ impl Owner {
 pub(super) fn failed(doing: &'static str, name: &[u8]) -> impl FnOnce(Errno) -> RestoreError {
     let what = shown(name);
     move |errno| RestoreError::io(doing, what, errno)
-}
-
-/// Opens a directory by a single name, never through a symlink.
-pub(super) fn open_dir(parent: impl AsFd, name: &[u8]) -> rustix::io::Result<OwnedFd> {
-    open_below(parent, name, OFlags::RDONLY | OFlags::DIRECTORY, Mode::empty())
 }
 
 /// Like `open_dir`, but creates the directory if it is absent.

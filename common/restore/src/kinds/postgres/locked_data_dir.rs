@@ -3,13 +3,13 @@
 
 use super::{
     TablespaceTarget,
-    files::{self, Owner, failed, make_dir, open_dir},
+    files::{self, Owner, failed, make_dir},
     marker::{self, Marker, Phase},
     plan::{Plan, StartMode, inspect},
     wal::directory,
 };
 use crate::{AllowedTargets, RestoreError, Result, error::postgres::PostgresError, target_dir};
-use holdfast_fs::open_below;
+use holdfast_fs::{open_below, open_dir};
 use holdfast_postgres::{CONTROL_FILE_LEN, Recovery, RecoveryMode, SystemId};
 use rustix::{
     fs::{self, AtFlags, FlockOperation, Mode, OFlags},
@@ -85,11 +85,9 @@ impl LockedDataDir {
 
     /// Duplicates the directory's handle.
     pub(super) fn handle(&self) -> Result<OwnedFd> {
-        self.dir.try_clone().map_err(|source| RestoreError::Io {
-            doing: "open",
-            what: "the data directory".into(),
-            source,
-        })
+        self.dir
+            .try_clone()
+            .map_err(|source| RestoreError::io("open", "the data directory", source))
     }
 
     /// Durably records the phase in the marker file.

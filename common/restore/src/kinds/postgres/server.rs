@@ -13,7 +13,10 @@ mod start_log;
 use super::{DataDir, wal::replay_end};
 use crate::{
     RestoreError, Result,
-    error::postgres::{PostgresError, program_dirs::package_bin_dirs},
+    error::{
+        io_error,
+        postgres::{PostgresError, program_dirs::package_bin_dirs},
+    },
 };
 use holdfast_core::limits::PG_HISTORY_MAX;
 use holdfast_postgres::{Branch, CONTROL_FILE_LEN, ControlFile, DbState, Lsn, TimelineHistory, TimelineId};
@@ -364,12 +367,6 @@ fn start_failure(start: &Start, dir: &DataDir, logs: &StartLog, stderr: &str) ->
         said: output.replace(|c: char| c.is_control() && c != '\n', " "),
     }
     .into()
-}
-
-/// Returns a function that wraps an I/O error on `path`.
-fn io_error(doing: &'static str, path: &Path) -> impl FnOnce(std::io::Error) -> RestoreError {
-    let what = path.display().to_string();
-    move |source| RestoreError::Io { doing, what, source }
 }
 
 #[cfg(test)]

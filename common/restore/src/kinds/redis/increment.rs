@@ -163,11 +163,8 @@ impl Increment {
         let mut records = self.streams.read(self.start);
         let (mut needs_more, mut is_verified, mut last_time) = (true, false, started_at);
         loop {
-            file.write_all(&output).map_err(|source| RestoreError::Io {
-                doing: "write",
-                what: "the AOF increment".into(),
-                source,
-            })?;
+            file.write_all(&output)
+                .map_err(|source| RestoreError::io("write", "the AOF increment", source))?;
             job.options.progress.add_bytes(output.len() as u64);
             output.clear();
             if !needs_more {

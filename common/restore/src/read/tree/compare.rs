@@ -9,7 +9,7 @@ use holdfast_core::{
     ChunkId,
     limits::{DIR_DEPTH_MAX, NODE_DEPTH_MAX},
 };
-use holdfast_repo::{DirNode, Entry, EntryKind, Node, RootTree};
+use holdfast_repo::{DirNode, Entry, EntryKind, RootTree};
 use std::{
     cmp::Ordering,
     collections::{BTreeMap, HashMap},
@@ -416,13 +416,13 @@ impl Cursor {
         if node.level > NODE_DEPTH_MAX {
             return Err(RestoreError::BadTree("a directory's nodes are nested too deeply"));
         }
-        match opener.open_node(node.id, prefetched.get(&node.id))? {
-            Node::Dir(DirNode::Leaf(entries)) => {
+        match opener.open_dir_node(node.id, prefetched.get(&node.id))? {
+            DirNode::Leaf(entries) => {
                 let entries = entries.into_iter().rev();
                 self.stack
                     .extend(entries.map(|entry| Item::Entry(Box::new(entry))));
             }
-            Node::Dir(DirNode::Index(children)) => {
+            DirNode::Index(children) => {
                 let children = children.into_iter().rev().map(|child| {
                     Item::Node(UnopenedNode {
                         id: child.id,
@@ -432,11 +432,6 @@ impl Cursor {
                     })
                 });
                 self.stack.extend(children);
-            }
-            Node::File(_) => {
-                return Err(RestoreError::BadTree(
-                    "found a file node instead of a directory node",
-                ));
             }
         }
         Ok(())

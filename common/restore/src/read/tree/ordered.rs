@@ -6,7 +6,7 @@ use holdfast_core::{
     ChunkId,
     limits::{DIR_DEPTH_MAX, NODE_DEPTH_MAX},
 };
-use holdfast_repo::{DirNode, Entry, EntryKind, Node};
+use holdfast_repo::{DirNode, Entry, EntryKind};
 use std::{collections::HashMap, ops::ControlFlow, vec};
 
 /// Number of siblings whose nodes are fetched in one request.
@@ -23,17 +23,12 @@ pub(crate) fn entries(
         return Err(RestoreError::BadTree("a directory's nodes are nested too deeply"));
     }
     let fetched = opener.fetch([node])?;
-    match opener.open_node(node, fetched.get(&node))? {
-        Node::Dir(DirNode::Leaf(found)) => found.into_iter().for_each(each),
-        Node::Dir(DirNode::Index(children)) => {
+    match opener.open_dir_node(node, fetched.get(&node))? {
+        DirNode::Leaf(found) => found.into_iter().for_each(each),
+        DirNode::Index(children) => {
             for child in children {
                 entries(opener, child.id, level + 1, each)?;
             }
-        }
-        Node::File(_) => {
-            return Err(RestoreError::BadTree(
-                "found a file node instead of a directory node",
-            ));
         }
     }
     Ok(())
@@ -124,20 +119,17 @@ pub(super) fn walk(
         // Clone instead of removing: identical directories share a node, so it may be needed again.
         let fetched = frame.prefetched.get(&node).cloned();
         let opened = opener
-            .open_node(node, fetched.as_ref())
+            .open_dir_node(node, fetched.as_ref())
             .map_err(|error| error.at(&path))?;
         let rest = match opened {
-            Node::Dir(DirNode::Leaf(entries)) => Remaining::Entries(entries.into_iter()),
-            Node::Dir(DirNode::Index(children)) => Remaining::Nodes(
+            DirNode::Leaf(entries) => Remaining::Entries(entries.into_iter()),
+            DirNode::Index(children) => Remaining::Nodes(
                 children
                     .into_iter()
                     .map(|child| child.id)
                     .collect::<Vec<_>>()
                     .into_iter(),
             ),
-            Node::File(_) => {
-                return Err(RestoreError::BadTree("found a file node instead of a directory node").at(&path));
-            }
         };
         stack.push(Frame {
             path,

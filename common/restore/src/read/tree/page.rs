@@ -3,7 +3,7 @@
 use super::{Snapshot, TreeEntry};
 use crate::{BlobOpener, RestoreError, Result, path::join_path};
 use holdfast_core::{ChunkId, limits::NODE_DEPTH_MAX};
-use holdfast_repo::{DirNode, Entry, EntryKind, Node};
+use holdfast_repo::{DirNode, Entry, EntryKind};
 
 /// Part of a directory's entries, in the order of their names.
 #[derive(Debug, Clone)]
@@ -76,13 +76,13 @@ fn read(
         return Err(RestoreError::BadTree("a directory's nodes are nested too deeply"));
     }
     let fetched = opener.fetch([node])?;
-    match opener.open_node(node, fetched.get(&node))? {
-        Node::Dir(DirNode::Leaf(entries)) => {
+    match opener.open_dir_node(node, fetched.get(&node))? {
+        DirNode::Leaf(entries) => {
             let total = entries.len() as u64;
             page.extend(window(entries, offset, limit - page.len()));
             Ok(total)
         }
-        Node::Dir(DirNode::Index(children)) => {
+        DirNode::Index(children) => {
             let mut total = 0_u64;
             for child in children {
                 // Wrong counts would hide entries, or make a page read without limit.
@@ -99,8 +99,5 @@ fn read(
             }
             Ok(total)
         }
-        Node::File(_) => Err(RestoreError::BadTree(
-            "found a file node instead of a directory node",
-        )),
     }
 }

@@ -2,9 +2,9 @@
 //!
 //! Nodes are fetched in batches, and leaves that cannot contain a requested name are not read.
 
-use crate::{BlobOpener, Fetched, RestoreError, Result};
+use crate::{BlobOpener, Fetched, Result};
 use holdfast_core::ChunkId;
-use holdfast_repo::{DirSearch, Entry, Node, SeekResult};
+use holdfast_repo::{DirSearch, Entry, SeekResult};
 use std::collections::HashMap;
 
 /// Number of nodes that are fetched in one request.
@@ -40,11 +40,7 @@ impl Search {
             let siblings = self.names.coming().take(PREFETCH_NODES - 1);
             self.prefetched = opener.fetch(std::iter::once(id).chain(siblings))?;
         }
-        match opener.open_node(id, self.prefetched.get(&id))? {
-            Node::Dir(node) => Ok(self.names.opened(node)?),
-            Node::File(_) => Err(RestoreError::BadTree(
-                "found a file node instead of a directory node",
-            )),
-        }
+        let node = opener.open_dir_node(id, self.prefetched.get(&id))?;
+        Ok(self.names.opened(node)?)
     }
 }

@@ -1,7 +1,9 @@
 //! Checks that this host allows every location that a restore, or the subsequent WAL replay, writes to.
 
 use crate::{
-    AllowedTargets, RestoreError, Result, error::postgres::PostgresError, kinds::postgres::TablespaceTarget,
+    AllowedTargets, RestoreError, Result,
+    error::{io_error, postgres::PostgresError},
+    kinds::postgres::TablespaceTarget,
 };
 use holdfast_postgres::TablespaceMap;
 use std::{ffi::OsStr, os::unix::ffi::OsStrExt as _, path::Path};
@@ -33,7 +35,7 @@ pub(crate) fn check(
 
 /// Refuses `dir` unless it is allowed. `what` names it in the error.
 pub(crate) fn check_dir(allowed: &AllowedTargets, what: &str, dir: &Path) -> Result<()> {
-    match allowed.find(dir).map_err(resolve_error(dir))? {
+    match allowed.find(dir).map_err(io_error("resolve", dir))? {
         Some(_) => Ok(()),
         None => Err(not_allowed_error(what, dir)),
     }
@@ -45,13 +47,4 @@ fn not_allowed_error(what: &str, dir: &Path) -> RestoreError {
         place: dir.display().to_string(),
     }
     .into()
-}
-
-fn resolve_error(dir: &Path) -> impl FnOnce(std::io::Error) -> RestoreError {
-    let what = dir.display().to_string();
-    move |source| RestoreError::Io {
-        doing: "resolve",
-        what,
-        source,
-    }
 }

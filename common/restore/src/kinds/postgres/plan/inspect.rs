@@ -4,16 +4,16 @@ use super::{DirContent, TablespaceState, TablespaceTarget, TargetState, shared_l
 use crate::{
     RestoreError, Result,
     allowed::resolve_existing as resolve,
-    error::postgres::PostgresError,
+    error::{io_error, postgres::PostgresError},
     kinds::postgres::{
-        Request,
-        files::{self, open_dir},
+        Request, files,
         marker::{self, Marker},
         server::process::{has_sessions, is_running, server_using},
         wal::directory,
     },
     target_dir,
 };
+use holdfast_fs::open_dir;
 use holdfast_postgres::{CONTROL_FILE_LEN, ControlFile};
 use rustix::{fs, io::Errno, process::Pid};
 use std::{
@@ -89,11 +89,7 @@ fn list_error(path: &Path) -> impl FnOnce(Errno) -> RestoreError {
 }
 
 fn resolve_path(path: &Path) -> Result<PathBuf> {
-    resolve(path).map_err(|source| RestoreError::Io {
-        doing: "resolve",
-        what: path.display().to_string(),
-        source,
-    })
+    resolve(path).map_err(io_error("resolve", path))
 }
 
 /// Classifies the content of the data directory. For a cluster, also returns its control file.

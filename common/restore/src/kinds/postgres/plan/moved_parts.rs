@@ -5,7 +5,7 @@
 
 use crate::{
     BlobOpener, RestoreError, Result, Snapshot,
-    error::postgres::PostgresError,
+    error::{check_cancelled, postgres::PostgresError},
     kinds::postgres::{Backup, DATA, backup::tablespace_tree},
     read::{
         walk::{self, Visitor},
@@ -16,7 +16,7 @@ use crate::{
 use holdfast_core::ChunkId;
 use holdfast_postgres::{ControlFile, Layout, Place};
 use holdfast_repo::{Entry, EntryKind};
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::AtomicBool;
 
 /// Fails if the backup contains such a symlink. Blocking.
 pub(crate) fn refuse(
@@ -80,10 +80,7 @@ impl Visitor for SymlinkFinder<'_> {
     }
 
     fn check(&self) -> Result<()> {
-        if self.cancel.load(Relaxed) {
-            return Err(RestoreError::Interrupted);
-        }
-        Ok(())
+        check_cancelled(self.cancel)
     }
 }
 

@@ -58,11 +58,7 @@ fn local_id(id: u32, name: Option<&[u8]>, accounts: &Accounts) -> Result<u32, Po
 }
 
 fn read_accounts(path: &str) -> Result<Accounts> {
-    Accounts::read(path).map_err(|source| RestoreError::Io {
-        doing: "read",
-        what: path.to_owned(),
-        source,
-    })
+    Accounts::read(path).map_err(|source| RestoreError::io("read", path, source))
 }
 
 #[cfg(test)]

@@ -6,7 +6,7 @@
 
 use crate::kinds::postgres::{RunAs, files};
 use holdfast_core::limits::PG_SETTINGS_MAX;
-use holdfast_fs::{open_below, open_file};
+use holdfast_fs::{open_below, open_dir, open_file};
 use holdfast_postgres::ConfigFiles;
 use rustix::{
     fs::{self, FileType, Mode, OFlags},
@@ -145,7 +145,7 @@ impl ConfigFiles for OwnerView {
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<OsString>> {
-        let dir = files::open_dir(self.enter(&dir.canonicalize()?)?, b"")?;
+        let dir = open_dir(self.enter(&dir.canonicalize()?)?, b"")?;
         self.require(&dir, READ)?;
         Ok(files::list(dir.as_fd())?
             .into_iter()

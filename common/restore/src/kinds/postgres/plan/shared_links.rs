@@ -8,6 +8,7 @@ use crate::{
     error::postgres::PostgresError,
     kinds::postgres::{files, server::process::server_using, wal::directory},
 };
+use holdfast_fs::open_dir;
 use rustix::fs::{self, Stat};
 use std::{
     os::fd::{AsFd as _, BorrowedFd},
@@ -20,7 +21,7 @@ const OPTIONS_MAX: usize = 64 * 1024;
 /// Fails if a link's target is also used by a running server, or by the directory from which this one was copied. The
 /// tablespaces in `relocated` are skipped, because nothing is written through their links.
 pub(super) fn refuse(dir: BorrowedFd<'_>, path: &Path, relocated: &[u32]) -> Result<()> {
-    let listed = files::open_dir(dir, b"pg_tblspc").and_then(|links| files::list(links.as_fd()));
+    let listed = open_dir(dir, b"pg_tblspc").and_then(|links| files::list(links.as_fd()));
     let tablespaces = listed
         .unwrap_or_default()
         .into_iter()

@@ -8,11 +8,12 @@ use crate::{
     join_path,
     kinds::postgres::{
         DATA, Note,
-        files::{self, Owner, failed, make_dir, open_dir},
+        files::{self, Owner, failed, make_dir},
         wal::directory,
     },
     shown,
 };
+use holdfast_fs::open_dir;
 use holdfast_repo::{Entry, EntryKind};
 use rustix::fs::{self, AtFlags, RenameFlags};
 use std::{

@@ -6,10 +6,9 @@
 use super::{preload, scratch_settings};
 use crate::{
     RestoreError, Result,
-    error::postgres::PostgresError,
+    error::{io_error, postgres::PostgresError},
     kinds::postgres::{
-        Backup, DataDir, Network, RecoverTo, Request, RunAs, Start, Until, apply, data_dir::failed, programs,
-        start,
+        Backup, DataDir, Network, RecoverTo, Request, RunAs, Start, Until, apply, programs, start,
     },
     restorer::RestoreJob,
     scratch_processes,
@@ -79,7 +78,7 @@ impl ScratchServer {
             .arg(&data)
             .current_dir(&data)
             .output()
-            .map_err(failed("run initdb in", &data))?;
+            .map_err(io_error("run initdb in", &data))?;
         if !output.status.success() {
             let message = format!(
                 "initdb failed in {}, which must be accessible to other users: {}",
@@ -191,7 +190,7 @@ impl ScratchServer {
     }
 
     fn prepare(job: &RestoreJob<'_>) -> Result<Self> {
-        let dir = job.dir.canonicalize().map_err(failed("resolve", &job.dir))?;
+        let dir = job.dir.canonicalize().map_err(io_error("resolve", &job.dir))?;
         if !scratch_settings::fits_socket(&dir.join(SOCKET_DIR)) {
             let message = format!(
                 "{} is too long for a socket; set TMPDIR, or scratch in agent.toml, to a shorter path",
@@ -208,10 +207,10 @@ impl ScratchServer {
 
     fn make_private_dir(&self, name: &str, owner: RunAs) -> Result<PathBuf> {
         let path = self.dir.join(name);
-        fs::create_dir(&path).map_err(failed("create", &path))?;
+        fs::create_dir(&path).map_err(io_error("create", &path))?;
         set_mode(&path, 0o700)?;
         if rustix::process::geteuid().is_root() {
-            chown(&path, Some(owner.uid), Some(owner.gid)).map_err(failed("change the owner of", &path))?;
+            chown(&path, Some(owner.uid), Some(owner.gid)).map_err(io_error("change the owner of", &path))?;
         }
         Ok(path)
     }
@@ -233,7 +232,7 @@ impl ScratchServer {
             .map_err(invalid_settings)?
             + more_settings;
         for (path, text) in [(&config, settings.as_str()), (&access, scratch_settings::ACCESS)] {
-            fs::write(path, text).map_err(failed("write", path))?;
+            fs::write(path, text).map_err(io_error("write", path))?;
             set_mode(path, 0o644)?;
         }
         let restored = data.read(AUTO_SETTINGS, PG_SETTINGS_MAX + 1)?.unwrap_or_default();
@@ -293,5 +292,5 @@ fn invalid_settings(source: PgError) -> PostgresError {
 }
 
 fn set_mode(path: &Path, mode: u32) -> Result<()> {
-    fs::set_permissions(path, Permissions::from_mode(mode)).map_err(failed("change the mode of", path))
+    fs::set_permissions(path, Permissions::from_mode(mode)).map_err(io_error("change the mode of", path))
 }

@@ -2,7 +2,8 @@
 
 use crate::{
     Result,
-    kinds::postgres::{DataDir, data_dir::failed, plan::owner_view::OwnerView},
+    error::io_error,
+    kinds::postgres::{DataDir, plan::owner_view::OwnerView},
 };
 use std::{
     fs::Metadata,
@@ -52,7 +53,7 @@ impl StartLog {
         let mut bytes = Vec::new();
         file.seek(SeekFrom::Start(from))
             .and_then(|_| file.take(SEARCH_MAX).read_to_end(&mut bytes))
-            .map_err(failed("read", Path::new(&dir.display_path(LOG))))?;
+            .map_err(io_error("read", Path::new(&dir.display_path(LOG))))?;
         let has_paused = String::from_utf8_lossy(&bytes).contains(PAUSE_MESSAGE);
         if !has_paused {
             // The message may straddle two reads.

@@ -8,9 +8,9 @@
 use crate::{
     AllowedTargets, Result,
     files::is_mount,
-    kinds::postgres::files::{self, Owner, failed, make_dir, open_dir},
+    kinds::postgres::files::{self, Owner, failed, make_dir},
 };
-use holdfast_fs::{open_file, place_of};
+use holdfast_fs::{open_dir, open_file, place_of};
 use holdfast_postgres::{SegmentSize, SystemId, WAL_HEADER_LEN, WalFile, WalHeader};
 use rustix::{
     fs::{self, AtFlags, Mode, OFlags},

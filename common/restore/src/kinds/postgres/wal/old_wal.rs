@@ -19,7 +19,7 @@ use crate::{
     error::postgres::PostgresError,
     kinds::postgres::{
         Backup,
-        files::{self, failed, open_dir},
+        files::{self, failed},
         marker::{Marker, Phase},
         plan::{Plan, StartMode},
     },
@@ -29,7 +29,7 @@ use crate::{
 use classify::{Link, classify};
 use compare::{FileComparer, is_zero_padded_prefix};
 use holdfast_core::{UnixMillis, limits::PG_HISTORY_MAX};
-use holdfast_fs::open_below;
+use holdfast_fs::{open_below, open_dir};
 use holdfast_postgres::{
     Cluster, ControlFile, Segment, SegmentSize, Switch, TimelineHistory, TimelineId, WAL_HEADER_LEN, WalFile,
     WalHeader, WalSurvey,
@@ -364,11 +364,7 @@ impl WalDir {
         let out = open_below(to, temporary.as_bytes(), flags, Mode::RUSR | Mode::WUSR)
             .map_err(failed("create", name.as_bytes()))?;
         let copied = io::copy(&mut open(&self.dir, name)?, &mut File::from(out));
-        let len = copied.map_err(|source| RestoreError::Io {
-            doing: "copy",
-            what: name.to_owned(),
-            source,
-        })?;
+        let len = copied.map_err(|source| RestoreError::io("copy", name, source))?;
         fs::renameat(to, &temporary, to, name).map_err(failed("rename", name.as_bytes()))?;
         Ok(len)
     }
@@ -428,11 +424,7 @@ fn open(wal: &OwnedFd, name: &str) -> Result<File> {
 
 /// Returns a function that wraps an error from reading the file `name`.
 fn read_error(name: &str) -> impl Fn(io::Error) -> RestoreError {
-    move |source| RestoreError::Io {
-        doing: "read",
-        what: name.to_owned(),
-        source,
-    }
+    move |source| RestoreError::io("read", name, source)
 }
 
 /// Whether a file's header matches its segment name. A recycled segment does not match. After a promotion, it may even

@@ -74,11 +74,7 @@ pub(crate) fn zero_remainder(part: LastPart, wal: BorrowedFd<'_>) -> Result<()> 
     let zeros = io::repeat(0).take(u64::from(segment.size().bytes()) - from);
     file.seek(SeekFrom::Start(from))
         .and_then(|_| io::copy(&mut { zeros }, &mut file))
-        .map_err(|source| RestoreError::Io {
-            doing: "write",
-            what: name,
-            source,
-        })?;
+        .map_err(|source| RestoreError::io("write", name, source))?;
     Ok(())
 }
 
@@ -103,11 +99,7 @@ pub(crate) fn complete_timeline(switch: Switch, size: SegmentSize, wal: Borrowed
     };
     let done = format!("archive_status/{name}.done");
     create(&done).map_err(failed("create", done.as_bytes()))?;
-    io::copy(&mut from, &mut to).map_err(|source| RestoreError::Io {
-        doing: "write",
-        what: name,
-        source,
-    })?;
+    io::copy(&mut from, &mut to).map_err(|source| RestoreError::io("write", name, source))?;
     zero_remainder(
         LastPart {
             segment,

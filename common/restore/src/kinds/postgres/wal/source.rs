@@ -62,11 +62,8 @@ impl WalSource<'_> {
         out: &mut impl Write,
     ) -> Result<()> {
         if let Some(old) = self.local(segment) {
-            io::copy(&mut old.read(segment)?, out).map_err(|source| RestoreError::Io {
-                doing: "read",
-                what: segment.to_string(),
-                source,
-            })?;
+            io::copy(&mut old.read(segment)?, out)
+                .map_err(|source| RestoreError::io("read", segment.to_string(), source))?;
         } else if let Some(name) = self.archived(segment) {
             self.journal.write(opener, &name, out)?;
         }

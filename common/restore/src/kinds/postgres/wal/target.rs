@@ -3,8 +3,8 @@
 
 use super::source::WalSource;
 use crate::{
-    BlobOpener, RestoreError, Result,
-    error::postgres::PostgresError,
+    BlobOpener, Result,
+    error::{check_cancelled, postgres::PostgresError},
     kinds::postgres::{Manifest, RecoverTo},
 };
 use holdfast_core::UnixMillis;
@@ -13,7 +13,7 @@ use holdfast_postgres::{
 };
 use std::{
     collections::{BTreeMap, BTreeSet},
-    sync::atomic::{AtomicBool, Ordering},
+    sync::atomic::AtomicBool,
 };
 
 /// Where the recovery target is in the WAL.
@@ -216,9 +216,7 @@ impl TargetSearch<'_> {
             return Ok(TargetLocation::Unknown.into());
         };
         for segment in path {
-            if self.cancel.load(Ordering::Relaxed) {
-                return Err(RestoreError::Interrupted);
-            }
+            check_cancelled(self.cancel)?;
             scan.begin(*segment);
             self.wal.write(self.opener, *segment, &mut scan)?;
             if let Some(at) = scan.reached() {

@@ -54,11 +54,7 @@ pub(super) fn survey_segment(survey: &mut WalSurvey, segment: Segment, file: io:
         }
         Ok(())
     });
-    read.map_err(|source| RestoreError::Io {
-        doing: "read",
-        what: segment.to_string(),
-        source,
-    })
+    read.map_err(|source| RestoreError::io("read", segment.to_string(), source))
 }
 
 /// The tablespaces in the survey that are outside the data directory, or whose location is unreadable.
@@ -134,11 +130,7 @@ impl<'y> WalTablespaces<'y> {
             // Go through the open handle, in case the path is swapped. Symlinks below it are not followed.
             match fs::remove_dir_all(format!("/proc/self/fd/{}/{version_dir}", dir.as_raw_fd())) {
                 Err(source) if source.kind() != io::ErrorKind::NotFound => {
-                    return Err(RestoreError::Io {
-                        doing: "empty",
-                        what: location.display().to_string(),
-                        source,
-                    });
+                    return Err(RestoreError::io("empty", location.display().to_string(), source));
                 }
                 _ => rustix::fs::fsync(&dir).map_err(failed("sync", location.as_os_str().as_bytes()))?,
             }
