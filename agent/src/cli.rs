@@ -2,7 +2,7 @@
 
 use crate::{
     check::check as would_start,
-    config::Config,
+    config::{Config, DEFAULT_SOCKET},
     daemon,
     error::{AgentError, Result},
     install_unit::{STATE_DIR, Units},
@@ -137,9 +137,6 @@ const FETCH_EXAMPLES: &str = "Examples:
 
 /// The maximum of `--fetch-timeout`, in seconds.
 const FETCH_TIMEOUT_MAX_SECS: u64 = 30 * 24 * 3600;
-
-/// The default socket on which an agent serves the PostgreSQL servers on its host, if `socket` is configured.
-const DEFAULT_SOCKET: &str = "/run/holdfast/agent.sock";
 
 /// Parses the command line and runs the command.
 #[must_use]

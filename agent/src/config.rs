@@ -25,6 +25,9 @@ use std::{
     path::{Path, PathBuf},
 };
 
+/// The default socket on which an agent serves the PostgreSQL servers on its host, if `socket` is configured.
+pub(crate) const DEFAULT_SOCKET: &str = "/run/holdfast/agent.sock";
+
 /// The default zstd levels, which give the best trade-off between size and speed in the benchmark. Databases and disk
 /// images are large and gain little from higher levels.
 pub const DEFAULT_LEVELS: Levels = Levels {

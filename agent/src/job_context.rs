@@ -3,6 +3,7 @@
 mod trace;
 
 use crate::{
+    cancel::cancelled,
     config::Config,
     engine::Stats,
     error::{AgentError, Result},
@@ -22,8 +23,6 @@ use std::{
 };
 use trace::JobTrace;
 
-/// How often a waiting task checks whether the job was cancelled.
-const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of connections for data transfer.
 const DATA_CONNECTIONS: usize = 2;
 
@@ -147,9 +146,7 @@ impl JobContext {
 
     /// Waits until the job is cancelled.
     pub async fn cancelled(&self) {
-        while !self.is_cancelled() {
-            tokio::time::sleep(CANCEL_POLL_INTERVAL).await;
-        }
+        cancelled(&self.cancel).await;
     }
 
     /// Records the progress reported by another process that runs the job.

@@ -14,6 +14,7 @@
 
 pub mod actions;
 mod blocking;
+mod cancel;
 pub mod check;
 pub mod cli;
 mod compat;

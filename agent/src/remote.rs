@@ -1,6 +1,7 @@
 //! The backup engine's interface to the controllers, and its gRPC implementation.
 
 use crate::{
+    cancel::cancelled,
     error::{AgentError, Result},
     limits::JobLimits,
 };
@@ -40,9 +41,6 @@ pub trait Remote: Send + Sync {
     /// If the pack is rejected, or cannot be sent within the retry limit.
     fn upload(&self, pack: PackId, bytes: Bytes) -> Result<()>;
 }
-
-/// How often a pending call checks for cancellation.
-const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A backup session on the controllers, accessed over gRPC.
 pub struct GrpcRemote {
@@ -131,7 +129,7 @@ impl GrpcRemote {
         self.handle.block_on(async {
             tokio::select! {
                 outcome = tries => outcome,
-                () = self.cancelled() => Err(AgentError::Interrupted(
+                () = cancelled(&self.cancel) => Err(AgentError::Interrupted(
                     "the job was cancelled or its lease expired".into(),
                 )),
             }
@@ -157,12 +155,6 @@ impl GrpcRemote {
             // Older controllers do not keep partial uploads.
             Err(status) if status.code() == Code::Unimplemented => Ok(0),
             Err(status) => Err(status.into()),
-        }
-    }
-
-    async fn cancelled(&self) {
-        while !self.cancel.load(Ordering::Relaxed) {
-            tokio::time::sleep(CANCEL_POLL_INTERVAL).await;
         }
     }
 }

@@ -52,6 +52,27 @@ pub struct Membership {
     pub vault_name: Name,
 }
 
+impl Membership {
+    /// Fails if the source belongs to another agent.
+    pub(crate) fn check_owns(&self, source: &SourceRef) -> Result<()> {
+        if source.agent != self.name {
+            return Err(AgentError::NotAllowed(format!(
+                "{source} belongs to another agent"
+            )));
+        }
+        Ok(())
+    }
+
+    /// The source's name in reports and metrics. The agent's own sources omit the agent's name.
+    pub(crate) fn label(&self, source: &SourceRef) -> String {
+        if source.agent == self.name {
+            source.source.to_string()
+        } else {
+            source.to_string()
+        }
+    }
+}
+
 /// The highest root sequence number seen for each source, keyed by local name. It detects controllers that present an
 /// older root as the newest.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

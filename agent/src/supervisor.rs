@@ -172,13 +172,9 @@ impl Supervisor {
         true
     }
 
-    /// The source's metric label. As in the WAL metrics, the agent's own sources are labelled without its name.
+    /// The source's metric label.
     fn label(&self, source: &SourceRef) -> String {
-        if source.agent == self.0.journals.state.membership.name {
-            source.source.to_string()
-        } else {
-            source.to_string()
-        }
+        self.0.journals.state.membership.label(source)
     }
 
     async fn monitor(self) {

@@ -6,6 +6,7 @@ use crate::{
     engine::Outcome,
     error::{AgentError, Result},
     job_context::{JobContext, Phase},
+    journal::wire,
     lease::{self, Outage},
     remote::data_client,
     sources::{self, Capture, SnapshotWriter, SourceKind, ancestors, hooks::Hooks, measures},
@@ -186,10 +187,7 @@ async fn open_session(
     outage: &Outage,
 ) -> Result<OpenSessionResponse> {
     let request = OpenSessionRequest {
-        source: Some(holdfast_proto::v1::SourceRef {
-            agent: source.agent.to_string(),
-            source: source.source.to_string(),
-        }),
+        source: Some(wire(source)),
         job: context.job.as_bytes().to_vec().into(),
         attempt: context.attempt,
         system_id,

@@ -1,15 +1,14 @@
 //! A rate limiter for threads and async tasks. It adds waiting to a [`Bucket`].
 
 use super::bucket::Bucket;
+use crate::cancel::CANCEL_POLL_INTERVAL;
 use parking_lot::{Condvar, Mutex};
 use std::{
     sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
-    time::{Duration, Instant},
+    time::Instant,
 };
 use tokio::sync::Notify;
 
-/// How often a waiting thread checks whether it was cancelled.
-const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The approximate number of pieces per second in which a limited stream moves. It keeps the load smooth for other
 /// users of the link or disk.
 const PIECES_PER_SECOND: u64 = 20;

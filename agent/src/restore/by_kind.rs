@@ -7,7 +7,7 @@ use crate::{
     restore::{job, replay, test_restore::Scratch},
     sources,
 };
-use holdfast_core::{SnapshotId, SourceRef};
+use holdfast_core::SourceRef;
 use holdfast_proto::v1::{JobResult, RunStats, SourceRestoreSpec};
 use holdfast_restore::{Progress, RestoreOptions, restorer};
 use std::{path::PathBuf, sync::Arc};
@@ -33,15 +33,10 @@ pub(crate) async fn execute(
     if let Some(allowed) = &allowed {
         job::check_target(spec.target.as_ref(), allowed)?;
     }
-    let id =
-        SnapshotId::try_from(&spec.snapshot[..]).map_err(|error| AgentError::Invalid(error.to_string()))?;
+    let id = job::snapshot_id(&spec.snapshot)?;
     let opened = job::open(context, id).await?;
     let snapshot = &opened.snapshot;
-    if snapshot.root().clear.source != *source {
-        return Err(AgentError::Invalid(
-            "the snapshot belongs to another source".into(),
-        ));
-    }
+    opened.check_source(source)?;
     let restorer = replay::replaying_restorer(context, &opened, server, &spec.options)
         .await?
         .ok_or_else(|| AgentError::Invalid("this type of restore does not apply to the snapshot".into()))?;

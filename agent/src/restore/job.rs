@@ -6,6 +6,7 @@ pub(crate) mod journal;
 pub(crate) mod recovery_target;
 
 use crate::{
+    cancel::cancelled,
     error::{AgentError, Result, error_with_hint, to_agent_error},
     job_context::{JobContext, Phase},
     limits::JobLimits,
@@ -35,8 +36,6 @@ const LISTED_PRIVILEGES_MAX: usize = 10;
 const LISTED_PATHS_MAX: usize = 5;
 /// How often the restore's progress is copied to the job's counters.
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(250);
-/// How often a throttled fetch checks for cancellation.
-const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Runs a restore job.
 ///
@@ -64,13 +63,10 @@ pub(crate) async fn execute(
     let requested = requested.clone().unwrap_or_default();
     let (target, allowed) = (Path::new(target), allowed_targets(context));
     check_target(target, &allowed)?;
-    let id = SnapshotId::try_from(&snapshot[..]).map_err(|error| AgentError::Invalid(error.to_string()))?;
-    let opened = open(context, id).await?.snapshot;
-    if opened.root().clear.source != *source {
-        return Err(AgentError::Invalid(
-            "the snapshot belongs to another source".into(),
-        ));
-    }
+    let id = snapshot_id(snapshot)?;
+    let opened = open(context, id).await?;
+    opened.check_source(source)?;
+    let opened = opened.snapshot;
     let progress = Arc::new(Progress::default());
     let options = RestoreOptions {
         paths: paths.iter().map(|path| path.as_bytes().to_vec()).collect(),
@@ -280,10 +276,27 @@ pub(crate) struct OpenSnapshot {
     pub(crate) store: Option<SecondaryStore>,
 }
 
+impl OpenSnapshot {
+    /// Fails if the snapshot belongs to another source than the job's.
+    pub(crate) fn check_source(&self, source: &SourceRef) -> Result<()> {
+        if self.snapshot.root().clear.source != *source {
+            return Err(AgentError::Invalid(
+                "the snapshot belongs to another source".into(),
+            ));
+        }
+        Ok(())
+    }
+}
+
 /// A secondary store, which holds the WAL that was archived before a time.
 pub(crate) struct SecondaryStore {
     pub(crate) name: String,
     pub(crate) before: u64,
+}
+
+/// Parses the snapshot ID in a job's specification.
+pub(crate) fn snapshot_id(bytes: &[u8]) -> Result<SnapshotId> {
+    SnapshotId::try_from(bytes).map_err(|error| AgentError::Invalid(error.to_string()))
 }
 
 /// Opens a snapshot for a job. Reads obey the job's bandwidth limit and stop when the job is cancelled.
@@ -353,15 +366,10 @@ impl ThrottledSource {
         &self,
         work: impl Future<Output = Result<T, RestoreError>>,
     ) -> Result<T, RestoreError> {
-        let cancelled = async {
-            while !self.cancel.load(Ordering::Relaxed) {
-                tokio::time::sleep(CANCEL_POLL_INTERVAL).await;
-            }
-        };
         tokio::select! {
             biased;
             result = work => result,
-            () = cancelled => Err(RestoreError::Interrupted),
+            () = cancelled(&self.cancel) => Err(RestoreError::Interrupted),
         }
     }
 }

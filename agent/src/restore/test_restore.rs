@@ -30,7 +30,7 @@ use crate::{
     },
 };
 use drill::directory;
-use holdfast_core::{ErrorKind, HasKind as _, SnapshotId, SourceRef};
+use holdfast_core::{ErrorKind, HasKind as _, SourceRef};
 use holdfast_postgres::TargetAction;
 use holdfast_proto::v1::{JobResult, TestRestoreWork};
 use holdfast_restore::postgres::Backup;
@@ -69,17 +69,13 @@ async fn run_test(context: &JobContext, source: &SourceRef, work: &TestRestoreWo
         .as_ref()
         .map(|spec| recovery_target::recovery(spec, TargetAction::Promote, true))
         .transpose()?;
-    let id = SnapshotId::try_from(&snapshot[..]).map_err(|error| AgentError::Invalid(error.to_string()))?;
+    let id = job::snapshot_id(snapshot)?;
     let _turn = tokio::select! {
         turn = context.scratch_turn.lock() => turn,
         () = context.cancelled() => return Err(cancelled_error()),
     };
     let opened = job::open(context, id).await?;
-    if opened.snapshot.root().clear.source != *source {
-        return Err(AgentError::Invalid(
-            "the snapshot belongs to another source".into(),
-        ));
-    }
+    opened.check_source(source)?;
     if *is_automatic {
         headroom::check_memory(&opened.snapshot)?;
     }

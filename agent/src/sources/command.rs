@@ -95,11 +95,7 @@ struct Backup {
 
 impl Backup {
     fn new(context: &JobContext, source: &SourceRef) -> Result<Self> {
-        if source.agent != context.state.membership.name {
-            return Err(AgentError::NotAllowed(format!(
-                "{source} belongs to another agent"
-            )));
-        }
+        context.state.membership.check_owns(source)?;
         let name = &source.source;
         let config = context.config.command.get(name);
         let Some((config, line)) = config.and_then(|config| Some((config, config.backup.as_ref()?))) else {

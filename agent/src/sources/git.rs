@@ -40,11 +40,7 @@ struct GitCapture {
 
 impl Git {
     fn capture(&self, context: &JobContext, source: &SourceRef) -> Result<GitCapture> {
-        if source.agent != context.state.membership.name {
-            return Err(AgentError::NotAllowed(format!(
-                "{source} belongs to another agent"
-            )));
-        }
+        context.state.membership.check_owns(source)?;
         self.0.check().map_err(AgentError::Invalid)?;
         let remote = |name: &Name| match context.config.git.get(name) {
             Some(remote) => Ok((name.clone(), remote.clone())),

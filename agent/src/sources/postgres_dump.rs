@@ -27,11 +27,7 @@ pub(super) struct PostgresDump(pub Settings);
 
 impl PostgresDump {
     fn backup(&self, context: &JobContext, source: &SourceRef) -> Result<Backup> {
-        if source.agent != context.state.membership.name {
-            return Err(AgentError::NotAllowed(format!(
-                "{source} belongs to another agent"
-            )));
-        }
+        context.state.membership.check_owns(source)?;
         let name = self.0.instance.as_ref().unwrap_or(&source.source);
         Ok(Backup {
             server: Server::new(section(&context.config, name.as_str())?)?,

@@ -35,11 +35,7 @@ pub(super) struct Redis(pub Settings);
 
 impl Redis {
     async fn backup(&self, context: &JobContext, source: &SourceRef) -> Result<Backup> {
-        if source.agent != context.state.membership.name {
-            return Err(AgentError::NotAllowed(format!(
-                "{source} belongs to another agent"
-            )));
-        }
+        context.state.membership.check_owns(source)?;
         self.0.check()?;
         let name = self.0.instance.as_ref().unwrap_or(&source.source);
         let instance = instance(&context.config, name.as_str())?.clone();

@@ -5,14 +5,11 @@ use crate::{
     error::{Result, lift},
     rows::JournalFileRow,
 };
-use async_trait::async_trait;
-use holdfast_core::{SnapshotId, SourceRef, VaultId, limits::MESSAGE_MAX};
-use holdfast_net::client::Connection;
+use holdfast_core::{SourceRef, VaultId, limits::MESSAGE_MAX};
 use holdfast_proto::v1::{self, data_service_client::DataServiceClient};
-use holdfast_repo::{Root, VaultKeys};
 use holdfast_restore::{
-    ChunkReader, ExpiredRanges, GrpcSource, Journal, JournalFile, JournalRoots, RestoreError, StreamReader,
-    open_root, postgres::Generation, read_tail,
+    ChunkReader, ExpiredRanges, GrpcJournalRoots, GrpcSource, Journal, JournalFile, StreamReader,
+    postgres::Generation, read_tail,
 };
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc};
@@ -63,10 +60,7 @@ pub async fn open_journal(
     let keys = Arc::new(cluster.vault_keys(vault).await?);
     let blobs = GrpcSource::new(vec![connection.clone()], vault).map_err(lift)?;
     let reader = ChunkReader::new(Arc::new(blobs), Arc::clone(&keys));
-    let roots = RemotePageRoots {
-        connection: connection.clone(),
-        keys,
-    };
+    let roots = GrpcJournalRoots::new(connection.clone(), keys);
     let journal = Journal::new(source.clone(), files, Arc::new(roots), reader);
     Ok(journal.with_tail(Arc::new(tail), expired.into_inner()))
 }
@@ -81,18 +75,4 @@ pub(crate) fn journal_files(rows: Vec<JournalFileRow>) -> BTreeMap<String, Journ
         (row.name, file)
     });
     files.collect()
-}
-
-/// Reads the root objects of journal pages from the controllers.
-pub(crate) struct RemotePageRoots {
-    pub(crate) connection: Connection,
-    pub(crate) keys: Arc<VaultKeys>,
-}
-
-#[async_trait]
-impl JournalRoots for RemotePageRoots {
-    async fn root(&self, page: SnapshotId) -> Result<Root, RestoreError> {
-        let (root, _) = GrpcSource::root(self.connection.clone(), page).await?;
-        open_root(&root, &self.keys)
-    }
 }

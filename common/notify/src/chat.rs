@@ -78,14 +78,7 @@ pub(crate) fn slack(message: &Message) -> Value {
         let text = without_mentions(text).replace('&', "&amp;");
         text.replace('<', "&lt;").replace('>', "&gt;")
     };
-    let rendered = RenderedMessage::new(
-        message,
-        TextBudget {
-            max: SLACK_TEXT_MAX,
-            cost,
-            subjects_max: SUBJECTS_MAX,
-        },
-    );
+    let rendered = RenderedMessage::new(message, budget(SLACK_TEXT_MAX, cost));
     let text = format!("{}\n{}", rendered.subject, rendered.body);
     let mut body = json!({ "text": escaped(text.trim_end()), "mrkdwn": false });
     if !rendered.report.is_empty() {
@@ -118,14 +111,7 @@ pub(crate) fn discord(message: &Message) -> Value {
         // Break up masked links.
         safe.replace("](", &format!("]{WORD_JOINER}("))
     };
-    let rendered = RenderedMessage::new(
-        message,
-        TextBudget {
-            max: DISCORD_TEXT_MAX,
-            cost,
-            subjects_max: SUBJECTS_MAX,
-        },
-    );
+    let rendered = RenderedMessage::new(message, budget(DISCORD_TEXT_MAX, cost));
     let mut description = escaped(&rendered.body);
     if !rendered.report.is_empty() {
         description = format!("{description}\n{}", fenced(&rendered.report));
@@ -146,14 +132,7 @@ pub(crate) fn discord(message: &Message) -> Value {
 pub(crate) fn telegram(message: &Message, chat: &str) -> Value {
     let units = |text: &str| text.encode_utf16().count();
     let cost = |char: char| char.len_utf16() + usize::from(char == '@');
-    let rendered = RenderedMessage::new(
-        message,
-        TextBudget {
-            max: TELEGRAM_TEXT_MAX,
-            cost,
-            subjects_max: SUBJECTS_MAX,
-        },
-    );
+    let rendered = RenderedMessage::new(message, budget(TELEGRAM_TEXT_MAX, cost));
     let mut text = without_mentions(&rendered.subject);
     let mut entities = vec![json!({ "type": "bold", "offset": 0, "length": units(&text) })];
     if !rendered.body.is_empty() {
@@ -185,14 +164,7 @@ pub(crate) fn teams(message: &Message) -> Value {
         char => json_bytes(char),
     };
     let block = |run: Value| json!({ "type": "RichTextBlock", "spacing": "None", "inlines": [run] });
-    let rendered = RenderedMessage::new(
-        message,
-        TextBudget {
-            max: TEAMS_TEXT_MAX,
-            cost,
-            subjects_max: SUBJECTS_MAX,
-        },
-    );
+    let rendered = RenderedMessage::new(message, budget(TEAMS_TEXT_MAX, cost));
     let mut blocks = vec![block(
         json!({ "type": "TextRun", "text": rendered.subject, "weight": "Bolder" }),
     )];
@@ -227,14 +199,7 @@ pub(crate) fn teams(message: &Message) -> Value {
 pub(crate) fn ntfy(message: &Message, topic: &str) -> Value {
     const HIGH_PRIORITY: u8 = 4;
     const DEFAULT_PRIORITY: u8 = 3;
-    let rendered = RenderedMessage::new(
-        message,
-        TextBudget {
-            max: NTFY_TEXT_MAX,
-            cost: json_bytes,
-            subjects_max: SUBJECTS_MAX,
-        },
-    );
+    let rendered = RenderedMessage::new(message, budget(NTFY_TEXT_MAX, json_bytes));
     let has_new_problems = !message.new.is_empty();
     let tags: &[&str] = match (has_new_problems, message.solved.is_empty()) {
         (true, _) => &["warning"],
@@ -248,4 +213,12 @@ pub(crate) fn ntfy(message: &Message, topic: &str) -> Value {
         "priority": if has_new_problems { HIGH_PRIORITY } else { DEFAULT_PRIORITY },
         "tags": tags,
     })
+}
+
+fn budget(max: usize, cost: fn(char) -> usize) -> TextBudget {
+    TextBudget {
+        max,
+        cost,
+        subjects_max: SUBJECTS_MAX,
+    }
 }

@@ -56,7 +56,7 @@ pub use progress::Progress;
 pub use read::{
     chunks::{BlobOpener, ChunkReader},
     find,
-    journal::{Journal, JournalFile, JournalRoots, journal_content},
+    journal::{GrpcJournalRoots, Journal, JournalFile, JournalRoots, journal_content},
     source::{BlobSource, Fetched, GrpcSource, StoreSource},
     stream::{ExpiredRanges, StreamReader, StreamRecords, StreamTail, TailState, read_tail},
     tree::{Change, Difference, DirPage, Snapshot, TreeEntry, compare, open_root},

@@ -7,13 +7,13 @@
 
 use super::{
     OpenSnapshot, allowed_targets, check_target, completed_result, describe_problems, journal::journal, open,
-    options, privileges_finding, recovery_target, restore_stats, track_progress,
+    options, privileges_finding, recovery_target, restore_stats, snapshot_id, track_progress,
 };
 use crate::{
     error::{AgentError, Result, error_with_hint},
     job_context::{JobContext, Phase},
 };
-use holdfast_core::{ErrorKind, HasKind as _, SnapshotId, SourceRef, count_of, limits::LISTED_PROBLEMS_MAX};
+use holdfast_core::{ErrorKind, HasKind as _, SourceRef, count_of, limits::LISTED_PROBLEMS_MAX};
 use holdfast_net::Fault;
 use holdfast_proto::v1::{CheckFinding, ClusterReport, ClusterRestoreSpec, JobResult};
 use holdfast_restore::{
@@ -34,14 +34,9 @@ pub async fn run(context: &JobContext, source: &SourceRef, spec: &ClusterRestore
     context.set_phase(Phase::Restore);
     let target = PathBuf::from(&spec.target);
     check_target(&target, &allowed_targets(context))?;
-    let id =
-        SnapshotId::try_from(&spec.snapshot[..]).map_err(|error| AgentError::Invalid(error.to_string()))?;
+    let id = snapshot_id(&spec.snapshot)?;
     let opened = open(context, id).await?;
-    if opened.snapshot.root().clear.source != *source {
-        return Err(AgentError::Invalid(
-            "the snapshot belongs to another source".into(),
-        ));
-    }
+    opened.check_source(source)?;
     let backup = Backup::find(&opened.snapshot).await.map_err(error_with_hint)?;
     let backup =
         backup.ok_or_else(|| AgentError::Invalid(format!("snapshot {id} is not a PostgreSQL backup")))?;

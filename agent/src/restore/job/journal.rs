@@ -4,17 +4,16 @@ use super::{OpenSnapshot, SecondaryStore};
 use crate::{
     error::{AgentError, Result, error_with_hint},
     job_context::JobContext,
+    journal::wire,
     remote::data_client,
 };
-use async_trait::async_trait;
 use holdfast_core::{SnapshotId, SourceRef};
 use holdfast_net::{client::Connection, retry::across_failover};
 use holdfast_postgres::Generation;
-use holdfast_proto::v1::{self, BrowseJournalRequest};
-use holdfast_repo::{Root, VaultKeys};
+use holdfast_proto::v1::BrowseJournalRequest;
+use holdfast_repo::VaultKeys;
 use holdfast_restore::{
-    ChunkReader, ExpiredRanges, GrpcSource, Journal, JournalFile, JournalRoots, RestoreError, StreamTail,
-    open_root, read_tail,
+    ChunkReader, ExpiredRanges, GrpcJournalRoots, GrpcSource, Journal, JournalFile, StreamTail, read_tail,
 };
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -75,10 +74,7 @@ async fn list(
     let mut after = String::new();
     loop {
         let request = BrowseJournalRequest {
-            source: Some(v1::SourceRef {
-                agent: source.agent.to_string(),
-                source: source.source.to_string(),
-            }),
+            source: Some(wire(source)),
             after: after.clone(),
             generation: generation.map(|generation| generation.0),
         };
@@ -120,26 +116,7 @@ async fn list(
         }
         after = last;
     }
-    let roots = RemotePages {
-        connection: connection.clone(),
-        keys: Arc::clone(keys),
-        store: store.map_or_else(String::new, |store| store.name.clone()),
-    };
+    let roots = GrpcJournalRoots::new(connection.clone(), Arc::clone(keys))
+        .only_store(store.map_or("", |store| store.name.as_str()));
     Ok(Journal::new(source.clone(), files, Arc::new(roots), reader).with_tail(Arc::new(tail), expired))
-}
-
-/// Fetches the roots of journal pages from the controllers.
-struct RemotePages {
-    connection: Connection,
-    keys: Arc<VaultKeys>,
-    /// The store to read from; empty for any store.
-    store: String,
-}
-
-#[async_trait]
-impl JournalRoots for RemotePages {
-    async fn root(&self, page: SnapshotId) -> std::result::Result<Root, RestoreError> {
-        let (root, _) = GrpcSource::root_from(self.connection.clone(), page, &self.store).await?;
-        open_root(&root, &self.keys)
-    }
 }

@@ -22,7 +22,7 @@ use crate::{
     },
     sources,
 };
-use holdfast_core::{ErrorKind, HasKind as _, Name, SnapshotId, SourceRef, count_of};
+use holdfast_core::{ErrorKind, HasKind as _, Name, SourceRef, count_of};
 use holdfast_net::{Fault, drill_report::CANNOT_START};
 use holdfast_postgres::TargetAction;
 use holdfast_proto::v1::{DrillRestoreWork, JobResult, RunStats};
@@ -111,8 +111,7 @@ async fn restore_into(
     work: &DrillRestoreWork,
     scratch: &Scratch,
 ) -> Result<JobResult> {
-    let id =
-        SnapshotId::try_from(&work.snapshot[..]).map_err(|error| AgentError::Invalid(error.to_string()))?;
+    let id = job::snapshot_id(&work.snapshot)?;
     let store = (!work.store.is_empty()).then(|| SecondaryStore {
         name: work.store.clone(),
         before: work.stored_before,
@@ -121,11 +120,7 @@ async fn restore_into(
         opened = job::open_from(context, id, store) => opened?,
         () = context.cancelled() => return Err(cancelled_error()),
     };
-    if opened.snapshot.root().clear.source != *source {
-        return Err(AgentError::Invalid(
-            "the snapshot belongs to another source".into(),
-        ));
-    }
+    opened.check_source(source)?;
     let Some(backup) = Backup::find(&opened.snapshot).await.map_err(error_with_hint)? else {
         return restore_files(context, &opened, work, scratch).await;
     };

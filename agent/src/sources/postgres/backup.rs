@@ -160,7 +160,7 @@ pub async fn take(request: &BackupRequest, capture: &impl FileCapture) -> Result
 
 /// Checks that the server can be backed up and that its files may be read, then starts the backup.
 async fn start_backup(request: &BackupRequest) -> Result<StartedBackup> {
-    let started_at_ms = unix_millis();
+    let started_at_ms = SystemClock.wall();
     let session = Session::open(&request.settings, &request.cancel).await?;
     let server = Server::query(&session).await?;
     let places = ClusterDirs::open(&server, request)?;
@@ -260,10 +260,6 @@ async fn stop_backup(
 fn slot_name(run: &str) -> String {
     static TAKEN: AtomicU32 = AtomicU32::new(0);
     format!("holdfast_{run}_{}", TAKEN.fetch_add(1, Ordering::Relaxed))
-}
-
-fn unix_millis() -> u64 {
-    SystemClock.wall()
 }
 
 /// Runs one pass. Aborts it if the session closes or a standby is promoted, since either invalidates the files being

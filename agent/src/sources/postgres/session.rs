@@ -2,16 +2,14 @@
 
 use super::login;
 use crate::{
+    cancel::cancelled,
     error::{AgentError, Result},
     sources::postgres::wal::user_name,
 };
 use holdfast_core::{ErrorKind, text::is_blank};
 use std::{
     error::Error as _,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
+    sync::{Arc, atomic::AtomicBool},
     time::Duration,
 };
 use tokio::task::JoinHandle;
@@ -23,8 +21,6 @@ use tokio_postgres::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// How often a running query checks whether the job was cancelled.
-const CANCEL_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Timeout for sending a cancel request to the server.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
 /// PostgreSQL's default port.
@@ -145,18 +141,12 @@ impl Session {
     ) -> Result<T> {
         tokio::select! {
             result = query => result.map_err(|error| server_error(action, &error)),
-            () = self.cancelled() => {
+            () = cancelled(&self.cancel) => {
                 // Send a cancel request, because a server that waits for a checkpoint would not notice a closed socket.
                 let token = self.client.cancel_token();
                 let _ = tokio::time::timeout(CANCEL_TIMEOUT, token.cancel_query(NoTls)).await;
                 Err(AgentError::Interrupted("the job was cancelled or its lease expired".into()))
             }
-        }
-    }
-
-    async fn cancelled(&self) {
-        while !self.cancel.load(Ordering::Relaxed) {
-            tokio::time::sleep(CANCEL_POLL_INTERVAL).await;
         }
     }
 }

@@ -6,12 +6,13 @@
 
 use crate::{
     error::{AgentError, Result},
+    journal::wire,
     remote::data_client,
 };
 use holdfast_core::{ErrorKind, SourceRef};
 use holdfast_net::{Fault, client::Connection};
 use holdfast_postgres::Segment;
-use holdfast_proto::v1::{self, BrowseJournalRequest, JournalFile};
+use holdfast_proto::v1::{BrowseJournalRequest, JournalFile};
 use std::time::Duration;
 
 /// WAL that was archived longer ago than this should have been replayed. A standby that is fed only from the archive
@@ -30,10 +31,7 @@ pub async fn reject_if_stale(
     now: u64,
 ) -> Result<()> {
     let request = BrowseJournalRequest {
-        source: Some(v1::SourceRef {
-            agent: source.agent.to_string(),
-            source: source.source.to_string(),
-        }),
+        source: Some(wire(source)),
         after: at.to_string(),
         generation: None,
     };

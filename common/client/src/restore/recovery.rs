@@ -10,11 +10,11 @@ use crate::{
     format,
     latest::{self, Purpose},
     rows::SnapshotRow,
-    streams::{RemotePageRoots, journal_files},
+    streams::journal_files,
 };
 use holdfast_core::{ErrorKind, SourceRef, UnixMillis};
 use holdfast_restore::{
-    Journal, Snapshot,
+    GrpcJournalRoots, Journal, Snapshot,
     latest::selection::{Measure, Rule},
     postgres::{
         Backup, Generation, RecoverTo, Recovery, RecoveryTarget, TimelineHistory, find_recovery_path,
@@ -109,10 +109,7 @@ pub async fn choose_to(
     let recovery = args.recovery(target)?;
     let files = journal_files(journal);
     let journal_for = |snapshot: &Snapshot| {
-        let roots = RemotePageRoots {
-            connection: cluster.connection.clone(),
-            keys: Arc::clone(snapshot.reader().keys()),
-        };
+        let roots = GrpcJournalRoots::new(cluster.connection.clone(), Arc::clone(snapshot.reader().keys()));
         let reader = snapshot.reader().clone();
         Journal::new(address.source.clone(), files.clone(), Arc::new(roots), reader)
             .with_tail(Arc::clone(&stream_tail), None)

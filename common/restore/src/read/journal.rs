@@ -1,7 +1,10 @@
 //! Read access to a source's journal. Files are looked up by name; each is listed in the root object of one journal
 //! page.
 
+mod grpc_roots;
 mod wal;
+
+pub use grpc_roots::GrpcJournalRoots;
 
 use crate::{
     BlobOpener, ChunkReader, ExpiredRanges, RestoreError, Result, Snapshot, StreamReader, StreamTail,

@@ -1,7 +1,7 @@
 //! Derives the problems of a PostgreSQL server and its host from collected facts, each with the command or setting that
 //! fixes it. It does no I/O.
 
-use crate::sources::postgres::Finding;
+use crate::{config::DEFAULT_SOCKET, sources::postgres::Finding};
 use holdfast_core::count_of;
 use std::{
     path::{Path, PathBuf},
@@ -17,8 +17,6 @@ const ARCHIVE_AGE_MAX: Duration = Duration::from_secs(15 * 60);
 const FREE_MIN_PERCENT: u64 = 10;
 /// How many additional replication slots are recommended. A backup needs one, and slots cost almost nothing.
 const EXTRA_SLOTS: i64 = 10;
-/// The socket that `wal push` uses by default.
-const DEFAULT_SOCKET: &str = "/run/holdfast/agent.sock";
 
 /// The space on the WAL file system, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

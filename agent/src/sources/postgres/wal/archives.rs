@@ -141,7 +141,7 @@ impl Archives {
         let queues = archives.iter().map(|(source, archive)| {
             let backlog = archive.backlog();
             Queue {
-                source: self.inner.label(source),
+                source: self.inner.state.membership.label(source),
                 spool_files: backlog.spool.files,
                 spool_bytes: backlog.spool.bytes,
                 spool_limit: backlog.spool.limit,
@@ -236,7 +236,9 @@ impl Archives {
                 }
                 let backlog = archive.backlog();
                 let source = archive.source();
-                self.inner.gauges.set(&self.inner.label(source), &backlog);
+                self.inner
+                    .gauges
+                    .set(&self.inner.state.membership.label(source), &backlog);
                 log_alerts(source, &backlog, &mut logged);
             }
             let report = self.report(0);
@@ -276,15 +278,6 @@ impl Inner {
             .dir()
             .join(SPOOLS_DIR)
             .join(self.state.local_name(source))
-    }
-
-    /// The source's name in reports and metrics. The agent's own sources omit the agent's name.
-    fn label(&self, source: &SourceRef) -> String {
-        if source.agent == self.state.membership.name {
-            source.source.to_string()
-        } else {
-            source.to_string()
-        }
     }
 
     /// Lists the sources that have a spool directory.

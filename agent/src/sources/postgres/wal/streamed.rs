@@ -7,15 +7,12 @@ use crate::{
     remote::data_client,
     state::State,
 };
-use async_trait::async_trait;
 use holdfast_core::{ErrorKind, HasKind as _, RANGE_ENTRY_PREFIX, SnapshotId, SourceRef, StreamId};
 use holdfast_net::{Fault, client::Connection};
 use holdfast_postgres::{Lsn, Segment, SegmentSize, StreamedSegment, StreamedWal, TimelineId, WalFile};
 use holdfast_proto::v1::{self, BrowseJournalRequest, FindJournalRequest};
-use holdfast_repo::{Root, VaultKeys};
 use holdfast_restore::{
-    ChunkReader, GrpcSource, Journal, JournalFile, JournalRoots, RestoreError, TailState, open_root,
-    read_tail,
+    ChunkReader, GrpcJournalRoots, GrpcSource, Journal, JournalFile, RestoreError, TailState, read_tail,
 };
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -160,10 +157,7 @@ impl Streams<'_> {
         let keys = &self.state.keys;
         let blobs =
             GrpcSource::new(self.connections.clone(), self.state.membership.vault).map_err(to_agent_error)?;
-        let roots = RemotePageRoots {
-            connection: self.connection()?,
-            keys: Arc::clone(keys),
-        };
+        let roots = GrpcJournalRoots::new(self.connection()?, Arc::clone(keys));
         let reader = ChunkReader::new(Arc::new(blobs), Arc::clone(keys));
         Ok(Journal::new(self.source.clone(), files, Arc::new(roots), reader).with_tail(Arc::new(tail), None))
     }
@@ -234,20 +228,6 @@ fn segment_of(file: &v1::JournalFile) -> Option<Segment> {
 
 pub(super) fn to_agent_error(error: RestoreError) -> AgentError {
     AgentError::Remote(Fault::new(error.kind(), error.to_string()))
-}
-
-/// Reads the root objects of journal pages from the controllers.
-struct RemotePageRoots {
-    connection: Connection,
-    keys: Arc<VaultKeys>,
-}
-
-#[async_trait]
-impl JournalRoots for RemotePageRoots {
-    async fn root(&self, page: SnapshotId) -> std::result::Result<Root, RestoreError> {
-        let (root, _) = GrpcSource::root(self.connection.clone(), page).await?;
-        open_root(&root, &self.keys)
-    }
 }
 
 #[cfg(test)]

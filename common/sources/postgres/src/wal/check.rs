@@ -8,13 +8,7 @@
 use crate::{
     lsn::Lsn,
     segment::Segment,
-    wal::records::{Record, RecordKind, begins_with_record, may_end_transaction, previous, timeline_of},
-};
-
-/// The record that ends a segment early.
-const SWITCH: RecordKind = RecordKind {
-    manager: 0,
-    info: 0x40,
+    wal::records::{Record, SWITCH, begins_with_record, may_end_transaction, previous, timeline_of},
 };
 
 /// A point of corruption that replay cannot pass.

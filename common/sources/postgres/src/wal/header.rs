@@ -10,16 +10,15 @@ use crate::{
     lsn::{Lsn, SystemId, TimelineId},
     segment::Segment,
     version::PgVersion,
-    wal::history::TimelineHistory,
+    wal::{
+        history::TimelineHistory,
+        records::{FLAG_CONTINUATION, FLAG_LONG_HEADER},
+    },
 };
 use std::fmt;
 
 /// Size of a segment's header in bytes. The checks here need no more than this.
 pub const WAL_HEADER_LEN: usize = 40;
-/// Flag: the page starts with the continuation of a record.
-const FLAG_CONTINUATION: u16 = 1;
-/// Flag: the page has a long header.
-const FLAG_LONG_HEADER: u16 = 2;
 /// All valid flags.
 const VALID_FLAGS: u16 = 0x000f;
 const ERROR_SUBJECT: &str = "a WAL segment";

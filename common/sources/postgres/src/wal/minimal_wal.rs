@@ -3,13 +3,8 @@
 //!
 //! Source: `xl_parameter_change` in the server's headers.
 
-use crate::wal::records::{RecordKind, Records, u32_at};
+use crate::wal::records::{PARAMETER_CHANGE, Records, u32_at};
 
-/// The record that a server writes when it starts with changed settings.
-const PARAMETER_CHANGE: RecordKind = RecordKind {
-    manager: 0,
-    info: 0x60,
-};
 /// Number of bytes to capture from such a record, which covers all of it.
 const CAPTURE_LEN: usize = 128;
 /// Offset of `wal_level` in the record data, after five limit settings.

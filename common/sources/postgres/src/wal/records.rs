@@ -6,9 +6,9 @@
 use crate::version::PgVersion;
 
 /// Page flag: the page starts with the continuation of a record.
-const FLAG_CONTINUATION: u16 = 1;
+pub(crate) const FLAG_CONTINUATION: u16 = 1;
 /// Page flag: the page has the long header of a segment's first page.
-const FLAG_LONG_HEADER: u16 = 2;
+pub(crate) const FLAG_LONG_HEADER: u16 = 2;
 /// Sizes of the short and long page headers in bytes.
 const PAGE_HEADER: usize = 24;
 pub(crate) const LONG_PAGE_HEADER: usize = 40;
@@ -22,6 +22,16 @@ const DATA_LONG: u8 = 254;
 const ORIGIN: u8 = 253;
 const TOP_XID: u8 = 252;
 
+/// The record that ends a segment early.
+pub(crate) const SWITCH: RecordKind = RecordKind {
+    manager: 0,
+    info: 0x40,
+};
+/// The record that a server writes when it starts with changed settings (`xl_parameter_change`).
+pub(crate) const PARAMETER_CHANGE: RecordKind = RecordKind {
+    manager: 0,
+    info: 0x60,
+};
 /// The ID of the transaction resource manager.
 pub(crate) const TRANSACTIONS: u8 = 1;
 /// PostgreSQL's epoch, 2000-01-01, in microseconds since 1970.

@@ -11,17 +11,12 @@ use crate::{
     wal::{
         check::{WalBreak, WalCheck},
         pages::Pages,
-        records::{Record, RecordKind, Records, TRANSACTIONS, u32_at},
+        records::{PARAMETER_CHANGE, Record, RecordKind, Records, TRANSACTIONS, u32_at},
     },
 };
 use holdfast_core::UnixMillis;
 use std::io::{self, Write};
 
-/// The record that a server writes when it starts with changed limits (`xl_parameter_change`).
-const PARAMETER_CHANGE: RecordKind = RecordKind {
-    manager: 0,
-    info: 0x60,
-};
 /// Record types that commit an ordinary or a prepared transaction.
 const COMMITS: [u8; 2] = [0x00, 0x30];
 /// Number of bytes to capture from commit and parameter change records.

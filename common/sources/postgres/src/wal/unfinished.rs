@@ -3,13 +3,7 @@
 use crate::{
     segment::Segment,
     version::PAGE_LEN,
-    wal::records::{RecordKind, Records, timeline_of},
-};
-
-/// The record that ends a segment early.
-const SWITCH: RecordKind = RecordKind {
-    manager: 0,
-    info: 0x40,
+    wal::records::{Records, SWITCH, timeline_of},
 };
 
 /// Whether a segment's WAL ends before the segment does. `read` fills a page from an offset, and is called about a
