@@ -41,17 +41,35 @@ pub mod open_store {
 #[deprecated(since = "0.2.0", note = "moved to `scheduling`")]
 pub mod plans {
     pub use crate::scheduling::*;
+    use crate::{catalog::model::Snapshot, selection::candidate_from_record};
     pub use crate::{
         policies::{CompiledPolicy as Compiled, Policies, local_zone},
         retention::{
             RetentionDecision as Fate, RetentionPlan,
             groups::{GroupRetention, group_retention},
-            retention, shrunk_snapshots as lost,
+            retention,
             streams::expired_ranges,
             wal::{JournalExpiry as WalPlan, expired_wal as wal},
         },
         scheduling::{ScheduleForecast as Outlook, backup_agent as who, forecast_schedule as outlook},
     };
+    use holdfast_core::{SnapshotId, UnixMillis};
+    use holdfast_policy::selection::{Measure, shrunk};
+    use std::collections::HashSet;
+
+    /// Returns the snapshots that lack most of the files of their predecessors. They must not displace older snapshots.
+    /// Snapshots from the `intended` period, in which the loss was deliberate, are excluded.
+    pub fn lost(
+        newest_first: &[Snapshot],
+        intended: Option<(UnixMillis, UnixMillis)>,
+    ) -> HashSet<SnapshotId> {
+        let candidates: Vec<_> = (newest_first.iter())
+            .map(|snapshot| candidate_from_record(snapshot, intended))
+            .collect();
+        let all = newest_first.iter().zip(shrunk(&candidates, Measure::Files));
+        all.filter_map(|(snapshot, is_lost)| is_lost.then_some(snapshot.id))
+            .collect()
+    }
 
     #[deprecated(since = "0.2.0", note = "moved to `retention::retired`")]
     pub mod retired {
@@ -63,6 +81,23 @@ pub mod plans {
 #[deprecated(since = "0.2.0", note = "moved to `recovery::restore`")]
 pub mod recovery_restore {
     pub use crate::recovery::restore::*;
+    use crate::{
+        catalog::{
+            Queries,
+            model::{Job, RecoveryPoint},
+        },
+        cluster::mirror::tail_spans::TailSpans,
+        error::Result,
+        recovery::restore::measure_with_tails,
+    };
+
+    /// The recovery point of a restore job that has succeeded.
+    ///
+    /// # Errors
+    /// If the catalog cannot be read.
+    pub fn measure(view: &impl Queries, point: &RecoveryPoint, job: &Job) -> Result<RecoveryPoint> {
+        measure_with_tails(view, &TailSpans::default(), point, job)
+    }
 }
 
 #[deprecated(since = "0.2.0", note = "moved to `data::session`")]
@@ -124,4 +159,48 @@ pub(crate) mod in_duties {
 pub(crate) mod in_duty {
     #[deprecated(since = "0.2.0", note = "renamed or moved")]
     pub use crate::duty::{LeaderTerm as Leading, supervise as carry_out};
+}
+
+/// Exported by `api::authorise`.
+pub(crate) mod in_api_authorise {
+    use crate::{
+        catalog::{CatalogView, Queries as _},
+        error::{Error, Result},
+    };
+    use holdfast_core::{ErrorKind, Name};
+
+    /// Returns the vault that an agent may use.
+    ///
+    /// # Errors
+    /// `NotFound` if the agent does not exist.
+    #[deprecated(since = "0.2.0", note = "Holdfast does not use it")]
+    pub fn vault_of(view: &CatalogView, agent: &Name) -> Result<holdfast_core::VaultId> {
+        let agent = view.agent(agent)?;
+        agent
+            .map(|agent| agent.vault)
+            .ok_or_else(|| Error::refused(ErrorKind::NotFound, "unknown agent"))
+    }
+}
+
+/// Exported by `recovery`.
+pub(crate) mod in_recovery {
+    use crate::{
+        cluster::mirror::tail_spans::TailSpans, fleet::Fleet, raft::Catalog,
+        recovery::advance_runs_with_tails,
+    };
+    use holdfast_core::Name;
+    use holdfast_notify::ChannelConfig;
+    use std::{collections::BTreeMap, sync::Arc};
+    use tokio_util::sync::CancellationToken;
+
+    /// Like [`advance_runs_with_tails`], without the stream tails.
+    #[deprecated(since = "0.2.0", note = "use `advance_runs_with_tails`")]
+    pub async fn advance_runs(
+        catalog: Catalog,
+        fleet: Arc<dyn Fleet>,
+        channels: Arc<BTreeMap<Name, ChannelConfig>>,
+        stop: CancellationToken,
+    ) {
+        advance_runs_with_tails(catalog, TailSpans::default(), fleet, channels, stop).await;
+    }
 }

@@ -15,5 +15,6 @@ pub mod restore;
 mod step_order;
 mod step_outcome;
 
+pub use crate::compat::in_recovery::*;
 pub use checks::PlanChecks;
-pub use engine::{advance_runs, advance_runs_with_tails};
+pub use engine::advance_runs_with_tails;

@@ -17,11 +17,8 @@ use crate::{
     policies::CompiledPolicy,
     selection,
 };
-use holdfast_core::{SnapshotId, SourceRef, UnixMillis, count_of};
-use holdfast_policy::{
-    RetentionCandidate, Rules, format_duration, retention_reasons,
-    selection::{Measure, shrunk},
-};
+use holdfast_core::{SnapshotId, SourceRef, count_of};
+use holdfast_policy::{RetentionCandidate, Rules, format_duration, retention_reasons};
 use retired::format_day;
 use std::collections::{HashMap, HashSet};
 
@@ -107,20 +104,6 @@ pub(super) fn deletion_suspension(view: &impl Queries, visible: &[Snapshot]) -> 
             damaged = count_of(damaged, "damaged pack")
         )
     }))
-}
-
-/// Returns the snapshots that lack most of the files of their predecessors. They must not displace older snapshots.
-/// Snapshots from the `intended` period, in which the loss was deliberate, are excluded.
-pub fn shrunk_snapshots(
-    newest_first: &[Snapshot],
-    intended: Option<(UnixMillis, UnixMillis)>,
-) -> HashSet<SnapshotId> {
-    let candidates: Vec<_> = (newest_first.iter())
-        .map(|snapshot| selection::candidate_from_record(snapshot, intended))
-        .collect();
-    let all = newest_first.iter().zip(shrunk(&candidates, Measure::Files));
-    all.filter_map(|(snapshot, is_lost)| is_lost.then_some(snapshot.id))
-        .collect()
 }
 
 /// Decides which snapshots of a source to retain.

@@ -1,5 +1,6 @@
 //! The system's limits, each with its reason. Sizes are in bytes.
 
+pub use crate::compat::in_limits::*;
 use std::time::Duration;
 
 const KIB: usize = 1024;
@@ -145,8 +146,6 @@ pub const UPLOADS_IN_FLIGHT: usize = 2;
 
 /// A lease expires after this long without renewal; enough for three renewal attempts.
 pub const LEASE_TTL: Duration = Duration::from_secs(60);
-/// Maximum wait before a batch of registrations is proposed.
-pub const REGISTER_BATCH_DELAY: Duration = Duration::from_millis(20);
 /// Maximum number of registrations in one Raft entry.
 pub const REGISTER_BATCH: usize = 256;
 /// Maximum size of a value in sled, which stores larger values in files that it never syncs.

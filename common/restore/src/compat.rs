@@ -3,6 +3,12 @@
 #[deprecated(since = "0.2.0", note = "renamed or moved")]
 pub use crate::OfflineRepository as Recovery;
 
+#[allow(
+    deprecated,
+    reason = "it needs private items of `files`, so it is defined there"
+)]
+pub use crate::files::check_selection;
+
 /// Exported by `kinds::postgres`.
 pub(crate) mod in_kinds_postgres {
     #[deprecated(since = "0.2.0", note = "renamed or moved")]

@@ -165,6 +165,7 @@ pub async fn restore(snapshot: &Snapshot, target: &Path, options: RestoreOptions
 ///
 /// # Errors
 /// `NotFound` or `Invalid`, as [`restore`] would return them.
+#[deprecated(since = "0.2.0", note = "use `restore` with `dry_run`")]
 pub async fn check_selection(snapshot: &Snapshot, options: RestoreOptions) -> Result<()> {
     let (reader, snapshot) = (snapshot.reader(), snapshot.clone());
     reader

@@ -45,8 +45,7 @@ pub use compat::*;
 pub use error::{RestoreError, stream::StreamError};
 pub use excludes::{Decision, ExcludeRules};
 pub use files::{
-    Layout, OnRemoval, Owners, Renumbered, RestoreOptions, check_selection, extra_paths,
-    read_back::read_back, restore,
+    Layout, OnRemoval, Owners, Renumbered, RestoreOptions, extra_paths, read_back::read_back, restore,
 };
 pub use kinds::{command, dump, git, kubernetes, logs, postgres, redis};
 pub use offline::{Cause, Gaps, OfflineRepository, RecoveredSnapshot, RecoveredVault, Refused};

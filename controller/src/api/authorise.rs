@@ -1,13 +1,14 @@
 //! Checks every identity against the catalog, and every call against `rules`.
 
 use super::rules;
+pub use crate::compat::in_api_authorise::*;
 use crate::{
     catalog::{CatalogView, Queries as _, access::AccessQueries as _},
     error::{Error, Result},
     raft::Catalog,
     scope::actor_of,
 };
-use holdfast_core::{ErrorKind, Name, unix_millis};
+use holdfast_core::{ErrorKind, unix_millis};
 use holdfast_net::{Fault, Identity, Role, pki::verify::Authorizer, server::ServerHandle};
 use std::{sync::Arc, time::Duration};
 use tokio_util::sync::CancellationToken;
@@ -110,17 +111,6 @@ impl CatalogAuthorizer {
             Err(error) => Err(error.to_string()),
         }
     }
-}
-
-/// Returns the vault that an agent may use.
-///
-/// # Errors
-/// `NotFound` if the agent does not exist.
-pub fn vault_of(view: &CatalogView, agent: &Name) -> Result<holdfast_core::VaultId> {
-    let agent = view.agent(agent)?;
-    agent
-        .map(|agent| agent.vault)
-        .ok_or_else(|| Error::refused(ErrorKind::NotFound, "unknown agent"))
 }
 
 /// Closes the connections of revoked identities after each catalog change, and those of expired users periodically.

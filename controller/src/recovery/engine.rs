@@ -34,17 +34,7 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 const ACTION_GRACE_MS: u64 = 15_000;
 
 /// Advances runs whenever the catalog changes, until `stop` is cancelled. Unlike a duty, it does not pause between
-/// steps, because pauses add to the RTO.
-pub async fn advance_runs(
-    catalog: Catalog,
-    fleet: Arc<dyn Fleet>,
-    channels: Arc<BTreeMap<Name, ChannelConfig>>,
-    stop: CancellationToken,
-) {
-    advance_runs_with_tails(catalog, TailSpans::default(), fleet, channels, stop).await;
-}
-
-/// Like [`advance_runs`], but also counts the streamed WAL in the stream tails.
+/// steps, because pauses add to the RTO. Recovery points include the streamed WAL in `tails`.
 pub async fn advance_runs_with_tails(
     catalog: Catalog,
     tails: TailSpans,

@@ -46,7 +46,7 @@ pub struct RestoreOrder {
     pub work: JobWork,
     /// The size of the snapshot's content; 0 if it is unknown.
     pub bytes: u64,
-    /// The recovery point of the snapshot alone. [`measure`] adds the replayed WAL.
+    /// The recovery point of the snapshot alone. `measure_with_tails` adds the replayed WAL.
     pub point: RecoveryPoint,
 }
 
@@ -193,15 +193,7 @@ pub(crate) fn resolve_with_tails(
     Ok(resolved)
 }
 
-/// The recovery point of a restore job that has succeeded.
-///
-/// # Errors
-/// If the catalog cannot be read.
-pub fn measure(view: &impl Queries, point: &RecoveryPoint, job: &Job) -> Result<RecoveryPoint> {
-    measure_with_tails(view, &TailSpans::default(), point, job)
-}
-
-/// Like [`measure`], but also counts the streamed WAL in the stream tails.
+/// The recovery point of a restore job that has succeeded, including the streamed WAL in the stream tails.
 pub(crate) fn measure_with_tails(
     view: &impl Queries,
     tails: &TailSpans,

@@ -289,14 +289,6 @@ impl Archive<'_> {
         self.load(&client, &["--single-transaction".into()])
     }
 
-    /// Like [`Self::extract_table`], without the notes.
-    ///
-    /// # Errors
-    /// Those of [`Self::extract_table`].
-    pub fn restore_table(&self, name: &str, table: &str) -> Result<()> {
-        self.extract_table(name, table).map(drop)
-    }
-
     /// On a scratch server, restores all definitions but only the rows of `table`.
     /// Returns notes on the table's definitions that could not be restored.
     ///

@@ -16,6 +16,7 @@
 
 pub mod backup;
 mod client;
+mod compat;
 pub mod database;
 mod error;
 pub mod manifest;

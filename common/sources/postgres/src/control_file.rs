@@ -48,12 +48,6 @@ impl DbState {
         (Self::InArchiveRecovery, "in archive recovery"),
         (Self::InProduction, "in production"),
     ];
-
-    /// Whether the server shut down cleanly, so that no WAL must be replayed before the files can be used.
-    #[must_use]
-    pub const fn is_clean(self) -> bool {
-        matches!(self, Self::ShutDown | Self::ShutDownInRecovery)
-    }
 }
 
 impl fmt::Display for DbState {
