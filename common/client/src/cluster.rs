@@ -29,6 +29,19 @@ const FIRST_RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 pub type Control = ControlServiceClient<Connection>;
 
+/// A method of [`Control`] with request `Q` and answer `A`. Unlike `AsyncFn`, this can require a `Send` future.
+pub trait Rpc<'a, Q, A>: Fn(&'a mut Control, Q) -> Self::Call + Copy + Send + Sync {
+    type Call: Future<Output = Result<tonic::Response<A>, tonic::Status>> + Send;
+}
+
+impl<'a, Q, A, F, C> Rpc<'a, Q, A> for F
+where
+    F: Fn(&'a mut Control, Q) -> C + Copy + Send + Sync,
+    C: Future<Output = Result<tonic::Response<A>, tonic::Status>> + Send,
+{
+    type Call = C;
+}
+
 /// An administrator's or user's connection to the cluster.
 pub struct Cluster {
     pub context: Arc<Context>,
@@ -100,9 +113,9 @@ impl Cluster {
 
     /// Lists the controllers, and remembers their addresses.
     pub async fn members(&self) -> Result<Vec<v1::Member>> {
-        let answer = retry(|| async { self.control().list_members(v1::ListRequest::default()).await })
-            .await?
-            .into_inner();
+        let answer = self
+            .call(Control::list_members, &v1::ListRequest::default())
+            .await?;
         let known = self.addresses.in_order();
         if let Some(all) = merged(&answer.addresses, &known, ADDRESSES_MAX) {
             self.addresses.replace(&all).map_err(lift)?;
@@ -114,6 +127,39 @@ impl Cluster {
     /// A client for the control service.
     pub fn control(&self) -> Control {
         ControlServiceClient::new(self.connection.clone()).max_decoding_message_size(limits::MESSAGE_MAX)
+    }
+
+    /// Makes a call, such as `Control::put_source`, and repeats it as [`retry`] does.
+    pub fn call<Q: Clone + Send + Sync, A: Send>(
+        &self,
+        rpc: impl for<'a> Rpc<'a, Q, A>,
+        request: &Q,
+    ) -> impl Future<Output = Result<A>> + Send {
+        retry(move || self.call_once(rpc, request.clone()))
+    }
+
+    /// Fetches all pages of a list. `request` receives a page's token; `split` returns its rows and the next token.
+    pub fn list<Q: Send, A, T: Send>(
+        &self,
+        rpc: impl for<'a> Rpc<'a, Q, A>,
+        request: impl Fn(String) -> Q + Send,
+        split: impl Fn(A) -> (Vec<T>, String) + Copy + Send,
+    ) -> impl Future<Output = Result<Vec<T>>> + Send {
+        pages(move |after| {
+            let page = self.call_once(rpc, request(after));
+            async move { page.await.map(split) }
+        })
+    }
+
+    async fn call_once<Q, A>(&self, rpc: impl for<'a> Rpc<'a, Q, A>, request: Q) -> Result<A> {
+        Ok(rpc(&mut self.control(), request).await?.into_inner())
+    }
+
+    /// Lists all sources.
+    pub async fn sources(&self) -> Result<Vec<v1::Source>> {
+        let request = |after| v1::ListRequest { after, limit: 0 };
+        self.list(Control::list_sources, request, |page| (page.sources, page.next))
+            .await
     }
 
     /// Lists all snapshots of one source, or of all sources, newest first.
@@ -129,12 +175,12 @@ impl Cluster {
             limit: 0,
             id: Bytes::new(),
         };
-        let found = pages(|after| async {
-            let answer = self.control().list_snapshots(request(after)).await?.into_inner();
-            warn_stores_ahead(&answer, &self.notices);
-            Ok((answer.snapshots, answer.next))
-        })
-        .await?;
+        let found = self
+            .list(Control::list_snapshots, request, |page| {
+                warn_stores_ahead(&page, &self.notices);
+                (page.snapshots, page.next)
+            })
+            .await?;
         checked_rows(source, found)
     }
 
@@ -147,9 +193,7 @@ impl Cluster {
             limit: 1,
             id: bytes_of(wanted.as_bytes()),
         };
-        let answer = retry(|| async { self.control().list_snapshots(request.clone()).await })
-            .await?
-            .into_inner();
+        let answer = self.call(Control::list_snapshots, &request).await?;
         let found = answer
             .snapshots
             .into_iter()
@@ -169,9 +213,7 @@ impl Cluster {
             limit,
             ..v1::ListSnapshotsRequest::default()
         };
-        let answer = retry(|| async { self.control().list_snapshots(request.clone()).await })
-            .await?
-            .into_inner();
+        let answer = self.call(Control::list_snapshots, &request).await?;
         warn_stores_ahead(&answer, &self.notices);
         checked_rows(source, answer.snapshots)
     }
@@ -293,12 +335,7 @@ impl Cluster {
 
     pub async fn source(&self, source: &SourceRef) -> Result<Option<v1::Source>> {
         let wanted = Some(wire_source(source));
-        let sources = pages(|after| async {
-            let request = v1::ListRequest { after, limit: 0 };
-            let answer = self.control().list_sources(request).await?.into_inner();
-            Ok((answer.sources, answer.next))
-        })
-        .await?;
+        let sources = self.sources().await?;
         Ok(sources.into_iter().find(|found| found.r#ref == wanted))
     }
 
@@ -327,9 +364,7 @@ impl Cluster {
     }
 
     async fn vault(&self, vault: VaultId) -> Result<VaultRow> {
-        let answer = retry(|| async { self.control().list_vaults(v1::ListVaultsRequest {}).await })
-            .await?
-            .into_inner();
+        let answer = self.call(Control::list_vaults, &v1::ListVaultsRequest {}).await?;
         let found = answer
             .vaults
             .into_iter()

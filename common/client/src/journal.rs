@@ -1,7 +1,7 @@
 //! Lists a source's journal of archived WAL.
 
 use crate::{
-    cluster::{Cluster, pages, retry, wire_source},
+    cluster::{Cluster, Control, pages, wire_source},
     error::Result,
     rows::{JournalFileRow, TailRow},
 };
@@ -38,11 +38,7 @@ pub async fn journal_summary(cluster: &Cluster, source: &SourceRef) -> Result<v1
         limit: 1,
         ..v1::ListJournalRequest::default()
     };
-    Ok(
-        retry(|| async { cluster.control().list_journal(request.clone()).await })
-            .await?
-            .into_inner(),
-    )
+    cluster.call(Control::list_journal, &request).await
 }
 
 /// Lists one generation of a source's journal completely; by default the current one.

@@ -1,7 +1,7 @@
 //! Recovery plans and runs in their stable JSON form, for the commands and the console.
 
 use crate::{
-    cluster::{Cluster, pages, retry},
+    cluster::{Cluster, Control, retry},
     error::{Result, fault},
     output::{self, Row},
 };
@@ -105,12 +105,12 @@ pub(crate) struct JobProgress {
 
 /// Every plan.
 pub(crate) async fn plans(cluster: &Cluster) -> Result<Vec<PlanRow>> {
-    let found = pages(|after| async {
-        let request = v1::ListRecoveryPlansRequest { after };
-        let answer = cluster.control().list_recovery_plans(request).await?.into_inner();
-        Ok((answer.plans, answer.next))
-    })
-    .await?;
+    let request = |after| v1::ListRecoveryPlansRequest { after };
+    let found = cluster
+        .list(Control::list_recovery_plans, request, |page| {
+            (page.plans, page.next)
+        })
+        .await?;
     let non_empty = |text: String| (!text.is_empty()).then_some(text);
     let row = |plan: v1::RecoveryPlanInfo| {
         Ok(PlanRow {
@@ -131,15 +131,15 @@ pub(crate) async fn plans(cluster: &Cluster) -> Result<Vec<PlanRow>> {
 
 /// The runs of all kinds, of one plan or of all, newest first.
 pub(crate) async fn runs(cluster: &Cluster, plan: Option<&str>) -> Result<Vec<RunRow>> {
-    let found = pages(|after| async {
-        let request = v1::ListRecoveryRunsRequest {
-            plan: plan.unwrap_or_default().into(),
-            after,
-        };
-        let answer = cluster.control().list_recovery_runs(request).await?.into_inner();
-        Ok((answer.runs, answer.next))
-    })
-    .await?;
+    let request = |after| v1::ListRecoveryRunsRequest {
+        plan: plan.unwrap_or_default().into(),
+        after,
+    };
+    let found = cluster
+        .list(Control::list_recovery_runs, request, |page| {
+            (page.runs, page.next)
+        })
+        .await?;
     let mut rows = found.iter().map(RunReport::of).collect::<Result<Vec<_>>>()?;
     rows.sort_by(|a, b| b.started_at.cmp(&a.started_at));
     Ok(rows)

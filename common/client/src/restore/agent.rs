@@ -2,7 +2,7 @@
 
 use super::RestoreRequest;
 use crate::{
-    cluster::{Cluster, bytes_of, job_id, request_id, retry},
+    cluster::{Cluster, Control, bytes_of, job_id, request_id},
     error::{Result, fault, invalid},
 };
 use bytes::Bytes;
@@ -52,11 +52,7 @@ impl AgentRestore {
                     agent,
                     restore: Some(spec.clone()),
                 };
-                let answer = retry(|| {
-                    let (mut control, request) = (cluster.control(), request.clone());
-                    async move { control.run_cluster_restore(request).await }
-                });
-                job_id(&answer.await?.into_inner().job)
+                job_id(&cluster.call(Control::run_cluster_restore, &request).await?.job)
             }
             Spec::Files(spec) => {
                 // Older peers reject the second field instead of ignoring the options.
@@ -68,11 +64,7 @@ impl AgentRestore {
                     restore_with_options: has_options.then(|| spec.clone()),
                     source_restore: None,
                 };
-                let answer = retry(|| {
-                    let (mut control, request) = (cluster.control(), request.clone());
-                    async move { control.run_restore(request).await }
-                });
-                job_id(&answer.await?.into_inner().job)
+                job_id(&cluster.call(Control::run_restore, &request).await?.job)
             }
         }
     }

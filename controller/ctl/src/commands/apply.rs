@@ -5,7 +5,7 @@ mod warnings;
 use super::{backup::group, stores};
 use crate::{
     cli::{DeleteKind, FileArgs},
-    cluster::{Cluster, pages, request_id, retry, wire_source},
+    cluster::{Cluster, Control, request_id, wire_source},
     document::{self, Document, SourceDocument, SourceSpec},
     error::{Result, fault, lift_display},
     output::{self, Format, List},
@@ -142,11 +142,7 @@ pub(super) async fn put(cluster: &Cluster, document: &Document) -> Result<&'stat
                 name: policy.name.to_string(),
                 document: policy.to_json().map_err(lift_display)?,
             };
-            let response = retry(|| {
-                let (mut control, request) = (cluster.control(), request.clone());
-                async move { control.put_policy(request).await }
-            });
-            let response = response.await?.into_inner();
+            let response = cluster.call(Control::put_policy, &request).await?;
             (response.created, response.changed)
         }
     };
@@ -176,12 +172,7 @@ pub(super) async fn put_source(cluster: &Cluster, document: &SourceDocument) -> 
         limits: document.wire_limits()?,
         policy: document.wire_policy(),
     };
-    let response = retry(|| {
-        let (mut control, request) = (cluster.control(), request.clone());
-        async move { control.put_source(request).await }
-    })
-    .await?
-    .into_inner();
+    let response = cluster.call(Control::put_source, &request).await?;
     if is_followed && !response.supports_streams {
         let text = format!(
             "source {} was applied without continuous protection, which the controller does not support",
@@ -364,13 +355,7 @@ pub(crate) async fn delete(
                 request_id: request_id(),
                 r#ref: Some(wire_source(&target)),
             };
-            kept_until = retry(|| {
-                let (mut control, request) = (cluster.control(), request.clone());
-                async move { control.delete_source(request).await }
-            })
-            .await?
-            .into_inner()
-            .kept_until;
+            kept_until = cluster.call(Control::delete_source, &request).await?.kept_until;
             source = Some(target);
         }
         DeleteKind::Agent => {
@@ -388,13 +373,7 @@ pub(crate) async fn delete(
                 request_id: request_id(),
                 name: target.to_string(),
             };
-            kept_until = retry(|| {
-                let (mut control, request) = (cluster.control(), request.clone());
-                async move { control.delete_agent(request).await }
-            })
-            .await?
-            .into_inner()
-            .kept_until;
+            kept_until = cluster.call(Control::delete_agent, &request).await?.kept_until;
             agent = Some(target);
         }
         DeleteKind::Policy => {
@@ -403,11 +382,7 @@ pub(crate) async fn delete(
                 request_id: request_id(),
                 name: target.to_string(),
             };
-            retry(|| {
-                let (mut control, request) = (cluster.control(), request.clone());
-                async move { control.delete_policy(request).await }
-            })
-            .await?;
+            cluster.call(Control::delete_policy, &request).await?;
             policy = Some(target);
         }
     }
@@ -455,15 +430,7 @@ pub(super) async fn policies(cluster: &Cluster) -> Result<Vec<PolicyRow>> {
 
 /// Every source in the catalog.
 pub(super) async fn sources(cluster: &Cluster) -> Result<Vec<SourceRow>> {
-    let found = pages(|after| async {
-        let response = cluster
-            .control()
-            .list_sources(v1::ListRequest { after, limit: 0 })
-            .await?
-            .into_inner();
-        Ok((response.sources, response.next))
-    })
-    .await?;
+    let found = cluster.sources().await?;
     found.into_iter().map(SourceRow::try_from).collect()
 }
 

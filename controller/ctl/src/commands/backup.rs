@@ -10,7 +10,7 @@ mod run_notes;
 pub(crate) mod snapshot;
 
 use crate::{
-    cluster::{Cluster, job_id, request_id, retry, wire_source},
+    cluster::{Cluster, Control, job_id, request_id, wire_source},
     error::Result,
     output::{self, Format},
 };
@@ -53,16 +53,10 @@ pub(crate) async fn run(cluster: &Cluster, target: &BackupTarget, wait: bool, fo
         source: Some(wire_source(source)),
         agent: agent.as_ref().map_or_else(String::new, ToString::to_string),
     };
-    let start_backup = || {
-        retry(|| {
-            let (mut control, request) = (cluster.control(), request.clone());
-            async move { control.run_backup(request).await }
-        })
-    };
     let mut has_retried = false;
     let response = loop {
-        match start_backup().await {
-            Ok(response) => break response.into_inner(),
+        match cluster.call(Control::run_backup, &request).await {
+            Ok(response) => break response,
             // A scheduled backup that is already running may have read files before they changed, so wait for it and
             // start another.
             Err(fault) if wait && fault.kind == ErrorKind::Conflict => {

@@ -4,7 +4,7 @@ use super::apply;
 use crate::{
     address::{Address, At},
     cli::{DescribeArgs, GetArgs, Kind},
-    cluster::{Cluster, pages, wire_source},
+    cluster::{Cluster, Control, wire_source},
     error::{Result, fault, invalid, lift_display},
     output::{self, Format, Row},
     rows::{
@@ -145,16 +145,14 @@ impl Query<'_> {
     async fn schedule(&self, cluster: &Cluster, format: Format) -> Result<String> {
         let source = self.name.map(str::parse::<SourceRef>).transpose();
         let source = source.map_err(lift_display)?.as_ref().map(wire_source);
-        let found = pages(|after| async {
-            let request = v1::ListScheduleRequest {
-                source: source.clone(),
-                runs: 0,
-                after,
-            };
-            let response = cluster.control().list_schedule(request).await?.into_inner();
-            Ok((response.sources, response.next))
-        })
-        .await?;
+        let request = |after| v1::ListScheduleRequest {
+            source: source.clone(),
+            runs: 0,
+            after,
+        };
+        let found = cluster
+            .list(Control::list_schedule, request, |page| (page.sources, page.next))
+            .await?;
         let rows = found.into_iter().map(ScheduleRow::try_from);
         output::rows(&rows.collect::<Result<Vec<_>>>()?, format)
     }
@@ -245,15 +243,10 @@ async fn check_exists(cluster: &Cluster, source: &SourceRef) -> Result<()> {
 
 /// Returns all agents.
 pub(crate) async fn agents(cluster: &Cluster) -> Result<Vec<AgentRow>> {
-    let found = pages(|after| async {
-        let response = cluster
-            .control()
-            .list_agents(v1::ListRequest { after, limit: 0 })
-            .await?
-            .into_inner();
-        Ok((response.agents, response.next))
-    })
-    .await?;
+    let request = |after| v1::ListRequest { after, limit: 0 };
+    let found = cluster
+        .list(Control::list_agents, request, |page| (page.agents, page.next))
+        .await?;
     found.into_iter().map(AgentRow::try_from).collect()
 }
 
@@ -268,14 +261,9 @@ pub(super) async fn vaults(cluster: &Cluster) -> Result<Vec<VaultRow>> {
 }
 
 async fn jobs(cluster: &Cluster) -> Result<Vec<JobRow>> {
-    let found = pages(|after| async {
-        let response = cluster
-            .control()
-            .list_jobs(v1::ListRequest { after, limit: 0 })
-            .await?
-            .into_inner();
-        Ok((response.jobs, response.next))
-    })
-    .await?;
+    let request = |after| v1::ListRequest { after, limit: 0 };
+    let found = cluster
+        .list(Control::list_jobs, request, |page| (page.jobs, page.next))
+        .await?;
     found.into_iter().map(JobRow::try_from).collect()
 }

@@ -7,7 +7,7 @@ mod summary;
 
 use crate::{
     cli::{FollowArgs, PlanCommand, RunPlanArgs},
-    cluster::{Cluster, request_id, retry},
+    cluster::{Cluster, Control, request_id},
     error::{Result, fault, invalid, io},
     output::{self, Format},
     recovery::{self, RunReport},
@@ -109,11 +109,7 @@ pub(super) async fn put(cluster: &Cluster, plan: &RecoveryPlan) -> Result<(bool,
         request_id: request_id(),
         document: plan.to_json().map_err(invalid)?,
     };
-    let response = retry(|| {
-        let (mut control, request) = (cluster.control(), request.clone());
-        async move { control.put_recovery_plan(request).await }
-    });
-    let response = response.await?.into_inner();
+    let response = cluster.call(Control::put_recovery_plan, &request).await?;
     Ok((response.created, response.changed))
 }
 
@@ -122,11 +118,8 @@ pub(super) async fn delete(cluster: &Cluster, name: &Name) -> Result<()> {
         request_id: request_id(),
         name: name.to_string(),
     };
-    let response = retry(|| {
-        let (mut control, request) = (cluster.control(), request.clone());
-        async move { control.delete_recovery_plan(request).await }
-    });
-    response.await.map(|_| ())
+    cluster.call(Control::delete_recovery_plan, &request).await?;
+    Ok(())
 }
 
 async fn run_plan(cluster: &Cluster, args: RunPlanArgs) -> Result<()> {
@@ -166,19 +159,11 @@ fn start_request(plan: &Name, kind: RunKind) -> v1::StartRecoveryRunRequest {
 }
 
 async fn start(cluster: &Cluster, request: v1::StartRecoveryRunRequest) -> Result<String> {
-    let response = retry(|| {
-        let (mut control, request) = (cluster.control(), request.clone());
-        async move { control.start_recovery_run(request).await }
-    });
-    Ok(response.await?.into_inner().run)
+    Ok(cluster.call(Control::start_recovery_run, &request).await?.run)
 }
 
 async fn control(cluster: &Cluster, request: v1::ControlRecoveryRunRequest) -> Result<String> {
-    let response = retry(|| {
-        let (mut control, request) = (cluster.control(), request.clone());
-        async move { control.control_recovery_run(request).await }
-    });
-    Ok(response.await?.into_inner().run)
+    Ok(cluster.call(Control::control_recovery_run, &request).await?.run)
 }
 
 async fn result(cluster: &Cluster, id: &str, detach: bool) -> Result<RunReport> {

@@ -5,7 +5,7 @@ mod standbys;
 
 use super::access::certificates::{self, Certificate};
 use crate::{
-    cluster::{Cluster, retry},
+    cluster::{Cluster, Control},
     error::{Result, fault, lift},
     output::{self, Format, bytes, time},
     rows::{MemberRow, Rule, SiteRow, StoreRow, StreamRow, ToleranceRow, id, optional_id},
@@ -320,8 +320,8 @@ impl Status {
 
 /// Fetches the status from the controller, and saves the controller addresses that it lists.
 pub(super) async fn fetch(cluster: &Cluster) -> Result<Status> {
-    let answer = retry(|| async { cluster.control().status(v1::StatusRequest {}).await }).await?;
-    let status: Status = answer.into_inner().try_into()?;
+    let answer = cluster.call(Control::status, &v1::StatusRequest {}).await?;
+    let status: Status = answer.try_into()?;
     cluster
         .context
         .learn_addresses(&status.addresses, &cluster.notices);

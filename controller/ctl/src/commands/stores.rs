@@ -7,7 +7,7 @@ pub(crate) mod verify;
 use super::recover::rebuild::quoted;
 use crate::{
     cli::{ProtectArgs, StoreCommand},
-    cluster::{Cluster, bytes_of, request_id, retry},
+    cluster::{Cluster, Control, bytes_of, request_id},
     error::{Result, invalid, lift_display},
     output::{self, Format, bytes, count_of},
     rows::StoreRow,
@@ -144,11 +144,7 @@ pub(super) async fn put(cluster: &Cluster, store: &StoreDocument) -> Result<(boo
         request_id: request_id(),
         document: serde_json::to_string(store).map_err(lift_display)?,
     };
-    let answer = retry(|| {
-        let (mut control, request) = (cluster.control(), request.clone());
-        async move { control.put_store(request).await }
-    });
-    let answer = answer.await?.into_inner();
+    let answer = cluster.call(Control::put_store, &request).await?;
     Ok((answer.created, answer.changed))
 }
 
@@ -157,11 +153,7 @@ pub(super) async fn delete(cluster: &Cluster, name: &Name) -> Result<()> {
         request_id: request_id(),
         name: name.to_string(),
     };
-    retry(|| {
-        let (mut control, request) = (cluster.control(), request.clone());
-        async move { control.delete_store(request).await }
-    })
-    .await?;
+    cluster.call(Control::delete_store, &request).await?;
     Ok(())
 }
 

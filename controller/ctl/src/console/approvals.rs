@@ -2,7 +2,7 @@
 
 use super::{failure::Reply, page::Page, paging::Paged};
 use crate::{
-    cluster::{request_id, retry},
+    cluster::{Control, request_id},
     commands::access::approve,
 };
 use axum::{Form, extract::Query};
@@ -44,6 +44,6 @@ pub(super) async fn decide(page: Page, Form(Decision { id, approve }): Form<Deci
         id,
         approve,
     };
-    retry(|| async { page.cluster().control().decide_approval(request.clone()).await }).await?;
+    page.cluster().call(Control::decide_approval, &request).await?;
     page.redirect("/approvals")
 }

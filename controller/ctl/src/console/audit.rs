@@ -1,7 +1,7 @@
 //! The audit log, newest first.
 
 use super::{failure::Reply, page::Page};
-use crate::{cluster::retry, rows::AuditRow};
+use crate::{cluster::Control, rows::AuditRow};
 use axum::extract::Query;
 use holdfast_proto::v1;
 use minijinja::{Value, context, value::Serde};
@@ -21,8 +21,7 @@ pub(super) async fn show(page: Page, Query(Position { after }): Query<Position>)
         after,
         limit: PAGE_SIZE,
     };
-    let answer = retry(|| async { page.cluster().control().list_audit(request.clone()).await }).await?;
-    let answer = answer.into_inner();
+    let answer = page.cluster().call(Control::list_audit, &request).await?;
     let records: Vec<AuditRow> = answer.records.into_iter().map(AuditRow::from).collect();
     let values = context! {
         records => Value::from(Serde(records)),

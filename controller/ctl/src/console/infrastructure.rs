@@ -6,7 +6,7 @@ use super::{
     paging::Paged,
 };
 use crate::{
-    cluster::{Cluster, pages, retry},
+    cluster::{Cluster, Control},
     commands::status,
     error::Result,
     rows::{AgentRow, TaskRow},
@@ -40,17 +40,17 @@ pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Repl
 
 /// All agents, the disconnected ones first.
 async fn agents(cluster: &Cluster) -> Result<Vec<AgentRow>> {
-    let mut found = pages(|after| async {
-        let request = v1::ListRequest { after, limit: 0 };
-        let answer = cluster.control().list_agents(request).await?.into_inner();
-        Ok((answer.agents, answer.next))
-    })
-    .await?;
+    let request = |after| v1::ListRequest { after, limit: 0 };
+    let mut found = cluster
+        .list(Control::list_agents, request, |page| (page.agents, page.next))
+        .await?;
     found.sort_by_key(|agent| agent.connected);
     found.into_iter().map(AgentRow::try_from).collect()
 }
 
 async fn tasks(cluster: &Cluster) -> Result<Vec<TaskRow>> {
-    let answer = retry(|| async { cluster.control().list_tasks(v1::ListTasksRequest {}).await }).await?;
-    Ok(answer.into_inner().tasks.into_iter().map(TaskRow::from).collect())
+    let answer = cluster
+        .call(Control::list_tasks, &v1::ListTasksRequest {})
+        .await?;
+    Ok(answer.tasks.into_iter().map(TaskRow::from).collect())
 }

@@ -2,7 +2,7 @@
 
 use super::{failure::Reply, format, page::Page, paging::Paged, query};
 use crate::{
-    cluster::{Cluster, bytes_of, request_id, retry},
+    cluster::{Cluster, Control, bytes_of, request_id, retry},
     error::{Result, fault},
     rows::JobRow,
 };
@@ -125,7 +125,7 @@ pub(super) async fn cancel(page: Page, Form(Selection { id, .. }): Form<Selectio
         request_id: request_id(),
         job: bytes_of(id.as_bytes()),
     };
-    retry(|| async { page.cluster().control().cancel_job(request.clone()).await }).await?;
+    page.cluster().call(Control::cancel_job, &request).await?;
     // The job's page shows whether it was cancelled or had already finished.
     page.redirect(&format!("/job?id={id}"))
 }

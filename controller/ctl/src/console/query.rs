@@ -1,7 +1,7 @@
 //! Catalog queries that several pages share.
 
 use crate::{
-    cluster::{Cluster, pages, retry},
+    cluster::{Cluster, Control},
     error::Result,
     rows::{JobRow, SourceRow},
 };
@@ -9,12 +9,7 @@ use holdfast_core::{SourceRef, UnixMillis};
 use holdfast_proto::v1;
 
 pub(super) async fn sources(cluster: &Cluster) -> Result<Vec<SourceRow>> {
-    let found = pages(|after| async {
-        let request = v1::ListRequest { after, limit: 0 };
-        let answer = cluster.control().list_sources(request).await?.into_inner();
-        Ok((answer.sources, answer.next))
-    })
-    .await?;
+    let found = cluster.sources().await?;
     found.into_iter().map(SourceRow::try_from).collect()
 }
 
@@ -36,8 +31,7 @@ pub(super) async fn recent_jobs(
     let (mut jobs, mut after, mut oldest) = (Vec::new(), String::new(), UnixMillis::MAX);
     for _ in 0..pages_max {
         let request = v1::ListRequest { after, limit: 0 };
-        let answer = retry(|| async { cluster.control().list_jobs(request.clone()).await }).await?;
-        let answer = answer.into_inner();
+        let answer = cluster.call(Control::list_jobs, &request).await?;
         oldest = answer.jobs.last().map_or(oldest, |job| job.created_at);
         for job in answer.jobs {
             if job.created_at >= since && (wanted.is_none() || job.source == wanted) {

@@ -11,7 +11,7 @@ use super::{
     timeline::{self, Archive, Timeline},
 };
 use crate::{
-    cluster::{Cluster, job_id, request_id, retry, wire_source},
+    cluster::{Cluster, Control, job_id, request_id, wire_source},
     commands::status,
     error::{Result, fault},
     rows::{PolicyRow, RetentionRow, ScheduleRow, SnapshotRow, SourceRow, StreamDescription},
@@ -113,8 +113,8 @@ pub(super) async fn back_up(page: Page, Form(selection): Form<Selection>) -> Rep
         source: Some(wire_source(&selection.source)),
         ..v1::RunBackupRequest::default()
     };
-    let answer = retry(|| async { page.cluster().control().run_backup(request.clone()).await }).await?;
-    page.redirect(&format!("/job?id={}", job_id(&answer.into_inner().job)?))
+    let answer = page.cluster().call(Control::run_backup, &request).await?;
+    page.redirect(&format!("/job?id={}", job_id(&answer.job)?))
 }
 
 fn duration(snapshot: &SnapshotRow) -> Option<u64> {
@@ -129,37 +129,23 @@ async fn schedule(cluster: &Cluster, source: &SourceRef) -> Result<Option<Schedu
         runs: 1,
         after: String::new(),
     };
-    let answer = retry(|| async { cluster.control().list_schedule(request.clone()).await }).await?;
-    answer
-        .into_inner()
-        .sources
-        .pop()
-        .map(ScheduleRow::try_from)
-        .transpose()
+    let mut answer = cluster.call(Control::list_schedule, &request).await?;
+    answer.sources.pop().map(ScheduleRow::try_from).transpose()
 }
 
 async fn retention_plan(cluster: &Cluster, source: &SourceRef) -> Result<Vec<RetentionRow>> {
     let request = v1::PlanRetentionRequest {
         source: Some(wire_source(source)),
     };
-    let answer = retry(|| async { cluster.control().plan_retention(request.clone()).await }).await?;
-    answer
-        .into_inner()
-        .snapshots
-        .into_iter()
-        .map(RetentionRow::try_from)
-        .collect()
+    let answer = cluster.call(Control::plan_retention, &request).await?;
+    answer.snapshots.into_iter().map(RetentionRow::try_from).collect()
 }
 
 async fn policies(cluster: &Cluster) -> Result<Vec<PolicyRow>> {
-    let answer =
-        retry(|| async { cluster.control().list_policies(v1::ListPoliciesRequest {}).await }).await?;
-    answer
-        .into_inner()
-        .policies
-        .into_iter()
-        .map(PolicyRow::try_from)
-        .collect()
+    let answer = cluster
+        .call(Control::list_policies, &v1::ListPoliciesRequest {})
+        .await?;
+    answer.policies.into_iter().map(PolicyRow::try_from).collect()
 }
 
 async fn archived(cluster: &Cluster, source: &SourceRow) -> Result<(Archive, Option<StreamDescription>)> {

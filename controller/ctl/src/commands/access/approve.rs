@@ -2,7 +2,7 @@
 
 use crate::{
     cli::ApproveArgs,
-    cluster::{Cluster, pages, request_id, retry},
+    cluster::{Cluster, Control, pages, request_id},
     effects,
     error::{Result, fault},
     output::{self, Format, Row},
@@ -33,7 +33,7 @@ pub(crate) async fn run(cluster: &Cluster, args: &ApproveArgs) -> Result<()> {
             id,
             approve: args.yes,
         };
-        retry(|| async { cluster.control().decide_approval(request.clone()).await }).await?;
+        cluster.call(Control::decide_approval, &request).await?;
         row.state = if args.yes { "approved" } else { "rejected" }.into();
         let decided = json!({"id": id, "state": row.state});
         return output::report_as(&decided, format, || {
@@ -90,8 +90,7 @@ async fn set_rule(cluster: &Cluster, required: bool, format: Format) -> Result<(
         request_id: request_id(),
         required,
     };
-    let response = retry(|| async { cluster.control().set_approval_rule(request.clone()).await }).await?;
-    let changed = response.into_inner().changed;
+    let changed = cluster.call(Control::set_approval_rule, &request).await?.changed;
     output::report_as(&json!({"required": required, "changed": changed}), format, || {
         let when = if changed { "now" } else { "already" };
         let state = if required { "enabled" } else { "disabled" };

@@ -5,7 +5,7 @@ mod live;
 
 use crate::{
     cli::{AuditArgs, AuditCommand},
-    cluster::{Cluster, pages},
+    cluster::{Cluster, Control},
     commands::connect,
     error::{Result, fault, invalid, io},
     output::{self, Format, count_of},
@@ -42,15 +42,10 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, args: AuditArgs) -> Result<
 }
 
 async fn list(cluster: &Cluster, format: Format) -> Result<()> {
-    let records = pages(|after| async {
-        let response = cluster
-            .control()
-            .list_audit(v1::ListRequest { after, limit: 0 })
-            .await?
-            .into_inner();
-        Ok((response.records, response.next))
-    })
-    .await?;
+    let request = |after| v1::ListRequest { after, limit: 0 };
+    let records = cluster
+        .list(Control::list_audit, request, |page| (page.records, page.next))
+        .await?;
     let rows: Vec<AuditRow> = records.into_iter().map(AuditRow::from).collect();
     output::print(&output::rows(&rows, format)?)
 }

@@ -7,7 +7,7 @@ mod state;
 
 use crate::{
     cli::{KeyArgs, KeyCommand},
-    cluster::{Cluster, bytes_of, request_id, retry},
+    cluster::{Cluster, Control, bytes_of, request_id, retry},
     commands::get,
     error::{Result, fault, lift},
     output::{self, Format, count_of},
@@ -122,7 +122,7 @@ async fn publish(cluster: &Cluster, vault: &VaultRow, name: &Name, keys: &VaultK
         previous_epoch: vault.epoch(),
         key_object: context.seal_keys(keys, name, number.saturating_add(1))?.into(),
     };
-    retry(|| async { cluster.control().rotate_key(request.clone()).await }).await?;
+    cluster.call(Control::rotate_key, &request).await?;
     context.keep_keys(keys)
 }
 
@@ -195,8 +195,8 @@ async fn send_grants(
             epoch: keys.current_epoch(),
             grants: batch.to_vec(),
         };
-        let response = retry(|| async { cluster.control().distribute_keys(request.clone()).await }).await?;
-        skipped = response.into_inner().skipped_stores.into_iter().collect();
+        let response = cluster.call(Control::distribute_keys, &request).await?;
+        skipped = response.skipped_stores.into_iter().collect();
     }
     Ok(skipped)
 }

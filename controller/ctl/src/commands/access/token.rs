@@ -5,7 +5,7 @@ mod vault;
 
 use crate::{
     cli::{OutputArgs, TokenArgs},
-    cluster::{Cluster, bytes_of, request_id, retry},
+    cluster::{Cluster, Control, bytes_of, request_id},
     error::{Result, fault, lift},
     output::{self, Format},
 };
@@ -83,12 +83,8 @@ async fn issue(cluster: &Cluster, args: &TokenArgs) -> Result<(JoinToken, Option
         ttl_ms: u64::try_from(args.ttl.as_millis()).unwrap_or(u64::MAX),
         replace: args.replace,
     };
-    let answer = retry(|| {
-        let (mut control, request) = (cluster.control(), request.clone());
-        async move { control.create_token(request).await }
-    })
-    .await?;
-    token.expires_at = answer.into_inner().expires_at;
+    let answer = cluster.call(Control::create_token, &request).await?;
+    token.expires_at = answer.expires_at;
     Ok((token, vault))
 }
 

@@ -2,7 +2,7 @@
 
 use crate::{
     cli::{CreateUserArgs, UserCommand},
-    cluster::{Cluster, request_id, retry},
+    cluster::{Cluster, Control, request_id},
     commands::{cluster::address, get},
     error::{Result, fault, io, lift, lift_display},
     output::{self, Format, Row},
@@ -17,9 +17,10 @@ pub(crate) async fn run(cluster: &Cluster, command: UserCommand) -> Result<()> {
     match command {
         UserCommand::Create(args) => create(cluster, &args).await,
         UserCommand::List(args) => {
-            let answer =
-                retry(|| async { cluster.control().list_users(v1::ListUsersRequest {}).await }).await?;
-            let rows: Vec<UserRow> = answer.into_inner().users.into_iter().map(UserRow::from).collect();
+            let answer = cluster
+                .call(Control::list_users, &v1::ListUsersRequest {})
+                .await?;
+            let rows: Vec<UserRow> = answer.users.into_iter().map(UserRow::from).collect();
             output::print(&output::rows(&rows, args.output)?)
         }
         UserCommand::Revoke { name, output } => revoke(cluster, &name, output.output).await,
@@ -108,9 +109,7 @@ async fn enrol(cluster: &Cluster, args: &CreateUserArgs) -> Result<(UserRow, Tls
         csr_der: key.certificate_request().map_err(lift)?.into(),
         has_keys: args.keys,
     };
-    let answer = retry(|| async { cluster.control().create_user(request.clone()).await })
-        .await?
-        .into_inner();
+    let answer = cluster.call(Control::create_user, &request).await?;
     let chain = answer.chain_der.into_iter().map(Vec::from).collect();
     let tls = TlsIdentity::from_der_chain(chain, key).map_err(lift)?;
     Ok((answer.user.ok_or_else(no_user)?.into(), tls))
@@ -138,8 +137,8 @@ async fn revoke(cluster: &Cluster, name: &Name, format: Format) -> Result<()> {
         request_id: request_id(),
         name: name.to_string(),
     };
-    let answer = retry(|| async { cluster.control().revoke_user(request.clone()).await }).await?;
-    let user = UserRow::from(answer.into_inner().user.ok_or_else(no_user)?);
+    let answer = cluster.call(Control::revoke_user, &request).await?;
+    let user = UserRow::from(answer.user.ok_or_else(no_user)?);
     output::report_as(&user, format, || format!("Revoked user {name}.\n"))?;
     if user.has_keys {
         message!(

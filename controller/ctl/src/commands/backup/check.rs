@@ -2,7 +2,7 @@
 
 use super::job;
 use crate::{
-    cluster::{Cluster, job_id, request_id, retry, wire_source},
+    cluster::{Cluster, Control, job_id, request_id, wire_source},
     commands::{get, status::Recoverable},
     error::{Result, fault},
     output::{self, Format, count_of},
@@ -24,12 +24,7 @@ pub(crate) async fn run(cluster: &Cluster, source: &SourceRef, format: Format) -
         request_id: request_id(),
         source: Some(wire_source(source)),
     };
-    let response = retry(|| {
-        let (mut control, request) = (cluster.control(), request.clone());
-        async move { control.run_check(request).await }
-    })
-    .await?
-    .into_inner();
+    let response = cluster.call(Control::run_check, &request).await?;
     let finished = job::follow(cluster, job_id(&response.job)?).await?;
     job::outcome(&finished)?;
     let mut findings = finished.findings;

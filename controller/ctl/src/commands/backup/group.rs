@@ -2,7 +2,7 @@
 
 use super::job;
 use crate::{
-    cluster::{Cluster, pages, request_id, retry},
+    cluster::{Cluster, Control, request_id},
     error::{Result, fault, lift_display},
     output::{self, Format},
     rows::{GroupRow, GroupRunRow},
@@ -25,11 +25,7 @@ pub(crate) async fn put(cluster: &Cluster, document: &GroupDocument) -> Result<(
         request_id: request_id(),
         document: serde_json::to_string(document).map_err(lift_display)?,
     };
-    let response = retry(|| {
-        let (mut control, request) = (cluster.control(), request.clone());
-        async move { control.put_group(request).await }
-    });
-    let response = response.await?.into_inner();
+    let response = cluster.call(Control::put_group, &request).await?;
     Ok((response.created, response.changed))
 }
 
@@ -38,22 +34,16 @@ pub(crate) async fn delete(cluster: &Cluster, name: &Name) -> Result<()> {
         request_id: request_id(),
         name: name.to_string(),
     };
-    retry(|| {
-        let (mut control, request) = (cluster.control(), request.clone());
-        async move { control.delete_group(request).await }
-    })
-    .await?;
+    cluster.call(Control::delete_group, &request).await?;
     Ok(())
 }
 
 /// Returns all groups.
 pub(crate) async fn list(cluster: &Cluster) -> Result<Vec<GroupRow>> {
-    let found = pages(|after| async {
-        let request = v1::ListGroupsRequest { after };
-        let response = cluster.control().list_groups(request).await?.into_inner();
-        Ok((response.groups, response.next))
-    })
-    .await?;
+    let request = |after| v1::ListGroupsRequest { after };
+    let found = cluster
+        .list(Control::list_groups, request, |page| (page.groups, page.next))
+        .await?;
     found.into_iter().map(GroupRow::try_from).collect()
 }
 
@@ -63,18 +53,16 @@ pub(crate) async fn runs(
     group: Option<&str>,
     include_expired: bool,
 ) -> Result<Vec<GroupRunRow>> {
-    let found = pages(|after| async {
-        let request = v1::ListGroupRunsRequest {
-            group: group.unwrap_or_default().to_owned(),
-            after,
-            limit: 0,
-            include_expired,
-            explain_retention: true,
-        };
-        let response = cluster.control().list_group_runs(request).await?.into_inner();
-        Ok((response.runs, response.next))
-    })
-    .await?;
+    let request = |after| v1::ListGroupRunsRequest {
+        group: group.unwrap_or_default().to_owned(),
+        after,
+        limit: 0,
+        include_expired,
+        explain_retention: true,
+    };
+    let found = cluster
+        .list(Control::list_group_runs, request, |page| (page.runs, page.next))
+        .await?;
     found.into_iter().map(GroupRunRow::try_from).collect()
 }
 
@@ -85,12 +73,8 @@ pub(crate) async fn back_up(cluster: &Cluster, name: &Name, wait: bool, format: 
         name: name.to_string(),
     };
     let number = loop {
-        let response = retry(|| {
-            let (mut control, request) = (cluster.control(), request.clone());
-            async move { control.run_group(request).await }
-        });
-        match response.await {
-            Ok(response) => break response.into_inner().number,
+        match cluster.call(Control::run_group, &request).await {
+            Ok(response) => break response.number,
             // The run in progress may have read data before it changed, so wait for it and start another.
             Err(fault) if wait && fault.kind == ErrorKind::Conflict => {
                 let Some(other) = recent_runs(cluster, name).await?.into_iter().next() else {
@@ -180,19 +164,8 @@ async fn recent_runs(cluster: &Cluster, name: &Name) -> Result<Vec<GroupRunRow>>
     };
     let began = Instant::now();
     loop {
-        let response = retry(|| {
-            let (mut control, request) = (cluster.control(), request.clone());
-            async move { control.list_group_runs(request).await }
-        });
-        match response.await {
-            Ok(response) => {
-                return response
-                    .into_inner()
-                    .runs
-                    .into_iter()
-                    .map(GroupRunRow::try_from)
-                    .collect();
-            }
+        match cluster.call(Control::list_group_runs, &request).await {
+            Ok(response) => return response.runs.into_iter().map(GroupRunRow::try_from).collect(),
             Err(fault) if fault.kind.is_transient() && began.elapsed() < RETRY_TIMEOUT => {
                 tokio::time::sleep(POLL_INTERVAL).await
             }

@@ -2,7 +2,7 @@
 
 use super::run_notes;
 use crate::{
-    cluster::{Cluster, bytes_of, request_id, retry},
+    cluster::{Cluster, Control, bytes_of, request_id},
     commands::{restore::on_agent, stores::verify::test_restore},
     error::{Result, fault, invalid},
     output::{self, Format, bytes, count_of},
@@ -34,12 +34,7 @@ pub(crate) async fn cancel(cluster: &Cluster, job: &str, format: Format) -> Resu
         request_id: request_id(),
         job: bytes_of(job.as_bytes()),
     };
-    let response = retry(|| {
-        let (mut control, request) = (cluster.control(), request.clone());
-        async move { control.cancel_job(request).await }
-    })
-    .await?
-    .into_inner();
+    let response = cluster.call(Control::cancel_job, &request).await?;
     let cancelled = |state, text: String| output::report_as(&Cancelled { job, state }, format, || text);
     match response.state.as_str() {
         "cancelled" => cancelled("cancelled", format!("job {job}: cancelled\n")),

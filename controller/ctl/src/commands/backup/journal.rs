@@ -1,7 +1,7 @@
 //! `journal reset` and `journal give-up`.
 
 use crate::{
-    cluster::{Cluster, request_id, retry, wire_source},
+    cluster::{Cluster, Control, request_id, wire_source},
     error::Result,
     output::{Format, report_as},
 };
@@ -33,11 +33,7 @@ pub(crate) async fn reset(
         request_id: request_id(),
         source: Some(wire_source(&source)),
     };
-    let response = retry(|| {
-        let (mut control, request) = (cluster.control(), request.clone());
-        async move { control.reset_journal(request).await }
-    });
-    let generation = response.await?.into_inner().generation;
+    let generation = cluster.call(Control::reset_journal, &request).await?.generation;
     let done =
         format!("journal of {source}: started generation {generation}; earlier snapshots keep their WAL");
     let next = format!(
@@ -74,11 +70,7 @@ pub(crate) async fn give_up(
         source: Some(wire_source(source)),
         agent: agent.to_string(),
     };
-    retry(|| {
-        let (mut control, request) = (cluster.control(), request.clone());
-        async move { control.give_up_tail(request).await }
-    })
-    .await?;
+    cluster.call(Control::give_up_tail, &request).await?;
     let report = GiveUpReport {
         source,
         agent,

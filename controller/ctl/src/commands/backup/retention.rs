@@ -1,7 +1,7 @@
 //! The commands `retention plan`, `retention accept` and `retention resume`.
 
 use crate::{
-    cluster::{Cluster, request_id, retry, wire_source},
+    cluster::{Cluster, Control, request_id, wire_source},
     error::Result,
     output::{self, Format, report_as},
     rows::RetentionRow,
@@ -43,12 +43,7 @@ pub(crate) async fn accept(cluster: &Cluster, source: &SourceRef, format: Format
         request_id: request_id(),
         source: Some(wire_source(source)),
     };
-    let answer = retry(|| {
-        let (mut control, request) = (cluster.control(), request.clone());
-        async move { control.accept_change(request).await }
-    })
-    .await?
-    .into_inner();
+    let answer = cluster.call(Control::accept_change, &request).await?;
     let accepted = AcceptResult {
         source,
         was_in_doubt: answer.was_in_doubt,
@@ -67,11 +62,10 @@ pub(crate) async fn resume(cluster: &Cluster, format: Format) -> Result<()> {
     let request = v1::ResumeRetentionRequest {
         request_id: request_id(),
     };
-    let answer = retry(|| {
-        let (mut control, request) = (cluster.control(), request.clone());
-        async move { control.resume_retention(request).await }
-    });
-    let was_paused = answer.await?.into_inner().was_paused;
+    let was_paused = cluster
+        .call(Control::resume_retention, &request)
+        .await?
+        .was_paused;
     let text = if was_paused {
         "retention resumed\n"
     } else {

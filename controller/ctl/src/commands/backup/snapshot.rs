@@ -2,7 +2,7 @@
 
 use crate::{
     address::{At, lacks_zone, parse_at},
-    cluster::{Cluster, bytes_of, request_id, retry},
+    cluster::{Cluster, Control, bytes_of, request_id},
     error::{Result, fault, invalid},
     output::{Format, report_as, short_time, time},
     selector::resolve_id,
@@ -26,12 +26,7 @@ pub(crate) async fn delete(cluster: &Cluster, text: &str, format: Format) -> Res
         request_id: request_id(),
         snapshot: bytes_of(snapshot.as_bytes()),
     };
-    let answer = retry(|| {
-        let (mut control, request) = (cluster.control(), request.clone());
-        async move { control.delete_snapshot(request).await }
-    })
-    .await?
-    .into_inner();
+    let answer = cluster.call(Control::delete_snapshot, &request).await?;
     let changed = StateChange {
         snapshot,
         state: "deleted",
@@ -51,11 +46,7 @@ pub(crate) async fn undelete(cluster: &Cluster, text: &str, format: Format) -> R
         request_id: request_id(),
         snapshot: bytes_of(snapshot.as_bytes()),
     };
-    retry(|| {
-        let (mut control, request) = (cluster.control(), request.clone());
-        async move { control.undelete_snapshot(request).await }
-    })
-    .await?;
+    cluster.call(Control::undelete_snapshot, &request).await?;
     let changed = StateChange {
         snapshot,
         state: "visible",
@@ -105,11 +96,7 @@ pub(crate) async fn hold(cluster: &Cluster, text: &str, hold: &Hold, format: For
         reason: hold.reason.clone(),
         until,
     };
-    retry(|| {
-        let (mut control, request) = (cluster.control(), request.clone());
-        async move { control.hold_snapshot(request).await }
-    })
-    .await?;
+    cluster.call(Control::hold_snapshot, &request).await?;
     let held = HoldResult {
         snapshot,
         hold: Some(hold.reason.as_str()).filter(|reason| !reason.is_empty()),

@@ -2,7 +2,7 @@
 
 use crate::{
     cli::AddressCommand,
-    cluster::{Cluster, request_id, retry},
+    cluster::{Cluster, Control, request_id},
     commands::status,
     error::Result,
     output::{self, Format},
@@ -72,12 +72,7 @@ async fn put(cluster: &Cluster, address: String, remove: bool) -> Result<Vec<Str
         address,
         remove,
     };
-    let response = retry(|| {
-        let (mut control, request) = (cluster.control(), request.clone());
-        async move { control.put_address(request).await }
-    })
-    .await?;
-    let addresses = response.into_inner().addresses;
+    let addresses = cluster.call(Control::put_address, &request).await?.addresses;
     cluster.context.learn_addresses(&addresses, &cluster.notices);
     Ok(addresses)
 }

@@ -6,7 +6,7 @@
 use super::{forced, former_tails};
 use crate::{
     cli::FormerMemberArgs,
-    cluster::{Cluster, bytes_of, pages, retry},
+    cluster::{Cluster, bytes_of, retry},
     commands::{recover, stores::takeover},
     error::{Result, fault, invalid, lift},
     output::{self, count_of},
@@ -365,12 +365,7 @@ async fn merge(cluster: &Cluster, kit: &RecoveryKit, from: &UploadedStore<'_>) -
 /// Returns the number of WAL files, across all sources, that were submitted under a name that already had different
 /// content.
 async fn divergent_wal(cluster: &Cluster) -> Result<u64> {
-    let sources = pages(|after| async {
-        let request = v1::ListRequest { after, limit: 0 };
-        let answer = cluster.control().list_sources(request).await?.into_inner();
-        Ok((answer.sources, answer.next))
-    })
-    .await?;
+    let sources = cluster.sources().await?;
     Ok(sources
         .iter()
         .filter_map(|source| source.journal.as_ref())

@@ -2,7 +2,7 @@
 
 use crate::{
     cli::{AddMembersArgs, ClusterCommand},
-    cluster::{Cluster, Control, bytes_of, retry},
+    cluster::{Cluster, Control, bytes_of},
     error::{Result, fault, lift},
     output,
     rows::MemberRow,
@@ -76,16 +76,12 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, command: ClusterCommand) ->
 }
 
 async fn upgrade(cluster: &Cluster, format: output::Format) -> Result<()> {
-    let response = retry(|| async {
-        cluster
-            .control()
-            .upgrade_cluster(v1::UpgradeClusterRequest {})
-            .await
-    });
     let v1::UpgradeClusterResponse {
         previous_level,
         level,
-    } = response.await?.into_inner();
+    } = cluster
+        .call(Control::upgrade_cluster, &v1::UpgradeClusterRequest {})
+        .await?;
     let outcome = serde_json::json!({"previous_level": previous_level, "level": level});
     output::report_as(&outcome, format, || {
         if level == previous_level {
@@ -156,7 +152,7 @@ async fn add(cluster: &Cluster, args: &AddMembersArgs) -> Result<()> {
             site: site.clone(),
             is_witness: args.witness,
         };
-        retry(|| async { cluster.control().add_member(request.clone()).await }).await?;
+        cluster.call(Control::add_member, &request).await?;
         let store = if args.witness { "" } else { " and the store" };
         message!("Added controller {name}; it is copying the catalog{store}.");
     }

@@ -3,7 +3,7 @@
 use super::{failback, forced};
 use crate::{
     cli::SiteCommand,
-    cluster::{Cluster, retry},
+    cluster::{Cluster, Control},
     commands::connect,
     error::{Result, fault},
     output::{self, Format},
@@ -83,8 +83,10 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, command: SiteCommand) -> Re
 }
 
 async fn layout(cluster: &Cluster) -> Result<v1::Layout> {
-    let answer = retry(|| async { cluster.control().list_sites(v1::ListSitesRequest {}).await }).await?;
-    Ok(answer.into_inner().layout.unwrap_or_default())
+    let answer = cluster
+        .call(Control::list_sites, &v1::ListSitesRequest {})
+        .await?;
+    Ok(answer.layout.unwrap_or_default())
 }
 
 async fn has_home_member(cluster: &Cluster) -> Result<bool> {
@@ -99,7 +101,7 @@ pub(super) async fn print(cluster: &Cluster, format: Format) -> Result<()> {
 async fn configure(cluster: &Cluster, change: Change, format: Format) -> Result<()> {
     let sets_copies = matches!(change, Change::MinCopies(_));
     let request = v1::ConfigureSitesRequest { change: Some(change) };
-    retry(|| async { cluster.control().configure_sites(request.clone()).await }).await?;
+    cluster.call(Control::configure_sites, &request).await?;
     if sets_copies {
         let copies = layout(cluster).await?.min_copies;
         message!(
@@ -114,8 +116,7 @@ async fn configure(cluster: &Cluster, change: Change, format: Format) -> Result<
 pub(super) async fn planned(cluster: &Cluster, site: Option<&Name>) -> Result<()> {
     let site = site.map(ToString::to_string).unwrap_or_default();
     let request = v1::FailOverSiteRequest { site };
-    let answer = retry(|| async { cluster.control().fail_over_site(request.clone()).await }).await?;
-    let site = answer.into_inner().site;
+    let site = cluster.call(Control::fail_over_site, &request).await?.site;
     let (started_at, mut requested_at) = (Instant::now(), Instant::now());
     let mut cause = String::new();
     while started_at.elapsed() < FAILOVER_TIMEOUT {

@@ -10,7 +10,7 @@ use crate::{
         Action, DumpArgs, FilesArgs, GitArgs, KubernetesArgs, RecoverArgs, RestoreArgs, RestoreLayout,
         ServerArgs, TargetArgs,
     },
-    cluster::{Cluster, bytes_of, job_id, request_id, retry},
+    cluster::{Cluster, Control, bytes_of, job_id, request_id},
     commands::backup::job,
     error::{Result, fault, invalid, io, lift},
     output::{self, Format},
@@ -332,12 +332,7 @@ impl KindRestore<'_> {
             ..v1::RunRestoreRequest::default()
         };
         Origin::of(self.snapshot, agent.to_string()).print(format);
-        let response = retry(|| {
-            let (mut control, request) = (cluster.control(), request.clone());
-            async move { control.run_restore(request).await }
-        })
-        .await?
-        .into_inner();
+        let response = cluster.call(Control::run_restore, &request).await?;
         job::finish(job::follow(cluster, job_id(&response.job)?).await?, format)
     }
 }

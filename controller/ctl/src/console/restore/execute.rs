@@ -5,7 +5,7 @@ use super::{
     runs::{Controls, Pending, Runs, State},
 };
 use crate::{
-    cluster::{Cluster, bytes_of, request_id, retry},
+    cluster::{Cluster, Control, bytes_of, request_id, retry},
     commands::restore::{description::Description, start_server},
     error::{Result, fault},
     rows::{ClusterReportRow, JobRow},
@@ -152,7 +152,7 @@ pub(super) async fn cancel(cluster: &Cluster, state: State) -> Result<()> {
                 request_id: request_id(),
                 job: bytes_of(job.as_bytes()),
             };
-            retry(|| async { cluster.control().cancel_job(request.clone()).await }).await?;
+            cluster.call(Control::cancel_job, &request).await?;
         }
         _ => return Err(fault(ErrorKind::Conflict, "This restore is not running.")),
     }

@@ -3,7 +3,7 @@
 //! The controller lists the newest records first. A first pass collects the page tokens, and the pages are then read in reverse.
 
 use crate::{
-    cluster::{Cluster, retry},
+    cluster::{Cluster, Control},
     error::{Result, fault},
 };
 use holdfast_core::ErrorKind;
@@ -67,9 +67,7 @@ async fn page(cluster: &Cluster, after: &str) -> Result<(Vec<Record>, String)> {
         after: after.to_owned(),
         limit: 0,
     };
-    let response = retry(|| async { cluster.control().list_audit(request.clone()).await })
-        .await?
-        .into_inner();
+    let response = cluster.call(Control::list_audit, &request).await?;
     let records = response.records.into_iter().map(|wire| Record {
         // A hash of another length breaks the chain, which is reported.
         hash: wire.hash[..].try_into().unwrap_or_default(),

@@ -5,7 +5,7 @@
 
 use crate::{
     cli::TokenArgs,
-    cluster::{Cluster, bytes_of, request_id, retry},
+    cluster::{Cluster, Control, bytes_of, request_id},
     commands::get,
     error::{Result, fault, lift_display},
     keyring::VaultNotes,
@@ -169,11 +169,7 @@ async fn put(cluster: &Cluster, keys: &VaultKeys, name: &Name, number: u32) -> R
         name: name.to_string(),
         key_object: cluster.context.seal_keys(keys, name, number)?.into(),
     };
-    retry(|| {
-        let (mut control, request) = (cluster.control(), request.clone());
-        async move { control.put_vault(request).await }
-    })
-    .await?;
+    cluster.call(Control::put_vault, &request).await?;
     Ok(())
 }
 

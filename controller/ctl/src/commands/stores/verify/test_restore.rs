@@ -3,7 +3,7 @@
 
 use crate::{
     address::Address,
-    cluster::{Cluster, bytes_of, job_id, request_id, retry},
+    cluster::{Cluster, Control, bytes_of, job_id, request_id},
     commands::backup::job,
     error::{Result, fault},
     output::{self, Format, count_of},
@@ -42,12 +42,7 @@ pub(crate) async fn run(
         agent: agent.map(Name::to_string).unwrap_or_default(),
         recovery: chosen.recover_to.map(|to| recovery_spec(&to.recovery)),
     };
-    let answer = retry(|| {
-        let (mut control, request) = (cluster.control(), request.clone());
-        async move { control.run_test_restore(request).await }
-    })
-    .await?
-    .into_inner();
+    let answer = cluster.call(Control::run_test_restore, &request).await?;
     let job = job_id(&answer.job)?;
     if wait {
         return finish(job::follow(cluster, job).await?, format);
