@@ -26,7 +26,9 @@ use holdfast_net::{
     client::{ClientTls, ConnectOptions, Connection, connect},
     keys::TlsKey,
     metrics::Metrics,
-    notify, shutdown, telemetry,
+    notify,
+    retry::Backoff,
+    shutdown, telemetry,
 };
 use holdfast_proto::v1::{
     AgentHello, AgentMessage, ControllerMessage, ReachReport, RenewRequest, agent_message,
@@ -134,7 +136,7 @@ async fn serve(
     ));
     // Run pending hooks before the controllers can start the next backup of their sources.
     crate::sources::hooks::run_pending(&config, &state).await;
-    let mut pause = RECONNECT_PAUSE.0;
+    let mut backoff = Backoff::between(RECONNECT_PAUSE);
     let options = ConnectOptions::default();
     while !stop.is_cancelled() {
         let connected = tokio::select! {
@@ -150,31 +152,31 @@ async fn serve(
                 let result =
                     run_control_stream(connection, hello, settings, reach.clone(), components, &stop).await;
                 // The stream lasted longer than the last pause, so this is a new failure: reset the backoff.
-                if connected_at.elapsed() > pause {
-                    pause = RECONNECT_PAUSE.0;
+                if connected_at.elapsed() > backoff.peek() {
+                    backoff.reset();
                 }
                 result
             }
             Err(error) => Err(Fault::from(error)),
         };
+        let retry_ms = backoff.peek().as_millis();
         match result {
-            Ok(()) => pause = RECONNECT_PAUSE.0,
+            Ok(()) => backoff.reset(),
             // Keep retrying after a rejection. The real controllers may answer at this address later, for example once
             // they are restored from a backup, and the work of an archiving server is waiting on this host.
             Err(fault) if is_rejection(&fault) => {
                 let hint = fault.hint.as_deref().unwrap_or_default();
-                tracing::error!(%fault, hint, retry_ms = pause.as_millis(), "the controllers rejected this agent; will retry");
+                tracing::error!(%fault, hint, retry_ms, "the controllers rejected this agent; will retry");
                 notify::status("rejected by the controllers; see the log");
             }
             Err(fault) => {
-                tracing::warn!(%fault, retry_ms = pause.as_millis(), "not connected to a controller; will retry")
+                tracing::warn!(%fault, retry_ms, "not connected to a controller; will retry")
             }
         }
         tokio::select! {
             () = stop.cancelled() => break,
-            () = tokio::time::sleep(pause) => {}
+            () = tokio::time::sleep(backoff.advance()) => {}
         }
-        pause = (pause * 2).min(RECONNECT_PAUSE.1);
     }
     tokio::join!(jobs.stop(STOP_TIMEOUT), followers.stopped());
     let _ = tokio::time::timeout(STOP_TIMEOUT, reloader).await;
@@ -345,17 +347,16 @@ fn handle_message(
 
 /// Renews the certificate after two thirds of its lifetime.
 async fn keep_certificate_fresh(state: Arc<State>, tls: ClientTls, stop: CancellationToken) {
-    let mut retry = RECONNECT_PAUSE.0;
+    let mut backoff = Backoff::between(RECONNECT_PAUSE);
     loop {
         let pause = match renew_if_due(&state, &tls).await {
             Ok(()) => {
-                retry = RECONNECT_PAUSE.0;
+                backoff.reset();
                 DATE_CHECK
             }
             Err(error) => {
-                tracing::warn!(%error, retry_ms = retry.as_millis(), "cannot renew the certificate; will retry");
-                let pause = retry;
-                retry = (retry * 2).min(RECONNECT_PAUSE.1);
+                let pause = backoff.advance();
+                tracing::warn!(%error, retry_ms = pause.as_millis(), "cannot renew the certificate; will retry");
                 pause
             }
         };

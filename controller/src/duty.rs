@@ -9,6 +9,7 @@ use crate::{
     raft::Catalog,
 };
 use holdfast_core::UnixMillis;
+use holdfast_net::retry::Backoff;
 use parking_lot::Mutex;
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::time::Instant;
@@ -162,7 +163,7 @@ fn leader_term(catalog: &Catalog) -> Option<u64> {
 /// Runs a duty whenever this node is the leader, until `stop` is cancelled. A failed step is retried with exponential
 /// backoff.
 pub async fn supervise(mut duty: Box<dyn Duty>, catalog: Catalog, board: Board, stop: CancellationToken) {
-    let mut backoff = RETRY_BACKOFF.0;
+    let mut backoff = Backoff::between(RETRY_BACKOFF);
     loop {
         let wait = match leader_term(&catalog) {
             None => LEADER_POLL_INTERVAL,
@@ -177,14 +178,12 @@ pub async fn supervise(mut duty: Box<dyn Duty>, catalog: Catalog, board: Board, 
                 board.record_step(duty.name(), catalog.now(), &outcome, duty.failure());
                 match outcome {
                     Ok(next) => {
-                        backoff = RETRY_BACKOFF.0;
+                        backoff.reset();
                         next.pause.max(min_pause)
                     }
                     Err(error) => {
                         tracing::warn!(duty = duty.name(), %error, "background task failed; will retry");
-                        let wait = backoff;
-                        backoff = (backoff * 2).min(RETRY_BACKOFF.1);
-                        wait
+                        backoff.advance()
                     }
                 }
             }

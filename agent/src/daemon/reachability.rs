@@ -6,7 +6,7 @@
 use futures::future::join_all;
 use holdfast_net::{
     client::{Addresses, ClientTls, ConnectOptions, connect},
-    retry::jittered,
+    retry::{Backoff, jittered},
 };
 use holdfast_proto::v1::{AddressProbe, ReachReport};
 use std::time::Duration;
@@ -25,21 +25,18 @@ const PAUSE_MAX: Duration = Duration::from_secs(if cfg!(debug_assertions) { 4 } 
 
 /// Publishes each new result until no receiver is left. With a single address, there is nothing to test.
 pub(super) async fn monitor(addresses: Addresses, tls: ClientTls, results: watch::Sender<ReachReport>) {
-    let (mut tested, mut pause, mut due) = (Vec::new(), PAUSE_MIN, Instant::now());
+    let (mut tested, mut due) = (Vec::new(), Instant::now());
+    let mut backoff = Backoff::between((PAUSE_MIN, PAUSE_MAX));
     while !results.is_closed() {
         let mut known = addresses.in_order();
         known.sort();
         if known.len() > 1 && (known != tested || due <= Instant::now()) {
             let probes = join_all(known.iter().map(|address| probe(&addresses, address, &tls))).await;
             let report = ReachReport { probes };
-            let has_changed =
-                results.send_if_modified(|last| std::mem::replace(last, report.clone()) != report);
-            pause = if has_changed {
-                PAUSE_MIN
-            } else {
-                (pause * 2).min(PAUSE_MAX)
-            };
-            (tested, due) = (known, Instant::now() + jittered(pause));
+            if results.send_if_modified(|last| std::mem::replace(last, report.clone()) != report) {
+                backoff.reset();
+            }
+            (tested, due) = (known, Instant::now() + jittered(backoff.advance()));
         }
         sleep(POLL_INTERVAL).await;
     }

@@ -8,7 +8,10 @@ use crate::{
     sources::{self, Follower, Work},
 };
 use holdfast_core::{ErrorKind, HasKind as _, Name};
-use holdfast_net::{durable, retry::jittered};
+use holdfast_net::{
+    durable,
+    retry::{Backoff, jittered},
+};
 use holdfast_proto::v1::FollowedSource;
 use prometheus_client::metrics::counter::Counter;
 use prost::Message as _;
@@ -132,7 +135,7 @@ impl Task {
     /// Releases the source's resources and removes its directory, retrying on errors. Returns false if it was stopped
     /// first.
     async fn clean_up(&self, config: &Arc<Config>, stop: &CancellationToken) -> bool {
-        let mut pause = RESTART_PAUSE.0;
+        let mut backoff = Backoff::between(RESTART_PAUSE).at_most(CLEAN_UP_PAUSE_MAX);
         while !stop.is_cancelled() {
             let removed = async {
                 // Without saved settings or a supported kind, the follower never ran.
@@ -161,8 +164,7 @@ impl Task {
                     "cannot clean up after a source that is no longer followed; will retry",
                 ),
             }
-            let _ = tokio::time::timeout(pause, stop.cancelled()).await;
-            pause = (pause * 2).min(CLEAN_UP_PAUSE_MAX);
+            let _ = tokio::time::timeout(backoff.advance(), stop.cancelled()).await;
         }
         false
     }

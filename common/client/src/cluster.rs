@@ -13,19 +13,18 @@ use holdfast_core::{ErrorKind, RequestId, SnapshotId, SourceRef, VaultId, limits
 use holdfast_net::{
     Fault,
     client::{ADDRESSES_MAX, Addresses, ClientTls, ConnectOptions, Connection, connect, merged},
+    retry::Backoff,
 };
 use holdfast_proto::v1::{self, control_service_client::ControlServiceClient};
 use holdfast_repo::VaultKeys;
 use holdfast_restore::latest::selection::{Measure, Rule};
 use parking_lot::Mutex;
-use std::{collections::BTreeSet, future::Future, sync::Arc, time::Duration};
+use std::{collections::BTreeSet, future::Future, sync::Arc};
 
 /// Maximum number of pages in one list; a page has up to `limits::LIST_PAGE` rows.
 const PAGES_MAX: usize = 10_000;
 /// Maximum number of attempts for a call while the cluster is unavailable.
 const ATTEMPTS_MAX: u32 = 5;
-/// The first pause between attempts; it doubles after each one.
-const FIRST_RETRY_PAUSE: Duration = Duration::from_millis(200);
 
 pub type Control = ControlServiceClient<Connection>;
 
@@ -436,14 +435,13 @@ where
     F: FnMut() -> R,
     R: Future<Output = Result<T, E>>,
 {
-    let mut pause = FIRST_RETRY_PAUSE;
+    let mut backoff = Backoff::between(limits::RECONNECT_PAUSE);
     for attempt in 1.. {
         match call().await.map_err(E::into) {
             // The controller has already waited for an election.
             Err(fault) if fault.kind == ErrorKind::NoQuorum => return Err(fault),
             Err(fault) if fault.kind.is_transient() && attempt < ATTEMPTS_MAX => {
-                tokio::time::sleep(pause).await;
-                pause *= 2;
+                tokio::time::sleep(backoff.advance()).await;
             }
             outcome => return outcome,
         }

@@ -1,4 +1,4 @@
-//! The retry policy for all calls to controllers: how long to wait between attempts, and when to give up.
+//! The retry policy for calls to controllers and for background tasks: how long to wait between attempts, and when to give up.
 
 use crate::status::Fault;
 use holdfast_core::limits::{RECONNECT_PAUSE, REFUSAL_MAX};
@@ -28,12 +28,13 @@ where
     }
 }
 
-/// Exponential backoff with jitter, up to a deadline.
+/// Exponential backoff. [`Self::pause`] adds jitter and observes the deadline; [`Self::advance`] does neither.
 #[derive(Debug)]
 pub struct Backoff {
+    first: Duration,
     next: Duration,
     longest: Duration,
-    deadline: Instant,
+    deadline: Option<Instant>,
     /// When the controllers began to answer with errors, as opposed to being unreachable.
     refused_at: Option<Instant>,
 }
@@ -43,9 +44,19 @@ impl Backoff {
     #[must_use]
     pub fn within(time: Duration) -> Self {
         Self {
-            next: RECONNECT_PAUSE.0,
-            longest: RECONNECT_PAUSE.1,
-            deadline: Instant::now() + time,
+            deadline: Some(Instant::now() + time),
+            ..Self::between(RECONNECT_PAUSE)
+        }
+    }
+
+    /// Creates a backoff without a deadline, whose pauses double from `first` to `longest`.
+    #[must_use]
+    pub fn between((first, longest): (Duration, Duration)) -> Self {
+        Self {
+            first,
+            next: first,
+            longest,
+            deadline: None,
             refused_at: None,
         }
     }
@@ -88,11 +99,26 @@ impl Backoff {
     pub fn next_pause(&mut self, now: Instant) -> Option<Duration> {
         let left = self
             .deadline
-            .checked_duration_since(now)
-            .filter(|left| !left.is_zero())?;
-        let pause = jittered(self.next).min(left);
-        self.next = (self.next * 2).min(self.longest);
-        Some(pause)
+            .map_or(Duration::MAX, |end| end.saturating_duration_since(now));
+        (!left.is_zero()).then(|| jittered(self.advance()).min(left))
+    }
+
+    /// The pause that [`Self::advance`] returns next.
+    #[must_use]
+    pub fn peek(&self) -> Duration {
+        self.next
+    }
+
+    /// Returns the next pause, and doubles the one after it.
+    pub fn advance(&mut self) -> Duration {
+        let pause = self.next;
+        self.next = (pause * 2).min(self.longest);
+        pause
+    }
+
+    /// Starts again from the first pause.
+    pub fn reset(&mut self) {
+        self.next = self.first;
     }
 }
 
@@ -119,10 +145,18 @@ mod tests {
             pauses.push(pause);
             now += pause;
         }
-        assert_eq!(now, backoff.deadline);
+        assert_eq!(Some(now), backoff.deadline);
         assert!(pauses[0] <= RECONNECT_PAUSE.0 && pauses[0] >= RECONNECT_PAUSE.0 / 2);
         assert!(pauses.iter().all(|pause| *pause <= Duration::from_secs(2)));
         assert!((50..80).contains(&pauses.len()), "{}", pauses.len());
+    }
+
+    #[test]
+    fn exact_pauses_double_to_the_limit_until_reset() {
+        let mut backoff = Backoff::between((Duration::from_secs(1), Duration::from_secs(5)));
+        assert_eq!([(); 5].map(|()| backoff.advance().as_secs()), [1, 2, 4, 5, 5]);
+        backoff.reset();
+        assert_eq!(backoff.peek(), Duration::from_secs(1));
     }
 
     #[test]

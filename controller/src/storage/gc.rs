@@ -39,6 +39,7 @@ use crate::{
     storage::verify::Verify,
 };
 use holdfast_core::{ErrorKind, SnapshotId, UnixMillis};
+use holdfast_net::retry::Backoff;
 use holdfast_store::Store;
 use mark::LiveSet;
 use std::{collections::HashSet, sync::Arc, time::Duration};
@@ -242,10 +243,9 @@ impl Gc {
 
     /// Retries ending a run for as long as the catalog records it. Until it ends, every session is refused.
     async fn retry_end(self, fence: u64, running: OwnedMutexGuard<()>) {
-        let mut pause = END_RETRY_BACKOFF.0;
+        let mut backoff = Backoff::between(END_RETRY_BACKOFF);
         loop {
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(END_RETRY_BACKOFF.1);
+            tokio::time::sleep(backoff.advance()).await;
             let is_ours = async {
                 let run = self.catalog.read().await?.gc_run()?;
                 Ok::<_, Error>(run.is_some_and(|run| run.fence == fence))

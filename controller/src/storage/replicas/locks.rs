@@ -13,7 +13,7 @@ use crate::{
 };
 use futures::{StreamExt as _, stream};
 use holdfast_core::{ErrorKind, SnapshotId, UnixMillis, VaultId, limits};
-use holdfast_net::catalog_copy;
+use holdfast_net::{catalog_copy, retry::Backoff};
 use holdfast_store::{Area, BucketStore, ObjectKind, ObjectName, Store};
 use std::{
     collections::{HashMap, HashSet},
@@ -33,9 +33,9 @@ pub(super) async fn keep_renewed(sites: Arc<Sites>, replica: Arc<Replica>) {
     if !replica.document.object_lock {
         return;
     }
-    let (mut pause, mut checked) = (POLL_INTERVAL, None);
+    let (mut backoff, mut checked) = (Backoff::between((POLL_INTERVAL, BACKOFF_MAX)), None);
     loop {
-        tokio::time::sleep(pause).await;
+        tokio::time::sleep(backoff.advance()).await;
         let listed_at = replica.state.lock().listed_at;
         let mut outcome = Ok(());
         if listed_at.is_some() && listed_at != checked {
@@ -43,13 +43,12 @@ pub(super) async fn keep_renewed(sites: Arc<Sites>, replica: Arc<Replica>) {
             checked = listed_at.filter(|_| outcome.is_ok());
         }
         let error = sites.renew_if_due(&replica).await.and(outcome).err();
-        pause = match &error {
+        match &error {
             Some(error) => {
                 tracing::warn!(store = %replica.document.name, %error, "locks could not be confirmed");
-                BACKOFF_MAX.min(pause * 2)
             }
-            None => POLL_INTERVAL,
-        };
+            None => backoff.reset(),
+        }
         replica.state.lock().lock_error = error.map(|error| error.to_string());
     }
 }

@@ -17,6 +17,7 @@ use holdfast_core::{ErrorKind, HasKind as _, SnapshotId, SourceRef, limits};
 use holdfast_net::{
     Fault,
     client::{ClientTls, ConnectOptions, Connection, connect_pool},
+    retry::Backoff,
 };
 use holdfast_postgres::{Segment, SegmentSize};
 use holdfast_proto::v1::{FindJournalRequest, JournalFile};
@@ -154,7 +155,7 @@ impl Fetcher {
             self.start_prefetch(source, name, &found, tmpfiles);
             return Ok(found);
         }
-        let mut pause = BACKOFF_RANGE.0;
+        let mut backoff = Backoff::between(BACKOFF_RANGE);
         loop {
             let error = match self.inner.fetch(source, name, accept_loss, tmpfiles.pop()).await {
                 Ok(found) => {
@@ -164,12 +165,11 @@ impl Fetcher {
                 Err(error) => error,
             };
             self.inner.connections.lock().await.take();
-            if !error.kind().is_transient() || Instant::now() + pause >= deadline {
+            if !error.kind().is_transient() || Instant::now() + backoff.peek() >= deadline {
                 return Err(error);
             }
             tracing::info!(%error, %source, name, "cannot fetch WAL yet; retrying");
-            tokio::time::sleep(pause).await;
-            pause = (pause * 2).min(BACKOFF_RANGE.1);
+            tokio::time::sleep(backoff.advance()).await;
         }
     }
 

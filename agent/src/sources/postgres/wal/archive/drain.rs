@@ -21,7 +21,7 @@ use crate::{
 };
 use bytes::Bytes;
 use holdfast_core::{ErrorKind, HasKind as _};
-use holdfast_net::Fault;
+use holdfast_net::{Fault, retry::Backoff};
 use holdfast_postgres::{Segment, SegmentSize, SystemId, WalFile};
 use holdfast_proto::v1::JournalFile;
 use parking_lot::Mutex;
@@ -92,12 +92,12 @@ impl Archive {
     pub async fn drain(self: Arc<Self>) {
         let Some(spooling) = &self.spooling else { return };
         let mut changes = spooling.spool.changes();
-        let (mut pause, mut last_logged) = (BACKOFF_RANGE.0, None::<Instant>);
+        let (mut backoff, mut last_logged) = (Backoff::between(BACKOFF_RANGE), None::<Instant>);
         while !spooling.stop.is_cancelled() {
             changes.borrow_and_update();
             match self.drain_page(spooling).await {
                 Ok(has_more) => {
-                    pause = BACKOFF_RANGE.0;
+                    backoff.reset();
                     *spooling.last_error.lock() = None;
                     spooling.is_refused.store(false, Ordering::Relaxed);
                     if has_more {
@@ -132,9 +132,8 @@ impl Archive {
                     }
                     tokio::select! {
                         () = spooling.stop.cancelled() => return,
-                        () = tokio::time::sleep(pause) => {}
+                        () = tokio::time::sleep(backoff.advance()) => {}
                     }
-                    pause = (pause * 2).min(BACKOFF_RANGE.1);
                 }
             }
         }

@@ -15,7 +15,10 @@ use crate::{
     },
 };
 use holdfast_core::{ErrorKind, HasKind as _, SourceRef, limits::JOURNAL_NAMES_ASKED};
-use holdfast_net::client::{ConnectOptions, Connection, connect};
+use holdfast_net::{
+    client::{ConnectOptions, Connection, connect},
+    retry::Backoff,
+};
 use holdfast_postgres::WalFile;
 use holdfast_proto::v1::JournalFile;
 use parking_lot::Mutex;
@@ -424,7 +427,7 @@ impl Archive {
     /// stops.
     pub async fn keep_registered(self: Arc<Self>) {
         let Some(spooling) = &self.spooling else { return };
-        let mut pause = REGISTER_BACKOFF_RANGE.0;
+        let mut backoff = Backoff::between(REGISTER_BACKOFF_RANGE);
         loop {
             let connection = tokio::select! {
                 () = spooling.stop.cancelled() => return,
@@ -433,7 +436,7 @@ impl Archive {
             let confirmed = spooling.record.confirm().await;
             spooling.registration.record_attempt(connection, &confirmed);
             let Err(error) = confirmed else {
-                pause = REGISTER_BACKOFF_RANGE.0;
+                backoff.reset();
                 continue;
             };
             tracing::warn!(
@@ -443,9 +446,8 @@ impl Archive {
             tokio::select! {
                 () = spooling.stop.cancelled() => return,
                 () = spooling.registration.connected_after(connection) => {}
-                () = tokio::time::sleep(pause) => {}
+                () = tokio::time::sleep(backoff.advance()) => {}
             }
-            pause = (pause * 2).min(REGISTER_BACKOFF_RANGE.1);
         }
     }
 
