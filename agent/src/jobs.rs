@@ -388,7 +388,7 @@ impl Jobs {
         let was_cancelled = table.cancelled.remove(&context.job);
         let is_interrupted = result.error_kind == ErrorKind::Interrupted.as_str();
         // The session of a cancelled job is closed, which can make its calls fail before it notices the cancellation.
-        let has_failed = result.state == "failed";
+        let has_failed = result.has_failed();
         match (is_interrupted, was_cancelled) {
             (_, true) if has_failed => Some(JobResult {
                 state: "cancelled".into(),

@@ -3,6 +3,9 @@
 #![forbid(unsafe_code)]
 
 pub mod codec;
+mod states;
+
+pub use states::{group_run_state, job_state};
 
 /// All definitions with their comments, as an encoded `google.protobuf.FileDescriptorSet`.
 pub const FILE_DESCRIPTOR_SET: &[u8] = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));

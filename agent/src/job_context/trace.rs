@@ -2,7 +2,10 @@
 
 use holdfast_core::SnapshotId;
 use holdfast_net::trace::{set_attribute, set_error, set_name, set_parent};
-use holdfast_proto::v1::{JobOffer, JobResult, job_offer::Work};
+use holdfast_proto::{
+    job_state,
+    v1::{JobOffer, JobResult, job_offer::Work},
+};
 use parking_lot::Mutex;
 use tracing::Span;
 
@@ -73,7 +76,7 @@ impl JobTrace {
             }
         }
         match (result.state.as_str(), result.error_kind.as_str()) {
-            ("succeeded" | "cancelled", _) => {}
+            (job_state::SUCCEEDED | job_state::CANCELLED, _) => {}
             (state, "") => set_error(&job, state, &result.error),
             (_, kind) => set_error(&job, kind, &result.error),
         }

@@ -87,7 +87,7 @@ impl RestoreService {
         send(&mut output, &Request::from(job_request)).await?;
         let result = await_result(&mut input, |_| {}).await?;
         match ErrorKind::from_wire(&result.error_kind) {
-            _ if result.state == "succeeded" => Ok(true),
+            _ if result.has_succeeded() => Ok(true),
             kind => Err(AgentError::Remote(Fault::new(
                 kind.unwrap_or(ErrorKind::Internal),
                 result.error,

@@ -245,7 +245,7 @@ impl Cluster {
                     ),
                 ));
             }
-            if found.state != "visible" {
+            if !found.is_visible() {
                 return Err(fault(
                     ErrorKind::NotFound,
                     format!("snapshot {wanted} is {}", found.state),

@@ -47,7 +47,7 @@ pub(crate) fn choose_by(
         At::Time(time) => row.finished_millis <= time,
         At::Snapshot(id) => row.id == id,
     };
-    let visible = || all.iter().filter(|row| row.state == "visible");
+    let visible = || all.iter().filter(|row| row.is_visible());
     let eligible: Vec<&SnapshotRow> = visible().filter(|row| is_in_time(row)).collect();
     let candidates: Vec<Candidate> = eligible.iter().map(|row| candidate(row, purpose)).collect();
     let selection = select(&candidates, rule);
@@ -99,7 +99,7 @@ pub(crate) fn refuse_rollback(at: At, chosen: SnapshotId, all: &[SnapshotRow]) -
 
 /// Whether a snapshot can be the base from which a journal is replayed.
 pub(crate) fn is_base(row: &SnapshotRow) -> bool {
-    row.state == "visible" && candidate(row, Purpose::Restore).is_usable(Rule::complete(Measure::None))
+    row.is_visible() && candidate(row, Purpose::Restore).is_usable(Rule::complete(Measure::None))
 }
 
 /// The bases to try, starting with the selected one. `rows` are visible and sorted newest first.

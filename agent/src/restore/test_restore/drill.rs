@@ -66,7 +66,7 @@ pub(crate) async fn run(
     if is_cancelled {
         result = Err(cancelled_error());
     }
-    if !result.as_ref().is_ok_and(|result| result.state == "succeeded") {
+    if !result.as_ref().is_ok_and(|result| result.has_succeeded()) {
         let removed = blocking(move || {
             let drill_dir = scratch.path().parent().map(ToOwned::to_owned);
             scratch.remove()?;
@@ -136,7 +136,7 @@ async fn restore_into(
     };
     let mut result = trial.run(recovery.transpose()?).await?;
     // The server runs, but has damaged pages or stopped at a gap in the WAL.
-    if let Some(finding) = result.findings.first().filter(|_| result.state == "succeeded") {
+    if let Some(finding) = result.findings.first().filter(|_| result.has_succeeded()) {
         let text = format!("{}: {}", finding.what, finding.why);
         return Err(Fault::new(ErrorKind::Corrupt, text).into());
     }
@@ -145,7 +145,7 @@ async fn restore_into(
     result
         .findings
         .extend(sources::findings("result", Vec::from_iter(summary)));
-    if result.state == "succeeded" {
+    if result.has_succeeded() {
         let missing = postgres::missing_files(&opened.snapshot, &backup).await;
         let obstacle = describe_missing(&missing.map_err(error_with_hint)?);
         let mut notes = result

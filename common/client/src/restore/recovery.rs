@@ -218,7 +218,7 @@ async fn select_base(
     let all = all
         .into_iter()
         .filter(|row| Some(Generation::of_snapshot(row.sequence)) == generation)
-        .filter(|row| row.state == "visible");
+        .filter(|row| row.is_visible());
     let (bases, later): (Vec<SnapshotRow>, Vec<SnapshotRow>) =
         all.partition(|row| finished_in_time(row, address, target));
     // Restore point names need not be unique, and the server stops at the first match. The base backup thus determines

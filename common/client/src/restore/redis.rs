@@ -130,7 +130,7 @@ async fn snapshots_if_continuous(cluster: &Cluster, source: &SourceRef) -> Resul
         let context = &cluster.context;
         context.note_head(&source.to_string(), newest.sequence, &cluster.notices)?;
     }
-    rows.retain(|row| row.state == "visible");
+    rows.retain(|row| row.is_visible());
     Ok(Some(rows))
 }
 

@@ -77,6 +77,13 @@ pub struct SnapshotRow {
     pub findings: v1::SnapshotFindings,
 }
 
+impl SnapshotRow {
+    /// Whether the snapshot can be used: it is not deleted.
+    pub fn is_visible(&self) -> bool {
+        self.state == "visible"
+    }
+}
+
 impl TryFrom<v1::Snapshot> for SnapshotRow {
     type Error = Fault;
     fn try_from(wire: v1::Snapshot) -> Result<Self> {

@@ -15,7 +15,7 @@ use crate::{
     output::{self, Format},
 };
 use holdfast_core::{ErrorKind, JobId, Name, SourceRef, message};
-use holdfast_proto::v1;
+use holdfast_proto::{job_state, v1};
 use serde::Serialize;
 
 #[derive(Serialize)]
@@ -37,7 +37,7 @@ async fn running_scheduled_backup(cluster: &Cluster, source: &SourceRef) -> Resu
     };
     let jobs = cluster.control().list_jobs(request).await?.into_inner().jobs;
     let is_scheduled_backup = |job: &v1::Job| {
-        job.state == "running"
+        job.state == job_state::RUNNING
             && (job.requested_by.starts_with("policy/")
                 || (job.requested_by == "system" && job.kind == "backup"))
             && job.source.as_ref() == Some(&wire_source(source))

@@ -2,6 +2,7 @@
 
 use super::{format::date, query::RecentJobs};
 use holdfast_core::{SourceRef, UnixMillis};
+use holdfast_proto::job_state;
 use serde::Serialize;
 use std::collections::BTreeMap;
 
@@ -81,10 +82,10 @@ impl History {
 impl Runs {
     fn count(&mut self, state: &str) {
         *match state {
-            "succeeded" => &mut self.succeeded,
-            "partial" => &mut self.partial,
-            "failed" | "interrupted" => &mut self.failed,
-            "cancelled" => &mut self.cancelled,
+            job_state::SUCCEEDED => &mut self.succeeded,
+            job_state::PARTIAL => &mut self.partial,
+            job_state::FAILED | job_state::INTERRUPTED => &mut self.failed,
+            job_state::CANCELLED => &mut self.cancelled,
             _ => &mut self.unfinished,
         } += 1;
     }

@@ -9,7 +9,7 @@ use crate::{
 use axum::{Form, extract::Query};
 use futures::future::join_all;
 use holdfast_core::{ErrorKind, JobId};
-use holdfast_proto::v1;
+use holdfast_proto::{job_state, v1};
 use minijinja::{Value, context, value::Serde};
 use serde::{Deserialize, Serialize};
 
@@ -81,10 +81,11 @@ pub(super) async fn list(page: Page, Query(filter): Query<Filter>) -> Reply {
     let (mut finished, mut active): (Vec<JobRow>, Vec<JobRow>) =
         recent.jobs.into_iter().partition(JobRow::is_over);
     if filter.problems {
-        finished
-            .retain(|job| job.state != "succeeded" || job.trouble().is_some() || !job.findings.is_empty());
+        finished.retain(|job| {
+            job.state != job_state::SUCCEEDED || job.trouble().is_some() || !job.findings.is_empty()
+        });
     }
-    active.sort_by_key(|job| job.state != "running");
+    active.sort_by_key(|job| job.state != job_state::RUNNING);
     let active_total = active.len();
     active.truncate(ACTIVE_MAX);
     let active: Vec<JobView> = join_all(active.into_iter().map(|job| with_progress(cluster, job))).await;
@@ -106,7 +107,7 @@ pub(super) async fn show(page: Page, Query(Selection { id, paused }): Query<Sele
     let unread = match view
         .job
         .snapshot
-        .filter(|_| view.job.kind == "backup" && view.job.state == "partial")
+        .filter(|_| view.job.kind == "backup" && view.job.state == job_state::PARTIAL)
     {
         Some(snapshot) => page
             .cluster()
@@ -133,7 +134,7 @@ pub(super) async fn cancel(page: Page, Form(Selection { id, .. }): Form<Selectio
 /// A job whose progress cannot be read is listed without it.
 async fn with_progress(cluster: &Cluster, job: JobRow) -> JobView {
     match job.state.as_str() {
-        "running" => current(cluster, job.id).await.unwrap_or_else(|_| job.into()),
+        job_state::RUNNING => current(cluster, job.id).await.unwrap_or_else(|_| job.into()),
         _ => job.into(),
     }
 }

@@ -8,7 +8,7 @@ use crate::{
 use holdfast_core::{JobId, SnapshotId, SourceRef};
 use holdfast_net::Fault;
 use holdfast_policy::format_duration;
-use holdfast_proto::v1;
+use holdfast_proto::{group_run_state, v1};
 use serde::Serialize;
 
 /// A group.
@@ -124,7 +124,10 @@ pub(crate) struct RunMemberRow {
 impl GroupRunRow {
     /// Whether `restore` accepts it.
     pub(crate) fn is_restorable(&self) -> bool {
-        matches!(self.state.as_str(), "good" | "suspect")
+        matches!(
+            self.state.as_str(),
+            group_run_state::GOOD | group_run_state::SUSPECT
+        )
     }
 
     /// Formats the run's name and state, and the reason if the state is not `good`.

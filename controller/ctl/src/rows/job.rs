@@ -9,7 +9,7 @@ use crate::{
 };
 use holdfast_core::{JobId, SnapshotId, SourceRef};
 use holdfast_net::{Fault, job_records::CheckFinding};
-use holdfast_proto::v1;
+use holdfast_proto::{job_state, v1};
 use serde::Serialize;
 
 /// A job, as `get jobs` lists it.
@@ -96,7 +96,11 @@ impl JobRow {
     pub(crate) fn is_over(&self) -> bool {
         matches!(
             self.state.as_str(),
-            "succeeded" | "partial" | "failed" | "interrupted" | "cancelled"
+            job_state::SUCCEEDED
+                | job_state::PARTIAL
+                | job_state::FAILED
+                | job_state::INTERRUPTED
+                | job_state::CANCELLED
         )
     }
 

@@ -9,7 +9,7 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, Name, escape, message};
 use holdfast_policy::GroupDocument;
-use holdfast_proto::v1;
+use holdfast_proto::{group_run_state, v1};
 use std::time::{Duration, Instant};
 
 /// Interval at which a run is polled between its jobs.
@@ -99,9 +99,9 @@ pub(crate) async fn back_up(cluster: &Cluster, name: &Name, wait: bool, format: 
         _ => describe(&run),
     })?;
     let kind = match run.state.as_str() {
-        "good" => return Ok(()),
-        "suspect" => ErrorKind::Findings,
-        "cancelled" => ErrorKind::Interrupted,
+        group_run_state::GOOD => return Ok(()),
+        group_run_state::SUSPECT => ErrorKind::Findings,
+        group_run_state::CANCELLED => ErrorKind::Interrupted,
         _ if run.members.iter().any(|member| member.snapshot.is_some()) => ErrorKind::Partial,
         _ => ErrorKind::Unavailable,
     };
@@ -118,7 +118,7 @@ fn describe(run: &GroupRunRow) -> String {
         };
         text.push_str(&format!("{}: {outcome}\n", member.source));
     }
-    if run.state == "good" {
+    if run.state == group_run_state::GOOD {
         text.push_str(&format!("{}\n", run.summary()));
     }
     text
@@ -133,7 +133,7 @@ async fn follow(cluster: &Cluster, name: &Name, number: u64) -> Result<GroupRunR
                 let text = format!("run {number} of group {name} no longer exists");
                 return Err(fault(ErrorKind::NotFound, text));
             };
-            if run.state != "running" {
+            if run.state != group_run_state::RUNNING {
                 return Ok(run);
             }
             let mut members = run.members.iter();

@@ -11,7 +11,7 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, JobId, message};
 use holdfast_net::Fault;
-use holdfast_proto::v1;
+use holdfast_proto::{job_state, v1};
 use serde::Serialize;
 use std::time::{Duration, Instant};
 
@@ -37,7 +37,7 @@ pub(crate) async fn cancel(cluster: &Cluster, job: &str, format: Format) -> Resu
     let response = cluster.call(Control::cancel_job, &request).await?;
     let cancelled = |state, text: String| output::report_as(&Cancelled { job, state }, format, || text);
     match response.state.as_str() {
-        "cancelled" => cancelled("cancelled", format!("job {job}: cancelled\n")),
+        job_state::CANCELLED => cancelled("cancelled", format!("job {job}: cancelled\n")),
         // Older controllers do not report the state.
         "" => cancelled("stopping", format!("job {job}: cancellation requested\n")),
         state => Err(fault(
@@ -154,7 +154,7 @@ async fn watch_once(
             );
         }
         progress.show(phase, files_done, bytes_done, bytes_total);
-        if matches!(row.state.as_str(), "queued" | "offered") {
+        if matches!(row.state.as_str(), job_state::QUEUED | job_state::OFFERED) {
             queued_job = Some(row);
         }
     }
@@ -211,7 +211,7 @@ pub(crate) fn outcome(job: &JobRow) -> Result<()> {
         .unwrap_or_else(|| "no reason was reported".into());
     let id = job.id;
     Err(match job.state.as_str() {
-        "succeeded" => match job.findings.iter().find(|finding| finding.what == "warning") {
+        job_state::SUCCEEDED => match job.findings.iter().find(|finding| finding.what == "warning") {
             Some(warning) if job.kind == "backup" => {
                 let separator = if warning.fix.is_empty() { "" } else { "; " };
                 let text = format!(
@@ -222,9 +222,11 @@ pub(crate) fn outcome(job: &JobRow) -> Result<()> {
             }
             _ => return Ok(()),
         },
-        "partial" if job.kind == "restore" => Fault::new(ErrorKind::Partial, format!("{subject}: {reason}"))
-            .with_hint(format!("holdfastctl describe jobs {id}")),
-        "partial" => {
+        job_state::PARTIAL if job.kind == "restore" => {
+            Fault::new(ErrorKind::Partial, format!("{subject}: {reason}"))
+                .with_hint(format!("holdfastctl describe jobs {id}"))
+        }
+        job_state::PARTIAL => {
             let snapshot = job.snapshot.map_or_else(|| id.to_string(), |id| id.to_string());
             let kind = if job.snapshot.is_some() {
                 "snapshots"
@@ -242,7 +244,7 @@ pub(crate) fn outcome(job: &JobRow) -> Result<()> {
             )
             .with_hint(format!("holdfastctl describe {kind} {snapshot}"))
         }
-        "failed" => {
+        job_state::FAILED => {
             let kind = job
                 .error_kind
                 .as_deref()

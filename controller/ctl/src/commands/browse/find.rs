@@ -108,7 +108,7 @@ async fn check_has_keys(cluster: &Cluster, snapshots: &[SnapshotRow]) -> Result<
 
 pub(crate) async fn run(cluster: &Cluster, args: &FindArgs) -> Result<()> {
     let mut snapshots = cluster.snapshots(args.source.as_ref(), false).await?;
-    snapshots.retain(|row| row.state == "visible");
+    snapshots.retain(|row| row.is_visible());
     check_has_keys(cluster, &snapshots).await?;
     let (opener, query) = (Opener::new(cluster).await?, Query::new(args.name.as_bytes()));
     let matches = search(cluster, &opener, &snapshots, &query).await?;

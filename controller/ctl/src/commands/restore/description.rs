@@ -8,6 +8,7 @@ use crate::{
 };
 use holdfast_client::restore::LocalOutcome;
 use holdfast_net::Fault;
+use holdfast_proto::job_state;
 use holdfast_restore::shown;
 
 pub(crate) struct Description {
@@ -62,7 +63,7 @@ impl Description {
     /// Describes a job that has ended.
     pub(crate) fn of_job(job: &JobRow) -> Self {
         let stats = &job.stats;
-        let has_result = matches!(job.state.as_str(), "succeeded" | "partial");
+        let has_result = matches!(job.state.as_str(), job_state::SUCCEEDED | job_state::PARTIAL);
         let plan = job.findings.iter().filter(|finding| finding.what == "plan");
         let mut messages: Vec<String> = plan.map(|finding| shown(finding.why.as_bytes())).collect();
         messages.extend(

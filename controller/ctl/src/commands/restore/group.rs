@@ -11,6 +11,7 @@ use crate::{
 };
 use holdfast_client::data::Opener;
 use holdfast_core::{ErrorKind, Name, SnapshotId, SourceRef, UnixMillis, escape, message};
+use holdfast_proto::group_run_state;
 use serde::Serialize;
 
 /// The outcome in its stable JSON form.
@@ -125,7 +126,8 @@ fn select<'r>(
         })
     };
     let skipped = candidates().take_while(|run| !run.is_restorable()).find(|run| {
-        number.is_some() || (run.state != "running" && (at.is_none() || run.finished_millis > 0))
+        number.is_some()
+            || (run.state != group_run_state::RUNNING && (at.is_none() || run.finished_millis > 0))
     });
     let Some(run) = candidates().find(|run| run.is_restorable()) else {
         let problem = match (number, at) {

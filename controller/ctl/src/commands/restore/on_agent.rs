@@ -11,6 +11,7 @@ use crate::{
 };
 use holdfast_client::restore::{AgentRestore, RestorePlan};
 use holdfast_core::message;
+use holdfast_proto::job_state;
 
 /// Submits the restore and waits for it.
 pub(super) async fn run(
@@ -24,7 +25,7 @@ pub(super) async fn run(
     if plan.is_postgres {
         return finish(finished, format);
     }
-    let has_succeeded = finished.state == "succeeded";
+    let has_succeeded = finished.state == job_state::SUCCEEDED;
     for finding in finished.findings.iter().filter(|finding| finding.what == "plan") {
         super::confirm::print_line(
             &format!("  {}", holdfast_restore::shown(finding.why.as_bytes())),
@@ -76,7 +77,7 @@ pub(super) fn describe_cluster(
     cluster: &ClusterReportRow,
     lines: &mut Vec<String>,
 ) -> Result<()> {
-    if !matches!(job.state.as_str(), "succeeded" | "partial") {
+    if !matches!(job.state.as_str(), job_state::SUCCEEDED | job_state::PARTIAL) {
         postgres_report::describe_preserved_wal(cluster, lines);
         return job::outcome(job);
     }

@@ -247,7 +247,7 @@ async fn verify_snapshots(
         .snapshots(source, false)
         .await?
         .into_iter()
-        .filter(|row| row.state == "visible");
+        .filter(|row| row.is_visible());
     let mut vaults: BTreeMap<VaultId, Vec<SnapshotRow>> = BTreeMap::new();
     for row in visible {
         if lacks_keys(cluster, row.vault) {

@@ -145,7 +145,7 @@ pub(in super::super) async fn choices(cluster: &Cluster, current: &SnapshotRow) 
     let mut rows = cluster
         .newest_snapshots(Some(&current.source), CHOICES_MAX)
         .await?;
-    rows.retain(|row| row.state == "visible");
+    rows.retain(|row| row.is_visible());
     if rows.iter().all(|row| row.id != current.id) {
         rows.push(current.clone());
     }

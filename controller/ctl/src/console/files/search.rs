@@ -123,7 +123,7 @@ async fn run(page: &Page, location: &Location, query: find::Query) -> Result<Sea
     let cluster = page.cluster().for_request();
     let (source, number) = (location.source()?, location.page_number());
     let mut all = cluster.snapshots(Some(&source), false).await?;
-    all.retain(|row| row.state == "visible");
+    all.retain(|row| row.is_visible());
     let total = all.len();
     let skipped = (number as usize - 1).saturating_mul(SNAPSHOTS_PER_PAGE);
     let rows: Vec<SnapshotRow> = all.into_iter().skip(skipped).take(SNAPSHOTS_PER_PAGE).collect();

@@ -13,7 +13,7 @@ use crate::{
 use holdfast_client::restore::{LocalRestore, Work, with_spool_hint};
 use holdfast_core::{ErrorKind, JobId, message};
 use holdfast_net::Fault;
-use holdfast_proto::v1;
+use holdfast_proto::{job_state, v1};
 use holdfast_restore::{
     RestoreOptions,
     plan::{OnPlan, Paths, Plan},
@@ -215,7 +215,7 @@ async fn job_view(cluster: &Cluster, id: JobId) -> Result<Value> {
         return Ok(result_view(Description::of_job(&row)));
     }
     let phase = match (row.state.as_str(), update.phase.as_str()) {
-        ("queued" | "offered", _) => "waiting for the agent",
+        (job_state::QUEUED | job_state::OFFERED, _) => "waiting for the agent",
         (state, "") => state,
         (_, phase) => phase,
     };
