@@ -1,4 +1,4 @@
-//! The retry policy for calls to controllers and for background tasks: how long to wait between attempts, and when to give up.
+//! The retry policy for calls and background tasks: how long to wait between attempts, and when to give up.
 
 use crate::status::Fault;
 use holdfast_core::limits::{RECONNECT_PAUSE, REFUSAL_MAX};
