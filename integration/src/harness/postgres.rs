@@ -182,13 +182,6 @@ impl Server {
         &self.socket
     }
 
-    /// Appends lines to `postgresql.conf`. They take effect at the next start.
-    pub fn configure(&self, lines: &str) {
-        let path = self.data.join("postgresql.conf");
-        let before = fs::read_to_string(&path).expect("postgresql.conf");
-        fs::write(&path, format!("{before}\n{lines}\n")).expect("to write postgresql.conf");
-    }
-
     /// What the running server has logged since its start.
     #[must_use]
     pub fn log(&self) -> String {
