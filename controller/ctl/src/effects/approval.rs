@@ -47,6 +47,7 @@ fn summary(action: &str) -> Option<&'static str> {
         "store.delete" => "stops copying to the store; its contents are retained",
         "store.claim" => "lets this cluster write to and delete from the store",
         "store.prune" => "permanently deletes objects from the store",
+        "store.take-over" => "imports snapshots and policies, which changes what retention keeps",
         "gc.run" => "permanently deletes data that garbage collection would otherwise retain",
         "member.remove" | "member.declare-lost" => "stops using the controller and its copy of the data",
         "site.assign" | "site.min-copies" => {
