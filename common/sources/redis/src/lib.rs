@@ -16,6 +16,7 @@
 
 pub mod aof;
 pub mod cluster;
+mod compat;
 mod config;
 mod connection;
 mod databases;

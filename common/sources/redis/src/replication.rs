@@ -1,8 +1,9 @@
 //! Receives an RDB over a replication link.
 //!
-//! The link is `rdb-only`: the server buffers no commands for it, and it counts neither for `TIMEOUT`
+//! The link is `rdb-only`: the server buffers no commands for it, and it counts neither for `WAIT`
 //! nor for `min-replicas-to-write`.
 
+pub use crate::compat::in_replication::*;
 use crate::{
     Connection, Product, RedisError, Result, ServerVersion,
     manifest::Position,
@@ -27,18 +28,11 @@ const BUFFER_LEN: usize = 256 << 10;
 const RDB_START_LEN: u64 = 1024;
 const ADVICE: &str = "if the server does not permit replication, set `method: scan` in the source";
 
-/// Requests a full synchronisation and returns the RDB, which is verified as it is read.
+/// Requests a full synchronisation. Returns the RDB, which is verified as it is read, and its position in the
+/// replication stream if the server reports it.
 ///
 /// # Errors
 /// If the server rejects the request or the connection fails.
-pub fn fetch(connection: Connection, server: ServerVersion) -> Result<impl Read> {
-    Ok(fetch_with_position(connection, server)?.0)
-}
-
-/// Like [`fetch`], and also returns the RDB's position in the replication stream if the server reports it.
-///
-/// # Errors
-/// As [`fetch`].
 pub fn fetch_with_position(
     mut connection: Connection,
     server: ServerVersion,
@@ -65,7 +59,7 @@ pub fn fetch_with_position(
     ))
 }
 
-/// Checks that [`fetch`] is permitted, without making the server fork.
+/// Checks that [`fetch_with_position`] is permitted, without making the server fork.
 ///
 /// # Errors
 /// The error that a backup would report.
