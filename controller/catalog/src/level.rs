@@ -23,8 +23,6 @@ pub const ANOMALIES: u8 = 3;
 /// The level that adds `omit` and `drill.backup` to plans, the options of dumps to drill jobs, and the skipped steps and
 /// snapshots to drill reports.
 pub const DRILL_OPTIONS: u8 = 3;
-/// The level from which weakening `after` or `on_unavailable` in a policy needs approval.
-pub const REQUIRED_SITES: u8 = 3;
 
 /// Returns the level at which entries are applied. A single controller always uses the highest level that its version
 /// supports.

@@ -5,13 +5,12 @@ use crate::{
     apply::{groups::inherits_policy, sources::Settings},
     command::Command,
     error::{Error, Result},
-    level::{REQUIRED_SITES, in_force},
     model::{GroupChange, GroupSpec, JobWork, PolicyChange, ReplicaChange, Snapshot},
     query::{Queries, groups::GroupQueries as _},
     split::SplitChange,
 };
 use holdfast_core::{Name, SourceRef, UnixMillis};
-use holdfast_policy::{Policy, STANDARD, keeps_required_sites, keeps_schedule, retains_as_much};
+use holdfast_policy::{Policy, STANDARD, keeps_schedule, retains_as_much};
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -91,7 +90,7 @@ pub(crate) fn operation(view: &impl Queries, command: &Command) -> Result<Option
             document,
             time_zone,
         } => match stored_policy(view, name)? {
-            Some(before) => weakened_policy("policy.put", name, Some(&before), &EffectivePolicy::of(document, time_zone), in_force(view)?),
+            Some(before) => weakened_policy("policy.put", name, Some(&before), &EffectivePolicy::of(document, time_zone)),
             None => None,
         },
         // Any other policy can be deleted only while no source uses it.
@@ -100,7 +99,6 @@ pub(crate) fn operation(view: &impl Queries, command: &Command) -> Result<Option
             name,
             stored_policy(view, name)?.as_ref(),
             &EffectivePolicy::built_in(name),
-            in_force(view)?,
         ),
         Command::PutSource { source, document, files, postgres, limits, policy } => {
             let settings = Settings { files, postgres, spec: None, limits };
@@ -308,11 +306,10 @@ fn changed_source(
     };
     let load_policy = |name: Option<&Name>| name.map_or(Ok(None), |name| stored_policy(view, name));
     let (before, after) = (load_policy(old_policy.as_ref())?, load_policy(new_policy)?);
-    let level = in_force(view)?;
     let keeps_policy = old_policy.as_ref() == new_policy
         || after
             .as_ref()
-            .is_some_and(|after| protects_as_much(after, before.as_ref(), level));
+            .is_some_and(|after| protects_as_much(after, before.as_ref()));
     if keeps_policy && (old.files, old.postgres, old.spec) == (new.files, new.postgres, new.spec) {
         return Ok(None);
     }
@@ -348,9 +345,8 @@ fn weakened_policy(
     name: &Name,
     before: Option<&EffectivePolicy>,
     after: &EffectivePolicy,
-    level: u8,
 ) -> Option<Operation> {
-    if protects_as_much(after, before, level) {
+    if protects_as_much(after, before) {
         return None;
     }
     needs_approval(
@@ -361,17 +357,13 @@ fn weakened_policy(
 }
 
 /// Whether `after` backs up and retains at least what `before` does. Without a policy, nothing expires.
-fn protects_as_much(after: &EffectivePolicy, before: Option<&EffectivePolicy>, level: u8) -> bool {
+fn protects_as_much(after: &EffectivePolicy, before: Option<&EffectivePolicy>) -> bool {
     match (
         after.policy(before),
         before.map(|before| before.policy(Some(after))),
     ) {
         (Some(new), None) => retains_as_much(Some(&new), None),
-        (Some(new), Some(Some(old))) => {
-            retains_as_much(Some(&new), Some(&old))
-                && keeps_schedule(&new, &old)
-                && (level < REQUIRED_SITES || keeps_required_sites(&new, &old))
-        }
+        (Some(new), Some(Some(old))) => retains_as_much(Some(&new), Some(&old)) && keeps_schedule(&new, &old),
         // A policy that cannot be parsed cannot be compared.
         (None, _) | (_, Some(None)) => false,
     }
@@ -391,26 +383,4 @@ fn format_time(at: UnixMillis) -> Option<String> {
     let time = i64::try_from(at).ok();
     let time = time.and_then(|at| jiff::Timestamp::from_millisecond(at).ok());
     (at != 0).then(|| time.map_or_else(|| at.to_string(), |time| time.to_string()))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn weaker_required_sites_need_approval_from_level_3() {
-        let policy =
-            |fields: &str| EffectivePolicy::of(&format!(r#"{{"kind":"Policy","name":"p",{fields}}}"#), "UTC");
-        let strict = policy(r#""after":["a","b"]"#);
-        for fields in [
-            r#""after":[]"#,
-            r#""after":["a"]"#,
-            r#""after":["a","b"],"on_unavailable":"degrade""#,
-        ] {
-            let weaker = policy(fields);
-            assert!(protects_as_much(&weaker, Some(&strict), 2), "{fields}");
-            assert!(!protects_as_much(&weaker, Some(&strict), 3), "{fields}");
-            assert!(protects_as_much(&strict, Some(&weaker), 3), "{fields}");
-        }
-    }
 }
