@@ -65,8 +65,8 @@ export DEBIAN_FRONTEND=noninteractive CARGO_TERM_COLOR=${CARGO_TERM_COLOR:-never
 # An absolute path, because some steps change the working directory.
 CARGO_TARGET_DIR=$(realpath -m "${CARGO_TARGET_DIR:-$root/target}")
 export CARGO_TARGET_DIR
-# Incremental compilation makes a full build slower and much larger.
-export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0}
+# Incremental compilation and debug information make a full build slower and much larger.
+export CARGO_INCREMENTAL=${CARGO_INCREMENTAL:-0} CARGO_PROFILE_DEV_DEBUG=${CARGO_PROFILE_DEV_DEBUG:-false}
 began=$SECONDS
 
 fail() {

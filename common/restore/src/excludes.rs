@@ -62,7 +62,7 @@ impl ExcludeRules {
     /// - `#name` would be a comment.
     /// - `./name` would match nothing.
     /// - An absolute path below one of `roots` would be taken as relative to that root. It keeps this meaning if `has`
-    ///  reports that the root contains the path's first component.
+    ///   reports that the root contains the path's first component.
     #[must_use]
     pub fn line(pattern: &str, roots: [&Path; 2], has: impl Fn(&Path) -> bool) -> String {
         let (negation, body) = match pattern.strip_prefix('!') {

@@ -6,15 +6,15 @@
 //! - [`TABLESPACES`]`/OID`: the content of each tablespace's location.
 //! - [`WAL`]: the WAL that makes the backup consistent.
 //! - [`BACKUP`]: `backup.json`, `backup_label`, `tablespace_map` if there are tablespaces, `pg_control`, and
-//!  configuration from outside the data directory ([`SavedConfig`]).
+//!   configuration from outside the data directory ([`SavedConfig`]).
 //!
 //! The restore gives three guarantees:
 //!
 //! - A server never starts from an incomplete directory. `global/pg_control`, which a server requires, is
-//!  written last, once everything else is durable.
+//!   written last, once everything else is durable.
 //! - An unintended cluster is never overwritten. The targets are inspected before anything is written.
 //! - The restored cluster does not archive WAL to the original's destination. Its `postgresql.auto.conf`
-//!  turns archiving off, unless it is a standby.
+//!   turns archiving off, unless it is a standby.
 //!
 //! `inspect` examines the targets, `plan` decides without I/O, and `apply` writes through directory handles,
 //! like every restore.
