@@ -1,6 +1,6 @@
 //! A replication link that receives the command stream.
 //!
-//! The link announces no port and acknowledges only offset 0. It therefore never counts for `TIMEOUT`, and neither Sentinel nor
+//! The link announces no port and acknowledges only offset 0. It therefore never counts for `WAIT`, and neither Sentinel nor
 //! `FAILOVER` can promote it. It never receives an RDB: ordinary snapshots are the bases.
 
 use crate::{Client, Connection, Info, RedisError, Result, transport::Stream};
