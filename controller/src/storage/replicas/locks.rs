@@ -126,7 +126,12 @@ pub(super) struct Locker<'a> {
 
 impl<'a> Locker<'a> {
     pub async fn open(sites: &'a Sites, replica: &'a Replica, store: &dyn Store) -> Result<Self> {
-        let listed = list_backups(store).await?;
+        // A bucket that refuses deletions accumulates catalog backups, so only the newest ones are locked.
+        let newest = list_backups(store)
+            .await?
+            .into_iter()
+            .rev()
+            .take(limits::LIST_PAGE);
         let document = &replica.document;
         let credentials = Path::new(document.credentials.as_deref().unwrap_or_default());
         Ok(Self {
@@ -136,7 +141,7 @@ impl<'a> Locker<'a> {
                 .record(&sites.catalog.view())?
                 .is_some_and(|record| record.locked_until > sites.catalog.now()),
             bucket: BucketStore::open_versions(&document.location, credentials).await?,
-            catalog_backups: listed.into_iter().map(|(_, name)| name).collect(),
+            catalog_backups: newest.map(|(_, name)| name).collect(),
         })
     }
 

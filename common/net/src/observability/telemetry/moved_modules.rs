@@ -10,7 +10,7 @@ holdfast_agent::restore_service holdfast_agent::restore::service
 holdfast_agent::source_restore holdfast_agent::restore::by_kind
 holdfast_agent::test_restore holdfast_agent::restore::test_restore
 holdfast_agent::wal holdfast_agent::sources::postgres::wal
-holdfast_controller::catalog holdfast_controller_catalog
+holdfast_controller::catalog holdfast_controller_catalog::store
 holdfast_controller::certificate holdfast_controller::startup::certificate
 holdfast_controller::copies holdfast_controller::storage::catalog_backup
 holdfast_controller::drills holdfast_controller::recovery::drills
