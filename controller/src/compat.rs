@@ -28,7 +28,7 @@ pub mod ingest {
     pub use crate::storage::ingest::*;
 }
 
-#[deprecated(since = "0.2.0", note = "moved to `api::maintenance`")]
+#[deprecated(since = "0.2.0", note = "moved to `storage::maintenance`")]
 pub mod maintenance {
     pub use crate::storage::maintenance::*;
 }

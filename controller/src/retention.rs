@@ -268,7 +268,7 @@ pub(super) fn retention_releasing(
         .source(source)?
         .filter(|source| source.journal.is_some() && !is_retired)
     {
-        let window = policy.recovery_window_ms().ok().flatten();
+        let window = policy.recovery_window_ms()?;
         if source.has_stream_journal() {
             if let Some(window) = window {
                 streams::keep_bases(view, &source, &mut decisions, window)?;

@@ -54,7 +54,6 @@ impl SyncPoint {
             }
             if let Err(error) = syncfs(&root.dir) {
                 tracing::debug!(%error, "cannot flush the cached writes of a file system");
-                return Self(None);
             }
         }
         Self((!synced_devices.is_empty()).then_some(since))

@@ -39,10 +39,7 @@ use std::{
     },
     time::Duration,
 };
-use tokio::{
-    sync::{OnceCell, watch},
-    time::Instant,
-};
+use tokio::{sync::watch, time::Instant};
 
 /// Maximum number of other ready files that are archived together with a pushed file.
 const EXTRA_FILES_MAX: usize = JOURNAL_PAGE_FILES - 1;
@@ -84,8 +81,8 @@ pub(super) struct Archive {
     is_unreachable: AtomicBool,
     /// The spool, if the source has one.
     spooling: Option<Spooling>,
-    /// Whether the journal has WAL from a time when the source was streamed.
-    was_streamed: OnceCell<bool>,
+    /// When the controllers last reported whether the journal has streamed WAL, and their answer.
+    was_streamed: Mutex<Option<(Instant, bool)>>,
     /// When a segment was last refused for differing from the streamed WAL, and the message.
     last_refusal: Mutex<Option<(Instant, String)>>,
 }
@@ -110,7 +107,7 @@ impl Archive {
             generation: AtomicU64::new(0),
             is_unreachable: AtomicBool::new(false),
             spooling,
-            was_streamed: OnceCell::new(),
+            was_streamed: Mutex::default(),
             last_refusal: Mutex::default(),
         }
     }

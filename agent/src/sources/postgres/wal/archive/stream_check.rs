@@ -27,6 +27,8 @@ use tokio::time::Instant;
 const LIVE_MS: u64 = 5000;
 /// Timeout for checking whether the journal has a stream.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long the answer that the journal has no stream is reused. Streaming can be turned on at any time.
+const NOT_STREAMED_TTL: Duration = Duration::from_secs(5);
 
 /// What to do with a segment whose name is not in the journal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,13 +45,21 @@ pub(super) enum Verdict {
 }
 
 impl Archive {
-    /// Whether the journal can contain streamed WAL. Without a follower, the controllers are asked once per start of the agent.
+    /// Whether the journal can contain streamed WAL. Without a follower on this agent, the controllers are asked.
     pub(super) async fn may_be_streamed(&self, session: &Session) -> Result<bool> {
         if self.journal.is_followed() {
             return Ok(true);
         }
-        let ask = || async { within(LOOKUP_TIMEOUT, self.streams(session).exist()).await };
-        self.was_streamed.get_or_try_init(ask).await.copied()
+        let cached = *self.was_streamed.lock();
+        if let Some((asked_at, answer)) = cached
+            && (answer || asked_at.elapsed() < NOT_STREAMED_TTL)
+        {
+            return Ok(answer);
+        }
+        let asked_at = Instant::now();
+        let answer = within(LOOKUP_TIMEOUT, self.streams(session).exist()).await?;
+        *self.was_streamed.lock() = Some((asked_at, answer));
+        Ok(answer)
     }
 
     /// Whether this agent's follower has yet to pass the segment. Its frames may be in flight, however old the stream looks.
