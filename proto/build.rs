@@ -1,5 +1,5 @@
-//! Compiles the protocol definitions without a `protoc` binary, and lists them for the test of compatibility with
-//! released versions.
+//! Compiles the protocol definitions without a `protoc` binary. Also writes `wire.txt`, a listing of the protocol that
+//! a test compares with the released protocol.
 use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
 use protox::prost::Message as _;
 use std::{env, error::Error, fs, path::Path};
@@ -34,8 +34,12 @@ fn listing(set: &FileDescriptorSet) -> Vec<String> {
         for message in &file.message_type {
             list_message(&format!("{package}.{}", message.name()), message, &mut lines);
         }
-        for values in &file.enum_type {
-            list_enum(&format!("{package}.{}", values.name()), values, &mut lines);
+        for enumeration in &file.enum_type {
+            list_enum(
+                &format!("{package}.{}", enumeration.name()),
+                enumeration,
+                &mut lines,
+            );
         }
         for service in &file.service {
             for call in &service.method {
@@ -72,14 +76,14 @@ fn list_message(name: &str, message: &DescriptorProto, lines: &mut Vec<String>) 
     for nested in &message.nested_type {
         list_message(&format!("{name}.{}", nested.name()), nested, lines);
     }
-    for values in &message.enum_type {
-        list_enum(&format!("{name}.{}", values.name()), values, lines);
+    for enumeration in &message.enum_type {
+        list_enum(&format!("{name}.{}", enumeration.name()), enumeration, lines);
     }
 }
 
-fn list_enum(name: &str, values: &EnumDescriptorProto, lines: &mut Vec<String>) {
+fn list_enum(name: &str, enumeration: &EnumDescriptorProto, lines: &mut Vec<String>) {
     lines.extend(
-        values
+        enumeration
             .value
             .iter()
             .map(|value| format!("value {name} {} = {}", value.name(), value.number())),

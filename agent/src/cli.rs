@@ -144,8 +144,8 @@ pub fn main() -> ExitCode {
     let cli = match Cli::try_parse() {
         Ok(cli) => cli,
         Err(error) => {
-            // PostgreSQL recovery would take the usual exit code for invalid arguments to mean that the WAL file does
-            // not exist.
+            // Invalid arguments normally exit with 2, which PostgreSQL would interpret as "this WAL file does not
+            // exist". A fetch exits with 126 instead, which aborts PostgreSQL recovery.
             let is_fetch = std::env::args_os().skip(1).take(2).eq(["wal", "fetch"]);
             let _ = error.print();
             return match error.exit_code() {
@@ -201,6 +201,7 @@ fn serve_wal(command: WalCommand) -> u8 {
     });
     match result {
         Ok(Ok(code)) => code,
+        // The runtime could not be built, or the command panicked.
         Ok(Err(_)) | Err(_) => failure_code,
     }
 }
@@ -262,7 +263,8 @@ async fn run(command: Command) -> Result<()> {
             let absolute =
                 |path: PathBuf| std::path::absolute(&path).map_err(AgentError::io("resolve", &path));
             let allow = allow.into_iter().map(absolute).collect::<Result<Vec<_>>>()?;
-            // If a configuration exists, the agent will look for its identity in the state directory given there.
+            // An existing configuration determines where the agent looks for its identity. Use its state directory
+            // unless `--state-dir` differs from the default.
             let state_dir = match Config::load(&config) {
                 Ok(existing) if state_dir == Path::new(STATE_DIR) => existing.state_dir,
                 _ => state_dir,
@@ -278,8 +280,8 @@ async fn run(command: Command) -> Result<()> {
             } else {
                 None
             };
-            let (membership, written) = join(&request).await?;
-            let disallowed = if written {
+            let (membership, is_config_new) = join(&request).await?;
+            let disallowed = if is_config_new {
                 Vec::new()
             } else {
                 disallowed_paths(&request)
@@ -288,7 +290,7 @@ async fn run(command: Command) -> Result<()> {
                 "joined as {} (vault {})\n{} {}\n",
                 membership.name,
                 membership.vault_name,
-                wrote_or_kept(written),
+                wrote_or_kept(is_config_new),
                 request.config.display()
             );
             if let Some(line) = remove_token(&request.token_file) {

@@ -117,8 +117,8 @@ pub enum TestRestores {
     OnRequest,
 }
 
-/// Returns the default scratch directory. It is next to the state directory, because database users cannot enter that
-/// one.
+/// Returns the default scratch directory. It is a sibling of the state directory rather than a subdirectory, because
+/// database users cannot enter the state directory.
 pub(crate) fn default_scratch(state_dir: &Path) -> PathBuf {
     let mut name = state_dir.file_name().unwrap_or_default().to_owned();
     name.push("-scratch");

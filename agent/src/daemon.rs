@@ -96,7 +96,7 @@ async fn serve(
     );
     jobs.clear_scratch();
     tokio::spawn(Arc::clone(&jobs.standbys).monitor(jobs.settings(), stop.clone()));
-    // Distinguishes a restart from a reconnect.
+    // Differs for each run of the agent, so that the controllers can tell a restart from a reconnect.
     let boot_id = u64::from(std::process::id()) ^ boot_nanos();
     let archives = wal::Archives::start(
         Arc::clone(&state),
@@ -122,6 +122,7 @@ async fn serve(
     };
     let reloader = tokio::spawn(reloader.run(reload, stop.clone()));
     notify::ready();
+    // The agent has no health condition of its own for systemd's watchdog.
     notify::spawn_watchdog(stop.clone(), || true);
     let (reach_sender, reach) = watch::channel(ReachReport::default());
     tokio::spawn(reachability::monitor(
@@ -134,7 +135,8 @@ async fn serve(
         tls.clone(),
         stop.clone(),
     ));
-    // Run pending hooks before the controllers can start the next backup of their sources.
+    // Run the post-hooks that an earlier run left pending before the controllers can start the next backup of their
+    // sources.
     crate::sources::hooks::run_pending(&config, &state).await;
     let mut backoff = Backoff::between(RECONNECT_PAUSE);
     let options = ConnectOptions::default();
@@ -163,7 +165,7 @@ async fn serve(
         match result {
             Ok(()) => backoff.reset(),
             // Keep retrying after a rejection. The real controllers may answer at this address later, for example once
-            // they are restored from a backup, and the work of an archiving server is waiting on this host.
+            // they are restored from a backup, and a PostgreSQL server on this host may be waiting to archive its WAL.
             Err(fault) if is_rejection(&fault) => {
                 let hint = fault.hint.as_deref().unwrap_or_default();
                 tracing::error!(%fault, hint, retry_ms, "the controllers rejected this agent; will retry");
@@ -226,6 +228,7 @@ async fn run_control_stream(
     stop: &CancellationToken,
 ) -> std::result::Result<(), Fault> {
     let (_, jobs, archives, followers) = components;
+    // One extra slot holds the hello message.
     let (outbox, messages) = mpsc::channel(OUTBOX_LEN + 1);
     let hello = AgentHello {
         jobs: jobs.known(),
@@ -242,9 +245,9 @@ async fn run_control_stream(
     let mut stream = call?.into_inner();
     let mut queues = archives.changes();
     let mut standbys = jobs.standbys.changes();
-    let mut reports = followers.changes();
-    let mut requests = tokio::time::interval(on_change::REQUEST_INTERVAL);
-    requests.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let mut follower_reports = followers.changes();
+    let mut backup_request_ticks = tokio::time::interval(on_change::REQUEST_INTERVAL);
+    backup_request_ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
     reach.mark_changed();
     loop {
         let message = tokio::select! {
@@ -259,21 +262,21 @@ async fn run_control_stream(
                 send_queue_report(components, 0, &outbox);
                 continue;
             }
-            Ok(()) = reports.changed() => {
+            Ok(()) = follower_reports.changed() => {
                 // Half of the outbox is left for the results of jobs.
                 if outbox.capacity() > OUTBOX_LEN / 2 {
                     send_queue_report(components, 0, &outbox);
                 }
                 continue;
             }
-            // This report is sent only once, so wait until the half of the outbox that is not reserved for job results
-            // has space.
+            // A reachability report is not repeated, so it must not be dropped. Wait until the half of the outbox that
+            // is not reserved for job results has space.
             Ok(()) = reach.changed(), if outbox.capacity() > OUTBOX_LEN / 2 => {
                 let body = Some(agent_message::Body::Reach(reach.borrow_and_update().clone()));
                 let _ = outbox.try_send(AgentMessage { body });
                 continue;
             }
-            _ = requests.tick() => {
+            _ = backup_request_ticks.tick() => {
                 request_backups(jobs, &outbox);
                 continue;
             }
@@ -286,8 +289,10 @@ async fn run_control_stream(
     }
 }
 
-/// Reports the state of this agent's WAL queues, standbys and followers. The report is dropped if the outbox is full; a
-/// controller that requested it then treats the state as unknown.
+/// Reports the state of this agent's WAL queues, standbys and follower tasks. `request_id` identifies the controller's
+/// request, and is 0 for an unsolicited report.
+///
+/// The report is dropped if the outbox is full; a controller that requested it then treats the state as unknown.
 fn send_queue_report(components: Components<'_>, request_id: u64, outbox: &mpsc::Sender<AgentMessage>) {
     let (_, jobs, archives, followers) = components;
     let mut report = archives.report(request_id);

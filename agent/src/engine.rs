@@ -67,14 +67,15 @@ pub struct Settings {
     pub selection: Arc<Selection>,
     /// Trees of the parent snapshot.
     pub parent: Vec<RootTree>,
-    /// Whether the parent snapshot was taken from this host's files. Only then does matching metadata show that a file
-    /// is unchanged.
+    /// Whether the parent snapshot was taken on this host. Only then does matching metadata show that a file is
+    /// unchanged.
     pub is_parent_of_here: bool,
     /// The number of worker threads; at least 1.
     pub workers: usize,
     /// The compression levels.
     pub levels: Levels,
-    /// Chunks that an earlier pass assumed to be stored, but that the controllers reported as missing.
+    /// Chunks that an earlier pass of this backup assumed to be stored, but that the controllers reported as missing
+    /// when it tried to commit.
     pub missing: HashSet<ChunkId>,
     /// The job's resource limits, which may change during the run.
     pub limits: Arc<JobLimits>,
@@ -99,7 +100,8 @@ pub struct Levels {
 /// but never the snapshot.
 #[derive(Debug, Clone, Copy)]
 pub struct Width {
-    /// Maximum number of entries per section. Each directory on the current path has at most four open sections.
+    /// Maximum number of entries per section, a run of consecutive entries that are processed together. Each directory
+    /// on the current path has at most four open sections.
     pub section: usize,
     /// Maximum bytes of entry names that all open directories hold together. A directory whose names do not fit is
     /// listed more than once.
@@ -164,7 +166,7 @@ pub(crate) fn record_problem(stats: &Stats, problems: &mut Vec<Problem>, mut pat
 /// The result of an engine run.
 #[derive(Debug, Default)]
 pub struct Outcome {
-    /// The paths and reasons of those problems that concern data which the previous backup contained.
+    /// The path and reason of each problem that affects data which the previous backup contained.
     pub lost: Vec<(Vec<u8>, String)>,
     /// File counts of mount points, and of directories that have lost their files. The controller uses them to track
     /// losses.
@@ -185,7 +187,7 @@ pub struct Outcome {
     pub gids: BTreeSet<u32>,
     /// For a PostgreSQL cluster, the WAL range that makes the backup consistent.
     pub wal: Option<WalRange>,
-    /// The input of anomaly detection. The source kind adds its count of items.
+    /// The input of anomaly detection. The number of items is added later, by the code for the source's kind.
     pub measures: Measures,
 }
 
@@ -221,6 +223,7 @@ pub(crate) struct Shared {
     /// The number of reported paths that are missing from the trees entirely.
     omitted_count: AtomicU64,
     skipped_mounts: SkippedMounts,
+    /// The user IDs and the group IDs that occur in the trees.
     owners: Mutex<(BTreeSet<u32>, BTreeSet<u32>)>,
     failure: Mutex<Option<AgentError>>,
 }
@@ -312,6 +315,7 @@ pub fn run_with_streams(
         failure: Mutex::default(),
         settings,
     };
+    // Store the empty directory's node first, so that any entry can refer to it.
     let mut sink = Sink::new(&shared)?;
     for node in empty.nodes {
         sink.store_node(&shared, node)?;
@@ -374,7 +378,7 @@ fn run_threads(shared: &Shared) {
         };
         let senders = (0..UPLOADS_IN_FLIGHT).map(|n| spawn_thread(format!("send-{n}"), packer::run));
         let senders: Vec<_> = senders.collect();
-        // The run can proceed with one sender and one worker.
+        // Tolerate threads that fail to start: the run needs only one sender and one worker.
         let workers: Vec<_> = if senders.iter().any(Result::is_ok) {
             let workers = 0..shared.settings.workers.max(1);
             workers

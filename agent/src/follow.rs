@@ -1,5 +1,6 @@
-//! The context, stream writer and report of a follower, which is the task that continuously copies a source's changes
-//! into its journal. `supervisor.rs` runs the followers.
+//! The context, stream writer and report of a follower task, which continuously copies a source's changes into its
+//! journal. It is unrelated to a Raft follower. `supervisor.rs` runs these tasks; a *run* lasts until the task fails or
+//! is stopped.
 
 mod report;
 mod saved;
@@ -52,26 +53,30 @@ pub struct FollowerContext {
     pub dir: PathBuf,
     /// Cancelled when the run should end, and after it has ended.
     pub stop: CancellationToken,
+    /// The source's kind; `None` for PostgreSQL.
     kind: Option<Name>,
     followed: Arc<SharedFollower>,
 }
 
 impl FollowerContext {
-    /// Fences the previous writer and returns where the journal ends, or `None` if it has no stream.
+    /// Opens a stream writer, which fences the previous one. Also returns where the journal ends, or `None` if it has
+    /// no stream yet.
     ///
     /// # Errors
-    /// `Conflict` while another agent is writing, unless the options take over; or the controllers' refusal.
+    /// `Conflict` while another agent is writing, unless `options.take_over` is set. Also if the controllers refuse the
+    /// writer.
     pub async fn open_writer(&self, options: WriterOptions) -> Result<(StreamWriter, Option<Resume>)> {
-        let followed = &self.followed;
-        let _opening = followed.opening.lock().await;
+        let shared = &self.followed;
+        let _opening = shared.opening.lock().await;
         if self.stop.is_cancelled() {
             return Err(AgentError::Interrupted("the follower was stopped".into()));
         }
-        followed.end_writer(false).await;
-        followed.end_sealer();
+        // Flush the previous writer without sealing a page; the new writer takes over its stream tail.
+        shared.end_writer(false).await;
+        shared.end_sealer();
         let (writer, resume) = self.new_writer(options).await?;
-        *followed.writer.lock() = Some(writer.clone());
-        let saving = Arc::clone(followed);
+        *shared.writer.lock() = Some(writer.clone());
+        let saving = Arc::clone(shared);
         blocking(move || {
             saving.saved.update(|saved| saved.system_id = options.system_id);
             Ok(())
@@ -80,7 +85,8 @@ impl FollowerContext {
         Ok((writer, resume))
     }
 
-    /// The journal's newest frame or range entry, without fencing its writer. Archived WAL segments are not considered.
+    /// Returns the range of the journal's newest frame or range entry, without fencing its writer. Archived WAL
+    /// segments are not considered.
     ///
     /// # Errors
     /// If the controllers do not answer.
@@ -88,7 +94,7 @@ impl FollowerContext {
         within(READ_TIMEOUT, journal::journal_end(&self.followed.journal)).await
     }
 
-    /// The controllers' time.
+    /// The current time on the controllers' clock.
     #[must_use]
     pub fn now(&self) -> UnixMillis {
         self.state.clock.now()
@@ -99,7 +105,7 @@ impl FollowerContext {
         self.followed.status.lock().update(change);
     }
 
-    /// Logs a gap and adds it to the reports, also after a restart. Blocks while it is saved.
+    /// Logs a gap and saves it, so that reports include it even after a restart. Blocks during the write.
     pub fn report_gap(&self, gap: Gap) {
         tracing::warn!(source = %self.source, from = gap.from, to = gap.to, reason = gap.reason, "the stream has a gap");
         self.followed.saved.update(|saved| saved.add_gap(gap));
@@ -111,7 +117,7 @@ impl FollowerContext {
         self.followed.saved.update(|saved| saved.needs_backup_since = now);
     }
 
-    /// Offers a value to this agent's backup jobs through [`State::followers`] until the run ends.
+    /// Makes a value available to this agent's backup jobs through [`State::followers`] until the run ends.
     pub fn publish<T: Any + Send + Sync>(&self, value: Arc<T>) {
         if !self.stop.is_cancelled() {
             self.state.followers.insert(self.source.clone(), value);
@@ -121,10 +127,10 @@ impl FollowerContext {
     /// Seals the stream tail into a page whenever no writer has appended to it for a page interval, as when the
     /// database is down. Never returns.
     pub(crate) async fn seal_abandoned_tails(&self) {
-        let mut sealed = None;
+        let mut last_sealed = None;
         loop {
             tokio::time::sleep(page_interval()).await;
-            let result = within(READ_TIMEOUT, self.seal_abandoned_tail(&mut sealed)).await;
+            let result = within(READ_TIMEOUT, self.seal_abandoned_tail(&mut last_sealed)).await;
             self.followed.end_sealer();
             if let Err(error) = result {
                 tracing::debug!(%error, source = %self.source, "cannot seal the tail; will retry");
@@ -132,22 +138,24 @@ impl FollowerContext {
         }
     }
 
-    async fn seal_abandoned_tail(&self, sealed: &mut Option<StreamRange>) -> Result<()> {
-        let followed = &self.followed;
-        let system_id = followed.saved.get().system_id;
-        // A PostgreSQL journal can be opened only by an agent that has seen its cluster.
-        if followed.has_writer() || (self.kind.is_none() && system_id == 0) {
+    /// Seals the stream tail if it is abandoned. `last_sealed` is the last frame that an earlier call sealed.
+    async fn seal_abandoned_tail(&self, last_sealed: &mut Option<StreamRange>) -> Result<()> {
+        let shared = &self.followed;
+        let system_id = shared.saved.get().system_id;
+        // Opening a PostgreSQL journal requires the system ID, which is unknown until this agent has streamed from the
+        // server.
+        if shared.has_writer() || (self.kind.is_none() && system_id == 0) {
             return Ok(());
         }
-        let Some(last) = journal::tail_end(&followed.journal).await? else {
+        let Some(last) = journal::tail_end(&shared.journal).await? else {
             return Ok(());
         };
         let idle = Duration::from_millis(self.now().saturating_sub(last.last_time));
-        if *sealed == Some(last) || idle < page_interval() {
+        if *last_sealed == Some(last) || idle < page_interval() {
             return Ok(());
         }
-        let opening = followed.opening.lock().await;
-        if followed.has_writer() {
+        let opening = shared.opening.lock().await;
+        if shared.has_writer() {
             return Ok(());
         }
         let options = WriterOptions {
@@ -156,10 +164,10 @@ impl FollowerContext {
             ..WriterOptions::default()
         };
         let (writer, _) = self.new_writer(options).await?;
-        *followed.sealer.lock() = Some(writer.clone());
+        *shared.sealer.lock() = Some(writer.clone());
         drop(opening);
         writer.close().await?;
-        *sealed = Some(last);
+        *last_sealed = Some(last);
         Ok(())
     }
 

@@ -74,7 +74,7 @@ impl Units {
                 Path::new(UNIT_DIR).join(name),
                 Path::new(PACKAGED_UNIT_DIR).join(name),
             );
-            // A copy in /etc would override the units of later package versions.
+            // Prefer a packaged unit: a copy in /etc would override the units of later package versions.
             let is_packaged = self.program == PROGRAM && packaged.exists() && !local.exists();
             let path = if is_packaged { packaged } else { local };
             let is_new = !path.exists();

@@ -37,7 +37,7 @@ pub enum Phase {
     Commit,
     /// Files are being restored.
     Restore,
-    /// A restored database server is running its own recovery.
+    /// A restored database server is replaying its log.
     Recover,
     /// The restored data is being checked.
     Check,

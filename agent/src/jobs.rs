@@ -50,7 +50,6 @@ const WAITING_OFFERS_MAX: usize = 1024;
 /// The number of recent results that are sent again after a reconnect, in case the stream broke before they arrived.
 const RESULTS_KEPT: usize = 64;
 
-/// The handles through which a running job is controlled.
 struct RunningJob {
     attempt: u32,
     is_background: bool,
@@ -148,7 +147,7 @@ impl Jobs {
         let Some(root) = self.config.borrow().scratch.clone() else {
             return;
         };
-        // This succeeds, because no job can hold the lock yet.
+        // No job can hold the lock yet, so this always succeeds.
         let Ok(guard) = Arc::clone(&self.scratch_lock).try_lock_owned() else {
             return;
         };
@@ -159,6 +158,7 @@ impl Jobs {
                 Some(service) => service.clear_scratch(&state.membership, &root).await,
                 None => Ok(false),
             };
+            // `Ok(false)` means that there is no restore service, so this process clears the directory.
             let cleared = match delegated {
                 Ok(true) => Ok(()),
                 Ok(false) => blocking(move || test_restore::clear(&root)).await,
@@ -170,8 +170,8 @@ impl Jobs {
         });
     }
 
-    /// Returns the IDs of the running jobs and of those whose results will be sent again. A controller must not give
-    /// these jobs up.
+    /// Returns the IDs of the running jobs and of those whose results will be sent again. The controllers must not
+    /// treat these jobs as lost.
     #[must_use]
     pub fn known(&self) -> Vec<bytes::Bytes> {
         let table = self.table.lock();
@@ -196,8 +196,8 @@ impl Jobs {
         table.outbox = Some(outbox);
     }
 
-    /// Handles a new or repeated offer, which is accepted as soon as a slot is free. A running older attempt of the job
-    /// was given up by the controllers, so it is cancelled and must finish first.
+    /// Handles a new or repeated offer, which is accepted as soon as a slot is free. If an older attempt of the job is
+    /// still running, the controllers have abandoned it, so it is cancelled and must finish first.
     pub fn offered(&self, offer: JobOffer) {
         let Ok(job) = JobId::try_from(&offer.job[..]) else {
             return;
@@ -212,7 +212,7 @@ impl Jobs {
         let attempt = offer.attempt;
         if table.accepted.contains_key(&(job, attempt)) {
             drop(table);
-            // The start message may be on its way, or the acceptance was lost, so send it again.
+            // Acknowledge the offer again, in case the first acceptance was lost.
             return self.send(update(job, attempt, job_update::What::Accepted(true)));
         }
         table.accepted.retain(|(other, _), _| *other != job);
@@ -477,7 +477,6 @@ impl Jobs {
     }
 }
 
-/// The result for the impossible case that progress reporting returns.
 fn unreachable_result() -> JobResult {
     failed(&AgentError::Internal("progress reporting stopped".into()))
 }

@@ -152,8 +152,10 @@ fn explain_loopback(mut fault: Fault, token: &JoinToken) -> Fault {
     fault
 }
 
-/// Deletes the file of a used token, and returns a message about the outcome. Until the token expires, it could still
-/// decrypt the vault's keys together with data that the controllers keep.
+/// Deletes the file of a used token, and returns a message about the outcome, or `None` if the path is not a file.
+///
+/// A used token is still sensitive: until it expires, it can decrypt the copy of the vault's keys that the controllers
+/// store.
 #[must_use]
 pub fn remove_token(path: &Path) -> Option<String> {
     let display_path = path.display();

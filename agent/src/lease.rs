@@ -46,6 +46,7 @@ pub(crate) fn renew(
     lost: Arc<AtomicBool>,
     outage: Outage,
 ) -> tokio::task::JoinHandle<()> {
+    // Renew three times per lease period, so that a failed attempt can be repeated in time.
     let interval = (ttl / 3).max(Duration::from_millis(100));
     tokio::spawn(async move {
         let mut connection = None;

@@ -1,5 +1,6 @@
 //! The resource limits of a job: its network and read rates, and the CPU and I/O priority of its worker threads. All of
-//! them can change while the job runs. The limits in force are read back instead of being assumed from the request.
+//! them can change while the job runs. Reports show the priorities that are read back from the kernel, which may differ
+//! from the requested ones.
 
 mod bucket;
 mod priority;
@@ -134,24 +135,24 @@ impl JobLimits {
 }
 
 impl State {
-    /// Applies the requested priorities to the workers from index `from` on, and reads them back.
-    fn apply(&mut self, from: usize) {
+    /// Applies the requested priorities to the workers from index `first_worker` on, and reads them back.
+    fn apply(&mut self, first_worker: usize) {
         let requested = self.requested;
-        for index in from..self.workers.len() {
+        for index in first_worker..self.workers.len() {
             let Worker { thread, nice, .. } = self.workers[index];
             let wanted = requested.cpu_weight.map_or(nice, nice_of_weight);
             if let Err(error) = set_nice(thread, wanted) {
                 self.record_error(error);
             }
         }
-        if let Err(error) = self.apply_io(from) {
+        if let Err(error) = self.apply_io(first_worker) {
             self.record_error(error);
         }
         let _ = self.read_priorities();
     }
 
-    fn apply_io(&mut self, from: usize) -> Result<(), String> {
-        let workers = &mut self.workers[from..];
+    fn apply_io(&mut self, first_worker: usize) -> Result<(), String> {
+        let workers = &mut self.workers[first_worker..];
         let Some(first) = workers.first() else {
             return Ok(());
         };
@@ -173,10 +174,10 @@ impl State {
     }
 
     /// Records and logs an error once, although every thread may encounter it.
-    fn record_error(&mut self, why: String) {
-        if !self.errors.contains(&why) && self.errors.len() < LIMIT_WARNINGS_MAX {
-            tracing::warn!(why, "cannot apply a limit");
-            self.errors.push(why);
+    fn record_error(&mut self, message: String) {
+        if !self.errors.contains(&message) && self.errors.len() < LIMIT_WARNINGS_MAX {
+            tracing::warn!(why = message, "cannot apply a limit");
+            self.errors.push(message);
         }
     }
 

@@ -120,23 +120,24 @@ async fn watch_source(
         .await;
         {
             let mut status = status.lock();
-            // The backup after the first failure reports the error to the controllers.
+            // A new watcher always requests a backup. The first failure requests one too, because the result of that
+            // backup reports the error to the controllers.
             status.needs_backup |= started.is_ok() || status.error.is_none();
             status.error = started.as_ref().err().map(ToString::to_string);
         }
         match started {
             Ok((watcher, mut roots, delay)) => {
                 let (mut debounce, mut resolved_at) = (Debounce::new(delay), Instant::now());
-                let mut has_moved = false;
-                while !debounce.is_due(watcher.has_changed() || has_moved, Instant::now()) {
+                let mut was_root_replaced = false;
+                while !debounce.is_due(watcher.has_changed() || was_root_replaced, Instant::now()) {
                     tokio::time::sleep(POLL_INTERVAL).await;
-                    has_moved = false;
+                    was_root_replaced = false;
                     if resolved_at.elapsed() >= RESOLVE_INTERVAL {
                         let paths = files.roots.clone();
                         let current = blocking(move || Ok(root_identities(&paths)))
                             .await
                             .unwrap_or_default();
-                        has_moved = current != roots;
+                        was_root_replaced = current != roots;
                         (roots, resolved_at) = (current, Instant::now());
                     }
                 }

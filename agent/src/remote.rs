@@ -23,7 +23,7 @@ use std::{
 use tokio::runtime::Handle;
 use tonic::Code;
 
-/// The store of a backup session. The engine's threads call these blocking methods.
+/// The engine's access to the controllers within a backup session. Its threads call these blocking methods.
 pub trait Remote: Send + Sync {
     /// Returns, for each ID, whether the controllers have the chunk. The result is only a hint.
     ///
@@ -109,7 +109,7 @@ impl GrpcRemote {
         mut call: impl AsyncFnMut(DataServiceClient<Connection>) -> std::result::Result<T, Fault>,
     ) -> Result<T> {
         let span = tracing::Span::current();
-        let tries = tracing::Instrument::instrument(
+        let attempts = tracing::Instrument::instrument(
             async {
                 let mut backoff = Backoff::within(self.interruption_max).at_most(self.pause_max);
                 loop {
@@ -128,7 +128,7 @@ impl GrpcRemote {
         );
         self.handle.block_on(async {
             tokio::select! {
-                outcome = tries => outcome,
+                outcome = attempts => outcome,
                 () = cancelled(&self.cancel) => Err(AgentError::Interrupted(
                     "the job was cancelled or its lease expired".into(),
                 )),
@@ -189,6 +189,7 @@ impl Remote for GrpcRemote {
                     "a query returned fewer results than requested".into(),
                 ));
             }
+            // The response has one bit per ID, least significant bit first.
             all.extend((0..ids.len()).map(|i| response.known[i / 8] >> (i % 8) & 1 == 1));
         }
         Ok(all)
@@ -231,6 +232,7 @@ impl Remote for GrpcRemote {
     fn upload(&self, pack: PackId, bytes: Bytes) -> Result<()> {
         let mut is_first = true;
         self.retry(async |mut client| {
+            // A retry resumes after the bytes that the controller has already received.
             let offset = match std::mem::take(&mut is_first) {
                 true => 0,
                 false => self.uploaded_len(&mut client, pack, bytes.len()).await?,

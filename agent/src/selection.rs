@@ -27,7 +27,7 @@ use std::{
 /// Maximum number of roots of one source.
 pub(crate) const ROOTS_MAX: usize = 1024;
 
-/// An opened root: a directory or single file that becomes one tree of the snapshot.
+/// An opened root path of a source: a directory or single file that becomes one tree of the snapshot.
 #[derive(Debug)]
 pub struct Root {
     /// The tree's name in the snapshot. It is an absolute path, either on this host or chosen by the agent.
@@ -36,7 +36,6 @@ pub struct Root {
     pub dir: OwnedFd,
     /// The file's name in `dir`, if the root is a single file.
     pub file: Option<Vec<u8>>,
-    /// The root's metadata.
     pub stat: Stat,
     /// The rules for which entries are read, and how.
     pub rules: Rules,
@@ -126,8 +125,8 @@ impl Selection {
         }
         // Read the mount table after opening the roots, because opening triggers automounts.
         let mounts = MountTable::read();
-        for (root, real) in &mut roots {
-            root.mounts = mounts.below(real);
+        for (root, real_path) in &mut roots {
+            root.mounts = mounts.below(real_path);
         }
         Ok(Self {
             roots: roots.into_iter().map(|(root, _)| root).collect(),
@@ -150,8 +149,8 @@ impl Selection {
         }
     }
 
-    /// Returns the exclude patterns that have had no effect so far. Returns none while a root is missing, because they
-    /// may be meant for that root.
+    /// Returns the exclude patterns that have had no effect so far. The list is empty while a root is missing, because
+    /// the patterns may be meant for that root.
     #[must_use]
     pub fn unused_excludes(&self) -> Vec<&str> {
         if self.missing.is_empty() {
@@ -201,19 +200,19 @@ fn all_roots_missing_error(missing: Vec<MissingRoot>) -> AgentError {
 /// Opens a root. Also returns its path with symbolic links resolved.
 fn open_root(root: &str, patterns: &Patterns, allow: &[PathBuf]) -> Result<(Root, PathBuf)> {
     let path = Path::new(root);
-    let is_plain = path.is_absolute()
+    let is_normalized = path.is_absolute()
         && path
             .components()
             .all(|c| !matches!(c, std::path::Component::ParentDir));
-    if !is_plain {
+    if !is_normalized {
         return Err(AgentError::Invalid(format!(
             "root {root:?}: use an absolute path without '..'"
         )));
     }
     // Symbolic links in the root's own path are followed once, here. Their target must also be allowed.
-    let real = path.canonicalize().map_err(AgentError::io("open root", path))?;
-    check_allowed(&real, allow)?;
-    let stat = rustix::fs::stat(&real).map_err(AgentError::io("open root", path))?;
+    let real_path = path.canonicalize().map_err(AgentError::io("open root", path))?;
+    check_allowed(&real_path, allow)?;
+    let stat = rustix::fs::stat(&real_path).map_err(AgentError::io("open root", path))?;
     let kind = rustix::fs::FileType::from_raw_mode(stat.st_mode);
     let is_dir = kind.is_dir();
     if !is_dir && !kind.is_file() {
@@ -221,22 +220,22 @@ fn open_root(root: &str, patterns: &Patterns, allow: &[PathBuf]) -> Result<(Root
             "root {root:?} is neither a directory nor a regular file; for a disk, specify its mount point"
         )));
     }
-    let (dir_path, file) = match (is_dir, real.parent(), real.file_name()) {
+    let (dir_path, file) = match (is_dir, real_path.parent(), real_path.file_name()) {
         (false, Some(parent), Some(name)) => (parent.to_owned(), Some(name.as_bytes().to_vec())),
-        _ => (real.clone(), None),
+        _ => (real_path.clone(), None),
     };
     // The path may have been replaced since the first check, so check the directory that was actually opened.
     let (dir, resolved) = open_and_resolve(&dir_path, path)?;
-    let real = file
+    let real_path = file
         .as_ref()
         .map_or_else(|| resolved.clone(), |name| resolved.join(OsStr::from_bytes(name)));
-    check_allowed(&real, allow)?;
+    check_allowed(&real_path, allow)?;
     let dir_stat = stat_root_dir(&dir, path)?;
     let root_has_entry = |name: &Path| {
         let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT;
         rustix::fs::statat(&dir, name, flags).is_ok()
     };
-    let excludes = Excludes::new(patterns, [path, &real], root_has_entry)?;
+    let excludes = Excludes::new(patterns, [path, &real_path], root_has_entry)?;
     let root = Root {
         path: path.as_os_str().as_bytes().to_vec(),
         stat: if file.is_some() { stat } else { dir_stat },
@@ -245,7 +244,7 @@ fn open_root(root: &str, patterns: &Patterns, allow: &[PathBuf]) -> Result<(Root
         rules: Rules::Ignore(excludes),
         mounts: MountPoints::new(),
     };
-    Ok((root, real))
+    Ok((root, real_path))
 }
 
 /// Returns the metadata of an open directory, and rejects pseudo file systems. The directory must be open, because only

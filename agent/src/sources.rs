@@ -1,4 +1,5 @@
-//! The source kinds that this agent supports. See `docs/design/adding-a-source.md`.
+//! Selects the implementation and the restorer for each source kind that this agent supports. See
+//! `docs/design/adding-a-source.md`.
 
 pub(crate) mod ancestors;
 mod command;
@@ -56,7 +57,8 @@ impl Work {
         }
     }
 
-    /// The kind to record in the snapshot. Files and PostgreSQL are recognised by their trees.
+    /// The kind to record in the snapshot. It is `None` for files and PostgreSQL, whose snapshots are recognised by
+    /// their trees.
     pub(crate) fn recorded_kind(&self) -> Option<Name> {
         match self {
             Self::Files(_) | Self::Postgres(_) => None,
@@ -82,7 +84,8 @@ pub(crate) fn open(work: Work) -> Result<Box<dyn SourceKind>> {
     })
 }
 
-/// Fails if the restore of a Redis snapshot needs a server program and this host has no compatible one.
+/// Fails if the restore of a Redis snapshot needs a server program and this host has no compatible one. `loads`
+/// specifies whether the restore loads the data into a server.
 pub(crate) async fn check_redis_programs(
     context: &JobContext,
     snapshot: &Snapshot,
@@ -93,9 +96,10 @@ pub(crate) async fn check_redis_programs(
         .map_err(crate::error::to_agent_error)
 }
 
-/// The restorer for a snapshot's recorded kind, or `None` if it needs none.
+/// Returns the restorer for a snapshot's recorded kind, or `None` if the snapshot records no kind.
 ///
-/// `server` names a running server in `agent.toml` to restore into. `options` is the kind's JSON.
+/// `server` names a running server in `agent.toml` to restore into. `options` holds the restore options of the kind, as
+/// JSON.
 pub(crate) fn restorer(
     context: &JobContext,
     snapshot: &Snapshot,
@@ -133,7 +137,7 @@ pub(crate) fn dump_restorer(
     postgres_dump::restorer(context, source, None, parse(options)?)
 }
 
-/// Converts the lines of a report to job findings. `label` is `result`, `note` or `warning`.
+/// Converts the lines of a report to job findings with the given label, such as `result`, `note` or `warning`.
 pub(crate) fn findings(label: &str, lines: Vec<String>) -> impl Iterator<Item = CheckFinding> {
     lines.into_iter().map(move |why| CheckFinding {
         what: label.into(),

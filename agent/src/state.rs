@@ -40,15 +40,11 @@ const FILE_MAX: usize = 1 << 20;
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Membership {
-    /// The cluster's ID.
     pub cluster: ClusterId,
     /// The addresses of the controllers.
     pub addresses: Vec<String>,
-    /// The agent's name.
     pub name: Name,
-    /// The ID of the agent's vault.
     pub vault: VaultId,
-    /// The name of the agent's vault.
     pub vault_name: Name,
 }
 
@@ -73,8 +69,8 @@ impl Membership {
     }
 }
 
-/// The highest root sequence number seen for each source, keyed by local name. It detects controllers that present an
-/// older root as the newest.
+/// The highest sequence number of a root object seen for each source, keyed by `local_name`. It is used to detect
+/// controllers that present an older snapshot as the newest.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Heads(pub BTreeMap<String, u64>);
 
@@ -130,13 +126,12 @@ pub(crate) fn parse_local_name(own_agent: &Name, local: &str) -> Option<SourceRe
 /// The contents of the agent's state directory, and the lock on it.
 pub struct State {
     dir: PathBuf,
-    /// The agent's identity.
     pub membership: Membership,
     /// The keys of the agent's vault.
     pub keys: Arc<VaultKeys>,
     /// The key that signs root objects.
     pub signing: Arc<SigningKey>,
-    /// The key that decrypts key grants.
+    /// The key that decrypts the vault keys that this agent is granted after a rotation.
     pub sealing: SealingKey,
     /// The cluster's root certificate.
     pub root: CertificateDer<'static>,
@@ -248,6 +243,7 @@ impl State {
             .and_then(|text| text.trim().parse().ok())
             .ok_or_else(|| AgentError::Invalid(format!("{} is damaged", layout.sealing().display())))?;
         let addresses = Addresses::new(&membership.addresses)?;
+        // Load the newest cluster generation that this agent has seen.
         addresses.generation().load(dir, membership.cluster);
         Ok(Self {
             dir: dir.to_owned(),
@@ -277,8 +273,8 @@ impl State {
         Ok(self.addresses.replace(&addresses.all())?)
     }
 
-    /// Saves the current or future addresses that the controllers announced. Previously known addresses are kept after
-    /// the new ones.
+    /// Saves the addresses that the controllers announced, including those that they are about to move to. Previously
+    /// known addresses are kept after the new ones.
     pub fn learn_addresses(&self, announced: &[String]) {
         let mut addresses = self.known_addresses.lock();
         let Some(known) = merged(announced, &addresses.learned, LEARNED_ADDRESSES_MAX) else {
@@ -334,6 +330,7 @@ impl State {
     /// A controller that was rolled back may request an old restore again, which would overwrite newer data.
     #[must_use]
     pub fn begins_restore(&self, job: JobId, attempt: u32) -> bool {
+        // This lock also serialises the updates of the file of started restores.
         let _guard = self.seen_heads.lock();
         let file = Layout(&self.dir).restores();
         let bytes = durable::read(&file, FILE_MAX).unwrap_or_default();
@@ -368,7 +365,7 @@ impl State {
     #[must_use]
     pub fn end_caches(&self, source: &SourceRef) -> PathBuf {
         let source = self.local_name(source);
-        // Source names cannot contain a plus sign.
+        // Source names cannot contain a plus sign, so this cannot collide with another source's caches.
         Layout(&self.dir).cache().join(format!("{source}+end.cache"))
     }
 
@@ -486,7 +483,7 @@ mod tests {
         }
         assert_eq!(parse_local_name(&own, "db1=main=x"), None);
         assert_eq!(parse_local_name(&own, ""), None);
-        // The format from before sources had members is still readable.
+        // A file written before sources had members is still readable.
         let heads: Heads = serde_json::from_str(r#"{"main":3}"#).unwrap();
         assert_eq!(heads.0.get("main"), Some(&3));
     }

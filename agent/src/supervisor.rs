@@ -17,11 +17,11 @@ use task::Task;
 use tokio::{sync::watch, task::JoinHandle, time::MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
-/// Below the agent's state directory: one directory per source.
+/// The subdirectory of the agent's state that holds one directory per followed source.
 const FOLLOWERS: &str = "followers";
 /// How often the reports and metrics are updated.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
-/// Timeout for the followers to stop and seal their pages.
+/// Timeout for the followers to stop and store their remaining records in journal pages.
 const STOP_TIMEOUT: Duration = Duration::from_secs(9);
 
 /// Manages the follower tasks. It is cheap to clone.
@@ -38,7 +38,7 @@ struct Inner {
 }
 
 struct Entry {
-    /// `None`: the source is no longer followed.
+    /// The settings with which to follow the source, or `None` once it is no longer followed.
     wanted: watch::Sender<Option<FollowedSource>>,
     followed: Arc<SharedFollower>,
     task: Option<JoinHandle<()>>,
@@ -99,7 +99,7 @@ impl Supervisor {
         self.0.changes.subscribe()
     }
 
-    /// Waits for the followers after the agent was told to stop.
+    /// Waits for the followers to finish after the agent was asked to stop, for at most `STOP_TIMEOUT`.
     pub async fn stopped(&self) {
         let tasks: Vec<_> = self
             .0
@@ -158,7 +158,8 @@ impl Supervisor {
         }
     }
 
-    /// Removes a source that was cleaned up, unless it has been listed again.
+    /// Removes a source that was cleaned up, and returns `true`. Returns `false` if the controllers have listed it
+    /// again.
     fn forget(&self, source: &SourceRef) -> bool {
         let mut sources = self.0.sources.lock();
         if sources
@@ -177,6 +178,7 @@ impl Supervisor {
         self.0.journals.state.membership.label(source)
     }
 
+    /// Periodically closes idle journals, updates the metrics, and signals changed reports.
     async fn monitor(self) {
         let inner = &self.0;
         let mut tick = tokio::time::interval(REPORT_INTERVAL);

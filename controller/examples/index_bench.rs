@@ -43,6 +43,7 @@ fn mix(mut x: u64) -> u64 {
     x ^ (x >> 31)
 }
 
+/// The database key of chunk `n`: a 4-byte vault number, then a 32-byte pseudo-random chunk ID.
 fn key(n: u64) -> [u8; 36] {
     let mut key = [0; 36];
     key[3] = 1;
@@ -52,6 +53,7 @@ fn key(n: u64) -> [u8; 36] {
     key
 }
 
+/// The location of chunk `n`: its pack's number in the first 4 bytes, and its position in the last 4.
 fn value(n: u64) -> [u8; 12] {
     let mut value = [0; 12];
     value[..4].copy_from_slice(&u32::try_from(n / IDS_PER_PACK).unwrap_or(0).to_be_bytes());
@@ -166,6 +168,7 @@ fn build(engine: &str, dir: &Path, given_cache_mib: Option<usize>) -> Fallible<(
             .create(dir.join("index.redb"))?;
         for number in 0..batches {
             let mut tx = db.begin_write()?;
+            // Sync every tenth batch.
             tx.set_durability(if number % 10 == 9 {
                 redb::Durability::Immediate
             } else {
@@ -221,6 +224,7 @@ fn lookup(engine: &str, dir: &Path, given_cache_mib: Option<usize>, threads: u64
     } else {
         let (db, chunks) = fjall_open(dir, cache_mib)?;
         Box::new(move |keys| {
+            // Capture the database, so that it stays open as long as the closure exists.
             let _open = &db;
             let mut hits = 0;
             for key in keys {
@@ -238,6 +242,7 @@ fn lookup(engine: &str, dir: &Path, given_cache_mib: Option<usize>, threads: u64
                 .map(|thread| {
                     let get = &get;
                     scope.spawn(move || -> Fallible<(u64, Duration)> {
+                        // The pass and the thread select the first round, so that the queries vary.
                         let (mut round, mut lookups, mut cpu_time) =
                             ((pass * 2 + thread) << 32, 0, Duration::ZERO);
                         while start.elapsed() < PASS_DURATION {

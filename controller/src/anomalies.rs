@@ -14,10 +14,11 @@ use holdfast_core::{SnapshotId, SourceRef};
 use holdfast_policy::FileCountBaseline;
 use std::collections::BTreeMap;
 
-/// How long an incident suspends the expiry of WAL and streams. They grow without limit, unlike a retained snapshot.
+/// Maximum time for which an incident suspends the expiry of WAL and streams. The hold is limited because a journal
+/// keeps growing, unlike a retained snapshot.
 const JOURNAL_HOLD_MS: u64 = 30 * 24 * 3600 * 1000;
 
-/// The visible snapshots of a source that are suspect and not accepted, each with the reason.
+/// Returns the visible snapshots of a source that are suspect and that no operator has accepted, each with the reason.
 pub(crate) fn unaccepted(view: &impl Queries, source: &SourceRef) -> Result<BTreeMap<SnapshotId, String>> {
     let visible = paged(|after, limit| view.snapshots_of(source, after, limit))
         .select(|snapshot| (snapshot.state == SnapshotState::Visible).then_some(snapshot))?;
@@ -30,15 +31,17 @@ pub(crate) fn unaccepted_among(
     source: &SourceRef,
     newest_first: &[Snapshot],
 ) -> Result<BTreeMap<SnapshotId, String>> {
-    let accepted = view.source_plan(source)?.and_then(|plan| plan.meant);
+    // `meant` in the source's scheduling record is the period whose snapshots an operator accepted as intended.
+    let accepted_period = view.source_plan(source)?.and_then(|plan| plan.meant);
     let (mut baseline, mut suspects) = (FileCountBaseline::default(), BTreeMap::new());
     for snapshot in newest_first.iter().rev() {
         if let Some(anomaly) = snapshot.anomaly {
             suspects.insert(snapshot.id, anomaly.to_string());
         } else if !snapshot.is_assessed {
-            // Earlier versions recorded no result, and compared only the number of files. Imported snapshots have none.
+            // Snapshots from older Holdfast versions have no assessment, so compare only their file counts, as those
+            // versions did. Imported snapshots have no statistics, and thus no count.
             let files = (snapshot.stats != RunStats::default()).then_some(snapshot.stats.files);
-            if accepted.is_some_and(|(since, until)| (since..=until).contains(&snapshot.finished_at)) {
+            if accepted_period.is_some_and(|(since, until)| (since..=until).contains(&snapshot.finished_at)) {
                 baseline.accept(files);
             } else if baseline.note(snapshot.finished_at, files) {
                 suspects.insert(snapshot.id, "most of the files are missing".into());
@@ -50,12 +53,14 @@ pub(crate) fn unaccepted_among(
     Ok(suspects)
 }
 
-/// The anomalies of a source that need a decision, oldest first.
+/// Returns the anomalies of a source that await an operator's decision, oldest first. They are stored in the source's
+/// `shortfall` record.
 pub(crate) fn incidents(view: &impl Queries, source: &SourceRef) -> Result<Vec<Incident>> {
     Ok((view.shortfall(source)?.anomalies).map_or_else(Vec::new, |found| found.incidents))
 }
 
-/// Whether the journal must not expire, so that the moment before an anomaly can be recovered.
+/// Whether the journal's expiry is suspended, so that the moment before an anomaly stays recoverable. This requires
+/// that the last good snapshot before the oldest incident still exists, and ends after `JOURNAL_HOLD_MS`.
 pub(crate) fn holds_journal(view: &impl Queries, source: &SourceRef) -> Result<bool> {
     let now = view.catalog_time()?;
     let Some(first) = incidents(view, source)?.into_iter().next() else {

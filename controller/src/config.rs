@@ -30,7 +30,7 @@ pub struct Config {
     pub data_dir: PathBuf,
     /// The directory with the controller's keys and certificates; written by `holdfastctl init`.
     pub identity_dir: PathBuf,
-    /// The `[node]` section.
+    /// The `[node]` section: this controller's ID, addresses and role.
     pub node: Node,
     /// The primary store.
     #[serde(default)]
@@ -79,6 +79,7 @@ pub struct Store {
 }
 
 fn default_report() -> String {
+    // Mondays at 07:00.
     "0 7 * * 1".into()
 }
 

@@ -1,7 +1,8 @@
 //! Implements `DataService`: sessions, deduplication queries, uploads, commits and reads for agents and administrators.
 //!
-//! **Architecture invariants.** Every writing call presents its session and fence, and both are checked against the
-//! catalog. Query results are only hints; snapshots rely on the closure check before the commit. An agent can read only
+//! **Architecture invariants.** Every writing call presents its session and its *fence*, the log index at which the
+//! session was opened, and both are checked against the catalog. Query results are only hints; snapshots rely on the
+//! *closure check* before the commit, which verifies that every blob below the root is stored. An agent can read only
 //! its own vault.
 
 mod access;
@@ -83,8 +84,11 @@ pub struct DataParts {
 #[derive(Clone)]
 pub struct Data {
     parts: Arc<DataParts>,
+    /// Waits for the sites that policies require, and opens secondary stores.
     sites: Option<Arc<Sites>>,
+    /// The number of running uploads of each session.
     uploads: Arc<Mutex<HashMap<SessionId, usize>>>,
+    /// The sessions that are being committed.
     commits: Arc<Mutex<HashSet<SessionId>>>,
     check_packs: Option<PackCheck>,
     segment_order: Arc<segment_order::SegmentOrder>,
@@ -97,9 +101,9 @@ impl Data {
     /// Creates the service.
     #[must_use]
     pub fn new(parts: DataParts) -> Self {
-        let since = parts.catalog.view().applied_index();
+        let start_index = parts.catalog.view().applied_index();
         Self {
-            segment_order: Arc::new(segment_order::SegmentOrder::new(since)),
+            segment_order: Arc::new(segment_order::SegmentOrder::new(start_index)),
             parts: Arc::new(parts),
             sites: None,
             uploads: Arc::default(),
@@ -237,7 +241,7 @@ impl Data {
         peer: access::Agent,
         mut frames: Streaming<pb::UploadFrame>,
     ) -> Result<pb::UploadResponse> {
-        let missing = || {
+        let missing_header = || {
             Error::refused(
                 ErrorKind::Invalid,
                 "the first frame of an upload must be its header",
@@ -247,9 +251,9 @@ impl Data {
             .message()
             .await
             .map_err(broken_stream)?
-            .ok_or_else(missing)?;
+            .ok_or_else(missing_header)?;
         let Some(pb::upload_frame::Body::Header(header)) = first.body else {
-            return Err(missing());
+            return Err(missing_header());
         };
         let session = self.writable_session(&peer, header.session.as_ref()).await?;
         let announced = Announced {
@@ -280,6 +284,7 @@ impl Data {
         Ok(pb::UploadResponse { already_there })
     }
 
+    /// Returns how many bytes of a pack have arrived, so that an interrupted upload can resume.
     async fn upload_state(
         &self,
         peer: &access::Agent,
@@ -305,6 +310,7 @@ impl Data {
         Ok(())
     }
 
+    /// Returns the root object of a snapshot or journal page.
     async fn root(
         &self,
         reader: &access::Reader,
@@ -426,6 +432,7 @@ impl DataService for Data {
                 .await
                 .and_then(|session| self.parts.leases.renew(session.id))
             {
+                // The session is committed, but its agent is still waiting for the required sites and must not abort.
                 Err(_) if self.waits_for_sites(&self.referenced_session(&peer, session_ref).await?)? => {
                     limits::LEASE_TTL
                 }

@@ -1,4 +1,6 @@
 //! The leader's live view of agents, which is not stored in the catalog: connections, job progress and queue reports.
+//!
+//! A *queue report* is an agent's report on its WAL spools, stream followers and standbys.
 
 use futures::future::BoxFuture;
 use holdfast_core::{JobId, Name, SourceRef, UnixMillis};
@@ -14,7 +16,7 @@ pub(crate) const CLONED_AGENT_HINT: &str = "stop the agent on the copy, move its
 pub trait Fleet: Send + Sync {
     /// Whether the agent's control stream is open.
     fn is_connected(&self, agent: &Name) -> bool;
-    /// Agents whose identity two machines use at the same time.
+    /// The cloned agents: those whose identity two machines use at the same time.
     fn doubles(&self) -> Vec<Name>;
     /// The `[hooks.NAME]` sections of all connected agents, as pairs of agent and `NAME`.
     fn hooks(&self) -> Vec<(Name, String)> {
@@ -49,8 +51,8 @@ pub trait Fleet: Send + Sync {
     fn ask_queues<'a>(&'a self, agent: &'a Name) -> BoxFuture<'a, Option<QueueReport>>;
 }
 
-/// Finds a source's queue in an agent's report. The agent's own sources are listed by name, others by their full
-/// `AGENT/NAME` address.
+/// Finds the WAL queue of a source in the report of `agent`. The agent's own sources are listed by name, others by
+/// their full `AGENT/NAME` address.
 pub(crate) fn queue_of<'r>(
     report: Option<&'r QueueReport>,
     agent: &Name,

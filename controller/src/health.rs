@@ -205,7 +205,7 @@ impl Report {
             .count() as u64
     }
 
-    /// Removes everything that describes other vaults or the whole cluster.
+    /// Restricts the report to `scope`: removes everything that describes other vaults or the whole cluster.
     fn limit_to(&mut self, scope: &Scope) -> Result<()> {
         let redact = scope.redactor()?;
         let mut is_cluster_broken = false;
@@ -219,7 +219,7 @@ impl Report {
                 None => is_cluster_broken |= concern.is_broken,
             }
         }
-        // Otherwise a limited user would see a healthy cluster while a store is failing.
+        // Keep a general notice. Otherwise a limited user would see a healthy cluster while a store is failing.
         if is_cluster_broken {
             let concern = Concern::new(
                 "cluster",

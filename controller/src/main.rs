@@ -56,6 +56,7 @@ const JOIN_EXAMPLES: &str = "Examples:
 
 fn main() -> ExitCode {
     holdfast_core::keep_files_private();
+    // These two calls tune glibc's allocator.
     holdfast_core::share_heaps();
     holdfast_core::keep_freed_buffers();
     match execute(Cli::parse().command) {

@@ -133,10 +133,10 @@ fn source_gauges(view: &CatalogView, now: UnixMillis) -> Result<[Gauge; 5]> {
         if source.latest_at > 0 {
             newest.push((labels.clone(), source.latest_at / 1000));
         }
-        if let Some(outlook) = forecast_schedule(view, &policies, source, now)?
-            && let Some(at) = outlook.overdue_at
+        if let Some(forecast) = forecast_schedule(view, &policies, source, now)?
+            && let Some(at) = forecast.overdue_at
         {
-            let since = outlook.saved_at.unwrap_or(source.created_at);
+            let since = forecast.saved_at.unwrap_or(source.created_at);
             last_success.push((labels.clone(), since / 1000));
             overdue.push((labels, at.saturating_sub(since) / 1000));
         }
@@ -179,8 +179,9 @@ fn health_gauges(report: &Report) -> Vec<Gauge> {
     };
     let gauge = |name, help, values| Gauge { name, help, values };
     let per_journal = |value: fn(&holdfast_proto::v1::Recoverable) -> u64| {
-        let all = report.recoverable.iter();
-        all.map(|found| (vec![("source", found.source.clone())], value(found)))
+        let journals = report.recoverable.iter();
+        journals
+            .map(|journal| (vec![("source", journal.source.clone())], value(journal)))
             .collect::<Vec<_>>()
     };
     let broken = report.concerns.iter().filter(|concern| concern.is_broken).count();
@@ -212,12 +213,13 @@ fn health_gauges(report: &Report) -> Vec<Gauge> {
         gauge(
             "source_recoverable_timestamp_seconds",
             "Latest time to which a source with a journal can be recovered",
-            per_journal(|found| found.until / 1000),
+            per_journal(|journal| journal.until / 1000),
         ),
         gauge(
             "source_recovery_limited",
             "1 while new changes to a source with a journal are not becoming recoverable",
-            per_journal(|found| u64::from(!found.remedy.is_empty())),
+            // A remedy is set only while the source's recovery window has stopped advancing.
+            per_journal(|journal| u64::from(!journal.remedy.is_empty())),
         ),
         gauge(
             "store_up",
@@ -291,6 +293,7 @@ impl Collector for Gauges {
             let mut encoder = encoder.encode_descriptor(name, help, None, MetricType::Gauge)?;
             for (labels, value) in values {
                 let gauge = ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX));
+                // An unlabelled gauge has exactly one value, and encoding it consumes the encoder.
                 if labels.is_empty() {
                     gauge.encode(encoder)?;
                     break;
@@ -312,6 +315,7 @@ pub async fn export_gauges(metrics: Metrics, health: Health, stop: CancellationT
     };
     metrics.register(|registry| registry.register_collector(Box::new(gauges)));
     loop {
+        // A failed check clears the report, so that outdated values are not exported.
         match health.look().await {
             Ok(latest) => *report.lock() = Some(latest),
             Err(error) => {

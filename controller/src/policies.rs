@@ -8,15 +8,14 @@ use holdfast_core::{Name, SourceRef, UnixMillis};
 use holdfast_policy::{Policy, Priority, Rules, STANDARD, Schedule, Timetable};
 use std::collections::BTreeMap;
 
-/// The timestamp that marks the built-in policy, which no operator has applied.
+/// The `created_at` placeholder that identifies the built-in policy, which no operator has applied.
 const BUILT_IN: UnixMillis = 0;
 
 /// A policy that has been parsed and validated.
 #[derive(Debug, Clone)]
 pub struct CompiledPolicy {
-    /// The policy's catalog record.
     pub record: PolicyRecord,
-    /// The parsed settings.
+    /// The settings, parsed from the record's JSON document.
     pub policy: Policy,
     /// When backups start.
     pub timetable: Timetable,
@@ -96,8 +95,9 @@ impl Policies {
         };
         let mut all = Self::default();
         let applied = view.policies()?;
-        let built_in = applied.iter().all(|record| record.name != standard.name);
-        for record in applied.into_iter().chain(built_in.then_some(standard)) {
+        // An applied policy named `standard` replaces the built-in one.
+        let needs_built_in = applied.iter().all(|record| record.name != standard.name);
+        for record in applied.into_iter().chain(needs_built_in.then_some(standard)) {
             let name = record.name.clone();
             match CompiledPolicy::new(record) {
                 Ok(compiled) => {
@@ -124,6 +124,7 @@ impl Policies {
 
     /// The priority of a source; the default if it has no usable policy.
     pub(crate) fn priority(&self, view: &impl Queries, source: &SourceRef) -> Result<Priority> {
+        // A source's "plan" is the record that assigns it a policy. It is unrelated to recovery plans.
         let policy = view.source_plan(source)?.and_then(|plan| self.get(&plan.policy));
         Ok(policy.map(|policy| policy.policy.priority).unwrap_or_default())
     }
@@ -141,7 +142,8 @@ pub fn local_zone() -> String {
     zone.iana_name().unwrap_or("UTC").to_owned()
 }
 
-/// The time zone for schedules that specify none: the founding controller's in a cluster, otherwise this machine's.
+/// The time zone for schedules that specify none: that of the controller that founded the cluster, or this machine's if
+/// there is no member list.
 pub(crate) fn default_zone(view: &impl Queries) -> Result<String> {
     Ok(view.roster()?.map_or_else(local_zone, |roster| roster.time_zone))
 }

@@ -1,4 +1,5 @@
-//! Executes recovery plans. `holdfast_recovery` decides what happens next; these modules connect it to jobs and channels.
+//! Executes recovery plans. The `holdfast_recovery` crate decides which step runs next; these modules turn its
+//! decisions into agent jobs and notifications.
 
 mod checks;
 mod drill_jobs;

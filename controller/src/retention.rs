@@ -25,7 +25,6 @@ use std::collections::{HashMap, HashSet};
 /// The retention decision for one snapshot.
 #[derive(Debug, Clone)]
 pub struct RetentionDecision {
-    /// The snapshot.
     pub snapshot: Snapshot,
     /// Reasons to retain the snapshot; empty if it is to be deleted.
     pub stays: Vec<String>,
@@ -57,35 +56,38 @@ const ON_CHANGE_KEEP_LAST: u32 = 100;
 
 /// Returns the reason why all deletion by retention is currently suspended for a source, if it is.
 pub(super) fn deletion_suspension(view: &impl Queries, visible: &[Snapshot]) -> Result<Option<String>> {
-    if let Some(leap) = view
+    if let Some(jump) = view
         .clock_leap()?
-        .filter(|leap| leap.to.saturating_sub(leap.from) > CLOCK_JUMP_MAX_MS)
+        .filter(|jump| jump.to.saturating_sub(jump.from) > CLOCK_JUMP_MAX_MS)
     {
         return Ok(Some(format!(
             "the date jumped by {}: nothing is deleted for 30 days, in case the new date is wrong",
-            format_duration(leap.to.saturating_sub(leap.from))
+            format_duration(jump.to.saturating_sub(jump.from))
         )));
     }
     let Some(latest) = visible.first() else {
         return Ok(None);
     };
-    let plan = view.source_plan(&latest.source)?;
-    if plan.is_some_and(|plan| plan.usual.surged_at > 0) {
+    // The source's policy assignment also holds its change baseline (`usual`), which records a surge of changed data.
+    let assignment = view.source_plan(&latest.source)?;
+    if assignment.is_some_and(|assignment| assignment.usual.surged_at > 0) {
         let reason =
             "an unusually large share of the data changed between two backups: nothing is deleted for a week";
         return Ok(Some(reason.into()));
     }
-    let roots = view.damaged_roots(&latest.source)?;
-    // No time limit applies, because the rules would keep this snapshot in place of an intact one.
-    if let Some(damage) = roots.iter().rfind(|damage| !damage.is_page) {
+    let damaged_roots = view.damaged_roots(&latest.source)?;
+    // A damaged snapshot suspends deletion without a time limit. Otherwise the rules could retain it and delete an
+    // intact one.
+    if let Some(damage) = damaged_roots.iter().rfind(|damage| !damage.is_page) {
         return Ok(Some(format!(
             "snapshot {} is damaged: nothing is deleted until it is repaired or deleted",
             damage.id
         )));
     }
-    // A page cannot be deleted manually, so it must be able to expire.
+    // A damaged journal page cannot be deleted manually, so its suspension has a time limit. Otherwise the page could
+    // never expire.
     let now = view.catalog_time()?;
-    if let Some(damage) = roots
+    if let Some(damage) = damaged_roots
         .iter()
         .rfind(|damage| now < damage.noted_at + DAMAGE_SUSPENSION_MS)
     {
@@ -95,7 +97,8 @@ pub(super) fn deletion_suspension(view: &impl Queries, visible: &[Snapshot]) -> 
         )));
     }
     let damaged = view.damaged_packs(Some(latest.vault))?;
-    // Data that no backup has replaced within this time will never be replaced.
+    // Damaged packs suspend deletion only for a limited time: data that no backup has uploaded again by then never will
+    // be.
     let is_recent = |damage: &&PackDamage| now < damage.noted_at + DAMAGE_SUSPENSION_MS;
     let damaged = damaged.iter().filter(is_recent).count();
     Ok((damaged > 0).then(|| {
@@ -132,6 +135,8 @@ pub(super) fn retention_releasing(
     let history = view.history_hash(source)?;
     let visible = paged(|after, limit| view.snapshots_of(source, after, limit))
         .select(|snapshot| (snapshot.state == SnapshotState::Visible).then_some(snapshot))?;
+    // A policy without rules keeps everything. Snapshots that a group has released must still be examined, so default
+    // rules are used then.
     let Some(rules) = policy.rules()?.or((!released.is_empty()).then(Rules::default)) else {
         let decisions = visible.into_iter().map(|snapshot| RetentionDecision {
             snapshot,
@@ -142,6 +147,7 @@ pub(super) fn retention_releasing(
             history,
         });
     };
+    // A source is retired once all its agents have been deleted.
     let is_retired = view
         .source(source)?
         .iter()
@@ -158,7 +164,9 @@ pub(super) fn retention_releasing(
         let run = view.run_of_snapshot(snapshot.id)?.filter(|run| !run.is_expired);
         runs.extend(run.map(|run| (snapshot.id, run)));
     }
-    // Under another policy, a run could displace a snapshot and then expire sooner than that one would have.
+    // Snapshots of group runs take part in the source's series only if the source is scheduled by the group's policy.
+    // Otherwise a run's snapshot could displace one of the source's own, and then expire sooner than the displaced
+    // snapshot would have.
     let shares_policy = view.scheduling_group(source)?.is_some();
     let is_subject_to_rules = |snapshot: &Snapshot| {
         !snapshot.is_brought_back
@@ -169,7 +177,9 @@ pub(super) fn retention_releasing(
     };
     let suspects = anomalies::unaccepted_among(view, source, &visible)?;
     let incidents = anomalies::incidents(view, source)?;
+    // Each loss is a directory that has lost most of its files. Later snapshots cannot replace a complete one.
     let losses = view.shortfall(source)?.losses;
+    // The rules date a snapshot by the start of its backup, both by the calendar and in counted time.
     let to_candidate = |snapshot: &Snapshot| {
         let duration = match snapshot.started_at {
             0 => 0,
@@ -184,7 +194,8 @@ pub(super) fn retention_releasing(
             is_whole: !snapshot.partial && !lacks_files,
         }
     };
-    // On-change snapshots form a separate series, so that they never displace scheduled ones.
+    // On-change snapshots form a separate series, so that they never displace scheduled ones. Each series yields the
+    // reasons for its snapshots in the order of `visible`.
     let series = |is_on_change: bool, rules: Rules| {
         let members = visible
             .iter()
@@ -224,6 +235,7 @@ pub(super) fn retention_releasing(
         } else {
             vec!["manual backup".into()]
         };
+        // For a snapshot of a group run, the group's decision replaces the reasons above.
         if let Some(run) = runs.get(&snapshot.id).filter(|_| !snapshot.is_brought_back) {
             keep_reasons.clear();
             if !released.contains(&snapshot.id) {
@@ -246,7 +258,11 @@ pub(super) fn retention_releasing(
         {
             keep_reasons.push(format!("last copy of {:?}", loss.path));
         }
-        if !is_retired && incidents.iter().any(|found| found.last_good == Some(snapshot.id)) {
+        if !is_retired
+            && incidents
+                .iter()
+                .any(|incident| incident.last_good == Some(snapshot.id))
+        {
             keep_reasons.push("last good snapshot before an anomaly".into());
         }
         if keep_reasons.is_empty() {
@@ -289,7 +305,8 @@ pub(super) fn retention_releasing(
     })
 }
 
-/// Retains the snapshots that a restore would select, where no rule does. The runs of a group expire as a whole.
+/// Retains the snapshots that a restore would select, if no rule retains them. Snapshots in `released` are exempt,
+/// because the runs of a group expire as a whole.
 fn keep_selected(
     view: &impl Queries,
     source: &SourceRef,
@@ -314,12 +331,13 @@ fn keep_selected(
     Ok(())
 }
 
-/// Whether a snapshot can be the base of a recovery.
+/// Whether a snapshot can be the base for replaying a journal.
 fn is_usable(snapshot: &Snapshot) -> bool {
     snapshot.state == SnapshotState::Visible && !snapshot.partial
 }
 
-/// The time between two snapshots, by the date and by counted time, whichever is less.
+/// The time between two snapshots, by the date or by counted time, whichever is less. Counted time is unaffected by
+/// clock jumps, so a jump cannot make a snapshot look older.
 fn age(older: &Snapshot, newer: &Snapshot) -> u64 {
     let by_date = newer.finished_at.saturating_sub(older.finished_at);
     by_date.min(newer.finished_counted.saturating_sub(older.finished_counted))

@@ -13,7 +13,7 @@ use std::collections::BTreeSet;
 /// Replaces the name of a source in another vault.
 const HIDDEN_SOURCE: &str = "other-vault/hidden";
 
-/// The actor behind a certificate.
+/// The actor that a client certificate identifies.
 pub(crate) fn actor_of(identity: &Identity) -> Actor {
     let name = identity.name.clone();
     match identity.role {
@@ -65,7 +65,8 @@ impl Scope {
         !self.is_limited() || self.vaults.contains(&vault)
     }
 
-    /// An agent's name stays bound to its vault, even after the agent is deleted.
+    /// Whether the agent is in a visible vault. An agent's name stays bound to its vault, even after the agent is
+    /// deleted.
     pub fn has_agent(&self, name: &Name) -> Result<bool> {
         if !self.is_limited() {
             return Ok(true);
@@ -100,7 +101,8 @@ impl Scope {
         self.check(is_visible, format_args!("job {id}"))
     }
 
-    /// The error is the same whether the object is in another vault or does not exist.
+    /// Refuses an object that a limited user cannot see. The error is the same whether the object is in another vault
+    /// or does not exist.
     fn check(&self, is_visible: bool, object: std::fmt::Arguments<'_>) -> Result<()> {
         if is_visible || !self.is_limited() {
             return Ok(());
@@ -134,7 +136,8 @@ impl Scope {
     }
 }
 
-/// Reads up to `limit` visible records. A page token is the key of a record, so the page must end with a visible one.
+/// Reads up to `limit` visible records. The page token is the key of the page's last record, so that record must be
+/// visible, or the token would reveal it.
 pub(crate) fn visible_page<T>(
     after: Option<&[u8]>,
     limit: usize,
@@ -143,7 +146,8 @@ pub(crate) fn visible_page<T>(
 ) -> Result<Page<T>> {
     let (mut items, mut next) = (Vec::new(), after.map(<[u8]>::to_vec));
     loop {
-        // Only the remainder is read, so a read that fills the page cannot contain a hidden record.
+        // Read only as many records as the page still lacks. The read that fills the page then contains no hidden
+        // record.
         let page = read(next.as_deref(), limit - items.len())?;
         for item in page.items {
             if is_visible(&item)? {

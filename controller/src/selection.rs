@@ -15,13 +15,14 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Maximum number of snapshots that a selection considers.
 pub(crate) const CONSIDERED_MAX: usize = 1000;
 
-/// The findings about the snapshots of one source that are not part of their records.
+/// Facts about the snapshots of one source that are not part of their records: damage, accepted losses and anomalies.
 pub(crate) struct SnapshotFacts {
     damaged_roots: BTreeSet<SnapshotId>,
     /// When the last damaged pack of each vault was found. Backups that started later do not rely on that pack.
     pack_damage: BTreeMap<VaultId, UnixMillis>,
+    /// The start and end of the period in which the source was emptied on purpose.
     accepted_loss: Option<(UnixMillis, UnixMillis)>,
-    /// When the oldest anomaly that still needs a decision began.
+    /// When the oldest unaccepted anomaly began.
     anomaly_since: Option<UnixMillis>,
 }
 
@@ -80,7 +81,8 @@ pub(crate) fn candidate_from_record(
             files: stats.files,
             bytes: stats.bytes,
         }),
-        // Anomaly detection has already compared an assessed snapshot, with better measures than its size.
+        // If anomaly detection has assessed the snapshot and found nothing, a drop in size is not a loss: the detection
+        // uses better measures than size.
         loss_accepted: (snapshot.is_assessed && snapshot.anomaly.is_none())
             || accepted_loss.is_some_and(|(since, until)| (since..=until).contains(&snapshot.finished_at)),
         anomaly: snapshot.anomaly.is_some(),
@@ -90,6 +92,7 @@ pub(crate) fn candidate_from_record(
     }
 }
 
+/// The quantity by which the selection detects that a snapshot of this source has shrunk.
 pub(crate) fn measure(source: &Source) -> Measure {
     match &source.spec {
         Some(spec) => Measure::of_kind(spec.kind.as_str()),
@@ -143,7 +146,8 @@ pub(crate) fn newest_intact(
         .map(|index| found.swap_remove(index)))
 }
 
-/// The newest base from which a journal can be replayed. Replay repeats a loss of data, so anomalies do not matter.
+/// The newest base from which a journal can be replayed. Anomalies are ignored, because replay from an older base would
+/// repeat the loss of data anyway.
 pub(crate) fn newest_base(
     view: &impl Queries,
     source: &SourceRef,

@@ -61,13 +61,13 @@ pub async fn run(config: Config, path: &Path) -> Result<()> {
     let guard = telemetry::init_service(&config.telemetry, "holdfast-controller").map_err(from_net_error)?;
     let stop = shutdown::on_signals().map_err(from_net_error)?;
     tokio::spawn(log_config_changes(reload, config.clone(), path.to_owned()));
-    let served = serve(&config, stop).await;
+    let result = serve(&config, stop).await;
     notify::stopping();
-    if let Err(error) = &served {
+    if let Err(error) = &result {
         tracing::error!(%error, "the controller is shutting down");
     }
     guard.shutdown().await;
-    served
+    result
 }
 
 /// On each reload signal, rereads the configuration and logs which settings need a restart. No setting can change while
@@ -103,6 +103,7 @@ async fn serve(config: &Config, stop: CancellationToken) -> Result<()> {
     let _lock = lock(&config.lock_path())?;
     reserve::adjust(&config.data_dir);
     let (node, listener, member) = cluster::open(config).await?;
+    // The health check is always `true`, so systemd's watchdog only detects a stalled runtime.
     notify::spawn_watchdog(stop.clone(), || true);
     let services = |server: ServerHandle| -> Services {
         let (member, metrics) = (Arc::clone(&member), metrics.clone());
@@ -112,7 +113,7 @@ async fn serve(config: &Config, stop: CancellationToken) -> Result<()> {
             Box::pin(async move { start_services(&member, &catalog, &metrics, &stop).await })
         })
     };
-    let served = cluster::run(
+    let result = cluster::run(
         Arc::clone(&member),
         listener,
         authorizer(node.catalog()),
@@ -122,10 +123,11 @@ async fn serve(config: &Config, stop: CancellationToken) -> Result<()> {
     )
     .await;
     node.shutdown().await;
-    served
+    result
 }
 
-/// Starts the services and background tasks of one tenure. They stop with the tenure's runtime.
+/// Starts the services and background tasks for one tenure, that is, one period as the leader. They stop with the
+/// tenure's runtime.
 async fn start_services(
     member: &Arc<LocalMember>,
     catalog: &Catalog,
@@ -134,9 +136,9 @@ async fn start_services(
 ) -> Result<Routes> {
     let (config, index, certificates) = (member.config(), member.index(), member.certificates()?);
 
-    let sites = Sites::new(catalog.clone(), member.store())?;
-    let store = sites.store();
-    // A cluster member keeps its index current as a follower.
+    let secondary_stores = Sites::new(catalog.clone(), member.store())?;
+    let store = secondary_stores.store();
+    // Only a standalone controller syncs its index here. A cluster member has kept its index current as a follower.
     if !member.is_clustered() {
         let report = sync::sync(&index, &catalog.view(), store.as_ref()).await?;
         if report != sync::SyncReport::default() {
@@ -171,13 +173,14 @@ async fn start_services(
         ingest: Arc::clone(&ingest),
         fleet: hub.clone(),
     })
-    .with_sites(Arc::clone(&sites))
+    .with_sites(Arc::clone(&secondary_stores))
     .with_pack_check(move |vault| Box::pin(Arc::clone(&presence).before_backup(checker.clone(), vault)));
     let gc = Gc::new(catalog.clone(), Arc::clone(&store), Arc::clone(&index));
     // Finish a garbage collection that a crash interrupted, because backups are refused until it ends.
     gc.resume().await?;
-    // With other members, the catalog cannot be older than the store, and missing packs are copied from them. After a
-    // forced failover, an import adds what only the store has.
+    // Import (`take_back`) the objects that are in the store but not in the catalog, but only if this controller is
+    // alone. With other members, the catalog cannot be older than the store, and missing packs are copied from those
+    // members. After a forced failover (`Split`), a separate import adds the objects that only the store has.
     let is_alone = member.is_alone() && Split::read(&catalog.view())?.is_none();
     if is_alone {
         gc.take_back().await?;
@@ -186,16 +189,17 @@ async fn start_services(
     let collect = Collect::new(gc.clone());
     let scrub = Scrub::new(verify.clone());
     let catalog_backups = CatalogBackupWriter::new(catalog.clone(), Arc::clone(&store));
-    // This must precede the duties. It is retried with each catalog backup, and `status` reports when that fails.
+    // Check whether the catalog was rolled back before any duty acts on it. The check is retried with each catalog
+    // backup, and `status` reports its failure.
     if let Err(error) = catalog_backups.detect_rollback().await {
         tracing::warn!(%error, "cannot compare the catalog with its backups");
     }
-    // This must follow the comparison, because an import adds audit records.
+    // This must follow the rollback check, because an import adds audit records.
     if is_alone {
         catalog_backups.import_newer_keys().await?;
     }
-    let upkeep = StoreMaintenance {
-        sites: Arc::clone(&sites),
+    let maintenance = StoreMaintenance {
+        sites: Arc::clone(&secondary_stores),
         copies: Arc::clone(&catalog_backups),
         catalog: catalog.clone(),
         store: Arc::clone(&store),
@@ -208,10 +212,10 @@ async fn start_services(
     let health = Health {
         spans: SpanCache::default(),
         member: Arc::clone(member),
-        sites: Arc::clone(&sites),
+        sites: Arc::clone(&secondary_stores),
         catalog: catalog.clone(),
         fleet: hub.clone(),
-        maintenance: Arc::new(upkeep),
+        maintenance: Arc::new(maintenance),
         certificates: Arc::clone(&certificates),
         board: board.clone(),
     };
@@ -270,7 +274,7 @@ async fn start_services(
     tokio::spawn(expire_leases(catalog.clone(), leases, stop.clone()));
     tokio::spawn(ingest.give_up_broken(stop.clone()));
     tokio::spawn(catalog_backups.keep(stop.clone()));
-    tokio::spawn(sites.run(verify.clone(), stop.clone()));
+    tokio::spawn(secondary_stores.run(verify.clone(), stop.clone()));
     tokio::spawn(verify.examine_suspected(stop.clone()));
 
     for duty in duties {

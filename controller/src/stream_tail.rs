@@ -39,14 +39,14 @@ const CLAIM_DIR: &str = "stream-tails";
 const TAILS_MAX: usize = 4096;
 /// An operation on an entire file holds up to this many copies of it in memory.
 const IN_MEMORY_COPIES: u64 = 3;
-/// The memory of one [`MemoryBudget`], in MiB.
+/// The size of one [`MemoryBudget`], in MiB.
 const BUDGET_MIB: u64 = 4 * (limits::STREAM_TAIL_MAX as u64 >> 20);
 
-/// The map key of a tail, which sorts the tails of one journal together. A journal has several only if its agent has
-/// changed vaults.
+/// The map key of a tail: its source, journal generation and vault. It sorts the tails of one journal together. A
+/// journal has several tails only if its agent has changed vaults.
 type TailKey = (SourceRef, u64, VaultId);
 
-/// The stream tails of this controller. They outlive tenures.
+/// The stream tails of this controller. They outlive each tenure, which is one period of leadership.
 pub(crate) struct StreamTails {
     store: PathBuf,
     claims: PathBuf,
@@ -114,6 +114,7 @@ impl StreamTails {
 
     /// Summarises the tail of a journal, without disk I/O.
     pub(crate) fn summary(&self, source: &SourceRef, generation: u64) -> Option<TailSummary> {
+        // The lowest and highest vault IDs bound all tails of the journal.
         let bound = |byte| (source.clone(), generation, VaultId([byte; 16]));
         let tails = self.tails.lock();
         let summaries = tails

@@ -1,5 +1,7 @@
-//! Converts catalog records to wire messages and back. Records with the same fields in both forms are
-//! converted in `holdfast_net::job_records`; this module validates and truncates them.
+//! Converts catalog records to wire messages and back. Records with the same fields in both forms are converted in
+//! `holdfast_net::job_records`; this module validates and truncates them.
+//!
+//! Functions named `wire_*` produce wire messages. Functions named after a record parse that record from a message.
 
 mod action;
 mod cluster_restore;
@@ -84,7 +86,8 @@ pub fn id<'a, T: TryFrom<&'a [u8], Error = IdError>>(bytes: &'a [u8]) -> Result<
 /// `Some`.
 ///
 /// # Errors
-/// `Invalid` if neither or both are given, if the roots are missing or relative, or if the cluster name is not valid.
+/// `Invalid` if neither or both are given, if the root directories are missing or relative, or if the PostgreSQL
+/// cluster's name is not valid.
 pub fn source_spec(
     files: Option<v1::FilesSpec>,
     postgres: Option<v1::PostgresSpec>,
@@ -221,8 +224,8 @@ pub fn wire_snapshot(snapshot: &Snapshot) -> v1::Snapshot {
         root_len: snapshot.root_len,
         started_at: snapshot.started_at,
         finished_at: snapshot.finished_at,
-        // A run counts at least its roots, so all-zero statistics mean a snapshot imported from the store. Only its
-        // agent knew them.
+        // A backup counts at least its root directories, so all-zero statistics mean that the snapshot was imported
+        // from the store. Only its agent knew the real statistics.
         stats: (snapshot.stats != RunStats::default()).then(|| wire_stats(&snapshot.stats)),
         partial: snapshot.partial,
         state: match snapshot.state {
@@ -375,7 +378,8 @@ pub fn wire_job(job: &Job, progress: Option<&v1::JobProgress>) -> v1::Job {
     }
 }
 
-/// The text that `apply` stores cannot change within a cluster level, so a partial backup is described here instead.
+/// The error text to show for a job. The text that `apply` stores in the catalog must not change within a cluster
+/// level, so the text for a partial backup is built here instead.
 fn job_error(job: &Job, outcome: &JobOutcome) -> String {
     if job.work == JobWork::Backup && outcome.state == JobState::Partial {
         format!("{} could not be read", count_of(outcome.stats.unreadable, "path"))
@@ -429,6 +433,7 @@ pub fn wire_source(source: &Source, policy: Option<holdfast_core::Name>) -> v1::
         journal: source.journal.as_ref().map(journal_to_wire),
         last_test: source.last_test.as_ref().map(wire_test_summary),
         policy: policy.map(|name| name.to_string()).unwrap_or_default(),
+        // Depends on retention, so callers that need it fill it in.
         kept_until: 0,
     }
 }

@@ -43,15 +43,15 @@ impl Scenario {
     #[must_use]
     pub fn on(mut cluster: Cluster, seed: u64, files: usize) -> Self {
         let root = cluster.dir().join("source");
-        let maker = TreeGenerator::new(Spec { seed, files });
-        maker.make(&root).expect("make the source");
+        let generator = TreeGenerator::new(Spec { seed, files });
+        generator.make(&root).expect("make the source");
         cluster.add_agent(AGENT, &[&root]);
         cluster.apply_source(SOURCE, &root);
         let current = Rc::new(tree::read(&root));
         Self {
             cluster,
             root,
-            maker,
+            maker: generator,
             version: 0,
             expected: BTreeMap::new(),
             current,

@@ -86,11 +86,11 @@ impl Rng {
         rest.copy_from_slice(&last[..len]);
     }
 
-    /// The cases of a test matrix, in their original order: `ci` random ones in the short test run, and all in the long
-    /// one.
-    pub fn subset<T: Clone>(&mut self, cases: &[T], ci: usize) -> Vec<T> {
+    /// Selects cases of a test matrix, in their original order: `short_count` random ones in the short test run, and
+    /// all in the long one.
+    pub fn subset<T: Clone>(&mut self, cases: &[T], short_count: usize) -> Vec<T> {
         let mut chosen = cases.to_vec();
-        while chosen.len() > count(ci, cases.len()) {
+        while chosen.len() > count(short_count, cases.len()) {
             chosen.remove(self.index(chosen.len()));
         }
         chosen
@@ -120,10 +120,10 @@ pub fn long() -> bool {
     std::env::var("HOLDFAST_LONG").is_ok_and(|value| value != "0" && !value.is_empty())
 }
 
-/// The number of rounds: `ci` in the short test run, `long_count` in the long one.
+/// The number of rounds: `short_count` in the short test run, `long_count` in the long one.
 #[must_use]
-pub fn count(ci: usize, long_count: usize) -> usize {
-    if long() { long_count } else { ci }
+pub fn count(short_count: usize, long_count: usize) -> usize {
+    if long() { long_count } else { short_count }
 }
 
 #[cfg(test)]

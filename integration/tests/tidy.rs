@@ -413,6 +413,7 @@ impl ModuleGraph {
                     self.record(module, next);
                 }
                 (TokenTree::Ident(word), _) if word == "super" => {
+                    // A path reaches the crate root if it has one `super` for each level of `module`.
                     let mut levels = 1;
                     while rest.get(2).is_some_and(|next| next.to_string() == "super") {
                         (rest, levels) = (&rest[3..], levels + 1);
@@ -426,7 +427,8 @@ impl ModuleGraph {
         }
     }
 
-    /// Records the name, or the first name of each entry in the list, that follows a path to the crate root.
+    /// Records what `module` uses from the crate root. `next` follows `crate::`, and is a name or a `{…}` list, of
+    /// whose entries only the first segments count.
     fn record(&mut self, module: &[String], next: &TokenTree) {
         let Some(top) = module.first() else { return };
         let entries: Vec<TokenTree> = match next {

@@ -11,7 +11,7 @@ use tonic::{
 };
 use tonic_prost::ProstDecoder;
 
-/// The gRPC codec of all services. It preallocates the buffer for each message.
+/// The gRPC codec of all services, which encodes `T` and decodes `U`. It preallocates the buffer for each message.
 #[derive(Debug)]
 pub struct RoomyCodec<T, U>(PhantomData<(T, U)>);
 

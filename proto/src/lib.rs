@@ -18,9 +18,10 @@ pub mod v1 {
 
 #[cfg(test)]
 mod tests {
-    /// The released protocol. Each release adds lines and never changes any, because agents and programs of earlier
-    /// releases keep making calls.
+    /// The listing of the released protocol. A release may add lines but never change one, because programs of earlier
+    /// releases keep making these calls.
     const RELEASED: &str = include_str!("../released.txt");
+    /// The listing of the current protocol, written by the build script.
     const WIRE: &str = include_str!(concat!(env!("OUT_DIR"), "/wire.txt"));
 
     #[test]

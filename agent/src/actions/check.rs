@@ -83,14 +83,16 @@ pub(super) fn preflight(context: &JobContext, name: &str, drill: Option<&str>) -
     Ok(())
 }
 
-/// Looks up the check's section and resolves its target, using the drill's directory in a drill.
+/// Looks up the check's section and resolves its target. `drill` is the name of the plan if the check runs in a drill,
+/// whose directory then replaces the placeholder in the address.
 fn resolve<'c>(
     context: &'c JobContext,
     name: &str,
     drill: Option<&str>,
 ) -> Result<(&'c CheckConfig, Target)> {
     let section = actions::check(&context.config, name, drill)?;
-    // Without `scratch`, only a check that refers to the directory fails.
+    // Ignore a missing `scratch` setting here: it matters only if the check's address refers to the drill's directory,
+    // and then `target` fails.
     let location = drill.and_then(|plan| actions::drill_location(&context.config, plan).ok());
     let dir = location.map(|(scratch, plan)| directory::path(&scratch, &plan));
     let target = section.target(dir.as_deref().and_then(std::path::Path::to_str));
@@ -100,6 +102,7 @@ fn resolve<'c>(
     ))
 }
 
+/// Sends the check's request once, and compares the response with the section's expectations.
 async fn attempt(section: &CheckConfig, target: &Target) -> Attempt<()> {
     let cancel = CancelOnDrop(Arc::default());
     let flag = Arc::clone(&cancel.0);
@@ -216,6 +219,7 @@ fn query_postgres(
     Ok(values.into_iter().next().flatten())
 }
 
+/// Sends a command, given as its name and arguments, to the primary of the first shard.
 fn query_redis(
     instance: &holdfast_redis::InstanceConfig,
     words: &[String],

@@ -30,7 +30,8 @@ const LOG_SUBDIR: &str = "actions";
 const NO_ACCESS_HINT: &str =
     "; its user cannot reach the restored files and servers unless the section has `drill_access = true`";
 
-/// Waits for the command to exit. If it succeeds, the processes that it started keep running.
+/// Runs the command and waits for it to exit. If it succeeds, the processes that it started keep running. `drill` is
+/// the name of the plan if the command runs in a drill.
 pub(super) async fn run(
     context: &JobContext,
     name: &str,
@@ -106,7 +107,7 @@ fn log_path(context: &JobContext, name: &str) -> PathBuf {
     context.state.dir().join(LOG_SUBDIR).join(format!("{name}.log"))
 }
 
-/// Empties the log. It is opened for appending, because a daemon from an earlier run may still write to it.
+/// Opens and truncates the log. It is opened for appending, because a daemon from an earlier run may still write to it.
 fn open_log(path: &Path) -> Result<File> {
     path.parent().map_or(Ok(()), durable::create_private_dir)?;
     let opened = OpenOptions::new()

@@ -12,10 +12,12 @@ use std::{fs, path::Path};
 
 /// The directory below `state_dir`, with one empty file per job.
 const SUBDIR: &str = "started-actions";
-/// The number of records that are kept. A job is offered again long before this many others have run.
+/// Maximum number of records. Pruning older ones is safe, because any repeated offer of a job arrives long before this
+/// many other jobs have run.
 const RECORDS_MAX: usize = 4096;
 
-/// Fails if the job changes the host and has started before, or if its start cannot be recorded.
+/// Records the start of a job that changes the host. Fails if the job has started before, or if the record cannot be
+/// written. Other jobs are ignored.
 pub(crate) async fn record_start(context: &JobContext, offer: &JobOffer) -> Result<()> {
     let Some(Work::Action(work)) = &offer.work else {
         return Ok(());
@@ -41,6 +43,7 @@ fn record(dir: &Path, job: JobId) -> Result<()> {
     Ok(durable::create(&path, b"", durable::PRIVATE_FILE)?)
 }
 
+/// Removes all but the newest `RECORDS_MAX` records, ignoring errors.
 fn prune(dir: &Path) {
     let entries = fs::read_dir(dir).into_iter().flatten().flatten();
     let mut records: Vec<_> = entries

@@ -79,6 +79,8 @@ async fn poll(name: &Name, section: &StandbyConfig) -> StandbyStatus {
     }
 }
 
+/// Returns the status of a running standby. Unless the standby has caught up, its time lag is the age of the last
+/// replayed commit.
 fn with_lag(replica: &Replica) -> StandbyStatus {
     let age = replica.last_commit_at.map(|at| replica.now.saturating_sub(at));
     let is_current = replica.is_streaming && replica.lag_bytes == 0;

@@ -24,7 +24,7 @@ pub(super) struct Obstacles {
     pub found: Vec<CheckFinding>,
     /// Set if the archive could not be compared with the standby.
     pub unchecked: Option<CheckFinding>,
-    /// By how many milliseconds the primary's clock is known to be ahead.
+    /// By how many milliseconds the primary's clock was ahead when it last archived WAL; 0 if unknown.
     pub clock_lead: u64,
 }
 
@@ -44,8 +44,8 @@ impl Obstacles {
         });
         let (gap, source) = (compared.unwrap_or_default(), &section.source);
         let mut found = Vec::new();
-        if let Some(until) = gap.missing_until {
-            let time = i64::try_from(until).ok();
+        if let Some(missing_until_ms) = gap.missing_until {
+            let time = i64::try_from(missing_until_ms).ok();
             let time = time.and_then(|millis| jiff::Timestamp::from_millisecond(millis).ok());
             found.push(finding(
                 format!(
@@ -92,6 +92,7 @@ impl Obstacles {
     }
 }
 
+/// Fails if the server is already a primary, or if its WAL replay is paused.
 fn refuse_unpromotable(section: &StandbyConfig, replica: &Replica) -> Result<()> {
     let message = if !replica.is_standby {
         format!(
@@ -111,7 +112,8 @@ fn refuse_unpromotable(section: &StandbyConfig, replica: &Replica) -> Result<()>
 
 async fn compare_with_archive(context: &JobContext, section: &StandbyConfig) -> Result<StandbyGap> {
     let journal = journal::current(context, &section.source).await?;
-    // Queried after the listing, so that WAL that was streamed and archived in between does not count as missing.
+    // Query the standby after listing the archive. Otherwise, WAL that is streamed and archived between the two steps
+    // would count as missing.
     let replica = Replica::query(section).await?;
     let (Some(segment_size), Some(received)) = (replica.segment_size, replica.wal_end) else {
         return Err(AgentError::Invalid("the standby reported no WAL position".into()));

@@ -38,7 +38,8 @@ use std::{collections::BTreeSet, path::Path};
 const FINDINGS_MAX: usize = 16;
 /// Precedes the step's name in a finding that does not block the plan.
 const WARNING_PREFIX: &str = "warning: ";
-/// Words in a standby's `options` that may override which files its server needs.
+/// If a standby's `options` contain one of these words, they may override the settings that name files, so the check
+/// for missing files is skipped.
 const OVERRIDING_OPTIONS: [&str; 6] = ["ssl", "librar", "config", "socket", "-k", "log"];
 
 /// Returns one finding for each step that could not run. `steps` are in the plan's order.
@@ -60,9 +61,12 @@ pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Resu
             // An unreachable controller is not a problem of the step.
             Err(error) if error.kind() == ErrorKind::Interrupted => return Err(error),
             Err(error) => {
+                // Hide the placeholder directory that `absent_target` adds to paths.
                 let text = error.to_string().replace(&format!("/{ABSENT_DIR}"), "");
-                // The dry run with an empty target failed in the same way, so the target is not the cause.
+                // If the dry run with an empty target failed with the same error, the target's content is not the
+                // cause. Report the error once, as a failure rather than an obstacle.
                 preflight.obstacles.retain(|obstacle| *obstacle != text);
+                // By convention, a message has the form "problem; remedy".
                 let (why, fix) = text.split_once("; ").unwrap_or((text.as_str(), ""));
                 findings.push(CheckFinding {
                     what: step.step.clone(),
@@ -71,8 +75,8 @@ pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Resu
                 });
             }
         }
-        // The controller knows whether an earlier step may remove an obstacle. An older controller shows it as a
-        // warning.
+        // Obstacles are marked with a prefix, because only the controller knows whether an earlier step may remove
+        // them. An older controller shows them as warnings.
         findings.extend(preflight.obstacles.drain(..).map(|why| CheckFinding {
             what: format!("{WARNING_PREFIX}{}", step.step),
             why: format!("{}{why}", RestoreStep::OBSTACLE_PREFIX),
@@ -157,24 +161,24 @@ impl Preflight<'_> {
         check_target(dir, &allowed_targets(context))?;
         let snapshot = self.open(&spec.snapshot).await?.snapshot;
         let source = &snapshot.root().clear.source;
-        let mut dry = spec.clone();
-        let options = dry.options.get_or_insert_default();
+        let mut dry_spec = spec.clone();
+        let options = dry_spec.options.get_or_insert_default();
         options.dry_run = true;
-        // The size of a selection is unknown.
+        // A restore of selected paths has an unknown size, so no space is reserved for it.
         let bytes = if options.no_space_check || !spec.paths.is_empty() {
             0
         } else {
             bytes
         };
-        // Only files can be restored on top of the result of another step.
+        // An in-place restore of files may write on top of the result of an earlier step.
         if !spec.in_place {
             self.check_overlap(dir).await?;
         }
-        let mut outcome = require_complete(job::execute(context, source, &dry).await);
+        let mut outcome = require_complete(job::execute(context, source, &dry_spec).await);
         if self.record_if_obstacle(&outcome) {
-            dry.target = absent_target(dir);
-            dry.options.get_or_insert_default().no_space_check = true;
-            outcome = require_complete(job::execute(context, source, &dry).await);
+            dry_spec.target = absent_target(dir);
+            dry_spec.options.get_or_insert_default().no_space_check = true;
+            outcome = require_complete(job::execute(context, source, &dry_spec).await);
         }
         let findings = outcome?.findings.into_iter();
         let extra = findings.filter(|finding| finding.what == job::EXTRA_PATHS);
@@ -189,15 +193,15 @@ impl Preflight<'_> {
         check_target(dir, &allowed_targets(context))?;
         let snapshot = self.open(&spec.snapshot).await?.snapshot;
         let source = &snapshot.root().clear.source;
-        let mut dry = SourceRestoreSpec {
+        let mut dry_spec = SourceRestoreSpec {
             dry_run: true,
             ..spec.clone()
         };
         self.check_overlap(dir).await?;
-        let mut outcome = by_kind::execute(context, source, &dry).await;
+        let mut outcome = by_kind::execute(context, source, &dry_spec).await;
         if self.record_if_obstacle(&outcome) {
-            (dry.target, dry.no_space_check) = (absent_target(dir), true);
-            outcome = by_kind::execute(context, source, &dry).await;
+            (dry_spec.target, dry_spec.no_space_check) = (absent_target(dir), true);
+            outcome = by_kind::execute(context, source, &dry_spec).await;
         }
         outcome?;
         self.projection.add(dir);
@@ -208,11 +212,11 @@ impl Preflight<'_> {
     async fn check_restore_to_server(&mut self, spec: &SourceRestoreSpec, bytes: u64) -> Result<()> {
         let context = self.context;
         let snapshot = self.open(&spec.snapshot).await?.snapshot;
-        let dry = SourceRestoreSpec {
+        let dry_spec = SourceRestoreSpec {
             dry_run: true,
             ..spec.clone()
         };
-        match by_kind::execute(context, &snapshot.root().clear.source, &dry).await {
+        match by_kind::execute(context, &snapshot.root().clear.source, &dry_spec).await {
             Ok(result) => {
                 // Notes that only list the planned changes are not warnings.
                 let notes = result.findings.into_iter();
@@ -224,7 +228,8 @@ impl Preflight<'_> {
                 if !matches!(fault.kind, ErrorKind::Corrupt | ErrorKind::Interrupted) =>
             {
                 if fault.kind.is_transient() {
-                    // This fails if the controllers are unreachable, rather than the server.
+                    // Open the snapshot again to tell the causes apart: this fails if the controllers are unreachable,
+                    // and succeeds if only the target server is.
                     self.open(&spec.snapshot).await?;
                 }
                 self.obstacles.push(fault.to_string());
@@ -290,6 +295,7 @@ impl Preflight<'_> {
         self.check_server_files(&opened.snapshot, &backup).await
     }
 
+    /// Checks the restore of a PostgreSQL data directory and its tablespaces by a dry run, and reserves `bytes` for it.
     async fn check_data_directory(
         &mut self,
         (opened, backup): (&OpenSnapshot, &Backup),
@@ -329,7 +335,7 @@ impl Preflight<'_> {
             .reserve(&request.dir, if request.checks_space { bytes } else { 0 })
     }
 
-    /// Reports files that the server's settings name, that are missing, and that no earlier restore provides.
+    /// Records an obstacle if files that the server's settings name are missing and no earlier restore provides them.
     async fn check_server_files(&mut self, snapshot: &Snapshot, backup: &Backup) -> Result<()> {
         let mut missing = postgres::missing_files(snapshot, backup)
             .await
@@ -339,8 +345,9 @@ impl Preflight<'_> {
         Ok(())
     }
 
-    /// Records an error that is caused by the present content of the target. The caller then repeats the dry run with an
-    /// empty target, to find the problems that remain if an earlier step clears it.
+    /// If `outcome` failed because of the present content of the target, records an obstacle and returns `true`. The
+    /// caller then repeats the dry run with an empty target, to find the problems that remain if an earlier step clears
+    /// the target.
     fn record_if_obstacle<T>(&mut self, outcome: &Result<T>) -> bool {
         let kinds = [ErrorKind::Conflict, ErrorKind::NoSpace];
         let obstacle = outcome

@@ -32,7 +32,7 @@ pub(super) enum Overlap {
 struct Target {
     /// The target directory, with symbolic links resolved.
     dir: PathBuf,
-    /// For a restore of all files: the snapshot, and its path that corresponds to `dir`.
+    /// Set if a whole file snapshot is restored: the snapshot, and the path inside it that is restored to `dir`.
     content: Option<(Snapshot, PathBuf)>,
 }
 
@@ -60,7 +60,7 @@ impl Projection {
         self.targets.iter().any(|target| path.starts_with(&target.dir))
     }
 
-    /// Whether an earlier restore writes into `dir`.
+    /// Returns how the earlier restores affect `dir`, or `None` if they do not write into it.
     pub async fn overlap(&self, dir: &Path) -> Result<Option<Overlap>> {
         let (resolved, mut unknown) = (resolve(dir), None);
         for earlier in &self.targets {
@@ -127,7 +127,7 @@ impl Projection {
     }
 }
 
-/// Whether a snapshot has anything but an empty directory at a path.
+/// Whether the snapshot has a file or a non-empty directory at `path`.
 async fn has_content(snapshot: &Snapshot, path: &Path) -> Result<bool> {
     for tree in &snapshot.root().sealed.trees {
         let root = Path::new(OsStr::from_bytes(&tree.path));

@@ -99,7 +99,8 @@ async fn promote(context: &JobContext, section: &StandbyConfig, force: bool) -> 
         return Err(Fault::new(ErrorKind::Io, format!("cannot promote the standby: {reason}")).into());
     }
     let mut after = before.clone();
-    // The transaction that first sees the end of recovery may have begun as read-only, so it is queried once more.
+    // The query that first sees the end of recovery may have begun as a read-only transaction. Query once more before
+    // concluding that the server is read-only.
     let mut has_recovery_ended = false;
     while !after.accepts_writes {
         if has_recovery_ended {
@@ -120,6 +121,7 @@ async fn promote(context: &JobContext, section: &StandbyConfig, force: bool) -> 
     Ok(report(section, &before, after, obstacles))
 }
 
+/// Builds the job's result from the server's state before and after the promotion.
 fn report(section: &StandbyConfig, before: &Replica, after: Replica, obstacles: Obstacles) -> JobResult {
     let dir = section.data_dir.display().to_string();
     let summary = format!("promoted the standby in {dir}");
@@ -149,14 +151,16 @@ fn report(section: &StandbyConfig, before: &Replica, after: Replica, obstacles: 
     }
 }
 
-/// Succeeds only if the old primary does not respond at all, or reports that it is a standby that follows no server.
+/// Fails if the old primary may still accept writes. It counts as stopped only if it does not respond at all, or if it
+/// is now a standby that follows no server.
 async fn refuse_live_primary(section: &StandbyConfig, programs: &Programs) -> Result<()> {
     let login = format!("--dbname={} replication=true", section.primary);
     let started = Instant::now();
     let reason = loop {
         let replica = Replica::query(section).await?;
         let possible_reason = if programs.is_unresponsive(&section.primary).await? {
-            // `primary` may be out of date, or may contain a mistake if the standby was built by hand.
+            // The `primary` setting may be out of date, or wrong if the standby was built by hand. Also require that
+            // the server from which the standby really streams is silent, and that no more WAL arrives.
             let is_sender_unresponsive = match &replica.sender {
                 Some(sender) => programs.is_unresponsive(sender).await?,
                 None => true,
@@ -167,6 +171,7 @@ async fn refuse_live_primary(section: &StandbyConfig, programs: &Programs) -> Re
             }
             "`primary` in agent.toml does not respond, but the standby still streams from a running server"
         } else {
+            // `-XAtw` ignores `.psqlrc`, prints bare values and never prompts for a password.
             let arguments = ["-XAtw", "--command=SHOW in_hot_standby", &login];
             match programs.run("psql", &arguments).await?.stdout.trim_ascii() {
                 b"on" => match programs.count_wal_receivers(&section.primary).await?.trim_ascii() {
@@ -189,7 +194,8 @@ async fn refuse_live_primary(section: &StandbyConfig, programs: &Programs) -> Re
     Err(Fault::new(ErrorKind::Conflict, message).into())
 }
 
-/// Whether `primary` reaches a primary of the same cluster on an earlier timeline. The address may have moved to another server.
+/// Whether the `primary` setting reaches a writable server of the same PostgreSQL cluster on an earlier timeline. The
+/// identity is compared because the address may have moved to another server.
 pub(super) async fn is_old_primary_running(section: &StandbyConfig, promoted: &Replica) -> Result<bool> {
     let login = format!("--dbname={} replication=true", section.primary);
     let arguments = [
@@ -201,6 +207,7 @@ pub(super) async fn is_old_primary_running(section: &StandbyConfig, promoted: &R
     let output = Programs::find(section).await?.run("psql", &arguments).await?;
     let text = String::from_utf8_lossy(&output.stdout);
     let mut lines = text.lines();
+    // `IDENTIFY_SYSTEM` prints the system identifier and the timeline in its first two columns.
     let mut identity = lines.next().unwrap_or_default().split('|');
     let is_same_cluster = identity.next() == Some(&promoted.system_id.to_string());
     let timeline = identity.next().and_then(|text| text.parse::<u32>().ok());
@@ -238,8 +245,8 @@ impl Programs {
 
     /// Whether no server responds at `connection`. A rejected login counts as a response.
     async fn is_unresponsive(&self, connection: &str) -> Result<bool> {
-        // Connect without TLS, so that a certificate error is not mistaken for a missing response, and therefore also
-        // without a password.
+        // Connect without TLS, so that a certificate error is not mistaken for a missing response. Since the connection
+        // is unencrypted, send no password.
         let mut server =
             format!("--dbname={connection} sslmode=disable sslrootcert='' passfile=/nonexistent");
         // Direct negotiation requires TLS, and libpq before version 17 rejects the keyword.
@@ -259,6 +266,7 @@ impl Programs {
 
     /// The number of a standby's connected WAL receivers, as text; empty if it cannot be queried.
     async fn count_wal_receivers(&self, connection: &str) -> Result<Vec<u8>> {
+        // The value of `--dbname` is a connection string, in which `postgres` is the default database.
         let login = format!("--dbname=dbname=postgres {connection} replication=false");
         let query = "--command=SELECT count(*) FROM pg_catalog.pg_stat_wal_receiver";
         Ok(self.run("psql", &["-XAtw", query, &login]).await?.stdout)

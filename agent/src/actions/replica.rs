@@ -44,16 +44,19 @@ pub(super) struct Replica {
     /// The end of the server's WAL, whether streamed or restored.
     pub wal_end: Option<Lsn>,
     pub segment_size: Option<SegmentSize>,
-    /// The WAL that the primary has announced and that is not replayed yet.
+    /// Bytes of WAL that the primary has announced and the standby has not replayed yet.
     pub lag_bytes: u64,
     /// The host and port that the server streams from, as a connection string.
     pub sender: Option<String>,
+    /// The last LSN received by streaming.
     pub received: Option<String>,
+    /// The last LSN replayed.
     pub replayed: Option<String>,
     /// `None` if no commit was replayed since the server started.
     pub last_commit_at: Option<UnixMillis>,
     /// On a standby, when the primary began the last replayed checkpoint. All earlier commits are replayed.
     pub checkpoint_at: UnixMillis,
+    /// The current time on the server's clock.
     pub now: UnixMillis,
 }
 
@@ -107,7 +110,8 @@ impl Replica {
     }
 }
 
-/// Whether the data directory holds a complete cluster. A restore writes the control file last.
+/// Whether the data directory holds a complete PostgreSQL cluster. A restore writes the control file last. Also returns
+/// `true` if the directory cannot be inspected.
 pub(super) fn is_built(section: &StandbyConfig) -> bool {
     section
         .data_dir

@@ -61,7 +61,8 @@ pub(super) async fn build(
     Ok(result)
 }
 
-/// Whether the standby is running. Any other cluster in its directory is an error: it may have been promoted.
+/// Whether the standby is already running. Fails if its directory holds any other PostgreSQL cluster, which may be a
+/// promoted standby with newer data.
 pub(super) async fn exists_already(section: &StandbyConfig) -> Result<bool> {
     if !is_built(section) {
         return Ok(false);
@@ -162,7 +163,8 @@ async fn wait_until_streaming(section: &StandbyConfig) -> Result<()> {
     loop {
         let result = Replica::query(section).await;
         let is_streaming = result.as_ref().is_ok_and(|replica| replica.is_streaming);
-        // A WAL receiver that the primary rejects appears to be streaming for a moment.
+        // A WAL receiver that the primary rejects appears to be streaming for a moment, so require two consecutive
+        // polls.
         if is_streaming && was_streaming {
             return Ok(());
         }

@@ -129,6 +129,7 @@ impl CheckConfig {
         ];
         match violations.into_iter().find(|(is_wrong, _)| *is_wrong) {
             Some((_, message)) => Err(message.into()),
+            // Any path will do as the drill's directory, because the target is only parsed.
             None => self.target(self.drill.then_some("/drill")).map(drop),
         }
     }
@@ -207,6 +208,7 @@ impl StandbyConfig {
         if let Some(path) = paths.find(|path| !path.is_absolute()) {
             return Err(format!("{} is not an absolute path", path.display()));
         }
+        // In a libpq string, each keyword is the last word before an `=`.
         let keys = self
             .primary
             .split('=')
@@ -223,7 +225,7 @@ impl StandbyConfig {
                 "`primary` must name one server, so that its state can be checked before a promotion".into(),
             );
         }
-        // It is passed to `psql` as an argument.
+        // The string is passed to `psql` as an argument, where other users could read a password.
         if keys.contains(&"password") || keys.contains(&"sslpassword") {
             return Err("`primary` contains a password: use passfile=FILE instead".into());
         }
@@ -287,6 +289,7 @@ fn find<'c, T>(sections: &'c BTreeMap<Name, T>, table: &str, name: &str) -> Resu
     })
 }
 
+/// Fails if the job belongs to a drill and the section does not allow drills.
 fn permit(allows_drills: bool, table: &str, name: &str, drill: Option<&str>) -> Result<()> {
     if drill.is_some() && !allows_drills {
         return Err(AgentError::NotAllowed(format!(

@@ -11,7 +11,7 @@ use std::{
 
 /// The directory below `state_dir` for the messages of commands and for pending post-hooks.
 pub(crate) const STATE_SUBDIR: &str = "commands";
-/// The longest `last_line`, and the longest last line of output that it can match.
+/// Maximum length of the `last_line` setting, and of the last output line that is compared with it.
 pub(crate) const LAST_LINE_MAX: usize = 4096;
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
 const HOOK_TIMEOUT: Duration = Duration::from_secs(10 * 60);
@@ -148,14 +148,15 @@ impl HooksConfig {
         self.timeout.map_or(HOOK_TIMEOUT, |Interval(timeout)| timeout)
     }
 
-    /// The limit for the backup between the hooks. `command` is the section of a source with the same name.
+    /// The time limit for the backup between the hooks. `command` is the source's `[command.NAME]` section, if any; a
+    /// longer timeout there raises the default.
     pub(crate) fn backup_timeout(&self, command: Option<&CommandConfig>) -> Duration {
         let default = COMMAND_TIMEOUT.max(command.map_or(Duration::ZERO, CommandConfig::timeout));
         self.backup_timeout.map_or(default, |Interval(timeout)| timeout)
     }
 
-    /// Whether the backup can be stopped so that the post-hook runs in time. Without a pre-hook, this requires an
-    /// explicit `backup_timeout`.
+    /// Whether `backup_timeout` is enforced, so that the post-hook runs in time. Without a pre-hook, it is enforced
+    /// only if it is set explicitly.
     pub(crate) fn limits_backup(&self) -> bool {
         self.post.is_some() && (self.pre.is_some() || self.backup_timeout.is_some())
     }

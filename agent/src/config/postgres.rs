@@ -1,5 +1,7 @@
-//! The `[postgres.NAME]` sections of `agent.toml`, which specify how to connect to a cluster, and the rules that match
-//! sources to sections.
+//! The `[postgres.NAME]` sections of `agent.toml`, which specify how to connect to a PostgreSQL cluster, and the rules
+//! that match sources to sections.
+//!
+//! A section is *assigned* to a source if its `source` setting names that source.
 
 use crate::{
     config::Config,
@@ -38,8 +40,8 @@ pub struct ClusterConfig {
     /// The user that the server runs as, by name or ID. Only this user and root may push and fetch its WAL. Defaults to
     /// `postgres`.
     pub user: Option<String>,
-    /// The source, as AGENT/NAME, whose cluster this server belongs to, if another agent owns that source. This agent
-    /// is then a member of the source.
+    /// Set if this server belongs to the PostgreSQL cluster of another agent's source, given as AGENT/NAME. This agent
+    /// is then a member of that source.
     pub source: Option<SourceRef>,
     /// Sources of other agents in this vault, as AGENT/NAME, whose WAL `user` may also fetch, for standbys and restored
     /// clusters on this host.
@@ -50,8 +52,8 @@ pub struct ClusterConfig {
     pub spool: Option<Size>,
 }
 
-/// The allowed spool sizes. A spool is only useful with space for a few segments, and a size above the maximum is
-/// surely a mistake.
+/// The allowed spool sizes, 32 MiB to 4 TiB. A spool is only useful with space for a few segments, and a size above the
+/// maximum is surely a mistake.
 const SPOOL_SIZE_RANGE: std::ops::RangeInclusive<u64> = 32 << 20..=4 << 40;
 
 impl ClusterConfig {
@@ -146,9 +148,11 @@ fn read_password(path: &Path) -> Result<Zeroizing<Vec<u8>>> {
     Ok(password)
 }
 
-/// Returns the name and section of `agent.toml` for a source's server. A section whose `source` names the source takes
-/// precedence. Otherwise, a source of this agent uses the unassigned section with the same name, or the only section if
-/// that is unassigned.
+/// Returns the name and section of `agent.toml` for a source's server. The first match applies:
+///
+/// 1. The section that is assigned to the source.
+/// 2. For a source of this agent, the unassigned section with the source's name.
+/// 3. For a source of this agent, the only section, if it is unassigned.
 #[must_use]
 pub fn section_of<'c>(
     config: &'c Config,
@@ -173,8 +177,9 @@ pub fn section_of<'c>(
     named.or_else(|| unassigned.next().filter(|_| config.postgres.len() == 1))
 }
 
-/// As [`section_of`], but a source of this agent that no section is assigned to uses the section named in its document,
-/// once that is known.
+/// Returns the section through which a source's WAL is archived. This is the result of [`section_of`], except for a
+/// source of this agent without an assigned section. Such a source uses the section that its `Source` document names,
+/// once the agent has recorded that name.
 pub(crate) fn archiving_section<'c>(
     config: &'c Config,
     state: &State,
@@ -236,6 +241,7 @@ pub fn section_named<'c>(config: &'c Config, name: &str) -> Result<&'c ClusterCo
         .parse()
         .map_err(|error: holdfast_core::NameError| AgentError::Invalid(error.to_string()))?;
     config.postgres.get(&name).ok_or_else(|| {
+        // TOML requires quotes around a key that contains a dot.
         let key = if name.as_str().contains('.') {
             format!("{:?}", name.as_str())
         } else {

@@ -1,7 +1,7 @@
 //! Probes every controller address, so that the cluster knows which failovers this agent would survive.
 //!
-//! A probe also detects a newer generation at an address that is not in use. That closes the connections to the current
-//! controller, which may be cut off from the new generation and unaware of the forced failover.
+//! A probe also detects a forced failover: another address then reports a newer cluster generation. The agent closes
+//! its connections to the current controller, which may be cut off from the new generation and unaware of it.
 
 use futures::future::join_all;
 use holdfast_net::{
@@ -23,20 +23,29 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const PAUSE_MIN: Duration = Duration::from_secs(2);
 const PAUSE_MAX: Duration = Duration::from_secs(if cfg!(debug_assertions) { 4 } else { 30 });
 
-/// Publishes each new result until no receiver is left. With a single address, there is nothing to test.
+/// Probes the addresses periodically and publishes each changed result, until no receiver is left. A single address is
+/// not probed, because no failover is possible.
 pub(super) async fn monitor(addresses: Addresses, tls: ClientTls, results: watch::Sender<ReachReport>) {
-    let (mut tested, mut due) = (Vec::new(), Instant::now());
+    let (mut probed_addresses, mut next_probe_at) = (Vec::new(), Instant::now());
     let mut backoff = Backoff::between((PAUSE_MIN, PAUSE_MAX));
     while !results.is_closed() {
-        let mut known = addresses.in_order();
-        known.sort();
-        if known.len() > 1 && (known != tested || due <= Instant::now()) {
-            let probes = join_all(known.iter().map(|address| probe(&addresses, address, &tls))).await;
+        let mut current_addresses = addresses.in_order();
+        current_addresses.sort();
+        if current_addresses.len() > 1
+            && (current_addresses != probed_addresses || next_probe_at <= Instant::now())
+        {
+            let probes = join_all(
+                current_addresses
+                    .iter()
+                    .map(|address| probe(&addresses, address, &tls)),
+            )
+            .await;
             let report = ReachReport { probes };
             if results.send_if_modified(|last| std::mem::replace(last, report.clone()) != report) {
                 backoff.reset();
             }
-            (tested, due) = (known, Instant::now() + jittered(backoff.advance()));
+            (probed_addresses, next_probe_at) =
+                (current_addresses, Instant::now() + jittered(backoff.advance()));
         }
         sleep(POLL_INTERVAL).await;
     }

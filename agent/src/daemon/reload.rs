@@ -10,8 +10,8 @@ use std::{path::PathBuf, sync::Arc};
 use tokio::signal::unix::Signal;
 use tokio_util::sync::CancellationToken;
 
-/// The components that a reload updates. Followers, watches and the standby monitor subscribe to the settings of
-/// `jobs`.
+/// The components that a reload updates. Follower tasks, file watches and the standby monitor are updated indirectly,
+/// because they subscribe to the settings of `jobs`.
 pub(super) struct Reloader {
     pub path: PathBuf,
     pub state: Arc<State>,

@@ -5,7 +5,7 @@ use parking_lot::Mutex;
 /// Maximum total capacity of the pooled buffers, in bytes.
 const POOLED_BYTES_MAX: usize = 8 << 20;
 
-/// The buffers of stored pieces, available for reuse.
+/// Empty buffers for the pieces of large files, available for reuse.
 #[derive(Default)]
 pub(super) struct BufferPool {
     free: Mutex<Vec<Vec<u8>>>,

@@ -12,7 +12,7 @@ use std::{collections::VecDeque, sync::Arc};
 
 /// A unit of work.
 pub(crate) enum Task {
-    /// List the directory at an index of a section. The last field is its device number.
+    /// List a subdirectory, given by its section, its index in that section and its device number.
     List(Arc<Section>, u32, u64),
     /// Start the next section of a large directory.
     NextSection(Arc<Directory>),
@@ -24,7 +24,8 @@ pub(crate) enum Task {
     Leased(LeasedFile),
     /// Store a piece of a large file.
     Piece(Piece),
-    /// Read streams, which become trees in addition to those of the top section.
+    /// Run a producer of streams. Each stream becomes a tree of the snapshot, beside the backup roots in the top
+    /// section.
     Streams(Arc<Section>, StreamProducer),
 }
 

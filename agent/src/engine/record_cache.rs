@@ -43,12 +43,14 @@ pub enum Keep {
 struct RecordLocation {
     offset: u64,
     len: u32,
+    /// Whether this run has read, touched or added the record.
     used: bool,
 }
 
 struct State {
     /// Keyed by the first 8 bytes of the ID, which halves the memory. The full ID is in the file.
     index: HashMap<u64, RecordLocation>,
+    /// The length of the file, including the records that are still in `buffer`.
     end: u64,
     buffer: Vec<u8>,
     /// No more records are added, because the file could not be opened or cannot grow.
@@ -157,7 +159,7 @@ impl RecordCache {
             state.index.retain(|_, location| location.offset < offset);
             state.end = offset;
             state.is_closed = true;
-            // Errors are ignored, because the next run would also truncate the file.
+            // An error is harmless, because the next run also truncates a torn end.
             let _ = file.set_len(offset);
         }
         state.buffer.clear();
@@ -187,6 +189,7 @@ impl RecordCache {
             .filter(|p| p.used)
             .map(|p| u64::from(p.len))
             .sum();
+        // The bytes of unused records that may be kept, newest first.
         let mut budget = match self.keep {
             Keep::Used if state.end <= used_bytes.saturating_mul(COMPACTION_RATIO) + WRITE_BUFFER as u64 => {
                 return None;
@@ -223,6 +226,7 @@ fn open_file(path: &Path, max: u64) -> io::Result<(File, HashMap<u64, RecordLoca
         .mode(0o600)
         .open(path)?;
     let len = file.metadata()?.len();
+    // Discard a file that is far above the size limit.
     let (index, end) = if len > max.saturating_mul(2) {
         (HashMap::new(), 0)
     } else {
@@ -299,6 +303,7 @@ fn scan(file: &File, len: u64) -> (HashMap<u64, RecordLocation>, u64) {
 mod tests {
     use super::*;
 
+    /// Returns the ID and content of test record number `n`.
     fn record(n: u32) -> (ChunkId, Vec<u8>) {
         let content = n.to_le_bytes().repeat(1 + n as usize % 300);
         let mut id = [0; 32];

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Generates `Stats`, its conversion to the wire form and its reset from one list of counters.
 macro_rules! counters {
     ($($(#[$doc:meta])* $name:ident),* $(,)?) => {
-        /// The counters of a run. The wire form defines their meaning.
+        /// The counters of a run. `RunStats` in the protocol defines their exact meaning.
         #[derive(Debug, Default)]
         pub struct Stats {
             $($(#[$doc])* pub $name: AtomicU64,)*

@@ -116,6 +116,7 @@ fn read_small(shared: &Shared, sink: &mut Sink, section: &Arc<Section>, indexes:
         })
         .collect();
     sink.store_chunks(shared, &chunks)?;
+    // `chunks` has one element for each non-empty file, in order.
     let mut ids = chunks.into_iter();
     for mut file in files {
         let size = file.bytes.len() as u64;
@@ -192,8 +193,9 @@ fn read_one(
     }
 }
 
-/// Reads a file, and repeats that a bounded number of times while it changes. A file of a live root is read only once.
-/// Returns `None` if the file no longer exists or is no longer a regular file.
+/// Reads a file, and repeats the read a bounded number of times while the file changes. Files that are expected to
+/// change (`Rules::is_live`) are read only once. Returns `None` if the file no longer exists or is no longer a regular
+/// file.
 fn read_until_stable(
     shared: &Shared,
     dir: &OwnedFd,
@@ -223,8 +225,8 @@ fn read_until_stable(
         if !FileType::from_raw_mode(before.st_mode).is_file() {
             return Ok(None);
         }
-        let read = read_contents(&fd, before.st_size as usize, arena)?;
-        shared.throttle_read(read);
+        let bytes_read = read_contents(&fd, before.st_size as usize, arena)?;
+        shared.throttle_read(bytes_read);
         let mut checksums = ChecksumResult::default();
         if is_live {
             // Data that was appended during the read may be a partial page.
@@ -235,8 +237,10 @@ fn read_until_stable(
         }
         let attributes = FileAttributes::read(shared, Handle::Open(fd.as_fd()), false);
         let after = rustix::fs::fstat(&fd)?;
-        let changed =
-            !is_settled || is_changed(&before, &after) || read as i64 != before.st_size || checksums.is_torn;
+        let changed = !is_settled
+            || is_changed(&before, &after)
+            || bytes_read as i64 != before.st_size
+            || checksums.is_torn;
         if !changed || is_live || attempt == REREADS_MAX {
             let kind = listed.kind.clone();
             return Ok(Some(ReadAttempt {
@@ -257,8 +261,8 @@ fn read_until_stable(
     Ok(None)
 }
 
-/// Reads a file from its start, up to the maximum chunk size. A file that has grown beyond that is stored truncated and
-/// marked as changed.
+/// Appends a file's content to the arena, up to the maximum chunk size, and returns the number of bytes read. A file
+/// that has grown beyond that size is stored truncated and marked as changed.
 fn read_contents(fd: &OwnedFd, size: usize, arena: &mut Vec<u8>) -> rustix::io::Result<usize> {
     let start = arena.len();
     arena.reserve(size.min(limits::CHUNK_MAX) + 1);

@@ -16,7 +16,7 @@ pub enum FollowerState {
     Starting,
     /// It is writing the source's changes to the journal.
     Streaming,
-    /// It is waiting while another member follows the source.
+    /// It is waiting while another agent that is a member of the source follows it.
     Standby,
     /// It cannot follow the source.
     Failed,
@@ -54,9 +54,12 @@ pub struct Gap {
 #[derive(Default)]
 pub(crate) struct Status {
     current: FollowerReport,
-    /// The last report of a failed run, with its error. It is shown until a later run works, so that retries do not flap.
+    /// The last report of a failed run, with its error. It is shown until a later run is streaming or on standby, so
+    /// that the state does not alternate between "failed" and "starting".
     failed: Option<FollowerReport>,
+    /// The source is no longer followed, and its follower task is cleaning up.
     is_removing: bool,
+    /// The last frame that the controllers have acknowledged.
     durable: Option<StreamRange>,
     is_synchronous: bool,
     /// The last state that was reported, and the time at which it began.
@@ -116,8 +119,8 @@ impl Status {
             .failed
             .as_ref()
             .filter(|_| current.state == FollowerState::Starting);
-        let shown = failed.unwrap_or(current);
-        let state = match shown.state {
+        let effective = failed.unwrap_or(current);
+        let state = match effective.state {
             _ if self.is_removing => "removing",
             FollowerState::Starting => "starting",
             FollowerState::Streaming => "streaming",
@@ -127,23 +130,23 @@ impl Status {
         if self.reported_state.0 != state {
             self.reported_state = (state, now);
         }
-        // A run that is still starting may already know more than the failed one.
+        // Prefer the warnings of the current run, even while it is starting, because they are newer.
         let warnings = if current.warnings.is_empty() {
-            &shown.warnings
+            &effective.warnings
         } else {
             &current.warnings
         };
         v1::FollowerReport {
             state: state.into(),
             state_since: self.reported_state.1,
-            lag_bytes: shown.lag_bytes.saturating_add(writer.lag_bytes),
+            lag_bytes: effective.lag_bytes.saturating_add(writer.lag_bytes),
             durable_at: self.durable.map_or(0, |range| range.last_time),
             stream: self.durable.map_or(0, |range| range.stream.0),
             offset: self.durable.map_or(0, |range| range.end),
-            retained_bytes: shown.retained_bytes.max(current.retained_bytes),
-            detail: shortened(&shown.detail),
+            retained_bytes: effective.retained_bytes.max(current.retained_bytes),
+            detail: shortened(&effective.detail),
             warnings: bounded(warnings.iter()),
-            problems: bounded(writer.problems.iter().chain(&shown.problems)),
+            problems: bounded(writer.problems.iter().chain(&effective.problems)),
             is_synchronous: self.is_synchronous,
             ..v1::FollowerReport::default()
         }

@@ -19,6 +19,7 @@ pub(crate) struct SavedReport {
     /// The journal generation to which the other fields apply.
     pub generation: u64,
     pub gaps: Vec<Gap>,
+    /// When the follower task requested a backup; 0 if it has not.
     pub needs_backup_since: UnixMillis,
     /// The system ID of the last writer. It is needed to seal the stream tail while the server is down.
     pub system_id: u64,
@@ -59,7 +60,7 @@ impl SavedFile {
         self.saved.lock().clone()
     }
 
-    /// Starts with an empty report if the journal was reset, and returns whether it was. Blocks.
+    /// Resets the saved report if it belongs to a different journal generation, and returns whether it did. Blocks.
     pub fn use_generation(&self, generation: u64) -> bool {
         let is_new = self.saved.lock().generation != generation;
         if is_new {

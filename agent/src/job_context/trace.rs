@@ -20,7 +20,8 @@ struct Spans {
 }
 
 impl JobTrace {
-    /// Makes `span`, which was not entered yet, the job's span in the trace of the request that created the job.
+    /// Makes `span` the job's span, and links it to the trace of the request that created the job. `span` must not have
+    /// been entered yet.
     pub(crate) fn begin(&self, span: &Span, agent: &str, offer: &JobOffer) {
         set_parent(span, &offer.trace_parent);
         set_attribute(span, "holdfast.agent", agent.to_owned());
@@ -43,6 +44,7 @@ impl JobTrace {
         if let Some(spans) = self.0.lock().as_mut()
             && spans.phase.as_ref().is_none_or(|(current, _)| *current != name)
         {
+            // End the previous span before the next one is created.
             spans.phase = None;
             spans.phase = Some((
                 name,
@@ -51,7 +53,7 @@ impl JobTrace {
         }
     }
 
-    /// Records the outcome. There is none if the agent stops during the job.
+    /// Records the job's result and ends its spans. `result` is `None` if the agent stops during the job.
     pub(crate) fn finish(&self, result: Option<&JobResult>) {
         let Some(Spans { job, phase }) = self.0.lock().take() else {
             return;

@@ -69,6 +69,7 @@ pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result
         pre?;
         backup.await.map_err(AgentError::or_interruption)
     });
+    // `finished` is `None` if the backup was cancelled but did not end within the grace period.
     let (finished, limit_error) = tokio::select! {
         biased;
         outcome = &mut backup => (Some(outcome), None),
@@ -80,6 +81,7 @@ pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result
     let error = finished.as_ref().and_then(|outcome| outcome.as_ref().err());
     let kind = limit_error.as_ref().or(error).map(AgentError::kind);
     let outcome = finished.as_ref().and_then(|outcome| outcome.as_ref().ok());
+    // The result that is passed to the post-hook.
     let result = match (outcome, kind) {
         (Some(outcome), _) if outcome.partial => "partial",
         (Some(_), _) => "succeeded",
@@ -135,6 +137,7 @@ async fn run_session(
     let connections = context.connect_data().await?;
     let system_id = capture.instance_id().unwrap_or(0);
     let session = open_session(context, &connections[0], source, system_id, outage).await?;
+    // The controllers have answered, so any outage is over.
     outage.record(false);
     // Losing the lease cancels the backup immediately.
     let renewal = lease::renew(
@@ -210,11 +213,11 @@ async fn open_session(
     }
 }
 
-/// The source settings that a commit records.
+/// Facts about the source's settings that are recorded with the snapshot.
 struct Labels {
-    /// The source kind to record in the root.
+    /// The source kind to record in the root object.
     kind: Option<Name>,
-    /// The result of [`measures::selection`] for the source.
+    /// The hash of the settings that select the source's data, from [`measures::selection`].
     selection: u64,
 }
 
@@ -236,8 +239,8 @@ impl BackupRun<'_> {
         let mut missing = HashSet::new();
         for _ in 0..=limits::COMMIT_RETRIES {
             self.context.set_phase(Phase::Walk);
-            // A retry captures a database from the start: data read after its backup has ended would be from a
-            // different point in time.
+            // Each retry captures the whole source again. Data that is read after a database has ended its backup would
+            // be from a different point in time.
             let writer = SnapshotWriter {
                 context: self.context,
                 source: self.source,
@@ -247,7 +250,8 @@ impl BackupRun<'_> {
                 missing: &missing,
             };
             let outcome = &capture.read(&writer).await?;
-            // The post-hook may already have run, so the last reads may be inconsistent with the others.
+            // After a cancellation, the post-hook may already have run, so the last reads may be inconsistent with the
+            // earlier ones. Do not commit them.
             if self.context.is_cancelled() {
                 return Err(AgentError::Interrupted(
                     "the job was cancelled or its lease expired".into(),
@@ -271,14 +275,15 @@ impl BackupRun<'_> {
                         warnings: capture.warnings(),
                     });
                 }
-                Err(ids) => {
+                Err(missing_ids) => {
                     tracing::warn!(
-                        count = ids.len(),
+                        count = missing_ids.len(),
                         "the controllers lack chunks; reading their files again"
                     );
-                    missing.extend(ids);
+                    missing.extend(missing_ids);
                 }
             }
+            // Reset the counters for the next pass, except those of the data that was already uploaded.
             let sent = stats.snapshot();
             stats.reset();
             stats.bytes_stored.store(sent.bytes_stored, Ordering::Relaxed);
@@ -293,10 +298,10 @@ impl BackupRun<'_> {
         )))
     }
 
-    /// Returns the parent snapshot's root and its hash, if there is a parent. It must belong to this source.
+    /// Returns the parent snapshot's root object and its hash, if there is a parent. It must belong to this source.
     ///
-    /// The parent speeds up the backup, and is also the previous link in the snapshot chain. A root that cannot be
-    /// opened is therefore an error, because the chain would otherwise break unnoticed.
+    /// The parent speeds up the backup, and is also the previous link in the snapshot chain. A root object that cannot
+    /// be opened is therefore an error, because the chain would otherwise break unnoticed.
     fn parent(&self) -> Result<Option<(Root, [u8; 32])>> {
         let known_head = self.context.state.head(self.source);
         if self.session.sequence <= known_head {
@@ -341,6 +346,7 @@ impl BackupRun<'_> {
             finished_at: self.session.now.saturating_add(elapsed),
             partial,
             is_journal: false,
+            // Placeholders: `encode` sets the signer, the epoch and the links.
             signer: [0; 32],
             epoch: 0,
             links: Links::default(),
@@ -366,7 +372,8 @@ impl BackupRun<'_> {
         }
     }
 
-    /// Commits the snapshot. Returns its ID, or the chunks that the controllers lack and that must be sent again.
+    /// Commits the snapshot. The inner result is the snapshot's ID, or the chunks that the controllers lack and that
+    /// must be sent again.
     async fn commit(
         &self,
         root: Vec<u8>,

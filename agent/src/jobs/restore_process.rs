@@ -141,6 +141,7 @@ async fn run_job(
             job_request.agent
         )));
     }
+    // A request without a job asks for the scratch directory to be cleared.
     let Some(offer) = job_request.offer else {
         return clear_scratch(&config).await;
     };
@@ -192,7 +193,8 @@ async fn clear_scratch(config: &Config) -> Result<JobResult> {
     })
 }
 
-/// Applies new limits. Cancels the restore when the agent closes the stream or exits, or this process is asked to stop.
+/// Applies the new limits that the agent sends. Cancels the restore when the agent closes the stream or exits, or when
+/// this process is asked to stop.
 async fn receive_requests(
     mut input: OwnedReadHalf,
     context: &JobContext,

@@ -17,6 +17,7 @@ pub(super) fn is_background(offer: &JobOffer) -> bool {
 
 /// The position of the first waiting offer that can be accepted.
 pub(super) fn next_offer(table: &JobTable) -> Option<usize> {
+    // Indexed by `is_background`, because the two classes of jobs have separate slots.
     let has_free_slot = [false, true].map(|background| {
         let running = table.running.values().map(|running| running.is_background);
         let jobs = running.chain(table.accepted.values().map(is_background));

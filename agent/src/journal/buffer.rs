@@ -1,9 +1,11 @@
 //! Buffers a stream writer's records from `append` until they are stored in a page, and decides when to send and seal
 //! them. It does no I/O.
 //!
-//! Records pass through three stages: the open frame, closed frames that are not acknowledged yet, and chunks of
-//! acknowledged frames. Only chunks go into pages, so a page never contains anything that a later writer could have
-//! missed in the stream tail.
+//! Records pass through three stages: the open frame, closed frames that are not acknowledged yet, and *chunks*, which
+//! here are merged acknowledged frames. Only chunks go into pages, so a page never contains anything that a later
+//! writer could have missed in the stream tail.
+//!
+//! A *cursor* is opaque data with which the source's reader resumes after a record.
 
 use crate::error::{AgentError, Result};
 use holdfast_core::{
@@ -15,8 +17,8 @@ use std::{collections::VecDeque, sync::Arc};
 
 /// Maximum number of frames that are sent but not acknowledged.
 pub(super) const FRAMES_IN_FLIGHT: usize = 4;
-/// The size at which a WAL stream is sealed. It exceeds a segment of the default size, because the archived segment
-/// normally covers the records first.
+/// The buffered size at which a WAL stream is sealed into a page. It exceeds the default segment size of 16 MiB,
+/// because the finished segment is normally archived first, and its records are then discarded.
 const WAL_PAGE_THRESHOLD: usize = 20 << 20;
 /// How many bytes are accepted beyond the threshold while a page is being stored.
 const HEADROOM: usize = 4 << 20;
@@ -29,7 +31,7 @@ const FRAME_OVERHEAD: usize = 128;
 /// A buffer that holds only heartbeats and cursors is sealed after this many page intervals.
 const IDLE_INTERVALS: u64 = 8;
 
-/// The sort key of frames and entries in a journal.
+/// Returns the key by which frames and range entries are ordered in a journal.
 pub(super) fn order(range: &StreamRange) -> (StreamPosition, UnixMillis) {
     (range.end_position(), range.last_time)
 }
@@ -37,18 +39,22 @@ pub(super) fn order(range: &StreamRange) -> (StreamPosition, UnixMillis) {
 /// Contiguous acknowledged records, with the cursor at their end.
 struct Chunk {
     batch: Batch,
+    /// The space that these frames occupy in the stream tail.
     tail_bytes: usize,
+    /// When the records are due to be stored in a page.
     seal_at: UnixMillis,
 }
 
 pub(super) struct Buffer {
     is_wal: bool,
+    /// The page interval.
     interval_ms: u64,
     end: Option<StreamPosition>,
     last_time: UnixMillis,
+    /// The frame to which records are being appended.
     open: Option<Batch>,
     unacknowledged: VecDeque<Arc<Batch>>,
-    /// How many of `unacknowledged` were sent in the current call.
+    /// How many frames at the front of `unacknowledged` were sent in the current `AppendStream` call.
     sent: usize,
     acknowledged: u64,
     /// The last acknowledged frame, and the cursor at its end.
@@ -88,8 +94,9 @@ impl Buffer {
         (self.durable, self.cursor) = (Some(entry), cursor);
     }
 
-    /// Takes over a frame from the previous writer's tail, unless it is a duplicate or already in a page. The page interval counts
-    /// from `last_page_at`, so that a follower that keeps restarting does not store a page each time.
+    /// Takes over a frame from the previous writer's stream tail, unless it is a duplicate or already in a page. The
+    /// page interval counts from `last_page_at`, so that a follower task that keeps restarting does not store a page
+    /// each time.
     pub fn adopt(&mut self, frame: Batch, last_page_at: UnixMillis) -> Result<()> {
         let range = frame.range();
         if self
@@ -122,13 +129,14 @@ impl Buffer {
         self.pending().map(|frame| frame.range().len()).sum()
     }
 
-    /// Whether appends must wait. They can always continue once the frames are acknowledged and the due pages are stored.
+    /// Whether appends must wait. A full buffer always frees up once its frames are acknowledged and the due pages are
+    /// stored.
     pub fn is_full(&self) -> bool {
         let pending: usize = self.pending().map(Batch::encoded_len).sum();
         pending + self.chunk_bytes() + self.page_bytes >= self.page_threshold() + HEADROOM
     }
 
-    /// Continues at a position that is not before the current one.
+    /// Starts a new stream or skips forward to `position`. Fails if `position` is before the current end.
     pub fn switch(&mut self, position: StreamPosition, time: UnixMillis, cursor: &[u8]) -> Result<()> {
         if let Some(end) = self.end.filter(|end| position < *end) {
             return Err(AgentError::Invalid(format!(
@@ -170,7 +178,8 @@ impl Buffer {
                 "a stream cursor must not exceed {STREAM_CURSOR_MAX} bytes"
             )));
         }
-        // A frame without bytes counts as covered by its predecessor unless its time is later.
+        // An empty frame ends at the same position as its predecessor. It needs a later time, or it would be discarded
+        // as a duplicate.
         let step = u64::from(bytes.is_empty() && self.open.is_none());
         let time = time.max(self.last_time + step);
         let mut frame = self
@@ -189,7 +198,8 @@ impl Buffer {
         Ok(end)
     }
 
-    /// Ends the open frame. Everything appended so far is durable when [`Self::acknowledged`] reaches the result.
+    /// Closes the open frame, and returns the total number of frames so far. Everything appended is durable once
+    /// [`Self::acknowledged`] reaches that number.
     pub fn close_frame(&mut self) -> u64 {
         self.unacknowledged.extend(self.open.take().map(Arc::new));
         self.acknowledged + self.unacknowledged.len() as u64
@@ -208,8 +218,8 @@ impl Buffer {
         self.sent > 0
     }
 
-    /// The next frame to send, if the window allows one. With `flush`, the open frame is eligible once all others are
-    /// acknowledged, so that the commits in between share one frame.
+    /// Returns the next frame to send, unless too many are in flight. With `flush`, the open frame is closed and sent
+    /// once all others are acknowledged. The commits that arrive during one round trip therefore share a frame.
     pub fn next_frame(&mut self, flush: bool) -> Option<Arc<Batch>> {
         if self.sent >= FRAMES_IN_FLIGHT {
             return None;
@@ -222,7 +232,7 @@ impl Buffer {
         Some(frame)
     }
 
-    /// The oldest `count` frames in flight have become durable.
+    /// Records that the oldest `count` frames in flight have become durable.
     pub fn acknowledge(&mut self, count: u64, now: UnixMillis) -> Result<()> {
         if count > self.sent as u64 {
             return Err(AgentError::Internal(
@@ -242,7 +252,8 @@ impl Buffer {
     /// `journal_end`, has been continued by another writer or has lost acknowledged records.
     pub fn resend(&mut self, journal_end: Option<StreamPosition>) -> bool {
         self.sent = 0;
-        // `journal_end` does not include WAL segments.
+        // `journal_end` ignores archived WAL segments. It may therefore be behind the acknowledged position if those
+        // segments cover all acknowledged records.
         let is_archived = self.is_wal && self.chunks.iter().all(|chunk| chunk.batch.range().is_empty());
         let durable = self.durable.map(|range| range.end_position());
         journal_end <= self.end && (journal_end >= durable || is_archived)
@@ -253,6 +264,7 @@ impl Buffer {
         let range = frame.range();
         match frame.cursor() {
             Some(cursor) => cursor.clone_into(&mut self.cursor),
+            // A frame without a cursor inherits the previous cursor only if it is contiguous.
             None if self.durable.is_some_and(|durable| range.follows(&durable)) => {}
             None => self.cursor.clear(),
         }
@@ -312,7 +324,8 @@ impl Buffer {
             || tail_bytes >= TAIL_THRESHOLD
     }
 
-    /// The chunks of the next page, if one is due. They count against the memory limit until [`Self::page_stored`].
+    /// Removes and returns the chunks of the next page, if one is due. They count against the memory limit until
+    /// [`Self::page_stored`].
     pub fn take_page(&mut self, now: UnixMillis) -> Option<Vec<Batch>> {
         if !self.is_page_due(now) {
             return None;
@@ -365,8 +378,8 @@ pub(super) fn entries(page: Vec<Batch>) -> Result<Vec<Batch>> {
     Ok(entries)
 }
 
-/// Whether the archived range contains `range`. A heartbeat at the end of the archived range is not covered, because it
-/// shows that nothing followed.
+/// Whether the archived range contains `range`. A heartbeat at the very end of the archived range is not covered,
+/// because it adds information: nothing more was written until its time.
 fn is_covered(archived: Option<StreamRange>, range: &StreamRange) -> bool {
     archived.is_some_and(|archived| {
         archived.stream == range.stream

@@ -101,7 +101,8 @@ async fn store<F: PageFile + Send + 'static>(
         if shared.ended.is_cancelled() {
             return Err(error);
         }
-        // Usually another member has appended a page, and a new session succeeds at once.
+        // The session usually ends because another member of the source has appended a page. A new session then
+        // succeeds at once, so the first retry needs no pause.
         if std::mem::take(&mut is_first) && is_session_ended(&error) {
             continue;
         }
@@ -132,10 +133,10 @@ async fn store_once<F: PageFile + Send + 'static>(
     shared.check_generation(session.generation)?;
     let names: Vec<String> = files.iter().map(PageFile::name).collect();
     let existing = journal.find_files(&session.connections[0], names.clone()).await?;
-    let mut new = Vec::new();
+    let mut new_indexes = Vec::new();
     for (index, name) in names.iter().enumerate() {
         match existing.get(name) {
-            None => new.push(index),
+            None => new_indexes.push(index),
             // The name of a range entry determines its records, so there is nothing to compare.
             Some(_) if content == PageContent::Ranges => {}
             Some(stored) => {
@@ -147,7 +148,7 @@ async fn store_once<F: PageFile + Send + 'static>(
             }
         }
     }
-    if new.is_empty() {
+    if new_indexes.is_empty() {
         return Ok(());
     }
     let memory = match content {
@@ -155,22 +156,23 @@ async fn store_once<F: PageFile + Send + 'static>(
         PageContent::Wal => None,
     };
     let mut sealed = journal
-        .upload(session, sealing, Arc::clone(files), new.clone())
+        .upload(session, sealing, Arc::clone(files), new_indexes.clone())
         .await?;
     drop(memory);
     if let (Some(kind), Some(first)) = (&shared.kind, sealed.first_mut()) {
         first.tree.entry.tree_attributes().source_kind = Some(kind.clone());
     }
     if shared.ended.is_cancelled() {
-        // Another writer may have continued the segment.
+        // This writer has ended, and another one may have continued the segment, so do not append the page.
         return Err(shared.failure());
     }
     let response = journal.append_page(session, &sealed, true).await?;
-    for (number, index) in new.iter().enumerate() {
+    for (number, index) in new_indexes.iter().enumerate() {
         let outcome = response
             .outcomes
             .get(number)
             .map(|outcome| outcome.state.as_str());
+        // "kept" means that the file was stored, and "there" that an identical file was already in the journal.
         if !matches!(outcome, Some("kept" | "there")) {
             return Err(conflict(shared, &names[*index]));
         }

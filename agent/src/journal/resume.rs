@@ -39,12 +39,12 @@ pub struct Resume {
     pub cursor: Vec<u8>,
 }
 
-/// The newest frame or range entry. No writer is fenced.
+/// Returns the range of the newest frame or range entry. No writer is fenced.
 pub(crate) async fn journal_end(journal: &Journal) -> Result<Option<StreamRange>> {
     end_after(journal, &connection(journal).await?, None).await
 }
 
-/// The newest frame in the tail. No writer is fenced.
+/// Returns the range of the newest frame in the stream tail. No writer is fenced.
 pub(crate) async fn tail_end(journal: &Journal) -> Result<Option<StreamRange>> {
     last_frame(journal, &connection(journal).await?).await
 }
@@ -53,11 +53,12 @@ pub(crate) async fn tail_end(journal: &Journal) -> Result<Option<StreamRange>> {
 pub(super) async fn end_after(
     journal: &Journal,
     connection: &Connection,
-    known: Option<StreamRange>,
+    known_entry: Option<StreamRange>,
 ) -> Result<Option<StreamRange>> {
-    // Read the tail first, so that a frame that is trimmed between the two calls is found in its entry.
+    // Read the stream tail first. A frame that moves into a page between the two calls is then found in its range
+    // entry.
     let frame = last_frame(journal, connection).await?;
-    let entry = last_entry(journal, connection, known).await?;
+    let entry = last_entry(journal, connection, known_entry).await?;
     Ok(frame
         .into_iter()
         .chain(entry.map(|(range, _)| range))
@@ -68,7 +69,7 @@ pub(super) async fn end_after(
 pub(super) async fn adopt(shared: &Shared, connection: &Connection) -> Result<Option<Resume>> {
     let journal = &*shared.journal;
     let entry = last_entry(journal, connection, None).await?;
-    let known = entry.as_ref().map(|(range, _)| *range);
+    let known_entry = entry.as_ref().map(|(range, _)| *range);
     let last_page_at = entry.as_ref().map_or(0, |(_, file)| file.kept_at);
     if let Some((range, file)) = entry {
         let cursor = match read_cursor(journal, connection, range, &file).await {
@@ -101,7 +102,8 @@ pub(super) async fn adopt(shared: &Shared, connection: &Connection) -> Result<Op
             }
         }
     }
-    let newest = last_entry(journal, connection, known).await?;
+    // Frames may have moved from the stream tail into a page that the first listing missed.
+    let newest = last_entry(journal, connection, known_entry).await?;
     let buffer = shared.buffer.lock();
     if newest.map(|(range, _)| order(&range)) > buffer.durable().as_ref().map(order) {
         let text = "the previous writer stored another page while the stream was being opened";
@@ -149,13 +151,14 @@ async fn last_frame(journal: &Journal, connection: &Connection) -> Result<Option
 async fn last_entry(
     journal: &Journal,
     connection: &Connection,
-    known: Option<StreamRange>,
+    known_entry: Option<StreamRange>,
 ) -> Result<Option<(StreamRange, JournalFile)>> {
-    let mut after = known.map_or_else(
+    let mut after = known_entry.map_or_else(
         || RANGE_ENTRY_PREFIX.to_owned(),
-        |known| {
-            // A prefix of its name, so that the listing includes it.
-            let mut name = known.entry_name();
+        |known_entry| {
+            // The listing starts after the given name. Drop the last character, so that it includes the known entry
+            // itself.
+            let mut name = known_entry.entry_name();
             name.pop();
             name
         },

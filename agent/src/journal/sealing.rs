@@ -1,5 +1,5 @@
-//! Seals journal files into packs and uploads them to the controllers. A few threads process the pieces in parallel, in
-//! bounded memory.
+//! Compresses and encrypts ("seals") journal files into packs, and uploads them to the controllers. A few threads
+//! process the pieces of the files in parallel, in bounded memory.
 
 use crate::{
     config::Config,
@@ -51,7 +51,8 @@ pub(crate) trait PageFile: Sync {
 pub(crate) struct SealedFile {
     /// The file's tree in the page's root, at the path `/NAME`.
     pub tree: RootTree,
-    /// The content hash. It is equal exactly for equal content, as long as the vault's naming key is the same.
+    /// The content hash. Two files have the same hash exactly if their content is equal, provided that the vault's
+    /// naming key is the same.
     pub content: [u8; 32],
     /// The length in bytes.
     pub len: u64,

@@ -97,27 +97,30 @@ pub(super) async fn run(shared: &Shared, mut call: AppendCall) -> Result<Infalli
     let mut codec = shared.codec()?;
     let new_backoff = || Backoff::within(INTERRUPTION_MAX).at_most(PAUSE_MAX);
     let mut backoff = new_backoff();
-    // A writer that was replaced by another member must not take the stream back.
+    // Reconnect without `take_over`: a writer that another member of the source has replaced must not take the stream
+    // back.
     let options = WriterOptions {
         take_over: false,
         ..shared.options
     };
     loop {
-        let before = shared.buffer.lock().acknowledged();
+        let acknowledged_before = shared.buffer.lock().acknowledged();
         let opened_at = Instant::now();
         let Err(mut error) = send(shared, &mut call, &mut codec).await;
         drop(call);
         if error.kind() == ErrorKind::Conflict {
-            // Another writer has archived the segment. The next writer finds out whether its WAL is the same.
+            // Another writer has archived the segment that these frames belong to. Report a transient error, so that a
+            // new writer is opened, which checks whether the archived WAL is the same.
             return Err(Fault::new(ErrorKind::Unavailable, error.to_string()).into());
         }
-        let mut may_retry_immediately =
-            shared.buffer.lock().acknowledged() > before || opened_at.elapsed() > RESPONSE_TIMEOUT;
+        // A call that made progress or lasted long starts a new series of retries.
+        let mut may_retry_immediately = shared.buffer.lock().acknowledged() > acknowledged_before
+            || opened_at.elapsed() > RESPONSE_TIMEOUT;
         if may_retry_immediately {
             backoff = new_backoff();
         }
-        let end;
-        (call, end) = loop {
+        let journal_end;
+        (call, journal_end) = loop {
             let can_retry = error.kind().is_transient() || error.kind() == ErrorKind::Fenced;
             if !can_retry || !(std::mem::take(&mut may_retry_immediately) || backoff.pause().await) {
                 return Err(error);
@@ -131,8 +134,8 @@ pub(super) async fn run(shared: &Shared, mut call: AppendCall) -> Result<Infalli
             let reopened = async {
                 let call = AppendCall::open(&shared.journal, options).await?;
                 let (connection, last_entry) = (call.connection.clone(), *shared.last_entry.lock());
-                let end = resume::end_after(&shared.journal, &connection, last_entry);
-                Ok::<_, AgentError>((call, within(RESPONSE_TIMEOUT, end).await?))
+                let journal_end = resume::end_after(&shared.journal, &connection, last_entry);
+                Ok::<_, AgentError>((call, within(RESPONSE_TIMEOUT, journal_end).await?))
             };
             match reopened.await {
                 Ok(reopened) => break reopened,
@@ -140,7 +143,11 @@ pub(super) async fn run(shared: &Shared, mut call: AppendCall) -> Result<Infalli
             }
         };
         shared.check_generation(call.session.generation)?;
-        if !shared.buffer.lock().resend(end.map(|range| range.end_position())) {
+        if !shared
+            .buffer
+            .lock()
+            .resend(journal_end.map(|range| range.end_position()))
+        {
             let text = "the journal changed while the stream was disconnected; resuming from its end";
             return Err(Fault::new(ErrorKind::Fenced, text).into());
         }
@@ -161,7 +168,8 @@ async fn send(shared: &Shared, call: &mut AppendCall, codec: &mut FrameCodec) ->
                 ..AppendStreamRequest::default()
             };
             drop(batch);
-            // The channel is larger than the window. If it is closed, the responses give the reason.
+            // This never waits, because the channel holds more than `FRAMES_IN_FLIGHT` frames. If the channel is
+            // closed, the response stream reports why.
             let _ = call.requests.send(request).await;
         }
         flush = shared.options.is_synchronous;

@@ -1,7 +1,7 @@
 //! Opens journal sessions and appends pages in them.
 //!
-//! Opening a journal closes the agent's previous session for that source, so the WAL archive and the stream writer
-//! share one.
+//! Opening a journal closes the agent's previous session for that source, so the WAL archive and the stream writer must
+//! share a session.
 
 use super::sealing::{PageFile, SealedFile, Sealing};
 use crate::{
@@ -133,7 +133,8 @@ pub(super) struct WriterProgress {
     pub ended: CancellationToken,
 }
 
-/// A session that is in use for pages. Dropping it stops its uploads, and the next caller opens a new session.
+/// The session in which pages are appended. Dropping it abandons the session and stops its uploads, and the next caller
+/// opens a new session.
 pub(crate) struct PageSession(Arc<Session>);
 
 impl Drop for PageSession {
@@ -218,7 +219,8 @@ impl Drop for UploadGuard {
 }
 
 impl Journal {
-    /// Records that the source has a follower. This lasts until the agent stops, because the streamed data outlives the follower.
+    /// Records that the source has a follower task. The flag stays set until the agent stops, because the streamed data
+    /// outlives the task.
     pub fn note_follower(&self) {
         self.is_followed.store(true, Ordering::Relaxed);
     }
@@ -248,7 +250,7 @@ impl Journal {
         Ok(&page_session.insert(open).0)
     }
 
-    /// The current session, or a new one.
+    /// Returns the current session, or opens a new one if it has ended or is for another `system_id`.
     pub(super) async fn session(&self, system_id: u64) -> Result<Arc<Session>> {
         let mut current = self.current.lock().await;
         if let Some(session) = current
@@ -315,6 +317,7 @@ impl Journal {
         let is_page_session = page_session
             .as_ref()
             .is_some_and(|open| Arc::ptr_eq(&open.0, session));
+        // Any reference besides `current` and the page session belongs to a stream writer.
         let has_stream = Arc::strong_count(session) > 1 + usize::from(is_page_session);
         if has_stream || session.last_used.lock().elapsed() < idle {
             return None;
@@ -353,6 +356,7 @@ impl Journal {
             session.connections.clone(),
             session.reference.clone(),
             self.state.membership.vault,
+            // `nothing_known`: skip deduplication queries.
             true,
             Arc::new(JobLimits::new(&HostLimits::default())),
             session.ended_flag(),
@@ -387,6 +391,8 @@ impl Journal {
         self.append_page(session, sealed, false).await
     }
 
+    /// Appends a page that lists the `sealed` files. `is_from_follower` is set if they were streamed rather than pushed
+    /// by the PostgreSQL server.
     pub(super) async fn append_page(
         &self,
         session: &Session,
@@ -395,17 +401,18 @@ impl Journal {
     ) -> Result<AppendJournalResponse> {
         let keys = &self.state.keys;
         let now = self.state.clock.now();
-        let (sequence, last) = *session.head.lock();
+        let (sequence, previous_hash) = *session.head.lock();
         let clear = RootClear {
             vault: keys.vault(),
             snapshot: SnapshotId::generate(),
             source: self.source.clone(),
             sequence,
-            previous: last,
+            previous: previous_hash,
             started_at: now,
             finished_at: now,
             partial: false,
             is_journal: true,
+            // Placeholders: `encode` sets the signer, the epoch and the links.
             signer: [0; 32],
             epoch: 0,
             links: Links::default(),
@@ -419,6 +426,7 @@ impl Journal {
             .encode(keys, &self.state.signing)?
             .into();
         let entries = sealed.iter().map(|file| JournalEntry {
+            // The path is `/NAME`.
             name: String::from_utf8_lossy(&file.tree.path[1..]).into_owned(),
             len: file.len,
             written_at: file.tree.entry.mtime.unix_millis(),

@@ -16,8 +16,8 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Maximum time for which records stay only in the stream tail. It allows 720 pages a day, each with one root and one
-/// pack.
+/// Maximum time for which records are held only in the stream tail. This yields 720 pages a day, each with one root
+/// object and one pack.
 const PAGE_INTERVAL: Duration = Duration::from_secs(120);
 /// Overrides [`PAGE_INTERVAL`] in tests, in milliseconds.
 #[cfg(debug_assertions)]
@@ -44,7 +44,8 @@ pub struct WriterOptions {
     pub is_synchronous: bool,
     /// Archived WAL segments will cover most records.
     pub is_wal: bool,
-    /// Fence another agent's writer. Otherwise opening fails with `Conflict` while one is connected.
+    /// Whether to fence another agent's writer. Otherwise, opening fails with `Conflict` while that writer is
+    /// connected.
     pub take_over: bool,
 }
 
@@ -57,7 +58,7 @@ pub(crate) struct WriterStatus {
     pub problems: Vec<String>,
 }
 
-/// A failure that is being retried.
+/// The start time and the latest message of a series of failures that are being retried.
 #[derive(Default)]
 pub(super) struct Retrying(Mutex<Option<(Instant, String)>>);
 
@@ -84,6 +85,7 @@ impl Retrying {
 
 pub(super) struct Shared {
     pub journal: Arc<Journal>,
+    /// The journal generation in which the writer was opened.
     pub generation: u64,
     pub options: WriterOptions,
     pub config: Arc<Config>,

@@ -30,11 +30,13 @@ const ADOPT_TIMEOUT: Duration = Duration::from_secs(300);
 #[derive(Clone)]
 pub struct StreamWriter {
     shared: Arc<Shared>,
+    /// Stops the writer's tasks when the last clone is dropped.
     _tasks: Arc<DropGuard>,
 }
 
 impl StreamWriter {
-    /// Fences the previous writer, takes over its tail, and returns where the journal ends.
+    /// Opens a writer, which fences the previous one and takes over its stream tail. Also returns where the journal
+    /// ends.
     pub(crate) async fn open(
         journal: Arc<Journal>,
         options: WriterOptions,
@@ -125,7 +127,7 @@ impl StreamWriter {
         }
     }
 
-    /// The controllers' time.
+    /// The current time on the controllers' clock.
     #[must_use]
     pub fn now(&self) -> UnixMillis {
         self.shared.now()
@@ -166,7 +168,7 @@ impl StreamWriter {
     /// # Errors
     /// `Conflict` if the journal has different content under that name, or the reason why it could not be stored.
     pub async fn archive(&self, name: WalFile, path: &Path) -> Result<()> {
-        // The controllers refuse frames inside a stored segment.
+        // Flush first, because the controllers refuse frames inside a segment that is already stored.
         self.flush().await?;
         pages::archive(&self.shared, name, path).await?;
         if let WalFile::Segment(segment) = name {
@@ -196,7 +198,7 @@ impl StreamWriter {
         Ok(())
     }
 
-    /// Ends the writer at once. Acknowledged records stay in the tail.
+    /// Ends the writer at once. Acknowledged records remain in the stream tail.
     pub(crate) fn disconnect(&self) {
         self.shared.ended.cancel();
     }

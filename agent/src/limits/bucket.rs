@@ -6,8 +6,8 @@
 
 use std::time::Duration;
 
-/// An idle bucket saves up at most this much time's worth of bytes. That makes up for the pause between two packs,
-/// during which the controller syncs the first.
+/// An idle bucket accumulates tokens for at most this long. That makes up for the pause between two uploads, during
+/// which the controller syncs the first pack.
 pub(super) const BURST: Duration = Duration::from_millis(500);
 
 const NANOS_PER_SECOND: u128 = 1_000_000_000;
@@ -150,9 +150,10 @@ mod tests {
             let (mut rate, mut now) = (1000_u64, Duration::ZERO);
             let mut bucket = limited(rate);
             let mut highest = rate;
-            // For each piece: the total that the rates allowed until it moved, and its length.
+            // For each request: the total that the rates had allowed when it was served, and its length.
             let (mut moved, mut given) = (Vec::new(), 0_u128);
             for (idle_ms, bytes, new_rate, what) in steps {
+                // One step in eight changes the rate, and three in eight begin with an idle period.
                 if what == 0 {
                     bucket.set_rate(Some(new_rate), now);
                     rate = new_rate;

@@ -95,7 +95,7 @@ fn parse_class(line: &str) -> IoClass {
     match line.split_once(": prio ") {
         Some(("best-effort", priority)) => IoClass::BestEffort(priority.trim().parse().unwrap_or(4)),
         _ if line.trim() == "idle" => IoClass::Idle,
-        // The agent never requests the real-time class, and keeps it if it was started in it.
+        // The agent never requests the real-time class, so it is treated like no class.
         _ => IoClass::None,
     }
 }

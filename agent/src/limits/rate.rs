@@ -9,8 +9,8 @@ use std::{
 };
 use tokio::sync::Notify;
 
-/// The approximate number of pieces per second in which a limited stream moves. It keeps the load smooth for other
-/// users of the link or disk.
+/// Rate-limited data is transferred in about this many pieces per second, which keeps the load smooth for other users
+/// of the link or disk.
 const PIECES_PER_SECOND: u64 = 20;
 /// Minimum size of a piece. Smaller pieces add more overhead than smoothness.
 const PIECE_MIN: u64 = 4 * 1024;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Continuous changes postpone a backup by at most this many delays.
+/// Continuous changes postpone a backup by at most this multiple of the delay.
 const DELAYS_MAX: u32 = 10;
 
 pub(super) struct Debounce {

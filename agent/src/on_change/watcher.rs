@@ -38,7 +38,7 @@ const EVENTS: WatchFlags = WatchFlags::MODIFY
 
 /// The entries of a watched directory that belong to the source.
 enum Scope {
-    /// Only this root, in its parent directory.
+    /// Only the backup root with this name. The watched directory is its parent.
     Root(OsString),
     /// All entries that are not excluded. The path is the directory's, relative to its root.
     Tree(PathBuf, Arc<ExcludeRules>),
@@ -59,9 +59,10 @@ pub(super) struct Watcher {
     scopes: HashMap<i32, Vec<Scope>>,
 }
 
-/// The device and inode of each root and of its parent, or `None` if it is missing. It blocks.
+/// Returns the device and inode of each backup root and of its parent, with `None` for a missing path. Blocks.
 ///
-/// They change without an event if a directory or link above a root is replaced, or a file system is mounted.
+/// These values change without an inotify event if a directory or link above a root is replaced, or a file system is
+/// mounted.
 pub(super) fn root_identities(roots: &[String]) -> Vec<Option<(u64, u64)>> {
     let paths = roots.iter().flat_map(|root| Path::new(root).ancestors().take(2));
     let identity = |path: &Path| {
@@ -87,14 +88,14 @@ impl Watcher {
         };
         let state_dir = config.state_dir.canonicalize().unwrap_or_default();
         for root in &selection.roots {
-            let written = Path::new(OsStr::from_bytes(&root.path));
-            let real = written
+            let configured_path = Path::new(OsStr::from_bytes(&root.path));
+            let resolved_path = configured_path
                 .canonicalize()
-                .map_err(AgentError::io("resolve", written))?;
-            watcher.add_root(written)?;
-            watcher.add_root(&real)?;
+                .map_err(AgentError::io("resolve", configured_path))?;
+            watcher.add_root(configured_path)?;
+            watcher.add_root(&resolved_path)?;
             if root.file.is_none() {
-                watcher.add_tree([written, &real], spec, &state_dir)?;
+                watcher.add_tree([configured_path, &resolved_path], spec, &state_dir)?;
             }
         }
         for root in &selection.missing {
@@ -121,7 +122,7 @@ impl Watcher {
                 scopes.iter().any(|scope| scope.contains(name, is_dir))
             });
         }
-        // Events that were buffered but not examined are lost, so assume a change.
+        // The event limit was reached. Events that were buffered but not examined are lost, so assume a change.
         true
     }
 
@@ -176,7 +177,7 @@ impl Watcher {
     fn add(&mut self, dir: &Path, scope: Scope) -> Result<()> {
         match inotify::add_watch(&self.inotify, dir, EVENTS) {
             Ok(descriptor) => self.scopes.entry(descriptor).or_default().push(scope),
-            // The parent's watch reports a removal, and the backup reports an unreadable directory.
+            // Safe to ignore: the parent's watch reports a removal, and the backup reports an unreadable directory.
             Err(Errno::NOENT | Errno::NOTDIR | Errno::ACCESS) => {}
             Err(Errno::NOSPC) => {
                 return Err(AgentError::Invalid(

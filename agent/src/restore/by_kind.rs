@@ -12,7 +12,8 @@ use holdfast_proto::v1::{JobResult, RunStats, SourceRestoreSpec};
 use holdfast_restore::{Progress, RestoreOptions, restorer};
 use std::{path::PathBuf, sync::Arc};
 
-/// Restores to a directory in `restore_targets`, or through `scratch` into a configured server.
+/// Restores to a directory in `restore_targets`, or through `scratch` into a configured server. A target that starts
+/// with `/` is a directory; any other is the name of a server.
 pub(crate) async fn run(
     context: &JobContext,
     source: &SourceRef,

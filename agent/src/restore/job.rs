@@ -109,8 +109,8 @@ pub(crate) async fn execute(
     })
 }
 
-/// The warning about paths that an in-place restore leaves in its target although the snapshot lacks them, such as files
-/// of an earlier recovery that production has deleted since.
+/// Returns a warning about paths that an in-place restore leaves in its target although the snapshot lacks them. An
+/// example is a file that an earlier disaster recovery restored, and that has since been deleted in production.
 async fn describe_extra_paths(
     snapshot: &Snapshot,
     target: &Path,
@@ -144,8 +144,9 @@ async fn describe_extra_paths(
 
 /// Whether this host created the snapshot, in which case restoring its privileges grants nothing new.
 ///
-/// The controllers accept a source's snapshots only from its agent, whose key changes each time it joins. A PostgreSQL
-/// source also accepts snapshots from its members, so there the signer must match too.
+/// The controllers accept a source's snapshots only from its agent, so the agent's name is normally enough. The signing
+/// key is not compared then, because it changes each time the agent joins. A PostgreSQL source also accepts snapshots
+/// from its member agents, so for such a source the signer must match too.
 pub(crate) fn is_own_snapshot(context: &JobContext, snapshot: &Snapshot) -> bool {
     let (clear, state) = (&snapshot.root().clear, &context.state);
     let mut clusters = context.config.postgres.iter();
@@ -272,7 +273,7 @@ pub(crate) fn restore_stats(report: &RestoreReport) -> RunStats {
 pub(crate) struct OpenSnapshot {
     pub(crate) snapshot: Snapshot,
     pub(crate) connections: Vec<Connection>,
-    /// The only store from which the snapshot and its WAL are read.
+    /// If set, the snapshot and its WAL are read only from this store.
     pub(crate) store: Option<SecondaryStore>,
 }
 
@@ -288,9 +289,10 @@ impl OpenSnapshot {
     }
 }
 
-/// A secondary store, which holds the WAL that was archived before a time.
+/// A secondary store from which a restore reads.
 pub(crate) struct SecondaryStore {
     pub(crate) name: String,
+    /// The store holds the WAL that was archived before this time, in Unix milliseconds.
     pub(crate) before: u64,
 }
 
@@ -339,7 +341,7 @@ pub(crate) async fn open_from(
 /// The options common to all restore jobs.
 pub(crate) fn options(context: &JobContext, progress: &Arc<Progress>, dry_run: bool) -> RestoreOptions {
     RestoreOptions {
-        // A PostgreSQL cluster has no privileged files.
+        // The default, because a PostgreSQL cluster has no privileged files. A restore of files overrides it.
         unprivileged: true,
         dry_run,
         progress: Arc::clone(progress),

@@ -14,13 +14,13 @@ use holdfast_restore::{
     restorer::{Report, Restorer},
 };
 
-/// The options with which test restores replay everything that is stored after a snapshot.
+/// Returns the restore options, as JSON, with which a test restore replays everything that is stored after a snapshot.
 pub(crate) async fn replay_options(snapshot: &Snapshot) -> Result<&'static str> {
     let position = holdfast_restore::redis::position_of(snapshot).await;
     Ok(match position {
         Ok(Some(_)) => r#"{"replay": {"if_possible": true}}"#,
         Err(error) if error.kind() != ErrorKind::Corrupt => return Err(error::error_with_hint(error)),
-        // The restorer reports a corrupt manifest.
+        // There is no stream position, or the manifest is corrupt, which the restorer reports later.
         _ => "{}",
     })
 }
@@ -44,7 +44,7 @@ pub(crate) async fn replaying_restorer(
     Ok(Some(Box::new(restorer)))
 }
 
-/// The finding that tells a recovery plan how far a restore has replayed a stream.
+/// Returns the finding that reports to a recovery plan the time up to which the stream was replayed.
 pub(crate) fn recovery_point(report: &Report) -> Option<CheckFinding> {
     let time = report.counts.get(holdfast_restore::redis::RECOVERED_UNTIL)?;
     findings(

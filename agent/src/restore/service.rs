@@ -45,8 +45,8 @@ impl RestoreService {
         Self { socket }
     }
 
-    /// Runs a restore in the service. Returns `None` if the job is not a restore, or if no service is listening and
-    /// this process can write to the target itself.
+    /// Runs a restore or an action of a recovery plan in the service. Returns `None` for other jobs, or if no service
+    /// is listening and this process can write to the target itself.
     pub async fn carry_out(&self, context: &JobContext, offer: &JobOffer) -> Option<JobResult> {
         let target = target_of(context, offer)?;
         // Test restores run one at a time, regardless of which process runs them.
@@ -95,6 +95,7 @@ impl RestoreService {
         }
     }
 
+    /// Connects to the service. Returns `None` if it is not listening and this process can write to `target` itself.
     async fn connect(&self, target: &Path) -> Result<Option<UnixStream>> {
         match UnixStream::connect(&self.socket).await {
             Ok(connection) => Ok(Some(connection)),
@@ -120,7 +121,8 @@ impl RestoreService {
     }
 }
 
-/// The path to which a restore writes. Returns `None` for other jobs, and for restores that will be rejected anyway.
+/// Returns the path to which a job in the restore service writes. Returns `None` for jobs that the service does not
+/// run, and for restores that will be rejected anyway.
 pub(crate) fn target_of(context: &JobContext, offer: &JobOffer) -> Option<PathBuf> {
     match offer.work.as_ref()? {
         job_offer::Work::Restore(spec) | job_offer::Work::RestoreWithOptions(spec) => {
@@ -135,7 +137,8 @@ pub(crate) fn target_of(context: &JobContext, offer: &JobOffer) -> Option<PathBu
         | job_offer::Work::DrillRestore(_)
         | job_offer::Work::DrillCleanup(_)
         | job_offer::Work::SourceRestore(_) => context.config.scratch.clone(),
-        // Commands may write anywhere, and checks and preflights must see the host as commands and restores do.
+        // Every action runs in the service: commands may write anywhere, and checks and preflights must see the host as
+        // commands and restores do.
         job_offer::Work::Action(_) => Some("/".into()),
         job_offer::Work::Backup(_) | job_offer::Work::Check(_) => None,
     }

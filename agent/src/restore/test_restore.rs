@@ -36,11 +36,11 @@ use holdfast_proto::v1::{JobResult, TestRestoreWork};
 use holdfast_restore::postgres::Backup;
 use trial::Trial;
 
-/// Runs a test restore. An agent runs one at a time. An automatic test that would exhaust the host's resources ends as
-/// cancelled.
+/// Runs a test restore. An agent runs one at a time. An automatic test that would exhaust the host's resources is
+/// reported as cancelled.
 ///
 /// # Errors
-/// If there is no verdict on the snapshot, because a problem of this host or a cancellation ended the test early.
+/// If a cancellation or a problem of this host ended the test before it reached a verdict on the snapshot.
 pub async fn run(context: &JobContext, source: &SourceRef, work: &TestRestoreWork) -> Result<JobResult> {
     match run_test(context, source, work).await {
         Err(error) if work.is_automatic && error.kind() == ErrorKind::NoSpace => Ok(JobResult {
@@ -57,7 +57,7 @@ async fn run_test(context: &JobContext, source: &SourceRef, work: &TestRestoreWo
         recovery,
         is_automatic,
     } = work;
-    let Some(root) = context.config.scratch.clone() else {
+    let Some(scratch_root) = context.config.scratch.clone() else {
         return Err(AgentError::NotAllowed(
             "this agent has no directory for test restores; add this line to agent.toml, before its first section, and reload \
              the agent:\nscratch = \"/var/lib/holdfast-scratch\""
@@ -65,12 +65,13 @@ async fn run_test(context: &JobContext, source: &SourceRef, work: &TestRestoreWo
         ));
     };
     context.set_phase(Phase::Restore);
+    // The recovery target is inclusive (`true`): changes made exactly at the target are replayed.
     let recovery = recovery
         .as_ref()
         .map(|spec| recovery_target::recovery(spec, TargetAction::Promote, true))
         .transpose()?;
     let id = job::snapshot_id(snapshot)?;
-    let _turn = tokio::select! {
+    let _scratch_lock = tokio::select! {
         turn = context.scratch_turn.lock() => turn,
         () = context.cancelled() => return Err(cancelled_error()),
     };
@@ -85,11 +86,12 @@ async fn run_test(context: &JobContext, source: &SourceRef, work: &TestRestoreWo
     let options = replay::replay_options(&opened.snapshot).await?;
     let restorer = replay::replaying_restorer(context, &opened, None, options).await?;
     let mut scratch = blocking({
-        let (root, job) = (root.clone(), context.job);
-        move || Scratch::make(&root, job)
+        let (scratch_root, job) = (scratch_root.clone(), context.job);
+        move || Scratch::make(&scratch_root, job)
     })
     .await?;
     scratch.is_automatic = *is_automatic;
+    // Source kinds with their own restorer use it. Any other snapshot holds a PostgreSQL cluster or plain files.
     let test = async {
         match (restorer, &backup) {
             (Some(restorer), _) => by_kind::run(context, restorer, &opened.snapshot, &scratch).await,

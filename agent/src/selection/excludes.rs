@@ -47,7 +47,7 @@ impl Patterns {
 #[derive(Debug, Default)]
 pub struct Excludes {
     patterns: Patterns,
-    /// Each pattern in gitignore syntax, relative to the root.
+    /// Each pattern in gitignore syntax, relative to the root, in the order of `patterns`.
     lines: Vec<String>,
     rules: ExcludeRules,
 }
@@ -73,7 +73,6 @@ impl Excludes {
         })
     }
 
-    /// Whether there are no rules.
     pub(super) fn is_empty(&self) -> bool {
         self.rules.is_empty()
     }
@@ -91,8 +90,9 @@ impl Excludes {
         decision.leaves_out
     }
 
-    /// Returns the rules to record in the snapshot, and subtracts their size from `budget`. Rules that do not fit are
-    /// recorded as excluding everything, so that a restore never deletes files that may have been excluded.
+    /// Returns the rules to record in the snapshot, and subtracts their size from `budget`. If they do not fit, returns
+    /// the single rule `*`. A restore does not delete excluded files, so `*` protects every file that the real rules
+    /// may have excluded.
     pub(super) fn recorded(&self, budget: &mut usize) -> Vec<String> {
         // Each rule's length prefix takes at most 2 bytes.
         let len: usize = self.lines.iter().map(|line| line.len() + 2).sum();

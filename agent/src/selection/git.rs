@@ -1,7 +1,7 @@
-//! The rules by which the engine reads Git repositories while they are in use, and the settings of remotes.
+//! The rules that select which files of Git repositories are backed up, while the repositories may be in use.
 //!
-//! Reading runs no Git process, so the agent needs no privilege to change users, and nothing in a
-//! repository's configuration or hooks is executed.
+//! Reading runs no Git process, so the agent needs no privilege to change users, and nothing in a repository's
+//! configuration or hooks is executed.
 
 mod stages;
 
@@ -21,10 +21,11 @@ const LOCKED_DIRS: [&[u8]; 6] = [b"info", b"logs", b"objects", b"refs", b"reftab
 pub struct GitRules {
     /// The Git directories, each with the content of its alternates file.
     pub(crate) repositories: BTreeMap<Vec<u8>, Vec<u8>>,
-    /// The paths outside Git directories that are stored.
+    /// The paths outside Git directories that are backed up.
     pub(crate) outside: BTreeSet<Vec<u8>>,
-    /// The root is an object directory that repositories borrow from.
+    /// Whether the root is an *alternate*: an object directory that repositories borrow objects from.
     pub(crate) is_alternate: bool,
+    /// The result for each repository or alternate that has been read, by its path.
     pub(crate) results: Mutex<BTreeMap<Vec<u8>, ReadResult>>,
 }
 
@@ -33,12 +34,12 @@ pub struct GitRules {
 pub(crate) struct ReadResult {
     pub problem: Option<String>,
     pub is_unchanged: bool,
-    /// The number of its loose and packed objects, which repacking preserves.
+    /// The number of its loose and packed objects. Repacking does not change it.
     pub objects: u64,
 }
 
 impl GitRules {
-    /// Whether a path is stored.
+    /// Whether a path is backed up.
     pub(crate) fn includes(&self, path: &[u8]) -> bool {
         if self.is_alternate {
             return match split(path) {
@@ -85,7 +86,7 @@ fn is_disposable(path: &[u8]) -> bool {
     }
 }
 
-/// The first name of a path, and the rest.
+/// Splits a path into its first component and the rest.
 fn split(path: &[u8]) -> (&[u8], Option<&[u8]>) {
     match path.iter().position(|byte| *byte == b'/') {
         Some(at) => (&path[..at], Some(&path[at + 1..])),

@@ -7,8 +7,9 @@ use rustix::fs::{Access, AtFlags, Mode, OFlags, Stat, StatxAttributes, StatxFlag
 use std::{os::fd::OwnedFd, path::PathBuf};
 
 impl Selection {
-    /// Returns the reason to skip a directory that was a mount point when the run started, judging only by its path.
-    /// The caller must still compare devices, because a part of the root's own file system may be mounted there.
+    /// Returns the reason to skip a directory that was a mount point when the backup started, judging only by its path.
+    /// `root` is an index into `roots`. The caller must still compare devices, because the mount may be a bind mount of
+    /// the root's own file system.
     #[must_use]
     pub fn mounted(&self, root: usize, path: impl FnOnce() -> PathBuf) -> Option<LeftOut> {
         let mounts = &self.roots[root].mounts;
@@ -38,8 +39,8 @@ impl Selection {
     }
 }
 
-/// Whether `name` is a mount point. Kernels before 5.8 do not report this. A directory on another device then counts as
-/// a mount point, unless it has the inode number of a subvolume.
+/// Whether `name` is a mount point. Kernels before 5.8 do not report this. The caller has seen that the directory is on
+/// another device, so it then counts as a mount point unless it has the inode number of a Btrfs subvolume.
 fn is_mount_point(parent: &OwnedFd, name: &[u8]) -> bool {
     let flags = AtFlags::SYMLINK_NOFOLLOW | AtFlags::NO_AUTOMOUNT;
     statx(parent, name, flags, StatxFlags::INO).map_or(true, |metadata| {

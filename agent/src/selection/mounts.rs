@@ -90,6 +90,7 @@ impl MountTable {
 /// Parses the mount point and the file system type from a line of `/proc/self/mountinfo` (proc(5)).
 fn parse_mount_line(line: &[u8]) -> Option<(PathBuf, &[u8])> {
     let mut fields = line.split(|byte| *byte == b' ');
+    // The mount point is the fifth field. The type follows the separator `-`.
     let point = unescape(fields.nth(4)?);
     let fs_type = fields.skip_while(|field| *field != b"-").nth(1)?;
     Some((OsString::from_vec(point).into(), fs_type))

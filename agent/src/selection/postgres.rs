@@ -15,11 +15,12 @@ use std::{
 #[derive(Debug)]
 pub struct ClusterRules {
     layout: Layout,
+    /// Whether the directory is the data directory or a tablespace.
     place: Place,
     /// The prefix of this directory's file paths in the list of damaged pages.
     name: String,
     blocks_per_file: u32,
-    /// `None` if the cluster has no page checksums.
+    /// The checksum verifier, or `None` if the cluster has no page checksums.
     watch: Option<Arc<PageWatch>>,
 }
 
@@ -85,7 +86,8 @@ impl ClusterRules {
             && rustix::fs::accessat(dir, init, Access::EXISTS, AtFlags::empty()).is_ok()
     }
 
-    /// Whether a symbolic link at `path` replaces a part of the cluster.
+    /// Whether `path` is a part of the cluster, so that a symbolic link there points to cluster data that was moved
+    /// elsewhere.
     pub(crate) fn is_moved_part(&self, path: &Path) -> bool {
         self.layout.is_moved_part(self.place, path.as_os_str().as_bytes())
     }

@@ -86,8 +86,8 @@ impl Rules {
         }
     }
 
-    /// Whether the files are expected to change while they are read. Their owner either has a log that repairs an
-    /// inconsistent copy or replaces them atomically, so they are read only once.
+    /// Whether the files are expected to change while they are read. Such files are read only once: PostgreSQL repairs
+    /// an inconsistent copy from its WAL, and Git replaces its files atomically.
     #[must_use]
     pub fn is_live(&self) -> bool {
         matches!(self, Self::Cluster(_) | Self::Git(_))
@@ -101,7 +101,7 @@ impl Rules {
         }
     }
 
-    /// Whether a symbolic link at `path` replaces data that belongs to the root but was moved elsewhere.
+    /// Whether a symbolic link at `path` points to data that belongs to the root but was moved elsewhere.
     #[must_use]
     pub fn is_moved_part(&self, path: &Path) -> bool {
         match self {

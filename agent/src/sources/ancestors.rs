@@ -14,7 +14,7 @@ use std::{
 
 /// Maximum length of a user or group name. No system has longer ones.
 const NAME_MAX: usize = 255;
-/// Maximum encoded size of a directory, excluding its extended attributes.
+/// Maximum encoded size of a directory's metadata, excluding its extended attributes.
 const DIR_LEN_MAX: usize = 40;
 
 /// Records the current metadata of each tree's ancestor directories. A shared ancestor is recorded once. Directories

@@ -1,6 +1,6 @@
-//! The source kind `command`: the standard output of a command in `agent.toml`.
+//! The source kind `command`, which backs up the standard output of a command that is configured in `agent.toml`.
 //!
-//! A job supplies only the name of a section. It cannot add arguments or variables.
+//! A job supplies only the name of a `[command.NAME]` section. It cannot add arguments or variables.
 
 mod output;
 
@@ -60,9 +60,11 @@ impl SourceKind for Command {
             why: "the restore and test commands need temporary space".into(),
             fix: "set scratch = \"/var/lib/holdfast-scratch\" before the first section of agent.toml".into(),
         });
-        for (step, line) in [("restore", &config.restore), ("test", &config.test)] {
-            let Some(line) = line else { continue };
-            let mut invocation = config.invocation(context.state.dir(), &source.source, step, line);
+        for (step, command_line) in [("restore", &config.restore), ("test", &config.test)] {
+            let Some(command_line) = command_line else {
+                continue;
+            };
+            let mut invocation = config.invocation(context.state.dir(), &source.source, step, command_line);
             // The restore service runs these with other privileges, so only the program is checked.
             invocation.isolation = None;
             invocations.push(invocation);
@@ -84,12 +86,14 @@ pub(super) fn finding(invocation: &Invocation) -> Option<CheckFinding> {
     })
 }
 
+/// One run of a source's backup command.
 #[derive(Clone)]
 struct Backup {
     config: CommandConfig,
     invocation: Invocation,
-    /// The path in the snapshot.
+    /// The path in the snapshot at which the output is stored.
     path: String,
+    /// A note on the messages that the command printed, which is set after it has run.
     note: Option<String>,
 }
 
@@ -98,11 +102,12 @@ impl Backup {
         context.state.membership.check_owns(source)?;
         let name = &source.source;
         let config = context.config.command.get(name);
-        let Some((config, line)) = config.and_then(|config| Some((config, config.backup.as_ref()?))) else {
+        let Some((config, command_line)) = config.and_then(|config| Some((config, config.backup.as_ref()?)))
+        else {
             return Err(missing_command(name.as_str(), "backup"));
         };
         Ok(Self {
-            invocation: config.invocation(context.state.dir(), name, "backup", line),
+            invocation: config.invocation(context.state.dir(), name, "backup", command_line),
             path: format!("/{}", config.file.as_deref().unwrap_or(name.as_str())),
             config: config.clone(),
             note: None,
@@ -118,11 +123,13 @@ impl Capture for Backup {
             let process = Process::start(&backup.invocation, Stdio::null(), true, &cancel)?;
             let mut output = Output::new(process, &backup.config);
             let stored = streams.stream(&backup.path, &mut output);
+            // If the command failed, report its error instead of the generic read error that it caused.
             let failure = output.failure.take();
             failure.map_or(stored, |failure| Err(failure.into()))?;
             Ok(output.process.messages_note())
         });
-        // The process cannot enforce its timeout while the upload is blocked, or after its output has ended.
+        // `Process` enforces the timeout only while its output is being read. This outer timeout covers a blocked
+        // upload, and the time after the output has ended.
         let (mut stored, limit) = (pin!(stored), self.config.timeout());
         let Ok(stored) = tokio::time::timeout(limit.saturating_add(UPLOAD_GRACE), &mut stored).await else {
             writer.context.cancel.store(true, Ordering::Relaxed);
@@ -152,24 +159,30 @@ pub(super) fn restorer(
     into: Option<&str>,
 ) -> Result<CommandRestorer> {
     let (sections, state_dir) = (&context.config.command, context.state.dir());
-    // Database clients execute their input, so a controller must not be able to choose arbitrary snapshots.
+    // The command is usually a database client, which executes its input. A controller must therefore not be able to
+    // feed it arbitrary snapshots.
     let accepts = |name: &Name, config: &CommandConfig| match &config.restore_from {
         Some(sources) => sources.contains(source),
         None => source.agent == context.state.membership.name && source.source == *name,
     };
     let Some(into) = into else {
-        let own = sections.get_key_value(&source.source);
-        let receiver = own.into_iter().chain(sections).find_map(|(name, config)| {
-            let line = config.test.as_ref().filter(|_| accepts(name, config))?;
-            Some(config.invocation(state_dir, name, "test", line))
-        });
-        return Ok(CommandRestorer::testing(receiver));
+        // Prefer the `test` command of the section that is named like the source.
+        let own_section = sections.get_key_value(&source.source);
+        let test_command = own_section
+            .into_iter()
+            .chain(sections)
+            .find_map(|(name, config)| {
+                let command_line = config.test.as_ref().filter(|_| accepts(name, config))?;
+                Some(config.invocation(state_dir, name, "test", command_line))
+            });
+        return Ok(CommandRestorer::testing(test_command));
     };
     let name: Name = into
         .parse()
         .map_err(|error| AgentError::Invalid(format!("{error}")))?;
     let config = sections.get(&name);
-    let Some((config, line)) = config.and_then(|config| Some((config, config.restore.as_ref()?))) else {
+    let Some((config, command_line)) = config.and_then(|config| Some((config, config.restore.as_ref()?)))
+    else {
         return Err(missing_command(name.as_str(), "restore"));
     };
     if !accepts(&name, config) {
@@ -180,7 +193,7 @@ pub(super) fn restorer(
     // Terminating a slow restore would leave its target half restored.
     Ok(CommandRestorer::restoring(Invocation {
         timeout: None,
-        ..config.invocation(state_dir, &name, "restore", line)
+        ..config.invocation(state_dir, &name, "restore", command_line)
     }))
 }
 

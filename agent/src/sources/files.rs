@@ -1,4 +1,4 @@
-//! The source kind `files`.
+//! The source kind `files`, which backs up directory trees and single files.
 
 mod lost;
 
@@ -54,20 +54,22 @@ impl Capture for FilesCapture {
 
 impl FilesCapture {
     /// Walks the selection again: a vanished file may have moved to a directory that was already read.
-    async fn rescan(&self, writer: &SnapshotWriter<'_>, first: Outcome) -> Result<Outcome> {
+    async fn rescan(&self, writer: &SnapshotWriter<'_>, first_pass: Outcome) -> Result<Outcome> {
         let stats = &writer.context.stats;
         tracing::debug!("files vanished during the backup; scanning again");
+        // Keep the first pass's count of unchanged files. The second pass compares with the first, so it finds nearly
+        // all files unchanged.
         let unchanged = stats.look_again();
         let mut outcome = writer
-            .run(Pass::Repeat(first.trees), Arc::clone(&self.0), None)
+            .run(Pass::Repeat(first_pass.trees), Arc::clone(&self.0), None)
             .await?;
         stats.files_unchanged.store(unchanged, Ordering::Relaxed);
-        // The second pass does not read the changed files again.
-        outcome.measures = first.measures;
+        // The second pass does not read the changed files again, so keep the measurements of the first.
+        outcome.measures = first_pass.measures;
         outcome
             .file_counts
-            .extend(first.file_counts.into_iter().filter(|count| count.is_lost));
-        for (path, reason) in first.lost {
+            .extend(first_pass.file_counts.into_iter().filter(|count| count.is_lost));
+        for (path, reason) in first_pass.lost {
             engine::record_problem(stats, &mut outcome.problems, path, &reason);
         }
         Ok(outcome)

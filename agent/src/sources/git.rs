@@ -30,7 +30,7 @@ use std::{path::Path, sync::Arc};
 
 pub(super) struct Git(pub Settings);
 
-/// A job that `agent.toml` allows.
+/// The backup of a Git source, whose remotes have been looked up in `agent.toml`.
 #[derive(Clone)]
 struct GitCapture {
     settings: Settings,

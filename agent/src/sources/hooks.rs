@@ -35,7 +35,7 @@ use std::{
 const MARKER_SUFFIX: &str = ".post-pending";
 /// Maximum number of consecutive attempts to run a post-hook that is killed by another process.
 const POST_ATTEMPTS: usize = 2;
-/// How often the limits of a backup are checked.
+/// How often a running backup is checked against the hooks' time limits.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The hooks of one source.
@@ -48,10 +48,11 @@ pub(crate) struct Hooks<'h> {
 impl<'h> Hooks<'h> {
     /// Returns `None` if the source has no hooks.
     pub fn of(config: &'h Config, state: &'h State, source: &'h SourceRef) -> Option<Self> {
+        // A section is named `AGENT/NAME`, or just `NAME` for this agent's own sources.
         let is_own = source.agent == state.membership.name;
-        let short = config.hooks.get(source.source.as_str()).filter(|_| is_own);
+        let by_short_name = config.hooks.get(source.source.as_str()).filter(|_| is_own);
         Some(Self {
-            config: config.hooks.get(&source.to_string()).or(short)?,
+            config: config.hooks.get(&source.to_string()).or(by_short_name)?,
             state,
             source,
         })
@@ -59,6 +60,7 @@ impl<'h> Hooks<'h> {
 
     /// Runs the pre-hook. The caller must call [`Self::run_post`], even after an error.
     pub async fn run_pre(&self, cancel: &Arc<AtomicBool>) -> Result<()> {
+        // The result is a placeholder, because the post-hook is only checked here.
         if let Some(post) = self.post("", None) {
             let marker = self.marker();
             blocking(move || {
@@ -85,19 +87,19 @@ impl<'h> Hooks<'h> {
             return std::future::pending().await;
         }
         let command = context.config.command.get(&self.source.source);
-        let (total, offline) = (self.config.backup_timeout(command), self.config.timeout());
+        let (backup_timeout, outage_timeout) = (self.config.backup_timeout(command), self.config.timeout());
         let started = Instant::now();
         while !context.is_cancelled() {
-            if outage.duration() > offline {
+            if outage.duration() > outage_timeout {
                 return Some(AgentError::Interrupted(format!(
                     "the backup was stopped to run the post-hook, because the controllers were unreachable for longer than the hooks' timeout of {} s",
-                    offline.as_secs_f64()
+                    outage_timeout.as_secs_f64()
                 )));
             }
-            if started.elapsed() > total {
+            if started.elapsed() > backup_timeout {
                 let message = format!(
                     "the backup was stopped to run the post-hook after {} s; raise `backup_timeout` in its [hooks] section if the application can wait longer",
-                    total.as_secs_f64()
+                    backup_timeout.as_secs_f64()
                 );
                 return Some(CommandError::new(ErrorKind::Timeout, message).into());
             }
@@ -108,8 +110,9 @@ impl<'h> Hooks<'h> {
 
     /// Runs the post-hook, which cannot be cancelled. `result` is passed in `HOLDFAST_RESULT`.
     ///
-    /// A service manager may signal the hook together with the agent. The marker is therefore kept if the hook is killed,
-    /// or if it fails after the job's `cancel` was set during its run.
+    /// A service manager that stops the agent may signal the hook too. If the hook is killed, or if it fails and
+    /// `cancel` was set while it ran, it is therefore retried. If the retry ends in the same way, the marker is kept,
+    /// so that the hook runs at the next start.
     pub async fn run_post(
         &self,
         result: &str,
@@ -135,7 +138,7 @@ impl<'h> Hooks<'h> {
         outcome.inspect_err(|error| tracing::error!(source = %self.source, %error, "the post-hook failed"))
     }
 
-    /// Reports the hooks that could not be started.
+    /// Returns a finding for each hook that cannot be started.
     pub fn check(&self) -> impl Iterator<Item = CheckFinding> + use<> {
         let both = [self.pre(), self.post("", None)];
         both.into_iter().flatten().filter_map(|hook| finding(&hook))
@@ -201,7 +204,7 @@ async fn run(hook: Option<Invocation>, cancel: Arc<AtomicBool>, was_killed: Arc<
     blocking(move || {
         hook.check()?;
         let mut process = Process::start(&hook, Stdio::null(), false, &cancel)?;
-        // No output is read, so this returns when the hook has exited.
+        // The hook's output is not captured, so this read returns only when the hook has exited.
         if let Err(error) = process.read(&mut []) {
             was_killed.store(process.was_terminated(), Ordering::Relaxed);
             return Err(error.into());

@@ -1,4 +1,4 @@
-//! The traits that a source kind implements. Sessions, leases and commits are handled for it.
+//! The traits that a source kind implements. The calling code handles sessions, leases and commits.
 
 use super::writer::SnapshotWriter;
 use crate::{engine::Outcome, error::Result, follow::FollowerContext, job_context::JobContext};
@@ -12,7 +12,7 @@ pub trait SourceKind: Send + Sync {
     /// Checks that `agent.toml` allows the backup, before a session is opened.
     async fn prepare(&self, context: &JobContext, source: &SourceRef) -> Result<Box<dyn Capture>>;
 
-    /// Reports problems that would affect backups or restores. It changes nothing.
+    /// Reports problems that would affect backups or restores, without changing anything.
     async fn check(&self, context: &JobContext, source: &SourceRef) -> Result<Vec<CheckFinding>> {
         self.prepare(context, source).await?.finish(false).await;
         Ok(Vec::new())
@@ -27,11 +27,12 @@ pub trait SourceKind: Send + Sync {
 /// Copies a source's changes to its journal as they happen.
 #[async_trait]
 pub trait Follower: Send + Sync {
-    /// Follows the source until `context.stop` is cancelled or an error occurs. After an error it is called again, and must resume
-    /// from the journal. The caller flushes and closes the writer.
+    /// Follows the source until `context.stop` is cancelled or an error occurs. After an error it is called again, and
+    /// must resume from the end of the journal. The caller flushes and closes the journal writer.
     async fn run(&self, context: &FollowerContext) -> Result<()>;
 
-    /// Releases resources at the source once it is deleted or no longer followed. It is retried until it succeeds.
+    /// Releases resources on the source's server, once the source is deleted or no longer followed. The call is retried
+    /// until it succeeds.
     async fn clean_up(&self, _context: &FollowerContext) -> Result<()> {
         Ok(())
     }
@@ -48,17 +49,18 @@ pub trait Capture: Send {
     /// Reads and stores the data. It is called again if the commit finds chunks missing.
     async fn read(&mut self, writer: &SnapshotWriter<'_>) -> Result<Outcome>;
 
-    /// Where the source's stream continues from the data that was read last. Controllers use it for retention and health.
+    /// The position in the source's stream that corresponds to the last `read`. Controllers use it for retention and
+    /// health.
     fn position(&self) -> Option<StreamPosition> {
         None
     }
 
-    /// Limitations of the data that was read last. Controllers can see them.
+    /// Notes on limitations of the data from the last `read`. Controllers can see them.
     fn notes(&self) -> Vec<String> {
         Vec::new()
     }
 
-    /// Problems with the data that was read last. `status` and notifications report them until the next snapshot.
+    /// Problems with the data from the last `read`. `status` and notifications report them until the next snapshot.
     fn warnings(&self) -> Vec<String> {
         Vec::new()
     }

@@ -1,4 +1,4 @@
-//! The source kind `kubernetes`: the API objects of a cluster, one YAML file each.
+//! The source kind `kubernetes`, which backs up the API objects of a Kubernetes cluster as one YAML file each.
 
 use super::{
     interface::{Capture, SourceKind},
@@ -81,9 +81,11 @@ impl Backup {
     }
 }
 
+/// Writes the API objects into a snapshot tree.
 struct TreeSink<'t, 'w> {
     tree: TreeWriter<'t, 'w>,
-    /// The engine's error determines whether the job is retried, so it is passed on unchanged.
+    /// The engine's error. `Sink` cannot return it, but it determines whether the job is retried, so it is saved here
+    /// and passed on unchanged.
     error: Option<AgentError>,
 }
 
@@ -91,6 +93,7 @@ impl Sink for TreeSink<'_, '_> {
     fn add(&mut self, path: String, content: Vec<u8>, modified: i64) -> holdfast_kubernetes::Result<()> {
         self.tree.add(path, content, modified).map_err(|error| {
             self.error = Some(error);
+            // A placeholder that stops the backup. `Backup::write` replaces it with the saved error.
             KubeError::cancelled()
         })
     }
@@ -123,8 +126,8 @@ impl Capture for Backup {
     }
 }
 
-/// Builds the restorer for a Kubernetes snapshot. The cluster and its credentials come from `agent.toml`, never from
-/// the job.
+/// Builds the restorer for a Kubernetes snapshot. `cluster` names the target's section in `agent.toml`. The address and
+/// credentials come from there, never from the job.
 pub(super) fn restorer(
     context: &JobContext,
     source: &SourceRef,

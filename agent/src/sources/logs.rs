@@ -1,4 +1,5 @@
-//! The source kind `logs`, which has a journal and no snapshots.
+//! The source kind `logs`, which follows log files and the systemd journal. Such a source has only a stream, and no
+//! snapshots.
 
 mod check;
 mod decoder;

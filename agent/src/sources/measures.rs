@@ -12,6 +12,7 @@ pub(crate) fn selection(work: &Work) -> u64 {
         Work::Other(spec) => serde_json::json!([spec.kind, spec.settings]),
     };
     let [a, b, c, d, e, f, ..] = *blake3::hash(settings.to_string().as_bytes()).as_bytes();
+    // 48 bits of the hash. The fixed byte 1 keeps the result from being 0.
     u64::from_le_bytes([a, b, c, d, e, f, 1, 0])
 }
 

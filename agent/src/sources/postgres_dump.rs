@@ -65,19 +65,22 @@ struct Backup {
 }
 
 impl Backup {
+    /// Connects to the server and determines which databases to dump.
     fn plan(&self) -> Result<Plan> {
         let client = Client::connect(&self.server, &bin_dirs(), Arc::clone(&self.cancel))?;
         Ok(Plan::new(client, &self.settings)?)
     }
 
-    /// Returns the notes, the databases that could not be dumped, and the number of lines.
+    /// Dumps the databases into `streams`. Returns the notes, the databases that accept no connections, and the number
+    /// of lines in the archives.
     fn write(&self, streams: &mut StreamWriter<'_>) -> Result<(Vec<String>, Vec<String>, u64)> {
         let plan = self.plan()?;
-        let closed = plan.closed_databases.clone();
+        let closed_databases = plan.closed_databases.clone();
         // The engine's error determines whether the job is retried, so it is passed on unchanged.
         let mut engine_error = None;
         let mut lines = 0;
         let notes = plan.run(|path, input| {
+            // The lines of the manifest and of the globals are not rows, so they go to a counter that is discarded.
             let mut ignored = 0;
             let is_archive = path != manifest::PATH && path != manifest::GLOBALS_PATH;
             let lines = if is_archive { &mut lines } else { &mut ignored };
@@ -88,7 +91,7 @@ impl Backup {
                     DumpError::cancelled()
                 })
         });
-        engine_error.map_or_else(|| Ok((notes?, closed, lines)), Err)
+        engine_error.map_or_else(|| Ok((notes?, closed_databases, lines)), Err)
     }
 }
 
@@ -114,10 +117,10 @@ impl Read for LineCounter<'_> {
 impl Capture for Backup {
     async fn read(&mut self, writer: &SnapshotWriter<'_>) -> Result<Outcome> {
         let backup = self.clone();
-        let (mut outcome, (notes, closed, lines)) =
+        let (mut outcome, (notes, closed_databases, lines)) =
             writer.streams(move |streams| backup.write(streams)).await?;
         outcome.measures.items = Some(lines);
-        for name in closed {
+        for name in closed_databases {
             outcome.left_out += 1;
             engine::record_problem(
                 &writer.context.stats,
@@ -148,7 +151,7 @@ pub(super) fn restorer(
         Some(sources) => sources.contains(source),
         None => source.agent == context.state.membership.name,
     };
-    let into = server.map(|name| match section(config, name)? {
+    let target_server = server.map(|name| match section(config, name)? {
         section if section.allow_restore && !accepts(section) => Err(AgentError::NotAllowed(format!(
             "[postgres_dump.{name}] does not accept dumps of {source}; add it to `restore_from` in agent.toml and reload the agent"
         ))),
@@ -157,9 +160,9 @@ pub(super) fn restorer(
             "restores into [postgres_dump.{name}] are not allowed; set `allow_restore = true` in that section of agent.toml and reload the agent"
         ))),
     });
-    let mut into = into.transpose()?;
+    let mut target_server = target_server.transpose()?;
     // The section's database is only for the initial connection. A table is restored into its original database.
-    if let (Some(server), Some(_)) = (&mut into, &options.table) {
+    if let (Some(server), Some(_)) = (&mut target_server, &options.table) {
         server.database = None;
     }
     let configured = config
@@ -169,7 +172,7 @@ pub(super) fn restorer(
     Ok(DumpRestorer {
         options,
         condition: None,
-        into,
+        into: target_server,
         bin_dirs: bin_dirs().into_iter().chain(configured).collect(),
     })
 }

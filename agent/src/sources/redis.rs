@@ -64,6 +64,7 @@ impl SourceKind for Redis {
 
     async fn check(&self, context: &JobContext, source: &SourceRef) -> Result<Vec<CheckFinding>> {
         let backup = self.backup(context, source).await?;
+        // In these cases, a restore or a test restore has to start a Redis server program.
         let needs_program = self.0.continuous
             || context.config.scratch.is_some()
             || matches!(self.0.method, Method::Aof | Method::Scan);
@@ -140,6 +141,7 @@ pub(crate) fn restorer(config: &Config, server: Option<&str>, options: Options) 
     })
 }
 
+/// Returns the Redis server programs: those named in `agent.toml`, then the installed ones.
 pub(super) fn programs(config: &Config) -> Vec<PathBuf> {
     let configured = config
         .redis
@@ -150,6 +152,7 @@ pub(super) fn programs(config: &Config) -> Vec<PathBuf> {
         .collect()
 }
 
+/// Returns the `[redis.NAME]` section of `agent.toml`.
 fn instance<'c>(config: &'c Config, name: &str) -> Result<&'c InstanceConfig> {
     name.parse::<Name>().ok().and_then(|name| config.redis.get(&name)).ok_or_else(|| {
         AgentError::NotAllowed(format!(

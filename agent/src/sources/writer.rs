@@ -30,7 +30,7 @@ pub(super) enum Pass {
     First,
     /// Reads the same selection again and compares it with these trees from the first pass.
     Repeat(Vec<RootTree>),
-    /// Reads additional trees. It has separate caches, because a run retains only the entries it used.
+    /// Reads additional trees. It has separate caches, because a run retains only the cache entries that it used.
     Additional,
 }
 
@@ -43,7 +43,7 @@ impl SnapshotWriter<'_> {
         self.run(Pass::First, selection, None).await
     }
 
-    /// Stores the streams that `producer` writes, and returns its result. It may block.
+    /// Stores the streams that `producer` writes, and returns its result. `producer` may block.
     ///
     /// # Errors
     /// As [`Self::files`], and any error of the producer or of a stream.
@@ -80,7 +80,8 @@ impl SnapshotWriter<'_> {
             Pass::First | Pass::Repeat(_) => state.caches(self.source),
             Pass::Additional => state.end_caches(self.source),
         };
-        // Later passes can reuse the chunks that the first one uploaded.
+        // In an empty vault, the first pass needs no deduplication lookups. Later passes do, because they can reuse the
+        // chunks that the first pass uploaded.
         let nothing_known =
             self.session.vault_empty && self.missing.is_empty() && matches!(pass, Pass::First);
         let remote = Arc::new(GrpcRemote::new(
@@ -93,6 +94,8 @@ impl SnapshotWriter<'_> {
             Arc::clone(&context.cancel),
         ));
         let (parent, is_parent_of_here, missing) = match pass {
+            // `is_parent_of_here` means that the parent trees were recorded on this host, as those of the first pass
+            // were.
             Pass::Repeat(trees) => (trees, true, HashSet::new()),
             Pass::First | Pass::Additional => (
                 self.parent_trees().to_vec(),

@@ -3,10 +3,12 @@
 use holdfast_core::{Clock as _, SystemClock, UnixMillis};
 use parking_lot::Mutex;
 
-/// Minimum time for which the best observation is kept. It is replaced after twice this time, which corrects drift.
+/// The length of an observation window. An observation counts in its own window and the next one, and is then
+/// forgotten, so that the estimate follows clock drift.
 const WINDOW_MS: u64 = 30_000;
 
-/// Catalog time, carried forward by the boot clock. Before the first observation it is this host's date.
+/// The controllers' time, extrapolated with this host's boot clock. Before the first observation, it is this host's
+/// date.
 #[derive(Default)]
 pub(crate) struct ControllerClock(Mutex<Option<Estimate>>);
 
@@ -16,7 +18,7 @@ impl ControllerClock {
         estimate.map_or_else(|| SystemClock.wall(), |estimate| estimate.at(boot_millis()))
     }
 
-    /// Records a time that a controller has just sent.
+    /// Records a time that a controller has just sent. A time of 0 is ignored.
     pub fn observe(&self, now: UnixMillis) {
         if now != 0 {
             let boot = boot_millis();
@@ -26,12 +28,14 @@ impl ControllerClock {
     }
 }
 
-/// The offset between the controllers' clock and the boot clock. Messages always arrive late, so the highest recent
-/// offset is the most accurate.
+/// The offset between the controllers' clock and the boot clock. A message's delay makes the observed offset too low,
+/// so the highest recent offset is the most accurate.
 #[derive(Clone, Copy)]
 struct Estimate {
     window_start: u64,
+    /// The highest offset observed in the current window.
     current: i128,
+    /// The highest offset observed in the previous window.
     previous: i128,
 }
 
@@ -52,6 +56,7 @@ impl Estimate {
         }
     }
 
+    /// Returns the controllers' time at the boot clock time `boot`.
     fn at(self, boot: u64) -> UnixMillis {
         UnixMillis::try_from(self.current.max(self.previous) + i128::from(boot)).unwrap_or(0)
     }

@@ -8,7 +8,8 @@ use std::{
     sync::atomic::{AtomicU64, Ordering},
 };
 
-/// Number of appended pages between two writes of the file. Each write is synced, and costs as much as a page.
+/// Number of appended pages between two saves of the position. Each save is synced, and costs as much as storing a
+/// page.
 const PAGES_PER_SAVE: u64 = 64;
 /// Maximum size of the file.
 const FILE_MAX: usize = 64;
@@ -95,7 +96,7 @@ mod tests {
         }
         let head = start();
         assert!(!head.record_open(1 + PAGES_PER_SAVE).await);
-        // Another member may have appended.
+        // The journal may be further ahead, because another agent of the source may have appended to it.
         assert!(head.record_open(3 * PAGES_PER_SAVE).await);
         assert!(!start().record_open(2 + PAGES_PER_SAVE).await);
     }

@@ -1,7 +1,7 @@
 //! Receives the vault's keys after a rotation.
 //!
-//! A grant is encrypted to this agent, so controllers cannot read it. It is accepted only if it contains the keys that the agent
-//! already has, so controllers cannot create one.
+//! The new keys arrive in a *grant* that is encrypted to this agent, so controllers cannot read it. A grant is accepted
+//! only if it also contains the keys that the agent already has, so controllers cannot forge one.
 
 use super::{Layout, State};
 use crate::error::Result;
@@ -13,6 +13,7 @@ use holdfast_repo::VaultKeys;
 impl State {
     /// Saves and starts using the granted keys if they are newer, and reports the epoch in use.
     pub(crate) fn receive_keys(&self, sealed_keys: &[u8]) -> KeyReport {
+        // Neither an empty grant nor a failure to install one is a conflict between keys.
         let is_compatible = sealed_keys.is_empty()
             || self.adopt_keys(sealed_keys).unwrap_or_else(|error| {
                 tracing::error!(%error, "cannot install the new vault keys; the previous keys remain in use");
@@ -29,7 +30,8 @@ impl State {
         }
     }
 
-    /// Returns false if the granted keys neither extend this agent's keys nor are an earlier version of them.
+    /// Adopts the granted keys if they are newer. Returns `false` if they conflict: they neither extend this agent's
+    /// keys nor are an earlier version of them.
     fn adopt_keys(&self, sealed_keys: &[u8]) -> Result<bool> {
         let granted = VaultKeys::decode(&sealed::age_open(sealed_keys, &self.sealing, KEY_OBJECT_MAX)?)?;
         if self.keys.extends(&granted) {
@@ -38,7 +40,7 @@ impl State {
         if !granted.extends(&self.keys) {
             return Ok(false);
         }
-        // Saved first: after a restart, the agent must be able to read what it spooled.
+        // Save the keys before using them, so that after a restart the agent can read the WAL that it spooled.
         durable::write(
             &Layout(&self.dir).vault(),
             &granted.encode(),

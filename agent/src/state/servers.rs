@@ -21,7 +21,7 @@ const SOURCES_MAX: usize = 1024;
 pub(crate) struct ServerRecord {
     /// The section of `agent.toml` that the source's document names.
     pub section: Option<Name>,
-    /// The last segment in which `wal_level` became minimal.
+    /// The name of the last WAL segment in which `wal_level` became `minimal`.
     pub minimal_in: Option<String>,
 }
 
@@ -61,6 +61,7 @@ impl Servers {
         let before = records.get(source);
         let mut record = before.cloned().unwrap_or_default();
         change(&mut record);
+        // Do nothing if an existing record is unchanged, or if a new record would exceed the limit.
         if before.map_or(records.len() >= SOURCES_MAX, |before| *before == record) {
             return;
         }

@@ -55,6 +55,8 @@ impl StreamMetrics {
 
     pub fn set(&self, source: &str, report: &FollowerReport, now: UnixMillis) {
         let is_standby = report.state == "standby";
+        // A standby has no lag, because another agent streams the source. If nothing is durable yet, the lag counts
+        // from the last change of state.
         let complete_at = match report.durable_at {
             _ if is_standby => now,
             0 => report.state_since,

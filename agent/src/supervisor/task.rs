@@ -47,6 +47,7 @@ pub(super) fn saved_settings(dir: &Path) -> Option<FollowedSource> {
 pub(super) struct Task {
     pub followed: Arc<SharedFollower>,
     pub dir: PathBuf,
+    /// The settings with which to follow the source, or `None` once it is no longer followed.
     pub wanted: watch::Receiver<Option<FollowedSource>>,
     /// The last value of `wanted` that was not `None`.
     pub settings: FollowedSource,
@@ -62,7 +63,8 @@ enum Step {
 }
 
 impl Task {
-    /// Returns true when the source has been cleaned up, and false when the agent stops.
+    /// Follows the source or cleans up after it, and starts over whenever its settings or the agent's configuration
+    /// change. Returns `true` when the source has been cleaned up, and `false` when the agent stops.
     pub async fn run_until_removed(&mut self) -> bool {
         while !self.shutdown.is_cancelled() {
             let wanted = self.wanted.borrow_and_update().clone();
@@ -83,6 +85,7 @@ impl Task {
             };
             let this = &*self;
             let work = async {
+                // Cancel `stop` when the work ends, so that `restart_on_change` returns too.
                 let _finished = stop.clone().drop_guard();
                 if is_wanted {
                     this.follow(&config, &stop).await;
@@ -114,8 +117,8 @@ impl Task {
                 {
                     self.report_failure(&error, "cannot follow the source; will retry");
                 }
-                // Do not seal after a failed run, because a follower that keeps failing would store a page every few
-                // seconds.
+                // Seal the stream tail into a page only when stopping. Otherwise, a follower that keeps failing would
+                // store a page every few seconds.
                 self.followed.end_writer(stop.is_cancelled()).await;
                 if began.elapsed() >= STABLE_RUN_TIME {
                     pause = RESTART_PAUSE.0;
@@ -198,7 +201,8 @@ impl Task {
         result.map_err(|error| AgentError::Internal(error.to_string()))?
     }
 
-    /// Creates the directories and saves the settings, so that a later process can clean up what the follower creates.
+    /// Creates the follower's directory `data` and saves the settings, so that a later process can clean up what the
+    /// follower creates.
     async fn prepare(&self, data: PathBuf) -> Result<()> {
         let (dir, settings, followed) = (
             self.dir.clone(),
@@ -216,6 +220,7 @@ impl Task {
                     durable::PRIVATE_FILE,
                 )?;
             }
+            // A new journal generation means that the journal was reset, so the old position no longer applies.
             if followed.saved.use_generation(settings.generation) {
                 followed.status.lock().forget_position();
             }

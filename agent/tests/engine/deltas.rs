@@ -63,6 +63,7 @@ fn each_run_stores_little_more_than_the_rewritten_pages() {
         let before = stored_bytes(&host);
         let (outcome, stats) = host.back_up(&spec(dir.path()));
         let grown = stored_bytes(&host) - before;
+        // Allow 25% more than the 70 rewritten pages.
         assert!(grown < 70 * PAGE * 5 / 4, "run {run}: {grown} for {}", 70 * PAGE);
         assert_eq!(stats.snapshot().files_unchanged, 0);
         assert_eq!(host.stored_tree(&outcome), real_tree(dir.path()), "run {run}");
@@ -106,8 +107,8 @@ fn insertions_into_text_cost_little() {
     host.back_up(&spec(dir.path()));
     for run in 0..3_usize {
         for at in 0..24 {
-            let place = (at * 1_000_003 + run * 77_777) % content.len();
-            content.splice(place..place, *b"a line more\n");
+            let offset = (at * 1_000_003 + run * 77_777) % content.len();
+            content.splice(offset..offset, *b"a line more\n");
         }
         fs::write(&path, &content).unwrap();
         let before = stored_bytes(&host);
@@ -120,7 +121,7 @@ fn insertions_into_text_cost_little() {
 
 #[test]
 fn a_corrupt_or_lost_signature_cache_does_not_corrupt_backups() {
-    for rot in 0..3 {
+    for damage_kind in 0..3 {
         let dir = tempfile::tempdir().unwrap();
         let (fixed, moved) = (dir.path().join("base.db"), dir.path().join("text"));
         fs::write(&fixed, sqlite_image(66 << 20)).unwrap();
@@ -129,11 +130,13 @@ fn a_corrupt_or_lost_signature_cache_does_not_corrupt_backups() {
         host.back_up(&spec(dir.path()));
         let cache = host.state.path().join("source.signatures");
         let mut bytes = fs::read(&cache).unwrap();
-        match rot {
+        match damage_kind {
             // Damage every record.
             0 => bytes.iter_mut().step_by(997).for_each(|byte| *byte ^= 0x20),
             // Swap two records, so that each is intact but filed under the wrong segment.
             1 => {
+                // The cache file has an 8-byte header. Each record starts with 36 bytes (its length and ID), which stay
+                // in place.
                 let record = 4 + 32 + 1 + 128 * 32 + 32;
                 let (a, b) = bytes[8..].split_at_mut(record);
                 a[36..].swap_with_slice(&mut b[36..record]);
@@ -148,7 +151,11 @@ fn a_corrupt_or_lost_signature_cache_does_not_corrupt_backups() {
         text.splice(5_000_000..5_000_000, *b"inserted");
         fs::write(&moved, text).unwrap();
         let (outcome, _) = host.back_up(&spec(dir.path()));
-        assert_eq!(host.stored_tree(&outcome), real_tree(dir.path()), "rot {rot}");
+        assert_eq!(
+            host.stored_tree(&outcome),
+            real_tree(dir.path()),
+            "damage kind {damage_kind}"
+        );
     }
 }
 

@@ -17,7 +17,8 @@ struct LeaseHolder(Child);
 
 impl LeaseHolder {
     fn lease(path: &Path) -> Self {
-        // F_SETLEASE with F_WRLCK, and with F_UNLCK on SIGIO.
+        // Take a write lease, and release it on `SIGIO`. The numbers are `F_SETLEASE` (1024), `F_WRLCK` (1) and
+        // `F_UNLCK` (2).
         let script = r#"open(my $f, "+<", $ARGV[0]) or die; $SIG{IO} = sub { fcntl($f, 1024, 2) };
             fcntl($f, 1024, 1) or die "no lease: $!"; $| = 1; print "leased\n"; sleep 60 while 1"#;
         let mut perl = Command::new("perl");
@@ -124,7 +125,7 @@ fn runs_with_unwritable_caches_are_complete_and_send_nothing_twice() {
     let counts = stats.snapshot();
     assert_eq!(again.trees, first.trees);
     assert_eq!(counts.files_unchanged, 804);
-    // Only the node of an empty directory is sent: every run sends it without checking whether it is needed.
+    // Only the node of an empty directory is sent again, because every run sends it without a deduplication lookup.
     assert!(counts.bytes_stored < 300, "{counts:?}");
 }
 

@@ -29,6 +29,7 @@ pub const VAULT: VaultId = VaultId([1; 16]);
 #[derive(Default)]
 pub struct MemoryRemote {
     pub blobs: Mutex<HashMap<ChunkId, Bytes>>,
+    /// The number of blobs that the engine has requested.
     pub fetched: Mutex<usize>,
 }
 
@@ -59,6 +60,7 @@ pub struct Host {
     pub state: tempfile::TempDir,
     pub keys: Arc<VaultKeys>,
     pub remote: Arc<MemoryRemote>,
+    /// The trees of the last backup, on which the next one is based.
     pub parent: Vec<RootTree>,
     pub width: Width,
 }
@@ -76,8 +78,8 @@ impl Host {
 
     /// Default engine settings for a backup of `spec`.
     pub fn settings(&self, spec: &FilesSpec) -> Settings {
-        let own = [self.state.path().to_owned()];
-        self.settings_of(Selection::open(spec, &["/".into()], &own).unwrap())
+        let own_dirs = [self.state.path().to_owned()];
+        self.settings_of(Selection::open(spec, &["/".into()], &own_dirs).unwrap())
     }
 
     /// Default engine settings for a backup of `selection`.
@@ -126,6 +128,7 @@ impl Host {
         Node::decode(header.kind, &header.links, &raw).unwrap()
     }
 
+    /// Decrypts a stored blob, and returns its header and content.
     pub fn open(&self, id: ChunkId) -> (holdfast_repo::BlobHeader, Vec<u8>) {
         let blob = self
             .remote
@@ -180,7 +183,7 @@ impl Host {
         }
     }
 
-    /// Adds `entry` and its descendants to `out`, as path -> (mode, mtime in ns, content or link target).
+    /// Adds `entry` and its descendants to `out`.
     pub fn flatten(&self, entry: &Entry, path: &Path, out: &mut Tree) {
         let bytes = match &entry.kind {
             EntryKind::File { content, .. } => self.content(content),
@@ -203,8 +206,10 @@ impl Host {
     }
 }
 
+/// Maps each path to its mode, its mtime in nanoseconds, and its content or link target.
 pub type Tree = BTreeMap<std::path::PathBuf, (u32, i128, Vec<u8>)>;
 
+/// Reads a directory tree from disk, for comparison with `stored_tree`.
 pub fn real_tree(root: &Path) -> Tree {
     pub fn visit(path: &Path, relative: &Path, out: &mut Tree) {
         let meta = fs::symlink_metadata(path).unwrap();
@@ -242,7 +247,8 @@ pub fn noise(seed: u64, len: usize) -> Vec<u8> {
         .collect()
 }
 
-/// Creates a tree with many small files, a few large ones, nested directories and unusual names.
+/// Creates a tree of 804 files (800 small ones in nested directories, a few larger ones and one with an unusual name)
+/// and one symlink.
 pub fn make_tree(root: &Path) {
     for dir in 0..20 {
         let dir_path = root.join(format!("dir-{dir}/sub"));

@@ -12,7 +12,7 @@ use std::{fs, path::Path, sync::Arc, time::Duration};
 
 /// Approximate number of packs per run.
 const PACKS: usize = 6;
-/// Only prevents a failing test from hanging.
+/// A generous timeout, which only keeps a failing test from hanging.
 const TIMEOUT: Duration = Duration::from_secs(60);
 
 fn write_source_files(dir: &Path) {
@@ -122,6 +122,7 @@ impl Remote for PanickingRemote {
 fn a_panicking_thread_fails_the_run() {
     let dir = tempfile::tempdir().unwrap();
     write_source_files(dir.path());
+    // `name` is the prefix of the panicking thread's name, which the error must mention.
     for (in_upload, name) in [(false, "backup-"), (true, "send-")] {
         let host = Host::new();
         let remote = Arc::new(PanickingRemote {

@@ -12,7 +12,7 @@ use std::{
     sync::Arc,
 };
 
-/// Returns the number of new bytes.
+/// Runs a backup of the producer's streams, and returns the number of new bytes.
 fn run(host: &mut Host, producer: StreamProducer) -> Result<u64> {
     let mut settings = host.settings_of(Selection::of_roots(Vec::new(), &[]));
     // The size of a delta depends on the order in which workers finish.
@@ -30,6 +30,7 @@ fn run(host: &mut Host, producer: StreamProducer) -> Result<u64> {
     Ok(stats.snapshot().bytes_new)
 }
 
+/// Backs up `bytes` as a stream, checks the stored content, and returns the number of new bytes.
 fn store(host: &mut Host, bytes: &[u8]) -> u64 {
     let input = Cursor::new(bytes.to_vec());
     let new = run(host, Box::new(|streams| streams.stream("/data", input))).unwrap();

@@ -39,6 +39,7 @@ fn put(dir: &Path, name: u16, kind: u8) {
         1 => symlink("elsewhere", &path).unwrap(),
         2 => {
             fs::create_dir(&path).unwrap();
+            // The quotient determines the number of entries in the directory.
             (0..kind / 6).for_each(|n| put(&path, n.into(), n));
         }
         3 => fs::write(&path, vec![kind; 200_000]).unwrap(),
@@ -105,6 +106,7 @@ fn changes_at_section_boundaries_are_detected() {
     assert_eq!(host.stored_tree(&changed), real_tree(dir.path()));
     let counts = stats.snapshot();
     assert_eq!((counts.files, counts.files_unchanged), (2977, 2970));
+    // Four changed files of 7 bytes, and three new files of 3 bytes.
     assert_eq!(counts.bytes_read, 4 * 7 + 3 * 3);
 }
 
@@ -148,6 +150,7 @@ fn subdirectories_and_hard_links_work_across_sections() {
     assert_eq!(host.stored_tree(&first), real_tree(dir.path()));
     assert_eq!(
         stats.snapshot().bytes_read,
+        // The large file is read once for its 41 names. Every other file has 5 bytes.
         (3 << 20) + 5 * stats.snapshot().files - 5 * 41
     );
     let (again, stats) = host.back_up(&spec(dir.path()));
@@ -206,6 +209,7 @@ fn back_up_while(
     (outcome, stats)
 }
 
+/// Returns the names in the snapshot's root directory, or in its subdirectory `subdir`.
 fn names(host: &Host, outcome: &engine::Outcome, subdir: Option<&str>) -> BTreeSet<String> {
     let mut node = outcome.trees[0].entry.kind.clone();
     if let (Some(subdir), EntryKind::Dir { node: top, .. }) = (subdir, &node) {

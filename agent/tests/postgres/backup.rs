@@ -78,10 +78,10 @@ impl Backups {
 
     /// Runs a backup that must succeed, and makes it the parent of the next one.
     pub fn back_up(&mut self) -> (Outcome, Arc<Stats>) {
-        let taken = self.try_back_up().unwrap();
-        self.host.parent = taken.outcome.trees.clone();
+        let stored = self.try_back_up().unwrap();
+        self.host.parent = stored.outcome.trees.clone();
         let stats = Arc::clone(&self.stats.lock().unwrap());
-        (taken.outcome, stats)
+        (stored.outcome, stats)
     }
 
     /// The stored content of the snapshot's tree at `path`.

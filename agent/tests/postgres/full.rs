@@ -10,7 +10,8 @@ use std::{
     process::Stdio,
 };
 
-/// Collects the paths below `dir` recursively, except for the content of `pg_wal`.
+/// Adds the paths in the subdirectory `below` of `dir` to `out`, recursively and relative to `dir`. The content of
+/// `pg_wal` is skipped.
 fn names_below(dir: &Path, below: &Path, out: &mut BTreeSet<PathBuf>) {
     for entry in fs::read_dir(dir.join(below)).unwrap() {
         let entry = entry.unwrap();
@@ -117,6 +118,7 @@ fn the_files_are_those_of_pg_basebackup() {
     let (mut basebackup_paths, mut basebackup_tablespace) = (BTreeSet::new(), BTreeSet::new());
     names_below(&base, Path::new(""), &mut basebackup_paths);
     names_below(&mapped, Path::new(""), &mut basebackup_tablespace);
+    // Holdfast stores these two files in the tree `/postgresql/backup` instead.
     for path in ["backup_label", "global/pg_control"] {
         assert!(basebackup_paths.remove(Path::new(path)), "{path}");
     }
@@ -137,7 +139,7 @@ fn the_files_are_those_of_pg_basebackup() {
     );
     assert!(
         basebackup_tablespace.len() >= 3,
-        "a directory of the version, of the database, and a table"
+        "expected the version directory, a database directory and a table"
     );
 
     let staged = names("/postgresql/backup");

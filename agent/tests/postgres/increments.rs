@@ -88,6 +88,7 @@ fn files_changed_while_read_are_not_reported_but_read_again() {
                 .each_ref()
                 .map(|path| File::options().write(true).read(true).open(path).unwrap());
             let mut byte = [0];
+            // Rewriting a byte keeps changing the files' timestamps, but not their content.
             while !is_done.load(Ordering::Relaxed) {
                 for file in &files {
                     file.read_exact_at(&mut byte, 0).unwrap();

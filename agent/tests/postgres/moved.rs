@@ -1,4 +1,4 @@
-//! Tests clusters in which parts of the data directory were moved elsewhere and replaced by symlinks.
+//! Tests PostgreSQL clusters in which parts of the data directory were moved elsewhere and replaced by symlinks.
 
 use crate::{backup::Backups, server::Server};
 use holdfast_integration::harness;

@@ -114,6 +114,7 @@ fn the_error_for_an_unprivileged_role_names_the_missing_grant() {
     let error = refusal(&backups);
     assert_error(&error, ErrorKind::Denied, &["ALTER ROLE \"Backup\" REPLICATION"]);
     let text = error.to_string();
+    // Run the statement that the error suggests; the backup must then succeed.
     server.execute(&text[text.find("ALTER ROLE").unwrap()..]);
     backups.back_up();
 }

@@ -74,7 +74,7 @@ fn a_standby_backup_under_write_load_restores_completely() {
     drop(backup.held);
     assert!(outcome.problems.is_empty(), "{:?}", outcome.problems);
     wait_until("the slot and session are released", || is_untouched(&standby));
-    // Version 2 keeps programs that do not support standby backups from restoring this one.
+    // Manifest version 2 keeps older programs, which do not support standby backups, from restoring this backup.
     assert_eq!(backups.manifest(&outcome)["holdfast_postgres_backup"], 2);
     let label = &backups.tree(&outcome, "/postgresql/backup")[Path::new("backup_label")].2;
     assert!(String::from_utf8_lossy(label).contains("BACKUP FROM: standby"));
@@ -134,6 +134,7 @@ fn a_standby_that_receives_no_wal_is_detected() {
         "host={} user=holdfast dbname=postgres",
         standby.socket_dir().display()
     );
+    // `alone_at` is the WAL segment at which a standby that receives no WAL has stopped.
     let alone_at = || {
         runtime()
             .block_on(identify_server(&backups.request()))

@@ -6,16 +6,14 @@ use holdfast_core::{SnapshotId, SourceRef, UnixMillis};
 /// A source and a selector for one of its snapshots.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Address {
-    /// The source.
     pub source: SourceRef,
-    /// The snapshot selector.
     pub at: At,
 }
 
 /// Selects one of a source's snapshots.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum At {
-    /// The newest usable snapshot; `latest.rs` has the rules.
+    /// The newest usable snapshot, by the rules in the `latest` module.
     Latest,
     /// The snapshot with this ID.
     Snapshot(SnapshotId),
@@ -69,7 +67,8 @@ pub fn lacks_zone(text: &str) -> bool {
         && (text.parse::<jiff::civil::DateTime>().is_ok() || text.parse::<jiff::civil::Date>().is_ok())
 }
 
-/// Parses a time with an offset, a bracketed zone, or a trailing `UTC` or `Area/City`. Other abbreviations are ambiguous.
+/// Parses a time with an offset, a bracketed zone, or a trailing `UTC` or `Area/City`. Other zone abbreviations are
+/// ambiguous and yield `None`.
 pub fn parse_time(text: &str) -> Option<jiff::Timestamp> {
     let zoned = match text.rsplit_once(' ') {
         Some((time, zone)) if zone == "UTC" || (zone.contains('/') && !zone.contains('[')) => {

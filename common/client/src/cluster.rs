@@ -49,7 +49,8 @@ pub struct Cluster {
     pub addresses: Addresses,
     /// Receives the warnings and notes of every operation.
     pub notices: Notices,
-    /// Snapshots that the user specified by ID. `None` if specifying an ID does not imply trust in the snapshot.
+    /// The snapshots that the user specified by ID, which are trusted even if their origin is unknown. `None` if IDs do
+    /// not come from the user; see `for_request`.
     explicit_snapshots: Option<Mutex<BTreeSet<SnapshotId>>>,
 }
 
@@ -83,7 +84,8 @@ impl Cluster {
             notices,
             explicit_snapshots: Some(Mutex::default()),
         };
-        // Refresh the members' addresses for every command. Other errors are reported by the command's first call.
+        // Every command refreshes the controllers' addresses. Only a lost quorum is reported here; any other error is
+        // left to the command's first call.
         match cluster.members().await {
             Err(fault) if fault.kind == ErrorKind::NoQuorum => Err(fault),
             _ => Ok(cluster),
@@ -184,23 +186,23 @@ impl Cluster {
     }
 
     /// Looks up a snapshot by ID, even if it is deleted.
-    pub async fn snapshot(&self, wanted: SnapshotId) -> Result<SnapshotRow> {
+    pub async fn snapshot(&self, requested_id: SnapshotId) -> Result<SnapshotRow> {
         let request = v1::ListSnapshotsRequest {
             source: None,
             include_deleted: true,
             after: String::new(),
             limit: 1,
-            id: bytes_of(wanted.as_bytes()),
+            id: bytes_of(requested_id.as_bytes()),
         };
         let answer = self.call(Control::list_snapshots, &request).await?;
         let found = answer
             .snapshots
             .into_iter()
             .next()
-            .ok_or_else(|| no_snapshot(&wanted.to_string()))?;
+            .ok_or_else(|| no_snapshot(&requested_id.to_string()))?;
         let found = SnapshotRow::try_from(found)?;
-        if found.id != wanted {
-            return Err(unexpected_snapshot(&found, &format!("snapshot {wanted}")));
+        if found.id != requested_id {
+            return Err(unexpected_snapshot(&found, &format!("snapshot {requested_id}")));
         }
         Ok(found)
     }
@@ -222,7 +224,7 @@ impl Cluster {
         self.resolve_for(address, false).await
     }
 
-    /// Like `resolve`. With `needs_complete`, `latest` and times select only complete snapshots.
+    /// Like `resolve`. With `needs_complete`, `@latest` and `@TIME` select only complete snapshots.
     pub async fn resolve_for(&self, address: &Address, needs_complete: bool) -> Result<SnapshotRow> {
         self.resolve_to(Purpose::Restore, address, needs_complete).await
     }
@@ -234,13 +236,13 @@ impl Cluster {
         address: &Address,
         needs_complete: bool,
     ) -> Result<SnapshotRow> {
-        if let At::Snapshot(wanted) = address.at {
-            let found = self.snapshot(wanted).await?;
+        if let At::Snapshot(requested_id) = address.at {
+            let found = self.snapshot(requested_id).await?;
             if found.source != address.source {
                 return Err(fault(
                     ErrorKind::NotFound,
                     format!(
-                        "snapshot {wanted} belongs to {}, not to {}",
+                        "snapshot {requested_id} belongs to {}, not to {}",
                         found.source, address.source
                     ),
                 ));
@@ -248,12 +250,12 @@ impl Cluster {
             if !found.is_visible() {
                 return Err(fault(
                     ErrorKind::NotFound,
-                    format!("snapshot {wanted} is {}", found.state),
+                    format!("snapshot {requested_id} is {}", found.state),
                 )
-                .with_hint(format!("holdfastctl snapshot undelete {wanted}")));
+                .with_hint(format!("holdfastctl snapshot undelete {requested_id}")));
             }
             if let Some(explicit) = &self.explicit_snapshots {
-                explicit.lock().insert(wanted);
+                explicit.lock().insert(requested_id);
             }
             if let Some(warning) = latest::warning(&found).filter(|_| purpose == Purpose::Restore) {
                 self.notices.once(Notice::Warning(warning));
@@ -295,8 +297,8 @@ impl Cluster {
             } else {
                 Rule::interactive(measure)
             };
-            // A snapshot that has shrunk a lot is worth examining. Files, however, are compared with the last complete
-            // state.
+            // When examining, do not skip a snapshot that has shrunk a lot, because it is worth a test. File sources
+            // are the exception: they are compared with the last complete state.
             let rule = rule.accepting_loss(purpose == Purpose::Examine && measure != Measure::Files);
             latest::choose_by(&address.source, address.at, (rule, purpose), all)
         };
@@ -305,13 +307,17 @@ impl Cluster {
                 .ok()
                 .map(|choice| (choice.snapshot.id, choice.note))
         };
-        // The kind of the source is requested only if it makes a difference.
-        let plain = outcome(Measure::None);
+        // The `Measure` of shrinkage depends on the source's kind. If every measure yields the same choice, the request
+        // for the kind can be skipped.
+        let unmeasured_choice = outcome(Measure::None);
         let others = [Measure::Files, Measure::Keys, Measure::Bytes];
-        if others.into_iter().all(|measure| outcome(measure) == plain) {
+        if others
+            .into_iter()
+            .all(|measure| outcome(measure) == unmeasured_choice)
+        {
             return choose(Measure::None);
         }
-        // The kind of a deleted source is unknown, and a complete snapshot suits every kind.
+        // The kind of a deleted source is unknown. `Measure::None` selects a complete snapshot, which suits every kind.
         choose(match self.source(&address.source).await? {
             Some(v1::Source { spec: Some(spec), .. }) => Measure::of_kind(&spec.kind),
             Some(v1::Source { files: Some(_), .. }) => Measure::Files,
@@ -438,7 +444,7 @@ where
     let mut backoff = Backoff::between(limits::RECONNECT_PAUSE);
     for attempt in 1.. {
         match call().await.map_err(E::into) {
-            // The controller has already waited for an election.
+            // Do not retry: the controller has already waited for an election before it gave this answer.
             Err(fault) if fault.kind == ErrorKind::NoQuorum => return Err(fault),
             Err(fault) if fault.kind.is_transient() && attempt < ATTEMPTS_MAX => {
                 tokio::time::sleep(backoff.advance()).await;

@@ -29,11 +29,13 @@ const IDENTITY_FILE: &str = "admin.pem";
 const ROOT_CERTIFICATE_FILE: &str = "root-certificate.pem";
 const SIGNING_KEY_FILE: &str = "signing-key.pem";
 const SEALING_KEY_FILE: &str = "sealing-key.txt";
-/// A user has these three files instead of the four above, in the form that other gRPC clients expect.
+/// A user's context has this file and the next two, in the form that other gRPC clients expect. They replace the
+/// administrator's certificate and key files.
 const USER_CERTIFICATE: &str = "user.crt";
 const USER_KEY: &str = "user.key";
 const USER_ROOT: &str = "ca.crt";
 const KEYRING_DIR: &str = "keyring";
+/// Holds the highest snapshot sequence number seen for each source.
 const HEADS_FILE: &str = "heads.json";
 const FILE_MAX: usize = 64 * 1024;
 const HEADS_MAX: usize = 16 * 1024 * 1024;
@@ -47,11 +49,14 @@ pub struct Context {
     pub cluster: ClusterId,
     pub cluster_name: Name,
     pub addresses: Vec<String>,
+    /// The public key of the recovery kit, to which vault keys are also encrypted.
     pub recovery_recipient: SealingRecipient,
     pub admin_public_keys: Vec<PublicKey>,
     pub tls: TlsIdentity,
+    /// The cluster's root certificate.
     pub root: CertificateDer<'static>,
     pub signing: SigningKey,
+    /// The key that decrypts vault keys.
     pub sealing: SealingKey,
 }
 
@@ -76,7 +81,7 @@ pub fn directory(given: Option<PathBuf>) -> Result<PathBuf> {
         Some(_) if std::env::var_os(CONFIG_DIR_VARIABLE).is_none_or(|dir| !dir.is_empty()) => {
             return Err(invalid("--config-dir is empty").with_hint("omit it to use ~/.config/holdfast"));
         }
-        // As elsewhere, an empty environment variable counts as unset.
+        // An empty value from the environment variable counts as unset.
         _ => {}
     }
     let base = std::env::var_os("XDG_CONFIG_HOME")
@@ -163,8 +168,8 @@ impl Context {
         .map_err(lift)
     }
 
-    /// Stores the current and future addresses that the controllers reported, ahead of the known ones. If the context
-    /// cannot be written, this only warns and the old addresses stay in use.
+    /// Stores the addresses that the controllers reported, including those that they are about to move to, ahead of the
+    /// known ones. If the context cannot be written, this only warns and the old addresses stay in use.
     pub fn learn_addresses(&self, reported: &[String], notices: &Notices) {
         if let Some(addresses) = merged(reported, &self.addresses, STORED_ADDRESSES_MAX)
             && !reported.is_empty()
@@ -269,15 +274,15 @@ impl Context {
             Err(_) if !path.exists() => BTreeMap::new(),
             Err(e) => return Err(lift(e)),
         };
-        let seen = heads.get(source).copied().unwrap_or_default();
-        if newest < seen {
+        let highest_seen = heads.get(source).copied().unwrap_or_default();
+        if newest < highest_seen {
             notices.warn(format!(
                 "the newest snapshot of {source} has sequence number {newest}, but this machine has \
-                 already seen number {seen}; either that snapshot was deleted or the cluster reports an outdated \
+                 already seen number {highest_seen}; either that snapshot was deleted or the cluster reports an outdated \
                  state"
             ));
         }
-        if newest > seen {
+        if newest > highest_seen {
             heads.insert(source.to_owned(), newest);
             let bytes = serde_json::to_vec(&heads).map_err(lift_display)?;
             durable::write(&path, &bytes, durable::PRIVATE_FILE).map_err(lift)?;

@@ -25,7 +25,8 @@ pub async fn open_address(cluster: &Cluster, address: &Address) -> Result<Snapsh
 pub struct Opener<'c> {
     cluster: &'c Cluster,
     connections: Vec<Connection>,
-    /// The keys that were used last, so that the cluster is not asked about rotations for every WAL page.
+    /// The keys that were used last. They are cached, so that the cluster is not asked about key rotations for every
+    /// journal page.
     keys: parking_lot::Mutex<Option<Arc<holdfast_repo::VaultKeys>>>,
 }
 
@@ -53,7 +54,7 @@ impl<'c> Opener<'c> {
         Ok(keys)
     }
 
-    /// Reads over the cluster's existing connection, which is faster for a few small reads.
+    /// Creates an opener that uses the cluster's existing connection, which is faster for a few small reads.
     pub fn shared(cluster: &'c Cluster) -> Self {
         let connections = vec![cluster.connection.clone()];
         Self {
@@ -63,7 +64,7 @@ impl<'c> Opener<'c> {
         }
     }
 
-    /// Opens a page of a source's journal, and verifies that the root is that of the requested page.
+    /// Opens a page of a source's journal, and verifies that the returned root object is that of the requested page.
     pub async fn page(&self, source: &SourceRef, vault: VaultId, page: SnapshotId) -> Result<Snapshot> {
         let keys = self.keys(vault).await?;
         let (root, store) = GrpcSource::root(self.cluster.connection.clone(), page)
@@ -73,8 +74,12 @@ impl<'c> Opener<'c> {
             .map_err(lift)?
             .reading(store.as_ref());
         let opened = Snapshot::open(&root, Arc::new(blobs), keys).map_err(lift)?;
-        let clear = &opened.root().clear;
-        if clear.is_journal && clear.snapshot == page && clear.source == *source && clear.vault == vault {
+        let cleartext = &opened.root().clear;
+        if cleartext.is_journal
+            && cleartext.snapshot == page
+            && cleartext.source == *source
+            && cleartext.vault == vault
+        {
             Ok(opened)
         } else {
             let text = format!(
@@ -84,8 +89,8 @@ impl<'c> Opener<'c> {
         }
     }
 
-    /// Opens a snapshot, and verifies that it is the requested one: a controller could return the genuine root of
-    /// another snapshot.
+    /// Opens a snapshot, and verifies that it is the requested one: a controller could return the genuine root object
+    /// of another snapshot.
     pub async fn open(&self, row: &SnapshotRow) -> Result<Snapshot> {
         let keys = self.keys(row.vault).await?;
         let (root, store) = GrpcSource::root(self.cluster.connection.clone(), row.id)
@@ -95,15 +100,17 @@ impl<'c> Opener<'c> {
             .map_err(lift)?
             .reading(store.as_ref());
         let snapshot = Snapshot::open(&root, Arc::new(source), keys).map_err(lift)?;
-        let clear = &snapshot.root().clear;
-        let same = clear.snapshot == row.id
-            && clear.source == row.source
-            && clear.vault == row.vault
-            && clear.sequence == row.sequence;
-        if same {
-            self.cluster
-                .context
-                .note_origin(clear, self.cluster.is_named(row.id), &self.cluster.notices)?;
+        let cleartext = &snapshot.root().clear;
+        let is_requested = cleartext.snapshot == row.id
+            && cleartext.source == row.source
+            && cleartext.vault == row.vault
+            && cleartext.sequence == row.sequence;
+        if is_requested {
+            self.cluster.context.note_origin(
+                cleartext,
+                self.cluster.is_named(row.id),
+                &self.cluster.notices,
+            )?;
             Ok(snapshot)
         } else {
             Err(fault(
@@ -111,7 +118,12 @@ impl<'c> Opener<'c> {
                 format!(
                     "the controller returned snapshot {} of {} (sequence {}) instead of the requested snapshot \
                      {} of {} (sequence {})",
-                    clear.snapshot, clear.source, clear.sequence, row.id, row.source, row.sequence
+                    cleartext.snapshot,
+                    cleartext.source,
+                    cleartext.sequence,
+                    row.id,
+                    row.source,
+                    row.sequence
                 ),
             ))
         }

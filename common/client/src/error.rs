@@ -1,5 +1,5 @@
-//! Constructors for `Fault`, which is reported as a line with the failure and its cause, a line with a specific hint,
-//! and an exit code.
+//! Constructors for `Fault`. A fault is reported as one line with the failure and its cause, one line with a hint, and
+//! an exit code.
 //!
 //! There are no generic hints per error kind: a full store needs a different remedy than a full restore target. The
 //! code that creates an error knows the remedy, and supplies it through `with_hint` or `HasKind::hint`.

@@ -3,8 +3,8 @@
 pub use holdfast_core::{count_of, format_size as bytes};
 use holdfast_restore::shown;
 
-/// The path in hex, for programs, if its displayed form differs from its bytes: it is not UTF-8, or has escaped control
-/// characters.
+/// Returns the path in hex, for machine-readable output, if its displayed form differs from its bytes. That is the case
+/// if it is not UTF-8 or contains control characters.
 pub fn path_hex(path: &[u8]) -> Option<String> {
     (shown(path).as_bytes() != path).then(|| hex::encode(path))
 }

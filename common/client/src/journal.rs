@@ -12,7 +12,6 @@ use parking_lot::Mutex;
 
 /// The listing of a source's journal.
 pub struct Journal {
-    /// All files in the journal.
     pub files: Vec<JournalFileRow>,
     /// The spool records of agents that may hold more WAL. They are queried before the files are listed.
     pub tails: Vec<TailRow>,

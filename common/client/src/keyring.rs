@@ -1,5 +1,5 @@
-//! The administrator's keyring: per vault, a key file and a note with the vault's name. Missing keys are obtained from
-//! the vault's key object.
+//! The administrator's keyring, which has a key file and a `VaultNote` for each vault. Missing keys are obtained from
+//! the vault's *key object*: the signed and encrypted copy of its keys that the controllers store.
 
 use crate::{
     context::{Context, check_private},
@@ -29,7 +29,6 @@ const NOTE_EXTENSION: &str = "json";
 /// This machine's own record of a vault, independent of what the controllers report.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct VaultNote {
-    /// The vault's name.
     pub name: Name,
     /// The agents that were invited to the vault from this machine.
     #[serde(default)]
@@ -55,7 +54,7 @@ impl Context {
         decode(&bytes, vault).map(Some)
     }
 
-    /// Loads all vault notes. A vault that was last used with an earlier version has none.
+    /// Loads all vault notes. A vault that was last used with an older Holdfast release has no note.
     pub fn vault_notes(&self) -> Result<VaultNotes> {
         let dir = self.keyring_dir();
         let listing = || io(format!("list {}", dir.display()));
@@ -117,7 +116,8 @@ impl Context {
         sealed::newest_keys(&vault.key_objects, &self.admin_public_keys, vault.id)
     }
 
-    /// Puts keys into the keyring, unless it already has them or a later epoch. An existing key is never discarded.
+    /// Puts keys into the keyring, unless it already has them or a later epoch. Fails instead of discarding a
+    /// conflicting key.
     pub fn keep_keys(&self, keys: &VaultKeys) -> Result<()> {
         match self.keys(keys.vault()) {
             Ok(Some(stored)) if stored.extends(keys) => return Ok(()),
@@ -151,6 +151,7 @@ impl Context {
         };
         match self.open_keys(vault) {
             Ok(keys) if is_current(&keys) => Ok(keys),
+            // If the keyring has older keys, a denial is replaced by the message below, which names the missing epoch.
             Err(fault) if stored.is_none() || fault.kind != ErrorKind::Denied => Err(fault),
             _ => {
                 let text = format!(
@@ -211,7 +212,8 @@ impl Context {
             self.check_signer(vault)?;
         }
         self.open_keys_with(&self.sealing, vault).map_err(|fault| {
-            // Another administrator encrypted the keys, only to the recovery kit and to their own key.
+            // This happens if another administrator encrypted the keys, which only the recovery kit and that
+            // administrator can then decrypt.
             if fault.kind == ErrorKind::Denied && fault.hint.is_none() {
                 let message = format!("cannot open the keys of vault {}: {}", vault.name, fault.message);
                 Fault { message, ..fault }.with_hint(self.key_remedy())
@@ -224,7 +226,7 @@ impl Context {
     /// Like `open_keys`, but decrypts with `key`.
     pub fn open_keys_with(&self, key: &SealingKey, vault: &VaultRow) -> Result<VaultKeys> {
         let trusted = &self.admin_public_keys;
-        // If no object is authentic, opening the first one produces the error that explains why.
+        // If no key object is authentic, open the primary one anyway, to get the error that explains why.
         let object = self.newest_keys(vault).map(|(.., object)| object);
         let (object, vault) = (object.unwrap_or(&vault.key_object), vault.id);
         let (_, bytes) = sealed::open(object, key, trusted, vault, SealedKind::VaultKeys).map_err(lift)?;
@@ -247,7 +249,8 @@ impl Context {
             .with_hint("use an existing vault, or run this command as the administrator that `init` created"))
     }
 
-    /// Creates a vault's key object, sealed to the recovery recipient and to this context, and signed by this context.
+    /// Creates a vault's key object, encrypted to the recovery kit and to this context, and signed by this context.
+    /// `number` is its number among the vault's key objects.
     pub fn seal_keys(&self, keys: &VaultKeys, name: &Name, number: u32) -> Result<Vec<u8>> {
         self.check_can_sign(name)?;
         let recipients = [self.recovery_recipient.clone(), self.sealing.recipient()];

@@ -26,13 +26,14 @@ pub struct Choice {
 pub enum Purpose {
     /// To restore its data.
     Restore,
-    /// To test or compare it. A failed test restore or an anomaly is a reason to do that, not to skip the snapshot.
+    /// To test or compare it. A snapshot with a failed test restore or an anomaly is not skipped, because it is worth
+    /// examining.
     Examine,
 }
 
 /// Chooses among a source's snapshots, which are sorted newest first.
-pub fn choose(source: &SourceRef, at: At, wanted: LatestRule, all: &[SnapshotRow]) -> Result<Choice> {
-    choose_by(source, at, (wanted.rule(), Purpose::Restore), all)
+pub fn choose(source: &SourceRef, at: At, latest_rule: LatestRule, all: &[SnapshotRow]) -> Result<Choice> {
+    choose_by(source, at, (latest_rule.rule(), Purpose::Restore), all)
 }
 
 /// Like [`choose`], for any rule and purpose.
@@ -72,8 +73,8 @@ pub(crate) fn choose_by(
     })
 }
 
-/// Refuses to overwrite data with `chosen` if a newer snapshot was skipped because of an anomaly or a failed test. Both can be
-/// false alarms, and the overwritten data would then be the current data.
+/// Refuses to overwrite data with the snapshot `chosen` if a newer one was skipped because of an anomaly or a failed
+/// test restore. Both can be false alarms, in which case the restore would replace good, newer data.
 pub(crate) fn refuse_rollback(at: At, chosen: SnapshotId, all: &[SnapshotRow]) -> Result<()> {
     let is_in_time = |row: &SnapshotRow| match at {
         At::Latest => true,
@@ -102,7 +103,8 @@ pub(crate) fn is_base(row: &SnapshotRow) -> bool {
     row.is_visible() && candidate(row, Purpose::Restore).is_usable(Rule::complete(Measure::None))
 }
 
-/// The bases to try, starting with the selected one. `rows` are visible and sorted newest first.
+/// Returns the base snapshots to try for a replay: the one that `rule` selects, then the older usable ones. `rows` must
+/// be visible and sorted newest first.
 pub(crate) fn bases(
     rows: &[SnapshotRow],
     rule: Rule,
@@ -138,8 +140,10 @@ pub(crate) fn warning(row: &SnapshotRow) -> Option<String> {
     ))
 }
 
+/// Converts a row into the input of the selection rules. Findings that only matter for a restore are omitted for
+/// `Purpose::Examine`.
 fn candidate(row: &SnapshotRow, purpose: Purpose) -> Candidate {
-    let restores = purpose == Purpose::Restore;
+    let is_restore = purpose == Purpose::Restore;
     Candidate {
         finished_at: row.finished_millis,
         counts: row.stats.as_ref().map(|stats| Counts {
@@ -147,14 +151,16 @@ fn candidate(row: &SnapshotRow, purpose: Purpose) -> Candidate {
             bytes: stats.bytes,
         }),
         loss_accepted: row.findings.loss_accepted,
-        restored_in_test: (row.last_test.as_ref().filter(|_| restores)).map(|test| test.verdict != "failed"),
+        restored_in_test: (row.last_test.as_ref().filter(|_| is_restore))
+            .map(|test| test.verdict != "failed"),
         partial: row.partial,
         damaged_root: row.findings.damaged_root,
-        damaged_packs: restores && row.findings.damaged_packs,
-        // The restore itself reads the journal, with the keys that the catalog lacks.
+        damaged_packs: is_restore && row.findings.damaged_packs,
+        // Gaps are not checked here. The restore finds them when it reads the journal, which takes keys that the
+        // catalog lacks.
         gap: false,
-        anomaly: restores && row.anomaly.is_some(),
-        follows_anomaly: restores && row.findings.follows_anomaly,
+        anomaly: is_restore && row.anomaly.is_some(),
+        follows_anomaly: is_restore && row.findings.follows_anomaly,
     }
 }
 
@@ -174,7 +180,8 @@ fn note(rows: &[&SnapshotRow], index: usize, selection: &Selection, rule: Rule) 
     let skipped = selection.reasons().next().map(|(newest, flaw)| {
         let newest = rows[newest];
         let (newest_files, chosen_files) = (stats(newest).files, stats(chosen).files);
-        // The agent marks a snapshot as partial if a root has lost most of its files.
+        // The agent marks a snapshot as partial if a root directory has lost most of its files. A partial snapshot with
+        // fewer than half of the files is therefore explained like one that shrank.
         let lacks_files = flaw == Flaw::Shrunk || (flaw == Flaw::Partial && newest_files < chosen_files / 2);
         let reason = if lacks_files && rule.measure == Measure::Files {
             format!(

@@ -30,8 +30,8 @@ struct Signers {
 }
 
 impl Context {
-    /// Compares the origin of an opened root with the known origins of its source, and records it. `is_named` means
-    /// that the user specified this snapshot by ID.
+    /// Compares the origin of an opened root object with the known origins of its source, and records it. `is_named`
+    /// means that the user specified this snapshot by ID.
     ///
     /// # Errors
     /// `Denied` if the source has only used other vaults so far, unless `is_named` is set or its agent was invited to
@@ -91,6 +91,7 @@ mod tests {
     use holdfast_core::SnapshotId;
     use holdfast_repo::Links;
 
+    /// Builds a root object's cleartext whose vault ID and signer key consist of these bytes.
     fn root(vault: u8, signer: u8) -> RootClear {
         RootClear {
             vault: VaultId([vault; 16]),

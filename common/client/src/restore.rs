@@ -32,7 +32,7 @@ use holdfast_restore::{RestoreError, Snapshot, postgres::Backup, shown};
 use serde::Serialize;
 use std::os::unix::ffi::OsStrExt as _;
 
-/// What a restore will do.
+/// Describes what a restore will do.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct RestorePlan {
     pub source: SourceRef,
@@ -45,17 +45,18 @@ pub struct RestorePlan {
     pub target: String,
     /// Whether the target becomes a PostgreSQL data directory.
     pub is_postgres: bool,
-    /// `None` restores the state at the end of the backup.
+    /// The PostgreSQL recovery target (unrelated to disaster recovery plans). `None` restores the state at the end of
+    /// the backup.
     pub recovery: Option<RecoveryPlan>,
     /// The warnings and notes that were reported during planning.
     pub notices: Vec<Notice>,
 }
 
-/// A plan, and the work that executes exactly that plan.
+/// A restore plan, and the work that executes exactly that plan.
 pub struct Prepared {
     pub plan: RestorePlan,
     pub work: Work,
-    /// Describes WAL that may not be archived yet; see [`with_spool_hint`].
+    /// Describes the spools that may hold WAL that is not archived yet; see [`with_spool_hint`].
     pub open_tail: Option<String>,
 }
 
@@ -65,8 +66,10 @@ pub enum Work {
     Agent(Box<AgentRestore>),
 }
 
-/// Chooses the snapshot and the recovery target. If the time in `request.recovery` only selects a snapshot, it is moved
-/// to the address.
+/// Chooses the snapshot and the recovery target.
+///
+/// When plain files are restored, no WAL is replayed, so the time in `request.recovery` only selects a snapshot. It is
+/// then moved to `request.address`.
 pub async fn select(cluster: &Cluster, request: &mut RestoreRequest) -> Result<Chosen> {
     let is_full_restore = request.files.is_whole();
     if request.recovery.at.is_some()
@@ -90,8 +93,8 @@ pub async fn select(cluster: &Cluster, request: &mut RestoreRequest) -> Result<C
     .await
 }
 
-/// For a restore that overwrites data: fails if `chosen` is not the newest snapshot only because of a finding that may be a
-/// false alarm, unless the user has named it.
+/// For a restore that overwrites data: fails if a snapshot newer than `chosen` was skipped only because of an anomaly
+/// or a failed test restore, which may be a false alarm. A snapshot that the user specified by ID is always accepted.
 pub async fn refuse_rollback(cluster: &Cluster, address: &Address, chosen: SnapshotId) -> Result<()> {
     if matches!(address.at, At::Snapshot(_)) {
         return Ok(());
@@ -213,9 +216,9 @@ fn select_by_time(request: &mut RestoreRequest) -> Result<()> {
 /// there.
 pub fn with_spool_hint(fault: Fault, open_tail: Option<String>) -> Fault {
     match open_tail {
-        Some(tail) if fault.kind == ErrorKind::NotFound => {
+        Some(spools) if fault.kind == ErrorKind::NotFound => {
             let hint = format!(
-                "start the agent that may hold the WAL ({tail}), and try again after it has uploaded its spool"
+                "start the agent that may hold the WAL ({spools}), and try again after it has uploaded its spool"
             );
             fault.with_hint(hint)
         }
@@ -223,7 +226,7 @@ pub fn with_spool_hint(fault: Fault, open_tail: Option<String>) -> Fault {
     }
 }
 
-/// The warning for a snapshot that lacks files of its cluster.
+/// Returns a warning if the snapshot lacks files of its PostgreSQL cluster.
 pub fn partial_warning(snapshot: &Snapshot, backup: &Backup) -> Option<Notice> {
     let clear = &snapshot.root().clear;
     backup.manifest.lacks_files(clear.partial).then(|| {
@@ -235,7 +238,8 @@ pub fn partial_warning(snapshot: &Snapshot, backup: &Backup) -> Option<Notice> {
     })
 }
 
-/// Whether the source is a file source. For a deleted source, only its snapshots can show that.
+/// Whether the source is a file source. If the catalog does not list it as one, it may have been deleted, so its newest
+/// snapshot is checked for a PostgreSQL backup.
 async fn is_file_source(cluster: &Cluster, address: &Address) -> Result<bool> {
     if cluster.has_files(&address.source).await? {
         return Ok(true);
@@ -256,7 +260,7 @@ async fn find_postgres_backup(snapshot: &Snapshot, files: &FileOptions) -> Resul
         return Ok(None);
     }
     Backup::find(snapshot).await.map_err(|error| {
-        // A different layout does not help with a network error.
+        // Suggest `--layout files` only if the backup is at fault; it does not help with a network error.
         let is_backup_error = !matches!(error, RestoreError::Fetch(_));
         let fault = lift(error);
         if is_backup_error {

@@ -74,6 +74,7 @@ pub fn text(text: String) -> Option<String> {
 pub mod tests {
     use super::*;
 
+    /// Builds a visible snapshot of `web1/a` with the sequence number `number`, which finished at `number` seconds.
     pub fn snapshot(number: u8) -> SnapshotRow {
         let wire = v1::Snapshot {
             id: vec![number; 16].into(),

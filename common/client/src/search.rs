@@ -44,11 +44,11 @@ pub async fn search(
         let mut opening = stream::iter(group)
             .map(|index| async move { (index, opener.open(&rows[index]).await) })
             .buffered(ROOTS_IN_FLIGHT);
-        let (mut opened, mut snapshots) = (Vec::new(), Vec::new());
+        let (mut opened_row_indexes, mut snapshots) = (Vec::new(), Vec::new());
         while let Some((index, outcome)) = opening.next().await {
             match outcome {
                 Ok(snapshot) => {
-                    opened.push(index);
+                    opened_row_indexes.push(index);
                     snapshots.push(snapshot);
                 }
                 Err(fault) if fault.kind.is_transient() => return Err(fault),
@@ -69,7 +69,11 @@ pub async fn search(
             ));
         }
         for mut version in versions.found {
-            version.snapshots.iter_mut().for_each(|at| *at = opened[*at]);
+            // Convert indexes into the opened snapshots to indexes into `rows`.
+            version
+                .snapshots
+                .iter_mut()
+                .for_each(|at| *at = opened_row_indexes[*at]);
             matches.versions.push(version);
         }
     }

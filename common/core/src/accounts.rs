@@ -53,12 +53,12 @@ impl Accounts {
     /// Parses lines of the form `NAME:x:NUMBER:…`, and ignores other lines.
     #[must_use]
     pub fn parse(bytes: &[u8]) -> Self {
-        let mut found = Self::default();
+        let mut accounts = Self::default();
         for (number, fields) in Self::entries(bytes) {
-            found.numbers.entry(fields[0].to_vec()).or_insert(number);
-            found.names.entry(number).or_insert_with(|| fields[0].to_vec());
+            accounts.numbers.entry(fields[0].to_vec()).or_insert(number);
+            accounts.names.entry(number).or_insert_with(|| fields[0].to_vec());
         }
-        found
+        accounts
     }
 
     /// The numeric ID and all fields of each line of the form `NAME:x:NUMBER:…`. There are at least three fields.

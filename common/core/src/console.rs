@@ -26,6 +26,7 @@ pub fn escape_lines(text: &str) -> String {
 fn escape_except(text: &str, kept: &[char]) -> String {
     let mut escaped = String::with_capacity(text.len());
     for c in text.chars() {
+        // The ranges hold the Unicode line and paragraph separators, and the bidirectional controls.
         let is_unsafe = c.is_control() || matches!(c, '\u{2028}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
         if is_unsafe && !kept.contains(&c) {
             escaped.extend(c.escape_default());

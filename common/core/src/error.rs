@@ -58,7 +58,7 @@ pub trait HasKind: std::error::Error {
     }
 }
 
-/// (kind, wire name, gRPC status code, exit code)
+/// One row per kind: the kind, its wire name, its gRPC status code and its exit code.
 const TABLE: &[(ErrorKind, &str, i32, u8)] = &[
     (ErrorKind::Invalid, "invalid", 3, 2),
     (ErrorKind::NotFound, "not-found", 5, 10),

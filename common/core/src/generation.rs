@@ -1,8 +1,8 @@
 //! Generations of a source's journal. `journal reset` closes one generation and starts the next.
 //!
 //! A snapshot can be recovered only with the WAL of its own generation. Each generation has its own range of sequence
-//! numbers for snapshots and for pages. These numbers are signed with each root, so generations can be distinguished in
-//! a store without a catalog.
+//! numbers for snapshots and for pages. These numbers are signed as part of each root object, so generations can be
+//! distinguished in a store without a catalog.
 
 use serde::{Deserialize, Serialize};
 use std::fmt;

@@ -124,10 +124,10 @@ impl HostLimits {
 /// The nice value, 0 to 19, that best approximates a CPU weight.
 #[must_use]
 pub fn nice_of_weight(weight: u32) -> i32 {
-    let wanted = weight.min(CPU_WEIGHT_MAX) * NICE_WEIGHTS[0] / CPU_WEIGHT_MAX;
+    let kernel_weight = weight.min(CPU_WEIGHT_MAX) * NICE_WEIGHTS[0] / CPU_WEIGHT_MAX;
     (0..)
         .zip(NICE_WEIGHTS)
-        .min_by_key(|(_, weight)| weight.abs_diff(wanted))
+        .min_by_key(|(_, weight)| weight.abs_diff(kernel_weight))
         .map_or(0, |(nice, _)| nice)
 }
 

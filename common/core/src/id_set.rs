@@ -7,8 +7,8 @@ const PREFIX_LEN: usize = 2;
 /// A full list grows by its length divided by this number. Doubling would leave it half empty.
 const GROWTH_DIVISOR: usize = 8;
 
-/// A set of IDs, kept in sorted lists that are selected by an ID's first two bytes. It stores the next `REST` bytes of
-/// each ID, so it is exact if `REST` is 30.
+/// A set of chunk IDs, kept in sorted lists that are selected by an ID's first two bytes. Only the next `REST` bytes of
+/// each ID are stored. The set is exact if `REST` is 30; with fewer bytes, it can report false positives.
 pub struct IdSet<const REST: usize> {
     lists: Vec<Vec<[u8; REST]>>,
     len: usize,
@@ -24,6 +24,7 @@ impl<const REST: usize> Default for IdSet<REST> {
 }
 
 impl<const REST: usize> IdSet<REST> {
+    /// Returns the index of an ID's list, and the bytes that are stored in it.
     fn split(id: &ChunkId) -> (usize, [u8; REST]) {
         let mut rest = [0; REST];
         rest.copy_from_slice(&id.0[PREFIX_LEN..PREFIX_LEN + REST]);
@@ -38,6 +39,7 @@ impl<const REST: usize> IdSet<REST> {
             return false;
         };
         if list.len() == list.capacity() {
+            // The constant makes short lists grow too.
             list.reserve_exact(list.len() / GROWTH_DIVISOR + 4);
         }
         list.insert(at, rest);
@@ -68,6 +70,7 @@ mod tests {
     proptest! {
         #[test]
         fn behaves_like_a_hash_set(all in prop::collection::vec((0..3_u8, 0..4_u8, 0..4_u8), 0..200)) {
+            // `usual` is the reference set.
             let (mut ids, mut usual) = (IdSet::<30>::default(), HashSet::new());
             let id = |(first, third, last): (u8, u8, u8)| {
                 let mut id = [0; 32];

@@ -24,7 +24,8 @@ pub const SEGMENT_EXTENTS_MAX: usize = 256;
 pub const NODE_LINKS_MAX: usize = 2048;
 /// Maximum uncompressed payload of a node.
 pub const NODE_PAYLOAD_MAX: usize = 2 * MIB;
-/// Maximum depth of the node tree of one file or directory; no file needs 1000^6 entries.
+/// Maximum depth of the node tree of one file or directory. It allows far more than 1000^6 entries, which no file
+/// needs.
 pub const NODE_DEPTH_MAX: usize = 8;
 /// Maximum nesting depth of directories: 2048 one-letter names fill `PATH_MAX`. The length of a path is not limited,
 /// because longer paths are opened in parts.
@@ -32,8 +33,8 @@ pub const DIR_DEPTH_MAX: usize = 2048;
 /// Maximum length of a file name. The 255 UTF-16 units of FAT, NTFS and SMB take up to 765 bytes, and ZFS can be
 /// configured to allow 1023.
 pub const FILE_NAME_MAX: usize = 1024;
-/// Maximum length of a file name on other file systems (Linux's `NAME_MAX`). A longer name needs a later version of the
-/// directory node format.
+/// Maximum length of a file name on ordinary Linux file systems (`NAME_MAX`). A longer name needs a later version of
+/// the directory node format.
 pub const SHORT_NAME_MAX: usize = 255;
 /// Maximum length of an extended attribute's name (Linux's `XATTR_NAME_MAX`).
 pub const XATTR_NAME_MAX: usize = 255;
@@ -54,7 +55,7 @@ pub const ROOT_EXCLUDES_LEN_MAX: usize = 32 * KIB;
 /// Maximum total size of the attributes of the directories above a snapshot's trees. They are stored in its root
 /// object, which must also have space for 1024 trees.
 pub const ROOT_ABOVE_LEN_MAX: usize = 16 * KIB;
-/// Maximum total size of the owner names beyond the first 2048. They are also stored in the root object; see
+/// Maximum total size of a snapshot's owner names, not counting the first 2048. They are stored in its root object; see
 /// [`ROOT_ABOVE_LEN_MAX`].
 pub const ROOT_OWNERS_LEN_MAX: usize = 96 * KIB;
 /// Maximum number of bytes read from `/etc/passwd` or `/etc/group`; about 60 000 accounts.
@@ -66,19 +67,20 @@ pub const PACK_TARGET: usize = 16 * MIB;
 pub const PACK_MAX: usize = 64 * MIB;
 /// Maximum number of blobs in one pack. It bounds the pack directory that a reader must hold.
 pub const PACK_BLOBS_MAX: usize = 64 * 1024;
-/// Maximum number of concurrent backups and test restores on one agent. The agent can run the same number of other jobs
-/// in addition.
+/// Maximum number of concurrent backups and test restores on one agent. Other jobs have a separate limit of the same
+/// size.
 pub const AGENT_JOBS_MAX: usize = 16;
 /// Maximum size of a root object.
 pub const ROOT_MAX: usize = 256 * KIB;
-/// Maximum size of a key object or grant.
+/// Maximum size of a key object, or of a grant of keys to an agent.
 pub const KEY_OBJECT_MAX: usize = 64 * KIB;
 
 // --- Streams ----------------------------------------------------------------
 
 /// Maximum length of a stream record. Writers split longer data.
 pub const STREAM_RECORD_MAX: usize = MIB;
-/// Maximum length of a cursor; enough for the positions of about a thousand log files.
+/// Maximum length of a stream cursor, which records where a follower resumes. It is enough for the positions of about a
+/// thousand log files.
 pub const STREAM_CURSOR_MAX: usize = 256 * KIB;
 /// Writers close a frame at this length.
 pub const STREAM_FRAME_TARGET: usize = MIB;
@@ -146,7 +148,7 @@ pub const UPLOADS_IN_FLIGHT: usize = 2;
 
 /// A lease expires after this long without renewal; enough for three renewal attempts.
 pub const LEASE_TTL: Duration = Duration::from_secs(60);
-/// Maximum number of registrations in one Raft entry.
+/// Maximum number of pack registrations in one Raft entry.
 pub const REGISTER_BATCH: usize = 256;
 /// Maximum size of a value in sled, which stores larger values in files that it never syncs.
 pub const SLED_VALUE_MAX: usize = 4 * KIB;
@@ -154,7 +156,7 @@ pub const SLED_VALUE_MAX: usize = 4 * KIB;
 pub const LISTED_PROBLEMS_MAX: usize = 100;
 /// Maximum length of a snapshot's lists of excluded mount points and of unused exclude patterns.
 pub const LISTED_LEFT_OUT_MAX: usize = 25;
-/// Maximum number of file counts that a backup reports: one for each of 256 roots, and some for mount points.
+/// Maximum number of file counts that a backup reports: one for each of 256 root directories, and 100 for mount points.
 pub const FILE_COUNTS_MAX: usize = 356;
 /// Maximum length of a listed problem's path, and of its reason. Longer text is truncated, so that the list fits into a
 /// message and a record.
@@ -178,16 +180,16 @@ pub const TOKEN_TTL_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 
 /// Maximum number of files in one journal page. It keeps the page's root object and records far below their limits.
 pub const JOURNAL_PAGE_FILES: usize = 64;
-/// Maximum number of differing contents kept for inspection under one file name, besides the first. More would add no
-/// information.
+/// Maximum number of conflicting versions of one journal file that are kept for inspection, besides the first. More
+/// would add no information.
 pub const JOURNAL_DIVERGENT_LISTED: usize = 8;
 /// Maximum length of a file name in a journal. PostgreSQL's names have up to 41 characters.
 pub const JOURNAL_NAME_MAX: usize = 64;
 /// Maximum number of spool records of one source, for its members and for hosts that joined again. It keeps the
 /// source's catalog record small.
 pub const JOURNAL_TAILS_MAX: usize = 16;
-/// Maximum number of members of a source, besides its own agent. Together with hosts that joined again, their spools
-/// stay below `JOURNAL_TAILS_MAX`. In practice, no PostgreSQL cluster has more archiving standbys.
+/// Maximum number of members of a source, besides its own agent. It is half of `JOURNAL_TAILS_MAX`, which leaves space
+/// for the spool records of hosts that joined again. In practice, no PostgreSQL cluster has more archiving standbys.
 pub const SOURCE_MEMBERS_MAX: usize = 8;
 /// Maximum number of names in one journal lookup.
 pub const JOURNAL_NAMES_ASKED: usize = 64;
@@ -199,11 +201,11 @@ pub const CHUNK_BYTES_QUEUED: usize = 6 * MIB;
 /// Maximum wait for a file server to release its lease on a file. The kernel itself breaks the lease after
 /// `/proc/sys/fs/lease-break-time`, by default 45 s.
 pub const LEASE_WAIT: Duration = Duration::from_secs(60);
-/// Maximum number of directory sections, of up to 4096 entries each, that stay in memory because one of their files is
-/// leased. The walk itself holds about as many.
+/// Maximum number of directory sections, of up to 4096 entries each, that stay in memory while a file server holds a
+/// lease on one of their files. The directory walk itself holds about as many.
 pub const LEASED_SECTIONS_MAX: usize = 16;
-/// Maximum number of file owners for which `O_NOATIME` is remembered to be refused; this takes 1 MiB. Files of further
-/// owners are opened twice.
+/// Maximum number of file owners for whom the agent remembers that `O_NOATIME` is refused; this takes 1 MiB. Files of
+/// further owners are opened twice.
 pub const ATIME_OWNERS_MAX: usize = 1 << 16;
 /// Number of times a commit is retried after the controller reports missing chunks.
 pub const COMMIT_RETRIES: usize = 3;

@@ -23,8 +23,8 @@ pub fn keep_freed_buffers() {
 /// more privileges than their caller ignore them.
 const MMAP_THRESHOLD_VARIABLE: &str = "MALLOC_MMAP_THRESHOLD_";
 const ARENA_MAX_VARIABLE: &str = "MALLOC_ARENA_MAX";
-/// Blocks of at least this size are mapped separately. This covers pieces, packs and read windows, which are megabytes
-/// long.
+/// Blocks of at least this size are mapped separately. This covers the buffers for chunks, packs and file reads, which
+/// are megabytes long.
 const MMAP_THRESHOLD: &str = "1048576";
 /// Maximum number of arenas; more are no faster.
 const ARENAS_MAX: usize = 8;
@@ -51,9 +51,11 @@ pub fn share_heaps() {
     reexec_with(ARENA_MAX_VARIABLE, &processors.clamp(2, ARENAS_MAX).to_string());
 }
 
-/// Environment variables that are meant for this process only, and must be removed for child processes. They are set by
-/// systemd or by the re-execution: a child would answer systemd in place of this process, and keep its allocator
-/// settings for months. The OTLP headers are removed because they can contain the collector's token.
+/// Environment variables that are meant for this process only, and must be removed for child processes.
+///
+/// With systemd's variables, a child could notify systemd in place of this process. With those of the re-execution, it
+/// would keep this process's allocator settings, possibly for months. The OTLP headers can contain the collector's
+/// token.
 pub const OWN_ENVIRONMENT: [&str; 8] = [
     "OTEL_EXPORTER_OTLP_HEADERS",
     "OTEL_EXPORTER_OTLP_TRACES_HEADERS",
@@ -65,6 +67,8 @@ pub const OWN_ENVIRONMENT: [&str; 8] = [
     REEXECUTED_VARIABLE,
 ];
 
+/// Re-executes this program with an environment variable set, unless that was done before or the variable is already
+/// set.
 fn reexec_with(setting: &str, value: &str) {
     if env::var_os(REEXECUTED_VARIABLE).is_some() || env::var_os(setting).is_some() {
         return;

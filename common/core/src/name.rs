@@ -45,6 +45,7 @@ impl FromStr for Name {
         if starts_well && all_allowed && text.len() <= MAX_NAME_LEN {
             Ok(Self(text.to_owned()))
         } else {
+            // The text is truncated, because the error message quotes it.
             Err(NameError::Malformed(text.chars().take(80).collect()))
         }
     }

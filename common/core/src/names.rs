@@ -8,8 +8,8 @@ const ENTRY_OVERHEAD: usize = 4 + HEADER_LEN;
 /// Length of the header before each name, which holds the name's length and tag.
 const HEADER_LEN: usize = 2 + 1;
 
-/// A list of names, each with a tag, in byte order. If the names exceed the memory budget, only those that sort first
-/// are kept. The caller then reads the directory again for the names after the last one.
+/// A list of names in byte order, each with a one-byte tag for the caller's use. If the names exceed the memory budget,
+/// only those that sort first are kept. The caller then reads the directory again for the names after the last one.
 ///
 /// Each name takes 7 bytes besides its text. While the list grows, it may use up to twice the memory.
 #[derive(Debug, Default)]
@@ -41,7 +41,7 @@ impl Names {
             return true;
         }
         self.append(tag, name);
-        // Repeat, because the first half may hold the longer names.
+        // One halving may not be enough, because the half that is kept may hold the longer names.
         while self.held() > self.budget && self.starts.len() > 1 {
             self.keep_first_half();
         }
@@ -118,8 +118,8 @@ impl Names {
         self.starts.sort_unstable_by(order);
     }
 
-    /// Drops the second half of the names, and makes `push` ignore all later names. This is needed only once each time
-    /// half of the budget is filled again.
+    /// Drops the second half of the sorted names, and makes `push` ignore names that sort after the kept ones. Freeing
+    /// half at once keeps this operation rare.
     fn keep_first_half(&mut self) {
         self.finish();
         let kept = (self.starts.len() / 2).max(1);
@@ -188,6 +188,7 @@ mod tests {
         ) {
             let set: BTreeMap<Vec<u8>, u8> = set;
             let mut listing: Vec<(Vec<u8>, u8)> = set.clone().into_iter().collect();
+            // Shuffle the names by a seeded hash.
             listing.sort_by_key(|(name, _)| name.iter().fold(seed, |sum, byte| sum.wrapping_mul(31) ^ u64::from(*byte)));
             let (all, _) = read_all(&listing, budget);
             prop_assert_eq!(all, set.into_iter().collect::<Vec<_>>());

@@ -57,6 +57,7 @@ pub fn parse_rate(text: &str) -> Result<u64, String> {
     let text = text.trim();
     let amount = text.strip_suffix("/s").unwrap_or(text).trim_end();
     match amount.strip_suffix("bit") {
+        // Parse `100Mbit` as `100MB`, and divide by 8.
         Some(bits) => format!("{bits}B").parse().map(|Size(bits)| bits / 8),
         None => amount.parse().map(|Size(bytes)| bytes),
     }

@@ -4,16 +4,19 @@ use crate::{UnixMillis, limits::STREAM_TIME_MAX};
 use serde::{Deserialize, Serialize};
 use std::fmt;
 
-/// The prefix of every range entry's name. No WAL file name starts with it.
+/// The prefix of every range entry's name. A *range entry* is a journal file that holds a range of a stream. No WAL
+/// file name starts with this prefix.
 pub const RANGE_ENTRY_PREFIX: &str = "s.";
 
-/// Identifies a byte sequence in a journal: a PostgreSQL timeline, or the time at which another stream began.
+/// Identifies a stream in a journal. For PostgreSQL it is the timeline; for other sources it is the time at which the
+/// stream began, in milliseconds since 1970.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(transparent)]
 pub struct StreamId(pub u64);
 
 impl StreamId {
-    /// Whether this is a PostgreSQL timeline. Timelines have 32 bits, and every time after February 1970 needs more.
+    /// Whether this is a PostgreSQL timeline. Timelines fit in 32 bits, whereas every start time after February 1970
+    /// needs more.
     #[must_use]
     pub fn is_timeline(self) -> bool {
         u32::try_from(self.0).is_ok()
@@ -107,7 +110,7 @@ impl StreamRange {
         }
     }
 
-    /// Whether `other` adds neither bytes nor a later time.
+    /// Whether `other` lies within this range and has no later record.
     #[must_use]
     pub fn covers(&self, other: &Self) -> bool {
         self.stream == other.stream

@@ -15,6 +15,7 @@ pub fn nearest<'w>(wrong: &str, known: impl IntoIterator<Item = &'w str>) -> Opt
 #[must_use]
 pub fn nearest_in(message: &str) -> Option<&str> {
     let is_unknown = message.contains("unknown field") || message.contains("unknown variant");
+    // Every second piece is the text between a pair of backticks.
     let mut quoted = message.split('`').skip(1).step_by(2);
     let wrong = quoted.next().filter(|_| is_unknown)?;
     nearest(wrong, quoted)

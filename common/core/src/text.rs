@@ -5,7 +5,7 @@ pub use crate::compat::in_text::*;
 
 use std::borrow::Cow;
 
-/// Maximum number of lines, nearest to the error first, that are tried in the search for a misprint.
+/// Maximum number of lines that `find_faulty_line` tries, nearest to the error first.
 const SUSPECT_LINES_MAX: usize = 16;
 
 /// Why bytes are not valid text, and how to fix that. The content is never quoted, because it may be secret.

@@ -24,6 +24,7 @@ const CONFINED: ResolveFlags = ResolveFlags::BENEATH
 /// # Errors
 /// Those of `openat`; `XDEV` if the path is absolute or contains `..`; `LOOP` or `NOTDIR` if it contains a symlink.
 pub fn open_below(dir: impl AsFd, path: &[u8], flags: OFlags, mode: Mode) -> Result<OwnedFd> {
+    // A part length of 0 makes `open_in_parts` open one component at a time.
     let part_len_max = if has_openat2() { CALL_PATH_MAX } else { 0 };
     open_in_parts(dir.as_fd(), path, flags, mode, part_len_max)
 }
@@ -100,6 +101,7 @@ fn end_of_part(path: &[u8], part_len_max: usize) -> Option<usize> {
     }
     let fitting = &path[..path.len().min(part_len_max + 1)];
     let end = fitting.iter().rposition(is_slash);
+    // If not even the first component fits, it is opened alone.
     end.or_else(|| path.iter().position(is_slash))
 }
 
@@ -131,7 +133,7 @@ fn open_on_same_mount(parent: BorrowedFd<'_>, name: &[u8], has_openat2: bool) ->
     }
     let dir = open_part(parent, name, flags, Mode::empty())?;
     let is_same = match (mount_id(parent), mount_id(dir.as_fd())) {
-        (Some(parent), Some(here)) => parent == here,
+        (Some(parent), Some(child)) => parent == child,
         // Without `/proc`, at least detect mounts of other file systems.
         _ => fs::fstat(parent)?.st_dev == fs::fstat(&dir)?.st_dev,
     };

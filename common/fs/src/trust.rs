@@ -17,7 +17,8 @@ pub fn is_ours_alone(stat: &Stat) -> bool {
     is_ours(stat) && stat.st_mode & untrusted_write_bits == 0
 }
 
-/// Whether only trusted users can replace `entry` in the directory `dir`.
+/// Whether only trusted users can replace `entry` in the directory `dir`. In a sticky directory such as `/tmp`, that is
+/// so if trusted users own both.
 #[must_use]
 pub fn is_fixed(dir: &Stat, entry: &Stat) -> bool {
     const STICKY: u32 = 0o1000;

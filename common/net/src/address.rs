@@ -18,6 +18,7 @@ pub fn with_port(address: &str) -> Result<String> {
     let bare_v6 = address.parse::<std::net::Ipv6Addr>().is_ok();
     let port = match address.rsplit_once(':') {
         _ if bare_v6 => return Ok(format!("[{address}]:{DEFAULT_PORT}")),
+        // In `[::1]`, the text after the last colon ends with `]` and is not a port.
         Some((host, port)) if !host.is_empty() && !port.ends_with(']') => port,
         Some(("", _)) => return Err(bad()),
         _ => return Ok(format!("{address}:{DEFAULT_PORT}")),

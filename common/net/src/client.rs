@@ -46,7 +46,7 @@ use tonic::{
 /// automatically after an outage.
 pub type Connection = InterceptedService<Channel, TraceInterceptor>;
 
-/// A cluster member pings a client from which it has received nothing for this long.
+/// A controller that is a member of a cluster pings a client from which it has received nothing for this long.
 pub const MEMBER_PING_INTERVAL: Duration = Duration::from_secs(2);
 /// A name in the certificate of every cluster member. It tells a client to expect the member's pings.
 pub const MEMBER_DNS_NAME: &str = "member.holdfast.internal";
@@ -188,13 +188,13 @@ pub async fn connect_join(
 ///
 /// # Errors
 /// `Invalid` for a malformed address or an unusable key.
-pub fn connect_peer(address: &str, key: &Name, own: &TlsIdentity) -> Result<Channel> {
+pub fn connect_peer(address: &str, key: &Name, identity: &TlsIdentity) -> Result<Channel> {
     let config = ClientConfig::builder_with_details(provider(), time())
         .with_protocol_versions(&[&rustls::version::TLS13])
         .map_err(NetError::internal("prepare TLS 1.3"))?
         .dangerous()
         .with_custom_certificate_verifier(Arc::new(PeerVerifier(Arc::new(PinnedKeyAuthorizer(key.clone())))))
-        .with_client_cert_resolver(Arc::new(Certificate(RwLock::new(certified_key(own)?))));
+        .with_client_cert_resolver(Arc::new(Certificate(RwLock::new(certified_key(identity)?))));
     let dialer = Dialer {
         is_peer: true,
         ..Dialer::new(
@@ -231,7 +231,8 @@ async fn open(addresses: Addresses, config: ClientConfig, options: &ConnectOptio
     if let Some(timeout) = options.call_timeout {
         endpoint = endpoint.timeout(timeout);
     }
-    // Dial the first connection here, so that its error keeps its kind. The connector then hands it to tonic.
+    // Dial the first connection here, because an error that passes through tonic would lose its kind. The connector
+    // then hands this connection to tonic.
     let first = Arc::new(parking_lot::Mutex::new(Some(dialer.dial().await?)));
     let connector = tower::service_fn(move |_| {
         let dialer = dialer.clone();
@@ -255,13 +256,14 @@ struct Dialer {
     addresses: Addresses,
     tls: TlsConnector,
     timeout: Duration,
+    /// Whether this is a connection between cluster members, which begins with `PEER_MARKER`.
     is_peer: bool,
 }
 
 impl Dialer {
     fn new(addresses: Addresses, mut config: ClientConfig, timeout: Duration) -> Self {
         config.alpn_protocols = vec![b"h2".to_vec()];
-        // The server keeps no sessions.
+        // The server does not support TLS session resumption.
         config.resumption = Resumption::disabled();
         Self {
             addresses,
@@ -271,7 +273,8 @@ impl Dialer {
         }
     }
 
-    /// Tries each address once, beginning with the one that last answered.
+    /// Tries each address once, beginning with the one that last answered. The returned stream probes a silent server,
+    /// and fails once the client has seen a newer cluster generation.
     async fn dial(&self) -> Result<WatchedStream<TlsStream<ReadAhead<TcpStream>>>> {
         let (address, stream) = self.dial_any(self.addresses.in_order()).await?;
         let (dialer, addresses, generation) = (self.clone(), self.addresses.clone(), generation_of(&stream));
@@ -347,7 +350,8 @@ impl Dialer {
     }
 }
 
-/// The generation in a controller's certificate, which the handshake has verified.
+/// The cluster generation of the controller, from the `incarnation` in its certificate. The handshake has verified the
+/// certificate.
 fn generation_of(stream: &TlsStream<ReadAhead<TcpStream>>) -> u32 {
     let identity = leaf_of(stream).and_then(|leaf| Identity::from_certificate(leaf).ok());
     identity.map_or(0, |identity| identity.incarnation)

@@ -15,6 +15,7 @@ pub fn from_wire(wire: Option<v1::Limits>) -> Result<HostLimits, String> {
         io_class,
         io_priority,
     } = wire.unwrap_or_default();
+    // On the wire, zero means no limit.
     let limits = HostLimits {
         bandwidth: Some(bandwidth).filter(|rate| *rate > 0),
         read_rate: Some(read_rate).filter(|rate| *rate > 0),

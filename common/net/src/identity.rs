@@ -60,13 +60,12 @@ impl FromStr for Role {
 /// A verified or claimed identity. It is displayed as its URI.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Identity {
-    /// The cluster that the holder belongs to.
     pub cluster: ClusterId,
-    /// The holder's role.
     pub role: Role,
     /// The holder's name within the role.
     pub name: Name,
-    /// Counts how often the name has been assigned. Older incarnations are refused.
+    /// Counts how often the name has been assigned. Older incarnations are refused. For a controller, this is the
+    /// cluster generation.
     pub incarnation: u32,
 }
 

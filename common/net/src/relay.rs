@@ -14,7 +14,7 @@ use tokio::{
     },
 };
 
-/// Neither marker is a TLS content type.
+/// The first byte of a member's own connection; `RELAY_MARKER` starts a relayed one. Neither is a TLS content type.
 pub(crate) const PEER_MARKER: u8 = 0xf1;
 const RELAY_MARKER: u8 = 0xf2;
 /// Bytes copied at a time.
@@ -87,7 +87,7 @@ pub async fn forward(mut client: TcpStream, mut leader: TcpStream) -> io::Result
     }
 }
 
-/// Unlike `tokio::io::copy`, this holds no buffer while idle, and most of a fleet's connections are idle.
+/// Copies until `from` closes. Unlike `tokio::io::copy`, it holds no buffer while idle, as most agent connections are.
 async fn copy(from: ReadHalf<'_>, mut to: WriteHalf<'_>) -> io::Result<()> {
     loop {
         from.readable().await?;

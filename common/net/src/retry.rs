@@ -128,6 +128,7 @@ pub fn jittered(pause: Duration) -> Duration {
     let mut byte = [128];
     // If no random numbers are available, the fixed default is used.
     let _ = getrandom::fill(&mut byte);
+    // 255 / 1024 is just under a quarter.
     pause - pause * u32::from(byte[0]) / 1024
 }
 

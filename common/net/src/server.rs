@@ -349,7 +349,7 @@ impl Acceptor {
                 tracing::warn!(%address, "too many connections; dropping this one");
                 continue;
             };
-            let task = connection::Connection {
+            let connection_task = connection::Connection {
                 id: shared.next_id.fetch_add(1, Ordering::Relaxed),
                 address,
                 shared: Arc::clone(&shared),
@@ -358,12 +358,13 @@ impl Acceptor {
                 abort: abort_all.child_token(),
             };
             let acceptor = acceptor.clone();
-            let handshake_cancel = task.take_handshake_slot();
+            let handshake_cancel = connection_task.take_handshake_slot();
             tasks.spawn(async move {
-                task.run(socket, acceptor, handshake_cancel).await;
+                connection_task.run(socket, acceptor, handshake_cancel).await;
                 drop(slot);
             });
         }
+        // `next` may own the listener, which must close before the grace period starts.
         drop(next);
         let grace = shared.timing.lock().shutdown_grace;
         tasks.close();

@@ -5,7 +5,7 @@ use std::{error::Error, fmt};
 use tonic::{Code, Status, metadata::MetadataValue};
 
 const KIND_KEY: &str = "holdfast-kind";
-/// Binary, because a hint may hold any text.
+/// The metadata key of the hint. Its value is binary (`-bin`), because a hint may hold any text.
 const HINT_KEY: &str = "holdfast-hint-bin";
 /// Maximum length of a message or hint. Statuses are sent in headers, whose size is limited.
 const TEXT_MAX: usize = 2 * 1024;
@@ -173,7 +173,8 @@ fn transport_hint(status: &Status, message: &str) -> Option<String> {
              directory away and join with a new token: holdfastctl token create NAME (with --replace if the name \
              is in use)"
         }
-        // The alert's text is lost if the connection closes first.
+        // The connection failed for an unknown reason. It may be a certificate error, because the TLS alert's text is
+        // lost if the connection closes first.
         _ => {
             "check that the controller is running; on its host: systemctl status holdfast-controller. If it is, \
              compare `date -u` on both hosts"

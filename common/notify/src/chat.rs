@@ -31,6 +31,7 @@ const TEAMS_LINE_OVERHEAD: usize = 120;
 /// docs.ntfy.sh/publish/#limitations.
 const NTFY_TEXT_MAX: usize = 3_800;
 
+/// The number of bytes that a character takes in a JSON string.
 fn json_bytes(char: char) -> usize {
     match char {
         '"' | '\\' | '\n' => 2,
@@ -74,16 +75,16 @@ pub(crate) fn slack(message: &Message) -> Value {
         '@' | '`' => 2,
         _ => 1,
     };
-    let escaped = |text: &str| {
+    let escape = |text: &str| {
         let text = without_mentions(text).replace('&', "&amp;");
         text.replace('<', "&lt;").replace('>', "&gt;")
     };
     let rendered = RenderedMessage::new(message, budget(SLACK_TEXT_MAX, cost));
     let text = format!("{}\n{}", rendered.subject, rendered.body);
-    let mut body = json!({ "text": escaped(text.trim_end()), "mrkdwn": false });
+    let mut body = json!({ "text": escape(text.trim_end()), "mrkdwn": false });
     if !rendered.report.is_empty() {
         body["attachments"] = json!([{
-            "text": escaped(&fenced(&rendered.report)),
+            "text": escape(&fenced(&rendered.report)),
             "mrkdwn_in": ["text"],
         }]);
     }
@@ -100,7 +101,7 @@ pub(crate) fn discord(message: &Message) -> Value {
     }
     let cost = |char: char| char.len_utf16() + usize::from(is_markup(char) || char == '(');
     // Markup that applies only at the start of a line needs no escaping, because every line starts with our own text.
-    let escaped = |text: &str| {
+    let escape = |text: &str| {
         let mut safe = String::with_capacity(text.len());
         for char in text.chars() {
             if is_markup(char) {
@@ -108,18 +109,18 @@ pub(crate) fn discord(message: &Message) -> Value {
             }
             safe.push(char);
         }
-        // Break up masked links.
+        // Break up masked links, `[text](url)`.
         safe.replace("](", &format!("]{WORD_JOINER}("))
     };
     let rendered = RenderedMessage::new(message, budget(DISCORD_TEXT_MAX, cost));
-    let mut description = escaped(&rendered.body);
+    let mut description = escape(&rendered.body);
     if !rendered.report.is_empty() {
         description = format!("{description}\n{}", fenced(&rendered.report));
     }
     const RED: u32 = 0x00d9_3025;
     const GREEN: u32 = 0x001e_8e3e;
     let is_healthy = message.new.is_empty() && message.open == 0;
-    let mut body = json!({ "content": escaped(&rendered.subject), "allowed_mentions": { "parse": [] } });
+    let mut body = json!({ "content": escape(&rendered.subject), "allowed_mentions": { "parse": [] } });
     if !description.trim().is_empty() {
         let color = if is_healthy { GREEN } else { RED };
         body["embeds"] = json!([{ "description": description.trim(), "color": color }]);
@@ -130,18 +131,18 @@ pub(crate) fn discord(message: &Message) -> Value {
 /// Builds a Telegram payload: core.telegram.org/bots/api#sendmessage. The text is plain, and `entities` mark the bold
 /// and preformatted ranges, so nothing needs escaping.
 pub(crate) fn telegram(message: &Message, chat: &str) -> Value {
-    let units = |text: &str| text.encode_utf16().count();
+    let utf16_len = |text: &str| text.encode_utf16().count();
     let cost = |char: char| char.len_utf16() + usize::from(char == '@');
     let rendered = RenderedMessage::new(message, budget(TELEGRAM_TEXT_MAX, cost));
     let mut text = without_mentions(&rendered.subject);
-    let mut entities = vec![json!({ "type": "bold", "offset": 0, "length": units(&text) })];
+    let mut entities = vec![json!({ "type": "bold", "offset": 0, "length": utf16_len(&text) })];
     if !rendered.body.is_empty() {
         text = format!("{text}\n\n{}", without_mentions(&rendered.body));
     }
     if !rendered.report.is_empty() {
         text.push_str("\n\n");
         let report = without_mentions(&rendered.report);
-        entities.push(json!({ "type": "pre", "offset": units(&text), "length": units(&report) }));
+        entities.push(json!({ "type": "pre", "offset": utf16_len(&text), "length": utf16_len(&report) }));
         text.push_str(&report);
     }
     json!({
@@ -215,6 +216,7 @@ pub(crate) fn ntfy(message: &Message, topic: &str) -> Value {
     })
 }
 
+/// A limit of `max` on the text, where `cost` is the size of a character after the service's escaping and encoding.
 fn budget(max: usize, cost: fn(char) -> usize) -> TextBudget {
     TextBudget {
         max,

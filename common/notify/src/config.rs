@@ -119,7 +119,7 @@ fn name_or_number<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Option<S
 }
 
 impl ChannelConfig {
-    /// The same channel with other mail recipients, such as those of [`SendError::deferred`].
+    /// Returns a copy of the channel with other mail recipients, such as those of [`SendError::deferred`].
     #[must_use]
     pub fn for_recipients(&self, recipients: &[String]) -> Self {
         let mut config = self.clone();
@@ -239,6 +239,7 @@ impl Email {
         }
     }
 
+    // Without a `tls` setting, the port determines the encryption.
     pub(crate) fn tls(&self, host: &str, port: u16) -> Tls {
         self.tls.unwrap_or(match port {
             465 => Tls::Implicit,

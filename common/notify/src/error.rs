@@ -47,10 +47,12 @@ impl SendError {
         }
     }
 
+    /// An error that a retry cannot fix.
     pub(crate) fn never(reason: impl Into<String>) -> Self {
         Self::new(Retry::Never, reason)
     }
 
+    /// An error after which the caller may retry at any time.
     pub(crate) fn soon(reason: impl Into<String>) -> Self {
         Self::new(Retry::Soon, reason)
     }

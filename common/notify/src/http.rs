@@ -117,6 +117,7 @@ impl Request {
         let error = error.without_url();
         let mut message = error.to_string();
         let mut source = error.source();
+        // Report only the innermost cause.
         while let Some(cause) = source {
             message = cause.to_string();
             source = cause.source();

@@ -43,7 +43,7 @@ pub(crate) async fn send(config: &Email, message: &Message) -> Result<(), SendEr
         server: host.clone(),
         redactor: Redactor::default(),
     };
-    let login = match (&config.user, &config.password_file) {
+    let credentials = match (&config.user, &config.password_file) {
         (Some(user), Some(file)) => {
             let password = Secret::read_password(file).await?;
             // Some servers echo a command that they did not understand, including the encoded password.
@@ -61,7 +61,7 @@ pub(crate) async fn send(config: &Email, message: &Message) -> Result<(), SendEr
     let mut connection = attempt
         .connect((&host, port), config.tls(&host, port), &name)
         .await?;
-    if let Some(login) = &login {
+    if let Some(credentials) = &credentials {
         const AUTH_MECHANISMS: &[Mechanism] = &[Mechanism::Plain, Mechanism::Login];
         if connection
             .server_info()
@@ -74,7 +74,7 @@ pub(crate) async fn send(config: &Email, message: &Message) -> Result<(), SendEr
                 SendError::never(reason).hint("remove user and password_file, or try port 587 or 465")
             );
         }
-        let reply = connection.auth(AUTH_MECHANISMS, login).await;
+        let reply = connection.auth(AUTH_MECHANISMS, credentials).await;
         reply.map_err(|error| {
             attempt
                 .smtp_error("authentication failed", &error)
@@ -153,7 +153,8 @@ impl Attempt {
     }
 
     /// Submits the mail for all recipients that the server accepts, so that one invalid address does not block the
-    /// others. Returns the error for any rejected recipients.
+    /// others. Returns `Ok(None)` if all were accepted, `Ok(Some(error))` if the mail was sent but some were rejected,
+    /// and `Err` if it was not sent.
     async fn submit(
         &self,
         connection: &mut AsyncSmtpConnection,
@@ -186,12 +187,12 @@ impl Attempt {
             more => format!(" and {} more", more - 1),
         };
         let refusal = refused.get(reported_index).map(|(address, error)| {
-            let end = if is_any_accepted {
+            let suffix = if is_any_accepted {
                 "; all other recipients were accepted"
             } else {
                 ""
             };
-            let context = format!("rejected the recipient {address}{others}{end}");
+            let context = format!("rejected the recipient {address}{others}{suffix}");
             let deferred = refused.iter().filter(|(_, error)| error.is_transient());
             self.smtp_error(&context, error)
                 .hint("check `to`")

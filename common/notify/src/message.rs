@@ -35,7 +35,7 @@ pub struct Problem {
     pub remedy: String,
     /// When it began, in Unix milliseconds; 0 if unknown.
     pub since: u64,
-    /// Absent from resolutions and from the notices of recovery plans.
+    /// The alert's severity. It is `None` for resolved problems and for the notices of recovery plans.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub severity: Option<Severity>,
 }
@@ -72,14 +72,14 @@ impl Message {
             report,
             is_test,
         } = self;
-        let shown = |all: &[Problem]| all.len().min(PROBLEMS_MAX);
+        let included_count = |all: &[Problem]| all.len().min(PROBLEMS_MAX);
         let document = Document {
             subject,
             severity: self.severity(),
             cluster,
-            new: &new[..shown(new)],
-            solved: &solved[..shown(solved)],
-            left_out: new.len() - shown(new) + solved.len() - shown(solved),
+            new: &new[..included_count(new)],
+            solved: &solved[..included_count(solved)],
+            left_out: new.len() - included_count(new) + solved.len() - included_count(solved),
             open: *open,
             report: report.as_deref(),
             is_test: *is_test,

@@ -40,6 +40,7 @@ pub(crate) async fn send(address: &Address, message: &Message) -> Result<(), Sen
     .await
 }
 
+/// Calls the monitoring URL. `state` is `Ok` to signal success, or the text of the problems to signal failure.
 pub(crate) async fn call(address: &Address, state: Result<(), &str>) -> Result<(), SendError> {
     let url = url::parse_url(address.load().await?.expose())
         .map_err(|reason| SendError::never(format!("url: {reason}")))?;

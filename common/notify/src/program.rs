@@ -86,6 +86,7 @@ pub(crate) async fn run(command: &[String], message: &Message) -> Result<(), Sen
     }
 }
 
+/// Reads `output` to its end, and keeps the last `STDERR_MAX` bytes in `tail`.
 async fn read_tail(output: Option<impl AsyncRead + Unpin>, tail: &mut Vec<u8>) {
     let Some(mut output) = output else { return };
     let mut buffer = [0; 4096];

@@ -41,6 +41,7 @@ fn message() -> Message {
     }
 }
 
+/// A message with `HOSTILE` in every problem and in the report.
 fn hostile() -> Message {
     let problem = Problem {
         subject: HOSTILE.into(),

@@ -61,7 +61,7 @@ pub(crate) async fn send(config: &Webhook, message: &Message) -> Result<(), Send
         Style::Ntfy => {
             let (root, topic) = topic(&url).map_err(invalid_url)?;
             let mut redactor = Redactor::default();
-            // The topic is a secret, because anyone who knows it can read it.
+            // The topic is a secret, because anyone who knows its name can read its messages.
             redactor.add(&topic);
             let mut headers = Vec::new();
             if let Some(file) = &config.token_file {

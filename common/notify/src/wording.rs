@@ -52,7 +52,8 @@ pub(crate) struct RenderedMessage {
 }
 
 impl RenderedMessage {
-    /// Renders a message. The body and the report share the budget.
+    /// Renders a message. The body and the report share the budget. If there is a report, the body gets at most two
+    /// thirds.
     pub(crate) fn new(message: &Message, budget: TextBudget) -> Self {
         let report = message.report.as_deref().map(sanitize_lines).unwrap_or_default();
         let share = if report.is_empty() {
@@ -105,7 +106,8 @@ fn plain(text: &str) -> String {
         .collect()
 }
 
-/// Problems with the same text and remedy, merged across their subjects.
+/// Problems with the same text and remedy, merged across their subjects. `since` is the earliest known start time, or
+/// `u64::MAX` if none is known.
 struct ProblemGroup<'m> {
     problem: &'m Problem,
     subjects: Vec<String>,
@@ -147,6 +149,7 @@ impl ProblemGroup<'_> {
         format!("{}{more}: {}", shown.join(", "), text.trim_end_matches('.'))
     }
 
+    /// Renders the group as a list item, with its start time and, unless it is resolved, its remedy.
     fn entry(&self, budget: &TextBudget, is_solved: bool) -> String {
         // Limit each text, so that one problem cannot crowd out all others.
         let budget = TextBudget {
@@ -167,7 +170,8 @@ impl ProblemGroup<'_> {
     }
 }
 
-/// Formats a time in the local time zone, with the zone's abbreviation.
+/// Formats a time in the local time zone, with the zone's abbreviation. Returns `None` for a time that is out of range,
+/// such as `u64::MAX`.
 fn date(millis: u64) -> Option<String> {
     let date = jiff::Timestamp::from_millisecond(i64::try_from(millis).ok()?).ok()?;
     let date = date.to_zoned(jiff::tz::TimeZone::system());
@@ -256,31 +260,32 @@ fn body(message: &Message, budget: TextBudget) -> String {
     text.trim().to_owned()
 }
 
+/// Lists new or resolved problems. Those that do not fit in the budget are counted in a last line.
 fn section(problems: &[Problem], budget: TextBudget, is_solved: bool) -> String {
     if problems.is_empty() {
         return String::new();
     }
     let mut text = if is_solved { "\nResolved:\n" } else { "" }.to_owned();
-    let more = |unlisted: usize| format!("• and {unlisted} more\n");
+    let overflow_line = |unlisted: usize| format!("• and {unlisted} more\n");
     let mut unlisted = problems.len();
     let mut budget_left = budget.max.saturating_sub(budget.cost_of(&text));
     for group in group_problems(problems) {
         let entry = group.entry(&budget, is_solved);
         let unlisted_after = unlisted - group.subjects.len();
-        let last_line = if unlisted_after == 0 {
+        let overflow_line_cost = if unlisted_after == 0 {
             0
         } else {
-            budget.cost_of(&more(unlisted_after))
+            budget.cost_of(&overflow_line(unlisted_after))
         };
         match budget_left.checked_sub(budget.cost_of(&entry)) {
-            Some(rest) if rest >= last_line => budget_left = rest,
+            Some(rest) if rest >= overflow_line_cost => budget_left = rest,
             _ => break,
         }
         text.push_str(&entry);
         unlisted = unlisted_after;
     }
     if unlisted > 0 {
-        text.push_str(&more(unlisted));
+        text.push_str(&overflow_line(unlisted));
     }
     text
 }

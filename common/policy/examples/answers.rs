@@ -20,6 +20,7 @@ fn main() -> Result<(), Box<dyn Error>> {
     Ok(())
 }
 
+/// Evaluates one query. Its `ask` member selects the function of the crate that is called.
 fn answer(question: &Value) -> Result<Value, Box<dyn Error>> {
     let text = |name: &str| question[name].as_str().unwrap_or_default();
     let number = |name: &str| question[name].as_u64().unwrap_or_default();

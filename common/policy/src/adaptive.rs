@@ -13,7 +13,7 @@ const MINUTE: u64 = 60_000;
 const HOUR: u64 = 60 * MINUTE;
 /// Without a `target`, a backup is due when the new data reaches the source's size divided by this.
 const TARGET_DIVISOR: u64 = 100;
-/// The interval is at most this many times the period that was observed.
+/// The interval is at most this many times the period that the samples cover.
 const EXTRAPOLATION_MAX: u64 = 2;
 
 /// The `adaptive` setting of a policy.
@@ -29,7 +29,8 @@ pub struct Adaptive {
     pub target: Option<String>,
 }
 
-/// A valid `adaptive` setting.
+/// A parsed and validated `adaptive` setting: the shortest and longest interval in milliseconds, and the target in
+/// bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Bounds {
     min: u64,
@@ -48,14 +49,14 @@ pub struct Sample {
     pub size: u64,
 }
 
-/// The current interval. It is displayed with its reason.
+/// The current interval between backups. Its `Display` output also explains the length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Interval {
     /// Its length in milliseconds.
     pub millis: u64,
     limit: Limit,
     target: u64,
-    /// New bytes per hour; none before the second backup.
+    /// New bytes per hour; `None` before the second backup.
     rate: Option<u64>,
 }
 
@@ -107,17 +108,20 @@ impl Adaptive {
 }
 
 impl Bounds {
-    /// How many of the newest backups are considered.
+    /// The number of recent backups that are considered.
     pub const SAMPLES: usize = 5;
 
-    /// The time in which the target amount of data is expected to change. `samples` are consecutive backups, newest first.
+    /// Returns the interval in which the target amount of data is expected to change, within the bounds. `samples` are
+    /// consecutive backups, newest first.
     ///
-    /// The rate is the higher of the latest and the average one, so the interval shrinks at once and grows gradually.
+    /// The rate of change is the higher of the latest and the average rate, so the interval shrinks at once and grows
+    /// gradually.
     #[must_use]
     pub fn interval(&self, samples: &[Sample]) -> Interval {
         let size = samples.first().map_or(0, |newest| newest.size);
         let target = self.target.unwrap_or(size / TARGET_DIVISOR).max(1);
         let (mut new, mut period) = (0_u64, 0_u64);
+        // Running totals of new bytes and elapsed time, from the newest backup backwards.
         let mut observed = Vec::new();
         for pair in samples.windows(2).take(Self::SAMPLES - 1) {
             // Backups out of order come from a wrong clock, and give no rate.
@@ -127,23 +131,25 @@ impl Bounds {
             (new, period) = (new.saturating_add(pair[0].new), period + elapsed);
             observed.push((new, period));
         }
+        // The first total gives the latest rate, and the last total gives the average rate.
         let observed = observed.first().into_iter().chain(observed.last());
         let fastest = observed.min_by_key(|(new, period)| scale(target, *period, *new));
-        let expected = fastest.map_or(0, |(new, period)| scale(target, *period, *new));
-        let supported = period.saturating_mul(EXTRAPOLATION_MAX);
-        let wanted = expected.min(supported);
-        let (millis, limit) = if wanted >= self.max {
+        let time_to_target = fastest.map_or(0, |(new, period)| scale(target, *period, *new));
+        let history_limit = period.saturating_mul(EXTRAPOLATION_MAX);
+        let unbounded = time_to_target.min(history_limit);
+        let (millis, limit) = if unbounded >= self.max {
             (self.max, Limit::Maximum)
-        } else if expected <= self.min {
+        } else if time_to_target <= self.min {
             (self.min, Limit::Minimum)
-        } else if supported < expected {
-            (wanted, Limit::History)
+        } else if history_limit < time_to_target {
+            (unbounded, Limit::History)
         } else {
-            (wanted, Limit::Rate)
+            (unbounded, Limit::Rate)
         };
         Interval {
             millis: match limit {
                 Limit::Minimum | Limit::Maximum => millis,
+                // Round down to whole minutes.
                 Limit::Rate | Limit::History => (millis / MINUTE * MINUTE).max(self.min),
             },
             limit,
@@ -195,7 +201,8 @@ mod tests {
         target: None,
     };
 
-    /// The interval after hourly backups of 100,000 bytes that found these new bytes, newest first.
+    /// Returns the interval in minutes, and its limit, after hourly backups of a 100,000-byte source. `new` holds the
+    /// new bytes of each backup, newest first.
     fn interval_after(new: &[u64]) -> (u64, Limit) {
         let samples = new.iter().zip(0..).map(|(new, age)| Sample {
             at: (99 - age) * HOUR,

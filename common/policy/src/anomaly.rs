@@ -1,7 +1,12 @@
 //! Anomaly detection: compares each backup with the history of its source.
 //!
-//! Controllers run this while they apply a log entry, so it uses only integers, and a change of its results needs a new
-//! cluster level. Agents supply the numbers, so all arithmetic saturates.
+//! A backup is *suspect* if most of the data has disappeared (a *collapse*), or if compressible data was replaced by
+//! *dense* data, which compresses badly and may be ciphertext. In this module, `good` is the profile of the last normal
+//! backup, and `now` is that of the backup being assessed.
+//!
+//! Controllers run this code while they apply a Raft log entry, and all must reach the same result. It therefore uses
+//! only integers, and a change of its results needs a new cluster level. Agents supply the numbers, so all arithmetic
+//! saturates.
 
 mod measures;
 #[cfg(test)]
@@ -17,22 +22,24 @@ use std::fmt;
 
 /// The number of normal backups that form the baseline.
 const WINDOW: usize = 5;
-/// Counts of files, repositories or objects below this fluctuate in ordinary use.
+/// Minimum number of files, repositories or objects for a decrease to be significant. Smaller counts fluctuate in
+/// ordinary use.
 const FEW_FILES: u64 = 10;
-/// The corresponding threshold for Git objects.
+/// Minimum number of Git objects for a decrease to be significant.
 const FEW_GIT_OBJECTS: u64 = 30;
-/// The corresponding threshold for keys and rows.
+/// Minimum number of keys or rows for a decrease to be significant.
 const FEW_ITEMS: u64 = 100;
-/// The corresponding threshold for bytes.
+/// Minimum number of bytes for a decrease to be significant.
 const FEW_BYTES: u64 = 64 << 10;
-/// The corresponding threshold for the output of a command, which has no other measure.
+/// Minimum size of a command's output for a decrease to be significant. Its size is the only measure of a command.
 const FEW_OUTPUT_BYTES: u64 = 1 << 10;
-/// A source with few files is compared by size only from this size on.
+/// Minimum size at which a source with fewer than `FEW_FILES` files is compared by size.
 const LARGE_FILES_BYTES: u64 = 16 << 20;
-/// Rotation with compression can shrink a directory of logs by more than the usual factor of ten.
+/// The factor by which the size of a file source must shrink to count as a collapse. It exceeds the usual factor of
+/// ten, because rotation with compression can shrink a directory of logs by more than that.
 const FILE_BYTES_FACTOR: u64 = 100;
 
-/// What is counted.
+/// A quantity that is compared between backups.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Unit {
@@ -119,6 +126,7 @@ impl History {
             };
         }
         if !now.is_comparable_to(&good) {
+            // The source's kind or selection has changed, so the older backups are no longer a valid baseline.
             self.normal.clear();
         }
         self.normal.push(now);
@@ -129,24 +137,27 @@ impl History {
         }
     }
 
-    /// Makes the last backup the only reference, if it is suspect.
+    /// Accepts the last backup as normal if it is suspect. It then replaces the whole baseline.
     pub fn accept(&mut self) {
         if let Some((profile, _)) = self.suspect.take() {
             self.normal = vec![profile];
         }
     }
 
-    /// The size to which [`crate::ChangeBaseline`] compares the new data of the last backup, whose total size is
-    /// `bytes`. Returns `u64::MAX` if the backup cannot be a surge: it only added data, or rewrote a database or a
-    /// repository.
+    /// Returns the size with which [`crate::ChangeBaseline`] compares the last backup's new data, to detect a surge of
+    /// changes. `bytes` is that backup's total size.
+    ///
+    /// Returns `u64::MAX`, which rules out a surge, if the backup is suspect or the first of its baseline, if it mostly
+    /// added data, or if its source is a database or repository, which rewrites its own data.
     #[must_use]
     pub fn surge_base(&self, bytes: u64) -> u64 {
         let may_surge = match (&self.suspect, &self.normal[..]) {
             (None, [.., before, now]) => {
-                let old = now.bytes.total.saturating_sub(now.new_bytes);
+                let preexisting_bytes = now.bytes.total.saturating_sub(now.new_bytes);
+                // A surge replaces data: at most two thirds of the previous bytes and files may remain.
                 !now.may_compact
                     && now.kind != DataKind::Redis
-                    && old <= before.bytes.total / 3 * 2
+                    && preexisting_bytes <= before.bytes.total / 3 * 2
                     && now.files.kept <= before.files.total / 3 * 2
             }
             _ => false,
@@ -154,17 +165,20 @@ impl History {
         if may_surge { bytes } else { u64::MAX }
     }
 
+    /// Returns a collapse in the first unit whose count has fallen to zero or by too much.
     fn detect_collapse(&self, good: &Profile, now: &Profile) -> Option<Anomaly> {
         now.kind.units().iter().find_map(|&unit| {
-            let (last, count) = (good.count(unit)?, now.count(unit)?);
+            let (good_count, count) = (good.count(unit)?, now.count(unit)?);
+            // The row count may only reflect reset statistics, so it is ignored while more than half of the bytes
+            // remain.
             if unit == Unit::Rows && now.items_may_reset && now.bytes.total > good.bytes.total / 2 {
                 return None;
             }
-            let usual = self.median(unit);
-            let before = if count == 0 && last > 0 && is_emptied(unit, good, now) {
-                last
+            let median_count = self.median(unit);
+            let before = if count == 0 && good_count > 0 && is_emptied(unit, good, now) {
+                good_count
             } else if now.is_comparable_to(good) {
-                collapsed_from(unit, usual, good, now)?
+                collapsed_from(unit, median_count, good, now)?
             } else {
                 return None;
             };
@@ -176,14 +190,19 @@ impl History {
         })
     }
 
+    /// The median count of `unit` in the baseline; 0 if no backup has such a count.
     fn median(&self, unit: Unit) -> u64 {
-        let mut counts: Vec<u64> = self.normal.iter().filter_map(|one| one.count(unit)).collect();
+        let mut counts: Vec<u64> = self
+            .normal
+            .iter()
+            .filter_map(|profile| profile.count(unit))
+            .collect();
         counts.sort_unstable();
         counts.get(counts.len() / 2).copied().unwrap_or(0)
     }
 }
 
-/// Whether a count of zero is suspect, although the source may be small.
+/// Whether a fall to zero in `unit` is suspect. This also applies to sources that are too small for `collapsed_from`.
 fn is_emptied(unit: Unit, good: &Profile, now: &Profile) -> bool {
     match unit {
         Unit::Files | Unit::Repositories | Unit::Objects | Unit::GitObjects => true,
@@ -192,17 +211,18 @@ fn is_emptied(unit: Unit, good: &Profile, now: &Profile) -> bool {
     }
 }
 
-/// Returns the former count if the current one has collapsed.
-fn collapsed_from(unit: Unit, usual: u64, good: &Profile, now: &Profile) -> Option<u64> {
-    let (last, count) = (good.count(unit)?, now.count(unit)?);
-    // The median reveals a deletion that was in progress during the last backup.
-    let (high, low) = (last.max(usual), last.min(usual));
+/// Returns the former count of `unit` if the current count is a collapse, and otherwise `None`. `median_count` is the
+/// median of the baseline.
+fn collapsed_from(unit: Unit, median_count: u64, good: &Profile, now: &Profile) -> Option<u64> {
+    let (good_count, count) = (good.count(unit)?, now.count(unit)?);
+    // Also compare with the median, because the last backup may have been taken while a deletion was in progress.
+    let (high, low) = (good_count.max(median_count), good_count.min(median_count));
     let minimum = match unit {
         Unit::Files | Unit::Repositories | Unit::Objects => FEW_FILES,
         Unit::GitObjects => FEW_GIT_OBJECTS,
         Unit::Keys | Unit::Rows => FEW_ITEMS,
         Unit::Output => FEW_OUTPUT_BYTES,
-        // The removal of a few large files is ordinary.
+        // Removing a few large files is ordinary, so more than half of the files must also have changed or disappeared.
         Unit::Bytes if now.kind == DataKind::Files => {
             let is_significant =
                 low >= LARGE_FILES_BYTES || (low >= FEW_BYTES && good.files.total >= FEW_FILES);
@@ -210,20 +230,25 @@ fn collapsed_from(unit: Unit, usual: u64, good: &Profile, now: &Profile) -> Opti
             return (is_significant && is_widespread && count.saturating_mul(FILE_BYTES_FACTOR) < low)
                 .then_some(low);
         }
-        // Compaction keeps the items, so the size matters only if they have decreased too.
+        // Compaction shrinks the data but keeps the items, so the item count must also have fallen by more than half.
+        // Without an item count, only a much larger loss of bytes is suspect.
         Unit::Bytes if now.may_compact => {
             let has_collapsed = match good.items.zip(now.items) {
-                Some((before, items)) => items.saturating_mul(2) < before && lost_most(last, count),
-                None => count.saturating_mul(FILE_BYTES_FACTOR) < last,
+                Some((before, items)) => items.saturating_mul(2) < before && lost_most(good_count, count),
+                None => count.saturating_mul(FILE_BYTES_FACTOR) < good_count,
             };
-            return (last >= FEW_BYTES && has_collapsed).then_some(last);
+            return (good_count >= FEW_BYTES && has_collapsed).then_some(good_count);
         }
         Unit::Bytes => FEW_BYTES,
     };
     (high >= minimum && lost_most(high, count)).then_some(high)
 }
 
-/// A collapse lasts until half of the former count is back, so that a source that refills slowly remains suspect.
+/// Returns the previous backup's anomaly, with updated numbers, if it still applies to `now`. An anomaly that cannot be
+/// measured again persists.
+///
+/// A collapse lasts until half of the former count is back, so that a source that refills slowly remains suspect. For a
+/// tiny source, it ends with any count above zero.
 fn persisting_anomaly(anomaly: Anomaly, good: &Profile, now: &Profile) -> Option<Anomaly> {
     match anomaly {
         Anomaly::Collapse { unit, before, .. } => match now.count(unit) {
@@ -237,9 +262,10 @@ fn persisting_anomaly(anomaly: Anomaly, good: &Profile, now: &Profile) -> Option
     }
 }
 
-/// Finds compressible data that has disappeared while incompressible data has appeared.
+/// Returns an anomaly if compressible data has disappeared while dense data has appeared, counted in files or in bytes.
 fn detect_encryption(good: &Profile, now: &Profile) -> Option<Anomaly> {
-    // Compaction makes a database denser and smaller. Ciphertext is not smaller than its plaintext.
+    // Compaction also makes a database denser, but shrinks it, whereas ciphertext is not smaller than its plaintext. A
+    // database that has lost more than a quarter of its size is therefore taken to be compacted.
     let is_database = matches!(now.kind, DataKind::Postgres | DataKind::Redis | DataKind::Dump);
     if !now.is_comparable_to(good) || (is_database && now.bytes.total < good.bytes.total / 4 * 3) {
         return None;
@@ -251,13 +277,16 @@ fn detect_encryption(good: &Profile, now: &Profile) -> Option<Anomaly> {
     .into_iter()
     .find_map(|(unit, before, now, minimum)| {
         let replaced = (1..DENSITY_PERCENT.len()).find_map(|level| {
-            // One class lies between the two, so that data near a threshold does not count.
-            let plain = |tally: Tally| tally.total.saturating_sub(tally.dense[level - 1]);
-            let lost = plain(before).saturating_sub(plain(now));
+            // Compressible data is below threshold `level - 1`, and dense data reaches threshold `level`. The class
+            // between them is ignored, so that data that drifts across one threshold does not count.
+            let compressible = |tally: Tally| tally.total.saturating_sub(tally.dense[level - 1]);
+            let lost = compressible(before).saturating_sub(compressible(now));
             let gained = now.dense[level].saturating_sub(before.dense[level]);
-            // Encryption programs may compress first, which leaves little but ciphertext.
+            // Ransomware may compress before it encrypts, so that far fewer bytes are gained than lost. Such a backup
+            // is recognised because at least nine tenths of its data has become dense.
             let is_all_dense = gained >= minimum / 8 && gained >= now.total / 10 * 9;
-            (lost >= minimum.max(before.total / 10).max(plain(before) / 3)
+            // The loss must reach the minimum, a tenth of all data and a third of the compressible data.
+            (lost >= minimum.max(before.total / 10).max(compressible(before) / 3)
                 && (gained >= lost / 2 || (is_all_dense && unit == Unit::Bytes)))
                 .then_some(lost)
         })?;
@@ -265,14 +294,18 @@ fn detect_encryption(good: &Profile, now: &Profile) -> Option<Anomaly> {
     })
 }
 
-/// The density of unchanged files is an estimate. It rises when they are only read again, for example after `chown`.
+/// Whether the gain in dense bytes comes from new data: at least half as many bytes must be new to the vault.
+///
+/// If `good` skipped unchanged files, their density is an estimate. The estimate rises when they are merely read again,
+/// for example after `chown`.
 fn is_rewritten(good: &Profile, now: &Profile) -> bool {
     let gained =
         (now.bytes.dense.iter().zip(good.bytes.dense)).map(|(now, before)| now.saturating_sub(before));
     good.bytes.kept == 0 || now.new_bytes >= gained.max().unwrap_or(0) / 2
 }
 
-/// Whether the former data is back, and not other data of the same size: the vault already had its chunks.
+/// Whether the data from before the anomaly is back, as opposed to other data of the same size. At least three quarters
+/// of the missing bytes must have reappeared as chunks that the vault already had.
 fn has_returned(anomaly: Anomaly, good: &Profile, suspect: &Profile, now: &Profile) -> bool {
     let (missing, appeared) = match anomaly {
         Anomaly::Collapse { .. } if is_tiny(good) => return true,
@@ -288,7 +321,7 @@ fn has_returned(anomaly: Anomaly, good: &Profile, suspect: &Profile, now: &Profi
     missing > 0 && appeared.saturating_sub(now.new_bytes) >= missing / 4 * 3
 }
 
-/// A directory such as a spool, which is empty from time to time.
+/// Whether a source is a very small directory. Such a directory, like a mail spool, may be empty from time to time.
 fn is_tiny(profile: &Profile) -> bool {
     profile.kind == DataKind::Files && profile.entries < FEW_FILES && profile.bytes.total < FEW_BYTES
 }

@@ -8,9 +8,10 @@ use holdfast_core::{Name, SourceRef};
 use serde::{Deserialize, Serialize};
 use std::{collections::BTreeSet, ops::RangeInclusive};
 
-/// Maximum number of members. A run is one catalog record, and expires in one log entry.
+/// Maximum number of member sources. The limit exists because a run of the group is one catalog record, and expires in
+/// one Raft log entry.
 const MEMBERS_MAX: usize = 32;
-/// The spread of a group that specifies none.
+/// The default of `max_spread`.
 const SPREAD_DEFAULT_MS: u64 = 3600 * 1000;
 /// The accepted values of `max_spread`.
 const SPREAD_MS: RangeInclusive<u64> = 1000..=7 * 24 * 3600 * 1000;
@@ -51,13 +52,18 @@ impl GroupDocument {
             ));
         }
         let mut seen = BTreeSet::new();
-        if let Some(twice) = self.members.iter().find(|member| !seen.insert(*member)) {
-            return Err(invalid_setting("members", &twice.to_string(), "is listed twice"));
+        if let Some(duplicate) = self.members.iter().find(|member| !seen.insert(*member)) {
+            return Err(invalid_setting(
+                "members",
+                &duplicate.to_string(),
+                "is listed twice",
+            ));
         }
         self.max_spread_ms().map(|_| ())
     }
 
-    /// The longest time from the start of a good run's first snapshot to the end of its last.
+    /// The maximum spread of a run: the time from the start of its first snapshot to the end of its last. A run that
+    /// exceeds it does not count as good.
     ///
     /// # Errors
     /// If `max_spread` is invalid.

@@ -19,6 +19,7 @@ pub(crate) fn zoned(at: UnixMillis, zone: &TimeZone) -> Zoned {
 pub(crate) fn first_instant(time: DateTime, zone: &TimeZone) -> Option<UnixMillis> {
     let found = zone.to_ambiguous_timestamp(time);
     let mut first = found.earlier().ok()?;
+    // A clock change skipped `time`, so the result is the instant of that change.
     if let AmbiguousOffset::Gap { .. } = found.offset() {
         let later = found.later().ok()?;
         let changes = zone.following(first).map(|change| change.timestamp());

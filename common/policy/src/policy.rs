@@ -78,7 +78,8 @@ pub struct Policy {
     /// Sites that hold copies, in addition to the primary site.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub sites: Vec<Name>,
-    /// Sites that must have a backup or WAL before it is acknowledged.
+    /// Sites that must have stored a backup or WAL before it is acknowledged to the agent. Not to be confused with
+    /// `run_after`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub after: Vec<Name>,
     /// What to do while a site in `after` is unavailable.
@@ -87,7 +88,8 @@ pub struct Policy {
     /// How far a site may lag behind before that is reported as a problem, such as 6h. The default is one day.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub max_lag: Option<String>,
-    /// Backups are not compared with earlier ones. For caches and queues, which are often emptied.
+    /// Whether anomaly detection is off, so that backups are not compared with earlier ones. Meant for caches and
+    /// queues, which are often emptied.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub ignore_anomalies: bool,
 }
@@ -206,11 +208,12 @@ impl Policy {
     /// # Errors
     /// The first invalid setting, with a message for the policy's author.
     pub fn check(&self) -> Result<(), PolicyError> {
+        // The fallback time zone is irrelevant here, because only the errors are used.
         self.timetable("UTC")?;
-        if let (Some(first), Some(_)) = (&self.run_after, &self.schedule) {
+        if let (Some(predecessor), Some(_)) = (&self.run_after, &self.schedule) {
             return Err(invalid_setting(
                 "run_after",
-                &first.to_string(),
+                &predecessor.to_string(),
                 "cannot be combined with `schedule`; remove one of them",
             ));
         }
@@ -287,6 +290,7 @@ impl Policy {
         let bounds = self.adaptive.as_ref().map(Adaptive::bounds).transpose()?;
         let schedule = match &self.schedule {
             Some(text) => Some(Schedule::parse(text, zone, 0)?),
+            // An adaptive policy uses its longest interval until `Timetable::with_interval` sets the current one.
             None => bounds.map(|bounds| Schedule::every(bounds.max, 0)),
         };
         let spread = match &self.spread {

@@ -1,11 +1,11 @@
-//! Priorities, and how they share job slots and copying time.
+//! The priorities of policies, and how they share job slots and the time for copying to secondary stores.
 
 use serde::{Deserialize, Serialize};
 use std::{collections::VecDeque, fmt, time::Duration};
 
-/// Each priority is guaranteed one in this many slots.
+/// Each priority is guaranteed one of every this many job slots, rounded up.
 const GUARANTEED_SHARE: usize = 8;
-/// A turn of copying is this many times shorter for each step down in priority.
+/// A priority's time slice for copying shrinks by this factor with each step below the most urgent priority.
 const TURN_RATIO: u32 = 4;
 
 /// How urgent a policy's backups and copies are. The most urgent sorts first.
@@ -27,7 +27,8 @@ impl Priority {
         *self == Self::default()
     }
 
-    /// The length of a turn of copying, where `highest` is the most urgent priority that has data to copy.
+    /// Returns this priority's time slice for copying to a secondary store. `highest`, the most urgent priority that
+    /// has data to copy, gets the `full` slice.
     #[must_use]
     pub fn turn(self, highest: Self, full: Duration) -> Duration {
         full / TURN_RATIO.pow((self as u32).saturating_sub(highest as u32))
@@ -59,6 +60,7 @@ pub fn admit<T>(
     }
     let mut admitted: [Vec<T>; 3] = Default::default();
     let mut free = slots.saturating_sub(running.len());
+    // The first pass fills each priority's guaranteed share. The second assigns the remaining slots by urgency.
     for limit in [slots.div_ceil(GUARANTEED_SHARE), slots] {
         for ((queue, used), admitted) in queues.iter_mut().zip(&mut used).zip(&mut admitted) {
             let count = limit.saturating_sub(*used).min(free).min(queue.len());

@@ -9,9 +9,9 @@ use std::{
     path::{Component, Path},
 };
 
-/// Each member becomes a job in the catalog entry that starts the step.
+/// Maximum number of members of a group restore. Each member becomes a job in the catalog entry that starts the step.
 const MEMBERS_MAX: usize = 64;
-/// `PATH_MAX`; it also bounds patterns and names.
+/// Maximum length in bytes of a path, pattern or name. It equals `PATH_MAX`.
 const TEXT_MAX: usize = 4096;
 /// Maximum number of entries in one list of a step.
 const LIST_MAX: usize = 100;
@@ -23,7 +23,7 @@ pub struct RestoreStep {
     /// The source to restore.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub source: Option<SourceRef>,
-    /// The group whose run selects the snapshots of `members`.
+    /// The group to restore. The snapshots of `members` are taken from one of its runs.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub group: Option<Name>,
     /// One restore for each source of the group.
@@ -110,13 +110,13 @@ pub enum ExistingObjects {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Replay {
-    /// At the run's target time, or at the end of the archive.
+    /// At the target time of the recovery run, or at the end of the archive if the run has none.
     Latest,
     /// At the end of the backup.
     Snapshot,
 }
 
-/// How recent the data of one restore is, in catalog time.
+/// How recent the data of one restore is. Times are those of the catalog's clock.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RecoveryPoint {
     /// The restored source.
@@ -125,7 +125,8 @@ pub struct RecoveryPoint {
     pub snapshot: SnapshotId,
     /// Every write that was acknowledged before this time is restored.
     pub at: UnixMillis,
-    /// The run's target time or, without one, the time at which the snapshot was selected.
+    /// The time from which the data loss is measured: the target time of the recovery run or, without one, the time at
+    /// which the snapshot was selected.
     pub measured_from: UnixMillis,
 }
 
@@ -141,11 +142,12 @@ impl RecoveryPoint {
 }
 
 impl RestoreStep {
-    /// The prefix of an agent's warning that a step would fail in the present state of its target. The controller
-    /// decides whether an earlier step may change that state.
+    /// The prefix of an agent's warning that a step would fail in the present state of its target. The controller then
+    /// decides whether an earlier step of the plan may remove the obstacle.
     pub const OBSTACLE_PREFIX: &'static str = "the step would fail now: ";
 
-    /// The restores of single sources. After validation, each has its `source` and `agent`.
+    /// Returns one restore per source: the step itself, or the members of its group. After validation, each has a
+    /// `source` and an `agent`.
     #[must_use]
     pub fn targets(&self) -> Vec<Self> {
         if self.group.is_none() {
@@ -158,7 +160,8 @@ impl RestoreStep {
         self.members.iter().map(with_agent).collect()
     }
 
-    /// The restores of single sources, for redirecting them. A member without an `agent` uses the step's.
+    /// Returns the per-source restores, so that a caller can change their destinations. Unlike `targets`, it does not
+    /// fill in the `agent` of members, which default to the step's.
     pub fn targets_mut(&mut self) -> &mut [Self] {
         if self.group.is_some() {
             &mut self.members

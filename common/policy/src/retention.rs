@@ -22,15 +22,15 @@ pub struct Rules {
     pub last: u32,
     /// Retain all snapshots that are no older than this.
     pub within: Duration,
-    /// Retain the last snapshot of this many hours that have backups, including the current hour.
+    /// Retain the last snapshot of each of this many hours that have backups, including the current hour.
     pub hourly: u32,
-    /// Retain the last snapshot of this many days, including today.
+    /// Retain the last snapshot of each of this many days, including today.
     pub daily: u32,
-    /// Retain the last snapshot of this many finished weeks, from Monday to Sunday.
+    /// Retain the last snapshot of each of this many finished weeks, which run from Monday to Sunday.
     pub weekly: u32,
-    /// Retain the last snapshot of this many finished months.
+    /// Retain the last snapshot of each of this many finished months.
     pub monthly: u32,
-    /// Retain the last snapshot of this many finished years.
+    /// Retain the last snapshot of each of this many finished years.
     pub yearly: u32,
     /// Minimum number of complete snapshots to retain.
     pub at_least: u32,
@@ -39,11 +39,14 @@ pub struct Rules {
 /// The properties of a snapshot that retention considers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RetentionCandidate {
-    /// When its backup started. Unlike the end, this falls into the period that the schedule intended.
+    /// When its backup started. The start is used because, unlike the end, it falls into the period that the schedule
+    /// intended.
     pub at: UnixMillis,
-    /// The same instant on a monotonic clock that changes of the date do not affect, if known.
+    /// The same instant in milliseconds on a monotonic clock, which is not affected by changes of the date; `None` if
+    /// unknown.
     pub counted: Option<u64>,
-    /// Whether all source data could be read. A partial snapshot never displaces another snapshot.
+    /// Whether the snapshot is complete, because all source data could be read. A partial snapshot never displaces
+    /// another snapshot.
     pub is_whole: bool,
 }
 
@@ -130,12 +133,14 @@ pub fn retention_reasons(
         .filter(|index| newest_first[*index].is_whole)
         .collect();
     reasons[0].push(Reason::Newest);
+    // If the newest snapshot is partial, the newest complete one is retained as well.
     if let Some(first @ 1..) = complete.first().copied() {
         reasons[first].push(Reason::Newest);
     }
     let last = rules.last as usize;
-    let older = complete.iter().copied().take(last).filter(|index| *index >= last);
-    for index in (0..last.min(newest_first.len())).chain(older) {
+    // `last` retains the newest N snapshots and also the newest N complete ones, so partial ones displace nothing.
+    let older_complete = complete.iter().copied().take(last).filter(|index| *index >= last);
+    for index in (0..last.min(newest_first.len())).chain(older_complete) {
         reasons[index].push(Reason::Last);
     }
     for (snapshot, reasons) in newest_first.iter().zip(&mut reasons) {
@@ -158,16 +163,16 @@ pub fn retention_reasons(
             reasons[index].push(reason);
         }
     }
-    let kept = complete
+    let retained_complete = complete
         .iter()
         .filter(|index| !reasons[**index].is_empty())
         .count();
-    let shortfall = (rules.at_least as usize).saturating_sub(kept);
+    let missing_count = (rules.at_least as usize).saturating_sub(retained_complete);
     let extra: Vec<usize> = complete
         .iter()
         .copied()
         .filter(|index| reasons[*index].is_empty())
-        .take(shortfall)
+        .take(missing_count)
         .collect();
     for index in extra {
         reasons[index].push(Reason::AtLeast);
@@ -178,17 +183,20 @@ pub fn retention_reasons(
 /// Returns how much older a snapshot is than the newest. The smaller of the wall-clock and monotonic differences is
 /// used, so a temporarily wrong clock cannot age a snapshot.
 fn age(newest: &RetentionCandidate, snapshot: &RetentionCandidate) -> u64 {
-    // `None` if the snapshot has a later date, because the clock was ahead when it was taken.
+    // `None` if the snapshot is dated later than the newest one, because the clock was ahead when it was taken.
     let by_date = newest.at.checked_sub(snapshot.at);
     let by_monotonic = newest.counted.zip(snapshot.counted);
     let by_monotonic = by_monotonic.map(|(newest, snapshot)| newest.saturating_sub(snapshot));
     by_date.into_iter().chain(by_monotonic).min().unwrap_or_default()
 }
 
-/// Returns the indexes that a periodic rule retains: the last complete snapshot of each of `count` periods. For the
-/// newest periods, a partial or future-dated snapshot is also retained if it is the period's only candidate.
+/// Returns the indexes of the snapshots that a periodic rule (`hourly` to `yearly`) retains: the last complete snapshot
+/// of each of `count` periods. `times` holds the local time of each snapshot.
+///
+/// A period's candidate may be partial, or dated later than the newest snapshot. Such a period does not use up `count`,
+/// and its candidate is retained only while the period is among the newest ones.
 fn retained_by_period_rule(
-    all: &[RetentionCandidate],
+    newest_first: &[RetentionCandidate],
     times: &[Zoned],
     count: u32,
     rule: Reason,
@@ -198,16 +206,17 @@ fn retained_by_period_rule(
     let counts_current_period = matches!(rule, Reason::Hourly | Reason::Daily);
     let newest_periods = count as usize + usize::from(!counts_current_period);
     let mut remaining = count;
-    for (rank, index) in last_of_periods(all, times, rule).into_iter().enumerate() {
+    for (rank, index) in last_of_periods(newest_first, times, rule).into_iter().enumerate() {
         if remaining == 0 {
             break;
         }
-        let (snapshot, time) = (&all[index], &times[index]);
-        if snapshot.is_whole && snapshot.at <= all[0].at {
-            // A period is over only if the snapshot's age confirms it, so a clock that is ahead cannot end a period.
+        let (snapshot, time) = (&newest_first[index], &times[index]);
+        if snapshot.is_whole && snapshot.at <= newest_first[0].at {
+            // A period uses up the count only if it is over according to the snapshot's `age`. The date of the newest
+            // snapshot alone is not trusted, because a clock that is ahead would end periods early.
             let is_over = || {
                 let now = zoned(
-                    snapshot.at.saturating_add(age(&all[0], snapshot)),
+                    snapshot.at.saturating_add(age(&newest_first[0], snapshot)),
                     time.time_zone(),
                 );
                 period_key(&now, rule) != period_key(time, rule)
@@ -228,18 +237,18 @@ fn retained_by_period_rule(
 
 /// Returns the index of each period's last complete snapshot, or of its last snapshot if none is complete. The newest
 /// period comes first.
-fn last_of_periods(all: &[RetentionCandidate], times: &[Zoned], rule: Reason) -> Vec<usize> {
+fn last_of_periods(newest_first: &[RetentionCandidate], times: &[Zoned], rule: Reason) -> Vec<usize> {
     let mut last: Vec<usize> = Vec::new();
-    let mut ranks = HashMap::new();
+    let mut rank_by_period = HashMap::new();
     for (index, time) in times.iter().enumerate() {
-        match ranks.entry(period_key(time, rule)) {
+        match rank_by_period.entry(period_key(time, rule)) {
             Entry::Vacant(entry) => {
                 entry.insert(last.len());
                 last.push(index);
             }
             Entry::Occupied(entry) => {
                 let last = &mut last[*entry.get()];
-                if !all[*last].is_whole && all[index].is_whole {
+                if !newest_first[*last].is_whole && newest_first[index].is_whole {
                     *last = index;
                 }
             }
@@ -255,6 +264,7 @@ fn period_key(time: &Zoned, rule: Reason) -> (i16, i16, i32) {
         Reason::Hourly => (
             time.year(),
             time.day_of_year(),
+            // Combines the hour with the UTC offset in seconds, which distinguishes a repeated hour.
             i32::from(time.hour()) * 100_000 + time.offset().seconds(),
         ),
         Reason::Daily => (time.year(), time.day_of_year(), 0),

@@ -130,8 +130,9 @@ impl Schedule {
         Self(Timing::Every { step, from })
     }
 
-    /// Whether cron would run this expression on other days. Where both day fields are restricted, Holdfast runs if either matches.
-    /// Cron requires both to match if one of them begins with `*`.
+    /// Whether traditional cron would run this expression on different days than Holdfast. If both the day of the month
+    /// and the weekday are restricted, Holdfast runs when either matches. Cron requires both to match if one of them
+    /// begins with `*`.
     #[must_use]
     pub fn differs_from_cron(text: &str) -> bool {
         let fields: Vec<&str> = text.split_whitespace().collect();
@@ -162,7 +163,7 @@ impl Schedule {
             }
             Timing::Every { step, from } => match after.checked_sub(*from) {
                 None => Some(*from),
-                Some(passed) => from.checked_add((passed / step + 1).checked_mul(*step)?),
+                Some(elapsed) => from.checked_add((elapsed / step + 1).checked_mul(*step)?),
             },
         }
     }
@@ -201,13 +202,14 @@ impl Schedule {
 /// Returns the first instant after `after` at which the local time matches the pattern, including in a repeated hour.
 fn next_local_match(cron: &Cron, zone: &TimeZone, after: UnixMillis) -> Option<UnixMillis> {
     let mut from = zoned(after, zone).timestamp();
-    let mut is_change = false;
+    // Search within one UTC offset at a time. If the offset changes before the match, search again from that change.
+    let mut starts_at_change = false;
     loop {
         let offset = zone.to_offset(from);
-        let next = next_date(cron, offset.to_datetime(from), is_change)?;
+        let next = next_date(cron, offset.to_datetime(from), starts_at_change)?;
         let next = offset.to_timestamp(next).ok()?;
         match zone.following(from).next().map(|change| change.timestamp()) {
-            Some(change) if change <= next => (from, is_change) = (change, true),
+            Some(change) if change <= next => (from, starts_at_change) = (change, true),
             _ => return u64::try_from(next.as_millisecond()).ok(),
         }
     }

@@ -6,19 +6,21 @@
 use crate::FileCountBaseline;
 use holdfast_core::UnixMillis;
 
-/// Smaller sizes are not compared. An empty Redis server also has about this much configuration for each file.
+/// Sizes below this many bytes count as equal. It is also about the amount of configuration in each file of an empty
+/// Redis server's snapshot.
 const OVERHEAD: u64 = 2048;
 
-/// How the snapshots of a source are compared with each other.
+/// The quantity by which the snapshots of a source are compared, to detect that one has lost most of its data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Measure {
     /// By the number of files.
     Files,
-    /// Not at all.
+    /// The snapshots are not compared.
     None,
-    /// By size. Repacking can shrink a repository as much as a loss does, so a smaller snapshot is only reported.
+    /// By size, for Git. Repacking can shrink a repository as much as a data loss does, so a much smaller snapshot is
+    /// reported but can still be selected.
     Repositories,
-    /// By size without the server's configuration.
+    /// By size, for Redis, after subtracting the estimated size of the server's configuration.
     Keys,
     /// By size.
     Bytes,
@@ -52,14 +54,15 @@ impl Measure {
 pub struct Rule {
     /// How a loss of data is detected.
     pub measure: Measure,
-    /// A snapshot that lacks unreadable files may be selected.
+    /// Whether a partial snapshot, which lacks unreadable files, may be selected.
     pub accepts_partial: bool,
-    /// Shrinkage and anomalies are reported, but are no reason to select an older snapshot.
+    /// Whether a snapshot that has shrunk or has an anomaly is selected like a flawless one. The flaw is still
+    /// reported.
     pub accepts_loss: bool,
 }
 
 impl Rule {
-    /// The rule of `holdfastctl restore`: only files are restored from a partial snapshot.
+    /// The rule of `holdfastctl restore`. It accepts a partial snapshot only for a file source.
     #[must_use]
     pub fn interactive(measure: Measure) -> Self {
         Self {
@@ -68,7 +71,8 @@ impl Rule {
         }
     }
 
-    /// The rule of recovery plans. A partial snapshot may lack files of any age, so its recovery point is unknown.
+    /// The rule of recovery plans. It rejects partial snapshots, because they may lack files of any age, so their
+    /// recovery point is unknown.
     #[must_use]
     pub fn complete(measure: Measure) -> Self {
         Self {
@@ -84,6 +88,7 @@ impl Rule {
         Self { accepts_loss, ..self }
     }
 
+    /// Whether `flaw` is only reported, and is no reason to prefer another snapshot.
     fn tolerates(self, flaw: Flaw) -> bool {
         match flaw {
             Flaw::DamagedPacks | Flaw::AfterFailedTest | Flaw::AfterAnomaly => true,
@@ -95,7 +100,7 @@ impl Rule {
     }
 }
 
-/// The content of a snapshot.
+/// The amount of data in a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Counts {
     /// Regular files.
@@ -109,9 +114,10 @@ pub struct Counts {
 pub struct Candidate {
     /// When its backup finished.
     pub finished_at: UnixMillis,
-    /// `None` for a snapshot that was imported from a store.
+    /// Its file count and size; `None` for a snapshot that was imported from a store.
     pub counts: Option<Counts>,
-    /// Its size is known to be right, for example because an operator has confirmed that data was deleted on purpose.
+    /// Whether its size is known to be right, for example because an operator has confirmed that data was deleted on
+    /// purpose.
     pub loss_accepted: bool,
     /// Whether its last test restore could restore it; `None` if it has had none.
     pub restored_in_test: Option<bool>,
@@ -130,14 +136,15 @@ pub struct Candidate {
 }
 
 impl Candidate {
-    /// Whether it can be selected at all.
+    /// Whether it may be selected under `rule`, at least as a last resort.
     #[must_use]
     pub fn is_usable(&self, rule: Rule) -> bool {
         !self.damaged_root && (rule.accepts_partial || !self.partial)
     }
 
-    /// Whether only a comparison with older snapshots could keep it from being selected. Under a rule that does not compare, a
-    /// caller need not look beyond such a candidate.
+    /// Whether `rule` tolerates all flaws of the snapshot itself. Only `Flaw::Shrunk`, which needs a comparison with
+    /// older snapshots, can then prevent its selection. If the rule makes no such comparison, a caller need not load
+    /// older snapshots.
     #[must_use]
     pub fn is_sound(&self, rule: Rule) -> bool {
         self.flaws().all(|flaw| rule.tolerates(flaw))
@@ -164,7 +171,7 @@ pub enum Flaw {
     DamagedPacks,
     /// It is untested, and the last test of an earlier snapshot failed.
     AfterFailedTest,
-    /// It looks normal, but new data may only have filled the place of what an earlier anomaly lost.
+    /// It looks normal but follows an anomaly. New data may merely have taken the place of the data that was lost.
     AfterAnomaly,
     /// It differs suspiciously from the source's history, and nobody has accepted the change.
     Anomaly,
@@ -172,7 +179,7 @@ pub enum Flaw {
     FailedTest,
     /// It has less than a tenth of the data of an earlier snapshot.
     Shrunk,
-    /// The archived WAL cannot be followed from it.
+    /// The archived WAL has a gap or a fork after it.
     Gap,
     /// Some files could not be read during the backup.
     Partial,
@@ -181,7 +188,7 @@ pub enum Flaw {
 }
 
 impl Flaw {
-    /// The predicate of a sentence whose subject is the snapshot.
+    /// Describes the flaw as the predicate of a sentence about the snapshot, such as "is partial".
     #[must_use]
     pub fn describe(self) -> &'static str {
         match self {
@@ -203,10 +210,10 @@ impl Flaw {
     }
 }
 
-/// The result of [`select`]. Numbers are indexes of its candidates.
+/// The result of [`select`]. Snapshots are identified by their index in its `newest_first`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Selection {
-    /// `None` if no candidate is usable.
+    /// The selected snapshot; `None` if no candidate is usable.
     pub chosen: Option<usize>,
     /// The flaws of the chosen snapshot, the most severe first.
     pub doubts: Vec<Flaw>,
@@ -224,30 +231,41 @@ impl Selection {
     }
 }
 
-/// Selects the newest candidate that has no flaw, apart from those that the rule tolerates. If there is none, a doubtful
-/// restore is better than none: it selects the newest usable candidate with the least severe flaw.
+/// Selects the newest candidate that has no flaw, apart from those that the rule tolerates.
+///
+/// If every candidate has such a flaw, a doubtful restore is better than no restore. The usable candidate whose worst
+/// flaw is the least severe is then selected, and the newest of them if there are several.
 #[must_use]
 pub fn select(newest_first: &[Candidate], rule: Rule) -> Selection {
-    let mut flaws: Vec<Vec<Flaw>> = newest_first.iter().map(|one| one.flaws().collect()).collect();
-    let (usable, compared): (Vec<usize>, Vec<Candidate>) = (newest_first.iter().copied().enumerate())
-        .filter(|(_, candidate)| candidate.is_usable(rule))
-        .unzip();
+    let mut flaws: Vec<Vec<Flaw>> = newest_first
+        .iter()
+        .map(|snapshot| snapshot.flaws().collect())
+        .collect();
+    let (usable, usable_candidates): (Vec<usize>, Vec<Candidate>) =
+        (newest_first.iter().copied().enumerate())
+            .filter(|(_, candidate)| candidate.is_usable(rule))
+            .unzip();
     let mut baseline = None;
-    for (index, has_shrunk) in usable.iter().zip(shrunk(&compared, rule.measure)) {
+    for (index, has_shrunk) in usable.iter().zip(shrunk(&usable_candidates, rule.measure)) {
         if has_shrunk {
             flaws[*index].push(Flaw::Shrunk);
         } else {
             baseline.get_or_insert(*index);
         }
     }
-    let worst = |index: usize| (flaws[index].iter().copied().filter(|flaw| !rule.tolerates(*flaw))).max();
-    let chosen = usable.into_iter().min_by_key(|index| worst(*index));
+    let worst_flaw =
+        |index: usize| (flaws[index].iter().copied().filter(|flaw| !rule.tolerates(*flaw))).max();
+    // `None` (no flaw) sorts before every flaw, and `min_by_key` returns the first, and so the newest, of equals.
+    let chosen = usable.into_iter().min_by_key(|index| worst_flaw(*index));
     let newer = 0..chosen.unwrap_or(newest_first.len());
     let mut doubts = Vec::new();
     if let Some(index) = chosen {
         doubts.clone_from(&flaws[index]);
-        let mut tests = newest_first[index..].iter().map(|one| one.restored_in_test);
-        if tests.next() == Some(None) && tests.flatten().next() == Some(false) {
+        let mut test_results = newest_first[index..]
+            .iter()
+            .map(|snapshot| snapshot.restored_in_test);
+        // The chosen snapshot is untested, and the newest test of an older snapshot failed.
+        if test_results.next() == Some(None) && test_results.flatten().next() == Some(false) {
             doubts.push(Flaw::AfterFailedTest);
         }
         doubts.sort_by(|a, b| b.cmp(a));
@@ -255,13 +273,15 @@ pub fn select(newest_first: &[Candidate], rule: Rule) -> Selection {
     Selection {
         chosen,
         doubts,
-        skipped: newer.filter_map(|index| Some((index, worst(index)?))).collect(),
+        skipped: newer
+            .filter_map(|index| Some((index, worst_flaw(index)?)))
+            .collect(),
         baseline,
     }
 }
 
-/// For each candidate, whether it has lost most of the data of an earlier one. See [`FileCountBaseline`] for how long
-/// that lasts.
+/// Returns for each candidate whether it has lost most of the data of an earlier one. [`FileCountBaseline`] determines
+/// when a smaller size becomes the new normal.
 #[must_use]
 pub fn shrunk(newest_first: &[Candidate], measure: Measure) -> Vec<bool> {
     let (mut baseline, mut results) = (FileCountBaseline::default(), vec![false; newest_first.len()]);
@@ -280,7 +300,7 @@ pub fn shrunk(newest_first: &[Candidate], measure: Measure) -> Vec<bool> {
 mod tests {
     use super::*;
 
-    /// One word for each snapshot, newest first, with one letter for each property.
+    /// Parses one word per snapshot, newest first. Each letter sets the property shown below, and `-` sets none.
     fn candidates(words: &str) -> Vec<Candidate> {
         let candidate = |word: &str| Candidate {
             finished_at: 0,

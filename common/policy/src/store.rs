@@ -228,6 +228,7 @@ mod tests {
 
     #[test]
     fn a_window_follows_the_wall_clock() {
+        // The time checked is 21:00 UTC on 11 January 1970, which is 22:00 in Berlin.
         let (store, hour) = (document_with("window", "22:00-06:00"), 3_600_000);
         assert!(store.is_open((240 + 21) * hour, "Europe/Berlin"));
         assert!(!store.is_open((240 + 21) * hour, "UTC"));

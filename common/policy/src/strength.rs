@@ -1,10 +1,11 @@
-//! Compares how much protection two policies give. The catalog uses the results to require approvals, so changing one
-//! needs a new cluster level.
+//! Compares how much protection two policies give. The catalog uses the results to decide which changes need approval.
+//! All controllers must decide alike, so changing a comparison needs a new cluster level.
 
 use crate::Policy;
 
-/// Whether `new` retains at least the snapshots, WAL and `sites` that `old` does. `None` is a source without a policy,
-/// whose snapshots never expire. See [`keeps_required_sites`] for `after`.
+/// Whether `new` retains at least the snapshots, WAL and `sites` that `old` does, and does not turn off anomaly
+/// detection. `None` stands for a source without a policy, whose snapshots never expire. The `after` setting is
+/// compared by [`keeps_required_sites`].
 ///
 /// Each rule is compared separately, so the result can be false for a change that loses nothing.
 #[must_use]
@@ -45,7 +46,8 @@ pub fn keeps_schedule(new: &Policy, old: &Policy) -> bool {
             && new.missed == old.missed)
 }
 
-/// `None` if either policy has no valid rules.
+/// Whether the retention rules of `new` retain everything that those of `old` do; `None` if either policy has no valid
+/// rules.
 fn rules_cover(new: &Policy, old: &Policy) -> Option<bool> {
     let (new_rules, old_rules) = (new.rules().ok()??, old.rules().ok()??);
     let counts = [
@@ -57,24 +59,27 @@ fn rules_cover(new: &Policy, old: &Policy) -> Option<bool> {
         (new_rules.yearly, old_rules.yearly),
         (new_rules.at_least, old_rules.at_least),
     ];
-    // Without `recovery`, WAL is retained as long as the oldest snapshot. With it, the window's base snapshots
-    // are retained too. Adding and removing it can therefore both lose data.
+    // Without `keep.recovery`, WAL is retained as long as the oldest snapshot. With it, older WAL is deleted, but the
+    // snapshots from which the recovery window starts are retained. Both adding and removing the setting can therefore
+    // lose data.
     let keeps_wal = match (new.recovery().ok()?, old.recovery().ok()?) {
         (Some(new), Some(old)) => new >= old,
         (new, old) => new == old,
     };
-    // More frequent backups shorten the period that a number of snapshots covers.
-    let is_counted = old_rules.last > 0 || old_rules.hourly > 0;
-    let keeps_pace = !is_counted
+    // With `last` or `hourly`, more frequent backups shorten the period that the retained snapshots cover. Any change
+    // of the timing therefore counts as a loss.
+    let depends_on_frequency = old_rules.last > 0 || old_rules.hourly > 0;
+    let keeps_frequency = !depends_on_frequency
         || (new.schedule == old.schedule && new.run_after == old.run_after && new.adaptive == old.adaptive);
     // Another zone moves the boundaries between days.
     let keeps_zone = new.time_zone == old.time_zone;
+    // Turning on `manual` lets manually requested snapshots expire.
     let keeps_manual = !new.keep.as_ref()?.manual || old.keep.as_ref()?.manual;
     Some(
         counts.iter().all(|(new, old)| new >= old)
             && new_rules.within >= old_rules.within
             && keeps_wal
-            && keeps_pace
+            && keeps_frequency
             && keeps_zone
             && keeps_manual,
     )

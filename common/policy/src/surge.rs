@@ -24,14 +24,15 @@ pub struct ChangeBaseline {
 }
 
 impl ChangeBaseline {
-    /// Records a run that found `new` new bytes in a source of `total` bytes.
-    pub fn note(&mut self, at: UnixMillis, new: u64, total: u64) {
-        let is_surge = new
+    /// Records a run that found `new_bytes` new bytes in a source of `total` bytes. A surge needs far more new data
+    /// than the average, and more than a third of `total`. The run that starts a surge is not added to the average.
+    pub fn note(&mut self, at: UnixMillis, new_bytes: u64, total: u64) {
+        let is_surge = new_bytes
             > self
                 .bytes
                 .max(BYTES_MIN / SURGE_FACTOR)
                 .saturating_mul(SURGE_FACTOR)
-            && new > total / 3;
+            && new_bytes > total / 3;
         if self.runs >= RUNS_MIN && is_surge && self.surged_at == 0 {
             self.surged_at = at;
             return;
@@ -39,12 +40,13 @@ impl ChangeBaseline {
         if at.saturating_sub(self.surged_at) > CLEAR_AFTER_MS {
             self.surged_at = 0;
         }
-        // Skip the first run, in which everything is new.
+        // Skip the first run, in which everything is new. The second run sets the average, and each later run has a
+        // weight of 1/8.
         if self.runs > 0 {
             self.bytes = if self.runs == 1 {
-                new
+                new_bytes
             } else {
-                (self.bytes / 8 * 7).saturating_add(new / 8)
+                (self.bytes / 8 * 7).saturating_add(new_bytes / 8)
             };
         }
         self.runs = self.runs.saturating_add(1);

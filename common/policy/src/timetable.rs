@@ -15,13 +15,16 @@ use serde::{Deserialize, Serialize};
 const MINUTE: u64 = 60_000;
 /// Pauses before the retries of a failed run. After the last retry, the source waits for its next scheduled run.
 const RETRY_PAUSES_MS: [u64; 3] = [10 * MINUTE, 30 * MINUTE, 90 * MINUTE];
-/// A run that would start later than this counts as missed.
+/// A run whose start would be delayed by more than this counts as missed.
 const LATE_MAX_MS: u64 = 60 * MINUTE;
-/// Bounds of the grace period that a run gets before its snapshot is overdue. Within them, it is a quarter of the time
-/// between runs.
+/// Minimum and maximum of the grace period between a run's scheduled start and the time at which its snapshot is
+/// overdue. Within these bounds, the grace period is a quarter of the time between runs.
 const GRACE_MS: (u64, u64) = (15 * MINUTE, 6 * 60 * MINUTE);
 
 /// A policy's timing settings, which together determine when runs start.
+///
+/// A run is *planned* at a time of the schedule plus the source's constant offset within `spread` (in milliseconds). It
+/// *begins* at that time, or later if the policy's `window` is closed.
 #[derive(Debug, Clone)]
 pub struct Timetable {
     pub(crate) schedule: Option<Schedule>,
@@ -63,13 +66,14 @@ impl Timetable {
         &self.zone
     }
 
-    /// The bounds of an adaptive interval. Until [`Self::with_interval`] sets another one, the timetable uses the longest.
+    /// The bounds of the adaptive interval, if the policy has one. Until [`Self::with_interval`] sets the current
+    /// interval, the timetable uses the longest one.
     #[must_use]
     pub fn bounds(&self) -> Option<Bounds> {
         self.bounds
     }
 
-    /// This timetable with a run at the end of each interval after `since`.
+    /// Returns a copy of the timetable whose runs are planned every `interval`, starting one interval after `since`.
     #[must_use]
     pub fn with_interval(&self, interval: Interval, since: UnixMillis) -> Self {
         let first = since.saturating_add(interval.millis);
@@ -94,28 +98,35 @@ impl Timetable {
             // The clock was ahead when the last run was recorded, so its age is unknown. Run now.
             return Some(run(now, self.opens(now), 0));
         }
-        let shifted = |at: UnixMillis| at.saturating_sub(offset);
-        let due = schedule.due(shifted(progress.planned), shifted(now));
+        // The schedule's times do not include the source's offset, so it is removed for each query and then added
+        // again.
+        let without_offset = |at: UnixMillis| at.saturating_sub(offset);
+        let due = schedule.due(without_offset(progress.planned), without_offset(now));
         let due = due.and_then(|due| {
             let planned = due.planned.saturating_add(offset);
             Some(run(planned, self.start_time(planned, now)?, due.missed))
         });
         let next = due.or_else(|| {
-            let planned = schedule.next(shifted(now))?.saturating_add(offset);
+            let planned = schedule.next(without_offset(now))?.saturating_add(offset);
             Some(run(planned, self.opens(planned), 0))
         });
         self.or_retry(next, progress, now)
     }
 
-    /// Returns the next run of a source that runs after another source, whose last backup finished at `ended`. Without
-    /// a pending retry, returns `None` until that source has a newer backup.
+    /// Returns the next run of a source with `run_after`. `predecessor_finished` is when the last backup of the source
+    /// that it follows finished. Returns `None` if that backup has already triggered a run and no retry is pending.
     #[must_use]
-    pub fn next_after(&self, ended: UnixMillis, progress: &Progress, now: UnixMillis) -> Option<Run> {
-        let is_new = ended > progress.planned && ended <= now;
+    pub fn next_after(
+        &self,
+        predecessor_finished: UnixMillis,
+        progress: &Progress,
+        now: UnixMillis,
+    ) -> Option<Run> {
+        let is_new = predecessor_finished > progress.planned && predecessor_finished <= now;
         let next = is_new.then(|| {
             Some(Run {
-                planned: ended,
-                begins: self.start_time(ended, now)?,
+                planned: predecessor_finished,
+                begins: self.start_time(predecessor_finished, now)?,
                 missed: 0,
                 is_retry: false,
             })
@@ -138,7 +149,7 @@ impl Timetable {
                 is_retry: true,
             })
         });
-        // A scheduled run that can start by the time of the retry replaces it.
+        // Prefer the scheduled run if it can start no later than the retry.
         match (retry, next) {
             (Some(retry), Some(next)) if next.begins <= retry.begins.max(now) => Some(next),
             (retry, next) => retry.or(next),
@@ -167,8 +178,8 @@ impl Timetable {
     #[must_use]
     pub fn overdue_at(&self, source: &str, finished: UnixMillis) -> Option<UnixMillis> {
         let next = self.next_planned(source, finished)?;
-        let after = self.next_planned(source, next).unwrap_or(next);
-        let grace = ((after - next) / 4).clamp(GRACE_MS.0, GRACE_MS.1);
+        let second_next = self.next_planned(source, next).unwrap_or(next);
+        let grace = ((second_next - next) / 4).clamp(GRACE_MS.0, GRACE_MS.1);
         Some(self.opens(next).saturating_add(grace))
     }
 
@@ -182,14 +193,14 @@ impl Timetable {
     /// Returns the start time of a run that was due at `at`, or `None` if it was missed and the policy skips missed
     /// runs.
     fn start_time(&self, at: UnixMillis, now: UnixMillis) -> Option<UnixMillis> {
-        let wanted = self.opens(at);
-        // The window may have closed in the meantime.
-        let open = self.opens(now.max(wanted));
-        let is_late = open - wanted > LATE_MAX_MS;
+        let earliest = self.opens(at);
+        // If the run is already due, the window may have closed again since its earliest start.
+        let possible = self.opens(now.max(earliest));
+        let is_late = possible - earliest > LATE_MAX_MS;
         match self.missed {
             Missed::Skip if is_late => None,
-            _ if open > now => Some(open),
-            _ => Some(wanted),
+            _ if possible > now => Some(possible),
+            _ => Some(earliest),
         }
     }
 

@@ -4,8 +4,8 @@ use crate::local_time::{first_instant, zoned};
 use holdfast_core::UnixMillis;
 use jiff::{ToSpan as _, civil, tz::TimeZone};
 
-/// Number of days to search from today, in addition to yesterday, whose window may still be open. The margin allows for
-/// a clock change that skips a day.
+/// Number of days, starting with today, in which the next window is searched. It allows for a clock change that skips a
+/// day. Yesterday is searched too, because its window may still be open.
 const SEARCH_DAYS: i64 = 4;
 
 /// A daily range of local time. It spans midnight if `to` is earlier than `from`.
@@ -21,9 +21,9 @@ impl Window {
         let (from, to) = text.split_once('-')?;
         let time = |text: &str| {
             let (hour, minute) = text.trim().split_once(':')?;
-            let is_short =
+            let is_one_or_two_digits =
                 |part: &str| (1..=2).contains(&part.len()) && part.bytes().all(|b| b.is_ascii_digit());
-            if !is_short(hour) || minute.len() != 2 || !is_short(minute) {
+            if !is_one_or_two_digits(hour) || minute.len() != 2 || !is_one_or_two_digits(minute) {
                 return None;
             }
             civil::Time::new(hour.parse().ok()?, minute.parse().ok()?, 0, 0).ok()

@@ -33,6 +33,7 @@ pub fn supervise<Reason>(
     poll_interval: Duration,
     mut watch: impl FnMut() -> Option<Reason>,
 ) -> io::Result<(ExitStatus, Option<Reason>)> {
+    // Poll often at first, so that a short-lived program is not kept waiting for a whole `poll_interval`.
     let mut interval = Duration::from_millis(1);
     loop {
         if let Some(status) = child.try_wait()? {
@@ -73,7 +74,7 @@ impl ProcessGroup {
 
     /// Signals the group, and calls `pause` until the leader exits or a timeout expires.
     pub fn signal_and_wait(self, signal: Signal, mut pause: impl FnMut()) {
-        // Signals fail only if the group has already exited.
+        // The error is ignored, because signalling fails only if the group has already exited.
         let _ = kill_process_group(self.0, signal);
         let sent = Instant::now();
         while matches!(self.leader_status(), Ok(None)) && sent.elapsed() < STOP_TIMEOUT {

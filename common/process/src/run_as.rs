@@ -9,8 +9,8 @@ use std::{
 
 /// A util-linux program that sets supplementary groups, which the standard library cannot do.
 const SETPRIV: &str = "/usr/bin/setpriv";
-/// The value for `PGREQUIREPEER`: libpq then uses a Unix socket only if the server runs as this user. No user name
-/// contains a colon, so none matches.
+/// The value of `PGREQUIREPEER` for `Network::Isolated`. libpq uses a Unix socket only if the server runs as the user
+/// that this variable names. No user name contains a colon, so every socket is refused.
 const NO_PEER: &str = "nobody: this is a Holdfast drill";
 
 /// The user and group that a program runs as, such as the owner of a PostgreSQL data directory.
@@ -40,7 +40,8 @@ impl RunAs {
         let is_root = rustix::process::geteuid().is_root();
         let groups: Vec<String> = self.supplementary_groups().iter().map(u32::to_string).collect();
         let mut command = match network {
-            // Debian's servers read their TLS key as members of the group ssl-cert.
+            // Keep the supplementary groups, because Debian's PostgreSQL servers read their TLS key as members of the
+            // group ssl-cert.
             Network::Shared if is_root && !groups.is_empty() && Path::new(SETPRIV).exists() => {
                 let mut command = Command::new(SETPRIV);
                 command.args([
@@ -114,8 +115,8 @@ impl RunAs {
         )
     }
 
-    /// The arguments for `unshare`. Creating a network namespace needs privileges, so root drops its own only
-    /// afterwards. Other users gain them in a user namespace.
+    /// The arguments for `unshare`. Creating a network namespace needs privileges. Root therefore drops its privileges
+    /// only afterwards, and other users gain them by also creating a user namespace.
     fn unshare_arguments(self, is_root: bool) -> Vec<String> {
         let texts: &[&str] = if is_root {
             &["--net", "--", "setpriv", "--clear-groups", "--no-new-privs"]

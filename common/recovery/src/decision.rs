@@ -1,4 +1,4 @@
-//! The transitions that a person requests: stop, resume, undo and approve.
+//! The transitions of a recovery run that a person requests: stop, resume, undo and approve.
 
 use crate::{
     machine::StepOutcome,
@@ -88,6 +88,7 @@ impl Run {
         Ok(())
     }
 
+    /// Records a stop request. Its `now` and `abandon` flags add to those of an earlier request.
     fn request_stop(&mut self, by: &str, now: bool, abandon: bool, at: UnixMillis) -> Result<(), String> {
         if self.state.is_over() {
             return Err(self.wrong_state("it cannot be stopped"));
@@ -98,12 +99,15 @@ impl Run {
             now: now || earlier.as_ref().is_some_and(|stop| stop.now),
             abandon: abandon || earlier.is_some_and(|stop| stop.abandon),
         });
+        // `advance` ignores a stopped run, so apply the request here.
         if self.state == RunState::Stopped {
             self.halt(self.reason.clone(), at);
         }
         Ok(())
     }
 
+    /// Makes the named steps pending again, and also every other blocking step that can safely be repeated. Fails if a
+    /// blocking step needs a person's decision but is not named.
     fn retry(&mut self, names: &[String], in_place: bool) -> Result<(), String> {
         for name in names {
             let step = self.step_named(name)?;
@@ -150,6 +154,7 @@ impl Run {
         if tasks.is_empty() {
             return Err("none of the steps that ran has an undo step".into());
         }
+        // Each undo step gets its own stage, so that they run one after another.
         let numbered = tasks.into_iter().enumerate();
         self.steps
             .extend(numbered.map(|(stage, task)| StepRun::new(Task { stage, ..task }, Phase::Undo)));

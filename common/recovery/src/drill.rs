@@ -42,14 +42,14 @@ pub enum DrillBackup {
     Random,
 }
 
-/// What a drill does instead of a step: exactly one of the fields.
+/// The operation that a drill runs instead of a step. Exactly one field must be set.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Replacement {
-    /// A command whose section has `drill = true`.
+    /// A command whose section in `agent.toml` has `drill = true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub command: Option<NamedStep>,
-    /// A check whose section has `drill = true`.
+    /// A check whose section in `agent.toml` has `drill = true`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub check: Option<NamedStep>,
     /// A restore into scratch space, for example instead of a promotion.
@@ -155,7 +155,8 @@ pub(crate) fn rewrite(
             .filter(|_| replacement.is_none());
         for target in step.targets_mut() {
             let directory = drill_directory(&task.name, target.source.as_ref().filter(|_| is_group));
-            // Only the selection of the data is kept. The path is for display: the job does not contain it.
+            // Keep only the options that select the data, and drop those that could affect production. The `to` path is
+            // only for display, and is not passed to the agent's job.
             *target = RestoreStep {
                 source: target.source.clone(),
                 agent: agent.or(target.agent.as_ref()).cloned(),
@@ -173,7 +174,7 @@ pub(crate) fn rewrite(
     if rewritten.operation.kind() == task.operation.kind() {
         rewritten.timeout_ms = task.timeout_ms;
     }
-    // No step is optional: a recovery may continue without a step, but a drill must report its failure.
+    // The task is never optional: a recovery may continue after a failed step, but a drill must report the failure.
     Some(rewritten)
 }
 

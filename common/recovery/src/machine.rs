@@ -1,4 +1,5 @@
-//! The transitions that the controller makes: which step starts next, and what the end of a step means for the run.
+//! The transitions of a recovery run that the controller makes: which step starts next, and how the end of a step
+//! affects the run.
 
 use crate::{
     run::{Finding, Phase, Run, RunKind, RunState, StepRun, StepState},
@@ -23,7 +24,11 @@ pub enum StepOutcome {
 }
 
 impl Run {
-    /// Returns the index of a step to start now. If there is none, updates the state of the run.
+    /// Returns the index of a step to start now. If there is none, updates the state of the run: it completes, halts,
+    /// waits for approval, or keeps waiting for running steps.
+    ///
+    /// Steps run in order of their stage, and the steps of one stage run concurrently. After a failure or a stop
+    /// request, no step starts, and the run halts once no step is running.
     pub fn advance(&mut self, now: UnixMillis) -> Option<usize> {
         if !self.state.is_active() {
             return None;
@@ -34,12 +39,12 @@ impl Run {
                 StepState::Pending | StepState::Running | StepState::Waiting
             )
         };
-        let stage = self
+        let current_stage = self
             .current_steps()
             .filter(is_open)
             .map(|step| step.task.stage)
             .min();
-        let is_busy = self.current_steps().any(|step| step.state == StepState::Running);
+        let is_any_running = self.current_steps().any(|step| step.state == StepState::Running);
         let blocker = self.current_steps().find(|step| step.is_blocking());
         let failure = blocker.map(|step| {
             let verb = if step.state == StepState::Failed {
@@ -50,20 +55,22 @@ impl Run {
             format!("step {} {verb}: {}", step.task.name, step.message)
         });
         self.state = RunState::Running;
-        if stage.is_none() && failure.is_none() {
+        if current_stage.is_none() && failure.is_none() {
             self.complete(now);
         } else if let Some(reason) =
             failure.or(self.stop.as_ref().map(|stop| format!("stopped by {}", stop.by)))
         {
-            if !is_busy {
+            if !is_any_running {
                 self.halt(reason, now);
             }
         } else {
             let is_due = |step: &StepRun| {
-                step.phase == self.phase && step.state == StepState::Pending && Some(step.task.stage) == stage
+                step.phase == self.phase
+                    && step.state == StepState::Pending
+                    && Some(step.task.stage) == current_stage
             };
             let due = self.steps.iter().position(is_due);
-            if due.is_none() && !is_busy {
+            if due.is_none() && !is_any_running {
                 self.state = RunState::Waiting;
             }
             return due;
@@ -86,13 +93,17 @@ impl Run {
         step.message.clear();
     }
 
-    /// Ends an attempt. A step that may have changed a host never becomes pending here.
+    /// Ends an attempt of a step.
+    ///
+    /// The step becomes pending again only if that is safe: a stop request prevented it from starting, or it is
+    /// repeatable and was interrupted. A step that may have changed a host is never repeated automatically.
     pub fn finish_step(&mut self, index: usize, outcome: StepOutcome, now: UnixMillis) {
         let is_stopping = self.stop.is_some();
         let Some(step) = self.steps.get_mut(index) else {
             return;
         };
         let is_repeatable = step.task.operation.is_repeatable();
+        // `ATTEMPTS_MAX` does not apply while the run is stopping, because the stop itself interrupts steps.
         let may_repeat = is_repeatable && !step.timed_out && (is_stopping || step.attempts < ATTEMPTS_MAX);
         let has_run = !matches!(outcome, StepOutcome::NotStarted(_));
         let (state, message) = match outcome {
@@ -110,6 +121,7 @@ impl Run {
         step.set_message(&message);
         step.has_run |= has_run;
         step.needs_decision = has_run && !is_repeatable && step.is_unsuccessful();
+        // The permission is valid for only one attempt that runs.
         step.retry_in_place &= !has_run;
         if step.is_unsuccessful() && step.task.optional {
             let finding = Finding::new(&format!("step {}", step.task.name), &step.message, "", false);
@@ -117,9 +129,9 @@ impl Run {
         }
     }
 
-    /// Handles a forced failover. The other site may have continued this run, so only a person may start a step that
-    /// changes a host. `in_progress` lists the steps that an agent is known to be executing; they are left to report
-    /// their own outcomes.
+    /// Handles a forced failover. The other site may have continued this run, so every unfinished step that changes a
+    /// host is marked as interrupted, and only a person may start it. `in_progress` lists the steps that an agent is
+    /// known to be executing; those are left to report their own outcomes.
     pub fn mark_diverged(&mut self, in_progress: &[usize], now: UnixMillis) {
         for index in 0..self.steps.len() {
             let step = &mut self.steps[index];
@@ -140,7 +152,8 @@ impl Run {
         }
     }
 
-    /// Whether a stop request cancels a job of this step.
+    /// Whether the run's stop request, if any, cancels a job of `step`. A job that has started and may change a host is
+    /// cancelled only by a request with `now`.
     #[must_use]
     pub fn cancels(&self, step: &StepRun, has_started: bool) -> bool {
         let is_harmless = !has_started || step.task.operation.is_repeatable();
@@ -152,6 +165,7 @@ impl Run {
         self.steps.iter().filter(|step| step.phase == self.phase)
     }
 
+    /// Ends a run whose current phase has no steps left. A check or dry run fails if it has blocking findings.
     fn complete(&mut self, now: UnixMillis) {
         (self.stop, self.finished_at) = (None, now);
         let problems = self.findings.iter().filter(|finding| finding.is_blocking).count();
@@ -169,6 +183,7 @@ impl Run {
         };
     }
 
+    /// Stops or ends a run before its last step, after a failure or a stop request. Only a real run can be resumed.
     pub(crate) fn halt(&mut self, reason: String, now: UnixMillis) {
         for step in self
             .steps
@@ -181,7 +196,8 @@ impl Run {
             .current_steps()
             .any(|step| step.state == StepState::Failed || step.timed_out);
         self.state = match (self.kind, self.stop.take()) {
-            // Steps interrupted by a stop are no evidence against the backups, but an earlier failure is.
+            // A stopped drill fails only if a step had failed or timed out. Steps that the stop interrupted are no
+            // evidence against the backups.
             (RunKind::Drill, Some(_)) if has_failed => RunState::Failed,
             (RunKind::Drill, Some(_)) => RunState::Abandoned,
             (_, Some(stop)) if stop.abandon => RunState::Abandoned,

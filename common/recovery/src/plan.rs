@@ -35,7 +35,7 @@ enum Kind {
 #[serde(deny_unknown_fields)]
 pub struct RecoveryPlan {
     kind: Kind,
-    /// Unique in the cluster.
+    /// The plan's name, which is unique in the cluster.
     pub name: Name,
     /// Free text.
     #[serde(default, skip_serializing_if = "String::is_empty")]
@@ -154,13 +154,13 @@ impl RecoveryPlan {
         self.to_json().map(|_| ())
     }
 
-    /// The RPO target.
+    /// The RPO target in milliseconds.
     #[must_use]
     pub fn rpo_ms(&self) -> Option<u64> {
         self.rpo.as_deref().and_then(millis)
     }
 
-    /// The RTO target.
+    /// The RTO target in milliseconds.
     #[must_use]
     pub fn rto_ms(&self) -> Option<u64> {
         self.rto.as_deref().and_then(millis)
@@ -196,7 +196,7 @@ impl RecoveryPlan {
         Some(&step.drill.as_ref()?.restore.as_ref()?.source)
     }
 
-    /// Checks that a drill would prove something.
+    /// Checks that a drill of this plan would restore some data.
     ///
     /// # Errors
     /// If a drill of this plan would restore nothing.
@@ -213,6 +213,7 @@ impl RecoveryPlan {
             .into())
     }
 
+    /// Validates the steps and converts them to tasks. The steps of a `parallel` list share one stage.
     fn flatten(&self) -> Result<Vec<Task>, String> {
         let mut tasks = Vec::new();
         for (stage, entry) in self.steps.iter().enumerate() {
@@ -259,8 +260,10 @@ impl Step {
         if self.optional && self.approval.is_some() {
             return Err("an approval cannot be optional".into());
         }
-        // A recovery must not depend on a mail server, which the same disaster may have destroyed.
+        // A notification is always optional. A recovery must not depend on a mail server, which the same disaster may
+        // have destroyed.
         task.optional = self.optional || self.notify.is_some();
+        // Only validates the replacement; `drill_tasks` uses it.
         self.drill.as_ref().map(Replacement::operation).transpose()?;
         if let Some(undo) = &self.undo {
             if undo.undo.is_some() || undo.drill.is_some() || !undo.parallel.is_empty() {

@@ -1,4 +1,4 @@
-//! The record of one execution of a plan. Times are catalog time, and 0 means "not yet".
+//! The record of one run of a recovery plan. Times are those of the catalog's clock, and 0 means "not yet".
 
 use crate::{plan::RecoveryPlan, task::Task};
 use holdfast_core::{JobId, Name, UnixMillis};
@@ -69,7 +69,7 @@ named_enum! {
 }
 
 named_enum! {
-    /// The sequences of steps.
+    /// Which of a run's two sequences of steps is meant.
     Phase {
         /// The plan's steps.
         Main = "main",
@@ -117,7 +117,7 @@ impl RunState {
 /// A problem or a warning.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Finding {
-    /// A step or an agent.
+    /// The step or agent that the finding is about.
     pub subject: String,
     /// What is wrong.
     pub problem: String,
@@ -130,7 +130,7 @@ pub struct Finding {
 }
 
 impl Finding {
-    /// Creates a finding of the controller. Long texts are truncated.
+    /// Creates a finding that the controller made, as opposed to an agent. Long texts are truncated.
     #[must_use]
     pub fn new(subject: &str, problem: &str, remedy: &str, is_blocking: bool) -> Self {
         Self {
@@ -179,19 +179,20 @@ pub struct StepRun {
     pub started_at: UnixMillis,
     /// The end of the last attempt.
     pub finished_at: UnixMillis,
-    /// The jobs of the last attempt, including those of a restore that succeeded earlier.
+    /// The jobs of the last attempt. For a restore, they include the jobs that succeeded in an earlier attempt.
     pub jobs: Vec<JobId>,
     /// For a restore, the recovery point of each job.
     pub points: Vec<RecoveryPoint>,
     /// The step's result or error.
     pub message: String,
-    /// Some attempt may have had an effect.
+    /// Whether any attempt may have had an effect.
     pub has_run: bool,
-    /// The last attempt may have changed a host, so only a person may repeat it.
+    /// Whether the last attempt failed or was interrupted after it may have changed a host. Only a person may then
+    /// repeat the step.
     pub needs_decision: bool,
-    /// The last attempt exceeded its timeout.
+    /// Whether the last attempt exceeded its timeout.
     pub timed_out: bool,
-    /// A person allowed the next attempt of a restore to write into a directory that is not empty.
+    /// Whether a person allowed the next attempt of a restore to write into a directory that is not empty.
     pub retry_in_place: bool,
     /// Writes that were acknowledged before this time are recovered.
     pub recovery_point: Option<UnixMillis>,
@@ -249,9 +250,9 @@ impl StepRun {
 /// A measured duration and its target.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Measure {
-    /// `None` if it is unknown.
+    /// The measured duration; `None` if it is unknown.
     pub measured_ms: Option<u64>,
-    /// `None` if the plan sets none.
+    /// The target; `None` if the plan sets none.
     pub target_ms: Option<u64>,
 }
 
@@ -353,7 +354,8 @@ impl Run {
         }
     }
 
-    /// The time from the start to the end of the last step, including pauses and approvals.
+    /// The measured recovery time and its target. It runs from the start of the run to the end of the last step,
+    /// including pauses and approvals.
     #[must_use]
     pub fn rto(&self) -> Measure {
         Measure {
@@ -362,8 +364,8 @@ impl Run {
         }
     }
 
-    /// Returns the largest data loss of any restore or promotion. The measurement is unknown if any of their losses is
-    /// unknown.
+    /// The measured data loss and its target. The measurement is the largest loss of any restore or promotion, and is
+    /// unknown if any of those losses is unknown.
     #[must_use]
     pub fn rpo(&self) -> Measure {
         let losses: Option<Vec<u64>> = self.data_steps().map(|step| step.loss_ms).collect();
@@ -380,6 +382,7 @@ impl Run {
         points?.into_iter().min()
     }
 
+    /// The steps of the main phase that recover data. Skipped steps are excluded only in a drill.
     fn data_steps(&self) -> impl Iterator<Item = &StepRun> {
         let is_omitted = |step: &StepRun| self.kind == RunKind::Drill && step.state == StepState::Skipped;
         let steps = self.steps.iter();

@@ -1,4 +1,4 @@
-//! The operations that a step can perform, and the flattened tasks that a run executes.
+//! The operations that a step of a recovery plan can perform, and the flattened tasks that a run executes.
 
 use holdfast_core::{Name, SourceRef};
 use holdfast_policy::RestoreStep;
@@ -7,13 +7,13 @@ use std::{collections::BTreeSet, num::NonZeroU32, ops::Not};
 
 const MINUTE_MS: u64 = 60_000;
 
-/// A command or a check. The agent's `agent.toml` defines it.
+/// Refers to a command or a check that is defined in the agent's `agent.toml`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NamedStep {
     /// The agent that runs it.
     pub agent: Name,
-    /// The name of the section.
+    /// The `NAME` of the `[action.NAME]` or `[check.NAME]` section.
     pub name: Name,
 }
 
@@ -23,7 +23,7 @@ pub struct NamedStep {
 pub struct StandbyStep {
     /// The standby's host.
     pub agent: Name,
-    /// The section `[standby.NAME]`.
+    /// The `NAME` of the `[standby.NAME]` section in the agent's `agent.toml`.
     pub name: Name,
     /// The source whose backup is used.
     pub source: SourceRef,
@@ -38,7 +38,7 @@ pub struct StandbyStep {
 pub struct PromoteStep {
     /// The standby's host.
     pub agent: Name,
-    /// The section `[standby.NAME]`.
+    /// The `NAME` of the `[standby.NAME]` section in the agent's `agent.toml`.
     pub name: Name,
     /// Promote even if the old primary accepts writes, or archived commits are lost.
     #[serde(default, skip_serializing_if = "Not::not")]
@@ -58,7 +58,6 @@ pub struct ApprovalStep {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct NotifyStep {
-    /// The text.
     pub message: String,
     /// Channels of `controller.toml`; empty for all except ping channels.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -83,11 +82,8 @@ pub enum Operation {
     Approval(ApprovalStep),
     /// Sends a message.
     Notify(NotifyStep),
-    /// Asks an agent whether it could run its steps. Only checks and dry runs have this operation.
-    Preflight {
-        /// The agent.
-        agent: Name,
-    },
+    /// Asks an agent whether it could run its steps. Occurs only when a plan is checked or dry-run.
+    Preflight { agent: Name },
 }
 
 /// A step with its defaults applied.
@@ -97,7 +93,6 @@ pub struct Task {
     pub name: String,
     /// Stages run in ascending order, and the tasks of one stage run concurrently.
     pub stage: usize,
-    /// The operation to perform.
     pub operation: Operation,
     /// The timeout, applied first to waiting for the agent and then to the work itself.
     pub timeout_ms: u64,
@@ -139,7 +134,7 @@ impl Operation {
         }
     }
 
-    /// The agents that do the work.
+    /// Returns the agents that perform the operation.
     #[must_use]
     pub fn agents(&self) -> BTreeSet<Name> {
         match self {

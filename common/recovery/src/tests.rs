@@ -177,6 +177,7 @@ fn a_stop_waits_for_the_running_step_and_an_approval_cannot_be_skipped() {
         2000,
     )
     .unwrap();
+    // The flag says whether the step's job has started. A plain stop cancels a command only before it starts.
     assert!(run.cancels(&run.steps[0], false) && !run.cancels(&run.steps[0], true));
     assert!(start_due(&mut run).is_empty() && run.state == RunState::Running);
     succeed(&mut run, 0);

@@ -22,8 +22,9 @@ pub enum AclPrincipal {
     Group(u32),
 }
 
-fn entries(list: &[u8]) -> &[[u8; ENTRY_LEN]] {
-    list.strip_prefix(&VERSION)
+/// Splits an ACL into its entries. An ACL of another version has none.
+fn entries(acl: &[u8]) -> &[[u8; ENTRY_LEN]] {
+    acl.strip_prefix(&VERSION)
         .map_or(&[][..], |entries| entries.as_chunks().0)
 }
 
@@ -37,16 +38,17 @@ fn principal(entry: &[u8; ENTRY_LEN]) -> Option<AclPrincipal> {
 }
 
 /// Returns the users and groups that an ACL names.
-pub fn names(list: &[u8]) -> impl Iterator<Item = AclPrincipal> {
-    entries(list).iter().filter_map(principal)
+pub fn names(acl: &[u8]) -> impl Iterator<Item = AclPrincipal> {
+    entries(acl).iter().filter_map(principal)
 }
 
 /// Returns a copy of the ACL with each named user and group mapped to its ID on another host.
 #[must_use]
-pub fn renumbered(list: &[u8], map_id: impl Fn(AclPrincipal) -> u32) -> Vec<u8> {
-    let mut out = list.to_vec();
-    for (index, entry) in entries(list).iter().enumerate() {
+pub fn renumbered(acl: &[u8], map_id: impl Fn(AclPrincipal) -> u32) -> Vec<u8> {
+    let mut out = acl.to_vec();
+    for (index, entry) in entries(acl).iter().enumerate() {
         if let Some(subject) = principal(entry) {
+            // The ID follows the tag and the permissions, which take two bytes each.
             let id_offset = VERSION.len() + index * ENTRY_LEN + 4;
             out[id_offset..id_offset + 4].copy_from_slice(&map_id(subject).to_le_bytes());
         }
@@ -56,8 +58,8 @@ pub fn renumbered(list: &[u8], map_id: impl Fn(AclPrincipal) -> u32) -> Vec<u8> 
 
 /// Returns the permissions of the owning group's entry, as mode bits.
 #[must_use]
-pub fn group_bits(list: &[u8]) -> Option<u32> {
-    entries(list).iter().find_map(|entry| {
+pub fn group_bits(acl: &[u8]) -> Option<u32> {
+    entries(acl).iter().find_map(|entry| {
         let [tag_low, tag_high, low, high, ..] = *entry;
         (u16::from_le_bytes([tag_low, tag_high]) == TAG_OWNING_GROUP)
             .then(|| u32::from(u16::from_le_bytes([low, high])) & 0o7)

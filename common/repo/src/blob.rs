@@ -25,7 +25,8 @@ pub const NONCE_LEN: usize = 12;
 pub const TAG_LEN: usize = 16;
 /// Size of the raw length field at the start of the sealed part.
 pub const RAW_LEN_LEN: usize = 4;
-/// Maximum size of a blob: incompressible content with the maximum number of links.
+/// Maximum size of a blob: incompressible content with the maximum number of links. A link takes at most 33 bytes: its
+/// ID and its node bit.
 pub const BLOB_MAX: usize = FIXED_LEN
     + NODE_LINKS_MAX * 33
     + CRC_LEN
@@ -162,7 +163,6 @@ pub struct BlobHeader {
     pub kind: Kind,
     /// The number of the epoch key that seals the blob.
     pub epoch: u32,
-    /// The chunk's id.
     pub id: ChunkId,
     /// The bit length of the raw size, so that a reader can bound its memory before decoding.
     pub size_class: u8,

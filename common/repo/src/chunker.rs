@@ -11,7 +11,8 @@ const MASK_HARD: u64 = mask(CHUNK_AVG.ilog2() + 1);
 const MASK_EASY: u64 = mask(CHUNK_AVG.ilog2() - 1);
 
 /// Returns a mask of the `bits` highest bits, excluding the top one. In a left-shifting gear hash the high bits depend
-/// on the most bytes. The top bit is kept free for the two-byte step.
+/// on the most bytes. The top bit is kept free because `scan`, which hashes two bytes per step, shifts the mask left by
+/// one.
 const fn mask(bits: u32) -> u64 {
     ((1 << bits) - 1) << (63 - bits)
 }
@@ -47,16 +48,17 @@ impl Chunker {
             return data.len();
         }
         let end = data.len().min(CHUNK_MAX);
-        let normal = end.min(CHUNK_AVG);
+        let average_end = end.min(CHUNK_AVG);
         let mut hash = 0_u64;
-        if let Some(at) = self.scan(&data[..normal], CHUNK_MIN, MASK_HARD, &mut hash) {
+        if let Some(at) = self.scan(&data[..average_end], CHUNK_MIN, MASK_HARD, &mut hash) {
             return at;
         }
-        self.scan(&data[..end], normal, MASK_EASY, &mut hash)
+        self.scan(&data[..end], average_end, MASK_EASY, &mut hash)
             .unwrap_or(end)
     }
 
-    /// Rolls the hash from `start` to the end of `data`. Returns the offset after the first byte that matches `mask`.
+    /// Rolls the hash from `start` to the end of `data`. Returns the offset after the first byte at which the hash bits
+    /// in `mask` are all zero. If there is none, updates `hash` so that another scan can continue.
     fn scan(&self, data: &[u8], start: usize, mask: u64, hash: &mut u64) -> Option<usize> {
         let mut rolling = *hash;
         let (pairs, odd) = data[start..].as_chunks::<2>();

@@ -90,10 +90,11 @@ impl Signature {
             block_size: BLOCK_LEN as u32,
             crypto_hash_size: MD4_LEN as u32,
         };
-        let header = RSYNC_MAGIC.len() + 8;
+        // The header is not stored. `compare_shifted` builds one for all signatures together.
+        let header_len = RSYNC_MAGIC.len() + 8;
         let rsync = Rsync::calculate(full_blocks, options).into_serialized();
         Self::Shifted {
-            rsync: rsync.get(header..).unwrap_or_default().to_vec(),
+            rsync: rsync.get(header_len..).unwrap_or_default().to_vec(),
             strong: full_blocks
                 .chunks(BLOCK_LEN)
                 .map(|block| keys.data_id(block).0)
@@ -235,6 +236,8 @@ pub fn compare_shifted(keys: &VaultKeys, old: &[&Signature], new: &[u8]) -> Resu
 struct PartList(Vec<Part>);
 
 impl PartList {
+    /// Appends `range` of the new segment. `old` is the segment index and offset at which the same bytes were found, if
+    /// any.
     fn add(&mut self, old: Option<(usize, usize)>, range: Range<usize>) {
         let added_len = range.len() as u32;
         if added_len == 0 {
@@ -242,8 +245,8 @@ impl PartList {
         }
         match (self.0.last_mut(), old) {
             (Some(Part::New { len, .. }), None) => *len += added_len,
-            (Some(Part::Old { segment, offset, len }), Some((number, from)))
-                if *segment == number && (*offset + *len) as usize == from =>
+            (Some(Part::Old { segment, offset, len }), Some((old_segment, old_offset)))
+                if *segment == old_segment && (*offset + *len) as usize == old_offset =>
             {
                 *len += added_len;
             }
@@ -292,6 +295,8 @@ impl<'d> Commands<'d> {
         Some(Command::Literal(len))
     }
 
+    /// Parses one command. Its opcode is the length of a short literal, or selects the widths of the numbers that
+    /// follow.
     fn read(&mut self) -> Option<Command> {
         let (op, rest) = self.rest.split_first()?;
         self.rest = rest;
@@ -315,6 +320,7 @@ impl Iterator for Commands<'_> {
     type Item = Option<Command>;
 
     fn next(&mut self) -> Option<Self::Item> {
+        // Opcode 0 ends the delta.
         if self.ended || self.rest == [0] {
             return None;
         }

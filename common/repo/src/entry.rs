@@ -43,7 +43,6 @@ impl Timestamp {
 /// A reference to a data chunk, with its length.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ChunkRef {
-    /// The chunk's ID.
     pub id: ChunkId,
     /// The uncompressed length in bytes.
     pub len: u32,
@@ -183,7 +182,7 @@ impl Entry {
     /// Checks that a reader would accept this entry. Writers check first, because an invalid entry would make its whole
     /// directory unreadable, and that would go unnoticed until a restore.
     pub(crate) fn check(&self) -> Result<(), RepoError> {
-        let bad = |why| Err(malformed("a directory entry", why));
+        let bad = |reason| Err(malformed("a directory entry", reason));
         if self.mode > MODE_MAX {
             return bad("its mode has non-permission bits");
         }
@@ -257,6 +256,7 @@ impl Entry {
                         }
                     }
                     Content::Node(id) => {
+                        // A chunk count just above the inline maximum marks content that has its own node.
                         put_varint(out, INLINE_CHUNKS_MAX as u64 + 1);
                         links.push(Link {
                             id: *id,
@@ -287,9 +287,9 @@ impl Entry {
         links: &mut std::slice::Iter<'_, Link>,
         name_max: usize,
     ) -> Result<Self, RepoError> {
-        let is_tree = name_max == 0;
+        let is_tree_root = name_max == 0;
         let name = reader.bytes(name_max)?.to_vec();
-        if !is_tree && !Self::is_safe_name(&name) {
+        if !is_tree_root && !Self::is_safe_name(&name) {
             return Err(reader.malformed_error("a file name is invalid"));
         }
         let kind = reader.u8()?;
@@ -315,7 +315,7 @@ impl Entry {
         }
         let inode = reader.varint()?;
         let kind = decode_kind(kind, reader, links)?;
-        let attributes = Attributes::decode(reader, matches!(kind, EntryKind::Dir { .. }), is_tree)?;
+        let attributes = Attributes::decode(reader, matches!(kind, EntryKind::Dir { .. }), is_tree_root)?;
         if mode > MODE_MAX {
             return Err(reader.malformed_error("a mode has non-permission bits"));
         }
@@ -386,6 +386,7 @@ fn decode_file(
         _ => return Err(reader.malformed_error("a chunking strategy is unknown")),
     };
     let count = usize::try_from(reader.varint()?).unwrap_or(usize::MAX);
+    // A chunk count just above the inline maximum marks content that has its own node.
     let content = if count == INLINE_CHUNKS_MAX + 1 {
         Content::Node(next_link(reader, links, true)?)
     } else if count <= INLINE_CHUNKS_MAX {
@@ -414,7 +415,6 @@ fn decode_file(
     })
 }
 
-/// Whether `len` is a valid chunk length.
 pub(crate) fn is_valid_chunk_len(len: u32) -> bool {
     (1..=CHUNK_MAX as u64).contains(&u64::from(len))
 }

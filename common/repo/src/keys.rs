@@ -15,10 +15,10 @@ use zeroize::{Zeroize, ZeroizeOnDrop, Zeroizing};
 
 const MAGIC: &[u8; 4] = b"HFVK";
 const VERSION: u16 = 1;
-/// Maximum number of generations or epochs in a vault. This allows monthly rotation for 75 years, and both lists
-/// together still fit in a key object (`limits::KEY_OBJECT_MAX`).
+/// Maximum number of ID key generations in a vault, and of its epochs. This allows monthly rotation for 75 years, and
+/// both lists together still fit in a key object (`limits::KEY_OBJECT_MAX`).
 const KEYS_MAX: usize = 900;
-/// Encoded size of one numbered key.
+/// Minimum encoded size of one key: a one-byte number and the secret.
 const KEY_ENCODED_LEN: usize = 33;
 
 /// The keys of one vault: generations of the ID key, from which chunk IDs are computed, and the epoch keys, which seal
@@ -34,7 +34,8 @@ pub struct VaultKeys {
     derived: DerivedKeys,
 }
 
-/// The epoch keys. They can grow while shared, so that long-running writers switch to a new epoch with their next blob.
+/// The epoch keys. The list can grow while it is shared, so that long-running writers switch to a new epoch with their
+/// next blob.
 struct Epochs(RwLock<Vec<Key>>);
 
 impl Epochs {
@@ -140,10 +141,11 @@ impl VaultKeys {
         }
     }
 
-    /// These keys with one more epoch. The ID key is unchanged, so existing chunks are still deduplicated.
+    /// Returns a copy of these keys with one more epoch. The ID key is unchanged, so existing chunks are still
+    /// deduplicated.
     ///
     /// # Errors
-    /// `TooLarge` if the vault has the maximum number of epochs; `Primitive` without random bytes.
+    /// `TooLarge` if the vault has the maximum number of epochs; `Primitive` if the random number generator fails.
     pub fn rotated(&self) -> Result<Self, RepoError> {
         let current = self.epochs.read();
         let number = current.last().and_then(|key| key.number.checked_add(1));
@@ -171,7 +173,8 @@ impl VaultKeys {
             && starts_with(&self.epochs.to_vec(), &older.epochs.to_vec())
     }
 
-    /// Adds the epochs of `newer` for all users of this value. Changes nothing unless `newer` [extends](Self::extends) it.
+    /// Adds the epochs of `newer` in place, so that every holder of a reference sees them. Changes nothing unless
+    /// `newer` [extends](Self::extends) these keys.
     pub fn adopt(&self, newer: &Self) {
         if !newer.extends(self) {
             return;
@@ -250,7 +253,7 @@ impl VaultKeys {
         &self.derived.data
     }
 
-    /// Computes the MAC that binds a stored signature to its segment.
+    /// Computes the MAC that binds a stored delta signature to its segment.
     pub(crate) fn signature_mac(&self, segment: &ChunkId, signature: &[u8]) -> [u8; 32] {
         let key = blake3::derive_key("holdfast v1 segment signature", &self.derived.data);
         let mut hasher = blake3::Hasher::new_keyed(&key);
@@ -289,7 +292,7 @@ impl VaultKeys {
             .any(|keys| id_under(&keys) == *id)
     }
 
-    /// Whether `id` is the ID of the data chunk `content` under any generation.
+    /// Whether `id` is the ID of the data chunk `content` under any generation of the ID key.
     #[must_use]
     pub fn is_content(&self, id: &ChunkId, content: &[u8]) -> bool {
         self.matches_id(Kind::Data, id, &[], content)
@@ -307,7 +310,7 @@ impl VaultKeys {
         *blake3::keyed_hash(&self.derived.mac, bytes).as_bytes()
     }
 
-    /// Whether the MAC was made with any generation of this vault's key.
+    /// Whether the MAC was made with any generation of this vault's ID key.
     pub(crate) fn is_valid_root_mac(&self, bytes: &[u8], mac: &[u8; 32]) -> bool {
         self.id_keys.iter().any(|key| {
             let derived = DerivedKeys::from_id_key(&key.secret);
@@ -341,12 +344,12 @@ impl VaultKeys {
         self.subkey(epoch, b"blob", id)
     }
 
-    /// The key that seals the private part of one root.
+    /// Derives the key that seals the private part of one root object.
     pub(crate) fn root_key(&self, epoch: u32, snapshot: &[u8; 16]) -> Result<Zeroizing<[u8; 32]>, RepoError> {
         self.subkey(epoch, b"root", snapshot)
     }
 
-    /// The key of one stream frame, from its random salt.
+    /// Derives the key of one stream frame from its random salt.
     pub(crate) fn frame_key(&self, epoch: u32, salt: &[u8; 24]) -> Result<Zeroizing<[u8; 32]>, RepoError> {
         self.subkey(epoch, b"frame", salt)
     }

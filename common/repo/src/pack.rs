@@ -31,7 +31,6 @@ pub const VERSION: u16 = 1;
 /// The entry for one blob in a pack's directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PackEntry {
-    /// The chunk's ID.
     pub id: ChunkId,
     /// The offset of the blob's header from the start of the pack.
     pub offset: u32,
@@ -111,8 +110,8 @@ impl PackWriter {
         }
         let offset = self.bytes.len();
         let entries = self.entries.len() + 1;
-        let rest = DIRECTORY_HEADER_LEN + entries * ENTRY_LEN + TRAILER_LEN;
-        if entries > PACK_BLOBS_MAX || offset + blob.len() + rest > PACK_MAX {
+        let directory_and_trailer_len = DIRECTORY_HEADER_LEN + entries * ENTRY_LEN + TRAILER_LEN;
+        if entries > PACK_BLOBS_MAX || offset + blob.len() + directory_and_trailer_len > PACK_MAX {
             return Err(RepoError::TooLarge {
                 what: "a pack",
                 limit: PACK_MAX,
@@ -165,6 +164,7 @@ impl PackWriter {
             encode_entry(entry, &mut self.bytes);
         }
         self.bytes.extend_from_slice(&directory_offset.to_le_bytes());
+        // The pack's length includes the length field itself and the hash that follows it.
         let total = self.bytes.len() as u64 + 8 + 32;
         self.bytes.extend_from_slice(&total.to_le_bytes());
         self.hasher.update(&self.bytes);
@@ -335,6 +335,7 @@ impl PackDirectory {
                     at += blob.len();
                 }
                 _ => {
+                    // No valid blob starts here. Skip to the next magic number.
                     let next = rest
                         .windows(4)
                         .skip(1)
@@ -474,6 +475,7 @@ mod tests {
         let contents: Vec<_> = (0..5_u8).map(|i| vec![i; 100]).collect();
         let (id, mut bytes) = pack(&contents);
         let intact = PackDirectory::verify(&bytes, id, VAULT).unwrap();
+        // Damage the second blob's header, and cut off the trailer and the end of the directory.
         bytes[intact.entries[1].offset as usize + 20] ^= 1;
         bytes.truncate(bytes.len() - 100);
         let found: Vec<_> = PackDirectory::salvage(&bytes)

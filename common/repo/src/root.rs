@@ -104,9 +104,7 @@ impl std::fmt::Debug for SigningKey {
 pub struct RootClear {
     /// The vault that holds the snapshot's chunks.
     pub vault: VaultId,
-    /// The snapshot's ID.
     pub snapshot: SnapshotId,
-    /// The source.
     pub source: SourceRef,
     /// The sequence number within the source, from 1.
     pub sequence: u64,
@@ -123,7 +121,7 @@ pub struct RootClear {
     pub is_journal: bool,
     /// Ed25519 public key of the agent that signed it.
     pub signer: [u8; 32],
-    /// The epoch key that seals the private part.
+    /// The number of the epoch key that seals the private part.
     pub epoch: u32,
     /// The links of the private part, where a tree walk starts.
     pub links: Links,
@@ -222,6 +220,7 @@ impl Root {
                 why: "its MAC does not match this vault's key",
             });
         }
+        // Skip the length field of the sealed part.
         let sealed = &body[sealed_at + 4..];
         let (nonce, cipher_text) = sealed
             .split_first_chunk::<NONCE_LEN>()
@@ -372,6 +371,7 @@ impl RootSealed {
         let mut trees = Vec::new();
         for _ in 0..reader.count(8, TREES_MAX)? {
             let path = reader.bytes(PATH_MAX)?.to_vec();
+            // A maximum name length of 0 marks a tree's top entry, which has no name.
             let entry = Entry::decode(&mut reader, &mut links, 0)?;
             if !path.starts_with(b"/") || path.contains(&0) {
                 return Err(reader.malformed_error("a tree's path is not absolute"));

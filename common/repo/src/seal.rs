@@ -25,12 +25,13 @@ const COMPRESS_MIN: usize = 48;
 
 /// Parameters that override zstd's defaults for some levels.
 const TUNED_PARAMETERS: [(i32, &[CParameter]); 2] = [
-    // For whole segments of databases and images: a 16 KiB hash table, which fits in the L1 cache, and a minimum match
-    // of 6 bytes instead of 7. This takes 7% less time for 0.2% more output on PostgreSQL pages and WAL, and 3% less
-    // for 1.7% more on executables.
+    // Level 1 is tuned for whole segments of databases and images: a 16 KiB hash table, which fits in the L1 cache, and
+    // a minimum match of 6 bytes instead of 7. This takes 7% less time for 0.2% more output on PostgreSQL pages and
+    // WAL, and 3% less time for 1.7% more output on executables.
     (1, &[CParameter::HashLog(12), CParameter::MinMatch(6)]),
-    // The short-match index hashes 5 bytes and takes 64 KiB. The long-match index keeps the size used for large inputs,
-    // which zstd would reduce for small ones. This takes 7% less time for 0.2% more output on source code of all sizes.
+    // At level 3, the short-match index hashes 5 bytes and takes 64 KiB. The long-match index keeps the size used for
+    // large inputs, which zstd would reduce for small ones. This takes 7% less time for 0.2% more output on source code
+    // of all sizes.
     (
         3,
         &[
@@ -350,7 +351,6 @@ mod tests {
         (id, [sealed.header_bytes, sealed.sealed].concat())
     }
 
-    /// A level's tuned parameters must not persist after a change of level.
     #[test]
     fn changing_the_level_resets_tuned_parameters() {
         let text: Vec<u8> = (0..60_000_u32)

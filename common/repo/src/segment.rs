@@ -43,7 +43,6 @@ pub struct Parts {
 /// A range of a data chunk's raw content.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Extent {
-    /// The chunk's ID.
     pub chunk: ChunkId,
     /// The start of the range within the chunk.
     pub offset: u32,
@@ -96,7 +95,7 @@ impl Parts {
 
     /// Checks that a reader would accept this segment.
     fn check(&self) -> Result<(), RepoError> {
-        let bad = |why| Err(malformed("a segment", why));
+        let bad = |reason| Err(malformed("a segment", reason));
         let total: u64 = self.extents.iter().map(|extent| u64::from(extent.len)).sum();
         if self.extents.is_empty() || self.extents.len() > SEGMENT_EXTENTS_MAX {
             bad("it has no parts or too many")
@@ -151,19 +150,19 @@ impl Segment {
                 len,
             }]),
             Self::Parts(parts) => {
-                let (mut found, mut at, end) = (Vec::new(), 0, from + len);
+                let (mut extents, mut extent_start, end) = (Vec::new(), 0, from + len);
                 for extent in &parts.extents {
-                    let (low, high) = (from.max(at), end.min(at + extent.len));
+                    let (low, high) = (from.max(extent_start), end.min(extent_start + extent.len));
                     if low < high {
-                        found.push(Extent {
+                        extents.push(Extent {
                             chunk: extent.chunk,
-                            offset: extent.offset + (low - at),
+                            offset: extent.offset + (low - extent_start),
                             len: high - low,
                         });
                     }
-                    at += extent.len;
+                    extent_start += extent.len;
                 }
-                Some(found)
+                Some(extents)
             }
         }
     }
@@ -266,10 +265,12 @@ pub(crate) fn decode(
         TAG_PARTS => {
             let len = reader.varint_u32()?;
             let hash = ChunkId(reader.array()?);
+            // Each extent has three fields of at least one byte.
             let count = reader.count(3, SEGMENT_EXTENTS_MAX)?;
             let mut extents = Vec::with_capacity(count);
             for _ in 0..count {
                 let link = usize::try_from(reader.varint()?).unwrap_or(usize::MAX);
+                // An extent either refers to a link that the leaf has already used, or takes the next unused one.
                 if link == used.len() {
                     used.push(next_link(reader, links, false)?);
                 }

@@ -1,4 +1,5 @@
-//! Tail files: the checksummed log of frames that are not in a journal page yet. No keys are needed to read or write one.
+//! Tail files, which hold a stream tail: the checksummed log of the frames that are not in a journal page yet. No keys
+//! are needed to read or write a tail file.
 
 use crate::{
     codec::{Reader, put_bytes, put_range},
@@ -14,7 +15,7 @@ use holdfast_core::{
 pub const TAIL_DIR: &str = "tails";
 /// The length of a file's header. It fills a sector, so that appends never rewrite it.
 pub const TAIL_HEADER_LEN: usize = 512;
-/// The bytes that precede each sealed frame in a file.
+/// The length of the header that precedes each sealed frame in a file.
 pub const TAIL_FRAME_OVERHEAD: usize = 56;
 
 const TAIL_LABEL: &str = "a tail file";
@@ -22,7 +23,7 @@ const MAGIC: &[u8; 8] = b"HFTAIL\x00\x01";
 const FRAME_MAGIC: &[u8; 4] = b"HFTF";
 const VERSION: u16 = 1;
 const CRC_LEN: usize = 4;
-/// The offset of the header's field for the initial length.
+/// The offset of the header field that holds the initial length: the file's length before anything was appended.
 const INITIAL_LEN_OFFSET: usize = 12;
 
 /// Identifies one generation of a source's journal, and thus its tail file.
@@ -30,7 +31,6 @@ const INITIAL_LEN_OFFSET: usize = 12;
 pub struct TailId {
     /// The source's vault.
     pub vault: VaultId,
-    /// The source.
     pub source: SourceRef,
     /// The generation of its journal.
     pub generation: u64,
@@ -74,9 +74,9 @@ pub enum TailEnd {
 /// A decoded tail file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct TailFile {
-    /// The journal to which it belongs.
+    /// The journal to which the file belongs.
     pub id: TailId,
-    /// The controller's own record of this copy. See [`encode_stamped_tail`].
+    /// Four words in which the controller records the state of its copy of the file. See [`encode_stamped_tail`].
     pub stamp: [u64; 4],
     /// The frames before the first invalid one.
     pub frames: Vec<Frame>,
@@ -105,6 +105,7 @@ impl TailFile {
             rest = after;
         }
         let len = (bytes.len() - rest.len()) as u64;
+        // The initial content was synced before the file received its name, so a torn write cannot explain its loss.
         let end = if len < initial_len {
             TailEnd::Corrupt
         } else {
@@ -152,6 +153,7 @@ pub fn encode_stamped_tail<'a>(
     put_bytes(&mut out, id.source.source.as_str().as_bytes());
     out.resize(TAIL_HEADER_LEN, 0);
     for frame in frames {
+        // No part of a new file has been synced yet.
         encode_tail_frame(&mut out, &frame.range, &frame.sealed, 0);
     }
     let len = out.len() as u64;
@@ -183,6 +185,7 @@ fn strip_valid_crc(bytes: &[u8]) -> Option<&[u8]> {
     (crc32c::crc32c(content) == u32::from_le_bytes(*crc)).then_some(content)
 }
 
+/// Returns the file's ID, its stamp and its initial length.
 fn decode_header(header: &[u8]) -> Result<(TailId, [u64; 4], u64), RepoError> {
     let content =
         strip_valid_crc(header).ok_or(malformed(TAIL_LABEL, "the checksum of its header is wrong"))?;
@@ -260,16 +263,16 @@ pub fn decode_tail_frame(bytes: &[u8]) -> Option<(Frame, &[u8])> {
     Some((frame, rest))
 }
 
-/// Classifies the bytes from file offset `at`, where no valid frame starts.
+/// Classifies the bytes from `offset` in the file, where no valid frame starts.
 ///
-/// The blocks of one write can reach the disk in any order, so a later frame proves corruption only if it was written after
-/// this offset had been synced.
-fn classify(rest: &[u8], at: u64) -> TailEnd {
+/// The blocks of one write can reach the disk in any order, so a later frame proves corruption only if it was written
+/// after this offset had been synced.
+fn classify(rest: &[u8], offset: u64) -> TailEnd {
     if rest.iter().all(|byte| *byte == 0) {
         return TailEnd::Clean;
     }
     let mut later = rest.windows(TAIL_FRAME_OVERHEAD).filter_map(FrameHeader::decode);
-    if later.any(|header| header.synced > at) {
+    if later.any(|header| header.synced > offset) {
         TailEnd::Corrupt
     } else {
         TailEnd::Torn

@@ -26,19 +26,22 @@ impl AllowedTargets {
     /// # Errors
     /// If a symlink cannot be resolved.
     pub fn find(&self, path: &Path) -> io::Result<Option<PathBuf>> {
-        let real = resolve_existing(path)?;
-        Ok(self.contains_resolved(&real).then_some(real))
+        let resolved_path = resolve_existing(path)?;
+        Ok(self.contains_resolved(&resolved_path).then_some(resolved_path))
     }
 
     /// Whether a path without symlinks is inside an allowed directory.
-    pub(crate) fn contains_resolved(&self, real: &Path) -> bool {
+    pub(crate) fn contains_resolved(&self, resolved_path: &Path) -> bool {
         // A `..` after a component that does not exist yet would lead outside once that component is created.
-        let is_plain = real.is_absolute() && !real.components().any(|part| part == Component::ParentDir);
+        let is_plain = resolved_path.is_absolute()
+            && !resolved_path
+                .components()
+                .any(|part| part == Component::ParentDir);
         is_plain
             && self
                 .0
                 .iter()
-                .any(|allowed| real.starts_with(resolve_trusted_links(allowed)))
+                .any(|allowed| resolved_path.starts_with(resolve_trusted_links(allowed)))
     }
 }
 
@@ -85,10 +88,10 @@ pub(crate) fn resolve_existing(path: &Path) -> io::Result<PathBuf> {
         .ancestors()
         .find(|path| path.symlink_metadata().is_ok())
         .unwrap_or(Path::new("/"));
-    let real = existing.canonicalize()?;
+    let resolved_path = existing.canonicalize()?;
     Ok(match path.strip_prefix(existing) {
-        Ok(rest) if !rest.as_os_str().is_empty() => real.join(rest),
-        _ => real,
+        Ok(rest) if !rest.as_os_str().is_empty() => resolved_path.join(rest),
+        _ => resolved_path,
     })
 }
 
@@ -128,13 +131,13 @@ mod tests {
     #[test]
     fn links_that_other_users_can_change_are_not_followed() {
         let dir = tempfile::tempdir().unwrap();
-        let real = dir.path().canonicalize().unwrap();
-        let (home, disk) = (real.join("home"), real.join("disk"));
+        let resolved_path = dir.path().canonicalize().unwrap();
+        let (home, disk) = (resolved_path.join("home"), resolved_path.join("disk"));
         fs::create_dir_all(&home).unwrap();
         fs::create_dir_all(disk.join("inner")).unwrap();
         symlink(&disk, home.join("back")).unwrap();
-        symlink("home/../home/back", real.join("way")).unwrap();
-        let leads_to = |path: &str| resolve_trusted_links(&real.join(path));
+        symlink("home/../home/back", resolved_path.join("way")).unwrap();
+        let leads_to = |path: &str| resolve_trusted_links(&resolved_path.join(path));
         assert_eq!(leads_to("way/inner/new"), disk.join("inner/new"));
         assert_eq!(leads_to("home/back"), disk);
         if chown(&home, Some(12_345), None).is_ok() {

@@ -10,11 +10,11 @@ pub const BATCH_BYTES: usize = 4 * MIB;
 pub const BATCH_FILES: usize = 256;
 /// Maximum number of directories in a batch. Each stays open until the batch is written.
 pub const BATCH_DIRS: usize = 64;
-/// Size of the regions in which several workers fetch and write a large file in parallel. With 8 MiB and the same
-/// number of workers, restoring a disk image took 25 MiB more memory and was no faster.
+/// Size of the regions in which several workers fetch and write a large file in parallel. With 8 MiB regions and the
+/// same number of workers, restoring a disk image took 25 MiB more memory and was no faster.
 pub const REGION_BYTES: usize = 4 * MIB;
 /// Files up to this size are always written from scratch. For larger files, an interrupted restore keeps the data it
-/// has written, and they may be overwritten in place if a copy would cost too much.
+/// has written. They may also be overwritten in place if a temporary copy would cost too much.
 pub const REWRITE_MIN: u64 = 8 * MIB as u64;
 /// Maximum content that all workers together have fetched but not yet written.
 pub const CONTENT_IN_FLIGHT: usize = 64 * MIB;
@@ -31,11 +31,12 @@ pub const PART_CHUNK: usize = MIB / 4;
 pub const REGION_PART_CHUNKS: usize = 128;
 /// Size of the cache of decrypted chunks that neighbouring `Segment::Parts` share.
 pub const PARTS_CACHED: usize = 24 * MIB;
-/// Maximum number of workers, regardless of the number of cores. More would be limited by the bytes in flight.
+/// Maximum number of workers, regardless of the number of cores. Additional workers would only wait, because
+/// `CONTENT_IN_FLIGHT` limits them.
 pub const WORKERS_MAX: usize = 32;
 /// Number of directory nodes requested in one fetch.
 pub const NODES_PER_FETCH: usize = 128;
-/// Number of open directories at which the walk narrows to one branch.
+/// Once this many directories are open, the walk descends into only one branch at a time.
 pub const OPEN_DIRS: usize = 256;
 /// Number of queued tasks per worker.
 pub const QUEUED_PER_WORKER: usize = 1;
@@ -43,7 +44,8 @@ pub const QUEUED_PER_WORKER: usize = 1;
 pub const COPIES_TRIED: usize = 8;
 /// Maximum number of concurrent calls for one fetch of many IDs.
 pub const CALLS_IN_FLIGHT: usize = 4;
-/// Small reads from a store that run at once: roots, keys and pack directories. Latency dominates them.
+/// Maximum number of concurrent small reads from a store: root objects, keys and pack directories. Latency dominates
+/// their duration.
 pub const SMALL_READS_IN_FLIGHT: usize = 64;
 /// Maximum number of complete packs that are searched concurrently.
 pub const PACKS_IN_FLIGHT: usize = 2;

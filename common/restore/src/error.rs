@@ -35,24 +35,19 @@ pub enum RestoreError {
     #[error(
         "chunk {id} is not stored anywhere: run `holdfastctl verify`, and restore from another snapshot or site"
     )]
-    Missing {
-        /// The chunk.
-        id: ChunkId,
-    },
-    /// A chunk is in no readable pack, and the store refuses one that may contain it.
+    Missing { id: ChunkId },
+    /// A chunk is in no readable pack, and the store refuses to serve a pack that may contain it.
     #[error("chunk {id} is in no readable pack; the store refused to serve {pack}: {reason}")]
     Unreadable {
-        /// The chunk.
         id: ChunkId,
         /// The refused pack.
         pack: ObjectName,
-        /// The service's response.
+        /// The storage service's response.
         reason: String,
     },
     /// Every copy of a chunk is damaged.
     #[error("chunk {id} is damaged in every copy (copies tried: {}; {reason}; packs: {})", packs.len().max(1), format_packs(packs))]
     Damaged {
-        /// The chunk.
         id: ChunkId,
         /// The packs that contain the corrupt copies.
         packs: Vec<PackId>,

@@ -37,8 +37,8 @@ impl ExcludeRules {
     /// A message that names the invalid line and the reason.
     pub fn new<'l>(lines: impl IntoIterator<Item = &'l str>) -> Result<Self, String> {
         let mut builder = GitignoreBuilder::new("");
-        let mut numbers = HashMap::new();
-        for (number, line) in lines.into_iter().enumerate() {
+        let mut indexes = HashMap::new();
+        for (index, line) in lines.into_iter().enumerate() {
             let added = builder.add_line(None, line);
             added.map_err(|error| format!("exclude rule {line:?}: {error}"))?;
             // The matcher reports rules without their trailing whitespace.
@@ -47,24 +47,23 @@ impl ExcludeRules {
             } else {
                 line.trim_end()
             };
-            numbers.entry(name.to_owned()).or_insert(number);
+            indexes.entry(name.to_owned()).or_insert(index);
         }
         let matcher = builder.build();
         let matcher = matcher.map_err(|error| format!("exclude rules: {error}"))?;
-        Ok(Self {
-            matcher,
-            indexes: numbers,
-        })
+        Ok(Self { matcher, indexes })
     }
 
     /// Converts a user's pattern to a gitignore line, correcting the cases in which gitignore would surprise the user:
     ///
     /// - `#name` would be a comment.
     /// - `./name` would match nothing.
-    /// - An absolute path below one of `roots` would be taken as relative to that root. It keeps this meaning if `has`
-    ///   reports that the root contains the path's first component.
+    /// - An absolute path below the source's root directory would be taken as relative to that directory. It keeps this
+    ///   meaning if `root_contains` reports that the directory contains the path's first component.
+    ///
+    /// `roots` is the root directory's path as configured, and with symlinks resolved.
     #[must_use]
-    pub fn line(pattern: &str, roots: [&Path; 2], has: impl Fn(&Path) -> bool) -> String {
+    pub fn line(pattern: &str, roots: [&Path; 2], root_contains: impl Fn(&Path) -> bool) -> String {
         let (negation, body) = match pattern.strip_prefix('!') {
             Some(body) => ("!", body),
             None if pattern.starts_with('#') => return format!("\\{pattern}"),
@@ -78,7 +77,7 @@ impl ExcludeRules {
         let relative = if path.is_absolute() {
             let mut roots = roots.into_iter();
             let relative = roots.find_map(|root| path.strip_prefix(root).ok());
-            relative.filter(|_| !first.is_some_and(|first| has(&first)))
+            relative.filter(|_| !first.is_some_and(|first| root_contains(&first)))
         } else {
             path.strip_prefix(".").ok()
         };

@@ -8,9 +8,9 @@
 //! and never through a symlink. Neither a symlink in the snapshot nor one that another process creates meanwhile can
 //! lead out of the target.
 //!
-//! An existing file is replaced only after its replacement is safe. The plan is made first (`survey`). Each file is
-//! then written under a temporary name and renamed once it is complete and durable. Deletions come last, and only if
-//! nothing failed.
+//! An existing file is replaced only after its replacement is safe. First, a read-only walk (the *survey*) builds the
+//! restore plan. Each file is then written under a temporary name and renamed once it is complete and durable.
+//! Deletions come last, and only if nothing failed.
 
 mod content;
 mod delete;
@@ -68,9 +68,9 @@ pub enum Layout {
     Content,
     /// The content of this snapshot directory, directly in the target. If the path is a file, it keeps its name.
     Below(Vec<u8>),
-    /// A single tree of a database cluster. The caller does its own planning and prevents use of an incomplete result.
-    /// Entries that the snapshot lacks are therefore deleted first, even if the snapshot is partial, and large files
-    /// are overwritten in place.
+    /// A single tree of a database cluster, such as a PostgreSQL data directory. The caller does its own planning and
+    /// prevents use of an incomplete result. Entries that the snapshot lacks are therefore deleted first, even if the
+    /// snapshot is partial, and large files are overwritten in place.
     Tree {
         /// The tree's path.
         path: Vec<u8>,
@@ -102,7 +102,7 @@ pub struct RestoreOptions {
     pub overwrite: bool,
     /// Starts even if the target appears to lack free space.
     pub no_space_check: bool,
-    /// Receives the plan and may decline it.
+    /// Receives the restore plan and may decline it.
     pub on_plan: OnPlan,
     /// After everything is restored, deletes the entries in the restored directories that the snapshot lacks, except
     /// those that the backup excluded. A dry run only reports them. Requires `in_place`.
@@ -199,9 +199,10 @@ pub(crate) fn run(
     options: &RestoreOptions,
 ) -> Result<RestoreReport> {
     let trees = &snapshot.root().sealed.trees;
+    // `totals` holds the number of selected files (`.0`) and their size in bytes (`.1`).
     let (mut selected_trees, totals) = select_trees(opener, snapshot, options)?;
     // Nested trees overlap in the target. The later tree replaces the shared files with identical ones.
-    let overlap = trees.iter().enumerate().any(|(at, tree)| {
+    let trees_overlap = trees.iter().enumerate().any(|(at, tree)| {
         let path = names(&tree.path);
         trees[at + 1..].iter().any(|other| {
             let other = names(&other.path);
@@ -209,7 +210,7 @@ pub(crate) fn run(
         })
     });
     if options.delete {
-        check_delete(snapshot, &selected_trees, options, overlap)?;
+        check_delete(snapshot, &selected_trees, options, trees_overlap)?;
     }
     let start_time = lookup::StartTime::now();
     let target_fd = target.open_existing(options.allowed.as_ref())?;
@@ -238,31 +239,33 @@ pub(crate) fn run(
     let location = target.location(target_fd.as_ref(), !options.is_cluster())?;
     let mut space = survey::disk_space_of(location.nearest.as_fd(), location.path);
     space.written = totals.1;
-    // If the target is empty and everything fits, the survey can be skipped.
+    // If the target is empty and everything fits, the survey can be skipped. Each file may waste up to one block.
     let padding = totals
         .0
         .saturating_mul(survey::block_size(location.nearest.as_fd()));
-    let inodes = survey::free_inodes(location.nearest.as_fd()).unwrap_or(u64::MAX);
-    let can_skip_survey = is_empty && totals.1.saturating_add(padding) <= space.free && totals.0 <= inodes;
+    let free_inodes = survey::free_inodes(location.nearest.as_fd()).unwrap_or(u64::MAX);
+    let can_skip_survey =
+        is_empty && totals.1.saturating_add(padding) <= space.free && totals.0 <= free_inodes;
     let mut surveyed = if options.dry_run || !(can_skip_survey || options.is_cluster()) {
         let owner_map = owner_map(opener);
         survey::survey(opener, &selected_trees, &location, &owner_map, options)?
     } else {
         Survey::default()
     };
-    let mut deletes = options.delete && (options.is_cluster() || surveyed.report.problems.count == 0);
+    // Nothing is deleted if the survey found problems.
+    let mut will_delete = options.delete && (options.is_cluster() || surveyed.report.problems.count == 0);
 
     if !options.is_cluster() {
         let mut plan = std::mem::take(&mut surveyed.plan);
         if can_skip_survey {
-            let new = Paths {
+            let new_paths = Paths {
                 count: totals.0,
                 bytes: totals.1,
                 listed: Vec::new(),
             };
             plan = Plan {
                 is_target_empty: true,
-                new,
+                new: new_paths,
                 room: vec![space],
                 ..Plan::default()
             };
@@ -271,14 +274,15 @@ pub(crate) fn run(
             .iter()
             .map(|selected| path_mapping(selected, &location))
             .collect();
-        if let Some(target_fd) = target_fd.as_ref().filter(|_| deletes) {
+        if let Some(target_fd) = target_fd.as_ref().filter(|_| will_delete) {
+            // Preview the deletions for the plan, without notifying the caller of each one.
             let silent = RestoreOptions {
                 on_removal: OnRemoval::default(),
                 ..options.clone()
             };
             let (preview, paths) = delete::preview(opener, &selected_trees, target_fd, &silent)?;
-            deletes = !preview.is_delete_withheld;
-            if deletes {
+            will_delete = !preview.is_delete_withheld;
+            if will_delete {
                 plan.delete = paths;
             } else {
                 for problem in &preview.problems.listed {
@@ -287,30 +291,31 @@ pub(crate) fn run(
                 surveyed.report.problems = preview.problems;
             }
         }
-        // All files of an empty target are on one file system.
-        if is_empty && surveyed.inodes > inodes && !options.no_space_check {
-            return Err(out_of_inodes_error(&location, surveyed.inodes, inodes));
+        // Check the free inodes only for an empty target, because all of its files are then on one file system.
+        if is_empty && surveyed.inodes > free_inodes && !options.no_space_check {
+            return Err(out_of_inodes_error(&location, surveyed.inodes, free_inodes));
         }
         approve_plan(&plan, options)?;
         surveyed.report.plan = Some(plan);
     }
     if options.dry_run {
-        surveyed.report.is_delete_withheld = options.delete && !deletes;
-        if let Some(target_fd) = target_fd.as_ref().filter(|_| deletes) {
+        surveyed.report.is_delete_withheld = options.delete && !will_delete;
+        if let Some(target_fd) = target_fd.as_ref().filter(|_| will_delete) {
             surveyed
                 .report
                 .add(delete::preview(opener, &selected_trees, target_fd, options)?.0);
         }
         return Ok(surveyed.report);
     }
-    let is_tight = surveyed
+    // If space is low, use a single worker, so that old and new copies exist for only one file at a time.
+    let is_space_tight = surveyed
         .report
         .plan
         .iter()
         .flat_map(|plan| &plan.room)
         .any(DiskSpace::is_tight);
     let options = &RestoreOptions {
-        workers: is_tight.then_some(1).or(options.workers),
+        workers: is_space_tight.then_some(1).or(options.workers),
         ..options.clone()
     };
     let root = target.open_or_create(options.allowed.as_ref())?;
@@ -318,12 +323,12 @@ pub(crate) fn run(
         target,
         root,
         options,
-        overlap,
+        trees_overlap,
         owner_map(opener),
         surveyed.large,
         start_time,
     )?;
-    let has_deleted = execute_plan(opener, snapshot, &selected_trees, &target, deletes, options)?;
+    let has_deleted = execute_plan(opener, snapshot, &selected_trees, &target, will_delete, options)?;
     Ok(RestoreReport {
         plan: surveyed.report.plan,
         is_delete_withheld: options.delete && !has_deleted,
@@ -351,7 +356,7 @@ fn out_of_inodes_error(location: &RestoreLocation<'_>, needed: u64, free: u64) -
     }
 }
 
-/// Fails if the target lacks free space or the caller declines the plan.
+/// Fails if the target lacks free space (`plan.room` has an entry per file system), or if the caller declines the plan.
 fn approve_plan(plan: &Plan, options: &RestoreOptions) -> Result<()> {
     let too_small = plan
         .room
@@ -370,10 +375,10 @@ fn execute_plan(
     snapshot: &Snapshot,
     selected_trees: &[SelectedTree<'_>],
     target: &Arc<Target>,
-    deletes: bool,
+    will_delete: bool,
     options: &RestoreOptions,
 ) -> Result<bool> {
-    if deletes && target.is_cluster {
+    if will_delete && target.is_cluster {
         delete::remove(opener, selected_trees, target, options)?;
     }
     let mut ancestors = Ancestors::new(&snapshot.root().sealed.trees, &options.layout);
@@ -389,18 +394,18 @@ fn execute_plan(
     ancestors.finish(target);
     let outcome = written.and_then(|()| target.sync());
     if target.is_cluster {
-        return outcome.map(|()| deletes);
+        return outcome.map(|()| will_delete);
     }
     let succeeded = outcome.is_ok() && target.problems.is_empty();
     target.deferred.remove_displaced(target, succeeded);
-    if deletes && succeeded {
-        // If this fails, files that still have a temporary name are kept, because their other copies may already be
-        // deleted.
+    if will_delete && succeeded {
+        // If deleting fails, the early return keeps the files that still have a temporary name. The entries that they
+        // replace may already be deleted.
         delete::remove(opener, selected_trees, target, options)?;
         target.sync()?;
     }
     target.deferred.finish(target);
-    outcome.map(|()| deletes && succeeded)
+    outcome.map(|()| will_delete && succeeded)
 }
 
 /// Checks that deleting is safe: it requires an in-place restore and a complete snapshot.
@@ -408,14 +413,14 @@ fn check_delete(
     snapshot: &Snapshot,
     selected_trees: &[SelectedTree<'_>],
     options: &RestoreOptions,
-    overlap: bool,
+    trees_overlap: bool,
 ) -> Result<()> {
     if !options.in_place {
         return Err(RestoreError::Invalid(
             "files missing from the snapshot can only be deleted by an in-place restore",
         ));
     }
-    if overlap {
+    if trees_overlap {
         // Each tree would delete the entries that only the other one contains.
         return Err(RestoreError::Invalid(
             "the roots of this snapshot overlap, so the files to delete cannot be determined safely",

@@ -23,7 +23,7 @@ pub enum LatestRule {
     Files,
     /// The newest complete file snapshot, as `--delete` requires.
     WholeFiles,
-    /// The newest complete snapshot, regardless of its file count. Used for databases.
+    /// The newest complete snapshot, regardless of its file count. Used for databases, such as a PostgreSQL cluster.
     Cluster,
 }
 
@@ -39,10 +39,11 @@ impl LatestRule {
     }
 }
 
-/// Selects a snapshot from a list sorted newest first. Returns its index, or `None` if none qualifies.
+/// Selects the snapshot to restore by default from a list sorted newest first. Returns its index, or `None` if none
+/// qualifies.
 ///
-/// For files, a snapshot with less than a tenth of its predecessor's files is skipped, and so are later ones that
-/// remain that small: empty ones always, others for a week.
+/// For files, a snapshot with less than a tenth of its predecessor's files is skipped, because its disk may not have
+/// been mounted. Later snapshots that remain that small are skipped too: empty ones always, others for a week.
 #[must_use]
 pub fn latest(newest_first: &[Candidate], latest_rule: LatestRule) -> Option<usize> {
     let convert = |candidate: &Candidate| selection::Candidate {

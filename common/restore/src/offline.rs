@@ -1,7 +1,7 @@
 //! Offline restore: reads backups from a store with only the recovery kit, without a controller.
 //!
-//! The store is not trusted. Keys must be signed by an administrator named in the kit, roots must carry their vault's
-//! MAC, and blobs must match their IDs. Objects that fail these checks are refused and reported.
+//! The store is not trusted. Keys must be signed by an administrator named in the kit, root objects (*roots*) must
+//! carry their vault's MAC, and blobs must match their IDs. Objects that fail these checks are refused and reported.
 
 mod gaps;
 mod inventory;
@@ -91,6 +91,7 @@ pub struct OfflineRepository {
     inventory: Option<Inventory>,
     /// The hashes of all authenticated root objects.
     hashes: HashMap<SnapshotId, [u8; 32]>,
+    /// The roots of snapshots.
     roots: BTreeMap<SnapshotId, Root>,
     /// The roots of journal pages.
     pages: BTreeMap<SnapshotId, Root>,
@@ -105,10 +106,10 @@ impl OfflineRepository {
     /// # Errors
     /// Store errors. Forged, damaged or unreadable objects are not errors; see [`Self::refused`].
     pub async fn open(store: Arc<dyn Store>, kit: &RecoveryKit) -> Result<Self> {
-        let mut this = Self::open_keys(store, kit).await?;
-        this.list_roots().await?;
-        this.read_roots(|_, _| true).await?;
-        Ok(this)
+        let mut repository = Self::open_keys(store, kit).await?;
+        repository.list_roots().await?;
+        repository.read_roots(|_, _| true).await?;
+        Ok(repository)
     }
 
     /// Reads the keys, the root of one snapshot and its journal's tail. The journal has no files until [`Self::read_journal`] is called.
@@ -116,20 +117,22 @@ impl OfflineRepository {
     /// # Errors
     /// As [`Self::open`].
     pub async fn open_one(store: Arc<dyn Store>, kit: &RecoveryKit, snapshot: SnapshotId) -> Result<Self> {
-        let mut this = Self::open_keys(store, kit).await?;
-        this.list_roots().await?;
-        // With a version 1 catalog backup, only the other roots show whether a snapshot is missing or was deleted.
-        let needs_all = this
+        let mut repository = Self::open_keys(store, kit).await?;
+        repository.list_roots().await?;
+        // A version 1 catalog backup, which has no `written_at`, may still list deleted snapshots. All roots are then
+        // needed to tell those from missing ones.
+        let needs_all = repository
             .inventory
             .as_ref()
             .is_some_and(|inventory| inventory.written_at == 0);
-        this.read_roots(|_, id| needs_all || id == snapshot).await?;
-        if let Some(journal) = this.roots.get(&snapshot).map(streams::journal_of)
-            && this.read_tail(journal).await?
+        repository.read_roots(|_, id| needs_all || id == snapshot).await?;
+        if let Some(journal) = repository.roots.get(&snapshot).map(streams::journal_of)
+            // List again, because part of the stream tail may have moved into new pages meanwhile.
+            && repository.read_tail(journal).await?
         {
-            this.list_roots().await?;
+            repository.list_roots().await?;
         }
-        Ok(this)
+        Ok(repository)
     }
 
     /// Reads only the keys and the catalog backup.
@@ -137,7 +140,7 @@ impl OfflineRepository {
     /// # Errors
     /// As [`Self::open`].
     pub async fn open_keys(store: Arc<dyn Store>, kit: &RecoveryKit) -> Result<Self> {
-        let mut this = Self {
+        let mut repository = Self {
             store,
             vaults: BTreeMap::new(),
             key_failures: HashMap::new(),
@@ -149,9 +152,9 @@ impl OfflineRepository {
             tail: None,
             refused: Vec::new(),
         };
-        this.inventory = this.newest_inventory(kit).await?;
-        this.key_failures = this.read_keys(kit).await?;
-        Ok(this)
+        repository.inventory = repository.newest_inventory(kit).await?;
+        repository.key_failures = repository.read_keys(kit).await?;
+        Ok(repository)
     }
 
     /// Reads the roots that may be pages of this snapshot's journal.
@@ -219,13 +222,15 @@ impl OfflineRepository {
                 .inventory
                 .as_ref()
                 .and_then(|inventory| inventory.root_len(id));
+            // The root is truncated if it is shorter than the catalog backup records, or empty.
             let cause = Cause::of(&error, len < expected.unwrap_or(1));
             self.refused.push(Refused::new(&name, cause, &error));
         }
         Ok(())
     }
 
-    /// Returns how many of a vault's roots are not newer than this one, and the vault's total number of roots.
+    /// Returns the position of the root `id` among its vault's roots, oldest first and starting at 1, and the number of
+    /// those roots.
     fn rank(&self, vault: VaultId, id: SnapshotId) -> (usize, usize) {
         let read = self.roots.values().chain(self.pages.values());
         let read = read.map(|root| (root.clear.vault, root.clear.snapshot));
@@ -294,10 +299,11 @@ impl OfflineRepository {
         self.journal_with(&streams::journal_of(snapshot.root()), snapshot.reader().clone())
     }
 
-    /// When the snapshot's journal first refused a file because it already had different content under that name.
+    /// When the snapshot's journal first refused a file, because it already had different content under that name. This
+    /// is the time of the first page that repeats a name with different content.
     #[must_use]
     pub fn wal_refused_at(&self, snapshot: &Snapshot) -> Option<UnixMillis> {
-        let mut kept = HashMap::new();
+        let mut first_content = HashMap::new();
         let refused = self
             .pages_in(&streams::journal_of(snapshot.root()))
             .into_iter()
@@ -306,7 +312,9 @@ impl OfflineRepository {
                 let mut trees = trees.filter(|tree| {
                     !is_range_entry(String::from_utf8_lossy(&tree.path).trim_start_matches('/'))
                 });
-                trees.any(|tree| *kept.entry(&tree.path).or_insert(&tree.entry.kind) != &tree.entry.kind)
+                trees.any(|tree| {
+                    *first_content.entry(&tree.path).or_insert(&tree.entry.kind) != &tree.entry.kind
+                })
             });
         refused.map(|page| page.clear.finished_at)
     }
@@ -352,16 +360,23 @@ impl OfflineRepository {
                 Err(error) => (Vec::new(), Err(error)),
             };
             let Err(error) = outcome else { continue };
-            let known = in_catalog.get(&vault).map_or(&[][..], Vec::as_slice);
-            if let Some(opened) = self.vaults.get_mut(&vault).filter(|_| known.contains(&bytes)) {
+            let objects_in_catalog = in_catalog.get(&vault).map_or(&[][..], Vec::as_slice);
+            // The kit cannot open this object, but the catalog backup lists it and the vault has usable keys. So it is
+            // not refused.
+            if let Some(opened) = self
+                .vaults
+                .get_mut(&vault)
+                .filter(|_| objects_in_catalog.contains(&bytes))
+            {
                 opened.objects.push(bytes);
                 continue;
             }
             let cause = match sealed::signer(&bytes, vault) {
+                // The object is intact and signed, so it belongs to another kit.
                 Some(_) => Cause::OtherKit,
                 None => Cause::of(
                     &error,
-                    bytes.is_empty() || known.iter().any(|object| object.starts_with(&bytes)),
+                    bytes.is_empty() || objects_in_catalog.iter().any(|object| object.starts_with(&bytes)),
                 ),
             };
             causes.insert(vault, cause);
@@ -378,20 +393,20 @@ impl OfflineRepository {
         if keys.vault() != vault {
             return Err(RestoreError::Invalid("it holds the keys of another vault"));
         }
-        let signed = sealed::newest_keys(&[bytes], &trusted, vault).and_then(|(_, name, _)| name);
-        let name = signed.or_else(|| self.inventory.as_ref()?.vault_name(vault));
+        let signed_name = sealed::newest_keys(&[bytes], &trusted, vault).and_then(|(_, name, _)| name);
+        let name = signed_name.or_else(|| self.inventory.as_ref()?.vault_name(vault));
         let keys = Arc::new(keys);
-        let known = self.vaults.entry(vault).or_insert_with(|| RecoveredVault {
+        let recovered = self.vaults.entry(vault).or_insert_with(|| RecoveredVault {
             keys: Arc::clone(&keys),
             number: 0,
             name: None,
             objects: Vec::new(),
         });
-        if (known.keys.current_epoch(), known.number) <= (keys.current_epoch(), header.number) {
-            (known.keys, known.number, known.name) = (keys, header.number, name);
+        if (recovered.keys.current_epoch(), recovered.number) <= (keys.current_epoch(), header.number) {
+            (recovered.keys, recovered.number, recovered.name) = (keys, header.number, name);
         }
-        if !known.objects.iter().any(|object| object == bytes) {
-            known.objects.push(bytes.to_vec());
+        if !recovered.objects.iter().any(|object| object == bytes) {
+            recovered.objects.push(bytes.to_vec());
         }
         Ok(())
     }
@@ -411,7 +426,7 @@ impl OfflineRepository {
     }
 }
 
-/// Reads small objects concurrently, and yields them in order with their tags.
+/// Reads small objects concurrently, and yields them in order, each with the caller's value `T`.
 fn download<T: Send + 'static>(
     store: Arc<dyn Store>,
     objects: Vec<(ObjectName, T)>,

@@ -78,23 +78,25 @@ impl Pattern {
         self.state_at(positions)
     }
 
+    /// The state for these pattern positions. A position at `**` also includes the next one, because `**` may match
+    /// nothing.
     fn state_at(&self, positions: impl IntoIterator<Item = usize>) -> MatchState {
-        let mut at = Vec::new();
+        let mut reached = Vec::new();
         for position in positions {
-            at.push(position);
+            reached.push(position);
             if self.0.get(position) == Some(&Component::AnyDepth) {
-                at.push(position + 1);
+                reached.push(position + 1);
             }
         }
-        at.sort_unstable();
-        at.dedup();
-        let end = at.last() == Some(&self.0.len());
-        if end {
-            at.pop();
+        reached.sort_unstable();
+        reached.dedup();
+        let is_end = reached.last() == Some(&self.0.len());
+        if is_end {
+            reached.pop();
         }
         MatchState {
-            positions: at,
-            is_complete: end,
+            positions: reached,
+            is_complete: is_end,
         }
     }
 }
@@ -103,6 +105,7 @@ impl Pattern {
 /// characters, because from the middle of a character each remaining byte would count as one.
 pub(crate) fn name_matches(pattern: &[u8], name: &[u8]) -> bool {
     let (mut p, mut n) = (0, 0);
+    // After a `*`: the pattern index that follows it, and the name index at which its match currently ends.
     let mut star: Option<(usize, usize)> = None;
     loop {
         let matched = match pattern.get(p) {

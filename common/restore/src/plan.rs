@@ -1,5 +1,5 @@
-//! The plan of a file restore, which is known before the first write. This module does no I/O; the survey collects the
-//! facts.
+//! The plan of a file restore, which is known before the first write. This module does no I/O; a survey of the target
+//! fills in the plan.
 
 mod disk_space;
 mod step;
@@ -85,10 +85,10 @@ impl Plan {
         self.newer.count + self.older.count + self.delete.count > 0
     }
 
-    /// Formats the plan as a heading and a list of paths for each category. Up to `named` paths are listed for
-    /// categories that need review, and up to `named_harmless` for the others.
+    /// Formats the plan as a heading and a list of paths for each category. Up to `listed_max` paths are listed for
+    /// categories that need review, and up to `harmless_listed_max` for the others.
     #[must_use]
-    pub fn sections(&self, named: usize, named_harmless: usize) -> Vec<(String, Vec<String>)> {
+    pub fn sections(&self, listed_max: usize, harmless_listed_max: usize) -> Vec<(String, Vec<String>)> {
         let mapped: Vec<String> = self
             .trees
             .iter()
@@ -100,40 +100,40 @@ impl Plan {
             sections.push(heading_only(format!("unchanged: {}", self.same)));
         }
         for (label, paths, limit) in [
-            ("mode or owner reset", &self.permissions, named),
-            ("new", &self.new, named_harmless),
-            ("older than in the snapshot, replaced", &self.older, named),
+            ("mode or owner reset", &self.permissions, listed_max),
+            ("new", &self.new, harmless_listed_max),
+            ("older than in the snapshot, replaced", &self.older, listed_max),
             (
                 "CHANGED SINCE THE SNAPSHOT, replaced (--keep-newer keeps them)",
                 &self.newer,
-                named,
+                listed_max,
             ),
             (
                 "OVERWRITTEN without a temporary copy; if interrupted, they are unusable until the restore is \
                  run again",
                 &self.overwritten,
-                named,
+                listed_max,
             ),
-            ("different, but kept", &self.kept, named_harmless),
+            ("different, but kept", &self.kept, harmless_listed_max),
             (
                 "Holdfast's own store, catalog or keys, kept unless selected with --path",
                 &self.own,
-                named,
+                listed_max,
             ),
             (
                 "NOT RESTORED, blocked by a conflicting entry",
                 &self.conflicts,
-                named,
+                listed_max,
             ),
             (
                 "NOT RESTORED, content missing from the store",
                 &self.missing,
-                named,
+                listed_max,
             ),
             (
                 "not in the snapshot, DELETED from the target after everything else is restored",
                 &self.delete,
-                named,
+                listed_max,
             ),
         ] {
             if paths.count == 0 {

@@ -25,14 +25,15 @@ struct Queue<T> {
 }
 
 impl<'c, T: Send> Pool<'c, T> {
-    /// Runs `produce` on this thread and `work` on `threads` workers, until all pushed tasks are done. `bytes` is the
-    /// budget for [`Pool::reserve`].
+    /// Runs `produce` on this thread and `work` on `threads` workers, until all pushed tasks are done. `new_worker`
+    /// creates each worker's state. `capacity` is the length of the queue, and `budget_bytes` the budget for
+    /// [`Pool::reserve`].
     pub(crate) fn run<W>(
         threads: usize,
         capacity: usize,
-        bytes: usize,
+        budget_bytes: usize,
         cancel: &'c AtomicBool,
-        worker: impl Fn() -> Result<W> + Sync,
+        new_worker: impl Fn() -> Result<W> + Sync,
         work: impl Fn(&mut W, T, &Self) -> Result<()> + Sync,
         produce: impl FnOnce(&Self) -> Result<()>,
     ) -> Result<()> {
@@ -45,19 +46,20 @@ impl<'c, T: Send> Pool<'c, T> {
             capacity,
             cancel,
             failure: Mutex::new(None),
-            budget: bytes,
-            free_bytes: Mutex::new(bytes),
+            budget: budget_bytes,
+            free_bytes: Mutex::new(budget_bytes),
             freed: Condvar::new(),
         };
         std::thread::scope(|scope| {
             for n in 0..threads {
-                let (pool, worker, work) = (&pool, &worker, &work);
+                let (pool, new_worker, work) = (&pool, &new_worker, &work);
                 let body = move || {
                     let _guard = StopOnPanic(pool);
-                    if let Err(error) = worker().and_then(|mut state| pool.serve(&mut state, work)) {
+                    if let Err(error) = new_worker().and_then(|mut state| pool.serve(&mut state, work)) {
                         pool.fail(error);
                     }
                 };
+                // One worker is enough, so only a failure to start the first is an error.
                 if std::thread::Builder::new()
                     .name(format!("restore-{n}"))
                     .spawn_scoped(scope, body)
@@ -184,7 +186,7 @@ impl<T: Send> Drop for StopOnPanic<'_, '_, T> {
     }
 }
 
-/// The default number of workers. They spend more than half of their time waiting for fetches.
+/// The default number of workers: three per core, because they spend more than half of their time waiting for fetches.
 pub(crate) fn worker_count() -> usize {
     let cores = std::thread::available_parallelism().map_or(2, usize::from);
     (3 * cores).min(crate::bounds::WORKERS_MAX)

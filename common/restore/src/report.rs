@@ -173,7 +173,7 @@ impl RestoreReport {
         self.problems.add(problems);
     }
 
-    /// `Partial` if any entry could not be restored.
+    /// Returns `Partial` if any entry could not be restored, and otherwise `None`.
     #[must_use]
     pub fn kind(&self) -> Option<ErrorKind> {
         (self.problems.count > 0).then_some(ErrorKind::Partial)

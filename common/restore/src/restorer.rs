@@ -15,8 +15,9 @@ pub const ABSENT_DIR: &str = ".holdfast-dry-run";
 
 /// Turns a snapshot into a usable result. The methods run on a thread that may block.
 pub trait Restorer: Send {
-    /// Runs the code of [`Self::execute`] up to its first change to the target, and describes the restore. Content that it
-    /// does not read is looked up with [`RestoreJob::check_stored`]. `--dry-run` and `plan check` rely on it.
+    /// Validates the request as [`Self::execute`] does, stops before the first change to the target, and describes the
+    /// restore. Content that the validation does not read must be checked with [`RestoreJob::check_stored`].
+    /// `--dry-run` and `plan check` rely on this method.
     ///
     /// # Errors
     /// If the restore would be refused.
@@ -37,11 +38,12 @@ pub trait Restorer: Send {
 
 /// The inputs of a [`Restorer`].
 pub struct RestoreJob<'j> {
-    /// The snapshot.
+    /// The snapshot to restore.
     pub snapshot: Snapshot,
     /// Reads its chunks.
     pub opener: &'j mut BlobOpener,
-    /// The target. For tests and restores into a server, a temporary directory that the caller removes.
+    /// The target directory. For test restores and restores into a server, it is a temporary directory that the caller
+    /// removes.
     pub dir: PathBuf,
     /// Restorers honour `in_place`, `no_space_check`, `allowed`, `progress` and `cancel`.
     pub options: RestoreOptions,
@@ -60,8 +62,8 @@ impl RestoreJob<'_> {
             cancel: Arc::clone(&self.options.cancel),
             ..RestoreOptions::default()
         };
-        let nowhere = Destination::path(&self.dir.join(ABSENT_DIR));
-        let problems = files::run(self.opener, &self.snapshot, &nowhere, &options)?.problems;
+        let absent_target = Destination::path(&self.dir.join(ABSENT_DIR));
+        let problems = files::run(self.opener, &self.snapshot, &absent_target, &options)?.problems;
         let Some(first) = problems
             .listed
             .iter()
@@ -124,6 +126,7 @@ pub async fn test(
     run(snapshot, dir, options, move |job| restorer.test(job)).await
 }
 
+/// Runs `work` on a blocking thread, and cancels it if the future is dropped.
 pub(crate) async fn run(
     snapshot: &Snapshot,
     dir: PathBuf,

@@ -58,6 +58,7 @@ impl Mark {
         // Far above any limit that an administrator would set, and below "unlimited".
         let base = 1 << 62;
         Ok(Self(
+            // Mix the device and inode numbers into the low 62 bits.
             base | ((metadata.dev().rotate_left(40) ^ metadata.ino()) % base),
         ))
     }
@@ -127,7 +128,8 @@ pub fn stop_all(dir: &Path) -> io::Result<()> {
         process.working_dir.starts_with(dir) || mark.is_set_on(process.pid)
     };
     let marked = matching_pids(dir, &|process, _| mark.is_set_on(process.pid))?;
-    // For PostgreSQL, SIGTERM means waiting for its clients and writing a checkpoint.
+    // Spare PostgreSQL the SIGTERM, which would make it wait for its clients and write a checkpoint. It gets SIGQUIT
+    // below.
     stop_matching(dir, Signal::TERM, &|process, dir| {
         !process.program.ends_with("postgres") && belongs(process, dir)
     })?;
@@ -143,13 +145,14 @@ pub fn stop_all(dir: &Path) -> io::Result<()> {
 /// A predicate for whether a process belongs to a directory.
 type Matches<'m> = &'m dyn Fn(&ProcessInfo, &Path) -> bool;
 
-fn stop_matching(dir: &Path, first: Signal, matches: Matches<'_>) -> io::Result<()> {
+/// Sends `first_signal` to the matching processes, and SIGKILL to those that remain after `EXIT_TIMEOUT`.
+fn stop_matching(dir: &Path, first_signal: Signal, matches: Matches<'_>) -> io::Result<()> {
     let dir = match dir.canonicalize() {
         Ok(dir) => dir,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
     };
-    for signal in [first, Signal::KILL] {
+    for signal in [first_signal, Signal::KILL] {
         let deadline = Instant::now() + EXIT_TIMEOUT;
         let mut signalled = BTreeSet::new();
         loop {

@@ -30,6 +30,7 @@ pub(crate) const TRAVERSABLE: Mode = Mode::RWXU
 /// `Denied` if it is, or would be, outside the allowed directories.
 pub(crate) fn make(path: &Path, parent_mode: Mode, allowed: Option<&AllowedTargets>) -> Result<OwnedFd> {
     let named = Named::find(path).map_err(io_error("open", path))?;
+    // Check before creating anything, and again on the handle in case the path changed in between.
     check_allowed(path, allowed, || named.place())?;
     let dir = named
         .make(parent_mode, PRIVATE)
@@ -54,7 +55,7 @@ pub(crate) fn open_existing(path: &Path, allowed: Option<&AllowedTargets>) -> Re
     }
 }
 
-/// Replaces the first write in a dry run: fails if the directory could not be created or written to.
+/// Stands in for the first write during a dry run: fails if the directory could not be created or written to.
 ///
 /// # Errors
 /// File system errors.

@@ -157,6 +157,7 @@ impl Repo {
                 Crafted::Dir(_) => 1,
                 Crafted::Link(_) => 2,
             });
+            // Fixed values for the entry's metadata, such as its mode, owner, times and inode.
             payload.extend_from_slice(&[0, 0x40, 0, 0, 0, 0, 0, 0, 1]);
             match kind {
                 Crafted::EmptyFile => payload.extend_from_slice(&[0, 0, 0]),
@@ -198,6 +199,7 @@ impl Repo {
                     copy.push_verbatim(&bytes[entry.offset as usize..][..entry.len as usize])
                         .unwrap();
                 }
+                // The extra blob gives the copy a different pack ID.
                 let extra = self
                     .sealer
                     .seal_data(self.keys.data_id(b"differs"), b"differs")

@@ -67,12 +67,12 @@ async fn store_of_the_first_release_restores_completely() {
     let released = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/released");
     let kit = RecoveryKit::load(&released.join("kit.txt")).unwrap();
     let store = DirStore::open_read_only(&released.join("store")).unwrap();
-    let recovery = OfflineRepository::open(Arc::new(store), &kit).await.unwrap();
-    assert_eq!(recovery.refused(), []);
+    let repository = OfflineRepository::open(Arc::new(store), &kit).await.unwrap();
+    assert_eq!(repository.refused(), []);
     let mut actual = String::new();
-    for snapshot in recovery.snapshots() {
+    for snapshot in repository.snapshots() {
         let target = tempfile::tempdir().unwrap();
-        let opened = recovery.snapshot(snapshot.id).await.unwrap();
+        let opened = repository.snapshot(snapshot.id).await.unwrap();
         let report = restore(&opened, target.path(), RestoreOptions::default())
             .await
             .unwrap();

@@ -66,12 +66,13 @@ impl BucketStore {
         object_lock: bool,
     ) -> Result<Self, StoreError> {
         let client = Client::new(location, credentials).await?;
-        let answer = client.send(Request::object(Method::GET, MARKER)).await?;
-        if answer.status == 404 {
-            if answer.is_missing_bucket() {
+        let response = client.send(Request::object(Method::GET, MARKER)).await?;
+        if response.status == 404 {
+            if response.is_missing_bucket() {
                 client.create_bucket(object_lock).await?;
             }
-            // Web consoles create an empty object for each folder.
+            // Web consoles create an empty object for each folder, so ignore the object that is named like the prefix
+            // itself.
             let page = listing::page(&client, "", None).await?;
             if let Some(name) = page
                 .objects
@@ -92,8 +93,9 @@ impl BucketStore {
         Self::from_client(client).await
     }
 
-    /// Opens a store for disaster recovery. It waits out outages, and accepts a credentials file with any mode, because that may be
-    /// on a medium without permissions. `reads_versions` has the effect of [`Self::open_versions`].
+    /// Opens a store for an offline restore. The store waits out outages, and accepts a credentials file with any mode,
+    /// because the file may be on a medium without permissions. `reads_versions` has the effect of
+    /// [`Self::open_versions`].
     ///
     /// # Errors
     /// As [`Self::open`].
@@ -102,6 +104,7 @@ impl BucketStore {
         credentials: &Path,
         reads_versions: bool,
     ) -> Result<Self, StoreError> {
+        // `false`: do not check the mode of the credentials file.
         let client = Client::load(location, credentials, false).await?;
         let store = if reads_versions {
             Self::from_client_with_versions(client).await?
@@ -142,6 +145,7 @@ impl BucketStore {
         })
     }
 
+    /// Reads the marker to confirm that the location is reachable and still holds this store.
     async fn check_online(&self) -> Result<(), StoreError> {
         match read_marker(&self.client).await? {
             id if id == self.id => Ok(()),
@@ -151,20 +155,22 @@ impl BucketStore {
         }
     }
 
-    /// Returns `None` for a missing object, after checking that the store itself is still online.
+    /// Sends a request. Returns `None` for a missing object, after checking that the store itself is still online.
     async fn read(&self, request: Request) -> Result<Option<ServiceResponse>, StoreError> {
         self.interpret(self.client.send(request).await?).await
     }
 
-    async fn interpret(&self, answer: ServiceResponse) -> Result<Option<ServiceResponse>, StoreError> {
-        match answer.status {
+    /// Maps the response for a missing object to `None`, and any other failure to an error.
+    async fn interpret(&self, response: ServiceResponse) -> Result<Option<ServiceResponse>, StoreError> {
+        match response.status {
             404 => self.check_online().await.map(|()| None),
             // A version that is encrypted with another party's key counts as missing.
-            _ if self.client.versions.is_some() && answer.is_refusal() && !answer.is_archived() => {
+            _ if self.client.versions.is_some() && response.is_refusal() && !response.is_archived() => {
                 self.check_online().await.map(|()| None)
             }
-            416 => Ok(Some(answer)),
-            _ => self.client.require_success(answer).map(Some),
+            // The range is beyond the end of the object, which the caller reports.
+            416 => Ok(Some(response)),
+            _ => self.client.require_success(response).map(Some),
         }
     }
 
@@ -175,28 +181,29 @@ impl BucketStore {
         name: &ObjectName,
         mut request: Request,
     ) -> Result<Option<ServiceResponse>, StoreError> {
-        let is_suspect = |answer: &ServiceResponse| {
-            answer.status == 500
-                || (answer.is_refusal() && answer.status != 404 && self.client.versions.is_none())
+        let is_suspect = |response: &ServiceResponse| {
+            response.status == 500
+                || (response.is_refusal() && response.status != 404 && self.client.versions.is_none())
         };
         request.may_fail_per_object = true;
-        let mut answer = self.client.send(request.clone()).await?;
-        if is_suspect(&answer) && !answer.is_archived() {
+        let mut response = self.client.send(request.clone()).await?;
+        if is_suspect(&response) && !response.is_archived() {
             self.check_online().await?;
-            answer = self.client.send(request).await?;
+            response = self.client.send(request).await?;
         }
-        if is_suspect(&answer) || answer.is_archived() {
+        if is_suspect(&response) || response.is_archived() {
             return Err(StoreError::Unreadable {
                 name: name.clone(),
-                reason: answer.summary(),
-                is_archived: answer.is_archived(),
+                reason: response.summary(),
+                is_archived: response.is_archived(),
             });
         }
-        self.interpret(answer).await
+        self.interpret(response).await
     }
 }
 
-/// Only packs get the configured storage class. Other objects are small or read often, which colder classes charge for.
+/// Builds an upload. Only packs get the configured storage class. Other objects are small or read often, which colder
+/// classes charge for.
 fn upload_request(client: &Client, name: &str, body: Bytes) -> Request {
     let request = Request::put(name, body);
     if name.starts_with(Area::Packs.dir()) {
@@ -206,16 +213,16 @@ fn upload_request(client: &Client, name: &str, body: Bytes) -> Request {
 }
 
 async fn read_marker(client: &Client) -> Result<StoreId, StoreError> {
-    let answer = client.send(Request::object(Method::GET, MARKER)).await?;
+    let response = client.send(Request::object(Method::GET, MARKER)).await?;
     let unmarked = || StoreError::Unmarked {
         location: client.location.clone(),
     };
-    if answer.status == 404 && !answer.is_missing_bucket() {
+    if response.status == 404 && !response.is_missing_bucket() {
         return Err(unmarked());
     }
     marker::parse(
         Path::new(&client.location),
-        &client.require_success(answer)?.body[..],
+        &client.require_success(response)?.body[..],
     )
     .map_err(|error| match error {
         StoreError::Version { .. } => error,
@@ -230,18 +237,19 @@ async fn put_new(client: &Client, name: &str, body: Bytes) -> Result<Finished, S
     if existing.status != 404 {
         return client.require_success(existing).map(|_| Finished::AlreadyThere);
     }
-    let mut answer = lock::upload(
+    let mut response = lock::upload(
         client,
         upload_request(client, name, body.clone()).header("if-none-match", "*"),
     )
     .await?;
-    if answer.status == 501 {
-        answer = lock::upload(client, upload_request(client, name, body)).await?;
+    // The service does not implement `if-none-match`.
+    if response.status == 501 {
+        response = lock::upload(client, upload_request(client, name, body)).await?;
     }
-    if answer.status == 412 || answer.code == "BlobAlreadyExists" {
+    if response.status == 412 || response.code == "BlobAlreadyExists" {
         return Ok(Finished::AlreadyThere);
     }
-    client.require_success(answer).map(|_| Finished::Created)
+    client.require_success(response).map(|_| Finished::Created)
 }
 
 #[async_trait]
@@ -262,7 +270,7 @@ impl Store for BucketStore {
         Ok(self
             .read(request)
             .await?
-            .map_or(Owner::Nobody, |answer| Owner::parse(&answer.body)))
+            .map_or(Owner::Nobody, |response| Owner::parse(&response.body)))
     }
 
     async fn begin_upload(&self) -> Result<Box<dyn Upload>, StoreError> {
@@ -279,11 +287,12 @@ impl Store for BucketStore {
             .filter(|end| i64::try_from(*end).is_ok());
         if end.is_some() && len > 0 {
             let request = Request::range(name.as_str(), offset, len);
-            let answer = self.read_object(name, request).await?.ok_or_else(not_found)?;
-            if answer.is_range(offset, len) {
-                return Ok(answer.body);
+            let response = self.read_object(name, request).await?.ok_or_else(not_found)?;
+            if response.is_range(offset, len) {
+                return Ok(response.body);
             }
         }
+        // The range was empty or was not returned. Use the object's length to find out why.
         match self.head(name).await?.ok_or_else(not_found)? {
             object_len if end.is_none_or(|end| end > object_len) => Err(StoreError::Short {
                 name: name.clone(),
@@ -299,7 +308,7 @@ impl Store for BucketStore {
     }
 
     async fn get(&self, name: &ObjectName, max: usize) -> Result<Bytes, StoreError> {
-        let answer = self
+        let response = self
             .read_object(
                 name,
                 Request {
@@ -308,24 +317,24 @@ impl Store for BucketStore {
                 },
             )
             .await?;
-        let answer = self
+        let response = self
             .client
-            .require_success(answer.ok_or_else(|| StoreError::NotFound(name.clone()))?)?;
-        if answer.len > max as u64 {
+            .require_success(response.ok_or_else(|| StoreError::NotFound(name.clone()))?)?;
+        if response.len > max as u64 {
             return Err(StoreError::TooLarge {
                 name: name.clone(),
-                len: answer.len,
+                len: response.len,
                 max: max as u64,
             });
         }
-        Ok(answer.body)
+        Ok(response.body)
     }
 
     async fn head(&self, name: &ObjectName) -> Result<Option<u64>, StoreError> {
         Ok(self
             .read_object(name, Request::object(Method::HEAD, name.as_str()))
             .await?
-            .map(|answer| answer.len))
+            .map(|response| response.len))
     }
 
     async fn list(
@@ -409,14 +418,14 @@ impl Upload for BucketUpload {
 
     async fn replace(self: Box<Self>, name: &ObjectName) -> Result<(), StoreError> {
         let request = upload_request(&self.client, name.as_str(), self.body());
-        let mut answer = lock::upload(&self.client, request.clone()).await?;
+        let mut response = lock::upload(&self.client, request.clone()).await?;
         // Azure does not overwrite an archived blob.
-        if answer.is_archived() {
+        if response.is_archived() {
             let deletion = Request::object(Method::DELETE, name.as_str());
             self.client.require_success(self.client.send(deletion).await?)?;
-            answer = lock::upload(&self.client, request).await?;
+            response = lock::upload(&self.client, request).await?;
         }
-        self.client.require_success(answer).map(drop)
+        self.client.require_success(response).map(drop)
     }
 
     async fn abort(self: Box<Self>) {}

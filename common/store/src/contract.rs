@@ -158,18 +158,19 @@ async fn check_listing(store: &dyn Store) {
     names.sort();
     let mut listed = Vec::new();
     for area in Area::ALL {
-        for page in [1, 7, 1000] {
+        // Listings in small pages must be in order. The listing in one page is compared with the stored names.
+        for page_size in [1, 7, 1000] {
             let mut names = Vec::new();
             loop {
-                let rows = store.list(area, names.last(), page).await.unwrap();
-                assert!(rows.len() <= page);
+                let rows = store.list(area, names.last(), page_size).await.unwrap();
+                assert!(rows.len() <= page_size);
                 assert!(rows.iter().all(|row| row.len == row.name.as_str().len() as u64));
                 if rows.is_empty() {
                     break;
                 }
                 names.extend(rows.into_iter().map(|row| row.name));
             }
-            if page == 1000 {
+            if page_size == 1000 {
                 listed.extend(names);
             } else {
                 assert!(names.is_sorted());

@@ -112,6 +112,7 @@ impl DirStore {
         .await
     }
 
+    /// Runs `work` on a blocking thread. `operation` describes it in the error if that thread dies.
     async fn blocking<T: Send + 'static>(
         &self,
         operation: &'static str,

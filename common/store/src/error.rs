@@ -13,7 +13,6 @@ pub enum StoreError {
     /// The object ends before the end of the requested range.
     #[error("object {name} is truncated: cannot read {len} bytes at offset {offset} of {has} bytes")]
     Short {
-        /// The object.
         name: ObjectName,
         /// Offset of the range.
         offset: u64,
@@ -25,7 +24,6 @@ pub enum StoreError {
     /// The object exceeds the caller's size limit.
     #[error("object {name} has {len} bytes, which exceeds the limit of {max}")]
     TooLarge {
-        /// The object.
         name: ObjectName,
         /// Its length.
         len: u64,
@@ -35,7 +33,6 @@ pub enum StoreError {
     /// The service refuses this object, although the store is available. Nothing is known about its content.
     #[error("object {name} cannot be read: {reason}")]
     Unreadable {
-        /// The object.
         name: ObjectName,
         /// The service's response.
         reason: String,

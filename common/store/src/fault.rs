@@ -51,7 +51,9 @@ impl Fault {
 
 #[derive(Default)]
 struct FaultSchedule {
+    /// The planned faults, as (step, number of the occurrence of that step, fault).
     scheduled: Vec<(Step, u64, Fault)>,
+    /// If random faults are enabled: the generator's state, and the `one_in` of their probability.
     seeded: Option<(u64, u64)>,
     step_counts: HashMap<Step, u64>,
     injected: u64,
@@ -112,6 +114,7 @@ impl Faults {
             .map(|c| c.2);
         let fault = chosen.or_else(|| {
             let (state, one_in) = schedule.seeded.as_mut()?;
+            // One step of a linear congruential generator, whose high bits are the most random.
             *state = state
                 .wrapping_mul(6_364_136_223_846_793_005)
                 .wrapping_add(1_442_695_040_888_963_407);
@@ -246,7 +249,8 @@ impl Upload for FaultUpload {
     async fn finish(self: Box<Self>, name: &ObjectName) -> Result<Finished, StoreError> {
         for step in [Step::Sync, Step::Rename, Step::SyncDir] {
             if let Some(fault) = self.faults.take(step) {
-                // The worst case is an object that exists although its directory was not synced, so keep it.
+                // Once the rename has taken effect, the worst case is that the object exists although the upload
+                // failed. Simulate that case.
                 let is_renamed =
                     step == Step::SyncDir || (step == Step::Rename && fault == Fault::Unanswered);
                 if is_renamed {

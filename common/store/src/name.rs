@@ -115,6 +115,7 @@ impl ObjectName {
         Area::ALL
             .into_iter()
             .find(|area| area.dir() == top)
+            // Unreachable: every name starts with the directory of an area.
             .unwrap_or(Area::Packs)
     }
 
@@ -139,8 +140,8 @@ impl ObjectName {
     /// Returns `None` unless the text is the canonical name of an object.
     pub(crate) fn parse(text: &str) -> Option<Self> {
         // Accept only the canonical spelling: rebuild the name from its parsed parts and compare.
-        let made = Self(text.to_owned()).kind().map(Self::from);
-        made.filter(|name| name.0 == text)
+        let canonical = Self(text.to_owned()).kind().map(Self::from);
+        canonical.filter(|name| name.0 == text)
     }
 }
 

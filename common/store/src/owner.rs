@@ -26,7 +26,7 @@ pub enum Owner {
 pub struct OwnerStamp {
     /// Chosen at random for each write, so that it also differs between clones of a running process.
     pub instance: u64,
-    /// Increases with each write.
+    /// Increases with each write of the owner file.
     pub generation: u64,
 }
 

@@ -15,7 +15,6 @@ const CONCURRENT_READS: usize = 4;
 /// The location of a blob.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Location {
-    /// The pack.
     pub pack: PackId,
     /// The blob's offset in the pack.
     pub offset: u32,
@@ -79,6 +78,7 @@ pub async fn read_places(
     Ok(blobs)
 }
 
+/// Groups the locations into as few reads as `GAP_MAX` and `MERGED_READ_MAX` allow.
 fn merge_reads(locations: &[Location]) -> Vec<MergedRead> {
     let mut order: Vec<usize> = (0..locations.len()).collect();
     order.sort_unstable_by_key(|index| locations[*index]);
@@ -126,26 +126,30 @@ mod tests {
 
     #[test]
     fn neighbours_are_read_together() {
-        let shape = |places: &[Location]| {
-            merge_reads(places)
+        // Returns each read as (pack number, offset, length).
+        let merged_ranges = |locations: &[Location]| {
+            merge_reads(locations)
                 .iter()
-                .map(|run| (run.pack.0[0], run.offset, run.len))
+                .map(|read| (read.pack.0[0], read.offset, read.len))
                 .collect::<Vec<_>>()
         };
         assert_eq!(
-            shape(&[location(1, 500, 10), location(1, 0, 100), location(2, 0, 1)]),
+            merged_ranges(&[location(1, 500, 10), location(1, 0, 100), location(2, 0, 1)]),
             [(1, 0, 510), (2, 0, 1)]
         );
         let far = 100 + GAP_MAX as u32;
         assert_eq!(
-            shape(&[location(1, 0, 100), location(1, far, 1)]),
+            merged_ranges(&[location(1, 0, 100), location(1, far, 1)]),
             [(1, 0, u64::from(far) + 1)]
         );
-        assert_eq!(shape(&[location(1, 0, 100), location(1, far + 1, 1)]).len(), 2);
         assert_eq!(
-            shape(&[location(1, 0, 4 << 20), location(1, 4 << 20, 1)]).len(),
+            merged_ranges(&[location(1, 0, 100), location(1, far + 1, 1)]).len(),
+            2
+        );
+        assert_eq!(
+            merged_ranges(&[location(1, 0, 4 << 20), location(1, 4 << 20, 1)]).len(),
             2,
-            "runs are bounded"
+            "the length of a merged read is limited"
         );
     }
 

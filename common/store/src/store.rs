@@ -8,7 +8,6 @@ use holdfast_core::StoreId;
 /// An object in a listing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Listed {
-    /// Its name.
     pub name: ObjectName,
     /// Its length in bytes.
     pub len: u64,
@@ -40,8 +39,8 @@ pub trait Store: Send + Sync {
     /// The store's ID, which does not depend on where it is mounted.
     fn id(&self) -> StoreId;
 
-    /// The store's directory, if it has one, for clients that may be able to read it directly. Only the client knows
-    /// whether it is on the same host.
+    /// The store's directory, if it has one. A client on the same host may be able to read it directly; the client
+    /// decides that.
     fn directory(&self) -> Option<&std::path::Path> {
         None
     }

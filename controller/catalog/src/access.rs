@@ -11,7 +11,7 @@ use std::collections::BTreeSet;
 pub const ADMIN_YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
 
 impl Admin {
-    /// An administrator who has never renewed the certificate from `init`.
+    /// Returns the record of an administrator who still has the first certificate, which `init` issued.
     pub fn first(name: Name) -> Self {
         Self {
             name,
@@ -51,12 +51,10 @@ impl UserRole {
     }
 }
 
-/// What the creator of a user chooses.
+/// The settings that are chosen when a user is created.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UserSpec {
-    /// The name.
     pub name: Name,
-    /// The role.
     pub role: UserRole,
     /// The vaults to which the user is limited; empty for all.
     pub vaults: BTreeSet<VaultId>,
@@ -73,13 +71,11 @@ pub struct User {
     pub spec: UserSpec,
     /// Random, so that an old certificate does not match a new user of the same name, even in a rebuilt catalog.
     pub incarnation: u32,
-    /// When the user was created.
     pub created_at: UnixMillis,
-    /// Who created the user.
     pub created_by: Actor,
     /// When the certificate expires.
     pub expires_at: UnixMillis,
-    /// When the user was revoked.
+    /// When the user was revoked; `None` if the user was not.
     pub revoked_at: Option<UnixMillis>,
     /// The person who created this user, directly or indirectly, while approvals were required. That person may hold
     /// the private key, so both count as one for approvals.
@@ -114,7 +110,7 @@ impl User {
 pub struct Operation {
     /// For example `snapshot.delete`.
     pub action: String,
-    /// What it acts on.
+    /// The object that the action applies to.
     pub object: String,
     /// All its parameters, as JSON.
     pub details: String,
@@ -123,13 +119,11 @@ pub struct Operation {
 /// A request for approval. It is removed when it is used or rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Approval {
-    /// The index of the entry that made the request.
+    /// The index of the log entry that created the request.
     pub id: u64,
-    /// What was requested.
     pub operation: Operation,
     /// The only actor who can use the approval.
     pub requested_by: Actor,
-    /// When it was requested.
     pub requested_at: UnixMillis,
     /// Who approved it; `None` while it is pending.
     pub approved_by: Option<Actor>,
@@ -146,7 +140,7 @@ impl Approval {
     }
 }
 
-/// A change of these records.
+/// A change to users, approval requests or the approval rule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are those of the records")]
 pub enum AccessChange {
@@ -169,7 +163,7 @@ pub enum AccessChange {
 }
 
 impl AccessChange {
-    /// The change without the fields that can differ between retries.
+    /// Returns the change without the fields that can differ between retries, so that a retry can be recognised.
     #[must_use]
     pub fn client_part(mut self) -> Self {
         match &mut self {
@@ -185,7 +179,7 @@ impl AccessChange {
     }
 }
 
-/// Queries for these records.
+/// Queries for users, administrators and approval requests.
 pub trait AccessQueries: Queries {
     /// The latest user of that name.
     fn user(&self, name: &Name) -> Result<Option<User>> {
@@ -197,7 +191,8 @@ pub trait AccessQueries: Queries {
         self.all(&[keys::USER])
     }
 
-    /// The record of an actor that is a user and has not been replaced.
+    /// Returns the user record of `actor`, or `None` if the actor is not a user or its name now belongs to a newer
+    /// user.
     fn user_of(&self, actor: &Actor) -> Result<Option<User>> {
         let Actor::User { name, incarnation } = actor else {
             return Ok(None);

@@ -15,7 +15,6 @@ pub enum Actor {
     Agent(Name),
     /// A user. Every command is audited.
     User {
-        /// The user's name.
         name: Name,
         /// Distinguishes users that had the same name.
         incarnation: u32,

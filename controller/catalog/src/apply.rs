@@ -49,7 +49,9 @@ pub const TOKEN_NOT_VALID: &str =
 /// The transaction and the log entry that a command handler works with.
 struct Context<'t, 'b, R: Read> {
     txn: &'t mut Txn<'b, R>,
+    /// The index of the entry in the Raft log.
     index: u64,
+    /// The catalog time of the entry.
     now: UnixMillis,
     proposal: &'t Proposal,
 }
@@ -66,6 +68,7 @@ impl From<Error> for CommandError {
     }
 }
 
+/// The result of a command handler.
 type Outcome<T = Reply> = Result<T, CommandError>;
 
 fn refuse<T>(kind: ErrorKind, text: impl Into<String>) -> Outcome<T> {
@@ -87,6 +90,7 @@ pub fn apply<R: Read>(txn: &mut Txn<'_, R>, index: u64, proposal: &Proposal) -> 
     if let Some(reply) = requests::earlier_reply(txn, proposal)? {
         return Ok(reply);
     }
+    // A refusal rolls back only the changes made after this point.
     txn.begin_command();
     let mut context = Context {
         txn,

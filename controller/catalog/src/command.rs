@@ -24,7 +24,7 @@ pub use crate::error::Refusal;
 pub struct Proposal {
     /// The client's request ID. A second entry with the same ID receives the reply of the first.
     pub request: Option<RequestId>,
-    /// Catalog time, from the leader.
+    /// The leader's clock reading, from which the catalog time of the entry is derived.
     pub time: UnixMillis,
     /// Milliseconds since the leader's previous entry, measured on its boot clock; 0 for a new leader's first entry.
     #[serde(default, skip_serializing_if = "is_zero")]
@@ -33,7 +33,6 @@ pub struct Proposal {
     pub actor: Actor,
     /// W3C traceparent of the request; may be empty.
     pub trace: String,
-    /// The command to apply.
     pub command: Command,
     /// In a cluster, the proposer's tenure and the members that hold the command's objects.
     #[serde(default, skip_serializing_if = "Replication::is_empty")]
@@ -47,7 +46,6 @@ pub struct PackRegistration {
     pub session: SessionId,
     /// That session's fence.
     pub fence: u64,
-    /// The pack's ID.
     pub pack: PackId,
     /// The pack's vault, which must be the session's vault.
     pub vault: VaultId,
@@ -55,12 +53,10 @@ pub struct PackRegistration {
     pub len: u64,
 }
 
-/// A pack that garbage collection wrote to replace others.
+/// A pack that belongs to no session: one that garbage collection wrote to replace others, or one found in the store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RewrittenPack {
-    /// The pack's ID.
     pub pack: PackId,
-    /// The pack's vault.
     pub vault: VaultId,
     /// Size in bytes.
     pub len: u64,
@@ -69,14 +65,14 @@ pub struct RewrittenPack {
 /// The snapshot fields that a session submits. The catalog fills in the rest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewSnapshot {
-    /// The number of files below each root and mount point.
+    /// The number of files below each of the source's root paths and mount points.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub file_counts: Vec<FileCount>,
     /// BLAKE3 of the root object.
     pub root_hash: [u8; 32],
     /// Size of the root object in bytes.
     pub root_len: u64,
-    /// Hash of the previous root, as recorded in this root.
+    /// Hash of the previous snapshot's root object, as recorded in this one.
     pub prev_root_hash: Option<[u8; 32]>,
     /// Statistics of the backup.
     pub stats: RunStats,
@@ -87,7 +83,7 @@ pub struct NewSnapshot {
     /// Mounted file systems that were skipped on purpose. The catalog keeps the first `LISTED_LEFT_OUT_MAX`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub left_out: Vec<Problem>,
-    /// Exclude patterns that matched nothing. The same limit applies.
+    /// Exclude patterns that matched nothing. The catalog keeps the first `LISTED_LEFT_OUT_MAX`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unused_excludes: Vec<String>,
     /// For a PostgreSQL source, the WAL that makes the snapshot consistent.
@@ -104,7 +100,6 @@ pub struct NewSnapshot {
 /// A journal page as its session submits it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewPage {
-    /// The page's ID.
     pub id: SnapshotId,
     /// The page number, as recorded in its root object.
     pub number: u64,
@@ -114,7 +109,6 @@ pub struct NewPage {
     pub root_len: u64,
     /// Hash of the previous page, as recorded in the root object; zeros for the first page.
     pub previous: [u8; 32],
-    /// The files in the page.
     pub files: Vec<NewFile>,
 }
 
@@ -142,7 +136,7 @@ pub enum Command {
     /// Initialises the cluster. Refused if it is already initialised.
     Init { meta: Meta },
     /// Adds an administrator's key. After a renewal, `renewed` specifies which of the administrator's certificates
-    /// remain valid. It is part of this command so that older versions can decode the entry.
+    /// remain valid. That is a field rather than a separate command, so that older versions can decode the entry.
     AddAdminKey {
         key: AdminKey,
         #[serde(default, skip_serializing_if = "Option::is_none")]
@@ -213,7 +207,8 @@ pub enum Command {
         #[serde(default, skip_serializing_if = "PolicyChange::is_keep")]
         policy: PolicyChange,
     },
-    /// Creates or changes a source of another kind. Older versions would ignore a new field of `PutSource`.
+    /// Creates or changes a source that is neither a file source nor a PostgreSQL source. This is a separate command,
+    /// because older versions would silently ignore a new field of `PutSource`.
     PutSourceSpec {
         source: SourceRef,
         document: String,
@@ -304,11 +299,12 @@ pub enum Command {
     },
     /// Moves a backup that is not running to another member of its source.
     MoveJob { job: JobId, attempt: u32, agent: Name },
-    /// Records a deadline that only a newer restorable snapshot lifts.
+    /// Records a backup deadline that can no longer be postponed. Only a newer restorable snapshot clears it.
     FixDeadline { source: SourceRef, deadline: Deadline },
     /// Records that the job was offered to its agent.
     OfferJob { job: JobId, attempt: u32 },
-    /// Assigns the attempt to the requesting agent. Only one request succeeds, and it precedes any effect of the job.
+    /// Marks the attempt as running on its agent. Only one such request succeeds, and the agent makes it before the job
+    /// has any effect.
     StartJob { job: JobId, attempt: u32 },
     /// Finishes the running attempt.
     FinishJob {
@@ -564,7 +560,7 @@ impl Command {
                 work,
                 source,
             },
-            // The node determines the lost spools by asking the agent.
+            // The node obtains the marks of the lost spools by asking the agent, so they may differ on a retry.
             Self::GiveUpTails { source, agent, .. } => Self::GiveUpTails {
                 source,
                 agent,

@@ -12,13 +12,11 @@ pub(super) const REPORTS_KEPT: usize = 60;
 /// A drill that has started and has no report yet. A plan has at most one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OpenDrill {
-    /// The plan.
     pub plan: Name,
     /// Its run.
     pub run: RunId,
-    /// The index of the entry that started it.
+    /// The index of the log entry that started the drill.
     pub number: u64,
-    /// When it started.
     pub started_at: UnixMillis,
     /// The agents that may hold scratch data, with the latest cleanup job of each.
     pub cleanup: Vec<Cleanup>,
@@ -27,20 +25,17 @@ pub struct OpenDrill {
 /// The removal of a drill's scratch data from one agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Cleanup {
-    /// The agent.
     pub agent: Name,
-    /// The latest job; none while the drill is running.
+    /// The latest cleanup job; `None` while the drill is running.
     pub job: Option<JobId>,
-    /// The number of jobs so far.
+    /// The number of cleanup jobs so far.
     pub attempts: u32,
 }
 
 /// A finished drill.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrillRecord {
-    /// When it started.
     pub started_at: UnixMillis,
-    /// Its report.
     pub report: Report,
 }
 

@@ -49,6 +49,7 @@ pub fn write(store: &CatalogStore, path: &Path) -> Result<DumpHeader> {
     let mut hash = CatalogHash::default();
     let write_error = |e| Error::io("write", path, e);
     store.dump(|applied, row| {
+        // The first call has no row, and supplies the applied state for the header.
         match row {
             None => {
                 let index = applied.index();
@@ -80,6 +81,7 @@ pub fn write(store: &CatalogStore, path: &Path) -> Result<DumpHeader> {
             "its records do not match its hash; restart the controller to rebuild it",
         ));
     }
+    // The end marker: a key length and a value length of zero.
     out.put(&[0; 8])
         .and_then(|()| out.put(&rows.to_le_bytes()))
         .map_err(write_error)?;
@@ -156,6 +158,7 @@ impl DumpReader {
                 applied: Applied::default(),
             },
         };
+        // The second argument limits the length, which matters only for lengths that come from the file.
         if reader.take_bytes(8, 8)? != MAGIC {
             return Err(damaged(path, "it is not a catalog snapshot"));
         }
@@ -170,6 +173,7 @@ impl DumpReader {
         &self.header
     }
 
+    /// Reads `len` bytes and adds them to the checksum. A length above `len_max` means that the file is damaged.
     fn take_bytes(&mut self, len: usize, len_max: usize) -> Result<Vec<u8>> {
         if len > len_max {
             return Err(damaged(&self.path, "it contains an invalid length"));
@@ -182,6 +186,7 @@ impl DumpReader {
         Ok(bytes)
     }
 
+    /// Reads a little-endian `u32`.
     fn take_len(&mut self) -> Result<usize> {
         let bytes = self.take_bytes(4, 4)?;
         Ok(bytes
@@ -190,6 +195,7 @@ impl DumpReader {
             .fold(0, |value, byte| value << 8 | usize::from(*byte)))
     }
 
+    /// Reads the next row. At the end marker, verifies the row count and checksum, and returns `None`.
     fn read_row(&mut self) -> Result<Option<Row>> {
         let key_len = self.take_len()?;
         let value_len = self.take_len()?;
@@ -233,6 +239,6 @@ impl Iterator for DumpReader {
     }
 }
 
-fn damaged(path: &Path, why: &str) -> Error {
-    Error::corrupt(format!("the catalog snapshot {}", path.display()), why)
+fn damaged(path: &Path, reason: &str) -> Error {
+    Error::corrupt(format!("the catalog snapshot {}", path.display()), reason)
 }

@@ -14,8 +14,9 @@ pub fn sync_dir(dir: &Path) -> Result<()> {
     holdfast_fs::sync_dir(dir).map_err(|e| Error::io("sync the directory", dir, e))
 }
 
-/// Creates a directory that only the current user can access, and syncs its parent. If an older version left it
-/// accessible to others, its permissions are restricted, because it contains host names, paths and wrapped keys.
+/// Creates a directory that only the current user can access, and syncs its parent. An existing directory that others
+/// can access is restricted too, because it contains host names, paths and wrapped keys. Older Holdfast versions left
+/// such directories.
 pub fn create_dir(dir: &Path) -> Result<()> {
     let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(dir);
     created.map_err(|e| Error::io("create the directory", dir, e))?;

@@ -31,7 +31,6 @@ pub use holdfast_store::Location;
 /// A pack and its blobs, as added to the index.
 #[derive(Debug, Clone)]
 pub struct IndexedPack {
-    /// The pack's ID.
     pub id: PackId,
     /// The vault that owns the pack.
     pub vault: VaultId,
@@ -45,6 +44,7 @@ pub struct ChunkIndex {
     options: IndexOptions,
     /// `None` only while the database is being reopened after a failed write.
     database: RwLock<Option<Database>>,
+    /// The packs that are currently indexed. A row that refers to any other pack is ignored until it is swept.
     live: RwLock<LivePacks>,
     change_lock: Mutex<()>,
     damaged: DamagedPacks,
@@ -52,7 +52,7 @@ pub struct ChunkIndex {
     verdicts: Arc<tokio::sync::Mutex<()>>,
 }
 
-/// Keys to sweep per acquisition of the change lock.
+/// Maximum number of keys that a sweep rewrites each time it takes the change lock.
 const SWEEP_BATCH: usize = 4096;
 
 impl ChunkIndex {
@@ -105,7 +105,7 @@ impl ChunkIndex {
             let Some(vault) = database.vault_number(vault)? else {
                 return Ok(vec![Vec::new(); ids.len()]);
             };
-            let mut packs: HashMap<u32, Option<PackId>> = HashMap::new();
+            let mut pack_id_cache: HashMap<u32, Option<PackId>> = HashMap::new();
             ids.iter()
                 .map(|id| {
                     let Some(value) = database.row(vault, id)? else {
@@ -121,9 +121,9 @@ impl ChunkIndex {
                                 (false, false) => continue,
                             }
                         };
-                        let pack = match packs.get(&row.pack) {
+                        let pack = match pack_id_cache.get(&row.pack) {
                             Some(pack) => *pack,
-                            None => *packs
+                            None => *pack_id_cache
                                 .entry(row.pack)
                                 .or_insert(database.pack_by_number(row.pack)?),
                         };
@@ -151,7 +151,7 @@ impl ChunkIndex {
             let mut batch = database.batch();
             let mut changed: BTreeMap<Vec<u8>, Vec<Row>> = BTreeMap::new();
             let mut added = Vec::new();
-            let mut next = database.next_pack()?;
+            let mut next_number = database.next_pack()?;
             for pack in packs {
                 if database.pack_number(pack.id)?.is_some() || added.iter().any(|(id, _)| *id == pack.id) {
                     continue;
@@ -160,7 +160,7 @@ impl ChunkIndex {
                 for (id, offset, len) in &pack.blobs {
                     let key = rows::key(vault, id);
                     let row = Row {
-                        pack: next,
+                        pack: next_number,
                         offset: *offset,
                         len: *len,
                     };
@@ -176,8 +176,8 @@ impl ChunkIndex {
                         }
                     }
                 }
-                added.push((pack.id, next));
-                next = next
+                added.push((pack.id, next_number));
+                next_number = next_number
                     .checked_add(1)
                     .ok_or_else(|| Error::Internal("pack numbers are exhausted".into()))?;
             }
@@ -187,7 +187,7 @@ impl ChunkIndex {
             for (id, number) in &added {
                 batch.put_pack(*id, *number);
             }
-            batch.put_next_pack(next);
+            batch.put_next_pack(next_number);
             batch.commit()?;
             Ok(added)
         })?;
@@ -280,6 +280,7 @@ impl ChunkIndex {
                 let mut batch = database.batch();
                 let mut removed = 0;
                 for key in &keys {
+                    // Read the rows again, because they may have changed before the lock was taken.
                     let Some(value) = database.raw_row(key)? else {
                         continue;
                     };
@@ -352,9 +353,9 @@ impl ChunkIndex {
     }
 
     fn reopen(&self) -> Result<()> {
-        let mut slot = self.database.write();
+        let mut database_guard = self.database.write();
         // Close the old database first, because it holds the directory lock.
-        slot.take();
+        database_guard.take();
         let opened = database::open(&self.dir, &self.options);
         self.mark_if_corrupt(&opened);
         let (database, mut live) = opened?;
@@ -364,7 +365,7 @@ impl ChunkIndex {
             live.condemned = std::mem::take(&mut current.condemned);
             *current = live;
         }
-        *slot = Some(database);
+        *database_guard = Some(database);
         Ok(())
     }
 

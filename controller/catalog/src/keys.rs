@@ -17,8 +17,16 @@ use holdfast_core::{
 /// Identifies a table: the first byte of its keys. Bytes below 0x10 are reserved for `CatalogStore`.
 pub type Table = u8;
 
-// Most tables are named after their record in `model`. `ROOM` holds the `FreeSpaceHistory`, `TOLD` the `SentAlert`
-// records, and `COUNTED` the counted time.
+// Most tables are named after their record in `model`. The less obvious ones are:
+//
+// - `COUNTED`: the counted time, which controllers measure on their boot clocks
+// - `ROOM`: the `FreeSpaceHistory`
+// - `TOLD`: the `SentAlert` records
+// - `SOURCE_PLAN`, `SHORTFALL`: a source's schedule state, and its unresolved problems
+// - `REPLICA`: the secondary stores
+// - `ROOT_GONE`: removed root objects that have yet to be deleted from the primary store
+// - `ROOT_FORGOTTEN`: tombstones that allow the copies of removed root objects to be deleted
+// - `SPLIT`: the former members that a forced failover left unresolved
 pub const META: Table = 0x10;
 pub const CLOCK: Table = 0x11;
 pub const GC: Table = 0x12;
@@ -172,7 +180,7 @@ pub fn policy(name: &Name) -> Vec<u8> {
     key(POLICY, &[name.as_str().as_bytes()])
 }
 
-/// The key of a sent alert. The concern's key is hashed, because it can have any length.
+/// The key of a sent alert. `concern` identifies the problem, and is hashed because it can have any length.
 #[must_use]
 pub fn told(concern: &str) -> Vec<u8> {
     key(TOLD, &[&blake3::hash(concern.as_bytes()).as_bytes()[..16]])
@@ -291,6 +299,7 @@ pub fn journal_file_prefix(source: &SourceRef, generation: Generation) -> Vec<u8
 #[must_use]
 pub fn journal_file(source: &SourceRef, generation: Generation, name: &str) -> Vec<u8> {
     let source = source.to_string();
+    // The byte after the source's name is 0 in the first journal generation, and 1 if a generation number follows.
     if generation.is_first() {
         return key(JOURNAL_FILE, &[source.as_bytes(), &[0], name.as_bytes()]);
     }
@@ -324,6 +333,7 @@ pub fn pack_prefix(vault: VaultId) -> Vec<u8> {
     key(PACK, &[vault.as_bytes()])
 }
 
+/// The key of the pack at position `ordinal` in the log entry `index` that registered it.
 #[must_use]
 pub fn pack(vault: VaultId, index: u64, ordinal: u32) -> Vec<u8> {
     key(

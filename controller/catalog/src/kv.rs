@@ -28,8 +28,8 @@ pub trait Read {
         self.get(key)?.map(|value| decode(&value)).transpose()
     }
 
-    /// Calls `each` for every row with `prefix`, in order, until it returns `false`.
-    fn scan(&self, prefix: &[u8], mut each: impl FnMut(&[u8], &[u8]) -> Result<bool>) -> Result<()>
+    /// Calls `visit` for every row with `prefix`, in order, until it returns `false`.
+    fn scan(&self, prefix: &[u8], mut visit: impl FnMut(&[u8], &[u8]) -> Result<bool>) -> Result<()>
     where
         Self: Sized,
     {
@@ -38,7 +38,7 @@ pub trait Read {
             let rows = self.page(prefix, after.as_deref(), SCAN_PAGE)?;
             let is_last = rows.len() < SCAN_PAGE;
             for (key, value) in &rows {
-                if !each(key, value)? {
+                if !visit(key, value)? {
                     return Ok(());
                 }
             }
@@ -217,6 +217,7 @@ impl<'a, R: Read> Txn<'a, R> {
         Ok((changes, hash))
     }
 
+    /// Returns the buffered change of `key`, if any. `Some(None)` means that the key was deleted.
     fn changed(&self, key: &[u8]) -> Option<&Option<Vec<u8>>> {
         self.savepoint
             .as_ref()
@@ -250,7 +251,7 @@ impl<R: Read> Read for Txn<'_, R> {
                     .take_while(|(key, _)| key.starts_with(prefix)),
             );
         }
-        // Each change can hide at most one row of the base.
+        // Read extra rows, because each buffered change can hide one row of the base.
         let base_rows = self
             .base
             .page(prefix, after, limit.saturating_add(overlay.len()))?;

@@ -20,8 +20,10 @@ pub const STREAMS: u8 = 2;
 pub const ADDRESSES: u8 = 3;
 /// The level that adds anomaly detection.
 pub const ANOMALIES: u8 = 3;
-/// The level that adds `omit` and `drill.backup` to plans, the options of dumps to drill jobs, and the skipped steps and
-/// snapshots to drill reports.
+/// The level that adds:
+/// - `omit` and `drill.backup` in recovery plans,
+/// - the options of dumps in drill jobs,
+/// - the skipped steps and the snapshots in drill reports.
 pub const DRILL_OPTIONS: u8 = 3;
 
 /// Returns the level at which entries are applied. A single controller always uses the highest level that its version
@@ -33,7 +35,8 @@ pub fn in_force(view: &impl Queries) -> Result<u8> {
     Ok(view.roster()?.map_or(CLUSTER_LEVEL, |roster| roster.level))
 }
 
-/// Whether commits are compared with the history of their source. Members of a lower level would apply them differently.
+/// Whether new snapshots are compared with their source's history. That needs level `ANOMALIES`, because older members
+/// would apply such commits differently.
 pub fn detects_anomalies(view: &impl Queries) -> Result<bool> {
     Ok(in_force(view)? >= ANOMALIES)
 }
@@ -67,7 +70,8 @@ impl Command {
         let has_ranges = |page: &NewPage| page.files.iter().any(|file| is_range_entry(&file.name));
         match self {
             Self::AppendJournal { page, .. } | Self::TakeOverPage { page, .. } if has_ranges(page) => STREAMS,
-            // An older member cannot decode a log entry that contains such a plan, and a leader cannot read such a document.
+            // An older member could not decode a log entry with such a plan, nor read its document after becoming
+            // leader.
             Self::Recovery(RecoveryChange::Start(run)) if has_drill_options(&run.plan) => DRILL_OPTIONS,
             Self::Recovery(RecoveryChange::Put { document, .. })
                 if RecoveryPlan::from_json(document).is_ok_and(|plan| has_drill_options(&plan)) =>
@@ -87,8 +91,10 @@ impl Command {
         }
     }
 
-    /// Returns the level required by the fields that the command sets. `apply` checks only this level, because an older
-    /// leader cannot set these fields but can propose any file name.
+    /// Returns the level required by the fields that the command sets.
+    ///
+    /// `apply` checks only this level, not that of `level`. An older leader cannot set these fields, so that check
+    /// never refuses its entries. It can, however, propose a file name that looks like a range entry.
     pub(super) fn field_level(&self) -> u8 {
         let uses_streams = match self {
             Self::Roster(RosterChange::SetAddresses { .. }) => return ADDRESSES,
@@ -120,17 +126,17 @@ mod tests {
 
     #[test]
     fn documents_that_older_members_cannot_read_need_level_3() {
-        let plan = |fields: &str| {
+        let plan_level = |fields: &str| {
             let step = r#"{"name":"f","restore":{"source":"a/b","agent":"s","to":"/srv/x"}}"#;
             let document = format!(r#"{{"kind":"RecoveryPlan","name":"p",{fields}"steps":[{step}]}}"#);
             RecoveryPlan::from_json(&document).unwrap();
             let name = "p".parse().unwrap();
             Command::Recovery(RecoveryChange::Put { name, document }).level()
         };
-        assert_eq!(plan(""), FIRST);
-        assert_eq!(plan(r#""omit":["a/c"],"#), 3);
-        assert_eq!(plan(r#""drill":{"backup":"random"},"#), 3);
-        let policy = |fields: &str| {
+        assert_eq!(plan_level(""), FIRST);
+        assert_eq!(plan_level(r#""omit":["a/c"],"#), 3);
+        assert_eq!(plan_level(r#""drill":{"backup":"random"},"#), 3);
+        let policy_level = |fields: &str| {
             let document = format!(r#"{{"kind":"Policy","name":"p"{fields}}}"#);
             Policy::from_json(&document).unwrap();
             let command = Command::PutPolicy {
@@ -140,6 +146,9 @@ mod tests {
             };
             command.level()
         };
-        assert_eq!((policy(""), policy(r#","ignore_anomalies":true"#)), (FIRST, 3));
+        assert_eq!(
+            (policy_level(""), policy_level(r#","ignore_anomalies":true"#)),
+            (FIRST, 3)
+        );
     }
 }

@@ -68,11 +68,11 @@ pub(super) fn is_zero(number: &u64) -> bool {
 /// The cluster's identity and global settings, created by `init`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Meta {
-    /// The cluster's ID.
     pub cluster: ClusterId,
     /// The cluster's name, as given to `init`.
     pub name: String,
-    /// Increases when a failover to a surviving site is forced. Lower generations are refused.
+    /// The cluster generation, which increases when a failover to a surviving site is forced. Lower generations are
+    /// refused.
     pub generation: u64,
     /// The age recipient of the recovery kit, as text.
     pub recovery_recipient: String,
@@ -95,7 +95,6 @@ pub struct AdminKey(#[serde(with = "serde_bytes")] pub Vec<u8>);
 /// The scope of encryption keys and deduplication. Its key objects are separate records.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vault {
-    /// The vault's ID.
     pub id: VaultId,
     /// The vault's name, unique in the cluster.
     pub name: Name,
@@ -123,19 +122,19 @@ pub struct VaultUse {
 /// An agent that has joined the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Agent {
-    /// The agent's name.
     pub name: Name,
     /// The vault that it writes to and reads from.
     pub vault: VaultId,
     /// Increases when a rebuilt host takes over the name. Certificates of lower incarnations are refused.
     pub incarnation: u32,
-    /// Ed25519 public key that signs its roots; empty until its first hello.
+    /// Ed25519 public key that signs the agent's root objects; empty until the agent first connects.
     #[serde(with = "serde_bytes")]
     pub signing_key: Vec<u8>,
     /// The age X25519 recipient, as the bytes of its text form.
     #[serde(with = "serde_bytes")]
     pub sealing_key: Vec<u8>,
-    /// MAC of both keys under a key derived from the vault's. Clients verify it; controllers cannot.
+    /// MAC of `signing_key` and `sealing_key`, under a key derived from the vault key. Clients verify it; controllers
+    /// cannot.
     #[serde(with = "serde_bytes")]
     pub keys_mac: Vec<u8>,
     /// When this incarnation joined.
@@ -153,7 +152,6 @@ pub struct Agent {
 /// for the name.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Admin {
-    /// The administrator's name.
     pub name: Name,
     /// Certificates of lower incarnations are refused.
     pub incarnation: u32,
@@ -236,8 +234,8 @@ pub enum JobWork {
     DrillRestore(DrillRestoreSpec),
     /// Removes the scratch data of the named plan's drill.
     DrillCleanup(Name),
-    /// Restores a whole PostgreSQL cluster onto the agent's host. It is separate from `Restore`, so that no earlier
-    /// version mistakes it for a file restore.
+    /// Restores a whole PostgreSQL cluster onto the agent's host. It is separate from `Restore`, so that an older
+    /// Holdfast version cannot mistake it for a file restore.
     RestoreCluster(ClusterRestoreSpec),
     /// Restores a snapshot in a way that is specific to its source kind.
     RestoreSource(SourceRestoreSpec),
@@ -355,7 +353,6 @@ pub struct LimitsInForce {
 /// A unit of work for an agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Job {
-    /// The job's ID.
     pub id: JobId,
     /// The kind of job, with its parameters.
     pub work: JobWork,
@@ -363,7 +360,6 @@ pub struct Job {
     pub source: SourceRef,
     /// The agent that runs the job.
     pub agent: Name,
-    /// The current state.
     pub state: JobState,
     /// The attempt number, from 1. It increases when the job is queued again after its agent was lost.
     pub attempt: u32,
@@ -403,7 +399,6 @@ pub enum SessionState {
 /// An agent's write access to a vault, for one backup attempt or for appending to a journal.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Session {
-    /// The session's ID.
     pub id: SessionId,
     /// The source being backed up.
     pub source: SourceRef,
@@ -427,7 +422,6 @@ pub struct Session {
     pub sequence: u64,
     /// When the session opened.
     pub opened_at: UnixMillis,
-    /// The current state.
     pub state: SessionState,
     /// When the session ended; 0 = not yet.
     pub ended_at: UnixMillis,

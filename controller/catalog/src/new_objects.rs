@@ -1,15 +1,17 @@
-//! Lists the packs and roots that a command registers. In a cluster they are mirrored before the command is proposed.
+//! Lists the packs and root objects that a command registers. In a cluster, they are mirrored to the other members
+//! before the command is proposed.
 
 use crate::{command::Command, model::RosterChange};
 use holdfast_store::ObjectKind;
 
 impl Command {
-    /// The objects that every in-sync member must hold once this command is applied. The roots of commits and journal
-    /// appends are not listed, because they travel inside the entry.
+    /// The objects that every in-sync member must hold once this command is applied. The root objects of snapshot
+    /// commits and journal appends are not listed, because the Raft entry itself contains them.
     #[must_use]
     pub fn new_objects(&self) -> Vec<ObjectKind> {
         match self {
             Self::RegisterPacks { packs, whole, .. } => {
+                // `whole` lists packs that were damaged and are intact again.
                 let new = packs.iter().map(|new| new.pack);
                 new.chain(whole.iter().copied()).map(ObjectKind::Pack).collect()
             }

@@ -23,12 +23,11 @@ use holdfast_core::{JobId, Name, PackId, SessionId, SnapshotId, SourceRef, UnixM
 use serde::{Deserialize, Serialize, de::DeserializeOwned};
 use std::sync::Arc;
 
-/// The location of a pack's record: the parts of its key.
+/// The parts of the catalog key under which a pack's record is stored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PackPlace {
-    /// The pack's vault.
     pub vault: VaultId,
-    /// Index of the entry that registered the pack.
+    /// Index of the Raft entry that registered the pack.
     pub index: u64,
     /// The pack's position within that entry.
     pub ordinal: u32,
@@ -38,9 +37,7 @@ pub struct PackPlace {
 /// other pack has them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PackDamage {
-    /// The pack's ID.
     pub id: PackId,
-    /// The pack's vault.
     pub vault: VaultId,
     /// When the damage was recorded.
     pub noted_at: UnixMillis,
@@ -49,7 +46,6 @@ pub struct PackDamage {
 /// One page of a list, with the cursor for the next page.
 #[derive(Debug, Clone)]
 pub struct Page<T> {
-    /// The records.
     pub items: Vec<T>,
     /// The value to pass as `after` for the next page; `None` at the end.
     pub next: Option<Vec<u8>>,
@@ -62,7 +58,6 @@ pub struct CatalogView {
 }
 
 impl CatalogView {
-    /// Creates a view of `store`.
     #[must_use]
     pub fn new(store: Arc<CatalogStore>) -> Self {
         Self { store }
@@ -92,7 +87,7 @@ impl Read for CatalogView {
     }
 }
 
-/// Typed queries. To read the next page of a list, pass the previous page's `next` as `after`.
+/// Typed catalog queries. To read the next page of a list, pass the previous page's `next` as `after`.
 pub trait Queries: Read + Sized {
     /// At most `limit` records under `prefix`.
     fn list<T: DeserializeOwned>(
@@ -129,18 +124,19 @@ pub trait Queries: Read + Sized {
         self.record(&[keys::META])
     }
 
-    /// Catalog time of the last entry.
+    /// Catalog time of the last applied Raft entry.
     fn catalog_time(&self) -> Result<UnixMillis> {
         Ok(self.record(&[keys::CLOCK])?.unwrap_or(0))
     }
 
-    /// The last forward jump of catalog time. The record expires after a while.
+    /// The last large forward jump of catalog time; `None` if there was none or its record has expired.
     fn clock_leap(&self) -> Result<Option<ClockLeap>> {
         self.record(&[keys::CLOCK_LEAP])
     }
 
-    /// Counted time: the milliseconds that controllers have measured on their boot clocks, up to the last entry. It
-    /// excludes periods without a running controller and ignores the date, so it never overstates an age.
+    /// Counted time: the milliseconds that controllers have measured on their monotonic boot clocks, up to the last
+    /// Raft entry. It excludes periods without a running controller and ignores the wall clock, so it never overstates
+    /// an age.
     fn counted_time(&self) -> Result<u64> {
         Ok(self.record(&[keys::COUNTED])?.unwrap_or(0))
     }
@@ -152,10 +148,10 @@ pub trait Queries: Read + Sized {
 
     /// Whether an exclusive garbage collection, which blocks backups, is running.
     fn is_gc_exclusive(&self) -> Result<bool> {
+        // `is_beside` is set for a collection that runs concurrently with backups.
         Ok(self.gc_run()?.is_some_and(|run| !run.is_beside))
     }
 
-    /// The vault with that ID.
     fn vault(&self, id: VaultId) -> Result<Option<Vault>> {
         self.record(&keys::vault(id))
     }
@@ -165,7 +161,6 @@ pub trait Queries: Read + Sized {
         self.record(&keys::cluster_job(system_id))
     }
 
-    /// The vault with that name.
     fn vault_by_name(&self, name: &Name) -> Result<Option<Vault>> {
         match self.record::<VaultId>(&keys::vault_name(name))? {
             Some(id) => self.vault(id),
@@ -173,7 +168,6 @@ pub trait Queries: Read + Sized {
         }
     }
 
-    /// All vaults.
     fn vaults(&self) -> Result<Vec<Vault>> {
         self.all(&[keys::VAULT])
     }
@@ -189,23 +183,24 @@ pub trait Queries: Read + Sized {
         Ok(self.record(&keys::vault_use(id))?.unwrap_or_default())
     }
 
-    /// The agent with that name.
     fn agent(&self, name: &Name) -> Result<Option<Agent>> {
         self.record(&keys::agent(name))
     }
 
-    /// A deleted agent. Its backups are retained, and a host that joins under its name becomes its next incarnation.
+    /// The record of a deleted agent. Its backups are retained. A host that joins under the same name continues as that
+    /// agent, with a higher incarnation number.
     fn deleted_agent(&self, name: &Name) -> Result<Option<Agent>> {
         self.record(&keys::agent_deleted(name))
     }
 
-    /// The retention period that was set when an agent of that name was last deleted, even if the name is in use again.
+    /// How long backups are retained after the last deletion of an agent with this name. The record remains even if the
+    /// name is in use again.
     fn last_retirement(&self, agent: &Name) -> Result<Option<Retirement>> {
         self.record(&keys::retirement(agent))
     }
 
-    /// The retention period of a source whose agents are all deleted; `None` if one still exists or the source is
-    /// retained forever.
+    /// How long a source's backups are retained now that all its agents are deleted. Returns `None` if one of its
+    /// agents still exists, or if the backups are retained forever (`until` is 0).
     fn retirement(&self, source: &SourceRef) -> Result<Option<Retirement>> {
         let Some(retirement) = self
             .last_retirement(&source.agent)?
@@ -241,7 +236,6 @@ pub trait Queries: Read + Sized {
         self.record(&keys::token(auth_hash))
     }
 
-    /// The source with that name.
     fn source(&self, source: &SourceRef) -> Result<Option<Source>> {
         self.record(&keys::source(source))
     }
@@ -256,7 +250,6 @@ pub trait Queries: Read + Sized {
         self.all(&keys::sources_prefix(agent))
     }
 
-    /// The applied policy with that name.
     fn policy(&self, name: &Name) -> Result<Option<PolicyRecord>> {
         self.record(&keys::policy(name))
     }
@@ -342,7 +335,6 @@ pub trait Queries: Read + Sized {
         Ok(*hasher.finalize().as_bytes())
     }
 
-    /// The job with that ID.
     fn job(&self, id: JobId) -> Result<Option<Job>> {
         self.record(&keys::job(id))
     }
@@ -361,7 +353,6 @@ pub trait Queries: Read + Sized {
             .collect()
     }
 
-    /// The session with that ID.
     fn session(&self, id: SessionId) -> Result<Option<Session>> {
         self.record(&keys::session(id))
     }
@@ -379,7 +370,6 @@ pub trait Queries: Read + Sized {
             .collect()
     }
 
-    /// The snapshot with that ID.
     fn snapshot(&self, id: SnapshotId) -> Result<Option<Snapshot>> {
         self.record(&keys::snapshot(id))
     }
@@ -403,7 +393,6 @@ pub trait Queries: Read + Sized {
         })
     }
 
-    /// The journal page with that ID.
     fn journal_page(&self, id: SnapshotId) -> Result<Option<JournalPage>> {
         self.record(&keys::journal_page(id))
     }
@@ -413,12 +402,12 @@ pub trait Queries: Read + Sized {
         self.list(&[keys::JOURNAL_PAGE], after, limit)
     }
 
-    /// The root objects of removed snapshots and pages that have yet to be deleted from the store.
+    /// The root objects of removed snapshots and journal pages that have yet to be deleted from the store.
     fn roots_gone(&self) -> Result<Vec<(VaultId, SnapshotId)>> {
         self.all(&[keys::ROOT_GONE])
     }
 
-    /// The file of that name in a source's journal.
+    /// The file with this name in the given generation of a source's journal.
     fn journal_file(
         &self,
         source: &SourceRef,
@@ -428,7 +417,7 @@ pub trait Queries: Read + Sized {
         self.record(&keys::journal_file(source, generation, name))
     }
 
-    /// Journals of a source that resets have closed and that still have files, oldest first.
+    /// A source's earlier journals, each closed by a reset, that still have files; oldest first.
     fn closed_journals(&self, source: &SourceRef) -> Result<Vec<ClosedJournal>> {
         self.all(&keys::journal_closed_prefix(source))
     }
@@ -462,7 +451,7 @@ pub trait Queries: Read + Sized {
         self.record(&keys::pack_deleted(id))
     }
 
-    /// Whether a pack was found damaged, and when.
+    /// The damage record of a pack; `None` if no damage is recorded.
     fn pack_damage(&self, vault: VaultId, id: PackId) -> Result<Option<PackDamage>> {
         self.record(&keys::pack_damage(vault, id))
     }
@@ -482,16 +471,18 @@ pub trait Queries: Read + Sized {
         self.all(&vault.map_or_else(|| vec![keys::PACK_DAMAGE], keys::pack_damage_prefix))
     }
 
-    /// Whether the root of a snapshot or page was found corrupt or missing.
+    /// The damage record of a snapshot or journal page whose root object was found corrupt or missing.
     fn root_damage(&self, source: &SourceRef, id: SnapshotId) -> Result<Option<RootDamage>> {
         self.record(&keys::root_damage(source, id))
     }
 
-    /// Damaged roots of a source's pages and visible snapshots, oldest first. A healthy source has none.
+    /// The damaged root objects of a source's journal pages and visible snapshots, oldest first. A healthy source has
+    /// none.
     fn damaged_roots(&self, source: &SourceRef) -> Result<Vec<RootDamage>> {
         let mut damaged = Vec::new();
         for damage in self.all::<RootDamage>(&keys::root_damage_prefix(source))? {
-            // A deleted snapshot keeps its record, which applies again if it is undeleted.
+            // The damage record of a deleted snapshot is kept but skipped here. It applies again if the snapshot is
+            // undeleted.
             let snapshot = self.snapshot(damage.id)?;
             if snapshot.is_none_or(|snapshot| snapshot.state == SnapshotState::Visible) {
                 damaged.push(damage);
@@ -512,7 +503,8 @@ pub trait Queries: Read + Sized {
 
     /// Packs that a session registered, oldest first.
     fn packs_of_session(&self, session: &Session) -> Result<Vec<Pack>> {
-        // A session registers no packs before the entry that opened it.
+        // The session's fence is the index of the Raft entry that opened it. Packs sort by the index of their
+        // registration, so the scan can start there.
         paged(|after, limit| self.packs_of(session.vault, after, limit))
             .after(Some(keys::pack(session.vault, session.fence, 0)))
             .select(|pack| (pack.session == Some(session.id)).then_some(pack))
@@ -533,7 +525,6 @@ pub trait Queries: Read + Sized {
         self.record(&keys::pending_root(id))
     }
 
-    /// All stores.
     fn stores(&self) -> Result<Vec<Store>> {
         self.all(&[keys::STORE])
     }
@@ -553,7 +544,7 @@ pub trait Queries: Read + Sized {
         self.all(&[keys::DEGRADED])
     }
 
-    /// When a snapshot or page was permanently removed. Recorded only if secondary stores existed at that time.
+    /// When a snapshot or journal page was permanently removed. Recorded only if secondary stores existed at that time.
     fn root_forgotten_at(&self, id: SnapshotId) -> Result<Option<UnixMillis>> {
         self.record(&keys::root_forgotten(id))
     }

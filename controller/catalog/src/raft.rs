@@ -1,7 +1,8 @@
 //! Raft consensus based on openraft: the log, the state machine, and the node that accepts proposals.
 //!
-//! Elections and the transport between members are in `cluster`. The log and the vote are durable before they are
-//! acknowledged. A snapshot is a file that holds the state at one applied index. `apply` is a pure function.
+//! Elections and the transport between members are in the controller's `cluster` module. The log and the vote are
+//! durable before they are acknowledged. In this module, a snapshot is a Raft snapshot: a file that holds the catalog
+//! at one applied index. `apply`, which executes the entries, is a pure function.
 
 pub mod catalog;
 pub mod frame;

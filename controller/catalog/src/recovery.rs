@@ -13,7 +13,6 @@ use serde::{Deserialize, Serialize};
 /// A recovery plan as it was applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PlanRecord {
-    /// Its name.
     pub name: Name,
     /// The document as JSON.
     pub document: String,
@@ -27,16 +26,16 @@ impl PlanRecord {
     /// # Errors
     /// If a newer version wrote a document that this one does not understand.
     pub fn plan(&self) -> Result<RecoveryPlan> {
-        RecoveryPlan::from_json(&self.document).map_err(|why| {
+        RecoveryPlan::from_json(&self.document).map_err(|reason| {
             Error::refused(
                 holdfast_core::ErrorKind::Invalid,
-                format!("plan {} is invalid: {why}", self.name),
+                format!("plan {} is invalid: {reason}", self.name),
             )
         })
     }
 }
 
-/// A run's entry in the history of its plan.
+/// A summary of a run, stored in the history of its plan.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are those of `Run`")]
 pub struct RunHead {
@@ -64,15 +63,16 @@ pub struct NewJob {
     reason = "the fields are documented in the corresponding records"
 )]
 pub enum RecoveryChange {
-    /// Creates or replaces a plan. Runs in progress keep their copy.
+    /// Creates or replaces a plan. Runs in progress keep their own copy of the plan.
     Put { name: Name, document: String },
     /// Deletes a plan and its history.
     Delete { name: Name },
     /// Starts a run.
     Start(Box<Run>),
-    /// Records a person's decision. That person is the actor of the entry.
+    /// Records an operator's decision on a run. The operator is the actor of the Raft entry.
     Decide { run: RunId, decision: Decision },
-    /// Replaces a run if its revision is unchanged, and creates and cancels its jobs in the same entry.
+    /// Replaces a run's record, unless its revision has changed since it was read. The same Raft entry creates and
+    /// cancels the given jobs.
     Update {
         run: Box<Run>,
         create: Vec<NewJob>,
@@ -81,7 +81,8 @@ pub enum RecoveryChange {
 }
 
 impl RecoveryChange {
-    /// The change without the parts that differ between retries of one request.
+    /// Returns only the part of the change that the client specified, so that retries of one request compare equal. The
+    /// parts that the controller fills in can differ between retries, and are cleared.
     #[must_use]
     pub fn client_part(self) -> Self {
         match self {
@@ -99,17 +100,15 @@ impl RecoveryChange {
 
 /// Queries about recovery plans.
 pub trait RecoveryQueries: Queries {
-    /// A plan.
     fn recovery_plan(&self, name: &Name) -> Result<Option<PlanRecord>> {
         self.record(&plan_key(name))
     }
 
-    /// All plans, by name.
+    /// All plans, sorted by name.
     fn recovery_plans(&self) -> Result<Vec<PlanRecord>> {
         self.all(&[keys::RECOVERY_PLAN])
     }
 
-    /// A run.
     fn recovery_run(&self, id: RunId) -> Result<Option<Run>> {
         self.record(&run_key(id))
     }
@@ -119,7 +118,7 @@ pub trait RecoveryQueries: Queries {
         self.all(&history_prefix(plan))
     }
 
-    /// The runs that the controller advances.
+    /// The IDs of the runs that the controller is still executing.
     fn active_recovery_runs(&self) -> Result<Vec<RunId>> {
         self.all(&[keys::RECOVERY_ACTIVE])
     }
@@ -140,9 +139,11 @@ pub(super) fn active_key(id: RunId) -> Vec<u8> {
 }
 
 pub fn history_prefix(plan: &Name) -> Vec<u8> {
+    // The zero byte ends the name, so that the prefix does not match plans with longer names.
     keys::key(keys::RECOVERY_HISTORY, &[plan.as_str().as_bytes(), &[0]])
 }
 
 pub(super) fn history_key(plan: &Name, number: u64) -> Vec<u8> {
+    // The number is inverted, so that the newest run sorts first.
     [history_prefix(plan), (!number).to_be_bytes().to_vec()].concat()
 }

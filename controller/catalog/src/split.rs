@@ -1,6 +1,7 @@
 //! The state after a forced failover, in which former members may hold backups that are missing from this catalog.
 //!
-//! Nothing is deleted while the `Split` record exists, because those backups share data with the known ones.
+//! Nothing is deleted while the `Split` record exists, because those backups share data with the backups in the
+//! catalog. Each forced failover starts a new cluster generation.
 
 use crate::{
     error::{Error, Result},
@@ -14,11 +15,14 @@ use serde::{Deserialize, Serialize};
 /// A forced failover reserves this many sequence numbers of each source for the former members. Their snapshots then
 /// never collide with those of the new generation, and sort before them.
 pub const SEQUENCE_GAP: u64 = 1_000_000;
-/// The highest generation. All gaps together must fit into the range of one journal generation.
+/// The highest cluster generation. It is limited because the `SEQUENCE_GAP`s of all cluster generations together must
+/// fit into the sequence numbers of one journal generation.
 pub const GENERATION_MAX: u64 = 500;
-/// A member starts only generations that equal its node ID modulo this, so that two survivors do not start the same one.
+/// A member may start only cluster generations that are congruent to its node ID modulo this value. Two survivors that
+/// both force a failover then do not start the same generation.
 const GENERATION_STRIDE: u64 = 16;
-/// Counters that must sort by generation first store the generation above this many bits.
+/// Directory versions and owner stamps count in this many low bits, and hold the cluster generation in the bits above.
+/// Values from a later generation are therefore always greater.
 const COUNTER_BITS: u32 = 40;
 
 /// The former members that are neither imported nor declared lost.
@@ -32,14 +36,12 @@ pub struct Split {
     pub imported: Vec<StoreId>,
 }
 
-/// A data member that a forced failover removed.
+/// A member with a store that a forced failover removed from the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FormerMember {
-    /// Its name.
     pub name: Name,
-    /// Its site.
     pub site: Name,
-    /// `host:port`; empty if the member was reopened.
+    /// `host:port`; empty if the member was added back by `SplitChange::Reopen`.
     pub address: String,
 }
 
@@ -47,11 +49,11 @@ pub struct FormerMember {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the variants describe their fields")]
 pub enum SplitChange {
-    /// Makes that node the only member of a new generation.
+    /// Makes node `id` the only member of a new cluster generation.
     Force { id: u64, generation: u64 },
     /// Allows deleted packs to be registered again, because the packs that replaced them may be lost.
     LiftTombstones { packs: Vec<PackId> },
-    /// A former member's store was imported.
+    /// Records that a former member's store was imported.
     Imported { name: Name, store: StoreId },
     /// Declares a former member lost, and gives up the data that only it has.
     Lost { name: Name },
@@ -68,7 +70,7 @@ impl Split {
         view.record(&[keys::SPLIT])
     }
 
-    /// Refuses an operation that must wait for the former members.
+    /// Refuses `operation` while a forced failover has unresolved former members.
     pub fn refuse_while_open(view: &impl Read, operation: &str) -> Result<()> {
         match Self::read(view)? {
             Some(split) => Err(Error::refused(
@@ -88,7 +90,7 @@ impl Split {
         names.join(",")
     }
 
-    /// Returns advice on how to end the pause.
+    /// Returns advice on how to resolve the former members, which allows the paused operations again.
     pub fn remedy(&self) -> String {
         format!(
             "import each former member with `holdfastctl site failback --import NAME=STORE --kit FILE`, or, if their disks \
@@ -103,22 +105,22 @@ pub fn generation(view: &impl Read) -> Result<u64> {
     Ok(view.meta()?.map_or(1, |meta| meta.generation))
 }
 
-/// The first generation at or after `lowest` that this node may start.
+/// The first cluster generation at or after `lowest` that this node may start; see `GENERATION_STRIDE`.
 pub fn generation_for(node: u64, lowest: u64) -> u64 {
     lowest.saturating_add(node.wrapping_sub(lowest) % GENERATION_STRIDE)
 }
 
-/// The highest snapshot or group run number that is reserved for earlier generations.
+/// The highest snapshot or group run number that is reserved for earlier cluster generations.
 pub(crate) fn numbers_skipped(view: &impl Read) -> Result<u64> {
     Ok(generation(view)?.saturating_sub(1) * SEQUENCE_GAP)
 }
 
-/// The lowest value that a directory version or an owner stamp has in that generation.
+/// The lowest value that a directory version or an owner stamp has in that cluster generation.
 pub fn first_counter(generation: u64) -> u64 {
     generation.saturating_sub(1) << COUNTER_BITS
 }
 
-/// The generation of a directory version or an owner stamp.
+/// The cluster generation in which a directory version or an owner stamp was assigned.
 pub fn generation_of(counter: u64) -> u64 {
     (counter >> COUNTER_BITS) + 1
 }

@@ -26,12 +26,12 @@ const STATE_KEY: &[u8] = &[0];
 const PART_PREFIX: u8 = 1;
 /// Lowest first byte of a record's key.
 const FIRST_RECORD: u8 = 0x10;
-/// Marker bytes of a stored value: the data follows inline, or the number of its parts follows.
+/// The first byte of a stored value. `INLINE` is followed by the data, and `SPLIT` by the number of parts.
 const INLINE: u8 = 0;
 const SPLIT: u8 = 1;
 /// Maximum size of one part: sled's limit minus the marker byte.
 const PART_LEN_MAX: usize = limits::SLED_VALUE_MAX - 1;
-/// Number of rows per batch while a snapshot is installed or dumped.
+/// Number of rows per batch while a Raft snapshot is installed or dumped.
 const INSTALL_BATCH: usize = 1000;
 
 /// The position of the catalog in the Raft log, and its expected hash.
@@ -61,7 +61,9 @@ struct Inner {
 
 #[derive(Default)]
 struct BeforeImages {
+    /// The last key that has been dumped.
     cursor: Vec<u8>,
+    /// The value of each changed key at the start of the dump; `None` if the key did not exist then.
     images: BTreeMap<Vec<u8>, Option<Vec<u8>>>,
 }
 
@@ -187,8 +189,8 @@ impl CatalogStore {
         Ok(())
     }
 
-    /// Replaces all records with `rows`. After a crash in between, `open` finds a damaged or empty catalog. The
-    /// snapshot that supplies the rows is durable, so it is then installed again.
+    /// Replaces all records with `rows`. This is not atomic: after a crash partway through, `open` finds a damaged or
+    /// empty catalog. The Raft snapshot that supplies the rows is durable, so it is then installed again.
     ///
     /// # Errors
     /// If the rows cannot be read, or do not match `applied.hash`.
@@ -224,8 +226,8 @@ impl CatalogStore {
         Ok(())
     }
 
-    /// Calls `each` once without a row, and then for every record as of one applied index, while writes continue. Only
-    /// one dump may run at a time.
+    /// Reads a consistent copy of the catalog while writes continue. `each` is first called without a row, to receive
+    /// the applied state, and then once for every record as of that state. Only one dump may run at a time.
     ///
     /// # Errors
     /// If reading fails, `each` fails, or a snapshot is installed during the dump.
@@ -307,6 +309,7 @@ impl CatalogStore {
         Ok(hash)
     }
 
+    /// Adds a write to `batch`, or a deletion if `value` is `None`. Also removes the parts of the key's old value.
     fn stage(&self, batch: &mut sled::Batch, key: &[u8], value: Option<&[u8]>) -> Result<()> {
         if let Some(old) = self.tree.get(key).map_err(sled_error)?
             && let Some(parts) = part_count(&old)
@@ -444,8 +447,8 @@ fn aside_path(dir: &Path) -> PathBuf {
     PathBuf::from(name)
 }
 
-fn damaged(dir: &Path, why: &str) -> Error {
-    Error::corrupt(format!("the catalog in {}", dir.display()), why)
+fn damaged(dir: &Path, reason: &str) -> Error {
+    Error::corrupt(format!("the catalog in {}", dir.display()), reason)
 }
 
 fn sled_error(error: sled::Error) -> Error {
@@ -567,6 +570,7 @@ mod tests {
                 if let Some((key, value)) = row {
                     hash.add(key, value);
                     rows += 1;
+                    // Now and then, insert, change and delete records on both sides of the cursor.
                     if rows % 700 == 1 {
                         put(
                             &store,

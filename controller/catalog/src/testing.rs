@@ -75,6 +75,7 @@ impl World {
         world
     }
 
+    /// Applies a command as the next log entry, and checks the incrementally updated catalog hash.
     pub fn propose(&mut self, actor: Actor, request: Option<RequestId>, command: Command) -> Reply {
         self.index += 1;
         let proposal = Proposal {
@@ -127,6 +128,7 @@ impl World {
         );
     }
 
+    /// Returns all rows except the clock records, which even a refused command updates.
     pub fn without_clock(&self) -> std::collections::BTreeMap<Vec<u8>, Vec<u8>> {
         let mut rows = self.kv.0.clone();
         rows.remove(&[keys::CLOCK][..]);
@@ -135,7 +137,8 @@ impl World {
         rows
     }
 
-    /// Joins agent `web1` with a new token, and returns its incarnation.
+    /// Joins agent `web1` with a new token derived from `token`, and returns the agent's incarnation. `replace` allows
+    /// the token to replace an existing agent.
     pub fn join(&mut self, token: u8, replace: bool) -> u32 {
         let auth_hash = [token; 32];
         self.ok(Command::CreateToken {
@@ -156,7 +159,8 @@ impl World {
         }
     }
 
-    /// Starts a backup job and opens its session. Returns the session ID, the fence and the job ID.
+    /// Starts a backup job and opens its session, with IDs derived from `n`. Returns the session ID, the session's
+    /// fence and the job ID.
     pub fn session(&mut self, n: u8) -> (SessionId, u64, JobId) {
         let job = JobId([n; 16]);
         self.ok(create_job(n));
@@ -206,6 +210,7 @@ pub fn create_job(n: u8) -> Command {
     }
 }
 
+/// Returns the command that opens the session of job `n`. The session and snapshot IDs are derived from `n` too.
 pub fn open(n: u8, attempt: u32) -> Command {
     Command::OpenSession {
         session: SessionId([n; 16]),
@@ -219,6 +224,7 @@ pub fn open(n: u8, attempt: u32) -> Command {
     }
 }
 
+/// Returns the command that registers one pack, whose ID is derived from `pack`.
 pub fn register(session: SessionId, fence: u64, pack: u8) -> Command {
     let pack = PackRegistration {
         session,
@@ -234,6 +240,7 @@ pub fn register(session: SessionId, fence: u64, pack: u8) -> Command {
     }
 }
 
+/// Returns the command that commits an empty snapshot in `session`.
 pub fn commit(session: SessionId, fence: u64, as_of_index: u64) -> Command {
     let snapshot = NewSnapshot {
         comparison: None,
@@ -293,6 +300,7 @@ pub fn put_source(policy: PolicyChange) -> Command {
     }
 }
 
+/// Joins another agent to `vault`. The token is derived from the last character of the agent's name.
 pub fn join(world: &mut World, agent: &str, vault: VaultId) {
     let auth_hash = [agent.as_bytes()[agent.len() - 1]; 32];
     world.ok(Command::CreateToken {

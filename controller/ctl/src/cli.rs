@@ -80,7 +80,8 @@ pub(crate) struct Cli {
 }
 
 impl Cli {
-    /// Parses the process's arguments. Unlike `try_parse`, its help groups the commands by task and has topics.
+    /// Parses the process's arguments. Unlike with `try_parse`, the help groups the commands by task and has a topic
+    /// page for each source kind.
     pub(crate) fn from_args() -> Result<Self, clap::Error> {
         let args: Vec<OsString> = std::env::args_os().collect();
         let mut command = groups::grouped(topics::summarised(Self::command()));
@@ -88,6 +89,7 @@ impl Cli {
             .try_get_matches_from_mut(&args)
             .map_err(|error| topics::requested(&error, &args).unwrap_or(error))?;
         let mut cli = Self::from_arg_matches(&matches).map_err(|error| error.format(&mut command))?;
+        // Follow the chain of subcommands to build a name such as `holdfastctl backup run`.
         let words = std::iter::successors(Some((command.get_name(), &matches)), |(_, inner)| {
             inner.subcommand()
         });
@@ -567,7 +569,8 @@ fn joinable(text: &str) -> Result<Role, String> {
     }
 }
 
-/// Parses a duration such as `90s`, `15m`, `2h` or `1d`.
+/// Parses a duration such as `90s`, `15m`, `2h` or `1d`. It must be between one second and the maximum lifetime of a
+/// token.
 fn duration(text: &str) -> Result<Duration, String> {
     let invalid = || format!("{text:?} is not a valid duration; use a value such as 15m, 2h or 1d");
     let duration = Duration::from_millis(holdfast_policy::millis(text).ok_or_else(invalid)?);

@@ -1,4 +1,4 @@
-//! Dispatches the parsed command line to the module that implements the command.
+//! The implementations of the `holdfastctl` commands, and the connection to the cluster that they share.
 
 pub(crate) mod access;
 pub(crate) mod apply;

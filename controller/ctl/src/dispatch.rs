@@ -43,6 +43,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             )
             .await
         }
+        // `recover` has three forms: `--rebuild`, a log source (named instead of a snapshot ID), and a snapshot.
         Command::Recover(args) if args.rebuild.rebuild => {
             recover::rebuild::run(context::directory(config_dir)?, &args).await
         }
@@ -120,7 +121,6 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             backup::run(&connect(config_dir).await?, &request, wait, output.output).await
         }
         Command::Restore(args) if args.group => restore::group::run(&connect(config_dir).await?, args).await,
-        // `locate` reports a syntax error before it contacts the cluster.
         Command::Restore(mut args) => {
             let (cluster, address) = locate(config_dir, &args.source).await?;
             if logs::is_log_source(&cluster, &address.source).await {

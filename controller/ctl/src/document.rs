@@ -21,7 +21,7 @@ use serde::{Deserialize, Serialize};
 
 /// Maximum size of a document file, in bytes.
 pub(crate) const FILE_MAX: usize = 1024 * 1024;
-/// Maximum number of roots, and of patterns, in one source.
+/// Maximum number of root paths, and of exclude patterns, in one source.
 const LIST_MAX: usize = 256;
 /// Maximum length of a path or pattern, equal to `PATH_MAX`.
 const TEXT_MAX: usize = 4096;
@@ -75,6 +75,7 @@ enum Kind {
     Source,
 }
 
+/// The settings of a source, if they are nested under `spec` instead of written at the top level.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Spec {
@@ -101,7 +102,7 @@ struct Spec {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Files {
-    /// Absolute directories or files.
+    /// Absolute paths of the directories or files to back up.
     roots: Vec<String>,
     /// Patterns in gitignore's form, relative to each root.
     #[serde(default)]
@@ -239,6 +240,7 @@ impl SourceDocument {
                 kind: holdfast_logs::KIND.into(),
                 settings: serde_json::to_string(settings).map_err(lift_display)?,
                 members: Vec::new(),
+                // A log source has only a journal, and no snapshots.
                 journal: "only".into(),
             }),
             KindSettings::Git(settings) => SourceSpec::Other(v1::SourceSpec {

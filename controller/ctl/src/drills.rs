@@ -1,4 +1,4 @@
-//! Calls for recovery drills, shared by the commands and the console.
+//! Controller calls for recovery drills, shared by the commands and the console.
 
 use crate::{
     cluster::Cluster,
@@ -17,7 +17,7 @@ pub(crate) async fn start(cluster: &Cluster, plan: &str, at: Option<u64>, backup
     let request = v1::StartDrillRequest {
         plan: plan.into(),
         run: JobId::generate().as_bytes().to_vec().into(),
-        // 0 would select the newest state.
+        // On the wire, 0 selects the newest state, so a requested time of 0 is sent as 1.
         at: at.map_or(0, |at| at.max(1)),
         backup: backup.into(),
     };
@@ -41,7 +41,7 @@ pub(crate) async fn list(cluster: &Cluster, plan: Option<&str>) -> Result<Vec<Su
         .collect()
 }
 
-/// The report of a run, or the plan's newest. Fails with `Conflict` while that drill is running.
+/// Returns the report of a run, or the plan's newest report. Fails with `Conflict` while that drill is running.
 pub(crate) async fn report(cluster: &Cluster, plan: &str, run: Option<&str>) -> Result<Report> {
     serde_json::from_slice(&export(cluster, plan, run, Format::Json).await?).map_err(lift_display)
 }

@@ -19,7 +19,7 @@ const KINDS: [&str; 8] = [
     "logs",
     "command",
 ];
-/// Lists that select data. For those marked `true`, an empty list selects everything.
+/// Settings that list the data to back up, as `(key, empty_means_all)`.
 const SELECTIONS: [(&str, bool); 8] = [
     ("roots", false),
     ("files", false),
@@ -52,11 +52,11 @@ const FEATURES: [(&str, &str); 7] = [
 /// Settings that choose the server, or a part of its data.
 const SCOPES: [&str; 5] = ["cluster", "instance", "selector", "content", "cluster_resources"];
 
-/// How to release the commits that wait for an agent.
+/// Advice on how to unblock PostgreSQL commits that wait for a synchronously streaming agent.
 pub(crate) const RELEASE_COMMITS: &str =
     "remove the agent from synchronous_standby_names and reload the server";
 
-/// What a source backs up.
+/// The kind and settings of a source, which determine the data that it backs up.
 #[derive(Clone, Copy)]
 pub(crate) struct Coverage<'a> {
     pub(crate) kind: &'a str,
@@ -81,12 +81,12 @@ impl<'a> Coverage<'a> {
     }
 }
 
-/// The losses when a source's settings change from `old` to `new`.
+/// Describes the protection that is lost when a source's settings change from `old` to `new`.
 pub(crate) fn of_source(old: Coverage<'_>, new: Coverage<'_>) -> Vec<String> {
     let mut effects = Vec::new();
-    let members = missing(&old.members(), &new.members());
+    let removed_members = missing(&old.members(), &new.members());
     let changes_server = old.settings["cluster"] != new.settings["cluster"];
-    if old.is_synchronous() && (!new.is_synchronous() || changes_server || members.is_some()) {
+    if old.is_synchronous() && (!new.is_synchronous() || changes_server || removed_members.is_some()) {
         effects.push(format!(
             "if the server still waits for an agent that stops streaming synchronously, ALL ITS COMMITS ARE \
              BLOCKED or delayed; {RELEASE_COMMITS}"
@@ -103,7 +103,8 @@ pub(crate) fn of_source(old: Coverage<'_>, new: Coverage<'_>) -> Vec<String> {
         effects.push("the latest commits can be lost with the host".into());
     }
     effects.extend(
-        members.map(|names| format!("these members no longer back it up or archive its WAL: {names}")),
+        removed_members
+            .map(|names| format!("these members no longer back it up or archive its WAL: {names}")),
     );
     if old.settings["method"] != "scan" && new.settings["method"] == "scan" {
         effects.push("`scan` reads keys at different times, so its snapshots are not atomic".into());
@@ -139,7 +140,7 @@ fn add_coverage_losses(old: &Value, new: &Value, effects: &mut Vec<String>) {
         .filter(|key| key.starts_with("exclude"))
         .collect::<std::collections::BTreeSet<_>>()
     {
-        // A pattern with `!` includes paths again, so removing it excludes them.
+        // A pattern that starts with `!` includes paths again, so removing such a pattern excludes its paths.
         let (before, after) = (list(&old[key]), list(&new[key]));
         let added = after
             .iter()
@@ -171,7 +172,7 @@ fn add_coverage_losses(old: &Value, new: &Value, effects: &mut Vec<String>) {
     }
 }
 
-/// The losses when policy `new` replaces `old`. `None` stands for no policy.
+/// Describes the protection that is lost when policy `new` replaces `old`. `None` stands for no policy.
 pub(crate) fn of_policy(old: Option<&Policy>, new: Option<&Policy>) -> Vec<String> {
     let mut effects = Vec::new();
     let starts_backups = |policy: &Policy| policy.is_scheduled() || policy.run_after.is_some();
@@ -196,13 +197,16 @@ pub(crate) fn of_policy(old: Option<&Policy>, new: Option<&Policy>) -> Vec<Strin
             dropped.join(", ")
         ));
     }
+    // A policy's `after` lists the sites that must hold a backup before it is acknowledged.
     if old.is_some_and(|old| new.map_or(!old.after.is_empty(), |new| !keeps_required_sites(new, old))) {
         effects.push("backups may be acknowledged before every site now in `after` has them".into());
     }
-    // Ignore sites here, because they are reported above.
-    let mut local = old.cloned();
-    local.iter_mut().for_each(|policy| policy.sites.clear());
-    if !retains_as_much(new, local.as_ref()) {
+    // Compare retention without the old policy's sites, because dropped sites are reported above.
+    let mut old_without_sites = old.cloned();
+    old_without_sites
+        .iter_mut()
+        .for_each(|policy| policy.sites.clear());
+    if !retains_as_much(new, old_without_sites.as_ref()) {
         effects.push("retention may delete snapshots or WAL that are retained now".into());
     }
     if old.is_some_and(|old| old.test_restore.is_some()) && new.is_none_or(|new| new.test_restore.is_none()) {
@@ -211,7 +215,7 @@ pub(crate) fn of_policy(old: Option<&Policy>, new: Option<&Policy>) -> Vec<Strin
     effects
 }
 
-/// The losses when the document of a group or a store changes.
+/// Describes the protection that is lost when the document of a group or a store changes.
 pub(crate) fn of_group_or_store(old: &Value, new: &Value) -> Vec<String> {
     let members = missing(&list(&old["members"]), &list(&new["members"]));
     let mut effects = Vec::from_iter(members.map(|names| format!("its runs no longer back up {names}")));
@@ -238,7 +242,7 @@ fn list(value: &Value) -> Vec<&str> {
         .collect()
 }
 
-/// The items of `old` that `new` lacks, if any.
+/// Returns the items of `old` that `new` lacks, separated by commas, or `None` if there are none.
 fn missing(old: &[&str], new: &[&str]) -> Option<String> {
     let lost: Vec<&str> = old.iter().filter(|item| !new.contains(item)).copied().collect();
     (!lost.is_empty()).then(|| lost.join(", "))

@@ -55,7 +55,7 @@ pub fn run() -> ExitCode {
             return ExitCode::from(code);
         }
     };
-    // Manual pages must be readable by all users.
+    // Restrict the mode of new files, except for manual pages, which must be readable by all users.
     if !matches!(cli.command, cli::Command::Man(_)) {
         holdfast_core::keep_files_private();
     }
@@ -83,7 +83,8 @@ pub fn run() -> ExitCode {
         outcome
     });
     if is_console {
-        // Downloads and searches may still run on other threads, which would panic if their timers were shut down.
+        // Leak the runtime: downloads and searches may still run on other threads, and would panic if its timers
+        // stopped.
         std::mem::forget(runtime);
     }
     match outcome {

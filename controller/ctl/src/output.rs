@@ -121,7 +121,8 @@ pub(crate) fn print_bytes(bytes: &[u8]) -> Result<()> {
     }
 }
 
-fn table(columns: &[&str], shown: usize, rows: impl Iterator<Item = Vec<String>>) -> String {
+/// Renders the first `column_count` columns, aligned, with control characters escaped.
+fn table(columns: &[&str], column_count: usize, rows: impl Iterator<Item = Vec<String>>) -> String {
     let header = columns.iter().map(|c| (*c).to_owned()).collect();
     let rows = rows.map(|cells| cells.iter().map(|cell| escape(cell)).collect());
     let lines: Vec<Vec<String>> = std::iter::once(header).chain(rows).collect();
@@ -133,7 +134,7 @@ fn table(columns: &[&str], shown: usize, rows: impl Iterator<Item = Vec<String>>
             .max()
             .unwrap_or(0)
     };
-    let widths: Vec<usize> = (0..shown).map(width).collect();
+    let widths: Vec<usize> = (0..column_count).map(width).collect();
     let mut text = String::new();
     for line in &lines {
         let mut out = String::new();

@@ -11,7 +11,6 @@ const REFRESH_INTERVAL: Duration = Duration::from_millis(250);
 pub(crate) struct Progress(ProgressBar);
 
 impl Progress {
-    /// Creates an empty progress line.
     pub(crate) fn new() -> Self {
         let bar = ProgressBar::with_draw_target(None, ProgressDrawTarget::stderr());
         if let Ok(style) = ProgressStyle::with_template("{spinner} {msg} ({elapsed})") {
@@ -20,7 +19,7 @@ impl Progress {
         Self(bar)
     }
 
-    /// Updates the line. A `total` of 0 means that the total is unknown.
+    /// Updates the line. `done` and `total` are in bytes; a `total` of 0 means that the total is unknown.
     pub(crate) fn show(&self, phase: &str, files: u64, done: u64, total: u64) {
         self.show_with_file_total(phase, (files, 0), done, total);
     }

@@ -10,7 +10,7 @@ use holdfast_proto::v1;
 use holdfast_recovery::{Finding, Measure, Phase, Run, RunId, RunKind, RunState, StepRun, StepState};
 use serde::Serialize;
 
-/// A plan and whether it could run.
+/// A recovery plan and its readiness to run.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct PlanRow {
     pub(crate) name: String,
@@ -27,7 +27,7 @@ pub(crate) struct PlanRow {
     pub(crate) recovered: Vec<v1::RecoveredData>,
 }
 
-/// A run with its measurements.
+/// A run of a recovery plan, with its measured RTO and RPO.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct RunReport {
     pub(crate) id: RunId,
@@ -37,6 +37,7 @@ pub(crate) struct RunReport {
     pub(crate) phase: Phase,
     pub(crate) reason: String,
     pub(crate) requested_by: String,
+    /// The requested recovery time, if any.
     pub(crate) at: Option<String>,
     pub(crate) started_at: Option<String>,
     pub(crate) finished_at: Option<String>,
@@ -63,7 +64,7 @@ pub(crate) struct StepReport {
     pub(crate) name: String,
     #[serde(rename = "type")]
     pub(crate) kind: &'static str,
-    /// Several agents are separated by commas.
+    /// The agents that run the step, separated by commas.
     pub(crate) agent: String,
     pub(crate) description: String,
     pub(crate) phase: Phase,
@@ -71,7 +72,7 @@ pub(crate) struct StepReport {
     pub(crate) stage: usize,
     pub(crate) optional: bool,
     pub(crate) state: StepState,
-    /// The run can be resumed only by retrying or skipping this step.
+    /// Whether the run can be resumed only by retrying or skipping this step.
     pub(crate) needs_decision: bool,
     pub(crate) attempts: u32,
     pub(crate) started_at: Option<String>,
@@ -95,7 +96,7 @@ pub(crate) struct UsedSnapshot {
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct JobProgress {
     pub(crate) agent: String,
-    /// The agent has not accepted it yet.
+    /// Whether the job is still waiting for the agent to accept it.
     pub(crate) is_waiting: bool,
     pub(crate) phase: String,
     pub(crate) files_done: u64,
@@ -103,7 +104,7 @@ pub(crate) struct JobProgress {
     pub(crate) bytes_total: u64,
 }
 
-/// Every plan.
+/// Lists all recovery plans.
 pub(crate) async fn plans(cluster: &Cluster) -> Result<Vec<PlanRow>> {
     let request = |after| v1::ListRecoveryPlansRequest { after };
     let found = cluster
@@ -129,7 +130,7 @@ pub(crate) async fn plans(cluster: &Cluster) -> Result<Vec<PlanRow>> {
     found.into_iter().map(row).collect()
 }
 
-/// The runs of all kinds, of one plan or of all, newest first.
+/// Lists the runs of one plan, or of all plans, newest first. Runs of every `RunKind` are included.
 pub(crate) async fn runs(cluster: &Cluster, plan: Option<&str>) -> Result<Vec<RunRow>> {
     let request = |after| v1::ListRecoveryRunsRequest {
         plan: plan.unwrap_or_default().into(),
@@ -145,7 +146,7 @@ pub(crate) async fn runs(cluster: &Cluster, plan: Option<&str>) -> Result<Vec<Ru
     Ok(rows)
 }
 
-/// The run with an ID, or the current or newest run of a plan.
+/// Fetches a run. `run` is its ID, or the name of a plan for that plan's current or newest run.
 pub(crate) async fn run(cluster: &Cluster, run: &str) -> Result<RunReport> {
     retry(|| next_revision(cluster, run, 0)).await
 }
@@ -219,7 +220,7 @@ impl RunReport {
         })
     }
 
-    /// Whether its steps are executed, as opposed to checked.
+    /// Whether the run executes its steps, as opposed to only checking them.
     pub(crate) fn is_executed(&self) -> bool {
         matches!(self.kind, RunKind::Real | RunKind::Drill)
     }

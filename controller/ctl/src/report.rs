@@ -6,7 +6,7 @@ use holdfast_net::Fault;
 
 /// Prints the error that ends a command, with its hint.
 pub(crate) fn fault(fault: &Fault) {
-    // Indentation keeps quoted text from posing as a separate message.
+    // Indent continuation lines, so that quoted text cannot pass for a separate message.
     message!("error: {}", fault.message.trim_end().replace('\n', "\n       "));
     if let Some(hint) = &fault.hint {
         message!("  next: {hint}");
@@ -20,7 +20,7 @@ pub(crate) fn lines(lines: &[String]) {
     }
 }
 
-/// Prints each notice when it occurs.
+/// Returns a handler that prints each notice when it occurs.
 pub(crate) fn notices() -> Notices {
     Notices::new(|notice| message!("{notice}"))
 }

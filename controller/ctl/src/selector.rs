@@ -46,6 +46,7 @@ impl Selector {
             Self::Prefix(source, prefix) => {
                 let row = match prefix.parse() {
                     Ok(id) => cluster.snapshot(id).await?,
+                    // Not a full ID. Search all snapshots, including deleted ones (`true`).
                     Err(_) => unique(cluster.snapshots(source.as_ref(), true).await?, &prefix)?,
                 };
                 Ok(Address {

@@ -42,8 +42,9 @@ fn run(dir: &Path, args: &[&str], out: Stdio, err: Stdio) -> i32 {
 
 #[test]
 fn commands_do_the_same_when_standard_error_is_full_or_closed() {
-    for unread in [full_disk, broken_pipe] {
+    for unwritable in [full_disk, broken_pipe] {
         let dir = tempfile::tempdir().unwrap();
+        // Without a context, `status` exits with 10 (not found).
         let status_without_context = |err| run(dir.path(), &["status"], Stdio::null(), err);
         assert_eq!(
             (
@@ -67,7 +68,7 @@ fn commands_do_the_same_when_standard_error_is_full_or_closed() {
         for file in ["kit", "admin/context.toml", "ctl/controller.toml"] {
             assert!(dir.path().join(file).exists(), "{file}");
         }
-        // A finding sets the exit code even if it cannot be printed.
+        // Findings set exit code 4 even if they cannot be printed.
         assert_eq!(run(dir.path(), &["doctor"], unread(), unread()), 4);
     }
 }
@@ -75,8 +76,8 @@ fn commands_do_the_same_when_standard_error_is_full_or_closed() {
 #[test]
 fn failing_to_write_requested_data_is_an_error() {
     let dir = tempfile::tempdir().unwrap();
-    let complete = |out| run(dir.path(), &["completion", "bash"], out, Stdio::null());
-    assert_eq!(complete(full_disk()), 1);
+    let print_completion = |out| run(dir.path(), &["completion", "bash"], out, Stdio::null());
+    assert_eq!(print_completion(full_disk()), 1);
     // A closed pipe, as with `| head`, is not an error.
-    assert_eq!(complete(broken_pipe()), 0);
+    assert_eq!(print_completion(broken_pipe()), 0);
 }

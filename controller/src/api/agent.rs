@@ -38,15 +38,18 @@ use tonic::{Request, Response, Status, Streaming};
 
 /// A control stream is closed if its hello message does not arrive within this time.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
-/// The same message that the catalog gives for a used or expired token, so that it reveals nothing more.
+/// The message that the catalog gives for a used or expired token. Using it for unknown tokens too keeps the cases
+/// indistinguishable.
 const INVALID_TOKEN_MESSAGE: &str = crate::catalog::apply::TOKEN_NOT_VALID;
-/// Maximum length of a string that an agent reports, in characters. `ALLOW_MAX` limits the number of allowed paths.
+/// Maximum length of a string that an agent reports, in characters.
 const TEXT_MAX: usize = 256;
+/// Maximum number of allowed paths that an agent reports.
 const ALLOW_MAX: usize = 256;
 /// Maximum number of an agent's hook sections that are compared with its sources.
 const HOOKS_MAX: usize = 256;
-/// Maximum number of sources in a queue report. `ALERTS_MAX` limits the alerts per source.
+/// Maximum number of entries in each list of a queue report.
 const QUEUES_MAX: usize = 256;
+/// Maximum number of alerts per source in a queue report.
 const ALERTS_MAX: usize = 8;
 
 /// The `AgentService` implementation, shared by all connections.
@@ -126,6 +129,8 @@ impl Agents {
             // This call is unauthenticated, so an invalid token must not cost a signature, a log entry or a sync.
             return Err(Error::refused(ErrorKind::Unauthenticated, INVALID_TOKEN_MESSAGE));
         };
+        // Only a controller token may introduce a new member. The node ID set here is a lower bound; the catalog
+        // assigns the final one.
         let controller = controller.filter(|_| token.role == TokenRole::Controller);
         let controller = controller
             .map(|info| {
@@ -217,6 +222,7 @@ impl Agents {
             return Err(Status::invalid_argument("the first message must be a hello"));
         };
         let (reported_jobs, boot_id) = (hello.jobs.clone(), hello.boot_id);
+        // A different boot ID on a live connection means that the host was cloned with its identity.
         if self.hub.is_double(&identity.name, boot_id).await {
             let agent = &identity.name;
             tracing::error!(%agent, "two hosts use this agent identity; neither receives jobs");
@@ -244,6 +250,7 @@ impl Agents {
         self.reconcile_jobs(agent, &reported_jobs)
             .await
             .map_err(|error| to_status(&error))?;
+        // Leave the hub's sender as the only one, so that the stream closes when the agent is unregistered.
         drop(messages);
         let served = self.receive(agent, &mut incoming, &registration, keys).await;
         drop(registration);
@@ -389,6 +396,7 @@ impl Agents {
         }
     }
 
+    /// Handles an agent's acceptance, progress or result of one of its jobs.
     async fn handle_job_update(&self, agent: &Name, update: JobUpdate) -> Result<()> {
         let JobUpdate {
             job,
@@ -436,10 +444,10 @@ impl Agents {
         let limits = limits_in_force(progress.limits);
         if let Some(limits) = &limits {
             let source = self.catalog.view().source(&job.source)?;
-            let wanted = source.map(|source| source.limits).unwrap_or_default();
-            if wanted != limits.asked {
+            let configured = source.map(|source| source.limits).unwrap_or_default();
+            if configured != limits.asked {
                 self.hub
-                    .limits_changed(job.id, &job.agent, host_limits::to_wire(&wanted));
+                    .limits_changed(job.id, &job.agent, host_limits::to_wire(&configured));
             }
         }
         let progress = v1::JobProgress {
@@ -467,6 +475,7 @@ impl Agents {
                 .filter(|state| state.is_over())
                 .unwrap_or(JobState::Failed),
             error_kind: ErrorKind::from_wire(&error_kind),
+            // A character takes up to 4 bytes.
             error: error.chars().take(limits::SLED_VALUE_MAX / 4).collect(),
             snapshot: SnapshotId::try_from(&snapshot[..]).ok(),
             stats: crate::wire::run_stats(stats),
@@ -488,7 +497,7 @@ impl Agents {
     }
 }
 
-/// Maximum length of a timeline history in a report, in bytes: about 700 promotions.
+/// Maximum length of a PostgreSQL timeline history in a report, in bytes: about 700 promotions.
 const HISTORY_MAX: usize = 16 << 10;
 
 /// Truncates the lists and strings of a report, because agents are not trusted to limit them.
@@ -506,6 +515,7 @@ fn truncate_report(mut report: v1::QueueReport) -> v1::QueueReport {
         for name in last_archived.into_iter().chain([&mut queue.minimal_in]) {
             *name = name.chars().take(limits::JOURNAL_NAME_MAX).collect();
         }
+        // Discard an oversized history and its timeline, instead of keeping a part of it.
         if queue.history.len() > HISTORY_MAX {
             (queue.timeline, queue.history) = (0, String::new());
         }

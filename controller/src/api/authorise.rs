@@ -25,7 +25,7 @@ pub enum Right {
     BeAgent,
     /// Writing into the caller's own vault, within a session.
     Write,
-    /// Reading encrypted blobs and roots. An agent may read its own vault, and an administrator any vault.
+    /// Reading encrypted blobs and root objects. An agent may read its own vault, and an administrator any vault.
     Read,
 }
 

@@ -51,13 +51,12 @@ pub struct Control {
     pub(super) catalog: Catalog,
     pub(super) fleet: Arc<dyn Fleet>,
     pub(super) maintenance: Arc<dyn Maintenance>,
-    /// This node's id and address.
+    /// This controller's Raft node ID and its address.
     pub(super) node: (u64, String),
     pub(super) certificates: Arc<Certificates>,
     /// The status of the leader's duties.
     pub(super) board: Board,
     pub(super) health: Health,
-    /// The notification channels.
     pub(super) channels: Channels,
 }
 
@@ -270,7 +269,9 @@ impl Control {
             keep_forever,
         } = request;
         let (agent, view) = (name_of(&name)?, self.catalog.read().await?);
-        let is_chosen = keep_forever || keep_until > 0;
+        let is_explicit = keep_forever || keep_until > 0;
+        // 0 keeps the snapshots forever. `kept_for` returns the default retention period, or `None` if no retention
+        // rule would delete any of the agent's snapshots.
         let keep_until = match retired::kept_for(&view, &agent)? {
             None => 0,
             Some(_) if keep_forever => 0,
@@ -280,7 +281,7 @@ impl Control {
         let command = Command::DeleteAgent {
             agent,
             keep_until,
-            is_chosen,
+            is_chosen: is_explicit,
         };
         self.catalog
             .propose(actor, request_id_of(&request_id)?, command)
@@ -346,6 +347,7 @@ impl Control {
         Ok(v1::UndeleteSnapshotResponse {})
     }
 
+    /// Abandons the WAL that remains in an agent's lost spool. "Tail" here means a spool record, not a stream tail.
     async fn give_up_tail(
         &self,
         actor: Actor,
@@ -411,6 +413,8 @@ fn name_of(text: &str) -> Result<Name> {
     text.parse().map_err(|error: NameError| invalid(error))
 }
 
+/// Builds the error for a catalog reply of the wrong type. The text is truncated, because a reply may hold a large
+/// record.
 fn unexpected(reply: &Reply) -> Error {
     Error::Internal(
         format!("unexpected reply from the catalog: {reply:?}")

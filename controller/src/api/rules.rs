@@ -25,20 +25,22 @@ enum Callers {
     Agents,
     /// Agents, administrators and operators.
     DataReaders,
-    /// Served only to members, on connections that are authenticated by pinned peer keys.
+    /// No caller on the client port. These calls are served only to members, on connections that are authenticated by
+    /// pinned peer keys.
     Nobody,
 }
 
-/// Whether a user who is limited to some vaults may make a call.
+/// The vault access that a call requires of a user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Reach {
-    /// Yes: the handler applies the caller's `Scope`, or the call reveals nothing about any vault.
+    /// A user who is limited to some vaults may call. The handler applies the caller's `Scope`, or the call reveals
+    /// nothing about any vault.
     OwnVaults,
-    /// No.
+    /// The user must have access to all vaults.
     AllVaults,
 }
 
-/// The method's name, and who may call it.
+/// The method's name, who may call it, and the vault access that it requires.
 type Rule = (&'static str, Callers, Reach);
 
 const CONTROL: &[Rule] = &[
@@ -186,9 +188,10 @@ const SERVICES: &[(&str, &[Rule])] = &[
     ("grpc.reflection.v1alpha.ServerReflection", REFLECTION),
 ];
 
-/// Checks a call to `path`, which has the form `/SERVICE/METHOD`. `user` is the record of an identity that is a user.
+/// Checks a call to `path`, which has the form `/SERVICE/METHOD`. `user` is the caller's catalog record, if the caller
+/// is a user.
 pub(super) fn check(identity: &Identity, user: Option<&User>, path: &str) -> Result<(), Fault> {
-    let Some((method, callers, reach)) = rule(path) else {
+    let Some((method, callers, vault_access)) = rule(path) else {
         // Clients detect an older controller by the status UNIMPLEMENTED.
         let fault = Fault::new(
             ErrorKind::Unsupported,
@@ -198,7 +201,7 @@ pub(super) fn check(identity: &Identity, user: Option<&User>, path: &str) -> Res
     };
     let reason = if !callers.include(identity.role, user.map(|user| user.spec.role)) {
         callers.requirement()
-    } else if *reach == AllVaults && user.is_some_and(|user| !user.spec.vaults.is_empty()) {
+    } else if *vault_access == AllVaults && user.is_some_and(|user| !user.spec.vaults.is_empty()) {
         "it requires access to all vaults"
     } else {
         return Ok(());

@@ -32,7 +32,8 @@ const WATCH_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum size of a request, which contains only a name.
 const REQUEST_MAX: usize = 4 * 1024;
 
-/// Adds both services to the routes of a tenure.
+/// Adds the health and reflection services to the routes of a tenure, the period in which this controller is the
+/// leader.
 pub(crate) fn add_to(routes: Routes, catalog: &Catalog, stop: &CancellationToken) -> Result<Routes> {
     let reflection = || {
         let builder = tonic_reflection::server::Builder::configure()
@@ -76,7 +77,8 @@ impl Probe {
         }
     }
 
-    /// The next status that differs from `last`; none once the tenure has ended and that was reported.
+    /// Waits for the next status that differs from `last`. Returns `None` once the tenure has ended and the final
+    /// status was reported.
     async fn next_change(&self, service: &str, last: Option<ServingStatus>) -> Option<ServingStatus> {
         loop {
             if last.is_some() {

@@ -1,4 +1,7 @@
-//! This process as a member of its cluster: the components and state that outlive a tenure as the active member.
+//! This process as a member of its cluster: the components and state that outlive a tenure.
+//!
+//! The *active* member is the leader while it serves clients, and a *tenure* is one such period. The *roster* is the
+//! catalog's list of members.
 
 use super::{
     leadership::{
@@ -71,10 +74,11 @@ pub struct LocalMember {
     pub(super) log: LogStore,
     pub(super) machine: Machine,
     pub(super) peers: Arc<Peers>,
+    /// This member's store, chunk index and stream tails.
     pub(super) copy: Arc<LocalCopy>,
     pub(super) credentials: Credentials,
     pub(super) state: Mutex<State>,
-    /// The directory version in the member file. Locked during a refresh.
+    /// The version of the peer list (`Directory`) that was last saved to the member file. Locked during a refresh.
     pub(super) saved_version: Mutex<u64>,
     /// The queue for client connections while this member is active.
     pub(super) clients: watch::Sender<Option<mpsc::Sender<std::net::TcpStream>>>,
@@ -101,9 +105,9 @@ pub(super) struct State {
     pub successor: Option<u64>,
     /// How many consecutive times this member has returned leadership to the preferred site, and when it last did.
     pub returns: Option<(u32, Instant)>,
-    /// Since when no member has been known to be active.
+    /// When the current period without a known active member began.
     pub inactive_since: Option<Instant>,
-    /// Since when the catalog has lacked entries that the leader has confirmed.
+    /// When the catalog began to lack entries that the leader has confirmed.
     pub behind_since: Option<Instant>,
     /// Members whose catalog hash differed from this one's at the same index.
     pub diverged: BTreeSet<u64>,
@@ -111,6 +115,7 @@ pub(super) struct State {
     pub space: Option<StoreSpace>,
     /// The failure tolerance measured in the current or last tenure.
     pub tolerance: Option<ToleranceSample>,
+    /// The cause of each current problem, by the problem's description.
     pub problems: BTreeMap<&'static str, String>,
 }
 
@@ -118,9 +123,9 @@ pub(super) struct State {
 #[derive(Clone, Copy)]
 pub(super) struct Leadership {
     pub term: u64,
-    /// When a quorum last voted for it or confirmed a read.
+    /// When a quorum last voted for this member or confirmed one of its reads.
     pub confirmed_at: Instant,
-    /// The applied index after that read.
+    /// The applied index after the last confirmed read; `None` until there has been one.
     pub confirmed_index: Option<u64>,
 }
 
@@ -187,20 +192,22 @@ impl LocalMember {
         self.state.lock().roster.clone()
     }
 
-    /// Updates the cached state from the catalog, and the member file from the directory. Blocks on disk I/O.
+    /// Updates the cached state from the catalog, and saves the peer list to the member file if it has changed. Blocks
+    /// on disk I/O.
     pub(super) fn refresh(&self) -> Result<()> {
         let mut saved_version = self.saved_version.lock();
         let view = self.catalog.view();
-        // Read before the roster, so that an old roster is never attributed to a new generation.
+        // Read the cluster generation before the roster, so that an old roster is never attributed to a new generation.
         let generation = split::generation(&view)?;
         let (applied, roster) = (view.hash(), view.roster()?);
         if let Some(roster) = &roster {
             let mut directory = Directory::from(roster);
+            // The generation goes into the high bits, so that a forced failover supersedes every earlier peer list.
             directory.version += split::first_counter(generation);
             self.peers.learn(&directory);
         }
         self.update_certificate();
-        let ca_end = self
+        let ca_expiry = self
             .credentials
             .get()
             .ok()
@@ -208,7 +215,7 @@ impl LocalMember {
         {
             let mut state = self.state.lock();
             (state.applied, state.roster) = (applied, roster.map(Arc::new));
-            state.ca_expires_at = ca_end.map_or(0, unix_millis);
+            state.ca_expires_at = ca_expiry.map_or(0, unix_millis);
         }
         let directory = self.peers.directory();
         if directory.version > *saved_version {
@@ -282,14 +289,18 @@ impl LocalMember {
 
     fn leadership(&self) -> Option<Leadership> {
         let term = self.leader_term()?;
-        self.state.lock().leadership.filter(|known| known.term == term)
+        self.state
+            .lock()
+            .leadership
+            .filter(|leadership| leadership.term == term)
     }
 
     /// Whether this member is the Raft leader and a quorum has confirmed that recently.
     pub(super) fn is_confirmed_leader(&self) -> bool {
         match self.leadership() {
-            Some(known) => {
-                known.confirmed_at.elapsed() < UNCONFIRMED_MAX
+            Some(leadership) => {
+                leadership.confirmed_at.elapsed() < UNCONFIRMED_MAX
+                    // The only voter needs no confirmation.
                     || is_quorum(&self.voter_sets(), |id| id == self.id())
             }
             // The member has just been elected.
@@ -315,16 +326,17 @@ impl LocalMember {
         self.clients.borrow().is_some()
     }
 
+    /// Whether this member could become active: it is an in-sync voter with a complete store and no blocking problem.
     pub(super) fn can_serve(&self) -> bool {
         // As the leader, a diverged member would hide backups that the majority has acknowledged.
         if self.is_diverged(self.id()) {
             return false;
         }
-        let copy = self.copy.state.lock().clone();
+        let copy_state = self.copy.state.lock().clone();
         let state = self.state.lock();
         let own = state.roster.as_ref().and_then(|roster| roster.member(self.id()));
-        copy.missing == 0
-            && (copy.is_verified || !state.problems.contains_key(CATCH_UP_FAILED))
+        copy_state.missing == 0
+            && (copy_state.is_verified || !state.problems.contains_key(CATCH_UP_FAILED))
             && !self.log.is_disk_full()
             && own.is_some_and(|own| own.is_voter && own.is_in_sync())
             && ![
@@ -364,6 +376,7 @@ impl LocalMember {
         is_full && self.yields_for_space(self.id())
     }
 
+    /// Whether member `id` should leave leadership to another member because its store is full.
     fn yields_for_space(&self, id: u64) -> bool {
         let Some(roster) = self.roster() else {
             return false;
@@ -380,7 +393,7 @@ impl LocalMember {
         should_yield(id, &stores.collect(), roster.min_copies(), can_lead)
     }
 
-    /// The other voters that are able to serve.
+    /// The other voters that are able to serve, by node ID.
     fn candidates(&self) -> BTreeMap<u64, Arc<Report>> {
         let (roster, voters) = (self.roster(), self.voter_sets());
         let mut ready = self.peers.reachable();
@@ -420,6 +433,7 @@ impl LocalMember {
         }
     }
 
+    /// The state that this member reports to its peers.
     pub(super) fn report(&self) -> Report {
         let (leads, can_serve) = (self.leads(), self.can_serve());
         let openraft::metrics::RaftDataMetrics {

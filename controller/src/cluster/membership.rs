@@ -1,5 +1,8 @@
-//! Membership changes on the active member. The roster is the desired state; Raft's membership is aligned with it, so a
-//! change that a failover interrupts is completed by the next leader.
+//! Membership changes on the active member.
+//!
+//! The roster (the catalog's list of members) is the desired state. Raft's membership is aligned with it, so a change
+//! that a failover interrupts is completed by the next leader. An *applicant* is a controller that has joined with a
+//! token, but has not been added yet.
 
 pub(super) mod addresses;
 pub(super) mod credentials;
@@ -110,6 +113,7 @@ impl LocalMember {
             .map(ByteBuf::into_vec)
     }
 
+    /// Sends another controller its signed issuing CA, with the root certificate and the cluster seed.
     pub(crate) async fn install_ca_of(&self, name: &Name, certificate: Vec<u8>) -> Result<()> {
         let own = self.credentials.get()?.current();
         let grant = CaGrant {
@@ -131,12 +135,12 @@ impl LocalMember {
     ) -> Result<()> {
         let _guard = self.reconfiguring.lock().await;
         let roster = catalog.read().await?.roster()?;
-        if let Some(known) = roster.as_ref().and_then(|roster| roster.named(&name)) {
-            return match site.filter(|site| *site != known.site) {
+        if let Some(existing) = roster.as_ref().and_then(|roster| roster.named(&name)) {
+            return match site.filter(|site| *site != existing.site) {
                 None => Ok(()),
                 Some(site) => Err(conflict(format!(
                     "controller {name} is already a member at site {}; to move it, run: holdfastctl site assign {name} {site}",
-                    known.site
+                    existing.site
                 ))),
             };
         }
@@ -170,7 +174,7 @@ impl LocalMember {
         if report.ca_expires_at == 0 && !is_witness {
             return Err(conflict(format!("controller {name} has no issuing CA yet")));
         }
-        let own = self
+        let own_peer = self
             .peers
             .get(self.id())
             .or_else(|_| self.as_peer(leader_address))?;
@@ -179,7 +183,7 @@ impl LocalMember {
                 .parse::<SocketAddr>()
                 .is_ok_and(|address| address.ip().is_loopback())
         };
-        if is_loopback(&own)
+        if is_loopback(&own_peer)
             && catalog
                 .view()
                 .applicants()?
@@ -188,10 +192,10 @@ impl LocalMember {
         {
             return Err(conflict(format!(
                 "other hosts cannot reach {} at {}; correct `listen` or `advertise` in its controller.toml, or use --leader-address",
-                self.name, own.address
+                self.name, own_peer.address
             )));
         }
-        self.check_reachable_from(catalog, &actor, &name, (&own, leader_address))
+        self.check_reachable_from(catalog, &actor, &name, (&own_peer, leader_address))
             .await?;
         if level > FIRST_LEVEL {
             self.call_member::<()>(&name, Request::RaiseLevel(level)).await?;
@@ -200,7 +204,7 @@ impl LocalMember {
             self.raise_level(level).await?;
             let form = RosterChange::Form {
                 name: self.name.clone(),
-                founder: own,
+                founder: own_peer,
                 site: own_site,
                 level,
                 time_zone: local_zone(),
@@ -219,18 +223,20 @@ impl LocalMember {
         .await
     }
 
-    /// Checks that an applicant can reach this member. After a forced failover, the address of the only member is often
-    /// outdated. If the applicant reaches only the address that a founding member would get, the roster is changed to
-    /// that one.
+    /// Checks that an applicant can reach this member at its recorded address.
+    ///
+    /// After a forced failover, that address is often outdated. If this is the only member, the applicant therefore
+    /// also tries the configured address (or `fallback`, for a wildcard). If that works, it replaces the address in the
+    /// roster.
     async fn check_reachable_from(
         self: &Arc<Self>,
         catalog: &Catalog,
         actor: &Actor,
         applicant: &Name,
-        (own, fallback): (&Peer, &str),
+        (own_peer, fallback): (&Peer, &str),
     ) -> Result<()> {
         let reached = self
-            .call_member::<()>(applicant, Request::ReachLeader(own.address.clone()))
+            .call_member::<()>(applicant, Request::ReachLeader(own_peer.address.clone()))
             .await;
         let roster = catalog.view().roster()?;
         if reached.is_ok() || roster.is_none_or(|roster| roster.members.len() > 1) {
@@ -244,6 +250,7 @@ impl LocalMember {
             .await
     }
 
+    /// Removes a member, unless too few of the remaining voters are reachable for a quorum.
     pub(crate) async fn remove(
         self: &Arc<Self>,
         catalog: &Catalog,
@@ -334,7 +341,7 @@ impl LocalMember {
         let metrics = raft.metrics().borrow().clone();
         let current = metrics.membership_config.membership();
         let peers = roster.members.iter().map(|member| &member.peer);
-        let new: BTreeMap<_, _> = peers
+        let added: BTreeMap<_, _> = peers
             .filter(|peer| current.get_node(&peer.id).is_none())
             .map(|peer| (peer.id, BasicNode::new(&peer.address)))
             .collect();
@@ -345,7 +352,7 @@ impl LocalMember {
             .collect();
         // Entries from before the cluster was formed may have been applied by earlier releases. Purge them, so that a
         // new member receives a snapshot instead of replaying them.
-        if !new.is_empty()
+        if !added.is_empty()
             && metrics
                 .purged
                 .is_none_or(|purged| purged.index < roster.formed_at)
@@ -355,12 +362,13 @@ impl LocalMember {
                 .map_err(|error| Error::Unavailable(error.to_string()))?;
         }
         let changes = [
-            (!new.is_empty()).then_some(ChangeMembers::AddNodes(new)),
+            (!added.is_empty()).then_some(ChangeMembers::AddNodes(added)),
             (*current.get_joint_config() != [roster.voters()])
                 .then(|| ChangeMembers::ReplaceAllVoters(roster.voters())),
             (!removed.is_empty()).then_some(ChangeMembers::RemoveNodes(removed)),
         ];
         for change in changes.into_iter().flatten() {
+            // `true` keeps a former voter as a learner until `RemoveNodes` removes it.
             timeout(STALL_TIMEOUT, raft.change_membership(change, true))
                 .await
                 .map_err(|_| Error::refused(ErrorKind::NoQuorum, "the membership change timed out"))?
@@ -382,6 +390,7 @@ pub(super) async fn keep_aligned(member: Arc<LocalMember>, catalog: Catalog) {
             member.align_membership(&roster).await?;
             let reachable = member.peers.reachable();
             let ids = roster.promotable(|id| {
+                // A witness has no store to bring in sync, but it must have applied the current roster.
                 let has_log =
                     |report: &Arc<Report>| !report.is_witness || report.applied_index >= roster.changed_at;
                 reachable.get(&id).is_some_and(has_log)
@@ -402,16 +411,19 @@ pub(super) async fn keep_aligned(member: Arc<LocalMember>, catalog: Catalog) {
 }
 
 /// Records in the roster what the followers report about their stores. Runs for the whole tenure.
+///
+/// A member's `missed` is the last log index whose data it did not receive, and its `filled` is the index up to which
+/// its store is complete. It is in sync once `filled` has reached `missed`.
 pub(super) async fn record_reports(member: Arc<LocalMember>, catalog: Catalog) {
     member.wait_until_clustered().await;
     loop {
         for (id, report) in member.peers.reachable() {
-            let Some(known) = member.roster().and_then(|roster| roster.member(id).cloned()) else {
+            let Some(recorded) = member.roster().and_then(|roster| roster.member(id).cloned()) else {
                 continue;
             };
-            let (event, change) = if member.peers.reverted.lock().contains(&id) && !known.is_failed {
-                // Require a quorum. Without one, the entry would commit later and expel the member after it has been
-                // refilled.
+            let (event, change) = if member.peers.reverted.lock().contains(&id) && !recorded.is_failed {
+                // Propose only while there is a quorum, which the read confirms. Without one, the entry would commit
+                // later and expel the member after its log has been refilled.
                 if catalog.read().await.is_err() {
                     continue;
                 }
@@ -419,9 +431,9 @@ pub(super) async fn record_reports(member: Arc<LocalMember>, catalog: Catalog) {
                     "a member's disk was rolled back; it must be replaced",
                     RosterChange::Fail { id },
                 )
-            } else if known.is_in_sync() && report.copy.missing > 0 {
+            } else if recorded.is_in_sync() && report.copy.missing > 0 {
                 ("a member is missing data", RosterChange::Missed { id })
-            } else if known.filled < known.missed && report.copy.filled >= known.missed {
+            } else if recorded.filled < recorded.missed && report.copy.filled >= recorded.missed {
                 (
                     "a member has caught up",
                     RosterChange::Filled {
@@ -433,9 +445,9 @@ pub(super) async fn record_reports(member: Arc<LocalMember>, catalog: Catalog) {
                 continue;
             };
             match member.change(&catalog, Actor::System, change).await {
-                Ok(()) => tracing::info!(member = %known.name, "{event}"),
+                Ok(()) => tracing::info!(member = %recorded.name, "{event}"),
                 Err(error) => {
-                    tracing::warn!(member = %known.name, %error, "cannot record a member's state; will retry")
+                    tracing::warn!(member = %recorded.name, %error, "cannot record a member's state; will retry")
                 }
             }
         }

@@ -55,6 +55,8 @@ impl PeerMirror {
         })
     }
 
+    /// Whether writes are sent to this member and wait for it: it is in sync, or nearly so and has not stalled
+    /// recently.
     fn is_waited_for(&self, member: &Member) -> bool {
         let id = member.peer.id;
         let is_stalled = self
@@ -194,6 +196,7 @@ impl Mirror for PeerMirror {
                 ));
             }
         }
+        // Without a roster, this is a single controller, which records no holders.
         Ok(BTreeSet::new())
     }
 

@@ -50,9 +50,9 @@ use tokio_util::sync::CancellationToken;
 /// Starts the Raft node, binds the port, and opens the store and the index. The caller holds the lock on the data directory.
 pub(crate) async fn open(config: &Config) -> Result<(Node, TcpListener, Arc<LocalMember>)> {
     let dir = &config.identity_dir;
-    let (mut file, seed, identity) = match MemberFile::load(dir)? {
-        Some(file) => (
-            file,
+    let (mut member_file, initial_meta, identity) = match MemberFile::load(dir)? {
+        Some(member_file) => (
+            member_file,
             None,
             ControllerIdentity::exists(dir)
                 .then(|| identity(config))
@@ -63,28 +63,33 @@ pub(crate) async fn open(config: &Config) -> Result<(Node, TcpListener, Arc<Loca
                 "`node.witness` is set, but this controller has not joined a cluster; run `holdfast-controller join --witness`".into(),
             ));
         }
+        // Without a member file, this is a single controller.
         None => {
             let identity = identity(config)?;
-            let file = MemberFile {
+            let member_file = MemberFile {
                 id: config.node.id,
                 name: identity.tls.identity().name.clone(),
                 store: None,
                 directory: Default::default(),
             };
-            (file, Some(meta_of(&identity)), Some(identity))
+            (member_file, Some(meta_of(&identity)), Some(identity))
         }
     };
     let key_file = dir.join(PEER_KEY_FILE);
-    let key = match &seed {
+    let key = match &initial_meta {
         // The key is saved only when the first other controller joins.
         Some(meta) if !key_file.exists() => peer::generate(meta.cluster),
         _ => TlsIdentity::load(&key_file),
     };
-    let peers = Peers::new(file.id, key.map_err(from_net_error)?, file.directory.clone());
-    refuse_if_running(&peers, &file.name).await?;
+    let peers = Peers::new(
+        member_file.id,
+        key.map_err(from_net_error)?,
+        member_file.directory.clone(),
+    );
+    refuse_if_running(&peers, &member_file.name).await?;
     let credentials = Credentials::new(dir.clone(), identity)?;
     let options = NodeOptions {
-        id: file.id,
+        id: member_file.id,
         address: config.address().into(),
         snapshot_log_bytes: snapshot_log_bytes(),
         clock: Arc::new(SystemClock),
@@ -92,7 +97,7 @@ pub(crate) async fn open(config: &Config) -> Result<(Node, TcpListener, Arc<Loca
     let node = Node::start_with(
         &config.data_dir,
         options,
-        seed,
+        initial_meta,
         Transport::new(Arc::clone(&peers)),
     )
     .await?;
@@ -103,16 +108,16 @@ pub(crate) async fn open(config: &Config) -> Result<(Node, TcpListener, Arc<Loca
     let listener = server::bind(&with_port(&config.node.listen).map_err(from_net_error)?)
         .await
         .map_err(from_net_error)?;
-    let store: Arc<dyn Store> = match file.store {
-        _ if config.node.witness => Arc::new(witness::open(config, &node, &mut file).await?),
+    let store: Arc<dyn Store> = match member_file.store {
+        _ if config.node.witness => Arc::new(witness::open(config, &node, &mut member_file).await?),
         Some(id) if id == witness::NO_STORE => {
             return Err(Error::Config(format!(
                 "controller {} joined as a witness and cannot have a store; set `node.witness = true`, or replace the member",
-                file.name
+                member_file.name
             )));
         }
-        Some(id) => Arc::new(reopen(config, &node, &file, id)?),
-        None if peers.is_clustered() => Arc::new(initialise(config, &node, &mut file).await?),
+        Some(id) => Arc::new(reopen(config, &node, &member_file, id)?),
+        None if peers.is_clustered() => Arc::new(initialise(config, &node, &mut member_file).await?),
         None => open_store(&catalog, config.served_store()?).await?,
     };
     let index = Arc::new(ChunkIndex::open(
@@ -124,10 +129,10 @@ pub(crate) async fn open(config: &Config) -> Result<(Node, TcpListener, Arc<Loca
         .first()
         .and_then(|store| store.reserve)
         .map(|size| size.0);
-    // A witness has no store, and never receives a tail.
+    // A witness has no store directory, and never receives a stream tail, so the data directory stands in for it.
     let tails = StreamTails::load(store.directory().unwrap_or(&config.data_dir), &config.data_dir)?;
     let member = Arc::new(LocalMember {
-        name: file.name,
+        name: member_file.name,
         config: config.clone(),
         log: node.log().clone(),
         machine: node.machine().clone(),
@@ -143,7 +148,7 @@ pub(crate) async fn open(config: &Config) -> Result<(Node, TcpListener, Arc<Loca
         peers,
         credentials,
         state: Default::default(),
-        saved_version: file.directory.version.into(),
+        saved_version: member_file.directory.version.into(),
         clients: Default::default(),
         leader_address: Default::default(),
         reconfiguring: Default::default(),
@@ -185,9 +190,10 @@ async fn initialise(config: &Config, node: &Node, file: &mut MemberFile) -> Resu
     Ok(store)
 }
 
-/// Opens an existing member's store, and fails if its log or store is missing. Such a member must not vote or count as
-/// a copy again. A sole voter cannot be replaced, so it follows the procedures of a single controller.
-fn reopen(config: &Config, node: &Node, file: &MemberFile, id: StoreId) -> Result<DirStore> {
+/// Opens an existing member's store, and fails if its log or store is missing. A member that has lost either must not
+/// vote or count as a copy again, so it has to be replaced. The only voter cannot be replaced; it follows the
+/// procedures of a single controller instead.
+fn reopen(config: &Config, node: &Node, file: &MemberFile, store_id: StoreId) -> Result<DirStore> {
     let (path, name) = (&config.served_store()?.path, &file.name);
     let missing = |component: &str, path: &std::path::Path, remedy: &str| {
         let text = format!(
@@ -200,6 +206,7 @@ fn reopen(config: &Config, node: &Node, file: &MemberFile, id: StoreId) -> Resul
         "replace the member: run `holdfastctl cluster remove {name}`, move its identity, data and store directories away, \
          and join again"
     );
+    // The first start raises the log's level, so level 0 means that the log is gone.
     if node.log().level() == 0 {
         if file.directory.peers.iter().all(|peer| peer.id == file.id) {
             remedy = format!(
@@ -212,7 +219,7 @@ fn reopen(config: &Config, node: &Node, file: &MemberFile, id: StoreId) -> Resul
     let roster = node.catalog().view().roster()?;
     if roster.is_some_and(|roster| roster.voters() == [file.id].into()) {
         if is_replacement(path) {
-            create_replacement(path, Some(id))?;
+            create_replacement(path, Some(store_id))?;
         }
         remedy = format!(
             "mount an empty disk there, run `holdfast-controller replace-store {}`, and start the controller again",
@@ -226,7 +233,7 @@ fn reopen(config: &Config, node: &Node, file: &MemberFile, id: StoreId) -> Resul
         .then(|| DirStore::open(path))
         .transpose()?;
     store
-        .filter(|store| store.id() == id)
+        .filter(|store| store.id() == store_id)
         .ok_or_else(|| missing("store", path, &remedy))
 }
 
@@ -319,6 +326,7 @@ fn snapshot_log_bytes() -> u64 {
     SNAPSHOT_LOG_BYTES
 }
 
+/// The cluster metadata with which a founding controller initialises its catalog.
 fn meta_of(identity: &ControllerIdentity) -> Meta {
     let seed = &identity.seed;
     Meta {

@@ -87,6 +87,7 @@ impl LocalMember {
                 .map(|member| self.status_of(member, &own))
                 .collect();
         }
+        // A member that has not been added yet has no roster, and lists nothing.
         let (false, Ok(site)) = (self.is_clustered(), self.config.site()) else {
             return Vec::new();
         };
@@ -114,13 +115,13 @@ impl LocalMember {
         }]
     }
 
-    fn status_of(&self, member: &Member, own: &Report) -> MemberStatus {
+    fn status_of(&self, member: &Member, own_report: &Report) -> MemberStatus {
         let id = member.peer.id;
-        let last = self.peers.last_report(id).unwrap_or_default();
+        let last_report = self.peers.last_report(id).unwrap_or_default();
         let (report, is_reachable) = if id == self.id() {
-            (own, true)
+            (own_report, true)
         } else {
-            (&*last, self.peers.reachable().contains_key(&id))
+            (&*last_report, self.peers.reachable().contains_key(&id))
         };
         let is_complete = if member.is_witness {
             report.applied_index > 0
@@ -138,11 +139,11 @@ impl LocalMember {
         } else if report.has_disk_failure {
             (MemberState::Failed, report.problems.clone())
         } else if is_diverged {
-            (MemberState::Failed, self.problems_of(id, report, own))
+            (MemberState::Failed, self.problems_of(id, report, own_report))
         } else if is_complete && !report.is_behind {
-            (MemberState::InSync, self.problems_of(id, report, own))
+            (MemberState::InSync, self.problems_of(id, report, own_report))
         } else {
-            (MemberState::CatchingUp, self.problems_of(id, report, own))
+            (MemberState::CatchingUp, self.problems_of(id, report, own_report))
         };
         MemberStatus {
             id,
@@ -156,7 +157,7 @@ impl LocalMember {
             version: report.version.clone(),
             applied_index: report.applied_index,
             catalog_hash: report.catalog_hash.clone(),
-            lag_entries: own.applied_index.saturating_sub(report.applied_index),
+            lag_entries: own_report.applied_index.saturating_sub(report.applied_index),
             missing_bytes: report.copy.missing_bytes,
             log_sync_ms: report.log_sync_ms,
             problems,
@@ -171,19 +172,21 @@ impl LocalMember {
         }
     }
 
-    /// Whether a member's catalog has diverged. If a majority of the members differ from this one and agree with each
-    /// other, this one is the outlier.
+    /// Whether the catalog of member `id` has diverged. Normally that is a member whose catalog hash differs from this
+    /// one's. But if a majority of the members differ from this one and agree with each other, only this one has
+    /// diverged.
     pub(super) fn is_diverged(&self, id: u64) -> bool {
-        let (diverged, count) = (self.state.lock().diverged.clone(), self.peers.others().len() + 1);
+        let (diverged, member_count) = (self.state.lock().diverged.clone(), self.peers.others().len() + 1);
         let members = diverged.iter().filter(|id| self.peers.get(**id).is_ok());
         let differing = members.filter_map(|id| self.peers.last_report(*id));
         let hashes: Vec<_> = differing
             .map(|report| (report.applied_index, report.catalog_hash.clone()))
             .collect();
+        // Two hashes can be compared only at the same applied index.
         let agree = hashes
             .iter()
             .all(|one| hashes.iter().all(|other| one.0 != other.0 || one == other));
-        if 2 * hashes.len() > count && agree {
+        if 2 * hashes.len() > member_count && agree {
             id == self.id()
         } else {
             diverged.contains(&id)

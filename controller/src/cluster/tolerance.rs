@@ -74,7 +74,7 @@ pub(crate) struct ToleranceSample {
     pub tolerance: Tolerance,
     /// How long the tolerance has been below its design value.
     pub low_for: Duration,
-    /// How long it has been too low for a reason that catching up will not fix.
+    /// How long the tolerance has been below its design value for a reason that catching up will not fix.
     pub faulty_for: Duration,
 }
 
@@ -109,15 +109,16 @@ impl Node {
         self.status.state == MemberState::InSync && self.report.can_serve
     }
 
-    /// This member's clock offset from the leader, if it is too large. Clients are known to work only with the current
-    /// leader's clock.
+    /// This member's clock offset from the leader, if it is too large. Such a member is no safe successor, because
+    /// clients are known to work only with the current leader's clock.
     fn skew(&self) -> Option<i64> {
         self.status
             .clock_offset_ms
             .filter(|offset| skew::is_skewed(*offset))
     }
 
-    /// A member with an expired CA can be elected, so that the CA can be renewed, but agents reject it.
+    /// Whether this member's issuing CA has expired. It can still be elected, so that the CA can be renewed, but agents
+    /// reject it.
     fn has_expired_ca(&self) -> bool {
         self.report
             .wall
@@ -197,6 +198,7 @@ impl Model {
         self
     }
 
+    /// The number of losses that the cluster survives now, and would survive without faults.
     pub(super) fn tolerance(&self) -> Tolerance {
         let (current, design) = (self.losses_survived(), self.designed().losses_survived());
         Tolerance {
@@ -214,13 +216,14 @@ impl Model {
     /// The largest number of members that can be lost, whichever they are, without stopping any agent's backups.
     pub(super) fn losses_survived(&self) -> u32 {
         let running: Vec<u64> = self.running().map(|node| node.status.id).collect();
-        let (mut losses, mut count) = (BTreeSet::from([BTreeSet::new()]), 0);
+        let (mut loss_sets, mut count) = (BTreeSet::from([BTreeSet::new()]), 0);
         for _ in 0..running.len() {
+            // Each round adds one more member to every set, until some set of losses is not survived.
             let extended = |lost: &BTreeSet<u64>| -> Vec<BTreeSet<u64>> {
                 running.iter().map(|id| lost | &BTreeSet::from([*id])).collect()
             };
-            losses = losses.iter().flat_map(extended).collect();
-            if losses
+            loss_sets = loss_sets.iter().flat_map(extended).collect();
+            if loss_sets
                 .iter()
                 .any(|lost| self.survival(lost) != Survival::Automatic)
             {
@@ -240,14 +243,15 @@ impl Model {
         let candidates = survivors
             .iter()
             .filter(|node| node.can_lead() && self.can_win(node, &survivors));
+        // If the current leader survives and can still win, it remains the leader.
         let incumbent = candidates.clone().find(|node| node.status.is_leader);
-        let leaders = candidates.filter(|node| incumbent.is_none() || node.status.is_leader);
+        let possible_leaders = candidates.filter(|node| incumbent.is_none() || node.status.is_leader);
         let fallback = if survivors.iter().any(|node| !node.status.is_witness) {
             Survival::Forced
         } else {
             Survival::None
         };
-        leaders
+        possible_leaders
             .map(|leader| self.service_of(leader, &survivors))
             .max()
             .unwrap_or(fallback)
@@ -280,6 +284,7 @@ impl Model {
         may_campaign(id, &voters, &reports) && election::delay(id, &voters, &reports).is_some()
     }
 
+    /// The service that the survivors provide under `leader`.
     fn service_of(&self, leader: &Node, survivors: &[&Node]) -> Survival {
         let linked = || survivors.iter().filter(|node| leader.is_linked(node));
         let is_served = |reached: &BTreeSet<u64>| linked().any(|node| reached.contains(&node.status.id));
@@ -299,26 +304,28 @@ impl Model {
         }
     }
 
+    /// Describes the faults that lower the tolerance: members' problems and missing connections.
     fn reasons(&self) -> Vec<String> {
         let mut reasons: Vec<String> = self.nodes.iter().filter_map(Node::obstacle).collect();
-        let mut add = |client: String, is_reached: &dyn Fn(&Node) -> bool| {
-            let missed = self.running().filter(|node| !is_reached(node));
-            let missed: Vec<_> = missed
+        let mut add_missing_connections = |client: String, is_reached: &dyn Fn(&Node) -> bool| {
+            let unreached = self.running().filter(|node| !is_reached(node));
+            let unreached: Vec<_> = unreached
                 .map(|node| format!("{} at {}", node.status.name, node.status.address))
                 .collect();
-            if !missed.is_empty() {
-                reasons.push(format!("{client} cannot connect to {}", missed.join(" or ")));
+            if !unreached.is_empty() {
+                reasons.push(format!("{client} cannot connect to {}", unreached.join(" or ")));
             }
         };
         for node in self.running() {
-            add(node.status.name.to_string(), &|other| node.reaches(other));
+            add_missing_connections(node.status.name.to_string(), &|other| node.reaches(other));
         }
         for (reached, names) in &self.agents {
-            add(describe_agents(names), &|node| reached.contains(&node.status.id));
+            add_missing_connections(describe_agents(names), &|node| reached.contains(&node.status.id));
         }
         reasons
     }
 
+    /// Describes the inputs that members and agents have not reported.
     fn unknown(&self) -> Vec<String> {
         let silent = self.running().filter(|node| node.report.instances.is_none());
         let mut unknown: Vec<String> = silent
@@ -340,11 +347,11 @@ impl Model {
 }
 
 fn describe_agents(names: &[Name]) -> String {
-    let shown: Vec<&str> = names.iter().take(NAMES_MAX).map(Name::as_str).collect();
-    let shown = shown.join(", ");
+    let listed: Vec<&str> = names.iter().take(NAMES_MAX).map(Name::as_str).collect();
+    let listed = listed.join(", ");
     match names.len() {
-        1 => format!("agent {shown}"),
-        count if count <= NAMES_MAX => format!("agents {shown}"),
-        count => format!("agents {shown} and {} more", count - NAMES_MAX),
+        1 => format!("agent {listed}"),
+        count if count <= NAMES_MAX => format!("agents {listed}"),
+        count => format!("agents {listed} and {} more", count - NAMES_MAX),
     }
 }

@@ -28,6 +28,7 @@ const STORE_PROBE_INTERVAL: Duration = Duration::from_secs(2);
 /// How often the local prerequisites of secondary stores are checked.
 const SETUP_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Keeps the member's cached state and its member file up to date with the catalog.
 pub(super) async fn follow_catalog(member: Arc<LocalMember>) {
     loop {
         let this = Arc::clone(&member);
@@ -39,6 +40,7 @@ pub(super) async fn follow_catalog(member: Arc<LocalMember>) {
     }
 }
 
+/// Polls all other members, and starts again whenever the list of members changes.
 pub(super) async fn poll_peers(member: Arc<LocalMember>) {
     loop {
         let peers = member.peers.others();
@@ -54,13 +56,15 @@ pub(super) async fn poll_peers(member: Arc<LocalMember>) {
     }
 }
 
+/// Polls one member, logs changes of its reachability, and compares its catalog hash with this member's.
 async fn poll_peer(member: &LocalMember, peer: &Peer) {
-    let mut is_reported = false;
+    let mut was_unreachable = false;
     loop {
         let polled = member.peers.poll(peer).await;
-        // Until this controller is added, the members refuse it.
-        if polled.is_err() != is_reported && member.roster().is_some() {
-            is_reported = !is_reported;
+        // Log only changes of reachability. A controller without a roster logs none, because the members refuse it
+        // until it is added.
+        if polled.is_err() != was_unreachable && member.roster().is_some() {
+            was_unreachable = !was_unreachable;
             match polled {
                 Ok(()) => tracing::info!(address = peer.address, "a member is reachable again"),
                 Err(error) => tracing::warn!(address = peer.address, %error, "a member is unreachable"),
@@ -68,6 +72,7 @@ async fn poll_peer(member: &LocalMember, peer: &Peer) {
         }
         if let Some(report) = member.peers.last_report(peer.id) {
             let mut state = member.state.lock();
+            // `applied` is this member's index and catalog hash. Hashes are comparable only at the same index.
             if report.applied_index == state.applied.0 && report.applied_index > 0 {
                 if report.catalog_hash == state.applied.1 {
                     state.diverged.remove(&peer.id)
@@ -140,7 +145,8 @@ pub(super) async fn follow_leader(member: Arc<LocalMember>) {
                 .is_some_and(|(_, report)| report.confirmed_index > Some(state.applied.0));
             state.behind_since = state.behind_since.or(Some(Instant::now())).filter(|_| is_behind);
         }
-        // Reports lag behind Raft: another member may be winning an election right now.
+        // A changed vote means that another member may be winning an election, which the reports do not show yet. Wait
+        // one turn.
         let vote = member.catalog.raft().server_metrics().borrow().vote;
         if last_vote.replace(vote) != Some(vote) {
             not_before = not_before.max(Instant::now() + TURN);
@@ -203,11 +209,13 @@ pub(super) async fn check_secondary_stores(member: Arc<LocalMember>) {
     }
 }
 
+/// Checks that a secondary store's credentials file, or else the marker file in its directory, can be opened.
 fn check_store(document: &str) -> Result<()> {
     let store: StoreDocument =
         serde_json::from_str(document).map_err(|error| Error::Config(error.to_string()))?;
     let needed = match store.credentials {
         Some(file) => file.into(),
+        // A removable store may be absent.
         None if store.removable => return Ok(()),
         None => Path::new(&store.location).join(MARKER),
     };

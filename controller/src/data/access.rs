@@ -33,6 +33,7 @@ pub(super) enum Reader {
     User(Actor),
 }
 
+/// Identifies the caller, and refuses any that is not an agent.
 pub(super) fn agent<T>(request: &tonic::Request<T>) -> Result<Agent, Status> {
     let identity = PeerIdentity::of(request)?;
     if identity.role != Role::Agent {
@@ -48,6 +49,7 @@ pub(super) fn agent<T>(request: &tonic::Request<T>) -> Result<Agent, Status> {
     })
 }
 
+/// Identifies the caller, and refuses a controller.
 pub(super) fn reader<T>(request: &tonic::Request<T>) -> Result<Reader, Status> {
     let identity = PeerIdentity::of(request)?;
     match identity.role {
@@ -118,7 +120,8 @@ impl Data {
         };
         let mut view = self.parts.catalog.view();
         if view.applied_index() < session_ref.fence {
-            // Either this node is behind, or the fence was never issued. The leader's index shows which.
+            // The fence is the log index at which the session was opened. Either this node has not applied that entry
+            // yet, or the fence was never issued. A read confirmed by the leader tells which.
             view = self.parts.catalog.read().await?;
             if view.applied_index() < session_ref.fence {
                 return Err(unknown());

@@ -28,6 +28,7 @@ use std::{collections::HashSet, sync::Arc, time::Duration};
 const SITE_BACKOFF: Duration = Duration::from_secs(5);
 
 impl Data {
+    /// Commits a snapshot, or returns the chunks that the agent must upload first.
     pub(super) async fn commit_snapshot(
         &self,
         peer: &access::Agent,
@@ -72,12 +73,13 @@ impl Data {
             self.parts.leases.check(session.id)?;
             tracing::debug!(target: "holdfast::phase", phase = "commit-check");
             let view = self.parts.catalog.read().await?;
-            // Taken before the check reads anything. Data loss after this index invalidates the check.
+            // Take the index before the check reads anything. The catalog refuses the commit if the vault loses data
+            // after this index, and the loop then checks again.
             let as_of_index = view.applied_index();
-            let (clear, missing) = self.check_closure(&view, &session, &root, partial).await?;
+            let (root_header, missing) = self.check_closure(&view, &session, &root, partial).await?;
             if missing.count > 0 {
                 if is_root_stored {
-                    // The agent will submit a different root next, so delete the stored one.
+                    // An earlier iteration stored this root. The agent will submit a different one next, so delete it.
                     self.delete_rejected_root(&ObjectName::root(&session.vault, &session.snapshot))
                         .await;
                 }
@@ -87,7 +89,8 @@ impl Data {
                     missing_count: missing.count,
                 });
             }
-            snapshot.prev_root_hash = (clear.previous != [0; 32]).then_some(clear.previous);
+            // An all-zero hash means that there is no previous root.
+            snapshot.prev_root_hash = (root_header.previous != [0; 32]).then_some(root_header.previous);
             let committed = self.make_visible(peer, &session, &root, as_of_index, snapshot.clone());
             if let Some(committed) = committed.await? {
                 drop(guard);
@@ -127,19 +130,20 @@ impl Data {
         Ok(job.is_some_and(|job| !job.state.is_over() && job.attempt == session.attempt))
     }
 
-    /// Whether the session's agent is still waiting for the response to its commit. It would abort if it were notified
-    /// that its lease has expired.
+    /// Whether the session is committed, but its agent is still waiting for the required sites. Lease renewals must
+    /// keep succeeding during that wait, because the agent would otherwise abort.
     pub(super) fn waits_for_sites(&self, session: &Session) -> Result<bool> {
-        let is_running = self.is_running(session)?;
+        let job_is_running = self.is_running(session)?;
         match &self.sites {
-            Some(sites) if is_running && session.state == SessionState::Committed => {
+            Some(sites) if job_is_running && session.state == SessionState::Committed => {
                 sites.waits_for_sites(&session.source)
             }
             _ => Ok(false),
         }
     }
 
-    /// Validates a root, and finds the chunks below it that are not stored.
+    /// Validates a root object, and finds the chunks that it references, directly or indirectly, but that are not
+    /// stored.
     async fn check_closure(
         &self,
         view: &CatalogView,
@@ -152,7 +156,7 @@ impl Data {
             None => None,
         };
         let parent_root = self.parent_root(parent.as_ref()).await;
-        let clear = self.check_root(session, root, partial, parent.as_ref(), parent_root.is_some())?;
+        let root_header = self.check_root(session, root, partial, parent.as_ref(), parent_root.is_some())?;
         // The walk skips subtrees shared with the parent only if no damage was found since the parent's check.
         // Otherwise every later snapshot would inherit the damage.
         let damage = view.damaged_packs(Some(session.vault))?;
@@ -160,14 +164,14 @@ impl Data {
         let is_parent_intact = damage.iter().all(|damage| damage.noted_at < checked_at);
         let missing = closure::check(
             &self.link_reader(session.vault),
-            &clear.links,
+            &root_header.links,
             parent_root
                 .filter(|_| is_parent_intact)
                 .as_ref()
                 .map(|root| &root.links),
         )
         .await?;
-        Ok((clear, missing))
+        Ok((root_header, missing))
     }
 
     /// Returns the snapshot if this root is already committed. The agent repeats a commit whose response was lost.
@@ -177,8 +181,8 @@ impl Data {
             SessionState::Committed => {
                 let snapshot = self.parts.catalog.read().await?.snapshot(session.snapshot)?;
                 match snapshot.filter(|snapshot| snapshot.root_hash == root_hash) {
-                    // A starting controller imported the snapshot from the store, so it still lacks the agent's
-                    // statistics.
+                    // A starting controller imported the snapshot from the store, so it lacks the agent's statistics.
+                    // Commit again to add them.
                     Some(snapshot) if snapshot.stats == RunStats::default() => Ok(None),
                     Some(snapshot) => Ok(Some(snapshot)),
                     None => Err(access::session_ended_error(session)),
@@ -203,6 +207,7 @@ impl Data {
         }
     }
 
+    /// Decodes a root object, and checks that it matches the session, the request and the parent snapshot.
     fn check_root(
         &self,
         session: &Session,
@@ -211,31 +216,32 @@ impl Data {
         parent: Option<&Snapshot>,
         parent_readable: bool,
     ) -> Result<RootClear> {
-        let clear = self.decode_root(session, bytes)?;
+        let root_header = self.decode_root(session, bytes)?;
         if session.is_journal {
             return denied("a journal session cannot commit snapshots");
         }
-        if clear.snapshot != session.snapshot {
+        if root_header.snapshot != session.snapshot {
             return denied("its snapshot ID differs from that of the session");
         }
-        if clear.sequence != session.sequence {
+        if root_header.sequence != session.sequence {
             return denied(format_args!(
                 "its sequence number is {}, but the session has {}",
-                clear.sequence, session.sequence
+                root_header.sequence, session.sequence
             ));
         }
-        let is_first = clear.previous == [0; 32];
+        // An all-zero hash starts a new chain, which is also allowed if the parent's root cannot be read.
+        let is_first = root_header.previous == [0; 32];
         let follows_parent = match parent {
-            Some(parent) => clear.previous == parent.root_hash || (is_first && !parent_readable),
+            Some(parent) => root_header.previous == parent.root_hash || (is_first && !parent_readable),
             None => is_first,
         };
         if !follows_parent {
             return denied("its previous root differs from the one recorded when the session started");
         }
-        if clear.partial != partial {
+        if root_header.partial != partial {
             return denied("its partial flag differs from that of the request");
         }
-        Ok(clear)
+        Ok(root_header)
     }
 
     /// Proposes the commit. Returns `None` if the check is outdated and must be repeated.

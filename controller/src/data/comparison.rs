@@ -8,8 +8,8 @@ use holdfast_core::SourceRef;
 use holdfast_policy::{Measures, Policy, Tally};
 use holdfast_proto::v1 as pb;
 
-/// Builds the input for `source`. Returns `None` while the cluster may have older members, which would ignore it and
-/// apply the commit differently.
+/// Combines the agent's measurements of a backup with the policy of `source`, for anomaly detection. Returns `None`
+/// while the cluster may have older members, which would ignore this input and apply the commit differently.
 pub(super) fn for_commit(
     view: &impl Queries,
     source: &SourceRef,
@@ -18,8 +18,11 @@ pub(super) fn for_commit(
     if !level::detects_anomalies(view)? {
         return Ok(None);
     }
-    let plan = view.source_plan(source)?;
-    let record = plan.map(|plan| view.policy(&plan.policy)).transpose()?.flatten();
+    let source_policy = view.source_plan(source)?;
+    let record = source_policy
+        .map(|source_policy| view.policy(&source_policy.policy))
+        .transpose()?
+        .flatten();
     let policy = record.and_then(|record| Policy::from_json(&record.document).ok());
     let measures = measures.unwrap_or_default();
     Ok(Some(Comparison {

@@ -70,7 +70,8 @@ impl Data {
             only_locations: is_primary && request.read_here[..] == self.parts.store.id().as_bytes()[..],
         };
         for pack in suspects {
-            // The client decrypted a blob from this pack, which the controller cannot do, and found it damaged.
+            // The client has found a blob of this pack damaged. The controller cannot see that itself, because it
+            // cannot decrypt.
             fetch.suspect(pack);
         }
         let (sender, receiver) = mpsc::channel(MESSAGES_QUEUED_MAX);
@@ -113,6 +114,7 @@ fn parse_avoid_list(bytes: &Bytes) -> Result<HashSet<(ChunkId, PackId)>> {
         .collect())
 }
 
+/// One `Fetch` request in progress.
 struct Fetch {
     store: Arc<dyn Store>,
     /// False if `store` is a secondary store, whose damage says nothing about the primary store.
@@ -120,6 +122,7 @@ struct Fetch {
     index: Arc<ChunkIndex>,
     vault: VaultId,
     ids: Vec<ChunkId>,
+    /// Copies of blobs that the client has already found damaged.
     avoid: HashSet<(ChunkId, PackId)>,
     only_headers: bool,
     /// Return only locations, because the caller reads the store directly.
@@ -129,6 +132,7 @@ struct Fetch {
 }
 
 impl Fetch {
+    /// Marks a pack of the primary store for examination.
     fn suspect(&self, pack: PackId) {
         if self.is_primary {
             self.index.suspect(pack);
@@ -143,56 +147,61 @@ impl Fetch {
             .await?;
         for (id, locations) in self.ids.iter().zip(&mut located) {
             let avoided: Vec<Location> = locations
-                .extract_if(.., |place| self.avoid.contains(&(*id, place.pack)))
+                .extract_if(.., |location| self.avoid.contains(&(*id, location.pack)))
                 .collect();
-            for place in avoided {
-                // A pack that was healed from another store is worth a second try.
-                if self.store.heal(&ObjectName::pack(&place.pack)).await {
-                    locations.push(place);
+            for location in avoided {
+                // An avoided location is offered again if its pack could be repaired from another store.
+                if self.store.heal(&ObjectName::pack(&location.pack)).await {
+                    locations.push(location);
                 }
             }
         }
-        let mut message = ResponseBatch::default();
+        let mut batch = ResponseBatch::default();
         if self.only_stored {
             self.drop_absent(&mut located).await?;
         }
         if self.only_locations || self.only_stored {
             for locations in located {
-                let place = locations.first().map(location_to_wire);
-                if !message.push(place.unwrap_or_default(), sender).await {
+                let location = locations.first().map(location_to_wire);
+                if !batch.push(location.unwrap_or_default(), sender).await {
                     return Ok(());
                 }
             }
-            message.flush(sender).await;
+            batch.flush(sender).await;
             return Ok(());
         }
-        let mut from = 0;
-        while from < self.ids.len() {
-            let mut to = from;
+        // Read windows of about `READ_AHEAD_BYTES`, each with at least one blob.
+        let mut start = 0;
+        while start < self.ids.len() {
+            let mut end = start;
             let mut bytes = 0;
-            while to < self.ids.len() && (to == from || bytes < READ_AHEAD_BYTES) {
-                bytes += located[to].first().map_or(0, |place| u64::from(place.len));
-                to += 1;
+            while end < self.ids.len() && (end == start || bytes < READ_AHEAD_BYTES) {
+                bytes += located[end].first().map_or(0, |location| u64::from(location.len));
+                end += 1;
             }
-            for blob in self.read_window(&self.ids[from..to], &located[from..to]).await? {
-                if !message.push(blob, sender).await {
+            for blob in self
+                .read_window(&self.ids[start..end], &located[start..end])
+                .await?
+            {
+                if !batch.push(blob, sender).await {
                     return Ok(());
                 }
             }
-            from = to;
+            start = end;
         }
-        message.flush(sender).await;
+        batch.flush(sender).await;
         Ok(())
     }
 
     /// Removes the locations that the store lacks. The index does not know about lost or truncated packs.
     async fn drop_absent(&self, located: &mut [Vec<Location>]) -> Result<()> {
-        let mut lens: HashMap<PackId, u64> = HashMap::new();
+        // Start with the length that each pack needs, then lower it to the stored length if the pack is too short.
+        let mut usable_lens: HashMap<PackId, u64> = HashMap::new();
         for location in located.iter().flatten() {
-            let needed = lens.entry(location.pack).or_default();
+            let needed = usable_lens.entry(location.pack).or_default();
             *needed = (u64::from(location.offset) + u64::from(location.len)).max(*needed);
         }
-        for (pack, len) in &mut lens {
+        for (pack, len) in &mut usable_lens {
             let name = ObjectName::pack(pack);
             let stored_len = self.store.head(&name).await;
             if !matches!(stored_len, Ok(Some(stored_len)) if stored_len >= *len)
@@ -203,7 +212,7 @@ impl Fetch {
         }
         for locations in located {
             locations.retain(|location| {
-                lens[&location.pack] >= u64::from(location.offset) + u64::from(location.len)
+                usable_lens[&location.pack] >= u64::from(location.offset) + u64::from(location.len)
             });
         }
         Ok(())

@@ -84,6 +84,7 @@ impl World {
         Self::with_reserve(Some(0)).await
     }
 
+    /// Like `new`, with `reserve` bytes of the store reserved; `None` selects the default.
     pub async fn with_reserve(reserve: Option<u64>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         drop(DirStore::create(&dir.path().join("store"), StoreId([9; 16])).unwrap());
@@ -129,6 +130,7 @@ impl World {
                     replace: false,
                 })
                 .await;
+            // Any unique 32 bytes serve as the token's hash.
             let auth_hash = vault.0.repeat(2).try_into().unwrap();
             world
                 .propose(Command::UseToken {
@@ -300,7 +302,7 @@ impl World {
         self.propose(Command::CancelJob { job: session.job }).await;
     }
 
-    /// Sends a pack as an agent would.
+    /// Uploads a pack as an agent would. Returns whether the store already had it.
     pub async fn send(&self, session: &Session, pack: &(PackId, Vec<u8>)) -> Result<bool> {
         let announced = Announced {
             pack: pack.0,
@@ -332,7 +334,8 @@ impl World {
             .await
     }
 
-    /// Runs a complete backup: sends `packs`, then commits a root that references `tops`. Returns the snapshot ID.
+    /// Runs a complete backup: sends `packs`, then commits a root whose top-level directories are the nodes `tops`.
+    /// Returns the snapshot ID.
     pub async fn back_up(&self, packs: &[(PackId, Vec<u8>)], tops: &[ChunkId]) -> SnapshotId {
         let (opened, session) = self.open("web1").await;
         for pack in packs {
@@ -405,6 +408,7 @@ impl World {
         RootClear::decode(&root).unwrap().snapshot
     }
 
+    /// The root object of the session's snapshot, with one directory for each of `tops`.
     pub fn root(&self, session: &Session, opened: &pb::OpenSessionResponse, tops: &[ChunkId]) -> Vec<u8> {
         let previous = if opened.parent_root.is_empty() {
             [0; 32]
@@ -414,6 +418,7 @@ impl World {
         self.root_with(session, tops, |clear| clear.previous = previous)
     }
 
+    /// Like `root`, but `change` may modify the unencrypted fields before the root is signed.
     pub fn root_with(
         &self,
         session: &Session,
@@ -509,6 +514,7 @@ impl World {
     }
 }
 
+/// The identity of an agent as a caller.
 pub(super) fn peer(agent: &str) -> access::Agent {
     access::Agent {
         name: name(agent),

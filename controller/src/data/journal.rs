@@ -71,6 +71,7 @@ impl Data {
         })
     }
 
+    /// Appends a page to the session's journal, or returns the chunks that the agent must upload first.
     pub(super) async fn append_to_journal(
         &self,
         peer: &access::Agent,
@@ -87,24 +88,26 @@ impl Data {
         if !session.is_journal {
             return denied("a backup session cannot append journal pages");
         }
-        let clear = self.decode_root(&session, &root)?;
+        let root_header = self.decode_root(&session, &root)?;
         let page = NewPage {
-            id: clear.snapshot,
-            number: clear.sequence,
+            id: root_header.snapshot,
+            number: root_header.sequence,
             root_hash: Root::hash(&root),
             root_len: root.len() as u64,
-            previous: clear.previous,
+            previous: root_header.previous,
             files: files.into_iter().map(new_file).collect::<Result<_>>()?,
         };
         let mut is_root_stored = false;
         loop {
             let view = self.parts.catalog.read().await?;
-            // Taken before the walk. Data loss after this index invalidates the check.
+            // Take the index before the closure check. The catalog refuses the page if the vault loses data after this
+            // index, and the loop then checks again.
             let as_of_index = view.applied_index();
             if view.journal_page(page.id)?.is_none() {
                 self.parts.leases.check(session.id)?;
                 tracing::debug!(target: "holdfast::phase", phase = "journal-check");
-                let missing = closure::check(&self.link_reader(session.vault), &clear.links, None).await?;
+                let missing =
+                    closure::check(&self.link_reader(session.vault), &root_header.links, None).await?;
                 if missing.count > 0 {
                     if is_root_stored {
                         self.delete_rejected_root(&ObjectName::root(&session.vault, &page.id))
@@ -115,7 +118,8 @@ impl Data {
                         ..pb::AppendJournalResponse::default()
                     });
                 }
-                // Wait before proposing, because an agent treats everything in the journal as acknowledged.
+                // Wait for the required sites before proposing, because an agent treats everything in the journal as
+                // acknowledged.
                 self.before_acknowledging(PendingAcknowledgement {
                     session: &session,
                     id: page.id,
@@ -127,7 +131,8 @@ impl Data {
             let proposal =
                 self.propose_page(peer, &session, &root, as_of_index, page.clone(), is_from_follower);
             if let Some(response) = proposal.await? {
-                // Members receive the root only after the log entry.
+                // Cluster members receive the root object only after its log entry, so their sites can be waited for
+                // only now.
                 if let Some(sites) = &self.sites {
                     sites.wait_for_members(&session, page.id).await?;
                 }
@@ -145,7 +150,7 @@ impl Data {
         root: &Bytes,
         as_of_index: u64,
         page: NewPage,
-        is_follower: bool,
+        is_from_follower: bool,
     ) -> Result<Option<pb::AppendJournalResponse>> {
         let name = ObjectName::root(&session.vault, &page.id);
         tracing::debug!(target: "holdfast::phase", phase = "journal-page");
@@ -158,7 +163,7 @@ impl Data {
         let submitter = Submitter {
             agent: &session.agent,
             opened_at: session.fence,
-            is_follower,
+            is_follower: is_from_follower,
         };
         let guard = if is_streamed && catalog.view().journal_page(id)?.is_none() {
             self.segment_order
@@ -174,7 +179,7 @@ impl Data {
             page,
         };
         let (actor, root_id) = (peer.actor(), (session.vault, id));
-        let proposed = match guard.filter(|_| !is_follower) {
+        let proposed = match guard.filter(|_| !is_from_follower) {
             Some(guard) => {
                 self.propose_with_guard(guard, actor, command, root_id, root.clone())
                     .await
@@ -209,7 +214,8 @@ impl Data {
         }
     }
 
-    /// Proposes a page, and delays frames until the outcome is known, even if the agent disconnects.
+    /// Proposes a page while holding `guard`, which delays the source's stream frames until the outcome is known. Runs
+    /// in its own task, so that this holds even if the agent disconnects. The inner result is that of the proposal.
     async fn propose_with_guard(
         &self,
         guard: OrderGuard,
@@ -235,6 +241,7 @@ impl Data {
         task.await.map_err(|error| Error::Internal(error.to_string()))?
     }
 
+    /// Looks up archived files by name.
     pub(super) async fn find_in_journal(
         &self,
         reader: &access::Reader,
@@ -252,7 +259,7 @@ impl Data {
         }
         let (view, record) = self.readable_source(reader, &source).await?;
         let generation = record.generation();
-        let cluster = record
+        let postgres_cluster = record
             .postgres
             .map(|spec| spec.cluster.to_string())
             .unwrap_or_default();
@@ -264,8 +271,9 @@ impl Data {
             Ok::<_, Error>(files)
         };
         let files = find(&view)?;
-        // Never report a pruned file as absent: a recovering server would treat that as the end of its WAL. A caller
-        // that omits `with_tails` is archiving, or has accepted missing files.
+        // Never report a pruned file as absent: a recovering PostgreSQL server would treat that as the end of its WAL.
+        // This matters only to callers that set `with_tails`, which asks whether agents' spools may hold the missing
+        // files. Other callers are archiving, or have accepted missing files.
         let journal = record.journal;
         let is_pruned = |name: &&String| {
             let is_found = files.iter().any(|file| file.name == **name);
@@ -284,19 +292,22 @@ impl Data {
             return Ok(pb::FindJournalResponse {
                 files,
                 tails: Vec::new(),
-                cluster,
+                cluster: postgres_cluster,
             });
         }
-        // Search again after asking the agents: a file that has left a spool is in the journal by now.
+        // Search again after asking the agents, because a file that has left a spool is in the journal by now. The
+        // response's `tails` are the spools that may still hold WAL.
         let tails = spools::query_spools(&view, &*self.parts.fleet, &source, reader.agent()).await?;
         let files = find(&self.parts.catalog.read().await?)?;
         Ok(pb::FindJournalResponse {
             files,
             tails: tails.into_iter().filter(|tail| tail.is_open).collect(),
-            cluster,
+            cluster: postgres_cluster,
         })
     }
 
+    /// Records in the catalog whether an agent's WAL spool, identified by `mark`, is in use. The protocol calls this
+    /// record a tail.
     pub(super) async fn record_spool(
         &self,
         peer: &access::Agent,
@@ -339,7 +350,8 @@ impl Data {
         let generation = generation.map_or(record.generation(), Generation);
         let after = (!after.is_empty()).then(|| keys::journal_file(&source, generation, &after));
         let page = view.journal_files(&source, generation, after.as_deref(), limits::LIST_PAGE)?;
-        // Read after the files, so that a range that is missing from them is reported as expired.
+        // Read the expired range after the files, so that files which retention deletes in between are reported as
+        // expired.
         let expired = view
             .journal_of(&source, generation)?
             .and_then(|journal| journal.expired);

@@ -1,4 +1,5 @@
-//! Reads from one named secondary store. They neither fall back to another store nor mark the primary store as damaged.
+//! Reads from one named secondary store. These reads neither fall back to another store nor mark the primary store as
+//! damaged.
 
 use super::{Data, access::Reader, wire};
 use crate::{
@@ -25,7 +26,7 @@ impl Data {
         }
     }
 
-    /// The root object of a snapshot or journal page.
+    /// Reads the root object of a snapshot or journal page from the secondary store named `store`.
     pub(super) async fn root_from(
         &self,
         reader: &Reader,

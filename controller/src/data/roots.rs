@@ -1,4 +1,5 @@
-//! Root objects of snapshots and journal pages: verified reads, checks of the signer, and write-once storage.
+//! Root objects of snapshots and journal pages: checks of the signer, write-once storage, and the proposal that records
+//! them in the catalog.
 
 use super::Data;
 use crate::{
@@ -58,9 +59,10 @@ impl Data {
         }
     }
 
-    /// Makes a root durable and proposes the command that records it. The inner result is that of the proposal.
+    /// Makes a root object durable and proposes the command that records it. The outer error means that nothing was
+    /// proposed; the inner result is that of the proposal, with its log index.
     ///
-    /// In a cluster the root travels in the entry, so no member ever stores a root that was not committed.
+    /// In a cluster the root travels in the log entry, so no member ever stores a root that was not committed.
     pub(super) async fn propose_root(
         &self,
         actor: Actor,
@@ -101,7 +103,8 @@ impl Data {
 
     /// Deletes a root that the catalog will never record. Call this only after a final refusal.
     pub(super) async fn delete_rejected_root(&self, name: &ObjectName) {
-        // A cluster member stores a root only after it was committed, possibly by a later leader.
+        // Only a single controller deletes it. A cluster member stores a root only after it was committed, possibly by
+        // a later leader.
         if !matches!(self.parts.catalog.view().roster(), Ok(None)) {
             return;
         }
@@ -111,8 +114,8 @@ impl Data {
     }
 }
 
-/// Whether the catalog refused a root only because packs of its vault were lost after the check. The caller then checks
-/// again, without involving the agent.
+/// Whether the catalog refused a root only because packs of its vault were lost after `as_of_index`, at which the
+/// closure check began. The caller then checks again, without involving the agent.
 pub(super) fn is_outdated(
     view: &CatalogView,
     vault: VaultId,

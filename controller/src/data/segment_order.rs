@@ -1,7 +1,8 @@
-//! Orders streamed WAL frames against finished segments.
+//! Orders streamed WAL frames against finished WAL segments.
 //!
-//! A finished segment replaces the frames inside it. The agent that pushes it compares the two first, but frames can be
-//! acknowledged between that comparison and the commit of its page, or after it. Both cases are refused here.
+//! A finished segment replaces the frames inside it, so the agent that archives the segment first compares it with
+//! those frames. This module prevents frames from escaping that comparison. If a frame may have arrived after the
+//! comparison, the segment is refused. If the segment is already stored, the frame is refused.
 
 use crate::{
     catalog::{CatalogView, NewFile},
@@ -23,7 +24,7 @@ const BLOCK: u64 = 1 << 20;
 pub(super) struct LastFrame {
     agent: Name,
     range: StreamRange,
-    /// Sessions that were opened after this catalog index can read the frame.
+    /// The catalog index when the frame was written. Sessions that were opened after it can read the frame.
     index: u64,
 }
 
@@ -70,8 +71,8 @@ impl SegmentOrder {
         }
     }
 
-    /// Admits a page. If it has segments, the returned guard must be held until the page is in the catalog or has been
-    /// rejected.
+    /// Checks that a journal page may be appended. If it has WAL segments, the returned guard must be held until the
+    /// page is in the catalog or has been rejected.
     ///
     /// # Errors
     /// `Fenced` if WAL may have been streamed into one of the segments since the session was opened. The submitter then
@@ -96,8 +97,9 @@ impl SegmentOrder {
             let is_own = submitter.is_follower && last.agent == *submitter.agent;
             !is_own && last.index >= submitter.opened_at && segments.iter().any(overlaps)
         };
-        let is_unknown = submitter.opened_at <= self.start_index && !submitter.is_follower;
-        if is_unknown || guard.as_ref().is_some_and(was_missed) {
+        // An earlier leader may have acknowledged frames that this one knows nothing about.
+        let predates_tenure = submitter.opened_at <= self.start_index && !submitter.is_follower;
+        if predates_tenure || guard.as_ref().is_some_and(was_missed) {
             let text =
                 "WAL may have been streamed into this segment since the session began; open a new session";
             return Err(Error::refused(ErrorKind::Fenced, text));
@@ -110,7 +112,8 @@ impl SegmentOrder {
 pub(super) struct FrameCheck {
     slot: Slot,
     agent: Name,
-    /// The catalog index, stream and block for which the last lookup found no stored segment.
+    /// The catalog index, stream and block of the last lookup that found no stored segment. A frame in the same block
+    /// needs no lookup until the catalog changes.
     last_checked: Option<(u64, StreamId, u64)>,
 }
 
@@ -155,7 +158,8 @@ impl FrameCheck {
     }
 }
 
-/// Frames that are being written. A session that is opened in the meantime may not see them.
+/// A guard for frames that are being written. When dropped, it advances `LastFrame::index`, because a session that was
+/// opened during the write may not have seen the frames.
 pub(super) struct Admitted {
     guard: OrderGuard,
     view: CatalogView,
@@ -177,6 +181,7 @@ mod tests {
     #[tokio::test]
     async fn a_segment_is_admitted_only_if_its_submitter_saw_all_frames() {
         let (order, source) = (SegmentOrder::new(10), "db1/main".parse().unwrap());
+        // Whether a page with the file `name` is admitted from a session that `agent` opened at index `opened_at`.
         let admits = async |agent: &str, opened_at, is_follower, name: &str| {
             let submitter = Submitter {
                 agent: &agent.parse().unwrap(),
@@ -200,6 +205,7 @@ mod tests {
         assert!(admits("db2", 10, false, "00000002.history").await);
         assert!(admits("db2", 11, false, third).await);
 
+        // db1 streamed a frame into the third segment at index 20.
         *order.slot(&source).lock().await = Some(LastFrame {
             agent: "db1".parse().unwrap(),
             range: StreamRange {

@@ -1,6 +1,9 @@
 //! Determines whether a source has WAL waiting in an agent's spool, from the catalog's spool records and the agents'
 //! current reports.
 //!
+//! The catalog (`journal.tails`) and the protocol (`JournalTail`) call a spool record a tail. Its *mark* is a random ID
+//! that ties it to one spool, and a `Queue` is an agent's report on that spool.
+//!
 //! **Architecture invariant.** A journal is reported as complete only after every agent whose spool may hold more WAL
 //! has been asked and has replied that the spool is empty. An earlier report does not count, because the agent may have
 //! spooled WAL since.
@@ -13,8 +16,8 @@ use crate::{
 use holdfast_core::{ErrorKind, Name, SourceRef, count_of};
 use holdfast_proto::v1::{JournalTail, Queue};
 
-/// Asks the agent of each spool record of the source's journal for its current state. The requesting agent's own spool
-/// is omitted, because the agent has already checked it.
+/// Returns the current state of each recorded spool of the source, by asking its agent. The spool of `requester` is
+/// omitted, because that agent has already checked it.
 pub(crate) async fn query_spools(
     view: &CatalogView,
     fleet: &dyn Fleet,
@@ -37,7 +40,7 @@ pub(crate) async fn query_spools(
     Ok(spools)
 }
 
-/// Returns the marks of the agent's spools that may be abandoned.
+/// Returns the marks of the agent's recorded spools that it does not report any more. An operator may abandon these.
 ///
 /// # Errors
 /// `Conflict` if the agent reports that it still has the only recorded spool.
@@ -87,7 +90,8 @@ fn to_wire(record: SpoolRecord, (is_open, reason): (bool, String)) -> JournalTai
     }
 }
 
-/// Returns whether an agent's spool may hold WAL, and the reason.
+/// Returns whether an agent's spool may hold WAL, and the reason. `queue` is the agent's report on that spool, if it
+/// has one.
 fn spool_state(has_answered: bool, queue: Option<&Queue>) -> (bool, String) {
     let Some(queue) = queue else {
         let reason = if has_answered {

@@ -1,4 +1,5 @@
-//! `StreamService`: appends frames to a journal's tail within a session, and reads tails.
+//! Implements `StreamService`, which appends frames to a journal's stream tail within a session, and reads stream
+//! tails.
 
 use super::{Data, access, respond, segment_order::FrameCheck, wire};
 use crate::{
@@ -61,12 +62,13 @@ struct Appender {
     version: Version,
     /// Set only for WAL streams.
     frame_check: Option<FrameCheck>,
-    /// The member sites that the source's policy requires.
+    /// The sites of cluster members that the source's policy requires to hold each frame.
     sites: Vec<Name>,
     /// The key epoch of the last frame.
     epoch: Option<u32>,
     /// Shows whether the catalog has changed since `sites` and `epoch` were checked.
     applied: watch::Receiver<u64>,
+    /// The number of frames acknowledged in this call.
     acknowledged: u64,
 }
 
@@ -81,6 +83,7 @@ impl Streams {
             .max_encoding_message_size(limits::MESSAGE_MAX)
     }
 
+    /// Reads the first request of an `AppendStream` call, and makes the caller the writer of the stream tail.
     async fn open(
         &self,
         peer: access::Agent,
@@ -115,7 +118,8 @@ impl Streams {
                 "this session cannot append to a stream of {name}"
             )));
         }
-        // Check the session again, because a reset between the two reads would have closed it.
+        // Check the session again. A journal reset after the first check would have closed it, and `id` would then name
+        // a journal generation that the session does not belong to.
         self.data.writable_session(&peer, Some(&session_ref)).await?;
         let sites = replicas::stream_sites(&view, name, first.is_synchronous)?;
         let writer = tails
@@ -159,7 +163,7 @@ impl Streams {
             generation: request.generation.unwrap_or(source.generation().0),
         };
         let tails = self.mirror.tails().await;
-        // Ignore a tail left by a deleted source of the same name.
+        // Ignore a tail left by a deleted source of the same name. A tail's `claim` is the creation time of its source.
         let tail = tails
             .get(&id)
             .filter(|tail| tail.state().claim.is_none_or(|claim| claim >= source.created_at));
@@ -171,7 +175,7 @@ impl Streams {
             Some(tail) => self.mirror.read(tail).await?,
             None => (Vec::new(), None),
         };
-        let empty = pb::ReadStreamTailResponse {
+        let response_template = pb::ReadStreamTailResponse {
             frames: Vec::new(),
             generation: id.generation,
             vault: Bytes::copy_from_slice(id.vault.as_bytes()),
@@ -181,7 +185,7 @@ impl Streams {
         let sending = tokio::spawn(async move {
             let (_memory, mut frames) = (memory, frames.into_iter());
             loop {
-                let (mut response, mut len) = (empty.clone(), 0);
+                let (mut response, mut len) = (response_template.clone(), 0);
                 while len < RESPONSE_BYTES
                     && let Some(frame) = frames.next()
                 {
@@ -207,7 +211,8 @@ impl Streams {
 }
 
 impl Appender {
-    /// Returns when the writer has sent its last request, or has disconnected.
+    /// Appends the writer's frames and acknowledges them, until the writer has sent its last request or has
+    /// disconnected.
     async fn run(
         &mut self,
         mut requests: Streaming<pb::AppendStreamRequest>,
@@ -235,6 +240,7 @@ impl Appender {
             let (mut len, mut ended) = (encoded_len(&frames), None);
             while len < GROUP_BYTES && ended.is_none() {
                 match requests.message().now_or_never() {
+                    // Even an empty request counts, so that the loop ends.
                     Some(Ok(Some(request))) => len += decode(&request, &mut frames)?.max(1),
                     Some(Ok(None)) => ended = Some(Ok(())),
                     Some(Err(status)) => ended = Some(Err(interrupted(status))),
@@ -280,7 +286,10 @@ impl Appender {
         Ok(())
     }
 
-    /// Checks the session and its lease in the local catalog. The members refuse the writes of a leader whose catalog is outdated.
+    /// Checks the session and its lease, and refreshes `sites` and `epoch` if the catalog has changed.
+    ///
+    /// The local catalog is sufficient: if it is outdated, this leader has been deposed, and the other members refuse
+    /// its writes.
     async fn check(&mut self) -> Result<Session> {
         let has_changed = self.applied.borrow_and_update().has_changed();
         let data = &self.service.data;
@@ -334,20 +343,21 @@ impl StreamService for Streams {
         let (peer, mut requests) = (access::agent(&request)?, request.into_inner());
         let mut appender = respond(self.open(peer, &mut requests).await)?.into_inner();
         let ((responses, receiver), stop) = (mpsc::channel(RESPONSES_QUEUED), self.stop.clone());
-        let ended = || Error::refused(ErrorKind::Unavailable, "this controller is no longer active");
-        // In its own task, so that a writer that reads no responses holds no lock.
+        let inactive_error = || Error::refused(ErrorKind::Unavailable, "this controller is no longer active");
+        // Append in a separate task, so that a writer that stops reading responses does not keep a lock held.
         let appending = tokio::spawn(async move {
+            // Cancelled when this writer loses its right to the tail.
             let fenced = appender.writer.fenced.clone();
             let outcome = tokio::select! {
                 biased;
                 outcome = appender.run(requests, &responses) => Some(outcome),
                 () = fenced.cancelled() => None,
-                () = stop.cancelled() => Some(Err(ended())),
+                () = stop.cancelled() => Some(Err(inactive_error())),
             };
             outcome.unwrap_or_else(|| Err(appender.writer.fenced_error()))
         });
         let end = appending.into_stream().filter_map(move |outcome| async move {
-            let error = outcome.unwrap_or_else(|_| Err(ended())).err()?;
+            let error = outcome.unwrap_or_else(|_| Err(inactive_error())).err()?;
             tracing::debug!(%error, "ended a stream");
             Some(Err(to_status(&error)))
         });

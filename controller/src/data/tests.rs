@@ -9,6 +9,7 @@ use holdfast_core::{ChunkId, HasKind, SnapshotId, VaultId};
 use holdfast_repo::{BlobHeader, Link, Root};
 use holdfast_store::Area;
 
+/// The kind of the error that a call must have returned.
 #[track_caller]
 fn kind<T: std::fmt::Debug>(result: Result<T>) -> ErrorKind {
     result.unwrap_err().kind()
@@ -18,6 +19,7 @@ fn ids(links: &[Link]) -> Bytes {
     links.iter().flat_map(|link| link.id.0).collect::<Vec<_>>().into()
 }
 
+/// Whether the session's vault already has each chunk.
 async fn known(world: &World, session: &crate::catalog::model::Session, links: &[Link]) -> Vec<bool> {
     let request = pb::QueryRequest {
         session: Some(session_ref(session)),
@@ -79,6 +81,7 @@ async fn backup_can_be_fetched_and_becomes_the_next_parent() {
         ..pb::FetchRequest::default()
     };
     let blobs = fetch(&world, request.clone()).await.unwrap();
+    // The 40 files, their directory (index 40) and the unknown ID (index 41).
     assert_eq!(blobs.len(), 42);
     for (link, blob) in wanted.iter().zip(&blobs[..41]) {
         let header = BlobHeader::decode(&blob.blob).unwrap();
@@ -448,6 +451,7 @@ async fn fetch_skips_damaged_and_avoided_blobs() {
     );
 
     let mut bytes = one.1.clone();
+    // Damage the header of the first file's blob in the first pack.
     bytes[40] ^= 1;
     std::fs::write(world.pack_file(&one.0), bytes).unwrap();
     assert_eq!(

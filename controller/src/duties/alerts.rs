@@ -41,10 +41,12 @@ pub struct AlertDuty {
     channels: Channels,
     reports: Option<Schedule>,
     states: Vec<Channel>,
-    /// Since when each current concern has been present, and since when each alerted concern has been absent.
+    /// When each current concern was first seen, by key.
     present_since: BTreeMap<String, UnixMillis>,
+    /// When each alerted concern was first seen to be gone, by key.
     absent_since: BTreeMap<String, UnixMillis>,
-    /// The applied index at the last health check, and the time of the next.
+    /// The applied index at the last health check, and the time at which the next one is due even if that index is
+    /// unchanged.
     last_evaluation: (u64, UnixMillis),
 }
 
@@ -116,14 +118,14 @@ impl Duty for AlertDuty {
         }
         let report = self.health.look().await?;
         let policies = Policies::read(&view)?;
-        let mut alerted: BTreeMap<String, SentAlert> = view
+        let mut sent_alerts: BTreeMap<String, SentAlert> = view
             .told()?
             .into_iter()
-            .map(|alerted| (alerted.key.clone(), alerted))
+            .map(|sent_alerts| (sent_alerts.key.clone(), sent_alerts))
             .collect();
-        let known: Vec<SentAlert> = alerted
+        let resolvable: Vec<SentAlert> = sent_alerts
             .values()
-            .filter(|alerted| may_resolve(alerted, &report))
+            .filter(|sent_alerts| may_resolve(sent_alerts, &report))
             .cloned()
             .collect();
         let concerns: Vec<Concern> = report
@@ -138,26 +140,28 @@ impl Duty for AlertDuty {
             })
             .cloned()
             .collect();
-        let (persistent, resolved) = self.settle(&concerns, &known, now);
+        let (persistent, resolved) = self.settle(&concerns, &resolvable, now);
         let cluster = view.meta()?.map(|meta| meta.name).unwrap_or_default();
-        let last_report = alerted.get(REPORT_KEY).cloned();
+        let last_report = sent_alerts.get(REPORT_KEY).cloned();
+        // The keys of the records that must be written back to the catalog. Each record lists the channels that have
+        // received the alert.
         let mut changed = BTreeSet::new();
-        if self.reports.is_some() && !alerted.contains_key(REPORT_KEY) {
+        if self.reports.is_some() && !sent_alerts.contains_key(REPORT_KEY) {
             // Send the first report at the next scheduled time, when there is something to report.
             let mut initial = report_record(now);
             initial.channels.extend(self.channels.keys().cloned());
-            alerted.insert(REPORT_KEY.into(), initial);
+            sent_alerts.insert(REPORT_KEY.into(), initial);
             changed.insert(REPORT_KEY.to_owned());
         }
-        let mut sent = 0;
+        let mut sent_count = 0;
         for channel in &mut self.states {
             let name = channel.name.clone();
             channel.retry(now).await;
             if channel.config.is_ping() {
                 let failure = persistent.iter().find(|concern| concern.is_broken);
                 let failure = failure.map(ToString::to_string);
-                // While a critical problem is still too recent to alert, report neither success nor failure. A failed
-                // delivery does not count, because only another ping can resolve it.
+                // While a critical problem is still too recent to alert, report neither success nor failure. The
+                // problem that notifications cannot be delivered is exempt, because only another ping can resolve it.
                 if failure.is_some()
                     || !concerns
                         .iter()
@@ -168,42 +172,49 @@ impl Duty for AlertDuty {
                 continue;
             }
             let is_routed_here = |concern: &&&Concern| {
-                let plan = concern.source.as_ref().map(|source| view.source_plan(source));
-                let plan = plan.transpose().ok().flatten().flatten();
-                let notify = plan.and_then(|plan| policies.get(&plan.policy)?.policy.notify.as_ref());
+                let source_policy = concern.source.as_ref().map(|source| view.source_plan(source));
+                let source_policy = source_policy.transpose().ok().flatten().flatten();
+                let notify = source_policy
+                    .and_then(|source_policy| policies.get(&source_policy.policy)?.policy.notify.as_ref());
                 // If none of the policy's channels exists any more, notify all channels.
                 notify.is_none_or(|names| {
                     names.contains(&name) || !names.iter().any(|name| self.channels.contains_key(name))
                 })
             };
-            let was_sent =
-                |alerted: Option<&SentAlert>| alerted.is_some_and(|alerted| alerted.channels.contains(&name));
-            let new: Vec<&Concern> = persistent
+            let was_sent = |sent_alerts: Option<&SentAlert>| {
+                sent_alerts.is_some_and(|sent_alerts| sent_alerts.channels.contains(&name))
+            };
+            let new_concerns: Vec<&Concern> = persistent
                 .iter()
                 .filter(is_routed_here)
                 .filter(|concern| channel.config.accepts(concern.severity()))
-                .filter(|concern| !was_sent(alerted.get(&concern.key)))
+                .filter(|concern| !was_sent(sent_alerts.get(&concern.key)))
                 .copied()
                 .collect();
-            let solved: Vec<&SentAlert> = alerted
+            let resolved_alerts: Vec<&SentAlert> = sent_alerts
                 .values()
-                .filter(|alerted| resolved.contains(&alerted.key) && alerted.channels.contains(&name))
+                .filter(|sent_alerts| {
+                    resolved.contains(&sent_alerts.key) && sent_alerts.channels.contains(&name)
+                })
                 .collect();
-            let due = report_owed(self.reports.as_ref(), last_report.as_ref(), &name, now);
-            let has_report = due.is_some();
-            if new.is_empty() && solved.is_empty() && !has_report {
+            let report_time = report_owed(self.reports.as_ref(), last_report.as_ref(), &name, now);
+            let has_report = report_time.is_some();
+            if new_concerns.is_empty() && resolved_alerts.is_empty() && !has_report {
                 continue;
             }
             let mut message = Message {
                 cluster: cluster.clone(),
-                new: new.iter().map(|concern| problem(concern)).collect(),
-                solved: solved.iter().map(|alerted| solved_problem(alerted)).collect(),
-                open: alerted
+                new: new_concerns.iter().map(|concern| problem(concern)).collect(),
+                solved: resolved_alerts
+                    .iter()
+                    .map(|sent_alerts| solved_problem(sent_alerts))
+                    .collect(),
+                open: sent_alerts
                     .values()
-                    .filter(|alerted| {
-                        alerted.key != REPORT_KEY
-                            && !resolved.contains(&alerted.key)
-                            && alerted.channels.contains(&name)
+                    .filter(|sent_alerts| {
+                        sent_alerts.key != REPORT_KEY
+                            && !resolved.contains(&sent_alerts.key)
+                            && sent_alerts.channels.contains(&name)
                     })
                     .count() as u64,
                 report: has_report.then(|| report_text(&report, now)),
@@ -212,46 +223,56 @@ impl Duty for AlertDuty {
             if has_report {
                 // A report covers all problems, including those whose alerts go to other channels.
                 let problems = concerns.iter().filter(|concern| !concern.is_quiet).count();
-                message.open = message.open.max(problems.saturating_sub(new.len()) as u64);
+                message.open = message
+                    .open
+                    .max(problems.saturating_sub(new_concerns.len()) as u64);
             }
-            let solved: Vec<String> = solved.iter().map(|alerted| alerted.key.clone()).collect();
+            let resolved_alerts: Vec<String> = resolved_alerts
+                .iter()
+                .map(|sent_alerts| sent_alerts.key.clone())
+                .collect();
             if !channel.send(message, now).await {
                 continue;
             }
-            sent += 1;
-            for key in solved {
-                if let Some(alerted) = alerted.get_mut(&key) {
-                    alerted.channels.retain(|channel| *channel != name);
+            sent_count += 1;
+            // The message was delivered. Remove this channel from the resolved alerts, and add it to the new ones.
+            for key in resolved_alerts {
+                if let Some(sent_alerts) = sent_alerts.get_mut(&key) {
+                    sent_alerts.channels.retain(|channel| *channel != name);
                 }
                 changed.insert(key);
             }
-            let new = new
+            let new_concerns = new_concerns
                 .into_iter()
                 .map(|concern| (concern.key.clone(), alert_record(concern)));
-            let last = has_report.then(|| (REPORT_KEY.to_owned(), report_record(due.unwrap_or(now))));
-            for (key, fresh) in new.chain(last) {
-                let known = alerted.entry(key.clone()).or_insert_with(|| fresh.clone());
-                if key == REPORT_KEY && known.since != fresh.since {
-                    *known = fresh;
+            let report_entry =
+                has_report.then(|| (REPORT_KEY.to_owned(), report_record(report_time.unwrap_or(now))));
+            for (key, record) in new_concerns.chain(report_entry) {
+                let resolvable = sent_alerts.entry(key.clone()).or_insert_with(|| record.clone());
+                // The record of a newer report replaces that of the previous one.
+                if key == REPORT_KEY && resolvable.since != record.since {
+                    *resolvable = record;
                 }
-                known.channels.push(name.clone());
+                resolvable.channels.push(name.clone());
                 changed.insert(key);
             }
         }
         // Channels that were removed from the configuration need no resolution notice.
-        for alerted in alerted
+        for sent_alerts in sent_alerts
             .values_mut()
-            .filter(|alerted| resolved.contains(&alerted.key))
+            .filter(|sent_alerts| resolved.contains(&sent_alerts.key))
         {
-            let before = alerted.channels.len();
-            alerted.channels.retain(|name| self.channels.contains_key(name));
-            if alerted.channels.len() < before || alerted.channels.is_empty() {
-                changed.insert(alerted.key.clone());
+            let before = sent_alerts.channels.len();
+            sent_alerts
+                .channels
+                .retain(|name| self.channels.contains_key(name));
+            if sent_alerts.channels.len() < before || sent_alerts.channels.is_empty() {
+                changed.insert(sent_alerts.key.clone());
             }
         }
         let changed: Vec<SentAlert> = changed
             .iter()
-            .filter_map(|key| alerted.get(key).cloned())
+            .filter_map(|key| sent_alerts.get(key).cloned())
             .collect();
         for batch in changed.chunks(SENT_ALERTS_MAX) {
             leader.propose(Command::NoteTold { told: batch.to_vec() }).await?;
@@ -260,10 +281,13 @@ impl Duty for AlertDuty {
             leader.view().applied_index(),
             next_check_at(now, &self.present_since, &self.absent_since),
         );
-        Ok(if sent > 0 {
+        Ok(if sent_count > 0 {
             Next::did(
                 POLL_INTERVAL,
-                format!("sent {sent}", sent = count_of(sent, "notification")),
+                format!(
+                    "sent {sent_count}",
+                    sent_count = count_of(sent_count, "notification")
+                ),
             )
         } else {
             Next::idle(POLL_INTERVAL)
@@ -271,8 +295,10 @@ impl Duty for AlertDuty {
     }
 }
 
-/// Whether an alert may be announced as resolved. For a source, the mere absence of the problem is not enough.
+/// Whether an alert may be announced as resolved. An alert about a source needs evidence: the source must be observed,
+/// and be neither at risk nor pending. The mere absence of the problem is not enough.
 fn may_resolve(alert: &SentAlert, report: &Report) -> bool {
+    // The subject of an alert about a source starts with the source's name.
     let source = alert.subject.split(' ').next().and_then(|name| name.parse().ok());
     let health = source.and_then(|source| report.sources.get(&source));
     health.is_none_or(|health| {
@@ -300,7 +326,8 @@ fn report_due(schedule: Option<&Schedule>, last: Option<&SentAlert>, now: UnixMi
     Some(due.planned)
 }
 
-/// The scheduled time of the report that a channel has yet to receive.
+/// The scheduled time of the report that `channel` has yet to receive: a new one that is due, or the last one if its
+/// delivery failed.
 fn report_owed(
     schedule: Option<&Schedule>,
     last: Option<&SentAlert>,

@@ -19,8 +19,8 @@ use holdfast_core::{Clock as _, JobId, Name, SourceRef, SystemClock, UnixMillis}
 use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// How long a test waits after it has become due. WAL and copies follow a backup, and a new host usually has more first
-/// backups to run.
+/// How long a test waits after it has become due. This gives the backup's WAL and copies time to arrive, and a new host
+/// time to run its other first backups.
 const START_DELAY: Duration = Duration::from_secs(180);
 /// Maximum number of automatic tests that run concurrently in the cluster.
 const CONCURRENT_MAX: usize = 4;
@@ -28,7 +28,7 @@ const CONCURRENT_MAX: usize = 4;
 /// Starts automatic test restores.
 pub struct AutomaticTests {
     fleet: Arc<dyn Fleet>,
-    /// Since when each source has been waiting for a test, by the boot clock.
+    /// When each source became due for a test, by the boot clock.
     due_since: BTreeMap<SourceRef, Duration>,
 }
 
@@ -42,7 +42,8 @@ impl AutomaticTests {
         }
     }
 
-    /// The sources whose delay has elapsed, with their agents. The least recently tested come first.
+    /// Returns the sources whose start delay has elapsed and whose backup window is open, with the agents that test
+    /// them. The least recently tested come first.
     fn ready(&mut self, view: &CatalogView, now: UnixMillis) -> Result<Vec<(Source, Name)>> {
         let (policies, boot) = (Policies::read(view)?, SystemClock.boot());
         let (mut ready, mut due_since) = (Vec::new(), BTreeMap::new());
@@ -97,6 +98,7 @@ impl Duty for AutomaticTests {
             }
             // Whatever the outcome, this source must wait for another delay before it is considered again.
             self.due_since.remove(&source.source);
+            // At most one attempt per day.
             if recent.contains_key(&source.source) {
                 continue;
             }

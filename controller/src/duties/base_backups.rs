@@ -21,7 +21,7 @@ const PAUSE_MAX_MS: u64 = 3600 * 1000;
 /// Starts the backups that streams need.
 pub struct BaseBackups {
     health: Health,
-    /// When this duty last started a backup of each source, and the pause that follows it.
+    /// When this duty last started a backup of each source, and the pause in milliseconds before it may start another.
     started: HashMap<SourceRef, (UnixMillis, u64)>,
 }
 
@@ -60,8 +60,8 @@ impl Duty for BaseBackups {
             };
             let job = JobId::generate();
             let command = match view.source_plan(name)? {
-                // Start it as a run of the policy, so that its snapshot expires. Repeating the planned time leaves the
-                // schedule unchanged.
+                // The source has a policy. Start the backup as a run of that policy, so that its snapshot expires.
+                // Repeating the last planned time leaves the schedule unchanged.
                 Some(plan) => Command::RunPlanned {
                     job,
                     source: name.clone(),

@@ -17,7 +17,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 const RESCAN_INTERVAL_MS: u64 = 600_000;
 /// Minimum interval between two collections.
 const INTERVAL_MIN_MS: u64 = 24 * 3600 * 1000;
-/// Maximum interval between two collections.
+/// Maximum interval between two collections, which applies if no snapshot has been deleted.
 const INTERVAL_MAX_MS: u64 = 7 * INTERVAL_MIN_MS;
 /// Backups have priority on the disks: the interval is at least this many times the last collection's duration.
 const INTERVAL_FACTOR: u64 = 10;
@@ -81,7 +81,9 @@ impl Duty for Collect {
 
     async fn step(&mut self, leader: &LeaderTerm) -> Result<Next> {
         let now = leader.now();
+        // Any outcome other than another error ends a series of conflicts.
         let conflicts = self.conflicts.take();
+        // Nothing is deleted after a catalog rollback or a forced failover (`Split`), until the operator resolves it.
         let is_paused =
             leader.view().retention_paused_at()?.is_some() || Split::read(&leader.view())?.is_some();
         if now < self.next_at || self.gc.is_running() || is_paused {
@@ -93,6 +95,7 @@ impl Duty for Collect {
             return Ok(Next::idle(POLL_INTERVAL));
         }
         let options = GcOptions {
+            // Run concurrently with backups.
             beside: true,
             ..GcOptions::default()
         };

@@ -20,7 +20,8 @@ type GroupState = (u64, (UnixMillis, UnixMillis));
 /// Applies the retention decisions for groups.
 #[derive(Default)]
 pub struct GroupExpiry {
-    /// For each group, the state in which nothing had to expire, and when to evaluate it again regardless.
+    /// The groups that need no evaluation for now: the state in which each was last evaluated, and when to evaluate it
+    /// again even if that state is unchanged.
     settled: HashMap<Name, (GroupState, UnixMillis)>,
 }
 
@@ -42,7 +43,7 @@ impl Duty for GroupExpiry {
             let state = (group.last_number, view.group_settings_times(&group)?);
             if let Some(entry) = settled
                 .remove(&name)
-                .filter(|(before, until)| *before == state && now < *until)
+                .filter(|(evaluated_state, until)| *evaluated_state == state && now < *until)
             {
                 self.settled.insert(name, entry);
                 continue;
@@ -59,6 +60,7 @@ impl Duty for GroupExpiry {
                     .insert(name, (state, now.saturating_add(REEVALUATE_INTERVAL_MS)));
                 continue;
             };
+            // After a change of the group or its policy, give the operator time to review the deletions.
             if now < preview_ends {
                 self.settled.insert(name, (state, preview_ends));
                 continue;

@@ -17,7 +17,8 @@ use std::{collections::HashMap, sync::Arc, time::Duration};
 
 /// Interval between checks while no run is in progress.
 const IDLE_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// Interval during a run. It adds to the spread once per member.
+/// Interval between checks during a run. Each member can start this much later, which adds to the time over which the
+/// run is spread.
 const ACTIVE_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum interval between evaluations of the schedules while the catalog is unchanged.
 const RECHECK_MS: u64 = 60_000;
@@ -28,9 +29,10 @@ const BLOCKED_MIN_MS: u64 = 30_000;
 /// Drives the runs of groups. All progress is in the catalog.
 pub struct Groups {
     fleet: Arc<dyn Fleet>,
-    /// The applied index at the last evaluation, and the time of the next.
+    /// The applied index at the last evaluation, and the time at which the next one is due even if that index is
+    /// unchanged.
     last_evaluation: (u64, UnixMillis),
-    /// Since when the current member of each run, by number, has been unable to start.
+    /// When each blocked member was first seen unable to start, by source and run number.
     blocked: HashMap<(SourceRef, u64), UnixMillis>,
 }
 
@@ -56,7 +58,8 @@ impl Groups {
             return Ok(match view.job(id)? {
                 Some(job) if job.state == JobState::Running => None,
                 Some(job) if !job.state.is_over() => self.why_unavailable(&job.agent),
-                // Normally the run has moved on since it was read. If not, it must not wait forever.
+                // The job has ended, so normally the run has moved on since it was read. If it has not, it must not
+                // wait forever.
                 _ => Some(format!("job {id} ended without a result")),
             });
         }
@@ -113,7 +116,7 @@ impl Duty for Groups {
             Policies::read(&view)?
         };
         let (mut next_check, mut pause, mut done) = (now + RECHECK_MS, IDLE_POLL_INTERVAL, None);
-        let blocked = std::mem::take(&mut self.blocked);
+        let previously_blocked = std::mem::take(&mut self.blocked);
         for group in groups {
             let run = group.active_run.as_ref().map(|id| view.group_run(id));
             if let Some(run) = run.transpose()?.flatten() {
@@ -124,7 +127,7 @@ impl Duty for Groups {
                     continue;
                 };
                 let key = (member.source.clone(), run.number);
-                let since = blocked.get(&key).copied().unwrap_or(now);
+                let since = previously_blocked.get(&key).copied().unwrap_or(now);
                 self.blocked.insert(key, since);
                 if now.saturating_sub(since) >= BLOCKED_MIN_MS && cannot_succeed(&run, now) {
                     skip_member(leader, &run, &member.source, reason).await?;
@@ -149,9 +152,11 @@ impl Duty for Groups {
     }
 }
 
-/// Whether waiting any longer would only keep the remaining members from their backups.
+/// Whether the run can no longer be good, because its time limit has passed or a member has failed. Waiting for a
+/// blocked member would then only keep the remaining members from their backups.
 fn cannot_succeed(run: &GroupRun, now: UnixMillis) -> bool {
     let since = match run.started_at {
+        // No member has started yet, so count from the start of the current member's turn.
         0 => run.turn_at,
         started_at => started_at,
     };

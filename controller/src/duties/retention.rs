@@ -32,6 +32,7 @@ struct SourceState {
 /// Applies retention decisions to sources.
 #[derive(Default)]
 pub struct Retention {
+    /// For each source that is done: its state at that time, and when retention was applied.
     last_applied: HashMap<SourceRef, (SourceState, UnixMillis)>,
 }
 
@@ -43,6 +44,7 @@ impl Duty for Retention {
 
     async fn step(&mut self, leader: &LeaderTerm) -> Result<Next> {
         let (view, now) = (leader.view(), leader.now());
+        // Nothing is deleted after a catalog rollback or a forced failover (`Split`), until the operator resolves it.
         if view.retention_paused_at()?.is_some() || Split::read(&view)?.is_some() {
             return Ok(Next::idle(POLL_INTERVAL));
         }
@@ -51,6 +53,7 @@ impl Duty for Retention {
         for source in paged(|after, limit| view.sources(after, limit)) {
             let source = source?;
             let name = source.source.clone();
+            // A `SourcePlan` is the source's policy assignment.
             let plan = view.source_plan(&name)?;
             let Some(policy) = plan.as_ref().and_then(|plan| policies.get(&plan.policy)) else {
                 self.last_applied.remove(&name);
@@ -75,6 +78,8 @@ impl Duty for Retention {
             }
             // `state` was read before this evaluation, so any later change is noticed in the next step.
             let plan = retention(&view, &name, policy, leader.catalog().both_clocks()?)?;
+            // `going` lists the snapshots to delete. `history` lets the catalog refuse the command if the decision is
+            // outdated.
             let expired: Vec<SnapshotId> = plan.going().take(GC_BATCH).map(|s| s.id).collect();
             if !expired.is_empty() {
                 let command = Command::DeleteByPolicy {
@@ -101,8 +106,8 @@ impl Duty for Retention {
             if let Some(count @ 1..) = pruned {
                 deleted.push(format!("{count} of {name}", count = count_of(count, "WAL file")));
             }
-            // Evaluate again if more snapshots or WAL may have expired, or if a running backup may need some of the
-            // WAL.
+            // Mark the source as done only if nothing is left. Otherwise the next step evaluates it again: more
+            // snapshots or WAL may have expired, or pruning had to wait for a running backup.
             if expired.is_empty() && pruned.is_some_and(|count| count < GC_BATCH as u64) {
                 self.last_applied.insert(name, (state, now));
             }
@@ -118,23 +123,27 @@ impl Duty for Retention {
 /// Removes the WAL that the policy no longer retains from a source's journal. Returns the number of files removed, or
 /// `None` if the source must be checked again.
 async fn prune_wal(leader: &LeaderTerm, source: &Source, policy: &CompiledPolicy) -> Result<Option<u64>> {
+    // The stream retention duty handles these journals.
     if source.has_stream_journal() {
         return Ok(Some(0));
     }
+    // A running backup may need some of the WAL.
     if source.journal.is_some() && source.open_session.is_some() {
         return Ok(None);
     }
     let now = leader.catalog().both_clocks()?;
-    // A closed journal without files represents a stream tail, and is removed by a decision that lists no files.
-    let has_effect = |plan: &JournalExpiry| !plan.files.is_empty() || plan.generation != source.generation();
-    let Some(plan) = expired_wal(&leader.view(), source, policy, now)?.filter(has_effect) else {
+    // A decision without files still has an effect on an earlier journal generation: a closed journal without files
+    // represents a stream tail, and that decision removes it.
+    let has_effect =
+        |expiry: &JournalExpiry| !expiry.files.is_empty() || expiry.generation != source.generation();
+    let Some(expiry) = expired_wal(&leader.view(), source, policy, now)?.filter(has_effect) else {
         return Ok(Some(0));
     };
     let command = Command::PruneJournal {
         source: source.source.clone(),
-        generation: plan.generation,
-        files: plan.files,
-        history: plan.history,
+        generation: expiry.generation,
+        files: expiry.files,
+        history: expiry.history,
     };
     match leader.propose(command).await {
         Ok(Reply::Count(count)) => Ok(Some(count)),

@@ -12,7 +12,7 @@ use std::{sync::Arc, time::Duration};
 
 /// How often to check whether a round is due.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
-/// Delay of the first round, in which secondary stores and cluster members can connect.
+/// Delay of the first round, which gives secondary stores and cluster members time to connect.
 const FIRST_ROUND_MS: u64 = 60 * 1000;
 /// Time between rounds.
 const INTERVAL_MS: u64 = 24 * 3600 * 1000;
@@ -24,8 +24,9 @@ const PAUSE: Duration = Duration::from_millis(250);
 pub struct RootScrub {
     store: Arc<dyn Store>,
     due_at: Option<UnixMillis>,
-    /// A round reads the snapshots, then the pages.
+    /// Whether the round has finished the snapshots, and is now reading the journal pages.
     is_at_pages: bool,
+    /// The position in the current list at which the next step continues.
     after: Option<Vec<u8>>,
 }
 

@@ -27,7 +27,8 @@ pub(crate) const CONCURRENT_BACKUPS_MAX: usize = 32;
 /// Starts scheduled backups.
 pub struct Schedules {
     fleet: Arc<dyn Fleet>,
-    /// The applied index at the last evaluation, and the time of the next.
+    /// The applied index at the last evaluation, and the time at which the next one is due even if that index is
+    /// unchanged.
     last_evaluation: (u64, UnixMillis),
 }
 
@@ -46,7 +47,9 @@ impl Schedules {
 struct DueRun {
     source: SourceRef,
     agent: Name,
+    /// The time in the schedule.
     planned: UnixMillis,
+    /// When the run was allowed to start.
     begins: UnixMillis,
     priority: Priority,
 }
@@ -68,17 +71,18 @@ impl Duty for Schedules {
         let policies = Policies::read(&view)?;
         for source in paged(|after, limit| view.sources(after, limit)) {
             let source = &source?;
-            let Some(outlook) = forecast_schedule(&view, &policies, source, now)? else {
+            let Some(forecast) = forecast_schedule(&view, &policies, source, now)? else {
                 continue;
             };
-            if let Some(deadline) = outlook.deadline_to_fix {
+            // Record the deadline in the catalog, so that no later policy change can postpone it.
+            if let Some(deadline) = forecast.deadline_to_fix {
                 let source = source.source.clone();
                 leader.propose(Command::FixDeadline { source, deadline }).await?;
             }
-            if let Some(at) = outlook.fresh_until.filter(|at| *at >= now) {
+            if let Some(at) = forecast.fresh_until.filter(|at| *at >= now) {
                 next_check = next_check.min(at);
             }
-            let Some(run) = outlook.run else { continue };
+            let Some(run) = forecast.run else { continue };
             if run.begins > now {
                 next_check = next_check.min(run.begins);
             } else if source.active_job.is_none() && source.open_session.is_none() {
@@ -91,7 +95,7 @@ impl Duty for Schedules {
                         agent,
                         planned: run.planned,
                         begins: run.begins,
-                        priority: outlook.policy.policy.priority,
+                        priority: forecast.policy.policy.priority,
                     });
                 }
             }

@@ -35,7 +35,7 @@ impl Scrub {
     }
 }
 
-/// The number of packs that should have been read by `now`.
+/// The number of packs, out of `packs`, that should have been read by `now` in a round that began at `began_at`.
 fn packs_due(began_at: UnixMillis, now: UnixMillis, packs: u64) -> u64 {
     let elapsed = now.saturating_sub(began_at).min(ROUND_MS);
     let due = u128::from(packs) * u128::from(elapsed) / u128::from(ROUND_MS);
@@ -54,6 +54,7 @@ impl Duty for Scrub {
             Some(record) => record,
             None => view.scrub()?,
         };
+        // No round has begun yet, or its start lies in the future.
         if record.began_at == 0 || record.began_at > now {
             record.began_at = now;
         }

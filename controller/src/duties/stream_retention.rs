@@ -1,4 +1,5 @@
-//! Deletes the expired range entries of journals that hold only streams, and finally the records of deleted sources.
+//! Deletes the expired range entries of journals that hold only streams. Once the journal of a deleted source is empty,
+//! also deletes the source's record.
 
 use crate::{
     catalog::{
@@ -33,6 +34,7 @@ impl Duty for StreamRetention {
 
     async fn step(&mut self, leader: &LeaderTerm) -> Result<Next> {
         let (view, now) = (leader.view(), leader.now());
+        // Nothing is deleted after a catalog rollback or a forced failover (`Split`), until the operator resolves it.
         if view.retention_paused_at()?.is_some() || Split::read(&view)?.is_some() {
             return Ok(Next::idle(POLL_INTERVAL));
         }
@@ -65,14 +67,15 @@ impl Duty for StreamRetention {
     }
 }
 
-/// Deletes one batch of a source's range entries, and returns their number.
+/// Deletes one batch of a source's expired range entries, and returns their number. Deletes the record of a deleted
+/// source once nothing is left of its journal and its undo period has passed.
 async fn expire(leader: &LeaderTerm, source: &Source) -> Result<u64> {
     let (view, name, now) = (leader.view(), &source.source, leader.catalog().both_clocks()?);
     let policies = Policies::read(&view)?;
     let policy = view
         .source_plan(name)?
         .and_then(|plan| policies.get(&plan.policy));
-    let is_empty = source.journal.as_ref().is_some_and(|journal| {
+    let is_deleted_and_empty = source.journal.as_ref().is_some_and(|journal| {
         let has_waited = |deleted| Duration::from_millis(now.since(deleted)) >= limits::UNDO_PERIOD;
         journal.files == 0 && journal.deleted.is_some_and(has_waited)
     });
@@ -83,7 +86,9 @@ async fn expire(leader: &LeaderTerm, source: &Source) -> Result<u64> {
             files: plan.files,
             history: plan.history,
         },
-        None if is_empty && !view.has_pages(name)? => Command::DeleteSource { source: name.clone() },
+        None if is_deleted_and_empty && !view.has_pages(name)? => {
+            Command::DeleteSource { source: name.clone() }
+        }
         None => return Ok(0),
     };
     Ok(match leader.propose(command).await? {

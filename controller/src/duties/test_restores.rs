@@ -49,14 +49,19 @@ impl Duty for TestRestores {
         for source in paged(|after, limit| view.sources(after, limit)) {
             let source = &source?;
             let name = &source.source;
-            let Some(plan) = view.source_plan(name)? else {
+            let Some(assignment) = view.source_plan(name)? else {
                 continue;
             };
-            let Some(policy) = policies.get(&plan.policy) else {
+            let Some(policy) = policies.get(&assignment.policy) else {
                 continue;
             };
             let Some(schedule) = policy.tests()? else { continue };
-            let since = plan.tested.max(plan.assigned_at).max(policy.record.changed_at);
+            // Count from the last scheduled test, or from when the policy was assigned or changed.
+            let since = assignment
+                .tested
+                .max(assignment.assigned_at)
+                .max(policy.record.changed_at);
+            // A time in the future must not postpone the tests.
             let since = if since > now { 0 } else { since };
             let Some((due, agent)) = schedule
                 .due(since, now)
@@ -92,7 +97,8 @@ impl Duty for TestRestores {
     }
 }
 
-/// A PostgreSQL test replays all archived WAL. If there is none, the agent stops at the end of the backup.
+/// The recovery target of a test restore, or `None` unless the source is PostgreSQL. The test replays all archived WAL.
+/// If there is none, the agent stops at the end of the backup.
 pub(super) fn recovery_spec(source: &Source) -> Option<RecoverySpec> {
     source.postgres.is_some().then(|| RecoverySpec {
         target: "latest".into(),

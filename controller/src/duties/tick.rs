@@ -1,5 +1,5 @@
-//! Keeps the catalog's monotonic (counted) time advancing in an idle cluster, where periods measured by it would
-//! otherwise never expire. Also logs large jumps of the system clock.
+//! Keeps the catalog's monotonic time advancing in an idle cluster. That time advances only with log entries, so
+//! periods measured by it would otherwise never expire. Also logs large jumps of the system clock.
 
 use crate::{
     catalog::Command,
@@ -16,7 +16,7 @@ use std::{sync::Arc, time::Duration};
 /// Interval between two tick entries.
 const TICK_INTERVAL: Duration = Duration::from_secs(3600);
 
-/// The duty that proposes periodic ticks to advance counted time.
+/// The duty that proposes a periodic log entry to advance the catalog's monotonic time.
 pub struct Tick {
     /// The store whose free space each tick records.
     pub store: Arc<dyn Store>,

@@ -14,18 +14,19 @@ pub(super) fn concern(view: &impl Queries, source: &Source) -> Result<Option<Con
     let Some(incident) = incidents(view, name)?.pop() else {
         return Ok(None);
     };
-    let is_of_files = matches!(
+    let is_file_collapse = matches!(
         incident.anomaly,
         Anomaly::Collapse {
             unit: Unit::Files,
             ..
         }
     );
-    // The concern about the directory is more specific.
-    if view.is_retired(source)? || (is_of_files && !view.shortfall(name)?.losses.is_empty()) {
+    // Report nothing for a retired source. Also omit a drop in the file count if the loss of a directory's files is
+    // already recorded, because that has its own, more specific concern.
+    if view.is_retired(source)? || (is_file_collapse && !view.shortfall(name)?.losses.is_empty()) {
         return Ok(None);
     }
-    let advice = if is_of_files {
+    let advice = if is_file_collapse {
         "; check that the disk is mounted"
     } else {
         ""
@@ -46,7 +47,7 @@ pub(super) fn concern(view: &impl Queries, source: &Source) -> Result<Option<Con
     }))
 }
 
-/// A note that the cluster's level is too low for anomaly detection.
+/// Returns a note if the cluster level is too low for anomaly detection.
 pub(super) fn disabled(view: &impl Queries) -> Result<Option<Concern>> {
     let note = || Concern {
         is_quiet: true,

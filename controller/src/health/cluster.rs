@@ -49,6 +49,7 @@ impl Health {
             );
             concerns.push(Concern::new("copies", "", text).broken());
         }
+        // Root objects in vaults that the catalog does not know come from an earlier controller.
         if !unknown.vaults.is_empty() {
             let text = format!(
                 "the store contains snapshots or archived WAL pages from an earlier controller ({} in total); \
@@ -141,6 +142,7 @@ impl Health {
         Ok(())
     }
 
+    /// Adds the concerns about the primary stores, and fills in when each will be full.
     fn check_stores(&self, view: &CatalogView, now: UnixMillis, report: &mut Report) -> Result<()> {
         if report.stores.is_empty() {
             let text = "no store is configured: add [[store]] to controller.toml";
@@ -150,6 +152,7 @@ impl Health {
             let subject = format!("store {}", store.location);
             let concern = match store.state.as_str() {
                 "ok" => {
+                    // `room` forecasts the milliseconds until this many bytes are used up.
                     let time_to_full = view.room(store.free_bytes.saturating_sub(store.reserve_bytes), now)?;
                     store.full_at = time_to_full.map(|left| now.saturating_add(left)).unwrap_or_default();
 store_filling_concern(&store.location, store.full_at, now)

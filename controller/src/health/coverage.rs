@@ -1,12 +1,14 @@
 //! Computes the periods that a journal's streams cover, as a pure function of spans, snapshot positions and reported
-//! gaps.
+//! gaps. A *span* is a contiguous part of a stream.
 
 use crate::catalog::query::ranges::Span;
 use holdfast_core::{StreamPosition, UnixMillis};
 
 /// Maximum number of periods, and of gaps, in the result. The newest are kept.
 const LISTED_MAX: usize = 1000;
+/// The reason for a gap in a stream that is replayed on snapshots.
 const NO_BASE: &str = "the stream was interrupted, and no later backup had finished";
+/// The reason for a gap in a stream that is read without a snapshot.
 const NOT_STORED: &str = "the stream was interrupted, or a page is damaged";
 
 /// A snapshot on which a stream can be replayed.
@@ -44,7 +46,8 @@ impl Coverage {
     /// Computes the coverage of `spans`, which must be sorted. `bases` is `None` for a stream that is read without a
     /// snapshot. `reported` are the gaps that an agent noticed at the source, which offsets do not show.
     pub fn of(spans: &[Span], bases: Option<&[Base]>, reported: &[Gap]) -> Self {
-        let period = |span: &Span| {
+        // A span is usable from the end of the earliest snapshot within it, and not at all without one.
+        let period_of = |span: &Span| {
             let from = match bases {
                 None => span.first_time,
                 Some(bases) => {
@@ -57,45 +60,48 @@ impl Coverage {
                 to: span.range.last_time.max(from),
             })
         };
-        let mut periods: Vec<Period> = spans.iter().filter_map(period).collect();
-        periods.sort_by_key(|period| period.from);
-        periods.dedup_by(|next, known| {
-            let overlaps = next.from <= known.to;
+        let mut periods: Vec<Period> = spans.iter().filter_map(period_of).collect();
+        periods.sort_by_key(|period_of| period_of.from);
+        // Merge overlapping periods.
+        periods.dedup_by(|next, existing| {
+            let overlaps = next.from <= existing.to;
             if overlaps {
-                known.to = known.to.max(next.to);
+                existing.to = existing.to.max(next.to);
             }
             overlaps
         });
-        let unusable = spans.last().filter(|span| period(span).is_none());
+        let span_without_base = spans.last().filter(|span| period_of(span).is_none());
+        // A gap runs from the end of each period to the start of the next, or to the end of an unusable last span.
         let starts = periods.iter().skip(1).map(|next| next.from);
-        let starts = starts.chain(unusable.map(|span| span.range.last_time));
+        let starts = starts.chain(span_without_base.map(|span| span.range.last_time));
         let reason = if bases.is_some() { NO_BASE } else { NOT_STORED };
         let mut gaps: Vec<Gap> = periods
             .iter()
             .zip(starts)
-            .filter(|(period, next)| period.to < *next)
-            .map(|(period, next)| Gap {
-                from: period.to,
+            .filter(|(period_of, next)| period_of.to < *next)
+            .map(|(period_of, next)| Gap {
+                from: period_of.to,
                 to: next,
                 reason: reason.into(),
             })
             .collect();
-        let first = periods.first().map_or(0, |period| period.from);
+        // Cut the reported gaps out of the periods, and merge them with the computed gaps that they overlap.
+        let first = periods.first().map_or(0, |period_of| period_of.from);
         for gap in reported
             .iter()
             .filter(|gap| gap.from <= gap.to && first <= gap.to)
         {
             periods = periods
                 .into_iter()
-                .flat_map(|period| period.without(gap))
+                .flat_map(|period_of| period_of.without(gap))
                 .collect();
             match gaps
                 .iter_mut()
-                .find(|known| known.from <= gap.to && gap.from <= known.to)
+                .find(|existing| existing.from <= gap.to && gap.from <= existing.to)
             {
-                Some(known) => {
-                    (known.from, known.to) = (known.from.min(gap.from), known.to.max(gap.to));
-                    known.reason.clone_from(&gap.reason);
+                Some(existing) => {
+                    (existing.from, existing.to) = (existing.from.min(gap.from), existing.to.max(gap.to));
+                    existing.reason.clone_from(&gap.reason);
                 }
                 None => gaps.push(gap.clone()),
             }
@@ -106,7 +112,7 @@ impl Coverage {
         Self {
             periods,
             gaps,
-            lacks_base: unusable.is_some(),
+            lacks_base: span_without_base.is_some(),
         }
     }
 }

@@ -1,12 +1,13 @@
-//! Decides from the agents' reports whether a followed source is being recorded.
+//! Decides from the agents' reports whether a followed source is being recorded. A *follower* is the task in an agent
+//! that reads the source's stream.
 
 use holdfast_core::{Name, UnixMillis, format_size};
 use holdfast_policy::format_duration;
 use holdfast_proto::v1::FollowerReport;
 
-/// A stream lags if its last durable record or heartbeat is older than this, or if more than this many bytes are
-/// pending at the source.
+/// A stream lags if its last durable record or heartbeat is older than this.
 const LAG_MAX_MS: u64 = 60_000;
+/// A stream also lags if more than this many bytes are pending at the source.
 const LAG_MAX_BYTES: u64 = 256 << 20;
 /// Time for a follower to start, and then to catch up, before that counts as a problem.
 const START_GRACE_MS: u64 = 60_000;
@@ -39,6 +40,7 @@ impl Followers {
             .iter()
             .filter_map(|(agent, report)| Some((agent, report.as_ref()?)));
         reports.max_by_key(|(_, report)| {
+            // From worst to best. An unknown state ranks below all of these.
             let states = ["standby", "starting", "failed", "streaming"];
             (
                 states.iter().position(|state| *state == report.state),
@@ -47,7 +49,7 @@ impl Followers {
         })
     }
 
-    /// The age of the last durable record or heartbeat, or of the settings if there is none.
+    /// The age of the last durable record or heartbeat. Without either, the time since the source's settings changed.
     pub fn lag_ms(&self, now: UnixMillis) -> u64 {
         let reported = self.best().map_or(0, |(_, report)| report.durable_at);
         now.saturating_sub(match reported.max(self.stored_at) {
@@ -88,7 +90,8 @@ impl Followers {
             "streaming" if has_data && lag_ms <= LAG_MAX_MS && report.lag_bytes <= LAG_MAX_BYTES => {
                 ("streaming", RecordingState::Current)
             }
-            // Also check the lag, or a follower that keeps restarting would never be reported.
+            // A follower that has just started gets a grace period. Also check the lag, or one that keeps restarting
+            // would never be reported.
             "streaming" | "starting"
                 if is_recent(report.state_since) && (lag_ms <= LAG_MAX_MS || is_recent(self.changed_at)) =>
             {

@@ -9,13 +9,15 @@ use crate::{
 };
 use holdfast_core::UnixMillis;
 
-/// Call this after the sources were evaluated, so that a group's problem is not attributed to the member whose policy
-/// routes its alerts.
+/// Returns the concerns of all groups.
+///
+/// Each concern names a member source only to route its alerts. Call this after the sources were evaluated, so that the
+/// concern is not taken for a defect of that member.
 pub(super) fn concerns(view: &CatalogView, policies: &Policies, now: UnixMillis) -> Result<Vec<Concern>> {
     let mut concerns = Vec::new();
     for group in view.groups()? {
         let name = &group.spec.name;
-        // A member with the group's policy selects that policy's notification channels.
+        // Find a member that uses the group's policy, so that the alerts go to that policy's notification channels.
         let mut source = None;
         for member in &group.spec.members {
             if source.is_none() && view.scheduling_group(member)?.is_some() {
@@ -29,6 +31,7 @@ pub(super) fn concerns(view: &CatalogView, policies: &Policies, now: UnixMillis)
         let remedy = format!("see `get group-runs {name}`, then run `backup run --group {name} --wait`");
         let outlook = group_outlook(view, policies, &group, now)?;
         concerns.extend(outlook.obstacle.map(|text| group_concern("plan", text).broken()));
+        // `shortfall` is why the group is at risk, and `setback` why its last finished run was not good.
         concerns.extend(match (outlook.shortfall, outlook.setback) {
             (Some(shortfall), Some(setback)) => Some(
                 group_concern("backup", format!("{shortfall}; {setback}"))

@@ -43,6 +43,7 @@ pub(super) fn concerns(
     Ok(())
 }
 
+/// The problem, if any, of an agent whose vault is at key epoch `epoch`.
 fn concern(agent: &Agent, vault: &str, epoch: u32, is_rolled_back: bool, now: UnixMillis) -> Option<Concern> {
     let (name, rotation) = (&agent.name, &agent.rotation);
     if rotation.has_conflict || rotation.epoch > epoch {
@@ -59,7 +60,7 @@ fn concern(agent: &Agent, vault: &str, epoch: u32, is_rolled_back: bool, now: Un
     if epoch <= FIRST_EPOCH || rotation.epoch == epoch || agent.signing_key.is_empty() {
         return None;
     }
-    // The agent may have been rolled back too, and then cannot read its own newest snapshots.
+    // After a catalog rollback, the agent may have been rolled back too. It then cannot read its own newest snapshots.
     if is_rolled_back && rotation.granted_epoch < epoch {
         let text =
             format!("it lacks key epoch {epoch} of vault {vault}, so its backups and restores can fail");

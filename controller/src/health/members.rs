@@ -12,10 +12,11 @@ use std::{collections::BTreeMap, time::Duration};
 
 /// A fault may lower the failure tolerance for this long before it is a problem. Restarts and elections take less.
 const FAULT_GRACE: Duration = Duration::from_secs(10);
-/// The corresponding limit for a member that is catching up.
+/// A member that is catching up may lower the failure tolerance for this long.
 const CATCH_UP_GRACE: Duration = Duration::from_secs(15 * 60);
 
-/// Whether the members at a site hold all data. A site without members is judged by its secondary stores instead.
+/// Whether a member at `site` holds all data. Returns `Complete` for a site without members, which the caller judges by
+/// its secondary stores instead.
 pub(super) fn copies_at(members: &[MemberStatus], site: &Name) -> Copies {
     let at_site = members
         .iter()
@@ -55,7 +56,7 @@ pub(super) fn concerns(view: &CatalogView, local: &LocalMember, now: UnixMillis)
         view.roster()?.map_or(1, |roster| roster.min_copies()),
     );
     let mut concerns = state_concerns(&members, min_copies);
-    // A voter that is down already has its own alert.
+    // Report a low tolerance only if no member has a critical concern, which would already be alerted.
     if !concerns.iter().any(|concern| concern.is_broken) {
         concerns.extend(local.tolerance_sample().as_ref().and_then(tolerance_concern));
     }
@@ -155,21 +156,21 @@ fn state_concerns(members: &[MemberStatus], min_copies: usize) -> Vec<Concern> {
         }
     }
     let voters = members.iter().filter(|member| member.is_voter);
-    let (count, in_sync) = (
+    let (voter_count, in_sync) = (
         voters.clone().count(),
         voters
             .filter(|member| member.state == MemberState::InSync && !member.is_witness)
             .count(),
     );
-    if count > 1 && in_sync < min_copies {
+    if voter_count > 1 && in_sync < min_copies {
         let text = format!(
-            "only {in_sync} of {count} controllers are in sync; backups and WAL archiving wait until {min_copies} hold all data"
+            "only {in_sync} of {voter_count} controllers are in sync; backups and WAL archiving wait until {min_copies} hold all data"
         );
         concerns.push(Concern::new("members in sync", "", text).broken());
-    } else if count > 1 && 2 * in_sync <= count {
+    } else if voter_count > 1 && 2 * in_sync <= voter_count {
         // Only possible with a witness, whose vote lets writes continue on a minority of the stores.
         let text = format!(
-            "only {in_sync} of {count} voters can store new backups, so losing a minority of the controllers could lose acknowledged data"
+            "only {in_sync} of {voter_count} voters can store new backups, so losing a minority of the controllers could lose acknowledged data"
         );
         let remedy = "bring the other controllers back in sync, or make writes wait with `holdfastctl site min-copies`";
         concerns.push(

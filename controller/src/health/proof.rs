@@ -51,7 +51,8 @@ pub(crate) fn automatic_tester<'s>(
     agent.ok_or("no test restore is scheduled; set `test_restores = \"automatic\"` in agent.toml")
 }
 
-/// Whether a source needs an automatic test. After a failed test, a newer snapshot does not wait for a week.
+/// Whether a source needs an automatic test: it has never been tested, its last test is a week old, or that test failed
+/// and there is a newer snapshot.
 pub(crate) fn is_test_due(source: &Source, now: UnixMillis) -> bool {
     source.latest.is_some()
         && !source.is_deleted()

@@ -73,9 +73,11 @@ pub(crate) struct Evidence {
     pub has_snapshots: bool,
     /// Whether the source was extended, for example by a root directory, after the newest restorable snapshot.
     pub has_new_roots: bool,
-    /// See [`ScheduleForecast`] for this field and the next two.
+    /// Until when the newest restorable snapshot is as recent as the schedule promises.
     pub fresh_until: Option<UnixMillis>,
+    /// When the lack of a newer snapshot becomes a problem.
     pub overdue_at: Option<UnixMillis>,
+    /// Why the schedule cannot run.
     pub obstacle: Option<String>,
     /// When the running backup started.
     pub running_since: Option<UnixMillis>,
@@ -93,29 +95,35 @@ impl Evidence {
     pub fn read(
         view: &impl Queries,
         source: &Source,
-        outlook: Option<&ScheduleForecast<'_>>,
+        forecast: Option<&ScheduleForecast<'_>>,
         copies: Copies,
         defect: Option<String>,
     ) -> Result<Self> {
-        let (shortfall, plan) = (view.shortfall(&source.source)?, view.source_plan(&source.source)?);
+        let (unresolved, assignment) = (view.shortfall(&source.source)?, view.source_plan(&source.source)?);
         let newest = newest_restorable(view, source)?;
         let job = source.active_job.map(|job| view.job(job)).transpose()?.flatten();
-        let directory_loss = shortfall
+        // The loss of one directory's files is more specific than a loss in the source as a whole, and takes
+        // precedence.
+        let directory_loss = unresolved
             .losses
             .first()
             .map(|loss| (loss.since, format!("most files of {:?}", loss.path)));
-        let source_loss = plan
-            .as_ref()
-            .and_then(|plan| Some((plan.lost_since?, format!("most of its {} files", plan.files?))));
-        let (overdue_at, obstacle) = match outlook {
-            Some(outlook) => (outlook.overdue_at, outlook.obstacle.clone()),
+        let source_loss = assignment.as_ref().and_then(|assignment| {
+            Some((
+                assignment.lost_since?,
+                format!("most of its {} files", assignment.files?),
+            ))
+        });
+        let (overdue_at, obstacle) = match forecast {
+            Some(forecast) => (forecast.overdue_at, forecast.obstacle.clone()),
             None => (
-                shortfall.deadline_after(newest.as_ref().map_or(0, |snapshot| snapshot.sequence)),
-                plan.as_ref()
-                    .map(|plan| format!("policy {} is invalid", plan.policy)),
+                unresolved.deadline_after(newest.as_ref().map_or(0, |snapshot| snapshot.sequence)),
+                assignment
+                    .as_ref()
+                    .map(|assignment| format!("policy {} is invalid", assignment.policy)),
             ),
         };
-        let has_new_roots = shortfall
+        let has_new_roots = unresolved
             .new_roots
             .zip(newest.as_ref())
             .is_some_and(|(roots, newest)| !roots.are_in(newest.sequence, newest.job));
@@ -124,15 +132,15 @@ impl Evidence {
             is_retired: view.is_retired(source)?,
             saved_at: newest.map(|snapshot| snapshot.finished_at),
             has_snapshots: source.snapshots > 0,
-            fresh_until: outlook.and_then(|outlook| outlook.fresh_until),
+            fresh_until: forecast.and_then(|forecast| forecast.fresh_until),
             overdue_at,
             obstacle,
             running_since: job
                 .filter(|job| job.state == JobState::Running)
                 .map(|job| job.started_at),
-            error: shortfall
-                .error
-                .or(plan.map(|plan| plan.error).filter(|error| !error.is_empty())),
+            error: unresolved.error.or(assignment
+                .map(|assignment| assignment.error)
+                .filter(|error| !error.is_empty())),
             loss: directory_loss.or(source_loss).map(|(since, files)| {
                 (
                     since,
@@ -180,6 +188,8 @@ impl Evidence {
 
     /// Describes a backup that is overdue, or attempts that have left nothing to restore.
     pub fn backup_problem(&self, now: UnixMillis) -> Option<String> {
+        // A missed deadline is excused while a backup that started before it is running, unless the previous one
+        // failed.
         let is_excused = |deadline| {
             self.error.is_none()
                 && self

@@ -42,18 +42,18 @@ impl Health {
         let Some(source) = view.source(name)?.filter(|source| source.postgres.is_some()) else {
             return Ok(None);
         };
-        let (mut message, mut found) = (None, None);
+        let (mut message, mut evaluation) = (None, None);
         if let Some(newest) = newest_base(&view, name, |_| true)? {
             if Generation::of_snapshot(newest.sequence) == source.generation() {
-                found = evaluate(&view, &source, &newest, (&server, &tail), self.catalog.now())?;
-                message = found.map(|found| to_wire(name, &found));
+                evaluation = evaluate(&view, &source, &newest, (&server, &tail), self.catalog.now())?;
+                message = evaluation.map(|evaluation| to_wire(name, &evaluation));
             } else {
                 message = Some(after_reset(&newest));
             }
         }
         // A deleted host's problems cannot be fixed, so do not report them.
         if !view.is_retired(&source)? {
-            add_concerns(&source, message.as_ref(), found, concerns);
+            add_concerns(&source, message.as_ref(), evaluation, concerns);
         }
         Ok(message)
     }
@@ -75,12 +75,13 @@ impl Health {
             .iter()
             .filter_map(|queue| Some((queue, queue.primary.as_ref()?)));
         if let Some((queue, primary)) = primaries.max_by_key(|(queue, _)| queue.timeline) {
-            // A streamed source does not depend on `archive_command`, which may be unset or lead elsewhere.
-            let is_pushed = source.streaming().is_none();
-            state.is_archiving_off = is_pushed && !primary.is_archiving;
+            // Only a source without streaming depends on `archive_command`. For a streamed one, it may be unset or lead
+            // elsewhere.
+            let uses_archive_command = source.streaming().is_none();
+            state.is_archiving_off = uses_archive_command && !primary.is_archiving;
             state.is_other_cluster = source.system_id.is_some_and(|id| id != primary.system_id);
             state.last_archived =
-                (is_pushed && queue.spool_files == 0).then(|| primary.last_archived.clone());
+                (uses_archive_command && queue.spool_files == 0).then(|| primary.last_archived.clone());
         }
         state
     }
@@ -89,21 +90,21 @@ impl Health {
 fn add_concerns(
     source: &Source,
     message: Option<&v1::Recoverable>,
-    found: Option<Recoverable>,
+    evaluation: Option<Recoverable>,
     concerns: &mut Vec<Concern>,
 ) {
-    let (name, limit) = (&source.source, found.map(|found| found.limit));
+    let (name, limit) = (&source.source, evaluation.map(|evaluation| evaluation.limit));
     let concern_for =
         |kind: &str, text: String| Concern::new(format!("{kind} {name}"), name.to_string(), text);
     if let Some(message) = message.filter(|message| !message.remedy.is_empty()) {
         let mut concern = concern_for(&format!("recoverable {}", message.reason), message.text.clone());
-        // Not critical, because the operator may want only base backups.
+        // A missing archive is not critical, because the operator may want only base backups.
         concern.is_broken = limit != Some(Limit::NoArchive);
-        // The backup that follows a journal reset is in progress.
-        concern.is_quiet = found.is_none() && source.open_session.is_some();
+        // Do not alert after a journal reset while the new backup is running.
+        concern.is_quiet = evaluation.is_none() && source.open_session.is_some();
         concerns.push(concern.with_remedy(&message.remedy));
     }
-    if let Some((older, newer)) = found.and_then(|found| found.split) {
+    if let Some((older, newer)) = evaluation.and_then(|evaluation| evaluation.split) {
         let text = format!(
             "timelines {older} and {newer} both received WAL after they diverged: two primaries ran at the same time"
         );
@@ -133,13 +134,13 @@ fn reset_remedy(name: &SourceRef) -> String {
     )
 }
 
-fn to_wire(name: &SourceRef, found: &Recoverable) -> v1::Recoverable {
+fn to_wire(name: &SourceRef, evaluation: &Recoverable) -> v1::Recoverable {
     v1::Recoverable {
         source: name.to_string(),
-        until: found.until,
-        reason: found.limit.as_str().into(),
-        text: found.to_string(),
-        remedy: match found.limit {
+        until: evaluation.until,
+        reason: evaluation.limit.as_str().into(),
+        text: evaluation.to_string(),
+        remedy: match evaluation.limit {
             Limit::EndOfArchive => String::new(),
             Limit::NoArchive | Limit::ArchivingOff => {
                 format!("run `holdfastctl check {name}` for instructions on archiving WAL")
@@ -152,6 +153,7 @@ fn to_wire(name: &SourceRef, found: &Recoverable) -> v1::Recoverable {
     }
 }
 
+/// The result for a source whose newest snapshot predates a reset of its journal.
 fn after_reset(newest: &Snapshot) -> v1::Recoverable {
     v1::Recoverable {
         source: newest.source.to_string(),
@@ -163,8 +165,8 @@ fn after_reset(newest: &Snapshot) -> v1::Recoverable {
     }
 }
 
-/// Evaluates recovery from the newest snapshot. After a point-in-time recovery, uses the newest snapshot before the
-/// fork.
+/// Evaluates recovery from the newest snapshot. If that recovery stops at a gap in the WAL or at a timeline fork,
+/// evaluates it from a better snapshot, if there is one.
 fn evaluate(
     view: &CatalogView,
     source: &Source,
@@ -182,7 +184,8 @@ fn evaluate(
             .iter()
             .filter_map(|file| StreamRange::from_entry_name(&file.name));
         let streamed = StreamedWal::new(entries.chain(tail.iter().copied()));
-        // A streamed source has an archive before its first page. Its follower reports failures.
+        // A streamed source counts as having an archive even before its first page (`last_at` is then 0). Failures of
+        // the stream are reported by its follower.
         let last_at = journal.map(|journal| journal.last_at);
         let archive = ArchiveState {
             files,
@@ -201,10 +204,10 @@ fn evaluate(
         };
         Ok(recoverable(&backup, &archive, now))
     };
-    let found = evaluate_from(newest)?;
+    let evaluation = evaluate_from(newest)?;
     // The newest snapshot may come from a lagging standby, while an earlier snapshot is already past the gap.
-    if let Some(Limit::Gap(gap)) = found.map(|found| found.limit) {
-        let is_past = |snapshot: &Snapshot| {
+    if let Some(Limit::Gap(gap)) = evaluation.map(|evaluation| evaluation.limit) {
+        let is_past_gap = |snapshot: &Snapshot| {
             let last = snapshot
                 .wal
                 .as_ref()
@@ -212,29 +215,31 @@ fn evaluate(
             Generation::of_snapshot(snapshot.sequence) == source.generation()
                 && last.is_some_and(|last| last.timeline() == gap.timeline() && last > gap)
         };
-        return newest_base(view, &source.source, is_past)?
-            .map_or(Ok(found), |past_gap| evaluate_from(&past_gap));
+        return newest_base(view, &source.source, is_past_gap)?
+            .map_or(Ok(evaluation), |past_gap| evaluate_from(&past_gap));
     }
 
-    let Some(Limit::Forked(begin)) = found.map(|found| found.limit) else {
-        return Ok(found);
+    // After a point-in-time recovery, the server's timeline may branch off before the newest snapshot. Use the newest
+    // snapshot before that fork.
+    let Some(Limit::Forked(fork)) = evaluation.map(|evaluation| evaluation.limit) else {
+        return Ok(evaluation);
     };
     let history = server
         .histories
         .iter()
-        .find(|history| history.timeline() == begin.timeline());
+        .find(|history| history.timeline() == fork.timeline());
     let leads_to_fork = |wal: &WalRange| {
-        Segment::parse(&wal.last, begin.size()).is_ok_and(|last| match history {
+        Segment::parse(&wal.last, fork.size()).is_ok_and(|last| match history {
             Some(history) if wal.stop_lsn > 0 => history.holds_until(last.timeline(), Lsn(wal.stop_lsn)),
-            _ => last.number() <= begin.number(),
+            _ => last.number() <= fork.number(),
         })
     };
-    let is_before = |snapshot: &Snapshot| {
+    let is_before_fork = |snapshot: &Snapshot| {
         snapshot.id != newest.id
             && Generation::of_snapshot(snapshot.sequence) == source.generation()
             && snapshot.wal.as_ref().is_some_and(leads_to_fork)
     };
-    newest_base(view, &source.source, is_before)?.map_or(Ok(found), |older| evaluate_from(&older))
+    newest_base(view, &source.source, is_before_fork)?.map_or(Ok(evaluation), |older| evaluate_from(&older))
 }
 
 /// Lists the journal's files from `segment` on. Also includes the first file of that segment's timeline, and the files

@@ -9,14 +9,14 @@ use crate::{
 };
 use holdfast_recovery::{RunKind, RunState};
 
-pub(super) fn concerns(surroundings: &PlanCheckContext<'_>) -> Result<Vec<Concern>> {
-    let (view, mut concerns) = (surroundings.view, Vec::new());
+pub(super) fn concerns(context: &PlanCheckContext<'_>) -> Result<Vec<Concern>> {
+    let (view, mut concerns) = (context.view, Vec::new());
     for record in view.recovery_plans()? {
         let name = &record.name;
         let concern = |key: &str, text: String| {
             Concern::new(format!("plan {name} {key}"), format!("plan {name}"), text)
         };
-        let mut unprotected = recovered::find(view, surroundings.fleet, name)?;
+        let mut unprotected = recovered::find(view, context.fleet, name)?;
         unprotected.retain(|data| !data.is_backed_up);
         if let Some(first) = unprotected.first() {
             let subject =
@@ -38,13 +38,13 @@ pub(super) fn concerns(surroundings: &PlanCheckContext<'_>) -> Result<Vec<Concer
                 "run `holdfastctl plan protect {name}`, with --dismiss if that data is not in use"
             )));
         }
-        let heads = view.recovery_runs(name)?;
-        if let Some(head) = heads
+        let runs = view.recovery_runs(name)?;
+        if let Some(run_summary) = runs
             .iter()
-            .find(|head| head.kind == RunKind::Real && !head.state.is_over())
+            .find(|run_summary| run_summary.kind == RunKind::Real && !run_summary.state.is_over())
         {
-            let id = head.id;
-            let text = match (head.state, view.recovery_run(id)?) {
+            let id = run_summary.id;
+            let text = match (run_summary.state, view.recovery_run(id)?) {
                 (RunState::Stopped, Some(run)) => format!("run {id} is stopped ({})", run.reason),
                 (RunState::Waiting, _) => format!("run {id} is waiting for approval"),
                 _ => continue,
@@ -55,7 +55,7 @@ pub(super) fn concerns(surroundings: &PlanCheckContext<'_>) -> Result<Vec<Concer
             continue;
         }
         let problems = match record.plan() {
-            Ok(plan) => surroundings.readiness(&plan)?.problems,
+            Ok(plan) => context.readiness(&plan)?.problems,
             Err(error) => vec![error.to_string()],
         };
         let text = match &problems[..] {

@@ -1,5 +1,5 @@
-//! Alerts for settings that an agent could not apply when it reloaded `agent.toml`. They put each of its sources at
-//! risk.
+//! Alerts for settings that an agent could not apply when it reloaded `agent.toml`. Such a setting puts each of the
+//! agent's sources at risk.
 
 use super::Concern;
 use crate::{catalog::model::Source, fleet::Fleet};

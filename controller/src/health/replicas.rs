@@ -43,6 +43,7 @@ impl Storage {
             ));
         };
         self.vault_copies(view, policy, newest.vault, |stores| {
+            // A copy of a partial snapshot counts only if the newest restorable one is partial too.
             let is_copied = |snapshot: &Snapshot| {
                 (!snapshot.partial || newest.partial) && has_root(stores, snapshot.vault, snapshot.id)
             };
@@ -139,6 +140,7 @@ impl Storage {
     }
 }
 
+/// Whether any of the stores replicates the vault and has this root object.
 fn has_root(stores: &[&ReplicaReport], vault: VaultId, id: SnapshotId) -> bool {
     let root = ObjectKind::Root(vault, id);
     stores
@@ -157,8 +159,8 @@ impl Health {
         let placement = Placement::read(view)?;
         let stores = self.sites.reports(&placement).await?;
         let concerns = &mut report.concerns;
-        for (site, demand) in &placement.sites {
-            concerns.extend(site_concern(site, demand, &stores));
+        for (site, requirements) in &placement.sites {
+            concerns.extend(site_concern(site, requirements, &stores));
         }
         concerns.extend(stores.iter().flat_map(store_concerns));
         for copy in stores.iter().map(|store| &store.status) {
@@ -207,6 +209,7 @@ impl Health {
         let primary_fault = match report.stores.iter().find(|store| store.state != "ok") {
             Some(store) => Some(format!("store {} is in state {}", store.location, store.state)),
             None if report.stores.is_empty() => Some("no store is configured".into()),
+            // If the missing objects cannot be attributed to vaults, they count against every source.
             None => missing_by_vault
                 .is_none()
                 .then(|| format!("the primary store lacks {missing} objects")),
@@ -222,7 +225,7 @@ impl Health {
 }
 
 /// Checks a site by its best store, so that removable disks can be rotated.
-fn site_concern(site: &Name, demand: &SiteRequirements, stores: &[ReplicaReport]) -> Option<Concern> {
+fn site_concern(site: &Name, requirements: &SiteRequirements, stores: &[ReplicaReport]) -> Option<Concern> {
     let concern = |text: String| Concern::new(format!("site {site}"), format!("site {site}"), text).broken();
     let stores: Vec<_> = stores
         .iter()
@@ -234,7 +237,7 @@ fn site_concern(site: &Name, demand: &SiteRequirements, stores: &[ReplicaReport]
                 .with_remedy("apply a Store document, or remove the site from the policy"),
         );
     }
-    if let Some(source) = demand.waiting.first()
+    if let Some(source) = requirements.waiting.first()
         && stores.iter().all(|store| !store.status.error.is_empty())
     {
         let text = format!(
@@ -244,14 +247,14 @@ fn site_concern(site: &Name, demand: &SiteRequirements, stores: &[ReplicaReport]
             concern(text).with_remedy("restore access to the site, or set `on_unavailable: degrade`"),
         );
     }
-    demand.vaults.iter().find_map(|(vault, tolerated)| {
+    requirements.vaults.iter().find_map(|(vault, max_lag)| {
         let lag = stores.iter().filter_map(|store| store.lags.get(vault)).min()?;
         let text = format!(
             "the site is {} behind, but the policy's `max_lag` is {}",
             format_duration(*lag),
-            format_duration(*tolerated)
+            format_duration(*max_lag)
         );
-        (lag > tolerated).then(|| concern(text).with_remedy("see `holdfastctl get stores`"))
+        (lag > max_lag).then(|| concern(text).with_remedy("see `holdfastctl get stores`"))
     })
 }
 
@@ -274,15 +277,15 @@ fn store_concerns(store: &ReplicaReport) -> Vec<Concern> {
             &format!("copying failed when the store was last connected: {error}"),
         ));
     }
-    if let Some(tolerated) = store
+    if let Some(max_lag) = store
         .document
         .max_lag_ms()
-        .filter(|tolerated| status.lag_ms > *tolerated)
+        .filter(|max_lag| status.lag_ms > *max_lag)
     {
         let text = format!(
             "the store is {} behind, but its `max_lag` is {}",
             format_duration(status.lag_ms),
-            format_duration(tolerated)
+            format_duration(max_lag)
         );
         concerns.push(concern("lag", &text).broken());
     }

@@ -81,8 +81,8 @@ fn others_suffix(count: usize, noun: &str) -> String {
     }
 }
 
-/// Returns the remedy that makes the newest state recoverable again, or `None` if that state does not depend on these
-/// pages.
+/// Returns the remedy that makes the source's newest state recoverable again, or `None` if that state does not depend
+/// on the damaged `pages`.
 fn remedy_for_pages(
     view: &CatalogView,
     source: &Source,
@@ -90,16 +90,17 @@ fn remedy_for_pages(
 ) -> Result<Option<String>> {
     let name = &source.source;
     let newest = crate::selection::newest_base(view, name, |_| true)?;
-    let since = newest.map_or(0, |snapshot| snapshot.started_at);
+    let backup_started_at = newest.map_or(0, |snapshot| snapshot.started_at);
     let mut is_needed = false;
     for file in paged(|after, limit| view.journal_files(name, source.generation(), after, limit)) {
         let file = file?;
         if pages.contains(&file.page) {
-            // Later backups also need a timeline's history file, so a new backup does not help.
+            // This is neither a segment nor a stream range, but a file such as a timeline history. Later backups need
+            // it too, so a new backup does not help.
             if segment_of(&file.name).is_none() && !is_range_entry(&file.name) {
                 return Ok(Some(format!("run `holdfastctl journal reset {name}`")));
             }
-            is_needed |= file.at >= since;
+            is_needed |= file.at >= backup_started_at;
         }
     }
     Ok(is_needed.then(|| format!("take a backup: `holdfastctl backup run {name}`")))

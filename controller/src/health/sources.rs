@@ -32,6 +32,7 @@ const EXPIRY_NOTICE_MS: u64 = 14 * 24 * HOUR_MS;
 const JOB_WAIT_WARNING_MS: u64 = HOUR_MS;
 
 impl Health {
+    /// Adds the concerns and the protection state of each source in `scope` to the report.
     pub(super) fn check_sources(
         &self,
         view: &CatalogView,
@@ -41,22 +42,23 @@ impl Health {
         now: UnixMillis,
         report: &mut Report,
     ) -> Result<()> {
-        // Earlier concerns about copies can also name a source.
-        let earlier = report.concerns.len();
+        // The concerns before this position were added by earlier checks. Those about copies can also name a source.
+        let earlier_count = report.concerns.len();
         let mut defaults_to_utc = false;
         for source in paged(|after, limit| view.sources(after, limit)) {
             let source = &source?;
             if !scope.has_source(&source.source)? {
                 continue;
             }
-            let outlook = forecast_schedule(view, policies, source, now)?;
-            let policy = outlook.as_ref().map(|outlook| outlook.policy);
-            defaults_to_utc |=
-                policy.is_some_and(|used| used.policy.time_zone.is_none() && used.record.time_zone == "UTC");
-            let first = report.concerns.len();
+            let forecast = forecast_schedule(view, policies, source, now)?;
+            let policy = forecast.as_ref().map(|forecast| forecast.policy);
+            defaults_to_utc |= policy.is_some_and(|compiled| {
+                compiled.policy.time_zone.is_none() && compiled.record.time_zone == "UTC"
+            });
+            let source_start = report.concerns.len();
             roots::add_damage_concerns(view, source, &mut report.concerns)?;
             report.concerns.extend(super::anomalies::concern(view, source)?);
-            add_backup_concerns(view, source, outlook.as_ref(), &mut report.concerns)?;
+            add_backup_concerns(view, source, forecast.as_ref(), &mut report.concerns)?;
             report.concerns.extend(expiry_concern(
                 source,
                 retired::kept_until(view, policies, &source.source)?,
@@ -69,11 +71,12 @@ impl Health {
                     .extend(self.recoverable(source, &mut report.concerns)?);
                 self.check_spools(source, &mut report.concerns);
             }
-            let waiting = self.check_stream(view, source, now, report)?;
-            let copy_concerns = report.concerns[..earlier]
+            let wait_reason = self.check_stream(view, source, now, report)?;
+            let copy_concerns = report.concerns[..earlier_count]
                 .iter()
                 .filter(|concern| concern.source.as_ref() == Some(&source.source));
-            let defect = report.concerns[first..]
+            // The source's first critical concern, or else a cloned agent, puts it at risk.
+            let defect = report.concerns[source_start..]
                 .iter()
                 .chain(copy_concerns)
                 .find(|concern| concern.is_broken);
@@ -87,26 +90,27 @@ impl Health {
                 let policy = view
                     .source_plan(&source.source)?
                     .and_then(|plan| policies.get(&plan.policy));
-                let copies = storage.journal_copies(view, policy.map(|used| &used.policy), source)?;
+                let copies = storage.journal_copies(view, policy.map(|compiled| &compiled.policy), source)?;
                 self.journal_health(view, source, (defect, copies), report)?
             } else {
                 let copies = storage.copies(
                     view,
-                    policy.map(|used| &used.policy),
+                    policy.map(|compiled| &compiled.policy),
                     newest_restorable(view, source)?.as_ref(),
                 )?;
-                let evidence = Evidence::read(view, source, outlook.as_ref(), copies, defect)?;
+                let evidence = Evidence::read(view, source, forecast.as_ref(), copies, defect)?;
                 update_counts(source, &evidence, now, &mut report.counts);
-                report
-                    .concerns
-                    .splice(first..first, evidence_concerns(source, &evidence, now));
+                report.concerns.splice(
+                    source_start..source_start,
+                    evidence_concerns(source, &evidence, now),
+                );
                 self.source_health(source, &evidence, now)
             };
-            if let (Protection::Protected | Protection::Manual, Some(reason)) = (health.state, waiting) {
+            if let (Protection::Protected | Protection::Manual, Some(reason)) = (health.state, wait_reason) {
                 (health.state, health.reason) = (Protection::Pending, reason);
             }
             report.sources.insert(source.source.clone(), health);
-            for concern in &mut report.concerns[first..] {
+            for concern in &mut report.concerns[source_start..] {
                 concern.source = Some(source.source.clone());
             }
         }
@@ -139,8 +143,12 @@ impl Health {
         report: &mut Report,
     ) -> Result<SourceHealth> {
         let name = source.source.to_string();
-        let found = report.recoverable.last().filter(|found| found.source == name);
-        let restorable_at = found.map(|found| found.until);
+        // `check_stream` has just added this source's entry, if it has one.
+        let recoverable = report
+            .recoverable
+            .last()
+            .filter(|recoverable| recoverable.source == name);
+        let restorable_at = recoverable.map(|recoverable| recoverable.until);
         let (state, reason) = match (defect, copies) {
             _ if source.is_deleted() => (Protection::Retired, "it was deleted".into()),
             _ if view.is_retired(source)? => (Protection::Retired, "all its hosts were deleted".into()),
@@ -160,8 +168,8 @@ impl Health {
         })
     }
 
-    /// Reports WAL that is waiting on agents, and the cause. Uses the agents' latest reports, because querying each
-    /// agent would be slow.
+    /// Reports WAL that is waiting in agents' spools, and the cause. `journal.tails` holds the spool records. Uses the
+    /// agents' latest reports, because querying each agent would be slow.
     fn check_spools(&self, source: &Source, concerns: &mut Vec<Concern>) {
         let name = &source.source;
         for spool in source.journal.iter().flat_map(|journal| &journal.tails) {
@@ -308,16 +316,17 @@ fn unnamed_zone(zone: &TimeZone, now: UnixMillis) -> Option<Concern> {
 fn add_backup_concerns(
     view: &CatalogView,
     source: &Source,
-    outlook: Option<&ScheduleForecast<'_>>,
+    forecast: Option<&ScheduleForecast<'_>>,
     concerns: &mut Vec<Concern>,
 ) -> Result<()> {
     let name = &source.source;
     let is_retired = view.is_retired(source)?;
-    if let Some(outlook) = outlook.filter(|outlook| outlook.plan.usual.surged_at > 0) {
+    // `usual` is the baseline for the amount of new data per backup.
+    if let Some(forecast) = forecast.filter(|forecast| forecast.plan.usual.surged_at > 0) {
         let text = "an unusually large share of the data changed between two backups; check whether files were \
              encrypted or replaced";
         let mut concern = Concern::new(format!("surge {name}"), name.to_string(), text);
-        concern.since = outlook.plan.usual.surged_at;
+        concern.since = forecast.plan.usual.surged_at;
         concerns.push(concern.with_remedy(format!(
             "compare with `holdfastctl diff {name}@SNAPSHOT {name}@latest`. Retention keeps all older snapshots \
              for a week, or until you confirm the change with `holdfastctl retention accept {name}`"
@@ -347,10 +356,11 @@ fn add_backup_concerns(
         concern.since = test.at;
         concerns.push(concern.with_remedy(format!("see `describe jobs {}`", test.job)));
     }
-    // A scheduled test yields no result if its scratch directory is missing or full.
-    let planned = outlook.filter(|outlook| outlook.policy.policy.test_restore.is_some());
-    if planned
-        .is_some_and(|outlook| outlook.plan.tested > source.last_test.as_ref().map_or(0, |test| test.at))
+    // A test was scheduled after the last result, and is no longer running. That happens if its scratch directory is
+    // missing or full.
+    let with_scheduled_tests = forecast.filter(|forecast| forecast.policy.policy.test_restore.is_some());
+    if with_scheduled_tests
+        .is_some_and(|forecast| forecast.plan.tested > source.last_test.as_ref().map_or(0, |test| test.at))
         && !view
             .active_jobs(None)?
             .iter()

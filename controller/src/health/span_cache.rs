@@ -1,4 +1,5 @@
-//! Caches the spans of each journal, so that a health check reads only the new range entries.
+//! Caches the spans (contiguous parts of a stream) of each journal, so that a health check reads only the new range
+//! entries.
 
 use crate::{
     catalog::{
@@ -22,7 +23,7 @@ const JOURNALS_MAX: usize = 100_000;
 #[derive(Clone, Default)]
 pub struct SpanCache(Arc<Mutex<HashMap<SourceRef, CachedSpans>>>);
 
-/// The cache key of a journal's spans. A change to any field can remove data from them.
+/// The state for which cached spans are valid. A change to any field can remove data from the spans.
 #[derive(Clone, PartialEq, Eq)]
 struct Version {
     created_at: UnixMillis,
@@ -33,6 +34,7 @@ struct Version {
 #[derive(Clone)]
 struct CachedSpans {
     version: Version,
+    /// The number of range entries that have been read.
     entries: u64,
     last: Option<StreamRange>,
     spans: Vec<Span>,
@@ -55,22 +57,23 @@ impl SpanCache {
             spans: Vec::new(),
         };
         let cached = self.0.lock().get(&source.source).cloned();
-        let cached = cached.filter(|known| known.version == empty.version);
-        let known = match cached.map(|known| known.update(view, source)).transpose()? {
+        let cached = cached.filter(|entry| entry.version == empty.version);
+        let entry = match cached.map(|entry| entry.update(view, source)).transpose()? {
             // Rescan if entries are missing, because an import can add entries before the last one.
-            Some(known) if known.entries >= journal.files => known,
+            Some(entry) if entry.entries >= journal.files => entry,
             _ => empty.update(view, source)?,
         };
-        let (spans, mut journals) = (known.spans.clone(), self.0.lock());
+        let (spans, mut journals) = (entry.spans.clone(), self.0.lock());
         if journals.len() >= JOURNALS_MAX {
             journals.clear();
         }
-        journals.insert(source.source.clone(), known);
+        journals.insert(source.source.clone(), entry);
         Ok(spans)
     }
 }
 
 impl CachedSpans {
+    /// Adds the range entries after the last one that was read.
     fn update(mut self, view: &CatalogView, source: &Source) -> Result<Self> {
         let after = self.last;
         view.each_range(source, after, |range, file| {

@@ -60,6 +60,7 @@ impl Health {
         let concern_for =
             |kind: &str, text: &str| Concern::new(format!("{kind} {name}"), name.to_string(), text);
         let (recording, mut waiting) = (streams.followers.evaluate(now).1, None);
+        // Why new data is not becoming recoverable, and the remedy.
         let mut limit = None;
         match recording {
             RecordingState::Current => {}
@@ -101,7 +102,7 @@ impl Health {
         report
             .concerns
             .extend(follower_concerns(name, &streams.followers, is_failing));
-        // An open gap is reported as a missing base.
+        // A gap that has not ended yet is already reported above, as a missing base backup.
         let mut gaps = streams.coverage.gaps.iter();
         if let Some(gap) = gaps.next_back().filter(|gap| now.saturating_sub(gap.to) < DAY_MS)
             && !streams.coverage.lacks_base
@@ -119,6 +120,7 @@ impl Health {
         }
         let until = match source.postgres {
             Some(_) => {
+                // For PostgreSQL, the caller has just added this source's entry.
                 let found = report
                     .recoverable
                     .last()
@@ -184,8 +186,8 @@ impl Health {
             return Ok(None);
         };
         let started_at = streams.backup.map_or(0, |(started_at, _)| started_at);
-        // For other kinds, the snapshots' positions show whether one matches the stream, even after the agent has
-        // restarted.
+        // A PostgreSQL follower reports when it needs a backup. For other kinds, the snapshots' positions show whether
+        // one matches the stream, even after the agent has restarted.
         let is_needed = match source.postgres {
             Some(_) => report.needs_backup_since > started_at,
             None => streams.coverage.lacks_base,
@@ -257,7 +259,7 @@ impl Health {
                 position,
                 finished_at: snapshot.finished_at,
             }));
-            // For PostgreSQL, the newest snapshot is enough.
+            // Returning true ends the search. For PostgreSQL, the newest snapshot is enough.
             source.postgres.is_some()
         })?;
         let reports = agents.iter().filter_map(|(_, report)| report.as_ref());
@@ -272,6 +274,7 @@ impl Health {
         let bases = (!source.is_journal_only()).then_some(bases.as_slice());
         Ok(StreamState {
             coverage: Coverage::of(&spans, bases, &reported),
+            // Except for PostgreSQL, a stream's ID is the time at which it began.
             restarted_at: spans.last().map_or(0, |span| span.range.stream.0),
             followers: Followers {
                 agents,
@@ -293,9 +296,10 @@ impl Health {
     }
 }
 
-/// The problems and warnings of each follower. If the stream has stopped, its cause is already reported.
+/// The problems and warnings of each follower. If the stream has stopped, the problem that caused it is omitted,
+/// because it is already reported.
 fn follower_concerns(name: &SourceRef, followers: &Followers, has_stopped: bool) -> Vec<Concern> {
-    let (leader, mut concerns) = (followers.best().map(|(agent, _)| agent), Vec::new());
+    let (best_agent, mut concerns) = (followers.best().map(|(agent, _)| agent), Vec::new());
     for (agent, report) in &followers.agents {
         let Some(report) = report else { continue };
         let subject = if *agent == name.agent {
@@ -306,12 +310,13 @@ fn follower_concerns(name: &SourceRef, followers: &Followers, has_stopped: bool)
         let concern = |kind: &str, number: usize, text: &str| {
             Concern::new(format!("stream {kind} {name} {agent} {number}"), &subject, text)
         };
-        let is_leader = leader == Some(agent);
-        let skipped = usize::from(is_leader && has_stopped && report.state == "failed");
+        let is_best = best_agent == Some(agent);
+        let skipped = usize::from(is_best && has_stopped && report.state == "failed");
         for (number, text) in report.problems.iter().enumerate().skip(skipped) {
-            // A member whose server is down does not affect the stream of another one.
+            // The failure of another agent's follower is not critical: a server that is down does not affect the stream
+            // from the best one.
             concerns.push(Concern {
-                is_broken: is_leader || report.state != "failed",
+                is_broken: is_best || report.state != "failed",
                 ..concern("problem", number, text)
             });
         }

@@ -40,6 +40,7 @@ pub(crate) fn held_back(view: &CatalogView, active: &[Job], now: UnixMillis) -> 
                 JobState::Queued if job.not_before > now => {}
                 _ if waits_for_window(view, job, now)? => {}
                 JobState::Queued => waiting.push((priority, job.id)),
+                // An offered job already occupies a slot.
                 _ => running.push(priority),
             }
         }

@@ -76,7 +76,8 @@ async fn offer_queued(catalog: &Catalog, hub: &Hub, repeat_offers: bool) -> Resu
     Ok(())
 }
 
-/// Moves a waiting backup if another member should take it. Returns whether `job` is now out of date.
+/// Moves a waiting backup to another agent of its source, if that one is better suited. Returns whether `job` is now
+/// out of date.
 async fn move_backup(catalog: &Catalog, hub: &Hub, job: &Job) -> Result<bool> {
     let source = catalog
         .view()
@@ -88,7 +89,8 @@ async fn move_backup(catalog: &Catalog, hub: &Hub, job: &Job) -> Result<bool> {
     else {
         return Ok(false);
     };
-    // A deleted agent can still be connected, and a refused entry would wake the dispatcher again.
+    // Do not propose a move to a deleted agent, which can still be connected. The refused entry would wake the
+    // dispatcher again.
     if catalog.view().agent(agent)?.is_none() {
         return Ok(false);
     }
@@ -207,7 +209,8 @@ pub async fn lose_jobs_without_agent(catalog: Catalog, hub: Arc<Hub>, stop: Canc
     }
 }
 
-/// An agent that was killed exports nothing, so the controller records the failure in the job's trace.
+/// Records a lost attempt in the job's trace. The controller does this because an agent that was killed exports
+/// nothing.
 fn trace_lost_attempt(job: &Job, reason: &str) {
     let span = tracing::info_span!(parent: None, "lost-attempt", job = %job.id, attempt = job.attempt);
     trace::set_parent(&span, &job.trace);

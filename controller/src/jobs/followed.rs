@@ -15,7 +15,8 @@ const REUSE_FACTOR: u32 = 50;
 /// Minimum time for which the lists are reused.
 const REUSE_MIN: Duration = Duration::from_millis(200);
 
-/// A cache of all agents' lists. Source members are not indexed by agent, so one scan of the sources serves all agents.
+/// A cache of the sources that each agent follows. The catalog has no index from agents to the sources that they serve,
+/// so one scan of the sources builds the lists of all agents.
 #[derive(Default)]
 pub(crate) struct FollowedLists(Mutex<Option<Lists>>);
 

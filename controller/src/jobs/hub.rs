@@ -31,7 +31,9 @@ const CLONE_TIMEOUT: Duration = Duration::from_secs(45);
 /// Maximum length of a DNS name with a port.
 const ADDRESS_LEN_MAX: usize = 260;
 
+/// One agent's control stream.
 struct Stream {
+    /// Distinguishes this stream from earlier and later ones of the same agent.
     number: u64,
     /// Identifies the agent's process.
     boot_id: u64,
@@ -62,6 +64,7 @@ struct State {
     clones: BTreeMap<Name, Duration>,
     /// The progress of running jobs. Finished jobs are removed.
     progress: BTreeMap<JobId, Progress>,
+    /// The number of progress reports so far.
     changes: u64,
     next_request: u64,
     /// Outstanding requests for queue reports, by number: the agent that was asked, and the channel for its reply.
@@ -137,8 +140,8 @@ impl Hub {
         }
     }
 
-    /// Whether a live process with a different `boot_id` holds the agent's stream, which means that one machine is a
-    /// clone of the other. Neither then receives jobs.
+    /// Whether the connecting agent is a clone: a live process with a different `boot_id` already holds its stream. If
+    /// so, this is recorded, and neither machine receives jobs.
     pub async fn is_double(&self, agent: &Name, boot_id: u64) -> bool {
         let is_other = |stream: &Stream| stream.boot_id != boot_id;
         let has_other = self.state.lock().streams.get(agent).is_some_and(is_other);
@@ -231,23 +234,26 @@ impl Hub {
 
     async fn request_queues(&self, agent: &Name) -> Option<QueueReport> {
         let (sender, receiver) = oneshot::channel();
-        let question = {
+        let request_id = {
             let mut state = self.state.lock();
             if state.pending_requests.len() >= PENDING_REQUESTS_MAX {
                 return None;
             }
             state.next_request += 1;
-            let question = state.next_request;
-            state.pending_requests.insert(question, (agent.clone(), sender));
-            question
+            let request_id = state.next_request;
+            state.pending_requests.insert(request_id, (agent.clone(), sender));
+            request_id
         };
-        let is_sent = self.send(agent, controller_message::Body::AskQueues(AskQueues { question }));
+        let is_sent = self.send(
+            agent,
+            controller_message::Body::AskQueues(AskQueues { question: request_id }),
+        );
         let report = if is_sent {
             tokio::time::timeout(REPLY_TIMEOUT, receiver).await.ok()
         } else {
             None
         };
-        self.state.lock().pending_requests.remove(&question);
+        self.state.lock().pending_requests.remove(&request_id);
         report?.ok()
     }
 

@@ -26,8 +26,8 @@ fn store_labels(site: &str, store: &str) -> Labels {
     vec![("site", site.into()), ("store", store.into())]
 }
 
-pub(super) fn source_gauges(report: &Report, active: &[Job], now: UnixMillis) -> [Gauge; 3] {
-    let running: BTreeMap<&SourceRef, u64> = active
+pub(super) fn source_gauges(report: &Report, active_jobs: &[Job], now: UnixMillis) -> [Gauge; 3] {
+    let running: BTreeMap<&SourceRef, u64> = active_jobs
         .iter()
         .filter(|job| job.work == JobWork::Backup && job.state == JobState::Running)
         .map(|job| (&job.source, now.saturating_sub(job.started_at) / 1000))
@@ -67,6 +67,7 @@ pub(super) fn source_gauges(report: &Report, active: &[Job], now: UnixMillis) ->
 
 pub(super) fn space_gauges(report: &Report) -> [Gauge; 4] {
     let copies = |value: fn(&CopyStatus) -> u64| {
+        // `report.copies` has one status per secondary store. Only stores on a disk report a size.
         let measured = report.copies.iter().filter(|copy| copy.total_bytes > 0);
         measured.map(move |copy| (store_labels(&copy.site, &copy.name), value(copy)))
     };

@@ -1,4 +1,4 @@
-//! The metrics of followed sources.
+//! The metrics of sources whose changes an agent records as a stream.
 
 use super::Gauge;
 use holdfast_proto::v1::SourceStream;

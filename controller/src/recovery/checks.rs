@@ -22,7 +22,7 @@ const READY_INTERVAL_MS: u64 = 6 * 3_600_000;
 /// The interval between checks of a plan that is not ready.
 const NOT_READY_INTERVAL_MS: u64 = 15 * 60_000;
 
-/// The duty that starts checks.
+/// The duty that starts a check of each recovery plan when one is due.
 #[derive(Clone)]
 pub struct PlanChecks {
     fleet: Arc<dyn Fleet>,
@@ -69,17 +69,17 @@ impl Duty for PlanChecks {
         "plan checks"
     }
 
-    async fn step(&mut self, leading: &LeaderTerm) -> Result<Next> {
-        let (view, mut started) = (leading.view(), Vec::new());
+    async fn step(&mut self, leader: &LeaderTerm) -> Result<Next> {
+        let (view, mut started) = (leader.view(), Vec::new());
         for record in view.recovery_plans()? {
             // `status` reports an invalid plan.
             let Ok(plan) = record.plan() else { continue };
-            let context = self.check_context(&view, leading.now());
+            let context = self.check_context(&view, leader.now());
             if !is_due(&context, &plan)? {
                 continue;
             }
             let run = context.new_check(RunId::generate(), &plan)?;
-            match leading
+            match leader
                 .propose(Command::Recovery(RecoveryChange::Start(Box::new(run))))
                 .await
             {
@@ -97,11 +97,11 @@ impl Duty for PlanChecks {
 }
 
 fn is_due(context: &PlanCheckContext<'_>, plan: &RecoveryPlan) -> Result<bool> {
-    // A real run changes the targets that a check examines.
-    let heads = context.view.recovery_runs(&plan.name)?;
-    if heads
+    // Wait for a check that is in progress, and for a real run, which changes the targets that a check examines.
+    let runs = context.view.recovery_runs(&plan.name)?;
+    if runs
         .iter()
-        .any(|head| matches!(head.kind, RunKind::Real | RunKind::Check) && !head.state.is_over())
+        .any(|run| matches!(run.kind, RunKind::Real | RunKind::Check) && !run.state.is_over())
     {
         return Ok(false);
     }
@@ -112,7 +112,8 @@ fn is_due(context: &PlanCheckContext<'_>, plan: &RecoveryPlan) -> Result<bool> {
     if check.state == RunState::Succeeded {
         return Ok(age >= READY_INTERVAL_MS);
     }
-    // A step that had no agent or no backup has not been examined on its host yet.
+    // If the last check found a problem in the catalog, such as a missing agent or backup, it could not examine that
+    // step on its host. Check again as soon as the catalog has no such problem.
     let prevented_agent_check = |finding: &Finding| finding.is_blocking && finding.reported_by.is_none();
     Ok(age >= NOT_READY_INTERVAL_MS
         || (check.findings.iter().any(prevented_agent_check) && context.catalog_problems(plan)?.is_empty()))

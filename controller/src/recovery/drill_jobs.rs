@@ -25,6 +25,7 @@ pub(super) fn resolve(
     let plan = &run.plan;
     let store = plan.drill.as_ref().and_then(|settings| settings.store.as_ref());
     let store = store.map(|store| store_contents(view, store, step)).transpose()?;
+    // Only backups that the secondary store already holds can be selected. `before` is an exclusive bound.
     let known_until = store
         .as_ref()
         .map_or(UnixMillis::MAX, |store| store.before.saturating_sub(1));
@@ -32,10 +33,11 @@ pub(super) fn resolve(
     let no_tails = TailSpans::default();
     let tails = if store.is_some() { &no_tails } else { tails };
     let mut resolved = resolve_with_tails(view, tails, step, run.at, now, known_until)?;
-    // Members of a lower level would store the job without its options, and their catalogs would differ.
-    let has_options = level::in_force(view)? >= level::DRILL_OPTIONS;
+    // Controllers with a lower feature level would store the job without its `options`, so their catalogs would differ
+    // from the leader's.
+    let supports_options = level::in_force(view)? >= level::DRILL_OPTIONS;
     for order in &mut resolved.jobs {
-        let (snapshot, recovery, paths, strip_prefix) = match order.work.clone() {
+        let (snapshot, replay, paths, strip_prefix) = match order.work.clone() {
             JobWork::Restore(spec) => {
                 let prefix = spec.options.map(|options| options.strip_prefix);
                 (spec.snapshot, None, spec.paths, prefix.unwrap_or_default())
@@ -45,12 +47,12 @@ pub(super) fn resolve(
                 let time = run
                     .at
                     .and_then(|at| jiff::Timestamp::from_millisecond(at.cast_signed()).ok());
-                let recovery = redis::replays(&order.work).then(|| RecoverySpec {
+                let replay = redis::replays(&order.work).then(|| RecoverySpec {
                     target: if time.is_some() { "time" } else { "latest" }.into(),
                     value: time.map(|time| time.to_string()).unwrap_or_default(),
                     timeline: "latest".into(),
                 });
-                (spec.snapshot, recovery, Vec::new(), String::new())
+                (spec.snapshot, replay, Vec::new(), String::new())
             }
             _ => {
                 return Err(Error::Internal(
@@ -62,10 +64,11 @@ pub(super) fn resolve(
             plan: plan.name.clone(),
             directory: drill_directory(name, step.group.as_ref().map(|_| &order.source)),
             snapshot,
-            recovery,
+            recovery: replay,
             paths,
             strip_prefix,
-            options: (dump_options(plan, name, &order.source).filter(|_| has_options)).unwrap_or_default(),
+            options: (dump_options(plan, name, &order.source).filter(|_| supports_options))
+                .unwrap_or_default(),
             store: store.clone(),
         });
     }
@@ -83,7 +86,7 @@ fn dump_options(plan: &RecoveryPlan, step: &str, source: &SourceRef) -> Option<S
     Some(json!({"database": target.database?, "rename": target.rename}).to_string())
 }
 
-/// The time up to which the store has all backups of the step's vaults.
+/// Returns the time before which the secondary store `name` holds every backup of the vaults that the step reads.
 fn store_contents(view: &impl Queries, name: &Name, step: &RestoreStep) -> Result<StoreContents> {
     let missing = |text: String| Error::refused(ErrorKind::NotFound, text);
     let store = view.replicas()?.into_iter().find(|store| store.name == *name);
@@ -98,14 +101,14 @@ fn store_contents(view: &impl Queries, name: &Name, step: &RestoreStep) -> Resul
         let Some(agent) = view.agent(&agent)? else {
             continue;
         };
-        let mark = store.marks.get(&agent.vault).ok_or_else(|| {
+        let watermark = store.marks.get(&agent.vault).ok_or_else(|| {
             missing(format!(
                 "store {name} has no complete copy of the vault of agent {}; check `sites` in the policy, and see \
                  `holdfastctl get stores`",
                 agent.name
             ))
         })?;
-        before = before.min(mark.time);
+        before = before.min(watermark.time);
     }
     Ok(StoreContents {
         name: name.clone(),

@@ -1,7 +1,7 @@
 //! Recovery drills: runs of a recovery plan that restore into scratch space, followed by a cleanup and a report.
 //!
-//! The recovery engine executes the run. This module starts it, and takes over when it ends, whatever the outcome: it
-//! cleans up, checks the real plan, and writes the report.
+//! This module starts the run, and the recovery engine executes it. When the run ends, whatever its outcome, this
+//! module cleans up, checks the real plan, and writes the report.
 
 mod duty;
 mod html;

@@ -26,11 +26,12 @@ use std::{collections::BTreeMap, sync::Arc, time::Duration};
 use tokio::{task::JoinHandle, time::Instant};
 use tokio_util::sync::CancellationToken;
 
-/// How often timeouts and messages are examined while the catalog does not change.
+/// How often timeouts and notification deliveries are checked while the catalog does not change.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The pause after an error.
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// Agents enforce the timeout of an action themselves, and their error is more specific.
+/// Extra time before the controller times out an action. Agents enforce that timeout themselves, and their error is
+/// more specific.
 const ACTION_GRACE_MS: u64 = 15_000;
 
 /// Advances runs whenever the catalog changes, until `stop` is cancelled. Unlike a duty, it does not pause between
@@ -54,6 +55,7 @@ pub async fn advance_runs_with_tails(
     let work = async move {
         loop {
             applied.borrow_and_update();
+            // With no active run (`false`), wait for a catalog change. Otherwise also wake up to check timeouts.
             let changed = match engine.advance_all().await {
                 Ok(false) => applied.changed().await,
                 Ok(true) => tokio::time::timeout(POLL_INTERVAL, applied.changed())
@@ -91,7 +93,7 @@ struct Engine {
 }
 
 impl Engine {
-    /// Returns whether any run is active. An error in one run does not hold up the others.
+    /// Advances every active run, and returns whether there is any. An error in one run does not hold up the others.
     async fn advance_all(&mut self) -> Result<bool> {
         let active = self.catalog.view().active_recovery_runs()?;
         self.deliveries.retain(|(run, ..), _| active.contains(run));
@@ -111,21 +113,22 @@ impl Engine {
         let Some(stored) = view.recovery_run(id)? else {
             return Ok(());
         };
-        let (mut run, mut cancel) = (stored.clone(), Vec::<Job>::new());
+        let (mut run, mut to_cancel) = (stored.clone(), Vec::<Job>::new());
         for index in 0..run.steps.len() {
-            cancel.extend(self.observe(&mut run, index, now)?);
+            to_cancel.extend(self.observe(&mut run, index, now)?);
         }
         if let Some(index) = run.advance(now) {
             let mut started = run.clone();
             let proposed = match launch::start(&view, &self.tails, &mut started, index, now) {
-                Ok(create) => self.propose(started, create, &cancel).await,
+                Ok(to_create) => self.propose(started, to_create, &to_cancel).await,
                 Err(error) => Err(error),
             };
             let refusal = match proposed {
                 Err(Error::Refused(refusal)) if !refusal.kind.is_transient() => refusal,
                 other => return other,
             };
-            // A restore that has run keeps its jobs, which a later retry repeats.
+            // The step cannot start, so record a failed attempt. If the step has run before, keep the IDs of its jobs,
+            // so that a later retry of a restore repeats the same jobs.
             let step = &run.steps[index];
             let jobs = if step.has_run {
                 step.jobs.clone()
@@ -135,10 +138,10 @@ impl Engine {
             run.start_step(index, jobs, now);
             run.finish_step(index, StepOutcome::NotStarted(refusal.text), now);
         }
-        if run == stored && cancel.is_empty() {
+        if run == stored && to_cancel.is_empty() {
             return Ok(());
         }
-        self.propose(run, Vec::new(), &cancel).await
+        self.propose(run, Vec::new(), &to_cancel).await
     }
 
     /// Finishes a step if it has an outcome. Otherwise returns the jobs to cancel because of a timeout or a stop
@@ -163,6 +166,7 @@ impl Engine {
         Ok(Vec::new())
     }
 
+    /// Finishes a running step once all its jobs have ended. Until then, returns the jobs to cancel.
     fn observe_jobs(&self, run: &mut Run, index: usize, now: UnixMillis) -> Result<Vec<Job>> {
         let (view, step) = (self.catalog.view(), &run.steps[index]);
         let found: Option<Vec<Job>> = step.jobs.iter().map(|id| view.job(*id)).collect::<Result<_>>()?;
@@ -187,10 +191,12 @@ impl Engine {
 
     fn has_timed_out(&self, step: &StepRun, job: &Job, now: UnixMillis) -> bool {
         let timeout = step.task.timeout_ms;
+        // The job has not started, so its timeout counts from the start of the step.
         if job.started_at == 0 {
             return now >= step.started_at.saturating_add(timeout);
         }
-        // An agent that has not reached a new leader yet may hold a result.
+        // Shortly after a change of leader, the agent may have finished the job without having reconnected to report
+        // it. Allow one lease period before timing the job out.
         if self.started_at.elapsed() < limits::LEASE_TTL {
             return false;
         }

@@ -49,13 +49,15 @@ pub(super) fn start(
         agent,
     };
     let (mut ids, mut jobs) = (Vec::<JobId>::new(), Vec::<NewJob>::new());
+    // A retried restore repeats only the jobs that did not succeed, and keeps the IDs of the others.
     if step.has_run && !step.jobs.is_empty() && matches!(step.task.operation, Operation::Restore(_)) {
         for (number, id) in step.jobs.iter().enumerate() {
             let job = repeat_order(view, step, *id)?.map(|order| new_job(number, order));
             ids.push(job.as_ref().map_or(*id, |job| job.id));
             jobs.extend(job);
         }
-        // The old site may have accepted writes since the first attempt.
+        // Measure the data loss from now on, because the site that is being replaced may have accepted writes since the
+        // first attempt.
         if run.at.is_none() {
             for point in &mut run.steps[index].points {
                 point.measured_from = now;
@@ -67,10 +69,11 @@ pub(super) fn start(
             points,
             warnings,
         } = task_jobs(view, tails, run, &step.task, now)?;
-        let mut expected = Vec::new();
+        // The `false` arguments below make these findings warnings, which do not block the run.
+        let mut predicted = Vec::new();
         for (order, point) in orders.iter().zip(&points) {
             let job = (&order.work, point);
-            expected.extend(prediction::findings(
+            predicted.extend(prediction::findings(
                 view,
                 tails,
                 run,
@@ -90,7 +93,7 @@ pub(super) fn start(
         for warning in warnings {
             run.add_finding(holdfast_recovery::Finding::new(&subject, &warning, "", false));
         }
-        for finding in expected {
+        for finding in predicted {
             run.add_finding(finding);
         }
         run.steps[index].points = points;
@@ -205,19 +208,19 @@ fn restore_jobs(
 }
 
 fn into_task_jobs(resolved: restore::ResolvedRestore) -> TaskJobs {
-    let mut work = TaskJobs {
+    let mut jobs = TaskJobs {
         warnings: resolved.warnings,
         ..TaskJobs::default()
     };
     for job in resolved.jobs {
-        work.points.push(job.point);
-        work.orders.push(JobOrder {
+        jobs.points.push(job.point);
+        jobs.orders.push(JobOrder {
             work: job.work,
             source: job.source,
             agent: job.agent,
         });
     }
-    work
+    jobs
 }
 
 /// Selects the backup that a restore onto the standby's host would use.
@@ -240,6 +243,7 @@ fn base_backup(
     let equivalent = RestoreStep {
         source: Some(step.source.clone()),
         agent: Some(step.agent.clone()),
+        // A placeholder: only the selected backup is used, and no job is created.
         to: Some("/standby".into()),
         timeline: step.timeline,
         accept_loss: true,
@@ -249,8 +253,8 @@ fn base_backup(
     point.ok_or_else(|| Error::Internal("a restore resolved to no snapshot".into()))
 }
 
-/// The jobs that the plan would give to an agent. Steps that cannot be resolved are skipped, because they are already
-/// reported as findings.
+/// Returns the jobs that the plan would give to `agent`, for its preflight check. Steps that cannot be resolved are
+/// skipped, because they are already reported as findings.
 fn requirements(
     view: &CatalogView,
     tails: &TailSpans,
@@ -302,8 +306,8 @@ fn repeat_order(view: &CatalogView, step: &StepRun, id: JobId) -> Result<Option<
     }))
 }
 
-/// Derives a job ID that is always the same for the same attempt. If the catalog is rolled back and starts the attempt
-/// again, the agent refuses it.
+/// Derives the ID of job `number` of step `index`, which is always the same for the same attempt. If the catalog is
+/// rolled back and starts the attempt again, the agent recognises the ID and refuses to repeat the job.
 fn job_id(run: &Run, index: usize, number: usize) -> JobId {
     let mut hasher = blake3::Hasher::new();
     hasher.update(run.id.as_bytes());

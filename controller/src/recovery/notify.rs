@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 /// The channels of `controller.toml`.
 pub(crate) type ChannelMap = BTreeMap<Name, ChannelConfig>;
 
-/// The channels that can receive the message, and a description of those that cannot.
+/// Returns the channels that can receive the step's message, and one error text for each requested channel that cannot.
 pub(super) fn channels(all: &ChannelMap, step: &NotifyStep) -> (ChannelMap, Vec<String>) {
     let mut usable = all.clone();
     usable.retain(|name, config| {

@@ -46,14 +46,15 @@ pub(super) fn findings(view: &CatalogView, fleet: &dyn Fleet, run: &Run) -> Resu
     Ok(findings)
 }
 
-/// The source whose standby a step promotes. Only `agent.toml` names it, so it is inferred from the plan while the
-/// agent is offline.
+/// Returns the source whose standby the step `name` promotes. Only `agent.toml` names that source, and a connected
+/// agent reports it. While the agent is offline, the source is inferred from the plan's other steps and drill settings.
 pub(super) fn promoted_source(
     fleet: &dyn Fleet,
     plan: &RecoveryPlan,
     name: &str,
     step: &PromoteStep,
 ) -> Option<SourceRef> {
+    // The agent's queue report also lists its standbys.
     let mut standbys = fleet
         .queues(&step.agent)
         .into_iter()

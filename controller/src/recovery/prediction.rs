@@ -19,7 +19,8 @@ use holdfast_recovery::{Finding, Operation, Run, RunKind, Task};
 /// backups.
 const SCHEDULED_MAX: usize = 200;
 
-/// The findings for one job of a restore step.
+/// Returns the findings for one job of a restore step: a WAL gap before the target, and reasons why the RPO target may
+/// be missed. Only a gap can be blocking, and only if `is_required`.
 pub(super) fn findings(
     view: &CatalogView,
     tails: &TailSpans,
@@ -29,12 +30,12 @@ pub(super) fn findings(
     now: UnixMillis,
 ) -> Result<Vec<Finding>> {
     let (subject, source) = (format!("step {}", task.name), &point.source);
-    let recovery = match work {
+    let replay = match work {
         JobWork::RestoreCluster(spec) => spec.recovery.as_ref(),
         JobWork::DrillRestore(spec) => spec.recovery.as_ref(),
         _ => None,
     };
-    let reach = match recovery {
+    let limit = match replay {
         Some(to) if to.target != "immediate" => restore::replay_limit(view, tails, point.snapshot)?,
         None if restore::redis::replays(work) => restore::replay_limit(view, tails, point.snapshot)?,
         _ => None,
@@ -44,7 +45,7 @@ pub(super) fn findings(
     if let Some(ReplayLimit {
         until,
         gap: Some(gap),
-    }) = &reach
+    }) = &limit
         && run.at.is_none_or(|at| at >= *until)
     {
         let problem = format!(
@@ -58,7 +59,8 @@ pub(super) fn findings(
             run.plan.name,
             timestamp(gap.safe_target)
         );
-        // Only the agent can read the timeline histories, so a real run is not refused here.
+        // The gap may be on a timeline that replay does not follow. Only the agent can read the timeline histories, so
+        // the finding does not block a real run.
         findings.push(Finding::new(
             &subject,
             &problem,
@@ -76,7 +78,7 @@ pub(super) fn findings(
         );
         findings.push(Finding::new(&subject, &problem, remedy, false));
     };
-    let newest = reach.as_ref().map_or(point.at, |reach| reach.until.max(point.at));
+    let newest = limit.as_ref().map_or(point.at, |limit| limit.until.max(point.at));
     let age = point.measured_from.saturating_sub(newest);
     if is_prediction && age > rpo {
         warn(
@@ -85,7 +87,7 @@ pub(super) fn findings(
         );
     }
     // With WAL replay, the schedule does not determine the loss.
-    if reach.is_none() && run.at.is_none() {
+    if limit.is_none() && run.at.is_none() {
         let remedy = "schedule more frequent backups, or raise `rpo`";
         match interval(view, task, source, now)? {
             Interval::Longest(longest) if longest > rpo => {
@@ -109,24 +111,28 @@ pub(super) fn findings(
     Ok(findings)
 }
 
-/// The time between two backups.
+/// The longest time between two scheduled backups of a source.
 enum Interval {
+    /// In milliseconds.
     Longest(u64),
+    /// No backup is scheduled.
     Unlimited,
-    /// The backups follow those of another source or changes of files, or the policy is invalid.
+    /// The backups are triggered by another source's backups or by file changes, or the policy is invalid.
     Unknown,
 }
 
+/// Computes the longest interval under each policy that applies (the group's and the source's), and returns the
+/// shortest of them.
 fn interval(view: &CatalogView, task: &Task, source: &SourceRef, now: UnixMillis) -> Result<Interval> {
     let group_policy = view.group_of(source)?.and_then(|group| group.spec.policy);
-    let mut names = Vec::from_iter(group_policy);
+    let mut policy_names = Vec::from_iter(group_policy);
     // A step that restores a group cannot use a member's own backups.
     if !matches!(&task.operation, Operation::Restore(step) if step.group.is_some()) {
         let files = view.source(source)?.and_then(|source| source.files);
         if files.is_some_and(|files| !files.on_change.is_empty()) {
             return Ok(Interval::Unknown);
         }
-        names.extend(view.source_plan(source)?.map(|plan| plan.policy));
+        policy_names.extend(view.source_plan(source)?.map(|plan| plan.policy));
     }
     let (policies, label) = (Policies::read(view)?, source.to_string());
     let progress = Progress {
@@ -134,7 +140,7 @@ fn interval(view: &CatalogView, task: &Task, source: &SourceRef, now: UnixMillis
         ..Progress::default()
     };
     let mut intervals = Vec::new();
-    for name in &names {
+    for name in &policy_names {
         let Some(policy) = policies
             .get(name)
             .filter(|policy| policy.policy.run_after.is_none())

@@ -1,7 +1,7 @@
 //! Finds the problems that would prevent a recovery plan from running, and prepares runs.
 //!
-//! Agents, keys and backups are looked up in the catalog on every request. Only agents know their configuration
-//! sections, programs and free space, so the result of the newest check is used for those.
+//! Agents, keys and backups are looked up in the catalog on every request. Problems with an agent's configuration,
+//! programs or free space are known only to that agent, so they are taken from the newest check of the plan.
 
 use super::{
     launch,
@@ -31,19 +31,19 @@ pub(crate) struct PlanCheckContext<'a> {
 
 /// Whether a plan could run now.
 pub(crate) struct Readiness {
-    /// The reasons why it could not.
+    /// The reasons why the plan could not run; empty if it is ready.
     pub problems: Vec<String>,
     /// The newest completed check of the plan's current document, unless a real run followed it.
     pub check: Option<Run>,
 }
 
 impl PlanCheckContext<'_> {
-    /// Adds the findings to a new run. A check or a dry run does not execute the plan's steps; it gets a preflight step
-    /// for each of their agents instead.
+    /// Examines a new run and adds the findings to it. A check or a dry run does not execute the plan's steps; it gets
+    /// one preflight step for each connected agent that those steps use.
     ///
     /// # Errors
-    /// `Refused` for a real run with a required step that cannot start. An offline agent is no error, because it may
-    /// still connect in time.
+    /// `Refused` for a real run with a required step that cannot start. An offline agent is not an error, because it
+    /// may still connect in time.
     pub fn prepare(&self, run: &mut Run) -> Result<()> {
         let findings = self.examine_steps(run)?;
         for finding in omissions::findings(self.view, self.fleet, run)? {
@@ -91,6 +91,7 @@ impl PlanCheckContext<'_> {
     /// Builds the run for `plan check`.
     pub fn new_check(&self, id: RunId, plan: &RecoveryPlan) -> Result<Run> {
         let mut run = Run::new(id, plan.clone(), RunKind::Check, None, plan.tasks());
+        // `true`: in a check, repeating an earlier recovery is only a warning.
         if let Some(finding) = repetition::finding(self.view, &run, true)? {
             run.add_finding(finding);
         }
@@ -117,11 +118,11 @@ impl PlanCheckContext<'_> {
                 .chain(reported)
                 .map(ToString::to_string),
         );
-        let unanswered = check
+        let failed_steps = check
             .iter()
             .flat_map(|check| &check.steps)
             .filter(|step| step.is_blocking());
-        problems.extend(unanswered.map(|step| format!("the last check failed: {}", step.message)));
+        problems.extend(failed_steps.map(|step| format!("the last check failed: {}", step.message)));
         Ok(Readiness { problems, check })
     }
 
@@ -141,23 +142,33 @@ impl PlanCheckContext<'_> {
         Ok(findings)
     }
 
+    /// Returns the newest completed check, or `None` if the plan was changed or run for real after that check.
     pub(super) fn last_check(&self, plan: &RecoveryPlan) -> Result<Option<Run>> {
         let heads = self.view.recovery_runs(&plan.name)?;
         let is_complete = |state| matches!(state, RunState::Succeeded | RunState::Failed);
-        let Some(head) = heads
+        let Some(check_head) = heads
             .iter()
-            .find(|head| head.kind == RunKind::Check && is_complete(head.state))
+            .find(|check_head| check_head.kind == RunKind::Check && is_complete(check_head.state))
         else {
             return Ok(None);
         };
-        // A real run changes the targets, so a check is valid only if it started after that run.
-        if let Some(real) = heads.iter().find(|head| head.kind == RunKind::Real) {
-            let finished_at = self.view.recovery_run(real.id)?.map_or(0, |run| run.finished_at);
-            if real.number > head.number || (head.started_at < finished_at && finished_at <= self.now) {
+        // A real run changes the targets, so a check is valid only if it started after that run finished. A finish time
+        // in the future is ignored.
+        if let Some(real_head) = heads.iter().find(|check_head| check_head.kind == RunKind::Real) {
+            let finished_at = self
+                .view
+                .recovery_run(real_head.id)?
+                .map_or(0, |run| run.finished_at);
+            if real_head.number > check_head.number
+                || (check_head.started_at < finished_at && finished_at <= self.now)
+            {
                 return Ok(None);
             }
         }
-        Ok(self.view.recovery_run(head.id)?.filter(|run| run.plan == *plan))
+        Ok(self
+            .view
+            .recovery_run(check_head.id)?
+            .filter(|run| run.plan == *plan))
     }
 
     /// Resolves every step and returns the findings. Unless the run is real, the selected snapshots are recorded in its
@@ -167,13 +178,14 @@ impl PlanCheckContext<'_> {
         for (task, is_required) in launch::examined_tasks(run) {
             let subject = format!("step {}", task.name);
             let mut warnings = match &task.operation {
+                // `.1` describes the channels that cannot be used.
                 Operation::Notify(step) => notify::channels(self.channels, step).1,
                 _ => Vec::new(),
             };
             match launch::task_jobs(self.view, &self.tails, run, task, self.now) {
-                Ok(work) => {
-                    warnings.extend(work.warnings);
-                    for (order, point) in work.orders.iter().zip(&work.points) {
+                Ok(jobs) => {
+                    warnings.extend(jobs.warnings);
+                    for (order, point) in jobs.orders.iter().zip(&jobs.points) {
                         let (step, job) = ((task, is_required), (&order.work, point));
                         findings.extend(prediction::findings(
                             self.view,
@@ -184,7 +196,7 @@ impl PlanCheckContext<'_> {
                             self.now,
                         )?);
                     }
-                    points.insert(task.name.clone(), work.points);
+                    points.insert(task.name.clone(), jobs.points);
                 }
                 Err(Error::Refused(refusal)) => {
                     findings.push(Finding::new(&subject, &refusal.text, "", is_required))
@@ -223,7 +235,7 @@ impl PlanCheckContext<'_> {
     }
 }
 
-/// The agents of a run's steps, each with a flag that says whether the plan requires it.
+/// Maps each agent that the run's steps use to whether a required step uses it.
 fn agents(run: &Run) -> BTreeMap<Name, bool> {
     let mut all: BTreeMap<Name, bool> = BTreeMap::new();
     for (task, is_required) in launch::examined_tasks(run) {

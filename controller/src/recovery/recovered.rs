@@ -38,8 +38,8 @@ pub(crate) struct RecoveredData {
     pub is_partial: bool,
 }
 
-/// Returns the data that the newest finished run of a plan recovered. That run may have completed abandoned runs, whose
-/// steps then count too.
+/// Returns the data that the newest finished real run of a plan recovered. That run may have continued the work of
+/// earlier, abandoned runs, whose steps then count too.
 pub(crate) fn find(view: &CatalogView, fleet: &dyn Fleet, plan: &Name) -> Result<Vec<RecoveredData>> {
     let (mut found, mut sources) = (Vec::<RecoveredData>::new(), None::<Vec<Source>>);
     let heads = view.recovery_runs(plan)?.into_iter();
@@ -61,6 +61,7 @@ pub(crate) fn find(view: &CatalogView, fleet: &dyn Fleet, plan: &Name) -> Result
                 found.extend(examine(view, sources, step, &target)?);
             }
         }
+        // This run executed every step, so older runs add nothing.
         if run.state == RunState::Succeeded && run.steps.iter().all(|step| step.state != StepState::Skipped) {
             break;
         }
@@ -69,11 +70,11 @@ pub(crate) fn find(view: &CatalogView, fleet: &dyn Fleet, plan: &Name) -> Result
 }
 
 /// Records that the data of a run needs no backup. Returns whether that changed the run.
-pub(crate) fn dismiss(run: &mut Run, by: &str) -> bool {
+pub(crate) fn dismiss(run: &mut Run, user: &str) -> bool {
     let is_new = !is_dismissed(run);
     if is_new {
-        // Not `add_finding`, which drops warnings at its limit.
-        let text = format!("{by} declared that it needs no backup");
+        // `add_finding` would drop this warning if the run already has the maximum number of findings.
+        let text = format!("{user} declared that it needs no backup");
         run.findings
             .push(Finding::new(DISMISSAL_SUBJECT, &text, "", false));
     }
@@ -144,7 +145,8 @@ fn examine(
             continue;
         }
         let fresh = newest.filter(|snapshot| snapshot.started_at >= step.finished_at);
-        // Another member of the source may have backed up the old server.
+        // A source can have several agents, and another of them may have backed up the old server. The snapshot counts
+        // only if the agent at the new location took it, or if its job record has expired.
         recovered.is_backed_up = match fresh {
             Some(snapshot) => view.job(snapshot.job)?.is_none_or(|job| job.agent == agent.name),
             None => false,

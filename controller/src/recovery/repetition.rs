@@ -7,14 +7,16 @@ use crate::{
 use holdfast_policy::RestoreStep;
 use holdfast_recovery::{Finding, Operation, Run, RunKind, RunState, StepState, Task};
 
-/// The finding for a run that could destroy work done since an earlier run. It blocks the run unless `is_allowed`.
+/// Returns a finding if `run` could overwrite data that an earlier real run recovered, including everything written to
+/// it since. The finding blocks the run unless `is_allowed`.
 pub(crate) fn finding(view: &CatalogView, run: &Run, is_allowed: bool) -> Result<Option<Finding>> {
     let tasks = overwriting_tasks(run);
     for head in view.recovery_runs(&run.plan.name)? {
         if head.kind != RunKind::Real {
             continue;
         }
-        // While a run is unfinished, the catalog itself refuses a new one, with its own advice.
+        // Stop at a run that was undone. Also stop at an unfinished run: the catalog itself then refuses a new one,
+        // with its own advice.
         if head.state == RunState::Undone || !head.state.is_over() {
             break;
         }
@@ -50,13 +52,15 @@ fn overwriting_tasks(run: &Run) -> Vec<&Task> {
     tasks
 }
 
-/// A restore with `into` counts even without `replace`, because a restore command can do anything.
+/// Whether a restore may replace existing data. A restore with `into` counts even without `replace`, because a restore
+/// command can do anything.
 fn replaces(step: &RestoreStep) -> bool {
     step.in_place || step.into.is_some() || step.members.iter().any(replaces)
 }
 
-/// The first of `tasks` that could replace what `earlier` recovered. An abandoned run may be completed by a new one, so
-/// only its own successful steps count.
+/// Returns the first of `tasks` that could replace data that `earlier` recovered. After a successful run, any task
+/// could. An abandoned run may be completed by a new one, so a task then counts only if the same step already
+/// succeeded.
 fn first_repeated_task<'t>(tasks: &[&'t Task], earlier: &Run) -> Option<&'t Task> {
     let has_recovered = |task: &&Task| {
         earlier.steps.iter().any(|step| {

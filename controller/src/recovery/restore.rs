@@ -38,11 +38,11 @@ pub struct ResolvedRestore {
 /// The restore of one source.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RestoreOrder {
-    /// The job's source.
+    /// The source whose snapshot is restored.
     pub source: SourceRef,
-    /// The job's agent.
+    /// The agent that runs the job.
     pub agent: Name,
-    /// The job's work.
+    /// The job's specification.
     pub work: JobWork,
     /// The size of the snapshot's content; 0 if it is unknown.
     pub bytes: u64,
@@ -109,6 +109,7 @@ pub(crate) fn resolve_with_tails(
         let kind = Kind::of(&source)?;
         kind.check(settings)
             .map_err(|reason| Error::refused(ErrorKind::Invalid, format!("restore of {name}: {reason}")))?;
+        // By default, a group's members stop at their snapshots, so that they match each other.
         let replay = settings.replay.unwrap_or(match group {
             Some(_) => Replay::Snapshot,
             None => Replay::Latest,
@@ -139,7 +140,8 @@ pub(crate) fn resolve_with_tails(
                 snapshot
             }
             None => {
-                // For PostgreSQL, `accept_loss` concerns the WAL. A loss of files is accepted with `retention accept`.
+                // For PostgreSQL, `accept_loss` applies only to WAL, and a loss of files is accepted with `holdfastctl
+                // retention accept`. For other kinds, it allows a snapshot that has lost data.
                 let accepts_loss = settings.accept_loss && !matches!(kind, Kind::Files | Kind::Postgres);
                 SnapshotChoice::read(view, &source, bounds, accepts_loss)?.take_selected(warnings)?
             }
@@ -214,7 +216,8 @@ pub(crate) fn measure_with_tails(
         return Ok(point.clone());
     };
     let replayed_until = postgres::replayed_until(view, tails, &snapshot, replayed)?;
-    // A standby may lag, so the start of its backup guarantees nothing.
+    // A backup of a primary contains every commit that preceded its start (`point.at`). A standby may lag, so for its
+    // backup only the replayed WAL counts.
     let at = if replayed.from_standby {
         replayed_until
     } else {
@@ -226,16 +229,16 @@ pub(crate) fn measure_with_tails(
     })
 }
 
-/// Whether the recovery point of a finished restore is unknown. An older agent does not report how far PostgreSQL recovers,
-/// and a backup of a standby may lack commits that preceded its start.
+/// Whether the recovery point of a finished PostgreSQL restore is unknown, because an older agent did not report how
+/// far the WAL is replayed. The backup's start time is no substitute: a backup of a standby may lack earlier commits.
 #[must_use]
 pub fn is_unmeasured(job: &Job) -> bool {
     let report = job.outcome.as_ref().and_then(|outcome| outcome.cluster.as_ref());
     matches!(job.work, JobWork::RestoreCluster(_)) && report.is_none_or(|report| report.replayed.is_none())
 }
 
-/// Prepares a failed job for a retry. A Kubernetes restore that failed partially had found no existing objects, so it
-/// created all that exist now.
+/// Prepares a failed job for a retry. A Kubernetes restore that failed partially had passed its check for existing
+/// objects, so it created all the objects that exist now, and the retry may keep them.
 pub fn continue_partial(job: &mut Job) {
     let is_partial = job
         .outcome
@@ -251,6 +254,7 @@ pub fn resume(work: &mut JobWork) {
     match work {
         JobWork::Restore(spec) => spec.in_place = true,
         JobWork::RestoreCluster(spec) => spec.in_place = true,
+        // The target is either an absolute path or the name of a server.
         JobWork::RestoreSource(spec) if spec.target.starts_with('/') => spec.in_place = true,
         JobWork::RestoreSource(spec) => work::keep_existing_objects(spec),
         _ => {}
@@ -260,7 +264,9 @@ pub fn resume(work: &mut JobWork) {
 /// The times that limit the selection.
 #[derive(Clone, Copy)]
 struct Bounds {
+    /// The time to recover to; `None` for the latest state.
     target: Option<UnixMillis>,
+    /// Data that was stored after this time is ignored; `UnixMillis::MAX` for no limit.
     known_until: UnixMillis,
 }
 
@@ -281,6 +287,8 @@ impl Bounds {
     }
 }
 
+/// Returns the snapshots of the group's newest good run within the bounds. Warns if a newer run was skipped, or if the
+/// selected run may be damaged.
 fn group_snapshots(
     view: &impl Queries,
     group: &Name,
@@ -293,9 +301,9 @@ fn group_snapshots(
             bounds.describe()
         )));
     };
-    let newer = view.find_group_run(group, |found| {
-        !matches!(found.condition, Condition::Running | Condition::Expired)
-            && found.run.finished_at <= bounds.finished_by()
+    let newer = view.find_group_run(group, |inspected| {
+        !matches!(inspected.condition, Condition::Running | Condition::Expired)
+            && inspected.run.finished_at <= bounds.finished_by()
     })?;
     if let Some(newer) = newer.filter(|newer| !newer.condition.is_restorable()) {
         warnings.push(format!(

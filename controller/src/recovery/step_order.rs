@@ -4,23 +4,25 @@
 use holdfast_core::Name;
 use holdfast_recovery::{Finding, Operation, Run, StepState, Task};
 
-/// Whether an earlier step may change the target of a task, so that a dry run against its present state proves nothing.
+/// Whether an earlier step may change the target of `task` before it runs. If so, a problem with the target's present
+/// state does not prove that the task will fail.
 ///
-/// A command on the same host may empty a directory or stop a server, and a person may do so before an approval. A server that
-/// receives a restore may be started from any host.
+/// A command on the same host may empty a directory or stop a server, and an operator may do the same before an
+/// approval. If the task restores into a server, a step on any host may start that server.
 pub(super) fn may_be_prepared(run: &Run, task: &Task, agent: &Name) -> bool {
-    let has_server = matches!(&task.operation, Operation::Restore(step)
+    let restores_into_server = matches!(&task.operation, Operation::Restore(step)
         if step.targets().iter().any(|target| target.into.is_some()));
+    // A task that is not among the run's steps is an undo step, which runs after the others.
     let is_undo = included_tasks(run).all(|other| other.name != task.name);
     is_undo
         || included_tasks(run).any(|other| {
             other.stage < task.stage
                 && match &other.operation {
-                    Operation::Command(step) => has_server || step.agent == *agent,
+                    Operation::Command(step) => restores_into_server || step.agent == *agent,
                     Operation::Approval(_) => true,
-                    Operation::Standby(_) | Operation::Promote(_) => has_server,
+                    Operation::Standby(_) | Operation::Promote(_) => restores_into_server,
                     Operation::Restore(step) => {
-                        has_server && step.targets().iter().any(|target| target.start)
+                        restores_into_server && step.targets().iter().any(|target| target.start)
                     }
                     Operation::Check(_) | Operation::Notify(_) | Operation::Preflight { .. } => false,
                 }

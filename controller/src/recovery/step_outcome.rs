@@ -16,7 +16,8 @@ use holdfast_recovery::{Finding, Operation, Run, StepOutcome, StepRun};
 
 /// Precedes the step's name in a preflight finding that does not block the plan.
 const WARNING_PREFIX: &str = "warning: ";
-/// Options of `holdfastctl restore` that messages of agents mention, and their equivalents in a plan.
+/// Pairs of a phrase in an agent's message that mentions a `holdfastctl restore` option, and its replacement, which
+/// names the equivalent key of a plan.
 const PLAN_KEYS: [(&str, &str); 12] = [
     (
         "use --in-place to restore over the existing files or resume an interrupted restore",
@@ -62,9 +63,12 @@ pub(super) fn finish(
 /// The outcome of a step that did not succeed; `None` if every job succeeded. A partial restore is a failure.
 fn failure_outcome(run: &Run, step: &StepRun, jobs: &[Job]) -> Option<StepOutcome> {
     let failed_jobs = || jobs.iter().filter(|job| job.state != JobState::Succeeded);
-    let is_lost =
+    let was_cut_short =
         |job: &&Job| job.started_at != 0 && matches!(job.state, JobState::Interrupted | JobState::Cancelled);
-    let job = failed_jobs().find(is_lost).or_else(|| failed_jobs().next())?;
+    // Prefer a job that was cut short after it started, because its effects are unknown.
+    let job = failed_jobs()
+        .find(was_cut_short)
+        .or_else(|| failed_jobs().next())?;
     let (agent, timeout) = (&job.agent, format_duration(step.task.timeout_ms));
     let error = job.outcome.as_ref().map_or("", |outcome| outcome.error.as_str());
     let error = match step.task.operation {
@@ -82,11 +86,14 @@ fn failure_outcome(run: &Run, step: &StepRun, jobs: &[Job]) -> Option<StepOutcom
         (JobState::Partial, _) => format!("job {} on {agent} is incomplete: {error}", job.id),
         _ => format!("on {agent}: {error}"),
     };
-    let was_cancelled = job.state == JobState::Cancelled && run.stop.is_none();
+    // A cancelled job may have had effects, so it counts as interrupted. The exception is a repeatable step that was
+    // cancelled without a stop request, as on a timeout: it is an ordinary failure.
+    let cancelled_without_stop = job.state == JobState::Cancelled && run.stop.is_none();
     Some(if jobs.iter().all(|job| job.started_at == 0) {
         StepOutcome::NotStarted(reason)
     } else if job.state == JobState::Interrupted
-        || (job.state == JobState::Cancelled && !(was_cancelled && step.task.operation.is_repeatable()))
+        || (job.state == JobState::Cancelled
+            && !(cancelled_without_stop && step.task.operation.is_repeatable()))
     {
         StepOutcome::Interrupted(reason)
     } else {
@@ -107,7 +114,8 @@ fn record_notes(run: &mut Run, index: usize, jobs: &[Job]) {
         for note in
             notes.filter(|note| note.what != "result" && note.what != holdfast_policy::RecoveryPoint::FINDING)
         {
-            // The lists of restored paths are ordinary output, not warnings.
+            // A note of the kind `plan` lists restored paths, which is ordinary output. It is a warning only if the
+            // target refused something.
             if note.what != "plan" || note.why.starts_with("the target refused") {
                 run.add_finding(Finding::new(
                     &subject,
@@ -174,21 +182,23 @@ fn record_success(
             step.loss_ms = step.recovery_point.map(|at| job.finished_at - at);
         }
         (Operation::Preflight { .. }, Some(job)) => {
-            for found in outcomes().flat_map(|outcome| &outcome.findings) {
-                let warned = found.what.strip_prefix(WARNING_PREFIX);
-                let name = warned.unwrap_or(&found.what);
+            for finding in outcomes().flat_map(|outcome| &outcome.findings) {
+                let warning_step = finding.what.strip_prefix(WARNING_PREFIX);
+                let name = warning_step.unwrap_or(&finding.what);
                 let task = launch::examined_tasks(run).find(|(task, _)| task.name == name);
-                let (mut why, mut fix, mut fails) =
-                    (found.why.as_str(), found.fix.as_str(), warned.is_none());
+                let (mut why, mut fix, mut is_failure) =
+                    (finding.why.as_str(), finding.fix.as_str(), warning_step.is_none());
+                // An obstacle is a problem with the target's present state. It fails the check unless an earlier step
+                // may remove it. Its text has the form `problem; remedy`.
                 if let Some(obstacle) = why.strip_prefix(RestoreStep::OBSTACLE_PREFIX) {
                     if task.is_some_and(|(task, _)| step_order::may_be_prepared(run, task, &job.agent)) {
                         fix = "the step succeeds only if an earlier step changes that";
                     } else {
                         (why, fix) = obstacle.split_once("; ").unwrap_or((obstacle, ""));
-                        fails = true;
+                        is_failure = true;
                     }
                 }
-                let is_blocking = fails && task.is_none_or(|(_, is_required)| is_required);
+                let is_blocking = is_failure && task.is_none_or(|(_, is_required)| is_required);
                 let subject = format!("step {name} on {}", job.agent);
                 let (why, fix) = (in_plan_terms(why), in_plan_terms(fix));
                 run.add_finding(Finding {

@@ -17,7 +17,8 @@ use holdfast_core::{SnapshotId, SourceRef, UnixMillis, limits};
 use holdfast_policy::{RetentionCandidate, retention_reasons};
 use std::collections::{BTreeMap, HashSet};
 
-/// Maximum number of runs that one log entry expires, so that their snapshots fit into a batch.
+/// Maximum number of runs that one log entry expires, so that their snapshots fit into a batch. A run has at most 32
+/// members.
 const RUNS_PER_ENTRY: usize = GC_BATCH / 32;
 
 /// The retention decision for the runs of a group.
@@ -28,7 +29,9 @@ pub struct GroupRetention {
     pub runs: Vec<(GroupRunRef, Vec<String>)>,
     /// The last change to any setting that the decision depends on.
     pub changed_at: UnixMillis,
+    /// When the group and its policy were last changed. The catalog rejects the expiry if either has changed again.
     settings: (UnixMillis, UnixMillis),
+    /// The history hash of each source that was examined. The catalog rejects the expiry if one has changed.
     histories: Vec<(SourceRef, [u8; 32])>,
 }
 
@@ -119,7 +122,8 @@ pub fn group_retention(
         } else {
             vec!["manual backup".into()]
         };
-        // The rules skip a run that lacks files, although `restore` may select it.
+        // Always retain the newest restorable run. The rules skip a run that lacks files, although `restore` may select
+        // it.
         if reasons.is_empty() && restorable == Some(inspected_run.run.id()) {
             reasons.push("newest".into());
         }
@@ -133,6 +137,7 @@ pub fn group_retention(
         if !snapshots.iter().any(|snapshot| released.contains(&snapshot.id)) {
             continue;
         }
+        // A member without a policy assignment of its own uses the group's policy.
         let source_plan = view.source_plan(source)?;
         let Some(source_policy) = source_plan
             .as_ref()
@@ -162,18 +167,18 @@ pub fn group_retention(
 
 /// The reasons why a source needs a snapshot that the group's rules do not retain.
 fn source_reasons(plan: &RetentionPlan, id: SnapshotId) -> Vec<String> {
-    let Some(at) = plan.fates.iter().position(|fate| fate.snapshot.id == id) else {
+    let Some(index) = plan.fates.iter().position(|decision| decision.snapshot.id == id) else {
         return vec!["its snapshots changed".into()];
     };
-    let mut reasons = plan.fates[at].stays.clone();
+    let mut reasons = plan.fates[index].stays.clone();
     // Keep a source's newest complete snapshot: a former member has no snapshots in newer runs.
-    if plan.fates[..at].iter().all(|newer| newer.snapshot.partial) {
+    if plan.fates[..index].iter().all(|newer| newer.snapshot.partial) {
         reasons.push("newest".into());
     }
     reasons
 }
 
-/// The snapshots that are suspect, or lack most files of a directory.
+/// Returns the snapshots that have an unaccepted anomaly, or were taken after a directory lost most of its files.
 fn lacking_files(
     view: &impl Queries,
     by_source: &BTreeMap<&SourceRef, Vec<Snapshot>>,
@@ -199,6 +204,7 @@ fn to_candidate(inspected: &InspectedRun, lacking: &HashSet<SnapshotId>) -> Rete
         .filter(|first| first.finished_counted > 0);
     RetentionCandidate {
         at,
+        // The run's start in counted time, derived from the finish of its first snapshot.
         counted: first.map(|first| {
             first
                 .finished_counted

@@ -12,8 +12,8 @@ const HOUR_MS: u64 = 3600 * 1000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 const YEAR_MS: u64 = 366 * DAY_MS;
 
-/// Returns the default retention period, in milliseconds, for the snapshots of a deleted host. It applies when no date
-/// is specified. Returns `None` if no rule deletes any of them.
+/// Returns the default retention period, in milliseconds, for the snapshots of a deleted host. It applies when the
+/// operator specifies no date. Returns `None` if none of the host's sources has retention rules.
 ///
 /// # Errors
 /// When the catalog cannot be read.
@@ -49,6 +49,7 @@ pub fn format_day(at: UnixMillis) -> String {
     time.unwrap_or(jiff::Timestamp::MAX).strftime("%F").to_string()
 }
 
+/// The retention rules of the source's policy; `None` if it has no usable policy, or the policy keeps everything.
 fn rules(view: &CatalogView, policies: &Policies, source: &SourceRef) -> Result<Option<Rules>> {
     let plan = view.source_plan(source)?;
     Ok(plan.and_then(|plan| policies.get(&plan.policy)?.policy.rules().ok()?))

@@ -1,5 +1,5 @@
 //! Retention for journals that hold only streams: which snapshots the recovery window needs, and which range entries
-//! expire.
+//! expire. A range entry is a journal file that holds one range of a stream, and a span is a gapless series of ranges.
 //!
 //! Entries expire strictly oldest first, so a single position in the catalog tells readers how much has been deleted.
 
@@ -18,9 +18,11 @@ use crate::{
 };
 use holdfast_core::{SnapshotId, StreamPosition, StreamRange, UnixMillis, limits};
 
-/// A range entry cannot be undeleted. Instead, it outlives the recovery window, and any change of policy, by the undo period.
+/// A range entry cannot be undeleted. To compensate, it is retained for this long after it leaves the recovery window,
+/// and after any change of policy.
 const GRACE_MS: u64 = limits::UNDO_PERIOD_MS;
-/// A snapshot without a position may come from a replica that was this far behind.
+/// A snapshot without a stream position may have been taken from a database replica, which is assumed to lag by at most
+/// this long.
 const REPLICA_LAG_MS: u64 = 3600 * 1000;
 
 /// Returns the next batch of a source's range entries to delete; `None` while all must be retained.
@@ -41,6 +43,8 @@ pub fn expired_ranges(
         return Ok(None);
     };
     let (mut files, mut has_remaining) = (Vec::new(), false);
+    // Collect entries until the first one that is needed, or until the batch is full. Returning `false` stops the
+    // iteration.
     view.each_range(source, None, |range, file| {
         has_remaining = files.len() == GC_BATCH || needed.includes(&range, file.at);
         if !has_remaining {
@@ -48,7 +52,7 @@ pub fn expired_ranges(
         }
         !has_remaining
     })?;
-    // The follower resumes from the newest entry.
+    // Keep the newest entry, because the agent's follower task resumes from it.
     if !has_remaining && needed != NeededRanges::NOTHING && source.is_followed() {
         files.pop();
     }
@@ -121,7 +125,7 @@ fn needed_ranges(
     Ok(Some(NeededRanges::of(&snapshots, &spans, window, newest)))
 }
 
-/// Retention limits: a range entry is needed if it reaches either `position` or `time`.
+/// The limits of the retained data: a range entry is needed if it ends at or after either `position` or `time`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct NeededRanges {
     position: Option<StreamPosition>,
@@ -134,6 +138,8 @@ impl NeededRanges {
         time: UnixMillis::MAX,
     };
 
+    /// Computes the limits. `newest` is the time of the source's newest data, where the window ends.
+    ///
     /// `newest_first` includes deleted snapshots, which keep their ranges while they can be undeleted. Without a
     /// window, every snapshot keeps its ranges.
     fn of(newest_first: &[Snapshot], spans: &[Span], window: Option<u64>, newest: UnixMillis) -> Self {
@@ -148,7 +154,8 @@ impl NeededRanges {
             })
             .filter_map(|snapshot| snapshot.position)
             .filter(|position| spans.iter().any(|span| span.contains(*position)));
-        // The catalog lacks the position of an imported snapshot, but a restore finds it in the snapshot itself.
+        // An imported snapshot has no position in the catalog, but a restore finds one in the snapshot itself and
+        // replays from there. So the ranges after a snapshot without a position are retained by time instead.
         let mut usable = newest_first.iter().filter(|snapshot| is_usable(snapshot));
         let first_in_window = window
             .zip(usable.clone().next())
@@ -187,7 +194,8 @@ fn window_bases<'s>(
         return Vec::new();
     };
     let is_old = |snapshot: &Snapshot| age(snapshot, newest) >= window;
-    // Positions after `sealed` exist only in the stream tail so far, so their spans are not known.
+    // Positions after `sealed` exist only in the stream tail so far, so their spans are not known. Keep every snapshot
+    // in the window that has such a position.
     let sealed = spans.last().map(|span| span.range.end_position());
     let mut kept = usable.clone();
     kept.retain(|snapshot| snapshot.position > sealed && !is_old(snapshot));

@@ -32,7 +32,6 @@ const POSITION_OFFSET: usize = 8;
 pub struct JournalExpiry {
     /// The generation of the journal that contains the files.
     pub generation: Generation,
-    /// The file names.
     pub files: Vec<String>,
     /// Hash of the catalog state that the batch is based on; see `Queries::history_hash`.
     pub history: [u8; 32],
@@ -59,10 +58,10 @@ pub fn expired_wal(
         return Ok(None);
     }
     let window = policy.recovery_window_ms()?;
-    let recent = window.map_or(RECENT_MS, |window| {
+    let recent_ms = window.map_or(RECENT_MS, |window| {
         window.saturating_add(RESTORE_MARGIN_MS).max(RECENT_MS)
     });
-    let is_recent = |at: u64| now.date.saturating_sub(at) < recent;
+    let is_recent = |at: u64| now.date.saturating_sub(at) < recent_ms;
     for closed in view.closed_journals(name)? {
         let generation = closed.journal.generation();
         if !is_recent(closed.closed_at)
@@ -81,8 +80,11 @@ pub fn expired_wal(
     snapshots.retain(|snapshot| Generation::of_snapshot(snapshot.sequence) == generation);
     let timelines = archived_timelines(view, source, is_recent)?;
     let needed = NeededWal::of(&snapshots, window.unwrap_or(u64::MAX), &timelines);
-    // The WAL of a deleted host expires after its last snapshot.
-    let has_expired = snapshots.is_empty() && view.retirement(name)?.is_some_and(|kept| kept.is_over(now));
+    // The WAL of a deleted host expires once its last snapshot is gone and its retention period is over.
+    let has_expired = snapshots.is_empty()
+        && view
+            .retirement(name)?
+            .is_some_and(|retirement| retirement.is_over(now));
     if needed.is_none() && !has_expired {
         return Ok(None);
     }
@@ -108,7 +110,8 @@ pub fn expired_wal(
     }))
 }
 
-/// Whether a closed journal has a snapshot, and later generations do not cover the whole window yet.
+/// Whether a closed journal, that is, a generation from before a reset, must be retained: it still has a snapshot, and
+/// the snapshots of later generations do not cover the whole window yet.
 fn is_closed_journal_needed(closed: Generation, newest_first: &[Snapshot], window: u64) -> bool {
     let generation = |snapshot: &Snapshot| Generation::of_snapshot(snapshot.sequence);
     let mut later = newest_first
@@ -121,8 +124,8 @@ fn is_closed_journal_needed(closed: Generation, newest_first: &[Snapshot], windo
 }
 
 /// Retains the base backups needed to recover to any time in the window, unless another rule already retains them. In
-/// each journal, the base is the newest backup from before the window, or else the first backup. The backup that will
-/// become the next base is retained too.
+/// each journal generation, the base is the newest backup from before the window, or else the first backup. The backup
+/// that will become the next base is retained too.
 pub(super) fn keep_bases(newest_first: &mut [RetentionDecision], window: u64) {
     let mut usable: Vec<&mut RetentionDecision> = newest_first
         .iter_mut()
@@ -141,7 +144,8 @@ pub(super) fn keep_bases(newest_first: &mut [RetentionDecision], window: u64) {
         let next = journal[..base]
             .iter()
             .rposition(|decision| age(&journal[base].snapshot, &decision.snapshot) >= window);
-        // WAL is retained from the newest backup before the window onwards, whichever rule retains that backup.
+        // If a rule already retains the base or an older backup, nothing is added: WAL is retained from the newest
+        // remaining backup before the window onwards.
         if journal[base..].iter().all(|decision| decision.stays.is_empty()) {
             for index in [Some(base), next].into_iter().flatten() {
                 journal[index]
@@ -155,7 +159,7 @@ pub(super) fn keep_bases(newest_first: &mut [RetentionDecision], window: u64) {
     }
 }
 
-/// Whether the window, plus the restore margin, fits between two snapshots by both clocks.
+/// Whether `base` is older than `newest` by at least the window plus the restore margin; see `age`.
 fn spans_window(base: &Snapshot, newest: &Snapshot, window: u64) -> bool {
     age(base, newest) >= window.saturating_add(RESTORE_MARGIN_MS)
 }
@@ -246,6 +250,7 @@ pub(super) fn keep_live_timelines(
     if usable.iter().all(|decision| !decision.stays.is_empty()) {
         return Ok(());
     }
+    // `is_alive` is not used here, so no file needs to count as recent.
     let timelines = archived_timelines(view, source, |_| false)?;
     for timeline in active_timelines(&timelines, &newest, window) {
         let base = base_of(
@@ -272,6 +277,7 @@ fn base_of<'s>(
     timeline: &str,
     begin: &str,
 ) -> Option<usize> {
+    // Each `end` is the `(timeline, position)` of a backup's last segment.
     let ends = newest_first
         .enumerate()
         .filter_map(|(index, snapshot)| Some((index, timeline_and_position(&snapshot.wal.as_ref()?.last)?)));
@@ -290,8 +296,8 @@ fn base_of<'s>(
 struct NeededWal {
     /// A timeline and a position. All WAL of that timeline from that position onwards is needed.
     from: (String, String),
-    /// Later timelines are needed up to this one. Controllers cannot read history files, so any of them may be its
-    /// ancestor.
+    /// The highest timeline that is needed. Controllers cannot read history files, so any timeline between `from` and
+    /// this one may be its ancestor, and is needed in full.
     last_timeline: String,
     /// The first and last segment of each snapshot. The WAL in these ranges is needed too.
     ranges: Vec<(String, String)>,
@@ -310,30 +316,35 @@ impl NeededWal {
         let mut base = newest_first
             .iter()
             .position(|snapshot| is_usable(snapshot) && spans_window(snapshot, newest, window));
-        // Inactivity alone does not end a timeline, because its server may be idle or lost. A later backup must also
-        // have passed its start position.
+        // Find the highest timeline that may still be in use. Inactivity alone does not end a timeline, because its
+        // server may be idle or lost. A later backup must also have passed the timeline's start position.
         let (_, reached) = timeline_and_position(&newest.wal.as_ref()?.last)?;
-        let current = timelines.iter().rev().find(|(_, summary)| {
+        let highest_in_use = timelines.iter().rev().find(|(_, summary)| {
             summary.is_alive || summary.last_at >= newest.started_at || summary.begin.as_str() >= reached
         });
+        // The lowest active timeline, if it is below that of the newest backup. It may be the production timeline.
         let earlier = active_timelines(timelines, newest, window)
             .first()
             .copied()
             .filter(|name| Some(*name) < timeline_of(newest));
+        // Move the base to older backups until it can reach every needed timeline. `lowest` is the `(timeline,
+        // position)` where the needed WAL starts.
         let (from, last_timeline) = loop {
             let index = base.unwrap_or(newest_first.len() - 1);
             let (timeline, last) = timeline_and_position(&ranges[index].1)?;
-            let since = &ranges[..=index];
-            let lowest = timeline_and_position(since.iter().map(|range| range.0.as_str()).min()?)?;
-            let (highest, _) = timeline_and_position(since.iter().map(|range| range.1.as_str()).max()?)?;
-            let highest = current.map_or(highest, |(name, _)| highest.max(name.as_str()));
+            let ranges_since_base = &ranges[..=index];
+            let lowest =
+                timeline_and_position(ranges_since_base.iter().map(|range| range.0.as_str()).min()?)?;
+            let (highest, _) =
+                timeline_and_position(ranges_since_base.iter().map(|range| range.1.as_str()).max()?)?;
+            let highest = highest_in_use.map_or(highest, |(name, _)| highest.max(name.as_str()));
             // After a point-in-time recovery, a later timeline begins before the end of this snapshot. Only an older
             // snapshot can reach that timeline.
             let forks_earlier = |(later, summary): (&String, &Timeline)| {
                 later.as_str() > timeline && later.as_str() <= highest && summary.begin.as_str() <= last
             };
-            // Likewise, a snapshot of a promoted standby cannot reach the earlier timeline on which backups or WAL
-            // continued.
+            // Likewise, a snapshot of a promoted standby cannot reach an earlier timeline on which backups or WAL
+            // continued. The empty position sorts before all others, so it includes that whole timeline.
             let lowest = earlier
                 .filter(|earlier| *earlier < lowest.0)
                 .map_or(lowest, |earlier| (earlier, ""));

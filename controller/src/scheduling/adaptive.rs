@@ -22,14 +22,14 @@ pub(super) fn adapt(
     let Some(bounds) = policy.timetable.bounds() else {
         return Ok(None);
     };
-    // A group runs at the longest interval.
+    // A source that its group schedules does not adapt, because a group always uses the policy's longest interval.
     if view.scheduling_group(name)?.is_some() {
         return Ok(None);
     }
     let Some(source) = view.source(name)? else {
         return Ok(None);
     };
-    // A time in the future comes from a wrong clock and proves nothing.
+    // Ignore timestamps in the future, which come from a wrong clock. With `since` at 0, a backup is due at once.
     let newest = newest_restorable(view, &source)?.filter(|newest| newest.started_at <= now);
     let (since, samples) = match newest {
         Some(newest) => (newest.started_at, samples(view, newest)?),

@@ -23,7 +23,6 @@ const RUN_AFTER_DEADLINE_MS: u64 = 6 * 3600 * 1000;
 /// The next run and the deadlines of a source.
 #[derive(Debug, Clone)]
 pub struct ScheduleForecast<'p> {
-    /// The source's policy.
     pub policy: &'p CompiledPolicy,
     /// The source's scheduling state, including the results of past runs.
     pub plan: SourcePlan,
@@ -33,11 +32,11 @@ pub struct ScheduleForecast<'p> {
     pub adapted: Option<(Interval, Timetable)>,
     /// When the newest restorable snapshot finished.
     pub saved_at: Option<UnixMillis>,
-    /// Until when that snapshot is as recent as the schedule promises.
+    /// The time until which that snapshot is recent enough for the schedule.
     pub fresh_until: Option<UnixMillis>,
     /// When the lack of a newer snapshot becomes a problem. A changed schedule gets time for its first run.
     pub overdue_at: Option<UnixMillis>,
-    /// A deadline that the catalog has yet to record. Once recorded, no policy change can postpone it.
+    /// A missed deadline that the catalog has yet to record. Once it is recorded, no policy change can postpone it.
     pub deadline_to_fix: Option<Deadline>,
     /// Why the schedule can never run.
     pub obstacle: Option<String>,
@@ -49,7 +48,7 @@ impl ScheduleForecast<'_> {
     pub fn timetable(&self) -> &Timetable {
         self.adapted
             .as_ref()
-            .map_or(&self.policy.timetable, |(_, table)| table)
+            .map_or(&self.policy.timetable, |(_, timetable)| timetable)
     }
 
     /// Whether the next run should start.
@@ -86,10 +85,10 @@ pub fn forecast_schedule<'p>(
     if view.is_retired(source)? || source.is_journal_only() || source.is_deleted() {
         return Ok(None);
     }
-    // A time in the future comes from a wrong clock and proves nothing.
+    // A time in the future comes from a wrong clock. Treat it as 0, so that it cannot postpone a run or a deadline.
     let unless_future = |at: UnixMillis| if at > now { 0 } else { at };
     let progress = Progress {
-        // A changed schedule does not make up for runs that it never planned.
+        // After a schedule change, do not catch up on runs that the new schedule would have planned before the change.
         planned: plan.planned.max(unless_future(policy.record.schedule_at)),
         failures: plan.failures,
         failed_at: plan.failed_at,
@@ -107,7 +106,8 @@ pub fn forecast_schedule<'p>(
     let newest = newest_restorable(view, source)?;
     let saved_at = newest.as_ref().map(|snapshot| snapshot.finished_at);
     let sequence = newest.map_or(0, |snapshot| snapshot.sequence);
-    // The snapshot may have been committed after the caller read the clock.
+    // A snapshot that was committed after the caller read the clock is newer than `now`, but valid. So compare with the
+    // catalog's time first.
     let since = saved_at.unwrap_or(source.created_at);
     let since = if since <= view.catalog_time()? {
         since
@@ -115,14 +115,19 @@ pub fn forecast_schedule<'p>(
         unless_future(since)
     };
     let fresh_until = chain.deadline(view, since)?;
-    let scheduled = match unless_future(chain.changed_at) {
+    let scheduled_deadline = match unless_future(chain.changed_at) {
         changed_at if changed_at > since => chain.deadline(view, changed_at)?,
         _ => fresh_until,
     };
+    // A run that failed and has no retry left makes the source overdue at once.
     let gave_up_at = (plan.failures > 0 && plan.failed_at > since && !run.is_some_and(|run| run.is_retry))
         .then_some(plan.failed_at);
-    let recorded = view.shortfall(name)?.deadline_after(sequence);
-    let overdue_at = [scheduled, gave_up_at, recorded].into_iter().flatten().min();
+    // A missed deadline that the catalog recorded while this snapshot was already the newest.
+    let recorded_deadline = view.shortfall(name)?.deadline_after(sequence);
+    let overdue_at = [scheduled_deadline, gave_up_at, recorded_deadline]
+        .into_iter()
+        .flatten()
+        .min();
     let is_behind = gave_up_at.is_some() || fresh_until.is_some_and(|at| at < now);
     Ok(Some(ScheduleForecast {
         policy,
@@ -133,13 +138,14 @@ pub fn forecast_schedule<'p>(
         fresh_until,
         overdue_at,
         deadline_to_fix: overdue_at
-            .filter(|at| is_behind && recorded != Some(*at))
+            .filter(|at| is_behind && recorded_deadline != Some(*at))
             .map(|at| Deadline { sequence, at }),
         obstacle: chain.obstacle,
     }))
 }
 
-/// The newest snapshot that `restore` accepts. Only a file source can be restored from a partial one.
+/// The newest snapshot that `restore` accepts. Only a file source can be restored from a partial one. While the source
+/// is marked as having lost its files (`lost_since`), snapshots after its last good backup (`saved_at`) are skipped.
 pub(crate) fn newest_restorable(view: &impl Queries, source: &Source) -> Result<Option<Snapshot>> {
     let emptied = view
         .source_plan(&source.source)?
@@ -170,7 +176,8 @@ fn last_success(view: &impl Queries, name: &SourceRef) -> Result<UnixMillis> {
         return Ok(0);
     };
     let finished_at = newest_restorable(view, &source)?.map_or(0, |snapshot| snapshot.finished_at);
-    // A snapshot is visible before the sites in `after` acknowledge it.
+    // A snapshot becomes visible before the sites in the policy's `after` acknowledge their copies, so also wait until
+    // the backup is recorded as saved (`saved_at`).
     Ok(view
         .source_plan(name)?
         .map_or(finished_at, |plan| plan.saved_at.min(finished_at)))
@@ -180,7 +187,7 @@ fn last_success(view: &impl Queries, name: &SourceRef) -> Result<UnixMillis> {
 #[derive(Default)]
 struct Chain<'p> {
     links: Vec<(SourceRef, &'p CompiledPolicy)>,
-    /// The last change to any of their schedules.
+    /// When the schedule of any link was last changed.
     changed_at: UnixMillis,
     obstacle: Option<String>,
     /// The adaptive interval of the last link, which has no predecessor.
@@ -233,19 +240,21 @@ impl<'p> Chain<'p> {
     fn timetable<'a>(&'a self, policy: &'a CompiledPolicy) -> &'a Timetable {
         self.adapted
             .as_ref()
-            .map_or(&policy.timetable, |(_, table)| table)
+            .map_or(&policy.timetable, |(_, timetable)| timetable)
     }
 
-    /// When a snapshot taken at `since` should have a successor; `None` while no run is expected.
+    /// When a snapshot taken at `since` should have a successor; `None` while no run is expected. The deadline is
+    /// computed for the last link first, and then extended along the chain to the source itself.
     fn deadline(&self, view: &impl Queries, since: UnixMillis) -> Result<Option<UnixMillis>> {
         let mut deadline = None;
         for (name, policy) in self.links.iter().rev() {
-            let table = &policy.timetable;
+            let timetable = &policy.timetable;
             let Some(predecessor) = &policy.policy.run_after else {
                 deadline = self.timetable(policy).overdue_at(&view.spread_name(name)?, since);
                 continue;
             };
-            // The predecessor's first backup since then counts. Later ones must not postpone the deadline.
+            // The predecessor's first backup after `since` triggers this source's run. Later backups must not postpone
+            // the deadline.
             let mut triggered_at = None;
             view.find_snapshot(predecessor, |snapshot| {
                 if snapshot.finished_at > since {
@@ -254,7 +263,7 @@ impl<'p> Chain<'p> {
                 snapshot.finished_at <= since
             })?;
             let start = deadline.into_iter().chain(triggered_at).min();
-            deadline = start.map(|at| table.opens(at).saturating_add(RUN_AFTER_DEADLINE_MS));
+            deadline = start.map(|at| timetable.opens(at).saturating_add(RUN_AFTER_DEADLINE_MS));
         }
         Ok(deadline)
     }

@@ -13,7 +13,7 @@ use crate::{
 use holdfast_core::UnixMillis;
 use holdfast_policy::{Progress, Run, format_duration};
 
-/// The state of a group.
+/// The forecast of a group's schedule, and the state of its recent runs.
 #[derive(Debug, Clone)]
 pub struct GroupOutlook {
     /// Its next scheduled run.
@@ -41,7 +41,7 @@ pub fn next_group_run(policies: &Policies, group: &Group, now: UnixMillis) -> Op
     policy.timetable.next(&group.label(), &progress, now)
 }
 
-/// Evaluates a group.
+/// Returns the next scheduled run of a group, its newest good run, and its problems.
 ///
 /// # Errors
 /// When the catalog cannot be read.
@@ -53,8 +53,8 @@ pub fn group_outlook(
 ) -> Result<GroupOutlook> {
     let name = &group.spec.name;
     let good = view.good_group_run(name, None)?.map(|(run, _)| run);
-    let last = view.find_group_run(name, |found| {
-        !matches!(found.condition, Condition::Running | Condition::Expired)
+    let last = view.find_group_run(name, |inspected| {
+        !matches!(inspected.condition, Condition::Running | Condition::Expired)
     })?;
     let last = last.filter(|last| last.condition != Condition::Good);
     let setback = last.as_ref().map(|last| {
@@ -83,6 +83,8 @@ pub fn group_outlook(
         }
         policy.timetable.overdue_at(&group.label(), since)
     });
+    // A run that started before the deadline may take up to the group's maximum spread to finish, unless the previous
+    // run failed.
     let is_excused = |deadline: UnixMillis| {
         group.active_run.as_ref().is_some_and(|run| {
             let may_end_at = run.created_at.saturating_add(group.spec.max_spread_ms);
@@ -125,16 +127,16 @@ pub fn group_obstacle(view: &impl Queries, policies: &Policies, spec: &GroupSpec
     }
     // Replication to sites follows each source's own policy.
     for member in &spec.members {
-        let Some(own) = view
+        let Some(member_policy) = view
             .source_plan(member)?
             .and_then(|plan| policies.get(&plan.policy))
         else {
             continue;
         };
-        let own = &own.policy;
+        let member_policy = &member_policy.policy;
         let missing = policy.all_sites().find(|site| {
-            !own.all_sites().any(|other| other == *site)
-                || (policy.after.contains(site) && !own.after.contains(site))
+            !member_policy.all_sites().any(|other| other == *site)
+                || (policy.after.contains(site) && !member_policy.after.contains(site))
         });
         if let Some(site) = missing
             && !inherits_policy(view, member)?
@@ -142,14 +144,15 @@ pub fn group_obstacle(view: &impl Queries, policies: &Policies, spec: &GroupSpec
             return Ok(Some(format!(
                 "member {member} has policy {}, which does not copy it to site {site} as policy {name} does; set \
                  `policy: none` in the source, so that it uses the group's policy",
-                own.name
+                member_policy.name
             )));
         }
     }
     Ok(None)
 }
 
-/// Returns `at`, or 0 if it is in the future. Such a time comes from a wrong clock and proves nothing.
+/// Returns `at`, or 0 if it is in the future. Such a time comes from a wrong clock, and must not postpone a run or a
+/// deadline.
 fn zero_if_future(at: UnixMillis, now: UnixMillis) -> UnixMillis {
     if at > now { 0 } else { at }
 }

@@ -1,4 +1,4 @@
-//! Chooses the member of a source that runs a job.
+//! Chooses the agent that runs a job for a source with several members, such as a PostgreSQL primary and its standbys.
 
 use crate::{
     catalog::{
@@ -34,8 +34,8 @@ pub(crate) fn serving_agent<'s>(source: &'s Source, fleet: &dyn Fleet) -> Option
     connected.get(choose(&queues)?).copied()
 }
 
-/// The member that a waiting backup should move to. An operator's choice is respected unless that agent remains
-/// offline.
+/// The agent to which a waiting backup should be reassigned, if any. A scheduled backup can always move. A manual one
+/// stays on its agent unless that agent is still offline after one lease period.
 pub(crate) fn better_agent<'s>(
     job: &Job,
     source: &'s Source,
@@ -47,7 +47,9 @@ pub(crate) fn better_agent<'s>(
     serving_agent(source, fleet).filter(|agent| may_move && **agent != job.agent)
 }
 
-/// Chooses the first member if its server is a running standby, and otherwise the primary on the newest timeline.
+/// Returns the index of the member to back up, given the status (`Queue`) that each one reported. This is the first
+/// member if its server is a running standby, and otherwise the primary on the newest timeline. Without a primary, it
+/// is the first member.
 fn choose(members: &[v1::Queue]) -> Option<usize> {
     let first = members.first()?;
     if first.primary.is_none() && !first.is_server_down {

@@ -22,8 +22,7 @@ use std::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// The log warns daily from this long before the CA expires, because the administrator needs time to fetch the recovery
-/// kit.
+/// How long before the CA expires the daily warning starts. The administrator needs time to fetch the recovery kit.
 const EXPIRY_WARNING_PERIOD: Duration = Duration::from_secs(30 * 24 * 3600);
 const EXPIRY_WARNING_INTERVAL: Duration = Duration::from_secs(24 * 3600);
 
@@ -130,7 +129,8 @@ impl Certificates {
         Ok(())
     }
 
-    /// Reissues the controller's certificate for a newer generation of the cluster, which clients read from its incarnation.
+    /// Reissues the controller's certificate for a newer cluster generation. Clients read the generation from the
+    /// `incarnation` field of the certificate's identity.
     pub(crate) fn set_generation(&self, generation: u64) -> Result<()> {
         let _guard = self.pending_ca_key.lock();
         let (old, incarnation) = (self.current(), u32::try_from(generation).unwrap_or(u32::MAX));
@@ -165,7 +165,7 @@ impl Certificates {
     }
 
     pub(crate) fn renew_if_due(&self) {
-        // The holder of the lock also installs a certificate, and blocks on disk I/O.
+        // Do not wait for the lock: its holder is installing a certificate anyway, and may block on disk I/O.
         let Some(_guard) = self.pending_ca_key.try_lock() else {
             return;
         };

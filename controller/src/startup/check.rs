@@ -32,7 +32,8 @@ pub fn check(config: &Config) -> Result<()> {
     Ok(())
 }
 
-/// Accepts a complete identity, or that of a controller which has joined and is waiting to be added.
+/// Checks that the controller has a complete identity. A controller that has joined a cluster but has not been added
+/// yet needs none.
 pub(crate) fn check_identity(config: &Config) -> Result<()> {
     let dir = &config.identity_dir;
     if dir.join(MEMBER_FILE).exists() && !ControllerIdentity::exists(dir) {

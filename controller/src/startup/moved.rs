@@ -1,5 +1,5 @@
-//! Prevents a controller from starting after the cluster has moved to another host. It would take agents from the new
-//! controller, which would then silently lack their uploads, in particular WAL.
+//! Prevents a controller from starting after the cluster has moved to another host. Agents would connect to the old
+//! controller, and the new one would silently miss their uploads, in particular WAL.
 
 use crate::{
     catalog::{CatalogView, Queries as _},
@@ -15,7 +15,8 @@ use holdfast_net::{
 };
 use std::time::Duration;
 
-/// A marker file with the address of the replacing controller, which may be offline at the next start.
+/// A file that records the new controller's address, so that a later start is refused even if that controller is
+/// offline.
 const MARKER_FILE: &str = "moved-away";
 /// Connection timeout for probing another controller.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);

@@ -13,8 +13,8 @@ use holdfast_net::durable;
 use holdfast_store::{Area, DirStore, MARKER, Store};
 use std::{path::Path, sync::Arc};
 
-/// An empty file by which an operator confirms that a directory replaces the lost store. It is in that directory, so that it cannot
-/// apply to the mount point of a disk that is only unmounted.
+/// An empty file by which an operator confirms that a directory replaces the lost store. The file is stored in that
+/// directory itself, so the confirmation cannot apply to the bare mount point of a disk that is only unmounted.
 const REPLACE_FILE: &str = "holdfast-store.replace";
 
 /// Confirms that the primary store is lost, and that an empty directory replaces it. The next start creates the store there.
@@ -67,8 +67,8 @@ pub(crate) fn create_replacement(path: &Path, id: Option<StoreId>) -> Result<()>
     Ok(())
 }
 
-/// Opens the configured store. An unused directory becomes a new store, unless the catalog has packs: it is then an
-/// unmounted, lost or wrong disk.
+/// Opens the configured store. An unused directory becomes a new store only if the catalog has no packs. Otherwise the
+/// directory is taken for an unmounted, lost or wrong disk.
 ///
 /// # Errors
 /// `Unavailable` if the store is missing, `Conflict` if it is in use, and `Invalid` if it is a different store.
@@ -94,6 +94,8 @@ pub async fn open_store(catalog: &Catalog, config: &StoreConfig) -> Result<Arc<d
         (true, true) => return Err(offline_error(&config.path, &stores)),
         (false, _) => DirStore::open(&config.path)?,
     };
+    // At a recorded path, the store must have the recorded ID. At a new path it must be a known store that was moved,
+    // unless the catalog has no packs.
     let is_expected = |expected: &model::Store| expected.id == store.id();
     let expected = recorded.or(stores.first().filter(|_| has_packs));
     if let Some(expected) = expected
@@ -105,8 +107,8 @@ pub async fn open_store(catalog: &Catalog, config: &StoreConfig) -> Result<Arc<d
             expected.id
         )));
     }
-    // This store was created but never used. A store that replaces a lost one has only a marker, and no packs
-    // directory.
+    // An empty packs directory means that this store was created but never used, so it is not the one with the
+    // catalog's packs. A store that replaces a lost one passes, because it has a marker but no packs directory.
     if has_packs
         && config.path.join(Area::Packs.dir()).is_dir()
         && store.list(Area::Packs, None, 1).await?.is_empty()
@@ -176,7 +178,8 @@ mod tests {
         );
         let id = store.id();
         drop(store);
-        // The store was created while its disk was not mounted.
+        // Simulate a store that was created while its disk was not mounted: it disappears, and is created again with
+        // the same ID.
         std::fs::remove_dir_all(disk("new")).unwrap();
         assert_eq!(
             open_store(&world.catalog, &config(&disk("new")))

@@ -38,7 +38,7 @@ const FILES_KEPT: usize = 2 * FILES_PER_BACKUP;
 const CHECK_INTERVAL: Duration = Duration::from_secs(3600);
 /// Backoff after a failure.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// After an update, the task sleeps this many times as long as the update took.
+/// After an update, the task sleeps this many times as long as the update took, which limits its share of the time.
 const IDLE_FACTOR: u32 = 10;
 /// Largest value of a 48-bit field in a backup's name.
 const FIELD_MAX: u64 = (1 << 48) - 1;
@@ -47,11 +47,12 @@ const FIELD_MAX: u64 = (1 << 48) - 1;
 pub struct CatalogBackupWriter {
     catalog: Catalog,
     store: Arc<dyn Store>,
-    /// Whether this member is a follower. Its catalog may then lag behind its own backups, and nothing else writes its
-    /// key objects.
+    /// Whether this member is a follower. A follower's catalog may lag behind its own backups, so it skips rollback
+    /// detection. It also writes its own key objects, because no other task does.
     is_follower: bool,
     last_backup: Mutex<LastBackup>,
     error: parking_lot::Mutex<Option<String>>,
+    /// For each vault whose keys in the store were newer than the catalog's, the store's newest key epoch.
     stored_epochs: parking_lot::Mutex<BTreeMap<VaultId, u32>>,
 }
 
@@ -69,7 +70,7 @@ impl CatalogBackupWriter {
         Self::with_role(catalog, store, false)
     }
 
-    /// Creates a writer for a cluster member that is not active.
+    /// Creates a writer for a cluster member that is not the leader.
     pub(crate) fn for_follower(catalog: Catalog, store: Arc<dyn Store>) -> Arc<Self> {
         Self::with_role(catalog, store, true)
     }
@@ -107,6 +108,7 @@ impl CatalogBackupWriter {
                     check_at = started + CHECK_INTERVAL;
                 }
                 tokio::time::sleep(started.elapsed() * IDLE_FACTOR).await;
+                // Wait for a catalog change or the next check. `Ok(Err(_))` means that the catalog has shut down.
                 if let Ok(Err(_)) = tokio::time::timeout_at(check_at, applied.changed()).await {
                     return;
                 }
@@ -115,7 +117,7 @@ impl CatalogBackupWriter {
         stop.run_until_cancelled(work).await;
     }
 
-    /// Immediately rewrites whatever can be restored from the catalog, and counts the missing roots and packs.
+    /// Immediately rewrites lost or damaged key objects and catalog backups, and counts the missing roots and packs.
     ///
     /// # Errors
     /// If the catalog or the store fails.
@@ -175,8 +177,8 @@ impl CatalogBackupWriter {
         Ok(repaired)
     }
 
-    /// Pauses retention if the newest backup has more audit records than the catalog, because holds and policy changes
-    /// may then be lost.
+    /// Detects that the catalog was rolled back: its newest backup has more audit records than the catalog itself.
+    /// Retention is then paused, because holds and policy changes may have been lost.
     pub(crate) async fn detect_rollback(&self) -> Result<()> {
         let view = self.catalog.view();
         let (Some(meta), None) = (view.meta()?, view.retention_paused_at()?) else {
@@ -210,7 +212,7 @@ impl CatalogBackupWriter {
     }
 
     async fn write(&self, tag: u32) -> Result<Vec<ObjectName>> {
-        // A virtual machine can be rolled back without a restart.
+        // Check before every write, because a virtual machine can be rolled back without restarting the controller.
         if !self.is_follower {
             self.detect_rollback().await?;
         }
@@ -242,8 +244,8 @@ impl CatalogBackupWriter {
         Ok(names)
     }
 
-    /// Removes this catalog's older backups. Those of another catalog are kept, because they may be all that is left of
-    /// it.
+    /// Removes this catalog's older backups, and with `also_damaged` every corrupt backup. Intact backups of another
+    /// catalog are kept, because they may be all that is left of that catalog.
     async fn remove_old(&self, tag: u32, also_damaged: bool) -> Result<()> {
         let mut own = 0;
         for (number, name) in list_backups(&*self.store).await?.iter().rev() {
@@ -286,13 +288,14 @@ pub(crate) async fn list_backups(store: &dyn Store) -> Result<Vec<(u128, ObjectN
     }
 }
 
-/// Returns the value that ends the names of this catalog's backups, and distinguishes them from another catalog's.
+/// Returns the value in the low 32 bits of this catalog's backup numbers, which distinguishes its backups from another
+/// catalog's.
 fn tag(meta: &Meta) -> u32 {
     (u128::from_be_bytes(*meta.cluster.as_bytes()) as u32) ^ (meta.founded_at as u32)
 }
 
-/// Returns the ULID of the next backup file: 48 bits of time, 48 bits of the audit log's length, and the tag. The time
-/// is later than that of `last`, even if the clock was ahead then.
+/// Returns the number (a ULID) of the next backup file: 48 bits of time, 48 bits of the audit log's length, and the
+/// 32-bit tag. The time is later than that of `last`, even if the clock was ahead when `last` was written.
 fn next_number(last: u128, now: u64, audit_sequence: u64, tag: u32) -> u128 {
     let time = now.max((last >> 80) as u64 + 1).min(FIELD_MAX);
     (u128::from(time) << 80) | (u128::from(audit_sequence & FIELD_MAX) << 32) | u128::from(tag)

@@ -17,8 +17,8 @@ const MISSING_TRACKED_MAX: usize = 1 << 20;
 /// to finish.
 const CONCURRENT_LOOKUPS: usize = 4;
 
-/// The first half of a chunk ID. Sets of these decide only which nodes are walked again, and honestly computed IDs do
-/// not collide in it.
+/// The first half of a chunk ID. Sets of these prefixes decide only which nodes are walked, and IDs that are real
+/// hashes do not collide in 16 bytes.
 type IdPrefix = [u8; 16];
 
 fn id_prefix(id: &ChunkId) -> IdPrefix {
@@ -62,6 +62,8 @@ pub async fn check(reader: &LinkReader, root: &Links, parent: Option<&Links>) ->
     let mut parent_level = parent.map(nodes).unwrap_or_default();
     walk.seen.extend(parent_level.iter().map(id_prefix));
     let mut level = walk.check_links(&root.0).await?;
+    // Descend both trees one level at a time. The parent goes first, so that its nodes are in `seen` when the new tree
+    // links to them.
     while !level.is_empty() {
         parent_level.retain(|id| !walk.shared.contains(&id_prefix(id)));
         parent_level = walk.parents_next_level(&parent_level).await?;
@@ -136,8 +138,8 @@ impl Walk<'_> {
             if !known {
                 self.record_missing(link.id);
             }
-            // Walk a node in a damaged pack too, if it is still readable, so that everything missing is reported at
-            // once.
+            // `contains` is false for a node in a damaged pack. Walk such a node too, in case it is still readable, so
+            // that all missing blobs are reported at once.
             if link.is_node {
                 below.push(link.id);
             }

@@ -2,7 +2,9 @@
 //! dead packs.
 //!
 //! An exclusive run, during which nothing writes, deletes packs immediately. A concurrent run (`beside`) lets backups
-//! continue, and first condemns the packs (`gc/condemn.rs`).
+//! continue, and first condemns the packs (`gc/condemn.rs`). Each run has a *fence*, a token that its catalog commands
+//! carry, so that the catalog can reject those of a run that has ended. To *forget* a snapshot or page is to remove its
+//! record permanently.
 //!
 //! **Architecture invariants.** Every destructive action is first described by a [`Plan`]. A pack file is deleted only
 //! after the catalog has recorded its permanent deletion. A rewritten pack is registered and indexed before its
@@ -184,6 +186,8 @@ impl Gc {
                 "a garbage collection is already running; wait for it to finish",
             )
         };
+        // The automatic run (`beside`) gives up if another run is in progress. A manual run waits for the automatic
+        // one, but not for another manual run.
         let (running, _manual) = if options.beside {
             (self.running.clone().try_lock_owned().map_err(busy)?, None)
         } else {
@@ -286,7 +290,7 @@ impl Gc {
         // Read after the snapshots and pages were forgotten, so that their roots are included.
         let forgotten_roots = view.roots_gone()?;
         let unknown = self.unknown_roots(&view, options).await?;
-        let mut failed = None;
+        let mut first_error = None;
         let mut damaged_vaults = HashSet::new();
         for vault in view.vaults()? {
             // A damaged vault must not prevent the collection of the others.
@@ -296,7 +300,7 @@ impl Gc {
             {
                 tracing::error!(vault = %vault.name, %error, "garbage collection failed for a vault");
                 damaged_vaults.insert(vault.id);
-                failed.get_or_insert(error);
+                first_error.get_or_insert(error);
             }
         }
         // An unregistered pack may hold the content of a damaged one.
@@ -313,10 +317,10 @@ impl Gc {
         if report.unknown_roots == 0 {
             *self.unknown.lock() = UnknownRoots::default();
         }
-        let index = self.index.blocking(ChunkIndex::sweep).await;
-        match failed {
+        let swept = self.index.blocking(ChunkIndex::sweep).await;
+        match first_error {
             Some(error) => Err(error),
-            None => index.map(|_| report),
+            None => swept.map(|_| report),
         }
     }
 
@@ -329,7 +333,8 @@ impl Gc {
     ) -> Result<()> {
         let view = self.catalog.view();
         tracing::debug!(target: "holdfast::phase", phase = "gc-mark");
-        // Taken before marking: packs registered later may be referenced by roots that were not marked.
+        // Read the index before marking. Packs that are registered later are kept, because roots that were not marked
+        // may reference them.
         let as_of = view.applied_index();
         let mut live = LiveSet::default();
         self.mark_readable(&view, vault.id, &HashSet::new(), &mut live)
@@ -424,8 +429,8 @@ struct DeletedSnapshots {
     too_new_until: UnixMillis,
 }
 
-/// Classifies deleted snapshots by whether their undo period has ended, or with `ignore_undo`, their first day. Parents
-/// of open sessions are retained.
+/// Classifies deleted snapshots by whether their undo period has ended or, with `ignore_undo`, whether they were
+/// deleted more than a day ago. Held snapshots and the parents of open sessions are retained.
 fn classify_deleted(view: &CatalogView, now: Now, ignore_undo: bool) -> Result<DeletedSnapshots> {
     let pinned: HashSet<SnapshotId> = view
         .open_sessions()?

@@ -47,7 +47,6 @@ pub struct Ingest {
 /// A pack's ID and length, as declared by its sender.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Announced {
-    /// The pack's ID.
     pub pack: PackId,
     /// The pack's length in bytes.
     pub len: u64,
@@ -114,7 +113,8 @@ impl Ingest {
         self.check_space(session, len).await?;
         let receiving = self.start_or_resume(&guard, session, announced, offset).await?;
         let received = receive_frames(&guard, session, receiving, frames).await?;
-        // Checked before registration: later backups would otherwise deduplicate against chunks that nobody can read.
+        // Check the key epoch before registration. Otherwise later backups would deduplicate against chunks that cannot
+        // be decrypted.
         if let Err(error) = crate::storage::key_epoch::check(&self.view, session, received.epoch.unwrap_or(0))
         {
             received.upload.abort().await;
@@ -122,14 +122,14 @@ impl Ingest {
         }
         // Replace any file left by an earlier attempt or damaged on disk, because these bytes were verified.
         received.upload.replace(&ObjectName::pack(&pack)).await?;
-        let outcome = self.register(session, announced).await?;
+        let was_registered = self.register(session, announced).await?;
         let indexed = sync::indexed(pack, session.vault, &received.directory);
         self.index.blocking(move |index| index.add(&[indexed])).await?;
         if self.index.is_damaged(pack) {
             // The pack is intact again. Queue it for verification, which clears the damage record.
             self.index.suspect(pack);
         }
-        Ok(outcome)
+        Ok(was_registered)
     }
 
     /// Returns how many bytes of an interrupted upload were received, which is the offset at which it can resume. An
@@ -221,8 +221,8 @@ impl Ingest {
             return Ok(false);
         }
         if !self.index.blocking(move |index| index.has_pack(pack)).await? {
-            let read = sync::read_pack(&*self.store, pack, known.vault, len).await?;
-            self.index.blocking(move |index| index.add(&[read])).await?;
+            let indexed = sync::read_pack(&*self.store, pack, known.vault, len).await?;
+            self.index.blocking(move |index| index.add(&[indexed])).await?;
         }
         if self.index.blocking(move |index| index.is_condemned(pack)).await? {
             // Garbage collection found the pack unused, but this session now needs it.
@@ -257,6 +257,7 @@ impl Ingest {
         ))
     }
 
+    /// Registers the pack in the catalog, and returns whether it was already registered.
     async fn register(&self, session: &Session, announced: Announced) -> Result<bool> {
         let registration = PackRegistration {
             session: session.id,

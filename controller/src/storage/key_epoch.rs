@@ -12,8 +12,9 @@ pub(crate) fn current(view: &CatalogView, vault: VaultId) -> Result<u32> {
     Ok(sealed::newest_epoch(&view.key_objects(vault)?))
 }
 
-/// Refuses data that is encrypted with a key that the catalog lacks, as after the controller was restored from a copy
-/// that predates a rotation. A backup fails, while WAL is retried until the key is imported.
+/// Refuses data that is encrypted with a key that the catalog lacks. This happens after the controller was restored
+/// from a copy that predates a key rotation. A backup fails (`Denied`), while WAL is retried until the key is imported
+/// (`Unavailable`).
 pub(crate) fn check(view: &CatalogView, session: &Session, epoch: u32) -> Result<()> {
     if epoch <= FIRST_EPOCH {
         return Ok(());

@@ -9,7 +9,7 @@ use holdfast_repo::{BlobHeader, Link, Links, blob};
 use holdfast_store::{Store, read_places};
 use std::{collections::HashSet, sync::Arc};
 
-/// Maximum length of a node header.
+/// Maximum length of a node header. Each link takes a 32-byte ID and one bit.
 const HEADER_MAX: usize = blob::FIXED_LEN + NODE_LINKS_MAX * 32 + NODE_LINKS_MAX / 8 + blob::CRC_LEN;
 /// Nodes read per batch. Limits a walk to 256 headers in memory, 16 MiB at worst.
 pub const NODES_AT_ONCE: usize = 256;
@@ -38,6 +38,7 @@ impl LinkReader {
             .blocking(move |index| index.locate(vault, &requested))
             .await?;
         let mut ranges = Vec::new();
+        // For each entry of `ranges`, the position of its node in `ids`.
         let mut owners = Vec::new();
         for (position, locations) in located.into_iter().enumerate() {
             for location in locations {

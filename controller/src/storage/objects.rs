@@ -110,6 +110,7 @@ impl Object {
         inventory.get(&self.kind) == Some(&self.len)
     }
 
+    /// Whether a secondary store's watermark covers the object: packs are compared by log index, and roots by time.
     pub fn is_below(&self, mark: &Watermark) -> bool {
         self.index
             .map_or(self.at < mark.time, |index| index <= mark.index)
@@ -125,8 +126,8 @@ impl Object {
         }
     }
 
-    /// Reads and verifies the object. Fails if the store is unavailable. An object that an available store refuses
-    /// counts as damaged, since it would not restore.
+    /// Reads and verifies the object. Fails if the whole store is unavailable. If the store is available but cannot
+    /// return this object, the object counts as damaged, because a restore could not read it either.
     pub async fn read(self, store: &dyn Store) -> Result<Content> {
         let bytes = match store.get(&self.name(), limits::PACK_MAX).await {
             Err(error) if error.is_outage() => {
@@ -249,7 +250,7 @@ pub(crate) fn all(view: &CatalogView, filter: impl Fn(&Object) -> bool) -> Resul
     Ok(all)
 }
 
-/// Converts a record to an object if that matches `filter`.
+/// Returns a function that converts a record to an object, and keeps the object only if it matches `filter`.
 fn matching<T: Into<Object>>(filter: impl Fn(&Object) -> bool) -> impl Fn(T) -> Option<Object> {
     move |record| {
         let object: Object = record.into();

@@ -54,18 +54,19 @@ const DAY_MS: u64 = 24 * 3600 * 1000;
 /// Maximum number of objects in memory for one store at a time.
 const TRANSFERS_MAX: usize = 4;
 
-/// The primary store and all secondary stores.
+/// The primary store and all secondary stores. Each secondary store is a `Replica`.
 pub struct Sites {
     catalog: Catalog,
     primary: Arc<dyn Store>,
     replicas: Mutex<Vec<Arc<Replica>>>,
+    /// Signalled to restart the tasks of all secondary stores, for example after their documents changed.
     reloaded: Notify,
     /// Signalled when a secondary store was listed, because it may have objects that the primary store lacks.
     listed: Notify,
     repair_locks: objects::Locks,
     /// Objects that could not be repaired in the primary store, and the store from which each is read instead.
     bypassed: Mutex<HashMap<ObjectKind, Arc<Replica>>>,
-    /// Packs of which no intact copy was found, until they are examined.
+    /// Packs of which no intact copy was found. They are held here until they are queued for verification.
     suspects: Mutex<HashSet<PackId>>,
     /// Number of objects that were repaired from another store since the start.
     healed: AtomicU64,

@@ -12,8 +12,8 @@ use crate::{
 use holdfast_core::{SnapshotId, limits};
 use holdfast_store::Store;
 
-/// Reads the roots of these snapshots or pages, and records any change in their damage state. `store` repairs from
-/// other copies as it reads.
+/// Reads the roots of these snapshots or pages, and records any change in their damage state. Reading through `store`
+/// repairs a damaged root from another store if one has a copy.
 ///
 /// # Errors
 /// When the store or the catalog is unavailable.
@@ -27,6 +27,7 @@ pub(crate) async fn examine(catalog: &Catalog, store: &dyn Store, ids: &[Snapsho
                 (None, Some(page)) => (page.source.clone(), Object::from(page)),
                 (None, None) => continue,
             };
+            // Compare the recorded damage state with the actual one.
             match (
                 view.root_damage(&source, id)?.is_some(),
                 is_damaged(store, root).await?,
@@ -59,6 +60,7 @@ async fn is_damaged(store: &dyn Store, root: Object) -> Result<bool> {
     if let Content::Intact(_) = root.read(store).await? {
         return Ok(false);
     }
+    // Fails if the store as a whole is unavailable.
     store.space().await?;
     Ok(matches!(root.read(store).await?, Content::Damaged(_)))
 }

@@ -28,7 +28,6 @@ const KEY_NAME_ATTEMPTS_MAX: u32 = 64;
 
 /// Implements `Maintenance` for this node's stores.
 pub struct StoreMaintenance {
-    /// The catalog.
     pub catalog: Catalog,
     /// The primary store.
     pub store: Arc<dyn Store>,
@@ -36,9 +35,9 @@ pub struct StoreMaintenance {
     pub sites: Arc<Sites>,
     /// The primary store's chunk index.
     pub index: Arc<ChunkIndex>,
-    /// The garbage collector.
     pub gc: Gc,
-    /// Maintains the key objects and catalog backups in the store.
+    /// Writes the key objects and catalog backups to the store. `update(true)` also reads the last backup back, and
+    /// replaces it if it is damaged.
     pub copies: Arc<CatalogBackupWriter>,
     /// Provides the size of the store's space reserve.
     pub ingest: Arc<Ingest>,
@@ -98,12 +97,12 @@ impl Maintenance for StoreMaintenance {
     }
 
     async fn store_key_objects(&self, vault: VaultId) -> Result<()> {
-        let wanted = self.catalog.read().await?.key_objects(vault)?;
-        if check_key_objects(&*self.store, vault, &wanted).await.is_ok() {
+        let in_catalog = self.catalog.read().await?.key_objects(vault)?;
+        if check_key_objects(&*self.store, vault, &in_catalog).await.is_ok() {
             return Ok(());
         }
         self.copies.update(true).await?;
-        check_key_objects(&*self.store, vault, &wanted).await
+        check_key_objects(&*self.store, vault, &in_catalog).await
     }
 
     async fn check_vault_name(&self, vault: VaultId, name: &Name) -> Result<()> {
@@ -114,10 +113,12 @@ impl Maintenance for StoreMaintenance {
         {
             return Ok(());
         }
-        for (other, objects) in key_objects_in(&*self.store).await? {
-            let signed_name =
-                |object: &Bytes| sealed::newest_keys(&[object], &[sealed::signer(object, other)?], other)?.1;
-            if unknown_vaults.contains(&other)
+        for (other_vault, objects) in key_objects_in(&*self.store).await? {
+            // Extracts the vault name from a key object, whichever administrator signed it.
+            let signed_name = |object: &Bytes| {
+                sealed::newest_keys(&[object], &[sealed::signer(object, other_vault)?], other_vault)?.1
+            };
+            if unknown_vaults.contains(&other_vault)
                 && objects
                     .values()
                     .filter_map(signed_name)
@@ -160,6 +161,7 @@ impl Maintenance for StoreMaintenance {
             dry_run: options.dry_run,
             ignore_undo: options.ignore_undo_period,
             discard_unknown: options.discard_unknown,
+            // Do not force a run that is concurrent with backups.
             beside: false,
         };
         let report = self.gc.run(actor, options).await?;
@@ -188,6 +190,7 @@ impl Maintenance for StoreMaintenance {
 }
 
 impl StoreMaintenance {
+    /// The state and usage of the primary store.
     async fn status(&self) -> Result<v1::StoreStatus> {
         let space = self.store.space().await?;
         let reserve = self.ingest.reserve_of(space.total);

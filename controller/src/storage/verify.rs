@@ -39,7 +39,6 @@ const PROBLEM_LEN_MAX: usize = 500;
 pub struct Verify {
     /// The catalog, which defines the expected objects.
     pub catalog: Catalog,
-    /// The store to verify.
     pub store: Arc<dyn Store>,
     /// The locations of blobs, used to find the snapshots that damage affects.
     pub index: Arc<ChunkIndex>,

@@ -21,9 +21,9 @@ const AFTER_DIGITS: char = 'g';
 /// The stream ranges that a journal has stored or expired, and that its tail therefore no longer needs.
 #[derive(Debug, Default)]
 pub(super) struct Coverage {
-    /// Coalesced range entries.
+    /// The coalesced ranges of the journal's range entries, which are files that each hold a part of a stream.
     entries: Vec<StreamRange>,
-    /// Coalesced WAL segments that are stored or have expired. They have no time.
+    /// The coalesced ranges of the WAL segments that are stored or have expired. Their `last_time` is 0.
     segments: Vec<StreamRange>,
     expired: Option<ExpiredRanges>,
     /// Ranges of files whose root is only in the catalog. `recover` would not find them, so they cover nothing yet.
@@ -65,7 +65,8 @@ impl Coverage {
 
     /// Whether a frame with this range adds nothing to the journal.
     pub(super) fn contains(&self, frame: &StreamRange) -> bool {
-        // A heartbeat at the end of a segment is newer than that segment.
+        // The frame must start before the segment's end. An empty heartbeat frame exactly at the end is newer than the
+        // segment, so it is not covered.
         let in_segment = |span: &StreamRange| {
             span.stream == frame.stream
                 && (span.start..span.end).contains(&frame.start)
@@ -89,7 +90,8 @@ impl Coverage {
         })
     }
 
-    /// Whether the coverage will grow even without a new page.
+    /// Whether some files cover nothing yet only because their root is pending. The coverage will then grow without a
+    /// new page.
     pub(super) fn is_pending(&self) -> bool {
         !self.pending.is_empty()
     }
@@ -102,6 +104,7 @@ impl Coverage {
 
     fn add_entries(&mut self, view: &CatalogView, id: &TailId, range: &StreamRange) -> Result<()> {
         let name = |offset: u64| format!("{RANGE_ENTRY_PREFIX}{:016x}.{offset:016x}.", range.stream.0);
+        // Entry names sort by start offset. An overlapping entry starts at most one maximum entry length earlier.
         let after = name(range.start.saturating_sub(limits::STREAM_ENTRY_MAX as u64));
         let before = format!("{}{AFTER_DIGITS}", name(range.end));
         visit_files(view, id, &after, &before, |file| {
@@ -129,7 +132,7 @@ impl Coverage {
         };
         let name = |offset| size.segment_at(timeline, Lsn(offset)).to_string();
         let (mut after, before) = (name(range.start), format!("{}{AFTER_DIGITS}", name(range.end)));
-        // A prefix of the first name sorts before it.
+        // The lower bound is exclusive. Drop the last character, so that it sorts just before the first segment's name.
         after.pop();
         visit_files(view, id, &after, &before, |file| {
             let segment = segment_range(&file.name, size).filter(|segment| segment.len() == file.len);
@@ -144,12 +147,13 @@ impl Coverage {
     }
 }
 
-/// The number of bytes of `wanted` that are neither in the journal's files nor in `also`.
+/// The number of bytes of `wanted` that are neither in the journal's files nor in `extra_ranges`. Ranges that have
+/// expired entirely do not count.
 pub(crate) fn missing_bytes(
     view: &CatalogView,
     id: &TailId,
     wanted: &[StreamRange],
-    also: &[StreamRange],
+    extra_ranges: &[StreamRange],
 ) -> Result<u64> {
     let coverage = match view.journal_of(&id.source, Generation(id.generation))? {
         Some(journal) => Coverage::read(view, id, &journal, wanted)?,
@@ -159,7 +163,7 @@ pub(crate) fn missing_bytes(
         &coverage.entries[..],
         &coverage.segments[..],
         &coverage.pending[..],
-        also,
+        extra_ranges,
     ]
     .concat();
     let known = coalesce_ranges(known);
@@ -197,6 +201,7 @@ pub(crate) fn stored_segment(
     Ok(None)
 }
 
+/// Whether two ranges of the same stream overlap or are adjacent.
 fn touches(one: &StreamRange, other: &StreamRange) -> bool {
     one.stream == other.stream && one.start <= other.end && other.start <= one.end
 }
@@ -223,20 +228,20 @@ fn segment_size(view: &CatalogView, id: &TailId) -> Result<Option<SegmentSize>> 
     Ok(found)
 }
 
-/// Calls `each` for the files whose names are between the bounds, until it returns false.
+/// Calls `visit` for the journal files whose names are strictly between the bounds, until it returns false.
 fn visit_files(
     view: &CatalogView,
     id: &TailId,
     after: &str,
     before: &str,
-    mut each: impl FnMut(&JournalFile) -> Result<bool>,
+    mut visit: impl FnMut(&JournalFile) -> Result<bool>,
 ) -> Result<()> {
     let generation = Generation(id.generation);
     let start = keys::journal_file(&id.source, generation, after);
     let files = paged(|after, limit| view.journal_files(&id.source, generation, after, limit));
     for file in files.after(Some(start)).page_size(FILES_PER_READ) {
         let file = file?;
-        if file.name.as_str() >= before || !each(&file)? {
+        if file.name.as_str() >= before || !visit(&file)? {
             break;
         }
     }
@@ -248,6 +253,7 @@ mod tests {
     use super::*;
     use crate::catalog::model::StreamPosition;
 
+    /// Builds the range `start..end` of a stream, whose last record has the time `last_time`.
     fn range(stream: u64, start: u64, end: u64, last_time: u64) -> StreamRange {
         StreamRange {
             stream: StreamId(stream),

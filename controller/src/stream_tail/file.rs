@@ -1,8 +1,9 @@
 //! One stream tail's file in the store, and its claim file in the data directory. All operations here block on the
 //! disk.
 //!
-//! The claim records that the tail belongs to this catalog. It shows that a missing file was lost, and that a file
-//! whose source is gone may be deleted.
+//! The claim file records that the tail belongs to this catalog, and contains the creation time of the tail's source.
+//! Without it, a lost file could not be told from one that never existed, and a file whose source is gone could not be
+//! deleted safely.
 
 use super::state::{TailState, Version, encoded_len};
 use crate::{
@@ -36,10 +37,11 @@ const DAMAGED_SUFFIX: &str = ".damaged";
 /// The same mode as the store's objects.
 const FILE_MODE: u32 = 0o640;
 
-/// The header's stamp: tenure, writer, trimmed frames, and whether frames were lost.
+/// The four numbers in a file's header: the tenure (period of leadership), the writer number, the count of trimmed
+/// frames, and 1 if frames were lost.
 type Stamp = [u64; 4];
 
-/// The part of the store's reserve that a tail must leave free.
+/// The space that a tail must leave free: the store's space reserve, divided by `divisor`.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Reserve {
     pub configured: Option<u64>,
@@ -59,7 +61,7 @@ pub(crate) struct TailLog {
     allocated: u64,
     /// Whether the file may have unsynced data, or the remains of a write after its last frame.
     must_rewrite: bool,
-    /// A file below this version has lost frames.
+    /// The lowest version that the file must have. A file below this version has lost frames.
     required: Version,
 }
 
@@ -117,6 +119,7 @@ impl TailLog {
 
     /// Syncs data that a killed process may have left in the page cache, because its frames now count as stored.
     pub(super) fn sync_loaded(&self) {
+        // The file and its directory.
         for path in self.path.ancestors().take(2) {
             if let Err(error) = File::open(path).and_then(|file| file.sync_all()) {
                 tracing::debug!(path = %path.display(), %error, "cannot sync a stream tail");
@@ -159,33 +162,35 @@ impl TailLog {
                 if !accepts(&self.state) {
                     return Ok(false);
                 }
-                // After a loss, a writer either supplies the data again or reports a gap.
+                // Rewrite the file, and clear its incomplete mark: after a loss, a writer either supplies the data
+                // again or reports a gap.
                 self.write(&stored, expected, false)?;
                 let opened = File::options().write(true).open(&self.path);
                 opened.map_err(|error| Error::io("open", &self.path, error))?
             }
         };
         let (start, len) = (self.state.bytes, encoded_len(frames));
-        let (end, mut padded) = (start + len, start + len);
+        let (end, mut padded_end) = (start + len, start + len);
         if end > self.allocated {
             if len < LARGE_WRITE {
-                padded =
+                padded_end =
                     (end + end.clamp(PREALLOCATION.0, PREALLOCATION.1)).min(limits::STREAM_TAIL_MAX as u64);
             }
-            self.check_space(padded - self.allocated, reserve)?;
+            self.check_space(padded_end - self.allocated, reserve)?;
         }
-        let mut bytes = Vec::with_capacity((padded - start) as usize);
+        let mut bytes = Vec::with_capacity((padded_end - start) as usize);
         for frame in frames {
             encode_tail_frame(&mut bytes, &frame.range, &frame.sealed, start);
         }
-        bytes.resize((padded - start) as usize, 0);
-        // A sync that has failed must not be repeated on the same file.
+        bytes.resize((padded_end - start) as usize, 0);
+        // Set before the write, so that it stays set if the write fails. A sync that has failed must not be repeated on
+        // the same file.
         self.must_rewrite = true;
         file.write_all_at(&bytes, start)
             .and_then(|()| file.sync_data())
             .map_err(|error| Error::io("write", &self.path, error))?;
         self.must_rewrite = false;
-        self.allocated = self.allocated.max(padded);
+        self.allocated = self.allocated.max(padded_end);
         self.written.1 += frames.len();
         self.state.bytes = end;
         self.state.version.frames += frames.len() as u64;
@@ -193,7 +198,8 @@ impl TailLog {
         Ok(true)
     }
 
-    /// Creates or rewrites the file for a new writer of the source that was created at `claim`.
+    /// Creates or rewrites the file for a new writer. `claim` is the creation time of the source. A tail left by an
+    /// earlier source of the same name is deleted first.
     pub(crate) fn begin(&mut self, tenure: u64, writer: u64, claim: UnixMillis) -> Result<()> {
         if self.state.claim.is_some_and(|own| own < claim) {
             self.delete()?;
@@ -218,7 +224,7 @@ impl TailLog {
         self.set_claim(claim)
     }
 
-    /// Stops reporting a loss, for a source that no writer will continue.
+    /// Clears the incomplete mark, for a source whose stream no writer will continue.
     pub(super) fn forget_loss(&mut self) -> Result<()> {
         if !self.state.is_incomplete {
             return Ok(());
@@ -244,10 +250,10 @@ impl TailLog {
         if !self.state.is_damaged {
             return Ok(());
         }
-        let mut found = self.state.version;
+        let mut found_version = self.state.version;
         if let Some(bytes) = copy {
             let file = self.decode_copy(bytes)?;
-            (found, frames) = (version_of(file.stamp, file.frames.len()), file.frames);
+            (found_version, frames) = (version_of(file.stamp, file.frames.len()), file.frames);
         }
         let damaged_path = with_suffix(&self.path, DAMAGED_SUFFIX);
         durable::remove(&damaged_path)?;
@@ -259,7 +265,7 @@ impl TailLog {
             Version {
                 tenure,
                 writer,
-                ..found
+                ..found_version
             },
             true,
         )?;
@@ -370,7 +376,8 @@ impl TailLog {
             Err(error) if error.kind() != io::ErrorKind::AlreadyExists => {
                 return Err(Error::io("create the directory", &dir, error));
             }
-            // Another tail may have created the directory without having synced it yet.
+            // If this tail already has a file, the directory is durable. Otherwise, another tail may have created the
+            // directory without having synced it yet.
             Err(_) if self.state.exists => {}
             _ => durable::sync_dir(&self.store)?,
         }
@@ -430,11 +437,13 @@ impl TailLog {
     }
 }
 
+/// The header of a file that holds `count` frames at this version.
 fn stamp_of(version: Version, count: usize, is_incomplete: bool) -> Stamp {
     let trimmed = version.frames.saturating_sub(count as u64);
     [version.tenure, version.writer, trimmed, u64::from(is_incomplete)]
 }
 
+/// The version of a file that has this header and holds `count` frames.
 fn version_of([tenure, writer, trimmed, _]: Stamp, count: usize) -> Version {
     Version {
         tenure,

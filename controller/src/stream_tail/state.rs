@@ -10,7 +10,6 @@ pub(crate) const RANGES_MAX: usize = 4096;
 /// Consecutive frames of one stream.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TailRange {
-    /// The stream.
     pub stream: StreamId,
     /// The offset of the first byte.
     pub start: u64,
@@ -50,15 +49,15 @@ pub struct TailSummary {
     pub problem: Option<String>,
 }
 
-/// Orders the copies of a tail. A copy has every acknowledged frame of any lower version, unless a page covers that
-/// frame.
+/// Orders the members' copies of a tail. A copy contains every acknowledged frame that a copy with a lower version
+/// contains, except those that a page covers.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(crate) struct Version {
-    /// The tenure in which the tail was last opened.
+    /// The tenure (period of leadership) in which the tail was last opened.
     pub tenure: u64,
-    /// Increases with each opening in a tenure.
+    /// Increases each time that a writer opens the tail within a tenure.
     pub writer: u64,
-    /// The frames appended so far, including those that were trimmed.
+    /// The number of frames appended so far, including those that were trimmed.
     pub frames: u64,
 }
 
@@ -70,9 +69,9 @@ pub(crate) struct TailState {
     /// taken over.
     pub claim: Option<UnixMillis>,
     pub version: Version,
-    /// The file has lost frames, and has not been repaired yet.
+    /// Whether the file has lost frames and has not been repaired yet.
     pub is_damaged: bool,
-    /// No member had the lost frames, and no writer has continued since.
+    /// Whether frames were lost that no member could supply. It is cleared when a writer appends again.
     pub is_incomplete: bool,
     /// The file offset after the last frame.
     pub bytes: u64,
@@ -89,6 +88,7 @@ impl TailState {
         self.ranges.len() < RANGES_MAX && self.bytes + encoded_len(frames) <= limits::STREAM_TAIL_MAX as u64
     }
 
+    /// Describes the loss of frames for operators; `None` if nothing was lost.
     pub(crate) fn problem(&self) -> Option<String> {
         let text = if self.is_damaged {
             "the file with its most recent stream data is damaged, and has not been repaired from another controller yet"

@@ -99,12 +99,12 @@ impl Tail {
         })
     }
 
-    /// Makes `agent` the writer, and fences the previous one. With `keeps_other`, it fails instead if another agent is
+    /// Makes `agent` the writer, and fences the previous one. With `fail_if_busy`, it fails instead if another agent is
     /// still writing.
-    pub(crate) fn take_writer(self: &Arc<Self>, agent: &Name, keeps_other: bool) -> Result<WriterSlot> {
+    pub(crate) fn take_writer(self: &Arc<Self>, agent: &Name, fail_if_busy: bool) -> Result<WriterSlot> {
         let mut writer = self.writer.lock();
         if let Some((other, fenced)) = writer.as_ref() {
-            if keeps_other && other != agent && !fenced.is_cancelled() {
+            if fail_if_busy && other != agent && !fenced.is_cancelled() {
                 let text = format!("agent {other} is already streaming {}", self.id.source);
                 return Err(Error::refused(ErrorKind::Conflict, text));
             }

@@ -27,7 +27,7 @@ type JournalFingerprint = (u64, u64, Option<ExpiredRanges>);
 
 /// The result of the last trimming pass over a tail.
 struct LastPass {
-    /// The journal's fingerprint when the tail was last trimmed.
+    /// The journal's fingerprint when the tail was last trimmed; `None` if the next pass must not be skipped.
     progress: Option<JournalFingerprint>,
     read_at: Instant,
     has_failed: bool,
@@ -43,12 +43,12 @@ impl LastPass {
     }
 }
 
-/// Trims the tails for the life of the process. `is_complete` returns whether the store has every page that the catalog
-/// lists.
+/// Trims the tails for the life of the process. `has_all_pages` returns whether this member's store has every page that
+/// the catalog lists.
 pub(crate) async fn keep_trimmed(
     tails: &StreamTails,
     view: &CatalogView,
-    is_complete: impl Fn() -> bool + Sync,
+    has_all_pages: impl Fn() -> bool + Sync,
 ) {
     let mut passes: BTreeMap<TailId, LastPass> = BTreeMap::new();
     loop {
@@ -56,7 +56,7 @@ pub(crate) async fn keep_trimmed(
         for tail in tails.all() {
             let passes = passes.entry(tail.id.clone()).or_insert_with(LastPass::new);
             let outcome = match reconcile_claim(&tail, view).await {
-                Ok(true) => trim(tails, &tail, view, &is_complete, passes).await,
+                Ok(true) => trim(tails, &tail, view, &has_all_pages, passes).await,
                 outcome => outcome.map(drop),
             };
             if let Err(error) = &outcome
@@ -71,17 +71,19 @@ pub(crate) async fn keep_trimmed(
     }
 }
 
-/// Trims a tail of the active member before a writer reads it. A failure only leaves covered frames in it.
+/// Trims a tail on the leader before a writer reads it. A failure is harmless: covered frames merely stay in the tail.
 pub(crate) async fn trim_now(tails: &StreamTails, tail: &Arc<Tail>, view: &CatalogView) {
     if let Err(error) = trim(tails, tail, view, &|| true, &mut LastPass::new()).await {
         tracing::debug!(source = %tail.id.source, %error, "cannot trim a stream tail");
     }
 }
 
-/// Deletes a tail whose journal is gone, and claims one whose source has appeared. Returns whether it remains and is intact.
+/// Deletes a tail whose journal is gone, and claims one whose source has appeared in the catalog. Returns whether the
+/// tail can be trimmed, which requires that it was already claimed, still exists and is intact.
 async fn reconcile_claim(tail: &Arc<Tail>, view: &CatalogView) -> Result<bool> {
     let (state, id) = (tail.state(), &tail.id);
     if let Some(claim) = state.claim {
+        // Delete nothing while former members (a `Split`) are neither imported nor declared lost.
         if is_obsolete(view, id, claim)? && Split::read(view)?.is_none() {
             // A new source of the same name may have claimed it meanwhile.
             tail.with_log(move |log| {
@@ -116,8 +118,10 @@ async fn reconcile_claim(tail: &Arc<Tail>, view: &CatalogView) -> Result<bool> {
     Ok(false)
 }
 
-/// Whether the catalog has had the journal of the source that was created at `claim`, and no longer has it. A follower's catalog
-/// may be older than the tail.
+/// Whether the tail's journal was deleted. `claim` is the creation time of the tail's source.
+///
+/// A follower's catalog may be older than the tail, so a missing journal is not enough: the catalog must also be newer
+/// than the source's creation, or show a later source or journal generation.
 fn is_obsolete(view: &CatalogView, id: &TailId, claim: UnixMillis) -> Result<bool> {
     let time = view.catalog_time()?;
     Ok(match view.source(&id.source)? {
@@ -127,36 +131,37 @@ fn is_obsolete(view: &CatalogView, id: &TailId, claim: UnixMillis) -> Result<boo
     })
 }
 
+/// Removes the frames that the journal's pages cover, if the journal has changed or the periodic check is due.
 async fn trim(
     tails: &StreamTails,
     tail: &Arc<Tail>,
     view: &CatalogView,
-    is_complete: &(impl Fn() -> bool + Sync),
+    has_all_pages: &(impl Fn() -> bool + Sync),
     last_pass: &mut LastPass,
 ) -> Result<()> {
     let Some(journal) = journal(view, &tail.id)? else {
         return Ok(());
     };
-    let progress = Some((journal.next_page, journal.files, journal.expired));
-    let is_due = last_pass.read_at.elapsed() > CHECK_INTERVAL;
-    if (last_pass.progress == progress && !is_due) || !is_complete() {
+    let fingerprint = Some((journal.next_page, journal.files, journal.expired));
+    let is_check_due = last_pass.read_at.elapsed() > CHECK_INTERVAL;
+    if (last_pass.progress == fingerprint && !is_check_due) || !has_all_pages() {
         return Ok(());
     }
     let ranges: Vec<_> = tail.state().ranges.iter().map(TailRange::range).collect();
     let (view, id, wanted) = (view.clone(), tail.id.clone(), ranges.clone());
     let coverage = blocking(move || Coverage::read(&view, &id, &journal, &wanted)).await?;
-    // Check again after reading the pages, so that the result applies to them.
-    if !is_complete() {
+    // The coverage may include pages that were added since the first check. Check that the store has those too.
+    if !has_all_pages() {
         return Ok(());
     }
     let is_pending = coverage.is_pending();
-    if is_due || coverage.may_contain_part_of(&ranges) {
+    if is_check_due || coverage.may_contain_part_of(&ranges) {
         let _memory = tails.internal.take(tail.bytes()).await?;
         tail.with_log(move |log| log.trim(|frame| coverage.contains(frame)))
             .await?;
         last_pass.read_at = Instant::now();
     }
-    last_pass.progress = progress.filter(|_| !is_pending);
+    last_pass.progress = fingerprint.filter(|_| !is_pending);
     Ok(())
 }
 

@@ -12,7 +12,8 @@ fn world() -> World {
     world
 }
 
-/// Backs up files of 1000 bytes each. Without `is_assessed`, the commit is that of cluster level 1.
+/// Runs backup number `n` one day later, with `files` files of 1000 bytes each, of which `bytes_new` bytes are new.
+/// Without `is_assessed`, it commits as at cluster level 1, which has no anomaly detection.
 fn back_up(world: &mut World, n: u8, files: u64, bytes_new: u64, is_assessed: bool) -> SnapshotId {
     world.time += DAY;
     let (session, fence, job) = world.session(n);
@@ -38,6 +39,7 @@ fn back_up(world: &mut World, n: u8, files: u64, bytes_new: u64, is_assessed: bo
     id
 }
 
+/// The last good snapshot of each incident, which retention must keep.
 fn held(world: &World) -> Vec<SnapshotId> {
     let incidents = incidents(&world.kv, &source()).unwrap();
     incidents
@@ -46,6 +48,7 @@ fn held(world: &World) -> Vec<SnapshotId> {
         .collect()
 }
 
+/// The anomalous snapshots that no operator has accepted.
 fn suspects(world: &World) -> Vec<SnapshotId> {
     unaccepted(&world.kv, &source()).unwrap().into_keys().collect()
 }
@@ -62,6 +65,7 @@ fn a_hold_lasts_until_the_data_returns_or_the_change_is_accepted() {
     for n in 4..40 {
         back_up(&mut world, n, 12, 0, true);
         assert_eq!(held(&world), [good]);
+        // The journal is held for 30 days after the incident began, on day 4.
         assert_eq!(holds_journal(&world.kv, &source()).unwrap(), n < 34, "day {n}");
     }
     assert_eq!(suspects(&world).len(), 37);
@@ -78,6 +82,7 @@ fn repeated_anomalies_hold_a_bounded_number_of_snapshots() {
         good.push(back_up(&mut world, 2 * n, 4000, 4_000_000, true));
         back_up(&mut world, 2 * n + 1, 0, 0, true);
     }
+    // At most 8 incidents are kept: the first seven and the newest.
     assert_eq!(held(&world), [&good[..7], &good[18..]].concat());
 }
 

@@ -22,6 +22,7 @@ const DAILY: &str = r#""schedule":"0 1 * * *""#;
 /// The number of files on the second of two disks.
 const PHOTO_FILES: u64 = 400;
 
+/// The outcome of a simulated backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Run {
     Complete,
@@ -142,6 +143,7 @@ impl Scenario {
         Some((job, member))
     }
 
+    /// Runs a backup that takes `hours` and ends as `run` specifies. Does nothing if the source has no member left.
     fn back_up(&mut self, run: Run, hours: u64) {
         let Some((job, member)) = self.queue() else {
             return;
@@ -203,6 +205,7 @@ impl Scenario {
             source: Box::new(old.source()),
             policy: Some(name("p")),
             findings: Box::new(Findings {
+                // The source's unresolved problems, such as lost files. `plan` is its scheduling state.
                 shortfall: kv.shortfall(&source()).unwrap(),
                 plan: kv.source_plan(&source()).unwrap(),
             }),
@@ -216,11 +219,12 @@ impl Scenario {
         self.jobs = old.jobs;
     }
 
+    /// The source's protection state now.
     fn state(&self) -> Protection {
         let (kv, source, now) = (&self.world.kv, self.source(), self.world.time);
         let policies = Policies::read(kv).unwrap();
-        let outlook = forecast_schedule(kv, &policies, &source, now).unwrap();
-        let evidence = Evidence::read(kv, &source, outlook.as_ref(), self.copies.clone(), None).unwrap();
+        let forecast = forecast_schedule(kv, &policies, &source, now).unwrap();
+        let evidence = Evidence::read(kv, &source, forecast.as_ref(), self.copies.clone(), None).unwrap();
         let (state, reason) = evidence.verdict(now);
         assert_eq!(reason.is_empty(), state == Protected, "{state:?}: {reason}");
         state
@@ -258,7 +262,7 @@ fn an_edit_that_may_add_data_needs_a_backup() {
         limits: HostLimits::default(),
         policy: PolicyChange::Keep,
     };
-    let other = |kind, settings: &str, document: &str| Command::PutSourceSpec {
+    let other_kind = |kind, settings: &str, document: &str| Command::PutSourceSpec {
         source: source(),
         document: document.into(),
         spec: SourceSpec {
@@ -277,10 +281,10 @@ fn an_edit_that_may_add_data_needs_a_backup() {
         (files(&["*.log"], false), Protected),
         (files(&[], false), Pending),
         (files(&[], true), Pending),
-        (other("command", "{}", "{}"), Pending),
-        (other("redis", "{}", "{}"), Pending),
-        (other("redis", "{}", r#"{"limits":{}}"#), Protected),
-        (other("redis", r#"{"instance":"b"}"#, "{}"), Pending),
+        (other_kind("command", "{}", "{}"), Pending),
+        (other_kind("redis", "{}", "{}"), Pending),
+        (other_kind("redis", "{}", r#"{"limits":{}}"#), Protected),
+        (other_kind("redis", r#"{"instance":"b"}"#, "{}"), Pending),
     ] {
         scenario.back_up(Run::Complete, 0);
         assert_eq!(scenario.state(), Protected);
@@ -296,12 +300,12 @@ fn a_takeover_resolves_no_problem() {
         old.advance_hours(31);
         old.put_policy(r#""schedule":"@yearly""#);
     };
-    for (problem, is_known) in [(unmount, false), (unmount, true), (delay, false), (delay, true)] {
+    for (problem, has_source) in [(unmount, false), (unmount, true), (delay, false), (delay, true)] {
         let mut old = Scenario::new(false, DAILY);
         old.back_up(Run::Complete, 1);
         problem(&mut old);
         let mut new = Scenario::new(false, r#""schedule":"@yearly""#);
-        if !is_known {
+        if !has_source {
             new.world.ok(Command::DeleteSource { source: source() });
         }
         new.take_over(&old);
@@ -310,7 +314,8 @@ fn a_takeover_resolves_no_problem() {
         assert_eq!(new.state(), Protected);
     }
 
-    // Later snapshots of the old controller lack data that the source has here.
+    // The old controller's snapshots are newer, but are of a database. They lack the files that the source has on the
+    // new controller.
     let (mut old, mut new) = (Scenario::new(true, DAILY), Scenario::new(false, DAILY));
     old.back_up(Run::Complete, 1);
     new.take_over(&old);
@@ -468,11 +473,13 @@ fn on_change_snapshots_expire_and_displace_no_scheduled_one() {
             world.ok(finish(job, JobState::Succeeded));
         }
         scenario.apply_retention();
+        // The first byte of a snapshot's ID is the number of its backup.
         let kept: Vec<u8> = scenario
             .snapshots()
             .iter()
             .map(|snapshot| snapshot.id.0[0])
             .collect();
+        // The newest 100 on-change snapshots remain, and so do the last 3 scheduled ones.
         assert_eq!(kept, (20..120).rev().chain([4, 3, 2]).collect::<Vec<u8>>());
     }
 }

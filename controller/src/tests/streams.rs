@@ -54,6 +54,7 @@ fn put_postgres(streaming: Option<Streaming>) -> Command {
     }
 }
 
+/// Opens the journal in session number `n`. `system_id` is PostgreSQL's system identifier, or 0 if there is none.
 fn open_journal(n: u64, system_id: u64) -> Command {
     Command::OpenJournal {
         session: SessionId(u128::from(n).to_be_bytes()),
@@ -82,7 +83,8 @@ trait StreamWorld {
     fn followed(&self) -> Source;
     fn stream_journal(&self) -> Journal;
     fn pass_days(&mut self, days: u64);
-    /// Opens the journal, and returns the command that appends one file with new content.
+    /// Opens the journal, and returns the command that appends one file with new content. `system_id` is PostgreSQL's
+    /// system identifier, or 0 if there is none.
     fn next_page(&mut self, system_id: u64, file: &str) -> Command;
     fn append_file(&mut self, system_id: u64, file: &str);
     /// Applies stream retention once, and returns the names that it deleted.
@@ -185,7 +187,8 @@ fn level_1_refuses_streams_until_the_cluster_is_upgraded() {
         world.refused(ErrorKind::Conflict, command);
     }
     world.ok(put_postgres(None));
-    // An older leader can propose any name, and its members record it as WAL.
+    // A leader of an earlier release can propose any file name. At cluster level 1, the members record a range entry as
+    // WAL.
     let append = world.next_page(7, &entry(0));
     assert_eq!(append.level(), 2);
     world.ok(append);
@@ -206,7 +209,8 @@ fn postgres_range_entries_do_not_count_as_archiving_progress() {
     world.append_file(7, SEGMENT);
     let archived_at = world.time;
     world.pass_days(1);
-    // The second append has different content under the same name, and comes from an agent whose server is down.
+    // The second append has different content under the same name. Its system identifier is 0, as from an agent whose
+    // server is down.
     world.append_file(7, &entry(0));
     world.append_file(0, &entry(0));
     let journal = world.stream_journal();
@@ -225,6 +229,7 @@ fn postgres_range_entries_do_not_count_as_archiving_progress() {
     );
     let malformed = world.next_page(7, "s.1");
     world.refused(ErrorKind::Invalid, malformed);
+    // A different system identifier is refused.
     world.refused(ErrorKind::Conflict, open_journal(1000, 8));
 }
 

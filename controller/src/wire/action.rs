@@ -47,6 +47,8 @@ pub fn wire_action(view: &CatalogView, spec: &ActionSpec) -> Result<v1::ActionWo
     })
 }
 
+/// Converts a step that a preflight action checks, adding the size of its snapshot. Returns `None` for work that a
+/// preflight does not check.
 fn requirement(view: &CatalogView, step: &Requirement) -> Result<Option<v1::StepRequirement>> {
     let (work, snapshot) = match &step.work {
         JobWork::Action(spec) if !matches!(spec.action, Action::Preflight { .. }) => {

@@ -19,6 +19,7 @@ pub(super) fn effective_document(source: &Source, policy: Option<&Name>) -> Stri
         }
         _ => return source.document.clone(),
     }
+    // Keep the operator's spelling of the limits, such as `2MB/s`, if they equal those in force.
     if parse_limits(&stored["limits"]) == Some(source.limits) {
         document["limits"] = stored["limits"].clone();
     } else if !source.limits.is_none() {
@@ -84,9 +85,9 @@ mod tests {
         assert_eq!(effective_document(&source, None), agreeing);
         for document in ["", "[]", &agreeing.replace("real", "other").replace("2MB", "9MB")] {
             source.document = document.into();
-            let shown: Value = serde_json::from_str(&effective_document(&source, None)).unwrap();
-            assert_eq!(shown["files"]["roots"], json!(["/real"]));
-            assert_eq!(shown["limits"]["bandwidth"], 2_000_000);
+            let effective: Value = serde_json::from_str(&effective_document(&source, None)).unwrap();
+            assert_eq!(effective["files"]["roots"], json!(["/real"]));
+            assert_eq!(effective["limits"]["bandwidth"], 2_000_000);
         }
     }
 }

@@ -31,6 +31,7 @@ pub(crate) fn journal_to_wire(journal: &Journal) -> pb::Journal {
         last_at,
         divergent,
         is_open: open_session.is_some() || !more_sessions.is_empty(),
+        // `tails` holds the spool records, so this lists the agents that have a WAL spool.
         spooled_at: tails.into_iter().map(|tail| tail.agent.to_string()).collect(),
     }
 }

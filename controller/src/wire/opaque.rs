@@ -1,4 +1,5 @@
-//! Wire conversions for sources and restores with opaque settings. Only size and syntax are checked.
+//! Wire conversions for sources and restores whose settings are opaque: JSON that only agents interpret. Only size and
+//! syntax are checked.
 
 use super::{id, invalid, stream::journal_mode};
 use crate::{

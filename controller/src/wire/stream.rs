@@ -37,6 +37,7 @@ pub fn wire_expired(expired: ExpiredRanges) -> v1::ExpiredRanges {
     }
 }
 
+/// Parses a PostgreSQL streaming mode. An empty name means no streaming.
 pub(super) fn streaming(name: &str) -> Result<Option<Streaming>> {
     match Streaming::from_wire(name) {
         None if !name.is_empty() => Err(invalid("spec.postgres.streaming must be async or sync")),
@@ -44,6 +45,7 @@ pub(super) fn streaming(name: &str) -> Result<Option<Streaming>> {
     }
 }
 
+/// Parses a source's journal mode. An empty name means no journal.
 pub(super) fn journal_mode(name: &str) -> Result<Option<JournalMode>> {
     match JournalMode::from_wire(name) {
         None if !name.is_empty() => Err(invalid("spec.journal must be continuous or only")),

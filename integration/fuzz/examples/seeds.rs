@@ -162,6 +162,7 @@ fn certificates() -> Fallible {
         &SigningKey::from_seed(&[7; 32])?,
         header,
     )?;
+    // Leave out the 64-byte signature, which the target adds itself.
     write("certificate", "sealed", &object[..object.len() - 64])?;
     write("certificate", "age", &sealed::age_seal(b"keys", &[recipient])?)
 }
@@ -177,9 +178,11 @@ fn raft_log() -> Fallible {
         &[&frame::segment_header(7)[..], &frames].concat(),
     )?;
     write("raft_log", "torn", &frames[..frames.len() - 5])?;
+    // A truncation point followed by entry lengths, as the target interprets its input.
     write("raft_log", "script", &[200, 1, 2, 3, 0, 90, 255, 7])
 }
 
+/// Writes a seed for the `record` target. `type_tag` is the first byte, by which that target selects the record type.
 fn record<T: Serialize>(type_tag: u8, label: &str, record: &T) -> Fallible {
     write("record", label, &[&[type_tag], &kv::encode(record)?[..]].concat())
 }
@@ -297,6 +300,7 @@ fn records() -> Fallible {
 }
 
 fn catalog_dumps() -> Fallible {
+    // Only the path is needed, for a directory.
     let dir = in_memory_file("catalog", b"");
     fs::remove_file(&dir)?;
     let store = CatalogStore::open(&dir)?;
@@ -311,6 +315,7 @@ fn catalog_dumps() -> Fallible {
         rows.extend_from_slice(&(value.len() as u32).to_le_bytes());
         rows.extend_from_slice(&[key, value].concat());
     }
+    // The trailer: an end marker, the row count, and a placeholder for the hash that the target recomputes.
     rows.extend_from_slice(&[&[0; 8][..], &2_u64.to_le_bytes(), &[0; 32]].concat());
     write("dump", "rows", &rows)?;
     drop(store);

@@ -15,6 +15,7 @@ fuzz_target!(|bytes: &[u8]| {
         let path = in_memory_file("cache", bytes);
         let cache = RecordCache::open(&path, keep, MAX);
         let own = ChunkId([0xab; 32]);
+        // Look up IDs taken from the file itself, so that some lookups can succeed.
         let asked = bytes
             .windows(32)
             .step_by(4)
@@ -28,6 +29,7 @@ fuzz_target!(|bytes: &[u8]| {
                 assert!(is_there, "returned a record that the file does not hold");
             }
         }
+        // If the fuzzed file already has the test's own ID, the content read back is not checked.
         let had = cache.touch(&own);
         cache.put(&own, &[b"new ", b"record"]);
         cache.finish();

@@ -50,6 +50,7 @@ fuzz_target!(|bytes: &[u8]| {
 /// Turns the bytes into a sealed object with a valid signer, length and signature.
 fn signed(bytes: &[u8]) -> Option<Vec<u8>> {
     let mut object = bytes.to_vec();
+    // The header is 68 bytes long. Bytes 32..64 hold the signer's key, and 64..68 the body's length.
     let len = u32::try_from(bytes.len().checked_sub(68)?).ok()?;
     object.get_mut(32..64)?.copy_from_slice(&SIGNING.public().0);
     object.get_mut(64..68)?.copy_from_slice(&len.to_le_bytes());

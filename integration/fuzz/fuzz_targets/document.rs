@@ -137,7 +137,7 @@ fn check_rate(text: &str) {
     let quoted = serde_json::Value::from(text);
     let yaml = format!("kind: Source\nname: a/b\nfiles: {{roots: [/a]}}\nlimits: {{bandwidth: {quoted}}}");
     let bounds = RATE_MIN..=RATE_MAX;
-    let Ok(read) = document::parse(&yaml) else {
+    let Ok(parsed) = document::parse(&yaml) else {
         assert!(!text.parse().is_ok_and(|rate: u64| bounds.contains(&rate)));
         return;
     };
@@ -145,17 +145,17 @@ fn check_rate(text: &str) {
         let limits = document.wire_limits().expect("a checked document");
         limits.expect("a limit").bandwidth
     };
-    assert!(bounds.contains(&rate(first_source(&read))));
+    assert!(bounds.contains(&rate(first_source(&parsed))));
     // Whitespace around a number is ignored.
     let bare = text.trim();
     assert!(
         bare.parse()
-            .is_ok_and(|bytes: u64| bytes == rate(first_source(&read)))
+            .is_ok_and(|bytes: u64| bytes == rate(first_source(&parsed)))
             || !bare.ends_with(char::is_numeric)
     );
-    let written = first_source(&read).to_yaml().expect("a checked document");
+    let written = first_source(&parsed).to_yaml().expect("a checked document");
     let again = document::parse(&written).expect("the serialised form parses");
-    assert_eq!(rate(first_source(&again)), rate(first_source(&read)), "{written}");
+    assert_eq!(rate(first_source(&again)), rate(first_source(&parsed)), "{written}");
 }
 
 fn check_address(text: &str) {

@@ -8,6 +8,7 @@ use libfuzzer_sys::fuzz_target;
 
 fuzz_target!(|bytes: &[u8]| {
     read(bytes);
+    // Try again with a correct trailing hash, so that the input gets past the checksum.
     if let Some((body, _)) = bytes.split_last_chunk::<32>() {
         read(&[body, blake3::hash(body).as_bytes()].concat());
     }
@@ -19,6 +20,7 @@ fn read(bytes: &[u8]) {
         let mut length = 0;
         for row in reader {
             let Ok((key, value)) = row else { break };
+            // Each row starts with two 4-byte lengths.
             length += 8 + key.len() + value.len();
             assert!(!key.is_empty() && length <= bytes.len());
         }

@@ -1,4 +1,5 @@
-//! Arbitrary bytes as the output of `journalctl`, a log record, a stored cursor and a file name.
+//! Fuzzes the parsers of log sources, with arbitrary bytes as the output of `journalctl`, a log record, a stored cursor
+//! and a file name.
 
 #![no_main]
 
@@ -7,6 +8,7 @@ use libfuzzer_sys::fuzz_target;
 use std::io::BufReader;
 
 fuzz_target!(|bytes: &[u8]| {
+    // A tiny buffer makes fields span several reads.
     let mut input = BufReader::with_capacity(7, bytes);
     while let Ok(Some(entry)) = journald::read_entry(&mut input) {
         let again = journald::read_entry(&mut entry.bytes.as_slice()).unwrap().unwrap();
@@ -30,6 +32,7 @@ fuzz_target!(|bytes: &[u8]| {
     let log = names::log_name(name, |_| true, |_| true).unwrap();
     assert!(log.len() <= name.len() && log.is_empty() == name.is_empty());
 
+    // Splitting the input into lines must lose no bytes, even if it arrives in small pieces.
     let (mut lines, mut joined) = (Lines::default(), Vec::new());
     let mut emit = |line: Line<'_>| {
         joined.extend_from_slice(line.bytes);

@@ -48,6 +48,7 @@ fuzz_target!(|bytes: &[u8]| {
 
     let from = Lsn(1 << 20);
     let segment = SegmentSize::MIN.segment_at(timeline, from);
+    // A WAL survey must give the same result whether it gets the bytes at once or in small pieces.
     let [whole, in_pieces] = [usize::MAX, 37].map(|piece| {
         let mut survey = WalSurvey::replayed_from(from).checking(None);
         survey.begin(segment);

@@ -8,6 +8,7 @@ use holdfast_controller::raft::frame::{
 };
 use libfuzzer_sys::fuzz_target;
 
+// An arbitrary segment number.
 const NUMBER: u64 = 7;
 
 fuzz_target!(|bytes: &[u8]| {
@@ -19,6 +20,7 @@ fuzz_target!(|bytes: &[u8]| {
     check_truncated_segment(bytes);
 });
 
+/// Checks that a successful scan stays within the input, and that its frames encode to the same offsets.
 fn check_scan(bytes: &[u8], found: Result<Option<Scan>, holdfast_controller::Error>) {
     let Ok(Some(found)) = found else { return };
     assert!((SEGMENT_HEADER_LEN..=bytes.len()).contains(&found.end));
@@ -53,6 +55,7 @@ fn check_truncated_segment(script: &[u8]) {
         segment.extend_from_slice(&frame);
         ends.push(segment.len());
     }
+    // Scale the byte `cut` to an offset between the header and the segment's end.
     let cut = SEGMENT_HEADER_LEN + (segment.len() - SEGMENT_HEADER_LEN) * usize::from(*cut) / 255;
     let complete_frames = ends.iter().filter(|end| **end <= cut).count() - 1;
     let found = scan(&segment[..cut], NUMBER, true)

@@ -1,4 +1,4 @@
-//! Arbitrary bytes as replies of a Redis server, as its files, and as a snapshot manifest.
+//! Fuzzes the Redis parsers, with arbitrary bytes as a server's replies, as its files, and as a snapshot manifest.
 
 #![no_main]
 
@@ -29,6 +29,7 @@ fuzz_target!(|bytes: &[u8]| {
     if let Ok(len) = aof::complete_len(bytes) {
         assert_eq!(aof::complete_len(&bytes[..len as usize]).ok(), Some(len));
     }
+    // The splitter must give the same output whether it gets the bytes at once or one by one.
     let split = |step: usize| {
         let (mut splitter, mut output) = (Splitter::default(), Vec::new());
         for part in bytes.chunks(step) {

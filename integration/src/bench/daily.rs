@@ -31,6 +31,7 @@ struct Day {
 pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
     let spec = image::Spec {
         seed: plan.seed,
+        // A quarter of the full-size image. Only its size is used, so the seed 0 does not matter.
         pages: ((image::Spec::large(0).pages as f64 * plan.scale / 4.0) as u64).max(8192),
     };
     let work_dir = WorkDirs::acquire(plan, spec.bytes(), spec.bytes())?;

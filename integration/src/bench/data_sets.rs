@@ -9,7 +9,6 @@ const BYTES_PER_INSERTION: u64 = (1 << 30) / 1_000;
 /// Fraction of the image's pages that are rewritten between two backups.
 const REWRITTEN_FRACTION: f64 = 0.01;
 
-/// A data set.
 #[derive(Debug)]
 pub(super) enum DataSet {
     /// A tree of files like a source code repository.
@@ -64,9 +63,9 @@ impl DataSet {
     pub(super) fn bytes_needed(&self) -> u64 {
         match self {
             // The mean file size plus a margin.
-            Self::Tree(maker) => maker.files() * 24_000,
+            Self::Tree(generator) => generator.files() * 24_000,
             Self::Image(spec) => spec.bytes(),
-            Self::Text(maker) => maker.bytes(),
+            Self::Text(generator) => generator.bytes(),
             Self::Many(spec) => spec.files * 4_096,
         }
     }
@@ -74,9 +73,9 @@ impl DataSet {
     /// Creates the data at `path` and returns its size in bytes.
     pub(super) fn make(&self, path: &Path) -> anyhow::Result<u64> {
         match self {
-            Self::Tree(maker) => Ok(maker.make(path)?.bytes),
+            Self::Tree(generator) => Ok(generator.make(path)?.bytes),
             Self::Image(spec) => image::make(*spec, path).map(|()| spec.bytes()),
-            Self::Text(maker) => maker.make(path).map(|()| maker.bytes()),
+            Self::Text(generator) => generator.make(path).map(|()| generator.bytes()),
             Self::Many(spec) => many::make(*spec, path),
         }
     }
@@ -84,11 +83,11 @@ impl DataSet {
     /// Modifies the data and returns the number of changed bytes.
     pub(super) fn change(&self, path: &Path, version: u64) -> anyhow::Result<u64> {
         match self {
-            Self::Tree(maker) => Ok(edit::edit(maker, path, version)?.bytes),
+            Self::Tree(generator) => Ok(edit::edit(generator, path, version)?.bytes),
             Self::Image(spec) => image::rewrite(*spec, path, REWRITTEN_FRACTION, version),
-            Self::Text(maker) => {
-                let count = maker.bytes().div_ceil(BYTES_PER_INSERTION);
-                maker.insert(path, count as usize, version)
+            Self::Text(generator) => {
+                let count = generator.bytes().div_ceil(BYTES_PER_INSERTION);
+                generator.insert(path, count as usize, version)
             }
             Self::Many(_) => Ok(0),
         }

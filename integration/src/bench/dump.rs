@@ -1,4 +1,5 @@
-//! PostgreSQL dumps compared with `pg_dump | zstd`, and the size of a repeated dump of unchanged data.
+//! Benchmarks PostgreSQL dumps against `pg_dump | zstd`, and measures how much a repeated dump of unchanged data
+//! stores.
 
 use super::{
     measure,
@@ -22,7 +23,7 @@ const DIGEST: &str = "SELECT count(*), sum(hashtext(orders::text)) FROM orders";
 /// # Errors
 /// If a tool fails or restored data differs.
 pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
-    let place = WorkDirs::acquire(plan, (12e9 * plan.scale) as u64, 0)?;
+    let dirs = WorkDirs::acquire(plan, (12e9 * plan.scale) as u64, 0)?;
     let base = Server::base();
     let mut server = Server::init(base.path(), "main");
     server.start();
@@ -39,7 +40,7 @@ pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
         "| rows | baseline s | Holdfast s | ratio | agent MiB | first MB | second s | second/first | restore s |\n{}|",
         "| --- ".repeat(9)
     );
-    (0..plan.rounds).try_for_each(|_| measure_round(&server, rows, &place.dir))
+    (0..plan.rounds).try_for_each(|_| measure_round(&server, rows, &dirs.dir))
 }
 
 fn measure_round(server: &Server, rows: u64, dir: &Path) -> anyhow::Result<()> {

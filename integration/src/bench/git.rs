@@ -1,4 +1,4 @@
-//! A backup of unchanged Git repositories, compared with `git remote update` on mirrors of them.
+//! Benchmarks a backup of unchanged Git repositories against `git remote update` on mirrors of them.
 
 use super::{measure, run::BenchPlan, source, work_dirs::WorkDirs};
 use crate::{
@@ -17,8 +17,8 @@ const BASELINE: &str = r#"for mirror in "$0"/*; do git -C "$mirror" remote updat
 /// # Errors
 /// If a tool fails or a restored repository differs.
 pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
-    let place = WorkDirs::acquire(plan, (2e8 * plan.scale) as u64, 0)?;
-    let mut cluster = source::start_cluster(&place.dir);
+    let dirs = WorkDirs::acquire(plan, (2e8 * plan.scale) as u64, 0)?;
+    let mut cluster = source::start_cluster(&dirs.dir);
     cluster.add_git_agent("");
     let (dir, mut rng) = (cluster.dir(), Rng::new(plan.seed));
     let work = dir.join("work");

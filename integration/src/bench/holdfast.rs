@@ -50,6 +50,7 @@ impl Holdfast {
         self.cluster.as_ref().context("the cluster was not prepared")
     }
 
+    /// The long-running processes whose resource use is measured: the controllers and, optionally, the agent.
     fn residents(&self, with_agent: bool) -> anyhow::Result<Vec<Resident>> {
         let cluster = self.cluster()?;
         let mut residents = match &self.members {

@@ -71,6 +71,7 @@ pub fn run(settings: &LimitsSettings) -> anyhow::Result<()> {
     let root = dir.path().join("source");
     fs::create_dir(&root)?;
     let fastest = settings.rates.iter().copied().max().context("no rates")?;
+    // Write a few extra seconds of data, so that the backup outlasts the measurement.
     let seconds = (settings.window + WARM_UP).as_secs() + 6;
     println!("making {} MiB that do not compress …", fastest * seconds);
     write_random_data(&root, fastest * seconds, settings.seed)?;
@@ -103,6 +104,7 @@ fn write_random_data(root: &Path, mib: u64, seed: u64) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Runs a backup limited to `rate` MiB/s. Returns the measured rate in MiB/s and the duration of the measurement.
 fn measure(
     settings: &LimitsSettings,
     dir: &Path,

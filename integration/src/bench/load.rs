@@ -57,11 +57,15 @@ impl Scenario {
 pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
     let scale = ((SCALE as f64 * plan.scale) as u64).max(5);
     let bytes = scale * (16 << 20);
-    let place = WorkDirs::acquire(plan, bytes * 2, bytes * 2)?;
-    let base = place.dir.join("pg");
+    let dirs = WorkDirs::acquire(plan, bytes * 2, bytes * 2)?;
+    let base = dirs.dir.join("pg");
     Server::make_dir(&base);
     let server = start_server(&base, scale)?;
-    let bench = Bench { server, base, place };
+    let bench = Bench {
+        server,
+        base,
+        place: dirs,
+    };
     println!(
         "pgbench of {} MB, {CLIENTS} clients",
         measure::stored_bytes(bench.server.data()) / 1_000_000
@@ -147,6 +151,7 @@ impl Bench {
         let (before, started) = (transaction_count(), Instant::now());
         match backup {
             None => {
+                // The condition never holds, so this waits for the full duration.
                 let _ = wait::poll(BASELINE_DURATION, || None::<()>);
             }
             Some((command, _cluster)) => {
@@ -159,7 +164,8 @@ impl Bench {
         Ok((rate, seconds))
     }
 
-    /// Prepares a Holdfast backup into a new cluster.
+    /// Starts a new Holdfast cluster. Returns the backup command, and the cluster, which must be kept until the command
+    /// has run.
     fn holdfast_backup(&self, limits: &str) -> (Command, Option<Cluster>) {
         let mut cluster = Cluster::start_with(Options {
             base: Some(self.place.dir.clone()),

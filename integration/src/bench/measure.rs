@@ -36,9 +36,7 @@ pub struct Cost {
 /// A process that runs before and after the step, such as a server.
 #[derive(Debug, Clone)]
 pub struct Resident {
-    /// Its name in the report.
     pub name: String,
-    /// Its process id.
     pub pid: u32,
 }
 
@@ -164,13 +162,14 @@ fn is_descendant(pid: u32, root: u32, parents: &BTreeMap<u32, u32>) -> bool {
     false
 }
 
-/// The fields of `/proc/PID/stat` after the process name, which may contain spaces.
+/// The fields of `/proc/PID/stat` after the process name, which may contain spaces. Index 0 is field 3 of proc(5).
 fn stat_fields(pid: u32) -> Option<Vec<String>> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     let rest = text.rsplit_once(')')?.1;
     Some(rest.split_ascii_whitespace().map(str::to_string).collect())
 }
 
+/// The sum of the two consecutive stat fields that start at index `first`.
 fn tick_fields(pid: u32, first: usize) -> anyhow::Result<u64> {
     let fields = stat_fields(pid).with_context(|| format!("process {pid} is gone"))?;
     let field = |index: usize| -> anyhow::Result<u64> {

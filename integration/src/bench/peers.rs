@@ -65,6 +65,7 @@ impl Peer {
     /// # Errors
     /// If the program is not installed.
     pub fn new(name: &'static str, source: &Path, dir: &Path) -> anyhow::Result<Self> {
+        // `tar-zstd` needs two programs.
         for program in name.split('-') {
             let found = std::env::var_os("PATH")
                 .is_some_and(|path| std::env::split_paths(&path).any(|dir| dir.join(program).is_file()));
@@ -208,6 +209,7 @@ impl Tool for Peer {
             "rsync" => return self.rsync(step).map(Some),
             // `cp` is a baseline for restores only.
             "cp" => return Ok(None),
+            // The remaining tool is `tar-zstd`, which makes only full backups.
             _ if step == Step::First => self.shell("tar -cf - \"$SOURCE\" | zstd -q -3 -T2 -o \"$ARCHIVE\""),
             _ => return Ok(None),
         };

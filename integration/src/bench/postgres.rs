@@ -96,6 +96,7 @@ pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
         wal / 1_000_000
     ));
     for round in 0..plan.rounds {
+        // Stop if another round of average length would exceed the time limit.
         if round > 0 && bench.started.elapsed() * (round as u32 + 1) / round as u32 > plan.time {
             bench.log("the time limit was reached");
             break;
@@ -164,6 +165,7 @@ impl Bench {
         println!("[{:3}:{:02}] {text}", seconds / 60, seconds % 60);
     }
 
+    /// The directory of a tool's backups. Not meaningful for Holdfast, whose store belongs to the round's cluster.
     fn repository(&self, tool: Tool) -> PathBuf {
         match tool {
             Tool::Holdfast | Tool::PgBackRest => self.pgbackrest.repository(),
@@ -191,6 +193,7 @@ impl Bench {
             number,
         };
         let mut tools = TOOLS;
+        // Each round starts with a different tool.
         tools.rotate_left(number % TOOLS.len());
         for tool in tools {
             let command = self.full_backup_command(tool, &round);

@@ -1,4 +1,4 @@
-//! A recovery plan compared with the same restores run directly, one after another.
+//! Benchmarks a recovery plan against the same restores run directly, one after another.
 
 use super::{
     measure,
@@ -19,7 +19,7 @@ const AGENT: &str = "bench";
 const BYTES: f64 = 5e9;
 /// The number of small files at scale 1. Two disk images make up the remaining size.
 const FILES: f64 = 50_000.0;
-/// The largest acceptable ratio of the medians.
+/// The largest acceptable ratio of the recovery plan's median time to that of the direct restores.
 const GOAL: f64 = 1.1;
 
 /// A source with a snapshot, and where it is restored.
@@ -34,14 +34,14 @@ struct Step {
 ///
 /// # Errors
 /// If a command fails or restored data differs.
-pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
-    // The sources, the store and one restore.
-    let dirs = WorkDirs::acquire(plan, (3.2 * BYTES * plan.scale) as u64, 0)?;
+pub fn run(settings: &BenchPlan) -> anyhow::Result<()> {
+    // Reserve space for the sources, the store and one restore, plus a margin.
+    let dirs = WorkDirs::acquire(settings, (3.2 * BYTES * settings.scale) as u64, 0)?;
     let mut cluster = source::start_cluster(&dirs.dir);
-    let steps = prepare(&mut cluster, plan)?;
+    let steps = prepare(&mut cluster, settings)?;
     println!("| Round | Direct restores s | Plan s |\n| --- | --- | --- |");
     let (mut direct, mut planned) = (Vec::new(), Vec::new());
-    for round in 0..plan.rounds {
+    for round in 0..settings.rounds {
         // Each method goes first in every other round.
         for use_plan in [round % 2 == 1, round % 2 == 0] {
             let times = if use_plan { &mut planned } else { &mut direct };
@@ -58,17 +58,17 @@ pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Creates and backs up the sources, and applies the plan.
-fn prepare(cluster: &mut Cluster, plan: &BenchPlan) -> anyhow::Result<Vec<Step>> {
+/// Creates and backs up the sources, and applies the recovery plan.
+fn prepare(cluster: &mut Cluster, settings: &BenchPlan) -> anyhow::Result<Vec<Step>> {
     let data = cluster.dir().join("sources");
     fs::create_dir(&data)?;
     let files = dataset::tree::TreeGenerator::new(dataset::tree::Spec {
-        seed: plan.seed,
-        files: ((FILES * plan.scale) as usize).max(100),
+        seed: settings.seed,
+        files: ((FILES * settings.scale) as usize).max(100),
     });
     let mut bytes = files.make(&data.join("files"))?.bytes;
-    let pages = (((BYTES * plan.scale) as u64).saturating_sub(bytes) / 2 / image::PAGE as u64).max(100);
-    for (name, seed) in [("disk1", plan.seed), ("disk2", !plan.seed)] {
+    let pages = (((BYTES * settings.scale) as u64).saturating_sub(bytes) / 2 / image::PAGE as u64).max(100);
+    for (name, seed) in [("disk1", settings.seed), ("disk2", !settings.seed)] {
         let spec = image::Spec { seed, pages };
         fs::create_dir(data.join(name))?;
         image::make(spec, &data.join(name).join("image"))?;

@@ -1,4 +1,5 @@
-//! Redis backups compared with `redis-cli --rdb - | zstd`, and the size of a snapshot after 1% of the keys change.
+//! Benchmarks Redis backups against `redis-cli --rdb - | zstd`, and measures the size of a snapshot after 1% of the
+//! keys change.
 
 use super::{
     measure,
@@ -65,7 +66,7 @@ impl DataSet {
         Ok(())
     }
 
-    /// JSON records with random fields.
+    /// Generates one value: JSON records with random fields.
     fn value(&mut self) -> anyhow::Result<String> {
         let mut value = String::new();
         while value.len() < self.value_len {
@@ -77,7 +78,8 @@ impl DataSet {
     }
 }
 
-/// The last round also compares digests. It stops the source first, to free its memory.
+/// Measures one round and prints its row. The last round also checks the restored data against the source's digest. It
+/// stops the source server before loading that data, to free its memory.
 fn measure_round(data: &mut DataSet, dir: &Path, is_last: bool) -> anyhow::Result<()> {
     let mut cluster = source::start_cluster(dir);
     cluster.add_redis_agent(&format!("[redis.main]\nurl = '{}'", data.server.url));

@@ -59,6 +59,7 @@ pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
     bench.fill(segments)?;
     let started = Instant::now();
     for round in 0..plan.rounds {
+        // Stop if another round of average length would exceed the time limit.
         if round > 0 && started.elapsed() * (round as u32 + 1) / round as u32 > plan.time {
             println!("the time limit was reached");
             break;
@@ -104,6 +105,7 @@ impl Bench {
             pgbackrest: PgBackRest::configure(&base, &server, "pgbackrest", "")?,
             pgbackrest_async: PgBackRest::configure(&base, &server, "pgbackrest-async", "archive-async=y\n")?,
             base,
+            // A placeholder, replaced by the started server below.
             server: Server::at(server.data(), server.data()),
             _dirs: dirs,
         };
@@ -157,6 +159,7 @@ impl Bench {
         Ok(())
     }
 
+    /// Copies the base backup, and measures how long a server takes to replay all WAL that `tool` fetches.
     fn replay(&mut self, tool: &'static str) -> anyhow::Result<()> {
         let data = self.base.join("replayed");
         let _ = fs::remove_dir_all(&data);

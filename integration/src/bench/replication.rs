@@ -16,7 +16,8 @@ use std::{fs, io::Write as _, path::Path, process::Command};
 /// The amount of data at scale 1, in bytes.
 const DATA_BYTES: u64 = 5_000_000_000;
 const SOURCE: &str = "bench/data";
-/// A shell script that applies the document `$1` with the program `$0`, and waits until that store has caught up.
+/// A shell script that applies the document `$1` with `holdfastctl` (`$0`), and waits until the new store `copy` has
+/// caught up.
 const FILL_SCRIPT: &str =
     r#""$0" apply -f "$1" && until "$0" get stores copy | grep -qw ok; do sleep 0.2; done"#;
 
@@ -26,18 +27,21 @@ const FILL_SCRIPT: &str =
 /// If a tool is missing or fails, or a copy is incomplete.
 pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
     let bytes = (DATA_BYTES as f64 * plan.scale) as u64;
-    let place = WorkDirs::acquire(plan, 0, bytes)?;
-    let cluster = cluster_with_backup(&place.dir, bytes, plan.seed)?;
+    let dirs = WorkDirs::acquire(plan, 0, bytes)?;
+    let cluster = cluster_with_backup(&dirs.dir, bytes, plan.seed)?;
     let mut tools = ["holdfast", "rclone", "rsync"];
     let mut report = Report::new(&BenchPlan {
         tools: Some(tools.map(String::from).into()),
         ..plan.clone()
     });
     for round in 0..plan.rounds {
-        for step in ["directory", "s3"] {
-            for tool in tools.into_iter().filter(|tool| (step, *tool) != ("s3", "rsync")) {
-                let dir = tempfile::tempdir_in(&place.dir)?;
-                let server = (step == "s3").then(ObjectServer::s3);
+        for destination in ["directory", "s3"] {
+            for tool in tools
+                .into_iter()
+                .filter(|tool| (destination, *tool) != ("s3", "rsync"))
+            {
+                let dir = tempfile::tempdir_in(&dirs.dir)?;
+                let server = (destination == "s3").then(ObjectServer::s3);
                 let (command, residents) = match tool {
                     "holdfast" => holdfast_command(&cluster, dir.path(), server.as_ref())?,
                     _ => (
@@ -47,15 +51,18 @@ pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
                 };
                 rustix::fs::sync();
                 measure::read_all(&cluster.store_dir())?;
-                place.warm_memory(bytes)?;
+                dirs.warm_memory(bytes)?;
                 let cost = measure::run(tool, command, &residents)?;
                 let stored = measure::stored_bytes(server.as_ref().map_or(dir.path(), ObjectServer::dir));
-                anyhow::ensure!(stored >= bytes, "{tool} left {stored} of {bytes} bytes in {step}");
-                println!("{step:<9} {tool:<8} {:7.2} s", cost.wall_s);
+                anyhow::ensure!(
+                    stored >= bytes,
+                    "{tool} left {stored} of {bytes} bytes in {destination}"
+                );
+                println!("{destination:<9} {tool:<8} {:7.2} s", cost.wall_s);
                 report.add(
                     Row {
                         data: "copy",
-                        step,
+                        step: destination,
                         tool,
                     },
                     cost,

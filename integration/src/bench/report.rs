@@ -14,7 +14,7 @@ use std::{
 /// Identifies a measurement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Row {
-    /// `tree`, `image`, `text` or `many`.
+    /// The data set, such as `tree`, `image` or `postgres`.
     pub data: &'static str,
     /// The measured step.
     pub step: &'static str,
@@ -22,6 +22,7 @@ pub struct Row {
     pub tool: &'static str,
 }
 
+/// The measurements of one row, with one element per round. `stored` and `changed` are in bytes.
 #[derive(Debug, Default)]
 struct Samples {
     costs: Vec<Cost>,
@@ -64,7 +65,8 @@ impl Report {
         }
     }
 
-    /// Adds one round's measurement.
+    /// Adds one round's measurement. `stored` is the number of bytes that the step added to the repository, and
+    /// `changed` the number that changed in the source before it, or 0.
     pub fn add(&mut self, row: Row, cost: Cost, stored: Option<u64>, changed: u64) {
         let index = self
             .rows
@@ -119,16 +121,16 @@ impl Report {
                 let stored = samples
                     .stored()
                     .map_or_else(|| "–".into(), |b| format!("{:.1}", b / 1e6));
-                let share = samples
+                let stored_per_changed = samples
                     .changed_ratio()
                     .map_or_else(|| "–".into(), |r| format!("{r:.2}"));
-                let (slower, larger) = (
+                let (time_ratio, size_ratio) = (
                     format_ratio(samples.wall_ratio_to(holdfast)),
                     format_ratio(samples.stored_ratio_to(holdfast)),
                 );
                 let _ = writeln!(
                     text,
-                    "| {data} | {step} | {} | {:.2} ({low:.2}–{high:.2}) | {slower} | {:.2} | {stored} | {larger} | {share} | {} |",
+                    "| {data} | {step} | {} | {:.2} ({low:.2}–{high:.2}) | {time_ratio} | {:.2} | {stored} | {size_ratio} | {stored_per_changed} | {} |",
                     row.tool,
                     samples.wall(),
                     samples.cpu(),
@@ -213,6 +215,7 @@ impl Samples {
         Some(self.stored()? / holdfast?.stored()?)
     }
 
+    /// The median of stored bytes per changed byte; `None` unless every round has both numbers.
     fn changed_ratio(&self) -> Option<f64> {
         if self.changed.is_empty() || self.changed.len() != self.stored.len() {
             return None;

@@ -37,7 +37,8 @@ pub struct BenchPlan {
     pub restores: PathBuf,
     /// Tools to measure; `None` selects all that suit the data set.
     pub tools: Option<Vec<String>>,
-    /// Data sets to measure: `tree`, `image`, `text`, `many`; or `daily` alone.
+    /// Data sets to measure: any of `tree`, `image`, `text` and `many`. A name such as `daily` or `postgres` selects a
+    /// different benchmark instead.
     pub data: Vec<String>,
     /// Seed for generating the data.
     pub seed: u64,
@@ -81,14 +82,14 @@ pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
         report: Report::new(plan),
         clock: Clock::default(),
     };
-    let mut with_tools = Vec::new();
+    let mut cases = Vec::new();
     for data in sets {
         let source = bench.dirs.dir.join(data.name());
         bench.clock.log(&format!("generating the {} …", data.name()));
         let bytes = data.make(&source)?;
         bench.report.sources.insert(data.name().into(), bytes);
         let tools = create_tools(&plan.tools_for(&data), &source, &bench.dirs.dir)?;
-        with_tools.push((data, source, tools));
+        cases.push((data, source, tools));
     }
     bench.clock.finish_round("generating the data");
     let mut longest = Duration::ZERO;
@@ -101,8 +102,8 @@ pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
             break;
         }
         let start = Instant::now();
-        for (data, source, tools) in &mut with_tools {
-            // Rotate the tools, so that each takes every position equally often.
+        for (data, source, tools) in &mut cases {
+            // Rotate the tools by one in every round after the first, so that each takes every position equally often.
             tools.rotate_left(round.min(1));
             bench
                 .round(data, source, tools, round)
@@ -177,14 +178,14 @@ impl Bench {
                 let Some(cost) = self.clock.time("tools", || tool.backup(*step))? else {
                     continue;
                 };
-                let now = tool.stored();
+                let stored_after = tool.stored();
                 let row = Row {
                     data: data.name(),
                     step: data.step_name(*step),
                     tool: tool.name(),
                 };
-                self.record(row, cost, Some(now.saturating_sub(*stored)), changed);
-                *stored = now;
+                self.record(row, cost, Some(stored_after.saturating_sub(*stored)), changed);
+                *stored = stored_after;
             }
         }
         for tool in tools.iter_mut().filter(|tool| has_latest(tool.as_ref())) {

@@ -1,4 +1,4 @@
-//! pgbench with synchronous WAL streaming to one controller, compared with `pg_receivewal --synchronous`.
+//! Benchmarks pgbench with synchronous WAL streaming to one controller, against `pg_receivewal --synchronous`.
 
 use super::{run::BenchPlan, source, work_dirs::WorkDirs};
 use crate::{
@@ -43,6 +43,7 @@ pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
     for round in 0..plan.rounds {
         let peer = || with_peer(&server, &base.join(format!("received{round}")), seconds);
         let holdfast = || with_agent(&server, &cluster, seconds);
+        // Alternate which receiver is measured first.
         let (peer, holdfast) = if round.is_multiple_of(2) {
             (peer()?, holdfast()?)
         } else {
@@ -67,7 +68,8 @@ fn with_peer(server: &Server, dir: &Path, seconds: u32) -> anyhow::Result<f64> {
 }
 
 fn with_agent(server: &Server, cluster: &Cluster, seconds: u32) -> anyhow::Result<f64> {
-    // A new generation, so that the agent neither catches up on the peer's WAL nor takes a backup.
+    // Start a new journal generation, so that the agent neither catches up on the WAL written while `pg_receivewal` was
+    // measured nor takes a backup.
     let _ = cluster.ctl(["journal", "reset", SOURCE, "--no-backup"]);
     server.execute("CHECKPOINT");
     cluster.apply(&format!(
@@ -84,7 +86,7 @@ fn with_agent(server: &Server, cluster: &Cluster, seconds: u32) -> anyhow::Resul
 /// Transactions per second while every commit waits for `receiver`.
 fn rate(server: &Server, receiver: &str, seconds: u32) -> anyhow::Result<f64> {
     server.set(STANDBY_NAMES_SETTING, receiver);
-    // Every measurement starts with the same full-page writes.
+    // A checkpoint makes every measurement start with the same full-page writes.
     server.execute("CHECKPOINT");
     let ready = "SELECT count(*) FROM pg_stat_replication WHERE sync_state = 'sync' AND state = 'streaming'";
     wait::until("the receiver to be synchronous", || {

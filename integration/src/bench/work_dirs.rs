@@ -21,7 +21,7 @@ impl WorkDirs {
     /// Locks and creates the directories, and checks their free space.
     ///
     /// `sources` is the total size of the sources in bytes, and `largest` the size of the largest. Five repositories
-    /// and one restore of the largest source exist at a time.
+    /// and one restore of the largest source exist at a time. Together, the repositories may take four times `largest`.
     pub fn acquire(plan: &BenchPlan, sources: u64, largest: u64) -> anyhow::Result<Self> {
         fs::create_dir_all(&plan.dir).with_context(|| format!("create {}", plan.dir.display()))?;
         let lock = fs::File::create(plan.dir.join("holdfast-bench.lock"))?;
@@ -87,6 +87,7 @@ pub(super) fn remove(dir: &Path) -> anyhow::Result<()> {
     let entries: Vec<PathBuf> = fs::read_dir(dir)?
         .map(|entry| entry.map(|entry| entry.path()))
         .collect::<Result<_, _>>()?;
+    // A single subdirectory offers no parallelism, so descend into it.
     if let [only] = entries.as_slice()
         && only.symlink_metadata()?.is_dir()
     {

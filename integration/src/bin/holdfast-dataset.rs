@@ -41,11 +41,11 @@ fn main() -> anyhow::Result<()> {
             let (Some(files), Some(version)) = (number(0)?, number(1)?) else {
                 bail!("{USAGE}")
             };
-            let maker = tree::TreeGenerator::new(tree::Spec {
+            let generator = tree::TreeGenerator::new(tree::Spec {
                 seed,
                 files: files as usize,
             });
-            serde_json::to_string(&edit::edit(&maker, path, version)?)?
+            serde_json::to_string(&edit::edit(&generator, path, version)?)?
         }
         "image" => {
             let pages = number(0)?.unwrap_or(image::Spec::large(seed).pages);
@@ -71,8 +71,11 @@ fn main() -> anyhow::Result<()> {
                 bail!("{USAGE}")
             };
             let bytes = std::fs::metadata(path)?.len();
-            let maker = long_text::TextGenerator::new(long_text::Spec { seed, bytes });
-            format!("{{\"bytes\":{}}}", maker.insert(path, count as usize, version)?)
+            let generator = long_text::TextGenerator::new(long_text::Spec { seed, bytes });
+            format!(
+                "{{\"bytes\":{}}}",
+                generator.insert(path, count as usize, version)?
+            )
         }
         "many" => {
             let files = number(0)?.unwrap_or(many::Spec::large(seed).files);

@@ -33,15 +33,16 @@ pub struct EditStats {
     pub bytes: u64,
 }
 
-/// Edits the current state of the tree that `maker` created at `root`. `version` seeds the changes; it starts at 1 and
-/// increases with each edit.
+/// Edits the current state of the tree that `generator` created at `root`. `version` seeds the changes; it starts at 1
+/// and increases with each edit.
 ///
 /// # Errors
 /// If a file cannot be read or written, or no file is left.
-pub fn edit(maker: &TreeGenerator, root: &Path, version: u64) -> anyhow::Result<EditStats> {
-    let mut rng = Rng::part(maker.seed() ^ 0x6564_6974, version);
+pub fn edit(generator: &TreeGenerator, root: &Path, version: u64) -> anyhow::Result<EditStats> {
+    // The constant is ASCII "edit". It separates these random numbers from others of the same seed.
+    let mut rng = Rng::part(generator.seed() ^ 0x6564_6974, version);
     let mut stats = EditStats::default();
-    let count_for = |share: f64| ((maker.files() as f64 * share) as u64).max(1);
+    let count_for = |share: f64| ((generator.files() as f64 * share) as u64).max(1);
     let mut files = Vec::new();
     list(root, &mut files)?;
     files.sort_unstable();
@@ -69,7 +70,7 @@ pub fn edit(maker: &TreeGenerator, root: &Path, version: u64) -> anyhow::Result<
     }
     let mut buffer = Vec::new();
     for number in 0..count_for(ADDED) {
-        stats.bytes += maker.write(
+        stats.bytes += generator.write(
             root,
             FIRST_ADDED_NUMBER + version * 1_000_000 + number,
             version,
@@ -125,17 +126,17 @@ mod tests {
     #[test]
     fn edit_is_deterministic_and_reports_its_changes() {
         let dir = tempfile::tempdir().unwrap();
-        let maker = TreeGenerator::new(Spec {
+        let generator = TreeGenerator::new(Spec {
             seed: 9,
             files: 1_000,
         });
         let (a, b) = (dir.path().join("a"), dir.path().join("b"));
-        maker.make(&a).unwrap();
-        maker.make(&b).unwrap();
+        generator.make(&a).unwrap();
+        generator.make(&b).unwrap();
         let before = tree::read(&a);
         for version in 1..4 {
-            let first = edit(&maker, &a, version).unwrap();
-            assert_eq!(first, edit(&maker, &b, version).unwrap());
+            let first = edit(&generator, &a, version).unwrap();
+            assert_eq!(first, edit(&generator, &b, version).unwrap());
             assert_eq!(
                 (first.changed, first.added, first.removed, first.renamed),
                 (6, 2, 1, 1)
@@ -151,11 +152,11 @@ mod tests {
     #[test]
     fn small_tree_survives_many_edits() {
         let dir = tempfile::tempdir().unwrap();
-        let maker = TreeGenerator::new(Spec { seed: 4, files: 10 });
+        let generator = TreeGenerator::new(Spec { seed: 4, files: 10 });
         let root = dir.path().join("tree");
-        maker.make(&root).unwrap();
+        generator.make(&root).unwrap();
         for version in 1..100 {
-            edit(&maker, &root, version).unwrap();
+            edit(&generator, &root, version).unwrap();
         }
     }
 }

@@ -74,6 +74,7 @@ pub fn rewrite(spec: Spec, path: &Path, share: f64, version: u64) -> anyhow::Res
         .write(true)
         .open(path)
         .with_context(|| format!("open {}", path.display()))?;
+    // The constant is ASCII "page". It separates these random numbers from others of the same seed.
     let mut rng = Rng::part(spec.seed ^ 0x7061_6765, version);
     let wanted = ((spec.pages as f64 * share) as usize).max(1);
     let mut pages = BTreeSet::new();

@@ -16,7 +16,7 @@ use std::{
 
 /// Bytes of text generated at a time.
 const PIECE: u64 = 1 << 20;
-/// Number of adjacent pieces that share the same frequent names.
+/// Number of adjacent pieces that share a topic, which selects the identifiers that are frequent in their text.
 const PIECES_PER_TOPIC: u64 = 16;
 /// Minimum and maximum length of an insertion in bytes.
 const INSERTION_LEN: (u64, u64) = (10, 200);
@@ -86,6 +86,7 @@ impl TextGenerator {
     pub fn insert(&self, path: &Path, count: usize, version: u64) -> anyhow::Result<u64> {
         let old = File::open(path).with_context(|| format!("open {}", path.display()))?;
         let len = old.metadata()?.len();
+        // The constant is ASCII "insert". It separates these random numbers from others of the same seed.
         let mut rng = Rng::part(self.spec.seed ^ 0x696e_7365_7274, version);
         let mut offsets = BTreeSet::new();
         while offsets.len() < count.min(len as usize) {
@@ -123,16 +124,16 @@ mod tests {
     fn insertions_add_their_bytes_and_leave_the_rest_in_order() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("text");
-        let maker = TextGenerator::new(Spec {
+        let generator = TextGenerator::new(Spec {
             seed: 3,
             bytes: 3_000_000,
         });
-        maker.make(&path).unwrap();
+        generator.make(&path).unwrap();
         let before = fs::read(&path).unwrap();
         assert_eq!(before.len(), 3_000_000);
         let packed = zstd::bulk::compress(&before, 3).unwrap().len() as f64 / before.len() as f64;
         assert!((0.1..0.5).contains(&packed), "zstd -3 leaves {packed:.3}");
-        let inserted = maker.insert(&path, 20, 1).unwrap();
+        let inserted = generator.insert(&path, 20, 1).unwrap();
         assert!((200..=4000).contains(&inserted));
         let after = fs::read(&path).unwrap();
         assert_eq!(after.len() as u64, 3_000_000 + inserted);

@@ -37,8 +37,8 @@ impl Spec {
 /// # Errors
 /// If a file or directory cannot be written.
 pub fn make(spec: Spec, root: &Path) -> anyhow::Result<u64> {
-    let large = spec.files / LARGE_ONE_IN;
-    let small = spec.files - large;
+    let in_large_dir = spec.files / LARGE_ONE_IN;
+    let in_small_dirs = spec.files - in_large_dir;
     fs::create_dir(root).with_context(|| format!("create {}", root.display()))?;
     fs::create_dir(root.join("large"))?;
     let bytes = std::sync::atomic::AtomicU64::new(0);
@@ -53,16 +53,16 @@ pub fn make(spec: Spec, root: &Path) -> anyhow::Result<u64> {
         bytes.fetch_add(content.len() as u64, std::sync::atomic::Ordering::Relaxed);
         fs::write(&path, content).with_context(|| format!("write {}", path.display()))
     };
-    in_parallel(small.div_ceil(PER_DIR), |number, _| {
+    in_parallel(in_small_dirs.div_ceil(PER_DIR), |number, _| {
         let dir = root
             .join(format!("{:02}", number % 100))
             .join(format!("{number}"));
         fs::create_dir_all(&dir)?;
         let first = number * PER_DIR;
-        (first..small.min(first + PER_DIR)).try_for_each(|file| write(&dir, file))
+        (first..in_small_dirs.min(first + PER_DIR)).try_for_each(|file| write(&dir, file))
     })?;
-    in_parallel(large.div_ceil(PER_DIR), |number, _| {
-        let first = small + number * PER_DIR;
+    in_parallel(in_large_dir.div_ceil(PER_DIR), |number, _| {
+        let first = in_small_dirs + number * PER_DIR;
         let end = spec.files.min(first + PER_DIR);
         (first..end).try_for_each(|file| write(&root.join("large"), file))
     })?;

@@ -176,6 +176,7 @@ impl Vocabulary {
         out.truncate(len);
     }
 
+    /// Picks a name: usually one of the topic's frequent names, otherwise any.
     fn pick(&self, topic: u64, rng: &mut Rng) -> &str {
         if rng.chance(LOCAL_SHARE) {
             let local = zipf(rng, LOCAL_NAMES) as u64;
@@ -193,6 +194,7 @@ fn zipf(rng: &mut Rng, len: usize) -> usize {
     (at as usize).min(len - 1)
 }
 
+/// Appends a random number of 3, 8 or 20 bits, occasionally in hexadecimal.
 fn push_number(out: &mut Vec<u8>, rng: &mut Rng) {
     let bits = rng.bits();
     let number = match bits % 4 {

@@ -1,4 +1,7 @@
 //! Generates a tree of many small files, like a large source code repository.
+//!
+//! Each purpose draws from its own random sequence, selected by a hexadecimal constant that spells a tag in ASCII. File
+//! `n` uses sequence `2n` for its path and `2n + 1` for its content.
 
 pub use crate::compat::in_dataset_tree::*;
 
@@ -78,6 +81,7 @@ impl TreeGenerator {
     pub fn new(spec: Spec) -> Self {
         let words = Vocabulary::new(spec.seed);
         let mut rng = Rng::part(spec.seed, 0x0064_6972);
+        // Each directory's path and depth.
         let mut dirs = vec![(PathBuf::new(), 0usize)];
         for number in 1..(spec.files / FILES_PER_DIR).max(1) {
             // The product of two random numbers favours early, shallow parents: the tree is wide near the top, with a
@@ -129,6 +133,7 @@ impl TreeGenerator {
     /// The number of the file whose content file `number` has: itself, or an earlier file if it is a duplicate.
     fn origin(&self, number: u64) -> u64 {
         let draw = mix(self.spec.seed ^ mix(number) ^ 0x6475_7065);
+        // The top 53 bits give a number in [0, 1).
         let is_duplicate = (draw >> 11) as f64 / (1u64 << 53) as f64 <= DUPLICATES;
         if number > 0 && is_duplicate {
             mix(draw) % number
@@ -283,27 +288,27 @@ mod tests {
 
     #[test]
     fn content_compresses_like_source_code_and_has_duplicates() {
-        let maker = TreeGenerator::new(Spec {
+        let generator = TreeGenerator::new(Spec {
             seed: 3,
             files: 2_000,
         });
         let (mut raw, mut packed) = (0, 0);
         let mut contents = std::collections::HashSet::new();
         let mut buffer = Vec::new();
-        for number in 0..maker.files() {
-            maker.content(number, 0, &mut buffer);
+        for number in 0..generator.files() {
+            generator.content(number, 0, &mut buffer);
             raw += buffer.len();
             packed += zstd::bulk::compress(&buffer, 3).unwrap().len();
             contents.insert(buffer.clone());
         }
         let ratio = packed as f64 / raw as f64;
         assert!((0.25..0.42).contains(&ratio), "zstd -3 leaves {ratio:.3}");
-        let duplicates = 1.0 - contents.len() as f64 / maker.files() as f64;
+        let duplicates = 1.0 - contents.len() as f64 / generator.files() as f64;
         assert!(
             (0.03..0.08).contains(&duplicates),
             "{duplicates:.3} are duplicates"
         );
-        let mean = raw as f64 / maker.files() as f64;
+        let mean = raw as f64 / generator.files() as f64;
         assert!((15_000.0..30_000.0).contains(&mean), "{mean:.0} bytes on average");
     }
 }

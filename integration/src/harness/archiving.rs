@@ -21,9 +21,9 @@ pub fn attach(cluster: &mut Cluster, server: &Server, base: &Path) -> String {
     attach_with(cluster, server, base, "")
 }
 
-/// Like `attach`, with extra `lines` in the `[postgres.main]` section of `agent.toml`.
+/// Like `attach`, with extra `agent_settings` in the `[postgres.main]` section of `agent.toml`.
 #[must_use]
-pub fn attach_with(cluster: &mut Cluster, server: &Server, base: &Path, lines: &str) -> String {
+pub fn attach_with(cluster: &mut Cluster, server: &Server, base: &Path, agent_settings: &str) -> String {
     // Copy the binary, because the server's user may have no access to the build directory.
     let agent = base.join("holdfast-agent");
     let _ = fs::remove_file(&agent);
@@ -37,7 +37,7 @@ pub fn attach_with(cluster: &mut Cluster, server: &Server, base: &Path, lines: &
         .expect("the data directory")
         .st_uid;
     let text = format!(
-        "socket = \"{}\"\n{text}\n[postgres.main]\nconnection = \"{}\"\nuser = \"{user}\"\n{lines}\n",
+        "socket = \"{}\"\n{text}\n[postgres.main]\nconnection = \"{}\"\nuser = \"{user}\"\n{agent_settings}\n",
         socket.display(),
         server.connection()
     );
@@ -79,20 +79,20 @@ impl Archiving {
         Self::start_with("", &format!("spool = \"{size}\""))
     }
 
-    fn start_with(settings: &str, lines: &str) -> Self {
-        Self::start_in(Cluster::start(), settings, lines)
+    fn start_with(settings: &str, agent_settings: &str) -> Self {
+        Self::start_in(Cluster::start(), settings, agent_settings)
     }
 
-    /// Like `start`, in an existing cluster. `settings` are appended to `postgresql.conf`, and `lines` to the
-    /// `[postgres.main]` section of `agent.toml`.
+    /// Like `start`, in an existing Holdfast cluster. `settings` are appended to `postgresql.conf`, and
+    /// `agent_settings` to the `[postgres.main]` section of `agent.toml`.
     ///
     /// # Panics
     /// If a process does not start.
     #[must_use]
-    pub fn start_in(cluster: Cluster, settings: &str, lines: &str) -> Self {
+    pub fn start_in(cluster: Cluster, settings: &str, agent_settings: &str) -> Self {
         let base = Server::base();
         let server = Server::init(base.path(), "main");
-        Self::start_on(cluster, base, server, settings, lines)
+        Self::start_on(cluster, base, server, settings, agent_settings)
     }
 
     /// Like `start_in`, with a server that was initialised below `base` but not started.
@@ -105,9 +105,9 @@ impl Archiving {
         base: tempfile::TempDir,
         server: Server,
         settings: &str,
-        lines: &str,
+        agent_settings: &str,
     ) -> Self {
-        let command = attach_with(&mut cluster, &server, base.path(), lines);
+        let command = attach_with(&mut cluster, &server, base.path(), agent_settings);
         let mut this = Self {
             cluster,
             server,
@@ -255,7 +255,8 @@ impl Archiving {
         command
     }
 
-    /// Starts a workload of money transfers that runs until the process is stopped. See [`transfers`].
+    /// Starts a workload of money transfers, at `rate` per second in total, that runs until the process is stopped. See
+    /// [`transfers`].
     #[must_use]
     pub fn workload(&self, clients: u32, rate: u32) -> Process {
         transfers::begin(&self.server, &self.path("transfer.sql"), clients, rate)

@@ -10,7 +10,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// Names the directory for screenshots. Without it, none are taken.
+/// The environment variable that names the directory for screenshots. Without it, none are taken.
 const SCREENSHOTS: &str = "HOLDFAST_SCREENSHOTS";
 /// The key under which WebDriver returns an element's ID.
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
@@ -63,8 +63,13 @@ impl Browser {
         // Chromium's sandbox does not support root.
         args.extend(rustix::process::geteuid().is_root().then_some("--no-sandbox"));
         let options = json!({ "args": args, "prefs": { "download.default_directory": browser.downloads() } });
-        let wanted = json!({ "goog:chromeOptions": options, "goog:loggingPrefs": { "browser": "SEVERE" } });
-        let session = browser.call("POST", "", json!({ "capabilities": { "alwaysMatch": wanted } }));
+        let capabilities =
+            json!({ "goog:chromeOptions": options, "goog:loggingPrefs": { "browser": "SEVERE" } });
+        let session = browser.call(
+            "POST",
+            "",
+            json!({ "capabilities": { "alwaysMatch": capabilities } }),
+        );
         browser.session = format!("/{}", session.unwrap()["sessionId"].as_str().unwrap());
         browser.resize(HEIGHT);
         browser
@@ -175,19 +180,21 @@ impl Browser {
         .unwrap();
     }
 
-    /// Repeats the lookup and the action, because a page that is loading or reloading invalidates its elements.
+    /// Finds an element and runs `action` on its WebDriver path. Both are retried until they succeed, because a page
+    /// that is loading or reloading invalidates its elements.
     fn on_element(&self, xpath: &str, action: impl Fn(&str) -> Result<Value, Value>) {
-        let mut last = Value::Null;
+        let mut last_error = Value::Null;
         let done = wait::poll(wait::TIMEOUT, || {
             let found = self.call("POST", "/element", json!({ "using": "xpath", "value": xpath }));
             let done =
                 found.and_then(|found| action(&format!("/element/{}", found[ELEMENT].as_str().unwrap())));
-            done.map_err(|error| last = error).ok()
+            done.map_err(|error| last_error = error).ok()
         });
         let page = || self.evaluate("document.body.innerText");
-        assert!(done.is_some(), "{xpath}: {}\n{}", last["message"], page());
+        assert!(done.is_some(), "{xpath}: {}\n{}", last_error["message"], page());
     }
 
+    /// Sends a WebDriver command to the session. Returns the response's `value`, as an error unless the status is 200.
     fn call(&self, method: &str, path: &str, body: Value) -> Result<Value, Value> {
         let failed = |error: std::io::Error| json!({ "message": error.to_string() });
         let body = if body.is_null() {

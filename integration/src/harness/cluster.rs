@@ -50,7 +50,6 @@ pub struct Options {
 /// An agent's process and its files.
 #[derive(Debug)]
 pub struct Agent {
-    /// Its name.
     pub name: String,
     /// Its `agent.toml`.
     pub config: PathBuf,
@@ -460,7 +459,7 @@ impl Cluster {
 
     // --- Operator -----------------------------------------------------------
 
-    /// Runs `holdfastctl` to completion.
+    /// Runs `holdfastctl` to completion. Calling `ok` on the result asserts that it succeeded.
     pub fn ctl<A: AsRef<OsStr>>(&self, args: impl IntoIterator<Item = A>) -> Output {
         let mut command = self.command(&self.binaries.ctl());
         command.args(args);

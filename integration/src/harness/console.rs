@@ -89,8 +89,9 @@ impl Console {
             .next()
             .unwrap()
             .to_owned();
-        // The error page has the theme form and needs no controller.
+        // Take the CSRF token from the 404 page, which has the theme form and needs no controller.
         console.csrf = console.get("/missing").expect(404).field("csrf");
+        // Wait for the new sign-in link that the console prints once the first one is used.
         let next = console
             .process
             .wait_for_line(0, TIMEOUT, |line| line.starts_with("http://") && line != link);
@@ -281,7 +282,7 @@ fn unescape(html: &str) -> String {
     })
 }
 
-/// Returns `None` if the final chunk is missing.
+/// Decodes a chunked body into `body`. Returns `None` if the final chunk is missing.
 fn read_chunks(mut raw: &[u8], body: &mut Vec<u8>) -> Option<()> {
     loop {
         let line = raw.windows(2).position(|window| window == b"\r\n")?;

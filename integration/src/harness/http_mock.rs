@@ -55,7 +55,7 @@ impl Request {
             .map(|(_, value)| value)
     }
 
-    /// The request as it is sent on.
+    /// The raw request for forwarding, with a `connection: close` header added.
     #[must_use]
     pub fn bytes(&self) -> Vec<u8> {
         [self.head.as_bytes(), b"connection: close\r\n\r\n", &self.body].concat()
@@ -94,6 +94,7 @@ pub fn response(status: u16, body: &str) -> Vec<u8> {
     format!("HTTP/1.1 {status} Mock\r\nconnection: close\r\ncontent-length: {len}\r\n\r\n{body}").into()
 }
 
+/// Sends a raw request to a loopback port, and returns the raw response.
 pub(super) fn exchange(port: u16, request: &[u8]) -> io::Result<Vec<u8>> {
     let (mut server, mut answer) = (TcpStream::connect(("127.0.0.1", port))?, Vec::new());
     server.write_all(request)?;

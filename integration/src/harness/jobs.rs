@@ -12,9 +12,7 @@ use std::{
 /// A thread of a process.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Thread {
-    /// Its name.
     pub name: String,
-    /// Its id.
     pub id: u32,
     /// Its nice value, from `/proc`.
     pub nice: i32,

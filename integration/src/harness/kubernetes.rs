@@ -63,7 +63,8 @@ impl ControlPlane {
         plane
     }
 
-    /// A file in the directory in which `kubectl` and `helm` run. The administrator's is `kubeconfig`.
+    /// The path of a file in the directory in which `kubectl` and `helm` run. The administrator's kubeconfig is the
+    /// file `kubeconfig`.
     #[must_use]
     pub fn path(&self, name: &str) -> PathBuf {
         self.dir.path().join(name)
@@ -85,7 +86,7 @@ impl ControlPlane {
         Output::of(self.command("kubectl", &format!("--kubeconfig=kubeconfig {arguments}")))
     }
 
-    /// Runs `helm` in the same way.
+    /// Runs `helm` with arguments that are separated by spaces.
     #[must_use]
     pub fn helm(&self, arguments: &str) -> Output {
         Output::of(self.command("helm", &format!("--kubeconfig=kubeconfig {arguments}")))
@@ -127,7 +128,7 @@ impl ControlPlane {
         self.processes.push(process);
     }
 
-    /// The environment is cleared, so that no program can find another cluster.
+    /// Builds a command with a cleared environment, so that the program cannot find another Kubernetes cluster.
     fn command(&self, program: &str, arguments: &str) -> Command {
         let mut command = command_killed_with_parent(Path::new(program));
         command

@@ -35,7 +35,7 @@ pub struct Members {
 }
 
 impl Members {
-    /// Takes over the cluster's first controller.
+    /// Starts with the cluster's first controller as the only member, and takes ownership of its process.
     pub fn of(cluster: &mut Cluster) -> Self {
         let founder = Member {
             address: cluster.address().into(),
@@ -125,7 +125,7 @@ impl Members {
         name
     }
 
-    /// Adds every controller that has joined.
+    /// Runs `cluster add` for every controller that has joined, and waits until they are in sync.
     pub fn add_all(&self, cluster: &Cluster) {
         let names = self.all.keys().map(String::as_str);
         let _ = cluster

@@ -138,6 +138,8 @@ impl ObjectServer {
         Self::start("azure", command, dir, port, true)
     }
 
+    /// Starts `command` in `dir` and waits until it answers on `port`. `checks_keys` is whether it rejects wrong access
+    /// keys.
     fn start(
         scheme: &'static str,
         mut command: Command,
@@ -154,6 +156,7 @@ impl ObjectServer {
                 b"GET / HTTP/1.1\r\nhost: 127.0.0.1\r\nconnection: close\r\n\r\n",
             )
             .ok()?;
+            // Byte 9 is the first digit of the status code. The server is ready once it answers without a 5xx.
             answer.get(9).filter(|class| **class != b'5').map(drop)
         });
         Self {

@@ -68,6 +68,7 @@ impl Output {
                 let mut bytes = Vec::new();
                 err.read_to_end(&mut bytes).map(|_| bytes).unwrap_or_default()
             });
+            // `Some(None)` means that the caller gave up, and `None` a timeout. The command is killed in both cases.
             let ended = wait::poll(TIMEOUT, || match child.try_wait().unwrap() {
                 Some(status) => Some(Some(status)),
                 None => give_up.load(Ordering::Relaxed).then_some(None),

@@ -76,7 +76,7 @@ impl Server {
         command
     }
 
-    /// Initialises a cluster with data checksums and `trust` authentication.
+    /// Initialises a PostgreSQL cluster with data checksums and `trust` authentication.
     #[must_use]
     pub fn init(base: &Path, name: &str) -> Self {
         Self::init_with(base, name, Path::new(BIN_DIR), &[])

@@ -35,7 +35,8 @@ pub struct Trap {
     pub delay: Duration,
     /// The process to kill. Defaults to the watched process.
     pub victim: Option<Victim>,
-    /// Set by the kill. Clones share it, so of several processes with one trap, only the first is killed.
+    /// Set once the trap has killed a process. Clones of a trap share it, so if several processes are armed with
+    /// clones, only the first to reach the phase triggers a kill.
     pub spent: Arc<OnceLock<()>>,
 }
 
@@ -292,6 +293,8 @@ impl Drop for Process {
     }
 }
 
+/// Starts a thread that passes each line of one output stream to `handle_line`. The end of standard error marks the log
+/// as closed.
 fn read_lines(
     mut from: impl BufRead + Send + 'static,
     log: Arc<Log>,

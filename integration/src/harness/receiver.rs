@@ -71,8 +71,8 @@ impl Receiver {
     /// If the server thread has panicked.
     #[must_use]
     pub fn requests(&self, path: &str) -> Vec<(String, String)> {
-        let taken = self.requests.lock().expect("no panic");
-        taken
+        let received = self.requests.lock().expect("no panic");
+        received
             .iter()
             .filter(|(request_path, _)| request_path.starts_with(path))
             .cloned()

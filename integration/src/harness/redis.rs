@@ -82,13 +82,14 @@ impl Client {
 
     /// Writes every data type, expiry times and a function. All keys have the hash tag `tag`.
     pub fn populate(&self, database: u32, tag: &str) {
-        let many: String = (0..600).map(|n| format!(" {n} member{n}")).collect();
+        let members: String = (0..600).map(|n| format!(" {n} member{n}")).collect();
         let commands = format!(
-            "SELECT {database}; SET @expiring value PXAT {EXPIRY}; INCRBY @counter 7; RPUSH @list {many}; SADD @set {many}; \
-             ZADD @zset {many}; HSET @hash {many}; SADD @intset 1 2 3; SETBIT @bits 800000 1; PFADD @hll a b c; \
+            "SELECT {database}; SET @expiring value PXAT {EXPIRY}; INCRBY @counter 7; RPUSH @list {members}; SADD @set {members}; \
+             ZADD @zset {members}; HSET @hash {members}; SADD @intset 1 2 3; SETBIT @bits 800000 1; PFADD @hll a b c; \
              GEOADD @geo 13.4 52.5 berlin; XADD @stream 1-1 field value; XGROUP CREATE @stream group 0; \
              XREADGROUP GROUP group reader STREAMS @stream >"
         );
+        // `@` stands for the hash tag.
         self.run(&commands.replace('@', &format!("{{{tag}}}")));
         let mut pipeline = redis::pipe();
         pipeline.cmd("SELECT").arg(database);
@@ -102,7 +103,7 @@ impl Client {
         let library = "#!lua name=library\nredis.register_function('answer', function() return 42 end)";
         pipeline.cmd("FUNCTION").arg(&["LOAD", "REPLACE", library]);
         pipeline.exec(&mut self.connect()).unwrap();
-        // Hash fields expire since Redis 7.4 and Valkey 9.
+        // Only Redis 7.4, Valkey 9 and later versions support the expiry of hash fields.
         if let Err(error) = self.try_query::<Value>(&format!(
             "SELECT {database}; HPEXPIREAT {{{tag}}}hash {EXPIRY} FIELDS 1 7"
         )) {
@@ -116,7 +117,8 @@ impl Client {
         self.query("DEBUG DIGEST")
     }
 
-    /// Compares the digest, and the parts of [`Self::populate`] that digests omit.
+    /// Asserts that the server has this digest. Also checks the data of [`Self::populate`] that a digest omits: an
+    /// expiry time, a consumer group's pending entry, and the function.
     pub fn assert_data(&self, digest: &str, tag: &str) {
         assert_eq!(self.digest(), digest);
         assert_eq!(

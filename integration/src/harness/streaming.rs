@@ -7,7 +7,7 @@ use super::{
 use crate::wait;
 use std::{fs::File, io::Write as _};
 
-/// The slot and the application name of [`SOURCE`].
+/// The name of the replication slot of [`SOURCE`], which is also its `application_name`.
 pub const SLOT: &str = "holdfast_db1_main";
 
 impl Archiving {

@@ -71,6 +71,7 @@ pub fn check(server: &Server) {
 pub fn check_data(server: &Server) {
     let sum = server.number("SELECT sum(balance) FROM accounts");
     assert_eq!(sum, ACCOUNTS * BALANCE, "the total balance changed");
+    // An unlogged table is empty after a restore.
     assert_eq!(server.number("SELECT count(*) FROM scratch"), 0);
     let mut amcheck = server.client("pg_amcheck");
     amcheck.args(["--all", "--install-missing", "--heapallindexed"]);

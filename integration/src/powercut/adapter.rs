@@ -37,7 +37,7 @@ impl Adapter {
         Self { model }
     }
 
-    /// Locks the model. Fails if the power is cut.
+    /// Locks the model. Fails with `EIO` if the power is cut.
     fn powered(&self) -> Result<MutexGuard<'_, Model>> {
         let model = self.model.lock().map_err(|_| Errno::IO)?;
         model.powered()?;
@@ -394,6 +394,7 @@ impl Filesystem for Adapter {
         match listed {
             Ok(all) => {
                 for (index, (child, kind, name)) in all.into_iter().enumerate().skip(offset as usize) {
+                    // `add` returns true when the reply is full.
                     if reply.add(child, index as i64 + 1, kind, name) {
                         break;
                     }
@@ -405,6 +406,7 @@ impl Filesystem for Adapter {
     }
 
     fn statfs(&mut self, _: &Request<'_>, _: u64, reply: ReplyStatfs) {
+        // Total, free and available blocks; total and free inodes; block size; name length; fragment size.
         reply.statfs(BLOCKS, BLOCKS, BLOCKS, 1 << 20, 1 << 20, BLOCK, 255, BLOCK);
     }
 

@@ -52,6 +52,7 @@ struct EntryChange {
     changes: Vec<(u64, OsString, Option<u64>)>,
 }
 
+/// An inode's content. `now` is the state that readers see, and `durable` the state that survives a power cut.
 #[derive(Debug, Clone)]
 pub(super) enum Content {
     File {
@@ -227,6 +228,7 @@ impl Model {
         }
         self.inodes.retain(|number, _| links.contains_key(number));
         for (number, inode) in &mut self.inodes {
+            // A directory has one more link, for `.`.
             inode.links = links[number] + u32::from(matches!(inode.content, Content::Dir { .. }));
         }
     }
@@ -422,6 +424,7 @@ impl Model {
     /// Makes every change that involves this directory durable as a whole, so a rename between two directories is never
     /// half applied.
     fn sync_entries(&mut self, dir: u64) {
+        // Split off the changes that involve `dir`. The others stay unsynced.
         let (durable, kept) =
             std::mem::take(&mut self.unsynced_entries)
                 .into_iter()

@@ -1,4 +1,4 @@
-//! Clusters of three and five controllers.
+//! Tests of clusters of three and five controllers, and the helpers that they share.
 
 mod addresses;
 mod failover;
@@ -50,7 +50,7 @@ fn copy(from: &Path, to: &Path) {
     let _ = Output::of(command).ok();
 }
 
-/// Restores from one store alone, without any controller.
+/// Asserts that an offline restore of `snapshot` from this one store, without any controller, yields `expected`.
 fn assert_recovers(cluster: &Cluster, store: &Path, snapshot: &str, root: &Path, expected: &Tree) {
     let target = tempfile::tempdir_in(cluster.dir()).unwrap();
     let to = target.path().join("to");

@@ -1,4 +1,4 @@
-//! End-to-end tests with real processes, one module per guarantee.
+//! End-to-end tests with real processes, one module per area.
 //!
 //! All modules share one test binary, because each additional binary would link everything again.
 

@@ -133,8 +133,9 @@ fn files_that_cannot_be_closed_do_not_stop_the_archive() {
     let dir = archiving.path("silent");
     std::fs::create_dir(&dir).unwrap();
     let blocking_fs = BlockingFs::default();
-    let (closing, answers) = (Arc::clone(&blocking_fs.closing), Arc::clone(&blocking_fs.answers));
-    let waiting = Arc::clone(&blocking_fs.waiting);
+    let (blocked_flush_count, is_unblocked) =
+        (Arc::clone(&blocking_fs.closing), Arc::clone(&blocking_fs.answers));
+    let pending_replies = Arc::clone(&blocking_fs.waiting);
     let mounted = Mounted {
         _session: fuser::spawn_mount2(blocking_fs, &dir, &[MountOption::AllowOther]).unwrap(),
         dir,
@@ -142,17 +143,18 @@ fn files_that_cannot_be_closed_do_not_stop_the_archive() {
     let file = File::open(mounted.dir.join("file")).unwrap();
     // Declared after `file`, so that it is dropped first: closing the file also needs an answer.
     let unblock_guard = UnblockGuard {
-        waiting,
-        answers: Arc::clone(&answers),
+        waiting: pending_replies,
+        answers: Arc::clone(&is_unblocked),
     };
     let socket = archiving.path("agent.sock");
     // More connections than the agent has threads to serve them.
     let connections: Vec<UnixStream> = (0..4).map(|_| send_descriptor(&socket, &file)).collect();
     wait::until("the agent to start closing the files", || {
-        (closing.load(Ordering::Relaxed) >= 4).then_some(())
+        (blocked_flush_count.load(Ordering::Relaxed) >= 4).then_some(())
     });
-    // Do this before any process is started, because it would block closing its copy of the descriptor.
-    answers.store(true, Ordering::Relaxed);
+    // Close the test's own descriptor before starting any process, which would otherwise block when it closes its copy.
+    // The agent's pending `flush` requests stay unanswered.
+    is_unblocked.store(true, Ordering::Relaxed);
     drop(file);
     archiving.server.execute("CREATE TABLE goes_on (i int)");
     archiving.archive_all();
@@ -204,6 +206,7 @@ fn one_users_requests_block_no_other_user_and_end_on_disconnect() {
     archiving.cluster.kill_controller();
 
     let socket = archiving.path("agent.sock");
+    // Without a controller, each fetch by the other user waits and occupies a request slot.
     let fetch = |_| {
         let mut command = Command::new("setpriv");
         command

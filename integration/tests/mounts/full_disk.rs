@@ -105,7 +105,7 @@ fn the_controllers_disk_fills_up() {
         "a failed backup is visible"
     );
     scenario.assert_restores(&first);
-    // The reserve keeps operator commands working.
+    // The free-space reserve keeps operator commands working.
     let _ = scenario.cluster.ctl(["get", "snapshots"]).ok();
     let _ = scenario.cluster.ctl(["verify", "--read-data"]).ok();
     let _ = scenario.cluster.ctl(["gc", "--dry-run"]).ok();
@@ -139,7 +139,8 @@ fn full_disk_alert_is_sent_once_and_then_resolved() {
     cluster.wait_ready();
 
     let mut minutes = 0;
-    // Only a lasting problem raises an alert, and alerts that are due together are sent in one message.
+    // Advances the test clock by 20 minutes. Only a lasting problem raises an alert, and alerts that are due together
+    // are sent in one message.
     let mut advance_clock = |cluster: &Cluster| {
         minutes += 20;
         fs::write(cluster.dir().join("clock"), (minutes * 60).to_string()).unwrap();
@@ -178,7 +179,7 @@ fn controller_recovers_from_a_full_data_directory() {
     };
     let mut scenario = Scenario::start(options, seed::of_run("full_data"), 100);
     let first = scenario.backup();
-    // Another program fills the disk.
+    // Another program fills the disk. Halving the size after each failed write uses up the last blocks.
     let hog = disk.path.join("hog");
     let mut len = 64 << 20;
     while len > 4096 {
@@ -195,8 +196,8 @@ fn controller_recovers_from_a_full_data_directory() {
         .stderr(std::process::Stdio::null())
         .spawn()
         .unwrap();
-    // A controller that cannot write its log stops rather than continue in an unknown state. It can start again once
-    // there is free space.
+    // A controller that cannot write its Raft log stops rather than continue in an unknown state. It can start again
+    // once there is free space.
     let reacted = holdfast_integration::wait::poll(holdfast_integration::wait::TIMEOUT, || {
         let stopped = scenario.cluster.controller().exited().is_some();
         (stopped || backup.try_wait().unwrap().is_some()).then_some(())
@@ -222,9 +223,9 @@ fn controller_recovers_from_a_full_data_directory() {
             .all(|job| job["state"].as_str().is_some_and(is_finished));
         (jobs.code == 0 && all_finished).then_some(())
     });
-    let new = scenario.record_new_snapshots();
+    let new_snapshots = scenario.record_new_snapshots();
     assert!(
-        !acknowledged || new.len() == 1,
+        !acknowledged || new_snapshots.len() == 1,
         "an acknowledged snapshot is lost"
     );
     scenario.assert_restores(&first);
@@ -311,11 +312,13 @@ fn wal_may_use_half_of_the_reserve_that_backups_cannot() {
         wait::until("the segment to be archived", || done.exists().then_some(()));
     };
 
+    // Free space is below the reserve of 32 MiB, but above half of it.
     leave_free(&disk.path, 24);
     assert_reports_no_space(&cluster.backup(archiving::SOURCE));
     wait_archived(&write_segment());
     assert_reports_no_space(&cluster.backup(archiving::SOURCE));
 
+    // Below half of the reserve, WAL is refused too.
     leave_free(&disk.path, 8);
     let waiting = write_segment();
     wait::until("the server to be refused", || {

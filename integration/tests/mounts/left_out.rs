@@ -1,6 +1,6 @@
-//! Tests disks that are mounted and unmounted. A file system mounted below a root is excluded, reported, and left
-//! untouched by restores. If a root's own disk is not mounted, that is reported, and the snapshot is not selected as
-//! the latest.
+//! Tests disks that are mounted and unmounted. A file system mounted below a source's root directory is excluded,
+//! reported, and left untouched by restores. If the disk of the root directory itself is not mounted, that is reported,
+//! and the snapshot is not selected as the latest.
 //!
 //! This test mounts a tmpfs and needs root or sudo.
 
@@ -27,7 +27,7 @@ fn disks_that_are_not_mounted_cause_no_data_loss() {
         .rows();
     let left_out = snapshot[0]["left_out"][0]["path"].as_str().unwrap();
     assert_eq!(left_out, desk.join("stick").to_str().unwrap());
-    // `--delete` removes neither the files on the mounted disk nor those in its mount point.
+    // `--delete` removes neither the files on the mounted disk nor, after it is unmounted, those in its mount point.
     let restore = ["restore", "web1/desk", "--to", "/", "--in-place", "--delete"];
     fs::remove_file(desk.join("list")).unwrap();
     let _ = cluster.ctl(restore).ok();
@@ -70,7 +70,8 @@ fn disks_that_are_not_mounted_cause_no_data_loss() {
     drop(disk);
     let run = cluster.backup("web1/music").expect_code(3);
     assert!(run.stderr.contains("had 20 files"), "{}", run.stderr);
-    // The agent does not report the loss again in the next backup.
+    // The next backup is not partial again, but it warns about the drop in files, and a restore still selects the
+    // snapshot that has them.
     let run = cluster.backup("web1/music").ok();
     assert!(
         run.stderr.contains("0 files compared with 20 in this one"),

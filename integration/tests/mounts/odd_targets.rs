@@ -67,6 +67,7 @@ fn low_space_forces_an_overwrite_and_no_space_is_refused() {
         .restore(&["--overwrite", "--no-space-check"])
         .expect_code(1);
     assert!(fs::read(&image).unwrap() == current);
+    // The new file fits only in place of the old one, so the restore overwrites instead of replacing atomically.
     disk.resize(30);
     assert_eq!(
         fixture.restore(&["-o", "json"]).ok().json()["plan"]["overwritten"]["count"],

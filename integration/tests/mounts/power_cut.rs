@@ -55,12 +55,12 @@ impl Fixture {
         scenario.cluster.kill_agent(AGENT);
         scenario.cluster.stop_controller();
         sync_everything(&mount);
-        let start = power.with(|model| model.after_power_cut(Survival::Nothing));
+        let initial_state = power.with(|model| model.after_power_cut(Survival::Nothing));
         Self {
             scenario,
             power: Some(power),
             mount,
-            initial_state: start,
+            initial_state,
             _dir: dir,
         }
     }
@@ -84,8 +84,8 @@ impl Fixture {
 
     /// Runs one backup from the common initial state, and cuts the power at sync number `boundary`, if given.
     ///
-    /// The disk acknowledges but ignores syncs of paths that contain one of `ignored_syncs`. Returns the command's
-    /// output, if the command finished before the cut.
+    /// The disk acknowledges but ignores syncs of paths that contain one of `ignored_syncs`. Returns the output of
+    /// `backup run`, or `None` if the command did not finish before the cut.
     fn run(&mut self, boundary: Option<u64>, ignored_syncs: &[&str]) -> Option<Output> {
         self.remount(self.initial_state.clone());
         self.power().with(|model| {
@@ -115,10 +115,10 @@ impl Fixture {
             .command(&self.scenario.cluster.binaries().ctl());
         command.args(["backup", "run", SOURCE, "--wait"]);
         let (sender, receiver) = std::sync::mpsc::sync_channel(1);
-        let off = Arc::new(AtomicBool::new(false));
+        let is_power_off = Arc::new(AtomicBool::new(false));
         let running = std::thread::spawn({
-            let off = Arc::clone(&off);
-            move || sender.send(Output::of_until(command, &off))
+            let is_power_off = Arc::clone(&is_power_off);
+            move || sender.send(Output::of_until(command, &is_power_off))
         });
         let backup_output = wait::poll(wait::TIMEOUT, || {
             if let Ok(output) = receiver.try_recv() {
@@ -132,7 +132,7 @@ impl Fixture {
         self.scenario.cluster.kill_agent(AGENT);
         self.scenario.cluster.kill_controller();
         // Stop `holdfastctl` too, which would otherwise wait minutes for the controller to return.
-        off.store(true, Ordering::Relaxed);
+        is_power_off.store(true, Ordering::Relaxed);
         let _ = running.join();
         // A success that arrived between the cut and this check counts as acknowledged.
         backup_output.or_else(|| receiver.try_recv().ok().filter(|output| output.code == 0))
@@ -165,7 +165,7 @@ impl Fixture {
         if acknowledged && visible.len() == known.len() {
             return Err("a backup was acknowledged, and its snapshot is lost".into());
         }
-        // A snapshot that the log has lost is reimported from the store, but without the agent's statistics.
+        // A snapshot that the Raft log has lost is reimported from the store, but without the agent's statistics.
         let rows = self
             .scenario
             .cluster
@@ -182,7 +182,7 @@ impl Fixture {
             }
             new
         }));
-        // This experiment's snapshots do not exist in the next one.
+        // Forget the snapshots of this experiment, because the next one starts from the initial state again.
         let created: Vec<String> = self
             .scenario
             .recorded_snapshots()
@@ -276,7 +276,7 @@ fn a_cut_at_any_sync_loses_nothing_acknowledged() {
 fn a_planted_missing_sync_is_caught() {
     let seed = seed::of_run("planted");
     let mut fixture = Fixture::new(seed);
-    // The catalog may have persisted the log's entries in the background, so ignore the syncs of both.
+    // The catalog may have persisted the Raft log's entries in the background, so ignore the syncs of both.
     for ignored_syncs in [
         &["/data/raft", "/data/catalog"][..],
         &["/store/packs"],

@@ -16,12 +16,13 @@ use holdfast_core::limits::CHUNK_MAX;
 use holdfast_repo::{Segment, Strategy};
 use std::sync::{Arc, atomic::Ordering};
 
-/// The size of the read window. With two maximum-size chunks, the chunker always sees enough data, and the remainder is
-/// moved at most once for the same amount of data read.
+/// The size of the read window. With space for two maximum-size chunks, the chunker always sees enough data, and moving
+/// the unchunked remainder to the front never copies more bytes than were read.
 const WINDOW_LEN: usize = 2 * CHUNK_MAX;
 /// Minimum bytes of chunks that are passed to another worker as one piece.
 const PIECE_MIN: usize = 1 << 20;
-/// How far before and after its expected offset moved content is searched for.
+/// Content may have moved since the previous version. It is searched for up to this many bytes before and after its
+/// expected offset.
 const SEARCH_RADIUS: u64 = 1 << 20;
 
 /// One pass over a file or stream.
@@ -32,6 +33,7 @@ pub(super) struct Cutter<'c> {
     pub strategy: Strategy,
     /// Whether signatures are kept for deltas against the next version.
     pub keeps_signatures: bool,
+    /// The previous version of the file.
     pub old: OldFile,
     pub probe: Probe,
     /// The number of the next piece.
@@ -53,10 +55,10 @@ impl Cutter<'_> {
         Ok(())
     }
 
-    /// Reads and chunks the input up to `end`. Returns whether the input ended.
+    /// Reads and chunks the input up to the offset `end`. Returns whether the input reached end of file.
     ///
-    /// `fill(offset, bytes, wanted)` extends `bytes`, which starts at `offset`, to `wanted` bytes. It also returns
-    /// whether the input ended.
+    /// `fill(offset, bytes, wanted)` must extend `bytes`, which starts at `offset`, to `wanted` bytes, and return
+    /// whether it reached end of file.
     pub fn read_content_defined(
         &mut self,
         end: u64,
@@ -64,23 +66,23 @@ impl Cutter<'_> {
         mut fill: impl FnMut(u64, &mut Vec<u8>, usize) -> Result<bool>,
     ) -> Result<bool> {
         window.clear();
-        let (mut file_ended, mut ended) = (false, false);
+        let (mut file_ended, mut is_last_window) = (false, false);
         loop {
             self.shared.check_cancelled()?;
-            if !ended {
+            if !is_last_window {
                 // Read only up to `end`: most files are smaller than a window.
                 let remaining = usize::try_from(end - self.offset)
                     .unwrap_or(WINDOW_LEN)
                     .min(WINDOW_LEN);
                 file_ended = fill(self.offset, window, remaining)?;
-                ended = file_ended || self.offset + window.len() as u64 >= end;
+                is_last_window = file_ended || self.offset + window.len() as u64 >= end;
             }
             if window.is_empty() {
                 return Ok(file_ended);
             }
             let mut used = 0;
-            while used < window.len() && (ended || window.len() - used >= CHUNK_MAX) {
-                let (lens, len) = cut_piece(self.shared, &window[used..], ended);
+            while used < window.len() && (is_last_window || window.len() - used >= CHUNK_MAX) {
+                let (lens, len) = cut_piece(self.shared, &window[used..], is_last_window);
                 let mut bytes = self.shared.buffers.take(len);
                 bytes.extend_from_slice(&window[used..used + len]);
                 used += len;
@@ -88,15 +90,17 @@ impl Cutter<'_> {
             }
             window.copy_within(used.., 0);
             window.truncate(window.len() - used);
-            if ended && window.is_empty() {
+            if is_last_window && window.is_empty() {
                 return Ok(file_ended);
             }
         }
     }
 
-    /// Queues a piece for another worker, or stores it on this thread if the queue is full.
+    /// Queues a piece for another worker, or stores it on this thread if the queue is full. `lens` are the lengths of
+    /// the chunks in `bytes`.
     pub fn dispatch_piece(&mut self, bytes: Vec<u8>, lens: Vec<u32>) -> Result<()> {
         let (start, len) = (self.offset, bytes.len() as u64);
+        // The range of the previous version with which the piece is compared.
         let (from, to) = match self.strategy {
             Strategy::Fixed => (start, start + len),
             Strategy::ContentDefined => {
@@ -133,11 +137,11 @@ impl Cutter<'_> {
 
 /// Cuts chunks from the front of the window until they fill a piece or more input is needed. Returns their lengths and
 /// the total.
-fn cut_piece(shared: &Shared, window: &[u8], ended: bool) -> (Vec<u32>, usize) {
+fn cut_piece(shared: &Shared, window: &[u8], is_last_window: bool) -> (Vec<u32>, usize) {
     let (mut lens, mut used) = (Vec::new(), 0);
     while used < window.len() && used < PIECE_MIN {
         let rest = &window[used..];
-        if !ended && rest.len() < CHUNK_MAX {
+        if !is_last_window && rest.len() < CHUNK_MAX {
             break;
         }
         let len = shared.chunker.cut(rest);

@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 const HEAD_LEN: usize = 1024;
 /// Fewer bytes than this cannot be distinguished from random ones.
 const HEAD_MIN: usize = 64;
-/// One sample is compressed for each stride, which limits the cost to 3% of the data.
+/// The last `SAMPLE_LEN` bytes of every `SAMPLE_STRIDE` bytes are compressed, which limits the cost to 3% of the data.
 const SAMPLE_LEN: usize = 8 << 10;
 const SAMPLE_STRIDE: usize = 256 << 10;
 /// The shorter stride at the start of an input, so that a small one also has enough samples.
@@ -58,11 +58,15 @@ impl Method {
     }
 }
 
-/// The examination of one input.
+/// Examines one file or stream for data that looks encrypted.
 pub(crate) struct Probe {
     method: Method,
+    /// The first bytes look random and have no known signature.
     is_random: bool,
+    /// The input has the signature of a compressed format, so it is not sampled.
     is_compressed: bool,
+    /// For each threshold in `DENSITY_PERCENT`, the number of bytes whose sample retained at least that share of its
+    /// size when compressed.
     dense: [u64; 4],
 }
 
@@ -81,7 +85,8 @@ impl Probe {
         match self.method {
             Method::Head if offset == 0 => self.is_random = is_random(bytes) && !has_signature(bytes),
             Method::Samples => {
-                // Dumps and RDB files have a signature too, but their values can be encrypted.
+                // Database dumps and RDB files have a signature too, but are still sampled, because the values in them
+                // can be encrypted.
                 self.is_compressed |= offset == 0 && has_signature(bytes) && !is_database(bytes);
                 if !self.is_compressed {
                     self.sample(if offset == 0 { FIRST_STRIDE } else { SAMPLE_STRIDE }, bytes);
@@ -93,7 +98,7 @@ impl Probe {
 
     fn sample(&mut self, stride: usize, bytes: &[u8]) {
         for part in bytes.chunks(stride) {
-            // The start of a part is often a header.
+            // Sample the end of each part, because its start is often a header.
             let sample = &part[part.len().saturating_sub(SAMPLE_LEN)..];
             let compressed = zstd::bulk::compress(sample, 1).map_or(0, |compressed| compressed.len());
             let percent = (compressed * 100 / sample.len()) as u64;
@@ -123,7 +128,7 @@ struct Counters {
 }
 
 impl Density {
-    /// Counts an input, whether it is read or kept from the previous snapshot.
+    /// Adds an input to the totals. `is_kept` means that it is reused from the previous snapshot instead of being read.
     pub fn count(&self, method: Method, size: u64, is_kept: bool) {
         if method != Method::Skip {
             self.bytes.count(size, is_kept);
@@ -183,6 +188,7 @@ impl Counters {
 }
 
 fn has_signature(bytes: &[u8]) -> bool {
+    // MP4, HEIC and related formats have their signature at offset 4.
     bytes.get(4..8) == Some(b"ftyp") || SIGNATURES.iter().any(|signature| bytes.starts_with(signature))
 }
 
@@ -200,6 +206,7 @@ fn is_random(bytes: &[u8]) -> bool {
         equal_pairs += usize::from(*count);
         *count += 1;
     }
+    // At most one pair in 128 may be equal, which is twice the share in random data.
     head.len() >= HEAD_MIN && equal_pairs * 128 <= head.len() * (head.len() - 1) / 2
 }
 
@@ -213,7 +220,7 @@ mod tests {
         bytes
     }
 
-    /// The number of thresholds that most of the input reaches.
+    /// Returns how many of the four density thresholds more than half of the input reaches.
     fn class(method: Method, bytes: &[u8]) -> usize {
         let density = Density::default();
         density.examine(method, bytes);

@@ -22,12 +22,12 @@ use std::{collections::HashMap, sync::Arc};
 /// read once per link.
 const FILES_MAX: usize = 8 * 1024;
 
-/// Identifies a file on this host by its device, link count and inode number.
+/// Identifies a file on this host: its device and link count, and its inode number.
 pub(super) type LinkKey = (HardLink, u64);
 
 /// The action for one link to a file.
 pub(crate) enum LinkAction {
-    /// Read the file. If there is a key, report the result under it.
+    /// Read the file. If a key is given, pass it to `finish_file` afterwards, because other links may be waiting.
     Read(Option<LinkKey>),
     /// Do nothing: the worker that reads the file also fills this link's slot.
     Wait,
@@ -128,6 +128,7 @@ impl HardLinkTracker {
             let Some(file) = files.remove(&key) else {
                 return Ok(());
             };
+            // Keep the entry for links that are found later, unless its extended attributes would take too much memory.
             let is_remembered =
                 |entry: &&Entry| file.remaining_links > 0 && LargeXattrUsage::counted_len(entry) == 0;
             if let Some(entry) = entry.filter(is_remembered) {
@@ -163,7 +164,8 @@ impl HardLinkTracker {
                         ..entry.clone()
                     },
                 )?,
-                // The file has changed since, or was unreadable through the other link, so read it through this one.
+                // The file changed after it was read through the other link, or could not be read there. Read it
+                // through this link.
                 None => shared.queue.push_tasks(vec![Task::ReadLarge(section, index)]),
             }
         }

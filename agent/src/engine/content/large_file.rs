@@ -19,8 +19,8 @@ use std::{
     },
 };
 
-/// A patch is stored once it reaches this size. Patches are then few and compress well, and a restore can still cache
-/// those of a segment and its neighbours, 64 for each.
+/// A patch is stored once it reaches this size. Patches are then few and compress well. They also stay small enough for
+/// a restore to cache the patches of several neighbouring segments, each of which may use 64 chunks.
 const PATCH_TARGET: usize = 128 * 1024;
 /// Maximum number of pieces that wait for a patch to fill up. Beyond that, the patch is stored as it is.
 const WAITING_PIECES_MAX: usize = 256;
@@ -54,7 +54,7 @@ pub(crate) struct LargeFile {
     index: u32,
     /// Set if other hard links to the file may be waiting for its entry.
     link: Option<LinkKey>,
-    /// The distance from the old offset to the new offset of the content that was matched last.
+    /// How many bytes the most recently matched content has moved: its new offset minus its old offset.
     pub shift: AtomicI64,
     /// Set by the reader when it has read the whole file.
     final_entry: Mutex<Option<Entry>>,
@@ -158,8 +158,10 @@ fn store_patches_and_nodes(
 #[derive(Default)]
 struct Assembly {
     next_piece: u32,
+    /// The pieces that cannot be passed to the builder yet, by piece number.
     waiting: BTreeMap<u32, Vec<PendingSegment>>,
     builder: FileBuilder,
+    /// The bytes of the open patch.
     patch: Vec<u8>,
     /// The IDs of the sealed patches, indexed by patch number.
     patches: Vec<ChunkId>,

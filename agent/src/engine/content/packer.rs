@@ -46,6 +46,7 @@ struct UploadQueue {
 
 struct Pack {
     writer: PackWriter,
+    /// Whether the buffer is reused after the upload. Only those of data packs are.
     is_pooled: bool,
 }
 

@@ -24,6 +24,7 @@ pub(crate) struct Piece {
     /// The piece's offset in the file.
     pub offset: u64,
     pub bytes: Vec<u8>,
+    /// The length of each segment in `bytes`.
     pub lens: Vec<u32>,
     pub strategy: Strategy,
     /// The segments at or near this offset in the previous version.
@@ -164,8 +165,8 @@ impl Piece {
         Signature::decode(&shared.settings.keys, &hash, &record)
     }
 
-    /// Builds a delta from `parts`. Returns `None` if it saves too little, or if a restore would have to read too many
-    /// chunks.
+    /// Builds a delta from `parts`. Returns `None` if more than half of the bytes are new, if the delta refers to a
+    /// missing chunk, or if a restore would have to read too many extents or chunks.
     fn build_delta(
         &self,
         shared: &Shared,
@@ -195,7 +196,7 @@ impl Piece {
                 return None;
             }
         }
-        // The comparison is strict because the patch needs one more chunk.
+        // `<` rather than `<=`, because the patch with the new bytes is one more chunk.
         (chunks.len() < shared.settings.segment_chunks).then_some(Draft::Delta {
             hash,
             parts: drafts,
@@ -218,7 +219,7 @@ fn shift_of_longest_match(mut position: u64, old: &[OldSegment], parts: &[Part])
     longest.map(|(_, shift)| shift)
 }
 
-/// Whether the controllers have reported none of a segment's chunks as missing.
+/// Whether a segment can be assumed to be stored, because the controllers have reported none of its chunks as missing.
 fn is_stored(shared: &Shared, segment: &Segment) -> bool {
     let missing = &shared.settings.missing;
     missing.is_empty()

@@ -52,11 +52,13 @@ pub(crate) const REREADS_MAX: usize = 2;
 const FIXED_SEGMENTS_MIN_SIZE: u64 = 64 << 20;
 /// Minimum file size for keeping signatures. A smaller file is stored again about as fast as a delta is computed.
 const SIGNATURES_MIN_SIZE: u64 = 1 << 20;
-/// The problem that is reported for a file whose lease is never released.
+/// The problem that is reported for a file whose kernel file lease is never released.
 const LEASE_NOT_RELEASED: &str = "a file server (Samba, NFS) did not release a client's lease on it; check whether that client is still connected";
 
-/// Reads the file at `index` of a section and dispatches its pieces. A leased file may be deferred instead;
-/// `leased_since` is set on such a retry.
+/// Reads the file at `index` of a section and dispatches its pieces.
+///
+/// If another process holds a kernel lease on the file, the read may be deferred. On such a retry, `leased_since` is
+/// the time of the first attempt.
 pub(crate) fn read_large(
     shared: &Shared,
     sink: &mut Sink,
@@ -79,6 +81,7 @@ pub(crate) fn read_large(
     let opened = opened.and_then(|fd| Ok((rustix::fs::fstat(&fd)?, fd)));
     let (stat, fd) = match opened {
         Ok((stat, fd)) if FileType::from_raw_mode(stat.st_mode).is_file() => (stat, fd),
+        // The file was deleted, or replaced by another file type, after it was listed.
         Ok(_) | Err(rustix::io::Errno::NOENT) => {
             add(&shared.stats.files_vanished, 1);
             section.fill(index, None);
@@ -140,7 +143,7 @@ pub(crate) fn read_large(
 /// How a file is read.
 struct ReadOptions<'r> {
     strategy: Strategy,
-    /// Read the file only once, even if it changes during the read.
+    /// The file is expected to change, as in a running PostgreSQL cluster or a Git repository, so it is read only once.
     is_live: bool,
     method: Method,
     /// Set for PostgreSQL relation files, which consist of pages.
@@ -187,7 +190,8 @@ fn read_stable(
             },
             fd,
             options,
-            // Data that is appended to a live file during the backup is in its owner's log.
+            // Stop at a live file's initial size. PostgreSQL restores any data that is appended during the backup from
+            // its WAL.
             limit: if options.is_live {
                 before.st_size as u64
             } else {
@@ -266,7 +270,7 @@ impl FilePass<'_> {
             } else {
                 self.limit
             };
-            let ended = match self.options.strategy {
+            let is_eof = match self.options.strategy {
                 Strategy::Fixed => self.read_fixed(end)?,
                 Strategy::ContentDefined => {
                     let (shared, fd) = (self.cutter.shared, self.fd);
@@ -276,7 +280,7 @@ impl FilePass<'_> {
                         })?
                 }
             };
-            if ended || self.cutter.offset >= self.limit {
+            if is_eof || self.cutter.offset >= self.limit {
                 return Ok(());
             }
         }
@@ -310,7 +314,7 @@ impl FilePass<'_> {
             self.cutter.shared.check_cancelled()?;
             let mut bytes = self.cutter.shared.buffers.take(SEGMENT_LEN);
             let wanted = usize::try_from(self.limit - self.cutter.offset).unwrap_or(SEGMENT_LEN);
-            let ended = fill(
+            let is_eof = fill(
                 self.cutter.shared,
                 self.fd,
                 self.cutter.offset,
@@ -324,7 +328,7 @@ impl FilePass<'_> {
                 let lens = vec![bytes.len() as u32];
                 self.cutter.dispatch_piece(bytes, lens)?;
             }
-            if ended {
+            if is_eof {
                 return Ok(true);
             }
         }
@@ -339,10 +343,10 @@ fn fill(shared: &Shared, fd: &OwnedFd, offset: u64, bytes: &mut Vec<u8>, wanted:
         bytes.reserve_exact(remaining);
         let read_offset = offset + bytes.len() as u64;
         let start = bytes.len();
-        let piece = shared.settings.limits.read.piece(remaining);
-        let read = if piece < remaining {
+        let read_len = shared.settings.limits.read.piece(remaining);
+        let read = if read_len < remaining {
             shared.check_cancelled()?;
-            bytes.resize(start + piece, 0);
+            bytes.resize(start + read_len, 0);
             rustix::io::pread(fd, &mut bytes[start..], read_offset)?
         } else {
             rustix::io::pread(fd, rustix::buffer::spare_capacity(bytes), read_offset)?
@@ -407,6 +411,7 @@ fn is_rewritten_in_place(head: &[u8]) -> bool {
 /// Whether a file looks like a raw image or a tablespace. These have no magic number, but they start with binary data
 /// and their length is a multiple of 1 MiB, which is rare for files that grow by appending.
 fn is_image_like(len: u64, head: &[u8]) -> bool {
+    // These control characters do not occur in text.
     len.is_multiple_of(1 << 20) && head.iter().any(|byte| matches!(byte, 0..9 | 14..27))
 }
 

@@ -12,7 +12,7 @@ use std::{collections::HashSet, sync::Arc};
 /// The number of shards in the set of seen IDs, so that workers rarely wait for each other.
 const SEEN_SHARDS: usize = 16;
 /// Maximum number of IDs per shard: the capacity of a hash table with 2^17 buckets, which takes 1.1 MiB. All shards
-/// together hold 1.8 million IDs in 18 MiB. Further IDs are looked up at the controllers.
+/// together hold 1.8 million IDs in 18 MiB. Beyond that, duplicates are found only by asking the controllers.
 const SEEN_SHARD_MAX: usize = (1 << 17) / 8 * 7;
 
 /// The chunks stored in this run, by the first 8 bytes of their IDs. If two IDs share those bytes, the second chunk is

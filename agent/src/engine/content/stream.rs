@@ -64,6 +64,7 @@ impl StreamWriter<'_> {
     /// `Io` with the reader's error. The run then fails even if the producer ignores the error.
     pub fn stream(&mut self, path: &str, mut input: impl Read) -> Result<()> {
         let shared = self.shared;
+        // A section with a single slot receives the stream's entry once all pieces are stored.
         let section = Section::for_roots(&self.top.directory, 1);
         *section.slots.lock() = vec![None];
         self.register(path, State::Reading(Arc::clone(&section)))?;

@@ -250,8 +250,9 @@ fn record_acl_owners(shared: &Shared, xattrs: &Xattrs) {
     }
 }
 
-/// Reads all extended attributes of a directory above a root, which is not itself part of the snapshot. Returns `None`
-/// if any cannot be read, because a mode has a different meaning without its access control list.
+/// Reads all extended attributes of an ancestor directory of a backup root. The ancestor is not itself part of the
+/// snapshot. Returns `None` if any attribute cannot be read, because the permission bits have a different meaning
+/// without the access control list.
 pub(crate) fn ancestor_xattrs(dir: BorrowedFd<'_>, budget: &mut usize) -> Option<Xattrs> {
     let mut attributes_read = FileAttributes::default();
     attributes_read.read_xattrs(Handle::PathOnly(dir), budget);
@@ -270,8 +271,11 @@ pub(crate) fn hard_link(shared: &Shared, stat: &Stat) -> Option<HardLink> {
     })
 }
 
-/// Returns a device number that is stable across runs for the file systems of the roots. The kernel may renumber
+/// Returns a device number that is stable across runs for the file systems of the backup roots. The kernel may renumber
 /// devices at every boot, which would change every node that contains a hard link.
+///
+/// A root's file system gets the index of that root. Other devices are offset by `ROOTS_MAX`, so that they cannot
+/// collide with an index.
 fn device_number(shared: &Shared, device: u64) -> u64 {
     let roots = &shared.settings.selection.roots;
     let root_index = roots.iter().position(|root| root.stat.st_dev == device);

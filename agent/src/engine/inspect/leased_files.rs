@@ -26,6 +26,7 @@ pub(crate) fn schedule_retry(
     let Some(file) = LeasedFile::new(section, index, since) else {
         return false;
     };
+    // If the queue cannot hold another waiting file, this worker waits for the retry itself.
     if let Some(file) = shared.queue.defer_leased(file) {
         std::thread::park_timeout(file.retry_at.saturating_duration_since(Instant::now()));
         shared.queue.push_tasks(vec![Task::Leased(file)]);

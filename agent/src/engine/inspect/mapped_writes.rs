@@ -39,7 +39,8 @@ fn timestamp_boundary() -> Timespec {
     boundary
 }
 
-/// The time at which the file systems were synced. A file that changed after it may change again undetected.
+/// The time at which the file systems were synced, or `None` if there was nothing to sync or a sync failed. A file that
+/// changed after that time may change again undetected.
 pub(crate) struct SyncPoint(Option<Timespec>);
 
 impl SyncPoint {
@@ -59,7 +60,8 @@ impl SyncPoint {
         Self((!synced_devices.is_empty()).then_some(since))
     }
 
-    /// Whether a file may change without getting a new ctime.
+    /// Whether a file may change without getting a new ctime, because it was changed after the sync. Always `false`
+    /// without a sync time.
     pub fn may_hide_changes(&self, stat: &Stat) -> bool {
         self.0
             .is_some_and(|since| (stat.st_ctime, stat.st_ctime_nsec as i64) >= (since.tv_sec, since.tv_nsec))

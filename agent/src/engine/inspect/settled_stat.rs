@@ -1,10 +1,10 @@
 //! Takes a file's `stat` only after the clock has passed the tick of the file's last change. The file is then called
-//! settled.
+//! *settled*.
 //!
 //! The kernel timestamps changes with a clock that advances in ticks of a few milliseconds, and file systems round the
 //! result down: FAT to two seconds, HFS+ and old ext3 to one second, exFAT to 10 ms. A file server reports the
-//! precision of its own disk. If a file were changed, read and changed again within one tick, the next run would take
-//! it for unchanged. Any change to a settled file gets a later ctime.
+//! precision of its own disk. If a file were changed, read and changed again within one tick, the next run would
+//! consider it unchanged. Any change to a settled file gets a later ctime.
 
 #![expect(
     clippy::disallowed_methods,
@@ -55,8 +55,9 @@ impl SettledStat {
     pub fn wait_for(fd: impl AsFd) -> rustix::io::Result<Self> {
         let started = Instant::now();
         loop {
-            // Read the elapsed time and the clock before `fstat`. A thread that stalls in between then does not give up
-            // because of an outdated result, and any change after `fstat` gets this tick or a later one.
+            // The order matters. Reading the elapsed time before `fstat` keeps a stalled thread from giving up on an
+            // outdated result. Reading the clock before `fstat` ensures that any later change gets this tick or a later
+            // one.
             let waited = started.elapsed();
             let now = clock_gettime(ClockId::RealtimeCoarse);
             let stat = rustix::fs::fstat(&fd)?;
@@ -92,8 +93,8 @@ fn is_quiet(stat: &Stat, now: Timespec) -> bool {
     nanos(now) - ctime_nanos(stat) > QUIET_PERIOD.as_nanos() as i128
 }
 
-/// Whether the tick of the file's last change has passed. A tick far in the future also counts: the clock was set back
-/// since, and will not reach that tick soon enough to hide a change.
+/// Whether the tick of the file's last change has passed. A ctime far in the future also counts as passed: the clock
+/// was set back after that change, and will not reach its tick soon enough to hide another change.
 fn has_tick_passed(stat: &Stat, now: Timespec) -> bool {
     let (changed, now) = (ctime_nanos(stat), nanos(now));
     let tick = granularity(stat).as_nanos() as i128;

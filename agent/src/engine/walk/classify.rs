@@ -57,7 +57,8 @@ impl<'c> Classifier<'c> {
         }
     }
 
-    /// Returns the entries to keep, and the tasks that must still complete some of them.
+    /// Classifies the names in `range`. Returns their entries, and the tasks that must still complete some of those
+    /// entries.
     pub fn classify(
         mut self,
         sink: &mut Sink,
@@ -87,6 +88,7 @@ impl<'c> Classifier<'c> {
                     add(&shared.stats.files_vanished, 1);
                     continue;
                 }
+                // The file type is unknown. If the name is excluded as a directory, the failure does not matter.
                 Err(_) if is_dir.is_none() && self.action_by_name(name, true) == Some(EntryAction::Leave) => {
                     add(&shared.stats.skipped, 1);
                     continue;
@@ -99,6 +101,7 @@ impl<'c> Classifier<'c> {
             };
             let previous = parent_entries.take(shared, sink, name)?;
             let kind = FileType::from_raw_mode(stat.st_mode);
+            // Decide again if the listing reported a different file type than `stat`.
             let name_action = name_action.filter(|_| is_dir == Some(kind.is_dir()));
             let action = name_action.unwrap_or_else(|| self.action(name, kind));
             if let Some(entry) = self.build_entry(name, &stat, action, previous, slots.len() as u32) {
@@ -198,8 +201,8 @@ impl<'c> Classifier<'c> {
         Some(entry)
     }
 
-    /// Returns an empty directory entry that replaces the actual file. If that is not a directory, such as a link, the
-    /// entry gets the root's permissions.
+    /// Returns an empty directory entry that replaces the actual file. If that file is not a directory, but for example
+    /// a symbolic link, the entry gets the permissions of the backup root.
     fn empty_dir_entry(&self, name: &[u8], stat: &Stat) -> Entry {
         add(&self.shared.stats.dirs, 1);
         let entry = entry_from_stat(name.to_vec(), stat, empty_dir(self.shared));
@@ -286,6 +289,7 @@ impl<'c> Classifier<'c> {
         }
         let stat = mounted.as_ref().unwrap_or(stat);
         self.tasks.dirs.push((index, stat.st_dev));
+        // In an unfinished entry, `files` carries the value for `Directory::unmounted_files`.
         let mut kind = pending_dir(previous.map(|previous| &previous.kind));
         if let (Some(previous), EntryKind::Dir { files, .. }) = (previous, &mut kind)
             && shared.settings.is_parent_of_here
@@ -364,7 +368,8 @@ impl<'c> Classifier<'c> {
     }
 
     /// Reports a symbolic link whose target holds data that belongs in the backup, because the snapshot contains only
-    /// the link.
+    /// the link. This applies if the link replaces a directory that had files, or a part of a PostgreSQL data
+    /// directory.
     fn check_link(&self, entry: &Entry, previous: Option<&Entry>) {
         let path = self.path_of(&entry.name);
         if let (EntryKind::Symlink { target }, Some(EntryKind::Dir { files: had @ 1.., .. })) =
@@ -415,6 +420,7 @@ fn is_unchanged(shared: &Shared, previous: &Entry, stat: &Stat) -> bool {
         && (missing.is_empty()
             || match content {
                 Content::Inline(chunks) => !chunks.iter().any(|chunk| missing.contains(&chunk.id)),
+                // The chunk IDs are in nodes that are not loaded here, so any of them may be missing.
                 Content::Node(_) => false,
             })
 }

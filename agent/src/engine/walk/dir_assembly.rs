@@ -17,6 +17,7 @@ pub(super) struct DirAssembly {
     cursor: Option<ListingCursor>,
     /// Whether at least one more section will start.
     has_more: bool,
+    /// The number of sections that have started.
     started: usize,
     /// The number of sections that were added to the builder.
     built: usize,

@@ -1,5 +1,7 @@
 //! Backs up one directory: lists its names, compares them section by section with the parent snapshot's entries, queues
 //! the resulting tasks and assembles the directory's nodes.
+//!
+//! A *root* here is a backup root: one of the paths that the source lists.
 
 use super::{
     classify::{Classifier, NO_NODE, entry_from_stat, file_kind, pending_dir},
@@ -65,7 +67,7 @@ pub(crate) struct Directory {
     /// otherwise 0.
     pub unmounted_files: u64,
     assembly: Mutex<DirAssembly>,
-    /// Set if its entries are read in stages.
+    /// Set if the directory is read in stages, as a Git directory is.
     pub staged: Mutex<Option<Box<StagedDirectory>>>,
 }
 
@@ -109,6 +111,7 @@ impl Directory {
             }
         }
         *section.slots.lock() = slots;
+        // The queue takes the last task first.
         tasks.reverse();
         (section, tasks)
     }
@@ -176,8 +179,8 @@ impl Directory {
         let dir = match dir {
             Ok(dir) => Some(dir),
             Err(error) => {
-                // A subdirectory that no longer exists has merely vanished. A missing root is reported, so that it is
-                // not taken for an empty directory in a complete backup.
+                // A subdirectory that was deleted is only counted as vanished. A missing root is reported as a problem,
+                // so that it is not mistaken for an empty directory in a complete backup.
                 let path = directory.path();
                 if error == rustix::io::Errno::NOENT && !path.as_os_str().is_empty() {
                     add(&shared.stats.files_vanished, 1);
@@ -190,6 +193,7 @@ impl Directory {
                 None
             }
         };
+        // Use several sections if the listing was cut off at the memory limit, or is too long for one.
         if names.is_cut() || names.len() > shared.settings.width.section {
             directory
                 .assembly
@@ -323,8 +327,10 @@ impl Directory {
         self.report_problem(shared, path, reason);
     }
 
-    /// Reports the loss of `file_count` files that the previous backup contained. The loss is also recorded separately,
-    /// because a second walk is compared with the first and would not detect it.
+    /// Reports the loss of `file_count` files that the previous backup contained.
+    ///
+    /// The loss is also recorded in `Shared::lost`. If the job walks the source again, that walk compares with the
+    /// first walk instead of the previous backup, and would not detect the loss.
     pub fn report_lost(&self, shared: &Shared, path: &Path, file_count: u64, reason: &str) {
         self.count_files(shared, path, file_count, true);
         let mut lost = shared.lost.lock();
@@ -335,7 +341,8 @@ impl Directory {
         self.report_problem(shared, path, reason);
     }
 
-    /// Records a file count. Losses have their own limit, so that mount points cannot displace them.
+    /// Records the file count of a mount point or, with `is_lost`, of a directory that has lost its files. The two
+    /// kinds are limited separately, so that mount points cannot displace losses.
     pub fn count_files(&self, shared: &Shared, path: &Path, files: u64, is_lost: bool) {
         let mut counts = shared.file_counts.lock();
         if counts.iter().filter(|count| count.is_lost == is_lost).count() < LISTED_PROBLEMS_MAX {

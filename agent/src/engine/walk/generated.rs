@@ -104,10 +104,11 @@ impl<'t, 'w> TreeWriter<'t, 'w> {
         Ok(())
     }
 
-    /// Stores the directory of sorted files whose paths share their first `depth` components.
+    /// Stores one directory and its subdirectories, and returns its entry. `files` are sorted, and the first `depth`
+    /// components of their paths name the directory.
     fn directory(&mut self, files: &[File], depth: usize) -> Result<Entry> {
         let shared = self.streams.shared;
-        let (mut builder, mut newest) = (DirBuilder::new(Arc::clone(&shared.settings.keys)), 0);
+        let (mut builder, mut newest_mtime) = (DirBuilder::new(Arc::clone(&shared.settings.keys)), 0);
         for group in files.chunk_by(|a, b| a.component(depth) == b.component(depth)) {
             shared.check_cancelled()?;
             let mut entry = match group {
@@ -119,7 +120,7 @@ impl<'t, 'w> TreeWriter<'t, 'w> {
                 _ => self.directory(group, depth + 1)?,
             };
             entry.name = group[0].component(depth).unwrap_or_default().into();
-            newest = newest.max(entry.mtime.secs);
+            newest_mtime = newest_mtime.max(entry.mtime.secs);
             builder.push(&entry)?;
             for node in builder.take_nodes() {
                 self.streams.sink.store_node(shared, node)?;
@@ -133,7 +134,7 @@ impl<'t, 'w> TreeWriter<'t, 'w> {
         Ok(Entry {
             mode: 0o700,
             mtime: Timestamp {
-                secs: newest,
+                secs: newest_mtime,
                 nanos: 0,
             },
             kind: EntryKind::Dir {

@@ -13,7 +13,7 @@ use rustix::{
 };
 use std::{collections::BTreeSet, os::fd::OwnedFd, path::Path};
 
-/// The skipped mount points: the first ones in path order, and the number of further ones.
+/// The first skipped mount points in path order, and the number of those that did not fit in the list.
 #[derive(Default)]
 pub(crate) struct SkippedMounts(Mutex<(BTreeSet<Vec<u8>>, u64)>);
 
@@ -103,7 +103,8 @@ pub(super) fn mount_point_entry(
     Some((entry, None))
 }
 
-/// Returns a placeholder entry for a directory of which only the name is known.
+/// Returns a placeholder entry for a directory of which only the name is known. Its kind is arbitrary, because
+/// `skipped_dir_entry` replaces it.
 fn placeholder_entry(name: &[u8]) -> Entry {
     Entry {
         name: name.to_vec(),

@@ -123,6 +123,8 @@ impl Section {
             let Some(kind) = directory.finish_section(shared, sink, section.number, slots)? else {
                 return Ok(());
             };
+            // Report a former mount point that is now empty. For a current mount point below a root, record the file
+            // count instead, so that the controller can track a later loss.
             if directory.unmounted_files > 0 && matches!(kind, EntryKind::Dir { files: 0, .. }) {
                 let reason = format!(
                     "a disk with {} appears to have been mounted there at the last backup, but is not mounted now",

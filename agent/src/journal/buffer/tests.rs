@@ -15,6 +15,7 @@ fn at(stream: u64, offset: u64) -> StreamPosition {
     }
 }
 
+/// Returns the bytes `start..end` of a stream, whose last record has the time `last_time`.
 fn range(stream: u64, start: u64, end: u64, last_time: u64) -> StreamRange {
     StreamRange {
         stream: StreamId(stream),
@@ -24,6 +25,7 @@ fn range(stream: u64, start: u64, end: u64, last_time: u64) -> StreamRange {
     }
 }
 
+/// Returns a buffer that has started stream 1 at offset 0 and time 1.
 fn started(is_wal: bool) -> Buffer {
     let mut buffer = Buffer::new(is_wal, INTERVAL);
     buffer.switch(at(1, 0), 1, b"first").unwrap();
@@ -46,6 +48,7 @@ fn seal(buffer: &mut Buffer, now: u64) -> Vec<Vec<Batch>> {
     pages
 }
 
+/// Returns a frame with one record at offset `start` of a stream.
 fn frame(stream: u64, start: u64, time: u64, bytes: &[u8], cursor: Option<&[u8]>) -> Batch {
     let mut frame = Batch::new(StreamId(stream), start);
     frame.push(time, bytes).unwrap();
@@ -235,7 +238,7 @@ fn an_adopted_tail_is_sealed_once_without_its_duplicates() {
         sealed.iter().map(Batch::range).collect::<Vec<_>>(),
         [range(1, 2, 4, 12)]
     );
-    // The frames before it were covered by a WAL segment, so their cursor is unknown.
+    // The frames before this one were replaced by an archived WAL segment, so their cursor is unknown.
     buffer.adopt(frame(1, 900, 20, b"", None), 1000).unwrap();
     assert!(buffer.cursor().is_empty());
 }

@@ -48,7 +48,7 @@ pub async fn run(context: &JobContext, source: &SourceRef, spec: &ClusterRestore
     if restored.complete && spec.start {
         match start(context, restored.plan.dir.clone(), backup.manifest.version, until).await {
             Ok(started) => report.server = Some(started.into()),
-            // The restored files are kept, and still reported.
+            // The start failed, but the restored files are kept and still reported.
             Err(error) => {
                 let error = match error {
                     RestoreError::Interrupted => AgentError::Interrupted(
@@ -98,6 +98,7 @@ pub(crate) async fn dry_run(
     }
 }
 
+/// Builds the restore request for `spec`. With a recovery target, it also loads the source's journal listing.
 pub(crate) async fn build_request(
     context: &JobContext,
     source: &SourceRef,
@@ -151,6 +152,7 @@ pub(crate) async fn restore(
     }
 }
 
+/// Starts the restored server of PostgreSQL version `major`, and waits until it reaches the state `until`.
 async fn start(
     context: &JobContext,
     dir: PathBuf,
@@ -190,6 +192,7 @@ pub(crate) fn describe_incomplete(restored: &PostgresReport, backup: &Backup) ->
 fn truncate_lists(mut report: ClusterReport) -> ClusterReport {
     report.damaged.truncate(LISTED_PROBLEMS_MAX);
     if let Some(recovery) = &mut report.recovery {
+        // Replace the excess by a summary line, unless that line would replace only one item.
         for segments in [&mut recovery.taken_over, &mut recovery.left_aside] {
             let more = segments.len().saturating_sub(LISTED_PROBLEMS_MAX - 1);
             if more > 1 {

@@ -52,6 +52,8 @@ pub(crate) async fn current(context: &JobContext, source: &SourceRef) -> Result<
     list(source, None, &connections, None, reader, keys).await
 }
 
+/// Lists the files and reads the stream tail of a journal generation, or of the current one if `generation` is `None`.
+/// With `store`, only the files that this secondary store holds are listed.
 async fn list(
     source: &SourceRef,
     generation: Option<Generation>,
@@ -63,7 +65,8 @@ async fn list(
     let connection = connections
         .first()
         .ok_or_else(|| AgentError::Internal("not connected".into()))?;
-    // The tail is read first, because its frames may move into a page during the listing. A secondary store has none.
+    // Read the stream tail first, because its frames may move into a page during the listing. A secondary store has no
+    // stream tail.
     let tail = match store {
         None => read_tail(connection.clone(), source, generation)
             .await

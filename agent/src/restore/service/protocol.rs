@@ -20,7 +20,7 @@ pub(crate) struct Request {
 /// The job to run. The response is any number of progress updates, followed by an update with the result.
 #[derive(Clone, PartialEq, Message)]
 pub(crate) struct JobRequest {
-    /// The cluster and name of the requesting agent.
+    /// Identifies the requesting agent by its Holdfast cluster and its name.
     #[prost(string, tag = "1")]
     pub agent: String,
     /// The restore to run. If absent, the service removes the leftovers of earlier test restores.
@@ -28,7 +28,7 @@ pub(crate) struct JobRequest {
     pub offer: Option<JobOffer>,
 }
 
-/// Sends one message.
+/// Sends one message, preceded by its length as a big-endian `u32`.
 pub(crate) async fn send(output: &mut (impl AsyncWrite + Unpin), message: &impl Message) -> Result<()> {
     let len = u32::try_from(message.encoded_len()).unwrap_or(u32::MAX);
     if len as usize > MESSAGE_MAX {
@@ -96,6 +96,7 @@ mod tests {
         let (mut sender, mut receiver) = tokio::io::duplex(1024);
         send(&mut sender, &request).await.unwrap();
         assert_eq!(receive::<Request>(&mut receiver).await.unwrap(), Some(request));
+        // Announce 9 bytes, but send only one.
         sender.write_all(&[0, 0, 0, 9, 1]).await.unwrap();
         drop(sender);
         assert_eq!(receive::<Request>(&mut receiver).await.unwrap(), None);

@@ -16,7 +16,7 @@ use std::{
     time::Duration,
 };
 
-/// The name of the check.
+/// The name of this check in the test report.
 pub const NAME: &str = "amcheck";
 /// How often the process is checked for exit or cancellation.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -28,12 +28,11 @@ const STDERR_CHARS_MAX: usize = 300;
 const FIX: &str = "in the source cluster, REINDEX a damaged index, or restore a damaged table from a snapshot in which it is \
      intact";
 
-/// How to connect to the server.
+/// How to connect to the server, and which of its indexes cannot be checked on this host.
 #[derive(Debug, Clone)]
 pub struct ConnectOptions<'a> {
     /// The directory of the server's socket.
     pub socket: &'a Path,
-    /// The server's port.
     pub port: u16,
     /// The name of a superuser.
     pub role: &'a str,
@@ -110,35 +109,35 @@ pub fn run(
 
 /// Converts the exit code and the output of `pg_amcheck` to findings.
 fn record_outcome(
-    code: Option<i32>,
+    exit_code: Option<i32>,
     damage: Damage,
     stderr: &str,
     mismatches: &CollationMismatches,
     findings: &mut Findings,
 ) {
     const ALL: &str = "all databases, heaps against indexes (--heapallindexed)";
-    let before = findings.count;
+    let count_before = findings.count;
     let unlisted = damage.count.saturating_sub(damage.listed.len() as u64);
     for (relation, message) in damage.listed {
         findings.add(relation, message, FIX);
     }
     findings.add_unlisted(unlisted);
-    match code {
-        Some(0) => findings.checked(NAME, before, ALL),
+    match exit_code {
+        Some(0) => findings.checked(NAME, count_before, ALL),
         // Exit code 2 means that problems were found. The ones that were printed have been added above.
         Some(2) if damage.out_of_order > 0 => {
             findings.not_run(NAME, mismatches.describe(damage.out_of_order))
         }
         Some(2) => {
-            if findings.count == before {
+            if findings.count == count_before {
                 findings.add("pg_amcheck", "it reported corruption without details", FIX);
             }
-            findings.checked(NAME, before, ALL);
+            findings.checked(NAME, count_before, ALL);
         }
-        code => {
-            let termination = code.map_or_else(
+        exit_code => {
+            let termination = exit_code.map_or_else(
                 || "it was terminated by a signal".into(),
-                |code| format!("it exited with status {code}"),
+                |exit_code| format!("it exited with status {exit_code}"),
             );
             let advice = if stderr.contains("extension \"amcheck\" is not available") {
                 "; install the extension on this host (on Debian it is part of postgresql-MAJOR); it is created \
@@ -155,6 +154,7 @@ fn record_outcome(
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Damage {
     count: u64,
+    /// The location and the message of each of the first corruptions.
     listed: Vec<(String, String)>,
     /// The number of indexes that may be out of order only under this host's collations. They do not count as corrupt.
     out_of_order: u64,
@@ -164,8 +164,9 @@ impl Damage {
     /// Maximum number of listed locations. Further ones are only counted.
     const LISTED_MAX: usize = 16;
 
+    /// Parses the standard output of `pg_amcheck`.
     fn read(input: impl Read, mismatches: &CollationMismatches) -> Self {
-        let mut this = Self::default();
+        let mut damage = Self::default();
         let mut input = BufReader::new(input);
         let mut line = Vec::new();
         // The location that is being parsed, and its message so far.
@@ -174,7 +175,7 @@ impl Damage {
             let raw_line = String::from_utf8_lossy(&line);
             let text = raw_line.trim();
             if !raw_line.starts_with([' ', '\t']) && !text.is_empty() {
-                this.add(current.take(), mismatches);
+                damage.add(current.take(), mismatches);
                 let location = text.strip_suffix(':').unwrap_or(text);
                 current = Some((location.to_owned(), String::new()));
             } else if let Some((_, message)) = &mut current
@@ -188,10 +189,11 @@ impl Damage {
             }
             line.clear();
         }
-        this.add(current, mismatches);
-        this
+        damage.add(current, mismatches);
+        damage
     }
 
+    /// Counts a parsed location and its message, unless a collation mismatch explains the message.
     fn add(&mut self, location: Option<(String, String)>, mismatches: &CollationMismatches) {
         let Some((relation, message)) = location else {
             return;

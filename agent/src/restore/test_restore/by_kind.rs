@@ -1,4 +1,4 @@
-//! A test restore by the restorer of the snapshot's source kind.
+//! Runs the test restore of a snapshot whose source kind has its own restorer, such as Redis or Git.
 
 use super::{
     files::{check_space, millis_since},
@@ -19,7 +19,8 @@ use holdfast_restore::{
 };
 use std::{sync::Arc, time::Instant};
 
-/// Runs the restorer's test. Only corrupt data fails the snapshot; other errors concern this host and yield no verdict.
+/// Runs the restorer's test. Only corrupt data yields a failed verdict. Any other error is a problem of this host and
+/// is returned without a verdict.
 pub(super) async fn run(
     context: &JobContext,
     restorer: Box<dyn Restorer>,
@@ -34,6 +35,7 @@ pub(super) async fn run(
         never = job::track_progress(context, &progress) => match never {},
     };
     let mut findings = Findings::default();
+    // `progress.bytes()` returns the completed and the total bytes.
     let report = TestReport {
         bytes: progress.bytes().0,
         restore_ms: millis_since(started),

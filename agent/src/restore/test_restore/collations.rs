@@ -2,9 +2,9 @@
 //! or ICU, whose rules change between versions. An index that is intact on its own host can therefore appear corrupt to
 //! `pg_amcheck` on another.
 //!
-//! A cluster records the collation versions with which it was created (see "ALTER COLLATION" in the PostgreSQL
-//! documentation). From version 15, each database also records the version of its default collation. Before that, the C
-//! library's version is found on the collations that were created with the cluster.
+//! A PostgreSQL cluster records the collation versions with which it was created (see "ALTER COLLATION" in the
+//! PostgreSQL documentation). From version 15, each database also records the version of its default collation. For
+//! older clusters, the C library's version is taken from the collations that were created with the cluster.
 
 use super::queries::Server;
 use crate::{error::Result, sources::postgres::column};
@@ -14,8 +14,9 @@ use std::collections::HashSet;
 /// Maximum number of index names held in memory. No real cluster comes close.
 const INDEXES_MAX: usize = 500_000;
 
-/// Lists the affected indexes as `pg_amcheck` names them, each with the recorded version and this host's version.
-/// `DEFAULT` is a placeholder for the query about the database's default collation, whose OID is 100.
+/// Lists the affected indexes as `pg_amcheck` names them, each with the recorded version and this host's version. The
+/// word `DEFAULT` in the text is replaced by one of the two queries below, which cover the database's default collation
+/// (OID 100). The caller appends the row limit.
 const INDEXES: &str = "WITH used AS MATERIALIZED (SELECT DISTINCT unnest(indcollation::oid[]) AS oid FROM pg_index), \
     versions AS MATERIALIZED ( \
         SELECT oid, collversion AS noted, pg_collation_actual_version(oid) AS here FROM pg_collation JOIN used USING (oid) \
@@ -34,7 +35,7 @@ const DEFAULT_BEFORE_15: &str = "(SELECT 100::oid, collversion, pg_collation_act
 #[derive(Debug, Default)]
 pub struct CollationMismatches {
     indexes: HashSet<String>,
-    /// One recorded collation version, and this host's version of the same collation.
+    /// The recorded and the local collation version of the first mismatch, which the report gives as an example.
     versions: Option<(String, String)>,
 }
 
@@ -44,12 +45,15 @@ impl CollationMismatches {
     /// # Errors
     /// If the job is cancelled. A database that cannot be queried is skipped; `pg_amcheck` reports the reason.
     pub async fn query(server: &Server<'_>, role: &str, major: u32) -> Result<Self> {
-        let mut this = Self::default();
+        let mut mismatches = Self::default();
         let databases = ignore_errors(server.databases(role).await)?.unwrap_or_default();
-        for (database, _) in databases.into_iter().filter(|(_, is_open)| *is_open) {
-            ignore_errors(this.query_database(server, role, &database, major).await)?;
+        for (database, _) in databases
+            .into_iter()
+            .filter(|(_, accepts_connections)| *accepts_connections)
+        {
+            ignore_errors(mismatches.query_database(server, role, &database, major).await)?;
         }
-        Ok(this)
+        Ok(mismatches)
     }
 
     async fn query_database(

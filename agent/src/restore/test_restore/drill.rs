@@ -1,5 +1,6 @@
-//! The restore of a recovery drill. It writes only below the drill's scratch directory, and leaves the result there for
-//! the drill's checks. A PostgreSQL server does not archive WAL, and is isolated as `isolation` describes.
+//! Runs the restore steps of a recovery drill. A step writes only below the drill's scratch directory, and leaves the
+//! restored data there for the drill's checks. A restored PostgreSQL server does not archive WAL, and is isolated as
+//! `isolation` describes.
 
 pub(crate) mod access;
 pub(crate) mod directory;
@@ -33,7 +34,8 @@ use holdfast_restore::{
 };
 use std::sync::Arc;
 
-/// Restores a snapshot. A restore that does not succeed removes its own directory.
+/// Restores a snapshot into its own subdirectory of the drill's directory, and removes that subdirectory if the restore
+/// does not succeed. Its name is `STEP`, or `STEP+AGENT+SOURCE` for a member of a group.
 pub(crate) async fn run(
     context: &JobContext,
     source: &SourceRef,
@@ -50,15 +52,18 @@ pub(crate) async fn run(
         )));
     }
     context.set_phase(Phase::Restore);
-    let root = context.config.scratch.clone().ok_or_else(|| {
+    let scratch_root = context.config.scratch.clone().ok_or_else(|| {
         AgentError::NotAllowed(
             "a drill needs temporary space; set `scratch` in agent.toml and reload the agent".into(),
         )
     })?;
     let (plan, name, job) = (plan_name(&work.plan)?, work.directory.clone(), context.job);
-    let scratch = blocking(move || Scratch::make_named(&directory::create(&root, &plan)?, name, job)).await?;
+    let scratch =
+        blocking(move || Scratch::make_named(&directory::create(&scratch_root, &plan)?, name, job)).await?;
     let restoring = restore_into(context, source, work, &scratch);
     let mut result = super::headroom::supervise(&scratch, &context.cancel, restoring).await;
+    // `supervise` also sets the cancel flag when the host runs low on space or memory. That error must not be reported
+    // as a cancellation.
     let is_exhausted = result
         .as_ref()
         .is_err_and(|error| error.kind() == ErrorKind::NoSpace);
@@ -70,7 +75,8 @@ pub(crate) async fn run(
         let removed = blocking(move || {
             let drill_dir = scratch.path().parent().map(ToOwned::to_owned);
             scratch.remove()?;
-            // The drill's cleanup does not wait for a cancelled job, which may have created the directory again.
+            // The drill's cleanup does not wait for a cancelled job, so this job may have recreated the drill's
+            // directory after the cleanup removed it. `remove_dir` succeeds only if the directory is empty.
             if let Some(drill_dir) = drill_dir.filter(|_| is_cancelled) {
                 let _ = std::fs::remove_dir(drill_dir);
             }
@@ -105,6 +111,7 @@ fn plan_name(text: &str) -> Result<Name> {
         .map_err(|error| AgentError::Invalid(error.to_string()))
 }
 
+/// Restores the snapshot into `scratch`. A PostgreSQL cluster is also started and recovered.
 async fn restore_into(
     context: &JobContext,
     source: &SourceRef,
@@ -125,7 +132,7 @@ async fn restore_into(
         return restore_files(context, &opened, work, scratch).await;
     };
     let recovery = work.recovery.as_ref();
-    let recovery = recovery.map(|to| recovery_target::recovery(to, TargetAction::Promote, true));
+    let recovery = recovery.map(|spec| recovery_target::recovery(spec, TargetAction::Promote, true));
     let trial = Trial {
         context,
         source,
@@ -135,7 +142,7 @@ async fn restore_into(
         checks_data: false,
     };
     let mut result = trial.run(recovery.transpose()?).await?;
-    // The server runs, but has damaged pages or stopped at a gap in the WAL.
+    // The server started, but a finding (damaged pages, or a gap in the WAL) fails the drill's restore.
     if let Some(finding) = result.findings.first().filter(|_| result.has_succeeded()) {
         let text = format!("{}: {}", finding.what, finding.why);
         return Err(Fault::new(ErrorKind::Corrupt, text).into());
@@ -147,16 +154,17 @@ async fn restore_into(
         .extend(sources::findings("result", Vec::from_iter(summary)));
     if result.has_succeeded() {
         let missing = postgres::missing_files(&opened.snapshot, &backup).await;
-        let obstacle = describe_missing(&missing.map_err(error_with_hint)?);
+        let missing_files_note = describe_missing(&missing.map_err(error_with_hint)?);
         let mut notes = result
             .test
             .as_ref()
             .map(|test| test.notes.clone())
             .unwrap_or_default();
         notes.extend(overrides(&backup));
-        result
-            .findings
-            .extend(sources::findings(CANNOT_START, Vec::from_iter(obstacle)));
+        result.findings.extend(sources::findings(
+            CANNOT_START,
+            Vec::from_iter(missing_files_note),
+        ));
         result.findings.extend(sources::findings("note", notes));
     }
     Ok(result)
@@ -174,7 +182,7 @@ pub(crate) fn describe_missing(files: &[MissingFile]) -> Option<String> {
     })
 }
 
-/// Notes on how the drill's server differs from that of a real recovery.
+/// Returns notes on how the drill's server differs from that of a real recovery.
 fn overrides(backup: &Backup) -> Vec<String> {
     let mut notes = vec![
         "the drill replaced the backed-up settings and pg_hba.conf, so TLS, authentication, preloaded libraries, \
@@ -190,6 +198,7 @@ fn overrides(backup: &Backup) -> Vec<String> {
     notes
 }
 
+/// Restores any snapshot that is not a physical PostgreSQL backup.
 async fn restore_files(
     context: &JobContext,
     opened: &job::OpenSnapshot,
@@ -207,7 +216,8 @@ async fn restore_files(
         ..job::options(context, &progress, false)
     };
     let (kind, mut notes) = (snapshot.root().sealed.source_kind().map(Name::as_str), Vec::new());
-    // The restorers of the other kinds need a server or a command, so their files are restored.
+    // Only Redis and Git use their own restorers. Those of the other kinds need a server or a command, so their
+    // snapshots are restored as plain files.
     let restorer = match kind {
         Some(holdfast_redis::KIND) => {
             servers::redis_restorer(context, opened, work, scratch, &mut notes).await?

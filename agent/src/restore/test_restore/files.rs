@@ -24,7 +24,8 @@ use std::{
 
 /// A private directory in the scratch directory. It prevents the owners of restored files from reaching them.
 pub(super) const PRIVATE_DIR: &str = "files";
-/// The restore target inside the private directory. It may receive the mode of a backed-up `/`.
+/// The restore target inside the private directory. It cannot be private itself, because a backup of `/` restores the
+/// mode of `/` onto it.
 pub(super) const TARGET_DIR: &str = "root";
 /// Space that is left free for the host's other work.
 const SPARE_BYTES: u64 = 256 << 20;
@@ -44,7 +45,7 @@ pub(super) async fn run(context: &JobContext, snapshot: &Snapshot, scratch: &Scr
         allowed: Some(AllowedTargets::new(&[scratch.real_path()?])),
         ..job::options(context, &progress, false)
     };
-    let (mut report, mut findings, began) = (TestReport::default(), Findings::default(), Instant::now());
+    let (mut report, mut findings, started) = (TestReport::default(), Findings::default(), Instant::now());
     let restored = tokio::select! {
         restored = restore(snapshot, &target, options) => restored,
         never = job::track_progress(context, &progress) => match never {},
@@ -55,16 +56,16 @@ pub(super) async fn run(context: &JobContext, snapshot: &Snapshot, scratch: &Scr
         }
         restored => restored.map_err(to_agent_error)?,
     };
-    (report.bytes, report.restore_ms) = (restored.bytes, millis_since(began));
+    (report.bytes, report.restore_ms) = (restored.bytes, millis_since(started));
     let result = if restored.problems.count > 0 {
         verdict::incomplete(report, findings, &describe_problems(&restored))
     } else {
-        let began = Instant::now();
+        let started = Instant::now();
         let dir = File::open(&target).map_err(AgentError::io("open a directory in", scratch.path()))?;
         let differences = read_back(snapshot, dir, Arc::clone(&context.cancel))
             .await
             .map_err(to_agent_error)?;
-        report.check_ms = millis_since(began);
+        report.check_ms = millis_since(started);
         add_differences(&mut findings, differences);
         findings.checked(
             "compare",
@@ -110,10 +111,11 @@ fn add_differences(findings: &mut Findings, differences: Problems) {
     }
 }
 
-pub(super) fn millis_since(began: Instant) -> u64 {
-    u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX)
+pub(super) fn millis_since(started: Instant) -> u64 {
+    u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX)
 }
 
+/// Fails with `NoSpace` unless the restored snapshot fits into the scratch directory.
 pub(super) fn check_space(snapshot: &Snapshot, scratch: &Scratch) -> Result<()> {
     let need = headroom::restored_bytes(snapshot, BLOCK_BYTES).saturating_add(SPARE_BYTES);
     headroom::check_space(need, scratch)
@@ -149,10 +151,10 @@ pub(super) fn unlock(scratch: &OwnedFd) {
 }
 
 fn clear_flags(file: &OwnedFd) {
-    let locks = IFlags::IMMUTABLE | IFlags::APPEND;
+    let locking_flags = IFlags::IMMUTABLE | IFlags::APPEND;
     if let Ok(flags) = fs::ioctl_getflags(file)
-        && flags.intersects(locks)
+        && flags.intersects(locking_flags)
     {
-        let _ = fs::ioctl_setflags(file, flags - locks);
+        let _ = fs::ioctl_setflags(file, flags - locking_flags);
     }
 }

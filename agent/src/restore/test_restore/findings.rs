@@ -19,7 +19,7 @@ pub struct Findings {
 }
 
 impl Findings {
-    /// Adds a finding.
+    /// Adds a finding: the affected object (`what`), its problem (`why`) and the remedy (`fix`).
     pub fn add(&mut self, what: impl Into<String>, why: impl Into<String>, fix: impl Into<String>) {
         self.count += 1;
         if self.listed.len() < LISTED_MAX {
@@ -36,9 +36,14 @@ impl Findings {
         self.count += count;
     }
 
-    /// Records a completed check. `before` is the number of findings when it started.
-    pub fn checked(&mut self, name: &str, before: u64, detail: impl Into<String>) {
-        let state = if self.count == before { "ok" } else { "findings" };
+    /// Records a completed check. `count_before` is the number of findings when the check started; the check is `ok` if
+    /// it added none.
+    pub fn checked(&mut self, name: &str, count_before: u64, detail: impl Into<String>) {
+        let state = if self.count == count_before {
+            "ok"
+        } else {
+            "findings"
+        };
         self.push_check(name, state, detail.into());
     }
 

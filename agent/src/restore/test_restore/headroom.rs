@@ -14,10 +14,11 @@ use std::{
     time::Duration,
 };
 
-/// An automatic test may need at most this fraction of the free space. A loaded dump is larger than its snapshot, and the
-/// disk is usually shared with production.
+/// An automatic test may use at most a third of the free space, because a loaded dump is larger than its snapshot, and
+/// the disk is usually shared with production.
 const FREE_SPACE_DIVISOR: u64 = 3;
-/// A larger test keeps the disk and the network busy for hours, so it runs only on request.
+/// Maximum size of an automatic test. A larger test keeps the disk and the network busy for hours, so it runs only on
+/// request.
 const AUTOMATIC_BYTES_MAX: u64 = 100 << 30;
 /// Memory that must be available for each byte of a Redis snapshot, which is compressed and is loaded in full.
 const REDIS_MEMORY_FACTOR: u64 = 8;
@@ -44,7 +45,8 @@ impl Headroom {
         }
     }
 
-    /// The part of this initial headroom that must remain free.
+    /// Returns the part of this initial headroom that must remain free. An automatic test must leave half of the disk
+    /// space, and a requested test or a drill a tenth. All must leave a third of the memory.
     fn reserve(self, is_automatic: bool) -> Self {
         Self {
             space: if is_automatic {
@@ -56,6 +58,7 @@ impl Headroom {
         }
     }
 
+    /// Returns an error message if this headroom has fallen below `reserve`.
     fn shortfall(self, reserve: Self) -> Option<String> {
         let (amount, resource) = if self.space < reserve.space {
             (self.space, "of disk space in `scratch`")
@@ -82,6 +85,7 @@ pub(super) async fn supervise<T>(
     cancel_on(|| Headroom::of(scratch).shortfall(reserve), cancel, work).await
 }
 
+/// Runs `work` and polls `shortfall`. Once that returns a message, cancels the work and fails with the message.
 async fn cancel_on<T>(
     shortfall: impl Fn() -> Option<String>,
     cancel: &AtomicBool,
@@ -92,10 +96,10 @@ async fn cancel_on<T>(
         if let Ok(outcome) = tokio::time::timeout(POLL_INTERVAL, &mut work).await {
             return outcome;
         }
-        if let Some(why) = shortfall() {
+        if let Some(reason) = shortfall() {
             cancel.store(true, Ordering::Relaxed);
             drop(work.await);
-            return Err(no_space_error(why));
+            return Err(no_space_error(reason));
         }
     }
 }
@@ -109,15 +113,16 @@ fn free_space(scratch: &Scratch) -> Result<u64> {
 pub(super) fn check_space(need: u64, scratch: &Scratch) -> Result<()> {
     let free = free_space(scratch)?;
     let root = scratch.path().parent().unwrap_or(scratch.path());
-    space_shortfall(need, free, scratch.is_automatic).map_or(Ok(()), |why| {
+    space_shortfall(need, free, scratch.is_automatic).map_or(Ok(()), |reason| {
         Err(no_space_error(format!(
-            "the test restore needs up to {} MiB in {}, but {why}",
+            "the test restore needs up to {} MiB in {}, but {reason}",
             need.div_ceil(1 << 20),
             root.display()
         )))
     })
 }
 
+/// Returns the reason why a test may not write `need` bytes, or `None` if it may.
 fn space_shortfall(need: u64, free: u64, is_automatic: bool) -> Option<String> {
     let free_mib = free >> 20;
     if is_automatic && need > AUTOMATIC_BYTES_MAX {
@@ -239,8 +244,8 @@ mod tests {
             (10, 9, false, Some("nothing was written")),
         ] {
             match (space_shortfall(need * GIB, free * GIB, is_automatic), expected) {
-                (Some(why), Some(expected)) => assert!(why.contains(expected), "{why}"),
-                (why, expected) => assert_eq!(why.as_deref(), expected),
+                (Some(reason), Some(expected)) => assert!(reason.contains(expected), "{reason}"),
+                (reason, expected) => assert_eq!(reason.as_deref(), expected),
             }
         }
         assert_eq!(

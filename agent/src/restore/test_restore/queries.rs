@@ -29,11 +29,14 @@ const BOOTSTRAP_ROLE: &str = "SELECT rolname::text, rolcanlogin FROM pg_roles WH
 const VERSION: &str = "SELECT current_setting('server_version'), \
     (extract(epoch FROM pg_last_xact_replay_timestamp()) * 1000)::int8";
 const DATABASES: &str = "SELECT datname::text, datallowconn FROM pg_database ORDER BY datname";
-/// Skips `NOT ENFORCED` constraints, which are never valid by design. Their column exists from version 18.
+/// Lists the constraints that are not validated. `NOT ENFORCED` constraints are skipped, because they are never valid.
+/// The column `conenforced` exists only from version 18, so it is read through `to_jsonb`.
 const CONSTRAINTS: &str = "SELECT conname::text, CASE WHEN conrelid <> 0 THEN conrelid::regclass::text \
     ELSE 'domain ' || contypid::regtype::text END FROM pg_constraint c WHERE NOT convalidated \
     AND to_jsonb(c) ->> 'conenforced' IS DISTINCT FROM 'false' ORDER BY 2, 1";
 const INDEXES: &str = "SELECT indexrelid::regclass::text, indrelid::regclass::text FROM pg_index WHERE NOT indisvalid ORDER BY 1";
+/// Lists the user tables: the quoted name, the display name, and whether it is unlogged. The caller appends the row
+/// limit.
 const TABLES: &str = "SELECT c.oid::regclass::text, n.nspname || '.' || c.relname, c.relpersistence = 'u' \
     FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace \
     WHERE c.relkind IN ('r', 'm') AND c.relispopulated AND c.relpersistence <> 't' \
@@ -44,7 +47,6 @@ const TABLES: &str = "SELECT c.oid::regclass::text, n.nspname || '.' || c.relnam
 pub struct RowCounts {
     /// All databases, including those that accept no connections.
     pub databases: u32,
-    /// The number of user tables.
     pub tables: u64,
     /// The total number of rows in those tables.
     pub rows: u64,
@@ -56,7 +58,6 @@ pub struct RowCounts {
 pub struct Server<'a> {
     /// The directory of the server's socket.
     pub socket: &'a Path,
-    /// The server's port.
     pub port: u16,
     /// Set to cancel all queries.
     pub cancel: &'a Arc<AtomicBool>,
@@ -67,7 +68,6 @@ pub struct Server<'a> {
 pub struct ServerInfo {
     /// A superuser that may log in.
     pub role: String,
-    /// The server's version.
     pub version: String,
     /// The commit time of the last replayed transaction, in milliseconds since 1970.
     pub last_commit_at: Option<i64>,
@@ -96,7 +96,8 @@ impl Server<'_> {
         settings
     }
 
-    /// Queries the server's superuser and version, logging in with the first role that works.
+    /// Queries the server's superuser and version, logging in with the first of `roles` that works, or else as
+    /// `postgres`.
     ///
     /// # Errors
     /// If none of the roles is accepted, or the bootstrap superuser may not log in.
@@ -107,7 +108,7 @@ impl Server<'_> {
         for role in roles {
             for database in ["postgres", "template1"] {
                 let opened = match self.session(role, database).await {
-                    // The role is not a superuser, so retry without the session options.
+                    // Only a superuser may set the session options, so retry without them.
                     Err(error) if error.kind() == ErrorKind::Denied => {
                         Session::open(&self.settings(role, database), self.cancel).await
                     }
@@ -171,7 +172,8 @@ impl Server<'_> {
             .collect()
     }
 
-    /// Runs one check for objects that are marked invalid. `scope` describes the databases that are checked.
+    /// Runs the check `name`, whose `query` lists the objects that are marked invalid. `scope` describes the checked
+    /// databases for the report.
     async fn check_validity(
         &self,
         role: &str,
@@ -181,7 +183,7 @@ impl Server<'_> {
         query: &str,
         findings: &mut Findings,
     ) -> Result<()> {
-        let before = findings.count;
+        let count_before = findings.count;
         let mut incomplete_reason = None;
         for database in databases {
             let found = async {
@@ -193,20 +195,21 @@ impl Server<'_> {
             match found.await {
                 Ok(found) => {
                     for (object, table) in found {
-                        let (what, why, fix) = describe_invalid(name, database, &object, &table);
-                        findings.add(what, why, fix);
+                        let (what, reason, fix) = describe_invalid(name, database, &object, &table);
+                        findings.add(what, reason, fix);
                     }
                 }
                 Err(error) => record_failure(error, database, findings, &mut incomplete_reason)?,
             }
         }
         match incomplete_reason {
-            Some(why) => findings.not_run(name, format!("incomplete ({scope}): {why}")),
-            None => findings.checked(name, before, scope),
+            Some(reason) => findings.not_run(name, format!("incomplete ({scope}): {reason}")),
+            None => findings.checked(name, count_before, scope),
         }
         Ok(())
     }
 
+    /// Counts the rows of every table, which makes the server read all of their pages.
     async fn count_rows(
         &self,
         role: &str,
@@ -215,7 +218,7 @@ impl Server<'_> {
         counts: &mut RowCounts,
         findings: &mut Findings,
     ) -> Result<()> {
-        let before = findings.count;
+        let count_before = findings.count;
         let (mut incomplete_reason, mut unlogged) = (None, 0_u64);
         for database in databases {
             let listing = async {
@@ -272,14 +275,15 @@ impl Server<'_> {
             ));
         }
         match incomplete_reason {
-            Some(why) => findings.not_run("rows", format!("not all tables were counted: {why}")),
-            None => findings.checked("rows", before, detail),
+            Some(reason) => findings.not_run("rows", format!("not all tables were counted: {reason}")),
+            None => findings.checked("rows", count_before, detail),
         }
         Ok(())
     }
 }
 
 impl RowCounts {
+    /// Adds a table's rows to the total, and keeps `largest` sorted by descending row count.
     fn add(&mut self, database: &str, table: String, rows: u64) {
         self.rows += rows;
         let index = self.largest.partition_point(|listed| listed.rows >= rows);
@@ -296,16 +300,17 @@ impl RowCounts {
 }
 
 async fn query_server_info(session: &Session) -> Result<ServerInfo> {
-    let role = session
+    let role_row = session
         .row("query the bootstrap superuser", BOOTSTRAP_ROLE, &[])
         .await?;
     let version_row = session.row("query the server version", VERSION, &[]).await?;
     let info = ServerInfo {
-        role: column(&role, 0)?,
+        role: column(&role_row, 0)?,
         version: column(&version_row, 0)?,
         last_commit_at: column(&version_row, 1)?,
     };
-    if column(&role, 1)? {
+    // Column 1 is `rolcanlogin`.
+    if column(&role_row, 1)? {
         return Ok(info);
     }
     Err(AgentError::Server {

@@ -29,7 +29,6 @@ use std::{
 
 /// The prefix of the directory names. The job ID follows it.
 const PREFIX: &str = "test-";
-/// The name of the marker file.
 pub(super) const MARKER_FILE: &str = ".holdfast-test-restore";
 /// Lets the server's user traverse the directory, but not list it.
 const DIR_MODE: u32 = 0o711;
@@ -45,7 +44,7 @@ pub struct Scratch {
     handle: DirHandle,
     /// The locked marker file. The lock is released when this process exits, for any reason.
     marker: File,
-    /// The test was started automatically, so it may use only part of the free space.
+    /// Whether the test was started automatically, and may therefore use only part of the free space.
     pub(super) is_automatic: bool,
 }
 
@@ -101,8 +100,8 @@ impl Scratch {
         &self.path
     }
 
-    /// A path through the open file descriptor, for use by this process. It runs as root, and the owner of an ancestor
-    /// directory could otherwise substitute another directory.
+    /// A path through the open file descriptor, for use by this process. The process runs as root, and with a normal
+    /// path the owner of an ancestor directory could redirect it to another directory.
     #[must_use]
     pub fn fd_path(&self) -> PathBuf {
         self.handle.fd_path()
@@ -140,8 +139,8 @@ impl DirHandle {
         PathBuf::from(format!("/proc/self/fd/{}", self.dir.as_raw_fd()))
     }
 
-    /// Stops the processes that run in the directory and removes it, the marker last. Symlinks are removed, not
-    /// followed.
+    /// Stops the processes that run in the directory and removes it, with retries. Symlinks are removed, not followed.
+    /// `path` is used only in error messages.
     pub(super) fn remove(&self, path: &Path) -> Result<()> {
         let mut retries_left = REMOVE_RETRIES_MAX;
         loop {
@@ -158,6 +157,7 @@ impl DirHandle {
         }
     }
 
+    /// Makes one attempt to remove the directory. The marker is deleted last.
     pub(super) fn remove_once(&self, path: &Path) -> Result<()> {
         for entry in fs::read_dir(self.fd_path()).map_err(AgentError::io("list", path))? {
             let entry = entry.map_err(AgentError::io("list", path))?;
@@ -281,8 +281,8 @@ enum Decision {
 }
 
 impl DirStatus {
-    /// Inspects a directory. Also returns the locked marker, so that no other process starts using the directory
-    /// meanwhile.
+    /// Inspects a directory. Also returns its marker file, which holds the lock so that no other process can start
+    /// using the directory before it is removed.
     fn inspect(handle: &DirHandle) -> (Self, Option<File>) {
         let name = handle.name.to_str();
         let has_test_name = name

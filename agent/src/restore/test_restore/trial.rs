@@ -56,7 +56,8 @@ pub struct Trial<'a> {
     pub backup: &'a Backup,
     /// The directory that only this trial uses.
     pub scratch: &'a Scratch,
-    /// Whether to check indexes and tables. A drill does not, because that is not part of the time to recover.
+    /// Whether to check indexes and tables. It is false for a drill, because those checks are not part of the time to
+    /// recover.
     pub checks_data: bool,
 }
 
@@ -72,13 +73,13 @@ impl Trial<'_> {
             ..TestReport::default()
         };
         self.check_scratch_dir()?;
-        let began = Instant::now();
+        let started_at = Instant::now();
         let restored = match self.restore(recovery).await {
             Ok(restored) => restored,
             Err(Failure::Snapshot(why)) => return Ok(verdict::failed(report, findings, &why)),
             Err(Failure::Other(error)) => return Err(error),
         };
-        report.restore_ms = millis(began.elapsed());
+        report.restore_ms = millis(started_at.elapsed());
         report.bytes = restored.report.bytes;
         let result = if restored.complete {
             self.start_and_check(&restored, report, &mut findings).await?
@@ -91,7 +92,7 @@ impl Trial<'_> {
         };
         Ok(JobResult {
             stats: Some(restore_stats(&restored.report)),
-            // A drill uses this to measure its RPO.
+            // A drill measures its RPO from the report of the replayed WAL.
             cluster: (!self.checks_data).then(|| ClusterReport {
                 replayed: restored.told(self.backup).replayed,
                 ..ClusterReport::default()
@@ -109,6 +110,7 @@ impl Trial<'_> {
                 self.scratch.path().display()
             )));
         }
+        // Without root privileges, the server runs as this process's user, who can access the directory.
         if !rustix::process::geteuid().is_root() {
             return Ok(());
         }
@@ -139,10 +141,13 @@ impl Trial<'_> {
         Ok(())
     }
 
+    /// Restores the cluster's files and WAL, after a dry run has shown that they fit. Tablespaces are relocated into
+    /// the scratch directory.
     async fn restore(&self, recovery: Option<Recovery>) -> Result<PostgresReport, Failure> {
         let recover_to = match recovery {
             Some(recovery) => {
                 let journal = journal(self.source, self.opened, &self.context.state.keys).await?;
+                // Without archived WAL, the latest state is the end of the backup.
                 if !journal.has_wal() && recovery.target == RecoveryTarget::Latest {
                     None
                 } else {
@@ -163,7 +168,7 @@ impl Trial<'_> {
                 .collect(),
             in_place: false,
             recover_to,
-            // The trial itself rejects any tablespace that the WAL creates.
+            // `start_and_check` rejects every tablespace that the WAL creates, so the restore need not check them.
             guards_tablespaces: false,
             accept_loss: false,
             checks_space: false,
@@ -173,6 +178,7 @@ impl Trial<'_> {
         // The server's user must be able to traverse this directory to reach the tablespaces.
         scratch::make_dir(&self.scratch.fd_path().join(TABLESPACES_DIR))?;
         let preview = self.restore_files(&request, true).await?;
+        // `way` is the WAL that leads to the recovery target.
         let need = space_needed(
             preview.report.bytes,
             preview
@@ -208,13 +214,15 @@ impl Trial<'_> {
         findings: &mut Findings,
     ) -> Result<JobResult> {
         self.context.set_phase(Phase::Recover);
-        let began = Instant::now();
+        let started_at = Instant::now();
         let data = DataDir::open(&self.scratch.fd_path().join(DATA_DIR)).map_err(error::to_agent_error)?;
         let data = data.shown_as(self.data());
         let run_as = data.owner();
         let extensions = restoring::preloaded_extensions(&self.opened.snapshot, self.backup).await;
         self.write_settings(&data, &extensions.map_err(error::to_agent_error)?)?;
+        // `made_elsewhere` lists the tablespaces that WAL replay would create outside the data directory.
         wal_tablespaces::reject_any(&restored.made_elsewhere)?;
+        // A drill goes on to run its own commands against the server, so it gets the stricter isolation.
         let network = match run_as.try_without_network() {
             Ok(()) if self.checks_data => Network::None,
             Ok(()) => Network::Isolated,
@@ -229,15 +237,16 @@ impl Trial<'_> {
         let started = match self.start(network).await {
             Ok(started) => started,
             Err(error) if verdict::is_snapshot_fault(&error) => {
-                report.recover_ms = millis(began.elapsed());
+                report.recover_ms = millis(started_at.elapsed());
                 findings.not_run("recovery", "the server exited before recovery finished");
                 return Ok(verdict::failed(report, std::mem::take(findings), &error));
             }
             Err(RestoreError::Interrupted) => return Err(cancelled_error()),
             Err(error) => return Err(verdict::not_tested(error)),
         };
-        report.recover_ms = millis(began.elapsed());
+        report.recover_ms = millis(started_at.elapsed());
         let reason = started.reason.clone().unwrap_or_default();
+        // `run_checks` fills in `last_commit_at`.
         let recovered = Recovered {
             lsn: started.lsn.to_string(),
             timeline: started.timeline.get(),
@@ -266,12 +275,12 @@ impl Trial<'_> {
         }
         self.context.set_phase(Phase::Check);
         tracing::debug!(target: "holdfast::phase", phase = "test-check");
-        let began = Instant::now();
+        let started_at = Instant::now();
         self.run_checks(run_as, &mut report, findings).await?;
         if !self.checks_data {
             report.notes.extend(self.check_isolation(network).await?);
         }
-        report.check_ms = millis(began.elapsed());
+        report.check_ms = millis(started_at.elapsed());
         verdict::check_conclusive(&report, findings)?;
         Ok(verdict::completed(report, std::mem::take(findings)))
     }
@@ -316,6 +325,7 @@ impl Trial<'_> {
             fs::set_permissions(&path, fs::Permissions::from_mode(0o644))
                 .map_err(AgentError::io("set the mode of", &path))?;
         }
+        // The server always reads this file, so keep only the recovery settings in it.
         let original = data
             .read(AUTO_CONF_FILE, PG_SETTINGS_MAX + 1)
             .map_err(error::to_agent_error)?;
@@ -324,6 +334,7 @@ impl Trial<'_> {
             .map_err(error::to_agent_error)
     }
 
+    /// Starts the server with the trial's settings, and waits until it is ready.
     async fn start(&self, network: Network) -> Result<Started, RestoreError> {
         let start = Start {
             dir: self.data(),
@@ -391,7 +402,7 @@ impl Trial<'_> {
         if !manifest.data_checksums {
             return findings.not_run("checksums", "data checksums are disabled in the cluster");
         }
-        let before = findings.count;
+        let count_before = findings.count;
         for damaged in &manifest.damaged {
             findings.add(
                 format!("{} block {}", damaged.file, damaged.block),
@@ -404,7 +415,7 @@ impl Trial<'_> {
                 .damaged_count
                 .saturating_sub(manifest.damaged.len() as u64),
         );
-        findings.checked("checksums", before, "all pages, at backup time");
+        findings.checked("checksums", count_before, "all pages, at backup time");
     }
 
     async fn amcheck(
@@ -437,7 +448,7 @@ impl Trial<'_> {
         Ok(())
     }
 
-    /// Roles that probably exist in the cluster: the one that this agent uses to back it up, if there is one.
+    /// Returns the roles to try when logging in: the role with which this agent backs up the cluster, if there is one.
     fn roles(&self) -> Vec<String> {
         let configured = crate::config::postgres::archiving_section(
             &self.context.config,

@@ -25,7 +25,7 @@ const HOST_PROBLEMS: [&str; 13] = [
     "out of memory",
     "could not create shared memory segment",
     "could not map anonymous shared memory",
-    // The WAL belongs to an extension whose library a scratch server does not load.
+    // The WAL has records of an extension, and a scratch server does not load the extension's library.
     "resource manager with ID",
     LOCALE_MISSING,
     // This is usually the kernel's out-of-memory killer.
@@ -33,18 +33,20 @@ const HOST_PROBLEMS: [&str; 13] = [
 ];
 /// The server's message for a database whose locale is not installed.
 const LOCALE_MISSING: &str = "locale is incompatible with operating system";
-/// The severities of log lines that can terminate a server. Other lines may quote WAL contents.
+/// The severities of log lines that can terminate a server. Other lines are ignored, because they may quote WAL
+/// contents.
 const FATAL_SEVERITIES: [&str; 3] = ["FATAL:  ", "PANIC:  ", "ERROR:  "];
 
-/// Fails if the test found nothing only because no table could be read, or a database could not be opened on this host.
-/// Such a test has no verdict.
+/// Fails if the test has no verdict: it has no findings, but no table could be read, or a database could not be opened
+/// because this host lacks its locale.
 pub fn check_conclusive(report: &TestReport, findings: &Findings) -> Result<(), AgentError> {
-    let unread = findings
+    let skipped_row_check = findings
         .checks
         .iter()
         .find(|check| check.name == "rows" && check.state == "not-run");
-    let unread = unread.filter(|check| report.tables == 0 || check.detail.contains(LOCALE_MISSING));
-    match unread {
+    let skipped_row_check =
+        skipped_row_check.filter(|check| report.tables == 0 || check.detail.contains(LOCALE_MISSING));
+    match skipped_row_check {
         Some(check) if findings.count == 0 => {
             let text = format!(
                 "not tested: the server recovered, but its data could not be read on this host; fix the host, or \
@@ -63,19 +65,20 @@ pub fn completed(report: TestReport, findings: Findings) -> JobResult {
     job_result(report, findings, verdict, String::new())
 }
 
-/// The result for a failed test: the cluster could not be restored, or its server did not recover.
-pub fn failed(report: TestReport, findings: Findings, why: &RestoreError) -> JobResult {
-    incomplete(report, findings, &describe_error(why))
+/// The result for a test that failed with an error: the snapshot could not be restored, or its server did not recover.
+pub fn failed(report: TestReport, findings: Findings, reason: &RestoreError) -> JobResult {
+    incomplete(report, findings, &describe_error(reason))
 }
 
 /// The result for a test that failed for the given reason, such as missing files.
-pub fn incomplete(report: TestReport, mut findings: Findings, why: &str) -> JobResult {
+pub fn incomplete(report: TestReport, mut findings: Findings, reason: &str) -> JobResult {
+    // The failure itself counts as a finding, but is not listed.
     findings.count += 1;
-    job_result(report, findings, "failed", shortened(why))
+    job_result(report, findings, "failed", shortened(reason))
 }
 
-/// Describes an error for the controllers. They must not see the server's log, which is deleted with the scratch
-/// directory, so its end is written to the agent's log instead.
+/// Describes an error for the controllers, which must not see the server's log. That log is deleted with the scratch
+/// directory, so its last lines are written to the agent's log instead.
 fn describe_error(error: &RestoreError) -> String {
     match error {
         RestoreError::Postgres(error @ PostgresError::NotRecovered { said: log_tail, .. }) => {
@@ -92,6 +95,7 @@ fn describe_error(error: &RestoreError) -> String {
     }
 }
 
+/// Shortens a long error message by omitting its middle.
 fn shortened(text: &str) -> String {
     let chars: Vec<char> = text.chars().collect();
     if chars.len() <= ERROR_HEAD_LEN + ERROR_TAIL_LEN {
@@ -173,7 +177,7 @@ mod tests {
 
     #[test]
     fn data_unreadable_on_this_host_gets_no_verdict() {
-        for (tables, why, found, is_conclusive) in [
+        for (tables, reason, found, is_conclusive) in [
             (0, "cannot query the server", 0, false),
             (
                 3,
@@ -185,7 +189,7 @@ mod tests {
             (0, "cannot query the server", 1, true),
         ] {
             let mut findings = Findings::default();
-            findings.not_run("rows", why);
+            findings.not_run("rows", reason);
             findings.add_unlisted(found);
             let report = TestReport {
                 tables,
@@ -194,7 +198,7 @@ mod tests {
             assert_eq!(
                 check_conclusive(&report, &findings).is_ok(),
                 is_conclusive,
-                "{why}"
+                "{reason}"
             );
         }
         assert!(is_host_fault(
@@ -287,8 +291,8 @@ mod tests {
             ("succeeded", "findings")
         );
         assert_eq!(found.findings.len(), 1);
-        let why = RestoreError::BadTree("x");
-        let failed = failed(TestReport::default(), Findings::default(), &why);
+        let reason = RestoreError::BadTree("x");
+        let failed = failed(TestReport::default(), Findings::default(), &reason);
         assert_eq!(
             (failed.state.as_str(), verdict(&failed).as_str()),
             ("failed", "failed")

@@ -18,9 +18,9 @@ use std::{
     time::Duration,
 };
 
-/// Lists the object directories that a repository borrows from.
+/// The file that lists the object directories that a repository borrows from.
 pub(crate) const ALTERNATES_FILE: &str = "objects/info/alternates";
-/// Lists the current tables of a repository that stores its refs in the reftable format.
+/// The file that lists the current tables of a repository that stores its refs in the reftable format.
 const TABLES_FILE: &str = "reftable/tables.list";
 /// Maximum number of restarts per repository. The pauses before them add up to about 13 seconds.
 const RESTARTS_MAX: u32 = 12;
@@ -31,6 +31,7 @@ const OBJECT_FILES_MAX: usize = 1_000_000;
 /// How many bytes of a configuration or list file are examined.
 const SMALL_FILE_MAX: u64 = 1 << 20;
 
+/// The stages of reading a Git directory, in order. `Rest` covers all entries that belong to no other stage.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Start,
@@ -43,7 +44,7 @@ enum Stage {
 /// What the engine does next.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Step {
-    /// Read the entries that [`StagedRead::includes`].
+    /// Read the entries for which [`StagedRead::includes`] returns true.
     Read,
     /// Discard everything that was read, and pause.
     Restart(Duration),
@@ -56,7 +57,7 @@ pub(crate) struct StagedRead {
     path: Vec<u8>,
     stage: Stage,
     restarts: u32,
-    /// The object files that must still exist after the objects were read.
+    /// Hashes that identify the object files that must still exist after the `Objects` stage.
     objects: Vec<u64>,
     object_count: u64,
     tables: Vec<u8>,
@@ -124,7 +125,7 @@ impl StagedRead {
         self.problem.get_or_insert_with(|| problem.into());
     }
 
-    /// Publishes the result.
+    /// Stores the result in `GitRules::results`.
     pub fn finish(self, is_unchanged: bool) {
         let problem = self.problem;
         (self.rules.results.lock()).insert(
@@ -137,7 +138,8 @@ impl StagedRead {
         );
     }
 
-    /// Whether the stage that just ended read a consistent state.
+    /// Returns whether the stage that just ended read a consistent state. Also records the state that later stages are
+    /// compared with.
     fn check_stage(&mut self, dir: &OwnedFd) -> io::Result<bool> {
         let objects: &[u8] = if self.rules.is_alternate { b"" } else { b"objects" };
         match self.stage {
@@ -146,6 +148,7 @@ impl StagedRead {
                 self.tables = read_small(dir, TABLES_FILE)?;
             }
             Stage::LooseRefs => return Ok(read_small(dir, TABLES_FILE)? == self.tables),
+            // The refs that were just read may point to objects that were added since the start.
             Stage::PackedRefs => self.objects.extend(object_files(dir, objects)?.0),
             Stage::Objects => {
                 if let Some(expected) = self.rules.repositories.get(&self.path)
@@ -174,7 +177,7 @@ pub(crate) fn read_small(dir: &OwnedFd, path: &str) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Sorted hashes of the name and inode of each object file, and the number of objects in these files.
+/// Returns the sorted hashes of the name and inode of each object file, and the number of objects in these files.
 fn object_files(dir: &OwnedFd, path: &[u8]) -> io::Result<(Vec<u64>, u64)> {
     let flags = OFlags::RDONLY | OFlags::DIRECTORY;
     let objects = open_below(dir, path, flags, Mode::empty())?;
@@ -211,7 +214,7 @@ fn object_files(dir: &OwnedFd, path: &[u8]) -> io::Result<(Vec<u64>, u64)> {
     Ok((files, count))
 }
 
-/// The number of objects in an object file. A pack that cannot be read has none.
+/// The number of objects in an object file, or 0 for a pack that cannot be read.
 fn objects_in(objects: &OwnedFd, subdir: &[u8], name: &[u8]) -> u64 {
     if subdir != b"pack" {
         return 1;
@@ -220,6 +223,7 @@ fn objects_in(objects: &OwnedFd, subdir: &[u8], name: &[u8]) -> u64 {
     let is_read = name.ends_with(b".pack")
         && open_file(objects, &[b"pack/", name].concat())
             .is_ok_and(|mut pack| pack.read_exact(&mut header).is_ok());
+    // A pack starts with its signature, a 4-byte version and the 4-byte object count.
     match header {
         [b'P', b'A', b'C', b'K', _, _, _, _, count @ ..] if is_read => u32::from_be_bytes(count).into(),
         _ => 0,
@@ -231,7 +235,8 @@ mod tests {
     use super::*;
     use std::{fs, path::Path};
 
-    /// Reads a repository, calling `change` after each stage's entry is read. Returns the restarts and the problem.
+    /// Simulates reading a repository, and calls `change` with the directory, the entry that was just read and the
+    /// restart count. Returns the number of restarts and the problem.
     fn read(mut change: impl FnMut(&Path, &str, u32)) -> (u32, Option<String>) {
         let dir = tempfile::tempdir().unwrap();
         for file in [

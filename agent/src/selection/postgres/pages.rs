@@ -9,8 +9,8 @@ use holdfast_postgres::{BadPage, Lsn, PAGE_LEN, PageCheck, PageFault, page_lsn};
 use parking_lot::Mutex;
 use std::{os::fd::OwnedFd, thread::park_timeout, time::Duration};
 
-/// The pauses before bad pages are read again, which is done for all of one segment together. Writing a page takes far
-/// less than the last pause, and a completely damaged file costs under a second per 10 MiB.
+/// The pauses before bad pages are read again. All bad pages of one buffer share each pause. Writing a page takes far
+/// less time than the last pause, and a completely damaged file delays the backup by under a second per 10 MiB.
 const REREAD_PAUSES: [Duration; 4] = [
     Duration::from_millis(1),
     Duration::from_millis(4),
@@ -19,8 +19,9 @@ const REREAD_PAUSES: [Duration; 4] = [
 ];
 /// Maximum number of damaged pages that are listed. The count is always exact.
 pub(super) const LISTED_MAX: usize = 100;
-/// Maximum number of suspect pages that are kept until the end of the backup shows whether their LSNs are plausible.
-/// Further ones are ignored: that takes a server that writes thousands of pages just as they are read.
+/// Maximum number of suspect pages that are kept until the end of the backup, when their LSNs can be judged. Further
+/// suspect pages are ignored; reaching the limit requires a server that writes thousands of pages just as they are
+/// read.
 const SUSPECT_PAGES_MAX: usize = 10_000;
 
 /// A damaged page.
@@ -47,7 +48,7 @@ impl DamagedPage {
 pub struct ChecksumResult {
     /// One message for each damaged page.
     pub problems: Vec<String>,
-    /// Whether any page failed its checksum on the first read. The next run must then read the file again.
+    /// Whether any page failed its checksum on the first read. The next backup must then read the file again.
     pub is_torn: bool,
 }
 
@@ -63,7 +64,8 @@ pub struct PageWatch {
 struct BadPages {
     damaged: Vec<DamagedPage>,
     damaged_count: u64,
-    /// Bad pages whose LSN claims that they changed after the backup began.
+    /// Bad pages whose LSN claims that they changed after the backup began. If the claim is true, WAL replay rewrites
+    /// them.
     suspect: Vec<(DamagedPage, Lsn)>,
 }
 
@@ -77,7 +79,7 @@ impl BadPages {
 }
 
 impl PageWatch {
-    /// Creates the watch for a backup that starts at `start`.
+    /// Creates the watch for a backup that starts at the LSN `start`.
     #[must_use]
     pub fn new(check: PageCheck, start: Lsn) -> Self {
         Self {
@@ -87,22 +89,23 @@ impl PageWatch {
         }
     }
 
-    /// Resolves the suspect pages once the backup has ended at `stop`. Those that claim a later change are damaged, and
-    /// are returned. The others are not, because WAL replay rewrites them.
+    /// Resolves the suspect pages once the backup has ended at the LSN `stop`. A page cannot have changed after `stop`,
+    /// so a page with a higher LSN is damaged, and is returned. The other pages are harmless, because WAL replay
+    /// rewrites them.
     pub fn end(&self, stop: Lsn) -> Vec<DamagedPage> {
-        let mut pages_found = self.bad_pages.lock();
-        let suspect = std::mem::take(&mut pages_found.suspect);
+        let mut bad_pages = self.bad_pages.lock();
+        let suspect = std::mem::take(&mut bad_pages.suspect);
         let damaged = suspect.into_iter().filter(|(_, lsn)| *lsn > stop);
         let damaged: Vec<_> = damaged.map(|(page, _)| page).collect();
-        damaged.iter().for_each(|page| pages_found.add(page.clone()));
+        damaged.iter().for_each(|page| bad_pages.add(page.clone()));
         damaged
     }
 
     /// Returns the first damaged pages and their total number.
     #[must_use]
     pub fn damaged(&self) -> (Vec<DamagedPage>, u64) {
-        let pages_found = self.bad_pages.lock();
-        (pages_found.damaged.clone(), pages_found.damaged_count)
+        let bad_pages = self.bad_pages.lock();
+        (bad_pages.damaged.clone(), bad_pages.damaged_count)
     }
 
     /// Records a bad page that did not change between reads. Returns it if it is certainly damaged.
@@ -113,13 +116,13 @@ impl PageWatch {
             block,
             fault,
         };
-        let mut pages_found = self.bad_pages.lock();
+        let mut bad_pages = self.bad_pages.lock();
         if lsn < self.start {
-            pages_found.add(page.clone());
+            bad_pages.add(page.clone());
             return Some(page);
         }
-        if pages_found.suspect.len() < SUSPECT_PAGES_MAX {
-            pages_found.suspect.push((page, lsn));
+        if bad_pages.suspect.len() < SUSPECT_PAGES_MAX {
+            bad_pages.suspect.push((page, lsn));
         }
         None
     }
@@ -138,13 +141,13 @@ impl RelationPages<'_> {
         bytes: &mut [u8],
         result: &mut ChecksumResult,
     ) -> rustix::io::Result<()> {
-        let (Some(watch), Some(first)) = (self.watch, self.block_at(offset)) else {
+        let (Some(watch), Some(first_block)) = (self.watch, self.block_at(offset)) else {
             return Ok(());
         };
         let full_pages_len = bytes.len() / PAGE_LEN * PAGE_LEN;
         let bytes = &mut bytes[..full_pages_len];
         // Pages beyond the largest block number cannot be verified.
-        let mut bad: Vec<BadPage> = match watch.check.bad_pages(bytes, first) {
+        let mut bad: Vec<BadPage> = match watch.check.bad_pages(bytes, first_block) {
             Ok(bad) => bad.collect(),
             Err(_) => return Ok(()),
         };
@@ -158,7 +161,7 @@ impl RelationPages<'_> {
             let mut still_bad = Vec::with_capacity(bad.len());
             let is_last = round + 1 == REREAD_PAUSES.len();
             for page in bad {
-                let start = (page.block - first) as usize * PAGE_LEN;
+                let start = (page.block - first_block) as usize * PAGE_LEN;
                 let Some(page_bytes) = bytes[start..].first_chunk_mut::<PAGE_LEN>() else {
                     continue;
                 };
@@ -236,10 +239,12 @@ mod tests {
         }
     }
 
+    /// Builds a valid page for a block number, with the given LSN and filled with the byte `fill`.
     fn page(block: u32, lsn: u32, fill: u8) -> [u8; PAGE_LEN] {
         let mut page = [fill; PAGE_LEN];
         page[..4].fill(0);
         page[4..8].copy_from_slice(&lsn.to_le_bytes());
+        // The header fields `pd_flags`, `pd_lower`, `pd_upper`, `pd_special` and `pd_pagesize_version`.
         for (at, number) in [(10, 4_u16), (12, 40), (14, 4096), (16, 8176), (18, 0x2004)] {
             page[at..at + 2].copy_from_slice(&number.to_le_bytes());
         }
@@ -273,6 +278,7 @@ mod tests {
     #[test]
     fn stable_bad_page_is_damaged_unless_the_wal_covers_it() {
         let watch = watch();
+        // The LSNs are before the backup, during it, and after its end.
         let mut bad = [
             page(131_072, 100, 1),
             page(131_073, 0x0100_0000, 1),

@@ -9,9 +9,9 @@ pub(super) struct Output<'c> {
     pub process: Process,
     config: &'c CommandConfig,
     len: u64,
-    /// The end of the output.
+    /// The last bytes of the output, which are compared with the `last_line` setting.
     tail: Vec<u8>,
-    /// The reason for the last read error.
+    /// The command's error behind the last read error, which `io::Error` carries only as text.
     pub failure: Option<CommandError>,
 }
 
@@ -42,7 +42,7 @@ impl<'c> Output<'c> {
         }
     }
 
-    /// Once the output has ended, describes why it is incomplete, if it is.
+    /// Returns the reason why the output is incomplete. Returns `None` if it is complete or has not ended yet.
     fn defect(&self, is_finished: bool) -> Option<String> {
         if !is_finished {
             return None;

@@ -12,25 +12,29 @@ use holdfast_restore::latest::lost_most;
 /// A directory with fewer files than this may be emptied in normal operation.
 const SMALL_DIR_FILES: u64 = 10;
 
-/// Reports each root that has lost most of its files, which makes the snapshot partial. The loss is taken as intended
-/// if the exclude rules have changed.
+/// Reports each root that has lost most of its files since the previous backup, whose trees are `parent`. This makes
+/// the snapshot partial. The loss is taken as intended if the exclude rules have changed. Also records each root's file
+/// count; for a root with `is_lost`, that is the count before the loss.
 pub(super) fn report(parent: &[RootTree], outcome: &mut Outcome, stats: &Stats) {
     let count = |tree: &RootTree, is_lost| FileCount {
         path: tree.path.clone().into(),
         files: file_count(tree),
         is_lost,
     };
-    // A root that could not be opened has a problem and no tree.
-    for before in parent.iter().filter(|before| file_count(before) > 0) {
-        if outcome.trees.iter().all(|tree| tree.path != before.path)
-            && outcome.problems.iter().any(|problem| problem.path == before.path)
+    // A root that could not be opened has no tree, only an entry in `problems`.
+    for previous in parent.iter().filter(|previous| file_count(previous) > 0) {
+        if outcome.trees.iter().all(|tree| tree.path != previous.path)
+            && outcome
+                .problems
+                .iter()
+                .any(|problem| problem.path == previous.path)
         {
-            outcome.file_counts.push(count(before, true));
+            outcome.file_counts.push(count(previous, true));
         }
     }
     for tree in &outcome.trees {
         outcome.file_counts.push(count(tree, false));
-        let Some(before) = parent.iter().find(|before| before.path == tree.path) else {
+        let Some(previous) = parent.iter().find(|previous| previous.path == tree.path) else {
             if matches!(tree.entry.kind, EntryKind::Dir { files: 0, .. }) {
                 outcome.mounts_left_out.push(Problem {
                     path: tree.path.clone().into(),
@@ -39,10 +43,11 @@ pub(super) fn report(parent: &[RootTree], outcome: &mut Outcome, stats: &Stats) 
             }
             continue;
         };
-        let (had, has) = (file_count(before), file_count(tree));
-        // A mount point without its disk has a different inode than the disk's root directory.
-        let was_emptied = had < SMALL_DIR_FILES && before.entry.inode == tree.entry.inode;
-        if lost_most(had, has) && !was_emptied && !excludes_changed(before, tree) {
+        let (had, has) = (file_count(previous), file_count(tree));
+        // A small directory may have been emptied on purpose. That is assumed only if its inode is unchanged, because a
+        // mount point without its disk has a different inode than the disk's root directory.
+        let was_emptied = had < SMALL_DIR_FILES && previous.entry.inode == tree.entry.inode;
+        if lost_most(had, has) && !was_emptied && !excludes_changed(previous, tree) {
             let now = if has == 0 {
                 "none".to_owned()
             } else {
@@ -53,9 +58,10 @@ pub(super) fn report(parent: &[RootTree], outcome: &mut Outcome, stats: &Stats) 
                 had = count_of(had, "file")
             );
             engine::record_problem(stats, &mut outcome.problems, tree.path.clone(), &reason);
-            outcome.file_counts.push(count(before, true));
+            outcome.file_counts.push(count(previous, true));
         }
     }
+    // Sort the lost roots first, so that the truncation keeps them.
     outcome.file_counts.sort_by_key(|count| !count.is_lost);
     outcome.file_counts.truncate(FILE_COUNTS_MAX);
     for count in &mut outcome.file_counts {

@@ -50,7 +50,7 @@ pub(super) fn resolve(
     Ok(trees)
 }
 
-/// The directory on this host that a tree was resolved from.
+/// Returns the directory on this host that corresponds to an alternate's path in the snapshot.
 pub(super) fn host_path_of(tree: &str) -> &Path {
     Path::new(tree.strip_prefix(ALTERNATES_DIR).unwrap_or(tree))
 }
@@ -64,6 +64,7 @@ fn is_shared_with(repository: &OwnedFd, objects: &Path) -> bool {
         return false;
     };
     let is_traversable = |dir: &Path| dir.metadata().is_ok_and(|metadata| metadata.mode() & 0o001 != 0);
+    // The repository belongs to root or to the directory's owner, or every user can reach and read the directory.
     [0, metadata.uid()].contains(&repository.st_uid)
         || metadata.mode() & 0o004 != 0 && objects.ancestors().all(is_traversable)
 }

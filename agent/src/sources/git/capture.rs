@@ -1,4 +1,5 @@
-//! Stores the repositories, then the objects that they borrow, and the manifest.
+//! Backs up the discovered Git repositories: first the repositories, then the alternates that they borrow objects from,
+//! and the manifest.
 
 use super::{
     alternates::host_path_of,
@@ -26,9 +27,10 @@ use std::{
     sync::{Arc, atomic::Ordering},
 };
 
-/// The rules of each tree, in which the engine records its results.
+/// The snapshot path and the rules of each tree. The engine records its results in the rules.
 type Trees = Vec<(String, Arc<GitRules>)>;
 
+/// Backs up the repositories of an inventory.
 pub(super) async fn store(writer: &SnapshotWriter<'_>, mut inventory: Inventory) -> Result<Outcome> {
     let (mut roots, mut trees) = (Vec::new(), Trees::new());
     for root in inventory.roots.drain(..) {
@@ -58,17 +60,18 @@ pub(super) async fn store(writer: &SnapshotWriter<'_>, mut inventory: Inventory)
     store_alternates_and_manifest(writer, &mut inventory.manifest, &mut outcome).await?;
 
     let stats = &writer.context.stats;
-    for (path, why) in inventory.all_problems() {
-        engine::record_problem(stats, &mut outcome.problems, path.into(), &why);
+    for (path, reason) in inventory.all_problems() {
+        engine::record_problem(stats, &mut outcome.problems, path.into(), &reason);
     }
     count_repositories(writer, &trees, &inventory, &mut outcome);
-    // Controllers treat a large drop in the number of files as data loss, and `git gc` causes such drops.
+    // Count repositories instead of files. Controllers treat a large drop in the number of files as data loss, and `git
+    // gc` causes such drops.
     stats
         .files
         .store(inventory.manifest.repositories.len() as u64, Ordering::Relaxed);
     stats.files_unchanged.store(unchanged, Ordering::Relaxed);
     stats.files_vanished.store(0, Ordering::Relaxed);
-    // Restarted reads were counted twice.
+    // Recompute the size from the trees, because the bytes of restarted reads were counted more than once.
     let bytes = outcome.trees.iter().map(|tree| match tree.entry.kind {
         EntryKind::Dir { bytes, .. } => bytes,
         _ => tree.entry.size(),
@@ -87,6 +90,7 @@ async fn store_alternates_and_manifest(
     let names: BTreeSet<String> = (manifest.repositories.iter())
         .flat_map(|repository| repository.alternates.iter().cloned())
         .collect();
+    // One tree is reserved for the manifest.
     let (allow, free_trees) = (
         writer.context.config.allow.clone(),
         ROOTS_MAX - 1 - outcome.trees.len(),
@@ -102,7 +106,7 @@ async fn store_alternates_and_manifest(
     let problems: BTreeMap<_, _> = (results.into_iter())
         .map(|(tree, result)| (tree, result.problem))
         .collect();
-    let mut is_outdated = false;
+    let mut is_manifest_outdated = false;
     for repository in &mut manifest.repositories {
         let problem = repository
             .alternates
@@ -118,13 +122,14 @@ async fn store_alternates_and_manifest(
             (repository.problem).get_or_insert(format!(
                 "cannot back up an object directory that it borrows from: {problem}"
             ));
-            is_outdated = true;
+            is_manifest_outdated = true;
         }
     }
-    if is_outdated {
-        let nothing = Arc::new(Selection::of_roots(Vec::new(), &[]));
+    // The manifest was stored before these problems were known, so store it again.
+    if is_manifest_outdated {
+        let empty_selection = Arc::new(Selection::of_roots(Vec::new(), &[]));
         let rewritten = writer
-            .run(Pass::Additional, nothing, Some(producer(manifest)?))
+            .run(Pass::Additional, empty_selection, Some(producer(manifest)?))
             .await?;
         added.trees.retain(|tree| tree.path != manifest::PATH.as_bytes());
         added.trees.extend(rewritten.trees);
@@ -140,8 +145,8 @@ async fn store_alternates_and_manifest(
     Ok(())
 }
 
-/// Opens up to `count` alternates. One that cannot be opened is skipped and has no result, which fails the repositories
-/// that need it.
+/// Opens up to `count` alternates. An alternate that cannot be opened is skipped. It then has no read result, so the
+/// repositories that need it are reported as failed.
 fn open_alternates(names: BTreeSet<String>, allow: &[PathBuf], count: usize) -> (Vec<Root>, Trees) {
     let open = |name: String| {
         let expected = host_path_of(&name);
@@ -169,7 +174,7 @@ fn producer(manifest: &Manifest) -> Result<StreamProducer> {
     Ok(Box::new(move |streams| streams.stream(manifest::PATH, &json[..])))
 }
 
-/// Takes the results, by path in the snapshot.
+/// Removes the read results from the rules, and returns them by path in the snapshot.
 fn take_results(trees: &Trees) -> BTreeMap<PathBuf, ReadResult> {
     let mut all = BTreeMap::new();
     for (name, rules) in trees {
@@ -183,6 +188,7 @@ fn take_results(trees: &Trees) -> BTreeMap<PathBuf, ReadResult> {
     all
 }
 
+/// The problem of a repository. A repository without a result was not found by the engine.
 fn problem_of(result: Option<ReadResult>) -> Option<String> {
     result.map_or_else(
         || Some("it was moved or deleted during the backup".into()),
@@ -190,13 +196,15 @@ fn problem_of(result: Option<ReadResult>) -> Option<String> {
     )
 }
 
+/// Describes the first file below `dir` that could not be read, if there is one.
 fn unreadable_below(outcome: &Outcome, dir: &str) -> Option<String> {
     let mut problems = outcome.problems.iter();
     let found = problems.find(|problem| Path::new(OsStr::from_bytes(&problem.path)).starts_with(dir))?;
     Some(format!("some of its files could not be read: {}", found.reason))
 }
 
-/// Reports a root that lost all its repositories, so that retention keeps the last snapshot that has them.
+/// Records the number of repositories in each root. A root that has lost all its repositories is marked as lost, so
+/// that retention keeps the last snapshot that has them.
 fn count_repositories(
     writer: &SnapshotWriter<'_>,
     trees: &Trees,
@@ -209,14 +217,16 @@ fn count_repositories(
         is_lost,
     };
     let has_failed = |root: &[u8]| inventory.problems.iter().any(|(path, _)| path.as_bytes() == root);
-    for before in writer.parent_trees() {
-        if has_failed(&before.path) && trees.iter().all(|(name, _)| name.as_bytes() != before.path) {
-            outcome.file_counts.push(count(&before.path, 1, true));
+    for previous in writer.parent_trees() {
+        if has_failed(&previous.path) && trees.iter().all(|(name, _)| name.as_bytes() != previous.path) {
+            // The previous number of repositories is not known here; there was at least one.
+            outcome.file_counts.push(count(&previous.path, 1, true));
         }
     }
     for (name, rules) in trees {
         (outcome.file_counts).push(count(name.as_bytes(), rules.repositories.len() as u64, false));
     }
+    // Sort the lost roots first, so that the truncation keeps them.
     outcome.file_counts.sort_by_key(|count| !count.is_lost);
     outcome
         .file_counts

@@ -36,7 +36,7 @@ const DEPTH_MAX: usize = 100;
 const NOTES_MAX: usize = 10;
 /// The entries that make a directory a repository.
 const REQUIRED: [&str; 3] = ["HEAD", "objects", "refs"];
-/// If one of these is a symbolic link, the backup would lack its content.
+/// The entries that hold a repository's data. If one of them is a symbolic link, the backup would lack its content.
 const DATA: [&str; 6] = ["config", "lfs", "objects", "packed-refs", "refs", "reftable"];
 /// The other subdirectories of a repository that never contain another repository.
 const INTERNAL: [&str; 7] = [
@@ -181,7 +181,7 @@ struct Search<'s> {
 }
 
 impl Search<'_> {
-    /// Searches the directory at `path`, which is relative to the root. `is_inside` is set within a working tree or a
+    /// Searches the directory at `path`, which is relative to the root. `is_inside` is true within a working tree or a
     /// repository.
     fn visit(&mut self, dir: &OwnedFd, path: &Path, is_inside: bool) -> Result<()> {
         self.check_limits()?;
@@ -202,6 +202,8 @@ impl Search<'_> {
             .as_os_str()
             .as_bytes()
             .ends_with(b".git");
+        // A directory that lacks some of the three required entries still counts if it otherwise looks like a
+        // repository. It is then reported as damaged instead of being skipped silently.
         let is_repository = match present {
             3 => true,
             2 => is_named_git || has("config"),
@@ -210,7 +212,8 @@ impl Search<'_> {
         if is_repository {
             self.add_repository(dir, path, &entries);
         } else if entries.is_empty() && !is_inside {
-            // The engine reports an empty directory that was the mount point of a disk in the previous backup.
+            // This may be the mount point of a missing disk. Include it, so that the engine can report it if a disk was
+            // mounted there in the previous backup.
             self.keep(path);
         }
         let is_inside = is_inside || is_repository || has(".git");
@@ -257,9 +260,14 @@ impl Search<'_> {
             has_worktrees: entries.contains_key(Path::new("worktrees")),
             ..Repository::default()
         };
-        let listed = read_small(dir, ALTERNATES_FILE).unwrap_or_default();
+        let alternates_file = read_small(dir, ALTERNATES_FILE).unwrap_or_default();
         repository.problem = check_structure(dir, entries).err();
-        match alternates::resolve(dir, &self.real_path.join(path), &listed, self.scope.allow) {
+        match alternates::resolve(
+            dir,
+            &self.real_path.join(path),
+            &alternates_file,
+            self.scope.allow,
+        ) {
             Ok(trees) => repository.alternates = trees,
             Err(problem) => repository.problem = repository.problem.or(Some(problem)),
         }
@@ -272,11 +280,12 @@ impl Search<'_> {
         self.inventory.manifest.repositories.push(repository);
         self.rules
             .repositories
-            .insert(path.as_os_str().as_bytes().into(), listed);
+            .insert(path.as_os_str().as_bytes().into(), alternates_file);
         self.keep(path);
     }
 
-    /// Links are stored but not followed, so one that leads out of the roots may hide repositories.
+    /// Includes a symbolic link in the backup. Links are not followed, so one that leads out of the roots may hide
+    /// repositories and is reported.
     fn check_link(&mut self, path: &Path) {
         self.keep(path);
         let link = self.real_path.join(path);
@@ -285,7 +294,8 @@ impl Search<'_> {
         }
     }
 
-    /// A submodule or linked working tree has a file `.git` that points to its Git directory.
+    /// Checks where a `.git` file points. A submodule or linked working tree has such a file instead of a Git
+    /// directory.
     fn check_git_file(&mut self, dir: &OwnedFd, path: &Path) {
         let content = read_small(dir, ".git").unwrap_or_default();
         if let Some(target) = content.strip_prefix(b"gitdir: ") {
@@ -299,6 +309,7 @@ impl Search<'_> {
         }
     }
 
+    /// Reports a problem for `path` unless its destination is below one of the roots.
     fn check_destination(&mut self, path: &Path, destination: &Path) {
         let is_covered = |real: PathBuf| self.scope.real_roots.iter().any(|root| real.starts_with(root));
         if !destination.canonicalize().is_ok_and(is_covered) {
@@ -379,6 +390,7 @@ fn list(dir: &OwnedFd) -> std::io::Result<Entries> {
     Ok(entries)
 }
 
+/// Returns the reason why a repository is invalid or cannot be backed up completely, as an error.
 fn check_structure(dir: &OwnedFd, entries: &Entries) -> Result<(), String> {
     if let Some(name) = REQUIRED
         .iter()
@@ -396,6 +408,7 @@ fn check_structure(dir: &OwnedFd, entries: &Entries) -> Result<(), String> {
         ));
     }
     let head = read_small(dir, "HEAD").unwrap_or_default();
+    // A detached `HEAD` holds an object ID, which has at least 40 hexadecimal digits.
     let is_detached = head
         .get(..40)
         .is_some_and(|id| id.iter().all(u8::is_ascii_hexdigit));
@@ -406,7 +419,8 @@ fn check_structure(dir: &OwnedFd, entries: &Entries) -> Result<(), String> {
     }
 }
 
-/// Git accepts that objects are missing if a pack with this marker refers to them.
+/// Whether the repository is a partial clone. Git tolerates missing objects if a pack with a `.promisor` marker refers
+/// to them.
 fn has_promisor_pack(dir: &OwnedFd) -> bool {
     let packs = open_below(
         dir,
@@ -420,7 +434,8 @@ fn has_promisor_pack(dir: &OwnedFd) -> bool {
     })
 }
 
-/// Recognises `lfs.storage` as `git config` writes it.
+/// Whether the Git configuration sets `lfs.storage` to a path that may be outside the repository. Only the layout that
+/// `git config` writes is recognised.
 fn has_external_lfs(config: &[u8]) -> bool {
     let config = String::from_utf8_lossy(config);
     let section = config

@@ -1,4 +1,5 @@
-//! Detects damage to a mirror. It is stored in a cache directory, where other programs may delete files.
+//! Detects damage to the mirror of a remote repository. Mirrors are stored in a cache directory, where other programs
+//! may delete files.
 
 use holdfast_core::{ErrorKind, HasKind as _};
 use holdfast_restore::{RestoreError, git::Git};
@@ -30,7 +31,8 @@ pub(super) fn fingerprint(mirror: &Path) -> io::Result<Vec<u8>> {
     Ok(hasher.finalize().as_bytes().to_vec())
 }
 
-/// Reads every object, and describes the damage if there is any. A fetch repairs only refs and LFS objects.
+/// Reads every object, and describes the damage if there is any. Such damage requires a new mirror, because a fetch
+/// repairs only refs and LFS objects.
 pub(super) fn damage(git: &Git, mirror: &Path) -> Result<Option<String>, RestoreError> {
     if let Some(name) = ["HEAD", "config"]
         .into_iter()

@@ -38,7 +38,8 @@ const PROXY_VARIABLES: [&str; 6] = [
     "no_proxy",
     "NO_PROXY",
 ];
-/// Reads the password when Git asks for it, so that it appears in no argument or environment variable.
+/// A Git credential helper that reads the password file on demand, so that the password appears in no argument or
+/// environment variable.
 const CREDENTIAL_HELPER: &str = r#"!f() { test "$1" != get || printf 'username=%s\npassword=%s\n' "$HOLDFAST_USER" "$(tr -d '\r\n' <"$HOLDFAST_PASSWORD_FILE")"; }; f"#;
 const SSH_COMMAND: &str = "ssh -o BatchMode=yes -o StrictHostKeyChecking=yes -o ControlMaster=no -o ConnectTimeout=60 \
     -o ServerAliveInterval=60 ${HOLDFAST_SSH_KEY:+-o IdentitiesOnly=yes -i \"$HOLDFAST_SSH_KEY\"} \
@@ -62,7 +63,7 @@ impl Mirrors {
         }
     }
 
-    /// Lists the refs of each remote, without changing its mirror.
+    /// Checks that each remote can be reached by listing its refs, and returns the failures. No mirror is changed.
     pub fn probe(&self, remotes: &[(Name, RemoteConfig)]) -> Result<Failures> {
         for_each(remotes, |_, remote| {
             list_refs(&mut self.git(Path::new("/"), remote), remote).map(drop)
@@ -75,10 +76,10 @@ impl Mirrors {
         self.remove_others(remotes)
             .map_err(AgentError::io("clean", &self.dir))?;
         let failures = for_each(remotes, |name, remote| self.fetch(name, remote))?;
-        if let Some((name, why)) = failures.first().filter(|_| failures.len() == remotes.len()) {
+        if let Some((name, reason)) = failures.first().filter(|_| failures.len() == remotes.len()) {
             return Err(AgentError::Server {
                 action: "fetch the remote repositories",
-                message: format!("all of them failed; [git.{name}]: {why}"),
+                message: format!("all of them failed; [git.{name}]: {reason}"),
                 kind: ErrorKind::Io,
             });
         }
@@ -98,39 +99,42 @@ impl Mirrors {
                 remote.lfs == Some(false) && repository.path == format!("{REMOTES_DIR}/{name}.git")
             });
         }
-        for (name, why) in failures {
-            let (path, why) = (
+        for (name, reason) in failures {
+            let (path, reason) = (
                 format!("{REMOTES_DIR}/{name}.git"),
-                format!("cannot fetch it: {why}"),
+                format!("cannot fetch it: {reason}"),
             );
             match (inventory.manifest.repositories.iter_mut()).find(|repository| repository.path == path) {
-                Some(repository) => repository.problem = Some(why),
-                None => inventory.problems.push((path, why)),
+                Some(repository) => repository.problem = Some(reason),
+                None => inventory.problems.push((path, reason)),
             }
         }
         Ok(inventory)
     }
 
+    /// Updates the mirror of one remote, unless neither the remote nor the mirror has changed since the last fetch.
     fn fetch(&self, name: &Name, remote: &RemoteConfig) -> Result<(), RestoreError> {
         let (dir, stamp_file) = (
             self.dir.join(format!("{name}.git")),
             self.dir.join(format!("{name}.fetched")),
         );
-        let failed = |source| RestoreError::Io {
+        let io_error = |source| RestoreError::Io {
             doing: "update",
             what: dir.display().to_string(),
             source,
         };
-        // The refs alone do not show that the mirror still has its objects.
-        let state_file = self.dir.join(format!("{name}.files"));
+        // Compare the mirror's files with the fingerprint of the last fetch. Unchanged refs do not prove that the
+        // mirror still has its objects.
+        let fingerprint_file = self.dir.join(format!("{name}.files"));
         let is_untouched = integrity::fingerprint(&dir)
-            .is_ok_and(|current| fs::read(&state_file).is_ok_and(|recorded| recorded == current));
+            .is_ok_and(|current| fs::read(&fingerprint_file).is_ok_and(|recorded| recorded == current));
         let refs = list_refs(&mut self.git(Path::new("/"), remote), remote)?;
         // The stamp identifies the refs of the last complete fetch.
         let stamp = format!("{} {:?} {}", self.keys.data_id(&refs), remote.lfs, remote.url);
         if is_untouched && fs::read(&stamp_file).is_ok_and(|previous| previous == stamp.as_bytes()) {
             return Ok(());
         }
+        // Fetching from a remote that has lost all its refs would prune every ref of the mirror.
         if refs.is_empty()
             && dir.join("HEAD").exists()
             && !self
@@ -148,22 +152,24 @@ impl Mirrors {
         }
         let advertised = Advertised::parse(&refs);
         drop(refs);
+        // Clear the stamp, so that an interrupted fetch is repeated.
         durable::write(&stamp_file, b"", 0o600)?;
         if !is_untouched
             && dir.exists()
             && let Some(damage) = integrity::damage(&self.git(&dir, remote), &dir)?
         {
             tracing::warn!(remote = %name, %damage, "the mirror is damaged; fetching the repository again");
-            fs::remove_dir_all(&dir).map_err(failed)?;
+            fs::remove_dir_all(&dir).map_err(io_error)?;
         }
         fs::create_dir_all(&dir)
             .and_then(|()| remove_locks(&dir))
-            .map_err(failed)?;
+            .map_err(io_error)?;
         let fetched = self.fetch_into(&dir, remote, advertised);
-        // A failed fetch leaves the mirror consistent, so the next attempt need not check it again.
+        // Record the fingerprint even if the fetch failed. The mirror is still consistent, so the next attempt need not
+        // check it again.
         let recorded = integrity::fingerprint(&dir)
-            .map_err(failed)
-            .and_then(|current| Ok(durable::write(&state_file, &current, 0o600)?));
+            .map_err(io_error)
+            .and_then(|current| Ok(durable::write(&fingerprint_file, &current, 0o600)?));
         fetched.and(recorded)?;
         Ok(durable::write(&stamp_file, stamp.as_bytes(), 0o600)?)
     }
@@ -192,7 +198,7 @@ impl Mirrors {
             "fetch",
             "--quiet",
             "--prune",
-            // Without it, Git skips the refs of a shallow remote and still succeeds.
+            // Without this option, Git skips the refs of a shallow remote and still succeeds.
             "--update-shallow",
             "--no-write-fetch-head",
             "origin",
@@ -212,6 +218,7 @@ impl Mirrors {
         Ok(())
     }
 
+    /// Prepares Git to run in `dir` with the remote's URL and credentials.
     fn git(&self, dir: &Path, remote: &RemoteConfig) -> Git {
         let mut git = Git::new(dir, &self.cancel);
         let (protocol, authority) = remote.endpoint().unwrap_or_default();
@@ -299,6 +306,7 @@ fn for_each(
 }
 
 fn list_refs(git: &mut Git, remote: &RemoteConfig) -> Result<Vec<u8>, RestoreError> {
+    // Report an unreadable password file directly, instead of as a failed login.
     if let Some(path) = &remote.password_file {
         fs::File::open(path).map_err(|source| RestoreError::Io {
             doing: "open",

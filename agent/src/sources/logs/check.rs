@@ -1,4 +1,4 @@
-//! `holdfastctl check` for log sources.
+//! Finds the problems that `holdfastctl check` reports for a log source.
 
 use super::{
     journal_files::JournalFiles,
@@ -14,16 +14,23 @@ use std::time::Duration;
 /// How long `journalctl` may take to print the newest entry.
 const JOURNAL_TIMEOUT: Duration = Duration::from_secs(30);
 
+/// Returns the problems with the log files that the source's patterns select.
 pub(super) fn files(scanner: &Scanner) -> Vec<CheckFinding> {
+    // No log is being followed during a check.
     let scan = scanner.scan(&|_| false);
     let mut findings = Vec::new();
-    let access = "check that the files exist, are under `allow` in agent.toml, and are readable by the agent";
-    findings.extend(scan.problems.into_iter().map(|why| finding("files", why, access)));
-    let patterns = "correct `files`, or add the path to `exclude`";
+    let access_fix =
+        "check that the files exist, are under `allow` in agent.toml, and are readable by the agent";
+    findings.extend(
+        scan.problems
+            .into_iter()
+            .map(|why| finding("files", why, access_fix)),
+    );
+    let patterns_fix = "correct `files`, or add the path to `exclude`";
     findings.extend(
         scan.warnings
             .into_iter()
-            .map(|why| finding("files", why, patterns)),
+            .map(|why| finding("files", why, patterns_fix)),
     );
     if scan.paths.len() > FILES_MAX {
         let why = format!(
@@ -55,11 +62,13 @@ pub(super) fn files(scanner: &Scanner) -> Vec<CheckFinding> {
     findings
 }
 
+/// Returns a finding if the host has systemd journal namespaces that the source does not store.
 pub(super) fn namespaces(settings: &JournaldSettings, config: &JournaldConfig) -> Option<CheckFinding> {
     let (why, fix) = JournalFiles::find(settings, config).omitted_namespaces()?;
     Some(finding("journald", why, fix))
 }
 
+/// Returns a finding if the agent cannot read the systemd journal.
 pub(super) async fn journal(settings: &JournaldSettings, config: &JournaldConfig) -> Option<CheckFinding> {
     if !config.allow {
         return Some(finding(

@@ -10,9 +10,11 @@ use tokio_util::sync::CancellationToken;
 /// A zstd window of 16 MiB covers compression levels up to 19.
 const ZSTD_WINDOW_LOG_MAX: u32 = 24;
 
+/// A decompressor that can only read forwards.
 pub(super) struct Decoder {
+    /// Identifies the version of the file that is being decoded.
     pub stamp: Stamp,
-    /// The offset of `buffer`. Earlier data needs a new decoder.
+    /// The offset of `buffer` in the decompressed content. Reading earlier data needs a new decoder.
     pub start: u64,
     buffer: Vec<u8>,
     reader: Box<dyn Read + Send>,

@@ -20,13 +20,15 @@ use tokio_util::sync::CancellationToken;
 pub(super) const HOLD_MAX: Duration = Duration::from_secs(300);
 /// Maximum number of files that stay open. Others are opened for each read.
 const OPEN_MAX: usize = 256;
-/// A read of at most this length only identifies a file, and does not replace the current decoder.
+/// A read of at most this length serves only to identify a file, so its decoder does not replace the cached one.
 const PROBE_MAX: usize = 4096;
 
 struct OpenFile {
     file: fs::File,
+    /// The path of the log that the file belongs to.
     log: Vec<u8>,
     name: Vec<u8>,
+    /// When the file was first missing from a scan, because it was deleted or moved away.
     detached_at: Option<Instant>,
 }
 
@@ -35,6 +37,7 @@ pub(super) struct Disk {
     stop: CancellationToken,
     paths: HashMap<FileKey, PathBuf>,
     open_files: HashMap<FileKey, OpenFile>,
+    /// The decoder of the compressed file that is being read, cached for the next read.
     decoder: Option<Decoder>,
 }
 
@@ -92,6 +95,7 @@ impl Disk {
         self.decoder = None;
     }
 
+    /// Opens a listed file. Fails with `Changed` if its path no longer leads to the same file.
     fn open(&self, file: &File) -> Result<fs::File, ReadError> {
         let path = self.paths.get(&file.key).ok_or(ReadError::Changed)?;
         let opened = self.scanner.open(path).map_err(|error| {
@@ -109,6 +113,7 @@ impl Disk {
         Ok(opened)
     }
 
+    /// Calls `work` with an uncompressed file, which is opened unless it is being held open.
     fn with_plain<T>(
         &self,
         file: &File,
@@ -130,16 +135,16 @@ impl Files for Disk {
         if file.encoding == Encoding::Plain {
             return self.with_plain(file, |opened| read_at(opened, offset, len));
         }
-        let current = self
+        let cached = self
             .decoder
             .take_if(|decoder| decoder.stamp == file.stamp && decoder.start <= offset);
-        let is_kept = current.is_some() || len > PROBE_MAX;
-        let mut decoder = match current {
+        let should_cache = cached.is_some() || len > PROBE_MAX;
+        let mut decoder = match cached {
             Some(decoder) => decoder,
             None => self.decode(file)?,
         };
         let bytes = decoder.read_at(offset, len).map_err(failed(file))?;
-        if is_kept && bytes.len() == len {
+        if should_cache && bytes.len() == len {
             self.decoder = Some(decoder);
         }
         Ok(bytes)

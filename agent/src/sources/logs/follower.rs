@@ -1,4 +1,5 @@
-//! Appends new log data to the source's stream. Each record carries the read positions that follow it.
+//! Appends new log data to the source's stream. Each record is stored with a *cursor*: the read positions from which
+//! the follower resumes after that record.
 
 use super::{
     super::Follower,
@@ -23,7 +24,7 @@ use tokio::time::{Instant, sleep_until, timeout};
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The time spent reading the systemd journal between two rounds while files have a backlog.
 const BUSY_INTERVAL: Duration = Duration::from_millis(2);
-/// How often read positions are stored if they changed without new data.
+/// How often the cursor is stored if it changed without new data.
 const CURSOR_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum number of gaps per round that are reported to the controllers. The stream records all of them.
 const REPORTED_GAPS_MAX: usize = 8;
@@ -49,6 +50,7 @@ impl LogFollower {
         };
         let (writer, resume) = context.open_writer(options).await?;
         if resume.is_none() {
+            // The source has no stream yet. Start one, with the current time as its ID.
             let stream = StreamId(writer.now());
             writer.switch(StreamPosition { stream, offset: 0 }, None).await?;
         }
@@ -74,9 +76,11 @@ impl LogFollower {
     }
 }
 
+/// One run of the follower, with an open stream writer.
 struct Session<'a> {
     context: &'a FollowerContext,
     writer: StreamWriter,
+    /// The reader of the systemd journal, if the source includes it.
     journal: Option<Journal>,
     /// The cursor that was appended last, and when.
     cursor: Vec<u8>,
@@ -84,17 +88,19 @@ struct Session<'a> {
 }
 
 impl Session<'_> {
-    /// Runs the polling loop. `stopped_at` is the time of the stream's last record, or 0.
+    /// Runs the polling loop. Each iteration is a *round*, which stores the new data. `stopped_at` is the time of the
+    /// stream's last record, or 0.
     async fn follow(&mut self, mut tracker: Tracker, mut disk: Disk, stopped_at: UnixMillis) -> Result<()> {
-        let (mut previous, mut journal_read_at) = (None, stopped_at);
+        let (mut previous_round_at, mut journal_read_at) = (None, stopped_at);
         loop {
             let now = self.writer.now();
             let mut round = Round::default();
-            let since = previous.unwrap_or(stopped_at);
-            if since > 0 && (previous.is_none() || now.saturating_sub(since) >= PAUSE_MIN_MS) {
+            let since = previous_round_at.unwrap_or(stopped_at);
+            // Record in the stream that the logs were not watched since then, after a restart or a long pause.
+            if since > 0 && (previous_round_at.is_none() || now.saturating_sub(since) >= PAUSE_MIN_MS) {
                 Event::Resumed { since }.encode(&mut round.record);
             }
-            previous = Some(now);
+            previous_round_at = Some(now);
             let (mut problems, mut warnings);
             (tracker, disk, round, problems, warnings) = blocking(move || {
                 let (scan, abandoned) = disk.scan(&|log| tracker.follows(log));
@@ -132,6 +138,7 @@ impl Session<'_> {
                 self.store(&entries, &tracker, &mut disk).await?;
             }
             if !is_behind && problems.is_empty() {
+                // Everything that was logged before this round has been read.
                 self.writer.heartbeat_at(now);
             }
             let journal = if self.journal.is_some() {
@@ -145,12 +152,14 @@ impl Session<'_> {
                 report.detail = format!("{}{journal}", count_of(tracker.log_count(), "log"));
                 (report.problems, report.warnings) = (problems, warnings);
             });
+            // With a systemd journal, `collect` has already waited for the deadline.
             if self.journal.is_none() {
                 sleep_until(deadline).await;
             }
         }
     }
 
+    /// Appends a round's record and the tracker's cursor to the stream.
     async fn store(&mut self, round: &Round, tracker: &Tracker, disk: &mut Disk) -> Result<()> {
         if round.record.is_empty() && self.cursor_at.elapsed() < CURSOR_INTERVAL {
             return Ok(());
@@ -193,6 +202,7 @@ impl Session<'_> {
         let gaps: Vec<Gap> = losses
             .take(REPORTED_GAPS_MAX)
             .map(|gap| Gap {
+                // 0 means that the start of the gap is unknown.
                 from: if gap.since == 0 { to } else { gap.since },
                 to,
                 reason: format!("{}: {}", shown(&gap.log), gap.reason.description()),

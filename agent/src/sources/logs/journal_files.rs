@@ -1,4 +1,5 @@
-//! Finds the journal files that `journalctl` merges with the host's own, and the namespaces that it omits.
+//! Finds the systemd journal files of other machines, which `journalctl` merges with the host's own, and the journal
+//! namespaces that it omits.
 
 use crate::config::journald::JournaldConfig;
 use holdfast_logs::{JournalHeader, JournaldSettings};
@@ -22,7 +23,7 @@ const NAMES_MAX: usize = 8;
 
 #[derive(Default)]
 pub(super) struct JournalFiles {
-    /// The headers of the files whose entries may arrive late.
+    /// The headers of other machines' journal files, whose entries may arrive late.
     pub headers: Vec<JournalHeader>,
     /// The namespaces that exist on the host, if the source does not specify one.
     namespaces: BTreeSet<String>,
@@ -35,7 +36,8 @@ impl JournalFiles {
         if !config.allow || settings.other_namespace().is_some() {
             return found;
         }
-        let (roots, mut dirs, own_id): (Vec<PathBuf>, Vec<PathBuf>, String) = match &config.directory {
+        let (roots, mut dirs, own_machine_id): (Vec<PathBuf>, Vec<PathBuf>, String) = match &config.directory
+        {
             Some(dir) => (vec![dir.clone()], vec![dir.clone()], String::new()),
             None => (
                 SYSTEM_DIRS.map(PathBuf::from).into(),
@@ -43,13 +45,15 @@ impl JournalFiles {
                 fs::read_to_string("/etc/machine-id").unwrap_or_default(),
             ),
         };
-        let is_id = |name: &str| name.len() == 32 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
+        // Journal directories are named `MACHINE_ID` or `MACHINE_ID.NAMESPACE`.
+        let is_machine_id =
+            |name: &str| name.len() == 32 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
         for entry in roots.iter().flat_map(|root| entries(root)) {
             let name = entry.file_name().to_string_lossy().into_owned();
             match name.split_once('.') {
-                None if is_id(&name) && name != own_id.trim() => dirs.push(entry.path()),
+                None if is_machine_id(&name) && name != own_machine_id.trim() => dirs.push(entry.path()),
                 Some((id, namespace))
-                    if is_id(id) && settings.namespace.is_none() && entry.path().is_dir() =>
+                    if is_machine_id(id) && settings.namespace.is_none() && entry.path().is_dir() =>
                 {
                     found.namespaces.insert(namespace.to_owned());
                 }

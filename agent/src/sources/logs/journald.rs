@@ -19,7 +19,8 @@ use tokio::{
     time::{Instant, sleep_until, timeout_at},
 };
 
-/// A record is finished at this length. One more entry still fits into 1 MiB.
+/// A stream record is closed once it reaches this length. With the entry that crosses the limit, it still fits into 1
+/// MiB.
 const RECORD_LEN: usize = 512 << 10;
 /// Maximum number of entries queued between the reading thread and the follower. Each has up to 256 KiB.
 const QUEUE_LEN: usize = 16;
@@ -61,12 +62,14 @@ impl JournaldConfig {
     }
 }
 
+/// A reader of the systemd journal. It runs `journalctl`, and restarts it after a failure.
 pub(super) struct Journal {
     settings: JournaldSettings,
     config: JournaldConfig,
     files: JournalFiles,
     inspect_at: Instant,
-    /// Units are filtered here, so that the cursor keeps moving while the selected units are silent.
+    /// The systemd units to store. They are filtered here instead of by `journalctl`, so that the cursor keeps moving
+    /// while the selected units are silent.
     units: PathFilter,
     process: Option<Process>,
     restart_at: Instant,
@@ -109,7 +112,7 @@ impl Journal {
 
     /// Collects entries until the deadline or until the record is full, and advances the cursor past them.
     ///
-    /// `since` is when the journal was last read.
+    /// `since` is when the systemd journal was last read, which is the start time of any gap.
     pub async fn collect(&mut self, tracker: &mut Tracker, since: u64, deadline: Instant) -> Round {
         let mut round = Round::default();
         let is_inspected = Instant::now() >= self.inspect_at;
@@ -130,13 +133,14 @@ impl Journal {
         }
         while let Some(process) = &mut self.process {
             let Ok(received) = timeout_at(deadline, process.entries.recv()).await else {
+                // `journalctl` is silent but has kept running, so an earlier failure is over.
                 if process.started.elapsed() >= RESTART_DELAY {
                     self.problem = None;
                 }
                 return round;
             };
-            let next = received.as_ref().and_then(cursor_of);
-            let (Some(entry), Some(next)) = (received, next) else {
+            let next_cursor = received.as_ref().and_then(cursor_of);
+            let (Some(entry), Some(next_cursor)) = (received, next_cursor) else {
                 let problem = format!(
                     "journalctl stopped or its output is invalid. {}",
                     process.stderr.lock()
@@ -146,10 +150,10 @@ impl Journal {
             };
             self.problem = None;
             let is_backlogged = !process.entries.is_empty();
-            if tracker.needs_journal_headers(&next) {
+            if tracker.needs_journal_headers(&next_cursor) {
                 self.inspect().await;
             }
-            match tracker.advance_journal(next, &self.files.headers) {
+            match tracker.advance_journal(next_cursor, &self.files.headers) {
                 Continuity::Repeated => continue,
                 Continuity::AfterGap if !has_gap => {
                     round.add_gap(journald::NAME, GapReason::Vacuumed, since);
@@ -181,6 +185,7 @@ impl Journal {
             .map_err(|error| format!("cannot run journalctl: {error}"))
     }
 
+    /// Scans the journal directories again.
     async fn inspect(&mut self) {
         let (settings, config) = (self.settings.clone(), self.config.clone());
         if let Ok(files) = blocking(move || Ok(JournalFiles::find(&settings, &config))).await {

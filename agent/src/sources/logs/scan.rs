@@ -50,6 +50,7 @@ pub(super) struct Scan {
 }
 
 impl Scan {
+    /// Records that a directory could not be listed, so that the tracker leaves its logs unchanged.
     fn skip(&mut self, dir: &[u8], problem: Option<String>) {
         self.listing.skipped.push(join_path(dir, b""));
         if self.problems.len() < MESSAGES_MAX {
@@ -70,15 +71,16 @@ type Entries = BTreeMap<Vec<u8>, (u64, FileType)>;
 /// A directory's path as the patterns spell it, and its real path.
 type Directory = (Vec<u8>, PathBuf);
 
-/// A file that belongs to a log.
+/// A file that belongs to a log: the current file, or a rotated copy.
 struct Member {
     name: Vec<u8>,
+    /// The name of the log's current file.
     log: Vec<u8>,
     metadata: Metadata,
 }
 
 pub(super) struct Scanner {
-    /// The directories in which the patterns begin.
+    /// The directories at which the search starts: for each pattern, the part before its first wildcard.
     roots: BTreeSet<Vec<u8>>,
     patterns: Vec<Pattern>,
     /// Each pattern's original text, its root directory, and a filter for that pattern alone.
@@ -86,9 +88,10 @@ pub(super) struct Scanner {
     has_journal: bool,
     files: PathFilter,
     exclude: PathFilter,
+    /// The directory to which rotation moves old files, as in logrotate. It may be relative to the log's directory.
     olddir: Option<PathBuf>,
     allow: Vec<PathBuf>,
-    /// The agent's own state, which holds its keys.
+    /// The agent's state directory. It holds the agent's keys and is never read.
     state_dir: PathBuf,
 }
 
@@ -126,12 +129,12 @@ impl Scanner {
         self.files.matches(log) && !self.exclude.matches(log)
     }
 
-    /// Lists the files. `is_followed` returns whether a log's path is already known.
+    /// Lists the files. `is_followed` returns whether the tracker already follows the log at a path.
     pub fn scan(&self, is_followed: &dyn Fn(&[u8]) -> bool) -> Scan {
         let (mut scan, mut visited) = (Scan::default(), BTreeSet::new());
         for root in &self.roots {
             let mut pending = match self.open_dir(Path::new(OsStr::from_bytes(root))) {
-                Ok((_, real)) => vec![(root.clone(), real)],
+                Ok((_, real_dir)) => vec![(root.clone(), real_dir)],
                 Err(error) if is_missing(&error) => {
                     scan.warn(format!("the directory {} does not exist", shown(root)));
                     scan.skip(root, None);
@@ -143,11 +146,11 @@ impl Scanner {
                     continue;
                 }
             };
-            while let Some((dir, real)) = pending.pop() {
-                if real.starts_with(&self.state_dir) || !visited.insert(dir.clone()) {
+            while let Some((dir, real_dir)) = pending.pop() {
+                if real_dir.starts_with(&self.state_dir) || !visited.insert(dir.clone()) {
                     continue;
                 }
-                match self.visit(&mut scan, &dir, &real, is_followed) {
+                match self.visit(&mut scan, &dir, &real_dir, is_followed) {
                     Ok(Some(subdirs)) => pending.extend(subdirs),
                     Ok(None) => scan.skip(&dir, None),
                     Err(error) if is_missing(&error) => {}
@@ -166,8 +169,9 @@ impl Scanner {
                 scan.warn(format!("the pattern {text:?} matches no regular file"));
             }
         }
-        let is_listed = scan.listing.skipped.len() == scan.listing.missing.len();
-        if is_listed && scan.paths.is_empty() && !self.has_journal {
+        // Every directory that exists was listed.
+        let is_fully_listed = scan.listing.skipped.len() == scan.listing.missing.len();
+        if is_fully_listed && scan.paths.is_empty() && !self.has_journal {
             scan.problems
                 .push("nothing is being stored, because `files` matches no regular file".into());
         }
@@ -192,16 +196,18 @@ impl Scanner {
         Ok((dir, real))
     }
 
-    /// Adds the files of one directory, and returns the subdirectories to visit; `None` if it kept changing.
+    /// Adds the files of one directory, and returns the subdirectories to visit. Returns `None` if the directory kept
+    /// changing. `dir` is its path as the patterns spell it, and `real_dir` its resolved path.
     fn visit(
         &self,
         scan: &mut Scan,
         dir: &[u8],
-        real: &Path,
+        real_dir: &Path,
         is_followed: &dyn Fn(&[u8]) -> bool,
     ) -> Result<Option<Vec<Directory>>> {
         let parts = names(dir);
-        let reached: Vec<(&Pattern, MatchState)> = self
+        // The patterns that can still match below this directory, each with its state after matching `dir`.
+        let live_patterns: Vec<(&Pattern, MatchState)> = self
             .patterns
             .iter()
             .map(|pattern| {
@@ -215,7 +221,7 @@ impl Scanner {
             .filter(|(_, state)| state.is_alive())
             .collect();
         let is_wanted = |name: &[u8]| {
-            reached
+            live_patterns
                 .iter()
                 .any(|(pattern, state)| pattern.next(state, name).is_match())
         };
@@ -228,31 +234,32 @@ impl Scanner {
                 .any(|name| self.exclude.matches(&join_path(dir, name)));
             (!is_excluded).then_some(log)
         };
-        let Some((entries, members)) = list(scan, real, log_of)? else {
+        let Some((entries, log_files)) = list(scan, real_dir, log_of)? else {
             return Ok(None);
         };
-        add(scan, dir, real, members, true);
-        // Rotation moves files into this directory, so listing it last cannot miss one.
+        add(scan, dir, real_dir, log_files, true);
+        // List `olddir` last. Rotation moves files into it, so a file that moves between the two listings is not
+        // missed.
         let olddir = self
             .olddir
             .as_ref()
-            .map(|olddir| self.open_dir(&real.join(olddir)));
+            .map(|olddir| self.open_dir(&real_dir.join(olddir)));
         match olddir {
             Some(Ok((_, olddir))) => {
                 let rotated =
                     |_: &Entries, name: &[u8]| log_of(&entries, name).filter(|log| exists(&entries, log));
-                let Some((_, members)) = list(scan, &olddir, rotated)? else {
+                let Some((_, log_files)) = list(scan, &olddir, rotated)? else {
                     return Ok(None);
                 };
-                add(scan, dir, &olddir, members, false);
+                add(scan, dir, &olddir, log_files, false);
             }
             Some(Err(error)) if !is_missing(&error) => return Err(error),
             _ => {}
         }
         let mut subdirs = Vec::new();
         for (name, (_, kind)) in entries.iter().filter(|(_, (_, kind))| !kind.is_file()) {
-            let (path, real) = (join_path(dir, name), real.join(OsStr::from_bytes(name)));
-            if !reached
+            let (path, real_dir) = (join_path(dir, name), real_dir.join(OsStr::from_bytes(name)));
+            if !live_patterns
                 .iter()
                 .any(|(pattern, state)| pattern.next(state, name).is_alive())
                 || self.exclude.matches(&path)
@@ -260,8 +267,8 @@ impl Scanner {
                 continue;
             }
             if kind.is_dir() {
-                subdirs.push((path, real));
-            } else if kind.is_symlink() && real.is_dir() {
+                subdirs.push((path, real_dir));
+            } else if kind.is_symlink() && real_dir.is_dir() {
                 scan.warn(format!("the symbolic link {} is not followed", shown(&path)));
             }
         }
@@ -269,7 +276,8 @@ impl Scanner {
     }
 }
 
-/// Lists a directory until two listings agree, since one that overlaps a rotation can miss a file.
+/// Lists a directory until two listings agree on the log files, because a listing that overlaps a rotation can miss a
+/// file. `log_of` maps a file name to its log. Returns `None` if the directory keeps changing.
 fn list(
     scan: &mut Scan,
     dir: &Path,
@@ -280,14 +288,14 @@ fn list(
     let mut entries = read()?;
     scan.entries_read += entries.len();
     for _ in 0..ATTEMPTS_MAX {
-        let (mut members, mut has_changed) = (Vec::new(), false);
+        let (mut log_files, mut has_changed) = (Vec::new(), false);
         for (name, _) in entries.iter().filter(|(_, (_, kind))| !kind.is_dir()) {
             let Some(log) = log_of(&entries, name) else {
                 continue;
             };
             let path = dir.join(OsStr::from_bytes(name));
             match fs::symlink_metadata(&path) {
-                Ok(metadata) => members.push(Member {
+                Ok(metadata) => log_files.push(Member {
                     name: name.clone(),
                     log,
                     metadata,
@@ -300,7 +308,7 @@ fn list(
         let differs = |name: &&Vec<u8>| entries.get(*name) != second_listing.get(*name);
         let mut changed = entries.keys().chain(second_listing.keys()).filter(differs);
         if !has_changed && changed.all(|name| log_of(&second_listing, name).is_none()) {
-            return Ok(Some((entries, members)));
+            return Ok(Some((entries, log_files)));
         }
         entries = second_listing;
     }
@@ -327,9 +335,10 @@ fn read_entries(dir: &Path, max_entries: usize) -> io::Result<Entries> {
     Ok(entries)
 }
 
-fn add(scan: &mut Scan, dir: &[u8], real: &Path, members: Vec<Member>, may_be_current: bool) {
-    for Member { name, log, metadata } in members {
-        let path = real.join(OsStr::from_bytes(&name));
+/// Adds listed files to the scan. `may_be_current` is false for `olddir`, which holds only rotated copies.
+fn add(scan: &mut Scan, dir: &[u8], real_dir: &Path, log_files: Vec<Member>, may_be_current: bool) {
+    for Member { name, log, metadata } in log_files {
+        let path = real_dir.join(OsStr::from_bytes(&name));
         if !metadata.is_file() {
             let reason = if metadata.is_symlink() {
                 "a symbolic link; use its target in `files`"
@@ -376,6 +385,7 @@ pub(super) fn describe(name: Vec<u8>, role: Role, metadata: &Metadata) -> File {
         name,
         role,
         stamp: Stamp {
+            // The multiplier is the usual 64-bit hashing constant, which spreads `origin` over all bits.
             inode: metadata.ino() ^ origin.wrapping_mul(0x9e37_79b9_7f4a_7c15),
             size: metadata.len(),
             modified: nanos(metadata.mtime(), metadata.mtime_nsec()),

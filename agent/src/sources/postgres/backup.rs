@@ -47,7 +47,8 @@ pub struct BackupRequest {
     pub allow: Vec<PathBuf>,
     /// The agent's state directory. It is never backed up, and files are staged in it.
     pub state_dir: PathBuf,
-    /// Identifies the run on this host and its slot on the server: at most 43 characters from a-z, 0-9 and `_`.
+    /// Identifies the backup on this host, and its replication slot on the server: at most 43 characters from a-z, 0-9
+    /// and `_`.
     pub run: String,
     /// The backup label that is passed to the server.
     pub label: String,
@@ -55,7 +56,6 @@ pub struct BackupRequest {
     pub fast_checkpoint: bool,
     /// Set to cancel the backup.
     pub cancel: Arc<AtomicBool>,
-    /// Progress counters.
     pub stats: Arc<Stats>,
 }
 
@@ -145,10 +145,10 @@ pub async fn take(request: &BackupRequest, capture: &impl FileCapture) -> Result
     )?;
     let mut outcome = run_pass(request, &backup, capture, data, Part::Data).await?;
     let (wal, staging) = stop_backup(request, &backup, &mut outcome).await?;
-    let expected = [wal.len(), staging.names()?.len()];
+    let expected_file_counts = [wal.len(), staging.names()?.len()];
     let end = directories::select_wal_and_staged(request, &backup.places, wal, &staging)?;
     let end = run_pass(request, &backup, capture, end, Part::End).await?;
-    check_all_read(&end, expected)?;
+    check_all_read(&end, expected_file_counts)?;
     Ok(StoredBackup {
         outcome: merge_outcomes(outcome, end),
         held: BackupResources {
@@ -163,14 +163,14 @@ async fn start_backup(request: &BackupRequest) -> Result<StartedBackup> {
     let started_at_ms = SystemClock.wall();
     let session = Session::open(&request.settings, &request.cancel).await?;
     let server = Server::query(&session).await?;
-    let places = ClusterDirs::open(&server, request)?;
+    let dirs = ClusterDirs::open(&server, request)?;
     // Fail early, because the start may wait a long time for a checkpoint. The tablespaces are checked again
     // afterwards.
     directories::check_tablespaces(&Server::tablespaces(&session).await?, request)?;
     tracing::debug!(target: "holdfast::phase", phase = "backup-start");
     backup_mode::reserve_wal(&session, &slot_name(&request.run)).await?;
     let start = backup_mode::start(&session, server.version, &request.label, request.fast_checkpoint).await?;
-    let (_, control) = control_file::read(&places).await?;
+    let (_, control) = control_file::read(&dirs).await?;
     check_control(&server, &control, start)?;
     let tablespaces = Server::tablespaces(&session).await?;
     let watch = Arc::new(PageWatch::new(PageCheck::new(&control)?, start));
@@ -179,7 +179,7 @@ async fn start_backup(request: &BackupRequest) -> Result<StartedBackup> {
     Ok(StartedBackup {
         session,
         server,
-        places,
+        places: dirs,
         started_at_ms,
         start,
         control,
@@ -212,7 +212,8 @@ async fn stop_backup(
     tracing::debug!(target: "holdfast::phase", phase = "backup-stop");
     let mut stopped = backup_mode::stop(&backup.session, backup.server.version).await?;
     if backup.server.is_standby {
-        // The server may report a later position, but PostgreSQL recovery uses the one in the control file.
+        // Replace the end position that the server reported, which may be later. PostgreSQL recovery uses the position
+        // in the control file.
         stopped.stop =
             standby::backup_end_lsn(&control_at_end, backup.control.checkpoint.timeline, backup.start)?;
     }
@@ -221,15 +222,17 @@ async fn stop_backup(
         let path = format!("/postgresql/{}", page.file).into_bytes();
         record_problem(&request.stats, &mut outcome.problems, path, &page.problem());
     }
-    let (size, timeline) = (
+    let (segment_size, timeline) = (
         backup.control.wal_segment_size,
         backup.control.checkpoint.timeline,
     );
-    outcome.wal = size.segment_before(timeline, stopped.stop).map(|last| WalRange {
-        first: size.segment_at(timeline, backup.start).to_string(),
-        last: last.to_string(),
-        stop_lsn: stopped.stop.0,
-    });
+    outcome.wal = segment_size
+        .segment_before(timeline, stopped.stop)
+        .map(|last| WalRange {
+            first: segment_size.segment_at(timeline, backup.start).to_string(),
+            last: last.to_string(),
+            stop_lsn: stopped.stop.0,
+        });
     let config = configuration::save(&backup.session, &backup.server, &backup.places).await?;
     let staging = stage(
         request,
@@ -239,7 +242,7 @@ async fn stop_backup(
         &config,
         outcome.left_out,
     )?;
-    let needed = RequiredWal {
+    let required_wal = RequiredWal {
         cluster: Cluster {
             system_id: backup.server.system_id,
             version: backup.server.version,
@@ -252,7 +255,7 @@ async fn stop_backup(
     };
     let (dir, display_path) = (Arc::clone(&backup.places.wal_dir), backup.places.wal.clone());
     // Checking each segment may block on the disk.
-    let wal = blocking(move || needed.find(&dir, &display_path)).await?;
+    let wal = blocking(move || required_wal.find(&dir, &display_path)).await?;
     Ok((wal, staging))
 }
 
@@ -285,6 +288,7 @@ async fn run_pass(
         outcome = &mut pass => outcome,
         error = aborted => {
             request.cancel.store(true, Ordering::Relaxed);
+            // Wait for the engine to stop.
             let _ = pass.await;
             Err(error)
         }
@@ -343,6 +347,7 @@ fn manifest_tablespace(tablespace: &Tablespace) -> ManifestTablespace {
     }
 }
 
+/// Writes the backup label, the control file, the manifest and the saved configuration to a staging directory.
 fn stage(
     request: &BackupRequest,
     backup: &StartedBackup,
@@ -382,7 +387,8 @@ fn stage(
     Staging::of(&request.state_dir, &request.run, &files)
 }
 
-/// Checks that every WAL file and staged file was read. The backup is unusable without them.
+/// Checks that every WAL file and staged file was read, because the backup is unusable without them. `expected` holds
+/// the number of files of each kind, in that order.
 fn check_all_read(outcome: &Outcome, expected: [usize; 2]) -> Result<()> {
     let read = outcome.trees.iter().map(|tree| match tree.entry.kind {
         EntryKind::Dir { files, .. } => files,

@@ -43,7 +43,6 @@ pub struct CheckRequest<'a> {
     pub name: &'a str,
     /// The cluster's section of `agent.toml`.
     pub cluster: &'a ClusterConfig,
-    /// The agent's whole configuration.
     pub config: &'a Config,
     /// The source's full name.
     pub full_name: &'a SourceRef,
@@ -57,25 +56,25 @@ pub struct CheckRequest<'a> {
 /// If the server cannot be queried.
 pub async fn check(backup_request: &BackupRequest, request: CheckRequest<'_>) -> Result<Vec<Finding>> {
     let session = Session::open(&backup_request.settings, &backup_request.cancel).await?;
-    let info = ServerOverview::query(&session).await?;
-    let has_privileges = info.has_privileges();
-    let blockers = info.backup_blockers().into_iter();
-    let mut found: Vec<Finding> = blockers
+    let overview = ServerOverview::query(&session).await?;
+    let has_privileges = overview.has_privileges();
+    let blockers = overview.backup_blockers().into_iter();
+    let mut all_findings: Vec<Finding> = blockers
         .map(|BackupBlocker { what, why, fix, .. }| Finding { what, why, fix })
         .collect();
     // Without these privileges, the server does not even reveal its data directory.
     if has_privileges {
-        let server = info.into_server(&session).await?;
-        found.extend(findings(&collect_facts(&session, &server, request).await?));
+        let server = overview.into_server(&session).await?;
+        all_findings.extend(findings(&collect_facts(&session, &server, request).await?));
         if server.is_standby && standby::segment_if_disconnected(&session).await?.is_some() {
-            found.push(Finding {
+            all_findings.push(Finding {
                 what: "standby".into(),
                 why: standby::NOT_RECEIVING.into(),
                 fix: "check primary_conninfo and the standby's log, or back up another server of the cluster"
                     .into(),
             });
         }
-        found.extend(
+        all_findings.extend(
             stream::check(
                 &session,
                 &backup_request.settings,
@@ -85,7 +84,7 @@ pub async fn check(backup_request: &BackupRequest, request: CheckRequest<'_>) ->
             .await?,
         );
     }
-    Ok(found)
+    Ok(all_findings)
 }
 
 async fn collect_facts(session: &Session, server: &Server, request: CheckRequest<'_>) -> Result<Facts> {
@@ -98,7 +97,7 @@ async fn collect_facts(session: &Session, server: &Server, request: CheckRequest
     let command = column::<&str>(&row, 1)?;
     let config = request.config;
     let wal = server.data_directory.join("pg_wal");
-    let (ready, oldest_ready) = archive_backlog(&wal.join("archive_status"));
+    let (backlog_files, backlog_age) = archive_backlog(&wal.join("archive_status"));
     let (not_allowed, unreadable) =
         inaccessible_directories(config, server, &Server::tablespaces(session).await?);
     Ok(Facts {
@@ -123,8 +122,8 @@ async fn collect_facts(session: &Session, server: &Server, request: CheckRequest
         slots_used: column(&row, 6)?,
         archiver_fails: column(&archiver, 1)?,
         last_failed: last_failed.map(str::to_owned),
-        backlog_files: ready,
-        backlog_age: oldest_ready,
+        backlog_files,
+        backlog_age,
         wal_space: wal_space(&wal),
         server_user: unauthorised_server_user(&server.data_directory, request),
         allow: config.allow.clone(),

@@ -1,4 +1,5 @@
-//! The source kind `postgres`: an adapter for [`crate::sources::postgres`].
+//! Implements the source kind traits for `postgres`, using the backup, check and streaming code in
+//! [`crate::sources::postgres`].
 
 use super::stale_standby;
 use crate::{
@@ -39,16 +40,16 @@ impl SourceKind for Postgres {
         let spec = &self.0;
         let request = backup_request(context, source, spec)?;
         let (config, agent_name) = (&context.config, &context.state.membership.name);
-        // The names that the server's archive commands use. For another agent's source, both are the name of the local
-        // section.
+        // Find the source name that `archive_command` must use, and the name of the section in `agent.toml`. For
+        // another agent's source, both are the name of the local section.
         let section = crate::config::postgres::section_of(config, agent_name, source)
             .filter(|_| source.agent != *agent_name);
-        let (pushed_as, name) = section
+        let (push_name, name) = section
             .map_or((source.source.as_str(), spec.cluster.as_str()), |(name, _)| {
                 (name.as_str(), name.as_str())
             });
         let check_request = postgres::CheckRequest {
-            source: pushed_as,
+            source: push_name,
             name,
             cluster: crate::config::postgres::cluster_of(config, agent_name, source, &spec.cluster)?,
             config,
@@ -109,9 +110,15 @@ impl Capture for PostgresCapture {
     async fn read(&mut self, writer: &SnapshotWriter<'_>) -> Result<Outcome> {
         // A repeated read starts a new backup and reuses the staging directory.
         drop(self.resources.take());
-        if let Some(at) = self.server.alone_at {
-            stale_standby::reject_if_stale(&writer.connections[0], writer.source, at, writer.session.now)
-                .await?;
+        // `alone_at` is the segment that a standby is replaying, if it receives no WAL from a primary.
+        if let Some(replay_segment) = self.server.alone_at {
+            stale_standby::reject_if_stale(
+                &writer.connections[0],
+                writer.source,
+                replay_segment,
+                writer.session.now,
+            )
+            .await?;
         }
         if !self.request.fast_checkpoint {
             writer.context.set_phase(Phase::Checkpoint);
@@ -119,7 +126,8 @@ impl Capture for PostgresCapture {
         let rows = postgres::rows::estimate(&self.request).await;
         let StoredBackup { mut outcome, held } = postgres::take(&self.request, writer).await?;
         outcome.measures.items = rows.map(|rows| rows.live);
-        // After a crash or a failover, a table that was never analysed appears to be empty.
+        // A crash or a failover resets the statistics, and a table that was never analysed then appears to be empty. A
+        // drop in the row count may therefore be such a reset, unless the statistics also show many deleted rows.
         outcome.measures.items_may_reset =
             rows.is_some_and(|rows| rows.deleted <= rows.live.saturating_mul(2));
         self.resources = Some(held);

@@ -7,8 +7,8 @@ use tokio_postgres::{Client, Config, NoTls, SimpleQueryMessage, config::Host};
 /// The size of a cancel request, which holds its length, its code, the process ID and the key.
 const CANCEL_REQUEST_LEN: usize = 16;
 
-/// Whether the connection goes through a pooler, which announces a made-up process ID at login. The check does not
-/// change the session.
+/// Whether the connection goes through a pooler. A pooler announces a made-up process ID at login, which differs from
+/// that of the actual backend. The check does not change the session.
 pub(super) async fn is_pooled(client: &Client) -> Result<bool, tokio_postgres::Error> {
     let response = client.simple_query("SELECT pg_catalog.pg_backend_pid()").await?;
     let backend = response.iter().find_map(|message| match message {

@@ -5,7 +5,6 @@ use crate::{config::postgres::ClusterConfig, error::Result};
 use holdfast_postgres::SystemId;
 use std::{path::PathBuf, sync::Arc, time::Duration};
 
-/// Timeout for the probe.
 const TIMEOUT: Duration = Duration::from_secs(3);
 const QUERY: &str = "SELECT system_identifier, pg_is_in_recovery(), current_setting('archive_mode'), last_archived_wal, \
     current_setting('data_directory') FROM pg_control_system(), pg_stat_archiver";
@@ -23,7 +22,7 @@ pub(crate) struct Probe {
 }
 
 impl Probe {
-    /// Probes the server of a section. Returns `None` if it does not respond or the query fails.
+    /// Probes the server of a section of `agent.toml`. Returns `None` if it does not respond or the query fails.
     pub async fn of(section: &ClusterConfig) -> Option<Self> {
         let result = tokio::time::timeout(TIMEOUT, Self::query(section)).await.ok()?;
         result

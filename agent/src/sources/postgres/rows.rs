@@ -1,5 +1,5 @@
-//! Estimates the number of rows in a cluster. Unlike the cluster's size, this distinguishes a deletion from `VACUUM
-//! FULL`.
+//! Estimates the number of rows in a PostgreSQL cluster, for anomaly detection. The cluster's size also drops after
+//! `VACUUM FULL`, but the row count drops only after a deletion.
 
 use super::{
     BackupRequest,
@@ -13,12 +13,16 @@ const DATABASES_MAX: usize = 32;
 /// Timeout for all databases together.
 const TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Lists the databases except templates, because connecting to a template would make `CREATE DATABASE` wait.
+/// Lists the databases, and whether the role may connect to each. Templates are skipped, because connecting to one
+/// would make `CREATE DATABASE` wait. A connection limit of -2 marks an invalid database.
 const DATABASES: &str = "SELECT datname::text, has_database_privilege(oid, 'CONNECT') FROM pg_database \
     WHERE datallowconn AND NOT datistemplate AND datconnlimit <> -2";
-/// Estimates the rows of one database. The statistics counters are reset by a crash and absent on a standby, and
-/// `reltuples` changes only with `VACUUM` and `ANALYZE`. The larger value is used, unless the counters show that the
-/// rows were deleted. The query locks no table.
+/// Returns the estimated and the deleted rows of one database's user tables (OID 16384 and above). The query locks no
+/// table.
+///
+/// Neither source of the estimate is reliable: the statistics counters are reset by a crash and absent on a standby,
+/// and `reltuples` changes only with `VACUUM` and `ANALYZE`. The larger value is used, unless the counters show that at
+/// least 90% of a table's rows were deleted.
 const ROWS: &str = "SELECT coalesce(sum(CASE \
         WHEN least(pg_stat_get_tuples_deleted(oid), pg_stat_get_dead_tuples(oid)) >= greatest(reltuples * 0.9, 1) \
         THEN pg_stat_get_live_tuples(oid) \

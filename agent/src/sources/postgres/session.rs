@@ -23,10 +23,9 @@ use tokio_util::sync::CancellationToken;
 
 /// Timeout for sending a cancel request to the server.
 const CANCEL_TIMEOUT: Duration = Duration::from_secs(2);
-/// PostgreSQL's default port.
 pub(super) const DEFAULT_PORT: u16 = 5432;
-/// Disables the timeouts of roles and databases that this server version has. The search path is set first, because a
-/// database's owner could otherwise make the session run the owner's functions.
+/// Disables any timeouts that are set for the role or the database, as far as this server version has them. The search
+/// path is set first, because a database's owner could otherwise make the session run the owner's functions.
 const SESSION_SETUP: &str = "SET search_path = pg_catalog; SELECT set_config(name, '0', false) FROM pg_settings WHERE name IN \
     ('statement_timeout', 'lock_timeout', 'idle_session_timeout', 'idle_in_transaction_session_timeout', 'transaction_timeout')";
 
@@ -107,8 +106,8 @@ impl Session {
         self.cancellable(action, self.client.query_one(sql, params)).await
     }
 
-    /// Runs the session's last query, which returns exactly one row. It uses no prepared statement, because the server
-    /// would log a connection reset if the socket were closed before the statement.
+    /// Runs the session's last query, which returns exactly one row. It uses no prepared statement, because closing the
+    /// socket while a statement is still open would make the server log a connection reset.
     pub async fn last_row(self, action: &'static str, sql: &str) -> Result<Row> {
         self.cancellable(action, self.client.query_typed_one(sql, &[]))
             .await
@@ -219,7 +218,12 @@ fn server_error(action: &'static str, error: &tokio_postgres::Error) -> AgentErr
     }
 }
 
-/// Maps a SQLSTATE to an error kind, mostly by its class.
+/// Maps a SQLSTATE to an error kind, mostly by its class, which is its first two characters:
+///
+/// - 28 and 42501: invalid authorisation and insufficient privilege
+/// - 57014: query cancelled; 53100: disk full
+/// - 08, 53 and 57: connection failure, insufficient resources and operator intervention
+/// - 55: object not in the required state; 58: system error; XX: internal error
 pub(super) fn kind_of(code: &SqlState) -> ErrorKind {
     match code.code().as_bytes() {
         [b'2', b'8', ..] | b"42501" => ErrorKind::Denied,

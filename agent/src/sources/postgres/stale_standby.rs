@@ -1,8 +1,8 @@
-//! Detects a standby that is not replicating and has fallen behind its cluster. A backup of it would present old data
+//! Detects a standby that is not replicating and has fallen behind its primary. A backup of it would present old data
 //! as current.
 //!
-//! The standby's own timestamps prove little, because the primary may be idle. The WAL archive shows what the cluster
-//! has written since.
+//! The standby's own timestamps prove little, because the primary may be idle. The WAL archive shows whether the
+//! primary has written WAL that the standby has not replayed.
 
 use crate::{
     error::{AgentError, Result},
@@ -19,8 +19,8 @@ use std::time::Duration;
 /// lags by a few segments, but catches up.
 const BEHIND_MAX: Duration = Duration::from_secs(60 * 60);
 
-/// Rejects a non-replicating standby at segment `at` if a later segment was archived long ago. `now` is the catalog's
-/// time.
+/// Rejects a non-replicating standby that is replaying the segment `at`, if a later segment was archived long ago.
+/// `now` is the catalog's time, in milliseconds.
 ///
 /// # Errors
 /// `Conflict` if the standby is stale; another error if no controller responds.
@@ -55,7 +55,8 @@ pub async fn reject_if_stale(
     })
 }
 
-/// The first segment after `at` that was archived more than `BEHIND_MAX` ago.
+/// The first segment after `at` that was archived more than `BEHIND_MAX` ago. A file's `kept_at` is the time when it
+/// was archived.
 fn first_overdue_segment(at: Segment, files: &[JournalFile], now: u64) -> Option<&JournalFile> {
     let cutoff = now.saturating_sub(u64::try_from(BEHIND_MAX.as_millis()).unwrap_or(u64::MAX));
     files.iter().find(|file| {
@@ -73,6 +74,7 @@ mod tests {
     const HOUR: u64 = 60 * 60 * 1000;
     const NOW: u64 = 1000 * HOUR;
 
+    /// The overdue file for a standby at segment 0x10 of timeline 2, given each archived file's name and age in hours.
     fn overdue_name(files: &[(&str, u64)]) -> Option<String> {
         let at = Segment::parse("000000020000000000000010", SegmentSize::MIN).unwrap();
         let file = |(name, hours): &(&str, u64)| JournalFile {

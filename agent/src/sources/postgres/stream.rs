@@ -38,14 +38,14 @@ use transfer::{Transfer, superseded};
 const SYNCHRONOUS_POLL: Duration = Duration::from_secs(5);
 /// How often the server's settings and the slot are checked while streaming asynchronously.
 const ASYNCHRONOUS_POLL: Duration = Duration::from_secs(15);
-/// How often a standby or a restored copy is checked for becoming the primary.
+/// How often the agent checks whether a standby or a restored copy has become the primary.
 const STANDBY_POLL: Duration = Duration::from_secs(3);
 /// How often a server that is down is retried. Synchronous commits wait for the agent as soon as the server starts.
 const DOWN_POLL: Duration = Duration::from_secs(1);
 /// How long one run waits for a server that is down.
 const DOWN_WAIT_MAX: Duration = Duration::from_secs(60);
-/// The name of a file that exists while the server may have the slot. Once the slot is created, the file names the
-/// cluster and the timeline.
+/// The name of a marker file that exists while the server may have the slot. While the slot is known to exist, the file
+/// holds the system identifier and the timeline; otherwise it is empty.
 const SLOT_MARKER: &str = "slot";
 const SLOT_MARKER_MAX: usize = 64;
 
@@ -60,12 +60,14 @@ pub(crate) struct WalFollower {
 /// The follower's state that persists from one run to the next.
 #[derive(Default)]
 struct RetainedState {
-    /// The last report, so that it does not disappear between runs.
+    /// The warnings and problems that were last reported, so that they do not disappear between runs.
     warnings: Vec<String>,
     problems: Vec<String>,
     retained: u64,
+    /// The last detected timeline fork, which is reported as a warning.
     fork: Option<Fork>,
-    /// The journal does not accept this server, so a slot would only fill its disk.
+    /// Whether the journal has refused this server. No slot is created then, because it would only fill the server's
+    /// disk.
     is_refused: bool,
 }
 
@@ -118,7 +120,8 @@ impl WalFollower {
         }
     }
 
-    /// Drops the slot. Keeps failing while commits would still wait for the agent, so that this is reported.
+    /// Drops the slot. Fails for as long as the server's settings make commits wait for the agent, so that the problem
+    /// stays visible.
     pub async fn remove(&self, context: &FollowerContext) -> Result<()> {
         let run = match self.prepare(context) {
             Err(_) if !context.dir.join(SLOT_MARKER).exists() => return Ok(()),
@@ -150,8 +153,8 @@ impl WalFollower {
 }
 
 impl FollowerRun<'_> {
-    /// Waits until the server is a primary, because only a primary is streamed. A former primary loses its slot, which
-    /// would retain WAL forever.
+    /// Waits until the server is a primary, because only a primary is streamed. If a former primary has become a
+    /// standby, its slot is dropped, because it would retain WAL forever.
     async fn wait_for_primary(&self) -> Result<ServerView> {
         let mut last_reached = Instant::now();
         loop {
@@ -166,7 +169,8 @@ impl FollowerRun<'_> {
                     last_reached = Instant::now();
                     sleep(STANDBY_POLL).await;
                 }
-                // Streaming a trial restore would make its timeline the journal's, and supersede the original.
+                // A restored copy may be only a trial. Streaming it would switch the journal to its timeline and
+                // supersede the original server.
                 Ok(view) if view.is_restored => {
                     self.assess(&view);
                     self.context.report(|report| report.state = FollowerState::Failed);
@@ -191,7 +195,8 @@ impl FollowerRun<'_> {
         }
     }
 
-    /// Drops a slot that is about to fill the disk, unless the failed run has advanced it. The next run creates a new one.
+    /// Drops a slot that is about to fill the disk, unless it has advanced from `before`, its state when the failed run
+    /// started. The next run creates a new slot.
     async fn release_stuck_slot(&self, before: Slot) -> Result<()> {
         let view = ServerView::by_any_connection(&self.settings, &self.slot).await?;
         if view.slot != before || !is_filling_disk(&view) {
@@ -234,6 +239,7 @@ impl FollowerRun<'_> {
         }
     }
 
+    /// Derives the current warnings and problems from the server's state, and reports them.
     fn assess(&self, view: &ServerView) {
         self.record_concerns(
             concerns(view, &self.slot, self.follower.is_synchronous),
@@ -245,7 +251,7 @@ impl FollowerRun<'_> {
     fn record_concerns(&self, found: Concerns, retained: u64) {
         {
             let mut state = self.follower.retained_state.lock();
-            // Sizes change with every poll, so only new findings are logged.
+            // The texts contain sizes that change with every poll, so log them only when their number grows.
             if found.warnings.len() > state.warnings.len() || found.problems.len() > state.problems.len() {
                 for finding in found.problems.iter().chain(&found.warnings) {
                     tracing::warn!(source = %self.context.source, "{}", summary(finding));
@@ -275,7 +281,8 @@ impl FollowerRun<'_> {
         let mut connection = Replication::connect(&self.settings, &self.slot).await?;
         let identity = connection.identify().await?;
         let history = connection.history(identity.timeline).await?;
-        // The slot comes first, so that it retains WAL while the controllers are unreachable.
+        // Create the slot before opening the journal, so that it retains WAL while the controllers are unreachable. If
+        // the journal refused this server last time, open the journal first.
         let was_refused = self.follower.retained_state.lock().is_refused;
         let reserved = if was_refused {
             None
@@ -300,7 +307,8 @@ impl FollowerRun<'_> {
             size: view.segment_size,
             wal_dir: data.join("pg_wal"),
         };
-        // Saved first: once the new timeline is in the journal, the fork can no longer be detected.
+        // Save the warning before streaming: once the new timeline is in the journal, the fork can no longer be
+        // detected.
         if let Some(text) = transfer.fork_warning() {
             tracing::warn!(source = %self.context.source, "{text}");
             let fork = Fork {
@@ -314,11 +322,12 @@ impl FollowerRun<'_> {
         transfer.run(connection).await
     }
 
-    /// Opens the journal. A promoted server takes it over from a former primary that is still connected.
+    /// Opens the journal's writer. A server on a later timeline has been promoted, and takes the journal over from a
+    /// former primary that is still connected. A server on an earlier timeline has been superseded, and is refused.
     async fn open(&self, identity: &ServerIdentity, slot: Slot) -> Result<(StreamWriter, Option<Resume>)> {
         let timeline = u64::from(identity.timeline.get());
-        let stored = self.context.journal_end().await?.map(|end| end.stream.0);
-        if stored > Some(timeline) {
+        let journal_timeline = self.context.journal_end().await?.map(|end| end.stream.0);
+        if journal_timeline > Some(timeline) {
             self.follower.retained_state.lock().is_refused = true;
             self.drop_slot().await?;
             return Err(superseded(&self.context.source, identity.timeline));
@@ -327,10 +336,11 @@ impl FollowerRun<'_> {
             system_id: identity.system_id.0,
             is_synchronous: self.follower.is_synchronous,
             is_wal: true,
-            take_over: stored.is_some_and(|stored| stored < timeline),
+            take_over: journal_timeline.is_some_and(|journal_timeline| journal_timeline < timeline),
         };
         match self.context.open_writer(options).await {
-            // The journal belongs to another cluster or another primary. An older slot may still be needed.
+            // The journal belongs to another cluster or another primary. Drop a slot that this run has created, but
+            // keep one that existed before, because its WAL may still be needed.
             Err(error) if error.kind() == ErrorKind::Conflict => {
                 self.follower.retained_state.lock().is_refused = true;
                 if !matches!(slot, Slot::Retains(_)) {
@@ -349,13 +359,13 @@ impl FollowerRun<'_> {
         mut slot: Slot,
         identity: &ServerIdentity,
     ) -> Result<Lsn> {
-        let current = format!("{} {}", identity.system_id, identity.timeline);
+        let expected_marker = format!("{} {}", identity.system_id, identity.timeline);
         let marker = durable::read(&self.context.dir.join(SLOT_MARKER), SLOT_MARKER_MAX);
-        let mut is_marked = marker.is_ok_and(|marker| marker == current.as_bytes());
+        let mut is_marked = marker.is_ok_and(|marker| marker == expected_marker.as_bytes());
         if !matches!(slot, Slot::Retains(_)) {
             if slot == Slot::Missing && is_marked {
-                // Without a slot, the server may have run with `wal_level = minimal`, and WAL replay cannot pass such a
-                // period.
+                // The slot has disappeared, so the server may have run with `wal_level = minimal` in the meantime. WAL
+                // replay cannot pass such a period, so a new backup is needed.
                 tracing::warn!(source = %self.context.source, "the replication slot was dropped; requesting a backup");
                 self.context.request_backup();
             }
@@ -374,7 +384,7 @@ impl FollowerRun<'_> {
             return Err(unavailable("the new replication slot was dropped or invalidated"));
         };
         if !is_marked {
-            self.write_marker(&current)?;
+            self.write_marker(&expected_marker)?;
         }
         Ok(start)
     }
@@ -399,7 +409,8 @@ pub(crate) async fn will_confirm(
     setting: &str,
 ) -> bool {
     let (slot, names) = (slot_name(source), StandbyNames::parse(setting));
-    // Without its count, a list requires one confirmation.
+    // Strip the count in `N (names)`. A bare list requires one confirmation, so the setting requires one only if it
+    // parses the same without its count.
     let list = setting.split_once('(').map_or(setting, |(_, list)| list);
     if !names.matches(&slot) || names != StandbyNames::parse(list) {
         return false;
@@ -407,14 +418,15 @@ pub(crate) async fn will_confirm(
     let Some(follower) = context.state.followers.get::<SynchronousFollower>(source) else {
         return false;
     };
-    let followed = async {
+    // Check that the server that this agent follows is the standby in `data_dir`.
+    let followed_data_dir = async {
         let mut connection = Replication::connect(&follower.0, AUXILIARY_NAME).await?;
         let reported_dir = connection.show("data_directory").await;
         connection.close().await;
         let data = resolve_data_dir(Path::new(&reported_dir?))?;
         check_allowed(&data, &context.config.allow).map(|()| data)
     };
-    followed.await.is_ok_and(|data| {
+    followed_data_dir.await.is_ok_and(|data| {
         data_dir
             .canonicalize()
             .is_ok_and(|standby_dir| standby_dir == data)

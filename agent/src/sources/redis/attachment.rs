@@ -18,7 +18,7 @@ use std::{
 };
 use tokio::sync::mpsc;
 
-/// Maximum length of a record.
+/// Maximum number of bytes read from the link at a time. Each read becomes one journal record.
 const READ_LEN: usize = 256 << 10;
 /// Maximum number of events queued for the journal. Beyond that, the server buffers the stream.
 const EVENTS_MAX: usize = 16;
@@ -37,11 +37,11 @@ const REPLICA_SEARCH_PERIOD: u32 = 10;
 
 pub(super) enum Event {
     Bytes(Vec<u8>),
-    /// A sample, with the times just before it was taken.
+    /// A sample of the server's state, with the wall-clock time and the monotonic time just before it was taken.
     Sampled(Box<Sample>, UnixMillis, Instant),
     /// The server's modules have changed. Carries the problem that this causes for restores, if any.
     Modules(Option<String>),
-    /// Another server must be selected, for this reason.
+    /// The attachment has ended with this error, and a server must be selected again.
     Ended(RedisError),
 }
 
@@ -67,6 +67,7 @@ impl Attachment {
         Arc::clone(&self.cancel)
     }
 
+    /// Starts the thread that reads the replication link.
     pub fn read(&self, mut link: Link) -> Result<(), RedisError> {
         let mut buffer = vec![0; READ_LEN];
         let mut is_drained = false;
@@ -75,7 +76,8 @@ impl Attachment {
                 park_timeout(READ_PAUSE);
             }
             let len = link.read(&mut buffer)?;
-            // TLS delivers at most 16 KiB at a time.
+            // A read this short means that no more data is waiting. The threshold is below 16 KiB, the most that TLS
+            // delivers at a time.
             is_drained = len < 4096;
             Ok((len > 0).then(|| Event::Bytes(buffer[..len].to_vec())))
         })
@@ -95,6 +97,7 @@ impl Attachment {
         })
     }
 
+    /// Starts the thread that samples the server's state.
     pub fn sample(
         &self,
         client: Client,
@@ -110,13 +113,15 @@ impl Attachment {
                     answered_at = Instant::now();
                     Ok(Some(Event::Sampled(Box::new(sample), time, instant)))
                 }
-                // The link of a server that has died may still hold its last commands.
+                // Tolerate failures for a while, because the link of a server that has died may still hold its last
+                // commands.
                 Err(_) if answered_at.elapsed() < SILENCE_MAX => Ok(None),
                 Err(error) => Err(error),
             }
         })
     }
 
+    /// Starts the thread that reports changes in the server's modules.
     pub fn watch_modules(
         &self,
         client: Client,
@@ -130,7 +135,7 @@ impl Attachment {
                 return Ok(None);
             }
             due = Instant::now() + MODULES_INTERVAL;
-            // Sampling reports a server that does not answer.
+            // Errors are ignored, because the sampling thread reports a server that does not respond.
             let info = client.connect(&address).and_then(|mut server| server.info());
             Ok(info.ok().filter(|info| info.modules() != known).map(|info| {
                 known = info.modules();
@@ -139,6 +144,7 @@ impl Attachment {
         })
     }
 
+    /// Starts the thread that ends the attachment when Sentinel names another server to follow.
     pub fn watch_sentinel(
         &self,
         client: Client,

@@ -17,9 +17,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 pub(super) struct Bases {
     /// The stream's history. It is updated before any byte is appended under a new replication ID.
     history: Mutex<Option<History>>,
+    /// The position up to which the stream is durable on the controllers.
     durable: watch::Receiver<Option<StreamPosition>>,
     is_attached: AtomicBool,
-    /// Set if the last snapshot was not a base, so that the stream may have none.
+    /// Set if the last snapshot did not become a base. The stream may then have no base, so another backup is needed.
     needs_base: AtomicBool,
 }
 
@@ -51,11 +52,12 @@ impl Bases {
         self.needs_base.swap(false, Ordering::SeqCst)
     }
 
-    /// Waits until the journal durably contains `position`, and returns its stream. Until then, a failover could still
-    /// discard commands that the snapshot contains.
+    /// Waits until the journal durably contains the snapshot's `position`, and returns the ID of the stream that
+    /// contains it. Until then, a failover could still discard commands that the snapshot contains. Returns `None`
+    /// after [`WAIT_MAX`], in which case the snapshot is not a base.
     ///
-    /// The snapshot's `server` version selects the program for a replay, so that version must support the stream's
-    /// commands.
+    /// A restore selects its server program by the snapshot's `server` version, so that version must support the
+    /// stream's commands.
     pub fn locate(
         &self,
         position: &Position,

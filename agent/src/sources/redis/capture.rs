@@ -41,12 +41,13 @@ pub(super) struct Backup {
 }
 
 impl Backup {
-    /// Stores every shard. Returns the manifest, and the notes that it does not record.
+    /// Stores every shard. Returns the manifest, and the job's notes other than those that follow from the manifest.
     pub fn write(&self, streams: &mut StreamWriter<'_>) -> Result<(Manifest, Vec<String>)> {
         let topology = Topology::discover(&self.client)?;
         let is_followed = self.settings.continuous && topology.mode != Mode::Cluster;
         if is_followed {
-            // A snapshot from before the start of the stream could not be a base.
+            // Wait for the follower to attach, because a snapshot from before the start of the stream could not be a
+            // base.
             wait_for(&self.cancel, || self.bases().filter(|bases| bases.is_attached()))?;
         }
         let mut manifest = Manifest {
@@ -137,12 +138,12 @@ impl Backup {
                 manifest.aof_parts = output.aof(vec![reader])?;
             }
         }
-        let after = self.client.connect(&address).and_then(|mut server| server.info());
-        let after = after.as_ref().unwrap_or(&info);
+        let info_after = self.client.connect(&address).and_then(|mut server| server.info());
+        let info_after = info_after.as_ref().unwrap_or(&info);
         if let Some(position) = &mut manifest.replication {
-            // A field that has lost its expiry time since the fork was deleted, overwritten or changed by a command that a replay
-            // notices.
-            position.has_field_expiry = after.has_field_expiry();
+            // It is enough to check after the copy. If a hash field has lost its expiry time since the fork, a command
+            // deleted, overwrote or changed it, and a replay of the stream notices that command.
+            position.has_field_expiry = info_after.has_field_expiry();
         }
         let is_cluster = !shard.slots.is_empty();
         let setting = if is_cluster {
@@ -154,7 +155,10 @@ impl Backup {
             .as_ref()
             .and_then(|config| config.get(setting)?.parse().ok());
         // A database may have received its first key during the copy.
-        let used = info.keyspace().into_keys().chain(after.keyspace().into_keys());
+        let used = info
+            .keyspace()
+            .into_keys()
+            .chain(info_after.keyspace().into_keys());
         let databases = used
             .map(|database| database.saturating_add(1))
             .chain(configured)
@@ -182,6 +186,7 @@ impl ShardOutput<'_, '_> {
         self.streams
             .stream(&format!("{}/{name}", self.dir), input)
             .map_err(|error| match error {
+                // The readers wrap a `RedisError` in an `io::Error`. Unwrap it, so that its kind is preserved.
                 AgentError::Io { action, path, source } => source.downcast().map_or_else(
                     |source| AgentError::Io { action, path, source },
                     AgentError::Redis,

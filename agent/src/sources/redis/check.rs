@@ -32,7 +32,7 @@ pub(super) fn run(
     modules: Option<&ModuleCheck>,
 ) -> Result<Vec<CheckFinding>> {
     let topology = Topology::discover(&backup.client)?;
-    let (mut findings, mut servers) = (Vec::new(), Vec::new());
+    let (mut findings, mut versions) = (Vec::new(), Vec::new());
     let mut report = |what: &str, why: String, fix: &str| {
         findings.push(CheckFinding {
             what: what.into(),
@@ -51,7 +51,7 @@ pub(super) fn run(
     for shard in &topology.shards {
         let mut connection = topology.connect(&backup.client, shard, backup.settings.read_from)?;
         let (info, config) = (connection.info()?, connection.config()?.unwrap_or_default());
-        servers.push(info.version()?);
+        versions.push(info.version()?);
         if method != Method::Scan && config.get("rdbchecksum").is_some_and(|value| value == "no") {
             let why = format!(
                 "{} writes RDB files without a checksum, which backups reject",
@@ -66,6 +66,7 @@ pub(super) fn run(
                 "set `method: replication` in the source",
             );
         }
+        // Check each distinct set of modules only once.
         if module_sets.insert(info.modules())
             && let Some(problem) = modules.and_then(|modules| modules.problem(&info, &backup.cancel))
         {
@@ -100,7 +101,7 @@ pub(super) fn run(
             Err(error) => report("continuous", error.to_string(), ""),
         }
     }
-    if let Some(Err(error)) = programs.map(|programs| Program::select(programs, &servers, &[])) {
+    if let Some(Err(error)) = programs.map(|programs| Program::select(programs, &versions, &[])) {
         report(
             "server_program",
             error.to_string(),
@@ -110,7 +111,8 @@ pub(super) fn run(
     Ok(findings)
 }
 
-/// The setting has four words per class: its name, the hard limit, the soft limit and a duration.
+/// Whether `client-output-buffer-limit` sets no limit for replicas. The setting has four words per client class: its
+/// name, the hard limit, the soft limit and a duration.
 fn is_unlimited_for_replicas(limits: &str) -> bool {
     let words: Vec<&str> = limits.split(' ').collect();
     words
@@ -126,11 +128,13 @@ fn followed_server(backup: &Backup) -> Result<Upstream, RedisError> {
     Ok(server)
 }
 
+/// Checks that the configured backup method works on this server.
 fn probe(backup: &Backup, mut connection: Connection, info: &Info) -> Result<()> {
     match backup.settings.method {
         Method::Replication => replication::probe(connection, info.version()?)?,
         Method::Bgsave => {
-            // The server checks permissions before it rejects the argument.
+            // The argument is invalid on purpose, so nothing is saved. The server checks permissions first, so a syntax
+            // error shows that `BGSAVE` is permitted.
             match connection.query::<()>(cmd("BGSAVE").arg("holdfast-check")) {
                 Err(RedisError::Rejected { detail, .. }) if detail.contains("syntax") => {}
                 result => result?,

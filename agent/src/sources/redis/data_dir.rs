@@ -23,7 +23,7 @@ use std::{
 const AOF_ATTEMPTS: usize = 5;
 /// Maximum size of an AOF manifest.
 const MANIFEST_MAX: u64 = 1 << 20;
-/// `aof_current_size` omits the empty base file that a new server creates.
+/// Bytes by which the AOF may exceed `aof_current_size`, which omits the empty base file that a new server creates.
 const AOF_SIZE_TOLERANCE: u64 = 256;
 /// Seconds by which the RDB file's modification time may differ from the time of the server's last save.
 const SAVE_TIME_TOLERANCE: u64 = 60;
@@ -90,6 +90,8 @@ impl DataDir {
         let has_saved = info.number("rdb_saves") > 0
             && info.number("rdb_bgsave_in_progress") == 0
             && info.text("rdb_last_bgsave_status") == "ok";
+        // There is no RDB file to compare, and `open` has checked the directory against the server's process where it
+        // could.
         if self.is_process_visible && !has_saved {
             return Ok(());
         }
@@ -135,7 +137,8 @@ impl DataDir {
             let Some((parts, size)) = self.current_parts(&before)? else {
                 continue;
             };
-            // The server writes whole transactions, so the size it reported earlier must be complete.
+            // The server writes whole transactions, so the AOF is complete up to the size that it reported earlier.
+            // Only the bytes appended since then may end in an incomplete command.
             let appended = size - before.number("aof_current_size");
             let last = parts.len() - 1;
             let mut names = aof::CommandNames::default();
@@ -232,7 +235,8 @@ pub(super) fn check_aof(info: &Info) -> Result<()> {
     Ok(())
 }
 
-/// Verifies a part. An incomplete command within its last `appended` bytes is omitted.
+/// Verifies a part of the AOF, and returns a reader for it. An incomplete command within its last `appended` bytes is
+/// omitted. The names of its commands are added to `names`.
 fn verify_part(
     mut part: Take<File>,
     appended: u64,
@@ -240,6 +244,7 @@ fn verify_part(
 ) -> Result<Box<dyn Read>, RedisError> {
     let mut header = [0; rdb::HEADER_LEN];
     part.get_ref().read_at(&mut header, 0)?;
+    // The base part may be in RDB format.
     if rdb::has_magic(&header) {
         return Ok(Box::new(rdb::VerifyingReader::new(part)));
     }

@@ -26,7 +26,8 @@ impl DiskSave {
         })
     }
 
-    /// The note for a server without persistence, which would otherwise start empty.
+    /// Returns a warning if the server has no persistence. It would normally start empty, but now loads the backup's
+    /// RDB file.
     pub fn note(&self) -> Option<&'static str> {
         (!self.has_save_points && self.loads_rdb_at_start).then_some(
             "the server has no persistence, but loads the RDB file of this backup at its next start, so deleted keys \

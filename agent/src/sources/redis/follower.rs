@@ -1,8 +1,11 @@
 //! Stores the replication stream of a continuous Redis source in its journal.
 //!
-//! The bytes are stored as they arrive, so journal offsets are replication offsets. A heartbeat is written only when a sample of
-//! the primary's offset shows that nothing is outstanding. A stream ends before a command that a restore could not replay, so that the
-//! controllers see a gap and start a backup.
+//! The bytes are stored as they arrive, so journal offsets are replication offsets. A *heartbeat* records that the
+//! stream is complete up to a time. It is written only when the stream has reached an offset that was sampled from the
+//! primary.
+//!
+//! If a restore could not replay a command, the stream is ended before it. The controllers then see a gap and start a
+//! backup.
 
 use super::{
     attachment::{Attachment, Event},
@@ -38,7 +41,7 @@ use std::{
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 /// The pause grows with the number of failed attempts, up to this multiple.
 const RETRY_FACTOR_MAX: u32 = 8;
-/// How long the stream may be unconfirmed before that is reported.
+/// After this long without a heartbeat, a problem is reported.
 const UNCONFIRMED_MAX: Duration = Duration::from_secs(10);
 /// How long a link may deliver nothing although the server is ahead.
 const STALL_MAX: Duration = Duration::from_secs(30);
@@ -95,6 +98,7 @@ async fn follow(context: &FollowerContext, instance: &InstanceConfig, read_from:
     }
 }
 
+/// The state of a running follower, which lasts across attachments.
 struct Run<'r> {
     context: &'r FollowerContext,
     instance: &'r InstanceConfig,
@@ -105,13 +109,12 @@ struct Run<'r> {
     history: Option<History>,
     /// The command parser's state at the end of the stream.
     splitter: Splitter,
-    /// Nonstandard commands that the server knows under their original names.
+    /// Nonstandard commands that were found to be replayable, because the server knows them under their original names.
     checked: CommandNames,
     /// The next command cannot be replayed, so another stream must begin after it.
     is_interrupted: bool,
-    /// The end of the stream.
+    /// The offset at which the stream currently ends.
     offset: u64,
-    /// The time of the last record.
     time: UnixMillis,
     /// No heartbeat is written up to this time, so that restores treat the period before it as uncertain.
     uncertain_until: UnixMillis,
@@ -120,7 +123,7 @@ struct Run<'r> {
 /// A server that is ready to deliver the stream.
 struct Attached {
     client: Client,
-    /// `None` while a primary is at offset 0.
+    /// The replication link. It is `None` while a primary is at offset 0; see `attach`.
     link: Option<Link>,
     monitor: Monitor,
     address: Address,
@@ -165,12 +168,12 @@ impl StreamEnd {
 impl Run<'_> {
     /// Attaches in a loop. Server failures are retried here, because reopening the writer would store a page each time.
     async fn attach_repeatedly(&mut self) -> Result<()> {
-        let (mut failures, mut logged) = (0, String::new());
+        let (mut failures, mut last_logged) = (0, String::new());
         loop {
             let mut attachment = Attachment::new();
             match self.attach(&attachment).await {
                 Ok(attached) => {
-                    (failures, logged) = (0, String::new());
+                    (failures, last_logged) = (0, String::new());
                     let reason = self.stream(&mut attachment, attached).await?;
                     self.bases.detached();
                     tracing::info!(source = %self.context.source, %reason, "the Redis replication link has ended");
@@ -178,9 +181,9 @@ impl Run<'_> {
                 Err(AgentError::Redis(error)) => {
                     failures = RETRY_FACTOR_MAX.min(failures + 1);
                     let problem = error.to_string();
-                    if logged != problem {
+                    if last_logged != problem {
                         tracing::warn!(source = %self.context.source, %error, "cannot follow Redis");
-                        logged.clone_from(&problem);
+                        last_logged.clone_from(&problem);
                     }
                     self.context.report(|report| {
                         report.state = FollowerState::Failed;
@@ -256,10 +259,11 @@ impl Run<'_> {
 
     /// Stores the stream until the attachment ends, and returns the reason.
     async fn stream(&mut self, attachment: &mut Attachment, attached: Attached) -> Result<RedisError> {
-        let entered = self.update_history(&attached.id, attached.version, attached.restart);
-        let history = entered.await?;
-        // Commands from the backlog get late timestamps. Restores detect this only from a long interval between
-        // heartbeats.
+        let updating = self.update_history(&attached.id, attached.version, attached.restart);
+        let history = updating.await?;
+        // Commands that come from the backlog are stamped with their arrival time, which is later than their execution.
+        // A restore recognises such a period only by a long interval between two heartbeats. If the interruption was
+        // too short to cause one, withhold heartbeats until the interval is long enough.
         let now = self.writer.now();
         if attached.server_offset > self.offset && now.saturating_sub(self.time) <= HEARTBEAT_DISTANCE_MAX {
             self.uncertain_until = now.max(self.time) + HEARTBEAT_DISTANCE_MAX;
@@ -370,7 +374,8 @@ impl Run<'_> {
             if time > self.uncertain_until
                 && instant.elapsed() < Duration::from_millis(HEARTBEAT_DELAY_MAX - 2 * CLOCK_MARGIN)
             {
-                // Readers skip a heartbeat that has the time of the record before it.
+                // Advance the time by at least 1 ms, because readers skip a heartbeat that has the time of the record
+                // before it.
                 self.time = time.max(self.time + 1);
                 self.writer.heartbeat_at(self.time);
                 watch.confirmed_at = Instant::now();
@@ -406,14 +411,16 @@ struct ServerWatch {
     id: String,
     has_link: bool,
     module_warning: Option<String>,
-    /// The offsets and times of samples that the stream has not reached.
+    /// Samples whose offset the stream has not reached yet, each with its offset, wall-clock time and monotonic time.
     pending: VecDeque<(u64, UnixMillis, Instant)>,
+    /// When the last heartbeat was written.
     confirmed_at: Instant,
     /// When the link last delivered bytes or had none to deliver.
     progressed_at: Instant,
 }
 
 impl ServerWatch {
+    /// Returns the reason to end the attachment, if there is one. `offset` is the end of the stored stream.
     fn reason_to_leave(&mut self, sample: &Sample, offset: u64) -> Option<&'static str> {
         let is_behind = offset < sample.info.number("master_repl_offset");
         if !is_behind {
@@ -422,7 +429,7 @@ impl ServerWatch {
         if sample.info.text("master_replid") != self.id {
             Some("the server's replication ID has changed")
         } else if !is_behind {
-            // The server would wait for an acknowledgement until `shutdown-timeout`.
+            // Detach, or the server would wait for this link's acknowledgement until `shutdown-timeout`.
             upstream::is_shutting_down(&sample.info).then_some("the server is shutting down")
         } else if !self.has_link {
             Some("the server has started its replication stream")
@@ -432,7 +439,8 @@ impl ServerWatch {
     }
 }
 
-/// Continues the stream at `end`, or else begins one at the server's current offset.
+/// Selects a server and continues the stream at `end`. If that is impossible, begins a new stream at the server's
+/// current offset, or fails if `is_backing_off`.
 fn attach(
     client: Client,
     from: ReadFrom,
@@ -446,7 +454,7 @@ fn attach(
         upstream.check_fallback()?;
         if end.is_some() && !continues(&upstream) && upstream.primary.is_some() && upstream.info.is_replica()
         {
-            // The primary's backlog may reach further back.
+            // The replica cannot continue the stream, but the primary's backlog may reach further back.
             let primary = Upstream::select(&client, ReadFrom::Primary).ok();
             let primary = primary.filter(|primary| continues(primary) && primary.check_fallback().is_ok());
             upstream = primary.unwrap_or(upstream);
@@ -485,7 +493,8 @@ fn attach(
         }
     };
     let (monitor, info) = (Monitor::new(&upstream), upstream.info);
-    // FAILOVER selects a link whose acknowledged offset equals the primary's, and the agent acknowledges 0.
+    // Do not attach to a primary at offset 0. `FAILOVER` promotes a replica whose acknowledged offset equals the
+    // primary's. The agent always acknowledges 0, so it could be chosen.
     let link = if info.is_replica() || info.number("master_repl_offset") > 0 {
         let link = Link::attach(upstream.connection, &id, offset)?;
         Some(link.ok_or_else(|| unavailable(format!("{address} refused a partial resynchronisation")))?)

@@ -27,11 +27,11 @@ impl AgentRestore {
         agent: &Name,
         request: &RestoreRequest,
         snapshot: SnapshotId,
-        is_cluster: bool,
+        is_postgres: bool,
         recovery: Option<v1::RecoverySpec>,
     ) -> Result<Self> {
         let snapshot = bytes_of(snapshot.as_bytes());
-        let spec = if is_cluster {
+        let spec = if is_postgres {
             Spec::Cluster(cluster_spec(request, snapshot, recovery)?)
         } else {
             Spec::Files(files_spec(request, snapshot)?)
@@ -55,7 +55,8 @@ impl AgentRestore {
                 job_id(&cluster.call(Control::run_cluster_restore, &request).await?.job)
             }
             Spec::Files(spec) => {
-                // Older peers reject the second field instead of ignoring the options.
+                // A restore with options goes into `restore_with_options`. Older peers then reject the request, whereas
+                // in `restore` they would silently ignore the options.
                 let has_options = spec.options.is_some();
                 let request = v1::RunRestoreRequest {
                     request_id,

@@ -16,8 +16,8 @@ use holdfast_restore::{
     read_tail,
 };
 
-/// Lists the journal generation for an address and a recovery target. Only snapshots of the same generation can replay
-/// it.
+/// Selects the journal generation for an address and a recovery target, and returns its listing, its number and its
+/// stream tail. A snapshot can only be combined with the WAL of its own generation.
 pub(super) async fn journal(
     cluster: &Cluster,
     address: &Address,
@@ -26,13 +26,14 @@ pub(super) async fn journal(
     let source = &address.source;
     let summary = journal::journal_summary(cluster, source).await?;
     let current = Generation(summary.current_generation);
-    let time = finish_deadline(address, target);
+    let deadline = finish_deadline(address, target);
     let base = match address.at {
+        // A journal that was never reset has only one generation, so no snapshot has to be looked up.
         _ if current.is_first() => None,
         At::Snapshot(_) => Some(cluster.resolve_to(Purpose::Examine, address, false).await?),
         _ => {
             let fits = |row: &SnapshotRow| {
-                latest::is_base(row) && time.is_none_or(|time| row.finished_millis <= time)
+                latest::is_base(row) && deadline.is_none_or(|deadline| row.finished_millis <= deadline)
             };
             cluster
                 .snapshots(Some(source), false)
@@ -46,7 +47,7 @@ pub(super) async fn journal(
     let tail = read_tail(cluster.connection.clone(), source, Some(generation)).await;
     let mut tail = tail.map_err(lift)?;
     let mut journal = journal::journal(cluster, source, Some(generation)).await?;
-    // The streams of other source kinds are not WAL.
+    // Keep only WAL. The journal may also hold the streams of other source kinds.
     tail.frames.retain(|frame| frame.range.stream.is_timeline());
     journal.files.retain(|file| {
         StreamRange::from_entry_name(&file.name).is_none_or(|range| range.stream.is_timeline())
@@ -55,6 +56,7 @@ pub(super) async fn journal(
         Some(target) => *target == RecoveryTarget::Immediate,
         None => matches!(address.at, At::Snapshot(_)),
     };
+    // No WAL after the backup is replayed, so the warnings below do not apply.
     if ends_with_backup {
         return Ok((journal, generation, tail));
     }
@@ -73,21 +75,24 @@ pub(super) async fn journal(
                 .notices
                 .warn(format!("WAL was refused from {since} until the reset at {until}"));
         }
-    } else if let Some(found) = summary.recoverable {
+    } else if let Some(recoverable) = summary.recoverable {
         if journal.files.is_empty() && tail.frames.is_empty() {
             cluster.notices.warn(format!(
                 "no WAL of {source} is archived: the restore ends with the backup, and later commits are missing"
             ));
-        } else if !found.remedy.is_empty() && time.is_none_or(|time| time > found.until) {
-            cluster
-                .notices
-                .warn(format!("according to its archive, {source} is {}", found.text));
+        } else if !recoverable.remedy.is_empty()
+            && deadline.is_none_or(|deadline| deadline > recoverable.until)
+        {
+            cluster.notices.warn(format!(
+                "according to its archive, {source} is {}",
+                recoverable.text
+            ));
         }
     }
     Ok((journal, generation, tail))
 }
 
-/// The time by which the snapshot must have finished.
+/// The time by which the snapshot must have finished: the earlier of the target's time and the address's time.
 fn finish_deadline(address: &Address, target: Option<&RecoveryTarget>) -> Option<UnixMillis> {
     let target_time = match target {
         Some(RecoveryTarget::Time(time)) => UnixMillis::try_from(time.as_millisecond()).ok(),

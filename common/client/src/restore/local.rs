@@ -14,12 +14,12 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// A validated restore of one snapshot. It needs no controller, apart from the one that the snapshot reads from.
+/// A validated restore of one snapshot. It contacts a controller only to read the snapshot's data.
 pub struct LocalRestore {
     pub snapshot: Snapshot,
     /// Set if the target becomes a PostgreSQL data directory.
     pub backup: Option<Backup>,
-    /// An absolute path.
+    /// The target directory, as an absolute path.
     pub target: PathBuf,
     files: FileOptions,
     recovery: RecoveryOptions,
@@ -121,16 +121,17 @@ impl LocalRestore {
             checks_space: !self.files.no_space_check,
             allowed: None,
         };
-        let done = postgres::restore(&self.snapshot, backup, request, options)
+        let outcome = postgres::restore(&self.snapshot, backup, request, options)
             .await
             .map_err(lift)?;
         Ok(LocalOutcome {
-            cluster: Some(done.told(backup)),
-            is_standby: done
+            // `told` summarises the outcome as a report.
+            cluster: Some(outcome.told(backup)),
+            is_standby: outcome
                 .way
-                .is_some_and(|way| way.recovery.mode == RecoveryMode::Standby),
-            report: done.report,
-            notes: done.notes,
+                .is_some_and(|recovery_path| recovery_path.recovery.mode == RecoveryMode::Standby),
+            report: outcome.report,
+            notes: outcome.notes,
         })
     }
 

@@ -25,10 +25,10 @@ use std::sync::Arc;
 
 /// Maximum number of skipped snapshots of other timelines that a warning lists.
 const SKIPPED_LISTED_MAX: usize = 5;
-/// Maximum number of earlier snapshots that a standby's snapshot is compared with.
+/// Maximum number of earlier snapshots that are examined when the newest one was taken on a standby.
 const COMPARED_MAX: usize = 32;
 
-/// A snapshot, and the recovery target of its PostgreSQL cluster.
+/// The chosen snapshot and, for PostgreSQL, the target up to which WAL is replayed.
 pub struct Chosen {
     pub snapshot: Snapshot,
     /// `None` recovers to the end of the backup.
@@ -39,16 +39,24 @@ pub struct Chosen {
 
 /// Chooses the snapshot for an address and a recovery target.
 ///
-/// `is_full_restore` restores the whole cluster rather than files from it. `deletes` means that files missing from the
-/// snapshot will be removed, so the snapshot must be complete.
+/// `is_full_restore` means that the whole PostgreSQL cluster is restored, rather than files from it. `deletes` means
+/// that files missing from the snapshot will be removed, so the snapshot must be complete.
 pub async fn choose(
     cluster: &Cluster,
     address: &Address,
     is_full_restore: bool,
     deletes: bool,
-    args: &RecoveryOptions,
+    options: &RecoveryOptions,
 ) -> Result<Chosen> {
-    choose_to(Purpose::Restore, cluster, address, is_full_restore, deletes, args).await
+    choose_to(
+        Purpose::Restore,
+        cluster,
+        address,
+        is_full_restore,
+        deletes,
+        options,
+    )
+    .await
 }
 
 /// Like [`choose`], for any purpose.
@@ -58,11 +66,11 @@ pub async fn choose_to(
     address: &Address,
     is_full_restore: bool,
     deletes: bool,
-    args: &RecoveryOptions,
+    options: &RecoveryOptions,
 ) -> Result<Chosen> {
     let opener = Opener::new(cluster).await?;
     let archive = if is_full_restore {
-        Some(super::archive::journal(cluster, address, args.target()?.as_ref()).await?)
+        Some(super::archive::journal(cluster, address, options.target()?.as_ref()).await?)
     } else {
         None
     };
@@ -73,13 +81,13 @@ pub async fn choose_to(
     let open_tail = journal.as_ref().and_then(crate::journal::Journal::open_tail);
     let journal = journal.map(|journal| journal.files).unwrap_or_default();
     let has_wal = !journal.is_empty() || !stream_tail.frames.is_empty();
-    let target = match args.target()? {
+    let target = match options.target()? {
         Some(target) => Some(target),
         None => match target_of_address(address, has_wal || open_tail.is_some())? {
             Some(target) => Some(target),
-            // PostgreSQL recovery ends on a new timeline. On the old one, the server would archive WAL under names that
-            // already exist.
-            None => args
+            // If WAL is archived, run PostgreSQL recovery even to the end of the backup, because it switches to a new
+            // timeline. On the old timeline, the server would archive WAL under names that already exist.
+            None => options
                 .implied_target()
                 .or(has_wal.then_some(RecoveryTarget::Immediate)),
         },
@@ -93,7 +101,7 @@ pub async fn choose_to(
         });
     };
     if let Some(tail) = open_tail.as_ref().filter(|_| target != RecoveryTarget::Immediate) {
-        check_unarchived_wal(&cluster.notices, &address.source, tail, &target, args)?;
+        check_unarchived_wal(&cluster.notices, &address.source, tail, &target, options)?;
     }
     if !has_wal {
         return Err(fault(
@@ -106,7 +114,7 @@ pub async fn choose_to(
             address.source.source
         )));
     }
-    let recovery = args.recovery(target)?;
+    let recovery = options.recovery(target)?;
     let files = journal_files(journal);
     let journal_for = |snapshot: &Snapshot| {
         let roots = GrpcJournalRoots::new(cluster.connection.clone(), Arc::clone(snapshot.reader().keys()));
@@ -123,32 +131,35 @@ pub async fn choose_to(
         journal_for,
     )
     .await?;
-    let to = RecoverTo { recovery, journal };
-    // A time after the last archived transaction means all available WAL. The restore itself reports other errors.
-    if let (Some(tail), RecoveryTarget::Time(_), false) = (&open_tail, &to.recovery.target, args.accept_loss)
+    let recover_to = RecoverTo { recovery, journal };
+    // A target time after the last archived transaction replays all available WAL, so it is checked like `Latest`.
+    // Errors in finding the recovery path are ignored here, because the restore itself reports them.
+    if let (Some(tail), RecoveryTarget::Time(_), false) =
+        (&open_tail, &recover_to.recovery.target, options.accept_loss)
         && let Some(backup) = Backup::find(&snapshot).await.map_err(lift)?
-        && find_recovery_path(&to, &backup)
+        && find_recovery_path(&recover_to, &backup)
             .await
-            .is_ok_and(|way| way.is_open_ended)
+            .is_ok_and(|recovery_path| recovery_path.is_open_ended)
     {
         check_unarchived_wal(
             &cluster.notices,
             &address.source,
             tail,
             &RecoveryTarget::Latest,
-            args,
+            options,
         )?;
     }
     Ok(Chosen {
         snapshot,
-        recover_to: Some(to),
+        recover_to: Some(recover_to),
         open_tail,
     })
 }
 
-/// Refuses to recover to the end of the WAL while a spool may hold more, unless the loss is accepted. Other targets
-/// only cause a note: the server reports a target that it does not reach, and a standby continues with its primary's
-/// WAL.
+/// Refuses to recover to the end of the WAL while a spool may hold more, unless the loss is accepted.
+///
+/// Other targets and standbys only get a note. The server itself reports a target that it does not reach, and a standby
+/// gets the rest from its primary.
 fn check_unarchived_wal(
     notices: &Notices,
     source: &SourceRef,
@@ -191,8 +202,8 @@ fn target_of_address(address: &Address, has_journal: bool) -> Result<Option<Reco
     })
 }
 
-/// Returns the newest complete snapshot that ends before the target on the followed timeline, and the journal opened
-/// with its keys.
+/// Returns the newest complete snapshot that ends before the target and lies in the history of the target timeline.
+/// Also returns the journal, opened with that snapshot's keys.
 async fn select_base(
     cluster: &Cluster,
     opener: &Opener<'_>,
@@ -221,8 +232,8 @@ async fn select_base(
         .filter(|row| row.is_visible());
     let (bases, later): (Vec<SnapshotRow>, Vec<SnapshotRow>) =
         all.partition(|row| finished_in_time(row, address, target));
-    // Restore point names need not be unique, and the server stops at the first match. The base backup thus determines
-    // which one is used.
+    // Restore point names need not be unique, and the server stops at the first match after the base snapshot. With
+    // several bases, the user must therefore choose one.
     if matches!(target, RecoveryTarget::Name(_))
         && bases.iter().filter(|row| latest::is_base(row)).count() > 1
         && address.at == At::Latest
@@ -236,11 +247,13 @@ async fn select_base(
             address.source
         )));
     }
-    // Replay leads to the same state from every base, so an anomaly is no reason to use an older one.
+    // Replay leads to the same state from every base, so data loss in a snapshot is no reason to use an older one.
+    // `Immediate` is the exception, because it replays nothing after the backup.
     let rule = Rule::complete(Measure::None).accepting_loss(*target != RecoveryTarget::Immediate);
     let bases = latest::bases(&bases, rule, purpose, &cluster.notices);
     let mut skipped = Vec::new();
-    let mut chosen: Option<(Journal, Option<TimelineHistory>)> = None;
+    // The journal and the target timeline's history are loaded once, with the first candidate.
+    let mut journal_and_history: Option<(Journal, Option<TimelineHistory>)> = None;
     for (at, row) in bases.iter().enumerate() {
         let snapshot = opener.open(row).await?;
         let Some(backup) = Backup::find(&snapshot).await.map_err(lift)? else {
@@ -249,15 +262,15 @@ async fn select_base(
         if !precedes(&backup, target) {
             continue;
         }
-        let (journal, history) = match &chosen {
-            Some(chosen) => chosen,
+        let (journal, history) = match &journal_and_history {
+            Some(journal_and_history) => journal_and_history,
             None => {
                 let to = RecoverTo {
                     recovery: recovery.clone(),
                     journal: journal_for(&snapshot),
                 };
                 let history = followed(&to, &backup).await.map_err(lift)?;
-                chosen.insert((to.journal, history))
+                journal_and_history.insert((to.journal, history))
             }
         };
         if let Some(history) = history {
@@ -285,7 +298,7 @@ async fn select_base(
             find_more_advanced_base(&cluster.notices, opener, &backup, &bases[at + 1..], fits).await;
         return Ok((more_advanced.unwrap_or(snapshot), journal.clone()));
     }
-    if let Some((_, Some(history))) = &chosen {
+    if let Some((_, Some(history))) = &journal_and_history {
         warn_skipped(&cluster.notices, skipped, history);
     }
     let first = later
@@ -307,17 +320,21 @@ async fn select_base(
     .with_hint(format!("holdfastctl get snapshots {}", address.source)))
 }
 
+/// Whether the backup ends before an LSN or transaction ID target. Always true for other targets; see
+/// `finished_in_time` for times.
 fn precedes(backup: &Backup, target: &RecoveryTarget) -> bool {
     match target {
         RecoveryTarget::Lsn(lsn) => backup.manifest.stop_lsn <= *lsn,
-        // The server uses only the lower 32 bits of a transaction ID, and so do users.
+        // Users usually give only the lower 32 bits of a transaction ID, which are all that the server uses; see
+        // `is_before`.
         RecoveryTarget::Xid(xid) => backup.next_xid().is_none_or(|next| is_before(next, *xid)),
         _ => true,
     }
 }
 
-/// Finds an earlier snapshot that reaches further in the WAL than `newest`, if that was taken on a standby, which may
-/// lag by hours. An unreadable snapshot is skipped with a warning.
+/// Finds an earlier snapshot that reaches further in the WAL than `newest`. One can exist only if `newest` was taken on
+/// a standby, which may lag by hours, so the search stops at the first snapshot of a primary. An unreadable snapshot is
+/// skipped with a warning.
 async fn find_more_advanced_base(
     notices: &Notices,
     opener: &Opener<'_>,

@@ -1,4 +1,4 @@
-//! Selects the base and the replay for a point-in-time recovery of a continuous Redis source.
+//! Selects the base snapshot and the commands to replay for a point-in-time recovery of a continuous Redis source.
 
 use super::{RecoveryOptions, RestoreRequest};
 use crate::{
@@ -62,6 +62,8 @@ pub async fn select_replay(
     let Some(mut rows) = snapshots_if_continuous(cluster, &address.source).await? else {
         return Ok(None);
     };
+    // The target comes from the options or, if they have none, from the address. Other combinations restore only a
+    // snapshot.
     let options = match (requested_replay(recovery)?, address.at) {
         (Some(options), At::Latest | At::Snapshot(_)) => options,
         (None, At::Latest | At::Time(_)) if !has_target => ReplayOptions {
@@ -86,7 +88,8 @@ pub async fn select_replay(
         rows = vec![cluster.resolve(address).await?];
     } else {
         rows.retain(|row| !is_later(row));
-        // The replay repeats the commands that deleted data, so a loss is no reason to use an older base.
+        // The replay repeats any commands that deleted keys, so a snapshot that lost keys is no reason to use an older
+        // base.
         let rule = Rule::complete(Measure::Keys).accepting_loss(true);
         rows = latest::bases(&rows, rule, Purpose::Restore, &cluster.notices);
     }
@@ -110,7 +113,8 @@ pub async fn select_replay(
     Ok(Some((base, RedisReplay { options, streams })))
 }
 
-/// The visible snapshots, newest first, of a Redis source that is or was continuous.
+/// Returns the visible snapshots, newest first, of a Redis source that is or was continuous. Returns `None` for other
+/// sources.
 async fn snapshots_if_continuous(cluster: &Cluster, source: &SourceRef) -> Result<Option<Vec<SnapshotRow>>> {
     let is_continuous = match cluster.source(source).await? {
         Some(found) => match found
@@ -134,8 +138,10 @@ async fn snapshots_if_continuous(cluster: &Cluster, source: &SourceRef) -> Resul
     Ok(Some(rows))
 }
 
-/// The newest base, unless its stream ends before the newest snapshot. `rows` is not empty. The signed manifests decide, because
-/// a rebuilt catalog has no positions.
+/// Finds the newest snapshot in `rows` from which a stored stream continues. An older snapshot qualifies only if its
+/// stream reaches the start of the newest one. `rows` must not be empty.
+///
+/// The stream positions are read from the signed manifests, because a rebuilt catalog has none.
 async fn find_base(
     cluster: &Cluster,
     opener: &Opener<'_>,

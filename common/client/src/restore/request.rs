@@ -53,9 +53,10 @@ impl FileOptions {
         self.paths.is_empty() && !self.as_files
     }
 
-    /// Rejects options that do not apply to files, or to a PostgreSQL cluster.
-    pub(super) fn check(&self, is_cluster: bool) -> Result<()> {
-        if is_cluster && (self.keep_newer || self.only_missing || self.strip_prefix.is_some()) {
+    /// Rejects options that do not apply to this restore, which is of a PostgreSQL cluster if `is_postgres` is set, and
+    /// otherwise of files.
+    pub(super) fn check(&self, is_postgres: bool) -> Result<()> {
+        if is_postgres && (self.keep_newer || self.only_missing || self.strip_prefix.is_some()) {
             return Err(invalid(
                 "--keep-newer, --only-missing and --strip-prefix apply only to files; a PostgreSQL cluster is \
                  restored in full",
@@ -122,7 +123,8 @@ impl RecoveryOptions {
         })
     }
 
-    /// A timeline or an action without a target means the end of the WAL.
+    /// Returns `Latest` if a timeline or an action other than promotion is specified, because these options imply a
+    /// replay to the end of the WAL.
     pub fn implied_target(&self) -> Option<RecoveryTarget> {
         let is_implied = self.timeline.is_some() || self.target_action() != TargetAction::Promote;
         is_implied.then_some(RecoveryTarget::Latest)
@@ -153,6 +155,7 @@ impl RecoveryOptions {
             timeline,
             keeps_archiving: self.standby,
         };
+        // Called only to validate the options.
         recovery.settings().map_err(|error| invalid(error.to_string()))?;
         Ok(recovery)
     }

@@ -15,7 +15,7 @@ pub struct JournalFileRow {
     pub bytes: u64,
     pub kept_at: Option<String>,
     pub page: SnapshotId,
-    /// Number of different contents that were also submitted under this name.
+    /// Number of files that were submitted under this name with different content.
     pub divergent: usize,
     #[serde(skip)]
     pub kept_millis: u64,
@@ -61,7 +61,7 @@ pub struct TimelineRow {
     #[serde(skip_serializing_if = "Vec::is_empty")]
     deleted: Vec<Gap>,
     history: bool,
-    /// The segment in the middle of which the timeline ended.
+    /// The timeline's last segment, if the timeline ended in the middle of it.
     partial: Option<String>,
 }
 
@@ -100,7 +100,7 @@ impl From<TimelineContents> for TimelineRow {
 pub struct JournalDescription<'a> {
     kind: &'static str,
     items: &'a [TimelineRow],
-    /// The agents whose spools may hold more WAL.
+    /// The spool records of the agents that may hold more WAL.
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     tails: &'a [TailRow],
 }

@@ -69,7 +69,7 @@ pub struct SnapshotRow {
     pub is_assessed: bool,
     #[serde(skip)]
     pub finished_millis: u64,
-    /// Where the source's stream continues from this snapshot.
+    /// The position in the source's stream from which a replay continues after this snapshot.
     #[serde(skip)]
     pub position: Option<v1::StreamPosition>,
     /// Other findings in the catalog that affect snapshot selection.

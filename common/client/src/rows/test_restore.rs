@@ -195,6 +195,8 @@ impl TestReportRow {
     pub fn text(&self) -> String {
         let mut text = String::new();
         let seconds = |millis: u64| format!("{}.{} s", millis / 1000, millis % 1000 / 100);
+        // The first line depends on the kind of test: data loaded into a server, compared files, or a recovered
+        // PostgreSQL cluster.
         if self.checks.iter().any(|check| check.name == "load") {
             let _ = writeln!(
                 text,

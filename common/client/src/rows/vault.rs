@@ -1,4 +1,4 @@
-//! Vaults and their key objects.
+//! The JSON row for a vault, with the key objects that hold its encrypted keys.
 
 use super::id;
 use crate::error::Result;
@@ -15,7 +15,7 @@ pub struct VaultRow {
     key_object_len: usize,
     #[serde(skip)]
     pub key_object: Vec<u8>,
-    /// `key_object`, followed by the vault's other key objects, one of which may be preferable.
+    /// `key_object`, followed by the vault's other key objects. Callers select the newest one with a trusted signature.
     #[serde(skip)]
     pub key_objects: Vec<Vec<u8>>,
 }

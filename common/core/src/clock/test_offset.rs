@@ -8,9 +8,9 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-/// The environment variable that names the offset file, which is replaced atomically. The file holds the seconds by
-/// which all clocks are ahead. Optionally, a process ID follows, and the seconds by which only that process's wall
-/// clock is off.
+/// The environment variable that names the offset file, which is replaced atomically. The file holds `AHEAD [PID
+/// STEP]`: all clocks are `AHEAD` seconds ahead, and the wall clock of the process `PID` is off by another `STEP`
+/// seconds.
 const OFFSET_FILE_VARIABLE: &str = "HOLDFAST_TEST_CLOCK";
 
 pub(super) fn ahead() -> Duration {
@@ -28,6 +28,7 @@ pub(super) fn wall_time(real: SystemTime) -> SystemTime {
     }
 }
 
+/// Returns the offset of all clocks, and the additional seconds for this process's wall clock.
 fn read_offsets() -> (Duration, i64) {
     static PATH: LazyLock<Option<PathBuf>> =
         LazyLock::new(|| env::var_os(OFFSET_FILE_VARIABLE).map(PathBuf::from));

@@ -11,7 +11,8 @@ use std::sync::Arc;
 /// Maximum number of addresses that are tried.
 pub const ADDRESSES_MAX: usize = 32;
 
-/// The controllers' addresses. Clones share the list, so a reconnect uses the current addresses.
+/// The controllers' addresses, and the newest cluster generation seen at them. Clones share both, so a reconnect uses
+/// the current addresses.
 #[derive(Clone, Debug)]
 pub struct Addresses(Arc<RwLock<AddressList>>, Arc<NewestGeneration>);
 
@@ -31,7 +32,7 @@ impl Addresses {
         Ok(Self(Arc::new(RwLock::new(AddressList { all })), Arc::default()))
     }
 
-    /// A separate list of one address, which shares [`Self::generation`] with this one.
+    /// Returns a separate list with only `address`, which shares [`Self::generation`] with this list.
     ///
     /// # Errors
     /// As [`Self::new`].

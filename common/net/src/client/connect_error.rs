@@ -19,6 +19,7 @@ pub(super) fn combined_error(failures: Vec<(&String, NetError)>) -> NetError {
         .collect();
     let text = format!("no controller could be reached ({})", texts.join("; "));
     let mut errors: Vec<NetError> = failures.into_iter().map(|(_, error)| error).collect();
+    // Errors from servers sort first.
     errors.sort_by_key(|error| !is_from_server(error));
     let (decisive, hint) = match errors.into_iter().next() {
         Some(NetError::Advised { error, hint }) => (Some(*error), Some(hint)),

@@ -16,7 +16,7 @@ use std::{
     },
 };
 
-/// Part of the error for a controller of an earlier generation.
+/// Part of the error message with which a controller of an earlier cluster generation is refused.
 pub const GENERATION_REPLACED: &str = "which a forced failover has replaced";
 /// Name of the file in an agent's state directory or an operator's context.
 const GENERATION_FILE: &str = "generation";
@@ -46,7 +46,7 @@ impl NewestGeneration {
         self.seen.fetch_max(recorded().unwrap_or(0), Ordering::Relaxed);
     }
 
-    /// As [`Self::load`], and records newer generations there.
+    /// Like [`Self::load`], and also makes `dir` the place where newer generations are recorded.
     pub fn keep_in(&self, dir: &Path, cluster: ClusterId) {
         self.load(dir, cluster);
         let _ = self.file.set((dir.join(GENERATION_FILE), cluster));
@@ -54,15 +54,16 @@ impl NewestGeneration {
 
     /// Records a controller's generation, and refuses an outdated one. Blocks on the disk once per forced failover.
     pub(super) fn admit(&self, generation: u32) -> Result<()> {
-        let before = self.seen.fetch_max(generation, Ordering::Relaxed);
-        if generation < before {
+        let newest_seen = self.seen.fetch_max(generation, Ordering::Relaxed);
+        if generation < newest_seen {
             let text = format!(
-                "it belongs to generation {generation}, {GENERATION_REPLACED} with generation {before}"
+                "it belongs to generation {generation}, {GENERATION_REPLACED} with generation {newest_seen}"
             );
             return Err(NetError::Unavailable(text)
                 .with_hint("stop that controller, then see `holdfastctl site failback --help`"));
         }
-        if generation > before.max(1)
+        // Generation 1 precedes any forced failover, so it need not be recorded.
+        if generation > newest_seen.max(1)
             && let Some((file, cluster)) = self.file.get()
         {
             tracing::info!(

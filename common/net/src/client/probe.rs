@@ -10,10 +10,11 @@ use tokio::{
 };
 use tokio_rustls::client::TlsStream;
 
-/// How long a silent controller may take to answer a probe, both before another one is tried and after that one has answered.
+/// How long the silent controller has to answer a probe before other controllers are tried. It gets the same time again
+/// after another controller has answered.
 const HEAD_START: Duration = Duration::from_secs(1);
-/// A load balancer passes connections to a dead member until its checks fail, so a member's address is tried this many
-/// times, at this interval, without waiting for the earlier attempts.
+/// The number of attempts to reconnect to a cluster member, and the interval between their starts. A load balancer
+/// passes connections to a dead member until its health checks fail, so an attempt does not wait for earlier ones.
 const MEMBER_ATTEMPTS: (u32, Duration) = (5, Duration::from_secs(2));
 /// After a member has completed a handshake, its ping has this long to arrive, plus twice the time of the handshake.
 const PING_GRACE: Duration = Duration::from_secs(2);
@@ -37,7 +38,8 @@ impl Server {
 }
 
 impl Dialer {
-    /// Judges a silent connection to `server` at `address`.
+    /// Decides whether to keep a silent connection to `server` at `address`, by reconnecting to that address and to the
+    /// other controllers.
     pub(super) async fn probe(self, address: String, server: Server) -> Verdict {
         let mut others = self.addresses.in_order();
         others.retain(|other| *other != address);
@@ -61,6 +63,7 @@ impl Dialer {
             sleep(HEAD_START).await;
             Verdict::Abandon
         } else if server.is_member {
+            // The member is running, so its keepalive ping should arrive on the old connection and cancel this probe.
             sleep(PING_GRACE + handshake_time * 2).await;
             Verdict::AbandonIfIdle
         } else {

@@ -29,6 +29,7 @@ where
         match finished {
             Some(Ok((index, Ok(found)))) => return Ok((index, found)),
             Some(Ok((index, Err(error)))) => failures[index] = Some(error),
+            // The task panicked or was cancelled. It is reported as `task_failed` below.
             Some(Err(_)) => {}
             None if waiting.is_empty() => break,
             None => {}

@@ -25,7 +25,8 @@ const DRAIN_TIME: Duration = Duration::from_secs(30);
 pub(super) enum Verdict {
     Keep,
     Abandon,
-    /// The server is running, and would have sent a ping unless it was receiving data.
+    /// Abandon the connection unless the client has been sending data. The server is running, and would have sent a
+    /// ping over an idle connection.
     AbandonIfIdle,
 }
 
@@ -77,6 +78,7 @@ impl<S> WatchedStream<S> {
         }
     }
 
+    /// Returns `io` if it is ready, and otherwise an error as soon as a probe abandons the connection.
     fn or_abandoned<T>(&mut self, cx: &mut Context<'_>, io: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         if io.is_ready() {
             return io;
@@ -89,6 +91,7 @@ impl<S> WatchedStream<S> {
         })
     }
 
+    /// Runs probes while the connection is silent. Becomes ready when the connection should be abandoned.
     fn poll_abandoned(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         loop {
             ready!(self.timer.as_mut().poll(cx));
@@ -101,6 +104,8 @@ impl<S> WatchedStream<S> {
                     Verdict::Keep => false,
                     Verdict::Abandon => true,
                     Verdict::AbandonIfIdle => {
+                        // Idle means that a ping was due before the probe started, and that no upload can still be in
+                        // transit.
                         self.written_at + MEMBER_PING_INTERVAL <= *started_at
                             && self.uploaded_at.is_none_or(|at| at.elapsed() > DRAIN_TIME)
                     }

@@ -30,7 +30,6 @@ const LINE_LEN: usize = 64;
 /// The identifiers and keys needed to restore without a controller.
 #[derive(Clone)]
 pub struct RecoveryKit {
-    /// The cluster's ID.
     pub cluster: ClusterId,
     /// The cluster's display name.
     pub cluster_name: Name,
@@ -256,11 +255,11 @@ mod tests {
     fn kits_round_trip_despite_formatting_changes() {
         let kit = kit();
         let text = kit.to_text();
-        let check = |again: RecoveryKit| {
-            assert_eq!(again.cluster, kit.cluster);
-            assert_eq!(again.admin_keys, kit.admin_keys);
-            assert_eq!(*again.recovery_key.to_text(), *kit.recovery_key.to_text());
-            assert_eq!(again.root.key().pkcs8(), kit.root.key().pkcs8());
+        let check = |parsed: RecoveryKit| {
+            assert_eq!(parsed.cluster, kit.cluster);
+            assert_eq!(parsed.admin_keys, kit.admin_keys);
+            assert_eq!(*parsed.recovery_key.to_text(), *kit.recovery_key.to_text());
+            assert_eq!(parsed.root.key().pkcs8(), kit.root.key().pkcs8());
         };
         check(RecoveryKit::from_text(&text).unwrap());
         for reformatted in [
@@ -298,7 +297,7 @@ mod tests {
             include_str!("../../../restore/tests/released/kit.txt"),
         );
         // Each case replaces a range of characters in a line with other text.
-        for (text, range, with) in [
+        for (text, range, replacement) in [
             (&**new, 20..23, "?"),
             (old, 20..21, "?"),
             (old, 20..21, ""),
@@ -307,7 +306,7 @@ mod tests {
             for entry in ["recovery-key", "root-key"] {
                 let mut lines: Vec<String> = text.lines().map(str::to_owned).collect();
                 let at = lines.iter().position(|line| line.starts_with(entry)).unwrap() + 1;
-                lines[at].replace_range(range.clone(), with);
+                lines[at].replace_range(range.clone(), replacement);
                 let error = RecoveryKit::from_text(&lines.join("\n")).unwrap_err().to_string();
                 assert!(error.contains(&format!("line {} ({entry})", at + 1)), "{error}");
                 assert!(!error.contains(&lines[at][24..32]), "{error}");

@@ -5,8 +5,8 @@
 //! over the string `"holdfast v1 sealed object"` and all preceding bytes.
 //!
 //! The header of the age file names the vault in a stanza `holdfast-vault NAME`, which other age readers ignore. The
-//! admin's signature therefore binds the name to the keys. Objects written by the first version have no such stanza.
-//! After a key rotation, the stanza has a second argument: the newest epoch in the object.
+//! admin's signature therefore binds the name to the keys. Objects written by the first Holdfast release have no such
+//! stanza. After a key rotation, the stanza has a second argument: the newest epoch in the object.
 
 use crate::{
     error::{NetError, Result},
@@ -63,7 +63,6 @@ impl SealedKind {
 /// The unencrypted fields of a sealed object, available once its signature is verified.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SealedHeader {
-    /// The object's purpose.
     pub kind: SealedKind,
     /// The vault whose keys are inside.
     pub vault: VaultId,
@@ -129,6 +128,7 @@ pub fn verify_signature_only(bytes: &[u8], trusted: &[PublicKey], vault: VaultId
 /// Returns the key that signed an object of `vault`, whether or not it is trusted, or `None` if the object is damaged.
 #[must_use]
 pub fn signer(bytes: &[u8], vault: VaultId) -> Option<PublicKey> {
+    // The signer's key precedes the 4-byte length at the end of the header.
     let signer = PublicKey(*bytes.get(..HEADER_LEN - 4)?.last_chunk()?);
     parse(bytes, std::slice::from_ref(&signer), vault)
         .is_ok()
@@ -312,6 +312,7 @@ pub fn age_open(sealed: &[u8], key: &SealingKey, max: usize) -> Result<Zeroizing
     Ok(plaintext)
 }
 
+/// Verifies an object's format, signature and vault. Returns its header and the age file.
 fn parse<'a>(bytes: &'a [u8], trusted: &[PublicKey], vault: VaultId) -> Result<(SealedHeader, &'a [u8])> {
     if bytes.len() > limits::KEY_OBJECT_MAX {
         return Err(too_large());
@@ -503,7 +504,7 @@ mod tests {
             seal_and_sign(b"keys", &name("web"), &recipients, signer, header).unwrap()
         };
         let forger = SigningKey::generate().unwrap();
-        // An object from an earlier version has no name stanza.
+        // An object written by the first Holdfast release has no name stanza.
         let unnamed = age_seal(b"keys", &recipients).unwrap();
         assert_eq!(read_name_stanza(&unnamed).name.into_inner(), None);
         let objects = [

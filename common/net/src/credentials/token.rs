@@ -21,7 +21,8 @@ const TOKEN_MAX: usize = 16 * 1024;
 const FILE_MAX: usize = 2 * TOKEN_MAX;
 const CHECKSUM_LEN: usize = 8;
 
-/// `derive(ctx, secret)` of the joining protocol: BLAKE3's key derivation under `"holdfast v1 " + ctx`.
+/// Derives a key for the join protocol from a token's secret, with BLAKE3's key derivation and the context string
+/// `"holdfast v1 " + context`.
 #[must_use]
 pub fn derive(context: &str, secret: &[u8; 32]) -> Zeroizing<[u8; 32]> {
     Zeroizing::new(blake3::derive_key(&format!("holdfast v1 {context}"), secret))
@@ -235,6 +236,7 @@ impl JoinToken {
         Ok(LessSafeKey::new(key))
     }
 
+    /// The associated data that binds wrapped keys to this token's cluster, name and vault.
     fn aad(&self) -> Aad<Vec<u8>> {
         let name = self.name.as_str().as_bytes();
         let vault = self.vault.as_ref().map_or([0; 16], |(id, _)| id.0);
@@ -244,7 +246,7 @@ impl JoinToken {
     }
 }
 
-/// The hash by which a controller recognises a join-auth value.
+/// Hashes a join credential (`JoinToken::join_auth`). The controller stores only this hash.
 #[must_use]
 pub fn hash_join_auth(join_auth: &[u8]) -> [u8; 32] {
     *blake3::hash(join_auth).as_bytes()

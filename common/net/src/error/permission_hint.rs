@@ -19,7 +19,8 @@ pub(crate) fn owner_hint(path: &Path) -> Option<String> {
         .rev()
         .map_while(|culprit| Some((*culprit, fs::metadata(culprit).ok()?)));
     let visible: Vec<(&Path, Metadata)> = visible.collect();
-    // If the file exists, the denied operation may have been to replace it, which depends on its directory.
+    // If the file exists, both it and its directory are suspects, because replacing a file depends on the directory.
+    // Otherwise the only suspect is the deepest ancestor that could be examined.
     let suspects = if visible.len() == ancestors.len() { 2 } else { 1 };
     let mut suspects = visible.iter().rev().take(suspects);
     let (culprit, metadata) = suspects.find(|(_, metadata)| metadata.uid() != own_uid)?;
@@ -54,10 +55,11 @@ mod tests {
     #[test]
     fn a_hint_is_given_only_if_another_user_is_the_owner() {
         let dir = tempfile::tempdir().unwrap();
-        let mine = dir.path().join("none/file");
-        let me = rustix::process::geteuid();
-        // A normal user owns the directory but not `/`; root owns both.
-        assert_eq!(owner_hint(&mine), None);
-        assert_eq!(owner_hint(Path::new("/none")).is_none(), me.is_root());
+        let own_path = dir.path().join("none/file");
+        let own_uid = rustix::process::geteuid();
+        // The temporary directory belongs to this process's user. The owner of `/` is another user, unless the test
+        // runs as root.
+        assert_eq!(owner_hint(&own_path), None);
+        assert_eq!(owner_hint(Path::new("/none")).is_none(), own_uid.is_root());
     }
 }

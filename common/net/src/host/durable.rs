@@ -65,7 +65,8 @@ pub fn create(path: &Path, bytes: &[u8], mode: u32) -> Result<()> {
     sync_parent(path)
 }
 
-/// Sets a new file's mode if it grants access to group or others, which this process's umask would have removed.
+/// Sets the mode of a new file if `mode` grants access to group or others, because the process's umask may have removed
+/// those bits.
 fn apply_shared_mode(file: &File, mode: u32) -> std::io::Result<()> {
     if mode & 0o077 == 0 {
         return Ok(());

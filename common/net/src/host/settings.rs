@@ -20,6 +20,7 @@ pub fn load<T: DeserializeOwned>(path: &Path) -> Result<T> {
     parse(&text).map_err(|message| NetError::Invalid(format!("{}: {message}", path.display())))
 }
 
+/// Parses TOML. The error message points out a typographic character or suggests a similar key, where possible.
 fn parse<T: DeserializeOwned>(text: &str) -> Result<T, String> {
     let error = match toml::from_str(text) {
         Ok(settings) => return Ok(settings),
@@ -57,6 +58,7 @@ fn describe_error(error: &toml::de::Error, text: &str) -> String {
             message.push_str(&format!("{name}: "));
         }
     }
+    // The library quotes a value as `string "…"`. Remove each quoted value up to its closing, unescaped quote.
     let mut parts = error.message().trim_end().split("string \"");
     message.push_str(parts.next().unwrap_or_default());
     for part in parts {

@@ -141,8 +141,8 @@ fn wants_open_metrics(accept: &str) -> bool {
         });
         weights.fold(0.0_f32, f32::max)
     };
-    let open = weight(OPEN_METRICS);
-    open > 0.0 && open >= weight("text/plain")
+    let open_metrics_weight = weight(OPEN_METRICS);
+    open_metrics_weight > 0.0 && open_metrics_weight >= weight("text/plain")
 }
 
 #[cfg(test)]

@@ -81,6 +81,7 @@ impl RootCa {
     /// `Internal` if key or certificate generation fails.
     pub fn generate(cluster: ClusterId, now: SystemTime) -> Result<Self> {
         let key = TlsKey::generate()?;
+        // The path length of 1 allows one CA below the root: the issuing CA.
         let params = ca_params(&format!("Holdfast root {cluster}"), now, ROOT_LIFETIME, 1)?;
         let certificate = params
             .self_signed(&key.pair()?)
@@ -327,6 +328,7 @@ impl fmt::Debug for IssuingCa {
     }
 }
 
+/// Parameters of a CA certificate. `ca_certificates_below` is its X.509 path length constraint.
 fn ca_params(
     name: &str,
     now: SystemTime,
@@ -367,18 +369,18 @@ pub(crate) fn issue_leaf(
     params.is_ca = IsCa::ExplicitNoCa;
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
     params.extended_key_usages = vec![ExtendedKeyUsagePurpose::ClientAuth];
-    let text = |s: String| {
+    let to_ia5 = |s: String| {
         s.try_into()
             .map_err(NetError::internal("set the certificate name"))
     };
-    params.subject_alt_names = vec![SanType::URI(text(identity.to_string())?)];
+    params.subject_alt_names = vec![SanType::URI(to_ia5(identity.to_string())?)];
     if identity.role == Role::Controller {
         params
             .extended_key_usages
             .push(ExtendedKeyUsagePurpose::ServerAuth);
         params
             .subject_alt_names
-            .push(SanType::DnsName(text(CONTROLLER_DNS_NAME.into())?));
+            .push(SanType::DnsName(to_ia5(CONTROLLER_DNS_NAME.into())?));
         params.subject_alt_names.extend(hosts.alternative_names());
     }
     let certificate = params

@@ -28,7 +28,8 @@ impl HostNames {
         true
     }
 
-    /// Adds the hosts that are known to reach a socket which listens on `address`.
+    /// Adds the hosts under which a socket that listens on `address` is known to be reachable. For a wildcard address,
+    /// these are the loopback addresses and this machine's host name.
     pub fn add_listener(&mut self, address: &str) {
         self.add(address);
         match host_of(address).and_then(|host| host.parse::<IpAddr>().ok()) {

@@ -23,7 +23,7 @@ use rustls::{
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use std::sync::Arc;
 
-/// Bytes of the key's hash in a fingerprint; in hexadecimal they must fit a [`Name`].
+/// Number of bytes of the key's hash that form a fingerprint. In hexadecimal, they must fit in a [`Name`].
 const FINGERPRINT_LEN: usize = 30;
 
 /// Generates a peer key and its certificate.
@@ -83,6 +83,7 @@ impl PeerVerifier {
             let identity = Identity::from_certificate(leaf).ok()?;
             let (_, parsed) = x509_parser::parse_x509_certificate(leaf).ok()?;
             let actual = fingerprint(&parsed.public_key().subject_public_key.data).ok()?;
+            // Any peer can claim a name, so the name must also be the fingerprint of the certificate's key.
             self.0.check(&identity).ok().filter(|()| identity.name == actual)
         };
         accepted().ok_or(CertificateError::ApplicationVerificationFailure.into())
@@ -164,11 +165,11 @@ mod tests {
         let cluster = ClusterId::generate();
         let member = generate(cluster).unwrap();
         let name = member.identity().name.clone();
-        let rule = PeerVerifier(Arc::new(PinnedKeyAuthorizer(name.clone())));
-        assert!(rule.client_auth_mandatory());
-        assert!(rule.check(&member.chain()[0]).is_ok());
-        assert!(rule.check(&generate(cluster).unwrap().chain()[0]).is_err());
+        let verifier = PeerVerifier(Arc::new(PinnedKeyAuthorizer(name.clone())));
+        assert!(verifier.client_auth_mandatory());
+        assert!(verifier.check(&member.chain()[0]).is_ok());
+        assert!(verifier.check(&generate(cluster).unwrap().chain()[0]).is_err());
         let same_name = self_signed(cluster, name, TlsKey::generate().unwrap()).unwrap();
-        assert!(rule.check(&same_name.chain()[0]).is_err());
+        assert!(verifier.check(&same_name.chain()[0]).is_err());
     }
 }

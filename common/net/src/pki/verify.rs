@@ -140,8 +140,8 @@ impl ClientCertVerifier for ClientRule {
             intermediates
         };
         let verified = match self.inner.verify_client_cert(leaf, intermediates, now) {
-            // The host may have been off for months, or the issuer's clock was ahead. The agent may connect, but only
-            // to renew its certificate.
+            // Accept an agent's certificate outside its validity period: the host may have been off for months, or the
+            // issuer's clock was ahead. The server allows such a connection only to renew the certificate.
             Err(error) if identity.role == Role::Agent && is_validity_period_error(&error) => {
                 let last = last_valid_second(leaf, intermediates)?;
                 self.inner.verify_client_cert(leaf, intermediates, last)?
@@ -251,7 +251,8 @@ impl ServerRule {
         })
     }
 
-    /// The root certificate that a pinned server presented, once a handshake has succeeded.
+    /// For a verifier created by `pinned`, the root certificate that the server presented, once a handshake has
+    /// succeeded.
     #[must_use]
     pub fn shown_root(&self) -> Option<CertificateDer<'static>> {
         match &self.trust {

@@ -5,8 +5,9 @@ use serde::{Deserialize, Serialize};
 
 /// The outcome of an action that was performed.
 pub const OK: &str = "ok";
-/// In a cluster with members, the outcome of a refusal is its error kind followed by this suffix, instead of its
-/// message.
+/// In a cluster with several controllers, the outcome of a refused action is its error kind followed by this suffix.
+/// The error message is omitted, because members of different versions may word it differently and must store identical
+/// records.
 pub const REFUSED: &str = ": refused";
 
 /// An administrative action and its outcome.
@@ -35,6 +36,8 @@ pub fn chain(previous_hash: &[u8; 32], record: &Record) -> [u8; 32] {
     hasher.update(previous_hash);
     hasher.update(&record.sequence.to_le_bytes());
     hasher.update(&record.at.to_le_bytes());
+    // The suffix is not hashed. `ok` is excluded, so that a success cannot be changed into a refusal with the same
+    // hash.
     let kind = record.outcome.strip_suffix(REFUSED).filter(|kind| *kind != OK);
     let outcome = kind.unwrap_or(&record.outcome);
     for text in [record.actor.as_str(), &record.action, &record.object, outcome] {

@@ -51,6 +51,7 @@ pub fn pack_mark(id: &PackId, len: u64) -> u64 {
     id.0.first_chunk().map_or(0, |head| u64::from_le_bytes(*head)) ^ len
 }
 
+/// Returns the age file inside a catalog backup, or `None` if the magic bytes or the hash are wrong.
 fn unframed(backup: &[u8]) -> Option<&[u8]> {
     let (body, hash) = backup.split_last_chunk::<32>()?;
     body.strip_prefix(&MAGIC)

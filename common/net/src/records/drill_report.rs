@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 /// The label of an agent's finding that a real recovery could not start the restored server on its host.
 pub const CANNOT_START: &str = "cannot-start";
-/// The words in a finding that make the report list it under `skipped`.
+/// A finding that contains this phrase is listed under the report's `skipped`.
 pub const NOT_TESTED: &str = "not tested";
 
 /// The result of a drill.
@@ -38,9 +38,9 @@ impl Verdict {
 /// An RTO or RPO and its target.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Measure {
-    /// None if the recovery did not succeed.
+    /// The measured value; `None` if the recovery did not succeed.
     pub measured_ms: Option<u64>,
-    /// None if the plan sets no target.
+    /// The target; `None` if the plan sets none.
     pub target_ms: Option<u64>,
 }
 
@@ -77,7 +77,7 @@ pub struct Step {
     pub agent: String,
     /// `succeeded`, `failed`, `interrupted`, `skipped` or `not-run`.
     pub state: String,
-    /// None if it did not run.
+    /// How long the step took; `None` if it did not run.
     pub duration_ms: Option<u64>,
     /// Its result, or why it was skipped.
     pub detail: String,
@@ -109,14 +109,16 @@ pub struct UsedSnapshot {
     pub source: String,
     /// Its ID.
     pub snapshot: String,
-    /// Every write before this time was restored, in RFC 3339 format. None if that is unknown or the step failed.
+    /// The time before which every write was restored, in RFC 3339 format. `None` if it is unknown or the step failed.
     pub recovery_point: Option<String>,
 }
 
-/// The report of one drill. The catalog stores it, so a new field needs a new cluster level and must be omitted when empty.
+/// The report of one drill. The catalog stores it, so a new field must be omitted when empty, and needs a new cluster
+/// level (which determines the features that controllers may use).
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// The parts of a real recovery that this drill did not test. This is the first field, so that it is read first.
+    /// The parts of a real recovery that this drill did not test. The field comes first, so that readers of the JSON
+    /// see it first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub skipped: Vec<String>,
     /// The cluster.
@@ -164,7 +166,8 @@ impl Report {
         }
     }
 
-    /// The same report without the fields that need cluster level 3. The content of `skipped` moves to the findings.
+    /// Returns the report as a cluster at level 2 stores it, without the fields that need level 3. The content of
+    /// `skipped` moves to `findings`.
     #[must_use]
     pub fn for_level_2(mut self) -> Self {
         let others: Vec<String> = self.other_findings().cloned().collect();

@@ -115,7 +115,7 @@ records! {
         pub rows: u64,
     }
 
-    /// The result of a cluster restore.
+    /// The result of restoring a PostgreSQL cluster.
     pub struct ClusterReport {
         pub dir: String,
         pub complete: bool,
@@ -131,7 +131,7 @@ records! {
         pub replayed: Option<ReplayedWal>,
     }
 
-    /// How recent a restored cluster is after WAL replay.
+    /// How recent a restored PostgreSQL cluster is after WAL replay.
     #[derive(Copy)]
     pub struct ReplayedWal {
         pub until: UnixMillis,
@@ -164,7 +164,7 @@ records! {
         pub log: String,
     }
 
-    /// A block that had a checksum error when the cluster was backed up.
+    /// A block that had a checksum error when the PostgreSQL cluster was backed up.
     pub struct DamagedBlock {
         pub file: String,
         pub block: u64,

@@ -17,9 +17,9 @@ use rustls::client::danger::ServerCertVerifier as _;
 use rustls_pki_types::{CertificateDer, ServerName, UnixTime};
 use std::time::Duration;
 
-/// The key also signs TLS handshakes, whose messages never start with this text.
+/// Prefix of every signed message. The same key signs TLS handshakes, whose messages never start with this text.
 const CONTEXT: &[u8] = b"holdfast-signed-file-1\0";
-/// The leaf, the issuing CA, the root, and one to spare.
+/// Maximum number of certificates in a signature: the leaf, the issuing CA, the root, and one spare.
 const CHAIN_MAX: usize = 4;
 
 /// The syntax of a signed file.
@@ -83,7 +83,7 @@ pub fn verify(file: &str, root: Fingerprint) -> Result<Signer> {
     let identity = Identity::from_certificate(leaf).map_err(|_| malformed())?;
     let name =
         ServerName::try_from(CONTROLLER_DNS_NAME).map_err(NetError::internal("set the server name"))?;
-    // Reports are kept for longer than certificates are valid.
+    // Verify the chain at the time of signing, because reports are kept for longer than certificates are valid.
     let signing_time = UnixTime::since_unix_epoch(Duration::from_millis(parts.signed_at));
     let chain =
         ServerRule::pinned(root, identity.cluster).verify_server_cert(leaf, rest, &name, &[], signing_time);

@@ -20,13 +20,14 @@ pub(super) struct AnonymousSlots(Mutex<SlotTable>);
 #[derive(Default)]
 struct SlotTable {
     next: u64,
-    /// Occupied slots, least recently used first, with the token that closes the connection. `None` means that a
-    /// request is being served. Such a slot is never evicted, because the request may consume something that can be
-    /// used only once.
+    /// Occupied slots by number, least recently used first. An idle slot holds the token that closes its connection.
+    /// `None` means that a request is being served. Such a slot is never evicted, because the request may consume a
+    /// join token, which can be used only once.
     slots: BTreeMap<u64, Option<CancellationToken>>,
 }
 
 impl SlotTable {
+    /// Inserts a slot as the most recently used one, and returns its number.
     fn add(&mut self, slot: Option<CancellationToken>) -> u64 {
         self.next += 1;
         self.slots.insert(self.next, slot);

@@ -153,6 +153,7 @@ impl Connection {
             })
         };
         let (interval, timeout) = (self.shared.timing.lock().ping_interval, limits::KEEPALIVE.1);
+        // An anonymous client, which holds a slot, gets one stream and windows for a single small message.
         let message = limits::STRANGER_MESSAGE_MAX as u32;
         let (streams, window, connection_window, frame) = match &slot {
             Some(_) => (1, message, message, SMALLEST_FRAME),
@@ -205,6 +206,8 @@ impl Connection {
     }
 }
 
+/// Serves one request in its trace span. `peer` holds the client's identity, whether its certificate is outside its
+/// validity period, and its slot if it is anonymous.
 async fn handle_request(
     request: Request<Incoming>,
     routes: Routes,
@@ -213,7 +216,8 @@ async fn handle_request(
     address: SocketAddr,
 ) -> Result<Response<Body>, Infallible> {
     let (path, identity) = (request.uri().path(), peer.0.as_deref());
-    // Health probes and reflection are noise. Without a certificate, a client must not choose the names of spans.
+    // Health probes and reflection calls are not worth tracing. The path becomes the span's name, so an anonymous
+    // client's call is traced only if the path is a known one.
     let is_traced = shared.is_traced
         && match identity {
             Some(_) => !path.starts_with("/grpc."),
@@ -230,6 +234,7 @@ async fn handle_request(
     Ok(trace::record_response(span, response))
 }
 
+/// Authorizes a request and passes it to its service.
 async fn dispatch(
     mut request: Request<Incoming>,
     mut routes: Routes,
@@ -264,7 +269,7 @@ async fn dispatch(
     }
     request.extensions_mut().insert(PeerIdentity(identity));
     request.extensions_mut().insert(PeerAddress(address));
-    // Routes are always ready.
+    // `Routes` is always ready, so `poll_ready` need not be called.
     let Some(slot) = slot else {
         return routes.call(request).await;
     };

@@ -33,6 +33,7 @@ pub async fn refuse(socket: TcpStream, tls: &ServerTls, fault: Fault, exceptions
                 };
                 status.into_http::<axum::body::Body>()
             });
+    // `next` yields the one connection. Its second call stops the server if the client has made no call in time.
     let mut socket = Some(socket);
     let next = || {
         let (socket, answered) = (socket.take(), &answered);

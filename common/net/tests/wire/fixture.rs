@@ -153,6 +153,7 @@ impl AgentService for EchoService {
 
     async fn renew(&self, request: Request<RenewRequest>) -> Result<Response<RenewResponse>, Status> {
         let identity = PeerIdentity::of(&request)?.to_string();
+        // The certificate chain field carries the two echoed values instead.
         let chain_der = vec![identity.into(), trace::current_traceparent().into()];
         Ok(Response::new(RenewResponse { chain_der }))
     }

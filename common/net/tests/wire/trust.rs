@@ -239,8 +239,8 @@ fn private_key(identity: &TlsIdentity) -> PrivateKeyDer<'static> {
 
 /// Connects with a plain rustls client that trusts our root and presents `identity`. Reads one byte of the server's
 /// HTTP/2 settings, which are sent only after the client's certificate is accepted.
-async fn raw_call(running: &RunningServer, identity: &TlsIdentity, ours: &Pki) -> std::io::Result<()> {
-    let mut stream = raw_client(running, Some(identity), ours, &[&rustls::version::TLS13]).await?;
+async fn raw_call(running: &RunningServer, identity: &TlsIdentity, pki: &Pki) -> std::io::Result<()> {
+    let mut stream = raw_client(running, Some(identity), pki, &[&rustls::version::TLS13]).await?;
     stream
         .write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0")
         .await?;
@@ -250,11 +250,11 @@ async fn raw_call(running: &RunningServer, identity: &TlsIdentity, ours: &Pki) -
 async fn raw_client(
     running: &RunningServer,
     identity: Option<&TlsIdentity>,
-    ours: &Pki,
+    pki: &Pki,
     versions: &[&'static rustls::SupportedProtocolVersion],
 ) -> std::io::Result<tokio_rustls::client::TlsStream<TcpStream>> {
     let mut roots = RootCertStore::empty();
-    roots.add(ours.root.certificate().clone()).unwrap();
+    roots.add(pki.root.certificate().clone()).unwrap();
     let builder = ClientConfig::builder_with_provider(holdfast_net::pki::verify::provider())
         .with_protocol_versions(versions)
         .unwrap()
@@ -278,13 +278,13 @@ async fn tls_1_2_is_refused_and_the_key_exchange_is_hybrid() {
     let pki = Pki::new();
     let running = open_server(&pki).await;
     let agent = pki.issue(Role::Agent, "web1");
-    let old = raw_client(&running, Some(&agent), &pki, &[&rustls::version::TLS12]).await;
-    let error = old.expect_err("TLS 1.2 was accepted").to_string();
+    let tls12 = raw_client(&running, Some(&agent), &pki, &[&rustls::version::TLS12]).await;
+    let error = tls12.expect_err("TLS 1.2 was accepted").to_string();
     assert!(error.contains("ProtocolVersion"), "{error}");
-    let new = raw_client(&running, Some(&agent), &pki, &[&rustls::version::TLS13])
+    let tls13 = raw_client(&running, Some(&agent), &pki, &[&rustls::version::TLS13])
         .await
         .unwrap();
-    let group = new.get_ref().1.negotiated_key_exchange_group().unwrap().name();
+    let group = tls13.get_ref().1.negotiated_key_exchange_group().unwrap().name();
     assert_eq!(group, rustls::NamedGroup::X25519MLKEM768);
 }
 
@@ -301,7 +301,7 @@ async fn plaintext_is_not_answered() {
     let _ = tokio::time::timeout(TIMEOUT, socket.read_to_end(&mut answer))
         .await
         .unwrap();
-    // The server sends at most a TLS alert.
+    // The server sends at most a TLS alert (record type 0x15).
     assert!(answer.is_empty() || answer[0] == 0x15, "{answer:?}");
 }
 
@@ -339,11 +339,11 @@ async fn requests_for_certificates_are_checked() {
     let now = holdfast_core::now();
     let good = TlsKey::generate().unwrap().certificate_request().unwrap();
     assert!(pki.issuing.issue(&agent, &good, now).is_ok());
-    let mut unsigned = good.clone();
-    let last = unsigned.len() - 1;
-    unsigned[last] ^= 1;
+    let mut badly_signed = good.clone();
+    let last = badly_signed.len() - 1;
+    badly_signed[last] ^= 1;
     assert_eq!(
-        pki.issuing.issue(&agent, &unsigned, now).unwrap_err().kind(),
+        pki.issuing.issue(&agent, &badly_signed, now).unwrap_err().kind(),
         ErrorKind::Invalid
     );
     assert!(pki.issuing.issue(&agent, b"nonsense", now).is_err());

@@ -96,6 +96,7 @@ async fn run_in_child(test: &str, dir: &Path, variable: (&str, String)) {
 #[tokio::test]
 async fn tls_requires_a_trusted_certificate() {
     const KINDS: [&str; 3] = ["https", "implicit", "starttls"];
+    // This branch runs in the child process, which trusts the test's CA.
     if let Some(dir) = std::env::var_os(DIR_VARIABLE) {
         for kind in KINDS {
             let (port, mut received) = serve(Path::new(&dir), kind).await;
@@ -125,6 +126,7 @@ async fn tls_requires_a_trusted_certificate() {
 #[tokio::test]
 async fn proxies_are_used_except_for_loopback() {
     let dir = tempfile::tempdir().unwrap();
+    // This branch runs in the child process, which has `HTTP_PROXY` set.
     if std::env::var_os(DIR_VARIABLE).is_some() {
         let mut direct = receiver::http("200 OK", "").await;
         for url in ["http://proxied.localhost/any", &direct.url("/any")] {

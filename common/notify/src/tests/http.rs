@@ -7,6 +7,7 @@ use tokio::net::TcpListener;
 
 const PATH: &str = "/services/T00000000/hidden-token";
 
+/// Sends a message to a webhook at `url`, and returns the error after checking that it contains no secret.
 async fn error(url: &str) -> SendError {
     let config = channel(&format!(
         "webhook = {{ style = 'slack', url = '{url}?sig=hidden-too' }}"

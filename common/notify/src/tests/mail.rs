@@ -4,10 +4,10 @@ use super::{channel, hostile, message, receiver, receiver::Receiver};
 use crate::{ChannelConfig, Message, Retry, send};
 use std::fs;
 
-fn config(receiver: &Receiver, more: &str) -> ChannelConfig {
+fn config(receiver: &Receiver, extra_settings: &str) -> ChannelConfig {
     let server = receiver.address;
     channel(&format!(
-        "email = {{ server = '{server}', tls = 'none', from = 'Höldfast <backup@example.com>', to = ['Ann <ann@example.com>', 'bob@example.org'] {more} }}"
+        "email = {{ server = '{server}', tls = 'none', from = 'Höldfast <backup@example.com>', to = ['Ann <ann@example.com>', 'bob@example.org'] {extra_settings} }}"
     ))
 }
 
@@ -91,7 +91,7 @@ async fn smtp_errors_give_a_hint_and_hide_the_password() {
     let file = dir.path().join("password");
     fs::write(&file, "hidden word \r\n").unwrap();
     let login = format!(", user = 'u', password_file = {file:?}");
-    // base64 of \0u\0hidden word\x20
+    // The server echoes the password, both in plain text and as the base64 of `\0u\0hidden word\x20`.
     let echo = &[(
         "AUTH",
         "535 5.7.8 cannot take AHUAaGlkZGVuIHdvcmQg or hidden word ",

@@ -30,8 +30,8 @@ impl Received {
     }
 
     pub fn header(&self, name: &str) -> &str {
-        let line = |line: &'_ str| line.to_ascii_lowercase().starts_with(&format!("{name}: "));
-        let found = self.head.lines().find(|text| line(text));
+        let is_wanted = |is_wanted: &'_ str| is_wanted.to_ascii_lowercase().starts_with(&format!("{name}: "));
+        let found = self.head.lines().find(|text| is_wanted(text));
         &found.unwrap_or_else(|| panic!("{name} is missing: {}", self.head))[name.len() + 2..]
     }
 }
@@ -91,7 +91,8 @@ pub async fn answer_http(
     let _ = stream.shutdown().await;
 }
 
-/// Starts an SMTP server. `answers` overrides the reply to commands that start with a given prefix.
+/// Starts an SMTP server. `answers` overrides the reply to commands that start with a given prefix. The prefix `.`
+/// selects the reply to the end of the mail's data.
 pub async fn smtp(answers: &'static [(&'static str, &'static str)]) -> Receiver {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();

@@ -3,8 +3,8 @@
 use super::Unit;
 use serde::{Deserialize, Serialize};
 
-/// The thresholds of the density classes: the compressed size as a percentage of the original size. Ciphertext has
-/// about 50 in hexadecimal, 75 in Base64, and 100 in binary form.
+/// The thresholds of the density classes. Density is the compressed size as a percentage of the original size, so dense
+/// data compresses badly. Ciphertext has a density of about 50 in hexadecimal, 75 in Base64, and 100 in binary form.
 pub const DENSITY_PERCENT: [u64; 4] = [30, 45, 62, 85];
 
 /// The kind of a source, which determines what is counted.
@@ -30,25 +30,27 @@ pub enum DataKind {
     Other,
 }
 
-/// The data of a backup, in bytes or in files.
+/// Amounts of a backup's data, counted either in bytes or in files.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Tally {
     /// All data.
     pub total: u64,
     /// The part that was unchanged, and therefore not read.
     pub kept: u64,
-    /// The part that was read and reaches each threshold of [`DENSITY_PERCENT`]. Known compressed formats reach none.
+    /// For each threshold of [`DENSITY_PERCENT`], the part that was read and is at least that dense. Known compressed
+    /// formats are not counted.
     pub dense: [u64; 4],
 }
 
 /// What an agent measured during a backup. The default stands for an agent that measures nothing.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Measures {
-    /// A hash of the settings that select the data; never 0.
+    /// A hash of the settings that select the data. It is 0 only if the agent measured nothing.
     pub selection: u64,
     /// Keys, rows or Git objects, if they are known.
     pub items: Option<u64>,
-    /// Whether a decrease of `items` may only mean that the server has reset its statistics. The size must then confirm it.
+    /// Whether a decrease of `items` may only mean that the server has reset its statistics. The decrease then counts
+    /// only if the size has fallen too.
     #[serde(default)]
     pub items_may_reset: bool,
     /// Whether maintenance can shrink the data without losing any, as `VACUUM FULL` and `git gc` do.
@@ -105,12 +107,13 @@ impl DataKind {
 }
 
 impl Tally {
-    /// Adds the dense data that must have survived from `previous`. Dense data is assumed to be replaced first, so that
-    /// an encrypted file that is rewritten every day does not accumulate.
+    /// Adds the dense data of `previous` that must still be in the unchanged files, which this backup did not read.
+    /// Dense data is assumed to be replaced first, so that an encrypted file that is rewritten every day is not counted
+    /// repeatedly.
     fn with_surviving_dense(self, previous: Self) -> Self {
-        let gone = previous.total.saturating_sub(self.kept);
+        let replaced_or_deleted = previous.total.saturating_sub(self.kept);
         let dense = std::array::from_fn(|level| {
-            let survived = previous.dense[level].saturating_sub(gone);
+            let survived = previous.dense[level].saturating_sub(replaced_or_deleted);
             self.dense[level].saturating_add(survived).min(self.total)
         });
         Self { dense, ..self }
@@ -118,6 +121,8 @@ impl Tally {
 }
 
 impl Profile {
+    /// Builds the profile of `backup`. `previous`, the profile of the backup before it, supplies the density of
+    /// unchanged files.
     pub fn after(previous: Option<&Self>, backup: &Backup) -> Self {
         let Measures {
             selection,
@@ -127,6 +132,7 @@ impl Profile {
             mut bytes,
             files,
         } = backup.measures;
+        // The agent measured nothing, so only the backup's total size is known.
         if selection == 0 {
             bytes.total = backup.bytes;
         }
@@ -143,17 +149,20 @@ impl Profile {
         }
     }
 
-    /// Whether both describe the same selection of data. An older agent does not report its selection.
+    /// Whether both profiles describe the same kind and selection of data. An older agent reports the selection as 0,
+    /// which matches any.
     pub fn is_comparable_to(&self, other: &Self) -> bool {
         self.kind == other.kind
             && (self.selection == other.selection || self.selection == 0 || other.selection == 0)
     }
 
+    /// The amount of data in `unit`; `None` if it is unknown.
     pub fn count(&self, unit: Unit) -> Option<u64> {
         match unit {
             Unit::Files | Unit::Repositories | Unit::Objects => Some(self.entries),
             Unit::Keys | Unit::Rows | Unit::GitObjects => self.items,
-            // The total size of these kinds is not the size of the user's data.
+            // Without the agent's measures, only the backup's total size is known. For these kinds, it is not the size
+            // of the user's data.
             Unit::Bytes
                 if self.selection == 0 && matches!(self.kind, DataKind::Files | DataKind::Postgres) =>
             {

@@ -19,7 +19,7 @@ enum Content {
 struct File {
     content: Content,
     size: u64,
-    /// The bytes that the vault lacks; none if the file is unchanged.
+    /// The number of the file's bytes that are new to the vault; `None` if the file is unchanged and is not read.
     new: Option<u64>,
 }
 
@@ -69,7 +69,8 @@ impl Disk {
         assessment
     }
 
-    /// One day of a server: logs grow and are rotated weekly, users upload photos and edit documents.
+    /// Simulates one day of a server: logs grow and are rotated weekly, users upload photos and edit documents. The
+    /// array holds the daily rates: bytes per log, photos and documents.
     fn simulate_day(&mut self, rng: &mut Rng, [logs, photos, documents]: [u64; 3]) {
         for file in &mut self.files {
             match file.content {
@@ -122,6 +123,7 @@ impl Disk {
     }
 }
 
+/// A source with `count` documents of `size` bytes each, after its first backup.
 fn documents(count: u64, size: u64) -> Disk {
     let mut disk = Disk::default();
     (0..count).for_each(|_| disk.add(Content::Document, size));
@@ -129,7 +131,7 @@ fn documents(count: u64, size: u64) -> Disk {
     disk
 }
 
-/// A backup that reads everything. Its data is in the density class `class`.
+/// A backup that reads all its data. The data reaches the first `class` thresholds of `DENSITY_PERCENT`.
 fn stream(kind: DataKind, items: Option<u64>, bytes: u64, class: usize) -> Backup {
     let mut backup = Backup {
         kind,
@@ -154,7 +156,8 @@ fn anomaly_of_second(first: &Backup, second: &Backup) -> Option<Anomaly> {
 fn sixty_ordinary_days_raise_no_alert_and_an_attack_on_the_next_day_does() {
     for seed in 0..200 {
         let mut rng = Rng::new(seed);
-        // Every combination of logs, photos and documents, at several scales.
+        // Every combination of logs, photos and documents, at several scales. The three bits of `seed % 7 + 1` select
+        // which of the rates are not zero.
         let rates = [1 << (10 + rng.below(20)), 1 + rng.below(10), 1 + rng.below(20)];
         let rates: [u64; 3] = std::array::from_fn(|at| rates[at] * (((seed % 7 + 1) >> at) & 1));
         let mut disk = Disk::default();
@@ -194,13 +197,13 @@ fn suspect_backups_never_become_the_reference_until_they_are_accepted() {
 #[test]
 fn only_the_former_data_counts_as_a_recovery() {
     for attack in [Disk::encrypt, |disk: &mut Disk| disk.files.clear()] {
-        for (new, expected) in [(0, Assessment::Recovered), (MIB, Assessment::Normal)] {
+        for (new_bytes, expected) in [(0, Assessment::Recovered), (MIB, Assessment::Normal)] {
             let mut disk = documents(100, MIB);
             let files = disk.files.clone();
             attack(&mut disk);
             assert!(disk.back_up().anomaly().is_some());
             disk.files = files;
-            disk.files.iter_mut().for_each(|file| file.new = Some(new));
+            disk.files.iter_mut().for_each(|file| file.new = Some(new_bytes));
             assert_eq!(disk.back_up(), expected);
         }
     }
@@ -245,6 +248,7 @@ fn replaced_files_are_a_surge() {
 #[test]
 fn servers_are_compared_by_items_size_and_density() {
     use DataKind::{Command, Dump, Git, Postgres, Redis};
+    // Each case: name, kind, (items, bytes, density class) of two consecutive backups, whether the second is suspect.
     let big = 500 * MIB;
     #[rustfmt::skip]
     let cases = [

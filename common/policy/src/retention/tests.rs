@@ -116,6 +116,7 @@ fn incremental_pruning_is_stable_with_partial_snapshots_and_downtime() {
         let (mut now, mut counted) = (at("2024-02-01T03:00:00Z"), 0);
         let (mut all, mut kept) = (Vec::new(), Vec::new());
         for _ in 0..120 {
+            // About one step in five includes downtime, during which the monotonic clock does not advance.
             let (uptime, downtime) = (
                 rng.below(2 * DAY),
                 rng.below(5).saturating_sub(3) * rng.below(9 * DAY),
@@ -166,6 +167,7 @@ fn partial_snapshots_never_displace_complete_ones() {
                 left >= complete.min(3),
                 "seed {seed}: {left} complete snapshots are left"
             );
+            // A loose upper bound, which checks that partial snapshots do not accumulate.
             let max = 2 * (rules.daily + rules.weekly + rules.monthly) as usize + 8;
             assert!(
                 kept.len() <= max,
@@ -180,12 +182,12 @@ fn partial_snapshots_never_displace_complete_ones() {
 fn ages_count_from_the_newest_snapshot_and_empty_rules_keep_all() {
     let days = |days: &[u64]| -> Vec<RetentionCandidate> {
         let begin = at("2026-01-01T02:00:00Z");
-        let snapshot = days.iter().map(|day| RetentionCandidate {
+        let snapshots = days.iter().map(|day| RetentionCandidate {
             at: begin + day * DAY,
             counted: None,
             is_whole: true,
         });
-        snapshot.collect()
+        snapshots.collect()
     };
     let rules = Rules {
         daily: 3,
@@ -283,6 +285,7 @@ fn a_misdated_snapshot_does_not_displace_others() {
         let newest = newest.iter().map(|(date, day)| snapshot(date, Some(day * DAY)));
         let old = old
             .iter()
+            // The days of these snapshots on the monotonic clock.
             .zip([200, 196, 17])
             .map(|(date, day)| snapshot(date, Some(day * DAY)));
         let all: Vec<RetentionCandidate> = newest.chain(old).collect();

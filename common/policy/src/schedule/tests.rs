@@ -12,6 +12,7 @@ fn at(text: &str) -> UnixMillis {
     text.parse::<Timestamp>().unwrap().as_millisecond() as u64
 }
 
+/// The scheduled times after `from` and up to `until`, as RFC 3339 text.
 fn runs(schedule: &Schedule, from: UnixMillis, until: UnixMillis) -> Vec<String> {
     let mut all = Vec::new();
     let mut time = from;

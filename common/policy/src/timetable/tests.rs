@@ -137,13 +137,17 @@ fn one_run_makes_up_for_a_failed_run_and_later_missed_runs() {
 #[test]
 fn a_new_source_starts_at_its_offset_in_the_same_night() {
     let nightly = timetable(r#"{"schedule":"0 2 * * *","spread":"2h"}"#);
-    let minute = nightly
+    let offset_start = nightly
         .next("web7/data", &last_planned_at(BEGIN), BEGIN)
         .unwrap()
         .begins;
-    assert!(minute > BEGIN + 2 * HOUR + MINUTE);
-    for (now, begins) in [(minute - MINUTE, minute), (minute, minute + DAY)] {
-        // This is the state after a policy change: earlier times are skipped and later ones remain.
+    assert!(offset_start > BEGIN + 2 * HOUR + MINUTE);
+    for (now, begins) in [
+        (offset_start - MINUTE, offset_start),
+        (offset_start, offset_start + DAY),
+    ] {
+        // A policy change records the current time as the last planned run. Earlier scheduled times are then skipped,
+        // and later ones remain.
         let run = nightly.next("web7/data", &last_planned_at(now), now).unwrap();
         assert_eq!(run.begins, begins);
         assert_eq!(nightly.following("web7/data", &run, 1), [begins + DAY]);
@@ -181,20 +185,20 @@ fn polling_starts_every_scheduled_run_once() {
             "30 3 * * 1,4",
             "0 0 1 * *",
         ][rng.below(5) as usize];
-        let (spread, duration) = (rng.below(90), rng.below(10));
+        let (spread, backup_minutes) = (rng.below(90), rng.below(10));
         let table = timetable(&format!(r#"{{"schedule":"{schedule}","spread":"{spread}m"}}"#));
         let (mut progress, mut now) = (last_planned_at(BEGIN), BEGIN);
-        let (mut planned, mut overdue) = (Vec::new(), u64::MAX);
+        let (mut planned, mut overdue_at) = (Vec::new(), u64::MAX);
         while now < BEGIN + 9 * DAY {
             assert!(
-                now < overdue,
+                now < overdue_at,
                 "seed {seed}: {schedule}, spread over {spread} min, is overdue"
             );
             let run = table.next("a/b", &progress, now).unwrap();
             if run.begins <= now {
                 planned.push(run.planned);
                 progress = last_planned_at(run.planned);
-                overdue = table.overdue_at("a/b", now + duration * MINUTE).unwrap();
+                overdue_at = table.overdue_at("a/b", now + backup_minutes * MINUTE).unwrap();
             }
             now += 5 * MINUTE;
         }

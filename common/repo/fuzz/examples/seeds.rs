@@ -24,10 +24,11 @@ fn main() -> Result<(), Box<dyn Error>> {
     }
     let text = "a line of text, and another one\n".repeat(40);
     let len = (text.len() as u32).to_le_bytes();
-    let coded = zstd::bulk::compress(text.as_bytes(), 3)?;
-    write("blob", "zstd-frame", &[&len[..3], &coded].concat())?;
+    let compressed = zstd::bulk::compress(text.as_bytes(), 3)?;
+    // The fuzz target reads a 3-byte raw length, followed by the encoded content.
+    write("blob", "zstd-frame", &[&len[..3], &compressed].concat())?;
     // The kind, the link count and the bit mask of node links, as the fuzz target reads them.
-    for (name, kind, links, nodes) in [
+    for (name, kind, links, node_bits) in [
         ("dir-leaf", 0, Some(5), 0b101),
         ("dir-attributes", 0, Some(0), 0),
         ("dir-index", 0, None, 0xff),
@@ -40,7 +41,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         let payload = golden(&format!("payload-{name}.bin"))?;
         // An index has one link per child, and the third byte is the number of children.
         let links = links.unwrap_or(payload[2]);
-        write("node", name, &[&[kind, links, nodes], &payload[..]].concat())?;
+        write("node", name, &[&[kind, links, node_bits], &payload[..]].concat())?;
     }
     for name in ["entry", "frame-raw", "frame-zstd", "tail"] {
         write("stream", name, &golden(&format!("stream-{name}.bin"))?)?;
@@ -50,6 +51,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         let root = golden(file)?;
         write("root", &format!("golden{name}"), &root)?;
         let private = private_part(&root)?;
+        // `[1, 1]` is the link count and the node bit mask: one link, to a node.
         write("root", &format!("private{name}"), &[&[1, 1], &private[..]].concat())?;
     }
     write("keys", "golden", &golden("keys.bin")?)?;
@@ -64,6 +66,7 @@ fn main() -> Result<(), Box<dyn Error>> {
         ("shifted", Signature::shifted(&keys, &segment)),
     ] {
         let stored = signature.encode(&keys, &id);
+        // Omit the 32-byte MAC, which the fuzz target adds.
         write("signature", name, &stored[..stored.len() - 32])?;
     }
     write("signature", "script", &[0, 1, 2, 60, 61, 62, 255, 3, 3, 90])?;
@@ -80,6 +83,7 @@ fn private_part(root: &[u8]) -> Result<Vec<u8>, Box<dyn Error>> {
         .position(|window| window == top)
         .ok_or("no link")?;
     let (head, rest) = root.split_at(link + 33);
+    // Skip the length (4 bytes) and the nonce (12), and omit the trailing MAC (32) and signature (64).
     let sealed = rest.get(4 + 12..rest.len() - 96).ok_or("too short")?;
     let key = blake3::keyed_hash(&EPOCH_KEY, &[b"root", &clear.snapshot.0[..]].concat());
     let key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key.as_bytes())?);

@@ -23,6 +23,7 @@ fuzz_target!(|bytes: &[u8]| {
         if let Some(mended) = with_valid_checksum(bytes) {
             check_decode(opener, &mended);
         }
+        // The first three bytes hold a 23-bit raw length and one bit that selects the codec.
         if let [a, b, c, coded @ ..] = bytes {
             let raw_len = u32::from_le_bytes([*a, *b, *c & 0x7f, 0]);
             let codec = if c & 0x80 == 0 { Codec::Zstd } else { Codec::Raw };
@@ -68,6 +69,7 @@ fn check_decode(opener: &mut Opener, bytes: &[u8]) {
 
 /// Returns `bytes` with a correct header checksum, so that the fuzzer reaches the code after that check.
 fn with_valid_checksum(bytes: &[u8]) -> Option<Vec<u8>> {
+    // Bytes 20..24 of the header hold the number of links.
     let count = u32::from_le_bytes(bytes.get(20..24)?.try_into().ok()?) as usize;
     let covered = FIXED_LEN + Links::section_len(count.min(limits::NODE_LINKS_MAX));
     let mut patched = bytes.to_vec();

@@ -73,6 +73,7 @@ fn round_trip_segments(segments: Vec<Segment>) -> Vec<Segment> {
             Node::Dir(_) => unreachable!("a file's node"),
         }
     }
+    // Drop the hole that was added above.
     decoded.remove(0);
     decoded
 }

@@ -42,12 +42,12 @@ fuzz_target!(|bytes: &[u8]| {
 
 /// Returns `bytes` with the correct length and hash in the trailer.
 fn with_valid_trailer(bytes: &[u8]) -> Option<(PackId, Vec<u8>)> {
-    let at = bytes.len().checked_sub(TRAILER_LEN)? + 8;
+    let len_offset = bytes.len().checked_sub(TRAILER_LEN)? + 8;
     let mut patched = bytes.to_vec();
     patched
-        .get_mut(at..at + 8)?
+        .get_mut(len_offset..len_offset + 8)?
         .copy_from_slice(&(bytes.len() as u64).to_le_bytes());
-    let id = PackId(*blake3::hash(patched.get(..at + 8)?).as_bytes());
-    patched.get_mut(at + 8..)?.copy_from_slice(&id.0);
+    let id = PackId(*blake3::hash(patched.get(..len_offset + 8)?).as_bytes());
+    patched.get_mut(len_offset + 8..)?.copy_from_slice(&id.0);
     Some((id, patched))
 }

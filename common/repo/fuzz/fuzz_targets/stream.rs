@@ -1,5 +1,5 @@
-//! Arbitrary bytes as a range entry, a frame, the plaintext of an authentic frame, and a tail file. Decoders must not panic, and
-//! whatever they accept must encode to the same bytes.
+//! Fuzzes the stream formats. The input is used as a range entry, a frame, the plaintext of an authentic frame, and a
+//! stream tail file. Decoders must not panic, and any input that they accept must encode to the same bytes.
 
 #![no_main]
 
@@ -49,6 +49,7 @@ fn check_entry(codec: &mut FrameCodec, bytes: &[u8]) {
         end: word(24),
         last_time: word(32),
     };
+    // Open the body as compressed data (codec 1) of an arbitrary raw length, then as uncompressed data (codec 0).
     let _ = codec.open(&forged_frame(range, 1, word(0) as u32, body));
     let opened = codec.open(&forged_frame(range, 0, body.len() as u32, body));
     if let Ok(batch) = Batch::decode_entry(&range, bytes) {
@@ -63,9 +64,9 @@ fn check_tail(bytes: &[u8]) {
     let Ok(file) = TailFile::decode(bytes) else {
         return;
     };
-    let again = TailFile::decode(&encode_tail(&file.id, &file.frames)).expect("a new file");
+    let round_tripped = TailFile::decode(&encode_tail(&file.id, &file.frames)).expect("a new file");
     assert_eq!(
-        (again.frames, again.len, again.end),
+        (round_tripped.frames, round_tripped.len, round_tripped.end),
         (file.frames, file.len, TailEnd::Clean)
     );
 }

@@ -53,6 +53,8 @@ pub fn links(count: u8, nodes: u8) -> Links {
     Links((0..count).map(link).collect())
 }
 
+/// Encrypts `plain` with an all-zero nonce, under the key derived from `label` and `id`. Returns the nonce, ciphertext
+/// and tag.
 fn seal(label: &[u8], id: &[u8], aad: &[u8], plain: &[u8]) -> Vec<u8> {
     let key = blake3::keyed_hash(&EPOCH_KEY, &[label, id].concat());
     let key = UnboundKey::new(&AES_256_GCM, key.as_bytes()).expect("32 bytes are a key");
@@ -124,7 +126,7 @@ pub fn forged_signature(segment: &ChunkId, body: &[u8]) -> Vec<u8> {
     [body, hasher.finalize().as_bytes()].concat()
 }
 
-/// An authentic frame of generation 2 of `web1/logs` whose encoded plaintext is `coded`.
+/// Builds an authentic frame for journal generation 2 of `web1/logs`, whose encoded plaintext is `coded`.
 #[must_use]
 pub fn forged_frame(range: StreamRange, codec: u8, raw_len: u32, coded: &[u8]) -> Frame {
     let salt = [0x55; 24];
@@ -133,7 +135,7 @@ pub fn forged_frame(range: StreamRange, codec: u8, raw_len: u32, coded: &[u8]) -
     for word in [2, range.stream.0, range.start, range.end, range.last_time] {
         associated.extend_from_slice(&word.to_le_bytes());
     }
-    // Frames do not store their nonce.
+    // Frames do not store their nonce, so its 12 bytes are dropped.
     let sealed = [&header[..], &seal(b"frame", &salt, &associated, coded)[12..]].concat();
     Frame { range, sealed }
 }

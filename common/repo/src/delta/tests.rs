@@ -159,8 +159,8 @@ fn an_md4_collision_is_not_accepted_as_a_match() {
     // Two blocks with colliding prefixes and the same suffix have the same MD4. The rolling checksum is forged in the
     // signature, to simulate an attacker who controls all content.
     let keys = keys();
-    let tail = noise(5, BLOCK_LEN - 64);
-    let [old, new] = md4_collision().map(|head| [&head[..], &tail[..]].concat());
+    let suffix = noise(5, BLOCK_LEN - 64);
+    let [old, new] = md4_collision().map(|prefix| [&prefix[..], &suffix[..]].concat());
     assert_ne!(old, new);
     let (honest, mut forged) = (Signature::shifted(&keys, &new), Signature::shifted(&keys, &old));
     let (Signature::Shifted { rsync: new_rsync, .. }, Signature::Shifted { rsync: old_rsync, .. }) =

@@ -22,10 +22,10 @@ const TAG_XATTRS: u64 = 1;
 /// Even, because without it the content is still restored, only as separate files.
 const TAG_HARD_LINK: u64 = 2;
 const TAG_FLAGS: u64 = 4;
-/// Even, because without it the directory is simply empty.
+/// The reason why a directory's content was excluded. Even, because without it the directory is simply empty.
 const TAG_LEFT_OUT: u64 = 6;
 const TAG_EXCLUDES: u64 = 8;
-/// Even, because restores work without it. Valid only on a tree's root entry.
+/// The ancestor directories of a tree. Even, because restores work without them. Valid only on a tree's root entry.
 const TAG_ABOVE: u64 = 10;
 const TAG_OWNERS: u64 = 12;
 /// Even, because without it the snapshot is restored as plain files.
@@ -174,7 +174,7 @@ impl Attributes {
 
     /// Checks that a reader would accept these attributes.
     pub(crate) fn check(&self, is_dir: bool) -> Result<(), RepoError> {
-        let bad = |why| Err(malformed("a directory entry", why));
+        let bad = |reason| Err(malformed("a directory entry", reason));
         if self.xattrs.iter().count() > XATTRS_MAX {
             return bad("it has too many extended attributes");
         }
@@ -197,6 +197,7 @@ impl Attributes {
             return bad("its exclusion list is invalid");
         }
         let len = || self.pairs().iter().map(|(_, value)| value.len()).sum::<usize>();
+        // Measuring encodes all attributes, so it is done only if they could exceed the limit.
         let may_be_long = self.excludes.is_some() || self.xattrs.encoded_len() > ATTRIBUTES_LEN_MAX / 2;
         if may_be_long && len() > ATTRIBUTES_LEN_MAX {
             return bad("its attributes are too long");
@@ -211,6 +212,7 @@ impl Attributes {
         }
     }
 
+    /// Returns the (tag, encoded value) pairs of the attributes that are set, sorted by tag.
     fn pairs(&self) -> Vec<(u64, Cow<'_, [u8]>)> {
         let mut pairs = Vec::new();
         if !self.xattrs.is_empty() {
@@ -255,11 +257,11 @@ impl Attributes {
         }
     }
 
-    /// Decodes the attributes of an entry. `is_tree` is true for a tree's root entry.
+    /// Decodes the attributes of an entry. `is_tree_root` is true for a tree's root entry.
     pub(crate) fn decode(
         reader: &mut Reader<'_>,
         is_dir: bool,
-        is_tree: bool,
+        is_tree_root: bool,
     ) -> Result<Option<Box<Self>>, RepoError> {
         let mut found = Self::default();
         let mut last = None;
@@ -298,14 +300,14 @@ impl Attributes {
                 }
                 TAG_LEFT_OUT => found.left_out = Some(LeftOut::decode(&mut value)?),
                 TAG_EXCLUDES => found.excludes = Some(exclusions::decode_rules(&mut value)?),
-                TAG_ABOVE if is_tree => {
+                TAG_ABOVE if is_tree_root => {
                     found.of_tree.get_or_insert_default().above = TreeAttributes::decode_above(&mut value)?;
                 }
-                TAG_OWNERS if is_tree => {
+                TAG_OWNERS if is_tree_root => {
                     let of_tree = found.of_tree.get_or_insert_default();
                     (of_tree.users, of_tree.groups) = TreeAttributes::decode_owners(&mut value)?;
                 }
-                TAG_SOURCE_KIND if is_tree => {
+                TAG_SOURCE_KIND if is_tree_root => {
                     found.of_tree.get_or_insert_default().source_kind =
                         Some(TreeAttributes::decode_source_kind(&mut value)?);
                 }
@@ -440,6 +442,7 @@ mod tests {
             pairs(&[(3, b"x")]),
             Err(RepoError::TooNew { flags: 3, .. })
         ));
+        // Unsorted or repeated tags, then malformed extended attributes (tag 1), hard links (2) and flags (4).
         let bad: [&[(u8, &[u8])]; 16] = [
             &[(2, &[7, 2]), (1, xattr)],
             &[(1, xattr), (1, xattr)],
@@ -502,9 +505,9 @@ mod tests {
 
     #[test]
     fn limits_apply_to_both_writing_and_reading() {
-        let with_xattrs = |count: usize, name: usize, value: usize| Attributes {
+        let with_xattrs = |count: usize, name: usize, value_len: usize| Attributes {
             xattrs: (0..count)
-                .map(|n| (format!("{n:0name$}").into_bytes(), vec![1; value]))
+                .map(|n| (format!("{n:0name$}").into_bytes(), vec![1; value_len]))
                 .collect(),
             ..Attributes::default()
         };

@@ -1,5 +1,5 @@
 //! Attributes that only the top entry of a tree carries: its ancestor directories, the owner names that do not fit in
-//! the root's own tables, and the source kind. Earlier versions ignore them.
+//! the root object's own tables, and the source kind. Older releases of Holdfast ignore these attributes.
 
 use crate::{
     codec::{Reader, put_bytes, put_signed, put_varint},
@@ -14,9 +14,10 @@ use std::collections::BTreeMap;
 
 /// Maximum length of an owner name.
 const NAME_MAX: usize = 4096;
-/// Maximum number of owners in a root's table.
+/// Maximum number of owners in a root object's table.
 pub(crate) const OWNERS_MAX: usize = 2048;
-/// Maximum number of owners in a tree's overflow table. A root object cannot hold this many.
+/// Maximum number of owners that a reader accepts in a tree's overflow table. No writer reaches it, because so many
+/// names do not fit in a root object.
 const OVERFLOW_OWNERS_MAX: usize = 64 * 1024;
 
 /// User or group names by numeric ID.
@@ -44,11 +45,11 @@ pub struct TreeAttributes {
     /// The nearest ancestors of the tree, outermost first and ending with its parent. Ancestors closer to `/` are
     /// either stored with an earlier tree or unknown.
     pub above: Vec<DirAbove>,
-    /// User names that do not fit in the root's own table.
+    /// User names that do not fit in the root object's own table.
     pub users: Owners,
-    /// Group names that do not fit in the root's own table.
+    /// Group names that do not fit in the root object's own table.
     pub groups: Owners,
-    /// On a root's first tree: the source kind, unless it is files or PostgreSQL.
+    /// The source kind, unless it is files or PostgreSQL. Set only on the first tree of a root object.
     pub source_kind: Option<Name>,
 }
 
@@ -82,6 +83,7 @@ impl TreeAttributes {
     /// Decodes the output of [`Self::encode_above`].
     pub(crate) fn decode_above(reader: &mut Reader<'_>) -> Result<Vec<DirAbove>, RepoError> {
         let mut above = Vec::new();
+        // Each directory has six fields of at least one byte.
         for _ in 0..reader.count(6, DIR_DEPTH_MAX)? {
             let dir = DirAbove {
                 mode: reader.varint_u32()?,
@@ -137,7 +139,7 @@ pub(crate) fn put_owners(out: &mut Vec<u8>, owners: &Owners) {
     }
 }
 
-/// Reads one of a root's tables of owner names.
+/// Reads one of a root object's tables of owner names.
 pub(crate) fn read_root_owners(reader: &mut Reader<'_>) -> Result<Owners, RepoError> {
     read_owners(reader, OWNERS_MAX)
 }
@@ -287,6 +289,8 @@ mod tests {
     fn malformed_ancestor_lists_are_rejected() {
         let read = |bytes: &[u8]| TreeAttributes::decode_above(&mut Reader::new("test", bytes));
         assert_eq!(read(&[1, 0, 0, 0, 0, 0, 0]).unwrap(), [DirAbove::default()]);
+        // No count, an empty list, a missing directory, an invalid mode, too many nanoseconds, and invalid extended
+        // attributes.
         for bad in [
             &[][..],
             &[0],

@@ -182,11 +182,14 @@ impl<K: Deref<Target = VaultKeys>> DirBuilder<K> {
         if self.leaf_entries == 0 {
             self.leaf_first_name.clone_from(&entry.name);
         }
-        let (at, links_at) = (self.leaf.len(), self.leaf_links.len());
+        let (entry_start, links_start) = (self.leaf.len(), self.leaf_links.len());
         entry.encode_into(&mut self.leaf, &mut self.leaf_links);
         if self.leaf_entries > 0 && self.leaf.len() > LEAF_PAYLOAD_MAX {
             // Extended attributes can be long, so move the entry to the start of a new leaf.
-            let (entry_bytes, entry_links) = (self.leaf.split_off(at), self.leaf_links.split_off(links_at));
+            let (entry_bytes, entry_links) = (
+                self.leaf.split_off(entry_start),
+                self.leaf_links.split_off(links_start),
+            );
             self.end_leaf();
             (self.leaf, self.leaf_links) = (entry_bytes, entry_links);
             self.leaf_first_name.clone_from(&entry.name);
@@ -308,6 +311,7 @@ impl<K: Deref<Target = VaultKeys>> DirBuilder<K> {
     }
 }
 
+// The largest entry must fit in a leaf, and a full node must stay within the limits that readers enforce.
 const _: () = assert!(LEAF_PAYLOAD_MAX >= ATTRIBUTES_LEN_MAX + 16 * 1024);
 const _: () = assert!(LEAF_ENTRIES_MAX * (FILE_NAME_MAX + 16) <= NODE_PAYLOAD_MAX);
 const _: () = assert!(LEAF_LINKS_MAX <= NODE_LINKS_MAX && LEAF_ENTRIES_MAX <= NODE_LINKS_MAX);
@@ -470,19 +474,19 @@ mod tests {
     fn only_nodes_with_a_long_name_use_version_2() {
         // About 30 leaves. One gets a long name that is not its first.
         let mut entries: Vec<_> = (0..10_000).map(file).collect();
-        let plain = build(&entries).nodes;
-        assert!(plain.iter().all(|node| node.payload[0] == NODE_VERSION));
+        let original = build(&entries).nodes;
+        assert!(original.iter().all(|node| node.payload[0] == NODE_VERSION));
         entries[5000].name.resize(SHORT_NAME_MAX + 1, b'x');
         let built = build(&entries);
         let has_long_names_version = |node: &&NodeDraft| node.payload[0] == LONG_NAMES_VERSION;
         assert_eq!(built.nodes.iter().filter(has_long_names_version).count(), 1);
-        let known: Vec<ChunkId> = plain.iter().map(|node| node.id).collect();
-        // That leaf and the index above it.
+        let original_ids: Vec<ChunkId> = original.iter().map(|node| node.id).collect();
+        // Only that leaf and the index above it change.
         assert_eq!(
             built
                 .nodes
                 .iter()
-                .filter(|node| !known.contains(&node.id))
+                .filter(|node| !original_ids.contains(&node.id))
                 .count(),
             2
         );
@@ -502,6 +506,7 @@ mod tests {
             let mut node = build(&[long(len)]).nodes.remove(0);
             assert_eq!(node.payload[0], version);
             assert!(DirNode::decode(&node.links, &node.payload).is_ok());
+            // Swap versions 1 and 2.
             node.payload[0] = 3 - version;
             assert!(DirNode::decode(&node.links, &node.payload).is_err(), "{len}");
             node.payload[0] = 3;

@@ -11,8 +11,8 @@ use crate::{
 };
 use holdfast_core::{ChunkId, limits::NODE_DEPTH_MAX};
 
-/// As for directories: the minimum number of entries before a boundary, the average distance between boundaries, and
-/// the maximum number of entries.
+/// The minimum number of entries before a node may end at a boundary, the average distance between boundaries, and the
+/// maximum number of entries.
 const NODE_ENTRIES_MIN: usize = 256;
 const NODE_CUT_ONE_IN: u32 = 512;
 const NODE_ENTRIES_MAX: usize = 1024;
@@ -37,9 +37,9 @@ impl FileNode {
         let (_, shape, count) = read_head(&mut reader, NODE_VERSION)?;
         let mut links = links.0.iter();
         let node = if shape == LEAF {
-            let (mut segments, mut used) = (Vec::with_capacity(count), Vec::new());
+            let (mut segments, mut used_chunks) = (Vec::with_capacity(count), Vec::new());
             for _ in 0..count {
-                segments.push(segment::decode(&mut reader, &mut links, &mut used)?);
+                segments.push(segment::decode(&mut reader, &mut links, &mut used_chunks)?);
             }
             Self::Leaf(segments)
         } else {
@@ -101,6 +101,7 @@ impl FileBuilder {
         Ok(())
     }
 
+    /// Whether the current leaf must end before `segment`, because of a limit or because the segment is a boundary.
     fn is_full_for(&self, segment: &Segment) -> bool {
         let Leaf { encoder, count, .. } = &self.leaf;
         *count >= NODE_ENTRIES_MAX
@@ -152,6 +153,7 @@ impl FileBuilder {
         self.nodes.push(draft);
     }
 
+    /// Builds one level of index nodes over `level`, and appends them to `children`.
     fn index_level(&mut self, keys: &VaultKeys, level: &[(ChunkId, u64)]) {
         let mut start = 0;
         for at in 1..=level.len() {
@@ -210,6 +212,7 @@ mod tests {
         }
     }
 
+    /// Builds a file of `count` chunks, numbered from 0, but with chunk number `first` at its start.
     fn build(count: u32, first: u32) -> (Content, HashMap<ChunkId, NodeDraft>) {
         let keys = keys();
         let mut builder = FileBuilder::default();

@@ -61,7 +61,8 @@ impl DirSearch {
                 Ordering::Greater => return SeekResult::Entry(None),
             }
         }
-        // A node ends where the next one begins.
+        // A node's names end where those of the next node begin. Discard nodes while the next one starts at or before
+        // `name`.
         while let [.., next, _] = &self.unopened[..]
             && next.first_name[..] <= *name
         {
@@ -157,7 +158,8 @@ mod tests {
         (built.id, nodes.collect())
     }
 
-    /// Looks up all `names`. Returns those found and the number of nodes opened.
+    /// Looks up all `names`, treating the node `lost` as unreadable. Returns the names found and the number of nodes
+    /// requested.
     fn find(
         names: &[u32],
         top: ChunkId,

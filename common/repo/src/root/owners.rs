@@ -1,4 +1,4 @@
-//! The owner names and the source kind that a root records in the attributes of its trees.
+//! The owner names and the source kind that a root object records in the attributes of its trees.
 
 use crate::{
     entry::tree_attributes::{OWNERS_MAX, Owners, TreeAttributes},
@@ -22,18 +22,18 @@ impl RootSealed {
         mut groups: BTreeMap<u32, Vec<u8>>,
     ) -> usize {
         let mut remaining = ROOT_OWNERS_LEN_MAX;
-        let mut left_out = 0;
+        let mut omitted = 0;
         let mut split_overflow = |owners: &mut Owners| {
-            let Some(first) = owners.keys().nth(OWNERS_MAX).copied() else {
+            let Some(first_overflow_id) = owners.keys().nth(OWNERS_MAX).copied() else {
                 return Owners::new();
             };
-            let mut overflow = owners.split_off(&first);
+            let mut overflow = owners.split_off(&first_overflow_id);
             overflow.retain(|_, name| {
                 // At most five bytes for the ID and two for the name's length.
                 let len = name.len() + 7;
                 let fits = len <= remaining;
                 remaining -= if fits { len } else { 0 };
-                left_out += usize::from(!fits);
+                omitted += usize::from(!fits);
                 fits
             });
             overflow
@@ -41,15 +41,15 @@ impl RootSealed {
         let (overflow_users, overflow_groups) = (split_overflow(&mut users), split_overflow(&mut groups));
         (self.users, self.groups) = (users, groups);
         if overflow_users.is_empty() && overflow_groups.is_empty() {
-            return left_out;
+            return omitted;
         }
         match self.trees.first_mut() {
             Some(tree) => {
                 let tree = tree.entry.tree_attributes();
                 (tree.users, tree.groups) = (overflow_users, overflow_groups);
-                left_out
+                omitted
             }
-            None => left_out + overflow_users.len() + overflow_groups.len(),
+            None => omitted + overflow_users.len() + overflow_groups.len(),
         }
     }
 

@@ -1,4 +1,5 @@
-//! Consecutive records of one stream, and their encoding in frames and range entries.
+//! Consecutive records of one stream, and their encoding in frames and range entries. A range entry is a file in a
+//! journal page that holds one range of a stream.
 
 use crate::{
     codec::{Reader, put_bytes, put_range, put_varint},
@@ -22,9 +23,8 @@ const OVERHEAD_MAX: usize = 48;
 pub struct Record<'a> {
     /// The offset of its first byte in the stream.
     pub offset: u64,
-    /// When it was received.
+    /// When the record was received.
     pub time: UnixMillis,
-    /// Its content.
     pub bytes: &'a [u8],
 }
 
@@ -32,12 +32,12 @@ pub struct Record<'a> {
 #[derive(Clone, PartialEq, Eq)]
 pub struct Batch {
     range: StreamRange,
-    /// Always a valid encoding that matches `range`.
+    /// The encoded records. Always a valid encoding that matches `range`.
     records: Vec<u8>,
     cursor: Option<Vec<u8>>,
 }
 
-/// The records of a [`Batch`].
+/// An iterator over the records of a [`Batch`].
 pub struct Records<'a> {
     reader: Reader<'a>,
     offset: u64,
@@ -151,7 +151,7 @@ impl Batch {
         Records::new(&self.records, self.range.start)
     }
 
-    /// The content of the range entry named after [`Self::range`].
+    /// Encodes the batch as the content of a range entry, whose name is derived from [`Self::range`].
     ///
     /// # Errors
     /// If the batch is empty or too large.

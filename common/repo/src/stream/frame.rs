@@ -24,7 +24,8 @@ const SALT_LEN: usize = 24;
 const HEADER_LEN: usize = 12 + SALT_LEN;
 /// The longest plaintext, which fits a frame even if it does not compress.
 const BODY_MAX: usize = STREAM_FRAME_MAX - HEADER_LEN - TAG_LEN;
-/// Smaller frames are sealed uncompressed: a synchronous commit waits for them, and compressing costs more than writing them.
+/// Smaller frames are sealed uncompressed: a synchronous PostgreSQL commit waits for them, and compressing them takes
+/// longer than writing them.
 const COMPRESS_MIN: usize = 64 << 10;
 /// Frames are short-lived, so speed matters more than size.
 const COMPRESSION_LEVEL: i32 = 1;
@@ -57,7 +58,7 @@ impl Frame {
         Ok(())
     }
 
-    /// The frame as it is sent: its range, then the sealed part.
+    /// Encodes the frame for transmission: its range, then the sealed part.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut out = Vec::with_capacity(size_of::<StreamRange>() + self.sealed.len());
@@ -90,14 +91,14 @@ impl Frame {
 /// Seals and opens the frames of one generation of a source's journal.
 pub struct FrameCodec {
     keys: Arc<VaultKeys>,
-    /// The vault, source and generation, as they appear in the associated data.
+    /// The vault, source and journal generation, as they appear in the cipher's associated data.
     journal: Vec<u8>,
     compressor: Compressor<'static>,
     decompressor: Decompressor<'static>,
 }
 
 impl FrameCodec {
-    /// A codec for this journal. It follows key rotations that `keys` adopts.
+    /// Creates a codec for this journal. If `keys` later adopts a new epoch, subsequent frames use that epoch.
     ///
     /// # Errors
     /// `Primitive` if zstd cannot create a context.

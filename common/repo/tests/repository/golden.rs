@@ -203,7 +203,8 @@ fn open(id: ChunkId, blob: &[u8]) -> (BlobHeader, Vec<u8>) {
     )
 }
 
-/// Builds a blob header as FORMAT.md specifies it.
+/// Builds a blob header as FORMAT.md specifies it. `kind` is 1 for data, 2 for a file node and 3 for a directory node.
+/// `class` is the size class, and each link is an ID and whether it refers to a node.
 fn header_by_hand(
     codec: u8,
     kind: u8,
@@ -293,6 +294,7 @@ fn data_blobs_match_the_specified_layout() {
         let (header, raw) = open(id, blob);
         assert_eq!(raw, content);
         assert_eq!(header.codec, codec);
+        // A header without links has 60 bytes.
         let by_hand = header_by_hand(codec as u8, 1, class, blob.len() - 60, id, &[]);
         assert_eq!(blob[..60], by_hand);
         let mut encoded = Vec::new();
@@ -313,6 +315,7 @@ fn data_blobs_match_the_specified_layout() {
 #[test]
 fn file_nodes_match_the_specified_layout() {
     let draft = file_leaf();
+    // Version 1, a leaf, nine segments.
     let mut by_hand = vec![1, 0, 9];
     for n in 1..=9_u8 {
         // 100 001 … 100 009 as LEB128.
@@ -329,6 +332,7 @@ fn file_nodes_match_the_specified_layout() {
     let blob = golden("blob-file-leaf.bin", || sealed(draft.clone()));
     let (header, payload) = open(draft.id, &blob);
     let links: Vec<_> = (1..=9).map(|n| (chunk(n).id, false)).collect();
+    // The fixed part, the link IDs, the node bits and the checksum.
     let head_len = 56 + 9 * 32 + 2 + 4;
     let codec = header.codec as u8;
     assert_eq!(
@@ -361,6 +365,7 @@ fn file_nodes_match_the_specified_layout() {
         builder.push(&keys(), segment.clone()).unwrap();
     }
     let draft = builder.finish(&keys()).unwrap().1.remove(0);
+    // Version 1, a leaf, three segments: a whole chunk (tag 0), parts (tag 1) and a hole (tag 2).
     let mut by_hand = vec![1, 0, 3, 0, 0xa1, 0x8d, 0x06];
     by_hand.extend_from_slice(&[1, 0x81, 0x80, 0x01]);
     by_hand.extend_from_slice(&[0xaa; 32]);
@@ -468,6 +473,7 @@ fn directory_nodes_match_the_specified_layout() {
 
 #[test]
 fn packs_match_the_specified_layout() {
+    // The kind, ID, link count and bytes of each blob.
     let blobs = [
         (
             1_u8,
@@ -509,9 +515,10 @@ fn packs_match_the_specified_layout() {
         by_hand.extend_from_slice(blob);
         writer.push_verbatim(blob).unwrap();
     }
-    let at = by_hand.len() as u64;
+    let directory_offset = by_hand.len() as u64;
     by_hand.extend_from_slice(&directory);
-    by_hand.extend_from_slice(&at.to_le_bytes());
+    by_hand.extend_from_slice(&directory_offset.to_le_bytes());
+    // The pack's length includes the length field (8 bytes) and the hash (32).
     let total = by_hand.len() as u64 + 40;
     by_hand.extend_from_slice(&total.to_le_bytes());
     let id = PackId(*blake3::hash(&by_hand).as_bytes());
@@ -556,14 +563,14 @@ fn roots_match_the_specified_layout() {
     by_hand.extend_from_slice(&[1, 0, 0, 0, 1, 0, 0, 0]); // epoch, count of links
     by_hand.extend_from_slice(&dir_leaf().id.0);
     by_hand.push(1);
-    let end = by_hand.len();
-    assert_eq!(bytes[..end], by_hand);
-    assert_eq!(encode()[..end], by_hand);
+    let clear_len = by_hand.len();
+    assert_eq!(bytes[..clear_len], by_hand);
+    assert_eq!(encode()[..clear_len], by_hand);
 
     // Decrypt the sealed part by hand.
-    let sealed_len = u32::from_le_bytes(bytes[end..end + 4].try_into().unwrap()) as usize;
-    let sealed = &bytes[end + 4..end + 4 + sealed_len];
-    assert_eq!(bytes.len(), end + 4 + sealed_len + 32 + 64);
+    let sealed_len = u32::from_le_bytes(bytes[clear_len..clear_len + 4].try_into().unwrap()) as usize;
+    let sealed = &bytes[clear_len + 4..clear_len + 4 + sealed_len];
+    assert_eq!(bytes.len(), clear_len + 4 + sealed_len + 32 + 64);
     let key = blake3::keyed_hash(&EPOCH_KEY, &[b"root", &[0x44_u8; 16][..]].concat());
     let key = LessSafeKey::new(UnboundKey::new(&AES_256_GCM, key.as_bytes()).unwrap());
     let nonce = Nonce::try_assume_unique_for_key(&sealed[..12]).unwrap();
@@ -572,6 +579,6 @@ fn roots_match_the_specified_layout() {
     assert!(plain.starts_with(b"\x0cweb1.example\x01\x0c/srv/uploads\0\x01"));
     assert!(plain.ends_with(b"\x02\0\x04root\xe8\x07\x05alice\x01\x64\x05users"));
     let mac_key = blake3::derive_key("holdfast v1 root mac", &ID_KEY);
-    let (body, rest) = bytes.split_at(end + 4 + sealed_len);
+    let (body, rest) = bytes.split_at(clear_len + 4 + sealed_len);
     assert_eq!(rest[..32], *blake3::keyed_hash(&mac_key, body).as_bytes());
 }

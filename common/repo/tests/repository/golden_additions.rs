@@ -22,6 +22,7 @@ fn dir_of_fifos(names: impl Iterator<Item = String>) -> NodeDraft {
 fn directory_nodes_with_long_names_use_version_2() {
     let names = ["\u{442}".repeat(150), "\u{444}".into()];
     let draft = dir_of_fifos(names.clone().into_iter());
+    // Version 2, a leaf, two entries.
     let mut by_hand = vec![2, 0, 2];
     for (len, name) in [&[0xac, 0x02][..], &[2]].into_iter().zip(&names) {
         by_hand.extend_from_slice(len);
@@ -75,6 +76,7 @@ fn roots_record_ancestor_directories_and_overflow_owners() {
     ]
     .concat();
     let dirs = [&[2][..], &root_dir_bytes, &srv_dir_bytes].concat();
+    // Two attributes: the ancestor directories (tag 10), then the overflow owner names (tag 12).
     let mut by_hand = vec![2, 10, dirs.len() as u8];
     by_hand.extend_from_slice(&dirs);
     by_hand.extend_from_slice(b"\x0c\x10\x01\x88\x27\x04anna\x01\x07\x05staff");

@@ -57,6 +57,7 @@ struct SamplePack {
     contents: HashMap<ChunkId, Vec<u8>>,
 }
 
+/// Builds nodes of every kind and shape. The first is a small directory leaf.
 fn drafts() -> Vec<NodeDraft> {
     let keys = keys();
     let mut dir = DirBuilder::new(&*keys);

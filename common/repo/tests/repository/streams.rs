@@ -67,7 +67,7 @@ fn golden_frames() -> [Frame; 2] {
     })
 }
 
-/// Consecutive batches of one stream.
+/// Generates `count` consecutive batches of one stream, with records shorter than `record_max` bytes.
 fn batches(random: &mut Random, count: usize, record_max: usize) -> Vec<Batch> {
     let (mut offset, mut time) = (random.next() >> 1, random.next() % (1 << 41));
     let mut all = Vec::new();
@@ -243,7 +243,8 @@ fn a_running_writer_follows_a_key_rotation() {
     assert_eq!(codec().open(&after), Err(RepoError::UnknownKey { number: 2 }));
 }
 
-/// A file with two initial frames and three appended groups of two, and the offset at which each frame ends.
+/// Builds a tail file with two initial frames and three appended groups of two, followed by zeros. Returns its bytes,
+/// the frames, and the offset at which each frame ends.
 fn grown_tail(random: &mut Random) -> (Vec<u8>, Vec<Frame>, Vec<usize>) {
     let mut codec = codec();
     let frames: Vec<Frame> = batches(random, 8, 900)
@@ -270,7 +271,7 @@ fn grown_tail(random: &mut Random) -> (Vec<u8>, Vec<Frame>, Vec<usize>) {
 fn an_interrupted_write_is_never_reported_as_corruption() {
     cases("torn tail", 200, 20_000, |random| {
         let (mut bytes, frames, ends) = grown_tail(random);
-        // Any blocks of the last group may be missing after a power cut.
+        // After a power cut, any blocks of the last group, which starts at `ends[5]`, may be missing.
         for block in bytes[ends[5]..].chunks_mut(128) {
             if random.one_in(4) {
                 block.fill(0);

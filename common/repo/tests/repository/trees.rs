@@ -36,6 +36,7 @@ impl TreeGenerator {
         }
     }
 
+    /// Takes up to `count` from the budget, and returns the amount taken.
     fn spend(&mut self, count: usize) -> usize {
         let count = count.min(self.budget);
         self.budget -= count;
@@ -200,6 +201,7 @@ impl Walk<'_> {
         Node::decode(header.kind, &header.links, &payload).unwrap()
     }
 
+    /// Appends the chunks below the file node `id` to `out`, and returns their total length.
     fn file(&mut self, id: ChunkId, out: &mut Vec<ChunkRef>) -> u64 {
         match self.node(id) {
             Node::File(FileNode::Leaf(segments)) => {
@@ -221,6 +223,7 @@ impl Walk<'_> {
         }
     }
 
+    /// Visits the directory node `id` recursively, and returns the number of its direct entries.
     fn dir(&mut self, id: ChunkId, path: &[u8]) -> u64 {
         let entries = match self.node(id) {
             Node::Dir(DirNode::Index(children)) => {
@@ -342,6 +345,7 @@ fn builder_rejects_entries_that_readers_would_reject() {
     let long = |len| EntryKind::Symlink {
         target: vec![b'x'; len],
     };
+    // A wrong size, too many inline chunks, two invalid link targets, a mode with type bits, and an invalid time.
     let bad = [
         with(file(21, 2)),
         with(file(90, 9)),

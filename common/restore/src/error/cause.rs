@@ -10,7 +10,7 @@ pub enum Cause {
     Unreadable,
     /// The storage service refuses to return it, for example because it is archived.
     Inaccessible,
-    /// It is intact, but was not signed by an administrator of this kit.
+    /// It is intact, but was not signed by an administrator of this recovery kit.
     OtherKit,
     /// It is truncated, or an object that it depends on is missing.
     Incomplete,
@@ -19,6 +19,8 @@ pub enum Cause {
 }
 
 impl Cause {
+    /// Classifies the error with which reading an object failed. `is_short` is set if the object appears to be
+    /// truncated.
     pub(crate) fn of(error: &RestoreError, is_short: bool) -> Self {
         match error {
             RestoreError::Store(StoreError::TooLarge { .. }) => Self::Damaged,

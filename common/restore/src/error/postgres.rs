@@ -1,4 +1,5 @@
-//! The errors of restoring a PostgreSQL backup and of starting the restored server.
+//! The errors of restoring a PostgreSQL backup and of starting the restored server. Here, *cluster* means a PostgreSQL
+//! cluster and *recovery* means WAL replay.
 
 mod failure_log;
 pub(crate) mod program_dirs;
@@ -13,8 +14,8 @@ use std::path::PathBuf;
 /// The server's message when its WAL ends before it can confirm that the recovery target was reached.
 const TARGET_NOT_REACHED: &str = "recovery ended before configured recovery target was reached";
 
-/// Why a restore was refused, or the restored server failed. Nothing has been written, except for errors about starting
-/// the server.
+/// Why a restore was refused, or the restored server failed. Nothing has been written to the target, unless the error
+/// concerns starting the server.
 #[derive(Debug, thiserror::Error)]
 pub enum PostgresError {
     /// The backup is inconsistent, or is not in the form that an agent writes.
@@ -37,7 +38,6 @@ pub enum PostgresError {
     /// A file of the backup or the target is not valid for PostgreSQL.
     #[error("{what}: {source}")]
     File {
-        /// The file.
         what: String,
         /// Why it is invalid.
         source: PgError,
@@ -45,12 +45,12 @@ pub enum PostgresError {
     /// A tablespace mapping is invalid.
     #[error("{0}")]
     Mapping(String),
-    /// Two targets overlap.
+    /// Two target directories overlap.
     #[error("{inner} is inside {outer}: the data directory and tablespaces must not overlap")]
     Nested {
-        /// The inner target.
+        /// The inner directory.
         inner: String,
-        /// The target that contains or equals it.
+        /// The directory that contains or equals `inner`.
         outer: String,
     },
     /// The data directory is not empty.
@@ -83,7 +83,7 @@ pub enum PostgresError {
         /// The server's process ID.
         pid: i32,
     },
-    /// Sessions outlived their server.
+    /// The server of the data directory was killed, but some of its session processes are still running.
     #[error(
         "cannot restore into {dir}: its server was killed, but some sessions are still running and may write"
     )]
@@ -104,10 +104,10 @@ pub enum PostgresError {
     LinkInUse {
         /// The symlink's path.
         link: String,
-        /// A description of the other cluster.
+        /// A description of the other cluster, which uses the link's target.
         user: String,
     },
-    /// A server was promoted before the end of its WAL.
+    /// The restored server was promoted before it had replayed all of its WAL.
     #[error(
         "the restored server is missing committed transactions: replay ended at {at}, but the WAL has commits up \
          to {commit}; the WAL is damaged where replay ended, or belongs to a different history from the backup"
@@ -118,7 +118,7 @@ pub enum PostgresError {
         /// The last commit.
         commit: Lsn,
     },
-    /// A server would be promoted before the end of its WAL.
+    /// Replay would stop early at a damaged or foreign segment, although later WAL exists.
     #[error(
         "replay would end after the record at {}, although later WAL follows: segment {} is damaged or was written by another server",
         .0.last, .0.segment
@@ -133,7 +133,7 @@ pub enum PostgresError {
          number"
     )]
     SharedTimeline(TimelineId),
-    /// Only the operator knows which of two timelines is production.
+    /// Two timelines have been active in parallel, and only the operator knows which one is production.
     #[error("two timelines have been active in parallel since {since}: {older} and {younger}")]
     SideBySide {
         /// When the younger timeline began.
@@ -161,7 +161,7 @@ pub enum PostgresError {
         /// The data directory.
         dir: String,
     },
-    /// The archived WAL does not lead to the recovery target.
+    /// No path through the archived timelines leads from the backup to the recovery target.
     #[error("the archived WAL does not reach the target: {0}")]
     Way(PgError),
     /// Some of the WAL needed to reach the target is not archived.
@@ -172,34 +172,34 @@ pub enum PostgresError {
     WalMissing {
         /// The missing segments.
         missing: String,
-        /// The last segment before them.
+        /// The last segment that can be replayed before the missing ones, if any.
         reaches: Option<String>,
     },
-    /// The replaced cluster has later WAL that does not connect with the archive.
+    /// The cluster that the restore would replace has unarchived WAL, which a gap separates from the archive.
     #[error(
         "{dir} has unarchived WAL after a gap: {segments}; the preceding WAL is missing, so this recovery would \
          end before it"
     )]
     WouldLose {
-        /// Its data directory.
+        /// The data directory of that cluster.
         dir: String,
         /// The segments after the gap.
         segments: String,
     },
-    /// These segments of the replaced cluster have diverged from the archive.
+    /// The cluster that the restore would replace has WAL that differs from the archive. The text lists those segments.
     #[error(
         "the existing cluster wrote WAL that differs from the archive, and this recovery would omit it: {0}"
     )]
     Diverged(String),
-    /// The replaced cluster continued on a timeline that is not archived.
+    /// The cluster that the restore would replace continued on a timeline that is not archived.
     #[error(
         "{dir} continued on timeline {timeline}, but this recovery follows timeline {follows} and would omit \
          unarchived WAL: {segments}"
     )]
     OtherTimeline {
-        /// Its data directory.
+        /// The data directory of that cluster.
         dir: String,
-        /// Its newest timeline.
+        /// The newest timeline of that cluster.
         timeline: TimelineId,
         /// The timeline that this recovery would follow.
         follows: TimelineId,
@@ -231,7 +231,8 @@ pub enum PostgresError {
         /// When the newest archived WAL was written.
         newest: Option<jiff::Timestamp>,
     },
-    /// No later transaction is archived. A server considers a time reached only when a later transaction ends.
+    /// No transaction that ended after the target time is archived. PostgreSQL considers a time reached only when it
+    /// replays the end of a later transaction.
     #[error(
         "no transaction that ended after the target is archived; {}",
         last_commit_text(last)
@@ -258,8 +259,8 @@ pub enum PostgresError {
         /// The major version.
         major: u32,
     },
-    /// The started server exited before recovery finished. Its output contains file names and settings, so it must stay
-    /// on this host.
+    /// The started server exited before recovery finished. Its log contains file names and settings, so the log must
+    /// not leave this host.
     #[error(
         "the restored server in {dir} exited before recovery finished{}; see {} for its full log",
         parenthesized(redacted_fatal_message(said)),
@@ -286,10 +287,7 @@ pub enum PostgresError {
     },
     /// A file in the data directory does not belong to the cluster's owner.
     #[error("{file} was not read: it does not belong to the cluster's owner")]
-    NotTheirs {
-        /// The file.
-        file: String,
-    },
+    NotTheirs { file: String },
     /// Replay would create a tablespace in a location that is in use.
     #[error(
         "the WAL to be replayed creates tablespace {oid} in {place}, which is not empty and would be \
@@ -351,8 +349,8 @@ impl PostgresError {
         Self::Bad(reason.into())
     }
 
-    /// The error message without the log's path, for when the log is deleted or on another host. It only says how the
-    /// server exited.
+    /// Returns the error message without the path of the server's log, for use when the log is deleted or on another
+    /// host.
     #[must_use]
     pub fn without_log(&self) -> String {
         match self {

@@ -15,7 +15,7 @@ pub enum StreamError {
     /// The policy has deleted the records up to this time. Reading by time can continue with the remaining ones.
     #[error("the journal up to {} was deleted by its policy (`keep: recovery`)", shown_time(*.0))]
     Expired(UnixMillis),
-    /// The stream may continue in a part of the tail that is lost.
+    /// The stream may continue in a lost part of the stream tail, the recent data that only the controllers hold.
     #[error("the journal tail is damaged, so the newest data may be missing: {0}")]
     TailDamaged(String),
     /// A range entry or a frame cannot be decoded.

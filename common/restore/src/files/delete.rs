@@ -72,7 +72,7 @@ pub(super) fn remove(
     Ok(())
 }
 
-/// Finds what [`remove`] would remove.
+/// Finds what [`remove`] would remove. Returns the report and the paths.
 pub(super) fn preview(
     opener: &mut BlobOpener,
     selected_trees: &[SelectedTree<'_>],
@@ -101,7 +101,7 @@ struct Cleaner<'c> {
     /// `None` in a preview.
     target: Option<&'c Target>,
     removed: Paths,
-    /// A directory cannot be deleted completely, and the snapshot has another type of entry with its name.
+    /// Set if a directory cannot be deleted completely, although the snapshot needs its name for another type of entry.
     is_blocked: bool,
     mounts_kept: u64,
     /// The number of entries that are kept because the backup excluded them.
@@ -119,7 +119,8 @@ struct CommonDir {
     wanted: Wanted,
     /// Its inode flags in the snapshot.
     flags: u32,
-    /// Its names in the snapshot, loaded on first use. The inner value is `None` if the target distinguishes all names.
+    /// Its names in the snapshot, for a target that treats different spellings as equal. `None` until first use, and
+    /// `Some(None)` if the target distinguishes all names.
     collisions: Option<Option<NameCollisions>>,
     depth: usize,
     listing: Listing,
@@ -308,7 +309,7 @@ impl<'c> Cleaner<'c> {
                     break;
                 }
             };
-            // Restores clean up their own temporary files, and this one may be waiting for its final name.
+            // Skip temporary files. Restores clean them up separately, and this one may be waiting for its final name.
             if !found.is_dir && is_temporary(&found.name) {
                 continue;
             }
@@ -404,6 +405,7 @@ impl<'c> Cleaner<'c> {
                 entries(self.opener, common.node, 1, &mut |entry| {
                     collisions.add(&entry.name)
                 })?;
+                // With names missing from the table, a restored entry could be mistaken for an extra one.
                 if collisions.is_full() && ignores_case(dir) != Some(false) {
                     return Err(RestoreError::io(
                         "distinguish the names in",
@@ -422,8 +424,8 @@ impl<'c> Cleaner<'c> {
         })
     }
 
-    /// Deletes an entry from a restored directory that has these inode flags, and gives its name to a waiting
-    /// replacement.
+    /// Deletes an entry from a restored directory whose inode flags in the snapshot are `flags`. If a restored entry is
+    /// waiting for the name, it is then renamed.
     fn remove(&mut self, dir: BorrowedFd<'_>, flags: u32, found: DirEntry, path: &PathLink) -> Result<()> {
         let Some(target) = self.target else {
             return self.remove_all(dir, found, path);
@@ -446,14 +448,14 @@ impl<'c> Cleaner<'c> {
         }
         loop {
             check_cancelled(self.cancel)?;
-            let is_deep = stack.len() >= DIR_DEPTH_MAX;
+            let is_too_deep = stack.len() >= DIR_DEPTH_MAX;
             let Some(top) = stack.last_mut() else { break };
             match self.lister.next(&mut top.listing, top.handle.as_fd()) {
                 Ok(Some(found)) => {
                     match self.remove_or_enter(top.handle.as_fd(), found, &top.path) {
                         Removal::Removed => {}
                         Removal::Kept => top.has_kept_entry = true,
-                        Removal::Entered(entered) if is_deep => {
+                        Removal::Entered(entered) if is_too_deep => {
                             top.has_kept_entry = true;
                             self.lister.release(Some(entered.listing));
                         }
@@ -508,6 +510,7 @@ impl<'c> Cleaner<'c> {
             return Removal::Kept;
         }
         if !is_dir {
+            // Keep a file that was modified after the restore began.
             if let Some(target) = self.target.filter(|target| !target.is_cluster)
                 && lookup::stat(dir, &name)
                     .is_some_and(|stat| target.start_time.precedes_modification_of(&stat))

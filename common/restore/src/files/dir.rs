@@ -39,9 +39,9 @@ const ANCESTOR_MODE: Mode = Mode::RWXU
     .union(Mode::ROTH)
     .union(Mode::XOTH);
 
-/// Sentinel error: the existing entry was modified after the plan was made, and must not be replaced.
+/// Sentinel error: the existing entry was modified after the restore plan was made, and must not be replaced.
 const CHANGED: Errno = Errno::ALREADY;
-/// Maximum number of bytes of the original name that the name of a displaced entry retains.
+/// Maximum number of bytes of the original name that are kept when an existing entry is renamed out of the way.
 const DISPLACED_NAME_MAX: usize = 180;
 
 /// An open directory in the target. Its attributes are set when the last reference is dropped, because adding entries
@@ -51,11 +51,13 @@ pub(super) struct Dir {
     pub(super) path: PathLink,
     /// The number of leading components of `path` that correspond to the target itself.
     base_depth: usize,
+    /// The attributes to set on drop. `None` if the directory keeps its current ones.
     attributes: Option<Attributes>,
     /// Whether this restore created the directory, so that it has no conflicting entries.
     is_new: bool,
     /// Whether the entire directory is selected, so that none of its entries was requested by name.
     is_fully_selected: bool,
+    /// The mode and flags that were lifted to make the directory writable.
     unlocked: Unlocked,
     collisions: Option<Mutex<NameCollisions>>,
     /// The names of incomplete large files that earlier restores left here.
@@ -114,7 +116,8 @@ impl Dir {
         Arc::new(self)
     }
 
-    /// Whether an entry is restored here, by the same rules that the plan used. A conflict is reported as a problem.
+    /// Whether an entry is restored here, by the same rules that the restore plan used. A conflict is reported as a
+    /// problem.
     pub(super) fn should_restore(&self, entry: &Entry) -> bool {
         let (target, name) = (&self.target, &entry.name);
         let collision = self.collisions.as_ref().and_then(|collisions| {
@@ -133,7 +136,8 @@ impl Dir {
         matches!(step, Step::Create | Step::Merge | Step::Replace { .. })
     }
 
-    /// Whether the directory ignores case. It probes with a file of its own, which no other process renames meanwhile.
+    /// Whether the directory ignores case. The test uses a new temporary file, because another process could rename an
+    /// existing entry meanwhile.
     fn ignores_case(&self) -> bool {
         let probe = self.target.temporary_name();
         if self.create_new(&probe).is_err() {
@@ -209,9 +213,10 @@ impl Dir {
         target.counts.dirs.fetch_add(1, Relaxed);
         let mut dir = Self::from_handle(handle, (path, self.base_depth), target);
         (dir.is_new, dir.is_fully_selected) = (created.is_ok(), is_fully_selected);
-        let is_replaced = is_fully_selected && target.rules.if_exists == IfExists::Replace;
-        dir.attributes = (is_replaced || dir.is_new || !target.in_place).then(|| Attributes::from(entry));
-        if let Some(attributes) = dir.attributes.as_ref().filter(|_| !is_replaced) {
+        let replaces_attributes = is_fully_selected && target.rules.if_exists == IfExists::Replace;
+        dir.attributes =
+            (replaces_attributes || dir.is_new || !target.in_place).then(|| Attributes::from(entry));
+        if let Some(attributes) = dir.attributes.as_ref().filter(|_| !replaces_attributes) {
             attributes.set_provisional(dir.fd(), target);
         }
         if dir.is_new {
@@ -230,18 +235,18 @@ impl Dir {
         self.check_unchanged(name)?;
         let text = String::from_utf8_lossy(name);
         let text = &text[..text.floor_char_boundary(DISPLACED_NAME_MAX)];
-        let aside = [text.as_bytes(), b".before", &self.target.temporary_name()].concat();
-        fs::renameat(self.fd(), name, self.fd(), &aside[..])?;
+        let displaced_name = [text.as_bytes(), b".before", &self.target.temporary_name()].concat();
+        fs::renameat(self.fd(), name, self.fd(), &displaced_name[..])?;
         if !self
             .target
             .deferred
-            .add(self, name, &aside, DeferredKind::Displaced)
+            .add(self, name, &displaced_name, DeferredKind::Displaced)
         {
             self.report_attribute_problem(
                 name,
                 Some(format!(
                     "the previous entry with this name was kept as {}",
-                    shown(&aside)
+                    shown(&displaced_name)
                 )),
             );
         }
@@ -296,8 +301,9 @@ impl Dir {
         open_below(self.fd(), name, flags, Mode::RUSR | Mode::WUSR)
     }
 
-    /// Renames a temporary entry with these inode flags to its final name, and returns its current name. If a directory
-    /// must be deleted first, the rename is deferred.
+    /// Renames an entry from its `temporary` name, if it has one, to its final name. `flags` are its inode flags in the
+    /// snapshot. Returns the entry's current name, which is still the temporary one if the rename must wait until a
+    /// directory of that name is deleted.
     pub(super) fn rename_into_place<'n>(
         &self,
         temporary: Option<&'n [u8]>,
@@ -320,11 +326,13 @@ impl Dir {
             {
                 return Ok(temporary);
             }
+            // The existing file may be immutable or append-only. Lift those flags and retry.
             Err(Errno::PERM) if flags != 0 => {
                 let old = holdfast_fs::open_file(self.fd(), name).map_err(|_| Errno::PERM)?;
                 let unlocked = Unlocked::flags(old.as_fd(), target.trusted_flags(flags));
                 let renamed = rename();
-                // The old file may have other hard links, or the rename may have failed.
+                // Put the flags back if the old file still exists, because it has other hard links or the rename
+                // failed.
                 if fs::fstat(&old).is_ok_and(|stat| stat.st_nlink > 0) {
                     unlocked.lock(old.as_fd());
                 }
@@ -335,8 +343,8 @@ impl Dir {
         Ok(name)
     }
 
-    /// Gives a complete file its final name. Then creates its other hard links and sets its flags, which could have
-    /// prevented the rename.
+    /// Gives a complete file its final name. Then creates its other hard links and sets its inode flags. The flags come
+    /// last, because they could prevent the rename.
     pub(super) fn commit(
         self: &Arc<Self>,
         file: BorrowedFd<'_>,

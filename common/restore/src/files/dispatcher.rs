@@ -28,6 +28,7 @@ pub(super) struct Dispatcher<'p> {
     pool: &'p Pool<'p, Task>,
     target: Arc<Target>,
     batch: Batch,
+    /// Maximum number of directories in one batch.
     dirs_max: usize,
 }
 
@@ -140,6 +141,7 @@ impl<'p> Dispatcher<'p> {
                 {
                     return Ok(None);
                 }
+                // Overwriting destroys the old content, so first make sure that the data and the space are available.
                 Some(existing) if target.large.is_overwritten(existing.stat()) => {
                     if let Some(existing) = ExistingFile::open_to_rewrite(dir, &entry.name, &entry.into()) {
                         let missing_ranges =
@@ -237,6 +239,7 @@ impl<'p> Dispatcher<'p> {
                 file: Arc::clone(&file),
                 offset: start,
                 segments,
+                // The chunks behind `Segment::Parts` have unknown sizes, so an estimate is reserved for each.
                 bytes: bytes + parts.len() * PART_CHUNK,
             })
         };
@@ -296,7 +299,7 @@ impl Visitor for Dispatcher<'_> {
     type Dir = Arc<Dir>;
 
     fn wants(&mut self, parent: &Arc<Dir>, entry: &Entry) -> Result<bool> {
-        // The snapshot has no content for an excluded entry, so an existing one is kept.
+        // The snapshot has no content for an excluded directory, so an existing entry with its name is kept.
         Ok(!(entry.left_out().is_some() && parent.has(&entry.name)) && parent.should_restore(entry))
     }
 

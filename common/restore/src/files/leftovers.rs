@@ -22,6 +22,7 @@ pub(super) fn remove(dir: &Dir) -> Vec<Vec<u8>> {
         .into_iter()
         .filter(|name| !name.starts_with(own_prefix.as_bytes()))
     {
+        // Only the temporary name of a large file has a suffix, which starts with `_`.
         if name.contains(&b'_') && dir.target.deferred.add(dir, &name, &name, DeferredKind::Partial) {
             partials.push(name);
             continue;
@@ -33,7 +34,8 @@ pub(super) fn remove(dir: &Dir) -> Vec<Vec<u8>> {
     partials
 }
 
-/// The suffix of a large file's temporary name. It is only a hint: a file found by it is compared before it is used.
+/// Returns the suffix of a large file's temporary name: a hash of its final name. It is only a hint, because the
+/// content of a file found by it is compared before it is used.
 pub(super) fn suffix(name: &[u8]) -> Vec<u8> {
     let mut hasher = DefaultHasher::new();
     hasher.write(name);

@@ -7,8 +7,8 @@ use rustix::{
 };
 use std::os::fd::BorrowedFd;
 
-/// Maximum total size of the names in all open listings. One directory uses at most half of the remainder, and reads
-/// more names once those are consumed.
+/// Maximum total size of the names in all open listings. Each listing uses at most half of the budget that is still
+/// free, and reads the next batch of names when it has returned the current one.
 const NAMES_HELD_MAX: usize = 32 * 1024 * 1024;
 /// The minimum budget of each listing, which guarantees progress.
 const NAMES_MIN: usize = 128 * 1024;
@@ -53,6 +53,7 @@ impl Lister {
         listing: &mut Listing,
         dir: BorrowedFd<'_>,
     ) -> rustix::io::Result<Option<DirEntry>> {
+        // The batch is exhausted, and later names did not fit in it.
         if listing.at >= listing.names.len() && listing.names.is_cut() {
             let after = listing.names.last().unwrap_or_default().to_vec();
             self.read(listing, dir, Some(&after))?;

@@ -50,10 +50,11 @@ impl StartTime {
         })
     }
 
-    /// Whether the file's content was written after this time, so that the plan may be out of date.
+    /// Whether the file's content was written after this time, so that the restore plan may be out of date.
     ///
     /// The change time alone is not enough, because it also advances when the restore changes other links of the file.
-    /// A modification time after the change time was set explicitly, and a time in the future comes from another clock.
+    /// Two kinds of times do not count as a write: a modification time after the change time, which was set explicitly,
+    /// and a time in the future, which comes from another clock.
     pub(super) fn precedes_modification_of(self, stat: &Stat) -> bool {
         let (mtime, ctime) = times(stat);
         kind(stat) != FileType::Directory && self.0 < mtime && mtime <= ctime && ctime <= Self::now().0
@@ -98,13 +99,15 @@ pub(super) mod magic {
 
 /// Whether a directory holds Holdfast's own state, which is needed to read or continue backups.
 pub(super) fn is_holdfast_dir(parent: BorrowedFd<'_>, name: &[u8]) -> bool {
-    let has = |mark: &&str| {
+    let has_marker = |marker: &&str| {
         !matches!(
-            try_stat(parent, &[name, b"/", mark.as_bytes()].concat()),
+            try_stat(parent, &[name, b"/", marker.as_bytes()].concat()),
             Ok(None) | Err(Errno::ACCESS | Errno::LOOP)
         )
     };
-    HOLDFAST_DIR_MARKERS.iter().any(|marks| marks.iter().all(has))
+    HOLDFAST_DIR_MARKERS
+        .iter()
+        .any(|markers| markers.iter().all(has_marker))
 }
 
 /// The conflict that prevents using `name` as an ancestor directory of a tree. Ancestors never replace an existing
@@ -118,6 +121,7 @@ pub(super) fn ancestor_conflict(dir: BorrowedFd<'_>, name: &[u8]) -> Option<Conf
 }
 
 /// Decides the step for an entry in a directory of the target. Also returns the status of the existing entry, if any.
+/// `is_named` is set if the entry was requested explicitly, and not just as part of its directory.
 pub(super) fn decide_step(
     dir: BorrowedFd<'_>,
     entry: &Entry,
@@ -143,7 +147,8 @@ pub(super) fn decide_step(
             _ => ExistingKind::Other,
         },
     });
-    // A modification time that was in the future at backup time must not make existing files look older.
+    // A modification time that was in the future at backup time must not make existing files look older, so cap it at
+    // the change time if one was recorded.
     let snapshot_mtime = if entry.ctime.secs > 0 {
         entry.mtime.min(entry.ctime)
     } else {

@@ -19,6 +19,7 @@ const CASEFOLD: u32 = 0x4000_0000;
 /// The names of one snapshot directory, keyed by their folded form.
 #[derive(Default)]
 pub(super) struct NameCollisions {
+    /// The first name that was added for each folded form.
     first: HashMap<Box<[u8]>, Box<[u8]>>,
     ignores_case: Option<bool>,
 }
@@ -55,8 +56,9 @@ impl NameCollisions {
     ) -> Option<Vec<u8>> {
         let first = self.first.get(&fold(name)).filter(|first| first[..] != *name)?;
         let stat = |name| dir.and_then(|dir| lookup::stat(dir, name));
-        // Check the first name first, because a worker may create it at any moment.
+        // Look up the remembered name before `name`, because a worker may create that file at any moment.
         let is_equal = match (stat(first), stat(name)) {
+            // One spelling exists and the other does not, so the directory distinguishes them.
             (Some(_), None) => false,
             (Some(a), Some(b))
                 if (a.st_dev, a.st_ino) == (b.st_dev, b.st_ino)
@@ -102,12 +104,14 @@ pub(super) fn ignores_case(dir: BorrowedFd<'_>) -> Option<bool> {
         };
         if let Some(name) = names().find(|name| name.iter().any(u8::is_ascii_alphabetic)) {
             let upper = name.to_ascii_uppercase();
-            let other = if upper == name {
+            let other_case = if upper == name {
                 name.to_ascii_lowercase()
             } else {
                 upper
             };
-            return Some(lookup::stat(dir.as_fd(), &other).is_some() && !names().any(|name| name == other));
+            return Some(
+                lookup::stat(dir.as_fd(), &other_case).is_some() && !names().any(|name| name == other_case),
+            );
         }
         dir = fs::openat(
             &dir,

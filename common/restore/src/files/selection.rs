@@ -43,6 +43,7 @@ pub(super) enum Placement {
 impl<'s> SelectedTree<'s> {
     fn new(opener: &mut BlobOpener, tree: &'s RootTree, mut wanted: Wanted, layout: &Layout) -> Result<Self> {
         let (mut path, mut entry) = (names(&tree.path), tree.entry.clone());
+        // The number of leading path components that the layout removes.
         let stripped = match layout {
             Layout::Paths => 0,
             Layout::Content | Layout::Tree { .. } => path.len(),
@@ -144,8 +145,8 @@ pub(super) fn select_trees<'s>(
         add(chosen.tree, &chosen.below, totals(&chosen.entry));
     }
     if paths.is_empty() {
-        for (at, tree) in trees.iter().enumerate().filter(|(_, tree)| is_in_layout(tree)) {
-            add(at, &[], totals(&tree.entry));
+        for (tree_index, tree) in trees.iter().enumerate().filter(|(_, tree)| is_in_layout(tree)) {
+            add(tree_index, &[], totals(&tree.entry));
         }
     }
     for pattern in patterns {
@@ -155,7 +156,9 @@ pub(super) fn select_trees<'s>(
             wanted.merge(found);
         }
     }
-    let wanted = wanted.into_iter().map(|(at, wanted)| (&trees[at], wanted));
+    let wanted = wanted
+        .into_iter()
+        .map(|(tree_index, wanted)| (&trees[tree_index], wanted));
     let selected_trees: Vec<SelectedTree<'_>> = wanted
         .filter(|(tree, _)| is_in_layout(tree))
         .map(|(tree, wanted)| {

@@ -51,7 +51,7 @@ pub(super) struct Survey {
     /// The report that the real restore would produce.
     pub(super) report: RestoreReport,
     pub(super) large: LargeFiles,
-    /// New files without further hard links. Each needs an inode.
+    /// The number of new files without other hard links. Each needs an inode.
     pub(super) inodes: u64,
 }
 
@@ -83,6 +83,7 @@ struct Surveyor<'s> {
     block_sizes: BTreeMap<u64, u64>,
     /// Small files whose chunks will be looked up in one query.
     waiting: Vec<PlannedWrite>,
+    /// Its reference count is the number of open directories.
     open_count: Rc<()>,
     open_max: usize,
     raw: Vec<u8>,
@@ -185,6 +186,7 @@ impl Surveyor<'_> {
             .entry(device)
             .or_insert_with(|| disk_space_of(handle.as_fd(), &host_path.path()));
         (self.block_sizes.entry(device)).or_insert_with(|| block_size(handle.as_fd()));
+        // Ignore denials that the restore lifts itself: the mode of a directory that it owns, and protection flags.
         let write_error = fs::accessat(&handle, ".", Access::WRITE_OK, AtFlags::empty())
             .err()
             .filter(|errno| match *errno {
@@ -222,7 +224,7 @@ impl Surveyor<'_> {
     ) -> Option<SurveyDir> {
         let errno = match parent.fd().map(|fd| open_dir(fd, name)) {
             Some(Ok(handle)) => {
-                let node = self.existing_dir(
+                let subdir = self.existing_dir(
                     handle,
                     parent.path.below(name),
                     parent.host_path.below(name),
@@ -230,7 +232,7 @@ impl Surveyor<'_> {
                 );
                 return Some(SurveyDir {
                     is_fully_selected,
-                    ..node
+                    ..subdir
                 });
             }
             None | Some(Err(Errno::NOENT | Errno::NOTDIR | Errno::LOOP)) => match parent.write_error {
@@ -278,7 +280,7 @@ impl Surveyor<'_> {
         match &step {
             Step::Refuse(conflict) => self.report_conflict(dir, name, entry, conflict),
             Step::KeepHoldfastDir => plan.own.add(totals(entry).1, || dir.path.path_of(name)),
-            // An entry that is kept anyway is not worth reading.
+            // The entry is kept in any case, so its content is not read; its metadata decides how it is counted.
             Step::Keep if existing.is_some_and(|existing| looks_same(dir, entry, &existing)) => {
                 plan.same += 1
             }
@@ -298,8 +300,8 @@ impl Surveyor<'_> {
         let EntryKind::File { size, content, .. } = &entry.kind else {
             return Ok(looks_same(dir, entry, stat));
         };
-        // This is the inode that was backed up, and it is unchanged. The restore still reads small files; for large
-        // ones it trusts this survey, so they are compared here.
+        // If this is the unchanged inode that was backed up, a small file need not be read, because the restore
+        // compares it again. For large files the restore trusts this survey, so they are always compared here.
         let is_untouched =
             (stat.st_ino, lookup::times(stat).1) == (entry.inode, entry.ctime) && !entry.changed_while_read;
         if *size <= REWRITE_MIN && is_untouched && looks_same(dir, entry, stat) {
@@ -331,8 +333,11 @@ impl Surveyor<'_> {
         };
         let missing = opener.missing(&waiting.iter().flat_map(ids).collect::<Vec<_>>())?;
         for write in waiting {
-            let lost = ids(&write).into_iter().find(|id| missing.contains(id));
-            self.record_write(&write, lost.map_or(Ok(()), |id| Err(opener.why_missing(id))))?;
+            let missing_chunk = ids(&write).into_iter().find(|id| missing.contains(id));
+            self.record_write(
+                &write,
+                missing_chunk.map_or(Ok(()), |id| Err(opener.why_missing(id))),
+            )?;
         }
         Ok(())
     }
@@ -408,36 +413,37 @@ impl Surveyor<'_> {
             (Ok(()), _) => plan.new.add(size, path),
         }
         self.count(entry);
+        // A replaced file frees its blocks unless a hard link outside the snapshot keeps them.
         let allocated = |stat: &Stat| u64::try_from(stat.st_blocks).unwrap_or(0).saturating_mul(512);
-        let old = existing
+        let old_bytes = existing
             .as_ref()
             .filter(|existing| existing.st_nlink == 1 || LinkKey::of(entry).is_some())
             .map_or(0, allocated);
-        let names = entry
+        let link_count = entry
             .attributes
             .as_ref()
             .and_then(|attrs| attrs.hard_link)
             .map_or(1, |link| link.names.max(1));
-        self.result.inodes += u64::from(names == 1 && existing.is_none());
+        self.result.inodes += u64::from(link_count == 1 && existing.is_none());
         // The snapshot does not record how much of a sparse file is allocated.
-        let new = if entry.is_sparse {
-            old.min(size)
+        let new_bytes = if entry.is_sparse {
+            old_bytes.min(size)
         } else {
             let block = self.block_sizes.get(&dir.device).copied().unwrap_or(1);
-            size.checked_next_multiple_of(block).unwrap_or(size) / names
+            size.checked_next_multiple_of(block).unwrap_or(size) / link_count
         };
         let partial = dir.fd().filter(|_| size > REWRITE_MIN).and_then(|fd| {
             let temporary_names = dir.leftovers.get_or_init(|| leftovers::list_temporary(fd));
             lookup::stat(fd, leftovers::find_partial(temporary_names, &entry.name)?)
         });
-        let new = new.saturating_sub(partial.as_ref().map_or(0, allocated));
+        let new_bytes = new_bytes.saturating_sub(partial.as_ref().map_or(0, allocated));
         let space = self.spaces.entry(dir.device).or_default();
-        space.written = space.written.saturating_add(new);
-        space.freed = space.freed.saturating_add(old / names);
+        space.written = space.written.saturating_add(new_bytes);
+        space.freed = space.freed.saturating_add(old_bytes / link_count);
         if let Some(existing) = existing {
             self.result
                 .large
-                .record_replaced(existing, entry, (dir.device, old.min(new)), path);
+                .record_replaced(existing, entry, (dir.device, old_bytes.min(new_bytes)), path);
         }
         Ok(())
     }
@@ -502,17 +508,17 @@ impl Visitor for Surveyor<'_> {
         entry: &Entry,
         is_fully_selected: bool,
     ) -> Result<Option<Rc<SurveyDir>>> {
-        let node = self.subdir(
+        let subdir = self.subdir(
             parent,
             &entry.name,
             Attributes::flags_of(entry),
             is_fully_selected,
         );
         if is_fully_selected && self.rules.if_exists == IfExists::Replace {
-            let existing = node.as_ref().and_then(|node| fs::fstat(node.fd()?).ok());
+            let existing = subdir.as_ref().and_then(|subdir| fs::fstat(subdir.fd()?).ok());
             self.compare_permissions(parent, entry, existing);
         }
-        Ok(node.inspect(|_| self.count(entry)).map(Rc::new))
+        Ok(subdir.inspect(|_| self.count(entry)).map(Rc::new))
     }
 
     fn entry(&mut self, opener: &mut BlobOpener, dir: &Rc<SurveyDir>, entry: Entry) -> Result<()> {

@@ -41,7 +41,7 @@ const FILE_SYSTEMS_MAX: usize = 64;
 pub(crate) struct Destination {
     path: PathBuf,
     handle: Option<OwnedFd>,
-    /// The caller has checked its entries, so it is treated like an empty directory.
+    /// Set if the caller has checked the directory's entries. It is then treated like an empty directory.
     is_claimed: bool,
 }
 
@@ -64,12 +64,14 @@ impl Destination {
         }
     }
 
-    /// Accepts existing entries, and still gives the directory the owner and mode of the restored one.
+    /// Marks the directory as checked by the caller. Its existing entries are accepted, and it still gets the owner and
+    /// mode of the restored directory.
     pub(crate) fn claimed(mut self) -> Self {
         self.is_claimed = true;
         self
     }
 
+    /// Whether this directory stands for the snapshot directory `path`: it has that path, or the caller has claimed it.
     pub(super) fn is_at(&self, path: &[u8]) -> bool {
         self.is_claimed || self.path == Path::new(std::ffi::OsStr::from_bytes(path))
     }
@@ -189,6 +191,7 @@ pub(super) struct Target {
     /// The number of open directories. Beyond `open_dirs_max`, the walk narrows to one branch.
     pub(super) open_dirs: AtomicUsize,
     pub(super) open_dirs_max: usize,
+    /// The prefix of temporary names, and the number of the next one.
     temporary: (String, AtomicU64),
     /// A handle for each file system that the restore has entered, with its device number.
     file_systems: Mutex<Vec<(u64, OwnedFd)>>,
@@ -200,7 +203,7 @@ impl Target {
         destination: &Destination,
         root: OwnedFd,
         options: &RestoreOptions,
-        overlap: bool,
+        trees_overlap: bool,
         owners: OwnerMap,
         large: LargeFiles,
         start_time: StartTime,
@@ -230,7 +233,7 @@ impl Target {
             .map_err(|e| failed("inspect the target", e.into()))?
             .st_dev;
         let has_default_acl = fs::fgetxattr(&root, "system.posix_acl_default", &mut [0_u8; 0]).is_ok();
-        let synced = root.try_clone().map_err(|e| failed("open the target", e))?;
+        let sync_handle = root.try_clone().map_err(|e| failed("open the target", e))?;
         Ok(Arc::new(Self {
             root,
             display_path,
@@ -239,9 +242,9 @@ impl Target {
             start_time,
             large,
             deferred: Deferred::default(),
-            replace: in_place || overlap,
+            replace: in_place || trees_overlap,
             in_place,
-            reuses_existing: in_place && !overlap,
+            reuses_existing: in_place && !trees_overlap,
             has_default_acl,
             links: HardLinks::default(),
             is_root: uid.is_root(),
@@ -257,7 +260,7 @@ impl Target {
             open_dirs_max: open_dirs_max(),
             // The prefix is unique, so a temporary file cannot be mistaken for an entry of the snapshot.
             temporary: (format!("{PREFIX}{}", SnapshotId::generate()), AtomicU64::new(0)),
-            file_systems: Mutex::new(vec![(device, synced)]),
+            file_systems: Mutex::new(vec![(device, sync_handle)]),
         }))
     }
 
@@ -271,8 +274,8 @@ impl Target {
             .map_err(|source| RestoreError::io("open the target", self.display_path.clone(), source))
     }
 
-    /// The snapshot flags that permit lifting the protection of an existing entry. Another host's snapshot permits
-    /// none.
+    /// Returns the snapshot's inode flags if they may be used to lift the protection of an existing entry. For another
+    /// host's snapshot they may not, and the result is 0.
     pub(super) fn trusted_flags(&self, flags: u32) -> u32 {
         if self.unprivileged { 0 } else { flags }
     }
@@ -338,7 +341,8 @@ impl Target {
     }
 }
 
-/// The number of open directories at which a walk narrows to one branch.
+/// Returns the number of open directories at which a walk narrows to one branch. It is at most a quarter of the limit
+/// on open files.
 pub(super) fn open_dirs_max() -> usize {
     crate::bounds::OPEN_DIRS.min(raise_file_limit() / 4)
 }
@@ -353,6 +357,8 @@ fn raise_file_limit() -> usize {
             maximum: limit.maximum,
         },
     );
-    let now = getrlimit(Resource::Nofile).current;
-    now.map_or(usize::MAX, |now| usize::try_from(now).unwrap_or(usize::MAX))
+    let soft_limit = getrlimit(Resource::Nofile).current;
+    soft_limit.map_or(usize::MAX, |soft_limit| {
+        usize::try_from(soft_limit).unwrap_or(usize::MAX)
+    })
 }

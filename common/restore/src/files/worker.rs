@@ -23,7 +23,8 @@ use std::{
     sync::Arc,
 };
 
-/// The number of small files that a worker writes before it syncs them. The first sync then covers most of them.
+/// The number of small files that a worker writes before it syncs them. The first `fsync` then makes most of them
+/// durable, so the others are cheap.
 const SYNC_BATCH_FILES: usize = 16;
 
 /// A small file that is complete but may still have a temporary name.
@@ -63,14 +64,14 @@ impl WrittenFile {
             .or_else(|error| dir.abandon_entry(&entry, error))
     }
 
-    /// Commits all files, even after an error.
+    /// Syncs and commits all files, continuing after an error. Returns the first error.
     fn commit_all(waiting: &mut Vec<Self>) -> Result<()> {
         let outcomes: Vec<_> = waiting.drain(..).map(|written| written.commit(true)).collect();
         outcomes.into_iter().collect()
     }
 }
 
-/// A unit of work for one worker.
+/// A unit of work for one worker. `bytes` is the memory that the task reserves for its content.
 pub(super) enum Task {
     /// A batch of small files.
     Files {
@@ -143,6 +144,7 @@ impl Worker {
                     }
                     // Starts writeback without waiting for it.
                     let _ = rustix::fs::fadvise(&written.file, 0, None, rustix::fs::Advice::DontNeed);
+                    // Each waiting file stays open, so use smaller batches if the limit on open files is low.
                     let batch_len = SYNC_BATCH_FILES.min(written.dir.target.open_dirs_max / SYNC_BATCH_FILES);
                     waiting.push(written);
                     if waiting.len() < batch_len {
@@ -212,17 +214,17 @@ impl Worker {
     }
 
     fn fill_region(&mut self, file: &BigFile, mut offset: u64, segments: &[Segment]) -> Result<()> {
-        let mut wanted = Vec::with_capacity(segments.len());
+        let mut to_fetch = Vec::with_capacity(segments.len());
         for segment in segments {
             let keys = self.reader.opener().keys();
             if !file.reuse_segment(offset, segment, keys, &mut self.compare_buffer)? {
-                wanted.push((offset, segment));
+                to_fetch.push((offset, segment));
             }
             offset = offset.saturating_add(segment.len());
         }
-        let fetched = self.reader.fetch(wanted.iter().map(|(_, segment)| *segment))?;
+        let fetched = self.reader.fetch(to_fetch.iter().map(|(_, segment)| *segment))?;
         let mut last: Option<&Segment> = None;
-        for (offset, segment) in wanted {
+        for (offset, segment) in to_fetch {
             if let Segment::Hole(len) = segment {
                 if file.is_rewritten() {
                     file.punch_hole(offset, *len)?;

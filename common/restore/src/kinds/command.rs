@@ -87,14 +87,14 @@ impl Restorer for CommandRestorer {
         let (receiver, stream) = (self.checked_receiver()?, Stream::find(job)?);
         let dir = stream.open_temporary_dir(job)?;
         let input = stream.stage(job, &dir, receiver)?;
-        let position = input.try_clone().map_err(temp_file_error("open"))?;
+        let input_clone = input.try_clone().map_err(temp_file_error("open"))?;
         let process = Process::start(receiver, input.into(), false, &job.options.cancel)?;
         process.wait().map_err(|error| {
             let message = format!("{error}; it may have applied part of the data");
             CommandError::new(error.kind, message)
         })?;
         let mut report = stream.report(format!("passed {stream} to {}", receiver.label));
-        report.notes.extend(stream.unread_note(position));
+        report.notes.extend(stream.unread_note(input_clone));
         Ok(report)
     }
 
@@ -118,17 +118,17 @@ impl Restorer for CommandRestorer {
                 .map_err(temp_file_error("change the owner of"))?;
         }
         receiver.working_dir = Some(working_dir);
-        let position = input.try_clone().map_err(temp_file_error("open"))?;
+        let input_clone = input.try_clone().map_err(temp_file_error("open"))?;
         let mut process = Process::start(&receiver, input.into(), false, &job.options.cancel)?;
         process.rejects_data_on_failure();
         process.wait()?;
         let mut report = stream.report(format!("{} accepted {stream}", receiver.label));
-        report.notes.extend(stream.unread_note(position));
+        report.notes.extend(stream.unread_note(input_clone));
         Ok(report)
     }
 }
 
-/// The one file of a snapshot.
+/// The single file of a command snapshot, which holds the output of the backup command. It displays as its size.
 struct Stream {
     path: Vec<u8>,
     size: u64,
@@ -163,7 +163,8 @@ impl Stream {
         }
     }
 
-    /// `input` shares its offset with the command's standard input.
+    /// Returns a warning if the command did not read all of its input. `input` shares its offset with the command's
+    /// standard input.
     fn unread_note(&self, mut input: File) -> Option<String> {
         let read = input.stream_position().ok().filter(|read| *read < self.size)?;
         Some(format!(
@@ -172,7 +173,7 @@ impl Stream {
         ))
     }
 
-    /// Fails if the directory cannot hold the data.
+    /// Opens the job's temporary directory. Fails if it has no space for the data.
     fn open_temporary_dir(&self, job: &RestoreJob<'_>) -> Result<OwnedFd> {
         let dir = target_dir::make(&job.dir, target_dir::PRIVATE, None)?;
         let mut space = disk_space_of(dir.as_fd(), job.dir.as_os_str().as_bytes());

@@ -101,7 +101,8 @@ impl DumpRestorer {
         Ok(Client::connect(server, &self.bin_dirs, Arc::clone(&job.options.cancel))?.for_version(major)?)
     }
 
-    /// Starts a scratch server that has the dump's roles. `databases` lists what it will load, and under which names.
+    /// Starts a scratch server that has the dump's roles. `databases` lists the databases that it will load, each with
+    /// its name on the scratch server.
     fn start_scratch(
         &self,
         job: &mut RestoreJob<'_>,
@@ -124,6 +125,7 @@ impl DumpRestorer {
         Ok(report)
     }
 
+    /// The test restore: loads every database into a scratch server and compares the row counts with those of the dump.
     fn load_all(&self, job: &mut RestoreJob<'_>) -> Result<Report> {
         let dump = Dump::read(job)?;
         let sources = &dump.manifest.databases;
@@ -148,7 +150,7 @@ impl DumpRestorer {
                         .iter()
                         .map(|note| format!("database {:?}: {note}", source.name)),
                 );
-                // Extensions insert rows of their own.
+                // Extensions insert rows of their own, so only a lower count is an error.
                 let loaded = database::count_rows(&client.in_database(name), true)?;
                 if loaded < dumped {
                     return Err(DumpError::new(

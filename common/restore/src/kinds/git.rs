@@ -202,6 +202,7 @@ fn partial_note(job: &RestoreJob<'_>) -> Option<String> {
     job.snapshot.root().clear.partial.then(|| note.into())
 }
 
+/// Describes the problem of each repository whose backup was incomplete.
 fn problems<'r>(repositories: impl IntoIterator<Item = &'r Repository>) -> Vec<String> {
     let problem = |repository: &Repository| Some(describe(repository, escape(repository.problem.as_ref()?)));
     repositories.into_iter().filter_map(problem).collect()

@@ -66,6 +66,7 @@ fn convert(report: restore::Report) -> Report {
     }
 }
 
+/// The object files of a snapshot. `paths` and `contents` have the same order.
 struct SnapshotFiles<'f, 'j> {
     job: &'f mut RestoreJob<'j>,
     paths: Vec<String>,
@@ -85,6 +86,7 @@ impl<'f, 'j> SnapshotFiles<'f, 'j> {
         Ok(files)
     }
 
+    /// Adds a file, or all files below a directory. Fails if the tree exceeds the limits of the layout.
     fn add(&mut self, path: String, kind: EntryKind, depth: usize) -> Result<()> {
         let unexpected = || RestoreError::BadTree("it does not have the layout of a Kubernetes snapshot");
         if self.job.options.cancel.load(Ordering::Relaxed) {

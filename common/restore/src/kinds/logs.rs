@@ -49,6 +49,7 @@ impl PathFilter {
 /// A private directory that receives one file per log.
 pub struct LogDirectory {
     dir: OwnedFd,
+    /// The path of the log that was last appended to, and its open file.
     current: Option<(Vec<u8>, BufWriter<File>)>,
     files: u64,
 }

@@ -1,5 +1,5 @@
-//! File operations relative to an open directory. The server's account may own the directory, so no operation follows a
-//! symbolic link.
+//! File operations relative to an open directory. Another account, such as a database server's, may own the directory,
+//! so no operation follows a symbolic link.
 
 use crate::{RestoreError, Result, target_dir::PRIVATE};
 use holdfast_process::RunAs;
@@ -26,6 +26,8 @@ impl Dir {
         format!("/proc/self/fd/{}/{name}", self.fd.as_raw_fd()).into()
     }
 
+    /// Returns a function that converts an I/O error about the entry `name`. An empty name denotes the directory
+    /// itself.
     pub fn error<E: Into<io::Error>>(
         &self,
         doing: &'static str,
@@ -97,7 +99,7 @@ impl Dir {
             .map_err(self.error("write", name))
     }
 
-    /// Restricts a file that a server has created to its owner.
+    /// Makes a file that a server has created accessible only to its owner.
     pub fn make_private(&self, name: &str) -> Result<()> {
         let file = holdfast_fs::open_file(&self.fd, name.as_bytes()).map_err(self.error("open", name))?;
         fs::fchmod(file, Mode::RUSR | Mode::WUSR).map_err(self.error("change the mode of", name))

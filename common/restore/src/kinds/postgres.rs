@@ -87,8 +87,8 @@ pub struct Request {
     pub in_place: bool,
     /// The recovery target. With `None`, the server recovers to the end of the backup and gets no recovery settings.
     pub recover_to: Option<RecoverTo>,
-    /// Whether to refuse WAL that creates a tablespace in a location that is in use. False if the caller checks
-    /// [`PostgresReport::made_elsewhere`] itself.
+    /// Whether to refuse WAL that creates a tablespace in a location that is in use. False if the caller itself checks
+    /// those locations, which [`PostgresReport::made_elsewhere`] lists.
     pub guards_tablespaces: bool,
     /// Recovers to the latest state even if the replaced cluster has later WAL that does not connect with the archive,
     /// or if replay would end at a damaged record.

@@ -53,19 +53,19 @@ pub struct RedisRestorer {
     pub streams: Option<StreamReader>,
 }
 
-/// Checks that one of `programs` can load the snapshot, if the restore needs a server. Set `loads` if the caller starts
-/// a server or restores into one. A snapshot with an AOF always needs a server.
+/// Checks that one of `programs` can load the snapshot, if the restore needs a server. Set `needs_server` if the caller
+/// starts a server or restores into one. A snapshot with an append-only file (AOF) always needs a server.
 ///
 /// # Errors
 /// `Unsupported` if no program can load it; errors from reading the snapshot.
-pub async fn check_programs(snapshot: &Snapshot, programs: Vec<PathBuf>, loads: bool) -> Result<()> {
+pub async fn check_programs(snapshot: &Snapshot, programs: Vec<PathBuf>, needs_server: bool) -> Result<()> {
     let this = snapshot.clone();
     snapshot
         .reader()
         .blocking(move |opener| {
             let bytes = this.read_small(opener, manifest::PATH.as_bytes(), manifest::LEN_MAX)?;
             let shards = manifest::Manifest::parse(&bytes.unwrap_or_default())?.shards;
-            if loads || shards.iter().any(|shard| shard.aof_parts > 0) {
+            if needs_server || shards.iter().any(|shard| shard.aof_parts > 0) {
                 let servers: Vec<_> = shards.iter().map(|shard| shard.server).collect();
                 Program::select(&programs, &servers, &[])?;
             }
@@ -91,6 +91,7 @@ impl RedisRestorer {
         Ok(report)
     }
 
+    /// Reads the snapshot's manifest and, if requested, plans the replay of the commands after it.
     fn read(&self, job: &mut RestoreJob<'_>) -> Result<Backup> {
         let mut backup = Backup::read(job)?;
         if let Some(options) = self.options.replay {
@@ -112,10 +113,11 @@ impl RedisRestorer {
         if let Some(instance) = &self.into {
             return keys::restore(job, backup, instance, &programs, &self.options.keys, dry_run);
         }
-        let start = self.options.start.then_some(&self.server_arguments[..]);
-        let restore = DirectoryRestore::plan(job, backup, &programs, start)?;
+        let start_arguments = self.options.start.then_some(&self.server_arguments[..]);
+        let restore = DirectoryRestore::plan(job, backup, &programs, start_arguments)?;
         if dry_run {
             if let Some(increment) = &backup.increment {
+                // Read the commands without keeping them, to check that the target can be reached.
                 increment.write(job, &mut std::io::sink())?;
             }
             job.check_stored(&[])?;

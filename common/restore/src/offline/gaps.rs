@@ -1,7 +1,7 @@
 //! Finds the objects that a store lacks, for example after an incomplete copy.
 //!
-//! The catalog backup lists the roots and packs that should exist. Trees are walked only where a listing cannot decide:
-//! in vaults that lack a listed pack, and from roots that are newer than the catalog backup.
+//! The catalog backup lists the root objects and packs that should exist. A root's tree is walked only if those lists
+//! cannot show that it is complete: if its vault lacks a listed pack, or if the root is newer than the catalog backup.
 
 use super::{OfflineRepository, Refused};
 use crate::{BlobSource as _, Result, StoreSource, bounds::NODES_PER_FETCH, read::source::Candidate};
@@ -65,7 +65,8 @@ impl OfflineRepository {
             .iter()
             .filter(|record| record.deleted_at == 0 && is_absent(&record.id))
         {
-            // Version 1 catalog backups were not rewritten after a deletion.
+            // Version 1 catalog backups (`written_at` is 0) were not rewritten after a deletion. With one of those, an
+            // absent snapshot counts as deleted if its source has a newer one.
             let is_newer =
                 |root: &Root| root.clear.source == record.source && root.clear.sequence > record.sequence;
             if inventory.written_at > 0 || !self.roots.values().any(is_newer) {
@@ -102,6 +103,8 @@ impl OfflineRepository {
             }
         }
         gaps.lacks_catalog = self.inventory.is_none() && !(packs.is_empty() && self.hashes.is_empty());
+        // Assign the stored packs to vaults. Those that remain in `packs` are unknown to the catalog backup and may
+        // belong to any vault.
         let (mut listed, mut packs_by_vault, mut complete_vaults) =
             (HashSet::new(), HashMap::new(), HashSet::new());
         if let Some(inventory) = &self.inventory {
@@ -117,7 +120,8 @@ impl OfflineRepository {
                         ..pack
                     })
                     .collect();
-                // An archived pack may have been restored temporarily, which can only be detected by reading it.
+                // A pack in an archive storage class may or may not be readable at the moment. Only reading it shows
+                // that, so its vault is walked.
                 let is_online = present.iter().all(|pack| !archived.contains(&pack.id));
                 complete_vaults
                     .extend((is_online && present.len() == content.packs.len()).then_some(content.vault));

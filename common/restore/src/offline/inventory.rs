@@ -77,7 +77,8 @@ impl Inventory {
 impl OfflineRepository {
     /// The newest catalog backup that the kit can decrypt.
     pub(super) async fn newest_inventory(&mut self, kit: &RecoveryKit) -> Result<Option<Inventory>> {
-        // A restore does not depend on a catalog backup, so continue if none can be listed.
+        // A restore does not need a catalog backup, so a failed listing is ignored unless access is denied or the store
+        // is unreachable.
         let backups = match self.list(Area::Catalog).await {
             Err(RestoreError::Store(error)) if error.is_denied() || error.is_outage() => {
                 return Err(error.into());
@@ -106,8 +107,8 @@ impl OfflineRepository {
 
     /// The catalog records on which a takeover is based; empty if there are none.
     ///
-    /// A controller that lost its state writes newer backups of a different catalog for the same kit. So this takes the
-    /// newest backup of each catalog, and returns the one that knows the most snapshots.
+    /// A controller that lost its state starts a new catalog and writes newer backups of it for the same kit. So this
+    /// reads the newest backup of each catalog, and returns the one that lists the most snapshots of this store.
     ///
     /// # Errors
     /// Store errors.

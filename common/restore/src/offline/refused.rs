@@ -23,7 +23,7 @@ impl Refused {
             return Self::by_service(name, reason.clone());
         }
         let kind = match error.kind() {
-            // Whatever the error, the object's content does not match its name.
+            // These errors mean that the object's content does not match its name, so it is rejected as not authentic.
             ErrorKind::Invalid | ErrorKind::NotFound => ErrorKind::Denied,
             kind => kind,
         };

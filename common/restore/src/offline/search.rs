@@ -9,10 +9,11 @@ use holdfast_core::VaultId;
 use holdfast_net::catalog_copy::pack_mark;
 use std::collections::HashMap;
 
-/// Unchanged data is in earlier packs, so the search moves backwards this many times faster than forwards.
+/// Unchanged data is in earlier packs, so this many earlier packs are searched for each later one.
 const BACKWARD_BIAS: usize = 4;
 
-/// Sorts `packs` for a root that has `rank` among the `roots` of its vault. Packs of other vaults come last.
+/// Sorts `packs` into search order for one root object, which is number `rank` of the `roots` root objects in its
+/// vault, oldest first. Packs of other vaults come last.
 pub(super) fn order(
     packs: Vec<Candidate>,
     contents: &[VaultContent],
@@ -43,10 +44,11 @@ pub(super) fn order(
             ..pack
         }));
     }
-    // These packs are newer than the catalog backup.
+    // The catalog backup does not list the remaining packs, so they are newer and may belong to this vault.
     own.extend(unknown.into_values().flatten());
     let centre = own.len() * rank / roots.max(1);
     let mut own: Vec<_> = own.into_iter().enumerate().collect();
+    // Sort by distance from the estimated position.
     own.sort_by_key(|(index, _)| {
         centre
             .checked_sub(*index)

@@ -18,7 +18,8 @@ use std::{
 const TAILS_LISTED_MAX: usize = 100_000;
 
 impl OfflineRepository {
-    /// The journals that have a tail file or a page that was read, sorted by vault, source and generation.
+    /// The journals that have a stream tail file or a page that was read, sorted by vault, source and journal
+    /// generation. A `TailId` identifies a journal as well as its stream tail.
     #[must_use]
     pub fn journals(&self) -> Vec<TailId> {
         let mut ids: BTreeSet<TailId> = self.pages.values().map(journal_of).collect();
@@ -48,7 +49,7 @@ impl OfflineRepository {
             .inventory
             .as_ref()
             .map_or(&[][..], |inventory| &inventory.contents);
-        // The newest packs are searched first.
+        // Use the rank of the newest root object, so that the newest packs are searched first.
         let packs = search::order(packs, contents, id.vault, (1, 1));
         let source = StoreSource::lazy(Arc::clone(&self.store), id.vault, packs);
         Ok(self
@@ -56,8 +57,8 @@ impl OfflineRepository {
             .streams())
     }
 
-    /// Reads a journal's tail, and returns whether the store has tails. If so, the roots must be listed again, because a running
-    /// controller may have moved frames into a page since the last listing.
+    /// Reads a journal's stream tail, and returns whether the store has stream tails. If so, the roots must be listed
+    /// again, because a running controller may have moved frames into a page since the last listing.
     pub(super) async fn read_tail(&mut self, id: TailId) -> Result<bool> {
         let Some(dir) = self.store.directory().map(std::path::Path::to_path_buf) else {
             return Ok(false);

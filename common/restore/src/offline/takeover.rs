@@ -61,7 +61,8 @@ impl OfflineRepository {
                             content: journal_content(keys, *size, &ids).to_vec().into(),
                         });
                     }
-                    // An older controller would back these paths up as files of the host.
+                    // Report no paths for a snapshot that has a source kind. An older controller would back them up as
+                    // files of the host.
                     _ if !found.kind.is_empty() => {}
                     _ => found.paths.push(path.into_owned()),
                 }

@@ -34,7 +34,8 @@ impl IfExists {
 pub(crate) struct Rules {
     pub(crate) if_exists: IfExists,
     pub(crate) delete: bool,
-    /// Whether paths were selected by a pattern, which does not count as naming them.
+    /// Whether paths were selected by a pattern. Holdfast's own directories are restored only if named explicitly, and
+    /// a pattern does not count as that.
     pub(crate) by_pattern: bool,
 }
 
@@ -88,8 +89,8 @@ pub(crate) enum Conflict {
     Unknown(rustix::io::Errno),
 }
 
-/// Decides the step for one path. `is_named` means that the path was requested explicitly or is a root, rather than
-/// merely being below such a path.
+/// Decides the step for one path. `is_dir` and `mtime` describe the snapshot's entry. `is_named` means that the path
+/// was requested explicitly or is the top of a snapshot tree, rather than merely being below such a path.
 pub(crate) fn decide(
     is_dir: bool,
     mtime: Timestamp,

@@ -70,6 +70,7 @@ impl ChunkReader {
 pub struct BlobOpener {
     reader: ChunkReader,
     opener: Opener,
+    /// A reusable buffer for decrypted nodes.
     raw: Vec<u8>,
 }
 

@@ -1,5 +1,5 @@
-//! Reads the content of file segments: decrypts whole chunks, and assembles and verifies segments that consist of parts
-//! of chunks.
+//! Reads the content of file segments. A *segment* is a range of a file: a whole chunk, a hole, or a sequence of parts
+//! of chunks, which is assembled and verified here.
 
 use crate::{
     BlobOpener, ChunkReader, Fetched, Result,
@@ -41,7 +41,8 @@ impl PartsCache {
         self.state.lock().chunks.get(id).cloned()
     }
 
-    /// Inserts a chunk and evicts the oldest ones. A patch is used only by neighbouring segments, and then never again.
+    /// Inserts a chunk and evicts the oldest ones. Insertion order is good enough, because a chunk of changed parts is
+    /// used only by neighbouring segments, and then never again.
     fn put(&self, id: ChunkId, content: &Arc<Vec<u8>>) {
         let mut state = self.state.lock();
         if state.chunks.insert(id, Arc::clone(content)).is_some() {

@@ -55,6 +55,7 @@ pub(crate) fn visit(
     Ok(())
 }
 
+/// The state of one visit. `is_complete` is false once a node has been skipped or found damaged.
 struct Walk<'v, V> {
     offset: u64,
     size: u64,

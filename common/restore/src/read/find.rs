@@ -54,7 +54,7 @@ struct Summary {
     damage: Option<RestoreError>,
 }
 
-/// Nodes that were fetched together, and their children that remain to be read.
+/// One level of the depth-first search: nodes that were fetched together, and their children that remain to be read.
 struct Level {
     read: Vec<(ChunkId, Summary)>,
     pending: Vec<ChunkId>,
@@ -93,6 +93,7 @@ fn node_of(entry: &Entry) -> Option<ChunkId> {
     }
 }
 
+/// Reads each directory node below `tops` once, and keeps a summary of those that lead to a match or to damage.
 fn summarize(opener: &mut BlobOpener, tops: Vec<ChunkId>, query: &Query) -> Result<Summaries> {
     let (mut summaries, mut hits) = (Summaries::new(), 0);
     let mut stack = vec![Level {
@@ -108,6 +109,7 @@ fn summarize(opener: &mut BlobOpener, tops: Vec<ChunkId>, query: &Query) -> Resu
                 batch.insert(id);
             }
         }
+        // All children of this level are summarised, so its own summaries can be pruned and stored.
         if batch.is_empty() {
             for (id, mut summary) in level.read {
                 summary
@@ -164,6 +166,7 @@ fn summary_of(node: Result<DirNode>, query: &Query) -> Result<Summary> {
     Ok(summary)
 }
 
+/// Walks the summaries once per snapshot, and groups the matching entries into versions of each path.
 fn collect(snapshots: &[Snapshot], summaries: &Summaries, query: &Query) -> Result<Versions> {
     let mut found: BTreeMap<Vec<u8>, Vec<Version>> = BTreeMap::new();
     let (problems, mut damaged) = (ProblemList::default(), HashSet::new());
@@ -178,7 +181,7 @@ fn collect(snapshots: &[Snapshot], summaries: &Summaries, query: &Query) -> Resu
                 .iter_mut()
                 .rfind(|version| is_same_version(&version.entry, entry))
             {
-                // Trees of one snapshot may contain each other.
+                // This snapshot is already listed, which happens if one of its trees contains another.
                 Some(version) if version.snapshots.last() == Some(&index) => {}
                 Some(version) => version.snapshots.push(index),
                 None => {

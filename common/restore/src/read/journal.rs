@@ -1,5 +1,7 @@
 //! Read access to a source's journal. Files are looked up by name; each is listed in the root object of one journal
 //! page.
+//!
+//! A *range entry* is a file that holds a range of a stream. Range entries are kept apart from the archived files.
 
 mod grpc_roots;
 mod wal;
@@ -165,7 +167,8 @@ impl Journal {
         Ok(tree_and_file.map(|(tree, file)| tree.entry.mtime.unix_millis().min(file.kept_at)))
     }
 
-    /// By how many milliseconds a file's modification time is later than its arrival. Blocks the thread.
+    /// By how many milliseconds a file's modification time is later than its arrival, which shows how far the source's
+    /// clock is ahead. Blocks the thread.
     pub(crate) fn clock_lead(&self, name: &str) -> Result<u64> {
         let (page, path) = (self.page(name)?, format!("/{name}"));
         let tree = page
@@ -206,11 +209,11 @@ impl Journal {
             ));
         }
         let page = Snapshot::with_reader(root, self.reader.clone());
-        let mut opened = self.page_cache.lock();
-        if opened.len() >= CACHED_PAGES_MAX {
-            opened.pop_first();
+        let mut cache = self.page_cache.lock();
+        if cache.len() >= CACHED_PAGES_MAX {
+            cache.pop_first();
         }
-        opened.insert(file.page, page.clone());
+        cache.insert(file.page, page.clone());
         Ok(page)
     }
 }

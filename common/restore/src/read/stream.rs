@@ -1,4 +1,5 @@
-//! Reads the streams of a journal from its range entries and its tail.
+//! Reads the streams of a journal. Their data is in the range entries of its pages and, for the last minutes, in the
+//! frames of its stream tail.
 
 mod records;
 mod tail;
@@ -54,7 +55,7 @@ pub struct StreamReader {
 #[derive(Clone, Copy)]
 struct Part {
     range: StreamRange,
-    /// The frame's index in the tail.
+    /// The frame's index in the tail, or `None` for a range entry.
     frame: Option<usize>,
 }
 
@@ -129,7 +130,7 @@ impl StreamReader {
         entries.map(|part| part.range)
     }
 
-    /// The ranges that the policy has deleted. Only controllers know them.
+    /// The ranges that the policy has deleted. `None` without a controller, because only the catalog records them.
     #[must_use]
     pub fn expired(&self) -> Option<ExpiredRanges> {
         self.journal.expired()
@@ -141,7 +142,8 @@ impl StreamReader {
         &self.journal.tail().state
     }
 
-    /// Why the newest data may be missing. A journal without streams needs no tail.
+    /// Returns a warning if the newest data may be missing because the tail is damaged, torn or absent. An absent tail
+    /// is no problem for a journal without streams.
     #[must_use]
     pub fn tail_warning(&self) -> Option<String> {
         let (source, tail) = (self.journal.source(), self.journal.tail());
@@ -209,12 +211,13 @@ impl StreamReader {
     pub async fn cursor_of(&self, stream: StreamId) -> Result<Option<Vec<u8>>> {
         let this = self.clone();
         let find = move |opener: &mut BlobOpener| {
-            let own = this.parts.iter().filter(|part| part.range.stream == stream);
-            let mut parts: Vec<&Part> = own.collect();
+            let of_stream = this.parts.iter().filter(|part| part.range.stream == stream);
+            let mut parts: Vec<&Part> = of_stream.collect();
             parts.sort_by_key(|part| (part.range.end, part.range.last_time));
             let mut codec = this.codec()?;
             for part in parts.into_iter().rev() {
                 let batch = this.decode(opener, &mut codec, part)?;
+                // A frame may lack the cursor, but a range entry repeats it, so the search ends at the first entry.
                 if batch.cursor().is_some() || part.frame.is_none() {
                     return Ok(batch.cursor().map(<[u8]>::to_vec));
                 }
@@ -231,9 +234,9 @@ impl StreamReader {
     /// # Errors
     /// If the store or the controllers are unavailable.
     pub async fn verify(&self, read_data: bool) -> Result<Vec<StreamError>> {
-        let mut found = Vec::new();
+        let mut problems = Vec::new();
         if let TailState::Damaged(reason) = self.tail_state() {
-            found.push(StreamError::TailDamaged(reason.clone()));
+            problems.push(StreamError::TailDamaged(reason.clone()));
         }
         let (frames, entries): (Vec<Part>, Vec<Part>) =
             self.parts.iter().partition(|part| part.frame.is_some());
@@ -243,27 +246,31 @@ impl StreamReader {
         for parts in groups {
             let this = self.clone();
             let check = move |opener: &mut BlobOpener| this.check(opener, &parts);
-            found.extend(self.journal.reader().blocking(check).await?);
-            found.truncate(LISTED_PROBLEMS_MAX);
+            problems.extend(self.journal.reader().blocking(check).await?);
+            problems.truncate(LISTED_PROBLEMS_MAX);
         }
-        Ok(found)
+        Ok(problems)
     }
 
+    /// Decodes `parts` and returns the stream errors. Damaged or missing chunks are ignored, as `verify` explains.
     fn check(&self, opener: &mut BlobOpener, parts: &[Part]) -> Result<Vec<StreamError>> {
-        let (mut codec, mut found) = (self.codec()?, Vec::new());
+        let (mut codec, mut problems) = (self.codec()?, Vec::new());
         for part in parts {
             match self.decode(opener, &mut codec, part) {
                 Ok(_) => {}
-                Err(RestoreError::Stream(error)) if found.len() < LISTED_PROBLEMS_MAX => found.push(error),
+                Err(RestoreError::Stream(error)) if problems.len() < LISTED_PROBLEMS_MAX => {
+                    problems.push(error)
+                }
                 Err(error) if error.is_local() => {}
                 Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::NotFound) => {}
                 Err(error) => return Err(error),
             }
         }
-        Ok(found)
+        Ok(problems)
     }
 
-    /// Decodes the part at `index`. Consecutive frames are merged, so the number of parts is returned as well.
+    /// Decodes the part at `index`, and merges consecutive frames into it. Returns the batch and the number of parts
+    /// that it covers.
     fn load(&self, opener: &mut BlobOpener, index: usize) -> Result<(Batch, usize)> {
         let (mut codec, first) = (self.codec()?, &self.parts[index]);
         let (mut batch, mut count) = (self.decode(opener, &mut codec, first)?, 1);

@@ -130,6 +130,7 @@ impl Snapshot {
             return Ok(vec![found]);
         };
         let mut entries = Vec::new();
+        // A directory's top node is at level 1.
         ordered::entries(opener, node, 1, &mut |entry| {
             entries.push(TreeEntry {
                 path: join_path(&found.path, &entry.name),
@@ -228,7 +229,7 @@ fn write_error(path: &[u8], source: std::io::Error) -> RestoreError {
     RestoreError::io("write the content of", crate::shown(path), source)
 }
 
-/// The number of bytes that a segment occupies in memory.
+/// The number of bytes that a segment occupies in memory. A hole occupies none.
 pub(crate) fn memory_len(segment: &Segment) -> usize {
     match segment {
         Segment::Hole(_) => 0,
@@ -247,9 +248,9 @@ fn write_content(
     // Use a separate reader, because the visitor cannot borrow the opener that walks the file's nodes.
     let mut reader = SegmentReader::new(opener.reader(), Arc::default())?;
     let mut region: Vec<Segment> = Vec::new();
-    let mut bytes = 0;
+    let mut region_bytes = 0;
     let mut raw = Vec::new();
-    let mut write = |region: &mut Vec<Segment>| -> Result<()> {
+    let mut flush_region = |region: &mut Vec<Segment>| -> Result<()> {
         let fetched = reader.fetch(region.iter())?;
         for segment in region.drain(..) {
             if let Segment::Hole(len) = segment {
@@ -264,15 +265,15 @@ fn write_content(
     };
     file_segments::visit(opener, content, size, &mut |_, segment: Segment| {
         let len = memory_len(&segment);
-        if bytes + len > crate::bounds::REGION_BYTES || region.len() >= IDS_PER_QUERY {
-            write(&mut region)?;
-            bytes = 0;
+        if region_bytes + len > crate::bounds::REGION_BYTES || region.len() >= IDS_PER_QUERY {
+            flush_region(&mut region)?;
+            region_bytes = 0;
         }
-        bytes += len;
+        region_bytes += len;
         region.push(segment);
         Ok(())
     })
-    .and_then(|()| write(&mut region))
+    .and_then(|()| flush_region(&mut region))
     .map_err(|error| error.at(path))
 }
 

@@ -21,8 +21,8 @@ use std::sync::{
     atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
 };
 
-/// The IDs that were already visited. Only twelve bytes of each are kept, which is enough unless IDs were crafted to
-/// collide.
+/// The IDs that were already visited. Only twelve bytes of each are compared (a two-byte prefix and ten more), which is
+/// enough unless IDs were crafted to collide.
 type SeenIds = IdSet<10>;
 
 /// The result of a verification.
@@ -82,6 +82,7 @@ impl Verifier {
 pub(crate) struct CancelOnDrop(pub(crate) Option<Arc<AtomicBool>>);
 
 impl CancelOnDrop {
+    /// Lets the guard be dropped without cancelling, once the work has finished.
     pub(crate) fn disarm(mut self) {
         self.0 = None;
     }
@@ -150,6 +151,7 @@ fn verify(
                 if let EntryKind::Dir { node, .. } = tree.entry.kind {
                     walk::walk(opener, path, node, Wanted::All, &mut scan)?;
                 } else {
+                    // The tree is a single entry, such as a file.
                     scan.file(opener, &tree.entry, &path)?;
                 }
             }
@@ -256,12 +258,13 @@ impl SegmentVisitor for FileScan<'_, '_> {
     }
 
     fn descend(&mut self, node: &ChunkId) -> bool {
-        let new = self.scan.is_new(node);
-        self.scan.counters.nodes.fetch_add(new.into(), Relaxed);
-        new
+        let is_new = self.scan.is_new(node);
+        self.scan.counters.nodes.fetch_add(is_new.into(), Relaxed);
+        is_new
     }
 
     fn damaged(&mut self, _node: ChunkId, error: RestoreError) -> Result<()> {
+        // `descend` has already counted this node as checked.
         self.scan.counters.nodes.fetch_sub(1, Relaxed);
         self.scan.counters.findings.add(self.path.path(), &error);
         Ok(())
@@ -284,15 +287,16 @@ impl Visitor for Scan<'_> {
     }
 
     fn damaged(&mut self, dir: &PathLink, _node: ChunkId, error: RestoreError) -> Result<()> {
+        // `descend` has already counted this node as checked.
         self.counters.nodes.fetch_sub(1, Relaxed);
         self.counters.findings.add(dir.path(), &error);
         Ok(())
     }
 
     fn descend(&mut self, node: &ChunkId) -> bool {
-        let new = self.is_new(node);
-        self.counters.nodes.fetch_add(new.into(), Relaxed);
-        new
+        let is_new = self.is_new(node);
+        self.counters.nodes.fetch_add(is_new.into(), Relaxed);
+        is_new
     }
 
     fn check(&self) -> Result<()> {

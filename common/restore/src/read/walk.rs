@@ -25,8 +25,8 @@ pub(crate) trait Visitor {
         Ok(true)
     }
 
-    /// Enters the subdirectory `entry` of `above`, or returns `None` to skip it. `is_whole` tells whether the directory
-    /// is selected as a whole or only in part.
+    /// Enters `entry`, a subdirectory of `above`, or returns `None` to skip it. `is_whole` is false if only some of its
+    /// children are selected.
     fn enter(&mut self, above: &Self::Dir, entry: &Entry, is_whole: bool) -> Result<Option<Self::Dir>>;
 
     /// Visits an entry that is not a directory. `opener` can be used to read the nodes of a file.
@@ -40,7 +40,8 @@ pub(crate) trait Visitor {
         true
     }
 
-    /// Whether the visitor has too much open, so that the walk should finish one branch before it starts others.
+    /// Whether the visitor has too many directories open, so that the walk should finish one branch before it starts
+    /// others.
     fn is_crowded(&self) -> bool {
         false
     }
@@ -54,7 +55,8 @@ struct Job<D> {
     owner: NodeOwner<D>,
     node: ChunkId,
     wanted: Wanted,
-    /// The node's depth within its directory's index. `depth` is that of the directory in the tree.
+    /// The node's depth within its directory's nodes, where the top node is 1. `depth` is the directory's depth in the
+    /// tree.
     level: usize,
     depth: usize,
 }
@@ -123,6 +125,7 @@ pub(crate) fn walk<V: Visitor>(
                                 level: 1,
                                 depth: depth + 1,
                             });
+                        // Any other selection names children, which only a directory can have.
                         } else if matches!(wanted, Wanted::All) {
                             visitor.entry(opener, &dir, entry)?;
                         }

@@ -173,16 +173,16 @@ impl Snapshot {
             }
             for (index, tree) in self.root().sealed.trees.iter().enumerate() {
                 let tree_path = names(&tree.path);
-                let mut reached = pattern.start();
+                let mut state = pattern.start();
                 let mut tree_matches = false;
                 for name in tree_path.iter().filter(|_| !relative) {
-                    reached = pattern.next(&reached, name);
-                    tree_matches |= reached.is_match();
+                    state = pattern.next(&state, name);
+                    tree_matches |= state.is_match();
                 }
                 if tree_matches {
                     found.add(index, &[], &tree.entry)?;
                 } else if let EntryKind::Dir { node, .. } = tree.entry.kind
-                    && reached.is_alive()
+                    && state.is_alive()
                 {
                     let mut finder = Finder {
                         found: &mut found,
@@ -191,7 +191,7 @@ impl Snapshot {
                         tree_depth: tree_path.len(),
                         cancel,
                     };
-                    let dir = (PathLink::root(&tree.path), Rc::new(reached));
+                    let dir = (PathLink::root(&tree.path), Rc::new(state));
                     walk::walk(opener, dir, node, Wanted::All, &mut finder)?;
                 }
             }
@@ -251,8 +251,8 @@ impl Finder<'_> {
 impl Visitor for Finder<'_> {
     type Dir = (PathLink, Rc<MatchState>);
 
-    fn wants(&mut self, (dir, reached): &Self::Dir, entry: &Entry) -> Result<bool> {
-        let next = self.pattern.next(reached, &entry.name);
+    fn wants(&mut self, (dir, state): &Self::Dir, entry: &Entry) -> Result<bool> {
+        let next = self.pattern.next(state, &entry.name);
         if next.is_match() {
             self.add(dir, entry)?;
             return Ok(false);
@@ -260,13 +260,13 @@ impl Visitor for Finder<'_> {
         Ok(next.is_alive())
     }
 
-    fn enter(&mut self, (dir, reached): &Self::Dir, entry: &Entry, _: bool) -> Result<Option<Self::Dir>> {
-        let next = self.pattern.next(reached, &entry.name);
+    fn enter(&mut self, (dir, state): &Self::Dir, entry: &Entry, _: bool) -> Result<Option<Self::Dir>> {
+        let next = self.pattern.next(state, &entry.name);
         Ok(Some((dir.below(&entry.name), Rc::new(next))))
     }
 
-    fn entry(&mut self, _opener: &mut BlobOpener, (dir, reached): &Self::Dir, entry: Entry) -> Result<()> {
-        if self.pattern.next(reached, &entry.name).is_match() {
+    fn entry(&mut self, _opener: &mut BlobOpener, (dir, state): &Self::Dir, entry: Entry) -> Result<()> {
+        if self.pattern.next(state, &entry.name).is_match() {
             self.add(dir, &entry)?;
         }
         Ok(())

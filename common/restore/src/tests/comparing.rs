@@ -85,6 +85,7 @@ async fn every_kind_of_change_is_reported() {
     assert_eq!(diff_lines(&a, &a).await, Vec::<String>::new());
 }
 
+/// A directory of numbered empty files. The numbers in `changed` get content, and those in `without` are omitted.
 fn wide_dir(files: usize, changed: &[usize], without: &[usize]) -> Item {
     let items = (0..files).filter(|n| !without.contains(n)).map(|n| {
         let content = if changed.contains(&n) { "changed" } else { "" };
@@ -125,7 +126,7 @@ async fn one_change_in_a_large_tree_reads_a_handful_of_nodes() {
         &[("/t", large_tree(&[50], &[51]))],
     )
     .await;
-    let nodes = || counts.nodes.swap(0, Ordering::Relaxed);
+    let take_node_count = || counts.nodes.swap(0, Ordering::Relaxed);
     let start = std::time::Instant::now();
     let all = diff_lines(&a, &b).await;
     let elapsed = start.elapsed();
@@ -138,30 +139,30 @@ async fn one_change_in_a_large_tree_reads_a_handful_of_nodes() {
             "- /t/wide/f0000051",
         ]
     );
-    let read = nodes();
+    let nodes_read = take_node_count();
     let files = large_file_count();
-    eprintln!("diff of {files} files with 4 changes: {read} nodes read, {elapsed:?}");
-    assert!(read <= 32, "{read} nodes for one change");
+    eprintln!("diff of {files} files with 4 changes: {nodes_read} nodes read, {elapsed:?}");
+    assert!(nodes_read <= 32, "{nodes_read} nodes for one change");
     assert_eq!(diff_lines(&b, &b).await, Vec::<String>::new());
-    assert_eq!(nodes(), 0);
+    assert_eq!(take_node_count(), 0);
     // Reading one file or listing one directory fetches only the nodes on its path.
     assert_eq!(
         b.read_file(b"/t/wide/f0000050", std::io::sink()).await.unwrap(),
         7
     );
-    let read = nodes();
-    assert!(read <= 4, "cat: {read}");
+    let nodes_read = take_node_count();
+    assert!(nodes_read <= 4, "cat: {nodes_read}");
     let start = std::time::Instant::now();
     assert_eq!(b.list(b"/t/many/d007").await.unwrap().len(), 100);
-    let (read, elapsed) = (nodes(), start.elapsed());
-    eprintln!("ls of a directory of 100: {read} nodes read, {elapsed:?}");
-    assert!(read <= 5, "ls: {read}");
+    let (nodes_read, elapsed) = (take_node_count(), start.elapsed());
+    eprintln!("ls of a directory of 100: {nodes_read} nodes read, {elapsed:?}");
+    assert!(nodes_read <= 5, "ls: {nodes_read}");
     let start = std::time::Instant::now();
     assert_eq!(b.list(b"/t/wide").await.unwrap().len(), files / 2 - 1);
     eprintln!(
         "ls of a directory of {}: {} nodes read, {:?}",
         files / 2 - 1,
-        nodes(),
+        take_node_count(),
         start.elapsed()
     );
 }
@@ -171,6 +172,7 @@ async fn random_directories_differ_by_their_added_and_removed_names() {
     // Delete and insert entries at positions that shift the node boundaries.
     for seed in 0..12_usize {
         let mut repo = Repo::new();
+        // A cheap hash, by which each side omits about one name in 37.
         let pick = |salt: usize, n: usize| (n.wrapping_mul(2_654_435_761) ^ salt.wrapping_mul(40_503)) >> 7;
         let side = |salt: usize| {
             let names = (0..6000).filter(move |n| pick(salt + seed * 7, *n) % 37 != 0);

@@ -52,13 +52,14 @@ async fn flipped_bits_are_found_and_never_restored() {
     assert_eq!(clean.findings.count, 0);
     assert_eq!((clean.bytes, clean.nodes), (45_100, 3));
     for (pack, bytes) in &repo.packs {
+        // Flip one bit at each of about 40 positions across the pack.
         let mut offset = 33;
         while offset < bytes.len() {
             let mut flipped = bytes.clone();
             flipped[offset] ^= 1 << (offset % 8);
             damage(&store, pack, flipped);
             let snapshot = open(&repo, &root, &store).await;
-            let found = verify(&snapshot).await.findings.count;
+            let findings = verify(&snapshot).await.findings.count;
             let to = tempfile::tempdir().unwrap();
             let report = restore(&snapshot, to.path(), RestoreOptions::default())
                 .await
@@ -67,7 +68,7 @@ async fn flipped_bits_are_found_and_never_restored() {
             assert_eq!(correct as u64, report.files);
             // Damage in a pack's own directory is tolerated. Any other damage loses a file, and is reported.
             assert_eq!(report.problems.count > 0, correct < 3, "byte {offset}");
-            assert_eq!(found > 0, correct < 3, "byte {offset}");
+            assert_eq!(findings > 0, correct < 3, "byte {offset}");
             offset += bytes.len() / 40 + 1;
         }
         damage(&store, pack, bytes.clone());
@@ -125,6 +126,7 @@ async fn second_copy_of_a_damaged_blob_is_used() {
         let directory = holdfast_repo::PackDirectory::verify(bytes, *pack, VAULT).unwrap();
         let mut flipped = bytes.clone();
         for entry in &directory.entries {
+            // Damage the end of each blob in one pack, and a byte near its start in the other.
             let byte = if at == 0 { entry.len as usize - 1 } else { 60 };
             flipped[entry.offset as usize + byte] ^= 1;
         }

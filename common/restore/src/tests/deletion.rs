@@ -151,28 +151,28 @@ async fn nothing_is_deleted_if_the_snapshot_is_incomplete() {
         bytes: 0,
     });
     let tree = dir([("unreadable", unreadable), ("good", dir([("x", file("x"))]))]);
-    let (found, _) = snapshot(&mut repo, &[("/t", tree)]).await;
+    let (damaged, _) = snapshot(&mut repo, &[("/t", tree)]).await;
     let to = tempfile::tempdir().unwrap();
     for path in ["t/unreadable/mine", "t/good/extra"] {
         fs::create_dir_all(to.path().join(path).parent().unwrap()).unwrap();
         fs::write(to.path().join(path), "x").unwrap();
     }
-    let (report, removed) = restore_with_delete(&found, to.path(), &[], false).await;
+    let (report, removed) = restore_with_delete(&damaged, to.path(), &[], false).await;
     assert!(report.problems.count > 0);
     assert!(removed.is_empty() && report.is_delete_withheld);
     assert!(to.path().join("t/unreadable/mine").exists());
 
     // Deletion is refused for a partial snapshot, whose missing files are unknown, and without --in-place, where there
     // is nothing to delete.
-    let mut root = found.root().clone();
+    let mut root = damaged.root().clone();
     root.clear.partial = true;
     let options = RestoreOptions {
         in_place: true,
         delete: true,
         ..Default::default()
     };
-    let partial = found.clone().with_root(root);
-    for (snapshot, in_place) in [(&partial, true), (&found, false)] {
+    let partial = damaged.clone().with_root(root);
+    for (snapshot, in_place) in [(&partial, true), (&damaged, false)] {
         let options = RestoreOptions {
             in_place,
             ..options.clone()

@@ -191,14 +191,14 @@ async fn only_selected_paths_are_restored() {
         ("wide", Item::Dir(0o700, wide)),
     ]);
     let (snapshot, _) = snapshot(&mut repo, &[("/srv/t", tree), ("/etc", dir([("z", file("z"))]))]).await;
-    let part = |paths: &[&str]| {
+    let selecting = |paths: &[&str]| {
         let paths = paths.iter().map(|path| path.as_bytes().to_vec()).collect();
         RestoreOptions {
             paths,
             ..Default::default()
         }
     };
-    let names = |to: &Path| {
+    let list_files = |to: &Path| {
         let mut out = Vec::new();
         let mut stack = vec![to.to_path_buf()];
         while let Some(dir) = stack.pop() {
@@ -232,23 +232,25 @@ async fn only_selected_paths_are_restored() {
         (&["/etc/z"], &["etc/z"]),
     ] {
         let to = tempfile::tempdir().unwrap();
-        let options = part(paths);
+        let options = selecting(paths);
         let progress = Arc::clone(&options.progress);
         let report = restore(&snapshot, to.path(), options).await.unwrap();
-        assert_eq!(names(to.path()), expected);
+        assert_eq!(list_files(to.path()), expected);
         assert_eq!(report.files, expected.len() as u64);
         assert_eq!(progress.files(), (report.files, report.files));
     }
     let to = tempfile::tempdir().unwrap();
     for bad in ["/nowhere", "a/b/x", "other/below", "../etc", "wide/f99999"] {
-        let error = restore(&snapshot, &to.path().join("none"), part(&[bad]))
+        let error = restore(&snapshot, &to.path().join("none"), selecting(&[bad]))
             .await
             .unwrap_err();
         assert!(matches!(error.kind(), ErrorKind::NotFound), "{bad}: {error}");
         assert!(!to.path().join("none").exists());
     }
     // The parent directories of a selected path get their attributes.
-    let report = restore(&snapshot, to.path(), part(&["a/b/c"])).await.unwrap();
+    let report = restore(&snapshot, to.path(), selecting(&["a/b/c"]))
+        .await
+        .unwrap();
     assert_eq!(report.dirs, 3);
     assert_eq!(
         fs::metadata(to.path().join("srv/t/a")).unwrap().mtime(),

@@ -26,6 +26,7 @@ async fn versions_are_distinguished_and_shared_nodes_read_once() {
     )
     .await;
     let all = vec![first.clone(), second, first];
+    // Returns each version with the indices of its snapshots, the number of problems, and the number of nodes read.
     let search = async |text: &str| {
         let versions = find(all.clone(), Query::new(text.as_bytes())).await.unwrap();
         let found = versions

@@ -19,6 +19,7 @@ use std::{
 /// The number of snapshots that are generated and restored.
 const CASES: u64 = 240;
 
+/// A SplitMix64 generator, so that a seed reproduces a run.
 struct Rng(u64);
 
 impl Rng {
@@ -76,6 +77,7 @@ fn segmented(repo: &mut Repo, size: u64, segments: impl IntoIterator<Item = Segm
     raw_file(size, content)
 }
 
+/// A segment with this `hash`, assembled from extents given as (chunk, offset, length).
 fn parts(chunks: &[(ChunkId, u32, u32)], hash: ChunkId) -> Segment {
     let extents = chunks.iter().map(|(chunk, offset, len)| Extent {
         chunk: *chunk,
@@ -377,8 +379,8 @@ const MEMORY_MAX: u64 = 320 << 20;
 /// The environment variable with the working directory of [`bombs_made`] and [`bombs_restored`].
 const BOMBS_DIR: &str = "HOLDFAST_TEST_BOMBS";
 
-/// Builds and restores a snapshot that is designed to exhaust memory. Each step runs in its own process, so that no
-/// other test affects the measurement.
+/// Builds and restores a snapshot with "bombs": files that are designed to exhaust memory. Each step runs in its own
+/// process, so that no other test affects the measurement.
 #[test]
 fn bombs_take_bounded_memory() {
     let dir = tempfile::tempdir().unwrap();
@@ -419,19 +421,19 @@ async fn bombs_made() {
     let mut repo = Repo::new();
     let len = 1 << 20;
     let chunks: Vec<ChunkRef> = (0..200).map(|n| repo.chunk(&noise(n, len))).collect();
-    // 2000 segments of 64 different chunks each, few of which are cached when they are needed.
-    let many = (0..2000).map(|n| {
-        let of = |k: usize| chunks[(n * 7 + k * 3) % chunks.len()].id;
-        let all: Vec<_> = (0..64).map(|k| (of(k), (n % 100) as u32, 16)).collect();
+    // Valid segments of 64 different chunks each. Few of the chunks are cached when they are needed.
+    let segments = (0..2000).map(|n| {
+        let chunk_id = |k: usize| chunks[(n * 7 + k * 3) % chunks.len()].id;
+        let extents: Vec<_> = (0..64).map(|k| (chunk_id(k), (n % 100) as u32, 16)).collect();
         let content: Vec<u8> = (0..64_usize)
             .flat_map(|k| noise(((n * 7 + k * 3) % chunks.len()) as u8, 128)[n % 100..][..16].to_vec())
             .collect();
-        parts(&all, repo.keys.data_id(&content))
+        parts(&extents, repo.keys.data_id(&content))
     });
-    // Keep as many as take about a second to restore, since each is fetched again.
-    let many: Vec<Segment> = many.take(60).collect();
-    let size = many.len() as u64 * 64 * 16;
-    let valid = segmented(&mut repo, size, many);
+    // Keep only 60 segments. Their chunks are fetched again for each one, so they take about a second to restore.
+    let segments: Vec<Segment> = segments.take(60).collect();
+    let size = segments.len() as u64 * 64 * 16;
+    let valid = segmented(&mut repo, size, segments);
     // Chunks of 1 MiB that claim to be one byte long.
     let short = (0..2000).map(|n| {
         Segment::Whole(ChunkRef {
@@ -442,13 +444,13 @@ async fn bombs_made() {
     let short = segmented(&mut repo, 2000, short);
     // 2000 segments of 64 chunks each, with a wrong hash.
     let wrong = (0..2000).map(|n: usize| {
-        let all: Vec<_> = (0..64)
+        let extents: Vec<_> = (0..64)
             .map(|k| (chunks[(n + k * 3) % chunks.len()].id, 0, 1))
             .collect();
-        parts(&all, ChunkId([n as u8; 32]))
+        parts(&extents, ChunkId([n as u8; 32]))
     });
     let wrong = segmented(&mut repo, 2000 * 64, wrong);
-    // A node cannot link to itself, but a directory can have very many entries.
+    // A directory with very many entries. A cycle is not tested, because a node cannot link to itself.
     let tiny = (0..20_000).map(|n| (format!("{n}").into_bytes(), file("")));
     let tree = dir([
         ("right", valid),

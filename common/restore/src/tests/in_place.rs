@@ -15,6 +15,7 @@ async fn in_place(snapshot: &Snapshot, to: &Path) -> RestoreReport {
     restore_over(snapshot, to, false).await
 }
 
+/// Restores in place and asserts that there were no problems. `overwrite` is the restore option of that name.
 async fn restore_over(snapshot: &Snapshot, to: &Path, overwrite: bool) -> RestoreReport {
     let options = RestoreOptions {
         overwrite,
@@ -40,14 +41,14 @@ async fn only_segments_that_differ_are_fetched_and_written() {
     in_place(&counted, to.path()).await;
     let large = to.path().join("t/large");
     let inode = fs::metadata(&large).unwrap().ino();
-    let data = || counts.data.swap(0, Ordering::Relaxed);
-    assert_eq!(data(), 25);
+    let take_fetch_count = || counts.data.swap(0, Ordering::Relaxed);
+    assert_eq!(take_fetch_count(), 25);
 
     // Nothing differs, so nothing is modified.
     let before = fs::metadata(&large).unwrap();
     let report = in_place(&counted, to.path()).await;
     let after = fs::metadata(&large).unwrap();
-    assert_eq!(data(), 0);
+    assert_eq!(take_fetch_count(), 0);
     assert_eq!(report.bytes_kept, report.bytes);
     assert_eq!(
         (before.ctime(), before.ctime_nsec()),
@@ -60,7 +61,7 @@ async fn only_segments_that_differ_are_fetched_and_written() {
     write_at(&large, 24 * MIB as u64, b"more than there should be");
     let report = restore_over(&counted, to.path(), true).await;
     // Each segment is fetched twice, because it is verified before the file is overwritten.
-    assert_eq!(data(), 2 * 2);
+    assert_eq!(take_fetch_count(), 2 * 2);
     assert_eq!(report.bytes - report.bytes_kept, 2 * MIB as u64);
     assert_eq!(fs::metadata(&large).unwrap().ino(), inode);
     assert_same(&to.path().join("t"), &tree);
@@ -73,14 +74,14 @@ async fn only_segments_that_differ_are_fetched_and_written() {
         .set_len(12 * MIB as u64)
         .unwrap();
     in_place(&counted, to.path()).await;
-    assert_eq!(data(), 12);
+    assert_eq!(take_fetch_count(), 12);
     assert_same(&to.path().join("t"), &tree);
 
     // Only mode and time differ.
     fs::set_permissions(&large, fs::Permissions::from_mode(0o600)).unwrap();
     write_at(&to.path().join("t/small"), 0, b"s");
     in_place(&counted, to.path()).await;
-    assert_eq!(data(), 0);
+    assert_eq!(take_fetch_count(), 0);
     assert_same(&to.path().join("t"), &tree);
 }
 

@@ -181,7 +181,7 @@ async fn inherited_and_existing_attributes_are_removed() {
 #[tokio::test(flavor = "multi_thread")]
 async fn hard_links_are_restored() {
     let large = noise(1, 9 << 20);
-    let one = || hard_link_of(file("shared"), 10, 4);
+    let shared_link = || hard_link_of(file("shared"), 10, 4);
     let mut many = BTreeMap::new();
     for n in 0..2000_u64 {
         let inode = 100 + n / 4;
@@ -191,9 +191,12 @@ async fn hard_links_are_restored() {
         );
     }
     let tree = dir([
-        ("a", one()),
-        ("b", dir([("c", one()), ("d", dir([("e", one())]))])),
-        ("other", dir([("one", file("shared")), ("three", one())])),
+        ("a", shared_link()),
+        (
+            "b",
+            dir([("c", shared_link()), ("d", dir([("e", shared_link())]))]),
+        ),
+        ("other", dir([("one", file("shared")), ("three", shared_link())])),
         ("large-1", hard_link_of(file(&large), 11, 3)),
         ("large-2", hard_link_of(file(&large), 11, 3)),
         ("z", dir([("large-3", hard_link_of(file(&large), 11, 3))])),
@@ -210,7 +213,7 @@ async fn hard_links_are_restored() {
     let check = |report: &RestoreReport| {
         assert_same(&root, &tree);
         let inode = |path: &str| fs::symlink_metadata(root.join(path)).unwrap().ino();
-        let names = |path: &str| fs::symlink_metadata(root.join(path)).unwrap().nlink();
+        let link_count = |path: &str| fs::symlink_metadata(root.join(path)).unwrap().nlink();
         for group in [
             &["a", "b/c", "b/d/e", "other/three"][..],
             &["large-1", "large-2", "z/large-3"],
@@ -218,7 +221,7 @@ async fn hard_links_are_restored() {
             &["pipe-1", "pipe-2"],
             &["alone"],
         ] {
-            assert_eq!(names(group[0]), group.len() as u64, "{group:?}");
+            assert_eq!(link_count(group[0]), group.len() as u64, "{group:?}");
             assert!(
                 group.iter().all(|name| inode(name) == inode(group[0])),
                 "{group:?}"
@@ -226,7 +229,7 @@ async fn hard_links_are_restored() {
         }
         assert_ne!(inode("other/one"), inode("a"));
         for n in 0..2000 {
-            assert_eq!(names(&format!("many/{n:04}")), 4);
+            assert_eq!(link_count(&format!("many/{n:04}")), 4);
             assert_eq!(
                 inode(&format!("many/{n:04}")),
                 inode(&format!("many/{:04}", n / 4 * 4))
@@ -353,6 +356,7 @@ async fn files_outside_the_restore_are_never_hard_linked() {
 #[tokio::test]
 async fn file_flags_are_restored_last() {
     use rustix::fs::IFlags;
+    // The arguments are the item, its inode number, its flags and its number of hard links.
     let flagged = |item, inode, flags: IFlags, names: u64| {
         let attributes = Attributes {
             hard_link: (names > 1).then_some(HardLink { device: 1, names }),

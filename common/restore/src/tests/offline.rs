@@ -13,6 +13,7 @@ use holdfast_repo::VaultKeys;
 use holdfast_store::{MemStore, ObjectName, Store};
 use std::sync::Arc;
 
+/// The keys of a Holdfast installation: its recovery kit and an administrator's signing key.
 pub(super) struct Cluster {
     pub(super) kit: RecoveryKit,
     admin: SigningKey,
@@ -52,6 +53,7 @@ impl Cluster {
 
 const ID: SnapshotId = SnapshotId([3; 16]);
 
+/// Creates a store with one snapshot and its vault key. Also returns the encoded root object.
 async fn populated_store(cluster: &Cluster) -> (Repo, MemStore, Vec<u8>) {
     let mut repo = Repo::new();
     let root = repo.root(ID, &[("/t", dir([("f", file("content"))]))]);
@@ -214,7 +216,7 @@ async fn read_back_finds_differences_after_a_restore() {
         .await
         .unwrap();
     let path = to.path().join("t/f");
-    for (content, word) in [
+    for (content, expected_reason) in [
         (Some("content"), None),
         (Some("contenT"), Some("content")),
         (Some("more content"), Some("length")),
@@ -228,9 +230,9 @@ async fn read_back_finds_differences_after_a_restore() {
             .unwrap();
         let target = std::fs::File::open(to.path()).unwrap();
         let found = crate::read_back(&snapshot, target, Arc::default()).await.unwrap();
-        assert_eq!(found.count, u64::from(word.is_some()), "{found:?}");
+        assert_eq!(found.count, u64::from(expected_reason.is_some()), "{found:?}");
         assert!(
-            word.is_none_or(|word| found.listed[0].reason.contains(word)),
+            expected_reason.is_none_or(|expected_reason| found.listed[0].reason.contains(expected_reason)),
             "{found:?}"
         );
     }

@@ -86,7 +86,7 @@ async fn owners_are_mapped_to_local_accounts_by_name() {
     };
     assert_eq!(owner(to.path(), "diary"), (61002, 61005));
     assert_eq!(owner(to.path(), "letter").0, 61003);
-    // The ACL entry for anna is mapped to her new UID too.
+    // The ACL entry for anna is mapped to her new UID too. Byte 16 is the low byte of that UID, 61002 (0xee4a).
     let mut acl = [0; 100];
     let len = rustix::fs::getxattr(
         to.path().join("home/letter"),

@@ -304,7 +304,8 @@ async fn files_written_after_planning_are_kept() {
                 write(&dir, path, "meanwhile");
                 fs::metadata(dir.join(path)).unwrap().modified().unwrap()
             };
-            // File timestamps come from a clock that lags by a few ticks.
+            // Rewrite the file until its timestamp is clearly after the planning, because file timestamps come from a
+            // clock that lags by a few ticks.
             let later = modified() + std::time::Duration::from_millis(50);
             while modified() < later {}
             true

@@ -78,7 +78,8 @@ fn segment_name() -> String {
     )
 }
 
-/// The trees of a backup whose tablespace was at `location`.
+/// The trees of a backup whose tablespace was at `location`, in this order: data directory, tablespace, WAL and backup
+/// metadata. `content` is stored in `base/5/1259`.
 fn trees(manifest: &Value, location: &Path, content: &str) -> Trees {
     let private = |item: Item| match item {
         Item::Dir(_, items) => Item::Dir(0o700, items),
@@ -180,6 +181,7 @@ impl Fixture {
         self.dir.join("pg")
     }
 
+    /// A request that maps the tablespace to the directory `mapped` in the fixture, or keeps its original location.
     fn request(&self, mapped: Option<&str>, in_place: bool) -> Request {
         let mapping = mapped.map(|name| format!("x={}", self.dir.join(name).display()).into());
         Request {
@@ -189,6 +191,7 @@ impl Fixture {
         }
     }
 
+    /// Restores the backup. `mapped` is the tablespace's new directory, if any.
     async fn run(&self, mapped: Option<&str>, in_place: bool) -> crate::Result<PostgresReport> {
         let request = self.request(mapped, in_place);
         restore(&self.snapshot, &self.backup, request, RestoreOptions::default()).await
@@ -214,7 +217,7 @@ impl Fixture {
         assert_eq!(self.read("global/pg_control"), control());
         assert_eq!(self.read("base/5/1259"), b"pages");
         assert_eq!(self.read("backup_label"), label().as_bytes());
-        // The copy must not touch the original's archives or subscriptions.
+        // The restored PostgreSQL cluster must not touch the original's archives or subscriptions.
         let settings = "# By ALTER SYSTEM\nwork_mem = '8MB'\narchive_mode = 'off'\nmax_logical_replication_workers = '0'\n\
                         holdfast.restored = 'on'\narchive_cleanup_command = ''\n";
         assert_eq!(self.read("postgresql.auto.conf"), settings.as_bytes());
@@ -434,6 +437,7 @@ async fn unrelated_directories_are_never_overwritten() {
         fixture.expect_refusal(None, true).await,
         PostgresError::Foreign { .. }
     ));
+    // Another PostgreSQL cluster's control file: change the system ID, and update the checksum at offset 288.
     let mut other = control();
     other[0] ^= 1;
     let sum = crc32c_of(&other[..288]);

@@ -17,7 +17,8 @@ use std::{ops::Range, path::PathBuf, sync::Arc};
 
 const STREAM: StreamId = StreamId(1);
 
-/// Record `n` has ten bytes `n` at offset `10 n` and time `100 + 2 n`. A heartbeat follows it one millisecond later.
+/// A batch of these records. Record `n` consists of ten bytes with the value `n`, at offset `10 * n` and time `100 +
+/// 2 * n`. A heartbeat follows it one millisecond later.
 fn batch(records: Range<u8>) -> Batch {
     let mut batch = Batch::new(STREAM, u64::from(records.start) * 10);
     batch.set_cursor(&[records.end]).unwrap();
@@ -60,6 +61,7 @@ struct Fixture {
 }
 
 impl Fixture {
+    /// Creates a store with one journal page for each range of record numbers.
     async fn new(entries: Vec<Range<u8>>) -> Self {
         let dir = tempfile::tempdir().unwrap();
         let mut this = Self {
@@ -150,6 +152,7 @@ async fn overlapping_entries_and_frames_yield_every_byte_once() {
     }
     assert_eq!(merged, batch(0..14));
 
+    // Read 100 random ranges, scaled to the stream's 140 bytes and to its 14 records.
     for pair in noise(1, 200).chunks(2) {
         let (low, high) = (pair[0].min(pair[1]), pair[0].max(pair[1]));
         let (start, end) = (usize::from(low) * 140 / 255, usize::from(high) * 140 / 255);
@@ -248,8 +251,8 @@ async fn an_entry_under_another_name_is_rejected() {
 async fn frames_that_move_into_a_page_during_recovery_are_found() {
     let mut fixture = Fixture::new(Vec::new()).await;
     fixture.write_tail(&fixture.frames(0..3));
-    let mut recovery = fixture.recovery().await;
-    assert_eq!(recovery.journals(), [id()]);
+    let mut repository = fixture.recovery().await;
+    assert_eq!(repository.journals(), [id()]);
     fixture
         .add_page(
             &batch(0..3).range().entry_name(),
@@ -257,7 +260,7 @@ async fn frames_that_move_into_a_page_during_recovery_are_found() {
         )
         .await;
     fixture.write_tail(&[]);
-    let reader = recovery.streams(&id()).await.unwrap();
+    let reader = repository.streams(&id()).await.unwrap();
     assert_eq!(drain(&mut reader.read(at(0))).await, (content(0..3), None));
 }
 

@@ -45,6 +45,7 @@ impl server::DataService for Peer {
             return Err(Status::unavailable("starting"));
         }
         assert!(request.ids.len() <= 1024 * 32 && request.vault == VAULT.as_bytes()[..]);
+        // Each entry is a chunk ID followed by a pack ID, 32 bytes each.
         let avoid: Vec<&[u8]> = request.avoid.chunks(64).collect();
         let mut blobs: Vec<v1::FetchedBlob> = request
             .ids
@@ -175,7 +176,7 @@ impl server::DataService for Peer {
 
 impl Peer {
     fn of(repo: &Repo) -> Self {
-        let mut peer = Self::default();
+        let mut controller = Self::default();
         for (pack, bytes) in &repo.packs {
             let directory = holdfast_repo::PackDirectory::verify(bytes, *pack, VAULT).unwrap();
             for entry in directory.entries {
@@ -186,20 +187,20 @@ impl Peer {
                     len: entry.len,
                     ..Default::default()
                 };
-                peer.locations.insert(entry.id, location);
-                peer.blobs.entry(entry.id).or_default().push((*pack, blob));
+                controller.locations.insert(entry.id, location);
+                controller.blobs.entry(entry.id).or_default().push((*pack, blob));
             }
         }
-        peer
+        controller
     }
 
     /// Starts the server and connects a source to it. TLS is not under test, so it is not used.
     async fn serve(self) -> (Arc<Self>, GrpcSource) {
-        let peer = Arc::new(self);
+        let controller = Arc::new(self);
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
         let incoming = tokio_stream::wrappers::TcpListenerStream::new(listener);
-        let service = server::DataServiceServer::from_arc(Arc::clone(&peer));
+        let service = server::DataServiceServer::from_arc(Arc::clone(&controller));
         tokio::spawn(
             tonic::transport::Server::builder()
                 .add_service(service)
@@ -213,7 +214,7 @@ impl Peer {
                 TraceInterceptor,
             ));
         }
-        (peer, GrpcSource::new(connections, VAULT).unwrap())
+        (controller, GrpcSource::new(connections, VAULT).unwrap())
     }
 }
 
@@ -231,7 +232,7 @@ fn tree() -> Item {
 async fn snapshot_is_fetched_even_if_the_peer_starts_late() {
     let mut repo = Repo::new();
     let root = repo.root(SnapshotId([3; 16]), &[("/t", tree())]);
-    let (peer, source) = Peer {
+    let (controller, source) = Peer {
         unavailable_calls: 2,
         ..Peer::of(&repo)
     }
@@ -244,7 +245,7 @@ async fn snapshot_is_fetched_even_if_the_peer_starts_late() {
         .unwrap();
     assert_eq!(report.problems.listed, []);
     assert_same(&to.path().join("t"), &tree());
-    let calls = peer.calls.load(Ordering::SeqCst);
+    let calls = controller.calls.load(Ordering::SeqCst);
     assert!(calls < 40, "{calls} calls for 3000 files");
 }
 
@@ -253,30 +254,33 @@ async fn bad_copies_are_avoided_and_named() {
     let mut repo = Repo::new();
     let id = repo.keys.data_id(b"content");
     let root = repo.root(SnapshotId([3; 16]), &[("/t", dir([("f", file("content"))]))]);
-    for (bad, ignores_avoid) in [(1, false), (3, false), (20, false), (1, true)] {
-        let mut peer = Peer {
+    for (bad_copies, ignores_avoid) in [(1, false), (3, false), (20, false), (1, true)] {
+        let mut controller = Peer {
             ignores_avoid,
             ..Peer::of(&repo)
         };
-        let copies = peer.blobs.get_mut(&id).unwrap();
-        for n in 0..bad {
+        let copies = controller.blobs.get_mut(&id).unwrap();
+        for n in 0..bad_copies {
             let mut blob = copies.last().unwrap().1.to_vec();
             blob[70 + usize::from(n) % 8] ^= 1;
             copies.insert(0, (PackId([n; 32]), blob.into()));
         }
-        let (peer, source) = peer.serve().await;
+        let (controller, source) = controller.serve().await;
         let snapshot = Snapshot::open(&root, Arc::new(source), Arc::clone(&repo.keys)).unwrap();
         let outcome = snapshot.read_file(b"/t/f", std::io::sink()).await;
-        if bad < 8 && !ignores_avoid {
+        // The client tries at most `COPIES_TRIED` (8) copies of a blob.
+        if bad_copies < 8 && !ignores_avoid {
             assert_eq!(outcome.unwrap(), 7);
         } else {
             let error = outcome.unwrap_err();
             assert_eq!(error.kind(), ErrorKind::Corrupt);
             assert!(
-                error.to_string().contains(&PackId([bad - 1; 32]).to_string()),
+                error
+                    .to_string()
+                    .contains(&PackId([bad_copies - 1; 32]).to_string()),
                 "{error}"
             );
-            assert!(peer.calls.load(Ordering::SeqCst) < 15);
+            assert!(controller.calls.load(Ordering::SeqCst) < 15);
         }
     }
 }
@@ -312,7 +316,7 @@ async fn wrong_number_of_answers_is_an_error() {
         source.fetch(&ids[..10]).await.unwrap_err().kind(),
         ErrorKind::Internal
     );
-    let (peer, source) = Peer {
+    let (controller, source) = Peer {
         ends_early: true,
         ..Peer::of(&repo)
     }
@@ -323,10 +327,13 @@ async fn wrong_number_of_answers_is_an_error() {
         source.fetch(&ids[..10]).await.unwrap_err().kind(),
         ErrorKind::Unavailable
     );
-    assert!(peer.calls.load(Ordering::SeqCst) > 1, "the fetch was not retried");
+    assert!(
+        controller.calls.load(Ordering::SeqCst) > 1,
+        "the fetch was not retried"
+    );
 }
 
-/// Creates a peer whose store is in `dir`, and the description of that store for clients.
+/// Creates a mock controller whose store is in `dir`, and the description of that store for clients.
 async fn with_store(repo: &Repo, dir: &std::path::Path) -> (Peer, v1::LocalStore) {
     let id = holdfast_core::StoreId([7; 16]);
     let store = holdfast_store::DirStore::create(dir, id).unwrap();
@@ -338,11 +345,11 @@ async fn with_store(repo: &Repo, dir: &std::path::Path) -> (Peer, v1::LocalStore
         id: Bytes::copy_from_slice(id.as_bytes()),
         directory: dir.to_str().unwrap().to_owned(),
     };
-    let peer = Peer {
+    let controller = Peer {
         store: Some(store),
         ..Peer::of(repo)
     };
-    (peer, local_store)
+    (controller, local_store)
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -351,10 +358,10 @@ async fn local_store_is_read_directly_and_damaged_blobs_are_fetched() {
     let root = repo.root(SnapshotId([3; 16]), &[("/t", tree())]);
     for damaged in [false, true] {
         let dir = tempfile::tempdir().unwrap();
-        let (peer, local_store) = with_store(&repo, &dir.path().join("store")).await;
+        let (controller, local_store) = with_store(&repo, &dir.path().join("store")).await;
         if damaged {
             // Delete one pack, and damage a header in a second one and content in a third.
-            let packs = peer.store.as_ref().unwrap().path().join("packs");
+            let packs = controller.store.as_ref().unwrap().path().join("packs");
             let mut files = files_below(&packs);
             files.sort_by_key(|file| std::fs::metadata(file).unwrap().len());
             std::fs::remove_file(files.pop().unwrap()).unwrap();
@@ -364,7 +371,7 @@ async fn local_store_is_read_directly_and_damaged_blobs_are_fetched() {
                 std::fs::write(file, bytes).unwrap();
             }
         }
-        let (peer, source) = peer.serve().await;
+        let (controller, source) = controller.serve().await;
         let source = source.reading(Some(&local_store));
         let snapshot = Snapshot::open(&root, Arc::new(source), Arc::clone(&repo.keys)).unwrap();
         let to = tempfile::tempdir().unwrap();
@@ -373,7 +380,7 @@ async fn local_store_is_read_directly_and_damaged_blobs_are_fetched() {
             .unwrap();
         assert_eq!(report.problems.listed, []);
         assert_same(&to.path().join("t"), &tree());
-        assert_eq!(peer.sent.load(Ordering::SeqCst) > 0, damaged);
+        assert_eq!(controller.sent.load(Ordering::SeqCst) > 0, damaged);
     }
 }
 
@@ -382,9 +389,9 @@ async fn local_store_with_another_id_is_not_read() {
     let mut repo = Repo::new();
     let root = repo.root(SnapshotId([3; 16]), &[("/t", tree())]);
     let dir = tempfile::tempdir().unwrap();
-    let (peer, mut local_store) = with_store(&repo, &dir.path().join("store")).await;
+    let (controller, mut local_store) = with_store(&repo, &dir.path().join("store")).await;
     local_store.id = Bytes::from_static(&[8; 16]);
-    let (peer, source) = peer.serve().await;
+    let (controller, source) = controller.serve().await;
     let source = source.reading(Some(&local_store));
     let snapshot = Snapshot::open(&root, Arc::new(source), Arc::clone(&repo.keys)).unwrap();
     let to = tempfile::tempdir().unwrap();
@@ -392,7 +399,7 @@ async fn local_store_with_another_id_is_not_read() {
         .await
         .unwrap();
     assert_same(&to.path().join("t"), &tree());
-    assert!(peer.sent.load(Ordering::SeqCst) > 0);
+    assert!(controller.sent.load(Ordering::SeqCst) > 0);
 }
 
 fn files_below(dir: &std::path::Path) -> Vec<std::path::PathBuf> {

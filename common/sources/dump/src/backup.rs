@@ -14,12 +14,12 @@ use omissions::Omissions;
 use serde::Deserialize;
 use std::{collections::BTreeSet, io::Read};
 
-/// A snapshot holds at most 1024 streams.
+/// Maximum number of databases in one source. Each is one stream, and a snapshot holds at most 1024 streams.
 const DATABASES_MAX: usize = 1000;
 /// How long `pg_dump` waits for a table that another session has locked exclusively.
 const LOCK_WAIT_TIMEOUT: &str = "--lock-wait-timeout=600000";
 
-/// `datconnlimit` is -2 in a database that was partly dropped.
+/// Lists the databases, roles and tablespaces. It skips partly dropped databases, whose `datconnlimit` is -2.
 const SERVER_STATE_QUERY: &str = "SELECT json_build_object(
     'databases', ARRAY(SELECT json_build_array(datname, pg_encoding_to_char(encoding), datallowconn, datistemplate)
         FROM pg_database WHERE datname <> 'template0' AND datconnlimit <> -2 ORDER BY datname),
@@ -29,17 +29,17 @@ const SERVER_STATE_QUERY: &str = "SELECT json_build_object(
     'is_standby', pg_is_in_recovery(),
     'cancels_queries', pg_is_in_recovery() AND NOT current_setting('hot_standby_feedback')::bool
         AND current_setting('max_standby_streaming_delay') <> '-1')";
-/// User-defined objects have OIDs from 16384.
+/// Tests whether a database has no user-defined objects, whose OIDs start at 16384.
 const IS_EMPTY_QUERY: &str = "SELECT to_json(NOT EXISTS (SELECT FROM pg_depend WHERE objid >= 16384) \
     AND NOT EXISTS (SELECT FROM pg_namespace WHERE oid >= 16384 AND nspname !~ '^pg_') \
     AND NOT EXISTS (SELECT FROM pg_largeobject_metadata))";
-/// Opens one large object for each combination of owner and privileges.
+/// Fails if the role cannot read all large objects. It opens one for each combination of owner and privileges.
 const READ_LARGE_OBJECTS: &str = "SELECT count(lo_get(oid, 0, 0)) FROM \
     (SELECT min(oid) AS oid FROM pg_largeobject_metadata GROUP BY lomowner, lomacl::text) t";
 
 #[derive(Deserialize)]
 struct ServerState {
-    /// The name, the encoding, whether it accepts connections, and whether it is a template.
+    /// For each database: the name, the encoding, whether it accepts connections, and whether it is a template.
     databases: Vec<(String, String, bool, bool)>,
     roles: Vec<String>,
     tablespaces: Vec<String>,
@@ -51,7 +51,7 @@ struct ServerState {
 /// A condition that prevents or endangers a dump.
 #[derive(Debug)]
 pub struct Problem {
-    /// The setting or object.
+    /// The setting or object that the problem concerns.
     pub subject: String,
     /// A description of the problem.
     pub description: String,
@@ -120,6 +120,7 @@ impl Plan {
                     && !settings.exclude_databases.contains(name)
             })
             .collect();
+        // Count only the databases that accept connections.
         if !(1..=DATABASES_MAX).contains(&selected.iter().filter(|database| database.2).count()) {
             plan.fatal(
                 "databases",
@@ -175,7 +176,8 @@ impl Plan {
         Ok(plan)
     }
 
-    /// Templates are usually closed on purpose, and a restore closes its own temporary database.
+    /// Skips a database that accepts no connections, which makes the snapshot partial. Templates are exempt because
+    /// they are usually closed on purpose, and so is the temporary database that a restore closes.
     fn skip_closed(&mut self, name: String, is_template: bool) {
         self.manifest.notes.push(format!(
             "database {name:?} accepts no connections and was not dumped"
@@ -207,7 +209,7 @@ impl Plan {
         Ok(())
     }
 
-    /// Returns the patterns that matched.
+    /// Inspects a database and adds it to the manifest. Returns the table patterns that matched one of its tables.
     fn add_database(
         &mut self,
         name: &str,

@@ -15,15 +15,16 @@ const DEFAULT_DATABASE: &str = "postgres";
 const OLDEST_MAJOR: u32 = 13;
 /// Timeout for a catalog query, including the time to connect.
 pub(crate) const QUERY_TIMEOUT: Duration = Duration::from_secs(300);
-/// Detects a lost server within a few minutes.
+/// Connection options that detect a lost server within a few minutes.
 const NETWORK_TIMEOUTS: &str =
     "connect_timeout=30 keepalives_idle=60 keepalives_interval=10 keepalives_count=6";
-/// Overrides settings of the role or database. Other users' functions must not shadow those of the catalog.
+/// Precedes every query, and overrides settings of the role or database. The fixed search path keeps other users'
+/// functions from shadowing those of `pg_catalog`.
 const SESSION_SETUP: &str = "SET search_path = pg_catalog; SET statement_timeout = 0; SET standard_conforming_strings = on; \
     SET client_min_messages = error;\n";
 
-/// Settings that could end a dump or a load or change its values, with their neutral values and first major versions.
-/// `pg_dump` and `pg_restore` set only some of them.
+/// Settings that could abort a dump or a load, or change its data. Each has its neutral value and the first major
+/// version that knows it (0 for all). `pg_dump` and `pg_restore` set only some of them.
 const NEUTRAL_SETTINGS: [(&str, &str, u32); 14] = [
     ("statement_timeout", "0", 0),
     ("lock_timeout", "0", 0),
@@ -42,7 +43,8 @@ const NEUTRAL_SETTINGS: [(&str, &str, u32); 14] = [
 ];
 /// The monetary locale of dumps and table copies. Every server has it, and it preserves the stored value.
 pub(crate) const MONETARY_LOCALE: &str = "C";
-/// Sent at login with its default value. A pooler refuses it, drops it, or applies it with `SET`.
+/// A setting that is sent at login, with its default value, to detect connection poolers. A pooler refuses it, drops it
+/// or applies it with `SET`, so its source is `client` only on a direct connection.
 const PROBE_SETTING: (&str, &str) = ("geqo_seed", "0");
 
 /// A reachable server, a database on it, and the client programs to use.
@@ -50,7 +52,7 @@ const PROBE_SETTING: (&str, &str) = ("geqo_seed", "0");
 pub struct Client {
     /// The server's major version.
     pub major: u32,
-    /// The database.
+    /// The database to connect to.
     pub database: String,
     pub(crate) server: Server,
     pub(crate) cancel: Arc<AtomicBool>,
@@ -98,7 +100,8 @@ impl Client {
         Ok(client)
     }
 
-    /// Returns the server's major version. It changes no setting, because a pooler would pass that on to other clients.
+    /// Returns the server's major version, and fails behind a connection pooler. It changes no setting, because a
+    /// pooler would pass the change on to other clients.
     fn probe(&self) -> Result<u32> {
         let (name, value) = PROBE_SETTING;
         let query = format!(
@@ -138,9 +141,9 @@ impl Client {
         client
     }
 
-    /// Selects programs that can read data of version `source` and write SQL that this server accepts.
-    /// With the server's own version, it selects exactly that version.
-    /// The client's sessions then ignore settings that would disturb a dump or a load.
+    /// Selects programs that can read data of the major version `source` and write SQL that this server accepts. If
+    /// `source` is the server's version, only programs of that version qualify. The returned client also applies
+    /// `NEUTRAL_SETTINGS` to its sessions.
     ///
     /// # Errors
     /// `Unsupported` if the server is older than `source` or no such programs are installed.

@@ -79,43 +79,45 @@ impl Archive<'_> {
     /// Otherwise it is retained, and the error names it.
     pub fn restore_database(&self, name: &str, replace: bool) -> Result<Restored> {
         let id = JobId::generate().to_string().to_lowercase();
-        let mut current = format!("holdfast_restoring_{id}");
+        let mut current_name = format!("holdfast_restoring_{id}");
         let replaced = replace.then(|| format!("holdfast_replaced_{id}"));
         let entries = self.entries(&[])?;
         let needs_final_name = !replace && self.is_cron_database(name, &entries)?;
-        let loaded = self.create(&current).and_then(|()| {
+        let loaded = self.create(&current_name).and_then(|()| {
             if needs_final_name {
-                // The limit keeps the application out. It does not apply to the superuser that `pg_cron` requires.
-                let limit = format!("ALTER DATABASE {current} CONNECTION LIMIT 0;");
+                // Rename the database now, because `pg_cron` needs its final name. The connection limit keeps the
+                // application out, and does not apply to the superuser that `pg_cron` requires.
+                let limit = format!("ALTER DATABASE {current_name} CONNECTION LIMIT 0;");
                 self.admin(name)
-                    .execute(&format!("BEGIN; {limit} {} COMMIT;", rename(&current, name)))?;
-                name.clone_into(&mut current);
+                    .execute(&format!("BEGIN; {limit} {} COMMIT;", rename(&current_name, name)))?;
+                name.clone_into(&mut current_name);
             }
-            self.load_tables(&self.writer(&current), &entries)
+            self.load_tables(&self.writer(&current_name), &entries)
         });
-        let mut failures = loaded.map_err(|error| self.discard(&current, error))?;
+        let mut failures = loaded.map_err(|error| self.discard(&current_name, error))?;
         let finished = self
-            .load_rest(&self.writer(&current), &entries, &mut failures)
+            .load_rest(&self.writer(&current_name), &entries, &mut failures)
             .and_then(|()| {
-                // Queries on a view without data fail, so a working database is not replaced.
+                // Queries on a materialized view without data fail, so a failed refresh must not replace a working
+                // database.
                 if let Some(refresh) = failures.iter().find(|failure| replace && failure.is_refresh()) {
                     return Err(refresh.to_error());
                 }
-                failures.extend(self.load_jobs(&self.writer(&current), &entries)?);
+                failures.extend(self.load_jobs(&self.writer(&current_name), &entries)?);
                 if needs_final_name {
                     self.admin(name).execute(&format!(
                         "ALTER DATABASE {} CONNECTION LIMIT -1;",
                         identifier(name)
                     ))?;
                 }
-                failures.extend(self.set_properties(&current)?);
+                failures.extend(self.set_properties(&current_name)?);
                 if needs_final_name {
                     Ok(())
                 } else {
-                    self.publish(&current, name, replaced.as_deref())
+                    self.publish(&current_name, name, replaced.as_deref())
                 }
             });
-        finished.map_err(|error| self.retain(&current, name, error))?;
+        finished.map_err(|error| self.retain(&current_name, name, error))?;
         let mut notes = failure::notes(&failures);
         if needs_final_name && !self.client.server.is_scratch {
             notes.push("the restored jobs of pg_cron now run on the target; see the table cron.job".into());
@@ -131,9 +133,11 @@ impl Archive<'_> {
         })
     }
 
-    /// `pg_cron` can be created only in the database that the server's settings name.
+    /// Whether the archive contains `pg_cron` and must be loaded under the final `name`. That extension can be created
+    /// only in the database that `cron.database_name` specifies.
     fn is_cron_database(&self, name: &str, entries: &[Entry]) -> Result<bool> {
-        // The statements that set a database's properties are in the archive's encoding.
+        // The statements that set a database's properties are in the archive's encoding, which must be able to
+        // represent the name.
         let is_expressible = name.is_ascii() || self.source.encoding == "UTF8";
         Ok(is_expressible
             && entries.iter().any(|entry| entry.is_any(&["EXTENSION - pg_cron"]))
@@ -144,13 +148,15 @@ impl Archive<'_> {
             ))?)
     }
 
+    /// A client for `database` that can write even if transactions are read-only by default.
     fn writer(&self, database: &str) -> Client {
         self.client
             .in_database(database)
             .with_setting("default_transaction_read_only", "off")
     }
 
-    /// A client that can rename the database `name`. A session cannot rename its own database.
+    /// A client that can rename the database `name`. It connects to another database, because a session cannot rename
+    /// its own.
     fn admin(&self, name: &str) -> Client {
         let other = match self.client.database.as_str() {
             "template1" if name == "template1" => "postgres",
@@ -161,7 +167,8 @@ impl Archive<'_> {
             .with_setting("lock_timeout", table::LOCK_WAIT_MAX)
     }
 
-    /// Gives the finished database its name. Monitoring tools connect to every database, which prevents a rename.
+    /// Renames the finished database to `name`, and any existing one to `replaced`. Other sessions are disconnected
+    /// first, because monitoring tools connect to every database and would prevent the rename.
     fn publish(&self, temporary: &str, name: &str, replaced: Option<&str>) -> Result<()> {
         let mut admin = self.admin(name);
         let allow = |allowed| format!("ALTER DATABASE {temporary} ALLOW_CONNECTIONS {allowed};");
@@ -184,6 +191,7 @@ impl Archive<'_> {
         let Err(error) = admin.execute(&script) else {
             return Ok(());
         };
+        // The rename failed. Allow connections again, even after a cancellation.
         admin.cancel = Arc::default();
         Err(match admin.query::<u8>(&format!("{} SELECT 0", allow(true))) {
             Ok(_) => error,
@@ -191,7 +199,7 @@ impl Archive<'_> {
         })
     }
 
-    /// Drops a database that lacks rows.
+    /// Drops an incomplete database, even after a cancellation, and returns `error` with advice or context added.
     fn discard(&self, database: &str, error: DumpError) -> DumpError {
         let mut client = self.writer(&self.client.database);
         client.cancel = Arc::default();
@@ -228,7 +236,8 @@ impl Archive<'_> {
         self.writer(&self.client.database).execute(&script).map(drop)
     }
 
-    /// Applies the settings and other properties, which could have disturbed the load. Returns those that failed.
+    /// Applies the database's settings and other properties, which were deferred because they could disturb the load.
+    /// Returns those that failed.
     fn set_properties(&self, name: &str) -> Result<Vec<Failure>> {
         let (admin, mut failures) = (self.admin(name), Vec::new());
         for statement in self.statements(name, false)? {
@@ -240,7 +249,8 @@ impl Archive<'_> {
         Ok(failures)
     }
 
-    /// The script lines that define the database, for use either before or after the load.
+    /// The script lines that define the database. With `before_load`, returns those that create it and set its owner
+    /// and privileges; otherwise the remaining ones.
     fn statements(&self, name: &str, before_load: bool) -> Result<Vec<String>> {
         let entries = self.entries(&["--create"])?;
         let entries: Vec<_> = entries
@@ -271,6 +281,7 @@ impl Archive<'_> {
         let index = position(&statement, "DATABASE")? + 1;
         *statement.get_mut(index)? = name.as_bytes();
         if let Some(index) = position(&statement, "TABLESPACE").filter(|_| self.no_tablespaces) {
+            // Remove the three words `TABLESPACE = name`.
             statement.drain(index..statement.len().min(index + 3));
         }
         (!self.no_owner || position(&statement, "ROLE").is_none()).then_some(statement)
@@ -320,6 +331,7 @@ impl Archive<'_> {
                     if !line.ends_with(b"\n") {
                         input.skip_until(b'\n')?;
                     }
+                    // Every line between `COPY ... FROM stdin;` and `\.` is one row.
                     rows += u64::from(is_copying && line != b"\\.\n");
                     is_copying = if is_copying {
                         line != b"\\.\n"
@@ -347,6 +359,7 @@ fn rename(from: &str, to: &str) -> String {
 /// # Errors
 /// `Conflict` if `session_replication_role` does not disable an `INSERT` trigger.
 pub fn check_triggers(client: &Client) -> Result<()> {
+    // Bit 4 of `tgtype` marks `INSERT` triggers.
     let triggers: Vec<String> = client.query(
         "SELECT to_json(ARRAY(SELECT format('%I on %s', tgname, tgrelid::regclass) FROM pg_trigger
          WHERE tgenabled IN ('A', 'R') AND tgtype & 4 <> 0 ORDER BY 1))",
@@ -375,7 +388,8 @@ pub fn sessions(client: &Client, name: &str) -> Result<Option<u64>> {
     ))
 }
 
-/// The number of rows in the tables of the client's database.
+/// The number of rows in the tables of the client's database. Tables that belong to extensions count only if
+/// `with_extensions` is set.
 ///
 /// # Errors
 /// If a query fails on the server.

@@ -14,10 +14,11 @@ const LINES_MAX: usize = 3;
 /// Maximum number of characters that are reported of each line.
 const LINE_LEN_MAX: usize = 300;
 
-/// A parallel `pg_restore` adds this to any error.
+/// The line that a parallel `pg_restore` adds to any error.
 const WORKER_FAILED: &str = "a worker process died unexpectedly";
 
-/// Known causes in a program's message, which the programs report only as text. The first match applies.
+/// Known causes of errors: a phrase in the program's message, the error kind, and advice, which may be empty. The
+/// programs report causes only as text. The first match applies.
 const CAUSES: &[(&str, ErrorKind, &str)] = &[
     (
         "conflict with recovery",
@@ -150,7 +151,8 @@ impl DumpError {
         Self { message, ..self }
     }
 
-    /// Separates a cancellation, which must be passed on, from an error that the caller tolerates.
+    /// Returns `Err` for a cancellation, which must be passed on, and `Ok` with any other error, which the caller
+    /// tolerates.
     pub(crate) fn unless_cancelled(self) -> Result<Self> {
         if self.kind == ErrorKind::Interrupted {
             Err(self)
@@ -196,7 +198,8 @@ impl DumpError {
         let text = hidden.iter().fold(lines.join("; "), |text, phrase| {
             text.replace(phrase, "(as configured)")
         });
-        // Quoted names, such as a table "certificates", must not select a cause.
+        // Blank out quoted text, which is every second piece, so that a name such as "certificates" does not select a
+        // cause.
         let unquoted = text.split('"').step_by(2).collect::<Vec<_>>().join("\"\"");
         let cause = CAUSES.iter().find(|(phrase, ..)| unquoted.contains(phrase));
         let advice = match cause {
@@ -230,6 +233,7 @@ fn search_path_advice(stderr: &str) -> Option<String> {
     ))
 }
 
+/// Extracts the error message from one line of standard error output, without addresses and values.
 fn error_text(line: &str) -> Option<String> {
     // Other lines continue a statement or a row.
     if !line.starts_with("pg_") && !line.starts_with("psql:") {
@@ -246,7 +250,7 @@ fn error_text(line: &str) -> Option<String> {
         },
         (None, None) => return None,
     };
-    // A value follows in messages such as `invalid input syntax for type integer: "x"`.
+    // Cut off the row value that follows in messages such as `invalid input syntax for type integer: "x"`.
     Some(text.split(": \"").next()?.chars().take(LINE_LEN_MAX).collect())
 }
 

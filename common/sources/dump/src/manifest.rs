@@ -47,7 +47,8 @@ pub struct Database {
     pub is_empty: bool,
     /// The quoted names of the tables whose rows were not dumped.
     pub omitted_tables: Vec<String>,
-    /// The locale of the archive's `money` values. Older dumps do not record it and use that of their source.
+    /// The locale of the archive's `money` values. Older dumps do not record it; they use the locale of the dumped
+    /// server.
     #[serde(default)]
     pub lc_monetary: Option<String>,
     /// The time zone in which a restore computes its materialized views. Older dumps do not record it.

@@ -60,6 +60,8 @@ impl Process<'_> {
             supervisor.thread().unpark();
             (transferred, supervisor.join(), stderr.join())
         });
+        // The outer error is a panic of the supervisor thread, and the inner one is its reason for stopping the
+        // program.
         let status = status.map_err(|_| internal())??;
         if status.success() {
             return transferred;
@@ -123,12 +125,13 @@ fn supervise(
         (verdict.is_err() || abort.load(Relaxed)).then_some(verdict)
     })?;
     match verdict {
-        // A program that finished meanwhile may have committed its transaction.
+        // Report the stop only if the program failed. One that succeeded meanwhile may have committed its transaction.
         Some(Err(error)) if !status.success() => Err(error),
         _ => Ok(status),
     }
 }
 
+/// Reads to the end, and returns the last `STDERR_MAX` bytes.
 fn read_tail(mut input: impl Read) -> Vec<u8> {
     let mut tail = Vec::new();
     while input

@@ -70,7 +70,7 @@ pub fn not_applied(client: &Client, missing: &BTreeSet<String>, globals: &[u8]) 
 fn properties<'s>(globals: &'s [u8], roles: &BTreeSet<String>) -> Vec<Statement<'s>> {
     let mut statements = sql::split(globals);
     statements.retain_mut(|statement| {
-        // The grantor may lack the ADMIN option on the target.
+        // Drop `GRANTED BY`, because the grantor may lack the ADMIN option on the target.
         statement.truncate(position(statement, "GRANTED").unwrap_or(statement.len()));
         let is_role_after = |keyword| {
             let word = position(statement, keyword).and_then(|index| statement.get(index + 1));

@@ -41,7 +41,7 @@ impl Relation {
         format!("{}.{}", identifier(&self.schema), identifier(&self.name))
     }
 
-    /// A pattern without a schema matches in every schema.
+    /// Whether the relation matches a table pattern. A pattern without a schema matches in every schema.
     fn matches(&self, pattern: &str) -> bool {
         let (schema, name) = pattern.split_once('.').unwrap_or(("*", pattern));
         matches(schema, &self.schema) && matches(name, &self.name)
@@ -59,12 +59,14 @@ pub(crate) struct Selection {
     pub problems: Vec<(String, &'static str)>,
 }
 
+/// Applies the source's table patterns to a database. A pattern that matches a table also covers its partitions.
 pub(crate) fn select(relations: &[Relation], settings: &Settings) -> Selection {
     let by_oid: HashMap<u32, &Relation> = relations
         .iter()
         .map(|relation| (relation.oid, relation))
         .collect();
     let (mut selection, mut omitted) = (Selection::default(), BTreeSet::new());
+    // `kind` is `relkind`: 'r' for a table, 'p' for a partitioned table and 'S' for a sequence.
     for table in relations.iter().filter(|relation| relation.kind != 'S') {
         let ancestors =
             std::iter::successors(Some(table), |table| by_oid.get(&table.parent?).copied()).take(DEPTH_MAX);

@@ -2,7 +2,7 @@
 
 use crate::{Client, Result, sql::literal};
 
-/// The note for a new table in `schema`, if it joins publications.
+/// Returns a warning if a new table in `schema` would join publications.
 pub(crate) fn of_new_table(target: &Client, schema: &str) -> Result<Option<String>> {
     let in_schema = if target.major >= 15 {
         format!(
@@ -22,9 +22,9 @@ pub(crate) fn of_new_table(target: &Client, schema: &str) -> Result<Option<Strin
     }))
 }
 
-/// The note for replacing rows of `table`, a quoted name, if that can change other tables.
+/// Returns a warning if replacing rows of `table`, a quoted name, can change other tables.
 pub(crate) fn of_replaced_rows(target: &Client, table: &str) -> Result<Option<String>> {
-    // Rows are matched by the primary key, so its values never change.
+    // Foreign keys to the primary key are ignored: rows are matched by that key, so its values never change.
     let query = format!(
         "SELECT f.conrelid::regclass::text FROM pg_constraint f WHERE f.contype = 'f' \
          AND f.confrelid = {}::regclass AND f.confupdtype IN ('c', 'n', 'd') AND NOT EXISTS (SELECT FROM pg_constraint p \
@@ -63,7 +63,7 @@ pub fn of_replaced_database(client: &Client, name: &str) -> Result<Vec<String>> 
     Ok(slots.into_iter().chain(subscriptions).collect())
 }
 
-/// The first ten names that a query returns, if any.
+/// The first ten names that a query returns, quoted and joined by commas. `None` if there are none.
 fn names(client: &Client, query: &str) -> Result<Option<String>> {
     let names: Vec<String> = client.query(&format!("SELECT to_json(ARRAY({query} ORDER BY 1 LIMIT 10))"))?;
     let quoted: Vec<String> = names.iter().map(|name| format!("{name:?}")).collect();

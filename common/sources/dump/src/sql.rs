@@ -3,7 +3,7 @@
 /// The statement with which every script and archive of `pg_dump` empties the search path.
 pub(crate) const EMPTY_SEARCH_PATH: &str = "SELECT pg_catalog.set_config('search_path', '', false);";
 
-/// A quoted identifier. `psql` would drop the rest of a line after a NUL character.
+/// Quotes an identifier. NUL characters are replaced, because `psql` would drop the rest of the line.
 pub(crate) fn identifier(name: &str) -> String {
     format!("\"{}\"", name.replace('"', "\"\"").replace('\0', "\u{fffd}"))
 }

@@ -19,7 +19,8 @@ use std::io::{BufRead as _, BufReader, BufWriter, Read as _, Write};
 
 /// Maximum number of bytes of a row that are processed at once. Longer rows are split into parts.
 pub(crate) const LINE_PART_MAX: u64 = 1 << 20;
-/// Makes the text form of dates exact, and a row filter an error. The client neutralises the other settings.
+/// Session settings for `COPY`. ISO dates are exact as text, and `row_security = off` raises an error instead of hiding
+/// rows. `Client` neutralises the other settings.
 const COPY_SETTINGS: &str = "SET DateStyle = ISO; SET row_security = off;\n";
 /// Lock timeout of a restore. While the restore waits for a lock, the application's sessions queue behind it.
 pub(crate) const LOCK_WAIT_MAX: &str = "30s";
@@ -37,7 +38,7 @@ pub struct Request {
     pub replace: bool,
     /// Omit ownership and privileges.
     pub no_owner: bool,
-    /// Required if the table on the target has triggers.
+    /// How to treat triggers. Required if the table on the target has any.
     pub triggers: Option<Triggers>,
     /// The search path while the table and its indexes are created. The default is empty.
     pub search_path: Option<String>,
@@ -58,7 +59,7 @@ pub struct Outcome {
     pub notes: Vec<String>,
 }
 
-/// Copies the rows. A dry run only counts them.
+/// Copies the rows from the scratch server `source` to `target`. A dry run only counts them.
 ///
 /// # Errors
 /// If the request is refused or either server fails. The target's transaction is then rolled back.
@@ -69,7 +70,8 @@ pub fn copy(source: &Client, target: &Client, request: &Request, dry_run: bool) 
         .with_setting("lock_timeout", LOCK_WAIT_MAX);
     let table = Table::require(source, &request.table)?;
     let destination = Lookup::find(target, request.rename.as_ref().unwrap_or(&request.table))?;
-    // A generated column that is missing on the target, or ordinary there, needs the stored value.
+    // Only the columns that the target computes are left out. A generated column that is missing on the target, or
+    // ordinary there, needs the stored value.
     let is_computed = |column: &Column| match &destination.table {
         Some(existing) => existing
             .columns
@@ -155,6 +157,7 @@ struct TableCopy<'c> {
 }
 
 impl TableCopy<'_> {
+    /// Fails if the rows cannot be copied safely into the destination.
     fn check(&self, target: &Client) -> Result<()> {
         let name = self.destination.quoted();
         if self.table.has_foreign_partition {
@@ -223,7 +226,7 @@ impl TableCopy<'_> {
         notes
     }
 
-    /// Adds the next step to an error that the target reported for a statement.
+    /// Adds advice to an SQL error that the target reported.
     fn advise(&self, error: DumpError) -> DumpError {
         if error.kind() == ErrorKind::Interrupted || !error.to_string().contains("ERROR:") {
             return error;
@@ -240,6 +243,7 @@ impl TableCopy<'_> {
         })
     }
 
+    /// The merge into the existing table, or `None` if the target lacks the table.
     fn merge(&self) -> Option<Merge<'_>> {
         Some(Merge {
             name: self.destination.quoted(),
@@ -249,7 +253,7 @@ impl TableCopy<'_> {
         })
     }
 
-    /// Returns a note if the table on the target has triggers.
+    /// Returns a note if the table on the target has triggers. Fails if the request does not say how to treat them.
     fn check_triggers(&self) -> Result<Option<String>> {
         let Some(names) = self.merge().and_then(|merge| merge.trigger_names()) else {
             return Ok(None);
@@ -273,6 +277,7 @@ impl TableCopy<'_> {
     }
 
     fn select(&self, expressions: &str) -> String {
+        // A partitioned table ('p') has its rows in its partitions. For other tables, `ONLY` excludes child tables.
         let only = if self.table.kind == 'p' { "" } else { "ONLY" };
         let name = self.table.quoted_names().next().unwrap_or_default();
         // The line break ends a comment in the condition.
@@ -290,6 +295,7 @@ impl TableCopy<'_> {
     /// back.
     fn run(&self, target: &Client, selected: u64) -> Result<u64> {
         let (name, columns) = (self.destination.quoted(), self.column_list());
+        // The SQL before the `COPY`, the table that receives the rows, and the SQL after it.
         let (before, into, after) = match self.merge() {
             None => (
                 self.create()?,
@@ -334,6 +340,7 @@ impl TableCopy<'_> {
         })
     }
 
+    /// Streams the selected rows from the scratch server to `output`, and returns their number.
     fn send_rows(&self, output: &mut impl Write) -> Result<u64> {
         let query = format!(
             "COPY ({}) TO STDOUT (ENCODING {})",
@@ -392,7 +399,8 @@ impl TableCopy<'_> {
                 "UTF8",
             );
         }
-        // `pg_dump` writes the privileges last, and assumes that a new table has none.
+        // `pg_dump` writes the privileges last, and assumes that a new table has none. The target's default privileges
+        // are therefore revoked just before them.
         let definition = self.definition("pre-data")?;
         let is_privilege = |line: &&str| line.starts_with("-- Name: ") && line.contains("; Type: ACL; ");
         let lines = definition
@@ -422,6 +430,7 @@ impl TableCopy<'_> {
         )
     }
 
+    /// The SQL of one `pg_dump` section of the table. It is empty for a renamed table.
     fn definition(&self, section: &str) -> Result<String> {
         if self.request.rename.is_some() {
             return Ok(String::new());
@@ -441,7 +450,8 @@ impl TableCopy<'_> {
             .command
             .args(self.table.quoted_names().map(|name| format!("--table={name}")));
         let script = String::from_utf8_lossy(&process.output(&[], None)?).into_owned();
-        // Recent versions enclose the script in two `psql` commands with a random key.
+        // Recent versions enclose the script in two `psql` commands with a random key, which the server would not
+        // understand. Without them, the fallback key makes the replacements match nothing.
         let key = script
             .lines()
             .find_map(|line| line.strip_prefix("\\restrict "))

@@ -17,7 +17,7 @@ const BLOCKS_AHEAD: usize = 32;
 const BLOCK_LEN: usize = 256 << 10;
 /// How long `pg_dump` may hold its locks while the upload accepts no block.
 const UPLOAD_STALL_MAX: Duration = Duration::from_secs(600);
-/// How long `pg_dump` may produce no block. It is silent while it reads a large schema.
+/// How long `pg_dump` may produce no output. It is silent while it reads a large schema.
 const SILENCE_MAX: Duration = Duration::from_secs(3600);
 /// The interval between checks for sessions that wait for the dump.
 const LOCK_POLL_INTERVAL: Duration = Duration::from_secs(3);
@@ -37,6 +37,7 @@ pub(crate) fn stream(
         literal(&application)
     );
     let (blocks, is_queue_full) = (&AtomicU64::new(0), &AtomicBool::new(false));
+    // `progress` is the number of blocks read, and the time at which that number last changed.
     let (mut progress, mut polled, mut has_blocked) = ((0, Instant::now()), Instant::now(), false);
     let watch = || {
         if blocks.load(Relaxed) != progress.0 {
@@ -80,6 +81,7 @@ pub(crate) fn stream(
                     let read = stdout.by_ref().take(BLOCK_LEN as u64).read_to_end(&mut block);
                     let is_last = !matches!(read, Ok(BLOCK_LEN));
                     blocks.fetch_add(1, Relaxed);
+                    // The flag stays set only while `send` blocks, so a stall is then blamed on the upload.
                     is_queue_full.store(true, Relaxed);
                     if sender.send(read.map(|_| block)).is_err() || is_last {
                         break;

@@ -88,11 +88,12 @@ struct Reader<'r> {
     objects: usize,
     newest: i64,
     summary: Summary,
-    /// The namespaces, definitions and volumes that the stored objects need, by resource and name.
+    /// The namespaces, custom resource definitions and volumes that the stored objects need, by resource and name.
     related: BTreeSet<(&'static str, String)>,
-    /// The objects of those resources that are already stored.
+    /// The namespaces, custom resource definitions and volumes that are already stored.
     stored: BTreeSet<(&'static str, String)>,
-    /// If the source has filters: the namespaced objects that stored objects refer to, and the stored candidates.
+    /// If the source has filters: `needed` holds the namespaced objects that stored objects refer to, and `provided`
+    /// the stored objects that can satisfy such a reference.
     needed: BTreeSet<Identity>,
     provided: BTreeSet<Identity>,
 }
@@ -271,8 +272,8 @@ impl<'r> Reader<'r> {
         }
     }
 
-    /// Reads one list. Its pages show a single revision; if that expires, the objects read so far are discarded and the
-    /// list restarts.
+    /// Reads one list. All its pages come from a single revision. If that revision expires (HTTP 410), the objects read
+    /// so far are discarded and the list restarts.
     fn read_list(&mut self, resource: &Resource, namespace: Option<&str>) -> Outcome<()> {
         let (start, mut restarts) = (self.objects, 0);
         loop {
@@ -299,6 +300,7 @@ impl<'r> Reader<'r> {
             let url = format!("{url}?limit={limit}&labelSelector={selector}&continue={token}");
             let max = if limit == 1 { RESPONSE_MAX } else { PAGE_BYTES_MAX };
             let body = match self.client.request("GET", &url, &[], max) {
+                // The page exceeds `PAGE_BYTES_MAX`, so request fewer objects. Small pages raise the limit again.
                 Err(Failure::Refused(refusal)) if refusal.code == 413 && limit > 1 => {
                     limit = limit.div_ceil(4);
                     continue;
@@ -382,7 +384,7 @@ impl<'r> Reader<'r> {
         if self.settings.cluster_scope() == ClusterResources::None {
             return;
         }
-        // The group of a custom resource contains a dot.
+        // The resource is `PLURAL.GROUP`, and the group of a custom resource always contains a dot.
         if id.resource.matches('.').count() > 1 {
             self.related.insert((DEFINITIONS, id.resource.clone()));
         }

@@ -21,9 +21,9 @@ use std::{
 pub(crate) const RESPONSE_MAX: usize = 16 << 20;
 /// How often a wait checks for cancellation.
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// Maximum numbers of attempts: after a connection error or an unavailable backend, and while the server throttles
-/// requests.
+/// Maximum number of attempts after a connection error or an unavailable backend.
 const ATTEMPTS_MAX: u32 = 3;
+/// Maximum number of attempts while the server throttles requests.
 const THROTTLED_ATTEMPTS_MAX: u32 = 8;
 /// The pause before the second attempt. It doubles each time.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);

@@ -11,8 +11,9 @@ pub(crate) type Outcome<T> = Result<T, Failure>;
 
 /// Maximum number of invalid fields that a summary lists.
 const FIELDS_MAX: usize = 3;
-/// Maximum numbers of characters that are reported of a server's message, and of a name within it.
+/// Maximum number of characters that are reported of a server's message.
 const MESSAGE_LEN_MAX: usize = 400;
+/// Maximum number of characters that are reported of a name within a server's message.
 const NAME_LEN_MAX: usize = 100;
 
 /// A failed backup or restore.

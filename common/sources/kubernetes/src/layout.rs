@@ -50,6 +50,7 @@ pub struct Gap {
 
 pub(crate) fn path_of(id: &Identity) -> String {
     let (resource, name) = (
+        // A directory name has no `.yaml` suffix, so it may be five bytes longer.
         file_name(&id.resource, NAME_MAX + 5),
         file_name(&id.name, NAME_MAX),
     );

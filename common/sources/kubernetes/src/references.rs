@@ -41,7 +41,8 @@ pub(crate) fn of(id: &Identity, object: &Value) -> Vec<Identity> {
     found
 }
 
-/// Whether a controller made the object from a template. Old instances may refer to objects that were deleted on purpose.
+/// Whether a Kubernetes controller created the object from a template. Old instances may refer to objects that were
+/// deleted on purpose.
 fn is_instance(id: &Identity, object: &Value) -> bool {
     let mut owners = items(object, "/metadata/ownerReferences").iter();
     matches!(id.resource.as_str(), "pods" | "replicasets.apps" | "jobs.batch")

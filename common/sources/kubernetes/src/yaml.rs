@@ -5,6 +5,7 @@ use serde_json::Value;
 /// A prefix that forces a string to be quoted, and is removed afterwards. The emitter has no option for quotes, but
 /// uses them for a string with control characters.
 const MARK: &str = "\u{1}\u{2}";
+/// The opening quote and `MARK`, as the emitter writes them.
 const EMITTED_MARK: &str = r#""\x01\x02"#;
 
 /// Converts an object to YAML. Falls back to JSON, which is also valid YAML, if the text would not be read back
@@ -22,8 +23,8 @@ pub(crate) fn parse(text: &[u8]) -> Option<Value> {
     (serde_json::from_slice(text).ok()).or_else(|| serde_norway::from_slice(text).ok())
 }
 
-/// Marks the strings that YAML 1.1, which `kubectl` reads, would parse as another type. The JSON parser limits the
-/// recursion depth.
+/// Prefixes `MARK` to the strings that YAML 1.1, which `kubectl` reads, would parse as another type. The recursion is
+/// bounded, because the JSON parser limits the nesting of values.
 fn marked(value: &Value) -> Value {
     let mark = |text: &String| {
         let is_word = ["y", "n", "yes", "no", "on", "off", "<<"]

@@ -33,8 +33,8 @@ pub(crate) struct Entry {
     /// Whether the file was drained and had settled when this process last saw it.
     #[serde(skip)]
     pub is_idle: bool,
-    /// Whether the content was copied from the current file, so that its last line can only continue in the next
-    /// generation.
+    /// Whether the content was copied away from the current file. An unfinished last line can then only continue in the
+    /// next generation, so it is not awaited.
     #[serde(skip)]
     is_cut_off: bool,
 }
@@ -77,7 +77,8 @@ impl Entry {
 
     /// Updates `is_idle` and `is_complete`, which depend on whether the file has been read to its end.
     pub fn settle(&mut self, file: &File) {
-        // Content beyond the listed size was written after the listing, however idle the file was before.
+        // A file with content beyond its listed size was written to after the listing, so it has not settled, however
+        // idle it was before.
         let is_settled = file.is_settled() && !(file.is_plain() && self.position.offset > file.stamp.size);
         self.is_idle = self.is_drained && is_settled;
         let is_final = self.is_complete || is_settled || !file.is_plain();
@@ -89,6 +90,7 @@ impl Entry {
 
     /// Reads the next bytes and advances past them. Nothing is consumed at the end or before an unfinished line.
     pub fn read(&mut self, files: &mut dyn Files, file: &File) -> Result<Chunk, ReadError> {
+        // The window is the data just before the offset. It is read again to check that the file is still the same.
         let (start, window) = self.position.window();
         // Rotated files are read to their real end and the current file only to its listed size. Lines then keep
         // their order even if the writer switches files after the listing.
@@ -98,10 +100,12 @@ impl Entry {
         } else {
             CHUNK_LEN
         };
+        // The extra byte shows whether the file has more data than is wanted.
         let mut buffer = files.read(file, start, window + wanted + 1)?;
         let has_grown = buffer.len() > window + wanted;
         buffer.truncate(window + wanted);
-        // The second test notices a truncation during the read.
+        // The first test checks that the data continues the known content. The second notices a truncation during the
+        // read.
         if !self.position.precedes(&buffer) || (file.is_plain() && !self.position.is_in(files, file)?) {
             return Err(ReadError::Changed);
         }
@@ -109,12 +113,14 @@ impl Entry {
         let is_at_end = new.len() < CHUNK_LEN;
         let is_line_awaited =
             file.is_plain() && !self.is_cut_off && (has_grown || file.idle < PARTIAL_LINE_WAIT);
+        // Consume whole lines. An unfinished line is consumed only if it is no longer awaited or fills the whole chunk.
         let consumed = match new.iter().rposition(|byte| *byte == b'\n') {
             _ if is_at_end && !is_line_awaited => new.len(),
             Some(last) => last + 1,
             None if is_at_end => 0,
             None => new.len(),
         };
+        // The NUL bytes of a hole at the start of the file are consumed, but not stored.
         let zeros = new[..consumed].iter().take_while(|byte| **byte == 0).count();
         let is_hole = self.is_in_hole || (self.position.offset == 0 && zeros >= HOLE_MIN);
         self.is_in_hole = is_hole && zeros == consumed;

@@ -34,14 +34,14 @@ pub enum Event<'a> {
         /// When the log was last checked, in Unix milliseconds; 0 if never.
         since: u64,
     },
-    /// The agent continues after a pause.
+    /// The agent resumed reading after a pause.
     Resumed {
         /// When the pause began, in Unix milliseconds.
         since: u64,
     },
 }
 
-/// Why data may be missing. The numbers are stored.
+/// Why data may be missing. The discriminants are part of the stored format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum GapReason {
     /// The file was truncated. Lines written between its copy and the truncation exist nowhere.
@@ -171,6 +171,7 @@ fn decode(tag: u8, bytes: &[u8]) -> Option<(Event<'_>, &[u8])> {
     Some((event, rest))
 }
 
+/// Splits off a length-prefixed name or payload, and returns it with the remaining bytes.
 fn part(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (len, rest) = bytes.split_first_chunk::<4>()?;
     rest.split_at_checked(u32::from_le_bytes(*len) as usize)

@@ -12,7 +12,7 @@ pub const NAME: &[u8] = b"journald";
 const VALUE_MAX: usize = 128 << 10;
 /// Fields that would make an entry larger than this are omitted.
 const ENTRY_MAX: usize = 256 << 10;
-/// journald accepts names of up to 64 bytes.
+/// Maximum length of a field name. It is generous: journald accepts names of up to 64 bytes.
 const NAME_MAX: usize = 256;
 /// The fields by which `journalctl --unit` selects entries.
 const UNIT_FIELDS: [&[u8]; 4] = [
@@ -39,6 +39,7 @@ pub fn read_entry(input: &mut impl BufRead) -> io::Result<Option<Entry>> {
     let mut entry = Entry::default();
     loop {
         let mut line = Vec::new();
+        // The two extra bytes are for `=` and the newline.
         let limit = (NAME_MAX + VALUE_MAX + 2) as u64;
         input.by_ref().take(limit).read_until(b'\n', &mut line)?;
         let has_newline = line.pop_if(|byte| *byte == b'\n').is_some();

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-/// A longer line is returned in pieces.
+/// Maximum length of a buffered line. A longer line is returned in pieces.
 const LINE_MAX: usize = 1 << 20;
 /// Maximum total size of the unfinished lines of all logs.
 const PENDING_MAX: usize = 16 << 20;
@@ -18,7 +18,7 @@ pub struct Line<'a> {
     pub bytes: &'a [u8],
 }
 
-/// Holds the unfinished line of each log.
+/// Holds the unfinished line of each log, by the log's path and with the time at which it was last extended.
 #[derive(Default)]
 pub struct Lines {
     pending: BTreeMap<Vec<u8>, (u64, Vec<u8>)>,

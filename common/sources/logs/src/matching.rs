@@ -1,8 +1,11 @@
 //! Decides which file holds each known generation of a log, and which files are new.
 //!
+//! A generation is the data written between two rotations, and an `Entry` records how far it has been read. Throughout
+//! this module, `index` refers to an entry in `known`, and `at` usually to a file in `listed`.
+//!
 //! Rotation runs concurrently, so the order of the steps matters. Unknown files are compared with the current file
-//! before the current file is compared with its entry. A copy that no longer matches its original is then known to
-//! be complete, and the truncated original is never mistaken for the generation that was copied.
+//! before the current file is compared with its entry. A copy that no longer matches its original is then known to be
+//! complete, and the truncated original is never mistaken for the generation that was copied.
 
 use crate::{
     entry::Entry,
@@ -13,15 +16,15 @@ use crate::{
 };
 use std::{cmp::Reverse, collections::BTreeSet};
 
-/// Equal content of this length identifies a current file even if its inode has changed.
+/// If this many bytes were read from the current file, matching content identifies it even if its inode has changed.
 const DISTINCTIVE_LEN: u64 = 1024;
 
 /// Matching state that is kept for a log between rounds. It is not stored.
 #[derive(Default)]
 pub(crate) struct MatchCache {
-    /// Entries whose file was not found. A later listing must confirm that.
+    /// The stamps of the entries whose file was not found. A later listing must confirm that the file is gone.
     missing: Vec<Stamp>,
-    /// The ends of compressed copies, which are expensive to find.
+    /// The end positions of compressed copies, which are expensive to find.
     ends: Vec<(Stamp, Position)>,
     /// Files left by an interrupted compression.
     unfinished: Vec<Stamp>,
@@ -32,11 +35,11 @@ pub(crate) struct Matched {
     /// Each entry with the index of its file, in reading order.
     pub entries: Vec<(Entry, usize)>,
     pub gaps: BTreeSet<GapReason>,
-    /// Files that got no entry, because the limit was reached.
+    /// The number of files that got no entry, because no slot was free.
     pub refused: usize,
 }
 
-/// A file whose content is a prefix of another file's.
+/// A file whose content is a prefix of another file's. `file` and `original` are indices into the listing.
 struct Duplicate {
     file: usize,
     original: usize,
@@ -48,7 +51,7 @@ pub(crate) struct Matcher<'a> {
     listed: &'a [File],
     known: &'a [Entry],
     memory: &'a mut MatchCache,
-    /// For each known entry, its file and its position in that file.
+    /// For each known entry that has been matched, the index of its file and its position in that file.
     found: Vec<Option<(usize, Position)>>,
 }
 
@@ -57,19 +60,19 @@ impl<'a> Matcher<'a> {
         files: &'a mut dyn Files,
         listed: &'a [File],
         known: &'a [Entry],
-        memory: &'a mut MatchCache,
+        cache: &'a mut MatchCache,
     ) -> Self {
         Self {
             files,
             listed,
             known,
-            memory,
+            memory: cache,
             found: vec![None; known.len()],
         }
     }
 
     /// Matches the known entries to the listed files, and adds at most `free_slots` entries. `is_watched` means that
-    /// the log was also matched a moment ago.
+    /// the log has been followed without a pause since it was last matched.
     ///
     /// # Errors
     /// `Changed` or `Damaged` if a later listing is needed to decide.
@@ -103,7 +106,8 @@ impl<'a> Matcher<'a> {
                 continue;
             };
             let file = &listed[at];
-            // The inode of an unread rotated file may have been reused by a copy with the same first lines.
+            // A rotated file from which nothing was read cannot be identified by its content: its inode may have been
+            // reused by a copy with the same first lines.
             let is_identifiable =
                 entry.position.offset > 0 || entry.is_current || file.role == Role::Detached;
             if file.stamp == entry.stamp
@@ -148,7 +152,8 @@ impl<'a> Matcher<'a> {
         Ok(())
     }
 
-    /// Separates unknown rotated files into candidates, oldest first, and duplicates. Unfinished files are in neither.
+    /// Separates the unknown rotated files into duplicates and candidates, oldest first. A candidate either continues a
+    /// known entry or is a new generation. Empty and unfinished files are in neither list.
     fn classify(&mut self) -> Result<(Vec<usize>, Vec<Duplicate>), ReadError> {
         let listed = self.listed;
         let (mut candidates, mut duplicates) = (Vec::new(), Vec::new());
@@ -178,6 +183,7 @@ impl<'a> Matcher<'a> {
         Ok((candidates, duplicates))
     }
 
+    /// Checks whether the file at `at` is a prefix of the current file, a detached file or its uncompressed `twin`.
     fn as_duplicate(&mut self, at: usize, twin: Option<usize>) -> Result<Option<Duplicate>, ReadError> {
         let listed = self.listed;
         let file = &listed[at];
@@ -208,7 +214,7 @@ impl<'a> Matcher<'a> {
         Ok(None)
     }
 
-    /// Finds copies and compressed files that continue a known content.
+    /// Matches entries to the candidates that have their known content, such as copies and compressed files.
     fn match_content(&mut self, candidates: &[usize], is_read: bool) -> Result<(), ReadError> {
         let (known, listed) = (self.known, self.listed);
         for index in self.unmatched_by_read_state(is_read) {
@@ -231,8 +237,8 @@ impl<'a> Matcher<'a> {
         Ok(())
     }
 
-    /// Finds the entry of the current file. `trusts_stamp` is false if a copy was found, since the truncation may have
-    /// followed the listing.
+    /// Finds the entry of the current file. With `trusts_stamp`, an unchanged stamp is enough. It is false if there are
+    /// candidates, because the file may then have been copied and truncated after the listing.
     fn match_current(&mut self, trusts_stamp: bool, is_read: bool) -> Result<(), ReadError> {
         let (known, listed) = (self.known, self.listed);
         let Some(at) = self.current().filter(|at| self.is_free(*at)) else {
@@ -255,18 +261,20 @@ impl<'a> Matcher<'a> {
     /// Finds copies that lack the last lines which were read from their original.
     fn match_shorter(&mut self, candidates: &[usize], is_read: bool) -> Result<(), ReadError> {
         let (known, listed) = (self.known, self.listed);
-        // Little content is compared, so entries and copies are paired by age.
+        // Only the start of the content can be compared, so entries and copies are paired in order of age.
         let mut unmatched = self.unmatched_by_read_state(is_read);
         unmatched.sort_unstable();
         for index in unmatched {
             let entry = &known[index];
-            // Content beyond the listed size was written after the listed modification time.
+            // A copy cannot be much newer than the entry's last write. That time is unknown if content was seen beyond
+            // the listed size, because such content was written after the listed modification time.
             let latest = if entry.position.known_len() > entry.stamp.size {
                 i64::MAX
             } else {
                 entry.stamp.modified.saturating_add(SETTLE_TIME.as_nanos() as i64)
             };
-            // The copy is the last one that was finished before the original's last write, if times were preserved.
+            // Try the candidates that are not newer than the original's last write first, newest first. If times were
+            // preserved, the newest of them is the copy.
             let mut nearest = candidates.to_vec();
             let earlier = nearest.partition_point(|at| listed[*at].stamp.modified <= entry.stamp.modified);
             nearest[..earlier].reverse();
@@ -300,6 +308,8 @@ impl<'a> Matcher<'a> {
         result
     }
 
+    /// Builds the new list of entries: the matched ones, one for each new file up to the limit, and the stored
+    /// duplicates.
     fn finish(
         &mut self,
         candidates: &[usize],
@@ -308,7 +318,7 @@ impl<'a> Matcher<'a> {
         free_slots: usize,
     ) -> Result<Matched, ReadError> {
         let (known, listed) = (self.known, self.listed);
-        let new: Vec<usize> = candidates
+        let new_files: Vec<usize> = candidates
             .iter()
             .copied()
             .filter(|at| self.is_free(*at))
@@ -322,11 +332,12 @@ impl<'a> Matcher<'a> {
                 entries.push((entry, *at));
             }
         }
-        let mut added = new.clone();
+        let mut added = new_files.clone();
         added.extend(self.current().filter(|at| self.is_free(*at)));
         let limit = known.len() + free_slots;
         let refused = (entries.len() + added.len()).saturating_sub(limit);
-        let mut gaps = self.gaps(new.len().saturating_sub(refused), &duplicates, is_watched);
+        let mut gaps = self.gaps(new_files.len().saturating_sub(refused), &duplicates, is_watched);
+        // `added` is sorted oldest first, so the oldest files are the ones that are refused.
         entries.extend(added[refused..].iter().map(|at| (Entry::default(), *at)));
         for (entry, at) in &mut entries {
             let file = &listed[*at];
@@ -343,7 +354,8 @@ impl<'a> Matcher<'a> {
             }
             entry.move_to(file);
         }
-        // A duplicate that outlasts any rotation is remembered, so that it is not stored once its original is gone.
+        // A settled duplicate whose content is already stored gets an entry. Otherwise it would be stored again as a
+        // new file once its original is gone.
         for Duplicate { file, original, end } in duplicates {
             let is_stored =
                 |(entry, at): &(Entry, usize)| *at == original && entry.position.offset >= end.offset;
@@ -363,7 +375,7 @@ impl<'a> Matcher<'a> {
     }
 
     /// The reasons why data may have been lost, given the number of new rotated files.
-    fn gaps(&self, new: usize, duplicates: &[Duplicate], is_watched: bool) -> BTreeSet<GapReason> {
+    fn gaps(&self, new_files: usize, duplicates: &[Duplicate], is_watched: bool) -> BTreeSet<GapReason> {
         let current = self.current();
         let mut gaps = BTreeSet::new();
         let mut has_survivor = false;
@@ -371,7 +383,7 @@ impl<'a> Matcher<'a> {
             let at = found.as_ref().map(|(at, _)| *at);
             let is_empty = entry.position.known_len() == 0;
             let kept_inode = current.is_some_and(|at| self.listed[at].stamp.inode == entry.stamp.inode);
-            if entry.is_current && kept_inode && (at != current || new > 0) {
+            if entry.is_current && kept_inode && (at != current || new_files > 0) {
                 gaps.insert(GapReason::Truncated);
             }
             match at.map(|at| self.listed[at].role) {
@@ -380,16 +392,18 @@ impl<'a> Matcher<'a> {
                 Some(Role::Detached) => {
                     has_survivor |= duplicates.iter().any(|copy| Some(copy.original) == at)
                 }
+                // An entry without a file is no loss if it was read completely, or was known to be empty.
                 None if entry.is_complete || (is_watched && entry.is_idle) => {}
                 None if self.has_complete_compressed_copy(entry) => {}
-                None if is_empty && (!entry.is_current || new > 0) => {}
+                None if is_empty && (!entry.is_current || new_files > 0) => {}
                 None => {
                     gaps.insert(GapReason::Deleted);
                 }
             }
         }
-        // Rotation deletes the oldest files first. If no known file is left, newer ones may be gone as well.
-        if !self.known.is_empty() && !has_survivor && new > usize::from(is_watched) {
+        // Rotation deletes the oldest files first, so if no known file is left, newer ones may be gone as well. A
+        // watched log may have one new rotated file without that suspicion.
+        if !self.known.is_empty() && !has_survivor && new_files > usize::from(is_watched) {
             gaps.insert(GapReason::Deleted);
         }
         gaps
@@ -455,7 +469,7 @@ impl<'a> Matcher<'a> {
         indexes
     }
 
-    /// The file from which a compressed file is being made.
+    /// The index of the uncompressed file with the same name, from which a compressed file is being made.
     fn uncompressed_twin(&self, file: &File) -> Option<usize> {
         let (plain, encoding) = names::split_encoding(&file.name);
         let is_twin = |other: &File| other.role != Role::Detached && other.name == plain;

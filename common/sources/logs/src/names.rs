@@ -32,7 +32,8 @@ pub fn log_name(
     let (plain, _) = split_encoding(name);
     let is_own_log = is_wanted(plain);
     match split_marker(plain) {
-        // Programs number their workers in the same way: `worker.1.log`.
+        // Programs number their workers in the same way, so `worker.1.log` is a log of its own if it matches the
+        // patterns.
         Some(marked) if is_own_log && marked.is_numbered_inside => Some(plain.to_vec()),
         // `10.0.0.1` and `postgresql-2026-03-01.log` are logs of their own, unless the shorter name is in use.
         Some(marked)
@@ -98,6 +99,7 @@ fn split_marker(name: &[u8]) -> Option<RotatedName> {
     })
 }
 
+/// Splits off a trailing date or rotation number. Returns the rest of the name and the number, which is 0 for a date.
 fn strip_marker(name: &[u8]) -> Option<(&[u8], u32)> {
     let is_date = |text: &[u8]| {
         text.get(..4)

@@ -6,7 +6,7 @@
 use crate::file::{File, FileKey, Files, Listing, ReadError, Role, Stamp};
 use std::{collections::HashMap, time::Duration};
 
-/// Fewer NUL bytes at the end of a file are content: a line in UTF-32 ends with three.
+/// Minimum number of trailing NUL bytes that count as padding. Fewer are content: a line in UTF-32 ends with three.
 const PADDING_MIN: usize = 4;
 /// Bytes read at once to see whether the content has grown.
 const PROBE_LEN: usize = 4096;
@@ -16,11 +16,11 @@ const SEARCH_LEN: usize = 256 << 10;
 /// byte, because another thread of the writer may still fill that space.
 const SEARCH_INTERVAL_MS: u64 = 30_000;
 
-/// Where the content of each listed file ends. It is not stored.
+/// Where the content of each listed file ends. This state is kept only in memory.
 #[derive(Default)]
 pub(crate) struct ContentEnds {
     plain: HashMap<FileKey, End>,
-    /// Only compressed files in which a read ended with a NUL byte are measured.
+    /// The stamp and content length of compressed files. Only those in which a read ended with a NUL byte are measured.
     compressed: HashMap<FileKey, (Stamp, u64)>,
 }
 
@@ -28,7 +28,7 @@ pub(crate) struct ContentEnds {
 struct End {
     len: u64,
     is_padded: bool,
-    /// The file's stamp and role when it was last searched from its end, and the time of that search.
+    /// The file's stamp and role when it was last searched from its end. `searched_at` is the time of that search.
     searched: (Stamp, Role),
     searched_at: u64,
     /// When `len` of a padded file was last seen to change.
@@ -63,7 +63,7 @@ impl ContentEnds {
                             file.idle = file.idle.min(Duration::from_millis(now.saturating_sub(at)));
                         }
                     }
-                    // The error is reported if the file has to be read.
+                    // Keep the listed size. The error is reported later if the file has to be read.
                     Err(ReadError::Failed(_)) => {}
                     Err(ReadError::Changed | ReadError::Damaged) => {
                         self.plain.extend(known.map(|known| (file.key, *known)));
@@ -81,6 +81,7 @@ impl ContentEnds {
     }
 }
 
+/// Finds the end of an uncompressed file's content. `known` is the result of the previous round.
 fn measure_plain(files: &mut dyn Files, file: &File, known: Option<End>, now: u64) -> Result<End, ReadError> {
     let (size, is_current) = (file.stamp.size, file.role == Role::Current);
     let is_unchanged = known.is_some_and(|end| end.searched == (file.stamp, file.role));
@@ -99,6 +100,7 @@ fn measure_plain(files: &mut dyn Files, file: &File, known: Option<End>, now: u6
     };
     if ends_with_nul(files, file, size, if end.is_padded { 1 } else { PADDING_MIN })? {
         end.is_padded = true;
+        // If possible, scan forwards from the previous end, which is cheaper than searching all the padding backwards.
         let mut followed = None;
         if let Some(known) = padded.filter(|end| end.len <= size && (is_current || is_unchanged))
             && !ends_with_nul(files, file, known.len, 1)?
@@ -184,7 +186,7 @@ impl Unpadded<'_> {
         let (mut offset, mut content) = (0, 0);
         let len = loop {
             let bytes = match self.files.read(file, offset, SEARCH_LEN) {
-                // Everything before the damage is content.
+                // The damage is permanent, so nothing is trimmed: everything before it counts as content.
                 Err(ReadError::Damaged) if file.is_settled() => break u64::MAX,
                 bytes => bytes?,
             };
@@ -215,12 +217,14 @@ impl Files for Unpadded<'_> {
             }
             return Ok(bytes);
         }
-        // A NUL byte after the measured end may be padding. The next round decides.
+        // Stop at the first NUL byte after the measured end, which may be padding. The next round measures the file
+        // again.
         let measured = before(file.stamp.size).min(bytes.len());
         if let Some(at) = bytes[measured..].iter().position(|byte| *byte == 0) {
             bytes.truncate(measured + at);
         }
-        // The file may have been emptied and preallocated again since it was measured, and filled since it was read.
+        // Data that ends with NUL may be stale padding: the file may have been emptied and preallocated again since it
+        // was measured, and filled since it was read. Both cases count as a change.
         if bytes.last() == Some(&0)
             && (ends_with_nul(self.files, file, file.stamp.size, PADDING_MIN)?
                 || self.files.read(file, offset, bytes.len())? != bytes)

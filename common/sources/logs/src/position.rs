@@ -1,4 +1,4 @@
-//! How far a file has been read, with hashes that recognise its content under any name.
+//! A read position in a log file, with hashes that recognise the file's content after it is renamed or copied.
 
 use crate::file::{File, Files, ReadError};
 use serde::{Deserialize, Serialize};
@@ -13,8 +13,11 @@ pub(crate) struct Position {
     /// All content before this offset has been stored.
     pub offset: u64,
     head_len: u16,
+    /// Hash of the first `head_len` bytes of the file.
     head: u64,
+    /// Hash of the up to `WINDOW` bytes before `offset`.
     tail: u64,
+    /// The first bytes of the file, at most `PREFIX_LEN`.
     #[serde(with = "serde_bytes")]
     prefix: Vec<u8>,
 }
@@ -49,7 +52,7 @@ impl Position {
         (self.offset, self.tail) == (other.offset, other.tail)
     }
 
-    /// Whether a file has the content that has been seen.
+    /// Whether `file` has the same hashed bytes, at its start and before the offset, as the file that was read.
     pub fn is_in(&self, files: &mut dyn Files, file: &File) -> Result<bool, ReadError> {
         if self.head_len > 0 && hash(&files.read(file, 0, self.head_len.into())?) != self.head {
             return Ok(false);
@@ -103,7 +106,8 @@ impl Position {
         (self.offset - len, len as usize)
     }
 
-    /// Whether data that was read from the start of the window continues this content.
+    /// Whether `buffer`, which was read from the start of [`Self::window`], still has the hashed bytes before the
+    /// offset.
     pub fn precedes(&self, buffer: &[u8]) -> bool {
         let (_, len) = self.window();
         len == 0 || buffer.get(..len).is_some_and(|window| hash(window) == self.tail)

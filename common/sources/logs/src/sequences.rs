@@ -25,7 +25,9 @@ pub enum Continuity {
 /// What the header of a journal file states about its entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct JournalHeader {
+    /// The first 64 bits of the ID of the sequence in which the entries are numbered.
     sequence: u64,
+    /// Sequence number of the first entry.
     first: u64,
     last: u64,
     last_time: u64,
@@ -38,7 +40,7 @@ impl JournalHeader {
     /// Reads the start of a file. Returns `None` unless it is a journal file with entries.
     #[must_use]
     pub fn parse(bytes: &[u8]) -> Option<Self> {
-        // The offsets are those of systemd's "Journal File Format".
+        // The offsets are those of systemd's "Journal File Format". Offset 152 holds the number of entries.
         let field = |offset: usize| bytes.get(offset..)?.first_chunk::<8>().copied();
         let number = |offset| field(offset).map(u64::from_le_bytes);
         let header = Self {
@@ -51,7 +53,7 @@ impl JournalHeader {
     }
 }
 
-/// The fields of a cursor. IDs are shortened to their first 64 bits.
+/// The fields of a `journalctl` cursor. IDs are shortened to their first 64 bits.
 struct Location {
     sequence: u64,
     number: u64,
@@ -74,7 +76,8 @@ impl Location {
     }
 }
 
-/// The last number that was read of each sequence and boot, least recent first. The order of the fields is stored.
+/// The last entry number that was read in each sequence and each boot, as (ID, number) pairs, least recent first. The
+/// fields are serialised by position, so their order must not change.
 #[derive(Default, Serialize, Deserialize)]
 pub(crate) struct Sequences {
     by_sequence: Vec<(u64, u64)>,
@@ -89,37 +92,46 @@ impl Sequences {
 
     /// Whether [`Self::advance`] needs current headers to judge this entry.
     pub fn needs_headers(&self, cursor: &str) -> bool {
-        Location::parse(cursor).is_some_and(|at| at.number > 1 && self.last(at.sequence).is_none())
+        Location::parse(cursor)
+            .is_some_and(|location| location.number > 1 && self.last(location.sequence).is_none())
     }
 
     /// Records an entry, and returns whether numbers before it were skipped.
     pub fn advance(&mut self, cursor: &str, headers: &[JournalHeader]) -> bool {
-        let Some(at) = Location::parse(cursor) else {
+        let Some(location) = Location::parse(cursor) else {
             return false;
         };
-        let in_sequence = replace(&mut self.by_sequence, at.sequence, at.number, SEQUENCES_MAX);
-        let in_boot = replace(&mut self.by_boot, at.boot, at.number, BOOTS_MAX);
+        let in_sequence = replace(
+            &mut self.by_sequence,
+            location.sequence,
+            location.number,
+            SEQUENCES_MAX,
+        );
+        let in_boot = replace(&mut self.by_boot, location.boot, location.number, BOOTS_MAX);
         match in_sequence.max(in_boot) {
-            Some(last) => at.number > last.saturating_add(1),
+            Some(last) => location.number > last.saturating_add(1),
+            // The sequence is new, so entries were skipped only if a file holds earlier ones.
             None => headers
                 .iter()
-                .any(|header| header.sequence == at.sequence && header.first < at.number),
+                .any(|header| header.sequence == location.sequence && header.first < location.number),
         }
     }
 
-    /// Returns whether a file ends with unread entries that are older than the one at `cursor`. Each is reported once.
+    /// Returns whether a journal file ends with unread entries that are older than the entry at `cursor`. Marks such
+    /// entries as read, so that they are reported only once.
     pub fn skip_late(&mut self, cursor: &str, headers: &[JournalHeader]) -> bool {
-        let Some(at) = Location::parse(cursor) else {
+        let Some(location) = Location::parse(cursor) else {
             return false;
         };
         let mut has_skipped = false;
         for header in headers {
-            let is_passed = header.sequence != at.sequence && header.last_time < at.time;
+            let is_passed = header.sequence != location.sequence && header.last_time < location.time;
             if is_passed && self.last(header.sequence).is_none_or(|last| last < header.last) {
                 replace(&mut self.by_sequence, header.sequence, header.last, SEQUENCES_MAX);
                 has_skipped = true;
             }
         }
+        // Forget the sequences that have no file, except for the most recent ones.
         let mut remaining = self.by_sequence.len();
         self.by_sequence.retain(|(id, _)| {
             remaining -= 1;
@@ -134,7 +146,8 @@ impl Sequences {
     }
 }
 
-/// Makes `id` the most recent item, and returns its previous number.
+/// Moves `id` to the end of `list` with a new number, and returns its previous number. Drops the oldest items beyond
+/// `max`.
 fn replace(list: &mut Vec<(u64, u64)>, id: u64, number: u64, max: usize) -> Option<u64> {
     let previous = list
         .iter()

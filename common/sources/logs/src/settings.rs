@@ -129,6 +129,7 @@ impl JournaldSettings {
             } else {
                 ".service"
             };
+            // Unit names may contain backslashes, which are escape characters in a pattern.
             format!("{}{suffix}", unit.replace('\\', "\\\\"))
         });
         patterns.collect()

@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 /// Maximum number of files of one source, including rotated ones. With `NAMES_LEN_MAX`, it keeps the cursor below 256
 /// KiB.
 pub const FILES_MAX: usize = 1000;
-/// A longer time between two rounds counts as a pause.
+/// If at least this long passes between two checks of a log, the log does not count as continuously watched.
 pub const PAUSE_MIN_MS: u64 = 10_000;
 
 /// Maximum total length of the paths of all logs.
@@ -26,9 +26,8 @@ const CURSOR_VERSION: u8 = 1;
 /// Data of a log that may be missing.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Gap {
-    /// The log's path.
+    /// Path of the log.
     pub log: Vec<u8>,
-    /// Why data may be missing.
     pub reason: GapReason,
     /// When the log was last checked; 0 if never.
     pub since: u64,
@@ -39,7 +38,7 @@ pub struct Gap {
 pub struct Round {
     /// The events to store.
     pub record: Vec<u8>,
-    /// The gaps among them.
+    /// The gaps that `record` contains.
     pub gaps: Vec<Gap>,
     /// Descriptions of files that could not be read.
     pub errors: Vec<String>,
@@ -66,9 +65,10 @@ impl Round {
 
 #[derive(Default)]
 struct Log {
+    /// The read state of each file of the log, oldest first.
     entries: Vec<Entry>,
     memory: MatchCache,
-    /// When this process last matched its files.
+    /// When this process last matched the log's files with `entries`.
     checked_at: Option<u64>,
     /// Whether the log's directory is missing and the gap has been recorded.
     is_unreachable: bool,
@@ -143,7 +143,7 @@ impl Tracker {
         let mut cursor = vec![CURSOR_VERSION];
         rmp_serde::encode::write(&mut cursor, &(&self.journal_cursor, logs.collect::<Vec<_>>()))
             .map_err(|_| FormatError("position of the log source"))?;
-        // Versions that do not know the sequences ignore whatever follows the first value.
+        // Older agents, which do not know the sequences, ignore whatever follows the first value.
         if !self.sequences.is_empty() {
             rmp_serde::encode::write(&mut cursor, &self.sequences)
                 .map_err(|_| FormatError("position of the log source"))?;
@@ -154,7 +154,7 @@ impl Tracker {
     /// Returns the cursor at which `journalctl` must be started. `headers` are those of other hosts' journal files.
     pub fn resume_journal(&mut self, headers: &[JournalHeader]) -> Option<String> {
         if self.sequences.is_empty() {
-            // An earlier version stored no sequences, so everything before its cursor counts as read.
+            // The cursor of an older agent has no sequences. All entries before that cursor then count as read.
             self.skip_late_entries(headers);
         }
         self.is_journal_resuming = self.journal_cursor.is_some();
@@ -182,7 +182,8 @@ impl Tracker {
         }
     }
 
-    /// Returns whether these files have new entries that `journalctl` will not deliver, because it has passed their time.
+    /// Returns whether the files with these headers have new entries that `journalctl` will not deliver, because it has
+    /// already delivered newer ones.
     pub fn skip_late_entries(&mut self, headers: &[JournalHeader]) -> bool {
         let cursor = self.journal_cursor.as_deref();
         cursor.is_some_and(|cursor| self.sequences.skip_late(cursor, headers))
@@ -205,7 +206,7 @@ impl Tracker {
         self.logs.retain(|name, _| is_selected(name));
     }
 
-    /// Matches the listed files with the known positions, and adds what is new to `round`.
+    /// Matches the listed files with the known positions, and adds new data and gaps to `round`.
     pub fn advance(&mut self, files: &mut dyn Files, listing: &Listing, now: u64, round: &mut Round) {
         let mut ends = std::mem::take(&mut self.content_ends);
         let (listing, changed) = ends.measure(files, listing, now);
@@ -255,6 +256,7 @@ impl Tracker {
                 readable.push((name, assigned));
             }
         }
+        // Start where the previous round stopped, so that a busy log cannot starve the others.
         let first = readable.partition_point(|(name, _)| *name < self.next);
         readable.rotate_left(first);
         for (name, assigned) in readable {
@@ -302,7 +304,8 @@ impl Tracker {
         }
     }
 
-    /// Returns the file of each entry, or `None` if the log must wait for another round.
+    /// Matches the listed files of one log with its entries. Returns the file of each entry, or `None` if the log must
+    /// wait for another round.
     fn match_log<'l>(
         &mut self,
         files: &mut dyn Files,
@@ -362,7 +365,9 @@ impl Tracker {
         for (entry, file) in log.entries.iter_mut().zip(assigned) {
             while !entry.is_drained && !is_blocked && !round.has_more {
                 if round.read_len.max(round.record.len()) >= ROUND_LEN {
-                    // Logs take turns, but a compressed file is finished first, because seeking in it is slow.
+                    // Logs take turns: with a NUL byte appended, the name sorts just after this log, so the next round
+                    // starts with the following one. A compressed file is finished first, because seeking in it is
+                    // slow.
                     self.next = name.to_vec();
                     self.next.extend(file.is_plain().then_some(0));
                     round.has_more = true;
@@ -375,7 +380,8 @@ impl Tracker {
                             Event::Data { log: name, bytes }.encode(&mut round.record);
                         }
                         round.read_len += chunk.consumed;
-                        // The end of an unfinished line is awaited without holding up the other files.
+                        // Only an unfinished line remains. Leave it for a later round and continue with the other
+                        // files.
                         if chunk.consumed == 0 {
                             break;
                         }
@@ -389,7 +395,7 @@ impl Tracker {
                         if let ReadError::Failed(text) = error {
                             round.errors.push(text);
                         } else if file.role == Role::Current {
-                            // Forces a comparison of the content in the next round.
+                            // No file has this size, so the next round compares the content.
                             entry.stamp.size = u64::MAX;
                         }
                         is_blocked = true;

@@ -1,4 +1,5 @@
-//! Decodes `global/pg_control`, which holds a cluster's identity, settings, and checkpoint and recovery state.
+//! Decodes `global/pg_control`, which holds a PostgreSQL cluster's identity, settings, and checkpoint and recovery
+//! state.
 //!
 //! Offsets are those of 64-bit little-endian servers. They were found by locating the values that `pg_controldata` and
 //! the `pg_control_*` functions report in files from all supported versions (`tests/golden`). The offsets in this file
@@ -39,6 +40,7 @@ pub enum DbState {
 }
 
 impl DbState {
+    /// The states, indexed by the number that the file stores.
     const ALL: [(Self, &'static str); 7] = [
         (Self::Startup, "starting up"),
         (Self::ShutDown, "shut down"),
@@ -234,6 +236,7 @@ impl ControlFile {
 
 /// Rejects files from other platforms. Their layout differs, although the first fields may look valid.
 fn check_platform(fields: &Fields<'_>, shift: usize) -> Result<(), PgError> {
+    // The two fields are the maximum alignment and the floating-point test value.
     if fields.u32(204 + shift)? == 8 && fields.u64(208 + shift)? == FLOAT_FORMAT.to_bits() {
         Ok(())
     } else {
@@ -434,6 +437,7 @@ mod tests {
 
     #[test]
     fn values_that_no_server_writes_are_refused() {
+        // The offset of a field, and an invalid value for it.
         for (at, bytes) in [
             (16, &7_u32.to_le_bytes()[..]),
             (48, &[0; 4]),

@@ -47,7 +47,7 @@ pub enum PgError {
         /// The version that it states.
         found: String,
     },
-    /// The data is intact, but its cluster, position or geometry is not the expected one.
+    /// The data is intact, but its PostgreSQL cluster, WAL position, or page or segment size is not the expected one.
     #[error("{what} does not match: its {field} is {found}, but {expected} was expected")]
     Foreign {
         /// The file or structure that was checked.

@@ -1,8 +1,8 @@
 //! WAL segments: sizes, file names and the mapping from WAL positions.
 //!
-//! A cluster's WAL is split into files of one size, chosen by `initdb`. A name has three groups of eight hexadecimal
-//! digits: the timeline, then the quotient and remainder of the segment number divided by the number of segments in 4
-//! GiB. Source: the documentation, "WAL Internals" and `initdb --wal-segsize`.
+//! A PostgreSQL cluster's WAL is split into files of one size, chosen by `initdb`. A name has three groups of eight
+//! hexadecimal digits: the timeline, then the quotient and remainder of the segment number divided by the number of
+//! segments in 4 GiB. Source: the documentation, "WAL Internals" and `initdb --wal-segsize`.
 
 use crate::{
     error::{PgError, invalid_text},
@@ -180,7 +180,7 @@ impl Segment {
     /// Returns the position of the first byte.
     #[must_use]
     pub const fn start(self) -> Lsn {
-        // Numbers are bounded by `last_number`.
+        // This cannot overflow, because `number` is at most `last_number`.
         Lsn(self.number * self.size.0 as u64)
     }
 
@@ -390,7 +390,7 @@ mod tests {
             SegmentSize::MIN.segment_before(TimelineId::FIRST, Lsn::ZERO),
             None
         );
-        let tail = SegmentSize::MIN.segments_between(TimelineId::FIRST, last.start(), Lsn(u64::MAX));
-        assert_eq!(tail.count_left(), 1);
+        let final_range = SegmentSize::MIN.segments_between(TimelineId::FIRST, last.start(), Lsn(u64::MAX));
+        assert_eq!(final_range.count_left(), 1);
     }
 }

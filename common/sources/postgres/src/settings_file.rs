@@ -57,7 +57,8 @@ impl SettingsFile {
 
     /// Prepends an empty value for each of `names` that `other` spells with capital letters, in that spelling.
     ///
-    /// A server skips an overridden line only if the later name is spelled identically. Otherwise it applies both values in turn.
+    /// A server skips an overridden line only if the later name is spelled identically. Otherwise it applies both
+    /// values in turn.
     pub(crate) fn clear_other_spellings(&mut self, other: &Self, names: &[&str]) -> Result<(), PgError> {
         let mut text = Vec::new();
         for (found, _) in other.lines().filter_map(split_name) {
@@ -154,10 +155,10 @@ pub(crate) fn split_name(line: &[u8]) -> Option<(&[u8], &[u8])> {
 
 /// Parses the value that follows a setting name.
 pub(crate) fn parse_value(rest: &[u8]) -> Option<Vec<u8>> {
-    let skip = |bytes: &[u8]| bytes.iter().take_while(|byte| is_space(**byte)).count();
-    let rest = rest.get(skip(rest)..)?;
+    let leading_spaces = |bytes: &[u8]| bytes.iter().take_while(|byte| is_space(**byte)).count();
+    let rest = rest.get(leading_spaces(rest)..)?;
     let rest = match rest.strip_prefix(b"=") {
-        Some(rest) => rest.get(skip(rest)..)?,
+        Some(rest) => rest.get(leading_spaces(rest)..)?,
         None => rest,
     };
     match rest.strip_prefix(b"'") {

@@ -81,6 +81,7 @@ impl PgVersion {
         &VERSIONS[self as usize]
     }
 
+    /// Returns the version whose row matches. `origin` and `found` describe the input in the error.
     fn find(
         origin: &'static str,
         found: impl fmt::Display,

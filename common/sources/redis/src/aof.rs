@@ -50,7 +50,7 @@ impl CommandNames {
         self.0.len() <= NAMES_MAX
     }
 
-    /// The names that are neither standard nor in `checked`, if there are any.
+    /// Returns the names that are neither standard nor in `checked`, or `None` if no name remains.
     #[must_use]
     pub fn unchecked(mut self, checked: &Self) -> Option<Self> {
         self.0
@@ -97,7 +97,8 @@ fn is_listed(list: &str, name: &[u8]) -> bool {
     list.split(' ').any(|known| known.as_bytes() == name)
 }
 
-/// `COMMAND INFO` and `INFO commandstats` both report a renamed command under its original name.
+/// Whether the server knows a command by `name` and has not renamed it. `COMMAND INFO` and `INFO commandstats` both
+/// report a renamed command under its original name.
 fn is_original_name(source: &mut Connection, name: &[u8]) -> Result<bool> {
     let reply: Option<Value> = source.query_optional(cmd("COMMAND").arg("INFO").arg(name))?;
     if let Some(Value::Array(commands)) = &reply
@@ -114,7 +115,8 @@ fn is_original_name(source: &mut Connection, name: &[u8]) -> Result<bool> {
     ))
 }
 
-/// Statistics omit commands that a module only propagates, so `module.command` is accepted as well.
+/// Whether the output of `INFO` shows that `name` is an original command name. The statistics omit commands that a
+/// module only propagates, so any name with a dot is accepted if a module other than a built-in one is loaded.
 fn info_confirms(info: &str, name: &str) -> bool {
     info.to_ascii_lowercase().lines().any(|line| {
         if let Some(module) = line.strip_prefix("module:name=") {
@@ -172,6 +174,7 @@ pub fn parse_manifest(text: &str) -> Result<Vec<String>> {
         match field("type") {
             Some("b") if base.is_none() => base = Some(name),
             Some("i") => increments.push(name),
+            // A history file is obsolete and is not loaded.
             Some("h") => {}
             _ => return Err(malformed()),
         }
@@ -196,6 +199,7 @@ pub fn complete_len(input: impl BufRead) -> Result<u64> {
 /// # Errors
 /// `Corrupt` if the input is not a sequence of commands.
 pub fn scan(input: impl BufRead, names: &mut CommandNames) -> Result<u64> {
+    // `Take` serves only to count the bytes that are consumed.
     let mut input = input.take(u64::MAX);
     let (mut complete, mut in_transaction) = (0, false);
     loop {

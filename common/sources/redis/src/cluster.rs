@@ -55,6 +55,7 @@ fn parse_node(line: &str) -> Option<Node> {
     };
     let (ip, port) = address.split(['@', ',']).next()?.rsplit_once(':')?;
     let has_flag = |name| flags.split(',').any(|flag| flag == name);
+    // An entry in brackets describes a slot migration, not ownership.
     let ranges = slots.iter().filter(|range| !range.starts_with('[')).map(|range| {
         let (first, last) = range.split_once('-').unwrap_or((range, range));
         Some((first.parse().ok()?, last.parse().ok()?)).filter(|(first, last)| first <= last && *last < SLOTS)

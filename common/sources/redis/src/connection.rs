@@ -36,6 +36,7 @@ const SOCKET_ADVICE: &str = "connecting requires write permission on the socket:
 #[derive(Clone)]
 pub struct Client {
     pub(crate) config: InstanceConfig,
+    /// The configured addresses, in the order in which they are tried.
     pub(crate) seeds: Vec<Address>,
     pub(crate) tls: Option<Tls>,
     cancel: Arc<AtomicBool>,
@@ -74,7 +75,7 @@ impl Client {
         Ok(connection)
     }
 
-    /// Connects to a configured address, which may be a Sentinel with other credentials or none.
+    /// Connects to a configured address. It may be a Sentinel, which has its own credentials or none.
     pub(crate) fn connect_seed(&self, address: &Address) -> Result<Connection> {
         let config = &self.config;
         let (user, password) = match &config.sentinel_password_file {
@@ -82,6 +83,8 @@ impl Client {
             None => (&config.user, &config.password_file),
         };
         let mut connection = Connection::open(address, self.tls.as_ref(), &self.cancel)?;
+        // A Sentinel without a password rejects `AUTH`. Ignore that rejection if the server still answers `INFO` as a
+        // Sentinel.
         if let Err(error) = connection.authenticate(user.as_deref(), password.as_deref())
             && !(error.code().is_some() && connection.info().is_ok_and(|info| info.is_sentinel()))
         {
@@ -175,7 +178,8 @@ impl Connection {
         let mut bounded = (&mut self.stream).take(REPLY_MAX);
         let parsed = self.parser.parse_value(&mut bounded);
         let is_too_large = bounded.limit() == 0;
-        // Parser and conversion errors quote the reply, which may be user data.
+        // Parser and conversion errors quote the reply, which may be user data, so they are replaced by a fixed
+        // message.
         let unexpected = || self.failure(format!("unexpected reply to {command}"));
         match parsed {
             Ok(Value::ServerError(error)) => Err(RedisError::rejected(
@@ -288,7 +292,7 @@ impl Connection {
         self.stream.set_timeout(timeout);
     }
 
-    /// Returns the socket. All replies must have been read, or the parser may have buffered some bytes.
+    /// Returns the socket. All replies must have been read first, because bytes that the parser has buffered are lost.
     pub(crate) fn into_stream(self) -> Box<dyn Stream> {
         self.stream
     }

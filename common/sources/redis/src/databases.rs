@@ -9,6 +9,7 @@ const NUMBER_LEN_MAX: usize = 10;
 pub(crate) struct DatabaseTracker {
     /// The index of the current command's first argument that can be a database. The name has index 0.
     first_candidate: Option<u64>,
+    /// The index of the current argument.
     index: u64,
     /// The start of the current argument.
     argument: Vec<u8>,
@@ -28,6 +29,8 @@ impl DatabaseTracker {
         };
     }
 
+    /// Appends bytes to the current argument. Keeps just enough to recognise that a long argument is not a database
+    /// number.
     pub fn add(&mut self, part: &[u8]) {
         if self.first_candidate.is_some_and(|first| self.index >= first)
             && self.argument.len() <= NUMBER_LEN_MAX

@@ -52,7 +52,7 @@ impl RedisError {
             "NOAUTH" => "(the server requires a password; specify a password file)",
             "NOPERM" => "(grant the ACL user this command and its keys)",
             "OOM" => "(the server has reached maxmemory; raise it, or delete keys)",
-            // Servers quote the arguments of a rejected command.
+            // Servers quote the arguments of a rejected command, so drop everything from the first quote.
             _ => detail.split(['\'', '`', '"']).next().unwrap_or_default().trim(),
         };
         Self::Rejected {

@@ -1,7 +1,8 @@
-//! The replication IDs of a stream. They decide whether a snapshot is a base of that stream.
+//! The replication IDs of a Redis stream. They decide whether a snapshot is a base of that stream, that is, whether the
+//! stream can be replayed on top of it.
 //!
-//! A failover changes the ID but not the offsets. The former primary may continue under the old ID, so equal offsets can refer to
-//! different commands.
+//! A failover changes the ID but not the offsets. The former primary may continue under the old ID, so equal offsets
+//! can refer to different commands.
 
 use crate::{RedisError, Result, ServerVersion, splitter::Splitter};
 use holdfast_core::{StreamId, UnixMillis};
@@ -17,7 +18,7 @@ const BACKOFF_EXPONENT_MAX: u32 = 8;
 /// The replication ID history of a Redis stream, stored as the stream's cursor.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
-    /// The stream's ID, which is derived from its start time.
+    /// The stream's ID: its start time in milliseconds, raised if necessary to exceed the previous stream's ID.
     pub stream: StreamId,
     /// The current replication ID.
     pub id: String,
@@ -48,7 +49,8 @@ impl History {
         }
     }
 
-    /// The milliseconds until another stream may replace this one. Every new stream causes a backup.
+    /// Returns the milliseconds until another stream may replace this one. Every new stream causes a backup, so the
+    /// wait doubles with each short-lived stream.
     #[must_use]
     pub fn backoff(&self, now: UnixMillis) -> u64 {
         let interval: u64 = 1000 << self.restarts.min(BACKOFF_EXPONENT_MAX);

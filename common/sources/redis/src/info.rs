@@ -15,7 +15,7 @@ impl Info {
     /// Parses `name:value` lines and ignores all others.
     #[must_use]
     pub fn parse(text: &str) -> Self {
-        // Every module has a line `module:name=NAME,…`, so the name becomes part of the field's name.
+        // Every module has a line `module:name=NAME,…`. Splitting it at the comma gives each module a field of its own.
         let fields = text.lines().filter_map(|line| {
             let separator = if line.starts_with("module:name=") {
                 ','

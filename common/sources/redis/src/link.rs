@@ -1,7 +1,8 @@
 //! A replication link that receives the command stream.
 //!
-//! The link announces no port and acknowledges only offset 0. It therefore never counts for `WAIT`, and neither Sentinel nor
-//! `FAILOVER` can promote it. It never receives an RDB: ordinary snapshots are the bases.
+//! The link announces no port and acknowledges only offset 0. It therefore never counts for `WAIT`, and neither
+//! Sentinel nor `FAILOVER` can promote it. It never receives an RDB, because the stream is replayed on top of ordinary
+//! snapshots.
 
 use crate::{Client, Connection, Info, RedisError, Result, transport::Stream};
 use holdfast_core::ErrorKind;
@@ -11,7 +12,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Servers close a link that has been silent for `repl-timeout`.
+/// Interval between acknowledgements. Servers close a link that has been silent for `repl-timeout`.
 const ACK_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for the reply to `PSYNC`, and for the creation of a backlog. Both may include a fork.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
@@ -97,8 +98,8 @@ fn is_replication_id(text: &str) -> bool {
     text.len() == 40 && text.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
-/// Whether the server's backlog continues the stream with this ID after `offset`. Asking the server with `PSYNC` would make it
-/// fork if it does not.
+/// Whether the server's backlog can continue the stream with this ID after `offset`. This is decided from `INFO`,
+/// because a `PSYNC` that cannot be served from the backlog makes the server fork.
 #[must_use]
 pub fn can_continue(info: &Info, id: &str, offset: u64) -> bool {
     let has_history = info.text("master_replid") == id
@@ -137,13 +138,15 @@ pub fn renew_backlog(mut server: Connection, id: &str) -> Result<Duration> {
         .and_then(|ttl| ttl.parse::<u64>().ok());
     let ttl = ttl.filter(|ttl| *ttl > 0);
     let info = server.info()?;
-    // A real replica keeps the backlog, and only with one does the server accept FAILOVER.
+    // While a real replica is connected, the backlog does not expire. An extra link is also avoided then, because the
+    // server accepts `FAILOVER` only with a replica.
     if info.number("connected_slaves") > 0 {
         return Ok(Duration::ZERO);
     }
     if can_continue(&info, id, 0) {
         Link::attach(server, id, 0)?;
     }
+    // Repeat well before the backlog expires.
     Ok(Duration::from_secs(ttl.unwrap_or(BACKLOG_TTL_ASSUMED)) / 3)
 }
 

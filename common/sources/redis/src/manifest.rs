@@ -81,12 +81,15 @@ pub struct ShardManifest {
     /// A value for Valkey's `cluster-databases` setting with which the data can be loaded, if 1 is too low.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster_databases: Option<u32>,
-    /// Whether the commands of a copied AOF may concern hash fields with an expiry time. Earlier releases did not record this.
+    /// Whether the commands of a copied AOF may concern hash fields with an expiry time. `None` in snapshots of earlier
+    /// Holdfast releases.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub aof_has_field_expiry: Option<bool>,
 }
 
 impl ShardManifest {
+    /// Whether loading the AOF may drop hash fields. If the manifest does not say, assumes so from Redis 7.4, which
+    /// introduced field expiry.
     fn may_lose_hash_fields(&self) -> bool {
         self.server.product == Product::Redis
             && self
@@ -104,7 +107,8 @@ pub struct Position {
     pub offset: u64,
     /// The database that the stream had selected.
     pub database: u32,
-    /// The journal stream that durably contained this position. Without one, the snapshot is not a base.
+    /// The journal stream that durably contained this position. Without one, no commands can be replayed on top of the
+    /// snapshot.
     pub stream: Option<StreamId>,
     /// Whether the server had hash fields with an expiry time when the copy ended.
     #[serde(default)]
@@ -112,7 +116,7 @@ pub struct Position {
 }
 
 impl Position {
-    /// Where replay begins, if the snapshot is a base.
+    /// Returns the journal position at which replay begins, or `None` if the snapshot belongs to no stream.
     #[must_use]
     pub fn in_journal(&self) -> Option<StreamPosition> {
         Some(StreamPosition {

@@ -1,6 +1,6 @@
 //! Detects atomic slot migrations, which `CLUSTER NODES` does not show.
 //!
-//! During one, the importing shard holds outdated keys of slots that it does not own.
+//! During such a migration, the importing shard holds outdated keys of slots that it does not own.
 
 use crate::{Connection, Info, Product, RedisError, Result};
 use redis::{Value, cmd};
@@ -16,11 +16,12 @@ const FINAL_STATES: [&str; 3] = ["success", "failed", "cancelled"];
 /// What a primary reports about slot migrations.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Migrations {
-    /// A migration is running, or its keys are still being removed.
+    /// Whether a migration is running, or its keys are still being removed.
     pub is_active: bool,
     /// The number of migration commands executed. It also reveals a migration that began and was cancelled between two readings.
     pub commands: u64,
-    /// The ACL rule without which a migration cannot be ruled out.
+    /// The ACL rule that the agent's user lacks, if the server has taken part in an atomic migration but denies the
+    /// query about its state.
     pub missing_rule: Option<&'static str>,
 }
 
@@ -35,18 +36,19 @@ impl Migrations {
             Product::Valkey if server.version >= [9, 0, 0] => {
                 (valkey_is_active(primary, &info)?, "+cluster|getslotmigrations")
             }
+            // Older servers have no atomic migration.
             _ => (Some(false), ""),
         };
-        let atomic = info.calls(ATOMIC_COMMAND);
+        let atomic_calls = info.calls(ATOMIC_COMMAND);
         Ok(Self {
             is_active: is_active == Some(true),
-            commands: atomic.saturating_add(info.calls(CLASSIC_COMMAND)),
-            missing_rule: (is_active.is_none() && atomic > 0).then_some(rule),
+            commands: atomic_calls.saturating_add(info.calls(CLASSIC_COMMAND)),
+            missing_rule: (is_active.is_none() && atomic_calls > 0).then_some(rule),
         })
     }
 }
 
-/// Returns `None` if the server does not permit the query.
+/// Whether a Redis server is migrating slots. Returns `None` if it does not permit the query.
 fn redis_is_active(primary: &mut Connection) -> Result<Option<bool>> {
     let reply: Option<String> = primary.query_optional(cmd("CLUSTER").arg("INFO"))?;
     Ok(reply.map(|text| {
@@ -56,7 +58,8 @@ fn redis_is_active(primary: &mut Connection) -> Result<Option<bool>> {
     }))
 }
 
-/// Returns `None` if the server does not permit the query and `INFO` shows no migration link.
+/// Whether a Valkey server is migrating slots. Returns `None` if it does not permit the query and `INFO` shows no
+/// migration link.
 fn valkey_is_active(primary: &mut Connection, info: &Info) -> Result<Option<bool>> {
     let jobs: Option<Vec<BTreeMap<String, Value>>> =
         primary.query_optional(cmd("CLUSTER").arg("GETSLOTMIGRATIONS"))?;

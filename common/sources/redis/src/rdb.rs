@@ -7,13 +7,13 @@ use std::io::{self, Read};
 
 /// A message followed by its own checksum has the checksum 0.
 static CRC: Crc<u64, Table<16>> = Crc::<u64, Table<16>>::new(&CRC_64_REDIS);
-/// `REDIS0010` or `VALKEY080`.
+/// Length of the header, such as `REDIS0010` or `VALKEY080`.
 pub const HEADER_LEN: usize = 9;
-/// The end-of-file opcode and the checksum.
+/// Length of the end-of-file opcode and the checksum.
 const TRAILER_LEN: usize = 9;
 const OPCODE_EOF: u8 = 0xff;
 const OPCODE_AUX: u8 = 0xfa;
-/// The RDB version and the checksum at the end of a `DUMP` payload.
+/// Length of the RDB version and the checksum at the end of a `DUMP` payload.
 const PAYLOAD_TRAILER_LEN: usize = 10;
 
 /// Whether a file that starts with these bytes is an RDB file.
@@ -38,6 +38,7 @@ pub fn stream_database(start: &[u8]) -> Option<u32> {
 /// Reads a short string or an integer, which is returned in decimal. The fields up to `repl-stream-db` use no other encoding.
 fn aux_string(input: &mut &[u8]) -> Option<Vec<u8>> {
     let encoding = *input.split_off_first()?;
+    // A byte below 0x40 is a string length. 0xc0 to 0xc2 introduce integers of 1, 2 and 4 bytes.
     let number = match encoding {
         0..0x40 => return Some(input.split_off(..usize::from(encoding))?.to_vec()),
         0xc0 => i32::from(i8::from_le_bytes(input.split_off(..1)?.try_into().ok()?)),

@@ -15,11 +15,11 @@ pub const HEARTBEAT_DELAY_MAX: u64 = 1000;
 /// Between heartbeats that are at most this many milliseconds apart, arrival times count as execution times.
 pub const HEARTBEAT_DISTANCE_MAX: u64 = 2500;
 
-/// Builds an AOF increment from the records that follow a snapshot.
+/// Builds an AOF increment (the commands to load after the snapshot) from the journal records that follow a snapshot.
 pub struct Replay {
     splitter: Splitter,
     target: Option<UnixMillis>,
-    /// The last heartbeat up to the target, or the start of the backup.
+    /// The time of the last heartbeat at or before the target, or else the start of the backup.
     confirmed: UnixMillis,
     /// The extent of the increment at the target, set once a later record has been seen.
     increment_at_target: Option<Complete>,
@@ -90,6 +90,7 @@ impl Replay {
             self.splitter.feed(bytes, output)?;
             return Ok(true);
         };
+        // This record is past the target. Fix the end of the increment, and read on only to find the next heartbeat.
         self.increment_at_target = self.increment_at_target.or(Some(self.splitter.complete()));
         if self.confirmed >= target {
             return Ok(false);
@@ -98,7 +99,8 @@ impl Replay {
             self.next_heartbeat = Some(time);
             return Ok(false);
         }
-        // Later commands are only counted.
+        // Commands after the target are counted but not output. The count shows whether a late write may belong before
+        // the target.
         let len = output.len();
         self.splitter.feed(bytes, output)?;
         output.truncate(len);
@@ -111,11 +113,15 @@ impl Replay {
         let increment = self.increment_at_target.unwrap_or(self.splitter.complete());
         let has_later_writes = self.splitter.complete().writes != increment.writes;
         let (confirmed, shortfall) = match (self.target, self.next_heartbeat) {
+            // No heartbeat confirms the stream up to the target.
             (Some(target), None) if target > self.confirmed => {
                 (self.confirmed, Some(Shortfall::Ends(self.confirmed)))
             }
             (_, None) => (self.confirmed, None),
+            // No write arrived between the target and the next heartbeat, so none is missing.
             (_, Some(next)) if !has_later_writes => (next, None),
+            // Writes arrived after the target. If the heartbeats around it are far apart, they may have been executed
+            // before it.
             (_, Some(next)) => {
                 let is_late = next.saturating_sub(self.confirmed) > HEARTBEAT_DISTANCE_MAX;
                 let period = Shortfall::Uncertain(self.confirmed, next);
@@ -163,13 +169,14 @@ mod tests {
             (10_300, &WRITE[..9]),
             (10_400, &WRITE[9..]),
             (10_500, HEARTBEAT),
-            // An outage without writes, and then one with a write.
+            // An outage without writes, and then an outage with a write.
             (19_900, PING),
             (20_000, HEARTBEAT),
             (29_900, WRITE),
             (30_000, HEARTBEAT),
             (30_100, WRITE),
         ];
+        // The target, followed by the expected results.
         for (target, writes, complete_until, shortfall) in [
             (Some(10_199), 0, 9_000, None),
             (Some(10_399), 1, 9_000, None),

@@ -19,7 +19,8 @@ use std::{
 const MARKER_LEN: usize = 40;
 /// Maximum length of a line before the RDB.
 const LINE_MAX: u64 = 1024;
-/// A server sends one empty line per second while it prepares the RDB. This allows six hours.
+/// Maximum number of empty lines before the RDB. A server sends one per second while it prepares the RDB, so this
+/// allows six hours.
 const KEEPALIVES_MAX: usize = 6 * 3600;
 /// Timeout for a diskless transfer. The server's child process and its copied memory exist until the transfer ends.
 const DISKLESS_TIMEOUT: Duration = Duration::from_secs(6 * 3600);
@@ -37,7 +38,7 @@ pub fn fetch_with_position(
     mut connection: Connection,
     server: ServerVersion,
 ) -> Result<(impl Read, Option<Position>)> {
-    // PSYNC may join a save that began before this backup, and would then miss the writes since its fork.
+    // `PSYNC` may join a save that began before this backup, and would then miss the writes since that save's fork.
     connection.wait_for_current_save()?;
     negotiate(&mut connection, server).map_err(advise)?;
     connection.send(&cmd("PSYNC").arg("?").arg(-1).get_packed_command())?;
@@ -65,7 +66,8 @@ pub fn fetch_with_position(
 /// The error that a backup would report.
 pub fn probe(mut connection: Connection, server: ServerVersion) -> Result<()> {
     negotiate(&mut connection, server).map_err(advise)?;
-    // The server parses the offset after it has checked permissions.
+    // Send an invalid offset. The server checks permissions first, so a complaint about the offset means that `PSYNC`
+    // is permitted.
     match connection.query(cmd("PSYNC").arg("?").arg("holdfast-check")) {
         Err(RedisError::Rejected { detail, .. }) if detail.contains("not an integer") => Ok(()),
         result => result.map_err(advise),
@@ -98,7 +100,8 @@ pub struct Transfer<R> {
 enum Framing {
     /// The number of bytes that remain.
     Length(u64),
-    /// The last `MARKER_LEN` bytes of `pending` are withheld, because they may be the marker.
+    /// The payload ends with `marker`. `position` is the first unread byte of `pending`, whose last `MARKER_LEN` bytes
+    /// are withheld because they may be the marker.
     Marker {
         marker: Vec<u8>,
         pending: Vec<u8>,
@@ -138,6 +141,7 @@ impl<R: BufRead> Transfer<R> {
     }
 }
 
+/// Returns the next line that is not empty. An error reply becomes an error.
 fn read_line(input: &mut impl BufRead) -> Result<String> {
     for _ in 0..KEEPALIVES_MAX {
         let mut line = String::new();

@@ -131,12 +131,14 @@ impl ScanReader {
         Ok(Self {
             connection,
             scan: KeyScan::new("*"),
+            // Database 0 is already selected.
             databases: info.keyspace().split_off(&1).into_keys(),
             command: Cursor::new(preamble),
             has_functions: functions.is_some(),
         })
     }
 
+    /// Returns the next encoded command of the AOF, or nothing at its end.
     fn next_command(&mut self) -> Result<Vec<u8>> {
         if let Some(key) = self.scan.next_key(&mut self.connection)? {
             return Ok(key.restore_command(true));

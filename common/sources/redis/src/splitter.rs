@@ -31,10 +31,12 @@ pub struct Splitter {
     /// The start of the current command, until its name is known.
     head: Vec<u8>,
     name_len: usize,
+    /// `None` until the name of the current command is known.
     role: Option<Role>,
     /// Number of arguments left in the current command.
     arguments: u64,
     in_transaction: bool,
+    /// The length and write count of all output so far.
     #[serde(skip)]
     emitted: Complete,
     #[serde(skip)]
@@ -149,6 +151,7 @@ impl Splitter {
 
     fn end_argument(&mut self, output: &mut Vec<u8>) -> Result<()> {
         if self.role.is_none() {
+            // The first argument is the command name. `head` ends with it and a CRLF.
             let end = self.head.len() - 2;
             let name = self.head[end - self.name_len..end].to_ascii_lowercase();
             let role = Role::from_name(&name);
@@ -188,6 +191,7 @@ impl Splitter {
         self.head.clear();
     }
 
+    /// Appends bytes of the current command to the output, or holds them back while its name is unknown.
     fn emit(&mut self, bytes: &[u8], output: &mut Vec<u8>) {
         match self.role {
             None => self.head.extend_from_slice(bytes),

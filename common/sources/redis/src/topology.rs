@@ -13,11 +13,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Maximum number of shards in a cluster. Each takes up to four of a snapshot's 1024 trees.
+/// Maximum number of shards in a Redis cluster. Each takes up to four of a snapshot's 1024 trees.
 pub const SHARDS_MAX: usize = 250;
 /// How long a replica may take to reach the offset its primary had when the backup started.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long migration commands are counted if a primary does not permit asking about migrations.
+/// Minimum time over which migration commands are counted if a primary does not permit asking about migrations.
 const OBSERVATION_MIN: Duration = Duration::from_secs(2);
 
 /// The kind of deployment.
@@ -28,7 +28,7 @@ pub enum Mode {
     Standalone,
     /// The URL names a Sentinel.
     Sentinel,
-    /// The URL names a node of a cluster.
+    /// The URL names a node of a Redis cluster.
     Cluster,
 }
 
@@ -93,14 +93,16 @@ impl Topology {
         Ok(Self { mode, shards })
     }
 
-    /// Fails if slots or their keys have moved since discovery: keys could be missing from every shard's copy, or be in two.
+    /// Fails if slots or their keys have moved since discovery. Such keys could be missing from every shard's copy, or
+    /// be in two copies.
     ///
     /// # Errors
-    /// `Conflict` in that case, and the errors of [`Self::discover`].
+    /// `Conflict` if they have moved, and the errors of [`Self::discover`].
     pub fn verify_unchanged(&self, client: &Client) -> Result<()> {
         if self.mode != Mode::Cluster {
             return Ok(());
         }
+        // If a primary denies the query, only its command counter reveals a migration. Give the counter time to rise.
         for shard in self
             .shards
             .iter()
@@ -150,18 +152,20 @@ impl Topology {
                 Ok(primary)
             };
         }
-        let follows = |state: &Info| {
-            state.text("master_link_status") == "up"
-                && state.text("master_replid") == info.text("master_replid")
+        let follows = |replica_info: &Info| {
+            replica_info.text("master_link_status") == "up"
+                && replica_info.text("master_replid") == info.text("master_replid")
         };
         for address in shard.replicas.iter().filter(|_| from != ReadFrom::Primary) {
-            let current = client.connect(address).and_then(|mut replica| {
-                let state = replica.wait_for("catch up with its primary", CATCH_UP_TIMEOUT, |state| {
-                    !follows(state) || state.number("slave_repl_offset") >= info.number("master_repl_offset")
-                })?;
-                Ok(follows(&state).then_some(replica))
+            let caught_up = client.connect(address).and_then(|mut replica| {
+                let replica_info =
+                    replica.wait_for("catch up with its primary", CATCH_UP_TIMEOUT, |replica_info| {
+                        !follows(replica_info)
+                            || replica_info.number("slave_repl_offset") >= info.number("master_repl_offset")
+                    })?;
+                Ok(follows(&replica_info).then_some(replica))
             });
-            match current {
+            match caught_up {
                 Ok(Some(replica)) => return Ok(replica),
                 Ok(None) => {
                     tracing::warn!(%address, "skipping a Redis replica that is disconnected from its primary")
@@ -200,9 +204,9 @@ fn sentinel_shard(client: &Client, sentinel: &mut Connection) -> Result<Shard> {
     let replicas: Vec<Fields> = sentinel.query(cmd("SENTINEL").arg("REPLICAS").arg(group.get("name")))?;
     let is_up = |fields: &&Fields| fields.get("flags").is_some_and(|flags| !flags.contains("down"));
     let mut replicas: Vec<_> = replicas.iter().filter(is_up).filter_map(address).collect();
-    // Sentinel also lists the links of agents, which announce no port.
+    // Sentinel also lists the replication links of agents, which announce no port.
     replicas.retain(|replica| !matches!(replica, Address::Tcp(_, 0)));
-    // Each server orders keys differently, so deltas require the same replica every time.
+    // Each server orders keys differently, so successive backups share data only if they read the same replica.
     replicas.sort_by_key(Address::to_string);
     Ok(Shard {
         primary: address(group).ok_or_else(|| RedisError::corrupt("unexpected reply to SENTINEL MASTERS"))?,
@@ -237,6 +241,7 @@ fn cluster_shards(client: &Client, seed: &mut Connection) -> Result<Vec<Shard>> 
             return Err(RedisError::new(ErrorKind::TooLarge, message));
         }
         let mut primary = client.connect(&address(node))?;
+        // A node reports a migration only about itself, so ask each primary.
         let (own_view, migrations) = (cluster_nodes(&mut primary)?, Migrations::read(&mut primary)?);
         if migrations.is_active
             || !own_view

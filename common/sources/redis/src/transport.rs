@@ -61,7 +61,7 @@ impl Tls {
             .with_root_certificates(roots);
         let config = match (&instance.tls_cert_file, &instance.tls_key_file) {
             (Some(cert), Some(key)) => {
-                // A PEM error may quote the file.
+                // Discard the PEM error, because it may quote the key file.
                 let key = PrivateKeyDer::from_pem_file(key)
                     .map_err(|_| unusable(key, "no readable private key"))?;
                 builder

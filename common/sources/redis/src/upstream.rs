@@ -8,7 +8,7 @@ use holdfast_core::{ErrorKind, format_size};
 use redis::cmd;
 use std::time::Duration;
 
-/// Timeout for the reply to `INFO`. A later reply could not confirm anything.
+/// Timeout for the reply to `INFO`. A later reply would be too old to confirm that the stream is current.
 const INFO_TIMEOUT: Duration = Duration::from_secs(5);
 /// The default of `repl-ping-replica-period`, in seconds.
 const PING_PERIOD_DEFAULT: u64 = 10;
@@ -52,7 +52,8 @@ impl Upstream {
         }
         let has_sentinel = topology.mode == Mode::Sentinel;
         if has_sentinel && !info.is_replica() {
-            // Sentinel names the former primary until the failover has ended. Its further commands will be discarded.
+            // Sentinel names the former primary until the failover has ended. Do not follow that server, because its
+            // further commands will be discarded.
             let is_promoted = |replica: &Address| {
                 let state = client.connect(replica).and_then(|mut replica| replica.info());
                 state.is_ok_and(|state| {
@@ -77,11 +78,11 @@ impl Upstream {
         info.is_replica() && info.text("master_replid") == id && info.number("master_repl_offset") < offset
     }
 
-    /// Refuses to fall back to a primary that requires replicas. The agent would count as one just when the real ones are cut
-    /// off, and the primary would accept writes that a failover discards.
+    /// Refuses to fall back from a replica to a primary that sets `min-replicas-to-write`. The agent would count as a
+    /// replica just when the real replicas are cut off, and the primary would accept writes that a failover discards.
     ///
     /// # Errors
-    /// `Unavailable` in that case.
+    /// `Unavailable` if the server is such a primary.
     pub fn check_fallback(&self) -> Result<()> {
         if self.primary.is_some() && requires_replicas(&self.info) {
             return Err(unavailable(format!(
@@ -143,6 +144,7 @@ impl Monitor {
         Ok(Sample { info, current })
     }
 
+    /// Returns the offset that covers every command executed so far, or the reason why it is unknown.
     fn current_offset(&mut self, client: &Client, info: &Info) -> Result<u64> {
         if info.is_replica() && info.text("master_link_status") != "up" {
             let address = &self.server.address;
@@ -151,6 +153,8 @@ impl Monitor {
             )));
         }
         let Some(primary) = &mut self.primary else {
+            // No primary is known, so use the server's own offset, unless it is a replica whose primary has missed a
+            // `PING`.
             let silence = info.number("master_last_io_seconds_ago");
             let overdue = silence.saturating_sub(PING_DELAY_MAX);
             if overdue > PING_PERIOD_DEFAULT && overdue > self.server.ping_period()? {
@@ -162,15 +166,15 @@ impl Monitor {
             }
             return Ok(info.number("master_repl_offset"));
         };
-        // A replica cannot tell how far it lags.
-        let state = primary.info(client)?;
-        if state.is_replica() || state.text("master_replid") != info.text("master_replid") {
+        // A replica cannot tell how far it lags, so ask its primary for the offset.
+        let primary_info = primary.info(client)?;
+        if primary_info.is_replica() || primary_info.text("master_replid") != info.text("master_replid") {
             return Err(unavailable(format!(
                 "{} is no longer the primary",
                 primary.address
             )));
         }
-        Ok(state.number("master_repl_offset"))
+        Ok(primary_info.number("master_repl_offset"))
     }
 }
 
@@ -192,7 +196,8 @@ impl PolledServer {
         Ok(Info::parse(&String::from_utf8_lossy(&reply)))
     }
 
-    /// The server's `repl-ping-replica-period`. A replica's value stands for that of its primary, which is not queried.
+    /// Returns the server's `repl-ping-replica-period`. The primary's value is the one that matters, but the primary is
+    /// not queried, so the replica is assumed to have the same.
     fn ping_period(&mut self) -> Result<u64> {
         let Some(mut connection) = self.connection.take() else {
             return Ok(PING_PERIOD_DEFAULT);
@@ -219,6 +224,7 @@ pub struct Warning {
 /// The warnings for a followed server.
 #[must_use]
 pub fn warnings(address: &Address, info: &Info) -> Vec<Warning> {
+    // Count only real replicas. The links of agents announce port 0.
     let replicas = (0..info.number("connected_slaves").min(REPLICAS_MAX))
         .filter(|index| !info.text(&format!("slave{index}")).contains(",port=0,"))
         .count();
@@ -262,7 +268,8 @@ pub fn is_shutting_down(info: &Info) -> bool {
     !info.text("shutdown_in_milliseconds").is_empty()
 }
 
-/// `INFO` has this field only if `min-replicas-to-write` is in effect.
+/// Whether the server is a primary with `min-replicas-to-write` in effect. Only then does `INFO` have the field that is
+/// tested.
 fn requires_replicas(info: &Info) -> bool {
     !info.is_replica() && !info.text("min_slaves_good_slaves").is_empty()
 }

@@ -69,6 +69,7 @@ impl ServerVersion {
     #[must_use]
     pub fn can_load(self, producer: Self) -> bool {
         let is_successor = self.has_commands_of(producer);
+        // A server that is newer than the table reads at least the last RDB version listed for its product.
         let readable = self.rdb_version().unwrap_or(match self.product {
             Product::Redis => 12,
             Product::Valkey => 11,
@@ -76,7 +77,8 @@ impl ServerVersion {
         self.is_supported() && (is_successor || producer.rdb_version().is_some_and(|rdb| rdb <= readable))
     }
 
-    /// The RDB version that this server writes, or `None` if only its successors are known to read it.
+    /// The RDB version that this server writes, or `None` if it is unknown. Only the same or a newer version of the
+    /// product is then known to read its files.
     fn rdb_version(self) -> Option<u32> {
         match (self.product, self.version) {
             (Product::Redis, [7, 0..=1, _]) => Some(10),

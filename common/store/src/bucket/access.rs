@@ -19,7 +19,7 @@ const FILE_MAX: u64 = 1 << 20;
 pub(super) struct Access {
     /// The URL of the bucket itself.
     pub url: Url,
-    /// Empty, or ends with a slash.
+    /// The prefix of the store's objects in the bucket. It is empty or ends with a slash.
     pub prefix: String,
     pub service: Service,
     pub credentials: Credentials,
@@ -97,6 +97,8 @@ fn s3_credentials(settings: &mut Settings, region: &str, ca: Option<&str>) -> Re
         Some("instance_role") => Credentials::instance_role(settings.url("metadata_endpoint")?.as_ref()),
         Some("web_identity") => {
             let (role, token_file) = (settings.required("role_arn")?, settings.required("token_file")?);
+            // `ca_file` applies only to a configured STS endpoint. AWS's endpoint is verified with the system's
+            // certificates.
             let (endpoint, ca) = match settings.url("sts_endpoint")? {
                 Some(endpoint) => (endpoint, ca),
                 None => {

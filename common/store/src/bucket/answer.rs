@@ -22,7 +22,7 @@ pub(super) struct ServiceResponse {
     message: String,
     /// The bucket's actual region.
     region: Option<String>,
-    /// The first byte according to `Content-Range`.
+    /// The offset of the body's first byte within the object, according to `Content-Range`.
     range_start: Option<u64>,
 }
 
@@ -49,13 +49,15 @@ impl ServiceResponse {
             locked_until: lock.and_then(|date| date.parse().ok().or_else(|| http_date(date))),
             retry_after: header("retry-after").and_then(|after| match after.parse() {
                 Ok(seconds) => Some(Duration::from_secs(seconds)),
+                // A date is compared with the service's own clock.
                 Err(_) => http_date(after)?
                     .duration_since(http_date(header("date")?)?)
                     .try_into()
                     .ok(),
             }),
             code: sanitize_identifier(code.unwrap_or_default()),
-            // Azure appends a request ID and the time, which would make every repetition look like a new problem.
+            // Drop the request ID and time that Azure appends, because they would make every repetition look like a new
+            // problem.
             message: sanitize(message.split("\nRequestId:").next().unwrap_or_default(), secrets),
             region: header("x-amz-bucket-region").or(region).map(sanitize_identifier),
             range_start: header("content-range").and_then(range_start),

@@ -38,7 +38,7 @@ const SKEW_MAX: u64 = 300;
 pub(super) struct Client {
     pub location: String,
     pub access: Arc<Access>,
-    /// The versions that requests address instead of the current ones.
+    /// If set, requests address the chosen version of each object instead of the current one.
     pub versions: Option<Versions>,
     /// Milliseconds for which each upload is locked.
     pub lock_period: Option<u64>,
@@ -109,11 +109,11 @@ impl Client {
     }
 
     /// Turns an unsuccessful response into an error.
-    pub fn require_success(&self, answer: ServiceResponse) -> Result<ServiceResponse, StoreError> {
-        if answer.is_success() {
-            return Ok(answer);
+    pub fn require_success(&self, response: ServiceResponse) -> Result<ServiceResponse, StoreError> {
+        if response.is_success() {
+            return Ok(response);
         }
-        Err(self.error(answer.explanation()))
+        Err(self.error(response.explanation()))
     }
 
     /// Adds the configured storage class to an upload.
@@ -131,6 +131,7 @@ impl Client {
             request = request.header("x-amz-bucket-object-lock-enabled", "true");
         }
         match &self.access.service {
+            // S3 accepts no location constraint for the default region.
             Service::S3 { region } if region == s3::DEFAULT_REGION => {}
             Service::S3 { region } => {
                 let constraint = format!("<LocationConstraint>{region}</LocationConstraint>");
@@ -139,16 +140,17 @@ impl Client {
             }
             Service::Azure => request.query.extend([("restype", "container".into())]),
         }
-        let answer = self.send(request).await?;
+        let response = self.send(request).await?;
         if matches!(
-            answer.code.as_str(),
+            response.code.as_str(),
             "BucketAlreadyOwnedByYou" | "ContainerAlreadyExists"
         ) {
             return Ok(());
         }
-        self.require_success(answer).map(drop)
+        self.require_success(response).map(drop)
     }
 
+    /// Sends a request and retries transient failures. A response with an error status is returned as `Ok`.
     pub async fn send(&self, mut request: Request) -> Result<ServiceResponse, StoreError> {
         if let Some(version) = request
             .object
@@ -173,7 +175,7 @@ impl Client {
                 return outcome.map_err(|reason| self.error(reason));
             };
             if retries == retry::FIRST_LATE {
-                let reason = outcome.map_or_else(|reason| reason, |answer| answer.summary());
+                let reason = outcome.map_or_else(|reason| reason, |response| response.summary());
                 tracing::warn!(
                     store = self.location,
                     reason,
@@ -185,28 +187,30 @@ impl Client {
         }
     }
 
+    /// Returns the pause before the next attempt, or `None` to give up. `response` is `None` if no response arrived.
     fn retry_delay(
         &self,
         request: &Request,
-        answer: Option<&ServiceResponse>,
+        response: Option<&ServiceResponse>,
         retries: usize,
     ) -> Option<Duration> {
-        let persistence = match answer {
-            Some(answer) if !answer.is_transient() => return None,
-            Some(answer) if answer.status == 500 && request.may_fail_per_object => Persistence::Brief,
+        let persistence = match response {
+            Some(response) if !response.is_transient() => return None,
+            Some(response) if response.status == 500 && request.may_fail_per_object => Persistence::Brief,
             _ if self.waits_out_outages.load(Ordering::Relaxed) => Persistence::Patient,
-            Some(answer) if matches!(answer.status, 429 | 503) => Persistence::Throttled,
+            Some(response) if matches!(response.status, 429 | 503) => Persistence::Throttled,
             _ => Persistence::Brief,
         };
         let jitter = getrandom::u32().unwrap_or_default().to_le_bytes()[0];
         retry::delay(
             retries,
             persistence,
-            answer.and_then(|answer| answer.retry_after),
+            response.and_then(|response| response.retry_after),
             jitter,
         )
     }
 
+    /// Signs and sends a request once. `timeouts` counts the attempts that have timed out.
     async fn attempt(
         &self,
         mut request: Request,
@@ -242,7 +246,7 @@ impl Client {
             *timeouts += 1;
             return Err("the request timed out".into());
         };
-        // The URL may contain a shared access signature.
+        // Remove the URL from errors, because it may contain a shared access signature.
         let mut response = sent.map_err(reqwest::Error::without_url)?;
         let status = response.status();
         if let Some(date) = response
@@ -253,6 +257,8 @@ impl Client {
             let observed_skew = date.as_second() - local_time()?;
             if observed_skew.abs_diff(skew) > SKEW_MAX {
                 self.skew.store(observed_skew, Ordering::Relaxed);
+                // The rejection is probably due to the wrong date. Returning an error causes a retry with the corrected
+                // time.
                 if status.as_u16() == 403 {
                     return Err("its clock differs from this host's".into());
                 }
@@ -275,7 +281,8 @@ fn sign(access: &Access, credential: &Credential, request: &mut Request, now: Ti
         request
             .headers
             .insert("content-length", request.body.len().to_string());
-        // Some services ignore the signed hash, Azure signs none, and Object Lock requires this header.
+        // Send an MD5 checksum, because some services ignore the signed hash, Azure signs none, and Object Lock
+        // requires this header.
         if request.object.is_some() {
             let checksum = STANDARD.encode(Md5::digest(&request.body));
             request.headers.insert("content-md5", checksum);

@@ -28,6 +28,7 @@ pub(super) fn client(endpoint: &Url, ca: Option<&str>) -> Result<reqwest::Client
     };
     match ca {
         Some(pem) => Certificate::from_pem_bundle(pem.as_bytes()).map(|roots| builder.tls_certs_only(roots)),
+        // Plain HTTP needs no certificates, so the system's are not loaded.
         None if endpoint.scheme() == "http" => Ok(builder.tls_certs_only([])),
         None => Ok(builder),
     }
@@ -35,8 +36,8 @@ pub(super) fn client(endpoint: &Url, ca: Option<&str>) -> Result<reqwest::Client
     .map_err(|error| root_cause(&error))
 }
 
-/// A client for instance metadata services, which use plain HTTP. It bypasses proxies, through which they would return
-/// the proxy's identity or reveal this host's.
+/// A client for instance metadata services, which use plain HTTP. It bypasses proxies: through a proxy, the service
+/// would return the proxy's credentials, or this host's credentials would be exposed to the proxy.
 pub(super) fn metadata_client() -> Result<reqwest::Client, String> {
     let client = builder().no_proxy().tls_certs_only([]).build();
     client.map_err(|error| root_cause(&error))

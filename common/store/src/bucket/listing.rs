@@ -30,6 +30,7 @@ pub(super) struct Entry {
 
 pub(super) struct Page {
     pub objects: Vec<Entry>,
+    /// The continuation token, or `None` on the last page.
     pub next: Option<String>,
 }
 
@@ -44,7 +45,8 @@ struct SortedListing {
 }
 
 impl Listings {
-    /// A first page always queries the service. Later pages come from a listing that is at least as recent.
+    /// Returns up to `limit` objects of `area` that follow `after`. The first page always reads a new listing from the
+    /// service. Later pages come from a cached listing that is at least as recent.
     pub async fn page(
         &self,
         client: &Client,
@@ -61,6 +63,7 @@ impl Listings {
             .objects
             .partition_point(|listed| Some(&listed.name) <= after);
         let page: Vec<_> = listing.objects[start..].iter().take(limit).cloned().collect();
+        // Cache the listing until a caller reaches its end, but never replace a newer one.
         let mut listings = self.0.lock();
         if listings
             .get(&area)
@@ -140,8 +143,8 @@ pub(super) async fn page(client: &Client, prefix: &str, token: Option<&str>) -> 
         }
     }
     query.retain(|_, value| !value.is_empty());
-    let answer = client.require_success(client.send(request).await?)?;
-    parse(&answer.body, base).ok_or_else(|| client.error("the listing is truncated or malformed"))
+    let response = client.require_success(client.send(request).await?)?;
+    parse(&response.body, base).ok_or_else(|| client.error("the listing is truncated or malformed"))
 }
 
 fn parse(body: &[u8], base: &str) -> Option<Page> {

@@ -38,13 +38,13 @@ impl BucketStore {
         self.client.now()
     }
 
-    /// Returns the expiry of the lock on an object's chosen version. It may be in the past.
+    /// Returns the expiry of the lock on the version of an object that this store reads. It may be in the past.
     ///
     /// # Errors
     /// [`StoreError::Remote`] if the service is unreachable or refuses the request.
     pub async fn lock_end(&self, name: &ObjectName) -> Result<Option<UnixMillis>, StoreError> {
-        let answer = self.read(Request::object(Method::HEAD, name.as_str())).await?;
-        Ok(answer.and_then(|answer| answer.locked_until?.as_millisecond().try_into().ok()))
+        let response = self.read(Request::object(Method::HEAD, name.as_str())).await?;
+        Ok(response.and_then(|response| response.locked_until?.as_millisecond().try_into().ok()))
     }
 
     /// Locks the chosen version of an object, or of the marker if `name` is `None`. An existing longer lock is kept.
@@ -56,6 +56,7 @@ impl BucketStore {
     }
 }
 
+/// Extends an object's lock to `until`, unless it already lasts that long, and reads the lock back.
 async fn extend(client: &Client, name: &str, until: UnixMillis) -> Result<(), StoreError> {
     let until = Timestamp::from_second(until.div_ceil(1000).cast_signed())
         .map_err(|error| client.error(error.to_string()))?;
@@ -78,8 +79,8 @@ pub(super) async fn upload(client: &Client, mut request: Request) -> Result<Serv
     let Some(period) = client.lock_period else {
         return client.send(request).await;
     };
-    // Test locking on the marker first. Each failed attempt below would leave a version that is billed and cannot be
-    // deleted.
+    // Test locking on the marker first. Otherwise each upload whose lock cannot be confirmed would leave a version that
+    // is billed and cannot be deleted.
     if !client.can_lock.load(Ordering::Relaxed) {
         if locked_until(client, MARKER).await?.is_none() {
             extend(client, MARKER, client.now() + period).await?;
@@ -88,11 +89,11 @@ pub(super) async fn upload(client: &Client, mut request: Request) -> Result<Serv
     }
     let name = request.object.clone().unwrap_or_default();
     request.lock_period = Some(period);
-    let answer = client.send(request).await?;
-    if answer.is_success() && locked_until(client, &name).await?.is_none() {
+    let response = client.send(request).await?;
+    if response.is_success() && locked_until(client, &name).await?.is_none() {
         return Err(unconfirmed(client, &name));
     }
-    Ok(answer)
+    Ok(response)
 }
 
 fn unconfirmed(client: &Client, name: &str) -> StoreError {
@@ -105,12 +106,12 @@ pub(super) async fn check_enabled(client: &Client) -> Result<(), StoreError> {
     if let Service::S3 { .. } = client.access.service {
         let mut request = Request::bucket(Method::GET);
         request.query.insert("object-lock", String::new());
-        let answer = client.send(request).await?;
-        if answer.status != 404
+        let response = client.send(request).await?;
+        if response.status != 404
             && let Some(Document::ObjectLockConfiguration {
                 object_lock_enabled,
                 rule,
-            }) = Document::parse(&client.require_success(answer)?.body)
+            }) = Document::parse(&client.require_success(response)?.body)
             && object_lock_enabled.as_deref() == Some("Enabled")
         {
             let mode = rule.and_then(|rule| rule.default_retention?.mode);

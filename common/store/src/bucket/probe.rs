@@ -1,4 +1,4 @@
-//! Checks that a service supports the operations that recovery needs.
+//! Checks that a service supports the operations that restoring from a bucket needs.
 
 use super::{BucketStore, listing, request::Request};
 use crate::StoreError;
@@ -8,7 +8,8 @@ use reqwest::Method;
 
 /// Probe objects are stored with the temporary files, which are not part of a store's contents.
 pub(super) const PREFIX: &str = "tmp/";
-/// The range that is read back. It does not start at 0, which a service without ranges would satisfy too.
+/// The offset and length of the range that is read back. It does not start at 0, because a service that ignores ranges
+/// could satisfy such a request.
 const RANGE: (usize, usize) = (7, 13);
 
 impl BucketStore {
@@ -31,7 +32,7 @@ impl BucketStore {
         let uploaded = client
             .send(upload)
             .await
-            .and_then(|answer| client.require_success(answer));
+            .and_then(|response| client.require_success(response));
         uploaded.map_err(|error| failed("upload", error))?;
         let outcome = match self.probe_range(&name, &body).await {
             Ok(()) => self
@@ -40,9 +41,9 @@ impl BucketStore {
                 .map_err(|error| failed("listing", error)),
             Err(error) => Err(failed("download", error)),
         };
-        // Recovery does not need deletion, and immutable buckets refuse it.
+        // A failed deletion is only a warning: restores do not need deletion, and immutable buckets refuse it.
         let deleted = client.send(Request::object(Method::DELETE, &name)).await;
-        if let Err(error) = deleted.and_then(|answer| client.require_success(answer)) {
+        if let Err(error) = deleted.and_then(|response| client.require_success(response)) {
             tracing::warn!(object = name, %error, "the test object could not be deleted");
         }
         outcome
@@ -50,8 +51,10 @@ impl BucketStore {
 
     async fn probe_range(&self, name: &str, body: &[u8]) -> Result<(), StoreError> {
         let (client, (offset, len)) = (&self.client, RANGE);
-        let answer = client.require_success(client.send(Request::range(name, offset as u64, len)).await?)?;
-        if answer.is_range(offset as u64, len) && body.get(offset..offset + len) == Some(&answer.body[..]) {
+        let response =
+            client.require_success(client.send(Request::range(name, offset as u64, len)).await?)?;
+        if response.is_range(offset as u64, len) && body.get(offset..offset + len) == Some(&response.body[..])
+        {
             return Ok(());
         }
         Err(client.error("the service does not return the requested byte range, which recovery needs"))

@@ -28,7 +28,7 @@ pub(super) struct Watchdog {
 }
 
 impl Watchdog {
-    /// Returns the body to send in place of `bytes`.
+    /// Returns a watchdog, and the body to send in place of `bytes`, which reports its progress to the watchdog.
     pub fn new(bytes: Bytes) -> (Self, reqwest::Body) {
         let started = Instant::now();
         let watchdog = Self {
@@ -44,7 +44,8 @@ impl Watchdog {
     }
 
     /// Waits for the response, or returns `None` after `idle` without progress. The draining of socket buffers cannot
-    /// be observed, so extra time is allowed if the link has been slow or earlier attempts timed out.
+    /// be observed, so extra time is allowed if the link has been slow or earlier attempts timed out. `timeouts` is the
+    /// number of such attempts.
     pub async fn wait<T>(
         &self,
         idle: Duration,
@@ -61,6 +62,7 @@ impl Watchdog {
             match timeout_at(deadline(), &mut response).await {
                 Ok(response) => return Some(response),
                 Err(_) if deadline() <= Instant::now() => return None,
+                // Progress has moved the deadline.
                 Err(_) => {}
             }
         }

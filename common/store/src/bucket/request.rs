@@ -21,7 +21,8 @@ pub(super) struct Request {
     pub max: usize,
     /// Milliseconds for which the uploaded object is locked.
     pub lock_period: Option<u64>,
-    /// The caller checks whether a status 500 concerns only this object, so it is not waited out as an outage.
+    /// Whether the caller itself checks if a status 500 concerns only this object. If so, that status is not waited out
+    /// as an outage.
     pub may_fail_per_object: bool,
 }
 
@@ -81,11 +82,11 @@ impl Request {
         if let Some(name) = &self.object {
             url.set_path(&format!("{}/{prefix}{name}", bucket.path().trim_end_matches('/')));
         }
-        let own = self
+        let own_parameters = self
             .query
             .iter()
             .map(|(name, value)| format!("{name}={}", encode(value)));
-        let query: Vec<_> = own.chain(extra).collect();
+        let query: Vec<_> = own_parameters.chain(extra).collect();
         url.set_query((!query.is_empty()).then(|| query.join("&")).as_deref());
         url
     }

@@ -23,7 +23,8 @@ pub(super) enum Persistence {
     Patient,
 }
 
-/// The delay before retry number `retry`, or `None` to give up. `jitter` adds up to half, so that parallel requests spread out.
+/// The delay before retry number `retry`, or `None` to give up. The random `jitter` adds up to half of the delay, so
+/// that parallel requests spread out.
 pub(super) fn delay(
     retry: usize,
     persistence: Persistence,

@@ -24,25 +24,27 @@ pub(super) fn sign(credential: &Credential, region: &str, request: &mut Request,
     }
     let time = now.strftime("%Y%m%dT%H%M%SZ").to_string();
     let scope = format!("{}/{}/s3/aws4_request", now.strftime("%Y%m%d"), region);
-    let body = sha256(&request.body);
+    let body_hash = sha256(&request.body);
     request.headers.extend([
         ("host", url.authority().to_owned()),
-        ("x-amz-content-sha256", body.clone()),
+        ("x-amz-content-sha256", body_hash.clone()),
         ("x-amz-date", time.clone()),
     ]);
     let names = request.headers.keys().copied().collect::<Vec<_>>().join(";");
     let (path, query) = (url.path(), url.query().unwrap_or_default());
     let canonical = format!(
-        "{}\n{path}\n{query}\n{}\n{names}\n{body}",
+        "{}\n{path}\n{query}\n{}\n{names}\n{body_hash}",
         request.method,
         request.header_lines("")
     );
-    let text = format!(
+    let string_to_sign = format!(
         "AWS4-HMAC-SHA256\n{time}\n{scope}\n{}",
         sha256(canonical.as_bytes())
     );
+    // Chain HMACs over the parts of the scope to derive the signing key. The last round signs the string, so `key` ends
+    // up as the signature.
     let mut key = Zeroizing::new(format!("AWS4{}", secret.as_str()).into_bytes());
-    for part in scope.split('/').chain([text.as_str()]) {
+    for part in scope.split('/').chain([string_to_sign.as_str()]) {
         key = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &key), part.as_bytes())
             .as_ref()
             .to_vec()

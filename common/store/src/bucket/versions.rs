@@ -26,7 +26,8 @@ struct Version {
     is_archived: bool,
 }
 
-/// The candidate versions of each name, oldest first. Requests address the first one.
+/// The candidate versions of each name, oldest first. The first candidate is the *chosen* version, which requests
+/// address.
 pub(super) struct Versions(Mutex<BTreeMap<String, Vec<Version>>>);
 
 impl Versions {
@@ -84,11 +85,11 @@ impl BucketStore {
         let lookups = stream::iter(self.ambiguous()).map(|name| async move {
             let mut locked = Vec::new();
             for version in candidates(&self.client, name.as_str()) {
-                let answer = self
+                let response = self
                     .client
                     .send(request(Method::HEAD, name.as_str(), &version))
                     .await?;
-                if !answer.is_refusal() && self.client.require_success(answer)?.locked_until.is_some() {
+                if !response.is_refusal() && self.client.require_success(response)?.locked_until.is_some() {
                     locked.push(version);
                 }
             }
@@ -118,6 +119,7 @@ impl BucketStore {
         choose(&self.client, name.as_str(), max, is_genuine).await
     }
 
+    /// Returns the objects that have several candidate versions.
     fn ambiguous(&self) -> Vec<ObjectName> {
         let Some(all) = &self.client.versions else {
             return Vec::new();
@@ -141,13 +143,13 @@ async fn choose(
         if version.len > max as u64 {
             continue;
         }
-        let answer = client
+        let response = client
             .send(Request {
                 max,
                 ..request(Method::GET, name, &version)
             })
             .await?;
-        if !answer.is_refusal() && is_genuine(&client.require_success(answer)?.body) {
+        if !response.is_refusal() && is_genuine(&client.require_success(response)?.body) {
             set_candidates(client, name, vec![version]);
             return Ok(true);
         }
@@ -189,13 +191,13 @@ async fn list(client: &Client) -> Result<BTreeMap<String, Vec<Version>>, StoreEr
     ]);
     let malformed = || client.error("the version listing is truncated or malformed");
     for _ in 0..PAGES_MAX {
-        let answer = client.require_success(client.send(request.clone()).await?)?;
+        let response = client.require_success(client.send(request.clone()).await?)?;
         let Some(Document::ListVersionsResult {
             version: items,
             is_truncated,
             next_key_marker,
             next_version_id_marker,
-        }) = Document::parse(&answer.body)
+        }) = Document::parse(&response.body)
         else {
             return Err(malformed());
         };
@@ -212,6 +214,7 @@ async fn list(client: &Client) -> Result<BTreeMap<String, Vec<Version>>, StoreEr
             }
         }
         if !is_truncated {
+            // S3 lists the newest version first.
             all.values_mut().for_each(|versions| versions.reverse());
             return Ok(all);
         }

@@ -2,7 +2,7 @@
 
 use serde::Deserialize;
 
-/// A document, by the name of its root element.
+/// A response document. Each variant is named after the XML root element that selects it.
 #[derive(Deserialize)]
 #[serde(rename_all_fields = "PascalCase")]
 pub(super) enum Document {
@@ -12,6 +12,7 @@ pub(super) enum Document {
         message: String,
         region: Option<String>,
     },
+    // S3's listing of objects.
     ListBucketResult {
         #[serde(default)]
         contents: Vec<Object>,
@@ -30,6 +31,7 @@ pub(super) enum Document {
         object_lock_enabled: Option<String>,
         rule: Option<Rule>,
     },
+    // Azure's listing of blobs.
     EnumerationResults {
         blobs: Blobs,
         next_marker: Option<String>,

@@ -17,6 +17,7 @@ pub(super) const TMP: &str = "tmp";
 /// The lock file, used on file systems where an exclusive lock on the marker would block its readers.
 pub(super) const LOCK: &str = "holdfast-store.lock";
 const VERSION: u32 = 1;
+/// Maximum number of bytes that are read from a marker file.
 pub(crate) const MARKER_MAX: u64 = 64 * 1024;
 
 #[derive(Deserialize)]
@@ -118,6 +119,7 @@ fn open_to_lock(path: &Path) -> io::Result<File> {
     }
 }
 
+/// Reads the marker from `file` and returns the store's ID. `path` is the store's location, for errors.
 pub(crate) fn parse(path: &Path, file: impl io::Read) -> Result<StoreId, StoreError> {
     let mut text = String::new();
     io::Read::read_to_string(&mut io::Read::take(file, MARKER_MAX), &mut text)

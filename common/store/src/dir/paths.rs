@@ -39,8 +39,11 @@ pub(super) struct Paths {
     /// Directories whose entry in their parent this process has synced. A directory that already existed may not be
     /// durable.
     synced_dirs: Mutex<HashSet<String>>,
+    /// Open pack files, each with the value of `lru_clock` at its last use.
     descriptors: Mutex<HashMap<ObjectName, (Arc<File>, u64)>>,
+    /// Counts calls of `open_object`, to find the least recently used descriptor.
     reads: AtomicU64,
+    /// Set after a failed directory sync. The store then refuses writes.
     poisoned: AtomicBool,
     #[cfg(any(test, feature = "testing"))]
     pub(super) faults: crate::fault::Faults,
@@ -186,8 +189,9 @@ impl Paths {
     pub(super) fn delete(&self, name: &ObjectName) -> Result<(), StoreError> {
         self.check_writable()?;
         let path = self.file(name);
-        // Close the file first, because NFS only renames a file that is still open.
+        // Close the file first: if it is still open, NFS renames it instead of deleting it.
         self.evict_descriptor(name);
+        // A concurrent read may cache the descriptor again, so it is also evicted afterwards.
         let removed = self.step_delete(|| fs::remove_file(&path));
         self.evict_descriptor(name);
         match removed {
@@ -249,6 +253,7 @@ impl Paths {
         Ok(listed)
     }
 
+    /// Returns up to `limit` relative paths of entries that are not part of the store's layout.
     pub(super) fn strays(&self, limit: usize) -> Result<Vec<String>, StoreError> {
         self.check_online()?;
         let mut strays = Vec::new();
@@ -304,6 +309,7 @@ impl Paths {
     }
 }
 
+/// Whether the relative `path` is a directory of the store's layout: an area, a pack shard or a vault's directory.
 fn is_layout_dir(path: &str) -> bool {
     let mut parts = path.split('/');
     let area = parts

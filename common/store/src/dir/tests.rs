@@ -22,6 +22,7 @@ fn store_with_faults() -> (TempDir, DirStore, Faults) {
     (dir, store, faults)
 }
 
+/// Returns the number of temporary files in the store.
 fn leftovers(dir: &TempDir) -> usize {
     std::fs::read_dir(dir.path().join("tmp")).unwrap().count()
 }
@@ -250,7 +251,8 @@ async fn failure_before_the_rename_leaves_nothing_and_can_be_retried() {
 #[tokio::test]
 async fn a_failed_directory_sync_stops_all_writes() {
     let (dir, store, faults) = store_with_faults();
-    // The first syncs are those of the new directory's parents.
+    // The first upload also syncs the parents of the new directory. Do it now, so that the fault hits the object's own
+    // directory.
     store.put(&pack(1), Bytes::from_static(b"x")).await.unwrap();
     store.delete(&pack(1)).await.unwrap();
     faults.at(Step::SyncDir, 1, Fault::Fails);

@@ -148,7 +148,8 @@ impl TemporaryFile {
         Ok(())
     }
 
-    /// Syncs the data, then moves the file to its final path with `rename`, which returns whether it renamed the file.
+    /// Syncs the data, then moves the file to its final path and returns that path. The result of the `rename`
+    /// callback, whether it moved the file, is recorded in `is_renamed`.
     fn sync_and_rename(
         &mut self,
         name: &ObjectName,

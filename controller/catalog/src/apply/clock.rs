@@ -21,13 +21,14 @@ const LEAP_UNDO_PERIOD: u64 = 30 * DAY;
 /// A clock must be behind by more than this to undo a leap. A smaller difference is only a slow clock.
 const UNDO_LAG_MIN: u64 = DAY;
 
-/// Whether `time` shows that the recorded leap was wrong: it is not before the start of the leap, but well before the
-/// catalog time `last`.
+/// Whether the proposer's clock reading `time` shows that the recorded leap was wrong. That is the case if `time` is at
+/// or after the catalog time before the leap, but more than `UNDO_LAG_MIN` behind the current catalog time `last`.
 pub(crate) fn undoes_leap(leap: Option<ClockLeap>, last: UnixMillis, time: UnixMillis) -> bool {
     leap.is_some_and(|leap| time >= leap.from && time.saturating_add(UNDO_LAG_MIN) < last)
 }
 
-/// Adds `elapsed`, the time that the leader measured since its last entry, to the counted time.
+/// Adds `elapsed`, the time that the leader measured since its last entry, to the counted time. Counted time is the
+/// total measured on boot clocks, so a wrong date does not affect it.
 pub(super) fn add_elapsed<R: Read>(txn: &mut Txn<'_, R>, elapsed: u64) -> Result<()> {
     if elapsed == 0 {
         return Ok(());
@@ -45,6 +46,7 @@ pub(super) fn advance<R: Read>(txn: &mut Txn<'_, R>, time: UnixMillis, elapsed: 
         time
     } else {
         let now = time.max(last);
+        // Only the part of the jump that the boot clock does not account for is a leap. The first entry is never one.
         if last > 0 && (now - last).saturating_sub(elapsed) > LEAP_MIN {
             txn.put(vec![keys::CLOCK_LEAP], &ClockLeap { from: last, to: now })?;
         } else if leap.is_some_and(|leap| now > leap.to.saturating_add(LEAP_UNDO_PERIOD)) {

@@ -1,4 +1,5 @@
-//! Deletes the agents of decommissioned hosts. Their backups are retained, and their identities and sessions end.
+//! Deletes the agents of decommissioned hosts. Their backups are retained, but their identities become invalid and
+//! their sessions are ended.
 
 use super::{Context, Outcome, identity, refuse, snapshots};
 use crate::{
@@ -11,16 +12,18 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, Name, SourceRef, UnixMillis, VaultId};
 
-/// Deletes an agent. Refused while it has an unfinished job, may hold spooled WAL, or is a member of another host's
-/// source.
+/// Deletes an agent, and retains its backups until `keep_until`. Refused while the agent has an unfinished job, may
+/// hold spooled WAL, or is a member of another host's source.
+///
+/// If an operator specified `keep_until`, it also applies to an agent that is already deleted.
 pub(super) fn delete<R: Read>(
     cx: &mut Context<'_, '_, R>,
     name: &Name,
     keep_until: UnixMillis,
-    is_chosen: bool,
+    is_explicit: bool,
 ) -> Outcome {
     let Some(agent) = cx.txn.agent(name)? else {
-        if is_chosen && cx.txn.deleted_agent(name)?.is_some() {
+        if is_explicit && cx.txn.deleted_agent(name)?.is_some() {
             return retain_backups_until(cx, name, keep_until);
         }
         return refuse(ErrorKind::NotFound, format!("there is no agent {name}"));
@@ -85,7 +88,8 @@ pub(super) fn owner_of<R: Read>(cx: &Context<'_, '_, R>, name: &SourceRef) -> Ou
     })
 }
 
-/// Restarts the retention period of a deleted host when its source loses the last member. The original period may have expired already.
+/// Restarts the period for which a deleted host's backups are retained, with the same length. Called when its source
+/// loses the last member, because the original period may have expired by then.
 pub(super) fn restart_retirement<R: Read>(cx: &mut Context<'_, '_, R>, source: &Source) -> Outcome<()> {
     if let Some(retirement) = cx.txn.retirement(&source.source)? {
         let until = cx
@@ -98,6 +102,8 @@ pub(super) fn restart_retirement<R: Read>(cx: &mut Context<'_, '_, R>, source: &
 
 /// Returns the deleted agent that last had `name`, which no current agent has. The next host with that name continues
 /// its vault and its incarnation count.
+///
+/// Refuses if the deleted agent used another vault, or if `replace` is set and there is no agent to replace.
 pub(super) fn predecessor<R: Read>(
     cx: &Context<'_, '_, R>,
     name: &Name,

@@ -61,6 +61,7 @@ pub(super) fn describe(change: &GroupChange) -> (&'static str, String) {
     }
 }
 
+/// Creates or updates a group, and assigns its policy to the members that have none of their own.
 fn put<R: Read>(cx: &mut Context<'_, '_, R>, spec: &GroupSpec) -> Outcome {
     let name = &spec.name;
     let before = cx.txn.group(name)?;
@@ -128,7 +129,7 @@ fn put<R: Read>(cx: &mut Context<'_, '_, R>, spec: &GroupSpec) -> Outcome {
     for member in &spec.members {
         cx.txn.put(keys::group_member(member), name)?;
         if inherits_policy(&*cx.txn, member)? {
-            // For a member, `none` resolves to the group's policy.
+            // For a member, `PolicyChange::None` resolves to the group's policy.
             policies::assign(cx, member, &PolicyChange::None, false)?;
         }
     }
@@ -147,6 +148,7 @@ fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name) -> Outcome {
     Ok(Reply::Done)
 }
 
+/// Removes a source from its group, together with the policy that it inherited.
 fn leave<R: Read>(cx: &mut Context<'_, '_, R>, member: &SourceRef) -> Outcome<()> {
     cx.txn.delete(keys::group_member(member));
     if inherits_policy(&*cx.txn, member)? {

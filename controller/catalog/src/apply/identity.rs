@@ -19,6 +19,7 @@ const KEY_OBJECTS_MAX: u32 = 1024;
 /// Maximum number of allowed paths that an agent may announce.
 const ALLOW_MAX: usize = 256;
 
+/// The parameters of `Command::CreateToken`.
 pub(super) struct NewToken<'a> {
     pub auth_hash: &'a [u8; 32],
     pub role: TokenRole,
@@ -29,6 +30,7 @@ pub(super) struct NewToken<'a> {
     pub replace: bool,
 }
 
+/// The parameters of `Command::AgentHello`.
 pub(super) struct Hello<'a> {
     pub agent: &'a Name,
     pub incarnation: u32,
@@ -74,6 +76,7 @@ pub(super) fn add_admin_key<R: Read>(cx: &mut Context<'_, '_, R>, key: &AdminKey
     Ok(Reply::Done)
 }
 
+/// Adds an address to those advertised to hosts, or removes it if `remove` is set.
 pub(super) fn put_address<R: Read>(cx: &mut Context<'_, '_, R>, address: &str, remove: bool) -> Outcome {
     let Some(mut meta) = cx.txn.meta()? else {
         return refuse(ErrorKind::Unavailable, "the cluster is not initialised yet");
@@ -85,6 +88,7 @@ pub(super) fn put_address<R: Read>(cx: &mut Context<'_, '_, R>, address: &str, r
         );
     }
     let is_known = meta.addresses.iter().any(|known| known == address);
+    // The list changes if a known address is removed or an unknown one is added.
     let changed = is_known == remove;
     if remove {
         meta.addresses.retain(|known| known != address);
@@ -111,6 +115,7 @@ pub(super) fn put_address<R: Read>(cx: &mut Context<'_, '_, R>, address: &str, r
     })
 }
 
+/// Adds a key object to a vault, and creates the vault if it does not exist.
 pub(super) fn put_vault<R: Read>(
     cx: &mut Context<'_, '_, R>,
     id: VaultId,
@@ -176,43 +181,43 @@ pub(super) fn put_vault<R: Read>(
     })
 }
 
-pub(super) fn create_token<R: Read>(cx: &mut Context<'_, '_, R>, new: NewToken<'_>) -> Outcome {
+pub(super) fn create_token<R: Read>(cx: &mut Context<'_, '_, R>, request: NewToken<'_>) -> Outcome {
     let max_ttl_ms = u64::try_from(limits::TOKEN_TTL_MAX.as_millis()).unwrap_or(u64::MAX);
-    if new.ttl_ms == 0 || new.ttl_ms > max_ttl_ms {
+    if request.ttl_ms == 0 || request.ttl_ms > max_ttl_ms {
         return refuse(
             ErrorKind::Invalid,
             "--ttl must be greater than zero and at most 7 days",
         );
     }
-    if new.wrapped_vault.len() > limits::KEY_OBJECT_MAX {
+    if request.wrapped_vault.len() > limits::KEY_OBJECT_MAX {
         return refuse(ErrorKind::TooLarge, "the wrapped vault keys are too long");
     }
-    if cx.txn.token(new.auth_hash)?.is_some() {
+    if cx.txn.token(request.auth_hash)?.is_some() {
         return refuse(ErrorKind::Conflict, "this token already exists; create another");
     }
-    if new.role == TokenRole::Agent {
-        let Some(vault) = new.vault else {
+    if request.role == TokenRole::Agent {
+        let Some(vault) = request.vault else {
             return refuse(ErrorKind::Invalid, "an agent token must specify a vault");
         };
         if cx.txn.vault(vault)?.is_none() {
             return refuse(ErrorKind::NotFound, format!("there is no vault {vault}"));
         }
-        check_name(cx, new.name, vault, new.replace)?;
+        check_name(cx, request.name, vault, request.replace)?;
     } else {
-        roster::check_name_is_free(cx, new.name)?;
+        roster::check_name_is_free(cx, request.name)?;
     }
-    let expires_at = cx.now.saturating_add(new.ttl_ms);
+    let expires_at = cx.now.saturating_add(request.ttl_ms);
     let token = Token {
-        auth_hash: *new.auth_hash,
-        role: new.role,
-        name: new.name.clone(),
-        vault: new.vault,
-        wrapped_vault: new.wrapped_vault.to_vec(),
+        auth_hash: *request.auth_hash,
+        role: request.role,
+        name: request.name.clone(),
+        vault: request.vault,
+        wrapped_vault: request.wrapped_vault.to_vec(),
         expires_at,
-        replace: new.replace,
+        replace: request.replace,
         used_at: None,
     };
-    cx.txn.put(keys::token(new.auth_hash), &token)?;
+    cx.txn.put(keys::token(request.auth_hash), &token)?;
     Ok(Reply::Token { expires_at })
 }
 
@@ -245,6 +250,7 @@ fn check_name<R: Read>(
     }
 }
 
+/// Consumes a join token and registers the agent or controller that presented it.
 pub(super) fn use_token<R: Read>(
     cx: &mut Context<'_, '_, R>,
     auth_hash: &[u8; 32],
@@ -253,12 +259,12 @@ pub(super) fn use_token<R: Read>(
     controller: Option<&Peer>,
 ) -> Outcome {
     // Use one message for every token error, so that an unauthenticated caller learns nothing from it.
-    let not_valid = super::TOKEN_NOT_VALID;
+    let invalid_message = super::TOKEN_NOT_VALID;
     let Some(mut token) = cx.txn.token(auth_hash)? else {
-        return refuse(ErrorKind::Unauthenticated, not_valid);
+        return refuse(ErrorKind::Unauthenticated, invalid_message);
     };
     if !token.is_good(name, cx.now) {
-        return refuse(ErrorKind::Unauthenticated, not_valid);
+        return refuse(ErrorKind::Unauthenticated, invalid_message);
     }
     let incarnation = match (token.role, token.vault) {
         (TokenRole::Controller, _) => {
@@ -292,12 +298,13 @@ pub(super) fn use_token<R: Read>(
             incarnation
         }
     };
-    let handed_out = token.clone();
+    // The reply carries the wrapped vault keys, but the stored token no longer does.
+    let token_for_reply = token.clone();
     token.used_at = Some(cx.now);
     token.wrapped_vault.clear();
     cx.txn.put(keys::token(auth_hash), &token)?;
     Ok(Reply::Joined {
-        token: handed_out,
+        token: token_for_reply,
         incarnation,
     })
 }
@@ -315,6 +322,8 @@ pub(super) fn end_sessions_of<R: Read>(
     Ok(())
 }
 
+/// Records the version and allowed paths that an agent announces. Its keys are recorded the first time, and must not
+/// change afterwards.
 pub(super) fn hello<R: Read>(cx: &mut Context<'_, '_, R>, hello: Hello<'_>) -> Outcome {
     let Some(mut agent) = cx.txn.agent(hello.agent)? else {
         return refuse(ErrorKind::NotFound, format!("there is no agent {}", hello.agent));

@@ -17,8 +17,8 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, JobId, Name, SourceRef};
 
-/// Maximum number of attempts of a backup that keeps being interrupted. With the delays between them, they span more
-/// than an hour while the agent is connected. No attempt is used while it is disconnected.
+/// Maximum number of attempts of a backup that keeps being interrupted. With the retry delays, the attempts span more
+/// than an hour. No attempt is used while the agent is disconnected.
 const ATTEMPTS_MAX: u32 = 12;
 /// Initial retry delay, doubled after each attempt. The first retry has no delay, because most interruptions are over
 /// when the agent reconnects.
@@ -29,7 +29,7 @@ const RETRY_DELAY_MAX_MILLIS: u64 = 15 * 60_000;
 const ERROR_MAX: usize = 2000;
 /// Maximum number of findings stored with a job. It exceeds what a check can find, and bounds the job's record.
 const FINDINGS_MAX: usize = 16;
-/// Maximum number of steps that one preflight examines.
+/// Maximum number of recovery plan steps that one preflight check examines.
 const PREFLIGHT_STEPS_MAX: usize = 1024;
 /// Maximum number of paths in one restore.
 const RESTORE_PATHS_MAX: usize = 1000;
@@ -37,6 +37,7 @@ const RESTORE_PATHS_MAX: usize = 1000;
 /// every name.
 const RESTORE_PATH_MAX: usize = 4096;
 
+/// Validates a new job and queues it for `agent`.
 pub(super) fn create<R: Read>(
     cx: &mut Context<'_, '_, R>,
     id: JobId,
@@ -180,6 +181,7 @@ fn take_over_scheduled<R: Read>(cx: &mut Context<'_, '_, R>, mut scheduled: Job)
     save(cx, scheduled)
 }
 
+/// Moves a backup that has not started to another agent that serves its source.
 pub(super) fn move_to<R: Read>(
     cx: &mut Context<'_, '_, R>,
     id: JobId,
@@ -210,6 +212,7 @@ pub(super) fn move_to<R: Read>(
     save(cx, job)
 }
 
+/// Marks a queued job as offered to its agent.
 pub(super) fn offer<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId, attempt: u32) -> Outcome {
     let mut job = find(cx, id, attempt)?;
     if job.state == JobState::Queued {
@@ -231,6 +234,7 @@ pub(super) fn start<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId, attempt: u3
     save(cx, job)
 }
 
+/// Records the outcome that the agent reports for an attempt. An interrupted backup is retried.
 pub(super) fn finish<R: Read>(
     cx: &mut Context<'_, '_, R>,
     id: JobId,
@@ -264,6 +268,7 @@ pub(super) fn finish<R: Read>(
         match committed_outcome(cx, &job)? {
             // The committed snapshot takes precedence over the outcome that the agent reports.
             Some(mut committed) => {
+                // The agent reports a failure after the commit, so copies that the policy requires may be unconfirmed.
                 if !matches!(outcome.state, JobState::Succeeded | JobState::Partial) {
                     committed = replicas::unacknowledged_outcome(
                         cx,
@@ -305,10 +310,10 @@ pub(super) fn lose<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId, attempt: u32
             return save(cx, job);
         }
         JobState::Running => {}
-        over => {
+        final_state => {
             return refuse(
                 ErrorKind::Conflict,
-                format!("job {id} is already {}", over.as_str()),
+                format!("job {id} is already {}", final_state.as_str()),
             );
         }
     }
@@ -451,6 +456,7 @@ fn committed_outcome<R: Read>(cx: &Context<'_, '_, R>, job: &Job) -> Outcome<Opt
     }))
 }
 
+/// Returns the job, and refuses if `attempt` is not its current attempt.
 fn find<R: Read>(cx: &Context<'_, '_, R>, id: JobId, attempt: u32) -> Outcome<Job> {
     let Some(job) = cx.txn.job(id)? else {
         return refuse(ErrorKind::NotFound, format!("there is no job {id}"));
@@ -479,7 +485,7 @@ fn end_session<R: Read>(cx: &mut Context<'_, '_, R>, job: &Job, reason: &str) ->
     Ok(())
 }
 
-/// Gives the job its final state, closes its session and updates the records that depend on it.
+/// Gives the job its final state, closes its session with `reason`, and updates the records that depend on the job.
 fn end<R: Read>(cx: &mut Context<'_, '_, R>, mut job: Job, mut outcome: JobOutcome, reason: &str) -> Outcome {
     if job.work == JobWork::Backup {
         super::snapshots::anomalies::add_finding(cx, &mut outcome)?;

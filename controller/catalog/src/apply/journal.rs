@@ -27,58 +27,68 @@ pub(super) struct OpenJournalRequest<'a> {
     pub system_id: u64,
 }
 
-pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, new: OpenJournalRequest<'_>) -> Outcome {
-    let vault = sessions::check_may_open(cx, new.agent, new.incarnation)?;
-    let Some(mut source) = cx.txn.source(new.source)? else {
+/// Opens a session for appending to a source's journal, and creates the journal if necessary. Any earlier session of
+/// the same agent is closed.
+pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, request: OpenJournalRequest<'_>) -> Outcome {
+    let vault = sessions::check_may_open(cx, request.agent, request.incarnation)?;
+    let Some(mut source) = cx.txn.source(request.source)? else {
         return refuse(
             ErrorKind::NotFound,
             format!(
                 "there is no source {}; create it first: holdfastctl apply -f FILE",
-                new.source
+                request.source
             ),
         );
     };
-    sessions::check_serves(&source, new.agent)?;
+    sessions::check_serves(&source, request.agent)?;
     if source.is_deleted() {
-        return refuse(ErrorKind::NotFound, format!("source {} was deleted", new.source));
+        return refuse(
+            ErrorKind::NotFound,
+            format!("source {} was deleted", request.source),
+        );
     }
-    // An agent still seals its last records after streaming of the source has been turned off.
-    let is_stream = new.system_id == 0 && (source.has_journal() || streams::has_stream_journal(cx, &source)?);
+    // A system identifier of 0 means that the agent names no PostgreSQL cluster, as for other kinds of stream. An
+    // existing stream journal can be opened even after streaming was turned off, so that the agent can store its last
+    // records.
+    let is_stream =
+        request.system_id == 0 && (source.has_journal() || streams::has_stream_journal(cx, &source)?);
     if source.postgres.is_none() && !is_stream {
         return refuse(
             ErrorKind::Invalid,
             format!(
                 "source {} has no journal; only PostgreSQL, continuous Redis and log sources have one",
-                new.source
+                request.source
             ),
         );
     }
-    // An agent whose server is down can still seal the stream tail.
+    // An agent whose PostgreSQL server is down cannot read the system identifier. Use the recorded one, so that the
+    // agent can still store the stream tail in a page.
     let system_id = match &source.journal {
-        Some(journal) if new.system_id == 0 && source.streaming().is_some() => {
+        Some(journal) if request.system_id == 0 && source.streaming().is_some() => {
             clusters::system_id_of(&source).unwrap_or(journal.system_id)
         }
-        _ => new.system_id,
+        _ => request.system_id,
     };
     clusters::check_same_cluster(cx, &source, system_id, ErrorKind::Conflict)?;
     let mut journal = source.journal.take().unwrap_or_else(|| Journal::new(system_id));
+    // `tails` holds the spool records, one for each spool that may still contain WAL.
     let may_rebind = journal.tails.is_empty();
-    bind(&mut journal, new.source, system_id, may_rebind)?;
-    // Several members may append concurrently. This is safe because a page that does not follow the last one is
-    // refused, whichever member submits it.
-    let others: Vec<SessionId> = journal.sessions().collect();
-    for other in others {
-        let existing = cx.txn.session(other)?;
+    bind(&mut journal, request.source, system_id, may_rebind)?;
+    // Keep the open sessions of other agents, because several members of a source may append concurrently. This is safe
+    // because a page that does not follow the last one is refused, whichever member submits it.
+    let session_ids: Vec<SessionId> = journal.sessions().collect();
+    for session_id in session_ids {
+        let existing = cx.txn.session(session_id)?;
         let existing = existing.filter(|existing| existing.state == SessionState::Open);
         if let Some(existing) = &existing
-            && existing.agent != *new.agent
+            && existing.agent != *request.agent
         {
             continue;
         }
-        journal.remove_session(other);
+        journal.remove_session(session_id);
         let Some(existing) = existing else { continue };
         // This is a retry of the same call, whose reply may have been lost.
-        if existing.id == new.session {
+        if existing.id == request.session {
             return Ok(opened_reply(existing, &journal));
         }
         sessions::end(
@@ -88,12 +98,13 @@ pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, new: OpenJournalRequest
             "its agent opened the journal anew",
         )?;
     }
+    // A journal session has no job or snapshot, so those fields are zero.
     let session = Session {
-        id: new.session,
-        source: new.source.clone(),
+        id: request.session,
+        source: request.source.clone(),
         vault,
-        agent: new.agent.clone(),
-        incarnation: new.incarnation,
+        agent: request.agent.clone(),
+        incarnation: request.incarnation,
         job: JobId([0; 16]),
         attempt: 0,
         fence: cx.index,
@@ -111,13 +122,15 @@ pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, new: OpenJournalRequest
     journal.add_session(session.id);
     let reply = opened_reply(session.clone(), &journal);
     source.journal = Some(journal);
-    cx.txn.put(keys::source(new.source), &source)?;
+    cx.txn.put(keys::source(request.source), &source)?;
     sessions::put_open(cx, &session)?;
     Ok(reply)
 }
 
-/// Binds the journal to a cluster, and refuses a different one. An empty journal can be rebound if `may_rebind` is set,
-/// meaning that no spool may hold WAL for it, so that a mistaken first attempt is not permanent.
+/// Binds the journal to a PostgreSQL cluster, and refuses if it is bound to another.
+///
+/// An empty journal can be rebound, so that a mistaken first attempt is not permanent. The caller allows that with
+/// `may_rebind` if no spool can hold WAL of the previous cluster.
 pub(super) fn bind(
     journal: &mut Journal,
     source: &SourceRef,
@@ -149,19 +162,21 @@ fn opened_reply(session: Session, journal: &Journal) -> Reply {
     }
 }
 
+/// Appends a page to the journal of session `id`. `as_of_index` is the log index at which the controller checked that
+/// the page's content is stored.
 pub(super) fn append<R: Read>(
     cx: &mut Context<'_, '_, R>,
     id: SessionId,
     fence: u64,
     as_of_index: u64,
-    new: &NewPage,
+    new_page: &NewPage,
 ) -> Outcome {
     // A retry after a lost reply: a page with the same root hash is the same page.
-    if let Some(page) = cx.txn.journal_page(new.id)? {
-        if page.root_hash != new.root_hash {
+    if let Some(page) = cx.txn.journal_page(new_page.id)? {
+        if page.root_hash != new_page.root_hash {
             return refuse(
                 ErrorKind::Conflict,
-                format!("page {} already exists with a different root", new.id),
+                format!("page {} already exists with a different root", new_page.id),
             );
         }
         let Some(journal) = cx.txn.source(&page.source)?.and_then(|source| source.journal) else {
@@ -179,7 +194,7 @@ pub(super) fn append<R: Read>(
             format!("session {id} is a backup session, not a journal session"),
         );
     }
-    check_page(cx, &session, as_of_index, new)?;
+    check_page(cx, &session, as_of_index, new_page)?;
     let Some(mut source) = cx.txn.source(&session.source)? else {
         return refuse(
             ErrorKind::NotFound,
@@ -187,43 +202,43 @@ pub(super) fn append<R: Read>(
         );
     };
     let contents = Contents::of(cx, &source)?;
-    contents.check(new)?;
+    contents.check(new_page)?;
     let Some(mut journal) = source.journal.take() else {
         return refuse(
             ErrorKind::NotFound,
             format!("there is no journal of {}", session.source),
         );
     };
-    if new.number != journal.next_page || new.previous != journal.last_root {
+    if new_page.number != journal.next_page || new_page.previous != journal.last_root {
         return refuse(
             ErrorKind::Fenced,
             format!(
                 "page {} does not follow the last page in the journal of {}; reopen the journal",
-                new.number, session.source
+                new_page.number, session.source
             ),
         );
     }
-    let mut outcomes = Vec::with_capacity(new.files.len());
-    for file in &new.files {
+    let mut outcomes = Vec::with_capacity(new_page.files.len());
+    for file in &new_page.files {
         outcomes.push(add_file(
             cx,
             &session.source,
             &mut journal,
-            new.id,
+            new_page.id,
             file,
             contents,
         )?);
     }
     journal.next_page += 1;
-    journal.last_root = new.root_hash;
+    journal.last_root = new_page.root_hash;
     let reply = appended_reply(outcomes.clone(), &journal);
     let page = JournalPage {
-        id: new.id,
+        id: new_page.id,
         source: session.source.clone(),
         vault: session.vault,
-        number: new.number,
-        root_hash: new.root_hash,
-        root_len: new.root_len,
+        number: new_page.number,
+        root_hash: new_page.root_hash,
+        root_len: new_page.root_len,
         at: cx.now,
         outcomes,
     };
@@ -241,12 +256,13 @@ fn appended_reply(outcomes: Vec<JournalOutcome>, journal: &Journal) -> Reply {
     }
 }
 
-/// Validates a new page, and that no pack was lost since it was checked at `as_of_index`.
+/// Validates a new page. Refuses it if a pack of the vault was lost after the page's content was checked at
+/// `as_of_index`.
 fn check_page<R: Read>(
     cx: &Context<'_, '_, R>,
     session: &Session,
     as_of_index: u64,
-    new: &NewPage,
+    page: &NewPage,
 ) -> Outcome<()> {
     if as_of_index > cx.index {
         return refuse(
@@ -260,20 +276,20 @@ fn check_page<R: Read>(
             "packs of this vault were deleted or found damaged since the page was checked; check again",
         );
     }
-    if new.root_len == 0 || new.root_len > limits::ROOT_MAX as u64 {
+    if page.root_len == 0 || page.root_len > limits::ROOT_MAX as u64 {
         return refuse(
             ErrorKind::Invalid,
             format!("a root object must not exceed {} bytes", limits::ROOT_MAX),
         );
     }
-    if new.files.is_empty() || new.files.len() > limits::JOURNAL_PAGE_FILES {
+    if page.files.is_empty() || page.files.len() > limits::JOURNAL_PAGE_FILES {
         return refuse(
             ErrorKind::Invalid,
             format!("a page must contain 1 to {} files", limits::JOURNAL_PAGE_FILES),
         );
     }
-    let names: BTreeSet<&str> = new.files.iter().map(|file| file.name.as_str()).collect();
-    if names.len() < new.files.len() || !names.iter().all(|name| is_valid_file_name(name)) {
+    let names: BTreeSet<&str> = page.files.iter().map(|file| file.name.as_str()).collect();
+    if names.len() < page.files.len() || !names.iter().all(|name| is_valid_file_name(name)) {
         return refuse(
             ErrorKind::Invalid,
             format!(
@@ -301,36 +317,40 @@ fn add_file<R: Read>(
     source: &SourceRef,
     journal: &mut Journal,
     page: SnapshotId,
-    new: &NewFile,
+    new_file: &NewFile,
     contents: Contents,
 ) -> Outcome<JournalOutcome> {
-    let key = keys::journal_file(source, journal.generation(), &new.name);
-    let Some(mut file) = cx.txn.journal_file(source, journal.generation(), &new.name)? else {
-        // This includes names that retention has deleted, because a host that was rolled back writes different WAL
-        // under the same name.
+    let key = keys::journal_file(source, journal.generation(), &new_file.name);
+    let Some(mut stored) = cx
+        .txn
+        .journal_file(source, journal.generation(), &new_file.name)?
+    else {
+        // A name that retention has deleted is stored again like a new one, because a host that was rolled back writes
+        // different WAL under the same name.
         journal.files += 1;
-        journal.bytes = journal.bytes.saturating_add(new.len);
-        if contents.is_progress(&new.name) {
-            journal.last_file.clone_from(&new.name);
+        journal.bytes = journal.bytes.saturating_add(new_file.len);
+        if contents.is_progress(&new_file.name) {
+            journal.last_file.clone_from(&new_file.name);
             journal.last_at = cx.now;
         }
-        let file = JournalFile {
-            name: new.name.clone(),
-            len: new.len,
-            written_at: new.written_at,
-            content: new.content,
+        let stored = JournalFile {
+            name: new_file.name.clone(),
+            len: new_file.len,
+            written_at: new_file.written_at,
+            content: new_file.content,
             page,
             at: cx.now,
             divergent: Vec::new(),
         };
-        cx.txn.put(key, &file)?;
+        cx.txn.put(key, &stored)?;
         return Ok(JournalOutcome::Kept);
     };
-    if file.len == new.len && file.content == new.content {
+    if stored.len == new_file.len && stored.content == new_file.content {
         return Ok(JournalOutcome::There);
     }
-    let is_conflict = !contents.is_range(&new.name);
+    let is_conflict = !contents.is_range(&new_file.name);
     journal.divergent += u64::from(is_conflict);
+    // Record only the first conflict since archiving last made progress.
     if is_conflict
         && journal
             .refused
@@ -338,16 +358,16 @@ fn add_file<R: Read>(
             .is_none_or(|refused| refused.at < journal.last_at)
     {
         journal.refused = Some(RefusedFile {
-            name: new.name.clone(),
+            name: new_file.name.clone(),
             at: cx.now,
         });
     }
-    if file.divergent.len() < limits::JOURNAL_DIVERGENT_LISTED {
-        file.divergent.push(Divergent {
-            content: new.content,
+    if stored.divergent.len() < limits::JOURNAL_DIVERGENT_LISTED {
+        stored.divergent.push(Divergent {
+            content: new_file.content,
             page,
         });
-        cx.txn.put(key, &file)?;
+        cx.txn.put(key, &stored)?;
     }
     Ok(JournalOutcome::Divergent)
 }

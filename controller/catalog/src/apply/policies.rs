@@ -1,5 +1,8 @@
 //! The commands that store and assign policies, queue scheduled jobs and record their outcomes. Also records free
 //! space, sent alerts and scrub progress.
+//!
+//! Each source has two records here. Its `SourcePlan` holds its policy and the state of its schedule, and its
+//! `Shortfall` holds its unresolved problems.
 
 use super::{
     Context, Outcome, jobs, refuse,
@@ -108,8 +111,13 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name) -> Outco
         group.changed_at = cx.now;
         cx.txn.put(keys::group(&group.spec.name), &group)?;
     }
+    // Only the modified built-in policy can be deleted while a source uses it.
     for Source { source, .. } in cx.txn.all(&[keys::SOURCE])? {
-        let Some(mut plan) = cx.txn.source_plan(&source)?.filter(|plan| plan.policy == *name) else {
+        let Some(mut schedule) = cx
+            .txn
+            .source_plan(&source)?
+            .filter(|schedule| schedule.policy == *name)
+        else {
             continue;
         };
         if name.as_str() != STANDARD {
@@ -122,8 +130,8 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name) -> Outco
             );
         }
         // The built-in policy takes its place, which counts as a new assignment.
-        plan.assigned_at = cx.now;
-        cx.txn.put(keys::source_plan(&source), &plan)?;
+        schedule.assigned_at = cx.now;
+        cx.txn.put(keys::source_plan(&source), &schedule)?;
     }
     cx.txn.delete(keys::policy(name));
     Ok(Reply::Done)
@@ -168,7 +176,8 @@ pub(super) fn assign<R: Read>(
             ),
         );
     }
-    let plan = SourcePlan {
+    // The schedule starts afresh, but the records of earlier backups and test restores carry over.
+    let schedule = SourcePlan {
         policy,
         assigned_at: cx.now,
         planned: cx.now,
@@ -185,7 +194,7 @@ pub(super) fn assign<R: Read>(
         saved_at: previous.as_ref().map_or(0, |previous| previous.saved_at),
         whole_at: previous.map_or(0, |previous| previous.whole_at),
     };
-    cx.txn.put(keys::source_plan(source), &plan)?;
+    cx.txn.put(keys::source_plan(source), &schedule)?;
     Ok(true)
 }
 
@@ -195,19 +204,19 @@ pub(super) fn queue_backup<R: Read>(
     id: JobId,
     source: &SourceRef,
     agent: &Name,
-    planned: UnixMillis,
+    scheduled_at: UnixMillis,
 ) -> Outcome {
-    let Some(mut plan) = cx.txn.source_plan(source)? else {
+    let Some(mut schedule) = cx.txn.source_plan(source)? else {
         return refuse(ErrorKind::NotFound, format!("source {source} has no policy"));
     };
     let Reply::Job(mut job) = jobs::create(cx, id, &JobWork::Backup, source, agent)? else {
         return refuse(ErrorKind::Internal, "unexpected reply when creating a job");
     };
-    if plan.planned != planned {
-        (plan.planned, plan.failures, plan.failed_at) = (planned, 0, 0);
+    if schedule.planned != scheduled_at {
+        (schedule.planned, schedule.failures, schedule.failed_at) = (scheduled_at, 0, 0);
     }
-    job.requested_by = format!("{REQUESTED_BY_PREFIX}{}", plan.policy);
-    cx.txn.put(keys::source_plan(source), &plan)?;
+    job.requested_by = format!("{REQUESTED_BY_PREFIX}{}", schedule.policy);
+    cx.txn.put(keys::source_plan(source), &schedule)?;
     cx.txn.put(keys::job(id), &*job)?;
     Ok(Reply::Job(job))
 }
@@ -231,14 +240,14 @@ pub(super) fn record_backup_outcome<R: Read>(
         let error = has_failed.then(|| outcome.error.chars().take(ERROR_MAX).collect());
         shortfalls::update(cx, &job.source, |shortfall| shortfall.error = error)?;
     }
-    let Some(mut plan) = cx.txn.source_plan(&job.source)? else {
+    let Some(mut schedule) = cx.txn.source_plan(&job.source)? else {
         return Ok(());
     };
     let is_scheduled = of_job(job).is_some();
     match outcome.state {
         JobState::Succeeded | JobState::Partial => {
-            plan.failures = 0;
-            plan.error.clear();
+            schedule.failures = 0;
+            schedule.error.clear();
             // Use the snapshot's time, because a job whose agent or controller went offline finishes long after its
             // snapshot.
             let snapshot = outcome
@@ -246,41 +255,47 @@ pub(super) fn record_backup_outcome<R: Read>(
                 .map(|id| cx.txn.snapshot(id))
                 .transpose()?
                 .flatten();
-            let (new, bytes) = (outcome.stats.bytes_new, outcome.stats.bytes);
+            let (new_bytes, bytes) = (outcome.stats.bytes_new, outcome.stats.bytes);
+            // Update the baseline of new data per run (`usual`), and determine whether the backup looks anomalous.
             let is_suspect = if let Some(assessed) = cx.txn.shortfall(&job.source)?.anomalies {
-                plan.usual.note(cx.now, new, assessed.history.surge_base(bytes));
+                schedule
+                    .usual
+                    .note(cx.now, new_bytes, assessed.history.surge_base(bytes));
                 snapshot
                     .as_ref()
                     .is_some_and(|snapshot| snapshot.anomaly.is_some())
             } else {
-                // Below cluster level 3, every member must apply the rule of the earlier version.
+                // Below cluster level 3, snapshots are not assessed. Use the older rule, which compares file counts, so
+                // that members of all versions get the same result.
                 let mut baseline = FileCountBaseline {
-                    files: plan.files,
-                    lost_since: plan.lost_since,
+                    files: schedule.files,
+                    lost_since: schedule.lost_since,
                 };
                 let is_suspect = baseline.note(cx.now, Some(outcome.stats.files));
-                (plan.files, plan.lost_since) = (baseline.files, baseline.lost_since);
-                plan.usual.note(cx.now, new, bytes);
+                (schedule.files, schedule.lost_since) = (baseline.files, baseline.lost_since);
+                schedule.usual.note(cx.now, new_bytes, bytes);
                 is_suspect
             };
-            let at = snapshot.map_or(cx.now, |snapshot| snapshot.finished_at);
+            let finished_at = snapshot.map_or(cx.now, |snapshot| snapshot.finished_at);
+            // A suspect backup does not count as protection. `saved_at` includes partial backups, and `whole_at` only
+            // complete ones.
             if !is_suspect {
-                plan.saved_at = at;
+                schedule.saved_at = finished_at;
             }
             if outcome.state == JobState::Succeeded && !is_suspect {
-                plan.whole_at = at;
+                schedule.whole_at = finished_at;
             }
         }
         JobState::Failed | JobState::Interrupted if is_scheduled => {
-            (plan.failures, plan.failed_at) = (plan.failures.saturating_add(1), cx.now);
-            plan.error = outcome.error.chars().take(ERROR_MAX).collect();
+            (schedule.failures, schedule.failed_at) = (schedule.failures.saturating_add(1), cx.now);
+            schedule.error = outcome.error.chars().take(ERROR_MAX).collect();
         }
         // A cancelled run is not retried.
-        JobState::Cancelled if is_scheduled => plan.failures = 0,
+        JobState::Cancelled if is_scheduled => schedule.failures = 0,
         // The failure of an unscheduled run does not affect the schedule.
         _ => return Ok(()),
     }
-    cx.txn.put(keys::source_plan(&job.source), &plan)?;
+    cx.txn.put(keys::source_plan(&job.source), &schedule)?;
     Ok(())
 }
 
@@ -293,25 +308,26 @@ pub(super) fn accept<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> 
     let (incidents, suspect_since) = anomalies::accept(cx, name)?;
     let losses = shortfalls::update(cx, name, |shortfall| std::mem::take(&mut shortfall.losses))?;
     let losses = losses.len() as u64 + incidents;
-    let Some(mut plan) = cx.txn.source_plan(name)? else {
+    let Some(mut schedule) = cx.txn.source_plan(name)? else {
         return Ok(Reply::Count(losses));
     };
-    let mut count = losses + u64::from(plan.usual.surged_at > 0);
-    plan.usual.surged_at = 0;
-    if let Some(since) = plan.lost_since.take().or(suspect_since) {
+    let mut count = losses + u64::from(schedule.usual.surged_at > 0);
+    schedule.usual.surged_at = 0;
+    // Record the accepted period in `meant`, and count the latest snapshot as a normal backup.
+    if let Some(since) = schedule.lost_since.take().or(suspect_since) {
         count += 1;
-        plan.meant = Some((since, cx.now));
+        schedule.meant = Some((since, cx.now));
         let latest = source.latest.map(|latest| cx.txn.snapshot(latest)).transpose()?;
         if let Some(latest) = latest.flatten() {
-            plan.files = Some(latest.stats.files);
-            plan.saved_at = plan.saved_at.max(latest.finished_at);
+            schedule.files = Some(latest.stats.files);
+            schedule.saved_at = schedule.saved_at.max(latest.finished_at);
             if !latest.partial {
-                plan.whole_at = plan.whole_at.max(latest.finished_at);
+                schedule.whole_at = schedule.whole_at.max(latest.finished_at);
             }
         }
     }
     if count > 0 {
-        cx.txn.put(keys::source_plan(name), &plan)?;
+        cx.txn.put(keys::source_plan(name), &schedule)?;
     }
     Ok(Reply::Count(count))
 }
@@ -327,7 +343,7 @@ pub(super) fn resume_retention<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome 
     Ok(Reply::Count(was_paused.into()))
 }
 
-/// Records the stores' free space once a day.
+/// Records the stores' `free` space in bytes, at most once a day.
 pub(super) fn tick<R: Read>(cx: &mut Context<'_, '_, R>, free: Option<u64>) -> Outcome {
     let Some(free) = free else { return Ok(Reply::Done) };
     let mut history: FreeSpaceHistory = cx.txn.record(&[keys::ROOM])?.unwrap_or_default();
@@ -345,12 +361,12 @@ pub(super) fn tick<R: Read>(cx: &mut Context<'_, '_, R>, free: Option<u64>) -> O
 }
 
 /// Records the alerts that were sent. An alert without channels is resolved, and its record is removed.
-pub(super) fn record_sent_alerts<R: Read>(cx: &mut Context<'_, '_, R>, told: &[SentAlert]) -> Outcome {
-    for told in told.iter().take(SENT_ALERTS_MAX) {
-        if told.channels.is_empty() {
-            cx.txn.delete(keys::told(&told.key));
+pub(super) fn record_sent_alerts<R: Read>(cx: &mut Context<'_, '_, R>, alerts: &[SentAlert]) -> Outcome {
+    for alerts in alerts.iter().take(SENT_ALERTS_MAX) {
+        if alerts.channels.is_empty() {
+            cx.txn.delete(keys::told(&alerts.key));
         } else {
-            cx.txn.put(keys::told(&told.key), told)?;
+            cx.txn.put(keys::told(&alerts.key), alerts)?;
         }
     }
     Ok(Reply::Done)
@@ -368,13 +384,14 @@ pub(super) fn queue_test_restore<R: Read>(
     source: &SourceRef,
     agent: Option<&Name>,
     snapshot: SnapshotId,
-    planned: UnixMillis,
+    scheduled_at: UnixMillis,
     recovery: Option<RecoverySpec>,
 ) -> Outcome {
-    let Some(mut plan) = cx.txn.source_plan(source)? else {
+    let Some(mut schedule) = cx.txn.source_plan(source)? else {
         return refuse(ErrorKind::NotFound, format!("source {source} has no policy"));
     };
-    if plan.tested >= planned {
+    // `tested` is the scheduled time of the last test restore.
+    if schedule.tested >= scheduled_at {
         return refuse(
             ErrorKind::Conflict,
             format!("that test restore of {source} has already started"),
@@ -384,9 +401,9 @@ pub(super) fn queue_test_restore<R: Read>(
     let Reply::Job(mut job) = jobs::create(cx, id, &work, source, agent.unwrap_or(&source.agent))? else {
         return refuse(ErrorKind::Internal, "unexpected reply when creating a job");
     };
-    plan.tested = planned;
-    job.requested_by = format!("{REQUESTED_BY_PREFIX}{}", plan.policy);
-    cx.txn.put(keys::source_plan(source), &plan)?;
+    schedule.tested = scheduled_at;
+    job.requested_by = format!("{REQUESTED_BY_PREFIX}{}", schedule.policy);
+    cx.txn.put(keys::source_plan(source), &schedule)?;
     cx.txn.put(keys::job(id), &*job)?;
     Ok(Reply::Job(job))
 }

@@ -74,8 +74,8 @@ pub(super) fn describe(change: &RecoveryChange) -> (&'static str, String) {
     }
 }
 
-/// Whether a change made by the controller is audited. Only real runs are: the steps that agents execute, and the end
-/// of the run.
+/// Whether a change made by the controller is audited. Only updates of real runs are audited, and only if they create
+/// jobs or end the run.
 pub(super) fn is_audited(change: &RecoveryChange, reply: &Reply) -> bool {
     match (change, reply) {
         (RecoveryChange::Update { run, create, .. }, Reply::Put { changed: true, .. }) => {
@@ -192,10 +192,12 @@ fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name) -> Outcome {
     Ok(Reply::Done)
 }
 
+/// Stores a new run, and removes the plan's oldest finished runs of the same kind. Refused if too many of that kind are
+/// unfinished.
 pub(super) fn start<R: Read>(cx: &mut Context<'_, '_, R>, mut run: Run) -> Outcome {
     let name = run.plan.name.clone();
     require_plan(cx, &name)?;
-    let (active_max, kept) = match run.kind {
+    let (active_max, kept_max) = match run.kind {
         RunKind::Real | RunKind::Drill => (1, RUNS_KEPT),
         RunKind::DryRun | RunKind::Check => (CHECKS_ACTIVE_MAX, CHECKS_KEPT),
     };
@@ -211,7 +213,11 @@ pub(super) fn start<R: Read>(cx: &mut Context<'_, '_, R>, mut run: Run) -> Outco
     if cx.txn.recovery_run(run.id)?.is_some() {
         return refuse(ErrorKind::Conflict, format!("run {} already exists", run.id));
     }
-    for head in heads.iter().skip(kept - 1).filter(|head| head.state.is_over()) {
+    for head in heads
+        .iter()
+        .skip(kept_max - 1)
+        .filter(|head| head.state.is_over())
+    {
         remove(cx, &name, head);
     }
     let actor = &cx.proposal.actor;
@@ -220,6 +226,7 @@ pub(super) fn start<R: Read>(cx: &mut Context<'_, '_, R>, mut run: Run) -> Outco
     save(cx, run)
 }
 
+/// Applies an operator's decision to a run.
 fn decide<R: Read>(cx: &mut Context<'_, '_, R>, id: RunId, decision: &Decision) -> Outcome {
     let (mut run, actor) = (find(cx, id)?, &cx.proposal.actor);
     if let Err(reason) = run.decide(decision, &actor.to_string(), cx.now) {
@@ -251,7 +258,8 @@ fn decide<R: Read>(cx: &mut Context<'_, '_, R>, id: RunId, decision: &Decision) 
     save(cx, run)
 }
 
-/// Stores the new state of a run and creates and cancels its jobs, unless the stored run has another revision.
+/// Stores the new state of a run, and creates and cancels its jobs. Does nothing if the stored run has another
+/// revision, because the new state was then computed from outdated data.
 fn update<R: Read>(cx: &mut Context<'_, '_, R>, run: &Run, create: &[NewJob], cancel: &[JobId]) -> Outcome {
     let changed = cx
         .txn
@@ -259,8 +267,10 @@ fn update<R: Read>(cx: &mut Context<'_, '_, R>, run: &Run, create: &[NewJob], ca
         .is_some_and(|stored| stored.revision == run.revision);
     if changed {
         cancel_jobs(cx, cancel)?;
-        for new in create {
-            if let Reply::Job(mut job) = jobs::create(cx, new.id, &new.work, &new.source, &new.agent)? {
+        for new_job in create {
+            if let Reply::Job(mut job) =
+                jobs::create(cx, new_job.id, &new_job.work, &new_job.source, &new_job.agent)?
+            {
                 job.requested_by = format!("plan/{}", run.plan.name);
                 cx.txn.put(keys::job(job.id), &job)?;
             }
@@ -312,6 +322,7 @@ fn cancel_jobs<R: Read>(cx: &mut Context<'_, '_, R>, ids: &[JobId]) -> Outcome<(
     Ok(())
 }
 
+/// Stores a run with the next revision, and updates its plan's history and the list of active runs.
 fn save<R: Read>(cx: &mut Context<'_, '_, R>, mut run: Run) -> Outcome {
     run.revision = run.revision.saturating_add(1);
     let Run {

@@ -66,6 +66,7 @@ fn remove_expired<R: Read>(txn: &mut Txn<'_, R>, now: UnixMillis) -> Result<()> 
     let retention_ms = u64::try_from(limits::REQUEST_MEMORY.as_millis()).unwrap_or(u64::MAX);
     let oldest_kept = now.saturating_sub(retention_ms);
     for (key, value) in txn.page(&[keys::REQUEST_BY_TIME], None, REMOVED_PER_ENTRY)? {
+        // The key is a one-byte prefix, the time of the request as a big-endian `u64`, and its ID.
         let at = key
             .get(1..9)
             .and_then(|bytes| bytes.try_into().ok())

@@ -1,6 +1,7 @@
 //! Opens and ends sessions, and registers their packs.
 //!
-//! A source has at most one open backup session. A session's fence is the index of the entry that opened it.
+//! A source has at most one open backup session. A session's *fence* is the index of the log entry that opened it, and
+//! every write must present it.
 
 use super::{CommandError, Context, Outcome, jobs::clusters, refuse};
 use crate::{
@@ -62,31 +63,35 @@ pub(super) fn check_serves(source: &Source, agent: &Name) -> Outcome<()> {
     )
 }
 
-pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, new: NewSession<'_>) -> Outcome {
-    let vault = check_may_open(cx, new.agent, new.incarnation)?;
-    let Some(mut source) = cx.txn.source(new.source)? else {
-        return refuse(ErrorKind::NotFound, format!("there is no source {}", new.source));
+/// Opens a backup session for a running job, and reserves the sequence number of its snapshot.
+pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, request: NewSession<'_>) -> Outcome {
+    let vault = check_may_open(cx, request.agent, request.incarnation)?;
+    let Some(mut source) = cx.txn.source(request.source)? else {
+        return refuse(
+            ErrorKind::NotFound,
+            format!("there is no source {}", request.source),
+        );
     };
-    check_serves(&source, new.agent)?;
-    let Some(mut job) = cx.txn.job(new.job)? else {
-        return refuse(ErrorKind::NotFound, format!("there is no job {}", new.job));
+    check_serves(&source, request.agent)?;
+    let Some(mut job) = cx.txn.job(request.job)? else {
+        return refuse(ErrorKind::NotFound, format!("there is no job {}", request.job));
     };
-    if job.work != JobWork::Backup || job.source != *new.source || job.agent != *new.agent {
+    if job.work != JobWork::Backup || job.source != *request.source || job.agent != *request.agent {
         return refuse(
             ErrorKind::Denied,
             format!(
                 "job {} is not a backup of {} by {}",
-                new.job, new.source, new.agent
+                request.job, request.source, request.agent
             ),
         );
     }
-    if job.state != JobState::Running || job.attempt != new.attempt {
+    if job.state != JobState::Running || job.attempt != request.attempt {
         return refuse(
             ErrorKind::Fenced,
             format!(
                 "attempt {} of job {} is not running (it is {})",
-                new.attempt,
-                new.job,
+                request.attempt,
+                request.job,
                 job.state.as_str()
             ),
         );
@@ -95,32 +100,32 @@ pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, new: NewSession<'_>) ->
         && let Some(session) = cx.txn.session(open)?
     {
         // The same attempt is retrying, so the first reply may have been lost.
-        if session.job == new.job && session.attempt == new.attempt {
+        if session.job == request.job && session.attempt == request.attempt {
             return session_reply(cx, session);
         }
         return refuse(
             ErrorKind::Conflict,
             format!(
                 "source {} has an open session {open}; try again when it has finished",
-                new.source
+                request.source
             ),
         );
     }
-    if let Some(system_id) = new.system_id {
-        clusters::bind(cx, &mut source, system_id, new.job)?;
+    if let Some(system_id) = request.system_id {
+        clusters::bind(cx, &mut source, system_id, request.job)?;
     }
     let parent = source.latest;
     let session = Session {
-        id: new.session,
-        source: new.source.clone(),
+        id: request.session,
+        source: request.source.clone(),
         vault,
-        agent: new.agent.clone(),
-        incarnation: new.incarnation,
-        job: new.job,
-        attempt: new.attempt,
+        agent: request.agent.clone(),
+        incarnation: request.incarnation,
+        job: request.job,
+        attempt: request.attempt,
         fence: cx.index,
         parent,
-        snapshot: new.snapshot,
+        snapshot: request.snapshot,
         sequence: source.next_sequence,
         opened_at: cx.now,
         state: SessionState::Open,
@@ -133,7 +138,7 @@ pub(super) fn open<R: Read>(cx: &mut Context<'_, '_, R>, new: NewSession<'_>) ->
     source.next_sequence += 1;
     source.open_session = Some(session.id);
     job.session = Some(session.id);
-    cx.txn.put(keys::source(new.source), &source)?;
+    cx.txn.put(keys::source(request.source), &source)?;
     cx.txn.put(keys::job(job.id), &job)?;
     put_open(cx, &session)?;
     session_reply(cx, session)
@@ -167,6 +172,7 @@ pub(super) fn find_open<R: Read>(cx: &Context<'_, '_, R>, id: SessionId, fence: 
     }
 }
 
+/// Ends a session at its agent's request. A backup session then produces no snapshot.
 pub(super) fn close<R: Read>(
     cx: &mut Context<'_, '_, R>,
     id: SessionId,
@@ -231,12 +237,12 @@ pub(super) fn register<R: Read>(cx: &mut Context<'_, '_, R>, packs: &[PackRegist
         );
     }
     let mut outcomes = Vec::with_capacity(packs.len());
-    for (ordinal, new) in (0..).zip(packs) {
+    for (ordinal, registration) in (0..).zip(packs) {
         // Each pack has its own outcome, so that one closed session does not undo the registrations of others.
-        outcomes.push(match register_one(cx, ordinal, new) {
+        outcomes.push(match register_one(cx, ordinal, registration) {
             Ok(outcome) => outcome,
             Err(CommandError::Refused(refusal)) => PackOutcome::Refused(refusal),
-            Err(failed) => return Err(failed),
+            Err(error) => return Err(error),
         });
     }
     Ok(Reply::Packs(outcomes))
@@ -245,20 +251,20 @@ pub(super) fn register<R: Read>(cx: &mut Context<'_, '_, R>, packs: &[PackRegist
 fn register_one<R: Read>(
     cx: &mut Context<'_, '_, R>,
     ordinal: u32,
-    new: &PackRegistration,
+    registration: &PackRegistration,
 ) -> Outcome<PackOutcome> {
-    let mut session = find_open(cx, new.session, new.fence)?;
-    if session.vault != new.vault {
+    let mut session = find_open(cx, registration.session, registration.fence)?;
+    if session.vault != registration.vault {
         return refuse(
             ErrorKind::Denied,
             "a session can only register packs of its own vault",
         );
     }
     let pack = NewPack {
-        id: new.pack,
-        vault: new.vault,
-        len: new.len,
-        session: Some(new.session),
+        id: registration.pack,
+        vault: registration.vault,
+        len: registration.len,
+        session: Some(registration.session),
     };
     let outcome = add_pack(cx, ordinal, &pack)?;
     if outcome == PackOutcome::Registered {
@@ -275,65 +281,66 @@ pub(super) struct NewPack {
     pub session: Option<SessionId>,
 }
 
-/// Registers a pack, unless it is already registered or was deleted earlier.
+/// Registers a pack, unless it is already registered or was deleted earlier. `ordinal` is the pack's position in this
+/// log entry, which makes its key unique.
 pub(super) fn add_pack<R: Read>(
     cx: &mut Context<'_, '_, R>,
     ordinal: u32,
-    new: &NewPack,
+    pack: &NewPack,
 ) -> Outcome<PackOutcome> {
-    if new.len == 0 || new.len > limits::PACK_MAX as u64 {
+    if pack.len == 0 || pack.len > limits::PACK_MAX as u64 {
         return refuse(
             ErrorKind::Invalid,
             format!(
                 "a pack must not exceed {} bytes, but this one has {}",
                 limits::PACK_MAX,
-                new.len
+                pack.len
             ),
         );
     }
-    if cx.txn.pack_deleted_at(new.id)?.is_some() {
+    if cx.txn.pack_deleted_at(pack.id)?.is_some() {
         return Ok(PackOutcome::Refused(Refusal::new(
             ErrorKind::Conflict,
             format!(
                 "pack {} was permanently deleted; upload its content in a new pack",
-                new.id
+                pack.id
             ),
         )));
     }
-    if let Some(existing) = cx.txn.pack(new.id)? {
-        if existing.vault != new.vault || existing.len != new.len {
+    if let Some(existing) = cx.txn.pack(pack.id)? {
+        if existing.vault != pack.vault || existing.len != pack.len {
             return refuse(
                 ErrorKind::Conflict,
-                format!("pack {} is registered with a different vault or length", new.id),
+                format!("pack {} is registered with a different vault or length", pack.id),
             );
         }
         // Prevent a running garbage collection from deleting the pack.
-        cx.txn.delete(keys::pack_condemned(new.id));
+        cx.txn.delete(keys::pack_condemned(pack.id));
         return Ok(PackOutcome::AlreadyThere);
     }
     let record = Pack {
-        id: new.id,
-        vault: new.vault,
-        len: new.len,
-        session: new.session,
+        id: pack.id,
+        vault: pack.vault,
+        len: pack.len,
+        session: pack.session,
         registered_index: cx.index,
         registered_at: cx.now,
     };
-    cx.txn.put(keys::pack(new.vault, cx.index, ordinal), &record)?;
+    cx.txn.put(keys::pack(pack.vault, cx.index, ordinal), &record)?;
     cx.txn.put(
-        keys::pack_place(new.id),
+        keys::pack_place(pack.id),
         &PackPlace {
-            vault: new.vault,
+            vault: pack.vault,
             index: cx.index,
             ordinal,
         },
     )?;
-    let usage = cx.txn.vault_use(new.vault)?;
+    let usage = cx.txn.vault_use(pack.vault)?;
     cx.txn.put(
-        keys::vault_use(new.vault),
+        keys::vault_use(pack.vault),
         &VaultUse {
             packs: usage.packs + 1,
-            bytes: usage.bytes + new.len,
+            bytes: usage.bytes + pack.len,
             ..usage
         },
     )?;

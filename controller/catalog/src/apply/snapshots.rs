@@ -19,21 +19,23 @@ use holdfast_core::{ErrorKind, SessionId, SnapshotId, SourceRef, UnixMillis, lim
 /// Maximum length of a hold's reason, in characters.
 const HOLD_REASON_MAX: usize = 500;
 
+/// Makes the snapshot of session `id` visible. `as_of_index` is the log index at which the commit check found all of
+/// its data stored.
 pub(super) fn commit<R: Read>(
     cx: &mut Context<'_, '_, R>,
     id: SessionId,
     fence: u64,
     as_of_index: u64,
-    new: &NewSnapshot,
+    details: &NewSnapshot,
 ) -> Outcome {
     // A commit with the same root is a retry, whose first reply may have been lost.
     if let Some(session) = cx.txn.session(id)?
         && session.state == SessionState::Committed
         && session.fence == fence
         && let Some(snapshot) = cx.txn.snapshot(session.snapshot)?
-        && snapshot.root_hash == new.root_hash
+        && snapshot.root_hash == details.root_hash
     {
-        return repeat_commit(cx, &session, snapshot, new);
+        return repeat_commit(cx, &session, snapshot, details);
     }
     let session = sessions::find_open(cx, id, fence)?;
     if session.is_journal {
@@ -54,7 +56,7 @@ pub(super) fn commit<R: Read>(
             "packs of this vault were deleted or found damaged since the commit check; check again",
         );
     }
-    if new.root_len == 0 || new.root_len > limits::ROOT_MAX as u64 {
+    if details.root_len == 0 || details.root_len > limits::ROOT_MAX as u64 {
         return refuse(
             ErrorKind::Invalid,
             format!("a root object must not exceed {} bytes", limits::ROOT_MAX),
@@ -67,19 +69,19 @@ pub(super) fn commit<R: Read>(
         );
     };
     let job = cx.txn.job(session.job)?;
-    let by_agent = Actor::Agent(session.agent.clone()).to_string();
+    let agent_actor = Actor::Agent(session.agent.clone()).to_string();
     let mut snapshot = Snapshot {
         id: session.snapshot,
         source: session.source.clone(),
         vault: session.vault,
         sequence: session.sequence,
-        root_hash: new.root_hash,
-        root_len: new.root_len,
-        prev_root_hash: new.prev_root_hash,
+        root_hash: details.root_hash,
+        root_len: details.root_len,
+        prev_root_hash: details.prev_root_hash,
         started_at: session.opened_at,
         finished_at: cx.now,
-        stats: new.stats,
-        partial: new.partial,
+        stats: details.stats,
+        partial: details.partial,
         state: SnapshotState::Visible,
         deleted_at: 0,
         undo_until: 0,
@@ -88,27 +90,27 @@ pub(super) fn commit<R: Read>(
         held_at: None,
         is_brought_back: false,
         policy: job.as_ref().and_then(policies::of_job),
-        is_on_change: job.is_some_and(|job| job.requested_by == by_agent),
+        is_on_change: job.is_some_and(|job| job.requested_by == agent_actor),
         finished_counted: cx.txn.counted_time()?,
         committed_index: cx.index,
         deleted_counted: 0,
         job: session.job,
-        problems: new
+        problems: details
             .problems
             .iter()
             .take(limits::LISTED_PROBLEMS_MAX)
             .cloned()
             .collect(),
-        left_out: truncated(&new.left_out),
-        unused_excludes: truncated(&new.unused_excludes),
-        wal: new.wal.clone(),
-        position: new.position,
+        left_out: truncated(&details.left_out),
+        unused_excludes: truncated(&details.unused_excludes),
+        wal: details.wal.clone(),
+        position: details.position,
         last_test: None,
         anomaly: None,
         is_assessed: false,
     };
-    anomalies::assess(cx, &mut snapshot, new.comparison.as_deref())?;
-    shortfalls::update_losses(cx, &session, &new.file_counts)?;
+    anomalies::assess(cx, &mut snapshot, details.comparison.as_deref())?;
+    shortfalls::update_losses(cx, &session, &details.file_counts)?;
     source.latest = Some(snapshot.id);
     source.latest_at = cx.now;
     source.snapshots += 1;
@@ -127,27 +129,28 @@ fn repeat_commit<R: Read>(
     cx: &mut Context<'_, '_, R>,
     session: &Session,
     snapshot: Snapshot,
-    new: &NewSnapshot,
+    details: &NewSnapshot,
 ) -> Outcome {
     if snapshot.stats != RunStats::default() {
         return Ok(Reply::Snapshot(Box::new(snapshot)));
     }
-    // The snapshot was imported from the store before its agent could report the details.
+    // Empty statistics mean that the snapshot was imported from the store before its agent could report the details.
+    // Add them now.
     let mut updated = Snapshot {
-        stats: new.stats,
-        problems: new
+        stats: details.stats,
+        problems: details
             .problems
             .iter()
             .take(limits::LISTED_PROBLEMS_MAX)
             .cloned()
             .collect(),
-        left_out: truncated(&new.left_out),
-        unused_excludes: truncated(&new.unused_excludes),
-        position: new.position,
+        left_out: truncated(&details.left_out),
+        unused_excludes: truncated(&details.unused_excludes),
+        position: details.position,
         ..snapshot
     };
-    shortfalls::update_losses(cx, session, &new.file_counts)?;
-    anomalies::assess(cx, &mut updated, new.comparison.as_deref())?;
+    shortfalls::update_losses(cx, session, &details.file_counts)?;
+    anomalies::assess(cx, &mut updated, details.comparison.as_deref())?;
     cx.txn.put(keys::snapshot(updated.id), &updated)?;
     Ok(Reply::Snapshot(Box::new(updated)))
 }
@@ -171,7 +174,7 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, id: SnapshotId, undo_
     Ok(Reply::Deleted { undo_until })
 }
 
-/// Returns the current catalog time and counted time.
+/// Returns the current catalog time, and the counted time that the controllers have measured on their boot clocks.
 pub(super) fn now<R: Read>(cx: &Context<'_, '_, R>) -> Outcome<Now> {
     Ok(Now {
         date: cx.now,
@@ -193,6 +196,7 @@ pub(super) fn check_hold<R: Read>(cx: &Context<'_, '_, R>, snapshot: &Snapshot) 
     Ok(())
 }
 
+/// Hides a snapshot, and returns the time until which that can be undone.
 fn mark_deleted<R: Read>(cx: &mut Context<'_, '_, R>, mut snapshot: Snapshot, undo_ms: u64) -> Outcome<u64> {
     snapshot.state = SnapshotState::Deleted;
     snapshot.deleted_at = cx.now;
@@ -202,6 +206,8 @@ fn mark_deleted<R: Read>(cx: &mut Context<'_, '_, R>, mut snapshot: Snapshot, un
     Ok(snapshot.undo_until)
 }
 
+/// Deletes the snapshots that retention has selected. `history` is the hash of the snapshot history on which that
+/// decision was based.
 pub(super) fn delete_by_policy<R: Read>(
     cx: &mut Context<'_, '_, R>,
     source: &SourceRef,
@@ -242,6 +248,7 @@ pub(super) fn delete_by_policy<R: Read>(
     }
     refresh_latest(cx, source)?;
     let now = now(cx)?;
+    // The last snapshot may be deleted only if its host was deleted and the retention period of that host has expired.
     let has_expired = cx
         .txn
         .retirement(source)?
@@ -270,6 +277,7 @@ fn has_visible_snapshot<R: Read>(
     Ok(false)
 }
 
+/// Protects a snapshot from deletion until `until`, where 0 means indefinitely. An empty `reason` releases the hold.
 pub(super) fn hold<R: Read>(
     cx: &mut Context<'_, '_, R>,
     id: SnapshotId,
@@ -295,8 +303,8 @@ pub(super) fn hold<R: Read>(
 
 pub(super) fn undelete<R: Read>(cx: &mut Context<'_, '_, R>, id: SnapshotId) -> Outcome {
     let mut snapshot = find(cx, id)?;
-    // The content stays complete until garbage collection removes the record, even after the undo period. A running
-    // exclusive collection may already have selected the snapshot, though.
+    // A snapshot's content stays complete until garbage collection removes its record, so it can be undeleted even
+    // after the undo period. But a running exclusive garbage collection may already have selected it for removal.
     if cx.txn.is_gc_exclusive()? {
         return refuse(
             ErrorKind::Unavailable,

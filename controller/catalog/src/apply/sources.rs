@@ -29,6 +29,7 @@ pub(super) struct Settings<'c> {
     pub(super) limits: &'c HostLimits,
 }
 
+/// Creates or updates a source, and applies its policy setting.
 pub(super) fn put<R: Read>(
     cx: &mut Context<'_, '_, R>,
     name: &SourceRef,
@@ -80,7 +81,8 @@ pub(super) fn put<R: Read>(
     let before = cx.txn.source(name)?;
     let created = before.is_none();
     let mut source = before.unwrap_or_else(|| Source::new(name.clone(), cx.now));
-    // After a forced failover, a former controller member may have a new source with the same name.
+    // After a forced failover, a former controller may have created a source with the same name. Skip the sequence
+    // numbers that are reserved for its snapshots.
     if created {
         source.next_sequence += split::numbers_skipped(&*cx.txn)?;
     }
@@ -101,6 +103,8 @@ pub(super) fn put<R: Read>(
         source.spec = spec.cloned();
         source.limits = *limits;
         source.changed_at = cx.now;
+        // Existing snapshots may lack data that the source now covers. Record the first sequence number that can
+        // include it.
         if !created && may_cover_more(&source, &before) {
             let new_roots = NewRoots {
                 sequence: source.next_sequence,
@@ -133,7 +137,7 @@ pub(super) fn may_cover_more(new: &Source, old: &Source) -> bool {
     }
     match ((&new.postgres, &old.postgres), (&new.spec, &old.spec)) {
         ((Some(new), Some(old)), _) => new.cluster != old.cluster,
-        // Controllers do not interpret these settings, so every change counts.
+        // Controllers do not interpret the settings of other source kinds, so any change may add data.
         (_, (Some(new), Some(old))) => new.kind != old.kind || new.settings != old.settings,
         _ => true,
     }
@@ -158,6 +162,7 @@ fn check_members<R: Read>(
         );
     }
     let distinct: BTreeSet<&Name> = members.iter().chain([&name.agent]).collect();
+    // Without duplicates, the set has one more element than `members`: the source's own agent.
     if distinct.len() <= members.len() {
         return refuse(
             ErrorKind::Invalid,
@@ -235,6 +240,7 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> 
             format!("source {name} is being backed up; wait until its session ends"),
         );
     }
+    // `tails` holds the records of spools that may still contain WAL.
     let spool = source.journal.as_ref().and_then(|journal| journal.tails.first());
     if let Some(spool) = spool {
         return refuse(

@@ -1,4 +1,7 @@
 //! Fixtures for testing the catalog's state machine, and tests of tokens, sessions, jobs and snapshots.
+//!
+//! The fixtures take small integers as IDs: `create_job(1)` creates job 1, and `open(1, 2)` opens a session for its
+//! second attempt.
 
 use super::*;
 use crate::{
@@ -27,6 +30,7 @@ mod roster;
 mod test_restores;
 mod tokens;
 
+/// Returns the outcome of a command that registered a single pack.
 fn outcome_of(reply: Reply) -> PackOutcome {
     match reply {
         Reply::Packs(mut outcomes) if outcomes.len() == 1 => outcomes.remove(0),

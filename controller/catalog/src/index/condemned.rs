@@ -2,8 +2,8 @@
 //! can still be read.
 //!
 //! **Architecture invariant.** A pack is condemned in the index before it is condemned in the catalog. A commit check
-//! whose log entry follows the condemnation has therefore not relied on the pack. Both steps run under
-//! [`ChunkIndex::verdict`], as does sparing a pack.
+//! that starts after the catalog's condemnation therefore cannot rely on the pack. Both steps run under the lock that
+//! [`ChunkIndex::verdict`] takes, as does sparing a pack.
 
 use super::ChunkIndex;
 use crate::error::Result;

@@ -58,8 +58,8 @@ impl ChunkIndex {
         Ok(())
     }
 
-    /// Clears the sets of damaged and condemned packs. Call this only between tenures, when another leader may have
-    /// changed both.
+    /// Clears the sets of damaged and condemned packs. Call this only between two periods of leadership, because
+    /// another leader may have changed both sets in the catalog.
     pub fn clear_verdicts(&self) {
         self.damaged.packs.lock().clear();
         let mut live = self.live.write();

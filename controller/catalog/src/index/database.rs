@@ -43,7 +43,7 @@ const VERSION: u32 = 1;
 /// Size of a memtable before it is flushed. Up to five are held before a writer blocks, and each takes about twice the
 /// size of its rows in memory.
 const MEMTABLE_BYTES: u64 = 8 << 20;
-/// The smallest journal size that fjall allows. It bounds the replay at startup.
+/// The smallest size that fjall allows for its own write-ahead journal. It bounds the replay at startup.
 const JOURNAL_BYTES: u64 = 64 << 20;
 
 pub(super) struct Database {
@@ -71,8 +71,8 @@ fn key(table: u8, rest: &[u8]) -> Vec<u8> {
     key
 }
 
-/// Opens the database. If that fails for a reason that a new database would not share, such as permissions or space,
-/// moves it aside and creates a new one.
+/// Opens the database. If it is damaged, moves it aside and creates a new one. An error that a new database would have
+/// too, such as a missing permission or a full disk, is returned instead.
 pub(super) fn open_or_set_aside(dir: &Path, options: &IndexOptions) -> Result<(Database, LivePacks)> {
     let reason = if dir.join(DAMAGE_MARKER).exists() {
         "damage was detected during the previous run".to_owned()
@@ -124,6 +124,7 @@ pub(super) fn open(dir: &Path, options: &IndexOptions) -> Result<(Database, Live
     let database = Database { db, rows };
     match database.meta_number("version")? {
         Some(VERSION) => {}
+        // A new, empty database.
         None if database.next_pack()? == 0 => {
             database
                 .rows
@@ -201,6 +202,7 @@ fn is_damage(error: &io::Error) -> bool {
     )
 }
 
+/// Decodes a big-endian `u32`.
 fn number(bytes: &[u8]) -> Result<u32> {
     <[u8; 4]>::try_from(bytes)
         .map(u32::from_be_bytes)
@@ -226,6 +228,7 @@ impl Database {
         self.get_number(META, name.as_bytes())
     }
 
+    /// Returns the encoded locations of a chunk.
     pub fn row(&self, vault: u32, id: &ChunkId) -> Result<Option<fjall::UserValue>> {
         self.get(&rows::key(vault, id))
     }
@@ -238,19 +241,20 @@ impl Database {
         self.get_number(VAULT, vault.as_bytes())
     }
 
+    /// Returns the vault's number, and assigns one if it has none.
     pub fn vault_number_or_new(&self, vault: VaultId) -> Result<u32> {
         if let Some(number) = self.vault_number(vault)? {
             return Ok(number);
         }
-        let next = self.meta_number("next-vault")?.unwrap_or(0);
-        let after = next
+        let new_number = self.meta_number("next-vault")?.unwrap_or(0);
+        let next_number = new_number
             .checked_add(1)
             .ok_or_else(|| Error::corrupt("the chunk index", "vault numbers are exhausted"))?;
         let mut batch = self.batch();
-        batch.put(VAULT, vault.as_bytes(), &next.to_be_bytes());
-        batch.put_next_vault(after);
+        batch.put(VAULT, vault.as_bytes(), &new_number.to_be_bytes());
+        batch.put_next_vault(next_number);
         batch.commit()?;
-        Ok(next)
+        Ok(new_number)
     }
 
     /// The number for the next pack. Numbers are never reused, because old rows may still refer to them.
@@ -268,6 +272,7 @@ impl Database {
             .transpose()
     }
 
+    /// Whether rows of removed packs remain to be swept.
     pub fn unswept(&self) -> Result<bool> {
         Ok(self.meta_number("unswept")?.unwrap_or(0) != 0)
     }

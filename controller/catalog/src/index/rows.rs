@@ -24,6 +24,7 @@ pub(super) const CHUNK: u8 = b'c';
 /// Builds a chunk's key. A vault's keys are contiguous and sorted by chunk ID.
 #[must_use]
 pub fn key(vault: u32, id: &ChunkId) -> Vec<u8> {
+    // The table byte, a 4-byte vault number and a 32-byte chunk ID.
     let mut key = Vec::with_capacity(37);
     key.push(CHUNK);
     key.extend_from_slice(&vault.to_be_bytes());
@@ -88,12 +89,12 @@ impl LivePacks {
     }
 
     pub fn set(&mut self, number: u32) {
-        let at = number as usize / 64;
-        if self.words.len() <= at {
-            self.words.resize(at + 1, 0);
+        let word_index = number as usize / 64;
+        if self.words.len() <= word_index {
+            self.words.resize(word_index + 1, 0);
         }
         self.count += u64::from(!self.has(number));
-        self.words[at] |= 1 << (number % 64);
+        self.words[word_index] |= 1 << (number % 64);
     }
 
     pub fn clear(&mut self, number: u32) {

@@ -1,4 +1,4 @@
-//! Synchronises the chunk index with the catalog, reading only the directory of each pack.
+//! Synchronises the chunk index with the catalog. Only each pack's directory (its list of blobs) is read.
 
 use super::{ChunkIndex, IndexedPack};
 use crate::{
@@ -66,6 +66,7 @@ pub async fn add_since(
 ) -> Result<SyncReport> {
     let mut report = SyncReport::default();
     for vault in view.vaults()? {
+        // This key follows those of all packs that entry `since` registered.
         let from = Some(keys::pack(vault.id, since, u32::MAX));
         let packs = paged(|after, limit| view.packs_of(vault.id, after, limit));
         add_missing(index, store, packs.after(from), &mut report).await?;
@@ -73,25 +74,26 @@ pub async fn add_since(
     Ok(report)
 }
 
+/// Indexes those of `packs` that are not in the index yet, in batches.
 async fn add_missing(
     index: &Arc<ChunkIndex>,
     store: &dyn Store,
     mut packs: Paged<Pack, impl FnMut(Option<&[u8]>, usize) -> Result<Page<Pack>>>,
     report: &mut SyncReport,
 ) -> Result<()> {
-    let mut ready: Vec<IndexedPack> = Vec::new();
+    let mut batch: Vec<IndexedPack> = Vec::new();
     while let Some(page) = packs.next_page()?.filter(|page| !page.is_empty()) {
         let ids: Vec<PackId> = page.iter().map(|pack| pack.id).collect();
-        let known = index
+        let is_indexed = index
             .blocking(move |index| {
                 ids.iter()
                     .map(|id| index.has_pack(*id))
                     .collect::<Result<Vec<_>>>()
             })
             .await?;
-        for (pack, _) in page.iter().zip(known).filter(|(_, known)| !known) {
+        for (pack, _) in page.iter().zip(is_indexed).filter(|(_, is_indexed)| !is_indexed) {
             match read_pack(store, pack.id, pack.vault, pack.len).await {
-                Ok(read) => ready.push(read),
+                Ok(indexed_pack) => batch.push(indexed_pack),
                 Err(Error::Store(error)) if error.kind() == holdfast_core::ErrorKind::Unavailable => {
                     return Err(error.into());
                 }
@@ -104,26 +106,26 @@ async fn add_missing(
                     }
                 }
             }
-            let blobs: usize = ready.iter().map(|pack| pack.blobs.len()).sum();
-            if ready.len() >= BATCH_PACKS || blobs >= BATCH_BLOBS {
-                report.indexed += add(index, std::mem::take(&mut ready)).await?;
+            let blobs: usize = batch.iter().map(|pack| pack.blobs.len()).sum();
+            if batch.len() >= BATCH_PACKS || blobs >= BATCH_BLOBS {
+                report.indexed += add(index, std::mem::take(&mut batch)).await?;
             }
         }
     }
-    if !ready.is_empty() {
-        report.indexed += add(index, ready).await?;
+    if !batch.is_empty() {
+        report.indexed += add(index, batch).await?;
     }
     Ok(())
 }
 
-/// Marks the packs that the catalog records as damaged or condemned.
+/// Marks, in the index, the packs that the catalog records as damaged or condemned.
 ///
 /// # Errors
-/// Those of the catalog and the index.
+/// If the catalog or the index fails.
 pub async fn load_verdicts(index: &Arc<ChunkIndex>, view: &CatalogView) -> Result<()> {
     let damaged: Vec<PackId> = view.damaged_packs(None)?.iter().map(|damage| damage.id).collect();
     index.blocking(move |index| index.distrust(&damaged)).await?;
-    // Left by an interrupted collection. They are spared when that run is ended.
+    // An interrupted garbage collection may have left condemned packs. They are spared when that collection is ended.
     let condemned = view.condemned_packs()?;
     index.blocking(move |index| index.condemn(&condemned)).await
 }

@@ -11,6 +11,7 @@ fn id(n: u64) -> ChunkId {
     ChunkId(*blake3::hash(&n.to_le_bytes()).as_bytes())
 }
 
+/// Builds pack `n` with one 100-byte blob for each chunk number in `ids`.
 fn pack(n: u8, vault: VaultId, ids: std::ops::Range<u64>) -> IndexedPack {
     let blobs = ids
         .enumerate()
@@ -27,6 +28,7 @@ fn open(dir: &TempDir) -> ChunkIndex {
     ChunkIndex::open(&dir.path().join("index"), IndexOptions { cache_bytes: 8 << 20 }).unwrap()
 }
 
+/// Returns how many of the chunks with these numbers the index contains.
 fn count_known(index: &ChunkIndex, vault: VaultId, ids: std::ops::Range<u64>) -> usize {
     let ids: Vec<_> = ids.map(id).collect();
     index
@@ -269,23 +271,24 @@ fn lost_or_truncated_file_never_leaves_a_pack_without_chunks() {
         }
     }
     drop(index);
-    let home = dir.path().join("index");
-    let good = dir.path().join("good");
-    crate::durable::rename_durably(&home, &good).unwrap();
-    let files = walk(&good);
+    let index_dir = dir.path().join("index");
+    let intact_copy = dir.path().join("good");
+    crate::durable::rename_durably(&index_dir, &intact_copy).unwrap();
+    let files = walk(&intact_copy);
     assert!(files.len() > 5, "{files:?}");
     for file in &files {
         let len = usize::try_from(file.metadata().unwrap().len()).unwrap();
-        for keep in [None, Some(0), Some(len / 2), Some(len.saturating_sub(1))] {
-            copy(&good, &home);
-            let victim = home.join(file.strip_prefix(&good).unwrap());
-            match keep {
+        // `None` deletes the file, and a length truncates it.
+        for kept_len in [None, Some(0), Some(len / 2), Some(len.saturating_sub(1))] {
+            copy(&intact_copy, &index_dir);
+            let victim = index_dir.join(file.strip_prefix(&intact_copy).unwrap());
+            match kept_len {
                 None => std::fs::remove_file(&victim).unwrap(),
-                Some(keep) => std::fs::File::options()
+                Some(kept_len) => std::fs::File::options()
                     .write(true)
                     .open(&victim)
                     .unwrap()
-                    .set_len(keep as u64)
+                    .set_len(kept_len as u64)
                     .unwrap(),
             }
             let index = open(&dir);
@@ -297,7 +300,7 @@ fn lost_or_truncated_file_never_leaves_a_pack_without_chunks() {
                 match found {
                     Ok((true, known)) => {
                         let lost = known.iter().filter(|known| !**known).count();
-                        assert_eq!(lost, 0, "{} cut to {keep:?}: pack {n}", victim.display());
+                        assert_eq!(lost, 0, "{} cut to {kept_len:?}: pack {n}", victim.display());
                     }
                     Ok((false, _)) => {}
                     Err(error) => assert_eq!(error.kind(), ErrorKind::Corrupt, "{error}"),

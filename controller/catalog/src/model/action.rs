@@ -11,9 +11,9 @@ const PLACEHOLDER_SOURCE: &str = "recovery-plan";
 /// An action and the conditions under which it runs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ActionSpec {
-    /// What the agent does.
     pub action: Action,
-    /// The plan's name if the job belongs to a drill. The agent then refuses sections that are for production.
+    /// The recovery plan's name if the job belongs to a drill. The agent then refuses the sections of `agent.toml` that
+    /// are meant for production.
     pub drill: Option<Name>,
     /// The step's timeout. With 0, the agent uses its default.
     pub timeout_ms: u64,
@@ -71,6 +71,7 @@ impl ActionSpec {
     pub fn source(agent: &Name) -> SourceRef {
         SourceRef {
             agent: agent.clone(),
+            // The constant is a valid name, so the fallback is never used.
             source: PLACEHOLDER_SOURCE.parse().unwrap_or_else(|_| agent.clone()),
         }
     }
@@ -110,6 +111,7 @@ impl JobOutcome {
     /// The agent's one-line description of a successful action.
     #[must_use]
     pub fn summary(&self) -> Option<&str> {
+        // The agent reports it as a finding of the kind "result".
         let result = self.findings.iter().find(|finding| finding.what == "result")?;
         Some(&result.why)
     }

@@ -4,7 +4,7 @@ use holdfast_core::{SnapshotId, UnixMillis};
 use holdfast_policy::{Anomaly, History, Measures};
 use serde::{Deserialize, Serialize};
 
-/// The history of a source, and its anomalies that need a decision.
+/// The measurement history of a source, and the anomalies that an operator has yet to accept.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Anomalies {
     /// Measurements of what the source normally contains.
@@ -13,14 +13,14 @@ pub struct Anomalies {
     pub incidents: Vec<Incident>,
 }
 
-/// An anomaly that was not accepted, and whose data has not returned.
+/// An anomaly that no operator has accepted, and from which the source has not returned to normal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Incident {
     /// The anomaly of the first suspect snapshot.
     pub anomaly: Anomaly,
     /// When that snapshot finished.
     pub since: UnixMillis,
-    /// The last restorable snapshot before it, which retention keeps.
+    /// The last restorable snapshot before the anomaly. Retention keeps it.
     pub last_good: Option<SnapshotId>,
 }
 

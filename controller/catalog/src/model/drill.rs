@@ -7,9 +7,9 @@ use serde::{Deserialize, Serialize};
 /// A restore into a drill's scratch directory. It cannot name a target path or a server.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DrillRestoreSpec {
-    /// The plan, which names the drill's directory.
+    /// The recovery plan, whose name is also that of the drill's directory.
     pub plan: Name,
-    /// A single name below the drill's directory.
+    /// The target: a single path component below the drill's directory.
     pub directory: String,
     /// The snapshot to restore.
     pub snapshot: SnapshotId,
@@ -22,7 +22,7 @@ pub struct DrillRestoreSpec {
     /// For a dump, the JSON that selects and renames databases; empty to load all.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub options: String,
-    /// Read only this secondary store.
+    /// If set, the restore reads only from this secondary store.
     pub store: Option<StoreContents>,
 }
 

@@ -9,9 +9,8 @@ const LABEL: &str = "group/";
 /// The settings of a group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupSpec {
-    /// Its name.
     pub name: Name,
-    /// The document as applied, as JSON.
+    /// The document that was applied, in JSON.
     pub document: String,
     /// Its sources, in backup order.
     pub members: Vec<SourceRef>,
@@ -24,7 +23,6 @@ pub struct GroupSpec {
 /// A group, and the progress of its schedule.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Group {
-    /// Its settings.
     pub spec: GroupSpec,
     /// When it was first applied.
     pub created_at: UnixMillis,
@@ -34,9 +32,9 @@ pub struct Group {
     pub assigned_at: UnixMillis,
     /// The scheduled time of its last scheduled run; initially `assigned_at`.
     pub planned: UnixMillis,
-    /// How often that run has failed.
+    /// How many times the last scheduled run has failed.
     pub failures: u32,
-    /// When that run last failed; 0 = never.
+    /// When the last scheduled run last failed; 0 = never.
     pub failed_at: UnixMillis,
     /// The number of the last run that ended.
     pub last_number: u64,
@@ -61,9 +59,7 @@ impl Group {
 /// Identifies a run. The number alone does not, because both sides of a forced failover can use the same one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupRunRef {
-    /// The group.
     pub group: Name,
-    /// The run's number.
     pub number: u64,
     /// When the run was requested.
     pub created_at: UnixMillis,
@@ -86,7 +82,6 @@ pub enum GroupRunState {
 /// One backup of all members of a group.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GroupRun {
-    /// The group.
     pub group: Name,
     /// The run's number, from 1.
     pub number: u64,
@@ -94,11 +89,10 @@ pub struct GroupRun {
     pub created_at: UnixMillis,
     /// Who requested it, as in audit records; none for a scheduled run.
     pub requested_by: Option<String>,
-    /// The group's maximum spread at that time.
+    /// The group's `max_spread_ms` when the run was requested.
     pub max_spread_ms: u64,
-    /// The group's members at that time, in backup order.
+    /// The group's members when the run was requested, in backup order.
     pub members: Vec<RunMember>,
-    /// The run's state.
     pub state: GroupRunState,
     /// Why the run did not succeed; otherwise empty.
     pub error: String,
@@ -112,16 +106,15 @@ pub struct GroupRun {
     pub is_expired: bool,
 }
 
-/// The part of one source in a run.
+/// One source's backup within a run.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunMember {
-    /// The source.
     pub source: SourceRef,
-    /// Its backup, once that is queued.
+    /// The backup job, once it is queued.
     pub job: Option<JobId>,
     /// The snapshot that the backup made. A backup that did not succeed can have one too.
     pub snapshot: Option<SnapshotId>,
-    /// Why it did not succeed.
+    /// Why the backup did not succeed.
     pub error: Option<String>,
 }
 
@@ -187,9 +180,9 @@ pub enum GroupChange {
     Expire {
         name: Name,
         runs: Vec<GroupRunRef>,
-        /// See `GroupQueries::group_settings_times`.
+        /// When the group and its policy last changed; see `GroupQueries::group_settings_times`.
         settings: (UnixMillis, UnixMillis),
-        /// See `Queries::history_hash`.
+        /// The hash of each source's snapshot history; see `Queries::history_hash`.
         histories: Vec<(SourceRef, [u8; 32])>,
         undo_ms: u64,
     },

@@ -41,8 +41,8 @@ pub struct Journal {
     pub divergent: u64,
     /// The session that may append.
     pub open_session: Option<SessionId>,
-    /// The spools of agents that may have acknowledged WAL to their server that is not yet in the journal. A record is
-    /// kept until its agent removes it.
+    /// The spool records, one for each spool that may hold WAL which was acknowledged to PostgreSQL but is not in the
+    /// journal yet. A record is kept until its agent removes it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub tails: Vec<SpoolRecord>,
     /// The segments that retention has deleted, one range per timeline. This prevents a deleted file from being
@@ -52,7 +52,8 @@ pub struct Journal {
     /// Sessions of other members that may append in addition to `open_session`, one per agent.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub more_sessions: Vec<SessionId>,
-    /// The first file of the most recent series of refusals.
+    /// The first file that was refused for conflicting content in the most recent series of refusals. A series ends
+    /// when archiving makes progress.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub refused: Option<RefusedFile>,
     /// The range entries that retention has deleted. WAL is recorded in `pruned` instead.
@@ -66,7 +67,6 @@ pub struct Journal {
 /// A file that was refused because its name already had different content.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RefusedFile {
-    /// The file name.
     pub name: String,
     /// When the file was submitted.
     pub at: UnixMillis,
@@ -75,7 +75,6 @@ pub struct RefusedFile {
 /// A journal that a reset has closed. The record is removed with its last file.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClosedJournal {
-    /// The journal's state.
     pub journal: Journal,
     /// When it was closed.
     pub closed_at: UnixMillis,
@@ -104,7 +103,7 @@ impl Journal {
         }
     }
 
-    /// Creates an empty journal of that generation, bound to no cluster.
+    /// Creates an empty journal of the given generation that is not bound to a PostgreSQL cluster.
     #[must_use]
     pub fn unbound(generation: Generation) -> Self {
         Self {
@@ -125,7 +124,7 @@ impl Journal {
         self.next_page.saturating_sub(self.generation().first_page())
     }
 
-    /// Whether retention has deleted the file with that name.
+    /// Whether retention has deleted the WAL file `name`.
     #[must_use]
     pub fn is_pruned(&self, name: &str) -> bool {
         let Some(segment) = segment_of(name) else {
@@ -136,7 +135,7 @@ impl Journal {
         pruned.any(|range| range.first.as_str() <= segment && segment <= range.last.as_str())
     }
 
-    /// Records that retention deletes the file with that name.
+    /// Records that retention has deleted the WAL file `name`, by extending the pruned range of its timeline.
     pub fn prune(&mut self, name: &str) {
         let Some(segment) = segment_of(name) else { return };
         let same_timeline = |range: &&mut WalRange| range.first[..TIMELINE_LEN] == segment[..TIMELINE_LEN];
@@ -192,7 +191,8 @@ impl Journal {
 pub struct SpoolRecord {
     /// The agent that owns the spool.
     pub agent: Name,
-    /// The agent's incarnation. A spool that another incarnation opens does not replace this one.
+    /// The agent's incarnation. A spool that a later incarnation registers with a different mark does not replace this
+    /// record.
     pub incarnation: u32,
     /// An ID that the agent generates each time it opens the spool.
     pub mark: [u8; 16],
@@ -203,7 +203,6 @@ pub struct SpoolRecord {
 /// A page of a journal: files that were submitted together and are listed by one root object.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct JournalPage {
-    /// The page's ID.
     pub id: SnapshotId,
     /// The source to which the page belongs.
     pub source: SourceRef,

@@ -6,9 +6,7 @@ use serde::{Deserialize, Serialize};
 /// A pack that is stored on disk.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Pack {
-    /// The pack's ID.
     pub id: PackId,
-    /// The pack's vault.
     pub vault: VaultId,
     /// Size in bytes.
     pub len: u64,
@@ -23,9 +21,7 @@ pub struct Pack {
 /// A store that holds packs.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Store {
-    /// The store's ID.
     pub id: StoreId,
-    /// The store's site.
     pub site: Name,
     /// The store's path on the node that serves it.
     pub path: String,
@@ -43,7 +39,7 @@ pub struct ClockLeap {
 /// The garbage collection in progress.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GcRun {
-    /// Index of the entry that started it. Its later commands must present this.
+    /// Index of the log entry that started the collection. All its later commands must present this number.
     pub fence: u64,
     /// When it started.
     pub started_at: UnixMillis,

@@ -8,7 +8,6 @@ use serde::{Deserialize, Serialize};
 /// A policy as it was applied.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PolicyRecord {
-    /// The policy's name.
     pub name: Name,
     /// Its settings, as JSON; see `holdfast_policy::Policy`.
     pub document: String,
@@ -23,8 +22,8 @@ pub struct PolicyRecord {
     pub schedule_at: UnixMillis,
 }
 
-/// The policy of a source and the state of its schedule. This is a separate record, so that older versions preserve it
-/// when they write the source.
+/// The policy of a source and the state of its schedule; it is unrelated to recovery plans. This is a separate record,
+/// so that older versions preserve it when they write the source.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourcePlan {
     /// The policy's name.
@@ -33,20 +32,21 @@ pub struct SourcePlan {
     pub assigned_at: UnixMillis,
     /// The scheduled time of the last run; initially the time when the policy was assigned.
     pub planned: UnixMillis,
-    /// How often that run has failed.
+    /// How many times the last scheduled run has failed.
     pub failures: u32,
-    /// When that run last failed; 0 = never.
+    /// When the last scheduled run last failed; 0 = never.
     pub failed_at: UnixMillis,
     /// The error of the last run; empty if it did not fail.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub error: String,
-    /// The file count of the last backup that had not lost most files, and since when they are missing; see
-    /// `holdfast_policy::FileCountBaseline`.
+    /// The file count of the last backup that had not lost most files; see `holdfast_policy::FileCountBaseline`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<u64>,
+    /// Since when most of those files have been missing, if they are.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lost_since: Option<UnixMillis>,
-    /// The period in which backups that had lost most files were accepted as intended.
+    /// The start and end of the period in which backups had lost most files, and which an operator accepted as
+    /// intended.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub meant: Option<(UnixMillis, UnixMillis)>,
     /// The usual amount of new data per run.
@@ -55,10 +55,11 @@ pub struct SourcePlan {
     /// The scheduled time of the last test restore; 0 = none was scheduled.
     #[serde(default)]
     pub tested: UnixMillis,
-    /// When a backup last saved all readable data; 0 = not since the source has had a policy.
+    /// When a backup, complete or partial, last succeeded without being suspect; 0 = not since the source has had a
+    /// policy.
     #[serde(default)]
     pub saved_at: UnixMillis,
-    /// When a scheduled or manual backup last saved all data; 0 = not since the source has had a policy.
+    /// Like `saved_at`, but only complete backups count.
     pub whole_at: UnixMillis,
 }
 
@@ -115,8 +116,10 @@ impl FreeSpaceHistory {
     const SAMPLE_AGE_MAX_MS: u64 = 7 * 24 * 3600 * 1000;
 
     /// Returns the milliseconds until `free` bytes are used up at the sampled rate, or `None` if the store is not
-    /// growing or the rate is unknown. The rate does not depend on `free`, so this also works for other disks that
-    /// receive the same data.
+    /// growing or the rate is unknown.
+    ///
+    /// `free` need not be the free space of the sampled disk. It can be that of another disk that receives the same
+    /// data.
     #[must_use]
     pub fn time_to_fill(&self, free: u64, now: UnixMillis) -> Option<u64> {
         let ((first_at, first_free), (last_at, last_free)) = (*self.days.first()?, *self.days.last()?);
@@ -124,8 +127,8 @@ impl FreeSpaceHistory {
             return None;
         }
         let (elapsed, used) = (last_at.checked_sub(first_at)?, first_free.checked_sub(last_free)?);
-        let left = (u128::from(free) * u128::from(elapsed)).checked_div(u128::from(used))?;
-        Some(u64::try_from(left).unwrap_or(u64::MAX))
+        let remaining_ms = (u128::from(free) * u128::from(elapsed)).checked_div(u128::from(used))?;
+        Some(u64::try_from(remaining_ms).unwrap_or(u64::MAX))
     }
 }
 
@@ -172,7 +175,7 @@ mod tests {
         assert_eq!(
             history(7, 0).time_to_fill(200, 6 * DAY),
             None,
-            "a reserve is not growth"
+            "constant free space gives no forecast"
         );
         assert_eq!(history(6, 10).time_to_fill(200, 6 * DAY), None);
         assert_eq!(history(7, 10).time_to_fill(200, 30 * DAY), None);

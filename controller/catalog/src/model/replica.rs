@@ -8,15 +8,14 @@ use std::collections::BTreeMap;
 /// A secondary store.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicaRecord {
-    /// The store's name.
     pub name: Name,
     /// The ID in the store's marker.
     pub id: StoreId,
     /// Its settings, as JSON; see `holdfast_policy::StoreDocument`.
     pub document: String,
-    /// How far each vault has been copied. Used instead of the store's listing while that is unavailable.
+    /// How far each vault has been copied. Used while the store cannot be listed.
     pub marks: BTreeMap<VaultId, Watermark>,
-    /// The last day, counted from 1970, whose share of the store was scrubbed.
+    /// The last day, counted from 1970, for which the daily portion of the store was scrubbed.
     pub scrubbed_day: u64,
     /// All objects are locked at least until this time; 0 if unknown.
     #[serde(default, skip_serializing_if = "super::is_zero")]
@@ -39,14 +38,12 @@ pub struct Watermark {
     pub time: UnixMillis,
 }
 
-/// Records that a source's data was acknowledged before it reached a site that its policy requires in `after`.
+/// Records that a source's data was acknowledged before it reached a site that the policy's `after` setting requires.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Degraded {
     /// The site that lacks the data.
     pub site: Name,
-    /// The source.
     pub source: SourceRef,
-    /// The source's vault.
     pub vault: VaultId,
     /// When this first happened.
     pub since: UnixMillis,

@@ -24,7 +24,6 @@ pub struct Peer {
 /// A member of the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Member {
-    /// Its name.
     pub name: Name,
     /// How to reach it.
     pub peer: Peer,
@@ -50,10 +49,10 @@ impl Member {
     }
 }
 
-/// The cluster's members and its active one.
+/// The cluster's members, and which of them is active: the leader that serves clients.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Roster {
-    /// The level at which entries are applied.
+    /// The cluster level at which entries are applied.
     pub level: u8,
     /// Time zone of the built-in policy and of copy windows, so that a failover does not shift them.
     pub time_zone: String,
@@ -67,17 +66,17 @@ pub struct Roster {
     pub return_after: UnixMillis,
     /// The operator's lower bound for [`Self::min_copies`].
     pub required_copies: Option<usize>,
-    /// Peer keys of recently removed or failed members, which are informed of that when they connect.
+    /// Peer keys of recently removed or failed members. Such a member is notified of its status when it connects.
     pub retired: Vec<Name>,
-    /// The member that serves clients.
+    /// The node ID of the member that serves clients.
     pub active: u64,
     /// Index of the entry that activated the active member; 0 for the founder until its first failover or restart.
     pub tenure: u64,
-    /// The entry that created this record.
+    /// Index of the entry that created this record.
     pub formed_at: u64,
-    /// The last entry that changed the set of peers.
+    /// Index of the last entry that changed the set of peers.
     pub changed_at: u64,
-    /// The last entry that left a tombstone for a pack or root.
+    /// Index of the last entry that left a tombstone for a pack or root object.
     pub deleted_at: u64,
 }
 
@@ -162,7 +161,7 @@ impl Roster {
             .is_some_and(|member| member.site == self.preferred_site)
     }
 
-    /// Whether enough of the selected members are in-sync voters.
+    /// Whether at least `min_copies` in-sync voters satisfy `selected`.
     pub fn has_min_copies(&self, selected: impl Fn(u64) -> bool) -> bool {
         self.voters()
             .into_iter()
@@ -218,11 +217,10 @@ impl Applicants {
 /// A root object in the catalog. It is committed with its snapshot or page, and kept until enough stores have it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PendingRoot {
-    /// Its vault.
     pub vault: VaultId,
-    /// Its snapshot or page.
+    /// The ID of the snapshot or journal page.
     pub id: SnapshotId,
-    /// The object.
+    /// The encoded root object.
     #[serde(with = "serde_bytes")]
     pub bytes: Vec<u8>,
 }
@@ -270,13 +268,14 @@ pub enum RosterChange {
     Remove { name: Name, allow_fewer_copies: bool },
     /// Starts a tenure. Accepted only for an in-sync voter.
     Activate { id: u64 },
-    /// The member holds all objects up to `index`, which it read before it scanned its store.
+    /// Records that the member holds all objects registered up to `index`. The member read that index before it scanned
+    /// its store.
     Filled { id: u64, index: u64 },
     /// The member found objects missing from its store.
     Missed { id: u64 },
     /// The member's Raft log was rolled back.
     Fail { id: u64 },
-    /// The entry's holders have stored a pending root.
+    /// Records that the members in the entry's `Replication::holders` have stored a pending root object.
     RootStored { vault: VaultId, id: SnapshotId },
     /// An operator asked for another leader, which delays the return to the preferred site.
     TransferLeader { name: Name },

@@ -15,7 +15,7 @@ pub struct Rotation {
     pub granted_at: UnixMillis,
     /// The epoch that the agent last reported; 0 if unknown.
     pub epoch: u32,
-    /// The agent reported that its keys differ from the granted ones.
+    /// Whether the agent reported that its keys differ from the granted ones.
     pub has_conflict: bool,
 }
 
@@ -28,7 +28,6 @@ impl Rotation {
 /// A vault's keys, encrypted to one agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AgentGrant {
-    /// The agent.
     pub agent: Name,
     /// The public key to which the keys are encrypted.
     #[serde(with = "serde_bytes")]
@@ -42,7 +41,8 @@ pub struct AgentGrant {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[allow(missing_docs, reason = "the fields are those of the records")]
 pub enum KeyChange {
-    /// Adds a key object with a new epoch, if the vault still has exactly `known_objects`.
+    /// Adds a key object with a new epoch. `known_objects` is the number of key objects that the caller saw; the change
+    /// is refused if the vault now has a different number.
     Rotate {
         vault: VaultId,
         name: Name,

@@ -4,18 +4,18 @@ use super::{Anomalies, SourcePlan};
 use holdfast_core::{JobId, SnapshotId, UnixMillis};
 use serde::{Deserialize, Serialize};
 
-/// The unresolved problems of a source. They are stored separately from its `SourcePlan`, so that no policy change
-/// clears them.
+/// The unresolved problems with a source's backups. They are stored separately from the source's schedule state
+/// (`SourcePlan`), so that a policy change cannot clear them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Shortfall {
     /// The error of the last backup, if it failed.
     pub error: Option<String>,
-    /// A deadline that can no longer be postponed.
+    /// The deadline for the next restorable snapshot, once it can no longer be postponed.
     pub deadline: Option<Deadline>,
     /// Files that have neither returned nor been accepted as deleted, oldest loss first.
     pub losses: Vec<Loss>,
-    /// The last settings change that may have added data to the source, such as a new root. It is kept after a backup,
-    /// because that snapshot may be deleted again.
+    /// The last settings change that may have added data to the source, such as a new root directory. The record is
+    /// kept after the next backup, because that backup's snapshot may be deleted later.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub new_roots: Option<NewRoots>,
     /// The state of anomaly detection; `None` until a snapshot has been assessed.
@@ -24,7 +24,8 @@ pub struct Shortfall {
 }
 
 impl Shortfall {
-    /// Returns the recorded deadline, unless the restorable snapshot with this sequence number has lifted it.
+    /// Returns the deadline that still applies if the newest restorable snapshot has number `sequence`. Returns `None`
+    /// if there is no deadline, or if that snapshot is newer than the one for which the deadline was recorded.
     #[must_use]
     pub fn deadline_after(&self, sequence: u64) -> Option<UnixMillis> {
         self.deadline
@@ -33,7 +34,8 @@ impl Shortfall {
     }
 }
 
-/// The results of a source's backups that its snapshots do not show. A takeover needs them to assess the source.
+/// The results of a source's backups that cannot be derived from its snapshots. The `takeover` command needs them to
+/// assess the source.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Findings {
@@ -43,20 +45,21 @@ pub struct Findings {
     pub plan: Option<SourcePlan>,
 }
 
-/// Identifies the snapshots that were taken with the current roots or settings of a source.
+/// Identifies the snapshots that were taken with the current root directories and settings of a source.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NewRoots {
     /// The first sequence number assigned after the change.
     pub sequence: u64,
-    /// The backup that was active during the change. Its agent may have received the old roots.
+    /// The backup job that was active during the change. Its agent may have received the old settings.
     pub active_job: Option<JobId>,
 }
 
 impl NewRoots {
-    /// Whether the snapshot with this sequence number and job was taken with the new roots.
+    /// Whether the snapshot with this sequence number and job was taken with the new settings.
     #[must_use]
     pub fn are_in(self, sequence: u64, job: JobId) -> bool {
-        // A snapshot that was imported without its catalog record has no job.
+        // A snapshot that was imported without its catalog record has an all-zero job ID. It may have come from
+        // `active_job`, so it does not count.
         let is_other_job = |active| active != job && job != JobId([0; 16]);
         sequence >= self.sequence && self.active_job.is_none_or(is_other_job)
     }
@@ -74,23 +77,23 @@ pub struct Deadline {
 /// A directory that lost most of its files, as happens when its disk is not mounted.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Loss {
-    /// The directory.
+    /// The path of the directory.
     pub path: String,
-    /// How many files it had.
+    /// The number of files before the loss.
     pub files: u64,
-    /// When the first snapshot without them finished.
+    /// When the first snapshot without the files finished.
     pub since: UnixMillis,
-    /// The last snapshot that contains them.
+    /// The last snapshot that contains the files.
     pub last_copy: Option<SnapshotId>,
 }
 
-/// The number of files that a backup found below a root or a mount point.
+/// The number of files that a backup found below a root directory or a mount point.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FileCount {
-    /// The directory.
+    /// The path of the directory.
     pub path: String,
     /// The current number, or the previous one if `is_lost` is set.
     pub files: u64,
-    /// Most files of the previous snapshot are missing.
+    /// Whether most files of the previous snapshot are missing.
     pub is_lost: bool,
 }

@@ -5,8 +5,8 @@ use holdfast_core::{JobId, Name, SnapshotId, SourceRef, UnixMillis, VaultId};
 use holdfast_policy::Anomaly;
 use serde::{Deserialize, Serialize};
 
-/// The part of the undo period that `ignore_undo` cannot skip. It leaves time to notice a mistake, or a deletion with
-/// stolen administrator keys.
+/// The part of the undo period (in which a deleted snapshot can be undeleted) that `ignore_undo` cannot skip. It leaves
+/// time to notice a mistake, or a deletion with stolen administrator keys.
 const UNDO_MIN_MS: u64 = 24 * 3600 * 1000;
 
 /// An inclusive range of WAL segments.
@@ -21,12 +21,12 @@ pub struct WalRange {
     pub stop_lsn: u64,
 }
 
-/// A point in time by two clocks: the date, which can jump, and a monotonic counter.
+/// A point in time on two clocks. Periods that protect data must elapse on both, because only `date` can jump.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Now {
-    /// Catalog time.
+    /// Catalog time, which follows the leader's wall clock.
     pub date: UnixMillis,
-    /// Counted time; see `Queries::counted_time`.
+    /// Counted time, a monotonic count of the milliseconds for which controllers have run; see `Queries::counted_time`.
     pub counted: u64,
 }
 
@@ -43,9 +43,7 @@ pub enum SnapshotState {
 /// The state of a source after one backup.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Snapshot {
-    /// The snapshot's ID.
     pub id: SnapshotId,
-    /// The source that was backed up.
     pub source: SourceRef,
     /// The vault that stores its content.
     pub vault: VaultId,
@@ -55,28 +53,27 @@ pub struct Snapshot {
     pub root_hash: [u8; 32],
     /// Length of the root object in bytes.
     pub root_len: u64,
-    /// Hash of the previous root, as recorded in this root; `None` for the first.
+    /// Hash of the source's previous root object, as recorded in this snapshot's root object; `None` for the first
+    /// snapshot.
     pub prev_root_hash: Option<[u8; 32]>,
     /// When its session opened.
     pub started_at: UnixMillis,
     /// When it became visible.
     pub finished_at: UnixMillis,
-    /// Statistics of the backup.
     pub stats: RunStats,
     /// Whether some source data could not be read.
     pub partial: bool,
-    /// Whether it is visible or deleted.
     pub state: SnapshotState,
     /// When it was deleted; 0 if it is visible.
     pub deleted_at: UnixMillis,
     /// It can be undeleted until this time; 0 if it is visible.
     pub undo_until: UnixMillis,
-    /// The reason for its hold; empty if it has none.
+    /// The reason for its hold, which protects it from deletion; empty if it has no hold.
     pub hold: String,
-    /// When the hold expires; 0 = only when it is released.
+    /// When the hold expires; 0 if it lasts until it is released.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub hold_until: UnixMillis,
-    /// When a hold that expires was set.
+    /// When the hold was set. Recorded only for holds that expire.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub held_at: Option<Now>,
     /// Whether it was undeleted. Retention does not delete it again.
@@ -91,7 +88,8 @@ pub struct Snapshot {
     /// Counted time when it became visible; 0 if unknown. See `Queries::counted_time`.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub finished_counted: u64,
-    /// Index of the entry that committed it; 0 if it was imported, or committed by an earlier version.
+    /// Index of the Raft entry that committed it; 0 if it was imported, or committed by a Holdfast version that did not
+    /// record the index.
     #[serde(default, skip_serializing_if = "is_zero")]
     pub committed_index: u64,
     /// Counted time when it was deleted; 0 if it is visible or the time is unknown.
@@ -104,7 +102,7 @@ pub struct Snapshot {
     /// Mounted file systems that were skipped on purpose, at most `LISTED_LEFT_OUT_MAX`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub left_out: Vec<Problem>,
-    /// Exclude patterns that matched nothing, with the same limit.
+    /// Exclude patterns that matched nothing, at most `LISTED_LEFT_OUT_MAX`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub unused_excludes: Vec<String>,
     /// For a PostgreSQL source, the WAL that makes the snapshot consistent; `None` if an older agent created it.
@@ -119,7 +117,8 @@ pub struct Snapshot {
     /// Why its data is suspect; `None` once the change is accepted.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub anomaly: Option<Anomaly>,
-    /// Whether it was compared with the history of its source. Earlier versions did not do that.
+    /// Whether anomaly detection has compared it with the history of its source. False for snapshots from Holdfast
+    /// versions without anomaly detection.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_assessed: bool,
 }
@@ -136,9 +135,7 @@ impl Now {
 /// A snapshot or journal page whose root object has no intact copy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RootDamage {
-    /// The snapshot or page.
     pub id: SnapshotId,
-    /// Its vault.
     pub vault: VaultId,
     /// Whether it is a journal page.
     pub is_page: bool,
@@ -150,6 +147,7 @@ impl Snapshot {
     /// Whether the snapshot has an active hold. Setting the clock ahead does not end a hold.
     #[must_use]
     pub fn is_held(&self, now: Now) -> bool {
+        // Reaching `hold_until` is not enough: the hold's whole duration must also have elapsed on both clocks.
         let has_expired = self.hold_until != 0
             && now.date >= self.hold_until
             && self
@@ -158,9 +156,10 @@ impl Snapshot {
         !self.hold.is_empty() && !has_expired
     }
 
-    /// Returns the milliseconds until a deleted snapshot may be removed permanently, or 0 if it may be now. The period
-    /// must elapse in both catalog time and counted time, so setting the clock ahead does not shorten it. `ignore_undo`
-    /// limits the period to one day.
+    /// Returns the milliseconds until this deleted snapshot may be removed permanently; 0 if it may be removed now.
+    ///
+    /// The undo period must elapse in both catalog time and counted time, so setting the clock ahead does not shorten
+    /// it. `ignore_undo` limits the period to one day.
     #[must_use]
     pub fn undo_left(&self, now: Now, ignore_undo: bool) -> u64 {
         let full_period = self.undo_until.saturating_sub(self.deleted_at);

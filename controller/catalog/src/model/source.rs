@@ -32,7 +32,7 @@ pub struct Source {
     pub next_sequence: u64,
     /// The newest visible snapshot.
     pub latest: Option<SnapshotId>,
-    /// When that snapshot finished; 0 if there is none.
+    /// When the `latest` snapshot finished; 0 if there is none.
     pub latest_at: UnixMillis,
     /// The number of visible snapshots.
     pub snapshots: u64,
@@ -46,8 +46,8 @@ pub struct Source {
     /// The archive of changes after its snapshots; `None` until the journal is first used.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub journal: Option<Journal>,
-    /// The PostgreSQL cluster of its snapshots; `None` before its first backup, or if an older agent created all of
-    /// them.
+    /// The system identifier of the PostgreSQL cluster that its snapshots belong to; `None` before its first backup, or
+    /// if all its snapshots come from agents that did not report the identifier.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub system_id: Option<u64>,
     /// The last test restore of any of its snapshots that reached a verdict.
@@ -81,7 +81,7 @@ impl Source {
         }
     }
 
-    /// The agents that may write to the source: its own agent, then its members.
+    /// The agents that may write to the source: the agent in its name, then the additional agents listed as `members`.
     pub fn agents(&self) -> impl Iterator<Item = &Name> {
         let members = self.postgres.iter().flat_map(|spec| &spec.members);
         let members = members.chain(self.spec.iter().flat_map(|spec| &spec.members));
@@ -106,13 +106,13 @@ impl Source {
         self.spec.as_ref()?.journal
     }
 
-    /// Whether its agents run a follower that writes a stream.
+    /// Whether its agents run a follower task, which continuously reads the source's changes into a stream.
     #[must_use]
     pub fn is_followed(&self) -> bool {
         (self.streaming().is_some() || self.journal_mode().is_some()) && !self.is_deleted()
     }
 
-    /// Whether it was deleted, and remains only until its stream has expired.
+    /// Whether the source was deleted. The record then remains only until its stream has expired.
     #[must_use]
     pub fn is_deleted(&self) -> bool {
         self.journal
@@ -132,7 +132,7 @@ impl Source {
         self.journal_mode() == Some(JournalMode::Only)
     }
 
-    /// The generation of its journal, and of the snapshots that are taken now.
+    /// The current journal generation (the number of journal resets so far). New snapshots belong to it too.
     #[must_use]
     pub fn generation(&self) -> Generation {
         Generation::of_snapshot(self.next_sequence)

@@ -24,9 +24,11 @@ pub struct FilesSpec {
 pub struct PostgresSpec {
     /// The section `[postgres.NAME]` of agent.toml.
     pub cluster: Name,
-    /// Start with an immediate checkpoint, at the cost of extra I/O. Otherwise wait for the next spread checkpoint.
+    /// Whether a backup starts with an immediate checkpoint, at the cost of extra I/O. Otherwise it waits for the next
+    /// spread checkpoint.
     pub fast_checkpoint: bool,
-    /// Other agents whose servers belong to the same cluster. The primary and its standbys share one archive.
+    /// Other agents whose servers belong to the same PostgreSQL cluster. The primary and its standbys share one WAL
+    /// archive.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<Name>,
     /// Whether and how its WAL is streamed.
@@ -37,14 +39,13 @@ pub struct PostgresSpec {
 /// A source of any kind other than files and PostgreSQL.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourceSpec {
-    /// The source kind.
     pub kind: Name,
     /// A JSON object defined by the kind.
     pub settings: String,
     /// Other agents that may back the source up.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub members: Vec<Name>,
-    /// Whether an agent follows the source into a journal.
+    /// The kind of journal, if an agent continuously records the source's changes.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub journal: Option<JournalMode>,
 }
@@ -52,16 +53,15 @@ pub struct SourceSpec {
 /// A restore that is specific to the snapshot's source kind.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SourceRestoreSpec {
-    /// The snapshot to restore.
     pub snapshot: SnapshotId,
     /// An absolute directory, or the name of a server in `agent.toml`.
     pub target: String,
     /// A JSON object defined by the kind.
     pub options: String,
-    /// The directory need not be empty.
+    /// Whether to restore into a directory that is not empty.
     pub in_place: bool,
-    /// Only report the restore plan.
+    /// Whether to report the restore plan without restoring.
     pub dry_run: bool,
-    /// Skip the check for free space.
+    /// Whether to skip the check for free space.
     pub no_space_check: bool,
 }

@@ -1,4 +1,5 @@
-//! The settings and positions of journals that contain streams. Storing any of them requires cluster level 2.
+//! The settings and positions of journals that contain streams. These records may be stored only at cluster level 2 or
+//! higher, because controllers at level 1 do not support them.
 
 use holdfast_core::{StreamPosition, UnixMillis};
 use serde::{Deserialize, Serialize};
@@ -64,7 +65,7 @@ impl JournalMode {
 /// The part of a journal's streams that retention has deleted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExpiredRanges {
-    /// The end of the last deleted range entry.
+    /// Stream data before this position has been deleted.
     pub before: StreamPosition,
     /// The time of the last deleted record.
     pub until: UnixMillis,

@@ -5,7 +5,7 @@ use crate::Actor;
 use holdfast_core::{JobId, Name, SnapshotId, UnixMillis};
 use serde::{Deserialize, Serialize};
 
-/// How long a successful test restore remains valid as evidence.
+/// How long a successful test restore counts as evidence that the source can be restored.
 const TEST_AGE_MAX_MS: u64 = 90 * 24 * 3600 * 1000;
 
 impl Source {
@@ -29,7 +29,6 @@ impl Job {
 /// The parameters of a test restore.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TestRestoreSpec {
-    /// The snapshot to test.
     pub snapshot: SnapshotId,
     /// The point to which PostgreSQL recovers; `None` for the end of the backup.
     pub recovery: Option<RecoverySpec>,

@@ -5,6 +5,7 @@ use crate::kv::{decode, encode};
 use serde::{Serialize, de::DeserializeOwned};
 use std::fmt::Debug;
 
+/// Asserts that the record given as `json` serialises back to the same JSON, and that `stored` is its catalog encoding.
 #[track_caller]
 fn assert_forms<T: Serialize + DeserializeOwned + PartialEq + Debug>(json: &str, stored: &[u8]) {
     let record: T = serde_json::from_str(json).unwrap();

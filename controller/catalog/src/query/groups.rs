@@ -35,7 +35,7 @@ impl Condition {
         matches!(self, Self::Good | Self::Suspect)
     }
 
-    /// The name in the API.
+    /// Returns the name used in the API.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -53,9 +53,7 @@ impl Condition {
 /// A run, compared with the current state of its snapshots.
 #[derive(Debug, Clone)]
 pub struct InspectedRun {
-    /// The record.
     pub run: GroupRun,
-    /// Its condition.
     pub condition: Condition,
     /// Why the condition is not `Good`; otherwise empty.
     pub reason: String,
@@ -65,12 +63,11 @@ pub struct InspectedRun {
 
 /// Typed queries for groups.
 pub trait GroupQueries: Queries {
-    /// A group.
     fn group(&self, name: &Name) -> Result<Option<Group>> {
         self.record(&keys::group(name))
     }
 
-    /// All groups by name.
+    /// All groups, sorted by name.
     fn groups(&self) -> Result<Vec<Group>> {
         self.all(&[keys::GROUP])
     }
@@ -83,35 +80,35 @@ pub trait GroupQueries: Queries {
         }
     }
 
-    /// Returns a source's group, if both have the same policy. Such a source has no scheduled backups besides the
-    /// group's.
+    /// Returns a source's group, if the source and the group have the same policy. Such a source is scheduled only as
+    /// part of its group.
     fn scheduling_group(&self, source: &SourceRef) -> Result<Option<Group>> {
         let Some(group) = self.group_of(source)? else {
             return Ok(None);
         };
-        let own = self.source_plan(source)?.map(|plan| plan.policy);
-        Ok((own.is_some() && own == group.spec.policy).then_some(group))
+        let source_policy = self.source_plan(source)?.map(|plan| plan.policy);
+        Ok((source_policy.is_some() && source_policy == group.spec.policy).then_some(group))
     }
 
-    /// The name that determines a source's offset within its policy's `spread`.
+    /// The name from which a source's start offset within its policy's `spread` is derived. Sources that are scheduled
+    /// as a group use the group's name, so that they get the same offset.
     fn spread_name(&self, source: &SourceRef) -> Result<String> {
         let group = self.scheduling_group(source)?;
         Ok(group.map_or_else(|| source.to_string(), |group| group.label()))
     }
 
-    /// When a group and its policy last changed.
+    /// Returns when the group last changed, and when its policy last changed (0 if it has none).
     fn group_settings_times(&self, group: &Group) -> Result<(UnixMillis, UnixMillis)> {
         let policy = group.spec.policy.as_ref().map(|name| self.policy(name));
         let policy = policy.transpose()?.flatten();
         Ok((group.changed_at, policy.map_or(0, |policy| policy.changed_at)))
     }
 
-    /// A run.
     fn group_run(&self, id: &GroupRunRef) -> Result<Option<GroupRun>> {
         self.record(&keys::group_run(&id.group, id.number, id.created_at))
     }
 
-    /// The runs of a group, newest first. They outlive the group.
+    /// The runs of a group, newest first. Runs are kept after their group is deleted.
     fn group_runs(&self, name: &Name) -> Result<Vec<GroupRun>> {
         self.all(&keys::group_run_prefix(name))
     }
@@ -153,6 +150,7 @@ pub trait GroupQueries: Queries {
     /// Determines the condition of a run. The condition is not stored, so that undeleting or repairing a snapshot takes
     /// effect at once.
     fn inspect_group_run(&self, run: GroupRun) -> Result<InspectedRun> {
+        // A defect makes the run `Incomplete`. A doubt only makes it `Suspect`.
         let (mut snapshots, mut defect, mut doubt) = (Vec::new(), None, None);
         for member in &run.members {
             let (source, Some(id)) = (&member.source, member.snapshot) else {
@@ -165,6 +163,8 @@ pub trait GroupQueries: Queries {
                 defect = Some(format!("snapshot {id} of {source} was deleted"));
                 continue;
             };
+            // Since when the whole source (`lost_since`) or single directories (`losses`) have lacked most of their
+            // files.
             let lost_since = self.source_plan(source)?.and_then(|plan| plan.lost_since);
             let losses = self.shortfall(source)?.losses;
             if self.root_damage(source, id)?.is_some() {
@@ -181,7 +181,8 @@ pub trait GroupQueries: Queries {
                 .page(&keys::pack_damage_prefix(snapshot.vault), None, 1)?
                 .is_empty()
             {
-                // The catalog does not record which snapshots need a pack.
+                // The catalog does not record which snapshots need a pack, so one damaged pack makes every snapshot in
+                // its vault suspect.
                 doubt = Some(format!(
                     "the vault of {source} has corrupt or missing packs; `holdfastctl verify --read-data` lists \
                      the affected snapshots"

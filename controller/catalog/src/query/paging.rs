@@ -53,6 +53,7 @@ impl<T, F: FnMut(Option<&[u8]>, usize) -> Result<Page<T>>> Paged<T, F> {
 
     /// Reads the next page, which may be empty; `None` at the end. Use either this or the iterator, not both.
     pub fn next_page(&mut self) -> Result<Option<Vec<T>>> {
+        // Set the flag in advance, so that a failed read ends the iteration.
         if std::mem::replace(&mut self.is_finished, true) {
             return Ok(None);
         }

@@ -1,4 +1,5 @@
-//! Queries about journals that contain streams.
+//! Queries about journals that contain streams. Such a journal consists of range entries, each of which covers a range
+//! of stream offsets.
 
 use super::{Queries, paged};
 use crate::{
@@ -16,8 +17,8 @@ use std::collections::BTreeSet;
 pub struct Span {
     /// Its offsets, and the time of its last record.
     pub range: StreamRange,
-    /// The span has every record from this time on. It may begin earlier, because only the last time of each range
-    /// entry is known.
+    /// The time from which the span is known to hold every record. Its first record may be older, because a range entry
+    /// stores only the time of its last record.
     pub first_time: UnixMillis,
 }
 
@@ -29,8 +30,10 @@ impl Span {
     }
 }
 
-/// Merges the unexpired part of a range into a sorted list of spans. A stream's ID must be its start time.
+/// Merges the unexpired part of `range` into the sorted list `spans`. The ID of a stream must be the time at which the
+/// stream started.
 pub fn add_range(spans: &mut Vec<Span>, mut range: StreamRange, expired: Option<ExpiredRanges>) {
+    // A range at offset 0 is complete from the stream's start time, which is its ID.
     let mut first_time = match range.start {
         0 => range.stream.0.min(range.last_time),
         _ => range.last_time,
@@ -43,6 +46,7 @@ pub fn add_range(spans: &mut Vec<Span>, mut range: StreamRange, expired: Option<
             (range.start, first_time) = (before.offset, until.min(range.last_time));
         }
     }
+    // `spans[first..after]` are the spans that overlap or touch `range`.
     let first =
         spans.partition_point(|span| (span.range.stream, span.range.end) < (range.stream, range.start));
     let after =
@@ -58,7 +62,7 @@ pub fn add_range(spans: &mut Vec<Span>, mut range: StreamRange, expired: Option<
 
 /// Typed queries about streams.
 pub trait RangeQueries: Read + Sized {
-    /// A source's current or closed journal of that generation.
+    /// The source's journal of that generation, whether it is current or was closed by a reset.
     fn journal_of(&self, source: &SourceRef, generation: Generation) -> Result<Option<Journal>> {
         let current = self.source(source)?.and_then(|source| source.journal);
         if let Some(journal) = current.filter(|journal| journal.generation() == generation) {
@@ -88,7 +92,7 @@ pub trait RangeQueries: Read + Sized {
         Ok(())
     }
 
-    /// The oldest page that holds a range entry of a source.
+    /// The oldest journal page that holds a range entry of a source.
     fn first_range_page(&self, source: &Source) -> Result<Option<SnapshotId>> {
         let mut page = None;
         self.each_range(source, None, |_, file| {
@@ -98,7 +102,7 @@ pub trait RangeQueries: Read + Sized {
         Ok(page)
     }
 
-    /// The pages of a source whose root object is damaged.
+    /// The journal pages of a source whose root object is damaged.
     fn damaged_pages(&self, source: &SourceRef) -> Result<BTreeSet<SnapshotId>> {
         let pages = self
             .damaged_roots(source)?
@@ -107,7 +111,7 @@ pub trait RangeQueries: Read + Sized {
         Ok(pages.map(|damage| damage.id).collect())
     }
 
-    /// The spans that the intact pages of a source's journal form.
+    /// The contiguous parts of a source's streams that are stored in intact journal pages.
     fn spans(&self, source: &Source) -> Result<Vec<Span>> {
         let (damaged, mut spans) = (self.damaged_pages(&source.source)?, Vec::new());
         let expired = source.journal.as_ref().and_then(|journal| journal.expired);
@@ -120,7 +124,7 @@ pub trait RangeQueries: Read + Sized {
         Ok(spans)
     }
 
-    /// Whether the catalog still has any page of a source. This scans the pages of all sources.
+    /// Whether the catalog still has any journal page of a source. This scans the pages of all sources.
     fn has_pages(&self, source: &SourceRef) -> Result<bool> {
         let mut is_found = false;
         self.scan(&[keys::JOURNAL_PAGE], |_, value| {

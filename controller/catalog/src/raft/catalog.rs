@@ -28,12 +28,13 @@ const PROPOSE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Pause before the leader asks its followers again to confirm a read.
 const READ_RETRY_DELAY: Duration = Duration::from_millis(50);
 
-/// Copies objects from the active member's store to the other members.
+/// Copies objects from the leader's primary store to the other members.
 #[async_trait::async_trait]
 pub trait Mirror: Send + Sync {
-    /// Returns the members that have synced all of these objects, once there are enough of them.
+    /// Waits until enough members have durably stored all of `objects`, and returns the node IDs of those members.
     async fn mirror(&self, objects: &[ObjectKind]) -> Result<BTreeSet<u64>>;
-    /// Writes a committed root to the stores. A failure loses nothing: the catalog keeps the root until a retry succeeds.
+    /// Writes a committed root object to the members' stores. A failure loses nothing, because the catalog keeps the
+    /// object until a retry succeeds.
     async fn publish(&self, catalog: &Catalog, root: PendingRoot);
 }
 
@@ -45,9 +46,11 @@ pub struct Catalog {
     applied: watch::Receiver<u64>,
     time: Arc<CatalogTime>,
     log: LogStore,
-    /// Whether this node has been the leader since it started. If so, every acknowledged entry is applied here.
+    /// Whether this node has confirmed its leadership at least once since it started. For a sole voter, this means that
+    /// every acknowledged entry has been applied.
     has_led: Arc<AtomicBool>,
-    /// The tenure on whose behalf this handle reads and proposes.
+    /// The tenure in which this handle reads and proposes, and that tenure's mirror. A tenure is one period in which a
+    /// member serves as the leader; it is identified by the index of the entry that began it.
     tenure: Option<(u64, Arc<dyn Mirror>)>,
 }
 
@@ -70,8 +73,8 @@ impl Catalog {
         }
     }
 
-    /// A handle for the services of one tenure. It mirrors objects before it registers them, and stops working when
-    /// another tenure begins.
+    /// Returns a handle for the services of one tenure (period of leadership). The handle mirrors objects before it
+    /// registers them, and stops working when another tenure begins.
     #[must_use]
     pub fn for_tenure(&self, tenure: u64, mirror: Arc<dyn Mirror>) -> Self {
         Self {
@@ -80,7 +83,8 @@ impl Catalog {
         }
     }
 
-    /// Discards the time since this node's last proposal, which another leader has already counted.
+    /// Drops the time that has elapsed since this node's last proposal. Another leader has already added that period to
+    /// counted time, and it must not be added twice.
     pub fn discard_elapsed(&self) {
         self.time.take_elapsed();
     }
@@ -96,7 +100,7 @@ impl Catalog {
         }
     }
 
-    /// Proposes a command whose objects the caller has mirrored to `holders`.
+    /// Proposes a command whose objects the caller has already mirrored to the members in `holders`.
     ///
     /// # Errors
     /// As [`Self::propose`].
@@ -111,7 +115,8 @@ impl Catalog {
             .1)
     }
 
-    /// Commits a snapshot or page together with its root object, then writes that to the members' stores.
+    /// Commits a snapshot or journal page together with its root object, then writes the root object to the members'
+    /// stores. Returns the index of the entry and the reply.
     ///
     /// # Errors
     /// As [`Self::propose`].
@@ -195,6 +200,7 @@ impl Catalog {
         .await
     }
 
+    /// Commits a command whose objects are already mirrored. Returns the index of the entry and the reply.
     async fn write(
         &self,
         actor: Actor,
@@ -241,8 +247,9 @@ impl Catalog {
         }
     }
 
-    /// Checks that the cluster supports entries of level `needed`. An older controller would misread such an entry, so
-    /// it must not reach the log until that is ruled out.
+    /// Checks that all members support cluster level `needed`, and records the level in the log to lock out older
+    /// programs. An older controller would misread an entry of that level, so both must happen before the entry is
+    /// appended.
     async fn require_level(&self, needed: u8) -> Result<()> {
         if needed == level::FIRST {
             return Ok(());
@@ -280,7 +287,7 @@ impl Catalog {
         let confirmed = tokio::time::timeout(PROPOSE_TIMEOUT, async {
             loop {
                 match self.raft.ensure_linearizable().await {
-                    // openraft waits only one heartbeat for the followers.
+                    // openraft waits only one heartbeat interval for the followers, so retry until the timeout.
                     Err(RaftError::APIError(CheckIsLeaderError::QuorumNotEnough(_))) => {
                         tokio::time::sleep(READ_RETRY_DELAY).await
                     }
@@ -298,8 +305,8 @@ impl Catalog {
         Ok(self.view.clone())
     }
 
-    /// Returns the catalog as applied on this node, which may be stale. Meant for executors, which act on applied
-    /// state.
+    /// Returns the catalog as applied on this node, which may be stale. Use it in tasks that only act on entries that
+    /// are already applied.
     #[must_use]
     pub fn view(&self) -> CatalogView {
         self.view.clone()
@@ -347,13 +354,13 @@ impl Catalog {
     }
 
     /// Milliseconds by which the wall clock is ahead of (positive) or behind catalog time. Catalog time does not follow
-    /// steps of the wall clock.
+    /// large steps of the wall clock.
     #[must_use]
     pub fn wall_offset_millis(&self) -> i64 {
         self.time.wall_offset_millis()
     }
 
-    /// The leader and term known to this node; `None` while there is no leader.
+    /// The leader's node ID and the current term, as known to this node; `None` while there is no leader.
     #[must_use]
     pub fn leader(&self) -> Option<(u64, u64)> {
         let metrics = self.raft.metrics();

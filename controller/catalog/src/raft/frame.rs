@@ -86,22 +86,24 @@ fn frame(kind: u32, body: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(FRAME_HEADER_LEN + body.len());
     bytes.extend_from_slice(&FRAME_MAGIC.to_le_bytes());
     bytes.extend_from_slice(&kind.to_le_bytes());
-    // Bodies are bounded by FRAME_BODY_MAX.
+    // The fallback is never used, because bodies are bounded by `FRAME_BODY_MAX`.
     bytes.extend_from_slice(&u32::try_from(body.len()).unwrap_or(u32::MAX).to_le_bytes());
+    // Bytes 4..12 are the kind and the length.
     let sum = crc32c::crc32c_append(crc32c::crc32c(&bytes[4..12]), body);
     bytes.extend_from_slice(&sum.to_le_bytes());
     bytes.extend_from_slice(body);
     bytes
 }
 
-/// Parses a segment. If `is_last` is set, a crash may have torn its end; `None` means that even the header is torn.
+/// Parses segment `number`. Only the last segment (`is_last`) may have an end that a crash has torn. Returns `None` if
+/// even the header of that segment is torn.
 ///
 /// # Errors
 /// `Corrupt` when data that was once durable has changed.
 pub fn scan(bytes: &[u8], number: u64, is_last: bool) -> Result<Option<Scan>> {
     let subject = || format!("segment {number} of the Raft log");
     if bytes.get(..SEGMENT_HEADER_LEN) != Some(&segment_header(number)[..]) {
-        // The header is durable before the first frame is written.
+        // The header is synced before the first frame is written, so a bad header followed by a frame is corruption.
         return if is_last && !has_frame(bytes) {
             Ok(None)
         } else {
@@ -115,6 +117,7 @@ pub fn scan(bytes: &[u8], number: u64, is_last: bool) -> Result<Option<Scan>> {
     let mut end = SEGMENT_HEADER_LEN;
     while end < bytes.len() {
         let Some((frame, len)) = parse(bytes, end) else {
+            // Only the last frame of the last segment can be torn. Anything else is corruption.
             if !is_last || has_frame(&bytes[end + 1..]) {
                 return Err(Error::corrupt(
                     subject(),
@@ -154,6 +157,7 @@ fn parse(bytes: &[u8], at: usize) -> Option<(Frame, usize)> {
     Some((frame, FRAME_HEADER_LEN + len))
 }
 
+/// Returns the segment offset and length of each entry in a frame body that begins at offset `start`.
 fn records(body: &[u8], start: usize) -> Option<Vec<(usize, usize)>> {
     let mut records = Vec::new();
     let mut at = 0;

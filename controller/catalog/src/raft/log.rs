@@ -25,10 +25,13 @@ use std::{
 
 /// When a segment reaches this length, it is closed and a new one is started.
 pub const SEGMENT_BYTES: usize = 8 << 20;
-/// The file with the last purged entry. The cluster level is added to its version byte. Every release reads this file
-/// before any other state and refuses an unknown version, so an older program cannot open, or change, a cluster member.
+/// The file that holds the ID of the last purged entry. It also stores the cluster level (the set of catalog features
+/// in use), which is added to the file's leading version byte.
+///
+/// Every release reads this file before any other state and refuses an unknown version. An older program therefore
+/// cannot open, or change, the state of a cluster member.
 const PURGED_FILE: &str = "purged";
-/// Added to the level of a single controller whose entries need that level.
+/// Set in the stored level of a controller that is not a cluster member, but whose entries need that level.
 const SINGLE_CONTROLLER_FLAG: u8 = 0x40;
 
 /// The log of one node. Its methods block; one thread at a time appends.
@@ -39,7 +42,7 @@ pub struct Log {
     locations: BTreeMap<u64, Location>,
     last: Option<LogId>,
     purged: Option<LogId>,
-    /// The cluster level. On a single controller it is 0, or includes [`SINGLE_CONTROLLER_FLAG`].
+    /// The level as stored in `PURGED_FILE`. On a single controller it is 0, or includes [`SINGLE_CONTROLLER_FLAG`].
     level: u8,
 }
 
@@ -61,7 +64,7 @@ struct Location {
     len: usize,
 }
 
-/// The location of an entry, for reading it without holding the lock on the log.
+/// The location of an entry and the path of its segment, for reading the entry without holding the lock on the log.
 pub struct EntryPlace(Location, PathBuf);
 
 impl Log {
@@ -108,9 +111,11 @@ impl Log {
         Ok(log)
     }
 
+    /// Reads segment `number`, indexes its entries, and truncates a torn end.
     fn load(&mut self, number: u64, is_last: bool) -> Result<()> {
         let path = segment_path(&self.dir, number);
         let bytes = std::fs::read(&path).map_err(|e| Error::io("read", &path, e))?;
+        // `None` means that a crash tore the header of a new segment, which then holds no entries.
         let Some(scan) = frame::scan(&bytes, number, is_last)? else {
             durable::remove(&path)?;
             return durable::sync_dir(&self.dir);
@@ -164,12 +169,12 @@ impl Log {
         if self.last.is_some_and(|last| index == last.index + 1) {
             return Ok(());
         }
-        let is_bridged = match purged {
-            // A segment may still contain entries that were purged.
+        let may_start_log = match purged {
+            // The entry is itself purged but still in a segment, or it directly follows the purged entries.
             Some(purged) => index <= purged + 1,
             None => self.last.is_none() && index == 0,
         };
-        if is_bridged {
+        if may_start_log {
             self.locations.clear();
             return Ok(());
         }
@@ -256,6 +261,7 @@ impl Log {
         Ok(())
     }
 
+    /// Removes the entries from `index` on from the in-memory index.
     fn forget_from(&mut self, index: u64) {
         self.locations.split_off(&index);
         self.last = self
@@ -352,10 +358,13 @@ impl Log {
 
     fn write_purged(&self, level: u8, purged: Option<LogId>) -> Result<()> {
         let mut bytes = small_bytes(&purged)?;
+        // The first byte is the record version.
         bytes[0] += level;
         durable::replace(&self.dir.join(PURGED_FILE), &bytes)
     }
 
+    /// Appends a frame and syncs it. `highest` is the highest entry index in the frame, or 0 if it has no entries.
+    /// Returns the segment's file, the segment's number and the frame's offset.
     fn write_frame(&mut self, bytes: &[u8], highest: u64) -> Result<(Arc<File>, u64, usize)> {
         if self
             .segments
@@ -428,6 +437,7 @@ impl EntryPlace {
 
     fn read_bytes(&self) -> Result<Vec<u8>> {
         let Self(location, path) = self;
+        // Also read the 8-byte record header (length and checksum) that precedes the entry.
         let mut bytes = vec![0; location.len + 8];
         location
             .file
@@ -493,7 +503,7 @@ fn segment_numbers(dir: &Path) -> Result<Vec<u64>> {
     Ok(numbers)
 }
 
-/// The content of a small record file, with its checksum.
+/// The format of a small record: a file that holds one value, such as the vote, and its checksum.
 #[derive(Serialize, Deserialize)]
 struct ChecksummedRecord {
     #[serde(with = "serde_bytes")]
@@ -501,7 +511,7 @@ struct ChecksummedRecord {
     crc32c: u32,
 }
 
-/// Writes a small record atomically and durably.
+/// Atomically and durably replaces the file at `path` with `record` and its checksum.
 ///
 /// # Errors
 /// On an I/O error.
@@ -529,10 +539,13 @@ pub fn read_small<T: DeserializeOwned>(path: &Path) -> Result<Option<T>> {
         .transpose()
 }
 
+/// Returns the stored level and the last purged entry; see `PURGED_FILE`.
 fn read_purged(path: &Path) -> Result<(u8, Option<LogId>)> {
     let Some(mut bytes) = durable::read(path)? else {
         return Ok((0, None));
     };
+    // The first byte is the record version, 1, plus the level. Subtract a level that this program supports. Any other
+    // value stays, so that decoding fails.
     let mut level = 0;
     if let Some(version) = bytes.first_mut()
         && (1..=1 + CLUSTER_LEVEL).contains(&(*version & !SINGLE_CONTROLLER_FLAG))

@@ -1,4 +1,4 @@
-//! openraft's state machine: applies entries to the catalog, and stores snapshots as files.
+//! openraft's state machine: applies entries to the catalog, and stores Raft snapshots of the catalog as files.
 
 use super::{
     storage::storage_error,
@@ -34,10 +34,12 @@ const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(30);
 #[derive(Clone)]
 pub struct Machine {
     store: Arc<CatalogStore>,
+    /// The directory of the snapshot files.
     snapshots: PathBuf,
     applied: Arc<watch::Sender<u64>>,
     // Entries from other nodes carry timestamps too, and the local catalog time must not fall behind them.
     time: Arc<Mutex<Option<Arc<CatalogTime>>>>,
+    /// Held while a snapshot is built or installed.
     building: Arc<Mutex<()>>,
     /// Held while snapshot files are removed, or one is chosen and opened.
     listing: Arc<Mutex<()>>,
@@ -80,7 +82,6 @@ impl Machine {
         })
     }
 
-    /// The underlying catalog store.
     #[must_use]
     pub fn store(&self) -> &Arc<CatalogStore> {
         &self.store
@@ -102,9 +103,12 @@ impl Machine {
             .and_then(snapshot_index))
     }
 
-    /// If the log was purged and the snapshot is missing, openraft builds one before it starts, which waits for as long as
-    /// the disk is full. This announces a snapshot whose file does not exist instead; sending it to a follower fails and is
-    /// retried. Returns whether the caller must request a real one.
+    /// Keeps a missing snapshot from blocking the start. Returns whether the caller must request a snapshot after the
+    /// start.
+    ///
+    /// If the log was purged and there is no snapshot, openraft builds one before it starts, and that build waits for
+    /// as long as the disk is full. This method instead announces a placeholder snapshot without a file. Sending the
+    /// placeholder to a follower fails and is retried.
     pub(super) fn defer_snapshot(&mut self, purged: Option<LogId>) -> Result<bool> {
         let applied = self.store.applied();
         if purged.is_some() && purged <= applied.last && self.reached_snapshots()?.is_empty() {
@@ -158,7 +162,7 @@ impl Machine {
     }
 
     fn build(&self) -> Result<Snapshot<TypeConfig>> {
-        let _one_at_a_time = self.building.lock();
+        let _build_guard = self.building.lock();
         tracing::debug!(target: "holdfast::phase", phase = "raft-snapshot-build", index = self.store.applied_index());
         let temp_path = self
             .snapshots
@@ -189,9 +193,10 @@ impl Machine {
         Ok(path)
     }
 
-    /// Removes all snapshots except the newest one that the catalog has reached, and later ones, which wait to be installed.
+    /// Removes the snapshots that are older than the newest one at or below the applied index. Snapshots above that
+    /// index are kept, because they are waiting to be installed.
     fn remove_superseded(&self) -> Result<()> {
-        let _stable = self.listing.lock();
+        let _files_guard = self.listing.lock();
         for older in self.reached_snapshots()?.iter().rev().skip(1) {
             durable::remove(older)?;
         }
@@ -212,8 +217,9 @@ impl Machine {
             .join(format!("incoming-{}.tmp", ulid::Ulid::generate()))
     }
 
-    /// Verifies a received snapshot, syncs it and gives it its final name. This must precede the installation: openraft
-    /// purges the log concurrently, so a crash would otherwise leave neither log nor snapshot.
+    /// Verifies a received snapshot, syncs it and gives it its final name. Call this before openraft installs the
+    /// snapshot: openraft purges the log during the installation, so a crash could otherwise leave neither log nor
+    /// snapshot.
     ///
     /// # Errors
     /// `Corrupt` for an invalid file, or an I/O error.
@@ -229,9 +235,11 @@ impl Machine {
         })
     }
 
+    /// Verifies the snapshot file at `from`, stores it in the snapshot directory, and replaces the catalog with its
+    /// content.
     fn install(&self, meta: &SnapshotMeta<u64, openraft::BasicNode>, from: &Path) -> Result<()> {
         // Replacing the catalog would make a running build fail.
-        let _one_at_a_time = self.building.lock();
+        let _build_guard = self.building.lock();
         let header = dump::verify(from)?;
         if header.applied.last != meta.last_log_id || header.snapshot_id != meta.snapshot_id {
             return Err(Error::corrupt(
@@ -310,8 +318,9 @@ impl RaftStateMachine<TypeConfig> for Machine {
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, StorageError> {
         let machine = self.clone();
         blocking(ErrorSubject::Snapshot(None), ErrorVerb::Read, move || {
-            let _stable = machine.listing.lock();
+            let _files_guard = machine.listing.lock();
             let Some(path) = machine.reached_snapshots()?.pop() else {
+                // The placeholder's file does not exist; see `defer_snapshot`.
                 let path = machine.snapshots.join("deferred");
                 return Ok(machine.deferred.clone().map(|meta| Snapshot {
                     meta,

@@ -20,11 +20,12 @@ use std::{collections::BTreeMap, path::Path, sync::Arc, time::Duration};
 
 /// The leader's heartbeat interval. It is generous, because an fsync can take hundreds of milliseconds.
 const HEARTBEAT_MS: u64 = 500;
-/// A voter refuses candidates for this long after a heartbeat. Reads do not rely on it. openraft uses the same
-/// value as the timeout of a vote, which takes the voter two syncs.
+/// For this long after a heartbeat, a voter rejects vote requests. Linearizable reads do not rely on this lease.
+/// openraft also uses the value as the timeout of a vote request, so it must allow for the two fsyncs that a voter
+/// needs.
 pub const LEASE_MS: u64 = 1200;
-/// Number of entries retained before a snapshot, for followers that lag slightly. openraft also retains those that it
-/// is sending.
+/// Number of entries that stay in the log although a snapshot covers them, for followers that lag slightly. openraft
+/// also retains the entries that it is currently sending.
 const ENTRIES_KEPT: u64 = 256;
 /// How long the daily purge waits for followers, which would otherwise need a snapshot.
 const FOLLOWER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -40,13 +41,11 @@ const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Options for starting a node.
 pub struct NodeOptions {
-    /// The node's ID in the cluster.
     pub id: u64,
     /// The address at which other nodes reach it, as `host:port`.
     pub address: String,
     /// Bytes of entries between snapshots.
     pub snapshot_log_bytes: u64,
-    /// The source of time.
     pub clock: Arc<dyn Clock>,
 }
 
@@ -55,6 +54,7 @@ pub struct Node {
     catalog: Catalog,
     log: LogStore,
     machine: Machine,
+    /// The task that builds snapshots, and the task that aborts the process if Raft fails.
     tasks: [tokio::task::JoinHandle<()>; 2],
 }
 
@@ -68,7 +68,7 @@ impl Node {
         Self::start_with(data_dir, options, seed, Peers).await
     }
 
-    /// Like `start`, with a transport to other nodes.
+    /// Like `start`, but reaches other nodes through `network`.
     ///
     /// # Errors
     /// As [`Self::start`].
@@ -95,6 +95,8 @@ impl Node {
         log.demote(options.id);
         let needs_snapshot = machine.defer_snapshot(log.purged())?;
         let (last_time, leap) = (machine.store().catalog_time()?, machine.store().clock_leap()?);
+        // If the wall clock was corrected after a forward jump, catalog time restarts from the wall clock: 0 sets no
+        // lower bound.
         let last_time = if undoes_leap(leap, last_time, options.clock.wall()) {
             tracing::warn!(
                 "the clock was ahead when the last entries were written; resetting catalog time to the clock"
@@ -109,7 +111,8 @@ impl Node {
         let config = Config {
             cluster_name: "holdfast".into(),
             heartbeat_interval: HEARTBEAT_MS,
-            // openraft has no pre-vote, so `cluster::election` starts elections.
+            // openraft has no pre-vote, so its own elections are disabled and the controller's `cluster::election`
+            // starts them.
             enable_elect: false,
             election_timeout_min: LEASE_MS - 1,
             election_timeout_max: LEASE_MS,
@@ -223,7 +226,7 @@ async fn build_snapshots(
     mut applied: tokio::sync::watch::Receiver<u64>,
     every_bytes: u64,
 ) {
-    // Entries that an earlier process left in the log count too.
+    // The bytes that the log already held at the start (`inherited`) count towards the first snapshot.
     let mut written_at_snapshot = log.written_bytes();
     let mut inherited = log.len_bytes();
     let mut built_at = tokio::time::Instant::now();
@@ -297,7 +300,8 @@ async fn abort_on_failure(raft: Raft) {
 
 /// Waits until the Raft core has stopped and returns the error; `None` after a regular shutdown.
 async fn wait_for_failure(raft: &Raft) -> Option<openraft::error::Fatal<u64>> {
-    // A panic closes the channel without a last report, so only a call to the core reveals the cause.
+    // If the core panics, the metrics channel closes without reporting an error. Only the next call to the core returns
+    // the cause.
     let _ = raft
         .metrics()
         .wait_for(|metrics| metrics.running_state.is_err())

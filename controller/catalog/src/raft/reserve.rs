@@ -1,13 +1,14 @@
-//! A file that reserves space in the data directory. A start writes to the log, the catalog and the index, so without it a
-//! controller whose disk has filled up could not start, and could serve no restore.
+//! A file that reserves space in the data directory. Starting a controller writes to the log, the catalog and the
+//! index. Without the reserve, a controller whose disk has filled up could not start, and so could serve no restore.
 
 use rustix::fs::{FallocateFlags, fallocate, fstatvfs};
 use std::{fs::File, io, path::Path};
 
 const FILE: &str = "reserve";
-/// The length of the file. It is allocated only while twice as much is free.
+/// The size of the reserve file. It is allocated only if at least twice this much space is free.
 const RESERVE_BYTES: u64 = 16 << 20;
-/// With less free space than this, a start releases half of the file. The rest is for further starts.
+/// If less space than this is free at startup, half of the reserve is released. The other half is kept for later
+/// restarts.
 const START_BYTES: u64 = 4 << 20;
 
 /// Allocates the reserve, or releases a part of it if the disk is full. A failure is only logged.
@@ -29,7 +30,7 @@ fn resize(path: &Path) -> io::Result<()> {
     if free < START_BYTES {
         tracing::warn!(path = %path.display(), "the disk of the data directory is full; releasing reserved space");
         file.set_len(file.metadata()?.len() / 2)?;
-        // Some file systems reuse the blocks only after a commit.
+        // Some file systems reuse freed blocks only after their journal is committed.
         file.sync_all()?;
     } else if free >= 2 * RESERVE_BYTES {
         fallocate(&file, FallocateFlags::empty(), 0, RESERVE_BYTES)?;

@@ -65,8 +65,10 @@ pub struct LogStore {
     shared: Arc<Shared>,
     ops: mpsc::Sender<Op>,
     vote_path: PathBuf,
+    /// The file that holds the commit index; see `save_committed`.
     committed: Arc<File>,
     committed_path: PathBuf,
+    /// The ID of the last entry, including entries that are not yet on disk.
     last: Arc<Mutex<Option<LogId>>>,
     /// This node's ID, if it must not resume leadership after a restart.
     demoted: Option<u64>,
@@ -175,8 +177,9 @@ impl LogStore {
         self.shared.log.lock().require_level(level)
     }
 
-    /// Forces a cluster member that was the leader to win a new election before it leads again. Its commit index is not
-    /// synced, so it could otherwise serve stale reads.
+    /// Forces a cluster member that was the leader to win a new election before it leads again. The commit index is not
+    /// synced to disk, so a restarted leader could otherwise serve stale reads. A single controller (level 0) is
+    /// exempt.
     pub(super) fn demote(&mut self, id: u64) {
         self.demoted = (self.level() > 0).then_some(id);
     }
@@ -187,6 +190,7 @@ impl LogStore {
         self.shared.disk_full.load(Ordering::Relaxed)
     }
 
+    /// Queues an operation for the writer thread and waits until it is complete.
     async fn submit(&self, op: impl FnOnce(oneshot::Sender<()>) -> Op) -> Result<(), StorageError> {
         let (done, wait) = oneshot::channel();
         let thread_exited =
@@ -195,6 +199,8 @@ impl LogStore {
         wait.await.map_err(|_| thread_exited())
     }
 
+    /// Reads the commit index; `None` if the file is missing or damaged. The file holds a 2-byte length, a 4-byte
+    /// CRC-32C and the encoded log ID.
     fn load_committed(&self) -> Option<LogId> {
         let bytes = std::fs::read(&self.committed_path).ok()?;
         let len = usize::from(u16::from_le_bytes(bytes.get(..2)?.try_into().ok()?));
@@ -235,7 +241,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
         let from_disk_end = pending.first_key_value().map_or(end, |(first, _)| *first);
         let places: Vec<(u64, EntryPlace)> = if start < from_disk_end {
             let shared = self.shared.clone();
-            // The writer holds the lock while it syncs.
+            // The writer holds the lock while it syncs, so taking the lock can block.
             tokio::task::spawn_blocking(move || shared.log.lock().places(start..from_disk_end))
                 .await
                 .map_err(|e| storage_error(ErrorSubject::Logs, ErrorVerb::Read, &e.to_string()))?
@@ -296,6 +302,8 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn read_vote(&mut self) -> Result<Option<Vote>, StorageError> {
         let vote: Option<Vote> = log::read_small(&self.vote_path)
             .map_err(|e| storage_error(ErrorSubject::Vote, ErrorVerb::Read, &e.to_string()))?;
+        // openraft resumes leadership if the node's vote for itself is marked as committed. Clear the mark on a demoted
+        // node.
         Ok(vote.map(|vote| Vote {
             committed: vote.committed && Some(vote.leader_id.node_id) != self.demoted,
             ..vote
@@ -382,6 +390,7 @@ impl Writer {
         while let Some(op) = next.take() {
             match op {
                 Op::Append(entries, callback) => {
+                    // Combine the appends that are already queued, so that they share one sync.
                     let mut batch = entries;
                     let mut callbacks = vec![callback];
                     while callbacks.len() < APPENDS_PER_SYNC_MAX {

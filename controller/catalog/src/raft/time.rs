@@ -7,17 +7,19 @@ use std::sync::{
     atomic::{AtomicU64, Ordering},
 };
 
-/// The largest step of the wall clock that catalog time follows. It follows a forward step at once, and a backward step
-/// by running slower until both clocks agree. Larger steps are treated as errors.
+/// The largest step of the wall clock that catalog time follows. A forward step is followed at once. After a backward
+/// step, catalog time runs at half speed until both clocks agree. A larger step is assumed to be a mistake and is
+/// ignored.
 const WALL_STEP_MAX_MS: u64 = 24 * 3600 * 1000;
-/// How long an anchor is used before it is renewed.
+/// How often the `Anchor` is moved to the current time.
 const ANCHOR_INTERVAL_MS: u64 = 1000;
 
-/// The leader's clock. It advances with the boot clock, and tracks the wall clock unless that makes a large step.
+/// The leader's clock. It advances with the monotonic boot clock, and follows the wall clock unless the wall clock
+/// makes a large step.
 pub struct CatalogTime {
     clock: Arc<dyn Clock>,
     anchor: Mutex<Anchor>,
-    /// The boot time up to which elapsed time has been reported.
+    /// The boot time up to which `take_elapsed` has returned the elapsed time.
     counted_until: AtomicU64,
 }
 
@@ -25,7 +27,6 @@ pub struct CatalogTime {
 struct Anchor {
     catalog: UnixMillis,
     boot_millis: u64,
-    /// The time that was last returned.
     last_returned: UnixMillis,
 }
 
@@ -56,6 +57,7 @@ impl CatalogTime {
         let now = if wall.abs_diff(extrapolated) > WALL_STEP_MAX_MS {
             extrapolated
         } else {
+            // Follow the wall clock. If it is behind, advance at half speed so that it can catch up.
             wall.max(anchor.catalog.saturating_add(elapsed / 2))
         };
         anchor.last_returned = anchor.last_returned.max(now);
@@ -71,8 +73,9 @@ impl CatalogTime {
         boot_millis(&*self.clock).saturating_sub(self.counted_until.load(Ordering::Relaxed))
     }
 
-    /// Returns the elapsed time and resets it, so that each millisecond is reported once. If the entry that carries it
-    /// fails, that time is lost, which delays everything that waits for counted time.
+    /// Returns the elapsed time and resets it, so that each millisecond is reported once. The result goes into a log
+    /// entry, which adds it to counted time. If that entry fails, the time is lost, which only delays whatever waits
+    /// for counted time.
     pub fn take_elapsed(&self) -> u64 {
         let now = boot_millis(&*self.clock);
         now.saturating_sub(self.counted_until.fetch_max(now, Ordering::Relaxed))
@@ -133,7 +136,7 @@ mod tests {
         let clock = Arc::new(ManualClock::new(100 * HOUR));
         let time = CatalogTime::new(clock.clone(), 102 * HOUR);
         let mut before = time.now();
-        // An earlier start left catalog time two hours ahead. The wall clock catches up after four hours.
+        // Catalog time starts two hours ahead and runs at half speed, so the wall clock catches up after four hours.
         for _ in 0..4 * 360 {
             clock.advance(Duration::from_secs(10));
             let now = time.now();

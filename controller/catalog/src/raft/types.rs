@@ -16,9 +16,7 @@ openraft::declare_raft_types!(
         SnapshotData = SnapshotFile,
 );
 
-/// A log entry.
 pub type Entry = openraft::Entry<TypeConfig>;
-/// A vote.
 pub type Vote = openraft::Vote<u64>;
 /// A storage error, which is fatal to the node.
 pub type StorageError = openraft::StorageError<u64>;
@@ -28,6 +26,5 @@ pub type Raft = openraft::Raft<TypeConfig>;
 /// A snapshot stored as one file, which is verified when it is read.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotFile {
-    /// The path of the file.
     pub path: PathBuf,
 }

@@ -45,6 +45,7 @@ pub(crate) struct FormerMemberArgs {
     pub(crate) yes: bool,
 }
 
+/// Parses the `NAME=STORE` value of `--import`.
 fn member_store(text: &str) -> Result<(Name, String), String> {
     let (name, store) = text.split_once('=').ok_or("expected NAME=STORE")?;
     Ok((

@@ -52,16 +52,18 @@ pub(super) fn grouped(command: Command) -> Command {
         }
         template.push('\n');
     }
+    // `{style}` switches a terminal style on, and `{style:#}` resets it. Doubled braces are placeholders for clap.
     template += &format!("{header}Options:{header:#}\n{{options}}{{after-help}}");
     command.help_template(template)
 }
 
-/// Each command's name and its description, aligned and wrapped by clap.
+/// Returns each command's name and its description, as aligned and wrapped by clap.
 fn entries(command: &Command) -> Vec<(String, String)> {
     let list = command.clone().help_template("{subcommands}").render_help();
     let mut entries: Vec<(String, String)> = Vec::new();
     for line in list.to_string().lines() {
         match entries.last_mut() {
+            // clap indents a command by two spaces. A deeper indent continues the previous description.
             Some((_, description)) if line.starts_with("   ") => *description += &format!("\n{line}"),
             _ => {
                 let line = line.trim_start();

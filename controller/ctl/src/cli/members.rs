@@ -78,6 +78,7 @@ pub(crate) struct SetAddressArgs {
     pub(crate) output: OutputArgs,
 }
 
+/// Parses `NAME=ADDRESS`, and adds the default port if the address has none.
 fn member_address(text: &str) -> Result<(Name, String), String> {
     let (name, address) = text.split_once('=').ok_or("expected NAME=ADDRESS")?;
     let address = holdfast_net::address::with_port(address).map_err(|error| error.to_string())?;

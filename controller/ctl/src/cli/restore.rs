@@ -52,7 +52,7 @@ pub(crate) struct RestoreArgs {
 }
 
 impl RestoreArgs {
-    /// The directory of `--to`, which is absent only with `--into`.
+    /// The directory given with `--to`; an empty path if the restore uses `--into` or `--into-command` instead.
     pub(crate) fn dir(&self) -> &Path {
         self.to.as_deref().unwrap_or(Path::new(""))
     }

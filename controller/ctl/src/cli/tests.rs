@@ -92,6 +92,7 @@ fn examples_parse_and_fit_into_80_columns() {
 /// The words of a shell command up to the first pipe. Only single quotes are supported.
 fn words(line: &str) -> Vec<&str> {
     let parts = line.split('\'').enumerate();
+    // After splitting at quotes, the parts at odd positions are the quoted ones.
     let words = parts.flat_map(|(index, part)| match index % 2 {
         0 => part.split_whitespace().collect(),
         _ => vec![part],

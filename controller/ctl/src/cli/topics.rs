@@ -10,7 +10,7 @@ use std::{ffi::OsString, fmt::Write as _};
 pub(super) const COMMANDS: [(&str, &str); 2] =
     [("restore", examples::RESTORE), ("recover", examples::RECOVER)];
 
-/// Options that a command's own help shows although a topic lists them.
+/// Long option names, separated by spaces, that stay in the command's main help although a topic lists them too.
 const COMMON: &str = "to into path at in-place dry-run";
 
 /// The help page of one source kind.
@@ -88,6 +88,7 @@ pub(super) const TOPICS: [Topic; 8] = [
 ];
 
 impl Topic {
+    /// Whether `arg` is one of this topic's options.
     pub(super) fn lists(&self, arg: &Arg) -> bool {
         is_listed(arg, self.options)
     }
@@ -127,7 +128,8 @@ pub(super) fn all_restore_examples() -> String {
     std::iter::once(examples::RESTORE).chain(of_topics).collect()
 }
 
-/// Replaces the options of single source kinds in the help with a list of the topics. They are still accepted.
+/// Hides the options that are specific to a source kind from the help, and lists the topics instead. The hidden options
+/// are still accepted.
 pub(super) fn summarised(mut root: Command) -> Command {
     for (name, examples) in COMMANDS {
         let mut list = String::from("Options for each source kind:\n");
@@ -148,12 +150,13 @@ pub(super) fn summarised(mut root: Command) -> Command {
     root
 }
 
-/// Returns the page that `help COMMAND TOPIC` or `COMMAND TOPIC --help` asks for, given clap's answer to `args`.
+/// Returns the topic page that `help COMMAND TOPIC` or `COMMAND TOPIC --help` asks for. `parse_error` is the error with
+/// which clap rejected `args`. The page is returned as an error too, because that is how clap delivers help.
 ///
-/// Topics cannot be subcommands, because they would hide a group of the same name in `restore --group NAME`.
-pub(super) fn requested(answer: &clap::Error, args: &[OsString]) -> Option<clap::Error> {
+/// Topics cannot be subcommands, because a topic would then hide a group of the same name in `restore --group NAME`.
+pub(super) fn requested(parse_error: &clap::Error, args: &[OsString]) -> Option<clap::Error> {
     let words: Vec<&str> = args.iter().map(|arg| arg.to_str().unwrap_or_default()).collect();
-    let (name, topic, flag) = match (answer.kind(), words.as_slice()) {
+    let (name, topic, flag) = match (parse_error.kind(), words.as_slice()) {
         (ErrorKind::InvalidSubcommand, &[.., "help", name, topic]) => (name, topic, "--help"),
         (ErrorKind::DisplayHelp, &[.., name, topic, flag @ ("-h" | "--help")]) => (name, topic, flag),
         _ => return None,

@@ -117,12 +117,17 @@ async fn check_run_after(cluster: &Cluster, documents: &[Document]) -> Result<()
         let Document::Policy(policy) = document else {
             continue;
         };
-        let Some(first) = &policy.run_after else { continue };
+        let Some(predecessor) = &policy.run_after else {
+            continue;
+        };
         let is_in_file = documents
             .iter()
-            .any(|other| matches!(other, Document::Source(source) if source.name == *first));
-        if !is_in_file && !sources(cluster).await?.iter().any(|row| row.name == *first) {
-            let text = format!("policy {}: run_after: source {first} does not exist", policy.name);
+            .any(|other| matches!(other, Document::Source(source) if source.name == *predecessor));
+        if !is_in_file && !sources(cluster).await?.iter().any(|row| row.name == *predecessor) {
+            let text = format!(
+                "policy {}: run_after: source {predecessor} does not exist",
+                policy.name
+            );
             return Err(fault(ErrorKind::Invalid, text)
                 .with_hint("correct the name, or apply that source first or in the same file"));
         }
@@ -130,6 +135,7 @@ async fn check_run_after(cluster: &Cluster, documents: &[Document]) -> Result<()
     Ok(())
 }
 
+/// Creates or updates the resource. Returns `created`, `changed` or `unchanged`.
 pub(super) async fn put(cluster: &Cluster, document: &Document) -> Result<&'static str> {
     let (created, changed) = match document {
         Document::Source(source) => put_source(cluster, source).await?,
@@ -216,7 +222,7 @@ async fn current(cluster: &Cluster, documents: &[Document]) -> Result<Current> {
     }
     if has(|document| !matches!(document, Document::Store(_) | Document::Plan(_))) {
         let rows = match policies(cluster).await {
-            // The first release has no policies.
+            // Controllers of the first release do not support policies.
             Err(fault) if fault.kind == ErrorKind::Unsupported => Vec::new(),
             rows => rows?,
         };
@@ -337,6 +343,7 @@ pub(crate) async fn delete(
             "--keep-until applies only to `delete agent`",
         ));
     }
+    // Remains 0 unless the controller reports until when it retains the data.
     let mut kept_until = 0;
     let invalid = |error: holdfast_core::NameError| fault(ErrorKind::Invalid, format!("{name}: {error}"));
     let (mut source, mut agent, mut policy, mut store) = (None, None, None, None);
@@ -428,7 +435,6 @@ pub(super) async fn policies(cluster: &Cluster) -> Result<Vec<PolicyRow>> {
     policies.map(PolicyRow::try_from).collect()
 }
 
-/// Every source in the catalog.
 pub(super) async fn sources(cluster: &Cluster) -> Result<Vec<SourceRow>> {
     let found = cluster.sources().await?;
     found.into_iter().map(SourceRow::try_from).collect()
@@ -452,6 +458,7 @@ fn difference(old: Option<&Document>, new: &Document) -> Result<String> {
 
 /// Computes a diff with the textbook longest-common-subsequence table. Documents have at most a few hundred lines.
 fn line_diff<'a>(old: &'a [String], new: &'a [String]) -> Vec<(char, &'a str)> {
+    // `common[i][j]` is the length of the longest common subsequence of `old[i..]` and `new[j..]`.
     let mut common = vec![vec![0_usize; new.len() + 1]; old.len() + 1];
     for i in (0..old.len()).rev() {
         for j in (0..new.len()).rev() {

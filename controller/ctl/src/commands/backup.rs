@@ -57,11 +57,11 @@ pub(crate) async fn run(cluster: &Cluster, target: &BackupTarget, wait: bool, fo
     let response = loop {
         match cluster.call(Control::run_backup, &request).await {
             Ok(response) => break response,
-            // A scheduled backup that is already running may have read files before they changed, so wait for it and
-            // start another.
+            // Another backup is running. If it is a scheduled one, it may have read files before their latest change
+            // and cannot replace this one. Wait for it, then start a new backup.
             Err(fault) if wait && fault.kind == ErrorKind::Conflict => {
                 let Some(running) = running_scheduled_backup(cluster, source).await? else {
-                    // The other backup may have finished since the refusal.
+                    // The other backup may have finished since the refusal, so retry once.
                     if std::mem::replace(&mut has_retried, true) {
                         return Err(fault);
                     }

@@ -38,12 +38,13 @@ struct EntryRow {
     gid: u32,
     size: u64,
     modified_at: String,
+    /// The target of a symbolic link.
     target: Option<String>,
     /// The raw link target in hex, if `target` does not represent it exactly.
     #[serde(skip_serializing_if = "Option::is_none")]
     target_hex: Option<String>,
     changed_while_read: bool,
-    /// The reason why the entry's content was not backed up.
+    /// Why the entry's content was not backed up.
     #[serde(skip_serializing_if = "Option::is_none")]
     left_out: Option<&'static str>,
 }

@@ -31,6 +31,7 @@ struct Check {
     check: String,
     ok: bool,
     detail: String,
+    /// The suggested remedy, if the check failed.
     next: Option<String>,
 }
 
@@ -72,6 +73,7 @@ impl Checks {
         }
     }
 
+    /// Records a failed check. `next` is the remedy to show if the fault has no hint of its own.
     fn fault(&mut self, check: &str, fault: &Fault, next: &str) {
         self.fail(
             check,
@@ -155,6 +157,7 @@ fn check_local(config_dir: PathBuf, checks: &mut Checks) -> Option<Context> {
 
 async fn check_cluster(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
     let status = status::fetch(cluster).await?;
+    // Node ID 0 means that there is no leader.
     match status.leader {
         0 => checks.fail(
             "leader",
@@ -228,6 +231,7 @@ async fn check_cluster(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
 /// examined.
 async fn check_latest_snapshots(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
     let mut by_source: BTreeMap<SourceRef, Vec<SnapshotRow>> = BTreeMap::new();
+    // A limit of 0 selects the controller's default page size.
     for row in cluster.newest_snapshots(None, 0).await? {
         by_source.entry(row.source.clone()).or_default().push(row);
     }
@@ -275,13 +279,14 @@ async fn check_agents(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
             continue;
         }
         let keys = &agent.keys;
-        // Endorsements do not depend on the epoch, so the cluster is asked only for missing keys.
-        let vault = match cluster.context.keys(agent.vault) {
-            Ok(Some(vault)) => Ok(vault),
+        // Any epoch of the vault's keys can verify an endorsement, so the cluster is asked only if this machine has no
+        // keys.
+        let vault_keys = match cluster.context.keys(agent.vault) {
+            Ok(Some(vault_keys)) => Ok(vault_keys),
             _ => cluster.vault_keys(agent.vault).await,
         };
-        match vault {
-            Ok(vault) if vault.is_endorsed(&keys.signing, &keys.sealing, &keys.mac) => {
+        match vault_keys {
+            Ok(vault_keys) if vault_keys.is_endorsed(&keys.signing, &keys.sealing, &keys.mac) => {
                 checks.pass(&subject, "connected; its keys are endorsed by its vault");
             }
             Ok(_) => checks.fail(
@@ -295,7 +300,7 @@ async fn check_agents(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
     Ok(())
 }
 
-/// Checks each vault's key object. The recovery kit opens it only if an administrator signed it.
+/// Checks that each vault's key object is signed by an administrator. The recovery kit would not open it otherwise.
 async fn check_vaults(cluster: &Cluster, checks: &mut Checks) -> Result<()> {
     let trusted = &cluster.context.admin_public_keys;
     for vault in get::vaults(cluster).await? {

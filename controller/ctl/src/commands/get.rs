@@ -30,8 +30,8 @@ pub(crate) async fn get(cluster: &Cluster, args: &GetArgs) -> Result<()> {
         name: args.name.as_deref(),
         include_deleted: args.include_deleted,
     };
-    let mut shown = query.show(cluster, args.kind, args.output).await?;
-    output::print(&shown)?;
+    let mut last_output = query.show(cluster, args.kind, args.output).await?;
+    output::print(&last_output)?;
     if !args.watch {
         return Ok(());
     }
@@ -47,14 +47,14 @@ pub(crate) async fn get(cluster: &Cluster, args: &GetArgs) -> Result<()> {
             }
             other => other?,
         };
-        if latest != shown {
+        if latest != last_output {
             let clear = if std::io::stdout().is_terminal() {
                 CLEAR_SCREEN
             } else {
                 ""
             };
             output::print(&format!("{clear}{latest}"))?;
-            shown = latest;
+            last_output = latest;
         }
     }
 }
@@ -75,7 +75,7 @@ pub(crate) async fn describe(cluster: &Cluster, args: &DescribeArgs) -> Result<(
     output::print(&query.show(cluster, args.kind, args.output).await?)
 }
 
-/// A journal's description, with that of its streams.
+/// The description of a journal, merged with the description of its streams.
 #[derive(Serialize)]
 struct WithStreams<T> {
     #[serde(flatten)]
@@ -84,6 +84,7 @@ struct WithStreams<T> {
     streams: Option<StreamDescription>,
 }
 
+/// The selection that the arguments of `get` or `describe` make.
 struct Query<'a> {
     name: Option<&'a str>,
     include_deleted: bool,
@@ -136,6 +137,7 @@ impl Query<'_> {
                     }
                     found
                 }
+                // Not a source name, so it must identify one snapshot.
                 Err(_) => vec![cluster.snapshot(resolve_id(cluster, name).await?.1).await?],
             },
         };
@@ -170,10 +172,12 @@ impl Query<'_> {
     async fn streams(&self, cluster: &Cluster) -> Result<Option<StreamDescription>> {
         let address = self.journal_address()?;
         let streams = StreamDescription::of(&journal_summary(cluster, &address.source).await?);
-        // A PostgreSQL snapshot may belong to an earlier journal than the current one.
+        // `SOURCE@SNAPSHOT` may select an earlier journal of a PostgreSQL source, which the current streams do not
+        // describe.
         Ok(streams.filter(|streams| address.at == At::Latest || !streams.is_wal()))
     }
 
+    /// Formats the ranges and gaps of a journal: by timeline for WAL, and otherwise by stream.
     async fn timelines(&self, cluster: &Cluster, format: Format) -> Result<String> {
         let streams = self.streams(cluster).await?;
         if streams.as_ref().is_some_and(|streams| !streams.is_wal()) {
@@ -189,6 +193,7 @@ impl Query<'_> {
         let timelines = contents(files, deleted);
         let timelines = timelines.map_err(lift_display)?;
         let rows: Vec<TimelineRow> = timelines.into_iter().map(TimelineRow::from).collect();
+        // `tails` holds the spool records of the source's agents.
         let journal = JournalDescription::new(&rows, &journal.tails);
         output::value(&WithStreams { journal, streams }, format)
     }
@@ -241,7 +246,6 @@ async fn check_exists(cluster: &Cluster, source: &SourceRef) -> Result<()> {
     )
 }
 
-/// Returns all agents.
 pub(crate) async fn agents(cluster: &Cluster) -> Result<Vec<AgentRow>> {
     let request = |after| v1::ListRequest { after, limit: 0 };
     let found = cluster
@@ -250,7 +254,6 @@ pub(crate) async fn agents(cluster: &Cluster) -> Result<Vec<AgentRow>> {
     found.into_iter().map(AgentRow::try_from).collect()
 }
 
-/// Returns all vaults.
 pub(super) async fn vaults(cluster: &Cluster) -> Result<Vec<VaultRow>> {
     let response = cluster
         .control()

@@ -46,7 +46,7 @@ pub(super) struct CreatedCluster {
     context: Context,
     /// Whether the service account exists, or none is needed.
     has_user: bool,
-    /// Whether `controller.toml` was newly written and did not exist before.
+    /// Whether `controller.toml` was written; false if it already existed.
     wrote_config: bool,
 }
 
@@ -71,6 +71,7 @@ pub(super) fn create(config_dir: PathBuf, args: &InitArgs) -> Result<CreatedClus
         .and_then(|()| controller.save(&layout.identity).map_err(lift))
         .and_then(|()| context.save())
         .and_then(|()| write_config(&layout, &context.addresses[0]));
+    // Remove the kit after a failure, because an existing kit would block the next attempt.
     let is_written = saved.inspect_err(|_| {
         let _ = fs::remove_file(&args.recovery_kit);
     })?;
@@ -213,7 +214,8 @@ fn config(layout: &Layout, address: &str) -> Result<String> {
     let (host, port) = address
         .rsplit_once(':')
         .ok_or_else(|| lift_display(format!("{address:?} is not HOST:PORT")))?;
-    // The controller cannot derive its name from a wildcard address.
+    // A controller that listens on all interfaces cannot derive its host name, so list the name for its certificate.
+    // `add` returns whether a certificate can contain the name.
     let tls_names = if interface(host) == ALL_INTERFACES && HostNames::default().add(host) {
         format!("tls_names = [{}]\n", toml::Value::from(host))
     } else {

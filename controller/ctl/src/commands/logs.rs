@@ -27,11 +27,11 @@ use std::{collections::BTreeSet, ffi::OsString, os::unix::ffi::OsStrExt as _, pa
 /// The file to which journald entries are restored.
 const JOURNAL_FILE: &[u8] = b"journald.export";
 
-/// The generations of a source's journal, oldest first.
+/// The stored logs of a source: one reader for each generation of its journal, oldest first.
 struct StoredLogs {
     source: SourceRef,
     journals: Vec<StreamReader>,
-    /// Whether the store is known to lack some of their pages.
+    /// Whether the store is known to lack some pages of the journal.
     is_incomplete: bool,
 }
 
@@ -63,8 +63,8 @@ pub(crate) async fn run_from_store(args: &LogsArgs) -> Result<()> {
         return Err(invalid("--from and --kit are required"));
     };
     let kit = RecoveryKit::load(kit).map_err(lift)?;
-    let (recovery, _) = store::open(from, args.credentials.as_deref(), &kit).await?;
-    deliver(open_in_store(recovery, &args.source).await?, &query, args).await
+    let (repository, _) = store::open(from, args.credentials.as_deref(), &kit).await?;
+    deliver(open_in_store(repository, &args.source).await?, &query, args).await
 }
 
 /// Whether `source` is a log source. Returns `false` if the sources cannot be listed; the snapshot restore then reports
@@ -106,11 +106,11 @@ pub(crate) async fn recover(args: &RecoverArgs) -> Result<()> {
         .parse()
         .map_err(lift_display)?;
     let kit = RecoveryKit::load(&args.kit).map_err(lift)?;
-    let recovery = OfflineRepository::open(store::open_store(args, &kit).await?, &kit)
+    let repository = OfflineRepository::open(store::open_store(args, &kit).await?, &kit)
         .await
         .map_err(lift)?;
-    store::findings::warn_refused(recovery.refused());
-    let stored = open_in_store(recovery, &source).await?;
+    store::findings::warn_refused(repository.refused());
+    let stored = open_in_store(repository, &source).await?;
     let query = restore_query(&args.files, &args.target)?;
     let to = args.to.as_deref().ok_or_else(|| invalid("--to is required"))?;
     write(stored, &query, (to, args.files.dry_run), args.output.output).await
@@ -131,6 +131,7 @@ async fn open(cluster: &Cluster, source: &SourceRef) -> Result<StoredLogs> {
         .into_iter()
         .map(|closed| Some(Generation(closed.generation)));
     let mut journals = Vec::new();
+    // `None` selects the current generation.
     for generation in closed.chain([None]) {
         journals.push(holdfast_client::open_streams(cluster, source, vault, generation).await?);
     }
@@ -141,10 +142,10 @@ async fn open(cluster: &Cluster, source: &SourceRef) -> Result<StoredLogs> {
     })
 }
 
-async fn open_in_store(mut recovery: OfflineRepository, source: &SourceRef) -> Result<StoredLogs> {
-    let mut ids = recovery.journals();
+async fn open_in_store(mut repository: OfflineRepository, source: &SourceRef) -> Result<StoredLogs> {
+    let mut ids = repository.journals();
     ids.retain(|id| id.source == *source);
-    let has_snapshots = recovery.snapshots().iter().any(|found| found.source == *source);
+    let has_snapshots = repository.snapshots().iter().any(|found| found.source == *source);
     if ids.is_empty() && !has_snapshots {
         return Err(
             fault(ErrorKind::NotFound, format!("this store has no logs of {source}"))
@@ -165,15 +166,16 @@ async fn open_in_store(mut recovery: OfflineRepository, source: &SourceRef) -> R
                 id.vault
             );
         }
-        journals.push(recovery.streams(id).await.map_err(lift)?);
+        journals.push(repository.streams(id).await.map_err(lift)?);
     }
     Ok(StoredLogs {
         source: source.clone(),
         journals,
-        is_incomplete: recovery.missing_roots().pages.contains_key(source),
+        is_incomplete: repository.missing_roots().pages.contains_key(source),
     })
 }
 
+/// Writes the selected lines to files if `--to` is given, and prints them otherwise.
 async fn deliver(stored: StoredLogs, query: &Query, args: &LogsArgs) -> Result<()> {
     if let Some(to) = &args.to {
         let format = match args.output {
@@ -185,6 +187,7 @@ async fn deliver(stored: StoredLogs, query: &Query, args: &LogsArgs) -> Result<(
     let mut printer = Printer::new(args.output);
     let outcome = read::run(&stored.journals, query, &mut printer).await;
     let outcome = outcome.and_then(|gaps| printer.finish().map(|()| gaps));
+    // The reader closed the pipe, which is not an error.
     if printer.is_closed() {
         return Ok(());
     }
@@ -200,9 +203,11 @@ struct LogRestoreReport<'a> {
     gaps: u64,
 }
 
+/// Writes each log to its own file, or only counts the data in a dry run.
 struct Writer {
     /// `None` in a dry run.
     dir: Option<LogDirectory>,
+    /// The names of the logs seen in a dry run.
     logs: BTreeSet<Vec<u8>>,
     len: u64,
 }
@@ -295,13 +300,13 @@ fn query_of(args: &LogsArgs) -> Result<Query> {
 }
 
 fn restore_query(files: &FilesArgs, target: &TargetArgs) -> Result<Query> {
-    let mut recovery = request::recovery_options(target);
-    let until = recovery.at.take();
+    let mut options = request::recovery_options(target);
+    let until = options.at.take();
     let is_unsupported = files.in_place
         || files.strip_prefix.is_some()
         || !files.tablespaces.is_empty()
         || target.start
-        || recovery.has_target()?;
+        || options.has_target()?;
     if is_unsupported {
         return Err(
             invalid("only --to, --at, --path and --dry-run apply to a log source")
@@ -317,10 +322,10 @@ fn restore_query(files: &FilesArgs, target: &TargetArgs) -> Result<Query> {
 
 /// Builds the path filter. A pattern also selects everything below a directory of that name.
 fn filter(patterns: &[OsString]) -> PathFilter {
-    let own = patterns.iter().map(|pattern| pattern.as_bytes().to_vec());
-    let below = own.clone().filter(|pattern| pattern != journald::NAME);
+    let exact = patterns.iter().map(|pattern| pattern.as_bytes().to_vec());
+    let below = exact.clone().filter(|pattern| pattern != journald::NAME);
     let below = below.map(|pattern| [pattern.as_slice(), b"/**"].concat());
-    let all: Vec<Vec<u8>> = own.chain(below).collect();
+    let all: Vec<Vec<u8>> = exact.chain(below).collect();
     PathFilter::new(all.iter().map(Vec::as_slice))
 }
 

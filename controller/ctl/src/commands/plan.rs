@@ -103,7 +103,7 @@ pub(crate) async fn run(cluster: &Cluster, command: PlanCommand) -> Result<()> {
     }
 }
 
-/// Returns whether the plan was created, and whether it changed.
+/// Creates or updates a recovery plan. Returns `(created, changed)`.
 pub(super) async fn put(cluster: &Cluster, plan: &RecoveryPlan) -> Result<(bool, bool)> {
     let request = v1::PutRecoveryPlanRequest {
         request_id: request_id(),
@@ -139,7 +139,7 @@ async fn run_plan(cluster: &Cluster, args: RunPlanArgs) -> Result<()> {
     );
     confirm(&question, args.yes || args.dry_run, args.follow.output.output)?;
     let request = v1::StartRecoveryRunRequest {
-        // A time of 0 would select the newest state.
+        // In the protocol, 0 selects the newest state, so a requested time of 0 is sent as 1.
         at: at.map_or(0, |at| at.max(1)),
         skip: args.skip,
         force: args.force,
@@ -158,14 +158,17 @@ fn start_request(plan: &Name, kind: RunKind) -> v1::StartRecoveryRunRequest {
     }
 }
 
+/// Starts a run and returns its ID.
 async fn start(cluster: &Cluster, request: v1::StartRecoveryRunRequest) -> Result<String> {
     Ok(cluster.call(Control::start_recovery_run, &request).await?.run)
 }
 
+/// Applies an action, such as stop or resume, to a run and returns the run's ID.
 async fn control(cluster: &Cluster, request: v1::ControlRecoveryRunRequest) -> Result<String> {
     Ok(cluster.call(Control::control_recovery_run, &request).await?.run)
 }
 
+/// Waits for the run's final report, or returns its current report if `detach` is set.
 async fn result(cluster: &Cluster, id: &str, detach: bool) -> Result<RunReport> {
     if detach {
         recovery::run(cluster, id).await

@@ -28,7 +28,7 @@ use std::{
     sync::Arc,
 };
 
-/// Maximum number of directory entries that are searched for a store. An administrator's directory has only a few.
+/// Maximum number of entries that are checked when a mistaken `--from` directory is searched for a store below it.
 const SEARCHED_ENTRIES_MAX: usize = 1000;
 
 /// A snapshot as described by its root object in the store.
@@ -122,22 +122,24 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
         invalid(format!("{snapshot:?} is not a snapshot ID ({e})"))
             .with_hint("holdfastctl recover --from STORE --kit FILE --list")
     })?;
-    let mut recovery = OfflineRepository::open_one(store, &kit, id).await.map_err(lift)?;
-    let found = recovery.snapshot(id).await;
+    let mut repository = OfflineRepository::open_one(store, &kit, id).await.map_err(lift)?;
+    let found = repository.snapshot(id).await;
     let options = restore::request::recovery_options(&args.target);
     let target = options.target()?.or_else(|| options.implied_target());
+    // Read the journal if there is a recovery target. Without one, read it for a complete PostgreSQL restore, to tell
+    // the user about archived WAL.
     if let Ok(found) = &found
         && (target.is_some() || (args.files.paths.is_empty() && is_postgres(found)))
     {
-        recovery.read_journal(found).await.map_err(lift)?;
+        repository.read_journal(found).await.map_err(lift)?;
     }
-    findings::warn_refused(recovery.refused());
-    let found = found.map_err(|error| findings::explain(&recovery, id, lift(error)))?;
-    findings::warn_gaps(&recovery.missing_roots(), Some(&found.root().clear.source));
-    let replay = redis_replay(args, &recovery, &found).await?;
+    findings::warn_refused(repository.refused());
+    let found = found.map_err(|error| findings::explain(&repository, id, lift(error)))?;
+    findings::warn_gaps(&repository.missing_roots(), Some(&found.root().clear.source));
+    let replay = redis_replay(args, &repository, &found).await?;
     let recover_to = match replay {
         Some(_) => None,
-        None => recover_to(args, target, &recovery, &found)?,
+        None => recover_to(args, target, &repository, &found)?,
     };
     let request = restore::by_kind::Request::from(args).replaying(replay);
     if let Some(restore) = request.prepare_with_recovery(&found, recover_to.as_ref()).await? {
@@ -156,10 +158,11 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
     restore::restore_locally(&local, &args.files, args.output.output).await
 }
 
-/// The commands to replay after a snapshot of a continuous Redis source, if a target is given.
+/// Returns the commands to replay after the snapshot of a continuous Redis source. Returns `None` for other snapshots,
+/// for a restore of selected files, and if no target is given.
 async fn redis_replay(
     args: &RecoverArgs,
-    recovery: &OfflineRepository,
+    repository: &OfflineRepository,
     snapshot: &Snapshot,
 ) -> Result<Option<RedisReplay>> {
     let is_whole = restore::request::file_options(&args.files, &args.target).is_whole();
@@ -173,9 +176,9 @@ async fn redis_replay(
         return Ok(None);
     };
     if options.until.is_none() && !options.accept_loss {
-        findings::check_later_roots(recovery, snapshot)?;
+        findings::check_later_roots(repository, snapshot)?;
     }
-    let streams = recovery.journal(snapshot).streams();
+    let streams = repository.journal(snapshot).streams();
     Ok(Some(RedisReplay { options, streams }))
 }
 
@@ -184,14 +187,15 @@ fn is_postgres(snapshot: &Snapshot) -> bool {
     trees.iter().any(|tree| tree.path == DATA.as_bytes())
 }
 
-/// The WAL replay for a recovery target, with notes about its limits.
+/// Returns the WAL replay that reaches `target`, or `None` without a target. Prints notes about WAL that the replay
+/// will not include.
 fn recover_to(
     args: &RecoverArgs,
     target: Option<RecoveryTarget>,
-    recovery: &OfflineRepository,
+    repository: &OfflineRepository,
     snapshot: &Snapshot,
 ) -> Result<Option<RecoverTo>> {
-    let journal = recovery.journal(snapshot);
+    let journal = repository.journal(snapshot);
     let Some(target) = target else {
         if args.files.paths.is_empty() && journal.has_wal() {
             message!(
@@ -203,13 +207,13 @@ fn recover_to(
     };
     let replay = restore::request::recovery_options(&args.target).recovery(target)?;
     if replay.target == RecoveryTarget::Latest && !args.target.accept_loss {
-        findings::check_later_roots(recovery, snapshot)?;
+        findings::check_later_roots(repository, snapshot)?;
         message!(
             "note: agent spools may hold WAL that is not in this store; check STATE/spool on hosts that set `spool` in agent.toml"
         );
     }
     if replay.target != RecoveryTarget::Immediate
-        && let Some(since) = recovery.wal_refused_at(snapshot)
+        && let Some(since) = repository.wal_refused_at(snapshot)
     {
         message!(
             "warning: WAL was refused since {}: the server was rolled back, or a copy of it also archived WAL. This recovery follows \
@@ -243,9 +247,9 @@ pub(super) async fn open(
 }
 
 async fn read(store: Arc<dyn Store>, kit: &RecoveryKit) -> Result<OfflineRepository> {
-    let recovery = OfflineRepository::open(store, kit).await.map_err(lift)?;
-    findings::warn_refused(recovery.refused());
-    Ok(recovery)
+    let repository = OfflineRepository::open(store, kit).await.map_err(lift)?;
+    findings::warn_refused(repository.refused());
+    Ok(repository)
 }
 
 pub(super) async fn open_store(args: &RecoverArgs, kit: &RecoveryKit) -> Result<Arc<dyn Store>> {
@@ -274,15 +278,19 @@ pub(super) fn open_directory(from: &str) -> Result<Arc<dyn Store>> {
     ))
 }
 
-async fn list(recovery: &OfflineRepository, format: Format) -> Result<()> {
-    let gaps = recovery.gaps().await;
-    let mut rows: Vec<RecoveredRow> = recovery.snapshots().into_iter().map(RecoveredRow::from).collect();
+async fn list(repository: &OfflineRepository, format: Format) -> Result<()> {
+    let gaps = repository.gaps().await;
+    let mut rows: Vec<RecoveredRow> = repository
+        .snapshots()
+        .into_iter()
+        .map(RecoveredRow::from)
+        .collect();
     for row in &mut rows {
         row.incomplete = gaps.as_ref().is_ok_and(|gaps| gaps.incomplete.contains(&row.id));
     }
     output::print(&output::rows(&rows, format)?)?;
     let with_snapshots = |source: &SourceRef| rows.iter().any(|row| row.source == *source);
-    let journals = recovery.journals().into_iter().map(|journal| journal.source);
+    let journals = repository.journals().into_iter().map(|journal| journal.source);
     for source in journals
         .filter(|source| !with_snapshots(source))
         .collect::<BTreeSet<_>>()
@@ -293,7 +301,7 @@ async fn list(recovery: &OfflineRepository, format: Format) -> Result<()> {
     }
     // If the store is complete, print the note only on a terminal, so that scripts get no extra output.
     let is_complete = gaps.as_ref().is_ok_and(|gaps| *gaps == Default::default());
-    if let Some(at) = recovery
+    if let Some(at) = repository
         .catalog_time()
         .filter(|_| !is_complete || std::io::stderr().is_terminal())
     {
@@ -302,7 +310,7 @@ async fn list(recovery: &OfflineRepository, format: Format) -> Result<()> {
             short_time(at)
         );
     }
-    findings::verdict(recovery.refused(), &gaps.map_err(lift)?)
+    findings::verdict(repository.refused(), &gaps.map_err(lift)?)
 }
 
 fn explain_missing_bucket_store(error: StoreError) -> Fault {
@@ -315,8 +323,8 @@ fn explain_missing_bucket_store(error: StoreError) -> Fault {
     }
 }
 
-/// Explains why no store was found at `path`. An unmounted disk and a directory above or below the store all cause the
-/// same error.
+/// Adds a hint to the error for a `path` that is not a store. The error alone does not distinguish an unmounted disk
+/// from a path that is above or below the store.
 fn explain_missing_store(path: &Path, error: StoreError) -> Fault {
     if error.is_denied() {
         return lift(error).with_hint(Cause::Unreadable.hint());
@@ -343,6 +351,7 @@ fn explain_missing_store(path: &Path, error: StoreError) -> Fault {
             "there is a store in {}: pass it as --from",
             store.display()
         )),
+        // The directory looks like a store that has lost its marker file.
         None if path.join("packs").is_dir() => lift(error).with_hint(marker_hint(StoreId::generate())),
         None => lift(error),
     }

@@ -40,11 +40,13 @@ use std::sync::{Arc, atomic::Ordering};
 
 pub(crate) async fn run(cluster: &Cluster, address: Address, args: &mut RestoreArgs) -> Result<()> {
     let mut request = request::from_args(address, args);
+    // A user without the vault's keys cannot open the snapshot, but can have an agent restore its files.
     if let Some((plan, restore)) = prepare_without_keys(cluster, &request).await? {
         git::check_kind(&args.git, None)?;
         redis::reject_options(&args.server)?;
         return on_agent::run(cluster, &restore, &plan, args).await;
     }
+    // A Redis restore that replays recorded commands on top of a snapshot.
     if let Some((base, replay)) = select_replay(cluster, &request).await?
         && let Some(restore) = by_kind::Request::from(&*args)
             .replaying(Some(replay))
@@ -56,11 +58,12 @@ pub(crate) async fn run(cluster: &Cluster, address: Address, args: &mut RestoreA
         };
     }
     let chosen = select(cluster, &mut request).await?;
-    // WAL replay reaches the same state from any snapshot, so it needs no rollback check.
+    // Refuse to overwrite data with an older snapshot that was chosen only because the newest one looks suspicious. WAL
+    // replay reaches the same state from any snapshot, so it needs no such check.
     if chosen.recover_to.is_none() && (request.files.overwrites() || args.delete || args.server.replace) {
         refuse_rollback(cluster, &request.address, chosen.snapshot.root().clear.snapshot).await?;
     }
-    // A time that selected the snapshot is not a recovery target.
+    // `select` clears the time if it only served to choose the snapshot. It must then not be used as a recovery target.
     args.target.at.clone_from(&request.recovery.at);
     let (args, format) = (&*args, args.output.output);
     if args.agent.is_some() && !request.files.is_whole() {
@@ -74,6 +77,7 @@ pub(crate) async fn run(cluster: &Cluster, address: Address, args: &mut RestoreA
             None => restore.run_locally().await,
         };
     }
+    // The remaining cases are files and physical PostgreSQL backups.
     let snapshot = chosen.snapshot.clone();
     let prepared = prepare(cluster, &request, chosen).await?;
     let restored = match &prepared.work {
@@ -99,6 +103,7 @@ pub(super) async fn restore_locally(restore: &LocalRestore, files: &FilesArgs, f
     };
     let (progress, cancel) = (Arc::clone(&options.progress), Arc::clone(&options.cancel));
     let mut ticker = Ticker::start(
+        // A file restore starts by computing its restore plan; a PostgreSQL restore does not.
         if restore.backup.is_some() {
             "restore"
         } else {
@@ -125,11 +130,11 @@ pub(super) async fn restore_locally(restore: &LocalRestore, files: &FilesArgs, f
     for note in &outcome.notes {
         message!("{}", postgres::note_text(note));
     }
-    let mut cluster = outcome.cluster.map(ClusterReportRow::from);
-    if let Some(cluster) = &mut cluster {
-        cluster.is_standby = outcome.is_standby;
+    let mut postgres_cluster = outcome.cluster.map(ClusterReportRow::from);
+    if let Some(postgres_cluster) = &mut postgres_cluster {
+        postgres_cluster.is_standby = outcome.is_standby;
         if let Some(start) = restore.server() {
-            start_server(cluster, start, Arc::default()).await?;
+            start_server(postgres_cluster, start, Arc::default()).await?;
         }
     }
     finish(
@@ -138,7 +143,7 @@ pub(super) async fn restore_locally(restore: &LocalRestore, files: &FilesArgs, f
         &restore.target,
         files.dry_run,
         removals.take(),
-        cluster,
+        postgres_cluster,
         format,
     )
 }

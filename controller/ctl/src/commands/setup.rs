@@ -22,7 +22,8 @@ const CONTROLLER_UNIT: &str = "holdfast-controller.service";
 const AGENT_UNIT: &str = "holdfast-agent.service";
 /// The program that the packaged unit runs.
 const AGENT_PROGRAM: &str = "/usr/bin/holdfast-agent";
-/// `holdfast-agent join` writes this file after the agent's identity.
+/// `holdfast-agent join` writes this file after it has stored the agent's identity, so the file shows that the join is
+/// complete.
 const AGENT_CONFIG: &str = "/etc/holdfast/agent.toml";
 /// How long to wait for the new agent to connect.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
@@ -73,14 +74,14 @@ pub(crate) async fn run(config_dir: PathBuf, args: &SetupArgs) -> Result<()> {
     Ok(())
 }
 
-/// Refuses an `--address` that a repeated run would not apply.
-fn check_address(known: &[String], wanted: &str) -> Result<()> {
-    if wanted == SetupArgs::DEFAULT_ADDRESS || known.contains(&with_port(wanted).map_err(lift)?) {
+/// Fails if `--address` differs from the addresses of the existing cluster, because a repeated run cannot change them.
+fn check_address(existing: &[String], requested: &str) -> Result<()> {
+    if requested == SetupArgs::DEFAULT_ADDRESS || existing.contains(&with_port(requested).map_err(lift)?) {
         return Ok(());
     }
     let text = format!(
-        "the cluster already exists at {}, and setup does not change its address to {wanted}",
-        known.join(", ")
+        "the cluster already exists at {}, and setup does not change its address to {requested}",
+        existing.join(", ")
     );
     Err(fault(ErrorKind::Conflict, text).with_hint(REMOTE_ACCESS_HINT))
 }
@@ -101,8 +102,8 @@ fn check_host(allow: &[PathBuf]) -> Result<()> {
         return Err(invalid("setup must run as root"));
     }
     let is_installed = |unit| {
-        let shown = systemctl(&["show", "--value", "--property=LoadState", unit]);
-        shown.is_ok_and(|output| output.stdout.trim_ascii() == b"loaded")
+        let load_state = systemctl(&["show", "--value", "--property=LoadState", unit]);
+        load_state.is_ok_and(|output| output.stdout.trim_ascii() == b"loaded")
     };
     if let Some(unit) = [CONTROLLER_UNIT, AGENT_UNIT]
         .into_iter()
@@ -145,6 +146,7 @@ fn join(token: &str, allow: &[PathBuf]) -> Result<()> {
     }
     command.stdin(Stdio::piped()).stdout(Stdio::null());
     let mut child = command.spawn().map_err(failed())?;
+    // A write error is reported last, because it usually results from the child's own failure.
     let written = child
         .stdin
         .take()

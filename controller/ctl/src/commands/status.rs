@@ -40,15 +40,17 @@ pub(crate) struct Status {
     sites: Vec<SiteRow>,
     /// How many members must store a write.
     min_copies: Option<u32>,
-    /// None if the controller predates it, or the user is limited to certain vaults.
+    /// `None` if the controller is too old to report it, or the user is limited to certain vaults.
     failure_tolerance: Option<ToleranceRow>,
     pub(super) stores: Vec<Store>,
+    /// The secondary stores.
     pub(super) copies: Vec<StoreRow>,
     rule_3_2_1_1_0: Rule,
     standbys: Vec<Standby>,
     agents: u64,
     pub(super) agents_connected: u64,
     sources: u64,
+    /// Sources without a snapshot.
     pub(super) sources_unprotected: u64,
     snapshots: u64,
     jobs_running: u64,
@@ -62,7 +64,7 @@ pub(crate) struct Status {
     /// The controller addresses that are advertised to agents.
     pub(super) addresses: Vec<String>,
     pub(super) certificates: Vec<Certificate>,
-    /// The number of sources in each state; empty if the controller predates states.
+    /// The number of sources in each protection state; empty if the controller is too old to report states.
     sources_by_state: BTreeMap<String, u64>,
     /// The state of each source, the most urgent first.
     pub(crate) protection: Vec<Protection>,
@@ -79,10 +81,10 @@ pub(crate) struct Status {
     tested_at: Option<String>,
     /// When the last full read of the stored data finished.
     scrubbed_at: Option<String>,
-    /// Number of warnings that report data as not protected as promised. They come first in `warnings`.
+    /// Number of critical warnings, which report that data is not protected as promised. They come first in `warnings`.
     broken: u64,
-    /// The latest recovery point of each PostgreSQL source with a snapshot, and of each other streamed source with
-    /// data.
+    /// The latest recovery point of each PostgreSQL source that has a snapshot, and of each other source that has
+    /// stream data.
     pub(crate) recoverable: Vec<Recoverable>,
     /// The sources with a stream, those with a problem first.
     pub(crate) streams: Vec<StreamRow>,
@@ -119,7 +121,7 @@ pub(crate) struct Protection {
     pub(super) reason: Option<String>,
     /// When its newest restorable snapshot finished.
     restorable_at: Option<String>,
-    /// `tested` or `untested`; none if there is nothing to test.
+    /// `tested` or `untested`; `None` if there is nothing to test.
     test_state: Option<String>,
     untested_reason: Option<String>,
 }
@@ -159,7 +161,7 @@ pub(crate) struct Recoverable {
     pub(crate) until: Option<String>,
     pub(super) reason: String,
     pub(super) text: String,
-    /// `None` if there is no problem.
+    /// The suggested fix; `None` if there is no problem.
     pub(super) remedy: Option<String>,
 }
 
@@ -328,7 +330,8 @@ pub(super) async fn fetch(cluster: &Cluster) -> Result<Status> {
     Ok(status)
 }
 
-/// Fetches the status, and adds the certificates of this machine's context.
+/// Fetches the status, and adds the operator's local certificates and a warning for each certificate that is about to
+/// expire.
 pub(crate) async fn report(cluster: &Cluster) -> Result<Status> {
     let mut status = fetch(cluster).await?;
     let local_certificates = certificates::of_context(&cluster.context, SystemClock.wall()).map_err(lift)?;
@@ -381,7 +384,9 @@ fn text(status: &Status, is_wide: bool) -> String {
     }
     for store in &status.stores {
         let full = match store.full_millis.checked_sub(status.now_millis) {
-            Some(left @ 1..) if store.full_millis > 0 => format!("; full in {}", format_duration(left)),
+            Some(time_left @ 1..) if store.full_millis > 0 => {
+                format!("; full in {}", format_duration(time_left))
+            }
             _ => String::new(),
         };
         text.push_str(&format!(
@@ -398,12 +403,12 @@ fn text(status: &Status, is_wide: bool) -> String {
     text.extend(status.copies.iter().map(StoreRow::line));
     text.push_str(&status.rule_3_2_1_1_0.lines());
     text.extend(status.standbys.iter().map(Standby::line));
-    let shown = if is_wide { usize::MAX } else { STREAMS_SHOWN };
-    text.extend(status.streams.iter().take(shown).map(StreamRow::line));
-    if status.streams.len() > shown {
+    let streams_shown = if is_wide { usize::MAX } else { STREAMS_SHOWN };
+    text.extend(status.streams.iter().take(streams_shown).map(StreamRow::line));
+    if status.streams.len() > streams_shown {
         text.push_str(&format!(
             "stream     and {} more; see -o wide\n",
-            status.streams.len() - shown
+            status.streams.len() - streams_shown
         ));
     }
     text.push_str(&format!(
@@ -433,14 +438,22 @@ fn text(status: &Status, is_wide: bool) -> String {
                 .unwrap_or_default();
             text.push_str(&format!("{state:<10} {source}{reason}\n"));
         }
-        let is_listed = |found: &&Recoverable| {
+        // A source of another kind than PostgreSQL already has a `stream` line above.
+        let has_stream_line = |recoverable: &&Recoverable| {
             status
                 .streams
                 .iter()
-                .any(|stream| stream.source == found.source && stream.kind != "postgres")
+                .any(|stream| stream.source == recoverable.source && stream.kind != "postgres")
         };
-        for found in status.recoverable.iter().filter(|found| !is_listed(found)) {
-            text.push_str(&format!("postgres   {}: {}\n", found.source, found.text));
+        for recoverable in status
+            .recoverable
+            .iter()
+            .filter(|recoverable| !has_stream_line(recoverable))
+        {
+            text.push_str(&format!(
+                "postgres   {}: {}\n",
+                recoverable.source, recoverable.text
+            ));
         }
         text.push_str(&format!(
             "cluster    {}\ncontroller version {}, node {}, leader {}, catalog index {}\n",
@@ -497,6 +510,7 @@ fn headline(status: &Status) -> String {
     if status.is_all_protected() {
         return format!("everything is protected{}", status.qualification());
     }
+    // Older controllers report no protection states.
     if status.sources_by_state.is_empty() {
         return format!(
             "{} of {} with a recent backup",

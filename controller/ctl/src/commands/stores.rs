@@ -63,30 +63,36 @@ async fn claim(cluster: &Cluster, name: &Name, format: Format) -> Result<()> {
     })
 }
 
-async fn prune(cluster: &Cluster, name: &Name, yes: bool, make_room: bool, format: Format) -> Result<()> {
+async fn prune(
+    cluster: &Cluster,
+    name: &Name,
+    is_confirmed: bool,
+    make_room: bool,
+    format: Format,
+) -> Result<()> {
     let request = v1::PruneStoreRequest {
         name: name.to_string(),
-        confirmed: yes,
+        confirmed: is_confirmed,
         make_room,
     };
-    let found = cluster.control().prune_store(request).await?.into_inner();
+    let response = cluster.control().prune_store(request).await?.into_inner();
     let pruned = PruneResult {
         store: name,
-        deleted: yes,
-        roots: found.roots,
-        packs: found.packs,
-        bytes: found.bytes,
-        listed: &found.listed,
+        deleted: is_confirmed,
+        roots: response.roots,
+        packs: response.packs,
+        bytes: response.bytes,
+        listed: &response.listed,
     };
     output::report_as(&pruned, format, || {
-        let listed: String = found.listed.iter().map(|line| format!("{line}\n")).collect();
+        let listed: String = response.listed.iter().map(|line| format!("{line}\n")).collect();
         let amount = format!(
             "{} snapshots or WAL pages and {} ({})",
-            found.roots,
-            count_of(found.packs, "pack"),
-            bytes(found.bytes)
+            response.roots,
+            count_of(response.packs, "pack"),
+            bytes(response.bytes)
         );
-        match (found.roots + found.packs, yes) {
+        match (response.roots + response.packs, is_confirmed) {
             (0, _) => format!("store {name}: nothing to delete\n"),
             (_, true) => format!("{listed}store {name}: deleted {amount}\n"),
             (_, false) => format!(
@@ -114,11 +120,11 @@ pub(crate) async fn protect(cluster: &Cluster, args: &ProtectArgs) -> Result<()>
         until,
         confirmed: args.yes,
     };
-    let locked = cluster.control().protect_snapshot(request).await?.into_inner();
+    let response = cluster.control().protect_snapshot(request).await?.into_inner();
     let lock_summary = format!(
         "{} in {} until {}",
-        bytes(locked.bytes),
-        locked.stores.join(", "),
+        bytes(response.bytes),
+        response.stores.join(", "),
         output::short_time(until)
     );
     if !args.yes {
@@ -130,8 +136,8 @@ pub(crate) async fn protect(cluster: &Cluster, args: &ProtectArgs) -> Result<()>
     let protected = ProtectResult {
         snapshot,
         until: output::time(until),
-        stores: &locked.stores,
-        bytes: locked.bytes,
+        stores: &response.stores,
+        bytes: response.bytes,
     };
     output::report_as(&protected, args.output.output, || {
         format!("snapshot {snapshot}: protected; locked {lock_summary}\n")

@@ -1,4 +1,4 @@
-//! Requests for two-person approval, and the decision on one.
+//! The page that lists requests for two-person approval, and the handler that approves or rejects a request.
 
 use super::{failure::Reply, page::Page, paging::Paged};
 use crate::{

@@ -8,7 +8,7 @@ const MINUTE: UnixMillis = 60_000;
 const TICKS_MAX: u64 = 8;
 /// Distances between the ticks of a time axis, in minutes.
 const TICK_STEPS: [u64; 12] = [1, 5, 15, 60, 180, 360, 720, 1440, 2880, 7200, 20_160, 43_200];
-/// A chart with fewer bars leaves the rest of its width empty.
+/// Minimum number of bar positions. A chart with fewer bars leaves the rest of its width empty.
 const BAR_SLOTS_MIN: usize = 14;
 
 /// A linear time axis.
@@ -24,7 +24,7 @@ pub(super) struct Tick {
 }
 
 impl Axis {
-    /// An axis that covers both times with a small margin.
+    /// Creates an axis from `first` to `last`, at least five minutes long, with margins of 2.5% before and 1.25% after.
     pub(super) fn new(first: UnixMillis, last: UnixMillis) -> Self {
         let span = last.saturating_sub(first).max(5 * MINUTE);
         Self {
@@ -33,17 +33,19 @@ impl Axis {
         }
     }
 
+    /// The horizontal position of a time, in percent.
     pub(super) fn x(&self, at: UnixMillis) -> f64 {
         percent(at.saturating_sub(self.from), self.to - self.from)
     }
 
     pub(super) fn ticks(&self) -> Vec<Tick> {
-        let least = (self.to - self.from).div_ceil(TICKS_MAX);
+        let step_min = (self.to - self.from).div_ceil(TICKS_MAX);
         let step = TICK_STEPS
             .into_iter()
             .map(|step| step * MINUTE)
-            .find(|step| *step >= least);
-        let step = step.unwrap_or_else(|| least.next_multiple_of(DAY));
+            .find(|step| *step >= step_min);
+        let step = step.unwrap_or_else(|| step_min.next_multiple_of(DAY));
+        // The label's precision depends on the step in days. Ticks at midnight always show the date.
         let pattern = |at: UnixMillis| match step / DAY {
             0 if !at.is_multiple_of(DAY) => "%H:%M",
             0..=30 => "%b %-d",
@@ -63,7 +65,7 @@ impl Axis {
 pub(super) struct Bars {
     bars: Vec<Bar>,
     width: f64,
-    /// The largest and the newest value, formatted.
+    /// The largest value, formatted. `latest` is the newest value.
     top: String,
     latest: Option<String>,
 }
@@ -77,26 +79,27 @@ struct Bar {
 }
 
 impl Bars {
-    /// `values` are ordered by time, oldest first.
-    pub(super) fn new(values: &[(UnixMillis, u64)], show: fn(u64) -> String) -> Self {
+    /// Lays out `values`, which are ordered oldest first. `format_value` produces their labels.
+    pub(super) fn new(values: &[(UnixMillis, u64)], format_value: fn(u64) -> String) -> Self {
         let top = values.iter().map(|(_, value)| *value).max().unwrap_or_default();
+        // Each slot is 10 units wide: a bar of 8 units with a gap of 1 on each side.
         let slots = values.len().max(BAR_SLOTS_MIN) as u64;
         let bars = values.iter().zip(0..).map(|(&(at, value), index)| Bar {
             x: percent(index * 10 + 1, slots * 10),
             height: percent(value, top).max(1.0),
             at,
-            text: show(value),
+            text: format_value(value),
         });
         Self {
             bars: bars.collect(),
             width: percent(8, slots * 10),
-            top: show(top),
-            latest: values.last().map(|(_, value)| show(*value)),
+            top: format_value(top),
+            latest: values.last().map(|(_, value)| format_value(*value)),
         }
     }
 }
 
-/// Rounded to two decimals, and at most 100.
+/// Returns `part` as a percentage of `whole`, rounded to two decimals and at most 100.
 fn percent(part: u64, whole: u64) -> f64 {
     (part.min(whole) as f64 / whole.max(1) as f64 * 10_000.0).round() / 100.0
 }

@@ -36,7 +36,7 @@ impl Failure {
         self.classify().0
     }
 
-    /// The argument of the `failure` macro, for a whole page or for one section of it.
+    /// Returns the argument of the template macro `failure`, for a whole page or for one section of it.
     pub(super) fn view(&self) -> Value {
         context! {
             title => self.classify().1,
@@ -47,6 +47,7 @@ impl Failure {
         }
     }
 
+    /// The HTTP status and the page title for this error.
     fn classify(&self) -> (StatusCode, &'static str) {
         match self.0.kind {
             ErrorKind::Invalid | ErrorKind::Unsupported => (StatusCode::BAD_REQUEST, "Request not accepted"),
@@ -68,6 +69,7 @@ impl Failure {
 impl IntoResponse for Failure {
     fn into_response(self) -> Response {
         let mut response = self.status().into_response();
+        // The guard finds the failure here and renders the error page.
         response.extensions_mut().insert(self);
         response
     }

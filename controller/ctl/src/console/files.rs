@@ -29,6 +29,7 @@ async fn browse(page: Page, Query(location): Query<Location>) -> Reply {
     let row = location.resolve(&cluster).await?;
     let snapshot = location::open(&cluster, &Opener::shared(&cluster), &row).await?;
     let path = match &snapshot.root().sealed.trees[..] {
+        // If the snapshot has one tree and no path was requested, start in that tree.
         [only] if location.path.is_empty() => only.path.clone(),
         _ => location.path(),
     };
@@ -36,7 +37,7 @@ async fn browse(page: Page, Query(location): Query<Location>) -> Reply {
     let offset = u64::from(number - 1) * PAGE_LEN as u64;
     let listing = match snapshot.list_page(&path, offset, PAGE_LEN).await.map_err(lift) {
         Ok(listing) => Some(listing),
-        // The page keeps its selector, so that the user can choose another snapshot.
+        // Render the page without a listing, so that the user can choose another snapshot in its selector.
         Err(fault) if fault.kind == ErrorKind::NotFound => None,
         Err(fault) => return Err(fault.into()),
     };
@@ -69,7 +70,8 @@ async fn browse(page: Page, Query(location): Query<Location>) -> Reply {
 
 fn listing_view(listing: &DirPage, directory: &[u8]) -> Value {
     let entries = listing.entries.iter().map(|found| {
-        // Above the snapshot's trees, an entry is a tree and its name may have several components.
+        // In a directory above the backed-up paths, each entry is the top of a tree, and its name may have several
+        // components.
         let name = found.path.strip_prefix(directory).unwrap_or(&found.path);
         let name = name.strip_prefix(b"/").unwrap_or(name);
         context! { name => shown(name), ..entry_view(&found.path, &found.entry) }

@@ -16,7 +16,7 @@ pub(super) fn add_filters(environment: &mut Environment<'static>) {
     add("bytes", |value| number(value).map(format_size));
     add("number", |value| number(value).map(grouped));
     add("duration", |value| number(value).map(duration));
-    // An RTO or RPO is never understated.
+    // Rounds up, so that an RTO or RPO is never understated.
     add("duration_up", |value| {
         number(value).map(crate::recovery::duration)
     });
@@ -25,7 +25,7 @@ pub(super) fn add_filters(environment: &mut Environment<'static>) {
     });
     add("date", |value| instant(value).map(|at| date(at, "%Y-%m-%d")));
     add("ago", |value| instant(value).map(|at| relative(at, now())));
-    // Makes control characters and bidirectional overrides in foreign text visible.
+    // Makes control characters and bidirectional overrides in untrusted text visible.
     add("text", |value| value.as_str().map(escape_lines));
     environment.add_filter("count", |count: u64, noun: String| {
         count_of(grouped(count), &noun)
@@ -63,6 +63,7 @@ fn number(value: &Value) -> Option<u64> {
     u64::try_from(value.clone()).ok()
 }
 
+/// Reads a time as Unix milliseconds. Zero counts as a missing value.
 fn instant(value: &Value) -> Option<u64> {
     value
         .as_str()
@@ -85,6 +86,7 @@ fn period(millis: u64) -> String {
     }
 }
 
+/// Formats a number with thousands separators.
 fn grouped(number: u64) -> String {
     match number {
         0..1000 => number.to_string(),

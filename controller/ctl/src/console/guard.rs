@@ -21,7 +21,7 @@ use tower::ServiceExt as _;
 const FORM_MAX: usize = 64 * 1024;
 /// Maximum time until a response begins. The body of a download is not limited.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(120);
-/// How much of axum's explanation for a rejected request is shown.
+/// Maximum number of bytes of axum's explanation for a rejected request that are shown.
 const REJECTION_MAX: usize = 4096;
 
 const SECURITY_HEADERS: &[(&str, &str)] = &[
@@ -52,7 +52,8 @@ pub(super) async fn handle(console: Arc<Console>, routes: Router, request: Reque
     response
 }
 
-/// Fails if the request does not come from the signed-in browser. Such a failure is shown without any secret.
+/// Authenticates the request and passes it to the routes. Fails if it does not come from the signed-in browser; the
+/// caller then shows an error page that contains no secret.
 async fn admit(
     console: &Arc<Console>,
     theme: Theme,
@@ -94,6 +95,7 @@ async fn admit(
         } else {
             check_form(console, request).await?
         };
+        // The router's error type is `Infallible`.
         let Ok(response) = routes.oneshot(request).await;
         Ok::<_, Failure>(response)
     };
@@ -107,7 +109,8 @@ async fn admit(
     })
 }
 
-/// The `Host` check defeats DNS rebinding. Any port is accepted, because an SSH tunnel may use another one.
+/// Requires a loopback `Host`, which defeats DNS rebinding, and a matching `Origin`, which only a read may omit. Any
+/// port is accepted, because an SSH tunnel may use a different one.
 fn check_origin(headers: &HeaderMap, is_read: bool) -> Result<(), Failure> {
     let host = headers.get(header::HOST).and_then(|host| host.to_str().ok());
     let Some(host) = host.filter(|host| is_loopback(host)) else {

@@ -1,4 +1,4 @@
-//! The outcomes of each source's backups by UTC day. It describes runs; it says nothing about protection.
+//! The outcomes of each source's backup jobs by UTC day. They do not show whether the source is protected.
 
 use super::{format::date, query::RecentJobs};
 use holdfast_core::{SourceRef, UnixMillis};
@@ -14,12 +14,12 @@ pub(super) const PAGES_MAX: usize = 40;
 
 pub(super) struct History {
     start: UnixMillis,
-    /// The first day whose jobs were all read.
+    /// Index of the first day whose jobs were all read.
     first_known: usize,
     runs: BTreeMap<SourceRef, [Runs; DAYS]>,
 }
 
-/// One day of one source.
+/// The backup outcome of one source on one day.
 #[derive(Debug, Serialize)]
 pub(super) struct Day {
     /// `ok`, `warn`, `bad`, `running`, `none` or `unknown`.
@@ -36,15 +36,15 @@ struct Runs {
     unfinished: u32,
 }
 
-/// The beginning of the history that ends today.
+/// Returns the start of the first of the `DAYS` days that end today.
 pub(super) fn start(now: UnixMillis) -> UnixMillis {
     (now / DAY).saturating_sub(DAYS as u64 - 1) * DAY
 }
 
 impl History {
-    /// Without `recent`, every day is unknown.
+    /// Counts the backup jobs of each source and day. If `recent` is `None`, every day is unknown.
     pub(super) fn new(start: UnixMillis, recent: Option<&RecentJobs>) -> Self {
-        // The controller's clock may be slightly ahead of this machine's.
+        // Later times count as today, because the controller's clock may be slightly ahead of this machine's.
         let day_of = |at: UnixMillis| Some((at.checked_sub(start)? / DAY).min(DAYS as u64 - 1) as usize);
         let mut runs: BTreeMap<SourceRef, [Runs; DAYS]> = BTreeMap::new();
         let jobs = recent.iter().flat_map(|recent| &recent.jobs);

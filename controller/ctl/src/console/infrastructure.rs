@@ -21,7 +21,7 @@ const PAGE_SIZE: usize = 25;
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Selection {
-    /// The page of the list of agents.
+    /// The page number within the list of agents.
     page: usize,
 }
 
@@ -29,6 +29,7 @@ pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Repl
     let cluster = page.cluster();
     let (status, agents, tasks) = tokio::join!(status::report(cluster), agents(cluster), tasks(cluster));
     let mut status = status?;
+    // This page does not list the sources.
     status.protection.clear();
     let values = context! {
         status => Value::from(Serde(status)),

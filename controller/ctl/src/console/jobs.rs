@@ -22,9 +22,11 @@ const ACTIVE_MAX: usize = 30;
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Filter {
-    /// Part of a source's name.
+    /// Text that the source's name must contain.
     q: String,
+    /// Whether to list only those finished jobs that had a problem.
     problems: bool,
+    /// Whether automatic reloading is turned off.
     paused: bool,
     page: usize,
 }
@@ -50,7 +52,7 @@ struct Progress {
     phase: String,
     files: u64,
     bytes: u64,
-    /// An estimate; 0 if there is none.
+    /// The estimated total in bytes; 0 if there is no estimate.
     total: u64,
     sent: u64,
 }
@@ -73,6 +75,7 @@ impl From<JobRow> for JobView {
 
 pub(super) async fn list(page: Page, Query(filter): Query<Filter>) -> Reply {
     let cluster = page.cluster();
+    // Jobs of all sources (`None`) and of any age (`0`).
     let mut recent = query::recent_jobs(cluster, None, 0, PAGES_MAX).await?;
     let needle = filter.q.trim().to_lowercase();
     recent
@@ -103,7 +106,8 @@ pub(super) async fn list(page: Page, Query(filter): Query<Filter>) -> Reply {
 
 pub(super) async fn show(page: Page, Query(Selection { id, paused }): Query<Selection>) -> Reply {
     let view = retry(|| current(page.cluster(), id)).await?;
-    // The paths are recorded with the snapshot, which may have been removed since.
+    // A partial backup's unreadable paths are recorded with its snapshot. If the snapshot has been removed, none are
+    // shown.
     let unread = match view
         .job
         .snapshot
@@ -131,7 +135,7 @@ pub(super) async fn cancel(page: Page, Form(Selection { id, .. }): Form<Selectio
     page.redirect(&format!("/job?id={id}"))
 }
 
-/// A job whose progress cannot be read is listed without it.
+/// Adds the progress of a running job. If it cannot be read, the job is listed without progress.
 async fn with_progress(cluster: &Cluster, job: JobRow) -> JobView {
     match job.state.as_str() {
         job_state::RUNNING => current(cluster, job.id).await.unwrap_or_else(|_| job.into()),

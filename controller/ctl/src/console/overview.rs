@@ -1,4 +1,4 @@
-//! The overview: the controller's verdict on every source, the most urgent first.
+//! The overview page: the protection state that the controller reports for each source, the most urgent first.
 
 use super::{
     failure::{Reply, section},
@@ -18,13 +18,13 @@ use serde::Deserialize;
 use std::collections::{BTreeMap, HashMap};
 
 const PAGE_SIZE: usize = 50;
-/// In display order. `unknown` stands for a source on which the controller gave no verdict.
+/// The protection states in display order. `unknown` is used for a source whose state the controller did not report.
 const STATES: [&str; 6] = ["at-risk", "unknown", "pending", "manual", "protected", "retired"];
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct Filter {
-    /// Part of a source's name.
+    /// Text that the source's name must contain.
     q: String,
     state: String,
     page: usize,
@@ -94,7 +94,7 @@ pub(super) async fn show(page: Page, Query(filter): Query<Filter>) -> Reply {
         qualification => status.as_ref().map(status::Status::qualification).unwrap_or_default(),
         status => section(status),
         history_cut => section(recent.map(|recent| recent.cut_at)),
-        // Some roles may not list the requests.
+        // An error counts as zero, because some roles may not list approval requests.
         open_requests => approvals.map_or(0, |(_, requests)| requests.len()),
         has_sources,
         counts => Value::from(Serde(counts)),

@@ -18,7 +18,7 @@ use holdfast_core::ErrorKind;
 use minijinja::{Value, context};
 use std::{net::SocketAddr, sync::Arc};
 
-/// The state of one launch.
+/// The state that all requests share while the console runs.
 pub(super) struct Console {
     pub(super) cluster: Cluster,
     pub(super) session: Session,
@@ -73,7 +73,7 @@ impl Theme {
 pub(super) struct Page {
     pub(super) console: Arc<Console>,
     theme: Theme,
-    /// Path and query below the base path, if the request can be repeated safely.
+    /// The request's path and query below the base path, if the request can be repeated safely.
     here: Option<String>,
 }
 

@@ -18,6 +18,7 @@ use serde::Deserialize;
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(super) struct ListQuery {
+    /// Whether automatic reloading is turned off.
     paused: bool,
 }
 

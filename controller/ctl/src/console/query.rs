@@ -16,7 +16,7 @@ pub(super) async fn sources(cluster: &Cluster) -> Result<Vec<SourceRow>> {
 /// The newest jobs, newest first.
 pub(super) struct RecentJobs {
     pub(super) jobs: Vec<JobRow>,
-    /// If the page limit ended the scan: jobs created at or before this time may be missing.
+    /// Set if the scan stopped at the page limit. Jobs created at or before this time may then be missing.
     pub(super) cut_at: Option<UnixMillis>,
 }
 
@@ -27,14 +27,14 @@ pub(super) async fn recent_jobs(
     since: UnixMillis,
     pages_max: usize,
 ) -> Result<RecentJobs> {
-    let wanted = source.map(crate::cluster::wire_source);
+    let source_filter = source.map(crate::cluster::wire_source);
     let (mut jobs, mut after, mut oldest) = (Vec::new(), String::new(), UnixMillis::MAX);
     for _ in 0..pages_max {
         let request = v1::ListRequest { after, limit: 0 };
         let answer = cluster.call(Control::list_jobs, &request).await?;
         oldest = answer.jobs.last().map_or(oldest, |job| job.created_at);
         for job in answer.jobs {
-            if job.created_at >= since && (wanted.is_none() || job.source == wanted) {
+            if job.created_at >= since && (source_filter.is_none() || job.source == source_filter) {
                 jobs.push(JobRow::try_from(job)?);
             }
         }

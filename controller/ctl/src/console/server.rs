@@ -23,7 +23,7 @@ pub(super) async fn serve(listener: TcpListener, console: Arc<Console>, routes: 
             tokio::time::sleep(ACCEPT_PAUSE).await;
             continue;
         };
-        // Only an optimisation.
+        // `TCP_NODELAY` is only an optimisation, so a failure is ignored.
         let _ = stream.set_nodelay(true);
         let (console, routes) = (console.clone(), routes.clone());
         let service = service_fn(move |request: Request<Incoming>| {
@@ -36,7 +36,7 @@ pub(super) async fn serve(listener: TcpListener, console: Arc<Console>, routes: 
             .max_buf_size(HEAD_MAX)
             .serve_connection(TokioIo::new(stream), service);
         tokio::spawn(async move {
-            // Browsers routinely abandon connections.
+            // Ignore errors: browsers routinely abandon connections.
             let _ = connection.await;
             drop(slot);
         });

@@ -39,8 +39,8 @@ impl Session {
         format!("http://{}/login?token={}", self.address, self.token.lock())
     }
 
-    /// Exchanges the current token for a `Set-Cookie` value. A token works once, because a link can end up in a
-    /// browser's history or arguments.
+    /// Exchanges the current token for a `Set-Cookie` value, or returns `None` if `offered` is wrong. A token works
+    /// once, because a link can end up in a browser's history or command line.
     pub(super) fn sign_in(&self, offered: &str) -> Result<Option<String>> {
         let mut token = self.token.lock();
         if !equal(offered.as_bytes(), &token) {

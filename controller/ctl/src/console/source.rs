@@ -51,19 +51,30 @@ pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Repl
         policies(cluster),
         archived(cluster, &source),
     );
-    let (snapshots, text) = (snapshots?, name.to_string());
-    let known = status.as_ref().ok();
-    let verdict = known.and_then(|status| status.protection.iter().find(|found| found.source == text));
-    let recoverable = known.and_then(|status| status.recoverable.iter().find(|found| found.source == text));
-    let until = recoverable.and_then(|found| format::millis(found.until.as_deref()?));
-    let now = known.map_or_else(format::now, |status| status.now_millis);
+    let (snapshots, source_name) = (snapshots?, name.to_string());
+    let loaded_status = status.as_ref().ok();
+    let verdict =
+        loaded_status.and_then(|status| status.protection.iter().find(|found| found.source == source_name));
+    let recoverable = loaded_status.and_then(|status| {
+        status
+            .recoverable
+            .iter()
+            .find(|found| found.source == source_name)
+    });
+    let recoverable_until = recoverable.and_then(|found| format::millis(found.until.as_deref()?));
+    let now = loaded_status.map_or_else(format::now, |status| status.now_millis);
     let (archive, streams) = archived
         .as_ref()
         .ok()
         .map(|(archive, streams)| (archive, streams.as_ref()))
         .unzip();
     let streams = streams.flatten();
-    let timeline = Timeline::new(&snapshots, archive.unwrap_or(&Archive::default()), until, now);
+    let timeline = Timeline::new(
+        &snapshots,
+        archive.unwrap_or(&Archive::default()),
+        recoverable_until,
+        now,
+    );
     let periods = streams
         .iter()
         .flat_map(|streams| streams.periods.iter().rev().take(PERIODS_SHOWN));
@@ -77,6 +88,7 @@ pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Repl
             .collect();
         Value::from(Serde(Bars::new(&values, show)))
     };
+    // `plan` holds the retention decision for each snapshot; `goes` is set if the snapshot will be deleted.
     let decisions = plan.as_deref().unwrap_or_default();
     let rows = Paged::of(snapshots.iter().collect(), selection.page, PAGE_SIZE).map(|row: &SnapshotRow| {
         context! {
@@ -148,6 +160,7 @@ async fn policies(cluster: &Cluster) -> Result<Vec<PolicyRow>> {
     answer.policies.into_iter().map(PolicyRow::try_from).collect()
 }
 
+/// Loads the periods that the source's journal covers, and the description of its streams.
 async fn archived(cluster: &Cluster, source: &SourceRow) -> Result<(Archive, Option<StreamDescription>)> {
     let mut archive = Archive::default();
     if !source.has_journal() && !source.is_followed {

@@ -79,6 +79,7 @@ fn source(name: &str, embedded: &str) -> String {
     {
         return text;
     }
+    // `name` is otherwise unused in release builds.
     let _ = name;
     embedded.to_owned()
 }

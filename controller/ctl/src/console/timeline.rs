@@ -21,9 +21,9 @@ type Period = (UnixMillis, UnixMillis);
 /// The periods that a source's journal covers.
 #[derive(Default)]
 pub(super) struct Archive {
-    /// The periods of consecutive WAL segments; none unless it is the journal of PostgreSQL.
+    /// The periods of consecutive WAL segments. `None` if the journal holds a stream other than PostgreSQL's WAL.
     pub(super) wal: Option<Vec<Period>>,
-    /// The periods that the stream of any other kind covers.
+    /// The periods that the stream covers, for source kinds other than PostgreSQL.
     pub(super) streamed: Vec<Period>,
     pub(super) gaps: Vec<Period>,
 }
@@ -33,7 +33,7 @@ pub(super) struct Timeline {
     ticks: Vec<Tick>,
     now_x: f64,
     marks: Vec<Mark>,
-    /// Snapshots that are older than the axis.
+    /// Number of snapshots that are too old to be drawn.
     omitted: usize,
     archived: Vec<Band>,
     recoverable: Vec<Band>,
@@ -57,8 +57,8 @@ struct Band {
 }
 
 impl Timeline {
-    /// `snapshots` are ordered newest first. `until` is the controller's statement of how far the source can be recovered
-    /// from its newest complete snapshot.
+    /// Lays out the timeline. `snapshots` are ordered newest first. `until` is the latest time to which, according to
+    /// the controller, the source can be recovered from its newest complete snapshot.
     pub(super) fn new(
         snapshots: &[SnapshotRow],
         archive: &Archive,
@@ -74,7 +74,7 @@ impl Timeline {
         );
         let band = |(from, to): Period| Band {
             x: axis.x(from),
-            // Wide enough to be seen.
+            // At least 0.3% wide, so that a short period is visible.
             width: (axis.x(to) - axis.x(from)).max(0.3),
             from,
             to,
@@ -115,8 +115,9 @@ impl Timeline {
 /// The periods in which consecutive WAL segments were archived. `files` are ordered by name.
 pub(super) fn archived_periods(files: &[JournalFileRow]) -> Result<Vec<Period>> {
     let names = files.iter().map(|file| (file.name.as_str(), file.bytes));
-    // Segments that retention deleted interrupt a period like any other gap.
+    // Pass no list of deleted segments, so that segments deleted by retention interrupt a period like any other gap.
     let timelines = contents(names, std::iter::empty()).map_err(lift_display)?;
+    // The segment names at which a period must end: the first of each PostgreSQL timeline and of each gap.
     let mut breaks = BTreeSet::new();
     for timeline in timelines {
         breaks.extend(timeline.ends.map(|(first, _)| first.to_string()));

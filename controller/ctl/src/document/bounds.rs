@@ -10,17 +10,18 @@ const DEPTH_MAX: usize = 32;
 const EXPANDED_MAX: usize = 32 << 20;
 /// Size charged for each node, in addition to its text.
 const NODE_SIZE: usize = 32;
-/// Maximum number of brackets and aliases in a text that this parser rejects and so cannot measure. This bounds its
-/// depth and expansion.
+/// A text that `saphyr_parser` rejects cannot be measured. It is still passed to the deserialiser if it has at most
+/// this many opening brackets and aliases, which bounds its depth and expansion.
 const UNMEASURED_MAX: usize = 512;
 
 pub(super) fn check(text: &str) -> Result<()> {
-    // Each open collection has its anchor and the size at its start.
+    // `open` holds the anchor and the starting size of each open collection. `anchors` maps each anchor to its expanded
+    // size.
     let (mut open, mut anchors, mut size) = (Vec::new(), HashMap::new(), 0);
     for event in Parser::new_from_str(text) {
         let (event, span) = match event {
             Ok(event) => event,
-            // The deserialiser explains syntax errors better, and tolerates some.
+            // Leave the text to the deserialiser, which explains syntax errors better and tolerates some.
             Err(_) if text.matches(['[', '{', '*']).count() <= UNMEASURED_MAX => return Ok(()),
             Err(error) => return Err(invalid(format!("invalid YAML: {error}"))),
         };
@@ -34,7 +35,8 @@ pub(super) fn check(text: &str) -> Result<()> {
             Event::SequenceEnd | Event::MappingEnd => {
                 anchors.extend(open.pop().map(|(anchor, start)| (anchor, size - start)))
             }
-            // An alias within its own anchor expands without end.
+            // An anchor is unknown while it is still open. An alias to it would expand without end, so it is charged
+            // the maximum.
             Event::Alias(anchor) => size += anchors.get(&anchor).unwrap_or(&EXPANDED_MAX),
             _ => {}
         }

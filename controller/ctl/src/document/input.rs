@@ -16,7 +16,7 @@ use std::{
 /// Maximum number of document files in one directory.
 const FILES_MAX: usize = 10_000;
 
-/// Returns the documents of all paths in the order in which they are applied, provided that all are valid.
+/// Reads the documents of all paths, and returns them in the order in which they are applied. Fails if any is invalid.
 pub(crate) fn load(paths: &[PathBuf]) -> Result<Vec<Document>> {
     let mut documents = Vec::new();
     for path in paths {
@@ -39,7 +39,7 @@ fn files_of(path: &Path) -> Result<Vec<PathBuf>> {
         let file = entry.path();
         let is_document = file
             .extension()
-            .is_some_and(|ending| ending == "yaml" || ending == "yml" || ending == "json");
+            .is_some_and(|extension| extension == "yaml" || extension == "yml" || extension == "json");
         if is_document && !entry.file_name().as_encoded_bytes().starts_with(b".") && !file.is_dir() {
             files.push(file);
         }

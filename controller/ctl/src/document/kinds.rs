@@ -85,6 +85,7 @@ pub(super) fn read(text: &str) -> impl Iterator<Item = Result<Document, serde_no
         if has_failed {
             return None;
         }
+        // `None` if the first pass has ended, has failed, found an empty document or found no `kind`.
         let kind = kinds.next().flatten().flatten().and_then(|kind| kind.kind);
         let document = if kind.as_deref().is_some_and(is_policy) {
             policy(part)
@@ -195,13 +196,17 @@ pub(super) fn listed_documents(text: &str) -> crate::error::Result<Option<String
     }
     let mut documents = String::new();
     let parts = || serde_norway::Deserializer::from_str(text);
-    for (first, second) in parts().zip(parts()) {
-        let kind = KindField::deserialize(first).ok().and_then(|kind| kind.kind);
+    // A deserialiser can be used only once, so each document is read twice: for its kind, then for its items.
+    for (kind_reader, value_reader) in parts().zip(parts()) {
+        let kind = KindField::deserialize(kind_reader)
+            .ok()
+            .and_then(|kind| kind.kind);
         if !kind.is_some_and(|kind| kind.ends_with("List")) {
             return Ok(None);
         }
-        // A YAML value refuses duplicate keys. A JSON value would keep the last one.
-        let value = serde_norway::Value::deserialize(second).map_err(|error| invalid(error.to_string()))?;
+        // Read a YAML value first, because it refuses duplicate keys. A JSON value would keep the last one.
+        let value =
+            serde_norway::Value::deserialize(value_reader).map_err(|error| invalid(error.to_string()))?;
         let Ok(list) = serde_norway::from_value::<List>(value) else {
             return Ok(None);
         };

@@ -13,12 +13,12 @@ pub(super) struct Limits {
     /// Maximum rate of reading files.
     #[serde(alias = "readRate", skip_serializing_if = "Option::is_none")]
     read_rate: Option<Rate>,
-    /// 1 to 100.
+    /// Relative CPU weight, from 1 to 100.
     #[serde(alias = "cpuWeight", skip_serializing_if = "Option::is_none")]
     cpu_weight: Option<u32>,
     #[serde(alias = "ioClass", skip_serializing_if = "Option::is_none")]
     io_class: Option<String>,
-    /// 0 to 7; only for the `best-effort` class.
+    /// I/O priority from 0 (highest) to 7; only for the `best-effort` class.
     #[serde(alias = "ioPriority", skip_serializing_if = "Option::is_none")]
     io_priority: Option<u32>,
 }

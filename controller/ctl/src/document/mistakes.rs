@@ -23,6 +23,7 @@ pub(super) fn explain(text: &str, error: &serde_norway::Error) -> Fault {
         let (indent, rest) = line.split_at(indented);
         indent.contains('\t').then(|| indent.replace('\t', "  ") + rest)
     };
+    // Each of these checks tries a correction, and reports the line whose correction lets the parser get further.
     if let Some(line) = text::find_faulty_line(text, first_error_line, replace_tabs) {
         return invalid(format!(
             "line {line} is indented with a tab, which YAML does not allow"
@@ -94,7 +95,8 @@ fn first_line_with_indicator(text: &str, indicator: char) -> Option<usize> {
     text.lines().position(has_item).map(|line| line + 1)
 }
 
-/// Refuses keys of a source that ask for protection but have no value, because they would be ignored.
+/// Refuses a source kind, `streaming` or `on_change` that is written without a value. It would be ignored, although the
+/// user meant to enable it.
 pub(super) fn refuse_empty_keys(text: &str) -> Result<()> {
     let parts = serde_norway::Deserializer::from_str(text).map_while(|part| Value::deserialize(part).ok());
     for document in parts.filter(|document| document["kind"].as_str() == Some("Source")) {
@@ -181,13 +183,13 @@ fn quote(value: &str) -> String {
 fn add_missing_quotes(line: &str) -> Option<String> {
     let values = unquoted_values(line);
     let mut quoted = String::new();
-    let mut done = 0;
+    let mut copied_to = 0;
     for value in &values {
-        quoted.push_str(&line[done..value.start]);
+        quoted.push_str(&line[copied_to..value.start]);
         quoted.push_str(&quote(&line[value.clone()]));
-        done = value.end;
+        copied_to = value.end;
     }
-    quoted.push_str(&line[done..]);
+    quoted.push_str(&line[copied_to..]);
     (!values.is_empty()).then_some(quoted)
 }
 
@@ -222,21 +224,22 @@ fn unquoted_values(line: &str) -> Vec<Range<usize>> {
 /// Like `unquoted_values`, for the items of an inline list (`[…]`).
 fn unquoted_in_brackets(line: &str) -> Vec<Range<usize>> {
     let mut found = Vec::new();
-    let mut rest = line.find('[').map_or(line.len(), |at| at + 1);
-    while rest < line.len() {
-        let len = line[rest..].find([',', ']']).unwrap_or(line.len() - rest);
-        let item = &line[rest..rest + len];
-        let begin = rest + item.len() - item.trim_start().len();
+    let mut offset = line.find('[').map_or(line.len(), |at| at + 1);
+    while offset < line.len() {
+        let len = line[offset..].find([',', ']']).unwrap_or(line.len() - offset);
+        let item = &line[offset..offset + len];
+        let begin = offset + item.len() - item.trim_start().len();
         let item = item.trim();
-        // Here `[` starts a nested list, and `]` ends the current one.
+        // An item that starts with `[` or `{` is a nested collection, and needs no quotes.
         if item.starts_with(INDICATORS) && !item.starts_with(['[', '{']) {
             found.push(begin..begin + item.len());
         }
-        rest += len + 1;
-        if line.as_bytes().get(rest - 1) == Some(&b']') {
-            rest = line[rest.min(line.len())..]
+        offset += len + 1;
+        // At the end of a list, continue with the next list on the line.
+        if line.as_bytes().get(offset - 1) == Some(&b']') {
+            offset = line[offset.min(line.len())..]
                 .find('[')
-                .map_or(line.len(), |at| rest + at + 1);
+                .map_or(line.len(), |at| offset + at + 1);
         }
     }
     found

@@ -10,7 +10,7 @@ const REPLACES_FILES: &str =
 const REPLACES_DATA: &str =
     "replaces existing data on the target server; changes made to it since the backup are lost";
 
-/// One sentence for each effect. Empty for an action that this version does not know.
+/// Returns one sentence for each effect of the action, or none if this version does not know the action.
 pub(crate) fn describe(action: &str, details: &Value) -> Vec<String> {
     let (before, after) = (&details["before"], &details["after"]);
     let mut effects = match action {
@@ -67,6 +67,7 @@ fn summary(action: &str) -> Option<&'static str> {
     })
 }
 
+/// Describes what a restore does to its target. A target that is not an absolute path names a server or a command.
 fn restore(spec: &Value) -> &'static str {
     let is_server = spec["target"]
         .as_str()
@@ -97,12 +98,16 @@ fn restore(spec: &Value) -> &'static str {
     }
 }
 
+/// Describes the protection that is lost when a source and its policy change.
 fn source(before: &Value, after: &Value) -> Vec<String> {
-    let [old, new] = [before, after].map(|shown| {
-        let (kind, settings) = (shown["spec"]["kind"].as_str(), shown["spec"]["settings"].as_str());
+    let [old, new] = [before, after].map(|record| {
+        let (kind, settings) = (
+            record["spec"]["kind"].as_str(),
+            record["spec"]["settings"].as_str(),
+        );
         match (kind, settings) {
             (Some(kind), Some(text)) => Some((kind, serde_json::from_str(text).unwrap_or_default())),
-            _ => Coverage::of(shown).map(|found| (found.kind, found.settings.clone())),
+            _ => Coverage::of(record).map(|found| (found.kind, found.settings.clone())),
         }
     });
     let mut effects = Vec::new();
@@ -121,10 +126,12 @@ fn policy(document: &Value) -> Option<Policy> {
     Policy::from_json(&document.to_string()).ok()
 }
 
+/// Describes the steps of a recovery plan that replace data or force a promotion.
 fn plan(details: &Value) -> Vec<String> {
     let Ok(plan) = RecoveryPlan::from_json(&details["plan"].to_string()) else {
         return Vec::new();
     };
+    // The options of `plan.run` are at the top level, and those of `plan.resume` under `decision`.
     let options = [details, &details["decision"]["resume"]];
     let is_given = |key: &str| options.iter().any(|given| given[key] == true);
     let skipped: Vec<&str> = options

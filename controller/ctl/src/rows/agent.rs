@@ -30,7 +30,7 @@ pub(crate) struct AgentRow {
     last_seen_millis: u64,
 }
 
-/// An agent's public keys as sent, with their endorsement.
+/// An agent's public keys as the controller sent them, with the MAC that endorses them.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct AgentKeys {
     pub(crate) signing: Vec<u8>,
@@ -38,6 +38,7 @@ pub(crate) struct AgentKeys {
     pub(crate) mac: Vec<u8>,
     /// The key epoch that the agent reported; 0 if unknown.
     pub(crate) epoch: u32,
+    /// The newest key epoch that was granted to the agent.
     pub(crate) granted_epoch: u32,
     pub(crate) has_conflict: bool,
 }

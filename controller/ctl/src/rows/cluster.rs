@@ -107,7 +107,7 @@ impl MemberRow {
             .unwrap_or_default();
         let full = match self.full_millis.saturating_sub(now) {
             0 => String::new(),
-            left => format!("; full in {}", format_duration(left)),
+            time_left => format!("; full in {}", format_duration(time_left)),
         };
         format!(
             "member     {} {}: {}, {}{lag}{space}{full}\n",

@@ -5,7 +5,7 @@ use holdfast_net::job_records::{DamagedBlock, RestoredTablespace};
 use holdfast_proto::v1;
 use serde::Serialize;
 
-/// A restored cluster, in its stable JSON form.
+/// A restored PostgreSQL cluster, in its stable JSON form.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct ClusterReportRow {
     /// The data directory.
@@ -35,7 +35,7 @@ pub(crate) struct ClusterReportRow {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct RecoveryRow {
     pub(crate) timeline: u32,
-    /// The last WAL segment that is available to it.
+    /// The last WAL segment that is available to the replay.
     reaches: Option<String>,
     pub(crate) wal_files: u64,
     wal_bytes: u64,

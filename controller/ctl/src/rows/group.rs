@@ -11,7 +11,7 @@ use holdfast_policy::format_duration;
 use holdfast_proto::{group_run_state, v1};
 use serde::Serialize;
 
-/// A group.
+/// A group of sources, as `get groups` lists it.
 #[derive(Debug, Clone, Serialize)]
 pub(crate) struct GroupRow {
     name: String,
@@ -20,7 +20,7 @@ pub(crate) struct GroupRow {
     max_spread_ms: u64,
     state: String,
     problems: Vec<String>,
-    /// The start of its newest restorable run.
+    /// When the group's newest restorable run started.
     recovery_point: Option<String>,
     next_at: Option<String>,
     /// The number of the run in progress.
@@ -95,10 +95,10 @@ pub(crate) struct GroupRunRow {
     pub(crate) state: String,
     /// Why the state is not `good`.
     pub(crate) reason: Option<String>,
-    /// None for a scheduled run.
+    /// `None` for a scheduled run.
     requested_by: Option<String>,
     created_at: Option<String>,
-    /// The start of its first snapshot.
+    /// When the run's first snapshot started.
     recovery_point: Option<String>,
     finished_at: Option<String>,
     spread_ms: u64,
@@ -122,7 +122,7 @@ pub(crate) struct RunMemberRow {
 }
 
 impl GroupRunRow {
-    /// Whether `restore` accepts it.
+    /// Whether `restore --group` accepts this run.
     pub(crate) fn is_restorable(&self) -> bool {
         matches!(
             self.state.as_str(),

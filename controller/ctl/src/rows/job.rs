@@ -106,8 +106,8 @@ impl JobRow {
 
     /// Returns the job's error, or else the problem that its test restore found.
     pub(crate) fn trouble(&self) -> Option<String> {
-        let found = || self.test.as_ref().and_then(TestReportRow::trouble);
-        self.error.clone().or_else(found)
+        let test_problem = || self.test.as_ref().and_then(TestReportRow::trouble);
+        self.error.clone().or_else(test_problem)
     }
 
     /// Returns a warning for each of the source's limits that could not be applied.

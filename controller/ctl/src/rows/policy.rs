@@ -10,7 +10,7 @@ use holdfast_net::Fault;
 use holdfast_proto::v1;
 use serde::Serialize;
 
-/// A policy.
+/// A policy, as `get policies` lists it.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub(crate) struct PolicyRow {
     name: String,
@@ -107,7 +107,7 @@ pub(crate) struct ScheduleRow {
     priority: Option<String>,
     /// The current interval of an adaptive policy.
     interval_seconds: Option<u64>,
-    /// That interval and its cause, in words.
+    /// A description of the current interval and its cause.
     interval_reason: Option<String>,
     #[serde(skip)]
     next_millis: u64,
@@ -254,6 +254,7 @@ pub(crate) struct TaskRow {
     checked_at: Option<String>,
     /// When the task last did any work, since the controller started.
     done_at: Option<String>,
+    /// A description of the work done at `done_at`.
     done: Option<String>,
     /// Why the last attempt failed.
     error: Option<String>,

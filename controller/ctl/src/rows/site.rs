@@ -14,6 +14,8 @@ pub(crate) struct SiteRow {
     preferred: bool,
     /// Whether a failback returns leadership to this site.
     home: bool,
+    /// The consequence of losing this site if all other members are healthy; see `consequence`. `on_loss_now` is the
+    /// same for the cluster's current state.
     on_loss: String,
     on_loss_now: String,
 }

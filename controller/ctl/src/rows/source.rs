@@ -21,7 +21,7 @@ pub(crate) struct SourceRow {
     members: Vec<String>,
     /// The name of the source's policy.
     pub(crate) policy: Option<String>,
-    /// If the host was deleted: when the snapshots that its policy created expire.
+    /// Set if the host was deleted: the time at which the snapshots that the source's policy created expire.
     #[serde(skip_serializing_if = "Option::is_none")]
     kept_until: Option<String>,
     snapshots: u64,

@@ -18,7 +18,7 @@ pub(crate) struct StoreRow {
     lag_seconds: u64,
     deletions_waiting: u64,
     locked_until: Option<String>,
-    /// None for a bucket, and while the store is offline.
+    /// `None` for a bucket, and while the store is offline.
     free_bytes: Option<u64>,
     total_bytes: Option<u64>,
     full_at: Option<String>,
@@ -111,6 +111,7 @@ pub(crate) struct Rule {
     met: Vec<String>,
     not_met: Vec<String>,
     next_step: Option<String>,
+    /// For each part that is not met, a description of what is missing.
     #[serde(skip)]
     shortfalls: Vec<String>,
 }

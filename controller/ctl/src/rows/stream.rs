@@ -14,7 +14,7 @@ pub(crate) struct StreamRow {
     agent: Option<String>,
     state: String,
     synchronous: bool,
-    /// Includes data that is only in the controllers' stream tail.
+    /// The latest recoverable time, including data that is only in the controllers' stream tail.
     recoverable_until: Option<String>,
     lag_ms: u64,
     lag_bytes: u64,
@@ -138,7 +138,7 @@ pub(crate) struct StreamDescription {
     /// Absent if the source is no longer streamed.
     #[serde(skip_serializing_if = "Option::is_none")]
     stream: Option<StreamRow>,
-    /// For PostgreSQL, only the gaps that an agent reported.
+    /// The recoverable periods and the gaps. For PostgreSQL, it holds only the gaps that an agent reported.
     pub(crate) periods: Vec<PeriodRow>,
     /// Retention has deleted the records up to this time.
     expired_until: Option<String>,
@@ -147,7 +147,7 @@ pub(crate) struct StreamDescription {
 }
 
 impl StreamDescription {
-    /// The streams of a journal; none if it has only WAL files.
+    /// Describes the stream of a journal. Returns `None` if the journal has only archived WAL files.
     pub(crate) fn of(summary: &v1::ListJournalResponse) -> Option<Self> {
         let coverage = summary.coverage.as_ref()?;
         Some(Self {
@@ -158,7 +158,7 @@ impl StreamDescription {
         })
     }
 
-    /// Whether the journal also has WAL files.
+    /// Whether the stream is PostgreSQL's WAL, in which case the journal also has WAL files.
     pub(crate) fn is_wal(&self) -> bool {
         self.stream
             .as_ref()

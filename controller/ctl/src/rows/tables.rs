@@ -35,18 +35,18 @@ impl Row for SnapshotRow {
         if self.hold.is_some() {
             state.push_str(", held");
         }
-        let counted = |show: fn(&Stats) -> String| self.stats.as_ref().map_or_else(|| "?".into(), show);
+        let stat_cell = |show: fn(&Stats) -> String| self.stats.as_ref().map_or_else(|| "?".into(), show);
         vec![
             self.id.to_string(),
             self.source.to_string(),
-            // Exact, since people copy it into SOURCE@TIME.
+            // Show the exact time, because users copy it into `SOURCE@TIME`.
             time(self.finished_millis).unwrap_or_else(|| "-".into()),
             state,
-            counted(|stats| bytes(stats.bytes)),
-            counted(|stats| stats.files.to_string()),
+            stat_cell(|stats| bytes(stats.bytes)),
+            stat_cell(|stats| stats.files.to_string()),
             self.sequence.to_string(),
-            counted(|stats| bytes(stats.bytes_stored)),
-            counted(|stats| stats.unreadable.to_string()),
+            stat_cell(|stats| bytes(stats.bytes_stored)),
+            stat_cell(|stats| stats.unreadable.to_string()),
             self.vault.to_string(),
             self.last_test
                 .as_ref()

@@ -5,7 +5,7 @@ use holdfast_core::escape;
 use holdfast_proto::v1;
 use serde::Serialize;
 
-/// The cluster's failure tolerance.
+/// How many controllers can be lost now (`current`) and by `design`, with the `reasons` for any difference.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub(crate) struct ToleranceRow {
     current: u32,

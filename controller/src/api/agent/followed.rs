@@ -7,11 +7,12 @@ use std::time::Duration;
 
 /// The pause before a list that could not be read or sent is tried again.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// Maximum number of warnings, and of problems, kept from one report. `GAPS_MAX` limits the gaps.
+/// Maximum number of warnings, and of problems, kept from one report.
 const TEXTS_MAX: usize = 8;
+/// Maximum number of gaps kept from one report. The last ones are kept.
 const GAPS_MAX: usize = 32;
 
-/// Sends the agent's list now and after each change. Returns when the catalog shuts down.
+/// Sends the agent its list of followed sources, now and after each change. Returns when the catalog shuts down.
 pub(super) async fn deliver(catalog: &Catalog, hub: &Hub, agent: &Name) {
     let mut applied = catalog.subscribe();
     let mut sent = None;
@@ -31,7 +32,7 @@ pub(super) async fn deliver(catalog: &Catalog, hub: &Hub, agent: &Name) {
     }
 }
 
-/// Returns whether the agent has the current list.
+/// Sends the list unless it equals `sent`. Returns whether the agent now has the current list.
 async fn send(
     catalog: &Catalog,
     hub: &Hub,
@@ -43,7 +44,8 @@ async fn send(
     {
         return Ok(true);
     }
-    // An agent drops the replication slot of a source that is not listed, so a former leader's list must not reach it.
+    // An agent drops the replication slot of a source that is not listed, so it must never receive a deposed leader's
+    // stale list. Unlike `view`, `read` confirms the leadership first.
     let view = catalog.read().await?;
     let list = hub.followed.for_agent(&view, agent).await?;
     let is_sent = hub.send(agent, Body::Follow(list.clone()));

@@ -14,14 +14,14 @@ use tokio::time::Instant;
 /// How often a grant is repeated until the agent confirms it.
 const RESEND_INTERVAL: Duration = Duration::from_secs(30);
 
-/// The state of one control stream.
+/// The state of key delivery on one agent's control stream.
 pub(super) struct KeyDelivery<'a> {
     catalog: &'a Catalog,
     hub: &'a Hub,
     identity: &'a Identity,
     /// The grant that was last sent, and when.
     sent: Option<(Vec<u8>, Instant)>,
-    /// Whether the agent has answered since then.
+    /// Whether the agent has sent a key report since the last grant was sent.
     is_answered: bool,
 }
 
@@ -56,14 +56,15 @@ impl<'a> KeyDelivery<'a> {
         Ok(())
     }
 
-    /// Records a report that differs from the last one. Nothing is recorded for a vault that was never rotated.
+    /// Records the agent's key epoch and conflict flag if they differ from the catalog's. Nothing is recorded for a
+    /// vault that was never rotated.
     pub async fn reported(&mut self, report: KeyReport) -> Result<()> {
         let name = &self.identity.name;
-        let Some(known) = self.catalog.view().agent(name)?.map(|agent| agent.rotation) else {
+        let Some(recorded) = self.catalog.view().agent(name)?.map(|agent| agent.rotation) else {
             return Ok(());
         };
-        let is_rotated = report.epoch.max(known.epoch).max(known.granted_epoch) > FIRST_EPOCH;
-        if is_rotated && (known.epoch, known.has_conflict) != (report.epoch, report.has_conflict) {
+        let is_rotated = report.epoch.max(recorded.epoch).max(recorded.granted_epoch) > FIRST_EPOCH;
+        if is_rotated && (recorded.epoch, recorded.has_conflict) != (report.epoch, report.has_conflict) {
             let change = KeyChange::Report {
                 agent: name.clone(),
                 incarnation: self.identity.incarnation,

@@ -17,17 +17,18 @@ use std::{collections::BTreeMap, time::Duration};
 
 /// How often [`OnChange::send_sources`] is called.
 pub(super) const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
-/// Minimum time between a backup and the next one that a change starts.
+/// Minimum time between the end of a source's backup and the next backup that a change starts.
 const BACKUP_INTERVAL_MS: u64 = 60_000;
 
-/// The state of one control stream.
+/// The state of change-triggered backups on one agent's control stream.
 pub(super) struct OnChange<'a> {
     catalog: &'a Catalog,
     hub: &'a Hub,
     agent: &'a Name,
     /// The list that the agent last received, and the applied index at which it was current.
     sent: Option<(WatchedSources, u64)>,
-    /// When a job was last created for each source. It also limits jobs that fail before they open a session.
+    /// When a job was last created for each source. The source's `tried_at` misses jobs that fail before they open a
+    /// session, so this limits their rate.
     created_at: BTreeMap<Name, UnixMillis>,
 }
 
@@ -66,7 +67,8 @@ impl<'a> OnChange<'a> {
         Ok(())
     }
 
-    /// Creates a backup job if the source permits one now. Otherwise the agent repeats its request.
+    /// Creates a backup job if the source permits one now. Otherwise it does nothing, and the agent repeats its request
+    /// later.
     pub async fn source_changed(&mut self, name: &str) -> Result<()> {
         let Ok(name) = name.parse::<Name>() else {
             return Ok(());
@@ -80,6 +82,7 @@ impl<'a> OnChange<'a> {
         let is_ready = self.catalog.view().source(&source)?.is_some_and(|source| {
             is_watched(&source) && source.active_job.is_none() && !is_recent(&source.tried_at)
         });
+        // `doubles` are the agents whose identity is in use on two hosts. They receive no jobs.
         if !is_ready
             || self.created_at.get(&name).is_some_and(is_recent)
             || self.hub.doubles().contains(self.agent)

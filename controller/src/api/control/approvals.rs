@@ -18,7 +18,8 @@ use holdfast_core::limits;
 use holdfast_proto::v1;
 
 impl Control {
-    /// Administrators of all vaults and auditors see every request; other users see their own.
+    /// Lists the unexpired approval requests. Administrators of all vaults and auditors see every request; other users
+    /// see their own.
     pub(super) async fn list_approvals(
         &self,
         actor: Actor,
@@ -97,7 +98,8 @@ impl Control {
         }
     }
 
-    /// Consumes or requests the approval for an operation of several steps, if approvals are required.
+    /// Enforces two-person approval, if it is enabled, for an operation that is not a single catalog command. Consumes
+    /// a matching approval, or else records a request for one and fails.
     pub(super) async fn authorize(
         &self,
         actor: &Actor,
@@ -111,7 +113,8 @@ impl Control {
                 object: object.to_owned(),
                 details: details.to_string(),
             }));
-            // Without a request ID: a remembered reply would allow the operation a second time.
+            // Propose without a request ID. With one, a retry would get the remembered reply, which would authorise the
+            // operation a second time.
             self.catalog.propose(actor.clone(), None, command).await?;
         }
         Ok(())

@@ -56,8 +56,9 @@ impl Control {
         let plan = RecoveryPlan::from_json(&record.document)
             .and_then(|plan| plan.check_drill().map(|()| plan))
             .map_err(|error| invalid(format!("plan {name}: {error}")))?;
-        let known = view.recovery_run(run)?;
-        if known.is_none_or(|known| known.plan.name != name || known.kind != RunKind::Drill) {
+        // The client chooses the run's ID, so a retried request finds its drill and does not start another.
+        let existing = view.recovery_run(run)?;
+        if existing.is_none_or(|existing| existing.plan.name != name || existing.kind != RunKind::Drill) {
             let run = new_run(&self.surroundings(&view), run, plan, target)?;
             let change = DrillChange::Start(Box::new(run));
             self.catalog.propose(actor, None, Command::Drill(change)).await?;
@@ -111,7 +112,7 @@ impl Control {
             let text = format!("plan {plan} has no {which}drill report; see `holdfastctl plan reports`");
             return Err(Error::refused(ErrorKind::NotFound, text));
         };
-        // Earlier versions did not record this list.
+        // Reports from older Holdfast versions lack the `skipped` list, so derive it from the steps.
         if report.skipped.is_empty() {
             let steps = report.steps.iter().filter(|step| step.state == "skipped");
             report.skipped = steps

@@ -129,6 +129,7 @@ impl Control {
             }
             Ok(v1::ListGroupRunsResponse { runs, next })
         })?;
+        // A deleted group can still have runs, so report an unknown group only if it has none.
         if let Some(name) = name.filter(|_| answer.runs.is_empty() && after.is_none())
             && view.group(&name)?.is_none()
         {
@@ -180,6 +181,7 @@ fn spec_of(document: String) -> Result<GroupSpec> {
 fn wire_group(view: &CatalogView, policies: &Policies, group: &Group, now: UnixMillis) -> Result<v1::Group> {
     let forecast = group_outlook(view, policies, group, now)?;
     let state = match (&forecast.good, forecast.next) {
+        // `shortfall`: a good run is overdue or missing. `obstacle`: the group's settings conflict with the policies.
         _ if forecast.shortfall.is_some() || forecast.obstacle.is_some() => Protection::AtRisk,
         (None, _) => Protection::Pending,
         (Some(_), None) => Protection::Manual,
@@ -203,8 +205,8 @@ fn wire_group(view: &CatalogView, policies: &Policies, group: &Group, now: UnixM
     })
 }
 
-fn wire_run(found: InspectedRun, retention: Option<&GroupRetention>) -> v1::GroupRun {
-    let (id, run) = (found.run.id(), found.run);
+fn wire_run(inspected: InspectedRun, retention: Option<&GroupRetention>) -> v1::GroupRun {
+    let (id, run) = (inspected.run.id(), inspected.run);
     let decision = retention.and_then(|retention| retention.runs.iter().find(|(other, _)| *other == id));
     let members = run.members.into_iter().map(|member| v1::GroupRunMember {
         source: Some(wire_ref(&member.source)),
@@ -223,8 +225,8 @@ fn wire_run(found: InspectedRun, retention: Option<&GroupRetention>) -> v1::Grou
     v1::GroupRun {
         group: run.group.to_string(),
         number: run.number,
-        state: found.condition.as_str().into(),
-        reason: found.reason,
+        state: inspected.condition.as_str().into(),
+        reason: inspected.reason,
         requested_by: run.requested_by.unwrap_or_default(),
         created_at: run.created_at,
         started_at: run.started_at,

@@ -42,7 +42,8 @@ impl Control {
             agent: agent.clone(),
         };
         let mut job = self.create_job(actor.clone(), &request_id, command).await?;
-        // The request took over a scheduled backup that was waiting for another member.
+        // If a scheduled backup was already waiting, the catalog returns that job. Move it if it is assigned to another
+        // of the source's agents.
         if job.agent != agent {
             let command = Command::MoveJob {
                 job: job.id,
@@ -60,7 +61,8 @@ impl Control {
         })
     }
 
-    /// Selects the agent for a backup: the source's own, or a member while that agent or its server is offline.
+    /// Selects the agent for a backup: the source's own agent or, while that agent or its server is offline, another
+    /// member of the source.
     async fn backup_agent(&self, name: &SourceRef) -> Result<Name> {
         let source = self.catalog.read().await?.source(name)?;
         let connected = source
@@ -69,8 +71,8 @@ impl Control {
         Ok(connected.unwrap_or(&name.agent).clone())
     }
 
-    /// Selects the agent for a check or test restore: the source's own, or a connected member while that agent is
-    /// offline.
+    /// Selects the agent for a check or test restore: the source's own agent or, while that agent is offline, a
+    /// connected member of the source.
     async fn check_agent_for(&self, name: &SourceRef) -> Result<Name> {
         let source = self.catalog.read().await?.source(name)?;
         let connected = source
@@ -227,6 +229,7 @@ impl Control {
     async fn create_job(&self, actor: Actor, request_id: &[u8], command: Command) -> Result<Job> {
         let trace = holdfast_net::trace::current_traceparent();
         let request = request_id_of(request_id)?;
+        // `doubles` are the agents whose identity is in use on two hosts.
         if let Command::CreateJob { agent, .. } = &command
             && self.fleet.doubles().contains(agent)
         {
@@ -332,6 +335,7 @@ impl Watch {
             }
             let stopped = tokio::select! {
                 () = tokio::time::sleep(KEEPALIVE_INTERVAL) => {
+                    // Forget the last update, so that it is sent again as a keepalive.
                     self.last = None;
                     false
                 }

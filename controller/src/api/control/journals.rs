@@ -23,6 +23,7 @@ impl Control {
     ) -> Result<v1::ListJournalResponse> {
         let name = self.source_for(&actor, request.source.as_ref())?;
         let (after, limit) = (after_of(&request.after)?, limit_of(request.limit));
+        // Spools, closed generations and the recoverable range are reported only with the first page.
         let spools = match after {
             None => spools::query_spools(&self.catalog.read().await?, &*self.fleet, &name, None).await?,
             Some(_) => Vec::new(),
@@ -41,9 +42,11 @@ impl Control {
         let mut answer = v1::ListJournalResponse {
             next: next_of(&page),
             files: page.items.into_iter().map(file_to_wire).collect(),
+            // The wire field `tails` holds the state of the WAL spools, not stream tails.
             tails: if generation == current { spools } else { Vec::new() },
             current_generation: current.0,
-            // Read after the files, so that a range that is missing from them is reported as expired.
+            // Read the expired range after the files. Anything that retention removed before the listing is then
+            // reported as expired, and not as a gap.
             expired: view
                 .journal_of(&name, generation)?
                 .and_then(|journal| journal.expired)

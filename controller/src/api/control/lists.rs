@@ -104,6 +104,7 @@ impl Control {
                 |source| scope.has_source(&source.source),
             )?;
             let sources = page.items.iter().map(|source| {
+                // The source's scheduling record names its policy.
                 let plan = view.source_plan(&source.source)?;
                 Ok(v1::Source {
                     kept_until: retired::kept_until(&view, &policies, &source.source)?.unwrap_or(0),
@@ -127,15 +128,15 @@ impl Control {
             include_deleted,
             after,
             limit,
-            id: wanted,
+            id: requested_id,
         } = request;
         let (view, scope) = (self.catalog.read().await?, self.scope(&actor)?);
-        if !wanted.is_empty() {
-            let wanted = self.snapshot_for(&actor, &wanted)?;
-            let found = view.snapshot(wanted)?.ok_or_else(|| {
+        if !requested_id.is_empty() {
+            let requested_id = self.snapshot_for(&actor, &requested_id)?;
+            let found = view.snapshot(requested_id)?.ok_or_else(|| {
                 Error::refused(
                     ErrorKind::NotFound,
-                    format!("there is no snapshot {wanted}; see `get snapshots`"),
+                    format!("there is no snapshot {requested_id}; see `get snapshots`"),
                 )
             })?;
             return Ok(v1::ListSnapshotsResponse {
@@ -147,6 +148,8 @@ impl Control {
         let source = source
             .map(|source| self.source_for(&actor, Some(&source)))
             .transpose()?;
+        // The stores that hold a root object which is unknown to the catalog and newer than the source's newest
+        // snapshot.
         let ahead = source
             .as_ref()
             .map(|source| self.health.stores_ahead(&view, source))
@@ -255,6 +258,7 @@ mod tests {
                 next: String::new(),
             })
         };
+        // Nine rows fit. Halving `LIST_PAGE` first gets below ten at seven.
         for (requested, expected) in [(limits::LIST_PAGE, 7), (4, 4), (1, 1)] {
             assert_eq!(fit_page(requested, page).unwrap().sources.len(), expected);
         }

@@ -38,6 +38,7 @@ impl Control {
         _: Actor,
         _: v1::ListSitesRequest,
     ) -> Result<v1::ListSitesResponse> {
+        // Confirm the leadership, so that the answer is not stale.
         self.catalog.read().await?;
         Ok(v1::ListSitesResponse {
             layout: Some(self.layout()?),
@@ -49,7 +50,8 @@ impl Control {
         actor: Actor,
         request: v1::ConfigureSitesRequest,
     ) -> Result<v1::ConfigureSitesResponse> {
-        // Two of these changes need approval, because they can reduce the copies behind an acknowledgement.
+        // `Assign` and `MinCopies` need approval, because they can reduce the number of copies that an acknowledged
+        // write has.
         let change = match request.change {
             Some(Change::Assign(v1::SiteAssignment { member, site })) => {
                 let (name, site) = (name_of(&member)?, name_of(&site)?);

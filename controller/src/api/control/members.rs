@@ -26,7 +26,7 @@ impl Control {
                 total_bytes: member.space.map_or(0, |space| space.total),
                 full_at: full_in
                     .get(&member.id)
-                    .map_or(0, |left| now.saturating_add(*left)),
+                    .map_or(0, |time_left| now.saturating_add(*time_left)),
                 clock_offset_ms: member.clock_offset_ms,
                 node: member.id,
                 address: member.address,
@@ -66,6 +66,7 @@ impl Control {
         actor: Actor,
         _: v1::ListRequest,
     ) -> Result<v1::ListMembersResponse> {
+        // Confirm the leadership, so that the answer is not stale.
         self.catalog.read().await?;
         Ok(v1::ListMembersResponse {
             members: if self.scope(&actor)?.is_limited() {
@@ -113,7 +114,7 @@ impl Control {
         let site = (!request.site.is_empty())
             .then(|| name_of(&request.site))
             .transpose()?;
-        // In its own task: a client that disconnects must not leave a half-formed cluster.
+        // Run in a separate task, so that a client that disconnects cannot leave a half-formed cluster.
         let added = tokio::spawn(async move {
             this.health
                 .member

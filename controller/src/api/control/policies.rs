@@ -105,6 +105,7 @@ impl Control {
                 "policy {name}: notify: controller.toml has no section [notify.{unknown}]; {known}"
             )));
         }
+        // `health.sites` manages the secondary stores.
         self.health.sites.check_policy(&policy)?;
         check_day_fields(&self.catalog.read().await?, &policy)?;
         let command = Command::PutPolicy {
@@ -143,7 +144,7 @@ impl Control {
         _: v1::ListPoliciesRequest,
     ) -> Result<v1::ListPoliciesResponse> {
         let view = self.catalog.read().await?;
-        let mut used: BTreeMap<Name, u64> = BTreeMap::new();
+        let mut source_counts: BTreeMap<Name, u64> = BTreeMap::new();
         let scope = self.scope(&actor)?;
         let redact = scope.redactor()?;
         for source in paged(|after, limit| view.sources(after, limit)) {
@@ -151,19 +152,22 @@ impl Control {
             if scope.has_source(&source.source)?
                 && let Some(plan) = view.source_plan(&source.source)?
             {
-                *used.entry(plan.policy).or_default() += 1;
+                *source_counts.entry(plan.policy).or_default() += 1;
             }
         }
         let policies = Policies::read(&view)?;
         let policies = policies
             .iter()
-            .filter(|policy| !scope.is_limited() || used.contains_key(&policy.record.name));
+            .filter(|policy| !scope.is_limited() || source_counts.contains_key(&policy.record.name));
         let policies = policies.map(|policy| v1::Policy {
             name: policy.record.name.to_string(),
             document: redact(&policy.record.document),
             time_zone: policy.timetable.zone().iana_name().unwrap_or("UTC").to_owned(),
             changed_at: policy.record.changed_at,
-            sources: used.get(&policy.record.name).copied().unwrap_or_default(),
+            sources: source_counts
+                .get(&policy.record.name)
+                .copied()
+                .unwrap_or_default(),
         });
         Ok(v1::ListPoliciesResponse {
             policies: policies.collect(),
@@ -222,19 +226,21 @@ impl Control {
     ) -> Result<v1::ScheduledSource> {
         let now = self.catalog.now();
         let name = &source.source;
-        let Some(outlook) = forecast_schedule(view, policies, source, now)? else {
+        let Some(forecast) = forecast_schedule(view, policies, source, now)? else {
             return Ok(v1::ScheduledSource {
                 source: Some(wire_ref(name)),
                 ..v1::ScheduledSource::default()
             });
         };
-        let timetable = outlook.timetable();
-        let interval = outlook.adapted.as_ref().map(|(interval, _)| interval);
-        let next = outlook.run.map(|run| {
+        let timetable = forecast.timetable();
+        let interval = forecast.adapted.as_ref().map(|(interval, _)| interval);
+        let next = forecast.run.map(|run| {
             let following = timetable.following(&name.to_string(), &run, runs - 1);
             std::iter::once(run.begins).chain(following).collect()
         });
-        let waits_for = if outlook.is_due(now) {
+        // Report the first reason that applies: a schedule that can never run, the cause that delays a due run, the
+        // source's group, or its `run_after` source.
+        let waits_for = if forecast.is_due(now) {
             let jobs = view.active_jobs(None)?;
             let running = jobs.iter().filter(|job| job.work == JobWork::Backup).count();
             let is_collecting = view.is_gc_exclusive()?;
@@ -242,26 +248,28 @@ impl Control {
         } else {
             None
         };
-        let waits_for = outlook
+        let waits_for = forecast
             .obstacle
             .clone()
             .or(waits_for.map(|wait| wait.to_string()));
         let group = view.scheduling_group(name)?;
         let waits_for = waits_for.or(group.map(|group| format!("the next run of group {}", group.spec.name)));
-        let follows = outlook.policy.policy.run_after.as_ref();
-        let follows = follows.filter(|_| outlook.run.is_none());
-        let waits_for = waits_for.or_else(|| follows.map(|first| format!("the next backup of {first}")));
+        let run_after = forecast.policy.policy.run_after.as_ref();
+        let run_after = run_after.filter(|_| forecast.run.is_none());
+        let waits_for =
+            waits_for.or_else(|| run_after.map(|predecessor| format!("the next backup of {predecessor}")));
         Ok(v1::ScheduledSource {
             source: Some(wire_ref(name)),
-            policy: outlook.plan.policy.to_string(),
+            policy: forecast.plan.policy.to_string(),
             time_zone: timetable.zone().iana_name().unwrap_or("UTC").to_owned(),
             next: next.unwrap_or_default(),
             waits_for: waits_for.unwrap_or_default(),
-            failures: outlook.plan.failures,
-            is_retry: outlook.run.is_some_and(|run| run.is_retry),
-            whole_at: outlook.plan.whole_at,
-            overdue_at: outlook.overdue_at.unwrap_or_default(),
-            priority: outlook.policy.policy.priority.to_string(),
+            failures: forecast.plan.failures,
+            is_retry: forecast.run.is_some_and(|run| run.is_retry),
+            // The time of the last complete backup. `plan` is the source's scheduling record.
+            whole_at: forecast.plan.whole_at,
+            overdue_at: forecast.overdue_at.unwrap_or_default(),
+            priority: forecast.policy.policy.priority.to_string(),
             interval_ms: interval.map_or(0, |interval| interval.millis),
             interval_reason: interval.map(ToString::to_string).unwrap_or_default(),
         })
@@ -325,6 +333,7 @@ impl Control {
             ));
         };
         let plan = retention(&view, &name, policy, self.catalog.both_clocks()?)?;
+        // `fates` are the retention decisions, and `stays` the reasons for keeping a snapshot.
         let snapshots = plan.fates.into_iter().map(|decision| v1::PlannedSnapshot {
             snapshot: decision.snapshot.id.as_bytes().to_vec().into(),
             sequence: decision.snapshot.sequence,
@@ -344,11 +353,11 @@ impl Control {
         _: Actor,
         request: v1::TestChannelsRequest,
     ) -> Result<v1::TestChannelsResponse> {
-        let wanted = self.channels.iter();
-        let wanted: Vec<_> = wanted
+        let selected = self.channels.iter();
+        let selected: Vec<_> = selected
             .filter(|(name, _)| request.channel.is_empty() || name.as_str() == request.channel)
             .collect();
-        if wanted.is_empty() {
+        if selected.is_empty() {
             let text = match request.channel.as_str() {
                 "" => "no notification channels are configured: controller.toml has no section [notify.NAME]"
                     .to_owned(),
@@ -365,7 +374,7 @@ impl Control {
         let report = self.health.look().await?;
         let problem = report.concerns.iter().find(|concern| concern.is_broken);
         let problem = problem.map(ToString::to_string);
-        let tests = wanted.into_iter().map(|(name, config)| async {
+        let tests = selected.into_iter().map(|(name, config)| async {
             // A ping channel is a dead man's switch. Send it the real health state, so that a test cannot signal a
             // false success.
             let sent = if config.is_ping() {
@@ -401,7 +410,8 @@ impl Control {
     }
 }
 
-/// Refuses a new schedule that cron would run on other days. A stored one keeps its meaning and can be applied again.
+/// Refuses a new schedule whose day fields cron would interpret differently. An unchanged schedule is accepted, so that
+/// a stored policy keeps its meaning and can be applied again.
 fn check_day_fields(view: &CatalogView, policy: &Policy) -> Result<()> {
     let stored = view
         .policy(&policy.name)?

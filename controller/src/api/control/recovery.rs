@@ -24,8 +24,9 @@ use std::time::Duration;
 const PAGE: usize = 50;
 /// Maximum number of problems listed with a plan.
 const PROBLEMS_MAX: usize = 10;
-/// Maximum number of step names in a request. `NAME_MAX` limits the length of each.
+/// Maximum number of step names in a request.
 const NAMES_MAX: usize = 200;
+/// Maximum length of a step name or a job's phase.
 const NAME_MAX: usize = 100;
 /// How long `GetRecoveryRun` waits for a change. The progress of jobs is reported at this interval.
 const WAIT_MAX: Duration = Duration::from_secs(1);
@@ -112,6 +113,7 @@ impl Control {
         let view = self.catalog.read().await?;
         loop {
             applied.borrow_and_update();
+            // Long poll: answer when the revision differs or the wait ends. `true` includes drills.
             let run = find_run(&view, &request.run, true)?;
             if run.revision != request.known_revision
                 || tokio::time::Instant::now() >= deadline
@@ -159,7 +161,8 @@ impl Control {
         let mut run = Run::new(RunId::generate(), plan, kind, (at != 0).then_some(at), tasks);
         run.force = force;
         run.skip(&skip).map_err(invalid)?;
-        // After a failback the plan must still count as ready, so a check only warns.
+        // Detect a run that could overwrite work done since an earlier recovery. For a check this is only a warning,
+        // because the plan must still count as ready after a failback.
         match repetition::finding(&view, &run, repeat || kind == RunKind::Check)? {
             Some(finding) if finding.is_blocking && kind == RunKind::Real => {
                 let text = format!("plan {} was not started: {finding}", run.plan.name);
@@ -222,6 +225,7 @@ impl Control {
             }
         };
         let view = self.catalog.read().await?;
+        // Given a plan's name, only a stop may select a drill.
         let run = find_run(&view, &run, matches!(decision, Decision::Stop { .. }))?.id;
         self.change_recovery(actor, &request_id, RecoveryChange::Decide { run, decision })
             .await?;
@@ -356,12 +360,14 @@ fn find_plan(view: &CatalogView, name: &Name) -> Result<PlanRecord> {
         .ok_or_else(|| not_found(format!("there is no plan {name}; see `holdfastctl get plans`")))
 }
 
-/// The run with an ID, or a plan's unfinished real run, its unfinished drill, or its newest real run.
+/// Finds a run by its ID or by its plan's name. For a name, it prefers the plan's unfinished real run, then its
+/// unfinished drill (if `include_drills`), then its newest real run.
 fn find_run(view: &CatalogView, text: &str, include_drills: bool) -> Result<Run> {
     if let Ok(id) = text.parse::<RunId>() {
         if let Some(run) = view.recovery_run(id)? {
             return Ok(run);
         }
+        // A plan's name can look like a run ID. Fail only if the text cannot be a name.
         if text.parse::<Name>().is_err() {
             return Err(not_found(format!(
                 "there is no run {id}; see `holdfastctl plan runs`"
@@ -382,7 +388,8 @@ fn find_run(view: &CatalogView, text: &str, include_drills: bool) -> Result<Run>
     })
 }
 
-/// Limits the step names, because they are recorded in the audit log even if the request is refused.
+/// Limits the number and length of step names, because they are recorded in the audit log even if the request is
+/// refused.
 fn check_names(names: &[String]) -> Result<()> {
     if names.len() > NAMES_MAX || names.iter().any(|name| name.len() > NAME_MAX) {
         return Err(invalid(

@@ -16,8 +16,8 @@ use holdfast_net::{Identity, pki::ends_at};
 use holdfast_proto::v1;
 use std::{collections::BTreeMap, sync::Arc};
 
-/// The administrators that `init` and `admin renew` created, by name. The first one may have no record, and is then
-/// known only from the audit log and as the creator of users.
+/// Returns the administrators that `init` and `admin renew` created, by name. The administrator from `init` may have no
+/// catalog record, and is then inferred from the audit log and from the creators of users.
 pub(super) fn known_admins(view: &CatalogView) -> Result<BTreeMap<Name, Admin>> {
     let trail = view.audit(None, limits::LIST_PAGE)?;
     let from_audit_log = trail
@@ -36,7 +36,7 @@ pub(super) fn known_admins(view: &CatalogView) -> Result<BTreeMap<Name, Admin>> 
         .map(Admin::first)
         .chain(view.admins()?);
     let mut admins = BTreeMap::new();
-    // A record replaces what was inferred.
+    // Catalog records come last, so they replace the inferred entries.
     admins.extend(all.map(|admin| (admin.name.clone(), admin)));
     Ok(admins)
 }
@@ -60,8 +60,8 @@ impl Control {
         })
     }
 
-    /// Installs the new CA and records the renewal. The caller has just authenticated with its new certificate, so that
-    /// becomes the oldest one that is accepted.
+    /// Installs the new CA and records the renewal. The caller has just authenticated with its new certificate, so its
+    /// older certificates are rejected from now on.
     pub(super) async fn renew_admin(
         &self,
         caller: &Identity,
@@ -82,6 +82,7 @@ impl Control {
             renewed: Some(Admin {
                 name: name.clone(),
                 incarnation: caller.incarnation,
+                // The catalog sets the time when it applies the command.
                 renewed_at: 0,
             }),
         };

@@ -39,13 +39,18 @@ impl Control {
         if epoch <= request.previous_epoch {
             return Err(invalid("the key object does not contain a new epoch"));
         }
-        // A former member may have given a new epoch another key. An epoch that an agent already uses is only restored.
+        // After a forced failover, a former member that is not imported yet may have used the new epoch for a different
+        // key. Rotation is therefore refused, unless an agent already uses the epoch: the request then only restores
+        // its key.
         if Split::read(&view)?.is_some() && !is_in_use(&view, vault, epoch)? {
             Split::refuse_while_open(&view, "key rotation")?;
         }
-        // The stores are read before the catalog, so that a concurrent rotation is not mistaken for a lost one.
+        // Read the stores before the catalog. In the other order, a concurrent rotation could look like keys that the
+        // catalog has lost.
+        // `health.sites` manages the secondary stores.
         let stored = self.health.sites.stored_keys(vault).await?;
         let known = self.catalog.read().await?.key_objects(vault)?;
+        // If the catalog already has this key object, the request is a retry and only needs to write it to the store.
         if !known.iter().any(|object| request.key_object == *object) {
             if sealed::newest_epoch(&known) != request.previous_epoch {
                 return Err(Error::refused(ErrorKind::Conflict, CONCURRENT_ROTATION));

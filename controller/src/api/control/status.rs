@@ -42,6 +42,7 @@ impl Control {
             recoverable,
             mut streams,
         } = report;
+        // Sort the problems first, so that truncation drops healthy streams. The sources are sorted likewise.
         streams.sort_by_key(|stream| stream.state == "streaming");
         streams.truncate(STREAMS_MAX);
         let mut sources: Vec<_> = sources.into_iter().collect();
@@ -131,6 +132,7 @@ impl Control {
         })
     }
 
+    /// Counts the connected agents whose vaults are in `scope`.
     fn connected_in(&self, scope: &Scope) -> Result<usize> {
         let agents: Vec<Agent> = self.catalog.view().all(&[keys::AGENT])?;
         let visible = agents.iter().filter(|agent| scope.has_vault(agent.vault));

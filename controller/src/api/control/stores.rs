@@ -1,5 +1,5 @@
 //! The calls that manage secondary stores: defining, deleting, claiming and pruning them, and locking snapshots in
-//! them.
+//! them. `health.sites` is the manager of those stores.
 
 use super::{Control, name_of, request_id_of, unexpected};
 use crate::{
@@ -65,7 +65,7 @@ impl Control {
         request: v1::ClaimStoreRequest,
     ) -> Result<v1::ClaimStoreResponse> {
         let name = name_of(&request.name)?;
-        // A claim resumes deletion in the store.
+        // A claim needs approval, because it lets this cluster delete from the store again.
         self.authorize(&actor, "store.claim", name.as_str(), serde_json::json!({}))
             .await?;
         self.health.sites.claim(actor, &name).await

@@ -12,7 +12,7 @@ use holdfast_core::{ErrorKind, StoreId, limits};
 use holdfast_proto::v1;
 use prost::Message as _;
 
-/// Maximum total size of a takeover request: one catalog backup, and the same amount for roots.
+/// Maximum total size of a takeover request: the size of one catalog backup, plus the same amount for root objects.
 const TAKEOVER_MAX: usize = 2 * limits::SEALED_BLOB_MAX;
 
 impl Control {
@@ -68,7 +68,7 @@ impl Control {
             takeover.copy = rmp_serde::from_slice(&records)
                 .map_err(|error| invalid(format!("the copy of the old catalog cannot be read: {error}")))?;
         }
-        // Imported policies and snapshots change what retention keeps.
+        // A takeover needs approval, because imported policies and snapshots change what retention keeps.
         let vaults: Vec<_> = takeover.vaults.iter().map(|vault| &vault.name).collect();
         let object = store.as_ref().map_or_else(String::new, StoreId::to_string);
         self.authorize(
@@ -81,6 +81,7 @@ impl Control {
         if let Some(store) = store {
             takeover.from = self.health.sites.open_for_import(store).await?;
         }
+        // The old catalog's secondary stores are imported last, after its snapshots.
         let stores = std::mem::take(&mut takeover.copy.replicas);
         let mut answer = self.maintenance.take_over(actor.clone(), takeover).await?;
         if let Some(store) = store {

@@ -35,10 +35,10 @@ impl Control {
         let expires_at = unix_millis(holdfast_core::now())
             .saturating_add(spec.lifetime_ms)
             .min(unix_millis(ca_expires_at));
-        // The last bytes of an ID are random.
+        // Derive a random incarnation from the last bytes of a new ID, which are random.
         let [.., a, b, c, d] = *RequestId::generate().as_bytes();
         let incarnation = u32::from_be_bytes([a, b, c, d]);
-        // An invalid certificate request must not create a user or consume an approval.
+        // Try the certificate request first, so that an invalid one neither creates a user nor consumes an approval.
         self.certify(&spec, incarnation, expires_at, &request.csr_der)?;
         let change = AccessChange::CreateUser {
             spec,
@@ -46,7 +46,7 @@ impl Control {
             incarnation,
             expires_at,
         };
-        // A retry returns the record of the first attempt.
+        // A retry returns the record of the first attempt, so the certificate is issued from the returned record.
         let user = self.change_user(actor, &request.request_id, change).await?;
         Ok(v1::CreateUserResponse {
             chain_der: self.certify(&user.spec, user.incarnation, user.expires_at, &request.csr_der)?,
@@ -109,9 +109,9 @@ impl Control {
         expires_at: UnixMillis,
         csr: &[u8],
     ) -> Result<Vec<Bytes>> {
-        let own = self.certificates.current();
+        let certificates = self.certificates.current();
         let identity = Identity {
-            cluster: own.seed.cluster,
+            cluster: certificates.seed.cluster,
             role: Role::User,
             name: spec.name.clone(),
             incarnation,
@@ -120,7 +120,7 @@ impl Control {
             holdfast_core::now(),
             UNIX_EPOCH + Duration::from_millis(expires_at),
         );
-        let chain = own
+        let chain = certificates
             .issuing
             .issue_user(&identity, csr, validity)
             .map_err(from_net_error)?;

@@ -32,9 +32,9 @@ pub(super) fn check(view: &CatalogView, vault: VaultId, name: &Name, object: &[u
     }
     match newest_keys(&[object], &admins, vault) {
         None => refused(ErrorKind::Invalid, "it does not contain vault keys".into()),
-        Some((_, Some(signed), _)) if signed != *name => refused(
+        Some((_, Some(signed_name), _)) if signed_name != *name => refused(
             ErrorKind::Invalid,
-            format!("it was signed for vault {signed}, not for {name}"),
+            format!("it was signed for vault {signed_name}, not for {name}"),
         ),
         // Objects from earlier versions of holdfastctl have no signed name.
         Some(_) => Ok(()),
@@ -58,6 +58,7 @@ impl Control {
         {
             let mut objects = view.key_objects(vault.id)?;
             let newest = newest_keys(&objects, &admins, vault.id).map(|(.., object)| object.to_vec());
+            // If no trusted administrator signed any object, list the last one that was stored.
             let newest = newest.or_else(|| objects.last().cloned()).unwrap_or_default();
             let listed = objects.split_off(objects.len().saturating_sub(OBJECTS_LISTED));
             vaults.push(v1::Vault {

@@ -1,4 +1,4 @@
-//! Forced failover: a running member without a quorum becomes the only member of a new generation.
+//! Forced failover: a running member without a quorum becomes the only member of a new cluster generation.
 //!
 //! The member first stops trusting its peers, and stores that durably. Then it gives its own Raft node two entries, as
 //! if from a leader of a later term: a membership of one, and the catalog change. That commits its whole log. After a
@@ -50,6 +50,7 @@ impl LocalMember {
         if obstacle.is_none() {
             let (inventory, view) = (objects::list(&*self.copy.store).await?, view.clone());
             missing = blocking(move || objects::all(&view, |object| !object.is_in(&inventory))).await?;
+            // A pending root object is stored in the catalog, so it is not lost.
             missing.retain(|object| !matches!(self.copy.pending_root(object.kind), Ok(Some(_))));
         }
         let last_index = self.last_log_id().await?.map_or(0, |id| id.index);
@@ -74,14 +75,15 @@ impl LocalMember {
         })
     }
 
-    /// Starts a new generation, numbered `lowest` or higher. The member then elects and activates itself as usual.
+    /// Starts a new cluster generation, numbered `lowest` or higher. The member then elects and activates itself as
+    /// usual.
     pub(super) async fn force(self: Arc<Self>, actor: Actor, lowest: u64) -> Result<()> {
         if let Some(obstacle) = self.obstacle().await {
             return Err(conflict(obstacle.into()));
         }
         let _guard = self.reconfiguring.lock().await;
-        let ((_, own), view) = (self.own_entry()?, self.catalog.view());
-        let (current, known) = (split::generation(&view)?, self.peers.directory());
+        let ((_, own_member), view) = (self.own_entry()?, self.catalog.view());
+        let (current, directory) = (split::generation(&view)?, self.peers.directory());
         let generation = split::generation_for(self.id(), lowest);
         if lowest <= current || generation > GENERATION_MAX {
             return Err(conflict(format!(
@@ -89,11 +91,12 @@ impl LocalMember {
             )));
         }
         tracing::warn!(generation, "forcing a failover; all other members are removed");
-        let others = known.peers.into_iter().filter(|peer| peer.id != self.id());
+        let others = directory.peers.into_iter().filter(|peer| peer.id != self.id());
+        // Step 1: retire the keys of all other members. `refresh` stores the new directory.
         self.peers.learn(&Directory {
             version: split::first_counter(generation),
-            peers: vec![own.peer.clone()],
-            retired: known
+            peers: vec![own_member.peer.clone()],
+            retired: directory
                 .retired
                 .into_iter()
                 .chain(others.map(|peer| peer.key))
@@ -102,7 +105,8 @@ impl LocalMember {
         let this = Arc::clone(&self);
         blocking(move || this.refresh()).await?;
 
-        let nodes = BTreeMap::from([(self.id(), BasicNode::new(&own.peer.address))]);
+        // Step 2: commit a membership of one, and the catalog change.
+        let nodes = BTreeMap::from([(self.id(), BasicNode::new(&own_member.peer.address))]);
         let proposal = Proposal {
             request: None,
             time: self.catalog.now(),
@@ -120,6 +124,7 @@ impl LocalMember {
             EntryPayload::Normal(proposal),
         ];
         let index = self.commit_alone(payloads).await?;
+        // This member's log is now authoritative, so earlier disagreements with other members no longer matter.
         self.set_forked(false).await?;
         self.state.lock().diverged.clear();
         self.catalog.wait_applied(index, APPLY_TIMEOUT).await?;
@@ -134,7 +139,8 @@ impl LocalMember {
         self.catalog.raft().trigger().elect().await.map_err(unavailable)
     }
 
-    /// Ends this member's leadership. openraft does that only when it sees a leader of a later term.
+    /// Ends this member's leadership by simulating an empty append from a leader of the next term. openraft steps down
+    /// only when it sees such a leader.
     pub(crate) async fn step_down(&self) -> Result<()> {
         let raft = self.catalog.raft();
         let term = raft.server_metrics().borrow().vote.leader_id.term + 1;
@@ -147,7 +153,7 @@ impl LocalMember {
         raft.append_entries(request).await.map(drop).map_err(unavailable)
     }
 
-    /// Whether this member has learned that a forced failover replaced its generation.
+    /// Whether this member has learned that a forced failover replaced its cluster generation.
     pub(crate) fn is_superseded(&self) -> bool {
         let newest = split::generation_of(self.peers.directory().version);
         split::generation(&self.catalog.view()).is_ok_and(|own| own < newest)
@@ -170,7 +176,7 @@ impl LocalMember {
 
     /// Returns the reason why the cluster needs no forced failover, if there is one.
     async fn obstacle(&self) -> Option<&'static str> {
-        // A member that has just started has not heard from its peers yet.
+        // A member that has just started has not heard from its peers yet, so give them time to report.
         let inactive_since = self.state.lock().inactive_since;
         if let Some(since) = inactive_since {
             tokio::time::sleep_until(since + SILENCE_MAX * 2).await;
@@ -208,7 +214,7 @@ impl LocalMember {
                 _ => Err(unavailable("the Raft log changed during the failover")),
             }
         };
-        // After this empty append, no other leader can append.
+        // This empty append raises the node's term, so that no other leader can append before the entries below.
         append(None, Vec::new()).await?;
         let last = self.last_log_id().await?;
         let first = last.map_or(0, |id| id.index + 1);

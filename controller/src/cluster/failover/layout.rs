@@ -31,16 +31,16 @@ pub struct Layout {
 
 impl Layout {
     pub(crate) fn new(model: &Model, preferred_site: Name, home_site: Name) -> Self {
-        let (members, designed) = (|| model.nodes.iter().map(|node| &node.status), model.designed());
+        let (members, fault_free) = (|| model.nodes.iter().map(|node| &node.status), model.designed());
         let names: BTreeSet<&Name> = members().map(|member| &member.site).collect();
         let status = |site: &Name| {
-            let own = || members().filter(|member| member.site == *site);
-            let lost = own().map(|member| member.id).collect();
+            let site_members = || members().filter(|member| member.site == *site);
+            let lost = site_members().map(|member| member.id).collect();
             SiteStatus {
                 name: site.clone(),
-                members: own().map(|member| member.name.clone()).collect(),
-                has_leader: own().any(|member| member.is_leader),
-                on_loss: designed.survival(&lost),
+                members: site_members().map(|member| member.name.clone()).collect(),
+                has_leader: site_members().any(|member| member.is_leader),
+                on_loss: fault_free.survival(&lost),
                 on_loss_now: model.survival(&lost),
             }
         };

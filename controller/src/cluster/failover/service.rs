@@ -32,7 +32,7 @@ use tonic::{Request, Response, Status, Streaming};
 
 pub(crate) struct Failover {
     member: Arc<LocalMember>,
-    /// The catalog of the current tenure. `None` while this member is not active, in which case no authorizer has
+    /// The catalog, while this member is the active one (its tenure). `None` otherwise, in which case no authorizer has
     /// checked the caller.
     tenure: Option<Catalog>,
 }
@@ -74,6 +74,7 @@ impl Failover {
         })
     }
 
+    /// Returns those of a former member's objects that this cluster lacks and needs to import.
     async fn find_missing(&self, names: Vec<String>) -> Result<v1::FindMissingObjectsResponse> {
         let view = self.catalog_for_import().await?.view();
         if names.len() > limits::LIST_PAGE {
@@ -89,8 +90,8 @@ impl Failover {
             let is_missing = match (Object::find(&view, kind)?, kind) {
                 (Some(known), _) => stored != Some(known.len) || self.member.copy.is_known_corrupt(&known)?,
                 (None, ObjectKind::Pack(pack)) => stored.is_none() || view.pack_deleted_at(pack)?.is_some(),
-                // An unregistered root counts as missing even if it is stored, so that a repeated import submits it
-                // again.
+                // An unregistered root object counts as missing even if it is stored, so that a repeated import submits
+                // it again. A root that was deleted deliberately does not.
                 (None, ObjectKind::Root(_, root)) => view.root_forgotten_at(root)?.is_none(),
                 (None, _) => false,
             };
@@ -99,6 +100,8 @@ impl Failover {
         Ok(v1::FindMissingObjectsResponse { names: missing })
     }
 
+    /// Counts the bytes in a former member's stream tail that this cluster has neither in pages nor in its own stream
+    /// tail.
     async fn missing_ranges(
         &self,
         request: v1::FindMissingRangesRequest,
@@ -110,18 +113,19 @@ impl Failover {
             end: span.end,
             last_time: 0,
         });
-        let wanted: Vec<StreamRange> = spans.collect();
-        if wanted.len() > RANGES_MAX || !wanted.iter().all(StreamRange::is_valid) {
+        let requested: Vec<StreamRange> = spans.collect();
+        if requested.len() > RANGES_MAX || !requested.iter().all(StreamRange::is_valid) {
             return Err(invalid(format!(
                 "a request can contain at most {RANGES_MAX} valid spans"
             )));
         }
-        let own = self.member.copy.tails.get(&id).map(|tail| tail.state().ranges);
-        let own: Vec<StreamRange> = own.iter().flatten().map(TailRange::range).collect();
-        let missing_bytes = blocking(move || missing_bytes(&view, &id, &wanted, &own)).await?;
+        let local_ranges = self.member.copy.tails.get(&id).map(|tail| tail.state().ranges);
+        let local_ranges: Vec<StreamRange> = local_ranges.iter().flatten().map(TailRange::range).collect();
+        let missing_bytes = blocking(move || missing_bytes(&view, &id, &requested, &local_ranges)).await?;
         Ok(v1::FindMissingRangesResponse { missing_bytes })
     }
 
+    /// Verifies one pack or root object of a former member, and writes it to the leader's store.
     async fn import(
         &self,
         mut parts: Streaming<v1::ImportObjectRequest>,
@@ -155,6 +159,7 @@ impl Failover {
                 "the leader's store is full; add space, then repeat the import",
             ));
         }
+        // Remove the tombstone of a pack that this cluster has deleted, so that it can be registered again.
         if let ObjectKind::Pack(pack) = kind
             && view.pack_deleted_at(pack)?.is_some()
         {
@@ -165,6 +170,8 @@ impl Failover {
         Ok(v1::ImportObjectResponse {})
     }
 
+    /// Records that a former member's store was imported, reopens its import or, without a store, declares the member
+    /// lost.
     async fn resolve(
         &self,
         actor: Actor,
@@ -233,6 +240,7 @@ impl FailoverService for Failover {
         &self,
         request: Request<v1::LocateMembersRequest>,
     ) -> Result<Response<v1::LocateMembersResponse>, Status> {
+        // On the active member, the authorizer has already checked the caller.
         if self.tenure.is_none() {
             require_kit_holder(&request)?;
         }
@@ -277,8 +285,8 @@ impl FailoverService for Failover {
     }
 }
 
-/// Requires the recovery kit's administrator identity. Only the root key in the kit issues administrator certificates,
-/// and `holdfastctl` creates no context with this name.
+/// Requires the recovery kit's administrator identity. The name `KIT_ADMIN` proves possession of the kit: only the
+/// kit's root key issues administrator certificates, and `holdfastctl` creates no context with this name.
 fn require_kit_holder<T>(request: &Request<T>) -> Result<Actor, Status> {
     let identity = PeerIdentity::of(request)?;
     if identity.role == Role::Admin && identity.name.as_str() == KIT_ADMIN {
@@ -297,7 +305,8 @@ fn kind_of(name: &str) -> Result<ObjectKind> {
     }
 }
 
-/// Whether `bytes` are the object that `kind` names. An unknown root is authenticated later, by the takeover.
+/// Whether `bytes` are the object that `kind` names. `known` is its catalog record, if any. An unknown root object is
+/// authenticated later, by the takeover.
 fn is_intact(kind: ObjectKind, known: Option<Object>, bytes: &Bytes) -> bool {
     match (known, kind) {
         (Some(known), _) => known.is_intact(bytes),

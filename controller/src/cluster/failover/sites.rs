@@ -23,10 +23,10 @@ use tokio::time::{Instant, sleep};
 
 /// How long a member at the preferred site must have been ready before leadership returns to it.
 const RETURN_DELAY: Duration = Duration::from_secs(10);
-/// Maximum number of times that the delay doubles. It grows so that an unstable site does not keep interrupting the
-/// cluster.
+/// Maximum number of times that `RETURN_DELAY` doubles. It doubles with each return, so that an unstable site does not
+/// keep interrupting the cluster.
 const RETURN_DOUBLINGS_MAX: u32 = 6;
-/// The delay is reset after this long without a return.
+/// The delay goes back to `RETURN_DELAY` once leadership has not been returned for this long.
 const RETURN_DELAY_RESET: Duration = Duration::from_secs(3600);
 
 impl LocalMember {
@@ -44,6 +44,7 @@ impl LocalMember {
         let model = self.model(fleet);
         Ok(match self.catalog.view().roster()? {
             Some(roster) => Layout::new(&model, roster.preferred_site, roster.home_site),
+            // A single controller's site is both the preferred site and the home site.
             None => Layout::new(&model, self.site()?, self.site()?),
         })
     }
@@ -85,8 +86,9 @@ impl LocalMember {
         self.record_store(catalog).await
     }
 
-    /// Prefers a site, by default the home site, and starts a handover to it. Changes nothing unless a member there can
-    /// take over now. Returns the site.
+    /// Makes `site`, by default the home site, the preferred site, and starts a handover to it. Returns that site.
+    ///
+    /// Fails without a change unless a member there can take over now.
     pub(crate) async fn fail_over(
         self: &Arc<Self>,
         catalog: &Catalog,

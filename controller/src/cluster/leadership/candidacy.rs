@@ -10,32 +10,39 @@ use std::{
 
 /// Returns a random ID that distinguishes this process from others with the same node ID and key.
 pub(crate) fn instance() -> u64 {
+    // The low 64 bits of a ULID are random.
     static INSTANCE: LazyLock<u64> = LazyLock::new(|| <(u64, u64)>::from(ulid::Ulid::generate()).1);
     *INSTANCE
 }
 
 /// Whether member `own` may campaign. `reports` holds its own report and those of all reachable members.
-pub(crate) fn may_campaign(own: u64, voters: &[BTreeSet<u64>], reports: &BTreeMap<u64, Arc<Report>>) -> bool {
-    let Some(candidate) = reports.get(&own) else {
+pub(crate) fn may_campaign(
+    own_id: u64,
+    voters: &[BTreeSet<u64>],
+    reports: &BTreeMap<u64, Arc<Report>>,
+) -> bool {
+    let Some(candidate) = reports.get(&own_id) else {
         return false;
     };
-    // Only a majority that has lost a committed entry would elect a member that lacks it.
-    let has_committed = reports
+    // If a reachable member has applied an entry that the candidate's log lacks, the candidate could win only with the
+    // votes of members that have also lost that committed entry.
+    let has_all_committed_entries = reports
         .values()
         .all(|report| report.last_applied <= candidate.last_log);
-    // The other members report which process they reach at this member's address, because a host behind NAT may be
-    // unable to reach itself. A leader that none of them reaches could not serve anyway. An older version does not
-    // report this, and counts as a confirmation.
-    let seen = reports.iter().filter(|(id, _)| **id != own);
+    // Detect a clone. Each other member reports which process answers at this member's address; this member cannot test
+    // that itself, because a host behind NAT may be unable to reach its own address. At least one member must have
+    // reached the candidate, unless it is the only voter: a leader that nobody reaches could not serve. Older versions
+    // report no instances, and count as having reached the candidate.
+    let seen = reports.iter().filter(|(id, _)| **id != own_id);
     let seen: Vec<u64> = seen
         .filter_map(|(_, report)| match &report.instances {
-            Some(instances) => instances.get(&own).copied(),
+            Some(instances) => instances.get(&own_id).copied(),
             None => Some(candidate.instance),
         })
         .collect();
     let is_original = seen.iter().all(|instance| *instance == candidate.instance)
-        && (!seen.is_empty() || is_quorum(voters, |id| id == own));
-    has_committed && is_original
+        && (!seen.is_empty() || is_quorum(voters, |id| id == own_id));
+    has_all_committed_entries && is_original
 }
 
 #[cfg(test)]
@@ -43,7 +50,7 @@ mod tests {
     use super::*;
     use crate::catalog::store::LogId;
 
-    /// The report of a member whose log and catalog end at `index`, and which reaches the instance `reaches` at the
+    /// The report of instance 7, whose log and catalog end at `index`. `reaches` is the instance that answers it at the
     /// address of member 1.
     fn member(index: u64, reaches: Option<u64>) -> Report {
         let last = Some(LogId::new(Default::default(), index));
@@ -56,6 +63,7 @@ mod tests {
         }
     }
 
+    /// Whether member 1, which is instance 7 at index 5, may campaign when members 2, 3, … report `others`.
     fn first_may_campaign<const N: usize>(voters: &[u64], others: [Report; N]) -> bool {
         let reports = std::iter::once(member(5, None)).chain(others).map(Arc::new);
         may_campaign(

@@ -12,20 +12,23 @@ use crate::{
 use std::sync::Arc;
 use tokio::time::sleep;
 
-/// The problem reported by an active member whose clock is outvoted although it has not been changed.
+/// The problem that the active member reports if its clock is outvoted, but has not been set since it was last trusted.
+/// Unlike `CLOCK_WRONG`, it does not stop the member from serving.
 const CLOCK_DISPUTED: &str = "its clock differs from those of most members";
 
 /// Prevents this member from serving while a reachable member has a different, more credible clock.
 pub(crate) async fn watch_clock(member: Arc<LocalMember>) {
+    // The clock base changes only when the wall clock is set, so a change reveals a jump.
     let (mut trusted_base, mut was_outvoted) = (clock_base(), false);
     loop {
         sleep(POLL_INTERVAL).await;
-        let (base, own, offsets) = (clock_base(), member.report(), member.peers.clock_offsets());
+        let (base, own_report, offsets) = (clock_base(), member.report(), member.peers.clock_offsets());
         let difference = member.peers.reachable().iter().find_map(|(id, report)| {
             let offset = offsets
                 .get(id)
-                .filter(|offset| outvotes(report, **offset, &own))?;
+                .filter(|offset| outvotes(report, **offset, &own_report))?;
             let name = member.roster()?.member(*id)?.name.clone();
+            // `offset` is how far the other clock is ahead, but the message describes this member's clock.
             Some(format!("it is {} {name}", describe(offset.saturating_neg())))
         });
         let Some(difference) = difference else {
@@ -45,9 +48,9 @@ pub(crate) async fn watch_clock(member: Arc<LocalMember>) {
             continue;
         };
         was_outvoted = true;
-        // Clients already work with the active member's clock. Unless that clock has changed, the majority may be wrong
-        // instead.
-        let keeps_serving = own.is_active && !is_skewed(base.saturating_sub(trusted_base));
+        // Clients already work with the active member's clock, so the majority may be the side that is wrong. The
+        // active member therefore keeps serving, unless its clock has jumped since it was last trusted.
+        let keeps_serving = own_report.is_active && !is_skewed(base.saturating_sub(trusted_base));
         let cause =
             format!("{difference}; correct the clock (timedatectl set-ntp true) and restart that controller");
         member.set_problem(CLOCK_WRONG, Some(&cause).filter(|_| !keeps_serving));

@@ -24,7 +24,7 @@ pub(crate) fn is_quorum(voters: &[BTreeSet<u64>], selected: impl Fn(u64) -> bool
 /// Returns how long the cluster must be without a leader before member `own` campaigns, or `None` if it should not.
 /// `reports` holds its own report and those of all reachable members.
 pub(crate) fn delay(
-    own: u64,
+    own_id: u64,
     voters: &[BTreeSet<u64>],
     reports: &BTreeMap<u64, Arc<Report>>,
 ) -> Option<Duration> {
@@ -36,8 +36,9 @@ pub(crate) fn delay(
             && voters.iter().any(|set| set.contains(&id))
             && is_quorum(voters, |voter| reports.get(&voter).is_some_and(would_vote))
     };
-    // A member that cannot serve may have the only complete log. It campaigns last; if it wins, it replicates the log
-    // and hands over.
+    // Order the possible winners; `false` sorts first. The named successor leads the order, followed by members that
+    // can serve. A member that cannot serve still gets a turn, because it may have the only complete log: if it wins,
+    // it replicates the log and hands over.
     let order: BTreeSet<_> = reports
         .iter()
         .filter(|(id, report)| can_win(**id, report))
@@ -51,10 +52,11 @@ pub(crate) fn delay(
             )
         })
         .collect();
-    let rank = (0..).zip(order).find(|(_, (.., id))| *id == own)?.0;
+    let rank = (0..).zip(order).find(|(_, (.., id))| *id == own_id)?.0;
     Some(match successor {
-        // The previous leader's lease has to expire first.
-        Some(id) if id == own => TURN,
+        // After a handover, the successor waits one turn for the previous leader's lease to expire. The other members
+        // wait several turns longer, so that the successor can win first.
+        Some(id) if id == own_id => TURN,
         Some(_) => TURN * (rank + 4),
         None => TURN * rank,
     })
@@ -65,14 +67,15 @@ mod tests {
     use super::*;
     use crate::catalog::store::LogId;
 
-    fn member(log: u64, can_serve: bool) -> Report {
+    fn member(last_index: u64, can_serve: bool) -> Report {
         Report {
-            last_log: Some(LogId::new(Default::default(), log)),
+            last_log: Some(LogId::new(Default::default(), last_index)),
             can_serve,
             ..Report::default()
         }
     }
 
+    /// The campaign delay of each reachable member of a cluster with the voters 1, 2 and 3.
     fn delays<const N: usize>(reports: [Report; N]) -> Vec<Option<Duration>> {
         let reports: BTreeMap<_, _> = (1..).zip(reports.map(Arc::new)).collect();
         reports

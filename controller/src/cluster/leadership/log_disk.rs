@@ -24,7 +24,7 @@ const PROBE_FILE: &str = "raft/probe";
 pub(crate) async fn probe_log_disk(member: Arc<LocalMember>) {
     loop {
         sleep(PROBE_INTERVAL).await;
-        // A sole member must keep serving restores.
+        // A sole member is not tested: a failed test would stop it from serving restores.
         if member.peers.others().is_empty() {
             member.set_problem(LOG_DISK_FAILED, None::<Error>);
             continue;

@@ -14,6 +14,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before a failed channel is tried again.
 const RETRY_INTERVAL: Duration = Duration::from_secs(60);
 
+/// Reports each outage, and its end, to the notification channels. Runs for the life of the process.
 pub(crate) async fn notify(member: Arc<LocalMember>) {
     let cluster = loop {
         // A new member has no catalog until it has been added.
@@ -22,13 +23,14 @@ pub(crate) async fn notify(member: Arc<LocalMember>) {
         }
         sleep(CHECK_INTERVAL).await;
     };
-    let (mut notified, mut failed_at) = (BTreeMap::new(), BTreeMap::<_, Instant>::new());
-    let mut served_at = member.catalog.now();
+    // For each channel: the start of the outage that it was notified of, and the time of its last failure.
+    let (mut reported_outages, mut failed_at) = (BTreeMap::new(), BTreeMap::<_, Instant>::new());
+    let mut last_served_at = member.catalog.now();
     loop {
         sleep(CHECK_INTERVAL).await;
         let now = member.catalog.now();
         if member.roster().is_none() || member.state.lock().inactive_since.is_none() {
-            served_at = now;
+            last_served_at = now;
         }
         // Ping channels are skipped, because they raise their own alarm when the pings stop.
         for (name, channel) in member
@@ -38,7 +40,7 @@ pub(crate) async fn notify(member: Arc<LocalMember>) {
             .filter(|(_, channel)| !channel.is_ping())
         {
             // Among the members that reach each other and have this channel, only the one with the lowest ID reports.
-            let is_first = member
+            let is_reporter = member
                 .peers
                 .reachable()
                 .iter()
@@ -58,25 +60,26 @@ pub(crate) async fn notify(member: Arc<LocalMember>) {
                 remedy,
                 since,
             };
-            match notified.get(name) {
+            match reported_outages.get(name) {
                 _ if failed_at
                     .get(name)
                     .is_some_and(|at| at.elapsed() < RETRY_INTERVAL) =>
                 {
                     continue;
                 }
-                Some(since) if served_at == now => message.solved.push(problem(
+                // A member is active again, so the reported outage has ended.
+                Some(since) if last_served_at == now => message.solved.push(problem(
                     "the cluster has a leader again".into(),
                     String::new(),
                     *since,
                     None,
                 )),
-                None if is_first && now - served_at >= OUTAGE_MS => {
+                None if is_reporter && now - last_served_at >= OUTAGE_MS => {
                     let fault = outage(&member);
                     message.new.push(problem(
                         fault.message,
                         fault.hint.unwrap_or_default(),
-                        served_at,
+                        last_served_at,
                         Some(Severity::Critical),
                     ));
                 }
@@ -87,8 +90,8 @@ pub(crate) async fn notify(member: Arc<LocalMember>) {
                     tracing::warn!(channel = %name, %error, "cannot send a notification");
                     failed_at.insert(name, Instant::now());
                 }
-                _ if message.new.is_empty() => drop(notified.remove(name)),
-                _ => drop(notified.insert(name, served_at)),
+                _ if message.new.is_empty() => drop(reported_outages.remove(name)),
+                _ => drop(reported_outages.insert(name, last_served_at)),
             }
         }
     }

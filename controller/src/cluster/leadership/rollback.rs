@@ -1,8 +1,8 @@
-//! Handles a rollback of the disks of a majority, which makes Raft lose committed entries.
+//! Handles a rollback of the disks of a majority of the members, which makes Raft lose committed entries.
 //!
-//! While a member with those entries is reachable, no other member campaigns, and that member refills the others. If
-//! they have already elected a leader, that member is *forked*: it refuses the new log and keeps its own, until an
-//! operator decides.
+//! While a member that still has those entries is reachable, no other member campaigns. That member becomes the leader
+//! and sends the entries to the others again (it *refills* them). If the others have already elected a leader, the
+//! member with the entries is *forked*: it refuses the new leader's log and keeps its own, until an operator decides.
 
 use super::election::{TURN, is_quorum};
 use crate::{
@@ -22,6 +22,7 @@ pub(crate) const FORKED: &str = "it has acknowledged changes that the leader lac
 const FORKED_CAUSE: &str = "the disks of the other members were rolled back";
 /// Marks a forked member, because a catalog snapshot does not reveal the fork again after a restart.
 const FORKED_FILE: &str = "forked";
+/// The problem reported by a leader that has had to refill other members.
 const REFILLED: &str = "the disks of other members were rolled back";
 
 impl LocalMember {
@@ -59,18 +60,18 @@ impl LocalMember {
     ) -> Result<AppendEntriesResponse<u64>> {
         let entries = request.entries.iter().map(|entry| entry.log_id);
         let sent: Vec<LogId> = request.prev_log_id.into_iter().chain(entries).collect();
-        let known = sent.iter().copied().chain(request.leader_commit);
-        let applied = self.check_history(request.vote, known).await?;
+        let leader_log_ids = sent.iter().copied().chain(request.leader_commit);
+        let applied = self.check_history(request.vote, leader_log_ids).await?;
         let response = self.catalog.raft().append_entries(request).await;
         let response = response.map_err(|error| Error::Unavailable(error.to_string()))?;
-        // This leader has every entry that was committed here, so the leader that lacked them is gone.
+        // This leader's log includes the last entry applied here, so the fork has ended.
         if matches!(response, AppendEntriesResponse::Success) && sent.last().copied() >= applied {
             self.set_forked(false).await?;
         }
         Ok(response)
     }
 
-    /// Refuses a snapshot that would replace the catalog of a forked member.
+    /// Refuses a catalog snapshot if it belongs to another history, or if this member is already forked.
     pub(crate) async fn check_snapshot(&self, vote: Vote, last: Option<LogId>) -> Result<()> {
         self.check_history(vote, last.into_iter()).await?;
         if self.is_forked() {
@@ -81,6 +82,7 @@ impl LocalMember {
     }
 
     /// Checks entries of a leader's log against the last entry applied here, and returns the ID of that applied entry.
+    /// If they cannot be in the same log, marks this member as forked and fails.
     async fn check_history(
         &self,
         vote: Vote,
@@ -91,7 +93,8 @@ impl LocalMember {
             let metrics = metrics.borrow();
             (metrics.vote, metrics.last_applied)
         };
-        // A deposed leader may lack committed entries, and Raft refuses it.
+        // A request from a deposed leader proves no fork: such a leader may lack committed entries, and Raft refuses it
+        // anyway.
         if vote.leader_id >= own_vote.leader_id
             && applied.is_some_and(|applied| entries.any(|entry| !can_share_log(applied, entry)))
         {
@@ -119,8 +122,8 @@ pub(crate) async fn refill_majority(member: Arc<LocalMember>) {
         let roster = member.roster();
         let members = roster.iter().flat_map(|roster| &roster.members);
         let names: Vec<&str> = members
-            .filter(|known| reverted.contains(&known.peer.id))
-            .map(|known| known.name.as_str())
+            .filter(|other| reverted.contains(&other.peer.id))
+            .map(|other| other.name.as_str())
             .collect();
         let cause = format!(
             "this member refills {}, and has kept all acknowledged changes; never restore a member from a disk snapshot",
@@ -131,7 +134,8 @@ pub(crate) async fn refill_majority(member: Arc<LocalMember>) {
             tracing::warn!(%error, "cannot step down as leader; will retry");
             continue;
         }
-        // Replies for the old term may still arrive. No election finishes sooner than this delay.
+        // Replies for the old term may still arrive and mark these members again, so wait before clearing the marks. No
+        // election finishes sooner than this delay.
         sleep(TURN).await;
         member.peers.reverted.lock().retain(|id| !reverted.contains(id));
     }

@@ -27,8 +27,11 @@ pub(crate) fn difference(wall: UnixMillis, reference: UnixMillis) -> Option<Stri
     is_skewed(offset).then(|| describe(offset))
 }
 
-/// Whether the clock of `other`, which is `offset` ahead of that of `own`, disagrees with it and is more credible.
-/// Without a majority or a leader to decide, the earlier clock is trusted, because it does less damage if it is wrong.
+/// Whether the clock of `other` disagrees with that of `own` and is more credible. `offset` is the number of
+/// milliseconds by which `other` is ahead.
+///
+/// The clock that more members agree with wins, then that of a member with a store, then the leader's. Finally the
+/// earlier clock is trusted, because it does less damage if it is wrong.
 pub(super) fn outvotes(other: &Report, offset: i64, own: &Report) -> bool {
     let credibility = |report: &Report, offset: i64| {
         (

@@ -35,8 +35,11 @@ impl StoreSpace {
     }
 }
 
-/// Whether member `id` should leave leadership to another, given the stores of the in-sync voters. That helps only if
-/// `min_copies` of them have space. Otherwise it would merely interrupt the garbage collection that is needed.
+/// Whether member `id` should give up leadership because its store is full. `stores` has the space of the in-sync
+/// voters.
+///
+/// A handover helps only if `min_copies` of them have ample space and one of those can lead. Otherwise it would merely
+/// interrupt the garbage collection that frees space.
 pub(crate) fn should_yield(
     id: u64,
     stores: &BTreeMap<u64, StoreSpace>,
@@ -58,6 +61,7 @@ mod tests {
 
     #[test]
     fn a_full_member_yields_only_if_enough_others_have_ample_space() {
+        // Whether member 1 yields, given the free space of members 1 to 3. Member 3 cannot lead.
         let yields = |free_gib: [u64; 3], min_copies| {
             let store = |free: u64| StoreSpace {
                 free: free << 30,

@@ -1,4 +1,5 @@
-//! Decides when this member starts a tenure, ends it, or hands leadership over.
+//! Decides when this member starts a tenure (a period as the active member, which serves clients), ends it, or hands
+//! leadership over.
 
 use super::tenure::{self, Services};
 use crate::{
@@ -42,6 +43,7 @@ impl Supervisor {
     pub(crate) async fn run(&self) -> Result<()> {
         let member = &self.member;
         if !member.is_clustered() {
+            // A single controller needs no activation, and serves as tenure 0.
             self.serve(0).await?;
         }
         let mut failed_at: Option<Instant> = None;
@@ -82,8 +84,10 @@ impl Supervisor {
         }
     }
 
-    /// Makes this member the active one, and returns the new tenure. Its entry is also a barrier: all earlier entries
-    /// are applied, and no older proposal can follow.
+    /// Makes this member the active one by committing an `Activate` entry. Returns the index of that entry, which
+    /// identifies the new tenure, or `None` if this member cannot become active now.
+    ///
+    /// The entry is also a barrier: all earlier entries are applied, and no older proposal can follow it.
     async fn activate(&self) -> Option<u64> {
         let member = &self.member;
         if !member.copy.state.lock().is_verified || !member.can_serve() {
@@ -103,6 +107,7 @@ impl Supervisor {
             .map(|(index, _)| index)
     }
 
+    /// Serves clients until the process stops, leadership is lost, or another member should lead.
     async fn serve(&self, tenure: u64) -> Result<()> {
         let member = &self.member;
         let tenure_end = async {
@@ -160,6 +165,7 @@ pub(crate) async fn hand_over(member: &LocalMember, successor: u64) {
     }
 }
 
+/// Fails, with instructions for the operator, if this controller is no longer a member.
 pub(crate) fn check_not_retired(member: &LocalMember) -> Result<()> {
     if !member.peers.is_retired(member.peers.fingerprint()) {
         return Ok(());

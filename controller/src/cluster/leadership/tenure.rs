@@ -43,6 +43,7 @@ pub(super) async fn run(
 ) -> Result<()> {
     let internal = |error: std::io::Error| Error::Internal(format!("cannot start the services: {error}"));
     let mut end = std::pin::pin!(end);
+    // Held until every task of the tenure has stopped. It excludes the writes that this member makes as a follower.
     let gate = tokio::select! {
         gate = Arc::clone(&member.copy.gate).write_owned() => gate,
         () = &mut end => return Ok(()),
@@ -55,7 +56,7 @@ pub(super) async fn run(
         Arc::clone(services),
         stop.clone(),
     );
-    let (finish, mut finished) = oneshot::channel();
+    let (result_sender, mut result_receiver) = oneshot::channel();
     let thread = move || {
         let runtime = tokio::runtime::Builder::new_multi_thread()
             .thread_name("controller")
@@ -66,7 +67,7 @@ pub(super) async fn run(
             .map_err(internal)
             .and_then(|runtime| runtime.block_on(serving));
         drop(gate);
-        let _ = finish.send(served);
+        let _ = result_sender.send(served);
     };
     std::thread::Builder::new()
         .name("tenure".into())
@@ -75,6 +76,7 @@ pub(super) async fn run(
     let abort = async {
         end.await;
         stop.cancel();
+        // A single controller waits for its services without a time limit.
         if !member.is_clustered() {
             std::future::pending::<()>().await;
         }
@@ -86,13 +88,14 @@ pub(super) async fn run(
         std::process::abort()
     };
     let served = tokio::select! {
-        served = &mut finished => served,
+        served = &mut result_receiver => served,
         never = abort => never,
     };
     member.clients.send_replace(None);
     served.map_err(|_| Error::Internal("the services stopped abnormally".into()))?
 }
 
+/// Starts the background tasks and services of the tenure, and serves clients until `stop` is cancelled.
 async fn serve(
     member: Arc<LocalMember>,
     tenure: u64,
@@ -133,7 +136,7 @@ async fn serve(
 /// Prepares a follower's store and index for serving clients.
 async fn take_over_store(member: &LocalMember, catalog: &Catalog) -> Result<()> {
     let (copy, view) = (&member.copy, catalog.view());
-    // Backups must not deduplicate against packs that this member lacks.
+    // Backups must not deduplicate against packs that this member lacks, so record those packs as damaged.
     let mut lost = Vec::new();
     for object in copy.lost.lock().iter() {
         if let ObjectKind::Pack(id) = object.kind

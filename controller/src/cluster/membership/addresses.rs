@@ -72,6 +72,7 @@ impl LocalMember {
         Ok(failures.map(|error| error.to_string()).collect())
     }
 
+    /// Checks that another member answers at `address`, and that no clone of it runs at its current address.
     async fn check_address(&self, member: &Member, address: &str) -> Result<()> {
         let (name, own) = (&member.name, &self.name);
         let report = probe(&self.peers, &member.peer, address).await.map_err(|error| {
@@ -80,7 +81,8 @@ impl LocalMember {
             ))
         })?;
         let known = self.peers.reachable().remove(&member.peer.id);
-        // The last report may predate a restart, so probe the current address again.
+        // Two different instances suggest a clone. But the last report may predate a restart, so probe the current
+        // address again.
         if known.is_some_and(|known| known.instance != report.instance)
             && let Ok(current) = probe(&self.peers, &member.peer, &member.peer.address).await
             && current.instance != report.instance
@@ -93,8 +95,8 @@ impl LocalMember {
         Ok(())
     }
 
-    /// Checks a new address of this member. A host behind NAT may be unable to reach its own address, so the configured
-    /// one is not probed.
+    /// Checks a new address of this member. The address from its configuration is not probed, because a host behind NAT
+    /// may be unable to reach its own address. Every reachable member must be able to connect to the new address.
     async fn check_own_address(&self, roster: &Roster, own: &Member, address: &str) -> Result<()> {
         let is_configured = with_port(self.config.address()).is_ok_and(|configured| configured == address);
         if !is_configured

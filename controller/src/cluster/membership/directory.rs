@@ -1,5 +1,5 @@
-//! The member file, which holds a member's node ID and its list of peers. It is stored in the identity directory, so
-//! that it is available without the catalog.
+//! The member file, which holds a member's node ID and its list of peers (the `Directory`). The file is stored with the
+//! member's identity, so that it is available without the catalog.
 
 use crate::{
     catalog::{
@@ -20,8 +20,8 @@ pub(crate) const PEER_KEY_FILE: &str = "peer.pem";
 /// leader's key.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Directory {
-    /// Index of the entry that last changed it; 0 until this controller has been added. The generation is in
-    /// the high bits, so that the directory of a forced failover supersedes every earlier one.
+    /// The log index of the last change to the list; 0 until this controller has been added. The cluster generation is
+    /// in the high bits, so that the list of a forced failover supersedes every earlier one.
     pub version: u64,
     pub peers: Vec<Peer>,
     /// Keys of former members.
@@ -29,10 +29,11 @@ pub(crate) struct Directory {
 }
 
 impl Directory {
-    /// Whether the member with this key should replace `known` with this directory.
+    /// Whether the member with `key` should replace its list `known` with this one.
     ///
-    /// A new member replays the log, which contains rosters from before it was added. Adopting one of those would make
-    /// it refuse the current leader, and all members of that roster may have been replaced since.
+    /// A new member (whose list has version 0) accepts only a list that names it. It replays the log, which contains
+    /// rosters from before it was added. All members of such a roster may have been replaced since, so adopting it
+    /// could make the new member refuse the current leader.
     pub(crate) fn supersedes(&self, known: &Self, key: &Name) -> bool {
         let mut keys = self.peers.iter().map(|peer| &peer.key).chain(&self.retired);
         self.version > known.version && (known.version > 0 || keys.any(|listed| listed == key))
@@ -57,7 +58,7 @@ pub(crate) struct MemberFile {
     /// Raft node ID.
     pub id: u64,
     pub name: Name,
-    /// The ID of its store; `None` before the first start.
+    /// The ID of this member's store; `None` before the first start.
     pub store: Option<StoreId>,
     pub directory: Directory,
 }

@@ -66,7 +66,7 @@ pub async fn join(args: &Join) -> Result<Name> {
     let state_dir =
         std::path::absolute(&args.state_dir).map_err(|error| Error::io("resolve", &args.state_dir, error))?;
     let has_config = args.config.exists();
-    let dir = if has_config {
+    let identity_dir = if has_config {
         let config = Config::load(&args.config)?;
         if config.node.witness != args.witness {
             return Err(invalid(format!(
@@ -78,19 +78,19 @@ pub async fn join(args: &Join) -> Result<Name> {
     } else {
         state_dir.join("identity")
     };
-    if ControllerIdentity::exists(&dir) || MemberFile::load(&dir)?.is_some() {
+    if ControllerIdentity::exists(&identity_dir) || MemberFile::load(&identity_dir)?.is_some() {
         return Err(Error::refused(
             ErrorKind::Conflict,
             format!(
                 "{} already holds a controller's identity; to join again, move the identity, data and store directories away",
-                dir.display()
+                identity_dir.display()
             ),
         ));
     }
     // Write files before using the token, so that a permission error does not waste it.
     let key = peer::generate(token.cluster).map_err(from_net_error)?;
-    durable::create_private_dir(&dir)
-        .and_then(|()| key.save(&dir.join(PEER_KEY_FILE)))
+    durable::create_private_dir(&identity_dir)
+        .and_then(|()| key.save(&identity_dir.join(PEER_KEY_FILE)))
         .map_err(from_net_error)?;
     if let Some(parent) = args
         .config
@@ -107,6 +107,7 @@ pub async fn join(args: &Join) -> Result<Name> {
         csr_der: key.key().certificate_request().map_err(from_net_error)?.into(),
         version: env!("CARGO_PKG_VERSION").into(),
         controller: Some(PeerInfo {
+            // The cluster assigns the node ID in its reply.
             node: 0,
             address: address.clone(),
             key: key.identity().name.to_string(),
@@ -143,8 +144,8 @@ pub async fn join(args: &Join) -> Result<Name> {
             ..Directory::default()
         },
     }
-    .save(&dir)?;
-    inherit_owner(&dir).map_err(|error| Error::io("change the owner of", &dir, error))?;
+    .save(&identity_dir)?;
+    inherit_owner(&identity_dir).map_err(|error| Error::io("change the owner of", &identity_dir, error))?;
     if !has_config {
         durable::create(
             &args.config,
@@ -156,8 +157,8 @@ pub async fn join(args: &Join) -> Result<Name> {
     Ok(token.name)
 }
 
-/// Transfers the files that root has written to the owner of the state directory. systemd does this only if that
-/// directory is new.
+/// When run as root, gives the new files to the owner of `dir`, or of its parent if root owns `dir`. systemd changes
+/// the ownership only if the state directory is new.
 fn inherit_owner(dir: &Path) -> std::io::Result<()> {
     if !rustix::process::geteuid().is_root() {
         return Ok(());
@@ -177,6 +178,7 @@ fn inherit_owner(dir: &Path) -> std::io::Result<()> {
 
 fn config_text(state_dir: &Path, id: u64, address: &str, is_witness: bool) -> String {
     let path = |name: &str| toml::Value::from(state_dir.join(name).display().to_string());
+    // For a host name other than `localhost`, listen on all interfaces.
     let listen = match address.rsplit_once(':') {
         Some(("localhost", port)) => format!("127.0.0.1:{port}"),
         Some((_, port)) if address.parse::<SocketAddr>().is_err() => format!("0.0.0.0:{port}"),

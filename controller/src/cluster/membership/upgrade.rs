@@ -1,4 +1,6 @@
-//! Raises the cluster level. Every member locks out older versions before the entry that raises it is proposed.
+//! Raises the cluster level, which selects the rules by which all members apply log entries.
+//!
+//! Every member first locks older program versions out of its state. Only then is the new level proposed.
 
 use super::conflict;
 use crate::{

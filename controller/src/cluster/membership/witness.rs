@@ -29,6 +29,7 @@ pub(crate) async fn open(config: &Config, node: &Node, file: &mut MemberFile) ->
                 "controller {name} has a store and cannot become a witness; remove `node.witness` and restore its [[store]] section"
             ));
         }
+        // The first start raises the log's level, so level 0 means that the log is gone.
         Some(_) if node.log().level() == 0 => {
             return refuse(format!(
                 "the Raft log of witness {name} is not in {data_dir}; mount its disk. If it is lost, replace the member: run \

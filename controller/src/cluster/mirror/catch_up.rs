@@ -33,16 +33,21 @@ const HOUR_MS: u64 = 3600 * 1000;
 const SCRUB_SHARES: u64 = 30 * 24;
 
 impl LocalCopy {
-    /// Compares the store with the catalog and repairs it. Objects selected by `should_read` are also read and hashed.
+    /// Compares the store with the catalog, and fetches missing or corrupt objects from other members. Objects selected
+    /// by `should_read` are also read and hashed.
+    ///
+    /// An object is *lost* if the other members have no intact copy either. Each scan tries to fetch lost objects
+    /// again, but they do not count as missing and do not keep this member out of sync.
     pub(crate) async fn scan(
         &self,
         should_read: impl Fn(&Object) -> bool + Copy + Send + Sync + 'static,
     ) -> Result<ScanOutcome> {
         let mut unrepaired = self.unrepaired.lock().await;
         let lost = self.lost.lock().clone();
+        // A tenure holds `gate` exclusively, so only a follower can take it.
         let is_follower = self.gate.try_read().is_ok();
         // Read before the listing, so that an object registered during the scan does not count as checked.
-        let index = self.view.applied_index();
+        let applied_index = self.view.applied_index();
         let missing = self.find_missing(&unrepaired, should_read).await?;
         unrepaired.clone_from(&missing);
         let was_in_sync = self.is_in_sync()?;
@@ -70,10 +75,11 @@ impl LocalCopy {
             .map(|object| async move { (object, self.fetch(object).await) })
             .buffered(CONCURRENT_TRANSFERS);
         while let Some((object, fetched)) = fetches.next().await {
-            let is_new = !was_lost.contains(&object.kind);
+            let is_newly_missing = !was_lost.contains(&object.kind);
             let is_repaired = match fetched {
                 Ok(Some(bytes)) => self.restore(object.kind, bytes).await.map(|()| true)?,
-                Err(error) if is_new && Object::find(&self.view, object.kind)?.is_some() => {
+                // A failed fetch fails the scan, unless the object was already lost or has been deleted since.
+                Err(error) if is_newly_missing && Object::find(&self.view, object.kind)?.is_some() => {
                     return Err(error);
                 }
                 _ => false,
@@ -82,13 +88,14 @@ impl LocalCopy {
             if !is_repaired && Object::find(&self.view, object.kind)?.is_some() {
                 still_lost.push(object);
             }
-            // The active member examines the pack, and records that it is corrupt or intact again.
+            // The catalog is out of date if a pack recorded as corrupt was repaired, or one recorded as intact was not.
+            // Mark the pack, so that the active member examines it and updates the record.
             if let ObjectKind::Pack(id) = object.kind
                 && is_repaired == self.is_known_corrupt(&object)?
             {
                 self.index.suspect(id);
             }
-            if is_new {
+            if is_newly_missing {
                 let mut state = self.state.lock();
                 state.missing_bytes -= object.len;
                 state.repaired += u64::from(is_repaired && was_in_sync);
@@ -102,13 +109,14 @@ impl LocalCopy {
             (state.missing, state.lost) = (0, lost);
         }
         // Stream tails are copied after the packs, because the active member's tails omit frames that are already in
-        // pages.
-        if is_follower && (was_in_sync || self.fill_tails(index).await?) {
-            self.state.lock().filled = index;
+        // journal pages. `filled` then tells the leader up to which log index this store is complete.
+        if is_follower && (was_in_sync || self.fill_tails(applied_index).await?) {
+            self.state.lock().filled = applied_index;
         }
         Ok(ScanOutcome { repaired, lost })
     }
 
+    /// Returns the registered objects that are absent from the store or corrupt.
     async fn find_missing(
         &self,
         unrepaired: &[Object],
@@ -138,6 +146,7 @@ impl LocalCopy {
     }
 }
 
+/// The state that `keep_complete` carries from one pass to the next.
 struct Progress {
     /// The hour, counted from 1970, of the last scrub.
     scrubbed_hour: u64,
@@ -156,8 +165,8 @@ pub(crate) async fn keep_complete(member: Arc<LocalMember>) {
         lost_retry: LOST_RETRY_INTERVAL,
     };
     loop {
-        // Runs even without a quorum, so that `recover` finds every committed snapshot. A failure does not skip the
-        // pass, because a full store must still apply tombstones.
+        // Restore pending roots even without a quorum, so that `recover` finds every committed snapshot. A failure does
+        // not skip the pass, because a full store must still apply tombstones.
         let roots = member.copy.restore_pending_roots().await;
         let outcome = run_pass(&member, &mut progress).await.and(roots);
         let pause = if outcome.is_ok() {
@@ -170,6 +179,7 @@ pub(crate) async fn keep_complete(member: Arc<LocalMember>) {
     }
 }
 
+/// Scans the store if a scan is due. If this member is in sync, also updates the chunk index and applies tombstones.
 async fn run_pass(member: &LocalMember, progress: &mut Progress) -> Result<()> {
     let copy = &member.copy;
     let Some(roster) = member.roster() else {
@@ -179,7 +189,8 @@ async fn run_pass(member: &LocalMember, progress: &mut Progress) -> Result<()> {
         return Ok(());
     };
 
-    // Wait for a current catalog. A disk that was rolled back would agree with its own, equally old, catalog.
+    // Wait until the catalog has caught up with the leader's. After a disk rollback, the store would otherwise look
+    // complete, because the local catalog is equally old.
     if member
         .confirmed_index()
         .is_none_or(|index| copy.view.applied_index() < index)
@@ -208,7 +219,8 @@ async fn run_pass(member: &LocalMember, progress: &mut Progress) -> Result<()> {
     if let Ok(_follower) = copy.gate.try_read() {
         copy.update_index().await?;
     }
-    // Runs only once per garbage collection, because it lists the whole store.
+    // Apply tombstones only once per garbage collection, because that lists the whole store. Wait until the collection
+    // has finished, and until any forced failover (`Split`) is resolved.
     if progress.swept < roster.deleted_at
         && Split::read(&copy.view)?.is_none()
         && copy.view.gc_run()?.is_none()
@@ -225,7 +237,7 @@ async fn run_pass(member: &LocalMember, progress: &mut Progress) -> Result<()> {
 /// Compares an in-sync follower's stream tails with the active member's: once in each tenure, and while one is damaged.
 pub(crate) async fn keep_tails_current(member: Arc<LocalMember>) {
     const PROBLEM: &str = "cannot update its copy of the stream tails";
-    let (copy, mut compared_in) = (&member.copy, None);
+    let (copy, mut compared_tenure) = (&member.copy, None);
     loop {
         sleep(RETRY_INTERVAL).await;
         let roster = member
@@ -234,12 +246,12 @@ pub(crate) async fn keep_tails_current(member: Arc<LocalMember>) {
         let tenure = roster.map(|roster| roster.tenure);
         let is_verified = copy.state.lock().is_verified;
         let mut outcome = Ok(false);
-        if is_verified && tenure.is_some() && (tenure != compared_in || copy.tails.has_damage()) {
-            // Index 0 can never be reported as filled.
+        if is_verified && tenure.is_some() && (tenure != compared_tenure || copy.tails.has_damage()) {
+            // Pass index 0, because this comparison is no scan and must not let the member report an index as filled.
             outcome = copy.fill_tails(0).await;
         }
         if matches!(outcome, Ok(true)) {
-            compared_in = tenure;
+            compared_tenure = tenure;
         }
         member.set_problem(PROBLEM, outcome.err());
     }
@@ -252,16 +264,16 @@ pub(crate) async fn keep_recoverable(member: Arc<LocalMember>) {
     let is_follower = || member.copy.gate.try_read().is_ok();
     loop {
         if is_follower() && member.roster().is_some() {
-            let copies =
+            let writer =
                 CatalogBackupWriter::for_follower(member.catalog.clone(), Arc::clone(&member.copy.store));
             let watch = async {
                 while is_follower() {
-                    member.set_problem(PROBLEM, copies.error());
+                    member.set_problem(PROBLEM, writer.error());
                     sleep(POLL_INTERVAL).await;
                 }
             };
             tokio::select! {
-                () = Arc::clone(&copies).keep(CancellationToken::new()) => {}
+                () = Arc::clone(&writer).keep(CancellationToken::new()) => {}
                 () = watch => member.set_problem(PROBLEM, None::<String>),
             }
         }

@@ -37,6 +37,7 @@ impl HealingStore {
         let bytes = self.copy.fetch(object).await.ok()??;
         let restored = self.copy.restore(object.kind, bytes.clone()).await;
         match &restored {
+            // Not a repair: the root had not been written yet, or the object has been deleted since.
             Ok(()) if is_pending || matches!(Object::find(&self.copy.view, object.kind), Ok(None)) => {}
             Ok(()) => {
                 self.copy.state.lock().repaired += 1;

@@ -2,8 +2,10 @@
 //!
 //! A pack is mirrored before it is registered, so an interrupted upload leaves a pack without a tombstone. The active
 //! member keeps every pack that it may still register, so a follower deletes those that the active member no longer
-//! has. A root is stored only after its commit, so an unknown root is a backup that the catalog has lost. In that case
-//! nothing is deleted.
+//! has.
+//!
+//! A root object is stored only after its commit, so an unknown root is a backup that the catalog has lost. While the
+//! store has such a root, nothing is deleted.
 
 use crate::{
     catalog::{CatalogView, Queries as _, split::Split},
@@ -29,7 +31,8 @@ const TRACKED_MAX: usize = 50_000;
 /// The objects that were unregistered when they were last written or listed.
 #[derive(Default)]
 pub(crate) struct Leftovers {
-    /// The value is true if the object has not been rewritten since the active member was last asked about it.
+    /// For each object, whether it is unchanged since the last sweep began. Only then does the active member's answer
+    /// in that sweep apply to it.
     objects: Mutex<HashMap<ObjectKind, bool>>,
     /// Mirrored writes hold this lock shared; a deletion holds it exclusively.
     writes: RwLock<()>,
@@ -122,6 +125,8 @@ impl LocalMember {
         Ok(unused)
     }
 
+    /// Asks the active member which tracked objects are unused, and deletes those packs. Does nothing unless this
+    /// member is an in-sync follower.
     async fn sweep(&self) -> Result<()> {
         let (copy, view) = (&self.copy, self.catalog.view());
         let unknown = copy.leftovers.begin_sweep(&view)?;
@@ -161,10 +166,12 @@ impl LocalMember {
                 break;
             };
             let _writes_blocked = copy.leftovers.writes.write().await;
-            // If this member has had a tenure since, it wrote packs without tracking them.
-            let is_current = view.roster()?.is_some_and(|now| now.tenure == roster.tenure);
+            // If this member has been active since the sweep began, it has written packs without tracking them.
+            let is_same_tenure = view
+                .roster()?
+                .is_some_and(|current| current.tenure == roster.tenure);
             let is_unchanged = copy.leftovers.objects.lock().get(&kind) == Some(&true);
-            if is_current && is_unchanged && !is_known(&view, kind)? {
+            if is_same_tenure && is_unchanged && !is_known(&view, kind)? {
                 let name = ObjectName::from(kind);
                 tracing::info!(%name, "removing an unregistered pack");
                 copy.store.delete(&name).await?;

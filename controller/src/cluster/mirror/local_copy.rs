@@ -25,7 +25,7 @@ use std::{
     },
 };
 
-/// A follower keeps only its reserve divided by this number free. With equal disks, the leader therefore refuses writes
+/// A follower keeps only this fraction (1/n) of its reserve free. With equal disks, the leader therefore refuses writes
 /// first.
 pub(super) const RESERVE_DIVISOR: u64 = 4;
 
@@ -36,8 +36,11 @@ pub(crate) struct LocalCopy {
     pub peers: Arc<Peers>,
     pub tails: StreamTails,
     pub reserve: Option<u64>,
-    /// A tenure holds this lock exclusively until its last task has stopped. Its garbage collector may still be about
-    /// to delete a pack that it saw unregistered, so nothing written before then can be relied on.
+    /// Separates this member's work as the leader from its work as a follower. A tenure holds the lock exclusively
+    /// until its last task has stopped; a follower's writes hold it shared.
+    ///
+    /// Until the tenure has stopped, its garbage collector may still delete a pack that it saw unregistered, so a write
+    /// accepted earlier could be lost.
     pub gate: Arc<tokio::sync::RwLock<()>>,
     pub state: Mutex<CopyState>,
     /// Objects of which no intact copy was found.
@@ -45,11 +48,12 @@ pub(crate) struct LocalCopy {
     /// Objects that the next scan must read again, because a corrupt one can have the right length. Locked during a scan.
     pub unrepaired: tokio::sync::Mutex<Vec<Object>>,
     pub leftovers: Arc<Leftovers>,
-    /// Packs registered up to this entry are indexed.
+    /// Packs registered up to this log index are in the chunk index.
     indexed: AtomicU64,
-    /// The value to which the next update lowers `indexed`, because an older pack has arrived.
+    /// The value to which the next update lowers `indexed_up_to`, because an older pack has arrived; `u64::MAX` if none
+    /// has.
     reindex_after: AtomicU64,
-    /// The roster's `deleted_at` that the index reflects.
+    /// The roster's `deleted_at` when deleted packs were last dropped from the chunk index.
     dropped: Mutex<Option<u64>>,
 }
 
@@ -186,7 +190,8 @@ impl LocalCopy {
                 Err(error) => tracing::debug!(%name, node = peer.id, %error, "cannot copy an object"),
             }
         }
-        // A witness and a lagging member form a majority, but neither was ever required to have the object.
+        // A majority alone is not enough. A witness and a lagging member can form one, although neither was ever
+        // required to have the object.
         let is_majority = self.view.roster()?.is_some_and(|roster| {
             (&roster.voters() & &lacking).len() >= roster.quorum()
                 && lacking.iter().any(|id| roster.is_in_sync(*id))
@@ -234,8 +239,8 @@ impl LocalCopy {
         Ok(())
     }
 
-    /// Deletes the objects that have a tombstone. Returns false if it stopped because this member is not in sync: it may
-    /// then lack the pack to which garbage collection moved their live content.
+    /// Deletes the objects that have a tombstone. Returns false, and deletes nothing, if this member is not in sync: it
+    /// may then lack the pack to which garbage collection moved their live content.
     pub(super) async fn follow_tombstones(&self) -> Result<bool> {
         let (inventory, view) = (objects::list(&*self.store).await?, self.view.clone());
         let has_tombstone = move |kind| match kind {
@@ -251,7 +256,7 @@ impl LocalCopy {
                 .transpose()
         });
         let dead: Vec<ObjectKind> = blocking(|| dead.collect()).await?;
-        // Checked after the tombstones were read, so that it covers every pack registered before them.
+        // Check after reading the tombstones, so that the check covers every pack that was registered before them.
         if !self.is_in_sync()? {
             return Ok(false);
         }

@@ -73,6 +73,7 @@ impl LocalCopy {
         copy: TailCopy,
         mut parts: Streaming<PeerFrame>,
     ) -> Result<()> {
+        // Refuse early, but do not hold the gate during the transfer. The check is repeated afterwards.
         drop(self.accept_from(tenure)?);
         let _memory = self.tails.internal.take(copy.len).await?;
         let mut bytes = Vec::with_capacity(copy.len.min(limits::STREAM_TAIL_MAX as u64) as usize);
@@ -89,14 +90,16 @@ impl LocalCopy {
             .await
     }
 
-    /// Asks the active member to update all of this member's tails, and to include this member in every later append.
-    /// Returns false if no member can do so now. `index` is the highest index that this member may then report as
-    /// filled.
+    /// Asks the active member to update all of this member's stream tails, and to include this member in every later
+    /// append. Returns false if there is no active member that can do so now.
+    ///
+    /// `index` is the highest log index up to which this member may afterwards report its data as complete (`filled`).
     pub(super) async fn fill_tails(&self, index: u64) -> Result<bool> {
-        // The roster is read after the index, so that the index precedes every later tenure.
+        // The caller read `index` before this reads the roster, so `index` precedes every tenure after `roster.tenure`.
         let (Some(roster), Some((leader, report))) = (self.view.roster()?, self.peers.leader()) else {
             return Ok(false);
         };
+        // The leader runs a version without stream tails, so there is nothing to copy.
         if !report.has_stream_tails {
             return Ok(true);
         }
@@ -117,15 +120,16 @@ impl LocalCopy {
         }
     }
 
-    /// Fences writes: refuses a deposed leader, and refuses any sender while this member's own tenure may still change
-    /// the files.
+    /// Checks that a write from the leader of `tenure` may be accepted, and returns the follower's guard on `gate`.
+    /// Refuses a deposed leader, and refuses any sender while this member's own tenure may still change the files.
     fn accept_from(&self, tenure: u64) -> Result<RwLockReadGuard<'_, ()>> {
         let refuse = |reason| Error::refused(ErrorKind::Unavailable, reason);
         let follower = self
             .gate
             .try_read()
             .map_err(|_| refuse("it is, or just was, the leader"))?;
-        // After a restart, the catalog may not yet show a tenure that it showed before.
+        // After a restart, the catalog may still show an earlier tenure than it did before, so wait for the first store
+        // check.
         if !self.state.lock().is_verified {
             return Err(refuse("it is checking its store"));
         }
@@ -143,12 +147,15 @@ impl LocalCopy {
     }
 }
 
-/// Trims the frames that pages cover, for the life of the process. A member that lacks packs keeps its frames, because
-/// it may lack those pages.
+/// Trims the frames that are already stored in journal pages, for the life of the process. A member that lacks packs
+/// keeps its frames, because it may lack those pages.
 pub(crate) async fn keep_trimmed(copy: Arc<LocalCopy>) -> Result<()> {
     let is_complete = || {
-        let counts = |roster: Roster| roster.is_in_sync(copy.peers.id) && copy.state.lock().missing == 0;
-        copy.view.roster().is_ok_and(|roster| roster.is_none_or(counts))
+        let has_all_packs =
+            |roster: Roster| roster.is_in_sync(copy.peers.id) && copy.state.lock().missing == 0;
+        copy.view
+            .roster()
+            .is_ok_and(|roster| roster.is_none_or(has_all_packs))
     };
     stream_tail::keep_trimmed(&copy.tails, &copy.view, is_complete).await;
     Ok(())

@@ -1,8 +1,12 @@
 //! The active member's side of stream tails: writes frames to every member that could be in sync, and repairs copies.
 //!
-//! **Architecture invariants.** A frame is acknowledged only when every member either has synced it or is *bypassed*: a
-//! committed entry marks it as having missed data, and it cannot report a later index as filled without calling
-//! [`StreamMirror::fill`] first. A deposed leader can neither write to its successor nor commit such an entry.
+//! The roster has two log indexes for each member: `missed`, the last at which it did not receive data, and `filled`,
+//! up to which its data is complete. A member is in sync when `filled` has reached `missed`.
+//!
+//! **Architecture invariants.** A frame is acknowledged only when every member either has synced it or is *bypassed*. A
+//! member is bypassed by a committed entry that raises its `missed`, and it cannot report a later index as `filled`
+//! without calling [`StreamMirror::fill`] first. A deposed leader can neither write to its successor nor commit such an
+//! entry.
 
 use super::{local_copy::LocalCopy, stream_copy::tail_id};
 use crate::{
@@ -40,7 +44,7 @@ const REPAIR_INTERVAL: Duration = Duration::from_secs(1);
 /// Like WAL files, streams may use half of the store's reserve.
 const RESERVE_DIVISOR: u64 = 2;
 
-/// A member, and whether it has the tail's current version.
+/// A member, and whether it has the tail's current version. `Ok(false)` means that its copy must be replaced.
 type Answer<'a> = (&'a Member, Result<bool>);
 
 /// Mirrors stream tails to the other members. Exists for one tenure.
@@ -49,9 +53,10 @@ pub(crate) struct StreamMirror {
     catalog: Catalog,
     tenure: u64,
     runtime: Handle,
-    /// Cancelled once this member has compared its tails with those of the others.
+    /// A one-time signal, not a cancellation: it fires once this member has compared its tails with those of the
+    /// others.
     compared: CancellationToken,
-    /// The highest index with which each member has asked to be filled.
+    /// For each member, the highest log index that it has passed to `fill` in this tenure.
     joined: Mutex<BTreeMap<u64, u64>>,
     last_writer: Mutex<u64>,
 }
@@ -78,8 +83,10 @@ impl StreamMirror {
         &self.copy.tails
     }
 
-    /// Prepares a tail for a new writer. Afterwards, all members that are not bypassed have the same frames. Each of
-    /// `sites` must have an in-sync copy.
+    /// Prepares a tail for a new writer. Afterwards, all members that are not bypassed have the same frames.
+    ///
+    /// `claim` is the creation time of the source, which ties the tail to it. Each of `sites` must have an in-sync
+    /// copy.
     pub(crate) async fn open(
         &self,
         writer: &WriterSlot,
@@ -95,10 +102,12 @@ impl StreamMirror {
         tail.with_log(|log| log.read().map(drop)).await?;
         drop(permit);
         self.repair(tail).await?;
-        let (permit, number) = (memory.take(tail.bytes()).await?, self.next_writer(tail));
-        tail.with_log(move |log| log.begin(tenure, number, claim)).await?;
+        let (permit, writer_number) = (memory.take(tail.bytes()).await?, self.next_writer(tail));
+        tail.with_log(move |log| log.begin(tenure, writer_number, claim))
+            .await?;
         drop(permit);
         if let Some(roster) = self.copy.view.roster()? {
+            // Treat every copy as stale, so that all of them are replaced.
             let answers = self
                 .targets(&roster)
                 .into_iter()
@@ -121,7 +130,7 @@ impl StreamMirror {
         let tail = &writer.tail;
         let _order = tail.order.lock().await;
         writer.check()?;
-        let changed = || {
+        let tail_changed_error = || {
             let text = format!(
                 "the stream tail of {} was damaged or deleted; open it again",
                 tail.id.source
@@ -129,7 +138,7 @@ impl StreamMirror {
             Error::refused(ErrorKind::Unavailable, text)
         };
         if tail.version() != expected || tail.is_damaged() {
-            return Err(changed());
+            return Err(tail_changed_error());
         }
         let (roster, reserve) = (self.copy.view.roster()?, self.reserve());
         let next = Version {
@@ -138,7 +147,7 @@ impl StreamMirror {
         };
         let Some(roster) = roster else {
             let written = tail.with_log(move |log| log.append(expected, &frames, reserve));
-            return written.await?.then_some(next).ok_or_else(changed);
+            return written.await?.then_some(next).ok_or_else(tail_changed_error);
         };
         let request = Request::StreamTail(TailRequest::Append {
             tenure: self.tenure,
@@ -160,7 +169,7 @@ impl StreamMirror {
         let written = tail.with_log(move |log| log.append(expected, &frames, reserve));
         let (written, answers) = tokio::join!(written, join_all(sends));
         if !written? {
-            return Err(changed());
+            return Err(tail_changed_error());
         }
         self.settle(tail, &roster, answers, sites).await?;
         Ok(next)
@@ -170,6 +179,7 @@ impl StreamMirror {
     pub(crate) async fn read(&self, tail: &Arc<Tail>) -> Result<(Vec<Frame>, Option<String>)> {
         let read = || tail.with_log(|log| Ok((log.read()?, log.state().problem())));
         let found = read().await?;
+        // The tail is undamaged.
         if found.1.is_none() {
             return Ok(found);
         }
@@ -189,9 +199,11 @@ impl StreamMirror {
         let filled = runtime
             .spawn(async move { self.fill_member(id, index).await })
             .await;
+        // A cancelled task means that the tenure has ended.
         filled.map_or(Ok(false), |filled| filled.map(|()| true))
     }
 
+    /// Brings each stream tail of member `id` up to date.
     async fn fill_member(&self, id: u64, index: u64) -> Result<()> {
         let tails = self.tails().await;
         self.catalog.wait_applied(index, STALL_TIMEOUT).await?;
@@ -200,11 +212,12 @@ impl StreamMirror {
         let member = member.ok_or_else(|| Error::refused(ErrorKind::Unavailable, "not a member"))?;
         // The member may have been unreachable when the tenure began.
         self.adopt_newer(id).await?;
-        // Record the member before listing the tails, so that every later append, to an old or a new tail, includes it.
+        // Record the request before listing the tails, so that every later append, to an old or a new tail, includes
+        // the member.
         {
-            let mut joined = self.joined.lock();
-            let known = joined.entry(id).or_default();
-            *known = index.max(*known);
+            let mut requests = self.joined.lock();
+            let highest = requests.entry(id).or_default();
+            *highest = index.max(*highest);
         }
         for tail in tails.all() {
             let _order = tail.order.lock().await;
@@ -213,8 +226,8 @@ impl StreamMirror {
                 continue;
             }
             let request = Request::StreamTail(TailRequest::Has(TailCopy::of(&tail.id, &tail.state())));
-            let has: bool = self.copy.peers.call(&member.peer, &request).await?;
-            let mut answers = vec![(member, Ok(has))];
+            let is_current: bool = self.copy.peers.call(&member.peer, &request).await?;
+            let mut answers = vec![(member, Ok(is_current))];
             self.replace_stale(&tail, &mut answers).await?;
             if let Some((_, Err(error))) = answers.pop() {
                 self.bypass(member, &error).await?;
@@ -232,10 +245,13 @@ impl StreamMirror {
         others.filter(|member| !self.is_bypassed(member)).collect()
     }
 
-    /// Whether writes skip this member. An earlier leader may have filled any member up to the start of this tenure.
+    /// Whether writes skip this member: it has failed, or it has missed data and has not asked to be filled since.
+    ///
+    /// A miss from before this tenure does not count, because an earlier leader may already have filled the member. The
+    /// tenure number is the log index at which the tenure began.
     fn is_bypassed(&self, member: &Member) -> bool {
-        let joined = self.joined.lock().get(&member.peer.id).copied().unwrap_or(0);
-        member.is_failed || member.missed > joined.max(self.tenure).max(member.filled)
+        let requested_index = self.joined.lock().get(&member.peer.id).copied().unwrap_or(0);
+        member.is_failed || member.missed > requested_index.max(self.tenure).max(member.filled)
     }
 
     /// Completes a write: replaces the copies that differ and, if enough members hold the data, bypasses those that
@@ -266,7 +282,7 @@ impl StreamMirror {
         Ok(())
     }
 
-    /// Sends the whole file to the members that answered false.
+    /// Sends the whole file to each member whose answer is `Ok(false)`, and replaces that answer with the outcome.
     async fn replace_stale(&self, tail: &Arc<Tail>, answers: &mut [Answer<'_>]) -> Result<()> {
         let is_stale = |answer: &Answer<'_>| matches!(answer.1, Ok(false));
         if !answers.iter().any(is_stale) {
@@ -332,8 +348,8 @@ impl StreamMirror {
         }
     }
 
-    /// Copies the tails of which a reachable in-sync member has a later version. This is needed because a truncated
-    /// local file cannot be detected.
+    /// Copies from member `id`, if it is reachable and in sync, each tail of which it has a later version. A truncated
+    /// local file can be detected only by this comparison.
     async fn adopt_newer(&self, id: u64) -> Result<()> {
         let (roster, report) = (self.copy.view.roster()?, self.copy.peers.reachable().remove(&id));
         let member = roster.as_ref().and_then(|roster| roster.member(id));
@@ -369,7 +385,8 @@ impl StreamMirror {
         }
         let (name, roster) = (tail.id.file_name(), self.copy.view.roster()?);
         let members: Vec<&Member> = roster.iter().flat_map(Roster::data_members).collect();
-        let (mut best, mut silent) = (None::<((bool, Version), &Member, TailCopy)>, None);
+        // Find the best remote copy, ranked by whether its member is in sync and then by version.
+        let (mut best, mut unreachable_member) = (None::<((bool, Version), &Member, TailCopy)>, None);
         for member in members {
             if member.peer.id == self.copy.peers.id || member.is_failed {
                 continue;
@@ -378,28 +395,30 @@ impl StreamMirror {
                 Ok(copies) => copies.into_iter().find(|copy| copy.name == name),
                 Err(_) => {
                     if member.is_voter || member.is_in_sync() {
-                        silent = Some(member);
+                        unreachable_member = Some(member);
                     }
                     None
                 }
             };
             if let Some(remote) = remote {
                 let rank = (member.is_in_sync(), remote.version);
-                if best.as_ref().is_none_or(|(known, ..)| *known < rank) {
+                if best.as_ref().is_none_or(|(best_rank, ..)| *best_rank < rank) {
                     best = Some((rank, member, remote));
                 }
             }
         }
+        // An in-sync member has every acknowledged frame.
         if let Some(((true, _), member, remote)) = &best {
             return self.adopt(tail, member, remote).await;
         }
-        if let Some(member) = silent {
+        if let Some(member) = unreachable_member {
             let text = format!(
                 "the stream tail of {} is damaged, and controller {} may have the only intact copy; start or remove it",
                 tail.id.source, member.name
             );
             return Err(Error::refused(ErrorKind::Unavailable, text));
         }
+        // No complete copy exists. Salvage the local file, using the best remote copy if that is newer.
         let best = best.filter(|((_, version), ..)| *version > tail.version());
         let len = tail
             .bytes()
@@ -409,8 +428,8 @@ impl StreamMirror {
             Some((_, member, remote)) => Some(self.pull(member, remote).await?),
             None => None,
         };
-        let (tenure, number) = (self.tenure, self.next_writer(tail));
-        tail.with_log(move |log| log.salvage(tenure, number, outdated.as_deref()))
+        let (tenure, writer_number) = (self.tenure, self.next_writer(tail));
+        tail.with_log(move |log| log.salvage(tenure, writer_number, outdated.as_deref()))
             .await
     }
 
@@ -428,6 +447,7 @@ impl StreamMirror {
             .await
     }
 
+    /// Replaces the local tail with a member's copy.
     async fn adopt(&self, tail: &Arc<Tail>, member: &Member, remote: &TailCopy) -> Result<()> {
         let _memory = self.copy.tails.internal.take(remote.len).await?;
         let (bytes, claim) = (self.pull(member, remote).await?, remote.claim);
@@ -465,12 +485,12 @@ fn check_holders(
     sites: &[Name],
     failures: &[(&Member, Error)],
 ) -> Result<()> {
-    let counts = |member: &&Member| member.is_in_sync() && holders.contains(&member.peer.id);
-    let lacks = |site: &&Name| {
+    let is_in_sync_holder = |member: &&Member| member.is_in_sync() && holders.contains(&member.peer.id);
+    let lacks_holder = |site: &&Name| {
         !roster
             .members
             .iter()
-            .filter(counts)
+            .filter(is_in_sync_holder)
             .any(|member| member.site == **site)
     };
     let mut text = if !roster.has_min_copies(|id| holders.contains(&id)) {
@@ -478,7 +498,7 @@ fn check_holders(
             "cannot store the stream on {} in-sync controllers",
             roster.min_copies()
         )
-    } else if let Some(site) = sites.iter().find(lacks) {
+    } else if let Some(site) = sites.iter().find(lacks_holder) {
         format!(
             "the source's policy is waiting for site {site}: no in-sync controller there has stored the stream"
         )

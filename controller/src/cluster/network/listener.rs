@@ -84,6 +84,7 @@ pub(crate) async fn listen(member: Arc<LocalMember>, listener: TcpListener) -> R
             let origin = evicted
                 .run_until_cancelled(timeout(limits::HANDSHAKE_TIMEOUT, relay::origin(&mut socket)))
                 .await;
+            // The connection is no longer silent; cancelling its token takes it off the list.
             evicted.cancel();
             let routed = match origin {
                 Some(Ok(Ok(Origin::Peer))) => socket
@@ -93,6 +94,7 @@ pub(crate) async fn listen(member: Arc<LocalMember>, listener: TcpListener) -> R
                     Ok(_slot) => route(&member, socket, origin).await,
                     Err(error) => Err(io::Error::other(error)),
                 },
+                // The connection was evicted, timed out, or could not be read.
                 _ => Ok(()),
             };
             if let Err(error) = routed {
@@ -102,23 +104,25 @@ pub(crate) async fn listen(member: Arc<LocalMember>, listener: TcpListener) -> R
     }
 }
 
+/// Passes a client's connection to this member's services, or relays it to the leader. While neither is available,
+/// holds the connection for a limited time and then answers with the reason for the outage.
 async fn route(member: &Arc<LocalMember>, mut socket: TcpStream, origin: Origin) -> io::Result<()> {
-    let (mut local, mut leader) = (member.clients.subscribe(), member.leader_address.subscribe());
+    let (mut local_queue, mut leader) = (member.clients.subscribe(), member.leader_address.subscribe());
     let inactive_for = member
         .state
         .lock()
         .inactive_since
         .map_or(Duration::ZERO, |since| since.elapsed());
-    let hold = if member.reaches_quorum() {
+    let max_wait = if member.reaches_quorum() {
         HOLD_MAX
     } else {
         HOLD_MAX.saturating_sub(inactive_for).max(HOLD_MIN)
     };
-    let deadline = Instant::now() + hold;
+    let deadline = Instant::now() + max_wait;
     loop {
-        let tenure = local.borrow_and_update().clone();
-        if let Some(tenure) = tenure
-            && let Ok(permit) = tenure.reserve().await
+        let client_queue = local_queue.borrow_and_update().clone();
+        if let Some(client_queue) = client_queue
+            && let Ok(permit) = client_queue.reserve().await
         {
             if origin == Origin::Relay {
                 relay::accept(&mut socket).await?;
@@ -133,7 +137,7 @@ async fn route(member: &Arc<LocalMember>, mut socket: TcpStream, origin: Origin)
             .filter(|_| origin == Origin::Client);
         let upstream = tokio::select! {
             upstream = connect(address) => upstream,
-            _ = local.changed() => continue,
+            _ = local_queue.changed() => continue,
             _ = leader.changed() => continue,
             () = sleep_until(deadline) => break,
         };
@@ -144,6 +148,7 @@ async fn route(member: &Arc<LocalMember>, mut socket: TcpStream, origin: Origin)
     }
     if origin == Origin::Client && member.roster().is_some() {
         let tls = member.credentials.server_tls().map_err(io::Error::other)?;
+        // A forced failover is the only request that is served without a leader.
         let forced_failover = Routes::new(Failover::server(Arc::clone(member), None));
         server::refuse(socket, &tls, outage(member), forced_failover)
             .await
@@ -152,6 +157,7 @@ async fn route(member: &Arc<LocalMember>, mut socket: TcpStream, origin: Origin)
     Ok(())
 }
 
+/// Connects to the leader, with unlimited retries. Never completes without an address.
 async fn connect(address: Option<String>) -> TcpStream {
     let Some(address) = address else {
         return std::future::pending().await;

@@ -61,7 +61,8 @@ pub(crate) struct Peers {
     /// The [`clock_base`] of each member's last report. It is kept when the member becomes unreachable, so that two
     /// survivors can tell whose clock is right.
     clocks: Mutex<BTreeMap<u64, i64>>,
-    /// Members that no longer have entries which they acknowledged to this one.
+    /// Members that no longer have log entries which they acknowledged to this leader, because their disk was rolled
+    /// back.
     pub reverted: Mutex<BTreeSet<u64>>,
     /// The runtime for connections, which must outlive the runtime of a tenure.
     runtime: Handle,
@@ -89,7 +90,7 @@ impl Peers {
         self.directory.read().clone()
     }
 
-    /// Adopts a directory if it is newer.
+    /// Adopts a peer list if it is newer, and forgets the members that it no longer names.
     pub(crate) fn learn(&self, directory: &Directory) {
         let mut known = self.directory.write();
         if directory.supersedes(&known, self.fingerprint()) {
@@ -279,6 +280,7 @@ impl Peers {
                     .map(|payload| PeerFrame { payload });
             }
             drop(sender);
+            // Everything is sent. From here on, this future is only the timeout for the reply.
             sleep(stall_timeout).await;
             Err(timed_out())
         };
@@ -309,7 +311,7 @@ impl Peers {
     }
 
     fn client(&self, peer: &Peer, lane: Lane) -> Result<PeerServiceClient<Channel>> {
-        // The directory can be ahead of the roster.
+        // Prefer the address in the peer list, which can be newer than the roster from which `peer` came.
         let address = self
             .get(peer.id)
             .map_or_else(|_| peer.address.clone(), |known| known.address);

@@ -17,6 +17,7 @@ use serde_bytes::ByteBuf;
 /// Maximum frame size, which fits a batch of entries whose last one holds the largest client request.
 pub(crate) const FRAME_MAX: usize = 3 * limits::MESSAGE_MAX;
 
+/// A call from one member to another.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Request {
     /// Answered with a [`Report`].
@@ -40,6 +41,7 @@ pub(crate) enum Request {
     FindUnused(Vec<String>),
 }
 
+/// A call that concerns stream tails.
 #[derive(Serialize, Deserialize)]
 pub(crate) enum TailRequest {
     /// Answered with the [`TailCopy`] of each intact tail.
@@ -53,7 +55,8 @@ pub(crate) enum TailRequest {
         expected: Version,
         frames: Vec<ByteBuf>,
     },
-    /// Asks the active member to update this member's tails. Answered with false if that tenure is not running.
+    /// Asks the active member to update the stream tails of member `id`, which may then report `index` as filled.
+    /// Answered with false if `tenure` is not the current one.
     Fill { id: u64, tenure: u64, index: u64 },
 }
 
@@ -61,6 +64,7 @@ pub(crate) enum TailRequest {
 #[derive(Serialize, Deserialize)]
 pub(crate) struct TailCopy {
     pub name: String,
+    /// The creation time of the source to which the tail belongs; `None` until the catalog knows that source.
     pub claim: Option<UnixMillis>,
     pub version: Version,
     pub len: u64,
@@ -93,7 +97,8 @@ pub(crate) struct CaGrant {
     pub seed: String,
 }
 
-/// The state that a member reports to its peers. All fields have defaults, so that later versions can add more.
+/// The state that a member reports to its peers; "it" below is that member. All fields have defaults, so that later
+/// versions can add more.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Report {
@@ -128,7 +133,7 @@ pub(crate) struct Report {
     pub last_applied: Option<LogId>,
     /// Identifies its process.
     pub instance: u64,
-    /// The instance that it reaches at each member's address; `None` from an older version.
+    /// For each member, the instance that answers at that member's address; `None` in the report of an older version.
     pub instances: Option<std::collections::BTreeMap<u64, u64>>,
     /// Whether it may have the only copy of backups that the leader's catalog lacks.
     pub has_lost_backups: bool,
@@ -156,14 +161,16 @@ pub(crate) struct Report {
 pub(crate) struct CopyState {
     /// Whether the store has been compared with a current catalog since the process started.
     pub is_verified: bool,
-    /// Objects that the current or failed scan found missing, and the bytes left to copy.
+    /// The number of objects that the current scan, or the last failed one, found missing.
     pub missing: u64,
+    /// The bytes that are left to copy.
     pub missing_bytes: u64,
-    /// The catalog index of its last complete scan.
+    /// The catalog's log index at the start of the last complete scan. The store is complete up to that index.
     pub filled: u64,
-    /// Objects that it should have held, but had to copy again, since the process started.
+    /// The number of objects that the store should have held, but that had to be copied again, since the process
+    /// started.
     pub repaired: u64,
-    /// Objects of which a majority of the members has no intact copy.
+    /// The number of objects of which a majority of the members has no intact copy.
     pub lost: u64,
 }
 

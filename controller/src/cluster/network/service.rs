@@ -47,7 +47,8 @@ impl PeerService for Service {
         let decoded = decode(request.get_ref()).map_err(|error| to_status(&error))?;
         match (self.require_member(&request), decoded) {
             (Ok(()), decoded) => respond(self.answer(decoded).await),
-            // This is how a former member learns of its removal.
+            // A former member gets only the peer list, from which it learns of its removal. `sees_leader` keeps it from
+            // campaigning.
             (Err(_), Request::Report) => respond(encode(&Report {
                 directory: self.0.peers.directory(),
                 sees_leader: true,
@@ -185,6 +186,7 @@ impl Service {
         }
     }
 
+    /// Receives a pushed pack, stream tail or catalog snapshot. The first frame is the header.
     async fn receive(self, mut frames: Streaming<PeerFrame>) -> Result<PeerFrame> {
         match decode(&within(STALL_TIMEOUT, frames.message()).await?.unwrap_or_default())? {
             PushHeader::Pack { id, len } => encode(&self.receive_pack(id, len, frames).await?),
@@ -207,15 +209,15 @@ impl Service {
     async fn receive_pack(&self, id: PackId, len: u64, mut frames: Streaming<PeerFrame>) -> Result<()> {
         let corrupt = || Error::corrupt(format!("pack {id}"), "the mirrored bytes do not match its hash");
         let mut upload = self.0.copy.begin_write(len).await?;
-        let mut unhashed = (len.min(limits::PACK_MAX as u64) as usize).saturating_sub(id.0.len());
+        let mut body_remaining = (len.min(limits::PACK_MAX as u64) as usize).saturating_sub(id.0.len());
         let (mut hasher, mut trailer) = (blake3::Hasher::new(), Vec::new());
         while let Some(PeerFrame { payload }) = within(STALL_TIMEOUT, frames.message()).await? {
-            let (body, rest) = payload.split_at(unhashed.min(payload.len()));
+            let (body, rest) = payload.split_at(body_remaining.min(payload.len()));
             if trailer.len() + rest.len() > id.0.len() {
                 return Err(corrupt());
             }
             hasher.update(body);
-            unhashed -= body.len();
+            body_remaining -= body.len();
             trailer.extend_from_slice(rest);
             upload.write(payload).await?;
         }
@@ -231,6 +233,7 @@ impl Service {
         path: &Path,
         mut frames: Streaming<PeerFrame>,
     ) -> Result<PeerFrame> {
+        // A forked member refuses before the download. The snapshot's last entry is checked below.
         self.0.check_snapshot(vote, None).await?;
         let failed = |error| Error::io("write", path, error);
         let mut file = tokio::fs::File::create(path).await.map_err(failed)?;

@@ -40,6 +40,7 @@ pub(crate) struct Transport {
 
 type Acknowledged = (Vote, Option<LogId>);
 
+/// The Raft connection to one other member.
 pub(crate) struct Link {
     transport: Transport,
     target: u64,
@@ -90,6 +91,7 @@ impl Transport {
         }
     }
 
+    /// Sends an encoded append, and records what the member has acknowledged.
     async fn append(
         self,
         target: u64,
@@ -102,7 +104,8 @@ impl Transport {
         let response = self.peers.append(target, frame, is_large, limit).await?;
         match response {
             AppendEntriesResponse::Success => self.acknowledge(target, batch.vote, batch.last),
-            // Raft is unsafe with a member that loses acknowledged entries, and openraft asserts that none does.
+            // The member lacks an entry that it has acknowledged, so its disk was rolled back. Return an error instead
+            // of the conflict: Raft is unsafe with such a member, and openraft asserts that there is none.
             AppendEntriesResponse::Conflict if batch.previous <= acknowledged => {
                 self.peers.reverted.lock().insert(target);
                 return Err(Error::corrupt("the member's Raft log", "it was rolled back"));
@@ -129,8 +132,8 @@ impl Link {
             Some((sent, task)) if is_repeated(sent) => (*sent, task),
             sending => {
                 let frame = encode(&Request::Append(request))?;
-                // For an unreachable member, a task would wait a long time on the dead connection and delay the
-                // member's return.
+                // An append to an unreachable member never counts as large. Its task would wait a long time on the dead
+                // connection, and delay replication once the member is back.
                 let is_large = frame.payload.len() > SMALL_APPEND_MAX
                     && self.transport.peers.reachable().contains_key(&self.target);
                 let append = self.transport.clone().append(self.target, batch, frame, is_large);
@@ -144,6 +147,7 @@ impl Link {
         let outcome = task.await;
         self.sending = None;
         match outcome.map_err(|error| Error::Internal(error.to_string()))?? {
+            // The repeated request has more entries than the batch that the task has sent.
             AppendEntriesResponse::Success if sent.last < last => {
                 Ok(AppendEntriesResponse::PartialSuccess(sent.last))
             }

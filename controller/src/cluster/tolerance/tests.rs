@@ -7,15 +7,15 @@ use super::{
 use crate::cluster::{Layout, SiteStatus, tolerance::watch::reached_members};
 use holdfast_proto::v1::AddressProbe;
 
-fn name(text: &str) -> Name {
-    text.parse().unwrap()
+fn name(layout: &str) -> Name {
+    layout.parse().unwrap()
 }
 
 /// Builds a model from one letter per member, with sites separated by `/`. A member is in sync (`d`), the leader (`L`),
 /// catching up (`c`), unreachable (`u`), a learner (`l`), a witness (`w`) or an unreachable witness (`x`). Node IDs
 /// count from 0.
-fn model(text: &str, min_copies: usize) -> Model {
-    let sites = text.split('/').enumerate();
+fn model(layout: &str, min_copies: usize) -> Model {
+    let sites = layout.split('/').enumerate();
     let kinds = sites.flat_map(|(site, kinds)| kinds.chars().map(move |kind| (site, kind)));
     let node = |(id, (site, kind)): (u64, (usize, char))| Node {
         status: MemberStatus {
@@ -64,6 +64,7 @@ fn sites(model: &Model) -> Vec<SiteStatus> {
 
 #[test]
 fn each_layout_survives_the_losses_in_this_table() {
+    // Layout, `min_copies`, and the outcome of losing each site.
     let table: [(&str, usize, &[Survival]); 14] = [
         ("d", 1, &[None]),
         ("ddd", 2, &[None]),
@@ -80,19 +81,20 @@ fn each_layout_survives_the_losses_in_this_table() {
         ("dw/d", 1, &[Forced, Automatic]),
         ("dd/w", 1, &[None, Automatic]),
     ];
-    for (text, min_copies, expected) in table {
-        let sites = sites(&model(text, min_copies));
+    for (layout, min_copies, expected) in table {
+        let sites = sites(&model(layout, min_copies));
         let found: Vec<_> = sites.iter().map(|site| site.on_loss).collect();
-        assert_eq!(found, expected, "{text}");
+        assert_eq!(found, expected, "{layout}");
         assert!(
             sites.iter().all(|site| site.on_loss_now == site.on_loss),
-            "{text}"
+            "{layout}"
         );
     }
 }
 
 #[test]
 fn members_that_are_not_in_sync_weaken_only_the_current_verdict() {
+    // Layout, `min_copies`, and the outcome of losing each site now.
     let table = [
         ("d/c/w", 1, [Forced, Automatic, Automatic]),
         ("d/u/w", 1, [None, Automatic, Forced]),
@@ -100,17 +102,18 @@ fn members_that_are_not_in_sync_weaken_only_the_current_verdict() {
         ("d/c/d", 2, [ReadOnly, Automatic, ReadOnly]),
         ("dd/du/w", 2, [Forced, Automatic, Automatic]),
     ];
-    for (text, min_copies, expected) in table {
-        let sites = sites(&model(text, min_copies));
+    for (layout, min_copies, expected) in table {
+        let sites = sites(&model(layout, min_copies));
         let found: Vec<_> = sites.iter().map(|site| site.on_loss_now).collect();
-        assert_eq!(found, expected, "{text}");
-        assert!(sites.iter().all(|site| site.on_loss == Automatic), "{text}");
+        assert_eq!(found, expected, "{layout}");
+        assert!(sites.iter().all(|site| site.on_loss == Automatic), "{layout}");
     }
 }
 
 #[test]
 fn the_tolerance_depends_on_the_layout_and_the_member_states() {
-    for (text, min_copies, expected) in [
+    // Layout, `min_copies`, and the current and design tolerance.
+    for (layout, min_copies, expected) in [
         ("L", 1, (0, 0)),
         ("Ll", 1, (0, 0)),
         ("Ldd", 2, (1, 1)),
@@ -123,9 +126,13 @@ fn the_tolerance_depends_on_the_layout_and_the_member_states() {
         ("Ldddc", 3, (1, 2)),
         ("Ldduu", 3, (0, 2)),
     ] {
-        let found = model(text, min_copies).tolerance();
-        assert_eq!((found.current, found.design), expected, "{text}");
-        assert_eq!(found.reasons.is_empty(), found.current == found.design, "{text}");
+        let found = model(layout, min_copies).tolerance();
+        assert_eq!((found.current, found.design), expected, "{layout}");
+        assert_eq!(
+            found.reasons.is_empty(),
+            found.current == found.design,
+            "{layout}"
+        );
     }
     assert_eq!(model("Ldc", 2).caught_up().losses_survived(), 1);
     assert_eq!(model("Ldu", 2).caught_up().losses_survived(), 0);
@@ -133,6 +140,7 @@ fn the_tolerance_depends_on_the_layout_and_the_member_states() {
 
 #[test]
 fn each_fault_is_named_and_changes_the_verdict_on_the_leaders_site() {
+    // Injects a fault, then checks the outcome of losing the leader's site and the reason that is reported.
     let check = |fault: &dyn Fn(&mut Model), on_loss: Survival, reason: &str| {
         let mut model = model("L/d/d", 2);
         fault(&mut model);
@@ -178,7 +186,8 @@ fn each_fault_is_named_and_changes_the_verdict_on_the_leaders_site() {
         Forced,
         "ctl1 has an expired CA",
     );
-    // One skewed member still votes and stores. Two would elect each other.
+    // One member with a skewed clock still votes and stores data. Two such members outvote the leader's clock, and
+    // would elect one of themselves.
     check(&|model| skew(model, 1, false), Automatic, "");
     check(
         &|model| (1..3).for_each(|at| skew(model, at, true)),
@@ -212,6 +221,7 @@ fn aliases_are_matched_and_a_foreign_address_makes_the_result_unknown() {
         };
         reached_members(&members, &probes.iter().map(probe).collect::<Vec<_>>())
     };
+    // Each probe is an address, the socket address to which it resolves, and whether the agent reached it.
     let (first, second) = (("host0:1", "a", true), ("host1:1", "b", false));
     assert_eq!(reached(&[]), Option::None);
     assert_eq!(

@@ -18,6 +18,7 @@ use tokio::time::{Instant, sleep};
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 
 impl LocalMember {
+    /// Builds the model of the cluster from the members' reports and the agents' address probes.
     pub(crate) fn model(&self, fleet: &dyn Fleet) -> Model {
         let (members, own) = (self.statuses(), Arc::new(self.report()));
         let (mut agents, mut unknown_agents) = (BTreeMap::<_, Vec<_>>::new(), Vec::new());
@@ -80,19 +81,24 @@ impl LocalMember {
 /// Returns the members to which an agent can connect. Returns `None` if it has not reported, or if it may reach more
 /// through an address that belongs to no member, such as a load balancer's.
 pub(super) fn reached_members(members: &[MemberStatus], probes: &[AddressProbe]) -> Option<BTreeSet<u64>> {
-    let leads_to = |probe: &AddressProbe, member: &MemberStatus| {
-        let own = probes.iter().find(|probe| probe.address == member.address);
-        let is_alias = |own: &AddressProbe| {
-            !probe.resolved.is_empty() && probe.resolved.iter().all(|socket| own.resolved.contains(socket))
+    // An address belongs to a member if it is the member's own, or resolves only to the same socket addresses.
+    let is_address_of = |probe: &AddressProbe, member: &MemberStatus| {
+        let member_probe = probes.iter().find(|probe| probe.address == member.address);
+        let is_alias = |member_probe: &AddressProbe| {
+            !probe.resolved.is_empty()
+                && probe
+                    .resolved
+                    .iter()
+                    .all(|socket| member_probe.resolved.contains(socket))
         };
-        probe.address == member.address || own.is_some_and(is_alias)
+        probe.address == member.address || member_probe.is_some_and(is_alias)
     };
     let answered = || probes.iter().filter(|probe| probe.is_reached);
     let reached = members
         .iter()
-        .filter(|member| answered().any(|probe| leads_to(probe, member)));
+        .filter(|member| answered().any(|probe| is_address_of(probe, member)));
     let reached: BTreeSet<u64> = reached.map(|member| member.id).collect();
-    let has_other_route = answered().any(|probe| !members.iter().any(|member| leads_to(probe, member)));
+    let has_other_route = answered().any(|probe| !members.iter().any(|member| is_address_of(probe, member)));
     let is_known = reached.len() == members.len() || !(probes.is_empty() || has_other_route);
     is_known.then_some(reached)
 }

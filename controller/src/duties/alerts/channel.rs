@@ -20,7 +20,8 @@ pub(super) struct Channel {
     pub error: Option<SendError>,
     retry_at: UnixMillis,
     backoff: u64,
-    /// Whether the last new message reached no recipient. A single failing recipient does not delay the others.
+    /// Whether the last new message reached no recipient. Only then are new messages held back, so that a single
+    /// failing recipient does not delay the others.
     is_down: bool,
     /// Messages with the recipients that have yet to receive them, oldest first.
     deferred: VecDeque<(Message, Vec<String>)>,
@@ -42,12 +43,13 @@ impl Channel {
         }
     }
 
-    /// Returns whether the message reached at least one recipient. If not, the caller offers it again later.
+    /// Sends a message, and returns whether it reached at least one recipient. If not, the caller offers it again
+    /// later.
     pub async fn send(&mut self, message: Message, now: UnixMillis) -> bool {
         if self.is_down && now < self.retry_at {
             return false;
         }
-        // An alert should arrive before its resolution.
+        // Send deferred messages first, so that an alert arrives before its resolution.
         self.send_deferred(now).await;
         let sent = holdfast_notify::send(&self.config, &message).await;
         self.is_down = sent.as_ref().is_err_and(|error| !error.has_reached_some());
@@ -108,6 +110,7 @@ impl Channel {
         self.record(sent, now);
     }
 
+    /// Updates the error and the backoff after a delivery attempt.
     fn record(&mut self, sent: Result<(), SendError>, now: UnixMillis) {
         let Err(error) = sent else {
             if self.deferred.is_empty() {

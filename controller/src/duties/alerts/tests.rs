@@ -54,6 +54,7 @@ fn a_channel_that_missed_the_report_still_receives_it() {
 #[test]
 fn weekly_report_is_due_a_week_after_the_last() {
     let weekly = Schedule::parse("0 7 * * 1", "UTC", 0).unwrap();
+    // A Monday at 07:00 UTC.
     let monday = 1_797_836_400_000;
     assert_eq!(report_due(Some(&weekly), None, monday + 5), None);
     let last = report_record(monday);

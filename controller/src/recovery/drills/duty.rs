@@ -38,9 +38,11 @@ pub(crate) struct Drills {
     refused_at: BTreeMap<Name, UnixMillis>,
 }
 
-/// The next action for an open drill.
+/// The next action for an open drill, that is, one whose report has not been written yet.
 enum NextAction {
+    /// Propose these catalog changes. An empty list means that the drill has to wait.
     Changes(Vec<DrillChange>),
+    /// Start this check of the real plan.
     Check(Box<Run>),
 }
 
@@ -64,14 +66,15 @@ impl Duty for Drills {
         let open: Vec<OpenDrill> = view.all(&[keys::DRILL_OPEN])?;
         let mut changes = Vec::new();
         for drill in &open {
-            let required = next_action(&self.checks.check_context(&view, now), drill)?;
-            match required {
+            let action_needed = next_action(&self.checks.check_context(&view, now), drill)?;
+            match action_needed {
                 NextAction::Changes(needed) => changes.extend(needed),
                 NextAction::Check(check) => match leader
                     .propose(Command::Recovery(RecoveryChange::Start(check)))
                     .await
                 {
-                    // Other checks of the plan are in progress, and end within their timeout.
+                    // A refusal means that other checks of the plan are in progress. They end within their timeout, and
+                    // a later step tries again.
                     Ok(_) | Err(Error::Refused(_)) => {}
                     Err(error) => return Err(error),
                 },
@@ -84,15 +87,15 @@ impl Duty for Drills {
             let is_blocked =
                 self.refused_at.contains_key(name) || open.iter().any(|drill| drill.plan == *name);
             if !is_blocked && status.next_at.is_some_and(|at| at <= now) {
-                let surroundings = self.checks.check_context(&view, now);
-                let run = new_run(&surroundings, JobId::generate(), status.plan, Target::Planned)?;
+                let context = self.checks.check_context(&view, now);
+                let run = new_run(&context, JobId::generate(), status.plan, Target::Planned)?;
                 changes.push(DrillChange::Start(Box::new(run)));
             }
         }
         let mut done = None;
         for change in changes {
             let (action, object) = change.describe();
-            let started = match &change {
+            let started_plan = match &change {
                 DrillChange::Start(run) => Some(run.plan.name.clone()),
                 _ => None,
             };
@@ -100,7 +103,7 @@ impl Duty for Drills {
                 Ok(_) => done = Some(format!("{action} {object}")),
                 Err(Error::Refused(refusal)) => {
                     tracing::warn!(action, object, %refusal, "cannot advance a drill; will retry");
-                    self.refused_at.extend(started.map(|plan| (plan, now)));
+                    self.refused_at.extend(started_plan.map(|plan| (plan, now)));
                 }
                 Err(error) => return Err(error),
             }
@@ -117,8 +120,8 @@ impl Duty for Drills {
 /// Decides the next action: none while the drill runs, then cleanup jobs, then a check of the real plan, then the
 /// report. The check follows the cleanup, so that it neither adds to the RTO nor finds the disk filled with scratch
 /// data.
-fn next_action(surroundings: &PlanCheckContext<'_>, drill: &OpenDrill) -> Result<NextAction> {
-    let (view, now) = (surroundings.view, surroundings.now);
+fn next_action(context: &PlanCheckContext<'_>, drill: &OpenDrill) -> Result<NextAction> {
+    let (view, now) = (context.view, context.now);
     let run = view.recovery_run(drill.run)?;
     if run.as_ref().is_some_and(|run| !run.state.is_over()) {
         return Ok(NextAction::Changes(Vec::new()));
@@ -152,9 +155,7 @@ fn next_action(surroundings: &PlanCheckContext<'_>, drill: &OpenDrill) -> Result
     let check = view.recovery_run(id)?;
     match (&run, &check) {
         (Some(run), None) if run.state != RunState::Abandoned => {
-            return Ok(NextAction::Check(Box::new(
-                surroundings.new_check(id, &run.plan)?,
-            )));
+            return Ok(NextAction::Check(Box::new(context.new_check(id, &run.plan)?)));
         }
         (_, Some(check)) if !check.state.is_over() => return Ok(NextAction::Changes(Vec::new())),
         _ => {}
@@ -163,8 +164,15 @@ fn next_action(surroundings: &PlanCheckContext<'_>, drill: &OpenDrill) -> Result
     let report = run
         .zip(view.meta()?)
         .map(|(run, meta)| report::build(meta.cluster, &run, check.as_ref(), &jobs, &earlier, now));
-    let is_current = level::in_force(view)? >= level::DRILL_OPTIONS;
-    let report = report.map(|report| if is_current { report } else { report.for_level_2() });
+    let supports_options = level::in_force(view)? >= level::DRILL_OPTIONS;
+    // Omit the fields that controllers with a lower feature level cannot store.
+    let report = report.map(|report| {
+        if supports_options {
+            report
+        } else {
+            report.for_level_2()
+        }
+    });
     Ok(NextAction::Changes(vec![DrillChange::Finish {
         plan: drill.plan.clone(),
         run: drill.run,

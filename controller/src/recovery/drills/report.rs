@@ -15,8 +15,8 @@ pub(super) fn build(
     cluster: ClusterId,
     run: &Run,
     check: Option<&Run>,
-    cleanup: &[Job],
-    earlier: &[DrillRecord],
+    cleanup_jobs: &[Job],
+    earlier_drills: &[DrillRecord],
     now: UnixMillis,
 ) -> Report {
     let is_recovered = run.state == RunState::Succeeded;
@@ -24,7 +24,8 @@ pub(super) fn build(
         measured_ms: measure.measured_ms.filter(|_| is_recovered),
         target_ms: measure.target_ms,
     };
-    // The age of an older backup says nothing about the loss in a disaster.
+    // A drill that recovers to an earlier time has no RPO: the age of an old backup does not show how much data a
+    // disaster would lose.
     let rpo = run.at.map_or_else(|| measure(run.rpo()), |_| Measure::default());
     let rto = measure(run.rto());
     let mut findings = Vec::from_iter((!is_recovered).then(|| run.reason.clone()));
@@ -34,7 +35,7 @@ pub(super) fn build(
             .iter()
             .map(|reason| format!("the real plan is not ready to run: {reason}")),
     );
-    for job in cleanup.iter().filter(|job| job.state != JobState::Succeeded) {
+    for job in cleanup_jobs.iter().filter(|job| job.state != JobState::Succeeded) {
         findings.push(format!(
             "scratch data may remain on agent {}: {}",
             job.agent,
@@ -53,6 +54,8 @@ pub(super) fn build(
             findings.push(format!("the check of the real plan warns: {warning}"));
         }
     }
+    // `skipped` lists every difference between the drill and a real recovery. Differences that weaken the measurements
+    // (limitations) are also findings.
     let (mut steps, mut skipped) = (Vec::new(), Vec::<String>::new());
     for task in run.plan.tasks() {
         let executed = run.steps.iter().find(|step| step.task.name == task.name);
@@ -74,9 +77,9 @@ pub(super) fn build(
     skipped.extend(run.at.map(|_| {
         "the drill recovered an earlier state, so the newest backups and the RPO were not tested".to_owned()
     }));
-    steps.extend(cleanup.iter().map(cleanup_step));
+    steps.extend(cleanup_jobs.iter().map(cleanup_step));
     let verdict = match run.state {
-        _ if cleanup.iter().any(|job| job.state != JobState::Succeeded) => Verdict::Failed,
+        _ if cleanup_jobs.iter().any(|job| job.state != JobState::Succeeded) => Verdict::Failed,
         RunState::Succeeded if !obstacles.is_empty() => Verdict::Failed,
         RunState::Succeeded if rto.is_missed() || rpo.is_missed() => Verdict::MissedTarget,
         RunState::Succeeded => Verdict::Passed,
@@ -104,7 +107,7 @@ pub(super) fn build(
         snapshots: run.steps.iter().flat_map(snapshots).collect(),
         steps,
         findings,
-        trend: earlier
+        trend: earlier_drills
             .iter()
             .take(TREND_MAX)
             .map(|drill| drill.report.summary())
@@ -168,7 +171,7 @@ fn limitation(task: &Task, executed: Option<&StepRun>) -> Option<String> {
     }
 }
 
-/// Names the agents that restore in a real recovery but not in the drill.
+/// Describes the agents that restore data in a real recovery but were not used by the drill, if there are any.
 fn other_agents(task: &Task, executed: &StepRun) -> Option<String> {
     let used = executed.task.operation.agents();
     let planned = task.operation.agents();

@@ -39,7 +39,8 @@ pub(crate) fn drill_statuses(view: &CatalogView, now: UnixMillis) -> Result<Vec<
             continue;
         };
         let drills = view.drill_records(&plan.name)?;
-        // A time in the future comes from a clock that was corrected since, and must not suspend the schedule.
+        // The time from which the next drill is scheduled. A time in the future was recorded before the clock was set
+        // back. It is replaced by 0, so that it does not suspend the schedule.
         let since = |drill: Option<&DrillRecord>| {
             let since = drill.map_or(record.changed_at, |drill| drill.started_at);
             if since > now { 0 } else { since }

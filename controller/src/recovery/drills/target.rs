@@ -24,7 +24,7 @@ pub(crate) enum Target {
 
 /// Creates a run that consists of the plan's drill tasks.
 pub(crate) fn new_run(
-    surroundings: &PlanCheckContext<'_>,
+    context: &PlanCheckContext<'_>,
     id: RunId,
     plan: RecoveryPlan,
     target: Target,
@@ -33,7 +33,7 @@ pub(crate) fn new_run(
     let at = match (target, planned) {
         (Target::Time(at), _) => Some(at),
         (Target::Backup(DrillBackup::Random), _) | (Target::Planned, Some(DrillBackup::Random)) => {
-            random_time(surroundings, id, &plan)?
+            random_time(context, id, &plan)?
         }
         _ => None,
     };
@@ -43,12 +43,8 @@ pub(crate) fn new_run(
 
 /// Picks the finish time of a random backup, other than the newest, at which every restore step has data. Returns
 /// `None` if none is found.
-fn random_time(
-    surroundings: &PlanCheckContext<'_>,
-    id: RunId,
-    plan: &RecoveryPlan,
-) -> Result<Option<UnixMillis>> {
-    let (view, mut tasks) = (surroundings.view, plan.drill_tasks());
+fn random_time(context: &PlanCheckContext<'_>, id: RunId, plan: &RecoveryPlan) -> Result<Option<UnixMillis>> {
+    let (view, mut tasks) = (context.view, plan.drill_tasks());
     tasks.retain(|task| task.operation.recovers_data());
     let (mut times, mut earliest) = (Vec::<UnixMillis>::new(), 0_u64);
     for task in &tasks {
@@ -63,6 +59,7 @@ fn random_time(
                     .map(|run| run.finished_at),
             );
         } else if let Some(source) = &step.source {
+            // The predicate never matches, so every snapshot is visited.
             view.find_snapshot(source, |snapshot| {
                 step_times.push(snapshot.finished_at);
                 false
@@ -80,8 +77,9 @@ fn random_time(
     });
     for time in times.into_iter().take(ATTEMPTS_MAX) {
         let resolves =
-            |kind| surroundings.can_resolve(Run::new(id, plan.clone(), kind, Some(time), tasks.clone()));
-        // Only a drill considers its store, and only a dry run rejects a time whose WAL has expired.
+            |kind| context.can_resolve(Run::new(id, plan.clone(), kind, Some(time), tasks.clone()));
+        // Both kinds of run must accept the time: only a drill is limited to the contents of its secondary store, and
+        // only a dry run rejects a time whose WAL has expired.
         if resolves(RunKind::Drill)? && resolves(RunKind::DryRun)? {
             return Ok(Some(time));
         }

@@ -18,32 +18,39 @@ pub(super) struct Location<'a> {
     pub original: Option<&'a Source>,
     pub target: &'a RestoreStep,
     pub agent: &'a Name,
+    // When the step finished.
     pub since: UnixMillis,
 }
 
 impl Location<'_> {
-    /// Whether a backup of `source` reads the data.
+    /// Whether a backup of `source` would include the recovered data.
     pub fn is_included_in(&self, source: &Source) -> bool {
         if !source.agents().any(|agent| agent == self.agent) {
             return false;
         }
         let is_new = source.created_at >= self.since;
+        // Without the original source, accept a source that was created after the recovery or has the original's name.
+        // If even the name is unknown, the step promoted a standby, so accept any PostgreSQL source.
         let Some(original) = self.original else {
             let name = self.target.source.as_ref().map(|original| &original.source);
             return is_new || name.map_or(source.postgres.is_some(), |name| *name == source.source.source);
         };
         if let Some(dirs) = self.directories() {
-            let has_kind = source.files.is_some() || kind(source) == kind(original);
-            return has_kind && dirs.iter().all(|dir| includes_path(source, dir));
+            let has_matching_kind = source.files.is_some() || kind(source) == kind(original);
+            return has_matching_kind && dirs.iter().all(|dir| includes_path(source, dir));
         }
-        let is_named = section(source) == self.section(original);
+        let has_same_section = section(source) == self.section(original);
         match (kind(original), kind(source)) {
-            ("postgres", "postgres") => source.system_id.map_or(is_named || is_new, |id| {
-                original.system_id.is_none_or(|own| own == id)
+            ("postgres", "postgres") => source.system_id.map_or(has_same_section || is_new, |id| {
+                original.system_id.is_none_or(|original_id| original_id == id)
             }),
-            ("postgres_dump", "postgres") => is_named || is_new,
+            // A physical backup of the server includes the databases that were loaded from a dump.
+            ("postgres_dump", "postgres") => has_same_section || is_new,
             (old, new) if old != new => false,
-            _ => is_named || (self.target.into.is_none() && source.source.source == original.source.source),
+            _ => {
+                has_same_section
+                    || (self.target.into.is_none() && source.source.source == original.source.source)
+            }
         }
     }
 
@@ -87,7 +94,8 @@ impl Location<'_> {
                 settings.insert("roots".into(), json!(dirs));
             }
             (_, Some(dirs)) => {
-                // Patterns are relative to a root.
+                // Exclude patterns are relative to a root, so they are dropped unless the new roots correspond to the
+                // old ones.
                 if Some(&dirs) != self.restored_paths(&roots(original)).as_ref() || self.splits_root(original)
                 {
                     settings.remove("exclude");
@@ -126,6 +134,8 @@ impl Location<'_> {
         Some(document.to_string())
     }
 
+    /// The `agent.toml` section of the server that received the data: the step's `into`, or else the original's
+    /// section.
     fn section(&self, original: &Source) -> String {
         (self.target.into.as_ref()).map_or_else(|| section(original), ToString::to_string)
     }
@@ -146,11 +156,13 @@ impl Location<'_> {
         let (to, prefix) = (Path::new(self.target.to.as_ref()?), self.prefix());
         let moved = paths.iter().filter_map(|path| match path.strip_prefix(prefix) {
             Ok(rest) => Some(to.join(rest).components().collect()),
+            // For an ancestor of the prefix, only the part below the prefix was restored, directly into `to`.
             Err(_) => prefix.starts_with(path).then(|| to.to_owned()),
         });
         Some(moved.collect())
     }
 
+    /// Whether `strip_prefix` is below one of the original's roots, so that only a part of that root was restored.
     fn splits_root(&self, original: &Source) -> bool {
         let prefix = self.prefix();
         roots(original)
@@ -190,7 +202,8 @@ fn section(source: &Source) -> String {
     settings(source)["instance"].as_str().unwrap_or(name).to_owned()
 }
 
-/// The controller does not evaluate patterns, so a source with excludes counts only for its roots.
+/// Whether `source` backs up `path`. The controller does not evaluate exclude patterns, so a source that has any is
+/// assumed to include only paths that equal one of its roots.
 fn includes_path(source: &Source, path: &Path) -> bool {
     let has_excludes = settings(source)["exclude"]
         .as_array()

@@ -44,7 +44,8 @@ impl SnapshotChoice {
         all.filter(|(index, _)| self.candidates[*index].is_usable(self.rule))
     }
 
-    /// Keeps the snapshots whose indexes are listed, and the unusable ones, which are still reported.
+    /// Keeps only the snapshots at `indexes`. Unusable snapshots are also kept, so that the selection can still report
+    /// why they were skipped.
     pub fn restrict(&mut self, indexes: &[usize]) {
         let all = self
             .snapshots
@@ -85,7 +86,7 @@ impl SnapshotChoice {
         }
         for flaw in &selection.doubts {
             let consequence = match flaw {
-                // The prediction for the step reports a gap, with a remedy.
+                // `prediction::findings` already reports a gap, with a remedy.
                 Flaw::Gap => continue,
                 Flaw::Shrunk => "the smaller snapshot is restored",
                 _ => "it is restored nevertheless",
@@ -115,6 +116,7 @@ impl SnapshotChoice {
             (Flaw::Shrunk, ..) if self.rule.measure == Measure::Files => {
                 "has lost most of its files, which suggests an unmounted disk".into()
             }
+            // The list is newest first, so a higher index is an older snapshot.
             (Flaw::Shrunk, Some(baseline), _) if baseline > index => format!(
                 "has only {}, whereas the older snapshot {} has {}, which suggests that the source lost its data",
                 format_size(snapshot.stats.bytes),
@@ -128,8 +130,8 @@ impl SnapshotChoice {
     }
 }
 
-/// Refuses the snapshot of a group's member if it has an anomaly. No other snapshot matches the other members, and a plan must
-/// not report success after restoring an empty or encrypted one.
+/// Refuses the snapshot of a group's member if it has an anomaly. An older snapshot cannot be substituted, because it
+/// would not match the other members, and a plan must not report success after restoring emptied or encrypted data.
 pub(super) fn refuse_anomaly(snapshot: &Snapshot) -> Result<()> {
     snapshot.anomaly.map_or(Ok(()), |anomaly| {
         let (id, source) = (snapshot.id, &snapshot.source);
@@ -140,7 +142,8 @@ pub(super) fn refuse_anomaly(snapshot: &Snapshot) -> Result<()> {
     })
 }
 
-/// Warns about a member of a group's run. Another snapshot would not match the other members.
+/// Warns about flaws in the snapshot of a group's member. The snapshot is restored anyway, because no other snapshot
+/// matches those of the other members.
 pub(super) fn warn_about_member(
     view: &impl Queries,
     source: &Source,

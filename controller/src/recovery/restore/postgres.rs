@@ -29,29 +29,30 @@ pub(super) fn select(
     bounds: Bounds,
     warnings: &mut Vec<String>,
 ) -> Result<Snapshot> {
-    // Replay leads to the same state from every base, so an anomaly is no reason to use an older one.
+    // Replay leads to the same state from every base, so an anomaly is no reason to use an older one. Hence
+    // `accepts_loss` is `true`.
     let mut choice = SnapshotChoice::read(view, source, bounds, true)?;
     let generation = |snapshot: &Snapshot| Generation::of_snapshot(snapshot.sequence);
     let newest = choice.usable().next().map(|(_, snapshot)| generation(snapshot));
     let same_generation = choice
         .usable()
         .filter(|(_, snapshot)| Some(generation(snapshot)) == newest);
-    let tried: Vec<usize> = same_generation
+    let examined: Vec<usize> = same_generation
         .map(|(index, _)| index)
         .take(BASE_CANDIDATES_MAX)
         .collect();
-    for &index in &tried {
+    for &index in &examined {
         choice.candidates[index].gap = is_dead_end(view, tails, &choice.snapshots[index], bounds)?;
         if choice.candidates[index].is_sound(choice.rule) {
             break;
         }
     }
-    choice.restrict(&tried);
+    choice.restrict(&examined);
     choice.take_selected(warnings)
 }
 
-/// Selects the newest backup on a timeline, or on an earlier timeline before that one began. The agent verifies the
-/// ancestry.
+/// Selects the newest backup that is on `timeline`, or that is on an earlier timeline and finished before `timeline`
+/// began. The agent verifies that the earlier timeline is an ancestor.
 pub(super) fn select_on_timeline(
     view: &impl Queries,
     source: &Source,
@@ -59,6 +60,7 @@ pub(super) fn select_on_timeline(
     bounds: Bounds,
     warnings: &mut Vec<String>,
 ) -> Result<Snapshot> {
+    // A WAL segment's name starts with its timeline, so names sort by timeline.
     let prefix = format!("{timeline:08X}");
     let history = format!("{prefix}.history");
     let (mut choice, name) = (SnapshotChoice::read(view, source, bounds, true)?, &source.source);
@@ -105,12 +107,12 @@ pub(super) fn recovery_target(
         .map(|file| written_at(file).min(file.at))
         .chain(streamed_until.filter(|until| *until >= snapshot.started_at))
         .max();
-    let wants_all = bounds.target.is_none_or(|target| Some(target) > archived_until);
+    let needs_whole_archive = bounds.target.is_none_or(|target| Some(target) > archived_until);
     if generation != source.generation() {
         warnings.push(format!(
             "the journal of {name} was reset after this backup; WAL archived after the reset is not recovered"
         ));
-    } else if wants_all {
+    } else if needs_whole_archive {
         check_spools(source, step, warnings)?;
     }
     let Some(archived_until) = archived_until else {
@@ -122,10 +124,11 @@ pub(super) fn recovery_target(
     let Some(target) = bounds.target else {
         return Ok(Some(spec("latest", String::new())));
     };
-    if wants_all {
+    if needs_whole_archive {
         warnings.push(format!("the archived WAL of {name} ends before the target time"));
     }
-    // Not `latest`: WAL that arrives before the job starts could lead past the target.
+    // Name a time even if the archive ends before the target. With `latest`, WAL that arrives before the job starts
+    // could be replayed past the target.
     let until = target.min(archived_until);
     if until <= snapshot.finished_at {
         return Ok(end_of_backup);
@@ -145,22 +148,24 @@ pub(super) fn replayed_until(
     replayed: ReplayedWal,
 ) -> Result<UnixMillis> {
     let segments = segments(view, snapshot, UnixMillis::MAX)?;
-    // The backup began after its session opened, so this is at least the amount by which the host's clock was ahead then.
-    let at_backup = replayed.backup_started_at.saturating_sub(snapshot.started_at);
-    // A segment whose write time is after its arrival reveals that the clock has moved since, or that another member's
-    // clock is ahead.
-    let ahead = (segments.iter())
+    // Estimate how far the host's clock is ahead of catalog time. The backup began after its session opened, so the
+    // difference between the two start times is an upper bound for the offset at that moment.
+    let offset_at_backup = replayed.backup_started_at.saturating_sub(snapshot.started_at);
+    // A segment whose write time is after its arrival time shows a larger offset: the host's clock has moved since the
+    // backup, or another host of the source has a clock that is further ahead.
+    let clock_offset = (segments.iter())
         .map(|file| written_at(file).saturating_sub(file.at))
-        .fold(at_backup, u64::max);
+        .fold(offset_at_backup, u64::max);
     let last_arrival = (segments.iter().map(|file| file.at))
         .chain(streamed(view, tails, snapshot, UnixMillis::MAX)?.last_time())
         .fold(snapshot.finished_at, u64::max);
-    Ok(replayed.until.saturating_sub(ahead).min(last_arrival))
+    Ok(replayed.until.saturating_sub(clock_offset).min(last_arrival))
 }
 
 /// Refuses the step if an agent spools the source's WAL, unless the step accepts loss. A spool may hold WAL that the
 /// archive lacks. In a disaster its agent cannot be asked, so a plan must accept that in advance.
 fn check_spools(source: &Source, step: &RestoreStep, warnings: &mut Vec<String>) -> Result<()> {
+    // `journal.tails` holds the spool records: one for each agent that spools this source's WAL.
     let Some(spool) = source.journal.iter().flat_map(|journal| &journal.tails).next() else {
         return Ok(());
     };
@@ -181,6 +186,7 @@ fn check_spools(source: &Source, step: &RestoreStep, warnings: &mut Vec<String>)
     ))
 }
 
+/// Whether replay from `snapshot` stops at a WAL gap or on an abandoned timeline.
 fn is_dead_end(view: &impl Queries, tails: &TailSpans, snapshot: &Snapshot, bounds: Bounds) -> Result<bool> {
     // Forks and gaps after the target do not matter.
     let found = recoverable_from(view, tails, snapshot, bounds.finished_by())?;
@@ -262,7 +268,8 @@ fn streamed(
     Ok(StreamedWal::new(ranges))
 }
 
-/// When the server last wrote to the file, by its own clock. Older agents do not report that.
+/// When the server last wrote to the file, by its own clock. Older agents do not report this time, so the file's
+/// arrival time is used instead.
 pub(super) fn written_at(file: &JournalFile) -> UnixMillis {
     if file.written_at == 0 {
         file.at

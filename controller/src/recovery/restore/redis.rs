@@ -1,4 +1,5 @@
-//! Selects the base and the replay for a continuous Redis source. The agent verifies both against the signed snapshot.
+//! Selects the base snapshot and the replay options for a continuous Redis source. A base is a snapshot with a stream
+//! position, from which recorded commands can be replayed. The agent verifies both against the signed snapshot.
 
 use super::{Bounds, choice::SnapshotChoice};
 use crate::{
@@ -24,11 +25,12 @@ pub(super) fn select(
     warnings: &mut Vec<String>,
 ) -> Result<(Snapshot, Option<Value>)> {
     let mut choice = SnapshotChoice::read(view, source, bounds, step.accept_loss)?;
-    // A newer snapshot that is not a base may come from a former primary.
+    // A newer snapshot that is not a base may come from a former primary. Prefer the newest base if its stream reaches
+    // at least the start of that snapshot.
     let base = choice.usable().find(|(_, snapshot)| snapshot.position.is_some());
     let newest = choice.usable().next();
-    if let (Some((index, base)), Some((first, newest))) = (base, newest)
-        && index > first
+    if let (Some((index, base)), Some((newest_index, newest))) = (base, newest)
+        && index > newest_index
         && stored_until(view, tails, base)? >= Some(newest.started_at)
     {
         let older: Vec<usize> = (index..choice.snapshots.len()).collect();
@@ -41,7 +43,8 @@ pub(super) fn select(
         .filter(|(_, flaw)| matches!(flaw, Flaw::Shrunk | Flaw::Anomaly))
         .peekable();
     let has_lost_data = emptied.peek().is_some();
-    // The stream contains the commands that deleted the data.
+    // If a newer snapshot of the same stream has lost data, the stream contains the commands that deleted it. Replaying
+    // them would repeat the loss.
     if emptied.any(|(other, _)| stream(&choice.snapshots[*other]) == stream(&snapshot)) {
         return Ok((snapshot, None));
     }
@@ -79,7 +82,8 @@ pub(crate) fn replays(work: &JobWork) -> bool {
     serde_json::from_str::<Value>(&spec.options).is_ok_and(|options| options["replay"].is_object())
 }
 
-/// The time before which the agent restored every command.
+/// The time before which the agent restored every command. The agent reports it as the text of a finding in the job's
+/// outcome.
 pub(super) fn replayed_until(job: &Job) -> Option<UnixMillis> {
     let mut findings = job.outcome.as_ref()?.findings.iter();
     let finding = findings.find(|finding| finding.what == RecoveryPoint::FINDING)?;

@@ -12,10 +12,11 @@ pub(crate) struct ReplayLimit {
     pub gap: Option<Gap>,
 }
 
-/// A segment that is missing before later ones.
+/// A WAL segment that is missing from the archive although later ones are present.
 pub(crate) struct Gap {
     pub segment: String,
-    /// A target time for a restore. Replay stops only at a later commit, so this precedes the last reachable segment.
+    /// A target time that a restore can reach despite the gap. PostgreSQL stops at a target only when it reads a later
+    /// commit, so this time precedes the last segment before the gap.
     pub safe_target: UnixMillis,
 }
 

@@ -84,6 +84,7 @@ impl Fixture {
         snapshot
     }
 
+    /// Adds snapshot `n` as a PostgreSQL backup whose WAL is in `segment` of timeline 1.
     fn base_backup(&mut self, n: u8, segment: u32) -> Snapshot {
         self.snapshot(n, |snapshot| {
             snapshot.wal = Some(WalRange {
@@ -94,6 +95,7 @@ impl Fixture {
         })
     }
 
+    /// Archives a segment that was written at `written_at` by the host's clock, and arrived at `at` in catalog time.
     fn archive(&mut self, timeline: u32, segment: u32, written_at: UnixMillis, at: UnixMillis) {
         let file = JournalFile {
             name: segment_name(timeline, segment),
@@ -118,7 +120,7 @@ impl Fixture {
         resolve(&self.kv, &from_value(step).unwrap(), target, NOW)
     }
 
-    /// The number of the base backup, and the recovery target.
+    /// Resolves a PostgreSQL step, and returns the number of the selected base backup and the recovery target.
     fn recovery(&self, step: Value, target: Option<UnixMillis>) -> (u8, String) {
         let JobWork::RestoreCluster(spec) = self.resolve(step, target).unwrap().jobs.remove(0).work else {
             panic!("not a cluster restore");
@@ -235,7 +237,7 @@ fn postgres_replays_to_the_target_and_never_beyond_it() {
     let consistent = json!({"to": "/srv", "replay": "snapshot"});
     assert_eq!(fixture.recovery(consistent, None).1, "immediate");
 
-    // The cluster was rolled back to segment 2, which abandons the second backup.
+    // The PostgreSQL cluster is rolled back to segment 2 (timeline 2), which abandons the second backup.
     fixture.base_backup(2, 3);
     fixture.archive(1, 3, 205_000, 206_000);
     assert_eq!(fixture.recovery(step.clone(), None).0, 2);
@@ -261,6 +263,7 @@ fn postgres_replays_to_the_target_and_never_beyond_it() {
 fn a_clock_that_is_ahead_does_not_hide_lost_commits() {
     let mut fixture = Fixture::new("postgres");
     let snapshot = fixture.base_backup(1, 1);
+    // Converts the end of replay to catalog time. Both arguments are by the host's clock.
     let until = |fixture: &Fixture, until, backup_started_at| {
         let replayed = ReplayedWal {
             until,

@@ -82,7 +82,7 @@ impl Kind {
             ),
             (Self::Command, true) => ("a command", &[]),
         };
-        // `accept_loss` only grants a permission, so it is harmless for other kinds.
+        // `accept_loss` is not listed: it only grants a permission, so it is harmless for kinds that ignore it.
         let given = [
             ("in_place", step.in_place),
             ("start", step.start),
@@ -153,7 +153,8 @@ pub(super) fn source_restore(kind: Kind, step: &RestoreStep, snapshot: SnapshotI
             "no_owner": step.no_owner,
             "replace": step.replace,
         }),
-        // Skipping existing objects would leave data that is older than the reported recovery point.
+        // By default an existing object fails the restore. Skipping it would leave data that is older than the reported
+        // recovery point.
         (Kind::Kubernetes, true) => json!({
             "namespaces": step.namespaces,
             "map_namespaces": step.map_namespaces,
@@ -187,7 +188,7 @@ pub(super) fn with_replay(mut work: JobWork, replay: Option<Value>) -> JobWork {
     work
 }
 
-/// Lets a Kubernetes restore that refuses existing objects keep them instead. Other restores are unchanged.
+/// Makes a Kubernetes restore skip existing objects instead of failing on them. Other restores are unchanged.
 pub(super) fn keep_existing_objects(spec: &mut SourceRestoreSpec) {
     let mut options: Map<String, Value> = serde_json::from_str(&spec.options).unwrap_or_default();
     if let Some(existing) = options.get_mut("existing").filter(|existing| *existing == "fail") {

@@ -28,7 +28,8 @@ struct History {
     window: u64,
     now: UnixMillis,
     end: StreamPosition,
-    /// Counts the interruptions of the stream.
+    /// The number of the current run, that is, uninterrupted part of the stream. A new stream or a hole starts the next
+    /// run.
     run: u32,
     /// Every entry that was written, with its run. The first `pruned` entries have been deleted.
     entries: Vec<(StreamRange, u32)>,
@@ -228,7 +229,7 @@ fn journal_stays_bounded_with_keep_last_one() {
         history.step(24, Event::Backup);
         history.check();
     }
-    // Two windows, and the undo period of a base that was replaced.
+    // One entry per day for two 3-day windows, the 7-day undo period of a replaced base, and the current day.
     assert!(history.entries.len() - history.pruned <= 2 * 3 + 7 + 1);
     assert!(
         history

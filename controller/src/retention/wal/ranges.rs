@@ -20,6 +20,7 @@ pub(super) fn segment_size(view: &impl Queries, source: &Source) -> Result<Optio
         {
             return Ok(Some(size));
         }
+        // Range entries sort after all segments.
         if is_range_entry(&file.name) {
             break;
         }
@@ -42,9 +43,9 @@ pub(super) fn is_needed(needed: &NeededWal, name: &str, size: Option<SegmentSize
     }
 }
 
-/// Returns up to `max` redundant range entries: heartbeats, and data of segments that have since been finished. They
-/// are retained as long as a running restore may read them. The last entry of a timeline records how far the timeline
-/// got, and expires only with its segment.
+/// Returns up to `max` redundant range entries: heartbeats, and data of segments that have since been archived in full.
+/// Such an entry is retained for `RECENT_MS`, because a running restore may still read it. The last entry of a timeline
+/// records how far the timeline got, and expires only with its segment.
 pub(super) fn superseded(
     view: &impl Queries,
     source: &Source,
@@ -62,6 +63,7 @@ pub(super) fn superseded(
         match segments(&file.name, size) {
             _ if !is_old(file) => Ok(false),
             _ if range.is_empty() => Ok(true),
+            // Only the first and the last segment are looked up, so an entry that covers more than two is kept.
             Some((first, last)) if last.number() - first.number() <= 1 => {
                 Ok(is_finished(first)? && is_finished(last)?)
             }

@@ -63,14 +63,20 @@ fn timelines(all: &[(u32, u32, bool)]) -> Timelines {
     known.collect()
 }
 
-/// Returns the segments of `timeline`, among the first 100, that are retained.
+/// Returns the segments of `timeline`, among the first 100, that are retained. `timeline_specs` is the argument for
+/// `timelines`.
 fn retained_segments(
     newest_first: &[Snapshot],
     window_days: u64,
-    all: &[(u32, u32, bool)],
+    timeline_specs: &[(u32, u32, bool)],
     timeline: u32,
 ) -> Vec<u32> {
-    let needed = NeededWal::of(newest_first, window_days.saturating_mul(DAY), &timelines(all)).unwrap();
+    let needed = NeededWal::of(
+        newest_first,
+        window_days.saturating_mul(DAY),
+        &timelines(timeline_specs),
+    )
+    .unwrap();
     let is_kept = |segment: &u32| needed.contains(&format!("{timeline:08X}{:08X}{segment:08X}", 0));
     (0..100).filter(is_kept).collect()
 }
@@ -200,7 +206,7 @@ fn newest_timeline_is_retained_when_its_server_is_idle() {
     let backups = [snapshot(70, 2, 40, 40), snapshot(60, 1, 20, 20)];
     assert_eq!(retained_segments(&backups, u64::MAX, &all, 2).len(), 100);
     assert_eq!(retained_segments(&backups[1..], 7, &all, 2).len(), 100);
-    // So does a timeline that began with a recovery to a point before the newest backup.
+    // An idle timeline is also retained if it began with a PostgreSQL recovery to a point before the newest backup.
     let mut recovered = timelines(&all);
     recovered.get_mut("00000002").unwrap().last_at = 75 * DAY;
     let backups = [snapshot(70, 1, 40, 40), snapshot(60, 1, 20, 20)];
@@ -269,6 +275,8 @@ fn production_keeps_its_wal_while_only_a_promoted_standby_is_backed_up() {
         snapshot(70, 2, 35, 35),
         snapshot(60, 1, 20, 20),
     ];
+    // Columns: the number of backups, the window, the last day on which timeline 1 received WAL, and its first retained
+    // segment.
     for (case, count, window, last_day, from) in [
         ("production still archives", 3, 7 * DAY, 90, Some(20)),
         ("production failed within the window", 3, 7 * DAY, 84, Some(20)),
@@ -288,6 +296,7 @@ fn production_keeps_its_wal_while_only_a_promoted_standby_is_backed_up() {
 #[test]
 fn base_of_a_timeline_is_chosen_by_position_not_date() {
     let begin = format!("{:016X}", 30);
+    // `ends` has the timeline and last segment of each backup, newest first. `base` is the expected index.
     for (case, ends, timeline, base) in [
         (
             "usually the newest backup",

@@ -65,21 +65,21 @@ pub(crate) async fn repair_keys(view: &CatalogView, store: &dyn Store) -> Result
             let is_damaged = |bytes: &Bytes| {
                 sealed::signer(bytes, vault).is_none() && !objects.iter().any(|object| object == bytes)
             };
-            let damaged = stored
+            let damaged_number = stored
                 .iter()
                 .find(|(_, bytes)| is_damaged(bytes))
                 .map(|(number, _)| *number);
-            let free = (0..u32::MAX).find(|number| !stored.contains_key(number));
-            let number = damaged.or(free).unwrap_or(u32::MAX);
+            let free_number = (0..u32::MAX).find(|number| !stored.contains_key(number));
+            let number = damaged_number.or(free_number).unwrap_or(u32::MAX);
             let name = ObjectName::key(&vault, number);
-            if damaged.is_some() {
+            if damaged_number.is_some() {
                 let mut upload = store.begin_upload().await?;
                 upload.write(object.clone()).await?;
                 upload.replace(&name).await?;
             } else {
                 store.put(&name, object.clone()).await?;
             }
-            if damaged.is_some() {
+            if damaged_number.is_some() {
                 tracing::warn!(%name, store = %store.id(), "replaced a corrupt key object");
             } else {
                 tracing::info!(%name, store = %store.id(), "wrote a missing key object");

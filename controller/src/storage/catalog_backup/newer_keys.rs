@@ -19,7 +19,7 @@ impl CatalogBackupWriter {
         let view = self.catalog.read().await?;
         let admins = admin_keys(&view)?;
         for (vault, objects) in stored {
-            // Unknown vaults need a takeover.
+            // A vault that the catalog does not know can only be imported by a takeover.
             let Some(known) = view.vault(vault)? else { continue };
             let current = key_epoch::current(&view, vault)?;
             let newer: Vec<_> = objects
@@ -54,7 +54,8 @@ impl CatalogBackupWriter {
         Ok(())
     }
 
-    /// The store's newest epoch of each vault that was found to be ahead of the catalog. The catalog may have caught up since.
+    /// For each vault whose keys in the store were found to be newer than the catalog's, the store's newest key epoch.
+    /// The catalog may have caught up since.
     pub(crate) fn stored_epochs(&self) -> BTreeMap<VaultId, u32> {
         self.stored_epochs.lock().clone()
     }

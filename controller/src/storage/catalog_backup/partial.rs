@@ -15,7 +15,8 @@ const ROUTINE_INTERVAL_MS: u64 = 3600 * 1000;
 const SNAPSHOT_INTERVAL_MS: u64 = 15 * 60 * 1000;
 const SNAPSHOT_BURST: u64 = 4;
 
-/// The store's epoch, and the last deletion in the catalog (`None` during a garbage collection).
+/// `.0` is the secondary store's epoch, a counter that advances when its last listing can no longer be trusted (not a
+/// key epoch). `.1` identifies the last deletion in the catalog, and is `None` during a garbage collection.
 type EpochAndDeletion = (u64, Option<u64>);
 
 /// Tracks the last catalog backup that was written to one secondary store.
@@ -40,6 +41,7 @@ pub(crate) struct PreparedBackup {
     bytes: Bytes,
 }
 
+/// The state from which a backup was made.
 struct Version {
     fingerprint: PartialFingerprint,
     epoch_and_deletion: EpochAndDeletion,
@@ -76,7 +78,7 @@ impl PartialCatalogBackups {
         }
     }
 
-    /// Returns when the next backup is due, or `None` while the last one is current.
+    /// Returns when the next backup is due (0 means at once), or `None` while the last one is current.
     pub async fn due_at(
         &self,
         catalog: &Catalog,

@@ -25,7 +25,7 @@ use std::{
 const AUDIT_SEARCHED: usize = 32;
 
 /// The content of a catalog backup. The offline restore reads some of the fields by name
-/// (`common/restore/src/offline/inventory.rs`). Version 1 ended with `snapshots`.
+/// (`common/restore/src/offline/inventory.rs`). Format version 1 has only the fields up to `snapshots`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct CatalogCopy {
@@ -70,6 +70,7 @@ pub struct CatalogCopy {
 struct VaultContent {
     vault: VaultId,
     key_objects: Vec<Vec<u8>>,
+    /// The `pack_mark` of each pack, derived from its ID and length.
     packs: Vec<u64>,
 }
 
@@ -177,6 +178,7 @@ impl Fingerprint {
                 .iter()
                 .any(|kind| record.action.starts_with(kind))
         });
+        // Only recent records are searched, so keep the previous value if none of them matches.
         let audited = audited.map_or(before.audited, |record| record.sequence);
         audited.hash(&mut urgent);
         audit.first().map(|record| record.sequence).hash(&mut routine);
@@ -190,6 +192,7 @@ impl Fingerprint {
             (source.changed_at, source.latest, source.snapshots, policy).hash(&mut urgent);
             hash_findings(view, &source, &mut urgent)?;
             if let Some(journal) = source.journal {
+                // `journal.tails` holds the records of the agents' WAL spools.
                 (journal.system_id, journal.tails.len()).hash(&mut urgent);
                 (journal.next_page, journal.files).hash(&mut routine);
             }
@@ -222,13 +225,15 @@ impl PartialFingerprint {
             let used = view.vault_use(*vault)?;
             (used.packs, used.bytes, used.last_loss_index).hash(&mut routine);
         }
-        let placed = |snapshot: Snapshot| {
+        let if_included = |snapshot: Snapshot| {
             let hold = (!snapshot.hold.is_empty()).then_some((snapshot.hold, snapshot.hold_until));
             vaults
                 .contains(&snapshot.vault)
                 .then_some((snapshot.id, snapshot.deleted_at, hold))
         };
-        for (id, deleted_at, hold) in paged(|after, limit| view.snapshots(after, limit)).select(placed)? {
+        for (id, deleted_at, hold) in
+            paged(|after, limit| view.snapshots(after, limit)).select(if_included)?
+        {
             (id, deleted_at).hash(&mut snapshots);
             if let Some(hold) = hold {
                 (id, hold).hash(&mut settings);
@@ -285,7 +290,7 @@ fn hash_findings(view: &CatalogView, source: &Source, hasher: &mut DefaultHasher
         .deadline
         .map(|deadline| (deadline.sequence, deadline.at))
         .hash(hasher);
-    // A run ends only after its last snapshot has become visible, so it is hashed separately.
+    // A group's run ends only after its last snapshot has become visible, so hashing the snapshots would miss its end.
     view.group_of(&source.source)?
         .map(|group| group.last_number)
         .hash(hasher);

@@ -1,12 +1,12 @@
 //! Executes a garbage collection plan concurrently with backups.
 //!
-//! Packs are first condemned. From then on no check of a commit or journal page relies on them, and earlier checks are
-//! repeated. The roots that became visible since marking are then marked once. Condemned packs that they need are
-//! spared, and the rest are deleted.
+//! Packs are first *condemned*, that is, announced for deletion. From then on, the check of a new snapshot or journal
+//! page does not count them as stored, and a check that began earlier is repeated. The roots that became visible since
+//! marking are then marked once. Condemned packs that these roots need are *spared*, and the rest are deleted.
 //!
 //! **Architecture invariants.** Snapshots are forgotten only before marking. A pack is condemned in the index first and
-//! then in the catalog, under [`crate::index::ChunkIndex::verdict`]. An exhaustive search of a model checked these
-//! steps for an ordering that loses a chunk.
+//! then in the catalog, while holding the lock [`crate::index::ChunkIndex::verdict`]. An exhaustive search of a model
+//! checked these steps for an ordering that loses a chunk.
 
 use super::{BATCH, Gc, PackPlan, Plan, execute::GROUP_BYTES, mark::LiveSet};
 use crate::{
@@ -82,6 +82,7 @@ impl Gc {
                 self.catalog.propose(Actor::System, None, command).await?;
             }
         }
+        // Mark the new roots. This fills `live.needed` with the condemned packs that they depend on.
         live.condemned = ids.into_iter().collect();
         let view = self.catalog.read().await?;
         self.mark(&view, vault, &HashSet::new(), live).await?;

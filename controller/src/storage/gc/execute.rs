@@ -12,7 +12,7 @@ use holdfast_repo::{PackDirectory, PackEntry, PackWriter};
 use holdfast_store::{Finished, ObjectName, read_places};
 use std::collections::HashSet;
 
-/// Live bytes to copy before their original packs are deleted: about one new pack.
+/// Number of live bytes to copy before their original packs are deleted: about one new pack.
 pub(super) const GROUP_BYTES: u64 = limits::PACK_TARGET as u64;
 
 /// The result of rewriting a group of packs.
@@ -33,8 +33,8 @@ struct Writers {
 }
 
 impl Writers {
-    fn for_kind(&mut self, nodes: bool) -> &mut PackWriter {
-        if nodes { &mut self.nodes } else { &mut self.data }
+    fn for_kind(&mut self, is_node: bool) -> &mut PackWriter {
+        if is_node { &mut self.nodes } else { &mut self.data }
     }
 }
 
@@ -123,8 +123,8 @@ impl Gc {
                 .collect();
             self.copy(fence, vault, pack.id, &wanted, &mut writers).await?;
         }
-        for nodes in [true, false] {
-            self.finish_pack(fence, vault, &mut writers, nodes).await?;
+        for is_node in [true, false] {
+            self.finish_pack(fence, vault, &mut writers, is_node).await?;
         }
         // A new pack that is identical to its original has the same ID, and must not be deleted.
         let originals = group.iter().filter(|pack| !writers.new_packs.contains(&pack.id));
@@ -134,6 +134,7 @@ impl Gc {
         })
     }
 
+    /// Copies the `wanted` blobs of `pack` to the writers, and stores each new pack that becomes full.
     async fn copy(
         &self,
         fence: u64,
@@ -159,11 +160,11 @@ impl Gc {
                     format!("its blob {} does not match the pack directory", entry.id),
                 )
             })?;
-            let nodes = entry.kind.is_node();
-            let writer = writers.for_kind(nodes);
+            let is_node = entry.kind.is_node();
+            let writer = writers.for_kind(is_node);
             writer.push_verbatim(&blob)?;
             if writer.is_full() {
-                self.finish_pack(fence, vault, writers, nodes).await?;
+                self.finish_pack(fence, vault, writers, is_node).await?;
             }
         }
         Ok(())
@@ -174,9 +175,9 @@ impl Gc {
         fence: u64,
         vault: VaultId,
         writers: &mut Writers,
-        nodes: bool,
+        is_node: bool,
     ) -> Result<()> {
-        let full = std::mem::replace(writers.for_kind(nodes), PackWriter::new(vault, Vec::new()));
+        let full = std::mem::replace(writers.for_kind(is_node), PackWriter::new(vault, Vec::new()));
         if let Some((id, len)) = self.store_pack(fence, vault, full).await? {
             writers.new_packs.insert(id);
             writers.written += len;
@@ -204,6 +205,7 @@ impl Gc {
             .map_err(|_| Error::Internal("the pack writer terminated abnormally".into()))??;
         let name = ObjectName::pack(&id);
         let len = bytes.len() as u64;
+        // A pack's name is its hash, so an existing file with different content is corrupt and is replaced.
         if self.store.put(&name, bytes.clone()).await? == Finished::AlreadyThere
             && self.store.get(&name, limits::PACK_MAX).await? != bytes
         {
@@ -230,6 +232,7 @@ impl Gc {
         }
         let indexed = sync::indexed(id, vault, &directory);
         self.index.blocking(move |index| index.add(&[indexed])).await?;
+        // The new pack may be identical to a condemned one, and then has the same ID.
         if self.index.blocking(move |index| index.is_condemned(id)).await? {
             self.index.blocking(move |index| index.spare(&[id])).await?;
         }

@@ -21,12 +21,15 @@ use std::collections::HashMap;
 const LISTED_MAX: usize = 200;
 
 impl Gc {
-    /// Repairs the store after a forced failover. The surviving member may have lagged: its catalog then lists objects
-    /// that never arrived, and records the deletion of packs that those objects were to replace. Registers those packs
-    /// again, repairs from secondary stores, and records the rest as damaged, so that it is never mistaken for absent.
-    /// Runs before the controller starts serving.
+    /// Repairs the store after a forced failover. Runs before the controller starts serving.
+    ///
+    /// The surviving member's store may have lagged behind its catalog. The catalog then lists objects that never
+    /// arrived, and records the deletion of old packs that those objects were to replace. This registers the old packs
+    /// again, and repairs from secondary stores. Objects that are still missing are recorded as damaged, so that their
+    /// loss is not overlooked.
     pub(crate) async fn check_after_forced_failover(&self) -> Result<()> {
         let view = self.catalog.view();
+        // A `Split` record marks a forced failover that has not been resolved yet.
         if view.roster()?.is_none_or(|roster| roster.members.len() > 1) || Split::read(&view)?.is_none() {
             return Ok(());
         }
@@ -69,8 +72,8 @@ impl Gc {
         root_damage::examine(&self.catalog, &*self.store, &roots.collect::<Vec<_>>()).await
     }
 
-    /// The part of a takeover that applies only to a former member: clears the damage that its objects have repaired, and
-    /// copies its holds on the snapshots that both sides know.
+    /// The part of a takeover that applies only to the store of a former member. Clears the damage that the imported
+    /// objects have repaired, and copies the former member's holds to the snapshots that both catalogs know.
     pub(super) async fn merge_former_member(
         &self,
         snapshots: &[Snapshot],
@@ -83,6 +86,7 @@ impl Gc {
         let verify = self.verifier();
         for damage in view.damaged_packs(None)? {
             if let Some(pack) = view.pack(damage.id)? {
+                // `examine` returns whether the pack is still damaged.
                 report.repaired += u64::from(!verify.examine(&pack).await?);
             }
         }
@@ -115,12 +119,12 @@ impl Gc {
 
     /// Describes the sources for which retention would delete more than it did in a former member's catalog.
     pub(super) fn weaker_policies(&self, old: &CatalogCopy) -> Result<Vec<String>> {
-        let (view, mut found) = (self.catalog.view(), Vec::new());
+        let (view, mut descriptions) = (self.catalog.view(), Vec::new());
         if Split::read(&view)?.is_none() {
-            return Ok(found);
+            return Ok(descriptions);
         }
         let policies = view.policies()?;
-        let old_plans: HashMap<_, _> = old
+        let old_policy_names: HashMap<_, _> = old
             .plans
             .iter()
             .map(|(source, policy)| (source, policy))
@@ -129,19 +133,21 @@ impl Gc {
             let Some(plan) = view.source_plan(source)? else {
                 continue;
             };
-            let before = old_plans.get(source).and_then(|name| policy(&old.policies, name));
-            if found.len() < LISTED_MAX
-                && !retains_as_much(policy(&policies, &plan.policy).as_ref(), before.as_ref())
+            let old_policy = old_policy_names
+                .get(source)
+                .and_then(|name| policy(&old.policies, name));
+            if descriptions.len() < LISTED_MAX
+                && !retains_as_much(policy(&policies, &plan.policy).as_ref(), old_policy.as_ref())
             {
-                let before = before.and_then(|policy| policy.to_json().ok());
-                found.push(format!(
+                let old_policy = old_policy.and_then(|policy| policy.to_json().ok());
+                descriptions.push(format!(
                     "{source} has policy {} here, but had {}",
                     plan.policy,
-                    before.as_deref().unwrap_or("no policy")
+                    old_policy.as_deref().unwrap_or("no policy")
                 ));
             }
         }
-        Ok(found)
+        Ok(descriptions)
     }
 }
 

@@ -27,7 +27,7 @@ use std::collections::HashSet;
 const CONCURRENT_TRANSFERS: usize = 4;
 
 impl Gc {
-    /// Reads the roots that the catalog has never recorded from the secondary store `from`.
+    /// Reads from the secondary store `from` those of `roots` that the catalog has never recorded.
     pub(super) async fn find_importable<'t>(
         &self,
         from: &dyn Store,
@@ -73,8 +73,9 @@ impl Gc {
         Ok(copied)
     }
 
-    /// Removes the refused roots that this attempt copied, and incomplete ones of an earlier attempt, which would stop the collection
-    /// of their vault. The secondary store keeps them.
+    /// Removes from the primary store the roots that the catalog did not accept: those that this attempt copied, and
+    /// incomplete ones that an earlier attempt left. They would block garbage collection in their vault. The secondary
+    /// store still has them.
     pub(super) async fn remove_refused(
         &self,
         wanted: &[&StoredRoot],
@@ -137,7 +138,7 @@ impl Gc {
 
     async fn import_pack(&self, from: &dyn Store, pack: Object) -> Result<()> {
         let space = self.store.space().await?;
-        // The catalog may share the disk, and must be able to register what was copied.
+        // Leave free space, because the catalog may share the disk and must still be able to register the copied packs.
         if space.free < (2 * CONCURRENT_TRANSFERS * limits::PACK_MAX) as u64 {
             return Err(Error::refused(
                 ErrorKind::NoSpace,

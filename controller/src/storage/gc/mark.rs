@@ -30,8 +30,8 @@ use std::{
 /// Maximum number of live chunks per vault. At about 8 bytes each, marking needs at most about 600 MiB.
 const LIVE_MAX: usize = 64 << 20;
 
-/// Maximum number of duplicated chunks that one run reduces to a single location: about 15 MiB. Further ones keep all
-/// their locations for now.
+/// Maximum number of duplicated chunks that one run reduces to a single location. Tracking them takes about 15 MiB. Any
+/// further duplicates keep all their locations until a later run.
 const DUPLICATES_MAX: usize = 200_000;
 /// Nodes whose links are held in memory at once: 4 MiB at worst.
 const MARK_BATCH_NODES: usize = NODES_AT_ONCE / 4;
@@ -40,16 +40,16 @@ const MARK_BATCH_NODES: usize = NODES_AT_ONCE / 4;
 type IdPrefix = [u8; 16];
 
 fn id_prefix(id: &ChunkId) -> IdPrefix {
-    let mut half = [0; 16];
-    half.copy_from_slice(&id.0[..16]);
-    half
+    let mut prefix = [0; 16];
+    prefix.copy_from_slice(&id.0[..16]);
+    prefix
 }
 
 /// The live chunks of one vault. Bounded by [`LIVE_MAX`]; vaults are processed one at a time.
 #[derive(Default)]
 pub(super) struct LiveSet {
-    /// Nodes, by full ID. A collision would leave a whole subtree unmarked, and the writer of a chunk can choose its
-    /// ID.
+    /// Nodes, by full ID (`IdSet<N>` compares `N + 2` bytes). A collision would leave a whole subtree unmarked, and the
+    /// writer of a chunk can choose its ID.
     nodes: IdSet<30>,
     /// All other chunks, by a 9-byte prefix. With ten million IDs, a collision occurs in one of a hundred million
     /// collections.
@@ -63,12 +63,14 @@ pub(super) struct LiveSet {
     roots: HashSet<SnapshotId>,
     /// Packs registered up to this time are kept, because a page whose root is missing may need any of them.
     pub kept_until: UnixMillis,
+    /// The unreadable object with the most recently committed root, if there is any.
     pub unreadable: Option<Unreadable>,
     /// Whether marking continues after an unreadable object. Set only before the plan is made, because the plan
     /// accounts for such objects.
     skips_unreadable: bool,
-    /// The condemned packs, and those among them that hold the only copies of a chunk marked since.
+    /// The packs that a concurrent run has condemned and is about to delete.
     pub condemned: HashSet<PackId>,
+    /// The condemned packs that hold the only copies of a chunk that was marked after the condemnation.
     pub needed: BTreeSet<PackId>,
 }
 
@@ -90,7 +92,8 @@ impl LiveSet {
         self.damaged.get(&pack)?.as_ref()
     }
 
-    /// Records an unreadable object below a root. Fails if the index of the root's commit is unknown.
+    /// Records an unreadable root or node of `owner`, a snapshot or page. Fails unless unreadable objects are being
+    /// skipped and the log index of the root's commit is known.
     fn record_unreadable(&mut self, owner: &str, reason: String, committed_index: Option<u64>) -> Result<()> {
         let Some(committed_index) = committed_index.filter(|_| self.skips_unreadable) else {
             return Err(skip_vault_error(owner, &reason));
@@ -138,6 +141,8 @@ impl LiveSet {
 
 /// Chooses which pack keeps a live blob that is stored identically in several packs: the newest. A collection that was
 /// interrupted after rewriting leaves such duplicates, and keeping the newer one completes its work.
+///
+/// Maps a blob's ID prefix and checksum to the number of the pack that keeps it.
 #[derive(Default)]
 pub(super) struct KeptDuplicates(HashMap<(IdPrefix, [u8; 16]), u32>);
 
@@ -179,6 +184,7 @@ impl Gc {
         live: &mut LiveSet,
     ) -> Result<()> {
         let reader = self.link_reader(vault);
+        // Initialise `damaged` only in the first pass. A concurrent run marks several times.
         if live.roots.is_empty() {
             let damaged = view.damaged_packs(Some(vault))?.into_iter();
             live.damaged = damaged.map(|damage| (damage.id, Some(BTreeSet::new()))).collect();
@@ -317,7 +323,7 @@ impl Gc {
         links: &[Link],
         live: &mut LiveSet,
     ) -> Result<Vec<ChunkId>> {
-        let mut new: Vec<Link> = links
+        let mut newly_marked: Vec<Link> = links
             .iter()
             .filter(|link| {
                 if link.is_node {
@@ -336,9 +342,9 @@ impl Gc {
                 ),
             ));
         }
-        new.sort_unstable();
+        newly_marked.sort_unstable();
         let mut nodes = Vec::new();
-        for part in new.chunks(limits::IDS_PER_QUERY) {
+        for part in newly_marked.chunks(limits::IDS_PER_QUERY) {
             let (vault, ids) = (reader.vault, part.iter().map(|link| link.id).collect::<Vec<_>>());
             let locations = reader
                 .index

@@ -10,11 +10,11 @@ use holdfast_core::{SnapshotId, SourceRef};
 use holdfast_postgres::Generation;
 use std::collections::{HashMap, HashSet};
 
-/// Newer pages are kept, because the agent that appended one may still ask for the outcome.
+/// Pages younger than this are kept, because the agent that appended one may still ask for the outcome.
 const RECENT_MS: u64 = 24 * 3600 * 1000;
 
 impl Gc {
-    /// Forgets the pages without files, for sources whose journals are subject to retention.
+    /// Forgets the pages that hold no files any more. Only sources whose journals may have lost files are examined.
     pub(super) async fn forget_pages(&self, fence: u64, view: &CatalogView) -> Result<()> {
         let mut kept: HashMap<SourceRef, HashSet<SnapshotId>> = HashMap::new();
         for source in paged(|after, limit| view.sources(after, limit)) {
@@ -22,7 +22,8 @@ impl Gc {
             let current = source.generation();
             let mut journal = source.journal.iter();
             let has_expired = journal.any(|journal| !journal.pruned.is_empty() || journal.expired.is_some());
-            // Finished segments replace the range entries of streamed WAL without leaving a record of pruning.
+            // A streaming source is always examined: its range entries are deleted once their segments are archived,
+            // and that leaves no record of pruning.
             if !current.is_first() || has_expired || source.streaming().is_some() {
                 let mut pages = pages_with_files(view, &source.source, current)?;
                 for closed in view.closed_journals(&source.source)? {

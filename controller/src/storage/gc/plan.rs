@@ -24,7 +24,7 @@ use std::{
 const DAY_MS: u64 = 24 * 3600 * 1000;
 /// A pack is rewritten if less than this percentage of it is live.
 const REWRITE_BELOW_PERCENT: u64 = 50;
-/// Packs below this size are merged, once a size class has the minimum number of them.
+/// Packs below this size are merged once their size class has `MERGE_COUNT_MIN` of them.
 const SMALL_PACK_BYTES: u64 = limits::PACK_TARGET as u64 / 4;
 const MERGE_COUNT_MIN: usize = 64;
 
@@ -99,7 +99,8 @@ impl fmt::Debug for Plan {
 }
 
 impl Gc {
-    /// Classifies every pack of a vault by its live blobs.
+    /// Classifies every pack of a vault by its live blobs. Packs that were registered after the log index `as_of` are
+    /// kept. With `needs_space`, the packs of interrupted backups are not kept for reuse.
     pub(super) async fn plan(
         &self,
         view: &CatalogView,
@@ -142,7 +143,8 @@ impl Gc {
             };
             if live.is_damaged(pack.id) {
                 // A damaged pack is either deleted or kept whole. Nothing is copied from it, and its blobs never
-                // replace duplicates elsewhere.
+                // replace duplicates elsewhere. Its sizes are set to placeholders that the loop below classifies as
+                // fully live (1 of 1) or dead (0).
                 let is_kept = !self.is_replaced(view, pack, live, &mut verified).await?;
                 (pack_plan.live, pack_plan.blobs) = (u64::from(is_kept), u64::from(is_kept));
             } else {
@@ -192,6 +194,7 @@ impl Gc {
         let Some(others) = live.replacements_for(pack.id) else {
             return Ok(false);
         };
+        // `examine` returns `true` if a pack is damaged.
         let verify = self.verifier();
         for id in others {
             if verified.contains(id) {
@@ -233,8 +236,8 @@ impl Gc {
             }
             plan.chunks_live += 1;
             pack_plan.live += u64::from(entry.len);
-            // Only a pack written by a collection replaces an earlier copy of a blob; `gc/unreadable.rs` relies on
-            // that.
+            // Only a pack that a collection wrote (one without a session) replaces an earlier copy of a blob;
+            // `gc/unreadable.rs` relies on that.
             if !live.is_duplicated(&entry.id)
                 || (pack.session.is_some() && !duplicates.is_kept(&entry.id, entry.check, pack_plan.number))
             {
@@ -242,10 +245,10 @@ impl Gc {
             }
             // The older of two identical blobs counts as dead.
             match duplicates.claim(&entry.id, entry.check, pack_plan.number) {
-                Some(before) if before == pack_plan.number => pack_plan.live -= u64::from(entry.len),
-                Some(before) => {
-                    if let Some(before) = earlier.get_mut(before as usize) {
-                        before.live -= u64::from(entry.len);
+                Some(previous) if previous == pack_plan.number => pack_plan.live -= u64::from(entry.len),
+                Some(previous) => {
+                    if let Some(previous) = earlier.get_mut(previous as usize) {
+                        previous.live -= u64::from(entry.len);
                     }
                     plan.chunks_live -= 1;
                     plan.chunks_dead += 1;
@@ -257,8 +260,8 @@ impl Gc {
     }
 }
 
-/// Small live packs, by size class. Frequent backups each leave some, in which a few blobs stay live for years. Only
-/// packs of similar size are merged, so that each byte is copied at most a few times.
+/// Small live packs, by size class. Each frequent backup leaves some small packs in which a few blobs stay live for
+/// years. Only packs of similar size are merged, so that each byte is copied at most a few times.
 #[derive(Default)]
 struct SmallPacks(BTreeMap<u32, Vec<PackPlan>>);
 
@@ -283,8 +286,8 @@ enum GracePeriod {
     /// A journal session can stay open for months. A pack that no page references within a day never will be
     /// referenced.
     OneDay,
-    /// The session was interrupted. The next backup may reuse the packs if it starts soon after this time, when the
-    /// last attempt ended.
+    /// The session was interrupted. The value is the end of the last attempt; a backup that starts soon after it may
+    /// reuse the packs.
     Since(UnixMillis),
     /// The session, or a later backup, has committed everything it needed.
     Expired,
@@ -327,7 +330,8 @@ impl<'a> OrphanGrace<'a> {
         let grace_ms = u64::try_from(limits::ORPHAN_PACKS_KEPT.as_millis()).unwrap_or(u64::MAX);
         Ok(match period {
             GracePeriod::Always => true,
-            // Agents keep files until they are acknowledged, and upload them again.
+            // If such a pack is deleted, no data is lost: agents keep files until they are acknowledged, and upload
+            // them again.
             GracePeriod::OneDay => self.now < pack.registered_at.saturating_add(DAY_MS),
             GracePeriod::Since(since) => {
                 !self.needs_space && self.now < pack.registered_at.max(since).saturating_add(grace_ms)

@@ -57,8 +57,8 @@ impl Gc {
     /// If the catalog, the index or the whole store fails.
     pub async fn take_back(&self) -> Result<()> {
         let view = self.catalog.read().await?;
-        let mut has_all_packs = self.replace_missing_packs(&view).await?;
-        // An agent with an open session submits the same root again.
+        let mut has_registered_packs = self.replace_missing_packs(&view).await?;
+        // An agent with an open session submits the same root again, so the roots of open sessions can be included.
         let unknown = self.roots_to_reimport(&view).await?;
         if unknown.is_empty() {
             return Ok(());
@@ -73,9 +73,9 @@ impl Gc {
                 .filter(|previous| previous.root.source == found.root.source);
             let links = parent.map(|parent| &parent.root.links);
             let mut is_complete = self.is_complete(&found.root, links).await?;
-            if !is_complete && !has_all_packs {
+            if !is_complete && !has_registered_packs {
                 self.register_found_packs(&view).await?;
-                has_all_packs = true;
+                has_registered_packs = true;
                 is_complete = self.is_complete(&found.root, links).await?;
             }
             if is_complete && !found.root.is_journal && self.propose_import(&found).await? {
@@ -120,9 +120,9 @@ impl Gc {
         self.unknown.lock().clone()
     }
 
-    /// Handles registered packs that are missing from the store because a collection unknown to this catalog moved
-    /// their content. Records them as damaged, and registers the store's unknown packs. Returns whether any were
-    /// missing.
+    /// Handles registered packs that are missing from the store, for example because a collection unknown to this
+    /// catalog moved their content. Records them as damaged, and registers the store's unknown packs. Returns whether
+    /// any were missing, in which case the unknown packs are now registered.
     pub(super) async fn replace_missing_packs(&self, view: &CatalogView) -> Result<bool> {
         let present = self.stored_pack_prefixes().await?;
         let mut missing = paged(|after, limit| view.packs(after, limit))
@@ -274,8 +274,8 @@ impl Gc {
             hold: String::new(),
             hold_until: 0,
             held_at: None,
-            // Only the newer catalog knew who requested the snapshot and whether it was held, so no retention rule
-            // deletes it.
+            // Only the newer catalog knew who requested the snapshot and whether it was held. To be safe, this flag
+            // exempts the snapshot from the retention rules.
             is_brought_back: true,
             policy: None,
             is_on_change: false,
@@ -317,9 +317,9 @@ impl Gc {
 
 /// The first half of a pack ID, which is enough to test for presence and halves the memory.
 fn id_prefix(id: &PackId) -> [u8; 16] {
-    let mut half = [0; 16];
-    half.copy_from_slice(&id.0[..16]);
-    half
+    let mut prefix = [0; 16];
+    prefix.copy_from_slice(&id.0[..16]);
+    prefix
 }
 
 /// Whether the root was signed by an agent that serves its source according to the catalog.

@@ -47,9 +47,7 @@ pub struct Takeover {
 
 /// A vault of the earlier controller.
 pub struct OldVault {
-    /// The vault's ID.
     pub id: VaultId,
-    /// The vault's name.
     pub name: Name,
     /// The old key objects, followed by one for this cluster.
     pub key_objects: Vec<Vec<u8>>,
@@ -57,7 +55,6 @@ pub struct OldVault {
 
 /// A root that was verified by decrypting it with its vault's keys.
 pub struct GenuineRoot {
-    /// The root's vault.
     pub vault: VaultId,
     /// The ID of the snapshot or page.
     pub id: SnapshotId,
@@ -135,7 +132,7 @@ impl<'t> TakeoverRun<'t> {
             self.report.known_pages += u64::from(view.journal_page(root.id)?.is_some());
         }
         let importable = self.reserve_sequence_numbers().await?;
-        let wanted: Vec<&StoredRoot> = importable.values().flatten().map(|(found, _)| found).collect();
+        let wanted: Vec<&StoredRoot> = importable.values().flatten().map(|(stored, _)| stored).collect();
         let copied = match &takeover.from {
             Some(from) => gc.import(&**from, &wanted).await?,
             None => HashSet::new(),
@@ -167,6 +164,7 @@ impl<'t> TakeoverRun<'t> {
             }
         }
         self.import_recovery_plans().await?;
+        // Map each agent to its vault: that of its verified roots, or else the vault with the agent's name.
         let mut vaults: HashMap<Name, VaultId> = takeover
             .vaults
             .iter()
@@ -176,7 +174,7 @@ impl<'t> TakeoverRun<'t> {
             vaults.extend(
                 history
                     .last()
-                    .map(|(found, _)| (source.agent.clone(), found.root.vault)),
+                    .map(|(stored, _)| (source.agent.clone(), stored.root.vault)),
             );
         }
         for source in &takeover.copy.sources {
@@ -214,24 +212,24 @@ impl<'t> TakeoverRun<'t> {
         Ok(self.report)
     }
 
-    /// Returns the roots to import from a secondary store. Their sequence numbers are reserved before the slow copy: if
-    /// it is interrupted, backups resume and would reuse them.
+    /// Returns the roots to import from a secondary store. Their sequence numbers are reserved before the slow copying
+    /// starts. Otherwise, if the copying is interrupted, backups would resume and reuse those numbers.
     async fn reserve_sequence_numbers(&mut self) -> Result<BTreeMap<SourceRef, History<'t>>> {
         let (gc, takeover) = (self.gc, self.takeover);
         let mut importable: BTreeMap<_, History<'t>> = BTreeMap::new();
         let Some(from) = &takeover.from else {
             return Ok(importable);
         };
-        for (found, genuine) in gc.find_importable(&**from, &takeover.roots).await? {
+        for (stored, genuine) in gc.find_importable(&**from, &takeover.roots).await? {
             importable
-                .entry(found.root.source.clone())
+                .entry(stored.root.source.clone())
                 .or_default()
-                .push((found, genuine));
+                .push((stored, genuine));
         }
         let view = gc.catalog.view();
         for (source, history) in &mut importable {
-            history.sort_by_key(|(found, _)| (found.root.is_journal, found.root.sequence));
-            if let Some(vault) = history.last().map(|(found, _)| found.root.vault)
+            history.sort_by_key(|(stored, _)| (stored.root.is_journal, stored.root.sequence));
+            if let Some(vault) = history.last().map(|(stored, _)| stored.root.vault)
                 && view.source(source)?.is_some()
                 && view.vault(vault)?.is_some()
             {
@@ -296,15 +294,15 @@ impl<'t> TakeoverRun<'t> {
                     self.report_skipped(format!("{name} was deleted in this cluster"))
                 }
                 Ok(bytes) if Root::hash(&bytes) == genuine.hash => {
-                    let found = StoredRoot {
+                    let stored = StoredRoot {
                         root: RootClear::decode(&bytes)?,
                         hash: genuine.hash,
                         len: bytes.len() as u64,
                     };
                     histories
-                        .entry(found.root.source.clone())
+                        .entry(stored.root.source.clone())
                         .or_default()
-                        .push((found, genuine));
+                        .push((stored, genuine));
                 }
                 Err(error) if error.kind() != ErrorKind::NotFound => return Err(error.into()),
                 _ => self.report_skipped(format!(
@@ -313,8 +311,9 @@ impl<'t> TakeoverRun<'t> {
             }
         }
         for history in histories.values_mut() {
-            history
-                .sort_by_key(|(found, _)| (found.root.is_journal, found.root.sequence, found.root.snapshot));
+            history.sort_by_key(|(stored, _)| {
+                (stored.root.is_journal, stored.root.sequence, stored.root.snapshot)
+            });
         }
         Ok(histories)
     }
@@ -326,24 +325,28 @@ impl<'t> TakeoverRun<'t> {
         vault: VaultId,
         history: &History<'_>,
     ) -> Result<bool> {
-        let (copy, view, now) = (&self.takeover.copy, self.gc.catalog.view(), self.gc.catalog.now());
-        let copied = copy.sources.iter().find(|source| source.source == *name);
-        let mut source = copied.cloned().unwrap_or_else(|| bare_source(name, history, now));
-        // The catalog backup is unsigned, so only verified roots advance the sequence of a known source.
+        let (backup, view, now) = (&self.takeover.copy, self.gc.catalog.view(), self.gc.catalog.now());
+        let old_source = backup.sources.iter().find(|source| source.source == *name);
+        let mut source = old_source
+            .cloned()
+            .unwrap_or_else(|| bare_source(name, history, now));
+        // The catalog backup is unsigned, so its `next_sequence` is ignored for a source that this cluster already has.
+        // Only verified roots advance the sequence of such a source.
         if view.source(name)?.is_some() {
             source.next_sequence = 0;
         }
         // Never reuse a sequence number, even that of a snapshot which is not imported.
-        let snapshots = history.iter().filter(|(found, _)| !found.root.is_journal);
+        let snapshots = history.iter().filter(|(stored, _)| !stored.root.is_journal);
         source.next_sequence = snapshots
-            .map(|(found, _)| found.root.sequence.saturating_add(1))
+            .map(|(stored, _)| stored.root.sequence.saturating_add(1))
             .fold(source.next_sequence, u64::max);
-        let known = copy.agents.iter().find(|agent| agent.name == name.agent);
-        let is_retired = copied.is_some() && known.is_none();
+        let old_agent = backup.agents.iter().find(|agent| agent.name == name.agent);
+        // The old catalog has the source but not its agent, so the host had been deleted.
+        let is_retired = old_source.is_some() && old_agent.is_none();
         let agent = Agent {
             name: name.agent.clone(),
             vault,
-            incarnation: known.map_or(1, |agent| agent.incarnation),
+            incarnation: old_agent.map_or(1, |agent| agent.incarnation),
             signing_key: Vec::new(),
             sealing_key: Vec::new(),
             keys_mac: Vec::new(),
@@ -352,12 +355,13 @@ impl<'t> TakeoverRun<'t> {
             version: String::new(),
             rotation: Default::default(),
         };
-        let mut policy = copy
+        // `plans` pairs each source with the name of its policy.
+        let mut policy = backup
             .plans
             .iter()
             .find(|plan| plan.0 == *name)
             .map(|plan| plan.1.clone());
-        if let Some(old) = copy
+        if let Some(old) = backup
             .policies
             .iter()
             .find(|old| Some(&old.name) == policy.as_ref())
@@ -373,7 +377,7 @@ impl<'t> TakeoverRun<'t> {
             policy = None;
         }
         let (had_agent, had_source) = (view.agent(&name.agent)?.is_some(), view.source(name)?.is_some());
-        let findings = copy.findings.iter().find(|(source, _)| source == name);
+        let findings = backup.findings.iter().find(|(source, _)| source == name);
         let findings = findings.map(|(_, findings)| findings.clone()).unwrap_or_default();
         let is_accepted = self
             .propose(Command::TakeOverSource {
@@ -387,17 +391,18 @@ impl<'t> TakeoverRun<'t> {
         if !had_agent && view.agent(&name.agent)?.is_some() {
             self.report.agents.push(name.agent.to_string());
         }
-        if is_accepted && !had_source && copied.is_none() {
+        if is_accepted && !had_source && old_source.is_none() {
             self.report.bare_sources.push(name.to_string());
         }
         Ok(is_accepted)
     }
 
+    /// Adds the source's snapshots and pages to the catalog, skipping those whose content is incomplete.
     async fn import_roots(&mut self, history: &History<'_>) -> Result<()> {
         let view = self.gc.catalog.view();
         let mut parent: Option<(VaultId, &Links)> = None;
-        for (found, genuine) in history {
-            let root = &found.root;
+        for (stored, genuine) in history {
+            let root = &stored.root;
             if has_record(&view, root.snapshot)? {
                 continue;
             }
@@ -417,8 +422,8 @@ impl<'t> TakeoverRun<'t> {
                 let page = NewPage {
                     id: root.snapshot,
                     number: root.sequence,
-                    root_hash: found.hash,
-                    root_len: found.len,
+                    root_hash: stored.hash,
+                    root_len: stored.len,
                     previous: root.previous,
                     files: genuine.files.clone(),
                 };
@@ -431,7 +436,7 @@ impl<'t> TakeoverRun<'t> {
             } else {
                 Command::TakeBackSnapshot {
                     as_of_index,
-                    snapshot: Box::new(self.snapshot_record(found)?),
+                    snapshot: Box::new(self.snapshot_record(stored)?),
                 }
             };
             self.propose_as(Actor::System, command).await?;
@@ -439,10 +444,10 @@ impl<'t> TakeoverRun<'t> {
         Ok(())
     }
 
-    /// Builds a snapshot record from its root and the old catalog's record. The old catalog's counted time came from
-    /// another clock, so hold and undo periods restart.
-    fn snapshot_record(&self, found: &StoredRoot) -> Result<Snapshot> {
-        let bare = self.gc.snapshot_from_root(found)?;
+    /// Builds a snapshot record from its root and, if it matches, the old catalog's record. The old catalog's counted
+    /// time is not comparable with this one's, so hold and undo periods start again.
+    fn snapshot_record(&self, stored: &StoredRoot) -> Result<Snapshot> {
+        let bare = self.gc.snapshot_from_root(stored)?;
         let is_same = |old: &&&Snapshot| {
             (old.root_hash, old.root_len, old.vault, &old.source, old.sequence)
                 == (
@@ -502,8 +507,13 @@ fn bare_source(name: &SourceRef, history: &History<'_>, now: u64) -> Source {
                 kind: kind.clone(),
                 settings: "{}".into(),
                 members: Vec::new(),
-                // Otherwise a restore would ignore the stream, and logs would look like a missed backup.
-                journal: match history.iter().filter(|(found, _)| found.root.is_journal).count() {
+                // Infer the journal mode from the roots. Without it, a restore would ignore the stream, and a log
+                // source, which has no snapshots, would appear to have missed its backups.
+                journal: match history
+                    .iter()
+                    .filter(|(stored, _)| stored.root.is_journal)
+                    .count()
+                {
                     0 => None,
                     pages if pages == history.len() => Some(JournalMode::Only),
                     _ => Some(JournalMode::Continuous),

@@ -29,6 +29,8 @@ const DRY_RUN: GcOptions = GcOptions {
     beside: false,
 };
 
+/// Runs a collection. With `ignore_undo`, first advances the clock by a day, because snapshots deleted within the last
+/// day are always retained.
 async fn gc(world: &World, options: GcOptions) -> Result<GcReport> {
     if options.ignore_undo {
         world.clock.advance(DAY);
@@ -88,6 +90,7 @@ async fn garbage() -> Garbage {
     let ids = (dead.0, sparse.0, kept_pack.0);
     let old = world.back_up(&[dead, sparse, kept_pack], &[first.id]).await;
     world.back_up(&[], &[second.id]).await;
+    // The undo period is 1,000 seconds.
     world.delete(old, 1_000_000).await;
     Garbage {
         world,
@@ -186,7 +189,7 @@ async fn deleted_snapshot_is_retained_for_its_undo_period() {
         (0, 3, 0)
     );
     world.clock.advance(Duration::from_secs(1_001));
-    // Catalog time advances only with log entries.
+    // Catalog time advances only with log entries, which the run itself appends.
     let report = gc(&world, keep).await.unwrap();
     assert_eq!((report.snapshots_forgotten, report.packs_deleted), (1, 1));
 }
@@ -487,7 +490,8 @@ async fn orphans_are_removed_unless_the_store_is_newer_than_the_catalog() {
     let name = ObjectName::root(&VAULT, &session.snapshot);
     world.store.put(&name, root.into()).await.unwrap();
     world.finish(&session).await;
-    // One that only a newer catalog can have known, whether its number was given out again since or not.
+    // A root that only a newer catalog can have committed is retained, whether its sequence number is still unused (99)
+    // or has been reused (1).
     for sequence in [99, 1] {
         let newer = SnapshotId([8; 16]);
         let later = world.root_with(&session, &[top.id], |clear| {

@@ -53,7 +53,8 @@ impl Gc {
         unknown.dead = take_dead(view, &mut roots, false)?;
         let forgotten = view.roots_gone()?.into_iter();
         unknown.dead.extend(forgotten.filter(|root| roots.remove(root)));
-        // Another leader forgot these, and this member had not followed the tombstones yet.
+        // In a cluster, another leader may have forgotten roots that this member has not deleted from its own store
+        // yet. The catalog has tombstones for them.
         if view.roster()?.is_some() {
             for root in roots.clone() {
                 if view.root_forgotten_at(root.1)?.is_some() && roots.remove(&root) {
@@ -77,8 +78,9 @@ impl Gc {
         Ok(unknown)
     }
 
-    /// Returns the roots that a newer catalog may have committed. Call this only while no requests are served: a root
-    /// of an open session has then been submitted by that session.
+    /// Returns the roots that a newer catalog may have committed. Call this only while no requests are served. No
+    /// commit is in progress then, so the root of a session that the catalog shows as open may also have been committed
+    /// by a newer catalog.
     pub(super) async fn roots_to_reimport(&self, view: &CatalogView) -> Result<Vec<RootId>> {
         let mut roots = self.roots_without_record(view).await?;
         if !roots.is_empty() {
@@ -92,8 +94,8 @@ impl Gc {
         Ok(roots.into_iter().collect())
     }
 
-    /// Counts how many of these roots are still in the store and not in the catalog. Roots that were being rejected
-    /// during the listing are gone by now.
+    /// Counts how many of these roots are still in the store and not in the catalog. This excludes roots whose commit
+    /// was being rejected during the listing, because they have been deleted since.
     pub(super) async fn count_unknown(&self, view: &CatalogView, kept: &[RootId]) -> Result<u64> {
         let mut count = 0;
         for root in kept {
@@ -188,6 +190,8 @@ pub(super) fn has_record(view: &CatalogView, id: SnapshotId) -> Result<bool> {
 
 /// Removes from `roots` those whose backup session has a known outcome in this catalog, and returns the dead ones. A
 /// session that merely ended proves nothing, because a newer catalog may have recorded its commit.
+///
+/// `all_sessions_ended` means that no session is running, even if the catalog records some as open.
 pub(super) fn take_dead(
     view: &CatalogView,
     roots: &mut BTreeSet<RootId>,
@@ -202,7 +206,7 @@ pub(super) fn take_dead(
         let root = (session.vault, session.snapshot);
         // If the session committed, its snapshot existed and has since been forgotten.
         let is_dead = session.given_up || session.state == SessionState::Committed;
-        // An open session's root is stored just before its commit, unless all sessions have ended.
+        // The root of a running session is stored just before its commit, so it is neither dead nor unknown.
         let is_decided = is_dead || (session.state == SessionState::Open && !all_sessions_ended);
         // Check the catalog after reading the session, because a commit may have been applied since the store was
         // listed.

@@ -24,13 +24,15 @@ use holdfast_core::{VaultId, limits};
 
 /// The newest snapshot in which marking found an unreadable object.
 pub(super) struct Unreadable {
+    /// Names the snapshot in messages.
     pub owner: String,
     pub reason: String,
     pub committed_index: u64,
 }
 
 impl Unreadable {
-    /// The error to report after the rest of the vault has been collected.
+    /// The error to report after the rest of the vault has been collected. `verb` is "freed", or "would free" for a dry
+    /// run.
     pub fn error(self, verb: &str, bytes: u64) -> Error {
         let text = format!(
             "{}. Garbage collection {verb} {} MiB of newer data in its vault, and keeps all packs that it may need. {REMEDY}",
@@ -43,7 +45,8 @@ impl Unreadable {
 
 const REMEDY: &str = "Run `holdfastctl verify`, then back up the source again, restore the object from another store, or delete the snapshot. A deleted snapshot is removed after a day at the earliest, even with `--ignore-undo-period`";
 
-/// The error that skips a whole vault, for damage that gives no bound on the packs that a repair needs.
+/// The error that skips a whole vault. It is used when the packs that the damaged snapshot may need cannot be narrowed
+/// down.
 pub(super) fn skip_vault_error(owner: &str, reason: &str) -> Error {
     Error::corrupt(
         owner,
@@ -52,7 +55,7 @@ pub(super) fn skip_vault_error(owner: &str, reason: &str) -> Error {
 }
 
 impl Gc {
-    /// The log index up to which all packs must be kept unchanged.
+    /// Returns a log index. All packs that were registered up to that index must be kept unchanged.
     pub(super) async fn protected_until(
         &self,
         view: &CatalogView,

@@ -16,6 +16,7 @@ use std::collections::VecDeque;
 const HASH_BATCH: usize = 1024 * 1024;
 /// Bytes at the end of a pack that are kept in memory until the pack is complete.
 const TAIL_MAX: usize = DIRECTORY_MAX + TRAILER_LEN;
+/// Length of the hash at the end of a pack.
 const HASH_LEN: u64 = 32;
 
 /// A complete pack whose content matches its ID.
@@ -34,6 +35,7 @@ pub(super) struct Receiving {
     announced: Announced,
     vault: VaultId,
     hashing: Hashing,
+    /// The first bytes of the pack, which contain its vault and key epoch.
     head: Vec<u8>,
     tail: TrailingFrames,
     received_len: u64,
@@ -179,6 +181,7 @@ fn refused(pack: PackId, reason: &str) -> Error {
 
 /// Hashes the first `len` bytes of a pack, which exclude the final hash, in batches on the blocking thread pool.
 struct Hashing {
+    /// `None` while a blocking task has the hasher.
     hasher: Option<blake3::Hasher>,
     remaining: u64,
     pending: Vec<Bytes>,

@@ -13,7 +13,7 @@ use holdfast_store::ObjectKind;
 use std::collections::BTreeSet;
 use tokio::sync::{mpsc, oneshot};
 
-/// A queued registration: the pack, the members that hold it, and the channel for the outcome.
+/// A queued registration: the pack, the IDs of the controllers that hold it, and the channel for the outcome.
 type QueuedPack = (
     PackRegistration,
     BTreeSet<u64>,
@@ -57,6 +57,7 @@ async fn run(catalog: Catalog, mut queue: mpsc::Receiver<QueuedPack>) {
     let mut batch: Vec<QueuedPack> = Vec::with_capacity(limits::REGISTER_BATCH);
     while queue.recv_many(&mut batch, limits::REGISTER_BATCH).await > 0 {
         let packs = batch.iter().map(|(pack, ..)| pack.clone()).collect();
+        // The controllers that hold every pack of the batch.
         let holders = batch
             .iter()
             .map(|(_, holders, _)| holders.clone())
@@ -74,7 +75,7 @@ async fn run(catalog: Catalog, mut queue: mpsc::Receiver<QueuedPack>) {
 }
 
 fn send_outcomes(waiting: Vec<oneshot::Sender<Result<PackOutcome>>>, reply: Result<Reply>) {
-    let failed: Box<dyn Fn() -> Error> = match reply {
+    let make_error: Box<dyn Fn() -> Error> = match reply {
         Ok(Reply::Packs(outcomes)) if outcomes.len() == waiting.len() => {
             for (reply_to, outcome) in waiting.into_iter().zip(outcomes) {
                 // A caller that has stopped waiting retries later.

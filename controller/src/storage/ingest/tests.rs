@@ -8,6 +8,7 @@ use holdfast_store::{
     fault::{Fault, Step},
 };
 
+/// Uploads `bytes` in frames of 1,000 bytes. Returns whether the pack was already stored.
 async fn upload(world: &World, session: &Session, announced: Announced, bytes: Vec<u8>) -> Result<bool> {
     let frames: Vec<_> = bytes
         .chunks(1000)
@@ -226,7 +227,8 @@ async fn wal_may_use_half_of_the_reserve_and_data_none_of_it() {
     };
     // Stay far from both limits, because other programs use this file system too.
     let free = world.store.space().await.unwrap().free;
-    for (at, (reserve, is_accepted)) in [
+    // `is_accepted` is for a backup session and a WAL session, in that order.
+    for (case, (reserve, is_accepted)) in [
         (free / 2, [true, true]),
         (free / 2 * 3, [false, true]),
         (free.saturating_mul(3), [false, false]),
@@ -241,7 +243,7 @@ async fn wal_may_use_half_of_the_reserve_and_data_none_of_it() {
             Some(reserve),
         );
         for (session, is_accepted) in [&data, &wal].into_iter().zip(is_accepted) {
-            let (pack, ..) = tree(&format!("{at}{}", session.is_journal), 3, 1000);
+            let (pack, ..) = tree(&format!("{case}{}", session.is_journal), 3, 1000);
             let announced = Announced {
                 pack: pack.0,
                 len: pack.1.len() as u64,

@@ -128,11 +128,11 @@ impl UploadGuard<'_> {
     /// Takes the pack's interrupted upload, if one was kept.
     pub(super) fn resume(&self) -> Option<Receiving> {
         let mut table = self.uploads.0.lock();
-        let at = table
+        let index = table
             .interrupted
             .iter()
             .position(|upload| upload.pack == self.pack)?;
-        table.interrupted.remove(at).map(|upload| upload.receiving)
+        table.interrupted.remove(index).map(|upload| upload.receiving)
     }
 
     /// Keeps the received bytes for the next attempt.

@@ -1,8 +1,8 @@
 //! Implements a policy's `after` setting: a snapshot or WAL page is acknowledged only once it can be restored from the
 //! named sites too.
 //!
-//! That requires every pack that its vault has so far, because it may rely on any of them. It also requires the earlier
-//! roots, because WAL is useful only without gaps.
+//! The site then needs every pack that the vault has so far, because the new root may rely on any of them. It also
+//! needs the earlier roots, because WAL is useful only without gaps.
 
 use super::{
     Sites, blocking, members,
@@ -25,10 +25,11 @@ use holdfast_core::{ErrorKind, Name, SnapshotId, SourceRef, UnixMillis, VaultId}
 use holdfast_store::ObjectKind;
 use std::{sync::Arc, time::Duration};
 
-/// How long one attempt waits for a site: (for a snapshot, for WAL). The second is shorter, because WAL accumulates on
-/// its server meanwhile.
+/// How long one attempt waits for a site: `.0` for a snapshot, `.1` for WAL. The WAL timeout is shorter, because WAL
+/// accumulates on its server meanwhile.
 const SITE_TIMEOUTS: (Duration, Duration) = (Duration::from_secs(1800), Duration::from_secs(120));
-/// Maximum number of immediate attempts at a copy. It is repeated when the store may have lost objects meanwhile.
+/// Maximum number of immediate attempts at a copy. A copy is repeated if the store's epoch changed during it, which
+/// means that the store may have lost objects.
 const COPY_ATTEMPTS_MAX: usize = 3;
 
 /// A root that is waiting to be acknowledged.
@@ -36,7 +37,7 @@ pub(crate) struct PendingAcknowledgement<'a> {
     pub session: &'a Session,
     pub id: SnapshotId,
     pub root: &'a Bytes,
-    /// When everything that the root references was found in the primary store.
+    /// When the check ran that found all of the root's data in the primary store.
     pub checked_at: UnixMillis,
 }
 
@@ -71,7 +72,8 @@ impl Sites {
     /// Waits until the root may be acknowledged. On `Unavailable`, the agent retries.
     pub(crate) async fn before_acknowledging(&self, pending: PendingAcknowledgement<'_>) -> Result<()> {
         let (view, source) = (self.catalog.view(), &pending.session.source);
-        // A store remains in sync for this source only if it receives this root too.
+        // A store is in sync for a source if it has all the source's earlier roots. Clear that state for every store
+        // now; it is set again only for the stores that receive this root too.
         let take_sync_state = |replica: Arc<Replica>| {
             let mut state = replica.state.lock();
             let in_sync_epoch = state.in_sync_sources.remove(source).then_some(state.epoch);
@@ -82,23 +84,23 @@ impl Sites {
         let Some(policy) = policy_of(&view, source)?.filter(|policy| !policy.after.is_empty()) else {
             return Ok(());
         };
-        let (primary, waits) = (primary_sites(&view)?, policy.on_unavailable.is_wait());
+        let (primary, must_wait) = (primary_sites(&view)?, policy.on_unavailable.is_wait());
         let mut copies = Vec::new();
         let mut sites = Vec::new();
         for site in &policy.after {
             // Once a site is marked as degraded, acknowledgements do not wait for it until it has caught up.
-            if !primary.contains(site) && (waits || view.get(&keys::degraded(site, source))?.is_none()) {
+            if !primary.contains(site) && (must_wait || view.get(&keys::degraded(site, source))?.is_none()) {
                 sites.push(site);
                 copies.push(self.copy_to_site(site, &replicas, &pending));
             }
         }
         for (site, copied) in sites.into_iter().zip(join_all(copies).await) {
             let Err(why) = copied else { continue };
-            if waits {
+            if must_wait {
                 let text = format!("policy {} is waiting for site {site}: {why}", policy.name);
                 // `Fenced` makes the agent reopen the journal, which is refused before it sends any data.
-                let reopens = pending.session.is_journal && self.check_reachable(source).is_err();
-                let kind = if reopens {
+                let must_reopen = pending.session.is_journal && self.check_reachable(source).is_err();
+                let kind = if must_reopen {
                     ErrorKind::Fenced
                 } else {
                     ErrorKind::Unavailable
@@ -161,7 +163,8 @@ impl Sites {
         Err(Error::refused(ErrorKind::Unavailable, text))
     }
 
-    /// A new root may rely on any pack of its vault, and an archived pack cannot be restored.
+    /// Fails if the store has moved any object of the vault to an archive tier. A new root may rely on any pack of its
+    /// vault, and an archived pack cannot be restored.
     async fn check_not_archived(&self, replica: &Replica, vault: VaultId) -> Result<()> {
         let (view, archived) = (self.catalog.view(), replica.state.lock().archived.clone());
         if archived.is_empty() {
@@ -180,7 +183,8 @@ impl Sites {
         .await
     }
 
-    /// Returns `false` if the listing that the copy relied on is no longer valid.
+    /// Copies the root and everything it needs to one store. Returns `false` if the listing that the copy relied on is
+    /// no longer valid.
     async fn try_copy(
         &self,
         replica: &Arc<Replica>,
@@ -198,17 +202,19 @@ impl Sites {
         };
         self.check_not_archived(replica, vault).await?;
         let kind = ObjectKind::Root(vault, pending.id);
-        let mut earlier = Vec::new();
+        let mut earlier_roots = Vec::new();
         if in_sync_epoch != Some(epoch) {
             let (view, replica) = (self.catalog.view(), Arc::clone(replica));
-            earlier = blocking(move || {
+            earlier_roots = blocking(move || {
                 objects::roots(&view, |root| {
                     root.vault == vault && root.kind != kind && !replica.has(root)
                 })
             })
             .await?;
         }
-        transfer.copy_vault(vault, earlier, pending.checked_at).await?;
+        transfer
+            .copy_vault(vault, earlier_roots, pending.checked_at)
+            .await?;
         if pending.session.is_journal {
             transfer.write_uncommitted_root(kind, vault, pending.root).await?;
         } else {

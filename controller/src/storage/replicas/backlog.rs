@@ -24,8 +24,9 @@ pub(super) struct Backlog {
 }
 
 impl Backlog {
-    /// `missing` was read after `mark` and before `as_of`.
+    /// Creates a backlog of the `missing` objects. The caller must read `mark` first, then `missing`, then `as_of`.
     pub fn new(missing: Vec<Object>, mark: Watermark, as_of: u64) -> Self {
+        // Only packs have a log index.
         let (packs, mut roots): (Vec<_>, Vec<_>) =
             missing.into_iter().partition(|object| object.index.is_some());
         roots.sort_by_key(|root| std::cmp::Reverse(root.at));
@@ -61,6 +62,7 @@ impl Backlog {
         let roots = self
             .roots
             .split_off(self.roots.len().saturating_sub(ROOTS_PER_TURN));
+        // The result is the number of objects that have no intact copy.
         self.has_lost_objects |= transfer
             .copy_vault_as_of(vault, roots, u64::MAX, self.as_of)
             .await?

@@ -87,15 +87,16 @@ impl Sites {
     async fn verify_secondary(&self, replica: &Arc<Replica>, read_data: bool) -> Result<(usize, usize)> {
         let old_inventory = {
             let mut state = replica.state.lock();
+            // Force a new listing. The old one shows which objects the store used to have.
             state.listed_at = None;
             state.inventory.clone().unwrap_or_default()
         };
         let transfer = Transfer::begin(self, replica).await?;
-        let (view, listed) = (self.catalog.view(), Arc::clone(replica));
+        let (view, shared_replica) = (self.catalog.view(), Arc::clone(replica));
         let is_expected = move |object: &Object| {
             object.is_in(&old_inventory)
-                || listed.has(object)
-                || listed.state.lock().damaged.contains(&object.kind)
+                || shared_replica.has(object)
+                || shared_replica.state.lock().damaged.contains(&object.kind)
         };
         let expected = blocking(move || objects::all(&view, is_expected)).await?;
         let mut lost = 0;

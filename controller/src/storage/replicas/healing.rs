@@ -71,6 +71,8 @@ impl Sites {
         Ok(Some(bytes))
     }
 
+    /// Returns an intact copy of the object and the secondary store that supplied it. If a copy is damaged too, tries
+    /// to splice it with the previous damaged copy, starting with `damaged` from the primary store.
     async fn read_copy(&self, object: Object, mut damaged: Bytes) -> Result<Option<(Bytes, Arc<Replica>)>> {
         for replica in self.replicas() {
             if replica.state.lock().is_unreachable() {
@@ -96,6 +98,7 @@ impl Sites {
         Ok(None)
     }
 
+    /// Refills the primary store after each listing of a secondary store, and retries while objects are missing.
     pub(super) async fn keep_primary_filled(&self, verify: &Verify) {
         loop {
             let is_listed = tokio::time::timeout(REFILL_BACKOFF, self.listed.notified())
@@ -109,6 +112,7 @@ impl Sites {
         }
     }
 
+    /// Copies the objects that the primary store lacks from secondary stores, then rechecks the recorded damage.
     async fn refill(&self, verify: &Verify) -> Result<()> {
         let view = self.catalog.view();
         let (started_at, inventory) = (view.catalog_time()?, objects::list(&*self.primary).await?);
@@ -132,7 +136,8 @@ impl Sites {
                 .map(|object| async move { (object.vault, self.read_intact(object).await) })
                 .buffer_unordered(TRANSFERS_MAX);
             while let Some((vault, read)) = reads.next().await {
-                // The primary store rejects repairs, so fetching the rest would be pointless.
+                // An object was bypassed, so the primary store rejects repairs, and fetching the rest would be
+                // pointless.
                 if !self.bypassed.lock().is_empty() {
                     return Ok(());
                 }
@@ -200,6 +205,7 @@ fn splice(one: &[u8], other: &[u8], is_intact: impl Fn(&[u8]) -> bool) -> Option
         return None;
     }
     let mut bytes = one.to_vec();
+    // Try every combination: each bit of `choice` selects the copy that supplies one differing range.
     for choice in 1..1_usize << ranges.len() {
         for (bit, range) in ranges.iter().enumerate() {
             let from = if (choice >> bit) & 1 == 1 { other } else { one };

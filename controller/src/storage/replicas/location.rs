@@ -33,6 +33,7 @@ pub(super) async fn open(
 
 /// Writes the owner file of the store with this ID.
 pub(super) async fn claim(document: &StoreDocument, id: StoreId, cluster: ClusterId) -> Result<()> {
+    // Only a bucket has credentials.
     match &document.credentials {
         Some(file) => Ok(open_bucket(document, file, id).await?.set_owner(cluster).await?),
         None => Ok(lock_directory(document, id).await?.set_owner(cluster).await?),
@@ -158,7 +159,8 @@ impl Sites {
     }
 }
 
-/// Checks that an offline restore could read a bucket. A bucket of another cluster is not written to.
+/// Checks that an offline restore could read a bucket. The check writes to the bucket, so it is skipped for a bucket of
+/// another cluster.
 async fn probe(document: &StoreDocument, id: StoreId, cluster: ClusterId) -> Result<()> {
     let Some(file) = &document.credentials else {
         return Ok(());

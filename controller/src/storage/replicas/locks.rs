@@ -33,14 +33,15 @@ pub(super) async fn keep_renewed(sites: Arc<Sites>, replica: Arc<Replica>) {
     if !replica.document.object_lock {
         return;
     }
-    let (mut backoff, mut checked) = (Backoff::between((POLL_INTERVAL, BACKOFF_MAX)), None);
+    let (mut backoff, mut sampled_listing) = (Backoff::between((POLL_INTERVAL, BACKOFF_MAX)), None);
     loop {
         tokio::time::sleep(backoff.advance()).await;
         let listed_at = replica.state.lock().listed_at;
         let mut outcome = Ok(());
-        if listed_at.is_some() && listed_at != checked {
+        // Sample the locks once after each listing of the store.
+        if listed_at.is_some() && listed_at != sampled_listing {
             outcome = sites.sample_locks(&replica).await;
-            checked = listed_at.filter(|_| outcome.is_ok());
+            sampled_listing = listed_at.filter(|_| outcome.is_ok());
         }
         let error = sites.renew_if_due(&replica).await.and(outcome).err();
         match &error {
@@ -54,8 +55,9 @@ pub(super) async fn keep_renewed(sites: Arc<Sites>, replica: Arc<Replica>) {
 }
 
 impl Sites {
-    /// Spot-checks the locks of the oldest root and of protected roots. A bucket that was copied to another service has
-    /// lost all its locks.
+    /// Spot-checks the locks of the oldest root and of protected roots, because a bucket that was copied to another
+    /// service has lost all its locks. If the oldest root is unlocked, resets the recorded lock date, which makes a
+    /// renewal due.
     async fn sample_locks(&self, replica: &Arc<Replica>) -> Result<()> {
         let (view, listed) = (self.catalog.view(), Arc::clone(replica));
         let roots = blocking(move || objects::roots(&view, |root| listed.has(root))).await?;
@@ -92,6 +94,7 @@ impl Sites {
             return Ok(());
         };
         let (view, started_at) = (self.catalog.view(), self.catalog.now());
+        // A renewal is due once half of the period has passed. A date more than one period ahead is not trusted either.
         let is_fresh = |until| (started_at + period / 2..=started_at + period).contains(&until);
         let Some(record) = replica
             .record(&view)?
@@ -101,7 +104,7 @@ impl Sites {
         };
         let locker = Locker::open(self, replica, &*self.attach(replica).await?).await?;
         let mut objects = blocking(move || objects::all(&view, |_| true)).await?;
-        // This includes objects that a delete marker hides.
+        // Keep the objects that the bucket has in any version, including those that a delete marker hides.
         objects.retain(|object| locker.bucket.version_count(&object.name()) > 0);
         // Use the service's clock: a controller whose clock is years ahead would set locks that cannot be lifted.
         locker.lock(objects, locker.bucket.now() + period).await?;
@@ -148,6 +151,7 @@ impl<'a> Locker<'a> {
     /// Locks these objects, their vaults' keys, the store marker and the catalog backups. A damaged object causes an
     /// error, but only after all others are locked.
     pub async fn lock(&self, objects: Vec<Object>, until: UnixMillis) -> Result<()> {
+        // `None` stands for the store marker.
         self.bucket.lock(None, until).await?;
         let without_key = self.lock_keys(&objects, until).await?;
         let mut damaged = without_key.map(|vault| format!("a key object of vault {vault}"));
@@ -229,10 +233,10 @@ impl<'a> Locker<'a> {
         let was_read = name
             .kind()
             .is_some_and(|kind| self.replica.state.lock().read_and_locked.contains(&kind));
-        let is_known = (self.is_renewal || was_read)
+        let is_trusted = (self.is_renewal || was_read)
             && self.bucket.version_count(name) == 1
             && self.bucket.lock_end(name).await?.is_some();
-        if !is_known && !self.bucket.choose(name, max, is_genuine).await? {
+        if !is_trusted && !self.bucket.choose(name, max, is_genuine).await? {
             return Ok(false);
         }
         self.bucket.lock(Some(name), until).await?;
@@ -240,7 +244,7 @@ impl<'a> Locker<'a> {
             .state
             .lock()
             .read_and_locked
-            .extend(name.kind().filter(|_| !is_known));
+            .extend(name.kind().filter(|_| !is_trusted));
         Ok(true)
     }
 }

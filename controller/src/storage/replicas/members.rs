@@ -19,7 +19,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 impl Sites {
-    /// Returns once every member site for which the source waits holds all packs, and this root if it is committed.
+    /// Waits until every controller site in the policy's `after` holds all packs, and also `root` if it is committed.
     pub(crate) async fn wait_for_members(&self, session: &Session, root: SnapshotId) -> Result<()> {
         let view = self.catalog.view();
         if view.roster()?.is_none() {
@@ -32,15 +32,16 @@ impl Sites {
         };
         let deadline = Instant::now() + TIMEOUT;
         loop {
-            // Read this first: the entry that clears the pending root also records which members lack it.
+            // Read this before the members' state: the entry that clears the pending root also records which members
+            // lack it.
             let is_stored = view.pending_root(root)?.is_none();
             let Some(site) = lagging_site(&view, &policy, is_stored)? else {
                 return Ok(());
             };
             if Instant::now() >= deadline {
-                // The agent then reopens the journal, and is refused before it sends anything.
-                let reopens = session.is_journal && is_stored;
-                let kind = if reopens {
+                // `Fenced` makes the agent reopen the journal, which is refused before it sends any data.
+                let must_reopen = session.is_journal && is_stored;
+                let kind = if must_reopen {
                     ErrorKind::Fenced
                 } else {
                     ErrorKind::Unavailable
@@ -86,6 +87,8 @@ pub(super) fn check_in_sync(view: &CatalogView, policy: &Policy) -> Result<()> {
     })
 }
 
+/// The first controller site in the policy's `after` that has no in-sync member. Until `is_root_stored`, every such
+/// site counts as lagging.
 fn lagging_site(view: &CatalogView, policy: &Policy, is_root_stored: bool) -> Result<Option<Name>> {
     let Some(roster) = view.roster()? else {
         return Ok(None);

@@ -1,13 +1,13 @@
 //! Ownership of secondary stores. Only one controller at a time may delete from a store, because two that share vaults
 //! would each delete packs that the other needs.
 //!
-//! A rebuilt cluster has a different ID, and does not touch the store until an operator claims it. A clone has the same
-//! ID, and is detected by the stamp in the owner file. Each stamp is recorded in the catalog first, so a new leader
-//! recognises the stamps of its predecessors. A controller writes a stamp before it first uses a store and before it
-//! deletes there.
+//! A rebuilt cluster has a different ID, and does not touch the store until an operator claims it. A clone, such as a
+//! copied virtual machine, has the same ID, and is detected by the stamp in the owner file. Each stamp is recorded in
+//! the catalog first, so a new leader recognises the stamps of its predecessors. A controller writes a stamp before it
+//! first uses a store and before it deletes there.
 //!
-//! The high bits of a stamp hold the cluster's generation. Controllers that a forced failover has replaced do not touch
-//! the store.
+//! A stamp's `generation` is a counter that increases with each stamp. Its high bits hold the cluster generation, which
+//! a forced failover advances. Controllers of an older cluster generation do not touch the store.
 //!
 //! **Architecture invariant.** After any change of the owner file by another writer, the file is stamped and then the
 //! store is listed, before anything counts as copied. The stamp stops the other writer, which checks the file before
@@ -28,15 +28,16 @@ use holdfast_proto::v1;
 use holdfast_store::{Owner, OwnerStamp, Store};
 use std::sync::Arc;
 
-/// Whether another catalog issued the stamp that was found. An earlier generation is no evidence of that: a write may have failed, or
-/// arrived late from a former leader.
+/// Whether the stamp `found` in the store was issued by another catalog than the one that `recorded` its own last
+/// stamp. A stamp with a lower counter is no evidence of that: the last write may have failed, or a former leader's
+/// write may have arrived late.
 fn is_from_clone(found: Option<OwnerStamp>, recorded: Option<OwnerStamp>) -> bool {
     found
         .zip(recorded)
         .is_some_and(|(found, recorded)| found != recorded && found.generation >= recorded.generation)
 }
 
-/// The generation of the cluster that stamped the file.
+/// The cluster generation in the owner file's stamp.
 fn cluster_generation(owner: Owner) -> Option<u64> {
     owner.stamp().map(|stamp| split::generation_of(stamp.generation))
 }
@@ -48,7 +49,8 @@ impl Sites {
         Ok(owner.admits(replica.cluster) && cluster_generation(owner) <= Some(own_generation))
     }
 
-    /// Fails unless this cluster owns the store. If the owner file has changed, the store's epoch ends and it must be listed again.
+    /// Fails unless this cluster owns the store. If the owner file has changed, the store's listing becomes invalid and
+    /// a new epoch begins.
     pub(super) async fn check_owner(&self, replica: &Replica, store: &dyn Store) -> Result<()> {
         let _guard = replica.maintenance.lock().await;
         self.check_owner_locked(replica, store).await
@@ -84,7 +86,8 @@ impl Sites {
             );
             return Err(Error::refused(ErrorKind::Conflict, text));
         }
-        // A catalog that used the store before stamps existed has issued none.
+        // If this catalog has watermarks but no stamp, it used the store before stamps existed. Any stamp in the file
+        // then comes from a clone, so compare with a stamp that precedes all others.
         let unstamped = OwnerStamp {
             instance: 0,
             generation: 0,
@@ -155,7 +158,8 @@ impl Sites {
             location::claim(&replica.document, replica.id, replica.cluster).await?;
             replica.close().await;
         } else if let Err(error) = self.check_owner(&replica, &*store).await {
-            // The check runs so that the claim also covers a clone that has not been noticed yet.
+            // The check is run for its side effect: it records a clone that has not been noticed yet, so that this
+            // claim clears that state too.
             tracing::warn!(store = %name, %error, "cannot check the owner file before claiming the store");
         }
         let command = Command::Replica(ReplicaChange::Claim { name: name.clone() });

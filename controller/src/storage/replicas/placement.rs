@@ -15,7 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 /// The requirements that policies place on one site.
 #[derive(Debug, Default, Clone)]
 pub(crate) struct SiteRequirements {
-    /// The site's vaults, each with the strictest lag limit of any policy.
+    /// The site's vaults, each with the strictest lag limit of any policy, in milliseconds.
     pub vaults: BTreeMap<VaultId, u64>,
     /// Sources whose acknowledgements wait while the site is offline.
     pub waiting: BTreeSet<SourceRef>,
@@ -76,7 +76,7 @@ impl Placement {
         self.sites
             .get(site)
             .iter()
-            .flat_map(|demand| demand.vaults.keys().copied())
+            .flat_map(|requirements| requirements.vaults.keys().copied())
             .collect()
     }
 }
@@ -109,6 +109,7 @@ pub(super) fn policy_of(view: &CatalogView, source: &SourceRef) -> Result<Option
         .policy(&plan.policy)?
         .map(|record| Policy::from_json(&record.document));
     match policy.transpose() {
+        // Without secondary stores, an unreadable policy does not block acknowledgements.
         Err(_) if view.replicas()?.is_empty() => Ok(None),
         policy => {
             policy.map_err(|error| Error::corrupt(format!("policy {}", plan.policy), error.to_string()))

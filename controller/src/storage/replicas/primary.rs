@@ -72,6 +72,7 @@ impl Store for PrimaryWithFallback {
     }
 
     async fn heal(&self, name: &ObjectName) -> bool {
+        // A bypassed object counts as healed if one byte of it can be read from its secondary store.
         self.read_bypassed(name, 0, 1).await.is_some()
             || self.0.primary.heal(name).await
             || self.read_intact(name).await.is_some()

@@ -21,7 +21,7 @@ use holdfast_core::{ErrorKind, SnapshotId, UnixMillis, VaultId};
 use holdfast_proto::v1;
 use std::sync::Arc;
 
-/// A longer lock is assumed to be a mistyped year, and it could never be lifted.
+/// Maximum lock period. A longer one is probably a mistyped year, and a lock can never be lifted.
 const LOCK_YEARS_MAX: u64 = 30;
 
 impl Sites {
@@ -67,6 +67,7 @@ impl Sites {
         // Trigger a new check of the locks, which clears any warning about them.
         self.reloaded.notify_one();
         let Snapshot { hold, hold_until, .. } = self.visible_snapshot(id)?;
+        // Place a hold, or extend one that ends before `until`. A `hold_until` of 0 means that the hold never ends.
         if hold.is_empty() || (1..until).contains(&hold_until) {
             let reason = if hold.is_empty() {
                 format!("locked in store {}", replicas[0].document.name)
@@ -110,6 +111,7 @@ impl Sites {
         until: UnixMillis,
     ) -> Result<()> {
         let transfer = Transfer::begin(self, replica).await?;
+        // Only packs have a log index.
         let roots = objects
             .iter()
             .filter(|object| object.index.is_none())

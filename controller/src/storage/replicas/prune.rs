@@ -39,12 +39,13 @@ const REASON_CONTESTED: &str = "another controller has used the store; see `hold
 struct Surplus {
     /// Each with the time of its tombstone; `None` if the catalog never knew the root.
     roots: Vec<(ObjectKind, Option<UnixMillis>)>,
+    /// Each with its length in bytes.
     packs: Vec<(ObjectKind, u64)>,
 }
 
 impl Surplus {
     fn find(view: &CatalogView, replica: &Replica, vaults: &BTreeSet<VaultId>) -> Result<Self> {
-        let (inventory, early) = {
+        let (inventory, uncommitted_roots) = {
             let state = replica.state.lock();
             (
                 state.inventory.clone().unwrap_or_default(),
@@ -63,7 +64,7 @@ impl Surplus {
         for kind in inventory.into_keys() {
             if let ObjectKind::Root(vault, id) = kind
                 && vaults.contains(&vault)
-                && !early.contains(&kind)
+                && !uncommitted_roots.contains(&kind)
                 && Object::find(view, kind)?.is_none()
             {
                 surplus.roots.push((kind, view.root_forgotten_at(id)?));
@@ -81,7 +82,8 @@ impl Surplus {
 }
 
 impl Sites {
-    /// Stamps the owner file before a deletion, so that a clone lists the store again. Returns the epoch in which deleting is safe.
+    /// Stamps the owner file before a deletion, so that a clone lists the store again. Returns the store's current
+    /// epoch; deleting is safe only until that epoch changes.
     async fn announce_deletion(
         &self,
         replica: &Replica,
@@ -90,7 +92,7 @@ impl Sites {
     ) -> Result<u64> {
         let epoch = replica.state.lock().epoch;
         match self.stamp(replica, store).await {
-            // An operator must be able to prune a store that is too full for the file.
+            // An operator must be able to prune a store that is too full to write the owner file.
             Err(Error::Store(error)) if is_confirmed && !error.is_outage() => Ok(epoch),
             outcome => outcome.map(|()| epoch),
         }
@@ -253,14 +255,16 @@ impl Sites {
         if Split::read(&view)?.is_some() {
             return Ok(Some(REASON_SPLIT));
         }
-        // The replacement of a pack was registered before the pack was deleted.
+        // The store must already have the objects that replace the surplus ones. A pack's replacement was registered
+        // before the pack was deleted, so every pack up to the last deletion is needed.
         let mut last_deleted_index = 0;
         for (kind, _) in &surplus.packs {
             if let ObjectKind::Pack(id) = kind {
                 last_deleted_index = last_deleted_index.max(view.pack_deleted_at(*id)?.unwrap_or(0));
             }
         }
-        // The successor of a snapshot finished before the snapshot was forgotten.
+        // Likewise, a snapshot's successor finished before the snapshot was forgotten, so every object up to that time
+        // is needed.
         let now = view.catalog_time()?;
         let last_forgotten_at = surplus.roots.iter().map(|(_, at)| at.unwrap_or(now)).max();
         let is_needed = move |object: &Object| {

@@ -1,5 +1,8 @@
 //! The reconciler of one secondary store. It copies the difference between the catalog and the store's listing, so it
 //! needs no queue and can resume from any point after a crash.
+//!
+//! It works in *rounds*, in which each vault gets one *turn* at copying. The store's *epoch* is a counter that advances
+//! when the last listing can no longer be trusted; progress from an earlier epoch is discarded.
 
 use super::{
     DAY_MS, Placement, Sites,
@@ -34,13 +37,13 @@ use tokio::time::Instant;
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How often an idle bucket is checked, with one request.
 pub(super) const PROBE_INTERVAL_MS: u64 = 10 * 60 * 1000;
-/// How often that check also verifies that the newest object is present.
+/// How often an idle bucket is attached again, which also verifies that its newest object is present.
 const ATTACH_INTERVAL_MS: u64 = 3600 * 1000;
 /// Initial and maximum backoff after a failure.
 const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
 /// Initial and maximum backoff after a failed deletion. The store's credentials may lack that permission on purpose.
 const PRUNE_BACKOFF_MS: (u64, u64) = (2000, DAY_MS);
-/// The pause between rounds: its minimum, and its multiple of the time spent reading the catalog.
+/// The pause between rounds is the larger of `.0` and `.1` times the time spent reading the catalog.
 const ROUND_PAUSE: (Duration, u32) = (Duration::from_millis(200), 10);
 /// How long one vault copies before the next one's turn, unless the pause between rounds would be longer.
 const TURN_DURATION: Duration = Duration::from_secs(5);
@@ -59,8 +62,9 @@ struct Reconciler<'a> {
     /// After a failed deletion: when to try again, and the backoff.
     prune_retry: Option<(UnixMillis, u64)>,
     scrub: Scrub,
+    /// The time that this round spent reading the catalog.
     scan_time: Duration,
-    /// Keeps the connections to a bucket open. Includes the time at which it was last attached.
+    /// A bucket, kept here so that its connections stay open, and the time at which it was last attached.
     connected: Option<(Arc<dyn Store>, UnixMillis)>,
 }
 
@@ -69,8 +73,8 @@ struct Reconciler<'a> {
 struct Progress {
     epoch: u64,
     backlogs: HashMap<VaultId, Backlog>,
-    /// A prepared catalog backup, the applied index after it was made, and the vaults that have not yet finished a
-    /// later backlog.
+    /// A catalog backup that waits to be written, the applied index after it was prepared, and the vaults that have not
+    /// yet finished a backlog started at or after that index.
     catalog_backup: Option<(PreparedBackup, u64, BTreeSet<VaultId>)>,
     /// See [`Transfer::throttled`].
     idle_since: Option<Instant>,
@@ -133,7 +137,8 @@ pub(super) async fn run(sites: Arc<Sites>, replica: Arc<Replica>, verify: Verify
             reconciler.connected = None;
             let max_backoff = match (is_directory, is_offline) {
                 (true, true) => POLL_INTERVAL,
-                // Backups may be waiting for an unreachable bucket. One that responds charges for each attempt.
+                // A bucket that responds with errors charges for each attempt, so retry it rarely. An unreachable
+                // bucket gets the shorter default, because backups may be waiting for it.
                 (false, _) if !is_unreachable => Duration::from_millis(PROBE_INTERVAL_MS),
                 _ => BACKOFF.1,
             };
@@ -143,6 +148,7 @@ pub(super) async fn run(sites: Arc<Sites>, replica: Arc<Replica>, verify: Verify
             continue;
         }
         backoff = BACKOFF.0;
+        // Wait for a catalog change, unless a scrub has work to do. `Ok(Err(_))` means that the catalog has shut down.
         if !reconciler.scrub.is_running()
             && matches!(
                 tokio::time::timeout(POLL_INTERVAL, applied.changed()).await,
@@ -274,15 +280,15 @@ impl Reconciler<'_> {
         // Prepare the catalog backup before the backlogs, so that the store has everything it references once they are
         // copied.
         if self.progress.catalog_backup.is_none() {
-            let (catalog, backups, occasion) = (
+            let (catalog, backups, epoch_and_deletion) = (
                 &self.sites.catalog,
                 &mut self.catalog_backups,
                 (epoch, last_deletion),
             );
             backups.check(&transfer.store, epoch).await;
-            self.backup_due_at = backups.due_at(catalog, &vaults, occasion).await?;
+            self.backup_due_at = backups.due_at(catalog, &vaults, epoch_and_deletion).await?;
             if self.backup_due_at.take_if(|at| *at <= catalog.now()).is_some() {
-                let backup = PartialCatalogBackups::prepare(catalog, &vaults, occasion).await?;
+                let backup = PartialCatalogBackups::prepare(catalog, &vaults, epoch_and_deletion).await?;
                 self.progress.catalog_backup = Some((backup, view.applied_index(), vaults.clone()));
             }
         }
@@ -303,6 +309,7 @@ impl Reconciler<'_> {
             let text = "some objects have no intact copy in any store and cannot be copied; see `holdfastctl verify`";
             return Err(Error::refused(ErrorKind::Corrupt, text));
         }
+        // A backlog from an earlier round does not include newer data, so another round is needed.
         if is_resumed || !self.progress.backlogs.is_empty() {
             return Ok(false);
         }
@@ -314,7 +321,7 @@ impl Reconciler<'_> {
     async fn start_backlogs(&mut self, vaults: &BTreeSet<VaultId>) -> Result<()> {
         let (view, mut needs_backlog) = (self.sites.catalog.view(), BTreeSet::new());
         for vault in vaults {
-            // Garbage collection may have replaced the packs of an earlier backlog.
+            // Garbage collection may have replaced the packs of an existing backlog, which must then be computed again.
             let loss = view.vault_use(*vault)?.last_loss_index;
             if self
                 .progress
@@ -350,7 +357,8 @@ impl Reconciler<'_> {
         let replica = self.replica;
         let priority = |vault| placement.priority(&replica.document.site, vault);
         backlogs.sort_by_cached_key(|(vault, backlog)| (priority(*vault), backlog.bytes()));
-        // Every vault has a backlog in every round, but most are empty.
+        // Every vault has a backlog in every round, but most are empty. Only those with data count for the highest
+        // priority.
         let highest = backlogs.iter().find(|(_, backlog)| backlog.bytes() > 0);
         let highest = highest.map(|(vault, _)| priority(*vault)).unwrap_or_default();
         let (duration, mut has_lost_objects, mut damage) =
@@ -458,7 +466,8 @@ impl Reconciler<'_> {
         Ok(view.gc_run()?.is_none().then_some(last))
     }
 
-    /// Withdraws watermarks that are above a missing object, because they would understate the lag after a restart.
+    /// Withdraws the watermarks that claim to cover a missing object, because they would understate the lag after a
+    /// restart.
     async fn withdraw_marks(&self, missing: &[Object]) -> Result<()> {
         let record = self.replica.record(&self.sites.catalog.view())?;
         for (vault, mark) in record.map(|record| record.marks).unwrap_or_default() {
@@ -486,7 +495,8 @@ impl Reconciler<'_> {
             .record(&view)?
             .and_then(|record| record.marks.get(&vault).copied());
         let written_at = self.replica.state.lock().written_at.get(&vault).copied();
-        // Do not record a mark in every round, because the log entry itself triggers the next round.
+        // Record a watermark only if there is none or data was written since the last one. Each log entry triggers
+        // another round, so recording one in every round would never stop.
         if before.is_none_or(|before| written_at.is_some_and(|at| at >= before.time)) {
             self.sites
                 .propose_change(ReplicaChange::Mark {

@@ -1,5 +1,7 @@
-//! The state of one secondary store. The store is open only while it is in use, and is listed before any assumption is
-//! made about its contents.
+//! The state of one secondary store, which the code calls a `Replica`. The store is open only while it is in use, and
+//! is listed before any assumption is made about its contents.
+//!
+//! `Sites` is the set of all stores: the primary store and the secondary ones.
 
 use super::{
     DAY_MS, Sites, TRANSFERS_MAX, blocking, location,
@@ -36,7 +38,7 @@ const DAMAGE_BATCH: usize = 512;
 /// A secondary store, with its settings and its cached state.
 pub(super) struct Replica {
     pub id: StoreId,
-    /// The cluster of this controller.
+    /// The Holdfast cluster that this controller belongs to.
     pub cluster: ClusterId,
     pub document: StoreDocument,
     pub state: Mutex<ReplicaState>,
@@ -44,7 +46,7 @@ pub(super) struct Replica {
     pub transfers: Semaphore,
     /// Held while the store is listed, receives keys, or has its owner file checked or written.
     pub maintenance: Arc<tokio::sync::Mutex<()>>,
-    /// When these settings took effect in this tenure.
+    /// When these settings took effect in the current period of leadership.
     pub loaded_at: Instant,
     /// A weak reference, so that a disk can be unmounted whenever nothing is being copied.
     store: Arc<tokio::sync::Mutex<Option<Weak<dyn Store>>>>,
@@ -62,15 +64,17 @@ pub(super) struct ReplicaState {
     pub owner: Option<Owner>,
     /// When the store last responded, by catalog time and by the monotonic clock.
     pub last_contact: Option<(UnixMillis, Instant)>,
-    /// The newest object. If it is missing, the store was emptied or rolled back.
+    /// The newest object, which is looked up before the inventory is trusted. If it is missing, the store was emptied
+    /// or rolled back.
     sentinel: Option<ObjectKind>,
     /// Objects that are listed but damaged.
     pub damaged: HashSet<ObjectKind>,
     /// Objects that are needed but are in an archive tier.
     pub archived: HashSet<ObjectKind>,
-    /// Incremented whenever objects may have been lost. The next three fields are then reset.
+    /// Incremented whenever objects may have been lost, which also resets `cursors`, `in_sync_sources` and `key_count`.
+    /// Unrelated to the epoch of a vault's key.
     pub epoch: u64,
-    /// For each vault, the log index up to which the store has all packs.
+    /// For each vault, the Raft log index up to which the store has all registered packs.
     pub cursors: HashMap<VaultId, u64>,
     /// Sources for which the store has all earlier roots.
     pub in_sync_sources: HashSet<SourceRef>,
@@ -84,15 +88,16 @@ pub(super) struct ReplicaState {
     pub uncommitted_roots: HashSet<ObjectKind>,
     /// Why the store is unavailable.
     pub unavailable_reason: Option<String>,
-    /// The store counts as unavailable because another cluster owns it. It can still be read.
+    /// Whether the store counts as unavailable because another Holdfast cluster owns it. It can still be read.
     pub is_foreign: bool,
-    /// The store is present, but counts as unavailable because its marker cannot be read.
+    /// Whether the store is present, but counts as unavailable because its marker file cannot be read.
     pub is_unusable: bool,
-    /// The newest root of each vault that the catalog has never known.
+    /// For each vault, the newest root object in the store that the catalog has never known.
     pub newest_unknown: HashMap<VaultId, SnapshotId>,
-    /// Why the last renewal of locks failed.
+    /// Why the last renewal of the bucket's object locks failed.
     pub lock_error: Option<String>,
-    /// Objects that an unfinished pass has read and locked, so that the next attempt does not download them again.
+    /// Objects that an unfinished renewal of object locks has read and locked, so that the next attempt does not
+    /// download them again.
     pub read_and_locked: HashSet<ObjectKind>,
     /// The error of the reconciler's last round in which the store was available.
     pub error: Option<String>,
@@ -108,17 +113,20 @@ pub(super) struct ReplicaState {
 }
 
 impl ReplicaState {
+    /// Whether the store is unavailable for any reason other than having a different owner.
     pub fn is_unreachable(&self) -> bool {
         self.unavailable_reason.is_some() && !self.is_foreign
     }
 
+    /// Whether the store is offline, as opposed to present but foreign or unusable.
     pub fn is_absent(&self) -> bool {
         self.is_unreachable() && !self.is_unusable
     }
 
+    /// Records that an object was written to the store.
     pub fn add(&mut self, kind: ObjectKind, vault: VaultId, len: u64, now: UnixMillis) {
-        let before = self.inventory.as_mut().and_then(|all| all.insert(kind, len));
-        self.bytes = (self.bytes + len).saturating_sub(before.unwrap_or(0));
+        let replaced_len = self.inventory.as_mut().and_then(|all| all.insert(kind, len));
+        self.bytes = (self.bytes + len).saturating_sub(replaced_len.unwrap_or(0));
         self.archived.remove(&kind);
         self.sentinel = Some(kind);
         self.damaged.remove(&kind);
@@ -208,6 +216,7 @@ impl Replica {
             .is_some_and(|all| object.is_in(all))
     }
 
+    /// The catalog's record of this store; `None` if the store was removed.
     pub fn record(&self, view: &CatalogView) -> Result<Option<ReplicaRecord>> {
         Ok(view.replicas()?.into_iter().find(|record| record.id == self.id))
     }
@@ -235,6 +244,7 @@ impl Replica {
         *self.store.lock().await = None;
     }
 
+    /// Opens the store, or shares the handle that is already open. A failure marks the store as unavailable.
     pub async fn open(&self) -> Result<Arc<dyn Store>> {
         let opened = async {
             let mut slot = Arc::clone(&self.store).lock_owned().await;
@@ -283,16 +293,18 @@ fn recorded_damage(view: &CatalogView, id: StoreId) -> Result<HashSet<ObjectKind
 }
 
 impl Sites {
-    /// Records in the catalog which objects of a store are damaged, because a listing after a restart would not reveal
-    /// that.
+    /// Records in the catalog which objects of a store are damaged. A listing shows no damage, so the knowledge would
+    /// otherwise be lost in a restart.
     pub(super) async fn record_damage(&self, replica: &Replica) -> Result<()> {
         let view = self.catalog.view();
         let recorded = recorded_damage(&view, replica.id)?;
         let known = {
             let damaged = &mut replica.state.lock().damaged;
+            // Forget damage to objects that the catalog has deleted.
             damaged.retain(|kind| !matches!(Object::find(&view, *kind), Ok(None)));
             damaged.clone()
         };
+        // First record the new damage, then clear the records of objects that are no longer damaged.
         for (kinds, is_damaged) in [(&known - &recorded, true), (&recorded - &known, false)] {
             let names: Vec<_> = kinds
                 .into_iter()
@@ -319,10 +331,12 @@ impl Sites {
         Ok(store)
     }
 
+    /// Checks the store's owner, and replaces the inventory by a new listing if it can no longer be trusted.
     async fn refresh(&self, replica: &Replica, store: &dyn Store) -> Result<()> {
         let _guard = replica.maintenance.lock().await;
         let ownership = self.check_owner_locked(replica, store).await;
-        // A store of another cluster is listed once, because it may have later backups than the catalog.
+        // A store that another cluster owns is still listed once, because it may hold backups that are newer than the
+        // catalog.
         let may_list = {
             let state = replica.state.lock();
             ownership.is_ok() || (state.is_foreign && state.inventory.is_none())
@@ -373,6 +387,7 @@ impl Sites {
         state.inventory = Some(inventory);
         state.archived = archived;
         state.newest_unknown = unknown;
+        // If the ownership check failed, the inventory is kept but the store stays unavailable.
         ownership?;
         (
             state.listed_at,

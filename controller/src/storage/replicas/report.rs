@@ -1,5 +1,5 @@
-//! Reports the state of each secondary store and the objects that it lacks. They are counted from the catalog on every
-//! request, so that a stuck reconciler cannot hide a problem.
+//! Reports the state of each secondary store (`Replica`) and the objects that it lacks. Missing objects are counted
+//! from the catalog on every request, so that a stuck reconciler cannot hide a problem.
 
 use super::{
     DAY_MS, Placement, Sites, blocking,
@@ -50,8 +50,8 @@ pub(crate) struct ReplicaReport {
 }
 
 impl Sites {
-    /// The objects of these vaults that a store lacks. It uses the store's listing, or its watermarks if it has not
-    /// been listed since the start.
+    /// The objects of these vaults that a store lacks. They are determined from the store's listing. If the store has
+    /// not been listed yet, the catalog's watermarks are used, which record how far each vault was copied.
     pub(super) async fn missing_objects(
         &self,
         replica: &Arc<Replica>,
@@ -59,7 +59,7 @@ impl Sites {
     ) -> Result<Vec<Object>> {
         let (view, replica, vaults) = (self.catalog.view(), Arc::clone(replica), vaults.clone());
         blocking(move || {
-            let marks = replica
+            let watermarks = replica
                 .record(&view)?
                 .map(|record| record.marks)
                 .unwrap_or_default();
@@ -68,7 +68,9 @@ impl Sites {
                 if is_listed {
                     !replica.has(object)
                 } else {
-                    !marks.get(&object.vault).is_some_and(|mark| object.is_below(mark))
+                    !watermarks
+                        .get(&object.vault)
+                        .is_some_and(|mark| object.is_below(mark))
                 }
             };
             let mut missing = objects::roots(&view, |root| vaults.contains(&root.vault) && lacks(root))?;
@@ -76,7 +78,7 @@ impl Sites {
                 let cursor = if is_listed {
                     replica.state.lock().cursors.get(vault).copied()
                 } else {
-                    marks.get(vault).map(|mark| mark.index)
+                    watermarks.get(vault).map(|mark| mark.index)
                 };
                 missing.extend(objects::packs(&view, *vault, cursor.unwrap_or(0), lacks)?);
             }
@@ -85,7 +87,9 @@ impl Sites {
         .await
     }
 
-    /// For each store's location, the newest root of a vault that the catalog did not know at its last listing.
+    /// Finds snapshots and pages that are newer than the catalog knows. Returns the location of each store that had
+    /// unknown roots of `vault` at its last listing, with the newest of those roots. `in_primary` gives the primary
+    /// store's newest unknown root for each vault.
     pub(crate) fn newest_unknown(
         &self,
         vault: VaultId,
@@ -101,6 +105,7 @@ impl Sites {
             .collect()
     }
 
+    /// Builds the report of every secondary store.
     pub(crate) async fn reports(&self, placement: &Placement) -> Result<Vec<ReplicaReport>> {
         let mut reports = Vec::new();
         for replica in self.replicas() {
@@ -113,6 +118,7 @@ impl Sites {
             let mut lags: BTreeMap<VaultId, u64> = vaults.iter().map(|vault| (*vault, 0)).collect();
             for object in &missing {
                 let lag = lags.entry(object.vault).or_default();
+                // A lag of 0 means that nothing is missing, so a missing object counts as at least 1 ms.
                 *lag = now.saturating_sub(object.at).max(*lag).max(1);
             }
             let state = replica.state.lock();
@@ -121,23 +127,26 @@ impl Sites {
                 .map_or(replica.loaded_at, |(_, at)| at)
                 .elapsed()
                 > SILENCE_MAX;
-            let is_overdue = state
+            let is_probe_overdue = state
                 .last_contact
                 .is_none_or(|(at, _)| now.abs_diff(at) > 2 * PROBE_INTERVAL_MS);
-            let archived = (!state.archived.is_empty()).then(|| describe_archived(state.archived.len()));
+            let archive_error = (!state.archived.is_empty()).then(|| describe_archived(state.archived.len()));
             let (state_name, error) = match (
                 &state.unavailable_reason,
-                state.error.as_ref().or(archived.as_ref()),
+                state.error.as_ref().or(archive_error.as_ref()),
             ) {
                 (Some(reason), _) if state.is_foreign => ("foreign", reason.as_str()),
                 (Some(reason), _) if state.is_unusable => ("failing", reason.as_str()),
                 (Some(reason), _) => ("away", reason.as_str()),
                 (None, Some(reason)) => ("failing", reason.as_str()),
-                // A throttled copy can be silent for long; its lag is reported instead.
+                // A transfer with a bandwidth limit can be silent for a long time. A silent store that lacks objects
+                // therefore reports its lag instead.
                 _ if is_silent && missing.is_empty() => {
                     ("away", "the store has not responded for over an hour")
                 }
-                _ if state.listed_at.is_none() || (is_overdue && missing.is_empty()) => ("checking", ""),
+                _ if state.listed_at.is_none() || (is_probe_overdue && missing.is_empty()) => {
+                    ("checking", "")
+                }
                 _ if vaults.is_empty() => ("unused", ""),
                 _ if !missing.is_empty() || !state.is_settled => ("copying", ""),
                 _ if document.is_scrubbed() && record.scrubbed_day + 1 < now / DAY_MS => ("scrubbing", ""),
@@ -174,6 +183,7 @@ impl Sites {
                     0
                 },
             };
+            // Only packs have a log index.
             let missing_roots = missing
                 .iter()
                 .filter(|object| object.index.is_none())
@@ -198,8 +208,8 @@ impl Sites {
     }
 }
 
-/// When a store that receives these vaults will be full; 0 without a forecast. It is assumed to grow like the primary store,
-/// in proportion to its share of the data.
+/// Forecasts when a store that receives these vaults will be full; 0 without a forecast. The store is assumed to grow
+/// like the primary store, in proportion to its share of the data.
 fn full_at(view: &CatalogView, vaults: &BTreeSet<VaultId>, free: u64, now: UnixMillis) -> Result<UnixMillis> {
     let (mut placed_bytes, mut total_bytes) = (0, 0);
     for vault in view.vaults()? {
@@ -207,6 +217,7 @@ fn full_at(view: &CatalogView, vaults: &BTreeSet<VaultId>, free: u64, now: UnixM
         total_bytes += bytes;
         placed_bytes += if vaults.contains(&vault.id) { bytes } else { 0 };
     }
+    // Scale the free space up to the amount by which the primary store grows while this store fills.
     let Some(scaled) = u128::from(free)
         .saturating_mul(total_bytes)
         .checked_div(placed_bytes)

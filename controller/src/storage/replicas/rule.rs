@@ -1,4 +1,5 @@
-//! Evaluates the 3-2-1-1-0 backup rule. A part of the rule counts as met only if there is evidence for it.
+//! Evaluates the 3-2-1-1-0 backup rule: 3 copies, on 2 types of media, 1 of them offsite and 1 offline, with 0 errors.
+//! A part of the rule counts as met only if there is evidence for it.
 
 use super::{Placement, ReplicaReport};
 use crate::{
@@ -58,10 +59,11 @@ pub(crate) fn evaluate(
                 copies.push(store);
             }
         }
-        // A source without snapshots has no test restore.
+        // A source that has only a journal has no snapshot to test, so it needs no test restore.
         let is_tested = source.is_journal_only() || source.is_tested(now);
         // The original data on the source's host counts as the first copy.
-        let count = 1 + usize::from(is_primary_healthy) + copies.len();
+        let copy_count = 1 + usize::from(is_primary_healthy) + copies.len();
+        // `shortfalls` and `met` are in the order of `PARTS`. A shortfall names what the source lacks.
         let shortfalls = [
             if is_primary_healthy {
                 "recent test restore"
@@ -69,24 +71,26 @@ pub(crate) fn evaluate(
                 "intact primary store"
             }
             .into(),
-            format!("copies ({count} of 3)"),
+            format!("copies ({copy_count} of 3)"),
             "media types (1 of 2)".into(),
             "offline copy".into(),
             "offsite copy".into(),
         ];
         let met = [
             is_tested && is_primary_healthy,
-            count >= 3,
+            copy_count >= 3,
             copies.iter().any(|store| store.document.is_other_medium()),
             copies
                 .iter()
                 .any(|store| store.is_offline || store.status.locked_until > now),
-            // A removable disk is on site while it is plugged in, wherever it is normally kept.
+            // A removable disk is on site while it is plugged in, so it counts only while it is offline. Any other
+            // store counts only while it is online.
             copies
                 .iter()
                 .any(|store| store.document.offsite && store.is_offline == store.document.removable),
         ];
         for (((part, (_, step)), is_met), shortfall) in parts.iter_mut().zip(PARTS).zip(met).zip(shortfalls) {
+            // Only the first source that fails a part is reported.
             if part.is_met && !is_met {
                 part.is_met = false;
                 part.shortfall = shortfall;
@@ -97,8 +101,8 @@ pub(crate) fn evaluate(
     Ok(parts.into())
 }
 
-/// Whether a store counts as a copy of the source: it has a snapshot, its lag is within the limit, and it does not
-/// share the primary store's disk.
+/// Whether a store counts as a copy of the source. It must have one of the source's snapshots (or the first page of a
+/// journal-only source), lag no more than the policy allows, and not share the primary store's disk.
 pub(crate) fn counts_as_copy(
     view: &CatalogView,
     placement: &Placement,
@@ -124,6 +128,7 @@ pub(crate) fn counts_as_copy(
                     .contains(&ObjectKind::Root(page.vault, page.id))
         }));
     }
+    // Try the newest snapshot alone before reading a full page of snapshots.
     for limit in [1, limits::LIST_PAGE] {
         for snapshot in view.snapshots_of(&source.source, None, limit)?.items {
             let lags = store

@@ -1,4 +1,5 @@
-//! Rereads a daily share of a secondary store, so that corruption is found and repaired within a month.
+//! Rereads a daily share of a secondary store (`Replica`), so that corruption is found and repaired within a month. An
+//! object's hash assigns it to one day of the cycle. Days are counted from 1970.
 
 use super::{
     DAY_MS, Sites, TRANSFERS_MAX, blocking,
@@ -18,7 +19,7 @@ const COMBINED_OBJECTS_MAX: usize = 64;
 #[derive(Default)]
 pub(super) struct Scrub(Option<(u64, Vec<Object>)>);
 
-/// The last day that was scrubbed, if another day's share is due.
+/// Returns the last day whose share was scrubbed, or `None` if the store needs no scrub today.
 fn outdated_day(sites: &Sites, replica: &Replica, today: u64) -> Result<Option<u64>> {
     let last = replica
         .record(&sites.catalog.view())?
@@ -46,23 +47,24 @@ impl Scrub {
         if !self.is_running()
             && let Some(last) = outdated_day(sites, replica, today)?
         {
+            // Resume after the last scrubbed day, but never catch up on more than one full cycle.
             let day = (last + 1).clamp((today + 1).saturating_sub(SCRUB_DAYS), today);
             let replica = Arc::clone(replica);
             // The first day, from `day` onwards, whose share includes the object.
-            let day_of = move |object: &Object| {
+            let due_day = move |object: &Object| {
                 day + (u64::from(object.hash[1]) + SCRUB_DAYS - day % SCRUB_DAYS) % SCRUB_DAYS
             };
             let mut due = blocking(move || {
-                objects::all(&view, |object| day_of(object) <= today && replica.has(object))
+                objects::all(&view, |object| due_day(object) <= today && replica.has(object))
             })
             .await?;
-            let through = if due.len() <= COMBINED_OBJECTS_MAX {
+            let last_day = if due.len() <= COMBINED_OBJECTS_MAX {
                 today
             } else {
                 day
             };
-            due.retain(|object| day_of(object) <= through);
-            self.0 = Some((through, due));
+            due.retain(|object| due_day(object) <= last_day);
+            self.0 = Some((last_day, due));
         }
         let Some((day, remaining)) = &mut self.0 else {
             return Ok(());

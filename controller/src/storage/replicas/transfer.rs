@@ -1,4 +1,5 @@
-//! Copies a vault to a secondary store in the order that keeps the store restorable: keys, packs, roots.
+//! Copies a vault to a secondary store (`Replica`) in the order that keeps the store restorable: key objects, then
+//! packs, then root objects.
 
 use super::{
     Sites, TRANSFERS_MAX, blocking,
@@ -64,7 +65,7 @@ impl<'a> Transfer<'a> {
     }
 
     /// Applies the store's bandwidth limit and copy window. An `Interrupted` error then means that the window has
-    /// closed. The bandwidth has been unused since `idle_since`.
+    /// closed. `idle_since` is the time from which unused bandwidth counts towards the first object.
     pub fn throttled(self, idle_since: Instant) -> Self {
         Self {
             throttle: Some(Mutex::new(idle_since)),
@@ -77,23 +78,25 @@ impl<'a> Transfer<'a> {
         self.throttle.map(Mutex::into_inner)
     }
 
-    /// Copies packs from the end of the list for about `duration`, and at least one pack. [`Self::copy_vault_as_of`]
-    /// reports those that failed.
+    /// Takes packs from the end of the list and copies them for about `duration`, but at least one. Packs without an
+    /// intact copy are skipped here; [`Self::copy_vault_as_of`] reports them.
     pub async fn copy_some_packs(&self, packs: &mut Vec<Object>, duration: Duration) -> Result<()> {
         let rate = self.replica.document.bandwidth();
-        let mut budget = rate.map_or(u64::MAX, |rate| rate.saturating_mul(duration.as_secs()).max(1));
+        let mut bytes_left = rate.map_or(u64::MAX, |rate| rate.saturating_mul(duration.as_secs()).max(1));
         let deadline = Instant::now() + duration;
-        let turn = std::iter::from_fn(move || {
-            let pack = packs.pop_if(|_| budget > 0 && Instant::now() < deadline)?;
-            budget = budget.saturating_sub(pack.len);
+        let batch = std::iter::from_fn(move || {
+            let pack = packs.pop_if(|_| bytes_left > 0 && Instant::now() < deadline)?;
+            bytes_left = bytes_left.saturating_sub(pack.len);
             Some(pack)
         });
-        self.copy_all(turn).await.map(drop)
+        self.copy_all(batch).await.map(drop)
     }
 
     /// Copies all packs that the vault has now, then `roots`. Returns the number of objects with no intact copy in any
-    /// store. A pack that was known to be damaged before `checked_at` does not block the roots, because nothing that
-    /// was checked since then relies on it.
+    /// store.
+    ///
+    /// Such a lost pack fails the call, because the roots may need it. The exception is a pack whose damage was
+    /// recorded before `checked_at`: no root that passed its commit check after that relies on the pack.
     pub async fn copy_vault(
         &self,
         vault: VaultId,
@@ -137,6 +140,7 @@ impl<'a> Transfer<'a> {
         Ok(lost.len() + self.copy_all(roots.into_iter()).await?.lost.len())
     }
 
+    /// Brings the store's key objects up to date if the catalog's number of them has changed.
     pub async fn copy_keys(&self) -> Result<()> {
         let view = self.sites.catalog.view();
         let count = key_count(&view)?;
@@ -148,13 +152,15 @@ impl<'a> Transfer<'a> {
         Ok(())
     }
 
-    /// Copies the vault's missing packs, and returns those with no intact copy in any store.
+    /// Copies the vault's missing packs that were registered up to log index `as_of`. Returns those with no intact copy
+    /// in any store.
     async fn copy_packs(&self, vault: VaultId, as_of: u64) -> Result<Vec<Object>> {
         for _ in 0..ATTEMPTS_MAX {
             let (view, replica) = (self.sites.catalog.view(), Arc::clone(self.replica));
-            let (applied, loss) = (view.applied_index(), view.vault_use(vault)?.last_loss_index);
-            // After garbage collection, later packs may hold the data of earlier roots.
-            let index = if loss <= as_of {
+            let (applied, last_loss_index) = (view.applied_index(), view.vault_use(vault)?.last_loss_index);
+            // If the vault has lost packs after `as_of`, garbage collection may have moved data of earlier roots to
+            // later packs. All current packs are then copied.
+            let through_index = if last_loss_index <= as_of {
                 as_of.min(applied)
             } else {
                 applied
@@ -163,21 +169,24 @@ impl<'a> Transfer<'a> {
                 let state = replica.state.lock();
                 (state.epoch, state.cursors.get(&vault).copied().unwrap_or(0))
             };
-            let is_wanted =
-                move |pack: &Object| (loss > as_of || pack.index <= Some(as_of)) && !replica.has(pack);
+            let is_wanted = move |pack: &Object| {
+                (last_loss_index > as_of || pack.index <= Some(as_of)) && !replica.has(pack)
+            };
             let missing = blocking(move || objects::packs(&view, vault, cursor, is_wanted)).await?;
             let skipped = self.copy_all(missing.into_iter()).await?;
-            let is_outdated =
-                loss <= as_of && self.sites.catalog.view().vault_use(vault)?.last_loss_index > as_of;
+            let is_outdated = last_loss_index <= as_of
+                && self.sites.catalog.view().vault_use(vault)?.last_loss_index > as_of;
             let mut state = self.replica.state.lock();
-            // The live data of a deleted pack has moved to a newer pack, so look again.
+            // Start again if packs were deleted, because their live data has moved to newer packs, or if the store may
+            // have lost objects meanwhile.
             if skipped.has_deleted || is_outdated || state.epoch != epoch {
                 continue;
             }
+            // The cursor stops before the first lost pack, so that the next transfer tries that pack again.
             let first_lost = skipped.lost.iter().filter_map(|pack| pack.index).min();
             state.cursors.insert(
                 vault,
-                first_lost.map_or(index, |lost| index.min(lost.saturating_sub(1))),
+                first_lost.map_or(through_index, |lost| through_index.min(lost.saturating_sub(1))),
             );
             return Ok(skipped.lost);
         }
@@ -251,7 +260,8 @@ impl<'a> Transfer<'a> {
         objects::write(&*self.store, kind, bytes)
             .await
             .map_err(|error| match error.kind() {
-                // Deleting snapshots, which helps the primary store, frees nothing in a store that is behind.
+                // Replace the generic advice to delete snapshots. That helps the primary store, but frees nothing in a
+                // store that is behind.
                 ErrorKind::NoSpace => Error::refused(
                     ErrorKind::NoSpace,
                     "the store is full; add space, or see `holdfastctl store prune`",
@@ -265,7 +275,8 @@ impl<'a> Transfer<'a> {
         Ok(())
     }
 
-    /// Writes a root that the catalog has not accepted yet. It therefore never replaces an existing root.
+    /// Writes a root object that the catalog has not accepted yet. Because it may still be refused, it never replaces
+    /// an existing root.
     pub async fn write_uncommitted_root(&self, kind: ObjectKind, vault: VaultId, root: &Bytes) -> Result<()> {
         let (name, catalog) = (kind.into(), &self.sites.catalog);
         let conflict = || {

@@ -24,7 +24,7 @@ const TRACED_BLOBS_MAX: usize = 100_000;
 /// Maximum number of snapshots that are walked, newest first, to find affected ones.
 const WALKED_SNAPSHOTS_MAX: usize = 200;
 
-/// The damage found in one verification run.
+/// Collects the damaged packs of one verification run, and traces each to the snapshots that it affects.
 pub(super) struct DamageTracer<'a> {
     verify: &'a Verify,
     view: &'a CatalogView,
@@ -51,42 +51,45 @@ impl<'a> DamageTracer<'a> {
         }
     }
 
-    pub fn add(&mut self, mut found: DamagedPack) {
-        found
+    /// Adds a damaged pack. If its lost blobs would exceed `TRACED_BLOBS_MAX`, the list is dropped and the entire pack
+    /// counts as lost.
+    pub fn add(&mut self, mut damaged: DamagedPack) {
+        damaged
             .lost
             .take_if(|lost| self.lost_blob_count + lost.len() > TRACED_BLOBS_MAX);
-        if let Some(lost) = &mut found.lost {
+        if let Some(lost) = &mut damaged.lost {
             lost.shrink_to_fit();
             self.lost_blob_count += lost.len();
         }
-        self.packs.push((found, BTreeSet::new()));
+        self.packs.push((damaged, BTreeSet::new()));
     }
 
     /// Returns all damaged packs with the snapshots that they affect, within the tracing limits.
     pub async fn find_affected(mut self) -> Result<Vec<(DamagedPack, BTreeSet<SnapshotId>)>> {
         let mut vaults: HashMap<VaultId, VaultLosses> = HashMap::new();
-        for (number, (found, _)) in self.packs.iter().enumerate().take(TRACED_PACKS_MAX) {
-            let lost = vaults.entry(found.pack.vault).or_default();
-            match &found.lost {
+        for (pack_index, (damaged, _)) in self.packs.iter().enumerate().take(TRACED_PACKS_MAX) {
+            let losses = vaults.entry(damaged.pack.vault).or_default();
+            match &damaged.lost {
                 Some(entries) => {
                     for entry in entries {
-                        lost.chunks.entry(entry.id).or_default().push(number);
+                        losses.chunks.entry(entry.id).or_default().push(pack_index);
                     }
                 }
                 None => {
-                    lost.packs.insert(found.pack.id, number);
+                    losses.packs.insert(damaged.pack.id, pack_index);
                 }
             }
         }
-        for (vault, lost) in vaults {
-            if !lost.chunks.is_empty() || !lost.packs.is_empty() {
-                self.trace(vault, &lost).await?;
+        for (vault, losses) in vaults {
+            if !losses.chunks.is_empty() || !losses.packs.is_empty() {
+                self.trace(vault, &losses).await?;
             }
         }
         Ok(self.packs)
     }
 
-    async fn trace(&mut self, vault: VaultId, lost: &VaultLosses) -> Result<()> {
+    /// Walks the vault's visible snapshots, and adds each to the damaged packs that it needs.
+    async fn trace(&mut self, vault: VaultId, losses: &VaultLosses) -> Result<()> {
         let reader = LinkReader {
             store: Arc::clone(&self.verify.store),
             index: Arc::clone(&self.verify.index),
@@ -99,7 +102,12 @@ impl<'a> DamageTracer<'a> {
                 continue;
             }
             walked += 1;
-            if walked > WALKED_SNAPSHOTS_MAX || self.packs.iter().all(|(_, s)| s.len() >= AFFECTED_MAX) {
+            if walked > WALKED_SNAPSHOTS_MAX
+                || self
+                    .packs
+                    .iter()
+                    .all(|(_, affected)| affected.len() >= AFFECTED_MAX)
+            {
                 return Ok(());
             }
             // An unreadable root is reported as a separate finding.
@@ -109,23 +117,25 @@ impl<'a> DamageTracer<'a> {
             let Ok(root) = RootClear::decode(&bytes) else {
                 continue;
             };
-            for number in walk(&reader, lost, root.links.0).await? {
-                self.packs[number].1.insert(snapshot.id);
+            for pack_index in walk(&reader, losses, root.links.0).await? {
+                self.packs[pack_index].1.insert(snapshot.id);
             }
         }
         Ok(())
     }
 }
 
-/// Returns the indexes of the damaged packs that any blob reachable from these links needs.
-async fn walk(reader: &LinkReader, lost: &VaultLosses, links: Vec<Link>) -> Result<BTreeSet<usize>> {
-    // Only tree nodes are remembered, so a data chunk that occurs twice is looked up twice.
-    let mut seen = IdSet::<14>::default();
+/// Returns the indexes, in `DamageTracer::packs`, of the damaged packs that have lost a blob reachable from these
+/// links.
+async fn walk(reader: &LinkReader, losses: &VaultLosses, links: Vec<Link>) -> Result<BTreeSet<usize>> {
+    // Only tree nodes are remembered, so a data chunk that occurs twice is looked up twice. The set compares the first
+    // 2 + 14 bytes of an ID.
+    let mut seen_nodes = IdSet::<14>::default();
     let mut needed = BTreeSet::new();
-    let mut nodes: Vec<ChunkId> = Vec::new();
+    let mut unread_nodes: Vec<ChunkId> = Vec::new();
     let mut links = links;
     loop {
-        links.retain(|link| !link.is_node || seen.insert(&link.id));
+        links.retain(|link| !link.is_node || seen_nodes.insert(&link.id));
         links.sort_unstable();
         links.dedup();
         for part in links.chunks(limits::IDS_PER_QUERY) {
@@ -136,10 +146,10 @@ async fn walk(reader: &LinkReader, lost: &VaultLosses, links: Vec<Link>) -> Resu
                 .await?;
             for (link, locations) in part.iter().zip(locations) {
                 let empty = Vec::new();
-                let damaged_packs = lost.chunks.get(&link.id).unwrap_or(&empty);
+                let damaged_packs = losses.chunks.get(&link.id).unwrap_or(&empty);
                 let lost_packs: Vec<usize> = locations
                     .iter()
-                    .filter_map(|location| lost.packs.get(&location.pack).copied())
+                    .filter_map(|location| losses.packs.get(&location.pack).copied())
                     .collect();
                 // A chunk is lost only if none of its locations is intact.
                 if !locations.is_empty() && damaged_packs.len() + lost_packs.len() >= locations.len() {
@@ -147,8 +157,8 @@ async fn walk(reader: &LinkReader, lost: &VaultLosses, links: Vec<Link>) -> Resu
                 }
             }
         }
-        nodes.extend(links.iter().filter(|link| link.is_node).map(|link| link.id));
-        let batch = nodes.split_off(nodes.len().saturating_sub(NODES_AT_ONCE));
+        unread_nodes.extend(links.iter().filter(|link| link.is_node).map(|link| link.id));
+        let batch = unread_nodes.split_off(unread_nodes.len().saturating_sub(NODES_AT_ONCE));
         if batch.is_empty() {
             return Ok(needed);
         }

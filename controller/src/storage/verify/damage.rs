@@ -37,10 +37,11 @@ impl Verify {
         if damaged.is_empty() && intact.is_empty() {
             return Ok(());
         }
-        // Update the index before the log entry. A commit check that still relied on these packs is then older than the
-        // entry, and is refused.
+        // Update the index before proposing the log entry. A commit check that still relied on these packs then has a
+        // log index below that entry, so the catalog refuses its commit.
         let packs = damaged.to_vec();
         self.index.blocking(move |index| index.distrust(&packs)).await?;
+        // This command also carries damage. `whole` lists the packs that are intact again.
         let command = Command::RegisterPacks {
             packs: Vec::new(),
             damaged: damaged.to_vec(),

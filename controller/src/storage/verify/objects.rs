@@ -107,36 +107,38 @@ impl Verify {
         Ok(())
     }
 
+    /// Describes what is wrong with a page's root object; `None` if it is intact.
     async fn page_problem(&self, page: &JournalPage) -> Result<Option<String>> {
         let bytes = match page_object(&*self.store, page).await {
             Ok(bytes) => bytes,
             Err(error) => return problem_text(error).map(Some),
         };
-        let clear = match RootClear::decode(&bytes) {
-            Ok(clear) => clear,
+        let root = match RootClear::decode(&bytes) {
+            Ok(root) => root,
             Err(error) => return Ok(Some(error.to_string())),
         };
-        let is_expected = clear.is_journal
-            && clear.vault == page.vault
-            && clear.snapshot == page.id
-            && clear.source == page.source
-            && clear.sequence == page.number;
+        let is_expected = root.is_journal
+            && root.vault == page.vault
+            && root.snapshot == page.id
+            && root.source == page.source
+            && root.sequence == page.number;
         Ok((!is_expected).then(|| "it is the root of a different page".to_owned()))
     }
 
+    /// Describes what is wrong with a snapshot's root object; `None` if it is intact.
     async fn root_problem(&self, snapshot: &Snapshot) -> Result<Option<String>> {
         let bytes = match root_object(&*self.store, snapshot).await {
             Ok(bytes) => bytes,
             Err(error) => return problem_text(error).map(Some),
         };
-        let clear = match RootClear::decode(&bytes) {
-            Ok(clear) => clear,
+        let root = match RootClear::decode(&bytes) {
+            Ok(root) => root,
             Err(error) => return Ok(Some(error.to_string())),
         };
-        let is_expected = clear.vault == snapshot.vault
-            && clear.snapshot == snapshot.id
-            && clear.source == snapshot.source
-            && clear.sequence == snapshot.sequence;
+        let is_expected = root.vault == snapshot.vault
+            && root.snapshot == snapshot.id
+            && root.source == snapshot.source
+            && root.sequence == snapshot.sequence;
         Ok((!is_expected).then(|| "it is the root of a different snapshot".to_owned()))
     }
 
@@ -144,8 +146,9 @@ impl Verify {
     pub(super) async fn check_keys(&self, view: &CatalogView, report: &mut Report) -> Result<()> {
         let admins = admin_keys(view)?;
         for vault in view.vaults()? {
-            let wanted = view.key_objects(vault.id)?;
-            let mut found = vec![false; wanted.len()];
+            let in_catalog = view.key_objects(vault.id)?;
+            // For each of the catalog's key objects, whether the store has it.
+            let mut found = vec![false; in_catalog.len()];
             for name in self.key_names(vault.id).await? {
                 report.summary.objects += 1;
                 let bytes = match self.store.get(&name, limits::KEY_OBJECT_MAX).await {
@@ -157,12 +160,12 @@ impl Verify {
                     }
                 };
                 // The catalog also has key objects from before a takeover, which other administrators signed.
-                if !wanted.iter().any(|object| *object == bytes)
+                if !in_catalog.iter().any(|object| *object == bytes)
                     && let Err(error) = verify_signature_only(&bytes, &admins, vault.id)
                 {
                     report.finding(name.as_str(), &error.to_string(), &[]).await?;
                 }
-                if let Some(index) = wanted.iter().position(|object| *object == bytes) {
+                if let Some(index) = in_catalog.iter().position(|object| *object == bytes) {
                     found[index] = true;
                 }
             }
@@ -224,7 +227,7 @@ impl Verify {
     }
 
     /// Whether the catalog knows an object, waiting briefly if it is a journal page. A page is stored just before it is
-    /// appended, and is removed again if it is refused.
+    /// appended, and is removed again if it is refused. A root that has disappeared therefore also returns `true`.
     async fn is_known_soon(
         &self,
         name: &ObjectName,

@@ -39,9 +39,9 @@ impl Verify {
         read_data: bool,
         report: &mut Report,
     ) -> Result<()> {
-        let mut damage = DamageTracer::new(self, view);
+        let mut tracer = DamageTracer::new(self, view);
         let known_damaged = view.damaged_packs(None)?;
-        let known_damaged: HashSet<PackId> = known_damaged.into_iter().map(|damage| damage.id).collect();
+        let known_damaged: HashSet<PackId> = known_damaged.into_iter().map(|tracer| tracer.id).collect();
         let mut list = paged(|after, limit| view.packs(after, limit));
         while let Some(packs) = list.next_page()? {
             let (mut damaged, mut intact) = (Vec::new(), Vec::new());
@@ -54,6 +54,7 @@ impl Verify {
                 } else {
                     self.check_pack_metadata(pack).await?
                 };
+                // Try to repair a damaged pack from another store, and check the result.
                 let found = match found {
                     Some(found) if found.is_damaged && self.store.heal(&ObjectName::pack(&pack.id)).await => {
                         self.check_pack_metadata(pack).await?
@@ -68,12 +69,12 @@ impl Verify {
                 // A concurrent garbage collection may have deleted the pack.
                 if view.pack_exists(pack.id)? {
                     damaged.extend((found.is_damaged && !was_damaged).then_some(pack.id));
-                    damage.add(found);
+                    tracer.add(found);
                 }
             }
             self.record_pack_states(&damaged, &intact).await?;
         }
-        for (found, snapshots) in damage.find_affected().await? {
+        for (found, snapshots) in tracer.find_affected().await? {
             let snapshots: Vec<SnapshotId> = snapshots.into_iter().collect();
             let problem = if found.is_damaged {
                 format!("{}; {REPAIR_HINT}", found.problem)
@@ -83,13 +84,15 @@ impl Verify {
             let name = ObjectName::pack(&found.pack.id);
             report.finding(name.as_str(), &problem, &snapshots).await?;
         }
-        // Packs of open sessions are on disk shortly before they are registered.
-        let open = view.open_sessions()?;
-        if open.iter().any(|session| !session.is_journal) {
+        // A backup's packs are on disk shortly before they are registered, so unreferenced packs are not reported while
+        // a backup runs.
+        let open_sessions = view.open_sessions()?;
+        if open_sessions.iter().any(|session| !session.is_journal) {
             return Ok(());
         }
-        // The session of a stream is always open.
-        let overdue = if open.is_empty() {
+        // A stream's session is always open, so it must not disable the check. Instead, a pack is reported only if it
+        // stays unregistered for the grace period.
+        let overdue = if open_sessions.is_empty() {
             None
         } else {
             Some(self.overdue_packs(view).await?)
@@ -102,8 +105,8 @@ impl Verify {
         .await
     }
 
-    /// Returns the packs that are not registered. If there are any, it first waits long enough for an upload to
-    /// register its pack.
+    /// Lists the packs that are not registered. If there are any, it then waits long enough for an upload to register
+    /// its pack, so the caller must look each one up again.
     async fn overdue_packs(&self, view: &CatalogView) -> Result<HashSet<PackId>> {
         let mut found = HashSet::new();
         let mut listing = Listing::new(&*self.store, Area::Packs);

@@ -1,7 +1,8 @@
 //! Checks that a vault's packs still exist when a backup starts, because deduplication consults only the index.
 //!
-//! The backup waits for the oldest packs only. Damage found later in the background makes the commit check request the data again,
-//! or puts the source at risk if the snapshot is already committed.
+//! The backup waits only until the oldest packs are checked; the rest are checked in the background. If that finds
+//! damage before the commit, the commit check requests the data again. If the snapshot is already committed, the source
+//! is reported as at risk.
 
 use super::Verify;
 use crate::{
@@ -55,6 +56,7 @@ impl PresenceChecks {
         }
     }
 
+    /// Whether a background check of the vault is due. If so, records that it was requested now.
     fn claim_background_check(&self, vault: VaultId) -> bool {
         let mut requested = self.requested.lock();
         let is_due = requested

@@ -12,17 +12,19 @@ use holdfast_store::{Area, ObjectName};
 /// Creates two snapshots. Both reference the first pack; only the second references the other pack.
 async fn world_with_two_snapshots() -> (World, [PackId; 2], [SnapshotId; 2]) {
     let world = World::new().await;
-    let (one, top, files) = tree("one", 20, 2_000);
+    // A pack with a directory of 20 files of 2,000 bytes. A pack is a pair of its ID and its bytes.
+    let (first_pack, top, files) = tree("one", 20, 2_000);
     let mut packer = Packer::new(VAULT);
-    let more = packer.data("more", 2_000);
-    let second = packer.node(&[top, more, files[0]]);
-    let two = packer.finish();
-    let packs = [one.0, two.0];
-    let first = world.back_up(&[one], &[top.id]).await;
-    let second = world.back_up(&[two], &[second.id]).await;
+    let extra_file = packer.data("more", 2_000);
+    let second = packer.node(&[top, extra_file, files[0]]);
+    let second_pack = packer.finish();
+    let packs = [first_pack.0, second_pack.0];
+    let first = world.back_up(&[first_pack], &[top.id]).await;
+    let second = world.back_up(&[second_pack], &[second.id]).await;
     (world, packs, [first, second])
 }
 
+/// Flips one bit of the byte at offset `at`, modulo the file's length.
 fn flip_bit(path: &std::path::Path, at: usize) {
     let mut bytes = std::fs::read(path).unwrap();
     let at = at % bytes.len();
@@ -31,6 +33,7 @@ fn flip_bit(path: &std::path::Path, at: usize) {
 }
 
 #[tokio::test]
+// The argument of `findings` selects whether every byte is read.
 async fn an_intact_store_has_no_findings() {
     let (world, ..) = world_with_two_snapshots().await;
     assert_eq!(world.findings(false).await, []);
@@ -84,8 +87,8 @@ async fn a_lost_pack_names_all_snapshots_that_need_it() {
 async fn damaged_blob_with_another_copy_affects_no_snapshot() {
     let (world, packs, _) = world_with_two_snapshots().await;
     let (_, session) = world.open("web1").await;
-    let (again, ..) = tree("one", 20, 2_000);
-    world.send(&session, &again).await.unwrap();
+    let (duplicate_pack, ..) = tree("one", 20, 2_000);
+    world.send(&session, &duplicate_pack).await.unwrap();
     flip_bit(&world.pack_file(&packs[0]), 3_000);
     let findings = world.findings(true).await;
     assert_eq!(findings.len(), 1);

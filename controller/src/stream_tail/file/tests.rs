@@ -48,7 +48,7 @@ fn append(log: &mut TailLog, frames: &[Frame]) -> bool {
     log.append(log.state.version, frames, NO_RESERVE).unwrap()
 }
 
-/// A tail with one synced write for each frame.
+/// A tail that was opened in tenure 7 by writer 1, with `count` frames and one synced write for each.
 fn filled(count: u64) -> (TempDir, TailLog) {
     let dir = tempfile::tempdir().unwrap();
     let mut log = log_without_file(&dir);
@@ -59,6 +59,7 @@ fn filled(count: u64) -> (TempDir, TailLog) {
     (dir, log)
 }
 
+/// Overwrites one payload byte of the frame at index `number` in the file.
 fn damage(log: &TailLog, number: usize) {
     let at = TAIL_HEADER_LEN + number * (TAIL_FRAME_OVERHEAD + SEALED_LEN) + TAIL_FRAME_OVERHEAD + 1;
     let file = File::options().write(true).open(&log.path).unwrap();
@@ -74,11 +75,11 @@ fn frames_and_version_survive_trimming_and_a_restart() {
     assert_eq!(log.state.version, version);
     assert!(append(&mut log, &frames(5..7)));
 
-    let mut again = restarted(&dir);
-    assert_eq!(again.state, log.state);
-    assert_eq!(again.read().unwrap(), frames(3..7));
-    assert_eq!(again.state.ranges.len(), 1);
-    assert!(!again.append(version, &frames(7..8), NO_RESERVE).unwrap());
+    let mut reloaded = restarted(&dir);
+    assert_eq!(reloaded.state, log.state);
+    assert_eq!(reloaded.read().unwrap(), frames(3..7));
+    assert_eq!(reloaded.state.ranges.len(), 1);
+    assert!(!reloaded.append(version, &frames(7..8), NO_RESERVE).unwrap());
 }
 
 #[test]
@@ -100,6 +101,7 @@ fn damage_is_reported_until_a_writer_continues() {
     let mut log = restarted(&dir);
     assert!(log.state.is_damaged && !log.state.has(Version::default()));
     assert!(!append(&mut log, &frames(4..5)));
+    // `begin` and `salvage` take a tenure and a writer number.
     assert!(log.export().is_err() && log.begin(8, 1, CLAIM).is_err() && log.trim(|_| true).is_err());
 
     log.salvage(8, 1, None).unwrap();

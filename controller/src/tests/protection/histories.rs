@@ -14,7 +14,7 @@ use std::{cell::RefCell, collections::BTreeSet, env};
 enum Event {
     AdvanceHours(u64),
     BackUp(Run, u64),
-    /// An interval in hours, or a `run_after` that names no source.
+    /// Sets the schedule to an interval in hours. `None` sets a `run_after` that names no existing source.
     Schedule(Option<u64>),
     Assign(bool),
     Stores(Copies),
@@ -86,9 +86,9 @@ fn replay(is_database: bool, events: Vec<Event>) -> BTreeSet<Protection> {
                 interval = hours;
                 scenario.put_policy(&settings(hours));
             }
-            Event::Assign(is_on) => {
-                has_policy = is_on;
-                scenario.assign(if is_on {
+            Event::Assign(is_assigned) => {
+                has_policy = is_assigned;
+                scenario.assign(if is_assigned {
                     PolicyChange::Is(name("p"))
                 } else {
                     PolicyChange::None
@@ -112,6 +112,7 @@ fn replay(is_database: bool, events: Vec<Event>) -> BTreeSet<Protection> {
         let state = scenario.state();
         let is_operable = has_policy && has_host && interval.is_some() && scenario.copies == Copies::Complete;
         if state == Protected {
+            // A protected source may be late by a quarter of its interval, and by at most 6 hours.
             assert!(is_operable && scenario.is_mounted);
             let age = scenario.world.time - selected(&scenario).expect("nothing can be restored").finished_at;
             let interval = interval.unwrap() * HOUR;

@@ -68,6 +68,8 @@ impl Bench {
         self.server.data().join("pg_wal/archive_status")
     }
 
+    /// Generates WAL with archiving paused, until enough segments are waiting. An empty `archive_command` pauses
+    /// archiving.
     fn build_backlog(&self) -> anyhow::Result<()> {
         let ready_count = || -> anyhow::Result<usize> {
             let names = fs::read_dir(self.status_dir())?;

@@ -23,7 +23,7 @@ enum Destination {
 }
 
 impl Destination {
-    /// The order matters: the last restore runs over the result of the one before.
+    /// The order matters: `Damaged` damages the result of `Disk` and restores over it in place.
     const ALL: [Self; 3] = [Self::Memory, Self::Disk, Self::Damaged];
 
     const fn step(self) -> &'static str {
@@ -119,7 +119,7 @@ impl Bench {
     }
 }
 
-/// Overwrites pages all over the largest files of a restored cluster.
+/// Overwrites 8 KiB pages, evenly spread over the files of more than 64 MiB in a restored PostgreSQL cluster.
 fn damage(dir: &Path) -> anyhow::Result<()> {
     let mut files = Vec::new();
     let mut pending = vec![dir.join("base")];

@@ -1,4 +1,5 @@
-//! Members that move, are cloned, or are behind a slow link or a load balancer; and the last member of a cluster.
+//! Tests of controllers that change their address, are cloned, or are behind a slow link or a load balancer, and of the
+//! last member replacing its store.
 
 use super::{admin_tls, copy, objects};
 use holdfast_integration::{
@@ -30,6 +31,7 @@ fn set_address(cluster: &Cluster, args: &[&str]) -> Output {
     cluster.ctl(["cluster", "set-address"].iter().chain(args))
 }
 
+/// Starts a second controller with the identity of member `name`, and asserts that it is refused.
 fn assert_clone_is_refused(cluster: &Cluster, members: &Members, name: &str) {
     let (member, dir) = (&members.all[name], cluster.dir().join("clone"));
     let original = member.config.parent().unwrap();
@@ -69,6 +71,7 @@ fn plant_pack(store: &Path) -> std::path::PathBuf {
         .find(|path| path.starts_with("packs"))
         .unwrap();
     let mut name = pack.file_name().unwrap().to_str().unwrap().to_owned();
+    // Change part of the ID, so that the catalog does not know the copy.
     name.replace_range(20..36, "0123456789abcdef");
     let planted = store.join(pack.with_file_name(name));
     fs::copy(store.join(pack), &planted).unwrap();
@@ -83,6 +86,7 @@ fn members_change_addresses_and_the_last_one_replaces_its_store() {
     let cluster = &scenario.cluster;
     assert_clone_is_refused(cluster, &members, "ctl2");
     let wrong = format!("ctl2={}", members.all["ctl3"].address);
+    // Exit code 11 is a conflict: the address belongs to another member.
     let refused = set_address(cluster, &[&wrong]).expect_code(11);
     assert!(refused.stderr.contains("does not answer"), "{}", refused.stderr);
 
@@ -90,6 +94,7 @@ fn members_change_addresses_and_the_last_one_replaces_its_store() {
     let names = ["ctl1", "ctl2", "ctl3"];
     let moves = names.map(|name| relocate(cluster, &mut members, name));
     let leftovers = names.map(|name| plant_pack(&members.all[name].store_dir));
+    // Leave unregistered packs only on the future followers; ctl1 becomes the leader.
     fs::remove_file(&leftovers[0]).unwrap();
     for name in names {
         members.start(cluster, name);
@@ -101,6 +106,7 @@ fn members_change_addresses_and_the_last_one_replaces_its_store() {
     // One batch of entries takes longer than a heartbeat interval to reach ctl3.
     let slow_link = TcpProxy::to(&members.all["ctl3"].address, SLOW_LINK_RATE);
     let _ = set_address(cluster, &[&format!("ctl3={}", slow_link.address())]).ok();
+    // Long exclude patterns make a Raft entry of more than 50 kB.
     let patterns: Vec<String> = (0..60)
         .map(|n| format!("/{n}{}", "/directory".repeat(90)))
         .collect();

@@ -21,7 +21,7 @@ const PHASES: [&str; 6] = [
     "journal-page",
     "journal-append",
 ];
-/// More than one pack.
+/// Large enough that a backup of the file needs more than one pack.
 const FILE_LEN: usize = 18 << 20;
 
 #[test]
@@ -56,15 +56,18 @@ fn killing_the_leader_loses_nothing() {
             delay: Duration::from_millis(rng.below(20)),
             ..Trap::at(phase)
         };
-        // Only the leader enters these phases, but on a busy machine it can change before the backup starts.
+        // Arm every member. Only the leader enters these phases, but on a busy machine the leader can change before the
+        // backup starts.
         let processes = || members.all.keys().map(|name| (name, members.process(name)));
         processes().for_each(|(_, process)| process.arm(trap.clone()));
+        // Repeats `work` until a member has exited, and returns that member's name.
         let until_killed = |work: &dyn Fn()| {
             wait::until("the kill", || {
                 work();
                 processes().find_map(|(name, process)| process.exited().map(|_| name.clone()))
             })
         };
+        // Run a backup, restores and WAL archiving concurrently until the trap kills the leader.
         let (leader, snapshot) = std::thread::scope(|scope| {
             let (previous, expected) = snapshots.last().unwrap();
             let backup = scope.spawn(|| back_up(seed));
@@ -86,6 +89,7 @@ fn killing_the_leader_loses_nothing() {
                 fs::remove_dir_all(&members.all[&leader].data_dir).unwrap();
                 fs::remove_dir_all(&members.all[&leader].store_dir).unwrap();
             }
+            // Measure the outage: the time until the cluster accepts a write again.
             wait::until("a write", || {
                 (cluster
                     .ctl(["token", "create", "probe", "--role", "controller"])

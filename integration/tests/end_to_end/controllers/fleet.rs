@@ -28,6 +28,7 @@ use tokio_stream::StreamExt as _;
 
 const MEMORY_MAX: u64 = 256 << 20;
 
+/// Creates a token for a simulated agent and joins with it. Returns the agent's TLS identity.
 async fn enrol(admin: &Connection, name: String) -> TlsIdentity {
     let mut control = ControlServiceClient::new(admin.clone());
     let vault = control
@@ -63,7 +64,8 @@ async fn enrol(admin: &Connection, name: String) -> TlsIdentity {
     TlsIdentity::from_der_chain(chain.into_iter().map(Into::into).collect(), key).unwrap()
 }
 
-/// Holds a control stream, and reconnects with the real agent's backoff.
+/// Simulates an agent that holds a control stream, and reconnects with the real agent's backoff. `RECONNECT_PAUSE` is
+/// the shortest and the longest pause. `welcomed` counts the successful connections.
 async fn simulate(addresses: Addresses, tls: ClientTls, welcomed: Arc<AtomicUsize>) {
     let mut pause = RECONNECT_PAUSE.0;
     loop {
@@ -98,13 +100,14 @@ async fn simulate(addresses: Addresses, tls: ClientTls, welcomed: Arc<AtomicUsiz
 #[test]
 fn a_fleet_reconnects_after_a_failover() {
     let agents = seed::count(40, 1000);
-    let mut files = rustix::process::getrlimit(rustix::process::Resource::Nofile);
-    files.current = files.maximum;
-    rustix::process::setrlimit(rustix::process::Resource::Nofile, files).unwrap();
+    let mut open_files = rustix::process::getrlimit(rustix::process::Resource::Nofile);
+    open_files.current = open_files.maximum;
+    rustix::process::setrlimit(rustix::process::Resource::Nofile, open_files).unwrap();
     let mut cluster = Cluster::start_with(Options {
         log: Some("warn".into()),
         ..Options::default()
     });
+    // This creates the vault that the simulated agents join.
     let _ = cluster.ctl(["token", "create", "fleet"]).ok();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let admin = runtime
@@ -131,7 +134,7 @@ fn a_fleet_reconnects_after_a_failover() {
             Arc::clone(welcomed),
         ));
     }
-    let all_connect = || {
+    let wait_all_connected = || {
         wait::until("all agents to connect", || {
             welcomed
                 .iter()
@@ -139,7 +142,7 @@ fn a_fleet_reconnects_after_a_failover() {
                 .then_some(())
         })
     };
-    all_connect();
+    wait_all_connected();
 
     let leader = cluster.wait_in_sync();
     let mut peaks = vec![peak(members.process(&leader))];
@@ -148,7 +151,7 @@ fn a_fleet_reconnects_after_a_failover() {
         .for_each(|count| count.store(0, Ordering::Relaxed));
     let killed_at = Instant::now();
     members.process(&leader).kill();
-    all_connect();
+    wait_all_connected();
     println!(
         "{agents} agents reconnected {:.1?} after the kill",
         killed_at.elapsed()

@@ -1,4 +1,7 @@
 //! Forced failover to a standby site without a quorum, and the failback.
+//!
+//! A forced failover starts a new cluster generation. The old generation consists of the members that were left behind.
+//! The failback imports their stores, or declares them lost.
 
 use super::{DAY, assert_recovers, assert_verifies, objects};
 use holdfast_integration::{
@@ -14,8 +17,9 @@ const PRIMARY: [&str; 2] = ["ctl1", "ctl2"];
 const STANDBY: &str = "ctl3";
 const FORCE: [&str; 6] = ["site", "failover", "standby", "--force", "--kit", "kit.txt"];
 const PEER_HOST: &str = "127.0.0.1";
+// The other members do not know this address, so they cannot reach a standby that listens on it.
 const HIDDEN_HOST: &str = "127.0.0.2";
-/// The context of an operator who has not seen the new generation.
+/// The configuration directory of an operator who has not seen the new cluster generation.
 const OLD_CONTEXT: &str = "old-admin";
 const PAUSED: &str = "paused after a forced failover";
 const SHORT_POLICY: &str = "kind: Policy\nname: short\nkeep: {last: 1, at_least: 1, manual: true}\n";
@@ -106,7 +110,8 @@ fn assert_refused(output: &Output, reason: &str) {
     );
 }
 
-/// For refusals that depend on other controllers answering in time. Without `--yes`, the attempts change nothing.
+/// Repeats a command until it is refused with `reason`, which can depend on other controllers answering in time. The
+/// command must never succeed. Without `--yes`, the attempts change nothing.
 fn wait_for_refusal(cluster: &Cluster, args: &[&str], reason: &str) {
     wait::until(reason, || {
         let output = cluster.ctl(args);
@@ -119,7 +124,7 @@ fn is_paused(cluster: &Cluster) -> bool {
     ctl_with_retries(cluster, &["status"]).contains(PAUSED)
 }
 
-/// Copies the context, for an operator who will not see the next generation.
+/// Copies the administrator's configuration directory to `OLD_CONTEXT`.
 fn copy_context(cluster: &Cluster) {
     let mut copy = Command::new("cp");
     copy.arg("-a")
@@ -136,7 +141,7 @@ fn kill_standby(cluster: &Cluster, members: &Members) {
     });
 }
 
-/// Kills the standby, and starts it with a changed configuration.
+/// Kills the standby, replaces the text `from` by `to` in its configuration and its address, and starts it again.
 fn restart_standby(cluster: &Cluster, members: &mut Members, from: &str, to: &str) {
     members.process(STANDBY).kill();
     let standby = members.all.get_mut(STANDBY).unwrap();
@@ -172,6 +177,7 @@ fn the_standby_takes_over_from_a_destroyed_site_and_fails_back() {
     expiring.use_short_policy(&cluster);
     let mut members = two_sites(&mut cluster);
     let cluster = &cluster;
+    // The first snapshot is deleted later. Its large file then becomes garbage, so its pack is rewritten.
     let mut garbage = vec![0; 4 << 20];
     Rng::new(99).fill(&mut garbage);
     fs::write(files.root.join("garbage"), garbage).unwrap();
@@ -181,7 +187,8 @@ fn the_standby_takes_over_from_a_destroyed_site_and_fails_back() {
     files.snapshots.remove(0);
     wait_for_refusal(cluster, &FORCE, "a forced failover is refused");
 
-    // The standby cannot know whether the primary site continues this run.
+    // Leave a plan run unfinished. After the failover, the standby cannot know whether the primary site has continued
+    // the run, so resuming it must require `--retry`.
     cluster.apply(
         "kind: RecoveryPlan\nname: move\nsteps:\n- {name: ask, approval: {}}\n\
          - {name: switch, command: {agent: web1, name: switch}}\n",
@@ -191,13 +198,14 @@ fn the_standby_takes_over_from_a_destroyed_site_and_fails_back() {
         (output.code == 0 || output.stderr.contains("unfinished run")).then_some(())
     });
 
-    // The standby's store is full. It misses a snapshot and a rewritten pack, while its catalog keeps up.
+    // A huge `reserve` makes the standby's store count as full. The standby then misses a snapshot and a rewritten
+    // pack, while its catalog keeps up.
     cluster.wait_in_sync();
     restart_standby(cluster, &mut members, "\"1MiB\"", "\"100000GiB\"");
     fs::write(files.root.join("missed"), "only the primary site has this").unwrap();
-    // This fails while the standby leads. Afterwards it is not in sync, so it cannot lead again.
+    // The backup fails while the standby leads. Afterwards the standby is not in sync, so it cannot lead again.
     let incomplete = ctl_with_retries(cluster, &["backup", "run", FILES, "--wait", "-o", "name"]);
-    let stored = |name: &str| {
+    let packs_of = |name: &str| {
         let mut packs = objects(&members.all[name].store_dir);
         packs.retain(|path| path.starts_with("packs"));
         packs
@@ -206,7 +214,7 @@ fn the_standby_takes_over_from_a_destroyed_site_and_fails_back() {
     cluster.set_clock_ahead(2 * DAY);
     wait::until("a pack to be rewritten", || {
         let is_collected = cluster.ctl(["gc", "--ignore-undo-period"]).code == 0;
-        (is_collected && !stored(STANDBY).is_subset(&stored("ctl1"))).then_some(())
+        (is_collected && !packs_of(STANDBY).is_subset(&packs_of("ctl1"))).then_some(())
     });
     cluster.wait_equal_catalogs();
     for name in PRIMARY {
@@ -232,7 +240,8 @@ fn the_standby_takes_over_from_a_destroyed_site_and_fails_back() {
     assert!(!status.contains("snapshot delete"), "{status}");
     expiring.back_up(cluster);
     let kept = expiring.back_up(cluster);
-    // This needs the pack that the catalog had deleted.
+    // These restores need the pack that garbage collection removed from the catalog. The standby still has that pack,
+    // but not its replacement.
     files.assert_all_restore(cluster);
     assert_ne!(
         cluster
@@ -282,23 +291,23 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
     let _ = world.cluster.backup(archiving::SOURCE).ok();
     let mut members = two_sites(&mut world.cluster);
     // An address at which clients can reach the standby, but the other members cannot.
-    let hidden = members.all[STANDBY].address.replace(PEER_HOST, HIDDEN_HOST);
-    let _ = world.cluster.ctl(["address", "add", &hidden]).ok();
+    let hidden_address = members.all[STANDBY].address.replace(PEER_HOST, HIDDEN_HOST);
+    let _ = world.cluster.ctl(["address", "add", &hidden_address]).ok();
     let offsite = world.cluster.dir().join("offsite");
     fs::create_dir(&offsite).unwrap();
     world.cluster.apply(&format!(
         "kind: Store\nname: copy\nsite: offsite\nlocation: {}\n",
         offsite.display()
     ));
-    let shared = files.back_up(&world.cluster);
-    let write = |world: &Archiving| {
+    let shared_snapshot = files.back_up(&world.cluster);
+    let write_and_archive = |world: &Archiving| {
         world
             .server
             .execute("INSERT INTO t SELECT generate_series(1, 1000)");
         world.archive_all();
         world.wait_drained();
     };
-    write(&world);
+    write_and_archive(&world);
     world.cluster.wait_in_sync();
     world.cluster.wait_equal_catalogs();
 
@@ -306,10 +315,13 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
     kill_standby(&world.cluster, &members);
     let mut late_files = FileSource::add(&mut world.cluster, "web2");
     let cluster = &world.cluster;
-    ctl_with_retries(cluster, &["snapshot", "hold", &shared, "--reason", "audit"]);
+    ctl_with_retries(
+        cluster,
+        &["snapshot", "hold", &shared_snapshot, "--reason", "audit"],
+    );
     for _ in 0..2 {
         files.back_up(cluster);
-        write(&world);
+        write_and_archive(&world);
     }
     copy_context(cluster);
     PRIMARY.iter().for_each(|name| members.process(name).kill());
@@ -319,12 +331,13 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
     // The standby has none of those changes, and reuses the same journal page numbers.
     members.start(cluster, STANDBY);
     let _ = force(cluster).ok();
-    assert_eq!(cluster.snapshots(FILES)[0], shared);
+    assert_eq!(cluster.snapshots(FILES)[0], shared_snapshot);
     let newest = files.back_up(cluster);
-    write(&world);
-    let owner = || fs::read_to_string(offsite.join("holdfast-store.owner")).unwrap_or_default();
+    write_and_archive(&world);
+    let owner_stamp = || fs::read_to_string(offsite.join("holdfast-store.owner")).unwrap_or_default();
+    // The stamp ends with a counter that holds the cluster generation above bit 40.
     wait::until("the new generation to stamp the secondary store", || {
-        Some(owner()).filter(|text| {
+        Some(owner_stamp()).filter(|text| {
             text.split_whitespace()
                 .last()
                 .and_then(|number| number.parse::<u64>().ok())
@@ -334,7 +347,7 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
 
     // Agents and operators that have seen the new generation refuse the old one, although it has a quorum.
     members.process(STANDBY).kill();
-    let (agent, stamp) = (cluster.agent_process("web1"), owner());
+    let (agent, stamp) = (cluster.agent_process("web1"), owner_stamp());
     let mark = agent.mark();
     PRIMARY.iter().for_each(|name| members.start(cluster, name));
     let replaced = "which a forced failover has replaced";
@@ -363,7 +376,7 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
             .then_some(())
     });
     fs::write(late_files.root.join("late"), "after the failover").unwrap();
-    let late = ctl_with_retries(
+    let late_snapshot = ctl_with_retries(
         cluster,
         &[
             "--config-dir",
@@ -377,17 +390,17 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
         ],
     );
     late_files.snapshots.push((
-        format!("{}@{late}", late_files.source),
+        format!("{}@{late_snapshot}", late_files.source),
         tree::read(&late_files.root),
     ));
-    assert_eq!(owner(), stamp);
-    // This brings the leader's catalog backup up to date.
+    assert_eq!(owner_stamp(), stamp);
+    // `doctor` brings the leader's catalog backup up to date.
     let _ = at_old_site(&["doctor"]);
     for name in PRIMARY {
         let store = members.all[name].store_dir.to_str().unwrap();
         wait::until("the store to be complete", || {
             let listed = cluster.ctl(["recover", "--from", store, "--kit", "kit.txt", "--list"]);
-            (listed.code == 0 && listed.text().contains(&late)).then_some(())
+            (listed.code == 0 && listed.text().contains(&late_snapshot)).then_some(())
         });
     }
 
@@ -438,7 +451,10 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
     let prune = ["store", "prune", "copy", "--yes"];
     wait_for_refusal(cluster, &prune, PAUSED);
     let imported = imported + &import("ctl2", "ctl2").ok().stderr;
-    assert!(imported.contains(&format!("{shared} is now held")), "{imported}");
+    assert!(
+        imported.contains(&format!("{shared_snapshot} is now held")),
+        "{imported}"
+    );
     assert!(!is_paused(cluster));
     assert!(!cluster.ctl(prune).stderr.contains(PAUSED));
 
@@ -446,9 +462,9 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
     ctl_with_retries(cluster, &["site", "failback"]);
     wait_for_leader_at_primary(cluster);
     assert_eq!(cluster.snapshots(FILES)[0], newest);
-    wait_for_refusal(cluster, &["snapshot", "delete", &shared], "is held");
+    wait_for_refusal(cluster, &["snapshot", "delete", &shared_snapshot], "is held");
     late_files.back_up(cluster);
-    write(world);
+    write_and_archive(world);
     assert_verifies(cluster);
     files.assert_all_restore(cluster);
     late_files.assert_all_restore(cluster);
@@ -462,6 +478,7 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
         );
     }
     let (copy, _) = world.restore_and_start("copy", &["restore", archiving::SOURCE]);
+    // `write_and_archive` ran five times, with 1000 rows each.
     assert_eq!(copy.number("SELECT count(*) FROM t"), 5000);
 }
 
@@ -493,7 +510,7 @@ fn missed_changes_and_operator_mistakes_lose_no_backup() {
     cluster.apply(&SHORT_POLICY.replace("last: 1", "last: 50"));
     ctl_with_retries(cluster, &["key", "rotate", "web1"]);
     let missed = files.back_up(cluster);
-    // This brings the leader's catalog backup up to date.
+    // `doctor` brings the leader's catalog backup up to date.
     let _ = cluster.ctl(["doctor"]);
     for name in PRIMARY {
         let store = members.all[name].store_dir.to_str().unwrap();
@@ -505,7 +522,8 @@ fn missed_changes_and_operator_mistakes_lose_no_backup() {
     copy_context(cluster);
     PRIMARY.iter().for_each(|name| members.process(name).kill());
 
-    // The two survivors do not know of each other, and still start different generations.
+    // Force a failover on `ctl2`, and then on the standby. Neither knows of the other, but their generation numbers
+    // must still differ.
     members.start(cluster, "ctl2");
     let args = [
         "--config-dir",

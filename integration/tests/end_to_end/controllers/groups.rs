@@ -13,6 +13,7 @@ const MEMBERS: [&str; 3] = ["web1/a", "web1/b", "web1/c"];
 fn a_run_survives_the_death_of_the_leader() {
     let mut cluster = Cluster::start();
     let (waiting, go) = (cluster.dir().join("waiting"), cluster.dir().join("go"));
+    // The hook blocks the second member's backup until the file `go` exists.
     let hook = format!("[hooks.b]\npre = 'touch {waiting:?}; until test -e {go:?}; do sleep 0.1; done'");
     cluster.add_agent_with("web1", Some("web1"), &hook);
     let sources = MEMBERS.map(|source| member(&cluster, source, source)).concat();

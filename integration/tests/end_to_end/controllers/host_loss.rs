@@ -22,7 +22,7 @@ fn every_acknowledged_commit_survives_the_loss_of_the_host() {
     let base = Server::base();
     let mut cluster = Cluster::start();
     let mut members = Members::three(&mut cluster);
-    // With small segments, a kill often interrupts the archiving of one.
+    // With small WAL segments, a kill often happens while a segment is being archived.
     let programs = Path::new("/usr/lib/postgresql/15/bin");
     let mut server = Server::init_with(base.path(), "main", programs, &["--wal-segsize=1"]);
     server.start();
@@ -31,7 +31,7 @@ fn every_acknowledged_commit_survives_the_loss_of_the_host() {
          ALTER TABLE accounts ADD PRIMARY KEY (id);
          CREATE TABLE commits (id bigint PRIMARY KEY, filler text)"
     ));
-    // A restored server has no slot until its new agent connects.
+    // A restored server has no replication slot until its new agent connects, so it must retain WAL by itself.
     server.execute("ALTER SYSTEM SET wal_keep_size = '256MB'");
     let _ = archiving::attach(&mut cluster, &server, base.path());
     restart_synchronous(&mut server);
@@ -43,7 +43,7 @@ fn every_acknowledged_commit_survives_the_loss_of_the_host() {
     wait::until("a backup", || (cluster.backup(SOURCE).code == 0).then_some(()));
     let snapshot = cluster.snapshots(SOURCE).remove(0);
 
-    // Each round restores over the previous one, so it begins a timeline in an unfinished segment.
+    // Each round runs on the server that the previous round restored, whose timeline begins in an unfinished segment.
     let (rounds, mut acknowledged) = (seed::count(2, 30) as u64, BTreeSet::new());
     for round in 0..rounds {
         let leader = cluster.wait_in_sync();
@@ -55,10 +55,10 @@ fn every_acknowledged_commit_survives_the_loss_of_the_host() {
         let load = pgbench(&server, &logs, first_id, &mut rng);
         let before = acknowledged.len();
         thread::scope(|scope| {
-            let stored = server.number("SELECT count(*) FROM commits");
+            let commits_before = server.number("SELECT count(*) FROM commits");
             scope.spawn(move || Output::of(load));
             wait::until("commits", || {
-                (server.number("SELECT count(*) FROM commits") > stored + 20).then_some(())
+                (server.number("SELECT count(*) FROM commits") > commits_before + 20).then_some(())
             });
             wait::pause_for(Duration::from_millis(rng.below(1500)));
             // Vary which of the three processes is killed first.
@@ -81,6 +81,7 @@ fn every_acknowledged_commit_survives_the_loss_of_the_host() {
             remove(&members.all[leader].store_dir);
         }
 
+        // In some rounds, also check an offline restore from the current leader's store.
         if lost_leader.is_some() || round % 5 == 4 {
             let is_leader =
                 |row: &serde_json::Value| row["role"] == "leader" && row["name"].as_str() != lost_leader;
@@ -145,7 +146,8 @@ fn pgbench(server: &Server, logs: &Path, first_id: u64, rng: &mut Rng) -> Comman
     command
 }
 
-/// The IDs of the transactions in pgbench's log. A line has the client, a number, and the latency or "failed".
+/// Returns the IDs of the committed transactions in pgbench's log. A line has the client's number, the transaction's
+/// number, and the latency or "failed".
 fn logged_commits(logs: &Path, first_id: u64) -> Vec<u64> {
     let text = fs::read_to_string(entries(logs).remove(0)).unwrap();
     let (mut counts, mut ids) = ([0; CLIENTS as usize], Vec::new());
@@ -191,6 +193,7 @@ fn join_again(cluster: &mut Cluster, data: &Path) {
     cluster.start_agent(AGENT, None);
 }
 
+/// Runs the restore `command` into `base/name`, and returns the server that the command has started.
 fn start_copy(cluster: &Cluster, base: &Path, name: &str, command: &[&str]) -> Server {
     let copy = Server::at(&base.join(name), &base.join(format!("{name}.socket"))).adopt();
     let (to, options) = (copy.data().to_str().unwrap(), copy.options());

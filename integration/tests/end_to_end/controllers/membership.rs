@@ -8,6 +8,8 @@ use holdfast_integration::{
 };
 use std::fs;
 
+/// Asserts the exit code and the error text. The codes are 4 (problems found), 10 (not found), 11 (conflict) and 13 (no
+/// quorum).
 fn assert_refused(output: Output, code: i32, text: &str) {
     let output = output.expect_code(code);
     assert!(output.stderr.contains(text), "{}", output.stderr);
@@ -62,10 +64,10 @@ fn a_single_controller_grows_to_five_and_shrinks_again() {
         "2 other controllers could not be verified",
     );
     let remove = |name| cluster.ctl(["cluster", "remove", name]);
-    let force = |name| cluster.ctl(["cluster", "remove", name, "--allow-fewer-copies"]);
+    let force_remove = |name| cluster.ctl(["cluster", "remove", name, "--allow-fewer-copies"]);
     assert_refused(remove("ctl5"), 11, "is the leader");
     assert_refused(remove("ctl3"), 11, "complete copies");
-    assert_refused(force("ctl3"), 11, "quorum");
+    assert_refused(force_remove("ctl3"), 11, "quorum");
     assert_refused(
         cluster.ctl(["cluster", "transfer-leader", "ctl1"]),
         11,
@@ -75,12 +77,13 @@ fn a_single_controller_grows_to_five_and_shrinks_again() {
         let _ = remove(name).ok();
     }
     assert_refused(remove("ctl4"), 11, "complete copies");
-    let _ = force("ctl4").ok();
+    let _ = force_remove("ctl4").ok();
 
     // A member that was offline when it was removed also learns of its removal.
     members.start(cluster, "ctl1");
     for name in ["ctl1", "ctl4"] {
         assert_eq!(
+            // Exit code 12 means access denied.
             wait::until("a removed member to exit", || members.process(name).exited()).code(),
             Some(12)
         );
@@ -107,6 +110,8 @@ fn members_restart_in_turn_and_a_minority_explains_how_to_restore() {
     assert!(issuing_cas(&members).iter().all(|ca| !before.contains(ca)));
 
     let mut newest = String::new();
+    // Restart each member with an added notification channel. Once the first member has it, `status` reports that the
+    // members' channels differ.
     for name in ["ctl2", "ctl3", "ctl1"] {
         if scenario.cluster.wait_in_sync() == name {
             let _ = scenario.cluster.ctl(["cluster", "transfer-leader"]).ok();

@@ -6,8 +6,8 @@ use std::process::Command;
 /// Set in the copy of a test that runs inside its own network and mount namespaces.
 const IN_NAMESPACE_VAR: &str = "HOLDFAST_TEST_IN_NAMESPACE";
 
-/// Runs the one test that matches `filter` as a child process in new namespaces, and returns true. In that child,
-/// returns false.
+/// Reruns the one test that matches `filter` as a child process in new namespaces, and returns true once it has passed.
+/// The caller must then return. In the child process, this returns false, and the caller runs the test's body.
 pub(super) fn reran_in_namespace(filter: &str) -> bool {
     if std::env::var_os(IN_NAMESPACE_VAR).is_some() {
         return false;
@@ -23,6 +23,7 @@ pub(super) fn reran_in_namespace(filter: &str) -> bool {
     true
 }
 
+/// Runs a command line, split at spaces, and asserts that it succeeds.
 pub(super) fn run(line: &str) {
     let mut words = line.split(' ');
     let mut command = Command::new(words.next().unwrap());
@@ -37,6 +38,7 @@ pub(super) fn host(name: &str) -> String {
 
 /// Blocks or unblocks all packets from one member to another. A wrong MAC address drops them silently.
 pub(super) fn set_link(from: &str, to: &str, is_up: bool) {
+    // The members' real MAC addresses start with 02.
     let prefix = if is_up { "02" } else { "06" };
     run(&format!(
         "ip -n {from} neigh replace {} dev eth0 lladdr {prefix}{}",

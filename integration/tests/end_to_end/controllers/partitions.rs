@@ -24,7 +24,8 @@ use std::{
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 const CALL_INTERVAL: Duration = Duration::from_millis(100);
-/// The source whose root serves as a register.
+/// The source that serves as a read/write register for the linearizability check. Its root directory `/N` encodes the
+/// value N, and the value is 0 until the source exists.
 const REGISTER: &str = "register";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -53,6 +54,7 @@ impl Model for Register {
     }
 }
 
+/// The operations of all clients, with their call and return times.
 struct History {
     started: Instant,
     last_value: AtomicU64,
@@ -78,8 +80,9 @@ impl History {
         operations.len() - 1
     }
 
-    /// Reads or writes through one member only, also while that member is cut off.
-    async fn client(self: Arc<Self>, address: String, tls: ClientTls, writes: bool) {
+    /// Loops forever, either writing or reading the register. It connects only to the member at `address`, even while
+    /// that member is cut off.
+    async fn client(self: Arc<Self>, address: String, tls: ClientTls, is_writer: bool) {
         let options = ConnectOptions {
             call_timeout: Some(CALL_TIMEOUT),
             ..ConnectOptions::default()
@@ -90,9 +93,9 @@ impl History {
             source: REGISTER.into(),
         });
         loop {
-            tokio::time::sleep(CALL_INTERVAL * if writes { 3 } else { 1 }).await;
+            tokio::time::sleep(CALL_INTERVAL * if is_writer { 3 } else { 1 }).await;
             let called = self.now();
-            if writes {
+            if is_writer {
                 let value = self.last_value.fetch_add(1, Ordering::SeqCst) + 1;
                 // A write that gets no response may take effect at any later time.
                 let index = self.record(Access::Write(value), called, i64::MAX);
@@ -128,6 +131,7 @@ impl History {
         }
     }
 
+    /// Waits until a write that started after this call is acknowledged.
     fn wait_for_writes(&self) {
         let wanted = self.last_value.load(Ordering::SeqCst) + 5;
         wait::until("the majority to accept writes", || {
@@ -173,11 +177,11 @@ fn the_catalog_is_linearizable_and_a_deposed_leader_deletes_nothing() {
     });
     let runtime = tokio::runtime::Runtime::new().unwrap();
     for member in members.all.values() {
-        for writes in [false, true] {
+        for is_writer in [false, true] {
             runtime.spawn(Arc::clone(&history).client(
                 member.address.clone(),
                 admin_tls(&scenario.cluster),
-                writes,
+                is_writer,
             ));
         }
     }
@@ -197,8 +201,8 @@ fn the_catalog_is_linearizable_and_a_deposed_leader_deletes_nothing() {
         // The fault begins after garbage collection is authorised, and before it deletes anything.
         let leader = cluster.wait_in_sync();
         let (process, others) = (members.process(&leader), members.except(&leader));
-        let stored = |name: &String| objects(&members.all[name].store_dir);
-        let before = stored(&leader);
+        let objects_of = |name: &String| objects(&members.all[name].store_dir);
+        let before = objects_of(&leader);
         let mark = process.mark();
         let gc = cluster.ctl_in_background(&["gc", "--ignore-undo-period"]);
         while !gc.is_finished()
@@ -207,6 +211,8 @@ fn the_catalog_is_linearizable_and_a_deposed_leader_deletes_nothing() {
                 .is_none()
         {}
         process.suspend();
+        // The links to cut, by round: all links of the leader; none, but the leader stays suspended; the links towards
+        // the leader; both directions between the leader and one follower.
         let links = match round % 4 {
             0 => vec![
                 (&leader, &others[0]),
@@ -224,9 +230,9 @@ fn the_catalog_is_linearizable_and_a_deposed_leader_deletes_nothing() {
         }
         history.wait_for_writes();
         // Followers apply a committed deletion shortly after the leader. An uncommitted one never reaches them.
-        let deleted = &before - &stored(&leader);
+        let deleted = &before - &objects_of(&leader);
         wait::until("the majority to confirm the old leader's deletions", || {
-            (others.iter().any(|name| stored(name).is_disjoint(&deleted))).then_some(())
+            (others.iter().any(|name| objects_of(name).is_disjoint(&deleted))).then_some(())
         });
         links.iter().for_each(|(from, to)| set_link(from, to, true));
         process.resume();

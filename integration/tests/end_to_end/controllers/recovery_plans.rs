@@ -11,7 +11,7 @@ use serde_json::Value;
 use std::{fs, time::Duration};
 
 const COMMANDS: [&str; 3] = ["stop", "prepare", "start"];
-/// The steps of each stage.
+/// The plan's steps, grouped into the stages that run one after another. `files` is a restore and `go` an approval.
 const STAGES: [&[&str]; 6] = [
     &["stop"],
     &["files", "prepare"],
@@ -72,6 +72,7 @@ impl World {
         Self { members, app }
     }
 
+    /// Runs the plan once, blocking each stage in turn, and kills `victim` while a stage in `stages` is blocked.
     fn kill_during_stages(&mut self, victim: Victim, stages: &[&[&str]]) {
         STAGES.concat().iter().for_each(|name| self.hold(name, true));
         self.start_run();
@@ -85,12 +86,15 @@ impl World {
                 self.kill(victim, &leader);
             }
             let lost_agent = is_chosen && victim == Victim::Agent;
-            let held = |name: &&&str| COMMANDS.contains(name) && step(&before, name)["state"] == "running";
-            let held: Vec<&str> = stage.iter().filter(held).copied().collect();
-            if lost_agent && !held.is_empty() {
+            let running_commands =
+                |name: &&&str| COMMANDS.contains(name) && step(&before, name)["state"] == "running";
+            let running_commands: Vec<&str> = stage.iter().filter(running_commands).copied().collect();
+            if lost_agent && !running_commands.is_empty() {
                 let run = self.app.wait_for_run("stopped");
                 assert!(
-                    held.iter().all(|name| step(&run, name)["state"] == "interrupted"),
+                    running_commands
+                        .iter()
+                        .all(|name| step(&run, name)["state"] == "interrupted"),
                     "{run}"
                 );
                 let refused = self.ctl_until_answered("plan resume shop --detach");
@@ -109,7 +113,9 @@ impl World {
             // A command that the agent has started does not depend on the leader.
             let expected = if lost_agent { "skipped" } else { "succeeded" };
             assert!(
-                held.iter().all(|name| step(&run, name)["state"] == expected),
+                running_commands
+                    .iter()
+                    .all(|name| step(&run, name)["state"] == expected),
                 "{run}"
             );
         }
@@ -117,10 +123,10 @@ impl World {
     }
 
     /// Blocks or releases a step. The restore step is blocked by a low bandwidth limit.
-    fn hold(&self, name: &str, is_held: bool) {
+    fn hold(&self, name: &str, is_blocked: bool) {
         if name == "files" {
             let source = source_document(SOURCE, &self.app.cluster.dir().join("data"), &[]);
-            let limits = if is_held {
+            let limits = if is_blocked {
                 "limits: {bandwidth: 64KiB/s}\n"
             } else {
                 ""
@@ -129,13 +135,14 @@ impl World {
             wait::until("the limit to be applied", || {
                 (self.app.apply("", &document).code == 0).then_some(())
             });
-        } else if is_held {
+        } else if is_blocked {
             self.app.hold(name);
         } else {
             self.app.release(name);
         }
     }
 
+    /// Whether the step has actually begun its work, or is past that point.
     fn has_reached(&self, run: &Value, name: &str) -> bool {
         let step = step(run, name);
         match step["state"].as_str().unwrap() {
@@ -188,7 +195,8 @@ impl World {
         }
     }
 
-    /// Acts as the operator until `wanted` accepts the run. An election may interrupt a step at any time.
+    /// Polls the run until `wanted` accepts it, and meanwhile makes the operator's decisions, because an election may
+    /// interrupt a step at any time. `stage` is used only in the failure message.
     fn drive_until(&self, stage: &str, approves: bool, wanted: impl Fn(&Value) -> bool) -> Value {
         let found = wait::poll(wait::TIMEOUT, || {
             let run = self.app.run()?;
@@ -201,7 +209,8 @@ impl World {
         found.unwrap_or_else(|| panic!("the run did not get past {stage}: {:?}", self.app.run()))
     }
 
-    /// Repeats an interrupted restore, and skips an interrupted command.
+    /// Acts as the operator: approves a waiting run if `approves` is set, retries an interrupted restore, and skips an
+    /// interrupted command.
     fn decide(&self, run: &Value, approves: bool) {
         if run["state"] == "waiting" && approves {
             let _ = self.app.ctl("plan approve shop");
@@ -228,6 +237,7 @@ impl World {
             let output = self.app.ctl(line);
             match output.code {
                 0 => Some(output.text()),
+                // Exit code 11 is a conflict, which means that the catalog refused the command.
                 11 => Some(output.stderr),
                 _ => None,
             }

@@ -65,12 +65,14 @@ fn missing_and_corrupt_objects_are_repaired_from_other_members() {
         .values()
         .map(|member| member.store_dir.clone())
         .collect();
-    let all = objects(&stores[2]);
+    let object_names = objects(&stores[2]);
     let is_intact = |store: &Path| {
-        all.iter()
+        object_names
+            .iter()
             .all(|name| fs::read(store.join(name)).ok() == fs::read(stores[2].join(name)).ok())
     };
-    for name in &all {
+    // Flip one bit of every object in two of the three stores.
+    for name in &object_names {
         for store in &stores[..2] {
             let mut bytes = fs::read(store.join(name)).unwrap();
             let middle = bytes.len() / 2;
@@ -88,25 +90,27 @@ fn missing_and_corrupt_objects_are_repaired_from_other_members() {
     });
 
     // A corrupt copy is not forgotten when its first repair fails.
-    let (name, uploads) = (all.first().unwrap(), stores[1].join("tmp"));
+    let (name, upload_dir) = (object_names.first().unwrap(), stores[1].join("tmp"));
     fs::write(
         stores[1].join(name),
         vec![0; fs::read(stores[2].join(name)).unwrap().len()],
     )
     .unwrap();
-    wait::until("uploads to be impossible", || fs::remove_dir(&uploads).ok());
+    wait::until("uploads to be impossible", || fs::remove_dir(&upload_dir).ok());
+    // Exit code 4 means that problems were found.
     let _ = cluster.ctl(["verify", "--read-data"]).expect_code(4);
-    fs::create_dir(&uploads).unwrap();
+    fs::create_dir(&upload_dir).unwrap();
     wait::until("the repair", || is_intact(&stores[1]).then_some(()));
 
-    // The catalog still counts this member as in sync.
+    // A member loses its objects while the catalog still counts it as in sync.
     members.process("ctl2").kill();
-    all.iter()
+    object_names
+        .iter()
         .for_each(|name| fs::remove_file(stores[1].join(name)).unwrap());
     members.start(cluster, "ctl2");
     wait::until("the store to be refilled", || is_intact(&stores[1]).then_some(()));
 
-    // A leader that loses its store hands over.
+    // A leader that loses its store hands leadership over to another member.
     let leader = cluster.wait_in_sync();
     fs::remove_file(members.all[&leader].store_dir.join(holdfast_store::MARKER)).unwrap();
     cluster.wait_for_members("led by another", |rows| {
@@ -136,6 +140,7 @@ fn a_member_with_an_emptied_or_reverted_disk_does_not_take_part() {
         );
         assert!(!wait::until("the member to exit", || process.exited()).success());
     };
+    // With an empty data directory, the member refuses to run.
     assert_exits_with(&members, "the Raft log of member ctl1 is not in");
 
     scenario.change();
@@ -148,6 +153,7 @@ fn a_member_with_an_emptied_or_reverted_disk_does_not_take_part() {
     members.process("ctl1").kill();
     copy(&old, &data);
     members.start(cluster, "ctl1");
+    // The member had caught up before it was rolled back again, so it has lost entries that it acknowledged.
     assert_exits_with(&members, "no longer a member");
     assert!(
         cluster

@@ -7,7 +7,8 @@ use holdfast_integration::{
     seed, wait,
 };
 
-/// Stops members, and saves or restores their data and store directories.
+/// Kills the members, then saves their data and store directories. If `restore` is set, puts the saved copies back
+/// instead.
 fn save_or_restore_disks(members: &Members, names: &[String], restore: bool) {
     for name in names {
         members.process(name).kill();

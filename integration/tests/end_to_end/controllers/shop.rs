@@ -10,7 +10,8 @@ struct Shop {
 
 impl Shop {
     fn run(&self, step: &str) -> Output {
-        // Below the ephemeral range that other tests use, and different for concurrent runs of this one.
+        // The ports lie below the ephemeral range that other tests use. The process ID keeps concurrent runs of this
+        // test apart.
         let port = 10_000 + std::process::id() % 1000 * 20;
         let mut command = Command::new(concat!(
             env!("CARGO_MANIFEST_DIR"),

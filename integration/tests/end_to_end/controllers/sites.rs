@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use std::fs;
 
 const FILES: &str = "web1/files";
-/// More than one pack.
+/// A file of this length fills more than one pack.
 const FILE_LEN: usize = 18 << 20;
 
 /// Grows the cluster to `ctl1` and `ctl2` at site `primary`, and `ctl3` at site `standby`.
@@ -22,14 +22,14 @@ fn two_sites(cluster: &mut Cluster) -> Members {
     members
 }
 
-/// Repeats a command that is refused while a member catches up or an election runs.
+/// Repeats a command until it succeeds. It may be refused while a member catches up or an election runs.
 fn eventually(cluster: &Cluster, args: &[&str]) -> Output {
     wait::until(&args.join(" "), || {
         Some(cluster.ctl(args)).filter(|output| output.code == 0)
     })
 }
 
-/// Repeats a command until it fails with that text. It must never succeed.
+/// Repeats a command until it fails with `text`. It must never succeed.
 fn assert_refused(cluster: &Cluster, args: &[&str], text: &str) {
     wait::until(text, || {
         let output = cluster.ctl(args);
@@ -38,7 +38,7 @@ fn assert_refused(cluster: &Cluster, args: &[&str], text: &str) {
     });
 }
 
-/// One field of every site in `status`, by the site's name.
+/// Returns an object that maps each site's name to its `field` in `status`.
 fn sites(cluster: &Cluster, field: &str) -> Value {
     let status = eventually(cluster, &["status", "-o", "json"]).json();
     let sites = status["sites"].as_array().unwrap().iter();
@@ -151,6 +151,7 @@ fn two_sites_and_a_witness_survive_the_loss_of_the_primary_site() {
     drop(console);
     assert_refused(cluster, &["site", "failover", "third"], "ctl3 is a witness");
     let _ = eventually(cluster, &["site", "min-copies", "2"]);
+    // `on_loss` predicts the effect of losing a site. Without the primary site, only one store would be left.
     assert_eq!(sites(cluster, "on_loss")["primary"], "read-only");
     let _ = eventually(cluster, &["site", "min-copies", "auto"]);
     members.start(cluster, &witness);
@@ -266,11 +267,11 @@ fn site_in_policy_after_counts_only_while_in_sync() {
     members.start(cluster, "ctl3");
     wait::until("the backup to succeed", || (state() == "succeeded").then_some(()));
     world.wait_archived(&segment);
-    let roots = |name: &str| {
+    let root_objects = |name: &str| {
         let mut all = objects(&members.all[name].store_dir);
         all.retain(|path| path.starts_with("roots"));
         all
     };
-    let standby = roots("ctl3");
-    assert!(!standby.is_empty() && standby.is_superset(&(&roots("ctl1") & &roots("ctl2"))));
+    let standby = root_objects("ctl3");
+    assert!(!standby.is_empty() && standby.is_superset(&(&root_objects("ctl1") & &root_objects("ctl2"))));
 }

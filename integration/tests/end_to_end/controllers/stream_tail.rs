@@ -8,6 +8,7 @@ use holdfast_integration::{
 use holdfast_repo::tail::{TailFile, encode_stamped_tail};
 use std::{collections::BTreeSet, fs, ops::Range};
 
+/// Waits until the stream tail of every member holds exactly the frames with these numbers.
 fn assert_all_store(members: &Members, numbers: Range<u64>) {
     let expected: BTreeSet<u64> = numbers.collect();
     for (name, member) in &members.all {
@@ -41,29 +42,31 @@ fn new_leader_has_every_frame_and_deposed_leader_acknowledges_none() {
         assert_eq!(stored(&member.store_dir).len(), 10);
     }
 
-    // A member that misses frames is out of sync before they are acknowledged.
-    let (lagging, at_leader) = (members.except(&leader).remove(0), address(&members, &leader));
-    let mut writer = retried("a writer", || client.open(&at_leader, true));
+    // A member that misses frames is marked as out of sync before those frames are acknowledged.
+    let (lagging, first_leader_address) = (members.except(&leader).remove(0), address(&members, &leader));
+    let mut writer = retried("a writer", || client.open(&first_leader_address, true));
     members.process(&lagging).kill();
     if writer.append(10..20).is_err() {
-        client.append(&at_leader, 10..20);
+        client.append(&first_leader_address, 10..20);
     }
     members.start(cluster, &lagging);
     cluster.wait_in_sync();
     assert_eq!(stored(&members.all[&lagging].store_dir).len(), 20);
     make_leader(cluster, &lagging);
-    let at_lagging = address(&members, &lagging);
-    client.assert_has(&at_lagging, 0..20);
+    let lagging_address = address(&members, &lagging);
+    client.assert_has(&lagging_address, 0..20);
 
-    let mut old = retried("a writer", || client.open(&at_lagging, true));
+    // Suspend the leader while it has a synchronous writer. Another member takes over, so the writer's next frame must
+    // not be acknowledged.
+    let mut stale_writer = retried("a writer", || client.open(&lagging_address, true));
     members.process(&lagging).suspend();
-    client.append(&at_leader, 20..30);
-    old.send(100..101);
+    client.append(&first_leader_address, 20..30);
+    stale_writer.send(100..101);
     members.process(&lagging).resume();
-    assert!(old.next_acknowledgement().is_err());
+    assert!(stale_writer.next_acknowledgement().is_err());
     cluster.wait_in_sync();
     assert_all_store(&members, 0..30);
-    client.assert_has(&at_lagging, 0..30);
+    client.assert_has(&lagging_address, 0..30);
 }
 
 #[test]
@@ -137,7 +140,7 @@ fn an_import_reports_frames_that_only_a_former_member_has() {
         report.contains(&format!("80 B of the stream of {SOURCE}")),
         "{report}"
     );
-    // The source still had the data.
+    // The source still has the lost frames and sends them again, so the import now succeeds.
     client.append(address, 10..20);
     let _ = import().ok();
 }

@@ -11,8 +11,8 @@ use holdfast_integration::{
 use serde_json::{Value, json};
 use std::{fs, io, path::PathBuf, time::Duration};
 
-/// How long random faults last before the tolerance is read. Debug builds test each of its inputs at least every 5
-/// seconds.
+/// How long random faults last before the tolerance is read. Debug builds probe each condition that the tolerance
+/// depends on at least every 5 seconds.
 const FAULT_DURATION: Duration = Duration::from_secs(12);
 const HOUR: i64 = 3600;
 const NAMES: [&str; 3] = ["ctl1", "ctl2", "ctl3"];
@@ -70,12 +70,13 @@ impl World {
         Self { members, scenario }
     }
 
-    /// Starts or ends a fault. Both are idempotent.
+    /// Starts or ends a fault. Repeating either has no further effect.
     fn set_fault(&self, fault: Fault, is_on: bool) {
         let fill = |dir: &PathBuf| {
             let path = dir.join("filler");
             if is_on {
                 let mut file = fs::File::create(path).unwrap();
+                // Write until the file system is full.
                 io::copy(&mut io::repeat(1), &mut file).unwrap_err();
             } else {
                 let _ = fs::remove_file(path);
@@ -88,12 +89,14 @@ impl World {
             Fault::Clock(name, seconds) => {
                 let (dir, pid) = (self.scenario.cluster.dir(), self.members.process(name).pid());
                 let file = tempfile::NamedTempFile::new_in(dir).unwrap();
+                // The fields are the offset of all clocks, a process ID, and the offset of that process's wall clock.
                 fs::write(&file, format!("0 {pid} {}", if is_on { seconds } else { 0 })).unwrap();
                 file.persist(dir.join("clock")).unwrap();
             }
             Fault::StoreFull(name) => fill(&self.members.all[name].store_dir),
             Fault::LogDiskFull(name) => fill(&self.members.all[name].data_dir),
             Fault::StoreUnmounted(name) => {
+                // A store without its marker file looks unmounted.
                 let marker = self.members.all[name].store_dir.join(holdfast_store::MARKER);
                 let aside = marker.with_extension("aside");
                 let (from, to) = if is_on { (marker, aside) } else { (aside, marker) };
@@ -195,7 +198,8 @@ fn hidden_faults_are_reported(world: &mut World) {
     faults.iter().for_each(|fault| world.set_fault(*fault, false));
 }
 
-/// The skewed member has the lower node ID, so it would otherwise be the first choice.
+/// A leader whose store is full must hand over to the healthy follower. The follower with the skewed clock has the
+/// lower node ID, so it would otherwise be the first choice.
 fn a_full_leader_hands_over_but_not_to_a_skewed_member(world: &mut World) {
     let [full, skewed, healthy] = world.heal(&[]);
     let faults = [Fault::Clock(skewed, 3 * HOUR), Fault::StoreFull(full)];

@@ -18,17 +18,17 @@ fn agent_suspended_past_its_lease_does_not_commit() {
     let mark = agent.mark();
     let mut command = scenario.cluster.command(&scenario.cluster.binaries().ctl());
     command.args(["backup", "run", SOURCE, "--wait"]);
-    let running = std::thread::spawn(move || Output::of(command));
+    let backup_thread = std::thread::spawn(move || Output::of(command));
     agent.wait_for_phase(mark, "walk");
     agent.suspend();
     // The leader expires the lease by its own clock.
     let controller = scenario.cluster.controller();
     let expired = wait::poll(LEASE_TTL + Duration::from_secs(90), || {
         let jobs = scenario.cluster.ctl(["get", "jobs", "-o", "json"]).ok().rows();
-        let live = jobs
+        let has_live_job = jobs
             .iter()
             .any(|job| matches!(job["state"].as_str(), Some("running" | "offered")));
-        (!live).then_some(())
+        (!has_live_job).then_some(())
     });
     assert!(
         expired.is_some(),
@@ -37,15 +37,15 @@ fn agent_suspended_past_its_lease_does_not_commit() {
     );
     let snapshots_at_expiry = scenario.cluster.snapshots(SOURCE).len();
     agent.resume();
-    let output = running.join().unwrap();
+    let output = backup_thread.join().unwrap();
     scenario.cluster.wait_connected(AGENT);
-    let new = scenario.record_new_snapshots();
+    let new_snapshots = scenario.record_new_snapshots();
     // A retry may have created a snapshot, but the suspended attempt must not have.
     assert!(
-        output.code != 0 || new.len() == 1,
+        output.code != 0 || new_snapshots.len() == 1,
         "acknowledged without a snapshot: {output:?}"
     );
-    assert!(new.len() <= 1 && snapshots_at_expiry == 1);
+    assert!(new_snapshots.len() <= 1 && snapshots_at_expiry == 1);
     let done = wait::poll(wait::TIMEOUT, || {
         (scenario.cluster.backup(SOURCE).code == 0).then_some(())
     });

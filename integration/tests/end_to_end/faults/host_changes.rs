@@ -1,5 +1,7 @@
 //! Backups remain restorable when a host is retired and added again, when the controller moves, and when the controller
 //! is restored from an older copy.
+//!
+//! Expected exit codes: 2 is invalid input, 4 is problems found, and 10 is not found.
 
 use holdfast_integration::{
     harness::{Cluster, Options, Output},
@@ -65,14 +67,14 @@ fn deleted_agent_keeps_its_backups_and_can_be_added_again() {
 #[test]
 fn agents_and_admins_follow_a_server_that_moves() {
     let (mut cluster, root) = start();
-    let new = cluster.next_address();
-    let old = cluster.dir().join("old-machine");
-    let _ = cluster.ctl(["address", "add", &new]).ok();
+    let new_address = cluster.next_address();
+    let old_data_dir = cluster.dir().join("old-machine");
+    let _ = cluster.ctl(["address", "add", &new_address]).ok();
     let _ = cluster.ctl(["address", "add", "no address"]).expect_code(2);
     cluster.stop_controller();
-    copy_tree(&cluster.data_dir(), &old);
+    copy_tree(&cluster.data_dir(), &old_data_dir);
     let config = fs::read_to_string(cluster.controller_config()).unwrap();
-    cluster.move_controller(&new);
+    cluster.move_controller(&new_address);
     cluster.start_controller(None);
     cluster.wait_ready();
     cluster.wait_connected(AGENT);
@@ -85,9 +87,10 @@ fn agents_and_admins_follow_a_server_that_moves() {
     let data = cluster.data_dir();
     fs::write(
         &old_config,
-        config.replace(data.to_str().unwrap(), old.to_str().unwrap()),
+        config.replace(data.to_str().unwrap(), old_data_dir.to_str().unwrap()),
     )
     .unwrap();
+    // The new controller runs during the first attempt, and is stopped for the second.
     for _ in 0..2 {
         let mut command = cluster.command(&cluster.binaries().controller());
         command.args(["run", "--config"]).arg(&old_config);
@@ -119,15 +122,15 @@ fn a_controller_restored_from_an_older_copy_has_the_newer_backups() {
         fs::write(root.join(day), day.repeat(10_000)).unwrap();
         let _ = cluster.backup(SOURCE).ok();
     }
-    let all = cluster.snapshots(SOURCE);
-    assert_eq!(all.len(), 3);
+    let snapshots = cluster.snapshots(SOURCE);
+    assert_eq!(snapshots.len(), 3);
 
     cluster.stop_controller();
     fs::remove_dir_all(cluster.data_dir()).unwrap();
     copy_tree(&copy, &cluster.data_dir());
     cluster.start_controller(None);
     cluster.wait_ready();
-    assert_eq!(cluster.snapshots(SOURCE), all);
+    assert_eq!(cluster.snapshots(SOURCE), snapshots);
     cluster.assert_restores(SOURCE, &root, &tree::read(&root));
     cluster.wait_connected(AGENT);
     let _ = cluster.ctl(["gc"]).ok();
@@ -139,20 +142,20 @@ fn a_controller_restored_from_an_older_copy_has_the_newer_backups() {
     cluster.assert_restores(SOURCE, &root, &tree::read(&root));
 
     // A snapshot that is deleted afterwards is not imported from the store again.
-    let _ = cluster.ctl(["snapshot", "delete", &all[1]]).ok();
+    let _ = cluster.ctl(["snapshot", "delete", &snapshots[1]]).ok();
     fs::write(clock.path(), (25 * 3600).to_string()).unwrap();
-    let freed = cluster
+    let gc_report = cluster
         .ctl(["gc", "--ignore-undo-period", "-o", "json"])
         .ok()
         .json();
     assert_eq!(
-        (&freed["snapshots_forgotten"], &freed["unknown_roots"]),
+        (&gc_report["snapshots_forgotten"], &gc_report["unknown_roots"]),
         (&1.into(), &0.into())
     );
     cluster.stop_controller();
     cluster.start_controller(None);
     cluster.wait_ready();
-    assert!(!cluster.snapshots(SOURCE).contains(&all[1]));
+    assert!(!cluster.snapshots(SOURCE).contains(&snapshots[1]));
     assert_eq!(cluster.snapshots(SOURCE).len(), 3);
 }
 
@@ -181,22 +184,22 @@ fn controller_rolled_back_past_gc_finds_the_rewritten_packs() {
     let _ = cluster.backup(SOURCE).ok();
     (2..9).for_each(|n| fs::remove_file(root.join(n.to_string())).unwrap());
     let _ = cluster.backup(SOURCE).ok();
-    let all = cluster.snapshots(SOURCE);
+    let snapshots = cluster.snapshots(SOURCE);
 
     let copy = cluster.dir().join("copy");
     cluster.stop_controller();
     copy_tree(&cluster.data_dir(), &copy);
     cluster.start_controller(None);
     cluster.wait_ready();
-    for old in &all[1..] {
+    for old in &snapshots[1..] {
         let _ = cluster.ctl(["snapshot", "delete", old]).ok();
     }
     fs::write(clock.path(), (25 * 3600).to_string()).unwrap();
-    let freed = cluster
+    let gc_report = cluster
         .ctl(["gc", "--ignore-undo-period", "-o", "json"])
         .ok()
         .json();
-    assert!(freed["packs_rewritten"].as_u64() > Some(0), "{freed:#}");
+    assert!(gc_report["packs_rewritten"].as_u64() > Some(0), "{gc_report:#}");
 
     cluster.stop_controller();
     fs::remove_dir_all(cluster.data_dir()).unwrap();
@@ -210,7 +213,7 @@ fn controller_rolled_back_past_gc_finds_the_rewritten_packs() {
     cluster.assert_restores(SOURCE, &root, &tree::read(&root));
     // `verify` reports the snapshots whose data was collected. Deleting them removes nothing that is still needed.
     let _ = cluster.ctl(["verify"]).expect_code(4);
-    for old in &all[1..] {
+    for old in &snapshots[1..] {
         let _ = cluster.ctl(["snapshot", "delete", old]).ok();
     }
     fs::write(clock.path(), (50 * 3600).to_string()).unwrap();

@@ -31,6 +31,7 @@ fn directories_renamed_during_a_backup_are_in_the_snapshot() {
         let name = |prefix: &str| root.join(format!("{prefix}{client:02}"));
         rustix::fs::rename(name("client"), name("customer")).unwrap();
     }
+    // Remove the limits, which kept the backup running during the renames.
     cluster.apply_source(SOURCE, &root);
     cluster.wait_for_job(&job, "succeeded", |job| job["state"] == "succeeded");
     cluster.assert_restores(SOURCE, &root, &tree::read(&root));

@@ -16,7 +16,7 @@ enum Program {
     Controller,
 }
 
-/// Each phase by the process that logs it and its name in the log.
+/// The phases in which to kill: the program that logs the phase, and the phase's name in that log.
 const PHASES: &[(Program, &str)] = &[
     (Program::Agent, "walk"),
     (Program::Agent, "upload"),
@@ -32,6 +32,7 @@ const PHASES: &[(Program, &str)] = &[
 struct KillTest {
     scenario: Scenario,
     rng: Rng,
+    /// Number of kills, by victim and phase.
     kills: BTreeMap<String, usize>,
 }
 
@@ -56,7 +57,8 @@ impl KillTest {
         }
     }
 
-    /// Runs a backup with a trap armed. Returns the output of `holdfastctl` and whether the trap was triggered.
+    /// Runs a backup, and kills `victim` when `watched` logs `phase` for the `nth` time. Returns the output of
+    /// `holdfastctl` and whether that trap was triggered.
     fn backup_with_trap(
         &mut self,
         watched: Program,
@@ -130,6 +132,7 @@ impl KillTest {
         let name = format!("{victim:?} in {watched:?}'s {phase}").to_lowercase();
         for attempt in 0.. {
             self.scenario.change();
+            // A phase may occur only once in a backup, so retries use its first occurrence.
             let nth = if attempt == 0 { 1 + self.rng.index(3) } else { 1 };
             let start = std::time::Instant::now();
             let (output, triggered) = self.backup_with_trap(watched, victim, phase, nth);
@@ -142,19 +145,21 @@ impl KillTest {
                 start.elapsed().as_secs_f64(),
                 output.stderr.lines().last().unwrap_or_default()
             );
-            let mut new = self.scenario.record_new_snapshots();
+            let mut new_snapshots = self.scenario.record_new_snapshots();
             // An acknowledged backup has its snapshot.
             assert!(
-                output.code != 0 || new.len() == 1,
+                output.code != 0 || new_snapshots.len() == 1,
                 "{name}: the backup was reported as done, and {} snapshots are new\n{}",
-                new.len(),
+                new_snapshots.len(),
                 output.stderr
             );
             // The next backup succeeds, and no snapshot is lost.
             self.finish_backup(&name);
-            new.extend(self.scenario.record_new_snapshots());
+            new_snapshots.extend(self.scenario.record_new_snapshots());
             self.scenario.assert_none_lost();
-            new.iter().for_each(|id| self.scenario.assert_restores(id));
+            new_snapshots
+                .iter()
+                .for_each(|id| self.scenario.assert_restores(id));
             if triggered {
                 *self.kills.entry(name).or_default() += 1;
                 return;
@@ -222,6 +227,7 @@ fn kill_everywhere(victim: Program) {
     let _ = run.scenario.cluster.ctl(["verify", "--read-data"]).ok();
     run.report();
     assert!(run.kills.values().all(|count| *count >= per_phase));
+    // The additional entry counts the kills during startup.
     assert_eq!(run.kills.len(), phases.len() + 1);
 }
 

@@ -47,14 +47,14 @@ fn context_via_proxy(cluster: &Cluster, proxy: &TcpProxy) -> PathBuf {
 /// After a random pause, injects one random network fault or restarts the controller.
 fn inject_fault(cluster: &mut Cluster, proxy: &TcpProxy, rng: &mut Rng) {
     wait::pause_for(Duration::from_millis(200 + rng.below(2500)));
-    let time = Duration::from_millis(300 + rng.below(5000));
+    let duration = Duration::from_millis(300 + rng.below(5000));
     let fault = rng.below(6);
-    println!("{fault} for {time:?}");
+    println!("{fault} for {duration:?}");
     match fault {
         0 | 1 => proxy.cut(),
         2 => proxy.blackhole(),
-        3 => proxy.stall(time),
-        4 => proxy.slow(time),
+        3 => proxy.stall(duration),
+        4 => proxy.slow(duration),
         _ => {
             cluster.kill_controller();
             cluster.start_controller(None);
@@ -63,6 +63,7 @@ fn inject_fault(cluster: &mut Cluster, proxy: &TcpProxy, rng: &mut Rng) {
     }
 }
 
+/// Writes `BYTES_PER_FAULT` random bytes for each fault, and returns the total length.
 fn write_source(root: &Path, rng: &mut Rng, faults: u64) -> usize {
     fs::create_dir(root).unwrap();
     let mut bytes = vec![0; BYTES_PER_FAULT / 4];

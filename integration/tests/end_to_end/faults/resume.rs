@@ -80,15 +80,15 @@ fn killed_backup_resumes_without_resending_stored_data() {
     assert!(cluster.agent_process(AGENT).trap_triggered());
     let kept = cluster.pack_bytes();
     cluster.start_agent(AGENT, None);
-    let second = bytes_uploaded(&cluster, &job);
+    let second_attempt = bytes_uploaded(&cluster, &job);
     assert_eq!(cluster.job(&job)["attempt"], 2);
 
     let pack_len_max = (PACK_TARGET + CHUNK_MAX) as u64;
     // The first attempt sent the stored packs, plus at most the packs in flight.
-    let first = kept + UPLOADS_IN_FLIGHT as u64 * pack_len_max;
-    let resent = (first + second).saturating_sub(uninterrupted);
+    let first_attempt_max = kept + UPLOADS_IN_FLIGHT as u64 * pack_len_max;
+    let resent = (first_attempt_max + second_attempt).saturating_sub(uninterrupted);
     println!(
-        "uninterrupted {uninterrupted}, kept of the first attempt {kept}, second attempt {second}: sent again at most {resent}"
+        "uninterrupted {uninterrupted}, kept of the first attempt {kept}, second attempt {second_attempt}: sent again at most {resent}"
     );
     assert!(kept > 0, "the kill came before anything was stored");
     assert!(
@@ -97,8 +97,8 @@ fn killed_backup_resumes_without_resending_stored_data() {
     );
     // Data stored before the kill was not stored twice.
     assert!(
-        second < uninterrupted - kept / 2,
-        "{second} of {uninterrupted}, {kept} kept"
+        second_attempt < uninterrupted - kept / 2,
+        "{second_attempt} of {uninterrupted}, {kept} kept"
     );
     cluster.assert_restores(SOURCE, &root, &tree::read(&root));
     // An upload that was in flight when the agent died is deleted with its session.

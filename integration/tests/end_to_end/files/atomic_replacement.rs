@@ -32,6 +32,7 @@ fn write_random(path: &Path, len: usize, rng: &mut Rng) {
 
 /// Randomly renames, rewrites or removes entries, or changes their type. Children are changed before their directory.
 fn mutate_tree(root: &Path, saved: &Tree, rng: &mut Rng) {
+    // The first entry is the root directory, which stays unchanged.
     for (relative, entry) in saved.iter().skip(1).rev() {
         let path = tree::join(root, relative);
         let name = path.file_name().unwrap().to_str().unwrap();
@@ -54,6 +55,7 @@ fn mutate_tree(root: &Path, saved: &Tree, rng: &mut Rng) {
     }
 }
 
+/// Checks the tree `after` an interrupted restore of the snapshot `saved` over the tree `before`.
 fn assert_old_or_new(saved: &Tree, before: &Tree, after: &Tree) {
     let kind = |tree: &Tree, path: &[u8]| tree.get(path).map(|entry| entry.kind.clone());
     // Each saved entry exists under its own name, or next to the directory that is being deleted to make way for it.
@@ -66,7 +68,9 @@ fn assert_old_or_new(saved: &Tree, before: &Tree, after: &Tree) {
         let old_is_preserved = after.values().any(|other| Some(&other.kind) == old.as_ref());
         let is_valid = match (&old, &new) {
             _ if now == old => true,
+            // A file that gives way to a directory must survive under some name until everything is restored.
             (Some(Kind::File(..)), Some(Kind::Dir)) => old_is_preserved || is_all_restored,
+            // Directories and entries that the snapshot lacks are deleted only after everything is restored.
             (Some(Kind::Dir), _) | (_, None) => is_all_restored,
             _ => now == new,
         };
@@ -112,6 +116,8 @@ fn interrupted_restore_leaves_old_or_new_content() {
         }
         mutate_tree(&root, &saved, &mut rng);
         let before = tree::read(&root);
+        // The rounds take turns: a missing pack, SIGKILL and SIGINT. With a missing pack, the restore is partial (exit
+        // code 3), unless it does not need that pack.
         if round % 3 == 0 {
             let (pack, aside) = (&packs[rng.index(packs.len())], cluster.dir().join("aside"));
             rustix::fs::rename(pack, &aside).unwrap();

@@ -235,6 +235,7 @@ fn assert_same(source: &Path, restored: &Path) {
         assert!(!expected.is_empty());
         assert_eq!(expected, actual);
     }
+    // Holes are preserved: a restored sparse file occupies at most a few more blocks.
     for name in ["sparse-small", "sparse-large", "sparse.db", "hollow"] {
         let blocks = |root: &Path| fs::metadata(root.join(name)).unwrap().blocks();
         let (expected, actual) = (blocks(source), blocks(restored));
@@ -320,6 +321,7 @@ fn multi_terabyte_sparse_file_is_restored() {
         stat.blocks()
     );
     for offset in data_offsets {
+        // The buffer starts non-zero, so that the zeros after the data must come from the file.
         let mut found = [1; 40];
         let len = restored.read_at(&mut found, offset).unwrap();
         let mut expected = [0; 40];

@@ -1,4 +1,6 @@
 //! Backups that start when files change, and text differences between their snapshots.
+//!
+//! The word `planted` marks secrets that `diff` must hide. Exit code 2 is invalid input, and 4 means differences found.
 
 use crate::sources::redis::{assert_reports, ctl};
 use holdfast_integration::{
@@ -33,8 +35,8 @@ fn changes_start_backups_and_diff_hides_secrets() {
         .lines()
         .rfind(|line| line.contains("on_change: 1s"))
         .unwrap();
-    let twice = listed.replace(line, &format!("{line}\n{}", line.replace("1s", "2s")));
-    fs::write(cluster.dir().join("twice.yaml"), twice).unwrap();
+    let with_duplicate_key = listed.replace(line, &format!("{line}\n{}", line.replace("1s", "2s")));
+    fs::write(cluster.dir().join("twice.yaml"), with_duplicate_key).unwrap();
     assert_reports(ctl(&cluster, "apply -f twice.yaml"), 2, "duplicate entry");
     fs::write(cluster.dir().join("listed.yaml"), listed).unwrap();
     let applied = ctl(&cluster, "apply -f listed.yaml").ok();
@@ -44,7 +46,8 @@ fn changes_start_backups_and_diff_hides_secrets() {
         applied.stderr
     );
 
-    // Waits for the snapshot, then moves the clock past the minimum interval between backups.
+    // Waits until there are `count` snapshots, then moves the clock past the one-minute minimum interval between
+    // backups. Returns the newest snapshot's selector.
     let wait_for_snapshot = |cluster: &Cluster, count: usize| {
         wait::until("a backup that a change started", || {
             let source = ctl(cluster, "get sources -o json").ok().rows().remove(0);
@@ -55,7 +58,7 @@ fn changes_start_backups_and_diff_hides_secrets() {
     };
     let first = wait_for_snapshot(&cluster, 1);
 
-    // The request is repeated until a controller accepts it.
+    // Change files while the controller is down. The agent repeats its backup request until a controller accepts it.
     cluster.kill_controller();
     let mark = cluster.agent_process("web1").mark();
     let staged = cluster.dir().join("staged");
@@ -90,10 +93,10 @@ fn changes_start_backups_and_diff_hides_secrets() {
     cluster.wait_ready();
     let second = wait_for_snapshot(&cluster, 2);
 
-    let plan = ctl(&cluster, &format!("retention plan {SOURCE}")).ok().text();
+    let retention_plan = ctl(&cluster, &format!("retention plan {SOURCE}")).ok().text();
     assert!(
-        plan.matches("last").count() >= 2 && !plan.contains("manual"),
-        "{plan}"
+        retention_plan.matches("last").count() >= 2 && !retention_plan.contains("manual"),
+        "{retention_plan}"
     );
 
     let diff = |options: &str| {
@@ -107,17 +110,18 @@ fn changes_start_backups_and_diff_hides_secrets() {
         text.contains(hunk) && text.contains("not UTF-8 text") && text.contains("+[hidden]"),
         "{text}"
     );
-    for shown in [
+    for expected in [
         "+auth required pam_x.so secret=[hidden]",
         "ann@laptop",
         "+a\\r\n+b\n\\ No newline",
     ] {
-        assert!(text.contains(shown), "{shown}: {text}");
+        assert!(text.contains(expected), "{expected}: {text}");
     }
     let json = diff("--text -o json");
     assert!(json.contains("-port = 80") && !(text + &json + &diff("")).contains("planted"));
     assert!(diff("--text --show-secrets").contains("-password = planted-old\n"));
 
+    // The clock continues from the offset that the second `wait_for_snapshot` set.
     let (path, mut seconds) = (root.join("new/binary"), 2 * 61);
     let mut write_and_wait = |text: &str| {
         fs::write(&path, text).unwrap();

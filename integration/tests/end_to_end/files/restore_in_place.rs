@@ -1,5 +1,7 @@
 //! Tests in-place restores. A killed restore never leaves a file that looks finished but is not, and it resumes when
 //! run again. The preview of `--delete` matches its effect.
+//!
+//! Expected exit codes: 2 is invalid input, 4 is differences found, 10 is not found, and 11 is a conflict.
 
 use holdfast_integration::{
     harness::{Options, Process, restored_root},
@@ -21,6 +23,7 @@ const LARGE_FILE_LEN: usize = 96 << 20;
 /// Maximum delay before a kill. A complete restore takes about as long.
 const KILL_WITHIN_MILLIS: u64 = 250;
 
+/// Backs up a tree that includes the files `large` and `sparse`. The returned string is the snapshot's ID.
 fn scenario(test: &str) -> (Scenario, Rng, String) {
     let seed = seed::of_run(test);
     let mut rng = Rng::new(seed);
@@ -104,6 +107,7 @@ fn killed_in_place_restore_resumes_and_completes() {
         wait::pause_for(Duration::from_millis(rng.below(KILL_WITHIN_MILLIS)));
         killed += usize::from(process.exited().is_none());
         process.kill();
+        // A file that has the snapshot's modification time looks finished, so its content must be complete.
         if let (Ok(stat), tree::Kind::File(len, hash)) = (
             fs::symlink_metadata(root.join("large")),
             &expected[&b"large"[..]].kind,
@@ -174,6 +178,7 @@ fn delete_preview_matches_its_effect() {
         paths
     };
     let preview = removed_paths(&["--dry-run"]);
+    // `extra`, the three entries below it, and `extra file`.
     assert_eq!(preview.len(), 5);
     assert_eq!(before, paths(&tree::read(&to)), "the preview changed something");
     let effect = removed_paths(&[]);
@@ -226,6 +231,7 @@ fn snapshots_are_compared_and_patterns_restored() {
         ("added", "new.conf"),
         ("removed", "sparse"),
         ("changed", "large"),
+        // The root directory itself.
         ("changed", ""),
     ];
     assert_eq!(

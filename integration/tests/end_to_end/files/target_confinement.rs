@@ -51,7 +51,8 @@ fn symlinks_in_the_target_are_not_followed() {
         tree::read(&outside),
         "the restore wrote outside its target"
     );
-    // The link in place of a directory is a conflict, which is skipped. The other link is replaced.
+    // The link in place of a directory is a conflict and is skipped, so the restore is partial (exit code 3). The link
+    // in place of a file is replaced.
     let _ = output.expect_code(3);
     assert!(root.join("dir").is_symlink());
     assert_eq!(fs::read(root.join("plain")).unwrap(), b"of the snapshot");

@@ -1,4 +1,6 @@
 //! A command that would reduce protection or harm a live system is refused, or states its effect.
+//!
+//! Exit code 4 means that problems or differences were found, and 11 is a conflict.
 
 use crate::recovery::plans::fixture::{App, SOURCE};
 use holdfast_integration::harness::Output;
@@ -20,7 +22,7 @@ fn apply_and_delete_state_what_is_no_longer_protected() {
     let created = run(&app, "apply", &source("redis: {}\npolicy: none")).ok();
     assert!(!created.stderr.contains("warning"), "{}", created.stderr);
 
-    // No document of the file is applied.
+    // Changing a source's kind is refused, and the policy in the same file is not applied either.
     let synchronous = source("postgres: {streaming: sync}");
     let policy =
         |days: u32| format!("kind: Policy\nname: p\nschedule: '0 0 1 1 *'\nkeep: {{daily: {days}}}\n");

@@ -34,6 +34,7 @@ fn options(help: &str) -> BTreeSet<String> {
 
 #[test]
 fn every_option_is_in_the_common_help_or_in_a_topic() {
+    // The shell completions serve as the complete list of options.
     let completions = ctl(&["completion", "fish"]).ok().text();
     for command in ["restore", "recover"] {
         let help = ctl(&["help", command]).ok().text();
@@ -51,18 +52,18 @@ fn every_option_is_in_the_common_help_or_in_a_topic() {
             assert_eq!(page, ctl(&[command, topic, "--help"]).ok().text());
             let (_, examples) = page.split_once("\nExamples:\n").unwrap();
             assert!(examples.contains(&format!("holdfastctl {command} ")), "{page}");
-            let of_topic = options(&page);
-            assert_eq!(of_topic.contains("--xid"), topic == "postgres", "{page}");
-            shown.extend(of_topic);
+            let topic_options = options(&page);
+            assert_eq!(topic_options.contains("--xid"), topic == "postgres", "{page}");
+            shown.extend(topic_options);
         }
 
-        let completed: BTreeSet<String> = completions
+        let all_options: BTreeSet<String> = completions
             .lines()
             .filter(|line| line.contains(&format!("using_subcommand {command}\"")))
             .filter_map(|line| line.split_once(" -l ")?.1.split(' ').next())
             .map(|name| format!("--{name}"))
             .collect();
-        assert_eq!(shown, completed, "{command}");
+        assert_eq!(shown, all_options, "{command}");
         let manual = ctl(&["man", command]).ok().text().replace("\\-", "-");
         for option in &shown {
             assert!(

@@ -24,6 +24,7 @@ fn page(name: &str) -> PathBuf {
         .join(name)
 }
 
+/// Asserts that the part of page `name` after `MARKER` equals `generated`, or rewrites it under `HOLDFAST_BLESS`.
 fn assert_current(name: &str, generated: &str) {
     let text = fs::read_to_string(page(name)).unwrap();
     let (introduction, _) = text.split_once(MARKER).expect("the marker line");
@@ -42,11 +43,13 @@ fn assert_current(name: &str, generated: &str) {
 fn expected_names(error: &str) -> Vec<String> {
     let (_, list) = error.split_once("expected").expect(error);
     let list = list.split([';', '\n']).next().unwrap();
+    // Every second piece is inside backticks.
     list.split('`').skip(1).step_by(2).map(str::to_owned).collect()
 }
 
 #[test]
 fn exit_codes_are_current() {
+    // The error for an unknown variant lists all error kinds.
     let error = serde_json::from_str::<ErrorKind>("\"?\"").unwrap_err();
     let mut kinds = BTreeMap::from([(0, Vec::new())]);
     for name in expected_names(&error.to_string()) {
@@ -79,12 +82,12 @@ fn exit_codes_are_current() {
 fn metrics_are_current() {
     let mut fixture = Archiving::start("");
     let (controller, agent) = (free_port(), free_port());
-    let listening = |text: String, port: u16| {
+    let with_metrics_port = |text: String, port: u16| {
         let section = format!("[telemetry]\nmetrics_listen = \"127.0.0.1:{port}\"\n");
         text.replace("[telemetry]\n", &section)
     };
     let scratch = fixture.path("scratch");
-    fixture.reconfigure(|text| format!("scratch = {scratch:?}\n{}", listening(text, agent)));
+    fixture.reconfigure(|text| format!("scratch = {scratch:?}\n{}", with_metrics_port(text, agent)));
     let copy = fixture.cluster.dir().join("copy");
     fs::create_dir(&copy).unwrap();
     let cluster = &mut fixture.cluster;
@@ -98,14 +101,15 @@ fn metrics_are_current() {
         "kind: RecoveryPlan\nname: shop\ndrill: {schedule: '@every 30d'}\n\
          steps: [{name: db, restore: {source: db1/main, agent: db1, to: /srv/pg}}]\n",
     );
-    // The restore succeeds and is measured, but the real target is not allowed.
+    // The drill's restore succeeds and is measured, but the drill fails because the agent does not allow the plan's
+    // real target.
     let _ = cluster.ctl(["plan", "drill", "shop"]).expect_code(1);
     // This source's stream follower fails, which still produces a sample of each metric.
     cluster.apply_redis("db1/cache", "continuous: true");
     let config = cluster.controller_config();
     fs::write(
         &config,
-        listening(fs::read_to_string(&config).unwrap(), controller),
+        with_metrics_port(fs::read_to_string(&config).unwrap(), controller),
     )
     .unwrap();
     cluster.stop_controller();
@@ -145,16 +149,17 @@ fn metrics_are_current() {
     assert_current("metrics.md", &text);
 }
 
+/// Converts Prometheus text output into a Markdown table with one row per metric.
 fn metric_table(scraped: &str) -> String {
-    let after = |prefix: String| scraped.lines().find_map(|line| line.strip_prefix(&prefix));
+    let rest_of_line = |prefix: String| scraped.lines().find_map(|line| line.strip_prefix(&prefix));
     let mut rows = BTreeSet::new();
     for line in scraped.lines().filter_map(|line| line.strip_prefix("# TYPE ")) {
         let (name, kind) = line.split_once(' ').unwrap();
-        let pairs = after(format!("{name}{{")).unwrap_or_default().split("\",");
+        let pairs = rest_of_line(format!("{name}{{")).unwrap_or_default().split("\",");
         let labels: Vec<String> = pairs
             .filter_map(|pair| Some(format!("`{}`", pair.split_once('=')?.0)))
             .collect();
-        let help = after(format!("# HELP {name} ")).unwrap();
+        let help = rest_of_line(format!("# HELP {name} ")).unwrap();
         rows.insert(format!(
             "| `{name}` | {kind} | {} | {help} |\n",
             labels.join(", ")

@@ -1,7 +1,7 @@
 //! Tests backward compatibility for scripts: every released command, argument and JSON field still exists.
 //!
-//! `released/` has one line for each. `HOLDFAST_BLESS=1` adds the new ones, as is done for a release, and removes
-//! nothing.
+//! The files in `released/` list them, one per line. For a release, `HOLDFAST_BLESS=1` adds the new entries; it never
+//! removes any.
 
 use super::help_topics::topics;
 use holdfast_integration::{
@@ -140,7 +140,7 @@ fn every_released_json_field_still_exists() {
     let snapshots = [format!("{SOURCE}@{first}"), format!("{SOURCE}@{second}")];
     let target = scenario.cluster.dir().join("restored");
     let target = target.to_str().unwrap();
-    // Each command, with its allowed exit codes.
+    // Each command, with its allowed exit codes. Code 4 means that problems or differences were found.
     let calls: &[(&[&str], &[i32])] = &[
         (&["get", "agents"], &[0]),
         (&["get", "sources"], &[0]),
@@ -165,6 +165,7 @@ fn every_released_json_field_still_exists() {
     for (call, codes) in calls {
         let output = scenario.cluster.ctl(call.iter().chain(&["-o", "json"]));
         assert!(codes.contains(&output.code), "{output:?}");
+        // Name the call by its subcommand words, without options, sources and IDs, which may vary.
         let name: Vec<&str> = call
             .iter()
             .copied()

@@ -17,7 +17,8 @@ use std::{
 const OPERATOR: [&str; 4] = ["-cert", "ci/user.crt", "-key", "ci/user.key"];
 const HEALTH: &str = "grpc.health.v1.Health/Check";
 const SECOND_SOURCE: &str = "web1/second";
-/// Lists the services through the older reflection protocol, which grpcurl uses only as a fallback.
+/// A Python script that lists the services through the older reflection protocol, which grpcurl uses only as a
+/// fallback. Its request bytes encode an empty `list_services` field.
 const LIST_V1ALPHA: &str = r#"
 import backup, grpc, pathlib, sys
 channel = grpc.secure_channel(sys.argv[1], backup.load_credentials(pathlib.Path("ci")))
@@ -61,6 +62,7 @@ fn wait_serving(cluster: &Cluster, options: &[&str], address: &str) {
     assert!(served.is_some(), "{last:#?}");
 }
 
+/// Converts an ID between its printed form and its form in the API's JSON, in either direction.
 fn convert_id(cluster: &Cluster, id: &str) -> String {
     let mut command = python(cluster);
     command.arg(project("deploy/examples/api/ids.py")).arg(id);
@@ -161,7 +163,8 @@ fn the_examples_run_a_backup_across_a_failover() {
     }
     assert_eq!(cluster.ctl(["get", "jobs", "-o", "json"]).ok().rows().len(), 2);
 
-    // The last member has no quorum. If it is the leader, it keeps answering for a few seconds.
+    // Kill one more member, so that the last one has no quorum. A leader is left as the last member, because it is the
+    // harder case: it keeps answering for a few seconds.
     let rows = cluster.wait_for_members("led", |rows| rows.iter().any(|row| row["role"] == "leader"));
     let (survivors, is_leader) = (members.except(&leader), |name: &str| {
         rows.iter()

@@ -1,4 +1,6 @@
 //! A cancelled job leaves nothing behind, and the next job can start at once.
+//!
+//! Expected exit codes: 2 is invalid input, 10 is not found, 11 is a conflict, and 130 is interrupted.
 
 use holdfast_integration::{
     harness::{Cluster, Output, entries, restored_root, threads},
@@ -34,7 +36,6 @@ fn start(test: &str) -> (Cluster, PathBuf) {
     (cluster, root)
 }
 
-/// All files below a directory.
 fn files(dir: &Path) -> BTreeSet<PathBuf> {
     let mut found = BTreeSet::new();
     for path in entries(dir) {

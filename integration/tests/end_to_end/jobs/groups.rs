@@ -1,4 +1,8 @@
 //! A group's members are backed up in order, and each run is restored and retained as a unit.
+//!
+//! A run's *spread* is the time between its members' snapshots, which `max_spread` limits. Expected exit codes: 2 is
+//! invalid input, 3 is a partial result, 4 is problems or differences found, 10 is not found, 11 is a conflict, 12 is
+//! access denied, and 14 is approval needed.
 
 mod retention;
 
@@ -33,7 +37,7 @@ pub(crate) fn member(cluster: &Cluster, source: &str, version: &str) -> String {
     source_document(source, &root, &[]) + "policy: none\n---\n"
 }
 
-/// The directory of the source `AGENT/NAME` is `AGENT/NAME`.
+/// The directory that the source `AGENT/NAME` backs up: `AGENT/NAME` below the cluster's directory.
 fn root_of(cluster: &Cluster, source: &str) -> PathBuf {
     cluster.dir().join(source)
 }
@@ -44,6 +48,7 @@ pub(crate) fn restored_version(cluster: &Cluster, target: &Path, source: &str) -
     fs::read_to_string(root.join("version")).unwrap()
 }
 
+/// The ID of the run's snapshot of the member at index `member`.
 fn snapshot_of(run: &Value, member: usize) -> &str {
     run["members"][member]["snapshot"].as_str().unwrap()
 }
@@ -185,6 +190,7 @@ fn runs_are_judged_by_their_spread_and_survive_the_loss_of_the_controller() {
     let _ = apply(&cluster, "apply", &format!("{sources}{group}max_spread: 1s\n")).ok();
     let _ = apply(&cluster, "apply", &group.replace("shop", "other")).expect_code(11);
     let _ = ctl(&cluster, "delete source web1/b").expect_code(11);
+    // The hook delays the second member by 1.1 seconds, which exceeds `max_spread`.
     let late = ctl(&cluster, "backup run --group shop --wait").expect_code(3);
     assert!(late.stderr.contains("max_spread is 1 s"), "{late:?}");
     assert_eq!(
@@ -203,9 +209,10 @@ fn runs_are_judged_by_their_spread_and_survive_the_loss_of_the_controller() {
     let _ = apply(&cluster, "apply", &group.replace(", web1/b", "")).expect_code(14);
     let _ = ctl(&cluster, "delete group shop").expect_code(14);
 
-    // This also writes a current catalog backup.
+    // `doctor` also writes a current catalog backup.
     let _ = ctl(&cluster, "doctor");
     let old_kit = reinit_cluster(&mut cluster);
+    // A repeated takeover must not duplicate the runs.
     for _ in 0..2 {
         let _ = with_kit(&cluster, &old_kit, &["takeover"]).ok();
         assert_eq!(runs(&cluster), before);
@@ -224,9 +231,11 @@ fn runs_are_judged_by_their_spread_and_survive_the_loss_of_the_controller() {
     // Corruption makes a run incomplete.
     let damaged = snapshot_of(&before[0], 0);
     let vaults = entries(&cluster.store_dir().join("roots"));
-    let roots = entries(&vaults[0]);
-    let root = roots.iter().find(|root| root.to_string_lossy().contains(damaged));
-    fs::write(root.unwrap(), "corrupt").unwrap();
+    let root_objects = entries(&vaults[0]);
+    let root_object = root_objects
+        .iter()
+        .find(|root_object| root_object.to_string_lossy().contains(damaged));
+    fs::write(root_object.unwrap(), "corrupt").unwrap();
     let _ = ctl(&cluster, "verify").expect_code(4);
     let run = runs(&cluster).remove(0);
     assert_eq!(run["state"], "incomplete", "{run}");

@@ -1,5 +1,7 @@
 //! A source's limits apply while its job runs, change with `apply`, and are reported with the values that are actually
 //! in effect. The resulting bytes per second are measured by `holdfast-limits`, not here.
+//!
+//! The `cpu_weight` values 100, 50, 11 and 1 become the nice values 0, 3, 10 and 19.
 
 use holdfast_core::limits::{PACK_TARGET, UPLOADS_IN_FLIGHT};
 use holdfast_integration::{
@@ -74,6 +76,7 @@ fn has_cap_sys_nice() -> bool {
         .lines()
         .find_map(|line| line.strip_prefix("CapEff:"))
         .unwrap();
+    // `CAP_SYS_NICE` is bit 23 of the capability mask.
     u64::from_str_radix(caps.trim(), 16).unwrap() >> 23 & 1 == 1
 }
 
@@ -138,6 +141,7 @@ fn limits_of_a_running_job_change_with_apply_and_are_read_back() {
     );
     let changed = cluster.wait_for_job(&job, "reset", |job| job["limits"]["io_class"] == "none");
     assert_eq!(changed["limits"]["bandwidth"], 1024);
+    // Lowering a nice value needs `CAP_SYS_NICE`. The empty text matches any warning.
     if has_cap_sys_nice() {
         assert_eq!(
             (&changed["limits"]["nice"], has_warning(&changed, "")),
@@ -172,6 +176,7 @@ fn read_limited_backup_finishes_when_the_limit_is_lifted() {
 fn failure_to_raise_thread_priority_is_reported() {
     let (cluster, root) = start("limits_hold_refused");
     let agent = cluster.binaries().agent();
+    // As root, start the agent through `setpriv` to drop `CAP_SYS_NICE`.
     let program = if rustix::process::geteuid().is_root() {
         "setpriv".into()
     } else {

@@ -26,7 +26,8 @@ pub fn peak(process: &Process) -> u64 {
     peak_of(process.pid()).unwrap()
 }
 
-/// The agent's budget. A debug build's resident code is added, because it is several times larger.
+/// The agent's memory budget. In a debug build, the resident program code is added to it, because that code is several
+/// times larger than in a release build.
 pub fn agent_limit(agent: &Process) -> u64 {
     let code = status_bytes(agent.pid(), "RssFile:").unwrap();
     AGENT_MEMORY_MAX + if cfg!(debug_assertions) { code } else { 0 }
@@ -36,12 +37,14 @@ fn peak_of(pid: u32) -> Option<u64> {
     status_bytes(pid, "VmHWM:")
 }
 
+/// Reads a field of `/proc/PID/status`, converted from KiB to bytes.
 fn status_bytes(pid: u32, field: &str) -> Option<u64> {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
     let line = status.lines().find(|line| line.starts_with(field))?;
     Some(line.split_ascii_whitespace().nth(1)?.parse::<u64>().ok()? << 10)
 }
 
+/// Resets the process's peak resident memory, which writing 5 to `clear_refs` does.
 pub fn reset_peak(process: &Process) {
     fs::write(format!("/proc/{}/clear_refs", process.pid()), "5").unwrap();
 }
@@ -152,6 +155,7 @@ fn very_many_files_stay_within_the_bound() {
     back_up(&cluster, "unchanged");
     let to = cluster.dir().join("restored");
     restore(&cluster, &to, &[]);
+    // Replace about 1% of the files in the flat directory.
     for n in (0..count).step_by(97) {
         fs::remove_file(flat.join(n.to_string())).unwrap();
         fs::write(flat.join(format!("{n}-new")), n.to_string()).unwrap();

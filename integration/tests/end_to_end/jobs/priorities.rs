@@ -19,6 +19,7 @@ struct Fixture {
 }
 
 impl Fixture {
+    /// Starts the cluster. `sections` are appended to the agent's configuration.
     fn start(sections: &str) -> Self {
         let mut cluster = Cluster::start_with(Options {
             pipeline: vec![("workers".into(), 1)],
@@ -50,7 +51,8 @@ impl Fixture {
         self.rows("schedule").remove(0)
     }
 
-    /// Advances the clock, waits for the backup that is then due, and returns the new interval.
+    /// Advances the clock, waits for the backup that is then due, and returns the new interval in seconds. The
+    /// schedule's `whole_at` is the time of the last complete backup.
     fn advance_until_backup(&mut self, seconds: u64) -> u64 {
         let before = self.schedule()["whole_at"].clone();
         self.advance(seconds);
@@ -79,7 +81,8 @@ impl Fixture {
 
 #[test]
 fn priorities_order_backups_without_starving_any_or_delaying_restores() {
-    // The least urgent backups are due first, and the most urgent ones last.
+    // Each class has a name, a priority, the hour at which it is due, and a number of sources. The least urgent backups
+    // are due first, and the most urgent ones last.
     let classes = [("low", "P2", 1, 6), ("bulk", "P1", 2, 34), ("high", "P0", 3, 2)];
     let (mut sections, mut documents) = (String::new(), Vec::new());
     for (class, priority, hour, count) in classes {
@@ -105,6 +108,7 @@ fn priorities_order_backups_without_starving_any_or_delaying_restores() {
 
     let active = |class: &str| fixture.jobs(&format!("db1/{class}"), &["queued", "offered", "running"]);
     let running = |class: &str| fixture.jobs(&format!("db1/{class}"), &["running"]);
+    // The cluster admits 32 backups, and the agent runs 16 at once. The empty class matches all sources.
     wait::until("the cluster's and the agent's slots to fill", || {
         (active("").len() == 32 && running("").len() == 16).then_some(())
     });
@@ -130,17 +134,17 @@ fn priorities_order_backups_without_starving_any_or_delaying_restores() {
     let restored = restored_root(&target, &fixture.cluster.dir().join("files"));
     assert_eq!(fs::read_to_string(restored.join("note")).unwrap(), "text");
 
-    // The slots that become free go to P2, although older P1 jobs are queued.
+    // The slots that become free go to P2, which is entitled to a share of them, although older P1 jobs are queued.
     for job in running("bulk").iter().take(2) {
         let _ = fixture.cluster.ctl(["job", "cancel", job]).ok();
     }
     wait::until("the share of P2", || {
         (running("low").len() == 2 && running("bulk").len() == 12).then_some(())
     });
-    let shown = fixture
+    let schedule_output = fixture
         .cluster
         .ctl(["get", "schedule", "db1/high0", "-o", "json"]);
-    assert_eq!(shown.ok().rows()[0]["priority"], "P0");
+    assert_eq!(schedule_output.ok().rows()[0]["priority"], "P0");
 }
 
 #[test]

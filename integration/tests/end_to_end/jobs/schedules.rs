@@ -1,5 +1,8 @@
 //! Scheduled backups and retention follow the policy without an operator, even after the controller or the host was
 //! down. The programs read a clock offset from a file, so that a night passes in a moment.
+//!
+//! In the JSON output, `whole_at` is the time of the last complete scheduled backup, and `goes` marks a snapshot that
+//! retention would delete. Exit code 4 of `status --check` means that problems were found.
 
 use holdfast_integration::{
     harness::{Cluster, Options, Receiver, source_document},
@@ -67,25 +70,25 @@ impl NightlyCluster {
         self.cluster.dir().join("data")
     }
 
-    /// Advances all clocks by `seconds`.
+    /// Advances all clocks by `seconds`, and waits until the agent is connected.
     fn advance(&mut self, seconds: u64) {
         self.clock_offset += seconds;
-        let new = self.cluster.dir().join("clock.new");
-        fs::write(&new, self.clock_offset.to_string()).unwrap();
-        rustix::fs::rename(&new, self.cluster.dir().join(CLOCK.1)).unwrap();
+        let temporary = self.cluster.dir().join("clock.new");
+        fs::write(&temporary, self.clock_offset.to_string()).unwrap();
+        rustix::fs::rename(&temporary, self.cluster.dir().join(CLOCK.1)).unwrap();
         self.cluster.wait_connected("web1");
     }
 
-    /// Advances all clocks by `seconds`, and skews only the controller's by a further `step` seconds.
-    fn advance_with_skew(&mut self, seconds: u64, step: i64) {
+    /// Advances all clocks by `seconds`, and sets the controller's wall clock `skew` seconds ahead of the others.
+    fn advance_with_skew(&mut self, seconds: u64, skew: i64) {
         self.clock_offset += seconds;
-        let new = self.cluster.dir().join("clock.new");
+        let temporary = self.cluster.dir().join("clock.new");
         fs::write(
-            &new,
-            format!("{} {} {step}", self.clock_offset, self.cluster.controller().pid()),
+            &temporary,
+            format!("{} {} {skew}", self.clock_offset, self.cluster.controller().pid()),
         )
         .unwrap();
-        rustix::fs::rename(&new, self.cluster.dir().join(CLOCK.1)).unwrap();
+        rustix::fs::rename(&temporary, self.cluster.dir().join(CLOCK.1)).unwrap();
     }
 
     fn json(&self, args: &[&str]) -> Value {
@@ -159,6 +162,7 @@ fn nightly_backups_run_and_expire_by_policy() {
 
     // Deleted snapshots can be undeleted for a week. Garbage collection then removes them automatically.
     let deleted = nights.json(&["get", "snapshots", SOURCE, "--include-deleted"]);
+    // Six nightly snapshots and the manual one.
     assert_eq!(deleted["items"].as_array().unwrap().len(), 7);
     nights.run_night("7");
     nights.advance(8 * DAY);
@@ -181,6 +185,7 @@ fn missed_runs_are_caught_up_once_and_failures_are_retried() {
     nights.run_night("1");
     nights.cluster.kill_agent("web1");
     let before = nights.snapshots().len();
+    // `advance` cannot be used here, because it waits for the agent.
     nights.clock_offset += 5 * DAY;
     fs::write(
         nights.cluster.dir().join(CLOCK.1),
@@ -225,14 +230,15 @@ fn a_source_can_follow_another_one() {
     let second = source_document("web1/later", &nights.root(), &[]) + "policy: second\n";
     let policy = format!("kind: Policy\nname: second\nrun_after: {SOURCE}\n");
     nights.cluster.apply(&format!("{policy}---\n{second}"));
-    let later = |nights: &NightlyCluster| nights.json(&["get", "schedule", "web1/later"])["items"][0].clone();
-    let waits_for = later(&nights)["waits_for"].clone();
+    let second_schedule =
+        |nights: &NightlyCluster| nights.json(&["get", "schedule", "web1/later"])["items"][0].clone();
+    let waits_for = second_schedule(&nights)["waits_for"].clone();
     assert_eq!(waits_for, format!("the next backup of {SOURCE}"));
     for _ in 0..2 {
-        let before = later(&nights)["whole_at"].clone();
+        let before = second_schedule(&nights)["whole_at"].clone();
         nights.run_night("1");
         let after = wait::until("the second backup", || {
-            Some(later(&nights)["whole_at"].clone()).filter(|at| *at != before)
+            Some(second_schedule(&nights)["whole_at"].clone()).filter(|at| *at != before)
         });
         assert!(after.as_str() > nights.schedule()["whole_at"].as_str());
     }
@@ -265,7 +271,7 @@ fn alert_is_sent_once_when_raised_and_when_resolved() {
     wait::until("status to report the problem", || {
         (nights.cluster.ctl(["status", "--check"]).code == 4).then_some(())
     });
-    // Only a problem that persists is notified.
+    // An alert is sent only once the problem has persisted for a while.
     wait::pause_for(Duration::from_secs(3));
     assert_eq!(receiver.reported_problems("/ops", "new"), []);
     nights.clock_offset += HOUR / 3;
@@ -292,6 +298,7 @@ fn alert_is_sent_once_when_raised_and_when_resolved() {
     wait::pause_for(Duration::from_secs(4));
     let alerts = receiver.reported_problems("/ops", "new");
     assert_eq!(alerts.len(), 1, "{alerts:?}");
+    // An alert is a pair of its subject and its text.
     assert!(alerts[0].0 == SOURCE && alerts[0].1.contains("old"), "{alerts:?}");
 
     nights.cluster.start_agent("web1", None);
@@ -323,14 +330,14 @@ fn ten_year_clock_jump_alerts_and_deletes_nothing() {
             .iter()
             .any(|alert| alert.1.contains(phrase))
     };
-    for (step, phrase) in [
+    for (skew, phrase) in [
         (TEN_YEARS, "clock jumped forward"),
         (-TEN_YEARS, "clock jumped back"),
     ] {
         // Pass a night with the wrong date, on which every duty is due.
-        nights.advance_with_skew(DAY, step);
+        nights.advance_with_skew(DAY, skew);
         wait::until("the clock alert", || {
-            nights.advance_with_skew(5, step);
+            nights.advance_with_skew(5, skew);
             was_notified("new", phrase).then_some(())
         });
         wait::until("the log to report the clock jump", || {
@@ -374,12 +381,16 @@ fn snapshots_of_a_deleted_host_are_kept_until_the_shown_date() {
     nights.run_night("2");
     let soon = nights.schedule()["overdue_at"].as_str().unwrap().to_owned();
     nights.cluster.kill_agent("web1");
-    let shown = |nights: &NightlyCluster| nights.json(&["get", "sources"])["items"][0]["kept_until"].clone();
-    let until = nights.json(&["delete", "agent", "web1"])["kept_until"].clone();
-    assert!(until.as_str().unwrap() > soon.as_str() && shown(&nights) == until);
+    let shown_kept_until =
+        |nights: &NightlyCluster| nights.json(&["get", "sources"])["items"][0]["kept_until"].clone();
+    let default_kept_until = nights.json(&["delete", "agent", "web1"])["kept_until"].clone();
+    assert!(
+        default_kept_until.as_str().unwrap() > soon.as_str()
+            && shown_kept_until(&nights) == default_kept_until
+    );
     assert_eq!(nights.json(&["status"])["warnings"], serde_json::json!([]));
     nights.json(&["delete", "agent", "web1", "--keep-until", "forever"]);
-    assert!(shown(&nights).is_null());
+    assert!(shown_kept_until(&nights).is_null());
     nights.json(&["delete", "agent", "web1", "--keep-until", &soon]);
     let day = &soon[..10];
     let plan = nights.json(&["retention", "plan", SOURCE]).to_string();
@@ -434,7 +445,7 @@ fn scheduled_test_restore_runs_and_records_its_verdict() {
     )
     .unwrap();
     nights.cluster.start_agent("web1", None);
-    // If this test may make a file immutable, the restored file is immutable too, and must still be cleaned up.
+    // Make a file immutable, if this process is permitted to. The test restore must clean up its immutable copy.
     let locked = fs::File::create(root.join("dir/locked")).unwrap();
     let flags = rustix::fs::ioctl_getflags(&locked).unwrap_or(rustix::fs::IFlags::empty());
     let _ = rustix::fs::ioctl_setflags(&locked, flags | rustix::fs::IFlags::IMMUTABLE);
@@ -454,6 +465,7 @@ fn scheduled_test_restore_runs_and_records_its_verdict() {
     assert_eq!(warnings(&nights), "[]");
     assert_eq!(fs::read_dir(&scratch).unwrap().count(), 0);
 
+    // Overwrite every pack with zeros, so that the next test restore fails.
     for dir in fs::read_dir(nights.cluster.store_dir().join("packs")).unwrap() {
         for pack in fs::read_dir(dir.unwrap().path()).unwrap() {
             let pack = pack.unwrap();
@@ -488,7 +500,7 @@ fn retention_pauses_after_a_rollback_that_lost_a_hold() {
     assert!(!is_paused(&nights));
     let hold = ["snapshot", "hold", &held, "--reason", "audit"];
     let _ = nights.cluster.ctl(hold).ok();
-    // `doctor` waits for the catalog backup.
+    // `doctor` waits until the catalog backup, which now records the hold, is written.
     let _ = nights.cluster.ctl(["doctor"]);
 
     nights.cluster.stop_controller();

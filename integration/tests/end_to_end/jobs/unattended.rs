@@ -25,7 +25,7 @@ const DAY: u64 = 24 * 3600;
 const POLICY: &str = "kind: Policy\nname: nightly\nschedule: '0 2 * * *'\ntime_zone: UTC\n\
                       keep: {daily: 4, weekly: 2, monthly: 12, at_least: 1, recovery: 3d}\n";
 
-/// The date of a backup, as days since 1970 and as `year * 12 + month`.
+/// The date of a backup: the number of days since 1970, and the month's number as `year * 12 + month`.
 type Night = (u64, u64);
 
 struct UnattendedCluster {
@@ -78,9 +78,9 @@ impl UnattendedCluster {
     }
 
     fn set_clock(&self) {
-        let new = self.cluster().dir().join("clock.new");
-        fs::write(&new, (self.days * DAY + self.extra_seconds).to_string()).unwrap();
-        rustix::fs::rename(&new, self.cluster().dir().join(CLOCK.1)).unwrap();
+        let temporary = self.cluster().dir().join("clock.new");
+        fs::write(&temporary, (self.days * DAY + self.extra_seconds).to_string()).unwrap();
+        rustix::fs::rename(&temporary, self.cluster().dir().join(CLOCK.1)).unwrap();
     }
 
     /// Number of notifications of `kind` (`new` or `solved`) that contain `word`.
@@ -91,7 +91,7 @@ impl UnattendedCluster {
             .count()
     }
 
-    /// Advances the clock in small steps until such a notification arrives.
+    /// Advances the clock in small steps until a notification of `kind` that contains `word` arrives.
     fn wait_for_notification(&mut self, kind: &str, word: &str) {
         wait::until(&format!("{word} to be notified as {kind}"), || {
             self.extra_seconds += 5;
@@ -139,7 +139,7 @@ impl UnattendedCluster {
     fn run_day(&mut self) {
         self.days += 1;
         if self.days.is_multiple_of(330) {
-            // Renewal is the only manual task in a year.
+            // Renewing the certificates is the only manual task in a year.
             let kit = self.cluster().kit();
             let _ = self
                 .cluster()
@@ -253,18 +253,20 @@ fn backups_run_unattended_for_weeks() {
             (remaining() == retained_nights(&nights)).then_some(())
         });
     }
-    // By the test's clock, a WAL file that was waiting during the agent's last report is weeks old.
+    // Wait for the agent's next report. After the clock steps, a WAL file that was waiting at its last report appears
+    // to be weeks old.
     wait::until("a status without problems", || {
         (unattended.json(&["status"])["broken"] == 0).then_some(())
     });
 
     // Every retained snapshot has the data of its day.
-    let first = nights[0].0;
+    let first_day = nights[0].0;
     for ((day, _), id) in unattended.snapshots(FILES) {
-        let (to, day) = (unattended.cluster().dir().join(&id), day - first + 1);
+        let (to, day) = (unattended.cluster().dir().join(&id), day - first_day + 1);
         let _ = unattended.cluster().restore(&format!("{FILES}@{id}"), &to).ok();
         let read = |name: &str| fs::read(restored_root(&to, &unattended.root()).join(name)).unwrap();
         assert_eq!(read("day"), day.to_string().as_bytes());
+        // The three `only-on` files were last written on this day and the two days before it.
         for day in day.saturating_sub(2).max(1)..=day {
             assert!(read(&format!("only-on-{}", day % 3)) == [day as u8; 100_000]);
         }
@@ -285,7 +287,7 @@ fn backups_run_unattended_for_weeks() {
     // The latest state and every retained backup can be restored.
     let mut restores = vec![(DATABASE.to_owned(), unattended.days)];
     for ((day, _), id) in unattended.snapshots(DATABASE) {
-        restores.push((format!("{DATABASE}@{id}"), day - first + 1));
+        restores.push((format!("{DATABASE}@{id}"), day - first_day + 1));
     }
     for (number, (selector, rows)) in restores.iter().enumerate() {
         let to = unattended.archiving.path(&format!("restored-{number}"));

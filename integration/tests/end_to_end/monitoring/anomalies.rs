@@ -12,6 +12,7 @@ use holdfast_integration::{
 };
 use std::{fmt::Write as _, fs, path::Path};
 
+// The environment variable that names the clock file, and the file's name in the cluster's directory.
 const CLOCK: (&str, &str) = ("HOLDFAST_TEST_CLOCK", "clock");
 const POLICIES: &str = "kind: Policy\nname: short\nkeep: {last: 1, at_least: 1, manual: true}\n---\n\
                         kind: Policy\nname: cache\nignore_anomalies: true\n";
@@ -55,14 +56,16 @@ fn start() -> Cluster {
     })
 }
 
-/// Runs a backup and checks its report. Returns the snapshot.
+/// Runs a backup and returns the snapshot's ID. If `anomaly` is given, the backup must report an anomaly with that
+/// text; otherwise it must report none.
 #[track_caller]
 fn back_up(cluster: &Cluster, source: &str, anomaly: Option<&str>) -> String {
     let output = cluster.backup(source);
-    let is_command = output.stderr.contains("output shrank");
+    // Only a command source whose output shrank exits with code 4 (problems found).
+    let is_shrunken_command = output.stderr.contains("output shrank");
     assert_eq!(
         output.code,
-        if is_command { 4 } else { 0 },
+        if is_shrunken_command { 4 } else { 0 },
         "{source}: {}",
         output.stderr
     );
@@ -97,9 +100,10 @@ fn assert_alerts(cluster: &Cluster, sources: &[&str], is_alerting: bool) {
     assert!(!is_alerting || status.code == 4, "{text}");
 }
 
-/// Encrypts, replaces and then empties the data of the sources. `maintain` rewrites it without any loss.
+/// Encrypts, replaces and then empties the sources' data by calling `set`, and checks alerts and retention at each
+/// stage. `maintain` rewrites the data without any loss, which must not count as an anomaly.
 fn check_anomaly_lifecycle(cluster: &Cluster, sources: &[&str], set: impl Fn(State), maintain: impl Fn()) {
-    // A new policy deletes nothing for an hour.
+    // A new policy deletes nothing in its first hour, so move the clock two hours ahead.
     fs::write(cluster.dir().join("clock.new"), "7200").unwrap();
     rustix::fs::rename(cluster.dir().join("clock.new"), cluster.dir().join(CLOCK.1)).unwrap();
     let back_up_all = |anomaly| -> Vec<String> {
@@ -116,7 +120,8 @@ fn check_anomaly_lifecycle(cluster: &Cluster, sources: &[&str], set: impl Fn(Sta
 
     set(State::Encrypted);
     back_up_all(Some("is suspect"));
-    // The alarm could be false, so the older snapshot does not overwrite anything unless it is named.
+    // The alert could be false, so an in-place restore does not fall back to the older snapshot unless that snapshot is
+    // named explicitly.
     let target = cluster.dir().join("overwritten");
     let refused = cluster.ctl([
         "restore",
@@ -142,16 +147,19 @@ fn check_anomaly_lifecycle(cluster: &Cluster, sources: &[&str], set: impl Fn(Sta
     );
 
     set(State::Emptied);
-    let empty = |source: &&str| {
+    let back_up_emptied = |source: &&str| {
         // A file source without any files is also partial, which `backup run` reports instead.
         if source.ends_with("files") {
             assert!(cluster.backup(source).stderr.contains("number of files fell"));
             return cluster.snapshots(source).remove(0);
         }
+        // Each kind describes the loss in its own words, but all descriptions contain this one.
         back_up(cluster, source, Some(" from "))
     };
-    sources.iter().map(empty).for_each(drop);
-    let newest: Vec<String> = sources.iter().map(empty).collect();
+    // Back up the emptied sources twice. Retention must delete the first of these snapshots, but keep the last good
+    // ones.
+    sources.iter().map(back_up_emptied).for_each(drop);
+    let newest: Vec<String> = sources.iter().map(back_up_emptied).collect();
     assert_alerts(cluster, sources, true);
     for (index, source) in sources.iter().enumerate() {
         let retained = [&newest, &before_loss, &before_encryption].map(|ids| ids[index].clone());
@@ -295,6 +303,7 @@ fn each_kind_alerts_and_keeps_its_last_good_snapshot() {
         set_git(&work, state);
         set_table(server, state);
         if state == State::Filled(1) {
+            // Bloat the table, so that `VACUUM FULL` shrinks it considerably.
             server.execute(&"UPDATE orders SET id = id;".repeat(12));
         }
     };
@@ -319,18 +328,20 @@ fn each_kind_alerts_and_keeps_its_last_good_snapshot() {
 #[test]
 #[ignore = "needs etcd, kube-apiserver, kube-controller-manager and kubectl"]
 fn kubernetes_alerts_and_keeps_its_last_good_snapshot() {
-    let (mut cluster, plane) = (start(), ControlPlane::start());
-    plane.write_kubeconfig(&cluster.dir().join("prod.kubeconfig"), plane.port, None);
+    let (mut cluster, control_plane) = (start(), ControlPlane::start());
+    control_plane.write_kubeconfig(&cluster.dir().join("prod.kubeconfig"), control_plane.port, None);
     kubernetes::add_agent(&mut cluster);
     let source = kubernetes::SOURCE;
     cluster.apply(&format!(
         "{POLICIES}---\nkind: Source\nname: {source}\nkubernetes: {{namespaces: [default]}}\npolicy: short\n"
     ));
     let set = |state: State| {
-        let _ = plane.kubectl("delete configmap 0 1 2 --ignore-not-found").ok();
+        let _ = control_plane
+            .kubectl("delete configmap 0 1 2 --ignore-not-found")
+            .ok();
         for index in (0..3).filter(|_| state != State::Emptied) {
-            fs::write(plane.path("data"), state.content(index, 100_000)).unwrap();
-            let _ = plane
+            fs::write(control_plane.path("data"), state.content(index, 100_000)).unwrap();
+            let _ = control_plane
                 .kubectl(&format!("create configmap {index} --from-file=data"))
                 .ok();
         }

@@ -122,6 +122,7 @@ fn new_hosts_run_test_restores_and_report_untested_sources() {
         "{status}"
     );
 
+    // This source is too large for an automatic test restore, so its test is skipped.
     fixture.define_source("huge", 101 << 30);
     let _ = cluster.backup("web1/huge").ok();
     assert_eq!(fixture.await_test("web1/huge", 1), "cancelled");
@@ -136,6 +137,7 @@ fn new_hosts_run_test_restores_and_report_untested_sources() {
 
     fixture.define_source("lost", 1);
     fs::remove_dir_all(cluster.dir().join("data/lost")).unwrap();
+    // Exit code 10 means not found.
     let _ = cluster.backup("web1/lost").expect_code(10);
     wait::until("the alerts", || {
         fixture.advance(20);
@@ -171,6 +173,7 @@ fn missing_keys_are_not_damage() {
     let _ = cluster
         .ctl(["user", "create", "olga", "--role", "operator", "--out", user])
         .ok();
+    // A user without data keys can verify the cluster. Naming a source is denied (exit code 12).
     let text = cluster.ctl(["--config-dir", user, "verify"]).ok().text();
     assert!(text.contains("did not open the backups of 1 source"), "{text}");
     let _ = cluster

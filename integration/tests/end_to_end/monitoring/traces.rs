@@ -26,11 +26,12 @@ struct Trace(Vec<ReceivedSpan>);
 impl Trace {
     /// Runs a backup, and waits until the named spans and all their ancestors have arrived.
     fn of_backup(cluster: &Cluster, receiver: &Receiver, source: &str, names: &[&str]) -> Self {
-        // The command waits only briefly for its export, so a busy machine can lose that span. In that case, run it
-        // again.
+        // The command waits only briefly for the export of its own span, so a busy machine can lose that span. The
+        // backup is then repeated.
         wait::until(&format!("a complete trace with {names:?}"), || {
             let id = RequestId::generate().0;
             let mut command = cluster.command(&cluster.binaries().ctl());
+            // The W3C `traceparent` format: version, trace ID, parent span ID, and the sampled flag.
             let parent = format!(
                 "00-{:032x}-{:016x}-01",
                 u128::from_be_bytes(id),
@@ -55,6 +56,7 @@ impl Trace {
         })
     }
 
+    /// The last received span with this name.
     fn span(&self, name: &str) -> &ReceivedSpan {
         self.0
             .iter()
@@ -62,6 +64,7 @@ impl Trace {
             .expect(name)
     }
 
+    /// Asserts that each named span is the parent of the next.
     fn assert_chain(&self, names: &[&str]) {
         for pair in names.windows(2) {
             assert_eq!(
@@ -79,6 +82,7 @@ impl Trace {
     }
 }
 
+/// Cluster options that export traces to `otlp_endpoint`. Each name in `variables` gets the prefix `OTEL_`.
 fn options(otlp_endpoint: &str, variables: &[(&str, &str)]) -> Options {
     let variables = variables
         .iter()
@@ -193,7 +197,7 @@ fn a_backup_is_one_trace_through_agent_and_controller() {
     assert_failed_backup_is_one_trace(&scenario, &receiver);
     assert_commands_ignore_a_broken_collector(cluster, dir.path());
 
-    // A killed agent exports nothing, so the controller reports the attempt.
+    // A killed agent exports nothing, so the controller exports a span for the lost attempt.
     scenario.rewrite_blob(8 << 20);
     scenario
         .cluster

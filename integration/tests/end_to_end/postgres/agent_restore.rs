@@ -1,7 +1,9 @@
 //! Tests that an agent restores a PostgreSQL cluster on its host and starts it.
 //!
-//! The cluster contains exactly the commits up to the target time. Nothing is written outside the allowed directories,
-//! and a restore interrupted by a kill cannot be started until it is completed.
+//! The PostgreSQL cluster contains exactly the commits up to the target time. Nothing is written outside the allowed
+//! directories, and a restore interrupted by a kill cannot be started until it is completed.
+//!
+//! Expected exit codes: 11 is a conflict, 12 is access denied, and 130 is interrupted.
 
 use holdfast_integration::{
     harness::{

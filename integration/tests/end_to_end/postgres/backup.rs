@@ -1,5 +1,5 @@
-//! Tests PostgreSQL backups under write load. The restored cluster starts, is consistent and contains every earlier
-//! commit. A partly restored cluster never starts.
+//! Tests PostgreSQL backups under write load. The restored PostgreSQL cluster starts, is consistent and contains every
+//! earlier commit. A partly restored one never starts. A refused restore exits with code 11 (conflict).
 
 use holdfast_integration::{
     harness::{Cluster, Output, Process, Server, transfers},
@@ -50,7 +50,8 @@ impl Fixture {
         ));
         // Otherwise the first reader of the rows sets hint bits, which changes every page.
         server.execute("VACUUM FREEZE");
-        // This takes effect only after a restart, but it is part of the restored settings.
+        // This setting would take effect only after a restart. It is there so that the restored configuration contains
+        // it.
         server.execute("ALTER SYSTEM SET archive_mode = 'on'");
         let mut cluster = Cluster::start();
         let extra = base.path().join(EXTRA_TABLESPACE_DIR);
@@ -92,12 +93,12 @@ impl Fixture {
     /// Runs a backup. Returns the snapshot ID and the number of transfers committed before the backup began.
     fn backup(&self) -> (String, i64) {
         let before = self.transfers();
-        let known = self.cluster.snapshots(SOURCE);
+        let known_ids = self.cluster.snapshots(SOURCE);
         let _ = self.cluster.backup(SOURCE).ok();
-        let mut new = self.cluster.snapshots(SOURCE);
-        new.retain(|id| !known.contains(id));
-        assert_eq!(new.len(), 1, "one backup made {} snapshots", new.len());
-        (new.remove(0), before)
+        let mut new_ids = self.cluster.snapshots(SOURCE);
+        new_ids.retain(|id| !known_ids.contains(id));
+        assert_eq!(new_ids.len(), 1, "one backup made {} snapshots", new_ids.len());
+        (new_ids.remove(0), before)
     }
 
     fn restore_args(&self, id: &str, to: &Path, extra_args: &[&str]) -> Vec<OsString> {
@@ -275,6 +276,7 @@ fn changes_during_a_backup_are_restored_correctly() {
         ("created", 1000),
         ("added", 1000),
         ("created_elsewhere", 1000),
+        // Every number was inserted twice, and the highest ten were deleted.
         ("filler", 2 * (FILLER_ROWS - 10)),
     ] {
         let found = server.number(&format!("SELECT count(*) FROM {table}"));
@@ -314,6 +316,7 @@ fn partial_restore_never_starts_and_is_completed_in_place() {
         });
         wait::pause_for(Duration::from_millis(rng.below(100)));
         process.kill();
+        // The control file is restored last, so its absence shows that the restore is incomplete.
         if !to.join("global/pg_control").exists() {
             break to;
         }
@@ -351,7 +354,7 @@ fn partial_restore_never_starts_and_is_completed_in_place() {
     assert!(kept * 2 > bytes);
     fixture.assert_restored(&to, committed);
 
-    // The data directory of another cluster is not modified.
+    // The data directory of another PostgreSQL cluster is not modified.
     let other = Server::init(fixture.base.path(), "other");
     let before = fs::read(other.data().join("global/pg_control")).unwrap();
     let refused = fixture

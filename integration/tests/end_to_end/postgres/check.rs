@@ -26,7 +26,7 @@ impl Fixture {
     /// Waits until `check` reports exactly the `expected` findings, and returns their fixes. Settings take a moment to
     /// apply.
     fn wait_for_findings(&self, expected: &[&str]) -> Vec<String> {
-        let mut last = Vec::new();
+        let mut last_findings = Vec::new();
         let found = wait::poll(wait::TIMEOUT, || {
             let output = self.check();
             let findings = output.json()["findings"].as_array().unwrap().clone();
@@ -36,10 +36,12 @@ impl Fixture {
                     .map(|found| found[key].as_str().unwrap().to_owned());
                 text.collect()
             };
-            last = values_of("what");
-            (last == expected && output.code == if last.is_empty() { 0 } else { 4 }).then(|| values_of("fix"))
+            // `what` names the subject of a finding. `check` exits with code 4 if there are findings.
+            last_findings = values_of("what");
+            (last_findings == expected && output.code == if last_findings.is_empty() { 0 } else { 4 })
+                .then(|| values_of("fix"))
         });
-        found.unwrap_or_else(|| panic!("{last:?} was found instead of {expected:?}"))
+        found.unwrap_or_else(|| panic!("{last_findings:?} was found instead of {expected:?}"))
     }
 
     /// Waits for the `expected` findings, applies their fixes, and waits until no finding remains.
@@ -57,20 +59,20 @@ impl Fixture {
         let built = self.0.cluster.binaries().agent().canonicalize().unwrap();
         let copy = self.0.path("holdfast-agent");
         let fix = fix.replace(built.to_str().unwrap(), copy.to_str().unwrap());
-        let last = fix.lines().last().unwrap();
+        let last_line = fix.lines().last().unwrap();
         if fix.contains("agent.toml") {
-            self.set_config_line(last, fix.contains("in section [postgres.main]"));
-        } else if let Some((_, command)) = last.split_once("`holdfastctl ") {
+            self.set_config_line(last_line, fix.contains("in section [postgres.main]"));
+        } else if let Some((_, command)) = last_line.split_once("`holdfastctl ") {
             let _ = self.0.cluster.ctl(command.trim_end_matches('`').split(' ')).ok();
         } else if fix.starts_with("stop the server") {
             self.0.server.stop();
-            let _ = self.shell(last).ok();
+            let _ = self.shell(last_line).ok();
             self.0.server.start();
-        } else if let Some(command_line) = last.strip_prefix("cd ") {
+        } else if let Some(command_line) = last_line.strip_prefix("cd ") {
             let _ = self.shell(&format!("cd {command_line}")).ok();
             let sql = fix.lines().find(|line| line.ends_with(';')).unwrap();
             self.0.server.execute(sql);
-        } else if let Some(sql) = last.strip_suffix(" then restart the server") {
+        } else if let Some(sql) = last_line.strip_suffix(" then restart the server") {
             self.execute_and_restart(sql);
         } else {
             // Run each line separately, because `ALTER SYSTEM` cannot be combined with other statements.
@@ -168,6 +170,7 @@ fn every_finding_is_resolved_by_its_suggested_fix() {
     let mut fixture = Fixture(Archiving::start("archive_timeout = '10min'"));
     fixture.wait_for_findings(&[]);
     let refused = fixture.0.cluster.ctl(["check", "db1/none"]);
+    // Exit code 10 means not found.
     assert_eq!(refused.code, 10, "{}", refused.stderr);
 
     check_reloadable_settings(&mut fixture);

@@ -1,4 +1,7 @@
 //! Tests logical PostgreSQL backups and their restores.
+//!
+//! The number passed to `assert_reports` is the exit code: 1 is a failure, 2 is invalid input, 4 is problems found, 11
+//! is a conflict, and 12 is access denied.
 
 mod hazards;
 mod target;
@@ -40,12 +43,14 @@ fn populate(server: &Server) {
     server.query_in("shop", SHOP);
 }
 
+/// Declares the source with these `postgres_dump` settings, in YAML flow style.
 fn apply(cluster: &Cluster, settings: &str) {
     cluster.apply(&format!(
         "kind: Source\nname: {SOURCE}\npostgres_dump: {{{settings}}}\n"
     ));
 }
 
+/// Runs `restore --into`. `into` is a connection string or, with `--agent`, the name of a section in `agent.toml`.
 fn restore(cluster: &Cluster, into: &str, options: &str) -> Output {
     cluster.ctl(
         ["restore", SOURCE, "--into", into]
@@ -112,6 +117,7 @@ fn dumps_restore_servers_databases_and_tables() {
         0,
         "would restore 2 databases and 3 roles",
     );
+    // Only `postgres` and the two templates exist.
     assert_eq!(databases(), 3);
 
     target.execute("CREATE ROLE backup PASSWORD 'another'");
@@ -120,10 +126,10 @@ fn dumps_restore_servers_databases_and_tables() {
             "SELECT rolpassword FROM pg_authid WHERE rolname = '{role}'"
         ))
     };
-    let kept = password(&target, "backup");
+    let existing_password = password(&target, "backup");
     let _ = restore(cluster, into, "--jobs 3").ok();
-    let shop = |server: &Server| server.dump(&["--create", "shop"]);
-    assert_eq!(shop(&target), shop(&server));
+    let dump_shop = |server: &Server| server.dump(&["--create", "shop"]);
+    assert_eq!(dump_shop(&target), dump_shop(&server));
     assert_eq!(
         target.query_in(
             ODD_NAME,
@@ -133,7 +139,7 @@ fn dumps_restore_servers_databases_and_tables() {
     );
     assert_eq!(
         (password(&target, "app"), password(&target, "backup")),
-        (password(&server, "app"), kept)
+        (password(&server, "app"), existing_password)
     );
     assert_eq!(
         target.query("SELECT pg_has_role('app', 'readers', 'MEMBER')"),
@@ -150,7 +156,7 @@ fn dumps_restore_servers_databases_and_tables() {
         0,
         "with 100 rows",
     );
-    assert_eq!(shop(&target), shop(&server));
+    assert_eq!(dump_shop(&target), dump_shop(&server));
 
     target.query_in("shop", "INSERT INTO shop.log VALUES ('newer')");
     assert_reports(restore(cluster, into, "--database shop"), 11, "already exists");
@@ -174,7 +180,7 @@ fn dumps_restore_servers_databases_and_tables() {
         0,
         "was renamed",
     );
-    assert_eq!(shop(&target), shop(&server));
+    assert_eq!(dump_shop(&target), dump_shop(&server));
     let replaced = target.query("SELECT datname FROM pg_database WHERE datname LIKE 'holdfast%'");
     assert_eq!(target.query_in(&replaced, "SELECT count(*) FROM shop.log"), "8");
     assert!(entries(&cluster.dir().join("scratch")).is_empty());
@@ -248,6 +254,7 @@ fn triggers_partitions_sequences_and_child_tables_do_not_corrupt_a_restore() {
     apply(cluster, "databases: [a], content: data");
     let _ = cluster.backup(SOURCE).ok();
     let _ = restore(cluster, &into, "--database a --as b").ok();
+    // The trigger doubled the value once, in database `a`. It must not fire again during the restore.
     assert_eq!(server.query_in("b", "SELECT n FROM t"), "2");
 
     server.query_in("a", target::LEDGER);
@@ -265,7 +272,8 @@ fn triggers_partitions_sequences_and_child_tables_do_not_corrupt_a_restore() {
     assert_reports(restore(cluster, &into, "--table child"), 0, "inherits columns");
     target::assert_table_restores(cluster, &server, &into);
 
-    // `slug` needs a search path. The table restores above were not affected.
+    // Restoring the whole database fails, because the function `slug` needs a search path. The table restores above did
+    // not depend on it.
     server.execute("ALTER ROLE web RESET work_mem; REVOKE readers FROM web");
     let failed = restore(cluster, &server.connection(), "--replace");
     for text in [
@@ -392,6 +400,7 @@ fn incomplete_dumps_and_unverified_servers_are_refused() {
          CREATE OR REPLACE FUNCTION ok() RETURNS bool LANGUAGE sql AS 'SELECT false'",
     );
     let _ = cluster.backup(SOURCE).ok();
+    // The test restore fails, and its error must not reveal row data such as `line 1`.
     let failed = cluster.ctl(["verify", SOURCE, "--test-restore", "--wait"]);
     assert!(
         failed.code != 0 && !format!("{failed:?}").contains("line 1"),
@@ -401,7 +410,7 @@ fn incomplete_dumps_and_unverified_servers_are_refused() {
         cluster.ctl(["get", "sources", "-o", "json"]).ok().rows()[0]["last_test"]["verdict"],
         "failed"
     );
-    // Name the snapshot explicitly, because a restore would otherwise skip it.
+    // Name the snapshot explicitly, because a restore would otherwise skip it for its failed test restore.
     let (rejected, into) = (cluster.snapshots(SOURCE).remove(0), server.connection());
     assert_reports(
         cluster.ctl([
@@ -417,5 +426,6 @@ fn incomplete_dumps_and_unverified_servers_are_refused() {
         1,
         "check constraint",
     );
+    // The failed restore has left no database behind.
     assert_eq!(server.number("SELECT count(*) FROM pg_database"), 4);
 }

@@ -1,4 +1,7 @@
 //! Tests that an in-place restore over a crashed PostgreSQL cluster preserves commits that were never archived.
+//!
+//! In a restore's report, `taken_over` lists the unarchived WAL that is replayed, and `left_aside` the unarchived WAL
+//! that is not. Expected exit codes: 1 is a failure, 10 is not found, and 11 is a conflict.
 
 use holdfast_integration::{
     harness::{Archiving, Output, Process, Server, archiving::SOURCE},
@@ -7,7 +10,7 @@ use holdfast_integration::{
 use rustix::process::{Pid, Signal, kill_process};
 use std::{fs, path::PathBuf};
 
-/// An archiving server, and the LSN at which its table had 15 rows.
+/// Field 0 is the archiving server. Field 1 is the LSN at which its table had 15 rows.
 struct Fixture(Archiving, String);
 
 impl Fixture {
@@ -61,7 +64,8 @@ impl Fixture {
         self.0.cluster.ctl(fixed.iter().chain(target))
     }
 
-    /// Starts the server on the restored directory and checks the row count and the highest row.
+    /// Starts the server on the restored directory, and checks that the table has `count` rows with the highest value
+    /// `last`.
     fn start_and_check(&mut self, count: i64, last: i64) {
         self.0.server.start();
         assert_recovered(&self.0.server, count, last);
@@ -71,6 +75,7 @@ impl Fixture {
     fn start_with_archiving(&mut self, count: i64) {
         let auto_conf = self.0.server.data().join("postgresql.auto.conf");
         let text = fs::read_to_string(&auto_conf).unwrap();
+        // Comment out the setting by which the restore disabled archiving.
         fs::write(&auto_conf, text.replace("archive_mode", "#archive_mode")).unwrap();
         self.start_and_check(count, count);
         wait::until("the end of the old timeline to be archived", || {
@@ -93,7 +98,7 @@ impl Fixture {
         fs::remove_dir_all(&to).unwrap();
     }
 
-    /// Checks the rows of the server that the restore started with `--start`.
+    /// Checks that the server that the restore started with `--start` has the rows 1 to `last`, and stops it.
     fn assert_rows(self, last: i64) {
         let server = Server::at(self.0.server.data(), &self.0.path("again.socket"));
         let mut server = server.adopt();
@@ -116,6 +121,7 @@ fn assert_recovered(server: &Server, count: i64, last: i64) {
     assert_eq!(found, [count, last]);
 }
 
+/// The strings in the array `key` of a report's `recovery` section.
 fn names(recovery: &serde_json::Value, key: &str) -> Vec<String> {
     let names = recovery[key].as_array().unwrap().iter();
     names.map(|name| name.as_str().unwrap().to_owned()).collect()
@@ -372,11 +378,11 @@ fn replay_that_ends_at_a_damaged_record_fails() {
         .ctl(["restore", SOURCE, "--to", to.to_str().unwrap()]);
     let stderr = refused.expect_code(1).stderr;
     let (_, rest) = stderr.split_once("after the record at ").expect(&stderr);
-    let last = rest.split(',').next().unwrap();
+    let last_good_lsn = rest.split(',').next().unwrap();
     assert_recovered(
         &fixture
             .0
-            .restore_and_start("copy", &["restore", SOURCE, "--lsn", last])
+            .restore_and_start("copy", &["restore", SOURCE, "--lsn", last_good_lsn])
             .0,
         20,
         20,

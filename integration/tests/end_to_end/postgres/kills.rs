@@ -25,6 +25,7 @@ const PHASES: &[(Participant, &str)] = &[
 struct KillTest {
     archiving: Archiving,
     rng: Rng,
+    /// Number of kills, by victim and phase.
     kills: BTreeMap<String, usize>,
     /// Visible snapshots, and how many transfers were committed before each began.
     visible: BTreeMap<String, i64>,
@@ -54,6 +55,7 @@ impl KillTest {
     /// Kills `victim` when `watched` reaches `phase` of a backup, and then checks the invariants.
     fn kill_in(&mut self, watched: Participant, phase: &str, victim: Participant) {
         let name = format!("{victim:?} in {watched:?}'s {phase}").to_lowercase();
+        // A backup can finish without reaching the phase, so allow several attempts.
         for _ in 0..5 {
             self.insert_transfers();
             let before = transfers::count(&self.archiving.server);
@@ -89,7 +91,7 @@ impl KillTest {
         panic!("{name}: the phase was not reached");
     }
 
-    /// Records new snapshots and returns their number.
+    /// Records the new snapshots, each of which must contain at least `committed` transfers, and returns their number.
     fn record_new_snapshots(&mut self, committed: i64) -> usize {
         self.archiving.cluster.wait_ready();
         let before = self.visible.len();

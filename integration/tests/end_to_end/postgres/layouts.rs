@@ -1,5 +1,8 @@
 //! Tests restores of real-world PostgreSQL setups: a forgotten promotion, configuration or WAL outside the data
 //! directory, and tablespaces newer than the backup.
+//!
+//! Each row of table `t` is a different power of ten, so the sum shows which rows were restored. A refused restore
+//! exits with code 11 (conflict).
 
 use holdfast_integration::harness::{
     Archiving, Output, Server,
@@ -19,7 +22,7 @@ fn backed_up() -> Archiving {
     fixture
 }
 
-/// Restores and starts a server, which is stopped when it is dropped.
+/// Runs a restore with `--start`. Returns the command's output and the server, which is stopped when it is dropped.
 fn restore(fixture: &Archiving, to: &Path, extra_args: &[&str]) -> (Output, Server) {
     let server = Server::at(to, &fixture.path("restored.socket"));
     let options = server.options();
@@ -56,17 +59,17 @@ fn a_standby_that_was_promoted_for_a_test_does_not_replace_production() {
     fs::write(path, toml::to_string(&config).unwrap()).unwrap();
     fixture.cluster.start_agent(AGENT, None);
     fixture.cluster.wait_connected(AGENT);
-    let mut test = restored(&fixture, &fixture.path("test"), &["--standby"]);
+    let mut test_server = restored(&fixture, &fixture.path("test"), &["--standby"]);
     fixture.server.execute("INSERT INTO t VALUES (10)");
     let before = fixture.server.query(NOW);
     fixture.archive_all();
-    test.execute("SELECT pg_promote()");
-    test.execute("INSERT INTO t VALUES (1000)");
-    let segment = test.query("SELECT pg_walfile_name(pg_switch_wal())");
+    test_server.execute("SELECT pg_promote()");
+    test_server.execute("INSERT INTO t VALUES (1000)");
+    let segment = test_server.query("SELECT pg_walfile_name(pg_switch_wal())");
     wait::until("the test's WAL to be archived", || {
         fixture.archived_names().contains(&segment).then_some(())
     });
-    test.stop();
+    test_server.stop();
     // Only production's own `pg_wal` shows that it continued after the promotion.
     fixture.server.execute("INSERT INTO t VALUES (100)");
     fixture.server.kill();
@@ -147,6 +150,7 @@ fn separate_wal_disk_is_reused_and_recovers_every_row() {
     assert_eq!(server.number(SUM), 11);
     assert_eq!(fs::read_link(data.join("pg_wal")).unwrap(), disk);
 
+    // A second directory must not use the WAL disk of the running server.
     let other = fixture.path("other");
     Server::make_dir(&other);
     symlink(&disk, other.join("pg_wal")).unwrap();
@@ -169,6 +173,7 @@ fn in_place_restore_keeps_logs_and_recreates_new_tablespaces() {
     ));
     fixture.server.execute("ALTER TABLE t SET TABLESPACE young");
     fixture.archive_all();
+    // A restore next to the running server would replay into that server's tablespace, so it is refused.
     let _ = restore(&fixture, &fixture.path("beside"), &[]).0.expect_code(11);
     assert_eq!(fs::read_dir(fixture.path("beside")).unwrap().count(), 0);
 

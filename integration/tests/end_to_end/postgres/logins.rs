@@ -39,6 +39,7 @@ fn a_pooler_is_refused_before_anything_is_set_in_its_pool() {
 
     let refused = fixture.cluster.backup(SOURCE);
     assert!(refused.stderr.contains("connection pooler"), "{}", refused.stderr);
+    // A client of the pooler. Its session must not inherit any setting from the agent.
     let application = Server::at(fixture.server.data(), &pool);
     // Dumps, their restores and SQL checks connect with the same code.
     let pooled = application.connection();

@@ -1,6 +1,7 @@
-//! Tests a source whose primary and standby run on different agents.
+//! Tests a source whose primary and standby run on different agents. The source's *members* are the agents that may
+//! serve it in addition to its own agent.
 //!
-//! The members share one archive, their backups deduplicate against each other, and archiving continues across a
+//! The agents share one archive, their backups deduplicate against each other, and archiving continues across a
 //! failover. Agents that are not members are refused.
 
 use holdfast_integration::{
@@ -22,7 +23,8 @@ const MEMBER: &str = "db2";
 const OUTSIDER: &str = "db3";
 const THIRD: &str = "db4";
 
-/// An archiving primary, its standby with a separate agent in the same vault, and a third agent in another vault.
+/// An archiving primary, its standby with the agent `MEMBER` in the same vault, and the agent `OUTSIDER` in another
+/// vault.
 struct Fixture {
     archiving: Archiving,
     standby: Server,
@@ -98,6 +100,7 @@ impl Fixture {
         });
     }
 
+    /// Waits until the standby has replayed every commit.
     fn catch_up(&self) {
         let lsn = self.archiving.server.query("SELECT pg_current_wal_flush_lsn()");
         wait::until("the standby to replay", || {
@@ -115,6 +118,7 @@ impl Fixture {
         (output, rows[0]["stats"]["bytes_stored"].as_u64().unwrap())
     }
 
+    /// The number of WAL files that were pushed with different content under an archived name.
     fn divergent_count(&self) -> serde_json::Value {
         let rows = self
             .archiving
@@ -135,7 +139,8 @@ fn socket(archiving: &Archiving, agent: &str) -> PathBuf {
     archiving.path(&format!("{agent}.sock"))
 }
 
-/// Adds an agent whose configuration assigns `server` to the source.
+/// Adds an agent whose configuration assigns `server` to the source. It joins `vault`, or gets a vault of its own.
+/// `lines` are added to the server's section of `agent.toml`.
 fn join_member_agent(
     archiving: &mut Archiving,
     server: &Server,
@@ -247,6 +252,7 @@ fn primary_and_standby_are_one_source_through_a_failover() {
     let member = cluster.agent_process(MEMBER);
     member.suspend();
     let _ = cluster.ctl(["backup", "run", SOURCE, "--agent", MEMBER]).ok();
+    // Exit code 11 is a conflict.
     let _ = cluster.ctl(["backup", "run", SOURCE]).expect_code(11);
     member.resume();
     wait::until("the member's backup to be done", || {
@@ -358,8 +364,8 @@ fn restore_is_refused_until_a_member_reports_an_empty_spool() {
         .restore(&fixture.archiving.path("back"), &["--latest"])
         .ok();
 
-    // The spool is given up, and the agent is no longer a member when it restarts. It keeps trying to register the
-    // spool, and the controllers accept that once it is a member again.
+    // `journal give-up` declares the spool lost, and the agent is no longer a member when it restarts. It keeps trying
+    // to register the spool, and the controllers accept that once it is a member again.
     fixture.archiving.cluster.kill_agent(MEMBER);
     fixture.set_members("");
     let give_up = ["journal", "give-up", SOURCE, "--agent", MEMBER];
@@ -408,15 +414,16 @@ fn all_members_keep_archiving_after_a_failover() {
 
     // Make the next segments recycled files, with different old content on each server.
     let wal = primary.data().join("pg_wal");
-    let mut old: Vec<PathBuf> = fs::read_dir(&wal)
+    let mut old_segment: Vec<PathBuf> = fs::read_dir(&wal)
         .unwrap()
         .map(|entry| entry.unwrap().path())
         .collect();
-    old.retain(|path| path.file_name().unwrap().len() == 24);
-    old.sort();
+    old_segment.retain(|path| path.file_name().unwrap().len() == 24);
+    old_segment.sort();
+    // The last 8 of a segment name's 24 hexadecimal digits are its number.
     let number = u64::from_str_radix(&finished[16..], 16).unwrap();
-    for (server, old) in [primary, &fixture.standby, &third].into_iter().zip(&old) {
-        let content = fs::read(old).unwrap();
+    for (server, old_segment) in [primary, &fixture.standby, &third].into_iter().zip(&old_segment) {
+        let content = fs::read(old_segment).unwrap();
         for next in number + 2..number + 5 {
             plant_file(server, &format!("pg_wal/{}{next:08X}", &finished[..16]), &content);
         }
@@ -443,7 +450,8 @@ fn all_members_keep_archiving_after_a_failover() {
     for server in [&fixture.standby, &third, &fixture.archiving.server] {
         Fixture::wait_archived(server, &name);
     }
-    // The segment in which the timeline forked was archived complete, by two servers.
+    // Two servers archived the old timeline's segment in which the fork lies. Their files differ in the recycled bytes,
+    // but that must not count as divergence.
     let fork_segment = format!("00000001{}", &name[8..]);
     assert!(
         fixture.archiving.archived_names().contains(&fork_segment),

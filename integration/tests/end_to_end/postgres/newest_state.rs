@@ -1,4 +1,6 @@
 //! Tests that the newest state that Holdfast reports or restores for a PostgreSQL cluster matches the cluster's WAL.
+//!
+//! Expected exit codes: 1 is a failure, 10 is not found, and 11 is a conflict.
 
 use holdfast_integration::{
     harness::{Archiving, Cluster, Options, Server, archiving::SOURCE},
@@ -24,10 +26,11 @@ fn scheduled_test_restore_replays_archived_wal() {
         "kind: Policy\nname: tested\nschedule: '0 {backup} * * *'\ntime_zone: UTC\ntest_restore: '0 {first},{second} * * *'\n---\n\
          kind: Source\nname: {SOURCE}\npostgres: {{fast_checkpoint: true}}\npolicy: tested\n"
     ));
+    // Moves the clock to test restore `number`, which are two hours apart, and returns the row count that it reports.
     let rows_of_test = |cluster: &Cluster, number: usize| {
-        let new = cluster.dir().join("clock.new");
-        fs::write(&new, (number * 7200).to_string()).unwrap();
-        rustix::fs::rename(&new, cluster.dir().join("clock")).unwrap();
+        let temporary = cluster.dir().join("clock.new");
+        fs::write(&temporary, (number * 7200).to_string()).unwrap();
+        rustix::fs::rename(&temporary, cluster.dir().join("clock")).unwrap();
         let job = wait::until("the scheduled test restore to finish", || {
             let mut jobs = cluster.ctl(["get", "jobs", "-o", "json"]).ok().rows();
             jobs.retain(|job| job["kind"] == "test-restore" && job["finished_at"].is_string());
@@ -55,10 +58,10 @@ fn archiving_backlog_is_not_mistaken_for_an_idle_server() {
     let _ = fixture.cluster.backup(SOURCE).ok();
     let switch = || server.query("SELECT 'pg_wal/' || pg_walfile_name(pg_switch_wal())");
     server.execute("CREATE TABLE t AS SELECT 1 AS n");
-    let late = switch();
+    let delayed_segment = switch();
     server.execute("INSERT INTO t VALUES (2)");
     let time = server.query("SELECT now()");
-    let _ = fixture.agent(&["wal", "push", &late]).ok();
+    let _ = fixture.agent(&["wal", "push", &delayed_segment]).ok();
 
     let to = fixture.path("copy");
     let refused = fixture
@@ -70,9 +73,9 @@ fn archiving_backlog_is_not_mistaken_for_an_idle_server() {
         "{stderr}"
     );
     let status = fixture.cluster.ctl(["status", "-o", "json"]).ok().json();
-    let until = status["recoverable"][0]["until"].as_str().unwrap();
+    let recoverable_until = status["recoverable"][0]["until"].as_str().unwrap();
     assert_eq!(
-        server.query(&format!("SELECT '{until}'::timestamptz < '{time}'")),
+        server.query(&format!("SELECT '{recoverable_until}'::timestamptz < '{time}'")),
         "t"
     );
 
@@ -84,9 +87,9 @@ fn archiving_backlog_is_not_mistaken_for_an_idle_server() {
 
 /// Makes `server` the server that the agent backs up.
 fn switch_server(fixture: &mut Archiving, server: Server) {
-    let new = server.data().display().to_string();
-    let old = std::mem::replace(&mut fixture.server, server);
-    fixture.reconfigure(|text| text.replace(old.data().to_str().unwrap(), &new));
+    let new_data_dir = server.data().display().to_string();
+    let old_server = std::mem::replace(&mut fixture.server, server);
+    fixture.reconfigure(|text| text.replace(old_server.data().to_str().unwrap(), &new_data_dir));
 }
 
 fn enable_archiving(fixture: &mut Archiving) {
@@ -112,7 +115,8 @@ fn replay_refuses_a_different_timeline_with_the_same_number() {
     for _ in 0..3 {
         fixture.archive_all();
     }
-    // The twin has an identical history file. Only its WAL records differ.
+    // All three copies were promoted to timeline 2, but only the first has archived it. `twin` has an identical history
+    // file, and only its WAL records differ. `later` forked at another position.
     for (server, code, expected) in [
         (twin, 1, "written by another server"),
         (later, 11, "used that number"),
@@ -202,6 +206,7 @@ fn first_transaction_after_a_backup_can_be_excluded() {
     fixture.server.execute("DROP DATABASE shop");
     fixture.archive_all();
     let (copy, _) = fixture.restore_and_start("copy", &["restore", SOURCE, "--xid", &xid, "--exclusive"]);
+    // Copying the database proves that its files still exist.
     copy.execute("CREATE DATABASE proof TEMPLATE shop");
     assert!(copy.number("SELECT pg_database_size('proof')") > 1_000_000);
 }

@@ -12,7 +12,7 @@ use std::{
     process::Command,
 };
 
-/// Each fact, with the names of the tests in the workspace that cover it.
+/// Each rule that avoids a pitfall, with the names of the tests in the workspace that cover it.
 const FACTS: &[(&str, &[&str])] = &[
     (
         "one session stays open from start to stop; its labels are stored byte for byte and never written into the live directory",
@@ -210,7 +210,7 @@ fn a_backup_leaves_no_trace_in_the_live_directory() {
         assert_ne!(state, "failed");
         (state == "succeeded").then_some(())
     });
-    // An additional, earlier session may have identified the cluster.
+    // The agent may have opened one earlier session, to identify the PostgreSQL cluster.
     assert!(
         (1..=2).contains(&seen.len()),
         "expected one session for the whole backup: {seen:?}"
@@ -263,6 +263,7 @@ fn push_and_fetch_failures_use_the_right_exit_codes() {
     fixture.wait_archived(&name);
     fixture.server.stop();
     let path = format!("pg_wal/{name}");
+    // PostgreSQL retries an `archive_command` that exits with 1 to 125. A higher status aborts the archiver.
     let assert_push_fails = |fixture: &Archiving, args: &[&str]| {
         let output = fixture.agent(&[&["wal", "push"], args].concat());
         assert!(
@@ -277,6 +278,7 @@ fn push_and_fetch_failures_use_the_right_exit_codes() {
     assert_push_fails(&fixture, &[]);
     assert_push_fails(&fixture, &["--source", "other", &path]);
     assert_push_fails(&fixture, &["--socket", "/nowhere/at/all", &path]);
+    // PostgreSQL takes a status up to 125 for an absent file and ends WAL replay. A higher status aborts the recovery.
     let assert_fetch_fails = |fixture: &Archiving, name: &str, extra_args: &[&str]| {
         let (output, to) = fetch(fixture, name, extra_args);
         assert!(
@@ -361,6 +363,7 @@ fn replay_never_overwrites_the_original_tablespace() {
         fixture.cluster.ctl(args)
     };
     let refused = restore(&[]);
+    // Exit code 11 is a conflict.
     assert_eq!(refused.code, 11, "{}", refused.stderr);
     assert!(
         refused.stderr.contains(late.to_str().unwrap()),

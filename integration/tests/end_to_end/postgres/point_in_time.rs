@@ -1,5 +1,7 @@
 //! Tests PostgreSQL point-in-time recovery to a time, a transaction ID, an LSN, a restore point and the end of the
 //! archive. The result contains exactly the commits up to the target.
+//!
+//! Expected exit codes: 2 is invalid input, and 10 is not found.
 
 use holdfast_integration::{
     harness::{Archiving, Output, Server, archiving::SOURCE, transfers},
@@ -8,7 +10,7 @@ use holdfast_integration::{
 };
 use std::{fs, path::Path};
 
-/// A recovery target at which no transfer was about to commit.
+/// One moment at which no transfer was committing, expressed as every kind of recovery target.
 #[derive(Debug)]
 struct Mark {
     number: i64,
@@ -126,15 +128,16 @@ impl Fixture {
     }
 
     fn backup(&self) -> String {
-        let known = self.archiving.cluster.snapshots(SOURCE);
+        let known_ids = self.archiving.cluster.snapshots(SOURCE);
         let _ = self.archiving.cluster.backup(SOURCE).ok();
-        let mut new = self.archiving.cluster.snapshots(SOURCE);
-        new.retain(|id| !known.contains(id));
-        new.remove(0)
+        let mut new_ids = self.archiving.cluster.snapshots(SOURCE);
+        new_ids.retain(|id| !known_ids.contains(id));
+        new_ids.remove(0)
     }
 }
 
-/// The number of backups, of restores per backup, and of restores to the end of the archive.
+/// Returns the number of backups, the number of restores per backup, and the number of restores to the end of the
+/// archive.
 fn counts() -> (usize, usize, usize) {
     if seed::long() { (10, 10, 40) } else { (2, 1, 1) }
 }
@@ -142,7 +145,7 @@ fn counts() -> (usize, usize, usize) {
 #[test]
 fn recovery_contains_exactly_the_commits_up_to_the_target() {
     let mut rng = Rng::new(seed::of_run("postgres_recovery"));
-    let (backups, recoveries, to_the_end) = counts();
+    let (backups, restores_per_backup, restores_to_end) = counts();
     let mut fixture = Fixture::start();
     let workload = fixture.archiving.workload(8, 400);
     let mut snapshots = Vec::new();
@@ -150,7 +153,7 @@ fn recovery_contains_exactly_the_commits_up_to_the_target() {
         fixture.wait_for_transfers(50);
         let id = fixture.backup();
         snapshots.push((id, fixture.marks.len()));
-        for _ in 0..recoveries {
+        for _ in 0..restores_per_backup {
             fixture.wait_for_transfers(1 + rng.below(200) as i64);
             fixture.mark();
         }
@@ -166,12 +169,12 @@ fn recovery_contains_exactly_the_commits_up_to_the_target() {
     fixture.archiving.archive_all();
 
     for (id, first_mark) in &snapshots {
-        for _ in 0..recoveries {
+        for _ in 0..restores_per_backup {
             let mark = &fixture.marks[first_mark + rng.index(fixture.marks.len() - first_mark)];
             let kind = TARGET_KINDS[rng.index(TARGET_KINDS.len())];
             let to = fixture.archiving.path("restored");
-            // The backup may be named explicitly. For times and WAL positions, the right one is otherwise selected
-            // automatically.
+            // Either name the backup explicitly, or let the restore select it. For a restore point, the test always
+            // names it.
             let selector = if rng.chance(0.5) && kind != "name" {
                 SOURCE.to_owned()
             } else {
@@ -181,7 +184,7 @@ fn recovery_contains_exactly_the_commits_up_to_the_target() {
             fs::remove_dir_all(&to).unwrap();
         }
     }
-    for _ in 0..to_the_end {
+    for _ in 0..restores_to_end {
         let to = fixture.archiving.path("restored");
         let _ = fixture.restore(&to, SOURCE, &[]).ok();
         let mut server = fixture.start_recovered(&to);
@@ -255,14 +258,14 @@ fn target_is_located_first_and_later_wal_is_not_restored() {
     // Disable autovacuum, so that only the test's own transactions commit.
     let mut fixture = Fixture::start_with("autovacuum = off");
     let now = "SELECT to_char(clock_timestamp() AT TIME ZONE 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS.US\"Z\"')";
-    let early = fixture.archiving.server.query(now);
+    let before_backup = fixture.archiving.server.query(now);
     let snapshot = fixture.backup();
     fixture.mark();
     for _ in 0..3 {
         fixture.archiving.server.execute("INSERT INTO marks VALUES (7)");
         fixture.archiving.server.execute("SELECT pg_switch_wal()");
     }
-    let quiet = fixture.archiving.server.query(now);
+    let after_last_commit = fixture.archiving.server.query(now);
     fixture.archiving.server.execute("CHECKPOINT");
     fixture.archiving.archive_all();
     // An LSN at or after which no archived record begins.
@@ -275,11 +278,11 @@ fn target_is_located_first_and_later_wal_is_not_restored() {
         .last()
         .unwrap()
         .to_owned();
-    let last = fixture
+    let last_segment = fixture
         .archiving
         .server
         .query(&format!("SELECT pg_walfile_name('{end}')"));
-    fixture.archiving.wait_archived(&last);
+    fixture.archiving.wait_archived(&last_segment);
 
     let (to, mark) = (fixture.archiving.path("restored"), &fixture.marks[0]);
     let targets = [
@@ -300,9 +303,9 @@ fn target_is_located_first_and_later_wal_is_not_restored() {
         assert!(needed + 3 <= all, "{kind}: {needed} of {all} WAL files");
     }
 
-    let later = (mark.xid.parse::<u64>().unwrap() + 1000).to_string();
+    let unused_xid = (mark.xid.parse::<u64>().unwrap() + 1000).to_string();
     for (option, value, expected) in [
-        ("--xid", &later, "is not in the WAL"),
+        ("--xid", &unused_xid, "is not in the WAL"),
         ("--name", &"nowhere".to_owned(), "is not in the WAL"),
         ("--lsn", &end, "is not in the WAL"),
     ] {
@@ -310,16 +313,19 @@ fn target_is_located_first_and_later_wal_is_not_restored() {
         assert!(refused.stderr.contains(expected), "{option}: {}", refused.stderr);
         assert!(!to.exists(), "{option}");
     }
-    // The backup may contain changes made between the target time and the backup's end.
+    // A target before the end of the selected backup is refused, because the backup may contain later changes.
     let from = format!("{SOURCE}@{snapshot}");
-    let refused = fixture.restore(&to, &from, &["--at", &early]).expect_code(10);
+    let refused = fixture
+        .restore(&to, &from, &["--at", &before_backup])
+        .expect_code(10);
     assert!(
         refused.stderr.contains("before the end of the selected backup"),
         "{}",
         refused.stderr
     );
-    // No transaction committed after the target time, but a segment was finished.
-    let report = fixture.restore(&to, SOURCE, &["--at", &quiet]).ok();
+    // No transaction committed after the target time, but a later segment is archived, so the target is known to be
+    // covered.
+    let report = fixture.restore(&to, SOURCE, &["--at", &after_last_commit]).ok();
     assert!(
         report.stderr.contains("the last archived one ended at"),
         "{}",
@@ -426,11 +432,11 @@ fn either_timeline_can_be_restored_after_a_promotion() {
     fixture.mark();
     fixture.wait_for_transfers(50);
     // This backup is on the part of the timeline that is abandoned below.
-    let late = fixture.backup();
+    let abandoned_backup = fixture.backup();
     fixture.wait_for_transfers(50);
     workload.kill();
     fixture.archiving.archive_all();
-    let before = fixture.transfers();
+    let old_timeline_transfers = fixture.transfers();
 
     // Restore the server itself to the mark, in place. It keeps archiving, on a new timeline.
     fixture.archiving.server.stop();
@@ -441,6 +447,7 @@ fn either_timeline_can_be_restored_after_a_promotion() {
         .ok();
     let auto_conf = data.join("postgresql.auto.conf");
     let text = fs::read_to_string(&auto_conf).unwrap();
+    // Comment out the setting by which the restore disabled archiving.
     fs::write(&auto_conf, text.replace("archive_mode", "#archive_mode")).unwrap();
     fixture.archiving.server.start();
     wait::until("the server to be promoted", || {
@@ -451,7 +458,7 @@ fn either_timeline_can_be_restored_after_a_promotion() {
         .archiving
         .server
         .execute("INSERT INTO transfers (a, b, n) SELECT 1, 1, 0 FROM generate_series(1, 7)");
-    let after = fixture.transfers();
+    let new_timeline_transfers = fixture.transfers();
     fixture.archiving.archive_all();
     assert!(
         fixture
@@ -470,11 +477,15 @@ fn either_timeline_can_be_restored_after_a_promotion() {
     }
 
     let to = fixture.archiving.path("never");
-    let refused = fixture.restore(&to, &format!("{SOURCE}@{late}"), &["--latest"]);
+    let refused = fixture.restore(&to, &format!("{SOURCE}@{abandoned_backup}"), &["--latest"]);
     assert_ne!(refused.code, 0);
     assert!(refused.stderr.contains("earlier snapshot"), "{}", refused.stderr);
     assert!(!to.exists());
-    for (timeline, expected) in [("latest", after), ("2", after), ("current", before)] {
+    for (timeline, expected) in [
+        ("latest", new_timeline_transfers),
+        ("2", new_timeline_transfers),
+        ("current", old_timeline_transfers),
+    ] {
         let to = fixture.archiving.path("restored");
         let _ = fixture
             .restore(

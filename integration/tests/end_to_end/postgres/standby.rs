@@ -69,12 +69,12 @@ impl Fixture {
     fn backup(&self) -> (String, i64) {
         let before = transfers::count(&self.standby);
         let cluster = &self.archiving.cluster;
-        let known = cluster.snapshots(SOURCE);
+        let known_ids = cluster.snapshots(SOURCE);
         let _ = cluster.backup(SOURCE).ok();
-        let mut new = cluster.snapshots(SOURCE);
-        new.retain(|id| !known.contains(id));
-        assert_eq!(new.len(), 1);
-        (new.remove(0), before)
+        let mut new_ids = cluster.snapshots(SOURCE);
+        new_ids.retain(|id| !known_ids.contains(id));
+        assert_eq!(new_ids.len(), 1);
+        (new_ids.remove(0), before)
     }
 
     fn restore(&self, selector: &str, to: &Path, extra_args: &[&str]) -> Output {
@@ -151,7 +151,8 @@ fn standby_backup_is_consistent_and_replays_the_primarys_archive() {
     assert!((*committed..=total_transfers).contains(&found), "{found}");
     let _ = fixture.archiving.cluster.ctl(["verify", "--read-data"]).ok();
 
-    // A second source of the same cluster is not backed up at the same time as the first.
+    // With a second source declared for the same PostgreSQL cluster, a request to back up the first source is refused
+    // (exit code 11) while its backup is running.
     fixture.apply("db1/again");
     let agent = fixture.archiving.cluster.agent_process(AGENT);
     let mark = agent.mark();

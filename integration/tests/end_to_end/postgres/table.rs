@@ -1,4 +1,6 @@
 //! Tests restoring one table, or some of its rows, from a physical backup into the running server.
+//!
+//! Expected exit codes: 1 is a failure, 11 is a conflict, and 130 is interrupted.
 
 use crate::sources::redis::assert_reports;
 use holdfast_integration::harness::{Archiving, Output, Process, archiving::SOURCE, entries, transfers};
@@ -29,6 +31,7 @@ fn dropped_table_and_deleted_rows_are_restored_under_load() {
     let definition = || server.dump(&["--schema-only", "--table=shop.orders"]);
     let expected = (server.query(DIGEST), definition());
     let at = server.query(r#"SELECT to_char(now() AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS.US"Z"')"#);
+    // The restores below go back to the time `at`, just before this statement.
     server.execute("DROP TABLE shop.orders");
     setup.archive_all();
 
@@ -132,7 +135,7 @@ fn dropped_table_and_deleted_rows_are_restored_under_load() {
         "with 1 row",
     );
 
-    // No scratch server has archived its timeline.
+    // None of the scratch servers that the restores started has archived WAL of its new timeline.
     setup.archive_all();
     assert!(
         setup

@@ -1,5 +1,7 @@
 //! Tests that a PostgreSQL test restore gives a correct verdict on a snapshot, and cleans up even if it is killed or
 //! cancelled.
+//!
+//! Expected exit codes: 1 is a failure, 2 is invalid input, 4 is problems found, and 12 is access denied.
 
 use holdfast_integration::{
     harness::{
@@ -64,11 +66,11 @@ impl Fixture {
     }
 
     fn backup(&self) -> String {
-        let known = self.archiving.cluster.snapshots(SOURCE);
+        let known_ids = self.archiving.cluster.snapshots(SOURCE);
         let _ = self.archiving.cluster.backup(SOURCE).ok();
-        let mut new = self.archiving.cluster.snapshots(SOURCE);
-        new.retain(|id| !known.contains(id));
-        new.remove(0)
+        let mut new_ids = self.archiving.cluster.snapshots(SOURCE);
+        new_ids.retain(|id| !known_ids.contains(id));
+        new_ids.remove(0)
     }
 
     /// Overwrites one byte of a relation's file and disables checksums, so that the damage goes unnoticed until the
@@ -101,10 +103,10 @@ impl Fixture {
 
     /// The processes whose working directory is in the scratch directory.
     fn scratch_processes(&self) -> Vec<PathBuf> {
-        let works_in = |process: &PathBuf| fs::read_link(process.join("cwd")).ok();
-        let mut all = entries(Path::new("/proc"));
-        all.retain(|process| works_in(process).is_some_and(|dir| dir.starts_with(&self.scratch)));
-        all
+        let working_dir = |process: &PathBuf| fs::read_link(process.join("cwd")).ok();
+        let mut processes = entries(Path::new("/proc"));
+        processes.retain(|process| working_dir(process).is_some_and(|dir| dir.starts_with(&self.scratch)));
+        processes
     }
 
     fn wait_for_cleanup(&self) {
@@ -214,6 +216,7 @@ fn test_restore_replays_wal_and_finds_defects() {
         .ctl(["get", "snapshots", "-o", "wide"])
         .ok()
         .text();
+    // The column shows the verdict and the date, whose year starts with 20.
     assert!(wide.contains("TESTED") && wide.contains("ok 20"), "{wide}");
 
     // Create defects in the source cluster itself, including a damaged index page.
@@ -224,8 +227,8 @@ fn test_restore_replays_wal_and_finds_defects() {
          UPDATE pg_index SET indisvalid = false WHERE indexrelid = 'never_ready'::regclass;
          CHECKPOINT",
     );
-    // Corrupt the level of the first page after the meta page. It is stored in the page's last 16 bytes, and is 0 for a
-    // leaf.
+    // Corrupt the B-tree level of the first page after the meta page. Pages have 8192 bytes, the level is stored in the
+    // last 16, and it is 0 for a leaf.
     fixture.damage("accounts_pkey", 2 * 8192 - 8, 77);
     let bad = fixture.backup();
     let found = fixture
@@ -311,7 +314,7 @@ fn refused_test_restore_records_no_verdict() {
     let mut fixture = Fixture::start();
     let id = fixture.backup();
 
-    // Replaying this would write into the live server's own tablespace directory.
+    // Replaying the creation of this tablespace would write into the live server's own directory.
     let late = fixture.archiving.path("late");
     Server::make_dir(&late);
     let server = &fixture.archiving.server;

@@ -19,7 +19,7 @@ fn check_version(major: u32) {
         ..Options::default()
     });
     let base = Server::base();
-    // Version 15 is covered by all other tests, so use it here to test large segments.
+    // The other tests already cover version 15, so use it here to test large WAL segments.
     let size = if major == 15 {
         "--wal-segsize=64"
     } else {
@@ -55,14 +55,14 @@ fn check_version(major: u32) {
     server.execute("INSERT INTO t VALUES (3)");
     world.archive_all();
 
-    let rows = |name, command: &[&str]| {
+    let restored_rows = |name, command: &[&str]| {
         world
             .restore_and_start(name, command)
             .0
             .number("SELECT count(*) FROM t")
     };
-    assert_eq!(rows("then", &["restore", SOURCE, "--at", &time]), 2);
-    assert_eq!(rows("now", &["restore", SOURCE]), 3);
+    assert_eq!(restored_rows("then", &["restore", SOURCE, "--at", &time]), 2);
+    assert_eq!(restored_rows("now", &["restore", SOURCE]), 3);
     let job = cluster
         .ctl(["verify", SOURCE, "--test-restore", "--wait", "-o", "json"])
         .ok()
@@ -75,7 +75,7 @@ fn check_version(major: u32) {
     world.set_streaming("async", "");
     server.execute("INSERT INTO t VALUES (4)");
     world.wait_streamed();
-    assert_eq!(rows("streamed", &["restore", SOURCE]), 4);
+    assert_eq!(restored_rows("streamed", &["restore", SOURCE]), 4);
     world.server.stop();
 }
 

@@ -1,5 +1,5 @@
-//! Whenever `plan check` passes, the real run succeeds and restores the right data. The cases vary the source kind, the
-//! state of the target and the damage to the store.
+//! Tests that whenever `plan check` passes, the real run succeeds and restores the right data. The cases vary the
+//! source kind, the state of the target and the damage to the store.
 
 mod world;
 
@@ -39,8 +39,11 @@ enum Target {
     Occupied,
     /// The target contains the older snapshot.
     Stale,
+    /// An earlier step restores into a subdirectory of the target.
     AroundEarlierStep,
+    /// The target is a directory that an earlier step restores.
     InsideEarlierStep,
+    /// The target's parent is a file, or the target server is down.
     Unreachable,
 }
 
@@ -57,7 +60,7 @@ struct Case {
     kind: Kind,
     target: Target,
     damage: Damage,
-    /// Sets `in_place` or `replace`.
+    /// Whether the step sets `in_place` or `replace`.
     overwrites: bool,
 }
 
@@ -94,7 +97,8 @@ fn a_plan_that_passes_its_check_restores_the_right_data() {
     }
     eprintln!("{passed} of {} plans passed their check", cases.len());
 
-    // A check does not run the command that receives the data, so it cannot know that this one fails.
+    // A planted failure proves that this test notices a disagreement. The `reject` file makes the restore command fail,
+    // and `plan check` cannot know that because it does not run the command.
     fs::write(world.path("reject"), "").unwrap();
     let planted = try_case(&world, "planted", plain(Kind::IntoCommand, Target::Absent));
     assert!(
@@ -104,7 +108,8 @@ fn a_plan_that_passes_its_check_restores_the_right_data() {
     );
 }
 
-/// Returns whether the check passed, or how it disagrees with the run.
+/// Checks a plan for `case`, and runs it if the check passes. Returns whether the check passed, or an error that
+/// describes how the check and the run disagree.
 fn try_case(world: &World, name: &str, case: Case) -> Result<bool, String> {
     let Case {
         kind, target, damage, ..
@@ -146,6 +151,7 @@ fn try_case(world: &World, name: &str, case: Case) -> Result<bool, String> {
     let _ = cluster.ctl(["delete", "plan", name]);
     let Some(ran) = ran else {
         let must_pass = matches!(target, Target::Absent | Target::NewDisk) && damage != Damage::Pack;
+        // Exit code 4 means that the check found problems.
         if checked.code != 4 || must_pass {
             return Err(format!("the check failed without reason: {checked:?}"));
         }
@@ -156,6 +162,7 @@ fn try_case(world: &World, name: &str, case: Case) -> Result<bool, String> {
             "the check passed, but the run failed: {checked:?} {ran:?}"
         ));
     }
+    // Without its root object, the newer snapshot is skipped.
     let expected = if damage == Damage::Root { "old" } else { "new" };
     match world.version(kind, name, &dir) {
         found if found == expected => Ok(true),

@@ -1,4 +1,7 @@
-//! Recovery drills restore into scratch space, report truthfully, clean up, and leave production unchanged.
+//! Tests that drills restore into scratch space, report truthfully, clean up, and leave production unchanged.
+//!
+//! `plan drill` exits with 1 if the drill fails. Exit code 4 means findings: a missed target, a failed plan check or an
+//! invalid report.
 
 mod application;
 
@@ -19,7 +22,6 @@ use std::{
 };
 
 const HOUR: u64 = 3600;
-/// The pause between two steps of the test clock.
 const PACE: Duration = Duration::from_millis(100);
 
 fn drill(cluster: &Cluster, plan: &str) -> Output {
@@ -30,6 +32,7 @@ fn reports(cluster: &Cluster) -> Vec<Value> {
     cluster.ctl(["plan", "reports", "-o", "json"]).ok().rows()
 }
 
+/// Waits until there are `count` drill reports, and returns the newest.
 fn newest_report(cluster: &Cluster, count: usize) -> Value {
     wait::until("the drill's report", || {
         (reports(cluster).len() == count).then_some(())
@@ -40,6 +43,7 @@ fn newest_report(cluster: &Cluster, count: usize) -> Value {
         .json()
 }
 
+/// Formats the steps of a report as `NAME=STATE`, separated by spaces.
 fn states(report: &Value) -> String {
     let steps = report["steps"].as_array().unwrap().iter();
     let states: Vec<String> = steps
@@ -65,7 +69,7 @@ fn assert_clean(scratch: &Path) {
     );
 }
 
-/// The packs or roots of a store.
+/// Lists the objects in one area of a store: `packs` or `roots`.
 fn objects(store: &Path, area: &str) -> Vec<PathBuf> {
     entries(&store.join(area))
         .iter()
@@ -103,13 +107,13 @@ struct Shop {
 
 impl Shop {
     fn start() -> Self {
-        let mut world = Archiving::start("autovacuum = off");
-        let [scratch, uploads, offsite] = ["scratch", "uploads", "offsite"].map(|name| world.path(name));
+        let mut postgres = Archiving::start("autovacuum = off");
+        let [scratch, uploads, offsite] = ["scratch", "uploads", "offsite"].map(|name| postgres.path(name));
         for dir in [&uploads, &offsite] {
             fs::create_dir(dir).unwrap();
         }
         fs::write(uploads.join("invoice"), "paid").unwrap();
-        let (base, connection) = (world.base.path().to_owned(), world.server.connection());
+        let (base, connection) = (postgres.base.path().to_owned(), postgres.server.connection());
         let invoice = restored_root(Path::new("files/files/root"), &uploads).join("invoice");
         let sections = format!(
             "[action.stop]\nrun = 'touch {}/stopped'\n\
@@ -122,7 +126,7 @@ impl Shop {
             uploads.display(),
             invoice.display()
         );
-        world.reconfigure(|text| {
+        postgres.reconfigure(|text| {
             let mut config: toml::Table = (text + &sections).parse().unwrap();
             config.insert("scratch".into(), scratch.to_str().unwrap().into());
             config.insert("allow".into(), vec![base.to_str().unwrap()].into());
@@ -132,7 +136,7 @@ impl Shop {
             );
             toml::to_string(&config).unwrap()
         });
-        let cluster = &world.cluster;
+        let cluster = &postgres.cluster;
         cluster.apply(&format!(
             "kind: Store\nname: offsite\nsite: remote\nlocation: {}\n",
             offsite.display()
@@ -142,11 +146,11 @@ impl Shop {
              kind: Source\nname: {AGENT}/uploads\npolicy: copied\nfiles: {{roots: [{}]}}\n",
             uploads.display()
         ));
-        world.server.execute("CREATE TABLE orders AS SELECT 1 AS id");
+        postgres.server.execute("CREATE TABLE orders AS SELECT 1 AS id");
         let _ = cluster.backup(SOURCE).ok();
         let _ = cluster.backup("db1/uploads").ok();
         Self {
-            world,
+            world: postgres,
             scratch,
             uploads,
             offsite,
@@ -187,21 +191,22 @@ steps:
 #[test]
 fn a_drill_proves_the_backups_and_leaves_production_unchanged() {
     let shop = Shop::start();
-    let (world, cluster) = (&shop.world, &shop.world.cluster);
+    let (postgres, cluster) = (&shop.world, &shop.world.cluster);
     wait_for_offsite_store(cluster);
     let before_wal = objects(&shop.offsite, "packs");
-    world.server.execute("INSERT INTO orders VALUES (2), (3)");
-    world.archive_all();
-    // The store's watermark passes the WAL only after a round that started later.
+    postgres.server.execute("INSERT INTO orders VALUES (2), (3)");
+    postgres.archive_all();
+    // A replication round must start after the WAL was archived before the store counts that WAL as copied. Another
+    // backup causes such a round.
     let _ = cluster.backup("db1/uploads").ok();
     wait_for_offsite_store(cluster);
     shop.apply_plan("shop", "{store: offsite}");
     shop.apply_plan("local", "{}");
     fs::write(shop.uploads.join("invoice"), "newer than the backup").unwrap();
-    let (uploads, archive) = (tree::read(&shop.uploads), world.archived_names());
-    let started = world.server.query("SELECT pg_postmaster_start_time()");
+    let (uploads, archive) = (tree::read(&shop.uploads), postgres.archived_names());
+    let started = postgres.server.query("SELECT pg_postmaster_start_time()");
 
-    // The check counts rows that exist only in the WAL.
+    // The `orders` check expects three rows, two of which exist only in the WAL.
     let report = drill(cluster, "shop").ok().json();
     assert_eq!(
         (&report["verdict"], &report["store"]),
@@ -218,7 +223,7 @@ fn a_drill_proves_the_backups_and_leaves_production_unchanged() {
     assert_clean(&shop.scratch);
     altered_reports_fail_verification(cluster);
 
-    // Damage to the offsite copy alone: first its WAL, then its roots.
+    // Damage only the offsite store: first its WAL packs, then its root objects.
     let mut wal = objects(&shop.offsite, "packs");
     wal.retain(|pack| !before_wal.contains(pack));
     damage(&wal);
@@ -227,6 +232,7 @@ fn a_drill_proves_the_backups_and_leaves_production_unchanged() {
     damage(&wal);
     damage(&objects(&shop.offsite, "roots"));
     shop.assert_fails("shop", "files", "hash differs");
+    // The plan `local` reads the primary store, which is still intact.
     let _ = drill(cluster, "local").ok();
 
     damage(&objects(&shop.offsite, "packs"));
@@ -234,18 +240,22 @@ fn a_drill_proves_the_backups_and_leaves_production_unchanged() {
     shop.assert_fails("local", "files", "damaged");
 
     tree::assert_same("the uploads", &uploads, &tree::read(&shop.uploads));
-    assert_eq!(world.archived_names(), archive);
-    assert_eq!(world.server.query("SELECT pg_postmaster_start_time()"), started);
-    assert_eq!(world.server.number("SELECT count(*) FROM orders"), 3);
+    assert_eq!(postgres.archived_names(), archive);
+    assert_eq!(
+        postgres.server.query("SELECT pg_postmaster_start_time()"),
+        started
+    );
+    assert_eq!(postgres.server.number("SELECT count(*) FROM orders"), 3);
 }
 
 #[test]
 fn a_drill_cannot_reach_production_and_reports_what_a_real_start_lacks() {
     let shop = Shop::start();
-    let (world, cluster) = (&shop.world, &shop.world.cluster);
-    let (server, certificate, tablespace) = (&world.server, world.path("absent.crt"), world.path("ts"));
+    let (postgres, cluster) = (&shop.world, &shop.world.cluster);
+    let (server, certificate, tablespace) =
+        (&postgres.server, postgres.path("absent.crt"), postgres.path("ts"));
     Server::make_dir(&tablespace);
-    // The running server does not read these settings.
+    // The running server does not reload these settings, so they affect only a restored one.
     for statement in [
         format!(
             "CREATE EXTENSION dblink; CREATE FUNCTION audit() RETURNS text LANGUAGE plpgsql AS $$ BEGIN \
@@ -262,8 +272,8 @@ fn a_drill_cannot_reach_production_and_reports_what_a_real_start_lacks() {
     }
     assert_eq!(server.query("SELECT audit()"), "INSERT 0 1");
     let _ = cluster.backup(SOURCE).ok();
-    world.archive_all();
-    let real = world.path("real");
+    postgres.archive_all();
+    let real = postgres.path("real");
     let apply = |options: &str| {
         cluster.apply(&format!(
             "kind: RecoveryPlan\nname: shop\nsteps:\n\
@@ -292,7 +302,7 @@ fn a_drill_cannot_reach_production_and_reports_what_a_real_start_lacks() {
     assert_eq!(server.number("SELECT count(*) FROM orders"), 2);
     let findings = report["findings"].to_string();
     assert!(findings.contains("the cluster uses dblink"), "{report:#}");
-    // A host without network namespaces refuses to start this PostgreSQL cluster instead.
+    // On a host without network namespaces, the drill refuses to start a PostgreSQL cluster that uses `dblink`.
     if !findings.contains("cannot create a network namespace") {
         assert_eq!(states(&report), "db=succeeded audit=succeeded cleanup=succeeded");
         for text in missing
@@ -324,7 +334,7 @@ fn altered_reports_fail_verification(cluster: &Cluster) {
             "{text}"
         );
         let _ = cluster.ctl(["plan", "verify-report", file]).ok();
-        // The other cluster's controller is not running.
+        // Verification needs only the signing cluster's root certificate, and no running controller.
         let _ = other
             .ctl(["plan", "verify-report", file, "--ca", &root_of(cluster)])
             .ok();
@@ -351,6 +361,8 @@ fn add_files_agent(cluster: &mut Cluster) -> PathBuf {
     cluster.dir().join("scratch")
 }
 
+/// Applies the plan `shop`, which restores files and runs a command. In a drill, the action `command` replaces that
+/// command.
 fn apply_files_plan(cluster: &Cluster, settings: &str, command: Option<&str>) {
     let replacement = command.map_or_else(String::new, |name| {
         format!(", drill: {{command: {{agent: web1, name: {name}}}}}")
@@ -432,7 +444,7 @@ fn scheduled_drills_alert_when_they_miss_a_target_or_are_overdue() {
     cluster.start_controller(None);
     cluster.wait_ready();
     let scratch = add_files_agent(&mut cluster);
-    let has_metric = |name: &str, value: u8| {
+    let wait_for_metric = |name: &str, value: u8| {
         let line = format!("\nholdfast_drill_{name}{{plan=\"shop\"}} {value}\n");
         wait::until(&line, || {
             get(port, "/metrics").filter(|body| body.contains(&line))
@@ -442,33 +454,33 @@ fn scheduled_drills_alert_when_they_miss_a_target_or_are_overdue() {
         receiver
             .reported_problems("/ops", "new")
             .iter()
-            .any(|news| news.1.contains(text))
+            .any(|problem| problem.1.contains(text))
     };
     let settings = "rpo: 30h\ndrill: {schedule: '@every 24h', grace: 2h}";
     apply_files_plan(&cluster, settings, None);
-    has_metric("overdue", 0);
+    wait_for_metric("overdue", 0);
     assert!(reports(&cluster).is_empty());
 
     cluster.set_clock_ahead(25 * HOUR);
     let first = newest_report(&cluster, 1);
     assert_eq!(first["verdict"], "passed", "{first:#}");
     assert!(first["rpo"]["measured_ms"].as_u64().unwrap() >= 25 * HOUR * 1000);
-    has_metric("passed", 1);
+    wait_for_metric("passed", 1);
     assert!(!status(&cluster).contains("drill"));
 
     cluster.set_clock_ahead(50 * HOUR);
     let second = newest_report(&cluster, 2);
     assert_eq!(second["verdict"], "missed-target", "{second:#}");
     assert_eq!(second["trend"][0]["run"], first["run"]);
-    has_metric("passed", 0);
+    wait_for_metric("passed", 0);
     assert!(status(&cluster).contains("plan shop: the last drill missed a target"));
     let _ = drill(&cluster, "shop").expect_code(4);
 
-    // The next drill cannot finish. A problem is notified once it has lasted for ten minutes.
+    // The next drill hangs and becomes overdue. An alert is sent once a problem has lasted for ten minutes.
     apply_files_plan(&cluster, settings, Some("hang"));
     let mut clock_offset = 77 * HOUR;
     cluster.set_clock_ahead(clock_offset);
-    has_metric("overdue", 1);
+    wait_for_metric("overdue", 1);
     assert!(status(&cluster).contains("plan shop: the drill is overdue"));
     wait_for_hanging_command(&scratch);
     let _ = cluster.ctl(["plan", "stop", "shop", "--now"]).ok();

@@ -63,6 +63,7 @@ fn postgres_replays_to_the_target_and_reports_its_last_commit() {
     // This commit's segment is incomplete, so it is not archived.
     commit(4);
 
+    // Restores and starts a server, asserts that its last row is `rows`, and returns the reported recovery point.
     let restore = |replay: &str, options: &[&str], rows: i64| {
         let to = targets.join(format!("pg{rows}"));
         let restored = Server::at(&to, &socket).adopt();
@@ -101,6 +102,7 @@ fn postgres_replays_to_the_target_and_reports_its_last_commit() {
         });
     };
     let original = server.query("SHOW archive_command");
+    // `true` reports success without archiving anything, which leaves a gap.
     archive_with("true");
     fixture.archive_all();
     archive_with(&original);
@@ -110,8 +112,8 @@ fn postgres_replays_to_the_target_and_reports_its_last_commit() {
     apply(cluster, &[step]);
     let checked = cluster.ctl(["plan", "check", "test"]).expect_code(4).text();
     assert!(checked.contains(&missing), "{checked}");
-    let (_, rest) = checked.split_once("plan run test --at ").unwrap();
-    restore("latest", &["--at", rest.split('`').next().unwrap()], 4);
+    let (_, suggestion) = checked.split_once("plan run test --at ").unwrap();
+    restore("latest", &["--at", suggestion.split('`').next().unwrap()], 4);
 }
 
 #[test]
@@ -173,7 +175,7 @@ fn git_commands_dumps_and_redis_keys_are_restored() {
         (step["source"], step["agent"]) = (json!(source), json!(git::AGENT));
         steps.push(step);
     }
-    // The server loses its data and is backed up again.
+    // The Redis server loses its data and is backed up again, so the plan must choose the older snapshot.
     cache.run("FLUSHALL");
     let _ = cluster.backup(&format!("{}/cache", git::AGENT)).ok();
     cache.run("SET cart empty");
@@ -187,7 +189,8 @@ fn git_commands_dumps_and_redis_keys_are_restored() {
     assert_eq!(postgres.query_in("copy", "SELECT i FROM rows"), "7");
     assert_eq!(cache.query::<String>("GET cart"), "full");
 
-    // The check reports a role that exists only in the dump, and that the accepted snapshot has no keys to restore.
+    // The check reports two problems. The dump needs a role that the target server lacks, and the empty Redis snapshot,
+    // which `accept_loss` selects, has no keys to restore.
     postgres.execute("CREATE ROLE app");
     let _ = cluster.backup(&format!("{}/main", git::AGENT)).ok();
     postgres.execute("DROP ROLE app");

@@ -28,6 +28,7 @@ fn plan(cluster: &Cluster, args: &[&str]) -> Value {
         .json()
 }
 
+/// Asserts that the step `name` has this state and that its message contains `message`. Returns the step.
 #[track_caller]
 fn assert_step<'r>(run: &'r Value, name: &str, state: &str, message: &str) -> &'r Value {
     let steps = run["steps"].as_array().unwrap();
@@ -50,7 +51,7 @@ fn assert_findings(run: &Value, expected: &[&str]) {
 fn only_configured_commands_run_and_their_daemons_survive() {
     let mut cluster = Cluster::start();
     let dir = cluster.dir().join("files");
-    // The daemon exits when the test's directory is removed.
+    // The daemon waits for the file `go`. It also exits if the test's directory is removed.
     let sections = format!(
         r#"[action.daemon]
         env = {{ DIR = {dir:?} }}
@@ -107,7 +108,8 @@ fn only_configured_commands_run_and_their_daemons_survive() {
         &plan(&cluster, &["check", "wrong"]),
         &["restore_targets", "is not empty"],
     );
-    // An earlier command may empty the target, but an undo command runs too late.
+    // An occupied target passes the check if an earlier command may empty it. An undo command runs too late for that,
+    // so the check fails (exit code 4).
     let command = "{agent: web1, name: daemon}";
     let late = format!("{{name: a, notify: {{message: hello}}, undo: {{command: {command}}}}}");
     for (first, code) in [(format!("{{name: a, command: {command}}}"), 0), (late, 4)] {
@@ -159,6 +161,7 @@ fn command_is_not_rerun_when_its_job_is_offered_again() {
         let run = plan(&cluster, &["show", "shop"]);
         run["steps"][0]["jobs"].get(0).map(drop)
     });
+    // Starts the controller and the agent, waits for the run to end, and stops both again.
     let finish = |cluster: &mut Cluster| {
         cluster.start_controller(None);
         cluster.start_agent(AGENT, None);
@@ -179,7 +182,7 @@ fn command_is_not_rerun_when_its_job_is_offered_again() {
     copy(&cluster.data_dir(), &saved);
     assert_step(&finish(&mut cluster), "once", "succeeded", "");
 
-    // In the saved catalog, the job is still waiting for its agent.
+    // Roll back to the saved catalog, in which the job is still waiting for its agent.
     fs::remove_dir_all(cluster.data_dir()).unwrap();
     copy(&saved, &cluster.data_dir());
     assert_step(&finish(&mut cluster), "once", "failed", "already started");

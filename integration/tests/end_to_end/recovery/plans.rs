@@ -1,4 +1,7 @@
 //! Tests recovery plans on one controller: checks, runs, operator decisions and permissions.
+//!
+//! The expected exit codes are 1 (failure), 2 (invalid input), 4 (findings), 11 (conflict), 12 (permission denied) and
+//! 14 (approval required).
 
 pub(crate) mod fixture;
 
@@ -21,6 +24,7 @@ fn command(name: &str, options: &str) -> String {
     format!("- {{name: {name}, command: {{agent: app, name: {name}}}, {options}}}\n")
 }
 
+/// Waits until `status` contains `expected` or, with `None`, no longer mentions the plan.
 fn wait_for_status(app: &App, expected: Option<&str>) {
     wait::until(&format!("status to report {expected:?}"), || {
         let status = app.ctl("status").text();
@@ -225,6 +229,7 @@ fn failures_timeouts_and_stops_leave_the_decision_to_a_person() {
     app.assert_restored();
     let _ = app.ctl("plan resume shop --skip go").expect_code(11);
 
+    // Only eight dry runs are retained, and they do not displace the real runs.
     for _ in 0..10 {
         let _ = app.ctl("plan run shop --dry-run --skip files").ok();
     }
@@ -257,7 +262,8 @@ fn a_plan_bypasses_neither_roles_nor_approvals() {
     let _ = app.apply("--config-dir olga ", &document).expect_code(12);
     let _ = app.apply("--config-dir lim ", &document).expect_code(12);
     let _ = app.ctl("approve --enable").ok();
-    let approved = |line: &str| {
+    // Runs a command that needs approval, checks that it had no effect, and has bob approve the request.
+    let request_approval = |line: &str| {
         let (log, refused) = (app.log(), app.ctl(line).expect_code(14));
         let (_, rest) = refused.stderr.split_once("holdfastctl approve ").unwrap();
         let id: String = rest.chars().take_while(char::is_ascii_digit).collect();
@@ -265,7 +271,7 @@ fn a_plan_bypasses_neither_roles_nor_approvals() {
         assert!(shown.contains("unstop") && app.log() == log, "{shown}");
         let _ = app.ctl(&format!("--config-dir bob approve {id} --yes")).ok();
     };
-    approved("apply -f plan.yaml");
+    request_approval("apply -f plan.yaml");
     let _ = app.ctl("apply -f plan.yaml").ok();
     for line in [
         "vic plan run shop",
@@ -280,7 +286,7 @@ fn a_plan_bypasses_neither_roles_nor_approvals() {
     let _ = app.ctl(&olga("run shop --dry-run")).ok();
 
     // An approval covers exactly the options that were shown.
-    approved(&olga("run shop --detach"));
+    request_approval(&olga("run shop --detach"));
     let _ = app.ctl(&olga("run shop --force")).expect_code(14);
     let _ = app.ctl(&olga("run shop --skip stop")).expect_code(14);
     let _ = app.ctl(&olga("run shop --detach")).ok();
@@ -290,10 +296,10 @@ fn a_plan_bypasses_neither_roles_nor_approvals() {
     let _ = app.ctl("--config-dir bob plan approve shop").ok();
     let _ = app.ctl("--config-dir vic plan show shop --follow").expect_code(1);
     assert!(!app.ctl("--config-dir lim status").text().contains("plan shop"));
-    approved(&olga("resume shop --retry fail"));
+    request_approval(&olga("resume shop --retry fail"));
     let _ = app.ctl(&olga("resume shop --retry fail")).expect_code(1);
     let _ = app.ctl(&olga("resume shop --retry fail")).expect_code(14);
-    approved(&olga("undo shop"));
+    request_approval(&olga("undo shop"));
     let _ = app.ctl(&olga("undo shop")).ok();
     let _ = app.ctl(&olga("run shop")).expect_code(14);
     let _ = app.ctl("delete plan shop").expect_code(14);

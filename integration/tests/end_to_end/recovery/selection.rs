@@ -26,7 +26,7 @@ fn a_snapshot_that_failed_its_test_restore_is_skipped() {
     fs::remove_file(&object).unwrap();
     fs::write(&object, "").unwrap();
     let _ = cluster.backup(SOURCE).ok();
-    // A repeated test examines the same snapshot.
+    // A second test restore fails too: it examines the newest snapshot again instead of skipping it.
     for _ in 0..2 {
         assert_ne!(
             cluster.ctl(["verify", SOURCE, "--test-restore", "--wait"]).code,

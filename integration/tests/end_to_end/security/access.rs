@@ -18,12 +18,13 @@ use holdfast_proto::v1::{self, control_service_client::ControlServiceClient};
 use std::{fs, path::Path};
 use tokio::runtime::Runtime;
 
-/// A source in the vault of the limited users, and one in another vault.
+/// `OWN` is in the vault to which the limited users are restricted. `FOREIGN` is in another vault.
 const OWN: &str = "own/files";
 const FOREIGN: &str = "foreign/files";
+/// The exit code for a denied permission.
 const DENIED: i32 = 12;
 
-/// Two agents with a vault, a source and a snapshot each.
+/// Starts a cluster with two agents, each with its own vault, a source and a snapshot.
 fn start(options: Options) -> Cluster {
     let mut cluster = Cluster::start_with(options);
     for (agent, source) in [("own", OWN), ("foreign", FOREIGN)] {
@@ -77,7 +78,7 @@ fn assert_stream_ends(cluster: &Cluster, address: &str, user: &str, job: &str, e
     let request = v1::WatchJobRequest {
         job: job.as_bytes().to_vec().into(),
     };
-    // The leader can change at any time.
+    // Retry, because the leader can change at any time. The client is returned too, to keep the connection open.
     let mut stream = wait::until("a stream of the job's state", || {
         runtime.block_on(async {
             let mut client = ControlServiceClient::new(connect(&addresses, &tls, &options).await.ok()?);

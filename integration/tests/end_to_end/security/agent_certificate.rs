@@ -40,8 +40,9 @@ fn steal_identity(state_dir: &Path) -> (TlsIdentity, Vec<Vec<u8>>) {
     )
 }
 
-async fn connect_as(address: &str, identity: &TlsIdentity, roots: &[Vec<u8>]) -> Connection {
-    for root in roots {
+/// Connects with the first of the root certificates that works.
+async fn connect_as(address: &str, identity: &TlsIdentity, root_certificates: &[Vec<u8>]) -> Connection {
+    for root in root_certificates {
         let Ok(tls) = ClientTls::new(identity, &root.clone().into()) else {
             continue;
         };
@@ -128,10 +129,13 @@ fn agent_key_cannot_delete_data_or_read_another_vault() {
     scenario.cluster.add_agent("db1", &[&other_root]);
     scenario.cluster.apply_source("db1/files", &other_root);
     let _ = scenario.cluster.backup("db1/files").ok();
-    let foreign = scenario.cluster.snapshots("db1/files").remove(0);
-    let vaults = scenario.cluster.ctl(["get", "agents", "-o", "json"]).ok().rows();
+    let foreign_snapshot = scenario.cluster.snapshots("db1/files").remove(0);
+    let agent_rows = scenario.cluster.ctl(["get", "agents", "-o", "json"]).ok().rows();
     let vault_of = |name: &str| {
-        let row = vaults.iter().find(|row| row["name"] == name).expect("an agent");
+        let row = agent_rows
+            .iter()
+            .find(|row| row["name"] == name)
+            .expect("an agent");
         row["vault"].as_str().expect("its vault").to_string()
     };
     assert_ne!(
@@ -140,11 +144,11 @@ fn agent_key_cannot_delete_data_or_read_another_vault() {
         "two agents share a vault by default"
     );
 
-    let (identity, roots) = steal_identity(&scenario.cluster.agent(AGENT).state_dir);
+    let (identity, root_certificates) = steal_identity(&scenario.cluster.agent(AGENT).state_dir);
     let runtime = tokio::runtime::Runtime::new().unwrap();
     runtime.block_on(async {
         let address = scenario.cluster.address().to_string();
-        let connection = connect_as(&address, &identity, &roots).await;
+        let connection = connect_as(&address, &identity, &root_certificates).await;
         let not_rejected = unrefused_operator_calls(connection.clone(), &[Code::PermissionDenied]).await;
         assert!(
             not_rejected.is_empty(),
@@ -153,7 +157,7 @@ fn agent_key_cannot_delete_data_or_read_another_vault() {
         );
 
         let mut data = DataServiceClient::new(connection.clone());
-        let snapshot: holdfast_core::SnapshotId = foreign.parse().unwrap();
+        let snapshot: holdfast_core::SnapshotId = foreign_snapshot.parse().unwrap();
         let root = data
             .get_root(v1::GetRootRequest {
                 snapshot: snapshot.as_bytes().to_vec().into(),
@@ -199,7 +203,7 @@ fn agent_key_cannot_delete_data_or_read_another_vault() {
 
         // A client without a certificate can only join as a new agent.
         let mut has_connected = false;
-        for root in &roots {
+        for root in &root_certificates {
             let fingerprint = Fingerprint::of(&root.clone().into());
             let cluster = identity.identity().cluster;
             let joined = connect_join(
@@ -222,7 +226,12 @@ fn agent_key_cannot_delete_data_or_read_another_vault() {
         }
         assert!(has_connected, "no connection without a certificate was tested");
     });
-    assert!(scenario.cluster.snapshots("db1/files").contains(&foreign));
+    assert!(
+        scenario
+            .cluster
+            .snapshots("db1/files")
+            .contains(&foreign_snapshot)
+    );
     scenario.assert_restores(&id);
     // After a host is replaced, its old certificate is refused. The agent's name and source remain.
     let token = scenario.cluster.dir().join("again.token");
@@ -255,7 +264,7 @@ fn agent_key_cannot_delete_data_or_read_another_vault() {
     scenario.assert_all_restore();
     runtime.block_on(async {
         let address = scenario.cluster.address().to_string();
-        for root in &roots {
+        for root in &root_certificates {
             let Ok(tls) = ClientTls::new(&identity, &root.clone().into()) else {
                 continue;
             };

@@ -1,4 +1,4 @@
-//! `audit export` and `audit verify` detect every change to the audit log.
+//! Tests that `audit export` and `audit verify` detect every change to the audit log.
 
 use crate::controllers::admin_tls;
 use holdfast_integration::harness::Cluster;
@@ -57,7 +57,7 @@ async fn fill(cluster: &Cluster) -> Vec<v1::AuditRecord> {
     }
 }
 
-/// Changes the actor of record 2, and recomputes all hashes and the header.
+/// Changes the actor of record 2 in an export, and recomputes all hashes. `lines[0]` is the export's header.
 fn rewrite(lines: &mut [Value], records: Vec<v1::AuditRecord>) {
     lines[2]["actor"] = "admin/other".into();
     let mut hash = [0; 32];
@@ -95,7 +95,7 @@ fn tampering_with_an_export_or_the_history_is_detected() {
     assert!(listed.len() > FILLER && lines[1..] == listed);
 
     let verify = |args: &[&str]| cluster.ctl([&["audit", "verify", "-o", "json"], args].concat());
-    // Without a context, so the cluster cannot be contacted.
+    // The configuration directory does not exist, so this verification cannot contact the cluster.
     let verify_text = |text: &str| {
         fs::write(cluster.dir().join("file"), text).unwrap();
         verify(&["file", "--config-dir", "absent"])
@@ -127,6 +127,7 @@ fn tampering_with_an_export_or_the_history_is_detected() {
         .iter()
         .position(|line| line["action"] == "policy.delete")
         .unwrap();
+    // Each change is paired with the text that its error must contain. Exit code 4 means findings.
     let changes: [(&str, Change<'_>); 9] = [
         ("its hash", &|lines| lines[2]["object"] = "other".into()),
         ("its hash", &|lines| {

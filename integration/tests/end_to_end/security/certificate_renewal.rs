@@ -28,9 +28,9 @@ impl Fixture {
 
     fn advance_days(&mut self, days: u64) {
         self.day += days;
-        let new = self.cluster.dir().join("clock.new");
-        fs::write(&new, (self.day * 24 * 3600).to_string()).unwrap();
-        rustix::fs::rename(&new, self.cluster.dir().join(CLOCK.1)).unwrap();
+        let temporary = self.cluster.dir().join("clock.new");
+        fs::write(&temporary, (self.day * 24 * 3600).to_string()).unwrap();
+        rustix::fs::rename(&temporary, self.cluster.dir().join(CLOCK.1)).unwrap();
     }
 
     fn root(&self, agent: &str) -> PathBuf {
@@ -76,8 +76,8 @@ fn backups_and_restores_work_for_400_days() {
     let mut fixture = Fixture::start();
     fixture.add_host("web1");
     fixture.add_host("web2");
-    // Certificates last 90 days and are renewed after 60. These days hit each one between its renewal time and its
-    // expiry.
+    // Certificates last 90 days and are renewed after 60. For each certificate, one of these days falls between its
+    // renewal time and its expiry.
     let days = [20, 45, 75, 100, 130, 160, 200, 230, 265, 295, 330, 350, 380, 400];
     for (step, day) in days.into_iter().enumerate() {
         fixture.advance_days(day - fixture.day);
@@ -100,6 +100,7 @@ fn backups_and_restores_work_for_400_days() {
             }
             _ => {}
         }
+        // Restarts show that the renewed certificates were saved.
         match step % 4 {
             1 => fixture.restart_controller(),
             3 => fixture.cluster.start_agent("web1", None),
@@ -155,7 +156,7 @@ fn kit_replaces_a_lost_context_and_an_expired_ca() {
     fixture.cluster.start_agent("web1", None);
     fixture.assert_protected("web1");
 
-    // The printed kit trusts the administrators that it has issued certificates to.
+    // The original recovery kit accepts data signed under the administrator certificate that it has just issued.
     fixture.add_host("web2");
     fixture.assert_protected("web2");
     let store = format!("file://{}", fixture.cluster.store_dir().display());

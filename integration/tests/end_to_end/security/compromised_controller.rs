@@ -1,5 +1,5 @@
-//! Administrator commands reject forged responses from a compromised controller. The fake controller has the real one's
-//! keys and proxies every request to it, falsifying the responses that a test selects.
+//! Tests that administrator commands reject forged responses from a compromised controller. A fake controller has the
+//! real controller's keys and proxies every request to it, falsifying the responses that a test selects.
 
 use holdfast_core::SourceRef;
 use holdfast_integration::harness::Cluster;
@@ -40,7 +40,7 @@ enum Forgery {
     Snapshots(SourceRef),
     /// Like `Snapshots`, but the snapshots are labelled with the requested source.
     Relabelled(SourceRef),
-    /// The first vault is listed under the second one's name, and the second is hidden.
+    /// The vault with the first name is listed under the second name. The real vault of that name is hidden.
     Vaults(&'static str, &'static str),
 }
 
@@ -158,7 +158,7 @@ fn start_fake_controller(cluster: &Cluster) -> (Runtime, Arc<Mutex<Forgery>>) {
         let tls = ClientTls::new(&admin, &root).unwrap();
         let (addresses, options) = ([cluster.address().to_owned()], ConnectOptions::default());
         let real = connect(&addresses, &tls, &options).await;
-        let captured = FakeController {
+        let fake = FakeController {
             real: Arc::new(Mutex::new(real.unwrap())),
             forgery: Arc::clone(&forgery),
         };
@@ -170,7 +170,7 @@ fn start_fake_controller(cluster: &Cluster) -> (Runtime, Arc<Mutex<Forgery>>) {
             .await
             .unwrap();
         let address = server.local_addr().unwrap().to_string();
-        let routes = Routes::new(Control(captured.clone())).add_service(Data(captured));
+        let routes = Routes::new(Control(fake.clone())).add_service(Data(fake));
         tokio::spawn(server.serve(routes, CancellationToken::new()));
         address
     });
@@ -237,7 +237,8 @@ fn keys_of_a_renamed_vault_are_not_put_in_a_token() {
     *forgery.lock().unwrap() = Forgery::Vaults("db1", "guest");
     let keyring_files = fs::read_dir(cluster.config_dir().join("keyring")).unwrap();
     let keyring_files: Vec<_> = keyring_files.map(|entry| entry.unwrap().path()).collect();
-    // First the local keyring reveals the forgery. Without it, the administrator's signature does.
+    // The local keyring reveals the forgery. Without the keyring, the administrator's signature still does. Exit code
+    // 12 means permission denied.
     for has_keyring in [true, false] {
         if !has_keyring {
             keyring_files

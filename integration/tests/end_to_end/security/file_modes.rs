@@ -59,7 +59,7 @@ fn check_modes(umask: &'static str) {
         let original_mode = mode(&Path::new("/").join(dir));
         assert_eq!(mode(&target.join(dir)), original_mode, "umask {umask}: {dir:?}");
     }
-    // Manual pages and the configuration are world-readable.
+    // Manual pages and `agent.toml` are readable by other users.
     let pages = cluster.dir().join("man");
     let _ = cluster.ctl(["man", "--dir", pages.to_str().unwrap()]).ok();
     assert_ne!(mode(&pages.join("holdfastctl.1")) & 0o444, 0, "umask {umask}");

@@ -1,4 +1,7 @@
-//! After a key rotation, new data needs the new key and all data stays restorable.
+//! Tests that after a key rotation, new data needs the new key and all data stays restorable.
+//!
+//! The expected exit codes are 3 (partial: not every agent has the new key), 4 (findings), 10 (not found), 11
+//! (conflict) and 12 (access denied).
 
 use crate::{
     security::audit_log::control,
@@ -56,7 +59,7 @@ fn expect(cluster: &Cluster, line: &str, code: i32, part: &str) {
     );
 }
 
-/// The files of `packs` or `keys` in a store.
+/// Lists the objects in one area of a store: `packs` or `keys`.
 fn objects(store: &Path, area: &str) -> Vec<PathBuf> {
     entries(&store.join(area))
         .iter()
@@ -83,7 +86,7 @@ fn create_token(cluster: &Cluster, agent: &str, vault: &str) -> PathBuf {
     cluster.dir().join("shared.token")
 }
 
-/// Asserts that every blob in these packs needs a key that `old` lacks.
+/// Asserts that every blob in these packs needs the key of epoch 2, which `old` lacks.
 fn assert_unreadable(packs: &[PathBuf], old: VaultKeys) {
     let (mut opener, mut blobs) = (Opener::new(Arc::new(old)).unwrap(), 0);
     for pack in packs {
@@ -103,12 +106,12 @@ fn assert_unreadable(packs: &[PathBuf], old: VaultKeys) {
 
 #[test]
 fn files_and_wal_are_restored_across_a_rotation() {
-    let mut world = Archiving::start_spooling("256MiB");
-    let scratch = world.path("scratch");
-    world.reconfigure(|text| format!("scratch = {scratch:?}\n{text}"));
-    let cluster = &mut world.cluster;
-    let (root, copy) = (cluster.dir().join("source"), cluster.dir().join("copy"));
-    for dir in [&root, &copy] {
+    let mut postgres = Archiving::start_spooling("256MiB");
+    let scratch = postgres.path("scratch");
+    postgres.reconfigure(|text| format!("scratch = {scratch:?}\n{text}"));
+    let cluster = &mut postgres.cluster;
+    let (root, secondary_store) = (cluster.dir().join("source"), cluster.dir().join("copy"));
+    for dir in [&root, &secondary_store] {
         fs::create_dir(dir).unwrap();
     }
     let token = create_token(cluster, "web1", AGENT);
@@ -116,10 +119,11 @@ fn files_and_wal_are_restored_across_a_rotation() {
     cluster.start_agent("web1", None);
     cluster.wait_connected("web1");
     cluster.apply(&format!(
-        "kind: Store\nname: copy\nsite: standby\nlocation: {copy:?}\n---\nkind: Policy\nname: p\nafter: [standby]\n---\n\
+        "kind: Store\nname: copy\nsite: standby\nlocation: {secondary_store:?}\n---\nkind: Policy\nname: p\nafter: [standby]\n---\n\
          kind: Source\nname: {SOURCE}\npolicy: p\npostgres: {{fast_checkpoint: true}}\n---\n{}policy: p\n",
         holdfast_integration::harness::source_document(FILES, &root, &[])
     ));
+    // Adds the file `name` and takes a backup. Returns the snapshot's ID and the expected tree.
     let back_up = |cluster: &Cluster, name: &str| {
         fs::write(root.join(name), name.repeat(1000)).unwrap();
         let id = cluster
@@ -129,15 +133,15 @@ fn files_and_wal_are_restored_across_a_rotation() {
         (id.trim().to_owned(), tree::read(&root))
     };
     let first = back_up(cluster, "before");
-    world.server.execute("CREATE TABLE t (n int)");
-    let _ = world.cluster.backup(SOURCE).ok();
-    let base_backup = world.cluster.snapshots(SOURCE).remove(0);
-    world.server.execute("INSERT INTO t VALUES (1)");
-    world.archive_all();
-    world.wait_drained();
+    postgres.server.execute("CREATE TABLE t (n int)");
+    let _ = postgres.cluster.backup(SOURCE).ok();
+    let base_backup = postgres.cluster.snapshots(SOURCE).remove(0);
+    postgres.server.execute("INSERT INTO t VALUES (1)");
+    postgres.archive_all();
+    postgres.wait_drained();
 
     // One agent switches to the new key while it runs, and the other when it reconnects.
-    let cluster = &mut world.cluster;
+    let cluster = &mut postgres.cluster;
     expect(
         cluster,
         "user create dba --role operator --keys --out dba",
@@ -149,7 +153,7 @@ fn files_and_wal_are_restored_across_a_rotation() {
     cluster.kill_agent("web1");
     let report = key(cluster, "rotate", AGENT).expect_code(3).json();
     assert!(report["epoch"] == 2 && report["in_effect"] == false, "{report}");
-    for store in [&cluster.store_dir(), &copy] {
+    for store in [&cluster.store_dir(), &secondary_store] {
         assert_eq!(epochs_in(store), [1, 2]);
     }
     assert_eq!(
@@ -164,16 +168,18 @@ fn files_and_wal_are_restored_across_a_rotation() {
     assert!(!cluster.ctl(["status"]).text().contains("key epoch"));
 
     let second = back_up(cluster, "after");
-    world.server.execute("INSERT INTO t VALUES (2)");
-    let at = world.server.query("SELECT to_json(clock_timestamp()) #>> '{}'");
-    world.server.execute("INSERT INTO t VALUES (3)");
-    world.archive_all();
-    world.wait_drained();
-    let mut new_packs = objects(&world.cluster.store_dir(), "packs");
+    postgres.server.execute("INSERT INTO t VALUES (2)");
+    let at = postgres
+        .server
+        .query("SELECT to_json(clock_timestamp()) #>> '{}'");
+    postgres.server.execute("INSERT INTO t VALUES (3)");
+    postgres.archive_all();
+    postgres.wait_drained();
+    let mut new_packs = objects(&postgres.cluster.store_dir(), "packs");
     new_packs.retain(|pack| !old_packs.contains(pack));
     assert_unreadable(&new_packs, old_keys);
 
-    let cluster = &world.cluster;
+    let cluster = &postgres.cluster;
     // A user with the old key can read the base backup, but not the later WAL.
     let dry_run = format!("restore {SOURCE} --to rehearsal --dry-run");
     expect(cluster, &dry_run, 0, "would restore");
@@ -199,22 +205,28 @@ fn files_and_wal_are_restored_across_a_rotation() {
         .ok();
     assert_files(&to);
     let _ = cluster.ctl(["verify", SOURCE, "--test-restore", "--wait"]).ok();
-    let from_copy = ["recover", "--from", copy.to_str().unwrap(), "--kit", "kit.txt"];
+    let from_secondary = [
+        "recover",
+        "--from",
+        secondary_store.to_str().unwrap(),
+        "--kit",
+        "kit.txt",
+    ];
     let _ = cluster
-        .ctl([&from_copy[..], &[&second.0, "--to", "recovered"]].concat())
+        .ctl([&from_secondary[..], &[&second.0, "--to", "recovered"]].concat())
         .ok();
     assert_files(&cluster.dir().join("recovered"));
-    let recover = [&from_copy[..], &[&base_backup, "--at", &at]].concat();
+    let recover = [&from_secondary[..], &[&base_backup, "--at", &at]].concat();
     for (name, command) in [
         ("restored", &["restore", SOURCE, "--at", &at][..]),
         ("recovered", &recover),
     ] {
-        let (server, _) = world.restore_and_start(name, command);
+        let (server, _) = postgres.restore_and_start(name, command);
         assert_eq!(server.number("SELECT sum(n) FROM t"), 3, "{name}");
     }
 
-    // A new cluster takes both epochs over with the original kit, and continues from them.
-    let cluster = &mut world.cluster;
+    // A new cluster takes over both epochs with the original kit, and its next rotation starts epoch 3.
+    let cluster = &mut postgres.cluster;
     cluster.kill_agent(AGENT);
     cluster.kill_agent("web1");
     let old_kit = reinit_cluster(cluster);
@@ -234,7 +246,8 @@ fn copy_dir(from: &Path, to: &Path) {
     let _ = Output::of(command).ok();
 }
 
-/// Saves or restores everything except the store, like an image of a host whose store is on another disk.
+/// Saves or restores the state of the controller, the agents and the administrator, like an image of a host whose store
+/// is on another disk. `copy` is called with each live directory and its image.
 fn copy_image(cluster: &mut Cluster, copy: impl Fn(&Path, &Path)) {
     let agents = [scenario::AGENT, "web2"];
     let mut dirs = vec![cluster.data_dir(), cluster.config_dir()];
@@ -254,7 +267,8 @@ fn copy_image(cluster: &mut Cluster, copy: impl Fn(&Path, &Path)) {
     }
 }
 
-/// No agent and no keyring has the newest epoch, so only the store shows that it exists.
+/// Rolls back everything but the store to before a rotation. No agent and no keyring then has the newest epoch, so only
+/// the store shows that it exists.
 fn check_rollback_of_everything_but_the_store(scenario: &mut Scenario) {
     let vault = scenario::AGENT;
     let roll_back = |cluster: &mut Cluster| copy_image(cluster, |dir, image| copy_dir(image, dir));
@@ -270,7 +284,7 @@ fn check_rollback_of_everything_but_the_store(scenario: &mut Scenario) {
     scenario.change();
     scenario.backup();
 
-    // The first administrator does not know the signing key of a second one.
+    // A second administrator rotates the key. The first administrator does not know the second one's signing key.
     let cluster = &mut scenario.cluster;
     let renew = format!(
         "admin renew --kit kit.txt --address {} --admin two",
@@ -290,7 +304,8 @@ fn check_rollback_of_everything_but_the_store(scenario: &mut Scenario) {
     }
     assert!(!cluster.dir().join("late").exists());
 
-    // Neither does the restored controller, which therefore cannot import the key automatically.
+    // The rolled-back controller does not know that signing key either, so it cannot import the new epoch
+    // automatically.
     roll_back(cluster);
     expect(cluster, "status --check", 4, "the store has key epoch");
     let takeover = with_kit(cluster, &cluster.kit(), &["takeover"]).ok();
@@ -317,7 +332,7 @@ fn concurrent_lost_and_forged_rotations_lose_nothing() {
     cluster.start_controller(None);
     cluster.wait_connected(agent);
 
-    // Of concurrent rotations, each either succeeds or is refused, and no epoch has two keys.
+    // Each of several concurrent rotations succeeds or is refused, and no epoch gets two keys.
     let runs = [(); 3].map(|()| cluster.ctl_in_background(&["key", "rotate", vault, "--timeout", "2m"]));
     for output in runs.map(|run| run.join().unwrap()) {
         assert!([0, 11].contains(&output.code), "{}", output.stderr);
@@ -330,7 +345,8 @@ fn concurrent_lost_and_forged_rotations_lose_nothing() {
     let keys = agent_keys(cluster, agent);
     assert_eq!(keys.current_epoch(), epoch);
 
-    // The controller and its store are rolled back. Data under the lost key is refused until the key is back.
+    // The controller and its store are rolled back, which loses the new key. Data encrypted with that key is refused
+    // until the key is distributed again.
     cluster.stop_controller();
     saved.iter().for_each(|(dir, copy)| copy_dir(copy, dir));
     cluster.start_controller(None);

@@ -78,8 +78,9 @@ fn is_key_like(line: &str, word: &str) -> bool {
     .any(|mark| line.contains(mark));
     // IDs are not secret and are logged on purpose.
     let is_id = word.len() == 26 && word.bytes().all(|b| b.is_ascii_digit() || b.is_ascii_uppercase());
-    let mixed = word.bytes().any(|b| b.is_ascii_digit()) && word.bytes().any(|b| b.is_ascii_alphabetic());
-    !is_public && !is_id && mixed
+    let has_digits_and_letters =
+        word.bytes().any(|b| b.is_ascii_digit()) && word.bytes().any(|b| b.is_ascii_alphabetic());
+    !is_public && !is_id && has_digits_and_letters
 }
 
 fn hex(bytes: &[u8]) -> String {
@@ -117,9 +118,9 @@ fn secrets_never_appear_in_output_or_logs() {
     let mut all_output = String::new();
     // Collect the output and errors of many commands, some of them invalid.
     let kit = cluster.kit();
-    let kit_text = kit.to_string_lossy().into_owned();
+    let kit_path = kit.to_string_lossy().into_owned();
     let token = token_copy;
-    let token_text = token.to_string_lossy().into_owned();
+    let token_path = token.to_string_lossy().into_owned();
     let store = format!("file://{}", cluster.store_dir().display());
     for args in [
         &["get", "agents", "-o", "json"][..],
@@ -130,14 +131,14 @@ fn secrets_never_appear_in_output_or_logs() {
         &["doctor"],
         &["verify", "--read-data"],
         &["ls", SOURCE],
-        &["recover", "--from", &store, "--kit", &kit_text, "--list"],
-        &["recover", "--from", &store, "--kit", &token_text, "--list"],
+        &["recover", "--from", &store, "--kit", &kit_path, "--list"],
+        &["recover", "--from", &store, "--kit", &token_path, "--list"],
         &[
             "recover",
             "--from",
             "file:///nonexistent",
             "--kit",
-            &kit_text,
+            &kit_path,
             "--list",
         ],
         &["token", "create", AGENT, "--out", "again.token"],

@@ -30,6 +30,7 @@ fn unauthenticated_clients_use_little_memory_and_block_no_join() {
 
     reset_peak(cluster.controller());
     let before = peak(cluster.controller());
+    // One set of clients never starts the TLS handshake. A second set sends oversized join requests.
     let silent: Vec<TcpStream> = (0..UNAUTHENTICATED_CLIENTS)
         .map(|_| TcpStream::connect(cluster.address()).unwrap())
         .collect();

@@ -1,4 +1,4 @@
-//! Command sources: failures, secrets, and restores into commands.
+//! Tests command sources: failures, secrets, and restores into commands.
 
 mod examples;
 mod hooks;
@@ -20,8 +20,8 @@ pub(crate) const AGENT: &str = "db1";
 pub(crate) const SOURCE: &str = "db1/app";
 const SECRET: &str = "planted-7f3a9c";
 
-/// Starts [`AGENT`] with a scratch directory and these sections, in which `DIR/` is the cluster's directory.
-/// It may back up the subdirectory `files`.
+/// Starts [`AGENT`] with a scratch directory and these `agent.toml` sections, in which `DIR/` stands for the cluster's
+/// directory. The agent may back up the subdirectory `files`.
 pub(crate) fn add_agent(cluster: &mut Cluster, sections: &str) {
     let sections = sections.replace("DIR/", &format!("{}/", cluster.dir().display()));
     cluster.add_agent_with(AGENT, Some("files"), &sections);
@@ -46,6 +46,7 @@ fn wait_for_pid(file: &Path) -> u32 {
     })
 }
 
+/// Waits until the process has disappeared or is a zombie.
 fn wait_for_exit(pid: u32) {
     wait::until("the process to exit", || {
         let stat = fs::read_to_string(format!("/proc/{pid}/stat"));
@@ -120,6 +121,7 @@ backup = 'trap "" TERM; echo data; sleep 600 & echo $! > DIR/pid; wait'
         ),
     );
     let metrics_ports = serve_metrics(&mut cluster, AGENT);
+    // The source, the exit code of its backup, and a part of the error message.
     let cases = [
         ("status", 1, "exited with status 3; its messages are in"),
         ("pipeline", 1, "exited with status 4"),
@@ -172,6 +174,7 @@ backup = 'trap "" TERM; echo data; sleep 600 & echo $! > DIR/pid; wait'
         .join("commands/status.backup.stderr");
     let text = fs::read_to_string(&messages).unwrap();
     assert!(text.ends_with(&format!("{SECRET}-env {SECRET}-file {SECRET}-argument []\n")));
+    // Only the last 64 KiB of the command's stderr are kept.
     assert_eq!(text.len(), 64 << 10);
     assert_eq!(messages.metadata().unwrap().permissions().mode() & 0o077, 0);
     for process in [cluster.agent_process(AGENT), cluster.controller()] {
@@ -280,7 +283,7 @@ fn commands_run_as_the_configured_user() {
     );
 }
 
-/// `HOLDFAST_STREAM_GB` changes the size.
+/// Backs up a stream of 10 GB, or of `HOLDFAST_STREAM_GB` gigabytes.
 #[test]
 fn a_large_stream_stays_within_the_memory_bound() {
     if !seed::long() {
@@ -293,7 +296,7 @@ fn a_large_stream_stays_within_the_memory_bound() {
         "[command.app]\nbackup = 'head -c $(cat DIR/size) /dev/urandom'",
     );
     apply(&cluster, &["app"]);
-    // The second backup is compared with the large first one.
+    // The second, smaller backup checks the memory use with a large previous snapshot.
     for size in [gigabytes * 1_000_000_000, gigabytes * 100_000_000] {
         fs::write(cluster.dir().join("size"), size.to_string()).unwrap();
         let job = ctl(&cluster, "backup run db1/app --wait -o json").ok().json();

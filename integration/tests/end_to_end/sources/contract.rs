@@ -22,7 +22,7 @@ pub(crate) trait Fixture: Sized {
     /// The kind's part of the Source document, such as `redis: {}`.
     fn settings(&self) -> String;
 
-    /// Adds at least 1 MB that does not compress, and returns a digest of all data.
+    /// Adds at least 1 MB of incompressible data, and returns a digest of all data.
     fn change(&mut self) -> String;
 
     /// Runs a backup whose input ends early. Afterwards, backups must work again.
@@ -40,11 +40,12 @@ pub(crate) fn run<F: Fixture>() {
     let (cluster, source) = (&cluster, F::SOURCE);
     let document = format!("kind: Source\nname: {source}\n{}\n", fixture.settings());
     cluster.apply(&document);
+    // The output of `get` can be applied again without a difference.
     let listed = cluster.ctl(["get", "sources", "-o", "yaml"]).ok().text();
     std::fs::write(cluster.dir().join("listed.yaml"), listed).unwrap();
     let _ = cluster.ctl(["diff", "-f", "listed.yaml"]).ok();
 
-    let first = fixture.change();
+    let first_digest = fixture.change();
     assert_reports(cluster.ctl(["check", source]), 0, "no problems found");
     let _ = cluster.backup(source).ok();
     let (local_dir, agent_dir) = (
@@ -52,7 +53,7 @@ pub(crate) fn run<F: Fixture>() {
         cluster.dir().join("agent-restores/there"),
     );
     let _ = cluster.restore(source, &local_dir).ok();
-    assert_eq!(fixture.digest_of(&local_dir), first, "local restore");
+    assert_eq!(fixture.digest_of(&local_dir), first_digest, "local restore");
     let agent = source.split('/').next().unwrap();
     let _ = cluster
         .ctl([
@@ -64,12 +65,17 @@ pub(crate) fn run<F: Fixture>() {
             agent_dir.to_str().unwrap(),
         ])
         .ok();
-    assert_eq!(fixture.digest_of(&agent_dir), first, "restore on the agent");
+    assert_eq!(
+        fixture.digest_of(&agent_dir),
+        first_digest,
+        "restore on the agent"
+    );
     let _ = cluster.ctl(["verify", source, "--test-restore", "--wait"]).ok();
-    check_predicts_the_restore(cluster, &fixture, &first);
+    check_predicts_the_restore(cluster, &fixture, &first_digest);
 
     fixture.change();
     let truncated = fixture.back_up_truncated(cluster);
+    // Exit code 3 would mean a partial snapshot.
     assert!(truncated.code != 0 && truncated.code != 3, "{truncated:?}");
     assert_eq!(cluster.snapshots(source).len(), 1, "truncated input was stored");
 
@@ -90,7 +96,8 @@ pub(crate) fn run<F: Fixture>() {
         "a cancelled backup was stored"
     );
 
-    let second = fixture.change();
+    // A running backup survives the loss of the leader.
+    let second_digest = fixture.change();
     let job = start_slow_backup();
     let old_leader = cluster.wait_in_sync();
     members.process(&old_leader).kill();
@@ -103,11 +110,12 @@ pub(crate) fn run<F: Fixture>() {
     let snapshots = cluster.snapshots(source);
     assert_eq!(snapshots.len(), 2);
 
+    // With every process stopped, both snapshots are restored from one member's store.
     cluster.agent_process(agent).kill();
     let survivors = members.except(&old_leader);
     survivors.iter().for_each(|name| members.process(name).kill());
     let store = members.all[&survivors[0]].store_dir.to_str().unwrap();
-    for (snapshot, digest) in snapshots.iter().zip([second, first]) {
+    for (snapshot, digest) in snapshots.iter().zip([second_digest, first_digest]) {
         let _ = cluster
             .ctl([
                 "recover", snapshot, "--from", store, "--kit", "kit.txt", "--to", snapshot,

@@ -24,7 +24,7 @@ use std::{
     },
 };
 
-/// An account that owns repositories.
+/// The UID of an unprivileged account that owns repositories.
 const OWNER: u32 = 4711;
 const REPOSITORIES: [&str; 7] = [
     "team/app.git",
@@ -41,7 +41,9 @@ fn write_script(path: &Path, text: &str) {
     fs::set_permissions(path, fs::Permissions::from_mode(0o755)).unwrap();
 }
 
-/// Creates [`REPOSITORIES`] in `git/root`. The fork borrows from `git/pool.git`, which is outside the root.
+/// Creates [`REPOSITORIES`] in `git/root`. The fork borrows objects from `git/pool.git`, which is outside the root.
+///
+/// The script `trap` is installed as a hook and as `core.fsmonitor`, which Holdfast must never run.
 fn populate(dir: &Path, trap: &Path) {
     let (work, root) = (dir.join("work"), dir.join("git/root"));
     commit(&work, "a", "first");
@@ -106,7 +108,7 @@ fn repositories_refs_and_bundles_are_restored() {
     populate(&dir, &tools.path().join("trap"));
     cluster.apply_git(&format!("roots: [{root:?}]"));
     assert_reports(cluster.ctl(["check", SOURCE]), 4, "partial clone");
-    // `check` runs `git version`.
+    // `check` ran `git version` as root. Remove the record of that.
     fs::remove_file(tools.path().join("uid-0")).unwrap();
     assert_reports(cluster.backup(SOURCE), 3, "partial clone");
     cluster.apply_git(&format!("roots: [{root:?}], allow_partial_clones: true"));
@@ -178,6 +180,7 @@ fn repositories_refs_and_bundles_are_restored() {
     assert_ne!(git(&live, "rev-parse main"), main);
     assert_eq!(live.join("refs/heads/topic").metadata().unwrap().uid(), OWNER);
     assert!(entries(&dir.join("scratch")).is_empty());
+    // Git ran only as an unprivileged user (65531) or as the repository's owner, and never ran the trap.
     assert!(ran("uid-65531") && ran(&format!("uid-{OWNER}")) && !ran("uid-0") && !ran("trapped"));
 
     // Restore one ref as a new repository, then bundles.
@@ -267,7 +270,7 @@ fn a_restore_that_failed_halfway_can_be_completed() {
     let snapshot = cluster.snapshots(SOURCE).remove(0);
     let restore = |options: &str| ctl(&cluster, &format!("restore {SOURCE} --to disk {options}"));
 
-    // This is what a restore to a new ext4 file system leaves behind if it is killed.
+    // Simulate the remains of a restore to a new ext4 file system that was killed halfway.
     fs::create_dir_all(target.join("lost+found")).unwrap();
     let _ = restore("--repository app").ok();
     let marker = target.join("holdfast-restore-unfinished");
@@ -388,7 +391,7 @@ fn backups_during_pushes_and_gc_pass_fsck() {
     let busy: Vec<_> = (0..count)
         .map(|number| {
             let name = format!("r{number}");
-            // Reftable needs Git 2.45.
+            // Every third repository uses reftable if Git supports it (2.45 or later).
             let mut reftable = command(&root);
             reftable.args(["init", "-q", "--bare", "--ref-format=reftable", &name]);
             if number % 3 != 2 || Output::of(reftable).code != 0 {
@@ -413,7 +416,7 @@ fn backups_during_pushes_and_gc_pass_fsck() {
             for BusyRepository {
                 name,
                 pushes,
-                write_lock: turn,
+                write_lock: lock,
             } in running()
             {
                 let (work, number) = (dir.join(name), pushes.load(SeqCst));
@@ -421,7 +424,7 @@ fn backups_during_pushes_and_gc_pass_fsck() {
                 // The next push makes this commit unreachable.
                 let rewritten = git(&work, "commit-tree -m rewritten HEAD^{tree}");
                 let refs = format!("main HEAD:refs/tags/t{number} +{rewritten}:refs/heads/rewritten");
-                let _guard = turn.lock().unwrap();
+                let _guard = lock.lock().unwrap();
                 git(&work, &format!("push -q ../git/{name} {refs}"));
                 pushes.fetch_add(1, SeqCst);
             }
@@ -429,18 +432,20 @@ fn backups_during_pushes_and_gc_pass_fsck() {
         scope.spawn(|| {
             for BusyRepository {
                 name,
-                write_lock: turn,
+                write_lock: lock,
                 ..
             } in running()
             {
-                let _guard = turn.lock().unwrap();
+                let _guard = lock.lock().unwrap();
                 git(&root.join(name), "gc -q --prune=now");
                 collections.fetch_add(1, SeqCst);
             }
         });
         while snapshots.len() < backups {
-            let seen = collections.load(SeqCst);
-            wait::until("git gc", || (collections.load(SeqCst) > seen).then_some(()));
+            let earlier_collections = collections.load(SeqCst);
+            wait::until("git gc", || {
+                (collections.load(SeqCst) > earlier_collections).then_some(())
+            });
             let pushes: Vec<_> = busy
                 .iter()
                 .map(|repository| repository.pushes.load(SeqCst))

@@ -13,7 +13,8 @@ pub(crate) const SOURCE: &str = "k8s1/prod";
 /// A planted secret, and its Base64 form.
 const SECRET: [&str; 2] = ["plantedvalue", "cGxhbnRlZHZhbHVl"];
 
-/// Starts an agent that backs up with `prod.kubeconfig` and restores with `target.kubeconfig`, in the cluster's directory.
+/// Starts an agent that backs up with `prod.kubeconfig` and restores with `target.kubeconfig`. Both files are in the
+/// Holdfast cluster's directory.
 pub(crate) fn add_agent(cluster: &mut Cluster) {
     let [prod, target] = ["prod", "target"].map(|name| cluster.dir().join(format!("{name}.kubeconfig")));
     let sections = format!(
@@ -43,7 +44,7 @@ fn restore(cluster: &Cluster, options: &str) -> Output {
     )
 }
 
-/// Checks the exit code, and that the output contains every text and not the secret.
+/// Asserts the exit code, and that the output contains each of `texts` but not the secret.
 fn assert_prints(output: Output, code: i32, texts: &[&str]) {
     let output = output.expect_code(code);
     let printed = output.text() + &output.stderr;
@@ -57,7 +58,7 @@ fn contains_secret(text: &str) -> bool {
     SECRET.iter().any(|secret| text.contains(secret))
 }
 
-/// Searches the logs, the jobs, and the files of the controller and the agent.
+/// Asserts that the secret is not in the logs, the jobs, or the files of the controller and the agent.
 fn assert_no_leak(cluster: &Cluster) {
     for process in [cluster.controller(), cluster.agent_process("k8s1")] {
         assert_eq!(

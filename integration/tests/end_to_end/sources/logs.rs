@@ -1,4 +1,5 @@
-//! Log sources: time ranges, unusual files, gaps, restores and recovery.
+//! Tests log sources: time ranges, unusual files, gaps, restores and offline restores. `logs` exits with 3 if its
+//! output has a gap.
 
 mod histories;
 mod journald;
@@ -20,7 +21,7 @@ use std::{
 const AGENT: &str = "web1";
 const SOURCE: &str = "web1/logs";
 
-/// A cluster whose agent may read the returned directory.
+/// Starts a cluster and an agent with these `agent.toml` sections. Also returns the directory that the agent may read.
 fn start(sections: &str) -> (Cluster, PathBuf) {
     let mut cluster = Cluster::start();
     cluster.add_agent_with(AGENT, Some("log"), sections);
@@ -36,7 +37,7 @@ fn logs(cluster: &Cluster, options: &str) -> Output {
     cluster.ctl(["logs", SOURCE].into_iter().chain(options.split_whitespace()))
 }
 
-/// Waits until `logs` prints the text on either output.
+/// Waits until `logs` prints `text` to stdout or stderr.
 fn wait_for(cluster: &Cluster, options: &str, text: &str) -> Output {
     wait::until(&format!("{text:?} in the logs"), || {
         let output = logs(cluster, options);
@@ -212,7 +213,7 @@ fn any_bytes_are_restored_and_recovered_but_only_from_allowed_files() {
     assert_eq!(lines[0]["line_hex"], "00fffe1b5b324a0d");
     assert_eq!(lines.last().unwrap()["partial"], true);
 
-    // A new file in a new directory, which is deleted while its writer has it open.
+    // Follow a new file in a new directory. The file is deleted while its writer has it open.
     fs::create_dir(dir.join("new")).unwrap();
     let mut file = fs::File::create(dir.join("new/app.log")).unwrap();
     file.write_all(b"before\n").unwrap();

@@ -13,7 +13,7 @@ use std::{fs, os::unix::fs::PermissionsExt as _};
 
 pub(crate) const SOURCE: &str = "cache1/main";
 
-/// Runs `holdfastctl` in the cluster's directory.
+/// Runs `holdfastctl` with the arguments in `line`, which are separated by whitespace.
 pub(crate) fn ctl(cluster: &Cluster, line: &str) -> Output {
     cluster.ctl(line.split_whitespace())
 }
@@ -26,7 +26,7 @@ pub(crate) fn assert_reports(output: Output, code: i32, text: &str) {
     assert!(printed.contains(text), "{text:?} is missing from: {printed}");
 }
 
-/// A server with three populated databases, and its source.
+/// Starts a cluster and a Redis server with these options and three populated databases, and declares [`SOURCE`].
 pub(crate) fn setup(options: &str) -> (Cluster, Server) {
     let mut cluster = Cluster::start();
     let server = Server::start(&cluster.dir().join("redis"), options);
@@ -58,8 +58,10 @@ fn every_method_restores_the_same_data_with_appendonly_on_or_off() {
             "CONFIG SET repl-diskless-sync {diskless}; SELECT 19; MULTI; INCR x; INCR y; EXEC"
         ));
         cluster.apply_redis(SOURCE, &format!("method: {method}"));
+        // `check` must not make the server fork.
         let forks = server.info("total_forks");
-        // Hash fields can expire since Redis 7.4 and Valkey 9. Only Redis loads them incorrectly from an AOF.
+        // Hash fields can expire since Redis 7.4 and Valkey 9. Redis, but not Valkey, loads such fields incorrectly
+        // from an AOF.
         let is_at_risk = method == "aof" && server.query::<String>("INFO keyspace").contains("subexpiry=1");
         let (code, text) = if is_at_risk {
             (4, "hash fields")
@@ -77,8 +79,12 @@ fn every_method_restores_the_same_data_with_appendonly_on_or_off() {
             );
             assert_eq!(output.stderr.contains("hash fields"), is_at_risk, "{output:?}");
         }
-        let plan = ctl(&cluster, &format!("restore {SOURCE} --to unused --dry-run"));
-        assert_reports(plan, 0, "`dbfilename other.rdb` and `appendfilename other.aof`");
+        let dry_run = ctl(&cluster, &format!("restore {SOURCE} --to unused --dry-run"));
+        assert_reports(
+            dry_run,
+            0,
+            "`dbfilename other.rdb` and `appendfilename other.aof`",
+        );
         for entry in entries(&dir) {
             assert_eq!(
                 entry.metadata().unwrap().permissions().mode() & 0o077,
@@ -212,15 +218,15 @@ fn in_place_restore_needs_a_stopped_compatible_server_and_keeps_old_files() {
     // The server notices that its replication child has exited only at its next timer tick.
     server.wait_for("rdb_bgsave_in_progress", "0");
     server.run("SET later value; SAVE");
-    let later = server.digest();
+    let later_digest = server.digest();
     let restore = |options: &str| ctl(&cluster, &format!("restore {SOURCE} {options}"));
     assert_reports(restore("--to redis --in-place"), 11, "running server");
     server.process.terminate();
     assert_reports(restore("--to redis"), 11, "not empty");
 
-    let old = cluster.dir().join("old-server");
-    fs::write(&old, "#!/bin/sh\necho Redis server v=6.2.0\n").unwrap();
-    fs::set_permissions(&old, fs::Permissions::from_mode(0o755)).unwrap();
+    let old_program = cluster.dir().join("old-server");
+    fs::write(&old_program, "#!/bin/sh\necho Redis server v=6.2.0\n").unwrap();
+    fs::set_permissions(&old_program, fs::Permissions::from_mode(0o755)).unwrap();
     for options in ["--to redis --in-place", "--to new --start"] {
         assert_reports(
             restore(&format!("{options} --server-program old-server")),
@@ -232,10 +238,10 @@ fn in_place_restore_needs_a_stopped_compatible_server_and_keeps_old_files() {
 
     let _ = restore("--to redis --in-place").ok();
     Server::start(&server.dir, "--appendonly yes").assert_data(&digest, "a");
-    let aside = entries(&server.dir)
+    let replaced_dir = entries(&server.dir)
         .into_iter()
         .find(|path| path.to_string_lossy().contains("holdfast-replaced-"));
-    Server::start(&aside.unwrap(), "--appendonly yes").assert_data(&later, "a");
+    Server::start(&replaced_dir.unwrap(), "--appendonly yes").assert_data(&later_digest, "a");
 }
 
 #[test]
@@ -264,6 +270,7 @@ fn a_store_and_the_kit_recover_the_data_and_the_source_kind() {
     let _ = recover(&["--to", "plain", "--layout", "files"]);
     Server::start(&cluster.dir().join("plain/redis"), "").assert_data(&server.digest(), "a");
 
+    // Without a catalog backup, a takeover derives the source's kind from its snapshot.
     fs::remove_dir_all(cluster.store_dir().join("catalog")).unwrap();
     let kit = reinit_cluster(&mut cluster);
     let _ = with_kit(&cluster, &kit, &["takeover", "--accept-loss"]).expect_code(4);

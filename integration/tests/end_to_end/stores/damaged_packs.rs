@@ -1,7 +1,7 @@
-//! After a corrupt pack is detected, the next backup uploads the affected data again if the host still has it. This
-//! makes the new snapshot complete and repairs the older ones.
+//! Tests that after a corrupt pack is detected, the next backup uploads the affected data again if the host still has
+//! it. This makes the new snapshot complete and repairs the older ones.
 //!
-//! A damaged root object cannot be uploaded again, so its source is at risk until the root is repaired or replaced.
+//! A damaged root object cannot be uploaded again, so its source is at risk until the object is repaired or replaced.
 
 use holdfast_integration::{
     harness::{Archiving, Cluster, Options, archiving},
@@ -74,10 +74,11 @@ fn roots(cluster: &Cluster) -> Vec<PathBuf> {
 
 #[test]
 fn a_damaged_root_puts_its_source_at_risk_and_pauses_retention() {
-    let mut world = Archiving::start("");
-    let files = world.cluster.dir().join("source");
+    let mut postgres = Archiving::start("");
+    let files = postgres.cluster.dir().join("source");
     fs::create_dir(&files).unwrap();
     fs::write(files.join("note"), "text").unwrap();
+    // `status --check` exits with 4 if it finds a problem.
     let status = |cluster: &Cluster, code| {
         cluster
             .ctl(["status", "--check", "-o", "wide"])
@@ -86,30 +87,30 @@ fn a_damaged_root_puts_its_source_at_risk_and_pauses_retention() {
     };
 
     // Damage a WAL page that was archived after the only backup.
-    let _ = world.cluster.backup(archiving::SOURCE).ok();
-    world.archive_all();
-    world.wait_drained();
-    world.archive_all();
-    world.wait_drained();
-    let page = roots(&world.cluster).pop().unwrap();
-    world.archive_all();
-    world.wait_drained();
-    let _ = status(&world.cluster, 0);
+    let _ = postgres.cluster.backup(archiving::SOURCE).ok();
+    postgres.archive_all();
+    postgres.wait_drained();
+    postgres.archive_all();
+    postgres.wait_drained();
+    let page = roots(&postgres.cluster).pop().unwrap();
+    postgres.archive_all();
+    postgres.wait_drained();
+    let _ = status(&postgres.cluster, 0);
     fs::write(&page, "").unwrap();
-    let _ = world.cluster.ctl(["verify"]).expect_code(4);
-    let text = status(&world.cluster, 4);
+    let _ = postgres.cluster.ctl(["verify"]).expect_code(4);
+    let text = status(&postgres.cluster, 4);
     let id = page.file_name().unwrap().to_str().unwrap();
     assert!(text.contains(&format!("cannot pass WAL page {id}")), "{text}");
     assert!(text.contains("recoverable only until"), "{text}");
-    let _ = world.cluster.backup(archiving::SOURCE).ok();
-    world.archive_all();
-    world.wait_drained();
-    let text = status(&world.cluster, 0);
+    let _ = postgres.cluster.backup(archiving::SOURCE).ok();
+    postgres.archive_all();
+    postgres.wait_drained();
+    let text = status(&postgres.cluster, 0);
     assert!(text.contains("later snapshots are not affected"), "{text}");
-    let _ = world.restore_and_start("copy", &["restore", archiving::SOURCE]);
+    let _ = postgres.restore_and_start("copy", &["restore", archiving::SOURCE]);
 
     // Damage the newer of two snapshots, of which the policy keeps one.
-    let cluster = &mut world.cluster;
+    let cluster = &mut postgres.cluster;
     cluster.add_agent(AGENT, &[&files]);
     cluster
         .apply("kind: Policy\nname: one\nschedule: 0 0 29 2 *\nkeep: {last: 1, at_least: 1, manual: true}\n");
@@ -131,18 +132,18 @@ fn a_damaged_root_puts_its_source_at_risk_and_pauses_retention() {
             is_damaged,
             "{text}"
         );
-        let plan = cluster.ctl(["retention", "plan", SOURCE]).ok().text();
+        let retention_preview = cluster.ctl(["retention", "plan", SOURCE]).ok().text();
         assert_eq!(
-            plan.contains(&format!("snapshot {id} is damaged")),
+            retention_preview.contains(&format!("snapshot {id} is damaged")),
             is_damaged,
-            "{plan}"
+            "{retention_preview}"
         );
     };
     fs::remove_file(&root).unwrap();
     assert_ne!(cluster.restore(SOURCE, &cluster.dir().join("restored")).code, 0);
     assert_damaged(cluster, true);
     fs::write(&root, intact).unwrap();
-    // The page is still damaged.
+    // The snapshot is intact again. `verify` still exits with 4 because the WAL page is damaged.
     let _ = cluster.ctl(["verify"]).expect_code(4);
     assert_damaged(cluster, false);
 

@@ -33,7 +33,7 @@ fn files(dir: &Path) -> Vec<PathBuf> {
     found
 }
 
-/// Damage to one file, undone on drop.
+/// A random truncation or flipped bit in one file. Dropping this undoes the damage.
 struct Damage {
     path: PathBuf,
     original: Vec<u8>,
@@ -96,7 +96,7 @@ fn store_corruption_is_detected_and_never_restored() {
     let store = scenario.cluster.store_dir();
     // `doctor` waits until the catalog backups are written.
     let _ = scenario.cluster.ctl(["doctor"]).ok();
-    // Damage each kind of object equally often: packs are far more numerous, but roots and keys matter as much.
+    // Damage each kind of object equally often: packs are far more numerous, but root objects and keys matter as much.
     let mut kinds: BTreeMap<String, Vec<PathBuf>> = BTreeMap::new();
     for path in files(&store) {
         let kind = path.strip_prefix(&store).unwrap().components().next().unwrap();
@@ -114,11 +114,13 @@ fn store_corruption_is_detected_and_never_restored() {
         );
     }
     let _ = scenario.cluster.ctl(["verify", "--read-data"]).ok();
+    // For each kind of object: the number of faults, and the number of restores that they made fail.
     let mut counts: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
     let names: Vec<&String> = kinds.keys().collect();
     let rounds = seed::count(16, 1_000);
     for round in 0..rounds {
-        // The catalog backups come first, because a corrupt pack makes the controller replace them.
+        // The kinds are used in alphabetical order. The catalog backups must come first, because a corrupt pack makes
+        // the controller replace them.
         let kind = names[round * names.len() / rounds];
         let path = &kinds[kind][rng.index(kinds[kind].len())];
         let damage = Damage::new(path, &mut rng);
@@ -177,9 +179,9 @@ fn damage_to_other_state_is_found_or_harmless() {
         .map(|number| scenario.cluster.dir().join(format!("saved-{number}")))
         .collect();
     dirs.iter().zip(&saved).for_each(|(dir, saved)| copy(dir, saved));
-    let (mut refused, mut harmless, mut agents_refused) = (0, 0, 0);
+    let (mut controller_refused, mut controller_started, mut agents_refused) = (0, 0, 0);
     for round in 0..seed::count(6, 200) {
-        // The store has its own test above.
+        // Alternate between the controller's and the agent's state. The store has its own test above.
         let candidates = files(&dirs[round % 2]);
         let damage = Damage::new(&candidates[rng.index(candidates.len())], &mut rng);
         eprintln!("{}", damage.description);
@@ -199,9 +201,9 @@ fn damage_to_other_state_is_found_or_harmless() {
             )
         });
         if is_up {
-            harmless += 1;
+            controller_started += 1;
             scenario.assert_all_restore();
-            // The agent may refuse its damaged state, but what it backs up must be right.
+            // The agent may refuse its damaged state, but any backup that it takes must be correct.
             let connected = wait::poll(Duration::from_secs(5), || {
                 let has_exited = scenario.cluster.agent_process(AGENT).exited().is_some();
                 (has_exited || scenario.cluster.is_connected(AGENT)).then_some(!has_exited)
@@ -209,12 +211,12 @@ fn damage_to_other_state_is_found_or_harmless() {
             if connected != Some(true) {
                 agents_refused += 1;
             } else if scenario.cluster.backup(SOURCE).code == 0 {
-                let new = scenario.record_new_snapshots();
-                new.iter().for_each(|id| scenario.assert_restores(id));
-                new.iter().for_each(|id| scenario.forget(id));
+                let new_snapshots = scenario.record_new_snapshots();
+                new_snapshots.iter().for_each(|id| scenario.assert_restores(id));
+                new_snapshots.iter().for_each(|id| scenario.forget(id));
             }
         } else {
-            refused += 1;
+            controller_refused += 1;
             let log = scenario.cluster.controller().tail(20);
             assert!(
                 !log.contains("panicked"),
@@ -228,8 +230,8 @@ fn damage_to_other_state_is_found_or_harmless() {
         dirs.iter().zip(&saved).for_each(|(dir, saved)| copy(saved, dir));
     }
     println!(
-        "damaged state files: {refused} refused by the controller, {agents_refused} by the agent, {} harmless",
-        harmless - agents_refused
+        "damaged state files: {controller_refused} refused by the controller, {agents_refused} by the agent, {} harmless",
+        controller_started - agents_refused
     );
 }
 

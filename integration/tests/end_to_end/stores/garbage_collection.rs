@@ -1,4 +1,4 @@
-//! Invariant 3: data reachable from a root is never deleted, and unreachable data is freed.
+//! Invariant 3: data reachable from a root object is never deleted, and unreachable data is freed.
 
 use holdfast_integration::{
     bench::measure::stored_bytes,
@@ -35,7 +35,7 @@ fn gc_frees_only_data_unique_to_deleted_snapshots() {
         scenario.reread_source();
         scenario.backup();
     }
-    let store = scenario.cluster.store_dir().join("packs");
+    let packs_dir = scenario.cluster.store_dir().join("packs");
     let mut days = 0;
     while scenario.recorded_snapshots().len() > 1 {
         let snapshots = scenario.recorded_snapshots();
@@ -58,22 +58,22 @@ fn gc_frees_only_data_unique_to_deleted_snapshots() {
             .ok();
         scenario.forget(&victim);
         // Snapshots deleted less than a day ago are retained, even with `--ignore-undo-period`.
-        let before = stored_bytes(&store);
+        let before = stored_bytes(&packs_dir);
         let _ = scenario.cluster.ctl(["gc", "--ignore-undo-period"]).ok();
         assert!(
-            before <= stored_bytes(&store) + (1 << 20),
+            before <= stored_bytes(&packs_dir) + (1 << 20),
             "gc freed a snapshot that was just deleted"
         );
         days += 1;
         fs::write(clock.path(), (days * 25 * 3600).to_string()).unwrap();
-        let before = stored_bytes(&store);
+        let before = stored_bytes(&packs_dir);
         let _ = scenario
             .cluster
             .ctl(["gc", "--dry-run", "--ignore-undo-period"])
             .ok();
-        assert_eq!(stored_bytes(&store), before, "a dry run changed the store");
+        assert_eq!(stored_bytes(&packs_dir), before, "a dry run changed the store");
         let _ = scenario.cluster.ctl(["gc", "--ignore-undo-period"]).ok();
-        let freed = before.saturating_sub(stored_bytes(&store));
+        let freed = before.saturating_sub(stored_bytes(&packs_dir));
         assert!(freed > 2 << 20, "gc freed {freed} of 3 MiB of unreferenced data");
         scenario.assert_all_restore();
         let _ = scenario.cluster.ctl(["verify", "--read-data"]).ok();
@@ -142,7 +142,8 @@ impl BusyCluster {
         self.server.query("SELECT pg_walfile_name(pg_switch_wal())")
     }
 
-    /// Kills and restarts at most one random process. Returns whether it was the controller.
+    /// Kills and restarts one of the two agents, the controller, or nothing, at random. Returns whether it was the
+    /// controller.
     fn kill_one(&mut self, rng: &mut Rng) -> bool {
         let cluster = &mut self.scenario.cluster;
         let victim = rng.index(4);
@@ -164,10 +165,11 @@ impl BusyCluster {
         }
     }
 
+    /// Runs a restore, a backup and garbage collection concurrently, kills a process, and checks the results.
     fn round(&mut self, rng: &mut Rng) {
         self.scenario.change();
         let mut bytes = vec![0; 1 << 20];
-        // Few seeds, so that content reappears just as its old packs are about to be deleted.
+        // Use only five seeds, so that content reappears just as its old packs are about to be deleted.
         Rng::new(rng.below(5)).fill(&mut bytes);
         fs::write(self.scenario.root().join("changes-whole"), bytes).unwrap();
         self.scenario.reread_source();
@@ -251,6 +253,7 @@ impl BusyCluster {
         fs::remove_dir_all(to).unwrap();
     }
 
+    /// Sets the test clock `day` days ahead. A day lasts 25 hours here, so that one-day periods have expired.
     fn set_day(&self, day: usize) {
         let dir = self.scenario.cluster.dir();
         fs::write(dir.join("clock.new"), (day * 25 * 3600).to_string()).unwrap();

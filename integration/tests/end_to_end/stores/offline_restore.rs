@@ -104,7 +104,7 @@ fn roots_and_keys_of_another_cluster_are_refused() {
         );
     };
 
-    // Replace our root with one that another cluster's agent signed.
+    // Replace this cluster's root object with one that another cluster's agent signed.
     let root_of = |store: &Path, id: &str| {
         files(&store.join("roots"))
             .into_iter()
@@ -116,7 +116,7 @@ fn roots_and_keys_of_another_cluster_are_refused() {
     let good = fs::read(&root_path).unwrap();
     replace(&root_path, &foreign_root);
     assert_refused(&ids[1]);
-    // Pass off an older root of our own as the newer one.
+    // Substitute an older root object of this cluster for the newer one.
     replace(&root_path, &fs::read(root_of(&store, &ids[0])).unwrap());
     assert_refused(&ids[1]);
     // Flip one bit of the signature.
@@ -126,8 +126,8 @@ fn roots_and_keys_of_another_cluster_are_refused() {
     assert_refused(&ids[1]);
     replace(&root_path, &good);
 
-    // Replace our key objects with one that another cluster's administrator signed, and delete the catalog backups that
-    // contain ours.
+    // Replace this cluster's key objects with one that another cluster's administrator signed. Delete the catalog
+    // backups too, because they also contain the keys.
     fs::remove_dir_all(store.join("catalog")).unwrap();
     let our_keys = files(&store.join("keys"));
     let foreign_key = fs::read(&files(&other.cluster.store_dir().join("keys"))[0]).unwrap();
@@ -180,7 +180,7 @@ fn a_store_without_its_marker_is_offline_and_never_empty() {
     );
 }
 
-/// Stops the controller, copies or moves its state with `program` (`cp` or `mv`), and starts it again.
+/// Stops the controller, copies or moves `from` to `to` with `program` (`cp` or `mv`), and starts the controller again.
 fn restart_with(cluster: &mut Cluster, program: &str, from: &Path, to: &Path) {
     cluster.stop_controller();
     let _ = fs::remove_dir_all(to);

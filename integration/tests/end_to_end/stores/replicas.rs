@@ -1,7 +1,9 @@
 //! Tests secondary stores: each can be restored from on its own, repairs the others, and loses nothing when another
 //! store loses data.
 //!
-//! This module also holds the helpers that its submodules share.
+//! This module also holds the helpers that its submodules share. The secondary store of most tests is named `copy` and
+//! belongs to the site `standby`. Renaming its directory to `drawer` simulates an unplugged disk, which has the state
+//! `away`. Exit code 4 means that a command found problems.
 
 mod accounts;
 mod after;
@@ -59,6 +61,7 @@ fn add_store(cluster: &Cluster) -> PathBuf {
     path
 }
 
+/// Assigns the scenario's source a policy with these YAML lines.
 fn set_policy(scenario: &Scenario, lines: &str) {
     let source = source_document(SOURCE, scenario.root(), &[]);
     scenario.cluster.apply(&format!(
@@ -105,6 +108,7 @@ fn rename(from: &Path, to: &Path) {
     rustix::fs::rename(from, to).unwrap();
 }
 
+/// Sets the test clock `ahead` seconds ahead of real time, and waits until the agent is connected.
 fn set_clock(cluster: &Cluster, ahead: u64) {
     fs::write(cluster.dir().join("clock.new"), ahead.to_string()).unwrap();
     rename(&cluster.dir().join("clock.new"), &cluster.dir().join("clock"));
@@ -117,7 +121,7 @@ fn restart(cluster: &mut Cluster) {
     cluster.wait_ready();
 }
 
-/// The sorted paths of a store's packs and roots, relative to the store.
+/// The sorted paths of a store's packs and root objects, relative to the store.
 fn objects(store: &Path) -> Vec<PathBuf> {
     let entries = |dir: PathBuf| {
         fs::read_dir(dir)
@@ -214,7 +218,7 @@ fn secondary_store_restores_alone_and_its_lag_is_not_understated() {
         crate::monitoring::metrics::get(port, "/metrics").filter(|body| body.contains(&gauge))
     });
 
-    // Nothing was written to the empty mount point.
+    // Removing the mount point succeeds only if nothing was written to it.
     fs::remove_dir(&copy).unwrap();
     rename(&offline_path, &copy);
     // A host whose policy names no site is not replicated, and does not count as missing from the secondary store.
@@ -277,6 +281,7 @@ fn invalid_locations_are_refused_and_capacity_is_enforced() {
 fn rotating_removable_disks_satisfy_the_3_2_1_rule() {
     let mut scenario = scenario("turns");
     let mount = scenario.cluster.dir().join("usb");
+    // The conditions of the 3-2-1-1-0 rule that are not met.
     let not_met = |cluster: &Cluster| {
         cluster.ctl(["status", "-o", "json"]).ok().json()["rule_3_2_1_1_0"]["not_met"].to_string()
     };
@@ -292,6 +297,7 @@ fn rotating_removable_disks_satisfy_the_3_2_1_rule() {
         ("odd", r#"["0 errors","1 offline","1 offsite"]"#),
         ("even", r#"["0 errors"]"#),
     ] {
+        // `/dev/shm` is another file system, so it counts as a separate disk.
         let disk = tempfile::tempdir_in("/dev/shm").unwrap();
         symlink(disk.path(), &mount).unwrap();
         scenario
@@ -359,8 +365,8 @@ fn overdue_corrupt_or_unreadable_disk_is_not_reported_as_ok() {
 fn a_source_is_pending_until_its_new_roots_are_backed_up() {
     let mut scenario = scenario("new roots");
     let cluster = &scenario.cluster;
-    let [old, new] = ["old", "new"].map(|name| scenario.root().join(name));
-    for root in [&old, &new] {
+    let [old_root, new_root] = ["old", "new"].map(|name| scenario.root().join(name));
+    for root in [&old_root, &new_root] {
         fs::create_dir(root).unwrap();
         fs::write(root.join("file"), random_bytes(1, 1 << 20)).unwrap();
     }
@@ -371,15 +377,16 @@ fn a_source_is_pending_until_its_new_roots_are_backed_up() {
         ));
     };
     let verdict = || cluster.ctl(["status", "-o", "json"]).ok().json()["protection"][0].clone();
-    apply(&old, &[], 5);
+    apply(&old_root, &[], 5);
     let _ = cluster.backup(SOURCE).ok();
-    apply(&old, &["*.tmp"], 6);
+    // A new exclusion leaves the source protected. Removing it adds data that no backup is known to cover.
+    apply(&old_root, &["*.tmp"], 6);
     assert_eq!(verdict()["state"], "protected");
-    apply(&old, &[], 6);
+    apply(&old_root, &[], 6);
     assert_eq!(verdict()["state"], "pending");
     let _ = cluster.backup(SOURCE).ok();
     assert_eq!(verdict()["state"], "protected");
-    apply(&new, &[], 6);
+    apply(&new_root, &[], 6);
     let pending = verdict();
     assert_eq!(pending["state"], "pending");
     assert!(pending["reason"].as_str().unwrap().contains("new roots"));

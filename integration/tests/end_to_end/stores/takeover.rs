@@ -1,5 +1,7 @@
 //! Tests that one store and the recovery kit are enough to restore everything, even if the store lost a file or the
 //! controller is new. An incomplete copy of the store is reported.
+//!
+//! The tests run `doctor` to wait until the catalog backup is written. Exit code 4 means that a command found problems.
 
 use holdfast_integration::{
     harness::{Archiving, Cluster, Options, Output, Server, archiving},
@@ -64,6 +66,7 @@ pub(crate) fn reinit_cluster(cluster: &mut Cluster) -> PathBuf {
     old_kit
 }
 
+/// Replaces an agent by a new one with the same name, which may read `allow`.
 fn join_again(cluster: &mut Cluster, agent: &str, allow: &Path) {
     cluster.kill_agent(agent);
     fs::remove_dir_all(&cluster.agent(agent).state_dir).unwrap();
@@ -125,10 +128,10 @@ fn incomplete_store_copy_reports_missing_objects() {
     let cluster = &mut scenario.cluster;
     let _ = cluster.ctl(["doctor"]).ok();
     cluster.stop_controller();
-    let new = ["roots", "packs"]
+    let all_objects = ["roots", "packs"]
         .into_iter()
         .flat_map(|area| files(&store.join(area)));
-    for path in new.filter(|path| !before.contains(path)) {
+    for path in all_objects.filter(|path| !before.contains(path)) {
         let original = fs::read(&path).unwrap();
         fs::write(&path, &original[..original.len() / 3]).unwrap();
         let truncated = recover_list(cluster).expect_code(4);
@@ -288,7 +291,8 @@ fn takeover_with_the_same_kit_restores_lost_controller_state() {
     fs::remove_dir_all(cluster.data_dir()).unwrap();
     cluster.start_controller(None);
     cluster.wait_ready();
-    // By the time of the takeover, the newest catalog backup is one of the empty catalog.
+    // By the time of the takeover, the newest catalog backup is that of the new, empty catalog. The takeover must still
+    // restore the hold.
     let _ = cluster.ctl(["token", "create", "other"]).ok();
     let _ = cluster.ctl(["doctor"]).expect_code(4);
     let _ = with_kit(cluster, &cluster.kit(), &["takeover"]).ok();

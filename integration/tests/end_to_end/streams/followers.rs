@@ -1,5 +1,5 @@
-//! Tests the behaviour that the WAL, Redis and log stream followers share: bounded memory, few stored objects, sealing
-//! of the stream tail, and cleanup.
+//! Tests the behaviour that the follower tasks for WAL, Redis and logs share: bounded memory, few stored objects,
+//! cleanup, and *sealing*, which stores the stream tail in a journal page.
 
 use crate::{
     jobs::memory_bound::{agent_limit, peak},
@@ -25,9 +25,9 @@ use std::{
 };
 
 const MIB: usize = 1 << 20;
-/// Bytes written to Redis, and to the log, during the outage: twice what a writer buffers.
+/// The amount written to Redis, and again to the log, during the outage. It is twice the size of a writer's buffer.
 const VOLUME: usize = 24 * MIB;
-/// The default size and age at which a page is stored.
+/// The default size and age at which a journal page is stored.
 const PAGE_BYTES: usize = 8 * MIB;
 const PAGE_SECONDS: usize = 120;
 
@@ -110,7 +110,7 @@ fn streams_survive_an_outage_in_bounded_memory_with_few_objects() {
         writeln!(log, "small {round}").unwrap();
         wait::pause_for(Duration::from_millis(250));
     }
-    let small = count_objects(&fixture.cluster) - before;
+    let objects_for_small_writes = count_objects(&fixture.cluster) - before;
 
     // Without a controller, each writer fills its buffer and then waits.
     fixture.cluster.kill_controller();
@@ -149,21 +149,27 @@ fn streams_survive_an_outage_in_bounded_memory_with_few_objects() {
     let agent = fixture.cluster.agent_process(AGENT);
     let (memory, limit) = (peak(agent), agent_limit(agent));
     let stored = count_objects(&fixture.cluster) - before;
+    // The name of a WAL segment has 24 characters.
     let segments = fixture
         .archived_names()
         .iter()
         .filter(|name| name.len() == 24)
         .count();
-    let by_time = 3 * (1 + usize::try_from(began.elapsed().as_secs()).unwrap() / PAGE_SECONDS);
-    let by_volume = segments + 2 * (VOLUME / PAGE_BYTES + 1);
+    // Each of the three streams may store a page per interval. Redis and the log also store a page whenever one is
+    // full, and PostgreSQL one per segment.
+    let pages_by_time = 3 * (1 + usize::try_from(began.elapsed().as_secs()).unwrap() / PAGE_SECONDS);
+    let pages_by_volume = segments + 2 * (VOLUME / PAGE_BYTES + 1);
     println!(
-        "agent peak {} MiB, limit {} MiB; {small} objects for small writes, {stored} in all with {segments} segments",
+        "agent peak {} MiB, limit {} MiB; {objects_for_small_writes} objects for small writes, {stored} in all with {segments} segments",
         memory >> 20,
         limit >> 20
     );
     assert!(memory <= limit);
-    // A page is one root and one pack.
-    assert!(small <= 2 * (by_time + 1) && stored <= 2 * (by_time + by_volume));
+    // A page consists of two objects: a root object and a pack.
+    assert!(
+        objects_for_small_writes <= 2 * (pages_by_time + 1)
+            && stored <= 2 * (pages_by_time + pages_by_volume)
+    );
 
     // After a clean stop, the pages alone contain everything.
     lines.push_str("last\n");
@@ -178,7 +184,8 @@ fn streams_survive_an_outage_in_bounded_memory_with_few_objects() {
         .any(|line| line.contains("cannot finish writing the stream"));
     fixture.cluster.stop_controller();
     let (store, kit) = (fixture.cluster.store_dir(), fixture.cluster.kit());
-    // An overloaded machine can exceed the time that a stopping agent allows for storing a page.
+    // On an overloaded machine, the stopping agent may run out of time to store its last page. The stream tails are
+    // then still needed.
     if is_sealed {
         fs::remove_dir_all(store.join("tails")).unwrap();
     }

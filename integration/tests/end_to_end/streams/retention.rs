@@ -42,9 +42,9 @@ impl Fixture {
 
     fn advance(&mut self, seconds: u64) {
         self.ahead += seconds;
-        let new = self.cluster.dir().join("clock.new");
-        fs::write(&new, self.ahead.to_string()).unwrap();
-        rustix::fs::rename(&new, self.cluster.dir().join("clock")).unwrap();
+        let temporary = self.cluster.dir().join("clock.new");
+        fs::write(&temporary, self.ahead.to_string()).unwrap();
+        rustix::fs::rename(&temporary, self.cluster.dir().join("clock")).unwrap();
     }
 
     fn json(&self, line: &str) -> Value {
@@ -196,7 +196,7 @@ fn redis_stream_expires_up_to_the_base_of_its_recovery_window() {
             .unwrap()
             .clone()
     };
-    // No schedule triggers the base backup.
+    // The policy has no schedule, so the agent requests the base snapshot itself and the state is `manual`.
     fixture.wait_for("manual");
     fixture.change_and_wait_for_page(|| server.run("INCR counter"));
     let first = snapshots(&fixture).pop().unwrap();
@@ -219,8 +219,8 @@ fn redis_stream_expires_up_to_the_base_of_its_recovery_window() {
             .pop()
             .filter(|oldest| oldest["id"] != first["id"])
     });
-    // The snapshot can still be undeleted, so its stream is retained, although it is now outside the recovery window
-    // and the grace period.
+    // The expired snapshot can still be undeleted, so its part of the stream is retained, although that part is now
+    // outside the recovery window and the grace period.
     fixture.advance(3 * DAY);
     fixture.change_and_wait_for_page(|| server.run("INCR counter"));
     assert_eq!(fixture.journal()["expired_until"], Value::Null);
@@ -237,7 +237,7 @@ fn redis_stream_expires_up_to_the_base_of_its_recovery_window() {
         fixture.cluster.dir().join("restored"),
     );
     let restore = format!("restore cache1/main --at {time} --to {}", to.display());
-    // The period can end with a command, whose time becomes recoverable with the next heartbeat.
+    // The recoverable period can end with a command, whose time becomes recoverable only with the next heartbeat.
     wait::until("a later heartbeat", || {
         (ctl(&fixture.cluster, &format!("{restore} --dry-run")).code == 0).then_some(())
     });
@@ -270,6 +270,7 @@ fn streamed_wal_is_recoverable_before_its_segment_is_finished() {
     });
     assert_eq!(fixture.journal()["stream"]["kind"], "postgres");
     let files = ctl(&fixture.cluster, "get journal db1/main -o name").ok().text();
+    // Only WAL files are listed, and their names start with the timeline number.
     assert!(files.lines().all(|name| name.starts_with('0')), "{files}");
     let page = Console::start(&fixture.cluster)
         .get("/source?source=db1/main")

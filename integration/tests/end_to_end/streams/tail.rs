@@ -12,7 +12,7 @@ use holdfast_repo::tail::TailFile;
 use std::{collections::BTreeSet, fs};
 use tonic::Code;
 
-/// If FUSE is unavailable, the controller is killed without simulating a power cut.
+/// Cuts the power during synchronous appends. If FUSE is unavailable, the controller is only killed.
 #[test]
 fn acknowledged_frames_survive_a_power_cut() {
     let dir = tempfile::tempdir().unwrap();
@@ -26,11 +26,12 @@ fn acknowledged_frames_survive_a_power_cut() {
         ..Options::default()
     });
     let client = Client::with_source(&mut cluster);
-    let mut next = 0;
+    let mut next_frame = 0;
     for round in 0..if seed::long() { 30 } else { 3 } {
         let mut writer = client.open(cluster.address(), true).unwrap();
-        writer.send(next..next + 600);
+        writer.send(next_frame..next_frame + 600);
         let mut acknowledged = 0;
+        // Each round cuts the power at a different point among the 600 frames.
         while acknowledged <= round * 150 % 600 {
             acknowledged = writer.next_acknowledgement().unwrap();
         }
@@ -46,12 +47,12 @@ fn acknowledged_frames_survive_a_power_cut() {
         cluster.wait_ready();
         let (found, problem) = client.try_read(cluster.address(), None).unwrap();
         assert!(
-            found.len() as u64 >= next + acknowledged,
-            "{} of {next} + {acknowledged}",
+            found.len() as u64 >= next_frame + acknowledged,
+            "{} of {next_frame} + {acknowledged}",
             found.len()
         );
-        next = found.len() as u64;
-        assert_eq!((found, problem), ((0..next).collect(), String::new()));
+        next_frame = found.len() as u64;
+        assert_eq!((found, problem), ((0..next_frame).collect(), String::new()));
     }
 }
 
@@ -84,7 +85,7 @@ fn only_the_current_writer_appends_and_a_reset_keeps_the_old_tail() {
     );
     assert!(other_agent.open(address, false).is_err());
 
-    // A secondary store receives only pages, so synchronous appends cannot wait for it.
+    // A secondary store receives only journal pages, so a policy that waits for one cannot allow synchronous appends.
     let copy = cluster.dir().join("copy");
     fs::create_dir(&copy).unwrap();
     let mut third = client.open(address, true).unwrap();
@@ -100,6 +101,8 @@ fn only_the_current_writer_appends_and_a_reset_keeps_the_old_tail() {
     );
     cluster.apply(DOCUMENT);
 
+    // A journal reset fences the writer and starts a new journal generation. The stream tail of generation 0 stays
+    // readable.
     let mut fourth = client.open(address, false).unwrap();
     let _ = cluster.ctl(["journal", "reset", SOURCE, "--no-backup"]).ok();
     assert_eq!(
@@ -165,7 +168,8 @@ fn a_finished_segment_and_a_range_entry_trim_the_tail() {
             .iter()
             .any(|frame| !frame.range.is_empty() && frame.range.start < end)
     };
-    // Retry if the write happens to finish a segment.
+    // Writes until WAL is in the stream tail, and returns its end position. A write that happens to finish a segment
+    // leaves none there.
     let write = || {
         wait::until("WAL in the tail", || {
             server.execute("CREATE TABLE t (); DROP TABLE t");

@@ -24,7 +24,7 @@ use std::{
     path::Path,
 };
 
-/// The attribute, its version and the tags of its entries; see `linux/posix_acl.h`.
+/// The extended attribute that holds an ACL. Its format version and entry tags follow; see `linux/posix_acl.h`.
 const ACL: &str = "system.posix_acl_access";
 const VERSION: u32 = 2;
 const OWNER: u16 = 1;
@@ -35,6 +35,7 @@ const OTHERS: u16 = 32;
 const NO_ID: u32 = u32::MAX;
 /// Maximum size of an ACL that is read: 511 entries.
 const ACL_MAX: usize = 4096;
+/// Permission bits, as in a file mode: `--x`, `r-x` and `rw-`.
 const SEARCH: u16 = 1;
 const READ_SEARCH: u16 = 5;
 const READ_WRITE: u16 = 6;
@@ -57,6 +58,7 @@ pub(crate) fn grant(root: &Path, plan: &Name, uid: u32) -> Result<()> {
     })
 }
 
+/// Grants access to the directory of one restore step: to its server's sockets, or to its restored files.
 fn grant_step(step: &OwnedFd, uid: u32) -> io::Result<()> {
     if let Some(sockets) = open(step, SOCKET_DIR, FileType::Directory) {
         grant_sockets(&sockets, uid)?;
@@ -68,7 +70,7 @@ fn grant_step(step: &OwnedFd, uid: u32) -> io::Result<()> {
     let Some(target) = open(&private, TARGET_DIR, FileType::Directory) else {
         return Ok(());
     };
-    // This link exists if a Redis server runs in the target.
+    // For a Redis server, the socket directory is a symlink to the target, which holds the sockets.
     if open(step, SOCKET_DIR, FileType::Symlink).is_some() {
         for shard in subdirectories(&target, "shard-")? {
             grant_sockets(&shard, uid)?;
@@ -111,42 +113,47 @@ fn open(dir: &OwnedFd, name: &str, kind: FileType) -> Option<OwnedFd> {
     (FileType::from_raw_mode(fs::fstat(&entry).ok()?.st_mode) == kind).then_some(entry)
 }
 
+/// A path to an open file. The xattr calls need one, because they do not accept an `O_PATH` descriptor.
 fn path_of(file: &OwnedFd) -> String {
     format!("/proc/self/fd/{}", file.as_raw_fd())
 }
 
+/// Adds `rights` for the user `uid` to the file's ACL.
 fn allow(file: &OwnedFd, uid: u32, rights: u16) -> io::Result<()> {
-    let (path, mut old) = (path_of(file), [0; ACL_MAX]);
-    let len = match fs::getxattr(&path, ACL, &mut old[..]) {
+    let (path, mut old_acl) = (path_of(file), [0; ACL_MAX]);
+    let len = match fs::getxattr(&path, ACL, &mut old_acl[..]) {
         Err(Errno::NODATA) => 0,
         len => len?,
     };
-    let new = with_user(&old[..len], fs::fstat(file)?.st_mode, uid, rights);
-    Ok(fs::setxattr(&path, ACL, &new, XattrFlags::empty())?)
+    let new_acl = with_user(&old_acl[..len], fs::fstat(file)?.st_mode, uid, rights);
+    Ok(fs::setxattr(&path, ACL, &new_acl, XattrFlags::empty())?)
 }
 
 /// Returns the ACL that results from granting `rights` to a user, given the file's current ACL and mode.
-fn with_user(old: &[u8], mode: u32, uid: u32, rights: u16) -> Vec<u8> {
-    let bits = |shift: u32| u16::try_from((mode >> shift) & 7).unwrap_or_default();
+fn with_user(old_acl: &[u8], mode: u32, uid: u32, rights: u16) -> Vec<u8> {
+    let mode_bits = |shift: u32| u16::try_from((mode >> shift) & 7).unwrap_or_default();
+    // Maps (tag, ID) to permissions. The defaults come from the mode; each number is the shift of a class's bits in it.
     let mut entries: BTreeMap<(u16, u32), u16> = [(OWNER, 6), (GROUP_OWNER, 3), (MASK, 3), (OTHERS, 0)]
-        .map(|(tag, shift)| ((tag, NO_ID), bits(shift)))
+        .map(|(tag, shift)| ((tag, NO_ID), mode_bits(shift)))
         .into();
-    for entry in old.get(4..).unwrap_or_default().chunks(8) {
+    // After the 4-byte version, each entry has a 2-byte tag, 2 bytes of permissions and a 4-byte ID, all little-endian.
+    for entry in old_acl.get(4..).unwrap_or_default().chunks(8) {
         if let &[tag, _, granted, _, a, b, c, d] = entry {
             entries.insert((tag.into(), u32::from_le_bytes([a, b, c, d])), granted.into());
         }
     }
+    // The mask limits the rights of named users, so it needs the new rights too.
     for key in [(USER, uid), (MASK, NO_ID)] {
         *entries.entry(key).or_default() |= rights;
     }
-    let mut new = VERSION.to_le_bytes().to_vec();
+    let mut new_acl = VERSION.to_le_bytes().to_vec();
     for ((tag, id), granted) in entries {
-        new.extend(
+        new_acl.extend(
             tag.to_le_bytes()
                 .into_iter()
                 .chain(granted.to_le_bytes())
                 .chain(id.to_le_bytes()),
         );
     }
-    new
+    new_acl
 }

@@ -69,7 +69,7 @@ pub(super) fn remove(root: &Path, plan: &Name) -> Result<()> {
     if opened_dir.remove_once(&path).is_ok() {
         return Ok(());
     }
-    // Restored files may be immutable.
+    // The removal may have failed on immutable restored files. Clear their flags, then retry.
     for entry in fs::read_dir(opened_dir.fd_path()).into_iter().flatten().flatten() {
         if let Ok(step) = openat(
             &opened_dir.dir,
@@ -81,7 +81,7 @@ pub(super) fn remove(root: &Path, plan: &Name) -> Result<()> {
         }
     }
     match opened_dir.remove(&path) {
-        // A cancelled restore removes the directory too.
+        // A cancelled restore job also removes this directory, and may have done so first.
         Err(_) if open(root, plan)?.is_none() => Ok(()),
         removed => removed,
     }
@@ -124,7 +124,8 @@ pub(super) fn open(root: &Path, plan: &Name) -> Result<Option<DirHandle>> {
     };
     let is_owned = rustix::fs::fstat(&opened_dir.dir)
         .is_ok_and(|stat| stat.st_uid == rustix::process::geteuid().as_raw());
-    // Check for emptiness first, because a parallel step creates the marker before anything else.
+    // Check for emptiness before checking for the marker. A parallel step creates the marker before anything else, so a
+    // drill's directory that is not empty here has its marker by the next check.
     let is_empty = fs::read_dir(opened_dir.fd_path()).is_ok_and(|mut entries| entries.next().is_none());
     let is_marked = statat(&opened_dir.dir, MARKER_FILE, AtFlags::SYMLINK_NOFOLLOW).is_ok();
     Ok((is_owned && (is_empty || is_marked)).then_some(opened_dir))

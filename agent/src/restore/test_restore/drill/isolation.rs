@@ -1,6 +1,7 @@
 //! Decides whether a drill's server is isolated well enough for the drill's commands and checks.
 //!
-//! A network namespace does not separate Unix sockets. `Network::Isolated` closes them to libpq, but not to other clients.
+//! A network namespace does not isolate Unix sockets. `Network::Isolated` stops libpq from using them, but not other
+//! clients.
 
 use crate::{
     error::{AgentError, Result},
@@ -20,16 +21,16 @@ const CONNECTORS: &str = "SELECT fdwname::text FROM pg_foreign_data_wrapper w \
 /// The connectors that use libpq.
 const LIBPQ_CONNECTORS: [&str; 2] = ["dblink", "postgres_fdw"];
 
-/// Returns a note if the cluster has connectors, or if they cannot be listed.
+/// Returns a note for the report if the PostgreSQL cluster has connectors, or if they cannot be listed.
 ///
 /// # Errors
-/// `NotAllowed` if, in either case, the server shares the host's network.
+/// `NotAllowed` instead of the note if the server shares the host's network, and could therefore reach production.
 pub(crate) async fn examine(
     server: &Server<'_>,
     roles: &[String],
     network: Network,
 ) -> Result<Option<String>> {
-    let (found, is_blocked) = match connectors(server, roles).await {
+    let (description, is_blocked) = match connectors(server, roles).await {
         Ok(names) if names.is_empty() => return Ok(None),
         Ok(names) => (
             format!("the cluster uses {}", Vec::from_iter(names.clone()).join(", ")),
@@ -43,22 +44,24 @@ pub(crate) async fn examine(
     };
     if network == Network::Shared {
         return Err(AgentError::NotAllowed(format!(
-            "{found}, and its server could reach production because this agent cannot create a network namespace; \
+            "{description}, and its server could reach production because this agent cannot create a network namespace; \
              install util-linux and grant the agent CAP_SYS_ADMIN, or drill on another agent"
         )));
     }
     Ok(Some(if is_blocked {
-        format!("{found}; its connections to other PostgreSQL servers were blocked and not tested")
+        format!("{description}; its connections to other PostgreSQL servers were blocked and not tested")
     } else {
-        format!("{found}; clients other than libpq could reach services on this host through Unix sockets")
+        format!(
+            "{description}; clients other than libpq could reach services on this host through Unix sockets"
+        )
     }))
 }
 
 async fn connectors(server: &Server<'_>, roles: &[String]) -> Result<BTreeSet<String>> {
     let role = server.info(roles).await?.role;
     let mut names = BTreeSet::new();
-    for (database, is_open) in server.databases(&role).await? {
-        if is_open {
+    for (database, accepts_connections) in server.databases(&role).await? {
+        if accepts_connections {
             let session = server.session(&role, &database).await?;
             let rows = session.rows("list the foreign servers", CONNECTORS).await?;
             for row in &rows {

@@ -1,6 +1,8 @@
-//! The servers that a drill starts for Redis snapshots and PostgreSQL dumps. Like a restored cluster, each has its socket in `s/`.
+//! Starts the servers that a drill needs for Redis snapshots and PostgreSQL dumps. Like a restored PostgreSQL cluster,
+//! each has its socket in the scratch subdirectory `s/`.
 //!
-//! A host that cannot run one does not fail the drill: the real target may be another host, which the plan's check examines.
+//! If this host cannot run such a server, the drill does not fail. A real recovery may target another host, and `plan
+//! check` examines that host.
 
 use super::isolation;
 use crate::{
@@ -60,14 +62,16 @@ pub(super) async fn redis_restorer(
     }
     let replay = match &work.recovery {
         None => None,
-        Some(to) if to.target == "time" => {
-            let invalid = |error| AgentError::Invalid(format!("invalid target time {:?}: {error}", to.value));
-            let until = to
+        Some(target_spec) if target_spec.target == "time" => {
+            let invalid =
+                |error| AgentError::Invalid(format!("invalid target time {:?}: {error}", target_spec.value));
+            let until = target_spec
                 .value
                 .parse::<jiff::Timestamp>()
                 .map_err(invalid)?
                 .as_millisecond();
-            // The snapshot was selected by the controller's clock, and records the time of its host.
+            // The snapshot was selected by the controller's clock, but its finish time comes from the source host's
+            // clock. If the clocks differ, the target may precede the snapshot, so use the later of the two times.
             let until = until.unsigned_abs().max(opened.snapshot.root().clear.finished_at);
             // The stream of an older backup may have expired. The report shows the state that was reached.
             Some(json!({"if_possible": true, "until": until, "accept_loss": true}))
@@ -101,7 +105,7 @@ pub(super) async fn load_dump(
     };
     let Report {
         summary,
-        notes: remarks,
+        notes: load_notes,
         ..
     } = match loaded {
         Err(error) if error.kind() == ErrorKind::Unsupported => {
@@ -110,15 +114,15 @@ pub(super) async fn load_dump(
         }
         loaded => loaded.map_err(error_with_hint)?,
     };
-    notes.extend(remarks);
+    notes.extend(load_notes);
     let owner = DataDir::open(&scratch.fd_path().join("data"))
         .map_err(error::to_agent_error)?
         .owner();
     let network = match blocking(move || Ok(owner.try_without_network())).await? {
         Ok(()) => Network::Isolated,
-        Err(why) => {
+        Err(reason) => {
             notes.push(format!(
-                "the server ran without network isolation (it did not listen on any address): {why}"
+                "the server ran without network isolation (it did not listen on any address): {reason}"
             ));
             Network::Shared
         }

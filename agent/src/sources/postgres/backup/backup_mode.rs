@@ -8,7 +8,7 @@ use crate::{
 use holdfast_postgres::{Lsn, PgVersion};
 
 /// Creates a temporary slot that retains WAL from the redo position of the last checkpoint, which is at or before the
-/// start of the backup.
+/// start of the backup. The two `true` arguments are `immediately_reserve` and `temporary`.
 const RESERVE_WAL: &str =
     "SELECT lsn::text FROM pg_create_physical_replication_slot($1::text::name, true, true)";
 

@@ -42,7 +42,8 @@ pub(super) async fn save(session: &Session, server: &Server, dirs: &ClusterDirs)
             .collect(),
     };
     let stat = rustix::fs::fstat(&dirs.data_dir).map_err(AgentError::io("inspect", &dirs.data))?;
-    // A server never runs as root, so root's permissions do not show which files the server can read.
+    // The files are read as the data directory's owner. A server never runs as root, so if root is the owner, it is not
+    // known which files the server may read.
     if stat.st_uid == 0 {
         return Ok(Files::new());
     }

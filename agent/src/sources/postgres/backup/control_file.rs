@@ -37,6 +37,7 @@ async fn read_in(data: &Path, dir: &OwnedFd) -> Result<(Vec<u8>, ControlFile)> {
 
 fn read_once(data: &OwnedFd, display_path: &Path) -> Result<Vec<u8>> {
     let file = open_file(data, CONTROL_FILE_PATH.as_bytes()).map_err(AgentError::io("open", display_path))?;
+    // Read one extra byte, so that decoding can detect a file that is too long.
     let mut bytes = Vec::with_capacity(CONTROL_FILE_LEN + 1);
     file.take(CONTROL_FILE_LEN as u64 + 1)
         .read_to_end(&mut bytes)

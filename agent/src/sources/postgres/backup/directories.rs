@@ -24,7 +24,6 @@ pub(super) struct ClusterDirs {
     pub data_dir: OwnedFd,
     /// The path of `pg_wal`, with symbolic links resolved. On some hosts `pg_wal` is a link.
     pub wal: PathBuf,
-    /// The open `pg_wal` directory.
     pub wal_dir: Arc<OwnedFd>,
 }
 
@@ -82,6 +81,7 @@ pub(super) fn select_data(
     let mut roots = vec![data];
     for tablespace in tablespaces {
         let name = format!("tablespaces/{}", tablespace.oid);
+        // `place` is the tablespace's resolved path.
         let (dir, place) = open_allowed(&tablespace.location, &request.allow)?;
         let rules = rules(Place::Tablespace, &name);
         roots.push(Root::from_open_dir(

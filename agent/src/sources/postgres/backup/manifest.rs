@@ -30,7 +30,7 @@ pub struct Manifest {
     pub wal_segment_size: u32,
     /// Whether pages carry checksums.
     pub data_checksums: bool,
-    /// The timeline.
+    /// The timeline on which the backup was taken.
     pub timeline: TimelineId,
     /// The position at which WAL replay begins.
     pub start_lsn: Lsn,

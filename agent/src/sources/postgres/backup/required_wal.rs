@@ -16,7 +16,7 @@ pub(super) struct RequiredWal {
     pub from: Lsn,
     /// The position after the last byte.
     pub to: Lsn,
-    /// Whether the server is a standby, where a segment can be missing for other reasons.
+    /// Whether the server is a standby, where a promotion can also cause a segment to be missing.
     pub is_standby: bool,
 }
 

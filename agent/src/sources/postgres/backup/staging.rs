@@ -14,8 +14,8 @@ use std::{
 };
 
 const STAGING_SUBDIR: &str = "staging";
-/// The fallback in memory if the state directory cannot be written. Its disk may be full when a backup that took hours
-/// ends.
+/// The in-memory directory that is used if the state directory cannot be written. The disk may have filled up by the
+/// end of a backup that took hours.
 const MEMORY_DIR: &str = "/dev/shm";
 
 /// A private directory below the agent's state directory or in memory. It is removed on drop.

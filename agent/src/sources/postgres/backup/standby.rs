@@ -30,12 +30,12 @@ const INACTIVITY_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 pub(crate) const NOT_RECEIVING: &str =
     "the server is a standby that receives no WAL from a primary, so it may lack recent commits";
 
-/// Queries whether another server is sending WAL, and the replay position.
+/// Queries whether the standby receives WAL, its replay position, its timeline and its WAL segment size.
 const POSITION_QUERY: &str = "SELECT EXISTS (SELECT FROM pg_stat_wal_receiver), pg_last_wal_replay_lsn()::text, \
     greatest(timeline_id, min_recovery_end_timeline), current_setting('wal_segment_size') \
     FROM pg_control_checkpoint(), pg_control_recovery()";
-/// Queries the last activity that the standby has seen: a transaction, or a checkpoint if no transaction has ended
-/// since the standby started.
+/// Queries whether the standby receives WAL, and the age in seconds and the time of its last activity. That is the last
+/// replayed transaction, or a checkpoint if no transaction has ended since the standby started.
 const LAST_ACTIVITY_QUERY: &str = "SELECT EXISTS (SELECT FROM pg_stat_wal_receiver), \
     extract(epoch FROM clock_timestamp() - seen)::int8, to_char(seen AT TIME ZONE 'UTC', 'YYYY-MM-DD HH24:MI') \
     FROM (SELECT greatest(pg_last_xact_replay_timestamp(), checkpoint_time) AS seen FROM pg_control_checkpoint()) AS last";
@@ -54,6 +54,7 @@ pub(super) async fn check_not_promoted(session: &Session) -> Result<()> {
 /// an archive or has lost its primary.
 pub(crate) async fn segment_if_disconnected(session: &Session) -> Result<Option<Segment>> {
     let row = session.row(ACTION, POSITION_QUERY, &[]).await?;
+    // Continue only if there is a replay position and no WAL receiver.
     let (Some(lsn), false) = (column::<Option<&str>>(&row, 1)?, column(&row, 0)?) else {
         return Ok(None);
     };
@@ -65,7 +66,8 @@ pub(crate) async fn segment_if_disconnected(session: &Session) -> Result<Option<
     Ok(timeline.map(|timeline| size.segment_at(timeline, lsn)))
 }
 
-/// Returns a warning if the standby may be stale. If there is an archive, it shows that with certainty.
+/// Returns a warning if the standby may be stale, judging only by its own timestamps. The WAL archive, if there is one,
+/// allows a definite check.
 pub(super) async fn staleness_warning(session: &Session) -> Result<Option<String>> {
     let row = session.row(ACTION, LAST_ACTIVITY_QUERY, &[]).await?;
     Ok(describe_staleness(
@@ -75,7 +77,8 @@ pub(super) async fn staleness_warning(session: &Session) -> Result<Option<String
     ))
 }
 
-/// `age` is the time since the last activity in seconds. It is negative if the clocks of the two servers differ.
+/// Returns the warning for a standby that receives no WAL and has long been inactive. `age` is the time since the last
+/// activity in seconds. It can be negative if the clocks of the two servers differ.
 fn describe_staleness(is_receiving: bool, age: i64, last_activity: &str) -> Option<String> {
     let is_inactive = u64::try_from(age).is_ok_and(|age| age > INACTIVITY_MAX.as_secs());
     (is_inactive && !is_receiving).then(|| {
@@ -98,23 +101,23 @@ pub(super) async fn wait_for_promotion(session: &Session) -> AgentError {
 
 /// Returns the end position of the backup from `pg_control`, which was read after all other files.
 pub(super) fn backup_end_lsn(control: &ControlFile, timeline: TimelineId, start: Lsn) -> Result<Lsn> {
-    let bounds = &control.recovery;
+    let recovery = &control.recovery;
     if control.state != DbState::InArchiveRecovery {
         return Err(promoted_error());
     }
-    if bounds.min_timeline != Some(timeline) || control.checkpoint.timeline != timeline {
+    if recovery.min_timeline != Some(timeline) || control.checkpoint.timeline != timeline {
         return Err(conflict_error(format!(
             "it switched from timeline {timeline} to a new timeline during the backup; run the backup again \
              after a checkpoint on the new timeline"
         )));
     }
-    if bounds.min_lsn <= start || !bounds.backup_start.is_zero() {
+    if recovery.min_lsn <= start || !recovery.backup_start.is_zero() {
         return Err(conflict_error(format!(
             "its pg_control shows that it has not replayed WAL beyond the backup start at {start}; run the \
              backup again when it has"
         )));
     }
-    Ok(bounds.min_lsn)
+    Ok(recovery.min_lsn)
 }
 
 /// Returns the message for a WAL segment that the backup needs but that has been removed.

@@ -10,8 +10,8 @@ use std::{
 
 /// More WAL files than this waiting to be archived are reported, because the archiver is lagging or failing.
 const ARCHIVE_BACKLOG_MAX: usize = 64;
-/// Transactions that exist only on this host for longer than this are reported. It is the bound that users specify for
-/// that.
+/// Transactions that remain unarchived for longer than this are reported. It is the usual limit that users set for data
+/// that exists only on this host.
 const ARCHIVE_AGE_MAX: Duration = Duration::from_secs(15 * 60);
 /// Free space on the WAL file system is reported if it is below this percentage.
 const FREE_MIN_PERCENT: u64 = 10;
@@ -21,9 +21,7 @@ const EXTRA_SLOTS: i64 = 10;
 /// The space on the WAL file system, in bytes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct WalSpace {
-    /// The free space.
     pub free: u64,
-    /// The total size.
     pub total: u64,
 }
 
@@ -45,7 +43,6 @@ pub struct Facts {
     pub socket: Option<PathBuf>,
     /// The path of this program.
     pub program: PathBuf,
-    /// The cluster's data directory.
     pub data_directory: PathBuf,
     /// Whether the server replays another server's WAL.
     pub is_standby: bool,
@@ -63,7 +60,8 @@ pub struct Facts {
     pub archive_library: String,
     /// `archive_timeout`; zero if it is disabled.
     pub archive_timeout: Duration,
-    /// Whether `recovery_target_timeline` is `latest`. A restore sets it to another value.
+    /// Whether `recovery_target_timeline` is `latest`, so that a standby follows a failover. A restored server has
+    /// another value.
     pub follows_failovers: bool,
     /// `data_checksums`.
     pub data_checksums: bool,
@@ -117,6 +115,7 @@ pub fn findings(facts: &Facts) -> Vec<Finding> {
     let mut found = FindingList::default();
     check_access(facts, &mut found);
     check_settings(facts, &mut found);
+    // A streamed server needs no archiving, so it is checked only if it is set up.
     if !facts.is_streamed || (facts.archive_mode != "off" && facts.push_command.is_some()) {
         check_archiving(facts, &mut found);
     }
@@ -249,7 +248,7 @@ fn check_archiving(facts: &Facts, found: &mut FindingList) {
             ),
         );
     }
-    let line = recommended_archive_command(facts, socket);
+    let archive_command = recommended_archive_command(facts, socket);
     if facts.archive_mode == "off" {
         found.add(
             "archive_mode",
@@ -268,18 +267,18 @@ fn check_archiving(facts: &Facts, found: &mut FindingList) {
             "ALTER SYSTEM SET archive_library = '';\nSELECT pg_reload_conf();",
         );
     } else if let Some(why) = archive_command_problem(facts) {
-        let escaped = line.replace('\'', "''");
+        let escaped = archive_command.replace('\'', "''");
         found.add(
             "archive_command",
             why,
             format!("ALTER SYSTEM SET archive_command = '{escaped}';\nSELECT pg_reload_conf();"),
         );
     }
-    check_archiver_progress(facts, &line, found);
+    check_archiver_progress(facts, &archive_command, found);
 }
 
-/// Checks that the archiver works and keeps up.
-fn check_archiver_progress(facts: &Facts, line: &str, found: &mut FindingList) {
+/// Checks that the archiver works and keeps up. `archive_command` is the recommended command, which the advice quotes.
+fn check_archiver_progress(facts: &Facts, archive_command: &str, found: &mut FindingList) {
     if !facts.is_standby
         && !facts.is_streamed
         && (facts.archive_timeout.is_zero() || facts.archive_timeout > ARCHIVE_AGE_MAX)
@@ -296,6 +295,7 @@ fn check_archiver_progress(facts: &Facts, line: &str, found: &mut FindingList) {
             "ALTER SYSTEM SET archive_timeout = '5min';\nSELECT pg_reload_conf();",
         );
     }
+    // The setting matters only in a replicated cluster: this server is a standby, or has slots besides the agent's own.
     if !facts.follows_failovers && (facts.is_standby || facts.slots_used > i64::from(facts.is_streamed)) {
         found.add(
             "recovery_target_timeline",
@@ -307,7 +307,9 @@ fn check_archiver_progress(facts: &Facts, line: &str, found: &mut FindingList) {
         let file = facts.last_failed.as_deref().unwrap_or("its last file");
         let manual_push = facts.last_failed.as_ref().map_or_else(String::new, |file| {
             let data = shell_word(&facts.data_directory.display().to_string());
-            let push = line.replace("%p", &format!("pg_wal/{file}")).replace("%%", "%");
+            let push = archive_command
+                .replace("%p", &format!("pg_wal/{file}"))
+                .replace("%%", "%");
             format!(
                 "\nIf it fails again, run this as the server's user to see the cause:\ncd {data} && {push}"
             )
@@ -342,7 +344,7 @@ fn recommended_archive_command(facts: &Facts, socket: &Path) -> String {
     )
 }
 
-/// Quotes `text` as one shell word.
+/// Quotes `text` as one shell word. `command_word` also doubles `%` for `archive_command`, which is undone here.
 fn shell_word(text: &str) -> String {
     holdfast_postgres::command_word(text).map_or_else(|_| text.to_owned(), |word| word.replace("%%", "%"))
 }

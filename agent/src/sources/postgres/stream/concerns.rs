@@ -8,11 +8,12 @@ use holdfast_postgres::RESTORED_SETTING;
 
 /// A slot that keeps up retains less than this many segments.
 const NORMAL_SEGMENTS: u64 = 2;
-/// A warning appears when the retained WAL exceeds the free space divided by this.
+/// A warning appears when the retained WAL exceeds this fraction of the free space (a quarter).
 const FREE_SHARE: u64 = 4;
-/// The agent gives up the slot when it retains this many times the free space.
+/// The agent drops the slot when it retains more than this many times the free space.
 const RELEASE_FACTOR: u64 = 9;
-/// A smaller slot is never given up: with the default `max_wal_size`, that would free nothing.
+/// A slot that retains fewer bytes than this is never dropped: with the default `max_wal_size`, dropping it would free
+/// nothing.
 const RELEASE_MIN: u64 = 1 << 30;
 /// The suggested slot limit in MiB when the free space is unknown.
 const DEFAULT_LIMIT_MIB: u64 = 10 << 10;
@@ -70,7 +71,8 @@ pub(super) fn advice(view: &ServerView) -> Vec<Finding> {
         _ => None,
     };
     if let Some(why) = why {
-        let half_mib = capacity.map_or(DEFAULT_LIMIT_MIB, |capacity| {
+        // Suggest half of the capacity, in MiB.
+        let suggested_mib = capacity.map_or(DEFAULT_LIMIT_MIB, |capacity| {
             (capacity >> 21).clamp(1, i32::MAX as u64)
         });
         found.push(finding(
@@ -78,7 +80,7 @@ pub(super) fn advice(view: &ServerView) -> Vec<Finding> {
             format!(
                 "{why}: if streaming stops, the slot retains WAL until the disk is full and the server stops"
             ),
-            alter_system("max_slot_wal_keep_size", &format!("{half_mib}MB")),
+            alter_system("max_slot_wal_keep_size", &format!("{suggested_mib}MB")),
         ));
     }
     if view.has_idle_archiver {
@@ -120,6 +122,7 @@ pub(super) fn summary(finding: &Finding) -> String {
     format!("{what}: {why}. Fix: {}", fix.replace('\n', " "))
 }
 
+/// Reports a slot that retains a large part of the free space, or more than half of `max_slot_wal_keep_size`.
 fn check_retention(view: &ServerView, slot: &str, found: &mut Concerns) {
     let retained = view.retained;
     if retained <= NORMAL_SEGMENTS * u64::from(view.segment_size.bytes()) {
@@ -153,6 +156,7 @@ fn check_retention(view: &ServerView, slot: &str, found: &mut Concerns) {
     }
 }
 
+/// Reports the settings that let a commit finish without the agent's confirmation.
 fn check_synchronous(view: &ServerView, slot: &str, found: &mut Concerns) {
     let names = &view.standby_names;
     let state = view.sync_state.as_deref();
@@ -242,6 +246,7 @@ mod tests {
     #[test]
     fn each_risk_has_its_severity() {
         type Change = fn(&mut ServerView);
+        // Each case has a change, and the expected numbers of warnings and problems.
         let cases: [(Change, usize, usize); 13] = [
             (|_| {}, 0, 0),
             (|view| view.sync_state = None, 0, 0),

@@ -26,7 +26,7 @@ use tokio_postgres::{Config, config::Host, error::SqlState};
 
 /// Timeout for the login, a command's result, or a write.
 const TIMEOUT: Duration = Duration::from_secs(20);
-/// Free buffer space before a read: a server sends 128 KiB of WAL at a time.
+/// The buffer space that is reserved for reads. A server sends up to 128 KiB of WAL at a time.
 const READ_LEN: usize = 256 << 10;
 
 trait Socket: AsyncRead + AsyncWrite + Unpin + Send + Sync {}
@@ -41,7 +41,7 @@ pub(super) struct Replication {
 }
 
 impl Replication {
-    /// Connects and logs in. `name` is what `synchronous_standby_names` matches.
+    /// Connects and logs in. `name` is the `application_name`, which `synchronous_standby_names` matches.
     pub async fn connect(settings: &Config, name: &str) -> Result<Self> {
         with_timeout(async {
             let mut this = Self {
@@ -60,7 +60,7 @@ impl Replication {
             ("user", user),
             ("replication", "true"),
             ("application_name", name),
-            // `transaction_read_only` then shows whether the server is in recovery.
+            // With this default off, `transaction_read_only` is on only while the server is in recovery.
             ("default_transaction_read_only", "off"),
         ];
         parameters.extend(settings.get_options().map(|options| ("options", options)));
@@ -126,7 +126,7 @@ impl Replication {
         }
         match self.history_file(timeline).await {
             Ok(content) => Ok(TimelineHistory::parse(timeline, &content)?),
-            // The server itself then assumes that the timeline has no ancestors.
+            // Without a history file, the server also assumes that the timeline has no ancestors.
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(TimelineHistory::root(timeline)),
             Err(error) => Err(error),
         }
@@ -138,7 +138,7 @@ impl Replication {
         self.command(&command).await.map(drop)
     }
 
-    /// Drops a slot if it exists, and returns whether it did. This fails while a connection uses the slot.
+    /// Drops a slot, and returns whether it existed. This fails while a connection uses the slot.
     pub async fn drop_slot(&mut self, slot: &str) -> Result<bool> {
         let command = format!("DROP_REPLICATION_SLOT {slot}");
         let row = self.try_command(&command, Some(&SqlState::UNDEFINED_OBJECT));
@@ -159,7 +159,8 @@ impl Replication {
         Ok(row.await?.and_then(|row| text(&row, 0)).unwrap_or_default())
     }
 
-    /// Requests WAL. The server's answer, including a refusal, arrives through [`Self::receive`].
+    /// Requests the WAL of `leg`, a range on one timeline. The server's answer, including a refusal, arrives through
+    /// [`Self::receive`].
     pub async fn start(&mut self, slot: &str, leg: Leg) -> Result<()> {
         let Leg { timeline, from, .. } = leg;
         let command = format!("START_REPLICATION SLOT {slot} PHYSICAL {from} TIMELINE {timeline}");
@@ -215,7 +216,8 @@ impl Replication {
             loop {
                 let message = match self.receive().await {
                     Ok(message) => message,
-                    // A fatal error closes the connection. Prefer that error, which gives the reason.
+                    // The server closes the connection after a fatal error. If it sent one, return that instead of the
+                    // connection error, because it gives the reason.
                     Err(error) => return result.and(Err(error)),
                 };
                 match ServerMessage::parse(&message)? {

@@ -1,4 +1,5 @@
-//! The warning about WAL that is in the journal but not on the server's timeline. It survives a restart of the agent.
+//! The warning about a timeline fork: the journal has WAL that is not part of the server's current timeline. The
+//! warning is saved to a file, so that it survives a restart of the agent.
 
 use crate::error::{AgentError, Result};
 use holdfast_core::UnixMillis;
@@ -8,10 +9,10 @@ use std::path::Path;
 
 const FILE: &str = "fork.json";
 const FILE_MAX: usize = 4096;
-/// How long the warning is shown; the same as for a gap.
+/// How long the warning is shown. Warnings about gaps last equally long.
 const WARNING_LIFETIME_MS: u64 = 24 * 3600 * 1000;
 
-/// The most recent timeline fork that abandoned WAL which was already stored.
+/// The most recent timeline fork that left already stored WAL outside the server's history.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub(super) struct Fork {
     /// When the agent detected the fork.

@@ -1,7 +1,8 @@
-//! Receives the WAL of one timeline over one connection, stores it, and confirms what is durable.
+//! Receives the WAL of one timeline over one connection, stores it, and confirms to the server what is durable.
 //!
-//! Bytes of the server's current segment become stream records. A finished segment is archived as a file before anything after
-//! it is read, so the journal never has a hole. If the server has already finished a segment, only the file is stored.
+//! WAL in the segment that the server is still writing is appended to the stream as records. A finished segment is
+//! archived as a file before any later WAL is read, so the journal never has a hole. If the server has already finished
+//! a segment when it is received, only the file is stored.
 
 use super::{
     connection::{Replication, failure, server_error, unavailable},
@@ -24,7 +25,8 @@ use tokio::{
 
 /// The interval of status updates, and of heartbeats on an idle server.
 const STATUS_INTERVAL: Duration = Duration::from_secs(1);
-/// The agent disconnects when storage makes no progress for this long, because a server that shuts down waits for it.
+/// The agent disconnects if storing WAL makes no progress for this long. Otherwise a server that is shutting down would
+/// keep waiting for the agent's confirmation.
 const STALL_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time without a message from the server, which is asked for a reply every second.
 const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -32,7 +34,8 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(60);
 /// soon as it receives one.
 const REPLY_INTERVAL: Duration = Duration::from_millis(100);
 
-/// The journal's end inside a segment. The server's WAL must match before anything is stored or confirmed.
+/// The start of a segment, up to `end`, that the journal already has. Streaming restarts at the beginning of that
+/// segment, and the server's WAL must match the journal before anything is stored or confirmed.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Overlap {
     pub end: Lsn,
@@ -53,10 +56,11 @@ pub(super) struct Progress {
     pub complete_at: Option<UnixMillis>,
 }
 
-/// Why a connection ended without a failure.
+/// Why a connection ended without a failure. In each case the transfer continues on a new connection.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum EndReason {
-    /// The timeline ended at this segment boundary, or archiving took too long to stay connected.
+    /// Streaming resumes at this segment boundary. Either the timeline ended here, or archiving took too long to stay
+    /// connected.
     At(Lsn),
     /// The server no longer has the segment that starts here.
     Removed(Lsn),
@@ -68,9 +72,11 @@ pub(super) enum EndReason {
 pub(super) struct Receiver<'a> {
     pub context: &'a FollowerContext,
     pub writer: &'a StreamWriter,
+    /// The position up to which the controllers have acknowledged the stream.
     pub durable: watch::Receiver<Option<StreamPosition>>,
     pub progress: &'a mut Progress,
     pub connection: Replication,
+    /// The timeline and the range of WAL that was requested.
     pub leg: Leg,
     pub file: SegmentFile,
     /// The server's `pg_wal`.
@@ -105,6 +111,7 @@ impl Receiver<'_> {
                     }
                 }
                 _ = ticks.tick() => {
+                    // With nothing waiting for an acknowledgement, the stream is idle, not stalled.
                     if *self.durable.borrow() >= writer.position() {
                         last_progress = Instant::now();
                     }
@@ -121,16 +128,16 @@ impl Receiver<'_> {
                 }
                 message = self.connection.receive() => {
                     let message = message?;
-                    let was_confirmed = self.progress.confirmed;
+                    let confirmed_before = self.progress.confirmed;
                     if let Some(reason) = self.handle(ServerMessage::parse(&message)?).await? {
                         return Ok(reason);
                     }
                     last_message = Instant::now();
-                    if self.progress.confirmed > was_confirmed {
+                    if self.progress.confirmed > confirmed_before {
                         last_progress = last_message;
                     }
                     if !std::mem::replace(&mut has_started, true) {
-                        // The keepalive that follows gives an idle server its first heartbeat.
+                        // Request a reply at once. The server's keepalive gives an idle stream its first heartbeat.
                         self.reply(true).await?;
                     }
                 }
@@ -160,6 +167,8 @@ impl Receiver<'_> {
                 sent_at,
                 wants_reply,
             } => {
+                // The server is idle and all its WAL has been received, so the stream is complete up to the keepalive's
+                // time.
                 if sent_end == self.file.end() && self.is_current() && self.progress.overlap.is_none() {
                     self.align(sent_end).await?;
                     let time = self.complete_time(sent_at);
@@ -174,7 +183,7 @@ impl Receiver<'_> {
                 let (error, next) = (server_error(&code, text), self.file.segment().start());
                 match error.kind() {
                     ErrorKind::NotFound => Ok(Some(EndReason::Removed(next))),
-                    // object_in_use
+                    // SQLSTATE `object_in_use`: another connection uses the slot.
                     _ if code == "55006" => Ok(Some(EndReason::SlotBusy)),
                     _ => Err(error),
                 }
@@ -186,6 +195,8 @@ impl Receiver<'_> {
         }
     }
 
+    /// Adds received WAL to the segment file, in pieces that end at the segment's end and at the overlap's end. A piece
+    /// is also appended to the stream if it is new and the server is still writing its segment.
     async fn store(&mut self, mut bytes: &[u8], sent_at: UnixMillis) -> Result<Option<EndReason>> {
         while !bytes.is_empty() {
             let start = self.file.end();
@@ -193,8 +204,8 @@ impl Receiver<'_> {
                 .progress
                 .overlap
                 .map(|overlap| overlap.end.0.saturating_sub(start.0));
-            let len = self.file.missing().min(overlap_len.unwrap_or(u64::MAX));
-            let (piece, rest) = bytes.split_at(bytes.len().min(APPEND_MAX).min(len as usize));
+            let len_max = self.file.missing().min(overlap_len.unwrap_or(u64::MAX));
+            let (piece, rest) = bytes.split_at(bytes.len().min(APPEND_MAX).min(len_max as usize));
             bytes = rest;
             self.file.push(piece);
             if let Some(overlap) = self.progress.overlap {
@@ -263,7 +274,8 @@ impl Receiver<'_> {
         Ok(None)
     }
 
-    /// Confirms earlier records while a segment is archived. It returns only if the connection fails.
+    /// Keeps sending confirmations of earlier records while a segment is archived. Returns only if the connection
+    /// fails.
     async fn keep_alive(&mut self) {
         loop {
             tokio::select! {
@@ -297,8 +309,9 @@ impl Receiver<'_> {
     /// Advances the confirmed position to the one that the controllers have acknowledged. Returns whether it advanced.
     fn update_confirmed(&mut self) -> bool {
         let durable = *self.durable.borrow();
-        // The journal's end counts only once the server has sent the same bytes again.
-        // A segment's end counts only once it is archived.
+        // Accept the acknowledged position only under two conditions. This connection must have received the WAL up to
+        // it, so that the journal's old end is not confirmed before the server has sent the same bytes again. It must
+        // also lie inside the current segment, because a segment's end is confirmed only once the segment is archived.
         let received = self.position(self.leg.from)..=self.position(self.file.end());
         let segment = self.file.segment();
         match durable.filter(|durable| received.contains(durable) && segment.holds(Lsn(durable.offset))) {
@@ -310,6 +323,7 @@ impl Receiver<'_> {
         }
     }
 
+    /// Sends a status update. It reports position zero until the confirmed position has reached `slot_start`.
     async fn reply(&mut self, wants_reply: bool) -> Result<()> {
         let confirmed = Some(self.progress.confirmed).filter(|end| *end >= self.progress.slot_start);
         self.last_reply = Instant::now();
@@ -323,9 +337,11 @@ impl Receiver<'_> {
         self.leg.to.is_none() && self.file.end() >= self.progress.server_end
     }
 
-    /// The time up to which every commit has been received, by the controllers' clock.
+    /// Returns the time up to which every commit has been received, by the controllers' clock. It advances to the
+    /// message's send time only if all of the server's WAL has been received.
     fn complete_time(&mut self, sent_at: UnixMillis) -> UnixMillis {
-        // The server shares this host's clock. Its message may have waited in the socket.
+        // The message may have waited in the socket. Its age can be measured because the server shares this host's
+        // clock.
         let age = SystemClock.wall().saturating_sub(sent_at);
         let sent = self.writer.now().saturating_sub(age);
         if self.is_current() {

@@ -1,4 +1,4 @@
-//! The segment that is being received, in a private file.
+//! A private file that collects the WAL segment that is being received.
 //!
 //! The file is never synced: after a restart, the segment is received again from its start.
 
@@ -14,7 +14,7 @@ use std::{
     sync::Arc,
 };
 
-/// Bytes that are collected before a write, so that a commit never waits for the local disk.
+/// The number of bytes that are buffered before a write, so that a commit never waits for the local disk.
 const BUFFER_LEN: usize = 1 << 20;
 
 /// The received prefix of one segment.
@@ -66,7 +66,7 @@ impl SegmentFile {
         *self.hasher.finalize().as_bytes()
     }
 
-    /// Adds at most [`Self::missing`] bytes.
+    /// Adds bytes to the buffer. The caller must not add more than [`Self::missing_len`].
     pub fn push(&mut self, bytes: &[u8]) {
         self.hasher.update(bytes);
         self.buffer.extend_from_slice(bytes);
@@ -89,8 +89,8 @@ impl SegmentFile {
         Ok(())
     }
 
-    /// Copies the modification time of the server's file in `wal_dir`. It becomes the latest recoverable time, and is long
-    /// before now if the agent is catching up.
+    /// Copies the modification time from the server's copy of the segment in `wal_dir`. That time is reported as the
+    /// latest recoverable time. The time of receipt would be too late while the agent is catching up.
     pub async fn copy_time(&self, wal_dir: &Path) -> Result<()> {
         let (file, original) = (Arc::clone(&self.file), wal_dir.join(self.segment.to_string()));
         let path = self.path.clone();
@@ -99,7 +99,7 @@ impl SegmentFile {
                 Ok(time) => file
                     .set_modified(time)
                     .map_err(AgentError::io("set the time of", &path)),
-                // The server has just recycled it.
+                // The server has just recycled its copy.
                 Err(_) => Ok(()),
             },
         )
@@ -119,7 +119,7 @@ impl SegmentFile {
 
 impl Drop for SegmentFile {
     fn drop(&mut self) {
-        // It contains unencrypted WAL.
+        // Remove the file, because it contains unencrypted WAL.
         let _ = fs::remove_file(&self.path);
     }
 }

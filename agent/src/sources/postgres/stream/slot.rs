@@ -29,18 +29,19 @@ const TIMEOUT: Duration = Duration::from_secs(20);
 const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 /// The first version with `READ_REPLICATION_SLOT`, as in `server_version_num`.
 const READ_SLOT_SINCE: u32 = 150_000;
-/// A slot's state file starts with this number, and has `restart_lsn` at this offset.
+/// A slot's state file starts with this magic number, and has `restart_lsn` at the offset below.
 const STATE_MAGIC: u32 = 0x0105_1CA1;
 const STATE_RESTART_LSN: usize = 96;
 /// The `application_name` of auxiliary connections. It does not match the agent's entry in `synchronous_standby_names`.
 pub(super) const AUXILIARY_NAME: &str = "holdfast";
 const ACTION: &str = "query the PostgreSQL server's replication state";
 
-/// The name of the source's slot, and the `application_name` of its connection. It is the same on every member, and safe to
-/// use in SQL.
+/// The name of the source's slot, and the `application_name` of its connection. It is the same on every agent that
+/// serves the source, and safe to use in SQL.
 pub(super) fn slot_name(source: &SourceRef) -> String {
     let text = format!("holdfast/{source}");
     let mut name = text.replace(|char: char| !char.is_ascii_alphanumeric(), "_");
+    // Append a hash if the name is too long, or if another source could map to the same name.
     if name.len() > NAME_MAX || name.replace('_', "/") != text {
         name.truncate(NAME_MAX - HASH_LEN - 1);
         name.push('_');
@@ -78,14 +79,14 @@ pub(super) struct ServerView {
     pub unsynchronised: u64,
     /// The `sync_state` of the slot's connection. It is visible only with `pg_read_all_stats`.
     pub sync_state: Option<String>,
-    /// `archive_mode` is on, but there is neither a command nor a library.
+    /// Whether `archive_mode` is on, but there is neither a command nor a library.
     pub has_idle_archiver: bool,
-    /// The server was restored from a backup and has not been returned to production.
+    /// Whether the server was restored from a backup and has not been returned to production.
     pub is_restored: bool,
 }
 
 impl ServerView {
-    /// Queries the server in a short session, because an open one would block a smart shutdown.
+    /// Queries the server in a session that is closed at once, because an open session would block a smart shutdown.
     pub async fn of(settings: &Config, slot: &str) -> Result<Self> {
         Self::from_row(&query_once(settings, ACTION, &Self::query(slot), TIMEOUT).await?).await
     }
@@ -98,6 +99,7 @@ impl ServerView {
         };
         let mut connection = match Replication::connect(settings, AUXILIARY_NAME).await {
             Ok(connection) => connection,
+            // SQL was only slow, so try it again with the full timeout.
             Err(_) if sql_error.kind() == ErrorKind::Timeout => return Self::of(settings, slot).await,
             // Prefer the SQL error, which includes advice about logins and poolers.
             Err(_) if !sql_error.kind().is_transient() => return Err(sql_error),
@@ -203,8 +205,8 @@ async fn free_space(data_directory: &Path) -> Option<u64> {
     Some(space.f_bavail.saturating_mul(space.f_frsize))
 }
 
-/// Reads a slot's state file. The file dates from the slot's creation or the last checkpoint, which is when the server
-/// removes WAL. Blocks.
+/// Reads a slot's state file, for servers that lack `READ_REPLICATION_SLOT`. The file is written only when the slot is
+/// created and at checkpoints. That is recent enough, because the server removes WAL only at checkpoints. Blocks.
 fn read_slot_state(path: &Path) -> Result<Slot> {
     let mut head = [0; STATE_RESTART_LSN + 8];
     match std::fs::File::open(path).and_then(|mut file| io::Read::read_exact(&mut file, &mut head)) {

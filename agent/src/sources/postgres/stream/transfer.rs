@@ -1,4 +1,5 @@
-//! Decides which WAL to request: from the journal's end, along the server's timelines, and past WAL that the server has removed.
+//! Decides which WAL to request from the server. Streaming starts at the journal's end, follows the server's timeline
+//! history, and skips WAL that the server has removed.
 
 use super::{
     connection::{Replication, failure, unavailable},
@@ -41,6 +42,7 @@ pub(super) struct Transfer<'a> {
     /// The slot retains the WAL from here on.
     pub slot_start: Lsn,
     pub writer: StreamWriter,
+    /// Where the journal's stream ends, or `None` if nothing was streamed yet.
     pub resume: Option<Resume>,
     pub identity: ServerIdentity,
     pub history: TimelineHistory,
@@ -60,7 +62,7 @@ impl Transfer<'_> {
             server_end: self.identity.position,
             complete_at: self.resume.as_ref().map(|resume| resume.time),
         };
-        let (mut timeline, mut busy) = (TimelineId::FIRST, 0);
+        let (mut timeline, mut busy_attempts) = (TimelineId::FIRST, 0);
         loop {
             let leg = streamed_leg(&self.history, from, self.size);
             if leg.timeline != timeline {
@@ -81,13 +83,13 @@ impl Transfer<'_> {
                 last_reply: Instant::now(),
             };
             match receiver.run().await? {
-                EndReason::At(next) => (from, busy) = (next, 0),
+                EndReason::At(next) => (from, busy_attempts) = (next, 0),
                 EndReason::Removed(at) => {
                     from = self.skip(self.segment_at(at)).await?;
                     progress.overlap = None;
                 }
-                EndReason::SlotBusy if busy < BUSY_TRIES => {
-                    busy += 1;
+                EndReason::SlotBusy if busy_attempts < BUSY_TRIES => {
+                    busy_attempts += 1;
                     tokio::time::sleep(BUSY_PAUSE).await;
                 }
                 EndReason::SlotBusy => {
@@ -105,22 +107,29 @@ impl Transfer<'_> {
     /// A warning if the journal ends with WAL that the server's timeline does not include.
     pub fn fork_warning(&self) -> Option<String> {
         let position = self.resume.as_ref()?.position;
-        let old = TimelineId::new(u32::try_from(position.stream.0).ok()?)?;
-        let (end, new) = (Lsn(position.offset), self.identity.timeline);
-        let start = StreamStart::find((old, end), &self.history, self.identity.position, self.size);
+        let journal_timeline = TimelineId::new(u32::try_from(position.stream.0).ok()?)?;
+        let (end, server_timeline) = (Lsn(position.offset), self.identity.timeline);
+        let start = StreamStart::find(
+            (journal_timeline, end),
+            &self.history,
+            self.identity.position,
+            self.size,
+        );
         if !matches!(start, StreamStart::Forks(_)) {
             return None;
         }
         let mut branches = self.history.branches().iter();
-        let fork = branches.rfind(|branch| branch.timeline <= old)?.left_at;
+        let fork = branches
+            .rfind(|branch| branch.timeline <= journal_timeline)?
+            .left_at;
         Some(format!(
-            "the server's timeline {new} forked at {fork}, but timeline {old} was stored up to {end}. Any commits in \
+            "the server's timeline {server_timeline} forked at {fork}, but timeline {journal_timeline} was stored up to {end}. Any commits in \
              between are missing from the server. To recover them before retention deletes them, restore a copy with \
-             --timeline {old}"
+             --timeline {journal_timeline}"
         ))
     }
 
-    /// The first segment to request, and the part of it that the journal already has.
+    /// Returns the start of the first segment to request, and the part of that segment that the journal already has.
     fn start(&self) -> Result<(Lsn, Option<Overlap>)> {
         let (source, server) = (&self.context.source, self.identity);
         let Some(resume) = &self.resume else {
@@ -134,10 +143,12 @@ impl Transfer<'_> {
         let end = Lsn(resume.position.offset);
         let is_boundary = self.size.offset_at(end) == 0;
         match StreamStart::find((timeline, end), &self.history, server.position, self.size) {
-            // The slot confirms that this server sent the finished segment, which it may have removed since.
+            // The journal ends at a segment boundary, and the slot stands at the same position. That shows that this
+            // server sent the last segment, so it is not requested again; the server may have removed it since.
             StreamStart::Continues(_) if is_boundary && self.slot_start == end => Ok((end, None)),
             StreamStart::Continues(from) => {
-                // A finished segment is compared when it is archived. On a new timeline, the segment is a new file.
+                // An overlap is needed only if the journal ends inside a segment of the same timeline. A finished
+                // segment is compared when it is archived, and on a new timeline the segment is a new file.
                 let overlaps = !is_boundary && self.segment_at(from).timeline() == timeline;
                 let digest = resume.cursor.as_slice().try_into().ok();
                 Ok((from, overlaps.then_some(Overlap { end, digest })))
@@ -154,13 +165,14 @@ impl Transfer<'_> {
         }
     }
 
-    /// Refuses a server that is still writing a segment which the journal has in full.
+    /// Refuses a server that is still writing a segment which the journal already has in full. Such a server was rolled
+    /// back or cloned.
     async fn check_unfinished(&self, connection: &mut Replication) -> Result<()> {
         let current = self.segment_at(self.identity.position);
         let is_archived = !find_archived(self.context, &[WalFile::Segment(current)])
             .await?
             .is_empty();
-        // The server may have finished and pushed it in the meantime.
+        // Query the position again, because the server may have finished and pushed the segment in the meantime.
         if is_archived && current.holds(connection.identify().await?.position) {
             let detail = format!("the server is still writing {current}, but the journal reaches beyond it");
             return Err(diverged(&self.context.source, &detail));
@@ -172,7 +184,8 @@ impl Transfer<'_> {
     /// lacks the segment too.
     async fn skip(&self, removed: Segment) -> Result<Lsn> {
         let at = removed.start();
-        // A restored server may have no segments of earlier timelines, regardless of the slot's position.
+        // Continue at the slot's first segment. If the slot is not past the removed segment, continue at the end of its
+        // timeline: a restored server may have no segments of earlier timelines, regardless of the slot's position.
         let retained = Some(self.segment_at(self.slot_start).start()).filter(|start| *start > at);
         let Some(retained) = retained.or(streamed_leg(&self.history, at, self.size).to) else {
             return Err(unavailable(format!(
@@ -182,6 +195,7 @@ impl Transfer<'_> {
         let Some(resume) = &self.resume else {
             return Ok(retained);
         };
+        // The journal ends with this segment, which was requested only for comparison. Nothing is missing.
         if removed.end() == Some(Lsn(resume.position.offset))
             && resume.position.stream.0 == u64::from(removed.timeline().get())
         {
@@ -193,9 +207,10 @@ impl Transfer<'_> {
             &self.context.source,
             WalFile::Segment(removed),
         );
-        let missing = self.first_missing(at, retained).await?;
-        if missing > at {
-            return Ok(missing);
+        let first_unarchived = self.first_missing(at, retained).await?;
+        // The archive has the removed segment, so continue at the first segment that it lacks.
+        if first_unarchived > at {
+            return Ok(first_unarchived);
         }
         if is_spooled {
             return Err(unavailable(format!("waiting for the spool to upload {removed}")));
@@ -259,10 +274,14 @@ impl Transfer<'_> {
         Ok(())
     }
 
+    /// Opens a new connection. Fails if the server's cluster or timeline has changed, or its WAL now ends before
+    /// `server_end`.
     async fn reconnect(&self, server_end: Lsn) -> Result<Replication> {
         let mut connection = Replication::connect(self.settings, self.slot).await?;
-        let (now, before) = (connection.identify().await?, self.identity);
-        if (now.system_id, now.timeline) != (before.system_id, before.timeline) || now.position < server_end {
+        let (current, original) = (connection.identify().await?, self.identity);
+        if (current.system_id, current.timeline) != (original.system_id, original.timeline)
+            || current.position < server_end
+        {
             return Err(unavailable("the server changed between two connections"));
         }
         Ok(connection)

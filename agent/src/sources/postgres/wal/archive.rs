@@ -43,14 +43,14 @@ use tokio::{sync::watch, time::Instant};
 
 /// Maximum number of other ready files that are archived together with a pushed file.
 const EXTRA_FILES_MAX: usize = JOURNAL_PAGE_FILES - 1;
-/// Maximum number of files that are archived ahead of their push. The server pushes them next.
+/// Maximum number of files that are remembered as archived before the server has pushed them.
 const ARCHIVED_AHEAD_MAX: usize = 4 * JOURNAL_PAGE_FILES;
 /// Maximum number of retries of a page after its session expired or the controllers lacked chunks.
 const REOPEN_RETRIES_MAX: usize = 3;
-/// How long a push is retried while no controller responds, before the server is told to retry. After three failures,
-/// the server waits for a minute.
+/// How long a push is retried while no controller responds. The push then fails, and the server repeats it. After three
+/// failures, the server waits for a minute.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(20);
-/// Timeout for a page of several files. After it, the pushed file is sent alone.
+/// Timeout for a journal page of several files. After a timeout, the pushed file is sent alone.
 const BATCH_TIMEOUT: Duration = Duration::from_secs(40);
 /// The pause between retries.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
@@ -69,17 +69,14 @@ pub(super) struct Archive {
     /// The timeline whose history file is known to be archived, or to be missing on the server.
     history_timeline: Mutex<Option<TimelineId>>,
     journal: Arc<Journal>,
-    /// The size budget of the next page.
     page_budget: PageBudget,
     /// The data directory and UID of the last client. No directory is kept open, because its disk may be unmounted.
     data_dir_and_uid: Mutex<Option<(PathBuf, u32)>>,
-    /// The last observed state of the server.
     monitor: Mutex<Monitor>,
-    /// The generation of the journal when it was last opened.
+    /// The journal's generation when it was last opened. A journal reset changes it.
     generation: AtomicU64,
-    /// The last push failed because the controllers were unavailable.
+    /// Whether the last push failed because the controllers were unavailable.
     is_unreachable: AtomicBool,
-    /// The spool, if the source has one.
     spooling: Option<Spooling>,
     /// When the controllers last reported whether the journal has streamed WAL, and their answer.
     was_streamed: Mutex<Option<(Instant, bool)>>,
@@ -117,6 +114,7 @@ impl Archive {
         self.settings.borrow().allow.clone()
     }
 
+    /// The keys and settings with which files are compressed and encrypted.
     fn sealing(&self) -> Sealing {
         Sealing::for_wal(Arc::clone(&self.state.keys), &self.settings.borrow())
     }
@@ -128,8 +126,8 @@ impl Archive {
     pub async fn archive_file(self: &Arc<Self>, files: Arc<ClusterFiles>, name: WalFile) -> Result<()> {
         let must_fail_fast = self.is_unreachable.load(Ordering::Relaxed) && files.postmaster.is_stopping;
         if must_fail_fast {
-            // Fail fast during an outage. A server that is shutting down tries six times, then keeps the file for its
-            // next start.
+            // The server is shutting down during an outage, so fail at once unless a controller responds. The server
+            // tries six times, then keeps the file for its next start.
             find_source(&self.state, &self.tls, &self.source).await?;
         }
         let result = async {
@@ -180,6 +178,7 @@ impl Archive {
         Ok(())
     }
 
+    /// Spools or uploads one file, with retries. The upload includes other ready files where possible.
     async fn archive_one(self: &Arc<Self>, files: Arc<ClusterFiles>, name: WalFile) -> Result<()> {
         let pushed = open_candidate(&files, name).await?;
         *self.data_dir_and_uid.lock() = Some(files.data_dir_and_uid.clone());
@@ -191,6 +190,7 @@ impl Archive {
         {
             return Ok(());
         }
+        // Another push may archive this file while this one waits for the lock, so check again afterwards.
         let mut session_slot = self.journal.page_session.lock().await;
         if self.take_archived_ahead(&pushed) {
             return Ok(());
@@ -200,8 +200,8 @@ impl Archive {
         let (deadline, mut retries_left) = (Instant::now() + RETRY_TIMEOUT, REOPEN_RETRIES_MAX);
         loop {
             let result = if batch.len() > 1 {
-                // The extra files must not prevent archiving the pushed one. They may be unreadable, or make the page
-                // too large.
+                // The extra files must not prevent archiving the pushed file. If one is unreadable or the page takes
+                // too long, retry with the pushed file alone.
                 let result = tokio::time::timeout(
                     BATCH_TIMEOUT,
                     self.archive_batch(&mut session_slot, &files, &batch),
@@ -233,7 +233,8 @@ impl Archive {
                 }
                 Err(error) if error.kind().is_transient() && Instant::now() + RETRY_PAUSE < deadline => {
                     tracing::info!(%error, source = %self.source, "cannot archive WAL yet; retrying");
-                    // The follower may be waiting to archive this segment.
+                    // Release the session during the pause, because the follower may be waiting to archive this
+                    // segment.
                     drop(session_slot);
                     tokio::time::sleep(RETRY_PAUSE).await;
                     session_slot = self.journal.page_session.lock().await;
@@ -261,7 +262,8 @@ impl Archive {
         let ready = {
             let mut ahead = self.archived_ahead.lock();
             if ahead.len() >= ARCHIVED_AHEAD_MAX {
-                // The server has stopped pushing these files. If it still does, they are found in the journal.
+                // The server has stopped pushing these files, so forget them. If it pushes one after all, the file is
+                // found in the journal.
                 ahead.clear();
             }
             let is_new = |name: &WalFile| !ahead.contains_key(name);
@@ -284,6 +286,7 @@ impl Archive {
         Ok(batch)
     }
 
+    /// Stores the batch's new files as one journal page. The first file is the pushed one.
     async fn archive_batch(
         &self,
         session_slot: &mut Option<PageSession>,
@@ -293,10 +296,11 @@ impl Archive {
         let session = self.open_session(session_slot, files.cluster.system_id).await?;
         let names = batch.iter().map(|file| file.name.to_string()).collect();
         let archived = self.journal.find_files(&session.connections[0], names).await?;
-        let mut new = self.select_uploads(session, files, &archived, batch).await?;
-        if !new.is_empty() && self.may_be_streamed(session).await? {
-            // Each segment is compared with the stream when the server pushes it.
-            new.retain(|index| *index == 0);
+        let mut upload_indexes = self.select_uploads(session, files, &archived, batch).await?;
+        if !upload_indexes.is_empty() && self.may_be_streamed(session).await? {
+            // Upload only the pushed file. Each segment must first be compared with the stream, which happens when the
+            // server pushes it.
+            upload_indexes.retain(|index| *index == 0);
             if let WalFile::Segment(segment) = batch[0].name
                 && !archived.contains_key(&segment.to_string())
                 && !self
@@ -306,21 +310,26 @@ impl Archive {
                 return Ok(());
             }
         }
-        if new.is_empty() {
+        if upload_indexes.is_empty() {
             return Ok(());
         }
         tracing::debug!(target: "holdfast::phase", phase = "wal-seal");
         let started = Instant::now();
         let sealed = self
             .journal
-            .upload(session, &self.sealing(), Arc::clone(batch), new.clone())
+            .upload(
+                session,
+                &self.sealing(),
+                Arc::clone(batch),
+                upload_indexes.clone(),
+            )
             .await?;
         tracing::debug!(target: "holdfast::phase", phase = "wal-append");
         let response = self.journal.append(session, &sealed).await?;
         tracing::debug!(target: "holdfast::phase", phase = "wal-kept");
-        let bytes = new.iter().map(|index| batch[*index].len).sum();
+        let bytes = upload_indexes.iter().map(|index| batch[*index].len).sum();
         self.page_budget.record_success(bytes, started.elapsed());
-        self.record_outcomes(batch, &new, &response)
+        self.record_outcomes(batch, &upload_indexes, &response)
     }
 
     /// Returns the open session for the cluster's WAL, or opens a new one.
@@ -339,22 +348,25 @@ impl Archive {
         Ok(session)
     }
 
-    /// Records the extra files that were archived, and returns the outcome of the first file.
+    /// Records the extra files that were archived, and returns the outcome of the pushed file, which is the batch's
+    /// first.
     fn record_outcomes(
         &self,
         batch: &[Candidate],
-        new: &[usize],
+        upload_indexes: &[usize],
         response: &AppendJournalResponse,
     ) -> Result<()> {
-        if response.outcomes.len() != new.len() {
+        if response.outcomes.len() != upload_indexes.len() {
             return Err(AgentError::Internal(
                 "the controllers returned results for the wrong number of files".into(),
             ));
         }
         let mut ahead = self.archived_ahead.lock();
         let mut first_result = Ok(());
-        for (index, outcome) in new.iter().zip(&response.outcomes) {
+        for (index, outcome) in upload_indexes.iter().zip(&response.outcomes) {
             let file = &batch[*index];
+            // "kept" means stored now, and "there" already archived with the same content. Otherwise the content
+            // diverges.
             match outcome.state.as_str() {
                 "kept" | "there" if *index == 0 => {}
                 "kept" | "there" => {

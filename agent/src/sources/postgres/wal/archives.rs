@@ -38,7 +38,7 @@ pub struct Archives {
 struct Inner {
     state: Arc<State>,
     config: watch::Sender<Arc<Config>>,
-    /// The changes that the last reload could not apply.
+    /// The configuration changes that the last reload could not apply.
     unapplied: Mutex<Vec<String>>,
     tls: ClientTls,
     stop: CancellationToken,
@@ -97,7 +97,8 @@ impl Archives {
         self.inner.state.servers.refresh.notify_one();
     }
 
-    /// Reports these problems to the controllers until the next call.
+    /// Sets the configuration changes that a reload could not apply. They are reported to the controllers until the
+    /// next call.
     pub(crate) fn set_unapplied(&self, problems: Vec<String>) {
         *self.inner.unapplied.lock() = problems;
     }
@@ -124,7 +125,6 @@ impl Archives {
         Ok(archive)
     }
 
-    /// The archive of a source, if there is one.
     pub(super) fn existing(&self, source: &SourceRef) -> Option<Arc<Archive>> {
         self.inner.archives.lock().get(source).cloned()
     }
@@ -134,7 +134,8 @@ impl Archives {
         self.inner.archives.lock().values().cloned().collect()
     }
 
-    /// Reports the current backlog for the controllers. `request_id` is the number of their query, or 0 if unsolicited.
+    /// Builds the backlog report for the controllers, with one `Queue` per source. `request_id` is the number of their
+    /// query, or 0 if the report is unsolicited.
     #[must_use]
     pub fn report(&self, request_id: u64) -> QueueReport {
         let archives = self.inner.archives.lock();
@@ -165,7 +166,8 @@ impl Archives {
         }
     }
 
-    /// Registers the spools again. Call this after each new connection to the controllers.
+    /// Registers the spool records ("tails" in the protocol) again. Call this after each new connection to the
+    /// controllers.
     pub fn confirm_tails(&self) {
         self.all()
             .iter()
@@ -186,7 +188,7 @@ impl Archives {
         self.inner.journals.close().await;
     }
 
-    /// Asks the controllers which `agent.toml` section a source uses, unless that is known. Without a response, the
+    /// Asks the controllers which `agent.toml` section a source uses, unless that is known. If they do not respond, the
     /// section with the source's name is used.
     pub(super) async fn learn_section(&self, source: &SourceRef) {
         let Inner { state, tls, .. } = &*self.inner;
@@ -291,12 +293,12 @@ impl Inner {
         let mut names = Vec::new();
         for entry in entries {
             let entry = entry.map_err(AgentError::io("list", &dir))?;
-            let own = &self.state.membership.name;
+            let agent_name = &self.state.membership.name;
             names.extend(
                 entry
                     .file_name()
                     .to_str()
-                    .and_then(|name| parse_local_name(own, name)),
+                    .and_then(|name| parse_local_name(agent_name, name)),
             );
         }
         Ok(names)
@@ -309,11 +311,12 @@ impl Inner {
             .and_then(|(_, section)| section.spool)
             .map_or(0, |size| size.0);
         let dir = self.dir(source);
+        // A disabled spool is still opened if it exists, so that its files are uploaded.
         let spooling = if limit > 0 || dir.exists() {
             let spool = Spool::open(&dir, Arc::clone(&self.state.keys), limit)?;
             let (state, tls) = (Arc::clone(&self.state), self.tls.clone());
-            let tail = SpoolRecord::open(&dir, source.clone(), state, tls);
-            Some(Spooling::new(spool, tail, self.stop.child_token()))
+            let spool_record = SpoolRecord::open(&dir, source.clone(), state, tls);
+            Some(Spooling::new(spool, spool_record, self.stop.child_token()))
         } else {
             None
         };

@@ -6,7 +6,7 @@ use holdfast_net::metrics::Metrics;
 use prometheus_client::metrics::{family::Family, gauge::Gauge};
 use std::time::Duration;
 
-/// An alert is raised when the spool holds more than its limit divided by this number, which leaves time to react.
+/// An alert is raised when the spool is more than half full, which leaves time to react.
 const SPOOL_FILL_ALERT_DIVISOR: u64 = 2;
 /// WAL that is spooled for longer than this raises an alert: the controllers are unreachable or too slow.
 const SPOOL_ALERT_AGE: Duration = Duration::from_secs(120);
@@ -18,15 +18,13 @@ const READY_ALERT_AGE: Duration = Duration::from_secs(15 * 60);
 /// The backlog of one source.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct WalBacklog {
-    /// The spool's usage.
     pub spool: SpoolUsage,
-    /// The spool's directory.
     pub dir: String,
     /// The number of files that the server has marked as ready for archiving.
     pub ready_files: u64,
-    /// Their size, assuming that all are segments.
+    /// The size of the ready files, assuming that all are segments.
     pub ready_bytes: u64,
-    /// How long the oldest of them has waited.
+    /// How long the oldest ready file has waited.
     pub ready_age: Duration,
     /// The reason why uploads are failing, if they are.
     pub last_error: Option<String>,
@@ -34,7 +32,7 @@ pub(super) struct WalBacklog {
     pub refused: Option<String>,
     /// Why `agent.toml` does not allow reading the server's WAL.
     pub not_allowed: Option<String>,
-    /// A changed setting that needs a restart.
+    /// A message about a changed setting that needs a restart of the agent.
     pub pending: Option<String>,
 }
 

@@ -13,7 +13,8 @@ use std::path::Path;
 /// The default user of a PostgreSQL server.
 const DEFAULT_USER: &str = "postgres";
 
-/// Rejects a caller that is neither root nor the user that is configured for the cluster.
+/// Rejects a caller that is neither root nor the user that is configured for the PostgreSQL cluster. `name` is the
+/// cluster's section in `agent.toml`.
 ///
 /// # Errors
 /// `NotAllowed`, with the configuration line that would allow the caller; `Invalid` if the configured user does not
@@ -55,12 +56,15 @@ pub(super) fn check_fetch(uid: u32, config: &Config, own_agent: &Name, source: &
         return Ok(());
     }
     let lists_source = |section: &ClusterConfig| source.agent != *own_agent && section.fetch.contains(source);
-    let listing = config
+    let listing_sections = config
         .postgres
         .iter()
         .filter(|(_, section)| lists_source(section));
     let mut first_error = None;
-    for (name, section) in section_of(config, own_agent, source).into_iter().chain(listing) {
+    for (name, section) in section_of(config, own_agent, source)
+        .into_iter()
+        .chain(listing_sections)
+    {
         match check(uid, section, name.as_str()) {
             Ok(()) => return Ok(()),
             Err(error) => first_error = first_error.or(Some(error)),

@@ -54,7 +54,8 @@ pub struct Fetch {
     pub path: PathBuf,
     /// How long to keep retrying.
     pub patience: Duration,
-    /// Report a file that is currently unavailable as absent, because a standby retries automatically.
+    /// Whether the server is a standby. A file that is currently unavailable is then reported as absent, because a
+    /// standby retries automatically.
     pub standby: bool,
     /// Treat a file as absent even if it may be in the spool of an unreachable agent.
     pub accept_loss: bool,
@@ -76,6 +77,7 @@ async fn try_push(push: &Push) -> Result<()> {
         data,
         path: push.path.clone(),
     };
+    // A push receives no file descriptors, so only the response is used.
     match send_request(&push.socket, &request, &[]).await?.0 {
         Response::Kept => Ok(()),
         Response::Failed { why } => Err(failure(&why)),
@@ -135,8 +137,8 @@ async fn try_fetch(fetch: &Fetch, timeout: Duration) -> std::result::Result<bool
     let len = match response {
         Response::File { len } => len,
         Response::Unfinished { len, filled } => {
-            // The server would replace its own segment with the fetched one, and lose any WAL that it has received
-            // beyond it.
+            // The fetched segment is unfinished. Report it as absent if the server has its own copy, because the server
+            // would replace that copy and lose any later WAL that it has received into it.
             if let Some(fetched) = handles.last()
                 && has_own_copy(fetch, fetched, filled).map_err(retryable)?
             {
@@ -166,10 +168,11 @@ async fn try_fetch(fetch: &Fetch, timeout: Duration) -> std::result::Result<bool
     installed.map(|()| true).map_err(retryable)
 }
 
-/// Whether the server's `pg_wal` has this segment with at least the same WAL. The server reads it from there if it is not fetched.
+/// Whether the server's `pg_wal` has this segment, with the same first `filled` bytes as the fetched file. If the fetch
+/// reports the segment as absent, the server reads that copy.
 fn has_own_copy(fetch: &Fetch, fetched: &OwnedFd, filled: u64) -> Result<bool> {
     let path = fetch.path.with_file_name(&fetch.name);
-    // The destination itself is an earlier download, not the server's copy.
+    // If the destination has the segment's name, a file there is an earlier download, not the server's copy.
     if path == fetch.path {
         return Ok(false);
     }
@@ -200,8 +203,8 @@ fn has_own_copy(fetch: &Fetch, fetched: &OwnedFd, filled: u64) -> Result<bool> {
     }
 }
 
-/// Creates empty, unnamed files in the directory of `path`, for the requested file and for prefetching. Returns none if
-/// the file system does not support `O_TMPFILE`.
+/// Creates empty, unnamed files in the directory of `path`, which the agent fills with the requested file and with
+/// prefetched ones. The list is empty if the file system does not support `O_TMPFILE`.
 fn create_tmpfiles(path: &Path) -> Vec<OwnedFd> {
     let dir = match path.parent() {
         Some(dir) if !dir.as_os_str().is_empty() => dir,
@@ -220,7 +223,7 @@ fn install_file(mut file: File, len: u64, path: &Path) -> Result<()> {
     if metadata.len() != len {
         return Err(failure("the returned file does not have the announced length"));
     }
-    // Link only a file that this user owns, because the server reuses its segment files.
+    // Link only a file that this user owns, because the server later overwrites and reuses its segment files.
     let is_own_tmpfile = metadata.nlink() == 0 && metadata.uid() == rustix::process::geteuid().as_raw();
     if is_own_tmpfile && link_file(&file, path).is_ok() {
         return Ok(());

@@ -57,9 +57,7 @@ pub(super) struct ReadySummary {
 
 /// The data directory that a client specified, and its WAL directory.
 pub(super) struct ClusterFiles {
-    /// The cluster's identity.
     pub cluster: Cluster,
-    /// The cluster's WAL segment size.
     pub size: SegmentSize,
     /// The data directory as the client specified it, and the client's UID.
     pub data_dir_and_uid: (PathBuf, u32),
@@ -69,17 +67,15 @@ pub(super) struct ClusterFiles {
     written_timeline: Option<TimelineId>,
     wal: OwnedFd,
     wal_path: PathBuf,
-    /// Files must belong to this user, so that a caller cannot make the agent read files that the caller cannot.
+    /// The user who must own the files, so that a caller cannot use the agent to read other users' files. `None` for
+    /// root.
     owner: Option<u32>,
 }
 
 /// An open, validated file that can be archived.
 pub(super) struct Candidate {
-    /// The file's name and kind.
     pub name: WalFile,
-    /// Open for reading.
     pub file: File,
-    /// The file's length in bytes.
     pub len: u64,
     stamp: Stamp,
 }
@@ -171,7 +167,8 @@ impl ClusterFiles {
             size: control.wal_segment_size,
             data_dir_and_uid,
             postmaster: postmaster(&data_dir).unwrap_or_default(),
-            // Until the first checkpoint after a promotion, the control file names the previous timeline.
+            // Until the first checkpoint after a promotion, the control file names the previous timeline. `min_lsn` is
+            // not zero during that time.
             written_timeline: (control.state == DbState::InProduction && control.recovery.min_lsn.is_zero())
                 .then_some(control.checkpoint.timeline),
             wal,
@@ -279,7 +276,7 @@ impl ClusterFiles {
     }
 
     /// Returns the positions inside a segment at which its timeline ended, according to the server's history files. A
-    /// server retains all of them.
+    /// server never removes its history files.
     ///
     /// # Errors
     /// If the history files cannot be read.
@@ -339,8 +336,8 @@ impl ClusterFiles {
         matches!(name, WalFile::Segment(segment) if self.written_timeline != Some(segment.timeline()))
     }
 
-    /// Whether a file is a received or fetched segment that ends early. A read error is reported when the file is
-    /// archived.
+    /// Whether a file is a received or fetched segment whose WAL ends early. A read error yields `false` here, and is
+    /// reported when the file is archived.
     pub fn is_unfinished(&self, name: WalFile) -> bool {
         let WalFile::Segment(segment) = name else {
             return false;
@@ -408,7 +405,8 @@ impl ClusterFiles {
         let Ok(entries) = rustix::fs::Dir::read_from(&dir) else {
             return Vec::new();
         };
-        // Keep only the first names, because there can be very many after a long outage.
+        // Keep only the first names, because there can be very many after a long outage. The flag is false for history
+        // files, so that they sort first.
         let mut first: BTreeSet<(bool, String)> = BTreeSet::new();
         for entry in entries.flatten() {
             let name = Path::new(std::ffi::OsStr::from_bytes(entry.file_name().to_bytes()));
@@ -443,6 +441,7 @@ fn postmaster(data: &OwnedFd) -> Option<Postmaster> {
     file.take(PID_FILE_MAX).read_to_end(&mut bytes).ok()?;
     let text = String::from_utf8_lossy(&bytes);
     let lines: Vec<&str> = text.lines().collect();
+    // Line 1 is the process ID, line 3 the start time, and line 8 the status.
     Some(Postmaster {
         pid: lines.first()?.parse().ok()?,
         started_at: lines.get(2)?.parse().ok()?,

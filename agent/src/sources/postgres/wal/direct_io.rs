@@ -18,7 +18,7 @@ const DIRECT_IO_FS_TYPES: [u64; 2] = [0xef53, 0x5846_5342];
 pub(super) struct DirectWriter {
     file: File,
     is_direct: bool,
-    /// Longer than one block, so that it contains an aligned block at any address.
+    /// Holds one aligned block. It is longer than a block, because its own address may be unaligned.
     buffer: Vec<u8>,
     len: usize,
 }
@@ -26,7 +26,7 @@ pub(super) struct DirectWriter {
 impl DirectWriter {
     /// Wraps an empty file.
     pub fn new(file: File) -> Self {
-        // The field's type differs between architectures; these values fit in all of them.
+        // The type of `f_type` differs between architectures, but the values of interest fit in 32 bits.
         let fs_type = fstatfs(&file).map(|stat| stat.f_type as u64 & 0xffff_ffff);
         let is_direct = fs_type.is_ok_and(|fs_type| DIRECT_IO_FS_TYPES.contains(&fs_type))
             && set_direct(&file, true).is_ok();
@@ -69,6 +69,7 @@ impl DirectWriter {
         Ok(self.file)
     }
 
+    /// Writes the full block. Switches to buffered I/O if the write is short, refused or interrupted.
     fn flush(&mut self) -> io::Result<()> {
         let mut file = self.file.try_clone()?;
         match file.write(self.aligned_block()) {

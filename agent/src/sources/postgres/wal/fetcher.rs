@@ -49,7 +49,6 @@ const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(100), Duratio
 
 /// A request to fetch a file.
 pub(super) struct WalFetchRequest<'a> {
-    /// The file's name.
     pub name: &'a str,
     /// The client's UID.
     pub caller: u32,
@@ -70,7 +69,6 @@ pub(super) enum FetchOutcome {
     File {
         /// An unnamed file, open for reading.
         file: Arc<File>,
-        /// The length in bytes.
         len: u64,
     },
     /// A streamed segment that is not finished, padded with zeros.
@@ -104,7 +102,7 @@ struct Inner {
     dir: PathBuf,
     connections: tokio::sync::Mutex<Option<Vec<Connection>>>,
     prefetches: Mutex<HashMap<(SourceRef, String), Prefetch>>,
-    /// Held while a stream tail is in memory.
+    /// Held while a stream tail is in memory, so that only one is loaded at a time.
     streaming: tokio::sync::Mutex<()>,
     /// Generates unique names for this process's temporary files.
     file_counter: AtomicU64,
@@ -164,6 +162,7 @@ impl Fetcher {
                 }
                 Err(error) => error,
             };
+            // Drop the connections, so that the next attempt reconnects.
             self.inner.connections.lock().await.take();
             if !error.kind().is_transient() || Instant::now() + backoff.peek() >= deadline {
                 return Err(error);
@@ -193,6 +192,7 @@ impl Fetcher {
             return None;
         }
         let waited = tokio::time::timeout_at(deadline, prefetch.result.wait_for(Option::is_some)).await;
+        // A timeout, a dropped download task and a failed download all count as not prefetched.
         let file = waited.ok()?.ok()?.clone()??;
         let len = file.metadata().ok()?.len();
         Some(FetchOutcome::File { file, len })
@@ -238,7 +238,7 @@ impl Fetcher {
     }
 }
 
-/// The names of the segments that follow `name`; empty if it is not a segment.
+/// Returns the names of the segments after `name`, whose size is `len` bytes. Empty if `name` is not a segment.
 fn following_segments(name: &str, len: u64) -> Vec<String> {
     let Some(first) = SegmentSize::new(len)
         .ok()
@@ -352,8 +352,9 @@ impl Inner {
         Ok(connections.insert(pool).clone())
     }
 
-    /// Looks up a name in the journal. `None` is authoritative: it reflects the catalog's current state and, unless
-    /// `accept_loss` is set, every agent whose spool may hold more WAL.
+    /// Looks up a file name in the journal. `None` reflects the catalog's current state.
+    ///
+    /// If the file is missing but an agent's spool may hold it, this fails instead, unless `accept_loss` is set.
     async fn locate(&self, source: &SourceRef, name: &str, accept_loss: bool) -> Result<Option<JournalFile>> {
         if name.is_empty() || name.len() > limits::JOURNAL_NAME_MAX {
             return Err(AgentError::Invalid(format!(
@@ -371,6 +372,7 @@ impl Inner {
             .await
             .map_err(Fault::from)?
             .into_inner();
+        // `tails` lists the spool records of the agents that may hold WAL that is not uploaded yet.
         if let (true, Some(spool)) = (response.files.is_empty(), response.tails.first()) {
             return Err(AgentError::Server {
                 action: "fetch WAL",
@@ -425,9 +427,9 @@ pub(super) async fn download_journal_file(
         .map_err(to_agent_error)?;
     let blobs = GrpcSource::new(connections, state.membership.vault).map_err(to_agent_error)?;
     let opened = Snapshot::open(&root, Arc::new(blobs), Arc::clone(&state.keys)).map_err(to_agent_error)?;
-    let clear = &opened.root().clear;
+    let cleartext = &opened.root().clear;
     // The page names its own source, so that another source's WAL cannot be substituted under this name.
-    if !clear.is_journal || clear.source != *source || clear.snapshot != page {
+    if !cleartext.is_journal || cleartext.source != *source || cleartext.snapshot != page {
         return Err(AgentError::Remote(Fault::new(
             ErrorKind::Corrupt,
             format!("the controllers returned the wrong page for {}", file.name),

@@ -47,7 +47,6 @@ pub(super) enum Request {
     Fetch {
         /// The name of the source: `NAME` on this agent, or `AGENT/NAME`.
         source: String,
-        /// The file's name.
         name: String,
         /// How long to keep retrying, in milliseconds.
         patience_ms: u64,
@@ -64,10 +63,7 @@ pub(super) enum Response {
     /// The file is archived.
     Kept,
     /// The file's descriptor is attached, positioned at the start.
-    File {
-        /// The length in bytes.
-        len: u64,
-    },
+    File { len: u64 },
     /// The descriptor of an unfinished, zero-padded segment is attached.
     Unfinished {
         /// The length in bytes, including the padding.
@@ -120,8 +116,10 @@ fn send_some(out: &UnixStream, bytes: &[u8], handles: &[BorrowedFd<'_>]) -> io::
     )?)
 }
 
-/// Receives one message and its descriptors, both bounded in size. The caller must close the descriptors, even after an
-/// error, and closing them may block.
+/// Receives one message, and appends its descriptors to `handles`. The line length and the descriptor count are
+/// limited.
+///
+/// The caller must close the descriptors, even after an error, and closing them may block.
 pub(super) async fn receive<T: DeserializeOwned>(
     input: &UnixStream,
     handles: &mut Vec<OwnedFd>,
@@ -154,7 +152,8 @@ pub(super) async fn receive<T: DeserializeOwned>(
         .map_err(|error| protocol_error(&format!("invalid message ({error})")))
 }
 
-/// Returns when the peer disconnects or sends more data. A client must only wait after sending its request.
+/// Returns when the peer disconnects or sends more data. A client sends nothing after its request, so both count as a
+/// hang-up.
 pub(super) async fn wait_for_hangup(connection: &UnixStream) {
     loop {
         let read = match connection.readable().await {
@@ -197,10 +196,10 @@ fn receive_some(input: &UnixStream, bytes: &mut [u8], handles: &mut Vec<OwnedFd>
     Ok(received.bytes)
 }
 
-fn protocol_error(why: &str) -> AgentError {
+fn protocol_error(message: &str) -> AgentError {
     AgentError::Server {
         action: "communicate over the agent's socket",
-        message: why.to_owned(),
+        message: message.to_owned(),
         kind: holdfast_core::ErrorKind::Unavailable,
     }
 }

@@ -51,7 +51,7 @@ const LOGGED_NAME_MAX: usize = 130;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time for which one fetch request is retried. A client that wants to wait longer repeats the request.
 const FETCH_TIMEOUT_MAX: Duration = Duration::from_secs(600);
-/// Timeout for a push, after which the server is told to retry.
+/// Timeout for a push, after which PostgreSQL has to retry it.
 const PUSH_TIMEOUT: Duration = Duration::from_secs(120);
 /// How often idle journal sessions and expired prefetches are cleaned up.
 const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -90,7 +90,7 @@ pub(crate) struct Socket {
     tls: ClientTls,
     archives: Archives,
     stop: CancellationToken,
-    /// Shared by successive sockets, so that requests in progress keep their files.
+    /// Kept when the socket is moved or reopened, so that requests in progress keep their files.
     service: Option<Arc<Service>>,
     listening: Option<(PathBuf, CancellationToken, JoinHandle<()>)>,
 }
@@ -113,13 +113,14 @@ impl Socket {
         self.listening.as_ref().map(|(path, ..)| path.clone())
     }
 
-    /// Listens at `path` from now on. After an error, it listens at the previous path.
+    /// Moves the socket to `path`, or closes it if `path` is `None`. If the new path cannot be opened, the previous one
+    /// is reopened.
     pub async fn move_to(&mut self, path: Option<&Path>) -> Result<()> {
         let previous = self.path();
         if previous.as_deref() == path {
             return Ok(());
         }
-        // Closed first, because both paths may lead to the same file.
+        // Close the old socket first, because both paths may lead to the same file.
         self.close().await;
         let opened = path.map_or(Ok(()), |path| self.open(path));
         if let (Err(_), Some(previous)) = (&opened, previous) {
@@ -311,6 +312,7 @@ impl Service {
                     Ok(FetchOutcome::Unfinished { file, len, filled }) => {
                         Ok((Response::Unfinished { len, filled }, Some(file)))
                     }
+                    // The client is willing to wait longer. Closing the connection without a response makes it retry.
                     Err(error) if error.kind().is_transient() && requested_timeout > FETCH_TIMEOUT_MAX => {
                         Err(error)
                     }
@@ -347,7 +349,7 @@ impl Service {
         let archive = self.archives.archive(&source)?;
         archive.admit(section, &files).await?;
         archive.archive_file(files, name).await?;
-        // Create the server's record, so that it is monitored from now on.
+        // An empty update creates the PostgreSQL server's record, so that it is monitored from now on.
         self.state.servers.update(&source, |_| {});
         tracing::debug!(%source, file = %name, "WAL archived");
         Ok(())
@@ -370,7 +372,7 @@ impl Service {
             Some(archive) => archive.fetch_spooled(name).await,
             None => Ok(None),
         };
-        let damage = match spooled {
+        let spool_error = match spooled {
             Ok(Some(file)) => {
                 let len = file
                     .metadata()
@@ -384,8 +386,9 @@ impl Service {
             Ok(None) => None,
             Err(error) => Some(error),
         };
-        match (self.fetcher.fetch(&source, request).await?, damage) {
-            (FetchOutcome::Absent, Some(damage)) => Err(damage),
+        // A file that could not be read from the spool must not be reported as absent.
+        match (self.fetcher.fetch(&source, request).await?, spool_error) {
+            (FetchOutcome::Absent, Some(spool_error)) => Err(spool_error),
             (found, _) => Ok(found),
         }
     }
@@ -415,10 +418,10 @@ impl Service {
     }
 }
 
-fn failure(kind: ErrorKind, why: &str) -> AgentError {
+fn failure(kind: ErrorKind, message: &str) -> AgentError {
     AgentError::Server {
         action: "serve WAL",
-        message: why.into(),
+        message: message.into(),
         kind,
     }
 }

@@ -36,12 +36,13 @@ use tokio::sync::watch;
 const ASIDE_DIR: &str = "aside";
 /// The suffix of files that are still being written.
 const UNFINISHED: &str = ".unfinished";
-/// Maximum number of files in a spool, which bounds memory use and the work at startup. It equals 128 GiB of WAL.
+/// Maximum number of files in a spool, which bounds memory use and the work at startup. With 16 MiB segments, this is
+/// 128 GiB of WAL.
 const FILES_MAX: usize = 8192;
 /// Space that is left free on the file system, which also holds the agent's state and often the server's data.
 const FREE_MIN: u64 = 64 << 20;
-/// Number of read failures after which a file counts as damaged. With the drain's backoff, this is ten minutes of disk
-/// errors.
+/// Number of read failures after which a file counts as damaged. With the backoff between upload attempts, this takes
+/// ten minutes of disk errors.
 pub(super) const READ_FAILURES_MAX: u32 = 120;
 /// The fixed overhead of a file in addition to its content and chunk framing: the pack directories and the metadata.
 const FILE_OVERHEAD: u64 = 64 << 10;
@@ -49,7 +50,8 @@ const FILE_OVERHEAD: u64 = 64 << 10;
 /// The index entry of a spooled file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SpoolEntry {
-    /// Distinguishes the file from others that had the same name.
+    /// A number that distinguishes this file from earlier and later files with the same name. Methods that take a
+    /// `generation` leave the entry alone if it does not match.
     pub generation: u64,
     /// The length of the original file.
     pub len: u64,
@@ -57,7 +59,7 @@ pub(super) struct SpoolEntry {
     pub disk_len: u64,
     /// The content hash. It is `None` if the file's metadata is damaged or could not be read yet.
     pub content: Option<[u8; 32]>,
-    /// The stamp of the server's original file, if this process spooled it.
+    /// The stamp that identifies the server's original file. Known only for files that this process has seen.
     pub stamp: Option<Stamp>,
     /// When the file was spooled, in milliseconds since 1970.
     pub spooled_at: u64,
@@ -139,12 +141,10 @@ impl Spool {
         })
     }
 
-    /// The spool's directory.
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    /// The spool's current usage.
     pub fn usage(&self) -> SpoolUsage {
         let index = self.index.lock();
         let oldest = index.files.values().map(|entry| entry.spooled_at).min();
@@ -183,7 +183,7 @@ impl Spool {
         self.index.lock().files.get(name).cloned()
     }
 
-    /// Records which of the server's files an entry is known to be a copy of.
+    /// Records that the entry `name` is a copy of the server's file with this `stamp`.
     pub fn set_stamp(&self, name: &str, stamp: Stamp) {
         if let Some(entry) = self.index.lock().files.get_mut(name) {
             entry.stamp = Some(stamp);
@@ -224,12 +224,12 @@ impl Spool {
         })
     }
 
-    /// Checks that there is space for a file, in addition to `waiting` unfinished files that need `pending` bytes.
-    fn check_space(&self, len: u64, waiting: u64, pending: u64) -> Result<()> {
+    /// Checks that there is space for a file of `len` bytes, in addition to the files that are still being written.
+    fn check_space(&self, len: u64, pending_files: u64, pending_bytes: u64) -> Result<()> {
         let usage = self.usage();
-        let needed = spooled_size_max(len).saturating_add(pending);
-        let is_full =
-            usage.bytes.saturating_add(needed) > self.limit || usage.files + waiting >= FILES_MAX as u64;
+        let needed = spooled_size_max(len).saturating_add(pending_bytes);
+        let is_full = usage.bytes.saturating_add(needed) > self.limit
+            || usage.files + pending_files >= FILES_MAX as u64;
         let stat = rustix::fs::statvfs(&self.dir).map_err(AgentError::io("inspect", &self.dir))?;
         let free = stat.f_bavail.saturating_mul(stat.f_frsize);
         let reason = if is_full {
@@ -251,12 +251,13 @@ impl Spool {
         })
     }
 
-    /// Returns the next files to upload: at most `files` of them, and at most `bytes` unless the first alone is larger.
+    /// Returns the next files to upload, in name order: at most `files` of them, and at most `max_bytes` unless the
+    /// first alone is larger.
     ///
     /// WAL names sort by timeline and segment, with each history file before the segments of its timeline.
-    pub fn next_batch(&self, files: usize, bytes: u64) -> Vec<(String, SpoolEntry)> {
+    pub fn next_batch(&self, files: usize, max_bytes: u64) -> Vec<(String, SpoolEntry)> {
         let index = self.index.lock();
-        let mut bytes_left = bytes;
+        let mut bytes_left = max_bytes;
         let mut batch = Vec::new();
         for (name, entry) in index.files.iter().take(files) {
             if !batch.is_empty() && entry.len > bytes_left {
@@ -284,7 +285,8 @@ impl Spool {
         Ok(spooled)
     }
 
-    /// Decodes and verifies a spooled file into an unnamed temporary file, which is positioned at its start. Blocks.
+    /// Decodes and verifies a spooled file into an unnamed temporary file, which is positioned at its start. `number`
+    /// makes the temporary file's initial name unique. Blocks.
     ///
     /// # Errors
     /// `Corrupt` if it is damaged; `NotFound` if it has been uploaded meanwhile.
@@ -364,6 +366,8 @@ impl Spool {
         self.recount_aside().and(moved)
     }
 
+    /// Deletes or moves a file with `remove_file`, and drops its index entry. With `is_aside`, the file is then counted
+    /// as set aside.
     fn remove_entry(
         &self,
         name: &str,
@@ -459,11 +463,12 @@ pub(super) fn create_unlinked(path: &Path) -> Result<(File, File)> {
     Ok((file, read?))
 }
 
-/// The maximum spooled size of a file: incompressible content plus overhead.
+/// The maximum spooled size of a file: incompressible content, 1/256 of it for chunk framing, and the fixed overhead.
 fn spooled_size_max(len: u64) -> u64 {
     len.saturating_add(len / 256).saturating_add(FILE_OVERHEAD)
 }
 
+/// Whether a file in the spool directory is WAL, as opposed to the JSON marker of the spool record.
 fn is_wal_name(name: &str) -> bool {
     name.len() <= JOURNAL_NAME_MAX
         && name.starts_with(|c: char| c.is_ascii_hexdigit())

@@ -1,5 +1,6 @@
 //! The spool record, which informs the controllers that a spool may contain WAL. It is opened before the first spooled
-//! file is reported as archived, and closed only when the spool is empty.
+//! file is reported as archived, and closed only when the spool is empty. The protocol and the marker's file name call
+//! it a *tail*.
 //!
 //! A small marker file beside the spool remembers the record, so that spooling can continue after a restart while the
 //! controllers are unreachable. The marker is written after the controllers confirm the record, and invalidated before
@@ -29,7 +30,6 @@ use std::{
 };
 use tokio::sync::Mutex as AsyncMutex;
 
-/// Name of the marker file.
 const MARKER_FILE: &str = "tail.json";
 /// Maximum size of the marker file, which holds a path and little else.
 const MARKER_LEN_MAX: usize = 64 << 10;
@@ -101,12 +101,14 @@ impl SpoolRecord {
         self.marker.lock().as_ref().map(|marker| marker.place.clone())
     }
 
-    /// Opens the record: notifies the controllers that the spool may contain WAL of the cluster `system_id`.
+    /// Opens the record: notifies the controllers that the spool may contain WAL of the PostgreSQL cluster `system_id`.
+    /// `place` is the server's data directory and its owner's UID.
     ///
     /// # Errors
-    /// If the controllers are unreachable; `Conflict` if the journal belongs to another cluster.
+    /// If the controllers are unreachable; `Conflict` if the journal belongs to another PostgreSQL cluster.
     pub async fn register(&self, system_id: SystemId, place: (PathBuf, u32)) -> Result<()> {
         let marker = SpoolMarker {
+            // `SnapshotId` only serves as a generator of unique IDs here.
             mark: *SnapshotId::generate().as_bytes(),
             system_id: system_id.0,
             place,

@@ -2,8 +2,8 @@
 //!
 //! While the agent was disconnected, the catalog may have been rolled back, or an operator may have abandoned the
 //! spool. Spooled WAL is therefore not reported as archived until the spool is registered again. The exception is when
-//! the controllers remain unreachable: the agent then acts as if it had not connected, because the spool keeps the
-//! server's disk from filling up.
+//! the controllers remain unreachable. The agent then keeps spooling, as it does while disconnected, because the
+//! server's disk would otherwise fill up.
 
 use crate::error::{AgentError, Result};
 use holdfast_core::{ErrorKind, HasKind as _};
@@ -15,7 +15,7 @@ const UNREACHABLE_AFTER: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, Default)]
 struct State {
-    /// Number of times the agent has connected.
+    /// The number of the current connection. It is incremented each time the agent connects.
     connected: u64,
     /// Number of the last connection on which the spool was registered.
     registered_connection: u64,

@@ -43,9 +43,8 @@ const MODE: u32 = 0o600;
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct SpoolMetadata {
-    /// The WAL file's name.
     pub name: String,
-    /// The cluster's system identifier.
+    /// The PostgreSQL cluster's system identifier.
     pub system_id: u64,
     /// The length of the original file.
     pub len: u64,
@@ -53,8 +52,10 @@ pub(super) struct SpoolMetadata {
     pub content: [u8; 32],
     /// When the file was spooled, in milliseconds since 1970.
     pub spooled_at: u64,
+    /// The IDs of the file's chunks, in order.
     ids: Vec<ChunkId>,
     about: FileMetadata,
+    /// The ID and length of each pack, in the order in which they are stored.
     packs: Vec<(PackId, u64)>,
 }
 
@@ -140,6 +141,7 @@ pub(super) fn now_millis() -> u64 {
 /// A `Remote` that appends packs to a file instead of uploading them.
 struct PackFileSink {
     path: PathBuf,
+    /// The output file, and the ID and length of each pack written to it.
     written: Mutex<(DirectWriter, Vec<(PackId, u64)>)>,
 }
 
@@ -166,7 +168,6 @@ impl Remote for PackFileSink {
 
 /// A spooled file, open for reading.
 pub(super) struct SpooledFile {
-    /// The file's metadata.
     pub metadata: SpoolMetadata,
     path: PathBuf,
     file: File,
@@ -233,8 +234,9 @@ impl SpooledFile {
         Ok((id, bytes))
     }
 
-    /// Copies a pack's blobs into a pack with a new ID, to replace one whose ID can never be reused. A small random
-    /// blob makes the ID differ. Nothing refers to that blob, so garbage collection removes it.
+    /// Copies a pack's blobs into a pack with a new ID. This is needed if garbage collection has deleted the original
+    /// pack, because its ID can never be reused. A small random blob makes the ID differ; nothing refers to that blob,
+    /// so garbage collection removes it.
     ///
     /// # Errors
     /// `Corrupt` if the pack is damaged.
@@ -279,7 +281,7 @@ impl SpooledFile {
 
     /// The offset and length of each blob in the file.
     fn blob_locations(&self) -> Result<HashMap<ChunkId, (u64, usize)>> {
-        let bad = |error: holdfast_repo::RepoError| self.damaged(&error.to_string());
+        let to_damaged = |error: holdfast_repo::RepoError| self.damaged(&error.to_string());
         let mut locations = HashMap::new();
         for index in 0..self.packs() {
             let (_, start, len) = self.pack_location(index)?;
@@ -288,10 +290,11 @@ impl SpooledFile {
                 .ok_or_else(|| self.damaged("a pack is too short"))?;
             let mut trailer = [0; PACK_TRAILER_LEN];
             self.read(&mut trailer, start + end as u64)?;
-            let trailer = Trailer::decode(&trailer, len as u64).map_err(bad)?;
+            let trailer = Trailer::decode(&trailer, len as u64).map_err(to_damaged)?;
             let mut directory = vec![0; usize::try_from(trailer.directory_len).unwrap_or(0)];
             self.read(&mut directory, start + trailer.directory_offset)?;
-            let directory = PackDirectory::decode(&directory, trailer.directory_offset).map_err(bad)?;
+            let directory =
+                PackDirectory::decode(&directory, trailer.directory_offset).map_err(to_damaged)?;
             for entry in directory.entries {
                 locations.insert(entry.id, (start + u64::from(entry.offset), entry.len as usize));
             }
@@ -314,34 +317,35 @@ impl SpooledFile {
         read(&self.path, &self.file, into, offset)
     }
 
-    fn damaged(&self, why: &str) -> AgentError {
-        damaged(&self.path, why)
+    fn damaged(&self, reason: &str) -> AgentError {
+        damaged(&self.path, reason)
     }
 }
 
 fn read_metadata(path: &Path, file: &File, len: u64, keys: &Arc<VaultKeys>) -> Result<SpoolMetadata> {
-    let bad = |why: &str| damaged(path, why);
-    let short = || bad("it is truncated");
-    let end = len.checked_sub(TRAILER_LEN as u64).ok_or_else(short)?;
+    let to_damaged = |reason: &str| damaged(path, reason);
+    let truncated = || to_damaged("it is truncated");
+    let end = len.checked_sub(TRAILER_LEN as u64).ok_or_else(truncated)?;
     let mut trailer = [0; TRAILER_LEN];
     read(path, file, &mut trailer, end)?;
-    let (id, rest) = trailer.split_first_chunk::<32>().ok_or_else(short)?;
-    let (blob_len, magic) = rest.split_first_chunk::<4>().ok_or_else(short)?;
+    let (id, rest) = trailer.split_first_chunk::<32>().ok_or_else(truncated)?;
+    let (blob_len, magic) = rest.split_first_chunk::<4>().ok_or_else(truncated)?;
     if *magic != MAGIC {
-        return Err(bad("its trailer is invalid"));
+        return Err(to_damaged("its trailer is invalid"));
     }
     let blob_len = u32::from_le_bytes(*blob_len);
     let start = end.checked_sub(u64::from(blob_len));
     let (Some(start), true) = (start, blob_len as usize <= METADATA_LEN_MAX) else {
-        return Err(bad("its metadata is too long"));
+        return Err(to_damaged("its metadata is too long"));
     };
     let mut blob = vec![0; blob_len as usize];
     read(path, file, &mut blob, start)?;
     let mut raw = Vec::new();
     Opener::new(Arc::clone(keys))?
         .open(ChunkId(*id), &blob, &mut raw)
-        .map_err(|error| bad(&error.to_string()))?;
-    let metadata: SpoolMetadata = serde_json::from_slice(&raw).map_err(|error| bad(&error.to_string()))?;
+        .map_err(|error| to_damaged(&error.to_string()))?;
+    let metadata: SpoolMetadata =
+        serde_json::from_slice(&raw).map_err(|error| to_damaged(&error.to_string()))?;
     let packed = metadata
         .packs
         .iter()
@@ -349,7 +353,7 @@ fn read_metadata(path: &Path, file: &File, len: u64, keys: &Arc<VaultKeys>) -> R
     if packed == Some(start) {
         Ok(metadata)
     } else {
-        Err(bad("the length of its packs does not match its metadata"))
+        Err(to_damaged("the length of its packs does not match its metadata"))
     }
 }
 
@@ -368,10 +372,10 @@ pub(super) fn is_damage(error: &AgentError) -> bool {
     matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::NotFound)
 }
 
-fn damaged(path: &Path, why: &str) -> AgentError {
+fn damaged(path: &Path, reason: &str) -> AgentError {
     AgentError::Server {
         action: "read the WAL spool",
-        message: format!("{} is damaged: {why}", path.display()),
+        message: format!("{} is damaged: {reason}", path.display()),
         kind: ErrorKind::Corrupt,
     }
 }

@@ -16,7 +16,8 @@ use holdfast_restore::{
 };
 use std::{collections::BTreeMap, sync::Arc};
 
-/// Maximum number of range entries listed for one timeline; more than a year's worth.
+/// Maximum number of range entries listed for one timeline; more than a year's worth. A range entry is a journal file
+/// that holds a range of the stream.
 const ENTRIES_MAX: usize = 300_000;
 
 /// The result of looking up a segment that was not archived a moment ago.
@@ -48,15 +49,15 @@ impl Streams<'_> {
         };
         let journal = self.journal(timeline).await?;
         let (wal, streams) = (journal.streamed_wal(), journal.streams());
-        let damage = streams
+        let tail_damage = streams
             .tail_warning()
             .filter(|_| matches!(streams.tail_state(), TailState::Damaged(_)));
         // List after reading the stream tail, so that a finished segment whose frames were trimmed is not missed.
-        let later = self.browse(&previous_name(name)).await?.files;
-        if let Some(finished) = later.iter().find(|file| file.name == name) {
+        let later_files = self.browse(&previous_name(name)).await?.files;
+        if let Some(finished) = later_files.iter().find(|file| file.name == name) {
             return Ok(Lookup::Finished(finished.clone()));
         }
-        if wal.is_empty() && damage.is_none() {
+        if wal.is_empty() && tail_damage.is_none() {
             return Ok(Lookup::Absent);
         }
         let size = match journal
@@ -65,18 +66,20 @@ impl Streams<'_> {
             .map_err(to_agent_error)?
         {
             Some(size) => Some(size),
-            None => later.iter().find_map(segment_of).map(Segment::size),
+            None => later_files.iter().find_map(segment_of).map(Segment::size),
         };
         let segment = size.and_then(|size| Segment::parse(name, size).ok());
         let streamed = segment.and_then(|segment| wal.segment(segment));
-        let is_followed = |segment: Segment| {
-            let mut finished = later.iter().filter_map(segment_of);
+        // Whether a later segment of the same timeline is archived.
+        let has_later_segment = |segment: Segment| {
+            let mut finished = later_files.iter().filter_map(segment_of);
             finished.any(|other| other.timeline() == timeline && other > segment)
         };
+        // An incomplete or missing segment is normal at the end of the WAL. If later WAL exists, it is a gap.
         let problem = match (segment, streamed) {
             (_, Some(streamed)) if streamed.is_whole() => None,
             (_, Some(streamed))
-                if continues(&wal, timeline, streamed.end) || is_followed(streamed.segment) =>
+                if continues(&wal, timeline, streamed.end) || has_later_segment(streamed.segment) =>
             {
                 Some(missing_wal_message(name, streamed.end))
             }
@@ -85,7 +88,7 @@ impl Streams<'_> {
             {
                 Some(missing_wal_message(name, segment.start()))
             }
-            _ => damage,
+            _ => tail_damage,
         };
         if let Some(problem) = problem.filter(|_| !accept_loss) {
             return Err(AgentError::Server {
@@ -162,8 +165,8 @@ impl Streams<'_> {
         Ok(Journal::new(self.source.clone(), files, Arc::new(roots), reader).with_tail(Arc::new(tail), None))
     }
 
-    /// Whether the journal has the preceding segment, so that WAL replay can have reached `segment` from it. Otherwise
-    /// `segment` precedes the journal and is part of a backup.
+    /// Whether the journal has the segment before `segment`. If it has not, `segment` is older than the journal and is
+    /// part of a backup, so its absence is not a gap.
     async fn has_previous(&self, wal: &StreamedWal, segment: Segment) -> Result<bool> {
         let Some(previous) = segment.size().segment_before(segment.timeline(), segment.start()) else {
             return Ok(false);
@@ -206,7 +209,8 @@ fn missing_wal_message(name: &str, from: Lsn) -> String {
     format!("WAL from {from} in segment {name} is missing from the journal, although later WAL is stored")
 }
 
-/// A name that sorts just before a segment's, so that a listing begins with that segment.
+/// Returns a name that sorts just before the segment `name`, so that a listing after it begins with that segment. The
+/// last character is decremented, and `~` sorts after any suffix such as `.partial`.
 fn previous_name(name: &str) -> String {
     let mut before = name.to_owned();
     let last = before

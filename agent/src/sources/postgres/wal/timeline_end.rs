@@ -56,9 +56,10 @@ fn wal_continues_at(file: &File, segment: Segment, at: Lsn) -> io::Result<bool> 
     let mut head = [0; WAL_HEADER_LEN];
     file.read_exact_at(&mut head, 0)?;
     let header = WalHeader::decode(&head).map_err(io::Error::other)?;
-    let page = u64::from(header.block_len.max(1));
+    let page_len = u64::from(header.block_len.max(1));
     let offset = at.bytes_since(segment.start()).unwrap_or(0);
-    let next_page = offset.next_multiple_of(page);
+    let next_page = offset.next_multiple_of(page_len);
+    // If the next page carries its own LSN, it is new WAL and not a leftover of the recycled file.
     if next_page < u64::from(segment.size().bytes()) {
         let mut head = [0; PAGE_LSN_RANGE.end];
         file.read_exact_at(&mut head, next_page)?;
@@ -78,17 +79,20 @@ fn wal_continues_at(file: &File, segment: Segment, at: Lsn) -> io::Result<bool> 
     Ok(is_record(&record[..available], segment, at))
 }
 
-/// Whether `bytes` begin a record that continues the WAL before `at`. In the leftovers of a recycled file, the previous
-/// record is at least a whole segment back, because servers do not recycle more recent segments.
+/// Whether `bytes` begin a record that continues the WAL before `at`.
+///
+/// A record in the leftovers of a recycled file points to a previous record that is at least a whole segment back,
+/// because servers do not recycle more recent segments. A new record points to a closer one.
 fn is_record(bytes: &[u8], segment: Segment, at: Lsn) -> bool {
     let len = bytes.first_chunk().copied().map_or(0, u32::from_le_bytes);
+    // A record header has the record's length at offset 0, and the previous record's LSN at offset 8.
     let prev_lsn = bytes.get(8..).and_then(|rest| rest.first_chunk()).copied();
     let oldest = segment
         .start()
         .0
         .saturating_sub(u64::from(segment.size().bytes()));
-    let is_next = |prev_lsn| (oldest..at.0).contains(&u64::from_le_bytes(prev_lsn));
-    len >= RECORD_LEN_MIN && prev_lsn.is_none_or(is_next)
+    let is_recent = |prev_lsn| (oldest..at.0).contains(&u64::from_le_bytes(prev_lsn));
+    len >= RECORD_LEN_MIN && prev_lsn.is_none_or(is_recent)
 }
 
 #[cfg(test)]
@@ -111,6 +115,7 @@ mod tests {
         for page in 0..LEN as u64 / PAGE {
             let from = if page * PAGE < at { start } else { recycled };
             let mut head = vec![0; PAGE as usize];
+            // The page header: magic number, flags, timeline, the page's LSN, segment size and page size.
             head[..2].copy_from_slice(&0xD110_u16.to_le_bytes());
             head[2..4].copy_from_slice(&(2 * u16::from(page == 0)).to_le_bytes());
             head[4] = 1;

@@ -24,6 +24,7 @@ impl ClientTmpFile {
     /// Accepts only an empty, unnamed, regular file of `owner`. Files on FUSE are rejected, because the caller's own
     /// program could block a write or a close forever.
     fn validate(file: File, owner: u32) -> Option<Self> {
+        // The type of `f_type` differs between architectures, but the magic number fits in 32 bits.
         let fs_type = rustix::fs::fstatfs(&file).ok()?.f_type as u64 & 0xffff_ffff;
         if fs_type == FUSE_MAGIC {
             return None;

@@ -52,6 +52,7 @@ struct Line {
 }
 
 impl ParsedKit {
+    /// Splits `text` into the lines of a kit. Ignores the `>` of quoted mail, and any text before the first key.
     pub(super) fn read(text: &str) -> Self {
         let mut parsed = Self::default();
         let mut current = None;
@@ -134,8 +135,9 @@ impl ParsedKit {
         if checksum == self.check {
             return None;
         }
-        let equal = checksum.chars().zip(self.check.chars()).filter(|(a, b)| a == b);
-        if self.check.len() != CHECK_LEN || equal.count() > CHECK_LEN / 2 {
+        let matching_digits = checksum.chars().zip(self.check.chars()).filter(|(a, b)| a == b);
+        // A changed value yields an unrelated checksum. If most digits match, the mistake is in the checksum itself.
+        if self.check.len() != CHECK_LEN || matching_digits.count() > CHECK_LEN / 2 {
             return Some("the `check:` line is wrong".into());
         }
         let wrong: Vec<&Line> = if self.line_checks.is_empty() {
@@ -172,12 +174,14 @@ impl ParsedKit {
             if !line.is_continuation {
                 (field_count, offset) = (field_count + 1, 0);
             }
+            // Each edit is a position and the number of bytes to replace there. Zero bytes means an insertion.
             let edits = line.value.char_indices().map(|(at, char)| (at, char.len_utf8()));
             let edits = edits
                 .flat_map(|(at, len)| [(at, len), (at, 0)])
                 .chain([(line.value.len(), 0)]);
             for (at, len) in edits {
                 let from = offset + at;
+                // `split("")` yields each character and also the empty string, which tries a deletion.
                 for replacement in ALPHABET.split("") {
                     fields[field_count - 1]
                         .1
@@ -205,8 +209,8 @@ impl Line {
 /// Normalises a value to its printed form. Blanks are removed. Where the value's alphabet is unambiguous, the case is
 /// corrected and look-alike letters become digits.
 fn canonical(key: &str, value: &str) -> Zeroizing<String> {
-    let mut kept = Zeroizing::new(String::with_capacity(value.len()));
-    kept.extend(
+    let mut normalised = Zeroizing::new(String::with_capacity(value.len()));
+    normalised.extend(
         value
             .chars()
             .filter(|char| !is_blank(*char))
@@ -219,7 +223,7 @@ fn canonical(key: &str, value: &str) -> Zeroizing<String> {
                 _ => char.to_ascii_lowercase(),
             }),
     );
-    kept
+    normalised
 }
 
 fn checksum(fields: &Fields) -> String {

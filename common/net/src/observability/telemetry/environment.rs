@@ -46,6 +46,7 @@ impl<F: Fn(&str) -> Option<String>> Environment<F> {
             (None, _) => return Ok(None),
         };
         let tls = self.check_endpoint(&setting, &url)?.then(|| self.tls_files());
+        // The general variable holds a base URL, whereas the `TRACES_` variable holds the complete URL.
         if protocol == Protocol::HttpProtobuf && setting == GENERAL_ENDPOINT {
             url = format!("{}/v1/traces", url.trim_end_matches('/'));
         }
@@ -60,7 +61,8 @@ impl<F: Fn(&str) -> Option<String>> Environment<F> {
         }))
     }
 
-    /// Returns whether the endpoint uses TLS. Errors do not quote the URL, which may contain a password.
+    /// Validates an endpoint URL and returns whether it uses TLS. Errors do not quote the URL, which may contain a
+    /// password.
     pub(super) fn check_endpoint(&self, setting: &str, url: &str) -> Result<bool> {
         let invalid = |reason: &str| NetError::Invalid(format!("{setting} {reason}"));
         let uri = url.parse::<http::Uri>().ok();
@@ -92,7 +94,7 @@ impl<F: Fn(&str) -> Option<String>> Environment<F> {
         (self.0)(name).filter(|value| !value.is_empty())
     }
 
-    /// An exporter option, with the name of the variable that sets it.
+    /// Looks up the exporter option `suffix`. Returns the name of the variable that sets it, and its value.
     fn option(&self, suffix: &str) -> Option<(String, String)> {
         ["TRACES_", ""].into_iter().find_map(|signal| {
             let name = format!("OTEL_EXPORTER_OTLP_{signal}{suffix}");

@@ -33,7 +33,8 @@ pub(super) struct Exporter {
     is_failing: AtomicBool,
 }
 
-/// Separate from the program's runtime, which could otherwise stop during an export or wait for a stalled DNS query.
+/// The exporter's own runtime, which is dropped without waiting for its tasks. The program's runtime could stop during
+/// an export, or would wait for a stalled DNS query.
 #[derive(Debug)]
 struct DetachedRuntime(Option<Runtime>);
 
@@ -72,7 +73,7 @@ impl Exporter {
         })
     }
 
-    /// Blocks the SDK's batch thread, which is outside any runtime. Logs an outage once.
+    /// Exports a batch, blocking the SDK's batch thread, which is outside any runtime. Logs an outage once.
     fn send(&self, batch: Vec<SpanData>) -> OTelSdkResult {
         let runtime = self.runtime.0.as_ref().ok_or(OTelSdkError::AlreadyShutdown)?;
         // The library's timeout does not cover connecting.

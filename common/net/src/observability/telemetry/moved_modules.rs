@@ -1,4 +1,4 @@
-//! Keeps log filters working that name a top-level module by its path in version 0.1.0.
+//! Translates log filters that name a top-level module by its path in version 0.1.0, so that they keep working.
 
 /// On each line, a path in version 0.1.0 and the current one.
 const MOVED: &str = "\

@@ -5,20 +5,22 @@ const FATAL_SEVERITIES: [&str; 2] = ["FATAL: ", "PANIC: "];
 /// Maximum length of a reported message. Genuine server messages are shorter.
 const MESSAGE_LEN_MAX: usize = 200;
 
-/// The last fatal message in a log. Quoted text is removed, because it may be a path, a name or a value.
+/// Returns the last fatal message in a log. Quoted text is removed, because it may be a path, a name or a value.
 pub(super) fn redacted_fatal_message(log: &str) -> Option<String> {
-    let last = log.lines().rev().find_map(|line| {
+    let message = log.lines().rev().find_map(|line| {
         let at = FATAL_SEVERITIES.iter().find_map(|severity| line.find(severity))?;
         line.get(at..)
     })?;
-    // Reject non-ASCII text, because other languages use other quotation marks.
-    if !last.bytes().all(|byte| matches!(byte, b' '..=b'~')) {
+    // Reject non-ASCII text: a translated message uses other quotation marks, so its quoted text would not be removed.
+    if !message.bytes().all(|byte| matches!(byte, b' '..=b'~')) {
         return None;
     }
-    let redacted = match (last.find('"'), last.rfind('"')) {
-        (Some(first), Some(end)) if first < end => format!("{}…{}", &last[..first], &last[end + 1..]),
-        (Some(first), _) => format!("{}…", &last[..first]),
-        _ => last.to_owned(),
+    let redacted = match (message.find('"'), message.rfind('"')) {
+        (Some(first_quote), Some(last_quote)) if first_quote < last_quote => {
+            format!("{}…{}", &message[..first_quote], &message[last_quote + 1..])
+        }
+        (Some(first_quote), _) => format!("{}…", &message[..first_quote]),
+        _ => message.to_owned(),
     };
     (redacted.len() <= MESSAGE_LEN_MAX).then_some(redacted)
 }

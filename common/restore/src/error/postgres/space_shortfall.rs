@@ -1,4 +1,4 @@
-//! A file system without enough free space for a restored cluster.
+//! Describes the file systems that lack the free space for a restored PostgreSQL cluster.
 
 use crate::shown;
 use std::{os::unix::ffi::OsStrExt as _, path::PathBuf};
@@ -16,7 +16,7 @@ pub struct SpaceShortfall {
 
 /// Formats the shortfalls for an error message.
 pub(crate) fn describe_shortfalls(shortfalls: &[SpaceShortfall]) -> String {
-    let each = shortfalls.iter().map(|shortfall| {
+    let descriptions = shortfalls.iter().map(|shortfall| {
         let dirs: Vec<String> = shortfall
             .dirs
             .iter()
@@ -29,5 +29,5 @@ pub(crate) fn describe_shortfalls(shortfalls: &[SpaceShortfall]) -> String {
             shortfall.free >> 20
         )
     });
-    each.collect::<Vec<_>>().join("; ")
+    descriptions.collect::<Vec<_>>().join("; ")
 }

@@ -32,7 +32,8 @@ pub(crate) struct BigFile {
     temporary_name: Option<Vec<u8>>,
     attributes: Attributes,
     size: u64,
-    /// Whether blocks of zeros are skipped. The file was extended to its final size, so it already reads as zeros.
+    /// Whether blocks of zeros are skipped. A new file is extended to its final size first, so it already reads as
+    /// zeros.
     skips_zeros: bool,
     written: AtomicU64,
     failed: AtomicBool,
@@ -124,7 +125,8 @@ impl BigFile {
         self.dir.target.progress.add_bytes(len);
     }
 
-    /// Records why the file cannot be completed, at most once. Returns the error if the restore cannot continue.
+    /// Records why the file cannot be completed. Only the first such error of a file is reported. Returns the error if
+    /// it aborts the whole restore.
     pub(crate) fn fail(&self, error: RestoreError) -> Result<()> {
         if self.has_temporary_name() && error.kind() == ErrorKind::NoSpace {
             // Do not let a hidden temporary file keep the disk full.
@@ -137,6 +139,7 @@ impl BigFile {
         self.dir.report_or_abort(&self.name, error)
     }
 
+    /// Sets the attributes of the fully written file, and gives it its final name.
     fn complete(&self) -> Result<()> {
         if let Some(existing) = self
             .reusable

@@ -1,7 +1,7 @@
 //! Writes large files with direct I/O, bypassing the page cache.
 //!
-//! A restore writes far more than will soon be read again, copying into the cache costs as much as all decompression,
-//! and the data that other programs have cached should stay there.
+//! There are three reasons. A restore writes far more than will soon be read again. Copying into the cache takes as
+//! much time as all decompression. And the data that other programs have cached should not be evicted.
 //!
 //! Direct I/O is used only for large aligned writes, on file systems where it is known to perform as well as buffered
 //! I/O. All other writes, and those that the file system rejects, are buffered. The kernel keeps both kinds coherent.
@@ -144,7 +144,9 @@ pub(crate) fn write_all_at(
 pub(crate) struct Staging {
     /// Longer than one write, so that it contains an aligned range wherever it is allocated.
     buffer: Vec<u8>,
+    /// The number of bytes collected.
     len: usize,
+    /// The file offset of the first collected byte.
     offset: u64,
 }
 

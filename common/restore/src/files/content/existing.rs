@@ -40,8 +40,8 @@ impl ExistingFile {
     }
 
     fn open_for(dir: BorrowedFd<'_>, name: &[u8], flags: OFlags) -> Option<Self> {
-        // Check the type first, because opening a device or a FIFO has side effects. `NONBLOCK` covers a swap in
-        // between.
+        // Check the type first, because opening a device or a FIFO has side effects. `NONBLOCK` prevents a hang if the
+        // file is replaced by a FIFO after this check.
         let before = fs::statat(dir, name, AtFlags::SYMLINK_NOFOLLOW).ok()?;
         if !is_regular(&before) {
             return None;
@@ -57,10 +57,11 @@ impl ExistingFile {
         &self.stat
     }
 
-    /// Preallocates these ranges, so that writing them cannot run out of space halfway. The content is unchanged.
+    /// Preallocates these `(start, end)` ranges, so that writing them cannot run out of space halfway. The content is
+    /// unchanged.
     pub(crate) fn reserve(&self, ranges: &[(u64, u64)]) -> rustix::io::Result<()> {
         let file = self.file.as_fd();
-        let stored = |(start, end): (u64, u64)| -> u64 {
+        let allocated_len = |(start, end): (u64, u64)| -> u64 {
             let data = std::iter::successors(next_data(file, start, end), |(_, stop)| {
                 next_data(file, *stop, end)
             });
@@ -68,7 +69,7 @@ impl ExistingFile {
         };
         let needed: u64 = ranges
             .iter()
-            .map(|range| range.1 - range.0 - stored(*range))
+            .map(|range| range.1 - range.0 - allocated_len(*range))
             .sum();
         if needed == 0 {
             return Ok(());
@@ -80,6 +81,7 @@ impl ExistingFile {
         for (start, end) in ranges {
             match fs::fallocate(file, fs::FallocateFlags::KEEP_SIZE, *start, end - start) {
                 Err(Errno::OPNOTSUPP | Errno::NOSYS) => break,
+                // On failure, truncating releases the blocks that were allocated beyond the end of the file.
                 outcome => outcome.inspect_err(|_| _ = fs::ftruncate(file, self.len()))?,
             }
         }
@@ -91,8 +93,8 @@ impl ExistingFile {
         u64::try_from(self.stat.st_size).unwrap_or(0)
     }
 
-    /// Whether the inode may be reused. Otherwise it could be changed later through another hard link or an open
-    /// descriptor.
+    /// Whether the inode may become the restored file. It must have no other hard link and grant no additional access,
+    /// because the restored content could otherwise be changed through that link or through an open descriptor.
     fn is_reusable(&self, attributes: &Attributes, target: &Target) -> bool {
         self.stat.st_nlink == 1 && attributes.permit_current_access(&self.stat, target)
     }
@@ -149,9 +151,10 @@ impl ExistingFile {
         }
     }
 
+    /// Reads exactly `len` bytes at `offset` into `raw`. Returns false if that fails.
     fn read(&self, offset: u64, len: u64, raw: &mut Vec<u8>) -> bool {
         raw.clear();
-        // Most differences are found here, before a buffer is allocated for a range beyond the end of the file.
+        // Reject a range beyond the end of the file before allocating a buffer for it.
         if offset.checked_add(len).is_none_or(|end| end > self.len()) {
             return false;
         }

@@ -1,5 +1,5 @@
-//! The survey's findings about large existing files: which ones need not be read again, and which ones are overwritten
-//! in place for lack of space.
+//! Records what the survey (the read-only walk before a restore) found about large existing files: which ones need not
+//! be read again, and which ones are overwritten in place for lack of space.
 
 use crate::{
     bounds::REWRITE_MIN,
@@ -32,6 +32,7 @@ struct Replaced {
 
 #[derive(Default)]
 pub(crate) struct LargeFiles {
+    /// The existing files that were found to have this content.
     same: BTreeMap<Version, EntryKind>,
     replaced: Vec<Replaced>,
     overwritten: BTreeSet<Version>,
@@ -45,8 +46,8 @@ impl LargeFiles {
         }
     }
 
-    /// Records that an entry replaces an existing file on `device`. Both together need `extra` bytes more than the
-    /// result.
+    /// Records that an entry replaces an existing file on `device`. While both files exist, they need `extra` bytes
+    /// more than the new file alone.
     pub(crate) fn record_replaced(
         &mut self,
         existing: &Stat,
@@ -54,10 +55,10 @@ impl LargeFiles {
         (device, extra): (u64, u64),
         path: impl FnOnce() -> Vec<u8>,
     ) {
-        let is_single = lookup::kind(existing) == FileType::RegularFile
+        let has_single_link = lookup::kind(existing) == FileType::RegularFile
             && existing.st_nlink == 1
             && LinkKey::of(entry).is_none();
-        if entry.size() > REWRITE_MIN && is_single && self.replaced.len() < FILES_MAX {
+        if entry.size() > REWRITE_MIN && has_single_link && self.replaced.len() < FILES_MAX {
             self.replaced.push(Replaced {
                 version: version(existing),
                 path: path(),
@@ -68,12 +69,16 @@ impl LargeFiles {
         }
     }
 
-    /// Chooses the files to overwrite in place: `all` of them, or those without space for a copy, provided that the
-    /// result certainly fits.
-    pub(crate) fn choose_overwrites(&mut self, spaces: &BTreeMap<u64, DiskSpace>, all: bool) -> Paths {
+    /// Chooses the files to overwrite in place. With `overwrite_all`, these are all replaced files. Otherwise they are
+    /// the files without space for a temporary copy, on file systems where the finished restore is known to fit.
+    pub(crate) fn choose_overwrites(
+        &mut self,
+        spaces: &BTreeMap<u64, DiskSpace>,
+        overwrite_all: bool,
+    ) -> Paths {
         let mut chosen = Paths::default();
         for file in std::mem::take(&mut self.replaced) {
-            if all
+            if overwrite_all
                 || spaces.get(&file.device).is_some_and(|space| {
                     space.is_exact && space.is_enough() && !space.fits_with_copy(file.extra)
                 })

@@ -2,11 +2,11 @@
 //!
 //! Normally, a new file is assembled under a temporary name from the old file's matching segments and from the store.
 //! Three kinds of file are overwritten in place instead, segment by segment: the incomplete file of an interrupted
-//! restore, the files of a database cluster, and files for which the plan found no space for a copy.
+//! restore, the files of a database cluster, and files for which the restore plan found no space for a copy.
 //!
-//! While a file is being overwritten, it is private, and its modification time is 1970 or that of the last write, never
-//! the snapshot's. It therefore never looks finished. Progress is not recorded, because a repeated restore finds it by
-//! comparing.
+//! While a file is being overwritten, only its owner can access it, and its modification time is 1970 or that of the
+//! last write, never the snapshot's. It therefore never looks finished. Progress is not recorded, because a repeated
+//! restore compares each segment with the snapshot.
 
 use super::{
     big_file::BigFile,
@@ -65,6 +65,7 @@ impl BigFile {
         let mut temporary = dir.target.temporary_name();
         if entry.size() > REWRITE_MIN && !dir.target.is_cluster {
             temporary.extend(leftovers::suffix(&entry.name));
+            // Resume the incomplete copy that an interrupted restore left, if there is one.
             if let Some(partial) = leftovers::find_partial(&dir.partials, &entry.name)
                 && fs::renameat(dir.fd(), partial, dir.fd(), &temporary[..]).is_ok()
             {
@@ -101,8 +102,8 @@ impl BigFile {
         let failed = |doing, errno| dir.entry_error(doing, &entry.name, errno);
         let file =
             rustix::io::fcntl_dupfd_cloexec(&overwritten.file, 0).map_err(|errno| failed("open", errno))?;
-        let resized = overwritten.len() != entry.size();
-        let rewritten = Self::new(
+        let needs_resize = overwritten.len() != entry.size();
+        let big_file = Self::new(
             dir,
             entry,
             file,
@@ -112,11 +113,11 @@ impl BigFile {
                 replaced,
             },
         );
-        if resized {
-            rewritten.begin_overwrite()?;
-            fs::ftruncate(&rewritten.file, entry.size()).map_err(|errno| failed("resize", errno))?;
+        if needs_resize {
+            big_file.begin_overwrite()?;
+            fs::ftruncate(&big_file.file, entry.size()).map_err(|errno| failed("resize", errno))?;
         }
-        Ok(Arc::new(rewritten))
+        Ok(Arc::new(big_file))
     }
 
     /// Reuses a segment from the existing files. Returns false if it must be fetched. `raw` is a scratch buffer.

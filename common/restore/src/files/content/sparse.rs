@@ -9,10 +9,10 @@ const ZEROS: [u8; BLOCK] = [0; BLOCK];
 /// The ranges of `bytes` that remain after removing blocks of zeros. `bytes` starts at `offset` in the file, and blocks
 /// are aligned to file offsets.
 pub(crate) fn data_ranges(offset: u64, bytes: &[u8]) -> impl Iterator<Item = Range<usize>> {
-    let lead = (offset % BLOCK as u64) as usize;
+    let offset_in_block = (offset % BLOCK as u64) as usize;
     let mut at = 0;
     iter::from_fn(move || {
-        let block_end = |at: usize| ((lead + at) / BLOCK + 1) * BLOCK - lead;
+        let block_end = |at: usize| ((offset_in_block + at) / BLOCK + 1) * BLOCK - offset_in_block;
         let is_zero = |at: usize| {
             let block = &bytes[at..block_end(at).min(bytes.len())];
             *block == ZEROS[..block.len()]

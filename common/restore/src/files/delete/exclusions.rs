@@ -1,5 +1,5 @@
-//! Decides which entries `--delete` must keep because the backup excluded them, and the snapshot therefore knows
-//! nothing about them.
+//! Decides which entries `--delete` must keep. These are the entries that the backup excluded, so their absence from
+//! the snapshot means nothing.
 
 use crate::{
     ExcludeRules,
@@ -27,7 +27,7 @@ pub(super) struct Exclusions {
     rules: Vec<ExcludeRules>,
     /// The length of the tree's path relative to the target.
     top_len: usize,
-    /// The path from the tree's root, to which the rules are relative, to the directory that is restored.
+    /// The path of the restored directory relative to the tree's root directory. The rules are relative to that root.
     prefix: Vec<u8>,
     /// Whether mounts must be detected by device number. Older agents skipped directories with a different device
     /// number without marking them.
@@ -56,17 +56,18 @@ impl Exclusions {
                          determined: {cause}"
                 );
                 problems.add_text(top.path(), ErrorKind::Invalid, reason);
+                // Treat every path as excluded, so that nothing is deleted.
                 ExcludeRules::new(["*"]).ok()
             }
         };
         let rules = recorded.and_then(|lines| compile(&lines[..]));
         let root = Path::new(OsStr::from_bytes(&selected.tree.path));
-        // An absolute pattern has two possible meanings, depending on the root's content, so apply both. An invalid
-        // pattern excludes nothing.
-        let current_patterns = [false, true].map(|has| {
+        // An absolute pattern is relative either to `/` or to the tree's root directory, depending on what that
+        // directory contained. Apply both meanings. An invalid pattern excludes nothing.
+        let current_patterns = [false, true].map(|root_contains| {
             let lines: Vec<String> = current_patterns
                 .iter()
-                .map(|pattern| ExcludeRules::line(pattern, [root; 2], |_| has))
+                .map(|pattern| ExcludeRules::line(pattern, [root; 2], |_| root_contains))
                 .filter(|line| ExcludeRules::new([line.as_str()]).is_ok())
                 .collect();
             compile(&lines)
@@ -109,8 +110,8 @@ impl Exclusions {
                 .any(|rules| ancestors().any(|(level, path)| rules.leave_out(path, is_dir || level > 0)))
     }
 
-    /// Opens a directory that is also in the snapshot. Fails with `XDEV` if the backup skipped it, or may have, as a
-    /// mount.
+    /// Opens a directory that is also in the snapshot. Fails with `XDEV` if it is a mount point that the backup skipped
+    /// or may have skipped. `is_empty` is set if the snapshot has no files in it.
     pub(super) fn enter(
         &self,
         parent: BorrowedFd<'_>,

@@ -36,7 +36,7 @@ impl<'s> Ancestors<'s> {
     fn recorded(&self, components: &[Vec<u8>]) -> Option<&'s DirAbove> {
         self.trees.iter().find_map(|(path, above)| {
             let is_ancestor = path.len() > components.len() && path.starts_with(components);
-            // A tree has as many ancestors as its path has components, the first being `/`.
+            // `above` ends with the tree's parent, so the ancestor is `levels_up` entries from its end.
             let levels_up = path.len() - components.len().min(path.len());
             above
                 .len()

@@ -26,7 +26,7 @@ const ACL_ACCESS: &[u8] = b"system.posix_acl_access";
 /// Maximum total length of the extended attribute names that Linux lists for one file.
 const XATTR_LIST_MAX: usize = 64 * 1024;
 
-/// Sentinel error: the mode cannot be set, and the remaining mode lets more users read the entry.
+/// Sentinel error: the mode cannot be set, and the entry's current mode lets more users read it than the snapshot's.
 pub(crate) const EXPOSED: Errno = Errno::KEYREJECTED;
 
 /// The inode flags that are restored. Other flags in a snapshot only describe how the source file system stored the
@@ -116,9 +116,9 @@ impl Handle<'_> {
             Self::Open(file) => rustix::fs::flistxattr(file, names),
             Self::ProcPath(proc_path) => rustix::fs::listxattr(proc_path, names),
         };
-        let mut few = [0; 512];
-        match list(&mut few) {
-            Ok(len) => few[..len].to_vec(),
+        let mut small_buffer = [0; 512];
+        match list(&mut small_buffer) {
+            Ok(len) => small_buffer[..len].to_vec(),
             Err(Errno::RANGE) => {
                 let mut names = vec![0; XATTR_LIST_MAX];
                 let len = list(&mut names).unwrap_or(0);
@@ -314,11 +314,14 @@ impl Attributes {
         } else {
             self.mode & !SET_ID_BITS
         };
+        // If the file system refuses the mode, a private entry must not end up readable by its group or by others. With
+        // an ACL, the group's rights are those of its ACL entry, limited by the mask.
         if !skipped.skip_if_denied(handle.set_mode(mode))? {
-            let readers = self
+            let effective_mode = self
                 .group_bits()
                 .map_or(mode, |bits| mode & !0o070 | bits << 3 & mode);
-            let is_exposed = readers & 0o004 == 0 && handle.stat()?.st_mode & 0o044 & !readers != 0;
+            let is_exposed =
+                effective_mode & 0o004 == 0 && handle.stat()?.st_mode & 0o044 & !effective_mode != 0;
             skipped.xattrs |= self.group_bits().is_some();
             return if is_exposed { Err(EXPOSED) } else { Ok(()) };
         }
@@ -388,7 +391,7 @@ impl Attributes {
 
     /// Whether a file already has these attributes, as far as this user could set them.
     pub(crate) fn are_set(&self, file: BorrowedFd<'_>, stat: &Stat, target: &Target) -> bool {
-        let has = |(name, value): (&[u8], &[u8])| {
+        let has_xattr = |(name, value): (&[u8], &[u8])| {
             let wanted = if name.starts_with(ACL_PREFIX) {
                 target.owners.map_acl(value)
             } else {
@@ -401,7 +404,7 @@ impl Attributes {
         let is_extra =
             |name: &[u8]| is_managed_xattr(name) && xattrs.is_none_or(|xattrs| xattrs.get(name).is_none());
         let flags = IFlags::from_bits_retain(self.flags) & IFlags::from_iter(RESTORED_FLAGS);
-        if !xattrs.is_none_or(|xattrs| xattrs.iter().all(has))
+        if !xattrs.is_none_or(|xattrs| xattrs.iter().all(has_xattr))
             || Handle::Open(file)
                 .xattr_names()
                 .split(|byte| *byte == 0)
@@ -416,23 +419,23 @@ impl Attributes {
         same_owner && stat.st_mode & 0o7777 == mode && crate::files::lookup::times(stat).0 == self.mtime
     }
 
-    /// Whether every user who can now read or write the file may also do so with these attributes. A file that an
-    /// earlier restore left unfinished is private and passes.
+    /// Whether every user who can now read or write the file may also do so with these attributes. This holds for a
+    /// file that an earlier restore left unfinished, because only its owner can access it.
     pub(crate) fn permit_current_access(&self, stat: &Stat, target: &Target) -> bool {
         let (intended_owner, mode) = self.effective_owner_and_mode(target);
-        let others = stat.st_mode & 0o077;
-        let is_private = others == 0 && stat.st_uid == target.uid;
+        let group_and_other_bits = stat.st_mode & 0o077;
+        let is_private = group_and_other_bits == 0 && stat.st_uid == target.uid;
         let same_owner = intended_owner.map_or(stat.st_uid == target.uid, |owner| {
             owner == (stat.st_uid, stat.st_gid)
         });
-        is_private || (same_owner && others & !mode == 0)
+        is_private || (same_owner && group_and_other_bits & !mode == 0)
     }
 
     /// The owner that this process would set, if any, and the resulting mode.
     fn effective_owner_and_mode(&self, target: &Target) -> (Option<(u32, u32)>, u32) {
-        let valid = self.uid != u32::MAX && self.gid != u32::MAX;
+        let has_valid_ids = self.uid != u32::MAX && self.gid != u32::MAX;
         let owner = target.owners.local_ids(self.uid, self.gid);
-        if target.is_root && valid {
+        if target.is_root && has_valid_ids {
             (Some(owner), self.mode)
         } else if !target.is_root && owner == (target.uid, target.gid) {
             (None, self.mode)
@@ -448,9 +451,9 @@ impl Attributes {
         chown: impl Fn(Option<Uid>, Option<Gid>) -> rustix::io::Result<()>,
     ) -> rustix::io::Result<bool> {
         // An ID with all bits set means "unchanged" to `chown`.
-        let valid = self.uid != u32::MAX && self.gid != u32::MAX;
+        let has_valid_ids = self.uid != u32::MAX && self.gid != u32::MAX;
         let (uid, gid) = target.owners.local_ids(self.uid, self.gid);
-        if target.is_root && valid {
+        if target.is_root && has_valid_ids {
             match chown(Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid))) {
                 Ok(()) => {
                     target.owners.count(self.uid, self.gid);
@@ -461,14 +464,16 @@ impl Attributes {
                 Err(errno) => return Err(errno),
             }
         }
-        // Any user may choose one of their own groups, and other members of that group depend on it.
-        let has_group =
-            !target.is_root && valid && (chown(None, Some(Gid::from_raw(gid))).is_ok() || gid == target.gid);
-        let same = has_group && uid == target.uid;
-        if !same {
+        // Without root, still try to set the group: a user may choose any of their own groups, and its other members
+        // need it for access.
+        let has_group = !target.is_root
+            && has_valid_ids
+            && (chown(None, Some(Gid::from_raw(gid))).is_ok() || gid == target.gid);
+        let has_owner = has_group && uid == target.uid;
+        if !has_owner {
             target.counts.owners_kept.fetch_add(1, Relaxed);
         }
-        Ok(same)
+        Ok(has_owner)
     }
 
     fn times(&self) -> Timestamps {

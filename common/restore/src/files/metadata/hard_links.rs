@@ -1,4 +1,5 @@
-//! Restores hard links: the first name of a file is created normally, and later names are linked to it.
+//! Restores hard links: the first name of a file is created normally, and later names are linked to it. A *group* here
+//! is the set of names of one file.
 //!
 //! The link source is never trusted by name. It is opened below the target without following symlinks, and must be the
 //! inode that this restore created. If linking fails, or the entries of two names differ, the name is restored as a
@@ -86,6 +87,7 @@ struct State {
     waiting: usize,
     /// Links whose first name could not be created or linked to. Each must be restored again.
     retries: Vec<(Arc<Dir>, Entry)>,
+    /// Whether `GROUPS_MAX` has been reached and reported.
     is_full: bool,
 }
 
@@ -169,12 +171,13 @@ impl HardLinks {
         self.state.lock().waiting < WAITING_MAX
     }
 
-    /// Blocks until another link can be queued. The files that were started must already be queued for the workers.
+    /// Blocks until another link can be queued. The caller must first hand all batched files to the workers, because
+    /// the waiting links depend on them.
     pub(crate) fn wait_for_capacity(&self, check: impl Fn() -> Result<()>) -> Result<()> {
         self.wait(check, |state| state.waiting < WAITING_MAX)
     }
 
-    /// Blocks until no link is waiting, and returns the entries that must be restored again.
+    /// Blocks until no first name is still being written, and returns the entries that must be restored again.
     pub(crate) fn wait_for_pending(&self, check: impl Fn() -> Result<()>) -> Result<Vec<(Arc<Dir>, Entry)>> {
         self.wait(check, |state| state.pending == 0)?;
         Ok(std::mem::take(&mut self.state.lock().retries))
@@ -210,6 +213,7 @@ impl HardLinks {
             flags: attributes.flags,
         });
         loop {
+            // Links are created without the lock, so more may be queued meanwhile. Repeat until none is waiting.
             let waiting = {
                 let mut state = self.state.lock();
                 let state = &mut *state;
@@ -273,6 +277,7 @@ impl HardLinks {
 }
 
 impl State {
+    /// Registers `entry` as the first name of its file, and returns the entry to create.
     fn start_group(&mut self, key: LinkKey, dir: &Dir, entry: Entry) -> Entry {
         if self.groups.len() >= GROUPS_MAX {
             if !std::mem::replace(&mut self.is_full, true) {
@@ -283,10 +288,10 @@ impl State {
             }
             return without_hard_link(entry);
         }
-        let names = entry.attributes.as_ref().and_then(|attrs| attrs.hard_link);
+        let hard_link = entry.attributes.as_ref().and_then(|attrs| attrs.hard_link);
         let group = Group {
             fingerprint: Fingerprint::of(&entry),
-            unseen: names.map_or(0, |link| link.names.saturating_sub(1)),
+            unseen: hard_link.map_or(0, |link| link.names.saturating_sub(1)),
             first: FirstLink::Pending(Vec::new()),
         };
         self.groups.insert(key, group);

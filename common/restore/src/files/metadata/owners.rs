@@ -34,9 +34,7 @@ pub enum Owners {
 /// changes nothing.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Renumbered {
-    /// The user.
     pub uid: (u32, u32),
-    /// The group.
     pub gid: (u32, u32),
 }
 
@@ -63,6 +61,7 @@ struct LocalId {
 struct NameMismatch {
     name: Vec<u8>,
     local_name: Vec<u8>,
+    /// The number of restored entries with this owner.
     entries: AtomicU64,
 }
 
@@ -126,6 +125,7 @@ impl IdMap {
         }
     }
 
+    /// Returns the IDs with a name mismatch, for the report.
     fn in_doubt(&self, is_group: bool) -> impl Iterator<Item = OwnerInDoubt> {
         let mismatches = self
             .0
@@ -188,7 +188,8 @@ impl OwnerMap {
                 AclPrincipal::User(id) => (&self.users, id),
                 AclPrincipal::Group(id) => (&self.groups, id),
             };
-            // The first release did not record names for IDs that occur only in ACLs.
+            // Holdfast's first release did not record names for IDs that occur only in ACLs, so a missing name is not
+            // reported.
             if id_map.has_name(id) {
                 id_map.count(id);
             }

@@ -16,24 +16,24 @@ pub(crate) struct Unlocked {
 }
 
 impl Unlocked {
-    /// Makes a directory writable by its owner. Flags are lifted only if the snapshot has such flags too (`recorded`).
-    /// Otherwise they were set after the backup to protect the directory.
-    pub(crate) fn dir(dir: BorrowedFd<'_>, recorded: u32) -> Self {
-        let flags = Self::flags(dir, recorded).flags;
+    /// Makes a directory writable by its owner. Its protection flags are lifted only if `snapshot_flags` has such a
+    /// flag too. Otherwise they were set after the backup to protect the directory.
+    pub(crate) fn dir(dir: BorrowedFd<'_>, snapshot_flags: u32) -> Self {
+        let flags = Self::flags(dir, snapshot_flags).flags;
         let user = rustix::process::geteuid();
-        let own = (!user.is_root())
+        let owned_stat = (!user.is_root())
             .then(|| fs::fstat(dir).ok())
             .flatten()
             .filter(|stat| stat.st_uid == user.as_raw());
-        let mode = own.map(|stat| Mode::from_raw_mode(stat.st_mode));
+        let mode = owned_stat.map(|stat| Mode::from_raw_mode(stat.st_mode));
         let mode =
             mode.filter(|mode| !mode.contains(Mode::RWXU) && fs::fchmod(dir, *mode | Mode::RWXU).is_ok());
         Self { mode, flags }
     }
 
-    /// Lifts only the flags.
-    pub(crate) fn flags(file: BorrowedFd<'_>, recorded: u32) -> Self {
-        let current = (recorded & PROTECTION_FLAGS.bits() != 0)
+    /// Lifts only the protection flags, on the same condition as for a directory.
+    pub(crate) fn flags(file: BorrowedFd<'_>, snapshot_flags: u32) -> Self {
+        let current = (snapshot_flags & PROTECTION_FLAGS.bits() != 0)
             .then(|| fs::ioctl_getflags(file).ok())
             .flatten();
         let lifted = |current: &IFlags| {
@@ -59,9 +59,13 @@ impl Unlocked {
 
 /// Runs `change` in a directory that already has its final attributes, and preserves them, including its modification
 /// time.
-pub(crate) fn preserving_attributes<T>(dir: BorrowedFd<'_>, recorded: u32, change: impl FnOnce() -> T) -> T {
+pub(crate) fn preserving_attributes<T>(
+    dir: BorrowedFd<'_>,
+    snapshot_flags: u32,
+    change: impl FnOnce() -> T,
+) -> T {
     let before = fs::fstat(dir).map(|stat| lookup::times(&stat).0);
-    let unlocked = Unlocked::dir(dir, recorded);
+    let unlocked = Unlocked::dir(dir, snapshot_flags);
     let outcome = change();
     if let Ok(mtime) = before {
         let times = Timestamps {

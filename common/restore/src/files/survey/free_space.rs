@@ -5,16 +5,16 @@ use crate::{path::shown, plan::DiskSpace};
 use rustix::fs;
 use std::os::fd::BorrowedFd;
 
-/// The unit in which a directory's file system allocates space. It is 1 for those that pack or compress small files.
+/// Returns the unit in which a directory's file system allocates space, or 1 if it may pack or compress small files.
 pub(crate) fn block_size(dir: BorrowedFd<'_>) -> u64 {
-    let found = fs::fstatvfs(dir).ok().filter(|_| has_exact_space(dir));
-    found.map_or(1, |found| found.f_frsize.max(1))
+    let stats = fs::fstatvfs(dir).ok().filter(|_| has_exact_space(dir));
+    stats.map_or(1, |stats| stats.f_frsize.max(1))
 }
 
-/// The number of files that can be created in a directory's file system, if that is fixed.
+/// Returns the number of free inodes in a directory's file system, or `None` unless it has a fixed number of inodes.
 pub(crate) fn free_inodes(dir: BorrowedFd<'_>) -> Option<u64> {
-    let found = fs::fstatvfs(dir).ok().filter(|found| found.f_files > 0)?;
-    matches!(lookup::file_system(dir), Some(magic::EXT | magic::TMPFS)).then_some(found.f_ffree)
+    let stats = fs::fstatvfs(dir).ok().filter(|stats| stats.f_files > 0)?;
+    matches!(lookup::file_system(dir), Some(magic::EXT | magic::TMPFS)).then_some(stats.f_ffree)
 }
 
 /// Whether the file system is known to store data uncompressed, so that space estimates are reliable.
@@ -25,22 +25,23 @@ pub(super) fn has_exact_space(dir: BorrowedFd<'_>) -> bool {
     )
 }
 
-/// The free space of a directory's file system, with no planned writes yet.
-pub(crate) fn disk_space_of(dir: BorrowedFd<'_>, at: &[u8]) -> DiskSpace {
+/// Returns the free space of a directory's file system, with no planned writes yet. `display_path` names it in
+/// messages.
+pub(crate) fn disk_space_of(dir: BorrowedFd<'_>, display_path: &[u8]) -> DiskSpace {
     // Some file systems have no size, or do not report it.
     let free = fs::fstatvfs(dir)
         .ok()
-        .filter(|found| found.f_blocks > 0)
-        .map(|found| {
+        .filter(|stats| stats.f_blocks > 0)
+        .map(|stats| {
             let blocks = if rustix::process::geteuid().is_root() {
-                found.f_bfree
+                stats.f_bfree
             } else {
-                found.f_bavail
+                stats.f_bavail
             };
-            blocks.saturating_mul(found.f_frsize)
+            blocks.saturating_mul(stats.f_frsize)
         });
     DiskSpace {
-        at: shown(at),
+        at: shown(display_path),
         free: free.unwrap_or(u64::MAX),
         is_exact: has_exact_space(dir),
         ..DiskSpace::default()

@@ -23,10 +23,12 @@ pub(super) struct SurveyDir {
     pub(super) device: u64,
     /// The error that prevents creating entries in it, if any.
     pub(super) write_error: Option<Errno>,
+    /// The path in the snapshot.
     pub(super) path: PathLink,
     pub(super) host_path: PathLink,
     pub(super) is_fully_selected: bool,
     pub(super) collisions: Option<RefCell<NameCollisions>>,
+    /// The temporary files of earlier restores, listed on first use.
     pub(super) leftovers: OnceCell<Vec<Vec<u8>>>,
     /// Shared by all directories, so that its reference count is the number of open ones.
     pub(super) open_count: Rc<()>,

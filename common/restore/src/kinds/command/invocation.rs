@@ -89,7 +89,7 @@ impl fmt::Debug for Environment {
     }
 }
 
-/// How a service runs a command: with its own environment, and with output that stays on this host.
+/// How a service runs a command: with a clean environment, and with messages that are kept in a file on this host.
 #[derive(Debug, Clone)]
 pub struct Isolation {
     /// The user's name; `None` keeps the user of this process.
@@ -132,7 +132,9 @@ impl Invocation {
         self.command().map(drop)
     }
 
-    /// Makes the command and all its descendants carry a mark.
+    /// Makes the command and all its descendants carry a mark, by which they can be found later. A shell wrapper stores
+    /// the mark's number in a resource limit (`ulimit -x`) and in an environment variable, which child processes
+    /// inherit.
     pub fn mark(&mut self, Mark(number): Mark) {
         let script = format!("ulimit -S -x {number}; export {MARK_VARIABLE}={number}; exec \"$0\" \"$@\"");
         let program = std::mem::replace(&mut self.line.program, SHELL[0].into());
@@ -154,20 +156,21 @@ impl Invocation {
         };
         let users = Accounts::read(Accounts::USERS).unwrap_or_default();
         let user = users.number(name.as_bytes()).and_then(|uid| {
+            // The lookup uses only the UID; the GID is a placeholder.
             let gid = RunAs { uid, gid: 0 }.login_group()?;
             Some(RunAs { uid, gid })
         });
         let user = user.ok_or_else(|| {
             self.cannot_start(ErrorKind::NotFound, format!("/etc/passwd has no user {name:?}"))
         })?;
-        let own = rustix::process::geteuid();
-        if user.uid == own.as_raw() {
+        let current_uid = rustix::process::geteuid();
+        if user.uid == current_uid.as_raw() {
             return Ok(None);
         }
         // Without CAP_KILL, the command could be started but not cancelled.
         let needed = CapabilitySet::SETUID | CapabilitySet::SETGID | CapabilitySet::KILL;
         let is_capable = rustix::thread::capabilities(None).is_ok_and(|sets| sets.effective.contains(needed));
-        if !(own.is_root() && is_capable) {
+        if !(current_uid.is_root() && is_capable) {
             let reason = "`user` requires an agent that runs as root with CAP_SETUID, CAP_SETGID and CAP_KILL; \
                           add them to CapabilityBoundingSet with `systemctl edit holdfast-agent`";
             return Err(self.cannot_start(ErrorKind::Denied, reason));

@@ -22,7 +22,8 @@ use tokio::{io::AsyncReadExt as _, net::unix::pipe::Receiver, runtime::Runtime};
 
 /// How often cancellation, the deadline and the exit status are checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Maximum number of bytes kept from the end of a command's messages. This is also the capacity of a pipe.
+/// Maximum number of bytes kept from the end of a command's messages (its standard error). This is also the capacity of
+/// a pipe.
 const MESSAGES_MAX: usize = 64 << 10;
 /// How long a background process may keep the output of a finished command open without writing to it.
 const BACKGROUND_IDLE_MAX: Duration = Duration::from_secs(30);
@@ -94,7 +95,8 @@ impl Process {
         let pipe = || -> io::Result<(Receiver, PipeWriter)> {
             let (reader, writer) = io::pipe()?;
             if let Some(user) = user {
-                // Lets the command open /dev/stdout. Only that needs CAP_CHOWN.
+                // Lets the command open /dev/stdout. The change needs CAP_CHOWN, and a failure is ignored because the
+                // pipe itself still works.
                 let _ = fchown(&writer, Some(user.uid), Some(user.gid));
             }
             let _context = runtime.enter();
@@ -162,7 +164,8 @@ impl Process {
                 if self.stdout.is_none() {
                     return Ok(0);
                 }
-                // That process might still write data, so the output cannot be accepted as complete.
+                // The command has exited, but a background process still has the pipe open. It might write more data,
+                // so the output cannot be accepted as complete.
                 if exited_at.get_or_insert_with(Instant::now).elapsed() >= BACKGROUND_IDLE_MAX {
                     return Err(self.error(ErrorKind::Io, &format!("has exited, but {OUTPUT_LEFT_OPEN}")));
                 }
@@ -180,7 +183,8 @@ impl Process {
         Ok(())
     }
 
-    /// Whether the command, or the last program of its shell, was ended by SIGTERM, SIGKILL, SIGINT or SIGHUP.
+    /// Whether the command, or the last program of its shell, was ended by SIGTERM, SIGKILL, SIGINT or SIGHUP. A shell
+    /// reports this as an exit status of 128 plus the signal's number.
     #[must_use]
     pub fn was_terminated(&self) -> bool {
         let Ok(Some(status)) = self.group.leader_status() else {
@@ -207,6 +211,7 @@ impl Process {
 
     /// A note about a command that has succeeded, if it wrote messages.
     pub fn messages_note(&mut self) -> Option<String> {
+        // Only the message is used, so the kind does not matter.
         let note = self.error(ErrorKind::Io, "succeeded but wrote to standard error");
         (!self.messages.is_empty()).then_some(note.message)
     }
@@ -308,6 +313,7 @@ impl Drop for Process {
             && matches!(child.try_wait(), Ok(None))
         {
             tracing::warn!("{} is still running after SIGKILL", self.label);
+            // Reap the child in the background, so that the drop does not block.
             let _ = std::thread::Builder::new().spawn(move || child.wait());
         }
         self.save_messages();

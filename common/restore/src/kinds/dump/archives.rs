@@ -60,7 +60,8 @@ impl Dump {
             .all(|name| existing.contains(name)))
     }
 
-    /// Downloads and verifies an archive for `work`. A parallel restore needs a seekable file.
+    /// Downloads and verifies the archive of `source`, runs `work` on it and removes it. The archive is stored in a
+    /// file because a parallel restore needs to seek.
     pub fn with_archive<T>(
         &self,
         job: &mut RestoreJob<'_>,
@@ -126,6 +127,7 @@ fn download(job: &mut RestoreJob<'_>, source: &str) -> Result<PathBuf> {
     Ok(path)
 }
 
+/// A file writer that reports progress and fails once the restore is cancelled.
 struct Download<'d> {
     file: File,
     options: &'d RestoreOptions,

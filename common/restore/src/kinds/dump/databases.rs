@@ -159,7 +159,8 @@ fn check_extensions(client: &Client, source: &Database) -> Result<()> {
     Err(DumpError::new(ErrorKind::Unsupported, message).into())
 }
 
-/// Checks every database before the first one is changed.
+/// Selects the databases to restore and checks all of them, so that a conflict is found before the first one is
+/// changed.
 fn plan<'s>(client: &Client, dump: &'s Dump, options: &'s Options) -> Result<Vec<Step<'s>>> {
     let sources = match &options.database {
         Some(name) => std::slice::from_ref(dump.manifest.database(name)?),
@@ -177,9 +178,10 @@ fn plan<'s>(client: &Client, dump: &'s Dump, options: &'s Options) -> Result<Vec
                 DumpError::invalid(format!("a database name must have 1 to {NAME_LEN_MAX} bytes")).into(),
             );
         }
+        // The number of sessions in the database, or `None` if it does not exist.
         let sessions = database::sessions(client, name)?;
         let problem = match sessions {
-            // Usually `postgres` and `template1`.
+            // A full restore skips empty databases that the target already has, usually `postgres` and `template1`.
             Some(_) if source.is_empty && options.database.is_none() => continue,
             None if is_rows_only => {
                 Some("does not exist, and the dump contains rows only; create its tables first")

@@ -51,8 +51,8 @@ impl PhysicalTableRestorer {
         Ok(report)
     }
 
-    /// Connects to the scratch server as a superuser. Any role can look up a superuser's name, but the first login
-    /// needs a known role.
+    /// Connects to the scratch server as a superuser. The superuser's name is unknown, so this first logs in as the
+    /// target's user or as `postgres` to look it up.
     fn connect_superuser(
         &self,
         job: &RestoreJob<'_>,
@@ -95,7 +95,8 @@ impl Restorer for PhysicalTableRestorer {
     }
 }
 
-/// An interrupted directory restore can be resumed, but a scratch directory is removed.
+/// Drops the advice to resume from an interruption error. The advice does not apply, because the scratch directory is
+/// removed.
 fn without_resume_hint(error: RestoreError) -> RestoreError {
     match error {
         RestoreError::Interrupted => DumpError::cancelled().into(),
@@ -123,12 +124,13 @@ pub(super) fn from_dump(
     let (_scratch, client) = restorer
         .start_scratch(job, dump, &[(database, SCRATCH_DATABASE)])
         .map_err(without_resume_hint)?;
-    // A function that needs a search path must not block an unrelated table. The scratch server has nothing to protect.
+    // Default to a search path, so that a function that needs one does not block the restore of an unrelated table.
+    // This is safe because the scratch server has nothing to protect.
     let mut options = restorer.options.clone();
     options.search_path.get_or_insert_with(|| "public".into());
     let notes = dump.with_archive(job, &client, database, &options, |archive| {
         match restorer.condition {
-            // The condition may refer to other tables.
+            // The condition may refer to other tables, so load the whole database.
             Some(_) => archive.restore(SCRATCH_DATABASE, false).map(|_| Vec::new()),
             None => archive.extract_table(SCRATCH_DATABASE, name),
         }
@@ -149,7 +151,8 @@ pub(super) fn from_dump(
     Ok(report)
 }
 
-/// Returns the name of the source database and a client for the target database. Each defaults to the other.
+/// Returns the name of the source database and a client for the target database. If only one of the two is named, the
+/// other has the same name.
 fn connect_target(
     restorer: &DumpRestorer,
     job: &RestoreJob<'_>,

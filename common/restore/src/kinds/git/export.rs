@@ -125,10 +125,10 @@ pub(super) fn reference(
         ));
     }
     transfer(&copy, &wanted, &git)?;
-    let mut stored = wanted.name.clone();
-    if resolve(&git, &stored)?.is_some_and(|current| current != wanted.object) {
+    let mut stored_name = wanted.name.clone();
+    if resolve(&git, &stored_name)?.is_some_and(|current| current != wanted.object) {
         let snapshot = job.snapshot.root().clear.snapshot;
-        stored = wanted
+        stored_name = wanted
             .name
             .replacen("refs/", &format!("refs/restored/{snapshot}/"), 1);
         notes.push(format!(
@@ -136,17 +136,17 @@ pub(super) fn reference(
             wanted.name
         ));
     }
-    if resolve(&git, &stored)?.as_ref() != Some(&wanted.object) {
+    if resolve(&git, &stored_name)?.as_ref() != Some(&wanted.object) {
         // An empty old value makes the update fail if the ref was created in the meantime.
-        git.run(&["update-ref", "--no-deref", &stored, &wanted.object, ""])?;
+        git.run(&["update-ref", "--no-deref", &stored_name, &wanted.object, ""])?;
     }
-    if is_new && stored.starts_with("refs/heads/") {
-        git.run(&["symbolic-ref", "HEAD", &stored])?;
+    if is_new && stored_name.starts_with("refs/heads/") {
+        git.run(&["symbolic-ref", "HEAD", &stored_name])?;
     }
     fs::syncfs(&target.fd).map_err(target.error("sync", ""))?;
     let summary = format!(
         "restored {} at {} to {}",
-        escape(&stored),
+        escape(&stored_name),
         wanted.object,
         job.dir.display()
     );
@@ -158,6 +158,7 @@ fn check_source(job: &mut RestoreJob<'_>, repository: &Repository) -> Result<Vec
     let entries = job
         .snapshot
         .list_blocking(job.opener, repository.path.as_bytes())?;
+    // The second of the `totals` is the size in bytes.
     let has_data = |name: &[u8]| {
         (entries.iter())
             .any(|found| found.entry.name == name && crate::read::wanted::totals(&found.entry).1 > 0)
@@ -182,14 +183,15 @@ fn check_source(job: &mut RestoreJob<'_>, repository: &Repository) -> Result<Vec
 }
 
 fn open_temporary(path: &Path) -> Result<Dir> {
-    let passable = fs::Mode::from_raw_mode(0o711);
-    let opened = holdfast_fs::Named::find(path).and_then(|named| named.make(passable, passable));
+    let traversable = fs::Mode::from_raw_mode(0o711);
+    let opened = holdfast_fs::Named::find(path).and_then(|named| named.make(traversable, traversable));
     Ok(Dir {
         fd: opened.map_err(io_error("open", path))?,
         path: path.into(),
     })
 }
 
+/// Opens the existing repository of an in-place restore. Refuses one in which running Git would be unsafe.
 fn open_repository(job: &RestoreJob<'_>) -> Result<Dir> {
     let refused = |reason| RestoreError::Target {
         target: job.dir.display().to_string(),
@@ -220,10 +222,12 @@ fn open_repository(job: &RestoreJob<'_>) -> Result<Dir> {
 fn owner_git(job: &RestoreJob<'_>, dir: &Dir) -> Result<Git> {
     let mut git = Git::new(&dir.entry(""), &job.options.cancel);
     git.account = dir.unprivileged_owner();
+    // Mask the group and other permissions that the directory lacks, and always write access for others.
     git.umask = !fs::fstat(&dir.fd).map_err(dir.error("read", ""))?.st_mode & 0o077 | 0o002;
     Ok(git)
 }
 
+/// Copies the history of `wanted` from the work copy into `destination`, as one Git pack.
 fn transfer(copy: &WorkCopy<'_>, wanted: &Ref, destination: &Git) -> Result<()> {
     let revisions = memory_file(format!("{}\n", wanted.object).as_bytes());
     let revisions = revisions.map_err(copy.private.error("create", "revisions"))?;
@@ -242,7 +246,7 @@ fn transfer(copy: &WorkCopy<'_>, wanted: &Ref, destination: &Git) -> Result<()> 
         .map(drop)
 }
 
-/// Accepts a full ref name, or the name of a branch or tag.
+/// Looks up a ref by its full name, or by the name of a branch or tag.
 fn find_ref(git: &Git, name: &str) -> Result<Ref> {
     let candidates = if name.starts_with("refs/") {
         vec![name.into()]
@@ -268,7 +272,8 @@ fn find_ref(git: &Git, name: &str) -> Result<Ref> {
     }
 }
 
-/// `name` begins with `refs/`, so Git cannot take it for an option.
+/// Returns the object that a ref points to, or `None` if the ref does not exist. `name` begins with `refs/`, so Git
+/// cannot take it for an option.
 fn resolve(git: &Git, name: &str) -> Result<Option<String>> {
     match git.line(&["show-ref", "--verify", "--hash", name]) {
         Err(cause) if cause.kind() == ErrorKind::Findings => Ok(None),

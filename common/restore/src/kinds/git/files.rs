@@ -34,7 +34,8 @@ pub(super) fn restore(
     {
         match dissociate(job, repository, base, target, resumes) {
             Ok(added) => report.add(added),
-            // The problem is reported for the repository, and must not stop the others.
+            // If the backup of this repository was incomplete, the caller reports that. The error must not stop the
+            // other repositories.
             Err(cause) if cause.is_local() && repository.problem.is_some() => {}
             Err(cause) if cause.is_local() => report.problems.add(problem(repository, &cause)),
             Err(cause) => return Err(cause),
@@ -112,13 +113,15 @@ fn dissociate(
         path: target.path.join(path),
     };
     let mut existing = objects.names()?;
-    // An earlier attempt may have created directories without changing their owner.
+    // An earlier attempt may have created directories without changing their owner, so a resumed restore treats all
+    // directories as new.
     existing.retain(|name| !resumes || objects.open_dir(name).is_err());
     let mut report = RestoreReport::default();
     for alternate in &repository.alternates {
         report.add(write(job, alternate, &[], &objects, Some(IfExists::Keep))?);
     }
-    // New directories have the owner of the origin, but this repository's owner must be able to write to them.
+    // New directories have the owner of the repository that lent the objects, but this repository's owner must be able
+    // to write to them.
     let stat = fs::fstat(&objects.fd).map_err(objects.error("read", ""))?;
     for name in objects.names()?.iter().filter(|name| !existing.contains(name)) {
         let dir = objects.open_dir(name)?;
@@ -149,6 +152,7 @@ fn write(
     files::run(job.opener, &job.snapshot, &destination, &options)
 }
 
+/// The options for the file restore. With `if_exists`, the restore is in place.
 fn options(
     job: &RestoreJob<'_>,
     base: &str,

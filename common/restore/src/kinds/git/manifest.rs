@@ -1,6 +1,7 @@
 //! The layout of a Git snapshot, and its list of repositories.
 //!
-//! Each root is a tree that contains the Git directories below it as plain files.
+//! A *root* is a directory that was searched for repositories. The snapshot has the Git directories below it as plain
+//! files.
 
 use super::{error, list};
 use crate::{Result, restorer::RestoreJob};
@@ -8,7 +9,7 @@ use holdfast_core::{ErrorKind, escape};
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 
-/// Contains the trees that are not paths on the host.
+/// The directory of the snapshot for content that has no path on the host.
 pub const RESERVED_DIR: &str = "/holdfast-git";
 /// The [`Manifest`], as JSON.
 pub const PATH: &str = "/holdfast-git/repositories.json";

@@ -126,6 +126,7 @@ impl Git {
     }
 
     fn command(&self) -> Command {
+        // Git is started through a shell in order to set its umask.
         let shell = Path::new("/bin/sh");
         let mut command = (self.account).map_or_else(
             || Command::new(shell),
@@ -163,7 +164,8 @@ impl Git {
         command
     }
 
-    /// Waits for Git. It is stopped with SIGTERM, so that it removes its lock files.
+    /// Waits for Git to exit. On cancellation, a timeout or too much output, stops it with SIGTERM, so that it removes
+    /// its lock files.
     fn wait(&self, name: &str, child: Child, outputs: [&File; 2]) -> Result<ExitStatus> {
         let started = Instant::now();
         let too_large = || {
@@ -205,7 +207,8 @@ fn contents(file: &File) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// The first messages on one line. `git fsck` reports missing objects on standard output.
+/// Joins Git's first messages into one line for an error. Includes standard output, where `git fsck` reports missing
+/// objects.
 fn quote(stderr: &[u8], stdout: &[u8]) -> String {
     let lines = [stderr, stdout]
         .into_iter()

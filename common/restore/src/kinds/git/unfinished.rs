@@ -10,7 +10,7 @@ const MARKER: &str = "holdfast-restore-unfinished";
 /// A new ext4 file system contains this directory.
 const LOST_AND_FOUND: &str = "lost+found";
 
-/// The marker of one restore.
+/// The content of the marker file for one restore.
 pub(super) struct Marker(String);
 
 impl Marker {
@@ -97,6 +97,7 @@ pub(super) fn in_place_refused() -> RestoreError {
     )
 }
 
+/// Whether `dir` contains nothing but the marker and `lost+found`.
 fn is_unused(dir: &Dir) -> Result<bool> {
     Ok(dir
         .names()?

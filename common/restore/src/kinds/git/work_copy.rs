@@ -15,7 +15,8 @@ use std::{
     path::PathBuf,
 };
 
-/// No distribution allocates this ID. Services that run as `nobody` could read and alter the copy.
+/// The unprivileged account that runs Git. No distribution allocates this ID. `nobody` is not used, because services
+/// that run as that user could read and alter the copy.
 const UNUSED_ACCOUNT: RunAs = RunAs {
     uid: 65531,
     gid: 65531,
@@ -41,7 +42,7 @@ pub(super) enum Contents {
     History,
 }
 
-/// The copy is deleted when this value is dropped.
+/// A temporary copy of a repository, which is deleted when this value is dropped.
 pub(super) struct WorkCopy<'p> {
     pub git: Git,
     /// The Git directory.
@@ -119,6 +120,7 @@ impl<'p> WorkCopy<'p> {
                 .map_err(private.error("change the mode of", ""))?;
         }
         let real_path = holdfast_fs::place_of(&self.dir.fd).map_err(self.dir.error("resolve", ""))?;
+        // `git -C DIR version` only tests whether the account can enter the directory.
         match self.git.run(&["-C", &real_path.to_string_lossy(), "version"]) {
             Err(cause) if cause.kind() == ErrorKind::Findings => Err(error(
                 ErrorKind::Denied,
@@ -187,7 +189,8 @@ fn as_corrupt(cause: RestoreError) -> RestoreError {
     }
 }
 
-/// Malformed author lines, which old tools and importers wrote. Such commits are restored exactly and work as before.
+/// The `git fsck` findings that are ignored: malformed author lines, which old tools and importers wrote. Such commits
+/// are restored exactly and work as before.
 const HARMLESS_DEFECTS: [&str; 10] = [
     "badDate",
     "badDateOverflow",
@@ -201,7 +204,8 @@ const HARMLESS_DEFECTS: [&str; 10] = [
     "zeroPaddedDate",
 ];
 
-/// Retains only the format and the severities of `git fsck` from the output of `git config --null --list`.
+/// Generates the copy's configuration. Of `original`, the output of `git config --null --list`, it retains only the
+/// repository format and the severities of `git fsck`.
 fn safe_config(original: &str, is_partial_clone: bool) -> String {
     let mut config = String::from("[fsck]\n");
     for defect in HARMLESS_DEFECTS {

@@ -79,9 +79,9 @@ pub(super) fn run(
     request: &Request,
     options: &RestoreOptions,
 ) -> Result<PostgresReport> {
-    let size = backup.manifest.wal_segment_size;
+    let segment_size = backup.manifest.wal_segment_size;
     let request = &Request {
-        recover_to: (request.recover_to.as_ref()).map(|to| to.with_streamed_segments(size)),
+        recover_to: (request.recover_to.as_ref()).map(|to| to.with_streamed_segments(segment_size)),
         ..request.clone()
     };
     let tablespaces = plan::targets(&backup.manifest, request)?;
@@ -134,8 +134,10 @@ pub(super) fn run(
         renumbered,
         report: RestoreReport::default(),
     };
-    // A dry run lists missing content instead.
+    // Check that the backup's content exists before a cluster is overwritten. A dry run skips this check, because its
+    // report lists missing content.
     let checks_content = plan.begin == StartMode::Replace && !request.accept_loss && !options.dry_run;
+    // Both checks use the results of a silent dry run.
     if request.checks_space || checks_content {
         let dry_run = RestoreOptions {
             dry_run: true,
@@ -168,7 +170,7 @@ pub(super) fn run(
         }
     }
     let (mut wal_aside, mut wal_tablespaces, mut last_commit_at) = (None, Vec::new(), None);
-    let mut is_intact = false;
+    let mut is_wal_intact = false;
     let complete = if options.dry_run {
         restore.preview(opener)?;
         restore.check_start(opener, old_wal.as_ref())?;
@@ -178,6 +180,7 @@ pub(super) fn run(
         let (locked_dir, phase) =
             LockedDataDir::begin(&plan, backup.manifest.system_id, request.allowed.as_ref())?;
         let separate_wal_dir = directory::open_if_separate(locked_dir.dir(), owner, request.allowed.as_ref());
+        // The files of the replaced cluster have not been moved aside yet.
         if phase == Phase::Aside {
             wal_aside =
                 restore.set_aside(opener, &locked_dir, separate_wal_dir.as_ref(), old_wal.as_mut())?;
@@ -191,7 +194,7 @@ pub(super) fn run(
         let survey = early_survey.map_or_else(survey_placed_wal, Ok)?;
         wal_tablespaces.extend(wal_tablespaces::external_tablespaces(&survey).cloned());
         last_commit_at = loss::last_commit_at(&survey, &backup.manifest, restore.recovery_path);
-        is_intact = survey.wal_break().is_none();
+        is_wal_intact = survey.wal_break().is_none();
         restore.restore_files(opener, &locked_dir, &survey)?;
         let is_complete = restore.report.problems.count == 0;
         if is_complete {
@@ -215,8 +218,9 @@ pub(super) fn run(
         is_complete
     };
     let ClusterRestore { report, notes, .. } = restore;
+    // `complete_at` is reported only if the WAL was checked and has no break.
     let recovery_path = recovery_path.map(|recovery_path| RecoveryPath {
-        complete_at: recovery_path.complete_at.filter(|_| is_intact),
+        complete_at: recovery_path.complete_at.filter(|_| is_wal_intact),
         ..recovery_path
     });
     Ok(PostgresReport {
@@ -239,7 +243,8 @@ fn replaced_files(plan: &Plan) -> Result<Replaced> {
         StartMode::Resume => target_dir::open_existing(&plan.dir, None)?,
     };
     let phase = dir.map_or(Ok(None), |dir| Marker::phase_in(dir.as_fd()))?;
-    // From this phase on, the WAL in the directory was written by the restore itself.
+    // In the phase `Place`, the old WAL has been moved aside, so any WAL in the directory was written by the restore
+    // itself and can be replaced.
     Ok(if phase == Some(Phase::Place) {
         Replaced::FilesAndWal
     } else {
@@ -264,7 +269,7 @@ struct ClusterRestore<'w> {
 
 impl ClusterRestore<'_> {
     /// The last steps before the first write: reads the saved configuration and, if a cluster is replaced, checks the
-    /// WAL.
+    /// WAL. Returns the configuration and the survey of that WAL.
     fn prepare(
         &self,
         opener: &mut BlobOpener,
@@ -276,8 +281,8 @@ impl ClusterRestore<'_> {
         Ok((saved, early_survey.transpose()?))
     }
 
-    /// The final checks of a dry run. Missing content is already in the report, and would only fail these steps with a
-    /// vaguer message.
+    /// The final checks of a dry run. `prepare` is skipped if content is missing: the report already lists that
+    /// content, and `prepare` would only fail with a vaguer message.
     fn check_start(&self, opener: &mut BlobOpener, old_wal: Option<&OldWal>) -> Result<()> {
         if self.report.problems.count == 0 {
             self.prepare(opener, old_wal)?;
@@ -302,29 +307,30 @@ impl ClusterRestore<'_> {
     }
 
     /// Moves aside the files that only the replaced cluster has. Returns the new location of its WAL.
+    /// `separate_wal_dir` is the directory to which `pg_wal` links, if any.
     fn set_aside(
         &mut self,
         opener: &mut BlobOpener,
         locked_dir: &LockedDataDir,
-        separate: Option<&OwnedFd>,
+        separate_wal_dir: Option<&OwnedFd>,
         old_wal: Option<&mut OldWal>,
     ) -> Result<Option<PathBuf>> {
         locked_dir.disable(self.plan)?;
-        let kept = user_files::set_aside(
+        let notes = user_files::set_aside(
             opener,
             self.snapshot,
             (locked_dir.dir(), &self.plan.dir),
             self.owner,
         )?;
-        self.notes.extend(kept);
-        if separate.is_none() && directory::is_link(locked_dir.dir()) {
+        self.notes.extend(notes);
+        if separate_wal_dir.is_none() && directory::is_link(locked_dir.dir()) {
             self.notes.push(Note {
                 text: "pg_wal is now a plain directory: its link did not point to a directory that belongs to the \
                      cluster's owner and that this restore may write to".into(),
                 next: "stop the server, move pg_wal to its disk, and link it again".into(),
             });
         }
-        let name = directory::set_aside(locked_dir.dir(), separate, self.owner)?;
+        let name = directory::set_aside(locked_dir.dir(), separate_wal_dir, self.owner)?;
         if let (Some(name), Some(old_wal)) = (&name, old_wal) {
             old_wal.set_replaced_dir(
                 directory::open_following_links(locked_dir.dir(), name)
@@ -340,11 +346,11 @@ impl ClusterRestore<'_> {
         &mut self,
         opener: &mut BlobOpener,
         locked_dir: &LockedDataDir,
-        separate: Option<OwnedFd>,
+        separate_wal_dir: Option<OwnedFd>,
         old_wal: Option<&OldWal>,
     ) -> Result<OwnedFd> {
-        let (is_separate, name) = (separate.is_some(), directory::NAME.as_bytes());
-        let wal = separate.map_or_else(|| files::make_dir(locked_dir.dir(), name), Ok)?;
+        let (is_separate, name) = (separate_wal_dir.is_some(), directory::NAME.as_bytes());
+        let wal = separate_wal_dir.map_or_else(|| files::make_dir(locked_dir.dir(), name), Ok)?;
         directory::clear(wal.as_fd())?;
         files::make_dir(wal.as_fd(), directory::ARCHIVE_STATUS)?;
         let handle = open_dir(&wal, b"").map_err(failed("enter", name))?;
@@ -367,6 +373,7 @@ impl ClusterRestore<'_> {
         let (plan, owner) = (self.plan, self.owner);
         let wal_tablespaces = WalTablespaces::check(plan, survey, self.request);
         let break_note = loss::refuse_break(survey, self.request);
+        // If the WAL is refused, leave an initially empty target empty.
         if (wal_tablespaces.is_err() || break_note.is_err()) && plan.begin == StartMode::Fresh {
             locked_dir.roll_back()?;
         }
@@ -376,7 +383,7 @@ impl ClusterRestore<'_> {
             what: "the backup's pg_control".into(),
             source,
         })?;
-        // This must precede removing the links that identify these locations as this cluster's.
+        // Clear these locations first. The links that identify them as this cluster's are removed below.
         wal_tablespaces.clear(&control.version.tablespace_directory())?;
         let dir = Destination::handle(&plan.dir, locked_dir.handle()?);
         locked_dir.link_tablespaces(&plan.tablespaces, owner)?;
@@ -428,7 +435,8 @@ impl ClusterRestore<'_> {
 
     /// The dry run: counts all trees and the files that would be deleted.
     fn preview(&mut self, opener: &mut BlobOpener) -> Result<()> {
-        // WAL that was archived after a key rotation needs a newer key than the base backup.
+        // Check that the journal's pages can be opened. WAL that was archived after a key rotation needs a newer key
+        // than the base backup.
         if let (Some(recovery_path), Some(to)) = (self.recovery_path, &self.request.recover_to) {
             for name in recovery_path
                 .files
@@ -458,7 +466,7 @@ impl ClusterRestore<'_> {
         &mut self,
         opener: &mut BlobOpener,
         target: &TablespaceTarget,
-        to: &Destination,
+        destination: &Destination,
     ) -> Result<()> {
         let tree = tablespace_tree(target.oid);
         let mut options = self.tree_options(&tree);
@@ -468,13 +476,14 @@ impl ClusterRestore<'_> {
             options.delete = !options.paths.is_empty();
         }
         options.on_removal = self.options.on_removal.with_prefix(&target.dir);
-        self.restore_tree(opener, to, &options)
+        self.restore_tree(opener, destination, &options)
     }
 
+    /// Restores the data directory's tree. The top-level names in `kept` are neither written nor deleted.
     fn restore_data_dir(
         &mut self,
         opener: &mut BlobOpener,
-        to: &Destination,
+        destination: &Destination,
         kept: Vec<Vec<u8>>,
     ) -> Result<()> {
         let mut options = self.tree_options(DATA);
@@ -499,17 +508,17 @@ impl ClusterRestore<'_> {
             .except
             .extend(planned.map(|oid| components(&[b"pg_tblspc", oid.as_bytes()])));
         options.delete = self.plan.begin != StartMode::Fresh;
-        self.restore_tree(opener, to, &options)
+        self.restore_tree(opener, destination, &options)
     }
 
-    fn restore_backup_wal(&mut self, opener: &mut BlobOpener, to: &Destination) -> Result<()> {
+    fn restore_backup_wal(&mut self, opener: &mut BlobOpener, destination: &Destination) -> Result<()> {
         let mut options = self.tree_options(WAL);
         options.except = vec![vec![b"archive_status".to_vec()]];
-        self.restore_tree(opener, to, &options)
+        self.restore_tree(opener, destination, &options)
     }
 
-    /// Restores the WAL from the end of the backup to the target: from the archive, and from the replaced cluster if
-    /// only it has a segment.
+    /// Restores the WAL from the end of the backup to the target. It comes from the archive, except for the files that
+    /// only the replaced cluster has.
     fn restore_later_wal(
         &mut self,
         opener: &mut BlobOpener,
@@ -536,6 +545,7 @@ impl ClusterRestore<'_> {
             }
         }
         let manifest = &self.backup.manifest;
+        // The WAL summarizer also reads the last segment of each earlier timeline.
         if manifest.version >= SUMMARIZE_WAL_SINCE {
             for switch in &recovery_path.switches {
                 placement::complete_timeline(*switch, manifest.wal_segment_size, wal)?;
@@ -567,11 +577,11 @@ impl ClusterRestore<'_> {
     fn restore_tree(
         &mut self,
         opener: &mut BlobOpener,
-        to: &Destination,
+        destination: &Destination,
         options: &RestoreOptions,
     ) -> Result<()> {
         check_cancelled(&self.options.cancel)?;
-        let report = crate::files::run(opener, self.snapshot, to, options)?;
+        let report = crate::files::run(opener, self.snapshot, destination, options)?;
         self.report.add(report);
         Ok(())
     }

@@ -68,26 +68,26 @@ impl Backup {
     }
 
     fn read(opener: &mut BlobOpener, snapshot: &Snapshot) -> Result<Option<Self>> {
-        let has = |path: &str| has_tree(snapshot, path);
-        if !(has(DATA) && has(WAL) && has(BACKUP)) {
+        let contains_tree = |path: &str| has_tree(snapshot, path);
+        if !(contains_tree(DATA) && contains_tree(WAL) && contains_tree(BACKUP)) {
             return Ok(None);
         }
-        let mut file =
+        let mut read_file =
             |name: &str, max| snapshot.read_small(opener, format!("{BACKUP}/{name}").as_bytes(), max);
-        let Some(manifest) = file("backup.json", MANIFEST_MAX)? else {
+        let Some(manifest) = read_file("backup.json", MANIFEST_MAX)? else {
             return Ok(None);
         };
         let Some(manifest) = Manifest::parse(&manifest)? else {
             return Ok(None);
         };
         let missing = |what: &str| PostgresError::bad(format!("it has no {what}"));
-        let label = file("backup_label", PG_BACKUP_LABEL_MAX)?.ok_or_else(|| missing("backup_label"))?;
-        let map = file("tablespace_map", PG_TABLESPACE_MAP_MAX)?;
-        let control = file("pg_control", CONTROL_FILE_LEN)?.ok_or_else(|| missing("pg_control"))?;
+        let label = read_file("backup_label", PG_BACKUP_LABEL_MAX)?.ok_or_else(|| missing("backup_label"))?;
+        let map = read_file("tablespace_map", PG_TABLESPACE_MAP_MAX)?;
+        let control = read_file("pg_control", CONTROL_FILE_LEN)?.ok_or_else(|| missing("pg_control"))?;
         let is_of_standby = check_label(&label, &manifest)?;
         check_control(&control, &manifest)?;
         for tablespace in manifest.tablespaces.iter().filter(|t| t.is_outside()) {
-            if !has(&tablespace_tree(tablespace.oid)) {
+            if !contains_tree(&tablespace_tree(tablespace.oid)) {
                 return Err(missing(&format!("content of tablespace {}", tablespace.name)).into());
             }
         }

@@ -56,7 +56,8 @@ impl DataDir {
         })
     }
 
-    /// Opens `pg_wal`, the only entry that may be a symlink. There, too, only the owner's own files are read.
+    /// Opens `pg_wal`, the only entry that may be a symlink. As in the data directory, only files of the data
+    /// directory's owner can be read through the result.
     pub(super) fn wal(&self) -> Result<Self> {
         let path = self.path.join(directory::NAME);
         let dir = directory::open_following_links(self.dir.as_fd(), directory::NAME)
@@ -106,6 +107,7 @@ impl DataDir {
         self.read_from(name, |len| Ok(len.saturating_sub(max)), max)
     }
 
+    /// Reads up to `max` bytes. `from` computes the start offset from the file's length.
     fn read_from(
         &self,
         name: &str,
@@ -158,8 +160,8 @@ impl DataDir {
         files::write(self.dir.as_fd(), name.as_bytes(), bytes, owner)
     }
 
-    /// Fails if another user could swap this directory for a different one, which would then be started as this
-    /// directory's owner.
+    /// Fails if another user could replace this directory or one of its ancestors. A server would then be started from
+    /// that user's files, as this directory's owner. Checked only when running as root.
     pub(super) fn refuse_replaceable(&self) -> Result<()> {
         const STICKY: u32 = 0o1000;
         if !rustix::process::geteuid().is_root() {
@@ -171,9 +173,11 @@ impl DataDir {
         let mut dir = fs::openat(&self.dir, "..", flags, Mode::empty()).map_err(failed)?;
         loop {
             let parent = fs::fstat(&dir).map_err(failed)?;
+            // Only the root directory is its own parent.
             if (parent.st_dev, parent.st_ino) == (current.st_dev, current.st_ino) {
                 return Ok(());
             }
+            // Write access for the group is harmless if the group is root's or the owner's.
             let untrusted_write_bits = if [0, self.owner.gid].contains(&parent.st_gid) {
                 0o002
             } else {

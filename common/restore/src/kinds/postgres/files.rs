@@ -22,7 +22,8 @@ pub(super) const LOST_AND_FOUND: &[u8] = holdfast_postgres::LOST_AND_FOUND;
 pub(super) struct Owner {
     pub(super) uid: u32,
     pub(super) gid: u32,
-    /// A server starts only with directory mode 0700, or 0750 if `initdb` allowed group access.
+    /// Whether the group may read the cluster. A server starts only with directory mode 0700, or 0750 if `initdb`
+    /// allowed group access.
     pub(super) group_reads: bool,
 }
 

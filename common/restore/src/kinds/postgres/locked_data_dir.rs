@@ -35,7 +35,8 @@ pub(super) struct LockedDataDir {
 }
 
 impl LockedDataDir {
-    /// Creates the directory if necessary, and writes the marker that shows that a restore has begun.
+    /// Creates the directory if necessary, and writes the marker that shows that a restore has begun. Also returns the
+    /// phase to continue with: `Aside` if the replaced cluster's files must still be moved aside, otherwise `Place`.
     ///
     /// # Errors
     /// `Conflict` if another restore is using the directory, or if it has changed since it was inspected.
@@ -112,8 +113,8 @@ impl LockedDataDir {
     /// in that case.
     pub(super) fn disable(&self, plan: &Plan) -> Result<()> {
         if let Err(error) = self.move_control_file_aside(plan) {
-            // Without a control file, only the marker identifies the cluster, so it is kept for the next restore to
-            // resume.
+            // Remove the marker only if the cluster still has its control file. Otherwise only the marker identifies
+            // the cluster, and the next restore needs it to resume.
             if fs::statat(&self.dir, "global/pg_control", AtFlags::SYMLINK_NOFOLLOW).is_ok() {
                 // Best effort: the marker has no effect in a complete cluster.
                 let _ = files::remove(self.dir(), marker::NAME.as_bytes());
@@ -123,7 +124,7 @@ impl LockedDataDir {
         Ok(())
     }
 
-    /// Returns an initially empty directory to that state, provided that only WAL has been written.
+    /// Empties a directory that was empty before the restore. Only WAL may have been written to it.
     pub(super) fn roll_back(&self) -> Result<()> {
         let wal = make_dir(self.dir(), directory::NAME.as_bytes())?;
         directory::clear(wal.as_fd())?;
@@ -155,8 +156,8 @@ impl LockedDataDir {
             Err(Errno::NOENT) => return Ok(()),
             Err(errno) => return Err(failed("rename", b"global/pg_control")(errno)),
         }
-        // A server that read the control file just before the rename has written its PID file by now, or exits because
-        // the control file is gone.
+        // Check again. A server that read the control file just before the rename has written its PID file by now, or
+        // exits because the control file is gone.
         if let Err(running) = inspect::refuse_running(self.dir(), &plan.dir) {
             fs::renameat(&global, CONTROL_ASIDE, &global, CONTROL_FILE)
                 .map_err(failed("rename back", b"global/pg_control"))?;
@@ -165,8 +166,8 @@ impl LockedDataDir {
         fs::fsync(&global).map_err(failed("sync", b"global"))
     }
 
-    /// Creates the tablespace links before their directories are filled, so that those are recognised as part of this
-    /// restore.
+    /// Creates the tablespace links. Call this before the tablespace directories are filled, so that a resumed restore
+    /// recognises them as part of this cluster.
     pub(super) fn link_tablespaces(&self, tablespaces: &[TablespaceTarget], owner: Owner) -> Result<()> {
         if tablespaces.is_empty() {
             return Ok(());

@@ -40,11 +40,12 @@ pub struct TablespaceTarget {
 pub(super) enum DirContent {
     /// The directory is empty or does not exist.
     Empty,
-    /// An unfinished restore of this cluster.
+    /// An unfinished restore of the cluster with this ID.
     Unfinished(SystemId),
     /// A cluster with its control file.
     Cluster(SystemId),
-    /// Only `pg_wal`, with segments of this cluster or with no segments.
+    /// No usable control file, so the cluster is identified by the segments in `pg_wal`. `None` if the directory has
+    /// only `pg_wal`, without segments.
     Wal(Option<SystemId>),
     /// Anything else.
     Other,
@@ -53,7 +54,7 @@ pub(super) enum DirContent {
 /// The state of the targets before anything is written. Symlinks in the paths are resolved as far as the paths exist.
 #[derive(Debug, Clone)]
 pub(super) struct TargetState {
-    /// The data directory.
+    /// The resolved path of the data directory.
     pub(super) dir: PathBuf,
     /// The data directory's content.
     pub(super) content: DirContent,
@@ -70,7 +71,6 @@ pub(super) struct TargetState {
 pub(super) struct TablespaceState {
     /// The resolved path.
     pub(super) dir: PathBuf,
-    /// Whether the directory is empty.
     pub(super) is_empty: bool,
     /// Whether the data directory's link for this OID points to it.
     pub(super) is_linked: bool,
@@ -117,10 +117,10 @@ pub(super) fn targets_of(
     mappings: &[OsString],
 ) -> Result<Vec<TablespaceTarget>, PostgresError> {
     let outside: Vec<&Tablespace> = manifest.tablespaces.iter().filter(|t| t.is_outside()).collect();
-    let mut moved: Vec<Option<PathBuf>> = vec![None; outside.len()];
+    let mut new_dirs: Vec<Option<PathBuf>> = vec![None; outside.len()];
     for text in mappings {
         let (index, dir) = parse_mapping(&outside, text)?;
-        if let Some(other) = moved[index].replace(dir.clone())
+        if let Some(other) = new_dirs[index].replace(dir.clone())
             && other != dir
         {
             return Err(PostgresError::Mapping(format!(
@@ -131,13 +131,13 @@ pub(super) fn targets_of(
             )));
         }
     }
-    let targets = outside.into_iter().zip(moved).map(|(tablespace, moved)| {
+    let targets = outside.into_iter().zip(new_dirs).map(|(tablespace, new_dirs)| {
         let original = PathBuf::from(&tablespace.location);
         TablespaceTarget {
             oid: tablespace.oid,
             name: tablespace.name.clone(),
-            moved: moved.as_ref().is_some_and(|dir| *dir != original),
-            dir: moved.unwrap_or(original),
+            moved: new_dirs.as_ref().is_some_and(|dir| *dir != original),
+            dir: new_dirs.unwrap_or(original),
             in_use: false,
         }
     });
@@ -236,7 +236,8 @@ pub(super) fn plan(
     };
     check_nesting(request, &tablespaces, state)?;
     for (target, found) in tablespaces.iter_mut().zip(&state.tablespaces) {
-        // In an in-place restore, the target of the directory's own link is part of the replaced cluster.
+        // In an in-place restore, a directory to which the data directory already links is part of the replaced
+        // cluster, so its files may be overwritten.
         let is_replaced = begin != StartMode::Fresh && found.is_linked;
         target.in_use = !found.is_empty;
         if target.in_use && !is_replaced {
@@ -262,6 +263,7 @@ fn check_nesting(
 ) -> Result<(), PostgresError> {
     let dirs = tablespaces.iter().map(|target| &target.dir);
     let resolved = state.tablespaces.iter().map(|found| &found.dir);
+    // Each target as its resolved path and the path to show in an error.
     let mut all: Vec<(&Path, &Path)> = vec![(&state.dir, &request.dir)];
     all.extend(
         resolved
@@ -315,6 +317,7 @@ mod tests {
         }
     }
 
+    /// The destinations for the given mappings. `!` marks a tablespace that is moved.
     fn dirs(tablespaces: &[&str]) -> Result<Vec<String>, PostgresError> {
         let targets = targets(&backup(), &request(tablespaces, false))?;
         Ok(targets

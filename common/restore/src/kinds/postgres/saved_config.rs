@@ -39,9 +39,9 @@ pub(super) const LOCATION_SETTINGS: [&str; 3] =
 /// The paths of a server's configuration files.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct ConfigPaths {
-    /// Its data directory.
+    /// The server's data directory.
     pub data_directory: PathBuf,
-    /// The values of [`ConfigPaths::settings`].
+    /// The value of each setting in [`ConfigPaths::settings`], by the setting's name.
     pub files: BTreeMap<String, PathBuf>,
 }
 
@@ -69,14 +69,14 @@ impl SavedConfig {
     pub fn collect(paths: ConfigPaths, owner: RunAs) -> Option<Self> {
         let (view, data) = (OwnerView::of(owner), &paths.data_directory);
         let config_dir = paths.files.get("config_file")?.parent()?;
-        let (mut contents, mut unread, mut is_needed) = (BTreeMap::new(), Vec::new(), false);
+        let (mut contents, mut unread, mut must_be_saved) = (BTreeMap::new(), Vec::new(), false);
         for (setting, name, syntax) in FILE_SETTINGS {
             let Some(path) = paths.files.get(setting).filter(|path| path.is_absolute()) else {
                 continue;
             };
             if let Some(syntax) = syntax {
                 let flat = FlatConfig::read(path, syntax, &view);
-                is_needed |= *path != data.join(name)
+                must_be_saved |= *path != data.join(name)
                     || flat.has_absolute_path
                     || flat.files.iter().any(|file| !is_below(file, data));
                 unread.extend(flat.unread);
@@ -84,25 +84,26 @@ impl SavedConfig {
                     contents.insert(name, flat.text);
                 }
             } else if is_below(path, config_dir) {
-                // Keys in other directories belong to the host and are shared with other services, so they are not
-                // saved.
-                is_needed = true;
+                // Only TLS files in the configuration directory are saved. Those in other directories belong to the
+                // host and are shared with other services.
+                must_be_saved = true;
                 match view.read(path) {
                     Ok(bytes) => drop(contents.insert(name, bytes)),
                     Err(error) => unread.push(format!("{}: {error}", path.display())),
                 }
             }
         }
+        // A restored copy must not keep settings that point to the original's locations, so they also require saving.
         if let Some(Ok(main)) = contents.get(MAIN_CONF).map(|text| SettingsFile::parse(text)) {
             let mut names = LOCATION_SETTINGS.into_iter().chain(["hba_file", "ident_file"]);
-            is_needed |= names.any(|name| main.get(name).is_some());
+            must_be_saved |= names.any(|name| main.get(name).is_some());
         }
         let unread = unread
             .iter()
             .take(UNREAD_LISTED_MAX)
             .map(|text| text.chars().take(UNREAD_LEN_MAX).collect())
             .collect();
-        is_needed.then_some(Self {
+        must_be_saved.then_some(Self {
             paths,
             unread,
             contents,

@@ -42,7 +42,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const PG_CTL_TIMEOUT_SECS: &str = "8640000";
 /// Maximum number of bytes read from `postmaster.pid`.
 const PID_FILE_LEN_MAX: usize = 4096;
-/// How often to read the control file while its checksum is wrong. The server may be writing it.
+/// Maximum number of attempts to read the control file. Its checksum can be wrong while the server is writing it.
 const CONTROL_READ_ATTEMPTS: usize = 20;
 
 /// A request to start a server.
@@ -58,8 +58,8 @@ pub struct Start {
     pub until: Until,
     /// The server's network access.
     pub network: Network,
-    /// Whether the request comes from someone other than this process's user. If so, no other user may be able to swap
-    /// the directory for another cluster during the start.
+    /// Whether the request comes from someone other than this process's user. If so, the start is refused when another
+    /// user could swap the directory for another cluster.
     pub for_others: bool,
 }
 
@@ -121,21 +121,22 @@ pub fn start(start: &Start, mut on_progress: impl FnMut(Lsn) -> bool) -> Result<
     let last_commit = replay_end::last_commit(dir, control_file(dir)?.wal_segment_size)?;
     let mut logs = StartLog::before_start(dir);
     let mut pg_ctl = launch(start, &bin, owner, &log)?;
-    let mut failed = false;
+    let mut has_pg_ctl_failed = false;
     loop {
         let control = control_file(dir)?;
         let reached = control.recovery.min_lsn.max(control.checkpoint.redo);
         let exit_status = pg_ctl.try_wait().map_err(io_error("wait for", &bin))?;
         // `pg_ctl` exits once the server answers queries or has exited.
-        failed |= exit_status.is_some_and(|status| !status.success());
-        let is_readable =
+        has_pg_ctl_failed |= exit_status.is_some_and(|status| !status.success());
+        let is_standby_enough =
             start.until == Until::Reading || (start.until == Until::Paused && logs.has_paused(dir)?);
+        // Whether `pg_ctl` has exited, and the server's state. The state is `None` if no server is running.
         match (exit_status.is_some(), read_state(dir)?) {
             // A server reports "ready" as soon as it answers queries, so also check that recovery has ended.
             (true, Some(PidFileState::Ready)) if control.state == DbState::InProduction => {
                 return replay_end::check(describe_ready(dir, &control, &old_timelines, log)?, last_commit);
             }
-            (true, Some(PidFileState::Ready | PidFileState::Standby)) if is_readable => {
+            (true, Some(PidFileState::Ready | PidFileState::Standby)) if is_standby_enough => {
                 return Ok(Started {
                     state: ServerState::Reading,
                     timeline: control
@@ -157,7 +158,7 @@ pub fn start(start: &Start, mut on_progress: impl FnMut(Lsn) -> bool) -> Result<
                 });
             }
             (true, None) => return Err(start_failure(start, dir, &logs, &pg_ctl_stderr(&mut pg_ctl))),
-            (true, Some(_)) if failed => {
+            (true, Some(_)) if has_pg_ctl_failed => {
                 return Err(start_failure(start, dir, &logs, &pg_ctl_stderr(&mut pg_ctl)));
             }
             _ => {}
@@ -218,8 +219,8 @@ fn launch(start: &Start, bin: &Path, owner: RunAs, log: &Path) -> Result<Child> 
     // Force `data_directory`, so that no setting or option can start another cluster.
     let dir = start.dir.display().to_string().replace('\'', r"'\''");
     let options = start.options.as_deref().unwrap_or_default();
-    // A hot standby needs limits as high as the original server's, which may have grown since the backup, and otherwise
-    // waits forever. A server that only recovers does not.
+    // Disable hot standby if only the end of recovery matters. A hot standby needs limits as high as the original
+    // server's, which may have grown since the backup, and otherwise waits forever.
     let mode_options = match start.until {
         Until::Ready => " -c hot_standby=off",
         // Without a connection, only the log shows that replay has paused.
@@ -273,12 +274,12 @@ fn parse_state(text: &str) -> PidFileState {
 }
 
 fn control_file(dir: &DataDir) -> Result<ControlFile> {
-    let mut tries = CONTROL_READ_ATTEMPTS;
+    let mut attempts_left = CONTROL_READ_ATTEMPTS;
     loop {
         let bytes = dir.read(CONTROL_FILE, CONTROL_FILE_LEN + 1)?.unwrap_or_default();
         match ControlFile::decode(&bytes) {
             Ok(control) => return Ok(control),
-            Err(_) if tries > 1 => tries -= 1,
+            Err(_) if attempts_left > 1 => attempts_left -= 1,
             Err(source) => {
                 return Err(PostgresError::File {
                     what: dir.display_path(CONTROL_FILE),
@@ -298,10 +299,10 @@ fn describe_ready(
     old_timelines: &BTreeSet<TimelineId>,
     log: PathBuf,
 ) -> Result<Started> {
-    // A promoted server writes its first checkpoint a little later, so look for a new history file. The earlier ones
-    // came from other servers.
-    let new = histories(dir)?.difference(old_timelines).max().copied();
-    let (timeline, branch) = match new {
+    // A promoted server writes its first checkpoint a little later, so the control file may still have the old
+    // timeline. Look for a new history file instead; those in `old_timelines` came from other servers.
+    let new_timeline = histories(dir)?.difference(old_timelines).max().copied();
+    let (timeline, branch) = match new_timeline {
         Some(timeline) => (timeline, branch_point(dir, timeline)?),
         None => (control.checkpoint.timeline, None),
     };

@@ -73,7 +73,8 @@ impl ConfigWriter<'_> {
     fn read_main_conf(&mut self) -> Result<SettingsFile> {
         let view = OwnerView::of(self.owner.run_as());
         let flat = FlatConfig::read(&self.plan.dir.join(MAIN_CONF), ConfigSyntax::Settings, &view);
-        // The owner may be unable to reach the directory by this path, for example in a container's volume.
+        // If no file could be read with the owner's permissions, read it through the directory handle. The owner may be
+        // unable to reach the directory by this path, for example in a container's volume.
         let text = if flat.files.is_empty() {
             files::read(self.dir, MAIN_CONF.as_bytes(), PG_SETTINGS_MAX)?
         } else {
@@ -154,9 +155,11 @@ impl ConfigWriter<'_> {
             if let Some(bytes) = saved.contents.get(name).filter(|_| name != MAIN_CONF) {
                 self.replace(name, bytes)?;
                 removed.push(setting);
+                // Only TLS files have no syntax.
                 tls_files.extend(syntax.is_none().then_some((setting, name)));
             }
         }
+        // Without these settings, the server uses the files in its data directory.
         main.remove(|name| removed.contains(&name));
         auto.remove(|name| removed.contains(&name));
         for (setting, name) in tls_files {

@@ -43,6 +43,7 @@ impl PostgresReport {
             server: None,
             damaged_count: manifest.damaged_count,
             damaged: damaged.collect(),
+            // `until` is the latest time up to which the restored cluster is known to have every commit.
             replayed: complete.then(|| v1::ReplayedWal {
                 until: last_commit_at
                     .unwrap_or_else(|| backup.checkpoint_at())

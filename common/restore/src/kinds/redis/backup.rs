@@ -28,7 +28,8 @@ pub(super) struct Backup {
     pub manifest: Manifest,
     /// The size of all files.
     pub bytes: u64,
-    /// The commands after the snapshot. With them, `manifest` describes the AOF that is built from both.
+    /// The commands to replay after the snapshot. If set, `manifest` describes an AOF that consists of the snapshot's
+    /// RDB file and these commands.
     pub increment: Option<Box<Increment>>,
     /// The number of keys after the increment, once a server has loaded it.
     pub replayed_keys: Cell<Option<u64>>,
@@ -71,6 +72,7 @@ impl Backup {
                 let len = increment.len_max();
                 job.options.progress.add_totals(0, len);
                 self.bytes = self.bytes.saturating_add(len);
+                // The AOF has two parts: the snapshot as its base, and the increment.
                 self.manifest.shards[0].aof_parts = 2;
                 self.increment = Some(increment);
             }
@@ -97,7 +99,8 @@ impl Backup {
         notes
     }
 
-    /// The number of databases that a shard requires. The increment counts once it has been written.
+    /// The number of databases that a shard requires. Databases that only the increment uses are included after
+    /// `Increment::write`.
     pub fn databases(&self, shard: &ShardManifest) -> u32 {
         let replayed = self
             .increment
@@ -142,7 +145,8 @@ impl Backup {
         Ok(())
     }
 
-    /// Writes and syncs the files of a shard in a new directory `shard-N`, which is not yet assigned to `owner`.
+    /// Writes and syncs the files of a shard in a new directory `shard-N`. The files belong to `owner`; the caller
+    /// assigns the directory itself.
     pub fn extract(
         &self,
         job: &mut RestoreJob<'_>,
@@ -164,7 +168,7 @@ impl Backup {
         let aof_dir = dir.create_dir(aof::DIR)?;
         let base = aof::part_name(0);
         if let Some(increment) = &self.increment {
-            // The increment comes first, because it may show that the target cannot be reached.
+            // Write the increment first, because that may show that the target cannot be reached.
             let name = aof::part_name(1);
             let mut file = aof_dir.create_file(&name, owner)?;
             let len = increment.write(job, &mut file)?;

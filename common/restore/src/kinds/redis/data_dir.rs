@@ -36,10 +36,10 @@ const STAGING: &str = ".holdfast-restore";
 /// A validated restore to a directory.
 pub(super) struct DirectoryRestore<'r> {
     backup: &'r Backup,
-    /// Always set if a server must run.
+    /// The server executable. Always set if a server must run.
     program: Option<Program>,
     owner: Option<RunAs>,
-    /// Set to start a server, with these arguments.
+    /// The arguments for the server to start after the restore. `None` starts no server.
     start: Option<&'r [String]>,
     is_cluster: bool,
     is_empty: bool,
@@ -132,10 +132,10 @@ impl<'r> DirectoryRestore<'r> {
             notes.push(format!("configure the server with `{setting} {count}`"));
         }
         let is_base_only = backup.increment.is_some() && backup.replayed_keys.get().is_none();
-        let what = if is_base_only { "a snapshot of " } else { "" };
+        let snapshot_prefix = if is_base_only { "a snapshot of " } else { "" };
         Report {
             summary: format!(
-                "{verb} {what}about {keys} keys ({}, {}) to {}",
+                "{verb} {snapshot_prefix}about {keys} keys ({}, {}) to {}",
                 format_size(backup.bytes),
                 list(backup.servers()),
                 job.dir.display()
@@ -155,7 +155,7 @@ impl<'r> DirectoryRestore<'r> {
             fd: target_dir::make(&job.dir, target_dir::TRAVERSABLE, job.options.allowed.as_ref())?,
             path: job.dir.clone(),
         };
-        // Some network file systems cannot lock a directory.
+        // Ignore other errors, because some network file systems cannot lock a directory.
         if flock(&target.fd, FlockOperation::NonBlockingLockExclusive) == Err(rustix::io::Errno::WOULDBLOCK) {
             return Err(conflict(&target, "is the target of another running restore"));
         }
@@ -200,12 +200,13 @@ impl<'r> DirectoryRestore<'r> {
         Ok(report)
     }
 
-    /// Returns the directory whose entries belong in the target.
+    /// Writes all shards to the staging directory. Returns the directory whose entries belong in the target.
     fn stage(&self, job: &mut RestoreJob<'_>, target: &Dir) -> Result<Dir> {
         let staging = target.create_dir(STAGING)?;
         for (index, shard) in self.backup.manifest.shards.iter().enumerate() {
             let dir = self.backup.extract(job, index, &staging, self.owner)?;
             if self.is_cluster {
+                // A cluster node ID has 40 hexadecimal digits.
                 let id = format!(
                     "{:032x}{index:08x}",
                     u128::from_be_bytes(*RequestId::generate().as_bytes())
@@ -218,7 +219,8 @@ impl<'r> DirectoryRestore<'r> {
             }
             dir.finish(self.owner)?;
             if let Some(program) = self.program.as_ref().filter(|_| shard.aof_parts > 0) {
-                // With `appendonly no` a server reads only dump.rdb.
+                // With `appendonly no` a server reads only dump.rdb, so let a temporary server create that file from
+                // the AOF.
                 let (databases, cancel) = (self.backup.databases(shard), &job.options.cancel);
                 let mut server = Server::start(program, &dir, shard, databases, Purpose::Temporary, cancel)?;
                 server.connection.save()?;
@@ -319,7 +321,8 @@ fn check_target(target: &Dir, in_place: bool) -> Result<bool> {
             "is not empty; choose another directory, or use --in-place",
         ));
     }
-    // A server with other file names would ignore the restored files and load its previous data.
+    // Refuse data files with non-default names. A server that is configured for them would ignore the restored files
+    // and load its previous data.
     for name in &names {
         if name != RDB_FILE && !name.starts_with("temp-") && is_rdb(target, name)? {
             let reason = format!(

@@ -1,4 +1,6 @@
-//! Point-in-time recovery: writes the commands that follow a snapshot as an AOF increment.
+//! Point-in-time recovery: writes the commands that follow a snapshot as an increment of an append-only file (AOF).
+//!
+//! A *base* is a snapshot with a position in the stored replication stream, from which replay can start.
 
 use crate::{
     RestoreError, Result, Snapshot, StreamReader,
@@ -76,7 +78,7 @@ pub(super) struct Increment {
     start: StreamPosition,
     span: StreamRange,
     options: ReplayOptions,
-    /// Set by [`Self::write`], with the time of the last record that was read.
+    /// The result of [`Self::write`], and the time of the last record that it read.
     replayed: Cell<Option<(Replayed, UnixMillis)>>,
     notes: RefCell<Vec<String>>,
 }
@@ -84,7 +86,7 @@ pub(super) struct Increment {
 /// The commands that are replayed after the snapshot, if any.
 pub(super) enum Continuation {
     Increment(Box<Increment>),
-    /// Nothing, with a note that explains why.
+    /// No commands are replayed. Holds a note for the user, unless the source is not continuous and none were expected.
     Nothing(Option<String>),
 }
 
@@ -151,7 +153,7 @@ impl Increment {
             .saturating_sub(self.start.offset)
     }
 
-    /// Writes the commands, and returns the length to which the caller must truncate them.
+    /// Writes the commands to `file`, and returns the length to which the caller must truncate it.
     pub fn write(&self, job: &mut RestoreJob<'_>, file: &mut dyn Write) -> Result<u64> {
         let (mut output, started_at) = (Vec::new(), job.snapshot.root().clear.started_at);
         let mut replay = Replay::new(
@@ -203,7 +205,8 @@ impl Increment {
         Ok(replayed.increment.len)
     }
 
-    /// With `accept_loss`, replay ends where the journal is incomplete.
+    /// Turns an error about missing or damaged stream data into a note if `accept_loss` is set. Returns any other
+    /// error.
     fn tolerate(&self, error: RestoreError) -> Result<()> {
         let is_lost = matches!(error, RestoreError::Stream(_)) || error.kind() == ErrorKind::Corrupt;
         if !(is_lost && self.options.accept_loss) {
@@ -215,8 +218,9 @@ impl Increment {
         Ok(())
     }
 
-    /// Checks that the snapshot is on the stream's replication history. The backup has already checked this, but a
-    /// stream whose end was lost with a controller may have continued differently.
+    /// Checks that the snapshot is on the stream's replication history, which `cursor` encodes. The backup has already
+    /// checked this. But if the end of the stream was lost with a controller, the stream may have continued with a
+    /// different history.
     fn verify_history(&self, cursor: &[u8]) -> Result<()> {
         if History::decode(cursor)?.contains(&self.position.id, self.position.offset) {
             return Ok(());
@@ -226,7 +230,10 @@ impl Increment {
         Err(RedisError::new(ErrorKind::Conflict, message).into())
     }
 
+    /// Fails if replay did not reach the target time, unless `accept_loss` is set. The error names the nearest times
+    /// that can be recovered.
     fn check_target(&self, replayed: &Replayed) -> Result<()> {
+        // A later stream exists only if the recording was interrupted, so a gap follows this one.
         let has_successor = self.streams.ids().last() > Some(&self.start.stream);
         let (reason, before, after) = match replayed.shortfall {
             None if self.options.until.is_none() && has_successor => {

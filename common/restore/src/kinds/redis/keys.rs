@@ -147,30 +147,31 @@ pub(super) fn restore(
     })
 }
 
-/// The number of keys that the target has evicted since `before`, and the number of written keys that it no longer has.
+/// Returns the number of keys that the target has evicted since the counters `before` were read, and the number of
+/// written keys that it no longer has. The second count can fail on its own, so it has its own `Result`.
 fn count_evictions(
     client: &Client,
     before: &BTreeMap<String, u64>,
     written: WrittenKeys,
 ) -> Result<(u64, Result<u64, RedisError>), RedisError> {
     let mut target = Target::connect(client)?;
-    let since = |target: &mut Target| {
-        let rise =
+    let count_evicted = |target: &mut Target| {
+        let increase =
             |(address, count): (String, u64)| count.saturating_sub(*before.get(&address).unwrap_or(&count));
         Ok::<_, RedisError>(
             target
                 .evictions()?
                 .into_iter()
-                .map(rise)
+                .map(increase)
                 .fold(0, u64::saturating_add),
         )
     };
-    if since(&mut target)? == 0 {
+    if count_evicted(&mut target)? == 0 {
         return Ok((0, Ok(0)));
     }
     let missing = target.count_missing(written);
     // Count again, because the queries can cause evictions too. Reconnect, because a failure leaves unread replies.
-    Ok((since(&mut Target::connect(client)?)?, missing))
+    Ok((count_evicted(&mut Target::connect(client)?)?, missing))
 }
 
 fn eviction_note(evicted: u64, missing: Result<u64, RedisError>) -> String {
@@ -184,7 +185,8 @@ fn eviction_note(evicted: u64, missing: Result<u64, RedisError>) -> String {
     )
 }
 
-/// Refuses an incompatible target, and selects a temporary server whose payloads it accepts.
+/// Refuses a target that cannot load the snapshot's data. Then selects the program for the temporary server, whose
+/// `DUMP` output the target must accept.
 fn select_program(client: &Client, backup: &Backup, programs: &[PathBuf]) -> Result<Program> {
     let (producers, mut consumers) = (backup.servers(), Vec::new());
     for connection in &mut Target::connect(client)?.connections {
@@ -237,7 +239,7 @@ impl Target {
     ) -> Result<(), RedisError> {
         let mut databases = source.info()?.keyspace();
         databases.retain(|database, _| selection.database.is_none_or(|wanted| wanted == *database));
-        // The highest database comes first, so that a target with too few fails before the first write.
+        // Copy the highest database first, so that a target with too few databases fails before the first write.
         for database in databases.into_keys().rev() {
             source.query::<()>(cmd("SELECT").arg(database))?;
             let (mut scan, mut is_selected) = (KeyScan::new(&selection.pattern), false);
@@ -265,7 +267,7 @@ impl Target {
             .map_err(|error| error.with_advice(&format!("the snapshot has matching keys in database {database}; --database restores a single database")))
     }
 
-    /// The `evicted_keys` counters of the servers that evict keys at their memory limit.
+    /// The `evicted_keys` counter of each server that evicts keys at its memory limit, by address.
     fn evictions(&mut self) -> Result<BTreeMap<String, u64>, RedisError> {
         let mut counters = BTreeMap::new();
         for connection in &mut self.connections {
@@ -291,6 +293,7 @@ impl Target {
         Ok(free)
     }
 
+    /// Counts the written keys that no longer exist on the target.
     fn count_missing(&mut self, written: WrittenKeys) -> Result<u64, RedisError> {
         let (mut missing, mut selected) = (0, 0);
         for key in written.read()? {
@@ -307,6 +310,7 @@ impl Target {
         Ok(missing + self.read_missing()?)
     }
 
+    /// Reads the pending `EXISTS` replies, and counts the negative ones.
     fn read_missing(&mut self) -> Result<u64, RedisError> {
         let mut missing = 0;
         for (index, _) in self.pending.drain(..) {

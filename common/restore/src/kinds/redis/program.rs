@@ -79,6 +79,7 @@ impl Program {
 pub(super) fn order_for_replay(candidates: &mut [PathBuf], source: ServerVersion) {
     let installed = installed_programs();
     candidates.sort_by_cached_key(|path| {
+        // `None` sorts first. Then 0 is the same command set, 1 a newer one, and 2 any other program.
         installed.contains(path).then(|| match version_of(path) {
             Some(version) if version.has_commands_of(source) => u8::from(!source.has_commands_of(version)),
             _ => 2,

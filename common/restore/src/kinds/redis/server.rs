@@ -134,7 +134,8 @@ impl Server {
     /// Leaves the server running.
     pub fn detach(mut self) {
         if let Some(mut child) = self.process.0.take() {
-            // An agent outlives the server and must reap it. Without the thread, only a zombie remains.
+            // The agent outlives the server, so a thread reaps it. If the thread cannot start, the only consequence is
+            // a zombie.
             let _ = std::thread::Builder::new().spawn(move || child.wait());
         }
     }
@@ -180,10 +181,12 @@ fn command(program: &Program, shard: &ShardManifest, databases: u32, purpose: Pu
     command
 }
 
+/// A server process, which is killed on drop. `None` after `Server::detach`.
 struct Process(Option<Child>);
 
 impl Process {
-    /// Returns `None` if the server exits.
+    /// Waits until the server has loaded its data, and returns a connection and its `INFO`. Returns `None` if the
+    /// server exits.
     fn wait_until_loaded(
         &mut self,
         dir: &Dir,

@@ -1,4 +1,5 @@
-//! Presents streamed WAL as segment files, padded with zeros. A finished segment always takes precedence.
+//! Presents streamed WAL as segment files, padded with zeros. An archived complete segment always takes precedence over
+//! streamed data.
 
 use super::{Journal, JournalFile};
 use crate::{BlobOpener, RestoreError, Result, StreamError, StreamReader};
@@ -27,7 +28,8 @@ pub(super) struct StreamedFiles {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct StreamedFile {
     pub(crate) streamed: StreamedSegment,
-    /// A promoted server archived a `.partial` of this segment, which supplies the rest.
+    /// Whether a promoted server also archived a `.partial` file of this segment. That file then supplies the bytes
+    /// after the streamed ones.
     pub(crate) is_also_stored: bool,
 }
 
@@ -101,9 +103,10 @@ impl Journal {
         self.reader.blocking(write).await
     }
 
-    /// Adds a file for each streamed segment that is not finished: a `.partial`, unless all of it was streamed. Call it once.
+    /// Returns the journal with a virtual file for each streamed segment that is not archived in full. The file has the
+    /// suffix `.partial`, unless the entire segment was streamed. Do not call this again on the result.
     pub(crate) fn with_streamed_segments(&self, size: SegmentSize) -> Self {
-        let (wal, mut this, mut added) = (self.streamed_wal(), self.clone(), BTreeMap::new());
+        let (wal, mut journal, mut added) = (self.streamed_wal(), self.clone(), BTreeMap::new());
         for streamed in wal.segments(size) {
             let segment_name = streamed.segment.to_string();
             if self.files.contains_key(&segment_name) {
@@ -115,10 +118,11 @@ impl Journal {
                 WalFile::Partial(streamed.segment).to_string()
             };
             let is_also_stored = self.files.contains_key(&name);
-            let file = Arc::make_mut(&mut this.files)
+            let file = Arc::make_mut(&mut journal.files)
                 .entry(name.clone())
                 .or_insert(JournalFile {
                     len: u64::from(size.bytes()),
+                    // A placeholder, because no page lists a virtual file.
                     page: SnapshotId([0; 16]),
                     kept_at: 0,
                 });
@@ -131,11 +135,11 @@ impl Journal {
                 },
             );
         }
-        this.streamed = Arc::new(StreamedFiles { wal, files: added });
-        this
+        journal.streamed = Arc::new(StreamedFiles { wal, files: added });
+        journal
     }
 
-    /// The streams behind the files that `with_streamed_segments` added.
+    /// The streamed WAL from which `with_streamed_segments` built its files. Empty before that call.
     pub(crate) fn added_wal(&self) -> &StreamedWal {
         &self.streamed.wal
     }

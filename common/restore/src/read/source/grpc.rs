@@ -141,6 +141,8 @@ impl GrpcSource {
         self.clients[turn % self.clients.len()].clone()
     }
 
+    /// Fetches one batch of blobs, with retries. `avoid` holds pairs of a chunk ID and a pack ID whose copies must not
+    /// be used.
     async fn call(&self, ids: &[ChunkId], avoid: &Bytes, bytes_max: usize) -> Result<Vec<Option<Fetched>>> {
         self.retry(|| self.call_once(ids, avoid, bytes_max)).await
     }
@@ -202,11 +204,16 @@ impl GrpcSource {
             request.ids.len() / ChunkId::LEN,
             request.only_stored || !request.read_here.is_empty(),
         );
-        let fetch = |status: tonic::Status| RestoreError::Fetch(Fault::from(status));
-        let mut stream = self.client().fetch(request).await.map_err(fetch)?.into_inner();
+        let fetch_error = |status: tonic::Status| RestoreError::Fetch(Fault::from(status));
+        let mut stream = self
+            .client()
+            .fetch(request)
+            .await
+            .map_err(fetch_error)?
+            .into_inner();
         let mut answers = Vec::with_capacity(count);
         let mut remaining = bytes_max;
-        while let Some(message) = stream.message().await.map_err(fetch)? {
+        while let Some(message) = stream.message().await.map_err(fetch_error)? {
             if message.blobs.len() > count - answers.len() {
                 return Err(RestoreError::Protocol("more blobs than ids"));
             }
@@ -231,8 +238,8 @@ impl GrpcSource {
         }
     }
 
-    /// Reads blobs from the local store. A user who can open the store may still be denied its packs, so one probe
-    /// comes first, rather than reporting a failure for every blob.
+    /// Reads blobs from the local store. A user who can open the store may still be denied its packs. So until a read
+    /// has succeeded, this first reads one byte, and returns a denial as one error for the whole batch.
     async fn read_local(
         &self,
         store: &DirStore,

@@ -32,9 +32,9 @@ const WARNINGS_MAX: usize = 20;
 pub struct StoreSource {
     store: Arc<dyn Store>,
     vault: VaultId,
-    /// In search order.
+    /// The packs that may hold the vault's blobs, in search order.
     packs: Vec<Candidate>,
-    /// How many of `packs` are indexed. Held while more are read.
+    /// The number of `packs` that are indexed. The lock is held while more packs are read.
     scanned: tokio::sync::Mutex<usize>,
     index: RwLock<Index>,
     /// Built by reading every pack in full, as a last resort: a flipped bit in a directory hides a blob that is still there.
@@ -52,7 +52,8 @@ struct Faults {
     unreadable: BTreeMap<PackId, String>,
 }
 
-/// The location of a blob. The pack is an index, so that a location takes 12 bytes instead of 40.
+/// The location of a blob. `pack` is an index into `StoreSource::packs`, so that a location takes 12 bytes instead
+/// of 40.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Location {
     pack: u32,
@@ -152,11 +153,12 @@ impl StoreSource {
         self.faults.lock().unreadable.clone()
     }
 
-    /// Whether a pack lists that blob. Fails if it could be in a pack that this user may not read.
+    /// Whether a pack directory lists the blob. Fails if the blob could be in a pack that this user may not read.
     pub(crate) async fn has(&self, id: &ChunkId) -> Result<bool> {
         self.locate(&[*id]).await?;
         let has = self.index.read().first.contains_key(id);
         let denied = self.faults.lock().denied;
+        // Repeat the denied read to obtain the store's error.
         if let Some(pack) = denied.filter(|_| !has) {
             self.store
                 .get_range(&ObjectName::pack(&pack), 0, HEADER_LEN)
@@ -165,6 +167,7 @@ impl StoreSource {
         Ok(has)
     }
 
+    /// Indexes further packs until all of `ids` are found or no pack is left.
     async fn locate(&self, ids: &[ChunkId]) -> Result<()> {
         self.scan_until(|index| ids.iter().all(|id| index.first.contains_key(id)))
             .await
@@ -300,7 +303,8 @@ impl StoreSource {
     }
 }
 
-/// Blobs of one pack that are fetched in a single read, sorted by offset. Each has its index in the result.
+/// Blobs of one pack that are fetched in a single read, sorted by offset. Each is paired with the index of its ID in
+/// the request.
 type Run = Vec<(usize, Location)>;
 
 #[async_trait]
@@ -325,6 +329,7 @@ impl BlobSource for StoreSource {
         self.locate(ids).await?;
         let mut remaining = bytes;
         let mut over_limit = vec![false; ids.len()];
+        // Select the blobs that fit into `bytes`. The others are answered with `None`.
         let mut wanted: Run = ids
             .iter()
             .enumerate()
@@ -337,6 +342,7 @@ impl BlobSource for StoreSource {
             })
             .collect();
         wanted.sort_unstable_by_key(|(_, location)| (location.pack, location.offset));
+        // Group neighbouring blobs, so that each group takes one read.
         let mut runs: Vec<Run> = Vec::new();
         for next in wanted {
             match runs.last_mut() {
@@ -346,8 +352,8 @@ impl BlobSource for StoreSource {
         }
         let mut answers: Vec<Option<Fetched>> = vec![None; ids.len()];
         let mut reads = stream::iter(runs.into_iter().map(|run| self.read_run(run))).buffer_unordered(4);
-        while let Some(found) = reads.next().await {
-            found?
+        while let Some(outcome) = reads.next().await {
+            outcome?
                 .into_iter()
                 .for_each(|(at, fetched)| answers[at] = Some(fetched));
         }
@@ -401,7 +407,8 @@ fn extends_run(run: &Run, next: Location) -> bool {
 }
 
 impl StoreSource {
-    /// Reads the blobs of a run. Returns none if the read fails, so that the caller tries them one by one.
+    /// Reads the blobs of a run. Returns an empty list if the pack cannot be read, so that the caller tries the blobs
+    /// one by one.
     async fn read_run(&self, run: Run) -> Result<Vec<(usize, Fetched)>> {
         let Some(first) = run.first().map(|(_, location)| *location) else {
             return Ok(Vec::new());

@@ -19,16 +19,16 @@ pub struct StreamRecords {
     from_time: UnixMillis,
     until_time: UnixMillis,
     until_offset: u64,
-    /// An error that the first call returns.
+    /// An error that the first call of `next` returns.
     pending: Option<StreamError>,
     is_finished: bool,
 }
 
 impl StreamRecords {
     pub(super) fn from_position(reader: StreamReader, from: StreamPosition) -> Self {
-        let own = || reader.spans.iter().filter(|span| span.stream == from.stream);
+        let spans = || reader.spans.iter().filter(|span| span.stream == from.stream);
         let is_inside =
-            own().any(|span| span.start <= from.offset) && own().any(|span| span.end >= from.offset);
+            spans().any(|span| span.start <= from.offset) && spans().any(|span| span.end >= from.offset);
         let expired = reader.expired().filter(|expired| from < expired.before);
         let pending = match expired {
             _ if is_inside => None,
@@ -108,8 +108,8 @@ impl StreamRecords {
                 self.is_finished = true;
                 return self.check_end().map(|()| None);
             };
-            let is_returned = (range.end, Some(range.last_time)) <= (self.offset, self.time);
-            if is_returned || range.last_time < self.from_time {
+            let is_already_returned = (range.end, Some(range.last_time)) <= (self.offset, self.time);
+            if is_already_returned || range.last_time < self.from_time {
                 self.offset = self.offset.max(range.end);
                 self.time = self.time.max(Some(range.last_time));
                 self.index += 1;
@@ -135,7 +135,7 @@ impl StreamRecords {
         self.time >= Some(self.until_time)
     }
 
-    /// Moves to `end`, and fails if requested records may lie in between.
+    /// Skips the gap from the current offset to `end`. Fails if the gap may contain requested records.
     fn cross_gap(&mut self, opener: &mut BlobOpener, end: u64) -> Result<()> {
         if self.has_reached_time() {
             self.is_finished = true;
@@ -159,8 +159,8 @@ impl StreamRecords {
         Err(StreamError::Gap(gap).into())
     }
 
-    /// Fails if the stream may continue in a lost part of the tail. Pages are stored in order, so a stream is complete once a
-    /// later one has an entry.
+    /// Fails if the stream may continue in a lost part of the tail. Pages are stored in order, so a stream is complete
+    /// once a later stream has a range entry.
     fn check_end(&self) -> Result<()> {
         match self.reader.tail_state() {
             TailState::Damaged(reason)
@@ -178,6 +178,7 @@ impl StreamRecords {
         let mut selected: Option<Batch> = None;
         for record in batch.records() {
             let end = record.offset + record.bytes.len() as u64;
+            // A heartbeat has no bytes, so only its time shows whether it was already returned.
             let is_new_heartbeat = record.offset == self.offset && Some(record.time) > self.time;
             if end <= self.offset && !is_new_heartbeat {
                 continue;

@@ -1,4 +1,5 @@
-//! Obtains a journal's tail from the controllers or from a store directory.
+//! Reads a journal's stream tail (the recent frames that are not in a page yet) from the controllers or a store
+//! directory.
 
 use crate::{RestoreError, Result};
 use holdfast_core::{
@@ -19,7 +20,7 @@ use std::{
 };
 use tonic::{Response, Status};
 
-/// A file that a controller is appending to can look corrupt to a concurrent reader, so it is read up to this many times.
+/// Maximum number of attempts to read a tail file. A file can look corrupt while a controller is appending to it.
 const FILE_READS_MAX: usize = 3;
 
 /// Whether a reader has the tail.
@@ -34,20 +35,21 @@ pub enum TailState {
     Damaged(String),
 }
 
-/// The frames that were not in a page yet. Read it before listing the pages, so that no data is missed in between.
+/// The frames that were not in a page yet. Read the tail before listing the pages, so that frames that move into a page
+/// in between are not missed.
 #[derive(Debug, Clone, Default)]
 pub struct StreamTail {
     /// The generation of the journal.
     pub generation: u64,
     /// The frames, still sealed.
     pub frames: Vec<Frame>,
-    /// Whether they are complete.
+    /// Whether the frames could be read, and whether any were lost.
     pub state: TailState,
     /// The file ended with an incomplete write.
     pub is_torn: bool,
 }
 
-/// Reads a tail from the controllers. Without a generation, it is that of the current journal.
+/// Reads a tail from the controllers. If `generation` is `None`, the source's current journal generation is used.
 ///
 /// # Errors
 /// If no controller answers, or the request is refused.

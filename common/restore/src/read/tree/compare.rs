@@ -105,7 +105,7 @@ struct DirPair {
 struct Frame {
     /// Differences that were found but not yet reported.
     rest: vec::IntoIter<Pending>,
-    /// Prefetched nodes of the subdirectories in `rest`.
+    /// Prefetched nodes of the subdirectories in `pending`.
     prefetched: HashMap<ChunkId, Fetched>,
     /// The part of the directory that has not been compared yet.
     sides: Option<DirCursors>,
@@ -233,6 +233,7 @@ impl Comparison<'_> {
         while found.len() < BUFFERED_DIFFERENCES_MAX {
             let order = match (before.head(), after.head()) {
                 (None, None) => break,
+                // Equal IDs mean equal content, so neither node is read.
                 (Some(Item::Node(a)), Some(Item::Node(b))) if a.id == b.id => {
                     before.pop();
                     after.pop();
@@ -382,6 +383,8 @@ impl DirCursors {
 }
 
 impl Cursor {
+    /// Starts at a directory's top node. Its first name and size are unknown, so it counts as the earliest and largest
+    /// node.
     fn new(top: ChunkId) -> Self {
         Self {
             stack: vec![Item::Node(UnopenedNode {

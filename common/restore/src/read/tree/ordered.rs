@@ -12,7 +12,8 @@ use std::{collections::HashMap, ops::ControlFlow, vec};
 /// Number of siblings whose nodes are fetched in one request.
 const PREFETCH_NODES: usize = 32;
 
-/// Calls `each` for the entries of one directory, in order.
+/// Calls `each` for the entries of one directory, in order. `level` is the depth of `node` within the directory's
+/// nodes, where the top node is 1.
 pub(crate) fn entries(
     opener: &mut BlobOpener,
     node: ChunkId,
@@ -34,7 +35,8 @@ pub(crate) fn entries(
     Ok(())
 }
 
-/// The unvisited children of one node.
+/// The unvisited children of one node. `level` is the node's depth within its directory's nodes, and `depth` is the
+/// directory's depth below the start of the walk.
 struct Frame {
     path: Vec<u8>,
     rest: Remaining,
@@ -97,6 +99,7 @@ pub(super) fn walk(
                     return Ok(ControlFlow::Break(()));
                 }
                 match node {
+                    // Descend into the subdirectory, whose top node is at level 1.
                     Some(node) => (path, node, 1, depth),
                     None => continue,
                 }

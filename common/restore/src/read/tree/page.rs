@@ -8,7 +8,8 @@ use holdfast_repo::{DirNode, Entry, EntryKind};
 /// Part of a directory's entries, in the order of their names.
 #[derive(Debug, Clone)]
 pub struct DirPage {
-    /// The entry at the path. It is `None` above the snapshot's trees, where those trees are listed.
+    /// The entry at the path. `None` if the path is an ancestor of the snapshot's trees; `entries` then lists those
+    /// trees.
     pub found: Option<TreeEntry>,
     /// The number of entries on all pages; 0 if the path is not a directory.
     pub total: u64,
@@ -63,7 +64,8 @@ fn window<T>(all: Vec<T>, offset: u64, limit: usize) -> impl Iterator<Item = T> 
         .take(limit)
 }
 
-/// Fills `page` up to `limit` entries. Returns the number of entries in and below the node.
+/// Appends the node's entries after the first `offset` to `page`, until it has `limit` entries. Returns the number of
+/// entries in and below the node. `level` is 1 for a directory's top node.
 fn read(
     opener: &mut BlobOpener,
     node: ChunkId,

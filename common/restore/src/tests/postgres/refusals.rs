@@ -16,6 +16,7 @@ async fn backup_with_symlinked_cluster_data_is_refused() {
         let backup = Backup::find(&snapshot).await.unwrap().unwrap();
         let request = request(temporary.path().join("pg"));
         let result = restore(&snapshot, &backup, request.clone(), RestoreOptions::default()).await;
+        // A symlinked log directory is harmless, because it holds no database files.
         if name == b"log" {
             assert!(result.unwrap().complete);
         } else {
@@ -39,6 +40,7 @@ async fn other_snapshots_are_ignored_and_broken_backups_refused() {
     let good = manifest(original_location);
     assert!(find(&|_| {}, &good).await.unwrap());
     assert!(!find(&|_| {}, &json!({"anything": 1})).await.unwrap());
+    // Tree 2 is the WAL.
     assert!(!find(&|trees| drop(trees.remove(2)), &good).await.unwrap());
     let with = |field: &str, value: Value| {
         let mut changed = good.clone();
@@ -57,6 +59,7 @@ async fn other_snapshots_are_ignored_and_broken_backups_refused() {
     }
     let without = |name: &'static str| {
         move |trees: &mut Trees| {
+            // Tree 3 holds the backup's metadata.
             if let Item::Dir(_, items) = &mut trees[3].1 {
                 items.remove(name.as_bytes());
             }

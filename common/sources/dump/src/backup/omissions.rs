@@ -8,7 +8,8 @@ use serde::Deserialize;
 /// A standby that has received WAL but replayed no commit for this many seconds is reported.
 const REPLAY_LAG_MAX: u32 = 300;
 
-/// The condition on user mappings negates the one under which `pg_user_mappings` shows their options.
+/// Returns the fields of `Omissions`. `hidden_mappings` counts the user mappings whose options `pg_user_mappings` hides
+/// from this role, by negating that view's own condition.
 const OMISSIONS_QUERY: &str = "SELECT json_build_object(
     'extensions', ARRAY(SELECT extname FROM pg_extension ORDER BY 1),
     'time_zone', current_setting('TimeZone'),
@@ -41,7 +42,7 @@ impl Omissions {
         client.query(OMISSIONS_QUERY)
     }
 
-    /// The quoted names of the tables that the server cannot read.
+    /// The quoted names of the tables that the server cannot read: the unlogged tables of a standby.
     pub fn unreadable_tables(&self) -> impl Iterator<Item = String> {
         (self.unlogged_on_standby.iter()).map(|(schema, name)| quoted(schema, name))
     }

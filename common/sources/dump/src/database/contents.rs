@@ -16,7 +16,8 @@ impl Entry {
 
     /// The text after the kind, if the entry is of that kind.
     pub fn after(&self, kind: &str) -> Option<&str> {
-        // `TABLE DATA` could also be a table in the schema "DATA". Only definitions have a catalog.
+        // `TABLE DATA` could also be the definition of a table in the schema "DATA". The CATALOG field tells them
+        // apart: it is 0 for data.
         let mut fields = self.line.splitn(4, ' ').skip(1);
         if (kind.ends_with(" DATA") || kind.ends_with(" SET")) && fields.next() != Some("0") {
             return None;
@@ -51,7 +52,8 @@ pub(super) fn list(entries: &[&Entry]) -> String {
     entries.iter().flat_map(|entry| [&entry.line, "\n"]).collect()
 }
 
-/// Separates the data of tables and sequences that extensions create (first) from all other entries.
+/// Returns the data entries of tables and sequences that extensions create, and then all other entries. Extension data
+/// is recognised by having no definition in the archive.
 pub(super) fn split_extension_data(entries: &[Entry]) -> (Vec<&Entry>, Vec<&Entry>) {
     let definitions = entries.iter().filter(|entry| entry.data_of().is_none());
     let defined: HashSet<_> = definitions

@@ -1,4 +1,7 @@
 //! Runs `pg_restore` on parts of an archive: definitions first, then rows, then constraints and triggers.
+//!
+//! A failed statement is *peripheral* if the database is usable without it. Such failures become notes instead of
+//! errors.
 
 use super::{
     Archive,
@@ -21,7 +24,7 @@ const DATA: &str = "--section=data";
 const POST_DATA: &str = "--section=post-data";
 /// The kinds of entry for foreign keys and for the objects that they need.
 const KEYS: [&str; 3] = ["INDEX", "CONSTRAINT", "FK CONSTRAINT"];
-/// The kinds of post-data entry that may be peripheral, that is, dispensable for a usable database.
+/// The kinds of post-data entry whose failure may be peripheral.
 const OPTIONAL: [&str; 7] = [
     "COMMENT",
     "DEFAULT ACL",
@@ -38,7 +41,8 @@ impl Archive<'_> {
     pub(super) fn load_tables(&self, client: &Client, entries: &[Entry]) -> Result<Vec<Failure>> {
         let (mut extension_data, other) = contents::split_extension_data(entries);
         extension_data.retain(|entry| !entry.is_cron_data());
-        // Privileges come first, so that a missing role is found early. Other roles could lose the right to insert.
+        // A superuser restores privileges with the definitions, so that a missing role is found early. Any other role
+        // restores them after the rows, because they could revoke its own right to insert.
         let is_superuser: bool = client.query("SELECT to_json(current_setting('is_superuser')::bool)")?;
         let (privileges, other): (Vec<_>, Vec<_>) =
             (other.into_iter()).partition(|entry| !is_superuser && entry.is_any(&["ACL"]));
@@ -46,7 +50,8 @@ impl Archive<'_> {
         require_peripheral(&failures)?;
         self.load_entries(client, &[&self.jobs_option(), DATA], &other)?;
         failures.extend(self.load_extension_data(client, &extension_data, &failures)?);
-        // Privileges take the section of the preceding entry, which this list lacks, so no section is selected.
+        // `pg_restore` assigns a privilege entry to the section of the preceding entry. This list has only privileges,
+        // so no section is selected.
         failures.extend(self.try_load(client, &[], &privileges)?);
         Ok(failures)
     }
@@ -62,7 +67,8 @@ impl Archive<'_> {
         failures: &mut Vec<Failure>,
     ) -> Result<()> {
         let (refreshes, other): (Vec<_>, Vec<_>) = entries.iter().partition(|entry| entry.is_any(&[REFRESH]));
-        // The messages of parallel workers can be interleaved, so statements that may fail run in sequence.
+        // The messages of parallel workers can be interleaved, so the statements whose failure is tolerated run in
+        // sequence.
         let (optional, essential): (Vec<_>, Vec<_>) =
             other.into_iter().partition(|entry| entry.is_any(&OPTIONAL));
         let jobs = self.jobs_option();
@@ -104,6 +110,7 @@ impl Archive<'_> {
 
     /// Loads the jobs of `pg_cron`, which may start at once.
     pub(super) fn load_jobs(&self, client: &Client, entries: &[Entry]) -> Result<Vec<Failure>> {
+        // The jobs are rows of an extension table.
         let mut jobs = contents::split_extension_data(entries).0;
         jobs.retain(|entry| entry.is_cron_data());
         self.try_load(client, &[DATA], &jobs)
@@ -138,21 +145,21 @@ impl Archive<'_> {
         let mut failures = self.try_load(client, &[PRE_DATA], &other)?;
         let table = Table::require(client, table).map_err(|error| {
             let name = sql::unquote(table.rsplit('.').next().unwrap_or_default().as_bytes());
-            let is_own =
+            let concerns_table =
                 |failure: &&Failure| failure.mentions(&name) || failure.mentions(&name.to_lowercase());
             failures
                 .iter()
-                .find(is_own)
-                .map_or(error, |own| explain(own, &failures))
+                .find(concerns_table)
+                .map_or(error, |cause| explain(cause, &failures))
         })?;
-        let is_own = |failure: &Failure| {
+        let concerns_table = |failure: &Failure| {
             table
                 .relations()
                 .any(|(schema, name)| failure.mentions(&format!("{schema}.{name}")))
         };
         // If a partition could not be attached, rows would be missing.
         if let Some(failure) = (failures.iter())
-            .find(|failure| is_own(failure) && failure.statement.contains(" ATTACH PARTITION "))
+            .find(|failure| concerns_table(failure) && failure.statement.contains(" ATTACH PARTITION "))
         {
             return Err(explain(failure, &failures));
         }
@@ -170,7 +177,7 @@ impl Archive<'_> {
             error.advise("if the table needs rows of other tables, add `--where true` to load them too")
         })?;
         failures.extend(self.try_load(client, &[POST_DATA], &other)?);
-        failures.retain(is_own);
+        failures.retain(concerns_table);
         let notes = failure::notes(&failures).into_iter();
         Ok(notes.map(|note| format!("the scratch server {note}")).collect())
     }
@@ -219,6 +226,7 @@ impl Archive<'_> {
         process.output(input.as_bytes(), None).map(drop)
     }
 
+    /// Applies the dump's monetary locale, if it recorded one.
     fn in_dump_locale(&self, client: &Client) -> Client {
         match &self.source.lc_monetary {
             Some(locale) => client.with_setting("lc_monetary", locale),
@@ -258,10 +266,12 @@ impl Archive<'_> {
     }
 }
 
+/// Returns the failed statements of a `pg_restore` run that finished, or the error of one that did not.
 fn tolerate(result: Result<()>) -> Result<Vec<Failure>> {
     result.map_or_else(DumpError::into_failures, |()| Ok(Vec::new()))
 }
 
+/// Fails unless every failure is peripheral.
 fn require_peripheral(failures: &[Failure]) -> Result<()> {
     let mut essential = failures.iter().filter(|failure| !failure.is_peripheral());
     let Some(first) = essential.next() else {

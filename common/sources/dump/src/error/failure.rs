@@ -28,7 +28,7 @@ const PERIPHERAL: [&str; 14] = [
     "CREATE USER MAPPING ",
     "ANALYZE",
 ];
-/// Statements that restrict or grant access. They are irrelevant if their object was skipped.
+/// Statements that restrict or grant access. Their failure is harmless if their object was skipped.
 const ACCESS: [&str; 4] = ["GRANT ", "REVOKE ", "CREATE POLICY ", "ALTER DEFAULT PRIVILEGES "];
 
 /// A statement that failed.
@@ -50,10 +50,11 @@ impl Failure {
         }
     }
 
-    /// Parses the failures in the output of `pg_restore`. Returns none unless it reached the end of the archive and
-    /// every error was recognised.
+    /// Parses the failures in the output of `pg_restore`. Returns an empty list unless the program reached the end of
+    /// the archive and every error was recognised.
     pub fn parse_all(stderr: &str, hidden: &[String]) -> Vec<Self> {
-        // The reported number of errors is wrong in a parallel run. The start of a long output is lost.
+        // The final count of errors shows that the run finished, but its value is wrong in a parallel run. An output
+        // that reaches `STDERR_MAX` has lost its start.
         let is_finished = stderr
             .lines()
             .next_back()
@@ -83,7 +84,7 @@ impl Failure {
         self.is_optional || is_any(&PERIPHERAL) || (is_access && self.lacks_own_object())
     }
 
-    /// Whether the error says that the object after `ON`, or its schema, is missing.
+    /// Whether the error reports that the statement's own object (the one after `ON`) or its schema is missing.
     fn lacks_own_object(&self) -> bool {
         let message = self.error.to_string();
         let missing = ["relation \"", "schema \"", "function "].iter().find_map(|kind| {

@@ -16,7 +16,8 @@ pub(super) struct Lookup {
     pub(super) table: Option<Table>,
 }
 
-/// A table's description.
+/// A table's description. `kind` is its `relkind` ('r' for an ordinary and 'p' for a partitioned table), and `key`
+/// lists the columns of its primary key.
 #[derive(Deserialize)]
 #[allow(
     clippy::struct_excessive_bools,
@@ -33,10 +34,11 @@ pub struct Table {
     pub(super) columns: Vec<Column>,
     pub(super) key: Vec<String>,
     pub(super) sequences: Vec<Sequence>,
-    /// Rules and deferrable or temporal keys preclude `ON CONFLICT`.
+    /// Whether `ON CONFLICT` can be used. Rules and deferrable or temporal keys preclude it.
     pub(super) allows_upsert: bool,
     pub(super) has_foreign_partition: bool,
-    /// The table's enabled rules, and the enabled triggers of it and its partitions, except those of constraints.
+    /// The enabled rules of the table, and the enabled triggers of the table and its partitions, except those that
+    /// implement constraints.
     pub(super) triggers: Vec<Trigger>,
     /// The kind and name of the publications and extended statistics that refer to it.
     pub(super) attachments: Vec<(String, String)>,

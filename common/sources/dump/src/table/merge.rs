@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 
 /// The temporary table that holds the rows of the backup.
 pub(super) const ROWS_TABLE: &str = "pg_temp.holdfast_rows";
-/// Sets the variable `written` to the number of rows of the last statement.
+/// Sets the `psql` variable `written` to the number of rows that the last statement changed.
 pub(super) const RECORD_ROW_COUNT: &str = "\\set written :ROW_COUNT\n";
 
 /// How to treat the triggers of an existing table. Either choice can be wrong for an application, so there is no default.
@@ -79,7 +79,7 @@ impl Merge<'_> {
         match triggers.filter(|_| self.triggers().next().is_some()) {
             None => self.upsert(),
             Some(Triggers::Fire) => self.update_and_insert(),
-            // A table cannot be altered while it has deferred checks.
+            // Run deferred constraint checks at once, because a table cannot be altered while some are pending.
             Some(Triggers::Disable) => format!(
                 "SET CONSTRAINTS ALL IMMEDIATE;\n{}{}{}",
                 self.switch_triggers(false),
@@ -172,6 +172,7 @@ impl Merge<'_> {
                 format!("EXISTS (SELECT FROM {ROWS_TABLE} r WHERE {is_missing})"),
             )
         };
+        // Abort the transaction if a restored row is missing afterwards.
         let check = format!(
             "BEGIN IF {is_incomplete} THEN RAISE 'a trigger or rule discarded a restored row or changed its key, \
              so no rows were restored; use --triggers disable'; END IF; END"

@@ -1,6 +1,7 @@
-//! The only use of `kube`: kubeconfig files, authentication and TLS.
+//! Connects through the `kube` library, which handles kubeconfig files, authentication and TLS. No other module uses
+//! it.
 //!
-//! Its errors and logs can quote a kubeconfig or the output of a credential plugin, so neither is passed on.
+//! The library's errors and logs can quote a kubeconfig or the output of a credential plugin, so neither is passed on.
 
 use super::{POLL_INTERVAL, Transport};
 use crate::{ClusterConfig, KubeError, Result};
@@ -24,7 +25,7 @@ use std::{
 
 /// The limit for one request. By default, the server ends a request after 60 seconds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(120);
-/// The nested errors that are searched for a cause.
+/// Maximum number of nested errors that are searched for a cause.
 const CAUSES_MAX: usize = 16;
 
 struct Connection {
@@ -74,7 +75,7 @@ fn from_file(path: &Path, context: Option<&str>) -> Result<Config> {
         _ => invalid("the context's server address or certificate authority is missing or invalid"),
     };
     let mut file = Kubeconfig::read_from(path).map_err(describe)?;
-    // `kubectl config use-context` must not redirect a backup or restore.
+    // Ignore the file's current context, so that `kubectl config use-context` cannot redirect a backup or restore.
     file.current_context = Some(match (context, &file.contexts[..]) {
         (Some(name), _) => name.to_owned(),
         (None, [only]) => only.name.clone(),
@@ -88,7 +89,8 @@ fn from_file(path: &Path, context: Option<&str>) -> Result<Config> {
     let mut clusters = file.clusters.iter().filter_map(|named| named.cluster.as_ref());
     let names_proxy = clusters.any(|cluster| cluster.proxy_url.is_some());
     let mut config = Config::try_from(file).map_err(describe)?;
-    // Proxies are not supported, and HTTPS_PROXY is usually set for other purposes.
+    // Ignore a proxy that comes only from `HTTPS_PROXY`, which is usually set for other purposes. Proxies are not
+    // supported, so one in the kubeconfig causes an error.
     config.proxy_url = config.proxy_url.take().filter(|_| names_proxy);
     Ok(config)
 }

@@ -20,14 +20,16 @@ use std::{
     time::{Duration, Instant},
 };
 
-/// Maximum number of passes over refused objects, and of consecutive passes in which none is accepted.
+/// Maximum number of passes over refused objects.
 const ROUNDS_MAX: usize = 20;
+/// Maximum number of consecutive passes in which no object is accepted.
 const IDLE_ROUNDS_MAX: u32 = 3;
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// The time for all definitions to become established. Their custom resources fail after that.
+/// How long to wait for all custom resource definitions to become established. The objects of a definition that is not
+/// established by then fail.
 const ESTABLISH_TIMEOUT: Duration = Duration::from_secs(60);
 const ESTABLISH_INTERVAL: Duration = Duration::from_millis(200);
-/// The time that the cluster's controllers get to delete an object before it is read back.
+/// How long the Kubernetes controllers get to delete a restored object before it is read back.
 const SETTLE_TIME: Duration = Duration::from_secs(2);
 
 /// Restores the selected objects or, with `dry_run`, only compares them with the cluster. It deletes nothing.
@@ -79,13 +81,14 @@ pub fn run(
                 Existing::Fail => " with --existing skip",
                 Existing::Skip | Existing::Replace => "",
             };
-            let in_plan = if option.is_empty() {
+            let plan_advice = if option.is_empty() {
                 ""
             } else {
                 audience.plan_advice()
             };
-            let message =
-                format!("{error}; the restore is incomplete, so run it again{option} to continue{in_plan}");
+            let message = format!(
+                "{error}; the restore is incomplete, so run it again{option} to continue{plan_advice}"
+            );
             KubeError::new(error.kind(), message)
         })?;
     }
@@ -114,6 +117,7 @@ impl Run<'_> {
             Err(Failure::Refused(refusal)) => refusal,
             Err(Failure::Fatal(error)) => return Err(error),
         };
+        // The server's message can quote values, so it is shown only to a local user, and never for a Secret.
         let mut reason = refusal.summary;
         if self.audience == Audience::Local
             && self.items[index].id.resource != "secrets"
@@ -125,8 +129,8 @@ impl Run<'_> {
         Ok(false)
     }
 
-    /// Notes the required objects that the target lacks. This runs before any write, because a controller would replace
-    /// a missing claim or Secret with a new one.
+    /// Notes the required objects that the target lacks. This runs before any write, because a Kubernetes controller
+    /// would replace a missing claim or Secret with a new one.
     fn note_missing(&mut self, required: &BTreeSet<Identity>) -> Result<()> {
         for id in required {
             let note = match self.writer.client.find(&id.url()) {
@@ -224,17 +228,19 @@ impl Run<'_> {
 
     fn write_all(&mut self) -> Result<()> {
         let items = self.items;
-        let definitions = items.partition_point(|item| item.id.resource == DEFINITIONS);
-        let workloads = items.partition_point(|item| order::is_prerequisite(&item.id.resource));
-        let restrictions = items.partition_point(|item| !order::is_restriction(&item.id.resource));
-        self.retry((0..definitions).collect(), Self::write)?;
-        self.await_definitions(definitions)?;
-        self.retry((definitions..workloads).collect(), Self::write)?;
-        self.retry((workloads..restrictions).collect(), Self::write)?;
-        self.retry(self.written(0..restrictions), Self::complete)?;
-        // A webhook whose backend is not running refuses all further writes.
-        self.retry((restrictions..items.len()).collect(), Self::write)?;
-        self.retry(self.written(restrictions..items.len()), Self::complete)?;
+        // The items are sorted into definitions, other prerequisites, workloads and restrictions.
+        let definitions_end = items.partition_point(|item| item.id.resource == DEFINITIONS);
+        let workloads_start = items.partition_point(|item| order::is_prerequisite(&item.id.resource));
+        let restrictions_start = items.partition_point(|item| !order::is_restriction(&item.id.resource));
+        self.retry((0..definitions_end).collect(), Self::write)?;
+        self.await_definitions(definitions_end)?;
+        self.retry((definitions_end..workloads_start).collect(), Self::write)?;
+        self.retry((workloads_start..restrictions_start).collect(), Self::write)?;
+        self.retry(self.written(0..restrictions_start), Self::complete)?;
+        // Restrictions such as admission webhooks come last, because a webhook whose backend is not running refuses all
+        // further writes.
+        self.retry((restrictions_start..items.len()).collect(), Self::write)?;
+        self.retry(self.written(restrictions_start..items.len()), Self::complete)?;
         self.read_back()
     }
 

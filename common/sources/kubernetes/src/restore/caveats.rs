@@ -104,7 +104,7 @@ mod tests {
     #[test]
     fn only_objects_that_behave_differently_get_a_note() {
         let policy = "persistentVolumeReclaimPolicy";
-        for (resource, key, named, silent, expected) in [
+        for (resource, key, with_note, without_note, expected) in [
             (VOLUMES, policy, json!("Delete"), json!("Retain"), "erased"),
             (VOLUMES, "local", json!({}), Value::Null, "original node"),
             ("jobs.batch", "suspend", json!(false), json!(true), "suspended"),
@@ -138,10 +138,10 @@ mod tests {
                 "can erase",
             ),
         ] {
-            let notes = of(resource, &json!({"spec": {key: named}}));
+            let notes = of(resource, &json!({"spec": {key: with_note}}));
             assert!(notes.len() == 1 && notes[0].contains(expected), "{notes:?}");
             assert!(
-                of(resource, &json!({"spec": {key: silent}})).is_empty(),
+                of(resource, &json!({"spec": {key: without_note}})).is_empty(),
                 "{resource}"
             );
         }

@@ -49,7 +49,8 @@ pub(super) fn apply(mapping: &Mapping, object: &mut Value) {
     }
 }
 
-/// Handles the user `system:serviceaccount:NAMESPACE:NAME` and the group `system:serviceaccounts:NAMESPACE`.
+/// Renames the namespace in the user name `system:serviceaccount:NAMESPACE:NAME` or the group name
+/// `system:serviceaccounts:NAMESPACE`.
 fn rename_account(mapping: &Mapping, name: &mut String) {
     let mut parts: Vec<_> = name.split(':').collect();
     if let ["system", "serviceaccount" | "serviceaccounts", namespace, ..] = parts[..]
@@ -67,16 +68,16 @@ mod tests {
 
     #[test]
     fn references_are_renamed_once_and_data_is_unchanged() {
-        let binding = |ours: &str, theirs: &str| {
+        let binding = |own_namespace: &str, other_namespace: &str| {
             json!({
                 "apiVersion": "rbac.authorization.k8s.io/v1",
                 "kind": "RoleBinding",
-                "metadata": {"name": "a", "namespace": ours, "labels": {"team": "a"}},
+                "metadata": {"name": "a", "namespace": own_namespace, "labels": {"team": "a"}},
                 "subjects": [
-                    {"name": "a", "namespace": theirs},
+                    {"name": "a", "namespace": other_namespace},
                     {"name": "a", "namespace": "other"},
-                    {"name": format!("system:serviceaccount:{ours}:a")},
-                    {"name": format!("system:serviceaccounts:{theirs}")},
+                    {"name": format!("system:serviceaccount:{own_namespace}:a")},
+                    {"name": format!("system:serviceaccounts:{other_namespace}")},
                 ],
             })
         };

@@ -4,13 +4,13 @@ use crate::object::{CLAIMS, DEFINITIONS, NAMESPACES, VOLUMES};
 
 /// Stands for custom resources and all others that are not listed.
 const OTHER: &str = "*";
-/// The first resource whose controllers can generate claims and Secrets.
+/// The first resource in `ORDER` whose Kubernetes controllers can generate claims and Secrets.
 const FIRST_WORKLOAD: &str = "pods";
-/// The first resource that can make the server refuse other objects.
+/// The first resource in `ORDER` that can make the server refuse other objects.
 const FIRST_RESTRICTION: &str = "resourcequotas";
 
-/// Data precedes the workloads and operators that would otherwise generate it again. Revisions precede their
-/// controllers, which adopt them.
+/// The resources in the order of creation. Data precedes the workloads and operators that would otherwise generate it
+/// again. Revisions, such as replica sets, precede the workloads that adopt them.
 const ORDER: &[&str] = &[
     DEFINITIONS,
     NAMESPACES,

@@ -48,7 +48,7 @@ impl Owners {
         self.0.remove(original_uid);
     }
 
-    /// The references of a saved object whose owners have already been restored.
+    /// The translated owner references of a saved object, limited to the owners that have already been restored.
     pub(super) fn known(&self, saved: &Value) -> Vec<Value> {
         let references = items(saved, "/metadata/ownerReferences").iter();
         references
@@ -112,7 +112,8 @@ pub(super) fn find(
     }))
 }
 
-/// Adds references, unless the object already has that owner or has been adopted by another controller.
+/// Adds owner references to `existing`. A reference is skipped if the object already has that owner, or if it would
+/// give the object a second controlling owner.
 pub(super) fn merge(existing: &[Value], added: Vec<Value>) -> Vec<Value> {
     let mut merged = existing.to_vec();
     for reference in added {

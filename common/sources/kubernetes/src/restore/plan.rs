@@ -45,6 +45,7 @@ pub(super) struct Item {
     pub is_built_in: bool,
 }
 
+/// The restore plan: the objects to create and the notes about them.
 pub(super) struct Plan {
     /// The objects to restore, in the order of creation.
     pub items: Vec<Item>,
@@ -53,7 +54,7 @@ pub(super) struct Plan {
     /// The objects that the items need and that are not among them.
     pub required: BTreeSet<Identity>,
     server_version: String,
-    /// The files of the Services, by path.
+    /// The index of each Service's file, by path.
     services: BTreeMap<String, usize>,
 }
 
@@ -78,6 +79,7 @@ pub fn test(files: &mut dyn Files) -> Result<Report> {
         plan.notes
             .add("needed by other objects, but not in the snapshot", id);
     }
+    // Every file except the manifest is an object.
     let objects = files.paths().len() as u64 - 1;
     let mut notes = plan.notes.lines();
     notes.push("the objects were not sent to a cluster".into());
@@ -142,6 +144,7 @@ impl Plan {
             if selection.may_select(namespace, resource) {
                 let (id, object) = read_object(files, file)?;
                 if selection.select(&id, &object) {
+                    // If only some namespaces are restored, others may depend on the cluster-scoped objects.
                     let is_scoped = !(options.namespaces.is_empty() && options.map_namespaces.is_empty());
                     let is_scoped =
                         is_scoped || (manifest.selects_namespaces && options.resources.is_empty());
@@ -161,6 +164,7 @@ impl Plan {
             .filter_map(|path| unselected.remove(path))
         {
             let (id, object) = read_object(files, file)?;
+            // An object that is restored only as a dependency counts as shared, so it is never replaced.
             plan.add(files, options, file, &id, object, true)?;
         }
         selection.check_used(files.paths())?;
@@ -172,7 +176,7 @@ impl Plan {
         }
         plan.sort()?;
         for Item { id, .. } in &plan.items {
-            // References always use `v1`, whichever version was saved.
+            // `required` always uses the API version `v1`, whichever version was saved.
             plan.required.remove(&Identity {
                 namespace: id.namespace.clone(),
                 ..Identity::cluster_scoped(&id.resource, &id.name)
@@ -181,7 +185,8 @@ impl Plan {
         Ok(plan)
     }
 
-    /// Reports the cluster-scoped objects that `--namespace` omits, and names the bindings of its accounts.
+    /// Notes how many cluster-scoped objects `--namespace` omits, and which of them are role bindings of the selected
+    /// namespaces' service accounts.
     fn note_unselected(
         &mut self,
         files: &mut dyn Files,
@@ -299,7 +304,7 @@ struct Selection<'s> {
     unused_filters: BTreeSet<&'s String>,
     /// The original names of the namespaces with selected objects.
     namespaces: BTreeSet<String>,
-    /// The paths of their namespaces, definitions and volumes.
+    /// The paths of the namespaces, custom resource definitions and volumes that the selected objects need.
     related: BTreeSet<String>,
 }
 
@@ -308,7 +313,7 @@ impl Selection<'_> {
         self.options.namespaces.is_empty() || self.options.namespaces.iter().any(|name| name == namespace)
     }
 
-    /// Whether the file must be read to decide.
+    /// Whether a file with this namespace and resource may be selected. If so, `select` decides from its content.
     fn may_select(&self, namespace: Option<&str>, resource: &str) -> bool {
         let Options {
             namespaces,
@@ -444,6 +449,7 @@ mod tests {
     use super::*;
     use holdfast_core::HasKind as _;
 
+    /// The paths of a snapshot's files, and their contents.
     struct MemoryFiles(Vec<String>, Vec<String>);
 
     impl Files for MemoryFiles {

@@ -7,12 +7,13 @@ use std::collections::BTreeMap;
 pub enum Audience {
     /// A terminal. Failures include the server's message, except for Secrets.
     Local,
-    /// The controllers. The report is shorter and quotes no values.
+    /// The Holdfast controllers. The report is shorter and quotes no values.
     Controller,
 }
 
 impl Audience {
-    /// Text to append to advice about `--existing`. An agent does not know whether its job belongs to a recovery plan.
+    /// Text to append to advice about `--existing`. Every report to the controllers gets it, because an agent does not
+    /// know whether its job belongs to a recovery plan.
     pub(super) fn plan_advice(self) -> &'static str {
         match self {
             Self::Local => "",

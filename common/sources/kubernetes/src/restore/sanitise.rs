@@ -23,13 +23,13 @@ const BINDING_ANNOTATIONS: [&str; 3] = [
     "volume.kubernetes.io/selected-node",
 ];
 const JOB_LABELS: [&str; 2] = ["controller-uid", "batch.kubernetes.io/controller-uid"];
-/// Like volumes, these refer to storage that the original may still use.
+/// The resources of snapshot contents. Like volumes, they refer to storage that the original cluster may still use.
 pub(super) const SNAPSHOT_CONTENTS: [&str; 2] = [
     "volumesnapshotcontents.snapshot.storage.k8s.io",
     "volumegroupsnapshotcontents.groupsnapshot.storage.k8s.io",
 ];
 
-/// The reason why a user's object is not restored.
+/// The reason why a user's object is not restored, or `None` if it is restored.
 pub(super) fn omission(id: &Identity, object: &Value) -> Option<&'static str> {
     if object::is_terminating(object) && !object::is_deletion_postponed(&id.resource, object) {
         return Some("omitted because they were being deleted");
@@ -64,7 +64,8 @@ pub(super) fn is_generated(id: &Identity, object: &Value, service: Option<&Value
         ),
         "services" => is_api_server,
         "endpoints" if is_api_server => true,
-        // The controller's label and annotation remain when the selector is removed.
+        // Kubernetes generates the endpoints of a Service with a selector. Its label and annotation remain when the
+        // selector is removed, so they decide only if the Service was not saved.
         "endpoints" => match service {
             Some(service) => service["spec"]["selector"]
                 .as_object()
@@ -100,7 +101,8 @@ pub(super) fn is_built_in(id: &Identity, object: &Value) -> bool {
         && metadata["annotations"]["rbac.authorization.kubernetes.io/autoupdate"] != "false"
 }
 
-/// Whether a role or binding has all saved subjects and rules. Aggregated rules belong to other roles.
+/// Whether the live role or binding has all saved subjects and rules. The rules of an aggregated role are ignored,
+/// because they come from other roles.
 pub(super) fn grants_all(live: &Value, saved: &Value) -> bool {
     let has_all = |list: &str| {
         items(saved, list)
@@ -110,8 +112,8 @@ pub(super) fn grants_all(live: &Value, saved: &Value) -> bool {
     has_all("/subjects") && (saved["aggregationRule"].is_object() || has_all("/rules"))
 }
 
-/// Whether an older version of the object can damage the target: a definition's schema prunes the fields of all its
-/// objects, and kubeadm's settings contain the cluster's address.
+/// Whether an older version of the object can damage the target. An old custom resource definition prunes newer fields
+/// from all its objects, and kubeadm's settings contain the original cluster's address.
 pub(super) fn is_protected(id: &Identity) -> bool {
     id.resource == object::DEFINITIONS
         || matches!(
@@ -153,7 +155,7 @@ pub(super) fn clean(resource: &str, object: &mut Value) -> Option<&'static str> 
         VOLUMES => {
             remove(object, "/metadata/annotations", &BINDING_ANNOTATIONS);
             remove(object, "/spec/claimRef", &["uid", "resourceVersion"]);
-            // The original cluster may still use the storage.
+            // Never let the target erase the storage, because the original cluster may still use it.
             if matches!(
                 text(object, "/spec/persistentVolumeReclaimPolicy"),
                 "Delete" | "Recycle"
@@ -164,7 +166,8 @@ pub(super) fn clean(resource: &str, object: &mut Value) -> Option<&'static str> 
         }
         _ if SNAPSHOT_CONTENTS.contains(&resource) => {
             object::set(object, "/spec", "deletionPolicy", "Retain");
-            // With a volume as its source, the content would request another snapshot.
+            // Refer to the existing storage snapshot. With a volume as its source, the object would request another
+            // snapshot.
             if let Some(handle) = object["status"]["snapshotHandle"].as_str() {
                 let source = serde_json::json!({"snapshotHandle": handle});
                 object::set(object, "/spec", "source", source);

@@ -34,7 +34,8 @@ pub(super) fn prepare_claim(
     if text(&volume, "/spec/claimRef/uid").is_empty() {
         return Ok(None);
     }
-    // The volume was retained when the claim was deleted, and is still reserved for the old UID.
+    // The volume was retained when the claim was deleted, and is still reserved for the old claim's UID. Clear that
+    // UID, so that the new claim can bind.
     let patch = json!({
         "metadata": {"resourceVersion": volume["metadata"]["resourceVersion"]},
         "spec": {"claimRef": {"uid": null, "resourceVersion": null}},
@@ -43,6 +44,8 @@ pub(super) fn prepare_claim(
     Ok(Some("claims that were bound to their retained volume"))
 }
 
+/// Whether the claim can use the volume: it is unclaimed or reserved for this claim, and is not about to be erased or
+/// deleted.
 fn is_available(volume: &Value, claim: &Identity) -> bool {
     let reference = &volume["spec"]["claimRef"];
     let is_ours = reference["name"] == claim.name.as_str()

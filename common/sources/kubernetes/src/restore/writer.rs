@@ -16,7 +16,8 @@ use crate::{
 use serde_json::{Value, json};
 use std::collections::HashSet;
 
-/// The field manager of our writes. The last step removes it, so it marks an object whose restore was interrupted.
+/// The field manager of a restore's writes. `complete` removes it, so an object that still has it comes from an
+/// interrupted restore.
 const MANAGER: &str = "holdfast-restore";
 const CLAIM_TEMPLATES: &str = "/spec/volumeClaimTemplates";
 
@@ -45,7 +46,7 @@ pub(super) struct Writer<'w> {
 }
 
 impl Writer<'_> {
-    /// Returns the action, the saved object and the existing object.
+    /// Returns the action, the saved object and the existing object, which is null if the action needs none.
     ///
     /// Existence is checked first, because creating an existing Service is refused as invalid, not as a conflict.
     pub(super) fn inspect(&mut self, item: &Item) -> Outcome<(Action, Value, Value)> {
@@ -101,8 +102,8 @@ impl Writer<'_> {
         Ok((action, saved, live))
     }
 
-    /// Whether writing the object would run, or record as current, a version that the target has superseded. If so, a
-    /// note is added.
+    /// Whether the target has superseded the object: it has a later Helm revision, or it already has the owner that
+    /// manages this replica set or Job. If so, a note is added.
     fn is_outdated(&mut self, id: &Identity, saved: &Value) -> Outcome<bool> {
         if helm::is_superseded(self.client, id, saved)? {
             self.notes.add(
@@ -253,8 +254,8 @@ impl Writer<'_> {
         Ok(stored)
     }
 
-    /// Sets the owners, status and field managers, which creation cannot set. An object that has vanished is reported
-    /// by the final read.
+    /// Sets the owners, status and field managers, which creation cannot set. An object that has vanished is ignored
+    /// here, and reported when the restore reads all objects back.
     pub(super) fn complete(&mut self, item: &Item) -> Outcome<()> {
         let saved = item.load(self.files, self.options)?;
         match self.patch_metadata(&item.id, &saved) {
@@ -299,13 +300,14 @@ impl Writer<'_> {
                 outcome => outcome?,
             }
         }
-        // Otherwise the next server-side apply, such as `helm upgrade`, conflicts with our field manager.
+        // Restore the saved field managers. Otherwise the next server-side apply, such as `helm upgrade`, conflicts
+        // with `MANAGER`.
         let managers = items(saved, "/metadata/managedFields")
             .iter()
             .filter(|entry| entry["manager"] != MANAGER);
         let mut managers: Vec<_> = managers.cloned().collect();
         if managers.is_empty() {
-            // An empty list would be ignored.
+            // A list with one empty entry clears the managers. An empty list would be ignored.
             managers.push(json!({}));
         }
         patch("", json!({"metadata": {"managedFields": managers}}))?;

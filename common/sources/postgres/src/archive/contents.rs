@@ -20,7 +20,7 @@ pub struct TimelineContents {
     pub segments: u64,
     /// The first and last segment of each gap.
     pub gaps: Vec<(Segment, Segment)>,
-    /// The ranges between the ends that were deleted because they are no longer needed.
+    /// The ranges within `ends` that were deleted because they are no longer needed.
     pub deleted: Vec<(Segment, Segment)>,
     /// Whether the timeline's history file is archived. Timeline 1 has none.
     pub has_history: bool,
@@ -37,7 +37,7 @@ pub fn contents<'a>(
     files: impl Iterator<Item = (&'a str, u64)> + Clone,
     deleted: impl Iterator<Item = (&'a str, &'a str)>,
 ) -> Result<Vec<TimelineContents>, PgError> {
-    // All segments of a cluster have the same size, so any segment's length gives it.
+    // All segments of a PostgreSQL cluster have the same size, so any segment's length gives it.
     let size = files.clone().find_map(|(name, len)| {
         let size = SegmentSize::new(len).ok()?;
         Segment::parse(name, size).is_ok().then_some(size)
@@ -185,7 +185,7 @@ mod tests {
     #[test]
     fn deleted_segments_are_not_reported_as_gaps() {
         let files = ["000000010000000000000003", "00000001000000000000000A"].map(|name| (name, 16 * MIB));
-        let shown = |first, last| {
+        let gaps_and_deleted = |first, last| {
             let found = contents(files.into_iter(), [(first, last)].into_iter()).unwrap();
             let text = |gaps: &[(Segment, Segment)]| {
                 let ends =
@@ -200,10 +200,10 @@ mod tests {
             "00000001000000000000000C",
         ];
         let pair = |gaps: &str, deleted: &str| (gaps.to_owned(), deleted.to_owned());
-        assert_eq!(shown(names[0], names[2]), pair("", "4-9"));
-        assert_eq!(shown(names[0], names[1]), pair("7-9", "4-6"));
-        assert_eq!(shown(names[1], names[1]), pair("4-5 7-9", "6-6"));
-        assert_eq!(shown(names[2], names[2]), pair("4-9", ""));
+        assert_eq!(gaps_and_deleted(names[0], names[2]), pair("", "4-9"));
+        assert_eq!(gaps_and_deleted(names[0], names[1]), pair("7-9", "4-6"));
+        assert_eq!(gaps_and_deleted(names[1], names[1]), pair("4-5 7-9", "6-6"));
+        assert_eq!(gaps_and_deleted(names[2], names[2]), pair("4-9", ""));
     }
 
     #[test]

@@ -79,14 +79,14 @@ impl ArchivedSegments {
         let runs = self.timelines.entry(timeline).or_default();
         // Merge overlapping and adjacent runs into the new one. Adding 1 cannot overflow: segments are large, so their
         // numbers are far below 2^64.
-        let (mut low, mut high, mut joined) = (first, last, 0);
+        let (mut low, mut high, mut merged_count) = (first, last, 0);
         if let Some((start, end)) = runs
             .range(..=first)
             .next_back()
             .map(|(start, end)| (*start, *end))
             && end + 1 >= first
         {
-            (low, high, joined) = (start, last.max(end), 1);
+            (low, high, merged_count) = (start, last.max(end), 1);
             runs.remove(&start);
         }
         while let Some((start, end)) = runs
@@ -96,9 +96,10 @@ impl ArchivedSegments {
         {
             runs.remove(&start);
             high = high.max(end);
-            joined += 1;
+            merged_count += 1;
         }
-        if joined == 0 && self.run_count >= PG_ARCHIVE_RANGES_MAX {
+        if merged_count == 0 && self.run_count >= PG_ARCHIVE_RANGES_MAX {
+            // Remove the empty map that was inserted above if the timeline is new.
             self.timelines.retain(|_, runs| !runs.is_empty());
             return Err(PgError::TooLarge {
                 what: "the number of separate ranges of archived WAL",
@@ -106,7 +107,7 @@ impl ArchivedSegments {
             });
         }
         runs.insert(low, high);
-        self.run_count = self.run_count + 1 - joined;
+        self.run_count = self.run_count + 1 - merged_count;
         Ok(())
     }
 
@@ -130,13 +131,13 @@ impl ArchivedSegments {
         self.size
     }
 
-    /// Whether that segment is archived.
+    /// Whether segment `number` of `timeline` is archived.
     #[must_use]
     pub fn contains(&self, timeline: TimelineId, number: u64) -> bool {
         self.run_containing(timeline, number).is_some()
     }
 
-    /// Whether a later segment of that timeline is archived.
+    /// Whether any segment of `timeline` after `number` is archived.
     pub(crate) fn has_segment_after(&self, timeline: TimelineId, number: u64) -> bool {
         self.last_archived(timeline).is_some_and(|last| last > number)
     }
@@ -197,7 +198,7 @@ impl ArchivedSegments {
                     .any_of
                     .iter()
                     .find_map(|timeline| self.run_containing(*timeline, number));
-                let (timeline, until) = match archived {
+                let (timeline, run_end) = match archived {
                     Some(run) => (run.timeline, run.last.min(last)),
                     None => (newest, self.next_archived(need, number).min(last + 1) - 1),
                 };
@@ -205,12 +206,12 @@ impl ArchivedSegments {
                     coverage.missing.push(SegmentRun {
                         timeline,
                         first: number,
-                        last: until,
+                        last: run_end,
                     });
                 } else if coverage.missing.is_empty() {
-                    coverage.reaches = Segment::new(timeline, until, self.size);
+                    coverage.reaches = Segment::new(timeline, run_end, self.size);
                 }
-                number = until + 1;
+                number = run_end + 1;
             }
         }
         coverage
@@ -254,7 +255,8 @@ pub struct Coverage {
     pub reaches: Option<Segment>,
 }
 
-/// Returns the segments needed to replay `history` from `from` (a backup's start) to `to`, or to the end of the WAL.
+/// Returns the segments needed to replay `history` from `from` (a backup's start, on `timeline`) to the exclusive end
+/// `to`, or to the end of the WAL.
 ///
 /// A segment that contains a timeline switch is read from the newest timeline, because promotion copied the earlier
 /// part into it.
@@ -291,6 +293,7 @@ pub fn needed_segments(
         .filter(covers_end)
         .map(|leg| leg.timeline)
         .collect();
+    // Several timelines can supply the last segment, so it gets a range of its own.
     if any_of.len() > 1
         && let Some(last_range) = needs.pop()
     {
@@ -309,7 +312,8 @@ pub fn needed_segments(
     Ok(needs)
 }
 
-/// Returns the segment range of each leg. A segment that a leg shares with the next one is assigned to the next.
+/// Returns the segment range of each leg (the part of a history that is on one timeline). A segment that a leg shares
+/// with the next leg is assigned to the next. `last` is the number of the final segment.
 fn ranges_of_legs(legs: &[Leg], size: SegmentSize, last: Option<u64>) -> Vec<NeededRange> {
     let firsts = legs.iter().map(|leg| size.number_at(leg.from));
     let ends = firsts
@@ -352,14 +356,15 @@ mod tests {
         TimelineId::new(number).unwrap()
     }
 
-    fn run(number: u32, first: u64, last: u64) -> SegmentRun {
+    fn run(timeline_number: u32, first: u64, last: u64) -> SegmentRun {
         SegmentRun {
-            timeline: timeline(number),
+            timeline: timeline(timeline_number),
             first,
             last,
         }
     }
 
+    /// Builds an archive from runs, each given as (timeline, first segment, last segment).
     fn archive(runs: &[(u32, u64, u64)]) -> ArchivedSegments {
         let mut archive = ArchivedSegments::new(SIZE);
         for (number, first, last) in runs {
@@ -385,6 +390,7 @@ mod tests {
             .unwrap()
     }
 
+    /// The ranges needed to replay `history()` between two byte positions, starting on timeline 1.
     fn needs(from: u64, to: Option<u64>) -> Vec<NeededRange> {
         needed_segments(&history(), SIZE, timeline(1), Lsn(from), to.map(Lsn)).unwrap()
     }
@@ -484,10 +490,10 @@ mod tests {
         // A segment that ends before the switch is never archived under the new timeline.
         assert_eq!(needs(3 * MIB, Some(10 * MIB)), [need(&[1], 3, 9)]);
         let needs = needs(3 * MIB, Some(10 * MIB + 400));
-        for name in [1, 2] {
-            let coverage = archive(&[(1, 3, 9), (name, 10, 10)]).coverage(&needs);
+        for timeline_number in [1, 2] {
+            let coverage = archive(&[(1, 3, 9), (timeline_number, 10, 10)]).coverage(&needs);
             assert_eq!(coverage.missing, []);
-            assert_eq!(coverage.reaches.unwrap().timeline(), timeline(name));
+            assert_eq!(coverage.reaches.unwrap().timeline(), timeline(timeline_number));
         }
         assert_eq!(archive(&[(1, 3, 9)]).coverage(&needs).missing, [run(2, 10, 10)]);
     }

@@ -67,6 +67,7 @@ impl FlatConfig {
         config
     }
 
+    /// Counts one more opened file or directory, and fails if a limit is exceeded.
     fn count_open(&mut self, depth: usize) -> io::Result<()> {
         self.opened += 1;
         if depth > DEPTH_MAX || self.opened > OPENED_MAX {
@@ -107,6 +108,7 @@ impl FlatConfig {
                     Err(error) if self.unread.len() < OPENED_MAX => {
                         self.unread.push(format!("{}: {error}", included.display()))
                     }
+                    // The list of errors is full.
                     Err(_) => {}
                 }
             }
@@ -204,6 +206,7 @@ mod tests {
 
     #[test]
     fn includes_are_read_in_the_servers_order() {
+        // The syntax, the main file, the expected flattened text and the expected number of unreadable files.
         for (syntax, main, text, unread) in [
             (Settings, "a\nINCLUDE = 'x y' # why\nz", "a\nx\nz\n", 0),
             (

@@ -12,8 +12,8 @@ const ISOLATION_SETTINGS: [(&str, &str); 2] =
 /// Set to `on` in a restored primary. An agent does not stream such a server, because it may be only a trial.
 pub const RESTORED_SETTING: &str = "holdfast.restored";
 const SYNCHRONOUS_STANDBY_NAMES: &str = "synchronous_standby_names";
-/// Recovery settings, from all versions, that are harmful if another file sets them. They are always set, because a
-/// service may start the server with files that the restore never saw.
+/// Recovery settings of any PostgreSQL version that are harmful if another file sets them. A restore that configures
+/// recovery always overrides them, because a service may start the server with files that the restore never saw.
 const ALWAYS_SET: [&str; 6] = [
     "archive_cleanup_command",
     "primary_conninfo",
@@ -36,12 +36,13 @@ const TARGETS: [&str; 5] = [
 pub struct Adjustments {
     /// Limits that were raised because the WAL needs more than was configured.
     pub raised: Vec<LimitTooLow>,
-    /// Commits no longer wait for a synchronous standby.
+    /// Whether `synchronous_standby_names` was cleared, so that commits no longer wait for a standby.
     pub is_asynchronous: bool,
 }
 
-/// Rewrites `auto` for the restored cluster. `main` is `postgresql.conf` with its includes. `needed` holds the highest
-/// limits in the WAL up to the target.
+/// Rewrites `auto` (`postgresql.auto.conf`) for the restored PostgreSQL cluster. `main` is `postgresql.conf` with its
+/// includes. `recovery` is `None` if no PostgreSQL recovery is to be configured. `needed` holds the highest limits in
+/// the WAL up to the target.
 ///
 /// # Errors
 /// Those of [`Recovery::write_to`].
@@ -53,6 +54,7 @@ pub fn adjust_settings(
 ) -> Result<Adjustments, PgError> {
     let value = |name: &str| auto.get(name).or_else(|| main.get(name));
     let number = |name, default| value(name).and_then(|text| text.parse().ok()).unwrap_or(default);
+    // The numbers are PostgreSQL's defaults.
     let configured = StandbyLimits {
         max_connections: number("max_connections", 100),
         max_worker_processes: number("max_worker_processes", 8),
@@ -60,7 +62,8 @@ pub fn adjust_settings(
         max_prepared_transactions: number("max_prepared_transactions", 0),
         max_locks_per_transaction: number("max_locks_per_transaction", 64),
     };
-    // A standby is meant to take over, and must then archive WAL and wait for its own standbys.
+    // Only a copy is isolated from the original. A standby is meant to take over, and must then archive WAL and wait
+    // for its own standbys.
     let is_copy = recovery.is_none_or(|recovery| recovery.mode != RecoveryMode::Standby);
     let adjustments = Adjustments {
         raised: recovery
@@ -111,6 +114,7 @@ mod tests {
         };
         let synchronous = "synchronous_standby_names = 's1'";
         #[rustfmt::skip]
+        // The mode, `postgresql.conf`, `postgresql.auto.conf`, a setting and its expected value in the latter.
         let cases = [
             (Primary, "", "", "archive_mode", Some("off")),
             (Standby, "", "", "archive_mode", None),

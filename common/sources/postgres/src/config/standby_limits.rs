@@ -11,7 +11,7 @@ pub struct LimitTooLow {
     pub setting: &'static str,
     /// The primary's value.
     pub needed: u32,
-    /// This server's value.
+    /// The value on the server that replays the WAL.
     pub found: u32,
 }
 

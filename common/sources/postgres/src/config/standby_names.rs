@@ -16,8 +16,10 @@ impl StandbyNames {
         let (mut count, mut names) = (1, Vec::<String>::new());
         let mut word: Option<String> = None;
         let mut is_quoted = false;
+        // The appended space ends the last word.
         let mut chars = setting.chars().chain([' ']).peekable();
         while let Some(char) = chars.next() {
+            // Within quotes, a doubled quote is a literal one.
             if char == '"' && !(is_quoted && chars.next_if_eq(&'"').is_some()) {
                 is_quoted = !is_quoted;
                 word.get_or_insert_default();

@@ -1,4 +1,4 @@
-//! Decides how a backup of a running cluster treats each path in its data directory and tablespaces.
+//! Decides how a backup of a running PostgreSQL cluster treats each path in its data directory and tablespaces.
 //!
 //! Some files are useless to another server (locks, sockets, temporary files of sessions), some would mislead it
 //! (labels of another backup, signal files of another recovery), and some are rebuilt at startup. Sources: "Backing Up
@@ -19,8 +19,8 @@ const EMPTY_DIRECTORIES: [&[u8]; 8] = [
     b"pg_stat_tmp",
 ];
 
-/// The directory at the top of a file system that only root can read. It is not part of a cluster that has its own
-/// disk.
+/// A directory that only root can read. It appears in a data directory or tablespace that is the top of a file system,
+/// and is not part of the cluster.
 pub const LOST_AND_FOUND: &[u8] = b"lost+found";
 
 /// Files at the top of the data directory that are not backed up.
@@ -159,8 +159,9 @@ impl Layout {
                 Some(oid) if kind == EntryKind::Link && oid != 0 => Treatment::Tablespace(oid),
                 _ => Treatment::Keep,
             },
-            // `allow_in_place_tablespaces` creates directories instead of links. The setting must then be on during
-            // recovery.
+            // An entry directly in a tablespace; only this version's subdirectory is kept. The first pattern is an
+            // in-place tablespace: a directory instead of a link, created with `allow_in_place_tablespaces`. That
+            // setting must then be on during PostgreSQL recovery.
             (Place::DataDirectory, [b"pg_tblspc", _]) | (Place::Tablespace, []) => {
                 if name == self.tablespace_directory.as_bytes() {
                     Treatment::Keep

@@ -212,8 +212,11 @@ impl PageCheck {
 struct Header {
     checksum: u16,
     flags: u16,
+    /// Offset of the start of the page's free space.
     lower: u16,
+    /// Offset of the end of the free space.
     upper: u16,
+    /// Offset of the special space at the end of the page.
     special: u16,
     len_and_version: u16,
 }
@@ -258,9 +261,9 @@ mod tests {
 
     /// A slow, straightforward reference implementation, one word and lane at a time.
     fn reference_checksum(page: &[u8], block: u32) -> u16 {
-        let mut all = 0;
-        for (lane, begin) in LANE_SEEDS.into_iter().enumerate() {
-            let mut sum = u64::from(begin);
+        let mut combined = 0;
+        for (lane, seed) in LANE_SEEDS.into_iter().enumerate() {
+            let mut sum = u64::from(seed);
             for row in 0..PAGE_LEN / ROW_LEN + 2 {
                 let at = row * ROW_LEN + lane * 4;
                 let byte = |at: usize| {
@@ -271,21 +274,22 @@ mod tests {
                 let mixed = sum ^ word;
                 sum = ((mixed * u64::from(FNV_PRIME)) & 0xffff_ffff) ^ (mixed >> 17);
             }
-            all ^= sum;
+            combined ^= sum;
         }
-        u16::try_from((all ^ u64::from(block)) % 65_535 + 1).unwrap()
+        u16::try_from((combined ^ u64::from(block)) % 65_535 + 1).unwrap()
     }
 
     /// Builds a page filled with `fill`, with a valid header and checksum for `block`.
     fn page(block: u32, fill: u8) -> [u8; PAGE_LEN] {
         let mut page = [fill; PAGE_LEN];
         page[..8].copy_from_slice(&[2, 0, 0, 0, 0x48, 0xd8, 0x74, 0xb3]);
-        let mut number = |at: usize, number: u16| page[at..at + 2].copy_from_slice(&number.to_le_bytes());
-        number(10, 4);
-        number(12, 40);
-        number(14, 4096);
-        number(16, 8176);
-        number(18, LEN_AND_VERSION);
+        let mut set_field =
+            |at: usize, set_field: u16| page[at..at + 2].copy_from_slice(&set_field.to_le_bytes());
+        set_field(10, 4);
+        set_field(12, 40);
+        set_field(14, 4096);
+        set_field(16, 8176);
+        set_field(18, LEN_AND_VERSION);
         set_checksum(&mut page, block);
         page
     }
@@ -336,6 +340,7 @@ mod tests {
 
     #[test]
     fn invalid_headers_are_detected_without_checksums() {
+        // The offset of a header field, and an invalid value for it.
         for (at, number) in [
             (10, 8_u16),
             (12, 20),

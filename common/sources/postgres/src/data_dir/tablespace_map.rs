@@ -72,6 +72,7 @@ impl TablespaceMap {
         }
     }
 
+    /// Builds a map after validating its paths and OIDs.
     fn checked(tablespaces: Vec<MappedTablespace>) -> Result<Self, PgError> {
         let is_path = |path: &[u8]| path.starts_with(b"/") && !path.contains(&0);
         if !tablespaces.iter().all(|tablespace| is_path(&tablespace.path)) {

@@ -3,9 +3,9 @@
 //!
 //! A promotion usually starts its timeline in the middle of a segment. The server archives the history file
 //! immediately, then the old timeline's segment as `.partial`, and the new timeline's segment with the same number once
-//! it is full. If that last one never arrives, the old segment can still be replayed up to the switch point. Its
-//! contents after that point were abandoned. Sources: "Continuous Archiving" in the PostgreSQL documentation, and the
-//! behaviour of servers with such archives.
+//! it is full. If the new timeline's segment never arrives, the old segment can still be replayed up to the switch
+//! point. Its contents after that point were abandoned. Sources: "Continuous Archiving" in the PostgreSQL
+//! documentation, and the behaviour of servers with such archives.
 
 use crate::{
     archive::gaps::{Archive, Coverage, NeededRange, SegmentRun},
@@ -47,6 +47,8 @@ pub(crate) fn extend_with_last_part(
     let (last_range, newest) = (needs.last()?, legs.last()?);
     let size = archive.segments.size();
     let last = last_range.last.unwrap_or(last_range.first);
+    // The candidate is the segment after the last complete one if replay has no end, or else the final needed segment
+    // if no other is missing. A partial segment never fills a gap before later segments.
     let number = match coverage.missing[..] {
         [] if to.is_none() => coverage.reaches?.number() + 1,
         [SegmentRun { first, .. }]
@@ -58,12 +60,14 @@ pub(crate) fn extend_with_last_part(
         _ => return None,
     };
     let segment_on = |leg: &Leg| Segment::new(leg.timeline, number, size);
+    // The leg's segment, if the archive holds it at least up to `to`.
     let usable_segment = |leg: &Leg, to: Lsn| {
         let has_partial = |segment| archive.partials.get(&segment).is_some_and(|end| *end >= to);
         segment_on(leg)
             .filter(|segment| archive.segments.contains(leg.timeline, number) || has_partial(*segment))
     };
     let previous_leg = legs.len().checked_sub(2).and_then(|at| legs.get(at));
+    // The segment, and the switch point at which its replay must stop.
     let found = if let Some(to) = to {
         let mut legs = legs
             .iter()
@@ -83,6 +87,7 @@ pub(crate) fn extend_with_last_part(
         coverage.missing.clear();
         None
     } else {
+        // The new timeline has nothing archived, so replay the old timeline's segment up to the switch.
         previous_leg.and_then(|leg| Some((usable_segment(leg, newest.from)?, Some(newest.from))))
     };
     let (segment, until) = found?;
@@ -106,8 +111,8 @@ mod tests {
         TimelineId::new(number).unwrap()
     }
 
-    fn segment(number: u32, at: u64) -> Segment {
-        Segment::new(timeline(number), at, SIZE).unwrap()
+    fn segment(timeline_number: u32, segment_number: u64) -> Segment {
+        Segment::new(timeline(timeline_number), segment_number, SIZE).unwrap()
     }
 
     /// Timeline 2 branches off timeline 1 in the middle of segment 9.
@@ -117,8 +122,9 @@ mod tests {
         [(timeline(2), two)].into()
     }
 
-    /// Plans replay from segment 5 towards timeline `along`. Returns the last part, the last reachable segment and the
-    /// number of missing runs.
+    /// Plans replay from segment 5 towards timeline `along`. `runs` are (timeline, first segment, last segment), and
+    /// `partials` are (timeline, segment). Returns the last part, the last reachable segment and the number of missing
+    /// runs.
     fn replay_end(
         runs: &[(u32, u64, u64)],
         partials: &[(u32, u64)],

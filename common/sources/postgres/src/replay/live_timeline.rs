@@ -19,7 +19,7 @@ pub struct KnownTimeline {
     pub history: TimelineHistory,
     /// When its last file was archived.
     pub last_archived_at: UnixMillis,
-    /// When a backup on this timeline began, if recovery would start from one.
+    /// When a backup on this timeline began, if the restore would start from that backup.
     pub backup_at: Option<UnixMillis>,
 }
 
@@ -36,7 +36,8 @@ pub trait TimelineActivity {
 pub struct LiveTimeline {
     /// The history of the chosen timeline.
     pub history: TimelineHistory,
-    /// Timelines that ran concurrently with the chosen one and have ended.
+    /// Timelines that were not chosen although they competed with the chosen one: they ran concurrently and have ended,
+    /// or they are its parent and lost commits at the fork.
     pub passed_over: Vec<TimelineId>,
 }
 
@@ -58,38 +59,45 @@ pub fn live_timeline(
     target: &RecoveryTarget,
     activity: &mut impl TimelineActivity,
 ) -> Result<Option<LiveTimeline>, RivalTimelines> {
-    let time = match target {
-        RecoveryTarget::Time(time) => UnixMillis::try_from(time.as_millisecond()).unwrap_or(0),
+    let target_time = match target {
+        RecoveryTarget::Time(target_time) => UnixMillis::try_from(target_time.as_millisecond()).unwrap_or(0),
         _ => UnixMillis::MAX,
     };
-    let (mut skipped, mut later) = (Vec::new(), Vec::new());
+    let (mut skipped, mut after_target) = (Vec::new(), Vec::new());
     let mut rest = timelines;
-    while let Some((young, older)) = rest.split_last() {
+    // Try each timeline as the candidate, newest first.
+    while let Some((candidate, older)) = rest.split_last() {
         rest = older;
-        let id = young.history.timeline();
+        let id = candidate.history.timeline();
+        // The oldest timeline is the fallback, so it counts as having begun before any target.
         let began_at = if older.is_empty() {
             0
         } else {
             activity.began_at(id)
         };
-        if began_at > time {
-            later.push(young);
+        if began_at > target_time {
+            after_target.push(candidate);
             continue;
         }
-        let rivals = rivals(young, began_at, older, target, activity);
+        let rivals = rivals(candidate, began_at, older, target, activity);
+        // Finding a commit means reading WAL, so do it only if there is a rival.
         let own_last_commit = rivals.first().and_then(|_| activity.last_commit(id));
         let outlives = |commit: Commit, other: &KnownTimeline| {
-            commit.at.min(time) >= other.last_archived_at.saturating_add(ENDED_AFTER_MS)
+            commit.at.min(target_time) >= other.last_archived_at.saturating_add(ENDED_AFTER_MS)
         };
-        let is_unused = own_last_commit.is_none() && young.backup_at.is_none();
-        if rivals.iter().any(|(_, last)| is_unused || outlives(*last, young)) {
+        let is_unused = own_last_commit.is_none() && candidate.backup_at.is_none();
+        // The candidate loses if a rival was in use while it was not, or if a rival has outlived it.
+        if rivals
+            .iter()
+            .any(|(_, last)| is_unused || outlives(*last, candidate))
+        {
             skipped.push(id);
             continue;
         }
         for (rival, last) in rivals {
-            // A backup counts as evidence only for the younger timeline: an old primary that comes back is backed up
-            // automatically by its schedule.
-            let has_ended = young.backup_at.is_some_and(|at| at > last.at)
+            // The candidate wins only if every rival has ended. A backup counts as evidence only for the younger
+            // timeline: an old primary that comes back is backed up automatically by its schedule.
+            let has_ended = candidate.backup_at.is_some_and(|at| at > last.at)
                 || own_last_commit.is_some_and(|own_last_commit| outlives(own_last_commit, rival));
             let older = rival.history.timeline();
             if !has_ended {
@@ -97,19 +105,19 @@ pub fn live_timeline(
             }
             skipped.push(older);
         }
-        // A drill on a lagging standby looks like a rollback that has not been used yet, so report the parent whose
-        // commits were discarded.
-        if let Some(parent) = young.history.branches().last().map(|branch| branch.timeline)
-            && young.backup_at.is_none()
+        // A test promotion of a lagging standby looks like a deliberate rollback that has no commits yet. The two
+        // cannot be told apart, so report the parent whose commits were discarded.
+        if let Some(parent) = candidate.history.branches().last().map(|branch| branch.timeline)
+            && candidate.backup_at.is_none()
             && !skipped.contains(&parent)
             && activity.last_commit(id).is_none()
             && activity
                 .last_commit(parent)
-                .is_some_and(|last| !young.history.holds(parent, last.lsn))
+                .is_some_and(|last| !candidate.history.holds(parent, last.lsn))
         {
             skipped.push(parent);
         }
-        let history = successor(young, &later, activity).history.clone();
+        let history = successor(candidate, &after_target, activity).history.clone();
         return Ok(Some(LiveTimeline {
             history,
             passed_over: skipped,
@@ -118,16 +126,17 @@ pub fn live_timeline(
     Ok(None)
 }
 
-/// Returns the older timelines that have commits missing from `young`, and a commit or backup after `young` began. Each
-/// is paired with its last commit.
+/// Returns the older timelines that competed with `candidate`, each with its last commit. Such a timeline has commits
+/// that are not in the candidate's history, and a commit or backup after the candidate began.
 fn rivals<'t>(
-    young: &KnownTimeline,
+    candidate: &KnownTimeline,
     began_at: UnixMillis,
     older: &'t [KnownTimeline],
     target: &RecoveryTarget,
     activity: &mut impl TimelineActivity,
 ) -> Vec<(&'t KnownTimeline, Commit)> {
-    let shares_target = |old: &KnownTimeline| matches!(target, RecoveryTarget::Lsn(lsn) if old.history.timeline_at(*lsn) == young.history.timeline_at(*lsn));
+    // A target position in the WAL that both timelines share leads to the same state on either.
+    let shares_target = |old: &KnownTimeline| matches!(target, RecoveryTarget::Lsn(lsn) if old.history.timeline_at(*lsn) == candidate.history.timeline_at(*lsn));
     let candidates = older
         .iter()
         .filter(|old| old.last_archived_at > began_at && !shares_target(old));
@@ -136,13 +145,13 @@ fn rivals<'t>(
             let id = old.history.timeline();
             let last = activity.last_commit(id)?;
             let was_in_use = last.at > began_at || old.backup_at.is_some_and(|at| at > began_at);
-            (was_in_use && !young.history.holds(id, last.lsn)).then_some((old, last))
+            (was_in_use && !candidate.history.holds(id, last.lsn)).then_some((old, last))
         })
         .collect()
 }
 
-/// Returns the timeline that took over after the target without discarding commits, or else `live`. Both lead to the
-/// same state, but the end of `live` may be archived only in its successor's first segment.
+/// Returns the timeline in `later` that took over from `live` after the target without discarding commits, or else
+/// `live`. Both lead to the same state, but the end of `live` may be archived only in its successor's first segment.
 fn successor<'t>(
     live: &'t KnownTimeline,
     later: &[&'t KnownTimeline],
@@ -186,6 +195,8 @@ mod tests {
         }
     }
 
+    /// Describes the choice as "2", "2, not 1" (1 was passed over) or "1 or 2" (rivals). `backup` is the timeline and
+    /// hour of the backup.
     fn choice(mut rows: &[Row], target: &RecoveryTarget, backup: (u32, u64)) -> String {
         let mut known: Vec<KnownTimeline> = Vec::new();
         for (number, ((parent, fork), _, _, archived)) in (1..).zip(rows) {
@@ -217,19 +228,22 @@ mod tests {
         let end = || RecoveryTarget::Latest;
         let at = |hour: i64| RecoveryTarget::Time(jiff::Timestamp::from_second(hour * 3600).unwrap());
         let lsn = |lsn| RecoveryTarget::Lsn(Lsn(lsn));
+        // Timeline 1, whose last commit is at this position and hour.
         let one = |lsn, hour| ((0, 0), 0, Some((lsn, hour)), hour);
-        // Forks from timeline 1 at position 100, in hour 10.
+        // Timeline 2, which forks from timeline 1 at position 100 in hour 10, and last commits in `hour`.
         let two = |hour| ((1, 100), 10, Some((150, hour)), hour);
-        let empty = ((1, 100), 10, None, 10);
+        // The same timeline without commits.
+        let unused_two = ((1, 100), 10, None, 10);
         let three = |parent, fork| ((parent, fork), 30, Some((900, 40)), 40);
         #[rustfmt::skip]
+        // The case, the timelines, the target, the backup's (timeline, hour) and the expected choice.
         let cases: Vec<(_, Vec<Row>, _, _, _)> = vec![
             ("no promotion", vec![one(90, 9)], end(), (1, 1), "1"),
             ("a switchover", vec![one(90, 9), two(20)], end(), (1, 1), "2"),
             ("the old clock is ahead", vec![one(90, 11), two(20)], end(), (1, 1), "2"),
             ("before a switchover", vec![one(90, 9), two(20)], at(8), (1, 1), "2"),
-            ("a failover without commits yet", vec![one(90, 9), empty], end(), (1, 1), "2"),
-            ("an unused timeline discarded commits", vec![one(200, 9), empty], end(), (1, 1), "2, not 1"),
+            ("a failover without commits yet", vec![one(90, 9), unused_two], end(), (1, 1), "2"),
+            ("an unused timeline discarded commits", vec![one(200, 9), unused_two], end(), (1, 1), "2, not 1"),
             ("a recovery undid an accident", vec![one(200, 9), two(20)], end(), (1, 8), "2"),
             ("the discarded WAL is archived late", vec![((0, 0), 0, Some((200, 9)), 25), two(20)], end(), (1, 1), "2"),
             ("a drill on a lagging standby", vec![((0, 0), 0, Some((200, 9)), 12), two(11)], end(), (1, 12), "1 or 2"),
@@ -237,8 +251,8 @@ mod tests {
             ("a second recovery, to a later time", vec![one(200, 9), two(20)], at(8), (1, 1), "1"),
             ("between two recoveries", vec![one(200, 9), two(20), three(1, 120)], at(15), (1, 1), "2"),
             ("two failovers", vec![one(90, 9), two(20), three(2, 160)], end(), (1, 1), "3"),
-            ("a promoted standby was never used", vec![one(200, 12), empty], end(), (1, 1), "1, not 2"),
-            ("but it was backed up", vec![one(200, 12), empty], end(), (2, 11), "1 or 2"),
+            ("a promoted standby was never used", vec![one(200, 12), unused_two], end(), (1, 1), "1, not 2"),
+            ("but it was backed up", vec![one(200, 12), unused_two], end(), (2, 11), "1 or 2"),
             ("a test yesterday", vec![one(200, 35), two(11)], end(), (1, 30), "1 or 2"),
             ("a test weeks ago", vec![one(200, 500), two(11)], end(), (1, 1), "1, not 2"),
             ("during that test", vec![one(200, 500), two(12)], at(11), (1, 1), "1 or 2"),

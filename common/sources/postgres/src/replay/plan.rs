@@ -16,7 +16,7 @@ use crate::{
     wal::history::TimelineHistory,
 };
 
-/// The WAL range of the backup from which recovery starts.
+/// The WAL range of the backup from which WAL replay starts.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BackupRange {
     /// The timeline on which the backup was taken.
@@ -36,7 +36,7 @@ pub struct WalPlan {
     pub needs: Vec<NeededRange>,
     /// The last segment before the first gap, or before the end.
     pub reaches: Option<Segment>,
-    /// Set if that last segment is only partly available, or only partly on the path.
+    /// Set if the segment in `reaches` is only partly archived, or only partly belongs to the target's history.
     pub part: Option<LastPart>,
     /// The missing segments, in replay order. WAL after the first gap is unreachable.
     pub missing: Vec<SegmentRun>,
@@ -91,7 +91,7 @@ pub fn plan_wal(
         | RecoveryTarget::Xid(_)
         | RecoveryTarget::Name(_) => None,
     };
-    // A backup whose last byte is not on the path cannot become consistent.
+    // Called only for validation: a backup whose last byte is not in this history cannot become consistent.
     let last = backup.stop.checked_sub(1).unwrap_or(Lsn::ZERO);
     history.legs(backup.timeline, last, None)?;
     let size = archive.segments.size();
@@ -107,7 +107,8 @@ pub fn plan_wal(
         part,
         missing,
     };
-    // Nor can a backup become consistent if the WAL ends before it does.
+    // If the archived WAL ends before the backup does, the backup cannot become consistent. Report its last segment as
+    // missing.
     if plan.is_whole() && plan.end().is_some_and(|end| end < backup.stop) {
         let number = size.number_at(last);
         plan.missing.push(SegmentRun {
@@ -161,6 +162,7 @@ mod tests {
         TimelineId::new(number).unwrap()
     }
 
+    /// Builds an archive from runs, each given as (timeline, first segment, last segment).
     fn archive(runs: &[(u32, u64, u64)]) -> ArchivedSegments {
         let mut archive = ArchivedSegments::new(SIZE);
         for (number, first, last) in runs {
@@ -183,9 +185,10 @@ mod tests {
         [(timeline(2), two), (timeline(3), three)].into()
     }
 
-    fn backup(number: u32, first: u64, last: u64) -> BackupRange {
+    /// A backup on the given timeline that starts in segment `first` and ends in segment `last`.
+    fn backup(timeline_number: u32, first: u64, last: u64) -> BackupRange {
         BackupRange {
-            timeline: timeline(number),
+            timeline: timeline(timeline_number),
             start: Lsn(first * MIB + 40),
             stop: Lsn(last * MIB + 100),
         }

@@ -1,7 +1,8 @@
-//! Computes the latest time to which a cluster can be recovered, and what limits it, by following the archived WAL from
-//! a snapshot.
+//! Computes the latest time to which a PostgreSQL cluster can be recovered, and what limits it, by following the
+//! archived WAL from a snapshot.
 //!
-//! No keys are needed, only the names and times of archived files and the state that the server's agent reports.
+//! No encryption keys are needed, only the names and times of archived files and the state that the server's agent
+//! reports.
 
 use crate::{
     lsn::{Lsn, TimelineId},
@@ -30,7 +31,7 @@ pub struct ArchivedFile {
     pub written_at: Option<UnixMillis>,
 }
 
-/// The snapshot from which recovery starts.
+/// The snapshot from which WAL replay starts.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct BaseBackup {
     /// Name of the first WAL segment contained in the snapshot.
@@ -46,11 +47,11 @@ pub struct BaseBackup {
 /// The state of the running primary, as reported by agents. The default means that nothing is known.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct ServerState {
-    /// `archive_mode` is off.
+    /// Whether `archive_mode` is off.
     pub is_archiving_off: bool,
-    /// The server runs a different cluster from the one in the snapshots.
+    /// Whether the server runs a different PostgreSQL cluster from the one in the snapshots.
     pub is_other_cluster: bool,
-    /// The last file that the server archived, unless that file may still be in a spool.
+    /// The last file that the server archived, or `None` if that file may still be in a spool.
     pub last_archived: Option<String>,
     /// The last segment in which `wal_level` became minimal.
     pub minimal_in: Option<String>,
@@ -133,7 +134,7 @@ impl fmt::Display for Limit {
     }
 }
 
-/// How far a cluster can be recovered.
+/// How far a PostgreSQL cluster can be recovered.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Recoverable {
     /// When the last reachable segment was last written, or else when the backup ended. Later commits cannot be
@@ -173,6 +174,7 @@ pub fn recoverable(backup: &BaseBackup, archive: &ArchiveState, now: UnixMillis)
     let (first, last) = (parse(&backup.first)?, parse(&backup.last)?);
     let live = timelines.live_timeline(last, backup.finished_at);
     let server = &archive.server;
+    // Parses a segment name, but only if replay from the backup along the live timeline reads that segment.
     let parse_on_path = |name: &str| {
         parse(name).filter(|segment| {
             segment.number() >= first.number()
@@ -182,6 +184,8 @@ pub fn recoverable(backup: &BaseBackup, archive: &ArchiveState, now: UnixMillis)
     };
     let minimal = server.minimal_in.as_deref().and_then(parse_on_path);
     let refused = archive.refused.as_ref();
+    // Segment numbers that replay cannot enter even if they are archived, each with the reason. A fork before the end
+    // of the backup blocks every segment, so it gets number 0.
     let barriers = [
         refused.and_then(|(name, since)| Some((parse_on_path(name)?.number(), Limit::Refused(*since)))),
         minimal.map(|segment| (segment.number(), Limit::MinimalWal(segment))),
@@ -196,25 +200,29 @@ pub fn recoverable(backup: &BaseBackup, archive: &ArchiveState, now: UnixMillis)
         .and_then(parse_on_path)
         .map(Segment::number);
     let stream_end = archive.streamed.end(live);
-    let streamed_to = stream_end.and_then(|(end, _)| end.checked_sub(1));
-    let end = timelines
+    let streamed_to = stream_end.and_then(|(last_known_number, _)| last_known_number.checked_sub(1));
+    // The highest segment number that is known to exist, from the archive, the server's report or the stream.
+    let last_known_number = timelines
         .segments(live)
         .next_back()
         .map(|(number, _)| number)
         .max(last_archived)
         .max(streamed_to.map(|last| timelines.size.number_at(last)));
 
-    // A backup finishes some time after its WAL ends.
+    // A backup finishes some time after its WAL ends, so use the time at which its last segment was written if that is
+    // earlier.
     let backup_end = (last.timeline(), last.number());
     let backup_end =
         (timelines.written.get(&backup_end)).filter(|_| !timelines.unfinished.contains_key(&backup_end));
     let mut until = backup_end.map_or(backup.finished_at, |at| backup.finished_at.min(*at));
     let mut number = last.number() + 1;
+    // Follow the segments after the backup and advance `until`. The result is `None` if replay reaches the end of the
+    // known WAL.
     let path_limit = loop {
         if let Some((_, limit)) = barrier.filter(|(at, _)| *at <= number) {
             break Some(limit);
         }
-        if end.is_none_or(|end| end < number) {
+        if last_known_number.is_none_or(|last_known_number| last_known_number < number) {
             break None;
         }
         let timeline = timelines.timeline_for_segment(last.timeline(), live, number);
@@ -222,31 +230,36 @@ pub fn recoverable(backup: &BaseBackup, archive: &ArchiveState, now: UnixMillis)
             Some(at) => until = until.max(*at),
             None => break Segment::new(timeline, number, timelines.size).map(Limit::Gap),
         }
-        // Later WAL exists, so the rest of this segment is missing.
+        // Only the first part of this segment was streamed. If later WAL exists, the rest of the segment is missing.
         if let Some(filled_to) = timelines.unfinished.get(&(timeline, number))
-            && (Some(number) < end || streamed_to >= Some(*filled_to))
+            && (Some(number) < last_known_number || streamed_to >= Some(*filled_to))
         {
             break Segment::new(timeline, number, timelines.size).map(Limit::Gap);
         }
         number += 1;
     };
-    // Heartbeats extend the period while the server is idle.
+    // While the server is idle, the stream's heartbeats advance the recoverable time.
     if let (None, Some((reached, at))) = (path_limit, stream_end)
         && reached >= backup.stop
     {
         until = until.max(at);
     }
-    let is_due = now.saturating_sub(backup.finished_at) > FIRST_FILE_TIMEOUT_MS;
-    // A server whose file is rejected sends no later files, even if new backups are taken.
+    let is_first_file_overdue = now.saturating_sub(backup.finished_at) > FIRST_FILE_TIMEOUT_MS;
+    // A server whose file is rejected sends no later files, even if new backups are taken. A rejection therefore still
+    // blocks the archive unless a file has arrived since.
     let blocking_rejection = refused.filter(|(_, since)| archive.last_at <= Some(*since));
-    // A promoted standby whose `archive_command` points elsewhere: its timeline is known only from the server's report.
+    // A promoted standby whose `archive_command` points elsewhere sends no files, so its timeline is known only from
+    // the server's report.
     let unknown_timeline_segment =
         server.last_archived.as_deref().and_then(parse).filter(|segment| {
             segment.timeline() > live && !timelines.periods.contains_key(&segment.timeline())
         });
+    // If several limits apply, the first arm takes precedence.
     let limit = match (path_limit, blocking_rejection) {
         _ if server.is_other_cluster => Limit::OtherCluster,
-        _ if archive.last_at.is_none() && (is_due || server.is_archiving_off || path_limit.is_some()) => {
+        _ if archive.last_at.is_none()
+            && (is_first_file_overdue || server.is_archiving_off || path_limit.is_some()) =>
+        {
             Limit::NoArchive
         }
         (_, Some((_, since))) => Limit::Refused(*since),
@@ -274,7 +287,8 @@ struct Timelines<'a> {
 
 impl<'a> Timelines<'a> {
     fn new(archive: &'a ArchiveState, backup: &BaseBackup) -> Self {
-        // Streamed positions need the real size, even before a segment is finished.
+        // Streamed positions can be mapped to segments only with the real segment size. Derive it from the backup,
+        // because no finished segment may be archived yet.
         let size = segment_size_of(&backup.last, backup.stop).filter(|_| !archive.streamed.is_empty());
         let mut this = Self {
             // The smallest size can parse the segment names of every size.
@@ -317,6 +331,7 @@ impl<'a> Timelines<'a> {
         *period = (period.0.min(at), period.1.max(at));
     }
 
+    /// Returns the number and arrival time of each segment of `timeline`, in ascending order.
     fn segments(&self, timeline: TimelineId) -> impl DoubleEndedIterator<Item = (u64, UnixMillis)> {
         let all = self.arrivals.range((timeline, 0)..=(timeline, u64::MAX));
         all.map(|((_, number), at)| (*number, *at))
@@ -345,7 +360,9 @@ impl<'a> Timelines<'a> {
         (number > self.start_segment(newer)).then_some(at)
     }
 
-    /// Returns the newest timeline that no older one has outlived.
+    /// Returns the newest timeline that no older one has outlived. A timeline is outlived if, after its last segment
+    /// arrived, an older timeline archived WAL or finished the backup beyond the fork. `backup` is the backup's last
+    /// segment.
     fn live_timeline(&self, backup: Segment, finished_at: UnixMillis) -> TimelineId {
         let is_outlived = |newer: TimelineId, last_at: UnixMillis| {
             let mut older = self.periods.range(backup.timeline()..newer);
@@ -357,7 +374,8 @@ impl<'a> Timelines<'a> {
         live.map_or(backup.timeline(), |(timeline, _)| *timeline)
     }
 
-    /// Returns the first segment of the `live` timeline, if that timeline does not descend from the backup.
+    /// Returns the first segment of the `live` timeline, if that timeline does not descend from the backup. `backup` is
+    /// the backup's last segment, and `stop` its end position.
     fn fork_before(&self, backup: Segment, stop: Lsn, live: TimelineId) -> Option<Segment> {
         let begin = self.start_segment(live);
         let descends = match self.history(live) {
@@ -377,8 +395,10 @@ impl<'a> Timelines<'a> {
             return live;
         }
         if let Some(history) = self.history(live) {
+            // A segment is read from the timeline that contains its last byte.
             return history.timeline_at(Lsn((number + 1) * u64::from(self.size.bytes()) - 1));
         }
+        // Without a history, use the newest earlier timeline that has the segment.
         let mut between = self
             .periods
             .range(from..live)

@@ -69,7 +69,7 @@ impl TargetScan {
     /// that does not depend on records.
     #[must_use]
     pub fn new(target: &RecoveryTarget, inclusive: bool, from: Lsn, segment: Segment) -> Option<Self> {
-        let wanted = match target {
+        let search_target = match target {
             RecoveryTarget::Time(time) => SearchTarget::Time {
                 at: time.as_microsecond(),
                 inclusive,
@@ -81,7 +81,7 @@ impl TargetScan {
             RecoveryTarget::Latest | RecoveryTarget::Immediate => return None,
         };
         Some(Self {
-            target: wanted,
+            target: search_target,
             from,
             records: Records::default(),
             pages: Pages::new(segment),
@@ -118,7 +118,7 @@ impl TargetScan {
         self.is_sure
     }
 
-    /// When the last transaction ended.
+    /// When the latest transaction in the scanned WAL ended.
     #[must_use]
     pub fn newest(&self) -> Option<Timestamp> {
         Timestamp::from_microsecond(self.newest?).ok()
@@ -169,6 +169,7 @@ impl TargetScan {
     }
 }
 
+/// Returns how many bytes of a record of this kind are needed; 0 if the scan ignores the record.
 fn capture_len(kind: RecordKind) -> usize {
     if is_transaction_end(kind) || kind == RESTORE_POINT || kind == PREPARE {
         CAPTURE_LEN
@@ -178,7 +179,8 @@ fn capture_len(kind: RecordKind) -> usize {
 }
 
 impl SearchTarget {
-    /// Whether the target is a time that excludes an event at `time`.
+    /// Whether the target is a time and an event at `time` (in microseconds) is beyond it, so that the event is not
+    /// replayed.
     fn is_before(&self, time: i64) -> bool {
         matches!(*self, Self::Time { at, inclusive } if time > at || (time == at && !inclusive))
     }
@@ -187,11 +189,13 @@ impl SearchTarget {
     fn is_reached_by(&self, kind: RecordKind, at: i64, record: &Record) -> Option<bool> {
         Some(match self {
             Self::Time { .. } if is_transaction_end(kind) => self.is_before(at),
+            // The ID of a prepared transaction is not decoded, so it cannot be compared.
             Self::Xid(_) if is_transaction_end(kind) && PREPARED_ENDS.contains(&(kind.info & 0x70)) => {
                 return None;
             }
             Self::Xid(xid) if is_transaction_end(kind) => record.xid()? == *xid,
             Self::Name(name) if kind == RESTORE_POINT => {
+                // The name follows an 8-byte time.
                 let text = record.data()?.get(8..)?;
                 let end = text.iter().position(|byte| *byte == 0)?;
                 &text[..end] == name.as_bytes()
@@ -277,11 +281,11 @@ mod tests {
         bytes[36..40].copy_from_slice(&(PAGE as u32).to_le_bytes());
     }
 
-    fn scan(target: &RecoveryTarget, inclusive: bool, bytes: &[u8], piece: usize) -> TargetScan {
+    fn scan(target: &RecoveryTarget, inclusive: bool, bytes: &[u8], write_len: usize) -> TargetScan {
         let mut scan = TargetScan::new(target, inclusive, Lsn::ZERO, segment(0)).unwrap();
         bytes
-            .chunks(piece)
-            .for_each(|piece| scan.write_all(piece).unwrap());
+            .chunks(write_len)
+            .for_each(|write_len| scan.write_all(write_len).unwrap());
         scan
     }
 
@@ -291,6 +295,7 @@ mod tests {
 
     #[test]
     fn a_time_is_reached_at_the_end_of_a_later_transaction() {
+        // Records that do not end a transaction.
         let others = [
             record(10, COMMIT, b"heap"),
             transaction_record(PREPARE, TARGET_TIME + 1, 7),
@@ -321,6 +326,7 @@ mod tests {
             |at| transaction_record(COMMIT, at, 7),
             || record(4, 0x20, b"shop"),
         );
+        // The records, and the index of the record that `last_before` must return.
         for (records, last) in [
             (
                 vec![
@@ -436,6 +442,7 @@ mod tests {
         all.truncate(size + PAGE);
         let moved = all[size + 24..size + PAGE - 16].to_vec();
         all[size + 40..].copy_from_slice(&moved);
+        // Set the flag for a long header.
         all[size + 2] |= 2;
         fill_segment_header(&mut all[size..]);
         let mut scan = scan(&time(TARGET_TIME), true, &all[..size], size);
@@ -448,8 +455,8 @@ mod tests {
 
     #[test]
     fn nothing_is_found_in_an_invalid_or_wrong_segment() {
-        let right = wal(&[transaction_record(COMMIT, TARGET_TIME + 1, 7)]);
-        let mut long_pages = right.clone();
+        let valid = wal(&[transaction_record(COMMIT, TARGET_TIME + 1, 7)]);
+        let mut long_pages = valid.clone();
         long_pages[36..40].copy_from_slice(&u32::MAX.to_le_bytes());
         assert!(
             scan(&time(TARGET_TIME), true, &long_pages, 100)
@@ -458,7 +465,7 @@ mod tests {
         );
         assert!(scan(&time(TARGET_TIME), true, &[0; 100], 7).reached().is_none());
         let mut other = TargetScan::new(&time(TARGET_TIME), true, Lsn::ZERO, segment(1)).unwrap();
-        other.write_all(&right).unwrap();
+        other.write_all(&valid).unwrap();
         assert!(other.reached().is_none());
     }
 

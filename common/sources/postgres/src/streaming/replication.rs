@@ -8,7 +8,6 @@ use crate::{
 };
 use holdfast_core::{UnixMillis, limits::PG_HISTORY_MAX};
 
-/// The subject of error messages.
 const ERROR_SUBJECT: &str = "a replication message";
 /// Size of the type byte and the length field.
 const HEADER_LEN: usize = 5;
@@ -85,7 +84,7 @@ pub enum Authentication<'a> {
 /// The result of `IDENTIFY_SYSTEM`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ServerIdentity {
-    /// The cluster's system identifier.
+    /// The PostgreSQL cluster's system identifier.
     pub system_id: SystemId,
     /// The server's current timeline.
     pub timeline: TimelineId,
@@ -102,6 +101,7 @@ impl<'a> ServerMessage<'a> {
         let Some([_, length @ ..]) = input.first_chunk::<HEADER_LEN>() else {
             return Ok(None);
         };
+        // The length field counts itself, but not the type byte.
         let len = (u32::from_be_bytes(*length) as usize).saturating_add(1);
         check_limit(ERROR_SUBJECT, len, MESSAGE_MAX)?;
         if len < HEADER_LEN {
@@ -127,6 +127,7 @@ impl<'a> ServerMessage<'a> {
             b'Z' => Ok(Self::Ready),
             b'C' | b'c' => Ok(Self::Done),
             b'd' => parse_copy_data(body),
+            // Backend key, notice, parameter status, row description and start of the copy stream.
             b'K' | b'N' | b'S' | b'T' | b'W' => Ok(Self::Other),
             _ => Err(malformed(ERROR_SUBJECT, "its type is unknown")),
         }
@@ -158,6 +159,7 @@ impl ServerIdentity {
 /// With one position for all three, `remote_write` cannot acknowledge a commit early and `remote_apply` cannot hang.
 #[must_use]
 pub fn standby_status(durable: Lsn, now: UnixMillis, wants_reply: bool) -> Vec<u8> {
+    // A `CopyData` message of 38 bytes that contains a standby status update.
     let mut message = vec![b'd', 0, 0, 0, 38, b'r'];
     let micros = now.saturating_sub(EPOCH).saturating_mul(1000);
     for field in [durable.0, durable.0, durable.0, micros] {
@@ -222,6 +224,7 @@ fn parse_error(body: &[u8]) -> ServerMessage<'static> {
                 .collect::<String>(),
         )
     };
+    // The message, detail and hint fields.
     let parts: Vec<String> = b"MDH".iter().copied().filter_map(field).collect();
     ServerMessage::Error {
         code: field(b'C').unwrap_or_default(),
@@ -235,6 +238,7 @@ fn parse_row(mut body: Reader<'_>) -> Result<Vec<Option<&[u8]>>, PgError> {
     let mut columns = Vec::with_capacity(count);
     for _ in 0..count {
         columns.push(match u32::from_be_bytes(body.array()?) {
+            // A length of -1 is NULL.
             u32::MAX => None,
             len => Some(body.take(len as usize)?),
         });

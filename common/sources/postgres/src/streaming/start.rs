@@ -43,10 +43,11 @@ impl StreamStart {
     }
 }
 
-/// The timeline on which to request the segment that starts at `from`, and the boundary at which the next one takes over.
+/// Returns the timeline on which to request the segment that starts at `from`, and the segment boundary at which the
+/// next timeline takes over.
 ///
-/// A timeline's first segment repeats its parent's WAL up to the fork. Older timelines are therefore needed only for whole
-/// segments.
+/// A timeline's first segment repeats its parent's WAL up to the fork. Older timelines are therefore needed only for
+/// whole segments.
 #[must_use]
 pub fn streamed_leg(history: &TimelineHistory, from: Lsn, size: SegmentSize) -> Leg {
     let timeline = history.timeline_at(Lsn(from.0.saturating_add(u64::from(size.bytes()) - 1)));
@@ -86,6 +87,7 @@ mod tests {
 
     #[test]
     fn the_start_depends_on_the_journals_end() {
+        // The journal's timeline and end position, and the expected start.
         for (number, end, expected) in [
             (1, 3 * MIB + 8, StreamStart::Continues(Lsn(3 * MIB))),
             (1, 3 * MIB, StreamStart::Continues(Lsn(2 * MIB))),
@@ -106,9 +108,14 @@ mod tests {
 
     #[test]
     fn the_segment_with_a_fork_belongs_to_the_new_timeline() {
-        for (segment, number, to) in [(4, 1, Some(5)), (5, 3, Some(8)), (7, 3, Some(8)), (8, 4, None)] {
+        for (segment, timeline_number, to) in
+            [(4, 1, Some(5)), (5, 3, Some(8)), (7, 3, Some(8)), (8, 4, None)]
+        {
             let leg = streamed_leg(&history(), Lsn(segment * MIB), SegmentSize::MIN);
-            assert_eq!((leg.timeline.get(), leg.to), (number, to.map(|to| Lsn(to * MIB))));
+            assert_eq!(
+                (leg.timeline.get(), leg.to),
+                (timeline_number, to.map(|to| Lsn(to * MIB)))
+            );
         }
     }
 }

@@ -6,8 +6,8 @@ use crate::{
 };
 use holdfast_core::{StreamId, StreamPosition, StreamRange, UnixMillis, coalesce_ranges};
 
-/// Maximum number of segments considered at the end of a span. A writer archives each segment before it streams the
-/// next, so earlier ones exist as files; otherwise they count as missing.
+/// Maximum number of segments considered at the end of a span. The agent archives each segment before it streams the
+/// next, so earlier segments should exist as files. If they do not, they count as missing.
 const SPAN_SEGMENTS_MAX: u64 = 8;
 /// The segment size that `initdb` uses by default.
 const DEFAULT_SEGMENT_SIZE: u64 = 16 << 20;
@@ -15,7 +15,7 @@ const DEFAULT_SEGMENT_SIZE: u64 = 16 << 20;
 /// The WAL that was streamed into a journal.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct StreamedWal {
-    /// Coalesced, and sorted by timeline and position.
+    /// The contiguous ranges of streamed WAL, sorted by timeline and position.
     spans: Vec<StreamRange>,
 }
 
@@ -74,14 +74,15 @@ impl StreamedWal {
         self.spans.iter().map(|span| span.last_time).max()
     }
 
-    /// The furthest position that a timeline is known to have reached, and the time until which it stayed there.
+    /// The furthest position that a timeline is known to have reached, and the last time at which its WAL was known to
+    /// end there.
     #[must_use]
     pub fn end(&self, timeline: TimelineId) -> Option<(Lsn, UnixMillis)> {
         let last = self.spans_of(timeline).last()?;
         Some((Lsn(last.end), last.last_time))
     }
 
-    /// The streamed beginning of a segment.
+    /// Returns the streamed part of `segment`, or `None` if its first byte was not streamed.
     #[must_use]
     pub fn segment(&self, segment: Segment) -> Option<StreamedSegment> {
         let start = segment.start().0;
@@ -127,7 +128,8 @@ impl StreamedWal {
             .max()
     }
 
-    /// Streamed positions of a timeline at which a segment might begin, the most likely first. Its header gives the size.
+    /// Returns the streamed positions of a timeline at which a segment might begin, the most likely first. A caller
+    /// that does not know the segment size can read it from the segment header at such a position.
     #[must_use]
     pub fn possible_headers(&self, timeline: TimelineId) -> Vec<StreamPosition> {
         let mut found = Vec::new();

@@ -2,8 +2,8 @@
 //!
 //! PostgreSQL treats the first unreadable record as the end of the WAL: one with a wrong checksum, or one that does not
 //! point to its predecessor. The true end looks the same, so an unreadable record counts as damage only if an intact
-//! record follows. A power cut can tear the segment that is being written. Within the same segment, and without a
-//! target, the later record must therefore be a transaction end.
+//! record follows. A power cut can also leave such a hole in the segment that is being written. If there is no target,
+//! a later record in the same segment therefore counts only if it ends a transaction.
 
 use crate::{
     lsn::Lsn,
@@ -23,6 +23,7 @@ pub struct WalBreak {
 /// Follows the chain of records as PostgreSQL does during replay.
 #[derive(Debug, Default)]
 pub(crate) struct WalCheck {
+    /// The position at which replay starts.
     from: u64,
     /// Records that start after this position are not needed.
     until: Option<Lsn>,
@@ -31,6 +32,7 @@ pub(crate) struct WalCheck {
     last: Option<(u64, u64)>,
     /// The timeline of the last replayable page.
     timeline: u32,
+    /// Whether a switch record has ended the current segment.
     is_switched: bool,
     /// The segment in which the record chain ended.
     ended_in: Option<Segment>,
@@ -82,6 +84,8 @@ impl WalCheck {
         if record.at < self.from || self.ended_in.is_some() || self.is_done() {
             return;
         }
+        // A record must point to the last replayable record. The first one must point to a position before the start of
+        // replay.
         let follows = match self.last {
             Some((last, _)) => record.previous() == Some(last),
             None => record.previous() < Some(self.from),
@@ -102,6 +106,7 @@ impl WalCheck {
         }
         let timeline = timeline_of(page, position);
         let newest = self.segment.map_or(0, |segment| segment.timeline().get());
+        // The timeline of the pages may never decrease, nor exceed that of the segment.
         match timeline.filter(|timeline| (self.timeline..=newest).contains(timeline)) {
             Some(timeline) if self.ended_in.is_none() => self.timeline = timeline,
             _ => self.end_chain(),
@@ -114,7 +119,8 @@ impl WalCheck {
             self.previous_page.1 = position;
             return true;
         }
-        // A promotion recycles the segments of the old timeline, possibly for the same positions.
+        // The chain has ended, so look for intact records after it. Pages of an older timeline do not count: a
+        // promotion recycles that timeline's segments, possibly for the same positions.
         let is_leftover = timeline.is_some_and(|timeline| timeline < self.timeline);
         let (previous_page, previous_position) = std::mem::take(&mut self.previous_page);
         self.has_later_wal = self.has_later_record(&previous_page, previous_position)
@@ -131,6 +137,7 @@ impl WalCheck {
         } else {
             begins_with_record
         };
+        // Record boundaries are unknown here, so try every aligned offset.
         (0..page.len()).step_by(8).any(|at| {
             let between = last..position.saturating_add(at as u64);
             previous(&page[at..]).is_some_and(|previous| between.contains(&previous))
@@ -193,6 +200,8 @@ mod tests {
     fn unreadable_record_is_damage_if_needed_and_more_wal_follows() {
         type Change = fn(&mut [u8]);
         #[rustfmt::skip]
+        // The case, the damage, the index of the target record, and the index of the last replayable record if a break
+        // is expected.
         let cases: [(&str, Change, Option<usize>, Option<usize>); 14] = [
             ("intact", |_| {}, None, None),
             ("a bit of data", |wal| wal[offset(3) + 9000] ^= 1, None, Some(2)),

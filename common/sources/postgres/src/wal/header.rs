@@ -42,7 +42,7 @@ pub struct WalHeader {
     pub block_len: u32,
 }
 
-/// The cluster that WAL must come from.
+/// The PostgreSQL cluster that WAL must come from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Cluster {
     /// The system identifier.
@@ -280,7 +280,7 @@ mod tests {
     #[test]
     fn first_page_timeline_must_match_the_history() {
         let (mut head, segment, len, cluster) = sample_segment();
-        let on = |number| Segment::new(timeline(number), segment.number(), segment.size()).unwrap();
+        let segment_on = |number| Segment::new(timeline(number), segment.number(), segment.size()).unwrap();
         let inside = segment.start().checked_add(100).unwrap();
         let switched_inside = TimelineHistory::root(timeline(1))
             .branch_off(timeline(3), inside, "")
@@ -289,16 +289,19 @@ mod tests {
             .branch_off(timeline(3), segment.start(), "")
             .unwrap();
         let header = WalHeader::decode(&head).unwrap();
-        assert_eq!(header.check(on(3), len, &cluster), Ok(()));
-        assert_eq!(header.check_history(on(3), &switched_inside), Ok(()));
-        assert!(header.check_history(on(3), &switched_before).is_err());
-        assert!(header.check_history(on(2), &switched_inside).is_err());
+        assert_eq!(header.check(segment_on(3), len, &cluster), Ok(()));
+        assert_eq!(header.check_history(segment_on(3), &switched_inside), Ok(()));
+        assert!(header.check_history(segment_on(3), &switched_before).is_err());
+        assert!(header.check_history(segment_on(2), &switched_inside).is_err());
         // A header timeline that is newer than the name's is always an error.
         head[4] = 2;
-        assert_eq!(field_that_differs(&head, on(1), len, &cluster), "timeline");
+        assert_eq!(
+            field_that_differs(&head, segment_on(1), len, &cluster),
+            "timeline"
+        );
         let header = WalHeader::decode(&head).unwrap();
-        assert_eq!(header.check(on(3), len, &cluster), Ok(()));
-        assert!(header.check_history(on(3), &switched_inside).is_err());
+        assert_eq!(header.check(segment_on(3), len, &cluster), Ok(()));
+        assert!(header.check_history(segment_on(3), &switched_inside).is_err());
     }
 
     #[test]
@@ -307,6 +310,7 @@ mod tests {
         assert!(WalHeader::decode(&head[..WAL_HEADER_LEN - 1]).is_err());
         let zeros = WalHeader::decode(&[0; 8192]).unwrap_err();
         assert!(zeros.to_string().contains("nothing has been written"), "{zeros}");
+        // Invalid bytes for the magic number, the flags and the timeline.
         for (at, byte) in [(0, 0x11), (1, 0), (2, 0), (3, 1), (4, 0)] {
             let mut changed = head.clone();
             changed[at] = byte;

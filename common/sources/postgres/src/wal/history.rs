@@ -16,7 +16,7 @@ const FORMAT_NAME: &str = "a timeline history";
 /// One line of a history file: an ancestor timeline and its switch point.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Branch {
-    /// The timeline.
+    /// The ancestor timeline.
     pub timeline: TimelineId,
     /// The switch point: the first byte that this timeline does not share with its successor.
     pub left_at: Lsn,
@@ -31,14 +31,14 @@ pub struct Switch {
     pub left: TimelineId,
     /// The timeline that continues after the switch.
     pub begun: TimelineId,
-    /// The first byte that they do not share.
+    /// The first byte that the two timelines do not share.
     pub at: Lsn,
 }
 
 /// A contiguous range of WAL that one timeline wrote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Leg {
-    /// The timeline.
+    /// The timeline that wrote the range.
     pub timeline: TimelineId,
     /// Its first byte.
     pub from: Lsn,
@@ -289,6 +289,7 @@ mod tests {
         TimelineId::new(number).unwrap()
     }
 
+    /// A leg on timeline `number`. A `to` of 0 means that it has no end.
     fn leg(number: u32, from: u64, to: u64) -> Leg {
         Leg {
             timeline: timeline(number),
@@ -297,6 +298,7 @@ mod tests {
         }
     }
 
+    /// The history of timeline `own`, from the (timeline, switch point) of each ancestor.
     fn history(own: u32, branches: &[(u32, u64)]) -> TimelineHistory {
         let text: String = branches
             .iter()

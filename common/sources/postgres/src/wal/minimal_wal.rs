@@ -1,5 +1,5 @@
-//! Finds the WAL record of a server start with `wal_level = minimal`. Recovery from an earlier backup cannot pass that
-//! record.
+//! Finds the WAL record of a server start with `wal_level = minimal`. WAL replay from an earlier backup cannot pass
+//! that record.
 //!
 //! Source: `xl_parameter_change` in the server's headers.
 
@@ -7,7 +7,7 @@ use crate::wal::records::{PARAMETER_CHANGE, Records, u32_at};
 
 /// Number of bytes to capture from such a record, which covers all of it.
 const CAPTURE_LEN: usize = 128;
-/// Offset of `wal_level` in the record data, after five limit settings.
+/// Offset of `wal_level` in the record data, after five limit settings. The value 0 means `minimal`.
 const WAL_LEVEL_OFFSET: usize = 20;
 
 /// Scans the pages of a segment in order.

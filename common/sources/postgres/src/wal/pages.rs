@@ -16,7 +16,7 @@ pub(crate) struct Pages {
     position: u64,
     /// Zero until the segment header has been read.
     page_len: usize,
-    /// The rest of the segment is not needed or is not WAL.
+    /// Whether the rest of the segment is ignored, because it is not needed or is not WAL.
     is_over: bool,
 }
 

@@ -53,6 +53,7 @@ pub(crate) struct Record {
     pub(crate) at: u64,
     /// The position after the last byte seen so far, including padding.
     pub(crate) end: u64,
+    /// The captured first bytes, starting with the record header.
     head: Vec<u8>,
     /// The CRC of the body bytes seen so far, or `None` if checksums are not computed.
     crc: Option<u32>,
@@ -96,6 +97,7 @@ impl Record {
         let mut at = RECORD_HEADER;
         loop {
             match *self.head.get(at)? {
+                // Each block starts with a one-byte ID.
                 ORIGIN => at += 1 + 2,
                 TOP_XID => at += 1 + 4,
                 DATA_SHORT => return self.head.get(at + 2..),
@@ -142,6 +144,7 @@ pub(crate) fn begins_with_record(bytes: &[u8]) -> bool {
 /// next page cannot be verified and counts as a match.
 pub(crate) fn may_end_transaction(bytes: &[u8]) -> bool {
     let is_continued = u32_at(bytes, 0).is_some_and(|len| len as usize > bytes.len());
+    // The resource manager ID is followed by two bytes of padding.
     bytes.get(17..CRC_OFFSET) == Some(&[TRANSACTIONS, 0, 0]) && (is_continued || begins_with_record(bytes))
 }
 
@@ -178,10 +181,11 @@ impl Records {
         capture_len: impl Fn(RecordKind) -> usize,
         mut on_record: impl FnMut(&Record),
     ) -> bool {
-        let Some((header, continued)) = parse_page_header(page, position) else {
+        let Some((header_len, continued_len)) = parse_page_header(page, position) else {
             self.pending = None;
             return false;
         };
+        // Feeds `len` bytes of the page to a record. Returns the record if it continues on the next page.
         let mut feed = |mut record: Record, at: usize, len: usize, spare: &mut Vec<u8>| {
             record.feed(&page[at..at + len], &capture_len);
             record.end = position.saturating_add((at + len.next_multiple_of(8)) as u64);
@@ -193,10 +197,10 @@ impl Records {
             *spare = record.head;
             None
         };
-        let mut at = header;
+        let mut at = header_len;
         // If the pending record is not continued here, the server abandoned it too.
         let pending = self.pending.take();
-        if let Some(len) = continued {
+        if let Some(len) = continued_len {
             let len_in_page = len.min(page.len() - at);
             if let Some(record) = pending.filter(|record| record.remaining == len) {
                 self.pending = feed(record, at, len_in_page, &mut self.spare);
@@ -228,18 +232,18 @@ impl Records {
 fn parse_page_header(page: &[u8], position: u64) -> Option<(usize, Option<usize>)> {
     let flags = u16_at(page, 2)?;
     let _: PgVersion = PgVersion::from_wal_magic(u16_at(page, 0)?).ok()?;
-    let at = page.get(8..16)?.first_chunk().copied().map(u64::from_le_bytes)?;
+    let page_position = page.get(8..16)?.first_chunk().copied().map(u64::from_le_bytes)?;
     // PostgreSQL recycles segments, so pages after the end of the WAL carry old positions.
-    if at != position {
+    if page_position != position {
         return None;
     }
-    let len = if flags & FLAG_LONG_HEADER == 0 {
+    let header_len = if flags & FLAG_LONG_HEADER == 0 {
         PAGE_HEADER
     } else {
         LONG_PAGE_HEADER
     };
     let continued = u32_at(page, 16)? as usize;
-    (page.len() > len).then_some((len, (flags & FLAG_CONTINUATION != 0).then_some(continued)))
+    (page.len() > header_len).then_some((header_len, (flags & FLAG_CONTINUATION != 0).then_some(continued)))
 }
 
 /// Returns the timeline in a page header, or `None` unless this is a valid page for `position`.
@@ -264,6 +268,7 @@ pub(crate) mod test_wal {
     pub(crate) const PAGE: usize = 8192;
     pub(crate) const START: u64 = 3 << 24;
 
+    /// Builds a record of resource manager `manager`, with `flags` as its info byte and without a checksum.
     pub(crate) fn record(manager: u8, flags: u8, data: &[u8]) -> Vec<u8> {
         let mut bytes = vec![0; RECORD_HEADER];
         bytes[16] = flags;

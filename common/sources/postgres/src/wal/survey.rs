@@ -53,11 +53,12 @@ pub struct WalSurvey {
     until: Option<Lsn>,
     pages: Pages,
     records: Records,
-    /// The records of this segment have ended.
+    /// Whether the end of the WAL in the current segment has been reached.
     has_ended: bool,
     check: Option<WalCheck>,
     /// The start of the last record seen.
     previous: Option<u64>,
+    // `None` until the first replayed record has been seen.
     is_chained: Option<bool>,
     tablespaces: Vec<MadeTablespace>,
     limits: Option<StandbyLimits>,
@@ -66,7 +67,7 @@ pub struct WalSurvey {
 }
 
 impl WalSurvey {
-    /// Creates a survey of the WAL from `position`, where recovery starts. This is usually in the middle of a segment.
+    /// Creates a survey of the WAL from `position`, where replay starts. This is usually in the middle of a segment.
     #[must_use]
     pub fn replayed_from(position: Lsn) -> Self {
         Self {
@@ -150,7 +151,7 @@ impl WalSurvey {
             kind if kind == PARAMETER_CHANGE || is_commit(kind) => SHORT_CAPTURE_LEN,
             _ => 0,
         };
-        // A server does not read these pages, so damage in them does not count.
+        // The server does not read pages that end before the start of replay, so damage in them does not count.
         if self.check.is_some() && position.saturating_add(page.len() as u64) <= self.from {
             return true;
         }
@@ -329,6 +330,7 @@ mod tests {
 
     #[test]
     fn wal_is_chained_if_a_record_points_to_its_predecessor() {
+        // The first record starts at offset 40. `previous` is the offset to which the second record points.
         for (previous, from, is_chained) in
             [(40, 41, true), (48, 41, false), (40, 0, false), (40, 999, false)]
         {

@@ -16,22 +16,23 @@ pub fn is_unfinished<E>(
     mut read: impl FnMut(&mut [u8], u64) -> Result<(), E>,
 ) -> Result<bool, E> {
     let (page_len, start) = (PAGE_LEN as u64, segment.start().0);
-    let pages = u64::from(segment.size().bytes()) / page_len;
+    let page_count = u64::from(segment.size().bytes()) / page_len;
     let mut page = vec![0; PAGE_LEN];
-    // Written pages form a prefix. The rest are zeros, or carry positions from before the file was recycled.
-    let (mut written, mut unwritten) = (0, pages);
-    while written + 1 < unwritten {
-        let middle = written + (unwritten - written) / 2;
+    // Find the last written page by binary search. Written pages form a prefix; the rest are zeros, or carry positions
+    // from before the file was recycled.
+    let (mut last_written, mut first_unwritten) = (0, page_count);
+    while last_written + 1 < first_unwritten {
+        let middle = last_written + (first_unwritten - last_written) / 2;
         read(&mut page, middle * page_len)?;
         if timeline_of(&page, start + middle * page_len).is_some() {
-            written = middle;
+            last_written = middle;
         } else {
-            unwritten = middle;
+            first_unwritten = middle;
         }
     }
     let (mut records, mut is_switched, mut is_full) = (Records::default(), false, false);
     // The switch record may begin on the preceding page.
-    for number in written.saturating_sub(1)..=written {
+    for number in last_written.saturating_sub(1)..=last_written {
         read(&mut page, number * page_len)?;
         is_full = records.page(
             &page,
@@ -40,7 +41,7 @@ pub fn is_unfinished<E>(
             |record| is_switched |= record.kind() == Some(SWITCH),
         );
     }
-    let is_finished = is_switched || (is_full && unwritten == pages);
+    let is_finished = is_switched || (is_full && first_unwritten == page_count);
     Ok(!is_finished)
 }
 

@@ -112,6 +112,7 @@ pub fn check_pages(data: &Path) -> PageSummary {
 fn relation_at(path: &Path) -> Option<RelationFile> {
     let mut names = path.components();
     let (place, path) = if path.starts_with("pg_tblspc") {
+        // Skip `pg_tblspc` and the tablespace's OID.
         names.by_ref().take(2).for_each(drop);
         (Place::Tablespace, names.as_path())
     } else {

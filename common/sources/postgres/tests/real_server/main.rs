@@ -1,7 +1,7 @@
 //! Compares this crate's results with a real server and its tools: PostgreSQL 15 as packaged by Debian.
 //!
-//! Each test creates its own cluster in a temporary directory. If the tests run as root, the servers run as the user
-//! `postgres`.
+//! Each test creates its own PostgreSQL cluster in a temporary directory. If the tests run as root, the servers run as
+//! the user `postgres`.
 
 #![allow(
     clippy::unwrap_used,
@@ -346,7 +346,7 @@ fn layout_includes_the_same_files_as_pg_basebackup() {
         .map(|path| path.to_str().unwrap())
         .collect();
     let only_in_layout: Vec<_> = included.difference(&data).collect();
-    // `backup_label` belongs to that backup, and the server recreates `archive_status` at startup.
+    // `pg_basebackup` writes its own `backup_label`, and the server recreates `archive_status` at startup.
     assert_eq!(only_in_basebackup, ["backup_label", "pg_wal/archive_status"]);
     assert_eq!(only_in_layout, [] as [&PathBuf; 0]);
     assert_eq!(
@@ -374,6 +374,7 @@ fn layout_includes_the_same_files_as_pg_basebackup() {
     let is_unlogged = |path: &&PathBuf| path.to_string_lossy().ends_with("_init");
     // In each of three tablespaces: a table, its index, its TOAST table and the TOAST index.
     assert_eq!(all.iter().filter(is_unlogged).count(), 12);
+    // Remove the files that were planted at the top of the data directory.
     for path in omitted.iter().take(5) {
         fs::remove_file(server.data().join(path)).unwrap();
     }

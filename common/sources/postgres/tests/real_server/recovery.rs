@@ -98,7 +98,7 @@ fn a_backup_recovers_to_its_target() {
     let pull = restore_command(pull.to_str().unwrap(), &[archive_name]).unwrap();
 
     let mut server = init_server(top, "archive_mode = on\nallow_in_place_tablespaces = on\n");
-    // The settings are written by this crate, and the server starts with them.
+    // Write the settings with this crate, and check that the server reads them unchanged.
     let file = server.data().join("postgresql.auto.conf");
     let mut settings = SettingsFile::parse(&fs::read(&file).unwrap()).unwrap();
     settings.set("archive_command", &push).unwrap();

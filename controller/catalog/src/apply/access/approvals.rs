@@ -35,21 +35,23 @@ pub(crate) fn guard<R: Read>(
         return run(cx);
     };
     let now = cx.now;
-    let mut open = cx.txn.approvals()?;
-    open.retain(|approval| approval.requested_by == proposal.actor && now < approval.expires_at);
-    let known = open
+    let mut open_requests = cx.txn.approvals()?;
+    open_requests.retain(|approval| approval.requested_by == proposal.actor && now < approval.expires_at);
+    // Prefer an approved request to a pending one.
+    let matching = open_requests
         .iter()
         .filter(|approval| sensitive::covers(&approval.operation, &operation))
         .max_by_key(|approval| approval.approved_by.is_some());
     let reply = run(cx)?;
-    if let Some(approval) = known.filter(|approval| approval.approved_by.is_some()) {
+    if let Some(approval) = matching.filter(|approval| approval.approved_by.is_some()) {
         cx.txn.delete(keys::approval(approval.id));
         return Ok(reply);
     }
+    // The operation is not approved: undo the command, and create a request unless one is pending.
     cx.txn.roll_back();
     cx.txn.begin_command();
     let description = format!("{} {}", operation.action, operation.object);
-    let similar = open
+    let similar = open_requests
         .iter()
         .rfind(|approval| approval.approved_by.is_some() && approval.operation.action == operation.action);
     let note = similar.map_or_else(String::new, |approval| {
@@ -59,9 +61,9 @@ pub(crate) fn guard<R: Read>(
             approval.summary()
         )
     });
-    let id = match known {
+    let id = match matching {
         Some(pending) => pending.id,
-        None => request(cx, operation, open.len())?,
+        None => request(cx, operation, open_requests.len())?,
     };
     // Returned as a reply, because an error would also discard the request.
     Ok(Reply::Refused(Refusal::new(
@@ -74,8 +76,9 @@ pub(crate) fn guard<R: Read>(
     )))
 }
 
-fn request<R: Read>(cx: &mut Context<'_, '_, R>, operation: Operation, open: usize) -> Outcome<u64> {
-    if open >= OPEN_MAX {
+/// Creates an approval request and returns its ID. `open_count` is the number of the requester's open requests.
+fn request<R: Read>(cx: &mut Context<'_, '_, R>, operation: Operation, open_count: usize) -> Outcome<u64> {
+    if open_count >= OPEN_MAX {
         return refuse(
             ErrorKind::TooLarge,
             format!("you already have {OPEN_MAX} open requests for approval; see `holdfastctl approve`"),
@@ -101,6 +104,7 @@ fn request<R: Read>(cx: &mut Context<'_, '_, R>, operation: Operation, open: usi
     Ok(approval.id)
 }
 
+/// Approves or rejects the request `id`.
 pub(super) fn decide<R: Read>(cx: &mut Context<'_, '_, R>, id: u64, approve: bool) -> Outcome {
     let (actor, now) = (&cx.proposal.actor, cx.now);
     let Some(mut approval) = cx.txn.approval(id)?.filter(|approval| now < approval.expires_at) else {
@@ -139,6 +143,7 @@ pub(super) fn decide<R: Read>(cx: &mut Context<'_, '_, R>, id: u64, approve: boo
     Ok(Reply::Done)
 }
 
+/// Enables or disables two-person approval.
 pub(super) fn set_rule<R: Read>(cx: &mut Context<'_, '_, R>, required: bool) -> Outcome {
     let changed = cx.txn.requires_approval()? != required;
     if changed && required {
@@ -160,7 +165,8 @@ pub(super) fn set_rule<R: Read>(cx: &mut Context<'_, '_, R>, required: bool) -> 
     })
 }
 
-/// The first administrator has no record until the first renewal, but must be counted as an approver.
+/// Creates the missing records of administrators who created a user or proposed this command. The first administrator
+/// has no record until the first renewal, but must be counted as an approver.
 fn record_admins<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
     let creators = cx.txn.users()?.into_iter().map(|user| user.created_by);
     for actor in creators.chain([cx.proposal.actor.clone()]) {

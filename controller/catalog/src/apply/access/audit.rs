@@ -34,7 +34,8 @@ pub(crate) fn record<R: Read>(
     let head: Head = txn.record(&[keys::AUDIT_HEAD])?.unwrap_or_default();
     let (action, object) = describe(&proposal.command);
     let outcome = match reply {
-        // Members may run versions that word a refusal differently, and must still store identical records.
+        // Omit the text in a replicated cluster: members may run versions that word a refusal differently, and must
+        // still store identical records.
         Reply::Refused(refusal) if txn.roster()?.is_some() => format!("{}{REFUSED}", refusal.kind.as_str()),
         Reply::Refused(refusal) => format!("{}: {}", refusal.kind.as_str(), refusal.text),
         _ => OK.to_owned(),

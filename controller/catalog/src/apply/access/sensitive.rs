@@ -18,9 +18,12 @@ const DELETE_SNAPSHOT: &str = "snapshot.delete";
 const ONLY_SNAPSHOT: &str = "this is the only snapshot of its source";
 const NEWEST_SNAPSHOT: &str = "this is the newest snapshot of its source";
 
-/// Whether the approval of `approved` also covers `requested`. A warning that no longer applies, for example after a
-/// new backup, does not invalidate the approval of a deletion.
+/// Whether the approval of `approved` also covers `requested`.
+///
+/// Normally both must be identical. The approval of a snapshot deletion also holds if the deletion has become less
+/// risky, for example because a new backup means that the snapshot is no longer the newest.
 pub(super) fn covers(approved: &Operation, requested: &Operation) -> bool {
+    // In ascending order: no warning, the newest snapshot, the only snapshot.
     let risk = |operation: &Operation| {
         [NEWEST_SNAPSHOT, ONLY_SNAPSHOT]
             .iter()
@@ -38,14 +41,14 @@ pub(super) fn covers(approved: &Operation, requested: &Operation) -> bool {
 pub(crate) fn operation(view: &impl Queries, command: &Command) -> Result<Option<Operation>> {
     Ok(match command {
         Command::DeleteSnapshot { snapshot, .. } => match view.snapshot(*snapshot)? {
-            Some(found) => {
+            Some(record) => {
                 let mut details = json!({});
-                let source = view.source(&found.source)?;
-                if let Some(source) = source.filter(|source| source.latest == Some(found.id)) {
+                let source = view.source(&record.source)?;
+                if let Some(source) = source.filter(|source| source.latest == Some(record.id)) {
                     let is_only = source.snapshots == 1;
                     details["warning"] = json!(if is_only { ONLY_SNAPSHOT } else { NEWEST_SNAPSHOT });
                 }
-                snapshot_operation(DELETE_SNAPSHOT, &found, details)
+                snapshot_operation(DELETE_SNAPSHOT, &record, details)
             }
             None => None,
         },
@@ -53,14 +56,16 @@ pub(crate) fn operation(view: &impl Queries, command: &Command) -> Result<Option
             snapshot,
             reason,
             until,
-        } => view.snapshot(*snapshot)?.and_then(|found| {
-            let is_shorter = *until != 0 && (found.hold_until == 0 || *until < found.hold_until);
-            if found.hold.is_empty() || !(reason.is_empty() || is_shorter) {
+        } => view.snapshot(*snapshot)?.and_then(|record| {
+            // An empty `reason` releases the hold, and a time of 0 means no expiry. Only releasing or shortening an
+            // existing hold needs approval.
+            let is_shorter = *until != 0 && (record.hold_until == 0 || *until < record.hold_until);
+            if record.hold.is_empty() || !(reason.is_empty() || is_shorter) {
                 return None;
             }
-            let before = json!({"reason": found.hold, "until": format_time(found.hold_until)});
+            let before = json!({"reason": record.hold, "until": format_time(record.hold_until)});
             let after = (!reason.is_empty()).then(|| json!({"reason": reason, "until": format_time(*until)}));
-            snapshot_operation("snapshot.release", &found, json!({"hold": {"before": before, "after": after}}))
+            snapshot_operation("snapshot.release", &record, json!({"hold": {"before": before, "after": after}}))
         }),
         Command::DeleteSource { source } => needs_approval("source.delete", source, json!({})),
         Command::DeleteAgent {
@@ -199,6 +204,7 @@ fn snapshot_operation(action: &str, snapshot: &Snapshot, mut details: Value) -> 
     needs_approval(action, format!("{}@{}", snapshot.source, snapshot.id), details)
 }
 
+/// Returns the operation to approve if the job is a restore, other than a dry run, test restore or drill.
 fn restore_operation(work: &JobWork, source: &SourceRef, agent: &Name) -> Result<Option<Operation>> {
     let (snapshot, target, parameters) = match work {
         JobWork::Backup
@@ -259,8 +265,10 @@ impl EffectivePolicy {
         }
     }
 
-    /// Parses the policy for a comparison with `other`. The time zone of the built-in policy is not recorded. In a
-    /// comparison with that policy, only a zone set in the document is used, and it counts as a change.
+    /// Parses the policy for a comparison with `other`. Returns `None` if the document is invalid.
+    ///
+    /// If the document sets no time zone, the recorded zone is filled in. That is skipped if `other` is the built-in
+    /// policy, which has no recorded zone. A zone set in the document then counts as a change.
     fn policy(&self, other: Option<&Self>) -> Option<Policy> {
         let mut policy = Policy::from_json(&self.document).ok()?;
         if other.is_some_and(|other| other.time_zone.is_some()) {
@@ -297,15 +305,15 @@ fn changed_source(
         spec: source.spec.as_ref(),
         limits: &source.limits,
     };
-    let old_policy = view.source_plan(name)?.map(|load_policy| load_policy.policy);
+    let old_policy = view.source_plan(name)?.map(|policy| policy.policy);
     let inherited = view.group_of(name)?.and_then(|group| group.spec.policy);
     let new_policy = match change {
         PolicyChange::Keep | PolicyChange::Standard => old_policy.as_ref(),
         PolicyChange::None => inherited.as_ref(),
         PolicyChange::Is(name) => Some(name),
     };
-    let load_policy = |name: Option<&Name>| name.map_or(Ok(None), |name| stored_policy(view, name));
-    let (before, after) = (load_policy(old_policy.as_ref())?, load_policy(new_policy)?);
+    let policy = |name: Option<&Name>| name.map_or(Ok(None), |name| stored_policy(view, name));
+    let (before, after) = (policy(old_policy.as_ref())?, policy(new_policy)?);
     let keeps_policy = old_policy.as_ref() == new_policy
         || after
             .as_ref()
@@ -313,13 +321,14 @@ fn changed_source(
     if keeps_policy && (old.files, old.postgres, old.spec) == (new.files, new.postgres, new.spec) {
         return Ok(None);
     }
-    // Backups use the settings, which an API client can send independently of the document.
-    let shown = |settings: &Settings<'_>, load_policy: Option<EffectivePolicy>| -> Result<Value> {
-        let mut shown = json_value(settings)?;
-        shown["policy"] = load_policy.map_or_else(|| "none".into(), |load_policy| load_policy.to_json());
-        Ok(shown)
+    // Show the approver the settings as well as the document. Backups use the settings, and an API client can send
+    // settings that differ from the document.
+    let describe = |settings: &Settings<'_>, policy: Option<EffectivePolicy>| -> Result<Value> {
+        let mut describe = json_value(settings)?;
+        describe["policy"] = policy.map_or_else(|| "none".into(), |policy| policy.to_json());
+        Ok(describe)
     };
-    let details = json!({"before": shown(&old, before)?, "after": shown(new, after)?, "document": parse_document(document)});
+    let details = json!({"before": describe(&old, before)?, "after": describe(new, after)?, "document": parse_document(document)});
     Ok(needs_approval("source.put", name, details))
 }
 
@@ -329,6 +338,7 @@ fn changed_group(view: &impl Queries, spec: &GroupSpec) -> Result<Option<Operati
     let before = view.group(&spec.name)?.map(|group| group.spec);
     let mut is_sensitive = before.as_ref().is_some_and(|before| before != spec);
     if before.is_none() && spec.policy.is_some() {
+        // The new group's policy would apply to the runs of a deleted group with the same name.
         is_sensitive = view.find_group_run(&spec.name, |_| true)?.is_some();
         for member in &spec.members {
             let has_snapshots = view.source(member)?.is_some_and(|source| source.snapshots > 0);

@@ -13,6 +13,7 @@ use holdfast_core::{ErrorKind, Name, UnixMillis};
 /// Maximum number of user records. All of them are read at once.
 const USERS_MAX: usize = 1000;
 
+/// Applies an `AccessChange`.
 pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &AccessChange) -> Outcome {
     match change {
         AccessChange::CreateUser {
@@ -24,6 +25,7 @@ pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &AccessChange
         AccessChange::RevokeUser { name } => revoke(cx, name),
         AccessChange::SetRule { required } => approvals::set_rule(cx, *required),
         AccessChange::Decide { id, approve, .. } => approvals::decide(cx, *id, *approve),
+        // `approvals::guard` checks and consumes the approval.
         AccessChange::Authorize(_) => Ok(Reply::Done),
     }
 }

@@ -39,11 +39,11 @@ pub(super) fn find_idle_group<R: Read>(cx: &Context<'_, '_, R>, name: &Name) -> 
     }
 }
 
-/// Starts a run, and replies with its number.
+/// Starts a run, and replies with its number. `planned` is the scheduled time, or `None` for a manual run.
 pub(super) fn start<R: Read>(
     cx: &mut Context<'_, '_, R>,
     name: &Name,
-    planned: Option<UnixMillis>,
+    scheduled_at: Option<UnixMillis>,
 ) -> Outcome {
     let mut group = find_idle_group(cx, name)?;
     let prefix = keys::group_run_prefix(name);
@@ -60,12 +60,13 @@ pub(super) fn start<R: Read>(
         error: None,
     });
     let last_number = recent.first().map_or(0, |run| run.number).max(group.last_number);
+    // Skip the numbers that a forced failover reserved for the former controllers.
     let last_number = last_number.max(split::numbers_skipped(&*cx.txn)?);
     let run = GroupRun {
         group: name.clone(),
         number: last_number.saturating_add(1),
         created_at: cx.now,
-        requested_by: planned.is_none().then(|| cx.proposal.actor.to_string()),
+        requested_by: scheduled_at.is_none().then(|| cx.proposal.actor.to_string()),
         max_spread_ms: group.spec.max_spread_ms,
         members: members.collect(),
         state: GroupRunState::Running,
@@ -75,8 +76,8 @@ pub(super) fn start<R: Read>(
         finished_at: 0,
         is_expired: false,
     };
-    if let Some(planned) = planned.filter(|planned| *planned != group.planned) {
-        (group.planned, group.failures, group.failed_at) = (planned, 0, 0);
+    if let Some(scheduled_at) = scheduled_at.filter(|scheduled_at| *scheduled_at != group.planned) {
+        (group.planned, group.failures, group.failed_at) = (scheduled_at, 0, 0);
     }
     group.active_run = Some(run.id());
     cx.txn.put(keys::group(name), &group)?;
@@ -110,6 +111,8 @@ pub(super) fn queue<R: Read>(
     Ok(Reply::Job(job))
 }
 
+/// Records that the member whose turn it is has failed with `reason`, and moves on to the next member. Refused while
+/// its backup is running.
 pub(super) fn give_up<R: Read>(
     cx: &mut Context<'_, '_, R>,
     id: &GroupRunRef,
@@ -158,24 +161,27 @@ fn find_turn<R: Read>(
     }
 }
 
-/// Expires runs, and replies with their number. One entry deletes all their snapshots, or none.
+/// Expires runs, and replies with their count. One entry deletes all their snapshots, or none.
+///
+/// The command is refused if the inputs of the retention decision have changed. `settings_times` holds the times at
+/// which the group and its policy last changed, and `histories` the hash of each source's snapshot history.
 pub(super) fn expire<R: Read>(
     cx: &mut Context<'_, '_, R>,
     name: &Name,
     ids: &[GroupRunRef],
-    settings: (UnixMillis, UnixMillis),
+    settings_times: (UnixMillis, UnixMillis),
     histories: &[(SourceRef, [u8; 32])],
     undo_ms: u64,
 ) -> Outcome {
-    let changed =
+    let stale_message =
         format!("group {name} changed after the retention plan was computed; it will be recomputed");
     let group = cx.txn.group(name)?;
     if group
         .map(|group| cx.txn.group_settings_times(&group))
         .transpose()?
-        != Some(settings)
+        != Some(settings_times)
     {
-        return refuse(ErrorKind::Conflict, changed);
+        return refuse(ErrorKind::Conflict, stale_message);
     }
     let had_good_run = cx.txn.good_group_run(name, None)?.is_some();
     let mut expiring: Vec<Snapshot> = Vec::new();
@@ -183,7 +189,7 @@ pub(super) fn expire<R: Read>(
         let run = cx.txn.group_run(id)?;
         let Some(mut run) = run.filter(|run| run.group == *name && run.state != GroupRunState::Running)
         else {
-            return refuse(ErrorKind::Conflict, changed);
+            return refuse(ErrorKind::Conflict, stale_message);
         };
         run.is_expired = true;
         save(cx, &run)?;
@@ -195,8 +201,9 @@ pub(super) fn expire<R: Read>(
         expiring.retain(|snapshot| snapshot.source != *source);
         snapshots::delete_by_policy(cx, source, &of_source, history, undo_ms)?;
     }
+    // The remaining snapshots belong to a source that the retention decision did not consider.
     if !expiring.is_empty() {
-        return refuse(ErrorKind::Conflict, changed);
+        return refuse(ErrorKind::Conflict, stale_message);
     }
     if had_good_run && cx.txn.good_group_run(name, None)?.is_none() {
         return refuse(
@@ -207,6 +214,7 @@ pub(super) fn expire<R: Read>(
     Ok(Reply::Count(ids.len() as u64))
 }
 
+/// Imports a run from another catalog. Does nothing if the run is already known or none of its snapshots exists here.
 pub(super) fn import<R: Read>(cx: &mut Context<'_, '_, R>, run: &GroupRun) -> Outcome {
     let mut run = run.clone();
     let mut present = Vec::new();
@@ -227,7 +235,8 @@ pub(super) fn import<R: Read>(cx: &mut Context<'_, '_, R>, run: &GroupRun) -> Ou
     if present.is_empty() || known.iter().any(|other| other.created_at == run.created_at) {
         return Ok(Reply::Done);
     }
-    // Both catalogs may have had runs since they diverged. The number must sort this one by its time.
+    // Both catalogs may have had runs since they diverged. Adjust the imported run's number so that the order of
+    // numbers still matches the order of creation times.
     if let Some(older) = known.iter().find(|other| other.created_at < run.created_at) {
         run.number = run.number.max(older.number);
     }

@@ -1,4 +1,7 @@
 //! Updates a group's run when a member's backup ends or its snapshot is removed.
+//!
+//! Members are backed up one at a time. It is a member's *turn* from the end of the previous member's backup to the end
+//! of its own.
 
 use crate::{
     apply::{Context, Outcome},
@@ -47,7 +50,8 @@ pub(crate) fn note_end<R: Read>(cx: &mut Context<'_, '_, R>, job: &Job, outcome:
     end_turn(cx, group, run)
 }
 
-/// Removes a forgotten snapshot's link to its run, and the run with its last snapshot.
+/// Unlinks a snapshot from its run when garbage collection removes the snapshot's record. A finished run is deleted
+/// with its last snapshot.
 pub(crate) fn note_forgotten<R: Read>(cx: &mut Context<'_, '_, R>, id: SnapshotId) -> Outcome<()> {
     let Some(run) = cx.txn.run_of_snapshot(id)? else {
         return Ok(());
@@ -80,8 +84,8 @@ pub(super) fn current<R: Read>(
     }))
 }
 
-/// Saves a run in which a member has just ended. A failed member does not stop the others, which may have no other
-/// backups.
+/// Saves a run in which a member's turn has just ended, and finishes the run if that member was the last. A failed
+/// member does not stop the others, which may have no other backups.
 pub(super) fn end_turn<R: Read>(
     cx: &mut Context<'_, '_, R>,
     mut group: Group,
@@ -95,6 +99,7 @@ pub(super) fn end_turn<R: Read>(
         };
     }
     if run.state != GroupRunState::Running {
+        // `requested_by` is `None` for a scheduled run. Only a scheduled run counts as a failure of the schedule.
         match (run.state, run.requested_by.is_none()) {
             (GroupRunState::Failed, true) => {
                 (group.failures, group.failed_at) = (group.failures.saturating_add(1), cx.now);

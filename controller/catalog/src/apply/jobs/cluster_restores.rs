@@ -69,6 +69,7 @@ pub(super) fn check_backup<R: Read>(
     let is_postgres = cx
         .txn
         .source(source_name)?
+        // If the source has no record, its kind is unknown and the request is allowed.
         .is_none_or(|source| source.postgres.is_some());
     if !is_postgres {
         return refuse(
@@ -78,7 +79,7 @@ pub(super) fn check_backup<R: Read>(
     }
     let texts = recovery
         .iter()
-        .flat_map(|to| [&to.target, &to.value, &to.timeline]);
+        .flat_map(|spec| [&spec.target, &spec.value, &spec.timeline]);
     if texts.into_iter().any(|text| text.len() > TARGET_TEXT_MAX) {
         return refuse(
             ErrorKind::TooLarge,

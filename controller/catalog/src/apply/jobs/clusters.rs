@@ -1,5 +1,5 @@
-//! Binds sources to PostgreSQL clusters. Each cluster has one physical backup at a time, and each source only one
-//! cluster.
+//! Binds sources to PostgreSQL clusters. Each PostgreSQL cluster has at most one physical backup running, and each
+//! source belongs to only one such cluster.
 //!
 //! Several sources may refer to one cluster, and one source may be served by several servers. Every backup uses the I/O
 //! capacity of the same servers and a replication slot, so a second backup has to wait. A cluster is identified by its
@@ -63,8 +63,8 @@ pub(crate) fn bind<R: Read>(
     Ok(())
 }
 
-/// Refuses a cluster other than the source's, unless no data of the source's cluster was stored since the last journal
-/// reset.
+/// Refuses, with the error `kind`, a PostgreSQL cluster other than the source's. Another cluster is allowed if the
+/// source has stored no WAL and no snapshot since its journal was last reset.
 pub(crate) fn check_same_cluster<R: Read>(
     cx: &Context<'_, '_, R>,
     source: &Source,

@@ -43,6 +43,7 @@ pub(crate) fn prune<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
 /// Returns the largest ID that can be generated in the millisecond `time`.
 fn last_id_of(time: UnixMillis) -> [u8; 16] {
     let mut id = [0xff; 16];
+    // An ID is a ULID, which starts with a 48-bit timestamp.
     id[..6].copy_from_slice(&time.to_be_bytes()[2..]);
     id
 }

@@ -13,7 +13,8 @@ use crate::{
 use holdfast_core::Generation;
 use holdfast_core::{ErrorKind, SnapshotId, SourceRef, StreamRange, VaultId};
 
-/// Removes files from a source's journal.
+/// Removes files from one generation of a source's journal, and replies with their count. `history` is the hash of the
+/// snapshot history on which the retention decision was based.
 pub(crate) fn prune_files<R: Read>(
     cx: &mut Context<'_, '_, R>,
     name: &SourceRef,
@@ -25,7 +26,7 @@ pub(crate) fn prune_files<R: Read>(
     let Some(mut source) = cx.txn.source(name)? else {
         return refuse(ErrorKind::NotFound, format!("there is no source {name}"));
     };
-    // A running backup needs everything that was archived since it began.
+    // Also refuse during a backup, which needs all WAL that was archived since it began.
     if source.open_session.is_some() || cx.txn.history_hash(name)? != *history {
         return refuse(
             ErrorKind::Conflict,
@@ -84,7 +85,7 @@ pub(crate) fn forget_pages<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, ids
     Ok(Reply::Count(count))
 }
 
-/// Removes the tombstones of root objects that have been deleted from the store.
+/// Removes the tombstones that `forget_pages` leaves, once their root objects have been deleted from the store.
 pub(crate) fn roots_removed<R: Read>(
     cx: &mut Context<'_, '_, R>,
     roots: &[(VaultId, SnapshotId)],

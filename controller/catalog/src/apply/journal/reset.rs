@@ -1,5 +1,5 @@
-//! Resets a journal. The old generation is closed with all its files, and the source may then be bound to another
-//! cluster.
+//! Resets a journal. The old journal generation is closed with all its files, and the source may then be bound to
+//! another PostgreSQL cluster.
 
 use crate::{
     apply::{Context, Outcome, refuse, sessions},
@@ -12,6 +12,7 @@ use crate::{
 use holdfast_core::Generation;
 use holdfast_core::{ErrorKind, SourceRef};
 
+/// Starts the next journal generation of a PostgreSQL source, and replies with its number.
 pub(crate) fn reset<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> Outcome {
     let Some(mut source) = cx.txn.source(name)? else {
         return refuse(ErrorKind::NotFound, format!("there is no source {name}"));
@@ -60,7 +61,7 @@ pub(crate) fn advance<R: Read>(
     if generation <= source.generation() {
         return Ok(());
     }
-    let mut new = Journal::unbound(generation);
+    let mut new_journal = Journal::unbound(generation);
     if let Some(mut journal) = source.journal.take() {
         for id in journal.sessions().collect::<Vec<_>>() {
             journal.remove_session(id);
@@ -72,9 +73,10 @@ pub(crate) fn advance<R: Read>(
                 sessions::end(cx, session, SessionState::Closed, "the journal was reset")?;
             }
         }
-        // Spool records carry over to the new journal.
-        new.tails = std::mem::take(&mut journal.tails);
-        // The stream tail of a streamed source is retained for as long as this record exists.
+        // The spool records (`tails`) carry over to the new journal.
+        new_journal.tails = std::mem::take(&mut journal.tails);
+        // A streamed source needs a `ClosedJournal` record even without files, because its stream tail is retained only
+        // while that record exists.
         if journal.files > 0 || source.streaming().is_some() {
             let key = keys::journal_closed(&source.source, journal.generation());
             cx.txn.put(
@@ -86,7 +88,7 @@ pub(crate) fn advance<R: Read>(
             )?;
         }
     }
-    source.journal = Some(new);
+    source.journal = Some(new_journal);
     source.system_id = None;
     source.next_sequence = generation.first_snapshot();
     Ok(())

@@ -1,4 +1,5 @@
-//! Maintains spool records, which list the agents whose spools may hold WAL that is not yet in the journal.
+//! Maintains spool records, which list the agents whose spools may hold WAL that is not yet in the journal. They are
+//! stored in `Journal::tails`.
 
 use crate::{
     apply::{Context, Outcome, jobs::clusters, refuse, sessions},
@@ -46,8 +47,8 @@ pub(crate) fn open<R: Read>(
     }
     clusters::check_same_cluster(cx, &source, system_id, ErrorKind::Conflict)?;
     let mut journal = source.journal.take().unwrap_or_else(|| Journal::new(system_id));
-    // An agent registers a different PostgreSQL cluster only if its spool is empty. Other agents may still have WAL of
-    // the previous cluster.
+    // The journal may be rebound only if all spool records are this host's. An agent registers a different PostgreSQL
+    // cluster only once its own spool is empty, but other agents may still have WAL of the previous cluster.
     let may_rebind = journal.tails.iter().all(|spool| mark.has_same_host(spool));
     super::bind(&mut journal, name, system_id, may_rebind)?;
     // Agents repeat the registration on every connection.
@@ -58,8 +59,8 @@ pub(crate) fn open<R: Read>(
     {
         return Ok(Reply::Done);
     }
-    // An agent that presents an old mark under a new incarnation has the old host's disk, so that record is replaced
-    // too.
+    // The new record replaces this host's earlier records. It also replaces a record with the same mark from an earlier
+    // incarnation of the agent, because the new host then has the old host's disk.
     journal.tails.retain(|spool| {
         !mark.has_same_host(spool) && (spool.agent != *mark.agent || spool.mark != mark.mark)
     });

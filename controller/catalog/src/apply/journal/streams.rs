@@ -62,7 +62,8 @@ pub(crate) fn has_stream_journal<R: Read>(cx: &Context<'_, '_, R>, source: &Sour
     Ok(source.has_stream_journal() && Contents::of(cx, source)? == Contents::Ranges)
 }
 
-/// Refuses new settings that do not fit the source's journal or snapshots.
+/// Refuses new settings that do not fit the source's journal or snapshots. `spec` is the new specification, or `None`
+/// for a file or PostgreSQL source.
 pub(crate) fn check_change<R: Read>(
     cx: &Context<'_, '_, R>,
     source: &Source,
@@ -73,7 +74,8 @@ pub(crate) fn check_change<R: Read>(
         let is_same = spec.map(|spec| &spec.kind) == source.spec.as_ref().map(|spec| &spec.kind);
         (!is_same).then_some("has a journal")
     } else {
-        // Otherwise the journal would be neither monitored nor pruned, and restores would try to replay it.
+        // A source with archived WAL must not change to another kind. Its journal would be neither monitored nor
+        // pruned, and restores would try to replay it.
         (spec.is_some() && source.journal.is_some()).then_some("has archived WAL")
     };
     let has_backups = || -> Outcome<bool> {
@@ -112,6 +114,8 @@ pub(crate) fn check_backup(source: &Source) -> Outcome<()> {
 /// removed now.
 pub(crate) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, source: &Source) -> Outcome<Option<Reply>> {
     let name = &source.source;
+    // The controller only completes an operator's deletion. If the source is not marked as deleted, that deletion was
+    // undone.
     if cx.proposal.actor == Actor::System && !source.is_deleted() {
         return refuse(ErrorKind::Conflict, format!("source {name} was applied again"));
     }
@@ -133,7 +137,7 @@ pub(crate) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, source: &Source) -> O
     let Some(journal) = &mut source.journal else {
         return Ok(None);
     };
-    // Even without a page, the stream tail may still hold data.
+    // Wait for the undo period even if the journal has no page, because the stream tail may still hold data.
     let deleted = *journal.deleted.get_or_insert(now);
     if now.since(deleted) >= limits::UNDO_PERIOD_MS && journal.files == 0 && !cx.txn.has_pages(name)? {
         return Ok(None);

@@ -1,4 +1,6 @@
 //! Applies changes to the roster: cluster membership, leader tenures, and which members hold all data.
+//!
+//! The *active* member is the leader that serves clients. Its *tenure* is the index of the log entry that activated it.
 
 use super::sites;
 use crate::{
@@ -16,7 +18,8 @@ use holdfast_repo::Root;
 
 /// Maximum number of members: all voters, and replacements for the two that may fail.
 const MEMBERS_MAX: usize = VOTERS_MAX + 2;
-/// Maximum number of applicants, and of retired keys. The oldest are dropped.
+/// Maximum number of applicants (controllers that have used a join token but are not members yet), and of retired peer
+/// keys. The oldest are dropped.
 const LIST_LEN_MAX: usize = 16;
 /// How long leadership stays outside the preferred site after a transfer, so that the operator can stop the previous
 /// leader.
@@ -42,6 +45,7 @@ pub(crate) fn track_objects<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()>
     let Proposal {
         command, replication, ..
     } = cx.proposal;
+    // The log entry carries the root object, so no member lacks it. Keep it in the catalog until it has been stored.
     if let Some(root) = &replication.root {
         let recorded = match cx.txn.snapshot(root.id)? {
             Some(snapshot) => Some(snapshot.root_hash),
@@ -52,7 +56,8 @@ pub(crate) fn track_objects<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()>
         }
         return Ok(());
     }
-    // A commit without its root was proposed just before the cluster was formed.
+    // A commit that does not carry its root object was proposed just before the cluster was formed. Treat that root
+    // like any other new object.
     let is_commit = matches!(
         command,
         Command::CommitSnapshot { .. } | Command::AppendJournal { .. }
@@ -165,6 +170,7 @@ pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &RosterChange
     Ok(Reply::Done)
 }
 
+/// Returns a new non-voting member, which lacks all objects registered up to log `index`.
 fn learner(name: &Name, peer: &Peer, site: &Name, index: u64) -> Member {
     Member {
         name: name.clone(),
@@ -180,6 +186,7 @@ fn learner(name: &Name, peer: &Peer, site: &Name, index: u64) -> Member {
 
 fn update<R: Read>(cx: &mut Context<'_, '_, R>, roster: &mut Roster, change: &RosterChange) -> Outcome<()> {
     match change {
+        // The cluster is already formed.
         RosterChange::Form { .. } => {}
         RosterChange::Upgrade { level } => roster.level = roster.level.max(*level),
         RosterChange::TransferLeader { .. } => roster.return_after = cx.now.saturating_add(TRANSFER_HOLD_MS),
@@ -249,6 +256,7 @@ fn follower(roster: &mut Roster, id: u64) -> Outcome<&mut Member> {
     }
 }
 
+/// Adds an applicant to the roster as a learner.
 fn add<R: Read>(
     cx: &mut Context<'_, '_, R>,
     roster: &mut Roster,

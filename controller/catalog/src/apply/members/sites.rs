@@ -16,13 +16,11 @@ pub(super) fn change(roster: &mut Roster, change: &SiteChange) -> Outcome<()> {
         }
         SiteChange::FailOver { site } => prefer(roster, site),
         SiteChange::MinCopies { copies } => {
-            let (least, most) = (roster.default_copies(), roster.data_voters());
-            if copies.is_some_and(|copies| !(least..=most).contains(&copies)) {
+            let (min, max) = (roster.default_copies(), roster.data_voters());
+            if copies.is_some_and(|copies| !(min..=max).contains(&copies)) {
                 return refuse(
                     ErrorKind::Invalid,
-                    format!(
-                        "with the current voters, the number of copies must be between {least} and {most}"
-                    ),
+                    format!("with the current voters, the number of copies must be between {min} and {max}"),
                 );
             }
             roster.required_copies = *copies;
@@ -36,7 +34,8 @@ fn assign(roster: &mut Roster, name: &Name, site: &Name) -> Outcome<()> {
         return refuse(ErrorKind::NotFound, format!("there is no member {name}"));
     };
     let previous = std::mem::replace(&mut member.site, site.clone());
-    // Moving the last store of a site renames the site.
+    // If the previous site has lost its last store, treat the move as a rename: the new site becomes the preferred or
+    // home site in its place.
     if !member.is_witness && !roster.has_store_at(&previous) {
         for role in [&mut roster.preferred_site, &mut roster.home_site] {
             if *role == previous {

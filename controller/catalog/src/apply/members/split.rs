@@ -28,6 +28,8 @@ pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &SplitChange)
     Ok(Reply::Done)
 }
 
+/// Makes member `id` the only member, in the new cluster `generation`. The other members that have a store are recorded
+/// as former members.
 fn force<R: Read>(cx: &mut Context<'_, '_, R>, id: u64, generation: u64) -> Outcome<()> {
     let (Some(mut meta), Some(mut roster)) = (cx.txn.meta()?, cx.txn.roster()?) else {
         return refuse(ErrorKind::Conflict, "this cluster has only one controller");
@@ -79,10 +81,11 @@ fn force<R: Read>(cx: &mut Context<'_, '_, R>, id: u64, generation: u64) -> Outc
     cx.txn.put(vec![keys::ROSTER], &roster)?;
 
     crate::apply::recovery::mark_diverged(cx)?;
-    // The former members may have committed these sessions under their sequence numbers.
+    // Close all sessions, because the former members may have committed them and used their sequence numbers.
     for session in cx.txn.open_sessions()? {
         sessions::end(cx, session, SessionState::Closed, "a failover was forced")?;
     }
+    // Skip the sequence numbers that the former members may still give to their snapshots.
     for mut source in cx.txn.all::<Source>(&[keys::SOURCE])? {
         source.next_sequence = source.next_sequence.saturating_add(gap);
         cx.txn.put(keys::source(&source.source), &source)?;
@@ -90,9 +93,10 @@ fn force<R: Read>(cx: &mut Context<'_, '_, R>, id: u64, generation: u64) -> Outc
     Ok(())
 }
 
+/// Marks a former member as imported from `store`, or as lost if `store` is `None`.
 fn resolve<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, store: Option<StoreId>) -> Outcome<()> {
     let mut split = Split::read(&*cx.txn)?.unwrap_or_default();
-    let Some(at) = split.former.iter().position(|member| member.name == *name) else {
+    let Some(index) = split.former.iter().position(|member| member.name == *name) else {
         return refuse(
             ErrorKind::NotFound,
             format!("{name} is not an unresolved former member"),
@@ -104,7 +108,7 @@ fn resolve<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, store: Option<Stor
             format!("this store was already imported for another member; specify the store of {name}"),
         );
     }
-    split.former.remove(at);
+    split.former.remove(index);
     split.imported.extend(store);
     if split.former.is_empty() {
         cx.txn.delete(vec![keys::SPLIT]);
@@ -114,6 +118,7 @@ fn resolve<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, store: Option<Stor
     Ok(())
 }
 
+/// Makes a former member unresolved again, so that its store can be imported.
 fn reopen<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, store: StoreId) -> Outcome<()> {
     let was_forced = cx.txn.meta()?.is_some_and(|meta| meta.generation > 1);
     let Some(roster) = cx.txn.roster()?.filter(|_| was_forced) else {

@@ -30,7 +30,8 @@ pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &DrillChange)
     }
 }
 
-/// The controller's changes that are audited: the start of a scheduled drill, and every result.
+/// Whether a change made by the controller is audited. The start of a scheduled drill and every result are, unless they
+/// were refused.
 pub(crate) fn is_audited(change: &DrillChange, reply: &Reply) -> bool {
     !matches!(change, DrillChange::CleanUp { .. }) && !matches!(reply, Reply::Refused(_))
 }
@@ -66,7 +67,7 @@ fn start<R: Read>(cx: &mut Context<'_, '_, R>, run: &Run) -> Outcome {
         .collect();
     let cleanup = JobWork::DrillCleanup(plan.clone());
     for agent in &agents {
-        // That job would remove the data of this drill.
+        // An unfinished cleanup job of the previous drill would remove the data of this one.
         if let Some(job) = cx
             .txn
             .active_jobs(Some(agent))?
@@ -97,6 +98,7 @@ fn start<R: Read>(cx: &mut Context<'_, '_, R>, run: &Run) -> Outcome {
     Ok(Reply::Done)
 }
 
+/// Creates the job that removes the drill's data from `agent`, unless an earlier cleanup job is unfinished.
 fn clean_up<R: Read>(
     cx: &mut Context<'_, '_, R>,
     plan: &Name,
@@ -126,12 +128,14 @@ fn clean_up<R: Read>(
     )
 }
 
+/// Closes a drill and stores its report, if it has one.
 fn finish<R: Read>(cx: &mut Context<'_, '_, R>, plan: &Name, run: RunId, report: Option<&Report>) -> Outcome {
     let open = find(cx, plan, run)?;
     cx.txn.delete(open_key(plan));
     let (Some(report), Some(_)) = (report, cx.txn.recovery_run(run)?) else {
         return Ok(Reply::Done);
     };
+    // Delete the oldest reports to make space for the new one.
     let prefix = records_prefix(plan);
     for (key, _) in cx
         .txn
@@ -145,7 +149,7 @@ fn finish<R: Read>(cx: &mut Context<'_, '_, R>, plan: &Name, run: RunId, report:
         started_at: open.started_at,
         report: report.clone(),
     };
-    // Inverted, so that the newest is first.
+    // The bits of the drill's number are inverted, so that the newest report sorts first.
     cx.txn
         .put([&prefix[..], &(!open.number).to_be_bytes()[..]].concat(), &record)?;
     Ok(Reply::Done)

@@ -14,7 +14,11 @@ use holdfast_policy::{Anomaly, Assessment, Backup, DataKind, History, Measures, 
 /// Maximum number of incidents per source. Each retains one snapshot.
 const INCIDENTS_MAX: usize = 8;
 
-/// Marks a new snapshot if it is suspect. It must not be stored yet, or be stored without statistics.
+/// Compares a new snapshot with the source's history, and marks it if it is suspect. Does nothing without a
+/// `comparison`.
+///
+/// The snapshot must either not be stored yet, or be stored without statistics. The anomaly state is kept in the
+/// source's `Shortfall`, the record of its unresolved problems.
 pub(super) fn assess<R: Read>(
     cx: &mut Context<'_, '_, R>,
     snapshot: &mut Snapshot,
@@ -24,19 +28,21 @@ pub(super) fn assess<R: Read>(
         return Ok(());
     };
     let name = &source.source;
-    let plan = cx.txn.source_plan(name)?;
-    // An earlier version recorded the loss of files in the `SourcePlan`.
-    let lost_since = plan.as_ref().and_then(|plan| plan.lost_since);
-    let good_until = plan
+    let schedule = cx.txn.source_plan(name)?;
+    // Older Holdfast versions recorded a loss of files in the source's schedule record (`SourcePlan`). In that case, no
+    // snapshot after `saved_at` counts as good.
+    let lost_since = schedule.as_ref().and_then(|schedule| schedule.lost_since);
+    let good_until = schedule
         .as_ref()
         .filter(|_| lost_since.is_some())
-        .map(|plan| plan.saved_at);
+        .map(|schedule| schedule.saved_at);
     let last_good = cx.txn.find_snapshot(name, |earlier| {
         earlier.sequence < snapshot.sequence
             && earlier.anomaly.is_none()
             && (!earlier.partial || source.files.is_some())
             && good_until.is_none_or(|until| earlier.finished_at <= until)
     })?;
+    // The first assessment of a source starts its history from the last good snapshot.
     let mut state = cx.txn.shortfall(name)?.anomalies.unwrap_or_else(|| {
         let mut history = History::default();
         if let Some(good) = last_good
@@ -54,7 +60,7 @@ pub(super) fn assess<R: Read>(
         state.history = History::default();
     }
     let mut current = backup(&source, &snapshot.stats, comparison.measures);
-    // An earlier attempt may have uploaded the new data.
+    // An earlier attempt may have uploaded the new data, so count all data that was read as new.
     if cx.txn.job(snapshot.job)?.is_some_and(|job| job.attempt > 1) {
         current.new_bytes = current.new_bytes.max(snapshot.stats.bytes_read);
     }
@@ -72,13 +78,15 @@ pub(super) fn assess<R: Read>(
         Assessment::Recovered => drop(state.incidents.pop()),
         Assessment::Normal | Assessment::Persists(_) => {}
     }
-    if let Some(mut plan) = plan.filter(|_| lost_since.is_some()) {
-        plan.lost_since = None;
-        cx.txn.put(keys::source_plan(name), &plan)?;
+    // The anomaly state supersedes the older record of the loss.
+    if let Some(mut schedule) = schedule.filter(|_| lost_since.is_some()) {
+        schedule.lost_since = None;
+        cx.txn.put(keys::source_plan(name), &schedule)?;
     }
     shortfalls::update(cx, name, |shortfall| shortfall.anomalies = Some(state))
 }
 
+/// Converts a snapshot's statistics to the input of anomaly detection.
 fn backup(source: &Source, stats: &RunStats, measures: Measures) -> Backup {
     let kind = match source.spec.as_ref().map(|spec| spec.kind.as_str()) {
         None if source.postgres.is_some() => DataKind::Postgres,
@@ -105,7 +113,8 @@ pub(crate) fn add_finding<R: Read>(cx: &Context<'_, '_, R>, outcome: &mut JobOut
     if let Some(snapshot) = snapshot.flatten()
         && let Some(anomaly) = snapshot.anomaly
     {
-        // A "warning" changes the exit status of `backup run`. Commands have always reported this case as one.
+        // A "warning" changes the exit status of `backup run`. A collapse in the output of a command source has always
+        // been reported as a warning.
         let is_warning = matches!(
             anomaly,
             Anomaly::Collapse {

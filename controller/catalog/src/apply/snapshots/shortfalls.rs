@@ -1,4 +1,5 @@
-//! Records missed deadlines, failed backups and lost files until they are resolved.
+//! Records missed deadlines, failed backups and lost files until they are resolved. A source's `Shortfall` record holds
+//! these problems.
 
 use crate::{
     apply::{Context, Outcome},
@@ -31,7 +32,7 @@ pub(crate) fn update<R: Read, T>(
     Ok(result)
 }
 
-/// Records a deadline that only a newer restorable snapshot can lift.
+/// Records a backup deadline that can no longer be postponed. Only a newer restorable snapshot clears it.
 pub(crate) fn record_deadline<R: Read>(
     cx: &mut Context<'_, '_, R>,
     source: &SourceRef,
@@ -53,6 +54,7 @@ pub(super) fn update_losses<R: Read>(
     update(cx, &session.source, |Shortfall { losses, .. }| {
         for count in counts {
             if !count.is_lost {
+                // A loss remains while most of the files that the path once had are still missing.
                 losses.retain(|loss| loss.path != count.path || lost_most(loss.files, count.files));
             } else if losses.len() < limits::FILE_COUNTS_MAX
                 && losses.iter().all(|loss| loss.path != count.path)

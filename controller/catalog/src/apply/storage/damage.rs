@@ -1,4 +1,4 @@
-//! Records damaged packs and roots. Each is recorded once, and stays recorded until it is repaired or deleted.
+//! Records damaged packs and root objects. Each is recorded once, and stays recorded until it is repaired or deleted.
 
 use crate::{
     apply::{Context, Outcome, refuse},
@@ -23,7 +23,8 @@ pub(crate) fn record_packs<R: Read>(
         );
     }
     for id in damaged {
-        // Skip packs that were deleted or are already recorded. No commit that was checked since then relies on them.
+        // Skip packs that were deleted or are already recorded as damaged. Commit checks have ignored them since that
+        // happened, so `last_loss_index` need not advance again.
         let Some(pack) = cx.txn.pack(*id)? else { continue };
         if cx.txn.pack_damage(pack.vault, *id)?.is_some() {
             continue;
@@ -34,6 +35,7 @@ pub(crate) fn record_packs<R: Read>(
             noted_at: cx.now,
         };
         cx.txn.put(keys::pack_damage(pack.vault, *id), &damage)?;
+        // This refuses any commit that was checked before the damage was known.
         let usage = VaultUse {
             last_loss_index: cx.index,
             ..cx.txn.vault_use(pack.vault)?

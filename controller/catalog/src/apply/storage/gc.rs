@@ -1,7 +1,9 @@
 //! The catalog commands of garbage collection: begin, forget snapshots, register rewritten packs, condemn, delete and
 //! end.
 //!
-//! A collection runs either exclusively or concurrently with backups (`GcRun::is_beside`).
+//! To *forget* a snapshot is to remove its record, and to *condemn* a pack is to mark it for deletion. A collection
+//! runs either exclusively or concurrently with backups (`GcRun::is_beside`). Its *fence* is the index of the log entry
+//! that began it, and all its commands must present that number.
 
 use crate::{
     apply::{CommandError, Context, Outcome, refuse, sessions, snapshots},
@@ -51,23 +53,23 @@ fn put_run<R: Read>(cx: &mut Context<'_, '_, R>, is_concurrent: bool) -> Outcome
 /// Begins an exclusive collection. Refused while a backup is running; journal sessions are closed.
 pub(crate) fn begin<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
     check_not_running(cx)?;
-    let (journals, open): (Vec<_>, Vec<_>) = cx
+    let (journal_sessions, backup_sessions): (Vec<_>, Vec<_>) = cx
         .txn
         .open_sessions()?
         .into_iter()
         .partition(|session| session.is_journal);
-    if let Some(session) = open.first() {
+    if let Some(session) = backup_sessions.first() {
         return refuse(
             ErrorKind::Conflict,
             format!(
                 "{} in progress, including {}; try again when no backup is running",
-                count_of(open.len(), "backup"),
+                count_of(backup_sessions.len(), "backup"),
                 session.source
             ),
         );
     }
     // Agents keep files until they are in a page, so they resend whatever these sessions had not yet committed.
-    for session in journals {
+    for session in journal_sessions {
         sessions::end(cx, session, SessionState::Closed, "a garbage collection began")?;
     }
     put_run(cx, false)
@@ -93,7 +95,7 @@ pub(crate) fn forget<R: Read>(
     ignore_undo: bool,
 ) -> Outcome {
     check(cx, fence, ids.len())?;
-    let mut touched: BTreeSet<SourceRef> = BTreeSet::new();
+    let mut affected_sources: BTreeSet<SourceRef> = BTreeSet::new();
     let mut count = 0;
     let now = snapshots::now(cx)?;
     let open = cx.txn.open_sessions()?;
@@ -129,10 +131,10 @@ pub(crate) fn forget<R: Read>(
             .put(keys::root_gone(snapshot.vault, *id), &(snapshot.vault, *id))?;
         cx.txn
             .delete(keys::snapshot_by_source(&snapshot.source, snapshot.sequence));
-        touched.insert(snapshot.source);
+        affected_sources.insert(snapshot.source);
         count += 1;
     }
-    for source in &touched {
+    for source in &affected_sources {
         snapshots::refresh_latest(cx, source)?;
     }
     Ok(Reply::Count(count))
@@ -146,17 +148,17 @@ pub(crate) fn register<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, packs: 
 /// Registers packs that do not belong to a session, and returns a separate outcome for each.
 pub(super) fn add_all<R: Read>(cx: &mut Context<'_, '_, R>, packs: &[RewrittenPack]) -> Outcome {
     let mut outcomes = Vec::with_capacity(packs.len());
-    for (ordinal, new) in (0..).zip(packs) {
+    for (ordinal, rewritten) in (0..).zip(packs) {
         let pack = sessions::NewPack {
-            id: new.pack,
-            vault: new.vault,
-            len: new.len,
+            id: rewritten.pack,
+            vault: rewritten.vault,
+            len: rewritten.len,
             session: None,
         };
         outcomes.push(match sessions::add_pack(cx, ordinal, &pack) {
             Ok(outcome) => outcome,
             Err(CommandError::Refused(refusal)) => PackOutcome::Refused(refusal),
-            Err(failed) => return Err(failed),
+            Err(error) => return Err(error),
         });
     }
     Ok(Reply::Packs(outcomes))
@@ -189,12 +191,15 @@ pub(crate) fn spare<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, packs: &[P
     Ok(Reply::Done)
 }
 
+/// Removes the records of packs, and leaves tombstones so that they cannot be registered again. Replies with their
+/// count.
 pub(crate) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, packs: &[PackId]) -> Outcome {
     check(cx, fence, packs.len())?;
     let is_concurrent = cx.txn.gc_run()?.is_some_and(|run| run.is_beside);
     let mut count = 0;
     for id in packs {
-        // The pack was uploaded again in the meantime, which removed its deletion mark.
+        // In a concurrent collection, skip a pack that is no longer condemned, for example because it was uploaded
+        // again.
         if is_concurrent && !cx.txn.is_condemned(*id)? {
             continue;
         }
@@ -213,7 +218,8 @@ pub(crate) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, packs: &[
         let remaining = VaultUse {
             packs: usage.packs.saturating_sub(1),
             bytes: usage.bytes.saturating_sub(pack.len),
-            // In a concurrent collection the pack was condemned first, and no commit checked since then relies on it.
+            // Advancing this index refuses commits that were checked earlier. A concurrent collection already did that
+            // when it condemned the pack.
             last_loss_index: if is_concurrent {
                 usage.last_loss_index
             } else {

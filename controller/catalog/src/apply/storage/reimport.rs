@@ -18,6 +18,7 @@ pub(crate) fn import_packs<R: Read>(cx: &mut Context<'_, '_, R>, packs: &[Rewrit
     gc::add_all(cx, packs)
 }
 
+/// Makes a snapshot from the store visible. `as_of_index` is the log index at which its data was found complete.
 pub(crate) fn import_snapshot<R: Read>(
     cx: &mut Context<'_, '_, R>,
     as_of_index: u64,
@@ -64,8 +65,8 @@ pub(crate) fn import_snapshot<R: Read>(
     cx.txn.put(keys::source(&snapshot.source), &source)?;
     cx.txn.put(keys::snapshot(snapshot.id), snapshot)?;
     cx.txn.put(sequence_key, &snapshot.id)?;
-    // This session record marks the root object as dead once the snapshot is deleted and its record removed. Otherwise
-    // the snapshot would be imported again.
+    // Record a committed session for the snapshot. After the snapshot is deleted and its record removed, this session
+    // shows that the root object is garbage. Otherwise the snapshot would be imported again.
     let session = Session {
         id: SessionId(snapshot.id.0),
         source: snapshot.source.clone(),

@@ -1,4 +1,4 @@
-//! Applies changes to the records of secondary stores.
+//! Applies changes to the records of secondary stores. A `ReplicaRecord` describes one such store.
 
 use crate::{
     apply::{Context, Outcome, refuse},
@@ -58,6 +58,7 @@ pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &ReplicaChang
                 update(cx, record.id, |record| record.contested_at = 0)?;
             }
         }
+        // Only recorded in the audit log.
         ReplicaChange::Prune { .. } => {}
         ReplicaChange::Protected { snapshot, until } => {
             let key = keys::protection(*snapshot);
@@ -85,6 +86,7 @@ pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &ReplicaChang
 
 fn put<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, id: StoreId, document: &str) -> Outcome {
     let all = cx.txn.replicas()?;
+    // Names and IDs must match one to one, so refuse a store that shares only one of them.
     if let Some(other) = all.iter().find(|other| (other.id == id) != (other.name == *name)) {
         return refuse(
             ErrorKind::Conflict,
@@ -125,6 +127,7 @@ fn lock_settings(document: &str) -> [serde_json::Value; 2] {
     ["location", "lock_for"].map(|name| document[name].clone())
 }
 
+/// Modifies the record of the store `id`, if it exists.
 fn update<R: Read>(
     cx: &mut Context<'_, '_, R>,
     id: StoreId,
@@ -137,7 +140,8 @@ fn update<R: Read>(
     Ok(())
 }
 
-/// Records a tombstone for a snapshot or journal page. Without one, its copies are never deleted.
+/// Records a tombstone for a removed snapshot or journal page. Without one, its copies are never deleted. Does nothing
+/// if there are neither secondary stores nor other controllers.
 pub(crate) fn record_tombstone<R: Read>(cx: &mut Context<'_, '_, R>, id: SnapshotId) -> Outcome<()> {
     if !cx.txn.page(&[keys::REPLICA], None, 1)?.is_empty() || cx.txn.roster()?.is_some() {
         cx.txn.put(keys::root_forgotten(id), &cx.now)?;
@@ -147,8 +151,10 @@ pub(crate) fn record_tombstone<R: Read>(cx: &mut Context<'_, '_, R>, id: Snapsho
     Ok(())
 }
 
-/// Returns the outcome of a backup whose agent received no reply to its commit. If the policy has `after`, the backup
-/// does not count as successful, because the copies at those sites are unconfirmed.
+/// Returns the outcome of a backup that was committed, but whose agent received no reply to the commit.
+///
+/// Normally that is the `committed` outcome. If the policy's `after` setting requires copies at other sites, those
+/// copies are unconfirmed, so the job ends in `state` instead.
 pub(crate) fn unacknowledged_outcome<R: Read>(
     cx: &Context<'_, '_, R>,
     job: &Job,
@@ -156,9 +162,9 @@ pub(crate) fn unacknowledged_outcome<R: Read>(
     state: JobState,
     reason: &str,
 ) -> Outcome<JobOutcome> {
-    let source_plan = cx.txn.source_plan(&job.source)?;
-    let policy = source_plan
-        .map(|source_plan| cx.txn.policy(&source_plan.policy))
+    let schedule = cx.txn.source_plan(&job.source)?;
+    let policy = schedule
+        .map(|schedule| cx.txn.policy(&schedule.policy))
         .transpose()?
         .flatten();
     // Parsed untyped, so that every version gets the same result.

@@ -22,6 +22,9 @@ use holdfast_core::Generation;
 use holdfast_core::{ErrorKind, Name, SourceRef, UnixMillis, VaultId, limits};
 
 /// Imports a source and its agent. A source that already exists keeps its settings.
+///
+/// `old` is the source's record in the earlier controller's catalog, and `findings` are the problems recorded there.
+/// `is_retired` means that the agent had been deleted.
 pub(crate) fn import_source<R: Read>(
     cx: &mut Context<'_, '_, R>,
     (agent, is_retired): (&Agent, bool),
@@ -37,7 +40,7 @@ pub(crate) fn import_source<R: Read>(
         );
     }
     match cx.txn.agent(&agent.name)?.or(cx.txn.deleted_agent(&agent.name)?) {
-        Some(known) if known.vault != agent.vault => {
+        Some(existing) if existing.vault != agent.vault => {
             return refuse(
                 ErrorKind::Conflict,
                 format!(
@@ -50,25 +53,26 @@ pub(crate) fn import_source<R: Read>(
         None if is_retired => cx.txn.put(keys::agent_deleted(&agent.name), agent)?,
         None => cx.txn.put(keys::agent(&agent.name), agent)?,
     }
-    if let Some(known) = cx.txn.source(name)? {
-        if old.next_sequence > known.next_sequence {
-            catch_up(cx, known, old, findings)?;
+    if let Some(existing) = cx.txn.source(name)? {
+        if old.next_sequence > existing.next_sequence {
+            catch_up(cx, existing, old, findings)?;
         }
         return Ok(Reply::Done);
     }
-    // Snapshots and pages are counted as they are imported. Spool records are kept, because a spool may still hold WAL.
-    // Pruned ranges are kept, so that a pruned file is not mistaken for the end of the archive.
+    // Start with an empty journal, because snapshots and pages are counted as they are imported. Keep the spool records
+    // (`tails`), because a spool may still hold WAL. Keep the pruned ranges, so that a pruned file is not mistaken for
+    // the end of the archive.
     let generation = old.generation();
     let mut journal = Journal::unbound(generation);
-    // The catalog backup may predate a journal reset.
-    let is_current = old
+    // The catalog backup may predate a journal reset, in which case its journal belongs to an older generation.
+    let is_journal_current = old
         .journal
         .as_ref()
         .map_or(Generation::FIRST, Journal::generation)
         == generation;
     if let Some(old) = &old.journal {
         journal.tails.clone_from(&old.tails);
-        if is_current {
+        if is_journal_current {
             (journal.system_id, journal.pruned) = (old.system_id, old.pruned.clone());
             journal.refused.clone_from(&old.refused);
             journal.expired = old.expired;
@@ -82,8 +86,8 @@ pub(crate) fn import_source<R: Read>(
         snapshots: 0,
         active_job: None,
         open_session: None,
-        journal: (old.journal.is_some() || !is_current).then_some(journal),
-        system_id: old.system_id.filter(|_| is_current),
+        journal: (old.journal.is_some() || !is_journal_current).then_some(journal),
+        system_id: old.system_id.filter(|_| is_journal_current),
         ..old.clone()
     };
     cx.txn.put(keys::source(name), &source)?;
@@ -97,44 +101,44 @@ pub(crate) fn import_source<R: Read>(
 /// Prepares an existing source for newer snapshots from the earlier controller, which will become its latest ones.
 fn catch_up<R: Read>(
     cx: &mut Context<'_, '_, R>,
-    mut known: Source,
+    mut existing: Source,
     old: &Source,
     findings: &Findings,
 ) -> Outcome<()> {
-    reset::advance(cx, &mut known, old.generation())?;
-    known.next_sequence = old.next_sequence;
+    reset::advance(cx, &mut existing, old.generation())?;
+    existing.next_sequence = old.next_sequence;
     let tested_at = |source: &Source| source.last_test.as_ref().map(|test| test.at);
-    if tested_at(old) > tested_at(&known) {
-        known.last_test.clone_from(&old.last_test);
+    if tested_at(old) > tested_at(&existing) {
+        existing.last_test.clone_from(&old.last_test);
     }
-    cx.txn.put(keys::source(&known.source), &known)?;
-    add_findings(cx, &known, findings)?;
-    if sources::may_cover_more(&known, old) {
+    cx.txn.put(keys::source(&existing.source), &existing)?;
+    add_findings(cx, &existing, findings)?;
+    if sources::may_cover_more(&existing, old) {
         let new_roots = NewRoots {
-            sequence: known.next_sequence,
-            active_job: known.active_job,
+            sequence: existing.next_sequence,
+            active_job: existing.active_job,
         };
-        shortfalls::update(cx, &known.source, |shortfall| {
+        shortfalls::update(cx, &existing.source, |shortfall| {
             shortfall.new_roots = Some(new_roots)
         })?;
     }
     Ok(())
 }
 
-/// Merges the problems that the earlier controller had recorded. Sequence numbers are capped, so that the next backup
-/// can resolve the problems.
+/// Merges the problems that the earlier controller had recorded into the source's `Shortfall` and schedule records.
+/// Sequence numbers are capped, so that the next backup can resolve the problems.
 fn add_findings<R: Read>(cx: &mut Context<'_, '_, R>, source: &Source, findings: &Findings) -> Outcome<()> {
-    let (name, next, old) = (&source.source, source.next_sequence, &findings.shortfall);
+    let (name, next_sequence, old) = (&source.source, source.next_sequence, &findings.shortfall);
     shortfalls::update(cx, name, |shortfall| {
         shortfall.error.clone_from(&old.error);
         let deadline = old.deadline.map(|deadline| Deadline {
-            sequence: deadline.sequence.min(next.saturating_sub(1)),
+            sequence: deadline.sequence.min(next_sequence.saturating_sub(1)),
             ..deadline
         });
         let deadlines = shortfall.deadline.into_iter().chain(deadline);
         shortfall.deadline = deadlines.max_by_key(|deadline| deadline.sequence);
         let new_roots = old.new_roots.map(|roots| NewRoots {
-            sequence: roots.sequence.min(next),
+            sequence: roots.sequence.min(next_sequence),
             ..roots
         });
         let changes = shortfall.new_roots.into_iter().chain(new_roots);
@@ -145,7 +149,8 @@ fn add_findings<R: Read>(cx: &mut Context<'_, '_, R>, source: &Source, findings:
             }
         }
         shortfall.losses.truncate(limits::FILE_COUNTS_MAX);
-        // The imported snapshots become the newest ones, so their history replaces a history without incidents.
+        // The imported snapshots become the newest ones, so their anomaly history replaces the local one, unless that
+        // has open incidents.
         if shortfall
             .anomalies
             .as_ref()
@@ -155,45 +160,46 @@ fn add_findings<R: Read>(cx: &mut Context<'_, '_, R>, source: &Source, findings:
             shortfall.anomalies.clone_from(&old.anomalies);
         }
     })?;
-    if let (Some(plan), Some(old)) = (cx.txn.source_plan(name)?, &findings.plan) {
-        let plan = SourcePlan {
+    if let (Some(schedule), Some(old)) = (cx.txn.source_plan(name)?, &findings.plan) {
+        let schedule = SourcePlan {
             files: old.files,
             lost_since: old.lost_since,
             meant: old.meant,
             usual: old.usual,
             saved_at: old.saved_at,
             whole_at: old.whole_at,
-            ..plan
+            ..schedule
         };
-        cx.txn.put(keys::source_plan(name), &plan)?;
+        cx.txn.put(keys::source_plan(name), &schedule)?;
     }
     Ok(())
 }
 
-/// Imports a journal page. Pages arrive in order, but with gaps where retention has deleted some.
+/// Imports a journal page that was appended at `appended_at`. Pages arrive in order, but with gaps where retention has
+/// deleted some.
 pub(crate) fn import_page<R: Read>(
     cx: &mut Context<'_, '_, R>,
     name: &SourceRef,
     vault: VaultId,
-    at: UnixMillis,
-    new: &NewPage,
+    appended_at: UnixMillis,
+    new_page: &NewPage,
 ) -> Outcome {
-    if cx.txn.journal_page(new.id)?.is_some() {
+    if cx.txn.journal_page(new_page.id)?.is_some() {
         return Ok(Reply::Done);
     }
     let Some(mut source) = cx.txn.source(name)? else {
         return refuse(ErrorKind::NotFound, format!("there is no source {name}"));
     };
-    if new.files.len() > limits::JOURNAL_PAGE_FILES
-        || !new.files.iter().all(|file| is_valid_file_name(&file.name))
+    if new_page.files.len() > limits::JOURNAL_PAGE_FILES
+        || !new_page.files.iter().all(|file| is_valid_file_name(&file.name))
     {
         return refuse(
             ErrorKind::Invalid,
-            format!("page {} of {name} contains data other than WAL", new.id),
+            format!("page {} of {name} contains data other than WAL", new_page.id),
         );
     }
     let contents = Contents::of(cx, &source)?;
-    let generation = Generation::of_page(new.number);
+    let generation = Generation::of_page(new_page.number);
     reset::advance(cx, &mut source, generation)?;
     let closed_key = keys::journal_closed(name, generation);
     let mut closed: Option<ClosedJournal> = cx.txn.record(&closed_key)?;
@@ -201,42 +207,45 @@ pub(crate) fn import_page<R: Read>(
     let journal = if generation < source.generation() {
         let closed = closed.get_or_insert_with(|| ClosedJournal {
             journal: Journal::unbound(generation),
-            closed_at: at,
+            closed_at: appended_at,
         });
-        closed.closed_at = closed.closed_at.max(at);
+        closed.closed_at = closed.closed_at.max(appended_at);
         &mut closed.journal
     } else {
         source.journal.get_or_insert_with(|| Journal::new(system_id))
     };
-    let is_newest = new.number >= journal.next_page;
-    // After a forced failover both sides use the same page numbers, so only the file names show which WAL is newer.
-    let is_split = Split::read(&*cx.txn)?.is_some();
-    let mut outcomes = Vec::with_capacity(new.files.len());
-    for file in &new.files {
+    let is_newest = new_page.number >= journal.next_page;
+    // After a forced failover, the surviving and the former controllers use the same page numbers. Only the file names
+    // then show which WAL is newer.
+    let has_former_members = Split::read(&*cx.txn)?.is_some();
+    let mut outcomes = Vec::with_capacity(new_page.files.len());
+    for file in &new_page.files {
         let (record, outcome) = match cx.txn.journal_file(name, generation, &file.name)? {
-            Some(known) if known.content == file.content => (known, JournalOutcome::There),
-            Some(mut known) => {
+            Some(existing) if existing.content == file.content => (existing, JournalOutcome::There),
+            Some(mut existing) => {
                 journal.divergent += u64::from(!contents.is_range(&file.name));
-                known.divergent.push(Divergent {
+                existing.divergent.push(Divergent {
                     content: file.content,
-                    page: new.id,
+                    page: new_page.id,
                 });
-                known.divergent.truncate(limits::JOURNAL_DIVERGENT_LISTED);
-                (known, JournalOutcome::Divergent)
+                existing.divergent.truncate(limits::JOURNAL_DIVERGENT_LISTED);
+                (existing, JournalOutcome::Divergent)
             }
             None => {
                 journal.files += 1;
                 journal.bytes = journal.bytes.saturating_add(file.len);
+                // Advance `last_file` only if this file is newer.
                 if contents.is_range(&file.name) {
-                    if contents.is_progress(&file.name) && at >= journal.last_at {
-                        (journal.last_file, journal.last_at) = (file.name.clone(), at);
+                    if contents.is_progress(&file.name) && appended_at >= journal.last_at {
+                        (journal.last_file, journal.last_at) = (file.name.clone(), appended_at);
                     }
-                } else if is_split {
+                } else if has_former_members {
                     if segment_of(&file.name) > segment_of(&journal.last_file) {
-                        (journal.last_file, journal.last_at) = (file.name.clone(), at.max(journal.last_at));
+                        (journal.last_file, journal.last_at) =
+                            (file.name.clone(), appended_at.max(journal.last_at));
                     }
                 } else if is_newest {
-                    (journal.last_file, journal.last_at) = (file.name.clone(), at);
+                    (journal.last_file, journal.last_at) = (file.name.clone(), appended_at);
                 }
                 (
                     JournalFile {
@@ -244,8 +253,8 @@ pub(crate) fn import_page<R: Read>(
                         len: file.len,
                         written_at: file.written_at,
                         content: file.content,
-                        page: new.id,
-                        at,
+                        page: new_page.id,
+                        at: appended_at,
                         divergent: Vec::new(),
                     },
                     JournalOutcome::Kept,
@@ -257,16 +266,16 @@ pub(crate) fn import_page<R: Read>(
         outcomes.push(outcome);
     }
     if is_newest {
-        (journal.next_page, journal.last_root) = (new.number.saturating_add(1), new.root_hash);
+        (journal.next_page, journal.last_root) = (new_page.number.saturating_add(1), new_page.root_hash);
     }
     let page = JournalPage {
-        id: new.id,
+        id: new_page.id,
         source: name.clone(),
         vault,
-        number: new.number,
-        root_hash: new.root_hash,
-        root_len: new.root_len,
-        at,
+        number: new_page.number,
+        root_hash: new_page.root_hash,
+        root_len: new_page.root_len,
+        at: appended_at,
         outcomes,
     };
     cx.txn.put(keys::source(name), &source)?;

@@ -10,17 +10,18 @@ fn alice() -> Actor {
     Actor::Admin(name("alice"))
 }
 
-fn user(text: &str) -> Actor {
+fn user(user_name: &str) -> Actor {
     Actor::User {
-        name: name(text),
+        name: name(user_name),
         incarnation: 7,
     }
 }
 
-fn create(text: &str) -> Command {
+/// Returns the command that creates a user with the administrator role.
+fn create(user_name: &str) -> Command {
     Command::Access(AccessChange::CreateUser {
         spec: UserSpec {
-            name: name(text),
+            name: name(user_name),
             role: UserRole::Admin,
             vaults: [].into(),
             lifetime_ms: 1000 * DAY_MS,
@@ -111,14 +112,14 @@ fn approvals_expire_after_a_day_or_when_the_approver_is_revoked() {
 #[test]
 fn indirectly_created_users_count_as_their_creator() {
     let mut world = World::with_approvals();
-    for (creator, new) in [
+    for (creator, user_name) in [
         (alice(), "child"),
         (user("child"), "grandchild"),
         (alice(), "sibling"),
     ] {
-        let id = world.request(&creator, create(new));
+        let id = world.request(&creator, create(user_name));
         assert_eq!(world.outcome(&user("bob"), approve(id)), None);
-        assert_eq!(world.outcome(&creator, create(new)), None);
+        assert_eq!(world.outcome(&creator, create(user_name)), None);
     }
     let one_person = [alice(), user("child"), user("grandchild"), user("sibling")];
     for requester in &one_person {

@@ -17,6 +17,7 @@ fn catalog_time_recovers_from_a_clock_that_was_far_ahead() {
     const DAY: u64 = 24 * 3600 * 1000;
     let mut world = World::new();
     let start = world.kv.catalog_time().unwrap();
+    // Proposes an entry with the clock at `time`, and returns the resulting catalog time.
     let mut propose_at = |time: u64, job: u8| {
         world.time = time;
         let _ = world.system(create_job(job));
@@ -27,7 +28,8 @@ fn catalog_time_recovers_from_a_clock_that_was_far_ahead() {
     assert_eq!(propose_at(5, 2), start + 730 * DAY);
     assert_eq!(propose_at(start + DAY, 3), start + DAY);
     assert_eq!(propose_at(start, 4), start + DAY);
-    // All controllers were switched off for three months.
+    // All controllers were switched off for three months. Once that leap is more than 30 days old, it can no longer be
+    // undone.
     assert_eq!(propose_at(start + 100 * DAY, 5), start + 100 * DAY);
     assert_eq!(propose_at(start + 131 * DAY, 6), start + 131 * DAY);
     assert_eq!(propose_at(start + 50 * DAY, 7), start + 131 * DAY);

@@ -67,26 +67,26 @@ fn finish_with_report(job: JobId) -> Command {
 fn cluster_restore_needs_a_postgres_snapshot_and_bounded_fields() {
     let (mut world, snapshot) = world();
     world.refused(ErrorKind::NotFound, restore(spec(SnapshotId([9; 16]))));
-    let with = |change: &dyn Fn(&mut ClusterRestoreSpec)| {
+    let restore_with = |change: &dyn Fn(&mut ClusterRestoreSpec)| {
         let mut spec = spec(snapshot);
         change(&mut spec);
         restore(spec)
     };
     let long = "/".repeat(10_000);
     for oversized in [
-        with(&|spec| spec.target.clone_from(&long)),
-        with(&|spec| spec.action.clone_from(&long)),
-        with(&|spec| spec.tablespaces = vec![long.clone()]),
-        with(&|spec| spec.tablespaces = vec!["a=/b".into(); 1001]),
-        with(&|spec| spec.recovery.as_mut().unwrap().value.clone_from(&long)),
+        restore_with(&|spec| spec.target.clone_from(&long)),
+        restore_with(&|spec| spec.action.clone_from(&long)),
+        restore_with(&|spec| spec.tablespaces = vec![long.clone()]),
+        restore_with(&|spec| spec.tablespaces = vec!["a=/b".into(); 1001]),
+        restore_with(&|spec| spec.recovery.as_mut().unwrap().value.clone_from(&long)),
     ] {
         world.refused(ErrorKind::TooLarge, oversized);
     }
     world.ok(restore(spec(snapshot)));
 
-    let mut files = World::new();
-    let snapshot = files.commit(1);
-    files.refused(ErrorKind::Invalid, restore(spec(snapshot)));
+    let mut file_world = World::new();
+    let snapshot = file_world.commit(1);
+    file_world.refused(ErrorKind::Invalid, restore(spec(snapshot)));
 }
 
 #[test]

@@ -5,6 +5,7 @@ use crate::model::PostgresSpec;
 
 const CLUSTER: u64 = 7_301_234_567_890_123_456;
 
+/// Returns the command that creates a PostgreSQL source.
 fn put(source_name: &str) -> Command {
     Command::PutSource {
         source: source_name.parse().unwrap(),
@@ -21,6 +22,7 @@ fn put(source_name: &str) -> Command {
     }
 }
 
+/// Returns the command that creates backup job `n`.
 fn create(n: u8, source_name: &str) -> Command {
     Command::CreateJob {
         job: JobId([n; 16]),
@@ -30,6 +32,7 @@ fn create(n: u8, source_name: &str) -> Command {
     }
 }
 
+/// Returns the command that opens the session of job `n` for the PostgreSQL cluster `system_id`.
 fn open(n: u8, source_name: &str, system_id: u64) -> Command {
     Command::OpenSession {
         session: SessionId([n; 16]),

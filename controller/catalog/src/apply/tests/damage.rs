@@ -4,6 +4,7 @@ use super::*;
 use crate::kv::{decode, encode};
 use serde::{Deserialize, Serialize};
 
+/// Returns the command that reports packs, given by their numbers, as damaged or intact.
 fn record_damage(damaged: &[u8], intact: &[u8]) -> Command {
     let ids = |packs: &[u8]| packs.iter().map(|pack| PackId([*pack; 32])).collect();
     Command::RegisterPacks {
@@ -13,6 +14,7 @@ fn record_damage(damaged: &[u8], intact: &[u8]) -> Command {
     }
 }
 
+/// Returns the numbers of the packs that are recorded as damaged.
 fn damaged(world: &World) -> Vec<u8> {
     let damaged = world.kv.damaged_packs(Some(VAULT)).unwrap();
     damaged.iter().map(|damage| damage.id.0[0]).collect()
@@ -29,6 +31,7 @@ fn a_commit_checked_before_damage_was_recorded_is_refused() {
     assert_eq!(damaged(&world), [1], "the unregistered pack is ignored");
     world.refused(ErrorKind::Conflict, commit(session, fence, as_of));
     let as_of = world.index;
+    // Reporting known damage again does not invalidate a commit check.
     world.ok(record_damage(&[1], &[2]));
     world.ok(commit(session, fence, as_of));
     world.ok(record_damage(&[], &[1]));

@@ -8,6 +8,7 @@ use crate::{
 use proptest::prelude::*;
 
 fn any_command() -> impl Strategy<Value = Command> {
+    // IDs and fences come from small ranges, so that commands often refer to existing records.
     let n = 0_u8..4;
     prop_oneof![
         n.clone().prop_map(create_job),

@@ -51,8 +51,9 @@ fn journal_reply(reply: Reply) -> (SessionId, u64, u64, [u8; 32]) {
     }
 }
 
+/// Builds a page that follows the root hash `previous`. Each file is a name and a byte that stands for its content.
 fn page(number: u64, previous: [u8; 32], files: &[(&str, u8)]) -> NewPage {
-    let new = |(name, content): &(&str, u8)| NewFile {
+    let new_file = |(name, content): &(&str, u8)| NewFile {
         written_at: 0,
         name: (*name).into(),
         len: 16,
@@ -64,7 +65,7 @@ fn page(number: u64, previous: [u8; 32], files: &[(&str, u8)]) -> NewPage {
         root_hash: [number as u8; 32],
         root_len: 10,
         previous,
-        files: files.iter().map(new).collect(),
+        files: files.iter().map(new_file).collect(),
     }
 }
 
@@ -153,21 +154,26 @@ fn pages_must_be_consecutive_and_from_one_cluster() {
     ] {
         world.refused(ErrorKind::Invalid, append(session, fence, index, bad));
     }
-    let later = index + 100;
+    let future_index = index + 100;
     world.refused(
         ErrorKind::Invalid,
-        append(session, fence, later, page(1, [0; 32], &[("A", 1)])),
+        append(session, fence, future_index, page(1, [0; 32], &[("A", 1)])),
     );
     // The journal is still empty, so a first attempt with the wrong cluster does not bind it.
     let _ = journal_reply(world.ok(open_journal(2, SYSTEM_ID + 1)));
     // The same agent opens the journal again, as after a restart. This ends its previous session.
-    let (new, new_fence, ..) = journal_reply(world.ok(open_journal(3, SYSTEM_ID)));
+    let (new_session, new_fence, ..) = journal_reply(world.ok(open_journal(3, SYSTEM_ID)));
     let index = world.index;
     world.refused(
         ErrorKind::Fenced,
         append(session, fence, index, page(1, [0; 32], &[("A", 1)])),
     );
-    world.ok(append(new, new_fence, index, page(1, [0; 32], &[("A", 1)])));
+    world.ok(append(
+        new_session,
+        new_fence,
+        index,
+        page(1, [0; 32], &[("A", 1)]),
+    ));
     world.refused(ErrorKind::Conflict, open_journal(4, SYSTEM_ID + 1));
     // A source with a journal cannot be deleted.
     world.refused(ErrorKind::Conflict, Command::DeleteSource { source: source() });
@@ -235,6 +241,7 @@ fn a_page_that_was_checked_before_a_deletion_is_checked_again() {
     world.ok(append(session, fence, index, page(1, [0; 32], &[("A", 1)])));
 }
 
+/// Returns the command that adds (`is_open`) or removes the spool record with mark `n`.
 fn mark_spool(n: u8, system_id: u64, is_open: bool) -> Command {
     Command::MarkTail {
         source: source(),
@@ -255,7 +262,8 @@ fn a_spool_record_is_removed_only_by_its_own_mark() {
     };
     world.ok(mark_spool(1, SYSTEM_ID, true));
     assert_eq!(marks(&world), [1]);
-    // The journal is now bound to the cluster. While it is empty, only the agent with the spool can change that.
+    // The journal is now bound to the PostgreSQL cluster. While it is empty, only the agent with the spool can change
+    // that.
     world.refused(ErrorKind::Conflict, open_journal(1, SYSTEM_ID + 1));
     world.refused(ErrorKind::Conflict, Command::DeleteSource { source: source() });
     world.ok(mark_spool(2, SYSTEM_ID, true));
@@ -300,9 +308,9 @@ fn an_agent_can_register_a_spool_again_after_it_was_given_up() {
 fn a_reset_starts_a_new_journal_and_keeps_old_files_until_pruned() {
     const NAME: &str = "00000001000000000000000A";
     let mut world = world();
-    let (old, old_fence, ..) = journal_reply(world.ok(open_journal(1, SYSTEM_ID)));
+    let (old_session, old_fence, ..) = journal_reply(world.ok(open_journal(1, SYSTEM_ID)));
     world.ok(append(
-        old,
+        old_session,
         old_fence,
         world.index,
         page(1, [0; 32], &[(NAME, 1)]),
@@ -314,12 +322,12 @@ fn a_reset_starts_a_new_journal_and_keeps_old_files_until_pruned() {
     assert!(world.kv.open_sessions().unwrap().is_empty());
 
     let (session, fence, next, last) = journal_reply(world.ok(open_journal(2, SYSTEM_ID + 1)));
-    let again = NewPage {
+    let same_name_page = NewPage {
         number: next,
         ..page(2, last, &[(NAME, 2)])
     };
     assert_eq!(
-        outcomes(world.ok(append(session, fence, world.index, again))),
+        outcomes(world.ok(append(session, fence, world.index, same_name_page))),
         [Kept]
     );
     let contents = |world: &World| {

@@ -14,6 +14,7 @@ fn shared_source() -> SourceRef {
     "web1/main".parse().unwrap()
 }
 
+/// Returns the command that defines the shared source, with these members in addition to `web1`.
 fn put(members: &[&str]) -> Command {
     Command::PutSource {
         source: shared_source(),
@@ -30,8 +31,8 @@ fn put(members: &[&str]) -> Command {
     }
 }
 
-/// A catalog with the agents `web1`, `web2` and `web3` in one vault and `away4` in another. The first two serve one
-/// source.
+/// A catalog with the agents `web1`, `web2` and `web3` in one vault and `away4` in another. `web1` and `web2` serve the
+/// shared source.
 fn world() -> World {
     let mut world = World::new();
     world.ok(Command::PutVault {
@@ -85,6 +86,7 @@ fn open_journal(n: u8, agent: &str) -> Command {
     }
 }
 
+/// Returns the command that adds (`is_open`) or removes the agent's spool record with mark `n`.
 fn mark_spool(n: u8, agent: &str, is_open: bool) -> Command {
     Command::MarkTail {
         source: shared_source(),
@@ -120,6 +122,7 @@ fn journal_session(reply: Reply) -> JournalSession {
     }
 }
 
+/// Returns the command that appends a page with one file. `root` determines the page's ID and root hash.
 fn append(world: &World, journal: &JournalSession, root: u8, file: &str) -> Command {
     Command::AppendJournal {
         session: journal.session,

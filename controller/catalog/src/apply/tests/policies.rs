@@ -9,6 +9,7 @@ use crate::{
 const DAY: u64 = 24 * 3600 * 1000;
 const WEEK: u64 = 7 * DAY;
 
+/// Returns the command that queues job `n` for the scheduled time `planned`.
 fn scheduled_backup(n: u8, planned: u64) -> Command {
     Command::RunPlanned {
         job: JobId([n; 16]),
@@ -35,7 +36,7 @@ fn a_source_gets_the_policy_that_its_document_names() {
             .kv
             .source_plan(&source())
             .unwrap()
-            .map(|plan| plan.policy.to_string())
+            .map(|schedule_record| schedule_record.policy.to_string())
     };
     // The source predates policies, so it does not get the standard one.
     world.ok(put_source(PolicyChange::Standard));
@@ -101,6 +102,7 @@ fn a_manual_backup_takes_over_a_scheduled_one_that_has_not_started() {
 #[test]
 fn schedule_at_changes_only_with_the_schedule() {
     let mut world = World::new();
+    // Stores the policy a day later. Returns whether `changed_at` and `schedule_at` were updated.
     let mut put = |document: &str| {
         world.time += DAY;
         world.ok(Command::PutPolicy {
@@ -121,6 +123,7 @@ fn schedule_at_changes_only_with_the_schedule() {
 fn a_backup_that_lost_most_files_does_not_count_as_complete() {
     let mut world = World::new();
     world.ok(put_source(PolicyChange::Is(name("standard"))));
+    // Runs backup `n` with that many files, and returns whether it counts as complete.
     let mut back_up = |n: u8, files| {
         world.time += DAY;
         let (session, fence, job) = world.session(n);
@@ -140,9 +143,13 @@ fn a_backup_that_lost_most_files_does_not_count_as_complete() {
         world.ok(Command::AcceptChange { source: source() }),
         Reply::Count(1)
     );
-    let plan = world.kv.source_plan(&source()).unwrap().unwrap();
+    let schedule_record = world.kv.source_plan(&source()).unwrap().unwrap();
     assert_eq!(
-        (plan.lost_since, plan.files, plan.whole_at),
+        (
+            schedule_record.lost_since,
+            schedule_record.files,
+            schedule_record.whole_at
+        ),
         (None, Some(12), world.time)
     );
     assert_eq!(
@@ -171,7 +178,7 @@ fn a_stale_retention_decision_deletes_nothing() {
     });
     let held = delete_by_policy(&world, &[first]);
     world.refused(ErrorKind::Conflict, held);
-    // A hold does not expire when only the date advances.
+    // A hold does not expire when only the date advances. Counted time (`elapsed`) must advance too.
     world.time += 2 * DAY;
     let held = delete_by_policy(&world, &[first]);
     assert!(matches!(world.system(held), Reply::Refused(refusal) if refusal.text.contains("held")));
@@ -218,9 +225,10 @@ fn a_clock_jump_does_not_shorten_the_undo_period() {
 #[test]
 fn old_jobs_and_sessions_are_removed_but_their_snapshots_are_kept() {
     let mut world = World::new();
-    // IDs begin with a timestamp. These date from 1970.
+    // IDs begin with a timestamp. ID 0 dates from 1970, so its job and session are old enough to be scanned.
     let snapshot = world.commit(0);
     world.ok(create_job(7));
+    // Whether the finished job, its session and the unfinished job exist.
     let records_exist = |world: &World| {
         let job = |n| world.kv.job(JobId([n; 16])).unwrap().is_some();
         (
@@ -229,9 +237,9 @@ fn old_jobs_and_sessions_are_removed_but_their_snapshots_are_kept() {
             job(7),
         )
     };
-    let (start, ahead) = (world.time, 3650 * DAY);
+    let (start, clock_error) = (world.time, 3650 * DAY);
     // A clock that is ahead expires nothing.
-    world.time += ahead;
+    world.time += clock_error;
     world.ok(Command::Tick { free: None });
     assert_eq!(records_exist(&world), (true, true, true));
     world.time = start + 80 * DAY;

@@ -31,6 +31,7 @@ fn put(files: Option<FilesSpec>, postgres: Option<PostgresSpec>) -> Command {
     }
 }
 
+/// The reply to a `put` of an existing source.
 fn changed(changed: bool) -> Reply {
     Reply::Put {
         created: false,

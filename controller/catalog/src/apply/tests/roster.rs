@@ -17,7 +17,7 @@ fn activate(id: u64) -> Command {
     Command::Roster(RosterChange::Activate { id })
 }
 
-/// Three in-sync voters, of which node 1 is active, and an open session.
+/// Returns a cluster of three in-sync voters, of which node 1 is active, with an open session and its fence.
 fn cluster() -> (World, SessionId, u64) {
     cluster_with(None)
 }
@@ -76,6 +76,7 @@ impl World {
         self.kv.roster().unwrap().unwrap()
     }
 
+    /// Reports that member `id` holds all objects registered up to log `index`.
     fn report_filled(&mut self, id: u64, index: u64) {
         self.ok(Command::Roster(RosterChange::Filled { id, index }));
     }
@@ -86,6 +87,7 @@ impl World {
         self
     }
 
+    /// Asserts that the command is refused as a conflict, and that the audit log records the refusal.
     #[track_caller]
     fn refused_with_audit(&mut self, command: Command) {
         assert!(matches!(self.system(command), Reply::Refused(_)));
@@ -145,6 +147,7 @@ fn a_witness_votes_but_neither_activates_nor_counts_as_a_copy() {
 #[test]
 fn a_failover_keeps_the_home_site_and_both_follow_a_renamed_site() {
     let (mut world, ..) = cluster();
+    // Returns the preferred site and the home site.
     let roles = |world: &World| (world.roster().preferred_site, world.roster().home_site);
     world.ok(sites(SiteChange::FailOver { site: name("site2") }));
     assert_eq!(roles(&world), (name("site2"), name("site1")));
@@ -191,6 +194,7 @@ fn proposals_of_an_earlier_tenure_are_refused_even_from_the_same_member() {
     world.ok(register(session, fence, 1));
 }
 
+/// Proposes a commit whose log entry carries the root object `bytes`. The reply is ignored.
 fn commit_root(world: &mut World, session: SessionId, fence: u64, bytes: &[u8]) {
     let mut command = commit(session, fence, world.index);
     if let Command::CommitSnapshot { snapshot, .. } = &mut command {
@@ -236,7 +240,8 @@ fn the_audit_hash_covers_the_whole_outcome() {
     assert_ne!(hash("conflict: one wording"), hash("denied: one wording"));
 }
 
-/// If this fails, members of different versions would diverge. Keep the old behaviour at level 1, and put the change behind a new level.
+/// If this fails, members of different versions would diverge. Keep the old behaviour at cluster level 1, and put the
+/// change behind a new level.
 #[test]
 fn level_1_applies_a_fixed_log_to_fixed_hashes() {
     let (mut world, session, fence) = cluster();
@@ -248,7 +253,7 @@ fn level_1_applies_a_fixed_log_to_fixed_hashes() {
         reason: reason.into(),
         until: 0,
     };
-    let gc = world.index + 1;
+    let gc_fence = world.index + 1;
     let log = [
         Command::GcBeginBeside,
         finish(JobId([1; 16]), JobState::Succeeded),
@@ -272,19 +277,19 @@ fn level_1_applies_a_fixed_log_to_fixed_hashes() {
         Command::DeleteSnapshot { snapshot, undo_ms: 1 },
         Command::Tick { free: Some(1) },
         Command::ForgetSnapshots {
-            fence: gc,
+            fence: gc_fence,
             snapshots: vec![snapshot],
             ignore_undo: false,
         },
         Command::GcCondemn {
-            fence: gc,
+            fence: gc_fence,
             packs: vec![PackId([1; 32])],
         },
         Command::GcDelete {
-            fence: gc,
+            fence: gc_fence,
             packs: vec![PackId([1; 32])],
         },
-        Command::GcEnd { fence: gc },
+        Command::GcEnd { fence: gc_fence },
         Command::DeleteSource { source: source() },
         Command::DeleteAgent {
             agent: name("web1"),

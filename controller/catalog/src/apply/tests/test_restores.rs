@@ -159,9 +159,9 @@ fn invalid_test_restores_are_refused() {
     let mut long = spec(snapshot);
     long.recovery.as_mut().unwrap().value = "x".repeat(1000);
     world.refused(ErrorKind::TooLarge, test_restore(2, long));
-    let mut files = World::new();
-    let snapshot = files.commit(1);
-    files.refused(ErrorKind::Invalid, test_restore(2, spec(snapshot)));
+    let mut file_world = World::new();
+    let snapshot = file_world.commit(1);
+    file_world.refused(ErrorKind::Invalid, test_restore(2, spec(snapshot)));
 }
 
 #[test]

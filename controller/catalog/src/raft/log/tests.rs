@@ -45,7 +45,8 @@ fn same_entries(a: &[Entry], b: &[Entry]) -> bool {
     encoded(a) == encoded(b)
 }
 
-/// Writes a log with several frames and segments, including a truncation, and returns its entries.
+/// Writes a log with several frames and segments, including a truncation, and returns its entries. The tests use
+/// 400-byte segments, so that a few entries fill one.
 fn write_sample_log(dir: &Path) -> Vec<Entry> {
     let mut log = Log::open_with(dir, 400).unwrap();
     let mut all = Vec::new();
@@ -118,7 +119,8 @@ fn a_log_cut_at_any_byte_of_its_last_segment_is_a_clean_prefix() {
         std::fs::write(&last, &original[..cut]).unwrap();
         let mut log = Log::open_with(dir.path(), 400).unwrap();
         let found = read_all(&log).unwrap();
-        // Cutting off a void frame restores the entries that it voided. Their removal was never acknowledged.
+        // If the cut removes the frame that truncated the log, the overridden entries of term 1 reappear. That is
+        // allowed, because a truncation that is not on disk was never acknowledged.
         let is_prefix = found.len() <= all.len() && same_entries(&found, &all[..found.len()]);
         assert!(
             is_prefix || found.iter().all(|e| e.log_id.leader_id.term == 1),
@@ -222,7 +224,8 @@ proptest! {
         if std::env::var_os("HOLDFAST_LONG").is_some() { 64 } else { 20 }
     ))]
 
-    /// Compares random operations and restarts with an in-memory model.
+    /// Compares the log with an in-memory model after random steps: append (0, 1), truncate (2), purge (3) and reopen
+    /// (4).
     #[test]
     fn behaves_like_a_list(steps in proptest::collection::vec((0_u8..5, 1_u64..6), 1..40)) {
         let dir = tempfile::tempdir().unwrap();
@@ -266,14 +269,19 @@ proptest! {
 #[test]
 fn a_raised_level_survives_purges_and_locks_older_programs_out() {
     let dir = tempfile::tempdir().unwrap();
-    // This is how releases without levels read the file.
-    let as_released = || read_small::<Option<LogId>>(&dir.path().join(PURGED_FILE));
+    // Releases that predate cluster levels read the file in this way.
+    let read_as_old_release = || read_small::<Option<LogId>>(&dir.path().join(PURGED_FILE));
     let mut log = Log::open(dir.path()).unwrap();
     log.purge(LogId::new(Default::default(), 1)).unwrap();
-    assert!(as_released().is_ok());
+    assert!(read_as_old_release().is_ok());
     log.raise_level(CLUSTER_LEVEL).unwrap();
     log.purge(LogId::new(Default::default(), 2)).unwrap();
-    assert!(as_released().unwrap_err().to_string().contains("use a newer"));
+    assert!(
+        read_as_old_release()
+            .unwrap_err()
+            .to_string()
+            .contains("use a newer")
+    );
     let mut log = Log::open(dir.path()).unwrap();
     assert_eq!((log.level(), log.purged().unwrap().index), (CLUSTER_LEVEL, 2));
     log.raise_level(CLUSTER_LEVEL + 1).unwrap();

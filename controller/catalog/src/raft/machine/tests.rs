@@ -63,7 +63,8 @@ fn meta_record() -> Meta {
     }
 }
 
-/// Entries 1..=n: the cluster's initialisation, then vaults with long key objects.
+/// Returns entries 1 to `n`. The first initialises the cluster, and each of the others creates a vault with a long key
+/// object.
 fn entries(n: u64) -> Vec<Entry> {
     (1..=n)
         .map(|index| match index {
@@ -128,11 +129,11 @@ async fn missing_or_damaged_catalog_is_rebuilt_from_its_snapshot() {
 
 #[tokio::test]
 async fn installed_snapshot_reproduces_the_leaders_catalog() {
-    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let mut leader = open(&from);
+    let (leader_dir, follower_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let mut leader = open(&leader_dir);
     leader.apply(entries(20)).await.unwrap();
     let snapshot = leader.build_snapshot().await.unwrap();
-    let mut follower = open(&to);
+    let mut follower = open(&follower_dir);
     follower.apply(entries(3)).await.unwrap();
     follower
         .install_snapshot(&snapshot.meta, snapshot.snapshot)
@@ -142,20 +143,24 @@ async fn installed_snapshot_reproduces_the_leaders_catalog() {
     assert_eq!(*follower.applied().borrow(), 20);
     assert_eq!(follower.store.vaults().unwrap(), leader.store.vaults().unwrap());
     drop(follower);
-    assert_eq!(open(&to).store.index_and_hash(), leader.store.index_and_hash());
+    assert_eq!(
+        open(&follower_dir).store.index_and_hash(),
+        leader.store.index_and_hash()
+    );
 }
 
 #[tokio::test]
 async fn a_damaged_snapshot_is_refused_and_leaves_the_catalog_alone() {
-    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let mut leader = open(&from);
+    let (leader_dir, follower_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let mut leader = open(&leader_dir);
     leader.apply(entries(4)).await.unwrap();
     let snapshot = leader.build_snapshot().await.unwrap();
     let original = std::fs::read(&snapshot.snapshot.path).unwrap();
-    let mut follower = open(&to);
+    let mut follower = open(&follower_dir);
     follower.apply(entries(3)).await.unwrap();
     let before = follower.store.index_and_hash();
-    let path = to.path().join("received");
+    let path = follower_dir.path().join("received");
+    // Damage a sample of the offsets, and each of the last 40 bytes.
     for at in (0..original.len())
         .step_by(61)
         .chain(original.len() - 40..original.len())
@@ -181,18 +186,21 @@ async fn a_damaged_snapshot_is_refused_and_leaves_the_catalog_alone() {
 
 #[tokio::test]
 async fn received_snapshot_survives_a_build_and_a_crash_before_install() {
-    let (from, to) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let (mut leader, mut follower) = (open(&from), open(&to));
+    let (leader_dir, follower_dir) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+    let (mut leader, mut follower) = (open(&leader_dir), open(&follower_dir));
     leader.apply(entries(20)).await.unwrap();
     follower.apply(entries(3)).await.unwrap();
     let incoming = follower.incoming_path();
     std::fs::copy(leader.build_snapshot().await.unwrap().snapshot.path, &incoming).unwrap();
     follower.accept(&incoming).unwrap();
-    let own = follower.build_snapshot().await.unwrap();
+    let follower_snapshot = follower.build_snapshot().await.unwrap();
     assert_eq!(
         follower.get_current_snapshot().await.unwrap().unwrap().meta,
-        own.meta
+        follower_snapshot.meta
     );
     drop(follower);
-    assert_eq!(open(&to).store.index_and_hash(), leader.store.index_and_hash());
+    assert_eq!(
+        open(&follower_dir).store.index_and_hash(),
+        leader.store.index_and_hash()
+    );
 }

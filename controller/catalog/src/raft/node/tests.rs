@@ -20,6 +20,7 @@ fn meta() -> Meta {
     }
 }
 
+/// Starts a single node in `dir` with its wall clock set to `wall` milliseconds.
 async fn start(dir: &Path, snapshot_log_bytes: u64, wall: u64) -> Node {
     let clock = Arc::new(ManualClock::new(wall));
     let options = NodeOptions {
@@ -35,6 +36,8 @@ fn alice() -> Actor {
     Actor::Admin("alice".parse().unwrap())
 }
 
+/// Returns a command that creates vault number `n`. Its key object is 3000 bytes of 7, which tests can find in the log
+/// files.
 fn put_vault(n: u64) -> Command {
     let mut id = [0; 16];
     id[8..].copy_from_slice(&n.to_be_bytes());
@@ -181,6 +184,7 @@ async fn refusals_are_errors_and_waiters_see_applied_entries() {
     for task in tasks {
         task.await.unwrap().unwrap();
     }
+    // The first vault, and the 50 concurrent ones.
     assert_eq!(node.catalog().read().await.unwrap().vaults().unwrap().len(), 51);
     node.shutdown().await;
 }
@@ -254,7 +258,7 @@ async fn a_start_does_not_wait_for_a_missing_snapshot() {
     node.shutdown().await;
     std::fs::remove_dir_all(dir.path().join("snapshots")).unwrap();
 
-    // openraft builds a snapshot at its start unless it is given one.
+    // Without the placeholder that `defer_snapshot` announces, openraft would build a snapshot before it starts.
     let mut machine = Machine::open(&dir.path().join("catalog"), &dir.path().join("snapshots")).unwrap();
     assert!(machine.defer_snapshot(machine.store().applied().last).unwrap());
     let announced = openraft::storage::RaftStateMachine::get_current_snapshot(&mut machine).await;

@@ -1,9 +1,10 @@
 //! `admin renew`: renews the administrator's certificate and the controllers' CA with the offline root key in the
 //! recovery kit.
 //!
-//! The context may be expired or lost, so the command first connects as the kit's own administrator, with a temporary
-//! certificate that is never stored. It then stores the context's new certificate and connects with it. This proves to
-//! the controllers that the certificate works, and revokes the older ones.
+//! The administrator's context (the local directory with the certificate and keys) may be expired or lost. The command
+//! therefore first connects as the kit's own administrator, with a temporary certificate that is never stored. It then
+//! stores the context's new certificate and connects with it. That second connection proves to the controllers that the
+//! new certificate works, and revokes the older ones.
 
 use crate::{
     cli::access::RenewArgs,
@@ -102,14 +103,16 @@ pub(crate) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
     let old = old
         .filter(|old| old.name == name)
         .map_or(0, |old| old.incarnation);
-    // An unknown name may still be that of the first administrator, whose certificate from `init` must be revoked.
+    // A higher incarnation number revokes the older certificates. The controllers list only administrators that were
+    // renewed before. An unlisted name may therefore still have incarnation 1 from `init`, so assume 1.
     let newest = old.max(same_name.map_or(1, |admin| admin.incarnation));
     let tls = issue(&kit, name, newest.saturating_add(1))?;
     let context = match existing {
         Some(context) => Context {
             tls,
             addresses,
-            // A recreated context may have rotated keys, and signs with a key that is derived from the kit.
+            // Refresh the trusted signers. The keys may have been rotated from a recreated context, which signs with a
+            // key that is derived from the kit.
             admin_public_keys: kit.trusted_signers().map_err(lift)?,
             ..context
         },
@@ -161,6 +164,7 @@ pub(crate) fn check_name(name: &Name) -> Result<()> {
     Ok(())
 }
 
+/// Issues an administrator certificate with the kit's root CA. `incarnation` numbers the certificates of one name.
 pub(crate) fn issue(kit: &RecoveryKit, name: Name, incarnation: u32) -> Result<TlsIdentity> {
     let key = TlsKey::generate().map_err(lift)?;
     let request = key.certificate_request().map_err(lift)?;
@@ -250,6 +254,7 @@ async fn finish_renewal(kit: &RecoveryKit, context: &Context, csr: &[u8]) -> Res
             signing_key: bytes_of(&context.signing.public().0),
         })
         .await?;
+    // Each follower has an issuing CA of its own. Witnesses have none.
     let members = control
         .list_members(v1::ListRequest::default())
         .await?
@@ -275,6 +280,7 @@ async fn finish_renewal(kit: &RecoveryKit, context: &Context, csr: &[u8]) -> Res
             .is_none_or(|keys| keys.current_epoch() < vault.epoch())
         {
             context.open_keys_with(&kit.recovery_key, &vault)?;
+            // Record the vault name that an administrator signed together with the keys.
             if let Some((_, Some(name), _)) = context.newest_keys(&vault) {
                 context.note_vault(vault.id, &name, None)?;
             }

@@ -57,8 +57,9 @@ pub(crate) async fn run(cluster: &Cluster, args: &ApproveArgs) -> Result<()> {
     }
 }
 
-/// Whether approvals are required, and the open requests.
+/// Returns whether approvals are required, and the open requests.
 pub(crate) async fn list(cluster: &Cluster) -> Result<(bool, Vec<ApprovalRow>)> {
+    // Every page repeats this flag. It is atomic so that the futures that fetch the pages can share it.
     let required = AtomicBool::new(false);
     let approvals = pages(|after| async {
         let request = v1::ListApprovalsRequest { after };
@@ -122,7 +123,8 @@ impl ApprovalRow {
         escape(format!("{} {}", self.action, self.object).trim_end())
     }
 
-    /// Everything that the approval covers. The requester chose parts of it, so control characters are escaped.
+    /// Formats everything that the approval covers. The requester chose parts of the text, so control characters are
+    /// escaped.
     fn text(&self) -> Result<String> {
         let state = match &self.approved_by {
             Some(approver) => format!("approved by {approver}"),

@@ -81,7 +81,8 @@ async fn export_to_file(cluster: &Cluster, path: &Path) -> Result<(u64, Option<B
     Ok(written)
 }
 
-/// Returns the number of records and the first break in their chain. A broken log is still exported, as evidence.
+/// Writes the cluster's audit log to `out`. Returns the number of records and the first break in their hash chain. A
+/// broken log is still exported, as evidence.
 async fn write_log(cluster: &Cluster, out: impl Write) -> Result<(u64, Option<Break>)> {
     let (mut log, mut out) = (LiveLog::open(cluster).await?, BufWriter::new(out));
     let failed = || io("write the export");
@@ -98,20 +99,20 @@ async fn write_log(cluster: &Cluster, out: impl Write) -> Result<(u64, Option<Br
 
 fn verify_file(path: &Path, earlier: Option<Export>) -> Result<VerificationReport> {
     let mut export = Export::open(path)?;
-    let mut check = ChainVerifier::new(export.name.clone(), export.cluster(), earlier)?;
+    let mut verifier = ChainVerifier::new(export.name.clone(), export.cluster(), earlier)?;
     while let Some(record) = export.next_record()? {
-        check.push(&record)?;
+        verifier.push(&record)?;
     }
-    check.finish()
+    verifier.finish()
 }
 
 async fn verify_live(cluster: &Cluster, earlier: Option<Export>) -> Result<VerificationReport> {
-    let mut check = ChainVerifier::new(LIVE_LOG_NAME.into(), cluster.context.cluster, earlier)?;
+    let mut verifier = ChainVerifier::new(LIVE_LOG_NAME.into(), cluster.context.cluster, earlier)?;
     let mut log = LiveLog::open(cluster).await?;
     while let Some(record) = log.next_record().await? {
-        check.push(&record)?;
+        verifier.push(&record)?;
     }
-    check.finish()
+    verifier.finish()
 }
 
 /// The name of the cluster's log in messages.
@@ -119,10 +120,13 @@ const LIVE_LOG_NAME: &str = "the cluster's audit log";
 
 /// Verifies a log one record at a time, and compares it with an earlier export.
 struct ChainVerifier {
+    /// The name of the log in messages.
     name: String,
     cluster: ClusterId,
+    /// The last record that was verified.
     head: Head,
     earlier: Option<Export>,
+    /// Number of records that matched the earlier export.
     compared: u64,
 }
 

@@ -9,7 +9,8 @@ use serde::Serialize;
 const DAY: UnixMillis = 24 * 3600 * 1000;
 /// How long before expiry to warn. It leaves time to fetch the recovery kit.
 const EXPIRY_WARNING_PERIOD: UnixMillis = 30 * DAY;
-/// How long an automatic renewal may be overdue. A controller checks every minute whether its certificate is due.
+/// How long an automatic renewal may be overdue before it is reported. A controller checks every minute whether its
+/// certificate is due for renewal.
 const RENEWAL_GRACE_PERIOD: UnixMillis = DAY;
 const RENEW_COMMAND: &str = "holdfastctl admin renew --kit FILE";
 
@@ -24,6 +25,7 @@ pub(crate) struct Certificate {
     pub(crate) problem: Option<String>,
     /// The suggested remedy.
     pub(crate) next: Option<String>,
+    /// The remaining validity, as text for messages.
     #[serde(skip)]
     pub(crate) detail: String,
 }

@@ -1,7 +1,8 @@
 //! `key rotate`, `key distribute` and `key status`.
 //!
-//! A new key enters the keyring, and is sent to agents, only after the cluster has accepted it. A rotation that is interrupted, or
-//! that loses against a concurrent one, therefore leaves no data behind that needs a missing key.
+//! A new key is stored in the local keyring, and sent to agents, only after the cluster has accepted it. If a rotation
+//! is interrupted or loses a race with another one, no data has therefore been encrypted with the discarded key. A
+//! *grant* is a vault's keys, encrypted to one agent.
 
 mod state;
 
@@ -52,7 +53,8 @@ pub(crate) async fn run(cluster: &Cluster, command: KeyCommand) -> Result<()> {
         }
         KeyCommand::Distribute(args) => {
             let (vault, keys) = open(cluster, &args.vault).await?;
-            // The controller was restored from a copy that predates a rotation.
+            // The local keys are newer than the cluster's if the controller was restored from a copy that predates a
+            // rotation.
             if keys.current_epoch() > vault.epoch() {
                 publish(cluster, &vault, &args.vault, &keys).await?;
             }
@@ -62,18 +64,26 @@ pub(crate) async fn run(cluster: &Cluster, command: KeyCommand) -> Result<()> {
     }
 }
 
-/// Finds a vault and its keys. The vault's name is verified, because the new key object will sign it.
+/// Finds a vault and its keys. The name that the cluster reports is checked against the signed name and the locally
+/// recorded one, because the new key object will be signed with that name.
 async fn open(cluster: &Cluster, name: &Name) -> Result<(VaultRow, VaultKeys)> {
     let (context, vault) = (&cluster.context, find(cluster, name).await?);
-    let signed = context.newest_keys(&vault).and_then(|(_, signed, _)| signed);
-    let noted = context.vault_notes()?.remove(&vault.id).map(|note| note.name);
-    if let Some(other) = signed.into_iter().chain(noted).find(|known| known != name) {
-        let text = format!("the cluster reports vault {name}, but the keys belong to vault {other}");
+    let signed_name = context
+        .newest_keys(&vault)
+        .and_then(|(_, signed_name, _)| signed_name);
+    let recorded_name = context.vault_notes()?.remove(&vault.id).map(|note| note.name);
+    if let Some(other_name) = signed_name
+        .into_iter()
+        .chain(recorded_name)
+        .find(|known| known != name)
+    {
+        let text = format!("the cluster reports vault {name}, but the keys belong to vault {other_name}");
         return Err(fault(ErrorKind::Denied, text)
             .with_hint("the controller may be compromised; inspect its host before distributing any keys"));
     }
     let keys = context.current_keys(&vault)?;
-    // If the key object can be opened, check that the keyring has the same keys as the cluster.
+    // Fail if the local keys conflict with the cluster's key object. Other errors only mean that the object cannot be
+    // opened here.
     match context.open_keys(&vault) {
         Err(fault) if fault.kind == ErrorKind::Conflict => Err(fault),
         _ => Ok((vault, keys)),
@@ -94,7 +104,8 @@ async fn agents_of(cluster: &Cluster, vault: &VaultRow) -> Result<Vec<AgentRow>>
     Ok(agents)
 }
 
-/// Refuses to reuse the number of an epoch that an agent already has.
+/// Fails if an agent already uses a newer epoch than `keys`, because a rotation would then reuse an epoch number for a
+/// different key.
 fn check_agents(agents: &[AgentRow], keys: &VaultKeys) -> Result<()> {
     match agents
         .iter()
@@ -115,6 +126,7 @@ fn check_agents(agents: &[AgentRow], keys: &VaultKeys) -> Result<()> {
 /// Makes `keys` the vault's current keys.
 async fn publish(cluster: &Cluster, vault: &VaultRow, name: &Name, keys: &VaultKeys) -> Result<()> {
     let context = &cluster.context;
+    // Key objects are numbered, and the new one follows the newest.
     let number = context.newest_keys(vault).map_or(0, |(header, ..)| header.number);
     let request = v1::RotateKeyRequest {
         request_id: request_id(),
@@ -160,7 +172,8 @@ async fn distribute(cluster: &Cluster, vault: &VaultRow, keys: &VaultKeys, args:
     verdict(&rows, ErrorKind::Partial)
 }
 
-/// Encrypts the keys to every agent that the vault endorses. Returns the secondary stores that do not have them yet.
+/// Encrypts the keys to every agent whose public key the vault endorses. Returns the secondary stores that have not
+/// received the keys, each with the reason.
 async fn send_grants(
     cluster: &Cluster,
     vault: &VaultRow,
@@ -201,7 +214,8 @@ async fn send_grants(
     Ok(skipped)
 }
 
-/// The agent's public key, if a holder of the vault's keys endorsed it. A controller cannot substitute its own.
+/// The agent's public key, if a holder of the vault's keys endorsed it. This prevents a controller from substituting
+/// its own key.
 fn recipient(agent: &AgentRow, keys: &VaultKeys) -> Option<SealingRecipient> {
     let public = &agent.keys;
     let is_endorsed = keys.is_endorsed(&public.signing, &public.sealing, &public.mac);
@@ -211,19 +225,19 @@ fn recipient(agent: &AgentRow, keys: &VaultKeys) -> Option<SealingRecipient> {
     text.parse().ok()
 }
 
-/// Waits until no connected agent still has to confirm its grant.
+/// Waits until every connected agent has confirmed its grant, or until `timeout`. Returns the state of each agent.
 async fn wait(cluster: &Cluster, vault: &VaultRow, epoch: u32, timeout: Duration) -> Result<Vec<KeyRow>> {
     let deadline = Instant::now() + timeout;
     loop {
         let agents = agents_of(cluster, vault).await?;
-        // A later rotation may have overtaken this one.
+        // A later rotation may have overtaken this one, so wait for the newest epoch that was granted.
         let granted = agents.iter().map(|agent| agent.keys.granted_epoch);
         let epoch = granted.fold(epoch, u32::max);
         let rows: Vec<_> = agents
             .iter()
             .map(|agent| KeyRow::new(&vault.name, epoch, agent))
             .collect();
-        // A conflict that was reported earlier may be resolved by this grant.
+        // Also wait for agents that reported a key conflict, because this grant may resolve it.
         let is_awaited = agents
             .iter()
             .any(|agent| agent.connected && agent.keys.has_conflict)
@@ -244,11 +258,11 @@ async fn status(cluster: &Cluster, name: Option<&Name>, format: Format) -> Resul
     };
     let mut rows = Vec::new();
     for vault in &vaults {
-        let (epoch, own) = (
+        let (epoch, vault_agents) = (
             vault.epoch(),
             agents.iter().filter(|agent| agent.vault == vault.id),
         );
-        rows.extend(own.map(|agent| KeyRow::new(&vault.name, epoch, agent)));
+        rows.extend(vault_agents.map(|agent| KeyRow::new(&vault.name, epoch, agent)));
     }
     output::print(&output::rows(&rows, format)?)?;
     verdict(&rows, ErrorKind::Findings)?;
@@ -264,10 +278,10 @@ async fn status(cluster: &Cluster, name: Option<&Name>, format: Format) -> Resul
 /// Fails with `kind` unless every agent uses its vault's current key.
 fn verdict(rows: &[KeyRow], kind: ErrorKind) -> Result<()> {
     let behind: Vec<_> = rows.iter().filter(|row| row.state != State::Current).collect();
-    let Some(first) = behind.iter().max_by_key(|row| row.state) else {
+    let Some(most_urgent) = behind.iter().max_by_key(|row| row.state) else {
         return Ok(());
     };
-    let text = if first.state == State::UnknownKey {
+    let text = if most_urgent.state == State::UnknownKey {
         let ahead = behind.iter().filter(|row| row.state == State::UnknownKey).count();
         format!(
             "the cluster is missing a key that is in use on {}",
@@ -282,5 +296,5 @@ fn verdict(rows: &[KeyRow], kind: ErrorKind) -> Result<()> {
             }
         )
     };
-    Err(fault(kind, text).with_hint(first.remedy()))
+    Err(fault(kind, text).with_hint(most_urgent.remedy()))
 }

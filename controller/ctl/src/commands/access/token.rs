@@ -17,7 +17,7 @@ use std::time::Duration;
 use vault::AgentVault;
 use zeroize::Zeroizing;
 
-/// Lifetime of a token that is used by the command that creates it.
+/// Lifetime of a token that the creating command uses immediately.
 const IMMEDIATE_TTL: Duration = Duration::from_secs(120);
 
 pub(crate) async fn create(cluster: &Cluster, args: &TokenArgs) -> Result<()> {
@@ -63,6 +63,7 @@ async fn issue(cluster: &Cluster, args: &TokenArgs) -> Result<(JoinToken, Option
             .as_ref()
             .map(|vault| (vault.keys.vault(), vault.name.clone())),
         secret: JoinToken::new_secret().map_err(lift)?,
+        // Set below, from the controller's response.
         expires_at: 0,
     };
     let wrapped = match &vault {
@@ -83,8 +84,8 @@ async fn issue(cluster: &Cluster, args: &TokenArgs) -> Result<(JoinToken, Option
         ttl_ms: u64::try_from(args.ttl.as_millis()).unwrap_or(u64::MAX),
         replace: args.replace,
     };
-    let answer = cluster.call(Control::create_token, &request).await?;
-    token.expires_at = answer.expires_at;
+    let response = cluster.call(Control::create_token, &request).await?;
+    token.expires_at = response.expires_at;
     Ok((token, vault))
 }
 

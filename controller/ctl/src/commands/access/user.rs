@@ -17,10 +17,10 @@ pub(crate) async fn run(cluster: &Cluster, command: UserCommand) -> Result<()> {
     match command {
         UserCommand::Create(args) => create(cluster, &args).await,
         UserCommand::List(args) => {
-            let answer = cluster
+            let response = cluster
                 .call(Control::list_users, &v1::ListUsersRequest {})
                 .await?;
-            let rows: Vec<UserRow> = answer.users.into_iter().map(UserRow::from).collect();
+            let rows: Vec<UserRow> = response.users.into_iter().map(UserRow::from).collect();
             output::print(&output::rows(&rows, args.output)?)
         }
         UserCommand::Revoke { name, output } => revoke(cluster, &name, output.output).await,
@@ -78,7 +78,8 @@ async fn permitted_keys(cluster: &Cluster, names: &[Name]) -> Result<Vec<(Name, 
         if !names.is_empty() && !names.contains(&name) {
             continue;
         }
-        // A compromised controller could otherwise obtain any vault's keys for this user by renaming the vault.
+        // Verify the vault's name. Otherwise a compromised controller could rename any vault, and so have its keys
+        // given to this user.
         let signed = cluster.context.newest_keys(&vault).and_then(|(_, name, _)| name);
         let known = signed.or_else(|| notes.get(&vault.id).map(|note| note.name.clone()));
         if !names.is_empty() && known.as_ref() != Some(&name) {
@@ -109,10 +110,10 @@ async fn enrol(cluster: &Cluster, args: &CreateUserArgs) -> Result<(UserRow, Tls
         csr_der: key.certificate_request().map_err(lift)?.into(),
         has_keys: args.keys,
     };
-    let answer = cluster.call(Control::create_user, &request).await?;
-    let chain = answer.chain_der.into_iter().map(Vec::from).collect();
+    let response = cluster.call(Control::create_user, &request).await?;
+    let chain = response.chain_der.into_iter().map(Vec::from).collect();
     let tls = TlsIdentity::from_der_chain(chain, key).map_err(lift)?;
-    Ok((answer.user.ok_or_else(no_user)?.into(), tls))
+    Ok((response.user.ok_or_else(no_user)?.into(), tls))
 }
 
 fn save(
@@ -137,8 +138,8 @@ async fn revoke(cluster: &Cluster, name: &Name, format: Format) -> Result<()> {
         request_id: request_id(),
         name: name.to_string(),
     };
-    let answer = cluster.call(Control::revoke_user, &request).await?;
-    let user = UserRow::from(answer.user.ok_or_else(no_user)?);
+    let response = cluster.call(Control::revoke_user, &request).await?;
+    let user = UserRow::from(response.user.ok_or_else(no_user)?);
     output::report_as(&user, format, || format!("Revoked user {name}.\n"))?;
     if user.has_keys {
         message!(
@@ -158,7 +159,7 @@ fn no_user() -> Fault {
 struct UserRow {
     name: String,
     role: String,
-    /// Empty for all vaults.
+    /// The vaults that the user may access; empty for all vaults.
     vaults: Vec<String>,
     has_keys: bool,
     state: String,
@@ -166,6 +167,7 @@ struct UserRow {
     created_by: String,
     expires_at: Option<String>,
     revoked_at: Option<String>,
+    /// For two-person approval: the person who created this user while approvals were required.
     counts_as: Option<String>,
     #[serde(skip)]
     expires_millis: u64,

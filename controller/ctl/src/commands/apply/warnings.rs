@@ -15,7 +15,8 @@ use std::collections::BTreeMap;
 /// The policy name that stands for no policy.
 const NO_POLICY: &str = "none";
 
-/// The part of the catalog that a set of documents can change.
+/// The existing resources that a set of documents can change. A document's title is its kind and name, such as `source
+/// web1/data`.
 #[derive(Default)]
 pub(super) struct Current {
     /// The existing documents, by title.
@@ -46,8 +47,8 @@ impl Current {
         Ok(())
     }
 
-    /// Prints and returns the ways in which applying `document` reduces protection. `all` are the documents applied
-    /// with it.
+    /// Prints and returns the ways in which applying `document` reduces protection. `all` holds every document of the
+    /// same `apply`.
     pub(super) fn warn(&self, document: &Document, all: &[Document]) -> Result<Vec<String>> {
         let losses = self.losses(document, all)?;
         for loss in &losses {
@@ -56,6 +57,7 @@ impl Current {
         Ok(losses)
     }
 
+    /// Describes each way in which applying `document` reduces protection.
     fn losses(&self, document: &Document, all: &[Document]) -> Result<Vec<String>> {
         if let Document::Policy(new) = document {
             let old = self.policies.get(new.name.as_str());
@@ -67,17 +69,17 @@ impl Current {
             return Ok(Vec::new());
         };
         let (old, new) = (json(before)?, json(document)?);
-        let (mut losses, policies) = match (document, Coverage::of(&old), Coverage::of(&new)) {
+        let (mut losses, policy_names) = match (document, Coverage::of(&old), Coverage::of(&new)) {
             (Document::Source(_), Some(before), Some(after)) => {
                 let assigned = self
                     .sources
                     .get(&document.title())
                     .and_then(|row| row.policy.as_deref());
-                // A source document without `policy` keeps the assigned one.
-                let policies = new["policy"]
+                // The old and the new policy name. A source document without `policy` keeps the assigned policy.
+                let policy_names = new["policy"]
                     .as_str()
                     .map(|name| (assigned.unwrap_or(NO_POLICY), name));
-                (effects::of_source(before, after), policies)
+                (effects::of_source(before, after), policy_names)
             }
             (Document::Group(_), ..) => {
                 let [before, after] = [&old, &new].map(|group| group["policy"].as_str().unwrap_or(STANDARD));
@@ -86,13 +88,13 @@ impl Current {
             (Document::Store(_), ..) => (effects::of_group_or_store(&old, &new), None),
             _ => (Vec::new(), None),
         };
-        if let Some((before, after)) = policies.filter(|(before, after)| before != after) {
+        if let Some((before, after)) = policy_names.filter(|(before, after)| before != after) {
             let applied = all.iter().find_map(|document| match document {
                 Document::Policy(policy) if policy.name.as_str() == after => Some(&**policy),
                 _ => None,
             });
             let policy = applied.or_else(|| self.policies.get(after));
-            // The controller refuses an unknown policy.
+            // Skip an unknown policy: the controller will refuse the document, so nothing changes.
             if policy.is_some() || after == NO_POLICY {
                 let changes = effects::of_policy(self.policies.get(before), policy);
                 losses.extend(

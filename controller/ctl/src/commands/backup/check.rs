@@ -32,9 +32,10 @@ pub(crate) async fn run(cluster: &Cluster, source: &SourceRef, format: Format) -
         .await?
         .recoverable
         .map(Recoverable::from);
+    // Also report problems with the period to which the journal can restore the source.
     if let Some(window) = &recoverable {
         match &window.remedy {
-            // The agent's check has already covered these settings.
+            // The agent's check has already reported problems with the archive settings.
             Some(_) if matches!(window.reason.as_str(), "no-archive" | "archiving-off") => {}
             Some(remedy) => findings.push(CheckFinding {
                 what: "journal".into(),

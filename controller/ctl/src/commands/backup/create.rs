@@ -21,7 +21,7 @@ pub(crate) async fn create(cluster: &Cluster, args: &CreateBackupArgs) -> Result
         Some(row) if SourceDocument::from_json(&row.document_text)?.spec()? == document.spec()? => {
             message!("note: source {source} already exists; its policy is unchanged");
         }
-        // Replacing the source's roots would silently stop the backups of the current ones.
+        // Replacing the source's root directories would silently stop the backups of the current ones.
         Some(_) => {
             let text = format!("source {source} already exists with different settings");
             return Err(fault(ErrorKind::Conflict, text).with_hint(format!(

@@ -19,7 +19,7 @@ const RETRY_TIMEOUT: Duration = Duration::from_secs(180);
 /// The number of recent runs that `--wait` searches for the run it started.
 const RECENT_RUNS: u32 = 16;
 
-/// Returns whether the group was created, and whether it changed.
+/// Creates or updates a group. Returns `(created, changed)`.
 pub(crate) async fn put(cluster: &Cluster, document: &GroupDocument) -> Result<(bool, bool)> {
     let request = v1::PutGroupRequest {
         request_id: request_id(),
@@ -38,7 +38,6 @@ pub(crate) async fn delete(cluster: &Cluster, name: &Name) -> Result<()> {
     Ok(())
 }
 
-/// Returns all groups.
 pub(crate) async fn list(cluster: &Cluster) -> Result<Vec<GroupRow>> {
     let request = |after| v1::ListGroupsRequest { after };
     let found = cluster
@@ -75,7 +74,8 @@ pub(crate) async fn back_up(cluster: &Cluster, name: &Name, wait: bool, format: 
     let number = loop {
         match cluster.call(Control::run_group, &request).await {
             Ok(response) => break response.number,
-            // The run in progress may have read data before it changed, so wait for it and start another.
+            // Another run is in progress. It may have read data before its latest change and cannot replace this one.
+            // Wait for it, then start a new run.
             Err(fault) if wait && fault.kind == ErrorKind::Conflict => {
                 let Some(other) = recent_runs(cluster, name).await?.into_iter().next() else {
                     return Err(fault);
@@ -98,6 +98,7 @@ pub(crate) async fn back_up(cluster: &Cluster, name: &Name, wait: bool, format: 
         Format::Name => format!("{name}/{number}\n"),
         _ => describe(&run),
     })?;
+    // The error kind selects the exit code.
     let kind = match run.state.as_str() {
         group_run_state::GOOD => return Ok(()),
         group_run_state::SUSPECT => ErrorKind::Findings,
@@ -162,11 +163,11 @@ async fn recent_runs(cluster: &Cluster, name: &Name) -> Result<Vec<GroupRunRow>>
         include_expired: true,
         ..v1::ListGroupRunsRequest::default()
     };
-    let began = Instant::now();
+    let started_at = Instant::now();
     loop {
         match cluster.call(Control::list_group_runs, &request).await {
             Ok(response) => return response.runs.into_iter().map(GroupRunRow::try_from).collect(),
-            Err(fault) if fault.kind.is_transient() && began.elapsed() < RETRY_TIMEOUT => {
+            Err(fault) if fault.kind.is_transient() && started_at.elapsed() < RETRY_TIMEOUT => {
                 tokio::time::sleep(POLL_INTERVAL).await
             }
             Err(fault) => return Err(fault),

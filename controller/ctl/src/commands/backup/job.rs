@@ -104,7 +104,8 @@ async fn watch_once(
         job: bytes_of(job.as_bytes()),
     };
     let mut stream = cluster.control().watch_job(request).await?.into_inner();
-    // Set while the job is queued, to tell the user once per stream which agent it is waiting for.
+    // Set while the job is queued. If no update then arrives within `QUEUED_NOTICE_DELAY`, the user is told which agent
+    // the job is waiting for.
     let mut queued_job: Option<JobRow> = None;
     let mut is_checkpoint_reported = false;
     loop {
@@ -183,6 +184,8 @@ pub(crate) fn show(job: &JobRow, format: Format) -> Result<()> {
                     bytes(job.stats.bytes)
                 ));
             }
+            // Findings also carry results, notes and anomalies: `what` is the category, `why` the text and `fix` the
+            // remedy.
             for result in job.findings.iter().filter(|finding| finding.what == "result") {
                 output::report(&format!("{}\n", holdfast_restore::shown(result.why.as_bytes())));
             }

@@ -34,9 +34,9 @@ pub(crate) async fn reset(
         source: Some(wire_source(&source)),
     };
     let generation = cluster.call(Control::reset_journal, &request).await?.generation;
-    let done =
+    let reset_message =
         format!("journal of {source}: started generation {generation}; earlier snapshots keep their WAL");
-    let next = format!(
+    let backup_advice = format!(
         "new changes cannot be recovered until the next backup: holdfastctl backup run {source} --wait"
     );
     if !with_backup {
@@ -46,16 +46,16 @@ pub(crate) async fn reset(
                 generation,
             },
             format,
-            || format!("{done}\n"),
+            || format!("{reset_message}\n"),
         )?;
-        message!("note: {next}");
+        message!("note: {backup_advice}");
         return Ok(());
     }
-    message!("{done}");
+    message!("{reset_message}");
     let target = super::BackupTarget { source, agent: None };
     super::run(cluster, &target, true, format)
         .await
-        .inspect_err(|_| message!("note: the journal was reset, but {next}"))
+        .inspect_err(|_| message!("note: the journal was reset, but {backup_advice}"))
 }
 
 /// Tells the controllers to stop waiting for the WAL in a lost agent's spool.
@@ -65,6 +65,7 @@ pub(crate) async fn give_up(
     agent: &Name,
     format: Format,
 ) -> Result<()> {
+    // The protocol calls an agent's spool record a tail.
     let request = v1::GiveUpTailRequest {
         request_id: request_id(),
         source: Some(wire_source(source)),

@@ -15,15 +15,15 @@ pub(crate) async fn plan(cluster: &Cluster, source: &SourceRef, format: Format) 
     let request = v1::PlanRetentionRequest {
         source: Some(wire_source(source)),
     };
-    let answer = cluster.control().plan_retention(request).await?.into_inner();
-    let rows = answer.snapshots.into_iter().map(RetentionRow::try_from);
+    let response = cluster.control().plan_retention(request).await?.into_inner();
+    let rows = response.snapshots.into_iter().map(RetentionRow::try_from);
     let rows: Vec<RetentionRow> = rows.collect::<Result<_>>()?;
     output::print(&output::rows(&rows, format)?)?;
     if matches!(format, Format::Table | Format::Wide) {
         let to_delete = rows.iter().filter(|row| row.goes).count();
         message!(
             "policy {}: {to_delete} of {} will be deleted automatically; each deletion can be undone for 7 days",
-            answer.policy,
+            response.policy,
             output::count_of(rows.len(), "snapshot")
         );
     }
@@ -34,6 +34,7 @@ pub(crate) async fn plan(cluster: &Cluster, source: &SourceRef, format: Format) 
 #[derive(Serialize)]
 struct AcceptResult<'s> {
     source: &'s SourceRef,
+    /// Whether the source had an unusual change to accept.
     was_in_doubt: bool,
 }
 
@@ -43,10 +44,10 @@ pub(crate) async fn accept(cluster: &Cluster, source: &SourceRef, format: Format
         request_id: request_id(),
         source: Some(wire_source(source)),
     };
-    let answer = cluster.call(Control::accept_change, &request).await?;
+    let response = cluster.call(Control::accept_change, &request).await?;
     let accepted = AcceptResult {
         source,
-        was_in_doubt: answer.was_in_doubt,
+        was_in_doubt: response.was_in_doubt,
     };
     report_as(&accepted, format, || {
         if accepted.was_in_doubt {

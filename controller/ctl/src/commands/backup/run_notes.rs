@@ -10,7 +10,8 @@ use std::collections::BTreeMap;
 
 /// Number of recent snapshots to fetch; enough to include the new snapshot's predecessors.
 const RECENT_SNAPSHOTS: u32 = 50;
-/// Maximum number of problems, and of paths or patterns on one line. `describe snapshots` lists all of them.
+/// Maximum number of problems that are printed, and of paths or patterns on one line. `describe snapshots` lists all of
+/// them.
 const LISTED_MAX: usize = 5;
 
 /// Prints the notes on standard error. The backup has already finished, so errors here are ignored.
@@ -35,24 +36,26 @@ pub(super) async fn print(cluster: &Cluster, job: &JobRow) {
         source: job.source.clone(),
         at: At::Latest,
     };
-    // A replay of WAL or Redis commands starts from the newest snapshot, whatever it contains.
-    let replays = async || {
+    // A restore that replays WAL or Redis commands always starts from the newest snapshot, so the warning below does
+    // not apply to such sources.
+    let restore_replays_journal = async || {
         let source = cluster.source(&job.source).await;
         newest[index].position.is_some()
             || source.is_ok_and(|found| found.is_some_and(|found| found.postgres.is_some()))
     };
+    // Warn if this is the newest snapshot, but a restore of `latest` would skip it in favour of an older one.
     if index == 0
         && let Ok(choice) = cluster.latest(&latest, false, &newest).await
         && choice.snapshot.id != id
         && let Some(note) = choice.note
-        && !replays().await
+        && !restore_replays_journal().await
     {
         message!("warning: restores still use {note}");
     }
 }
 
 /// Formats the snapshot's failed paths, omitted paths and unused exclude patterns. A pattern that was already unused in
-/// the previous snapshot is skipped, because a mistake rarely stays uncorrected for long.
+/// the previous snapshot is not reported again: it is probably intended, because a mistake would have been corrected.
 fn lines(snapshot: &SnapshotRow, previous: Option<&SnapshotRow>) -> Vec<String> {
     let problems = snapshot.problems.iter().take(LISTED_MAX);
     let mut lines: Vec<String> = problems

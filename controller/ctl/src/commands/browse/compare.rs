@@ -165,6 +165,7 @@ pub(crate) async fn run(
     text: Option<TextOptions>,
     format: Format,
 ) -> Result<()> {
+    // `false` below means that partial snapshots may be selected too.
     let opener = Opener::new(cluster).await?;
     let before = opener
         .open(&cluster.resolve_to(Purpose::Examine, before, false).await?)
@@ -220,6 +221,7 @@ async fn rows_with_text(
                 after,
                 change,
             } if change.content || change.kind => (path, Some(before), Some(after)),
+            // Only metadata changed, so there is no text to compare.
             Difference::Changed { path, .. } => (path, None, None),
         };
         let text = text::hunks(path, [(before, old), (after, new)], options.show_secrets).await?;

@@ -38,6 +38,7 @@ struct VersionRow {
 }
 
 impl VersionRow {
+    /// `version.snapshots` holds indexes into `newest_first`.
     fn new(version: &Version, newest_first: &[SnapshotRow]) -> Self {
         let (kind, size) = kind_and_size(&version.entry.kind);
         let saved_at = |index: Option<&usize>| output::time(newest_first[*index?].finished_millis);
@@ -94,13 +95,15 @@ impl Row for VersionRow {
     }
 }
 
-/// Denies a user who has no keys for any of the snapshots, instead of reporting a partial search.
+/// Fails if a user has the keys of none of the snapshots. The search would otherwise be reported as partial instead of
+/// denied.
 async fn check_has_keys(cluster: &Cluster, snapshots: &[SnapshotRow]) -> Result<()> {
     let lacks_keys = |row: &SnapshotRow| matches!(cluster.context.keys(row.vault), Ok(None));
     if let Some(first) = snapshots.first()
         && cluster.context.is_user()
         && snapshots.iter().all(lacks_keys)
     {
+        // Called for its error, which explains the missing keys.
         cluster.vault_keys(first.vault).await?;
     }
     Ok(())

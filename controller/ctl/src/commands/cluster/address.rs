@@ -52,12 +52,18 @@ pub(crate) async fn run(cluster: &Cluster, command: AddressCommand) -> Result<()
     })
 }
 
-/// Advertises the host name that this client uses, if the controller advertises nothing. A controller that listens on all
-/// interfaces may not know its name, and other gRPC clients require that name in its certificate.
+/// Advertises the host name that this client uses, unless the controller already advertises an address. A controller
+/// that listens on all interfaces may not know its own name, and other gRPC clients require that name in its
+/// certificate.
 pub(crate) async fn advertise_host_name(cluster: &Cluster) -> Result<()> {
-    let is_named =
+    let is_host_name =
         |address: &String| address.parse::<SocketAddr>().is_err() && !address.starts_with("localhost:");
-    if let Some(address) = cluster.addresses.in_order().into_iter().next().filter(is_named)
+    if let Some(address) = cluster
+        .addresses
+        .in_order()
+        .into_iter()
+        .next()
+        .filter(is_host_name)
         && status::fetch(cluster).await?.addresses.is_empty()
     {
         put(cluster, address.clone(), false).await?;
@@ -66,6 +72,7 @@ pub(crate) async fn advertise_host_name(cluster: &Cluster) -> Result<()> {
     Ok(())
 }
 
+/// Adds the address to the advertised ones, or removes it if `remove` is set. Returns the new list.
 async fn put(cluster: &Cluster, address: String, remove: bool) -> Result<Vec<String>> {
     let request = v1::PutAddressRequest {
         request_id: request_id(),

@@ -1,7 +1,8 @@
-//! The part of `site failback` that follows a forced failover: imports the former members' stores, or declares them lost.
+//! The part of `site failback` that follows a forced failover: imports the former members' stores, or declares the
+//! members lost. Either action *resolves* a former member.
 //!
-//! An import uploads the packs and roots that the cluster lacks, then runs a takeover. It only reads the old store, and can
-//! be repeated.
+//! An import uploads the packs and root objects that the cluster lacks, then runs a takeover to add them to the
+//! catalog. It only reads the old store, and can be repeated.
 
 use super::{forced, former_tails};
 use crate::{
@@ -35,17 +36,17 @@ struct UploadedStore<'a> {
     name: &'a Name,
     path: &'a str,
     store: Arc<dyn Store>,
-    /// The roots that the cluster lacked.
+    /// The IDs of the root objects that the cluster lacked.
     roots: BTreeSet<SnapshotId>,
 }
 
-/// How many of the former members a command has resolved.
+/// The state of the former members after a command.
 pub(super) enum Resolved {
     /// There were no former members.
     Nothing,
-    /// Unresolved members remain.
+    /// Some former members are still unresolved.
     Some,
-    /// No unresolved members remain.
+    /// All former members are now resolved.
     All,
 }
 
@@ -54,7 +55,8 @@ pub(super) enum Resolved {
 pub(super) async fn resolve_former_members(cluster: &Cluster, args: &FormerMemberArgs) -> Result<Resolved> {
     let before = list(cluster).await?;
     let is_unresolved = |name: &Name| before.members.iter().any(|member| member.name == name.as_str());
-    let is_former = |name: &Name| is_unresolved(name) || (args.again && !args.lost.contains(name));
+    // With --again, members that are already resolved can be imported too.
+    let is_eligible = |name: &Name| is_unresolved(name) || (args.again && !args.lost.contains(name));
     let named: Vec<&Name> = args
         .import
         .iter()
@@ -64,7 +66,7 @@ pub(super) async fn resolve_former_members(cluster: &Cluster, args: &FormerMembe
     if named.iter().collect::<BTreeSet<_>>().len() < named.len() {
         return Err(invalid("a member is named more than once"));
     }
-    for name in named.iter().filter(|name| !is_former(name)) {
+    for name in named.iter().filter(|name| !is_eligible(name)) {
         let advice = if args.lost.contains(name) {
             ""
         } else {
@@ -75,14 +77,14 @@ pub(super) async fn resolve_former_members(cluster: &Cluster, args: &FormerMembe
     if before.members.is_empty() && !args.again {
         return Ok(Resolved::Nothing);
     }
-    if !named.iter().any(|name| is_former(name)) {
+    if !named.iter().any(|name| is_eligible(name)) {
         return Err(fault(ErrorKind::Conflict, unresolved_message(&before.members)));
     }
     check_stopped(cluster, &before).await?;
     let lost: Vec<&str> = args
         .lost
         .iter()
-        .filter(|name| is_former(name))
+        .filter(|name| is_eligible(name))
         .map(Name::as_str)
         .collect();
     if !lost.is_empty() {
@@ -92,29 +94,31 @@ pub(super) async fn resolve_former_members(cluster: &Cluster, args: &FormerMembe
         );
         forced::confirm(args.yes, "Declare them lost?").await?;
     }
-    let stores: Vec<_> = args.import.iter().filter(|(name, _)| is_former(name)).collect();
+    let stores: Vec<_> = args.import.iter().filter(|(name, _)| is_eligible(name)).collect();
     if !stores.is_empty() {
         let kit = forced::load_kit(&cluster.context, args.kit.as_ref())?;
-        // All uploads come first, because a member that lagged may lack packs that another one has.
+        // Upload all stores before merging any, because a member that lagged may lack packs that another one has.
         let mut uploaded = Vec::new();
         for (name, path) in stores {
             let store = open(&kit, name, path, before.generation).await?;
+            // Reopen a member that was already resolved, so that its store can be imported.
             if !is_unresolved(name) {
                 resolve(cluster, name.as_str(), store.id().as_bytes(), true).await?;
             }
             uploaded.push(upload(cluster, store, name, path).await?);
         }
-        let mut weaker = BTreeSet::new();
+        let mut all_weaker_policies = BTreeSet::new();
         for store in uploaded {
             let weaker_policies = merge(cluster, &kit, &store).await?;
             if weaker_policies.is_empty() || args.accept_policies {
                 resolve(cluster, store.name.as_str(), store.store.id().as_bytes(), false).await?;
             } else {
-                weaker.extend(weaker_policies);
+                all_weaker_policies.extend(weaker_policies);
             }
         }
-        check_policies(&weaker)?;
+        check_policies(&all_weaker_policies)?;
     }
+    // An empty store ID declares the member lost.
     for name in lost {
         resolve(cluster, name, &[], false).await?;
     }
@@ -140,6 +144,8 @@ async fn list(cluster: &Cluster) -> Result<v1::ListFormerMembersResponse> {
     Ok(listed.await?.into_inner())
 }
 
+/// Records that the member's store with ID `store` was imported; an empty ID declares the member lost. With `reopen`,
+/// makes the member unresolved again instead.
 async fn resolve(cluster: &Cluster, name: &str, store: &[u8], reopen: bool) -> Result<()> {
     let request = v1::ResolveFormerMemberRequest {
         name: name.into(),
@@ -179,7 +185,8 @@ async fn check_stopped(cluster: &Cluster, former: &v1::ListFormerMembersResponse
     let probes = former.members.iter().map(|member| async move {
         let address = Addresses::new(std::slice::from_ref(&member.address)).ok()?;
         let connection = connect(&address, tls, &ConnectOptions::default()).await.ok()?;
-        // A new member may have taken over the address. It then has our generation and the same former members.
+        // A new member may have taken over the address. It is recognised by having the current cluster generation and
+        // the same list of former members.
         if u64::from(address.generation().get()) == former.generation {
             let mut client = FailoverServiceClient::new(connection);
             let response = client
@@ -275,8 +282,8 @@ async fn upload<'a>(
     })
 }
 
-/// Uploads one object and returns the bytes sent. A corrupt object is skipped; the takeover reports the backups that
-/// need it.
+/// Uploads one object and returns the bytes sent. A corrupt object is skipped; the takeover then reports the backups
+/// that need it.
 async fn send(cluster: &Cluster, store: &dyn Store, name: &ObjectName) -> Result<u64> {
     let bytes = store.get(name, limits::PACK_MAX).await.map_err(lift)?;
     let parts: Vec<_> = bytes
@@ -296,18 +303,19 @@ async fn send(cluster: &Cluster, store: &dyn Store, name: &ObjectName) -> Result
     }
 }
 
-/// Adds the uploaded roots to the catalog, and fails if any of them is not imported. Returns the sources whose policies
-/// retain less than the former member's.
+/// Adds the uploaded root objects to the catalog, and fails if any of them is not imported. Returns a description of
+/// each case in which the current policy retains less than the former member's did.
 async fn merge(cluster: &Cluster, kit: &RecoveryKit, from: &UploadedStore<'_>) -> Result<Vec<String>> {
     let UploadedStore { name, path, .. } = from;
-    let recovery = OfflineRepository::open(Arc::clone(&from.store), kit)
+    let repository = OfflineRepository::open(Arc::clone(&from.store), kit)
         .await
         .map_err(lift)?;
-    let refused = recovery.refused();
+    let refused = repository.refused();
+    // Fail early if objects of the store could not be read.
     if refused.iter().any(|refused| refused.cause == Cause::Unreadable) {
         recover::findings::verdict(refused, &Default::default())?;
     }
-    let (mut parts, _) = takeover::parts(cluster, &recovery, kit).await?;
+    let (mut parts, _) = takeover::parts(cluster, &repository, kit).await?;
     for part in &mut parts {
         let is_new = |root: &v1::FoundRoot| {
             SnapshotId::try_from(&root.id[..]).is_ok_and(|id| from.roots.contains(&id))
@@ -338,7 +346,7 @@ async fn merge(cluster: &Cluster, kit: &RecoveryKit, from: &UploadedStore<'_>) -
     for source in &imported.bare_sources {
         message!("warning: apply source {source} again, because the store has no copy of its document");
     }
-    let gaps = recovery.missing_roots();
+    let gaps = repository.missing_roots();
     if !gaps.missing.is_empty() || !gaps.pages.is_empty() {
         message!(
             "warning: the store of {name} lacks backups that its catalog lists; another former member may have them"

@@ -1,4 +1,5 @@
-//! `site failover --force`: makes one controller without a quorum the only member of a new generation.
+//! `site failover --force`: makes a surviving controller that has no quorum the only member of a new cluster
+//! generation.
 
 use crate::{
     cli::ForceArgs,
@@ -39,15 +40,16 @@ pub(super) async fn fail_over(dir: PathBuf, site: &Name, args: &ForceArgs) -> Re
     let kit = load_kit(&context, args.kit.as_ref())?;
     let kit_identity = issue(&kit, KIT_ADMIN.parse().map_err(lift_display)?, 1)?;
     let tls = ClientTls::new(&kit_identity, &context.root).map_err(lift)?;
-    let mut known = context.addresses.clone();
+    let mut known_addresses = context.addresses.clone();
     if let Some(address) = &args.address {
         let address = with_port(address).map_err(lift)?;
-        known.retain(|other| *other != address);
-        known.insert(0, address);
+        known_addresses.retain(|other| *other != address);
+        known_addresses.insert(0, address);
     }
-    let addresses = Addresses::new(&known).map_err(lift)?;
-    // Separate from `addresses`, so that --after-generation reaches the controllers that this context refuses.
-    let recorded = Addresses::new(&known).map_err(lift)?;
+    let addresses = Addresses::new(&known_addresses).map_err(lift)?;
+    // Connections through `addresses` refuse controllers of an older generation than the context has recorded.
+    // `--after-generation` must reach such controllers, so the recorded generation is read through a separate list.
+    let recorded = Addresses::new(&known_addresses).map_err(lift)?;
     let newest_seen = || {
         recorded.generation().load(&context.dir, context.cluster);
         u64::from(recorded.generation().get())
@@ -56,12 +58,19 @@ pub(super) async fn fail_over(dir: PathBuf, site: &Name, args: &ForceArgs) -> Re
         addresses.generation().keep_in(&context.dir, context.cluster);
     }
 
-    let previews = join_all(known.iter().map(|address| preview(&addresses, address, &tls))).await;
-    let (address, survivor) = choose_survivor(site, known.iter().zip(previews).collect())?;
-    let replaced = newest_seen().max(args.after_generation.unwrap_or(0));
-    if survivor.is_forced && survivor.generation < replaced {
+    let previews = join_all(
+        known_addresses
+            .iter()
+            .map(|address| preview(&addresses, address, &tls)),
+    )
+    .await;
+    let (address, survivor) = choose_survivor(site, known_addresses.iter().zip(previews).collect())?;
+    // The new generation must be higher than every generation known so far.
+    let highest_generation = newest_seen().max(args.after_generation.unwrap_or(0));
+    // `is_forced` means that the survivor already serves after a forced failover.
+    if survivor.is_forced && survivor.generation < highest_generation {
         let text = format!(
-            "{} already serves generation {}, which is older than generation {replaced}",
+            "{} already serves generation {}, which is older than generation {highest_generation}",
             survivor.member, survivor.generation
         );
         return Err(fault(ErrorKind::Conflict, text).with_hint(RETURN_HINT));
@@ -74,7 +83,7 @@ pub(super) async fn fail_over(dir: PathBuf, site: &Name, args: &ForceArgs) -> Re
             member: survivor.member.clone(),
             generation: survivor
                 .generation
-                .max(replaced)
+                .max(highest_generation)
                 .max(addresses.generation().get().into())
                 .saturating_add(1),
         };
@@ -130,6 +139,7 @@ pub(super) async fn confirm(yes: bool, question: &str) -> Result<()> {
     }
 }
 
+/// Connects to the controller at `address`, one of `all`.
 pub(super) async fn client(
     all: &Addresses,
     address: &str,
@@ -151,16 +161,18 @@ async fn preview(all: &Addresses, address: &str, tls: &ClientTls) -> Result<Prev
         .into_inner())
 }
 
-/// Chooses the most up-to-date controller at the site. Refuses if any controller reports a quorum.
+/// Chooses the controller that becomes the only member. Among those of the newest generation at `site`, one that was
+/// already forced wins, and otherwise the most up-to-date one. Refuses if a controller reports an obstacle, such as a
+/// working quorum.
 fn choose_survivor<'a>(
     site: &Name,
     previews: Vec<(&'a String, Result<Preview>)>,
 ) -> Result<(&'a String, Preview)> {
-    let (mut answers, mut others) = (Vec::new(), Vec::new());
+    let (mut answers, mut rejections) = (Vec::new(), Vec::new());
     for (address, preview) in previews {
         match preview {
             Ok(preview) => answers.push((address, preview)),
-            Err(fault) => others.push(fault.message),
+            Err(fault) => rejections.push(fault.message),
         }
     }
     let newest = answers.iter().map(|(_, preview)| preview.generation).max();
@@ -181,27 +193,28 @@ fn choose_survivor<'a>(
         } else if is_at_site {
             candidates.push((address, preview));
         } else {
-            others.push(format!("{} is at site {}", preview.member, preview.site));
+            rejections.push(format!("{} is at site {}", preview.member, preview.site));
         }
     }
     let best = candidates
         .into_iter()
         .max_by_key(|(_, preview)| (preview.last_index, std::cmp::Reverse(preview.missing_bytes)));
     best.ok_or_else(|| {
-        if others.iter().any(|reason| reason.contains(GENERATION_REPLACED)) {
-            let text = format!("no controller of the newest generation answers at site {site}: {}", others.join("; "));
+        if rejections.iter().any(|reason| reason.contains(GENERATION_REPLACED)) {
+            let text = format!("no controller of the newest generation answers at site {site}: {}", rejections.join("; "));
             return fault(ErrorKind::Unavailable, text).with_hint(
                 "start the controllers of the newest generation. If they are lost, add --after-generation with its number",
             );
         }
         fault(
             ErrorKind::Unavailable,
-            format!("no controller at site {site} answers: {}", others.join("; ")),
+            format!("no controller at site {site} answers: {}", rejections.join("; ")),
         )
         .with_hint("start one, or specify its address with --address")
     })
 }
 
+/// Describes what the failover will change and what may be lost, for the confirmation prompt.
 fn consequences(survivor: &Preview) -> String {
     let name = &survivor.member;
     let removed: Vec<String> = survivor

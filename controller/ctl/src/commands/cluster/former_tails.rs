@@ -18,14 +18,16 @@ use std::{
     path::Path,
 };
 
-/// Fails if acknowledged stream data may exist only in the store at `path`. Its pages must have been imported.
+/// Fails if acknowledged stream data may exist only in the stream tails of the store at `path`. Call this after the
+/// store's journal pages have been imported.
 pub(super) async fn check(cluster: &Cluster, name: &Name, path: &str, store: &dyn Store) -> Result<()> {
+    // Only a store in a directory has stream tails.
     let Some(dir) = store.directory().map(|root| root.join(TAIL_DIR)) else {
         return Ok(());
     };
     let unreadable =
         |error: io::Error| fault(ErrorKind::Io, format!("cannot read {}: {error}", dir.display()));
-    let mut sources = Vec::new();
+    let mut affected_sources = Vec::new();
     for id in list(&dir).map_err(unreadable)? {
         let file = TailFile::decode(&read(&dir.join(id.file_name())).map_err(unreadable)?).ok();
         let is_damaged = file.as_ref().is_none_or(|file| file.end == TailEnd::Corrupt);
@@ -59,15 +61,15 @@ pub(super) async fn check(cluster: &Cluster, name: &Name, path: &str, store: &dy
             );
         }
         if is_damaged || missing > 0 {
-            sources.push(id.source.to_string());
+            affected_sources.push(id.source.to_string());
         }
     }
-    if sources.is_empty() {
+    if affected_sources.is_empty() {
         return Ok(());
     }
     let text = format!(
         "the backups of {name} were imported, but not its most recent stream data of {}",
-        sources.join(", ")
+        affected_sources.join(", ")
     );
     Err(fault(ErrorKind::Findings, text).with_hint(format!(
         "keep {path}, from which `holdfastctl recover --from {path} --kit FILE` restores that data. If the source still has it, \
@@ -88,7 +90,7 @@ fn list(dir: &Path) -> io::Result<Vec<TailId>> {
     Ok(ids)
 }
 
-/// Reads one byte more than the maximum size of a tail, so that an oversized file is refused.
+/// Reads a tail file, up to one byte more than its maximum size, so that decoding refuses an oversized file.
 fn read(path: &Path) -> io::Result<Vec<u8>> {
     let mut bytes = Vec::new();
     File::open(path)?

@@ -1,4 +1,5 @@
-//! `cluster set-address`: records the new addresses of members, and first lets them find each other if they have no quorum.
+//! `cluster set-address`: records the new addresses of members. If the move has left them without a quorum, the
+//! addresses are first sent to each member directly, so that they can elect a leader.
 
 use super::forced;
 use crate::{
@@ -52,7 +53,8 @@ pub(super) async fn set(dir: &Path, args: &SetAddressArgs) -> Result<Cluster> {
         };
         match attempt.await {
             Ok(cluster) => {
-                // The connection's own list already has the new addresses, so it would not save them.
+                // Save the addresses through a freshly loaded context. The connection's context already has them in
+                // memory, so it would see no change to save.
                 let listed = cluster.control().list_members(v1::ListRequest::default()).await?;
                 Context::load(dir.to_owned())?
                     .learn_addresses(&listed.into_inner().addresses, &cluster.notices);
@@ -104,6 +106,7 @@ async fn locate(context: &Context, kit: Option<&PathBuf>, members: &[v1::MemberA
     let (responses, failures): (Vec<_>, Vec<_>) = responses.await.into_iter().partition(Result::is_ok);
     let failures = failures.into_iter().filter_map(Result::err);
     if responses.is_empty()
+        // Prefer a permanent error to a transient one.
         && let Some(fault) = failures.min_by_key(|fault| fault.kind.is_transient())
     {
         return Err(fault);

@@ -1,4 +1,5 @@
-//! `cluster members`, `add`, `remove`, `set-address`, `transfer-leader` and `upgrade`. All but the last print the resulting member list.
+//! `cluster status`, `members`, `add`, `remove`, `set-address`, `transfer-leader` and `upgrade`. All but `status` and
+//! `upgrade` print the resulting member list.
 
 use crate::{
     cli::{AddMembersArgs, ClusterCommand},
@@ -17,7 +18,7 @@ use std::{
 use tokio::time::{Instant, sleep};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a leader transfer may take, and how long `add --wait` tolerates no progress from a member that has a problem.
+/// How long a leader transfer may take, and how long `add` waits for a member that has a problem and makes no progress.
 const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often `add --wait` prints its progress.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
@@ -112,20 +113,20 @@ async fn add(cluster: &Cluster, args: &AddMembersArgs) -> Result<()> {
     let names: Vec<String> = args.names.iter().map(ToString::to_string).collect();
     let members = cluster.members().await?;
     let site = args.site.as_ref().map(ToString::to_string).unwrap_or_default();
-    let is_moved =
+    let is_at_other_site =
         |member: &&v1::Member| names.contains(&member.name) && !site.is_empty() && member.site != site;
     if let Some(v1::Member {
         name,
         site: current_site,
         ..
-    }) = members.iter().find(is_moved)
+    }) = members.iter().find(is_at_other_site)
     {
         let text = format!("controller {name} is already a member at site {current_site}");
         return Err(
             fault(ErrorKind::Conflict, text).with_hint(format!("holdfastctl site assign {name} {site}"))
         );
     }
-    let new = names
+    let new_names = names
         .iter()
         .filter(|name| members.iter().all(|member| member.name != **name));
     for agent in crate::commands::get::agents(cluster)
@@ -140,11 +141,11 @@ async fn add(cluster: &Cluster, args: &AddMembersArgs) -> Result<()> {
     }
     // Issue all CAs before adding any member, so that a mistyped name or a stopped controller changes nothing.
     if let Some(kit) = &kit {
-        for name in new.clone() {
+        for name in new_names.clone() {
             issue_ca(&mut cluster.control(), kit, name).await?;
         }
     }
-    for name in new {
+    for name in new_names {
         let leader_address = args.leader_address.clone().unwrap_or_else(|| cluster.address());
         let request = v1::AddMemberRequest {
             name: name.clone(),
@@ -178,8 +179,8 @@ pub(crate) async fn issue_ca(control: &mut Control, kit: &RecoveryKit, name: &st
     Ok(())
 }
 
-/// Waits until the leader is in contact with these members. With `in_sync`, also waits until they hold all data and, if
-/// eligible, have become voters.
+/// Waits until the leader is in contact with these members. If `in_sync` is set, also waits until they hold all data
+/// and, if eligible, have become voters.
 async fn wait_for(cluster: &Cluster, names: &[String], in_sync: bool) -> Result<()> {
     let (mut healthy_at, mut printed_at, mut last_missing) = (Instant::now(), Instant::now(), 0);
     loop {
@@ -195,6 +196,8 @@ async fn wait_for(cluster: &Cluster, names: &[String], in_sync: bool) -> Result<
                 .iter()
                 .filter(|member| member.role != "learner" || member.state == "in-sync")
                 .count();
+            // Learners are promoted only to reach an odd number of voters. Keep waiting only if enough members are
+            // ready for the next odd number.
             let next_odd = (voters + 1) | 1;
             if !in_sync || next_odd > ready.min(VOTERS_MAX) {
                 return Ok(());
@@ -232,6 +235,7 @@ async fn wait_for(cluster: &Cluster, names: &[String], in_sync: bool) -> Result<
     }
 }
 
+/// Makes `name` the leader, or any in-sync follower if `name` is empty, and waits until it leads.
 async fn transfer_leader(cluster: &Cluster, name: String) -> Result<()> {
     let name = cluster
         .control()

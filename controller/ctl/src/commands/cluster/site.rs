@@ -62,12 +62,13 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, command: SiteCommand) -> Re
         SiteCommand::Failback(args) => {
             let cluster = connect(config_dir).await?;
             match failback::resolve_former_members(&cluster, &args.former).await? {
+                // Leadership does not return while former members are unresolved.
                 failback::Resolved::Some => {}
                 failback::Resolved::All if !has_home_member(&cluster).await? => message!(
                     "Next, join controllers with empty directories at the original site, add them with `holdfastctl cluster \
                      add NAME... --site SITE --kit FILE --wait`, and run `holdfastctl site failback` again."
                 ),
-                // The import has succeeded, even if the rebuilt site is not ready.
+                // The import has succeeded, so a home site that is not ready yet is only worth a note.
                 failback::Resolved::All => match planned(&cluster, None).await {
                     Err(error) if error.kind == ErrorKind::Conflict => message!(
                         "note: leadership has not returned: {}\nRun `holdfastctl site failback` again when the site is ready.",
@@ -83,12 +84,13 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, command: SiteCommand) -> Re
 }
 
 async fn layout(cluster: &Cluster) -> Result<v1::Layout> {
-    let answer = cluster
+    let response = cluster
         .call(Control::list_sites, &v1::ListSitesRequest {})
         .await?;
-    Ok(answer.layout.unwrap_or_default())
+    Ok(response.layout.unwrap_or_default())
 }
 
+/// Whether any member is at the home site, which leads in normal operation.
 async fn has_home_member(cluster: &Cluster) -> Result<bool> {
     let home = layout(cluster).await?.home_site;
     Ok(cluster.members().await?.iter().any(|member| member.site == home))
@@ -130,7 +132,7 @@ pub(super) async fn planned(cluster: &Cluster, site: Option<&Name>) -> Result<()
                 message!("The leader is now at site {site}.");
                 return Ok(());
             }
-            // The successor may have fallen behind before it was elected.
+            // Request the handover again, because the successor may have fallen behind before it was elected.
             Ok(_) if requested_at.elapsed() > REPEAT_INTERVAL => {
                 requested_at = Instant::now();
                 if let Err(status) = cluster.control().fail_over_site(request.clone()).await {

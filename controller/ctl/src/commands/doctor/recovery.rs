@@ -1,4 +1,4 @@
-//! The `doctor` checks that one store and the recovery kit are enough to restore everything.
+//! The checks with which `doctor` verifies that one store and the recovery kit are enough to restore everything.
 
 use super::{Checks, get};
 use crate::{
@@ -76,6 +76,7 @@ pub(super) async fn check_kit(cluster: &Cluster, path: &Path, checks: &mut Check
     }
 }
 
+/// Decrypts every vault's keys with the kit at `path`, and returns the number of vaults.
 async fn open_vaults(cluster: &Cluster, path: &Path) -> Result<usize> {
     let kit = RecoveryKit::load(path).map_err(lift)?;
     if kit.cluster != cluster.context.cluster {

@@ -44,7 +44,8 @@ impl Layout {
             state_dir,
         };
         if layout.config().exists() {
-            // An existing configuration is not changed, so the identity must be stored where it specifies.
+            // An existing configuration is not changed, so the identity must be stored in the directory that it
+            // specifies.
             layout.identity = configured_identity_dir(&layout.config())
                 .unwrap_or_else(|| layout.config_dir.join("identity"));
         }
@@ -82,7 +83,7 @@ impl Layout {
         };
         let failed = || io(format!("make {SERVICE_USER} the owner of {}", store.display()));
         // Change a directory's owner after that of its content, so that the new owner cannot plant symlinks during the
-        // walk.
+        // walk. The flag marks a directory whose entries have not been queued yet.
         let mut pending = vec![(store.canonicalize().map_err(failed())?, true)];
         while let Some((path, needs_listing)) = pending.pop() {
             if !needs_listing {
@@ -142,6 +143,7 @@ impl Layout {
     }
 }
 
+/// The UID and GID of the service's user; `None` if the account does not exist.
 fn service_account() -> Result<Option<(u32, u32)>> {
     let number = |accounts: &str| {
         let found = Accounts::read(accounts).map_err(io(format!("read {accounts}")))?;

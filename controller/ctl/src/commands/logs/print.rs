@@ -46,7 +46,7 @@ struct Output {
     out: BufWriter<Stdout>,
     format: LogFormat,
     is_terminal: bool,
-    /// The log whose line was printed last, if it had no newline.
+    /// If the last printed line had no newline, the log that it came from.
     unfinished: Option<Vec<u8>>,
     is_closed: bool,
 }
@@ -98,11 +98,13 @@ impl Sink for Printer {
 }
 
 impl Output {
+    /// Prints one line. `entry` is the journald entry that it was formatted from, if any.
     fn line(&mut self, line: Line<'_>, entry: Option<&[u8]>) -> Result<()> {
         let written = self.write(line, entry);
         self.check(written)
     }
 
+    /// Converts a write result, and records whether the pipe was closed.
     fn check(&mut self, result: std::io::Result<()>) -> Result<()> {
         self.is_closed |= result
             .as_ref()
@@ -140,6 +142,7 @@ impl Output {
                 shown(line.log)
             )?,
             LogFormat::Text if !self.is_terminal => {
+                // End an unfinished line before a line of another log starts.
                 if self.unfinished.take().is_some_and(|log| log != line.log) {
                     self.out.write_all(b"\n")?;
                 }
@@ -182,6 +185,7 @@ fn journal_line(entry: &[u8]) -> Vec<u8> {
     line
 }
 
+/// Escapes control characters other than tabs, and invalid UTF-8.
 fn for_terminal(text: &[u8]) -> String {
     let columns: Vec<String> = text.split(|byte| *byte == b'\t').map(shown).collect();
     columns.join("\t")

@@ -68,12 +68,15 @@ struct RangeReader<'a> {
     query: &'a Query,
     sink: &'a mut dyn Sink,
     gaps: u64,
+    /// Whether any data was passed to the sink.
     has_matched: bool,
 }
 
 impl RangeReader<'_> {
     async fn stream(&mut self, journal: &StreamReader, stream: StreamId) -> Result<()> {
         let Query { since, until, .. } = *self.query;
+        // A stream whose stored data does not begin at offset 0 lacks its first lines. Expiry that the journal records
+        // is reported by the read below.
         let first = journal.spans().iter().find(|span| span.stream == stream);
         if let Some(first) = first.filter(|first| first.start > 0 && journal.expired().is_none())
             && let Ok(time) = journal.first_time(first).await
@@ -91,7 +94,8 @@ impl RangeReader<'_> {
                 Ok(Some(batch)) => {
                     for record in batch.records() {
                         self.record(record.time, record.bytes)?;
-                        // The first record after the range tells whether the agent was paused at its end.
+                        // Stop only after processing the first record beyond the range. That record shows whether the
+                        // agent was paused, or lost lines, at the end of the range.
                         if record.time > until {
                             return Ok(());
                         }
@@ -114,14 +118,14 @@ impl RangeReader<'_> {
 
     fn record(&mut self, time: UnixMillis, record: &[u8]) -> Result<()> {
         let query = self.query;
-        let is_inside = time <= query.until;
+        let is_in_range = time <= query.until;
         for event in events(record) {
             match event.map_err(|error| fault(ErrorKind::Unsupported, error.to_string()))? {
-                Event::Data { log, bytes } if is_inside && query.selects(log) => {
+                Event::Data { log, bytes } if is_in_range && query.selects(log) => {
                     self.has_matched = true;
                     self.sink.data(log, time, bytes)?;
                 }
-                Event::Journal(entry) if is_inside && query.selects(journald::NAME) => {
+                Event::Journal(entry) if is_in_range && query.selects(journald::NAME) => {
                     self.has_matched = true;
                     self.sink.journal_entry(time, entry)?;
                 }
@@ -137,7 +141,9 @@ impl RangeReader<'_> {
                         message!("note: {text}");
                     }
                 }
-                Event::Resumed { since } if since <= query.until && (!is_inside || since < query.since) => {
+                // Report a pause only if it spans the start or the end of the range, where it moves lines into or out
+                // of the range.
+                Event::Resumed { since } if since <= query.until && (!is_in_range || since < query.since) => {
                     let (from, to) = (short_time(since), short_time(time));
                     message!(
                         "note: the agent was not reading from {from} to {to}; lines written meanwhile have times from {to} on"

@@ -69,6 +69,7 @@ async fn drill(cluster: &Cluster, plan: &str, run: &str, detach: bool, format: F
         });
     }
     follow(cluster, run).await?;
+    // The report is refused with `Conflict` until the cleanup has finished.
     let cleaned_up = async {
         loop {
             match drills::report(cluster, plan, Some(run)).await {
@@ -86,6 +87,7 @@ async fn drill(cluster: &Cluster, plan: &str, run: &str, detach: bool, format: F
     };
     let text = text(&report)?;
     output::report_as(&report, format, || text)?;
+    // The error kind selects the exit code: 4 for `Findings`, 1 for `Io`.
     let (kind, outcome) = match report.verdict {
         Verdict::Passed => return Ok(()),
         Verdict::MissedTarget => (ErrorKind::Findings, "missed a target"),
@@ -175,6 +177,7 @@ fn text(report: &Report) -> Result<String> {
         report.run,
         report.qualification()
     )];
+    // A titled, indented list, or nothing if it has no items.
     let section = |title: &str, items: Vec<String>| {
         let head = (!items.is_empty()).then(|| [String::new(), format!("{title}:")]);
         Vec::from_iter(

@@ -57,11 +57,13 @@ async fn poll(cluster: &Cluster, id: &str) -> Result<RunReport> {
 /// Tracks what has already been printed, so that only changes are shown.
 #[derive(Default)]
 struct Display {
+    /// The revision of the last report; 0 before the first.
     revision: u64,
     /// The state and attempt of each step.
     steps: BTreeMap<String, (StepState, u32)>,
     /// The steps and agents for which a wait was reported.
     waits: BTreeSet<(String, String)>,
+    /// The progress line of the running restores.
     line: Option<Progress>,
 }
 
@@ -76,7 +78,8 @@ impl Display {
             if self.steps.insert(step.name.clone(), current) != Some(current) {
                 lines.extend(transition(report, step));
             } else if report.revision == self.revision {
-                // Nothing has changed for a while, so the agent is not merely about to accept the job.
+                // The poll returned without a new revision, so the job has been waiting for a while and its agent is
+                // not about to accept it.
                 for job in step.progress.iter().filter(|job| job.is_waiting) {
                     if self.waits.insert((step.name.clone(), job.agent.clone())) {
                         lines.push(format!("{}: waiting for agent {}", step.name, job.agent));
@@ -84,6 +87,7 @@ impl Display {
                 }
             }
         }
+        // Remove the progress line before printing other lines.
         if !lines.is_empty() {
             self.line = None;
         }
@@ -91,6 +95,7 @@ impl Display {
             message!("{}", escape(&line));
         }
         let restoring = |step: &&StepReport| step.progress.iter().any(|job| job.bytes_done > 0);
+        // `sums` holds the files done, the bytes done and the total bytes.
         let (mut names, mut sums) = (Vec::new(), [0_u64; 3]);
         for step in report.steps.iter().filter(restoring) {
             names.push(step.name.as_str());
@@ -110,6 +115,7 @@ impl Display {
     }
 }
 
+/// Describes the state that a step has just entered; `None` if it has not started.
 fn transition(report: &RunReport, step: &StepReport) -> Option<String> {
     let StepReport {
         name,

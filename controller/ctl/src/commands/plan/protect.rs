@@ -21,19 +21,20 @@ use std::collections::BTreeSet;
 
 const NO_POLICY: &str = "none";
 
-/// The data of one source, at its old and its new location.
+/// The data of one source that a recovery run has moved to a new location.
 struct MovedSource {
+    /// The source from whose backup the data was recovered, if known.
     original: Option<SourceRef>,
+    /// The source that covers the data at its new location.
     source: SourceRef,
     agent: Name,
-    /// The document of `source`, if that does not exist yet.
+    /// The proposed document for `source`, if that source does not exist yet.
     proposal: Option<Value>,
     is_backed_up: bool,
     /// Whether only part of the original was recovered. The rest may still be in use.
     is_partial: bool,
 }
 
-/// The existing sources and groups.
 struct ExistingResources {
     sources: Vec<SourceRow>,
     groups: Vec<GroupDocument>,
@@ -82,6 +83,7 @@ pub(super) async fn run(cluster: &Cluster, args: &ProtectPlanArgs) -> Result<()>
     put(cluster, &documents).await?;
     let current = ExistingResources::read(cluster).await?;
     back_up(cluster, &current, &moved).await?;
+    // Ask the controller again whether the new backups cover the recovered data.
     if let Some(data) = self::moved(cluster, plan)
         .await?
         .iter()
@@ -119,6 +121,7 @@ pub(super) async fn run(cluster: &Cluster, args: &ProtectPlanArgs) -> Result<()>
     Ok(())
 }
 
+/// Returns the data that the plan's last run recovered.
 async fn moved(cluster: &Cluster, plan: &Name) -> Result<Vec<MovedSource>> {
     let row = recovery::plans(cluster)
         .await?
@@ -148,7 +151,7 @@ async fn moved(cluster: &Cluster, plan: &Name) -> Result<Vec<MovedSource>> {
             return Err(fault(ErrorKind::NotFound, text)
                 .with_hint("apply a source for it on that agent, then repeat this command"));
         };
-        // Sources of several hosts may have the same name.
+        // Sources from several hosts may get the same new name, so append a number to duplicates.
         if let Some(document) = &mut proposal {
             let (name, mut number) = (source.to_string(), 1);
             while all.iter().any(|other| other.source == source) {
@@ -194,8 +197,8 @@ impl ExistingResources {
         self.groups.iter().find(|group| group.members.contains(name))
     }
 
-    /// Returns documents for the sources that are missing, and for those that lack the policy of their originals, as
-    /// after a failback.
+    /// Returns documents for the new sources that do not exist yet. Also returns documents for existing ones that have
+    /// no policy although their original has one, as happens after a failback.
     fn new_sources(&self, moved: &[MovedSource]) -> Result<Vec<Document>> {
         let mut documents = Vec::new();
         for data in moved {
@@ -261,8 +264,8 @@ impl ExistingResources {
             .collect())
     }
 
-    /// Returns documents that remove the policy from originals that were moved completely. A group keeps its policy if
-    /// it has a member that was not moved.
+    /// Returns documents that remove the policy from the original sources that were moved completely, and from their
+    /// groups. A group keeps its policy if it has a member that was not moved.
     fn retired(&self, moved: &[MovedSource]) -> Result<Vec<Document>> {
         let complete = moved.iter().filter(|data| !data.is_partial);
         let originals = complete.filter_map(|data| data.original.as_ref());
@@ -287,6 +290,7 @@ impl ExistingResources {
     }
 }
 
+/// Whether the group has a policy. A group that names none has the default policy.
 fn is_scheduled(group: &GroupDocument) -> bool {
     group
         .policy
@@ -314,6 +318,7 @@ async fn back_up(cluster: &Cluster, current: &ExistingResources, moved: &[MovedS
     let (mut groups, mut result) = (BTreeSet::new(), Ok(()));
     for data in moved.iter().filter(|data| !data.is_backed_up) {
         let outcome = match current.group_of(&data.source) {
+            // Back up each group only once.
             Some(group) if !groups.insert(&group.name) => continue,
             Some(group) => group::back_up(cluster, &group.name, true, Format::Table).await,
             None => {

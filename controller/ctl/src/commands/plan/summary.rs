@@ -23,7 +23,8 @@ pub(super) fn print(report: &RunReport, format: Format) -> Result<()> {
     Ok(())
 }
 
-/// Converts the state of a run into the result of the command that waited for it.
+/// Converts the state of a run into the result of the command that waited for it. `Findings` exits with 4, and `Io`
+/// with 1.
 pub(super) fn outcome(report: &RunReport) -> Result<()> {
     let RunReport { id, plan, reason, .. } = report;
     match report.state {
@@ -65,6 +66,7 @@ fn short_reason(report: &RunReport) -> &str {
     short.unwrap_or(&report.reason)
 }
 
+/// Formats the part of the summary that follows the table of steps.
 fn lines(report: &RunReport) -> String {
     let mut lines = Vec::new();
     if report.kind != RunKind::Check {
@@ -134,6 +136,7 @@ fn lines(report: &RunReport) -> String {
     lines.iter().map(|line| escape(line) + "\n").collect()
 }
 
+/// Formats a measured RTO or RPO, and whether it met its target.
 fn measure(measured: Option<u64>, target: Option<u64>) -> String {
     let value = measured.map_or_else(|| "not measured".into(), duration);
     match (measured, target) {
@@ -146,6 +149,7 @@ fn measure(measured: Option<u64>, target: Option<u64>) -> String {
     }
 }
 
+/// Returns the command with which to continue a stopped or waiting run.
 fn next_step(report: &RunReport) -> String {
     let plan = &report.plan;
     if report.steps.iter().any(|step| step.state == StepState::Waiting) {

@@ -57,14 +57,16 @@ fn warn(mut lines: impl Iterator<Item = String>) {
     }
 }
 
-/// Fails if the service refuses to return a root that may hold WAL from after this snapshot. WAL replay would silently
-/// stop before it.
-pub(super) fn check_later_roots(recovery: &OfflineRepository, snapshot: &Snapshot) -> Result<()> {
+/// Fails if the storage service refuses to return a root object that may hold WAL from after this snapshot. WAL replay
+/// would silently stop before that WAL.
+pub(super) fn check_later_roots(repository: &OfflineRepository, snapshot: &Snapshot) -> Result<()> {
     let clear = &snapshot.root().clear;
-    let own = ObjectName::root(&clear.vault, &clear.snapshot);
-    let is_later =
-        |refused: &&Refused| refused.cause == Cause::Inaccessible && refused.object.as_str() > own.as_str();
-    match recovery.refused().iter().find(is_later) {
+    let snapshot_root_name = ObjectName::root(&clear.vault, &clear.snapshot);
+    // Within a vault, the names of root objects sort by creation time.
+    let is_later = |refused: &&Refused| {
+        refused.cause == Cause::Inaccessible && refused.object.as_str() > snapshot_root_name.as_str()
+    };
+    match repository.refused().iter().find(is_later) {
         None => Ok(()),
         Some(refused) => Err(fault(
             refused.kind,
@@ -75,14 +77,14 @@ pub(super) fn check_later_roots(recovery: &OfflineRepository, snapshot: &Snapsho
 }
 
 /// Adds a hint to the error for a snapshot that cannot be opened.
-pub(super) fn explain(recovery: &OfflineRepository, id: SnapshotId, error: Fault) -> Fault {
-    let refused = recovery
+pub(super) fn explain(repository: &OfflineRepository, id: SnapshotId, error: Fault) -> Fault {
+    let refused = repository
         .refused()
         .iter()
         .find(|refused| refused.object.ends_with(&id.to_string()));
     match refused {
         Some(refused) => error.with_hint(refused.cause.hint()),
-        None if recovery
+        None if repository
             .missing_roots()
             .missing
             .iter()
@@ -113,7 +115,8 @@ pub(in super::super) fn verdict(refused: &[Refused], gaps: &Gaps) -> Result<()> 
             )
         })
         .collect();
-    let first = causes.keys().next().copied().unwrap_or(Cause::Incomplete);
+    // `Cause` is ordered by which problem should be fixed first.
+    let most_urgent = causes.keys().next().copied().unwrap_or(Cause::Incomplete);
     let lacks = [
         (
             !gaps.missing.is_empty(),
@@ -127,9 +130,10 @@ pub(in super::super) fn verdict(refused: &[Refused], gaps: &Gaps) -> Result<()> 
             ),
         ),
         (!gaps.pages.is_empty(), "archived WAL".into()),
-        // A catalog backup that exists but cannot be read or decrypted does not count as missing.
+        // An unreadable or undecryptable object may be the catalog backup, which then does not count as missing. Those
+        // causes sort before `Incomplete`.
         (
-            gaps.lacks_catalog && first >= Cause::Incomplete,
+            gaps.lacks_catalog && most_urgent >= Cause::Incomplete,
             "a catalog backup, so missing snapshots cannot be detected".into(),
         ),
     ];
@@ -143,5 +147,5 @@ pub(in super::super) fn verdict(refused: &[Refused], gaps: &Gaps) -> Result<()> 
     if parts.is_empty() {
         return Ok(());
     }
-    Err(fault(ErrorKind::Findings, parts.join("; ")).with_hint(first.hint()))
+    Err(fault(ErrorKind::Findings, parts.join("; ")).with_hint(most_urgent.hint()))
 }

@@ -19,18 +19,18 @@ use std::sync::Arc;
 /// Number of concurrent downloads.
 const CONCURRENT_DOWNLOADS: usize = 8;
 
-/// Selects the authentic version of each object that has several.
+/// Selects the genuine version of each object that has several.
 pub(super) async fn choose_versions(bucket: &Arc<BucketStore>, kit: &RecoveryKit) -> Result<()> {
     let ambiguous = bucket.prefer_locked().await.map_err(lift)?;
     let (roots, others): (Vec<_>, Vec<_>) =
         ambiguous.into_iter().partition(|name| name.area() == Area::Roots);
     choose(bucket, others, kit, None).await?;
-    // Roots come last, because they are verified with the keys that were chosen above.
+    // Root objects come last, because they are verified with the key objects that were chosen above.
     if !roots.is_empty() {
-        let recovery = OfflineRepository::open_keys(bucket.clone(), kit)
+        let repository = OfflineRepository::open_keys(bucket.clone(), kit)
             .await
             .map_err(lift)?;
-        choose(bucket, roots, kit, Some(&recovery)).await?;
+        choose(bucket, roots, kit, Some(&repository)).await?;
     }
     Ok(())
 }
@@ -41,12 +41,12 @@ async fn choose(
     bucket: &BucketStore,
     names: Vec<ObjectName>,
     kit: &RecoveryKit,
-    recovery: Option<&OfflineRepository>,
+    repository: Option<&OfflineRepository>,
 ) -> Result<()> {
     let choices = stream::iter(names).map(|name| async move {
         let accepts = |bytes: &[u8]| {
             name.kind()
-                .is_some_and(|kind| is_genuine(kind, bytes, kit, recovery))
+                .is_some_and(|kind| is_genuine(kind, bytes, kit, repository))
         };
         bucket
             .choose(&name, max_object_len(&name), accepts)
@@ -68,11 +68,13 @@ pub(super) fn max_object_len(name: &ObjectName) -> usize {
     }
 }
 
+/// Whether `bytes` pass the integrity check for this kind of object. A root object passes only if `repository` supplies
+/// the keys of its vault.
 fn is_genuine(
     kind: ObjectKind,
     bytes: &[u8],
     kit: &RecoveryKit,
-    recovery: Option<&OfflineRepository>,
+    repository: Option<&OfflineRepository>,
 ) -> bool {
     match kind {
         ObjectKind::Pack(id) => is_intact_pack(id, bytes),
@@ -80,8 +82,8 @@ fn is_genuine(
         ObjectKind::Key(vault, _) => kit.trusted_signers().is_ok_and(|trusted| {
             sealed::open(bytes, &kit.recovery_key, &trusted, vault, SealedKind::VaultKeys).is_ok()
         }),
-        ObjectKind::Root(vault, id) => recovery
-            .and_then(|recovery| recovery.vaults().find(|found| found.keys.vault() == vault))
+        ObjectKind::Root(vault, id) => repository
+            .and_then(|repository| repository.vaults().find(|found| found.keys.vault() == vault))
             .and_then(|found| Root::open(bytes, &found.keys).ok())
             .is_some_and(|root| root.clear.snapshot == id),
     }

@@ -27,16 +27,19 @@ use tokio::task::JoinSet;
 const CONCURRENT_COPIES_MAX: usize = 64;
 /// No new copy starts while this many bytes are in flight.
 const BYTES_IN_FLIGHT: u64 = 128 << 20;
-/// Number of newest catalog backups that are copied. A locked bucket retains all of those from recent weeks.
+/// Number of catalog backups that are copied, starting with the newest. A locked bucket may hold all those of recent
+/// weeks.
 const CATALOG_BACKUPS_MAX: usize = 32;
 /// Progress is printed each time this many bytes have been copied.
 const PROGRESS_BYTES: u64 = 1 << 30;
 
 pub(crate) async fn run(config_dir: PathBuf, args: &RecoverArgs) -> Result<()> {
-    let new = &args.rebuild;
-    let (Some(address), Some(new_kit), Some(controller_dir)) =
-        (&new.address, &new.new_kit, &new.controller_dir)
-    else {
+    let rebuild_args = &args.rebuild;
+    let (Some(address), Some(new_kit), Some(controller_dir)) = (
+        &rebuild_args.address,
+        &rebuild_args.new_kit,
+        &rebuild_args.controller_dir,
+    ) else {
         return Err(invalid(
             "--rebuild needs --address, --new-kit and --controller-dir",
         ));
@@ -53,26 +56,30 @@ pub(crate) async fn run(config_dir: PathBuf, args: &RecoverArgs) -> Result<()> {
     let layout = Layout::of(controller_dir)?;
     init::refuse_leftovers(&config_dir, &layout, new_kit)?;
 
-    let from = open_store(args, &kit).await?;
-    let recovery = OfflineRepository::open_keys(Arc::clone(&from), &kit)
+    let surviving_store = open_store(args, &kit).await?;
+    let repository = OfflineRepository::open_keys(Arc::clone(&surviving_store), &kit)
         .await
         .map_err(lift)?;
-    findings::warn_refused(recovery.refused());
-    if recovery.vaults().next().is_none() {
+    findings::warn_refused(repository.refused());
+    if repository.vaults().next().is_none() {
         return Err(fault(
             ErrorKind::NotFound,
             "this kit opens none of the keys in the store",
         ));
     }
-    let path = layout.store()?;
-    let unreadable = copy(&from, &primary_store(&path, from.id())?).await?;
-    layout.chown_store_to_service(&path)?;
-    let takeover = format!(
+    let store_path = layout.store()?;
+    let unreadable = copy(
+        &surviving_store,
+        &primary_store(&store_path, surviving_store.id())?,
+    )
+    .await?;
+    layout.chown_store_to_service(&store_path)?;
+    let takeover_command = format!(
         "holdfastctl takeover --from {} --kit {}",
-        quoted(&path),
+        quoted(&store_path),
         quoted(&args.kit)
     );
-    init::create_and_report(config_dir, &init_args, &takeover)?;
+    init::create_and_report(config_dir, &init_args, &takeover_command)?;
     match unreadable {
         0 => Ok(()),
         count => Err(fault(
@@ -83,8 +90,8 @@ pub(crate) async fn run(config_dir: PathBuf, args: &RecoverArgs) -> Result<()> {
     }
 }
 
-/// Creates the primary store, or reopens the one from an earlier attempt. Its ID is derived from that of the surviving
-/// store.
+/// Creates the primary store, or reopens the one from an earlier attempt. Its ID is the surviving store's ID plus one,
+/// so that a repeated run recognises it.
 fn primary_store(path: &Path, origin: StoreId) -> Result<DirStore> {
     let id = StoreId(u128::from_be_bytes(origin.0).wrapping_add(1).to_be_bytes());
     match DirStore::open_read_only(path) {
@@ -98,7 +105,8 @@ fn primary_store(path: &Path, origin: StoreId) -> Result<DirStore> {
 /// the number of damaged or unreadable objects.
 async fn copy(from: &Arc<dyn Store>, to: &DirStore) -> Result<u64> {
     let mut missing = Vec::new();
-    // Roots are listed before their packs, and copied after them.
+    // Root objects are listed before packs, so that the packs of every listed root are listed too. `missing` is
+    // consumed from its end, so the copies start in the reverse order.
     for area in [Area::Catalog, Area::Roots, Area::Packs, Area::Keys] {
         let (mut after, mut objects) = (None, Vec::new());
         loop {
@@ -156,6 +164,7 @@ async fn copy(from: &Arc<dyn Store>, to: &DirStore) -> Result<u64> {
         in_flight -= len;
         unreadable += u64::from(!is_intact?);
         done += len;
+        // True if this object took `done` past a multiple of `PROGRESS_BYTES`.
         if done % PROGRESS_BYTES < len {
             message!("{} of {}", bytes(done), bytes(total));
         }

@@ -32,7 +32,7 @@ use std::{
 };
 use tokio::signal::unix::{SignalKind, signal};
 
-/// Used unless `TMPDIR` is set. `/tmp` is often held in memory.
+/// The parent of temporary directories unless `TMPDIR` is set. `/tmp` is avoided, because it is often held in memory.
 const TEMPORARY_DIR: &str = "/var/tmp";
 
 /// The options that `restore` and `recover` share.
@@ -92,15 +92,17 @@ impl<'a> Request<'a> {
         Self { replay, ..self }
     }
 
-    /// Returns `None` if the snapshot is restored as files or as a PostgreSQL cluster.
+    /// Checks the options against the snapshot's source kind and builds its restorer. Returns `None` if the snapshot is
+    /// restored as files or as a PostgreSQL cluster.
     pub(in super::super) fn prepare(self, snapshot: &'a Snapshot) -> Result<Option<KindRestore<'a>>> {
         git::check_kind(self.git, snapshot.root().sealed.source_kind())?;
         let files = self.files;
-        let is_whole = files.paths.is_empty() && files.layout == RestoreLayout::Auto;
-        let Some(kind) = snapshot.root().sealed.source_kind().filter(|_| is_whole) else {
+        let is_whole_snapshot = files.paths.is_empty() && files.layout == RestoreLayout::Auto;
+        let Some(kind) = snapshot.root().sealed.source_kind().filter(|_| is_whole_snapshot) else {
             return redis::reject_options(self.server).map(|()| None);
         };
         let (restorer, agent_options): (Box<dyn Restorer>, _) = match kind.as_str() {
+            // With `--to`, the stored output is restored as ordinary files.
             holdfast_restore::command::KIND if self.to.is_some() => {
                 return redis::reject_options(self.server).map(|()| None);
             }
@@ -140,6 +142,7 @@ impl<'a> Request<'a> {
         };
         let mut recovery = request::recovery_options(self.target);
         if self.replay.is_some() {
+            // The Redis replay has consumed these two options, so they must not be rejected below.
             (recovery.at, recovery.latest) = (None, false);
         }
         let inapplicable = [
@@ -176,7 +179,8 @@ impl<'a> Request<'a> {
         }))
     }
 
-    /// Like [`Self::prepare`], but also accepts `--table` for a physical PostgreSQL backup.
+    /// Like [`Self::prepare`], but also accepts `--table` for a physical PostgreSQL backup, whose WAL is replayed up to
+    /// `recover_to`.
     pub(in super::super) async fn prepare_with_recovery(
         self,
         snapshot: &'a Snapshot,

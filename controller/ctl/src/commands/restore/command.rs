@@ -6,7 +6,8 @@ use crate::{
 };
 use holdfast_restore::command::{CommandLine, CommandRestorer, Invocation};
 
-/// Returns the restorer for this machine. An agent uses its own, with a command from `agent.toml`.
+/// Returns the restorer for this machine. With `--agent` it is only a placeholder: the agent builds its own restorer,
+/// with a command from `agent.toml`.
 pub(super) fn restorer(args: &ServerArgs, is_on_agent: bool) -> Result<CommandRestorer> {
     if args.keys.is_some() || args.database.is_some() || args.replace {
         return Err(invalid(

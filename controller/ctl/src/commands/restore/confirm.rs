@@ -28,6 +28,7 @@ pub(super) struct Origin {
     snapshot_host: String,
     /// The target host.
     host: String,
+    /// The agent that took the snapshot.
     #[serde(skip)]
     agent: String,
 }
@@ -73,7 +74,8 @@ pub(super) fn print_line(line: &str, format: Format) {
     }
 }
 
-/// Creates a channel that passes the restore plan from the restore's thread, which blocks until it is answered.
+/// Creates a callback that sends the restore plan to the returned receiver. The callback blocks the restore's thread
+/// until it is told whether to proceed.
 pub(super) fn channel() -> (OnPlan, mpsc::Receiver<(Plan, oneshot::Sender<bool>)>) {
     let (sender, receiver) = mpsc::channel(1);
     let on_plan = OnPlan::new(move |plan| {
@@ -90,8 +92,8 @@ pub(super) async fn approve(plan: &Plan, origin: &Origin, args: &FilesArgs, form
     } else {
         SHOWN_PATHS_MAX
     };
-    for (head, paths) in plan.sections(shown_paths, shown_paths) {
-        print_line(&format!("  {head}"), format);
+    for (heading, paths) in plan.sections(shown_paths, shown_paths) {
+        print_line(&format!("  {heading}"), format);
         paths
             .iter()
             .for_each(|path| print_line(&format!("      {path}"), format));
@@ -102,8 +104,8 @@ pub(super) async fn approve(plan: &Plan, origin: &Origin, args: &FilesArgs, form
         agent,
         ..
     } = origin;
-    let is_foreign = snapshot_host != host && !plan.is_target_empty;
-    if is_foreign {
+    let is_other_host = snapshot_host != host && !plan.is_target_empty;
+    if is_other_host {
         message!(
             "warning: these files are from {snapshot_host} but will be restored to this machine, {host}; use \
              --agent {agent} to restore them to their original host"
@@ -113,7 +115,7 @@ pub(super) async fn approve(plan: &Plan, origin: &Origin, args: &FilesArgs, form
         && stdin().is_terminal()
         && stdout().is_terminal()
         && stderr().is_terminal();
-    if args.dry_run || args.yes || !is_interactive || !(is_foreign || plan.is_risky()) {
+    if args.dry_run || args.yes || !is_interactive || !(is_other_host || plan.is_risky()) {
         return true;
     }
     output::report("Continue? [y/N] ");

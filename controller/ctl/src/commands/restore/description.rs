@@ -64,6 +64,7 @@ impl Description {
     pub(crate) fn of_job(job: &JobRow) -> Self {
         let stats = &job.stats;
         let has_result = matches!(job.state.as_str(), job_state::SUCCEEDED | job_state::PARTIAL);
+        // The agent reports the lines of its restore plan as findings with the subject "plan".
         let plan = job.findings.iter().filter(|finding| finding.what == "plan");
         let mut messages: Vec<String> = plan.map(|finding| shown(finding.why.as_bytes())).collect();
         messages.extend(

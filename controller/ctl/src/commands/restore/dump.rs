@@ -8,14 +8,15 @@ use holdfast_dump::{Server, ServerConfig, table::Triggers};
 use holdfast_restore::dump::{DumpRestorer, Options, bin_dirs};
 use std::path::PathBuf;
 
-/// The restorer for this machine. With `--agent`, `--into` is a section's name and is not parsed.
+/// Builds the restorer for this machine. With `--agent`, `--into` names a section of `agent.toml` and is not parsed as
+/// a connection string.
 pub(super) fn restorer(
     args: &DumpArgs,
-    shared: &ServerArgs,
+    server_args: &ServerArgs,
     target: &TargetArgs,
     is_on_agent: bool,
 ) -> Result<DumpRestorer> {
-    if shared.keys.is_some() || shared.server_program.is_some() || target.start {
+    if server_args.keys.is_some() || server_args.server_program.is_some() || target.start {
         return Err(invalid(
             "--keys, --server-program and --start do not apply to a restore into a PostgreSQL server",
         ));
@@ -27,17 +28,17 @@ pub(super) fn restorer(
             .map_err(io("resolve a path"))
     };
     let config = ServerConfig {
-        connection: shared.into.clone().unwrap_or_default(),
-        password_file: absolute(&shared.password_file)?,
-        tls_ca_file: absolute(&shared.tls_ca_file)?,
+        connection: server_args.into.clone().unwrap_or_default(),
+        password_file: absolute(&server_args.password_file)?,
+        tls_ca_file: absolute(&server_args.tls_ca_file)?,
         ..ServerConfig::default()
     };
-    // An unset shell variable must not select the local server.
+    // An empty `--into`, for example from an unset shell variable, must not select the local server.
     if config.connection.trim().is_empty() {
         return Err(invalid("--into requires a server"));
     }
     Ok(DumpRestorer {
-        options: options(args, shared),
+        options: options(args, server_args),
         condition: args.condition.clone(),
         into: (!is_on_agent)
             .then(|| Server::new(&config))
@@ -48,8 +49,8 @@ pub(super) fn restorer(
 }
 
 /// The options for an agent, as JSON.
-pub(super) fn agent_options(args: &DumpArgs, shared: &ServerArgs) -> Result<String> {
-    if shared.password_file.is_some() || shared.tls_ca_file.is_some() {
+pub(super) fn agent_options(args: &DumpArgs, server_args: &ServerArgs) -> Result<String> {
+    if server_args.password_file.is_some() || server_args.tls_ca_file.is_some() {
         return Err(
             invalid("--password-file and --tls-ca-file cannot be used with --agent")
                 .with_hint("set them in agent.toml on that host"),
@@ -61,15 +62,15 @@ pub(super) fn agent_options(args: &DumpArgs, shared: &ServerArgs) -> Result<Stri
                 .with_hint("run holdfastctl without --agent on a host that can reach the server"),
         );
     }
-    serde_json::to_string(&options(args, shared)).map_err(lift_display)
+    serde_json::to_string(&options(args, server_args)).map_err(lift_display)
 }
 
-fn options(args: &DumpArgs, shared: &ServerArgs) -> Options {
+fn options(args: &DumpArgs, server_args: &ServerArgs) -> Options {
     Options {
-        database: shared.database.clone(),
+        database: server_args.database.clone(),
         table: args.table.clone(),
         rename: args.rename.clone(),
-        replace: shared.replace,
+        replace: server_args.replace,
         globals: args.globals,
         no_owner: args.no_owner,
         jobs: args.jobs.map(usize::from),

@@ -55,13 +55,15 @@ pub(crate) async fn run(cluster: &Cluster, mut args: RestoreArgs) -> Result<()> 
     let (base, format) = (args.dir().to_path_buf(), args.output.output);
     let is_structured = matches!(format, Format::Json | Format::Yaml);
     if is_structured {
+        // Each member's report is captured as JSON and embedded in the group's report.
         args.output.output = Format::Json;
     }
     let (mut members, mut failures) = (Vec::new(), Vec::new());
     for (source, snapshot) in snapshots {
         let target = base.join(source.agent.as_str()).join(source.source.as_str());
         args.to = Some(target.clone());
-        // For PostgreSQL, a snapshot ID means the end of that backup, which matches the other members.
+        // For PostgreSQL, a snapshot ID restores the state at the end of that backup, without later WAL. That state is
+        // consistent with the other members of the run.
         let address = Address {
             source: source.clone(),
             at: At::Snapshot(snapshot),
@@ -80,7 +82,7 @@ pub(crate) async fn run(cluster: &Cluster, mut args: RestoreArgs) -> Result<()> 
             error: failure.as_ref().map(|failure| failure.message.clone()),
             report: serde_json::from_str(&report).ok(),
         });
-        // The remaining members are still useful, unless the user interrupted.
+        // Continue with the remaining members after a failure, unless the user interrupted the restore.
         if let Some(mut failure) = failure {
             failure.message = format!("{source}: {}", failure.message);
             if failure.kind == ErrorKind::Interrupted {
@@ -113,7 +115,8 @@ pub(crate) async fn run(cluster: &Cluster, mut args: RestoreArgs) -> Result<()> 
     )))
 }
 
-/// The run with that number, or the newest restorable one that had finished by `at`.
+/// Returns the group run with that number, or the newest restorable run that had finished by `at`. `runs` is ordered
+/// newest first.
 fn select<'r>(
     name: &Name,
     runs: &'r [GroupRunRow],
@@ -125,6 +128,7 @@ fn select<'r>(
             number.is_none_or(|number| run.number == number) && at.is_none_or(|at| run.finished_millis <= at)
         })
     };
+    // The newest unrestorable run that the user may have expected. Unfinished runs count only if requested by number.
     let skipped = candidates().take_while(|run| !run.is_restorable()).find(|run| {
         number.is_some()
             || (run.state != group_run_state::RUNNING && (at.is_none() || run.finished_millis > 0))
@@ -154,8 +158,8 @@ fn select<'r>(
     Ok(run)
 }
 
-/// Opens every snapshot before anything is written. This also verifies their origin. A restore by snapshot ID would
-/// skip that check, but here the controller chose the IDs and not the user.
+/// Opens every snapshot before anything is written, which also verifies its origin. A restore by snapshot ID skips the
+/// origin check, because it trusts the user's choice. Here the controller chose the IDs.
 async fn check_snapshots(
     cluster: &Cluster,
     run: &GroupRunRow,

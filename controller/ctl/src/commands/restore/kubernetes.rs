@@ -14,20 +14,25 @@ use std::collections::BTreeMap;
 /// The restorer for this machine, and the options for an agent as JSON.
 pub(super) fn restorer(
     args: &KubernetesArgs,
-    shared: &ServerArgs,
+    server_args: &ServerArgs,
 ) -> Result<(Box<dyn Restorer>, Result<String>)> {
-    let files = [&shared.password_file, &shared.tls_ca_file, &shared.server_program];
-    if shared.keys.is_some() || shared.database.is_some() || files.iter().any(|file| file.is_some()) {
+    let files = [
+        &server_args.password_file,
+        &server_args.tls_ca_file,
+        &server_args.server_program,
+    ];
+    if server_args.keys.is_some() || server_args.database.is_some() || files.iter().any(|file| file.is_some())
+    {
         return Err(invalid(
             "--keys, --database, --password-file, --tls-ca-file and --server-program do not apply to a Kubernetes snapshot",
         ));
     }
-    let Some(kubeconfig) = shared.into.as_deref().filter(|path| !path.is_empty()) else {
+    let Some(kubeconfig) = server_args.into.as_deref().filter(|path| !path.is_empty()) else {
         return Err(invalid(
             "a Kubernetes snapshot requires --into KUBECONFIG or --to DIRECTORY",
         ));
     };
-    let options = options(args, shared)?;
+    let options = options(args, server_args)?;
     let for_agent = match args.kube_context {
         Some(_) => Err(invalid("--kube-context cannot be used with --agent")
             .with_hint("set `context` in agent.toml on that host")),
@@ -45,7 +50,7 @@ pub(super) fn restorer(
     Ok((Box::new(restorer), for_agent))
 }
 
-fn options(args: &KubernetesArgs, shared: &ServerArgs) -> Result<Options> {
+fn options(args: &KubernetesArgs, server_args: &ServerArgs) -> Result<Options> {
     let mut map_namespaces = BTreeMap::new();
     for pair in &args.map_namespaces {
         let (old, new) = (pair.split_once('='))
@@ -62,7 +67,7 @@ fn options(args: &KubernetesArgs, shared: &ServerArgs) -> Result<Options> {
         existing: match args.existing {
             Some(ExistingPolicy::Replace) => Existing::Replace,
             Some(ExistingPolicy::Fail) => Existing::Fail,
-            None if shared.replace => Existing::Replace,
+            None if server_args.replace => Existing::Replace,
             Some(ExistingPolicy::Skip) | None => Existing::Skip,
         },
         status: args.restore_status,

@@ -26,6 +26,7 @@ pub(super) async fn run(
         return finish(finished, format);
     }
     let has_succeeded = finished.state == job_state::SUCCEEDED;
+    // The agent reports the lines of its restore plan as findings with the subject "plan".
     for finding in finished.findings.iter().filter(|finding| finding.what == "plan") {
         super::confirm::print_line(
             &format!("  {}", holdfast_restore::shown(finding.why.as_bytes())),
@@ -71,7 +72,7 @@ pub(in super::super) fn finish(job: JobRow, format: Format) -> Result<()> {
     outcome
 }
 
-/// Adds what an operator must know about a restored cluster to `lines`, and returns the outcome.
+/// Adds the notes and warnings about a restored PostgreSQL cluster to `lines`, and returns the outcome.
 pub(super) fn describe_cluster(
     job: &JobRow,
     cluster: &ClusterReportRow,
@@ -100,7 +101,8 @@ pub(super) fn describe_cluster(
     outcome
 }
 
-/// Returns notes on the differences between the restored files and the snapshot.
+/// Returns notes on the differences between the restored files and the snapshot. They are the job's findings, except
+/// those with the subject (`what`) "plan", which are the lines of the restore plan.
 pub(super) fn notes(job: &JobRow) -> Vec<String> {
     let (owners, others): (Vec<_>, Vec<_>) = job.findings.iter().partition(|finding| finding.what == "owner");
     let mut lines = owners::notes(&owners.iter().map(|finding| &finding.why).collect::<Vec<_>>());
@@ -153,7 +155,8 @@ mod tests {
             })
         };
         assert!(outcome_of("succeeded", "", 0, report(true, 0)).is_ok());
-        for (state, kind, unreadable, report, code) in [
+        // Exit codes: 1 general failure, 3 partial, 11 conflict, 12 denied, 130 interrupted.
+        for (state, kind, unreadable, report, exit_code) in [
             ("partial", "partial", 0, report(true, 4), 3),
             ("partial", "partial", 2, report(false, 0), 3),
             ("succeeded", "", 0, report(false, 0), 1),
@@ -164,7 +167,7 @@ mod tests {
             ("interrupted", "interrupted", 0, None, 130),
         ] {
             let fault = outcome_of(state, kind, unreadable, report).unwrap_err();
-            assert_eq!(fault.kind.exit_code(), code, "{state} {kind}: {fault}");
+            assert_eq!(fault.kind.exit_code(), exit_code, "{state} {kind}: {fault}");
         }
     }
 }

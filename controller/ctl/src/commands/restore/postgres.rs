@@ -22,7 +22,8 @@ use std::{
 
 /// Interval between progress messages while the server replays WAL.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
-/// The interval while replay does not advance, because the server may be waiting for an operator.
+/// Interval between progress messages while replay does not advance. It is longer, because the server may be waiting
+/// for an operator.
 const STALLED_PROGRESS_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Formats a note about a restored cluster, with its advice.
@@ -41,6 +42,7 @@ pub(crate) async fn start(cluster: &mut ClusterReportRow, start: Start, stop: Ar
     }
     let dir = start.dir.clone();
     let stopping = Arc::clone(&stop);
+    // The time and the LSN of the last progress message.
     let mut last_report = (Instant::now(), None);
     let starting = tokio::task::spawn_blocking(move || {
         postgres::start(&start, |lsn| {
@@ -64,6 +66,7 @@ pub(crate) async fn start(cluster: &mut ClusterReportRow, start: Start, stop: Ar
             starting.await
         }
     };
+    // The outer error is a failure of the blocking task; the inner one is a failure to start the server.
     let started = started.map_err(|error| fault(ErrorKind::Internal, error.to_string()))?;
     let started = started.map_err(|error| match error {
         // Replace the usual hint for an interrupted restore: this restore is complete, and the server keeps running.

@@ -12,17 +12,18 @@ use holdfast_restore::shown;
 const DAMAGED_SHOWN: usize = 100;
 
 /// Prints the description on standard error and returns the outcome.
-pub(super) fn finish(cluster: &ClusterReportRow, problems: u64, dry_run: bool) -> Result<()> {
+pub(super) fn finish(cluster: &ClusterReportRow, failed_paths: u64, dry_run: bool) -> Result<()> {
     let mut lines = Vec::new();
-    let outcome = describe(cluster, problems, dry_run, &mut lines);
+    let outcome = describe(cluster, failed_paths, dry_run, &mut lines);
     crate::report::lines(&lines);
     outcome
 }
 
-/// Appends the notes and warnings for the operator to `lines`, and returns the outcome.
+/// Appends the notes and warnings for the operator to `lines`, and returns the outcome. `failed_paths` is the number of
+/// paths that could not be restored.
 pub(super) fn describe(
     cluster: &ClusterReportRow,
-    problems: u64,
+    failed_paths: u64,
     dry_run: bool,
     lines: &mut Vec<String>,
 ) -> Result<()> {
@@ -38,10 +39,10 @@ pub(super) fn describe(
             count_of(cluster.damaged_count - printed, "more block")
         ));
     }
-    if problems > 0 {
+    if failed_paths > 0 {
         let message = format!(
             "{} could not be restored, so global/pg_control was not written and the server cannot start",
-            count_of(problems, "path")
+            count_of(failed_paths, "path")
         );
         return Err(fault(ErrorKind::Partial, message)
             .with_hint("fix the cause and repeat the command with --in-place, or choose another snapshot"));
@@ -128,7 +129,8 @@ pub(super) fn describe_preserved_wal(cluster: &ClusterReportRow, lines: &mut Vec
     }
 }
 
-/// Reports WAL of the replaced cluster that is missing from the archive.
+/// Reports WAL of the replaced cluster that is missing from the archive. `taken_over` lists the WAL files that the
+/// recovery uses, and `left_aside` those that it does not.
 fn describe_unarchived_wal(recovery: &RecoveryRow, preserved_dir: Option<&str>, lines: &mut Vec<String>) {
     let location = preserved_dir.unwrap_or("its preserved pg_wal");
     if !recovery.taken_over.is_empty() {
@@ -173,9 +175,9 @@ mod tests {
         let damaged = finish(&cluster(true, 4), 0, false).unwrap_err();
         assert_eq!(damaged.kind.exit_code(), 3);
         assert!(damaged.message.contains("4 blocks"), "{damaged}");
-        let gaps = finish(&cluster(false, 0), 2, false).unwrap_err();
-        assert_eq!(gaps.kind.exit_code(), 3);
-        assert!(gaps.message.contains("the server cannot start"), "{gaps}");
+        let partial = finish(&cluster(false, 0), 2, false).unwrap_err();
+        assert_eq!(partial.kind.exit_code(), 3);
+        assert!(partial.message.contains("the server cannot start"), "{partial}");
         let unfinished = finish(&cluster(false, 0), 0, false).unwrap_err();
         assert_ne!(unfinished.kind.exit_code(), 0);
     }

@@ -61,7 +61,7 @@ pub(super) fn agent_options(
     serde_json::to_string(&options(args, target, replay)?).map_err(lift_display)
 }
 
-/// Fails if Redis options were given for another type of restore.
+/// Rejects `--into`, `--server-program` and `--into-command`. Called for restores that write to a directory.
 pub(super) fn reject_options(args: &ServerArgs) -> Result<()> {
     if args.into.is_some() || args.server_program.is_some() {
         return Err(invalid(

@@ -13,7 +13,9 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use std::{path::Path, sync::Arc};
 
-/// The result of a restore, in its stable JSON form.
+/// The result of a restore, in its stable JSON form. The counters are those of `RestoreReport`: `bytes_kept` already
+/// matched, the other `*_kept` fields count entries left unchanged, and the `*_left` fields count paths whose metadata
+/// was not restored.
 #[derive(Debug, Serialize)]
 struct RestoreOutput {
     dry_run: bool,

@@ -32,7 +32,7 @@ impl From<v1::StandbyStatus> for Standby {
 }
 
 impl Standby {
-    /// Its line in the text output.
+    /// Formats the standby's line of the text output.
     pub(super) fn line(&self) -> String {
         let lag = match (self.lag_bytes, self.lag_ms) {
             (Some(0), _) => ", no lag".into(),

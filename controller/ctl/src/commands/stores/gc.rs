@@ -12,6 +12,7 @@ use serde::Serialize;
 #[derive(Serialize)]
 struct GcReport {
     dry_run: bool,
+    /// Deleted snapshots that were removed permanently.
     snapshots_forgotten: u64,
     packs_kept: u64,
     packs_deleted: u64,
@@ -19,7 +20,9 @@ struct GcReport {
     bytes_freed: u64,
     chunks_live: u64,
     chunks_dead: u64,
+    /// Snapshots and WAL pages that are in the store but not in the catalog.
     unknown_roots: u64,
+    /// Snapshots that were deleted too recently to be removed. All can be removed after `too_new_until`.
     snapshots_too_new: u64,
     too_new_until: Option<String>,
 }

@@ -19,14 +19,16 @@ use holdfast_proto::v1;
 use holdfast_restore::{Cause, OfflineRepository, RecoveredVault};
 use serde::Serialize;
 
-/// Maximum number of bytes of the old catalog in one message. `PART_ROOTS` is the limit for roots.
+/// Maximum number of bytes of the old catalog in one request message.
 const PART_BYTES: usize = limits::MESSAGE_MAX / 2;
+/// Maximum number of root objects in one request message.
 const PART_ROOTS: usize = PART_BYTES / limits::ROOT_MAX;
 
 #[derive(Serialize)]
 struct Report<'a> {
     snapshots: u64,
     journal_pages: u64,
+    /// Snapshots and WAL pages that were not imported.
     left: u64,
     agents_to_join: &'a [String],
     sources_to_apply: &'a [String],
@@ -38,16 +40,17 @@ struct Report<'a> {
 
 pub(crate) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
     let kit = RecoveryKit::load(&args.kit).map_err(lift)?;
-    let (recovery, store) = recover::open(&args.from, args.credentials.as_deref(), &kit).await?;
-    check_store(cluster, store).await?;
-    let gaps = recovery.missing_roots();
-    if recovery.vaults().next().is_none()
-        || recovery
+    let (repository, store_id) = recover::open(&args.from, args.credentials.as_deref(), &kit).await?;
+    check_store(cluster, store_id).await?;
+    let gaps = repository.missing_roots();
+    // Even `--accept-loss` does not permit an import without keys or with unreadable objects.
+    if repository.vaults().next().is_none()
+        || repository
             .refused()
             .iter()
             .any(|refused| refused.cause == Cause::Unreadable)
     {
-        findings::verdict(recovery.refused(), &gaps)?;
+        findings::verdict(repository.refused(), &gaps)?;
         return Err(fault(
             ErrorKind::NotFound,
             "the store has no keys, so there is nothing to import",
@@ -57,9 +60,9 @@ pub(crate) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
         findings::verdict(&[], &gaps).map_err(|fault| fault.with_hint("nothing was imported; complete the store from another copy, or use --accept-loss to discard the missing snapshots and their holds"))?;
     }
     let vaults_before = get::vaults(cluster).await?;
-    let (mut parts, skipped) = parts(cluster, &recovery, &kit).await?;
+    let (mut parts, skipped) = parts(cluster, &repository, &kit).await?;
     parts.push(v1::TakeOverRequest {
-        store: bytes_of(store.as_bytes()),
+        store: bytes_of(store_id.as_bytes()),
         ..v1::TakeOverRequest::default()
     });
     let imported = cluster
@@ -78,7 +81,7 @@ pub(crate) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
     for reason in &imported.reasons {
         message!("warning: {reason}");
     }
-    for vault in recovery.vaults() {
+    for vault in repository.vaults() {
         let (id, epoch) = (vault.keys.vault(), vault.keys.current_epoch());
         if let Some(known) = vaults_before
             .iter()
@@ -112,8 +115,8 @@ pub(crate) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
         known_journal_pages: imported.known_pages,
     };
     output::report_as(&report, args.output.output, || report.text())?;
-    // The old kit cannot open objects that this cluster wrote, which is not a finding.
-    let refused: Vec<_> = recovery
+    // The old kit cannot open objects that this cluster wrote. That is expected, and is not reported as a problem.
+    let refused: Vec<_> = repository
         .refused()
         .iter()
         .filter(|refused| refused.cause != Cause::OtherKit)
@@ -143,16 +146,17 @@ async fn check_store(cluster: &Cluster, id: StoreId) -> Result<()> {
     ))
 }
 
-/// Builds the request messages. Also returns the number of roots that were skipped.
+/// Builds the messages of the takeover request: the old catalog, then each vault's keys and root objects. Also returns
+/// the number of root objects that were skipped because their vault's name is taken.
 pub(crate) async fn parts(
     cluster: &Cluster,
-    recovery: &OfflineRepository,
+    repository: &OfflineRepository,
     kit: &RecoveryKit,
 ) -> Result<(Vec<v1::TakeOverRequest>, u64)> {
     let context = &cluster.context;
     let (known, agents) = (get::vaults(cluster).await?, get::agents(cluster).await?);
     let empty = v1::TakeOverRequest::default;
-    let records = recovery.catalog_records(kit).await.map_err(lift)?;
+    let records = repository.catalog_records(kit).await.map_err(lift)?;
     let mut parts: Vec<_> = records
         .chunks(PART_BYTES)
         .map(|part| v1::TakeOverRequest {
@@ -161,9 +165,9 @@ pub(crate) async fn parts(
         })
         .collect();
     let mut skipped = 0;
-    for vault in recovery.vaults() {
+    for vault in repository.vaults() {
         let (id, name) = (vault.keys.vault(), name_of(vault)?);
-        let roots = recovery.found_roots(&vault.keys).await.map_err(lift)?;
+        let roots = repository.found_roots(&vault.keys).await.map_err(lift)?;
         if known
             .iter()
             .any(|known| known.id != id && known.name == name.as_str())
@@ -179,18 +183,19 @@ pub(crate) async fn parts(
             .find(|known| known.id == id)
             .and_then(|known| context.newest_keys(known));
         let key_object = match existing_keys {
+            // Keep this cluster's key object if it already has the newest epoch. Otherwise seal the imported keys.
             Some((.., object)) if holdfast_net::sealed::epoch(object) >= vault.keys.current_epoch() => {
                 object.to_vec()
             }
             existing_keys => {
-                let number = vault
+                let latest_number = vault
                     .number
                     .max(existing_keys.map_or(0, |(header, ..)| header.number));
                 context.keep_keys(&vault.keys)?;
-                context.seal_keys(&vault.keys, &name, number.saturating_add(1))?
+                context.seal_keys(&vault.keys, &name, latest_number.saturating_add(1))?
             }
         };
-        for agent in recovery.agents(id) {
+        for agent in repository.agents(id) {
             let is_new = agents.iter().all(|known| known.name != agent.as_str());
             context.note_vault(id, &name, is_new.then_some(agent))?;
         }

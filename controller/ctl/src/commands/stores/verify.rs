@@ -23,7 +23,7 @@ use std::{
     sync::{Arc, atomic::AtomicBool},
 };
 
-/// Findings beyond this are counted but not listed.
+/// Maximum number of findings that are listed. Further findings are only counted.
 const FINDINGS_LISTED: usize = 10_000;
 
 /// The result of a verification.
@@ -72,28 +72,28 @@ impl Report {
         }
     }
 
-    /// Adds the result for one snapshot or journal page. `object` formats a path for a finding, and `snapshots` are the
-    /// affected snapshots.
+    /// Adds the result for one snapshot or journal page. `describe_path` turns a damaged path into a finding's
+    /// `object`, and `snapshots` are the affected snapshots.
     fn add_result(
         &mut self,
-        found: VerifyReport,
-        object: impl Fn(&str) -> String,
+        result: VerifyReport,
+        describe_path: impl Fn(&str) -> String,
         snapshots: &[SnapshotId],
         format: Format,
     ) {
-        self.nodes += found.nodes;
-        self.chunks += found.chunks;
-        self.chunk_bytes += found.bytes;
-        let listed = found.findings.listed.len() as u64;
-        for Problem { path, reason, .. } in found.findings.listed {
+        self.nodes += result.nodes;
+        self.chunks += result.chunks;
+        self.chunk_bytes += result.bytes;
+        let listed = result.findings.listed.len() as u64;
+        for Problem { path, reason, .. } in result.findings.listed {
             let finding = Finding {
-                object: object(&shown(&path)),
+                object: describe_path(&shown(&path)),
                 problem: reason,
                 snapshots: snapshots.to_vec(),
             };
             self.add(finding, format);
         }
-        self.findings_count += found.findings.count.saturating_sub(listed);
+        self.findings_count += result.findings.count.saturating_sub(listed);
     }
 }
 
@@ -110,6 +110,7 @@ pub(crate) async fn run(
     verify_snapshots(cluster, source, read_data, format, &mut report).await?;
     verify_journals(cluster, source, read_data, format, &mut report).await?;
     output::report_as(&report, format, || text(&report, read_data))?;
+    // A finding whose object is a controller means that the member could not be verified, not that data is damaged.
     match report.findings_count {
         0 if source.is_some() && !report.without_keys.is_empty() => Err(fault(
             ErrorKind::Denied,
@@ -156,21 +157,21 @@ fn text(report: &Report, read_data: bool) -> String {
     } else {
         "structure only; --read-data reads every byte"
     };
-    let mut copies: String = report.copies.iter().map(|note| format!("{note}\n")).collect();
+    let mut notes: String = report.copies.iter().map(|note| format!("{note}\n")).collect();
     if !report.without_keys.is_empty() {
-        copies.push_str(&format!(
+        notes.push_str(&format!(
             "did not open the backups of {}: this user has no keys for them\n",
             count_of(report.without_keys.len(), "source")
         ));
     }
     if report.healed > 0 {
-        copies.push_str(&format!(
+        notes.push_str(&format!(
             "repaired {} from another store\n",
             count_of(report.healed, "damaged or missing object")
         ));
     }
     format!(
-        "{copies}{} ({}), {}, {}, {}: {}, {} ({}); {depth}: {}\n",
+        "{notes}{} ({}), {}, {}, {}: {}, {} ({}); {depth}: {}\n",
         count_of(report.packs, "pack"),
         bytes(report.pack_bytes),
         count_of(report.objects, "other object"),
@@ -321,6 +322,7 @@ async fn verify_journals(
             continue;
         }
         let verifier = Verifier::new(read_data, Arc::clone(&progress), Arc::default());
+        // Collect the files of the current journal generation (`None`) and of all closed generations.
         let mut files = get::journal(cluster, &row.name, None).await?.files;
         let closed = get::journal_summary(cluster, &row.name).await?.closed;
         let closed: Vec<Generation> = closed
@@ -397,8 +399,8 @@ async fn verify_snapshot(
     format: Format,
 ) -> Result<()> {
     let snapshot = opener.open(row).await?;
-    let found = verifier.verify(&snapshot).await.map_err(lift)?;
+    let result = verifier.verify(&snapshot).await.map_err(lift)?;
     let object = |path: &str| format!("{}@{} {path}", row.source, row.id);
-    report.add_result(found, object, &[row.id], format);
+    report.add_result(result, object, &[row.id], format);
     Ok(())
 }

@@ -38,7 +38,7 @@ pub(super) async fn file(page: Page, Query(location): Query<Location>) -> Reply 
     })?;
     let cluster = page.cluster().for_request();
     let row = location.resolve(&cluster).await?;
-    // Separate connections, so that a stalled download does not delay pages.
+    // Open separate connections, so that a stalled download does not delay other pages.
     let snapshot = location::open(&cluster, &Opener::new(&cluster).await?, &row).await?;
     let path = location.path();
     let EntryKind::File { size, .. } = snapshot.lookup(&path).await.map_err(lift)?.entry.kind else {
@@ -66,7 +66,7 @@ pub(super) async fn file(page: Page, Query(location): Query<Location>) -> Reply 
             let _ = sender.send(Err(fault)).await;
         }
     });
-    // An early failure becomes an error page.
+    // Wait for the first piece before responding, so that an early failure becomes an error page.
     let first = receiver.recv().await.transpose()?;
     let rest = stream::poll_fn(move |context| receiver.poll_recv(context));
     let pieces = stream::iter(first.map(Ok)).chain(rest);
@@ -79,7 +79,8 @@ pub(super) async fn file(page: Page, Query(location): Query<Location>) -> Reply 
     Ok((headers, body).into_response())
 }
 
-/// The header of RFC 6266. Control characters and direction overrides are spelled out, so that they cannot disguise the extension.
+/// Builds the `Content-Disposition` header (RFC 6266). Control characters and direction overrides in the name are
+/// escaped, so that they cannot disguise the extension.
 fn disposition(name: &[u8]) -> String {
     let name = shown(name).replace('\\', "_");
     let ascii = name.replace(|c: char| !c.is_ascii_alphanumeric() && !"-. ".contains(c), "_");
@@ -106,6 +107,7 @@ impl PieceWriter {
 
 impl Write for PieceWriter {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        // Fail before buffering anything that exceeds the declared length.
         let left = self.remaining.checked_sub(bytes.len() as u64);
         left.ok_or_else(|| io::Error::other("the content is longer than the file's recorded size"))?;
         if self.pending.len() == PIECE_LEN && !bytes.is_empty() {

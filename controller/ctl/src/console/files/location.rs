@@ -1,4 +1,5 @@
-//! The parameters that identify a path in a snapshot, and the template values that the data pages share.
+//! The query parameters that identify a path in a snapshot, and the template values shared by the pages that read
+//! snapshots.
 
 use crate::{
     address::{Address, At, snapshot_id},
@@ -18,7 +19,7 @@ use serde::Deserialize;
 /// Maximum number of snapshots in a selector. The source's page links to older ones.
 const CHOICES_MAX: u32 = 500;
 
-/// The query of a data page.
+/// The query parameters of the pages that read a snapshot.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(in super::super) struct Location {
@@ -50,7 +51,7 @@ impl Location {
     }
 }
 
-/// A source's snapshot with this ID, or its latest one if the ID is empty.
+/// Returns the address of a source's snapshot with this ID, or of its latest snapshot if the ID is empty.
 pub(in super::super) fn address(source: &str, snapshot: &str) -> Result<Address> {
     Ok(Address {
         source: source.parse().map_err(lift_display)?,
@@ -101,7 +102,7 @@ pub(super) fn path_in_query(path: &[u8]) -> String {
     percent_encode(encode_path(path).as_bytes(), NON_ALPHANUMERIC).to_string()
 }
 
-/// The part of a query that identifies a snapshot. Names and IDs need no encoding.
+/// Returns the query parameters that identify a snapshot. Names and IDs need no encoding.
 pub(super) fn scope(row: &SnapshotRow) -> String {
     format!("source={}&snapshot={}", row.source, row.id)
 }
@@ -140,7 +141,7 @@ pub(in super::super) fn snapshot_view(row: &SnapshotRow) -> Value {
     }
 }
 
-/// The newest snapshots of the source, and `current` even if it is older.
+/// Returns the entries of the snapshot selector: the newest snapshots of the source, and `current` even if it is older.
 pub(in super::super) async fn choices(cluster: &Cluster, current: &SnapshotRow) -> Result<Value> {
     let mut rows = cluster
         .newest_snapshots(Some(&current.source), CHOICES_MAX)
@@ -152,12 +153,12 @@ pub(in super::super) async fn choices(cluster: &Cluster, current: &SnapshotRow) 
     Ok(rows.iter().map(snapshot_view).collect())
 }
 
-/// The components of a path, each with the path that ends in it.
+/// Returns the breadcrumbs of a path: each component, with the path up to and including it.
 pub(super) fn crumbs(path: &[u8]) -> Value {
-    let mut above = b"/".to_vec();
+    let mut prefix = b"/".to_vec();
     let crumbs = names(path).into_iter().map(|name| {
-        above = join_path(&above, &name);
-        context! { name => shown(&name), key => encode_path(&above) }
+        prefix = join_path(&prefix, &name);
+        context! { name => shown(&name), key => encode_path(&prefix) }
     });
     crumbs.collect()
 }

@@ -33,7 +33,7 @@ static SEARCHES: Semaphore = Semaphore::const_new(2);
 
 /// The matches in one page of a source's snapshots.
 struct SearchResult {
-    /// Newest first.
+    /// The searched snapshots, newest first. `Version::snapshots` holds indexes into this list.
     rows: Vec<SnapshotRow>,
     matches: Matches,
     /// The template values that describe the extent of the search.
@@ -54,6 +54,7 @@ pub(super) async fn names(page: Page, Query(location): Query<Location>) -> Reply
         let newest = &versions[0];
         context! {
             versions => versions.len(),
+            // The path is missing from the newest snapshot, which is index 0 of the first page.
             is_missing => location.page_number() == 1 && newest.snapshots.first() != Some(&0),
             ..searched.version_view(newest)
         }
@@ -70,6 +71,7 @@ pub(super) async fn names(page: Page, Query(location): Query<Location>) -> Reply
 
 pub(super) async fn versions(page: Page, Query(location): Query<Location>) -> Reply {
     let path = location.path();
+    // Escape the wildcard characters, so that the pattern matches the path literally.
     let mut pattern = Vec::new();
     for &byte in &path {
         if matches!(byte, b'*' | b'?' | b'\\') {
@@ -78,7 +80,7 @@ pub(super) async fn versions(page: Page, Query(location): Query<Location>) -> Re
         pattern.push(byte);
     }
     let searched = run(&page, &location, find::Query::new(&pattern)).await?;
-    let browsed = searched
+    let browsed_index = searched
         .rows
         .iter()
         .position(|row| row.id.to_string() == location.snapshot);
@@ -91,7 +93,7 @@ pub(super) async fn versions(page: Page, Query(location): Query<Location>) -> Re
     versions.sort_by_key(|version| version.snapshots.first().copied());
     let versions = versions.into_iter().map(|version| {
         context! {
-            is_browsed => browsed.is_some_and(|index| version.snapshots.contains(&index)),
+            is_browsed => browsed_index.is_some_and(|index| version.snapshots.contains(&index)),
             ..searched.version_view(version)
         }
     });

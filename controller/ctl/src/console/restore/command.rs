@@ -6,7 +6,8 @@ use holdfast_restore::shown;
 use minijinja::{Value, context};
 use std::{ffi::OsStr, fmt::Write as _, os::unix::ffi::OsStrExt as _};
 
-/// The command that performs a planned restore, with its snapshot pinned. It covers the options that the form offers.
+/// Returns the `holdfastctl` command that performs a planned restore, with the snapshot's explicit ID. It covers the
+/// options that the form offers.
 pub(super) fn equivalent(cluster: &Cluster, request: &RestoreRequest, plan: &RestorePlan) -> String {
     let (files, recovery) = (&request.files, &request.recovery);
     let mut command = format!("{} restore {}@{}", program(cluster), plan.source, plan.snapshot);
@@ -107,6 +108,7 @@ pub(super) fn for_kind(cluster: &Cluster, kind: &str, row: &SnapshotRow, point: 
     variants.collect()
 }
 
+/// The start of every command: `holdfastctl`, with `--config-dir` unless the default directory is in use.
 fn program(cluster: &Cluster) -> String {
     let dir = &cluster.context.dir;
     if context::directory(None).is_ok_and(|default| default == *dir) {
@@ -116,7 +118,8 @@ fn program(cluster: &Cluster) -> String {
     format!("holdfastctl --config-dir {}", quote(dir.as_ref()))
 }
 
-/// One shell word. Bytes that would be invisible, reordered or lost in a web page are written as escapes in `$'…'`.
+/// Quotes `word` as one shell word. Bytes that would be invisible, reordered or lost in a web page are written as
+/// escapes in `$'…'`.
 fn quote(word: &OsStr) -> String {
     let bytes = word.as_bytes();
     let is_plain = |byte: &u8| byte.is_ascii_alphanumeric() || b"/._-:@+,".contains(byte);

@@ -29,7 +29,8 @@ use std::{
 
 /// Seconds between reloads of a restore that is in progress.
 const REFRESH_SECONDS: u32 = 2;
-/// How long the console waits for an interrupted restore before it exits. A restore also survives being killed.
+/// How long the console waits for an interrupted restore before it exits. Exiting earlier is safe, because a killed
+/// restore can be resumed.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 const STOP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -88,6 +89,8 @@ pub(in super::super) async fn stop(runs: &Runs) {
     }
 }
 
+/// Runs a restore on this machine. It is refused if it would replace other files than the `previewed` restore plan
+/// showed.
 async fn restore_here(
     restore: &LocalRestore,
     previewed: Option<Plan>,
@@ -128,12 +131,13 @@ async fn restore_here(
     Ok(description)
 }
 
-/// Whether two plans replace the same existing files, as far as plans list them.
+/// Whether two restore plans replace or delete the same existing files. Long path lists are truncated, and then only
+/// their counts and sizes are compared.
 fn replaces_the_same(previewed: &Plan, current: &Plan) -> bool {
     let key = |paths: &Paths| {
         let mut listed = paths.listed.clone();
         listed.sort_unstable();
-        // A truncated list depends on the order of the walk.
+        // A truncated list is left out, because its content depends on the order of the walk.
         (
             paths.count,
             paths.bytes,
@@ -159,7 +163,7 @@ pub(super) async fn cancel(cluster: &Cluster, state: State) -> Result<()> {
     Ok(())
 }
 
-/// The template values of a state.
+/// Returns the template values for a restore in this state.
 pub(super) async fn view(cluster: &Cluster, state: State) -> Value {
     match state {
         State::Previewed(..) => context! { state => "preview" },

@@ -32,13 +32,13 @@ pub(super) struct Fields {
     /// Empty for this machine.
     agent: String,
     to: String,
-    /// `direct` omits the leading path.
+    /// `direct` restores the selected path directly into the target, without its parent directories.
     layout: String,
     /// What happens to existing files: `refuse`, `only-missing`, `keep-newer` or `replace`.
     existing: String,
     as_files: String,
     dry_run: String,
-    /// The PostgreSQL target: `latest`, `time` or `backup`.
+    /// The PostgreSQL recovery target: `latest`, `time` (given in `at`) or `backup` (the end of the backup).
     until: String,
     at: String,
     tablespaces: String,
@@ -113,7 +113,8 @@ impl Fields {
             ("time", "") => return Err(invalid("Enter the time to recover to.")),
             ("time" | "", time) => Some(time.to_owned()).filter(|time| !time.is_empty()),
             ("latest" | "backup", "") => None,
-            // Ignoring the time could recover the very mistake that the user wants to undo.
+            // Refuse rather than ignore the time: replay could otherwise repeat the mistake that the user wants to
+            // undo.
             ("latest" | "backup", _) => {
                 return Err(
                     invalid("A time is entered, but another recovery target is selected.")
@@ -137,7 +138,8 @@ impl Fields {
         };
         Ok(RecoveryOptions {
             at,
-            // Without a snapshot this is the default, which also accepts a source that has no archived WAL.
+            // Set `latest` only if a snapshot is named. Otherwise replay to the end is the default, and the default
+            // also accepts a source that has no archived WAL.
             latest: self.until == "latest" && snapshot != At::Latest,
             accept_loss: !self.accept_loss.is_empty(),
             start,
@@ -147,8 +149,8 @@ impl Fields {
     }
 }
 
-/// Whether the snapshot is of a continuous Redis source, whose later writes are not in its files. An unreadable manifest must
-/// not prevent a restore of those files.
+/// Whether the snapshot belongs to a continuous Redis source, whose later writes are not in the snapshot's files.
+/// Returns `false` for an unreadable manifest, which must not prevent a restore of those files.
 pub(super) async fn has_stream(snapshot: &Snapshot) -> bool {
     position_of(snapshot)
         .await
@@ -165,6 +167,7 @@ pub(super) async fn view(cluster: &Cluster, mut fields: Fields) -> Result<Value>
         None if fields.as_files.is_empty() => Backup::find(&snapshot).await.map_err(lift)?,
         _ => None,
     };
+    // For files, fix the snapshot now. For PostgreSQL, derive the default recovery target from the query.
     if backup.is_none() {
         if address.at == At::Latest && !fields.at.is_empty() {
             address.at = parse_at(&fields.at)?;
@@ -185,7 +188,8 @@ pub(super) async fn view(cluster: &Cluster, mut fields: Fields) -> Result<Value>
         Err(fault) => return Err(fault),
     };
     let kind = snapshot.root().sealed.source_kind().map(ToString::to_string);
-    // The command line replays a Redis stream only if no snapshot is named. An older base can have one, too.
+    // `holdfastctl restore` replays a Redis stream only if no snapshot is named. Every unnamed Redis snapshot is
+    // treated as continuous here, because an older base snapshot may have a stream even if this one has none.
     let point = match fields.at.as_str() {
         _ if is_named || kind.as_deref() != Some(holdfast_redis::KIND) => Point::Snapshot,
         "" => Point::Latest,

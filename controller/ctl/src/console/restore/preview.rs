@@ -1,4 +1,4 @@
-//! Plans a restore and describes the plan. Nothing is written.
+//! Builds the preview of a restore: its restore plan, warnings and equivalent command. Nothing is written.
 
 use super::{
     command,
@@ -48,7 +48,7 @@ pub(super) async fn create(cluster: &Cluster, fields: &Fields) -> Result<Preview
             "The console restores this source kind only as plain files.",
         ));
     }
-    // A path that does not exist must not be read as a pattern.
+    // Look the path up first, so that a missing path fails here and is not interpreted as a pattern by `prepare`.
     let contents = contents(&snapshot, fields.path()).await?;
     let mut prepared = prepare(cluster, &request, chosen).await?;
     let mut warnings = Vec::new();
@@ -71,8 +71,8 @@ pub(super) async fn create(cluster: &Cluster, fields: &Fields) -> Result<Preview
             plan.source
         ));
     }
-    let is_foreign = plan.snapshot_host != this_host();
-    if is_foreign && changes.as_ref().is_some_and(|changes| !changes.is_target_empty) {
+    let is_other_host = plan.snapshot_host != this_host();
+    if is_other_host && changes.as_ref().is_some_and(|changes| !changes.is_target_empty) {
         warnings.push(format!(
             "these files are from {}, but will be restored to this machine, {}",
             plan.snapshot_host,
@@ -129,6 +129,7 @@ async fn contents(snapshot: &Snapshot, path: Option<Vec<u8>>) -> Result<Value> {
     Ok(context! { files, bytes })
 }
 
+/// Runs a local restore as a dry run. Returns the template values and the changes that it would make to the target.
 async fn dry_run(restore: &LocalRestore) -> Result<(Value, Option<Plan>)> {
     let options = RestoreOptions {
         dry_run: true,
@@ -154,7 +155,8 @@ async fn dry_run(restore: &LocalRestore) -> Result<(Value, Option<Plan>)> {
     Ok((view, outcome.report.plan))
 }
 
-/// Checks that the archive reaches the target, which an agent would otherwise find out only in its job.
+/// Checks that the archived WAL reaches the recovery target, and returns its template values. An agent would otherwise
+/// discover a gap only when it runs the job.
 async fn archived_wal(
     snapshot: &Snapshot,
     recover_to: Option<&RecoverTo>,
@@ -166,15 +168,17 @@ async fn archived_wal(
         return Ok(None);
     };
     match find_recovery_path(to, &backup).await.map_err(lift) {
-        Ok(way) => {
+        Ok(recovery_path) => {
             warnings.extend(
-                way.missing
+                recovery_path
+                    .missing
                     .iter()
                     .map(|missing| format!("later WAL is not archived: {missing}")),
             );
-            Ok(Some(wal_view(&v1::ClusterRecovery::from(&way))))
+            Ok(Some(wal_view(&v1::ClusterRecovery::from(&recovery_path))))
         }
-        // The cluster that is replaced may have the missing WAL.
+        // Only warn for an in-place restore, because the PostgreSQL cluster that it replaces may still have the missing
+        // WAL.
         Err(fault) if request.files.in_place && !fault.kind.is_transient() => {
             warnings.push(format!(
                 "the archive alone does not reach the target: {}",

@@ -1,4 +1,4 @@
-//! The previews and restores of this launch, and their states. They are kept only in memory.
+//! The previews and restores since the console started, and their states. They are kept only in memory.
 
 use super::preview::Preview;
 use crate::error::{Result, fault};
@@ -90,7 +90,8 @@ impl Runs {
         Ok((run.preview.clone(), run.state.clone()))
     }
 
-    /// Marks a run as started and returns its work. Only one of several calls succeeds.
+    /// Marks a previewed restore as started, and returns it with its controls. Of several concurrent calls, only one
+    /// succeeds.
     pub(super) fn claim(&self, id: u64) -> Result<(Pending, Controls)> {
         let mut runs = self.0.lock();
         let is_busy = runs.values().any(|run| matches!(run.state, State::Running(_)));
@@ -111,7 +112,7 @@ impl Runs {
             ..Controls::default()
         };
         run.state = match pending.0.work {
-            // Two restores could have overlapping targets.
+            // Run only one local restore at a time, because their targets could overlap.
             Work::Local(_) if is_busy => {
                 return conflict(
                     "Another restore to this machine is running.",
@@ -155,6 +156,7 @@ impl Runs {
     }
 }
 
+/// Looks up a run, and marks its preview as expired if it is too old.
 fn find(runs: &mut BTreeMap<u64, Run>, id: u64) -> Result<&mut Run> {
     let run = runs.get_mut(&id).ok_or_else(|| {
         fault(ErrorKind::NotFound, "The console no longer has this restore.")

@@ -7,16 +7,17 @@ use crate::{
 };
 
 impl TakeoverRun<'_> {
-    /// Call this after the snapshots were imported, because a run is linked only to those that exist.
+    /// Imports the groups and runs that this catalog lacks. Call this after the snapshots were imported, because a run
+    /// is linked only to snapshots that exist.
     pub(super) async fn import_groups(&mut self) -> Result<()> {
         let (takeover, view) = (self.takeover, self.gc.catalog.view());
-        let copy = &takeover.copy;
-        for spec in &copy.groups {
+        let backup = &takeover.copy;
+        for spec in &backup.groups {
             if view.group(&spec.name)?.is_some() {
                 continue;
             }
             let mut spec = spec.clone();
-            let old = copy
+            let old = backup
                 .policies
                 .iter()
                 .find(|old| Some(&old.name) == spec.policy.as_ref());
@@ -34,7 +35,7 @@ impl TakeoverRun<'_> {
             }
             self.propose(Command::Group(GroupChange::Import(spec))).await?;
         }
-        for run in &copy.group_runs {
+        for run in &backup.group_runs {
             if view.group_run(&run.id())?.is_none() {
                 let change = GroupChange::ImportRun(Box::new(run.clone()));
                 self.propose_as(Actor::System, Command::Group(change)).await?;

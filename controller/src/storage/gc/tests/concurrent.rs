@@ -14,6 +14,7 @@ const DEFAULT_OPTIONS: GcOptions = GcOptions {
     discard_unknown: false,
     beside: false,
 };
+/// Number of distinct file contents that the backups choose from.
 const CONTENTS: u64 = 6;
 
 /// SplitMix64 (Steele, Lea, Flood 2014).
@@ -134,7 +135,7 @@ async fn concurrent_collection_deletes_no_needed_data() {
                 }
             }
         }
-        // A run fails unless it finds every reachable chunk.
+        // A run fails unless it finds every reachable chunk, so its success proves that no needed data was deleted.
         let report = gc(&world, IGNORE_UNDO)
             .await
             .unwrap_or_else(|error| panic!("seed {seed}: {error}"));

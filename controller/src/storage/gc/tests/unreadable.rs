@@ -19,8 +19,8 @@ async fn upload(world: &World, seeds: &[&str]) -> PackId {
 
 #[tokio::test]
 async fn only_packs_that_a_lost_tree_cannot_need_are_collected() {
-    // Each case gives the pack that holds the needed chunk when the lost object returns, and the kind of the lost
-    // object.
+    // `location` says which pack holds the needed chunk by the time the lost object returns. `lost` is the kind of the
+    // lost object.
     for (location, lost) in [
         ("original", "node"),
         ("original", "root"),
@@ -42,6 +42,7 @@ async fn only_packs_that_a_lost_tree_cannot_need_are_collected() {
         let snapshot = world.back_up(&[data, nodes], &[top.id]).await;
         if matches!(location, "resent" | "repaired") {
             std::fs::remove_file(world.pack_file(&data_id)).unwrap();
+            // Run a verification, which records the missing pack as damaged.
             world.findings(false).await;
             upload(&world, &["needed", "a", "b", "c"]).await;
         }

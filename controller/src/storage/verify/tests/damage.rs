@@ -28,6 +28,7 @@ async fn gc(world: &World) -> crate::storage::gc::GcReport {
 #[tokio::test]
 async fn damaged_content_is_uploaded_again_and_repairs_older_snapshots() {
     let world = World::new().await;
+    // A pack, as its ID and bytes, with a directory of 20 files. Equal arguments yield equal chunks.
     let (pack, top, _) = tree("one", 20, 2_000);
     let id = pack.0;
     world.back_up(&[pack], &[top.id]).await;
@@ -41,14 +42,14 @@ async fn damaged_content_is_uploaded_again_and_repairs_older_snapshots() {
     assert_eq!(world.index.locate(VAULT, &[top.id]).unwrap()[0].len(), 1);
     let (opened, session) = world.open("web1").await;
     let root = world.root(&session, &opened, &[top.id]);
-    let answer = world.commit(&session, root.clone()).await.unwrap();
+    let response = world.commit(&session, root.clone()).await.unwrap();
     assert_eq!(
-        answer.missing_count, 21,
+        response.missing_count, 21,
         "the directory and its files are requested together"
     );
-    let (again, ..) = tree("one", 20, 2_000);
-    let good = again.0;
-    world.send(&session, &again).await.unwrap();
+    let (replacement, ..) = tree("one", 20, 2_000);
+    let replacement_id = replacement.0;
+    world.send(&session, &replacement).await.unwrap();
     assert_eq!(world.commit(&session, root).await.unwrap().missing_count, 0);
     world.finish(&session).await;
 
@@ -59,9 +60,15 @@ async fn damaged_content_is_uploaded_again_and_repairs_older_snapshots() {
         "the pack is reported until it is deleted: {findings:?}"
     );
     assert!(findings[0].snapshots.is_empty(), "{findings:?}");
-    assert_eq!(world.index.locate(VAULT, &[top.id]).unwrap()[0][0].pack, good);
+    assert_eq!(
+        world.index.locate(VAULT, &[top.id]).unwrap()[0][0].pack,
+        replacement_id
+    );
     assert_eq!(gc(&world).await.packs_deleted, 1);
-    assert_eq!((damaged_packs(&world), world.pack_ids()), (vec![], vec![good]));
+    assert_eq!(
+        (damaged_packs(&world), world.pack_ids()),
+        (vec![], vec![replacement_id])
+    );
     world.assert_clean().await;
 }
 
@@ -69,12 +76,12 @@ async fn damaged_content_is_uploaded_again_and_repairs_older_snapshots() {
 async fn damaged_pack_is_retained_while_its_replacement_is_damaged_too() {
     let (world, packs, _) = world_with_two_snapshots().await;
     let (_, session) = world.open("web1").await;
-    let (again, ..) = tree("one", 20, 2_000);
-    world.send(&session, &again).await.unwrap();
+    let (replacement, ..) = tree("one", 20, 2_000);
+    world.send(&session, &replacement).await.unwrap();
     world.finish(&session).await;
     flip_bit(&world.pack_file(&packs[0]), 3_000);
     world.findings(true).await;
-    flip_bit(&world.pack_file(&again.0), 9_000);
+    flip_bit(&world.pack_file(&replacement.0), 9_000);
     assert_eq!(gc(&world).await.packs_deleted, 0);
     assert_eq!(
         damaged_packs(&world).len(),
@@ -122,6 +129,7 @@ async fn pack_suspected_by_a_reader_is_examined_and_recorded() {
     let stop = CancellationToken::new();
     let task = tokio::spawn(verify(&world).examine_suspected(stop.clone()));
     let (_, top, _) = tree("one", 20, 2_000);
+    // A reader reports a bad copy by listing the chunk and its pack in `avoid`.
     let request = pb::FetchRequest {
         vault: VAULT.0.to_vec().into(),
         ids: top.id.0.to_vec().into(),

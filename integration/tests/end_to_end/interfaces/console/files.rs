@@ -59,7 +59,7 @@ pub(super) fn links(page: &Response, part: &str) -> Vec<String> {
         .collect()
 }
 
-/// The URL of a console page for `path` in the source.
+/// The URL of the console page `page` for `path` in the source.
 pub(super) fn files_at(page: &str, path: &Path) -> String {
     format!(
         "{page}?source={SOURCE}&path={}",
@@ -161,23 +161,26 @@ fn browse_search_and_download_work_and_corruption_aborts() {
             .map(|link| link.rsplit('/').next().unwrap())
             .collect();
         let expected = (number - 1) * PAGE_LEN..count.min(number * PAGE_LEN);
-        assert_eq!(listed, expected.map(|at| format!("f{at:06}")).collect::<Vec<_>>());
+        assert_eq!(
+            listed,
+            expected.map(|index| format!("f{index:06}")).collect::<Vec<_>>()
+        );
     }
     assert_eq!(
         download(&console, &files_at("/files/download", &root.join("many/f000007"))),
         b""
     );
 
-    // Odd names are text, and their links lead to the right file.
+    // Odd names are shown as escaped text, and their links lead to the right file.
     let odd = get("/files", "odd").shows(&ODD_NAMES.iter().map(|name| name.1).collect::<Vec<_>>());
     assert!(!odd.html().contains("<img src=x") && !odd.html().contains(['\u{202e}', '\x1b', '\r']));
     let mut names: Vec<&[u8]> = ODD_NAMES.iter().map(|name| name.0).collect();
     names.sort_unstable();
     let (downloads, versions) = (links(&odd, "/files/download?"), links(&odd, "/files/versions?"));
-    for (at, name) in names.into_iter().enumerate() {
-        assert_eq!(download(&console, &downloads[at]), name);
-        let page = console.get(&versions[at]).expect(200);
-        assert_eq!(links(&page, "/files/download?"), [downloads[at].clone()]);
+    for (index, name) in names.into_iter().enumerate() {
+        assert_eq!(download(&console, &downloads[index]), name);
+        let page = console.get(&versions[index]).expect(200);
+        assert_eq!(links(&page, "/files/download?"), [downloads[index].clone()]);
     }
 
     let versions = links(&get("/files/versions", "report.txt"), "/files/download?");
@@ -207,7 +210,8 @@ fn browse_search_and_download_work_and_corruption_aborts() {
     for tenth in [6, 8] {
         file.write_all_at(&[0; 64], size(&pack) / 10 * tenth).unwrap();
     }
-    // The chunks of a pack are not strictly in order, so the first one may be affected.
+    // The chunks of a pack are not strictly in order, so the damage may hit the file's first chunk. The download then
+    // fails before it starts.
     let assert_fails = || {
         let response = console.get(&link);
         println!("status {}, {} bytes", response.status, response.body.len());

@@ -101,9 +101,10 @@ fn back_up(cluster: &Cluster, console: &Console, source: &str, outcome: &str) {
 fn problems_come_first(console: &Console) {
     let overview = page(console, "/").shows(&["1 problem needs attention", "0 of 2", MISSING]);
     let text = overview.text();
-    let lost = text.find("web1/lost Files · 0 snapshots At risk");
-    let good = text.find("web1/good Files · 1 snapshot Manual");
-    assert!(lost.is_some() && lost < good, "{text}");
+    let lost_position = text.find("web1/lost Files · 0 snapshots At risk");
+    let good_position = text.find("web1/good Files · 1 snapshot Manual");
+    // The source at risk is listed first.
+    assert!(lost_position.is_some() && lost_position < good_position, "{text}");
     assert!(overview.html().contains(": 1 failed\"") && overview.html().contains(": 1 succeeded\""));
 
     let listed = |query: &str| {
@@ -161,7 +162,7 @@ fn a_partial_job_names_its_paths(cluster: &Cluster, console: &Console) {
 fn everything_becomes_protected(cluster: &Cluster, console: &Console) {
     let root = cluster.dir().join("data");
     fs::remove_file(root.join("large")).unwrap();
-    // A scheduled run would conflict with the manual one.
+    // The schedule runs only on 29 February, because a scheduled run would conflict with the manual one.
     let policy = "kind: Policy\nname: rare\nschedule: 0 0 29 2 *\ntime_zone: UTC\n";
     let source = source_document("web1/good", &root, &[]);
     cluster.apply(&format!("{policy}---\n{source}policy: rare\n"));

@@ -14,7 +14,8 @@ use std::fs;
 /// [`page`] fails if this reaches a page without being escaped.
 const MARKUP: &str = "<script>x</script>";
 
-/// Adds an agent with a backup and the plan `shop`, whose last command waits while the file `hold` exists, and then fails.
+/// Adds an agent with a backup, and the plan `shop`, whose texts contain `note`. The plan's last command waits while
+/// the file `hold` exists, and then fails.
 pub(super) fn add_shop(cluster: &mut Cluster, note: &str) {
     let hold = cluster.dir().join("hold");
     let action = format!("[action.start]\nrun = 'while [ -e {hold:?} ]; do sleep 0.1; done; exit 3'");
@@ -60,6 +61,7 @@ fn plans_runs_and_reports_are_shown_as_text_and_reports_verify() {
     a_report_can_be_read_and_downloaded(&cluster, &console);
     a_run_is_followed_to_its_end(&cluster, &console);
 
+    // A well-formed run ID that does not exist.
     let unknown = "0".repeat(26);
     for (path, status) in [
         ("/plan?name=other".to_owned(), 404),

@@ -1,4 +1,4 @@
-//! The console's restores: a preview writes nothing, and starting it executes exactly that plan, once.
+//! The console's restores: a preview writes nothing, and starting it executes exactly the previewed restore plan, once.
 
 use super::files::{ODD_NAMES, SOURCE, files_at, links, start_with_odd_names};
 use holdfast_integration::{
@@ -11,7 +11,7 @@ use holdfast_integration::{
 };
 use std::{fs, io::Write as _, path::Path};
 
-/// Submits the form. Returns the address of the preview, and the preview.
+/// Submits the restore form. Returns the preview's URL and its page.
 fn preview(console: &Console, fields: &[(&str, &str)]) -> (String, Response) {
     let created = console.post("/restore/preview", fields).expect(303);
     let address = created.header("location").unwrap().to_owned();
@@ -31,7 +31,7 @@ fn wait_until_finished(console: &Console, address: &str) -> Response {
     })
 }
 
-/// Runs the command that a preview shows in bash.
+/// Takes the equivalent command that a preview shows, and runs it in bash.
 fn run_command(cluster: &Cluster, preview: &Response) {
     let text = preview.text();
     let command = text.split_once("Equivalent command holdfastctl ").unwrap().1;
@@ -57,14 +57,14 @@ fn files_are_restored_exactly_as_previewed() {
     let console = Console::start(&cluster);
     let (docs, to) = (root.join("docs"), cluster.dir().join("it's here"));
     let read = |path: &Path| fs::read_to_string(path).unwrap();
-    let form = |to: &Path, more: &[(&str, &str)]| {
+    let preview_docs = |to: &Path, extra_fields: &[(&str, &str)]| {
         let fields = [
             ("source", SOURCE),
             ("path", text(&docs)),
             ("layout", "direct"),
             ("to", text(to)),
         ];
-        preview(&console, &[&fields, more].concat())
+        preview(&console, &[&fields, extra_fields].concat())
     };
 
     // A backup after the preview does not change what is restored, and a preview starts only once.
@@ -72,7 +72,7 @@ fn files_are_restored_exactly_as_previewed() {
         .get(&files_at("/restore", &docs))
         .expect(200)
         .shows(&[text(&docs), "Agent web1"]);
-    let (address, page) = form(&to, &[]);
+    let (address, page) = preview_docs(&to, &[]);
     let page = page.shows(&["2 files", &cluster.snapshots(SOURCE)[0]]);
     assert!(!to.exists());
     fs::write(docs.join("a"), "the second").unwrap();
@@ -85,7 +85,7 @@ fn files_are_restored_exactly_as_previewed() {
     run_command(&cluster, &page);
     assert_eq!(read(&to.join("a")), "first");
 
-    // Invalid input returns to the form and keeps it.
+    // Invalid input returns to the form, with the entered value still filled in.
     for (target, status) in [("relative", 400), (text(&to), 409)] {
         let refused = console.post("/restore/preview", &[("source", SOURCE), ("to", target)]);
         assert_eq!(refused.expect(status).field("to"), target);
@@ -98,12 +98,12 @@ fn files_are_restored_exactly_as_previewed() {
     let _ = console.post("/restore/preview", &pattern).expect(404);
 
     // A file that changes after the preview is not replaced.
-    let (address, page) = form(&to, &[("existing", "replace")]);
+    let (address, page) = preview_docs(&to, &[("existing", "replace")]);
     let _ = page.shows(&["Existing files will be replaced", "docs/a"]);
     fs::write(to.join("b"), "new work").unwrap();
     let _ = run(&console, &address).shows(&["Restore failed", "changed since the preview"]);
     assert_eq!([read(&to.join("a")), read(&to.join("b"))], ["first", "new work"]);
-    let _ = run(&console, &form(&to, &[("existing", "replace")]).0).shows(&["Restore succeeded"]);
+    let _ = run(&console, &preview_docs(&to, &[("existing", "replace")]).0).shows(&["Restore succeeded"]);
     assert_eq!(
         [read(&to.join("a")), read(&to.join("b"))],
         ["the second", "first"]
@@ -125,7 +125,7 @@ fn files_are_restored_exactly_as_previewed() {
             ("to", text(&to)),
         ];
         let (address, page) = preview(&console, &fields);
-        let check = || {
+        let take_restored_file = || {
             let [file] = &entries(&to)[..] else {
                 panic!("{path}")
             };
@@ -137,9 +137,9 @@ fn files_are_restored_exactly_as_previewed() {
             file.clone()
         };
         let _ = run(&console, &address).shows(&["Restore succeeded"]);
-        let restored = check();
+        let restored = take_restored_file();
         run_command(&cluster, &page);
-        assert_eq!(check(), restored);
+        assert_eq!(take_restored_file(), restored);
     }
 
     other_kinds_are_restored_as_files(&cluster, &console);
@@ -149,15 +149,16 @@ fn files_are_restored_exactly_as_previewed() {
     let on_agent = cluster.dir().join("agent-restores/docs");
     fs::create_dir_all(&on_agent).unwrap();
     let agent = ("agent", "web1");
-    let _ = run(&console, &form(&on_agent, &[agent, ("dry_run", "on")]).0).shows(&["Dry run succeeded"]);
+    let _ =
+        run(&console, &preview_docs(&on_agent, &[agent, ("dry_run", "on")]).0).shows(&["Dry run succeeded"]);
     assert!(entries(&on_agent).is_empty());
-    let _ = run(&console, &form(&on_agent, &[agent]).0).shows(&["Restore succeeded", "Show job"]);
+    let _ = run(&console, &preview_docs(&on_agent, &[agent]).0).shows(&["Restore succeeded", "Show job"]);
     assert_eq!(read(&on_agent.join("a")), "the second");
     let outside = cluster.dir().join("outside");
-    let _ = run(&console, &form(&outside, &[agent]).0).shows(&["Restore failed", "Not permitted"]);
+    let _ = run(&console, &preview_docs(&outside, &[agent]).0).shows(&["Restore failed", "Not permitted"]);
     assert!(!outside.exists());
     users_need_keys_rights_and_approval(&cluster, &root);
-    let (address, _) = form(&on_agent, &[agent, ("existing", "replace"), ("dry_run", "on")]);
+    let (address, _) = preview_docs(&on_agent, &[agent, ("existing", "replace"), ("dry_run", "on")]);
     cluster.kill_agent("web1");
     let _ = console.post(&format!("{address}/start"), &[]).expect(303);
     wait::until("the queued job", || {
@@ -299,13 +300,16 @@ fn postgres_is_recovered_to_a_chosen_time() {
         );
         let _ = refused.expect(status).shows(&[reason]);
     }
-    let plan = |more: &[(&str, &str)]| preview(&console, &[&fields, more].concat());
-    let _ = plan(&[("until", "backup")]).1.shows(&["The end of the backup"]);
-    let _ =
-        plan(&[("until", "latest"), ("agent", "db1")])
-            .1
-            .shows(&["on timeline 1", "--agent db1", "--latest"]);
-    let (address, page) = plan(&[
+    let preview_with = |extra_fields: &[(&str, &str)]| preview(&console, &[&fields, extra_fields].concat());
+    let _ = preview_with(&[("until", "backup")])
+        .1
+        .shows(&["The end of the backup"]);
+    let _ = preview_with(&[("until", "latest"), ("agent", "db1")]).1.shows(&[
+        "on timeline 1",
+        "--agent db1",
+        "--latest",
+    ]);
+    let (address, page) = preview_with(&[
         ("until", "time"),
         ("at", &time),
         ("start", "on"),

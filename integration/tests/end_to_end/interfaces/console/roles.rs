@@ -29,6 +29,8 @@ fn pages_follow_the_role_and_a_second_person_approves() {
         .expect(403)
         .shows(&["Not permitted"]);
 
+    // `first` belongs to the administrator who requests the deletion, and `second` to another administrator. Exit code
+    // 14 means that a second person must approve.
     let first = Console::start(&cluster);
     let _ = first
         .get("/approvals")

@@ -54,7 +54,7 @@ fn large_pages() {
         println!("{label}: {times:.0?}");
     };
     measure(format!("overview of {sources} sources"), "/", "1 snapshot Manual");
-    // Every source has a verdict.
+    // The protection state of every source is known.
     assert!(
         console
             .get("/?state=unknown")

@@ -121,6 +121,7 @@ fn entries<'a>(lines: &[&'a str]) -> Vec<(&'a str, String)> {
     for line in lines.iter().filter(|line| !line.trim().is_empty()) {
         let entry = line.trim_start();
         let indent = line.len() - entry.len();
+        // clap indents an entry by 2 columns, or by 6 if it is a long option without a short form.
         if indent == 2 || (indent == 6 && entry.starts_with("--")) {
             let (name, description) = entry.split_once("  ").unwrap_or((entry, ""));
             entries.push((name, description.to_owned()));
@@ -131,6 +132,7 @@ fn entries<'a>(lines: &[&'a str]) -> Vec<(&'a str, String)> {
     entries
 }
 
+/// Formats a description as a table cell. Possible values become a list after the default.
 fn describe(name: &str, description: &str) -> String {
     let text = markdown(description);
     let Some((summary, values)) = text.split_once(" Possible values:") else {
@@ -149,6 +151,7 @@ fn markdown(text: &str) -> String {
         .collect::<Vec<_>>()
         .join(" ")
         .replace('|', "\\|");
+    // The pieces with even indices are outside backticks.
     let parts = line.split('`').enumerate().map(|(index, part)| match index % 2 {
         0 => part.replace('*', "\\*").replace('<', "\\<"),
         _ => part.to_owned(),

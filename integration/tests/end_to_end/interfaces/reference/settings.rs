@@ -75,6 +75,7 @@ fn rows<'a>(text: &'a str, title: &str) -> BTreeMap<&'a str, &'a str> {
         .collect()
 }
 
+/// The part of the reference that describes one configuration file or document kind.
 struct Section<'a> {
     parser: Parser<'a>,
     /// The rows that have not been matched with a key yet.
@@ -83,7 +84,9 @@ struct Section<'a> {
 }
 
 impl Section<'_> {
-    /// Checks the keys of the table that `nest` places in a document. Returns false if no table belongs there.
+    /// Checks that every key of one table is documented, recursively. `prefix` is the table's path in the reference,
+    /// and `nest` builds a document with the given value at that path. Returns false if the program expects no table
+    /// there.
     fn check_table(&mut self, prefix: &str, nest: &dyn Fn(Value) -> Value) -> bool {
         let error = (self.parser)(nest(json!({ PROBE: 1 })));
         let Some((_, error)) = error.split_once(&format!("unknown field `{PROBE}`")) else {
@@ -106,6 +109,7 @@ impl Section<'_> {
             .filter(|key| !key.contains(char::is_uppercase))
         {
             let path = format!("{prefix}{key}");
+            // A key without its own row must be a table, a map of named tables or a list of tables. Probe each shape.
             let is_documented = self.rows.remove(path.as_str()).is_some()
                 || linked.as_ref().is_some_and(|text| text.contains(key))
                 || self.check_table(&format!("{path}."), &|inner| nest(json!({ key: inner })))

@@ -45,7 +45,7 @@ fn scheduled_runs_expire_as_a_unit() {
         own.replace("policy: none", "policy: strict") + &member(cluster, INHERITING, &version.to_string())
     };
     cluster.apply(&(write(&cluster, 0) + DOCUMENTS));
-    let night = |cluster: &Cluster, number: u64| {
+    let run_night = |cluster: &Cluster, number: u64| {
         write(cluster, number);
         advance(cluster, DAY);
         let run = wait::until("the scheduled run", || {
@@ -55,16 +55,16 @@ fn scheduled_runs_expire_as_a_unit() {
         assert_eq!(run["state"], "good", "{run}");
         run
     };
-    let retained = |cluster: &Cluster, expected: &[u64]| {
+    let wait_for_runs = |cluster: &Cluster, expected: &[u64]| {
         wait::until(&format!("runs {expected:?} to remain"), || {
             Some(runs(cluster)).filter(|runs| numbers(runs) == expected)
         })
     };
 
-    let held = snapshot_of(&night(&cluster, 1), 1).to_owned();
+    let held = snapshot_of(&run_night(&cluster, 1), 1).to_owned();
     let _ = ctl(&cluster, &format!("snapshot hold {held} --reason audit")).ok();
     for number in 2..=4 {
-        night(&cluster, number);
+        run_night(&cluster, number);
     }
     // The member's own policy expires the first of these manual snapshots, but none that belongs to a run.
     let manual = [(); 2].map(|()| {
@@ -74,12 +74,18 @@ fn scheduled_runs_expire_as_a_unit() {
     wait::until("the member's own retention", || {
         (!cluster.snapshots(OWN).contains(&manual[0])).then_some(())
     });
-    let kept = retained(&cluster, &[4, 3, 1]);
+    // The policy keeps the last two runs, and the hold on one snapshot keeps all of run 1.
+    let kept = wait_for_runs(&cluster, &[4, 3, 1]);
     assert_eq!(kept[2]["retained_by"][0], "web1/b: held: audit");
     assert!(kept.iter().all(|run| run["state"] == "good"), "{kept:?}");
-    let in_runs = |member: usize| kept.iter().map(move |run| snapshot_of(run, member).to_owned());
-    assert_eq!(cluster.snapshots(INHERITING), in_runs(1).collect::<Vec<_>>());
-    let own: Vec<String> = std::iter::once(manual[1].clone()).chain(in_runs(0)).collect();
+    let snapshots_in_runs = |member: usize| kept.iter().map(move |run| snapshot_of(run, member).to_owned());
+    assert_eq!(
+        cluster.snapshots(INHERITING),
+        snapshots_in_runs(1).collect::<Vec<_>>()
+    );
+    let own: Vec<String> = std::iter::once(manual[1].clone())
+        .chain(snapshots_in_runs(0))
+        .collect();
     assert_eq!(cluster.snapshots(OWN), own);
     let _ = ctl(&cluster, "restore --group shop --run 1 --to restored").ok();
     for source in [OWN, INHERITING] {
@@ -95,22 +101,23 @@ fn scheduled_runs_expire_as_a_unit() {
     let _ = ctl(&cluster, "delete policy nightly").expect_code(11);
 
     // An expired run is listed until its snapshots can no longer be undeleted.
-    let all = |cluster: &Cluster| {
+    let all_runs = |cluster: &Cluster| {
         ctl(cluster, "get group-runs shop --include-deleted -o json")
             .ok()
             .rows()
     };
-    assert_eq!(all(&cluster)[2]["state"], "expired");
+    assert_eq!(all_runs(&cluster)[2]["state"], "expired");
     let _ = ctl(&cluster, &format!("snapshot release {held}")).ok();
-    night(&cluster, 5);
-    retained(&cluster, &[5, 4]);
+    run_night(&cluster, 5);
+    wait_for_runs(&cluster, &[5, 4]);
     wait::until("a garbage collection", || {
         (ctl(&cluster, "gc --ignore-undo-period").code == 0).then_some(())
     });
-    assert_eq!(numbers(&all(&cluster)), [5, 4, 3, 1]);
+    assert_eq!(numbers(&all_runs(&cluster)), [5, 4, 3, 1]);
     assert!(!status(&cluster).contains("group shop"));
 
-    // An offline member is skipped once the run cannot be good, and failed runs displace no good one.
+    // An offline member is skipped once the run can no longer be good. A failed run does not cause a good one to
+    // expire.
     cluster.kill_agent("web2");
     advance(&cluster, DAY);
     let sixth = |cluster: &Cluster| runs(cluster).into_iter().find(|run| run["number"] == 6);

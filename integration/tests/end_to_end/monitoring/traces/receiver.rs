@@ -28,7 +28,6 @@ use tokio_rustls::{
 use tokio_stream::{StreamExt as _, wrappers::TcpListenerStream};
 use tonic::{Request, Response, Status, service::Routes, transport::Server};
 
-/// A received span.
 #[derive(Debug, Clone)]
 pub struct ReceivedSpan {
     pub span: Span,
@@ -132,6 +131,7 @@ fn gunzip(body: &[u8]) -> Bytes {
     Output::of(command).ok().stdout.into()
 }
 
+/// Creates a CA and certificates, writes the client's files to `dir`, and returns an acceptor that requires mutual TLS.
 fn acceptor(dir: &Path) -> TlsAcceptor {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

@@ -1,4 +1,7 @@
 //! Tests dumps and restores with triggers that always fire, unusual settings, and objects that cannot be restored.
+//!
+//! The number passed to `assert_reports` is the exit code: 1 is a failure, 3 is a partial result, 4 is problems found,
+//! and 11 is a conflict.
 
 use super::{SOURCE, apply, restore};
 use crate::sources::redis::assert_reports;
@@ -20,6 +23,7 @@ const TABLES: &str = "
     ALTER DATABASE a SET TimeZone = 'Asia/Tokyo';
     CREATE MATERIALIZED VIEW zone AS SELECT current_setting('TimeZone');
     CREATE TABLE divisor AS SELECT 1 AS n; CREATE MATERIALIZED VIEW ratio AS SELECT 1 / n FROM divisor; UPDATE divisor SET n = 0";
+// Returns `1|t` if the trigger did not change the row and the array's NULL element survived.
 const STAMPED: &str = "SELECT n, tags[1] IS NULL FROM stamped";
 
 #[test]
@@ -88,6 +92,8 @@ fn assert_databases(cluster: &Cluster, server: &Server) {
         0,
         "renamed and replaced",
     );
+    // The view `ratio` divides by zero and cannot be refreshed, so the restored database must not replace the existing
+    // one.
     let unpopulated = restore(cluster, &into, "--database a --as b --replace");
     assert!(
         unpopulated.code != 0 && unpopulated.stderr.contains("REFRESH"),

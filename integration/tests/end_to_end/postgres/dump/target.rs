@@ -1,4 +1,6 @@
 //! Tests table restores into a database that has its own triggers, time zone and default privileges.
+//!
+//! The number passed to `assert_reports` is the exit code: 1 is a failure, and 11 is a conflict.
 
 use super::restore;
 use crate::sources::redis::assert_reports;
@@ -27,6 +29,7 @@ pub(super) const LEDGER: &str = "
 pub(super) fn assert_table_restores(cluster: &Cluster, server: &Server, into: &str) {
     let sql = |sql: &str| server.query_in("a", sql);
     let restore = |options: &str| restore(cluster, into, options);
+    // Returns the sum of the payments, and the balance to which the trigger adds each inserted payment.
     let ledger = || sql("SELECT sum(amount), (TABLE balance) FROM pay");
     sql("DELETE FROM pay WHERE id = 3; ALTER SEQUENCE ids RESTART");
     assert_reports(restore("--table pay"), 11, r#""book"; add `--triggers"#);
@@ -45,6 +48,7 @@ pub(super) fn assert_table_restores(cluster: &Cluster, server: &Server, into: &s
     assert_eq!(ledger(), "60|90");
 
     sql("ALTER DATABASE a SET TimeZone = 'Asia/Tokyo'; ALTER DATABASE a SET DateStyle = 'ISO, DMY'");
+    // The condition must be evaluated with the target database's time zone and date style.
     let condition = "at::date='02/03/2026'";
     sql(&format!("DELETE FROM events WHERE {condition}"));
     let events = |triggers| {

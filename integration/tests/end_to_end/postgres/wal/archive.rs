@@ -1,5 +1,8 @@
 //! Tests WAL archiving: a file is stored before it is acknowledged, it is fetched byte for byte, and one name never has
 //! two different contents.
+//!
+//! `wal push` exits with 1 on any failure. `wal fetch` exits with 1 if the file is absent, and with 126 on other
+//! failures, which aborts PostgreSQL recovery.
 
 use holdfast_integration::{
     harness::{
@@ -118,7 +121,8 @@ fn archived_wal_is_retained_and_can_be_fetched() {
     fixture.assert_fetched(&after, &fixture.read_pg_wal(&after));
     let _ = fixture.cluster.ctl(["verify", "--read-data"]).ok();
 
-    // Without a controller, no file is reported as archived or as absent.
+    // Without a controller, no file is reported as archived or as absent. Only with `--standby` does a fetch exit with
+    // 1, because a standby retries it.
     fixture.cluster.stop_controller();
     let waiting = fixture.write_segment(8);
     let (offline, _) = fixture.fetch("00000009.history", &["--fetch-timeout", "1"]);
@@ -249,6 +253,7 @@ fn verify_detects_corrupt_archived_wal() {
         }
     }
     assert!(corrupted > 0);
+    // Exit code 4 means that problems were found.
     let found = verify().expect_code(4);
     assert!(found.stderr.contains("WAL of db1/main"), "{}", found.stderr);
     let (fetched, _) = fixture.fetch(&name, &["--fetch-timeout", "1"]);

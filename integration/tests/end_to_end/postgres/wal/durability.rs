@@ -37,6 +37,7 @@ const SPOOL_PHASES: &[(Participant, &str)] = &[
 struct KillTest {
     archiving: Archiving,
     rng: Rng,
+    /// Number of kills, by victim and phase.
     kills: BTreeMap<String, usize>,
     /// The name and content of every file that was acknowledged to the server as archived.
     archived: BTreeMap<String, Vec<u8>>,

@@ -16,6 +16,8 @@ fn restart(fixture: &mut Archiving) {
     fixture.server.start();
 }
 
+/// Waits until `status` gives `reason` for where the recoverable range ends. Any reason other than `end-of-archive` is
+/// a problem (exit code 4).
 fn wait_for_reason(fixture: &Archiving, reason: &str) {
     wait::until(reason, || {
         let status = fixture.cluster.ctl(["status", "-o", "json"]).ok().json();
@@ -40,7 +42,7 @@ fn broken_archive_is_reported_until_the_next_backup() {
     let _ = fixture.cluster.ctl(["check", SOURCE]).expect_code(4);
     wait_for_reason(&fixture, "archiving-off");
 
-    // No segment is missing in this case.
+    // Archiving resumes and no segment is missing, but replay cannot pass the WAL written with `wal_level = minimal`.
     alter_system(&fixture, "RESET ALL");
     restart(&mut fixture);
     fixture.archive_all();
@@ -48,6 +50,7 @@ fn broken_archive_is_reported_until_the_next_backup() {
     let _ = fixture.cluster.backup(SOURCE).ok();
     wait_for_reason(&fixture, "end-of-archive");
 
+    // This command discards segments, which leaves a gap. The old `.ready` file simulates stalled archiving.
     alter_system(&fixture, "SET archive_command = '/bin/true'");
     restart(&mut fixture);
     fixture.archive_all();

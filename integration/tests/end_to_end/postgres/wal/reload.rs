@@ -1,5 +1,5 @@
 //! Tests that a reload of `agent.toml` applies to WAL archiving, and that a change that cannot be applied puts the
-//! source at risk.
+//! source at risk. `status --check` then exits with code 4.
 
 use holdfast_integration::{
     harness::{
@@ -30,7 +30,7 @@ fn a_reload_reaches_the_wal_archive_or_is_reported() {
     let fixture = Archiving::start("");
     let cluster = &fixture.cluster;
     let _ = cluster.backup(SOURCE).ok();
-    let good = fs::read_to_string(&cluster.agent(AGENT).config).unwrap();
+    let valid_config = fs::read_to_string(&cluster.agent(AGENT).config).unwrap();
     let wait_for_status = |code: i32, text: &str| {
         wait::until(&format!("status to exit with {code} and report {text:?}"), || {
             let status = cluster.ctl(["status", "--check", "-o", "json"]);
@@ -40,26 +40,26 @@ fn a_reload_reaches_the_wal_archive_or_is_reported() {
     let socket = fixture.path("agent.sock").display().to_string();
     let data = fixture.server.data().display().to_string();
 
-    // The path in `allow` is the only one that ends with the data directory.
+    // Narrow `allow` so that it excludes `pg_wal`. No other path in the file ends with the data directory.
     reload(cluster, AGENT, |text| {
         text.replace(&format!("{data}\"]"), &format!("{data}/base\"]"))
     });
     wait_for_status(4, "its WAL cannot be archived");
-    reload(cluster, AGENT, |_| format!("{good}spool = \"32MiB\"\n"));
+    reload(cluster, AGENT, |_| format!("{valid_config}spool = \"32MiB\"\n"));
     wait_for_status(4, "`spool` in [postgres.main]");
     reload(cluster, AGENT, |_| {
-        good.replace(&socket, &format!("{data}/PG_VERSION/socket"))
+        valid_config.replace(&socket, &format!("{data}/PG_VERSION/socket"))
     });
     wait_for_status(4, "`socket` in agent.toml");
     assert!(fixture.path("agent.sock").exists());
-    reload(cluster, AGENT, |_| format!("mistake = 1\n{good}"));
+    reload(cluster, AGENT, |_| format!("mistake = 1\n{valid_config}"));
     wait_for_status(4, "agent.toml is invalid");
 
     reload(cluster, AGENT, |_| {
         format!("state_dir = {:?}", cluster.agent(AGENT).state_dir)
     });
     assert!(!fixture.path("agent.sock").exists());
-    reload(cluster, AGENT, |_| good.clone());
+    reload(cluster, AGENT, |_| valid_config.clone());
     fixture.archive_all();
     wait_for_status(0, "");
 }
@@ -73,8 +73,8 @@ fn an_invalid_reload_puts_a_file_source_at_risk() {
     cluster.add_agent("web", &[&root]);
     cluster.apply_source("web/files", &root);
     let _ = cluster.backup("web/files").ok();
-    let good = fs::read_to_string(&cluster.agent("web").config).unwrap();
-    for (text, code) in [(format!("mistake = 1\n{good}"), 4), (good, 0)] {
+    let valid_config = fs::read_to_string(&cluster.agent("web").config).unwrap();
+    for (text, code) in [(format!("mistake = 1\n{valid_config}"), 4), (valid_config, 0)] {
         reload(&cluster, "web", |_| text);
         wait::until(&format!("status to exit with {code}"), || {
             let status = cluster.ctl(["status", "--check"]);

@@ -32,6 +32,7 @@ fn each_snapshot_replays_the_wal_of_its_own_history() {
         fixture.server.query("SELECT now()")
     });
     fixture.server.stop();
+    // Roll the server back to the image, from which it writes a second history.
     fs::remove_dir_all(fixture.server.data()).unwrap();
     rustix::fs::rename(fixture.path("image"), fixture.server.data()).unwrap();
     fixture.server.start();
@@ -71,6 +72,7 @@ fn each_snapshot_replays_the_wal_of_its_own_history() {
     let _ = cluster.ctl(["gc"]).ok();
     let _ = cluster.ctl(["verify", SOURCE]).ok();
 
+    // Restores and starts a copy, and returns the words in its table, sorted and concatenated.
     let words = |name, command: &[&str]| {
         fixture
             .restore_and_start(name, command)

@@ -1,5 +1,8 @@
 //! Tests the agent's WAL spool: its size is bounded, WAL is never lost silently, and the archive is not reported as
 //! complete while the spool may hold WAL. One test mounts a small tmpfs and needs root.
+//!
+//! `holdfastctl` exits with 10 for not found and with 11 for a conflict. `wal fetch` exits with 1 if the file is
+//! absent, and with 126 if it cannot tell.
 
 use holdfast_integration::{
     harness::{
@@ -110,7 +113,8 @@ impl Fixture {
         self.cluster.ctl(fixed.iter().chain(extra_args))
     }
 
-    /// The controllers' spool records for the source. A record is `open` while its spool may hold unarchived WAL.
+    /// The controllers' spool records for the source, which the JSON output calls `tails`. A record is `open` while its
+    /// spool may hold unarchived WAL.
     fn spool_records(&self) -> serde_json::Value {
         let described = self.cluster.ctl(["describe", "journal", SOURCE, "-o", "json"]);
         described.ok().json()["tails"].clone()
@@ -144,7 +148,8 @@ fn assert_in_order(fixture: &Fixture) {
         .ctl(["get", "journal", SOURCE, "-o", "json"])
         .ok()
         .rows();
-    // Ignore backup history files, which arrive when the backup ends, whichever segment they are named after.
+    // Only segments have names of 24 characters. Backup history files are ignored, because they arrive when the backup
+    // ends, whichever segment they are named after.
     let segments = rows
         .iter()
         .filter(|row| row["name"].as_str().unwrap().len() == 24);
@@ -174,6 +179,7 @@ fn commits_continue_during_an_outage_and_wal_arrives_in_order() {
     // Write until the spool is full and WAL accumulates on the server.
     loop {
         fixture.write_large_segment();
+        // `spooled` returns the names of the spooled files and their total size.
         peak_bytes = peak_bytes.max(fixture.spooled().1);
         assert!(peak_bytes <= LIMIT, "{peak_bytes} bytes in a spool of {LIMIT}");
         let count = transfers::count(&fixture.server);
@@ -232,12 +238,12 @@ fn spooled_wal_keeps_the_spool_record_open() {
     let rows = fixture.server.number("SELECT count(*) FROM rows");
 
     fixture.cluster.kill_controller();
-    let waiting = fixture.archive_segment();
-    assert_eq!(fixture.spooled().0, [waiting.as_str()]);
+    let spooled_segment = fixture.archive_segment();
+    assert_eq!(fixture.spooled().0, [spooled_segment.as_str()]);
     // Spooled WAL can be fetched on its own host. Without the controllers, a file that is not in the spool is not
     // reported as absent.
-    let content = fs::read(fixture.pg_wal_path(&waiting)).unwrap();
-    fixture.assert_fetched(&waiting, &content);
+    let content = fs::read(fixture.pg_wal_path(&spooled_segment)).unwrap();
+    fixture.assert_fetched(&spooled_segment, &content);
     let (unknown, _) = fixture.fetch("00000009.history", &[]);
     assert_eq!(unknown.code, 126, "{}", unknown.stderr);
 
@@ -265,7 +271,7 @@ fn spooled_wal_keeps_the_spool_record_open() {
     let mut complete = fixture.start_recovered("complete");
     assert_eq!(complete.number("SELECT count(*) FROM rows"), rows + 2000);
     complete.stop();
-    assert!(fixture.archived_names().contains(&first) && fixture.archived_names().contains(&waiting));
+    assert!(fixture.archived_names().contains(&first) && fixture.archived_names().contains(&spooled_segment));
     // The spool is empty, so a missing file is reported as absent again.
     let (absent, _) = fixture.fetch("00000009.history", &[]);
     assert_eq!(absent.code, 1, "{}", absent.stderr);
@@ -288,13 +294,13 @@ fn given_up_spool_blocks_no_restore_until_it_returns() {
 
     let lose_spool = |fixture: &mut Fixture| {
         fixture.cluster.kill_controller();
-        let waiting = fixture.archive_segment();
+        let spooled_segment = fixture.archive_segment();
         fixture.cluster.kill_agent(AGENT);
         fixture.start_controller_again();
         let _ = fixture.restore("refused", &["--latest"]).expect_code(11);
-        waiting
+        spooled_segment
     };
-    let waiting = lose_spool(&mut fixture);
+    let spooled_segment = lose_spool(&mut fixture);
     let _ = give_up(&fixture).ok();
     assert!(fixture.spool_records().is_null(), "{}", fixture.spool_records());
     let _ = give_up(&fixture).expect_code(10);
@@ -303,7 +309,7 @@ fn given_up_spool_blocks_no_restore_until_it_returns() {
     // The spool's disk was not lost after all: its WAL arrives, and the spool is registered again.
     fixture.start_agent_again();
     fixture.wait_drained();
-    assert!(fixture.archived_names().contains(&waiting));
+    assert!(fixture.archived_names().contains(&spooled_segment));
     wait::until("the spool to be registered again", || {
         (!fixture.spool_records().is_null()).then_some(())
     });
@@ -317,7 +323,7 @@ fn spool_removed_from_the_configuration_is_drained_and_closed() {
     fixture.archive_segment();
     fixture.wait_drained();
     fixture.cluster.kill_controller();
-    let waiting = fixture.archive_segment();
+    let spooled_segment = fixture.archive_segment();
     fixture.cluster.kill_agent(AGENT);
     let config = fixture.cluster.agent(AGENT).config.clone();
     let text = fs::read_to_string(&config).unwrap();
@@ -326,7 +332,7 @@ fn spool_removed_from_the_configuration_is_drained_and_closed() {
     assert_eq!(fixture.spool_records()[0]["open"], true);
     fixture.start_agent_again();
     fixture.wait_drained();
-    assert!(fixture.archived_names().contains(&waiting));
+    assert!(fixture.archived_names().contains(&spooled_segment));
     wait::until("the spool record to be removed", || {
         fixture.spool_records().is_null().then_some(())
     });
@@ -353,6 +359,7 @@ fn spool_corruption_is_detected_and_repaired_if_possible() {
     fixture.archive_segment();
     fixture.wait_drained();
     fixture.cluster.kill_controller();
+    // Two spooled files get corrupted. The server still has the first one, but not the second.
     let repairable = fixture.archive_segment();
     let lost = fixture.archive_segment();
     let after = fixture.archive_segment();

@@ -81,6 +81,7 @@ fn finding_subjects(fixture: &Archiving) -> Vec<String> {
         .collect()
 }
 
+/// Waits until `SELECT condition` returns true.
 fn wait_for(server: &Server, condition: &str) {
     wait::until(condition, || {
         (server.query(&format!("SELECT {condition}")) == "t").then_some(())
@@ -107,6 +108,7 @@ fn stop_streaming(fixture: &Archiving) {
     ));
 }
 
+/// Asserts that the agent reports no flushed WAL position to the server.
 fn assert_nothing_confirmed(server: &Server) {
     let confirming = format!(
         "SELECT count(*) FROM pg_stat_replication WHERE application_name = '{SLOT}' AND flush_lsn IS NOT NULL"
@@ -170,7 +172,7 @@ fn a_server_without_archive_command_is_streamed_until_that_is_turned_off() {
     }
     assert_eq!(restored_words(&fixture, "copy", &[]), "ab");
 
-    // A trial restore that takes the server's place is not streamed, so the original server can return.
+    // A restored copy that temporarily takes the server's place is not streamed, so the original server can return.
     let (data, aside) = (server.data().to_owned(), fixture.path("original"));
     fixture.server.stop();
     rustix::fs::rename(&data, &aside).unwrap();
@@ -258,7 +260,7 @@ fn a_lost_slot_is_filled_from_the_archive_or_reported_as_a_gap() {
     fixture.set_streaming("async", "");
     fixture.server.execute(CREATE_TABLE);
     let _ = fixture.cluster.backup(SOURCE).ok();
-    // Only the replication connection is cut, so that `archive_command` continues.
+    // Cuts only the replication connection, so that `archive_command` continues.
     let disconnect = |fixture: &Archiving| {
         fixture.wait_streamed();
         set_hba(&fixture.server, "local all postgres trust\n");
@@ -266,6 +268,7 @@ fn a_lost_slot_is_filled_from_the_archive_or_reported_as_a_gap() {
             .server
             .execute("SELECT pg_terminate_backend(pid, 60000) FROM pg_stat_replication");
     };
+    // Writes more than `max_slot_wal_keep_size`, so that the server invalidates the slot.
     let invalidate = |fixture: &Archiving, word: &str| {
         write(&fixture.server, word);
         (0..8).for_each(|_| fixture.archive_all());
@@ -289,17 +292,18 @@ fn a_lost_slot_is_filled_from_the_archive_or_reported_as_a_gap() {
     fixture.wait_drained();
     assert_eq!(restored_words(&fixture, "filled", &[]), "ab");
     assert_eq!(fixture.cluster.snapshots(SOURCE).len(), 1);
-    let gap = "before it was stored";
-    let logged = |fixture: &Archiving| {
+    let gap_message = "before it was stored";
+    let is_gap_logged = |fixture: &Archiving| {
         fixture
             .cluster
             .agent_process(AGENT)
             .lines()
             .iter()
-            .any(|line| line.contains(gap))
+            .any(|line| line.contains(gap_message))
     };
-    assert!(!logged(&fixture));
+    assert!(!is_gap_logged(&fixture));
 
+    // This command discards segments, so the archive cannot fill the next gap.
     fixture.server.set("archive_command", "true");
     disconnect(&fixture);
     invalidate(&fixture, "c");
@@ -307,7 +311,7 @@ fn a_lost_slot_is_filled_from_the_archive_or_reported_as_a_gap() {
     wait::until("a backup after the gap", || {
         (fixture.cluster.snapshots(SOURCE).len() > 1).then_some(())
     });
-    assert!(logged(&fixture));
+    assert!(is_gap_logged(&fixture));
     write(&fixture.server, "d");
     fixture.wait_streamed();
     assert_eq!(restored_words(&fixture, "after", &[]), "abcd");
@@ -363,7 +367,7 @@ fn a_promoted_member_takes_over_at_its_fork_and_both_branches_are_kept() {
 
     // The old primary streams more than a segment past the fork into the journal.
     write(&fixture.server, "x");
-    let old = switch_segment(&fixture.server);
+    let old_segment = switch_segment(&fixture.server);
     write(&fixture.server, "y");
     fixture.wait_streamed();
     standby.execute("SELECT pg_promote()");
@@ -379,11 +383,11 @@ fn a_promoted_member_takes_over_at_its_fork_and_both_branches_are_kept() {
     fixture.cluster.start_agent("db2", None);
     wait_for_status(&fixture, "restore a copy with --timeline 1");
 
-    let new = switch_segment(&standby);
+    let new_segment = switch_segment(&standby);
     write(&standby, "c");
     standby.wait_streamed();
     let kept = fixture.archived_names();
-    for name in [old.as_str(), new.as_str(), "00000002.history"] {
+    for name in [old_segment.as_str(), new_segment.as_str(), "00000002.history"] {
         assert!(kept.iter().any(|kept| kept == name), "{name} is not in {kept:?}");
     }
     assert_eq!(restored_words(&fixture, "new", &[]), "abc");
@@ -402,7 +406,8 @@ fn wal_is_not_confirmed_inside_a_segment_that_a_copy_has_archived() {
     write(&fixture.server, "a");
     fixture.wait_streamed();
 
-    // The copy continues on the same timeline while the primary's agent is cut off.
+    // While the primary's agent is suspended, the copy starts as a primary without promotion, so it writes on the same
+    // timeline.
     fixture.cluster.agent_process(AGENT).suspend();
     let fork = fixture.server.query("SELECT pg_current_wal_flush_lsn()");
     wait_for(&copy, &format!("pg_last_wal_replay_lsn() >= '{fork}'"));
@@ -442,6 +447,7 @@ fn a_server_with_another_history_is_refused_until_the_journal_is_reset() {
         .arg(fixture.path("image"));
     let _ = Output::of(copy).ok();
     fixture.server.start();
+    // A statement that writes about `bytes` of WAL without changing any table.
     let padding = |bytes: u32| format!("SELECT pg_logical_emit_message(true, 'test', repeat('-', {bytes}))");
     write(&fixture.server, "a");
     fixture.server.execute(&padding(100_000));

@@ -11,7 +11,8 @@ use holdfast_integration::{
 use serde_json::json;
 use std::{fs, path::Path};
 
-/// Starts a server without `archive_command` that is streamed asynchronously, and takes a backup that contains row 1.
+/// Starts a server that has no `archive_command` and whose WAL is streamed asynchronously. Takes a backup that contains
+/// row 1.
 fn start() -> Archiving {
     let (base, mut cluster) = (Server::base(), Cluster::start());
     let mut server = Server::init(base.path(), "main");
@@ -76,9 +77,9 @@ fn restores_reach_targets_inside_the_unfinished_segment() {
     let mut fixture = start();
     let after_second = commit(&fixture.server, 2);
     let position = fixture.server.query("SELECT pg_current_wal_insert_lsn()");
-    // This directory gets a shorter copy of the segment.
+    // This early restore has a shorter copy of the segment. The in-place restore below must replace that copy.
     let _ = fixture.cluster.restore(SOURCE, &fixture.path("early")).ok();
-    // Restarting the agent moves the WAL received so far into a range entry. Later WAL stays in the stream tail.
+    // Stopping the agent stores the WAL received so far in a journal page. Later WAL stays in the stream tail.
     assert!(fixture.cluster.agent_process(AGENT).terminate().success());
     let vault = entries(&fixture.cluster.store_dir().join("roots")).remove(0);
     let snapshot = fixture.cluster.snapshots(SOURCE).remove(0);
@@ -118,6 +119,7 @@ fn restores_reach_targets_inside_the_unfinished_segment() {
         .cluster
         .ctl(["verify", SOURCE, "--test-restore", "--wait", "-o", "json"]);
     let tested = tested.ok().text();
+    // The report must contain a WAL position (a string such as `0/1A2B3C`) from after the backup.
     let mut words = tested.split('"').filter(|word| word.starts_with("0/"));
     let is_after = |lsn: &str| {
         fixture
@@ -143,10 +145,11 @@ fn restores_reach_targets_inside_the_unfinished_segment() {
     assert_eq!(fixture.server.query(&is_later), "t", "{report}");
     assert!(to.join(format!("pg_wal/archive_status/{segment}.done")).exists());
 
+    // A table restore reaches a target inside the segment too.
     let connection = fixture.server.connection();
-    let mut table = fixture.cluster.command(&fixture.cluster.binaries().ctl());
-    table.env("TMPDIR", fixture.base.path());
-    table.args([
+    let mut table_restore = fixture.cluster.command(&fixture.cluster.binaries().ctl());
+    table_restore.env("TMPDIR", fixture.base.path());
+    table_restore.args([
         "restore",
         SOURCE,
         "--table",
@@ -154,8 +157,8 @@ fn restores_reach_targets_inside_the_unfinished_segment() {
         "--as",
         "public.earlier",
     ]);
-    table.args(["--into", &connection, "--at", &after_second]);
-    let _ = Output::of(table).ok();
+    table_restore.args(["--into", &connection, "--at", &after_second]);
+    let _ = Output::of(table_restore).ok();
     assert_eq!(fixture.server.number("SELECT max(i) FROM earlier"), 2);
 
     // A damaged stream tail is not mistaken for the end of the WAL.
@@ -204,7 +207,8 @@ fn a_standby_fetches_the_growing_segment_and_cannot_archive_it() {
     let fixture = start();
     commit(&fixture.server, 2);
     let segment = current_segment(&fixture.server);
-    // The primary has the complete segment, so a fetch must not replace its copy.
+    // The primary has the complete segment, so a fetch must not replace its copy. Exit code 1 means "not in the
+    // archive".
     let _ = fixture
         .agent(&["wal", "fetch", &segment, "pg_wal/RECOVERYXLOG"])
         .expect_code(1);

@@ -1,4 +1,5 @@
-//! One agent with a source of each kind. Each source has a snapshot of the version `old` and one of the version `new`.
+//! The fixture of the plan check tests: one agent with a source of each kind. Each source has two snapshots, whose data
+//! is marked `old` and `new`.
 
 use crate::sources::commands::random_bytes;
 use holdfast_integration::harness::{
@@ -11,7 +12,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// A source kind, and how it is restored.
+/// A source kind, and how it is restored: the `Into` variants into a server or command, the others to a directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     Files,
@@ -75,6 +76,7 @@ impl World {
         }
         fs::write(base.join("data/other/full/file"), "content").unwrap();
         let (dir, url) = (base.display(), &cache.url);
+        // Each `-down` section is a restore target that cannot be reached.
         let sections = format!(
             "[command.app]\nbackup = 'cat {dir}data/export'\nrestore = 'test ! -e {dir}reject && cat >{dir}imported'\n\
              [command.app-down]\nrestore = ['{dir}absent']\nrestore_from = ['{AGENT}/app']\n\
@@ -224,6 +226,7 @@ impl World {
 
     /// Reads the version that was restored to the target of [`Self::step`].
     pub fn version(&self, kind: Kind, name: &str, dir: &Path) -> String {
+        // These files start with `old` or `new`, followed by filler.
         let start_of = |path: PathBuf| String::from_utf8_lossy(&fs::read(path).unwrap()[..3]).into_owned();
         match kind {
             Kind::Files => start_of(dir.join("version")),
@@ -253,10 +256,12 @@ impl World {
         }
     }
 
+    /// Removes a pack that only the newer snapshot needs, until the result is dropped.
     pub fn lose_pack(&self, kind: Kind) -> MissingObject<'_> {
         self.lose(self.packs[kind.name()].clone())
     }
 
+    /// Removes the root object of the newer snapshot, until the result is dropped.
     pub fn lose_root(&self, kind: Kind) -> MissingObject<'_> {
         let newer = self.cluster().snapshots(&kind.source()).remove(0);
         let mut roots = self.objects("roots").into_iter();
@@ -278,7 +283,7 @@ impl World {
         }
     }
 
-    /// The packs or roots of the store.
+    /// Lists the objects in one area of the primary store: `packs` or `roots`.
     fn objects(&self, area: &str) -> Vec<PathBuf> {
         let dirs = entries(&self.cluster().store_dir().join(area));
         dirs.iter().flat_map(|dir| entries(dir)).collect()

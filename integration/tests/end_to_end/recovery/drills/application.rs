@@ -1,5 +1,5 @@
-//! A drill runs an application on its restored servers and checks the real plan. A recovered application is unprotected
-//! until it is backed up.
+//! Tests that a drill runs an application on its restored servers and also checks the real plan, and that a recovered
+//! application counts as unprotected until it is backed up.
 
 use super::{add_files_agent, assert_clean, drill, status};
 use holdfast_integration::{
@@ -13,9 +13,11 @@ use std::{
     path::Path,
 };
 
-/// The application's account name and UID, and an unrelated account. Debian-based systems have both.
+/// The application's account name, its UID, and the name of an unrelated account. Debian-based systems have both
+/// accounts.
 const USERS: (&str, u32, &str) = ("daemon", 1, "bin");
-/// Each line succeeds only with access to one kind of restored data.
+/// Shell commands that succeed only with access to the restored files, Redis server and PostgreSQL server,
+/// respectively.
 const READS: [&str; 3] = [
     "grep -x paid files/files/root/invoice",
     "redis-cli -s cache/s/redis.sock GET cart | grep -x full",
@@ -37,6 +39,7 @@ fn an_application_with_its_own_account_uses_the_restored_files_and_servers() {
         .execute("CREATE ROLE app LOGIN; CREATE TABLE rows AS SELECT 7 AS i; GRANT SELECT ON rows TO app");
     let cache = redis::Server::start(&dir.join("redis"), "");
     cache.run("SET cart full");
+    // Only root can run the actions under other accounts. The unrelated account must then fail every read.
     let is_root = rustix::process::geteuid().is_root();
     let (account, stranger) = if is_root {
         let denied = READS.map(|read| format!("if {read}; then exit 1; fi")).join("\n");
@@ -218,6 +221,7 @@ fn partial_recovery_keeps_the_policy_and_encrypted_member_is_refused() {
     );
 
     let _ = ctl("plan check all").ok();
+    // Random content looks encrypted, so the backup reports an anomaly (exit code 4, findings).
     write(|index| crate::sources::commands::random_bytes(index, 8000));
     let backup = ctl("backup run --group shop --wait").expect_code(4);
     assert!(backup.stderr.contains("has an anomaly"), "{backup:?}");

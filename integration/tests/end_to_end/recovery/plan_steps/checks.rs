@@ -25,7 +25,7 @@ fn checks_pass_only_with_the_expected_result() {
     redis.run("SET greeting SECRET");
     let requests = Arc::new(AtomicUsize::new(0));
     let counter = Arc::clone(&requests);
-    let http = http_mock::serve(move |request| match request.target() {
+    let http_port = http_mock::serve(move |request| match request.target() {
         "/starting" => match counter.fetch_add(1, Ordering::SeqCst) {
             0 => http_mock::response(503, "ready"),
             1 => http_mock::response(200, "loading"),
@@ -34,40 +34,40 @@ fn checks_pass_only_with_the_expected_result() {
         _ => http_mock::response(401, "SECRET"),
     });
     let ca = cluster.dir().join("ca.pem");
-    let https = serve_tls(&ca);
-    let sql = |query: &str, extra: &str| {
+    let https_port = serve_tls(&ca);
+    let sql_check = |query: &str, extra: &str| {
         format!(
             "postgres = {:?}\nquery = {query:?}\n{extra}",
             postgres.connection()
         )
     };
-    let key = |extra: &str| format!("redis = {:?}\n{extra}", redis.url);
+    let redis_check = |extra: &str| format!("redis = {:?}\n{extra}", redis.url);
     let passing = [
         format!("tcp = '127.0.0.1:{}'", redis.port),
-        format!("http = 'http://127.0.0.1:{http}/starting'\ncontains = 'ready'"),
-        format!("http = 'http://127.0.0.1:{http}/login'\nstatus = 401"),
-        format!("http = 'https://127.0.0.1:{https}/'\ntls_ca_file = {ca:?}\nequals = 'secure'"),
-        sql("SELECT count(*), 0 FROM orders; ", "min = 3\nmax = 3"),
-        sql(
+        format!("http = 'http://127.0.0.1:{http_port}/starting'\ncontains = 'ready'"),
+        format!("http = 'http://127.0.0.1:{http_port}/login'\nstatus = 401"),
+        format!("http = 'https://127.0.0.1:{https_port}/'\ntls_ca_file = {ca:?}\nequals = 'secure'"),
+        sql_check("SELECT count(*), 0 FROM orders; ", "min = 3\nmax = 3"),
+        sql_check(
             "SELECT count(*) FROM pg_index WHERE NOT indisvalid -- none",
             "max = 0",
         ),
-        key(""),
-        key("command = ['GET', 'greeting']\nequals = 'SECRET'"),
-        key("command = ['DBSIZE']\nmin = 1"),
+        redis_check(""),
+        redis_check("command = ['GET', 'greeting']\nequals = 'SECRET'"),
+        redis_check("command = ['DBSIZE']\nmin = 1"),
     ];
     // Bound but not listening, so that no other test can take the port.
     let closed = tokio::net::TcpSocket::new_v4().unwrap();
     closed.bind(([127, 0, 0, 1], 0).into()).unwrap();
     let failing = [
         format!("tcp = '{}'", closed.local_addr().unwrap()),
-        format!("http = 'http://127.0.0.1:{http}/login?token=SECRET'"),
-        format!("http = 'https://127.0.0.1:{https}/'"),
-        sql("SELECT count(*) FROM orders", "min = 4"),
-        sql("SELECT count(*) = 0 FROM orders", ""),
-        sql("SELECT nextval('numbers')", ""),
-        key("command = ['GET', 'greeting']\nequals = 'hello'"),
-        key("command = ['GET', 'missing']"),
+        format!("http = 'http://127.0.0.1:{http_port}/login?token=SECRET'"),
+        format!("http = 'https://127.0.0.1:{https_port}/'"),
+        sql_check("SELECT count(*) FROM orders", "min = 4"),
+        sql_check("SELECT count(*) = 0 FROM orders", ""),
+        sql_check("SELECT nextval('numbers')", ""),
+        redis_check("command = ['GET', 'greeting']\nequals = 'hello'"),
+        redis_check("command = ['GET', 'missing']"),
     ];
     let (mut sections, mut steps) = (String::new(), Vec::new());
     for (group, checks, timeout) in [("passing", &passing[..], "2m"), ("failing", &failing[..], "3s")] {

@@ -62,6 +62,7 @@ fn a_standby_is_built_monitored_and_promoted() {
         "succeeded",
         "streams",
     );
+    // Paused replay shows as lag, as a warning and as a finding of the plan check.
     standby.execute("SELECT pg_wal_replay_pause()");
     wait::until("replay to pause", || {
         (standby.query("SELECT pg_get_wal_replay_pause_state()") == "paused").then_some(())
@@ -102,6 +103,7 @@ fn a_standby_is_built_monitored_and_promoted() {
     });
     fork_archive(&fixture, &forced, &standby);
 
+    // Once the primary has stopped, the promotion succeeds.
     let before = primary.query("SELECT date_trunc('second', clock_timestamp())");
     primary.execute("INSERT INTO orders VALUES (4)");
     wait::until("the last row to arrive", || {
@@ -185,7 +187,8 @@ fn promote_stale(fixture: &Archiving, stale: &Server) {
     );
 }
 
-/// Archives the timeline of `promoted` while the primary continues, which affects restores and the remaining standby.
+/// Adds the timeline of `promoted` to the archive while the primary keeps writing its own. Checks that a restore must
+/// then select a timeline, and that the check of a promotion reports the fork.
 fn fork_archive(fixture: &Archiving, promoted: &Server, standby: &Server) {
     const HISTORY: &str = "00000002.history";
     let cluster = &fixture.cluster;
@@ -234,7 +237,8 @@ fn fork_archive(fixture: &Archiving, promoted: &Server, standby: &Server) {
         &plan(cluster, &["check", "promote"]),
         &["has archived timeline 2"],
     );
-    // A standby built after the fork has this history file, and so chooses the next timeline number.
+    // A standby built after the fork would have this history file. With it, a promotion chooses the next timeline
+    // number.
     copy(HISTORY, standby);
 }
 
@@ -264,6 +268,7 @@ fn join_standby_agent(fixture: &mut Archiving, standbys: &[(&str, &Server)]) {
         );
     }
     let (first, second) = (standbys[0].1, standbys[1].1);
+    // Further sections for the same two servers, whose `primary` is unreachable or is itself a standby.
     let nowhere = format!("host={}", fixture.path("nowhere").display());
     for (name, server, primary) in [
         ("mistyped", first, &nowhere),

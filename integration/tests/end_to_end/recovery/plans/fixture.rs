@@ -1,5 +1,5 @@
-//! A mock application for recovery plan tests. Its commands, check and notification write to a log, and block while a
-//! test holds them.
+//! A mock application for recovery plan tests. Its commands and its notification write their names to a log. A test can
+//! *hold* them, which blocks them until they are released; the health check fails while it is held.
 
 use holdfast_integration::{
     harness::{Cluster, Options, Output, http_mock},
@@ -28,7 +28,8 @@ pub(crate) fn step<'r>(run: &'r Value, name: &str) -> &'r Value {
         .unwrap_or_else(|| panic!("no step {name} in {run}"))
 }
 
-/// Returns a command, as a TOML array, that logs its name and then blocks while it is held.
+/// Returns a command, as a TOML array, that logs its name and then blocks while it is held. The command named `fail`
+/// fails.
 fn logging_command(dir: &Path, name: &str) -> String {
     let script = format!(
         "cat >/dev/null; echo {name} >>{dir}/log; while [ -e {dir}/hold-{name} ]; do sleep 0.05; done; [ {name} != fail ]",
@@ -69,7 +70,8 @@ impl App {
         Self { cluster }
     }
 
-    /// A plan with these steps: stop, files and prepare in parallel, go, start, health, announce.
+    /// Returns a plan with these steps: `stop`, then `files` and `prepare` in parallel, then `go`, `start`, `health`
+    /// and `announce`.
     pub(crate) fn plan(&self) -> String {
         format!(
             "kind: RecoveryPlan

@@ -1,10 +1,11 @@
-//! Two-person approval: what needs it, who can give it, and that it works once across a failover.
+//! Tests two-person approval: which commands need it, who can give it, and that an approval survives a failover but can
+//! be used only once.
 
 use super::{DENIED, FOREIGN, OWN, admin, as_user, assert_stream_ends, create_user, start};
 use holdfast_integration::harness::{Cluster, Members, Options, Output, source_document};
 use std::{fs, path::Path};
 
-/// Requires exit code 14, and returns the ID of the request.
+/// Asserts exit code 14 (approval required), and returns the ID of the request.
 fn expect_approval_request(output: Output) -> String {
     let output = output.expect_code(14);
     let (_, rest) = output
@@ -32,7 +33,7 @@ fn apply_file(cluster: &Cluster, name: &str, document: &str) -> String {
     format!("apply -f {name}")
 }
 
-/// Changes that stop backups or release snapshots without lowering a `keep` value.
+/// Checks that changes which stop backups or release snapshots need approval, even if they lower no `keep` value.
 fn less_protection_needs_approval(cluster: &Cluster) {
     let apply = |document: &str| admin(cluster, &apply_file(cluster, "change.yaml", document));
     let policy = "kind: Policy\nname: yearly\nschedule: '0 0 1 1 *'\nkeep: {last: 1, recovery: 14d}\n";
@@ -78,7 +79,8 @@ fn less_protection_needs_approval(cluster: &Cluster) {
     let _ = apply(&source(&root, &[], "none")).ok();
 }
 
-/// Follows the runbook for a stolen administrator directory.
+/// Follows the runbook for a stolen administrator directory. `renew` is the command that issued the certificate of the
+/// administrator `rescue`; running it again invalidates that certificate.
 fn the_kit_revokes_an_administrator(cluster: &Cluster, renew: &str) {
     let users = admin(cluster, "user list -o json").ok().rows();
     let created_by_kit: Vec<_> = users
@@ -200,13 +202,13 @@ pub(super) fn every_destructive_command_needs_approval(cluster: &Cluster) {
     run_with_approval(cluster, "gc --ignore-undo-period");
     expect_approval_request(admin(cluster, "gc --ignore-undo-period"));
 
-    // Nobody can approve their own request: not directly, and not through a user that they created. Nor can they
-    // approve that user's requests.
+    // An administrator cannot approve their own request, either directly or through a user that they created. Nor can
+    // they approve that user's requests.
     run_with_approval(cluster, "user create puppet --role admin --out puppet");
-    let own = expect_approval_request(admin(cluster, "approve --disable"));
-    let refused = admin(cluster, &format!("approve {own} --yes")).expect_code(DENIED);
+    let own_request = expect_approval_request(admin(cluster, "approve --disable"));
+    let refused = admin(cluster, &format!("approve {own_request} --yes")).expect_code(DENIED);
     assert!(refused.stderr.contains("your own request"), "{}", refused.stderr);
-    let _ = as_user(cluster, "puppet", &format!("approve {own} --yes")).expect_code(DENIED);
+    let _ = as_user(cluster, "puppet", &format!("approve {own_request} --yes")).expect_code(DENIED);
     let puppet_request = expect_approval_request(as_user(cluster, "puppet", "approve --disable"));
     let _ = admin(cluster, &format!("approve {puppet_request} --yes")).expect_code(DENIED);
 
@@ -216,7 +218,7 @@ pub(super) fn every_destructive_command_needs_approval(cluster: &Cluster) {
         cluster.address()
     );
     let _ = as_user(cluster, "rescue", &renew).ok();
-    let _ = as_user(cluster, "rescue", &format!("approve {own} --yes")).ok();
+    let _ = as_user(cluster, "rescue", &format!("approve {own_request} --yes")).ok();
     let _ = admin(cluster, "approve --disable").ok();
     let _ = admin(cluster, &format!("snapshot delete {other}")).ok();
     the_kit_revokes_an_administrator(cluster, &renew);
@@ -228,6 +230,7 @@ fn approvals_and_revocations_survive_a_failover() {
     cluster.kill_agent("own");
     let mut members = Members::three(&mut cluster);
     let cluster = &cluster;
+    // Approval cannot be enabled without a second administrator (exit code 11, conflict).
     let _ = admin(cluster, "approve --enable").expect_code(11);
     create_user(cluster, "bob", "--role admin");
     create_user(cluster, "gone", "--role viewer");
@@ -256,7 +259,7 @@ fn approvals_and_revocations_survive_a_failover() {
     assert_ne!(expect_approval_request(admin(cluster, &delete)), id);
     assert_eq!(cluster.snapshots(FOREIGN), [snapshot]);
 
-    // A user who counts as the first administrator does not replace bob.
+    // A user created by the first administrator is not independent, and so does not replace bob as an approver.
     run_with_approval(cluster, "user create puppet --role admin --out puppet");
     assert!(!lacks_approvers(cluster));
     let _ = admin(cluster, "user revoke bob").ok();

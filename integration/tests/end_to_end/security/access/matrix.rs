@@ -8,6 +8,7 @@ use prost::Message as _;
 use prost_types::FileDescriptorSet;
 use tonic::{Code, Request, Status, client::Grpc};
 
+/// This and the following constants list, separated by spaces, the methods that a role or kind of access adds.
 const VIEWER: &str = "Status ListSites ListAgents ListApprovals ListJobs ListJournal ListMembers ListPolicies ListSchedule \
     ListSnapshots ListSources ListTasks ListVaults PlanRetention WatchJob \
     GetDrillReport ListDrillReports GetRecoveryRun ListRecoveryPlans ListRecoveryRuns";
@@ -17,7 +18,7 @@ const OPERATOR: &str = "CancelJob CheckRecovery RunBackup RunCheck RunClusterRes
     StartDrill StartRecoveryRun ControlRecoveryRun";
 const DATA_READS: &str = "BrowseJournal Fetch FindJournal GetRoot";
 const KIT_ADMIN: &str = "BeginRenewal DistributeKeys FinishRenewal PutVault RotateKey TakeOver";
-/// The calls of `ControlService` that a limited user may make. `tenants` checks each of them.
+/// The `ControlService` methods that a user who is limited to some vaults may call. `tenants` checks each of them.
 pub(super) const LIMITED: &str = "Status ListAgents ListApprovals ListJobs ListJournal ListMembers ListPolicies \
     ListSchedule ListSnapshots ListSources ListVaults PlanRetention WatchJob CancelJob RunBackup RunCheck \
     RunClusterRestore RunRestore RunTestRestore AcceptChange DeleteSnapshot DeleteSource GiveUpTail HoldSnapshot \
@@ -46,7 +47,7 @@ fn is_allowed(role: &str, is_limited: bool, service: &str, method: &str) -> bool
     }
 }
 
-/// Sends one empty message, which is valid for every kind of RPC.
+/// Sends one empty message, which is valid for every kind of RPC. Returns the error, if any.
 async fn call(connection: &Connection, path: &str) -> Option<Status> {
     let mut grpc = Grpc::new(connection.clone());
     grpc.ready().await.unwrap();
@@ -57,6 +58,7 @@ async fn call(connection: &Connection, path: &str) -> Option<Status> {
     grpc.streaming(request, path.parse().unwrap(), codec).await.err()
 }
 
+/// Returns each kind of identity as its role, whether it is limited to one vault, and its TLS credentials.
 fn identities(cluster: &Cluster) -> Vec<(&'static str, bool, TlsIdentity)> {
     let in_dir = |dir: &std::path::Path| {
         let mut found = entries(dir)
@@ -107,21 +109,22 @@ pub(super) fn every_rpc_has_a_rule_for_every_role(cluster: &Cluster) {
     }
     assert!(rpcs.len() > 70, "{rpcs:?}");
     let identities = identities(cluster);
-    let mut wrong = Vec::new();
+    let mut mismatches = Vec::new();
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         for (role, is_limited, identity) in &identities {
             let connection = connect_with(cluster, cluster.address(), identity).await;
             for (package, service, method) in &rpcs {
                 let status = call(&connection, &format!("/{package}.{service}/{method}")).await;
                 let code = status.as_ref().map(Status::code);
+                // Only a refusal by role counts. A permitted call may still fail because its request is empty.
                 let is_refused = code == Some(Code::PermissionDenied)
                     && status
                         .as_ref()
                         .is_some_and(|status| status.message().contains("not permitted to"));
                 if code == Some(Code::Unimplemented) {
-                    wrong.push(format!("{service}/{method} has no rule"));
+                    mismatches.push(format!("{service}/{method} has no rule"));
                 } else if is_refused == is_allowed(role, *is_limited, service, method) {
-                    wrong.push(format!(
+                    mismatches.push(format!(
                         "{role} (limited: {is_limited}), {service}/{method}: {status:?}"
                     ));
                 }
@@ -132,5 +135,5 @@ pub(super) fn every_rpc_has_a_rule_for_every_role(cluster: &Cluster) {
             assert_eq!(unknown.message(), "this controller does not support the call");
         }
     });
-    assert!(wrong.is_empty(), "{wrong:#?}");
+    assert!(mismatches.is_empty(), "{mismatches:#?}");
 }

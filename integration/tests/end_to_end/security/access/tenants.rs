@@ -1,4 +1,5 @@
-//! A user who is limited to one vault learns nothing about another, through responses, page tokens or errors.
+//! Tests that a user who is limited to one vault learns nothing about another vault from responses, page tokens or
+//! errors.
 
 use super::{DENIED, FOREIGN, OWN, admin, as_user, connect_with, matrix::LIMITED, user_identity};
 use holdfast_core::{JobId, SnapshotId, VaultId};
@@ -46,6 +47,7 @@ pub(super) fn other_vaults_are_invisible(cluster: &Cluster) {
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let identity = user_identity(&cluster.dir().join("own-admin"));
         let connection = connect_with(cluster, cluster.address(), &identity).await;
+        // An object of another vault must give the same errors as one that does not exist.
         let errors = refusals(&connection, &foreign, own_snapshot).await;
         assert_eq!(errors, refusals(&connection, &absent, own_snapshot).await);
         let mut checked: BTreeSet<String> = errors.into_iter().map(|(method, ..)| method).collect();
@@ -68,11 +70,13 @@ pub(super) fn other_vaults_are_invisible(cluster: &Cluster) {
     assert!(!cluster.dir().join("a").exists());
 }
 
-/// Reads every list one row at a time, and returns the names of the methods.
+/// Reads every list, the paged ones one row at a time, and asserts that no response mentions the other vault. Returns
+/// the method names in lower case, without underscores.
 async fn check_lists(connection: &Connection) -> Vec<String> {
     let mut control = ControlServiceClient::new(connection.clone());
     let mut checked = Vec::new();
     let mut check = |method: &str, response: String| {
+        // The word "foreign" in hexadecimal.
         let in_hex = "666f726569676e";
         assert!(
             !response.contains("foreign") && !response.contains(in_hex),
@@ -98,7 +102,7 @@ async fn check_lists(connection: &Connection) -> Vec<String> {
                 let response = control.$method(request.clone()).await.unwrap().into_inner();
                 check(stringify!($method), format!("{response:?}"));
                 rows += response.$rows.len();
-                // The key of a hidden row would be the token of a page without rows.
+                // A page without rows must have no token, because that token would be the key of a hidden row.
                 assert!(response.next.is_empty() || response.$rows.len() == 1);
                 request.after = response.next;
                 if request.after.is_empty() {
@@ -115,7 +119,8 @@ async fn check_lists(connection: &Connection) -> Vec<String> {
     checked
 }
 
-/// The method, code and message of each call that names the target, with the target's names removed.
+/// Makes each call that can name `target`, and asserts that it is refused. Returns the method, status code and message
+/// of each, with the target's names removed from the message. `own` is a snapshot that the user may access.
 async fn refusals(connection: &Connection, target: &Target, own: SnapshotId) -> Vec<(String, Code, String)> {
     let mut control = ControlServiceClient::new(connection.clone());
     let mut data = DataServiceClient::new(connection.clone());

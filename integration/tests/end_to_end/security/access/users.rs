@@ -1,4 +1,4 @@
-//! Users' configuration directories and keys, and the revocation and expiry of their access.
+//! Tests users' configuration directories and keys, and the revocation and expiry of their access.
 
 use super::{DENIED, FOREIGN, OWN, admin, as_user, assert_stream_ends, create_user};
 use holdfast_integration::harness::{Cluster, entries, restored_root};
@@ -65,6 +65,7 @@ pub(super) fn second_admin_cannot_create_what_the_kit_cannot_recover(cluster: &C
 }
 
 pub(super) fn revoked_and_expired_users_stay_out(cluster: &mut Cluster) {
+    // With its agent offline, the job never finishes.
     cluster.kill_agent("own");
     let job = cluster.start_backup(OWN);
     let address = cluster.address().to_owned();
@@ -89,7 +90,7 @@ pub(super) fn revoked_and_expired_users_stay_out(cluster: &mut Cluster) {
     let refused = as_user(cluster, "all-viewer", "status").expect_code(DENIED);
     assert!(refused.stderr.contains("revoked"), "{}", refused.stderr);
 
-    // Roll the catalog back to before the revocation. `doctor` waits for the catalog backup.
+    // Roll the catalog back to before the revocation. `doctor` runs first because it waits for the catalog backup.
     let _ = cluster.ctl(["doctor"]);
     cluster.stop_controller();
     fs::remove_dir_all(&state).unwrap();
@@ -110,6 +111,7 @@ pub(super) fn revoked_and_expired_users_stay_out(cluster: &mut Cluster) {
     );
 
     create_user(cluster, "brief", "--role viewer --expires 30m");
+    // 1900 seconds is just past the user's 30 minutes.
     assert_stream_ends(cluster, &address, "brief", &job, || cluster.set_clock_ahead(1900));
     let _ = as_user(cluster, "brief", "status").expect_code(DENIED);
     let users = admin(cluster, "user list -o json").ok().rows();

@@ -52,6 +52,7 @@ fn sqlite_is_restored_and_a_damaged_database_fails_the_backup() {
         ),
         "7\n42\nwal\n"
     );
+    // A second restore fails, because the restored database exists already.
     assert_reports(restore(), 1, "exited with status 1");
 
     // sqlite3 exits with status 0 although it cannot read these pages.
@@ -65,7 +66,7 @@ fn sqlite_is_restored_and_a_damaged_database_fails_the_backup() {
     );
     assert_eq!(cluster.snapshots("db1/sqlite").len(), 1);
 
-    // An empty file is a valid database.
+    // sqlite3 accepts an empty file as a database. The backup reports the shrunken output, and the test restore fails.
     fs::write(cluster.dir().join("app.db"), "").unwrap();
     assert_reports(cluster.backup("db1/sqlite"), 4, "output shrank");
     assert!(ctl(&cluster, "status").text().contains("output shrank"));

@@ -1,4 +1,4 @@
-//! Hooks around the backups of a file source.
+//! Tests the hooks that run before and after a backup.
 
 use super::{AGENT, SECRET, add_agent, apply, assert_no_secret, wait_for_exit, wait_for_pid};
 use crate::sources::redis::{assert_reports, ctl};
@@ -45,7 +45,7 @@ fn the_post_hook_always_runs_and_its_failure_is_reported() {
     assert_reports(failed, 1, "the pre-hook exited with status 3");
     assert_eq!(calls(), "db1/site failed\n");
 
-    // The root does not exist.
+    // The source's directory does not exist yet, so the backup itself fails.
     set_hooks("true", "true");
     assert_ne!(cluster.backup(SOURCE).code, 0);
     assert_eq!(calls(), "db1/site failed\n");
@@ -82,7 +82,7 @@ fn the_post_hook_always_runs_and_its_failure_is_reported() {
     });
     assert!(!cluster.agent_process(AGENT).lines().concat().contains(SECRET));
 
-    // After a kill, the next start runs the post-hook before the backup is repeated.
+    // After the agent is killed, its next start runs the post-hook before the backup is repeated.
     let marker = cluster.agent(AGENT).state_dir.join("commands/site.post-pending");
     wait::until("the post-hook to finish", || (!marker.exists()).then_some(()));
     set_hooks("echo $$ > pid; while kill -0 $PPID; do sleep 0.1; done", "true");
@@ -100,7 +100,7 @@ fn the_post_hook_always_runs_and_its_failure_is_reported() {
     );
     assert!(!status(&cluster).contains("post-hook"));
 
-    // A post-hook that is killed is repeated at once, and then at the next start.
+    // A post-hook that is killed is repeated immediately, and again when the agent next starts.
     set_hooks("true", "kill -TERM $$");
     assert_reports(cluster.backup(SOURCE), 4, "killed by signal 15");
     assert_eq!(calls().lines().count(), 2);
@@ -140,6 +140,7 @@ fn the_post_hook_runs_within_a_limit_without_the_controller() {
     ];
     add_agent(&mut cluster, &sections.join("\n"));
     apply(&cluster, &["long", "upload", "outage"]);
+    // Waits for the post-hook of a source, and returns the `HOLDFAST_RESULT` that it received.
     let result = |name: &str| {
         wait::until("the post-hook", || {
             let text = fs::read_to_string(dir.join(format!("{name}.result"))).ok()?;
@@ -149,6 +150,7 @@ fn the_post_hook_runs_within_a_limit_without_the_controller() {
     assert_reports(cluster.backup("db1/long"), 1, "raise `backup_timeout`");
     assert_eq!(result("long"), "failed");
 
+    // The post-hooks also run if the controller is lost during the backup.
     for name in ["outage", "upload"] {
         let _ = cluster.start_backup(&format!("db1/{name}"));
         wait_for_pid(&dir.join(format!("{name}.pid")));

@@ -38,6 +38,7 @@ impl Fixture for Redis {
     }
 
     fn back_up_truncated(&self, cluster: &Cluster) -> Output {
+        // Slow down the RDB transfer, so that the replication link can be cut in the middle of it.
         self.0.run("CONFIG SET rdb-key-save-delay 500000");
         let backup = cluster.ctl_in_background(&["backup", "run", SOURCE, "--wait"]);
         self.0.wait_for("rdb_bgsave_in_progress", "1");

@@ -16,6 +16,7 @@ use std::{
     process::Command,
 };
 
+/// Starts a server, and waits until it accepts connections on `port`.
 fn serve(name: &str, command: Command, port: u16) -> Process {
     let process = Process::start(name, command, None);
     wait::until(name, || {
@@ -127,11 +128,12 @@ fn remotes_are_mirrored_and_fail_independently() {
     let (mut connection, _) = wait::until("Git to connect", || silent.accept().ok());
     let _ = cluster.ctl(["job", "cancel", &job]).ok();
     connection.set_read_timeout(Some(wait::TIMEOUT)).unwrap();
+    // The copy ends when the stopped Git process closes the connection.
     std::io::copy(&mut connection, &mut std::io::sink()).unwrap();
     cluster.wait_for_job(&job, "the job to be cancelled", |job| job["state"] == "cancelled");
 }
 
-/// Gitea refuses to run as root.
+/// The UID of `nobody`. Gitea refuses to run as root.
 const GITEA_USER: u32 = 65534;
 const PASSWORD: &str = "planted $ecret \"of\" Gitea";
 
@@ -204,7 +206,7 @@ fn gitea_serves_its_restored_repositories() {
         assert!(fs::read(clone.join("large.bin")).unwrap() == large(1));
     };
 
-    // As a private remote, over HTTP and SSH.
+    // Back up the repository as a private remote, over HTTP and SSH.
     let mut keygen = Command::new("ssh-keygen");
     keygen
         .args(["-q", "-t", "ed25519", "-N", "", "-f"])
@@ -251,10 +253,11 @@ fn gitea_serves_its_restored_repositories() {
     search
         .args(["-rF", "planted"])
         .args([dir.join("mirrors"), dir.join("agents"), cluster.controller_dir()]);
+    // `grep` exits with 1 if the password occurs nowhere.
     let _ = Output::of(search).expect_code(1);
     assert!(!format!("{rejected:?} {:?}", cluster.agent_process(AGENT).lines()).contains("planted"));
 
-    // The whole server: its database and LFS store as files, then its repositories.
+    // Back up and restore the whole server: its database and LFS store as files, then its repositories.
     cluster.apply_source("git1/data", &home);
     cluster.apply_git(&format!("roots: [{repositories:?}]"));
     let _ = (cluster.backup("git1/data").ok(), cluster.backup(SOURCE).ok());

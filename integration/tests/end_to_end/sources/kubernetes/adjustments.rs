@@ -60,8 +60,9 @@ fn populate(plane: &ControlPlane) {
     };
     plane.apply(DEFINITION);
     plane.wait_for("get widgets");
+    // The webhook is applied last, because its service is missing and it would block the changes below.
     let (objects, webhook) = OBJECTS.rsplit_once("---").unwrap();
-    // The comment keeps kubectl from parsing the flow style as JSON.
+    // The `# YAML` prefix keeps kubectl from parsing the flow style as JSON.
     plane.apply(&format!("# YAML{objects}"));
     let uid = &plane.get("-n shop widget main")["metadata"]["uid"];
     let owner = json!({"apiVersion": "example.com/v1", "kind": "Widget", "name": "main", "uid": uid});
@@ -113,16 +114,16 @@ fn ports(plane: &ControlPlane, namespace: &str) -> [Value; 2] {
 fn objects_survive_a_restore_into_a_new_and_into_a_used_cluster() {
     let mut cluster = Cluster::start();
     add_agent(&mut cluster);
-    let (cluster, old) = (&cluster, ControlPlane::start());
-    old.write_kubeconfig(&cluster.dir().join("prod.kubeconfig"), old.port, None);
-    populate(&old);
-    back_up_with_filters(cluster, &old);
+    let (cluster, old_plane) = (&cluster, ControlPlane::start());
+    old_plane.write_kubeconfig(&cluster.dir().join("prod.kubeconfig"), old_plane.port, None);
+    populate(&old_plane);
+    back_up_with_filters(cluster, &old_plane);
     apply_source(cluster, "{namespaces: [shop], cluster_resources: all}");
     let _ = cluster.backup(SOURCE).ok();
-    drop(old);
+    drop(old_plane);
 
-    let new = ControlPlane::start();
-    set_target(cluster, &new);
+    let new_plane = ControlPlane::start();
+    set_target(cluster, &new_plane);
     let notes = [
         "new cluster IP",
         "issued again",
@@ -130,14 +131,14 @@ fn objects_survive_a_restore_into_a_new_and_into_a_used_cluster() {
         "spec.suspend to false): shop/jobs/pending",
     ];
     assert_prints(restore(cluster, "--restore-status --existing fail"), 0, &notes);
-    assert_restored(&new, "shop");
-    assert_eq!(ports(&new, "shop"), [30080, 30081]);
-    assert_eq!(new.get("-n shop widget main")["status"]["phase"], "Ready");
-    new.wait_for_field("-n shop pvc data", "/status/phase", |phase| phase == "Bound");
+    assert_restored(&new_plane, "shop");
+    assert_eq!(ports(&new_plane, "shop"), [30080, 30081]);
+    assert_eq!(new_plane.get("-n shop widget main")["status"]["phase"], "Ready");
+    new_plane.wait_for_field("-n shop pvc data", "/status/phase", |phase| phase == "Bound");
     assert_prints(restore(cluster, "--existing fail"), 11, &["already exists"]);
 
     // A copy in another namespace conflicts with the original's webhook, node ports and volume.
-    let copy = "--namespace shop --map-namespace shop=copy";
+    let copy_options = "--namespace shop --map-namespace shop=copy";
     let reports = [
         "copy/configmaps/child",
         "webhook policy.example.com",
@@ -145,47 +146,49 @@ fn objects_survive_a_restore_into_a_new_and_into_a_used_cluster() {
         "30081",
         "new, empty volume",
     ];
-    assert_prints(restore(cluster, copy), 3, &reports);
-    let _ = new.kubectl("delete validatingwebhookconfiguration policy").ok();
-    assert_prints(restore(cluster, copy), 0, &["created 1 object,"]);
-    assert_restored(&new, "copy");
-    assert_eq!(new.get("pv disk")["spec"]["claimRef"]["namespace"], "shop");
+    assert_prints(restore(cluster, copy_options), 3, &reports);
+    let _ = new_plane
+        .kubectl("delete validatingwebhookconfiguration policy")
+        .ok();
+    assert_prints(restore(cluster, copy_options), 0, &["created 1 object,"]);
+    assert_restored(&new_plane, "copy");
+    assert_eq!(new_plane.get("pv disk")["spec"]["claimRef"]["namespace"], "shop");
 
     let change = json!({"data": {"a": "changed"}});
-    let _ = new
+    let _ = new_plane
         .kubectl(&format!("-n shop patch configmap child --type=merge -p {change}"))
         .ok();
-    let _ = new.kubectl("-n shop delete pvc data").ok();
-    new.wait_for_field("pv disk", "/status/phase", |phase| phase == "Released");
+    let _ = new_plane.kubectl("-n shop delete pvc data").ok();
+    new_plane.wait_for_field("pv disk", "/status/phase", |phase| phase == "Released");
     assert_prints(restore(cluster, "--namespace shop"), 0, &["retained volume"]);
-    new.wait_for_field("-n shop pvc data", "/status/phase", |phase| phase == "Bound");
-    assert_eq!(new.get("-n shop configmap child")["data"]["a"], "changed");
-    let service = new.get("-n shop service web");
+    new_plane.wait_for_field("-n shop pvc data", "/status/phase", |phase| phase == "Bound");
+    assert_eq!(new_plane.get("-n shop configmap child")["data"]["a"], "changed");
+    let service = new_plane.get("-n shop service web");
     assert_prints(
         restore(cluster, "--namespace shop --existing replace"),
         0,
         &["created 0"],
     );
-    assert_restored(&new, "shop");
-    assert_eq!(new.get("-n shop service web")["spec"], service["spec"]);
+    assert_restored(&new_plane, "shop");
+    assert_eq!(new_plane.get("-n shop service web")["spec"], service["spec"]);
 
     // The owner is looked up by name if only its dependent is restored.
-    let _ = new.kubectl("-n shop delete configmap child").ok();
+    let _ = new_plane.kubectl("-n shop delete configmap child").ok();
     assert_prints(
         restore(cluster, "--resource configmaps/child"),
         0,
         &["created 1 object,"],
     );
-    assert_restored(&new, "shop");
+    assert_restored(&new_plane, "shop");
     // The token controller deletes a token whose account does not exist.
-    let _ = new.kubectl("-n shop delete sa app").ok();
-    new.wait_for("-n shop wait --for=delete secret/token");
+    let _ = new_plane.kubectl("-n shop delete sa app").ok();
+    new_plane.wait_for("-n shop wait --for=delete secret/token");
     assert_prints(
         restore(cluster, "--resource secrets/token"),
         3,
         &["the cluster deleted it"],
     );
-    super::drift::check(cluster, &new);
+    super::drift::check(cluster, &new_plane);
     assert_no_leak(cluster);
 }
 

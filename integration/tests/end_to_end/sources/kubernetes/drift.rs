@@ -1,4 +1,4 @@
-//! Restores into a cluster that has changed since the backup. This is part of the test in `adjustments`.
+//! Restores into a Kubernetes cluster that has changed since the backup. The test in `adjustments` calls this check.
 
 use super::{SOURCE, apply_source, assert_prints, restore};
 use holdfast_integration::harness::{Cluster, kubernetes::ControlPlane};
@@ -41,9 +41,9 @@ const STATEFUL_SET: &str = "# YAML
 ";
 
 pub(super) fn check(cluster: &Cluster, plane: &ControlPlane) {
-    let run = |arguments: &str| drop(plane.kubectl(&format!("-n drift {arguments}")).ok());
+    let kubectl = |arguments: &str| drop(plane.kubectl(&format!("-n drift {arguments}")).ok());
     let get = |object: &str| plane.get(&format!("-n drift {object}"));
-    let patch = |object: &str, patch: Value| run(&format!("patch {object} --type=merge -p {patch}"));
+    let patch = |object: &str, patch: Value| kubectl(&format!("patch {object} --type=merge -p {patch}"));
     let owner = || get("configmap owner")["metadata"]["uid"].clone();
     plane.write_kubeconfig(&cluster.dir().join("prod.kubeconfig"), plane.port, None);
     plane.apply(OBJECTS);
@@ -51,20 +51,24 @@ pub(super) fn check(cluster: &Cluster, plane: &ControlPlane) {
     let subjects = get("clusterrolebinding cluster-admin")["subjects"].clone();
     let added = json!({"subjects": [subjects[0], {"kind": "Group", "name": "ops"}]});
     patch("clusterrolebinding cluster-admin", added);
-    let old = plane.wait_for_field("-n drift rs", "/items/0/metadata/name", Value::is_string);
-    let old = old.as_str().unwrap();
+    let old_replica_set = plane.wait_for_field("-n drift rs", "/items/0/metadata/name", Value::is_string);
+    let old_replica_set = old_replica_set.as_str().unwrap();
     plane.wait_for_field("pv held", "/status/phase", |phase| phase == "Bound");
-    run("delete pv held --wait=false");
+    // The bound volume stays in the state Terminating during the backup.
+    kubectl("delete pv held --wait=false");
     apply_source(
         cluster,
         "{namespaces: [drift], cluster_resources: all, exclude_resources: [apiservices]}",
     );
     assert_prints(cluster.backup(SOURCE), 0, &["are Terminating"]);
 
-    run("set image deployment/web a=new");
+    // Change the Kubernetes cluster after the backup.
+    kubectl("set image deployment/web a=new");
     plane.wait_for_field("-n drift rs", "/items/1", Value::is_object);
-    run(&format!("delete rs {old}"));
-    run("delete statefulset/db configmap/owner service/db pvc/held clusterrole/team-view priorityclass/high");
+    kubectl(&format!("delete rs {old_replica_set}"));
+    kubectl(
+        "delete statefulset/db configmap/owner service/db pvc/held clusterrole/team-view priorityclass/high",
+    );
     plane.wait_for("-n drift wait --for=delete pv/held endpoints/db");
     patch("clusterrolebinding cluster-admin", json!({"subjects": subjects}));
     patch(
@@ -78,13 +82,16 @@ pub(super) fn check(cluster: &Cluster, plane: &ControlPlane) {
         "replace): clusterrolebindings/cluster-admin",
     ];
     assert_prints(restore(cluster, "--exclude-resource priorityclasses"), 0, &notes);
-    assert_ne!(plane.kubectl(&format!("-n drift get rs {old}")).code, 0);
+    assert_ne!(
+        plane.kubectl(&format!("-n drift get rs {old_replica_set}")).code,
+        0
+    );
     assert_eq!(get("pvc held")["spec"]["volumeName"], "held");
     assert_eq!(
         get("endpoints db")["subsets"][0]["addresses"][0]["ip"],
         "192.0.2.7"
     );
-    run("get clusterrole team-view");
+    kubectl("get clusterrole team-view");
 
     assert_prints(
         restore(cluster, "--existing replace"),

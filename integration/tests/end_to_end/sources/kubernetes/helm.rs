@@ -93,7 +93,8 @@ fn write_chart(plane: &ControlPlane) {
     }
 }
 
-/// The release's objects and their dependents, by kind and name. The Deployment's Pods have random names.
+/// Returns the release's objects and their dependents, keyed by `KIND/NAME`. The Deployment's Pods are omitted, because
+/// their names are random.
 fn objects(plane: &ControlPlane, namespace: &str) -> BTreeMap<String, Value> {
     let kinds = "secrets,sa,rolebindings,svc,widgets,sts,deploy,rs,controllerrevisions,pvc,pods";
     let list = plane.get(&format!("-n {namespace} {kinds}"));
@@ -117,20 +118,26 @@ fn uids(plane: &ControlPlane, namespace: &str) -> BTreeMap<String, Value> {
 fn a_release_is_restored_into_an_empty_cluster_and_under_another_namespace() {
     let mut cluster = Cluster::start();
     add_agent(&mut cluster);
-    let (cluster, old) = (&cluster, ControlPlane::start());
-    write_chart(&old);
-    let _ = old.helm("install shop ./chart -n shop --create-namespace").ok();
-    old.wait_for("-n shop get pod db-0");
-    old.apply(RBAC);
+    let (cluster, old_plane) = (&cluster, ControlPlane::start());
+    write_chart(&old_plane);
+    let _ = old_plane
+        .helm("install shop ./chart -n shop --create-namespace")
+        .ok();
+    old_plane.wait_for("-n shop get pod db-0");
+    old_plane.apply(RBAC);
     let secret = "-n holdfast secret holdfast-backup-token";
-    old.wait_for_field(secret, "/data/token", Value::is_string);
-    let token = old
+    old_plane.wait_for_field(secret, "/data/token", Value::is_string);
+    let token = old_plane
         .kubectl(&format!(
             "get {secret} -o go-template={{{{.data.token|base64decode}}}}"
         ))
         .ok()
         .text();
-    old.write_kubeconfig(&cluster.dir().join("prod.kubeconfig"), old.port, Some(&token));
+    old_plane.write_kubeconfig(
+        &cluster.dir().join("prod.kubeconfig"),
+        old_plane.port,
+        Some(&token),
+    );
     for settings in ["{namespaces: [shop]}", "{}"] {
         apply_source(cluster, settings);
         assert_prints(
@@ -145,18 +152,18 @@ fn a_release_is_restored_into_an_empty_cluster_and_under_another_namespace() {
             &["widgets.example.com.yaml", "secrets/db.yaml"],
         );
     }
-    let saved = objects(&old, "shop");
-    drop(old);
+    let saved = objects(&old_plane, "shop");
+    drop(old_plane);
 
-    let new = ControlPlane::start();
-    set_target(cluster, &new);
-    write_chart(&new);
+    let new_plane = ControlPlane::start();
+    set_target(cluster, &new_plane);
+    write_chart(&new_plane);
     assert_prints(
         restore(cluster, "--dry-run"),
         0,
         &["would create", "namespaces/shop"],
     );
-    assert_ne!(new.kubectl("get namespace shop").code, 0);
+    assert_ne!(new_plane.kubectl("get namespace shop").code, 0);
     let (snapshot, store) = (cluster.snapshots(SOURCE).remove(0), cluster.store_dir());
     let recover = format!(
         "recover {snapshot} --from {} --kit kit.txt --into target.kubeconfig",
@@ -169,8 +176,8 @@ fn a_release_is_restored_into_an_empty_cluster_and_under_another_namespace() {
     assert_prints(restore(cluster, ""), 0, &["created 0 objects, updated 0"]);
 
     for namespace in ["shop", "copy"] {
-        new.wait_for(&format!("-n {namespace} get pod db-0"));
-        let restored = objects(&new, namespace);
+        new_plane.wait_for(&format!("-n {namespace} get pod db-0"));
+        let restored = objects(&new_plane, namespace);
         assert_eq!(
             restored.keys().collect::<Vec<_>>(),
             saved.keys().collect::<Vec<_>>()
@@ -181,7 +188,8 @@ fn a_release_is_restored_into_an_empty_cluster_and_under_another_namespace() {
         }
         assert_eq!(restored["RoleBinding/db"]["subjects"][0]["namespace"], namespace);
     }
-    let state = || ["shop", "copy"].map(|namespace| uids(&new, namespace));
+    // For one minute, Kubernetes must not delete or recreate any restored object.
+    let state = || ["shop", "copy"].map(|namespace| uids(&new_plane, namespace));
     let before = state();
     let changed = wait::poll(Duration::from_secs(60), || {
         wait::pause_for(Duration::from_secs(5));
@@ -189,20 +197,22 @@ fn a_release_is_restored_into_an_empty_cluster_and_under_another_namespace() {
     });
     assert_eq!(changed, None, "the objects were {before:?}");
 
-    let replicas = |namespace: &str| new.get(&format!("-n {namespace} sts db"))["spec"]["replicas"].clone();
-    let _ = new.helm("upgrade shop ./chart -n copy --set size=3").ok();
+    // Helm manages the two releases independently.
+    let replicas =
+        |namespace: &str| new_plane.get(&format!("-n {namespace} sts db"))["spec"]["replicas"].clone();
+    let _ = new_plane.helm("upgrade shop ./chart -n copy --set size=3").ok();
     assert_eq!([replicas("shop"), replicas("copy")], [1, 3]);
-    let _ = new.helm("rollback shop 1 -n copy").ok();
-    let _ = new.helm("upgrade shop ./chart -n shop --set size=2").ok();
+    let _ = new_plane.helm("rollback shop 1 -n copy").ok();
+    let _ = new_plane.helm("upgrade shop ./chart -n shop --set size=2").ok();
     assert_eq!([replicas("shop"), replicas("copy")], [2, 1]);
     assert_prints(
         restore(cluster, "--namespace shop --resource secrets --existing replace"),
         0,
         &["helm rollback"],
     );
-    let record = new.get("-n shop secret sh.helm.release.v1.shop.v1");
+    let record = new_plane.get("-n shop secret sh.helm.release.v1.shop.v1");
     assert_eq!(record["metadata"]["labels"]["status"], "superseded");
-    let _ = new.helm("uninstall shop -n copy").ok();
+    let _ = new_plane.helm("uninstall shop -n copy").ok();
     assert_eq!(replicas("shop"), 2);
     assert_no_leak(cluster);
 }

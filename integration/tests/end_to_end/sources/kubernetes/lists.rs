@@ -14,14 +14,14 @@ use std::{
 
 #[derive(Clone, Copy, PartialEq)]
 enum Fault {
-    /// The second page of Secrets has expired, once.
+    /// The continuation token for the second page of Secrets has expired, but only on the first attempt.
     ExpiresOnce,
     None,
     AlwaysExpires,
     Forbidden,
     BrokenApi,
     Truncated,
-    /// The token expires during discovery.
+    /// The bearer token expires during discovery, after which the fault becomes `TokenExpired`.
     TokenExpires,
     TokenExpired,
 }
@@ -40,6 +40,7 @@ fn respond(request: &Request, fault: &mut Fault) -> Vec<u8> {
     // As in OpenShift, this resource stores no objects and cannot be listed.
     let requests = json!({"name": "projectrequests", "kind": "ProjectRequest", "verbs": ["list", "create"]});
     let group = |name| json!({"name": name, "versions": [{"groupVersion": format!("{name}/v1")}]});
+    // The second element is whether the request is for the second page.
     match (path, query.ends_with("continue=next"), *fault) {
         ("/apis", _, Fault::TokenExpires) => {
             *fault = Fault::TokenExpired;
@@ -57,6 +58,7 @@ fn respond(request: &Request, fault: &mut Fault) -> Vec<u8> {
         ("/api/v1/namespaces/shop", ..) => {
             ok(json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}}))
         }
+        // An oversized page makes the client retry with a smaller limit.
         ("/api/v1/configmaps", ..) if query.contains("limit=250&") => response(200, &" ".repeat(5 << 20)),
         ("/api/v1/configmaps", _, Fault::Forbidden) => page("added", ""),
         ("/api/v1/configmaps", ..) => page("small-page", ""),
@@ -89,8 +91,8 @@ fn a_snapshot_is_complete_only_if_every_list_was_read() {
     let mut config = kubeconfig(&json!({"server": format!("http://127.0.0.1:{port}")}), SECRET[0]);
     fs::write(&path, config.to_string()).unwrap();
     apply_source(cluster, "{}");
-    let back_up = |with| {
-        *fault.lock().unwrap() = with;
+    let back_up = |next_fault| {
+        *fault.lock().unwrap() = next_fault;
         cluster.backup(SOURCE)
     };
     let newest = || cluster.snapshots(SOURCE).remove(0);

@@ -1,4 +1,4 @@
-//! A plan that restores into a mock API server, which stores whatever it receives.
+//! Tests a recovery plan that restores into a mock Kubernetes API server, which stores whatever it receives.
 
 use super::{SOURCE, add_agent, apply_source, assert_prints, ctl, restore};
 use holdfast_integration::harness::{
@@ -30,8 +30,8 @@ impl Api {
         let resource = |name: &str, kind: &str, namespaced: bool| json!({"name": name, "kind": kind, "namespaced": namespaced, "verbs": ["get", "list", "create"]});
         let served = |name, kind, namespaced| json!({"resources": [resource(name, kind, namespaced)]});
         let group = |name| json!({"name": name, "versions": [{"groupVersion": format!("{name}/v1")}]});
-        let last = path.rsplit('/').next().unwrap();
-        let body = match (request.method(), path, last) {
+        let last_segment = path.rsplit('/').next().unwrap();
+        let body = match (request.method(), path, last_segment) {
             ("POST", _, "deployments") if self.refuses_deployments => return response(403, "{}"),
             ("POST", ..) => {
                 let object: Value = serde_json::from_slice(&request.body).unwrap();
@@ -51,7 +51,7 @@ impl Api {
                 false,
             ),
             (.., "configmaps" | "deployments" | "mutatingwebhookconfigurations") => {
-                let listed = self.objects.iter().filter(|(url, _)| url.contains(last));
+                let listed = self.objects.iter().filter(|(url, _)| url.contains(last_segment));
                 json!({"items": listed.map(|(_, object)| object).collect::<Vec<_>>()})
             }
             _ => match self.objects.get(path) {

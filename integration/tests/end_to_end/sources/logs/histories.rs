@@ -1,6 +1,7 @@
-//! Tests the log tracker against seeded histories of many logs, preallocated files, journal vacuums and agent kills.
+//! Tests the log tracker against seeded histories of many logs, preallocated files, journald vacuums and agent kills.
 //!
-//! Unlike in `model`, nothing changes during a round, but each missing line must be covered by a gap in its own log.
+//! A *round* is one scan of all logs by the tracker. Unlike in `model`, nothing changes during a round. In return, the
+//! check is stricter: each missing line must be covered by a gap in its own log.
 
 use holdfast_integration::seed::{self, Rng};
 use holdfast_logs::{
@@ -16,20 +17,20 @@ use std::{
 const ROUNDS: usize = 40;
 /// Preallocated files grow in steps of this size.
 const EXTENT: usize = 2048;
-/// Rotated files that are kept if old ones are deleted.
+/// The number of rotated files that a log keeps if it deletes old ones.
 const KEPT: usize = 2;
 
 #[test]
 fn every_line_of_a_history_is_stored_once_or_covered_by_a_gap() {
-    let is_chosen = seed::long() || std::env::var_os("HOLDFAST_SEED").is_some();
-    let first = if is_chosen {
+    let uses_run_seed = seed::long() || std::env::var_os("HOLDFAST_SEED").is_some();
+    let first_seed = if uses_run_seed {
         seed::of_run("log histories")
     } else {
         0
     };
     let (cases, mut totals) = (seed::count(100, 5000) as u64, Totals::default());
     for case in 0..cases {
-        run(first.wrapping_add(case), &mut totals);
+        run(first_seed.wrapping_add(case), &mut totals);
     }
     println!("{cases} histories: {totals:?}");
     assert!(totals.lost_lines > 0 && totals.lost_entries > 0 && totals.kills > 0);
@@ -44,14 +45,16 @@ struct Totals {
     kills: usize,
 }
 
-/// A round's record, the cursor after it, and its time.
+/// The record that a round produced, the tracker's cursor after it, and its time in milliseconds.
 type Stored = (Vec<u8>, Vec<u8>, u64);
 
+/// Simulates one history, and checks the stored lines against the written ones.
 fn run(seed: u64, totals: &mut Totals) {
     let mut rng = Rng::new(seed);
     let (mut disk, mut journal) = (Disk::new(&mut rng), Journal::new(&mut rng));
     let (mut tracker, mut now) = (Tracker::default(), 1_000_000);
     let mut stored: Vec<Stored> = Vec::new();
+    // The last eight rounds are idle, so that the tracker can catch up. One of them follows a pause of over a minute.
     for number in 0..ROUNDS + 8 {
         let is_active = (1..ROUNDS).contains(&number);
         let mut steps = if is_active { rng.index(4) } else { 0 };
@@ -61,7 +64,7 @@ fn run(seed: u64, totals: &mut Totals) {
             500
         };
         if is_active && rng.chance(0.12) {
-            // The last records had not become durable.
+            // Kill the agent. Up to two of its last records had not become durable.
             stored.truncate(stored.len().saturating_sub(rng.index(3)).max(1));
             let (_, cursor, time) = stored.last().unwrap();
             tracker = Tracker::resume(cursor, *time).unwrap();
@@ -79,24 +82,24 @@ fn run(seed: u64, totals: &mut Totals) {
         }
         let (mut round, listing) = (Round::default(), disk.list(now));
         tracker.advance(&mut disk, &listing, now, &mut round);
-        let speed = if is_active { rng.index(5) } else { usize::MAX };
-        journal.read(&mut tracker, speed, &mut round);
+        let entries_per_round = if is_active { rng.index(5) } else { usize::MAX };
+        journal.read(&mut tracker, entries_per_round, &mut round);
         stored.push((round.record, tracker.cursor().unwrap(), now));
     }
 
-    let (mut data, mut gaps) = (BTreeMap::<&[u8], Vec<u8>>::new(), BTreeMap::<&[u8], u64>::new());
+    let (mut data, mut last_gap_times) = (BTreeMap::<&[u8], Vec<u8>>::new(), BTreeMap::<&[u8], u64>::new());
     for (record, _, time) in &stored {
         for event in events(record) {
             match event.unwrap() {
                 Event::Data { log, bytes } => data.entry(log).or_default().extend(bytes),
                 Event::Journal(entry) => data.entry(journald::NAME).or_default().extend(entry),
-                Event::Gap { log, reason, .. } if reason.is_loss() => drop(gaps.insert(log, *time)),
+                Event::Gap { log, reason, .. } if reason.is_loss() => drop(last_gap_times.insert(log, *time)),
                 _ => {}
             }
         }
     }
-    // Returns the number of lines that are missing.
-    let check = |log: &[u8], written_at: &[u64], may_lose: bool| {
+    // Asserts that each line of `log` is stored once or covered by a gap. Returns the number of missing lines.
+    let check_log = |log: &[u8], written_at: &[u64], may_lose: bool| {
         let case = format!("HOLDFAST_SEED={seed} {}", String::from_utf8_lossy(log));
         let mut seen = BTreeSet::new();
         for line in String::from_utf8_lossy(&data[log]).lines() {
@@ -109,28 +112,32 @@ fn run(seed: u64, totals: &mut Totals) {
             assert!(seen.insert(number), "line {number} was stored twice: {case}");
         }
         for (number, time) in written_at.iter().enumerate() {
-            let is_covered = gaps.get(log).is_some_and(|gap| gap >= time);
+            let is_covered = last_gap_times.get(log).is_some_and(|gap| gap >= time);
             assert!(
                 seen.contains(&number) || is_covered,
                 "line {number} is lost: {case}"
             );
         }
-        assert!(may_lose || !gaps.contains_key(log), "false alarm: {case}");
+        assert!(
+            may_lose || !last_gap_times.contains_key(log),
+            "false alarm: {case}"
+        );
         written_at.len() - seen.len()
     };
     for log in &disk.logs {
         totals.lines += log.written_at.len();
-        totals.lost_lines += check(log.path.as_bytes(), &log.written_at, log.deletes);
+        totals.lost_lines += check_log(log.path.as_bytes(), &log.written_at, log.deletes);
     }
     totals.entries += journal.written_at.len();
     let may_lose = journal.vacuums || journal.has_remote;
-    totals.lost_entries += check(journald::NAME, &journal.written_at, may_lose);
+    totals.lost_entries += check_log(journald::NAME, &journal.written_at, may_lose);
 }
 
 #[derive(Clone, Default)]
 struct Inode {
     /// The decompressed content, including the padding.
     data: Vec<u8>,
+    /// The length without the padding.
     len: usize,
     is_compressed: bool,
     modified: i64,
@@ -150,7 +157,9 @@ struct Log {
     writer: Writer,
     /// Indexes of the log's inodes, the current file first.
     files: Vec<usize>,
+    /// Whether rotation deletes old files.
     deletes: bool,
+    /// The time at which each line was written.
     written_at: Vec<u64>,
 }
 
@@ -158,7 +167,9 @@ struct Log {
 struct Disk {
     logs: Vec<Log>,
     inodes: Vec<Inode>,
+    /// The inodes that the tracker keeps open, each with the path of its log.
     held: BTreeMap<usize, Vec<u8>>,
+    /// A counter that makes modification times unique.
     ticks: i64,
 }
 
@@ -196,7 +207,7 @@ impl Disk {
         let (current, writer) = (log.files[0], log.writer);
         let inode = &mut self.inodes[current];
         let (end, old_size) = (inode.len + line.len(), inode.data.len());
-        // Fewer than four NUL bytes are content.
+        // The tracker treats fewer than four NUL bytes as content, so leave at least four as padding.
         let size = if writer == Writer::Appends {
             end
         } else {
@@ -307,7 +318,7 @@ impl Files for Disk {
     }
 }
 
-/// The origin of entries that come from another host. 0 is the system's journal, and 1 is a user's.
+/// The `origin` of journald entries that come from another host. Origin 0 is the system's journal, and 1 is a user's.
 const REMOTE: usize = 2;
 
 struct Entry {
@@ -317,18 +328,20 @@ struct Entry {
 }
 
 /// Simulates journald before version 254, and a `journalctl` that delivers only entries that are newer than the last
-/// one.
+/// one it delivered.
 #[derive(Default)]
 struct Journal {
     /// The entries by time.
     entries: BTreeMap<u64, Entry>,
-    /// The last local number and the last remote one.
+    /// The last sequence number of local entries, and that of remote entries.
     counters: [u64; 2],
     remote_time: u64,
     written_at: Vec<u64>,
     vacuums: bool,
     has_remote: bool,
+    /// Whether `journalctl` is running.
     is_running: bool,
+    /// The earliest time of an entry that `journalctl` still delivers.
     next_time: u64,
 }
 
@@ -369,11 +382,13 @@ impl Journal {
         self.entries.insert(time, Entry { origin, number, line });
     }
 
+    /// Builds the header of the remote host's journal file.
     fn remote_header(&self) -> Option<JournalHeader> {
         let mut bytes = [0; JournalHeader::LEN];
         bytes[..8].copy_from_slice(b"LPKSHHRH");
         bytes[72..80].copy_from_slice(&(REMOTE as u64).to_be_bytes());
         let last = self.counters[1];
+        // The number of entries, the last and first sequence numbers, and the time of the last entry.
         for (offset, value) in [(152, last), (160, last), (168, 1), (192, self.remote_time)] {
             bytes[offset..offset + 8].copy_from_slice(&value.to_le_bytes());
         }

@@ -1,4 +1,4 @@
-//! The real `journalctl` reads a private journal directory.
+//! Tests journald sources with the real `journalctl`, which reads a private journal directory.
 
 use super::{AGENT, apply, json_lines, logs, shell, start, wait_for};
 use holdfast_integration::wait;
@@ -79,7 +79,8 @@ fn late_entries_are_a_gap_and_omitted_namespaces_are_reported() {
     // A key without a value selects the whole journal.
     apply(&cluster, "journald: ");
     let _ = wait_for(&cluster, "", "at 50").ok();
-    // No later entry of that host reveals the omission.
+    // This entry arrives after a newer one was read, so it is skipped. The gap must be reported although its host
+    // writes no later entry.
     write(2, 30);
     let _ = wait_for(&cluster, "", "gap: journald").expect_code(3);
 

@@ -1,6 +1,7 @@
 //! Tests the log tracker against a seeded model of a writer, logrotate and agent restarts.
 //!
-//! The writer and the rotation can also advance between any two of the tracker's reads.
+//! A *round* is one scan of the log by the tracker. The writer and the rotation can advance between rounds, and also
+//! between any two reads within a round.
 
 use holdfast_integration::seed::{self, Rng};
 use holdfast_logs::{
@@ -18,14 +19,14 @@ const ROUNDS: usize = 40;
 #[derive(Debug, Clone, Copy)]
 struct Setup {
     is_copytruncate: bool,
-    /// The rotation number from which files are compressed, or 0 for no compression.
+    /// The first rotation number that is compressed: 1 for `compress`, 2 for `delaycompress`, or 0 for no compression.
     compress_at: usize,
-    /// Only three rotated files are kept.
+    /// Whether only three rotated files are kept.
     deletes: bool,
-    /// The writer reopens its file only after the compression.
+    /// Whether the writer reopens its file only after the compression.
     reopens_late: bool,
     reuses_inodes: bool,
-    /// Files end with NUL bytes, which later lines replace.
+    /// Whether files end with NUL bytes, which later lines replace.
     preallocates: bool,
     /// The length of a line that starts every file.
     banner_len: usize,
@@ -36,6 +37,7 @@ struct Inode {
     number: u64,
     /// The decompressed content.
     data: Vec<u8>,
+    /// Whether this is a compressed file that is still being written.
     is_unfinished: bool,
     modified: i64,
     changed_at: u64,
@@ -52,6 +54,7 @@ impl Inode {
     }
 }
 
+/// One file operation of a rotation.
 enum Step {
     Rename(String, String),
     Delete(String),
@@ -67,8 +70,10 @@ struct Simulation {
     setup: Setup,
     rng: Rng,
     now: u64,
+    /// A counter that makes modification times unique.
     ticks: i64,
     inodes: Vec<Inode>,
+    /// The directory: for each file name, its index in `inodes`.
     names: BTreeMap<String, usize>,
     /// The names at the time of the last listing.
     listed: BTreeMap<String, usize>,
@@ -79,6 +84,7 @@ struct Simulation {
     unwritten: Vec<u8>,
     lines: usize,
     rotations: usize,
+    /// Whether the writer and logrotate pause while the tracker reads.
     is_quiet: bool,
     /// The files that the tracker saw and the data that it stored, for failure messages.
     history: Vec<String>,
@@ -108,8 +114,8 @@ fn every_line_is_stored_once_or_a_gap_is_recorded() {
 
 #[test]
 fn regression_seeds_store_every_line_once() {
-    // Regression seeds: a deleted file next to its compressed copy (three cases), a write after the listing, and a
-    // refilled file.
+    // These seeds once failed. Three have a deleted file next to its compressed copy, one has a write after the
+    // listing, and one has a refilled file.
     for seed in [347_212, 351_573, 352_645, 347_407, 354_200] {
         run(59_015_235_000_000 + seed);
     }
@@ -133,6 +139,7 @@ fn run(seed: u64) -> (usize, bool) {
             simulation.run_steps(200);
         }
         simulation.run_steps(10);
+        // Occasionally more than a minute passes, but only between rotations or during a copy.
         let may_stall = matches!(simulation.steps.front(), None | Some(Step::Copy(..)));
         simulation.now += if may_stall && simulation.rng.chance(0.05) {
             61_000
@@ -145,6 +152,7 @@ fn run(seed: u64) -> (usize, bool) {
         simulation.step();
     }
     simulation.is_quiet = true;
+    // Let the tracker catch up in idle rounds, two of which follow a pause of over a minute.
     for pause in [500, 500, 500, 61_000, 500, 500, 61_000, 500, 500] {
         simulation.now += pause;
         stored.push(simulation.round(&mut tracker));
@@ -179,7 +187,8 @@ fn run(seed: u64) -> (usize, bool) {
     let has_lost = seen.len() < simulation.lines;
     let has_gap = gaps.iter().any(|reason| reason.is_loss());
     let has_truncation = setup.is_copytruncate && gaps.contains(&GapReason::Truncated);
-    // Lines written to a deleted file while the agent is stopped leave no trace, so that loss cannot be detected.
+    // With `reopens_late`, lines can be written to a deleted file while the agent is stopped. They leave no trace, so
+    // that loss cannot be detected.
     assert!(
         !has_lost || has_gap || has_truncation || setup.reopens_late,
         "silent loss: {case}"
@@ -192,6 +201,7 @@ fn run(seed: u64) -> (usize, bool) {
     (simulation.rotations, has_lost)
 }
 
+/// Parses the line numbers in `data`, skipping banners. Panics on a torn line.
 fn line_numbers(data: &[u8], case: &str) -> Vec<usize> {
     let lines = std::str::from_utf8(data).unwrap().lines();
     let number = |line: &str| {
@@ -215,7 +225,8 @@ impl Simulation {
             compress_at: rng.index(3),
             deletes,
             reopens_late: !is_copytruncate && rng.chance(0.3),
-            // Without inodes or first lines to tell them apart, a deleted file can be mistaken for its successor.
+            // If a file is deleted and its successor has the same inode number and banner, the two cannot be told
+            // apart. So a setup that deletes files has neither inode reuse nor a banner.
             reuses_inodes: !deletes && rng.chance(0.5),
             preallocates: seed.is_multiple_of(4),
             banner_len: if deletes { 0 } else { [0, 20, 1500][rng.index(3)] },
@@ -437,7 +448,8 @@ impl Simulation {
         self.rotations += 1;
     }
 
-    /// Lets the other processes run, then opens a file.
+    /// Sometimes lets the writer and logrotate advance, then opens a file. Fails if the file is not held open and no
+    /// longer has its listed name.
     fn open(&mut self, file: &File) -> Result<&Inode, ReadError> {
         if !self.is_quiet && self.rng.chance(0.1) {
             self.run_steps(12);

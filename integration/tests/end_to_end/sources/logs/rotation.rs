@@ -53,6 +53,7 @@ fn every_line_is_stored_once_across_rotations_and_kills() {
     catch_up(&cluster, &dir, "start");
 
     let mut dated_at = Instant::now();
+    // Even phases end by killing the agent. Odd phases run without the agent, and end by restarting it.
     for phase in 0..2 * kills {
         std::thread::scope(|scope| {
             scope.spawn(|| write(&dir, phase * per_phase..(phase + 1) * per_phase));

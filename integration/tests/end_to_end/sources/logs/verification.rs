@@ -1,4 +1,4 @@
-//! Tests that `verify` and offline log reads check a stream's range entries and its stream tail.
+//! Tests that `verify` and offline log reads check both the journal pages of a stream and its stream tail.
 
 use super::{AGENT, SOURCE, append, apply, logs, wait_for};
 use crate::streams::tail::client::tail_files;
@@ -18,6 +18,7 @@ use std::{fs, sync::Arc};
 fn append_foreign_frame(bytes: &mut Vec<u8>) {
     let file = TailFile::decode(bytes).unwrap();
     let keys = Arc::new(VaultKeys::generate(file.id.vault).unwrap());
+    // The position is far beyond the real frames, so that the new frame follows them.
     let mut batch = Batch::new(StreamId(1 << 43), 0);
     batch.push(1 << 43, b"foreign").unwrap();
     let mut codec = FrameCodec::new(keys, &file.id.source, file.id.generation).unwrap();
@@ -40,7 +41,8 @@ fn verify_reports_a_foreign_frame_and_a_corrupt_tail() {
     wait::until("a page with the line", || {
         let report = cluster.ctl(["verify", SOURCE, "--read-data", "-o", "json"]).ok();
         let report: serde_json::Value = serde_json::from_str(&report.text()).unwrap();
-        // The line's record contains the file's path.
+        // The line's record contains the file's path, so the line is in a page once the chunks are longer than that
+        // path.
         (report["chunk_bytes"].as_u64().unwrap() > path.as_os_str().len() as u64).then_some(())
     });
     cluster.kill_agent(AGENT);
@@ -51,6 +53,7 @@ fn verify_reports_a_foreign_frame_and_a_corrupt_tail() {
         cluster.store_dir().display(),
         cluster.kit().display()
     );
+    // Damages the stream tail. An offline read must then be partial (exit code 3), and `verify` must report it (4).
     let mut check = |damage: fn(&mut Vec<u8>), expected: &str| {
         cluster.kill_controller();
         let tail = tail_files(&cluster.store_dir()).remove(0);

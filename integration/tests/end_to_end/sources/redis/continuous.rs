@@ -1,4 +1,5 @@
-//! Tests point-in-time recovery of Redis from its replication stream.
+//! Tests point-in-time recovery of Redis from its replication stream. A *base* is a snapshot from which the stream is
+//! replayed. A restore exits with 10 (not found) if its target time is not recoverable.
 
 mod load;
 mod settings;
@@ -18,10 +19,12 @@ use holdfast_integration::{
 use load::{Load, Record, now, writes};
 use std::{fs, path::PathBuf, process::Command, time::Duration};
 
+/// The server option for a replication backlog that is large enough to bridge an outage.
 const BACKLOG: &str = "--repl-backlog-size 64mb";
-/// Longer than the maximum interval between heartbeats that restores tolerate.
+/// An outage that is longer than the maximum interval between heartbeats that restores tolerate.
 const OUTAGE: Duration = Duration::from_secs(3);
 
+/// Runs `date -ud` with a time and an output format.
 fn date(arguments: [&str; 2]) -> String {
     let output = Command::new("date").arg("-ud").args(arguments).output().unwrap();
     assert!(output.status.success(), "{output:?}");
@@ -70,13 +73,14 @@ fn wait_stored(cluster: &Cluster) {
     });
 }
 
+/// The time, in Unix milliseconds, up to which a restore reports that it has every write.
 fn complete_until(restore: &Output) -> u64 {
     restore.json()["counts"]["recovered_until_ms"]
         .as_u64()
         .unwrap_or(0)
 }
 
-/// The nearest recoverable times that a refused restore lists.
+/// Parses the nearest recoverable times, in Unix milliseconds, from the error of a refused restore.
 fn nearest_times(refusal: &Output) -> Vec<u64> {
     let (_, rest) =
         (refusal.stderr.split_once("nearest recoverable")).unwrap_or_else(|| panic!("{refusal:?}"));
@@ -84,8 +88,8 @@ fn nearest_times(refusal: &Output) -> Vec<u64> {
     words.filter(|word| word.ends_with('Z')).map(parse_time).collect()
 }
 
-/// Returns `target` if it is recoverable. If an overloaded machine has left that period uncertain, returns the
-/// preceding recoverable time.
+/// Returns `target` if it is recoverable. On an overloaded machine, late heartbeats can leave the state at `target`
+/// uncertain; the result is then the preceding recoverable time.
 fn recoverable_time(cluster: &Cluster, target: u64) -> u64 {
     let output = dry_run(cluster, &format!("--at {}", format_time(target)));
     if output.code == 0 {
@@ -112,11 +116,13 @@ fn restore(cluster: &Cluster, options: &str) -> (Output, Server) {
     (output, Server::start(&dir, "--appendonly yes"))
 }
 
+/// Restores to `target`, and checks the data against the recorded writes. Returns the restored server.
 fn assert_restores(cluster: &Cluster, record: &Record, target: u64) -> Server {
     let (output, server) = restore(cluster, &format!("--at {} -o json", format_time(target)));
     record.assert_matches(&server, complete_until(&output), target);
     let increment = fs::read(server.dir.join("appendonlydir/appendonly.aof.1.incr.aof")).unwrap();
     let increment = String::from_utf8_lossy(&increment).to_lowercase();
+    // Commands that change no data must not be in the restored AOF.
     for name in ["ping", "publish", "replconf"] {
         assert!(!increment.contains(&format!("\n{name}\r")), "{name}");
     }
@@ -172,7 +178,7 @@ fn flushall_under_load_is_undone_by_every_kind_of_restore() {
     cluster.apply(&format!(
         "kind: RecoveryPlan\nname: undo\nsteps: [{{name: cache, restore: {{source: {SOURCE}, agent: {AGENT}, to: {dir:?}}}}}]\n"
     ));
-    // The drill's recovery point is after FLUSHALL, so it has replayed the stream.
+    // The measured RPO is shorter than the time since FLUSHALL, which shows that the drill has replayed the stream.
     let drill = ctl(&cluster, "plan drill undo -o json").ok().json();
     assert!(
         drill["rpo"]["measured_ms"].as_u64().unwrap() < now() - flushed_at,
@@ -276,43 +282,49 @@ fn an_outage_of_the_agent_is_bridged_by_the_backlog_or_refused_as_a_gap() {
     let options = format!("{BACKLOG} --rename-command FLUSHDB wipe");
     let server = Server::start(&cluster.dir().join("redis"), &options);
     start_following(&mut cluster, &server);
-    let value = |cluster: &Cluster, options: &str| restore(cluster, options).1.query::<String>("GET key");
+    let restored_value =
+        |cluster: &Cluster, options: &str| restore(cluster, options).1.query::<String>("GET key");
     server.run("SET key first");
     wait_stored(&cluster);
 
     cluster.kill_agent(AGENT);
+    // The backlog bridges this outage, but the times of the writes within it are uncertain.
     server.run("SET key late");
     wait::pause_for(OUTAGE);
-    let during = format_time(now());
+    let during_outage = format_time(now());
     server.run("SET key later");
     cluster.start_agent(AGENT, None);
     wait_stored(&cluster);
-    let refusal = dry_run(&cluster, &format!("--at {during}")).expect_code(10);
+    let refusal = dry_run(&cluster, &format!("--at {during_outage}")).expect_code(10);
     assert!(refusal.stderr.contains("uncertain"), "{refusal:?}");
     let values = nearest_times(&refusal).into_iter();
     let values: Vec<_> = values
-        .map(|at| value(&cluster, &format!("--at {}", format_time(at))))
+        .map(|at| restored_value(&cluster, &format!("--at {}", format_time(at))))
         .collect();
     assert_eq!(values, ["first", "later"]);
-    assert_eq!(value(&cluster, &format!("--at {during} --accept-loss")), "first");
+    assert_eq!(
+        restored_value(&cluster, &format!("--at {during_outage} --accept-loss")),
+        "first"
+    );
 
     cluster.kill_agent(AGENT);
+    // This outage overflows the backlog, which leaves a gap.
     server.run("CONFIG SET repl-backlog-size 16kb");
     for _ in 0..50 {
         server.run(&format!("SET filler {}", "x".repeat(20_000)));
     }
     server.run("SET key unseen");
     wait::pause_for(Duration::from_millis(300));
-    let during = format_time(now());
+    let during_outage = format_time(now());
     cluster.start_agent(AGENT, None);
     cluster.wait_connected(AGENT);
     let _ = cluster.backup(SOURCE).ok();
     wait_stored(&cluster);
-    let refusal = dry_run(&cluster, &format!("--at {during}")).expect_code(10);
+    let refusal = dry_run(&cluster, &format!("--at {during_outage}")).expect_code(10);
     assert!(refusal.stderr.contains("gap"), "{refusal:?}");
     let values = nearest_times(&refusal).into_iter();
     let values: Vec<_> = values
-        .map(|at| value(&cluster, &format!("--at {}", format_time(at))))
+        .map(|at| restored_value(&cluster, &format!("--at {}", format_time(at))))
         .collect();
     assert_eq!(values, ["later", "unseen"]);
     assert_reports(
@@ -324,7 +336,7 @@ fn an_outage_of_the_agent_is_bridged_by_the_backlog_or_refused_as_a_gap() {
 
     // A renamed command cannot be replayed, so it leaves a gap as well.
     server.run("wipe; SET key wiped");
-    let during = format_time(now() + 1);
+    let during_outage = format_time(now() + 1);
     wait::until("the gap", || {
         let journal = cluster.ctl(["describe", "journal", SOURCE]);
         journal
@@ -334,10 +346,10 @@ fn an_outage_of_the_agent_is_bridged_by_the_backlog_or_refused_as_a_gap() {
     });
     let _ = cluster.backup(SOURCE).ok();
     wait_stored(&cluster);
-    let values = nearest_times(&dry_run(&cluster, &format!("--at {during}")).expect_code(10));
+    let values = nearest_times(&dry_run(&cluster, &format!("--at {during_outage}")).expect_code(10));
     let values: Vec<_> = values
         .into_iter()
-        .map(|at| value(&cluster, &format!("--at {}", format_time(at))))
+        .map(|at| restored_value(&cluster, &format!("--at {}", format_time(at))))
         .collect();
     assert_eq!(values, ["unseen", "wiped"]);
     assert_reports(
@@ -352,7 +364,7 @@ fn a_disconnected_replica_confirms_nothing_and_a_scan_is_never_a_base() {
     let mut cluster = Cluster::start();
     let primary = Server::start(&cluster.dir().join("primary"), BACKLOG);
     let replica = replica_of(&cluster, &primary);
-    // The stream does not repeat this SELECT after the snapshot.
+    // The replication stream does not repeat this SELECT after the snapshot, so replay must start in database 5.
     primary.run("CONFIG SET repl-ping-replica-period 1; SELECT 5; SET key first; WAIT 1 0");
     start_following(&mut cluster, &replica);
     let mut connection = primary.connect();
@@ -361,6 +373,7 @@ fn a_disconnected_replica_confirms_nothing_and_a_scan_is_never_a_base() {
     commands.cmd("WAIT").arg(1).arg(0).exec(&mut connection).unwrap();
     wait_stored(&cluster);
 
+    // Wrong credentials keep the replica disconnected from its primary.
     replica.run("CONFIG SET masteruser unknown masterauth wrong; CLIENT KILL TYPE master");
     primary.run("SELECT 5; SET key unseen");
     wait::pause_for(Duration::from_millis(300));
@@ -399,8 +412,8 @@ fn the_agent_is_never_promoted_and_risky_settings_are_reported() {
         "--repl-backlog-size 1mb --repl-ping-replica-period 3600",
     );
     start_following(&mut cluster, &server);
-    // At offset 0, the agent's acknowledgement would make it a failover candidate, so it has no replication link yet.
-    // It attaches only briefly, so that the backlog does not expire.
+    // While the server's replication offset is 0, the agent's acknowledgement would make it a failover candidate. So
+    // the agent keeps no replication link yet, and attaches only briefly to keep the backlog from expiring.
     wait::until("the renewal of the backlog", || {
         let count = server.info("sync_partial_ok").parse::<u32>();
         count.is_ok_and(|count| count > 0).then_some(())
@@ -413,14 +426,14 @@ fn the_agent_is_never_promoted_and_risky_settings_are_reported() {
     assert!(server.info("slave0").contains("port=0,state=online,offset=0"));
     assert_eq!(server.query::<u32>("SET key other; WAIT 1 100"), 0);
 
-    // Hash fields can expire since Redis 7.4 and Valkey 9. Only Redis replays that incorrectly.
+    // Hash fields can expire since Redis 7.4 and Valkey 9. Redis, but not Valkey, replays their expiry incorrectly.
     let expiry = server.try_query::<redis::Value>("HSET hash a 1; HEXPIRE hash 3600 FIELDS 1 a");
     wait_stored(&cluster);
-    let plan = dry_run(&cluster, "").ok();
+    let preview = dry_run(&cluster, "").ok();
     assert_eq!(
-        (plan.text() + &plan.stderr).contains("hash fields with an expiry time may be wrong"),
+        (preview.text() + &preview.stderr).contains("hash fields with an expiry time may be wrong"),
         expiry.is_ok() && server.info("valkey_version").is_empty(),
-        "{plan:?}"
+        "{preview:?}"
     );
 
     server.run("FAILOVER");

@@ -1,4 +1,4 @@
-//! Tests backups of Redis Cluster, Sentinel, TLS, ACL users and managed services.
+//! Tests backups with Redis Cluster, Sentinel, TLS, ACL users and managed services.
 
 use crate::sources::redis::{SOURCE, assert_reports, ctl, setup};
 use holdfast_integration::{
@@ -11,6 +11,7 @@ const CLUSTER_MODE: &str = "--cluster-enabled yes";
 /// Slot ranges, each with a hash tag that maps into it.
 const SHARDS: [(&str, &str); 3] = [("0 5460", "b"), ("5461 10922", "c"), ("10923 16383", "a")];
 
+/// The number of times that each server has forked. A backup that reads a server increases it.
 fn forks(servers: &[Server]) -> Vec<String> {
     servers.iter().map(|server| server.info("total_forks")).collect()
 }
@@ -142,6 +143,7 @@ fn sentinel_selects_a_replica_and_falls_back_to_the_primary() {
         sentinel.info("master0").contains("slaves=1").then_some(())
     });
     cluster.apply_redis(SOURCE, "");
+    // `primary_syncs` is the primary's expected number of full synchronisations. The replica accounts for the first.
     let assert_backup = |name: &str, primary_syncs: &str| {
         primary.run("INCR writes");
         let _ = cluster.backup(SOURCE).ok();
@@ -152,6 +154,7 @@ fn sentinel_selects_a_replica_and_falls_back_to_the_primary() {
     };
     assert_backup("from-replica", "1");
 
+    // Wrong credentials disconnect the replica, so its data becomes stale.
     replica.run("CONFIG SET masteruser backup masterauth wrong; CLIENT KILL TYPE master");
     cluster.apply_redis("cache1/direct", "method: scan");
     assert_reports(cluster.backup("cache1/direct"), 1, "stale");

@@ -13,7 +13,6 @@ use std::{
     thread,
 };
 
-/// The replies of the mock server.
 #[derive(Clone, Default)]
 struct Script {
     info: String,
@@ -60,13 +59,14 @@ fn serve(mut socket: &TcpStream, shared: &Mutex<Script>) -> io::Result<()> {
 fn damaged_or_cancelled_transfers_leave_no_snapshot() {
     let mut cluster = Cluster::start();
     let server = Server::start(&cluster.dir().join("redis"), "--rdbcompression no");
-    // More than the agent buffers, so that chunks are stored before the damage is found.
+    // Write more data than the agent buffers, so that chunks are stored before the damage is found.
     server.run("DEBUG POPULATE 100 key 100000; SAVE");
     let rdb = fs::read(server.dir.join("dump.rdb")).unwrap();
     let script = Arc::default();
     cluster.add_redis_agent(&format!("[redis.main]\nurl = '{}'", mock(&script)));
     cluster.apply_redis(SOURCE, "");
-    let prepare = |header: &str, body: &[u8], stalls| {
+    // Sets the next transfer. `header` is the RDB's length, or `EOF:` and the marker that ends it.
+    let set_transfer = |header: &str, body: &[u8], stalls| {
         *script.lock().unwrap() = Script {
             info: server.query("INFO"),
             transfer: [format!("${header}\r\n").as_bytes(), body].concat(),
@@ -84,10 +84,10 @@ fn damaged_or_cancelled_transfers_leave_no_snapshot() {
         (&len, &flipped, "checksum mismatch"),
         (&len, &[&rdb[..rdb.len() - 8], &[0; 8]].concat(), "rdbchecksum"),
     ] {
-        prepare(header, body, false);
+        set_transfer(header, body, false);
         assert_reports(cluster.backup(SOURCE), 1, reason);
     }
-    prepare(&len, short, true);
+    set_transfer(&len, short, true);
     let job = cluster.start_backup(SOURCE);
     wait::until("the transfer to stall", || {
         script.lock().unwrap().sent.then_some(())
@@ -96,7 +96,8 @@ fn damaged_or_cancelled_transfers_leave_no_snapshot() {
     cluster.wait_for_job(&job, "to be cancelled", |job| job["state"] == "cancelled");
     assert!(cluster.snapshots(SOURCE).is_empty());
 
-    prepare(&len, &rdb, false);
+    set_transfer(&len, &rdb, false);
+    // Data from a newer version is backed up and restored as a file, but not loaded into an older server.
     script.lock().unwrap().info = "redis_version:99.0.0".into();
     let _ = cluster.backup(SOURCE).ok();
     let dir = cluster.dir().join("restored");
@@ -116,7 +117,7 @@ fn damaged_or_cancelled_transfers_leave_no_snapshot() {
     // The checksum is correct, but the server cannot parse the content.
     let body = b"REDIS0010\xfe\x00\x10\x01k\x03bad\xff";
     let checksum = crc::Crc::<u64>::new(&crc::CRC_64_REDIS).checksum(body);
-    prepare(
+    set_transfer(
         &(body.len() + 8).to_string(),
         &[&body[..], &checksum.to_le_bytes()].concat(),
         false,
@@ -153,7 +154,7 @@ fn stale_corrupt_or_forbidden_files_leave_no_snapshot() {
     server.run("CONFIG SET appendonly no");
     assert_reports(cluster.backup(SOURCE), 2, "appendonly yes");
 
-    // The child process dies, which leaves the previous RDB file in place.
+    // If the child process of `BGSAVE` dies, the previous RDB file stays in place and must not be backed up.
     cluster.apply_redis(SOURCE, "method: bgsave");
     server.wait_for("rdb_bgsave_in_progress", "0");
     server.run("BGSAVE");

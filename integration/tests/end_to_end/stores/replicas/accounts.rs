@@ -25,7 +25,7 @@ fn pack(n: u8) -> ObjectName {
     ObjectName::pack(&PackId([n; 32]))
 }
 
-/// Creates or opens a store, and probes it.
+/// Opens or creates a store with this credentials file content, and probes it. `object_lock` requests object locks.
 async fn open(location: &str, credentials: &str, object_lock: bool) -> Result<BucketStore, String> {
     let file = tempfile::NamedTempFile::new().unwrap();
     fs::write(&file, credentials).unwrap();
@@ -42,6 +42,7 @@ fn curl(args: &[&str]) -> String {
     Output::of(curl).ok().text()
 }
 
+/// Runs `curl` with an AWS signature for `service`.
 fn signed(service: &str, args: &[&str]) -> String {
     let (scope, user) = (
         format!("aws:amz:us-east-1:{service}"),
@@ -50,6 +51,7 @@ fn signed(service: &str, args: &[&str]) -> String {
     curl(&[&["--aws-sigv4", &scope, "-u", &user], args].concat())
 }
 
+/// Returns the text of the first XML element `name`.
 fn element<'a>(xml: &'a str, name: &str) -> &'a str {
     let (_, rest) = xml.split_once(&format!("<{name}>")).unwrap();
     rest.split_once('<').unwrap().0
@@ -215,6 +217,7 @@ async fn azure_accepts_tokens_and_reports_archived_blobs() {
 
     let sas = format!("endpoint = 'http://127.0.0.1:{port}/tester'\nsas_token = '?{SAS}'");
     let store = open(&location, &sas, false).await.unwrap();
+    // A wrong signature is refused, and does not appear in the error.
     let error = open(&location, &sas.replace("SWxX", "SWxY"), false)
         .await
         .err()
@@ -263,19 +266,20 @@ async fn azure_accepts_tokens_and_reports_archived_blobs() {
     assert_eq!(store.get(&pack(1), 4).await.unwrap(), "data");
 }
 
-/// The mock is virtual-hosted, throttles once, lists in reverse order, and fails for two objects.
+/// The mock S3 service is virtual-hosted. It throttles the first request, lists objects in reverse order, and fails
+/// every read of a pack: pack 1 with status 403 and the others with 500.
 #[tokio::test]
 async fn unordered_listings_are_complete_and_one_bad_object_is_no_outage() {
     let (marker, requests) = (
         format!("version = 1\nid = '{}'", StoreId::generate()),
         Arc::new(AtomicUsize::new(0)),
     );
-    let (seen, capped_after) = (Arc::clone(&requests), 1000);
+    let (request_count, request_cap) = (Arc::clone(&requests), 1000);
     let port = serve(move |request| {
         let target = request.target();
-        match seen.fetch_add(1, Ordering::SeqCst) {
+        match request_count.fetch_add(1, Ordering::SeqCst) {
             0 => return b"HTTP/1.1 429 Slow\r\nretry-after: 1\r\nconnection: close\r\ncontent-length: 0\r\n\r\n".into(),
-            count if count >= capped_after => {
+            count if count >= request_cap => {
                 return response(403, "<Error><Code>AccessDenied</Code><Message>cap reached</Message></Error>");
             }
             _ if target == "/p/holdfast-store.toml" => return response(200, &marker),
@@ -283,6 +287,7 @@ async fn unordered_listings_are_complete_and_one_bad_object_is_no_outage() {
             _ if !target.starts_with("/?") => return response(500, ""),
             _ => {}
         }
+        // Each page has two of the six packs. The continuation token is the number of the page's first pack.
         let token = target
             .split_once("continuation-token=")
             .map(|(_, rest)| rest.as_bytes()[0] - b'0');
@@ -313,12 +318,12 @@ async fn unordered_listings_are_complete_and_one_bad_object_is_no_outage() {
         "three pages, and three requests for the marker"
     );
 
-    // Two rounds of retries take about 15 seconds.
+    // The retries for both packs take about 15 seconds, so the short run tests only one.
     for failing in 1..=seed::count(1, 2) as u8 {
         let error = store.get(&pack(failing), 1).await.unwrap_err();
         assert!(error.is_unreadable() && !error.is_outage(), "{error}");
     }
-    requests.store(capped_after, Ordering::SeqCst);
+    requests.store(request_cap, Ordering::SeqCst);
     let error = store.get(&pack(1), 1).await.unwrap_err();
     assert!(
         error.is_outage() && error.to_string().contains("cap reached"),

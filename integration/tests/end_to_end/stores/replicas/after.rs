@@ -1,5 +1,5 @@
-//! Tests the policy setting `after`: every acknowledged backup restores from the other site, no matter when the primary
-//! store is lost.
+//! Tests the policy setting `after`, which acknowledges a backup only after the named sites have it. Every acknowledged
+//! backup must restore from the other site, no matter when the primary store is lost.
 
 use super::*;
 use holdfast_integration::harness::{
@@ -127,6 +127,7 @@ fn archived_wal_outlives_the_primary_store() {
             (server.query("SELECT pg_is_in_recovery()") == "f").then_some(())
         });
         let archived = segments.iter().filter(|segment| **segment <= last).count();
+        // The table has row 0, and one more row for each archived segment.
         assert!(server.number("SELECT count(*) FROM t") > archived as i64);
     }
 }

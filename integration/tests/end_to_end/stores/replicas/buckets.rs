@@ -92,7 +92,8 @@ fn check_replication_with_faults(server: &ObjectServer) {
             "{refused:?}"
         );
     }
-    let direct = server.credentials(server.port, ObjectServer::SECRET);
+    let direct_credentials = server.credentials(server.port, ObjectServer::SECRET);
+    // The number of faults that the proxy has yet to inject.
     let faults = Arc::new(AtomicUsize::new(0));
     let proxy = server.faulty_proxy(seed::of_run("faults"), Arc::clone(&faults));
     scenario.cluster.apply(&bucket_document(
@@ -100,21 +101,23 @@ fn check_replication_with_faults(server: &ObjectServer) {
         &server.credentials(proxy, ObjectServer::SECRET),
     ));
     set_policy(&scenario, "sites: [standby]");
-    let store = runtime.block_on(BucketStore::open(&location, &direct)).unwrap();
+    let store = runtime
+        .block_on(BucketStore::open(&location, &direct_credentials))
+        .unwrap();
     let primary = scenario.cluster.store_dir();
-    let is_equal = || runtime.block_on(object_names(&store)) == objects(&primary);
+    let stores_are_equal = || runtime.block_on(object_names(&store)) == objects(&primary);
 
     faults.store(seed::count(15, 200), Ordering::SeqCst);
     let first = scenario.backup();
     wait_for_state(&scenario.cluster, "cloud", "ok");
     let mut last = super::deletion::replace_snapshot(&mut scenario, &first, 20);
-    wait::until("the deletion", || is_equal().then_some(()));
+    wait::until("the deletion", || stores_are_equal().then_some(()));
     while faults.load(Ordering::SeqCst) > 0 {
         fs::write(scenario.root().join(&last), &last).unwrap();
         scenario.reread_source();
         last = scenario.backup();
         wait_for_state(&scenario.cluster, "cloud", "ok");
-        assert!(is_equal());
+        assert!(stores_are_equal());
     }
     let verified = scenario.cluster.ctl(["verify", "--read-data", "-o", "json"]).ok();
     assert_eq!(verified.json()["healed"], 0);
@@ -131,7 +134,7 @@ fn check_replication_with_faults(server: &ObjectServer) {
             .contains(ObjectServer::SECRET)
     );
     scenario.cluster.kill_controller();
-    let from = [&location, "--credentials", direct.to_str().unwrap()];
+    let from = [&location, "--credentials", direct_credentials.to_str().unwrap()];
     let _ = recover(&scenario.cluster, &from, &["--list"]).ok();
     assert_recovers(&scenario, &from, &last);
 }

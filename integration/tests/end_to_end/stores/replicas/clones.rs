@@ -6,6 +6,7 @@ use holdfast_integration::harness::{Members, Process};
 
 const ALERT: &str = "another controller with this cluster's identity";
 
+/// Reads a store's owner file. Each controller writes its *stamp* there: its instance and a generation number.
 fn owner(store: &Path) -> String {
     fs::read_to_string(store.join("holdfast-store.owner")).unwrap()
 }
@@ -32,7 +33,7 @@ fn clone_controller(cluster: &Cluster) -> PathBuf {
 fn clone_is_detected_across_failovers_and_deleted_packs_are_recopied() {
     let (mut scenario, copy, first) = replicated_scenario("clone");
     set_policy(&scenario, "after: [standby]");
-    // An owner file of an earlier release is accepted and upgraded.
+    // An owner file in the format of an earlier release, which has only the cluster ID, is accepted and upgraded.
     scenario.cluster.stop_controller();
     let released = format!("{}\n", owner(&copy).lines().next().unwrap());
     fs::write(copy.join("holdfast-store.owner"), &released).unwrap();
@@ -51,7 +52,7 @@ fn clone_is_detected_across_failovers_and_deleted_packs_are_recopied() {
     let clone = Process::start("clone", run, None);
     wait::until("the clone's stamp", || (owner(&copy) != before).then_some(()));
     clone.kill();
-    // A root that is not in the catalog simulates a backup taken by the clone.
+    // A root object that is not in the catalog simulates a backup taken by the clone.
     let root = copy.join(objects(&copy).pop().unwrap());
     let unknown = root.with_file_name(holdfast_core::SnapshotId::generate().to_string());
     fs::copy(&root, &unknown).unwrap();
@@ -78,8 +79,8 @@ fn clone_is_detected_across_failovers_and_deleted_packs_are_recopied() {
     fail_over(&scenario.cluster);
     assert!(!status(&scenario.cluster).contains(ALERT));
 
-    // Simulate a clone's garbage collection: it leaves its stamp, and the newest root without the packs that the next
-    // backup reuses.
+    // Simulate a clone's garbage collection. It leaves its stamp and the newest root object, but deletes the packs that
+    // the next backup reuses.
     let scratch = copy.with_file_name("drawer");
     for name in objects(&copy).iter().filter(|name| name.starts_with("packs")) {
         rename(&copy.join(name), &scratch);

@@ -8,6 +8,7 @@ use std::sync::{
     mpsc,
 };
 
+/// The number of seconds between two availability probes of a bucket. A day has 144 such intervals.
 const PROBE_INTERVAL: u64 = 600;
 
 /// Adds a second host, whose source has no policy. Returns the source's root.
@@ -32,13 +33,13 @@ fn a_bucket_gets_few_requests_and_needs_no_permission_to_delete() {
         server.location("copy"),
         server.credentials(proxy, ObjectServer::SECRET),
     );
-    let other = add_host(&mut scenario.cluster);
+    let other_root = add_host(&mut scenario.cluster);
     scenario.cluster.apply(&bucket_document(&location, &credentials));
     set_policy(&scenario, "sites: [standby]");
     let first = scenario.backup();
-    // Each call advances the clock to the next probe, and returns the requests made until that probe finishes.
+    // Advances the clock by `seconds`, and returns the requests made until the resulting probe finishes.
     let mut clock_offset = 0;
-    let mut idle = |cluster: &Cluster, seconds: u64| {
+    let mut advance_clock = |cluster: &Cluster, seconds: u64| {
         clock_offset += seconds;
         set_clock(cluster, clock_offset);
         let mut lines = Vec::new();
@@ -59,18 +60,23 @@ fn a_bucket_gets_few_requests_and_needs_no_permission_to_delete() {
     };
     let cluster = &scenario.cluster;
     wait_for_state(cluster, "cloud", "ok");
-    // After an hour, the store is `ok` only once it has responded again. By then, the previous round has finished.
-    idle(cluster, 3600);
-    idle(cluster, 3600);
+    // After an hour, the store is `ok` only once it has responded again. By then, the previous replication round has
+    // finished, so its requests are not counted below.
+    advance_clock(cluster, 3600);
+    advance_clock(cluster, 3600);
 
     // Backups that are not replicated to the bucket cause no requests, and an idle day needs at most 500.
     for n in 0..3 {
-        fs::write(other.join("file"), n.to_string()).unwrap();
+        fs::write(other_root.join("file"), n.to_string()).unwrap();
         let _ = cluster.backup("web2/data").ok();
     }
     let probes = seed::count(3, 144);
-    let lines: Vec<_> = (0..probes).flat_map(|_| idle(cluster, PROBE_INTERVAL)).collect();
-    let daily = [DAY, 3600].map(|seconds| idle(cluster, seconds)).concat();
+    let lines: Vec<_> = (0..probes)
+        .flat_map(|_| advance_clock(cluster, PROBE_INTERVAL))
+        .collect();
+    let daily = [DAY, 3600]
+        .map(|seconds| advance_clock(cluster, seconds))
+        .concat();
     let total = lines.len() * 144 / probes + daily.len();
     eprintln!(
         "{} requests in {probes} probe intervals, {} for the daily listing",
@@ -91,10 +97,12 @@ fn a_bucket_gets_few_requests_and_needs_no_permission_to_delete() {
     assert!((2..=8).contains(&uploads), "{uploads} uploads");
     let cluster = &scenario.cluster;
     assert!(status(cluster).contains("cannot be deleted"));
-    let postponed = [3600, 3600].map(|seconds| idle(cluster, seconds)).concat();
+    let postponed = [3600, 3600]
+        .map(|seconds| advance_clock(cluster, seconds))
+        .concat();
     assert_eq!(catalog_uploads(&postponed), 2);
     let _ = cluster.ctl(["snapshot", "delete", &first]).ok();
-    idle(cluster, 20 * DAY);
+    advance_clock(cluster, 20 * DAY);
     let _ = cluster.ctl(["gc"]).ok();
     cluster
         .controller()
@@ -103,9 +111,11 @@ fn a_bucket_gets_few_requests_and_needs_no_permission_to_delete() {
         })
         .unwrap();
     wait_for_state(cluster, "cloud", "ok");
-    idle(cluster, 3600);
-    idle(cluster, 3600);
-    let refused = [DAY, 3600].map(|seconds| idle(cluster, seconds)).concat();
+    advance_clock(cluster, 3600);
+    advance_clock(cluster, 3600);
+    let refused = [DAY, 3600]
+        .map(|seconds| advance_clock(cluster, seconds))
+        .concat();
     assert_eq!(catalog_uploads(&refused), 0);
     assert_recovers(
         &scenario,
@@ -123,7 +133,8 @@ fn a_bucket_gets_few_requests_and_needs_no_permission_to_delete() {
 fn a_large_backlog_does_not_hold_back_another_host() {
     let mut scenario = scenario("turns of vaults");
     let (copy, other) = (add_store(&scenario.cluster), add_host(&mut scenario.cluster));
-    // Small packs for this host's first turns, then one whose copy takes longer than the rest of the test.
+    // The first host has several small packs, which are copied first, and then a pack whose copy takes longer than the
+    // rest of the test.
     for _ in 0..6 {
         scenario.rewrite_blob(350_000);
         scenario.backup();

@@ -3,8 +3,8 @@
 
 use super::*;
 
-/// Replaces all source data and backs it up, then deletes snapshot `old` and collects it on `day`. Returns the new
-/// snapshot ID.
+/// Replaces all source data and backs it up. Then deletes snapshot `old`, moves the clock to `day`, and collects the
+/// garbage. Returns the ID of the new snapshot.
 pub(super) fn replace_snapshot(scenario: &mut Scenario, old: &str, day: u64) -> String {
     fs::remove_dir_all(scenario.root()).unwrap();
     fs::create_dir(scenario.root()).unwrap();
@@ -56,6 +56,7 @@ fn deletions_propagate_or_wait_for_confirmation() {
     );
     assert_recovers(&scenario, &["copy"], &second);
 
+    // Pruning is refused while the primary store is missing.
     let lost = copy.with_file_name("lost");
     rename(&primary, &lost);
     assert!(

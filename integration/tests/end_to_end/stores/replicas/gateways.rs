@@ -20,7 +20,7 @@ struct Gateway {
     latency: Duration,
     /// Whether the next pack upload never gets a response.
     stalls: bool,
-    /// This object is listed as archived and cannot be read until it is uploaded again.
+    /// The name of an object that is listed in the archive tier, and that cannot be read until it is uploaded again.
     archived: Option<String>,
     /// Whether the archived object stays unreadable even after an upload.
     stays_unreadable: bool,
@@ -68,10 +68,12 @@ impl Gateway {
         drop(state);
         wait::pause_for(latency);
         let mut answer = request.forward(port);
+        // Change the status from 206 to 200.
         if answer.starts_with(b"HTTP/1.1 206") {
             answer[11] = b'0';
         }
-        // The replacement has the same length, so the framing stays valid.
+        // List the object's storage class as GLACIER. The replacement has the same length, so the HTTP framing stays
+        // valid.
         if let Some(name) = archived.filter(|_| target.contains("list-type"))
             && let Some((before, after)) = String::from_utf8_lossy(&answer).split_once(&name)
         {
@@ -85,6 +87,7 @@ impl Gateway {
         answer
     }
 
+    /// The number of requests whose method and target contain `part`.
     fn count(&self, part: &str) -> usize {
         self.log.iter().filter(|line| line.contains(part)).count()
     }
@@ -102,7 +105,7 @@ fn an_archived_pack_is_reported_and_blocks_only_the_files_in_it() {
         "{refused:?}"
     );
     *gateway.lock().unwrap() = Gateway {
-        // The upload is repeated after 30 seconds.
+        // A stalled upload is repeated only after 30 seconds, so only the long run tests it.
         stalls: seed::long(),
         ..Gateway::default()
     };
@@ -127,6 +130,7 @@ fn an_archived_pack_is_reported_and_blocks_only_the_files_in_it() {
         archived: Some(pack.clone()),
         ..Gateway::default()
     };
+    // As on a USB stick, everyone can read this credentials file. That causes a warning but no refusal.
     let usb_credentials = credentials.with_file_name("stick.toml");
     fs::copy(&credentials, &usb_credentials).unwrap();
     fs::set_permissions(&usb_credentials, fs::Permissions::from_mode(0o755)).unwrap();

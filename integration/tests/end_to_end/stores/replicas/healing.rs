@@ -42,6 +42,7 @@ fn restore_verify_and_scrub_repair_damaged_objects() {
         .iter()
         .max_by_key(|name| copy.join(name).metadata().unwrap().len())
         .unwrap();
+    // Both copies of one pack are damaged, but at different places.
     flip_byte(&primary.join(longest), 20);
     flip_byte(&copy.join(longest), 80);
     assert!(
@@ -57,6 +58,7 @@ fn restore_verify_and_scrub_repair_damaged_objects() {
     );
 
     flip_byte(&copy.join(longest), 80);
+    // The periodic scrub finds and repairs damage without a `verify` command.
     set_clock(cluster, 31 * DAY);
     wait::until("the scrub", || (content_hashes(&copy) == intact).then_some(()));
 }

@@ -31,7 +31,8 @@ fn request_with(server: &ObjectServer, method: &str, path: &str, headers: &[&str
     Output::of(curl).ok().text()
 }
 
-/// Deletes and overwrites every object version, as far as the credentials allow.
+/// Deletes and overwrites every object version, as far as the credentials allow. With `locks_garbage`, also writes a
+/// locked version with garbage content.
 fn delete_and_overwrite(server: &ObjectServer, locks_garbage: bool) {
     for (number, version) in request(server, "GET", "?versions=")
         .split("<Version>")
@@ -46,7 +47,7 @@ fn delete_and_overwrite(server: &ObjectServer, locks_garbage: bool) {
             &format!("{path}?versionId={}", field("<VersionId>")),
         );
         request(server, ["PUT", "DELETE"][number % 2], &path);
-        // The garbage version is locked too, and on MinIO appears older than the genuine one.
+        // These headers lock the garbage version and, on MinIO, make it appear older than the genuine version.
         let locked = [
             "content-md5: yOjfiVwsrhZrrQJ/3xUzWw==",
             "x-amz-object-lock-mode: COMPLIANCE",
@@ -82,6 +83,7 @@ fn a_protected_snapshot_outlives_deletion_and_overwriting() {
     assert!(cluster.ctl(protect).stderr.contains("object_lock: true"));
     cluster.apply(&(bucket_document(&location, &credentials) + "object_lock: true\n"));
     set_policy(&scenario, "sites: [standby]");
+    // Without `--yes`, the command only asks for confirmation.
     assert!(cluster.ctl(&protect[..5]).stderr.contains("--yes"));
     for _ in 0..2 {
         let _ = cluster.ctl(protect).ok();
@@ -123,7 +125,7 @@ fn lock_for_locks_every_backup_and_renews_at_half_time() {
     let document = bucket_document(&location, &credentials) + "object_lock: true\n";
     scenario.cluster.apply(&document);
     set_policy(&scenario, "sites: [standby]");
-    let before = scenario.backup();
+    let earlier_snapshot = scenario.backup();
     let cluster = &scenario.cluster;
     assert!(wait_for_state(cluster, "cloud", "ok")["locked_until"].is_null());
     assert!(
@@ -132,7 +134,7 @@ fn lock_for_locks_every_backup_and_renews_at_half_time() {
             .contains("366d")
     );
     cluster.apply(&format!("{document}lock_for: 30d\n"));
-    let recorded = || row(cluster, "cloud")["locked_until"].as_str().map(str::to_owned);
+    let recorded_lock = || row(cluster, "cloud")["locked_until"].as_str().map(str::to_owned);
     let pack = objects(&cluster.store_dir()).remove(0);
     let lock_at_service = || {
         let answer = request(&server, "GET", &format!("/prod/{}?retention=", pack.display()));
@@ -140,12 +142,12 @@ fn lock_for_locks_every_backup_and_renews_at_half_time() {
             .split_once("<RetainUntilDate>")
             .map(|(_, date)| date[..19].to_owned())
     };
-    let first = wait::until("the locks", recorded);
+    let first = wait::until("the locks", recorded_lock);
     let first_lock_at_service = lock_at_service();
     assert!(!status(cluster).contains("offline copy"));
 
     set_clock(cluster, 16 * DAY);
-    let renewed = wait::until("the renewal", || recorded().filter(|until| *until > first));
+    let renewed = wait::until("the renewal", || recorded_lock().filter(|until| *until > first));
 
     assert!(lock_at_service() > first_lock_at_service);
     assert!(
@@ -154,7 +156,7 @@ fn lock_for_locks_every_backup_and_renews_at_half_time() {
     );
 
     scenario.change();
-    let after = scenario.backup();
+    let later_snapshot = scenario.backup();
     wait_for_state(&scenario.cluster, "cloud", "ok");
     scenario.cluster.kill_controller();
     delete_and_overwrite(&server, true);
@@ -165,16 +167,16 @@ fn lock_for_locks_every_backup_and_renews_at_half_time() {
         "--locked",
     ];
     let _ = recover(&scenario.cluster, &from, &["--list"]).ok();
-    assert_recovers(&scenario, &from, &before);
-    assert_recovers(&scenario, &from, &after);
+    assert_recovers(&scenario, &from, &earlier_snapshot);
+    assert_recovers(&scenario, &from, &later_snapshot);
 }
 
 #[test]
 fn locks_that_remain_at_the_previous_service_are_not_counted() {
-    let (old, new, mut scenario) = (ObjectServer::s3(), ObjectServer::s3(), scenario("moved"));
-    let location = old.location("prod");
+    let (old_server, new_server, mut scenario) = (ObjectServer::s3(), ObjectServer::s3(), scenario("moved"));
+    let location = old_server.location("prod");
     let [credentials, new_credentials] =
-        [&old, &new].map(|server| server.credentials(server.port, ObjectServer::SECRET));
+        [&old_server, &new_server].map(|server| server.credentials(server.port, ObjectServer::SECRET));
     scenario
         .cluster
         .apply(&(bucket_document(&location, &credentials) + "object_lock: true\nlock_for: 2d\n"));
@@ -188,6 +190,7 @@ fn locks_that_remain_at_the_previous_service_are_not_counted() {
     });
     cluster.kill_controller();
 
+    // Move the store to another service. The objects are copied, but their locks are not.
     let names = objects(&cluster.store_dir());
     tokio::runtime::Runtime::new().unwrap().block_on(async {
         let from = BucketStore::open(&location, &credentials).await.unwrap();
@@ -205,7 +208,9 @@ fn locks_that_remain_at_the_previous_service_are_not_counted() {
     cluster.wait_ready();
     let lock = format!("/prod/{}?retention=", names[0].display());
     wait::until("new locks", || {
-        request(&new, "GET", &lock).contains("COMPLIANCE").then_some(())
+        request(&new_server, "GET", &lock)
+            .contains("COMPLIANCE")
+            .then_some(())
     });
     let warns = || status(cluster).contains("is not locked until");
     wait::until("the warning", || warns().then_some(()));

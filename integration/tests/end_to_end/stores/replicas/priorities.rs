@@ -10,14 +10,15 @@ fn an_urgent_vault_is_copied_first_and_a_low_one_is_not_starved() {
         scenario.cluster.dir().join("other"),
     );
     let primary = scenario.cluster.store_dir();
-    // At this bandwidth, one turn of the urgent vault copies only some of its packs.
-    let slow = store_document("copy", &copy) + "bandwidth: 64KiB/s\n";
-    scenario.cluster.apply(&slow);
+    // Vaults take turns to be replicated. At this bandwidth, one turn of the urgent vault copies only some of its
+    // packs.
+    let slow_store = store_document("copy", &copy) + "bandwidth: 64KiB/s\n";
+    scenario.cluster.apply(&slow_store);
     wait_for_state(&scenario.cluster, "copy", "ok");
     rename(&copy, &offline_path);
     wait_for_state(&scenario.cluster, "copy", "away");
 
-    let added_to = |known: &[PathBuf]| {
+    let added_since = |known: &[PathBuf]| {
         let mut added = objects(&primary);
         added.retain(|name| !known.contains(name));
         added
@@ -28,7 +29,7 @@ fn an_urgent_vault_is_copied_first_and_a_low_one_is_not_starved() {
         scenario.rewrite_blob(350_000);
         scenario.backup();
     }
-    let (urgent, known) = (added_to(&known), objects(&primary));
+    let (urgent, known) = (added_since(&known), objects(&primary));
     fs::create_dir(&other).unwrap();
     fs::write(other.join("file"), "small").unwrap();
     let cluster = &mut scenario.cluster;
@@ -38,20 +39,20 @@ fn an_urgent_vault_is_copied_first_and_a_low_one_is_not_starved() {
         "kind: Policy\nname: low\nsites: [standby]\npriority: P2\n---\n{source}policy: low\n"
     ));
     let _ = cluster.backup("web2/data").ok();
-    let low = added_to(&known);
+    let low = added_since(&known);
 
     rename(&offline_path, &copy);
     wait::until("the first copy of the low vault", || {
         low.iter().find(|name| copy.join(name).exists())
     });
     cluster.apply(&store_document("copy", &copy));
-    let times = |names: &[PathBuf]| {
+    let copy_times = |names: &[PathBuf]| {
         let time = |name| copy.join(name).metadata().ok()?.modified().ok();
-        let mut times: Vec<_> = wait::until("the copies", || names.iter().map(time).collect());
-        times.sort();
-        times
+        let mut copy_times: Vec<_> = wait::until("the copies", || names.iter().map(time).collect());
+        copy_times.sort();
+        copy_times
     };
-    let (urgent, low) = (times(&urgent), times(&low));
+    let (urgent, low) = (copy_times(&urgent), copy_times(&low));
     // Without priorities, the smaller backlog would be copied first.
     assert!(urgent.first() < low.first(), "{urgent:?} {low:?}");
     assert!(low.first() < urgent.last(), "{urgent:?} {low:?}");

@@ -1,4 +1,6 @@
 //! Tests rebuilding a controller from a secondary store and the recovery kit, and taking over an old cluster's stores.
+//!
+//! A store that another cluster owns has the state `foreign` until `store claim` is run.
 
 use super::{buckets::bucket_document, *};
 use holdfast_integration::harness::{
@@ -54,18 +56,19 @@ fn controller_is_rebuilt_from_a_bucket_and_the_kit() {
             ],
         )
     };
-    // An attempt that fails late can be resumed.
+    // An attempt that fails late can be resumed. This one fails because the new kit's parent directory is a file.
     assert_ne!(rebuild("kit.txt/new.txt").code, 0);
     fs::write(primary.join(&objects(&primary)[0]), "cut").unwrap();
     let stderr = rebuild("new.txt").ok().stderr;
+    // A finished rebuild cannot be repeated.
     assert_ne!(rebuild("newer.txt").code, 0);
     cluster.start_controller(None);
     cluster.wait_ready();
-    let next = stderr
+    let suggested_command = stderr
         .lines()
         .find_map(|line| line.strip_prefix("Then: holdfastctl "))
         .unwrap();
-    let _ = cluster.ctl(next.split(' ')).ok();
+    let _ = cluster.ctl(suggested_command.split(' ')).ok();
     wait_for_state(cluster, "cloud", "foreign");
     let _ = cluster.ctl(["store", "claim", "cloud"]).ok();
     let _ = cluster
@@ -156,7 +159,7 @@ fn rebuilt_controller_reports_corruption_in_the_source_store() {
             ],
         )
     };
-    // The first attempt copies the pack and then fails; the second does not read the pack again.
+    // The first attempt copies the pack and then fails to write the new kit. The second does not read the pack again.
     assert!(rebuild("kit.txt/new.txt").stderr.contains("is damaged"));
     let _ = rebuild("new.txt").ok();
     cluster.start_controller(None);
@@ -227,6 +230,7 @@ fn an_interrupted_import_is_finished_by_repeating_it() {
     });
     wait_for_state(&old.cluster, "copy", "ok");
     old.cluster.stop_controller();
+    // The last snapshot loses its packs in the secondary store. Its root object sorts after them.
     let (lost_root, lost_packs) = lost_objects.split_last().unwrap();
     for pack in lost_packs {
         fs::remove_file(copy.join(pack)).unwrap();
@@ -257,7 +261,7 @@ fn an_interrupted_import_is_finished_by_repeating_it() {
     let _ = new.backup(SOURCE).ok();
     let newest = new.snapshots(SOURCE).remove(0);
 
-    // Simulate an import that was interrupted later and left roots behind, here the root of an incomplete snapshot.
+    // Simulate an import that was interrupted after it had copied root objects, here that of the incomplete snapshot.
     fs::copy(copy.join(lost_root), primary.join(lost_root)).unwrap();
     let stopped = new.ctl(["gc"]);
     assert!(stopped.stderr.contains("repeat it to finish"), "{stopped:?}");

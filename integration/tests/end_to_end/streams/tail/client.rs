@@ -40,12 +40,14 @@ pub(crate) struct Client {
     keys: Arc<VaultKeys>,
 }
 
+/// An open append call for the stream tail.
 pub(crate) struct Writer<'a> {
     client: &'a Client,
     connection: Connection,
     session: Option<v1::SessionRef>,
     requests: mpsc::Sender<v1::AppendStreamRequest>,
     responses: Streaming<v1::AppendStreamResponse>,
+    /// The number of frames sent in this call.
     sent: u64,
 }
 
@@ -91,7 +93,8 @@ impl Client {
         });
     }
 
-    /// Reads the stream tail. Returns the frame numbers and the reported problem, which is empty if there is none.
+    /// Reads the stream tail of a journal generation, or of the current one. Returns the frame numbers and the reported
+    /// problem, which is empty if there is none.
     pub fn try_read(
         &self,
         address: &str,

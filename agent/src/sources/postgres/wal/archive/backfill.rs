@@ -1,6 +1,7 @@
 //! After a promotion, archives the segments that the old primary did not archive, while the new primary still has them.
 //!
-//! A standby marks the segments that it receives as archived, so its `archive_command` is never called for them.
+//! A standby marks the segments that it receives as archived, so it never calls `archive_command` for them, even after
+//! its promotion.
 
 use super::Archive;
 use crate::{blocking::blocking, error::Result, sources::postgres::wal::cluster_files::ClusterFiles};
@@ -23,6 +24,7 @@ impl Archive {
             if !error.kind().is_transient() || !backoff.pause().await {
                 tracing::warn!(%error, source = %self.source, "cannot archive WAL from before the promotion");
                 if error.kind().is_transient() {
+                    // Make the next push start the backfill again.
                     *self.history_timeline.lock() = None;
                 }
                 return;

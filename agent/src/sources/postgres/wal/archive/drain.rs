@@ -1,8 +1,8 @@
 //! Drains the spool: uploads its files into journal pages, ordered by timeline and segment.
 //!
-//! A file leaves the spool when the controllers confirm that they have it. A file is set aside if the journal has
-//! different content under its name, or if it is damaged and the server no longer has it. It then blocks no other file,
-//! and needs an operator's attention. Temporary read errors are retried.
+//! A file leaves the spool when the controllers confirm that they have it. A file is *set aside* if the journal has
+//! different content under its name, or if it is damaged and the server no longer has it. Such a file blocks no other
+//! file, but needs an operator's attention. Temporary read errors are retried.
 
 use super::{
     Archive, REOPEN_RETRIES_MAX, RETRY_PAUSE, Spooling, duplicates::is_divergent_copy_listed,
@@ -41,12 +41,12 @@ const PAGE_BYTES_MAX: u64 = 64 << 20;
 const PARALLEL_UPLOADS: usize = 2;
 /// The initial and the maximum pause between retries while the controllers accept nothing.
 const BACKOFF_RANGE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(5));
-/// Maximum time for which the drain yields while a burst of files enters an empty spool. Both compete for CPU and disk,
-/// and spooling has priority because it keeps the server's disk from filling up.
+/// Maximum time for which the drain pauses while a burst of files enters an empty spool. Draining and spooling compete
+/// for CPU and disk, and spooling has priority because it keeps the server's disk from filling up.
 const YIELD_TIME_MAX: Duration = Duration::from_secs(5);
 /// A burst has ended once no file has arrived for this long.
 const BURST_GAP: Duration = Duration::from_millis(150);
-/// The drain stops yielding once the spool holds more than its limit divided by this number.
+/// The drain does not pause for a burst once the spool is more than a quarter full.
 const YIELD_FILL_DIVISOR: u64 = 4;
 /// How often a persistent upload failure is logged.
 const LOG_INTERVAL: Duration = Duration::from_secs(60);
@@ -82,7 +82,7 @@ struct PendingFile {
 enum DrainError {
     /// The file at this index could not be read.
     Unreadable(usize, AgentError),
-    /// A follower may still be writing the first file.
+    /// The first file must wait, because a follower may still be streaming its segment.
     Streaming,
     Failed(AgentError),
 }
@@ -119,9 +119,9 @@ impl Archive {
                         spooling.is_reachable.store(false, Ordering::Relaxed);
                     }
                     if last_logged.is_none_or(|last_logged| last_logged.elapsed() >= LOG_INTERVAL) {
-                        let fill = spooling.spool.usage();
+                        let usage = spooling.spool.usage();
                         tracing::warn!(
-                            %error, source = %self.source, files = fill.files, bytes = fill.bytes,
+                            %error, source = %self.source, files = usage.files, bytes = usage.bytes,
                             "cannot upload spooled WAL to the controllers; retrying"
                         );
                         last_logged = Some(Instant::now());
@@ -205,6 +205,7 @@ impl Archive {
         }
     }
 
+    /// Stores the batch's new files as one journal page, and removes or sets aside each file according to the outcome.
     async fn send_batch(
         &self,
         session_slot: &mut Option<PageSession>,
@@ -223,19 +224,20 @@ impl Archive {
             .find_files(&session.connections[0], names)
             .await
             .map_err(DrainError::Failed)?;
-        let mut new = Vec::new();
+        let mut upload_indexes = Vec::new();
         for (index, file) in batch.iter().enumerate() {
             let entry = spooling.spool.entry(&file.name);
             if entry.is_none_or(|entry| entry.generation != file.entry.generation) {
-                // An earlier attempt has already removed this file.
+                // An earlier attempt has already removed this file. A different `generation` means a newer file of the
+                // same name.
                 continue;
             }
             let Some(archived_file) = archived.get(&file.name) else {
                 match self.check_spooled(session, spooling, (index, file)).await? {
-                    Verdict::Store => new.push(index),
+                    Verdict::Store => upload_indexes.push(index),
                     Verdict::Redundant => self.remove_archived(spooling, file)?,
                     Verdict::Differs => self.set_aside_conflicting(spooling, file)?,
-                    Verdict::Wait if new.is_empty() => return Err(DrainError::Streaming),
+                    Verdict::Wait if upload_indexes.is_empty() => return Err(DrainError::Streaming),
                     Verdict::Wait => break,
                 }
                 continue;
@@ -252,19 +254,19 @@ impl Archive {
                 self.set_aside_conflicting(spooling, file)?;
             } else {
                 // Upload it anyway. The controllers store it as a divergent copy, and then reject it.
-                new.push(index);
+                upload_indexes.push(index);
             }
         }
-        if new.is_empty() {
+        if upload_indexes.is_empty() {
             return Ok(());
         }
         tracing::debug!(target: "holdfast::phase", phase = "drain-send");
         let remote = Arc::new(self.journal.remote(session));
-        let (files, chosen) = (Arc::clone(batch), new.clone());
+        let (files, chosen) = (Arc::clone(batch), upload_indexes.clone());
         let uploaded = tokio::task::spawn_blocking(move || upload(&files, &chosen, &remote)).await;
         uploaded.map_err(|error| DrainError::Failed(AgentError::Internal(error.to_string())))??;
-        let mut sealed = Vec::with_capacity(new.len());
-        for index in &new {
+        let mut sealed = Vec::with_capacity(upload_indexes.len());
+        for index in &upload_indexes {
             let file = batch[*index].spooled.sealed();
             sealed.push(file.map_err(|error| DrainError::Unreadable(*index, error))?);
         }
@@ -275,11 +277,13 @@ impl Archive {
             .await
             .map_err(DrainError::Failed)?;
         tracing::debug!(target: "holdfast::phase", phase = "drain-kept");
-        if response.outcomes.len() != new.len() {
+        if response.outcomes.len() != upload_indexes.len() {
             let message = "the controllers returned results for the wrong number of files".into();
             return Err(DrainError::Failed(AgentError::Internal(message)));
         }
-        for (index, outcome) in new.iter().zip(&response.outcomes) {
+        for (index, outcome) in upload_indexes.iter().zip(&response.outcomes) {
+            // "kept" means stored now, and "there" already archived with the same content. Otherwise the content
+            // diverges.
             match outcome.state.as_str() {
                 "kept" | "there" => self.remove_archived(spooling, &batch[*index])?,
                 _ => self.set_aside_conflicting(spooling, &batch[*index])?,
@@ -325,7 +329,8 @@ impl Archive {
             .map_err(DrainError::Failed)
     }
 
-    /// Whether the relevant part of a segment is already archived; see [`Self::matches_to_timeline_end`].
+    /// Whether a segment is already archived up to the point at which its timeline ended; see
+    /// [`Self::matches_to_timeline_end`].
     async fn is_archived_to_timeline_end(
         &self,
         session: &Session,
@@ -446,12 +451,13 @@ impl Archive {
     }
 }
 
-/// Opens the files up to the first one that is unreadable or belongs to another cluster. Only the drain removes files,
-/// so a missing file counts as damaged.
+/// Opens the files up to the first one that is unreadable or belongs to another PostgreSQL cluster. Only the drain
+/// removes files, so a missing file counts as damaged.
 fn open_readable(spool: &Spool, files: Vec<(String, SpoolEntry)>) -> Result<Vec<PendingFile>> {
     let mut batch: Vec<PendingFile> = Vec::new();
     for (name, entry) in files {
-        // A file that was unreadable before must not delay the files that precede it.
+        // End the batch before a file that was unreadable earlier, so that another failure does not delay the files
+        // before it.
         if entry.is_damaged || (entry.read_failures > 0 && !batch.is_empty()) {
             break;
         }
@@ -467,7 +473,7 @@ fn open_readable(spool: &Spool, files: Vec<(String, SpoolEntry)>) -> Result<Vec<
             Err(error) if batch.is_empty() => {
                 return record_read_error(spool, &name, &entry, error).map(|()| batch);
             }
-            // The error is handled once this file is the first.
+            // The error is handled later, when this file is the first of a batch.
             Err(_) => break,
         }
     }
@@ -527,7 +533,7 @@ fn upload_pack(
     match remote.upload(id, Bytes::from(bytes)) {
         Err(error) if error.kind() == ErrorKind::Conflict => {
             // The pack was uploaded before, but no page referenced it in time and garbage collection deleted it. Its ID
-            // can never be reused.
+            // can never be reused, so the data is packed again under a new ID.
             tracing::info!(%error, "uploading a spooled pack again");
             let (id, bytes) = spooled.repack(pack).map_err(unreadable)?;
             remote.upload(id, Bytes::from(bytes)).map_err(DrainError::Failed)
@@ -550,8 +556,8 @@ async fn server_copy(
     };
     if let Some(content) = entry.content {
         let (candidate, sealing) = (open().await?, sealing.clone());
-        let local_file = blocking(move || sealing.content_hash(&candidate)).await?;
-        if local_file != content {
+        let server_content = blocking(move || sealing.content_hash(&candidate)).await?;
+        if server_content != content {
             return Err(AgentError::Invalid(
                 "the server's copy has different content".into(),
             ));

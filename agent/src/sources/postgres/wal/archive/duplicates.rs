@@ -1,6 +1,7 @@
 //! Handles a pushed file whose name is already in the journal.
 //!
-//! The content under a name never changes. Only a timeline's last segment may differ between the servers that archive
+//! The archived content under a name never changes. A file with different content is rejected, and stored separately as
+//! a *divergent copy*. The exception is a timeline's last segment, which may differ between the servers that archive
 //! it: its WAL ends where the timeline ended, and the rest is leftover data from the recycled file (`timeline_end.rs`).
 
 use super::{Archive, divergent_error};
@@ -26,16 +27,17 @@ use std::{collections::HashMap, fs::File, sync::Arc};
 const COMPARE_FILE_PREFIX: &str = "wal-compared";
 
 impl Archive {
-    /// Returns the indexes of the batch's files that must be uploaded. The first file must end up archived. Other files
-    /// that the journal already has are checked when the server pushes them.
+    /// Returns the indexes of the batch's files that must be uploaded. If the journal already has the first file, which
+    /// is the pushed one, its content is compared now. The other files that the journal has are compared when the
+    /// server pushes them.
     pub(super) async fn select_uploads(
         &self,
         session: &Session,
         files: &Arc<ClusterFiles>,
-        known: &HashMap<String, JournalFile>,
+        journal_files: &HashMap<String, JournalFile>,
         batch: &Arc<Vec<Candidate>>,
     ) -> Result<Vec<usize>> {
-        let archived = |index: usize| known.get(&batch[index].name.to_string());
+        let archived = |index: usize| journal_files.get(&batch[index].name.to_string());
         if let Some(archived) = archived(0)
             && self
                 .is_new_divergent_copy(session, files, archived, batch)

@@ -1,5 +1,5 @@
-//! Monitors a source's server, even if it pushes nothing: its backlog of WAL, whether it archives, and which cluster it
-//! belongs to.
+//! Monitors a source's server, even if it pushes nothing: its backlog of WAL, whether it archives, and which PostgreSQL
+//! cluster it belongs to.
 
 use super::Archive;
 use crate::{
@@ -30,13 +30,13 @@ pub(super) struct Monitor {
     ready: ReadySummary,
     /// The history of the timeline that the server pushes.
     history: Option<TimelineHistory>,
-    /// The cluster whose pushes are accepted without querying the server again.
+    /// The PostgreSQL cluster whose pushes are accepted without querying the server again.
     admitted: Option<SystemId>,
     /// The postmaster that pushed the last segment.
     postmaster: Option<Postmaster>,
     /// Why the last push failed.
     last_error: Option<String>,
-    /// Why `agent.toml` does not allow the files of a server that archives.
+    /// The error to report if the server archives WAL, but `agent.toml` does not allow reading its files.
     not_allowed: Option<String>,
 }
 
@@ -47,16 +47,16 @@ impl Archive {
         self.monitor.lock().probe = probe;
     }
 
-    /// Makes the next push check its cluster again, because the section may now name another server.
+    /// Makes the next push check its cluster again, because a reloaded `agent.toml` may name another server.
     pub fn forget_admission(&self) {
         self.monitor.lock().admitted = None;
     }
 
-    /// Reports a `spool` setting that differs from the one with which the archive was opened.
-    fn pending_spool(&self, running: u64) -> Option<String> {
+    /// Returns a message if the configured `spool` size differs from `active_limit`, with which the archive was opened.
+    fn pending_spool(&self, active_limit: u64) -> Option<String> {
         let config = Arc::clone(&self.settings.borrow());
         let (name, section) = archiving_section(&config, &self.state, &self.source)?;
-        (section.spool.map_or(0, |size| size.0) != running).then(|| {
+        (section.spool.map_or(0, |size| size.0) != active_limit).then(|| {
             format!("the new value of `spool` in [postgres.{name}] of agent.toml is not in effect; restart the agent")
         })
     }
@@ -88,10 +88,10 @@ impl Archive {
         Ok(())
     }
 
-    /// Records a segment in which `wal_level` became minimal.
+    /// Records the segment as `minimal_in` if `wal_level` became minimal in it.
     ///
-    /// That change needs a restart, and after a clean shutdown its record is on the first page of a segment. Therefore
-    /// only the first segment of each postmaster is read in full.
+    /// That change needs a restart, and after a clean shutdown its WAL record is on the first page of a segment.
+    /// Therefore only the first segment that each postmaster pushes is scanned in full.
     pub(super) async fn check_wal_level(
         self: &Arc<Self>,
         files: &Arc<ClusterFiles>,
@@ -112,7 +112,7 @@ impl Archive {
                 .get(&this.source)
                 .is_some_and(|record| record.minimal_in > name)
             {
-                // The server was rolled back or recreated.
+                // The recorded segment is later than this one, so the server was rolled back or recreated.
                 servers.update(&this.source, |record| record.minimal_in = None);
             }
             if is_restarted {
@@ -134,7 +134,8 @@ impl Archive {
         self.state.servers.refresh.notify_one();
     }
 
-    /// The part of a report that shows how far the source can be recovered.
+    /// Returns the fields of the source's `Queue` report that describe the server, from which the controllers determine
+    /// how far the source can be recovered.
     pub fn server_report(&self) -> Queue {
         let minimal_in = self
             .state
@@ -143,8 +144,8 @@ impl Archive {
             .and_then(|record| record.minimal_in);
         let monitor = self.monitor.lock();
         let primary = monitor.probe.as_ref().filter(|probe| !probe.is_standby);
-        // Omit the reasons for the branches. They may contain names of restore points, which the controllers must not
-        // see.
+        // Omit the reason that the history file gives for each timeline switch. It may name a restore point, which the
+        // controllers must not see.
         let branches = monitor.history.iter().flat_map(TimelineHistory::branches);
         Queue {
             primary: primary.map(|probe| PrimaryState {
@@ -178,14 +179,14 @@ impl Archive {
             )
         };
         let refused = self.last_refusal.lock().clone();
-        let fill = spooling.map_or_else(SpoolUsage::default, |spooling| spooling.spool.usage());
+        let usage = spooling.map_or_else(SpoolUsage::default, |spooling| spooling.spool.usage());
         WalBacklog {
             not_allowed,
-            pending: self.pending_spool(fill.limit),
+            pending: self.pending_spool(usage.limit),
             refused: refused
                 .filter(|(at, _)| at.elapsed() < REFUSAL_REPORTED)
                 .map(|(_, text)| text),
-            spool: fill,
+            spool: usage,
             dir: spooling.map_or_else(String::new, |s| s.spool.dir().display().to_string()),
             ready_files: ready.files,
             ready_bytes: ready.bytes,
@@ -204,7 +205,7 @@ impl Archive {
             Some(probe) => probe.is_archiving.then_some(probe.data_directory),
             None => self.data_dir_and_uid.lock().clone().map(|(data, _)| data),
         };
-        // Only the control file is read, so the owner of the files does not matter.
+        // Only the control file is read, so the owner of the files does not matter and UID 0 skips that check.
         let ready =
             data.map(|data| ClusterFiles::open(&data, 0, &self.allow()).map(|files| files.ready_summary()));
         self.monitor.lock().not_allowed = match &ready {

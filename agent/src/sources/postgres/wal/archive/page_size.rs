@@ -9,9 +9,10 @@ use std::{
 
 /// The initial budget of a page, in bytes of segments. A larger segment gets a page of its own.
 const INITIAL_PAGE_BYTES: u64 = 64 << 20;
-/// The size to which pages grow on a fast link. Nothing is compressed while a page is committed.
+/// The size to which pages grow on a fast link. Larger pages are more efficient, because compression is idle during
+/// each commit.
 const PAGE_BYTES_MAX: u64 = 256 << 20;
-/// The budget grows to twice a page's size if that page took less than the timeout divided by this number.
+/// The budget grows to twice a page's size if that page took less than a quarter of the timeout.
 const FAST_PAGE_DIVISOR: u32 = 4;
 
 /// The number of bytes that the next page may contain.
@@ -22,7 +23,6 @@ impl PageBudget {
         Self(AtomicU64::new(INITIAL_PAGE_BYTES))
     }
 
-    /// The budget of the next page, in bytes.
     pub fn bytes(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
@@ -49,6 +49,7 @@ mod tests {
 
     #[test]
     fn slow_link_causes_at_most_one_timeout() {
+        // Each case has the seconds that one segment takes, and the final budget.
         for (secs, expected) in [(30, 0), (12, 0), (9, INITIAL_PAGE_BYTES), (0, PAGE_BYTES_MAX)] {
             let budget = PageBudget::new();
             let mut timeouts = 0;
@@ -70,6 +71,7 @@ mod tests {
     fn pages_grow_again_when_the_link_is_faster() {
         let budget = PageBudget::new();
         budget.record_timeout();
+        // Each step has a page's segments, its duration, and the next budget in segments.
         for (segments, secs, expected) in [(1, 9, 2), (2, 18, 2), (2, 4, 4), (4, 1, 8), (1, 1, 8)] {
             budget.record_success(segments * SEGMENT, Duration::from_secs(secs));
             assert_eq!(budget.bytes(), expected * SEGMENT);

@@ -37,10 +37,11 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-/// Maximum number of files that are spooled before the server pushes them. The server starts a process for each file,
-/// which would leave the CPUs idle.
+/// Maximum number of files in one batch that is *spooled ahead*, before the server pushes them. The server pushes one
+/// file at a time and starts a process for each, which would leave the CPUs idle.
 const AHEAD_FILES_MAX: usize = 16;
-/// The fraction of the spool that such files may fill. The rest is reserved for pushed files.
+/// The fraction of the spool (numerator, denominator) that spooling ahead may fill. The rest is reserved for pushed
+/// files.
 const AHEAD_FRACTION: (u64, u64) = (3, 4);
 /// Timeout for checking whether the journal already has some files. Without a response, they are checked when they are
 /// uploaded.
@@ -54,6 +55,7 @@ const DEREGISTER_TIMEOUT: Duration = Duration::from_secs(3);
 /// A spool, and the state shared by the tasks that fill and drain it.
 pub(in crate::sources::postgres::wal) struct Spooling {
     pub(super) spool: Arc<Spool>,
+    /// The spool record, which tells the controllers that WAL may be waiting in this spool.
     pub(super) record: SpoolRecord,
     registration: SpoolRegistration,
     /// Stops all background tasks.
@@ -62,10 +64,10 @@ pub(in crate::sources::postgres::wal) struct Spooling {
     /// is closed for writing.
     pub(super) write_lock: Arc<AsyncMutex<bool>>,
     is_spooling_ahead: AtomicBool,
-    /// The last request to the controllers received a response.
+    /// Whether the last request to the controllers received a response.
     pub(super) is_reachable: AtomicBool,
-    /// The controllers denied access, because this agent no longer serves the source. Spooled files are kept, but no
-    /// new ones are accepted.
+    /// Whether the controllers denied access, because this agent no longer serves the source. Spooled files are then
+    /// kept, but no new ones are accepted.
     pub(super) is_refused: AtomicBool,
     lookup_connection: AsyncMutex<Option<Connection>>,
     /// The reason why uploads are failing, if they are.
@@ -136,7 +138,7 @@ impl Archive {
         let mut changes = spooling.spool.changes();
         loop {
             changes.borrow_and_update();
-            let full = match self.put(spooling, files, pushed).await? {
+            let full_error = match self.put(spooling, files, pushed).await? {
                 PutOutcome::Spooled => {
                     spooling.registration.wait(deadline).await?;
                     self.start_spooling_ahead(spooling, files, pushed.name);
@@ -149,7 +151,7 @@ impl Archive {
             if spooling.spool.is_drained() {
                 return Ok(false);
             }
-            tracing::debug!(error = %full, source = %self.source, "the spool is full");
+            tracing::debug!(error = %full_error, source = %self.source, "the spool is full");
             let waited = tokio::time::timeout_at(deadline, changes.changed()).await;
             if !matches!(waited, Ok(Ok(()))) {
                 let reason = spooling.last_error.lock().clone();
@@ -157,7 +159,7 @@ impl Archive {
                 return Err(AgentError::Server {
                     action: "archive WAL",
                     message: format!(
-                        "{full}, and the controllers are not accepting WAL{reason}; the server will retry"
+                        "{full_error}, and the controllers are not accepting WAL{reason}; the server will retry"
                     ),
                     kind: ErrorKind::Unavailable,
                 });
@@ -165,6 +167,7 @@ impl Archive {
         }
     }
 
+    /// Makes one attempt to write a pushed file to the spool.
     async fn put(
         self: &Arc<Self>,
         spooling: &Spooling,
@@ -172,21 +175,21 @@ impl Archive {
         pushed: &Candidate,
     ) -> Result<PutOutcome> {
         let mut changes = spooling.spool.changes();
-        let write_guard = loop {
+        let is_closed_guard = loop {
             changes.borrow_and_update();
             if self.is_in_spool(spooling, files, pushed).await? {
                 return Ok(PutOutcome::Spooled);
             }
-            // The current writer may be writing this same file.
+            // Also wake up when the spool changes, because the holder of the lock may be writing this same file.
             tokio::select! {
-                write_guard = Arc::clone(&spooling.write_lock).lock_owned() => break write_guard,
+                is_closed_guard = Arc::clone(&spooling.write_lock).lock_owned() => break is_closed_guard,
                 _ = changes.changed() => {}
             }
         };
         if self.is_in_spool(spooling, files, pushed).await? {
             return Ok(PutOutcome::Spooled);
         }
-        if *write_guard {
+        if *is_closed_guard {
             return Err(unavailable("the agent is shutting down"));
         }
         if spooling.is_refused.load(Ordering::Relaxed) {
@@ -213,7 +216,8 @@ impl Archive {
         }
         let name = pushed.name.to_string();
         let archived = self.find_in_journal(spooling, vec![name.clone()]).await;
-        // A streamed source spools only during an outage, so that the server learns of a segment that differs from the stream.
+        // A streamed source uploads directly, and spools only during an outage. A direct upload compares the segment
+        // with the stream before it is acknowledged, so the server learns of a difference.
         let is_direct = self.journal.is_followed()
             && spooling.is_reachable.load(Ordering::Relaxed)
             && spooling.spool.is_drained();
@@ -221,7 +225,7 @@ impl Archive {
             return Ok(PutOutcome::Bypass);
         }
         let file = open_candidate(files, pushed.name).await?;
-        self.write(spooling, files, vec![file], write_guard).await
+        self.write(spooling, files, vec![file], is_closed_guard).await
     }
 
     /// Whether the spool has an undamaged copy of the file.
@@ -241,7 +245,7 @@ impl Archive {
             return Ok(false);
         };
         if entry.content.is_none() {
-            // The file could not be read when the agent started.
+            // The content hash is unknown, because the file could not be read when the agent started.
             let (spool, file, generation) = (Arc::clone(&spooling.spool), name.clone(), entry.generation);
             match blocking(move || spool.recheck(&file, generation)).await {
                 Err(error) if !is_damage(&error) => return Err(error),
@@ -262,7 +266,7 @@ impl Archive {
         Ok(true)
     }
 
-    /// Ensures that the controllers know that WAL of this cluster may be waiting in the spool.
+    /// Ensures that the controllers know that WAL of this PostgreSQL cluster may be waiting in the spool.
     async fn ensure_registered(&self, spooling: &Spooling, files: &ClusterFiles) -> Result<()> {
         let system_id = files.cluster.system_id;
         if spooling.record.is_open_for(system_id) {
@@ -319,8 +323,8 @@ impl Archive {
         blocking(move || sealing.content_hash(&candidate)).await
     }
 
-    /// Looks up names in the journal. Returns nothing if there is no prompt response; the files are then checked when
-    /// they are uploaded.
+    /// Looks up names in the journal. Returns an empty map if the controllers do not respond promptly; the files are
+    /// then checked when they are uploaded.
     async fn find_in_journal(&self, spooling: &Spooling, names: Vec<String>) -> HashMap<String, JournalFile> {
         debug_assert!(names.len() <= JOURNAL_NAMES_ASKED);
         if !spooling.is_reachable.load(Ordering::Relaxed) {
@@ -342,7 +346,7 @@ impl Archive {
             }
             Ok(Err(_)) | Err(_) => {
                 *cached = None;
-                // The drain resets this once the controllers respond again.
+                // The drain sets this to true again once the controllers respond.
                 spooling.is_reachable.store(false, Ordering::Relaxed);
                 HashMap::new()
             }
@@ -369,6 +373,7 @@ impl Archive {
         });
     }
 
+    /// Spools the server's ready files other than `except`, until none is left or their share of the spool is full.
     async fn spool_ahead(
         self: &Arc<Self>,
         spooling: &Spooling,
@@ -382,9 +387,9 @@ impl Archive {
             let ready: Vec<WalFile> = ready.into_iter().filter(is_new).collect();
             let names = ready.iter().map(WalFile::to_string).collect();
             let archived = self.find_in_journal(spooling, names).await;
-            let write_guard = Arc::clone(&spooling.write_lock).lock_owned().await;
+            let is_closed_guard = Arc::clone(&spooling.write_lock).lock_owned().await;
             let is_registered = spooling.record.is_open_for(files.cluster.system_id);
-            if *write_guard || !is_registered || spooling.is_refused.load(Ordering::Relaxed) {
+            if *is_closed_guard || !is_registered || spooling.is_refused.load(Ordering::Relaxed) {
                 return Ok(());
             }
             let is_new = |name: &WalFile| !archived.contains_key(&name.to_string()) && is_new(name);
@@ -406,7 +411,7 @@ impl Archive {
             }
             if batch.is_empty()
                 || !matches!(
-                    self.write(spooling, files, batch, write_guard).await?,
+                    self.write(spooling, files, batch, is_closed_guard).await?,
                     PutOutcome::Spooled
                 )
             {

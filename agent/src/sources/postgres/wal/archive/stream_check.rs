@@ -23,7 +23,8 @@ use holdfast_restore::StreamReader;
 use std::{fs::File, io, os::unix::fs::FileExt as _, sync::Arc, time::Duration};
 use tokio::time::Instant;
 
-/// A stream whose last record is younger than this still has a writer. Followers send a heartbeat every second.
+/// A stream whose last record is younger than this many milliseconds still has a writer. Followers send a heartbeat
+/// every second.
 const LIVE_MS: u64 = 5000;
 /// Timeout for checking whether the journal has a stream.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(20);
@@ -35,10 +36,10 @@ const NOT_STREAMED_TTL: Duration = Duration::from_secs(5);
 pub(super) enum Verdict {
     /// The segment contains every streamed byte, and can be stored.
     Store,
-    /// The segment's timeline ended in it, and the stream has all of its WAL and more. It is acknowledged without being
-    /// stored.
+    /// The segment's timeline ended in it, and the stream has all of its WAL and more. The segment is acknowledged
+    /// without being stored.
     Redundant,
-    /// A follower may still add bytes that cannot be compared yet, and will archive the segment itself.
+    /// A follower is still streaming the segment, so it cannot be compared yet. The follower will archive it.
     Wait,
     /// The segment differs from the stream, and must not be stored.
     Differs,
@@ -62,14 +63,15 @@ impl Archive {
         Ok(answer)
     }
 
-    /// Whether this agent's follower has yet to pass the segment. Its frames may be in flight, however old the stream looks.
+    /// Whether this agent's follower has not reached the end of the segment yet. It may then have frames in flight,
+    /// even if the stream's last stored record is old.
     pub(super) fn is_being_streamed(&self, segment: Segment) -> bool {
         let position = self.journal.writer_position();
         position.is_some_and(|at| at.stream == stream_of(segment) && Some(Lsn(at.offset)) < segment.end())
     }
 
-    /// Compares `local_file`, a copy of the segment, with the stream. `files` are those of its server, if they can
-    /// still be read.
+    /// Compares `local_file`, a copy of the segment, with the stream. `files` are the server's files, if they can still
+    /// be read.
     pub(super) async fn check_stream(
         &self,
         session: &Session,
@@ -85,12 +87,17 @@ impl Archive {
                 end.is_some_and(|(end, time)| Some(end) < segment.end() && now.abs_diff(time) < LIVE_MS);
             return Ok(if is_live { Verdict::Wait } else { Verdict::Store });
         };
-        let left_at = blocking(move || {
+        let timeline_end_lsn = blocking(move || {
             let Some(files) = files else { return Ok(None) };
             timeline_end::find(&local_file, segment, &files.switch_points_in(segment)?)
                 .map_err(AgentError::io("read", segment.to_string().as_ref()))
         });
-        if left_at.await?.is_some_and(|left_at| left_at <= differs_at) {
+        // A difference at or after the end of the segment's timeline is harmless, because those bytes are leftover
+        // data.
+        if timeline_end_lsn
+            .await?
+            .is_some_and(|timeline_end_lsn| timeline_end_lsn <= differs_at)
+        {
             tracing::info!(source = %self.source, file = %segment, "the timeline ended in this segment, and its stream has more WAL");
             return Ok(Verdict::Redundant);
         }
@@ -174,7 +181,8 @@ async fn first_difference(
             let batch = match records.next().await.map_err(to_agent_error) {
                 Ok(Some(batch)) => batch,
                 Ok(None) => break,
-                // No restore can pass the damage, and the finished segment repairs it.
+                // Damaged stream data is no reason to refuse the segment. No restore can replay past the damage, and
+                // storing the finished segment repairs it.
                 Err(error) if is_damage(&error) => {
                     tracing::warn!(%error, file = %segment, "cannot compare all of a segment with the streamed WAL");
                     break;

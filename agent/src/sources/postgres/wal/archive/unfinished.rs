@@ -1,7 +1,8 @@
 //! Keeps an unfinished segment from being archived as a finished one.
 //!
-//! A standby with `archive_mode = always` pushes every segment that it fetched, including one that was padded with zeros. Under its
-//! final name it would hide the rest of the stream, and the primary's segment would be rejected as divergent.
+//! A standby with `archive_mode = always` pushes every segment that it fetched, including an unfinished one that was
+//! padded with zeros. If that copy were archived under the segment's name, it would hide the rest of the stream, and
+//! the primary's finished segment would be rejected as divergent.
 
 use super::Archive;
 use crate::{

@@ -54,8 +54,9 @@ impl Spool {
         system_id: u64,
         should_stop: &(dyn Fn() -> bool + Sync),
     ) -> (usize, Option<AgentError>) {
-        // A single file is split among the workers. With several files, each thread takes one, and an extra thread
-        // covers the time spent waiting for the disk.
+        // `writers` is the number of files written at once, and `workers` the number of threads that encrypt each of
+        // them. A single file gets all workers. With several files, each gets one, and an extra writer covers the time
+        // spent waiting for the disk.
         let (writers, workers) = match files.len() {
             0 => return (0, None),
             1 => (1, sealing.workers),
@@ -191,7 +192,8 @@ impl Spool {
         self.check_intact()?;
         tracing::debug!(target: "holdfast::phase", phase = "spool-rename");
         {
-            // Hold the lock, so that a removal by generation always removes the matching file.
+            // Hold the lock across the renames. Otherwise, the removal of an older file with the same name could delete
+            // the new file.
             let mut index = self.index.lock();
             for written in ready {
                 let path = self.dir.join(&written.metadata.name);
@@ -211,8 +213,9 @@ impl Spool {
                     is_damaged: false,
                     read_failures: 0,
                 };
-                let before = index.files.insert(written.metadata.name.clone(), entry);
-                index.bytes = index.bytes + written.disk_len - before.map_or(0, |before| before.disk_len);
+                let replaced = index.files.insert(written.metadata.name.clone(), entry);
+                index.bytes =
+                    index.bytes + written.disk_len - replaced.map_or(0, |replaced| replaced.disk_len);
             }
         }
         self.changes.send_modify(|count| *count += 1);

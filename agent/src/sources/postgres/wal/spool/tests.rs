@@ -242,23 +242,26 @@ fn unfinished_count(spool: &Spool) -> usize {
 #[test]
 fn batch_stops_at_the_first_failed_file() {
     let fixture = Fixture::new();
-    for bad in [0, 4, 7] {
+    for failing_index in [0, 4, 7] {
         let spool = fixture.spool(1 << 30);
         let files = eight_files(&fixture, 1 << 20);
-        let name = files[bad].name.to_string();
+        let name = files[failing_index].name.to_string();
         // The server modifies the file after it was opened.
         fs::write(fixture.dir.path().join(&name), b"other").unwrap();
         let (added, failed) = spool.put_all(&fixture.sealing, &files, SYSTEM_ID, &|| false);
-        assert_eq!(added, bad);
+        assert_eq!(added, failing_index);
         assert!(failed.is_some());
-        assert_eq!((spool.usage().files, unfinished_count(&spool)), (bad as u64, 0));
+        assert_eq!(
+            (spool.usage().files, unfinished_count(&spool)),
+            (failing_index as u64, 0)
+        );
         let (added, failed) = spool.put_all(
             &fixture.sealing,
-            &eight_files(&fixture, 1 << 20)[bad..],
+            &eight_files(&fixture, 1 << 20)[failing_index..],
             SYSTEM_ID,
             &|| false,
         );
-        assert_eq!((added, failed.is_none()), (8 - bad, true));
+        assert_eq!((added, failed.is_none()), (8 - failing_index, true));
         for file in files {
             let name = file.name.to_string();
             assert!(

@@ -27,7 +27,8 @@ use std::{
 
 /// Maximum size of `postmaster.pid`. A server writes eight lines, two of which are paths.
 const PID_FILE_MAX: usize = 64 * 1024;
-/// Entries that only a data directory has. One that lost its control file is recognised by any two.
+/// Entries that only a data directory has. A directory without a control file counts as a data directory if it has any
+/// two of them.
 const DATA_DIR_ENTRIES: [&str; 5] = [
     "PG_VERSION",
     "pg_xact",
@@ -123,6 +124,7 @@ fn classify_content(dir: BorrowedFd<'_>, path: &Path) -> Result<(DirContent, Opt
 }
 
 /// Identifies a data directory without a readable control file by its WAL, which may also hold the last commits.
+/// Returns `None` unless the directory has at least two `DATA_DIR_ENTRIES`.
 fn identify_by_wal(dir: BorrowedFd<'_>) -> Option<DirContent> {
     DATA_DIR_ENTRIES
         .iter()

@@ -74,7 +74,7 @@ impl Visitor for SymlinkFinder<'_> {
         Err(PostgresError::MovedPart { path, target }.into())
     }
 
-    /// The damage is detected and reported later, when the files are restored.
+    /// Ignores damage, which is detected and reported later, when the files are restored.
     fn damaged(&mut self, _dir: &Vec<u8>, _node: ChunkId, _error: RestoreError) -> Result<()> {
         Ok(())
     }

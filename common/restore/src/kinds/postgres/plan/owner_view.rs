@@ -109,7 +109,11 @@ impl OwnerView {
             return (mode >> 6) & 7;
         }
         let mask = (mode >> 3) & 7;
+        // The bits granted by matching groups, before the mask. `None` if no group matches, in which case the bits for
+        // others apply.
         let mut by_group = (acl.is_empty() && self.groups.contains(&gid)).then_some(7);
+        // An ACL is a 4-byte version followed by 8-byte entries: tag (2 bytes), permissions (2) and ID (4), all
+        // little-endian.
         for entry in acl.get(4..).unwrap_or_default().chunks(8) {
             let &[tag, _, bits, _, a, b, c, d] = entry else {
                 return 0;

@@ -74,7 +74,8 @@ pub async fn address_in_use(snapshot: &Snapshot) -> Result<Option<String>> {
     snapshot.reader().blocking(find).await
 }
 
-/// The server's settings, as they were backed up.
+/// The server's settings, as they were backed up. `auto` is `postgresql.auto.conf`, which overrides `main`,
+/// `postgresql.conf`.
 pub(crate) struct BackedUpSettings {
     auto: SettingsFile,
     main: SettingsFile,
@@ -112,20 +113,21 @@ impl BackedUpSettings {
 
 fn find_missing_files(opener: &mut BlobOpener, snapshot: &Snapshot, major: u32) -> Result<Vec<MissingFile>> {
     let settings = BackedUpSettings::read(opener, snapshot)?;
-    let value = |name: &str| settings.value(name);
+    let setting_value = |name: &str| settings.value(name);
     let owner = owner::of(snapshot, RestoreOptions::default().owners)?.0.run_as();
 
     let mut missing = Vec::new();
-    let uses_tls = value("ssl").is_some_and(|text| is_on(&text));
+    let uses_tls = setting_value("ssl").is_some_and(|text| is_on(&text));
     for (setting, name, syntax) in FILE_SETTINGS {
+        // Only TLS files, which have no syntax, are checked, and only those that the backup did not save.
         if !uses_tls || syntax.is_some() || settings.saved.iter().any(|saved| saved == name) {
             continue;
         }
-        let path = PathBuf::from(value(setting).unwrap_or_else(|| default_file(setting).into()));
+        let path = PathBuf::from(setting_value(setting).unwrap_or_else(|| default_file(setting).into()));
         let is_present = if path.is_absolute() {
             OwnerView::of(owner).open(&path).is_ok()
         } else if path.as_os_str().is_empty() || path.starts_with("..") {
-            // Unused, or relative to a target that is not known here.
+            // The setting is unused, or the path is outside the data directory, whose new location is not known here.
             true
         } else {
             match snapshot.lookup_blocking(opener, &normalized(&Path::new(DATA).join(&path))) {
@@ -137,22 +139,23 @@ fn find_missing_files(opener: &mut BlobOpener, snapshot: &Snapshot, major: u32) 
             missing.push(MissingFile { setting, path });
         }
     }
-    missing.extend(missing_directories(&value, &OwnerView::of(owner)));
-    if let Some(names) = value(PRELOAD).filter(|names| !names.is_empty())
+    missing.extend(missing_directories(&setting_value, &OwnerView::of(owner)));
+    if let Some(names) = setting_value(PRELOAD).filter(|names| !names.is_empty())
         && let Some(libdir) = programs(major, owner).and_then(|bin| library_dir(&bin))
     {
-        let search = value("dynamic_library_path").unwrap_or_else(|| "$libdir".into());
-        missing.extend(missing_libraries(&names, &search, &libdir));
+        let search_path = setting_value("dynamic_library_path").unwrap_or_else(|| "$libdir".into());
+        missing.extend(missing_libraries(&names, &search_path, &libdir));
     }
     Ok(missing)
 }
 
+/// Looks up the value of a setting by its name.
 type Settings<'s> = &'s dyn Fn(&str) -> Option<String>;
 
 /// The socket and log directories outside the data directory to which the server's user cannot write.
-fn missing_directories(value: Settings<'_>, owner: &OwnerView) -> Vec<MissingFile> {
+fn missing_directories(setting_value: Settings<'_>, owner: &OwnerView) -> Vec<MissingFile> {
     let missing = |setting, path| MissingFile { setting, path };
-    let sockets = socket_directories(value).into_iter();
+    let sockets = socket_directories(setting_value).into_iter();
     let sockets = sockets.filter(|dir| !owner.can_write_in(dir));
     let logs = value(LOG_DIRECTORY).filter(|_| value("logging_collector").is_some_and(|text| is_on(&text)));
     let logs = logs.map(PathBuf::from).filter(|dir| {
@@ -165,7 +168,7 @@ fn missing_directories(value: Settings<'_>, owner: &OwnerView) -> Vec<MissingFil
         .collect()
 }
 
-fn socket_directories(value: Settings<'_>) -> Vec<PathBuf> {
+fn socket_directories(setting_value: Settings<'_>) -> Vec<PathBuf> {
     let list = value(SOCKET_DIRECTORIES).unwrap_or_default();
     let dirs = library_names(&list).map(PathBuf::from);
     dirs.filter(|dir| dir.is_absolute()).collect()
@@ -173,10 +176,11 @@ fn socket_directories(value: Settings<'_>) -> Vec<PathBuf> {
 
 /// The configured socket or port, if it is in use. The probe is harmless: PostgreSQL does not log a connection that is
 /// closed without a message.
-fn occupied_address(value: Settings<'_>) -> Option<String> {
+fn occupied_address(setting_value: Settings<'_>) -> Option<String> {
     let port: u16 = value("port").map_or(Some(DEFAULT_PORT), |text| text.trim().parse().ok())?;
-    let mut sockets = (socket_directories(value).into_iter()).map(|dir| dir.join(format!(".s.PGSQL.{port}")));
-    // The server removes its socket when it stops.
+    let mut sockets =
+        (socket_directories(setting_value).into_iter()).map(|dir| dir.join(format!(".s.PGSQL.{port}")));
+    // The server removes its socket when it stops, so an existing socket is in use.
     if let Some(socket) = sockets.find(|socket| socket.exists()) {
         return Some(crate::shown(socket.as_os_str().as_bytes()));
     }
@@ -193,7 +197,7 @@ fn default_file(setting: &str) -> &'static str {
     }
 }
 
-/// PostgreSQL accepts any unambiguous prefix of a Boolean value.
+/// Whether a Boolean setting is true. PostgreSQL accepts any unambiguous prefix of `true` and `yes`.
 fn is_on(text: &str) -> bool {
     let text = text.to_ascii_lowercase();
     text == "on" || text == "1" || text.starts_with(['t', 'y'])
@@ -207,7 +211,7 @@ pub(crate) fn library_dir(bin: &Path) -> Option<PathBuf> {
     dirs.find(|dir| dir.join("plpgsql.so").is_file())
 }
 
-/// The entries of a list of libraries.
+/// The entries of a comma-separated setting, such as a list of libraries or of socket directories.
 pub(crate) fn library_names(list: &str) -> impl Iterator<Item = &str> {
     list.split(',')
         .take(LIBRARIES_MAX)
@@ -215,7 +219,7 @@ pub(crate) fn library_names(list: &str) -> impl Iterator<Item = &str> {
         .filter(|name| !name.is_empty())
 }
 
-fn missing_libraries(names: &str, search: &str, libdir: &Path) -> Vec<MissingFile> {
+fn missing_libraries(names: &str, search_path: &str, libdir: &Path) -> Vec<MissingFile> {
     let is_installed = |path: &str| {
         let path = path.replacen("$libdir", &libdir.to_string_lossy(), 1);
         // A relative path is in the data directory, which is not examined.
@@ -225,7 +229,7 @@ fn missing_libraries(names: &str, search: &str, libdir: &Path) -> Vec<MissingFil
         if name.contains('/') {
             is_installed(name)
         } else {
-            search
+            search_path
                 .split(':')
                 .any(|dir| is_installed(&format!("{dir}/{name}")))
         }
@@ -244,7 +248,7 @@ fn normalized(path: &Path) -> Vec<u8> {
     path.components().collect::<PathBuf>().into_os_string().into_vec()
 }
 
-/// The configuration files in a snapshot.
+/// The configuration files in a snapshot. The opener is in a `RefCell` because `ConfigFiles` takes `&self`.
 struct SnapshotFiles<'s>(&'s Snapshot, RefCell<&'s mut BlobOpener>);
 
 impl ConfigFiles for SnapshotFiles<'_> {

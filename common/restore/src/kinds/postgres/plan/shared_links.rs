@@ -28,9 +28,9 @@ pub(super) fn refuse(dir: BorrowedFd<'_>, path: &Path, relocated: &[u32]) -> Res
         .filter_map(|(name, _)| String::from_utf8(name).ok()?.parse::<u32>().ok())
         .filter(|oid| !relocated.contains(oid))
         .map(|oid| format!("pg_tblspc/{oid}"));
-    let options = files::read(dir, b"postmaster.opts", OPTIONS_MAX)?.unwrap_or_default();
-    let options = String::from_utf8_lossy(&options);
-    let origin = recorded_data_dir(&options)
+    let command_line = files::read(dir, b"postmaster.opts", OPTIONS_MAX)?.unwrap_or_default();
+    let command_line = String::from_utf8_lossy(&command_line);
+    let origin = recorded_data_dir(&command_line)
         .filter(|origin| !is_same_dir(dir, origin) && origin.join("global/pg_control").exists());
     for name in tablespaces.chain([directory::NAME.to_owned()]) {
         let Ok(target) = directory::open_following_links(dir, &name) else {

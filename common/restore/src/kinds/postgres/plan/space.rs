@@ -40,7 +40,6 @@ pub(crate) enum Replaced {
 /// The space that the restore needs in one directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SpaceDemand {
-    /// The directory.
     pub(super) dir: PathBuf,
     /// The device ID of its file system.
     pub(super) device: u64,
@@ -50,7 +49,8 @@ pub(super) struct SpaceDemand {
     pub(super) replaced_bytes: u64,
 }
 
-/// The file systems that lack space. The demands on one file system are added up.
+/// The file systems that lack space. The demands on one file system are added up. `free` returns the free bytes of a
+/// device.
 pub(super) fn find_shortfalls(demands: &[SpaceDemand], free: impl Fn(u64) -> u64) -> Vec<SpaceShortfall> {
     let mut by_device: Vec<(u64, SpaceShortfall)> = Vec::new();
     for entry in demands {
@@ -128,6 +128,7 @@ fn disk_usage(dir: &OwnedFd, device: u64, depth: usize, replaced: Replaced) -> r
         let name = entry.file_name();
         let is_kept = match name.to_bytes() {
             b"pg_wal" => replaced != Replaced::FilesAndWal,
+            // WAL that was moved aside.
             other => other.starts_with(b"pg_wal"),
         };
         if is_kept || matches!(name.to_bytes(), b"." | b"..") {
@@ -187,7 +188,7 @@ mod tests {
     fn replaced_files_count_only_for_their_own_directory() {
         assert!(find_shortfalls(&[demand("/a", 1, 100, 95)], |_| 5).is_empty());
         assert_eq!(find_shortfalls(&[demand("/a", 1, 101, 95)], |_| 5)[0].needs, 6);
-        // Space that one directory releases may be needed by another before it is free.
+        // Space that one directory releases is not credited to another, which may need it before it is free.
         let demands = [demand("/a", 1, 0, 50), demand("/b", 1, 10, 0)];
         assert_eq!(find_shortfalls(&demands, |_| 5)[0].needs, 10);
     }

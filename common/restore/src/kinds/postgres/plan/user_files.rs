@@ -90,6 +90,7 @@ pub(crate) fn set_aside(
     }))
 }
 
+/// Walks the data directory and moves changed user files aside. The top-level names in `kept` are skipped.
 struct Mover<'m> {
     opener: &'m mut BlobOpener,
     snapshot: &'m Snapshot,
@@ -98,8 +99,8 @@ struct Mover<'m> {
 }
 
 impl Mover<'_> {
-    /// Moves the entries that differ from the snapshot's `tree` into a new directory. Returns the names of the entries
-    /// that were moved, completely or in part.
+    /// Moves the entries of `from` that differ from the snapshot's `tree` into a new directory `aside` in `parent`.
+    /// Returns the names of the entries that were moved, completely or in part. `depth` is 0 for the data directory.
     fn move_changed(
         &mut self,
         from: BorrowedFd<'_>,
@@ -151,6 +152,7 @@ impl Mover<'_> {
     }
 }
 
+/// Whether the file has the size and modification time of the snapshot's entry, or the symlink has its target.
 fn is_unchanged(dir: BorrowedFd<'_>, entry: &Entry) -> bool {
     match &entry.kind {
         EntryKind::File { size, .. } => {

@@ -68,11 +68,11 @@ pub async fn preloaded_extensions(snapshot: &Snapshot, backup: &Backup) -> Resul
 pub(super) fn for_backup(opener: &mut BlobOpener, snapshot: &Snapshot, major: u32) -> Result<String> {
     let names = match BackedUpSettings::read(opener, snapshot) {
         Ok(settings) => settings.value(PRELOAD).unwrap_or_default(),
-        // The temporary server does not use these files, so it starts even if they are invalid.
+        // The backed-up settings are invalid. That is not an error, because the temporary server does not use them.
         Err(RestoreError::Postgres(_)) => String::new(),
         Err(error) => return Err(error),
     };
-    // A copy of a Citus coordinator would read its tables from the production workers.
+    // Never preload Citus, because a copy of a Citus coordinator would read its tables from the production workers.
     let is_wanted = |name: &str| {
         name != "citus"
             && library_names(&names).any(|path| Path::new(path).file_stem() == Some(name.as_ref()))
@@ -81,6 +81,7 @@ pub(super) fn for_backup(opener: &mut BlobOpener, snapshot: &Snapshot, major: u3
     Ok(programs(major, owner).map_or_else(String::new, |bin| settings(&bin, is_wanted)))
 }
 
+/// The settings that preload the wanted libraries that are installed. Empty if there are none.
 fn settings(bin: &Path, is_wanted: impl Fn(&str) -> bool) -> String {
     let Some(dir) = library_dir(bin) else {
         return String::new();

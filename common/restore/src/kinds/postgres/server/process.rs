@@ -61,7 +61,8 @@ pub(crate) fn server_using(dir: BorrowedFd<'_>, path: &str, container_pid: Optio
         let pid = entries
             .filter_map(|entry| entry.file_name().to_str()?.parse().ok())
             .find(is_match)?;
-        // The last processes of a server that was just stopped need a moment to exit.
+        // The last processes of a server that was just stopped need a moment to exit, so report a match only if it
+        // persists.
         if started.elapsed() >= EXIT_TIMEOUT {
             return Some(pid);
         }

@@ -62,9 +62,9 @@ impl ScratchServer {
         databases: &[(&Database, &str)],
         network: Network,
     ) -> Result<Self> {
-        let this = Self::prepare(job)?;
+        let scratch = Self::prepare(job)?;
         let bin = find_programs(major)?;
-        let data = this.make_private_dir(DATA_DIR, NOBODY)?;
+        let data = scratch.make_private_dir(DATA_DIR, NOBODY)?;
         let mut command = NOBODY.command(&bin.join("initdb"), Network::Shared);
         command.args([
             "--no-sync",
@@ -82,15 +82,15 @@ impl ScratchServer {
         if !output.status.success() {
             let message = format!(
                 "initdb failed in {}, which must be accessible to other users: {}",
-                this.dir.display(),
+                scratch.dir.display(),
                 String::from_utf8_lossy(&output.stderr).trim()
             );
             return Err(DumpError::new(ErrorKind::Io, message).into());
         }
-        let segment = SegmentSize::new(INITDB_SEGMENT_LEN).map_err(invalid_settings)?;
+        let segment_size = SegmentSize::new(INITDB_SEGMENT_LEN).map_err(invalid_settings)?;
         let extensions = preload::for_dump(&bin, databases).map_err(invalid_settings)?;
-        this.start(job, major, segment, None, &extensions, network)?;
-        Ok(this)
+        scratch.start(job, major, segment_size, None, &extensions, network)?;
+        Ok(scratch)
     }
 
     /// Restores a physical backup and recovers it. Also returns warnings about the recovery.
@@ -107,18 +107,18 @@ impl ScratchServer {
                 "the snapshot lacks files of the cluster, so rows could be missing; select another snapshot",
             );
         }
-        let this = Self::prepare(job)?;
+        let scratch = Self::prepare(job)?;
         find_programs(manifest.version)?;
         let tablespaces = manifest
             .tablespaces
             .iter()
             .filter(|tablespace| tablespace.is_outside());
         let request = Request {
-            dir: this.dir.join(DATA_DIR),
+            dir: scratch.dir.join(DATA_DIR),
             tablespaces: tablespaces
                 .map(|tablespace| {
                     let mut mapping = OsString::from(format!("{}=", tablespace.oid));
-                    mapping.push(this.dir.join(format!("tablespace-{}", tablespace.oid)));
+                    mapping.push(scratch.dir.join(format!("tablespace-{}", tablespace.oid)));
                     mapping
                 })
                 .collect(),
@@ -138,14 +138,14 @@ impl ScratchServer {
             let message = "files of the backup could not be restored; run `holdfastctl verify --read-data`, or select another snapshot";
             return Err(DumpError::new(ErrorKind::Corrupt, message).into());
         }
-        // Replay would create them at their original locations, which the production server may be using.
+        // Replay would create these tablespaces at their original locations, which the production server may be using.
         if !restored.made_elsewhere.is_empty() {
             return refuse(
                 "a tablespace was created between the backup and the target; select an earlier time or a later backup",
             );
         }
         let extensions = preload::for_backup(job.opener, &job.snapshot, manifest.version)?;
-        this.start(
+        scratch.start(
             job,
             manifest.version,
             manifest.wal_segment_size,
@@ -171,7 +171,7 @@ impl ScratchServer {
                 manifest.damaged_count
             ));
         }
-        Ok((this, notes))
+        Ok((scratch, notes))
     }
 
     /// How to connect as `user`. A superuser's sessions ignore the restored settings of roles and databases.
@@ -189,6 +189,7 @@ impl ScratchServer {
         self.is_detached = true;
     }
 
+    /// Checks the job's directory and lets other users traverse it. No server runs yet.
     fn prepare(job: &RestoreJob<'_>) -> Result<Self> {
         let dir = job.dir.canonicalize().map_err(io_error("resolve", &job.dir))?;
         if !scratch_settings::fits_socket(&dir.join(SOCKET_DIR)) {
@@ -219,7 +220,7 @@ impl ScratchServer {
         &self,
         job: &RestoreJob<'_>,
         major: u32,
-        segment: SegmentSize,
+        segment_size: SegmentSize,
         limits: Option<StandbyLimits>,
         more_settings: &str,
         network: Network,
@@ -227,11 +228,14 @@ impl ScratchServer {
         let dir = self.dir.join(DATA_DIR);
         let data = DataDir::open(&dir)?;
         let socket = self.make_private_dir(SOCKET_DIR, data.owner())?;
-        let (config, access) = (self.dir.join("postgresql.conf"), self.dir.join("pg_hba.conf"));
-        let settings = scratch_settings::settings(major, segment, limits, &socket, &access)
+        let (config, hba_file) = (self.dir.join("postgresql.conf"), self.dir.join("pg_hba.conf"));
+        let settings = scratch_settings::settings(major, segment_size, limits, &socket, &hba_file)
             .map_err(invalid_settings)?
             + more_settings;
-        for (path, text) in [(&config, settings.as_str()), (&access, scratch_settings::ACCESS)] {
+        for (path, text) in [
+            (&config, settings.as_str()),
+            (&hba_file, scratch_settings::ACCESS),
+        ] {
             fs::write(path, text).map_err(io_error("write", path))?;
             set_mode(path, 0o644)?;
         }

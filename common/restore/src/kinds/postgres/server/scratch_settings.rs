@@ -41,7 +41,7 @@ pub fn fits_socket(dir: &Path) -> bool {
     dir.join(format!(".s.PGSQL.{PORT}")).as_os_str().len() <= SOCKET_PATH_MAX
 }
 
-/// Renders the server's `postgresql.conf`.
+/// Renders the server's `postgresql.conf`. `socket` is the socket directory, and `access` the path of `pg_hba.conf`.
 ///
 /// # Errors
 /// If a path cannot be written as a setting.
@@ -131,7 +131,7 @@ const VERSIONED_SETTINGS: &[(&str, &str, u32)] = &[
 /// Returns `postgresql.auto.conf` with only its recovery settings.
 ///
 /// # Errors
-/// `TooLarge`.
+/// `TooLarge` if the file is too large to parse.
 pub fn recovery_only(auto: &[u8]) -> Result<Vec<u8>, PgError> {
     let mut file = SettingsFile::parse(auto)?;
     file.remove(|name| !is_recovery_setting(name));

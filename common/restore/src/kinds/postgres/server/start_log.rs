@@ -62,22 +62,25 @@ impl StartLog {
         Ok(has_paused)
     }
 
-    /// The end of the output since the start.
+    /// The end of the server's output in `LOG` since the start.
     pub(super) fn printed(&self, dir: &DataDir) -> Result<String> {
-        let new = file_metadata(dir, LOG)
+        let added_len = file_metadata(dir, LOG)
             .map_or(0, |metadata| metadata.len())
             .saturating_sub(self.len);
-        let bytes = dir.read_end(LOG, new.min(QUOTED_LEN_MAX))?.unwrap_or_default();
+        let bytes = dir
+            .read_end(LOG, added_len.min(QUOTED_LEN_MAX))?
+            .unwrap_or_default();
         Ok(String::from_utf8_lossy(&bytes).into_owned())
     }
 
-    /// The path and the end of the collector's log file, if a collector has started since. `path` is the data
-    /// directory.
+    /// The path and the end of the logging collector's file, if a collector has started since `before_start`. `path` is
+    /// the data directory.
     pub(super) fn collected(&self, dir: &DataDir, path: &Path) -> Option<(std::path::PathBuf, String)> {
         if collector_began(dir) == self.collector_began {
             return None;
         }
         let current = String::from_utf8(dir.read(CURRENT_LOGFILES, CURRENT_LOGFILES_MAX).ok()??).ok()?;
+        // Each line is a log format, a space and a path.
         let log = path.join(current.lines().next()?.split_once(' ')?.1);
         let mut file = OwnerView::of(dir.owner()).open(&log).ok()?;
         let len = file.metadata().ok()?.len();
@@ -86,6 +89,7 @@ impl StartLog {
         let mut bytes = Vec::new();
         file.take(len.min(QUOTED_LEN_MAX)).read_to_end(&mut bytes).ok()?;
         let text = String::from_utf8_lossy(&bytes);
+        // Skip the lines of earlier starts.
         let first = text
             .rfind(STARTUP_MESSAGE)
             .and_then(|at| text[..at].rfind('\n'))
@@ -98,6 +102,7 @@ fn file_metadata(dir: &DataDir, name: &str) -> Option<Metadata> {
     dir.file(name).ok()??.metadata().ok()
 }
 
+/// When a logging collector last wrote `current_logfiles`, which it does when it starts.
 fn collector_began(dir: &DataDir) -> Option<SystemTime> {
     file_metadata(dir, CURRENT_LOGFILES)?.modified().ok()
 }

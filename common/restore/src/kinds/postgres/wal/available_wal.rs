@@ -1,4 +1,7 @@
 //! The WAL segments and timeline histories that are available from the archive and the backup together.
+//!
+//! A *partial* segment is one whose end is missing. It comes from an archived `.partial` file, from a stream, or from
+//! the end of a standby's backup.
 
 use crate::{BlobOpener, Result, error::postgres::PostgresError, read::journal::Journal};
 use holdfast_core::limits::PG_HISTORY_MAX;
@@ -50,23 +53,28 @@ impl AvailableWal {
                 Ok(WalFile::Backup { .. }) | Err(_) => {}
             }
         }
-        let (mut ends, mut streamed) = (BTreeMap::new(), BTreeSet::new());
+        let (mut partial_ends, mut streamed) = (BTreeMap::new(), BTreeSet::new());
         for segment in partials {
-            let file = journal.streamed_file(&WalFile::Partial(segment).to_string());
-            let stored = file
-                .is_none_or(|file| file.is_also_stored)
+            let streamed_file = journal.streamed_file(&WalFile::Partial(segment).to_string());
+            let stored_end = streamed_file
+                .is_none_or(|streamed_file| streamed_file.is_also_stored)
                 .then(|| partial_end(segment, &histories));
-            // A new timeline's stream repeats its parent's bytes. Until it has passed the fork, the parent's segment has more.
+            // A new timeline's stream begins with bytes copied from its parent. Until the stream has passed the fork,
+            // the parent's segment has more WAL, so the streamed segment is ignored.
             let history = histories.get(&segment.timeline());
             let fork = history.and_then(|history| Some(history.branches().last()?.left_at));
-            let end = file
-                .map(|file| file.streamed.end)
-                .filter(|end| Some(*end) >= fork);
-            streamed.extend(end.map(|_| segment));
-            ends.extend(stored.max(end).map(|end| (segment, end)));
+            let streamed_end = streamed_file
+                .map(|streamed_file| streamed_file.streamed.end)
+                .filter(|streamed_end| Some(*streamed_end) >= fork);
+            streamed.extend(streamed_end.map(|_| segment));
+            partial_ends.extend(
+                stored_end
+                    .max(streamed_end)
+                    .map(|streamed_end| (segment, streamed_end)),
+            );
         }
         Ok(Self {
-            partials: ends,
+            partials: partial_ends,
             streamed,
             segments,
             histories,
@@ -74,8 +82,8 @@ impl AvailableWal {
         })
     }
 
-    /// The timeline setting that leads a server from the backup's timeline to the live one. It is `latest` only if no
-    /// history has a higher number.
+    /// The `recovery_target_timeline` that leads a server from the backup's timeline to `live`, the timeline to follow.
+    /// It is `latest` only if no history has a higher number.
     pub(super) fn target_timeline(
         &mut self,
         live: TimelineId,
@@ -84,7 +92,8 @@ impl AvailableWal {
         if live > backup_timeline && !self.histories.contains_key(&live) {
             return Err(PostgresError::NoHistory { timeline: live });
         }
-        // No history before the backup is needed.
+        // If the backup's timeline has no archived history, an empty one is enough, because replay starts on that
+        // timeline.
         self.histories
             .entry(backup_timeline)
             .or_insert(TimelineHistory::root(backup_timeline));
@@ -95,8 +104,8 @@ impl AvailableWal {
         })
     }
 
-    /// Whether the archived history that a recovery follows has a different timeline with the same number as the
-    /// backup's.
+    /// Whether the archived history that recovery to `target` follows contradicts the backup's history: it uses the
+    /// number of the backup's timeline for a different timeline.
     pub(super) fn conflicts_with(&self, backup_history: &TimelineHistory, target: TargetTimeline) -> bool {
         let followed = match target {
             TargetTimeline::Current => self.histories.get(&backup_history.timeline()),
@@ -115,7 +124,8 @@ impl AvailableWal {
         }
     }
 
-    /// Where an unfinished segment ends, if it comes from a stream.
+    /// The end of a partial segment that comes from a stream. `None` for any other segment, or if the complete one is
+    /// available.
     pub(super) fn streamed_to(&self, segment: Segment) -> Option<Lsn> {
         let end = self.partials.get(&segment).copied();
         end.filter(|_| self.streamed.contains(&segment) && !self.has(segment))
@@ -140,11 +150,16 @@ impl AvailableWal {
         let histories = self.histories.keys().map(|timeline| WalFile::History(*timeline));
         let part = plan.part.map(|part| part.segment);
         let segments = needed.iter().map(|segment| {
-            // The record at a target position may end in the next segment.
-            let is_next = part.is_none()
+            // The record at a target position may end in the next segment. If only a stream has that segment, use its
+            // partial file.
+            let is_streamed_successor = part.is_none()
                 && plan.reaches.is_some_and(|last| last.number() < segment.number())
                 && self.streamed_to(*segment).is_some();
-            if is_next || (!self.has(*segment) && part == Some(*segment) && self.backup_partial != part) {
+            // Otherwise a partial file is used only if replay ends in it and neither the complete segment nor the
+            // backup provides it.
+            if is_streamed_successor
+                || (!self.has(*segment) && part == Some(*segment) && self.backup_partial != part)
+            {
                 WalFile::Partial(*segment)
             } else {
                 WalFile::Segment(*segment)

@@ -32,17 +32,17 @@ pub(crate) const ARCHIVE_STATUS: &[u8] = b"archive_status";
 const SUBDIRS: [&[u8]; 2] = [ARCHIVE_STATUS, b"summaries"];
 
 /// Opens a directory, following symlinks.
-pub(crate) fn open_following_links(data: BorrowedFd<'_>, name: &str) -> rustix::io::Result<OwnedFd> {
+pub(crate) fn open_following_links(data_dir: BorrowedFd<'_>, name: &str) -> rustix::io::Result<OwnedFd> {
     fs::openat(
-        data,
+        data_dir,
         name,
         OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC,
         Mode::empty(),
     )
 }
 
-pub(crate) fn is_link(data: BorrowedFd<'_>) -> bool {
-    fs::readlinkat(data, NAME, Vec::new()).is_ok()
+pub(crate) fn is_link(data_dir: BorrowedFd<'_>) -> bool {
+    fs::readlinkat(data_dir, NAME, Vec::new()).is_ok()
 }
 
 /// Opens `pg_wal` if it is a mount point or a symlink that can be kept.
@@ -50,26 +50,26 @@ pub(crate) fn is_link(data: BorrowedFd<'_>) -> bool {
 /// The cluster's owner can point a symlink anywhere. So it is kept only if its target belongs to that owner, is outside
 /// the data directory, and is an allowed restore target.
 pub(crate) fn open_if_separate(
-    data: BorrowedFd<'_>,
+    data_dir: BorrowedFd<'_>,
     owner: Owner,
     allowed: Option<&AllowedTargets>,
 ) -> Option<OwnedFd> {
-    if is_mount(data, NAME.as_bytes()) {
-        return open_dir(data, NAME.as_bytes()).ok();
+    if is_mount(data_dir, NAME.as_bytes()) {
+        return open_dir(data_dir, NAME.as_bytes()).ok();
     }
-    let wal = open_following_links(data, NAME).ok()?;
+    let wal = open_following_links(data_dir, NAME).ok()?;
     let target = place_of(&wal).ok()?;
-    let is_kept = !target.starts_with(place_of(data).ok()?)
+    let is_kept = !target.starts_with(place_of(data_dir).ok()?)
         && fs::fstat(&wal).ok()?.st_uid == owner.run_as().uid
         && allowed.is_none_or(|allowed| allowed.contains_resolved(&target));
     is_kept.then_some(wal)
 }
 
 /// The directories in which earlier restores kept WAL, by number. The paths are relative to the data directory.
-pub(super) fn aside_dirs(data: BorrowedFd<'_>) -> Result<BTreeMap<u32, String>> {
+pub(super) fn aside_dirs(data_dir: BorrowedFd<'_>) -> Result<BTreeMap<u32, String>> {
     let mut found = BTreeMap::new();
     for parent in [".", NAME] {
-        let Ok(dir) = open_following_links(data, parent) else {
+        let Ok(dir) = open_following_links(data_dir, parent) else {
             continue;
         };
         for (name, _) in files::list(dir.as_fd()).map_err(failed("list", parent.as_bytes()))? {
@@ -86,18 +86,19 @@ pub(super) fn aside_dirs(data: BorrowedFd<'_>) -> Result<BTreeMap<u32, String>> 
 }
 
 /// Moves the existing WAL aside. Returns its new path relative to the data directory, or `None` if there is no WAL.
+/// `separate` is the result of `open_if_separate`.
 pub(crate) fn set_aside(
-    data: BorrowedFd<'_>,
+    data_dir: BorrowedFd<'_>,
     separate: Option<&OwnedFd>,
     owner: Owner,
 ) -> Result<Option<String>> {
-    let last = aside_dirs(data)?.into_keys().next_back().unwrap_or(0);
+    let last = aside_dirs(data_dir)?.into_keys().next_back().unwrap_or(0);
     let name = format!("{ASIDE_PREFIX}{}", last.saturating_add(1));
     let Some(wal) = separate else {
-        if fs::statat(data, NAME, AtFlags::SYMLINK_NOFOLLOW).is_err() {
+        if fs::statat(data_dir, NAME, AtFlags::SYMLINK_NOFOLLOW).is_err() {
             return Ok(None);
         }
-        if !files::rename_new(data, NAME.as_bytes(), name.as_bytes())? {
+        if !files::rename_new(data_dir, NAME.as_bytes(), name.as_bytes())? {
             return Err(failed("move aside", NAME.as_bytes())(Errno::EXIST));
         }
         return Ok(Some(name));
@@ -179,9 +180,10 @@ fn wal_files(dir: BorrowedFd<'_>) -> Result<Vec<Vec<u8>>> {
 }
 
 /// The system identifier in the segments in `pg_wal`, or `None` if there are none.
-pub(crate) fn system_id(data: BorrowedFd<'_>) -> Result<Option<SystemId>> {
-    let wal = open_following_links(data, NAME).map_err(failed("open", NAME.as_bytes()))?;
+pub(crate) fn system_id(data_dir: BorrowedFd<'_>) -> Result<Option<SystemId>> {
+    let wal = open_following_links(data_dir, NAME).map_err(failed("open", NAME.as_bytes()))?;
     Ok(wal_files(wal.as_fd())?.iter().find_map(|name| {
+        // The segment size is unknown here. Every valid name is also valid for the smallest size.
         WalFile::parse(std::str::from_utf8(name).ok()?, SegmentSize::MIN).ok()?;
         let mut head = [0; WAL_HEADER_LEN];
         open_file(&wal, name).ok()?.read_exact_at(&mut head, 0).ok()?;

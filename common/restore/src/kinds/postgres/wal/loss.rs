@@ -1,4 +1,7 @@
-//! Refuses a recovery that would end before its target, or without WAL that only the replaced cluster has.
+//! Refuses a PostgreSQL recovery that would end before its target, or without WAL that only the replaced cluster has.
+//!
+//! A *survey* (`WalSurvey`) reads the WAL in replay order and records its commits and any *break*: a damaged record at
+//! which replay would end early.
 
 use super::{
     source::WalSource,
@@ -17,14 +20,15 @@ use std::{
     os::fd::{AsFd as _, OwnedFd},
 };
 
-/// Refuses a recovery to the latest state that would silently end at an older one.
+/// Refuses a recovery to the latest state that would silently end at an older one. That happens if the stream tail is
+/// damaged, or if the replaced cluster has later WAL that has diverged from the archive or does not connect with it.
 pub(crate) fn refuse_loss(
     plan: &Plan,
     recovery_path: &RecoveryPath,
-    to: &RecoverTo,
+    recover_to: &RecoverTo,
 ) -> Result<(), PostgresError> {
-    streamed::refuse_damaged_tail(to)?;
-    let wants_latest = to.recovery.target == RecoveryTarget::Latest || recovery_path.is_open_ended;
+    streamed::refuse_damaged_tail(recover_to)?;
+    let wants_latest = recover_to.recovery.target == RecoveryTarget::Latest || recovery_path.is_open_ended;
     if wants_latest && !recovery_path.diverged.is_empty() {
         return Err(PostgresError::Diverged(recovery_path.diverged.named().join(", ")));
     }
@@ -47,17 +51,18 @@ pub(crate) fn refuse_loss(
     })
 }
 
-/// An empty survey that covers the WAL a server replays: the backup's own, and then the recovery path.
+/// Creates a survey whose range is the WAL that a server replays: the backup's own, and then the recovery path.
 fn new_survey(manifest: &Manifest, recovery_path: Option<&RecoveryPath>) -> WalSurvey {
     let survey = WalSurvey::replayed_from(manifest.start_lsn);
     let Some(recovery_path) = recovery_path else {
         return survey.checking(manifest.stop_lsn.checked_sub(1));
     };
-    let cut = recovery_path.part.and_then(|part| part.until?.checked_sub(1));
-    let within = |until: Option<Lsn>| until.into_iter().chain(cut).min();
+    // If replay must stop within the last segment, neither limit may exceed the last byte before that point.
+    let last_byte = recovery_path.part.and_then(|part| part.until?.checked_sub(1));
+    let clamp = |until: Option<Lsn>| until.into_iter().chain(last_byte).min();
     survey
-        .until(within(recovery_path.until))
-        .checking(within(recovery_path.needed_until))
+        .until(clamp(recovery_path.until))
+        .checking(clamp(recovery_path.needed_until))
 }
 
 /// The time of the survey's last commit, unless replay might end before that commit.
@@ -75,7 +80,8 @@ pub(crate) fn last_commit_at(
                 || (last.lsn == *lsn
                     && recovery_path.is_some_and(|recovery_path| recovery_path.recovery.inclusive))
         }
-        // The server finds these targets itself. A time that was located in the WAL has become an LSN.
+        // Only the server knows where these targets are. A time target that was located in the WAL has already been
+        // converted to an LSN.
         Some(RecoveryTarget::Time(_) | RecoveryTarget::Xid(_) | RecoveryTarget::Name(_)) => false,
     };
     let is_intact = survey.wal_break().is_none() && survey.last_chained_commit() == Some(last.lsn);
@@ -90,26 +96,27 @@ pub(crate) fn survey_before_restore(
     wal: Option<WalSource<'_>>,
     check_cancelled: impl Fn() -> Result<()>,
 ) -> Result<WalSurvey> {
-    let size = manifest.wal_segment_size;
-    let mut later = BTreeSet::new();
+    let segment_size = manifest.wal_segment_size;
+    let mut after_backup = BTreeSet::new();
     if let Some(recovery_path) = recovery_path {
-        later.extend(
+        after_backup.extend(
             recovery_path
                 .files
                 .iter()
                 .map(|name| name.trim_end_matches(".partial").to_owned()),
         );
-        later.extend(recovery_path.taken_over.iter().map(|segment| segment.to_string()));
+        after_backup.extend(recovery_path.taken_over.iter().map(|segment| segment.to_string()));
     }
-    let backup_segments = size.segments_between(manifest.timeline, manifest.start_lsn, manifest.stop_lsn);
+    let backup_segments =
+        segment_size.segments_between(manifest.timeline, manifest.start_lsn, manifest.stop_lsn);
     let names = backup_segments
         .map(|segment| segment.to_string())
-        .chain(later.iter().cloned());
+        .chain(after_backup.iter().cloned());
     let mut survey = new_survey(manifest, recovery_path);
-    for segment in segments_to_replay(names, size) {
+    for segment in segments_to_replay(names, segment_size) {
         check_cancelled()?;
         survey.begin(segment);
-        match wal.filter(|_| later.contains(&segment.to_string())) {
+        match wal.filter(|_| after_backup.contains(&segment.to_string())) {
             Some(wal) => wal.write(opener, segment, &mut survey)?,
             None => drop(snapshot.write_file(opener, format!("{WAL}/{segment}").as_bytes(), &mut survey)?),
         }

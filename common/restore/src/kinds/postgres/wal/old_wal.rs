@@ -60,10 +60,10 @@ pub(crate) struct OldWal {
     follows: BTreeMap<Segment, usize>,
 }
 
-/// A WAL directory. It is held open because it is renamed later.
+/// A WAL directory. It is held open because the restore renames it later.
 struct WalDir {
     dir: OwnedFd,
-    /// The segments whose header matches their name, and whether each was still waiting to be archived.
+    /// The segments whose header matches their name. The value is true if the segment was still waiting to be archived.
     segments: BTreeMap<Segment, bool>,
     histories: BTreeMap<TimelineId, TimelineHistory>,
 }
@@ -97,8 +97,8 @@ impl OldWal {
         }))
     }
 
-    /// Classifies the replaced cluster's unarchived segments, and records the segments in any directory that continue
-    /// the archive.
+    /// Classifies the unarchived segments of the replaced cluster, whose directory is the first in `dirs`. Also records
+    /// the segments in any directory that continue the archive.
     ///
     /// # Errors
     /// If the archive or the files cannot be read.
@@ -106,47 +106,50 @@ impl OldWal {
         &mut self,
         opener: &mut BlobOpener,
         journal: &Journal,
-        known: &AvailableWal,
+        available: &AvailableWal,
     ) -> Result<ClassifiedSegments> {
-        let histories = known.histories.values();
+        let histories = available.histories.values();
         let switches: Vec<Switch> = histories.flat_map(TimelineHistory::switches).collect();
         let mut replaced = ClassifiedSegments::default();
-        let diverged = self.drop_outdated(opener, journal, known)?;
+        let overwritten = self.drop_outdated(opener, journal, available)?;
         // Repeat until nothing is added: segments in one directory may continue those in another.
         loop {
             let count_before = self.follows.len();
             for (index, dir) in self.dirs.iter().enumerate() {
                 let follows = &self.follows;
-                let (same_history, other_history) = dir.split_by_history(known);
-                let mut sorted = classify(
+                let (same_history, other_history) = dir.split_by_history(available);
+                let mut classified = classify(
                     &same_history,
                     &switches,
-                    |segment| known.has(segment) || follows.contains_key(&segment),
-                    |link| known.has_part(link.predecessor, link.len),
+                    |segment| available.has(segment) || follows.contains_key(&segment),
+                    |link| available.has_part(link.predecessor, link.len),
                     |link| self.matches_counterpart(opener, journal, dir, link),
                 )?;
-                let found = sorted.continuing.iter();
+                let found = classified.continuing.iter();
                 let found = found.map(|segment| Ok((*segment, self.dir_with_longest_copy(*segment, index)?)));
                 self.follows.extend(found.collect::<Result<Vec<_>>>()?);
+                // The result describes only the replaced cluster's directory. Keep the segments that earlier rounds
+                // accepted, because this round skipped them.
                 if index == 0 {
-                    sorted.diverged.extend(other_history);
-                    sorted.continuing.append(&mut replaced.continuing);
-                    replaced = sorted;
+                    classified.diverged.extend(other_history);
+                    classified.continuing.append(&mut replaced.continuing);
+                    replaced = classified;
                 }
             }
             if self.follows.len() == count_before {
                 replaced
                     .diverged
                     .extend(self.rejected_by_archive(opener, journal));
-                replaced.overwritten = diverged;
+                replaced.overwritten = overwritten;
                 return Ok(replaced);
             }
         }
     }
 
-    /// If the archive has different content under the name of the segment that the replaced server must archive next,
-    /// returns that segment and its successors. Damage in the archive is ignored here; the recovery reports it if it
-    /// needs the segment.
+    /// Detects a replaced server that could not archive. If the next segment that it had to archive is already in the
+    /// archive with different content, returns that segment and the later ones of its timeline.
+    ///
+    /// Damage in the archive is ignored here; the recovery reports it if it needs the segment.
     fn rejected_by_archive(&self, opener: &mut BlobOpener, journal: &Journal) -> Vec<Segment> {
         let Some(dir) = self.dirs.first() else {
             return Vec::new();
@@ -156,7 +159,7 @@ impl OldWal {
             .keys()
             .copied()
             .skip_while(|segment| !self.is_ready(*segment));
-        let refused = waiting.clone().next().filter(|next| {
+        let rejected = waiting.clone().next().filter(|next| {
             !self.continues_archive(*next)
                 && matches!(
                     self.matches_counterpart(opener, journal, dir, Link::same_name(*next)),
@@ -164,12 +167,12 @@ impl OldWal {
                 )
         });
         waiting
-            .filter(|segment| refused.map(Segment::timeline) == Some(segment.timeline()))
+            .filter(|segment| rejected.map(Segment::timeline) == Some(segment.timeline()))
             .collect()
     }
 
-    /// The index of the directory, from `first` on, that has the longest copy of a segment. A recovery that left the
-    /// timeline within the segment has a copy with only zeros after that point.
+    /// The index of the directory, from `first` on, that has the longest copy of a segment. Copies can differ in
+    /// length: an earlier recovery that left the timeline within the segment zeroed its copy after that point.
     fn dir_with_longest_copy(&self, segment: Segment, first: usize) -> Result<usize> {
         let mut longest = first;
         for (other, dir) in self.dirs.iter().enumerate().skip(first + 1) {
@@ -183,8 +186,8 @@ impl OldWal {
         Ok(longest)
     }
 
-    /// Compares a segment in `dir` with its counterpart in the archive or in `follows`. Returns `None` if there is no
-    /// counterpart to read.
+    /// Whether the segment `link.local` in `dir` agrees with `link.predecessor`, which is read from the archive or from
+    /// the segments that continue it. Returns `None` if the predecessor is in neither.
     fn matches_counterpart(
         &self,
         opener: &mut BlobOpener,
@@ -192,6 +195,7 @@ impl OldWal {
         dir: &WalDir,
         link: Link,
     ) -> Result<Option<bool>> {
+        // There are no common bytes to compare, so check that the records of the two segments are chained.
         if link.is_by_record {
             let mut survey = WalSurvey::replayed_from(link.local.start());
             survey.begin(link.predecessor);
@@ -211,8 +215,8 @@ impl OldWal {
         };
         let name = link.predecessor.to_string();
         let partial = WalFile::Partial(link.predecessor).to_string();
-        let found = self.follows.get(&link.predecessor);
-        if let Some(other) = found.and_then(|index| self.dirs.get(*index)) {
+        let dir_index = self.follows.get(&link.predecessor);
+        if let Some(other) = dir_index.and_then(|index| self.dirs.get(*index)) {
             let copied = io::copy(&mut other.open(link.predecessor)?, &mut comparer);
             copied.map_err(read_error(&name))?;
         } else if journal.files().contains_key(&name) {
@@ -225,7 +229,7 @@ impl OldWal {
         Ok(Some(comparer.is_same))
     }
 
-    /// From now on, reads the replaced cluster's WAL from the directory to which it was moved.
+    /// Replaces the handle of the replaced cluster's WAL directory with that of `aside`, to which its files were moved.
     pub(crate) fn set_replaced_dir(&mut self, aside: OwnedFd) {
         if let Some(first) = self.dirs.first_mut() {
             first.dir = aside;
@@ -275,8 +279,8 @@ impl OldWal {
                 let file = dir.open(*segment)?;
                 let written = file.metadata().and_then(|metadata| metadata.modified());
                 let written = written.map_err(read_error(&segment.to_string()))?;
-                let since = written.duration_since(UNIX_EPOCH).unwrap_or_default();
-                newest = newest.max(UnixMillis::try_from(since.as_millis()).ok());
+                let since_epoch = written.duration_since(UNIX_EPOCH).unwrap_or_default();
+                newest = newest.max(UnixMillis::try_from(since_epoch.as_millis()).ok());
             }
         }
         Ok(newest)
@@ -340,17 +344,21 @@ impl WalDir {
         })
     }
 
-    /// Splits the segments in two. The second set belongs to timelines that share an archived timeline's ID but have a
-    /// different history.
-    fn split_by_history(&self, known: &AvailableWal) -> (BTreeMap<Segment, bool>, BTreeSet<Segment>) {
-        let is_other = |segment: &Segment| {
+    /// Returns the segments whose timeline history agrees with the archive, and separately the unarchived segments of
+    /// timelines that have an archived timeline's ID but a different history.
+    fn split_by_history(&self, available: &AvailableWal) -> (BTreeMap<Segment, bool>, BTreeSet<Segment>) {
+        let has_other_history = |segment: &Segment| {
             let timeline = segment.timeline();
-            let both = self.histories.get(&timeline).zip(known.histories.get(&timeline));
+            let both = self
+                .histories
+                .get(&timeline)
+                .zip(available.histories.get(&timeline));
             both.is_some_and(|(local, archived)| !local.switches().eq(archived.switches()))
         };
         let all = self.segments.iter().map(|(segment, ready)| (*segment, *ready));
-        let (others, same_history): (BTreeMap<_, _>, _) = all.partition(|(segment, _)| is_other(segment));
-        let others = others.into_keys().filter(|segment| !known.has(*segment));
+        let (others, same_history): (BTreeMap<_, _>, _) =
+            all.partition(|(segment, _)| has_other_history(segment));
+        let others = others.into_keys().filter(|segment| !available.has(*segment));
         (same_history, others.collect())
     }
 
@@ -378,19 +386,20 @@ fn old_dirs(plan: &Plan, allowed: Option<&AllowedTargets>) -> Result<Vec<OwnedFd
     let Some(dir) = target_dir::open_existing(&plan.dir, allowed)? else {
         return Ok(Vec::new());
     };
-    let is_in_place =
+    let has_replaced_wal =
         plan.begin == StartMode::Replace || Marker::phase_in(dir.as_fd())? == Some(Phase::Aside);
     let names = files::list(dir.as_fd()).map_err(failed("list", b"the data directory"))?;
     let has_wal = names.iter().any(|(name, _)| name == b"pg_wal");
-    // If this restore has already moved a directory aside, that one is the newest.
-    let in_place = (is_in_place && has_wal).then(|| "pg_wal".to_owned());
+    // Use `pg_wal` only while it still holds the replaced cluster's WAL. If an interrupted restore has already moved
+    // that WAL aside, it is in the newest of the other directories.
+    let current = (has_replaced_wal && has_wal).then(|| "pg_wal".to_owned());
     let aside = directory::aside_dirs(dir.as_fd())?.into_values().rev();
     // `pg_wal` is often a symlink to another file system. Following it is safe, because only segments of this cluster
     // are read.
     let open = |name: String| {
         directory::open_following_links(dir.as_fd(), &name).map_err(failed("open", name.as_bytes()))
     };
-    in_place
+    current
         .into_iter()
         .chain(aside)
         .take(DIRS_MAX)
@@ -427,8 +436,8 @@ fn read_error(name: &str) -> impl Fn(io::Error) -> RestoreError {
     move |source| RestoreError::io("read", name, source)
 }
 
-/// Whether a file's header matches its segment name. A recycled segment does not match. After a promotion, it may even
-/// be an old timeline's segment with the same position.
+/// Whether a file's header matches its segment name. The header of a recycled segment does not. After a promotion, a
+/// recycled file may even have the right position but belong to the old timeline, which `history` reveals.
 fn header_matches_name(
     wal: &OwnedFd,
     segment: Segment,
@@ -511,7 +520,7 @@ mod tests {
 
     #[test]
     fn zero_padded_prefix_is_detected() {
-        let goes_on = |short: &[u8], long: &[u8]| {
+        let is_padded_prefix = |short: &[u8], long: &[u8]| {
             let file = |bytes: &[u8]| {
                 let mut file = tempfile::tempfile().unwrap();
                 file.write_all(bytes).unwrap();
@@ -530,11 +539,18 @@ mod tests {
         ] {
             let mut short = long.clone();
             short[cut..].fill(0);
-            assert!(goes_on(&short, &long) && !goes_on(&long, &short), "{cut}");
+            assert!(
+                is_padded_prefix(&short, &long) && !is_padded_prefix(&long, &short),
+                "{cut}"
+            );
             short[3 * READ_BUFFER_LEN - 1] = 1;
-            assert!(!goes_on(&short, &long), "{cut}");
+            assert!(!is_padded_prefix(&short, &long), "{cut}");
         }
-        assert!(!goes_on(&long, &long) && !goes_on(&[], &[]) && !goes_on(&[1], &[1, 2]));
+        assert!(
+            !is_padded_prefix(&long, &long)
+                && !is_padded_prefix(&[], &[])
+                && !is_padded_prefix(&[1], &[1, 2])
+        );
     }
 
     #[test]

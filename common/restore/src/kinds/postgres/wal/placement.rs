@@ -45,7 +45,8 @@ pub(crate) fn place(
         }
         fs::renameat(wal, &temporary, wal, final_name).map_err(failed("rename", name.as_bytes()))?;
         if journal.streamed_file(name).is_some() && final_name != name.as_str() {
-            // Otherwise the server would archive the padded file as a finished segment.
+            // Mark a streamed partial segment as archived. Otherwise the server would archive the zero-padded file as a
+            // finished segment.
             let done = format!("archive_status/{final_name}.done");
             open_below(wal, done.as_bytes(), flags, Mode::RUSR | Mode::WUSR)
                 .map_err(failed("create", done.as_bytes()))?;
@@ -84,6 +85,7 @@ pub(crate) fn zero_remainder(part: LastPart, wal: BorrowedFd<'_>) -> Result<()> 
 /// forever, and no WAL is removed. The file is marked as archived, because it is not a complete segment.
 pub(crate) fn complete_timeline(switch: Switch, size: SegmentSize, wal: BorrowedFd<'_>) -> Result<()> {
     let [segment, next] = [switch.left, switch.begun].map(|timeline| size.segment_at(timeline, switch.at));
+    // There is nothing to do if the next timeline's segment is absent, or if the switch is at a segment boundary.
     let (Ok(mut from), 1..) = (
         open_file(wal, next.to_string().as_bytes()),
         size.offset_at(switch.at),

@@ -4,6 +4,9 @@
 //! The restore puts all of that WAL into `pg_wal`. A recovering server tries its `restore_command` first and falls back
 //! to `pg_wal`. A command that always fails is therefore enough, and the server needs neither a controller nor an agent
 //! during replay.
+//!
+//! The *path* is the sequence of segments that the server replays. The *replaced cluster* is the one that an in-place
+//! restore overwrites; its unarchived WAL may extend the path.
 
 use super::{
     available_wal::AvailableWal,
@@ -84,7 +87,8 @@ pub struct RecoveryPath {
     pub cut_off: SegmentSet,
     /// The replaced cluster's segments that have diverged from the archive, on a timeline that the path has not left.
     pub(crate) diverged: SegmentSet,
-    /// The target is a time, and no later transaction proves that the archive has all earlier ones.
+    /// Whether the target is a time after the last archived transaction. Nothing then proves that the archive has all
+    /// transactions up to that time.
     pub is_open_ended: bool,
     /// No record that begins after this position is replayed. `None` if unknown.
     pub(crate) until: Option<Lsn>,
@@ -136,49 +140,53 @@ pub async fn find_recovery_path(to: &RecoverTo, backup: &Backup) -> Result<Recov
 pub(crate) fn find(
     opener: &mut BlobOpener,
     backup: &Backup,
-    to: &RecoverTo,
+    recover_to: &RecoverTo,
     mut old_wal: Option<&mut OldWal>,
     cancel: &AtomicBool,
 ) -> Result<RecoveryPath> {
     let manifest = &backup.manifest;
-    let (target, timeline) = (&to.recovery.target, to.recovery.timeline);
-    let journal = &to.journal;
+    let (target, timeline) = (&recover_to.recovery.target, recover_to.recovery.timeline);
+    let journal = &recover_to.journal;
     let (in_backup, partial_in_backup) = backup_segments(backup, target, journal);
-    let mut known = AvailableWal::of(opener, journal, manifest.wal_segment_size, &in_backup)?;
+    let mut available = AvailableWal::of(opener, journal, manifest.wal_segment_size, &in_backup)?;
     if let Some(part) = partial_in_backup {
-        known.add_backup_partial(part, manifest.stop_lsn);
+        available.add_backup_partial(part, manifest.stop_lsn);
     }
     let mut histories = Vec::new();
     let mut old_segments = ClassifiedSegments::default();
     if let Some(old_wal) = &mut old_wal {
         // An unarchived timeline is followed only if it is requested explicitly.
         if let TargetTimeline::Is(timeline) = timeline
-            && !known.histories.contains_key(&timeline)
+            && !available.histories.contains_key(&timeline)
             && let Some(lookup) = old_wal.history(timeline)
         {
-            known.histories.insert(timeline, lookup.clone());
+            available.histories.insert(timeline, lookup.clone());
             histories.push(timeline);
         }
-        old_segments = old_wal.classify(opener, journal, &known)?;
+        old_segments = old_wal.classify(opener, journal, &available)?;
         for segment in old_wal.follows() {
-            known.segments.insert(segment).map_err(PostgresError::Way)?;
+            available.segments.insert(segment).map_err(PostgresError::Way)?;
         }
     }
     let old_wal = old_wal.as_deref();
     let wal = WalSource { journal, old_wal };
     let (timeline, mut notes) = if timeline == TargetTimeline::Latest && *target != RecoveryTarget::Immediate
     {
-        let (live, notes) = timelines::choose(opener, wal, &known, backup, target)?;
-        (known.target_timeline(live, manifest.timeline)?, notes)
+        let (live, notes) = timelines::choose(opener, wal, &available, backup, target)?;
+        (available.target_timeline(live, manifest.timeline)?, notes)
     } else {
         (timeline, Vec::new())
     };
-    let is_shared = known.conflicts_with(&backup.history, timeline);
-    if is_shared && *target != RecoveryTarget::Immediate {
+    // The archive may use the ID of the backup's timeline for a different timeline. Its WAL is then unusable, and only
+    // a recovery to the end of the backup is possible.
+    let has_timeline_conflict = available.conflicts_with(&backup.history, timeline);
+    if has_timeline_conflict && *target != RecoveryTarget::Immediate {
         return Err(PostgresError::SharedTimeline(manifest.timeline).into());
     }
-    if is_shared || !known.histories.contains_key(&manifest.timeline) {
-        known.histories.insert(manifest.timeline, backup.history.clone());
+    if has_timeline_conflict || !available.histories.contains_key(&manifest.timeline) {
+        available
+            .histories
+            .insert(manifest.timeline, backup.history.clone());
     }
     let range = BackupRange {
         timeline: manifest.timeline,
@@ -186,56 +194,59 @@ pub(crate) fn find(
         stop: manifest.stop_lsn,
     };
     let archive = Archive {
-        segments: &known.segments,
-        partials: &known.partials,
-        histories: &known.histories,
+        segments: &available.segments,
+        partials: &available.partials,
+        histories: &available.histories,
     };
     let mut plan = plan_wal(range, archive, target, timeline).map_err(PostgresError::Way)?;
-    streamed::adjust(&mut plan, &known, journal, target);
-    notes.extend(streamed::tail_note(to));
-    // A promotion must not reuse the ID of an abandoned, unarchived timeline, because backups of it may exist. Copying
-    // its history file prevents that. A standby gets no such file, because it would follow it.
-    if let (Some(old_wal), RecoveryMode::Primary) = (old_wal, to.recovery.mode) {
+    streamed::adjust(&mut plan, &available, journal, target);
+    notes.extend(streamed::tail_note(recover_to));
+    // Copy the history files of abandoned, unarchived timelines, so that a promotion does not reuse their IDs: backups
+    // of them may exist. A standby gets no such file, because it would follow that timeline.
+    if let (Some(old_wal), RecoveryMode::Primary) = (old_wal, recover_to.recovery.mode) {
         let used = old_wal.timelines().into_iter();
-        histories.extend(used.filter(|id| *id > plan.timeline && !known.histories.contains_key(id)));
+        histories.extend(used.filter(|id| *id > plan.timeline && !available.histories.contains_key(id)));
     }
     let on_path = segments_on_path(&plan, target, &in_backup);
-    let all = on_path.iter().chain(&in_backup);
-    let lookup = target::find(opener, to, &plan, all, wal, (manifest, cancel))?;
-    let needed = NeededWal::of(lookup.end, to, &plan, on_path, &in_backup);
-    let mut files = known.files(&needed.segments, &plan, journal);
-    if is_shared {
+    let candidates = on_path.iter().chain(&in_backup);
+    let lookup = target::find(opener, recover_to, &plan, candidates, wal, (manifest, cancel))?;
+    let needed = NeededWal::of(lookup.end, recover_to, &plan, on_path, &in_backup);
+    let mut files = available.files(&needed.segments, &plan, journal);
+    if has_timeline_conflict {
         let timeline_prefix = format!("{:08X}", manifest.timeline.get());
         files.retain(|name| !name.starts_with(&timeline_prefix));
     }
-    let follows =
+    let is_taken_over =
         |segment: &Segment| old_wal.is_some_and(|old_segments| old_segments.continues_archive(*segment));
-    let taken_over: BTreeSet<Segment> = needed.segments.iter().copied().filter(follows).collect();
-    let missing = check_reachable(&plan, to, wal, lookup)?;
+    let taken_over: BTreeSet<Segment> = needed.segments.iter().copied().filter(is_taken_over).collect();
+    let missing = check_reachable(&plan, recover_to, wal, lookup)?;
     if let TargetLocation::NotFound(last) = lookup.end {
         notes.push(open_end_note(last));
     }
-    if to.recovery.mode == RecoveryMode::Standby && timeline != TargetTimeline::Latest {
+    if recover_to.recovery.mode == RecoveryMode::Standby && timeline != TargetTimeline::Latest {
         notes.push(Note {
             text: format!("the standby stays on timeline {}", plan.timeline),
             next: "after a failover, set its recovery_target_timeline to the new primary's timeline".into(),
         });
     }
     let recovery = lookup
-        .as_lsn_target(&to.recovery, manifest.stop_lsn)
-        .unwrap_or_else(|| to.recovery.clone());
+        .as_lsn_target(&recover_to.recovery, manifest.stop_lsn)
+        .unwrap_or_else(|| recover_to.recovery.clone());
+    // The position after which nothing is replayed.
     let until = match recovery.target {
         // A server that pauses or shuts down at its target can later be told to replay further.
         _ if recovery.action != TargetAction::Promote => None,
+        // The requested target was converted to an LSN above.
         RecoveryTarget::Lsn(lsn) if recovery.target != *target => Some(lsn),
         _ => lookup.reached,
     };
-    // A standby kept writing to the last segment of its backup while that segment was read.
+    // Whether only the WAL up to the end of the backup must be valid. That includes a path that ends in the last
+    // segment of a standby's backup, because the standby kept writing to that segment while it was read.
     let ends_with_backup = *target == RecoveryTarget::Immediate
         || needed
             .part
             .is_some_and(|part| Some(part.segment) == partial_in_backup && !wal.has(part.segment));
-    let switches = known
+    let switches = available
         .histories
         .get(&plan.timeline)
         .into_iter()
@@ -246,6 +257,7 @@ pub(crate) fn find(
         &taken_over,
         |segment| old_wal.is_some_and(|old_segments| old_segments.is_ready(segment)),
     );
+    // The unused segments that have diverged, plus those that conflict with the stream.
     let mut diverged = &(&left_aside & &old_segments.diverged) | &old_segments.overwritten;
     diverged.retain(|segment| segment.timeline() >= plan.timeline);
     Ok(RecoveryPath {
@@ -258,9 +270,9 @@ pub(crate) fn find(
         needed_until: if ends_with_backup {
             manifest.stop_lsn.checked_sub(1)
         } else {
-            lookup.reached.or(streamed::last_byte(needed.part, &known))
+            lookup.reached.or(streamed::last_byte(needed.part, &available))
         },
-        complete_at: streamed::complete_at(&plan, &known, to),
+        complete_at: streamed::complete_at(&plan, &available, recover_to),
         switches: switches.filter(|switch| switch.at > manifest.start_lsn).collect(),
         notes,
         timeline: plan.timeline,
@@ -294,9 +306,10 @@ fn open_end_note(last: Option<jiff::Timestamp>) -> Note {
     }
 }
 
-/// Returns the `left_aside` and `cut_off` sets of a `RecoveryPath`. The first holds the replaced cluster's relevant
-/// segments that the path does not use. The second holds those that only a gap, or a timeline unknown to the archive,
-/// keeps off the path.
+/// Returns the sets `left_aside` and `cut_off` of a `RecoveryPath` that ends in the segment `reaches` of `timeline`.
+///
+/// `left_aside` holds the replaced cluster's unused segments that are beyond the path or were waiting to be archived.
+/// `cut_off` holds the segments beyond the path that only a gap, or a timeline unknown to the archive, keeps off it.
 fn unused_segments(
     (timeline, reaches): (TimelineId, Option<Segment>),
     old: &ClassifiedSegments,
@@ -322,7 +335,8 @@ fn unused_segments(
 }
 
 /// Returns the complete segments that the backup contains, and the partial segment in which a standby's backup ends.
-/// The partial one is returned only if no later WAL is wanted or archived.
+/// The partial segment is returned only if recovery stops at the end of the backup, or if the archive has no complete
+/// segment from that position on.
 fn backup_segments(
     backup: &Backup,
     target: &RecoveryTarget,
@@ -376,32 +390,38 @@ fn timeline_setting(
 /// gap.
 fn check_reachable(
     plan: &WalPlan,
-    to: &RecoverTo,
+    recover_to: &RecoverTo,
     wal: WalSource<'_>,
     TargetLookup { end, last_before, .. }: TargetLookup,
 ) -> Result<Option<String>> {
-    let target = &to.recovery.target;
+    let target = &recover_to.recovery.target;
     let missing = || format_missing(&plan.missing, plan);
     match end {
-        // Only a server that pauses or shuts down at the target can later be told to continue into the gap.
-        TargetLocation::InSegment(_) if plan.is_whole() || to.recovery.action == TargetAction::Promote => {
+        // The target is before any gap. The gap matters only to a server that pauses or shuts down at the target,
+        // because it can later be told to continue.
+        TargetLocation::InSegment(_)
+            if plan.is_whole() || recover_to.recovery.action == TargetAction::Promote =>
+        {
             return Ok(None);
         }
         TargetLocation::InSegment(_) => return Ok(Some(missing())),
         TargetLocation::BeforeBackupEnd => return Err(PostgresError::TooEarly.into()),
         TargetLocation::NotFound(_) | TargetLocation::Unknown => {}
     }
-    let wanted = match target {
+    let target_time = match target {
         RecoveryTarget::Time(time) => UnixMillis::try_from(time.as_millisecond()).ok(),
         _ => None,
     };
-    // The WAL proves nothing about the time after its last segment was written, regardless of when that segment was
-    // archived.
-    let last = plan.reaches.filter(|_| wanted.is_some());
+    // The WAL covers only the time until its last segment was written. Use that time and not the time of archiving,
+    // which may be much later.
+    let last = plan.reaches.filter(|_| target_time.is_some());
     let written_at = last.map(|last| wal.written_at(last)).transpose()?.flatten();
     if !plan.is_whole() {
-        return match (wanted, written_at) {
-            (Some(wanted), Some(reached)) if wanted <= reached && end == TargetLocation::Unknown => {
+        // A gap is acceptable only if the WAL before it was written at or after the target time.
+        return match (target_time, written_at) {
+            (Some(target_time), Some(reached))
+                if target_time <= reached && end == TargetLocation::Unknown =>
+            {
                 Ok(Some(missing()))
             }
             _ => Err(PostgresError::WalMissing {
@@ -411,14 +431,16 @@ fn check_reachable(
             .into()),
         };
     }
-    if wanted > written_at {
+    // A target time after the end of the WAL is refused. `None` is less than any time, so other kinds of target pass.
+    if target_time > written_at {
         let newest =
             written_at.and_then(|at| jiff::Timestamp::from_millisecond(i64::try_from(at).ok()?).ok());
         return Err(PostgresError::NotThatFar { newest }.into());
     }
     match end {
-        // The server was idle: its last segment was closed after the target.
-        TargetLocation::NotFound(_) if wanted.is_some() && last_before.is_some() => Ok(None),
+        // No transaction follows the target time, but the last segment was written after it. So the server was idle,
+        // and nothing is missing.
+        TargetLocation::NotFound(_) if target_time.is_some() && last_before.is_some() => Ok(None),
         TargetLocation::NotFound(last) => Err(target::not_found_error(target, last).into()),
         _ => Ok(None),
     }
@@ -462,8 +484,8 @@ fn segments_on_path(plan: &WalPlan, target: &RecoveryTarget, in_backup: &[Segmen
             last = last.min(reaches.unwrap_or(last));
         }
         if matches!(target, RecoveryTarget::Lsn(_)) {
-            // The record at the target may end in the next segment. After a WAL switch, no further record begins in
-            // this one.
+            // Include one more segment, because the record at the target may end there. After a WAL switch, that record
+            // even begins there.
             last += 1;
         }
         for number in *first..=last {

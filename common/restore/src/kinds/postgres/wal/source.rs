@@ -15,10 +15,12 @@ pub(crate) struct WalSource<'w> {
 }
 
 impl WalSource<'_> {
+    /// The replaced cluster's WAL, if it provides this segment.
     fn local(&self, segment: Segment) -> Option<&OldWal> {
         self.old_wal.filter(|old| old.continues_archive(segment))
     }
 
+    /// The segment's name in the journal. The complete file is preferred to the `.partial` one.
     fn archived(&self, segment: Segment) -> Option<String> {
         let names = [WalFile::Segment(segment), WalFile::Partial(segment)].map(|file| file.to_string());
         names
@@ -45,7 +47,9 @@ impl WalSource<'_> {
             (None, Some(name)) => self.journal.written_at(&name)?,
             _ => self.closed_at(segment),
         };
-        // Stream heartbeats can prove that nothing was written after this segment until a later time.
+        // Stream heartbeats can prove that the server wrote nothing after this segment until `idle_until`, which then
+        // counts as the time of the last write. This does not apply if only the streamed beginning of the segment is
+        // available.
         let is_unfinished = self
             .journal
             .streamed_file(&WalFile::Partial(segment).to_string())

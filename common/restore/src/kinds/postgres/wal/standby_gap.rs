@@ -6,8 +6,8 @@ use holdfast_core::UnixMillis;
 use holdfast_postgres::{Lsn, Segment, SegmentSize, TimelineId, WalFile, WalSurvey};
 use std::{collections::BTreeSet, path::PathBuf};
 
-/// Maximum number of a timeline's segments that are searched for a commit. The segment before them is assumed to
-/// contain one.
+/// Maximum number of a timeline's segments that are searched for a commit, newest first. If none has a commit, the next
+/// older segment is assumed to contain one.
 const SEARCHED_MAX: usize = 32;
 
 /// How much WAL a standby has.
@@ -50,18 +50,24 @@ fn compare(opener: &mut BlobOpener, journal: &Journal, standby: &StandbyPosition
     let names = DataDir::open(&standby.dir)?.wal()?.names("")?;
     let local = Files::of(names.iter(), standby.segment_size);
     let archived = Files::of(journal.files().keys(), standby.segment_size);
-    // The control file names a new timeline only after the next restartpoint.
-    let current = local.timelines().pop_last().unwrap_or(TimelineId::FIRST);
-    // PostgreSQL takes the first number for which it finds no history file.
-    let next = (current.get()..u32::MAX)
+    // Take the current timeline from the segment names, because the control file has a new timeline only after the next
+    // restartpoint.
+    let current_timeline = local.timelines().pop_last().unwrap_or(TimelineId::FIRST);
+    // The timeline that a promotion would begin. PostgreSQL takes the first number for which it finds no history file.
+    let next_timeline = (current_timeline.get()..u32::MAX)
         .filter_map(|number| TimelineId::new(number + 1))
         .find(|timeline| !local.histories.contains(timeline));
     let wal = WalSource {
         journal,
         old_wal: None,
     };
-    let mut missing_until = last_commit(opener, wal, &archived, current, standby.received)?;
-    for later in archived.timelines().into_iter().filter(|other| *other > current) {
+    let mut missing_until = last_commit(opener, wal, &archived, current_timeline, standby.received)?;
+    // The standby has no WAL of later timelines, so their commits are missing too if they are newer than its state.
+    for later in archived
+        .timelines()
+        .into_iter()
+        .filter(|other| *other > current_timeline)
+    {
         let last = last_commit(opener, wal, &archived, later, Lsn::ZERO)?;
         missing_until = missing_until.max(last.filter(|at| *at > standby.replayed_until));
     }
@@ -72,8 +78,8 @@ fn compare(opener: &mut BlobOpener, journal: &Journal, standby: &StandbyPosition
     let newest = stored.max_by_key(|(_, file)| file.kept_at);
     Ok(StandbyGap {
         missing_until,
-        taken_timeline: next.filter(|timeline| archived.histories.contains(timeline)),
-        // An unreadable page must not hide the other results.
+        taken_timeline: next_timeline.filter(|timeline| archived.histories.contains(timeline)),
+        // The clock lead is optional, so an unreadable journal page counts as 0 and does not fail the comparison.
         clock_lead: newest
             .and_then(|(name, _)| journal.clock_lead(name).ok())
             .unwrap_or_default(),
@@ -97,7 +103,8 @@ fn last_commit(
         for part in [segment].into_iter().chain(segment.next()) {
             survey.begin(part);
             match wal.write(opener, part, &mut survey) {
-                // The standby lacks this whole segment, which may contain commits.
+                // The segment is unreadable, and the standby lacks all of it. Assume that it has commits up to the time
+                // when it was archived.
                 Err(_) if part.start() >= from => return Ok(wal.closed_at(part)),
                 result => result?,
             }

@@ -19,13 +19,13 @@ use std::{
 /// Where the recovery target is in the WAL.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum TargetLocation {
-    /// At the latest in the segment with this number.
+    /// In the segment with this number, or in an earlier one.
     InSegment(u64),
     /// Before the end of the backup, where a server cannot stop.
     BeforeBackupEnd,
     /// Not on the recovery path. Holds the time at which the last transaction ended.
     NotFound(Option<jiff::Timestamp>),
-    /// Only the server can determine it.
+    /// Unknown until the server replays the WAL.
     Unknown,
 }
 
@@ -35,7 +35,8 @@ pub(super) struct TargetLookup {
     pub(super) end: TargetLocation,
     /// The position of the record that satisfies the target.
     pub(super) reached: Option<Lsn>,
-    /// Where the last transaction before the target ended. Zero if none has ended since the backup; `None` if unknown.
+    /// The position of the last transaction end (a commit, abort or prepare record) before the target. Zero if no
+    /// transaction has ended since the backup; `None` if unknown.
     pub(super) last_before: Option<Lsn>,
 }
 
@@ -50,8 +51,9 @@ impl From<TargetLocation> for TargetLookup {
 }
 
 impl TargetLookup {
-    /// Converts the target to an LSN in the cases where the server would otherwise replay part of the first unwanted
-    /// transaction.
+    /// Converts a time target, or an exclusive transaction ID, to the LSN of the last wanted transaction. With the
+    /// original target, the server would replay everything up to the next commit, including changes that no rollback
+    /// undoes. Returns `None` for other targets, or if that LSN is unknown.
     pub(super) fn as_lsn_target(&self, recovery: &Recovery, end_of_backup: Lsn) -> Option<Recovery> {
         let stops_before = match recovery.target {
             RecoveryTarget::Time(_) => true,
@@ -73,62 +75,70 @@ impl TargetLookup {
 /// If the archive or the files cannot be read.
 pub(super) fn find<'s>(
     opener: &mut BlobOpener,
-    to: &RecoverTo,
+    recover_to: &RecoverTo,
     plan: &WalPlan,
     candidates: impl Iterator<Item = &'s Segment>,
     wal: WalSource<'_>,
     (manifest, cancel): (&Manifest, &AtomicBool),
 ) -> Result<TargetLookup> {
     let is_searchable = matches!(
-        to.recovery.target,
+        recover_to.recovery.target,
         RecoveryTarget::Time(_) | RecoveryTarget::Xid(_) | RecoveryTarget::Name(_) | RecoveryTarget::Lsn(_)
     );
-    // A standby continues with WAL from its primary.
-    if !is_searchable || to.recovery.mode == RecoveryMode::Standby {
+    // A standby continues with WAL from its primary, so its target need not be in the archive.
+    if !is_searchable || recover_to.recovery.mode == RecoveryMode::Standby {
         return Ok(TargetLocation::Unknown.into());
     }
-    if let RecoveryTarget::Time(time) = to.recovery.target
+    if let RecoveryTarget::Time(time) = recover_to.recovery.target
         && UnixMillis::try_from(time.as_millisecond()).is_ok_and(|time| time < manifest.started_at_ms)
     {
         return Ok(TargetLocation::BeforeBackupEnd.into());
     }
     let mut searcher = TargetSearch {
         opener,
-        to,
+        to: recover_to,
         wal,
         manifest,
         cancel,
     };
-    // Only part of the last segment may be replayed. If the target is not found before it, the server must find it.
-    let part = plan
+    // Exclude the last segment if only part of it may be replayed or if it is unavailable. A target that is not found
+    // before it is left to the server.
+    let excluded_segment = plan
         .part
-        .filter(|part| part.until.is_some() || !wal.has(part.segment));
-    let part = part.map(|part| part.segment);
-    let candidates = candidates.copied().filter(|segment| Some(*segment) != part);
-    // An LSN target may be reached in a later segment, which need not exist.
-    let first_optional = match to.recovery.target {
+        .filter(|excluded_segment| excluded_segment.until.is_some() || !wal.has(excluded_segment.segment));
+    let excluded_segment = excluded_segment.map(|excluded_segment| excluded_segment.segment);
+    let candidates = candidates
+        .copied()
+        .filter(|segment| Some(*segment) != excluded_segment);
+    // An LSN target may be reached in the segment after the one that contains the LSN. That segment need not exist, so
+    // it is searched only if it is available.
+    let first_optional = match recover_to.recovery.target {
         RecoveryTarget::Lsn(lsn) => manifest.wal_segment_size.number_at(lsn).saturating_add(1),
         _ => u64::MAX,
     };
     let candidates = candidates.filter(|segment| segment.number() < first_optional || wal.has(*segment));
     let (path, is_complete) = readable_suffix(candidates, |segment| wal.has(segment));
-    let mut found = searcher.search(&path)?;
-    // The backup's own WAL is always replayed.
-    let is_from_backup = path
+    let mut lookup = searcher.search(&path)?;
+    // If the search covered all WAL since the backup and found no transaction before the target, record that as zero.
+    // The backup's own WAL is always replayed, so it need not have been searched.
+    let starts_in_backup = path
         .first()
         .is_some_and(|first| first.start() <= manifest.stop_lsn);
-    let is_time = matches!(to.recovery.target, RecoveryTarget::Time(_));
-    let is_xid = matches!(to.recovery.target, RecoveryTarget::Xid(_)) && found.reached.is_some();
-    if (is_time || is_xid) && is_from_backup && found.end != TargetLocation::Unknown {
-        found.last_before.get_or_insert(Lsn::ZERO);
+    let is_time = matches!(recover_to.recovery.target, RecoveryTarget::Time(_));
+    let is_found_xid =
+        matches!(recover_to.recovery.target, RecoveryTarget::Xid(_)) && lookup.reached.is_some();
+    if (is_time || is_found_xid) && starts_in_backup && lookup.end != TargetLocation::Unknown {
+        lookup.last_before.get_or_insert(Lsn::ZERO);
     }
-    Ok(match found.end {
+    // "Not found" is certain only if the whole path was searched. For a time target, a suffix is enough if a
+    // transaction ended in it before that time.
+    Ok(match lookup.end {
         TargetLocation::NotFound(_)
-            if part.is_some() || !(is_complete || found.last_before.is_some() && is_time) =>
+            if excluded_segment.is_some() || !(is_complete || lookup.last_before.is_some() && is_time) =>
         {
             TargetLocation::Unknown.into()
         }
-        _ => found,
+        _ => lookup,
     })
 }
 
@@ -164,15 +174,16 @@ struct TargetSearch<'l> {
 }
 
 impl TargetSearch<'_> {
-    /// Searches a path, skipping the segments that must precede the target unless they are needed for `last_before`.
+    /// Searches `path` for the target. Starts at the first segment that can contain it, and reads earlier segments only
+    /// as far as is needed to find `last_before`.
     fn search(&mut self, path: &[Segment]) -> Result<TargetLookup> {
         let size = self.manifest.wal_segment_size;
         // A segment that was archived before the target time was also written before it, as far as the clocks agree.
-        let begin = match self.to.recovery.target {
+        let first_index = match self.to.recovery.target {
             RecoveryTarget::Lsn(lsn) => {
                 let is_later = |segment: &Segment| segment.number() >= size.number_at(lsn);
-                let begin = path.iter().position(is_later).unwrap_or(path.len());
-                return self.scan_segments(&path[begin..]);
+                let first_index = path.iter().position(is_later).unwrap_or(path.len());
+                return self.scan_segments(&path[first_index..]);
             }
             RecoveryTarget::Time(time) => {
                 let time = UnixMillis::try_from(time.as_millisecond()).unwrap_or_default();
@@ -182,12 +193,12 @@ impl TargetSearch<'_> {
             }
             _ => 0,
         };
-        let mut found = self.scan_segments(&path[begin..])?;
+        let mut lookup = self.scan_segments(&path[first_index..])?;
         // Search backwards for a segment in which a transaction ended before the target.
-        for index in (0..begin).rev() {
-            if found.last_before.is_some()
+        for index in (0..first_index).rev() {
+            if lookup.last_before.is_some()
                 || matches!(
-                    found.end,
+                    lookup.end,
                     TargetLocation::BeforeBackupEnd | TargetLocation::Unknown
                 )
             {
@@ -195,14 +206,16 @@ impl TargetSearch<'_> {
             }
             // Include the next segment, in which a record may end.
             let earlier = self.scan_segments(&path[index..path.len().min(index + 2)])?;
-            match (earlier.end, found.end) {
+            // If the target is in a later segment, the earlier scan contributes only `last_before`. Otherwise it
+            // replaces the result.
+            match (earlier.end, lookup.end) {
                 (TargetLocation::NotFound(_), TargetLocation::InSegment(_)) => {
-                    found.last_before = earlier.last_before
+                    lookup.last_before = earlier.last_before
                 }
-                _ => found = earlier,
+                _ => lookup = earlier,
             }
         }
-        Ok(found)
+        Ok(lookup)
     }
 
     /// Scans all of these segments in order, until the target is found.
@@ -255,17 +268,18 @@ pub(super) struct NeededWal {
 impl NeededWal {
     /// Trims the path to the target. `in_backup` lists the segments that the backup contains.
     pub(super) fn of(
-        end: TargetLocation,
-        to: &RecoverTo,
+        location: TargetLocation,
+        recover_to: &RecoverTo,
         plan: &WalPlan,
         mut on_path: BTreeSet<Segment>,
         in_backup: &[Segment],
     ) -> Self {
-        // A server that pauses or shuts down at the target may be given a later one, so it keeps all segments.
-        let TargetLocation::InSegment(last) = end else {
+        // Trim only if the target's segment is known and the server promotes there. A server that pauses or shuts down
+        // may later be given another target, so it gets all segments.
+        let TargetLocation::InSegment(last) = location else {
             return Self::all(plan, on_path);
         };
-        if to.recovery.action != TargetAction::Promote {
+        if recover_to.recovery.action != TargetAction::Promote {
             return Self::all(plan, on_path);
         }
         on_path.retain(|segment| segment.number() <= last);

@@ -14,31 +14,34 @@ use holdfast_postgres::{
 };
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Maximum number of segments at the end of a timeline that are searched for its last commit. The segment before them
-/// is assumed to contain one.
+/// Maximum number of segments at the end of a timeline that are searched for its last commit. If none has a commit, the
+/// next older segment is assumed to contain one.
 const SEARCHED_MAX: usize = 32;
 
 /// The history of the timeline that a recovery follows, assuming that `backup` is the newest one before the target.
-/// `None` if that is the backup's own timeline, or if its history is not archived.
+/// `None` if the recovery is set to stay on the backup's timeline, or if the history is not archived.
 ///
 /// # Errors
 /// `Conflict` if two timelines were active concurrently; errors from reading the archive.
-pub async fn followed(to: &RecoverTo, backup: &Backup) -> Result<Option<TimelineHistory>> {
-    let to = to.with_streamed_segments(backup.manifest.wal_segment_size);
-    let (reader, backup) = (to.journal.reader().clone(), backup.clone());
+pub async fn followed(recover_to: &RecoverTo, backup: &Backup) -> Result<Option<TimelineHistory>> {
+    let recover_to = recover_to.with_streamed_segments(backup.manifest.wal_segment_size);
+    let (reader, backup) = (recover_to.journal.reader().clone(), backup.clone());
     let find = move |opener: &mut BlobOpener| {
-        let mut known = AvailableWal::of(opener, &to.journal, backup.manifest.wal_segment_size, &[])?;
+        let mut available =
+            AvailableWal::of(opener, &recover_to.journal, backup.manifest.wal_segment_size, &[])?;
         let wal = WalSource {
-            journal: &to.journal,
+            journal: &recover_to.journal,
             old_wal: None,
         };
-        let timeline = match to.recovery.timeline {
+        let timeline = match recover_to.recovery.timeline {
             TargetTimeline::Current => return Ok(None),
             TargetTimeline::Is(timeline) => timeline,
-            TargetTimeline::Latest => choose(opener, wal, &known, &backup, &to.recovery.target)?.0,
+            TargetTimeline::Latest => {
+                choose(opener, wal, &available, &backup, &recover_to.recovery.target)?.0
+            }
         };
-        let first = (timeline == TimelineId::FIRST).then(|| TimelineHistory::root(timeline));
-        Ok(known.histories.remove(&timeline).or(first))
+        let first_timeline_history = (timeline == TimelineId::FIRST).then(|| TimelineHistory::root(timeline));
+        Ok(available.histories.remove(&timeline).or(first_timeline_history))
     };
     reader.blocking(find).await
 }
@@ -160,13 +163,15 @@ impl CommitReader<'_> {
         branch.map_or(Lsn::ZERO, |branch| branch.left_at)
     }
 
-    /// The first and last commit of the segment's own timeline, in `segment` and `next`.
+    /// The first and last commit in `segment` and `next`. Commits that the timeline inherited from its parent are
+    /// ignored.
     fn commits(&mut self, segment: Segment, next: Option<Segment>) -> Option<(Commit, Commit)> {
         let mut survey = WalSurvey::replayed_from(self.fork(segment.timeline()));
         for segment in [segment].into_iter().chain(next) {
             survey.begin(segment);
             if let Err(error) = self.wal.write(self.opener, segment, &mut survey) {
-                // Damage in a segment that the recovery may not need must not stop it.
+                // A damaged or missing segment is not an error here, because the recovery may not need it. Assume the
+                // latest commit that it could contain.
                 if !matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::NotFound) {
                     self.failure = Some(error);
                 }
@@ -210,27 +215,29 @@ impl TimelineActivity for CommitReader<'_> {
         let Some(files) = self.timeline_files.get(&timeline) else {
             return 0;
         };
-        // A restored server archives only once archiving is enabled again, so its first commit may be earlier.
+        // The timeline began at the earliest of three times: the arrival of its first file, its first commit, and its
+        // promotion. The first commit may precede the arrival, because a restored server archives only once archiving
+        // is enabled again.
         let commits = files
             .segments
             .first()
             .and_then(|first| self.commits(*first, None));
         // The history file was written at the promotion, possibly long before the first commit.
-        let promoted = self
+        let promoted_at = self
             .wal
             .journal
             .written_at(&WalFile::History(timeline).to_string());
-        let promoted = promoted.ok().flatten().filter(|at| *at > 0);
+        let promoted_at = promoted_at.ok().flatten().filter(|at| *at > 0);
         commits
             .map(|(first, _)| first.at)
             .into_iter()
-            .chain(promoted)
+            .chain(promoted_at)
             .fold(files.first_at, UnixMillis::min)
     }
 
     fn last_commit(&mut self, timeline: TimelineId) -> Option<Commit> {
-        if let Some(known) = self.last_commits.get(&timeline) {
-            return *known;
+        if let Some(cached) = self.last_commits.get(&timeline) {
+            return *cached;
         }
         let mut segments = self.timeline_files.get(&timeline)?.segments.iter().rev();
         // Include the next segment, in which a record may end.

@@ -81,7 +81,8 @@ impl<'y> WalTablespaces<'y> {
         let path_of =
             |created: &MadeTablespace| Some(PathBuf::from(OsStr::from_bytes(created.location.as_ref()?)));
         let data = target_dir::open_existing(&plan.dir, allowed)?;
-        // A tablespace that was dropped and recreated has a different OID at the same location.
+        // The locations to which the replaced cluster links. They are compared by path, because a tablespace that was
+        // dropped and recreated has a different OID at the same location.
         let linked: Vec<PathBuf> = external_tablespaces(survey)
             .filter_map(|created| inspect::tablespace_link(data.as_ref()?.as_fd(), created.oid))
             .collect();
@@ -102,8 +103,8 @@ impl<'y> WalTablespaces<'y> {
                     &location,
                 )?;
             }
-            // A tablespace created at the start of the backup is in both the backup and the WAL. Replay runs over the
-            // restored files.
+            // A tablespace created at the start of the backup is in both the backup and the WAL. That is no conflict,
+            // because replay runs over the restored files.
             if plan
                 .tablespaces
                 .iter()

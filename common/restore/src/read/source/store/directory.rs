@@ -8,7 +8,7 @@ use tokio::sync::Semaphore;
 
 /// The number of bytes that are read from the end of a pack. They hold the trailer and a directory of about 60 blobs.
 const TAIL_LEN: u64 = 4096;
-/// Maximum total size of the larger directories that are read concurrently.
+/// Maximum total size of the directories that are read concurrently because they do not fit in `TAIL_LEN`.
 pub(super) const BYTES_IN_FLIGHT: usize = 8 * DIRECTORY_MAX;
 
 /// A pack that may hold blobs of a vault.
@@ -16,8 +16,8 @@ pub(super) const BYTES_IN_FLIGHT: usize = 8 * DIRECTORY_MAX;
 pub(crate) struct Candidate {
     pub id: PackId,
     pub len: u64,
-    /// The pack's vault according to the catalog backup. That is unsigned, so it only saves requests and never excludes
-    /// a pack.
+    /// The pack's vault according to the catalog backup. The catalog backup is unsigned, so this hint only saves
+    /// requests and never excludes a pack.
     pub vault: Option<VaultId>,
 }
 

@@ -1,4 +1,4 @@
-//! Tests of how far recovery can go for various archive contents.
+//! Tests of how far WAL replay can go for various archive contents.
 
 use super::*;
 
@@ -52,6 +52,7 @@ fn recovery_follows_the_live_timeline_to_its_first_gap() {
         Limit::Gap(segment(timeline, number))
     });
     #[rustfmt::skip]
+    // The case, the archive, and the expected recoverable time, limit and presence of concurrent timelines.
     let cases: [(&str, Arrivals<'_>, UnixMillis, Limit, bool); 12] = [
         ("nothing yet", &[], 10, end, false),
         ("complete", &[(1, 255, 11), (1, 256, 12)], 12, end, false),
@@ -80,6 +81,7 @@ fn recovery_follows_the_live_timeline_to_its_first_gap() {
 fn reported_server_state_limits_recovery() {
     type Change = fn(&mut ArchiveState);
     #[rustfmt::skip]
+    // The change, and the expected recoverable time and limit.
     let cases: [(Change, UnixMillis, Limit); 9] = [
         (|a| a.server.is_archiving_off = true, 12, Limit::ArchivingOff),
         (|a| a.server.is_other_cluster = true, 12, Limit::OtherCluster),
@@ -167,6 +169,7 @@ fn a_fork_in_the_last_segment_of_a_backup_must_not_precede_its_end() {
 
 #[test]
 fn streamed_wal_extends_the_period_up_to_its_first_hole() {
+    // Each range is (segment number, start offset, end offset, time of its last data).
     let with_streamed = |ranges: &[(u64, u64, u64, UnixMillis)]| {
         let ranges = ranges.iter().map(|(number, from, to, last_time)| {
             let start = segment(1, *number).start().0;

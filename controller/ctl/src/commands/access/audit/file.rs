@@ -17,7 +17,8 @@ use std::{
 };
 
 const FORMAT: &str = "holdfast-audit-1";
-/// Maximum length of a line, in bytes: a record that fills a gRPC message, with every byte escaped.
+/// Maximum length of a line, in bytes: a record that fills a gRPC message, with every byte escaped in JSON as six
+/// characters.
 const LINE_MAX: u64 = 6 * holdfast_core::limits::MESSAGE_MAX as u64;
 
 /// The first line of an export. It states where the chain ends, so that truncation is detected.
@@ -61,6 +62,7 @@ impl Line {
             None => 0,
         };
         let hash = hex::decode(&self.hash).ok()?.try_into().ok()?;
+        // Accept only the exact spelling that the export writes, because the hash covers the time and not its text.
         (time(at) == self.at).then_some(Record {
             sequence: self.sequence,
             at,
@@ -128,7 +130,7 @@ impl Export {
         if line.is_empty() {
             return self.check_end().map(|()| None);
         }
-        // The header is line 1.
+        // Record N is on line N + 1, after the header, and `head` is the previous record.
         let number = self.head.sequence + 2;
         let record = serde_json::from_slice(&line).ok().and_then(Line::into_record);
         let record = record

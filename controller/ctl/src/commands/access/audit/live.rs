@@ -19,7 +19,8 @@ pub(super) struct LiveLog<'a> {
     cluster: &'a Cluster,
     /// The newest record when the log was opened. Later ones are not read.
     pub(super) head: Head,
-    /// The first page. It is kept because its content changes with every new record.
+    /// The first page, with the newest records. It is kept in memory, because fetching it again would return different
+    /// records once the log has grown.
     newest: Vec<Record>,
     /// The tokens of the unread pages, newest first.
     tokens: Vec<String>,
@@ -62,6 +63,7 @@ impl<'a> LiveLog<'a> {
     }
 }
 
+/// Returns the records of one page, newest first, and the token of the next page (empty at the end).
 async fn page(cluster: &Cluster, after: &str) -> Result<(Vec<Record>, String)> {
     let request = v1::ListRequest {
         after: after.to_owned(),
@@ -69,7 +71,7 @@ async fn page(cluster: &Cluster, after: &str) -> Result<(Vec<Record>, String)> {
     };
     let response = cluster.call(Control::list_audit, &request).await?;
     let records = response.records.into_iter().map(|wire| Record {
-        // A hash of another length breaks the chain, which is reported.
+        // A hash of the wrong length becomes all zeros, which is then reported as a break in the chain.
         hash: wire.hash[..].try_into().unwrap_or_default(),
         sequence: wire.sequence,
         at: wire.at,

@@ -24,7 +24,7 @@ pub(super) struct KeyRow {
     vault: String,
     vault_epoch: u32,
     agent: String,
-    /// `None` if the agent has not reported it.
+    /// The epoch that the agent uses; `None` if the agent has not reported it.
     agent_epoch: Option<u32>,
     pub(super) state: State,
 }

@@ -1,7 +1,8 @@
 //! Selects the vault whose keys a new agent receives.
 //!
-//! The vault that the controllers report is checked against the name that an administrator signed, and against this
-//! machine's records. Otherwise a compromised controller could present a database's vault as the vault of a guest.
+//! The vault that the controllers report is checked against the name that an administrator signed, and against the
+//! vault notes stored on this machine. Otherwise a compromised controller could present a sensitive vault, such as a
+//! database's, as the vault of a less trusted host, which would then receive its keys.
 
 use crate::{
     cli::TokenArgs,
@@ -15,7 +16,7 @@ use holdfast_core::{ErrorKind, Name, VaultId, message};
 use holdfast_proto::v1;
 use holdfast_repo::VaultKeys;
 
-/// The vault of an invited agent.
+/// The vault of the agent for which a token is created.
 pub(super) struct AgentVault {
     pub(super) keys: VaultKeys,
     pub(super) name: Name,
@@ -162,6 +163,8 @@ async fn create_vault(cluster: &Cluster, name: &Name) -> Result<VaultKeys> {
     Ok(keys)
 }
 
+/// Sends the vault's keys to the cluster as a key object that is signed together with `name`. `number` is the object's
+/// position among the vault's key objects, from 1.
 async fn put(cluster: &Cluster, keys: &VaultKeys, name: &Name, number: u32) -> Result<()> {
     let request = v1::PutVaultRequest {
         request_id: request_id(),
@@ -190,6 +193,8 @@ mod tests {
             agents: [name(agent)].into(),
         };
         let notes = VaultNotes::from([(db, note("db1", "db1")), (web, note("web", "web1"))]);
+        // Returns the refusal, if any. The last argument is whether the vault was chosen because the agent already uses
+        // it.
         let refused = |id, reported_name: &str, signed: Option<&str>, agent: &str, is_of_agent| {
             let (reported_name, signed) = (name(reported_name), signed.map(name));
             let reported = ReportedVault {

@@ -42,7 +42,8 @@ const SECRET_FILES: [&str; 13] = [
 const SECRET_KINDS: [&str; 2] = ["kind: Secret", "\"kind\": \"Secret\","];
 /// Values that are shown although their setting's name contains a keyword.
 const SWITCHES: [&str; 7] = ["yes", "no", "true", "false", "on", "off", "prohibit-password"];
-/// Minimum lengths of a random-looking word: one with digits and mixed case, and one with digits in any case.
+/// Minimum lengths from which a word with digits counts as a token: `MIXED_TOKEN_MIN` if it mixes upper and lower case,
+/// otherwise `PLAIN_TOKEN_MIN`.
 const MIXED_TOKEN_MIN: usize = 16;
 const PLAIN_TOKEN_MIN: usize = 24;
 
@@ -50,7 +51,8 @@ const PLAIN_TOKEN_MIN: usize = 24;
 #[derive(Clone, Copy)]
 enum Continuation<'t> {
     None,
-    /// The next line, and then all lines that are indented more than `indent` or are list items.
+    /// All following lines that are indented more than `indent`, or are list items at that indent. If `is_first` is
+    /// set, the next line is included whatever its indent.
     Block {
         indent: usize,
         is_first: bool,
@@ -62,6 +64,8 @@ enum Continuation<'t> {
 /// Returns each of `lines` with its secrets hidden. `name` is the file's name without its directory.
 pub(super) fn hide<'t>(name: &str, lines: &[&'t str]) -> Vec<String> {
     let name = name.to_ascii_lowercase();
+    // A secret file is hidden completely. In `.env` files and Kubernetes Secrets, the names stay visible and all values
+    // are hidden.
     let is_secret_file = SECRET_FILES.iter().any(|part| name.contains(part));
     let hides_all_values =
         name.contains(".env") || lines.iter().any(|line| SECRET_KINDS.contains(&line.trim()));
@@ -71,9 +75,10 @@ pub(super) fn hide<'t>(name: &str, lines: &[&'t str]) -> Vec<String> {
         if text.is_empty() {
             return String::new();
         }
-        let (rule, rest) = line.trim_end().split_at(pam_rule_len(line));
-        let (shown, opened) = hide_line(rest, hides_all_values);
-        let shown = format!("{rule}{}", hide_password_arguments(&shown));
+        let (pam_rule, rest) = line.trim_end().split_at(pam_rule_len(line));
+        let (shown, own_continuation) = hide_line(rest, hides_all_values);
+        let shown = format!("{pam_rule}{}", hide_password_arguments(&shown));
+        // Decide whether this line continues a hidden value from earlier lines, and what applies to the next line.
         let (is_continued, next) = match continuation {
             Continuation::Until(end) if !text.contains(end) => (true, continuation),
             Continuation::Until(_) => (true, Continuation::None),
@@ -81,8 +86,8 @@ pub(super) fn hide<'t>(name: &str, lines: &[&'t str]) -> Vec<String> {
                 indent: outer,
                 is_first,
             } if is_first || indent > outer || (indent == outer && text.starts_with("- ")) => {
-                let next = match opened {
-                    Continuation::Until(_) => opened,
+                let next = match own_continuation {
+                    Continuation::Until(_) => own_continuation,
                     Continuation::Block { is_first, .. } => Continuation::Block {
                         indent: outer,
                         is_first,
@@ -94,9 +99,10 @@ pub(super) fn hide<'t>(name: &str, lines: &[&'t str]) -> Vec<String> {
                 };
                 (true, next)
             }
-            _ => (false, opened),
+            _ => (false, own_continuation),
         };
         continuation = next;
+        // `authorized_keys` matches `_key`, but holds only public keys.
         if is_continued || (is_secret_file && name != "authorized_keys") {
             format!("{}{HIDDEN}", &line[..indent])
         } else {
@@ -106,7 +112,8 @@ pub(super) fn hide<'t>(name: &str, lines: &[&'t str]) -> Vec<String> {
     lines.iter().map(hide_next).collect()
 }
 
-/// Hides the rest of the line after the first word that contains a keyword.
+/// Hides the value that follows the first word with a keyword, or any value if `hides_all_values` is set. Returns the
+/// resulting line, and which of the following lines continue the value.
 fn hide_line(line: &str, hides_all_values: bool) -> (String, Continuation<'_>) {
     if line.contains("-----BEGIN") && line.contains("PRIVATE") && !line.contains("-----END") {
         return (HIDDEN.into(), Continuation::Until("-----END"));
@@ -114,38 +121,45 @@ fn hide_line(line: &str, hides_all_values: bool) -> (String, Continuation<'_>) {
     let (lower, indent) = (line.to_ascii_lowercase(), line.len() - line.trim_start().len());
     let keyword = KEYWORDS.iter().filter_map(|keyword| lower.find(keyword)).min();
     let first_separator = line.find(['=', ':']);
-    let at = if hides_all_values {
+    let keyword_start = if hides_all_values {
         Some(first_separator.unwrap_or(indent))
     } else {
         keyword
     };
-    let Some(at) = at else {
+    let Some(keyword_start) = keyword_start else {
         return (line.into(), Continuation::None);
     };
     let is_in_name = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
-    let end = line[at..]
+    let word_end = line[keyword_start..]
         .find(|c| !is_in_name(c))
-        .map_or(line.len(), |len| at + len);
-    let rest = line[end..]
+        .map_or(line.len(), |len| keyword_start + len);
+    let rest = line[word_end..]
         .strip_prefix(['"', '\''])
-        .unwrap_or(&line[end..])
+        .unwrap_or(&line[word_end..])
         .trim_start();
     let value = rest.trim_start_matches(['=', ':', '>']).trim_start();
     let is_switch = SWITCHES
         .iter()
         .any(|word| value.trim_end_matches([';', ',']).eq_ignore_ascii_case(word));
+    // The word is a setting's name if a separator follows it, or if whitespace follows it and no separator precedes it.
     // Otherwise the keyword is part of a value, which may be the secret itself.
     let is_name = value.len() < rest.len()
-        || (line[end..].starts_with([' ', '\t']) && first_separator.is_none_or(|first| first >= end));
-    let kept = match first_separator.filter(|first| *first < at) {
+        || (line[word_end..].starts_with([' ', '\t'])
+            && first_separator.is_none_or(|first| first >= word_end));
+    // The length of the line's start that stays visible.
+    let visible_len = match first_separator.filter(|first| *first < keyword_start) {
         _ if is_name && is_switch => return (line.into(), Continuation::None),
         _ if is_name => line.len() - value.len(),
         Some(first) => line.len() - line[first + 1..].trim_start().len(),
-        None => line[..at].trim_end_matches(|c: char| !c.is_whitespace()).len(),
+        None => line[..keyword_start]
+            .trim_end_matches(|c: char| !c.is_whitespace())
+            .len(),
     };
     let quote = ["\"\"\"", "'''", "\"", "'"]
         .into_iter()
         .find(|quote| value.starts_with(quote));
+    // An unclosed quote or a here-document continues until its terminator. Any other value may continue as an indented
+    // block.
     let continuation = match quote {
         Some(quote) if is_name && !value[quote.len()..].contains(quote) => Continuation::Until(quote),
         _ if value.starts_with("<<") => {
@@ -156,11 +170,12 @@ fn hide_line(line: &str, hides_all_values: bool) -> (String, Continuation<'_>) {
             is_first: value.is_empty() || value.ends_with(['\\', '[', '{', '(']),
         },
     };
-    let hidden = if kept < line.len() { HIDDEN } else { "" };
-    (format!("{}{hidden}", &line[..kept]), continuation)
+    let hidden = if visible_len < line.len() { HIDDEN } else { "" };
+    (format!("{}{hidden}", &line[..visible_len]), continuation)
 }
 
-/// The length of a PAM rule without its arguments, or 0. The types `auth` and `password` are not setting names.
+/// Returns the length of the line up to the end of its module name if it is a PAM rule, and otherwise 0. That part is
+/// left visible, because the rule types `auth` and `password` would be mistaken for the names of secrets.
 fn pam_rule_len(line: &str) -> usize {
     let kind = line.split_whitespace().next().unwrap_or_default();
     let module = line
@@ -173,7 +188,7 @@ fn pam_rule_len(line: &str) -> usize {
     end.filter(|_| is_rule).unwrap_or(0)
 }
 
-/// Hides the rest of a command line from `mysql -pPASSWORD` or `curl -u USER:PASSWORD`.
+/// Hides the password, and everything after it, in commands such as `mysql -pPASSWORD` or `curl -u USER:PASSWORD`.
 fn hide_password_arguments(line: &str) -> String {
     let after = |option: &str| line.find(option).map(|at| at + option.len());
     let mysql = after(" -p").filter(|_| line.contains("mysql") || line.contains("mariadb"));
@@ -185,12 +200,13 @@ fn hide_password_arguments(line: &str) -> String {
             (name.split_whitespace().count() <= 1).then_some(start + name.len() + 1)
         });
     match user.chain(mysql).min() {
-        Some(kept) if kept < line.len() => format!("{}{HIDDEN}", &line[..kept]),
+        Some(visible_len) if visible_len < line.len() => format!("{}{HIDDEN}", &line[..visible_len]),
         _ => line.into(),
     }
 }
 
-/// Hides everything between the first `://` and the last `@` after it. A password may contain both.
+/// Hides everything between the first `://` and the last `@` after it. The widest match is needed because a password
+/// may itself contain `://` or `@`.
 fn hide_url_credentials(line: &str) -> String {
     let Some((scheme, rest)) = line.split_once("://") else {
         return line.into();

@@ -22,7 +22,8 @@ const CONTEXT_LINES: usize = 3;
 /// One version of a path; the entry is absent if the snapshot does not contain the path.
 pub(super) type Version<'v> = (&'v Snapshot, Option<&'v Entry>);
 
-/// The hunks for a path, or a line that explains their absence. It is empty unless a regular file has changed.
+/// Returns the unified diff of a path's two versions, or one line that explains why they were not compared. The result
+/// is empty unless a regular file has changed.
 pub(super) async fn hunks(path: &[u8], versions: [Version<'_>; 2], show_secrets: bool) -> Result<String> {
     let mut texts = [String::new(), String::new()];
     for ((snapshot, entry), text) in versions.into_iter().zip(&mut texts) {
@@ -64,7 +65,7 @@ fn unified(name: &str, before: &str, after: &str, show_secrets: bool) -> String 
         output += &format!("{}\n", UnifiedHunkHeader::new(&hunk));
         for (tag, old_range, new_range) in hunk.iter().map(similar::DiffOp::as_tag_tuple) {
             if tag == DiffTag::Equal {
-                // A line may be secret in only one version.
+                // A context line may be hidden in only one of the versions. It is then hidden here too.
                 for (old, new) in old_shown[old_range].iter().zip(&new_shown[new_range]) {
                     output += &format!(" {}\n", if old == new { new.as_str() } else { secrets::HIDDEN });
                 }
@@ -77,7 +78,7 @@ fn unified(name: &str, before: &str, after: &str, show_secrets: bool) -> String 
     escape_lines(&output)
 }
 
-/// A removed or added line. Its ending is made visible, because that may be the only change.
+/// Formats a removed or added line. Its line ending is made visible, because that may be the only change.
 fn changed(sign: char, original: &str, shown: &str) -> String {
     let ending = match original.strip_suffix('\n') {
         None => "\n\\ No newline at end of file\n",
@@ -87,6 +88,7 @@ fn changed(sign: char, original: &str, shown: &str) -> String {
     format!("{sign}{shown}{ending}")
 }
 
+/// An in-memory writer whose content stays accessible after a clone was handed to `read_file`.
 #[derive(Clone, Default)]
 struct Buffer(Arc<Mutex<Vec<u8>>>);
 

@@ -1,4 +1,4 @@
-//! Verifies the streams of a journal: the frames of its tail, and the content of its range entries.
+//! Verifies the streams of a journal: the frames of each stream tail, and the stream data that is stored in pages.
 
 use super::{Finding, Report};
 use crate::{

@@ -29,11 +29,12 @@ pub(crate) async fn run(
     wait: bool,
     format: Format,
 ) -> Result<()> {
-    // Test whatever WAL is archived. The result reports how far it reaches.
+    // Accept an incomplete WAL archive, and test as much as it holds. The result reports how far the replay got.
     let target = RecoveryOptions {
         accept_loss: true,
         ..RecoveryOptions::default()
     };
+    // `true, false`: the whole snapshot is restored, and nothing is deleted.
     let chosen = choose_to(Purpose::Examine, cluster, address, true, false, &target).await?;
     let snapshot = chosen.snapshot.root().clear.snapshot;
     let request = v1::RunTestRestoreRequest {
@@ -127,6 +128,7 @@ mod tests {
     #[test]
     fn verdicts_become_exit_codes() {
         assert!(outcome_of("succeeded", "ok", 0).is_ok());
+        // Exit codes: 1 general failure, 4 findings, 130 interrupted.
         for (state, verdict, findings, code) in [
             ("succeeded", "findings", 2, 4),
             ("failed", "failed", 1, 1),

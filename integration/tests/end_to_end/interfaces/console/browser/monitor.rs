@@ -20,6 +20,7 @@ const SCHEDULED: [&str; 5] = [
     "files1/scans",
 ];
 const MANUAL: &str = "files1/archive";
+// WebDriver key codes.
 const TAB: char = '\u{e004}';
 const ENTER: char = '\u{e007}';
 
@@ -115,6 +116,7 @@ fn a_second_person_approves(cluster: &Cluster, browser: &Browser) {
     let _ = cluster.ctl(["approve", "--enable"]).ok();
     let snapshot = cluster.snapshots(MANUAL).remove(0);
     let delete = || cluster.ctl(["snapshot", "delete", &snapshot]);
+    // Exit code 14 means that a second person must approve.
     let _ = delete().expect_code(14);
     browser.press("Approvals");
     browser.wait_for_text(&snapshot);
@@ -137,7 +139,7 @@ struct Fleet<'a> {
 
 impl<'a> Fleet<'a> {
     fn start(cluster: &'a mut Cluster) -> Self {
-        // A few minutes after the nightly run.
+        // Set the clock to 02:05 UTC, five minutes after the nightly run.
         let clock_offset =
             (DAY + 2 * HOUR + 300 - holdfast_core::unix_millis(holdfast_core::now()) / 1000 % DAY) % DAY;
         cluster.set_clock_ahead(clock_offset);
@@ -203,14 +205,19 @@ impl<'a> Fleet<'a> {
         self.add_file(
             "web1/uploads",
             &format!("photo-{night}"),
+            // An arbitrary size that varies from night to night.
             (night as usize * 7 % 5 + 1) * 40_000,
         );
-        let rename = |source: &str, is_back: bool| {
-            let (usual, moved) = (
+        let rename = |source: &str, move_back: bool| {
+            let (original, moved) = (
                 root(self.cluster, source),
                 root(self.cluster, &format!("{source}.away")),
             );
-            let (from, to) = if is_back { (moved, usual) } else { (usual, moved) };
+            let (from, to) = if move_back {
+                (moved, original)
+            } else {
+                (original, moved)
+            };
             rustix::fs::rename(from, to).unwrap();
         };
         match night {
@@ -218,13 +225,14 @@ impl<'a> Fleet<'a> {
             27 => rename("files1/scans", false),
             _ => {}
         }
-        let before = self.jobs().len();
+        let jobs_before = self.jobs().len();
         self.advance(DAY);
         wait::until("the night's backups", || {
             let jobs = self.jobs();
-            let new = &jobs[..jobs.len() - before];
+            let new_jobs = &jobs[..jobs.len() - jobs_before];
             let has_run = |source: &&str| {
-                new.iter()
+                new_jobs
+                    .iter()
                     .any(|job| job["source"] == *source && job["kind"] == "backup")
             };
             (SCHEDULED.iter().all(has_run) && jobs.iter().all(|job| !job["finished_at"].is_null()))
@@ -233,6 +241,7 @@ impl<'a> Fleet<'a> {
     }
 
     fn begin_the_day(&mut self) {
+        // Omit the last source, whose directory is missing.
         for source in &SCHEDULED[..4] {
             let _ = self
                 .cluster

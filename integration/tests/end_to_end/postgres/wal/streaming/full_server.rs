@@ -125,7 +125,8 @@ fn fill_connections(fixture: &Archiving, clients: &mut Vec<Process>) {
     });
 }
 
-/// Waits until new commits complete. A commit that is waiting for the agent is not yet visible.
+/// Waits until a transaction commits that started after the table had `before` visible rows. Each connection may have
+/// had one commit waiting for the agent, so the count must grow by more than that.
 fn wait_for_commits(server: &Server, before: i64) {
     wait_for(
         server,

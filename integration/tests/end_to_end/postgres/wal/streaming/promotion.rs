@@ -1,5 +1,5 @@
-//! Tests that a standby that inherits `synchronous_standby_names` is promoted without force if its agent will confirm
-//! the commits.
+//! Tests the promotion of a standby that inherits `synchronous_standby_names`. The promotion needs no `force` if the
+//! standby's agent streams synchronously, because that agent then confirms the commits.
 
 use super::{CREATE_TABLE, SYNC_NAMES_SETTING, add_member, wait_for, write};
 use crate::postgres::wal::reload::reload;
@@ -28,33 +28,40 @@ fn the_standby_of_a_synchronous_source_is_promoted_without_force() {
     reload(&fixture.cluster, "db2", |text| text + &section);
     let plan = "kind: RecoveryPlan\nname: over\nsteps: [{name: p, promote: {agent: db2, name: sb}}]\n";
     fixture.cluster.apply(plan);
-    let is_obstacle = |fixture: &Archiving| {
+    let reports_obstacle = |fixture: &Archiving| {
         let checked = fixture.cluster.ctl(["plan", "check", "over", "-o", "json"]);
         checked.text().contains("synchronous_standby_names is set")
     };
+    // With asynchronous streaming, the setting would block commits after the promotion, so `plan check` objects.
     standby.set(SYNC_NAMES_SETTING, SLOT);
-    wait::until("the obstacle", || is_obstacle(&fixture).then_some(()));
+    wait::until("the obstacle", || reports_obstacle(&fixture).then_some(()));
     fixture.set_streaming("sync", "db2");
     wait::until("the synchronous follower", || {
-        (!is_obstacle(&fixture)).then_some(())
+        (!reports_obstacle(&fixture)).then_some(())
     });
+    // The agent alone cannot give two confirmations.
     standby.set(SYNC_NAMES_SETTING, &format!("FIRST 2 ({SLOT}, other)"));
-    assert!(is_obstacle(&fixture));
+    assert!(reports_obstacle(&fixture));
     standby.set(SYNC_NAMES_SETTING, &format!("FIRST 1 ({SLOT}, other)"));
 
+    // Without its primary, the standby is stale. A check and a backup of it both warn about that.
     fixture.server.stop();
     wait_for(&standby, "NOT EXISTS (SELECT FROM pg_stat_wal_receiver)");
-    let stale = "receives no WAL from a primary";
-    let (primary, copy) = (fixture.server.connection(), standby.connection());
-    reload(&fixture.cluster, AGENT, |text| text.replace(&primary, &copy));
+    let stale_warning = "receives no WAL from a primary";
+    let (primary, standby_connection) = (fixture.server.connection(), standby.connection());
+    reload(&fixture.cluster, AGENT, |text| {
+        text.replace(&primary, &standby_connection)
+    });
     let checked = fixture.cluster.ctl(["check", SOURCE, "-o", "json"]).text();
-    assert!(checked.contains(stale), "{checked}");
-    reload(&fixture.cluster, AGENT, |text| text.replace(&copy, &primary));
+    assert!(checked.contains(stale_warning), "{checked}");
+    reload(&fixture.cluster, AGENT, |text| {
+        text.replace(&standby_connection, &primary)
+    });
     let backup = fixture
         .cluster
         .ctl(["backup", "run", SOURCE, "--agent", "db2", "--wait"])
         .ok();
-    assert!((backup.text() + &backup.stderr).contains(stale));
+    assert!((backup.text() + &backup.stderr).contains(stale_warning));
 
     let _ = fixture.cluster.ctl(["plan", "run", "over"]).ok();
     write(&standby, "a");

@@ -19,7 +19,7 @@ pub(super) fn now() -> u64 {
     holdfast_core::unix_millis(holdfast_core::now())
 }
 
-/// For each write, the times at which it was sent and acknowledged.
+/// For each write, the times at which it was sent and acknowledged, in Unix milliseconds.
 #[derive(Default)]
 pub(super) struct Record(Vec<(u64, u64)>);
 
@@ -27,14 +27,14 @@ impl Record {
     /// Asserts that the server has a prefix of the writes: all up to `complete_until`, and none after `target`.
     pub fn assert_matches(&self, server: &Client, complete_until: u64, target: u64) {
         let found = writes(server);
-        let before = |time: u64| {
+        let acknowledged_before = |time: u64| {
             self.0
                 .iter()
                 .filter(|(_, acked)| acked + CLOCK_ERROR_MS < time)
                 .count()
         };
         let sent = self.0.iter().filter(|(sent, _)| *sent <= target + CLOCK_ERROR_MS);
-        let allowed = before(complete_until)..=sent.count();
+        let allowed = acknowledged_before(complete_until)..=sent.count();
         assert!(
             allowed.contains(&found),
             "{found} writes at {target}, not {allowed:?}"

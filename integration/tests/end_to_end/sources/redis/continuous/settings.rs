@@ -12,7 +12,7 @@ use holdfast_integration::{
 };
 use std::{fs, os::unix::fs::PermissionsExt as _, process::Command};
 
-/// A module that only registers its name.
+/// The C source of a Redis module that only registers its name.
 const MODULE: &str = r#"
 int RedisModule_OnLoad(void **context) {
     void (*set_attributes)(void *, const char *, int, int);
@@ -69,7 +69,7 @@ fn a_first_write_to_a_high_database_is_restored_and_offered_by_the_console() {
     let server = Server::start(&cluster.dir().join("redis"), &options);
     start_following(&mut cluster, &server);
     wait_stored(&cluster);
-    // The agent has no replication link yet, so it receives this write late.
+    // The agent has no replication link before the server's first write, so it receives this write late.
     server.run("SELECT 20; SET key value");
     let target = now();
     server.run("SELECT 20; MOVE key 25");
@@ -112,6 +112,7 @@ fn an_idle_replica_with_a_long_ping_period_stays_confirmed() {
     replica.run("CONFIG SET repl-ping-replica-period 3600");
     primary.run("SET key value; WAIT 1 0");
     start_following(&mut cluster, &replica);
+    // Wait well beyond the default ping period of 10 seconds.
     wait::until("a long silence", || {
         let silence = replica.info("master_last_io_seconds_ago").parse::<u32>();
         silence.is_ok_and(|seconds| seconds > 13).then_some(())

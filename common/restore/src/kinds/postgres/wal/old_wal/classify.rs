@@ -25,14 +25,15 @@ pub(super) struct Link {
     /// The preceding segment or, after a timeline switch within the segment, the parent timeline's segment with the
     /// same number.
     pub(super) predecessor: Segment,
-    /// The local segment whose content must equal that of `predecessor`.
+    /// The local segment whose content must equal that of `predecessor`. This is the local copy of the predecessor or,
+    /// after a timeline switch within a segment, the segment itself.
     pub(super) local: Segment,
     /// The number of bytes to compare; `None` for the whole segment.
     pub(super) len: Option<u32>,
     /// Whether a timeline begins in this segment.
     begins_timeline: bool,
-    /// No common content is available, so the first record of `local` must point back to the last record of
-    /// `predecessor`.
+    /// Whether the link is verified by its records, because no common content is available: the first record of `local`
+    /// must point back to the last record of `predecessor`.
     pub(super) is_by_record: bool,
 }
 
@@ -48,6 +49,8 @@ impl Link {
         }
     }
 
+    /// The link from `segment` to its predecessor, following a timeline switch that falls within it. `None` for the
+    /// very first segment.
     fn of(segment: Segment, switches: &[Switch]) -> Option<Self> {
         let begins_here = |switch: &&Switch| switch.begun == segment.timeline() && segment.holds(switch.at);
         let switch = switches.iter().find(begins_here);
@@ -58,10 +61,14 @@ impl Link {
             0 => (segment.number().checked_sub(1)?, None),
             len => (segment.number(), Some(len)),
         };
-        let before = Segment::new(previous_timeline, number, segment.size())?;
+        let predecessor_segment = Segment::new(previous_timeline, number, segment.size())?;
         Some(Self {
-            predecessor: before,
-            local: if len.is_some() { segment } else { before },
+            predecessor: predecessor_segment,
+            local: if len.is_some() {
+                segment
+            } else {
+                predecessor_segment
+            },
             len,
             begins_timeline: switch.is_some(),
             is_by_record: false,
@@ -69,8 +76,8 @@ impl Link {
     }
 }
 
-/// Classifies the segments for which `is_known` is false. `segments` maps each to whether it was waiting to be
-/// archived.
+/// Classifies the segments for which `is_known` is false. A segment is known if it is archived or already proven to
+/// continue the archive. `segments` maps each local segment to whether it was waiting to be archived.
 ///
 /// `has_part` returns whether enough of an incomplete predecessor is available. `is_same` compares the two sides of a
 /// link, and returns `None` if there is nothing to read.
@@ -96,8 +103,9 @@ pub(super) fn classify(
                 match same {
                     Some(true) => &mut classes.continuing,
                     Some(false) => &mut classes.diverged,
-                    // The server removes archived segments, so there is nothing to compare. If this segment was waiting
-                    // to be archived, both belong to one history. The same holds if its timeline's history leads here.
+                    // There is nothing to compare, because the server removes segments once they are archived. The
+                    // segment is still accepted if it was waiting to be archived, since the same server then archived
+                    // its predecessor, or if a timeline history shows that it begins a new timeline there.
                     None if *is_ready || link.begins_timeline => &mut classes.continuing,
                     None => match is_same(Link {
                         local: *segment,
@@ -139,12 +147,12 @@ mod tests {
             .collect();
         let archived = |segment: Segment| (1..=5).contains(&segment.number());
         let ClassifiedSegments {
-            continuing: follow,
+            continuing: continuing_set,
             diverged,
-            disconnected: apart,
+            disconnected: disconnected_set,
             overwritten: _,
         } = classify(&local, &[], archived, |_| false, |_| Ok(Some(same))).unwrap();
-        [follow, diverged, apart].map(|set| set.into_iter().map(Segment::number).collect())
+        [continuing_set, diverged, disconnected_set].map(|set| set.into_iter().map(Segment::number).collect())
     }
 
     #[test]
@@ -177,7 +185,9 @@ mod tests {
     #[test]
     fn new_timeline_continues_from_its_switch_point() {
         let archived = |segment: Segment| segment.timeline() == TimelineId::FIRST && segment.number() <= 5;
-        let follow = |at: u64, first: u64, same| {
+        // Classifies two segments of timeline 2, which begins at `at`. Returns how many continue the archive, and the
+        // link that was compared.
+        let classify_switch = |at: u64, first: u64, same| {
             let switch = Switch {
                 left: TimelineId::FIRST,
                 begun: segment_on(2, 0).timeline(),
@@ -185,7 +195,7 @@ mod tests {
             };
             let local = [(segment_on(2, first), false), (segment_on(2, first + 1), false)].into();
             let mut compared = None;
-            let sorted = classify(
+            let classified = classify(
                 &local,
                 &[switch],
                 archived,
@@ -195,16 +205,16 @@ mod tests {
                     Ok(Some(same))
                 },
             );
-            (sorted.unwrap().continuing.len(), compared)
+            (classified.unwrap().continuing.len(), compared)
         };
         let mib = 1 << 20;
-        let in_5 = Some((segment(5), segment_on(2, 5), Some(7)));
-        assert_eq!(follow(5 * mib + 7, 5, true), (2, in_5));
-        assert_eq!(follow(5 * mib + 7, 5, false), (0, in_5));
+        let compared_in_segment_5 = Some((segment(5), segment_on(2, 5), Some(7)));
+        assert_eq!(classify_switch(5 * mib + 7, 5, true), (2, compared_in_segment_5));
+        assert_eq!(classify_switch(5 * mib + 7, 5, false), (0, compared_in_segment_5));
         // The old timeline ended at a segment boundary, and its last segment no longer exists locally.
-        assert_eq!(follow(6 * mib, 6, true), (2, None));
-        assert_eq!(follow(7 * mib, 7, true), (0, None));
+        assert_eq!(classify_switch(6 * mib, 6, true), (2, None));
+        assert_eq!(classify_switch(7 * mib, 7, true), (0, None));
         // The new timeline's first segment is lost.
-        assert_eq!(follow(5 * mib + 7, 6, true), (0, None));
+        assert_eq!(classify_switch(5 * mib + 7, 6, true), (0, None));
     }
 }

@@ -21,6 +21,7 @@ pub(super) fn is_zero_padded_prefix(short: &File, long: &File) -> io::Result<boo
         if short_buffer.is_empty() || short_buffer.len() != long_buffer.len() {
             return Ok(differs && short_buffer.len() == long_buffer.len());
         }
+        // After the first difference, the rest of `short` must be zeros.
         let common_len = if differs {
             0
         } else {

@@ -11,21 +11,22 @@ use std::{
 };
 
 impl OldWal {
-    /// Discards each local segment that lacks some of its streamed bytes. Returns the replaced cluster's segments that
-    /// have different commits in place of those bytes.
+    /// Forgets each local segment that does not start with all the bytes that were streamed for it, so that the
+    /// streamed copy is used instead. Returns those segments of the replaced cluster that have a commit after the first
+    /// differing byte. Such commits conflict with the stream.
     pub(super) fn drop_outdated(
         &mut self,
         opener: &mut BlobOpener,
         journal: &Journal,
-        known: &AvailableWal,
+        available: &AvailableWal,
     ) -> Result<BTreeSet<Segment>> {
-        let mut diverged = BTreeSet::new();
+        let mut overwritten = BTreeSet::new();
         for (index, dir) in self.dirs.iter_mut().enumerate() {
             let local = dir
                 .segments
                 .keys()
                 .copied()
-                .filter(|segment| !known.has(*segment));
+                .filter(|segment| !available.has(*segment));
             let streamed: Vec<_> = local
                 .filter_map(|segment| journal.streamed_file(&WalFile::Partial(segment).to_string()))
                 .map(|file| file.streamed)
@@ -45,12 +46,13 @@ impl OldWal {
                 let mut survey = WalSurvey::default();
                 survey.begin(segment);
                 io::copy(&mut prefix.file, &mut survey).map_err(read_error(&segment.to_string()))?;
+                // Directory 0 is the replaced cluster's.
                 if index == 0 && survey.last_chained_commit() >= segment.start().checked_add(prefix.len) {
-                    diverged.insert(segment);
+                    overwritten.insert(segment);
                 }
             }
         }
-        Ok(diverged)
+        Ok(overwritten)
     }
 }
 
