@@ -55,7 +55,7 @@ pub struct FollowerContext {
     pub stop: CancellationToken,
     /// The source's kind; `None` for PostgreSQL.
     kind: Option<Name>,
-    followed: Arc<SharedFollower>,
+    shared: Arc<SharedFollower>,
 }
 
 impl FollowerContext {
@@ -66,7 +66,7 @@ impl FollowerContext {
     /// `Conflict` while another agent is writing, unless `options.take_over` is set. Also if the controllers refuse the
     /// writer.
     pub async fn open_writer(&self, options: WriterOptions) -> Result<(StreamWriter, Option<Resume>)> {
-        let shared = &self.followed;
+        let shared = &self.shared;
         let _opening = shared.opening.lock().await;
         if self.stop.is_cancelled() {
             return Err(AgentError::Interrupted("the follower was stopped".into()));
@@ -91,7 +91,7 @@ impl FollowerContext {
     /// # Errors
     /// If the controllers do not answer.
     pub async fn journal_end(&self) -> Result<Option<StreamRange>> {
-        within(READ_TIMEOUT, journal::journal_end(&self.followed.journal)).await
+        within(READ_TIMEOUT, journal::journal_end(&self.shared.journal)).await
     }
 
     /// The current time on the controllers' clock.
@@ -102,19 +102,19 @@ impl FollowerContext {
 
     /// Updates the report, which the controllers receive about once a second.
     pub fn report(&self, change: impl FnOnce(&mut FollowerReport)) {
-        self.followed.status.lock().update(change);
+        self.shared.status.lock().update(change);
     }
 
     /// Logs a gap and saves it, so that reports include it even after a restart. Blocks during the write.
     pub fn report_gap(&self, gap: Gap) {
         tracing::warn!(source = %self.source, from = gap.from, to = gap.to, reason = gap.reason, "the stream has a gap");
-        self.followed.saved.update(|saved| saved.add_gap(gap));
+        self.shared.saved.update(|saved| saved.add_gap(gap));
     }
 
     /// Asks the controllers for a backup that starts after now. Blocks while the request is saved.
     pub fn request_backup(&self) {
         let now = self.now();
-        self.followed.saved.update(|saved| saved.needs_backup_since = now);
+        self.shared.saved.update(|saved| saved.needs_backup_since = now);
     }
 
     /// Makes a value available to this agent's backup jobs through [`State::followers`] until the run ends.
@@ -131,7 +131,7 @@ impl FollowerContext {
         loop {
             tokio::time::sleep(page_interval()).await;
             let result = within(READ_TIMEOUT, self.seal_abandoned_tail(&mut last_sealed)).await;
-            self.followed.end_sealer();
+            self.shared.end_sealer();
             if let Err(error) = result {
                 tracing::debug!(%error, source = %self.source, "cannot seal the tail; will retry");
             }
@@ -140,7 +140,7 @@ impl FollowerContext {
 
     /// Seals the stream tail if it is abandoned. `last_sealed` is the last frame that an earlier call sealed.
     async fn seal_abandoned_tail(&self, last_sealed: &mut Option<StreamRange>) -> Result<()> {
-        let shared = &self.followed;
+        let shared = &self.shared;
         let system_id = shared.saved.get().system_id;
         // Opening a PostgreSQL journal requires the system ID, which is unknown until this agent has streamed from the
         // server.
@@ -172,7 +172,7 @@ impl FollowerContext {
     }
 
     async fn new_writer(&self, options: WriterOptions) -> Result<(StreamWriter, Option<Resume>)> {
-        let (journal, config) = (Arc::clone(&self.followed.journal), Arc::clone(&self.config));
+        let (journal, config) = (Arc::clone(&self.shared.journal), Arc::clone(&self.config));
         StreamWriter::open(journal, options, config, self.kind.clone()).await
     }
 }
@@ -219,7 +219,7 @@ impl SharedFollower {
             dir: self.data_dir.clone(),
             stop,
             kind,
-            followed: Arc::clone(self),
+            shared: Arc::clone(self),
         }
     }
 

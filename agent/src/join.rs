@@ -86,14 +86,18 @@ pub async fn join(request: &Join) -> Result<(Membership, bool)> {
         vault_name,
     };
     let private = durable::PRIVATE_FILE;
-    durable::write(&layout.vault(), &keys.encode(), private)?;
-    durable::write(&layout.signing(), SigningKey::generate()?.pkcs8(), private)?;
+    durable::write(&layout.vault_keys(), &keys.encode(), private)?;
+    durable::write(&layout.signing_key(), SigningKey::generate()?.pkcs8(), private)?;
     durable::write(
-        &layout.sealing(),
+        &layout.sealing_key(),
         SealingKey::generate().to_text().as_bytes(),
         private,
     )?;
-    durable::write(&layout.root(), pem::encode_certificate(&root).as_bytes(), private)?;
+    durable::write(
+        &layout.root_certificate(),
+        pem::encode_certificate(&root).as_bytes(),
+        private,
+    )?;
     tls.save(&layout.tls())?;
     // Written last, because its presence shows that all other files exist.
     let text = serde_json::to_vec_pretty(&membership).map_err(|e| AgentError::Internal(e.to_string()))?;

@@ -167,7 +167,7 @@ pub fn data_client(connection: Connection) -> DataServiceClient<Connection> {
         .max_encoding_message_size(limits::MESSAGE_MAX)
 }
 
-fn concat(ids: &[ChunkId]) -> Bytes {
+fn concat_ids(ids: &[ChunkId]) -> Bytes {
     ids.iter().flat_map(|id| id.0).collect::<Vec<u8>>().into()
 }
 
@@ -180,7 +180,7 @@ impl Remote for GrpcRemote {
         for ids in ids.chunks(limits::IDS_PER_QUERY) {
             let request = QueryRequest {
                 session: Some(self.session.clone()),
-                ids: concat(ids),
+                ids: concat_ids(ids),
             };
             let response =
                 self.retry(async |mut client| Ok(client.query(request.clone()).await?.into_inner()))?;
@@ -200,7 +200,7 @@ impl Remote for GrpcRemote {
         for ids in ids.chunks(limits::IDS_PER_QUERY) {
             let request = FetchRequest {
                 vault: self.vault.as_bytes().to_vec().into(),
-                ids: concat(ids),
+                ids: concat_ids(ids),
                 ..FetchRequest::default()
             };
             let blobs = self.retry(async |mut client| {

@@ -166,16 +166,16 @@ impl Layout<'_> {
     pub fn tls(&self) -> PathBuf {
         self.identity().join("tls.pem")
     }
-    pub fn root(&self) -> PathBuf {
+    pub fn root_certificate(&self) -> PathBuf {
         self.identity().join("root.pem")
     }
-    pub fn vault(&self) -> PathBuf {
+    pub fn vault_keys(&self) -> PathBuf {
         self.identity().join("vault.key")
     }
-    pub fn signing(&self) -> PathBuf {
+    pub fn signing_key(&self) -> PathBuf {
         self.identity().join("signing.key")
     }
-    pub fn sealing(&self) -> PathBuf {
+    pub fn sealing_key(&self) -> PathBuf {
         self.identity().join("sealing.key")
     }
     fn heads(&self) -> PathBuf {
@@ -231,17 +231,21 @@ impl State {
             configured: Vec::new(),
             learned: membership.addresses.clone(),
         };
-        let root = String::from_utf8_lossy(&durable::read(&layout.root(), FILE_MAX)?).into_owned();
+        let root =
+            String::from_utf8_lossy(&durable::read(&layout.root_certificate(), FILE_MAX)?).into_owned();
         let root = pem::certificates(&root)?.into_iter().next().ok_or_else(|| {
-            AgentError::Invalid(format!("{} contains no certificate", layout.root().display()))
+            AgentError::Invalid(format!(
+                "{} contains no certificate",
+                layout.root_certificate().display()
+            ))
         })?;
-        let vault = zeroize::Zeroizing::new(durable::read(&layout.vault(), FILE_MAX)?);
-        let signing = zeroize::Zeroizing::new(durable::read(&layout.signing(), FILE_MAX)?);
-        let sealing = zeroize::Zeroizing::new(durable::read(&layout.sealing(), FILE_MAX)?);
+        let vault = zeroize::Zeroizing::new(durable::read(&layout.vault_keys(), FILE_MAX)?);
+        let signing = zeroize::Zeroizing::new(durable::read(&layout.signing_key(), FILE_MAX)?);
+        let sealing = zeroize::Zeroizing::new(durable::read(&layout.sealing_key(), FILE_MAX)?);
         let sealing = std::str::from_utf8(&sealing)
             .ok()
             .and_then(|text| text.trim().parse().ok())
-            .ok_or_else(|| AgentError::Invalid(format!("{} is damaged", layout.sealing().display())))?;
+            .ok_or_else(|| AgentError::Invalid(format!("{} is damaged", layout.sealing_key().display())))?;
         let addresses = Addresses::new(&membership.addresses)?;
         // Load the newest cluster generation that this agent has seen.
         addresses.generation().load(dir, membership.cluster);

@@ -18,7 +18,7 @@ use tokio::{sync::watch, task::JoinHandle, time::MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 /// The subdirectory of the agent's state that holds one directory per followed source.
-const FOLLOWERS: &str = "followers";
+const FOLLOWERS_DIR: &str = "followers";
 /// How often the reports and metrics are updated.
 const REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// Timeout for the followers to stop and store their remaining records in journal pages.
@@ -30,7 +30,7 @@ pub(crate) struct Supervisor(Arc<Inner>);
 
 struct Inner {
     journals: Journals,
-    settings: watch::Receiver<Arc<Config>>,
+    config: watch::Receiver<Arc<Config>>,
     stop: CancellationToken,
     sources: Mutex<BTreeMap<SourceRef, Entry>>,
     metrics: StreamMetrics,
@@ -40,7 +40,7 @@ struct Inner {
 struct Entry {
     /// The settings with which to follow the source, or `None` once it is no longer followed.
     wanted: watch::Sender<Option<FollowedSource>>,
-    followed: Arc<SharedFollower>,
+    shared: Arc<SharedFollower>,
     task: Option<JoinHandle<()>>,
 }
 
@@ -54,7 +54,7 @@ impl Supervisor {
     ) -> Self {
         let this = Self(Arc::new(Inner {
             journals,
-            settings,
+            config: settings,
             stop,
             sources: Mutex::default(),
             metrics: StreamMetrics::register(metrics),
@@ -91,7 +91,7 @@ impl Supervisor {
     /// The current report of each follower.
     pub fn reports(&self) -> Vec<FollowerReport> {
         let sources = self.0.sources.lock();
-        sources.values().map(|entry| entry.followed.report()).collect()
+        sources.values().map(|entry| entry.shared.report()).collect()
     }
 
     /// A receiver that is notified when the controllers should receive new reports.
@@ -112,7 +112,7 @@ impl Supervisor {
     }
 
     fn dir(&self) -> PathBuf {
-        self.0.journals.state.dir().join(FOLLOWERS)
+        self.0.journals.state.dir().join(FOLLOWERS_DIR)
     }
 
     fn saved_sources(&self) -> Vec<(SourceRef, FollowedSource)> {
@@ -139,7 +139,7 @@ impl Supervisor {
             dir,
             wanted: receiver,
             settings,
-            config: inner.settings.clone(),
+            config: inner.config.clone(),
             shutdown: inner.stop.clone(),
             failures: inner.metrics.failures(&self.label(source)),
         };
@@ -153,7 +153,7 @@ impl Supervisor {
         });
         Entry {
             wanted,
-            followed,
+            shared: followed,
             task: Some(task),
         }
     }
@@ -193,7 +193,7 @@ impl Supervisor {
             let now = inner.journals.state.clock.now();
             let mut reports = Vec::new();
             for (source, entry) in inner.sources.lock().iter() {
-                let report = entry.followed.report();
+                let report = entry.shared.report();
                 inner.metrics.set(&self.label(source), &report, now);
                 reports.push(report);
             }

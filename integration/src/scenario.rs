@@ -26,7 +26,7 @@ pub struct Scenario {
     /// The controller and the agent.
     pub cluster: Cluster,
     root: PathBuf,
-    maker: TreeGenerator,
+    generator: TreeGenerator,
     version: u64,
     expected: BTreeMap<String, Rc<Tree>>,
     current: Rc<Tree>,
@@ -51,7 +51,7 @@ impl Scenario {
         Self {
             cluster,
             root,
-            maker: generator,
+            generator,
             version: 0,
             expected: BTreeMap::new(),
             current,
@@ -67,7 +67,7 @@ impl Scenario {
     /// Edits about 1% of the files. At least one file each is changed, added, removed and renamed.
     pub fn change(&mut self) {
         self.version += 1;
-        edit::edit(&self.maker, &self.root, self.version).expect("edit the source");
+        edit::edit(&self.generator, &self.root, self.version).expect("edit the source");
         self.reread_source();
     }
 

@@ -39,7 +39,7 @@ pub(super) async fn run(
     drill: Option<&str>,
     timeout: Option<Duration>,
 ) -> Result<String> {
-    let (section, target) = resolve(context, name, drill)?;
+    let (section, target) = resolve_target(context, name, drill)?;
     let (mut attempts, mut last_failure) = (0_u64, "there was no response".to_owned());
     let repeat = async {
         loop {
@@ -71,7 +71,7 @@ pub(super) async fn run(
 
 /// Fails if the check could not run. It connects to nothing.
 pub(super) fn preflight(context: &JobContext, name: &str, drill: Option<&str>) -> Result<()> {
-    let (section, target) = resolve(context, name, drill)?;
+    let (section, target) = resolve_target(context, name, drill)?;
     for path in section.password_file.iter().chain(&section.tls_ca_file) {
         std::fs::File::open(path).map_err(AgentError::io("open", path))?;
     }
@@ -85,7 +85,7 @@ pub(super) fn preflight(context: &JobContext, name: &str, drill: Option<&str>) -
 
 /// Looks up the check's section and resolves its target. `drill` is the name of the plan if the check runs in a drill,
 /// whose directory then replaces the placeholder in the address.
-fn resolve<'c>(
+fn resolve_target<'c>(
     context: &'c JobContext,
     name: &str,
     drill: Option<&str>,

@@ -21,9 +21,9 @@ const ARCHIVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The result of examining a standby.
 pub(super) struct Obstacles {
     /// Reasons to refuse the promotion unless it is forced.
-    pub found: Vec<CheckFinding>,
+    pub reasons: Vec<CheckFinding>,
     /// Set if the archive could not be compared with the standby.
-    pub unchecked: Option<CheckFinding>,
+    pub archive_warning: Option<CheckFinding>,
     /// By how many milliseconds the primary's clock was ahead when it last archived WAL; 0 if unknown.
     pub clock_lead: u64,
 }
@@ -76,8 +76,8 @@ impl Obstacles {
             ));
         }
         Ok(Self {
-            found,
-            unchecked,
+            reasons: found,
+            archive_warning: unchecked,
             clock_lead: gap.clock_lead,
         })
     }
@@ -85,7 +85,7 @@ impl Obstacles {
     /// All obstacles in one message; `None` if there are none.
     pub fn describe(&self) -> Option<String> {
         let texts = self
-            .found
+            .reasons
             .iter()
             .map(|found| format!("{}; {}", found.why, found.fix));
         texts.reduce(|all, next| format!("{all}. Also, {next}"))

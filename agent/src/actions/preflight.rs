@@ -46,7 +46,7 @@ const OVERRIDING_OPTIONS: [&str; 6] = ["ssl", "librar", "config", "socket", "-k"
 pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Result<JobResult> {
     let mut preflight = Preflight {
         context,
-        built: BTreeSet::new(),
+        built_standbys: BTreeSet::new(),
         projection: Projection::default(),
         obstacles: Vec::new(),
         warnings: Vec::new(),
@@ -109,7 +109,7 @@ pub(super) async fn run(context: &JobContext, steps: &[StepRequirement]) -> Resu
 struct Preflight<'c> {
     context: &'c JobContext,
     /// The names of the standbys that earlier steps build.
-    built: BTreeSet<String>,
+    built_standbys: BTreeSet<String>,
     projection: Projection,
     /// Why the current step would fail now, although an earlier step could change that.
     obstacles: Vec<String>,
@@ -145,7 +145,7 @@ impl Preflight<'_> {
             Some(Action::BuildStandby(build)) => self.check_standby_build(build, drill, bytes).await,
             Some(Action::Promote(promote)) => {
                 let section = actions::standby(&context.config, &promote.name, drill)?;
-                if self.built.contains(&promote.name) {
+                if self.built_standbys.contains(&promote.name) {
                     return Ok(());
                 }
                 self.warnings = promote::preflight(context, section, promote.force).await?;
@@ -274,11 +274,11 @@ impl Preflight<'_> {
         drill: Option<&str>,
         bytes: u64,
     ) -> Result<()> {
-        self.built.insert(build.name.clone());
+        self.built_standbys.insert(build.name.clone());
         let section = actions::standby(&self.context.config, &build.name, drill)?;
         let (opened, backup) = standby::open(self.context, section, &build.snapshot).await?;
         check_server_programs(&backup).await?;
-        let exists = standby::exists_already(section).await;
+        let exists = standby::is_already_running(section).await;
         if matches!(exists, Ok(true)) {
             return Ok(());
         }

@@ -40,7 +40,7 @@ impl Projection {
     /// Records a target whose content is not predicted.
     pub fn add(&mut self, dir: &Path) {
         self.targets.push(Target {
-            dir: resolve(dir),
+            dir: resolve_symlinks(dir),
             content: None,
         });
     }
@@ -49,20 +49,20 @@ impl Projection {
     pub fn add_files(&mut self, snapshot: &Snapshot, spec: &RestoreSpec) {
         let prefix = spec.options.as_ref().map_or("", |options| &options.strip_prefix);
         self.targets.push(Target {
-            dir: resolve(Path::new(&spec.target)),
+            dir: resolve_symlinks(Path::new(&spec.target)),
             content: (spec.paths.is_empty()).then(|| (snapshot.clone(), Path::new("/").join(prefix))),
         });
     }
 
     /// Whether a path is inside a recorded target.
     pub fn covers(&self, path: &Path) -> bool {
-        let path = resolve(path);
+        let path = resolve_symlinks(path);
         self.targets.iter().any(|target| path.starts_with(&target.dir))
     }
 
     /// Returns how the earlier restores affect `dir`, or `None` if they do not write into it.
     pub async fn overlap(&self, dir: &Path) -> Result<Option<Overlap>> {
-        let (resolved, mut unknown) = (resolve(dir), None);
+        let (resolved, mut unknown) = (resolve_symlinks(dir), None);
         for earlier in &self.targets {
             let (dir, other) = (dir.display(), earlier.dir.display());
             let is_occupied = match (resolved.strip_prefix(&earlier.dir), &earlier.content) {
@@ -147,7 +147,7 @@ async fn has_content(snapshot: &Snapshot, path: &Path) -> Result<bool> {
 }
 
 /// Follows the symbolic links in the part of a path that exists.
-fn resolve(path: &Path) -> PathBuf {
+fn resolve_symlinks(path: &Path) -> PathBuf {
     let resolved = path.ancestors().find_map(|existing| {
         let rest = path.strip_prefix(existing).ok()?;
         Some(existing.canonicalize().ok()?.join(rest).components().collect())

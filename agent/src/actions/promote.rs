@@ -70,7 +70,7 @@ pub(super) async fn preflight(
         Some(reason) if !force => return Err(Fault::new(ErrorKind::Conflict, reason).into()),
         overridden => warnings.extend(overridden),
     }
-    warnings.extend(obstacles.unchecked.map(|finding| finding.why));
+    warnings.extend(obstacles.archive_warning.map(|finding| finding.why));
     if !force {
         // This fails if the connection string is invalid.
         programs.is_unresponsive(&section.primary).await?;
@@ -134,8 +134,8 @@ fn report(section: &StandbyConfig, before: &Replica, after: Replica, obstacles: 
     JobResult {
         state: "succeeded".into(),
         findings: sources::findings("result", vec![summary])
-            .chain(obstacles.found)
-            .chain(obstacles.unchecked)
+            .chain(obstacles.reasons)
+            .chain(obstacles.archive_warning)
             .collect(),
         cluster: Some(ClusterReport {
             dir,

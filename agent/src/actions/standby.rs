@@ -37,7 +37,7 @@ pub(super) async fn build(
         state: "succeeded".into(),
         ..JobResult::default()
     };
-    let summary = if exists_already(section).await? {
+    let summary = if is_already_running(section).await? {
         format!("the standby in {dir} was already running and streams from its primary")
     } else {
         let (opened, backup) = open(context, section, &action.snapshot).await?;
@@ -63,7 +63,7 @@ pub(super) async fn build(
 
 /// Whether the standby is already running. Fails if its directory holds any other PostgreSQL cluster, which may be a
 /// promoted standby with newer data.
-pub(super) async fn exists_already(section: &StandbyConfig) -> Result<bool> {
+pub(super) async fn is_already_running(section: &StandbyConfig) -> Result<bool> {
     if !is_built(section) {
         return Ok(false);
     }

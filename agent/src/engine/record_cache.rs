@@ -63,7 +63,7 @@ pub struct RecordCache {
     /// `None` if the file could not be opened.
     file: Option<File>,
     keep: Keep,
-    max: u64,
+    max_len: u64,
     state: Mutex<State>,
 }
 
@@ -88,7 +88,7 @@ impl RecordCache {
             path: path.to_owned(),
             file,
             keep,
-            max,
+            max_len: max,
             state: Mutex::new(state),
         }
     }
@@ -131,7 +131,7 @@ impl RecordCache {
             return;
         }
         let is_full =
-            state.end + (RECORD_HEADER_LEN + len) as u64 > self.max || state.index.len() >= RECORDS_MAX;
+            state.end + (RECORD_HEADER_LEN + len) as u64 > self.max_len || state.index.len() >= RECORDS_MAX;
         if is_full || state.is_closed || len > RECORD_MAX as usize {
             return;
         }
@@ -195,8 +195,8 @@ impl RecordCache {
                 return None;
             }
             Keep::Used => 0,
-            Keep::Newest if state.end + WRITE_BUFFER as u64 <= self.max => return None,
-            Keep::Newest => (self.max / 2).saturating_sub(used_bytes),
+            Keep::Newest if state.end + WRITE_BUFFER as u64 <= self.max_len => return None,
+            Keep::Newest => (self.max_len / 2).saturating_sub(used_bytes),
         };
         locations.sort_unstable_by_key(|location| std::cmp::Reverse(location.offset));
         locations.retain(|location| {

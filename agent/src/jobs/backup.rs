@@ -53,9 +53,9 @@ pub struct BackupOutcome {
 /// # Errors
 /// If `agent.toml` does not allow the backup, the controllers refuse it, the lease is lost or the job is cancelled.
 pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result<BackupOutcome> {
-    let labels = Labels {
+    let labels = SnapshotLabels {
         kind: work.recorded_kind(),
-        selection: measures::selection(&work),
+        selection_hash: measures::selection(&work),
     };
     let implementation = sources::open(work)?;
     let outage = Outage::default();
@@ -116,7 +116,7 @@ pub async fn run(context: &JobContext, source: &SourceRef, work: Work) -> Result
 async fn run_capture(
     context: &JobContext,
     source: &SourceRef,
-    labels: Labels,
+    labels: SnapshotLabels,
     implementation: &dyn SourceKind,
     outage: &Outage,
 ) -> Result<BackupOutcome> {
@@ -130,7 +130,7 @@ async fn run_capture(
 async fn run_session(
     context: &JobContext,
     source: &SourceRef,
-    labels: Labels,
+    labels: SnapshotLabels,
     capture: &mut dyn Capture,
     outage: &Outage,
 ) -> Result<BackupOutcome> {
@@ -214,11 +214,11 @@ async fn open_session(
 }
 
 /// Facts about the source's settings that are recorded with the snapshot.
-struct Labels {
+struct SnapshotLabels {
     /// The source kind to record in the root object.
     kind: Option<Name>,
     /// The hash of the settings that select the source's data, from [`measures::selection`].
-    selection: u64,
+    selection_hash: u64,
 }
 
 /// One backup in an open session.
@@ -227,7 +227,7 @@ struct BackupRun<'a> {
     source: &'a SourceRef,
     connections: Vec<Connection>,
     session: OpenSessionResponse,
-    labels: Labels,
+    labels: SnapshotLabels,
 }
 
 impl BackupRun<'_> {
@@ -392,7 +392,7 @@ impl BackupRun<'_> {
             partial,
             wal: outcome.wal.clone(),
             position,
-            measures: Some(measures::to_wire(&outcome.measures, self.labels.selection)),
+            measures: Some(measures::to_wire(&outcome.measures, self.labels.selection_hash)),
         };
         let mut backoff = Backoff::within(limits::INTERRUPTION_MAX).at_most(RETRY_PAUSE_MAX);
         let response = loop {

@@ -60,9 +60,9 @@ pub(crate) struct WriterStatus {
 
 /// The start time and the latest message of a series of failures that are being retried.
 #[derive(Default)]
-pub(super) struct Retrying(Mutex<Option<(Instant, String)>>);
+pub(super) struct FailureTracker(Mutex<Option<(Instant, String)>>);
 
-impl Retrying {
+impl FailureTracker {
     /// Records a failure. Returns true for the first one of a series.
     pub fn failed(&self, text: String) -> bool {
         let mut failure = self.0.lock();
@@ -99,8 +99,8 @@ pub(super) struct Shared {
     pub wake_sealer: Notify,
     /// Notified when frames were acknowledged or memory was freed.
     pub progress: Notify,
-    pub sending: Retrying,
-    pub sealing: Retrying,
+    pub sending: FailureTracker,
+    pub sealing: FailureTracker,
     /// Cancelled when the writer has failed or was closed.
     pub ended: CancellationToken,
     failure: Mutex<Option<Fault>>,
@@ -127,8 +127,8 @@ impl Shared {
             wake_sender: Notify::new(),
             wake_sealer: Notify::new(),
             progress: Notify::new(),
-            sending: Retrying::default(),
-            sealing: Retrying::default(),
+            sending: FailureTracker::default(),
+            sealing: FailureTracker::default(),
             ended: CancellationToken::new(),
             failure: Mutex::default(),
         }

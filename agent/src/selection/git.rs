@@ -42,7 +42,7 @@ impl GitRules {
     /// Whether a path is backed up.
     pub(crate) fn includes(&self, path: &[u8]) -> bool {
         if self.is_alternate {
-            return match split(path) {
+            return match split_first_component(path) {
                 (dir, None) => is_object_dir(dir),
                 (dir, Some(name)) => is_object_file(dir, name) && has_object_name(dir, name),
             };
@@ -71,7 +71,7 @@ impl GitRules {
 fn is_disposable(path: &[u8]) -> bool {
     let name = path.rsplit(|byte| *byte == b'/').next().unwrap_or(path);
     let begins = |prefixes: &[&[u8]]| prefixes.iter().any(|prefix| name.starts_with(prefix));
-    match split(path) {
+    match split_first_component(path) {
         (_, None) => name.ends_with(b".lock") || begins(&[b"tmp_", b"gc.pid", b"packed-refs.new"]),
         (dir, _) if name.ends_with(b".lock") => LOCKED_DIRS.contains(&dir),
         (b"objects", _) => begins(&[
@@ -87,7 +87,7 @@ fn is_disposable(path: &[u8]) -> bool {
 }
 
 /// Splits a path into its first component and the rest.
-fn split(path: &[u8]) -> (&[u8], Option<&[u8]>) {
+fn split_first_component(path: &[u8]) -> (&[u8], Option<&[u8]>) {
     match path.iter().position(|byte| *byte == b'/') {
         Some(at) => (&path[..at], Some(&path[at + 1..])),
         None => (path, None),

@@ -61,8 +61,8 @@ impl<'h> Hooks<'h> {
     /// Runs the pre-hook. The caller must call [`Self::run_post`], even after an error.
     pub async fn run_pre(&self, cancel: &Arc<AtomicBool>) -> Result<()> {
         // The result is a placeholder, because the post-hook is only checked here.
-        if let Some(post) = self.post("", None) {
-            let marker = self.marker();
+        if let Some(post) = self.post_hook("", None) {
+            let marker = self.marker_path();
             blocking(move || {
                 // Do not run the pre-hook unless the post-hook that undoes it can be started.
                 post.check()?;
@@ -77,7 +77,7 @@ impl<'h> Hooks<'h> {
             })
             .await?;
         }
-        run(self.pre(), Arc::clone(cancel), Arc::default()).await
+        run(self.pre_hook(), Arc::clone(cancel), Arc::default()).await
     }
 
     /// Waits until the backup must stop so that the post-hook can run. Returns the error for the exceeded limit, or
@@ -124,14 +124,14 @@ impl<'h> Hooks<'h> {
         for _ in 0..POST_ATTEMPTS {
             let was_killed = Arc::<AtomicBool>::default();
             outcome = run(
-                self.post(result, snapshot),
+                self.post_hook(result, snapshot),
                 Arc::default(),
                 Arc::clone(&was_killed),
             )
             .await;
             let is_stopping = !was_cancelled && cancel.load(Ordering::Relaxed);
             if outcome.is_ok() || !(is_stopping || was_killed.load(Ordering::Relaxed)) {
-                let _ = tokio::fs::remove_file(self.marker()).await;
+                let _ = tokio::fs::remove_file(self.marker_path()).await;
                 break;
             }
         }
@@ -140,11 +140,11 @@ impl<'h> Hooks<'h> {
 
     /// Returns a finding for each hook that cannot be started.
     pub fn check(&self) -> impl Iterator<Item = CheckFinding> + use<> {
-        let both = [self.pre(), self.post("", None)];
+        let both = [self.pre_hook(), self.post_hook("", None)];
         both.into_iter().flatten().filter_map(|hook| finding(&hook))
     }
 
-    fn pre(&self) -> Option<Invocation> {
+    fn pre_hook(&self) -> Option<Invocation> {
         let (name, line) = (self.state.local_name(self.source), self.config.pre.as_ref()?);
         let variables = [("HOLDFAST_SOURCE", self.source.to_string())];
         Some(
@@ -153,7 +153,7 @@ impl<'h> Hooks<'h> {
         )
     }
 
-    fn post(&self, result: &str, snapshot: Option<SnapshotId>) -> Option<Invocation> {
+    fn post_hook(&self, result: &str, snapshot: Option<SnapshotId>) -> Option<Invocation> {
         let (name, line) = (self.state.local_name(self.source), self.config.post.as_ref()?);
         let variables = [
             ("HOLDFAST_SOURCE", self.source.to_string()),
@@ -169,7 +169,7 @@ impl<'h> Hooks<'h> {
         )
     }
 
-    fn marker(&self) -> PathBuf {
+    fn marker_path(&self) -> PathBuf {
         let name = format!("{}{MARKER_SUFFIX}", self.state.local_name(self.source));
         self.state.dir().join(STATE_SUBDIR).join(name)
     }

@@ -18,8 +18,8 @@ const FILE_MAX: usize = 64;
 pub(super) struct JournalHead {
     source: SourceRef,
     file: PathBuf,
-    seen: AtomicU64,
-    written: AtomicU64,
+    highest_seen: AtomicU64,
+    last_saved: AtomicU64,
 }
 
 impl JournalHead {
@@ -29,15 +29,15 @@ impl JournalHead {
         Self {
             source,
             file,
-            seen: AtomicU64::new(seen),
-            written: AtomicU64::new(seen),
+            highest_seen: AtomicU64::new(seen),
+            last_saved: AtomicU64::new(seen),
         }
     }
 
     /// Records the position of a newly opened journal. Logs an alarm and returns `false` if it is older than the last
     /// one seen.
     pub async fn record_open(&self, next_page: u64) -> bool {
-        let seen = self.seen.fetch_max(next_page, Ordering::Relaxed);
+        let seen = self.highest_seen.fetch_max(next_page, Ordering::Relaxed);
         if next_page < seen {
             tracing::error!(
                 seen,
@@ -54,19 +54,24 @@ impl JournalHead {
 
     /// Records that a page was appended.
     pub async fn record_append(&self, next_page: u64) {
-        self.seen.fetch_max(next_page, Ordering::Relaxed);
+        self.highest_seen.fetch_max(next_page, Ordering::Relaxed);
         self.write(next_page, PAGES_PER_SAVE).await;
     }
 
     /// Saves `next_page` if it is at least `min_advance` ahead of the saved number.
     async fn write(&self, next_page: u64, min_advance: u64) {
-        if next_page < self.written.load(Ordering::Relaxed).saturating_add(min_advance) {
+        if next_page
+            < self
+                .last_saved
+                .load(Ordering::Relaxed)
+                .saturating_add(min_advance)
+        {
             return;
         }
         let file = self.file.clone();
         let write = move || durable::write(&file, next_page.to_string().as_bytes(), durable::PRIVATE_FILE);
         match tokio::task::spawn_blocking(write).await {
-            Ok(Ok(())) => self.written.store(next_page, Ordering::Relaxed),
+            Ok(Ok(())) => self.last_saved.store(next_page, Ordering::Relaxed),
             Ok(Err(error)) => tracing::warn!(%error, "cannot save the journal position"),
             Err(error) => tracing::warn!(%error, "cannot save the journal position"),
         }

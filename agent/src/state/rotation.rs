@@ -42,7 +42,7 @@ impl State {
         }
         // Save the keys before using them, so that after a restart the agent can read the WAL that it spooled.
         durable::write(
-            &Layout(&self.dir).vault(),
+            &Layout(&self.dir).vault_keys(),
             &granted.encode(),
             durable::PRIVATE_FILE,
         )?;

@@ -27,7 +27,7 @@ fn narrow_host() -> Host {
 }
 
 /// Replaces the entry `name` with nothing, a symlink, a directory or a file, depending on `kind`.
-fn put(dir: &Path, name: u16, kind: u8) {
+fn replace_entry(dir: &Path, name: u16, kind: u8) {
     let path = dir.join(format!("n{name}"));
     if path.is_dir() && !path.is_symlink() {
         fs::remove_dir_all(&path).unwrap();
@@ -40,7 +40,7 @@ fn put(dir: &Path, name: u16, kind: u8) {
         2 => {
             fs::create_dir(&path).unwrap();
             // The quotient determines the number of entries in the directory.
-            (0..kind / 6).for_each(|n| put(&path, n.into(), n));
+            (0..kind / 6).for_each(|n| replace_entry(&path, n.into(), n));
         }
         3 => fs::write(&path, vec![kind; 200_000]).unwrap(),
         _ => fs::write(&path, [kind; 9]).unwrap(),
@@ -62,7 +62,7 @@ proptest! {
         let (mut unsplit, mut split) = (Host::new(), Host::new());
         split.width = Width { section, names_held };
         for run in runs {
-            run.into_iter().for_each(|(name, kind)| put(dir.path(), name, kind));
+            run.into_iter().for_each(|(name, kind)| replace_entry(dir.path(), name, kind));
             let (expected, expected_stats) = unsplit.back_up(&spec(dir.path()));
             let (found, stats) = split.back_up(&spec(dir.path()));
             prop_assert_eq!(&found.trees, &expected.trees);

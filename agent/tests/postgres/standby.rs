@@ -41,7 +41,7 @@ fn promote(standby: &Server) {
 }
 
 /// Creates a server from the backup. With `in_recovery`, the server starts in archive recovery.
-fn restored(backups: &Backups, outcome: &Outcome, in_recovery: bool) -> Server {
+fn restore_to_new_server(backups: &Backups, outcome: &Outcome, in_recovery: bool) -> Server {
     Server::from_data(|data: &Path| {
         backups.restore(outcome, data);
         let settings = if in_recovery {
@@ -80,7 +80,7 @@ fn a_standby_backup_under_write_load_restores_completely() {
     assert!(String::from_utf8_lossy(label).contains("BACKUP FROM: standby"));
 
     for in_recovery in [false, true] {
-        let mut server = restored(&backups, &outcome, in_recovery);
+        let mut server = restore_to_new_server(&backups, &outcome, in_recovery);
         server.start();
         wait_until("the server accepts writes", || {
             server.query("SELECT pg_is_in_recovery()") == "f"

@@ -80,7 +80,7 @@ pub async fn select(cluster: &Cluster, request: &mut RestoreRequest) -> Result<C
     if request.agent.is_some() {
         agent::refuse_local_only_options(request)?;
         if !is_full_restore {
-            agent::refuse_cluster_options(request)?;
+            agent::refuse_postgres_options(request)?;
         }
     }
     choose(

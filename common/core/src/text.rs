@@ -51,7 +51,7 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
         Some(zero) => Err(TextError::Zeros {
             line: line_at(&text.as_bytes()[..zero]),
         }),
-        None => Ok(without_marks(text)),
+        None => Ok(without_byte_order_marks(text)),
     }
 }
 
@@ -73,7 +73,7 @@ fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, TextError> {
     }
 }
 
-fn without_marks(text: Cow<'_, str>) -> Cow<'_, str> {
+fn without_byte_order_marks(text: Cow<'_, str>) -> Cow<'_, str> {
     const MARK: char = '\u{feff}';
     match text {
         Cow::Borrowed(text) if !text.contains(MARK) => Cow::Borrowed(text),

@@ -112,7 +112,7 @@ struct Shared {
     timing: Mutex<Timing>,
     cluster: ClusterId,
     authorizer: Arc<dyn Authorizer>,
-    certificate: Arc<Certificate>,
+    certificate: Arc<CurrentCertificate>,
     next_id: AtomicU64,
     /// Pending handshakes by connection ID. Neither this lock nor that of `connections` is held across an await.
     handshakes: Mutex<BTreeMap<u64, CancellationToken>>,
@@ -286,7 +286,9 @@ impl Acceptor {
         is_traced: bool,
     ) -> Result<Self> {
         let cluster = own.identity().cluster;
-        let certificate = Arc::new(Certificate(RwLock::new(controller_certified_key(own, cluster)?)));
+        let certificate = Arc::new(CurrentCertificate(RwLock::new(controller_certified_key(
+            own, cluster,
+        )?)));
         let mut config = ServerConfig::builder_with_details(provider(), time())
             .with_protocol_versions(&[&rustls::version::TLS13])
             .map_err(NetError::internal("prepare TLS 1.3"))?
@@ -376,9 +378,9 @@ impl Acceptor {
 }
 
 /// The certificate that the server currently presents.
-struct Certificate(RwLock<Arc<CertifiedKey>>);
+struct CurrentCertificate(RwLock<Arc<CertifiedKey>>);
 
-impl Certificate {
+impl CurrentCertificate {
     fn replace(&self, identity: &TlsIdentity, cluster: ClusterId) -> Result<()> {
         let certified = controller_certified_key(identity, cluster)?;
         *self.0.write() = certified;
@@ -386,13 +388,13 @@ impl Certificate {
     }
 }
 
-impl fmt::Debug for Certificate {
+impl fmt::Debug for CurrentCertificate {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("Certificate")
     }
 }
 
-impl ResolvesServerCert for Certificate {
+impl ResolvesServerCert for CurrentCertificate {
     fn resolve(&self, _hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         Some(Arc::clone(&self.0.read()))
     }

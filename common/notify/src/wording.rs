@@ -88,18 +88,21 @@ fn is_invisible_format(char: char) -> bool {
 
 /// Reduces untrusted text to one line, without control or invisible characters.
 pub(crate) fn sanitize_line(text: &str) -> String {
-    plain(text).split_whitespace().collect::<Vec<_>>().join(" ")
+    strip_control_chars(text)
+        .split_whitespace()
+        .collect::<Vec<_>>()
+        .join(" ")
 }
 
 /// Removes control and invisible characters from untrusted text, but keeps its lines and columns.
 fn sanitize_lines(text: &str) -> String {
-    let clean = |line| plain(line).trim_end().to_owned();
+    let clean = |line| strip_control_chars(line).trim_end().to_owned();
     let text: Vec<String> = text.lines().map(clean).collect();
     text.join("\n").trim_matches('\n').to_owned()
 }
 
 /// Removes invisible characters, and replaces control characters with spaces.
-fn plain(text: &str) -> String {
+fn strip_control_chars(text: &str) -> String {
     let visible = text.chars().filter(|char| !is_invisible_format(*char));
     visible
         .map(|char| if char.is_control() { ' ' } else { char })

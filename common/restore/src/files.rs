@@ -138,7 +138,7 @@ impl RestoreOptions {
         }
     }
 
-    fn is_cluster(&self) -> bool {
+    fn is_database_cluster(&self) -> bool {
         matches!(self.layout, Layout::Tree { .. })
     }
 }
@@ -236,7 +236,7 @@ pub(crate) fn run(
             options,
         )
     };
-    let location = target.location(target_fd.as_ref(), !options.is_cluster())?;
+    let location = target.location(target_fd.as_ref(), !options.is_database_cluster())?;
     let mut space = survey::disk_space_of(location.nearest.as_fd(), location.path);
     space.written = totals.1;
     // If the target is empty and everything fits, the survey can be skipped. Each file may waste up to one block.
@@ -246,16 +246,17 @@ pub(crate) fn run(
     let free_inodes = survey::free_inodes(location.nearest.as_fd()).unwrap_or(u64::MAX);
     let can_skip_survey =
         is_empty && totals.1.saturating_add(padding) <= space.free && totals.0 <= free_inodes;
-    let mut surveyed = if options.dry_run || !(can_skip_survey || options.is_cluster()) {
+    let mut surveyed = if options.dry_run || !(can_skip_survey || options.is_database_cluster()) {
         let owner_map = owner_map(opener);
         survey::survey(opener, &selected_trees, &location, &owner_map, options)?
     } else {
         Survey::default()
     };
     // Nothing is deleted if the survey found problems.
-    let mut will_delete = options.delete && (options.is_cluster() || surveyed.report.problems.count == 0);
+    let mut will_delete =
+        options.delete && (options.is_database_cluster() || surveyed.report.problems.count == 0);
 
-    if !options.is_cluster() {
+    if !options.is_database_cluster() {
         let mut plan = std::mem::take(&mut surveyed.plan);
         if can_skip_survey {
             let new_paths = Paths {
@@ -378,7 +379,7 @@ fn execute_plan(
     will_delete: bool,
     options: &RestoreOptions,
 ) -> Result<bool> {
-    if will_delete && target.is_cluster {
+    if will_delete && target.is_database_cluster {
         delete::remove(opener, selected_trees, target, options)?;
     }
     let mut ancestors = Ancestors::new(&snapshot.root().sealed.trees, &options.layout);
@@ -393,7 +394,7 @@ fn execute_plan(
     target.links.finish(target);
     ancestors.finish(target);
     let outcome = written.and_then(|()| target.sync());
-    if target.is_cluster {
+    if target.is_database_cluster {
         return outcome.map(|()| will_delete);
     }
     let succeeded = outcome.is_ok() && target.problems.is_empty();
@@ -426,7 +427,7 @@ fn check_delete(
             "the roots of this snapshot overlap, so the files to delete cannot be determined safely",
         ));
     }
-    if snapshot.root().clear.partial && !options.is_cluster() {
+    if snapshot.root().clear.partial && !options.is_database_cluster() {
         return Err(RestoreError::Invalid(
             "this snapshot is partial: files that the backup could not read would be deleted; choose a complete \
              snapshot, or omit --delete",

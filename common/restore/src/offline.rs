@@ -86,11 +86,11 @@ pub struct OfflineRepository {
     /// Why a vault's key objects were refused.
     key_failures: HashMap<VaultId, Cause>,
     /// Roots that are listed but have not been read, with their lengths.
-    unread: BTreeMap<(VaultId, SnapshotId), u64>,
+    unread_roots: BTreeMap<(VaultId, SnapshotId), u64>,
     /// What the store should contain, according to the newest catalog backup.
     inventory: Option<Inventory>,
     /// The hashes of all authenticated root objects.
-    hashes: HashMap<SnapshotId, [u8; 32]>,
+    root_hashes: HashMap<SnapshotId, [u8; 32]>,
     /// The roots of snapshots.
     roots: BTreeMap<SnapshotId, Root>,
     /// The roots of journal pages.
@@ -145,8 +145,8 @@ impl OfflineRepository {
             vaults: BTreeMap::new(),
             key_failures: HashMap::new(),
             inventory: None,
-            unread: BTreeMap::new(),
-            hashes: HashMap::new(),
+            unread_roots: BTreeMap::new(),
+            root_hashes: HashMap::new(),
             roots: BTreeMap::new(),
             pages: BTreeMap::new(),
             tail: None,
@@ -185,10 +185,10 @@ impl OfflineRepository {
             .collect();
         for listed in all {
             if let Some(ObjectKind::Root(vault, id)) = listed.name.kind()
-                && !self.hashes.contains_key(&id)
+                && !self.root_hashes.contains_key(&id)
                 && !refused.contains(listed.name.as_str())
             {
-                self.unread.insert((vault, id), listed.len);
+                self.unread_roots.insert((vault, id), listed.len);
             }
         }
         Ok(())
@@ -197,7 +197,7 @@ impl OfflineRepository {
     async fn read_roots(&mut self, is_wanted: impl Fn(VaultId, SnapshotId) -> bool) -> Result<()> {
         let mut wanted = Vec::new();
         for ((vault, id), len) in self
-            .unread
+            .unread_roots
             .extract_if(.., |(vault, id), _| is_wanted(*vault, *id))
         {
             let name = ObjectName::root(&vault, &id);
@@ -235,7 +235,7 @@ impl OfflineRepository {
         let read = self.roots.values().chain(self.pages.values());
         let read = read.map(|root| (root.clear.vault, root.clear.snapshot));
         let of_vault = read
-            .chain(self.unread.keys().copied())
+            .chain(self.unread_roots.keys().copied())
             .filter(|root| root.0 == vault);
         of_vault.fold((0, 0), |(rank, all), root| {
             (rank + usize::from(root.1 <= id), all + 1)
@@ -416,7 +416,7 @@ impl OfflineRepository {
         if root.clear.snapshot != snapshot {
             return Err(RestoreError::Invalid("it is the root of another snapshot"));
         }
-        self.hashes.insert(snapshot, Root::hash(bytes));
+        self.root_hashes.insert(snapshot, Root::hash(bytes));
         if root.clear.is_journal {
             self.pages.insert(snapshot, root);
         } else {

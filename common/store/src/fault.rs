@@ -54,7 +54,7 @@ struct FaultSchedule {
     /// The planned faults, as (step, number of the occurrence of that step, fault).
     scheduled: Vec<(Step, u64, Fault)>,
     /// If random faults are enabled: the generator's state, and the `one_in` of their probability.
-    seeded: Option<(u64, u64)>,
+    random: Option<(u64, u64)>,
     step_counts: HashMap<Step, u64>,
     injected: u64,
 }
@@ -79,14 +79,14 @@ impl Faults {
 
     /// Injects a fault at about one in `one_in` steps, chosen pseudo-randomly from `seed`.
     pub fn at_random(&self, seed: u64, one_in: u64) {
-        self.0.lock().seeded = Some((seed, one_in.max(1)));
+        self.0.lock().random = Some((seed, one_in.max(1)));
     }
 
     /// Cancels all scheduled and random faults.
     pub fn clear(&self) {
         let mut schedule = self.0.lock();
         schedule.scheduled.clear();
-        schedule.seeded = None;
+        schedule.random = None;
     }
 
     /// Returns how many steps of this kind have run.
@@ -113,7 +113,7 @@ impl Faults {
             .find(|c| c.0 == step && c.1 == n)
             .map(|c| c.2);
         let fault = chosen.or_else(|| {
-            let (state, one_in) = schedule.seeded.as_mut()?;
+            let (state, one_in) = schedule.random.as_mut()?;
             // One step of a linear congruential generator, whose high bits are the most random.
             *state = state
                 .wrapping_mul(6_364_136_223_846_793_005)

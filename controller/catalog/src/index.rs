@@ -49,7 +49,7 @@ pub struct ChunkIndex {
     change_lock: Mutex<()>,
     damaged: DamagedPacks,
     /// Held while packs are condemned or spared in both the catalog and the index.
-    verdicts: Arc<tokio::sync::Mutex<()>>,
+    condemnation_lock: Arc<tokio::sync::Mutex<()>>,
 }
 
 /// Maximum number of keys that a sweep rewrites each time it takes the change lock.
@@ -69,7 +69,7 @@ impl ChunkIndex {
             live: RwLock::new(live),
             change_lock: Mutex::new(()),
             damaged: DamagedPacks::default(),
-            verdicts: Arc::default(),
+            condemnation_lock: Arc::default(),
         })
     }
 

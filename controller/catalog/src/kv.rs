@@ -151,7 +151,7 @@ pub struct Txn<'a, R: Read> {
     base: &'a R,
     changes: Changes,
     // The changes of the command being applied. They are discarded if it is refused.
-    savepoint: Option<Changes>,
+    command_changes: Option<Changes>,
 }
 
 impl<'a, R: Read> Txn<'a, R> {
@@ -160,7 +160,7 @@ impl<'a, R: Read> Txn<'a, R> {
         Self {
             base,
             changes: BTreeMap::new(),
-            savepoint: None,
+            command_changes: None,
         }
     }
 
@@ -177,7 +177,7 @@ impl<'a, R: Read> Txn<'a, R> {
     }
 
     fn put_raw(&mut self, key: Vec<u8>, value: Option<Vec<u8>>) {
-        self.savepoint
+        self.command_changes
             .as_mut()
             .unwrap_or(&mut self.changes)
             .insert(key, value);
@@ -185,25 +185,25 @@ impl<'a, R: Read> Txn<'a, R> {
 
     /// Starts a command, whose changes [`Self::roll_back`] can discard.
     pub fn begin_command(&mut self) {
-        self.savepoint = Some(BTreeMap::new());
+        self.command_changes = Some(BTreeMap::new());
     }
 
     /// Keeps the changes of the current command.
     pub fn keep(&mut self) {
-        if let Some(inner) = self.savepoint.take() {
+        if let Some(inner) = self.command_changes.take() {
             self.changes.extend(inner);
         }
     }
 
     /// Discards the changes of the current command.
     pub fn roll_back(&mut self) {
-        self.savepoint = None;
+        self.command_changes = None;
     }
 
     /// Returns the changes and the catalog hash after them. `hash` is the hash before them.
     pub fn finish(self, mut hash: CatalogHash) -> Result<(Changes, CatalogHash)> {
         let mut changes = self.changes;
-        if let Some(inner) = self.savepoint {
+        if let Some(inner) = self.command_changes {
             changes.extend(inner);
         }
         for (key, value) in &changes {
@@ -219,7 +219,7 @@ impl<'a, R: Read> Txn<'a, R> {
 
     /// Returns the buffered change of `key`, if any. `Some(None)` means that the key was deleted.
     fn changed(&self, key: &[u8]) -> Option<&Option<Vec<u8>>> {
-        self.savepoint
+        self.command_changes
             .as_ref()
             .and_then(|inner| inner.get(key))
             .or_else(|| self.changes.get(key))
@@ -245,7 +245,7 @@ impl<R: Read> Read for Txn<'_, R> {
             std::ops::Bound::Unbounded,
         );
         let mut overlay: BTreeMap<&Vec<u8>, &Option<Vec<u8>>> = BTreeMap::new();
-        for map in std::iter::once(&self.changes).chain(self.savepoint.as_ref()) {
+        for map in std::iter::once(&self.changes).chain(self.command_changes.as_ref()) {
             overlay.extend(
                 map.range(range.clone())
                     .take_while(|(key, _)| key.starts_with(prefix)),

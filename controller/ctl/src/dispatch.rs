@@ -71,7 +71,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             ..
         }) => {
             let after: Selector = after.parse()?;
-            let (cluster, before) = locate(config_dir, &before).await?;
+            let (cluster, before) = connect_and_resolve(config_dir, &before).await?;
             let after = after.resolve(&cluster).await?;
             let text = text.then_some(compare::TextOptions { show_secrets });
             compare::run(&cluster, &before, &after, text, output.output).await
@@ -122,7 +122,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         }
         Command::Restore(args) if args.group => restore::group::run(&connect(config_dir).await?, args).await,
         Command::Restore(mut args) => {
-            let (cluster, address) = locate(config_dir, &args.source).await?;
+            let (cluster, address) = connect_and_resolve(config_dir, &args.source).await?;
             if logs::is_log_source(&cluster, &address.source).await {
                 return logs::restore(&cluster, &address, &args).await;
             }
@@ -134,13 +134,13 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             recursive,
             output,
         } => {
-            let (cluster, address) = locate(config_dir, &source).await?;
+            let (cluster, address) = connect_and_resolve(config_dir, &source).await?;
             browse::ls(&cluster, &address, path.as_deref(), recursive, output.output).await
         }
         Command::Logs(args) => logs::run(&connect(config_dir).await?, &args).await,
         Command::Find(args) => find::run(&connect(config_dir).await?, &args).await,
         Command::Cat { source, path } => {
-            let (cluster, address) = locate(config_dir, &source).await?;
+            let (cluster, address) = connect_and_resolve(config_dir, &source).await?;
             browse::cat(&cluster, &address, &path).await
         }
         Command::Verify {
@@ -151,7 +151,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             output,
             read_data: _,
         } => {
-            let (cluster, address) = locate(config_dir, &source).await?;
+            let (cluster, address) = connect_and_resolve(config_dir, &source).await?;
             verify::test_restore::run(&cluster, &address, agent.as_ref(), wait, output.output).await
         }
         Command::Verify {
@@ -240,7 +240,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
 }
 
 /// Connects and resolves a snapshot argument. Syntax errors are reported without connecting.
-async fn locate(config_dir: Option<PathBuf>, text: &str) -> Result<(Cluster, Address)> {
+async fn connect_and_resolve(config_dir: Option<PathBuf>, text: &str) -> Result<(Cluster, Address)> {
     let selector: Selector = text.parse()?;
     let cluster = connect(config_dir).await?;
     let address = selector.resolve(&cluster).await?;

@@ -391,7 +391,7 @@ impl SourceDocument {
                 return reject(format!("root {root:?} contains `.` or `..`"));
             }
         }
-        if let Some((root, outer)) = overlap(roots) {
+        if let Some((root, outer)) = find_nested_root(roots) {
             return reject(format!(
                 "root {root:?} is inside root {outer:?}, which already includes it; remove it, and if another \
                  file system is mounted there, define a separate source or set `cross_mounts: true`"
@@ -408,7 +408,7 @@ impl SourceDocument {
 }
 
 /// Finds a root that is inside another root or equal to it. Returns `(inner, outer)`.
-fn overlap(roots: &[String]) -> Option<(&str, &str)> {
+fn find_nested_root(roots: &[String]) -> Option<(&str, &str)> {
     // Compare by components, since `/srv//a` equals `/srv/a`. After sorting, a root's first descendant follows it
     // directly.
     let mut sorted: Vec<(Vec<&str>, &str)> = roots

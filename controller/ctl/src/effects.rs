@@ -84,7 +84,7 @@ impl<'a> Coverage<'a> {
 /// Describes the protection that is lost when a source's settings change from `old` to `new`.
 pub(crate) fn of_source(old: Coverage<'_>, new: Coverage<'_>) -> Vec<String> {
     let mut effects = Vec::new();
-    let removed_members = missing(&old.members(), &new.members());
+    let removed_members = removed_items(&old.members(), &new.members());
     let changes_server = old.settings["cluster"] != new.settings["cluster"];
     if old.is_synchronous() && (!new.is_synchronous() || changes_server || removed_members.is_some()) {
         effects.push(format!(
@@ -127,7 +127,8 @@ fn add_coverage_losses(old: &Value, new: &Value, effects: &mut Vec<String>) {
             ));
         } else if !(empty_means_all && after.is_empty()) {
             effects.extend(
-                missing(&before, &after).map(|names| format!("these {key} are no longer selected: {names}")),
+                removed_items(&before, &after)
+                    .map(|names| format!("these {key} are no longer selected: {names}")),
             );
         }
     }
@@ -217,7 +218,7 @@ pub(crate) fn of_policy(old: Option<&Policy>, new: Option<&Policy>) -> Vec<Strin
 
 /// Describes the protection that is lost when the document of a group or a store changes.
 pub(crate) fn of_group_or_store(old: &Value, new: &Value) -> Vec<String> {
-    let members = missing(&list(&old["members"]), &list(&new["members"]));
+    let members = removed_items(&list(&old["members"]), &list(&new["members"]));
     let mut effects = Vec::from_iter(members.map(|names| format!("its runs no longer back up {names}")));
     if old["location"] != new["location"] {
         effects.push("the copies at its present location are no longer used or updated".into());
@@ -243,7 +244,7 @@ fn list(value: &Value) -> Vec<&str> {
 }
 
 /// Returns the items of `old` that `new` lacks, separated by commas, or `None` if there are none.
-fn missing(old: &[&str], new: &[&str]) -> Option<String> {
+fn removed_items(old: &[&str], new: &[&str]) -> Option<String> {
     let lost: Vec<&str> = old.iter().filter(|item| !new.contains(item)).copied().collect();
     (!lost.is_empty()).then(|| lost.join(", "))
 }

@@ -47,7 +47,7 @@ impl Selector {
                 let row = match prefix.parse() {
                     Ok(id) => cluster.snapshot(id).await?,
                     // Not a full ID. Search all snapshots, including deleted ones (`true`).
-                    Err(_) => unique(cluster.snapshots(source.as_ref(), true).await?, &prefix)?,
+                    Err(_) => find_by_prefix(cluster.snapshots(source.as_ref(), true).await?, &prefix)?,
                 };
                 Ok(Address {
                     source: row.source,
@@ -62,14 +62,14 @@ impl Selector {
 pub(crate) async fn resolve_id(cluster: &Cluster, text: &str) -> Result<(Option<SourceRef>, SnapshotId)> {
     match (snapshot_id(text), text.parse()) {
         (Err(_), Ok(Selector::Prefix(source, prefix))) => {
-            let row = unique(cluster.snapshots(source.as_ref(), true).await?, &prefix)?;
+            let row = find_by_prefix(cluster.snapshots(source.as_ref(), true).await?, &prefix)?;
             Ok((source, row.id))
         }
         (exact, _) => exact,
     }
 }
 
-fn unique(rows: Vec<SnapshotRow>, prefix: &str) -> Result<SnapshotRow> {
+fn find_by_prefix(rows: Vec<SnapshotRow>, prefix: &str) -> Result<SnapshotRow> {
     let mut matching = rows
         .into_iter()
         .filter(|row| row.id.to_string().starts_with(prefix));
@@ -103,8 +103,11 @@ mod tests {
         assert_eq!(["01M", "h/a@20261120", "uploads"].map(parse), [None, None, None]);
         let rows = || vec![snapshot(1), snapshot(2)];
         let id = rows()[1].id;
-        assert_eq!(unique(rows(), &id.to_string()[..8]).unwrap().id, id);
-        assert_eq!(unique(rows(), "0").unwrap_err().kind, ErrorKind::Invalid);
-        assert_eq!(unique(rows(), "0ZZZZZ").unwrap_err().kind, ErrorKind::NotFound);
+        assert_eq!(find_by_prefix(rows(), &id.to_string()[..8]).unwrap().id, id);
+        assert_eq!(find_by_prefix(rows(), "0").unwrap_err().kind, ErrorKind::Invalid);
+        assert_eq!(
+            find_by_prefix(rows(), "0ZZZZZ").unwrap_err().kind,
+            ErrorKind::NotFound
+        );
     }
 }

@@ -48,7 +48,7 @@ fn commands_do_the_same_when_standard_error_is_full_or_closed() {
         let status_without_context = |err| run(dir.path(), &["status"], Stdio::null(), err);
         assert_eq!(
             (
-                status_without_context(unread()),
+                status_without_context(unwritable()),
                 status_without_context(Stdio::null())
             ),
             (10, 10)
@@ -64,12 +64,12 @@ fn commands_do_the_same_when_standard_error_is_full_or_closed() {
             "--controller-dir",
             "ctl",
         ];
-        assert_eq!(run(dir.path(), &init, unread(), unread()), 0);
+        assert_eq!(run(dir.path(), &init, unwritable(), unwritable()), 0);
         for file in ["kit", "admin/context.toml", "ctl/controller.toml"] {
             assert!(dir.path().join(file).exists(), "{file}");
         }
         // Findings set exit code 4 even if they cannot be printed.
-        assert_eq!(run(dir.path(), &["doctor"], unread(), unread()), 4);
+        assert_eq!(run(dir.path(), &["doctor"], unwritable(), unwritable()), 4);
     }
 }
 

@@ -386,7 +386,7 @@ impl Agents {
                     }
                 }
                 Some(agent_message::Body::Keys(report)) => {
-                    if let Err(error) = keys.reported(report).await {
+                    if let Err(error) = keys.record_report(report).await {
                         tracing::warn!(%agent, %error, "cannot record the agent's key epoch");
                     }
                 }

@@ -2,7 +2,7 @@
 
 use crate::catalog::access::{User, UserRole};
 use Callers::{Admins, Agents, Anyone, Auditors, DataReaders, KitAdmins, Nobody, Operators, Viewers};
-use Reach::{AllVaults, OwnVaults};
+use VaultAccess::{AllVaults, OwnVaults};
 use holdfast_core::ErrorKind;
 use holdfast_net::{Fault, Identity, Role};
 
@@ -32,7 +32,7 @@ enum Callers {
 
 /// The vault access that a call requires of a user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Reach {
+enum VaultAccess {
     /// A user who is limited to some vaults may call. The handler applies the caller's `Scope`, or the call reveals
     /// nothing about any vault.
     OwnVaults,
@@ -41,7 +41,7 @@ enum Reach {
 }
 
 /// The method's name, who may call it, and the vault access that it requires.
-type Rule = (&'static str, Callers, Reach);
+type Rule = (&'static str, Callers, VaultAccess);
 
 const CONTROL: &[Rule] = &[
     ("Status", Viewers, OwnVaults),

@@ -74,7 +74,7 @@ impl PeerMirror {
 
     /// Sends the objects to the members that do not hold them yet, adds those that succeed to `holders`, and returns
     /// the failures.
-    async fn round(
+    async fn send_to_members(
         &self,
         roster: &Roster,
         objects: &[ObjectKind],
@@ -172,7 +172,7 @@ impl Mirror for PeerMirror {
         let mut holders = BTreeSet::from([self.copy.peers.id]);
         let mut backoff = Backoff::within(QUORUM_TIMEOUT).at_most(POLL_INTERVAL * 4);
         while let Some(roster) = self.copy.view.roster()? {
-            let failures = self.round(&roster, objects, &mut holders).await;
+            let failures = self.send_to_members(&roster, objects, &mut holders).await;
             if roster.has_min_copies(|id| holders.contains(&id)) {
                 return Ok(holders);
             }

@@ -252,7 +252,7 @@ impl Model {
             Survival::None
         };
         possible_leaders
-            .map(|leader| self.service_of(leader, &survivors))
+            .map(|leader| self.survival_under(leader, &survivors))
             .max()
             .unwrap_or(fallback)
     }
@@ -281,11 +281,11 @@ impl Model {
             .map(leaderless);
         let voters = [voters.map(|node| node.status.id).collect()];
         let (id, reports) = (candidate.status.id, reports.collect());
-        may_campaign(id, &voters, &reports) && election::delay(id, &voters, &reports).is_some()
+        may_campaign(id, &voters, &reports) && election::campaign_delay(id, &voters, &reports).is_some()
     }
 
     /// The service that the survivors provide under `leader`.
-    fn service_of(&self, leader: &Node, survivors: &[&Node]) -> Survival {
+    fn survival_under(&self, leader: &Node, survivors: &[&Node]) -> Survival {
         let linked = || survivors.iter().filter(|node| leader.is_linked(node));
         let is_served = |reached: &BTreeSet<u64>| linked().any(|node| reached.contains(&node.status.id));
         let stores = linked().filter(|node| node.is_in_sync_voter());

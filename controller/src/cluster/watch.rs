@@ -156,7 +156,7 @@ pub(super) async fn follow_leader(member: Arc<LocalMember>) {
             let mut reports = member.peers.reachable();
             reports.insert(member.id(), Arc::new(member.report()));
             if may_campaign(member.id(), &member.voter_sets(), &reports) {
-                delay = election::delay(member.id(), &member.voter_sets(), &reports);
+                delay = election::campaign_delay(member.id(), &member.voter_sets(), &reports);
             }
         }
         eligible_since = delay.and(eligible_since.or(Some(Instant::now())));

@@ -3,7 +3,7 @@
 
 use super::{
     Data, access, comparison,
-    roots::{denied, is_final, is_outdated, missing_to_wire},
+    roots::{denied, is_check_outdated, is_definite_refusal, missing_to_wire},
     wire,
 };
 use crate::{
@@ -119,13 +119,13 @@ impl Data {
             let Err(error) = self.before_acknowledging(pending).await else {
                 return Ok(success_response(snapshot));
             };
-            if !self.is_running(session)? || !backoff.pause().await {
+            if !self.is_job_running(session)? || !backoff.pause().await {
                 return Err(error);
             }
         }
     }
 
-    fn is_running(&self, session: &Session) -> Result<bool> {
+    fn is_job_running(&self, session: &Session) -> Result<bool> {
         let job = self.parts.catalog.view().job(session.job)?;
         Ok(job.is_some_and(|job| !job.state.is_over() && job.attempt == session.attempt))
     }
@@ -133,7 +133,7 @@ impl Data {
     /// Whether the session is committed, but its agent is still waiting for the required sites. Lease renewals must
     /// keep succeeding during that wait, because the agent would otherwise abort.
     pub(super) fn waits_for_sites(&self, session: &Session) -> Result<bool> {
-        let job_is_running = self.is_running(session)?;
+        let job_is_running = self.is_job_running(session)?;
         match &self.sites {
             Some(sites) if job_is_running && session.state == SessionState::Committed => {
                 sites.waits_for_sites(&session.source)
@@ -270,9 +270,9 @@ impl Data {
             Ok((_, other)) => Err(Error::Internal(format!(
                 "unexpected reply to a commit: {other:?}"
             ))),
-            Err(error) if is_outdated(&catalog.view(), session.vault, as_of_index, &error)? => Ok(None),
+            Err(error) if is_check_outdated(&catalog.view(), session.vault, as_of_index, &error)? => Ok(None),
             Err(error) => {
-                if is_final(&error) {
+                if is_definite_refusal(&error) {
                     self.delete_rejected_root(&name).await;
                 }
                 Err(error)

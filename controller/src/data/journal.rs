@@ -2,7 +2,7 @@
 
 use super::{
     Data, access, millis,
-    roots::{denied, is_final, is_outdated, missing_to_wire},
+    roots::{denied, is_check_outdated, is_definite_refusal, missing_to_wire},
     segment_order::{OrderGuard, Submitter},
     spools, wire,
 };
@@ -203,10 +203,10 @@ impl Data {
             Ok((_, other)) => Err(Error::Internal(format!(
                 "unexpected reply to an append: {other:?}"
             ))),
-            Err(error) if is_outdated(&catalog.view(), session.vault, as_of_index, &error)? => Ok(None),
+            Err(error) if is_check_outdated(&catalog.view(), session.vault, as_of_index, &error)? => Ok(None),
             Err(error) => {
                 // An identical concurrent request may have been accepted.
-                if is_final(&error) && catalog.view().journal_page(id)?.is_none() {
+                if is_definite_refusal(&error) && catalog.view().journal_page(id)?.is_none() {
                     self.delete_rejected_root(&name).await;
                 }
                 Err(error)
@@ -232,7 +232,7 @@ impl Data {
                 let outcome = data
                     .propose_root(actor.clone(), command.clone(), id, &root)
                     .await?;
-                if outcome.as_ref().err().is_none_or(is_final) || !backoff.pause().await {
+                if outcome.as_ref().err().is_none_or(is_definite_refusal) || !backoff.pause().await {
                     return Ok(outcome);
                 }
             }

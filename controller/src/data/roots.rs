@@ -116,7 +116,7 @@ impl Data {
 
 /// Whether the catalog refused a root only because packs of its vault were lost after `as_of_index`, at which the
 /// closure check began. The caller then checks again, without involving the agent.
-pub(super) fn is_outdated(
+pub(super) fn is_check_outdated(
     view: &CatalogView,
     vault: VaultId,
     as_of_index: u64,
@@ -132,7 +132,7 @@ pub(super) fn is_outdated(
 
 /// Whether the catalog itself refused the proposal, so that it can never take effect. After a timeout, a missing quorum
 /// or a full log disk, the outcome is unknown and the entry may still be committed.
-pub(super) fn is_final(error: &Error) -> bool {
+pub(super) fn is_definite_refusal(error: &Error) -> bool {
     let is_known = !matches!(
         error.kind(),
         ErrorKind::NoQuorum | ErrorKind::NoSpace | ErrorKind::Timeout
@@ -158,8 +158,12 @@ mod tests {
             (ErrorKind::NoSpace, false),
             (ErrorKind::Timeout, false),
         ] {
-            assert_eq!(is_final(&Error::refused(kind, "no")), expected, "{kind:?}");
+            assert_eq!(
+                is_definite_refusal(&Error::refused(kind, "no")),
+                expected,
+                "{kind:?}"
+            );
         }
-        assert!(!is_final(&Error::Unavailable("away".into())));
+        assert!(!is_definite_refusal(&Error::Unavailable("away".into())));
     }
 }

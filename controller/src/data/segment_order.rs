@@ -17,7 +17,7 @@ use std::{collections::HashMap, sync::Arc};
 use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
 
 /// Every segment is a whole number of blocks of this size.
-const BLOCK: u64 = 1 << 20;
+const BLOCK_LEN: u64 = 1 << 20;
 
 /// The last frame with WAL that a stream received in this tenure.
 #[derive(Debug)]
@@ -140,7 +140,7 @@ impl FrameCheck {
         let mut guard = Arc::clone(&self.slot).lock_owned().await;
         let index = view.applied_index();
         for range in ranges() {
-            let block = |offset: u64| Some((index, range.stream, offset / BLOCK));
+            let block = |offset: u64| Some((index, range.stream, offset / BLOCK_LEN));
             if self.last_checked != block(range.start) || self.last_checked != block(range.end - 1) {
                 if let Some(segment) = stored_segment(&view, id, &range)? {
                     let text = format!("{segment} was archived while it was still being streamed");
@@ -190,7 +190,7 @@ mod tests {
             };
             let file = NewFile {
                 name: name.into(),
-                len: BLOCK,
+                len: BLOCK_LEN,
                 content: [0; 32],
                 written_at: 0,
             };
@@ -210,8 +210,8 @@ mod tests {
             agent: "db1".parse().unwrap(),
             range: StreamRange {
                 stream: StreamId(1),
-                start: 3 * BLOCK,
-                end: 3 * BLOCK + 100,
+                start: 3 * BLOCK_LEN,
+                end: 3 * BLOCK_LEN + 100,
                 last_time: 1,
             },
             index: 20,

@@ -40,7 +40,7 @@ pub struct AlertDuty {
     health: Health,
     channels: Channels,
     reports: Option<Schedule>,
-    states: Vec<Channel>,
+    deliveries: Vec<Channel>,
     /// When each current concern was first seen, by key.
     present_since: BTreeMap<String, UnixMillis>,
     /// When each alerted concern was first seen to be gone, by key.
@@ -55,7 +55,7 @@ impl AlertDuty {
     #[must_use]
     pub fn new(health: Health, channels: Channels, reports: Option<Schedule>) -> Self {
         Self {
-            states: channels
+            deliveries: channels
                 .iter()
                 .map(|(name, config)| Channel::new(name.clone(), config.clone()))
                 .collect(),
@@ -105,7 +105,7 @@ impl Duty for AlertDuty {
 
     fn failure(&self) -> Option<String> {
         let describe = |channel: &Channel| Some(format!("{}: {}", channel.name, channel.error.as_ref()?));
-        let texts: Vec<String> = self.states.iter().filter_map(describe).collect();
+        let texts: Vec<String> = self.deliveries.iter().filter_map(describe).collect();
         (!texts.is_empty()).then(|| texts.join("; "))
     }
 
@@ -154,7 +154,7 @@ impl Duty for AlertDuty {
             changed.insert(REPORT_KEY.to_owned());
         }
         let mut sent_count = 0;
-        for channel in &mut self.states {
+        for channel in &mut self.deliveries {
             let name = channel.name.clone();
             channel.retry(now).await;
             if channel.config.is_ping() {

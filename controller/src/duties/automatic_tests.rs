@@ -44,7 +44,7 @@ impl AutomaticTests {
 
     /// Returns the sources whose start delay has elapsed and whose backup window is open, with the agents that test
     /// them. The least recently tested come first.
-    fn ready(&mut self, view: &CatalogView, now: UnixMillis) -> Result<Vec<(Source, Name)>> {
+    fn ready_sources(&mut self, view: &CatalogView, now: UnixMillis) -> Result<Vec<(Source, Name)>> {
         let (policies, boot) = (Policies::read(view)?, SystemClock.boot());
         let (mut ready, mut due_since) = (Vec::new(), BTreeMap::new());
         let sources: Vec<Source> = view.all(&[keys::SOURCE])?;
@@ -81,7 +81,7 @@ impl Duty for AutomaticTests {
 
     async fn step(&mut self, leader: &LeaderTerm) -> Result<Next> {
         let (view, now) = (leader.view(), leader.now());
-        let (mut ready, active) = (self.ready(&view, now)?, view.active_jobs(None)?);
+        let (mut ready, active) = (self.ready_sources(&view, now)?, view.active_jobs(None)?);
         ready.retain(|(_, agent)| !active.iter().any(|job| occupies(job, agent)));
         let running = active
             .iter()

@@ -33,7 +33,7 @@ pub struct Groups {
     /// unchanged.
     last_evaluation: (u64, UnixMillis),
     /// When each blocked member was first seen unable to start, by source and run number.
-    blocked: HashMap<(SourceRef, u64), UnixMillis>,
+    blocked_since: HashMap<(SourceRef, u64), UnixMillis>,
 }
 
 impl Groups {
@@ -43,7 +43,7 @@ impl Groups {
         Self {
             fleet,
             last_evaluation: (0, 0),
-            blocked: HashMap::new(),
+            blocked_since: HashMap::new(),
         }
     }
 
@@ -116,7 +116,7 @@ impl Duty for Groups {
             Policies::read(&view)?
         };
         let (mut next_check, mut pause, mut done) = (now + RECHECK_MS, IDLE_POLL_INTERVAL, None);
-        let previously_blocked = std::mem::take(&mut self.blocked);
+        let previously_blocked = std::mem::take(&mut self.blocked_since);
         for group in groups {
             let run = group.active_run.as_ref().map(|id| view.group_run(id));
             if let Some(run) = run.transpose()?.flatten() {
@@ -128,7 +128,7 @@ impl Duty for Groups {
                 };
                 let key = (member.source.clone(), run.number);
                 let since = previously_blocked.get(&key).copied().unwrap_or(now);
-                self.blocked.insert(key, since);
+                self.blocked_since.insert(key, since);
                 if now.saturating_sub(since) >= BLOCKED_MIN_MS && cannot_succeed(&run, now) {
                     skip_member(leader, &run, &member.source, reason).await?;
                 }

@@ -37,14 +37,20 @@ pub(super) fn concerns(
     for agent in paged(|after, limit| view.agents(after, limit)) {
         let agent = agent?;
         if let Some((vault, epoch)) = vaults.get(&agent.vault) {
-            concerns.extend(concern(&agent, vault.as_str(), *epoch, is_rolled_back, now));
+            concerns.extend(agent_concern(&agent, vault.as_str(), *epoch, is_rolled_back, now));
         }
     }
     Ok(())
 }
 
 /// The problem, if any, of an agent whose vault is at key epoch `epoch`.
-fn concern(agent: &Agent, vault: &str, epoch: u32, is_rolled_back: bool, now: UnixMillis) -> Option<Concern> {
+fn agent_concern(
+    agent: &Agent,
+    vault: &str,
+    epoch: u32,
+    is_rolled_back: bool,
+    now: UnixMillis,
+) -> Option<Concern> {
     let (name, rotation) = (&agent.name, &agent.rotation);
     if rotation.has_conflict || rotation.epoch > epoch {
         let text =

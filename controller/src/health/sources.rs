@@ -115,7 +115,9 @@ impl Health {
             }
         }
         if defaults_to_utc {
-            report.concerns.extend(unnamed_zone(&TimeZone::system(), now));
+            report
+                .concerns
+                .extend(unnamed_zone_concern(&TimeZone::system(), now));
         }
         Ok(())
     }
@@ -303,7 +305,7 @@ fn evidence_concerns(source: &Source, evidence: &Evidence, now: UnixMillis) -> V
 }
 
 /// Warns of a system time zone that differs from UTC and has no name. Policies store their zone by name.
-fn unnamed_zone(zone: &TimeZone, now: UnixMillis) -> Option<Concern> {
+fn unnamed_zone_concern(zone: &TimeZone, now: UnixMillis) -> Option<Concern> {
     let now = jiff::Timestamp::from_millisecond(i64::try_from(now).ok()?).ok()?;
     let is_utc = zone.to_offset(now) == Offset::UTC && zone.following(now).next().is_none();
     let text = "the controller's time zone has no name, so policies without `time_zone` use UTC";
@@ -444,11 +446,14 @@ mod tests {
             ("UTC0", false),
         ] {
             assert_eq!(
-                unnamed_zone(&TimeZone::posix(rule).unwrap(), 0).is_some(),
+                unnamed_zone_concern(&TimeZone::posix(rule).unwrap(), 0).is_some(),
                 is_reported,
                 "{rule}"
             );
         }
-        assert_eq!(unnamed_zone(&TimeZone::get("Asia/Tokyo").unwrap(), 0), None);
+        assert_eq!(
+            unnamed_zone_concern(&TimeZone::get("Asia/Tokyo").unwrap(), 0),
+            None
+        );
     }
 }

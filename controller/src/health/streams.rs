@@ -31,7 +31,7 @@ struct StreamState {
     /// When the newest stream began.
     restarted_at: UnixMillis,
     /// When the newest complete snapshot started and finished.
-    backup: Option<(UnixMillis, UnixMillis)>,
+    newest_backup: Option<(UnixMillis, UnixMillis)>,
     tail_bytes: u64,
     tail_problem: Option<String>,
 }
@@ -40,7 +40,7 @@ impl StreamState {
     /// The latest time that a source other than PostgreSQL can be restored to, or read up to.
     fn recoverable_until(&self) -> Option<UnixMillis> {
         let streamed = self.coverage.periods.last().map(|period| period.to);
-        streamed.max(self.backup.map(|(_, finished_at)| finished_at))
+        streamed.max(self.newest_backup.map(|(_, finished_at)| finished_at))
     }
 }
 
@@ -131,7 +131,7 @@ impl Health {
                 let until = streams.recoverable_until();
                 report
                     .recoverable
-                    .extend(until.map(|until| recoverable(name, until, limit, now)));
+                    .extend(until.map(|until| recoverable_message(name, until, limit, now)));
                 until
             }
         };
@@ -185,7 +185,7 @@ impl Health {
         let Some((agent, report)) = streams.followers.best() else {
             return Ok(None);
         };
-        let started_at = streams.backup.map_or(0, |(started_at, _)| started_at);
+        let started_at = streams.newest_backup.map_or(0, |(started_at, _)| started_at);
         // A PostgreSQL follower reports when it needs a backup. For other kinds, the snapshots' positions show whether
         // one matches the stream, even after the agent has restarted.
         let is_needed = match source.postgres {
@@ -281,7 +281,7 @@ impl Health {
                 stored_at,
                 changed_at: source.changed_at,
             },
-            backup,
+            newest_backup: backup,
             tail_bytes: tail.as_ref().map_or(0, |tail| tail.bytes),
             tail_problem: tail.and_then(|tail| tail.problem),
         })
@@ -327,7 +327,7 @@ fn follower_concerns(name: &SourceRef, followers: &Followers, has_stopped: bool)
 }
 
 /// Builds the recoverability message. `limit` is the reason why new data is not becoming recoverable, and its remedy.
-fn recoverable(
+fn recoverable_message(
     name: &SourceRef,
     until: UnixMillis,
     limit: Option<(&str, String)>,

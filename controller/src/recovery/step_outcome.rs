@@ -18,7 +18,7 @@ use holdfast_recovery::{Finding, Operation, Run, StepOutcome, StepRun};
 const WARNING_PREFIX: &str = "warning: ";
 /// Pairs of a phrase in an agent's message that mentions a `holdfastctl restore` option, and its replacement, which
 /// names the equivalent key of a plan.
-const PLAN_KEYS: [(&str, &str); 12] = [
+const OPTION_REPLACEMENTS: [(&str, &str); 12] = [
     (
         "use --in-place to restore over the existing files or resume an interrupted restore",
         "set `in_place: true` (to resume a failed step, retry it with --in-place)",
@@ -40,7 +40,7 @@ const PLAN_KEYS: [(&str, &str); 12] = [
 ];
 
 fn in_plan_terms(text: &str) -> String {
-    (PLAN_KEYS.iter()).fold(text.to_owned(), |text, (option, key)| text.replace(option, key))
+    (OPTION_REPLACEMENTS.iter()).fold(text.to_owned(), |text, (option, key)| text.replace(option, key))
 }
 
 /// Finishes a step whose jobs have all ended.

@@ -62,7 +62,7 @@ pub(crate) struct TailLog {
     /// Whether the file may have unsynced data, or the remains of a write after its last frame.
     must_rewrite: bool,
     /// The lowest version that the file must have. A file below this version has lost frames.
-    required: Version,
+    required_version: Version,
 }
 
 impl TailLog {
@@ -78,7 +78,7 @@ impl TailLog {
             written: Default::default(),
             allocated: 0,
             must_rewrite: true,
-            required: Version::default(),
+            required_version: Version::default(),
         }
     }
 
@@ -98,13 +98,13 @@ impl TailLog {
         if claim.is_none() {
             // The tenures of another catalog are not comparable with this catalog's.
             (version.tenure, version.writer) = (0, 0);
-            self.required = Version::default();
+            self.required_version = Version::default();
         }
         self.state = TailState {
             exists: true,
             claim,
             version,
-            is_damaged: !is_intact || version < self.required,
+            is_damaged: !is_intact || version < self.required_version,
             is_incomplete: stamp[3] != 0,
             bytes,
             ranges: Vec::new(),
@@ -142,7 +142,7 @@ impl TailLog {
             file.frames.truncate(count);
             return Ok(file.frames);
         }
-        self.required = self.required.max(self.state.version);
+        self.required_version = self.required_version.max(self.state.version);
         self.load()
     }
 
@@ -314,7 +314,7 @@ impl TailLog {
                 durable::sync_dir(dir)?;
             }
         }
-        (self.state, self.written, self.required) = Default::default();
+        (self.state, self.written, self.required_version) = Default::default();
         Ok(())
     }
 
@@ -396,7 +396,7 @@ impl TailLog {
         };
         self.state.add_ranges(frames);
         (self.written, self.allocated) = ((stamp, frames.len()), self.state.bytes);
-        (self.must_rewrite, self.required) = (false, version);
+        (self.must_rewrite, self.required_version) = (false, version);
         Ok(())
     }
 

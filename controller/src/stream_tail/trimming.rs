@@ -28,7 +28,7 @@ type JournalFingerprint = (u64, u64, Option<ExpiredRanges>);
 /// The result of the last trimming pass over a tail.
 struct LastPass {
     /// The journal's fingerprint when the tail was last trimmed; `None` if the next pass must not be skipped.
-    progress: Option<JournalFingerprint>,
+    fingerprint: Option<JournalFingerprint>,
     read_at: Instant,
     has_failed: bool,
 }
@@ -36,7 +36,7 @@ struct LastPass {
 impl LastPass {
     fn new() -> Self {
         Self {
-            progress: None,
+            fingerprint: None,
             read_at: Instant::now(),
             has_failed: false,
         }
@@ -144,7 +144,7 @@ async fn trim(
     };
     let fingerprint = Some((journal.next_page, journal.files, journal.expired));
     let is_check_due = last_pass.read_at.elapsed() > CHECK_INTERVAL;
-    if (last_pass.progress == fingerprint && !is_check_due) || !has_all_pages() {
+    if (last_pass.fingerprint == fingerprint && !is_check_due) || !has_all_pages() {
         return Ok(());
     }
     let ranges: Vec<_> = tail.state().ranges.iter().map(TailRange::range).collect();
@@ -161,7 +161,7 @@ async fn trim(
             .await?;
         last_pass.read_at = Instant::now();
     }
-    last_pass.progress = fingerprint.filter(|_| !is_pending);
+    last_pass.fingerprint = fingerprint.filter(|_| !is_pending);
     Ok(())
 }
 

@@ -24,7 +24,7 @@ const PHOTO_FILES: u64 = 400;
 
 /// The outcome of a simulated backup.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Run {
+enum BackupOutcome {
     Complete,
     Partial,
     Unmounted,
@@ -144,7 +144,7 @@ impl Scenario {
     }
 
     /// Runs a backup that takes `hours` and ends as `run` specifies. Does nothing if the source has no member left.
-    fn back_up(&mut self, run: Run, hours: u64) {
+    fn back_up(&mut self, run: BackupOutcome, hours: u64) {
         let Some((job, member)) = self.queue() else {
             return;
         };
@@ -157,15 +157,15 @@ impl Scenario {
         let mut commit = commit(SessionId(job.0), self.world.index, self.world.index);
         self.advance_hours(hours);
         self.world.time += 1;
-        if run == Run::Failed {
+        if run == BackupOutcome::Failed {
             self.world.ok(finish(job, JobState::Failed));
             return;
         }
         if let Command::CommitSnapshot { snapshot, .. } = &mut commit {
-            let is_mounted = run != Run::Unmounted || self.is_database;
+            let is_mounted = run != BackupOutcome::Unmounted || self.is_database;
             // An agent notices a loss only in the first backup after it.
             let is_lost = std::mem::replace(&mut self.is_mounted, is_mounted) && !is_mounted;
-            snapshot.partial = run == Run::Partial || is_lost;
+            snapshot.partial = run == BackupOutcome::Partial || is_lost;
             snapshot.stats.files = 100 + PHOTO_FILES * u64::from(is_mounted);
             snapshot.file_counts = vec![FileCount {
                 path: "/photos".into(),
@@ -234,11 +234,11 @@ impl Scenario {
 #[test]
 fn only_a_restorable_snapshot_protects() {
     for (is_database, run, expected) in [
-        (false, Run::Complete, Protected),
-        (false, Run::Partial, Protected),
-        (false, Run::Failed, AtRisk),
-        (true, Run::Complete, Protected),
-        (true, Run::Partial, AtRisk),
+        (false, BackupOutcome::Complete, Protected),
+        (false, BackupOutcome::Partial, Protected),
+        (false, BackupOutcome::Failed, AtRisk),
+        (true, BackupOutcome::Complete, Protected),
+        (true, BackupOutcome::Partial, AtRisk),
     ] {
         let mut scenario = Scenario::new(is_database, DAILY);
         assert_eq!(scenario.state(), Pending);
@@ -286,7 +286,7 @@ fn an_edit_that_may_add_data_needs_a_backup() {
         (other_kind("redis", "{}", r#"{"limits":{}}"#), Protected),
         (other_kind("redis", r#"{"instance":"b"}"#, "{}"), Pending),
     ] {
-        scenario.back_up(Run::Complete, 0);
+        scenario.back_up(BackupOutcome::Complete, 0);
         assert_eq!(scenario.state(), Protected);
         scenario.world.ok(edit.clone());
         assert_eq!(scenario.state(), expected, "{edit:?}");
@@ -295,14 +295,14 @@ fn an_edit_that_may_add_data_needs_a_backup() {
 
 #[test]
 fn a_takeover_resolves_no_problem() {
-    let unmount: fn(&mut Scenario) = |old| old.back_up(Run::Unmounted, 1);
+    let unmount: fn(&mut Scenario) = |old| old.back_up(BackupOutcome::Unmounted, 1);
     let delay: fn(&mut Scenario) = |old| {
         old.advance_hours(31);
         old.put_policy(r#""schedule":"@yearly""#);
     };
     for (problem, has_source) in [(unmount, false), (unmount, true), (delay, false), (delay, true)] {
         let mut old = Scenario::new(false, DAILY);
-        old.back_up(Run::Complete, 1);
+        old.back_up(BackupOutcome::Complete, 1);
         problem(&mut old);
         let mut new = Scenario::new(false, r#""schedule":"@yearly""#);
         if !has_source {
@@ -310,14 +310,14 @@ fn a_takeover_resolves_no_problem() {
         }
         new.take_over(&old);
         assert_eq!([old.state(), new.state()], [AtRisk, AtRisk]);
-        new.back_up(Run::Complete, 1);
+        new.back_up(BackupOutcome::Complete, 1);
         assert_eq!(new.state(), Protected);
     }
 
     // The old controller's snapshots are newer, but are of a database. They lack the files that the source has on the
     // new controller.
     let (mut old, mut new) = (Scenario::new(true, DAILY), Scenario::new(false, DAILY));
-    old.back_up(Run::Complete, 1);
+    old.back_up(BackupOutcome::Complete, 1);
     new.take_over(&old);
     assert_eq!(new.state(), Pending);
 }
@@ -325,7 +325,7 @@ fn a_takeover_resolves_no_problem() {
 #[test]
 fn only_a_backup_clears_an_overdue_state() {
     let mut scenario = Scenario::new(false, DAILY);
-    scenario.back_up(Run::Complete, 1);
+    scenario.back_up(BackupOutcome::Complete, 1);
     scenario.advance_hours(31);
     scenario.put_policy(r#""schedule":"@yearly""#);
     assert_eq!(scenario.state(), AtRisk);
@@ -333,14 +333,14 @@ fn only_a_backup_clears_an_overdue_state() {
         scenario.assign(change);
         assert_eq!(scenario.state(), AtRisk);
     }
-    scenario.back_up(Run::Complete, 0);
+    scenario.back_up(BackupOutcome::Complete, 0);
     assert_eq!(scenario.state(), Manual);
 }
 
 #[test]
 fn a_changed_schedule_gets_time_for_one_run() {
     let mut scenario = Scenario::new(false, DAILY);
-    scenario.back_up(Run::Complete, 1);
+    scenario.back_up(BackupOutcome::Complete, 1);
     scenario.advance_hours(12);
     scenario.put_policy(r#""schedule":"0 3 * * *""#);
     scenario.advance_hours(15);
@@ -353,7 +353,7 @@ fn a_changed_schedule_gets_time_for_one_run() {
 #[test]
 fn run_after_needs_a_predecessor_that_can_run() {
     let mut scenario = Scenario::new(false, r#""run_after":"web1/dump""#);
-    scenario.back_up(Run::Complete, 0);
+    scenario.back_up(BackupOutcome::Complete, 0);
     assert_eq!(scenario.state(), AtRisk);
     for (policy, expected) in [
         (PolicyChange::None, Manual),
@@ -371,7 +371,7 @@ fn run_after_needs_a_predecessor_that_can_run() {
 fn a_source_is_not_retired_while_any_member_exists() {
     let mut scenario = Scenario::new(true, DAILY);
     scenario.delete_first_host();
-    scenario.back_up(Run::Complete, 0);
+    scenario.back_up(BackupOutcome::Complete, 0);
     assert_eq!(scenario.state(), Protected);
     scenario.advance_hours(2000);
     assert_eq!(scenario.state(), AtRisk);
@@ -411,7 +411,7 @@ fn a_scheduled_backup_waits_for_its_window() {
 
 #[test]
 fn last_backup_of_an_unmounted_disk_is_kept_until_the_loss_is_accepted() {
-    for first in [Run::Complete, Run::Partial] {
+    for first in [BackupOutcome::Complete, BackupOutcome::Partial] {
         let mut scenario = Scenario::new(false, &format!(r#"{DAILY},"keep":{{"last":2}}"#));
         let has_photos = |scenario: &Scenario| {
             scenario
@@ -421,12 +421,12 @@ fn last_backup_of_an_unmounted_disk_is_kept_until_the_loss_is_accepted() {
         };
         scenario.back_up(first, 0);
         for _ in 0..10 {
-            scenario.back_up(Run::Unmounted, 24);
+            scenario.back_up(BackupOutcome::Unmounted, 24);
             scenario.apply_retention();
             assert_eq!((scenario.state(), has_photos(&scenario)), (AtRisk, true));
         }
         scenario.world.ok(Command::AcceptChange { source: source() });
-        scenario.back_up(Run::Unmounted, 24);
+        scenario.back_up(BackupOutcome::Unmounted, 24);
         scenario.apply_retention();
         assert_eq!((scenario.state(), has_photos(&scenario)), (Protected, false));
     }
@@ -435,8 +435,8 @@ fn last_backup_of_an_unmounted_disk_is_kept_until_the_loss_is_accepted() {
 #[test]
 fn a_snapshot_that_failed_its_test_neither_protects_nor_displaces_others() {
     let mut scenario = Scenario::new(true, &format!(r#"{DAILY},"keep":{{"last":1,"at_least":1}}"#));
-    scenario.back_up(Run::Complete, 0);
-    scenario.back_up(Run::Complete, 48);
+    scenario.back_up(BackupOutcome::Complete, 0);
+    scenario.back_up(BackupOutcome::Complete, 48);
     assert_eq!(scenario.state(), Protected);
     let mut newest = scenario.snapshots().remove(0);
     let test = serde_json::json!({
@@ -452,7 +452,7 @@ fn a_snapshot_that_failed_its_test_neither_protects_nor_displaces_others() {
     scenario.world.hash = hash;
     scenario.apply_retention();
     assert_eq!((scenario.state(), scenario.snapshots().len()), (AtRisk, 2));
-    scenario.back_up(Run::Complete, 24);
+    scenario.back_up(BackupOutcome::Complete, 24);
     scenario.apply_retention();
     assert_eq!((scenario.state(), scenario.snapshots().len()), (Protected, 1));
 }
@@ -462,7 +462,7 @@ fn on_change_snapshots_expire_and_displace_no_scheduled_one() {
     for manual in [false, true] {
         let mut scenario = Scenario::new(false, &format!(r#""keep":{{"last":3,"manual":{manual}}}"#));
         for _ in 0..4 {
-            scenario.back_up(Run::Complete, 1);
+            scenario.back_up(BackupOutcome::Complete, 1);
         }
         for n in 10..120 {
             let (world, job) = (&mut scenario.world, JobId([n; 16]));
@@ -489,7 +489,7 @@ fn a_backup_counts_for_the_day_on_which_it_started() {
     let mut scenario = Scenario::new(false, r#""keep":{"daily":5}"#);
     scenario.advance_hours(23);
     for hours in [1, 0, 1, 0, 1, 0] {
-        scenario.back_up(Run::Complete, hours);
+        scenario.back_up(BackupOutcome::Complete, hours);
         scenario.advance_hours(24 - hours);
     }
     scenario.apply_retention();

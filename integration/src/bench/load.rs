@@ -61,11 +61,7 @@ pub fn run(plan: &BenchPlan) -> anyhow::Result<()> {
     let base = dirs.dir.join("pg");
     Server::make_dir(&base);
     let server = start_server(&base, scale)?;
-    let bench = Bench {
-        server,
-        base,
-        place: dirs,
-    };
+    let bench = Bench { server, base, dirs };
     println!(
         "pgbench of {} MB, {CLIENTS} clients",
         measure::stored_bytes(bench.server.data()) / 1_000_000
@@ -114,7 +110,7 @@ struct Bench {
     server: Server,
     base: PathBuf,
     // Declared last, so that it is dropped after the server, whose files it contains.
-    place: WorkDirs,
+    dirs: WorkDirs,
 }
 
 impl Bench {
@@ -168,7 +164,7 @@ impl Bench {
     /// has run.
     fn holdfast_backup(&self, limits: &str) -> (Command, Option<Cluster>) {
         let mut cluster = Cluster::start_with(Options {
-            base: Some(self.place.dir.clone()),
+            base: Some(self.dirs.dir.clone()),
             log: Some("warn".into()),
             ..Options::default()
         });

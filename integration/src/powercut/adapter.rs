@@ -38,9 +38,9 @@ impl Adapter {
     }
 
     /// Locks the model. Fails with `EIO` if the power is cut.
-    fn powered(&self) -> Result<MutexGuard<'_, Model>> {
+    fn lock_if_powered(&self) -> Result<MutexGuard<'_, Model>> {
         let model = self.model.lock().map_err(|_| Errno::IO)?;
-        model.powered()?;
+        model.ensure_powered()?;
         Ok(model)
     }
 
@@ -52,7 +52,7 @@ impl Adapter {
         content: Content,
         mode: u32,
     ) -> Result<FileAttr> {
-        let mut model = self.powered()?;
+        let mut model = self.lock_if_powered()?;
         let ino = model.create(
             parent,
             name,
@@ -65,7 +65,7 @@ impl Adapter {
     }
 
     fn attr(&self, ino: u64) -> Result<FileAttr> {
-        Ok(attr(ino, self.powered()?.get(ino)?))
+        Ok(attr(ino, self.lock_if_powered()?.get(ino)?))
     }
 
     fn reply_empty(result: Result<()>, reply: ReplyEmpty) {
@@ -148,7 +148,7 @@ fn attr(ino: u64, inode: &Inode) -> FileAttr {
 
 impl Filesystem for Adapter {
     fn lookup(&mut self, _: &Request<'_>, parent: u64, name: &OsStr, reply: ReplyEntry) {
-        let found = self.powered().and_then(|model| {
+        let found = self.lock_if_powered().and_then(|model| {
             let ino = model.lookup(parent, name)?;
             Ok(attr(ino, model.get(ino)?))
         });
@@ -180,7 +180,7 @@ impl Filesystem for Adapter {
         _: Option<u32>,
         reply: ReplyAttr,
     ) {
-        let changed = self.powered().and_then(|mut model| {
+        let changed = self.lock_if_powered().and_then(|mut model| {
             if let Some(size) = size {
                 model.set_len(ino, size as usize)?;
             }
@@ -206,10 +206,12 @@ impl Filesystem for Adapter {
     }
 
     fn readlink(&mut self, _: &Request<'_>, ino: u64, reply: ReplyData) {
-        let target = self.powered().and_then(|model| match &model.get(ino)?.content {
-            Content::Link(target) => Ok(target.clone()),
-            _ => Err(Errno::INVAL),
-        });
+        let target = self
+            .lock_if_powered()
+            .and_then(|model| match &model.get(ino)?.content {
+                Content::Link(target) => Ok(target.clone()),
+                _ => Err(Errno::INVAL),
+            });
         match target {
             Ok(target) => reply.data(target.as_bytes()),
             Err(e) => reply.error(e.raw_os_error()),
@@ -254,7 +256,7 @@ impl Filesystem for Adapter {
     }
 
     fn link(&mut self, _: &Request<'_>, ino: u64, parent: u64, name: &OsStr, reply: ReplyEntry) {
-        let linked = self.powered().and_then(|mut model| {
+        let linked = self.lock_if_powered().and_then(|mut model| {
             model.link(ino, parent, name)?;
             Ok(attr(ino, model.get(ino)?))
         });
@@ -279,7 +281,7 @@ impl Filesystem for Adapter {
 
     fn unlink(&mut self, _: &Request<'_>, parent: u64, name: &OsStr, reply: ReplyEmpty) {
         Self::reply_empty(
-            self.powered()
+            self.lock_if_powered()
                 .and_then(|mut model| model.remove(parent, name, false)),
             reply,
         );
@@ -287,7 +289,7 @@ impl Filesystem for Adapter {
 
     fn rmdir(&mut self, _: &Request<'_>, parent: u64, name: &OsStr, reply: ReplyEmpty) {
         Self::reply_empty(
-            self.powered()
+            self.lock_if_powered()
                 .and_then(|mut model| model.remove(parent, name, true)),
             reply,
         );
@@ -306,7 +308,7 @@ impl Filesystem for Adapter {
         if flags & !RENAME_NOREPLACE != 0 {
             return reply.error(Errno::INVAL.raw_os_error());
         }
-        let renamed = self.powered().and_then(|mut model| {
+        let renamed = self.lock_if_powered().and_then(|mut model| {
             model.rename(
                 (parent, name),
                 (new_parent, new_name),
@@ -317,7 +319,7 @@ impl Filesystem for Adapter {
     }
 
     fn open(&mut self, _: &Request<'_>, _: u64, _: i32, reply: ReplyOpen) {
-        match self.powered() {
+        match self.lock_if_powered() {
             Ok(_) => reply.opened(0, 0),
             Err(e) => reply.error(e.raw_os_error()),
         }
@@ -334,7 +336,7 @@ impl Filesystem for Adapter {
         _: Option<u64>,
         reply: ReplyData,
     ) {
-        let read = self.powered().and_then(|model| {
+        let read = self.lock_if_powered().and_then(|model| {
             model
                 .read(ino, offset as usize, size as usize)
                 .map(<[u8]>::to_vec)
@@ -357,7 +359,7 @@ impl Filesystem for Adapter {
         _: Option<u64>,
         reply: ReplyWrite,
     ) {
-        let written = self.powered().and_then(|mut model| {
+        let written = self.lock_if_powered().and_then(|mut model| {
             model.write(ino, offset as usize, data)?;
             model.get_mut(ino)?.mtime_ns = now_ns();
             Ok(())
@@ -381,7 +383,7 @@ impl Filesystem for Adapter {
     }
 
     fn readdir(&mut self, _: &Request<'_>, ino: u64, _: u64, offset: i64, mut reply: ReplyDirectory) {
-        let listed = self.powered().and_then(|model| {
+        let listed = self.lock_if_powered().and_then(|model| {
             let mut all = vec![
                 (ino, FileType::Directory, ".".into()),
                 (ino, FileType::Directory, "..".into()),
@@ -421,7 +423,7 @@ impl Filesystem for Adapter {
         reply: ReplyEmpty,
     ) {
         let (offset, length) = (offset as usize, length as usize);
-        let result = self.powered().and_then(|mut model| {
+        let result = self.lock_if_powered().and_then(|mut model| {
             let current_len = model.read(ino, 0, usize::MAX / 2)?.len();
             if mode & FALLOC_PUNCH_HOLE != 0 {
                 let end = (offset + length).min(current_len);

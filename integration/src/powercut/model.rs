@@ -89,7 +89,7 @@ pub(super) struct Inode {
 #[derive(Debug, Clone)]
 pub struct Model {
     inodes: BTreeMap<u64, Inode>,
-    next: u64,
+    next_inode: u64,
     /// Unsynced changes to directory entries, oldest first.
     unsynced_entries: Vec<EntryChange>,
     sync_count: u64,
@@ -125,7 +125,7 @@ impl Model {
         };
         Self {
             inodes: BTreeMap::from([(ROOT, root)]),
-            next: ROOT + 1,
+            next_inode: ROOT + 1,
             unsynced_entries: Vec::new(),
             sync_count: 0,
             log: Vec::new(),
@@ -200,7 +200,7 @@ impl Model {
         }
         let mut recovered = Self {
             inodes,
-            next: self.next,
+            next_inode: self.next_inode,
             ..Self::new()
         };
         recovered.drop_unreachable();
@@ -236,7 +236,7 @@ impl Model {
     // --- Operations ---------------------------------------------------------
 
     /// Fails with `EIO` once the power is cut.
-    pub(super) fn powered(&self) -> Result<()> {
+    pub(super) fn ensure_powered(&self) -> Result<()> {
         if self.cut { Err(Errno::IO) } else { Ok(()) }
     }
 
@@ -284,8 +284,8 @@ impl Model {
         } else {
             1
         };
-        let number = self.next;
-        self.next += 1;
+        let number = self.next_inode;
+        self.next_inode += 1;
         let inode = Inode {
             content,
             mode,
@@ -390,7 +390,7 @@ impl Model {
 
     /// Handles `fsync` or `fdatasync` of a file, or `fsync` of a directory. Each call counts as one sync.
     pub(super) fn sync(&mut self, number: u64) -> Result<()> {
-        self.powered()?;
+        self.ensure_powered()?;
         let path = self.get(number)?.path.clone();
         self.sync_count += 1;
         self.log

@@ -32,10 +32,10 @@ const FILE_INODE: u64 = 2;
 /// A FUSE file system with one file. It does not answer `flush`, so closing the file blocks.
 #[derive(Default)]
 struct BlockingFs {
-    closing: Arc<AtomicUsize>,
-    waiting: Arc<Mutex<Vec<ReplyEmpty>>>,
+    blocked_flush_count: Arc<AtomicUsize>,
+    pending_replies: Arc<Mutex<Vec<ReplyEmpty>>>,
     /// Once set, new `flush` requests are answered and the file can be closed.
-    answers: Arc<AtomicBool>,
+    is_unblocked: Arc<AtomicBool>,
 }
 
 fn file_attr(ino: u64) -> FileAttr {
@@ -66,14 +66,14 @@ fn file_attr(ino: u64) -> FileAttr {
 /// Answers all pending `flush` requests on drop, however the test ends. A process that waits for this file system
 /// cannot even be killed.
 struct UnblockGuard {
-    waiting: Arc<Mutex<Vec<ReplyEmpty>>>,
-    answers: Arc<AtomicBool>,
+    pending_replies: Arc<Mutex<Vec<ReplyEmpty>>>,
+    is_unblocked: Arc<AtomicBool>,
 }
 
 impl Drop for UnblockGuard {
     fn drop(&mut self) {
-        self.answers.store(true, Ordering::Relaxed);
-        for reply in self.waiting.lock().unwrap().drain(..) {
+        self.is_unblocked.store(true, Ordering::Relaxed);
+        for reply in self.pending_replies.lock().unwrap().drain(..) {
             reply.ok();
         }
     }
@@ -106,11 +106,11 @@ impl Filesystem for BlockingFs {
     }
 
     fn flush(&mut self, _: &Request<'_>, _: u64, _: u64, _: u64, reply: ReplyEmpty) {
-        if self.answers.load(Ordering::Relaxed) {
+        if self.is_unblocked.load(Ordering::Relaxed) {
             return reply.ok();
         }
-        self.waiting.lock().unwrap().push(reply);
-        self.closing.fetch_add(1, Ordering::Relaxed);
+        self.pending_replies.lock().unwrap().push(reply);
+        self.blocked_flush_count.fetch_add(1, Ordering::Relaxed);
     }
 }
 
@@ -133,9 +133,11 @@ fn files_that_cannot_be_closed_do_not_stop_the_archive() {
     let dir = archiving.path("silent");
     std::fs::create_dir(&dir).unwrap();
     let blocking_fs = BlockingFs::default();
-    let (blocked_flush_count, is_unblocked) =
-        (Arc::clone(&blocking_fs.closing), Arc::clone(&blocking_fs.answers));
-    let pending_replies = Arc::clone(&blocking_fs.waiting);
+    let (blocked_flush_count, is_unblocked) = (
+        Arc::clone(&blocking_fs.blocked_flush_count),
+        Arc::clone(&blocking_fs.is_unblocked),
+    );
+    let pending_replies = Arc::clone(&blocking_fs.pending_replies);
     let mounted = Mounted {
         _session: fuser::spawn_mount2(blocking_fs, &dir, &[MountOption::AllowOther]).unwrap(),
         dir,
@@ -143,8 +145,8 @@ fn files_that_cannot_be_closed_do_not_stop_the_archive() {
     let file = File::open(mounted.dir.join("file")).unwrap();
     // Declared after `file`, so that it is dropped first: closing the file also needs an answer.
     let unblock_guard = UnblockGuard {
-        waiting: pending_replies,
-        answers: Arc::clone(&is_unblocked),
+        pending_replies,
+        is_unblocked: Arc::clone(&is_unblocked),
     };
     let socket = archiving.path("agent.sock");
     // More connections than the agent has threads to serve them.

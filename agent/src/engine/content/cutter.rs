@@ -37,7 +37,7 @@ pub(super) struct Cutter<'c> {
     pub old: OldFile,
     pub probe: Probe,
     /// The number of the next piece.
-    pub number: u32,
+    pub next_piece: u32,
     /// The offset of the next piece.
     pub offset: u64,
 }
@@ -49,8 +49,9 @@ impl Cutter<'_> {
             return Ok(());
         }
         let hole = Draft::Done(Segment::Hole(to - self.offset));
-        self.file.add(self.shared, self.sink, self.number, vec![hole])?;
-        self.number += 1;
+        self.file
+            .add(self.shared, self.sink, self.next_piece, vec![hole])?;
+        self.next_piece += 1;
         self.offset = to;
         Ok(())
     }
@@ -118,7 +119,7 @@ impl Cutter<'_> {
         self.file.begin_piece();
         let piece = Piece {
             file: Arc::clone(self.file),
-            number: self.number,
+            number: self.next_piece,
             offset: start,
             bytes,
             lens,
@@ -126,7 +127,7 @@ impl Cutter<'_> {
             old,
             keeps_signatures: self.keeps_signatures,
         };
-        self.number += 1;
+        self.next_piece += 1;
         self.offset += len;
         match self.shared.queue.offer_piece(piece) {
             Some(piece) => piece.store(self.shared, self.sink),

@@ -221,7 +221,7 @@ mod tests {
     }
 
     /// Returns how many of the four density thresholds more than half of the input reaches.
-    fn class(method: Method, bytes: &[u8]) -> usize {
+    fn thresholds_reached(method: Method, bytes: &[u8]) -> usize {
         let density = Density::default();
         density.examine(method, bytes);
         let dense = density.into_measures().bytes.dense;
@@ -236,16 +236,19 @@ mod tests {
         let text = b"GET /index.html 200\n".repeat(5000);
         let prefixed = |prefix: &[u8]| [prefix, &random(100_000)].concat();
         for method in [Method::Head, Method::Samples] {
-            assert_eq!(class(method, b""), 0);
-            assert_eq!(class(method, &text), 0);
-            assert_eq!(class(method, &random(300)), 4);
-            assert_eq!(class(method, &prefixed(b"Salted__")), 4);
+            assert_eq!(thresholds_reached(method, b""), 0);
+            assert_eq!(thresholds_reached(method, &text), 0);
+            assert_eq!(thresholds_reached(method, &random(300)), 4);
+            assert_eq!(thresholds_reached(method, &prefixed(b"Salted__")), 4);
             for signature in [&b"\xff\xd8\xff\xe0"[..], b"\x1f\x8b\x08", b"\0\0\0\x18ftypheic"] {
-                assert_eq!(class(method, &prefixed(signature)), 0);
+                assert_eq!(thresholds_reached(method, &prefixed(signature)), 0);
             }
         }
-        assert_eq!(class(Method::Samples, &prefixed(b"REDIS0010")), 4);
-        assert_eq!(class(Method::Samples, hex::encode(random(100_000)).as_bytes()), 2);
-        assert_eq!(class(Method::Skip, &random(100_000)), 0);
+        assert_eq!(thresholds_reached(Method::Samples, &prefixed(b"REDIS0010")), 4);
+        assert_eq!(
+            thresholds_reached(Method::Samples, hex::encode(random(100_000)).as_bytes()),
+            2
+        );
+        assert_eq!(thresholds_reached(Method::Skip, &random(100_000)), 0);
     }
 }

@@ -124,7 +124,7 @@ pub(crate) fn read_large(
         method: Method::of_file(&root.rules, &listed.name),
         relation,
     };
-    match read_stable(shared, sink, (section, index, link), &listed, &fd, &options) {
+    match read_until_stable(shared, sink, (section, index, link), &listed, &fd, &options) {
         Ok(()) => Ok(()),
         Err(AgentError::Io { source, .. }) => {
             if let Some(key) = link {
@@ -151,7 +151,7 @@ struct ReadOptions<'r> {
 }
 
 /// Reads the file, and repeats that a bounded number of times if it changed during the read.
-fn read_stable(
+fn read_until_stable(
     shared: &Shared,
     sink: &mut Sink,
     (section, index, link): (&Arc<Section>, u32, Option<LinkKey>),
@@ -185,7 +185,7 @@ fn read_stable(
                 keeps_signatures: options.relation.is_some() || before.st_size as u64 >= SIGNATURES_MIN_SIZE,
                 old: OldFile::new(old),
                 probe: Probe::new(options.method),
-                number: 0,
+                next_piece: 0,
                 offset: 0,
             },
             fd,

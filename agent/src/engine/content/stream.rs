@@ -87,7 +87,7 @@ impl StreamWriter<'_> {
             keeps_signatures: true,
             old,
             probe: Probe::new(Method::Samples),
-            number: 0,
+            next_piece: 0,
             offset: 0,
         };
         cutter.read_content_defined(u64::MAX, &mut window, |_, bytes, wanted| {

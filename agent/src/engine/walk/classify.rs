@@ -297,11 +297,11 @@ impl<'c> Classifier<'c> {
             *files = unmounted_file_count(previous, stat);
         }
         let entry = entry_from_stat(name.to_vec(), stat, kind);
-        Some(self.with_attributes(&path, entry, stat, previous, &dir))
+        Some(self.add_dir_attributes(&path, entry, stat, previous, &dir))
     }
 
     /// Adds a directory's attributes to its entry. The previous ones are reused unless the directory has changed.
-    fn with_attributes(
+    fn add_dir_attributes(
         &self,
         path: &Path,
         entry: Entry,

@@ -89,7 +89,7 @@ impl<'t, 'w> TreeWriter<'t, 'w> {
                 "the source returned the same object twice".into(),
             ));
         }
-        let entry = self.directory(&files, 0)?;
+        let entry = self.store_directory(&files, 0)?;
         self.streams.add_tree(path, entry)
     }
 
@@ -106,7 +106,7 @@ impl<'t, 'w> TreeWriter<'t, 'w> {
 
     /// Stores one directory and its subdirectories, and returns its entry. `files` are sorted, and the first `depth`
     /// components of their paths name the directory.
-    fn directory(&mut self, files: &[File], depth: usize) -> Result<Entry> {
+    fn store_directory(&mut self, files: &[File], depth: usize) -> Result<Entry> {
         let shared = self.streams.shared;
         let (mut builder, mut newest_mtime) = (DirBuilder::new(Arc::clone(&shared.settings.keys)), 0);
         for group in files.chunk_by(|a, b| a.component(depth) == b.component(depth)) {
@@ -117,7 +117,7 @@ impl<'t, 'w> TreeWriter<'t, 'w> {
                     add(&shared.stats.bytes, file.size());
                     file.entry()
                 }
-                _ => self.directory(group, depth + 1)?,
+                _ => self.store_directory(group, depth + 1)?,
             };
             entry.name = group[0].component(depth).unwrap_or_default().into();
             newest_mtime = newest_mtime.max(entry.mtime.secs);

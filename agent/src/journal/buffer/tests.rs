@@ -8,7 +8,7 @@ const INTERVAL: u64 = 120_000;
 const DAY: u64 = 24 * 3600 * 1000;
 const MIB: u64 = 1 << 20;
 
-fn at(stream: u64, offset: u64) -> StreamPosition {
+fn position(stream: u64, offset: u64) -> StreamPosition {
     StreamPosition {
         stream: StreamId(stream),
         offset,
@@ -28,7 +28,7 @@ fn range(stream: u64, start: u64, end: u64, last_time: u64) -> StreamRange {
 /// Returns a buffer that has started stream 1 at offset 0 and time 1.
 fn started(is_wal: bool) -> Buffer {
     let mut buffer = Buffer::new(is_wal, INTERVAL);
-    buffer.switch(at(1, 0), 1, b"first").unwrap();
+    buffer.switch(position(1, 0), 1, b"first").unwrap();
     buffer
 }
 
@@ -131,7 +131,7 @@ fn only_acknowledged_records_are_sealed_and_each_entry_has_its_cursor() {
     acknowledge_all(&mut buffer, 20);
     assert_eq!(seal(&mut buffer, DAY).len(), 1);
     buffer.append(30, b"three", None).unwrap();
-    buffer.switch(at(2, 100), 30, b"").unwrap();
+    buffer.switch(position(2, 100), 30, b"").unwrap();
     acknowledge_all(&mut buffer, 30);
     buffer.begin_closing();
     let last = seal(&mut buffer, 30).concat();
@@ -158,14 +158,14 @@ fn times_never_decrease_and_positions_never_go_back() {
     assert!(buffer.next_frame(true).is_none());
     buffer.append(50, b"", Some(b"moved")).unwrap();
     assert_eq!(buffer.next_frame(true).unwrap().range(), range(1, 2, 2, 51));
-    assert!(buffer.switch(at(1, 1), 60, b"").is_err());
-    assert!(buffer.switch(at(0, 9), 60, b"").is_err());
+    assert!(buffer.switch(position(1, 1), 60, b"").is_err());
+    assert!(buffer.switch(position(0, 9), 60, b"").is_err());
     assert!(
         buffer
             .append(60, b"c", Some(&vec![0; STREAM_CURSOR_MAX + 1]))
             .is_err()
     );
-    assert_eq!(buffer.end(), Some(at(1, 2)));
+    assert_eq!(buffer.end(), Some(position(1, 2)));
     assert!(Buffer::new(false, INTERVAL).append(1, b"a", None).is_err());
 }
 
@@ -208,7 +208,7 @@ fn large_cursors_do_not_fill_the_memory_or_the_tail() {
 fn a_page_has_a_bounded_number_of_entries() {
     let mut buffer = started(false);
     for stream in 2..=100 {
-        buffer.switch(at(stream, 0), 5, b"").unwrap();
+        buffer.switch(position(stream, 0), 5, b"").unwrap();
     }
     acknowledge_all(&mut buffer, 5);
     let sizes: Vec<usize> = seal(&mut buffer, DAY).iter().map(Vec::len).collect();
@@ -230,7 +230,7 @@ fn an_adopted_tail_is_sealed_once_without_its_duplicates() {
     }
     assert_eq!(
         (buffer.end(), buffer.cursor()),
-        (Some(at(1, 4)), &b"of the entry"[..])
+        (Some(position(1, 4)), &b"of the entry"[..])
     );
     assert!(!buffer.is_page_due(INTERVAL));
     let sealed = seal(&mut buffer, 1000 + INTERVAL).concat();
@@ -251,10 +251,15 @@ fn a_reconnection_continues_only_the_same_journal() {
     buffer.append(11, b"sent", None).unwrap();
     let sent = buffer.next_frame(true).unwrap();
     buffer.append(12, b"later", None).unwrap();
-    for end in [None, Some(at(1, 6)), Some(at(1, 17)), Some(at(2, 0))] {
+    for end in [
+        None,
+        Some(position(1, 6)),
+        Some(position(1, 17)),
+        Some(position(2, 0)),
+    ] {
         assert!(!buffer.resend(end), "{end:?}");
     }
-    for end in [at(1, 7), at(1, 11)] {
+    for end in [position(1, 7), position(1, 11)] {
         assert!(buffer.resend(Some(end)));
         assert_eq!(buffer.next_frame(true).unwrap(), sent);
     }

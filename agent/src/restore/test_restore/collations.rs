@@ -25,9 +25,9 @@ const INDEXES: &str = "WITH used AS MATERIALIZED (SELECT DISTINCT unnest(indcoll
     FROM versions v JOIN pg_index i ON v.oid = ANY (i.indcollation::oid[]) JOIN pg_class c ON c.oid = i.indexrelid \
     JOIN pg_namespace n ON n.oid = c.relnamespace JOIN pg_am a ON a.oid = c.relam \
     WHERE noted <> here AND a.amname = 'btree' LIMIT ";
-const DEFAULT: &str = "SELECT 100::oid, datcollversion, pg_database_collation_actual_version(oid) FROM pg_database \
+const DEFAULT_COLLATION: &str = "SELECT 100::oid, datcollversion, pg_database_collation_actual_version(oid) FROM pg_database \
     WHERE datname = current_database()";
-const DEFAULT_BEFORE_15: &str = "(SELECT 100::oid, collversion, pg_collation_actual_version(c.oid) FROM pg_collation c, pg_database \
+const DEFAULT_COLLATION_BEFORE_15: &str = "(SELECT 100::oid, collversion, pg_collation_actual_version(c.oid) FROM pg_collation c, pg_database \
     WHERE collprovider = 'c' AND collversion IS NOT NULL AND datname = current_database() \
     AND datcollate <> 'POSIX' AND datcollate !~ '^C($|[.])' LIMIT 1)";
 
@@ -65,7 +65,11 @@ impl CollationMismatches {
     ) -> Result<()> {
         let session = server.session(role, database).await?;
         let remaining = INDEXES_MAX.saturating_sub(self.indexes.len());
-        let default = if major >= 15 { DEFAULT } else { DEFAULT_BEFORE_15 };
+        let default = if major >= 15 {
+            DEFAULT_COLLATION
+        } else {
+            DEFAULT_COLLATION_BEFORE_15
+        };
         let sql = format!("{}{remaining}", INDEXES.replace("DEFAULT", default));
         for row in session.rows("compare collation versions", &sql).await? {
             self.add(column(&row, 0)?, column(&row, 1)?, column(&row, 2)?);

@@ -160,7 +160,7 @@ async fn restore_into(
             .as_ref()
             .map(|test| test.notes.clone())
             .unwrap_or_default();
-        notes.extend(overrides(&backup));
+        notes.extend(override_notes(&backup));
         result.findings.extend(sources::findings(
             CANNOT_START,
             Vec::from_iter(missing_files_note),
@@ -183,7 +183,7 @@ pub(crate) fn describe_missing(files: &[MissingFile]) -> Option<String> {
 }
 
 /// Returns notes on how the drill's server differs from that of a real recovery.
-fn overrides(backup: &Backup) -> Vec<String> {
+fn override_notes(backup: &Backup) -> Vec<String> {
     let mut notes = vec![
         "the drill replaced the backed-up settings and pg_hba.conf, so TLS, authentication, preloaded libraries, \
          memory settings, archiving and replication were not tested"

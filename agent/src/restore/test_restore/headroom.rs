@@ -164,10 +164,10 @@ pub(super) fn check_memory(snapshot: &Snapshot) -> Result<()> {
 }
 
 fn read_available_memory() -> Option<u64> {
-    available_memory(&std::fs::read_to_string("/proc/meminfo").ok()?)
+    parse_available_memory(&std::fs::read_to_string("/proc/meminfo").ok()?)
 }
 
-fn available_memory(meminfo: &str) -> Option<u64> {
+fn parse_available_memory(meminfo: &str) -> Option<u64> {
     let line = meminfo
         .lines()
         .find_map(|line| line.strip_prefix("MemAvailable:"))?;
@@ -249,7 +249,7 @@ mod tests {
             }
         }
         assert_eq!(
-            available_memory("MemFree: 1 kB\nMemAvailable:   2 kB\n"),
+            parse_available_memory("MemFree: 1 kB\nMemAvailable:   2 kB\n"),
             Some(2048)
         );
     }

@@ -103,7 +103,7 @@ impl Trial<'_> {
 
     /// Before anything is written, checks that a server could run in the scratch directory as the cluster's user.
     fn check_scratch_dir(&self) -> Result<()> {
-        if !scratch_settings::fits_socket(&self.socket()) {
+        if !scratch_settings::fits_socket(&self.socket_dir()) {
             return Err(AgentError::NotAllowed(format!(
                 "the path {} is too long: the server's socket is created below it, and socket paths are limited \
                  to 107 bytes; set `scratch` in agent.toml to a shorter path",
@@ -158,7 +158,7 @@ impl Trial<'_> {
         };
         let tablespaces = self.backup.manifest.tablespaces.iter().filter(|t| t.is_outside());
         let request = Request {
-            dir: self.data(),
+            dir: self.data_dir(),
             tablespaces: tablespaces
                 .map(|tablespace| {
                     let mut text = OsString::from(format!("{}=", tablespace.oid));
@@ -216,7 +216,7 @@ impl Trial<'_> {
         self.context.set_phase(Phase::Recover);
         let started_at = Instant::now();
         let data = DataDir::open(&self.scratch.fd_path().join(DATA_DIR)).map_err(error::to_agent_error)?;
-        let data = data.shown_as(self.data());
+        let data = data.shown_as(self.data_dir());
         let run_as = data.owner();
         let extensions = restoring::preloaded_extensions(&self.opened.snapshot, self.backup).await;
         self.write_settings(&data, &extensions.map_err(error::to_agent_error)?)?;
@@ -287,7 +287,7 @@ impl Trial<'_> {
 
     async fn check_isolation(&self, network: Network) -> Result<Option<String>> {
         let server = Server {
-            socket: &self.socket(),
+            socket: &self.socket_dir(),
             port: scratch_settings::PORT,
             cancel: &self.context.cancel,
         };
@@ -312,7 +312,7 @@ impl Trial<'_> {
             major,
             self.backup.manifest.wal_segment_size,
             limits,
-            &self.socket(),
+            &self.socket_dir(),
             &self.path(HBA_FILE),
         )? + extensions;
         for (name, text) in [
@@ -337,7 +337,7 @@ impl Trial<'_> {
     /// Starts the server with the trial's settings, and waits until it is ready.
     async fn start(&self, network: Network) -> Result<Started, RestoreError> {
         let start = Start {
-            dir: self.data(),
+            dir: self.data_dir(),
             major: self.backup.manifest.version,
             options: Some(format!(
                 "-c config_file={}",
@@ -361,7 +361,7 @@ impl Trial<'_> {
         findings: &mut Findings,
     ) -> Result<()> {
         self.report_bad_checksums(findings);
-        let socket = self.socket();
+        let socket = self.socket_dir();
         let server = Server {
             socket: &socket,
             port: scratch_settings::PORT,
@@ -425,7 +425,7 @@ impl Trial<'_> {
         mismatches: CollationMismatches,
         findings: &mut Findings,
     ) -> Result<()> {
-        let (data, socket, role) = (self.data(), self.socket(), role.to_owned());
+        let (data, socket, role) = (self.data_dir(), self.socket_dir(), role.to_owned());
         let (major, cancel) = (self.backup.manifest.version, Arc::clone(&self.context.cancel));
         let mut collected = std::mem::take(findings);
         *findings = blocking(move || {
@@ -466,11 +466,11 @@ impl Trial<'_> {
         self.scratch.path().join(name)
     }
 
-    fn data(&self) -> PathBuf {
+    fn data_dir(&self) -> PathBuf {
         self.path(DATA_DIR)
     }
 
-    fn socket(&self) -> PathBuf {
+    fn socket_dir(&self) -> PathBuf {
         self.path(SOCKET_DIR)
     }
 }

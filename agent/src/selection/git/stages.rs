@@ -58,9 +58,9 @@ pub(crate) struct StagedRead {
     stage: Stage,
     restarts: u32,
     /// Hashes that identify the object files that must still exist after the `Objects` stage.
-    objects: Vec<u64>,
+    required_files: Vec<u64>,
     object_count: u64,
-    tables: Vec<u8>,
+    initial_reftables: Vec<u8>,
     problem: Option<String>,
 }
 
@@ -71,9 +71,9 @@ impl StagedRead {
             path: path.into(),
             stage: Stage::Start,
             restarts: 0,
-            objects: Vec::new(),
+            required_files: Vec::new(),
             object_count: 0,
-            tables: Vec::new(),
+            initial_reftables: Vec::new(),
             problem: None,
         }
     }
@@ -144,12 +144,12 @@ impl StagedRead {
         let objects: &[u8] = if self.rules.is_alternate { b"" } else { b"objects" };
         match self.stage {
             Stage::Start => {
-                (self.objects, self.object_count) = object_files(dir, objects)?;
-                self.tables = read_small(dir, TABLES_FILE)?;
+                (self.required_files, self.object_count) = object_files(dir, objects)?;
+                self.initial_reftables = read_small(dir, TABLES_FILE)?;
             }
-            Stage::LooseRefs => return Ok(read_small(dir, TABLES_FILE)? == self.tables),
+            Stage::LooseRefs => return Ok(read_small(dir, TABLES_FILE)? == self.initial_reftables),
             // The refs that were just read may point to objects that were added since the start.
-            Stage::PackedRefs => self.objects.extend(object_files(dir, objects)?.0),
+            Stage::PackedRefs => self.required_files.extend(object_files(dir, objects)?.0),
             Stage::Objects => {
                 if let Some(expected) = self.rules.repositories.get(&self.path)
                     && read_small(dir, ALTERNATES_FILE)? != *expected
@@ -157,7 +157,7 @@ impl StagedRead {
                     self.fail("its alternates changed during the backup");
                 }
                 let (remaining, _) = object_files(dir, objects)?;
-                let required = std::mem::take(&mut self.objects);
+                let required = std::mem::take(&mut self.required_files);
                 return Ok(required.iter().all(|file| remaining.binary_search(file).is_ok()));
             }
             Stage::Rest => {}

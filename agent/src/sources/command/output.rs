@@ -10,7 +10,7 @@ pub(super) struct Output<'c> {
     config: &'c CommandConfig,
     len: u64,
     /// The last bytes of the output, which are compared with the `last_line` setting.
-    tail: Vec<u8>,
+    last_bytes: Vec<u8>,
     /// The command's error behind the last read error, which `io::Error` carries only as text.
     pub failure: Option<CommandError>,
 }
@@ -21,7 +21,7 @@ impl<'c> Output<'c> {
             process,
             config,
             len: 0,
-            tail: Vec::new(),
+            last_bytes: Vec::new(),
             failure: None,
         }
     }
@@ -33,17 +33,18 @@ impl<'c> Output<'c> {
             let reason = format!("wrote more than its max_size of {}", format_size(max));
             return Err(self.process.error(ErrorKind::TooLarge, &reason));
         }
-        self.tail
+        self.last_bytes
             .extend_from_slice(&buffer[len.saturating_sub(LAST_LINE_MAX)..len]);
-        self.tail.drain(..self.tail.len().saturating_sub(LAST_LINE_MAX));
-        match self.defect(len == 0) {
+        self.last_bytes
+            .drain(..self.last_bytes.len().saturating_sub(LAST_LINE_MAX));
+        match self.incomplete_reason(len == 0) {
             Some(reason) => Err(self.process.error(ErrorKind::Corrupt, &reason)),
             None => Ok(len),
         }
     }
 
     /// Returns the reason why the output is incomplete. Returns `None` if it is complete or has not ended yet.
-    fn defect(&self, is_finished: bool) -> Option<String> {
+    fn incomplete_reason(&self, is_finished: bool) -> Option<String> {
         if !is_finished {
             return None;
         }
@@ -54,7 +55,11 @@ impl<'c> Output<'c> {
             ));
         }
         let expected = self.config.last_line.as_ref()?;
-        let last = self.tail.trim_ascii_end().rsplit(|byte| *byte == b'\n').next();
+        let last = self
+            .last_bytes
+            .trim_ascii_end()
+            .rsplit(|byte| *byte == b'\n')
+            .next();
         (!last.is_some_and(|line| line.starts_with(expected.as_bytes())))
             .then(|| "succeeded, but its output is incomplete: the end does not match last_line".into())
     }

@@ -28,11 +28,11 @@ use std::{
 };
 
 /// The snapshot path and the rules of each tree. The engine records its results in the rules.
-type Trees = Vec<(String, Arc<GitRules>)>;
+type TreeRules = Vec<(String, Arc<GitRules>)>;
 
 /// Backs up the repositories of an inventory.
 pub(super) async fn store(writer: &SnapshotWriter<'_>, mut inventory: Inventory) -> Result<Outcome> {
-    let (mut roots, mut trees) = (Vec::new(), Trees::new());
+    let (mut roots, mut trees) = (Vec::new(), TreeRules::new());
     for root in inventory.roots.drain(..) {
         let rules = Arc::new(root.rules);
         roots.push(Root::from_open_dir(
@@ -98,7 +98,7 @@ async fn store_alternates_and_manifest(
     let (roots, trees) = blocking(move || Ok(open_alternates(names, &allow, free_trees))).await?;
     let selection = Arc::new(Selection::of_roots(roots, &[]));
     let mut added = writer
-        .run(Pass::Additional, selection, Some(producer(manifest)?))
+        .run(Pass::Additional, selection, Some(manifest_producer(manifest)?))
         .await?;
 
     let results = take_results(&trees);
@@ -129,7 +129,11 @@ async fn store_alternates_and_manifest(
     if is_manifest_outdated {
         let empty_selection = Arc::new(Selection::of_roots(Vec::new(), &[]));
         let rewritten = writer
-            .run(Pass::Additional, empty_selection, Some(producer(manifest)?))
+            .run(
+                Pass::Additional,
+                empty_selection,
+                Some(manifest_producer(manifest)?),
+            )
             .await?;
         added.trees.retain(|tree| tree.path != manifest::PATH.as_bytes());
         added.trees.extend(rewritten.trees);
@@ -147,7 +151,7 @@ async fn store_alternates_and_manifest(
 
 /// Opens up to `count` alternates. An alternate that cannot be opened is skipped. It then has no read result, so the
 /// repositories that need it are reported as failed.
-fn open_alternates(names: BTreeSet<String>, allow: &[PathBuf], count: usize) -> (Vec<Root>, Trees) {
+fn open_alternates(names: BTreeSet<String>, allow: &[PathBuf], count: usize) -> (Vec<Root>, TreeRules) {
     let open = |name: String| {
         let expected = host_path_of(&name);
         let (dir, _) = open_allowed(expected, allow)
@@ -163,7 +167,7 @@ fn open_alternates(names: BTreeSet<String>, allow: &[PathBuf], count: usize) -> 
     names.into_iter().filter_map(open).take(count).unzip()
 }
 
-fn producer(manifest: &Manifest) -> Result<StreamProducer> {
+fn manifest_producer(manifest: &Manifest) -> Result<StreamProducer> {
     let json =
         serde_json::to_vec_pretty(manifest).map_err(|error| AgentError::Internal(error.to_string()))?;
     if json.len() > manifest::LEN_MAX {
@@ -175,7 +179,7 @@ fn producer(manifest: &Manifest) -> Result<StreamProducer> {
 }
 
 /// Removes the read results from the rules, and returns them by path in the snapshot.
-fn take_results(trees: &Trees) -> BTreeMap<PathBuf, ReadResult> {
+fn take_results(trees: &TreeRules) -> BTreeMap<PathBuf, ReadResult> {
     let mut all = BTreeMap::new();
     for (name, rules) in trees {
         for (path, result) in std::mem::take(&mut *rules.results.lock()) {
@@ -207,7 +211,7 @@ fn unreadable_below(outcome: &Outcome, dir: &str) -> Option<String> {
 /// that retention keeps the last snapshot that has them.
 fn count_repositories(
     writer: &SnapshotWriter<'_>,
-    trees: &Trees,
+    trees: &TreeRules,
     inventory: &Inventory,
     outcome: &mut Outcome,
 ) {

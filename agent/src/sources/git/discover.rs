@@ -35,11 +35,11 @@ const DEPTH_MAX: usize = 100;
 /// Maximum number of warnings that a backup reports.
 const NOTES_MAX: usize = 10;
 /// The entries that make a directory a repository.
-const REQUIRED: [&str; 3] = ["HEAD", "objects", "refs"];
+const REQUIRED_ENTRIES: [&str; 3] = ["HEAD", "objects", "refs"];
 /// The entries that hold a repository's data. If one of them is a symbolic link, the backup would lack its content.
-const DATA: [&str; 6] = ["config", "lfs", "objects", "packed-refs", "refs", "reftable"];
+const DATA_ENTRIES: [&str; 6] = ["config", "lfs", "objects", "packed-refs", "refs", "reftable"];
 /// The other subdirectories of a repository that never contain another repository.
-const INTERNAL: [&str; 7] = [
+const INTERNAL_DIRS: [&str; 7] = [
     "annex",
     "branches",
     "hooks",
@@ -188,12 +188,12 @@ impl Search<'_> {
         let entries = match list(dir) {
             Ok(entries) => entries,
             Err(error) => {
-                self.report(path, format!("cannot list it: {error}"));
+                self.report_problem(path, format!("cannot list it: {error}"));
                 return Ok(());
             }
         };
         let has = |name: &str| entries.contains_key(Path::new(name));
-        let present = REQUIRED.iter().filter(|name| has(name)).count();
+        let present = REQUIRED_ENTRIES.iter().filter(|name| has(name)).count();
         let is_named_git = self
             .name
             .join(path)
@@ -214,13 +214,16 @@ impl Search<'_> {
         } else if entries.is_empty() && !is_inside {
             // This may be the mount point of a missing disk. Include it, so that the engine can report it if a disk was
             // mounted there in the previous backup.
-            self.keep(path);
+            self.include(path);
         }
         let is_inside = is_inside || is_repository || has(".git");
         for (name, kind) in &entries {
             let child = path.join(name);
-            let is_internal =
-                is_repository && DATA.iter().chain(&INTERNAL).any(|known| name == Path::new(known));
+            let is_internal = is_repository
+                && DATA_ENTRIES
+                    .iter()
+                    .chain(&INTERNAL_DIRS)
+                    .any(|known| name == Path::new(known));
             if is_internal || self.is_excluded(&child) {
                 continue;
             }
@@ -239,19 +242,19 @@ impl Search<'_> {
         let name = path.file_name().unwrap_or_default().as_bytes();
         match open_dir(parent, name) {
             Ok(_) if path.components().count() > DEPTH_MAX => {
-                self.report(path, "it is nested too deeply to search".into())
+                self.report_problem(path, "it is nested too deeply to search".into())
             }
             Ok(dir) if is_pseudo(&dir) => {}
             Ok(dir) => return self.visit(&dir, path, is_inside),
             Err(Errno::NOENT) => {}
-            Err(error) => self.report(path, format!("cannot open it: {error}")),
+            Err(error) => self.report_problem(path, format!("cannot open it: {error}")),
         }
         Ok(())
     }
 
     fn add_repository(&mut self, dir: &OwnedFd, path: &Path, entries: &Entries) {
         let Some(name) = snapshot_path(self.name, path).to_str().map(String::from) else {
-            return self.report(path, "its path is not valid UTF-8; rename it".into());
+            return self.report_problem(path, "its path is not valid UTF-8; rename it".into());
         };
         let mut repository = Repository {
             path: name,
@@ -281,13 +284,13 @@ impl Search<'_> {
         self.rules
             .repositories
             .insert(path.as_os_str().as_bytes().into(), alternates_file);
-        self.keep(path);
+        self.include(path);
     }
 
     /// Includes a symbolic link in the backup. Links are not followed, so one that leads out of the roots may hide
     /// repositories and is reported.
     fn check_link(&mut self, path: &Path) {
-        self.keep(path);
+        self.include(path);
         let link = self.real_path.join(path);
         if link.is_dir() || path.as_os_str().as_bytes().ends_with(b".git") {
             self.check_destination(path, &link);
@@ -314,7 +317,7 @@ impl Search<'_> {
         let is_covered = |real: PathBuf| self.scope.real_roots.iter().any(|root| real.starts_with(root));
         if !destination.canonicalize().is_ok_and(is_covered) {
             let reason = "it links to a directory that is missing or outside the roots; add that to `roots`, or this path to `exclude`";
-            self.report(path, reason.into());
+            self.report_problem(path, reason.into());
         }
     }
 
@@ -328,13 +331,13 @@ impl Search<'_> {
     }
 
     /// Includes `path` and its ancestors in the backup.
-    fn keep(&mut self, path: &Path) {
+    fn include(&mut self, path: &Path) {
         for path in path.ancestors() {
             self.rules.outside.insert(path.as_os_str().as_bytes().into());
         }
     }
 
-    fn report(&mut self, path: &Path, reason: String) {
+    fn report_problem(&mut self, path: &Path, reason: String) {
         let path = snapshot_path(self.name, path).display().to_string();
         self.inventory.problems.push((path, reason));
     }
@@ -392,7 +395,7 @@ fn list(dir: &OwnedFd) -> std::io::Result<Entries> {
 
 /// Returns the reason why a repository is invalid or cannot be backed up completely, as an error.
 fn check_structure(dir: &OwnedFd, entries: &Entries) -> Result<(), String> {
-    if let Some(name) = REQUIRED
+    if let Some(name) = REQUIRED_ENTRIES
         .iter()
         .find(|name| !entries.contains_key(Path::new(name)))
     {
@@ -402,7 +405,7 @@ fn check_structure(dir: &OwnedFd, entries: &Entries) -> Result<(), String> {
         let stat = fs::statat(dir, *path, AtFlags::SYMLINK_NOFOLLOW);
         stat.is_ok_and(|stat| FileType::from_raw_mode(stat.st_mode).is_symlink())
     };
-    if let Some(name) = DATA.into_iter().chain(["lfs/objects"]).find(is_link) {
+    if let Some(name) = DATA_ENTRIES.into_iter().chain(["lfs/objects"]).find(is_link) {
         return Err(format!(
             "{name} is a symbolic link, so its content is not backed up; use a bind mount"
         ));

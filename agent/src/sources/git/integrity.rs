@@ -33,7 +33,7 @@ pub(super) fn fingerprint(mirror: &Path) -> io::Result<Vec<u8>> {
 
 /// Reads every object, and describes the damage if there is any. Such damage requires a new mirror, because a fetch
 /// repairs only refs and LFS objects.
-pub(super) fn damage(git: &Git, mirror: &Path) -> Result<Option<String>, RestoreError> {
+pub(super) fn find_damage(git: &Git, mirror: &Path) -> Result<Option<String>, RestoreError> {
     if let Some(name) = ["HEAD", "config"]
         .into_iter()
         .find(|name| !mirror.join(name).is_file())

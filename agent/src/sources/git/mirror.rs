@@ -65,7 +65,7 @@ impl Mirrors {
 
     /// Checks that each remote can be reached by listing its refs, and returns the failures. No mirror is changed.
     pub fn probe(&self, remotes: &[(Name, RemoteConfig)]) -> Result<Failures> {
-        for_each(remotes, |_, remote| {
+        for_each_remote(remotes, |_, remote| {
             list_refs(&mut self.git(Path::new("/"), remote), remote).map(drop)
         })
     }
@@ -73,9 +73,9 @@ impl Mirrors {
     /// Fetches every remote. A remote that fails keeps its previous mirror, and is reported as a problem.
     pub fn update(&self, remotes: &[(Name, RemoteConfig)]) -> Result<Inventory> {
         durable::create_private_dir(&self.dir)?;
-        self.remove_others(remotes)
+        self.remove_unlisted(remotes)
             .map_err(AgentError::io("clean", &self.dir))?;
-        let failures = for_each(remotes, |name, remote| self.fetch(name, remote))?;
+        let failures = for_each_remote(remotes, |name, remote| self.fetch(name, remote))?;
         if let Some((name, reason)) = failures.first().filter(|_| failures.len() == remotes.len()) {
             return Err(AgentError::Server {
                 action: "fetch the remote repositories",
@@ -150,13 +150,13 @@ impl Mirrors {
                 ),
             });
         }
-        let advertised = Advertised::parse(&refs);
+        let advertised = AdvertisedRefs::parse(&refs);
         drop(refs);
         // Clear the stamp, so that an interrupted fetch is repeated.
         durable::write(&stamp_file, b"", 0o600)?;
         if !is_untouched
             && dir.exists()
-            && let Some(damage) = integrity::damage(&self.git(&dir, remote), &dir)?
+            && let Some(damage) = integrity::find_damage(&self.git(&dir, remote), &dir)?
         {
             tracing::warn!(remote = %name, %damage, "the mirror is damaged; fetching the repository again");
             fs::remove_dir_all(&dir).map_err(io_error)?;
@@ -178,9 +178,9 @@ impl Mirrors {
         &self,
         dir: &Path,
         remote: &RemoteConfig,
-        advertised: Advertised,
+        advertised: AdvertisedRefs,
     ) -> Result<(), RestoreError> {
-        let Advertised {
+        let AdvertisedRefs {
             branch,
             head,
             is_sha256,
@@ -273,7 +273,7 @@ impl Mirrors {
     }
 
     /// Deletes the mirrors of remotes that the source no longer lists, and temporary files.
-    fn remove_others(&self, remotes: &[(Name, RemoteConfig)]) -> io::Result<()> {
+    fn remove_unlisted(&self, remotes: &[(Name, RemoteConfig)]) -> io::Result<()> {
         for entry in fs::read_dir(&self.dir)? {
             let path = entry?.path();
             if remotes
@@ -288,7 +288,7 @@ impl Mirrors {
 }
 
 /// Runs `work` for each remote and collects the failures. Only cancellation stops the loop early.
-fn for_each(
+fn for_each_remote(
     remotes: &[(Name, RemoteConfig)],
     work: impl Fn(&Name, &RemoteConfig) -> Result<(), RestoreError>,
 ) -> Result<Failures> {
@@ -367,7 +367,7 @@ fn remove_locks(mirror: &Path) -> io::Result<()> {
 }
 
 /// The facts that `git ls-remote --symref` reports about a repository.
-struct Advertised {
+struct AdvertisedRefs {
     /// The branch that HEAD points to.
     branch: Option<String>,
     /// The object that HEAD points to.
@@ -375,7 +375,7 @@ struct Advertised {
     is_sha256: bool,
 }
 
-impl Advertised {
+impl AdvertisedRefs {
     fn parse(refs: &[u8]) -> Self {
         let refs = String::from_utf8_lossy(refs);
         let pairs = || refs.lines().filter_map(|line| line.split_once('\t'));

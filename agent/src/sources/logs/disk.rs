@@ -105,7 +105,7 @@ impl Disk {
                 ReadError::Failed(error.to_string())
             }
         })?;
-        let metadata = opened.metadata().map_err(failed(file))?;
+        let metadata = opened.metadata().map_err(to_read_error(file))?;
         let found = describe(Vec::new(), file.role, &metadata);
         if (found.key, found.stamp.inode) != (file.key, file.stamp.inode) {
             return Err(ReadError::Changed);
@@ -120,13 +120,14 @@ impl Disk {
         work: impl FnOnce(&fs::File) -> io::Result<T>,
     ) -> Result<T, ReadError> {
         match self.open_files.get(&file.key) {
-            Some(open_file) => work(&open_file.file).map_err(failed(file)),
-            None => work(&self.open(file)?).map_err(failed(file)),
+            Some(open_file) => work(&open_file.file).map_err(to_read_error(file)),
+            None => work(&self.open(file)?).map_err(to_read_error(file)),
         }
     }
 
     fn decode(&self, file: &File) -> Result<Decoder, ReadError> {
-        Decoder::new(self.open(file)?, file.encoding, file.stamp, self.stop.clone()).map_err(failed(file))
+        Decoder::new(self.open(file)?, file.encoding, file.stamp, self.stop.clone())
+            .map_err(to_read_error(file))
     }
 }
 
@@ -143,7 +144,7 @@ impl Files for Disk {
             Some(decoder) => decoder,
             None => self.decode(file)?,
         };
-        let bytes = decoder.read_at(offset, len).map_err(failed(file))?;
+        let bytes = decoder.read_at(offset, len).map_err(to_read_error(file))?;
         if should_cache && bytes.len() == len {
             self.decoder = Some(decoder);
         }
@@ -154,7 +155,7 @@ impl Files for Disk {
         if file.encoding == Encoding::Plain {
             return self.with_plain(file, |opened| Ok(opened.metadata()?.len()));
         }
-        self.decode(file)?.content_len().map_err(failed(file))
+        self.decode(file)?.content_len().map_err(to_read_error(file))
     }
 
     fn hold(&mut self, log: &[u8], file: &File) {
@@ -193,7 +194,7 @@ fn read_at(file: &fs::File, offset: u64, len: usize) -> io::Result<Vec<u8>> {
 }
 
 /// Converts a read error. An error without an OS error code comes from a decoder, and means that the file is damaged.
-fn failed(file: &File) -> impl FnOnce(io::Error) -> ReadError {
+fn to_read_error(file: &File) -> impl FnOnce(io::Error) -> ReadError {
     move |error| match error.raw_os_error() {
         Some(_) => ReadError::Failed(format!("read {}: {error}", shown(&file.name))),
         None => ReadError::Damaged,

@@ -58,15 +58,15 @@ impl LogFollower {
             .map(|resume| (resume.cursor, resume.time))
             .unwrap_or_default();
         let scanner = Scanner::new(&self.0, &context.config, context.state.dir());
-        let mut tracker = Tracker::resume(&cursor, time).map_err(unreadable)?;
+        let mut tracker = Tracker::resume(&cursor, time).map_err(cursor_format_error)?;
         tracker.retain(|log| scanner.selects(log));
         let journald = self.0.journald.as_ref();
-        let mut session = Session {
+        let mut session = LogSession {
             context,
             writer: writer.clone(),
             journal: journald.map(|settings| Journal::new(settings, &context.config.journald)),
             cursor,
-            cursor_at: Instant::now(),
+            cursor_stored_at: Instant::now(),
         };
         let disk = Disk::new(scanner, context.stop.clone());
         tokio::select! {
@@ -77,17 +77,17 @@ impl LogFollower {
 }
 
 /// One run of the follower, with an open stream writer.
-struct Session<'a> {
+struct LogSession<'a> {
     context: &'a FollowerContext,
     writer: StreamWriter,
     /// The reader of the systemd journal, if the source includes it.
     journal: Option<Journal>,
     /// The cursor that was appended last, and when.
     cursor: Vec<u8>,
-    cursor_at: Instant,
+    cursor_stored_at: Instant,
 }
 
-impl Session<'_> {
+impl LogSession<'_> {
     /// Runs the polling loop. Each iteration is a *round*, which stores the new data. `stopped_at` is the time of the
     /// stream's last record, or 0.
     async fn follow(&mut self, mut tracker: Tracker, mut disk: Disk, stopped_at: UnixMillis) -> Result<()> {
@@ -161,11 +161,11 @@ impl Session<'_> {
 
     /// Appends a round's record and the tracker's cursor to the stream.
     async fn store(&mut self, round: &Round, tracker: &Tracker, disk: &mut Disk) -> Result<()> {
-        if round.record.is_empty() && self.cursor_at.elapsed() < CURSOR_INTERVAL {
+        if round.record.is_empty() && self.cursor_stored_at.elapsed() < CURSOR_INTERVAL {
             return Ok(());
         }
         self.report_gaps(round).await?;
-        let cursor = tracker.cursor().map_err(unreadable)?;
+        let cursor = tracker.cursor().map_err(cursor_format_error)?;
         let has_moved = cursor != self.cursor;
         let writer = self.writer.clone();
         let append = async {
@@ -189,7 +189,7 @@ impl Session<'_> {
                 append.await?;
             }
         }
-        (self.cursor, self.cursor_at) = (cursor, Instant::now());
+        (self.cursor, self.cursor_stored_at) = (cursor, Instant::now());
         Ok(())
     }
 
@@ -222,6 +222,6 @@ impl Session<'_> {
     }
 }
 
-fn unreadable(error: FormatError) -> AgentError {
+fn cursor_format_error(error: FormatError) -> AgentError {
     AgentError::Invalid(format!("{error}; upgrade the agent"))
 }

@@ -72,7 +72,7 @@ impl JournalFiles {
             .collect();
         files.sort();
         let newest = files.iter().take(HEADERS_MAX);
-        found.headers = newest.filter_map(|(_, path)| header(path)).collect();
+        found.headers = newest.filter_map(|(_, path)| read_header(path)).collect();
         found
     }
 
@@ -96,7 +96,7 @@ fn entries(dir: &Path) -> impl Iterator<Item = DirEntry> + use<> {
         .flatten()
 }
 
-fn header(path: &Path) -> Option<JournalHeader> {
+fn read_header(path: &Path) -> Option<JournalHeader> {
     // Opening a FIFO must not block.
     let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
     let mut file = fs::File::from(rustix::fs::open(path, flags, Mode::empty()).ok()?);

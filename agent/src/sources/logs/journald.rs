@@ -122,7 +122,7 @@ impl Journal {
         if self.process.is_none() && Instant::now() >= self.restart_at {
             match self.start(tracker) {
                 Ok(process) => self.process = Some(process),
-                Err(problem) => self.fail(problem),
+                Err(problem) => self.schedule_restart(problem),
             }
         }
         // One gap covers everything that is skipped in a round.
@@ -145,7 +145,7 @@ impl Journal {
                     "journalctl stopped or its output is invalid. {}",
                     process.stderr.lock()
                 );
-                self.fail(problem);
+                self.schedule_restart(problem);
                 break;
             };
             self.problem = None;
@@ -194,7 +194,7 @@ impl Journal {
         self.inspect_at = Instant::now() + INSPECT_INTERVAL;
     }
 
-    fn fail(&mut self, problem: String) {
+    fn schedule_restart(&mut self, problem: String) {
         self.process = None;
         self.problem = Some(problem);
         self.restart_at = Instant::now() + RESTART_DELAY;

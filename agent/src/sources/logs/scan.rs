@@ -72,7 +72,7 @@ type Entries = BTreeMap<Vec<u8>, (u64, FileType)>;
 type Directory = (Vec<u8>, PathBuf);
 
 /// A file that belongs to a log: the current file, or a rotated copy.
-struct Member {
+struct LogFile {
     name: Vec<u8>,
     /// The name of the log's current file.
     log: Vec<u8>,
@@ -234,10 +234,10 @@ impl Scanner {
                 .any(|name| self.exclude.matches(&join_path(dir, name)));
             (!is_excluded).then_some(log)
         };
-        let Some((entries, log_files)) = list(scan, real_dir, log_of)? else {
+        let Some((entries, log_files)) = list_until_stable(scan, real_dir, log_of)? else {
             return Ok(None);
         };
-        add(scan, dir, real_dir, log_files, true);
+        add_log_files(scan, dir, real_dir, log_files, true);
         // List `olddir` last. Rotation moves files into it, so a file that moves between the two listings is not
         // missed.
         let olddir = self
@@ -248,10 +248,10 @@ impl Scanner {
             Some(Ok((_, olddir))) => {
                 let rotated =
                     |_: &Entries, name: &[u8]| log_of(&entries, name).filter(|log| exists(&entries, log));
-                let Some((_, log_files)) = list(scan, &olddir, rotated)? else {
+                let Some((_, log_files)) = list_until_stable(scan, &olddir, rotated)? else {
                     return Ok(None);
                 };
-                add(scan, dir, &olddir, log_files, false);
+                add_log_files(scan, dir, &olddir, log_files, false);
             }
             Some(Err(error)) if !is_missing(&error) => return Err(error),
             _ => {}
@@ -278,11 +278,11 @@ impl Scanner {
 
 /// Lists a directory until two listings agree on the log files, because a listing that overlaps a rotation can miss a
 /// file. `log_of` maps a file name to its log. Returns `None` if the directory keeps changing.
-fn list(
+fn list_until_stable(
     scan: &mut Scan,
     dir: &Path,
     log_of: impl Fn(&Entries, &[u8]) -> Option<Vec<u8>>,
-) -> Result<Option<(Entries, Vec<Member>)>> {
+) -> Result<Option<(Entries, Vec<LogFile>)>> {
     let max_entries = ENTRIES_MAX.saturating_sub(scan.entries_read);
     let read = || read_entries(dir, max_entries).map_err(AgentError::io("list", dir));
     let mut entries = read()?;
@@ -295,7 +295,7 @@ fn list(
             };
             let path = dir.join(OsStr::from_bytes(name));
             match fs::symlink_metadata(&path) {
-                Ok(metadata) => log_files.push(Member {
+                Ok(metadata) => log_files.push(LogFile {
                     name: name.clone(),
                     log,
                     metadata,
@@ -336,8 +336,14 @@ fn read_entries(dir: &Path, max_entries: usize) -> io::Result<Entries> {
 }
 
 /// Adds listed files to the scan. `may_be_current` is false for `olddir`, which holds only rotated copies.
-fn add(scan: &mut Scan, dir: &[u8], real_dir: &Path, log_files: Vec<Member>, may_be_current: bool) {
-    for Member { name, log, metadata } in log_files {
+fn add_log_files(
+    scan: &mut Scan,
+    dir: &[u8],
+    real_dir: &Path,
+    log_files: Vec<LogFile>,
+    may_be_current: bool,
+) {
+    for LogFile { name, log, metadata } in log_files {
         let path = real_dir.join(OsStr::from_bytes(&name));
         if !metadata.is_file() {
             let reason = if metadata.is_symlink() {

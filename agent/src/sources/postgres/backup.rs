@@ -93,7 +93,7 @@ pub struct BackupResources {
 struct StartedBackup {
     session: Session,
     server: Server,
-    places: ClusterDirs,
+    dirs: ClusterDirs,
     started_at_ms: u64,
     /// The position at which WAL replay begins.
     start: Lsn,
@@ -138,7 +138,7 @@ pub async fn take(request: &BackupRequest, capture: &impl FileCapture) -> Result
     let backup = start_backup(request).await?;
     let data = directories::select_data(
         request,
-        &backup.places,
+        &backup.dirs,
         &backup.control,
         &backup.watch,
         &backup.tablespaces,
@@ -146,7 +146,7 @@ pub async fn take(request: &BackupRequest, capture: &impl FileCapture) -> Result
     let mut outcome = run_pass(request, &backup, capture, data, Part::Data).await?;
     let (wal, staging) = stop_backup(request, &backup, &mut outcome).await?;
     let expected_file_counts = [wal.len(), staging.names()?.len()];
-    let end = directories::select_wal_and_staged(request, &backup.places, wal, &staging)?;
+    let end = directories::select_wal_and_staged(request, &backup.dirs, wal, &staging)?;
     let end = run_pass(request, &backup, capture, end, Part::End).await?;
     check_all_read(&end, expected_file_counts)?;
     Ok(StoredBackup {
@@ -179,7 +179,7 @@ async fn start_backup(request: &BackupRequest) -> Result<StartedBackup> {
     Ok(StartedBackup {
         session,
         server,
-        places: dirs,
+        dirs,
         started_at_ms,
         start,
         control,
@@ -207,7 +207,7 @@ async fn stop_backup(
         }
     }
     // Read `pg_control` last, as PostgreSQL's own tools do.
-    let (control_bytes, control_at_end) = control_file::read(&backup.places).await?;
+    let (control_bytes, control_at_end) = control_file::read(&backup.dirs).await?;
     check_control(&backup.server, &control_at_end, backup.start)?;
     tracing::debug!(target: "holdfast::phase", phase = "backup-stop");
     let mut stopped = backup_mode::stop(&backup.session, backup.server.version).await?;
@@ -233,7 +233,7 @@ async fn stop_backup(
             last: last.to_string(),
             stop_lsn: stopped.stop.0,
         });
-    let config = configuration::save(&backup.session, &backup.server, &backup.places).await?;
+    let config = configuration::save(&backup.session, &backup.server, &backup.dirs).await?;
     let staging = stage(
         request,
         backup,
@@ -247,13 +247,13 @@ async fn stop_backup(
             system_id: backup.server.system_id,
             version: backup.server.version,
         },
-        size: backup.control.wal_segment_size,
+        segment_size: backup.control.wal_segment_size,
         timeline: backup.control.checkpoint.timeline,
         from: backup.start,
         to: stopped.stop,
         is_standby: backup.server.is_standby,
     };
-    let (dir, display_path) = (Arc::clone(&backup.places.wal_dir), backup.places.wal.clone());
+    let (dir, display_path) = (Arc::clone(&backup.dirs.wal_dir), backup.dirs.wal.clone());
     // Checking each segment may block on the disk.
     let wal = blocking(move || required_wal.find(&dir, &display_path)).await?;
     Ok((wal, staging))
@@ -261,8 +261,8 @@ async fn stop_backup(
 
 /// Returns a new slot name on each call, because the slot of a session that was just abandoned may still exist.
 fn slot_name(run: &str) -> String {
-    static TAKEN: AtomicU32 = AtomicU32::new(0);
-    format!("holdfast_{run}_{}", TAKEN.fetch_add(1, Ordering::Relaxed))
+    static NEXT_NUMBER: AtomicU32 = AtomicU32::new(0);
+    format!("holdfast_{run}_{}", NEXT_NUMBER.fetch_add(1, Ordering::Relaxed))
 }
 
 /// Runs one pass. Aborts it if the session closes or a standby is promoted, since either invalidates the files being

@@ -21,7 +21,7 @@ use crate::{
     selection::check_allowed,
 };
 use concerns::{Concerns, advice, concerns, finding, is_filling_disk, leftovers, summary};
-use connection::{Replication, unavailable};
+use connection::{ReplicationConnection, unavailable};
 use fork::Fork;
 use holdfast_core::{ErrorKind, HasKind as _, SourceRef};
 use holdfast_net::durable;
@@ -54,16 +54,16 @@ pub(crate) struct WalFollower {
     /// The name of the cluster's section in `agent.toml`.
     cluster: String,
     is_synchronous: bool,
-    retained_state: Mutex<RetainedState>,
+    saved_state: Mutex<SavedState>,
 }
 
 /// The follower's state that persists from one run to the next.
 #[derive(Default)]
-struct RetainedState {
+struct SavedState {
     /// The warnings and problems that were last reported, so that they do not disappear between runs.
     warnings: Vec<String>,
     problems: Vec<String>,
-    retained: u64,
+    retained_bytes: u64,
     /// The last detected timeline fork, which is reported as a warning.
     fork: Option<Fork>,
     /// Whether the journal has refused this server. No slot is created then, because it would only fill the server's
@@ -88,14 +88,14 @@ impl WalFollower {
         (!spec.streaming.is_empty()).then(|| Self {
             cluster: spec.cluster.clone(),
             is_synchronous: spec.streaming == "sync",
-            retained_state: Mutex::default(),
+            saved_state: Mutex::default(),
         })
     }
 
     /// Streams until the follower is stopped or something fails.
     pub async fn follow(&self, context: &FollowerContext) -> Result<()> {
         let run = self.prepare(context)?;
-        self.retained_state.lock().fork = Fork::load(&context.dir);
+        self.saved_state.lock().fork = Fork::load(&context.dir);
         run.update_report();
         if self.is_synchronous {
             context.publish(Arc::new(SynchronousFollower(run.settings.clone())));
@@ -250,7 +250,7 @@ impl FollowerRun<'_> {
     /// Logs new concerns, saves them for later runs and updates the report.
     fn record_concerns(&self, found: Concerns, retained: u64) {
         {
-            let mut state = self.follower.retained_state.lock();
+            let mut state = self.follower.saved_state.lock();
             // The texts contain sizes that change with every poll, so log them only when their number grows.
             if found.warnings.len() > state.warnings.len() || found.problems.len() > state.problems.len() {
                 for finding in found.problems.iter().chain(&found.warnings) {
@@ -259,41 +259,41 @@ impl FollowerRun<'_> {
             }
             state.warnings = found.warnings.iter().map(summary).collect();
             state.problems = found.problems.iter().map(summary).collect();
-            state.retained = retained;
+            state.retained_bytes = retained;
         }
         self.update_report();
     }
 
     /// Copies the saved concerns into the follower's report.
     fn update_report(&self) {
-        let (state, now) = (self.follower.retained_state.lock(), self.context.now());
+        let (state, now) = (self.follower.saved_state.lock(), self.context.now());
         let fork = state.fork.as_ref().and_then(|fork| fork.warning(now));
         self.context.report(|report| {
             report.warnings = fork.into_iter().chain(state.warnings.iter().cloned()).collect();
             report.problems.clone_from(&state.problems);
-            report.retained_bytes = state.retained;
+            report.retained_bytes = state.retained_bytes;
         });
     }
 
     async fn stream(&self, view: &ServerView) -> Result<()> {
         let data = resolve_data_dir(&view.data_directory)?;
         check_allowed(&data, &self.context.config.allow)?;
-        let mut connection = Replication::connect(&self.settings, &self.slot).await?;
+        let mut connection = ReplicationConnection::connect(&self.settings, &self.slot).await?;
         let identity = connection.identify().await?;
         let history = connection.history(identity.timeline).await?;
         // Create the slot before opening the journal, so that it retains WAL while the controllers are unreachable. If
         // the journal refused this server last time, open the journal first.
-        let was_refused = self.follower.retained_state.lock().is_refused;
+        let was_refused = self.follower.saved_state.lock().is_refused;
         let reserved = if was_refused {
             None
         } else {
-            Some(self.reserve(&mut connection, view.slot, &identity).await?)
+            Some(self.ensure_slot(&mut connection, view.slot, &identity).await?)
         };
-        let (writer, resume) = self.open(&identity, view.slot).await?;
-        self.follower.retained_state.lock().is_refused = false;
+        let (writer, resume) = self.open_journal(&identity, view.slot).await?;
+        self.follower.saved_state.lock().is_refused = false;
         let slot_start = match reserved {
             Some(start) => start,
-            None => self.reserve(&mut connection, view.slot, &identity).await?,
+            None => self.ensure_slot(&mut connection, view.slot, &identity).await?,
         };
         let transfer = Transfer {
             context: self.context,
@@ -304,7 +304,7 @@ impl FollowerRun<'_> {
             resume,
             identity,
             history,
-            size: view.segment_size,
+            segment_size: view.segment_size,
             wal_dir: data.join("pg_wal"),
         };
         // Save the warning before streaming: once the new timeline is in the journal, the fork can no longer be
@@ -316,7 +316,7 @@ impl FollowerRun<'_> {
                 text,
             };
             fork.save(&self.context.dir)?;
-            self.follower.retained_state.lock().fork = Some(fork);
+            self.follower.saved_state.lock().fork = Some(fork);
             self.update_report();
         }
         transfer.run(connection).await
@@ -324,11 +324,15 @@ impl FollowerRun<'_> {
 
     /// Opens the journal's writer. A server on a later timeline has been promoted, and takes the journal over from a
     /// former primary that is still connected. A server on an earlier timeline has been superseded, and is refused.
-    async fn open(&self, identity: &ServerIdentity, slot: Slot) -> Result<(StreamWriter, Option<Resume>)> {
+    async fn open_journal(
+        &self,
+        identity: &ServerIdentity,
+        slot: Slot,
+    ) -> Result<(StreamWriter, Option<Resume>)> {
         let timeline = u64::from(identity.timeline.get());
         let journal_timeline = self.context.journal_end().await?.map(|end| end.stream.0);
         if journal_timeline > Some(timeline) {
-            self.follower.retained_state.lock().is_refused = true;
+            self.follower.saved_state.lock().is_refused = true;
             self.drop_slot().await?;
             return Err(superseded(&self.context.source, identity.timeline));
         }
@@ -342,7 +346,7 @@ impl FollowerRun<'_> {
             // The journal belongs to another cluster or another primary. Drop a slot that this run has created, but
             // keep one that existed before, because its WAL may still be needed.
             Err(error) if error.kind() == ErrorKind::Conflict => {
-                self.follower.retained_state.lock().is_refused = true;
+                self.follower.saved_state.lock().is_refused = true;
                 if !matches!(slot, Slot::Retains(_)) {
                     self.drop_slot().await?;
                 }
@@ -353,9 +357,9 @@ impl FollowerRun<'_> {
     }
 
     /// Creates the slot unless a valid one exists, and returns the position from which it retains WAL.
-    async fn reserve(
+    async fn ensure_slot(
         &self,
-        connection: &mut Replication,
+        connection: &mut ReplicationConnection,
         mut slot: Slot,
         identity: &ServerIdentity,
     ) -> Result<Lsn> {
@@ -420,7 +424,7 @@ pub(crate) async fn will_confirm(
     };
     // Check that the server that this agent follows is the standby in `data_dir`.
     let followed_data_dir = async {
-        let mut connection = Replication::connect(&follower.0, AUXILIARY_NAME).await?;
+        let mut connection = ReplicationConnection::connect(&follower.0, AUXILIARY_NAME).await?;
         let reported_dir = connection.show("data_directory").await;
         connection.close().await;
         let data = resolve_data_dir(Path::new(&reported_dir?))?;
@@ -451,7 +455,7 @@ pub(super) async fn check(
     } = concerns(&view, &slot, streaming == "sync");
     problems.extend(warnings);
     problems.extend(advice(&view));
-    match Replication::connect(settings, AUXILIARY_NAME).await {
+    match ReplicationConnection::connect(settings, AUXILIARY_NAME).await {
         Ok(mut connection) => connection.close().await,
         Err(error) => {
             let role = settings.get_user().unwrap_or_default();

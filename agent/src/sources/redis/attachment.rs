@@ -71,7 +71,7 @@ impl Attachment {
     pub fn read(&self, mut link: Link) -> Result<(), RedisError> {
         let mut buffer = vec![0; READ_LEN];
         let mut is_drained = false;
-        self.repeat(move || {
+        self.spawn_loop(move || {
             if is_drained {
                 park_timeout(READ_PAUSE);
             }
@@ -87,7 +87,7 @@ impl Attachment {
     /// replication ID after `repl-backlog-ttl`.
     pub fn keep_backlog(&self, client: Client, address: Address, id: String) -> Result<(), RedisError> {
         let (mut renewed_at, mut interval) = (Instant::now(), Duration::ZERO);
-        self.repeat(move || {
+        self.spawn_loop(move || {
             if renewed_at.elapsed() >= interval {
                 interval = link::renew_backlog(client.connect(&address)?, &id)?;
                 renewed_at = Instant::now();
@@ -105,7 +105,7 @@ impl Attachment {
         now: impl Fn() -> UnixMillis + Send + 'static,
     ) -> Result<(), RedisError> {
         let (mut pause, mut answered_at) = (Duration::ZERO, Instant::now());
-        self.repeat(move || {
+        self.spawn_loop(move || {
             park_timeout(std::mem::replace(&mut pause, SAMPLE_INTERVAL));
             let (instant, time) = (Instant::now(), now());
             match monitor.sample(&client) {
@@ -129,7 +129,7 @@ impl Attachment {
         check: ModuleCheck,
     ) -> Result<(), RedisError> {
         let (cancel, mut known, mut due) = (self.cancel_flag(), BTreeSet::new(), Instant::now());
-        self.repeat(move || {
+        self.spawn_loop(move || {
             if Instant::now() < due {
                 park_timeout(SAMPLE_INTERVAL);
                 return Ok(None);
@@ -152,7 +152,7 @@ impl Attachment {
         seeks_replica: bool,
     ) -> Result<(), RedisError> {
         let mut round = 0;
-        self.repeat(move || {
+        self.spawn_loop(move || {
             park_timeout(SENTINEL_INTERVAL);
             round = (round + 1) % REPLICA_SEARCH_PERIOD;
             if upstream::has_moved(&client, &primary, seeks_replica && round == 0) {
@@ -164,7 +164,7 @@ impl Attachment {
     }
 
     /// Calls `step` on a new thread until it fails or the attachment is dropped.
-    fn repeat(
+    fn spawn_loop(
         &self,
         mut step: impl FnMut() -> Result<Option<Event>, RedisError> + Send + 'static,
     ) -> Result<(), RedisError> {

@@ -34,12 +34,12 @@ impl Bases {
         }
     }
 
-    pub fn attached(&self, history: &History) {
+    pub fn mark_attached(&self, history: &History) {
         *self.history.lock() = Some(history.clone());
         self.is_attached.store(true, Ordering::SeqCst);
     }
 
-    pub fn detached(&self) {
+    pub fn mark_detached(&self) {
         self.is_attached.store(false, Ordering::SeqCst);
     }
 
@@ -48,7 +48,7 @@ impl Bases {
     }
 
     /// Whether a snapshot has failed to become a base since the last call.
-    pub fn take_request(&self) -> bool {
+    pub fn take_backup_request(&self) -> bool {
         self.needs_base.swap(false, Ordering::SeqCst)
     }
 

@@ -78,7 +78,7 @@ async fn follow(context: &FollowerContext, instance: &InstanceConfig, read_from:
     });
     let bases = Arc::new(Bases::new(history.clone(), writer.durable()));
     context.publish(Arc::clone(&bases));
-    let mut run = Run {
+    let mut run = FollowerRun {
         context,
         instance,
         read_from,
@@ -86,10 +86,10 @@ async fn follow(context: &FollowerContext, instance: &InstanceConfig, read_from:
         bases,
         history,
         splitter: History::decode_splitter(resume.as_ref().map_or(&[][..], |resume| &resume.cursor[..])),
-        checked: CommandNames::default(),
+        replayable_commands: CommandNames::default(),
         is_interrupted: false,
         offset: resume.as_ref().map_or(0, |resume| resume.position.offset),
-        time: resume.map_or(0, |resume| resume.time),
+        last_record_time: resume.map_or(0, |resume| resume.time),
         uncertain_until: 0,
     };
     tokio::select! {
@@ -99,7 +99,7 @@ async fn follow(context: &FollowerContext, instance: &InstanceConfig, read_from:
 }
 
 /// The state of a running follower, which lasts across attachments.
-struct Run<'r> {
+struct FollowerRun<'r> {
     context: &'r FollowerContext,
     instance: &'r InstanceConfig,
     read_from: ReadFrom,
@@ -110,12 +110,12 @@ struct Run<'r> {
     /// The command parser's state at the end of the stream.
     splitter: Splitter,
     /// Nonstandard commands that were found to be replayable, because the server knows them under their original names.
-    checked: CommandNames,
+    replayable_commands: CommandNames,
     /// The next command cannot be replayed, so another stream must begin after it.
     is_interrupted: bool,
     /// The offset at which the stream currently ends.
     offset: u64,
-    time: UnixMillis,
+    last_record_time: UnixMillis,
     /// No heartbeat is written up to this time, so that restores treat the period before it as uncertain.
     uncertain_until: UnixMillis,
 }
@@ -130,7 +130,7 @@ struct Attached {
     is_replica: bool,
     /// The primary that Sentinel named.
     primary: Option<Address>,
-    id: String,
+    replication_id: String,
     version: ServerVersion,
     /// The server's replication offset when it was selected.
     server_offset: u64,
@@ -140,7 +140,7 @@ struct Attached {
 
 /// The end of the journal's stream.
 struct StreamEnd {
-    id: String,
+    replication_id: String,
     offset: u64,
     server: Option<ServerVersion>,
     is_interrupted: bool,
@@ -148,7 +148,7 @@ struct StreamEnd {
 
 impl StreamEnd {
     /// Returns the reason why `upstream` cannot continue the stream, if there is one.
-    fn obstacle(&self, upstream: &Upstream) -> Option<String> {
+    fn reason_not_to_continue(&self, upstream: &Upstream) -> Option<String> {
         let address = upstream.connection.address();
         if self.is_interrupted {
             Some(format!(
@@ -159,13 +159,13 @@ impl StreamEnd {
         {
             Some(format!("the server changed from {before} to {now}"))
         } else {
-            (!link::can_continue(&upstream.info, &self.id, self.offset))
+            (!link::can_continue(&upstream.info, &self.replication_id, self.offset))
                 .then(|| format!("{address} required a full resynchronisation"))
         }
     }
 }
 
-impl Run<'_> {
+impl FollowerRun<'_> {
     /// Attaches in a loop. Server failures are retried here, because reopening the writer would store a page each time.
     async fn attach_repeatedly(&mut self) -> Result<()> {
         let (mut failures, mut last_logged) = (0, String::new());
@@ -175,7 +175,7 @@ impl Run<'_> {
                 Ok(attached) => {
                     (failures, last_logged) = (0, String::new());
                     let reason = self.stream(&mut attachment, attached).await?;
-                    self.bases.detached();
+                    self.bases.mark_detached();
                     tracing::info!(source = %self.context.source, %reason, "the Redis replication link has ended");
                 }
                 Err(AgentError::Redis(error)) => {
@@ -200,7 +200,7 @@ impl Run<'_> {
     async fn attach(&self, attachment: &Attachment) -> Result<Attached> {
         let (instance, cancel, from) = (self.instance.clone(), attachment.cancel_flag(), self.read_from);
         let end = self.history.as_ref().map(|history| StreamEnd {
-            id: history.id.clone(),
+            replication_id: history.id.clone(),
             offset: self.offset,
             server: history.server,
             is_interrupted: self.is_interrupted,
@@ -242,31 +242,33 @@ impl Run<'_> {
                 self.context.request_backup();
                 if previous.is_some() {
                     self.context.report_gap(Gap {
-                        from: self.time,
+                        from: self.last_record_time,
                         to: now,
                         reason,
                     });
                 }
                 self.writer.switch(start, Some(&history.encode())).await?;
-                (self.offset, self.time) = (offset, self.time.max(self.writer.now()));
+                (self.offset, self.last_record_time) = (offset, self.last_record_time.max(self.writer.now()));
                 history
             }
         };
         self.history = Some(history.clone());
-        self.bases.attached(&history);
+        self.bases.mark_attached(&history);
         Ok(history)
     }
 
     /// Stores the stream until the attachment ends, and returns the reason.
     async fn stream(&mut self, attachment: &mut Attachment, attached: Attached) -> Result<RedisError> {
-        let updating = self.update_history(&attached.id, attached.version, attached.restart);
+        let updating = self.update_history(&attached.replication_id, attached.version, attached.restart);
         let history = updating.await?;
         // Commands that come from the backlog are stamped with their arrival time, which is later than their execution.
         // A restore recognises such a period only by a long interval between two heartbeats. If the interruption was
         // too short to cause one, withhold heartbeats until the interval is long enough.
         let now = self.writer.now();
-        if attached.server_offset > self.offset && now.saturating_sub(self.time) <= HEARTBEAT_DISTANCE_MAX {
-            self.uncertain_until = now.max(self.time) + HEARTBEAT_DISTANCE_MAX;
+        if attached.server_offset > self.offset
+            && now.saturating_sub(self.last_record_time) <= HEARTBEAT_DISTANCE_MAX
+        {
+            self.uncertain_until = now.max(self.last_record_time) + HEARTBEAT_DISTANCE_MAX;
         }
         let role = if attached.is_replica { "replica" } else { "primary" };
         let detail = format!("from the {role} {}", attached.address);
@@ -278,7 +280,7 @@ impl Run<'_> {
         });
         let mut watch = ServerWatch {
             address: attached.address,
-            id: attached.id,
+            replication_id: attached.replication_id,
             has_link: attached.link.is_some(),
             module_warning: None,
             pending: VecDeque::new(),
@@ -288,7 +290,11 @@ impl Run<'_> {
         if let Some(link) = attached.link {
             attachment.read(link)?;
         } else {
-            attachment.keep_backlog(attached.client.clone(), watch.address.clone(), watch.id.clone())?;
+            attachment.keep_backlog(
+                attached.client.clone(),
+                watch.address.clone(),
+                watch.replication_id.clone(),
+            )?;
         }
         if let Some(primary) = attached.primary {
             let seeks_replica = self.read_from == ReadFrom::PreferReplica && !attached.is_replica;
@@ -309,8 +315,11 @@ impl Run<'_> {
                         result => result?,
                     }
                     let cursor = history.encode_with(&self.splitter);
-                    self.time = self.time.max(self.writer.now() + CLOCK_MARGIN);
-                    let end = self.writer.append_at(self.time, &bytes, Some(&cursor)).await?;
+                    self.last_record_time = self.last_record_time.max(self.writer.now() + CLOCK_MARGIN);
+                    let end = self
+                        .writer
+                        .append_at(self.last_record_time, &bytes, Some(&cursor))
+                        .await?;
                     (self.offset, watch.progressed_at) = (end.offset, Instant::now());
                 }
                 Some(Event::Sampled(sample, time, instant)) => {
@@ -331,7 +340,7 @@ impl Run<'_> {
                 Some(Event::Ended(reason)) => return Ok(reason),
                 None => return Ok(RedisError::cancelled()),
             }
-            self.confirm(&mut watch);
+            self.write_due_heartbeats(&mut watch);
         }
     }
 
@@ -347,7 +356,7 @@ impl Run<'_> {
             self.is_interrupted = true;
             return Err(error.into());
         }
-        if let Some(names) = splitter.take_names().unchecked(&self.checked) {
+        if let Some(names) = splitter.take_names().unchecked(&self.replayable_commands) {
             let (client, address) = (client.clone(), address.clone());
             let checked = blocking(move || {
                 let mut server = client.connect(&address)?;
@@ -361,14 +370,14 @@ impl Run<'_> {
                 let reason = "the stream contains a renamed or unknown command";
                 return Err(RedisError::new(ErrorKind::Unsupported, reason).into());
             };
-            self.checked.merge(names);
+            self.replayable_commands.merge(names);
         }
         self.splitter = splitter;
         Ok(())
     }
 
     /// Writes a heartbeat if the stream has reached the offset of a recent sample.
-    fn confirm(&mut self, watch: &mut ServerWatch) {
+    fn write_due_heartbeats(&mut self, watch: &mut ServerWatch) {
         while let Some((_, time, instant)) = watch.pending.pop_front_if(|(offset, ..)| *offset <= self.offset)
         {
             if time > self.uncertain_until
@@ -376,10 +385,10 @@ impl Run<'_> {
             {
                 // Advance the time by at least 1 ms, because readers skip a heartbeat that has the time of the record
                 // before it.
-                self.time = time.max(self.time + 1);
-                self.writer.heartbeat_at(self.time);
+                self.last_record_time = time.max(self.last_record_time + 1);
+                self.writer.heartbeat_at(self.last_record_time);
                 watch.confirmed_at = Instant::now();
-                if self.bases.take_request() {
+                if self.bases.take_backup_request() {
                     self.context.request_backup();
                 }
             }
@@ -408,7 +417,7 @@ impl Run<'_> {
 /// The observed state of the currently attached server.
 struct ServerWatch {
     address: Address,
-    id: String,
+    replication_id: String,
     has_link: bool,
     module_warning: Option<String>,
     /// Samples whose offset the stream has not reached yet, each with its offset, wall-clock time and monotonic time.
@@ -426,7 +435,7 @@ impl ServerWatch {
         if !is_behind {
             self.progressed_at = Instant::now();
         }
-        if sample.info.text("master_replid") != self.id {
+        if sample.info.text("master_replid") != self.replication_id {
             Some("the server's replication ID has changed")
         } else if !is_behind {
             // Detach, or the server would wait for this link's acknowledgement until `shutdown-timeout`.
@@ -448,7 +457,8 @@ fn attach(
     is_backing_off: bool,
 ) -> Result<Attached, RedisError> {
     let unavailable = |message: String| RedisError::new(ErrorKind::Unavailable, message);
-    let continues = |upstream: &Upstream| end.is_some_and(|end| end.obstacle(upstream).is_none());
+    let continues =
+        |upstream: &Upstream| end.is_some_and(|end| end.reason_not_to_continue(upstream).is_none());
     let mut upstream = Upstream::select(&client, from)?;
     if from == ReadFrom::PreferReplica {
         upstream.check_fallback()?;
@@ -461,10 +471,10 @@ fn attach(
         }
     }
     let address = upstream.connection.address().clone();
-    let obstacle = end.and_then(|end| end.obstacle(&upstream));
+    let obstacle = end.and_then(|end| end.reason_not_to_continue(&upstream));
     let (id, offset, is_new) = match (end, &obstacle) {
-        (Some(end), None) => (end.id.clone(), end.offset, false),
-        (Some(end), _) if upstream.lags_behind(&end.id, end.offset) => {
+        (Some(end), None) => (end.replication_id.clone(), end.offset, false),
+        (Some(end), _) if upstream.lags_behind(&end.replication_id, end.offset) => {
             return Err(unavailable(format!(
                 "the replica {address} has not caught up with the journal"
             )));
@@ -503,7 +513,7 @@ fn attach(
     };
     Ok(Attached {
         client,
-        id: link
+        replication_id: link
             .as_ref()
             .map_or(info.text("master_replid"), |link| link.id.as_str())
             .to_owned(),

@@ -19,7 +19,7 @@ pub struct AgentRestore {
 
 enum Spec {
     Files(v1::RestoreSpec),
-    Cluster(v1::ClusterRestoreSpec),
+    Postgres(v1::ClusterRestoreSpec),
 }
 
 impl AgentRestore {
@@ -32,7 +32,7 @@ impl AgentRestore {
     ) -> Result<Self> {
         let snapshot = bytes_of(snapshot.as_bytes());
         let spec = if is_postgres {
-            Spec::Cluster(cluster_spec(request, snapshot, recovery)?)
+            Spec::Postgres(postgres_spec(request, snapshot, recovery)?)
         } else {
             Spec::Files(files_spec(request, snapshot)?)
         };
@@ -46,7 +46,7 @@ impl AgentRestore {
     pub async fn submit(&self, cluster: &Cluster) -> Result<JobId> {
         let (request_id, agent) = (request_id(), self.agent.to_string());
         match &self.spec {
-            Spec::Cluster(spec) => {
+            Spec::Postgres(spec) => {
                 let request = v1::RunClusterRestoreRequest {
                     request_id,
                     agent,
@@ -131,7 +131,7 @@ fn utf8_path(path: &OsStr) -> Result<String> {
 }
 
 /// Refuses PostgreSQL options for a restore of files.
-pub(super) fn refuse_cluster_options(request: &RestoreRequest) -> Result<()> {
+pub(super) fn refuse_postgres_options(request: &RestoreRequest) -> Result<()> {
     if request.recovery.start || !request.files.tablespaces.is_empty() || request.recovery.has_target()? {
         return Err(invalid(
             "--start, --tablespace and recovery targets apply only to complete PostgreSQL backups",
@@ -145,7 +145,7 @@ fn utf8_paths(paths: &[OsString]) -> Result<Vec<String>> {
     paths.iter().map(|path| utf8_path(path)).collect()
 }
 
-fn cluster_spec(
+fn postgres_spec(
     request: &RestoreRequest,
     snapshot: Bytes,
     recovery: Option<v1::RecoverySpec>,
@@ -185,7 +185,7 @@ fn cluster_spec(
 }
 
 fn files_spec(request: &RestoreRequest, snapshot: Bytes) -> Result<v1::RestoreSpec> {
-    refuse_cluster_options(request)?;
+    refuse_postgres_options(request)?;
     let files = &request.files;
     files.check(false)?;
     let options = v1::RestoreOptions {

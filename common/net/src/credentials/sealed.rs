@@ -388,7 +388,7 @@ mod tests {
     use holdfast_core::{ErrorKind, HasKind as _};
 
     struct Fixture {
-        recovery: SealingKey,
+        recovery_key: SealingKey,
         admin: SigningKey,
         header: SealedHeader,
         object: Vec<u8>,
@@ -409,7 +409,7 @@ mod tests {
         let object =
             seal_and_sign(b"the keys", &name("web"), &[recovery.recipient()], &admin, header).unwrap();
         Fixture {
-            recovery,
+            recovery_key: recovery,
             admin,
             header,
             object,
@@ -422,7 +422,7 @@ mod tests {
         let trusted = [f.admin.public()];
         let (header, plaintext) = open(
             &f.object,
-            &f.recovery,
+            &f.recovery_key,
             &trusted,
             f.header.vault,
             SealedKind::VaultKeys,
@@ -441,7 +441,7 @@ mod tests {
         assert_eq!(error.kind(), ErrorKind::Denied);
         let error = open(
             &f.object,
-            &f.recovery,
+            &f.recovery_key,
             &trusted,
             f.header.vault,
             SealedKind::Grant,
@@ -457,7 +457,7 @@ mod tests {
         let forged = seal_and_sign(
             b"mine",
             &name("web"),
-            &[f.recovery.recipient()],
+            &[f.recovery_key.recipient()],
             &forger,
             f.header,
         )
@@ -494,7 +494,7 @@ mod tests {
     fn newest_keys_returns_the_latest_trusted_object_and_its_name() {
         let f = fixture();
         let trusted = [f.admin.public()];
-        let recipients = [f.recovery.recipient()];
+        let recipients = [f.recovery_key.recipient()];
         let seal = |signer: &SigningKey, kind, number| {
             let header = SealedHeader {
                 kind,
@@ -545,15 +545,21 @@ mod tests {
     fn size_and_recipient_limits_are_enforced() {
         let f = fixture();
         let big = vec![0; limits::KEY_OBJECT_MAX];
-        let error =
-            seal_and_sign(&big, &name("web"), &[f.recovery.recipient()], &f.admin, f.header).unwrap_err();
+        let error = seal_and_sign(
+            &big,
+            &name("web"),
+            &[f.recovery_key.recipient()],
+            &f.admin,
+            f.header,
+        )
+        .unwrap_err();
         assert_eq!(error.kind(), ErrorKind::TooLarge);
-        let sealed = age_seal(&[7; 1000], &[f.recovery.recipient()]).unwrap();
+        let sealed = age_seal(&[7; 1000], &[f.recovery_key.recipient()]).unwrap();
         assert_eq!(
-            age_open(&sealed, &f.recovery, 999).unwrap_err().kind(),
+            age_open(&sealed, &f.recovery_key, 999).unwrap_err().kind(),
             ErrorKind::TooLarge
         );
-        assert_eq!(age_open(&sealed, &f.recovery, 1000).unwrap().len(), 1000);
+        assert_eq!(age_open(&sealed, &f.recovery_key, 1000).unwrap().len(), 1000);
         assert!(age_seal(b"x", &[]).is_err());
     }
 }

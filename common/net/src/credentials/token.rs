@@ -312,7 +312,7 @@ mod tests {
     }
 
     #[test]
-    fn any_changed_character_is_found() {
+    fn any_changed_character_is_detected() {
         let text = token().to_text();
         for index in 0..text.len() {
             let mut changed = text.as_bytes().to_vec();

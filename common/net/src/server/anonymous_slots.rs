@@ -19,7 +19,7 @@ pub(super) struct AnonymousSlots(Mutex<SlotTable>);
 
 #[derive(Default)]
 struct SlotTable {
-    next: u64,
+    last_number: u64,
     /// Occupied slots by number, least recently used first. An idle slot holds the token that closes its connection.
     /// `None` means that a request is being served. Such a slot is never evicted, because the request may consume a
     /// join token, which can be used only once.
@@ -29,9 +29,9 @@ struct SlotTable {
 impl SlotTable {
     /// Inserts a slot as the most recently used one, and returns its number.
     fn add(&mut self, slot: Option<CancellationToken>) -> u64 {
-        self.next += 1;
-        self.slots.insert(self.next, slot);
-        self.next
+        self.last_number += 1;
+        self.slots.insert(self.last_number, slot);
+        self.last_number
     }
 }
 

@@ -132,7 +132,7 @@ fn documents(count: u64, size: u64) -> Disk {
 }
 
 /// A backup that reads all its data. The data reaches the first `class` thresholds of `DENSITY_PERCENT`.
-fn stream(kind: DataKind, items: Option<u64>, bytes: u64, class: usize) -> Backup {
+fn full_backup(kind: DataKind, items: Option<u64>, bytes: u64, class: usize) -> Backup {
     let mut backup = Backup {
         kind,
         entries: 3,
@@ -153,7 +153,7 @@ fn anomaly_of_second(first: &Backup, second: &Backup) -> Option<Anomaly> {
 }
 
 #[test]
-fn sixty_ordinary_days_raise_no_alert_and_an_attack_on_the_next_day_does() {
+fn ordinary_days_are_normal_and_a_later_attack_is_suspect() {
     for seed in 0..200 {
         let mut rng = Rng::new(seed);
         // Every combination of logs, photos and documents, at several scales. The three bits of `seed % 7 + 1` select
@@ -269,25 +269,25 @@ fn servers_are_compared_by_items_size_and_density() {
         ("a short message", Command, (None, 900, 0), (None, 20, 4), false),
     ];
     for (case, kind, before, now, is_suspect) in cases {
-        let [before, now] = [before, now].map(|(items, bytes, class)| stream(kind, items, bytes, class));
+        let [before, now] = [before, now].map(|(items, bytes, class)| full_backup(kind, items, bytes, class));
         assert_eq!(anomaly_of_second(&before, &now).is_some(), is_suspect, "{case}");
     }
 }
 
 #[test]
 fn rows_that_vanish_with_the_statistics_need_confirmation() {
-    let before = stream(DataKind::Postgres, Some(90_000), 9 * MIB, 0);
+    let before = full_backup(DataKind::Postgres, Some(90_000), 9 * MIB, 0);
     for (bytes, is_suspect) in [(9 * MIB, false), (MIB, true)] {
-        let mut now = stream(DataKind::Postgres, Some(0), bytes, 0);
+        let mut now = full_backup(DataKind::Postgres, Some(0), bytes, 0);
         now.measures.items_may_reset = true;
         assert_eq!(anomaly_of_second(&before, &now).is_some(), is_suspect);
     }
 }
 
 #[test]
-fn other_settings_start_a_new_history_and_extreme_numbers_are_harmless() {
-    let before = stream(DataKind::Dump, Some(90_000), 500 * MIB, 0);
-    let mut now = stream(DataKind::Dump, Some(200), MIB, 4);
+fn new_selection_resets_history_and_extreme_numbers_do_not_panic() {
+    let before = full_backup(DataKind::Dump, Some(90_000), 500 * MIB, 0);
+    let mut now = full_backup(DataKind::Dump, Some(200), MIB, 4);
     assert!(anomaly_of_second(&before, &now).is_some());
     now.measures.selection = 2;
     assert_eq!(anomaly_of_second(&before, &now), None);

@@ -84,7 +84,7 @@ fn a_clock_that_was_ahead_does_not_block_runs() {
 }
 
 #[test]
-fn windows_hold_runs_back_and_let_one_through() {
+fn runs_due_outside_the_window_start_once_when_it_opens() {
     let hourly = timetable(r#"{"schedule":"0 * * * *","window":"22:00-23:30"}"#);
     let run = hourly
         .next("a/b", &last_planned_at(BEGIN), BEGIN + 10 * HOUR)

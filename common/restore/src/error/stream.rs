@@ -13,7 +13,7 @@ pub enum StreamError {
     #[error("the journal does not contain offset {} of stream {}", .0.offset, .0.stream)]
     NotStored(StreamPosition),
     /// The policy has deleted the records up to this time. Reading by time can continue with the remaining ones.
-    #[error("the journal up to {} was deleted by its policy (`keep: recovery`)", shown_time(*.0))]
+    #[error("the journal up to {} was deleted by its policy (`keep: recovery`)", format_time(*.0))]
     Expired(UnixMillis),
     /// The stream may continue in a lost part of the stream tail, the recent data that only the controllers hold.
     #[error("the journal tail is damaged, so the newest data may be missing: {0}")]
@@ -28,7 +28,7 @@ pub enum StreamError {
     },
 }
 
-fn shown_time(time: UnixMillis) -> String {
+fn format_time(time: UnixMillis) -> String {
     let millis = i64::try_from(time).ok();
     let parsed = millis.and_then(|millis| jiff::Timestamp::from_millisecond(millis).ok());
     parsed.map_or_else(|| time.to_string(), |at| format!("{at:.0}"))

@@ -511,7 +511,7 @@ impl<'c> Cleaner<'c> {
         }
         if !is_dir {
             // Keep a file that was modified after the restore began.
-            if let Some(target) = self.target.filter(|target| !target.is_cluster)
+            if let Some(target) = self.target.filter(|target| !target.is_database_cluster)
                 && lookup::stat(dir, &name)
                     .is_some_and(|stat| target.start_time.precedes_modification_of(&stat))
             {

@@ -81,7 +81,7 @@ impl Dir {
         }
         if selected.placement == Placement::AsTarget && (dir.is_fully_selected || !target.in_place) {
             let attributes = Attributes::from(&selected.entry);
-            if !target.is_cluster {
+            if !target.is_database_cluster {
                 attributes.set_provisional(dir.fd(), target);
             }
             dir.attributes = Some(attributes);
@@ -127,7 +127,7 @@ impl Dir {
         });
         let step = match collision {
             Some(first) => Step::Refuse(Conflict::NameCollision(first)),
-            None if self.is_new || !target.in_place || target.is_cluster => Step::Create,
+            None if self.is_new || !target.in_place || target.is_database_cluster => Step::Create,
             None => lookup::decide_step(self.fd(), entry, !self.is_fully_selected, target.rules).0,
         };
         if let Step::Refuse(conflict) = &step {
@@ -196,7 +196,7 @@ impl Dir {
     pub(super) fn enter(&self, entry: &Entry, path: PathLink, is_fully_selected: bool) -> Result<Arc<Self>> {
         let name = &entry.name;
         let mut created = fs::mkdirat(self.fd(), name, INITIAL_MODE);
-        if created == Err(Errno::EXIST) && self.target.replace && !self.has_dir(name) {
+        if created == Err(Errno::EXIST) && self.target.may_replace && !self.has_dir(name) {
             // A file or a symlink exists where the snapshot has a directory.
             self.displace(name)
                 .map_err(|e| self.entry_error("replace", name, e))?;
@@ -205,7 +205,8 @@ impl Dir {
         match created {
             Ok(()) => {}
             // An otherwise empty target may have `lost+found`, and so may the snapshot.
-            Err(Errno::EXIST) if self.target.replace || name[..] == *holdfast_postgres::LOST_AND_FOUND => {}
+            Err(Errno::EXIST)
+                if self.target.may_replace || name[..] == *holdfast_postgres::LOST_AND_FOUND => {}
             Err(errno) => return Err(self.entry_error("create", name, errno)),
         }
         let handle = open_dir(self.fd(), name).map_err(|errno| self.entry_error("enter", name, errno))?;
@@ -229,7 +230,7 @@ impl Dir {
 
     /// Frees a name for a directory. The existing entry is kept under a visible name until everything is restored.
     fn displace(&self, name: &[u8]) -> rustix::io::Result<()> {
-        if self.target.is_cluster || !self.target.in_place {
+        if self.target.is_database_cluster || !self.target.in_place {
             return fs::unlinkat(self.fd(), name, AtFlags::empty());
         }
         self.check_unchanged(name)?;
@@ -261,7 +262,7 @@ impl Dir {
             target.rules.if_exists == IfExists::Keep || target.start_time.precedes_modification_of(&existing)
         };
         if target.reuses_existing
-            && !target.is_cluster
+            && !target.is_database_cluster
             && lookup::try_stat(self.fd(), name)?.is_some_and(is_kept)
         {
             return Err(CHANGED);
@@ -271,7 +272,7 @@ impl Dir {
 
     /// Whether a file with this name replaces an existing entry, and must therefore be synced first.
     pub(super) fn replaces(&self, name: &[u8]) -> bool {
-        self.target.in_place && !self.target.is_cluster && !self.is_new && self.has(name)
+        self.target.in_place && !self.target.is_database_cluster && !self.is_new && self.has(name)
     }
 
     /// Whether an entry with this name exists.
@@ -287,7 +288,7 @@ impl Dir {
 
     /// Creates a file for restored content. It gets a temporary name, which is returned, if it may replace an entry.
     pub(super) fn create_file(&self, name: &[u8]) -> Result<(OwnedFd, Option<Vec<u8>>)> {
-        let temporary = self.target.replace.then(|| self.target.temporary_name());
+        let temporary = self.target.may_replace.then(|| self.target.temporary_name());
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL;
         let current_name = temporary.as_deref().unwrap_or(name);
         let file = open_below(self.fd(), current_name, flags, Mode::RUSR | Mode::WUSR)
@@ -319,7 +320,7 @@ impl Dir {
         match rename() {
             Err(Errno::ISDIR)
                 if target.rules.delete
-                    && !target.is_cluster
+                    && !target.is_database_cluster
                     && target
                         .deferred
                         .add(self, name, temporary, DeferredKind::Replacement(flags)) =>
@@ -373,7 +374,7 @@ impl Dir {
 
     /// Creates a symlink, FIFO or device.
     pub(super) fn create_special(self: &Arc<Self>, entry: &Entry) -> Result<()> {
-        let temporary = self.target.replace.then(|| self.target.temporary_name());
+        let temporary = self.target.may_replace.then(|| self.target.temporary_name());
         let current_name = temporary.as_deref().unwrap_or(&entry.name);
         let mode = Mode::RUSR | Mode::WUSR;
         let (kind, device) = match &entry.kind {

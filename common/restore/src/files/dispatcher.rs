@@ -132,7 +132,7 @@ impl<'p> Dispatcher<'p> {
         let target = &self.target;
 
         if target.reuses_existing && entry.size() > REWRITE_MIN {
-            if target.is_cluster && LinkKey::of(entry).is_none() {
+            if target.is_database_cluster && LinkKey::of(entry).is_none() {
                 return BigFile::open_in_place(dir, entry).map(Some);
             }
             match ExistingFile::open(dir.fd(), &entry.name) {

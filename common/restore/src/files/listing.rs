@@ -18,9 +18,9 @@ const IS_DIR: u8 = 1;
 /// A sorted listing of a directory in the target. Very large directories are read in batches.
 pub(super) struct Listing {
     names: Names,
-    at: usize,
+    next_index: usize,
     /// The bytes that this listing counts against the budget.
-    held: usize,
+    held_bytes: usize,
 }
 
 /// An entry of a directory in the target.
@@ -32,7 +32,7 @@ pub(super) struct DirEntry {
 /// Reads directories, and tracks the memory that their names use.
 #[derive(Default)]
 pub(super) struct Lister {
-    held: usize,
+    held_bytes: usize,
 }
 
 impl Lister {
@@ -40,8 +40,8 @@ impl Lister {
     pub(super) fn list(&mut self, dir: BorrowedFd<'_>) -> rustix::io::Result<Listing> {
         let mut listing = Listing {
             names: Names::default(),
-            at: 0,
-            held: 0,
+            next_index: 0,
+            held_bytes: 0,
         };
         self.read(&mut listing, dir, None)?;
         Ok(listing)
@@ -54,14 +54,14 @@ impl Lister {
         dir: BorrowedFd<'_>,
     ) -> rustix::io::Result<Option<DirEntry>> {
         // The batch is exhausted, and later names did not fit in it.
-        if listing.at >= listing.names.len() && listing.names.is_cut() {
+        if listing.next_index >= listing.names.len() && listing.names.is_cut() {
             let after = listing.names.last().unwrap_or_default().to_vec();
             self.read(listing, dir, Some(&after))?;
         }
-        let Some((name, tag)) = listing.names.get(listing.at) else {
+        let Some((name, tag)) = listing.names.get(listing.next_index) else {
             return Ok(None);
         };
-        listing.at += 1;
+        listing.next_index += 1;
         Ok(Some(DirEntry {
             name: name.to_vec(),
             is_dir: tag == IS_DIR,
@@ -74,20 +74,20 @@ impl Lister {
         dir: BorrowedFd<'_>,
         after: Option<&[u8]>,
     ) -> rustix::io::Result<()> {
-        self.held -= std::mem::take(&mut listing.held);
-        let available = NAMES_HELD_MAX.saturating_sub(self.held);
-        listing.at = 0;
+        self.held_bytes -= std::mem::take(&mut listing.held_bytes);
+        let available = NAMES_HELD_MAX.saturating_sub(self.held_bytes);
+        listing.next_index = 0;
         listing.names.begin((available / 2).max(NAMES_MIN));
         read_names(dir, after, &mut listing.names)?;
         listing.names.shrink();
-        listing.held = listing.names.capacity();
-        self.held += listing.held;
+        listing.held_bytes = listing.names.capacity();
+        self.held_bytes += listing.held_bytes;
         Ok(())
     }
 
     /// Releases the budget of a listing that is no longer needed.
     pub(super) fn release(&mut self, listing: Option<Listing>) {
-        self.held -= listing.map_or(0, |listing| listing.held);
+        self.held_bytes -= listing.map_or(0, |listing| listing.held_bytes);
     }
 }
 

@@ -85,8 +85,8 @@ struct Surveyor<'s> {
     waiting: Vec<PlannedWrite>,
     /// Its reference count is the number of open directories.
     open_count: Rc<()>,
-    open_max: usize,
-    raw: Vec<u8>,
+    open_dirs_max: usize,
+    compare_buffer: Vec<u8>,
 }
 
 /// Surveys all selected entries.
@@ -107,8 +107,8 @@ pub(super) fn survey(
         block_sizes: BTreeMap::new(),
         waiting: Vec::new(),
         open_count: Rc::default(),
-        open_max: super::target::open_dirs_max(),
-        raw: Vec::new(),
+        open_dirs_max: super::target::open_dirs_max(),
+        compare_buffer: Vec::new(),
     };
     for selected in selected_trees {
         surveyor.survey_tree(opener, selected, location)?;
@@ -199,7 +199,7 @@ impl Surveyor<'_> {
             nearest: Rc::new(handle),
             exists: true,
             device,
-            write_error: write_error.filter(|_| !self.options.is_cluster()),
+            write_error: write_error.filter(|_| !self.options.is_database_cluster()),
             path,
             host_path,
             is_fully_selected: false,
@@ -313,7 +313,8 @@ impl Surveyor<'_> {
         };
         let (reader, mut is_same) = (opener.reader().clone(), true);
         file_segments::visit(opener, content, *size, &mut |offset, segment: Segment| {
-            is_same = is_same && existing.matches_segment(offset, &segment, reader.keys(), &mut self.raw);
+            is_same = is_same
+                && existing.matches_segment(offset, &segment, reader.keys(), &mut self.compare_buffer);
             self.check()
         })?;
         if is_same {
@@ -363,7 +364,7 @@ impl Surveyor<'_> {
             for (offset, segment) in segments {
                 if let Some(id) = chunks_of(&segment).into_iter().find(|id| missing.contains(id))
                     && !existing.as_ref().is_some_and(|file| {
-                        file.matches_segment(offset, &segment, query_opener.keys(), &mut self.raw)
+                        file.matches_segment(offset, &segment, query_opener.keys(), &mut self.compare_buffer)
                     })
                 {
                     return Err(query_opener.why_missing(id));
@@ -564,7 +565,7 @@ impl Visitor for Surveyor<'_> {
                 self.waiting.push(write);
                 // Each waiting file keeps its directory open.
                 let limit = if self.is_crowded() {
-                    BATCH_DIRS.min(self.open_max)
+                    BATCH_DIRS.min(self.open_dirs_max)
                 } else {
                     IDS_PER_QUERY
                 };
@@ -583,7 +584,7 @@ impl Visitor for Surveyor<'_> {
     }
 
     fn is_crowded(&self) -> bool {
-        Rc::strong_count(&self.open_count) > self.open_max
+        Rc::strong_count(&self.open_count) > self.open_dirs_max
     }
 
     fn check(&self) -> Result<()> {

@@ -160,13 +160,13 @@ pub(super) struct Target {
     root: OwnedFd,
     pub(super) display_path: String,
     /// Whether a database cluster is being restored, with [`super::Layout::Tree`].
-    pub(super) is_cluster: bool,
+    pub(super) is_database_cluster: bool,
     pub(super) rules: Rules,
     pub(super) start_time: StartTime,
     pub(super) large: LargeFiles,
     pub(super) deferred: Deferred,
     /// Whether entries may replace existing ones, and are therefore created under a temporary name.
-    pub(super) replace: bool,
+    pub(super) may_replace: bool,
     /// Whether the target may contain files, including leftovers of an earlier restore.
     pub(super) in_place: bool,
     /// Whether existing files are compared and reused. False if two trees of the snapshot overlap, because they may be
@@ -237,12 +237,12 @@ impl Target {
         Ok(Arc::new(Self {
             root,
             display_path,
-            is_cluster: options.is_cluster(),
+            is_database_cluster: options.is_database_cluster(),
             rules: options.rules(),
             start_time,
             large,
             deferred: Deferred::default(),
-            replace: in_place || trees_overlap,
+            may_replace: in_place || trees_overlap,
             in_place,
             reuses_existing: in_place && !trees_overlap,
             has_default_acl,

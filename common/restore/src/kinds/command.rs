@@ -77,14 +77,14 @@ impl CommandRestorer {
 
 impl Restorer for CommandRestorer {
     fn plan(&self, job: &mut RestoreJob<'_>) -> Result<Report> {
-        let (receiver, stream) = (self.checked_receiver()?, Stream::find(job)?);
+        let (receiver, stream) = (self.checked_receiver()?, CommandOutput::find(job)?);
         stream.open_temporary_dir(job)?;
         job.check_stored(&[])?;
         Ok(stream.report(format!("would pass {stream} to {}", receiver.label)))
     }
 
     fn execute(&self, job: &mut RestoreJob<'_>) -> Result<Report> {
-        let (receiver, stream) = (self.checked_receiver()?, Stream::find(job)?);
+        let (receiver, stream) = (self.checked_receiver()?, CommandOutput::find(job)?);
         let dir = stream.open_temporary_dir(job)?;
         let input = stream.stage(job, &dir, receiver)?;
         let input_clone = input.try_clone().map_err(temp_file_error("open"))?;
@@ -99,7 +99,7 @@ impl Restorer for CommandRestorer {
     }
 
     fn test(&self, job: &mut RestoreJob<'_>) -> Result<Report> {
-        let stream = Stream::find(job)?;
+        let stream = CommandOutput::find(job)?;
         let Some(mut receiver) = self.test.clone() else {
             stream.copy(job, &mut io::sink())?;
             let mut report = stream.report(format!("read and verified {stream}"));
@@ -129,18 +129,18 @@ impl Restorer for CommandRestorer {
 }
 
 /// The single file of a command snapshot, which holds the output of the backup command. It displays as its size.
-struct Stream {
+struct CommandOutput {
     path: Vec<u8>,
     size: u64,
 }
 
-impl std::fmt::Display for Stream {
+impl std::fmt::Display for CommandOutput {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.write_str(&format_size(self.size))
     }
 }
 
-impl Stream {
+impl CommandOutput {
     fn find(job: &RestoreJob<'_>) -> Result<Self> {
         let [tree] = &job.snapshot.root().sealed.trees[..] else {
             return Err(RestoreError::BadTree(

@@ -58,7 +58,7 @@ impl GitRestorer {
                 export::bundle(job, repository, reference, temporary?, dry_run)
             }
             (Some(repository), Some(reference), false) => {
-                export::reference(job, repository, reference, temporary?, dry_run)
+                export::restore_ref(job, repository, reference, temporary?, dry_run)
             }
             (None, ..) => Err(RestoreError::Invalid("--ref and --bundle require --repository")),
         };
@@ -109,7 +109,7 @@ impl Restorer for GitRestorer {
         notes.extend(partial_note(job));
         notes.extend(manifest::partial_clones_note(&manifest.repositories));
         Ok(Report {
-            summary: format!("{} passed git fsck", repositories(complete.len())),
+            summary: format!("{} passed git fsck", count_of_repositories(complete.len())),
             notes,
             counts: [("repositories", complete.len() as u64)].into(),
         })
@@ -143,7 +143,11 @@ fn restore_repositories(
         notes.extend(Marker::remove(&target));
     }
     let verb = if dry_run { "would restore" } else { "restored" };
-    let summary = format!("{verb} {} to {}", repositories(selected.len()), job.dir.display());
+    let summary = format!(
+        "{verb} {} to {}",
+        count_of_repositories(selected.len()),
+        job.dir.display()
+    );
     let incomplete = problems(selected.iter().copied());
     if !incomplete.is_empty() {
         let message = format!(
@@ -220,7 +224,7 @@ fn list(items: &[String]) -> String {
     }
 }
 
-fn repositories(count: usize) -> String {
+fn count_of_repositories(count: usize) -> String {
     format!(
         "{count} {}",
         if count == 1 { "repository" } else { "repositories" }

@@ -50,16 +50,16 @@ impl OfflineRepository {
     pub fn missing_roots(&self) -> Gaps {
         let mut gaps = Gaps::default();
         let Some(inventory) = &self.inventory else {
-            gaps.lacks_catalog = !self.hashes.is_empty();
+            gaps.lacks_catalog = !self.root_hashes.is_empty();
             return gaps;
         };
         let listed: HashSet<SnapshotId> = self
             .refused
             .iter()
             .filter_map(|refused| refused.object.rsplit('/').next()?.parse().ok())
-            .chain(self.unread.keys().map(|(_, id)| *id))
+            .chain(self.unread_roots.keys().map(|(_, id)| *id))
             .collect();
-        let is_absent = |id: &SnapshotId| !self.hashes.contains_key(id) && !listed.contains(id);
+        let is_absent = |id: &SnapshotId| !self.root_hashes.contains_key(id) && !listed.contains(id);
         for record in inventory
             .snapshots
             .iter()
@@ -102,7 +102,7 @@ impl OfflineRepository {
                 archived.extend(listed.is_archived.then_some(id));
             }
         }
-        gaps.lacks_catalog = self.inventory.is_none() && !(packs.is_empty() && self.hashes.is_empty());
+        gaps.lacks_catalog = self.inventory.is_none() && !(packs.is_empty() && self.root_hashes.is_empty());
         // Assign the stored packs to vaults. Those that remain in `packs` are unknown to the catalog backup and may
         // belong to any vault.
         let (mut listed, mut packs_by_vault, mut complete_vaults) =

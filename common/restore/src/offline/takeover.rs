@@ -37,7 +37,7 @@ impl OfflineRepository {
                 vault: clear.vault.as_bytes().to_vec().into(),
                 id: clear.snapshot.as_bytes().to_vec().into(),
                 hash: self
-                    .hashes
+                    .root_hashes
                     .get(&clear.snapshot)
                     .map(|hash| hash.to_vec().into())
                     .unwrap_or_default(),

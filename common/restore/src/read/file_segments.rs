@@ -40,14 +40,14 @@ pub(crate) fn visit(
     let mut walk = Walk {
         offset: 0,
         size,
-        complete: true,
+        is_complete: true,
         visitor,
     };
     match content {
         Content::Inline(chunks) => walk.visit_segments(chunks.iter().copied().map(Segment::Whole))?,
         Content::Node(top) => walk.visit_nodes(opener, &[*top], 1)?,
     }
-    if walk.complete && walk.offset != size {
+    if walk.is_complete && walk.offset != size {
         return Err(RestoreError::BadTree(
             "a file's chunks do not add up to its length",
         ));
@@ -59,7 +59,7 @@ pub(crate) fn visit(
 struct Walk<'v, V> {
     offset: u64,
     size: u64,
-    complete: bool,
+    is_complete: bool,
     visitor: &'v mut V,
 }
 
@@ -86,7 +86,7 @@ impl<V: SegmentVisitor> Walk<'_, V> {
                 .copied()
                 .filter(|id| self.visitor.descend(id))
                 .collect();
-            self.complete &= wanted.len() == group.len();
+            self.is_complete &= wanted.len() == group.len();
             let fetched = opener.fetch(wanted.iter().copied())?;
             for id in wanted {
                 match opener.open_node(id, fetched.get(&id)) {
@@ -101,7 +101,7 @@ impl<V: SegmentVisitor> Walk<'_, V> {
                         ));
                     }
                     Err(error) if error.is_local() => {
-                        self.complete = false;
+                        self.is_complete = false;
                         self.visitor.damaged(id, error)?;
                     }
                     Err(error) => return Err(error),

@@ -71,7 +71,9 @@ impl Verifier {
         let guard = CancelOnDrop(Some(Arc::clone(&self.cancel)));
         let report = snapshot
             .reader()
-            .blocking(move |opener| verify(opener, &reader, &trees, read_data, &progress, &cancel, &seen))
+            .blocking(move |opener| {
+                verify_trees(opener, &reader, &trees, read_data, &progress, &cancel, &seen)
+            })
             .await;
         guard.disarm();
         report
@@ -107,7 +109,7 @@ struct Counters {
     findings: ProblemList,
 }
 
-fn verify(
+fn verify_trees(
     opener: &mut BlobOpener,
     reader: &ChunkReader,
     trees: &[RootTree],
@@ -127,7 +129,7 @@ fn verify(
     let cache = Arc::new(PartsCache::default());
     let work = |state: &mut (SegmentReader, Vec<u8>), batch: Batch, pool: &Pool<'_, Batch>| {
         let _reservation = pool.reserve(batch.iter().map(|(segment, _)| segment.len() as usize).sum());
-        check(state, batch, &counters, progress)
+        verify_batch(state, batch, &counters, progress)
     };
     Pool::run(
         threads,
@@ -167,7 +169,7 @@ fn verify(
 }
 
 /// Reads a batch of segments and records those that are damaged.
-fn check(
+fn verify_batch(
     (reader, raw): &mut (SegmentReader, Vec<u8>),
     batch: Batch,
     counters: &Counters,

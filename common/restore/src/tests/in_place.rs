@@ -12,11 +12,11 @@ use std::{
 const MIB: usize = 1 << 20;
 
 async fn in_place(snapshot: &Snapshot, to: &Path) -> RestoreReport {
-    restore_over(snapshot, to, false).await
+    restore_in_place_with(snapshot, to, false).await
 }
 
 /// Restores in place and asserts that there were no problems. `overwrite` is the restore option of that name.
-async fn restore_over(snapshot: &Snapshot, to: &Path, overwrite: bool) -> RestoreReport {
+async fn restore_in_place_with(snapshot: &Snapshot, to: &Path, overwrite: bool) -> RestoreReport {
     let options = RestoreOptions {
         overwrite,
         in_place: true,
@@ -59,7 +59,7 @@ async fn only_segments_that_differ_are_fetched_and_written() {
     write_at(&large, 3 * MIB as u64 + 17, b"changed");
     write_at(&large, 20 * MIB as u64, &[0; 5]);
     write_at(&large, 24 * MIB as u64, b"more than there should be");
-    let report = restore_over(&counted, to.path(), true).await;
+    let report = restore_in_place_with(&counted, to.path(), true).await;
     // Each segment is fetched twice, because it is verified before the file is overwritten.
     assert_eq!(take_fetch_count(), 2 * 2);
     assert_eq!(report.bytes - report.bytes_kept, 2 * MIB as u64);
@@ -110,7 +110,7 @@ async fn linked_or_world_writable_files_are_not_overwritten_in_place() {
     fs::write(root.join("open"), &old).unwrap();
     fs::set_permissions(root.join("open"), fs::Permissions::from_mode(0o666)).unwrap();
     let inode = fs::metadata(root.join("open")).unwrap().ino();
-    restore_over(&snapshot, to.path(), true).await;
+    restore_in_place_with(&snapshot, to.path(), true).await;
     assert_same(&root, &tree);
     for name in ["linked", "symlinked", "small-linked"] {
         assert!(fs::read(outside.path().join(name)).unwrap() == old, "{name}");
@@ -179,7 +179,7 @@ async fn parts_and_holes_are_compared_too() {
     assert_eq!(counts.data.load(Ordering::Relaxed), 0);
     // Write data into the hole, and then into the segment that is made of parts.
     write_at(&path, 7 * MIB as u64 + 3, b"not a hole");
-    restore_over(&snapshot, to.path(), true).await;
+    restore_in_place_with(&snapshot, to.path(), true).await;
     assert_eq!(counts.data.load(Ordering::Relaxed), 0);
     assert!(fs::read(&path).unwrap() == bytes);
     assert!(

@@ -44,7 +44,7 @@ fn at(offset: u64) -> StreamPosition {
     }
 }
 
-fn id() -> TailId {
+fn tail_id() -> TailId {
     TailId {
         vault: VAULT,
         source: "web1/data".parse().unwrap(),
@@ -98,26 +98,26 @@ impl Fixture {
 
     /// One frame per record.
     fn frames(&self, records: Range<u8>) -> Vec<Frame> {
-        let mut codec = FrameCodec::new(Arc::clone(&self.repo.keys), &id().source, 0).unwrap();
+        let mut codec = FrameCodec::new(Arc::clone(&self.repo.keys), &tail_id().source, 0).unwrap();
         records.map(|n| codec.seal(&batch(n..n + 1)).unwrap()).collect()
     }
 
     fn write_tail(&self, frames: &[Frame]) -> PathBuf {
         let dir = self.store.path().join(TAIL_DIR);
         std::fs::create_dir_all(&dir).unwrap();
-        let path = dir.join(id().file_name());
-        std::fs::write(&path, encode_tail(&id(), frames)).unwrap();
+        let path = dir.join(tail_id().file_name());
+        std::fs::write(&path, encode_tail(&tail_id(), frames)).unwrap();
         path
     }
 
-    async fn recovery(&self) -> OfflineRepository {
+    async fn open_repository(&self) -> OfflineRepository {
         OfflineRepository::open(Arc::new(self.store.clone()), &self.cluster.kit)
             .await
             .unwrap()
     }
 
     async fn reader(&self) -> StreamReader {
-        self.recovery().await.streams(&id()).await.unwrap()
+        self.open_repository().await.streams(&tail_id()).await.unwrap()
     }
 }
 
@@ -248,11 +248,11 @@ async fn an_entry_under_another_name_is_rejected() {
 }
 
 #[tokio::test]
-async fn frames_that_move_into_a_page_during_recovery_are_found() {
+async fn frames_that_move_into_a_page_after_opening_are_found() {
     let mut fixture = Fixture::new(Vec::new()).await;
     fixture.write_tail(&fixture.frames(0..3));
-    let mut repository = fixture.recovery().await;
-    assert_eq!(repository.journals(), [id()]);
+    let mut repository = fixture.open_repository().await;
+    assert_eq!(repository.journals(), [tail_id()]);
     fixture
         .add_page(
             &batch(0..3).range().entry_name(),
@@ -260,7 +260,7 @@ async fn frames_that_move_into_a_page_during_recovery_are_found() {
         )
         .await;
     fixture.write_tail(&[]);
-    let reader = repository.streams(&id()).await.unwrap();
+    let reader = repository.streams(&tail_id()).await.unwrap();
     assert_eq!(drain(&mut reader.read(at(0))).await, (content(0..3), None));
 }
 

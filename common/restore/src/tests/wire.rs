@@ -20,7 +20,7 @@ type Answers = Pin<Box<dyn futures::Stream<Item = Result<v1::FetchResponse, Stat
 
 /// A mock controller. It holds the copies of each blob in the order in which they are tried, and the faults to inject.
 #[derive(Default)]
-struct Peer {
+struct MockController {
     blobs: HashMap<ChunkId, Vec<(PackId, Bytes)>>,
     calls: AtomicU32,
     /// The number of initial calls that fail as unavailable.
@@ -32,11 +32,11 @@ struct Peer {
     store: Option<holdfast_store::DirStore>,
     locations: HashMap<ChunkId, v1::FetchedBlob>,
     /// The number of blobs that were sent over the wire.
-    sent: AtomicU32,
+    blobs_sent: AtomicU32,
 }
 
 #[tonic::async_trait]
-impl server::DataService for Peer {
+impl server::DataService for MockController {
     type FetchStream = Answers;
 
     async fn fetch(&self, request: Request<v1::FetchRequest>) -> Result<Response<Answers>, Status> {
@@ -58,7 +58,7 @@ impl server::DataService for Peer {
                 {
                     return location.clone();
                 }
-                self.sent.fetch_add(1, Ordering::SeqCst);
+                self.blobs_sent.fetch_add(1, Ordering::SeqCst);
                 let id = &id.as_bytes()[..];
                 let copies = self.blobs.get(&ChunkId::try_from(id).unwrap());
                 let good = copies.into_iter().flatten().find(|(pack, _)| {
@@ -174,7 +174,7 @@ impl server::DataService for Peer {
     }
 }
 
-impl Peer {
+impl MockController {
     fn of(repo: &Repo) -> Self {
         let mut controller = Self::default();
         for (pack, bytes) in &repo.packs {
@@ -229,12 +229,12 @@ fn tree() -> Item {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn snapshot_is_fetched_even_if_the_peer_starts_late() {
+async fn snapshot_is_fetched_even_if_the_controller_starts_late() {
     let mut repo = Repo::new();
     let root = repo.root(SnapshotId([3; 16]), &[("/t", tree())]);
-    let (controller, source) = Peer {
+    let (controller, source) = MockController {
         unavailable_calls: 2,
-        ..Peer::of(&repo)
+        ..MockController::of(&repo)
     }
     .serve()
     .await;
@@ -255,9 +255,9 @@ async fn bad_copies_are_avoided_and_named() {
     let id = repo.keys.data_id(b"content");
     let root = repo.root(SnapshotId([3; 16]), &[("/t", dir([("f", file("content"))]))]);
     for (bad_copies, ignores_avoid) in [(1, false), (3, false), (20, false), (1, true)] {
-        let mut controller = Peer {
+        let mut controller = MockController {
             ignores_avoid,
-            ..Peer::of(&repo)
+            ..MockController::of(&repo)
         };
         let copies = controller.blobs.get_mut(&id).unwrap();
         for n in 0..bad_copies {
@@ -290,7 +290,7 @@ async fn wrong_number_of_answers_is_an_error() {
     let mut repo = Repo::new();
     let ids: Vec<ChunkId> = (0..2500_u32).map(|n| repo.chunk(&n.to_le_bytes()).id).collect();
     repo.root(SnapshotId([3; 16]), &[]);
-    let (_, source) = Peer::of(&repo).serve().await;
+    let (_, source) = MockController::of(&repo).serve().await;
     let mut asked = ids.clone();
     asked[1500] = ChunkId([9; 32]);
     let found = source.fetch(&asked).await.unwrap();
@@ -303,12 +303,12 @@ async fn wrong_number_of_answers_is_an_error() {
     );
     assert_eq!(
         found[2000].as_ref().unwrap().0,
-        Peer::of(&repo).blobs[&ids[2000]][0].1
+        MockController::of(&repo).blobs[&ids[2000]][0].1
     );
 
-    let (_, source) = Peer {
+    let (_, source) = MockController {
         one_too_many: true,
-        ..Peer::of(&repo)
+        ..MockController::of(&repo)
     }
     .serve()
     .await;
@@ -316,9 +316,9 @@ async fn wrong_number_of_answers_is_an_error() {
         source.fetch(&ids[..10]).await.unwrap_err().kind(),
         ErrorKind::Internal
     );
-    let (controller, source) = Peer {
+    let (controller, source) = MockController {
         ends_early: true,
-        ..Peer::of(&repo)
+        ..MockController::of(&repo)
     }
     .serve()
     .await;
@@ -334,7 +334,7 @@ async fn wrong_number_of_answers_is_an_error() {
 }
 
 /// Creates a mock controller whose store is in `dir`, and the description of that store for clients.
-async fn with_store(repo: &Repo, dir: &std::path::Path) -> (Peer, v1::LocalStore) {
+async fn with_store(repo: &Repo, dir: &std::path::Path) -> (MockController, v1::LocalStore) {
     let id = holdfast_core::StoreId([7; 16]);
     let store = holdfast_store::DirStore::create(dir, id).unwrap();
     for (pack, bytes) in &repo.packs {
@@ -345,9 +345,9 @@ async fn with_store(repo: &Repo, dir: &std::path::Path) -> (Peer, v1::LocalStore
         id: Bytes::copy_from_slice(id.as_bytes()),
         directory: dir.to_str().unwrap().to_owned(),
     };
-    let controller = Peer {
+    let controller = MockController {
         store: Some(store),
-        ..Peer::of(repo)
+        ..MockController::of(repo)
     };
     (controller, local_store)
 }
@@ -380,7 +380,7 @@ async fn local_store_is_read_directly_and_damaged_blobs_are_fetched() {
             .unwrap();
         assert_eq!(report.problems.listed, []);
         assert_same(&to.path().join("t"), &tree());
-        assert_eq!(controller.sent.load(Ordering::SeqCst) > 0, damaged);
+        assert_eq!(controller.blobs_sent.load(Ordering::SeqCst) > 0, damaged);
     }
 }
 
@@ -399,7 +399,7 @@ async fn local_store_with_another_id_is_not_read() {
         .await
         .unwrap();
     assert_same(&to.path().join("t"), &tree());
-    assert!(controller.sent.load(Ordering::SeqCst) > 0);
+    assert!(controller.blobs_sent.load(Ordering::SeqCst) > 0);
 }
 
 fn files_below(dir: &std::path::Path) -> Vec<std::path::PathBuf> {

@@ -105,7 +105,7 @@ impl Plan {
                 .iter()
                 .any(|database| database.0 == *name && database.2)
             {
-                plan.fatal(
+                plan.add_fatal_problem(
                     "databases",
                     format!("{name:?} does not exist or accepts no connections"),
                     "correct the source",
@@ -122,7 +122,7 @@ impl Plan {
             .collect();
         // Count only the databases that accept connections.
         if !(1..=DATABASES_MAX).contains(&selected.iter().filter(|database| database.2).count()) {
-            plan.fatal(
+            plan.add_fatal_problem(
                 "databases",
                 format!("a source must select 1 to {DATABASES_MAX} databases"),
                 "correct the source",
@@ -143,7 +143,7 @@ impl Plan {
             match plan.add_database(&name, encoding, settings) {
                 Ok(patterns) => matched.extend(patterns),
                 Err(error) if error.kind() == ErrorKind::Denied => {
-                    plan.fatal(
+                    plan.add_fatal_problem(
                         &format!("database {name:?}"),
                         error.to_string(),
                         "grant the role access, or add the database to exclude_databases",
@@ -235,7 +235,7 @@ impl Plan {
             .notes
             .extend(notes.map(|note| format!("database {name:?}: {note}")));
         for (description, remedy) in selection.problems {
-            self.fatal(&format!("database {name:?}"), description, remedy);
+            self.add_fatal_problem(&format!("database {name:?}"), description, remedy);
         }
         self.manifest.databases.push(Database {
             name: name.into(),
@@ -249,7 +249,7 @@ impl Plan {
         Ok(selection.matched)
     }
 
-    fn fatal(&mut self, subject: &str, description: String, remedy: &'static str) {
+    fn add_fatal_problem(&mut self, subject: &str, description: String, remedy: &'static str) {
         self.problems.push(Problem {
             subject: subject.into(),
             description,

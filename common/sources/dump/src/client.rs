@@ -57,7 +57,7 @@ pub struct Client {
     pub(crate) server: Server,
     pub(crate) cancel: Arc<AtomicBool>,
     bin_dir: PathBuf,
-    candidates: Vec<PathBuf>,
+    candidate_bin_dirs: Vec<PathBuf>,
 }
 
 impl Client {
@@ -87,7 +87,7 @@ impl Client {
                     "psql, pg_dump and pg_restore were not found; install the PostgreSQL client package",
                 )
             })?,
-            candidates,
+            candidate_bin_dirs: candidates,
         };
         client.major = client.probe()?;
         if client.major < OLDEST_MAJOR {
@@ -155,7 +155,7 @@ impl Client {
             return Err(DumpError::new(ErrorKind::Unsupported, message));
         }
         let found = self
-            .candidates
+            .candidate_bin_dirs
             .iter()
             .find(|dir| self.has_version(dir, &(source..=major)));
         self.bin_dir = found.cloned().ok_or_else(|| {

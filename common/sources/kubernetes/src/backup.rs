@@ -85,8 +85,8 @@ struct Reader<'r> {
     settings: &'r Settings,
     /// `None` during a check.
     sink: Option<&'r mut dyn Sink>,
-    objects: usize,
-    newest: i64,
+    object_count: usize,
+    newest_modified: i64,
     summary: Summary,
     /// The namespaces, custom resource definitions and volumes that the stored objects need, by resource and name.
     related: BTreeSet<(&'static str, String)>,
@@ -104,8 +104,8 @@ impl<'r> Reader<'r> {
             client,
             settings,
             sink,
-            objects: 0,
-            newest: 0,
+            object_count: 0,
+            newest_modified: 0,
             summary: Summary::default(),
             related: BTreeSet::new(),
             stored: BTreeSet::new(),
@@ -149,20 +149,20 @@ impl<'r> Reader<'r> {
         self.read_related()?;
         self.record_discovery_gaps(&discovery);
         self.note_omitted_references();
-        if lists_read == 0 || self.objects == 0 {
+        if lists_read == 0 || self.object_count == 0 {
             return Err(self.nothing_read());
         }
         if let Some(sink) = self.sink {
             let manifest = Manifest {
                 format: FORMAT,
                 server_version,
-                objects: self.objects,
+                objects: self.object_count,
                 selects_namespaces: !settings.namespaces.is_empty(),
                 gaps: self.summary.gaps.iter().take(GAPS_MAX).cloned().collect(),
             };
             let content = serde_json::to_vec_pretty(&manifest);
             let content = content.map_err(|error| KubeError::new(ErrorKind::Internal, error.to_string()))?;
-            sink.add(MANIFEST.into(), content, self.newest)?;
+            sink.add(MANIFEST.into(), content, self.newest_modified)?;
         }
         Ok(self.summary)
     }
@@ -275,7 +275,7 @@ impl<'r> Reader<'r> {
     /// Reads one list. All its pages come from a single revision. If that revision expires (HTTP 410), the objects read
     /// so far are discarded and the list restarts.
     fn read_list(&mut self, resource: &Resource, namespace: Option<&str>) -> Outcome<()> {
-        let (start, mut restarts) = (self.objects, 0);
+        let (start, mut restarts) = (self.object_count, 0);
         loop {
             match self.read_pages(resource, namespace) {
                 Err(Failure::Refused(refusal)) if refusal.code == 410 && restarts < RESTARTS_MAX => {}
@@ -283,7 +283,7 @@ impl<'r> Reader<'r> {
             }
             tracing::info!(resource = %escape(&resource.name), "a list expired; restarting it");
             restarts += 1;
-            self.objects = start;
+            self.object_count = start;
             self.stored.retain(|(stored, _)| *stored != resource.name);
             if let Some(sink) = &mut self.sink {
                 sink.truncate(start);
@@ -323,7 +323,7 @@ impl<'r> Reader<'r> {
                 self.store(&resource.name, object)?;
             }
             token = encode(text(&page, "/metadata/continue"));
-            if token.is_empty() || (is_check && self.objects > 0) {
+            if token.is_empty() || (is_check && self.object_count > 0) {
                 return Ok(());
             }
         }
@@ -339,7 +339,7 @@ impl<'r> Reader<'r> {
         if namespace.is_some_and(|name| !self.settings.selects_namespace(name)) {
             return Ok(());
         }
-        if self.objects == OBJECTS_MAX {
+        if self.object_count == OBJECTS_MAX {
             let message =
                 format!("the source selects more than {OBJECTS_MAX} objects; split it by namespace");
             return Err(KubeError::new(ErrorKind::TooLarge, message).into());
@@ -355,14 +355,14 @@ impl<'r> Reader<'r> {
         if let Some(sink) = &mut self.sink {
             object::remove(&mut object, "/metadata", &["resourceVersion"]);
             let modified = modified(&object);
-            self.newest = self.newest.max(modified);
+            self.newest_modified = self.newest_modified.max(modified);
             sink.add(
                 layout::path_of(&id),
                 yaml::to_text(&object).into_bytes(),
                 modified,
             )?;
         }
-        self.objects += 1;
+        self.object_count += 1;
         Ok(())
     }
 

@@ -50,7 +50,7 @@ pub(crate) struct Matcher<'a> {
     files: &'a mut dyn Files,
     listed: &'a [File],
     known: &'a [Entry],
-    memory: &'a mut MatchCache,
+    cache: &'a mut MatchCache,
     /// For each known entry that has been matched, the index of its file and its position in that file.
     found: Vec<Option<(usize, Position)>>,
 }
@@ -66,7 +66,7 @@ impl<'a> Matcher<'a> {
             files,
             listed,
             known,
-            memory: cache,
+            cache,
             found: vec![None; known.len()],
         }
     }
@@ -79,8 +79,8 @@ impl<'a> Matcher<'a> {
     pub fn run(mut self, is_watched: bool, free_slots: usize) -> Result<Matched, ReadError> {
         let listed = self.listed;
         let is_listed = |stamp: &Stamp| listed.iter().any(|file| file.stamp == *stamp);
-        self.memory.ends.retain(|(stamp, _)| is_listed(stamp));
-        self.memory.unfinished.retain(is_listed);
+        self.cache.ends.retain(|(stamp, _)| is_listed(stamp));
+        self.cache.unfinished.retain(is_listed);
         self.match_inodes()?;
         self.match_compressed()?;
         let (candidates, duplicates) = self.classify()?;
@@ -93,7 +93,7 @@ impl<'a> Matcher<'a> {
         }
         self.confirm_missing()?;
         let matched = self.finish(&candidates, duplicates, is_watched, free_slots)?;
-        self.memory.missing.clear();
+        self.cache.missing.clear();
         Ok(matched)
     }
 
@@ -161,7 +161,7 @@ impl<'a> Matcher<'a> {
             let file = &listed[at];
             let twin = self.uncompressed_twin(file);
             let is_unsupported = file.encoding == Encoding::Unsupported;
-            let is_unfinished = !file.is_settled() || self.memory.unfinished.contains(&file.stamp);
+            let is_unfinished = !file.is_settled() || self.cache.unfinished.contains(&file.stamp);
             if file.stamp.size == 0 || (twin.is_some() && (is_unsupported || is_unfinished)) {
                 continue;
             }
@@ -174,7 +174,7 @@ impl<'a> Matcher<'a> {
             }
             match self.as_duplicate(at, twin) {
                 Ok(Some(duplicate)) => duplicates.push(duplicate),
-                Err(ReadError::Damaged) if twin.is_some() => self.memory.unfinished.push(file.stamp),
+                Err(ReadError::Damaged) if twin.is_some() => self.cache.unfinished.push(file.stamp),
                 Err(ReadError::Damaged) if !file.is_settled() => {}
                 Ok(None) | Err(ReadError::Damaged) => candidates.push(at),
                 Err(error) => return Err(error),
@@ -193,12 +193,12 @@ impl<'a> Matcher<'a> {
             if !may_be_original || !start.is_in(self.files, other)? {
                 continue;
             }
-            let end = match self.memory.ends.iter().find(|(stamp, _)| *stamp == file.stamp) {
+            let end = match self.cache.ends.iter().find(|(stamp, _)| *stamp == file.stamp) {
                 Some((_, end)) => end.clone(),
                 None => {
                     let end = Position::end(self.files, file)?;
                     if !file.is_plain() {
-                        self.memory.ends.push((file.stamp, end.clone()));
+                        self.cache.ends.push((file.stamp, end.clone()));
                     }
                     end
                 }
@@ -300,8 +300,8 @@ impl<'a> Matcher<'a> {
         let mut result = Ok(());
         for index in self.unmatched() {
             let stamp = self.known[index].stamp;
-            if !self.memory.missing.contains(&stamp) {
-                self.memory.missing.push(stamp);
+            if !self.cache.missing.contains(&stamp) {
+                self.cache.missing.push(stamp);
                 result = Err(ReadError::Changed);
             }
         }

@@ -101,13 +101,13 @@ impl Sequences {
         let Some(location) = Location::parse(cursor) else {
             return false;
         };
-        let in_sequence = replace(
+        let in_sequence = record_latest(
             &mut self.by_sequence,
             location.sequence,
             location.number,
             SEQUENCES_MAX,
         );
-        let in_boot = replace(&mut self.by_boot, location.boot, location.number, BOOTS_MAX);
+        let in_boot = record_latest(&mut self.by_boot, location.boot, location.number, BOOTS_MAX);
         match in_sequence.max(in_boot) {
             Some(last) => location.number > last.saturating_add(1),
             // The sequence is new, so entries were skipped only if a file holds earlier ones.
@@ -127,7 +127,7 @@ impl Sequences {
         for header in headers {
             let is_passed = header.sequence != location.sequence && header.last_time < location.time;
             if is_passed && self.last(header.sequence).is_none_or(|last| last < header.last) {
-                replace(&mut self.by_sequence, header.sequence, header.last, SEQUENCES_MAX);
+                record_latest(&mut self.by_sequence, header.sequence, header.last, SEQUENCES_MAX);
                 has_skipped = true;
             }
         }
@@ -148,7 +148,7 @@ impl Sequences {
 
 /// Moves `id` to the end of `list` with a new number, and returns its previous number. Drops the oldest items beyond
 /// `max`.
-fn replace(list: &mut Vec<(u64, u64)>, id: u64, number: u64, max: usize) -> Option<u64> {
+fn record_latest(list: &mut Vec<(u64, u64)>, id: u64, number: u64, max: usize) -> Option<u64> {
     let previous = list
         .iter()
         .rposition(|(other, _)| *other == id)

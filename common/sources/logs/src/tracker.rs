@@ -67,7 +67,7 @@ impl Round {
 struct Log {
     /// The read state of each file of the log, oldest first.
     entries: Vec<Entry>,
-    memory: MatchCache,
+    match_cache: MatchCache,
     /// When this process last matched the log's files with `entries`.
     checked_at: Option<u64>,
     /// Whether the log's directory is missing and the gap has been recorded.
@@ -87,7 +87,7 @@ pub struct Tracker {
     /// When the stored cursor was last known to be current.
     resumed_from: u64,
     /// The log at which the next round starts to read.
-    next: Vec<u8>,
+    next_log: Vec<u8>,
 }
 
 impl Tracker {
@@ -257,7 +257,7 @@ impl Tracker {
             }
         }
         // Start where the previous round stopped, so that a busy log cannot starve the others.
-        let first = readable.partition_point(|(name, _)| *name < self.next);
+        let first = readable.partition_point(|(name, _)| *name < self.next_log);
         readable.rotate_left(first);
         for (name, assigned) in readable {
             self.read_log(files, &name, &assigned, now, round);
@@ -321,7 +321,8 @@ impl Tracker {
         }
         let mut log = self.logs.remove(name).unwrap_or_default();
         let is_watched = log.checked_at.is_some_and(|at| now.abs_diff(at) < PAUSE_MIN_MS);
-        let result = Matcher::new(files, listed, &log.entries, &mut log.memory).run(is_watched, free_slots);
+        let result =
+            Matcher::new(files, listed, &log.entries, &mut log.match_cache).run(is_watched, free_slots);
         let assigned = match result {
             Ok(matched) => {
                 for reason in matched.gaps {
@@ -368,8 +369,8 @@ impl Tracker {
                     // Logs take turns: with a NUL byte appended, the name sorts just after this log, so the next round
                     // starts with the following one. A compressed file is finished first, because seeking in it is
                     // slow.
-                    self.next = name.to_vec();
-                    self.next.extend(file.is_plain().then_some(0));
+                    self.next_log = name.to_vec();
+                    self.next_log.extend(file.is_plain().then_some(0));
                     round.has_more = true;
                     break;
                 }

@@ -20,7 +20,7 @@ pub struct Replay {
     splitter: Splitter,
     target: Option<UnixMillis>,
     /// The time of the last heartbeat at or before the target, or else the start of the backup.
-    confirmed: UnixMillis,
+    confirmed_at: UnixMillis,
     /// The extent of the increment at the target, set once a later record has been seen.
     increment_at_target: Option<Complete>,
     /// The first heartbeat after the target.
@@ -68,7 +68,7 @@ impl Replay {
         Ok(Self {
             splitter,
             target,
-            confirmed: backup_started_at,
+            confirmed_at: backup_started_at,
             increment_at_target: None,
             next_heartbeat: None,
             backup_started_at,
@@ -85,14 +85,14 @@ impl Replay {
             .filter(|target| time > *target || self.increment_at_target.is_some())
         else {
             if bytes.is_empty() {
-                self.confirmed = self.confirmed.max(time);
+                self.confirmed_at = self.confirmed_at.max(time);
             }
             self.splitter.feed(bytes, output)?;
             return Ok(true);
         };
         // This record is past the target. Fix the end of the increment, and read on only to find the next heartbeat.
         self.increment_at_target = self.increment_at_target.or(Some(self.splitter.complete()));
-        if self.confirmed >= target {
+        if self.confirmed_at >= target {
             return Ok(false);
         }
         if bytes.is_empty() {
@@ -114,18 +114,18 @@ impl Replay {
         let has_later_writes = self.splitter.complete().writes != increment.writes;
         let (confirmed, shortfall) = match (self.target, self.next_heartbeat) {
             // No heartbeat confirms the stream up to the target.
-            (Some(target), None) if target > self.confirmed => {
-                (self.confirmed, Some(Shortfall::Ends(self.confirmed)))
+            (Some(target), None) if target > self.confirmed_at => {
+                (self.confirmed_at, Some(Shortfall::Ends(self.confirmed_at)))
             }
-            (_, None) => (self.confirmed, None),
+            (_, None) => (self.confirmed_at, None),
             // No write arrived between the target and the next heartbeat, so none is missing.
             (_, Some(next)) if !has_later_writes => (next, None),
             // Writes arrived after the target. If the heartbeats around it are far apart, they may have been executed
             // before it.
             (_, Some(next)) => {
-                let is_late = next.saturating_sub(self.confirmed) > HEARTBEAT_DISTANCE_MAX;
-                let period = Shortfall::Uncertain(self.confirmed, next);
-                (self.confirmed, is_late.then_some(period))
+                let is_late = next.saturating_sub(self.confirmed_at) > HEARTBEAT_DISTANCE_MAX;
+                let period = Shortfall::Uncertain(self.confirmed_at, next);
+                (self.confirmed_at, is_late.then_some(period))
             }
         };
         let complete_until = confirmed

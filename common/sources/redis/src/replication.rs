@@ -40,10 +40,10 @@ pub fn fetch_with_position(
 ) -> Result<(impl Read, Option<Position>)> {
     // `PSYNC` may join a save that began before this backup, and would then miss the writes since that save's fork.
     connection.wait_for_current_save()?;
-    negotiate(&mut connection, server).map_err(advise)?;
+    negotiate(&mut connection, server).map_err(with_scan_advice)?;
     connection.send(&cmd("PSYNC").arg("?").arg(-1).get_packed_command())?;
     let input = BufReader::with_capacity(BUFFER_LEN, connection.into_stream());
-    let mut transfer = Transfer::begin(input).map_err(advise)?;
+    let mut transfer = Transfer::begin(input).map_err(with_scan_advice)?;
     let mut start = Vec::new();
     (&mut transfer).take(RDB_START_LEN).read_to_end(&mut start)?;
     let reported = transfer.position.take().zip(rdb::stream_database(&start));
@@ -65,12 +65,12 @@ pub fn fetch_with_position(
 /// # Errors
 /// The error that a backup would report.
 pub fn probe(mut connection: Connection, server: ServerVersion) -> Result<()> {
-    negotiate(&mut connection, server).map_err(advise)?;
+    negotiate(&mut connection, server).map_err(with_scan_advice)?;
     // Send an invalid offset. The server checks permissions first, so a complaint about the offset means that `PSYNC`
     // is permitted.
     match connection.query(cmd("PSYNC").arg("?").arg("holdfast-check")) {
         Err(RedisError::Rejected { detail, .. }) if detail.contains("not an integer") => Ok(()),
-        result => result.map_err(advise),
+        result => result.map_err(with_scan_advice),
     }
 }
 
@@ -82,7 +82,7 @@ fn negotiate(connection: &mut Connection, server: ServerVersion) -> Result<()> {
     connection.query(cmd("REPLCONF").arg(&["capa", "eof", "rdb-only", "1"]))
 }
 
-fn advise(error: RedisError) -> RedisError {
+fn with_scan_advice(error: RedisError) -> RedisError {
     match error.code() {
         Some("ERR" | "NOPERM") => error.with_advice(ADVICE),
         _ => error,

@@ -37,10 +37,10 @@ pub(super) enum Service {
 impl Access {
     /// Parses the location and reads the credentials file. Errors never quote the file's content.
     pub fn load(location: &str, credentials: &Path) -> Result<Self, String> {
-        let (scheme, bucket, prefix) = split(location).ok_or(
+        let (scheme, bucket, prefix) = split_location(location).ok_or(
             "expected s3://BUCKET/PREFIX or azure://CONTAINER/PREFIX, using only letters, digits, `.`, `_` and `-`",
         )?;
-        let text = Zeroizing::new(read(credentials)?);
+        let text = Zeroizing::new(read_text_file(credentials)?);
         Self::parse(scheme, &bucket, prefix, &text)
             .map_err(|reason| format!("{}: {reason}", credentials.display()))
     }
@@ -50,7 +50,7 @@ impl Access {
         let endpoint = settings.url("endpoint")?.ok_or_else(|| missing("endpoint"))?;
         let ca = settings
             .optional("ca_file")?
-            .map(|path| read(Path::new(&path)))
+            .map(|path| read_text_file(Path::new(&path)))
             .transpose()?;
         let storage_class = settings.optional("storage_class")?;
         if storage_class.as_deref().is_some_and(is_archive_class) {
@@ -240,7 +240,7 @@ fn missing(name: &str) -> String {
 }
 
 /// Returns scheme, bucket and prefix. Their characters need no escaping in paths or XML.
-fn split(location: &str) -> Option<(&str, String, String)> {
+fn split_location(location: &str) -> Option<(&str, String, String)> {
     let (scheme, path) = location.split_once("://")?;
     let mut parts = path.trim_end_matches('/').split('/');
     let is_plain = |part: &str| {
@@ -259,7 +259,7 @@ fn split(location: &str) -> Option<(&str, String, String)> {
     ))
 }
 
-fn read(path: &Path) -> Result<String, String> {
+fn read_text_file(path: &Path) -> Result<String, String> {
     let mut bytes = Zeroizing::new(Vec::new());
     File::open(path)
         .and_then(|file| file.take(FILE_MAX).read_to_end(&mut bytes))

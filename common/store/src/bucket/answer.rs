@@ -166,7 +166,7 @@ fn sanitize_identifier(text: &str) -> String {
 mod tests {
     use super::*;
 
-    fn answer(status: u16, headers: &[(&'static str, &str)], body: &'static str) -> ServiceResponse {
+    fn response(status: u16, headers: &[(&'static str, &str)], body: &'static str) -> ServiceResponse {
         let headers = headers
             .iter()
             .map(|(name, value)| (name.parse().unwrap(), value.parse().unwrap()));
@@ -186,7 +186,7 @@ mod tests {
         ] {
             let headers: Vec<_> = range.map(|range| ("content-range", range)).into_iter().collect();
             assert_eq!(
-                answer(status, &headers, "abc").is_range(offset, 3),
+                response(status, &headers, "abc").is_range(offset, 3),
                 expected,
                 "{status} {range:?}"
             );
@@ -198,13 +198,13 @@ mod tests {
         let body =
             "<Error><Code>AccessDenied</Code><Message>cap of hush reached\nRequestId:1</Message></Error>";
         assert_eq!(
-            answer(403, &[], body).summary(),
+            response(403, &[], body).summary(),
             "the service returned 403 AccessDenied (\"cap of [redacted] reached\")"
         );
         let malformed = "<Error><Code>AuthorizationHeaderMalformed</Code><Region>eu-west-1</Region></Error>";
         for moved in [
-            answer(301, &[("x-amz-bucket-region", "eu-west-1")], ""),
-            answer(400, &[], malformed),
+            response(301, &[("x-amz-bucket-region", "eu-west-1")], ""),
+            response(400, &[], malformed),
         ] {
             assert!(moved.explanation().contains("is in region eu-west-1"));
         }
@@ -215,7 +215,7 @@ mod tests {
         for after in ["7", "Fri, 25 Dec 2026 10:00:07 GMT"] {
             let headers = [("retry-after", after), ("date", "Fri, 25 Dec 2026 10:00:00 GMT")];
             assert_eq!(
-                answer(503, &headers, "").retry_after,
+                response(503, &headers, "").retry_after,
                 Some(Duration::from_secs(7))
             );
         }

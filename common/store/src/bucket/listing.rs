@@ -82,7 +82,7 @@ impl Listings {
 impl SortedListing {
     async fn read(client: &Client, area: Area) -> Result<Self, StoreError> {
         let started = Instant::now();
-        let entries = all(client, &format!("{}/", area.dir())).await?.into_iter();
+        let entries = list_all(client, &format!("{}/", area.dir())).await?.into_iter();
         let objects = entries.filter_map(|entry| {
             Some(Listed {
                 name: entry
@@ -102,7 +102,7 @@ impl SortedListing {
 }
 
 /// All objects with this prefix, sorted by name.
-pub(super) async fn all(client: &Client, prefix: &str) -> Result<Vec<Entry>, StoreError> {
+pub(super) async fn list_all(client: &Client, prefix: &str) -> Result<Vec<Entry>, StoreError> {
     let (mut objects, mut token, mut seen) = (Vec::new(), None, HashSet::new());
     loop {
         let page = page(client, prefix, token.as_deref()).await?;

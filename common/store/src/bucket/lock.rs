@@ -52,12 +52,12 @@ impl BucketStore {
     /// # Errors
     /// [`StoreError::Remote`] unless the lock is confirmed.
     pub async fn lock(&self, name: Option<&ObjectName>, until: UnixMillis) -> Result<(), StoreError> {
-        extend(&self.client, name.map_or(MARKER, ObjectName::as_str), until).await
+        extend_lock(&self.client, name.map_or(MARKER, ObjectName::as_str), until).await
     }
 }
 
 /// Extends an object's lock to `until`, unless it already lasts that long, and reads the lock back.
-async fn extend(client: &Client, name: &str, until: UnixMillis) -> Result<(), StoreError> {
+async fn extend_lock(client: &Client, name: &str, until: UnixMillis) -> Result<(), StoreError> {
     let until = Timestamp::from_second(until.div_ceil(1000).cast_signed())
         .map_err(|error| client.error(error.to_string()))?;
     if locked_until(client, name).await? >= Some(until) {
@@ -83,7 +83,7 @@ pub(super) async fn upload(client: &Client, mut request: Request) -> Result<Serv
     // is billed and cannot be deleted.
     if !client.can_lock.load(Ordering::Relaxed) {
         if locked_until(client, MARKER).await?.is_none() {
-            extend(client, MARKER, client.now() + period).await?;
+            extend_lock(client, MARKER, client.now() + period).await?;
         }
         client.can_lock.store(true, Ordering::Relaxed);
     }

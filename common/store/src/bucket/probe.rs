@@ -61,7 +61,7 @@ impl BucketStore {
     }
 
     async fn probe_listing(&self, name: &str, body: &[u8]) -> Result<(), StoreError> {
-        let objects = listing::all(&self.client, PREFIX).await?;
+        let objects = listing::list_all(&self.client, PREFIX).await?;
         let reason = match objects.iter().find(|object| object.name == name) {
             Some(object) if object.is_archived => "new objects are stored in an archive tier",
             Some(object) if object.len == body.len() as u64 => return Ok(()),

@@ -64,9 +64,9 @@ impl BucketStore {
     }
 
     pub(super) async fn from_client_with_versions(mut client: Client) -> Result<Self, StoreError> {
-        client.versions = Some(Versions(Mutex::new(list(&client).await?)));
+        client.versions = Some(Versions(Mutex::new(list_versions(&client).await?)));
         let is_marker = |bytes: &[u8]| marker::parse(Path::new(&client.location), bytes).is_ok();
-        choose(&client, MARKER, marker::MARKER_MAX as usize, is_marker).await?;
+        choose_genuine(&client, MARKER, marker::MARKER_MAX as usize, is_marker).await?;
         Self::from_client(client).await
     }
 
@@ -87,7 +87,7 @@ impl BucketStore {
             for version in candidates(&self.client, name.as_str()) {
                 let response = self
                     .client
-                    .send(request(Method::HEAD, name.as_str(), &version))
+                    .send(version_request(Method::HEAD, name.as_str(), &version))
                     .await?;
                 if !response.is_refusal() && self.client.require_success(response)?.locked_until.is_some() {
                     locked.push(version);
@@ -116,7 +116,7 @@ impl BucketStore {
         max: usize,
         is_genuine: impl Fn(&[u8]) -> bool,
     ) -> Result<bool, StoreError> {
-        choose(&self.client, name.as_str(), max, is_genuine).await
+        choose_genuine(&self.client, name.as_str(), max, is_genuine).await
     }
 
     /// Returns the objects that have several candidate versions.
@@ -133,7 +133,7 @@ impl BucketStore {
     }
 }
 
-async fn choose(
+async fn choose_genuine(
     client: &Client,
     name: &str,
     max: usize,
@@ -146,7 +146,7 @@ async fn choose(
         let response = client
             .send(Request {
                 max,
-                ..request(Method::GET, name, &version)
+                ..version_request(Method::GET, name, &version)
             })
             .await?;
         if !response.is_refusal() && is_genuine(&client.require_success(response)?.body) {
@@ -157,7 +157,7 @@ async fn choose(
     Ok(false)
 }
 
-fn request(method: Method, name: &str, version: &Version) -> Request {
+fn version_request(method: Method, name: &str, version: &Version) -> Request {
     let mut request = Request::object(method, name);
     request.query.insert("versionId", version.id.clone());
     request
@@ -178,7 +178,7 @@ fn set_candidates(client: &Client, name: &str, versions: Vec<Version>) {
 }
 
 /// The versions of the store's objects and of its marker, oldest first.
-async fn list(client: &Client) -> Result<BTreeMap<String, Vec<Version>>, StoreError> {
+async fn list_versions(client: &Client) -> Result<BTreeMap<String, Vec<Version>>, StoreError> {
     let (prefix, mut all) = (&client.access.prefix, BTreeMap::<_, Vec<_>>::new());
     let mut request = Request {
         max: PAGE_MAX,

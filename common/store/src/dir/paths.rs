@@ -42,7 +42,7 @@ pub(super) struct Paths {
     /// Open pack files, each with the value of `lru_clock` at its last use.
     descriptors: Mutex<HashMap<ObjectName, (Arc<File>, u64)>>,
     /// Counts calls of `open_object`, to find the least recently used descriptor.
-    reads: AtomicU64,
+    lru_clock: AtomicU64,
     /// Set after a failed directory sync. The store then refuses writes.
     poisoned: AtomicBool,
     #[cfg(any(test, feature = "testing"))]
@@ -59,7 +59,7 @@ impl Paths {
             uploads: AtomicU64::new(0),
             synced_dirs: Mutex::default(),
             descriptors: Mutex::default(),
-            reads: AtomicU64::new(0),
+            lru_clock: AtomicU64::new(0),
             poisoned: AtomicBool::new(false),
             #[cfg(any(test, feature = "testing"))]
             faults: crate::fault::Faults::none(),
@@ -159,7 +159,7 @@ impl Paths {
     }
 
     pub(super) fn open_object(&self, name: &ObjectName) -> Result<Arc<File>, StoreError> {
-        let tick = self.reads.fetch_add(1, Ordering::Relaxed);
+        let tick = self.lru_clock.fetch_add(1, Ordering::Relaxed);
         if let Some((file, last_used)) = self.descriptors.lock().get_mut(name) {
             *last_used = tick;
             return Ok(Arc::clone(file));

@@ -124,7 +124,7 @@ fn put<R: Read>(cx: &mut Context<'_, '_, R>, spec: &GroupSpec) -> Outcome {
     }
     cx.txn.put(keys::group(name), &group)?;
     for former in old.members.iter().filter(|member| !spec.members.contains(member)) {
-        leave(cx, former)?;
+        remove_member(cx, former)?;
     }
     for member in &spec.members {
         cx.txn.put(keys::group_member(member), name)?;
@@ -142,14 +142,14 @@ fn put<R: Read>(cx: &mut Context<'_, '_, R>, spec: &GroupSpec) -> Outcome {
 fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name) -> Outcome {
     let group = runs::find_idle_group(cx, name)?;
     for member in &group.spec.members {
-        leave(cx, member)?;
+        remove_member(cx, member)?;
     }
     cx.txn.delete(keys::group(name));
     Ok(Reply::Done)
 }
 
 /// Removes a source from its group, together with the policy that it inherited.
-fn leave<R: Read>(cx: &mut Context<'_, '_, R>, member: &SourceRef) -> Outcome<()> {
+fn remove_member<R: Read>(cx: &mut Context<'_, '_, R>, member: &SourceRef) -> Outcome<()> {
     cx.txn.delete(keys::group_member(member));
     if inherits_policy(&*cx.txn, member)? {
         policies::assign(cx, member, &PolicyChange::None, false)?;

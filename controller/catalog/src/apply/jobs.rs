@@ -188,7 +188,7 @@ pub(super) fn move_to<R: Read>(
     attempt: u32,
     agent: &Name,
 ) -> Outcome {
-    let mut job = find(cx, id, attempt)?;
+    let mut job = find_attempt(cx, id, attempt)?;
     let is_waiting = job.work == JobWork::Backup && matches!(job.state, JobState::Queued | JobState::Offered);
     let is_member = cx
         .txn
@@ -214,7 +214,7 @@ pub(super) fn move_to<R: Read>(
 
 /// Marks a queued job as offered to its agent.
 pub(super) fn offer<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId, attempt: u32) -> Outcome {
-    let mut job = find(cx, id, attempt)?;
+    let mut job = find_attempt(cx, id, attempt)?;
     if job.state == JobState::Queued {
         job.state = JobState::Offered;
     }
@@ -222,7 +222,7 @@ pub(super) fn offer<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId, attempt: u3
 }
 
 pub(super) fn start<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId, attempt: u32) -> Outcome {
-    let mut job = find(cx, id, attempt)?;
+    let mut job = find_attempt(cx, id, attempt)?;
     if !matches!(job.state, JobState::Queued | JobState::Offered) {
         return refuse(
             ErrorKind::Conflict,
@@ -241,7 +241,7 @@ pub(super) fn finish<R: Read>(
     attempt: u32,
     outcome: &JobOutcome,
 ) -> Outcome {
-    let job = find(cx, id, attempt)?;
+    let job = find_attempt(cx, id, attempt)?;
     if job.state.is_over() {
         // Only the first report counts. An agent that did not receive the reply reports again.
         return Ok(Reply::Job(Box::new(job)));
@@ -302,7 +302,7 @@ pub(super) fn finish<R: Read>(
 /// Handles a job that its agent is no longer running. An offered job is requeued, a running backup is retried, and
 /// other running jobs end as interrupted.
 pub(super) fn lose<R: Read>(cx: &mut Context<'_, '_, R>, id: JobId, attempt: u32, reason: &str) -> Outcome {
-    let mut job = find(cx, id, attempt)?;
+    let mut job = find_attempt(cx, id, attempt)?;
     match job.state {
         JobState::Queued => return Ok(Reply::Job(Box::new(job))),
         JobState::Offered => {
@@ -457,7 +457,7 @@ fn committed_outcome<R: Read>(cx: &Context<'_, '_, R>, job: &Job) -> Outcome<Opt
 }
 
 /// Returns the job, and refuses if `attempt` is not its current attempt.
-fn find<R: Read>(cx: &Context<'_, '_, R>, id: JobId, attempt: u32) -> Outcome<Job> {
+fn find_attempt<R: Read>(cx: &Context<'_, '_, R>, id: JobId, attempt: u32) -> Outcome<Job> {
     let Some(job) = cx.txn.job(id)? else {
         return refuse(ErrorKind::NotFound, format!("there is no job {id}"));
     };

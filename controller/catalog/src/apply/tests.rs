@@ -31,7 +31,7 @@ mod test_restores;
 mod tokens;
 
 /// Returns the outcome of a command that registered a single pack.
-fn outcome_of(reply: Reply) -> PackOutcome {
+fn pack_outcome(reply: Reply) -> PackOutcome {
     match reply {
         Reply::Packs(mut outcomes) if outcomes.len() == 1 => outcomes.remove(0),
         other => panic!("{other:?}"),
@@ -67,7 +67,7 @@ fn tokens_are_single_use_and_a_rebuilt_host_gets_the_next_incarnation() {
         world.kv.session(session).unwrap().unwrap().state,
         SessionState::Expired
     );
-    assert!(is_fenced(&outcome_of(world.ok(register(session, fence, 1)))));
+    assert!(is_fenced(&pack_outcome(world.ok(register(session, fence, 1)))));
     assert!(
         world
             .kv
@@ -86,20 +86,22 @@ fn a_session_with_an_expired_lease_changes_nothing() {
     let mut world = World::new();
     let (session, fence, _) = world.session(1);
     assert_eq!(
-        outcome_of(world.ok(register(session, fence, 1))),
+        pack_outcome(world.ok(register(session, fence, 1))),
         PackOutcome::Registered
     );
     assert_eq!(
-        outcome_of(world.ok(register(session, fence, 1))),
+        pack_outcome(world.ok(register(session, fence, 1))),
         PackOutcome::AlreadyThere
     );
     assert!(
-        is_fenced(&outcome_of(world.system(register(session, fence + 1, 2)))),
+        is_fenced(&pack_outcome(world.system(register(session, fence + 1, 2)))),
         "the fence does not match"
     );
     world.ok(Command::ExpireSession { session, fence });
     let before = world.hash;
-    assert!(is_fenced(&outcome_of(world.system(register(session, fence, 2)))));
+    assert!(is_fenced(&pack_outcome(
+        world.system(register(session, fence, 2))
+    )));
     world.refused(ErrorKind::Fenced, commit(session, fence, world.index));
     world.refused(
         ErrorKind::Fenced,
@@ -181,7 +183,7 @@ fn commits_are_idempotent_and_refused_after_a_pack_deletion() {
     assert_eq!((parent.unwrap().id, vault_empty), (first, true));
     let (session, fence) = (session.id, session.fence);
     world.refused(ErrorKind::Conflict, Command::GcBegin);
-    let outcome = outcome_of(world.ok(register(session, fence, 1)));
+    let outcome = pack_outcome(world.ok(register(session, fence, 1)));
     assert!(
         matches!(outcome, PackOutcome::Refused(r) if r.kind == ErrorKind::Conflict),
         "a deleted pack cannot be registered again"
@@ -198,7 +200,7 @@ fn commits_are_idempotent_and_refused_after_a_pack_deletion() {
         Some(snapshot.id)
     );
     assert!(
-        is_fenced(&outcome_of(world.system(register(session, fence, 9)))),
+        is_fenced(&pack_outcome(world.system(register(session, fence, 9)))),
         "nothing is added after the commit"
     );
 }

@@ -14,7 +14,7 @@ use tokio::sync::OwnedMutexGuard;
 impl ChunkIndex {
     /// Takes the lock that serialises condemning and sparing packs.
     pub async fn verdict(&self) -> OwnedMutexGuard<()> {
-        Arc::clone(&self.verdicts).lock_owned().await
+        Arc::clone(&self.condemnation_lock).lock_owned().await
     }
 
     /// Condemns packs: [`Self::contains`] ignores them, and [`Self::locate`] lists them last.

@@ -142,7 +142,7 @@ pub(super) fn open(dir: &Path, options: &IndexOptions) -> Result<(Database, Live
     let next = database.next_pack()?;
     for item in database.rows.prefix([NUMBER]) {
         let key = item.key().map_err(|e| convert_error(dir, e))?;
-        let number = number(&key[1..])?;
+        let number = decode_number(&key[1..])?;
         // This check also bounds the size of the bitmap, which has one bit per assigned number.
         if number >= next {
             return Err(Error::corrupt(
@@ -203,7 +203,7 @@ fn is_damage(error: &io::Error) -> bool {
 }
 
 /// Decodes a big-endian `u32`.
-fn number(bytes: &[u8]) -> Result<u32> {
+fn decode_number(bytes: &[u8]) -> Result<u32> {
     <[u8; 4]>::try_from(bytes)
         .map(u32::from_be_bytes)
         .map_err(|_| Error::corrupt("the chunk index", "a number has the wrong length"))
@@ -220,7 +220,7 @@ impl Database {
 
     fn get_number(&self, table: u8, rest: &[u8]) -> Result<Option<u32>> {
         self.get(&key(table, rest))?
-            .map(|value| number(&value))
+            .map(|value| decode_number(&value))
             .transpose()
     }
 

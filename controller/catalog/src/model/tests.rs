@@ -7,7 +7,7 @@ use std::fmt::Debug;
 
 /// Asserts that the record given as `json` serialises back to the same JSON, and that `stored` is its catalog encoding.
 #[track_caller]
-fn assert_forms<T: Serialize + DeserializeOwned + PartialEq + Debug>(json: &str, stored: &[u8]) {
+fn assert_encodings<T: Serialize + DeserializeOwned + PartialEq + Debug>(json: &str, stored: &[u8]) {
     let record: T = serde_json::from_str(json).unwrap();
     assert_eq!(serde_json::to_string(&record).unwrap(), json);
     assert_eq!(encode(&record).unwrap(), stored);
@@ -16,7 +16,7 @@ fn assert_forms<T: Serialize + DeserializeOwned + PartialEq + Debug>(json: &str,
 
 #[test]
 fn job_records_keep_their_serialised_forms() {
-    assert_forms::<RunStats>(
+    assert_encodings::<RunStats>(
         concat!(
             r#"{"files":1,"dirs":2,"symlinks":3,"others":4,"skipped":5,"bytes":6,"files_unchanged":7,"#,
             r#""bytes_read":8,"chunks_new":9,"bytes_new":10,"bytes_stored":11,"files_vanished":12,"#,
@@ -26,11 +26,11 @@ fn job_records_keep_their_serialised_forms() {
           \xaffiles_unchanged\x07\xaabytes_read\x08\xaachunks_new\x09\xa9bytes_new\x0a\xacbytes_stored\
           \x0b\xaefiles_vanished\x0c\xaefiles_changing\x0d\xaaunreadable\x0e\xa5packs\x0f",
     );
-    assert_forms::<CheckFinding>(
+    assert_encodings::<CheckFinding>(
         r#"{"what":"a","why":"b","fix":"c"}"#,
         b"\x01\x83\xa4what\xa1a\xa3why\xa1b\xa3fix\xa1c",
     );
-    assert_forms::<RestoreOptions>(
+    assert_encodings::<RestoreOptions>(
         concat!(
             r#"{"dry_run":false,"keep_newer":true,"only_missing":false,"overwrite":true,"#,
             r#""no_space_check":false,"strip_prefix":"f"}"#
@@ -38,19 +38,19 @@ fn job_records_keep_their_serialised_forms() {
         b"\x01\x86\xa7dry_run\xc2\xaakeep_newer\xc3\xaconly_missing\xc2\xa9overwrite\xc3\
           \xaeno_space_check\xc2\xacstrip_prefix\xa1f",
     );
-    assert_forms::<RecoverySpec>(
+    assert_encodings::<RecoverySpec>(
         r#"{"target":"a","value":"b","timeline":"c"}"#,
         b"\x01\x83\xa6target\xa1a\xa5value\xa1b\xa8timeline\xa1c",
     );
-    assert_forms::<TestCheck>(
+    assert_encodings::<TestCheck>(
         r#"{"name":"a","state":"b","detail":"c"}"#,
         b"\x01\x83\xa4name\xa1a\xa5state\xa1b\xa6detail\xa1c",
     );
-    assert_forms::<TableRows>(
+    assert_encodings::<TableRows>(
         r#"{"database":"a","table":"b","rows":3}"#,
         b"\x01\x83\xa8database\xa1a\xa5table\xa1b\xa4rows\x03",
     );
-    assert_forms::<ClusterReport>(
+    assert_encodings::<ClusterReport>(
         concat!(
             r#"{"dir":"a","complete":true,"system_id":3,"server_version":"d","tablespaces":[{"oid":5,"#,
             r#""name":"f","dir":"g"}],"wal_aside":"h","recovery":{"timeline":9,"reaches":"j","#,
@@ -71,7 +71,7 @@ fn job_records_keep_their_serialised_forms() {
 
 #[test]
 fn a_cluster_report_omits_only_the_replayed_wal_if_absent() {
-    assert_forms::<ClusterReport>(
+    assert_encodings::<ClusterReport>(
         concat!(
             r#"{"dir":"a","complete":true,"system_id":3,"server_version":"d","tablespaces":[],"#,
             r#""wal_aside":"h","recovery":null,"server":null,"damaged_count":22,"damaged":[]}"#

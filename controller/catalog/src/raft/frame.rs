@@ -73,16 +73,16 @@ pub fn encode_entries<B: AsRef<[u8]>>(entries: &[B]) -> Result<(Vec<u8>, Vec<usi
         offsets.push(FRAME_HEADER_LEN + body.len());
         body.extend_from_slice(bytes);
     }
-    Ok((frame(KIND_ENTRIES, &body), offsets))
+    Ok((encode_frame(KIND_ENTRIES, &body), offsets))
 }
 
 /// Encodes a frame that voids the entries from `index` on.
 #[must_use]
 pub fn encode_void_from(index: u64) -> Vec<u8> {
-    frame(KIND_VOID_FROM, &index.to_le_bytes())
+    encode_frame(KIND_VOID_FROM, &index.to_le_bytes())
 }
 
-fn frame(kind: u32, body: &[u8]) -> Vec<u8> {
+fn encode_frame(kind: u32, body: &[u8]) -> Vec<u8> {
     let mut bytes = Vec::with_capacity(FRAME_HEADER_LEN + body.len());
     bytes.extend_from_slice(&FRAME_MAGIC.to_le_bytes());
     bytes.extend_from_slice(&kind.to_le_bytes());
@@ -150,7 +150,7 @@ fn parse(bytes: &[u8], at: usize) -> Option<(Frame, usize)> {
         return None;
     }
     let frame = match kind {
-        KIND_ENTRIES => Frame::Entries(records(body, start)?),
+        KIND_ENTRIES => Frame::Entries(parse_records(body, start)?),
         KIND_VOID_FROM => Frame::VoidFrom(u64::from_le_bytes(body.try_into().ok()?)),
         _ => return None,
     };
@@ -158,7 +158,7 @@ fn parse(bytes: &[u8], at: usize) -> Option<(Frame, usize)> {
 }
 
 /// Returns the segment offset and length of each entry in a frame body that begins at offset `start`.
-fn records(body: &[u8], start: usize) -> Option<Vec<(usize, usize)>> {
+fn parse_records(body: &[u8], start: usize) -> Option<Vec<(usize, usize)>> {
     let mut records = Vec::new();
     let mut at = 0;
     while at < body.len() {
@@ -175,7 +175,7 @@ fn records(body: &[u8], start: usize) -> Option<Vec<(usize, usize)>> {
 fn has_frame(bytes: &[u8]) -> bool {
     let magic = FRAME_MAGIC.to_le_bytes();
     let mut from = 0;
-    while let Some(at) = find(&bytes[from..], &magic) {
+    while let Some(at) = find_magic(&bytes[from..], &magic) {
         if parse(bytes, from + at).is_some() {
             return true;
         }
@@ -184,7 +184,7 @@ fn has_frame(bytes: &[u8]) -> bool {
     false
 }
 
-fn find(bytes: &[u8], magic: &[u8; 4]) -> Option<usize> {
+fn find_magic(bytes: &[u8], magic: &[u8; 4]) -> Option<usize> {
     bytes.windows(4).position(|window| window == magic)
 }
 

@@ -100,7 +100,7 @@ impl Log {
                     format!("segment {} is missing", number - 1),
                 ));
             }
-            log.load(*number, position + 1 == numbers.len())?;
+            log.load_segment(*number, position + 1 == numbers.len())?;
         }
         if let Some(purged) = purged {
             log.locations.retain(|index, _| *index > purged.index);
@@ -112,7 +112,7 @@ impl Log {
     }
 
     /// Reads segment `number`, indexes its entries, and truncates a torn end.
-    fn load(&mut self, number: u64, is_last: bool) -> Result<()> {
+    fn load_segment(&mut self, number: u64, is_last: bool) -> Result<()> {
         let path = segment_path(&self.dir, number);
         let bytes = std::fs::read(&path).map_err(|e| Error::io("read", &path, e))?;
         // `None` means that a crash tore the header of a new segment, which then holds no entries.
@@ -138,7 +138,7 @@ impl Log {
                 Frame::Entries(records) => {
                     for (offset, len) in records {
                         let entry = decode_entry(&bytes[offset..offset + len])?;
-                        self.expect_next(entry.log_id.index)?;
+                        self.check_next_index(entry.log_id.index)?;
                         highest = highest.max(entry.log_id.index);
                         self.last = Some(entry.log_id);
                         let location = Location {
@@ -164,7 +164,7 @@ impl Log {
 
     /// Checks that `index` may come next: it follows the previous entry, follows a gap that a snapshot covers, or is
     /// the first entry.
-    fn expect_next(&mut self, index: u64) -> Result<()> {
+    fn check_next_index(&mut self, index: u64) -> Result<()> {
         let purged = self.purged.map(|id| id.index);
         if self.last.is_some_and(|last| index == last.index + 1) {
             return Ok(());

@@ -35,14 +35,14 @@ const SNAPSHOT_RETRY_DELAY: Duration = Duration::from_secs(30);
 pub struct Machine {
     store: Arc<CatalogStore>,
     /// The directory of the snapshot files.
-    snapshots: PathBuf,
+    snapshot_dir: PathBuf,
     applied: Arc<watch::Sender<u64>>,
     // Entries from other nodes carry timestamps too, and the local catalog time must not fall behind them.
     time: Arc<Mutex<Option<Arc<CatalogTime>>>>,
     /// Held while a snapshot is built or installed.
-    building: Arc<Mutex<()>>,
+    build_lock: Arc<Mutex<()>>,
     /// Held while snapshot files are removed, or one is chosen and opened.
-    listing: Arc<Mutex<()>>,
+    files_lock: Arc<Mutex<()>>,
     /// The snapshot reported to openraft while there is no snapshot file; see [`Self::defer_snapshot`].
     deferred: Option<SnapshotMeta<u64, openraft::BasicNode>>,
 }
@@ -73,11 +73,11 @@ impl Machine {
         let applied = Arc::new(watch::Sender::new(store.applied_index()));
         Ok(Self {
             store,
-            snapshots: snapshots.to_owned(),
+            snapshot_dir: snapshots.to_owned(),
             applied,
             time: Arc::new(Mutex::new(None)),
-            building: Arc::new(Mutex::new(())),
-            listing: Arc::default(),
+            build_lock: Arc::new(Mutex::new(())),
+            files_lock: Arc::default(),
             deferred: None,
         })
     }
@@ -98,7 +98,7 @@ impl Machine {
     /// # Errors
     /// When the directory cannot be read.
     pub fn snapshot_index(&self) -> Result<Option<u64>> {
-        Ok(newest_snapshot(&self.snapshots)?
+        Ok(newest_snapshot(&self.snapshot_dir)?
             .as_deref()
             .and_then(snapshot_index))
     }
@@ -111,7 +111,7 @@ impl Machine {
     /// placeholder to a follower fails and is retried.
     pub(super) fn defer_snapshot(&mut self, purged: Option<LogId>) -> Result<bool> {
         let applied = self.store.applied();
-        if purged.is_some() && purged <= applied.last && self.reached_snapshots()?.is_empty() {
+        if purged.is_some() && purged <= applied.last && self.applied_snapshots()?.is_empty() {
             self.deferred = Some(SnapshotMeta {
                 last_log_id: purged,
                 last_membership: applied.membership,
@@ -161,11 +161,11 @@ impl Machine {
         Ok(replies)
     }
 
-    fn build(&self) -> Result<Snapshot<TypeConfig>> {
-        let _build_guard = self.building.lock();
+    fn build_snapshot_file(&self) -> Result<Snapshot<TypeConfig>> {
+        let _build_guard = self.build_lock.lock();
         tracing::debug!(target: "holdfast::phase", phase = "raft-snapshot-build", index = self.store.applied_index());
         let temp_path = self
-            .snapshots
+            .snapshot_dir
             .join(format!("building-{}.tmp", ulid::Ulid::generate()));
         let header = match dump::write(&self.store, &temp_path) {
             Ok(header) => header,
@@ -184,7 +184,7 @@ impl Machine {
 
     /// Durably renames a synced dump to its final snapshot name.
     fn rename_to_final(&self, temp_path: &Path, header: &DumpHeader) -> Result<PathBuf> {
-        let path = self.snapshots.join(format!(
+        let path = self.snapshot_dir.join(format!(
             "{:020}-{}.snap",
             header.applied.index(),
             header.snapshot_id
@@ -196,16 +196,16 @@ impl Machine {
     /// Removes the snapshots that are older than the newest one at or below the applied index. Snapshots above that
     /// index are kept, because they are waiting to be installed.
     fn remove_superseded(&self) -> Result<()> {
-        let _files_guard = self.listing.lock();
-        for older in self.reached_snapshots()?.iter().rev().skip(1) {
+        let _files_guard = self.files_lock.lock();
+        for older in self.applied_snapshots()?.iter().rev().skip(1) {
             durable::remove(older)?;
         }
-        durable::sync_dir(&self.snapshots)
+        durable::sync_dir(&self.snapshot_dir)
     }
 
     /// The snapshot files at or below the applied index, oldest first.
-    fn reached_snapshots(&self) -> Result<Vec<PathBuf>> {
-        let mut paths = snapshot_files(&self.snapshots)?;
+    fn applied_snapshots(&self) -> Result<Vec<PathBuf>> {
+        let mut paths = snapshot_files(&self.snapshot_dir)?;
         paths.retain(|path| snapshot_index(path) <= Some(self.store.applied_index()));
         Ok(paths)
     }
@@ -213,7 +213,7 @@ impl Machine {
     /// A new temporary path for a snapshot that is being received.
     #[must_use]
     pub fn incoming_path(&self) -> PathBuf {
-        self.snapshots
+        self.snapshot_dir
             .join(format!("incoming-{}.tmp", ulid::Ulid::generate()))
     }
 
@@ -239,7 +239,7 @@ impl Machine {
     /// content.
     fn install(&self, meta: &SnapshotMeta<u64, openraft::BasicNode>, from: &Path) -> Result<()> {
         // Replacing the catalog would make a running build fail.
-        let _build_guard = self.building.lock();
+        let _build_guard = self.build_lock.lock();
         let header = dump::verify(from)?;
         if header.applied.last != meta.last_log_id || header.snapshot_id != meta.snapshot_id {
             return Err(Error::corrupt(
@@ -248,7 +248,7 @@ impl Machine {
             ));
         }
         let mut local_path = from.to_owned();
-        if !from.starts_with(&self.snapshots) {
+        if !from.starts_with(&self.snapshot_dir) {
             local_path = self.incoming_path();
             std::fs::copy(from, &local_path).map_err(|e| Error::io("copy", from, e))?;
         }
@@ -318,10 +318,10 @@ impl RaftStateMachine<TypeConfig> for Machine {
     async fn get_current_snapshot(&mut self) -> Result<Option<Snapshot<TypeConfig>>, StorageError> {
         let machine = self.clone();
         blocking(ErrorSubject::Snapshot(None), ErrorVerb::Read, move || {
-            let _files_guard = machine.listing.lock();
-            let Some(path) = machine.reached_snapshots()?.pop() else {
+            let _files_guard = machine.files_lock.lock();
+            let Some(path) = machine.applied_snapshots()?.pop() else {
                 // The placeholder's file does not exist; see `defer_snapshot`.
-                let path = machine.snapshots.join("deferred");
+                let path = machine.snapshot_dir.join("deferred");
                 return Ok(machine.deferred.clone().map(|meta| Snapshot {
                     meta,
                     snapshot: Box::new(SnapshotFile { path }),
@@ -341,7 +341,7 @@ impl RaftSnapshotBuilder<TypeConfig> for Machine {
     async fn build_snapshot(&mut self) -> Result<Snapshot<TypeConfig>, StorageError> {
         loop {
             let machine = self.clone();
-            let built = tokio::task::spawn_blocking(move || machine.build()).await;
+            let built = tokio::task::spawn_blocking(move || machine.build_snapshot_file()).await;
             let failure = match built {
                 Ok(Ok(snapshot)) => return Ok(snapshot),
                 // A snapshot only shortens the log, so the node can keep running without one.

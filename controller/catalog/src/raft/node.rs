@@ -124,11 +124,11 @@ impl Node {
         let config = Arc::new(config.validate().map_err(|e| Error::Internal(e.to_string()))?);
         let raft = Raft::new(options.id, config, network, log.clone(), machine.clone())
             .await
-            .map_err(stopped)?;
+            .map_err(stopped_error)?;
         if needs_snapshot {
-            raft.trigger().snapshot().await.map_err(stopped)?;
+            raft.trigger().snapshot().await.map_err(stopped_error)?;
         }
-        if seed.is_some() && !raft.is_initialized().await.map_err(stopped)? {
+        if seed.is_some() && !raft.is_initialized().await.map_err(stopped_error)? {
             let members = BTreeMap::from([(options.id, BasicNode::new(options.address))]);
             raft.initialize(members)
                 .await
@@ -212,8 +212,8 @@ impl Node {
 /// Starts an election at once if this node is the only voter, because no other node could become the leader.
 async fn elect_if_sole_voter(raft: &Raft, id: u64) -> Result<()> {
     let is_alone = raft.with_raft_state(move |state| state.membership_state.effective().voter_ids().eq([id]));
-    if is_alone.await.map_err(stopped)? {
-        raft.trigger().elect().await.map_err(stopped)?;
+    if is_alone.await.map_err(stopped_error)? {
+        raft.trigger().elect().await.map_err(stopped_error)?;
     }
     Ok(())
 }
@@ -310,7 +310,7 @@ async fn wait_for_failure(raft: &Raft) -> Option<openraft::error::Fatal<u64>> {
     error.filter(|error| *error != openraft::error::Fatal::Stopped)
 }
 
-fn stopped(error: openraft::error::Fatal<u64>) -> Error {
+fn stopped_error(error: openraft::error::Fatal<u64>) -> Error {
     Error::Unavailable(format!("the Raft node stopped: {error}"))
 }
 

@@ -66,7 +66,7 @@ pub struct LogStore {
     ops: mpsc::Sender<Op>,
     vote_path: PathBuf,
     /// The file that holds the commit index; see `save_committed`.
-    committed: Arc<File>,
+    committed_file: Arc<File>,
     committed_path: PathBuf,
     /// The ID of the last entry, including entries that are not yet on disk.
     last: Arc<Mutex<Option<LogId>>>,
@@ -116,7 +116,7 @@ impl LogStore {
             shared,
             ops,
             vote_path,
-            committed: Arc::new(committed),
+            committed_file: Arc::new(committed),
             committed_path,
             last: Arc::new(Mutex::new(last)),
             demoted: None,
@@ -323,7 +323,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         bytes.extend_from_slice(&crc32c::crc32c(&content).to_le_bytes());
         bytes.extend_from_slice(&content);
         // This write is optional, so a full disk must not stop the node here.
-        if let Err(e) = self.committed.write_all_at(&bytes, 0) {
+        if let Err(e) = self.committed_file.write_all_at(&bytes, 0) {
             tracing::warn!(error = %e, path = %self.committed_path.display(), "cannot record the commit index");
         }
         Ok(())

@@ -8,7 +8,7 @@ fn clap_definition_is_valid() {
 }
 
 #[test]
-fn durations_are_read_and_bounded() {
+fn durations_are_parsed_and_bounded() {
     assert_eq!(duration("15m"), Ok(Duration::from_secs(900)));
     assert_eq!(duration("7d"), Ok(Duration::from_secs(7 * 24 * 3600)));
     for bad in ["", "m", "15", "0s", "8d", "-1m", "1ü", "99999999999999999999d"] {

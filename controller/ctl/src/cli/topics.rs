@@ -11,7 +11,7 @@ pub(super) const COMMANDS: [(&str, &str); 2] =
     [("restore", examples::RESTORE), ("recover", examples::RECOVER)];
 
 /// Long option names, separated by spaces, that stay in the command's main help although a topic lists them too.
-const COMMON: &str = "to into path at in-place dry-run";
+const COMMON_OPTIONS: &str = "to into path at in-place dry-run";
 
 /// The help page of one source kind.
 pub(super) struct Topic {
@@ -142,7 +142,8 @@ pub(super) fn summarised(mut root: Command) -> Command {
         }
         root = root.mut_subcommand(name, |command| {
             command.after_help(format!("{list}\n{examples}")).mut_args(|arg| {
-                let is_specific = !is_listed(&arg, COMMON) && TOPICS.iter().any(|topic| topic.lists(&arg));
+                let is_specific =
+                    !is_listed(&arg, COMMON_OPTIONS) && TOPICS.iter().any(|topic| topic.lists(&arg));
                 arg.hide(is_specific)
             })
         });

@@ -69,7 +69,7 @@ pub(crate) async fn apply(cluster: &Cluster, args: &FileArgs) -> Result<()> {
     let mut may_delete_snapshots = false;
     let documents = document::load(&args.file)?;
     check_run_after(cluster, &documents).await?;
-    let current = current(cluster, &documents).await?;
+    let current = fetch_current(cluster, &documents).await?;
     if !args.change_kind {
         current.check_kinds(&documents)?;
     }
@@ -205,7 +205,7 @@ struct Change {
 }
 
 /// Fetches the existing resources of the kinds that occur in `documents`.
-async fn current(cluster: &Cluster, documents: &[Document]) -> Result<Current> {
+async fn fetch_current(cluster: &Cluster, documents: &[Document]) -> Result<Current> {
     let has = |test: fn(&Document) -> bool| documents.iter().any(test);
     let (mut current, mut found) = (Current::default(), Vec::new());
     if has(|document| matches!(document, Document::Source(_))) {
@@ -257,7 +257,7 @@ async fn current(cluster: &Cluster, documents: &[Document]) -> Result<Current> {
 
 pub(crate) async fn diff(cluster: &Cluster, files: &[PathBuf], format: Format) -> Result<()> {
     let documents = document::load(files)?;
-    let current = current(cluster, &documents).await?;
+    let current = fetch_current(cluster, &documents).await?;
     let mut text = String::new();
     let mut changes = Vec::new();
     for document in &documents {

@@ -55,7 +55,7 @@ pub(super) fn create(config_dir: PathBuf, args: &InitArgs) -> Result<CreatedClus
     super::access::admin::check_name(&args.admin)?;
     let address = with_port(&args.address).map_err(lift)?;
     let layout = Layout::of(&args.controller_dir)?;
-    refuse_leftovers(&config_dir, &layout, &args.recovery_kit)?;
+    refuse_existing_keys(&config_dir, &layout, &args.recovery_kit)?;
 
     let GeneratedKeys {
         kit,
@@ -85,7 +85,7 @@ pub(super) fn create(config_dir: PathBuf, args: &InitArgs) -> Result<CreatedClus
 }
 
 /// Fails if any keys already exist. Overwriting them would lose the data that they protect.
-pub(super) fn refuse_leftovers(config_dir: &Path, layout: &Layout, kit: &Path) -> Result<()> {
+pub(super) fn refuse_existing_keys(config_dir: &Path, layout: &Layout, kit: &Path) -> Result<()> {
     let conflict = |text: String, hint: &str| Err(fault(ErrorKind::Conflict, text).with_hint(hint));
     if Context::exists(config_dir) {
         return conflict(
@@ -186,7 +186,7 @@ fn write_config(layout: &Layout, address: &str) -> Result<bool> {
     if path.exists() {
         return Ok(false);
     }
-    let text = config(layout, address)?;
+    let text = config_text(layout, address)?;
     durable::create(&path, text.as_bytes(), CONFIG_MODE).map_err(lift)?;
     Ok(true)
 }
@@ -196,7 +196,7 @@ const ALL_INTERFACES: &str = "0.0.0.0";
 
 /// Returns the listen address for a controller that is reached at `host`. A host name maps to all interfaces, because
 /// it may resolve to several addresses or to a proxy in front of this host.
-fn interface(host: &str) -> &str {
+fn listen_host(host: &str) -> &str {
     match host.trim_matches(['[', ']']).parse::<IpAddr>() {
         Ok(_) => host,
         Err(_) if host == "localhost" => "127.0.0.1",
@@ -204,7 +204,7 @@ fn interface(host: &str) -> &str {
     }
 }
 
-fn config(layout: &Layout, address: &str) -> Result<String> {
+fn config_text(layout: &Layout, address: &str) -> Result<String> {
     let quoted = |path: &Path| -> Result<String> {
         let text = path
             .to_str()
@@ -216,12 +216,12 @@ fn config(layout: &Layout, address: &str) -> Result<String> {
         .ok_or_else(|| lift_display(format!("{address:?} is not HOST:PORT")))?;
     // A controller that listens on all interfaces cannot derive its host name, so list the name for its certificate.
     // `add` returns whether a certificate can contain the name.
-    let tls_names = if interface(host) == ALL_INTERFACES && HostNames::default().add(host) {
+    let tls_names = if listen_host(host) == ALL_INTERFACES && HostNames::default().add(host) {
         format!("tls_names = [{}]\n", toml::Value::from(host))
     } else {
         String::new()
     };
-    let host = interface(host);
+    let host = listen_host(host);
     Ok(format!(
         "# Written by `holdfastctl init`.\n\
          data_dir = {data}\n\
@@ -259,7 +259,7 @@ fn report(args: &InitArgs, created: &CreatedCluster, next_command: &str) {
         ),
     };
     let (host, port) = context.addresses[0].rsplit_once(':').unwrap_or_default();
-    let listen_text = match interface(host) {
+    let listen_text = match listen_host(host) {
         _ if !is_written => format!("as set in the existing {}", config.display()),
         ALL_INTERFACES => format!(
             "on all interfaces, port {port}, because {host} is a host name; to restrict this, set `listen` in\n\
@@ -350,7 +350,7 @@ mod tests {
     #[test]
     fn the_configuration_listens_where_the_address_points() {
         let listen = |address: &str| {
-            let text = config(&Layout::of(Path::new("/etc/hold\"fast")).unwrap(), address).unwrap();
+            let text = config_text(&Layout::of(Path::new("/etc/hold\"fast")).unwrap(), address).unwrap();
             let table: toml::Table = text.parse().unwrap();
             assert_eq!(table["data_dir"].as_str(), Some("/etc/hold\"fast/data"));
             table["node"]["listen"].as_str().unwrap().to_owned()
@@ -359,7 +359,7 @@ mod tests {
         assert_eq!(listen("127.0.0.1:9"), "127.0.0.1:9");
         assert_eq!(listen("[::1]:9"), "[::1]:9");
         assert_eq!(listen("localhost:9"), "127.0.0.1:9");
-        let text = config(&Layout::of(Path::new("/etc/holdfast")).unwrap(), "ctl1:7443").unwrap();
+        let text = config_text(&Layout::of(Path::new("/etc/holdfast")).unwrap(), "ctl1:7443").unwrap();
         assert!(text.contains("\ntls_names = [\"ctl1\"]\n"), "{text}");
     }
 }

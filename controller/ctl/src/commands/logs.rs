@@ -25,7 +25,7 @@ use serde::Serialize;
 use std::{collections::BTreeSet, ffi::OsString, os::unix::ffi::OsStrExt as _, path::Path};
 
 /// The file to which journald entries are restored.
-const JOURNAL_FILE: &[u8] = b"journald.export";
+const JOURNALD_FILE: &[u8] = b"journald.export";
 
 /// The stored logs of a source: one reader for each generation of its journal, oldest first.
 struct StoredLogs {
@@ -191,7 +191,7 @@ async fn deliver(stored: StoredLogs, query: &Query, args: &LogsArgs) -> Result<(
     if printer.is_closed() {
         return Ok(());
     }
-    verdict(&stored, outcome?)
+    check_complete(&stored, outcome?)
 }
 
 #[derive(Serialize)]
@@ -209,12 +209,12 @@ struct Writer {
     dir: Option<LogDirectory>,
     /// The names of the logs seen in a dry run.
     logs: BTreeSet<Vec<u8>>,
-    len: u64,
+    total_bytes: u64,
 }
 
 impl Sink for Writer {
     fn data(&mut self, log: &[u8], _: UnixMillis, data: &[u8]) -> Result<()> {
-        self.len += data.len() as u64;
+        self.total_bytes += data.len() as u64;
         if let Some(dir) = &mut self.dir {
             return dir.append(log, data).map_err(lift);
         }
@@ -225,7 +225,7 @@ impl Sink for Writer {
     }
 
     fn journal_entry(&mut self, time: UnixMillis, entry: &[u8]) -> Result<()> {
-        self.data(JOURNAL_FILE, time, entry)
+        self.data(JOURNALD_FILE, time, entry)
     }
 }
 
@@ -243,7 +243,7 @@ async fn write(
     let mut writer = Writer {
         dir: dir.map_err(lift)?,
         logs: BTreeSet::new(),
-        len: 0,
+        total_bytes: 0,
     };
     let gaps = read::run(&stored.journals, query, &mut writer).await?;
     let written = LogRestoreReport {
@@ -253,7 +253,7 @@ async fn write(
             Some(dir) => dir.finish().map_err(lift)?,
             None => writer.logs.len() as u64,
         },
-        bytes: writer.len,
+        bytes: writer.total_bytes,
         gaps,
     };
     output::report_as(&written, format, || {
@@ -265,11 +265,11 @@ async fn write(
             to.display()
         )
     })?;
-    verdict(&stored, gaps)
+    check_complete(&stored, gaps)
 }
 
 /// Fails with `Partial` if lines may be missing.
-fn verdict(stored: &StoredLogs, gaps: u64) -> Result<()> {
+fn check_complete(stored: &StoredLogs, gaps: u64) -> Result<()> {
     let source = &stored.source;
     let problem = match gaps {
         0 if !stored.is_incomplete => return Ok(()),
@@ -284,11 +284,16 @@ fn verdict(stored: &StoredLogs, gaps: u64) -> Result<()> {
 
 fn query_of(args: &LogsArgs) -> Result<Query> {
     let query = Query {
-        since: args.since.as_deref().map(time).transpose()?.unwrap_or(0),
+        since: args
+            .since
+            .as_deref()
+            .map(parse_time_or_age)
+            .transpose()?
+            .unwrap_or(0),
         until: args
             .until
             .as_deref()
-            .map(time)
+            .map(parse_time_or_age)
             .transpose()?
             .unwrap_or(UnixMillis::MAX),
         files: filter(&args.files),
@@ -315,7 +320,11 @@ fn restore_query(files: &FilesArgs, target: &TargetArgs) -> Result<Query> {
     }
     Ok(Query {
         since: 0,
-        until: until.as_deref().map(time).transpose()?.unwrap_or(UnixMillis::MAX),
+        until: until
+            .as_deref()
+            .map(parse_time_or_age)
+            .transpose()?
+            .unwrap_or(UnixMillis::MAX),
         files: filter(&files.paths),
     })
 }
@@ -330,7 +339,7 @@ fn filter(patterns: &[OsString]) -> PathFilter {
 }
 
 /// Parses a time with a zone, or a duration before now.
-fn time(text: &str) -> Result<UnixMillis> {
+fn parse_time_or_age(text: &str) -> Result<UnixMillis> {
     if let Some(time) = parse_time(text) {
         return Ok(u64::try_from(time.as_millisecond()).unwrap_or(0));
     }

@@ -48,7 +48,10 @@ pub(crate) async fn run(cluster: &Cluster, command: PlanCommand) -> Result<()> {
         } => {
             let request = request(run, if abandon { "abandon" } else { "stop" });
             let id = control(cluster, v1::ControlRecoveryRunRequest { now, ..request }).await?;
-            summary::print(&result(cluster, &id, follow.detach).await?, follow.output.output)
+            summary::print(
+                &run_report(cluster, &id, follow.detach).await?,
+                follow.output.output,
+            )
         }
         PlanCommand::Resume(args) => {
             let request = v1::ControlRecoveryRunRequest {
@@ -169,7 +172,7 @@ async fn control(cluster: &Cluster, request: v1::ControlRecoveryRunRequest) -> R
 }
 
 /// Waits for the run's final report, or returns its current report if `detach` is set.
-async fn result(cluster: &Cluster, id: &str, detach: bool) -> Result<RunReport> {
+async fn run_report(cluster: &Cluster, id: &str, detach: bool) -> Result<RunReport> {
     if detach {
         recovery::run(cluster, id).await
     } else {
@@ -179,7 +182,7 @@ async fn result(cluster: &Cluster, id: &str, detach: bool) -> Result<RunReport> 
 
 /// Waits for a run, prints its summary, and derives the exit code from its result.
 async fn conclude(cluster: &Cluster, id: &str, args: FollowArgs) -> Result<()> {
-    let report = result(cluster, id, args.detach).await?;
+    let report = run_report(cluster, id, args.detach).await?;
     summary::print(&report, args.output.output)?;
     if args.detach {
         Ok(())

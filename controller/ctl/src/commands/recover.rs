@@ -134,7 +134,7 @@ pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
         repository.read_journal(found).await.map_err(lift)?;
     }
     findings::warn_refused(repository.refused());
-    let found = found.map_err(|error| findings::explain(&repository, id, lift(error)))?;
+    let found = found.map_err(|error| findings::add_cause_hint(&repository, id, lift(error)))?;
     findings::warn_gaps(&repository.missing_roots(), Some(&found.root().clear.source));
     let replay = redis_replay(args, &repository, &found).await?;
     let recover_to = match replay {
@@ -310,7 +310,7 @@ async fn list(repository: &OfflineRepository, format: Format) -> Result<()> {
             short_time(at)
         );
     }
-    findings::verdict(repository.refused(), &gaps.map_err(lift)?)
+    findings::require_complete_store(repository.refused(), &gaps.map_err(lift)?)
 }
 
 fn explain_missing_bucket_store(error: StoreError) -> Fault {

@@ -332,7 +332,7 @@ pub(super) async fn fetch(cluster: &Cluster) -> Result<Status> {
 
 /// Fetches the status, and adds the operator's local certificates and a warning for each certificate that is about to
 /// expire.
-pub(crate) async fn report(cluster: &Cluster) -> Result<Status> {
+pub(crate) async fn fetch_with_certificates(cluster: &Cluster) -> Result<Status> {
     let mut status = fetch(cluster).await?;
     let local_certificates = certificates::of_context(&cluster.context, SystemClock.wall()).map_err(lift)?;
     status.certificates.splice(0..0, local_certificates);
@@ -344,7 +344,7 @@ pub(crate) async fn report(cluster: &Cluster) -> Result<Status> {
 }
 
 pub(crate) async fn run(cluster: &Cluster, is_check: bool, format: Format) -> Result<()> {
-    let status = report(cluster).await?;
+    let status = fetch_with_certificates(cluster).await?;
     output::print(&match format {
         Format::Json | Format::Yaml => output::value(&status, format)?,
         Format::Name => format!("{}\n", status.name),

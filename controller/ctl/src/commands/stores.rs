@@ -4,7 +4,7 @@ pub(crate) mod gc;
 pub(crate) mod takeover;
 pub(crate) mod verify;
 
-use super::recover::rebuild::quoted;
+use super::recover::rebuild::shell_quoted;
 use crate::{
     cli::{ProtectArgs, StoreCommand},
     cluster::{Cluster, Control, bytes_of, request_id},
@@ -51,12 +51,12 @@ async fn claim(cluster: &Cluster, name: &Name, format: Format) -> Result<()> {
         if claimed.has_unknown_roots {
             let credentials = match claimed.credentials.as_str() {
                 "" => String::new(),
-                file => format!(" --credentials {}", quoted(file.as_ref())),
+                file => format!(" --credentials {}", shell_quoted(file.as_ref())),
             };
             text.push_str(&format!(
                 "The store has backups that are not in the catalog. To import them, before any new backup runs:\n  \
                  holdfastctl takeover --from {}{credentials} --kit OLD_KIT\n",
-                quoted(claimed.location.as_ref())
+                shell_quoted(claimed.location.as_ref())
             ));
         }
         text

@@ -100,7 +100,7 @@ async fn admit(
         Ok::<_, Failure>(response)
     };
     Ok(match tokio::time::timeout(RESPONSE_TIMEOUT, routed).await {
-        Ok(response) => explain(&page, response?).await,
+        Ok(response) => render_errors(&page, response?).await,
         Err(_) => page.failure(
             &fault(ErrorKind::Timeout, "The request did not finish in time.")
                 .with_hint("An action that you submitted may still take effect. Check the jobs before you repeat it.")
@@ -164,7 +164,7 @@ async fn check_form(console: &Console, request: Request) -> Result<Request, Fail
 }
 
 /// Turns a handler's failure, or axum's plain-text rejection, into an error page.
-async fn explain(page: &Page, mut response: Response) -> Response {
+async fn render_errors(page: &Page, mut response: Response) -> Response {
     if let Some(failure) = response.extensions_mut().remove::<Failure>() {
         return page.failure(&failure);
     }

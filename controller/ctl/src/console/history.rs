@@ -16,7 +16,7 @@ pub(super) struct History {
     start: UnixMillis,
     /// Index of the first day whose jobs were all read.
     first_known: usize,
-    runs: BTreeMap<SourceRef, [Runs; DAYS]>,
+    runs: BTreeMap<SourceRef, [JobCounts; DAYS]>,
 }
 
 /// The backup outcome of one source on one day.
@@ -28,7 +28,7 @@ pub(super) struct Day {
 }
 
 #[derive(Debug, Clone, Copy, Default)]
-struct Runs {
+struct JobCounts {
     succeeded: u32,
     partial: u32,
     failed: u32,
@@ -46,11 +46,11 @@ impl History {
     pub(super) fn new(start: UnixMillis, recent: Option<&RecentJobs>) -> Self {
         // Later times count as today, because the controller's clock may be slightly ahead of this machine's.
         let day_of = |at: UnixMillis| Some((at.checked_sub(start)? / DAY).min(DAYS as u64 - 1) as usize);
-        let mut runs: BTreeMap<SourceRef, [Runs; DAYS]> = BTreeMap::new();
+        let mut runs: BTreeMap<SourceRef, [JobCounts; DAYS]> = BTreeMap::new();
         let jobs = recent.iter().flat_map(|recent| &recent.jobs);
         for job in jobs.filter(|job| job.kind == "backup") {
             if let Some(day) = day_of(job.created_millis) {
-                runs.entry(job.source.clone()).or_default()[day].count(&job.state);
+                runs.entry(job.source.clone()).or_default()[day].add_job(&job.state);
             }
         }
         let first_known = recent.map_or(DAYS, |recent| {
@@ -79,8 +79,8 @@ impl History {
     }
 }
 
-impl Runs {
-    fn count(&mut self, state: &str) {
+impl JobCounts {
+    fn add_job(&mut self, state: &str) {
         *match state {
             job_state::SUCCEEDED => &mut self.succeeded,
             job_state::PARTIAL => &mut self.partial,

@@ -27,7 +27,11 @@ pub(super) struct Selection {
 
 pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Reply {
     let cluster = page.cluster();
-    let (status, agents, tasks) = tokio::join!(status::report(cluster), agents(cluster), tasks(cluster));
+    let (status, agents, tasks) = tokio::join!(
+        status::fetch_with_certificates(cluster),
+        agents(cluster),
+        tasks(cluster)
+    );
     let mut status = status?;
     // This page does not list the sources.
     status.protection.clear();

@@ -105,7 +105,7 @@ pub(super) async fn list(page: Page, Query(filter): Query<Filter>) -> Reply {
 }
 
 pub(super) async fn show(page: Page, Query(Selection { id, paused }): Query<Selection>) -> Reply {
-    let view = retry(|| current(page.cluster(), id)).await?;
+    let view = retry(|| fetch_job_view(page.cluster(), id)).await?;
     // A partial backup's unreadable paths are recorded with its snapshot. If the snapshot has been removed, none are
     // shown.
     let unread = match view
@@ -138,13 +138,15 @@ pub(super) async fn cancel(page: Page, Form(Selection { id, .. }): Form<Selectio
 /// Adds the progress of a running job. If it cannot be read, the job is listed without progress.
 async fn with_progress(cluster: &Cluster, job: JobRow) -> JobView {
     match job.state.as_str() {
-        job_state::RUNNING => current(cluster, job.id).await.unwrap_or_else(|_| job.into()),
+        job_state::RUNNING => fetch_job_view(cluster, job.id)
+            .await
+            .unwrap_or_else(|_| job.into()),
         _ => job.into(),
     }
 }
 
 /// Fetches the job's current state, which is the first message of its stream.
-async fn current(cluster: &Cluster, id: JobId) -> Result<JobView> {
+async fn fetch_job_view(cluster: &Cluster, id: JobId) -> Result<JobView> {
     let request = v1::WatchJobRequest {
         job: bytes_of(id.as_bytes()),
     };

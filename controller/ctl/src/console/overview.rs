@@ -33,7 +33,7 @@ pub(super) struct Filter {
 pub(super) async fn show(page: Page, Query(filter): Query<Filter>) -> Reply {
     let (cluster, start) = (page.cluster(), history::start(format::now()));
     let (mut status, sources, recent, approvals) = tokio::join!(
-        status::report(cluster),
+        status::fetch_with_certificates(cluster),
         query::sources(cluster),
         query::recent_jobs(cluster, None, start, history::PAGES_MAX),
         approve::list(cluster),

@@ -27,10 +27,10 @@ impl Session {
     pub(super) fn new(address: SocketAddr) -> Result<Self> {
         Ok(Self {
             address,
-            token: Mutex::new(random()?),
-            base: format!("/{}", random()?),
-            cookie: random()?,
-            csrf: random()?,
+            token: Mutex::new(random_secret()?),
+            base: format!("/{}", random_secret()?),
+            cookie: random_secret()?,
+            csrf: random_secret()?,
         })
     }
 
@@ -43,10 +43,10 @@ impl Session {
     /// once, because a link can end up in a browser's history or command line.
     pub(super) fn sign_in(&self, offered: &str) -> Result<Option<String>> {
         let mut token = self.token.lock();
-        if !equal(offered.as_bytes(), &token) {
+        if !matches_secret(offered.as_bytes(), &token) {
             return Ok(None);
         }
-        *token = random()?;
+        *token = random_secret()?;
         Ok(Some(format!(
             "{COOKIE}={}; Path={}/; HttpOnly; SameSite=Lax",
             self.cookie, self.base
@@ -56,20 +56,20 @@ impl Session {
     /// The part of a request target after the base path, starting with a slash.
     pub(super) fn below_base<'a>(&self, target: &'a str) -> Option<&'a str> {
         let (base, rest) = target.split_at_checked(self.base.len())?;
-        (equal(base.as_bytes(), &self.base) && rest.starts_with('/')).then_some(rest)
+        (matches_secret(base.as_bytes(), &self.base) && rest.starts_with('/')).then_some(rest)
     }
 
     pub(super) fn is_cookie(&self, offered: &str) -> bool {
-        equal(offered.as_bytes(), &self.cookie)
+        matches_secret(offered.as_bytes(), &self.cookie)
     }
 
     pub(super) fn is_csrf(&self, offered: &[u8]) -> bool {
-        equal(offered, &self.csrf)
+        matches_secret(offered, &self.csrf)
     }
 }
 
 /// 128 random bits in hexadecimal.
-fn random() -> Result<String> {
+fn random_secret() -> Result<String> {
     let mut bytes = [0; 16];
     getrandom::fill(&mut bytes)
         .map_err(|e| fault(ErrorKind::Internal, format!("generate random bytes: {e}")))?;
@@ -77,6 +77,6 @@ fn random() -> Result<String> {
 }
 
 /// Compares without revealing the length of the common prefix through timing.
-fn equal(offered: &[u8], secret: &str) -> bool {
+fn matches_secret(offered: &[u8], secret: &str) -> bool {
     blake3::hash(offered) == blake3::hash(secret.as_bytes())
 }

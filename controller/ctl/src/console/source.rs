@@ -44,7 +44,7 @@ pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Repl
     let source = source.ok_or_else(|| fault(ErrorKind::NotFound, format!("source {name} does not exist")))?;
     let (snapshots, status, recent, schedule, plan, policies, archived) = tokio::join!(
         cluster.snapshots(Some(name), false),
-        status::report(cluster),
+        status::fetch_with_certificates(cluster),
         query::recent_jobs(cluster, Some(name), start, history::PAGES_MAX),
         schedule(cluster, name),
         retention_plan(cluster, name),

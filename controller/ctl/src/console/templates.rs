@@ -57,7 +57,7 @@ impl Templates {
         for &(name, text) in TEMPLATES {
             environment
                 .add_template_owned(name, source(name, text))
-                .map_err(defect)?;
+                .map_err(template_fault)?;
         }
         Ok(Self {
             environment,
@@ -66,8 +66,8 @@ impl Templates {
     }
 
     pub(super) fn render(&self, name: &str, values: Value) -> Result<String> {
-        let template = self.environment.get_template(name).map_err(defect)?;
-        template.render(values).map_err(defect)
+        let template = self.environment.get_template(name).map_err(template_fault)?;
+        template.render(values).map_err(template_fault)
     }
 }
 
@@ -84,7 +84,7 @@ fn source(name: &str, embedded: &str) -> String {
     embedded.to_owned()
 }
 
-fn defect(error: minijinja::Error) -> Fault {
+fn template_fault(error: minijinja::Error) -> Fault {
     let cause = std::error::Error::source(&error).map(|cause| format!(": {cause}"));
     fault(
         ErrorKind::Internal,

@@ -9,7 +9,7 @@ use axum::{Form, http::header, response::IntoResponse as _};
 use serde::Deserialize;
 
 /// Lifetime of the theme cookie. The choice is not secret, so it may outlive the console's process.
-const KEPT_SECONDS: u32 = 365 * 24 * 3600;
+const COOKIE_LIFETIME_SECONDS: u32 = 365 * 24 * 3600;
 
 #[derive(Deserialize)]
 pub(super) struct Choice {
@@ -21,7 +21,7 @@ pub(super) struct Choice {
 pub(super) async fn switch(page: Page, Form(Choice { theme, back }): Form<Choice>) -> Reply {
     let theme = Theme::parse(&theme).ok_or_else(|| invalid("The theme must be system, light or dark."))?;
     let cookie = format!(
-        "{}={}; Path=/; Max-Age={KEPT_SECONDS}; HttpOnly; SameSite=Lax",
+        "{}={}; Path=/; Max-Age={COOKIE_LIFETIME_SECONDS}; HttpOnly; SameSite=Lax",
         Theme::COOKIE,
         theme.name()
     );

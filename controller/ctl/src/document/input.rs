@@ -2,7 +2,7 @@
 
 use super::{
     Document, FILE_MAX,
-    kinds::{in_order, listed_documents},
+    kinds::{listed_documents, sort_for_apply},
     parse,
 };
 use crate::error::{Result, fault, invalid, io, lift, lift_display};
@@ -24,7 +24,7 @@ pub(crate) fn load(paths: &[PathBuf]) -> Result<Vec<Document>> {
             documents.extend(read(&file)?);
         }
     }
-    in_order(documents)
+    sort_for_apply(documents)
 }
 
 /// The path itself, or the YAML and JSON files of a directory. Hidden files and subdirectories are skipped.

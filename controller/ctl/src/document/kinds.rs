@@ -181,7 +181,7 @@ pub fn parse(text: &str) -> crate::error::Result<Vec<Document>> {
         }
         documents.push(document);
     }
-    in_order(documents)
+    sort_for_apply(documents)
 }
 
 /// Extracts the documents from the output of `get -o yaml` or `get -o json`. Returns `None` for any other text.
@@ -216,7 +216,7 @@ pub(super) fn listed_documents(text: &str) -> crate::error::Result<Option<String
 }
 
 /// Sorts documents into the order in which they are applied, and refuses duplicates.
-pub(super) fn in_order(mut documents: Vec<Document>) -> crate::error::Result<Vec<Document>> {
+pub(super) fn sort_for_apply(mut documents: Vec<Document>) -> crate::error::Result<Vec<Document>> {
     let mut titles = std::collections::BTreeSet::new();
     if let Some(duplicate) = documents.iter().find(|document| !titles.insert(document.title())) {
         return Err(invalid(format!("{} is defined twice", duplicate.title())));

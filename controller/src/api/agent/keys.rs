@@ -58,7 +58,7 @@ impl<'a> KeyDelivery<'a> {
 
     /// Records the agent's key epoch and conflict flag if they differ from the catalog's. Nothing is recorded for a
     /// vault that was never rotated.
-    pub async fn reported(&mut self, report: KeyReport) -> Result<()> {
+    pub async fn record_report(&mut self, report: KeyReport) -> Result<()> {
         let name = &self.identity.name;
         let Some(recorded) = self.catalog.view().agent(name)?.map(|agent| agent.rotation) else {
             return Ok(());

@@ -59,7 +59,7 @@ impl Control {
         // The client chooses the run's ID, so a retried request finds its drill and does not start another.
         let existing = view.recovery_run(run)?;
         if existing.is_none_or(|existing| existing.plan.name != name || existing.kind != RunKind::Drill) {
-            let run = new_run(&self.surroundings(&view), run, plan, target)?;
+            let run = new_run(&self.plan_check_context(&view), run, plan, target)?;
             let change = DrillChange::Start(Box::new(run));
             self.catalog.propose(actor, None, Command::Drill(change)).await?;
         }

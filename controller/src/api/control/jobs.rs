@@ -73,7 +73,7 @@ impl Control {
 
     /// Selects the agent for a check or test restore: the source's own agent or, while that agent is offline, a
     /// connected member of the source.
-    async fn check_agent_for(&self, name: &SourceRef) -> Result<Name> {
+    async fn agent_for_check(&self, name: &SourceRef) -> Result<Name> {
         let source = self.catalog.read().await?.source(name)?;
         let connected = source
             .as_ref()
@@ -88,7 +88,7 @@ impl Control {
     ) -> Result<v1::RunCheckResponse> {
         let v1::RunCheckRequest { request_id, source } = request;
         let source = self.source_for(&actor, source.as_ref())?;
-        let agent = self.check_agent_for(&source).await?;
+        let agent = self.agent_for_check(&source).await?;
         let command = Command::CreateJob {
             job: JobId::generate(),
             work: JobWork::Check,
@@ -181,7 +181,7 @@ impl Control {
         let spec = test_restore_spec(&snapshot, recovery)?;
         let snapshot = self.visible_snapshot(&actor, spec.snapshot).await?;
         let agent = match agent.as_str() {
-            "" => self.check_agent_for(&snapshot.source).await?,
+            "" => self.agent_for_check(&snapshot.source).await?,
             named => self.agent_for(&actor, named)?,
         };
         self.require_keys(

@@ -21,7 +21,7 @@ use holdfast_recovery::{Decision, RecoveryPlan, Run, RunId, RunKind, StepState};
 use std::time::Duration;
 
 /// Maximum number of plans or runs in one response.
-const PAGE: usize = 50;
+const PAGE_SIZE: usize = 50;
 /// Maximum number of problems listed with a plan.
 const PROBLEMS_MAX: usize = 10;
 /// Maximum number of step names in a request.
@@ -67,7 +67,7 @@ impl Control {
         request: v1::ListRecoveryPlansRequest,
     ) -> Result<v1::ListRecoveryPlansResponse> {
         let (view, after) = (self.catalog.read().await?, after_of(&request.after)?);
-        fit_page(PAGE, |limit| {
+        fit_page(PAGE_SIZE, |limit| {
             let page = view.list::<PlanRecord>(&[keys::RECOVERY_PLAN], after.as_deref(), limit)?;
             let plans = page.items.iter().map(|record| self.wire_plan(&view, record));
             Ok(v1::ListRecoveryPlansResponse {
@@ -87,7 +87,7 @@ impl Control {
             "" => vec![keys::RECOVERY_HISTORY],
             name => history_prefix(&find_plan(&view, &name_of(name)?)?.name),
         };
-        fit_page(PAGE, |limit| {
+        fit_page(PAGE_SIZE, |limit| {
             let page = view.list::<RunHead>(&prefix, after.as_deref(), limit)?;
             let mut runs = Vec::new();
             for head in &page.items {
@@ -171,7 +171,7 @@ impl Control {
             Some(finding) if !repeat => run.add_finding(finding),
             _ => {}
         }
-        self.surroundings(&view).prepare(&mut run)?;
+        self.plan_check_context(&view).prepare(&mut run)?;
         match self
             .change_recovery(actor, &request_id, RecoveryChange::Start(Box::new(run)))
             .await?
@@ -269,7 +269,7 @@ impl Control {
             .await
     }
 
-    pub(super) fn surroundings<'a>(&'a self, view: &'a CatalogView) -> PlanCheckContext<'a> {
+    pub(super) fn plan_check_context<'a>(&'a self, view: &'a CatalogView) -> PlanCheckContext<'a> {
         PlanCheckContext {
             view,
             tails: TailSpans::of(&self.health.member),
@@ -282,7 +282,7 @@ impl Control {
     fn wire_plan(&self, view: &CatalogView, record: &PlanRecord) -> Result<v1::RecoveryPlanInfo> {
         let (mut problems, check) = match record.plan() {
             Ok(plan) => self
-                .surroundings(view)
+                .plan_check_context(view)
                 .readiness(&plan)
                 .map(|found| (found.problems, found.check))?,
             Err(error) => (vec![error.to_string()], None),

@@ -42,7 +42,7 @@ impl Control {
         // After a forced failover, a former member that is not imported yet may have used the new epoch for a different
         // key. Rotation is therefore refused, unless an agent already uses the epoch: the request then only restores
         // its key.
-        if Split::read(&view)?.is_some() && !is_in_use(&view, vault, epoch)? {
+        if Split::read(&view)?.is_some() && !is_epoch_in_use(&view, vault, epoch)? {
             Split::refuse_while_open(&view, "key rotation")?;
         }
         // Read the stores before the catalog. In the other order, a concurrent rotation could look like keys that the
@@ -90,7 +90,11 @@ impl Control {
                 "a request can contain at most {GRANTS_MAX} grants"
             )));
         }
-        let grants: Vec<_> = request.grants.into_iter().map(grant).collect::<Result<_>>()?;
+        let grants: Vec<_> = request
+            .grants
+            .into_iter()
+            .map(parse_grant)
+            .collect::<Result<_>>()?;
         let (vault, epoch) = (id(&request.vault)?, request.epoch);
         let view = self.catalog.read().await?;
         let name = vault_name(&view, vault)?;
@@ -129,7 +133,7 @@ impl Control {
 }
 
 /// Whether an agent of the vault has reported that epoch or a later one.
-fn is_in_use(view: &CatalogView, vault: VaultId, epoch: u32) -> Result<bool> {
+fn is_epoch_in_use(view: &CatalogView, vault: VaultId, epoch: u32) -> Result<bool> {
     for agent in paged(|after, limit| view.agents(after, limit)) {
         let agent = agent?;
         if agent.vault == vault && agent.rotation.epoch >= epoch {
@@ -144,7 +148,7 @@ fn vault_name(view: &CatalogView, vault: VaultId) -> Result<Name> {
     name.ok_or_else(|| Error::refused(ErrorKind::NotFound, format!("vault {vault} does not exist")))
 }
 
-fn grant(wire: v1::AgentGrant) -> Result<AgentGrant> {
+fn parse_grant(wire: v1::AgentGrant) -> Result<AgentGrant> {
     if wire.sealed_keys.len() > limits::KEY_OBJECT_MAX || wire.sealing_key.len() > SEALING_KEY_MAX {
         return Err(invalid("a grant is too long"));
     }

@@ -45,7 +45,7 @@ impl LocalMember {
     /// Reports what a forced failover to this member would do.
     pub(super) async fn preview_force(&self) -> Result<v1::PreviewForcedFailoverResponse> {
         let (roster, own) = self.own_entry()?;
-        let (view, obstacle) = (self.catalog.view(), self.obstacle().await);
+        let (view, obstacle) = (self.catalog.view(), self.force_obstacle().await);
         let mut missing = Vec::new();
         if obstacle.is_none() {
             let (inventory, view) = (objects::list(&*self.copy.store).await?, view.clone());
@@ -78,7 +78,7 @@ impl LocalMember {
     /// Starts a new cluster generation, numbered `lowest` or higher. The member then elects and activates itself as
     /// usual.
     pub(super) async fn force(self: Arc<Self>, actor: Actor, lowest: u64) -> Result<()> {
-        if let Some(obstacle) = self.obstacle().await {
+        if let Some(obstacle) = self.force_obstacle().await {
             return Err(conflict(obstacle.into()));
         }
         let _guard = self.reconfiguring.lock().await;
@@ -175,7 +175,7 @@ impl LocalMember {
     }
 
     /// Returns the reason why the cluster needs no forced failover, if there is one.
-    async fn obstacle(&self) -> Option<&'static str> {
+    async fn force_obstacle(&self) -> Option<&'static str> {
         // A member that has just started has not heard from its peers yet, so give them time to report.
         let inactive_since = self.state.lock().inactive_since;
         if let Some(since) = inactive_since {

@@ -172,7 +172,7 @@ impl Failover {
 
     /// Records that a former member's store was imported, reopens its import or, without a store, declares the member
     /// lost.
-    async fn resolve(
+    async fn record_resolution(
         &self,
         actor: Actor,
         request: v1::ResolveFormerMemberRequest,
@@ -281,7 +281,7 @@ impl FailoverService for Failover {
         request: Request<v1::ResolveFormerMemberRequest>,
     ) -> Result<Response<v1::ResolveFormerMemberResponse>, Status> {
         let actor = actor_of(&*PeerIdentity::of(&request)?);
-        respond(self.resolve(actor, request.into_inner()).await)
+        respond(self.record_resolution(actor, request.into_inner()).await)
     }
 }
 

@@ -23,7 +23,7 @@ pub(crate) fn is_quorum(voters: &[BTreeSet<u64>], selected: impl Fn(u64) -> bool
 
 /// Returns how long the cluster must be without a leader before member `own` campaigns, or `None` if it should not.
 /// `reports` holds its own report and those of all reachable members.
-pub(crate) fn delay(
+pub(crate) fn campaign_delay(
     own_id: u64,
     voters: &[BTreeSet<u64>],
     reports: &BTreeMap<u64, Arc<Report>>,
@@ -80,7 +80,7 @@ mod tests {
         let reports: BTreeMap<_, _> = (1..).zip(reports.map(Arc::new)).collect();
         reports
             .keys()
-            .map(|id| delay(*id, &[[1, 2, 3].into()], &reports))
+            .map(|id| campaign_delay(*id, &[[1, 2, 3].into()], &reports))
             .collect()
     }
 

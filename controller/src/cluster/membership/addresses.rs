@@ -38,7 +38,7 @@ impl LocalMember {
         let _guard = self.reconfiguring.lock().await;
         let roster = catalog.read().await?.roster()?.ok_or_else(not_a_cluster)?;
         let mut members = Vec::new();
-        for (member, address) in resolve(&roster, requested)? {
+        for (member, address) in validate_addresses(&roster, requested)? {
             if member.peer.address == address {
                 continue;
             }
@@ -60,7 +60,7 @@ impl LocalMember {
     /// Returns an error message for each address that was rejected.
     pub(crate) async fn locate(&self, requested: Vec<v1::MemberAddress>) -> Result<Vec<String>> {
         let roster = self.roster().ok_or_else(not_a_cluster)?;
-        let mut others = resolve(&roster, requested)?;
+        let mut others = validate_addresses(&roster, requested)?;
         others.retain(|(member, _)| member.peer.id != self.id());
         let outcomes = join_all(others.iter().map(|(member, address)| async move {
             self.check_address(member, address).await?;
@@ -145,7 +145,7 @@ async fn probe(peers: &Peers, peer: &Peer, address: &str) -> Result<Report> {
 }
 
 /// Looks up the named members, and validates the address for each.
-fn resolve(roster: &Roster, requested: Vec<v1::MemberAddress>) -> Result<Vec<(&Member, String)>> {
+fn validate_addresses(roster: &Roster, requested: Vec<v1::MemberAddress>) -> Result<Vec<(&Member, String)>> {
     let mut found: Vec<(&Member, String)> = Vec::new();
     for v1::MemberAddress { name, address } in requested {
         let name: Name = name.parse().map_err(invalid)?;

@@ -151,18 +151,18 @@ struct Progress {
     /// The hour, counted from 1970, of the last scrub.
     scrubbed_hour: u64,
     /// The roster's `deleted_at` up to which tombstones have been applied.
-    swept: u64,
+    swept_up_to: u64,
     scanned_at: Instant,
-    lost_retry: Duration,
+    lost_retry_delay: Duration,
 }
 
 /// Keeps this member's store complete. Runs for the life of the process.
 pub(crate) async fn keep_complete(member: Arc<LocalMember>) {
     let mut progress = Progress {
         scrubbed_hour: member.catalog.now() / HOUR_MS,
-        swept: 0,
+        swept_up_to: 0,
         scanned_at: Instant::now(),
-        lost_retry: LOST_RETRY_INTERVAL,
+        lost_retry_delay: LOST_RETRY_INTERVAL,
     };
     loop {
         // Restore pending roots even without a quorum, so that `recover` finds every committed snapshot. A failure does
@@ -200,9 +200,10 @@ async fn run_pass(member: &LocalMember, progress: &mut Progress) -> Result<()> {
     let (state, hour) = (copy.state.lock().clone(), member.catalog.now() / HOUR_MS);
     if !state.is_verified || state.missing > 0 || (!own.is_in_sync() && state.filled < own.missed) {
         copy.scan(|_| false).await?;
-        (progress.scanned_at, progress.lost_retry) = (Instant::now(), LOST_RETRY_INTERVAL);
-    } else if state.lost > 0 && progress.scanned_at.elapsed() > progress.lost_retry {
-        (progress.scanned_at, progress.lost_retry) = (Instant::now(), progress.lost_retry.saturating_mul(2));
+        (progress.scanned_at, progress.lost_retry_delay) = (Instant::now(), LOST_RETRY_INTERVAL);
+    } else if state.lost > 0 && progress.scanned_at.elapsed() > progress.lost_retry_delay {
+        (progress.scanned_at, progress.lost_retry_delay) =
+            (Instant::now(), progress.lost_retry_delay.saturating_mul(2));
         copy.scan(|_| false).await?;
     } else if hour != progress.scrubbed_hour {
         // The active member's store is scrubbed by a duty.
@@ -221,12 +222,12 @@ async fn run_pass(member: &LocalMember, progress: &mut Progress) -> Result<()> {
     }
     // Apply tombstones only once per garbage collection, because that lists the whole store. Wait until the collection
     // has finished, and until any forced failover (`Split`) is resolved.
-    if progress.swept < roster.deleted_at
+    if progress.swept_up_to < roster.deleted_at
         && Split::read(&copy.view)?.is_none()
         && copy.view.gc_run()?.is_none()
-        && copy.follow_tombstones().await?
+        && copy.apply_tombstones().await?
     {
-        progress.swept = roster.deleted_at;
+        progress.swept_up_to = roster.deleted_at;
         if copy.index.blocking(ChunkIndex::needs_sweep).await? {
             copy.index.blocking(ChunkIndex::sweep).await?;
         }

@@ -49,12 +49,12 @@ pub(crate) struct LocalCopy {
     pub unrepaired: tokio::sync::Mutex<Vec<Object>>,
     pub leftovers: Arc<Leftovers>,
     /// Packs registered up to this log index are in the chunk index.
-    indexed: AtomicU64,
+    indexed_up_to: AtomicU64,
     /// The value to which the next update lowers `indexed_up_to`, because an older pack has arrived; `u64::MAX` if none
     /// has.
     reindex_after: AtomicU64,
     /// The roster's `deleted_at` when deleted packs were last dropped from the chunk index.
-    dropped: Mutex<Option<u64>>,
+    dropped_up_to: Mutex<Option<u64>>,
 }
 
 impl LocalCopy {
@@ -78,9 +78,9 @@ impl LocalCopy {
             lost: Mutex::default(),
             unrepaired: Default::default(),
             leftovers: Arc::default(),
-            indexed: AtomicU64::new(0),
+            indexed_up_to: AtomicU64::new(0),
             reindex_after: AtomicU64::new(u64::MAX),
-            dropped: Mutex::default(),
+            dropped_up_to: Mutex::default(),
         }
     }
 
@@ -223,25 +223,25 @@ impl LocalCopy {
     pub(crate) async fn update_index(&self) -> Result<()> {
         let applied = self.view.applied_index();
         let deleted_at = self.view.roster()?.map(|roster| roster.deleted_at);
-        self.indexed.fetch_min(
+        self.indexed_up_to.fetch_min(
             self.reindex_after.swap(u64::MAX, Ordering::SeqCst),
             Ordering::SeqCst,
         );
-        let since = self.indexed.load(Ordering::SeqCst);
+        let since = self.indexed_up_to.load(Ordering::SeqCst);
         if since < applied {
             sync::add_since(&self.index, &self.view, &*self.store, since).await?;
-            self.indexed.store(applied, Ordering::SeqCst);
+            self.indexed_up_to.store(applied, Ordering::SeqCst);
         }
-        if *self.dropped.lock() != deleted_at {
+        if *self.dropped_up_to.lock() != deleted_at {
             sync::drop_gone(&self.index, &self.view).await?;
-            *self.dropped.lock() = deleted_at;
+            *self.dropped_up_to.lock() = deleted_at;
         }
         Ok(())
     }
 
     /// Deletes the objects that have a tombstone. Returns false, and deletes nothing, if this member is not in sync: it
     /// may then lack the pack to which garbage collection moved their live content.
-    pub(super) async fn follow_tombstones(&self) -> Result<bool> {
+    pub(super) async fn apply_tombstones(&self) -> Result<bool> {
         let (inventory, view) = (objects::list(&*self.store).await?, self.view.clone());
         let has_tombstone = move |kind| match kind {
             ObjectKind::Pack(id) => Ok::<_, Error>(view.pack_deleted_at(id)?.is_some()),

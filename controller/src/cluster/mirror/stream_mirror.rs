@@ -57,7 +57,7 @@ pub(crate) struct StreamMirror {
     /// others.
     compared: CancellationToken,
     /// For each member, the highest log index that it has passed to `fill` in this tenure.
-    joined: Mutex<BTreeMap<u64, u64>>,
+    fill_requests: Mutex<BTreeMap<u64, u64>>,
     last_writer: Mutex<u64>,
 }
 
@@ -70,7 +70,7 @@ impl StreamMirror {
             tenure,
             runtime: Handle::current(),
             compared: CancellationToken::new(),
-            joined: Mutex::default(),
+            fill_requests: Mutex::default(),
             last_writer: Mutex::default(),
         });
         tokio::spawn(Arc::clone(&mirror).keep_repaired());
@@ -113,7 +113,7 @@ impl StreamMirror {
                 .into_iter()
                 .map(|member| (member, Ok(false)))
                 .collect();
-            self.settle(tail, &roster, answers, sites).await?;
+            self.complete_write(tail, &roster, answers, sites).await?;
         }
         Ok(tail.version())
     }
@@ -171,7 +171,7 @@ impl StreamMirror {
         if !written? {
             return Err(tail_changed_error());
         }
-        self.settle(tail, &roster, answers, sites).await?;
+        self.complete_write(tail, &roster, answers, sites).await?;
         Ok(next)
     }
 
@@ -215,7 +215,7 @@ impl StreamMirror {
         // Record the request before listing the tails, so that every later append, to an old or a new tail, includes
         // the member.
         {
-            let mut requests = self.joined.lock();
+            let mut requests = self.fill_requests.lock();
             let highest = requests.entry(id).or_default();
             *highest = index.max(*highest);
         }
@@ -250,13 +250,18 @@ impl StreamMirror {
     /// A miss from before this tenure does not count, because an earlier leader may already have filled the member. The
     /// tenure number is the log index at which the tenure began.
     fn is_bypassed(&self, member: &Member) -> bool {
-        let requested_index = self.joined.lock().get(&member.peer.id).copied().unwrap_or(0);
+        let requested_index = self
+            .fill_requests
+            .lock()
+            .get(&member.peer.id)
+            .copied()
+            .unwrap_or(0);
         member.is_failed || member.missed > requested_index.max(self.tenure).max(member.filled)
     }
 
     /// Completes a write: replaces the copies that differ and, if enough members hold the data, bypasses those that
     /// failed.
-    async fn settle(
+    async fn complete_write(
         &self,
         tail: &Arc<Tail>,
         roster: &Roster,
@@ -357,7 +362,7 @@ impl StreamMirror {
         let Some(member) = member.filter(|member| member.is_in_sync() && is_usable) else {
             return Ok(());
         };
-        for remote in self.list(member).await? {
+        for remote in self.list_remote_tails(member).await? {
             let tail = self.copy.tails.entry(&tail_id(&remote.name)?)?;
             let _order = tail.order.lock().await;
             // Once a tail was opened in this tenure, any additional frames in another copy were never acknowledged.
@@ -391,7 +396,7 @@ impl StreamMirror {
             if member.peer.id == self.copy.peers.id || member.is_failed {
                 continue;
             }
-            let remote = match self.list(member).await {
+            let remote = match self.list_remote_tails(member).await {
                 Ok(copies) => copies.into_iter().find(|copy| copy.name == name),
                 Err(_) => {
                     if member.is_voter || member.is_in_sync() {
@@ -433,7 +438,7 @@ impl StreamMirror {
             .await
     }
 
-    async fn list(&self, member: &Member) -> Result<Vec<TailCopy>> {
+    async fn list_remote_tails(&self, member: &Member) -> Result<Vec<TailCopy>> {
         let (peers, request) = (&self.copy.peers, Request::StreamTail(TailRequest::List));
         peers
             .while_reachable(member.peer.id, peers.call(&member.peer, &request))

@@ -26,7 +26,7 @@ pub(super) struct Channel {
     /// Messages with the recipients that have yet to receive them, oldest first.
     deferred: VecDeque<(Message, Vec<String>)>,
     /// When the last ping was sent, and whether it reported success.
-    pinged: Option<(UnixMillis, bool)>,
+    last_ping: Option<(UnixMillis, bool)>,
 }
 
 impl Channel {
@@ -39,7 +39,7 @@ impl Channel {
             backoff: 0,
             is_down: false,
             deferred: VecDeque::new(),
-            pinged: None,
+            last_ping: None,
         }
     }
 
@@ -97,7 +97,7 @@ impl Channel {
     /// Sends a ping if the interval has elapsed or the state has changed.
     pub async fn ping(&mut self, problem: Option<&str>, now: UnixMillis) {
         let is_due = self.error.is_some()
-            || self.pinged.is_none_or(|(at, was_healthy)| {
+            || self.last_ping.is_none_or(|(at, was_healthy)| {
                 now.saturating_sub(at) >= PING_INTERVAL_MS || was_healthy != problem.is_none()
             });
         if !is_due || now < self.retry_at {
@@ -105,7 +105,7 @@ impl Channel {
         }
         let sent = holdfast_notify::ping(&self.config, problem.map_or(Ok(()), Err)).await;
         if sent.is_ok() {
-            self.pinged = Some((now, problem.is_none()));
+            self.last_ping = Some((now, problem.is_none()));
         }
         self.record(sent, now);
     }

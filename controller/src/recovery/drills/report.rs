@@ -62,7 +62,7 @@ pub(super) fn build(
         let limitations = Vec::from_iter(
             limitation(&task, executed)
                 .into_iter()
-                .chain(executed.and_then(|step| other_agents(&task, step))),
+                .chain(executed.and_then(|step| untested_agents(&task, step))),
         );
         skipped.extend(omission(&task, executed).filter(|_| limitations.is_empty()));
         skipped.extend(limitations.iter().cloned());
@@ -98,12 +98,12 @@ pub(super) fn build(
         run: run.id.to_string(),
         requested_by: run.requested_by.clone(),
         store: store.map(ToString::to_string),
-        started_at: time(run.started_at),
-        finished_at: time(now),
+        started_at: format_time(run.started_at),
+        finished_at: format_time(now),
         verdict,
         rto,
         rpo,
-        target_time: run.at.map(time),
+        target_time: run.at.map(format_time),
         snapshots: run.steps.iter().flat_map(snapshots).collect(),
         steps,
         findings,
@@ -130,7 +130,7 @@ fn snapshots(step: &StepRun) -> impl Iterator<Item = UsedSnapshot> {
         step: step.task.name.clone(),
         source: point.source.to_string(),
         snapshot: point.snapshot.to_string(),
-        recovery_point: step.recovery_point.map(|_| time(point.at)),
+        recovery_point: step.recovery_point.map(|_| format_time(point.at)),
     })
 }
 
@@ -172,7 +172,7 @@ fn limitation(task: &Task, executed: Option<&StepRun>) -> Option<String> {
 }
 
 /// Describes the agents that restore data in a real recovery but were not used by the drill, if there are any.
-fn other_agents(task: &Task, executed: &StepRun) -> Option<String> {
+fn untested_agents(task: &Task, executed: &StepRun) -> Option<String> {
     let used = executed.task.operation.agents();
     let planned = task.operation.agents();
     let unused = planned.iter().filter(|agent| !used.contains(agent));
@@ -245,7 +245,7 @@ fn cleanup_detail(job: &Job) -> String {
     }
 }
 
-fn time(millis: UnixMillis) -> String {
+fn format_time(millis: UnixMillis) -> String {
     let time = i64::try_from(millis)
         .ok()
         .and_then(|millis| jiff::Timestamp::from_millisecond(millis).ok());

@@ -94,7 +94,7 @@ pub(super) fn recovery_target(
 ) -> Result<Option<RecoverySpec>> {
     let name = &source.source;
     let generation = Generation::of_snapshot(snapshot.sequence);
-    let streamed_until = streamed(view, tails, snapshot, bounds.known_until)?.last_time();
+    let streamed_until = streamed_wal(view, tails, snapshot, bounds.known_until)?.last_time();
     let has_archive =
         streamed_until.is_some() || !view.journal_files(name, generation, None, 1)?.items.is_empty();
     // Even stopping at the end of the backup needs PostgreSQL recovery: the server needs a new timeline, or it would
@@ -157,7 +157,7 @@ pub(super) fn replayed_until(
         .map(|file| written_at(file).saturating_sub(file.at))
         .fold(offset_at_backup, u64::max);
     let last_arrival = (segments.iter().map(|file| file.at))
-        .chain(streamed(view, tails, snapshot, UnixMillis::MAX)?.last_time())
+        .chain(streamed_wal(view, tails, snapshot, UnixMillis::MAX)?.last_time())
         .fold(snapshot.finished_at, u64::max);
     Ok(replayed.until.saturating_sub(clock_offset).min(last_arrival))
 }
@@ -204,7 +204,7 @@ pub(super) fn recoverable_from(
         return Ok(None);
     };
     let segments = segments(view, snapshot, until)?;
-    let streamed = streamed(view, tails, snapshot, until)?;
+    let streamed = streamed_wal(view, tails, snapshot, until)?;
     let archive = ArchiveState {
         last_at: segments
             .iter()
@@ -251,7 +251,7 @@ pub(super) fn segments(
 }
 
 /// The streamed WAL that had arrived by `until`.
-fn streamed(
+fn streamed_wal(
     view: &impl Queries,
     tails: &TailSpans,
     snapshot: &Snapshot,

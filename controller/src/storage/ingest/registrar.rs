@@ -90,6 +90,6 @@ fn send_outcomes(waiting: Vec<oneshot::Sender<Result<PackOutcome>>>, reply: Resu
         Err(error) => Box::new(move || Error::Unavailable(error.to_string())),
     };
     for reply_to in waiting {
-        let _ = reply_to.send(Err(failed()));
+        let _ = reply_to.send(Err(make_error()));
     }
 }

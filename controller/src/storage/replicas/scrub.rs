@@ -20,7 +20,7 @@ const COMBINED_OBJECTS_MAX: usize = 64;
 pub(super) struct Scrub(Option<(u64, Vec<Object>)>);
 
 /// Returns the last day whose share was scrubbed, or `None` if the store needs no scrub today.
-fn outdated_day(sites: &Sites, replica: &Replica, today: u64) -> Result<Option<u64>> {
+fn last_scrubbed_day_if_due(sites: &Sites, replica: &Replica, today: u64) -> Result<Option<u64>> {
     let last = replica
         .record(&sites.catalog.view())?
         .map(|record| record.scrubbed_day);
@@ -33,7 +33,8 @@ impl Scrub {
     }
 
     pub fn is_due(&self, sites: &Sites, replica: &Replica) -> Result<bool> {
-        Ok(self.is_running() || outdated_day(sites, replica, sites.catalog.now() / DAY_MS)?.is_some())
+        Ok(self.is_running()
+            || last_scrubbed_day_if_due(sites, replica, sites.catalog.now() / DAY_MS)?.is_some())
     }
 
     /// Reads a few objects of the shares that are due.
@@ -45,7 +46,7 @@ impl Scrub {
     ) -> Result<()> {
         let (view, today) = (sites.catalog.view(), sites.catalog.now() / DAY_MS);
         if !self.is_running()
-            && let Some(last) = outdated_day(sites, replica, today)?
+            && let Some(last) = last_scrubbed_day_if_due(sites, replica, today)?
         {
             // Resume after the last scrubbed day, but never catch up on more than one full cycle.
             let day = (last + 1).clamp((today + 1).saturating_sub(SCRUB_DAYS), today);

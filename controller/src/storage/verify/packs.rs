@@ -95,7 +95,7 @@ impl Verify {
         let overdue = if open_sessions.is_empty() {
             None
         } else {
-            Some(self.overdue_packs(view).await?)
+            Some(self.unregistered_packs(view).await?)
         };
         let is_new = |id| overdue.as_ref().is_some_and(|overdue| !overdue.contains(&id));
         self.check_unreferenced(Area::Packs, report, |kind| match kind {
@@ -107,7 +107,7 @@ impl Verify {
 
     /// Lists the packs that are not registered. If there are any, it then waits long enough for an upload to register
     /// its pack, so the caller must look each one up again.
-    async fn overdue_packs(&self, view: &CatalogView) -> Result<HashSet<PackId>> {
+    async fn unregistered_packs(&self, view: &CatalogView) -> Result<HashSet<PackId>> {
         let mut found = HashSet::new();
         let mut listing = Listing::new(&*self.store, Area::Packs);
         while found.len() < OVERDUE_MAX

@@ -13,7 +13,7 @@ use std::{cell::RefCell, collections::BTreeSet, env};
 #[derive(Debug, Clone)]
 enum Event {
     AdvanceHours(u64),
-    BackUp(Run, u64),
+    BackUp(BackupOutcome, u64),
     /// Sets the schedule to an interval in hours. `None` sets a `run_after` that names no existing source.
     Schedule(Option<u64>),
     Assign(bool),
@@ -26,11 +26,11 @@ enum Event {
 
 fn event() -> impl Strategy<Value = Event> {
     let runs = vec![
-        Run::Complete,
-        Run::Complete,
-        Run::Partial,
-        Run::Unmounted,
-        Run::Failed,
+        BackupOutcome::Complete,
+        BackupOutcome::Complete,
+        BackupOutcome::Partial,
+        BackupOutcome::Unmounted,
+        BackupOutcome::Failed,
     ];
     let stores = vec![
         Copies::Complete,
@@ -122,7 +122,7 @@ fn replay(is_database: bool, events: Vec<Event>) -> BTreeSet<Protection> {
             );
         } else {
             assert!(
-                !(is_operable && matches!(event, Event::BackUp(Run::Complete, _))),
+                !(is_operable && matches!(event, Event::BackUp(BackupOutcome::Complete, _))),
                 "{state:?} after a complete backup"
             );
         }

@@ -97,7 +97,7 @@ fn ctl_with_retries(cluster: &Cluster, args: &[&str]) -> String {
     })
 }
 
-fn force(cluster: &Cluster) -> Output {
+fn force_failover(cluster: &Cluster) -> Output {
     cluster.ctl(FORCE.into_iter().chain(["--yes"]))
 }
 
@@ -229,8 +229,8 @@ fn the_standby_takes_over_from_a_destroyed_site_and_fails_back() {
     assert_refused(&unconfirmed, "--yes");
     assert_refused(&unconfirmed, "ctl1 (site primary), ctl2 (site primary)");
     assert_refused(&unconfirmed, "which ctl3 has not received");
-    let _ = force(cluster).ok();
-    assert!(force(cluster).ok().stderr.contains("already forced"));
+    let _ = force_failover(cluster).ok();
+    assert!(force_failover(cluster).ok().stderr.contains("already forced"));
     assert!(is_paused(cluster));
     wait_for_refusal(cluster, &["plan", "resume", "move"], "--retry switch");
     assert_refused(&cluster.ctl(["gc"]), PAUSED);
@@ -330,7 +330,7 @@ fn after_failback_everything_restores_that_either_side_acknowledged() {
 
     // The standby has none of those changes, and reuses the same journal page numbers.
     members.start(cluster, STANDBY);
-    let _ = force(cluster).ok();
+    let _ = force_failover(cluster).ok();
     assert_eq!(cluster.snapshots(FILES)[0], shared_snapshot);
     let newest = files.back_up(cluster);
     write_and_archive(&world);
@@ -540,7 +540,7 @@ fn missed_changes_and_operator_mistakes_lose_no_backup() {
     assert!(first.contains("serving generation 2."), "{first}");
     members.process("ctl2").kill();
     members.start(cluster, STANDBY);
-    let second = force(cluster).ok().stderr;
+    let second = force_failover(cluster).ok().stderr;
     assert!(second.contains("serving generation 3."), "{second}");
 
     ctl_with_retries(cluster, &["key", "distribute", "web1"]);

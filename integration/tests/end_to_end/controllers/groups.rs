@@ -1,6 +1,6 @@
 //! A group's run continues under a new leader.
 
-use crate::jobs::groups::{ctl, member, restored_version, runs};
+use crate::jobs::groups::{create_member, ctl, restored_version, runs};
 use holdfast_integration::{
     harness::{Cluster, Members},
     wait,
@@ -16,7 +16,9 @@ fn a_run_survives_the_death_of_the_leader() {
     // The hook blocks the second member's backup until the file `go` exists.
     let hook = format!("[hooks.b]\npre = 'touch {waiting:?}; until test -e {go:?}; do sleep 0.1; done'");
     cluster.add_agent_with("web1", Some("web1"), &hook);
-    let sources = MEMBERS.map(|source| member(&cluster, source, source)).concat();
+    let sources = MEMBERS
+        .map(|source| create_member(&cluster, source, source))
+        .concat();
     cluster.apply(&format!(
         "{sources}kind: Group\nname: shop\nmembers: {MEMBERS:?}\npolicy: none\n"
     ));

@@ -82,7 +82,7 @@ impl History {
 
     /// Loops forever, either writing or reading the register. It connects only to the member at `address`, even while
     /// that member is cut off.
-    async fn client(self: Arc<Self>, address: String, tls: ClientTls, is_writer: bool) {
+    async fn run_client(self: Arc<Self>, address: String, tls: ClientTls, is_writer: bool) {
         let options = ConnectOptions {
             call_timeout: Some(CALL_TIMEOUT),
             ..ConnectOptions::default()
@@ -139,7 +139,7 @@ impl History {
         });
     }
 
-    fn check(&self) {
+    fn assert_linearizable(&self) {
         let mut operations = self.operations.lock().unwrap().clone();
         // An unanswered write that nobody read constrains nothing, and only slows the search down.
         let seen: HashSet<Access> = operations.iter().map(|operation| operation.op).collect();
@@ -178,7 +178,7 @@ fn the_catalog_is_linearizable_and_a_deposed_leader_deletes_nothing() {
     let runtime = tokio::runtime::Runtime::new().unwrap();
     for member in members.all.values() {
         for is_writer in [false, true] {
-            runtime.spawn(Arc::clone(&history).client(
+            runtime.spawn(Arc::clone(&history).run_client(
                 member.address.clone(),
                 admin_tls(&scenario.cluster),
                 is_writer,
@@ -246,7 +246,7 @@ fn the_catalog_is_linearizable_and_a_deposed_leader_deletes_nothing() {
         assert_nothing_was_repaired(cluster);
     }
     drop(runtime);
-    history.check();
+    history.assert_linearizable();
     scenario.cluster.wait_equal_catalogs();
     scenario.backup();
     assert_verifies(&scenario.cluster);

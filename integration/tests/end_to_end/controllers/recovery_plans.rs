@@ -74,7 +74,10 @@ impl World {
 
     /// Runs the plan once, blocking each stage in turn, and kills `victim` while a stage in `stages` is blocked.
     fn kill_during_stages(&mut self, victim: Victim, stages: &[&[&str]]) {
-        STAGES.concat().iter().for_each(|name| self.hold(name, true));
+        STAGES
+            .concat()
+            .iter()
+            .for_each(|name| self.set_blocked(name, true));
         self.start_run();
         for stage in STAGES {
             let before = self.drive_until(stage[0], false, |run| {
@@ -100,7 +103,7 @@ impl World {
                 let refused = self.ctl_until_answered("plan resume shop --detach");
                 assert!(refused.contains("--retry"), "{refused}");
             }
-            stage.iter().for_each(|name| self.hold(name, false));
+            stage.iter().for_each(|name| self.set_blocked(name, false));
             let is_done = |run: &Value, name: &str| {
                 ["succeeded", "skipped", "failed"]
                     .iter()
@@ -123,7 +126,7 @@ impl World {
     }
 
     /// Blocks or releases a step. The restore step is blocked by a low bandwidth limit.
-    fn hold(&self, name: &str, is_blocked: bool) {
+    fn set_blocked(&self, name: &str, is_blocked: bool) {
         if name == "files" {
             let source = source_document(SOURCE, &self.app.cluster.dir().join("data"), &[]);
             let limits = if is_blocked {

@@ -25,7 +25,7 @@ impl Shop {
         Output::of(command)
     }
 
-    fn expect(&self, step: &str, expected: &str) -> String {
+    fn run_expecting(&self, step: &str, expected: &str) -> String {
         let text = self.run(step).ok().text();
         assert!(text.contains(expected), "{text}");
         text
@@ -51,12 +51,12 @@ fn the_shop_survives_the_loss_of_its_primary_site_and_fails_back() {
     // Not below TMPDIR, which may be too long for the example's sockets.
     let name = format!("/var/tmp/holdfast-shop-{}", std::process::id());
     let shop = Shop { dir: name.into() };
-    shop.expect("up", "shop-to-standby");
-    shop.expect("drill", "passed, with 4 of 7 steps skipped");
-    shop.expect("disaster", "disks are deleted");
+    shop.run_expecting("up", "shop-to-standby");
+    shop.run_expecting("drill", "passed, with 4 of 7 steps skipped");
+    shop.run_expecting("disaster", "disks are deleted");
     assert!(!shop.dir.join("primary").exists());
 
-    let failover = shop.expect("failover", "the reported RPO covers the observed loss");
+    let failover = shop.run_expecting("failover", "the reported RPO covers the observed loss");
     // Two commands recover the shop, and one protects it again.
     assert_eq!(failover.matches("$ holdfastctl ").count(), 3, "{failover}");
     assert!(failover.contains("recovered is backed up"), "{failover}");
@@ -66,7 +66,7 @@ fn the_shop_survives_the_loss_of_its_primary_site_and_fails_back() {
         "{failover}"
     );
 
-    shop.expect("failback", "acknowledged orders are present");
-    shop.expect("down", "removed");
+    shop.run_expecting("failback", "acknowledged orders are present");
+    shop.run_expecting("down", "removed");
     assert!(!shop.dir.exists());
 }

@@ -23,7 +23,7 @@ fn two_sites(cluster: &mut Cluster) -> Members {
 }
 
 /// Repeats a command until it succeeds. It may be refused while a member catches up or an election runs.
-fn eventually(cluster: &Cluster, args: &[&str]) -> Output {
+fn ctl_with_retries(cluster: &Cluster, args: &[&str]) -> Output {
     wait::until(&args.join(" "), || {
         Some(cluster.ctl(args)).filter(|output| output.code == 0)
     })
@@ -39,8 +39,8 @@ fn assert_refused(cluster: &Cluster, args: &[&str], text: &str) {
 }
 
 /// Returns an object that maps each site's name to its `field` in `status`.
-fn sites(cluster: &Cluster, field: &str) -> Value {
-    let status = eventually(cluster, &["status", "-o", "json"]).json();
+fn field_by_site(cluster: &Cluster, field: &str) -> Value {
+    let status = ctl_with_retries(cluster, &["status", "-o", "json"]).json();
     let sites = status["sites"].as_array().unwrap().iter();
     sites
         .map(|site| (site["name"].as_str().unwrap().to_owned(), site[field].clone()))
@@ -70,7 +70,7 @@ fn a_planned_failover_during_backups_loses_nothing() {
     let members = two_sites(&mut scenario.cluster);
     let cluster = &scenario.cluster;
     assert_eq!(
-        sites(cluster, "on_loss"),
+        field_by_site(cluster, "on_loss"),
         json!({"primary": "forced", "standby": "automatic"})
     );
     wait_for_status(cluster, "ctl1, ctl2; if lost: needs a forced failover");
@@ -95,10 +95,10 @@ fn a_planned_failover_during_backups_loses_nothing() {
                 .iter()
                 .find(|(process, mark)| process.announced(*mark, "upload"))
         });
-        let _ = eventually(cluster, command);
+        let _ = ctl_with_retries(cluster, command);
         wait_for_leader_at(cluster, site);
-        assert_eq!(sites(cluster, "preferred")[site], true);
-        assert_eq!(sites(cluster, "home")["primary"], true);
+        assert_eq!(field_by_site(cluster, "preferred")[site], true);
+        assert_eq!(field_by_site(cluster, "home")["primary"], true);
         let _ = backup.join().unwrap().ok();
         assert!(!scenario.record_new_snapshots().is_empty());
     }
@@ -116,9 +116,9 @@ fn a_planned_failover_during_backups_loses_nothing() {
             scenario.expected(&id),
         );
     }
-    let _ = eventually(cluster, &["site", "assign", "ctl2", "third"]);
+    let _ = ctl_with_retries(cluster, &["site", "assign", "ctl2", "third"]);
     assert_eq!(
-        sites(cluster, "on_loss"),
+        field_by_site(cluster, "on_loss"),
         json!({"primary": "automatic", "standby": "automatic", "third": "automatic"})
     );
 }
@@ -135,7 +135,7 @@ fn two_sites_and_a_witness_survive_the_loss_of_the_primary_site() {
 
     let cluster = &scenario.cluster;
     assert_eq!(
-        sites(cluster, "on_loss"),
+        field_by_site(cluster, "on_loss"),
         json!({"primary": "automatic", "standby": "automatic", "third": "automatic"})
     );
     let console = Console::start(cluster);
@@ -150,25 +150,25 @@ fn two_sites_and_a_witness_survive_the_loss_of_the_primary_site() {
     });
     drop(console);
     assert_refused(cluster, &["site", "failover", "third"], "ctl3 is a witness");
-    let _ = eventually(cluster, &["site", "min-copies", "2"]);
+    let _ = ctl_with_retries(cluster, &["site", "min-copies", "2"]);
     // `on_loss` predicts the effect of losing a site. Without the primary site, only one store would be left.
-    assert_eq!(sites(cluster, "on_loss")["primary"], "read-only");
-    let _ = eventually(cluster, &["site", "min-copies", "auto"]);
+    assert_eq!(field_by_site(cluster, "on_loss")["primary"], "read-only");
+    let _ = ctl_with_retries(cluster, &["site", "min-copies", "auto"]);
     members.start(cluster, &witness);
     cluster.wait_in_sync();
 
     // The standby misses catalog entries but no data, so only the witness can win the next election.
     members.process("ctl2").kill();
     wait_for_status(cluster, "could lose acknowledged data");
-    assert_eq!(sites(cluster, "on_loss_now")["primary"], "none");
+    assert_eq!(field_by_site(cluster, "on_loss_now")["primary"], "none");
     assert_refused(cluster, &["site", "failover", "standby"], "ctl2 is unreachable");
-    assert_eq!(sites(cluster, "preferred")["primary"], true);
+    assert_eq!(field_by_site(cluster, "preferred")["primary"], true);
     fs::write(
         cluster.dir().join("policy.yaml"),
         "kind: Policy\nname: acknowledged\n",
     )
     .unwrap();
-    let _ = eventually(cluster, &["apply", "-f", "policy.yaml"]);
+    let _ = ctl_with_retries(cluster, &["apply", "-f", "policy.yaml"]);
     members.process("ctl1").kill();
     fs::remove_dir_all(&members.all["ctl1"].data_dir).unwrap();
     fs::remove_dir_all(&members.all["ctl1"].store_dir).unwrap();
@@ -182,7 +182,7 @@ fn two_sites_and_a_witness_survive_the_loss_of_the_primary_site() {
             .wait_for_line(mark, wait::TIMEOUT, is_handover)
             .is_some()
     );
-    let _ = eventually(cluster, &["get", "policies", "acknowledged"]);
+    let _ = ctl_with_retries(cluster, &["get", "policies", "acknowledged"]);
 
     cluster.wait_connected(scenario::AGENT);
     for id in scenario.recorded_snapshots() {
@@ -195,7 +195,7 @@ fn two_sites_and_a_witness_survive_the_loss_of_the_primary_site() {
         );
     }
     scenario.change();
-    let _ = eventually(&scenario.cluster, &["backup", "run", scenario::SOURCE, "--wait"]);
+    let _ = ctl_with_retries(&scenario.cluster, &["backup", "run", scenario::SOURCE, "--wait"]);
 
     // Leadership returns to the preferred site once it has a member again.
     let cluster = &scenario.cluster;
@@ -217,7 +217,7 @@ fn two_sites_and_a_witness_survive_the_loss_of_the_primary_site() {
 }
 
 #[test]
-fn site_in_policy_after_counts_only_while_in_sync() {
+fn acknowledgement_waits_for_a_required_site_to_be_in_sync() {
     let mut world = Archiving::start("");
     let root = world.cluster.dir().join("source");
     fs::create_dir(&root).unwrap();
@@ -251,10 +251,11 @@ fn site_in_policy_after_counts_only_while_in_sync() {
         "WAL was acknowledged without the standby site"
     );
 
-    let job = eventually(cluster, &["backup", "run", FILES]).text();
-    let state = || eventually(cluster, &["get", "jobs", job.trim(), "-o", "json"]).rows()[0]["state"].clone();
+    let job = ctl_with_retries(cluster, &["backup", "run", FILES]).text();
+    let state =
+        || ctl_with_retries(cluster, &["get", "jobs", job.trim(), "-o", "json"]).rows()[0]["state"].clone();
     wait::until("a visible snapshot", || {
-        eventually(cluster, &["get", "snapshots", FILES, "-o", "json"])
+        ctl_with_retries(cluster, &["get", "snapshots", FILES, "-o", "json"])
             .rows()
             .pop()
     });

@@ -1,6 +1,6 @@
 //! Stream tails survive cluster growth, lagging members, damaged files, a deposed leader and a forced failover.
 
-use crate::streams::tail::client::{Client, SOURCE, retried, stored, tail_files};
+use crate::streams::tail::client::{Client, SOURCE, retried, stored_frames, tail_files};
 use holdfast_integration::{
     harness::{Cluster, Members, entries},
     wait,
@@ -9,11 +9,11 @@ use holdfast_repo::tail::{TailFile, encode_stamped_tail};
 use std::{collections::BTreeSet, fs, ops::Range};
 
 /// Waits until the stream tail of every member holds exactly the frames with these numbers.
-fn assert_all_store(members: &Members, numbers: Range<u64>) {
+fn wait_until_all_members_have(members: &Members, numbers: Range<u64>) {
     let expected: BTreeSet<u64> = numbers.collect();
     for (name, member) in &members.all {
         wait::until(&format!("{name} to have the tail"), || {
-            (stored(&member.store_dir) == expected).then_some(())
+            (stored_frames(&member.store_dir) == expected).then_some(())
         });
     }
 }
@@ -39,7 +39,7 @@ fn new_leader_has_every_frame_and_deposed_leader_acknowledges_none() {
     // A member counts as in sync only once it has the stream tail.
     let leader = cluster.wait_in_sync();
     for member in members.all.values() {
-        assert_eq!(stored(&member.store_dir).len(), 10);
+        assert_eq!(stored_frames(&member.store_dir).len(), 10);
     }
 
     // A member that misses frames is marked as out of sync before those frames are acknowledged.
@@ -51,7 +51,7 @@ fn new_leader_has_every_frame_and_deposed_leader_acknowledges_none() {
     }
     members.start(cluster, &lagging);
     cluster.wait_in_sync();
-    assert_eq!(stored(&members.all[&lagging].store_dir).len(), 20);
+    assert_eq!(stored_frames(&members.all[&lagging].store_dir).len(), 20);
     make_leader(cluster, &lagging);
     let lagging_address = address(&members, &lagging);
     client.assert_has(&lagging_address, 0..20);
@@ -65,7 +65,7 @@ fn new_leader_has_every_frame_and_deposed_leader_acknowledges_none() {
     members.process(&lagging).resume();
     assert!(stale_writer.next_acknowledgement().is_err());
     cluster.wait_in_sync();
-    assert_all_store(&members, 0..30);
+    wait_until_all_members_have(&members, 0..30);
     client.assert_has(&lagging_address, 0..30);
 }
 
@@ -77,14 +77,14 @@ fn lost_and_shortened_files_are_copied_from_another_member() {
     let (cluster, address) = (&cluster, cluster.address());
     let leader = cluster.wait_in_sync();
     client.append(address, 0..10);
-    assert_all_store(&members, 0..10);
+    wait_until_all_members_have(&members, 0..10);
     let path = |members: &Members, name: &str| tail_files(&members.all[name].store_dir).remove(0);
     fs::remove_file(path(&members, &leader)).unwrap();
     client.assert_has(address, 0..10);
 
     // While all members are stopped, delete one tail file, and shorten another so that only a comparison reveals it.
     cluster.wait_in_sync();
-    assert_all_store(&members, 0..10);
+    wait_until_all_members_have(&members, 0..10);
     let names: Vec<String> = members.all.keys().cloned().collect();
     names.iter().for_each(|name| members.process(name).kill());
     fs::remove_file(path(&members, "ctl2")).unwrap();
@@ -99,7 +99,7 @@ fn lost_and_shortened_files_are_copied_from_another_member() {
             .filter(|(found, _)| found.len() == 10)
     });
     client.append(address, 10..11);
-    assert_all_store(&members, 0..11);
+    wait_until_all_members_have(&members, 0..11);
     client.assert_has(address, 0..11);
 }
 
@@ -113,7 +113,7 @@ fn an_import_reports_frames_that_only_a_former_member_has() {
     let cluster = &cluster;
     cluster.wait_in_sync();
     client.append(cluster.address(), 0..10);
-    assert_all_store(&members, 0..10);
+    wait_until_all_members_have(&members, 0..10);
     members.process(&standby).kill();
     client.append(cluster.address(), 10..20);
     let store = members.all["ctl1"].store_dir.to_str().unwrap().to_owned();

@@ -211,7 +211,7 @@ impl KillTest {
     }
 }
 
-fn kill_everywhere(victim: Program) {
+fn kill_in_each_phase(victim: Program) {
     let per_phase = seed::count(1, 20);
     let mut run = KillTest::new(&format!("kill_everywhere {victim:?}"));
     let phases = run.rng.subset(PHASES, 4);
@@ -233,10 +233,10 @@ fn kill_everywhere(victim: Program) {
 
 #[test]
 fn the_agent_dies_in_every_phase() {
-    kill_everywhere(Program::Agent);
+    kill_in_each_phase(Program::Agent);
 }
 
 #[test]
 fn the_controller_dies_in_every_phase() {
-    kill_everywhere(Program::Controller);
+    kill_in_each_phase(Program::Controller);
 }

@@ -92,7 +92,7 @@ fn agent_restores_only_where_its_configuration_allows() {
 
 /// Repeatedly exchanges each of `dirs` with a symlink to `outside`, until `stop` is set. Returns the number of
 /// exchanges.
-fn swap(dirs: &[&Path], outside: &Path, stop: &AtomicBool) -> usize {
+fn swap_with_symlinks(dirs: &[&Path], outside: &Path, stop: &AtomicBool) -> usize {
     let link = |index: usize| dirs[0].with_extension(format!("link{index}"));
     for index in 0..dirs.len() {
         symlink(outside, link(index)).unwrap();
@@ -150,7 +150,7 @@ fn swapping_a_parent_for_a_symlink_cannot_redirect_the_agent() {
     };
     let stop = AtomicBool::new(false);
     let swapped = thread::scope(|scope| {
-        let swapping = scope.spawn(|| swap(&[&allowed_dir, &parent, &target], &outside, &stop));
+        let swapping = scope.spawn(|| swap_with_symlinks(&[&allowed_dir, &parent, &target], &outside, &stop));
         for _ in 0..12 {
             let _ = restore();
         }

@@ -6,7 +6,7 @@ use crate::recovery::plans::fixture::{App, SOURCE};
 use holdfast_integration::harness::Output;
 use std::fs;
 
-fn run(app: &App, command: &str, document: &str) -> Output {
+fn ctl_with_document(app: &App, command: &str, document: &str) -> Output {
     fs::write(app.cluster.dir().join("change.yaml"), document).unwrap();
     app.ctl(&format!("{command} -f change.yaml"))
 }
@@ -19,14 +19,15 @@ fn assert_warns(output: &Output, expected: &str) {
 fn apply_and_delete_state_what_is_no_longer_protected() {
     let app = App::start();
     let source = |settings: &str| format!("kind: Source\nname: app/main\n{settings}\n");
-    let created = run(&app, "apply", &source("redis: {}\npolicy: none")).ok();
+    let created = ctl_with_document(&app, "apply", &source("redis: {}\npolicy: none")).ok();
     assert!(!created.stderr.contains("warning"), "{}", created.stderr);
 
     // Changing a source's kind is refused, and the policy in the same file is not applied either.
     let synchronous = source("postgres: {streaming: sync}");
     let policy =
         |days: u32| format!("kind: Policy\nname: p\nschedule: '0 0 1 1 *'\nkeep: {{daily: {days}}}\n");
-    let refused = run(&app, "apply", &format!("{}---\n{synchronous}", policy(7))).expect_code(11);
+    let refused =
+        ctl_with_document(&app, "apply", &format!("{}---\n{synchronous}", policy(7))).expect_code(11);
     assert_warns(&refused, "--change-kind");
     assert!(
         !app.ctl("get policies -o name")
@@ -36,21 +37,26 @@ fn apply_and_delete_state_what_is_no_longer_protected() {
             .any(|name| name == "p")
     );
     assert_warns(
-        &run(&app, "apply --change-kind", &synchronous).ok(),
+        &ctl_with_document(&app, "apply --change-kind", &synchronous).ok(),
         "from redis to postgres",
     );
 
-    let preview = run(&app, "diff", &source("postgres: {}")).expect_code(4);
+    let preview = ctl_with_document(&app, "diff", &source("postgres: {}")).expect_code(4);
     assert_warns(&preview, "COMMITS ARE BLOCKED");
-    let _ = run(&app, "apply", &policy(7)).ok();
-    assert!(!run(&app, "apply", &policy(8)).ok().stderr.contains("warning"));
-    let shorter = run(&app, "apply -o json", &policy(2)).ok();
+    let _ = ctl_with_document(&app, "apply", &policy(7)).ok();
+    assert!(
+        !ctl_with_document(&app, "apply", &policy(8))
+            .ok()
+            .stderr
+            .contains("warning")
+    );
+    let shorter = ctl_with_document(&app, "apply -o json", &policy(2)).ok();
     assert_eq!(
         shorter.rows()[0]["warnings"][0],
         "retention may delete snapshots or WAL that are retained now"
     );
-    let _ = run(&app, "apply", &format!("{synchronous}policy: p\n")).ok();
-    let unscheduled = run(&app, "apply", &format!("{synchronous}policy: none\n")).ok();
+    let _ = ctl_with_document(&app, "apply", &format!("{synchronous}policy: p\n")).ok();
+    let unscheduled = ctl_with_document(&app, "apply", &format!("{synchronous}policy: none\n")).ok();
     assert_warns(&unscheduled, "backups are no longer scheduled");
 
     let deleted = app.ctl("delete agent app").ok();
@@ -59,7 +65,7 @@ fn apply_and_delete_state_what_is_no_longer_protected() {
 }
 
 #[test]
-fn a_second_run_of_a_plan_needs_repeat_and_names_old_files() {
+fn second_plan_run_needs_repeat_flag_and_reports_extra_files() {
     let app = App::start();
     let _ = app.cluster.backup(SOURCE).ok();
     let restore = app.restore().replacen('{', "{in_place: true, ", 1);

@@ -26,13 +26,13 @@ call = channel.stream_stream("/grpc.reflection.v1alpha.ServerReflection/ServerRe
 print(list(call(iter([b"\x3a\x00"]))))
 "#;
 
-fn project(path: &str) -> PathBuf {
+fn repository_path(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(path)
 }
 
 fn python(cluster: &Cluster) -> Command {
     let program = env::var_os("HOLDFAST_PYTHON").unwrap_or_else(|| "python3".into());
-    let modules = [cluster.dir().to_owned(), project("deploy/examples/api")];
+    let modules = [cluster.dir().to_owned(), repository_path("deploy/examples/api")];
     let mut command = cluster.command(Path::new(&program));
     command
         .arg("-B")
@@ -65,7 +65,7 @@ fn wait_serving(cluster: &Cluster, options: &[&str], address: &str) {
 /// Converts an ID between its printed form and its form in the API's JSON, in either direction.
 fn convert_id(cluster: &Cluster, id: &str) -> String {
     let mut command = python(cluster);
-    command.arg(project("deploy/examples/api/ids.py")).arg(id);
+    command.arg(repository_path("deploy/examples/api/ids.py")).arg(id);
     Output::of(command).ok().text().trim().to_owned()
 }
 
@@ -88,9 +88,9 @@ fn the_examples_run_a_backup_across_a_failover() {
             "--grpc_python_out=.",
             "-I",
         ])
-        .arg(project("proto"));
+        .arg(repository_path("proto"));
     protoc.args(
-        fs::read_dir(project("proto/holdfast/v1"))
+        fs::read_dir(repository_path("proto/holdfast/v1"))
             .unwrap()
             .map(|entry| entry.unwrap().path()),
     );
@@ -122,10 +122,10 @@ fn the_examples_run_a_backup_across_a_failover() {
     }
     let mut with_python = python(cluster);
     with_python
-        .arg(project("deploy/examples/api/backup.py"))
+        .arg(repository_path("deploy/examples/api/backup.py"))
         .args(["ci", SOURCE])
         .args(&addresses);
-    let mut with_grpcurl = cluster.command(&project("deploy/examples/api/backup.sh"));
+    let mut with_grpcurl = cluster.command(&repository_path("deploy/examples/api/backup.sh"));
     with_grpcurl
         .args(["ci", SECOND_SOURCE])
         .args(addresses.iter().rev());
@@ -187,7 +187,7 @@ fn check_revoked_user_is_not_retried(cluster: &Cluster) {
         .ctl(["user", "create", "gone", "--role", "operator", "--out", "gone"])
         .ok();
     let _ = cluster.ctl(["user", "revoke", "gone"]).ok();
-    let mut script = cluster.command(&project("deploy/examples/api/backup.sh"));
+    let mut script = cluster.command(&repository_path("deploy/examples/api/backup.sh"));
     script.args(["gone", SOURCE, cluster.address()]);
     let refused = Output::of(script).expect_code(1);
     assert_eq!(refused.stderr.matches("revoked").count(), 1, "{refused:#?}");

@@ -17,7 +17,7 @@ use std::{
 const AGENT: &str = "web1";
 const SOURCE: &str = "web1/data";
 /// At this rate the test data takes minutes to upload, so every cancellation interrupts a running job.
-const SLOW: &str = "{bandwidth: 128KiB/s}";
+const SLOW_LIMITS: &str = "{bandwidth: 128KiB/s}";
 
 fn start(test: &str) -> (Cluster, PathBuf) {
     let mut cluster = Cluster::start();
@@ -36,11 +36,11 @@ fn start(test: &str) -> (Cluster, PathBuf) {
     (cluster, root)
 }
 
-fn files(dir: &Path) -> BTreeSet<PathBuf> {
+fn files_below(dir: &Path) -> BTreeSet<PathBuf> {
     let mut found = BTreeSet::new();
     for path in entries(dir) {
         if path.is_dir() {
-            found.extend(files(&path));
+            found.extend(files_below(&path));
         } else {
             found.insert(path);
         }
@@ -80,14 +80,14 @@ fn cancel(cluster: &Cluster, job: &str) {
 fn a_cancelled_backup_leaves_nothing_and_the_next_one_works() {
     let (cluster, root) = start("job_cancel");
     let _ = cluster.backup(SOURCE).ok();
-    let agent_files = files(&cluster.agent(AGENT).state_dir);
+    let agent_files = files_below(&cluster.agent(AGENT).state_dir);
     // Change all the data, so that none of it is deduplicated.
     #[expect(clippy::disallowed_methods, reason = "test data needs no durability")]
     fs::rename(root.join("large"), root.join("other")).unwrap();
     let mut bytes = fs::read(root.join("other")).unwrap();
     bytes.iter_mut().for_each(|byte| *byte ^= 0x5a);
     fs::write(root.join("other"), bytes).unwrap();
-    cluster.apply_limits(SOURCE, &root, SLOW);
+    cluster.apply_limits(SOURCE, &root, SLOW_LIMITS);
 
     let job = cluster.start_backup(SOURCE);
     let watching = cluster.ctl_in_background(&["job", "watch", &job]);
@@ -98,7 +98,7 @@ fn a_cancelled_backup_leaves_nothing_and_the_next_one_works() {
     let watched = watching.join().unwrap().expect_code(130);
     assert!(watched.stderr.contains("was cancelled"), "{}", watched.stderr);
     wait_until_idle(&cluster);
-    assert_eq!(files(&cluster.agent(AGENT).state_dir), agent_files);
+    assert_eq!(files_below(&cluster.agent(AGENT).state_dir), agent_files);
     let source = cluster
         .ctl(["get", "sources", SOURCE, "-o", "json"])
         .ok()
@@ -119,7 +119,7 @@ fn a_cancelled_backup_leaves_nothing_and_the_next_one_works() {
 #[test]
 fn the_next_backup_may_begin_while_the_cancelled_one_ends() {
     let (cluster, root) = start("job_cancel_next");
-    cluster.apply_limits(SOURCE, &root, SLOW);
+    cluster.apply_limits(SOURCE, &root, SLOW_LIMITS);
     for _ in 0..3 {
         let job = cluster.start_backup(SOURCE);
         wait::until("an upload to be in progress", || {
@@ -172,7 +172,7 @@ fn start_slow_restore(cluster: &Cluster, root: &Path, to: &Path) -> (JoinHandle<
 /// Asserts that every restored file is complete, and that the interrupted large file is absent.
 fn assert_no_partial_file(root: &Path, to: &Path) {
     let restored = restored_root(to, root);
-    for path in files(to) {
+    for path in files_below(to) {
         let original = root.join(path.strip_prefix(&restored).unwrap());
         assert!(
             original.is_file() && fs::read(&path).unwrap() == fs::read(&original).unwrap(),

@@ -30,7 +30,7 @@ pub(crate) fn runs(cluster: &Cluster) -> Vec<Value> {
 }
 
 /// Creates a directory with the file `version`, and returns the document of a source that inherits its group's policy.
-pub(crate) fn member(cluster: &Cluster, source: &str, version: &str) -> String {
+pub(crate) fn create_member(cluster: &Cluster, source: &str, version: &str) -> String {
     let root = root_of(cluster, source);
     fs::create_dir_all(&root).unwrap();
     fs::write(root.join("version"), version).unwrap();
@@ -75,7 +75,7 @@ fn a_database_redis_uploads_and_git_are_restored_together() {
             .execute(&format!("INSERT INTO versions VALUES ({version})"));
         cache.run(&format!("SET version {version}"));
         git::commit(&repositories.join("site"), "version", version.to_string());
-        member(cluster, "app1/uploads", &version.to_string())
+        create_member(cluster, "app1/uploads", &version.to_string())
     };
     let members = [archiving::SOURCE, "app1/main", "app1/uploads", "app1/git"];
     let documents = format!(
@@ -179,7 +179,7 @@ fn a_database_redis_uploads_and_git_are_restored_together() {
 fn runs_are_judged_by_their_spread_and_survive_the_loss_of_the_controller() {
     let mut cluster = Cluster::start();
     cluster.add_agent_with("web1", Some("web1"), "[hooks.b]\npre = 'sleep 1.1'");
-    let sources = member(&cluster, "web1/a", "1") + &member(&cluster, "web1/b", "1");
+    let sources = create_member(&cluster, "web1/a", "1") + &create_member(&cluster, "web1/b", "1");
     let group = "kind: Group\nname: shop\nmembers: [web1/a, web1/b]\npolicy: none\n";
     let apply = |cluster: &Cluster, command: &str, documents: &str| {
         fs::write(cluster.dir().join("group.yaml"), documents).unwrap();

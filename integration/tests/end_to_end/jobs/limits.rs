@@ -45,7 +45,7 @@ fn start(test: &str) -> (Cluster, PathBuf) {
     (cluster, root)
 }
 
-fn threads_of(pid: u32) -> Vec<Thread> {
+fn backup_threads(pid: u32) -> Vec<Thread> {
     [threads(pid, "backup-"), threads(pid, "send-")].concat()
 }
 
@@ -59,7 +59,7 @@ fn io_class(thread: &Thread) -> String {
 }
 
 fn assert_threads(pid: u32, nice: i32, io: &str) {
-    let threads = threads_of(pid);
+    let threads = backup_threads(pid);
     assert_eq!(threads.len(), THREADS, "{threads:?}");
     for thread in threads {
         assert_eq!(

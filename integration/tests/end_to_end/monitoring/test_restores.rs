@@ -76,7 +76,7 @@ impl Fixture {
     }
 
     /// Advances the clocks until the source has `count` test restores, and returns the final state of the latest one.
-    fn await_test(&self, source: &str, count: usize) -> Value {
+    fn wait_for_test_restore(&self, source: &str, count: usize) -> Value {
         wait::until(&format!("test {count} of {source}"), || {
             let tests = self.test_restore_jobs(source);
             if tests.len() < count {
@@ -115,7 +115,7 @@ fn new_hosts_run_test_restores_and_report_untested_sources() {
         "{status}"
     );
 
-    assert_eq!(fixture.await_test("web1/small", 1), "succeeded");
+    assert_eq!(fixture.wait_for_test_restore("web1/small", 1), "succeeded");
     let status = fixture.status();
     assert!(
         status.contains("protected and tested, but the only copy is on one disk\n"),
@@ -125,7 +125,7 @@ fn new_hosts_run_test_restores_and_report_untested_sources() {
     // This source is too large for an automatic test restore, so its test is skipped.
     fixture.define_source("huge", 101 << 30);
     let _ = cluster.backup("web1/huge").ok();
-    assert_eq!(fixture.await_test("web1/huge", 1), "cancelled");
+    assert_eq!(fixture.wait_for_test_restore("web1/huge", 1), "cancelled");
     let status = fixture.status();
     for expected in [
         "1 of 2 sources is untested",
@@ -156,7 +156,7 @@ fn new_hosts_run_test_restores_and_report_untested_sources() {
     );
 
     fixture.advance(7 * DAY);
-    assert_eq!(fixture.await_test("web1/small", 2), "succeeded");
+    assert_eq!(fixture.wait_for_test_restore("web1/small", 2), "succeeded");
 }
 
 #[test]

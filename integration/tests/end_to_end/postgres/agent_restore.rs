@@ -39,7 +39,7 @@ impl Fixture {
         Server::make_dir(&targets);
         let base = archiving.base.path().to_owned();
         archiving.cluster.kill_agent(AGENT);
-        set_config_dir(&archiving, AGENT, "allow", &base);
+        set_directory_list(&archiving, AGENT, "allow", &base);
         archiving.cluster.start_agent(AGENT, None);
         archiving.cluster.wait_connected(AGENT);
         // Settings for the restored server. The running server overrides them on its command line.
@@ -85,7 +85,7 @@ impl Fixture {
             .ctl(["token", "create", RESTORE_AGENT, "--vault", AGENT, "--out", to])
             .ok();
         cluster.rejoin_agent(RESTORE_AGENT, &token, &[]);
-        set_config_dir(&self.archiving, RESTORE_AGENT, "restore_targets", &targets);
+        set_directory_list(&self.archiving, RESTORE_AGENT, "restore_targets", &targets);
         self.start_restore_agent();
     }
 
@@ -134,7 +134,7 @@ impl Fixture {
 }
 
 /// Sets `key` in an agent's configuration to a list that contains only `dir`.
-fn set_config_dir(archiving: &Archiving, agent: &str, key: &str, dir: &Path) {
+fn set_directory_list(archiving: &Archiving, agent: &str, key: &str, dir: &Path) {
     let path = &archiving.cluster.agent(agent).config;
     let mut config: toml::Table = fs::read_to_string(path).unwrap().parse().unwrap();
     config.insert(key.into(), vec![dir.to_str().unwrap()].into());

@@ -122,7 +122,7 @@ fn assert_recovered(server: &Server, count: i64, last: i64) {
 }
 
 /// The strings in the array `key` of a report's `recovery` section.
-fn names(recovery: &serde_json::Value, key: &str) -> Vec<String> {
+fn wal_names(recovery: &serde_json::Value, key: &str) -> Vec<String> {
     let names = recovery[key].as_array().unwrap().iter();
     names.map(|name| name.as_str().unwrap().to_owned()).collect()
 }
@@ -147,10 +147,10 @@ fn unarchived_wal_of_the_crashed_server_is_replayed() {
     let output = fixture.restore(&["--start", "--server-options", &options]).ok();
     let recovery = output.json()["postgres"]["recovery"].clone();
     assert_eq!(
-        names(&recovery, "taken_over"),
+        wal_names(&recovery, "taken_over"),
         [format!("{ready} to {last_segment}")]
     );
-    assert!(names(&recovery, "left_aside").is_empty(), "{recovery}");
+    assert!(wal_names(&recovery, "left_aside").is_empty(), "{recovery}");
     assert!(
         output.stderr.contains("using unarchived WAL"),
         "{}",
@@ -191,9 +191,9 @@ fn wal_after_a_gap_is_not_discarded_silently() {
         .restore(&["--accept-loss", "--start", "--server-options", &options])
         .ok();
     let recovery = output.json()["postgres"]["recovery"].clone();
-    assert!(names(&recovery, "taken_over").is_empty(), "{recovery}");
+    assert!(wal_names(&recovery, "taken_over").is_empty(), "{recovery}");
     assert!(
-        names(&recovery, "left_aside")[0].starts_with(&after_gap),
+        wal_names(&recovery, "left_aside")[0].starts_with(&after_gap),
         "{recovery}"
     );
     fixture.assert_rows(20);
@@ -213,7 +213,7 @@ fn wal_pushed_after_the_crash_is_read_from_the_archive() {
     let options = fixture.server_options();
     let output = fixture.restore(&["--start", "--server-options", &options]).ok();
     let recovery = output.json()["postgres"]["recovery"].clone();
-    assert_eq!(names(&recovery, "taken_over"), [last_segment]);
+    assert_eq!(wal_names(&recovery, "taken_over"), [last_segment]);
     fixture.assert_rows(40);
 }
 
@@ -246,7 +246,7 @@ fn new_timeline_excludes_commits_after_its_fork() {
     fixture.assert_restores_elsewhere("current", 20);
 }
 
-fn kill(pid: &str) {
+fn kill_pid(pid: &str) {
     let pid = Pid::from_raw(pid.parse().unwrap()).unwrap();
     kill_process(pid, Signal::KILL).unwrap();
 }
@@ -266,9 +266,9 @@ fn sessions_that_outlive_the_postmaster_block_a_restore() {
     });
     // Kill only the postmaster. The server's output stays open until its last session exits.
     let file = fs::read_to_string(fixture.0.server.data().join("postmaster.pid")).unwrap();
-    kill(file.lines().next().unwrap());
+    kill_pid(file.lines().next().unwrap());
     let refused = fixture.restore(&[]);
-    kill(&session.to_string());
+    kill_pid(&session.to_string());
     fixture.0.server.kill();
     busy.kill();
     let refused = refused.expect_code(11);

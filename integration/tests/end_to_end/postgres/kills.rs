@@ -53,7 +53,7 @@ impl KillTest {
     }
 
     /// Kills `victim` when `watched` reaches `phase` of a backup, and then checks the invariants.
-    fn kill_in(&mut self, watched: Participant, phase: &str, victim: Participant) {
+    fn kill_in_phase(&mut self, watched: Participant, phase: &str, victim: Participant) {
         let name = format!("{victim:?} in {watched:?}'s {phase}").to_lowercase();
         // A backup can finish without reaching the phase, so allow several attempts.
         for _ in 0..5 {
@@ -167,7 +167,7 @@ fn kill_in_every_phase(victim: Participant) {
     let phases = run.rng.subset(PHASES, 2);
     for (watched, phase) in &phases {
         for _ in 0..seed::count(1, 10) {
-            run.kill_in(*watched, phase, victim);
+            run.kill_in_phase(*watched, phase, victim);
         }
     }
     run.finish(phases.len());

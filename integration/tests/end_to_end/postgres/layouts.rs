@@ -15,7 +15,7 @@ const NOW: &str = "SELECT to_char(clock_timestamp() AT TIME ZONE 'UTC', 'YYYY-MM
 const SUM: &str = "SELECT sum(n) FROM t";
 
 /// Returns a server with one backup, in which table `t` contains the number 1.
-fn backed_up() -> Archiving {
+fn start_with_backup() -> Archiving {
     let fixture = Archiving::start("autovacuum = off\nwal_keep_size = 0");
     fixture.server.execute("CREATE TABLE t AS SELECT 1 AS n");
     let _ = fixture.cluster.backup(SOURCE).ok();
@@ -23,7 +23,7 @@ fn backed_up() -> Archiving {
 }
 
 /// Runs a restore with `--start`. Returns the command's output and the server, which is stopped when it is dropped.
-fn restore(fixture: &Archiving, to: &Path, extra_args: &[&str]) -> (Output, Server) {
+fn try_restore(fixture: &Archiving, to: &Path, extra_args: &[&str]) -> (Output, Server) {
     let server = Server::at(to, &fixture.path("restored.socket"));
     let options = server.options();
     let fixed = [
@@ -41,15 +41,15 @@ fn restore(fixture: &Archiving, to: &Path, extra_args: &[&str]) -> (Output, Serv
     )
 }
 
-fn restored(fixture: &Archiving, to: &Path, extra_args: &[&str]) -> Server {
-    let (output, server) = restore(fixture, to, extra_args);
+fn restore_and_start(fixture: &Archiving, to: &Path, extra_args: &[&str]) -> Server {
+    let (output, server) = try_restore(fixture, to, extra_args);
     let _ = output.ok();
     server
 }
 
 #[test]
 fn a_standby_that_was_promoted_for_a_test_does_not_replace_production() {
-    let mut fixture = backed_up();
+    let mut fixture = start_with_backup();
     fixture.archive_all();
     // The standby archives through the same agent.
     fixture.cluster.kill_agent(AGENT);
@@ -59,7 +59,7 @@ fn a_standby_that_was_promoted_for_a_test_does_not_replace_production() {
     fs::write(path, toml::to_string(&config).unwrap()).unwrap();
     fixture.cluster.start_agent(AGENT, None);
     fixture.cluster.wait_connected(AGENT);
-    let mut test_server = restored(&fixture, &fixture.path("test"), &["--standby"]);
+    let mut test_server = restore_and_start(&fixture, &fixture.path("test"), &["--standby"]);
     fixture.server.execute("INSERT INTO t VALUES (10)");
     let before = fixture.server.query(NOW);
     fixture.archive_all();
@@ -74,18 +74,18 @@ fn a_standby_that_was_promoted_for_a_test_does_not_replace_production() {
     fixture.server.execute("INSERT INTO t VALUES (100)");
     fixture.server.kill();
 
-    let refused = restore(&fixture, fixture.server.data(), &["--in-place"])
+    let refused = try_restore(&fixture, fixture.server.data(), &["--in-place"])
         .0
         .expect_code(11);
     for expected in ["timeline 1 (", "timeline 2 (", "--timeline"] {
         assert!(refused.stderr.contains(expected), "{}", refused.stderr);
     }
     assert_eq!(
-        restored(&fixture, &fixture.path("before"), &["--at", &before]).number(SUM),
+        restore_and_start(&fixture, &fixture.path("before"), &["--at", &before]).number(SUM),
         11
     );
     assert_eq!(
-        restored(
+        restore_and_start(
             &fixture,
             fixture.server.data(),
             &["--in-place", "--timeline", "1"]
@@ -103,7 +103,7 @@ fn restore_to_just_before_a_drop_contains_the_database() {
     let before = fixture.server.query(NOW);
     fixture.server.execute("DROP DATABASE shop");
     fixture.archive_all();
-    let copy = restored(&fixture, &fixture.path("copy"), &["--at", &before]);
+    let copy = restore_and_start(&fixture, &fixture.path("copy"), &["--at", &before]);
     let mut psql = copy.client("psql");
     psql.args(["-XAt", "-d", "shop", "-c", "SELECT current_database()"]);
     assert_eq!(Output::of(psql).ok().text().trim(), "shop");
@@ -127,13 +127,13 @@ fn external_config_is_restored_without_its_recovery_settings() {
     fixture.server.execute("INSERT INTO t VALUES (10)");
     fixture.archive_all();
     drop(etc);
-    let copy = restored(&fixture, &fixture.path("copy"), &[]);
+    let copy = restore_and_start(&fixture, &fixture.path("copy"), &[]);
     assert_eq!((copy.number(SUM), &*copy.query("SHOW work_mem")), (11, "77MB"));
 }
 
 #[test]
 fn separate_wal_disk_is_reused_and_recovers_every_row() {
-    let mut fixture = backed_up();
+    let mut fixture = start_with_backup();
     fixture.archive_all();
     // The checkpoint removes the segment that both the server and the archive have.
     fixture.server.execute("CHECKPOINT");
@@ -146,7 +146,7 @@ fn separate_wal_disk_is_reused_and_recovers_every_row() {
     fs::remove_dir_all(data).unwrap();
     Server::make_dir(&data.join("lost+found"));
     symlink(&disk, data.join("pg_wal")).unwrap();
-    let server = restored(&fixture, data, &["--in-place"]);
+    let server = restore_and_start(&fixture, data, &["--in-place"]);
     assert_eq!(server.number(SUM), 11);
     assert_eq!(fs::read_link(data.join("pg_wal")).unwrap(), disk);
 
@@ -154,7 +154,7 @@ fn separate_wal_disk_is_reused_and_recovers_every_row() {
     let other = fixture.path("other");
     Server::make_dir(&other);
     symlink(&disk, other.join("pg_wal")).unwrap();
-    let refused = restore(&fixture, &other, &["--in-place"]).0.expect_code(11);
+    let refused = try_restore(&fixture, &other, &["--in-place"]).0.expect_code(11);
     assert!(
         refused.stderr.contains("running in another directory"),
         "{}",
@@ -164,7 +164,7 @@ fn separate_wal_disk_is_reused_and_recovers_every_row() {
 
 #[test]
 fn in_place_restore_keeps_logs_and_recreates_new_tablespaces() {
-    let mut fixture = backed_up();
+    let mut fixture = start_with_backup();
     let tablespace = fixture.path("space");
     Server::make_dir(&tablespace);
     fixture.server.execute(&format!(
@@ -174,13 +174,15 @@ fn in_place_restore_keeps_logs_and_recreates_new_tablespaces() {
     fixture.server.execute("ALTER TABLE t SET TABLESPACE young");
     fixture.archive_all();
     // A restore next to the running server would replay into that server's tablespace, so it is refused.
-    let _ = restore(&fixture, &fixture.path("beside"), &[]).0.expect_code(11);
+    let _ = try_restore(&fixture, &fixture.path("beside"), &[])
+        .0
+        .expect_code(11);
     assert_eq!(fs::read_dir(fixture.path("beside")).unwrap().count(), 0);
 
     fixture.server.kill();
     let data = fixture.server.data();
     fs::write(data.join("crash.log"), "why").unwrap();
-    assert_eq!(restored(&fixture, data, &["--in-place"]).number(SUM), 1);
+    assert_eq!(restore_and_start(&fixture, data, &["--in-place"]).number(SUM), 1);
     assert_eq!(
         fs::read(data.join("files.before-restore-1/crash.log")).unwrap(),
         b"why"
@@ -190,7 +192,7 @@ fn in_place_restore_keeps_logs_and_recreates_new_tablespaces() {
 
 #[test]
 fn running_server_is_detected_even_with_a_foreign_pid() {
-    let fixture = backed_up();
+    let fixture = start_with_backup();
     // Simulate a server in a container: the PID in the file matches no process on this host.
     let file = fixture.server.data().join("postmaster.pid");
     let original = fs::read(&file).unwrap();
@@ -208,7 +210,7 @@ fn running_server_is_detected_even_with_a_foreign_pid() {
 
 #[test]
 fn a_restore_over_a_copy_leaves_the_tablespace_of_the_original_alone() {
-    let mut fixture = backed_up();
+    let mut fixture = start_with_backup();
     let (tablespace, copy) = (fixture.path("space"), fixture.path("copy"));
     Server::make_dir(&tablespace);
     fixture.server.execute(&format!(
@@ -224,7 +226,10 @@ fn a_restore_over_a_copy_leaves_the_tablespace_of_the_original_alone() {
     // Without this file, only the running server shows who owns the tablespace.
     fs::remove_file(copy.join("postmaster.opts")).unwrap();
     fixture.server.start();
-    let stderr = restore(&fixture, &copy, &["--in-place"]).0.expect_code(11).stderr;
+    let stderr = try_restore(&fixture, &copy, &["--in-place"])
+        .0
+        .expect_code(11)
+        .stderr;
     assert!(stderr.contains("running in another directory"), "{stderr}");
     assert_eq!(fixture.server.number(SUM), 1);
 }

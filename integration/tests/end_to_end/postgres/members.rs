@@ -21,7 +21,7 @@ use std::{
 
 const MEMBER: &str = "db2";
 const OUTSIDER: &str = "db3";
-const THIRD: &str = "db4";
+const SECOND_MEMBER: &str = "db4";
 
 /// An archiving primary, its standby with the agent `MEMBER` in the same vault, and the agent `OUTSIDER` in another
 /// vault.
@@ -402,9 +402,9 @@ fn all_members_keep_archiving_after_a_failover() {
         .archiving
         .server
         .standby(fixture.archiving.base.path(), "third");
-    join_member_agent(&mut fixture.archiving, &third, THIRD, Some(AGENT), "");
-    archive_always(&fixture.archiving, &third, THIRD);
-    fixture.set_members(&format!("{MEMBER}, {THIRD}"));
+    join_member_agent(&mut fixture.archiving, &third, SECOND_MEMBER, Some(AGENT), "");
+    archive_always(&fixture.archiving, &third, SECOND_MEMBER);
+    fixture.set_members(&format!("{MEMBER}, {SECOND_MEMBER}"));
     fixture.standby.start();
     third.start();
     let _ = fixture.backup(&[]);

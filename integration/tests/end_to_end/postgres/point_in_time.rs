@@ -58,7 +58,7 @@ impl Fixture {
     }
 
     /// Blocks all transfers briefly, and records that moment as every kind of recovery target.
-    fn mark(&mut self) {
+    fn add_mark(&mut self) {
         let number = self.marks.len() as i64;
         let name = format!("mark {number}");
         let text = self.archiving.server.query(&format!(
@@ -138,14 +138,14 @@ impl Fixture {
 
 /// Returns the number of backups, the number of restores per backup, and the number of restores to the end of the
 /// archive.
-fn counts() -> (usize, usize, usize) {
+fn round_counts() -> (usize, usize, usize) {
     if seed::long() { (10, 10, 40) } else { (2, 1, 1) }
 }
 
 #[test]
 fn recovery_contains_exactly_the_commits_up_to_the_target() {
     let mut rng = Rng::new(seed::of_run("postgres_recovery"));
-    let (backups, restores_per_backup, restores_to_end) = counts();
+    let (backups, restores_per_backup, restores_to_end) = round_counts();
     let mut fixture = Fixture::start();
     let workload = fixture.archiving.workload(8, 400);
     let mut snapshots = Vec::new();
@@ -155,7 +155,7 @@ fn recovery_contains_exactly_the_commits_up_to_the_target() {
         snapshots.push((id, fixture.marks.len()));
         for _ in 0..restores_per_backup {
             fixture.wait_for_transfers(1 + rng.below(200) as i64);
-            fixture.mark();
+            fixture.add_mark();
         }
     }
     fixture.wait_for_transfers(50);
@@ -260,7 +260,7 @@ fn target_is_located_first_and_later_wal_is_not_restored() {
     let now = "SELECT to_char(clock_timestamp() AT TIME ZONE 'UTC', 'YYYY-MM-DD\"T\"HH24:MI:SS.US\"Z\"')";
     let before_backup = fixture.archiving.server.query(now);
     let snapshot = fixture.backup();
-    fixture.mark();
+    fixture.add_mark();
     for _ in 0..3 {
         fixture.archiving.server.execute("INSERT INTO marks VALUES (7)");
         fixture.archiving.server.execute("SELECT pg_switch_wal()");
@@ -429,7 +429,7 @@ fn either_timeline_can_be_restored_after_a_promotion() {
     fixture.wait_for_transfers(50);
     let id = fixture.backup();
     fixture.wait_for_transfers(50);
-    fixture.mark();
+    fixture.add_mark();
     fixture.wait_for_transfers(50);
     // This backup is on the part of the timeline that is abandoned below.
     let abandoned_backup = fixture.backup();

@@ -42,11 +42,11 @@ impl Fixture {
         archiving.cluster.start_agent(AGENT, None);
         archiving.cluster.wait_connected(AGENT);
         let fixture = Self { archiving, standby };
-        fixture.apply(SOURCE);
+        fixture.apply_standby_source(SOURCE);
         fixture
     }
 
-    fn apply(&self, source: &str) {
+    fn apply_standby_source(&self, source: &str) {
         self.archiving.cluster.apply(&format!(
             "kind: Source\nname: {source}\npostgres: {{cluster: standby, fast_checkpoint: true}}\n"
         ));
@@ -96,7 +96,7 @@ impl Fixture {
     }
 
     /// Waits until no replication slot or session of a backup remains on the standby.
-    fn assert_untouched(&self) {
+    fn wait_for_no_leftovers(&self) {
         wait::until("the backup to release its slot and session", || {
             let leftovers = self.standby.number(
                 "SELECT (SELECT count(*) FROM pg_replication_slots) + \
@@ -118,7 +118,7 @@ fn standby_backup_is_consistent_and_replays_the_primarys_archive() {
             (fixture.transfers() >= goal).then_some(())
         });
         backups.push(fixture.backup());
-        fixture.assert_untouched();
+        fixture.wait_for_no_leftovers();
     }
     assert!(workload.exited().is_none(), "{}", workload.tail(20));
 
@@ -153,7 +153,7 @@ fn standby_backup_is_consistent_and_replays_the_primarys_archive() {
 
     // With a second source declared for the same PostgreSQL cluster, a request to back up the first source is refused
     // (exit code 11) while its backup is running.
-    fixture.apply("db1/again");
+    fixture.apply_standby_source("db1/again");
     let agent = fixture.archiving.cluster.agent_process(AGENT);
     let mark = agent.mark();
     let _ = fixture.archiving.cluster.ctl(["backup", "run", SOURCE]).ok();
@@ -196,7 +196,7 @@ fn standby_promoted_during_a_backup_makes_no_snapshot() {
         refused.stderr
     );
     assert_eq!(cluster.snapshots(SOURCE), [first]);
-    fixture.assert_untouched();
+    fixture.wait_for_no_leftovers();
 
     let (id, _) = fixture.backup();
     let to = fixture.archiving.path("promoted");

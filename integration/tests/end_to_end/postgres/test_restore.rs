@@ -121,7 +121,7 @@ impl Fixture {
     }
 }
 
-fn state_of<'a>(test: &'a Value, check: &str) -> &'a Value {
+fn check_state<'a>(test: &'a Value, check: &str) -> &'a Value {
     let checks = test["checks"].as_array().unwrap();
     let found = checks.iter().find(|found| found["name"] == check);
     &found.unwrap_or_else(|| panic!("no {check} in {test:#}"))["state"]
@@ -162,7 +162,7 @@ fn test_restore_replays_wal_and_finds_defects() {
         "indexes",
         "rows",
     ] {
-        assert_eq!(*state_of(test, check), "ok", "{check}: {job_report:#}");
+        assert_eq!(*check_state(test, check), "ok", "{check}: {job_report:#}");
     }
     // The rows written after the backup are included. The unlogged table is empty after WAL replay.
     assert_eq!(test["rows"], rows, "{job_report:#}");
@@ -247,9 +247,9 @@ fn test_restore_replays_wal_and_finds_defects() {
         assert!(findings.iter().any(is_named), "{subject}: {found:#}");
     }
     for check in ["amcheck", "constraints", "indexes"] {
-        assert_eq!(*state_of(test, check), "findings", "{found:#}");
+        assert_eq!(*check_state(test, check), "findings", "{found:#}");
     }
-    assert_eq!(*state_of(test, "checksums"), "not-run", "{found:#}");
+    assert_eq!(*check_state(test, "checksums"), "not-run", "{found:#}");
     let described = fixture
         .archiving
         .cluster
@@ -287,8 +287,8 @@ fn rows_are_read_from_tables_and_other_collations_are_not_damage() {
     assert_eq!(
         (
             &test["verdict"],
-            state_of(test, "amcheck"),
-            state_of(test, "rows")
+            check_state(test, "amcheck"),
+            check_state(test, "rows")
         ),
         (&"ok".into(), &"not-run".into(), &"ok".into()),
         "{job_report:#}"
@@ -305,7 +305,7 @@ fn rows_are_read_from_tables_and_other_collations_are_not_damage() {
         .test_restore(&format!("{SOURCE}@{bad}"))
         .expect_code(4)
         .json();
-    assert_eq!(*state_of(&found["test"], "rows"), "findings", "{found:#}");
+    assert_eq!(*check_state(&found["test"], "rows"), "findings", "{found:#}");
     fixture.archiving.server.stop();
 }
 

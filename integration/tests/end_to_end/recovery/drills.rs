@@ -22,7 +22,7 @@ use std::{
 };
 
 const HOUR: u64 = 3600;
-const PACE: Duration = Duration::from_millis(100);
+const CLOCK_STEP_PAUSE: Duration = Duration::from_millis(100);
 
 fn drill(cluster: &Cluster, plan: &str) -> Output {
     cluster.ctl(["plan", "drill", plan, "-o", "json"])
@@ -99,7 +99,7 @@ fn wait_for_offsite_store(cluster: &Cluster) {
 
 /// PostgreSQL and files on one host, with a secondary store.
 struct Shop {
-    world: Archiving,
+    postgres: Archiving,
     scratch: PathBuf,
     uploads: PathBuf,
     offsite: PathBuf,
@@ -150,7 +150,7 @@ impl Shop {
         let _ = cluster.backup(SOURCE).ok();
         let _ = cluster.backup("db1/uploads").ok();
         Self {
-            world: postgres,
+            postgres,
             scratch,
             uploads,
             offsite,
@@ -158,9 +158,9 @@ impl Shop {
     }
 
     fn apply_plan(&self, name: &str, settings: &str) {
-        let real = self.world.path("real");
+        let real = self.postgres.path("real");
         let (data, uploads) = (real.display(), self.uploads.display());
-        self.world.cluster.apply(&format!(
+        self.postgres.cluster.apply(&format!(
             "kind: RecoveryPlan
 name: {name}
 rto: 1h
@@ -179,7 +179,7 @@ steps:
     }
 
     fn assert_fails(&self, plan: &str, step: &str, reason: &str) {
-        let report = drill(&self.world.cluster, plan).expect_code(1).json();
+        let report = drill(&self.postgres.cluster, plan).expect_code(1).json();
         assert_eq!(report["verdict"], "failed", "{report:#}");
         assert!(states(&report).contains(&format!("{step}=failed")), "{report:#}");
         assert!(report["steps"].to_string().contains(reason), "{report:#}");
@@ -191,7 +191,7 @@ steps:
 #[test]
 fn a_drill_proves_the_backups_and_leaves_production_unchanged() {
     let shop = Shop::start();
-    let (postgres, cluster) = (&shop.world, &shop.world.cluster);
+    let (postgres, cluster) = (&shop.postgres, &shop.postgres.cluster);
     wait_for_offsite_store(cluster);
     let before_wal = objects(&shop.offsite, "packs");
     postgres.server.execute("INSERT INTO orders VALUES (2), (3)");
@@ -251,7 +251,7 @@ fn a_drill_proves_the_backups_and_leaves_production_unchanged() {
 #[test]
 fn a_drill_cannot_reach_production_and_reports_what_a_real_start_lacks() {
     let shop = Shop::start();
-    let (postgres, cluster) = (&shop.world, &shop.world.cluster);
+    let (postgres, cluster) = (&shop.postgres, &shop.postgres.cluster);
     let (server, certificate, tablespace) =
         (&postgres.server, postgres.path("absent.crt"), postgres.path("ts"));
     Server::make_dir(&tablespace);
@@ -488,7 +488,7 @@ fn scheduled_drills_alert_when_they_miss_a_target_or_are_overdue() {
     wait::until("the notifications", || {
         clock_offset += 60;
         cluster.set_clock_ahead(clock_offset);
-        wait::pause_for(PACE);
+        wait::pause_for(CLOCK_STEP_PAUSE);
         (is_notified("the drill is overdue") && is_notified("missed a target")).then_some(())
     });
 
@@ -506,7 +506,7 @@ fn scheduled_drills_alert_when_they_miss_a_target_or_are_overdue() {
     wait::until("the report", || {
         clock_offset += 60;
         cluster.set_clock_ahead(clock_offset);
-        wait::pause_for(PACE);
+        wait::pause_for(CLOCK_STEP_PAUSE);
         (reports(&cluster).len() == 6).then_some(())
     });
     let report = newest_report(&cluster, 6);

@@ -16,11 +16,11 @@ fn app_with_backup() -> App {
     app
 }
 
-fn plan(steps: &str) -> String {
+fn plan_document(steps: &str) -> String {
     format!("kind: RecoveryPlan\nname: shop\nrto: 1h\nrpo: 1h\nsteps:\n{steps}")
 }
 
-fn command(name: &str, options: &str) -> String {
+fn command_step(name: &str, options: &str) -> String {
     format!("- {{name: {name}, command: {{agent: app, name: {name}}}, {options}}}\n")
 }
 
@@ -116,8 +116,9 @@ fn a_plan_is_checked_run_and_undone() {
         fixture::SOURCE,
         app.target().with_file_name("late")
     );
-    app.cluster
-        .apply(&plan(&format!("- {{name: files, restore: {restore}}}\n")).replace("rpo: 1h", "rpo: 1s"));
+    app.cluster.apply(
+        &plan_document(&format!("- {{name: files, restore: {restore}}}\n")).replace("rpo: 1h", "rpo: 1s"),
+    );
     wait::pause_for(std::time::Duration::from_secs(1));
     let checked = app.ctl("plan check shop").ok().text();
     assert!(
@@ -136,8 +137,9 @@ fn a_plan_is_checked_run_and_undone() {
         .restore()
         .replace("/data\"", "/data/renamed\"")
         .replace("/files\"", "/other\"");
-    app.cluster
-        .apply(&plan(&format!("- {{name: files, restore: {renamed}}}\n")));
+    app.cluster.apply(&plan_document(&format!(
+        "- {{name: files, restore: {renamed}}}\n"
+    )));
     let checked = app.ctl("plan check shop").expect_code(4).text();
     assert!(checked.contains("renamed is not in this snapshot"), "{checked}");
     let _ = app.ctl("delete plan shop").ok();
@@ -149,12 +151,12 @@ fn failures_timeouts_and_stops_leave_the_decision_to_a_person() {
     let mut app = app_with_backup();
     app.cluster.join_agent("gone", &[]);
     let offline = "- {name: old, command: {agent: gone, name: stop}, timeout: 1s, optional: true}\n";
-    app.cluster.apply(&plan(
+    app.cluster.apply(&plan_document(
         &[
             offline,
-            &command("fail", ""),
-            &command("stop", ""),
-            &command("start", ""),
+            &command_step("fail", ""),
+            &command_step("stop", ""),
+            &command_step("start", ""),
         ]
         .concat(),
     ));
@@ -206,7 +208,7 @@ fn failures_timeouts_and_stops_leave_the_decision_to_a_person() {
     fs::create_dir_all(app.target()).unwrap();
     fs::write(app.target().join("other"), "").unwrap();
     let restore = format!("- {{name: files, restore: {}}}\n", app.restore());
-    app.cluster.apply(&plan(&format!(
+    app.cluster.apply(&plan_document(&format!(
         "{restore}- {{name: go, approval: {{}}, timeout: 1s}}\n"
     )));
     let _ = app.ctl("plan run shop").expect_code(1);
@@ -242,11 +244,11 @@ fn failures_timeouts_and_stops_leave_the_decision_to_a_person() {
 fn a_plan_bypasses_neither_roles_nor_approvals() {
     let app = app_with_backup();
     let undo = "undo: {command: {agent: app, name: unstop}}";
-    let document = plan(
+    let document = plan_document(
         &[
-            &command("stop", undo),
+            &command_step("stop", undo),
             "- {name: go, approval: {}}\n",
-            &command("fail", ""),
+            &command_step("fail", ""),
         ]
         .concat(),
     );

@@ -11,9 +11,9 @@ use serde_json::Value;
 use std::fs;
 
 /// Records that the controller of commit 390d131 wrote, including a refusal.
-const RELEASED: &str = include_str!("../released/audit.jsonl");
+const RELEASED_EXPORT: &str = include_str!("../released/audit.jsonl");
 /// Number of extra records, enough for the log to span more than one page.
-const FILLER: usize = 1000;
+const FILLER_RECORDS: usize = 1000;
 
 type Change<'a> = &'a dyn Fn(&mut Vec<Value>);
 
@@ -33,7 +33,7 @@ async fn fill(cluster: &Cluster) -> Vec<v1::AuditRecord> {
     for task in 0..20 {
         let mut control = control.clone();
         tasks.spawn(async move {
-            for _ in 0..FILLER / 20 {
+            for _ in 0..FILLER_RECORDS / 20 {
                 let request = v1::PutAddressRequest {
                     address: format!("127.0.0.1:{}", task + 1),
                     remove: true,
@@ -92,7 +92,7 @@ fn tampering_with_an_export_or_the_history_is_detected() {
         .collect();
     let mut listed = cluster.ctl(["audit", "-o", "json"]).ok().rows();
     listed.reverse();
-    assert!(listed.len() > FILLER && lines[1..] == listed);
+    assert!(listed.len() > FILLER_RECORDS && lines[1..] == listed);
 
     let verify = |args: &[&str]| cluster.ctl([&["audit", "verify", "-o", "json"], args].concat());
     // The configuration directory does not exist, so this verification cannot contact the cluster.
@@ -106,8 +106,8 @@ fn tampering_with_an_export_or_the_history_is_detected() {
         verify_text(&lines.iter().map(|line| format!("{line}\n")).collect::<String>())
     };
     assert_eq!(
-        verify_text(RELEASED).ok().json()["records"],
-        RELEASED.lines().count() - 1
+        verify_text(RELEASED_EXPORT).ok().json()["records"],
+        RELEASED_EXPORT.lines().count() - 1
     );
     let _ = verify(&["--against", "file"]).expect_code(2);
     assert_eq!(verify_text(&text).ok().json()["records"], listed.len());

@@ -33,12 +33,12 @@ impl Fixture {
         rustix::fs::rename(&temporary, self.cluster.dir().join(CLOCK.1)).unwrap();
     }
 
-    fn root(&self, agent: &str) -> PathBuf {
+    fn source_dir(&self, agent: &str) -> PathBuf {
         self.cluster.dir().join("data").join(agent)
     }
 
     fn add_host(&mut self, agent: &str) {
-        let root = self.root(agent);
+        let root = self.source_dir(agent);
         fs::create_dir_all(&root).unwrap();
         self.cluster.add_agent(agent, &[&root]);
         let document = source_document(&format!("{agent}/data"), &root, &[]);
@@ -47,7 +47,7 @@ impl Fixture {
 
     /// Takes a backup on the current simulated day and checks that it restores.
     fn assert_protected(&self, agent: &str) {
-        let (root, source) = (self.root(agent), format!("{agent}/data"));
+        let (root, source) = (self.source_dir(agent), format!("{agent}/data"));
         fs::write(root.join("day"), self.day.to_string()).unwrap();
         self.cluster.wait_connected(agent);
         let _ = self.cluster.backup(&source).ok();

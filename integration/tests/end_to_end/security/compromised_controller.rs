@@ -182,7 +182,7 @@ fn start_fake_controller(cluster: &Cluster) -> (Runtime, Arc<Mutex<Forgery>>) {
 }
 
 /// Starts a cluster with two hosts and one backup of each.
-fn cluster() -> Cluster {
+fn start_cluster() -> Cluster {
     let mut cluster = Cluster::start();
     for agent in ["web1", "db1"] {
         let root = cluster.dir().join(agent);
@@ -197,7 +197,7 @@ fn cluster() -> Cluster {
 
 #[test]
 fn snapshots_of_another_source_are_rejected() {
-    let cluster = cluster();
+    let cluster = start_cluster();
     let (_runtime, forgery) = start_fake_controller(&cluster);
     let to = |name: &str| cluster.dir().join(name);
     let _ = cluster.restore("web1/data", &to("honest")).ok();
@@ -227,7 +227,7 @@ fn snapshots_of_another_source_are_rejected() {
 
 #[test]
 fn keys_of_a_renamed_vault_are_not_put_in_a_token() {
-    let cluster = cluster();
+    let cluster = start_cluster();
     let (_runtime, forgery) = start_fake_controller(&cluster);
     let create = |args: &[&str]| cluster.ctl(["token", "create"].iter().chain(args));
     let stderr = create(&["db2", "--vault", "db1", "--out", "db2.token"])

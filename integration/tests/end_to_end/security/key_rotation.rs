@@ -33,7 +33,7 @@ fn agent_keys(cluster: &Cluster, agent: &str) -> VaultKeys {
     VaultKeys::decode(&fs::read(file).unwrap()).unwrap()
 }
 
-fn state_of(cluster: &Cluster, agent: &str) -> String {
+fn key_state_of(cluster: &Cluster, agent: &str) -> String {
     let rows = cluster.ctl(["key", "status", "-o", "json"]).rows();
     let row = rows.iter().find(|row| row["agent"] == agent).unwrap();
     row["state"].as_str().unwrap().to_owned()
@@ -41,17 +41,17 @@ fn state_of(cluster: &Cluster, agent: &str) -> String {
 
 fn wait_for_state(cluster: &Cluster, agent: &str, state: &str) {
     wait::until(&format!("{agent} to be {state}"), || {
-        (state_of(cluster, agent) == state).then_some(())
+        (key_state_of(cluster, agent) == state).then_some(())
     });
 }
 
-fn key(cluster: &Cluster, command: &str, vault: &str) -> Output {
+fn key_command(cluster: &Cluster, command: &str, vault: &str) -> Output {
     cluster.ctl(["key", command, vault, "--timeout", "2m", "-o", "json"])
 }
 
 /// Runs a command line, and checks its exit code and a part of its output.
 #[track_caller]
-fn expect(cluster: &Cluster, line: &str, code: i32, part: &str) {
+fn assert_output(cluster: &Cluster, line: &str, code: i32, part: &str) {
     let output = cluster.ctl(line.split(' ')).expect_code(code);
     assert!(
         output.text().contains(part) || output.stderr.contains(part),
@@ -142,7 +142,7 @@ fn files_and_wal_are_restored_across_a_rotation() {
 
     // One agent switches to the new key while it runs, and the other when it reconnects.
     let cluster = &mut postgres.cluster;
-    expect(
+    assert_output(
         cluster,
         "user create dba --role operator --keys --out dba",
         0,
@@ -151,13 +151,13 @@ fn files_and_wal_are_restored_across_a_rotation() {
     let old_keys = agent_keys(cluster, AGENT);
     let old_packs = objects(&cluster.store_dir(), "packs");
     cluster.kill_agent("web1");
-    let report = key(cluster, "rotate", AGENT).expect_code(3).json();
+    let report = key_command(cluster, "rotate", AGENT).expect_code(3).json();
     assert!(report["epoch"] == 2 && report["in_effect"] == false, "{report}");
     for store in [&cluster.store_dir(), &secondary_store] {
         assert_eq!(epochs_in(store), [1, 2]);
     }
     assert_eq!(
-        [state_of(cluster, AGENT), state_of(cluster, "web1")],
+        [key_state_of(cluster, AGENT), key_state_of(cluster, "web1")],
         ["current", "offline"]
     );
     let _ = cluster.ctl(["key", "status", AGENT]).expect_code(4);
@@ -182,14 +182,14 @@ fn files_and_wal_are_restored_across_a_rotation() {
     let cluster = &postgres.cluster;
     // A user with the old key can read the base backup, but not the later WAL.
     let dry_run = format!("restore {SOURCE} --to rehearsal --dry-run");
-    expect(cluster, &dry_run, 0, "would restore");
+    assert_output(cluster, &dry_run, 0, "would restore");
     for (line, code, part) in [
         (dry_run.as_str(), 10, "encrypted with key epoch 2"),
         ("doctor", 4, "does not have key epoch 2"),
         ("key status", 4, "new credentials"),
         ("verify web1/files", 4, "a key is missing"),
     ] {
-        expect(cluster, &format!("--config-dir dba {line}"), code, part);
+        assert_output(cluster, &format!("--config-dir dba {line}"), code, part);
     }
 
     let assert_files = |to: &Path| {
@@ -231,7 +231,10 @@ fn files_and_wal_are_restored_across_a_rotation() {
     cluster.kill_agent("web1");
     let old_kit = reinit_cluster(cluster);
     let _ = with_kit(cluster, &old_kit, &["takeover"]).ok();
-    assert_eq!(key(cluster, "rotate", AGENT).expect_code(3).json()["epoch"], 3);
+    assert_eq!(
+        key_command(cluster, "rotate", AGENT).expect_code(3).json()["epoch"],
+        3
+    );
     for (id, expected) in [&first, &second] {
         cluster.assert_restores(&format!("{FILES}@{id}"), &root, expected);
     }
@@ -273,14 +276,14 @@ fn check_rollback_of_everything_but_the_store(scenario: &mut Scenario) {
     let vault = scenario::AGENT;
     let roll_back = |cluster: &mut Cluster| copy_image(cluster, |dir, image| copy_dir(image, dir));
     copy_image(&mut scenario.cluster, copy_dir);
-    let _ = key(&scenario.cluster, "rotate", vault).ok();
+    let _ = key_command(&scenario.cluster, "rotate", vault).ok();
     scenario.change();
     scenario.backup();
     roll_back(&mut scenario.cluster);
-    expect(&scenario.cluster, "status --check", 4, "key distribute");
-    expect(&scenario.cluster, "key status", 4, "key distribute");
+    assert_output(&scenario.cluster, "status --check", 4, "key distribute");
+    assert_output(&scenario.cluster, "key status", 4, "key distribute");
     scenario.assert_all_restore();
-    let _ = key(&scenario.cluster, "distribute", vault).ok();
+    let _ = key_command(&scenario.cluster, "distribute", vault).ok();
     scenario.change();
     scenario.backup();
 
@@ -300,17 +303,17 @@ fn check_rollback_of_everything_but_the_store(scenario: &mut Scenario) {
     }
     let create_user = format!("user create late --role operator --keys --out late --vault {vault}");
     for (line, code) in [("doctor", 4), ("key status web3", 4), (create_user.as_str(), 12)] {
-        expect(cluster, line, code, "admin renew --kit");
+        assert_output(cluster, line, code, "admin renew --kit");
     }
     assert!(!cluster.dir().join("late").exists());
 
     // The rolled-back controller does not know that signing key either, so it cannot import the new epoch
     // automatically.
     roll_back(cluster);
-    expect(cluster, "status --check", 4, "the store has key epoch");
+    assert_output(cluster, "status --check", 4, "the store has key epoch");
     let takeover = with_kit(cluster, &cluster.kit(), &["takeover"]).ok();
     assert!(takeover.stderr.contains("key distribute"), "{takeover:#?}");
-    let _ = key(cluster, "distribute", vault).ok();
+    let _ = key_command(cluster, "distribute", vault).ok();
     assert!(!cluster.ctl(["status"]).text().contains("key epoch"));
     scenario.assert_all_restore();
 }
@@ -337,7 +340,7 @@ fn concurrent_lost_and_forged_rotations_lose_nothing() {
     for output in runs.map(|run| run.join().unwrap()) {
         assert!([0, 11].contains(&output.code), "{}", output.stderr);
     }
-    let epoch = key(cluster, "distribute", vault).ok().json()["epoch"]
+    let epoch = key_command(cluster, "distribute", vault).ok().json()["epoch"]
         .as_u64()
         .unwrap() as u32;
     assert!(epoch > 1);
@@ -369,13 +372,16 @@ fn concurrent_lost_and_forged_rotations_lose_nothing() {
         refused.stderr
     );
     assert_eq!(objects(&cluster.store_dir(), "packs"), packs);
-    assert_eq!(key(cluster, "distribute", vault).ok().json()["epoch"], epoch);
+    assert_eq!(
+        key_command(cluster, "distribute", vault).ok().json()["epoch"],
+        epoch
+    );
 
     // A token that predates the rotation carries only the old key.
     cluster.rejoin_agent("web2", &early_token, &[]);
     cluster.start_agent("web2", None);
     cluster.wait_connected("web2");
-    assert_eq!(state_of(cluster, "web2"), "not-sent");
+    assert_eq!(key_state_of(cluster, "web2"), "not-sent");
 
     // A client without the vault's keys cannot make an agent accept different ones.
     let rows = cluster.ctl(["get", "agents", agent, "-o", "json"]).ok().rows();
@@ -400,7 +406,10 @@ fn concurrent_lost_and_forged_rotations_lose_nothing() {
     runtime.block_on(async { control(cluster).await.distribute_keys(request).await.unwrap() });
     wait_for_state(cluster, agent, "unknown-key");
     assert!(agent_keys(cluster, agent) == keys);
-    assert_eq!(key(cluster, "distribute", vault).ok().json()["in_effect"], true);
+    assert_eq!(
+        key_command(cluster, "distribute", vault).ok().json()["in_effect"],
+        true
+    );
     assert!(agent_keys(cluster, "web2") == keys);
 
     scenario.change();

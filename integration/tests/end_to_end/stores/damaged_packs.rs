@@ -64,7 +64,7 @@ fn next_backup_uploads_corrupt_data_again() {
 }
 
 /// The root objects of the store, oldest first within each vault.
-fn roots(cluster: &Cluster) -> Vec<PathBuf> {
+fn root_objects(cluster: &Cluster) -> Vec<PathBuf> {
     let vaults = fs::read_dir(cluster.store_dir().join("roots")).unwrap();
     let roots = vaults.flat_map(|vault| fs::read_dir(vault.unwrap().path()).unwrap());
     let mut roots: Vec<_> = roots.map(|root| root.unwrap().path()).collect();
@@ -92,7 +92,7 @@ fn a_damaged_root_puts_its_source_at_risk_and_pauses_retention() {
     postgres.wait_drained();
     postgres.archive_all();
     postgres.wait_drained();
-    let page = roots(&postgres.cluster).pop().unwrap();
+    let page = root_objects(&postgres.cluster).pop().unwrap();
     postgres.archive_all();
     postgres.wait_drained();
     let _ = status(&postgres.cluster, 0);
@@ -120,7 +120,7 @@ fn a_damaged_root_puts_its_source_at_risk_and_pauses_retention() {
     let _ = cluster.backup(SOURCE).ok();
     let _ = cluster.backup(SOURCE).ok();
     let id = cluster.snapshots(SOURCE).into_iter().max().unwrap();
-    let root = roots(cluster)
+    let root = root_objects(cluster)
         .into_iter()
         .find(|root| root.ends_with(&id))
         .unwrap();

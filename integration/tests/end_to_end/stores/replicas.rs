@@ -79,7 +79,7 @@ fn replicated_scenario(name: &str) -> (Scenario, PathBuf, String) {
     (scenario, copy, id)
 }
 
-fn row(cluster: &Cluster, store: &str) -> Value {
+fn store_row(cluster: &Cluster, store: &str) -> Value {
     cluster
         .ctl(["get", "stores", store, "-o", "json"])
         .ok()
@@ -90,9 +90,9 @@ fn row(cluster: &Cluster, store: &str) -> Value {
 /// Waits until `store` is in `state`, and returns its row of `get stores`.
 fn wait_for_state(cluster: &Cluster, store: &str, state: &str) -> Value {
     let found = wait::poll(wait::TIMEOUT, || {
-        Some(row(cluster, store)).filter(|row| row["state"] == state)
+        Some(store_row(cluster, store)).filter(|row| row["state"] == state)
     });
-    found.unwrap_or_else(|| panic!("not {state}: {}", row(cluster, store)))
+    found.unwrap_or_else(|| panic!("not {state}: {}", store_row(cluster, store)))
 }
 
 fn status(cluster: &Cluster) -> String {

@@ -26,7 +26,7 @@ use std::{
 
 const MIB: usize = 1 << 20;
 /// The amount written to Redis, and again to the log, during the outage. It is twice the size of a writer's buffer.
-const VOLUME: usize = 24 * MIB;
+const OUTAGE_BYTES: usize = 24 * MIB;
 /// The default size and age at which a journal page is stored.
 const PAGE_BYTES: usize = 8 * MIB;
 const PAGE_SECONDS: usize = 120;
@@ -115,13 +115,13 @@ fn streams_survive_an_outage_in_bounded_memory_with_few_objects() {
     // Without a controller, each writer fills its buffer and then waits.
     fixture.cluster.kill_controller();
     let written = lines.len();
-    while lines.len() < written + VOLUME {
+    while lines.len() < written + OUTAGE_BYTES {
         (0..8).for_each(|_| write!(lines, "{:016x}", rng.bits()).unwrap());
         lines.push('\n');
     }
     log.write_all(&lines.as_bytes()[written..]).unwrap();
     let (mut connection, mut value) = (redis.connect(), vec![0; MIB / 16]);
-    for _ in 0..VOLUME / value.len() {
+    for _ in 0..OUTAGE_BYTES / value.len() {
         rng.fill(&mut value);
         ::redis::cmd("SET")
             .arg("large")
@@ -158,7 +158,7 @@ fn streams_survive_an_outage_in_bounded_memory_with_few_objects() {
     // Each of the three streams may store a page per interval. Redis and the log also store a page whenever one is
     // full, and PostgreSQL one per segment.
     let pages_by_time = 3 * (1 + usize::try_from(began.elapsed().as_secs()).unwrap() / PAGE_SECONDS);
-    let pages_by_volume = segments + 2 * (VOLUME / PAGE_BYTES + 1);
+    let pages_by_volume = segments + 2 * (OUTAGE_BYTES / PAGE_BYTES + 1);
     println!(
         "agent peak {} MiB, limit {} MiB; {objects_for_small_writes} objects for small writes, {stored} in all with {segments} segments",
         memory >> 20,

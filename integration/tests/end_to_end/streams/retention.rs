@@ -20,7 +20,7 @@ struct Fixture {
     cluster: Cluster,
     source: &'static str,
     /// Number of seconds by which the programs' clock is ahead.
-    ahead: u64,
+    clock_offset: u64,
 }
 
 impl Fixture {
@@ -36,14 +36,14 @@ impl Fixture {
         Self {
             cluster,
             source,
-            ahead: 0,
+            clock_offset: 0,
         }
     }
 
     fn advance(&mut self, seconds: u64) {
-        self.ahead += seconds;
+        self.clock_offset += seconds;
         let temporary = self.cluster.dir().join("clock.new");
-        fs::write(&temporary, self.ahead.to_string()).unwrap();
+        fs::write(&temporary, self.clock_offset.to_string()).unwrap();
         rustix::fs::rename(&temporary, self.cluster.dir().join("clock")).unwrap();
     }
 
@@ -56,7 +56,7 @@ impl Fixture {
     }
 
     /// Waits until the source's protection state is `state`, and returns the reason.
-    fn wait_for(&self, state: &str) -> Value {
+    fn wait_for_protection(&self, state: &str) -> Value {
         wait::until(&format!("the source to be {state}"), || {
             let protection = self.json("status")["protection"][0].clone();
             (protection["state"] == state).then(|| protection["reason"].clone())
@@ -89,7 +89,7 @@ impl Fixture {
 }
 
 /// The paths of a store's root objects, relative to the store.
-fn roots(store: &Path) -> Vec<PathBuf> {
+fn root_objects(store: &Path) -> Vec<PathBuf> {
     let dir = store.join("roots");
     let vaults = if dir.exists() { entries(&dir) } else { Vec::new() };
     let roots = vaults.iter().flat_map(|vault| entries(vault));
@@ -116,11 +116,11 @@ fn logs_are_copied_expire_by_time_and_outlast_their_deletion_by_a_week() {
          kind: Source\nname: web1/logs\nlogs: {{files: [{log:?}]}}\npolicy: short\n"
     ));
     fixture.change_and_wait_for_page(|| writeln!(file, "first").unwrap());
-    fixture.wait_for("protected");
+    fixture.wait_for_protection("protected");
     assert_reports(fixture.cluster.backup("web1/logs"), 2, "needs no backup");
     assert_reports(ctl(&fixture.cluster, "status"), 0, "web1/logs: streaming");
     assert_reports(ctl(&fixture.cluster, "cluster upgrade"), 0, "already at level 3");
-    let first = wait::until("a copy of a page", || roots(&copy).pop());
+    let first = wait::until("a copy of a page", || root_objects(&copy).pop());
     let page = Console::start(&fixture.cluster)
         .get("/source?source=web1/logs")
         .expect(200);
@@ -149,11 +149,11 @@ fn logs_are_copied_expire_by_time_and_outlast_their_deletion_by_a_week() {
     assert!(read.contains("second") && read.contains("third"), "{read}");
     assert!(fixture.json("get jobs")["items"].as_array().unwrap().is_empty());
 
-    fixture.wait_for("protected");
+    fixture.wait_for_protection("protected");
     fixture.cluster.kill_agent("web1");
     assert!(
         fixture
-            .wait_for("at-risk")
+            .wait_for_protection("at-risk")
             .as_str()
             .unwrap()
             .contains("not being recorded")
@@ -165,7 +165,7 @@ fn logs_are_copied_expire_by_time_and_outlast_their_deletion_by_a_week() {
         0,
         "apply the source again",
     );
-    fixture.wait_for("retired");
+    fixture.wait_for_protection("retired");
     assert!(
         ctl(&fixture.cluster, "logs web1/logs")
             .ok()
@@ -176,7 +176,7 @@ fn logs_are_copied_expire_by_time_and_outlast_their_deletion_by_a_week() {
     fixture.collect_until("the source to be deleted", |fixture| {
         fixture.json("status")["sources"] == 0
     });
-    assert_eq!(roots(&store), Vec::<PathBuf>::new());
+    assert_eq!(root_objects(&store), Vec::<PathBuf>::new());
 }
 
 #[test]
@@ -197,7 +197,7 @@ fn redis_stream_expires_up_to_the_base_of_its_recovery_window() {
             .clone()
     };
     // The policy has no schedule, so the agent requests the base snapshot itself and the state is `manual`.
-    fixture.wait_for("manual");
+    fixture.wait_for_protection("manual");
     fixture.change_and_wait_for_page(|| server.run("INCR counter"));
     let first = snapshots(&fixture).pop().unwrap();
     assert_eq!(
@@ -249,7 +249,7 @@ fn streamed_wal_is_recoverable_before_its_segment_is_finished() {
     let Fixture {
         cluster,
         source,
-        ahead,
+        clock_offset: ahead,
     } = Fixture::start("db1/main");
     let Archiving {
         cluster,
@@ -259,7 +259,7 @@ fn streamed_wal_is_recoverable_before_its_segment_is_finished() {
     let fixture = Fixture {
         cluster,
         source,
-        ahead,
+        clock_offset: ahead,
     };
     let _ = fixture.cluster.backup(source).ok();
     let _ = server.query("CREATE TABLE orders AS SELECT 1 AS id");

@@ -2,7 +2,7 @@
 
 pub(crate) mod client;
 
-use client::{Client, DOCUMENT, SOURCE, stored, tail_files};
+use client::{Client, DOCUMENT, SOURCE, stored_frames, tail_files};
 use holdfast_integration::{
     harness::{Archiving, Cluster, Options, entries},
     powercut::{Model, PowerCut, Survival},
@@ -151,7 +151,7 @@ fn a_damaged_tail_is_reported_and_a_deleted_source_leaves_none() {
     );
 
     client.append(address, 0..5);
-    assert_eq!(stored(&store).len(), 5);
+    assert_eq!(stored_frames(&store).len(), 5);
     let _ = cluster.ctl(["delete", "source", SOURCE]).ok();
     wait::until("the tail to be deleted", || {
         tail_files(&store).is_empty().then_some(())

@@ -25,13 +25,13 @@ use std::{
 };
 
 /// The extended attribute that holds an ACL. Its format version and entry tags follow; see `linux/posix_acl.h`.
-const ACL: &str = "system.posix_acl_access";
-const VERSION: u32 = 2;
-const OWNER: u16 = 1;
-const USER: u16 = 2;
-const GROUP_OWNER: u16 = 4;
-const MASK: u16 = 16;
-const OTHERS: u16 = 32;
+const ACL_XATTR: &str = "system.posix_acl_access";
+const ACL_VERSION: u32 = 2;
+const TAG_OWNER: u16 = 1;
+const TAG_USER: u16 = 2;
+const TAG_GROUP_OWNER: u16 = 4;
+const TAG_MASK: u16 = 16;
+const TAG_OTHERS: u16 = 32;
 const NO_ID: u32 = u32::MAX;
 /// Maximum size of an ACL that is read: 511 entries.
 const ACL_MAX: usize = 4096;
@@ -121,21 +121,26 @@ fn path_of(file: &OwnedFd) -> String {
 /// Adds `rights` for the user `uid` to the file's ACL.
 fn allow(file: &OwnedFd, uid: u32, rights: u16) -> io::Result<()> {
     let (path, mut old_acl) = (path_of(file), [0; ACL_MAX]);
-    let len = match fs::getxattr(&path, ACL, &mut old_acl[..]) {
+    let len = match fs::getxattr(&path, ACL_XATTR, &mut old_acl[..]) {
         Err(Errno::NODATA) => 0,
         len => len?,
     };
     let new_acl = with_user(&old_acl[..len], fs::fstat(file)?.st_mode, uid, rights);
-    Ok(fs::setxattr(&path, ACL, &new_acl, XattrFlags::empty())?)
+    Ok(fs::setxattr(&path, ACL_XATTR, &new_acl, XattrFlags::empty())?)
 }
 
 /// Returns the ACL that results from granting `rights` to a user, given the file's current ACL and mode.
 fn with_user(old_acl: &[u8], mode: u32, uid: u32, rights: u16) -> Vec<u8> {
     let mode_bits = |shift: u32| u16::try_from((mode >> shift) & 7).unwrap_or_default();
     // Maps (tag, ID) to permissions. The defaults come from the mode; each number is the shift of a class's bits in it.
-    let mut entries: BTreeMap<(u16, u32), u16> = [(OWNER, 6), (GROUP_OWNER, 3), (MASK, 3), (OTHERS, 0)]
-        .map(|(tag, shift)| ((tag, NO_ID), mode_bits(shift)))
-        .into();
+    let mut entries: BTreeMap<(u16, u32), u16> = [
+        (TAG_OWNER, 6),
+        (TAG_GROUP_OWNER, 3),
+        (TAG_MASK, 3),
+        (TAG_OTHERS, 0),
+    ]
+    .map(|(tag, shift)| ((tag, NO_ID), mode_bits(shift)))
+    .into();
     // After the 4-byte version, each entry has a 2-byte tag, 2 bytes of permissions and a 4-byte ID, all little-endian.
     for entry in old_acl.get(4..).unwrap_or_default().chunks(8) {
         if let &[tag, _, granted, _, a, b, c, d] = entry {
@@ -143,10 +148,10 @@ fn with_user(old_acl: &[u8], mode: u32, uid: u32, rights: u16) -> Vec<u8> {
         }
     }
     // The mask limits the rights of named users, so it needs the new rights too.
-    for key in [(USER, uid), (MASK, NO_ID)] {
+    for key in [(TAG_USER, uid), (TAG_MASK, NO_ID)] {
         *entries.entry(key).or_default() |= rights;
     }
-    let mut new_acl = VERSION.to_le_bytes().to_vec();
+    let mut new_acl = ACL_VERSION.to_le_bytes().to_vec();
     for ((tag, id), granted) in entries {
         new_acl.extend(
             tag.to_le_bytes()

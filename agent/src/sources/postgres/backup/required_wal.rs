@@ -11,7 +11,7 @@ use std::{collections::BTreeSet, io::ErrorKind, os::fd::OwnedFd, path::Path};
 #[derive(Debug, Clone, Copy)]
 pub(super) struct RequiredWal {
     pub cluster: Cluster,
-    pub size: SegmentSize,
+    pub segment_size: SegmentSize,
     pub timeline: TimelineId,
     pub from: Lsn,
     /// The position after the last byte.
@@ -27,7 +27,10 @@ impl RequiredWal {
     /// If a segment is missing or unreadable, or its content does not match its name.
     pub fn find(&self, wal_dir: &OwnedFd, display_path: &Path) -> Result<BTreeSet<Vec<u8>>> {
         let mut names = BTreeSet::new();
-        for segment in self.size.segments_between(self.timeline, self.from, self.to) {
+        for segment in self
+            .segment_size
+            .segments_between(self.timeline, self.from, self.to)
+        {
             let name = segment.to_string();
             self.check(wal_dir, segment, &display_path.join(&name))?;
             names.insert(name.into_bytes());

@@ -452,8 +452,8 @@ mod tests {
     #[test]
     fn each_problem_yields_exactly_one_finding() {
         assert!(finding_subjects(&healthy_facts()).is_empty());
-        type Spoil = fn(&mut Facts);
-        let cases: [(&str, Spoil); 20] = [
+        type BreakSetting = fn(&mut Facts);
+        let cases: [(&str, BreakSetting); 20] = [
             ("socket", |f| f.socket = None),
             ("user", |f| f.server_user = Some("pg".into())),
             ("archive_mode", |f| f.archive_mode = "off".into()),

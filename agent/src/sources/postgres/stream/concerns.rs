@@ -9,7 +9,7 @@ use holdfast_postgres::RESTORED_SETTING;
 /// A slot that keeps up retains less than this many segments.
 const NORMAL_SEGMENTS: u64 = 2;
 /// A warning appears when the retained WAL exceeds this fraction of the free space (a quarter).
-const FREE_SHARE: u64 = 4;
+const FREE_SPACE_DIVISOR: u64 = 4;
 /// The agent drops the slot when it retains more than this many times the free space.
 const RELEASE_FACTOR: u64 = 9;
 /// A slot that retains fewer bytes than this is never dropped: with the default `max_wal_size`, dropping it would free
@@ -129,7 +129,7 @@ fn check_retention(view: &ServerView, slot: &str, found: &mut Concerns) {
         return;
     }
     let (what, size) = (format!("slot {slot}"), format_size(retained));
-    if let Some(free) = view.free.filter(|free| retained > free / FREE_SHARE) {
+    if let Some(free) = view.free.filter(|free| retained > free / FREE_SPACE_DIVISOR) {
         let list = if retained > free {
             &mut found.problems
         } else {
@@ -192,12 +192,12 @@ fn check_synchronous(view: &ServerView, slot: &str, found: &mut Concerns) {
             alter_system("synchronous_commit", "on"),
         ));
     }
-    if view.unsynchronised > 0 {
+    if view.async_commit_overrides > 0 {
         found.problems.push(finding(
             "synchronous_commit",
             format!(
                 "it is off or local in {}; those commits do not wait for the agent and can be lost",
-                count_of(view.unsynchronised, "role or database setting")
+                count_of(view.async_commit_overrides, "role or database setting")
             ),
             "list them with \\drds in psql, then use ALTER ROLE or ALTER DATABASE with RESET synchronous_commit",
         ));
@@ -236,7 +236,7 @@ mod tests {
             free: Some(100 * GIB),
             standby_names: StandbyNames::parse("agent"),
             synchronous_commit: "on".into(),
-            unsynchronised: 0,
+            async_commit_overrides: 0,
             sync_state: Some("sync".into()),
             has_idle_archiver: false,
             is_restored: false,
@@ -271,7 +271,7 @@ mod tests {
             ),
             (|view| view.sync_state = Some("potential".into()), 0, 1),
             (|view| view.synchronous_commit = "local".into(), 0, 1),
-            (|view| view.unsynchronised = 2, 0, 1),
+            (|view| view.async_commit_overrides = 2, 0, 1),
         ];
         for (change, warnings, problems) in cases {
             let mut view = healthy();

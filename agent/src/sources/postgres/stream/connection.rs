@@ -35,12 +35,12 @@ impl<T: AsyncRead + AsyncWrite + Unpin + Send + Sync> Socket for T {}
 type Row = Vec<Option<Vec<u8>>>;
 
 /// A connection to a WAL sender.
-pub(super) struct Replication {
+pub(super) struct ReplicationConnection {
     socket: Box<dyn Socket>,
     input: BytesMut,
 }
 
-impl Replication {
+impl ReplicationConnection {
     /// Connects and logs in. `name` is the `application_name`, which `synchronous_standby_names` matches.
     pub async fn connect(settings: &Config, name: &str) -> Result<Self> {
         with_timeout(async {
@@ -148,15 +148,18 @@ impl Replication {
     /// Runs `READ_REPLICATION_SLOT`, which needs PostgreSQL 15. Returns whether the slot exists, and its `restart_lsn`.
     pub async fn read_slot(&mut self, slot: &str) -> Result<(bool, Option<Lsn>)> {
         let row = self.command(&format!("READ_REPLICATION_SLOT {slot}")).await?;
-        let start = text(&row, 1).map(|start| start.parse()).transpose()?;
-        Ok((text(&row, 0).is_some(), start))
+        let start = text_column(&row, 1).map(|start| start.parse()).transpose()?;
+        Ok((text_column(&row, 0).is_some(), start))
     }
 
     /// The value of a setting; empty if the server does not know it.
     pub async fn show(&mut self, name: &str) -> Result<String> {
         let command = format!("SHOW {name}");
         let row = self.try_command(&command, Some(&SqlState::UNDEFINED_OBJECT));
-        Ok(row.await?.and_then(|row| text(&row, 0)).unwrap_or_default())
+        Ok(row
+            .await?
+            .and_then(|row| text_column(&row, 0))
+            .unwrap_or_default())
     }
 
     /// Requests the WAL of `leg`, a range on one timeline. The server's answer, including a refusal, arrives through
@@ -249,7 +252,7 @@ impl Replication {
     }
 }
 
-fn text(row: &Row, index: usize) -> Option<String> {
+fn text_column(row: &Row, index: usize) -> Option<String> {
     Some(String::from_utf8_lossy(row.get(index)?.as_ref()?).into_owned())
 }
 

@@ -5,7 +5,7 @@
 //! a segment when it is received, only the file is stored.
 
 use super::{
-    connection::{Replication, failure, server_error, unavailable},
+    connection::{ReplicationConnection, failure, server_error, unavailable},
     segment_file::SegmentFile,
 };
 use crate::{
@@ -61,7 +61,7 @@ pub(super) struct Progress {
 pub(super) enum EndReason {
     /// Streaming resumes at this segment boundary. Either the timeline ended here, or archiving took too long to stay
     /// connected.
-    At(Lsn),
+    ResumeAt(Lsn),
     /// The server no longer has the segment that starts here.
     Removed(Lsn),
     /// The slot is in use, usually by the previous connection.
@@ -75,7 +75,7 @@ pub(super) struct Receiver<'a> {
     /// The position up to which the controllers have acknowledged the stream.
     pub durable: watch::Receiver<Option<StreamPosition>>,
     pub progress: &'a mut Progress,
-    pub connection: Replication,
+    pub connection: ReplicationConnection,
     /// The timeline and the range of WAL that was requested.
     pub leg: Leg,
     pub file: SegmentFile,
@@ -160,7 +160,7 @@ impl Receiver<'_> {
                     )));
                 }
                 self.progress.server_end = self.progress.server_end.max(server_end);
-                self.store(bytes, sent_at).await
+                self.store_wal(bytes, sent_at).await
             }
             ServerMessage::Keepalive {
                 sent_end,
@@ -170,8 +170,8 @@ impl Receiver<'_> {
                 // The server is idle and all its WAL has been received, so the stream is complete up to the keepalive's
                 // time.
                 if sent_end == self.file.end() && self.is_current() && self.progress.overlap.is_none() {
-                    self.align(sent_end).await?;
-                    let time = self.complete_time(sent_at);
+                    self.align_writer(sent_end).await?;
+                    let time = self.update_complete_time(sent_at);
                     self.writer.heartbeat_at(time);
                 }
                 if wants_reply && self.last_reply.elapsed() >= REPLY_INTERVAL {
@@ -197,30 +197,30 @@ impl Receiver<'_> {
 
     /// Adds received WAL to the segment file, in pieces that end at the segment's end and at the overlap's end. A piece
     /// is also appended to the stream if it is new and the server is still writing its segment.
-    async fn store(&mut self, mut bytes: &[u8], sent_at: UnixMillis) -> Result<Option<EndReason>> {
+    async fn store_wal(&mut self, mut bytes: &[u8], sent_at: UnixMillis) -> Result<Option<EndReason>> {
         while !bytes.is_empty() {
             let start = self.file.end();
             let overlap_len = self
                 .progress
                 .overlap
                 .map(|overlap| overlap.end.0.saturating_sub(start.0));
-            let len_max = self.file.missing().min(overlap_len.unwrap_or(u64::MAX));
+            let len_max = self.file.missing_len().min(overlap_len.unwrap_or(u64::MAX));
             let (piece, rest) = bytes.split_at(bytes.len().min(APPEND_MAX).min(len_max as usize));
             bytes = rest;
             self.file.push(piece);
             if let Some(overlap) = self.progress.overlap {
                 self.check_overlap(overlap).await?;
-            } else if self.file.segment().holds(self.progress.server_end) && self.file.missing() > 0 {
-                self.align(start).await?;
-                let (time, cursor) = (self.complete_time(sent_at), self.file.digest());
+            } else if self.file.segment().holds(self.progress.server_end) && self.file.missing_len() > 0 {
+                self.align_writer(start).await?;
+                let (time, cursor) = (self.update_complete_time(sent_at), self.file.digest());
                 let append = self.writer.append_at(time, piece, Some(&cursor));
                 tokio::time::timeout(STALL_TIMEOUT, append)
                     .await
                     .map_err(|_| stalled())??;
             }
-            self.file.write().await?;
-            if self.file.missing() == 0
-                && let Some(reason) = self.archive().await?
+            self.file.flush_if_due().await?;
+            if self.file.missing_len() == 0
+                && let Some(reason) = self.archive_segment().await?
             {
                 return Ok(Some(reason));
             }
@@ -246,10 +246,10 @@ impl Receiver<'_> {
     }
 
     /// Archives the finished segment, and confirms it.
-    async fn archive(&mut self) -> Result<Option<EndReason>> {
+    async fn archive_segment(&mut self) -> Result<Option<EndReason>> {
         let (writer, path, end) = (self.writer, self.file.path().to_owned(), self.file.end());
         let name = WalFile::Segment(self.file.segment());
-        self.file.copy_time(self.wal_dir).await?;
+        self.file.copy_mtime(self.wal_dir).await?;
         let mut archived = pin!(writer.archive(name, &path));
         let is_connected = tokio::select! {
             result = &mut archived => {
@@ -268,7 +268,7 @@ impl Receiver<'_> {
             self.reply(false).await?;
         }
         if !is_connected || self.leg.to == Some(end) {
-            return Ok(Some(EndReason::At(end)));
+            return Ok(Some(EndReason::ResumeAt(end)));
         }
         self.file.advance()?;
         Ok(None)
@@ -290,8 +290,8 @@ impl Receiver<'_> {
     }
 
     /// Moves the writer to `at`, after a timeline switch or after segments that were stored only as files.
-    async fn align(&mut self, at: Lsn) -> Result<()> {
-        let position = self.position(at);
+    async fn align_writer(&mut self, at: Lsn) -> Result<()> {
+        let position = self.stream_position(at);
         if self.writer.position() == Some(position) {
             return Ok(());
         }
@@ -312,7 +312,7 @@ impl Receiver<'_> {
         // Accept the acknowledged position only under two conditions. This connection must have received the WAL up to
         // it, so that the journal's old end is not confirmed before the server has sent the same bytes again. It must
         // also lie inside the current segment, because a segment's end is confirmed only once the segment is archived.
-        let received = self.position(self.leg.from)..=self.position(self.file.end());
+        let received = self.stream_position(self.leg.from)..=self.stream_position(self.file.end());
         let segment = self.file.segment();
         match durable.filter(|durable| received.contains(durable) && segment.holds(Lsn(durable.offset))) {
             Some(durable) if durable.offset > self.progress.confirmed.0 => {
@@ -339,7 +339,7 @@ impl Receiver<'_> {
 
     /// Returns the time up to which every commit has been received, by the controllers' clock. It advances to the
     /// message's send time only if all of the server's WAL has been received.
-    fn complete_time(&mut self, sent_at: UnixMillis) -> UnixMillis {
+    fn update_complete_time(&mut self, sent_at: UnixMillis) -> UnixMillis {
         // The message may have waited in the socket. Its age can be measured because the server shares this host's
         // clock.
         let age = SystemClock.wall().saturating_sub(sent_at);
@@ -350,7 +350,7 @@ impl Receiver<'_> {
         self.progress.complete_at.unwrap_or(sent)
     }
 
-    fn position(&self, at: Lsn) -> StreamPosition {
+    fn stream_position(&self, at: Lsn) -> StreamPosition {
         StreamPosition {
             stream: StreamId(u64::from(self.leg.timeline.get())),
             offset: at.0,

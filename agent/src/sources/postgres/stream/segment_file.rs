@@ -57,7 +57,7 @@ impl SegmentFile {
     }
 
     /// The number of bytes still needed to complete the segment.
-    pub fn missing(&self) -> u64 {
+    pub fn missing_len(&self) -> u64 {
         u64::from(self.segment.size().bytes()) - self.written - self.buffer.len() as u64
     }
 
@@ -73,8 +73,8 @@ impl SegmentFile {
     }
 
     /// Writes the buffer if it is full or the segment is complete.
-    pub async fn write(&mut self) -> Result<()> {
-        if self.buffer.len() < BUFFER_LEN && self.missing() > 0 {
+    pub async fn flush_if_due(&mut self) -> Result<()> {
+        if self.buffer.len() < BUFFER_LEN && self.missing_len() > 0 {
             return Ok(());
         }
         let (file, buffer, offset) = (
@@ -91,7 +91,7 @@ impl SegmentFile {
 
     /// Copies the modification time from the server's copy of the segment in `wal_dir`. That time is reported as the
     /// latest recoverable time. The time of receipt would be too late while the agent is catching up.
-    pub async fn copy_time(&self, wal_dir: &Path) -> Result<()> {
+    pub async fn copy_mtime(&self, wal_dir: &Path) -> Result<()> {
         let (file, original) = (Arc::clone(&self.file), wal_dir.join(self.segment.to_string()));
         let path = self.path.clone();
         blocking(

@@ -3,7 +3,7 @@
 //! Commits that wait for the agent can occupy every SQL connection, and they keep their locks. Every operation that
 //! streaming depends on therefore also works over a replication connection, which has its own connection limit.
 
-use super::connection::{Replication, unavailable};
+use super::connection::{ReplicationConnection, unavailable};
 use crate::{
     blocking::blocking,
     error::{AgentError, Result},
@@ -31,7 +31,7 @@ const SHORT_TIMEOUT: Duration = Duration::from_secs(1);
 const READ_SLOT_SINCE: u32 = 150_000;
 /// A slot's state file starts with this magic number, and has `restart_lsn` at the offset below.
 const STATE_MAGIC: u32 = 0x0105_1CA1;
-const STATE_RESTART_LSN: usize = 96;
+const STATE_RESTART_LSN_OFFSET: usize = 96;
 /// The `application_name` of auxiliary connections. It does not match the agent's entry in `synchronous_standby_names`.
 pub(super) const AUXILIARY_NAME: &str = "holdfast";
 const ACTION: &str = "query the PostgreSQL server's replication state";
@@ -76,7 +76,7 @@ pub(super) struct ServerView {
     pub standby_names: StandbyNames,
     pub synchronous_commit: String,
     /// The number of roles and databases whose `synchronous_commit` does not wait for standbys.
-    pub unsynchronised: u64,
+    pub async_commit_overrides: u64,
     /// The `sync_state` of the slot's connection. It is visible only with `pg_read_all_stats`.
     pub sync_state: Option<String>,
     /// Whether `archive_mode` is on, but there is neither a command nor a library.
@@ -97,7 +97,7 @@ impl ServerView {
             Ok(row) => return Self::from_row(&row).await,
             Err(error) => error,
         };
-        let mut connection = match Replication::connect(settings, AUXILIARY_NAME).await {
+        let mut connection = match ReplicationConnection::connect(settings, AUXILIARY_NAME).await {
             Ok(connection) => connection,
             // SQL was only slow, so try it again with the full timeout.
             Err(_) if sql_error.kind() == ErrorKind::Timeout => return Self::of(settings, slot).await,
@@ -111,7 +111,7 @@ impl ServerView {
         view
     }
 
-    async fn from_replication(connection: &mut Replication, slot: &str) -> Result<Self> {
+    async fn from_replication(connection: &mut ReplicationConnection, slot: &str) -> Result<Self> {
         let data_directory = PathBuf::from(connection.show("data_directory").await?);
         let version = connection.show("server_version_num").await?;
         let slot = if version
@@ -139,7 +139,7 @@ impl ServerView {
             free: free_space(&data_directory).await,
             standby_names: StandbyNames::parse(&connection.show("synchronous_standby_names").await?),
             synchronous_commit: connection.show("synchronous_commit").await?,
-            unsynchronised: 0,
+            async_commit_overrides: 0,
             sync_state: None,
             has_idle_archiver: false,
             is_restored: connection.show(RESTORED_SETTING).await? == "on",
@@ -190,7 +190,7 @@ impl ServerView {
             free,
             standby_names: StandbyNames::parse(column(row, 7)?),
             synchronous_commit: column(row, 8)?,
-            unsynchronised: count(9)?.unwrap_or(0),
+            async_commit_overrides: count(9)?.unwrap_or(0),
             sync_state: column(row, 10)?,
             has_idle_archiver: column(row, 11)?,
             is_restored: column(row, 12)?,
@@ -208,7 +208,7 @@ async fn free_space(data_directory: &Path) -> Option<u64> {
 /// Reads a slot's state file, for servers that lack `READ_REPLICATION_SLOT`. The file is written only when the slot is
 /// created and at checkpoints. That is recent enough, because the server removes WAL only at checkpoints. Blocks.
 fn read_slot_state(path: &Path) -> Result<Slot> {
-    let mut head = [0; STATE_RESTART_LSN + 8];
+    let mut head = [0; STATE_RESTART_LSN_OFFSET + 8];
     match std::fs::File::open(path).and_then(|mut file| io::Read::read_exact(&mut file, &mut head)) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Slot::Missing),
         read => read.map_err(AgentError::io("read", path))?,
@@ -231,14 +231,15 @@ pub(super) async fn drop_slot(settings: &Config, slot: &str) -> Result<()> {
     let sql = format!(
         "SELECT count(pg_drop_replication_slot(slot_name)) FROM pg_replication_slots WHERE slot_name = '{slot}'"
     );
-    let was_dropped = if let Ok(mut connection) = Replication::connect(settings, AUXILIARY_NAME).await {
-        let dropped = connection.drop_slot(slot).await;
-        connection.close().await;
-        dropped?
-    } else {
-        let row = query_once(settings, "drop the replication slot", &sql, TIMEOUT).await?;
-        column::<i64>(&row, 0)? > 0
-    };
+    let was_dropped =
+        if let Ok(mut connection) = ReplicationConnection::connect(settings, AUXILIARY_NAME).await {
+            let dropped = connection.drop_slot(slot).await;
+            connection.close().await;
+            dropped?
+        } else {
+            let row = query_once(settings, "drop the replication slot", &sql, TIMEOUT).await?;
+            column::<i64>(&row, 0)? > 0
+        };
     if was_dropped {
         tracing::info!(slot, "dropped the replication slot");
     }

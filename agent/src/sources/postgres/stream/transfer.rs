@@ -2,7 +2,7 @@
 //! history, and skips WAL that the server has removed.
 
 use super::{
-    connection::{Replication, failure, unavailable},
+    connection::{ReplicationConnection, failure, unavailable},
     receiver::{EndReason, Overlap, Progress, Receiver, diverged},
     segment_file::SegmentFile,
 };
@@ -46,15 +46,15 @@ pub(super) struct Transfer<'a> {
     pub resume: Option<Resume>,
     pub identity: ServerIdentity,
     pub history: TimelineHistory,
-    pub size: SegmentSize,
+    pub segment_size: SegmentSize,
     pub wal_dir: PathBuf,
 }
 
 impl Transfer<'_> {
     /// Streams until an error occurs.
-    pub async fn run(&self, mut connection: Replication) -> Result<()> {
-        let (mut from, overlap) = self.start()?;
-        self.check_unfinished(&mut connection).await?;
+    pub async fn run(&self, mut connection: ReplicationConnection) -> Result<()> {
+        let (mut from, overlap) = self.start_position()?;
+        self.check_current_segment(&mut connection).await?;
         let mut progress = Progress {
             overlap,
             confirmed: Lsn::ZERO,
@@ -64,7 +64,7 @@ impl Transfer<'_> {
         };
         let (mut timeline, mut busy_attempts) = (TimelineId::FIRST, 0);
         loop {
-            let leg = streamed_leg(&self.history, from, self.size);
+            let leg = streamed_leg(&self.history, from, self.segment_size);
             if leg.timeline != timeline {
                 timeline = leg.timeline;
                 self.archive_histories(&mut connection, timeline).await?;
@@ -83,9 +83,9 @@ impl Transfer<'_> {
                 last_reply: Instant::now(),
             };
             match receiver.run().await? {
-                EndReason::At(next) => (from, busy_attempts) = (next, 0),
+                EndReason::ResumeAt(next) => (from, busy_attempts) = (next, 0),
                 EndReason::Removed(at) => {
-                    from = self.skip(self.segment_at(at)).await?;
+                    from = self.skip_removed(self.segment_at(at)).await?;
                     progress.overlap = None;
                 }
                 EndReason::SlotBusy if busy_attempts < BUSY_TRIES => {
@@ -113,7 +113,7 @@ impl Transfer<'_> {
             (journal_timeline, end),
             &self.history,
             self.identity.position,
-            self.size,
+            self.segment_size,
         );
         if !matches!(start, StreamStart::Forks(_)) {
             return None;
@@ -130,7 +130,7 @@ impl Transfer<'_> {
     }
 
     /// Returns the start of the first segment to request, and the part of that segment that the journal already has.
-    fn start(&self) -> Result<(Lsn, Option<Overlap>)> {
+    fn start_position(&self) -> Result<(Lsn, Option<Overlap>)> {
         let (source, server) = (&self.context.source, self.identity);
         let Some(resume) = &self.resume else {
             return Ok((self.segment_at(self.slot_start).start(), None));
@@ -141,8 +141,8 @@ impl Transfer<'_> {
         let timeline =
             timeline.ok_or_else(|| failure(ErrorKind::Corrupt, "the journal's stream is not a timeline"))?;
         let end = Lsn(resume.position.offset);
-        let is_boundary = self.size.offset_at(end) == 0;
-        match StreamStart::find((timeline, end), &self.history, server.position, self.size) {
+        let is_boundary = self.segment_size.offset_at(end) == 0;
+        match StreamStart::find((timeline, end), &self.history, server.position, self.segment_size) {
             // The journal ends at a segment boundary, and the slot stands at the same position. That shows that this
             // server sent the last segment, so it is not requested again; the server may have removed it since.
             StreamStart::Continues(_) if is_boundary && self.slot_start == end => Ok((end, None)),
@@ -167,7 +167,7 @@ impl Transfer<'_> {
 
     /// Refuses a server that is still writing a segment which the journal already has in full. Such a server was rolled
     /// back or cloned.
-    async fn check_unfinished(&self, connection: &mut Replication) -> Result<()> {
+    async fn check_current_segment(&self, connection: &mut ReplicationConnection) -> Result<()> {
         let current = self.segment_at(self.identity.position);
         let is_archived = !find_archived(self.context, &[WalFile::Segment(current)])
             .await?
@@ -182,12 +182,12 @@ impl Transfer<'_> {
 
     /// Returns the position at which to continue after the server has removed a segment. Reports a gap if the archive
     /// lacks the segment too.
-    async fn skip(&self, removed: Segment) -> Result<Lsn> {
+    async fn skip_removed(&self, removed: Segment) -> Result<Lsn> {
         let at = removed.start();
         // Continue at the slot's first segment. If the slot is not past the removed segment, continue at the end of its
         // timeline: a restored server may have no segments of earlier timelines, regardless of the slot's position.
         let retained = Some(self.segment_at(self.slot_start).start()).filter(|start| *start > at);
-        let Some(retained) = retained.or(streamed_leg(&self.history, at, self.size).to) else {
+        let Some(retained) = retained.or(streamed_leg(&self.history, at, self.segment_size).to) else {
             return Err(unavailable(format!(
                 "the server has no segment {removed}, although the slot retains it"
             )));
@@ -207,7 +207,7 @@ impl Transfer<'_> {
             &self.context.source,
             WalFile::Segment(removed),
         );
-        let first_unarchived = self.first_missing(at, retained).await?;
+        let first_unarchived = self.first_unarchived_segment(at, retained).await?;
         // The archive has the removed segment, so continue at the first segment that it lacks.
         if first_unarchived > at {
             return Ok(first_unarchived);
@@ -228,8 +228,8 @@ impl Transfer<'_> {
     }
 
     /// The start of the first segment in `from..to` that is not archived, or `to`.
-    async fn first_missing(&self, from: Lsn, to: Lsn) -> Result<Lsn> {
-        let mut segments = self.size.segments_between(TimelineId::FIRST, from, to);
+    async fn first_unarchived_segment(&self, from: Lsn, to: Lsn) -> Result<Lsn> {
+        let mut segments = self.segment_size.segments_between(TimelineId::FIRST, from, to);
         loop {
             let batch = segments.by_ref().take(JOURNAL_NAMES_ASKED);
             let batch: Vec<Segment> = batch.map(|segment| self.segment_at(segment.start())).collect();
@@ -247,7 +247,11 @@ impl Transfer<'_> {
     /// Archives the history files of a timeline and its ancestors, which PostgreSQL recovery needs to follow the
     /// timeline. The timeline's own file is always submitted, so that a different timeline with the same number is
     /// detected.
-    async fn archive_histories(&self, connection: &mut Replication, timeline: TimelineId) -> Result<()> {
+    async fn archive_histories(
+        &self,
+        connection: &mut ReplicationConnection,
+        timeline: TimelineId,
+    ) -> Result<()> {
         let ancestors = self.history.branches().iter().rev().map(|branch| branch.timeline);
         let mut timelines: Vec<TimelineId> = ancestors
             .filter(|ancestor| *ancestor != TimelineId::FIRST && *ancestor < timeline)
@@ -276,8 +280,8 @@ impl Transfer<'_> {
 
     /// Opens a new connection. Fails if the server's cluster or timeline has changed, or its WAL now ends before
     /// `server_end`.
-    async fn reconnect(&self, server_end: Lsn) -> Result<Replication> {
-        let mut connection = Replication::connect(self.settings, self.slot).await?;
+    async fn reconnect(&self, server_end: Lsn) -> Result<ReplicationConnection> {
+        let mut connection = ReplicationConnection::connect(self.settings, self.slot).await?;
         let (current, original) = (connection.identify().await?, self.identity);
         if (current.system_id, current.timeline) != (original.system_id, original.timeline)
             || current.position < server_end
@@ -289,9 +293,9 @@ impl Transfer<'_> {
 
     /// The server's segment that contains `at`.
     fn segment_at(&self, at: Lsn) -> Segment {
-        let start = self.size.segment_at(TimelineId::FIRST, at).start();
-        let timeline = streamed_leg(&self.history, start, self.size).timeline;
-        self.size.segment_at(timeline, at)
+        let start = self.segment_size.segment_at(TimelineId::FIRST, at).start();
+        let timeline = streamed_leg(&self.history, start, self.segment_size).timeline;
+        self.segment_size.segment_at(timeline, at)
     }
 }
 

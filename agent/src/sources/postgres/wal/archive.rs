@@ -131,7 +131,7 @@ impl Archive {
             find_source(&self.state, &self.tls, &self.source).await?;
         }
         let result = async {
-            if self.is_left_to_stream(&files, name).await? {
+            if self.is_unfinished_and_streamed(&files, name).await? {
                 return Ok(());
             }
             self.archive_history(&files, name).await?;
@@ -258,7 +258,7 @@ impl Archive {
     /// until the server pushes it.
     async fn build_batch(&self, files: &Arc<ClusterFiles>, pushed: Candidate) -> Result<Vec<Candidate>> {
         let (cluster_files, name) = (Arc::clone(files), pushed.name);
-        let ready = blocking(move || Ok(cluster_files.ready(name, EXTRA_FILES_MAX))).await?;
+        let ready = blocking(move || Ok(cluster_files.ready_files(name, EXTRA_FILES_MAX))).await?;
         let ready = {
             let mut ahead = self.archived_ahead.lock();
             if ahead.len() >= ARCHIVED_AHEAD_MAX {
@@ -304,7 +304,7 @@ impl Archive {
             if let WalFile::Segment(segment) = batch[0].name
                 && !archived.contains_key(&segment.to_string())
                 && !self
-                    .adds_to_stream(session, files, segment, &batch[0].file)
+                    .must_store_segment(session, files, segment, &batch[0].file)
                     .await?
             {
                 return Ok(());
@@ -424,5 +424,5 @@ async fn open_candidate(files: &Arc<ClusterFiles>, name: WalFile) -> Result<Cand
 /// Opens the files on a blocking thread.
 async fn open_candidates(files: Arc<ClusterFiles>, names: Vec<WalFile>) -> Result<Vec<Result<Candidate>>> {
     debug_assert!(names.len() <= JOURNAL_PAGE_FILES);
-    blocking(move || Ok(names.into_iter().map(|name| files.candidate(name)).collect())).await
+    blocking(move || Ok(names.into_iter().map(|name| files.open_candidate(name)).collect())).await
 }

@@ -77,11 +77,11 @@ impl Archives {
                 changes: watch::Sender::new(0),
             }),
         };
-        for source in this.inner.spools()? {
+        for source in this.inner.spooled_sources()? {
             this.archive(&source)?;
         }
         let monitored = this.clone();
-        tokio::spawn(async move { monitored.watch().await });
+        tokio::spawn(async move { monitored.monitor_backlog().await });
         Ok(this)
     }
 
@@ -152,7 +152,7 @@ impl Archives {
                 aside_files: backlog.spool.aside,
                 alerts: backlog.alerts().into_iter().map(|alert| alert.text).collect(),
                 mark: archive
-                    .mark()
+                    .spool_record_id()
                     .map_or_else(Default::default, |mark| mark.to_vec().into()),
                 ..archive.server_report()
             }
@@ -217,7 +217,7 @@ impl Archives {
     }
 
     /// Monitors the backlog until the agent stops.
-    async fn watch(self) {
+    async fn monitor_backlog(self) {
         let (mut logged, mut last_report) = (AlertLogTimes::new(), None);
         let mut tick = tokio::time::interval(MONITOR_INTERVAL);
         let mut probes = tokio::time::interval(PROBE_INTERVAL);
@@ -275,7 +275,7 @@ fn log_alerts(source: &SourceRef, backlog: &WalBacklog, logged: &mut AlertLogTim
 }
 
 impl Inner {
-    fn dir(&self, source: &SourceRef) -> PathBuf {
+    fn spool_dir(&self, source: &SourceRef) -> PathBuf {
         self.state
             .dir()
             .join(SPOOLS_DIR)
@@ -283,7 +283,7 @@ impl Inner {
     }
 
     /// Lists the sources that have a spool directory.
-    fn spools(&self) -> Result<Vec<SourceRef>> {
+    fn spooled_sources(&self) -> Result<Vec<SourceRef>> {
         let dir = self.state.dir().join(SPOOLS_DIR);
         let entries = match fs::read_dir(&dir) {
             Ok(entries) => entries,
@@ -310,7 +310,7 @@ impl Inner {
         let limit = section
             .and_then(|(_, section)| section.spool)
             .map_or(0, |size| size.0);
-        let dir = self.dir(source);
+        let dir = self.spool_dir(source);
         // A disabled spool is still opened if it exists, so that its files are uploaded.
         let spooling = if limit > 0 || dir.exists() {
             let spool = Spool::open(&dir, Arc::clone(&self.state.keys), limit)?;

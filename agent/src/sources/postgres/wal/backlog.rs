@@ -19,7 +19,7 @@ const READY_ALERT_AGE: Duration = Duration::from_secs(15 * 60);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct WalBacklog {
     pub spool: SpoolUsage,
-    pub dir: String,
+    pub spool_dir: String,
     /// The number of files that the server has marked as ready for archiving.
     pub ready_files: u64,
     /// The size of the ready files, assuming that all are segments.
@@ -33,7 +33,7 @@ pub(super) struct WalBacklog {
     /// Why `agent.toml` does not allow reading the server's WAL.
     pub not_allowed: Option<String>,
     /// A message about a changed setting that needs a restart of the agent.
-    pub pending: Option<String>,
+    pub unapplied_setting: Option<String>,
 }
 
 /// A problem that needs an operator's attention. Its kind is stable, while its text may change.
@@ -63,7 +63,7 @@ impl WalBacklog {
         if let Some(text) = &self.not_allowed {
             alert("not-allowed", text.clone());
         }
-        if let Some(text) = &self.pending {
+        if let Some(text) = &self.unapplied_setting {
             alert("pending", text.clone());
         }
         if aside > 0 {
@@ -72,7 +72,7 @@ impl WalBacklog {
                 format!(
                     "{aside} set aside in {}/aside on the agent's host because of damage or a conflict with \
                      archived files; check the agent's log, and remove the files when they are no longer needed",
-                    self.dir,
+                    self.spool_dir,
                     aside = count_of(aside, "WAL file")
                 ),
             );

@@ -58,7 +58,7 @@ pub(super) struct ReadySummary {
 /// The data directory that a client specified, and its WAL directory.
 pub(super) struct ClusterFiles {
     pub cluster: Cluster,
-    pub size: SegmentSize,
+    pub segment_size: SegmentSize,
     /// The data directory as the client specified it, and the client's UID.
     pub data_dir_and_uid: (PathBuf, u32),
     /// The server process that runs on the directory.
@@ -85,7 +85,7 @@ pub(super) struct Candidate {
 pub(super) struct Stamp {
     inode: u64,
     len: i64,
-    changed: (i64, u64),
+    mtime: (i64, u64),
 }
 
 impl Candidate {
@@ -145,7 +145,7 @@ fn stamp(stat: &rustix::fs::Stat) -> Stamp {
     Stamp {
         inode: stat.st_ino,
         len: stat.st_size,
-        changed: (stat.st_mtime, stat.st_mtime_nsec),
+        mtime: (stat.st_mtime, stat.st_mtime_nsec),
     }
 }
 
@@ -157,16 +157,16 @@ impl ClusterFiles {
     pub fn open(data: &Path, uid: u32, allow: &[PathBuf]) -> Result<Self> {
         let data_dir_and_uid = (data.to_owned(), uid);
         let (data_dir, data) = open_allowed(data, allow)?;
-        let control = control_file(&data_dir, &data)?;
+        let control = read_control_file(&data_dir, &data)?;
         let (wal, wal_path) = open_allowed(&data.join("pg_wal"), allow)?;
         Ok(Self {
             cluster: Cluster {
                 system_id: control.system_id,
                 version: control.version,
             },
-            size: control.wal_segment_size,
+            segment_size: control.wal_segment_size,
             data_dir_and_uid,
-            postmaster: postmaster(&data_dir).unwrap_or_default(),
+            postmaster: read_postmaster(&data_dir).unwrap_or_default(),
             // Until the first checkpoint after a promotion, the control file names the previous timeline. `min_lsn` is
             // not zero during that time.
             written_timeline: (control.state == DbState::InProduction && control.recovery.min_lsn.is_zero())
@@ -186,7 +186,7 @@ impl ClusterFiles {
             .file_name()
             .and_then(|name| name.to_str())
             .unwrap_or_default();
-        let name = WalFile::parse(name, self.size)?;
+        let name = WalFile::parse(name, self.segment_size)?;
         let dir = data.join(path.parent().unwrap_or(Path::new("")));
         let is_in_wal_dir = dir.canonicalize().is_ok_and(|dir| dir == self.wal_path);
         if !is_in_wal_dir {
@@ -203,7 +203,7 @@ impl ClusterFiles {
     ///
     /// # Errors
     /// `Io`; `NotAllowed` for a file of another user; or an error for invalid content.
-    pub fn candidate(&self, name: WalFile) -> Result<Candidate> {
+    pub fn open_candidate(&self, name: WalFile) -> Result<Candidate> {
         let text = name.to_string();
         let display_path = self.wal_path.join(&text);
         let file = open_beneath(&self.wal, Path::new(&text), OFlags::RDONLY | OFlags::NONBLOCK)
@@ -235,7 +235,7 @@ impl ClusterFiles {
             len,
             stamp: stamp(&stat),
         };
-        self.check(&candidate).map_err(|error| match error {
+        self.check_content(&candidate).map_err(|error| match error {
             AgentError::Io { .. } => error,
             error => AgentError::Server {
                 action: "archive WAL",
@@ -246,7 +246,7 @@ impl ClusterFiles {
         Ok(candidate)
     }
 
-    fn check(&self, candidate: &Candidate) -> Result<()> {
+    fn check_content(&self, candidate: &Candidate) -> Result<()> {
         let display_path = || self.wal_path.join(candidate.name.to_string());
         match candidate.name {
             WalFile::Segment(segment) | WalFile::Partial(segment) => {
@@ -258,14 +258,14 @@ impl ClusterFiles {
                 let header = WalHeader::decode(head.get(..read).unwrap_or_default())?;
                 Ok(header.check(segment, candidate.len, &self.cluster)?)
             }
-            WalFile::History(timeline) => self.history(timeline, candidate).map(|_| ()),
+            WalFile::History(timeline) => self.read_history(timeline, candidate).map(|_| ()),
             // A backup history file is only informational, and may be empty after a server crash. It is archived
             // unchecked.
             WalFile::Backup { .. } => Ok(()),
         }
     }
 
-    fn history(&self, timeline: TimelineId, candidate: &Candidate) -> Result<TimelineHistory> {
+    fn read_history(&self, timeline: TimelineId, candidate: &Candidate) -> Result<TimelineHistory> {
         let display_path = self.wal_path.join(candidate.name.to_string());
         let mut bytes = vec![0; usize::try_from(candidate.len).unwrap_or(0)];
         candidate
@@ -286,7 +286,7 @@ impl ClusterFiles {
         for entry in rustix::fs::Dir::read_from(&self.wal).map_err(list_error)? {
             let entry = entry.map_err(list_error)?;
             let name = entry.file_name().to_str().unwrap_or_default();
-            let Ok(WalFile::History(timeline)) = WalFile::parse(name, self.size) else {
+            let Ok(WalFile::History(timeline)) = WalFile::parse(name, self.segment_size) else {
                 continue;
             };
             let history = match self.history_of(timeline) {
@@ -306,11 +306,11 @@ impl ClusterFiles {
 
     /// The server's history of a timeline.
     pub fn history_of(&self, timeline: TimelineId) -> Result<TimelineHistory> {
-        self.history(timeline, &self.candidate(WalFile::History(timeline))?)
+        self.read_history(timeline, &self.open_candidate(WalFile::History(timeline))?)
     }
 
     /// Lists the segments of earlier timelines that the server has replayed to their end, oldest first.
-    pub fn inherited(&self, history: &TimelineHistory) -> Result<Vec<WalFile>> {
+    pub fn inherited_segments(&self, history: &TimelineHistory) -> Result<Vec<WalFile>> {
         let list_error = |error| AgentError::io("list", &self.wal_path)(error);
         let is_inherited = |segment: &Segment| {
             segment.timeline() < history.timeline()
@@ -322,7 +322,7 @@ impl ClusterFiles {
         for entry in rustix::fs::Dir::read_from(&self.wal).map_err(list_error)? {
             let entry = entry.map_err(list_error)?;
             let name = entry.file_name().to_str().unwrap_or_default();
-            found.extend(Segment::parse(name, self.size).ok().filter(is_inherited));
+            found.extend(Segment::parse(name, self.segment_size).ok().filter(is_inherited));
             if found.len() > INHERITED_MAX {
                 found.pop_first();
             }
@@ -345,12 +345,12 @@ impl ClusterFiles {
         let ends_early = |candidate: Candidate| {
             is_unfinished(segment, |page, offset| candidate.file.read_exact_at(page, offset)).unwrap_or(false)
         };
-        self.may_be_unfinished(name) && self.candidate(name).is_ok_and(ends_early)
+        self.may_be_unfinished(name) && self.open_candidate(name).is_ok_and(ends_early)
     }
 
     /// Whether `wal_level` becomes minimal in a segment. Only the first page is scanned unless `scan_all` is set.
     pub fn becomes_minimal(&self, segment: Segment, scan_all: bool) -> Result<bool> {
-        let candidate = self.candidate(WalFile::Segment(segment))?;
+        let candidate = self.open_candidate(WalFile::Segment(segment))?;
         let display_path = self.wal_path.join(segment.to_string());
         let (mut scan, mut page) = (MinimalWalScan::default(), [0; PAGE_LEN]);
         for offset in (0..candidate.len).step_by(PAGE_LEN) {
@@ -388,13 +388,13 @@ impl ClusterFiles {
         });
         ReadySummary {
             files,
-            bytes: files.saturating_mul(u64::from(self.size.bytes())),
+            bytes: files.saturating_mul(u64::from(self.segment_size.bytes())),
             age: age.unwrap_or_default(),
         }
     }
 
     /// Lists up to `limit` ready files other than `except`, in the server's archiving order: history files first.
-    pub fn ready(&self, except: WalFile, limit: usize) -> Vec<WalFile> {
+    pub fn ready_files(&self, except: WalFile, limit: usize) -> Vec<WalFile> {
         let Ok(dir) = open_beneath(
             &self.wal,
             Path::new(STATUS_DIR),
@@ -420,14 +420,14 @@ impl ClusterFiles {
         }
         let names = first
             .into_iter()
-            .filter_map(|(_, name)| WalFile::parse(&name, self.size).ok());
+            .filter_map(|(_, name)| WalFile::parse(&name, self.segment_size).ok());
         // An unfinished segment is handled when the server pushes it.
         let names = names.filter(|name| *name != except && !self.is_unfinished(*name));
         names.take(limit).collect()
     }
 }
 
-fn postmaster(data: &OwnedFd) -> Option<Postmaster> {
+fn read_postmaster(data: &OwnedFd) -> Option<Postmaster> {
     let file = File::from(
         open_beneath(
             data,
@@ -449,7 +449,7 @@ fn postmaster(data: &OwnedFd) -> Option<Postmaster> {
     })
 }
 
-fn control_file(data: &OwnedFd, display_path: &Path) -> Result<ControlFile> {
+fn read_control_file(data: &OwnedFd, display_path: &Path) -> Result<ControlFile> {
     let display_path = display_path.join(CONTROL_PATH);
     let mut tries = CONTROL_READ_ATTEMPTS;
     loop {

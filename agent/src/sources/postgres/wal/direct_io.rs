@@ -20,7 +20,7 @@ pub(super) struct DirectWriter {
     is_direct: bool,
     /// Holds one aligned block. It is longer than a block, because its own address may be unaligned.
     buffer: Vec<u8>,
-    len: usize,
+    buffered_len: usize,
 }
 
 impl DirectWriter {
@@ -34,7 +34,7 @@ impl DirectWriter {
             file,
             is_direct,
             buffer: Vec::new(),
-            len: 0,
+            buffered_len: 0,
         }
     }
 
@@ -44,14 +44,14 @@ impl DirectWriter {
     /// If writing fails.
     pub fn write_all(&mut self, mut bytes: &[u8]) -> io::Result<()> {
         while self.is_direct && !bytes.is_empty() {
-            let len = self.len;
+            let len = self.buffered_len;
             let free = &mut self.aligned_block()[len..];
             let count = free.len().min(bytes.len());
             free[..count].copy_from_slice(&bytes[..count]);
             bytes = &bytes[count..];
-            self.len += count;
-            if self.len == BLOCK_LEN {
-                self.flush()?;
+            self.buffered_len += count;
+            if self.buffered_len == BLOCK_LEN {
+                self.write_block()?;
             }
         }
         self.file.write_all(bytes)
@@ -70,14 +70,14 @@ impl DirectWriter {
     }
 
     /// Writes the full block. Switches to buffered I/O if the write is short, refused or interrupted.
-    fn flush(&mut self) -> io::Result<()> {
+    fn write_block(&mut self) -> io::Result<()> {
         let mut file = self.file.try_clone()?;
         match file.write(self.aligned_block()) {
-            Ok(BLOCK_LEN) => self.len = 0,
+            Ok(BLOCK_LEN) => self.buffered_len = 0,
             // After a short write, the remainder may be unaligned.
             Ok(written) => {
                 self.aligned_block().copy_within(written.., 0);
-                self.len -= written;
+                self.buffered_len -= written;
                 self.switch_to_buffered()?;
             }
             Err(error) if error.kind() == io::ErrorKind::InvalidInput => self.switch_to_buffered()?,
@@ -90,7 +90,7 @@ impl DirectWriter {
     fn switch_to_buffered(&mut self) -> io::Result<()> {
         set_direct(&self.file, false)?;
         self.is_direct = false;
-        let len = std::mem::take(&mut self.len);
+        let len = std::mem::take(&mut self.buffered_len);
         let mut file = self.file.try_clone()?;
         file.write_all(&self.aligned_block()[..len])
     }

@@ -103,7 +103,7 @@ struct Inner {
     connections: tokio::sync::Mutex<Option<Vec<Connection>>>,
     prefetches: Mutex<HashMap<(SourceRef, String), Prefetch>>,
     /// Held while a stream tail is in memory, so that only one is loaded at a time.
-    streaming: tokio::sync::Mutex<()>,
+    stream_tail_lock: tokio::sync::Mutex<()>,
     /// Generates unique names for this process's temporary files.
     file_counter: AtomicU64,
 }
@@ -128,7 +128,7 @@ impl Fetcher {
             dir,
             connections: tokio::sync::Mutex::default(),
             prefetches: Mutex::default(),
-            streaming: tokio::sync::Mutex::default(),
+            stream_tail_lock: tokio::sync::Mutex::default(),
             file_counter: AtomicU64::new(0),
         };
         Ok(Self {
@@ -277,7 +277,7 @@ impl Inner {
         accept_loss: bool,
         tmpfile: Option<ClientTmpFile>,
     ) -> Result<FetchOutcome> {
-        let _guard = self.streaming.lock().await;
+        let _guard = self.stream_tail_lock.lock().await;
         let streams = Streams {
             state: &self.state,
             connections: self.connections().await?,

@@ -35,7 +35,7 @@ use tokio::sync::watch;
 /// The subdirectory for files that cannot be uploaded.
 const ASIDE_DIR: &str = "aside";
 /// The suffix of files that are still being written.
-const UNFINISHED: &str = ".unfinished";
+const UNFINISHED_SUFFIX: &str = ".unfinished";
 /// Maximum number of files in a spool, which bounds memory use and the work at startup. With 16 MiB segments, this is
 /// 128 GiB of WAL.
 const FILES_MAX: usize = 8192;
@@ -88,9 +88,9 @@ pub(super) struct SpoolUsage {
 struct Index {
     files: BTreeMap<String, SpoolEntry>,
     bytes: u64,
-    aside: u64,
+    aside_files: u64,
     aside_bytes: u64,
-    generation: u64,
+    last_generation: u64,
 }
 
 /// A spool directory and its in-memory index. Only one process uses it, because the agent's state is locked.
@@ -117,17 +117,17 @@ impl Spool {
         holdfast_net::durable::create_private_dir(&dir.join(ASIDE_DIR))?;
         let mut index = Index::default();
         for (name, path, len) in list_files(dir)? {
-            if name.ends_with(UNFINISHED) {
+            if name.ends_with(UNFINISHED_SUFFIX) {
                 fs::remove_file(&path).map_err(AgentError::io("remove", &path))?;
             } else if is_wal_name(&name) {
-                index.generation += 1;
-                let entry = load_entry(&path, &keys, len, index.generation);
+                index.last_generation += 1;
+                let entry = load_entry(&path, &keys, len, index.last_generation);
                 index.bytes += len;
                 index.files.insert(name, entry);
             }
         }
         for (_, _, len) in list_files(&dir.join(ASIDE_DIR))? {
-            index.aside += 1;
+            index.aside_files += 1;
             index.aside_bytes += len;
         }
         Ok(Self {
@@ -153,14 +153,14 @@ impl Spool {
             bytes: index.bytes + index.aside_bytes,
             limit: self.limit,
             oldest_ms: oldest.map_or(0, |spooled_at| now_millis().saturating_sub(spooled_at)),
-            aside: index.aside,
+            aside: index.aside_files,
         }
     }
 
     /// Whether the spool has neither waiting nor set-aside files.
     pub fn is_empty(&self) -> bool {
         let index = self.index.lock();
-        index.files.is_empty() && index.aside == 0
+        index.files.is_empty() && index.aside_files == 0
     }
 
     /// Whether no file is waiting for upload.
@@ -292,7 +292,7 @@ impl Spool {
     /// `Corrupt` if it is damaged; `NotFound` if it has been uploaded meanwhile.
     pub fn copy_out(&self, name: &str, number: u64) -> Result<File> {
         let spooled = self.read(name)?;
-        let (mut file, read) = create_unlinked(&self.dir.join(format!("{number}{UNFINISHED}")))?;
+        let (mut file, read) = create_unlinked(&self.dir.join(format!("{number}{UNFINISHED_SUFFIX}")))?;
         spooled.copy_to(&mut file)?;
         Ok(read)
     }
@@ -391,7 +391,7 @@ impl Spool {
             index.files.remove(name);
             index.bytes = index.bytes.saturating_sub(disk_len);
             if is_aside {
-                index.aside += 1;
+                index.aside_files += 1;
                 index.aside_bytes += disk_len;
             }
         }
@@ -404,7 +404,7 @@ impl Spool {
     /// # Errors
     /// `Corrupt` if there is such a file.
     pub fn check_aside(&self, name: &str) -> Result<()> {
-        if self.index.lock().aside == 0 {
+        if self.index.lock().aside_files == 0 {
             return Ok(());
         }
         let is_match = |aside: &str| {
@@ -435,9 +435,9 @@ impl Spool {
         // Hold the lock, so that a file that is being moved is always counted in one of the two places.
         let mut index = self.index.lock();
         let files = list_files(&self.dir.join(ASIDE_DIR))?;
-        let before = std::mem::replace(&mut index.aside, files.len() as u64);
+        let before = std::mem::replace(&mut index.aside_files, files.len() as u64);
         index.aside_bytes = files.iter().map(|(_, _, len)| len).sum();
-        let has_changed = index.aside != before;
+        let has_changed = index.aside_files != before;
         drop(index);
         if has_changed {
             self.changes.send_modify(|count| *count += 1);

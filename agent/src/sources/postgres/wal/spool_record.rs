@@ -55,7 +55,7 @@ pub(super) struct SpoolRecord {
     source: SourceRef,
     state: Arc<State>,
     tls: ClientTls,
-    path: PathBuf,
+    marker_path: PathBuf,
     marker: Mutex<Option<SpoolMarker>>,
     /// Serialises the requests to the controllers.
     request_lock: AsyncMutex<()>,
@@ -77,7 +77,7 @@ impl SpoolRecord {
             source,
             state,
             tls,
-            path,
+            marker_path: path,
             marker: Mutex::new(marker),
             request_lock: AsyncMutex::default(),
         }
@@ -156,7 +156,7 @@ impl SpoolRecord {
         self.save(&marker)?;
         *self.marker.lock() = Some(marker.clone());
         self.send(&marker).await?;
-        let _ = fs::remove_file(&self.path);
+        let _ = fs::remove_file(&self.marker_path);
         *self.marker.lock() = None;
         tracing::info!(source = %self.source, "reported to the controllers that the spool is empty");
         Ok(())
@@ -164,7 +164,7 @@ impl SpoolRecord {
 
     fn save(&self, marker: &SpoolMarker) -> Result<()> {
         let bytes = serde_json::to_vec(marker).map_err(|error| AgentError::Internal(error.to_string()))?;
-        Ok(durable::write(&self.path, &bytes, durable::PRIVATE_FILE)?)
+        Ok(durable::write(&self.marker_path, &bytes, durable::PRIVATE_FILE)?)
     }
 
     async fn send(&self, marker: &SpoolMarker) -> Result<()> {

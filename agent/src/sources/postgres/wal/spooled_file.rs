@@ -213,11 +213,11 @@ impl SpooledFile {
     /// If it is damaged, or `Io`.
     pub fn check(&self) -> Result<()> {
         self.sealed()?;
-        (0..self.packs()).try_for_each(|index| self.pack(index).map(|_| ()))
+        (0..self.pack_count()).try_for_each(|index| self.pack(index).map(|_| ()))
     }
 
     /// The number of packs in the file.
-    pub fn packs(&self) -> usize {
+    pub fn pack_count(&self) -> usize {
         self.metadata.packs.len()
     }
 
@@ -283,7 +283,7 @@ impl SpooledFile {
     fn blob_locations(&self) -> Result<HashMap<ChunkId, (u64, usize)>> {
         let to_damaged = |error: holdfast_repo::RepoError| self.damaged(&error.to_string());
         let mut locations = HashMap::new();
-        for index in 0..self.packs() {
+        for index in 0..self.pack_count() {
             let (_, start, len) = self.pack_location(index)?;
             let end = len
                 .checked_sub(PACK_TRAILER_LEN)

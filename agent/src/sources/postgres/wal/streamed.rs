@@ -79,12 +79,14 @@ impl Streams<'_> {
         let problem = match (segment, streamed) {
             (_, Some(streamed)) if streamed.is_whole() => None,
             (_, Some(streamed))
-                if continues(&wal, timeline, streamed.end) || has_later_segment(streamed.segment) =>
+                if stream_continues_past(&wal, timeline, streamed.end)
+                    || has_later_segment(streamed.segment) =>
             {
                 Some(missing_wal_message(name, streamed.end))
             }
             (Some(segment), None)
-                if continues(&wal, timeline, segment.start()) && self.has_previous(&wal, segment).await? =>
+                if stream_continues_past(&wal, timeline, segment.start())
+                    && self.has_previous(&wal, segment).await? =>
             {
                 Some(missing_wal_message(name, segment.start()))
             }
@@ -110,7 +112,7 @@ impl Streams<'_> {
     }
 
     /// Whether any WAL was streamed into the journal.
-    pub async fn exist(&self) -> Result<bool> {
+    pub async fn has_streamed_wal(&self) -> Result<bool> {
         let tail = read_tail(self.connection()?, self.source, None)
             .await
             .map_err(to_agent_error)?;
@@ -144,7 +146,7 @@ impl Streams<'_> {
             }
         }
         if timeline != TimelineId::FIRST {
-            listed.extend(self.file(WalFile::History(timeline)).await?);
+            listed.extend(self.find_file(WalFile::History(timeline)).await?);
         }
         let mut files = BTreeMap::new();
         for file in listed {
@@ -171,10 +173,10 @@ impl Streams<'_> {
         let Some(previous) = segment.size().segment_before(segment.timeline(), segment.start()) else {
             return Ok(false);
         };
-        Ok(wal.segment(previous).is_some() || self.file(WalFile::Segment(previous)).await?.is_some())
+        Ok(wal.segment(previous).is_some() || self.find_file(WalFile::Segment(previous)).await?.is_some())
     }
 
-    async fn file(&self, name: WalFile) -> Result<Option<v1::JournalFile>> {
+    async fn find_file(&self, name: WalFile) -> Result<Option<v1::JournalFile>> {
         let request = FindJournalRequest {
             source: Some(wire(self.source)),
             names: vec![name.to_string()],
@@ -201,7 +203,7 @@ impl Streams<'_> {
 }
 
 /// Whether a timeline's stream is known to continue beyond a position.
-fn continues(wal: &StreamedWal, timeline: TimelineId, position: Lsn) -> bool {
+fn stream_continues_past(wal: &StreamedWal, timeline: TimelineId, position: Lsn) -> bool {
     wal.end(timeline).is_some_and(|(end, _)| end > position)
 }
 

@@ -176,7 +176,7 @@ impl BigFile {
         // Keep a file that was overwritten in place or is resumable. The next in-place restore reuses its correct
         // segments.
         let resumable = self.dir.target.reuses_existing
-            && !(self.has_failed() || self.dir.target.is_cluster && self.has_temporary_name());
+            && !(self.has_failed() || self.dir.target.is_database_cluster && self.has_temporary_name());
         if (self.is_rewritten() && !self.has_temporary_name()) || (resumable && self.size > REWRITE_MIN) {
             tracing::debug!(path = %shown, "keeping an incomplete file for the next in-place restore to complete");
             if !self.is_rewritten() || *self.is_modified.lock() {

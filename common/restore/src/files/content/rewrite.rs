@@ -63,7 +63,7 @@ impl BigFile {
             .then(|| ExistingFile::open(dir.fd(), &entry.name))
             .flatten();
         let mut temporary = dir.target.temporary_name();
-        if entry.size() > REWRITE_MIN && !dir.target.is_cluster {
+        if entry.size() > REWRITE_MIN && !dir.target.is_database_cluster {
             temporary.extend(leftovers::suffix(&entry.name));
             // Resume the incomplete copy that an interrupted restore left, if there is one.
             if let Some(partial) = leftovers::find_partial(&dir.partials, &entry.name)

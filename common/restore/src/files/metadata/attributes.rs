@@ -301,7 +301,7 @@ impl Attributes {
         target: &Target,
         skipped: &mut SkippedAttributes,
     ) -> rustix::io::Result<()> {
-        if target.replace || target.has_default_acl {
+        if target.may_replace || target.has_default_acl {
             self.remove_extra_xattrs(handle);
         }
         // Set these while the owner can still write to the entry; the final mode may forbid that.

@@ -327,7 +327,7 @@ impl LinkSource {
     fn add_name(&self, dir: &Dir, entry: &Entry) -> rustix::io::Result<()> {
         let target = &dir.target;
         let source = self.open(target, OFlags::PATH)?;
-        let temporary = target.replace.then(|| target.temporary_name());
+        let temporary = target.may_replace.then(|| target.temporary_name());
         let current_name = temporary.as_deref().unwrap_or(&entry.name);
         // Link by descriptor, because the name may refer to another file by now. Only root can do that without `/proc`.
         fs::linkat(&source, c"", dir.fd(), current_name, AtFlags::EMPTY_PATH).or_else(|_| {

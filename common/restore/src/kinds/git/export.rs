@@ -84,7 +84,7 @@ pub(super) fn bundle(
 }
 
 /// Adds a ref and its history to a new bare repository, or with `in_place` to an existing repository.
-pub(super) fn reference(
+pub(super) fn restore_ref(
     job: &mut RestoreJob<'_>,
     repository: &Repository,
     name: &str,
@@ -126,7 +126,7 @@ pub(super) fn reference(
     }
     transfer(&copy, &wanted, &git)?;
     let mut stored_name = wanted.name.clone();
-    if resolve(&git, &stored_name)?.is_some_and(|current| current != wanted.object) {
+    if resolve_ref(&git, &stored_name)?.is_some_and(|current| current != wanted.object) {
         let snapshot = job.snapshot.root().clear.snapshot;
         stored_name = wanted
             .name
@@ -136,7 +136,7 @@ pub(super) fn reference(
             wanted.name
         ));
     }
-    if resolve(&git, &stored_name)?.as_ref() != Some(&wanted.object) {
+    if resolve_ref(&git, &stored_name)?.as_ref() != Some(&wanted.object) {
         // An empty old value makes the update fail if the ref was created in the meantime.
         git.run(&["update-ref", "--no-deref", &stored_name, &wanted.object, ""])?;
     }
@@ -255,7 +255,7 @@ fn find_ref(git: &Git, name: &str) -> Result<Ref> {
     };
     let mut found = Vec::new();
     for name in candidates {
-        found.extend(resolve(git, &name)?.map(|object| Ref { name, object }));
+        found.extend(resolve_ref(git, &name)?.map(|object| Ref { name, object }));
     }
     match (found.pop(), found.is_empty()) {
         (Some(only), true) => Ok(only),
@@ -274,7 +274,7 @@ fn find_ref(git: &Git, name: &str) -> Result<Ref> {
 
 /// Returns the object that a ref points to, or `None` if the ref does not exist. `name` begins with `refs/`, so Git
 /// cannot take it for an option.
-fn resolve(git: &Git, name: &str) -> Result<Option<String>> {
+fn resolve_ref(git: &Git, name: &str) -> Result<Option<String>> {
     match git.line(&["show-ref", "--verify", "--hash", name]) {
         Err(cause) if cause.kind() == ErrorKind::Findings => Ok(None),
         result => result.map(Some),

@@ -40,9 +40,9 @@ pub(super) struct DirectoryRestore<'r> {
     program: Option<Program>,
     owner: Option<RunAs>,
     /// The arguments for the server to start after the restore. `None` starts no server.
-    start: Option<&'r [String]>,
+    start_arguments: Option<&'r [String]>,
     is_cluster: bool,
-    is_empty: bool,
+    was_target_empty: bool,
     settings: SourceSettings,
     /// The number of keys in the files, if a temporary server has loaded them.
     loaded_keys: Cell<Option<u64>>,
@@ -116,9 +116,9 @@ impl<'r> DirectoryRestore<'r> {
             backup,
             program,
             owner,
-            start,
+            start_arguments: start,
             is_cluster,
-            is_empty,
+            was_target_empty: is_empty,
             settings,
             loaded_keys: Cell::default(),
             notes,
@@ -169,7 +169,7 @@ impl<'r> DirectoryRestore<'r> {
         let mut report = installed?;
         removed?;
         // A directory that was already in use keeps its owner: it may contain unrelated files.
-        target.finish(self.owner.filter(|_| self.is_empty))?;
+        target.finish(self.owner.filter(|_| self.was_target_empty))?;
         // This also covers the parent directories that were created.
         rustix::fs::syncfs(&target.fd).map_err(target.error("sync", ""))?;
         let dir = if self.is_cluster {
@@ -180,7 +180,7 @@ impl<'r> DirectoryRestore<'r> {
         let databases = self.settings.databases(self.backup);
         let databases =
             databases.map_or_else(String::new, |(setting, count)| format!(" --{setting} {count}"));
-        if let (Some(arguments), Some(program)) = (self.start, &self.program) {
+        if let (Some(arguments), Some(program)) = (self.start_arguments, &self.program) {
             let (keys, expired) = self.start_servers(job, program, &target, arguments)?;
             report
                 .counts

@@ -28,11 +28,11 @@ impl WrittenKeys {
         let mut file = self.0.into_inner()?;
         file.rewind()?;
         let mut input = BufReader::new(file);
-        Ok(std::iter::from_fn(move || next(&mut input).transpose()))
+        Ok(std::iter::from_fn(move || read_entry(&mut input).transpose()))
     }
 }
 
-fn next(input: &mut BufReader<File>) -> io::Result<Option<(u32, Vec<u8>)>> {
+fn read_entry(input: &mut BufReader<File>) -> io::Result<Option<(u32, Vec<u8>)>> {
     if input.fill_buf()?.is_empty() {
         return Ok(None);
     }

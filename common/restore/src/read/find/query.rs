@@ -16,7 +16,7 @@ pub struct Query {
     name: Vec<u8>,
     /// The patterns for the ancestor directories, or `None` if the query matches at any depth.
     dirs: Option<Vec<Vec<u8>>>,
-    is_exact: bool,
+    is_anchored: bool,
 }
 
 impl Query {
@@ -36,7 +36,7 @@ impl Query {
             path: Pattern::new(&path),
             name: dirs.pop().unwrap_or_default(),
             dirs: (!is_any_depth).then_some(dirs),
-            is_exact,
+            is_anchored: is_exact,
         }
     }
 
@@ -65,7 +65,7 @@ impl Query {
     }
 
     fn comparable<'n>(&self, name: &'n [u8]) -> Cow<'n, [u8]> {
-        if self.is_exact {
+        if self.is_anchored {
             name.into()
         } else {
             fold_case(name)

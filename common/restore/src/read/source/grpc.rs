@@ -32,10 +32,10 @@ const RETRY_DELAY_MAX: Duration = Duration::from_secs(5);
 /// Fetches the blobs of one vault from controllers, using several connections in rotation.
 pub struct GrpcSource {
     clients: Vec<DataServiceClient<Connection>>,
-    next: AtomicUsize,
+    next_client: AtomicUsize,
     vault: VaultId,
     /// How long the controllers may be unreachable before a fetch fails.
-    interruption: Duration,
+    outage_max: Duration,
     local_store: Option<DirStore>,
     /// Set once the local store has failed. From then on, all blobs come from the controllers.
     local_store_failed: AtomicBool,
@@ -68,9 +68,9 @@ impl GrpcSource {
             .collect();
         Ok(Self {
             clients,
-            next: AtomicUsize::new(0),
+            next_client: AtomicUsize::new(0),
             vault,
-            interruption: INTERRUPTION_MAX,
+            outage_max: INTERRUPTION_MAX,
             local_store: None,
             local_store_failed: AtomicBool::new(false),
             local_store_readable: AtomicBool::new(false),
@@ -88,7 +88,7 @@ impl GrpcSource {
     /// Sets how long the controllers may be unreachable before a fetch fails.
     #[must_use]
     pub fn within(mut self, interruption: Duration) -> Self {
-        self.interruption = interruption;
+        self.outage_max = interruption;
         self
     }
 
@@ -137,7 +137,7 @@ impl GrpcSource {
     }
 
     fn client(&self) -> DataServiceClient<Connection> {
-        let turn = self.next.fetch_add(1, Ordering::Relaxed);
+        let turn = self.next_client.fetch_add(1, Ordering::Relaxed);
         self.clients[turn % self.clients.len()].clone()
     }
 
@@ -149,7 +149,7 @@ impl GrpcSource {
 
     /// Runs a call, and retries it for a limited time while the controllers are unreachable.
     async fn retry<T, F: Future<Output = Result<T>>>(&self, call: impl Fn() -> F) -> Result<T> {
-        let mut backoff = Backoff::within(self.interruption).at_most(RETRY_DELAY_MAX);
+        let mut backoff = Backoff::within(self.outage_max).at_most(RETRY_DELAY_MAX);
         loop {
             match call().await {
                 Err(RestoreError::Fetch(fault)) => {

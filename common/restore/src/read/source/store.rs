@@ -87,7 +87,7 @@ impl Index {
         }
     }
 
-    fn all(&self, id: &ChunkId) -> impl Iterator<Item = Location> {
+    fn locations(&self, id: &ChunkId) -> impl Iterator<Item = Location> {
         let more = self.more.get(id).into_iter().flatten();
         self.first.get(id).into_iter().chain(more).copied()
     }
@@ -268,7 +268,7 @@ impl StoreSource {
     /// The first readable copy of a blob outside the `bad` packs.
     async fn fetch_one(&self, id: ChunkId, bad: &[PackId]) -> Result<Option<Fetched>> {
         self.scan_until(|_| false).await?;
-        let locations = self.index.read().all(&id).collect();
+        let locations = self.index.read().locations(&id).collect();
         if let Some(found) = self.read_any(locations, bad).await? {
             return Ok(Some(found));
         }
@@ -278,7 +278,7 @@ impl StoreSource {
         if !self.faults.lock().unreadable.is_empty() {
             return Ok(None);
         }
-        let locations = self.salvaged().await?.all(&id).collect();
+        let locations = self.salvaged().await?.locations(&id).collect();
         self.read_any(locations, bad).await
     }
 
@@ -374,7 +374,7 @@ impl BlobSource for StoreSource {
         let listed_in: Vec<PackId> = self
             .index
             .read()
-            .all(&id)
+            .locations(&id)
             .map(|at| self.packs[at.pack as usize].id)
             .collect();
         let faults = self.faults.lock();

@@ -20,7 +20,7 @@ pub struct StreamRecords {
     until_time: UnixMillis,
     until_offset: u64,
     /// An error that the first call of `next` returns.
-    pending: Option<StreamError>,
+    pending_error: Option<StreamError>,
     is_finished: bool,
 }
 
@@ -46,7 +46,7 @@ impl StreamRecords {
             from_time: 0,
             until_time: UnixMillis::MAX,
             until_offset: u64::MAX,
-            pending,
+            pending_error: pending,
             is_finished: !is_inside,
         }
     }
@@ -59,7 +59,7 @@ impl StreamRecords {
         let mut this = Self::from_position(reader, StreamPosition { stream, offset });
         this.from_time = from_time;
         if let Some(expired) = expired {
-            this.pending = Some(StreamError::Expired(expired.until));
+            this.pending_error = Some(StreamError::Expired(expired.until));
         }
         this
     }
@@ -99,7 +99,7 @@ impl StreamRecords {
     /// # Errors
     /// As [`Self::next`].
     pub fn next_blocking(&mut self, opener: &mut BlobOpener) -> Result<Option<Batch>> {
-        if let Some(error) = self.pending.take() {
+        if let Some(error) = self.pending_error.take() {
             return Err(error.into());
         }
         while !self.is_finished && self.offset < self.until_offset && self.time <= Some(self.until_time) {

@@ -104,11 +104,11 @@ struct DirPair {
 /// The remaining work for one directory.
 struct Frame {
     /// Differences that were found but not yet reported.
-    rest: vec::IntoIter<Pending>,
+    pending: vec::IntoIter<Pending>,
     /// Prefetched nodes of the subdirectories in `pending`.
     prefetched: HashMap<ChunkId, Fetched>,
     /// The part of the directory that has not been compared yet.
-    sides: Option<DirCursors>,
+    cursors: Option<DirCursors>,
 }
 
 /// The position in both versions of a directory that is being compared.
@@ -158,21 +158,21 @@ impl Comparison<'_> {
     /// Reports `found` to the visitor, descending into differing subdirectories depth first.
     fn report(&mut self, found: Vec<Pending>) -> Flow {
         let mut stack = vec![Frame {
-            rest: found.into_iter(),
+            pending: found.into_iter(),
             prefetched: HashMap::new(),
-            sides: None,
+            cursors: None,
         }];
         while let Some(frame) = stack.last_mut() {
-            let Some(next) = frame.rest.next() else {
-                let Some(mut sides) = frame.sides.take() else {
+            let Some(next) = frame.pending.next() else {
+                let Some(mut sides) = frame.cursors.take() else {
                     stack.pop();
                     continue;
                 };
                 let found = self.compare_batch(&mut sides);
                 let found = found.map_err(|error| error.at(&sides.path))?;
-                frame.rest = found.into_iter();
+                frame.pending = found.into_iter();
                 frame.prefetched.clear();
-                frame.sides = (!sides.is_exhausted()).then_some(sides);
+                frame.cursors = (!sides.is_exhausted()).then_some(sides);
                 continue;
             };
             let flow = match next {
@@ -180,7 +180,7 @@ impl Comparison<'_> {
                 Pending::Subtree(entry, side) => self.report_subtree(entry, side)?,
                 Pending::ChangedDir(pair) => {
                     if pair.nodes.iter().any(|node| !frame.prefetched.contains_key(node)) {
-                        let siblings = frame.rest.as_slice().iter().filter_map(|found| match found {
+                        let siblings = frame.pending.as_slice().iter().filter_map(|found| match found {
                             Pending::ChangedDir(pair) => Some(pair.nodes),
                             _ => None,
                         });
@@ -198,9 +198,9 @@ impl Comparison<'_> {
                         depth: pair.depth,
                     };
                     stack.push(Frame {
-                        rest: Vec::new().into_iter(),
+                        pending: Vec::new().into_iter(),
                         prefetched: HashMap::new(),
-                        sides: Some(sides),
+                        cursors: Some(sides),
                     });
                     ControlFlow::Continue(())
                 }
@@ -241,13 +241,13 @@ impl Comparison<'_> {
                 }
                 (None, Some(_)) => Ordering::Greater,
                 (Some(_), None) => Ordering::Less,
-                (Some(a), Some(b)) => a.first().cmp(b.first()),
+                (Some(a), Some(b)) => a.first_name().cmp(b.first_name()),
             };
             // Open the node that may contain the next entry, which is the one that starts first. If both start at the
             // same name, open the larger one, because it may contain the other.
             let (open_before, open_after) = match (before.head(), after.head()) {
                 (Some(Item::Node(a)), Some(Item::Node(b))) if order == Ordering::Equal => {
-                    (a.count >= b.count, b.count >= a.count)
+                    (a.entry_count >= b.entry_count, b.entry_count >= a.entry_count)
                 }
                 (a, b) => (
                     matches!(a, Some(Item::Node(_))) && order != Ordering::Greater,
@@ -266,12 +266,12 @@ impl Comparison<'_> {
             let old = if order == Ordering::Greater {
                 None
             } else {
-                before.entry()
+                before.pop_entry()
             };
             let new = if order == Ordering::Less {
                 None
             } else {
-                after.entry()
+                after.pop_entry()
             };
             let name = old.as_ref().or(new.as_ref()).map(|entry| entry.name.clone());
             let path = join_path(path, &name.unwrap_or_default());
@@ -361,16 +361,16 @@ enum Item {
 
 struct UnopenedNode {
     id: ChunkId,
-    first: Vec<u8>,
-    count: u64,
+    first_name: Vec<u8>,
+    entry_count: u64,
     level: usize,
 }
 
 impl Item {
     /// A lower bound for the names in this item.
-    fn first(&self) -> &[u8] {
+    fn first_name(&self) -> &[u8] {
         match self {
-            Self::Node(node) => &node.first,
+            Self::Node(node) => &node.first_name,
             Self::Entry(entry) => &entry.name,
         }
     }
@@ -389,8 +389,8 @@ impl Cursor {
         Self {
             stack: vec![Item::Node(UnopenedNode {
                 id: top,
-                first: Vec::new(),
-                count: u64::MAX,
+                first_name: Vec::new(),
+                entry_count: u64::MAX,
                 level: 1,
             })],
         }
@@ -404,7 +404,7 @@ impl Cursor {
         self.stack.pop()
     }
 
-    fn entry(&mut self) -> Option<Entry> {
+    fn pop_entry(&mut self) -> Option<Entry> {
         match self.pop() {
             Some(Item::Entry(entry)) => Some(*entry),
             _ => None,
@@ -429,8 +429,8 @@ impl Cursor {
                 let children = children.into_iter().rev().map(|child| {
                     Item::Node(UnopenedNode {
                         id: child.id,
-                        first: child.first_name.to_vec(),
-                        count: child.entries,
+                        first_name: child.first_name.to_vec(),
+                        entry_count: child.entries,
                         level: node.level + 1,
                     })
                 });

@@ -39,9 +39,8 @@ impl Snapshot {
                 };
                 let mut entries = Vec::new();
                 let total = match found.entry.kind {
-                    EntryKind::Dir { node, .. } => {
-                        read(opener, node, offset, limit, 1, &mut entries).map_err(|error| error.at(&path))?
-                    }
+                    EntryKind::Dir { node, .. } => fill_page(opener, node, offset, limit, 1, &mut entries)
+                        .map_err(|error| error.at(&path))?,
                     _ => 0,
                 };
                 let entries = entries.into_iter().map(|entry| TreeEntry {
@@ -66,7 +65,7 @@ fn window<T>(all: Vec<T>, offset: u64, limit: usize) -> impl Iterator<Item = T> 
 
 /// Appends the node's entries after the first `offset` to `page`, until it has `limit` entries. Returns the number of
 /// entries in and below the node. `level` is 1 for a directory's top node.
-fn read(
+fn fill_page(
     opener: &mut BlobOpener,
     node: ChunkId,
     mut offset: u64,
@@ -90,7 +89,7 @@ fn read(
                 // Wrong counts would hide entries, or make a page read without limit.
                 if offset < child.entries
                     && page.len() < limit
-                    && read(opener, child.id, offset, limit, level + 1, page)? != child.entries
+                    && fill_page(opener, child.id, offset, limit, level + 1, page)? != child.entries
                 {
                     return Err(RestoreError::BadTree(
                         "a directory's index has a wrong number of entries",

@@ -15,7 +15,7 @@ impl Entry {
     }
 
     /// The text after the kind, if the entry is of that kind.
-    pub fn after(&self, kind: &str) -> Option<&str> {
+    pub fn text_after_kind(&self, kind: &str) -> Option<&str> {
         // `TABLE DATA` could also be the definition of a table in the schema "DATA". The CATALOG field tells them
         // apart: it is 0 for data.
         let mut fields = self.line.splitn(4, ' ').skip(1);
@@ -26,19 +26,22 @@ impl Entry {
     }
 
     pub fn is_any(&self, kinds: &[&str]) -> bool {
-        kinds.iter().any(|kind| self.after(kind).is_some())
+        kinds.iter().any(|kind| self.text_after_kind(kind).is_some())
     }
 
     /// Whether this is the comment on an index or a constraint. `pg_restore` assigns it to the section of the preceding
     /// entry in a list.
     pub fn is_key_comment(&self) -> bool {
-        let object = self.after("COMMENT").and_then(|rest| rest.split_once(' '));
+        let object = self
+            .text_after_kind("COMMENT")
+            .and_then(|rest| rest.split_once(' '));
         object.is_some_and(|(_, object)| object.starts_with("INDEX ") || object.starts_with("CONSTRAINT "))
     }
 
     /// The schema, name and owner of the table or sequence whose data this is.
     fn data_of(&self) -> Option<&str> {
-        self.after("TABLE DATA").or_else(|| self.after("SEQUENCE SET"))
+        self.text_after_kind("TABLE DATA")
+            .or_else(|| self.text_after_kind("SEQUENCE SET"))
     }
 
     /// Whether this is data in the schema of `pg_cron`.
@@ -57,7 +60,11 @@ pub(super) fn list(entries: &[&Entry]) -> String {
 pub(super) fn split_extension_data(entries: &[Entry]) -> (Vec<&Entry>, Vec<&Entry>) {
     let definitions = entries.iter().filter(|entry| entry.data_of().is_none());
     let defined: HashSet<_> = definitions
-        .filter_map(|entry| entry.after("TABLE").or_else(|| entry.after("SEQUENCE")))
+        .filter_map(|entry| {
+            entry
+                .text_after_kind("TABLE")
+                .or_else(|| entry.text_after_kind("SEQUENCE"))
+        })
         .collect();
     entries
         .iter()

@@ -82,16 +82,16 @@ impl Merge<'_> {
             // Run deferred constraint checks at once, because a table cannot be altered while some are pending.
             Some(Triggers::Disable) => format!(
                 "SET CONSTRAINTS ALL IMMEDIATE;\n{}{}{}",
-                self.switch_triggers(false),
+                self.set_triggers_enabled(false),
                 self.upsert(),
-                self.switch_triggers(true)
+                self.set_triggers_enabled(true)
             ),
         }
     }
 
     /// The statements that enable or disable the triggers. Unlike `session_replication_role`, they need no superuser
     /// and keep foreign keys checked.
-    fn switch_triggers(&self, enable: bool) -> String {
+    fn set_triggers_enabled(&self, enable: bool) -> String {
         let statement = |trigger: &Trigger| {
             let action = match (enable, trigger.mode) {
                 (false, _) => "DISABLE",

@@ -56,7 +56,7 @@ impl Options {
     }
 
     /// Whether a filter selects the object by its name.
-    pub(super) fn names(&self, id: &Identity) -> bool {
+    pub(super) fn selects_by_name(&self, id: &Identity) -> bool {
         let mut filters = self.resources.iter().map(|filter| split_filter(filter));
         filters.any(|(pattern, name)| matches(pattern, &id.resource) && name == Some(id.name.as_str()))
     }

@@ -49,7 +49,7 @@ impl Owners {
     }
 
     /// The translated owner references of a saved object, limited to the owners that have already been restored.
-    pub(super) fn known(&self, saved: &Value) -> Vec<Value> {
+    pub(super) fn restored_references(&self, saved: &Value) -> Vec<Value> {
         let references = items(saved, "/metadata/ownerReferences").iter();
         references
             .filter_map(|reference| self.translate(reference))

@@ -149,7 +149,7 @@ impl Plan {
                     let is_scoped =
                         is_scoped || (manifest.selects_namespaces && options.resources.is_empty());
                     let is_shared = (is_scoped && namespace.is_none())
-                        || (sanitise::is_protected(&id) && !options.names(&id));
+                        || (sanitise::is_protected(&id) && !options.selects_by_name(&id));
                     plan.add(files, options, file, &id, object, is_shared)?;
                     continue;
                 }
@@ -167,7 +167,7 @@ impl Plan {
             // An object that is restored only as a dependency counts as shared, so it is never replaced.
             plan.add(files, options, file, &id, object, true)?;
         }
-        selection.check_used(files.paths())?;
+        selection.check_filters_matched(files.paths())?;
         if options.resources.is_empty() {
             plan.note_unselected(files, &unselected, &selection.namespaces)?;
         }
@@ -238,7 +238,7 @@ impl Plan {
         }
         if sanitise::is_generated(id, &object, service.as_ref()) {
             self.omitted += 1;
-            if options.names(id) {
+            if options.selects_by_name(id) {
                 self.notes.add("omitted because the cluster generates them", id);
             }
             return Ok(());
@@ -249,7 +249,7 @@ impl Plan {
             return Ok(());
         }
         let (id, object) = renamed(options, id, object)?;
-        let is_built_in = sanitise::is_built_in(&id, &object) && !options.names(&id);
+        let is_built_in = sanitise::is_built_in(&id, &object) && !options.selects_by_name(&id);
         if !is_built_in {
             self.required.extend(references::of(&id, &object));
         }
@@ -363,7 +363,7 @@ impl Selection<'_> {
 
     /// Fails if a filter or namespace matches nothing. A typo must not lead to an empty restore, or to a restore into
     /// the original namespace.
-    fn check_used(&self, paths: &[String]) -> Result<()> {
+    fn check_filters_matched(&self, paths: &[String]) -> Result<()> {
         let missing = |message: String| Err(KubeError::new(ErrorKind::NotFound, message));
         if let Some(filter) = self.unused_filters.first() {
             return missing(format!(

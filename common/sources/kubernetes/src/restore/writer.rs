@@ -121,7 +121,7 @@ impl Writer<'_> {
         if let Some(controller) = items(saved, "/metadata/ownerReferences")
             .iter()
             .find(is_controller)
-            && !self.options.names(id)
+            && !self.options.selects_by_name(id)
             && owners::find(self.client, &mut self.served, id, controller)?.is_some()
         {
             self.notes
@@ -148,7 +148,7 @@ impl Writer<'_> {
     }
 
     fn create(&mut self, id: &Identity, mut object: Value) -> Outcome<Value> {
-        let references = self.owners.known(&object);
+        let references = self.owners.restored_references(&object);
         let was_terminating = object::is_terminating(&object);
         let lacks_owner =
             id.resource == "statefulsets.apps" && self.translate_claim_owners(id, &mut object)?;

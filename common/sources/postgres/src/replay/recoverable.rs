@@ -250,10 +250,9 @@ pub fn recoverable(backup: &BaseBackup, archive: &ArchiveState, now: UnixMillis)
     let blocking_rejection = refused.filter(|(_, since)| archive.last_at <= Some(*since));
     // A promoted standby whose `archive_command` points elsewhere sends no files, so its timeline is known only from
     // the server's report.
-    let unknown_timeline_segment =
-        server.last_archived.as_deref().and_then(parse).filter(|segment| {
-            segment.timeline() > live && !timelines.periods.contains_key(&segment.timeline())
-        });
+    let unknown_timeline_segment = server.last_archived.as_deref().and_then(parse).filter(|segment| {
+        segment.timeline() > live && !timelines.arrival_periods.contains_key(&segment.timeline())
+    });
     // If several limits apply, the first arm takes precedence.
     let limit = match (path_limit, blocking_rejection) {
         _ if server.is_other_cluster => Limit::OtherCluster,
@@ -279,7 +278,7 @@ struct Timelines<'a> {
     /// An upper bound for when each segment was last written.
     written: BTreeMap<(TimelineId, u64), UnixMillis>,
     /// When the first and last segment of each timeline arrived.
-    periods: BTreeMap<TimelineId, (UnixMillis, UnixMillis)>,
+    arrival_periods: BTreeMap<TimelineId, (UnixMillis, UnixMillis)>,
     /// Where the streamed bytes of each unfinished segment end.
     unfinished: BTreeMap<(TimelineId, u64), Lsn>,
     histories: &'a [TimelineHistory],
@@ -296,7 +295,7 @@ impl<'a> Timelines<'a> {
             unfinished: BTreeMap::new(),
             arrivals: BTreeMap::new(),
             written: BTreeMap::new(),
-            periods: BTreeMap::new(),
+            arrival_periods: BTreeMap::new(),
             histories: &archive.server.histories,
         };
         for file in &archive.files {
@@ -327,7 +326,7 @@ impl<'a> Timelines<'a> {
         let key = (segment.timeline(), segment.number());
         self.arrivals.insert(key, at);
         self.written.insert(key, written_at);
-        let period = self.periods.entry(segment.timeline()).or_insert((at, at));
+        let period = self.arrival_periods.entry(segment.timeline()).or_insert((at, at));
         *period = (period.0.min(at), period.1.max(at));
     }
 
@@ -365,11 +364,11 @@ impl<'a> Timelines<'a> {
     /// segment.
     fn live_timeline(&self, backup: Segment, finished_at: UnixMillis) -> TimelineId {
         let is_outlived = |newer: TimelineId, last_at: UnixMillis| {
-            let mut older = self.periods.range(backup.timeline()..newer);
+            let mut older = self.arrival_periods.range(backup.timeline()..newer);
             (finished_at > last_at && backup.number() > self.start_segment(newer))
                 || older.any(|(older, _)| self.last_arrival_after_fork(*older, newer) > Some(last_at))
         };
-        let mut newest_first = self.periods.range(backup.timeline()..).rev();
+        let mut newest_first = self.arrival_periods.range(backup.timeline()..).rev();
         let live = newest_first.find(|(timeline, period)| !is_outlived(**timeline, period.1));
         live.map_or(backup.timeline(), |(timeline, _)| *timeline)
     }
@@ -400,7 +399,7 @@ impl<'a> Timelines<'a> {
         }
         // Without a history, use the newest earlier timeline that has the segment.
         let mut between = self
-            .periods
+            .arrival_periods
             .range(from..live)
             .rev()
             .map(|(timeline, _)| *timeline);
@@ -411,9 +410,13 @@ impl<'a> Timelines<'a> {
 
     /// Returns two timelines that ran concurrently and both received WAL after `since`.
     fn find_split(&self, since: UnixMillis) -> Option<(TimelineId, TimelineId)> {
-        let mut recent = self.periods.iter().rev().filter(|(_, period)| period.1 >= since);
+        let mut recent = self
+            .arrival_periods
+            .iter()
+            .rev()
+            .filter(|(_, period)| period.1 >= since);
         recent.find_map(|(newer, period)| {
-            let mut older = self.periods.range(..newer).map(|(older, _)| *older);
+            let mut older = self.arrival_periods.range(..newer).map(|(older, _)| *older);
             let older = older
                 .rfind(|older| self.last_arrival_after_fork(*older, *newer) > Some(period.0.max(since)))?;
             Some((older, *newer))

@@ -125,14 +125,14 @@ impl TargetScan {
     }
 
     /// Scans one page. Returns `false` if the rest of the segment is not needed.
-    fn page(&mut self, page: &[u8], position: u64) -> bool {
+    fn scan_page(&mut self, page: &[u8], position: u64) -> bool {
         let mut records = std::mem::take(&mut self.records);
-        let has_more = records.page(page, position, capture_len, |record| self.record(record));
+        let has_more = records.page(page, position, capture_len, |record| self.scan_record(record));
         self.records = records;
         has_more && self.reached.is_none()
     }
 
-    fn record(&mut self, record: &Record) {
+    fn scan_record(&mut self, record: &Record) {
         let position = Lsn(record.at);
         if self.reached.is_some() || position < self.from {
             return;
@@ -147,7 +147,7 @@ impl TargetScan {
         if kind == PREPARE {
             if record
                 .time_at(PREPARE_TIME_OFFSET)
-                .is_some_and(|at| !self.target.is_before(at))
+                .is_some_and(|at| !self.target.is_passed_at(at))
             {
                 self.last_before = Some(position);
             }
@@ -181,14 +181,14 @@ fn capture_len(kind: RecordKind) -> usize {
 impl SearchTarget {
     /// Whether the target is a time and an event at `time` (in microseconds) is beyond it, so that the event is not
     /// replayed.
-    fn is_before(&self, time: i64) -> bool {
+    fn is_passed_at(&self, time: i64) -> bool {
         matches!(*self, Self::Time { at, inclusive } if time > at || (time == at && !inclusive))
     }
 
     /// Whether recovery stops at `record`, whose time is `at`. Returns `None` if that cannot be determined.
     fn is_reached_by(&self, kind: RecordKind, at: i64, record: &Record) -> Option<bool> {
         Some(match self {
-            Self::Time { .. } if is_transaction_end(kind) => self.is_before(at),
+            Self::Time { .. } if is_transaction_end(kind) => self.is_passed_at(at),
             // The ID of a prepared transaction is not decoded, so it cannot be compared.
             Self::Xid(_) if is_transaction_end(kind) && PREPARED_ENDS.contains(&(kind.info & 0x70)) => {
                 return None;
@@ -213,7 +213,7 @@ fn is_transaction_end(kind: RecordKind) -> bool {
 impl Write for TargetScan {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let mut pages = std::mem::take(&mut self.pages);
-        pages.feed(bytes, |page, position| self.page(page, position));
+        pages.feed(bytes, |page, position| self.scan_page(page, position));
         self.pages = pages;
         Ok(bytes.len())
     }

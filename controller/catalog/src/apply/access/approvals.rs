@@ -63,7 +63,7 @@ pub(crate) fn guard<R: Read>(
     });
     let id = match matching {
         Some(pending) => pending.id,
-        None => request(cx, operation, open_requests.len())?,
+        None => create_request(cx, operation, open_requests.len())?,
     };
     // Returned as a reply, because an error would also discard the request.
     Ok(Reply::Refused(Refusal::new(
@@ -77,7 +77,11 @@ pub(crate) fn guard<R: Read>(
 }
 
 /// Creates an approval request and returns its ID. `open_count` is the number of the requester's open requests.
-fn request<R: Read>(cx: &mut Context<'_, '_, R>, operation: Operation, open_count: usize) -> Outcome<u64> {
+fn create_request<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    operation: Operation,
+    open_count: usize,
+) -> Outcome<u64> {
     if open_count >= OPEN_MAX {
         return refuse(
             ErrorKind::TooLarge,

@@ -67,7 +67,7 @@ pub(crate) fn operation(view: &impl Queries, command: &Command) -> Result<Option
             let after = (!reason.is_empty()).then(|| json!({"reason": reason, "until": format_time(*until)}));
             snapshot_operation("snapshot.release", &record, json!({"hold": {"before": before, "after": after}}))
         }),
-        Command::DeleteSource { source } => needs_approval("source.delete", source, json!({})),
+        Command::DeleteSource { source } => operation_for("source.delete", source, json!({})),
         Command::DeleteAgent {
             agent,
             keep_until,
@@ -77,29 +77,29 @@ pub(crate) fn operation(view: &impl Queries, command: &Command) -> Result<Option
                 (false, _) => "default".to_owned(),
                 (true, until) => until.unwrap_or_else(|| "forever".to_owned()),
             };
-            needs_approval("agent.delete", agent, json!({"keep_until": kept}))
+            operation_for("agent.delete", agent, json!({"keep_until": kept}))
         }
         Command::CreateToken {
             name, replace: true, ..
-        } => needs_approval("agent.replace", name, json!({})),
+        } => operation_for("agent.replace", name, json!({})),
         Command::Recovery(change) => crate::apply::recovery::operation_to_approve(view, change)?,
-        Command::ResetJournal { source } => needs_approval("journal.reset", source, json!({})),
+        Command::ResetJournal { source } => operation_for("journal.reset", source, json!({})),
         Command::GiveUpTails { source, agent, .. } => {
-            needs_approval("journal.give-up-tail", source, json!({"agent": agent}))
+            operation_for("journal.give-up-tail", source, json!({"agent": agent}))
         }
-        Command::AcceptChange { source } => needs_approval("source.accept", source, json!({})),
-        Command::Split(SplitChange::Lost { name }) => needs_approval("member.declare-lost", name, json!({})),
-        Command::ResumeRetention => needs_approval("retention.resume", "", json!({})),
+        Command::AcceptChange { source } => operation_for("source.accept", source, json!({})),
+        Command::Split(SplitChange::Lost { name }) => operation_for("member.declare-lost", name, json!({})),
+        Command::ResumeRetention => operation_for("retention.resume", "", json!({})),
         Command::PutPolicy {
             name,
             document,
             time_zone,
         } => match stored_policy(view, name)? {
-            Some(before) => weakened_policy("policy.put", name, Some(&before), &EffectivePolicy::of(document, time_zone)),
+            Some(before) => policy_change_operation("policy.put", name, Some(&before), &EffectivePolicy::of(document, time_zone)),
             None => None,
         },
         // Any other policy can be deleted only while no source uses it.
-        Command::DeletePolicy { name } if name.as_str() == STANDARD => weakened_policy(
+        Command::DeletePolicy { name } if name.as_str() == STANDARD => policy_change_operation(
             "policy.delete",
             name,
             stored_policy(view, name)?.as_ref(),
@@ -107,27 +107,27 @@ pub(crate) fn operation(view: &impl Queries, command: &Command) -> Result<Option
         ),
         Command::PutSource { source, document, files, postgres, limits, policy } => {
             let settings = Settings { files, postgres, spec: None, limits };
-            changed_source(view, source, document, &settings, policy)?
+            source_change_operation(view, source, document, &settings, policy)?
         }
         Command::PutSourceSpec { source, document, spec, limits, policy } => {
             let settings = Settings { files: &None, postgres: &None, spec: Some(spec), limits };
-            changed_source(view, source, document, &settings, policy)?
+            source_change_operation(view, source, document, &settings, policy)?
         }
-        Command::Group(GroupChange::Put(spec)) => changed_group(view, spec)?,
-        Command::Group(GroupChange::Delete { name }) => needs_approval("group.delete", name, json!({})),
-        Command::Replica(ReplicaChange::Delete { name }) => needs_approval("store.delete", name, json!({})),
+        Command::Group(GroupChange::Put(spec)) => group_change_operation(view, spec)?,
+        Command::Group(GroupChange::Delete { name }) => operation_for("group.delete", name, json!({})),
+        Command::Replica(ReplicaChange::Delete { name }) => operation_for("store.delete", name, json!({})),
         Command::Replica(ReplicaChange::Put { name, document, .. }) => {
             let before = view.replicas()?.into_iter().find(|store| store.name == *name);
             before.filter(|before| before.document != *document).and_then(|before| {
                 let details = json!({"before": parse_document(&before.document), "after": parse_document(document)});
-                needs_approval("store.put", name, details)
+                operation_for("store.put", name, details)
             })
         }
         Command::CreateJob {
             work, source, agent, ..
         } => restore_operation(work, source, agent)?,
-        Command::Access(AccessChange::CreateUser { spec, .. }) => new_user(view, spec)?,
-        Command::Access(AccessChange::SetRule { required: false }) => needs_approval("approval.disable", "", json!({})),
+        Command::Access(AccessChange::CreateUser { spec, .. }) => user_creation_operation(view, spec)?,
+        Command::Access(AccessChange::SetRule { required: false }) => operation_for("approval.disable", "", json!({})),
         Command::Access(AccessChange::Authorize(operation)) => Some(operation.clone()),
 
         // These commands destroy nothing. Revocation must not wait for a second person.
@@ -191,7 +191,7 @@ pub(crate) fn operation(view: &impl Queries, command: &Command) -> Result<Option
     })
 }
 
-fn needs_approval(action: &str, object: impl ToString, details: Value) -> Option<Operation> {
+fn operation_for(action: &str, object: impl ToString, details: Value) -> Option<Operation> {
     Some(Operation {
         action: action.to_owned(),
         object: object.to_string(),
@@ -201,7 +201,7 @@ fn needs_approval(action: &str, object: impl ToString, details: Value) -> Option
 
 fn snapshot_operation(action: &str, snapshot: &Snapshot, mut details: Value) -> Option<Operation> {
     details["finished_at"] = json!(format_time(snapshot.finished_at));
-    needs_approval(action, format!("{}@{}", snapshot.source, snapshot.id), details)
+    operation_for(action, format!("{}@{}", snapshot.source, snapshot.id), details)
 }
 
 /// Returns the operation to approve if the job is a restore, other than a dry run, test restore or drill.
@@ -223,10 +223,10 @@ fn restore_operation(work: &JobWork, source: &SourceRef, agent: &Name) -> Result
         JobWork::RestoreCluster(spec) => (spec.snapshot, &spec.target, json_value(spec)?),
     };
     let object = format!("{source}@{snapshot} to {agent}:{target}");
-    Ok(needs_approval("restore.run", object, parameters))
+    Ok(operation_for("restore.run", object, parameters))
 }
 
-fn new_user(view: &impl Queries, spec: &UserSpec) -> Result<Option<Operation>> {
+fn user_creation_operation(view: &impl Queries, spec: &UserSpec) -> Result<Option<Operation>> {
     let mut vaults = Vec::new();
     for id in &spec.vaults {
         vaults.push(
@@ -240,7 +240,7 @@ fn new_user(view: &impl Queries, spec: &UserSpec) -> Result<Option<Operation>> {
         "lifetime_seconds": spec.lifetime_ms / 1000,
         "keys": spec.has_keys,
     });
-    Ok(needs_approval("user.create", &spec.name, details))
+    Ok(operation_for("user.create", &spec.name, details))
 }
 
 /// A policy document and the time zone in which retention evaluates it.
@@ -269,7 +269,7 @@ impl EffectivePolicy {
     ///
     /// If the document sets no time zone, the recorded zone is filled in. That is skipped if `other` is the built-in
     /// policy, which has no recorded zone. A zone set in the document then counts as a change.
-    fn policy(&self, other: Option<&Self>) -> Option<Policy> {
+    fn parse_for_comparison(&self, other: Option<&Self>) -> Option<Policy> {
         let mut policy = Policy::from_json(&self.document).ok()?;
         if other.is_some_and(|other| other.time_zone.is_some()) {
             policy.time_zone = policy.time_zone.or(self.time_zone.clone());
@@ -289,7 +289,7 @@ fn stored_policy(view: &impl Queries, name: &Name) -> Result<Option<EffectivePol
 }
 
 /// Returns the operation to approve if an existing source gets a weaker policy, or if the data it backs up changes.
-fn changed_source(
+fn source_change_operation(
     view: &impl Queries,
     name: &SourceRef,
     document: &str,
@@ -329,12 +329,12 @@ fn changed_source(
         Ok(describe)
     };
     let details = json!({"before": describe(&old, before)?, "after": describe(new, after)?, "document": parse_document(document)});
-    Ok(needs_approval("source.put", name, details))
+    Ok(operation_for("source.put", name, details))
 }
 
 /// Returns the operation to approve if an existing group changes, or if a new one could cause existing snapshots to
 /// expire.
-fn changed_group(view: &impl Queries, spec: &GroupSpec) -> Result<Option<Operation>> {
+fn group_change_operation(view: &impl Queries, spec: &GroupSpec) -> Result<Option<Operation>> {
     let before = view.group(&spec.name)?.map(|group| group.spec);
     let mut is_sensitive = before.as_ref().is_some_and(|before| before != spec);
     if before.is_none() && spec.policy.is_some() {
@@ -346,11 +346,11 @@ fn changed_group(view: &impl Queries, spec: &GroupSpec) -> Result<Option<Operati
         }
     }
     let details = json!({"before": before.map(|before| parse_document(&before.document)), "after": parse_document(&spec.document)});
-    Ok(needs_approval("group.put", &spec.name, details).filter(|_| is_sensitive))
+    Ok(operation_for("group.put", &spec.name, details).filter(|_| is_sensitive))
 }
 
 /// Returns the operation to approve if `after` could protect less than `before`.
-fn weakened_policy(
+fn policy_change_operation(
     action: &str,
     name: &Name,
     before: Option<&EffectivePolicy>,
@@ -359,7 +359,7 @@ fn weakened_policy(
     if protects_as_much(after, before) {
         return None;
     }
-    needs_approval(
+    operation_for(
         action,
         name,
         json!({"before": before.map(EffectivePolicy::to_json), "after": after.to_json()}),
@@ -369,8 +369,8 @@ fn weakened_policy(
 /// Whether `after` backs up and retains at least what `before` does. Without a policy, nothing expires.
 fn protects_as_much(after: &EffectivePolicy, before: Option<&EffectivePolicy>) -> bool {
     match (
-        after.policy(before),
-        before.map(|before| before.policy(Some(after))),
+        after.parse_for_comparison(before),
+        before.map(|before| before.parse_for_comparison(Some(after))),
     ) {
         (Some(new), None) => retains_as_much(Some(&new), None),
         (Some(new), Some(Some(old))) => retains_as_much(Some(&new), Some(&old)) && keeps_schedule(&new, &old),

@@ -128,7 +128,7 @@ pub(super) fn give_up<R: Read>(
     if job.as_ref().is_some_and(|job| job.state == JobState::Running) {
         return refuse(ErrorKind::Conflict, format!("the backup of {source} is running"));
     }
-    let reason = turns::shortened(reason);
+    let reason = turns::truncate_error(reason);
     run.members[index].error = Some(reason.clone());
     // End the turn first, so that cancelling the job does not cancel the run.
     turns::end_turn(cx, group, run)?;

@@ -40,12 +40,12 @@ pub(crate) fn note_end<R: Read>(cx: &mut Context<'_, '_, R>, job: &Job, outcome:
     if outcome.state != JobState::Succeeded || snapshot.is_none() {
         run.members[index].error = Some(match outcome.error.as_str() {
             "" => "the backup did not succeed".into(),
-            error => shortened(error),
+            error => truncate_error(error),
         });
     }
     if outcome.state == JobState::Cancelled {
         run.state = GroupRunState::Cancelled;
-        run.error = shortened(&outcome.error);
+        run.error = truncate_error(&outcome.error);
     }
     end_turn(cx, group, run)
 }
@@ -93,7 +93,7 @@ pub(super) fn end_turn<R: Read>(
 ) -> Outcome<()> {
     run.turn_at = cx.now;
     if run.state == GroupRunState::Running && run.current().is_none() {
-        (run.state, run.error) = match failure(&run) {
+        (run.state, run.error) = match failure_reason(&run) {
             Some(error) => (GroupRunState::Failed, error),
             None => (GroupRunState::Good, String::new()),
         };
@@ -114,7 +114,7 @@ pub(super) fn end_turn<R: Read>(
 }
 
 /// Why a run whose members have all ended is not good.
-fn failure(run: &GroupRun) -> Option<String> {
+fn failure_reason(run: &GroupRun) -> Option<String> {
     let mut members = run.members.iter();
     let failed = members.find_map(|member| Some(format!("{}: {}", member.source, member.error.as_ref()?)));
     failed.or_else(|| {
@@ -128,7 +128,7 @@ fn failure(run: &GroupRun) -> Option<String> {
     })
 }
 
-pub(super) fn shortened(error: &str) -> String {
+pub(super) fn truncate_error(error: &str) -> String {
     error.chars().take(ERROR_MAX).collect()
 }
 

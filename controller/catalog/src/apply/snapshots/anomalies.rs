@@ -49,7 +49,7 @@ pub(super) fn assess<R: Read>(
             .as_ref()
             .filter(|good| good.stats != RunStats::default())
         {
-            history.assess(&backup(&source, &good.stats, Measures::default()));
+            history.assess(&detector_input(&source, &good.stats, Measures::default()));
         }
         Anomalies {
             history,
@@ -59,7 +59,7 @@ pub(super) fn assess<R: Read>(
     if comparison.is_exempt {
         state.history = History::default();
     }
-    let mut current = backup(&source, &snapshot.stats, comparison.measures);
+    let mut current = detector_input(&source, &snapshot.stats, comparison.measures);
     // An earlier attempt may have uploaded the new data, so count all data that was read as new.
     if cx.txn.job(snapshot.job)?.is_some_and(|job| job.attempt > 1) {
         current.new_bytes = current.new_bytes.max(snapshot.stats.bytes_read);
@@ -87,7 +87,7 @@ pub(super) fn assess<R: Read>(
 }
 
 /// Converts a snapshot's statistics to the input of anomaly detection.
-fn backup(source: &Source, stats: &RunStats, measures: Measures) -> Backup {
+fn detector_input(source: &Source, stats: &RunStats, measures: Measures) -> Backup {
     let kind = match source.spec.as_ref().map(|spec| spec.kind.as_str()) {
         None if source.postgres.is_some() => DataKind::Postgres,
         None => DataKind::Files,

@@ -18,7 +18,7 @@ fn user(user_name: &str) -> Actor {
 }
 
 /// Returns the command that creates a user with the administrator role.
-fn create(user_name: &str) -> Command {
+fn create_user(user_name: &str) -> Command {
     Command::Access(AccessChange::CreateUser {
         spec: UserSpec {
             name: name(user_name),
@@ -45,14 +45,14 @@ impl World {
     /// A catalog with the administrators alice and bob, and with approvals enabled.
     fn with_approvals() -> Self {
         let mut world = Self::new();
-        assert_eq!(world.outcome(&alice(), create("bob")), None);
+        assert_eq!(world.refusal_kind(&alice(), create_user("bob")), None);
         let enable = Command::Access(AccessChange::SetRule { required: true });
-        assert_eq!(world.outcome(&alice(), enable), None);
+        assert_eq!(world.refusal_kind(&alice(), enable), None);
         world
     }
 
     /// Applies a command, and returns the error kind if it is refused.
-    fn outcome(&mut self, actor: &Actor, command: Command) -> Option<ErrorKind> {
+    fn refusal_kind(&mut self, actor: &Actor, command: Command) -> Option<ErrorKind> {
         match self.propose(actor.clone(), None, command) {
             Reply::Refused(refusal) => Some(refusal.kind),
             _ => None,
@@ -62,7 +62,7 @@ impl World {
     /// Applies a command that needs approval, and returns the ID of the approval request.
     #[track_caller]
     fn request(&mut self, actor: &Actor, command: Command) -> u64 {
-        assert_eq!(self.outcome(actor, command), Some(ErrorKind::ApprovalNeeded));
+        assert_eq!(self.refusal_kind(actor, command), Some(ErrorKind::ApprovalNeeded));
         self.kv.approvals().unwrap().last().unwrap().id
     }
 }
@@ -74,7 +74,7 @@ fn a_retry_neither_needs_nor_consumes_a_second_approval() {
     let delete = || Command::DeleteSnapshot { snapshot, undo_ms: 1 };
     let id = world.request(&alice(), delete());
     assert_eq!(world.request(&alice(), delete()), id);
-    assert_eq!(world.outcome(&user("bob"), approve(id)), None);
+    assert_eq!(world.refusal_kind(&user("bob"), approve(id)), None);
     let request = Some(RequestId([1; 16]));
     let first = world.propose(alice(), request, delete());
     assert!(matches!(first, Reply::Deleted { .. }), "{first:?}");
@@ -93,20 +93,23 @@ fn approvals_expire_after_a_day_or_when_the_approver_is_revoked() {
     let id = world.request(&alice(), Command::ResumeRetention);
     world.time += DAY_MS;
     assert_eq!(
-        world.outcome(&user("bob"), approve(id)),
+        world.refusal_kind(&user("bob"), approve(id)),
         Some(ErrorKind::NotFound)
     );
 
     let id = world.request(&alice(), Command::ResumeRetention);
-    assert_eq!(world.outcome(&user("bob"), approve(id)), None);
+    assert_eq!(world.refusal_kind(&user("bob"), approve(id)), None);
     world.time += DAY_MS;
     let id = world.request(&alice(), Command::ResumeRetention);
 
-    assert_eq!(world.outcome(&user("bob"), approve(id)), None);
+    assert_eq!(world.refusal_kind(&user("bob"), approve(id)), None);
     let revoke = Command::Access(AccessChange::RevokeUser { name: name("bob") });
-    assert_eq!(world.outcome(&alice(), revoke), None);
+    assert_eq!(world.refusal_kind(&alice(), revoke), None);
     let id = world.request(&alice(), Command::ResumeRetention);
-    assert_eq!(world.outcome(&user("bob"), approve(id)), Some(ErrorKind::Denied));
+    assert_eq!(
+        world.refusal_kind(&user("bob"), approve(id)),
+        Some(ErrorKind::Denied)
+    );
 }
 
 #[test]
@@ -117,17 +120,17 @@ fn indirectly_created_users_count_as_their_creator() {
         (user("child"), "grandchild"),
         (alice(), "sibling"),
     ] {
-        let id = world.request(&creator, create(user_name));
-        assert_eq!(world.outcome(&user("bob"), approve(id)), None);
-        assert_eq!(world.outcome(&creator, create(user_name)), None);
+        let id = world.request(&creator, create_user(user_name));
+        assert_eq!(world.refusal_kind(&user("bob"), approve(id)), None);
+        assert_eq!(world.refusal_kind(&creator, create_user(user_name)), None);
     }
     let one_person = [alice(), user("child"), user("grandchild"), user("sibling")];
     for requester in &one_person {
         let id = world.request(requester, Command::ResumeRetention);
         for approver in &one_person {
-            assert_eq!(world.outcome(approver, approve(id)), Some(ErrorKind::Denied));
+            assert_eq!(world.refusal_kind(approver, approve(id)), Some(ErrorKind::Denied));
         }
-        assert_eq!(world.outcome(&user("bob"), approve(id)), None);
+        assert_eq!(world.refusal_kind(&user("bob"), approve(id)), None);
     }
 }
 

@@ -41,7 +41,7 @@ struct Report<'a> {
 pub(crate) async fn run(cluster: &Cluster, command: KeyCommand) -> Result<()> {
     match command {
         KeyCommand::Rotate(args) => {
-            let (vault, keys) = open(cluster, &args.vault).await?;
+            let (vault, keys) = open_vault(cluster, &args.vault).await?;
             check_agents(&agents_of(cluster, &vault).await?, &keys)?;
             let keys = keys.rotated().map_err(lift)?;
             publish(cluster, &vault, &args.vault, &keys).await?;
@@ -52,7 +52,7 @@ pub(crate) async fn run(cluster: &Cluster, command: KeyCommand) -> Result<()> {
             distribute(cluster, &vault, &keys, &args).await
         }
         KeyCommand::Distribute(args) => {
-            let (vault, keys) = open(cluster, &args.vault).await?;
+            let (vault, keys) = open_vault(cluster, &args.vault).await?;
             // The local keys are newer than the cluster's if the controller was restored from a copy that predates a
             // rotation.
             if keys.current_epoch() > vault.epoch() {
@@ -66,8 +66,8 @@ pub(crate) async fn run(cluster: &Cluster, command: KeyCommand) -> Result<()> {
 
 /// Finds a vault and its keys. The name that the cluster reports is checked against the signed name and the locally
 /// recorded one, because the new key object will be signed with that name.
-async fn open(cluster: &Cluster, name: &Name) -> Result<(VaultRow, VaultKeys)> {
-    let (context, vault) = (&cluster.context, find(cluster, name).await?);
+async fn open_vault(cluster: &Cluster, name: &Name) -> Result<(VaultRow, VaultKeys)> {
+    let (context, vault) = (&cluster.context, find_vault(cluster, name).await?);
     let signed_name = context
         .newest_keys(&vault)
         .and_then(|(_, signed_name, _)| signed_name);
@@ -90,7 +90,7 @@ async fn open(cluster: &Cluster, name: &Name) -> Result<(VaultRow, VaultKeys)> {
     }
 }
 
-async fn find(cluster: &Cluster, name: &Name) -> Result<VaultRow> {
+async fn find_vault(cluster: &Cluster, name: &Name) -> Result<VaultRow> {
     let vaults = retry(|| get::vaults(cluster)).await?;
     let found = vaults.into_iter().find(|vault| vault.name == name.as_str());
     found.ok_or_else(|| {
@@ -153,7 +153,7 @@ async fn distribute(cluster: &Cluster, vault: &VaultRow, keys: &VaultKeys, args:
             "warning: store {store} will receive the key before any further data; it was skipped: {reason}"
         );
     }
-    let rows = wait(cluster, vault, epoch, args.timeout).await?;
+    let rows = wait_for_agents(cluster, vault, epoch, args.timeout).await?;
     let report = Report {
         vault: name,
         epoch,
@@ -169,7 +169,7 @@ async fn distribute(cluster: &Cluster, vault: &VaultRow, keys: &VaultKeys, args:
         ),
         false => table,
     })?;
-    verdict(&rows, ErrorKind::Partial)
+    require_current_keys(&rows, ErrorKind::Partial)
 }
 
 /// Encrypts the keys to every agent whose public key the vault endorses. Returns the secondary stores that have not
@@ -226,7 +226,12 @@ fn recipient(agent: &AgentRow, keys: &VaultKeys) -> Option<SealingRecipient> {
 }
 
 /// Waits until every connected agent has confirmed its grant, or until `timeout`. Returns the state of each agent.
-async fn wait(cluster: &Cluster, vault: &VaultRow, epoch: u32, timeout: Duration) -> Result<Vec<KeyRow>> {
+async fn wait_for_agents(
+    cluster: &Cluster,
+    vault: &VaultRow,
+    epoch: u32,
+    timeout: Duration,
+) -> Result<Vec<KeyRow>> {
     let deadline = Instant::now() + timeout;
     loop {
         let agents = agents_of(cluster, vault).await?;
@@ -253,7 +258,7 @@ async fn status(cluster: &Cluster, name: Option<&Name>, format: Format) -> Resul
     // Read the agents first, so that an agent never appears to be ahead of its vault.
     let agents = get::agents(cluster).await?;
     let vaults = match name {
-        Some(name) => vec![find(cluster, name).await?],
+        Some(name) => vec![find_vault(cluster, name).await?],
         None => retry(|| get::vaults(cluster)).await?,
     };
     let mut rows = Vec::new();
@@ -265,7 +270,7 @@ async fn status(cluster: &Cluster, name: Option<&Name>, format: Format) -> Resul
         rows.extend(vault_agents.map(|agent| KeyRow::new(&vault.name, epoch, agent)));
     }
     output::print(&output::rows(&rows, format)?)?;
-    verdict(&rows, ErrorKind::Findings)?;
+    require_current_keys(&rows, ErrorKind::Findings)?;
     let checked = vaults
         .iter()
         .try_for_each(|vault| cluster.context.check_keys(vault));
@@ -276,7 +281,7 @@ async fn status(cluster: &Cluster, name: Option<&Name>, format: Format) -> Resul
 }
 
 /// Fails with `kind` unless every agent uses its vault's current key.
-fn verdict(rows: &[KeyRow], kind: ErrorKind) -> Result<()> {
+fn require_current_keys(rows: &[KeyRow], kind: ErrorKind) -> Result<()> {
     let behind: Vec<_> = rows.iter().filter(|row| row.state != State::Current).collect();
     let Some(most_urgent) = behind.iter().max_by_key(|row| row.state) else {
         return Ok(());

@@ -29,7 +29,7 @@ struct Cancelled {
 }
 
 pub(crate) async fn cancel(cluster: &Cluster, job: &str, format: Format) -> Result<()> {
-    let job = parse(job)?;
+    let job = parse_job_id(job)?;
     let request = v1::CancelJobRequest {
         request_id: request_id(),
         job: bytes_of(job.as_bytes()),
@@ -49,7 +49,7 @@ pub(crate) async fn cancel(cluster: &Cluster, job: &str, format: Format) -> Resu
 }
 
 pub(crate) async fn watch(cluster: &Cluster, job: &str, format: Format) -> Result<()> {
-    let finished = follow(cluster, parse(job)?).await?;
+    let finished = follow(cluster, parse_job_id(job)?).await?;
     run_notes::print(cluster, &finished).await;
     match finished.kind.as_str() {
         "test-restore" => test_restore::finish(finished, format),
@@ -61,7 +61,7 @@ pub(crate) async fn watch(cluster: &Cluster, job: &str, format: Format) -> Resul
 /// Waits for a job to finish and shows its progress, reconnecting if the controller restarts.
 pub(crate) async fn follow(cluster: &Cluster, job: JobId) -> Result<JobRow> {
     tokio::select! {
-        outcome = follow_uninterrupted(cluster, job) => outcome,
+        outcome = follow_with_reconnects(cluster, job) => outcome,
         _ = tokio::signal::ctrl_c() => {
             Err(fault(ErrorKind::Interrupted, format!("stopped waiting; job {job} continues"))
                 .with_hint(format!("holdfastctl job watch {job}, or holdfastctl job cancel {job}")))
@@ -69,7 +69,7 @@ pub(crate) async fn follow(cluster: &Cluster, job: JobId) -> Result<JobRow> {
     }
 }
 
-async fn follow_uninterrupted(cluster: &Cluster, job: JobId) -> Result<JobRow> {
+async fn follow_with_reconnects(cluster: &Cluster, job: JobId) -> Result<JobRow> {
     let progress = Progress::new();
     let mut last_update = Instant::now();
     loop {
@@ -267,7 +267,7 @@ pub(crate) fn outcome(job: &JobRow) -> Result<()> {
     })
 }
 
-fn parse(text: &str) -> Result<JobId> {
+fn parse_job_id(text: &str) -> Result<JobId> {
     text.parse().map_err(|e| {
         invalid(format!("{text:?} is not a valid job ID ({e})")).with_hint("holdfastctl get jobs")
     })

@@ -53,7 +53,7 @@ pub(super) enum Resolved {
 /// Imports the named former members or declares them lost. Fails if there are former members and the arguments name
 /// none of them.
 pub(super) async fn resolve_former_members(cluster: &Cluster, args: &FormerMemberArgs) -> Result<Resolved> {
-    let before = list(cluster).await?;
+    let before = fetch_former_members(cluster).await?;
     let is_unresolved = |name: &Name| before.members.iter().any(|member| member.name == name.as_str());
     // With --again, members that are already resolved can be imported too.
     let is_eligible = |name: &Name| is_unresolved(name) || (args.again && !args.lost.contains(name));
@@ -103,7 +103,7 @@ pub(super) async fn resolve_former_members(cluster: &Cluster, args: &FormerMembe
             let store = open(&kit, name, path, before.generation).await?;
             // Reopen a member that was already resolved, so that its store can be imported.
             if !is_unresolved(name) {
-                resolve(cluster, name.as_str(), store.id().as_bytes(), true).await?;
+                record_resolution(cluster, name.as_str(), store.id().as_bytes(), true).await?;
             }
             uploaded.push(upload(cluster, store, name, path).await?);
         }
@@ -111,7 +111,7 @@ pub(super) async fn resolve_former_members(cluster: &Cluster, args: &FormerMembe
         for store in uploaded {
             let weaker_policies = merge(cluster, &kit, &store).await?;
             if weaker_policies.is_empty() || args.accept_policies {
-                resolve(cluster, store.name.as_str(), store.store.id().as_bytes(), false).await?;
+                record_resolution(cluster, store.name.as_str(), store.store.id().as_bytes(), false).await?;
             } else {
                 all_weaker_policies.extend(weaker_policies);
             }
@@ -120,9 +120,9 @@ pub(super) async fn resolve_former_members(cluster: &Cluster, args: &FormerMembe
     }
     // An empty store ID declares the member lost.
     for name in lost {
-        resolve(cluster, name, &[], false).await?;
+        record_resolution(cluster, name, &[], false).await?;
     }
-    let after = list(cluster).await?.members;
+    let after = fetch_former_members(cluster).await?.members;
     if !after.is_empty() {
         message!("Next: {}.", unresolved_message(&after));
         return Ok(Resolved::Some);
@@ -135,7 +135,7 @@ fn client(cluster: &Cluster) -> FailoverServiceClient<Connection> {
     FailoverServiceClient::new(cluster.connection.clone())
 }
 
-async fn list(cluster: &Cluster) -> Result<v1::ListFormerMembersResponse> {
+async fn fetch_former_members(cluster: &Cluster) -> Result<v1::ListFormerMembersResponse> {
     let listed = retry(|| async {
         client(cluster)
             .list_former_members(v1::ListFormerMembersRequest {})
@@ -146,7 +146,7 @@ async fn list(cluster: &Cluster) -> Result<v1::ListFormerMembersResponse> {
 
 /// Records that the member's store with ID `store` was imported; an empty ID declares the member lost. With `reopen`,
 /// makes the member unresolved again instead.
-async fn resolve(cluster: &Cluster, name: &str, store: &[u8], reopen: bool) -> Result<()> {
+async fn record_resolution(cluster: &Cluster, name: &str, store: &[u8], reopen: bool) -> Result<()> {
     let request = v1::ResolveFormerMemberRequest {
         name: name.into(),
         store: bytes_of(store),
@@ -313,9 +313,9 @@ async fn merge(cluster: &Cluster, kit: &RecoveryKit, from: &UploadedStore<'_>) -
     let refused = repository.refused();
     // Fail early if objects of the store could not be read.
     if refused.iter().any(|refused| refused.cause == Cause::Unreadable) {
-        recover::findings::verdict(refused, &Default::default())?;
+        recover::findings::require_complete_store(refused, &Default::default())?;
     }
-    let (mut parts, _) = takeover::parts(cluster, &repository, kit).await?;
+    let (mut parts, _) = takeover::request_messages(cluster, &repository, kit).await?;
     for part in &mut parts {
         let is_new = |root: &v1::FoundRoot| {
             SnapshotId::try_from(&root.id[..]).is_ok_and(|id| from.roots.contains(&id))

@@ -39,7 +39,7 @@ pub(super) async fn set(dir: &Path, args: &SetAddressArgs) -> Result<Cluster> {
         })
         .collect();
     if args.kit.is_some() {
-        locate(&load_context(dir, &members)?, args.kit.as_ref(), &members).await?;
+        send_addresses_directly(&load_context(dir, &members)?, args.kit.as_ref(), &members).await?;
     }
     let deadline = Instant::now() + ELECTION_TIMEOUT;
     loop {
@@ -90,7 +90,11 @@ fn load_context(dir: &Path, members: &[v1::MemberAddress]) -> Result<Context> {
 
 /// Sends the new addresses to every controller that responds. Fails only if none accepts them, because old addresses
 /// and witnesses are not expected to respond.
-async fn locate(context: &Context, kit: Option<&PathBuf>, members: &[v1::MemberAddress]) -> Result<()> {
+async fn send_addresses_directly(
+    context: &Context,
+    kit: Option<&PathBuf>,
+    members: &[v1::MemberAddress],
+) -> Result<()> {
     let kit = forced::load_kit(context, kit)?;
     let kit_identity = issue(&kit, KIT_ADMIN.parse().map_err(lift_display)?, 1)?;
     let tls = &ClientTls::new(&kit_identity, &context.root).map_err(lift)?;

@@ -56,7 +56,7 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, command: SiteCommand) -> Re
         }
         SiteCommand::Failover(args) => {
             let cluster = connect(config_dir).await?;
-            planned(&cluster, Some(&args.site)).await?;
+            planned_failover(&cluster, Some(&args.site)).await?;
             print(&cluster, args.output.output).await
         }
         SiteCommand::Failback(args) => {
@@ -69,14 +69,14 @@ pub(crate) async fn run(config_dir: Option<PathBuf>, command: SiteCommand) -> Re
                      add NAME... --site SITE --kit FILE --wait`, and run `holdfastctl site failback` again."
                 ),
                 // The import has succeeded, so a home site that is not ready yet is only worth a note.
-                failback::Resolved::All => match planned(&cluster, None).await {
+                failback::Resolved::All => match planned_failover(&cluster, None).await {
                     Err(error) if error.kind == ErrorKind::Conflict => message!(
                         "note: leadership has not returned: {}\nRun `holdfastctl site failback` again when the site is ready.",
                         error.message
                     ),
                     outcome => outcome?,
                 },
-                failback::Resolved::Nothing => planned(&cluster, None).await?,
+                failback::Resolved::Nothing => planned_failover(&cluster, None).await?,
             }
             print(&cluster, args.output.output).await
         }
@@ -115,7 +115,7 @@ async fn configure(cluster: &Cluster, change: Change, format: Format) -> Result<
 }
 
 /// Moves leadership to a site, by default the home site, and waits until a controller there serves.
-pub(super) async fn planned(cluster: &Cluster, site: Option<&Name>) -> Result<()> {
+pub(super) async fn planned_failover(cluster: &Cluster, site: Option<&Name>) -> Result<()> {
     let site = site.map(ToString::to_string).unwrap_or_default();
     let request = v1::FailOverSiteRequest { site };
     let site = cluster.call(Control::fail_over_site, &request).await?.site;

@@ -64,7 +64,7 @@ struct Display {
     /// The steps and agents for which a wait was reported.
     waits: BTreeSet<(String, String)>,
     /// The progress line of the running restores.
-    line: Option<Progress>,
+    progress: Option<Progress>,
 }
 
 impl Display {
@@ -89,7 +89,7 @@ impl Display {
         }
         // Remove the progress line before printing other lines.
         if !lines.is_empty() {
-            self.line = None;
+            self.progress = None;
         }
         for line in lines {
             message!("{}", escape(&line));
@@ -109,7 +109,7 @@ impl Display {
             }
         }
         if !names.is_empty() {
-            let line = self.line.get_or_insert_with(Progress::new);
+            let line = self.progress.get_or_insert_with(Progress::new);
             line.show(&escape(&names.join(", ")), sums[0], sums[1], sums[2]);
         }
     }

@@ -77,7 +77,7 @@ pub(super) fn check_later_roots(repository: &OfflineRepository, snapshot: &Snaps
 }
 
 /// Adds a hint to the error for a snapshot that cannot be opened.
-pub(super) fn explain(repository: &OfflineRepository, id: SnapshotId, error: Fault) -> Fault {
+pub(super) fn add_cause_hint(repository: &OfflineRepository, id: SnapshotId, error: Fault) -> Fault {
     let refused = repository
         .refused()
         .iter()
@@ -97,7 +97,7 @@ pub(super) fn explain(repository: &OfflineRepository, id: SnapshotId, error: Fau
 }
 
 /// Warns about missing objects, and fails unless the store is complete and every object is usable.
-pub(in super::super) fn verdict(refused: &[Refused], gaps: &Gaps) -> Result<()> {
+pub(in super::super) fn require_complete_store(refused: &[Refused], gaps: &Gaps) -> Result<()> {
     warn_refused(&gaps.unreadable);
     warn_gaps(gaps, None);
     let mut causes: BTreeMap<Cause, u64> = BTreeMap::new();

@@ -54,7 +54,7 @@ pub(crate) async fn run(config_dir: PathBuf, args: &RecoverArgs) -> Result<()> {
         controller: "ctl1".parse().map_err(lift_display)?,
     };
     let layout = Layout::of(controller_dir)?;
-    init::refuse_leftovers(&config_dir, &layout, new_kit)?;
+    init::refuse_existing_keys(&config_dir, &layout, new_kit)?;
 
     let surviving_store = open_store(args, &kit).await?;
     let repository = OfflineRepository::open_keys(Arc::clone(&surviving_store), &kit)
@@ -76,8 +76,8 @@ pub(crate) async fn run(config_dir: PathBuf, args: &RecoverArgs) -> Result<()> {
     layout.chown_store_to_service(&store_path)?;
     let takeover_command = format!(
         "holdfastctl takeover --from {} --kit {}",
-        quoted(&store_path),
-        quoted(&args.kit)
+        shell_quoted(&store_path),
+        shell_quoted(&args.kit)
     );
     init::create_and_report(config_dir, &init_args, &takeover_command)?;
     match unreadable {
@@ -197,7 +197,7 @@ async fn copy_object(from: Arc<dyn Store>, to: DirStore, listed: Listed) -> Resu
 }
 
 /// Quotes a path as a single shell word.
-pub(in crate::commands) fn quoted(path: &Path) -> String {
+pub(in crate::commands) fn shell_quoted(path: &Path) -> String {
     let text = path.display().to_string();
     if text
         .bytes()

@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn damaged_blocks_and_failed_paths_exit_with_3() {
+    fn damaged_blocks_and_failed_paths_exit_as_partial() {
         assert!(finish(&cluster(true, 0), 0, false).is_ok());
         assert!(finish(&cluster(false, 0), 0, true).is_ok());
         let damaged = finish(&cluster(true, 4), 0, false).unwrap_err();

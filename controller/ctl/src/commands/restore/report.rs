@@ -259,7 +259,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_restore_with_failed_paths_exits_with_3() {
+    fn a_restore_with_failed_paths_exits_as_partial() {
         assert!(
             finish(
                 RestoreReport::default(),

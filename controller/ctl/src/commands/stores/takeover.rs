@@ -50,17 +50,17 @@ pub(crate) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
             .iter()
             .any(|refused| refused.cause == Cause::Unreadable)
     {
-        findings::verdict(repository.refused(), &gaps)?;
+        findings::require_complete_store(repository.refused(), &gaps)?;
         return Err(fault(
             ErrorKind::NotFound,
             "the store has no keys, so there is nothing to import",
         ));
     }
     if !args.accept_loss {
-        findings::verdict(&[], &gaps).map_err(|fault| fault.with_hint("nothing was imported; complete the store from another copy, or use --accept-loss to discard the missing snapshots and their holds"))?;
+        findings::require_complete_store(&[], &gaps).map_err(|fault| fault.with_hint("nothing was imported; complete the store from another copy, or use --accept-loss to discard the missing snapshots and their holds"))?;
     }
     let vaults_before = get::vaults(cluster).await?;
-    let (mut parts, skipped) = parts(cluster, &repository, &kit).await?;
+    let (mut parts, skipped) = request_messages(cluster, &repository, &kit).await?;
     parts.push(v1::TakeOverRequest {
         store: bytes_of(store_id.as_bytes()),
         ..v1::TakeOverRequest::default()
@@ -122,7 +122,7 @@ pub(crate) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
         .filter(|refused| refused.cause != Cause::OtherKit)
         .cloned()
         .collect();
-    findings::verdict(&refused, &gaps)?;
+    findings::require_complete_store(&refused, &gaps)?;
     match report.left {
         0 => Ok(()),
         left => Err(fault(
@@ -148,7 +148,7 @@ async fn check_store(cluster: &Cluster, id: StoreId) -> Result<()> {
 
 /// Builds the messages of the takeover request: the old catalog, then each vault's keys and root objects. Also returns
 /// the number of root objects that were skipped because their vault's name is taken.
-pub(crate) async fn parts(
+pub(crate) async fn request_messages(
     cluster: &Cluster,
     repository: &OfflineRepository,
     kit: &RecoveryKit,

@@ -270,7 +270,7 @@ async fn verify_snapshots(
             };
             report.snapshots += 1;
             match outcome {
-                Err(fault) if is_damage(&fault) => {
+                Err(fault) if affects_only_one_object(&fault) => {
                     let object = format!("snapshot {} of {}", row.id, row.source);
                     report.add(
                         Finding {
@@ -352,7 +352,7 @@ async fn verify_journals(
                 format!("{kind} of {} {path}", row.name)
             };
             let found = match found {
-                Err(fault) if is_damage(&fault) => {
+                Err(fault) if affects_only_one_object(&fault) => {
                     let names = files
                         .iter()
                         .filter(|file| file.page == page)
@@ -384,7 +384,7 @@ fn lacks_keys(cluster: &Cluster, vault: VaultId) -> bool {
 }
 
 /// Whether the fault affects only the current snapshot or page, so that verification can continue with the others.
-fn is_damage(fault: &Fault) -> bool {
+fn affects_only_one_object(fault: &Fault) -> bool {
     matches!(
         fault.kind,
         ErrorKind::Corrupt | ErrorKind::NotFound | ErrorKind::Denied | ErrorKind::Unauthenticated

@@ -49,7 +49,7 @@ async fn run(cluster: &Cluster, pending: Pending, controls: Controls) -> State {
     let (prepared, changes) = &*pending;
     match &prepared.work {
         Work::Local(restore) => {
-            let outcome = restore_here(restore, changes.clone(), &controls).await;
+            let outcome = restore_locally(restore, changes.clone(), &controls).await;
             let failed = |fault| Description::of_failure(with_spool_hint(fault, prepared.open_tail.clone()));
             State::Finished(result_view(outcome.unwrap_or_else(failed)))
         }
@@ -91,7 +91,7 @@ pub(in super::super) async fn stop(runs: &Runs) {
 
 /// Runs a restore on this machine. It is refused if it would replace other files than the `previewed` restore plan
 /// showed.
-async fn restore_here(
+async fn restore_locally(
     restore: &LocalRestore,
     previewed: Option<Plan>,
     controls: &Controls,
@@ -102,7 +102,7 @@ async fn restore_here(
         on_plan: OnPlan::new(move |plan| {
             let is_same = previewed
                 .as_ref()
-                .is_some_and(|previewed| replaces_the_same(previewed, plan));
+                .is_some_and(|previewed| replaces_same_files(previewed, plan));
             flag.store(!is_same, Relaxed);
             is_same
         }),
@@ -133,7 +133,7 @@ async fn restore_here(
 
 /// Whether two restore plans replace or delete the same existing files. Long path lists are truncated, and then only
 /// their counts and sizes are compared.
-fn replaces_the_same(previewed: &Plan, current: &Plan) -> bool {
+fn replaces_same_files(previewed: &Plan, current: &Plan) -> bool {
     let key = |paths: &Paths| {
         let mut listed = paths.listed.clone();
         listed.sort_unstable();

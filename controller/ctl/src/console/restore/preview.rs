@@ -25,7 +25,7 @@ use holdfast_restore::{
 use minijinja::{Value, context, value::Serde};
 
 /// Maximum number of paths that the preview lists for each kind of change.
-const PATHS_NAMED: usize = 20;
+const LISTED_PATHS_MAX: usize = 20;
 
 /// A restore that is ready to start.
 pub(super) struct Preview {
@@ -140,7 +140,7 @@ async fn dry_run(restore: &LocalRestore) -> Result<(Value, Option<Plan>)> {
         .report
         .plan
         .as_ref()
-        .map(|plan| plan.sections(PATHS_NAMED, PATHS_NAMED));
+        .map(|plan| plan.sections(LISTED_PATHS_MAX, LISTED_PATHS_MAX));
     let cluster = outcome.cluster.as_ref();
     let tablespaces = cluster.iter().flat_map(|cluster| &cluster.tablespaces);
     let tablespaces =

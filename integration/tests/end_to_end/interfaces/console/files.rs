@@ -60,7 +60,7 @@ pub(super) fn links(page: &Response, part: &str) -> Vec<String> {
 }
 
 /// The URL of the console page `page` for `path` in the source.
-pub(super) fn files_at(page: &str, path: &Path) -> String {
+pub(super) fn page_url(page: &str, path: &Path) -> String {
     format!(
         "{page}?source={SOURCE}&path={}",
         encode(path.as_os_str().as_bytes())
@@ -115,7 +115,7 @@ fn browse_search_and_download_work_and_corruption_aborts() {
     fs::remove_file(root.join("deleted.txt")).unwrap();
     let _ = cluster.backup(SOURCE).ok();
     let console = Console::start(&cluster);
-    let get = |page: &str, name: &str| console.get(&files_at(page, &root.join(name)));
+    let get = |page: &str, name: &str| console.get(&page_url(page, &root.join(name)));
 
     // Breadcrumbs lead above the source's root, and the selector leads to older snapshots.
     let top = console
@@ -153,7 +153,7 @@ fn browse_search_and_download_work_and_corruption_aborts() {
     for number in (1..=5).chain([pages, pages + 1]) {
         let page = console.get(&format!(
             "{}&page={number}",
-            files_at("/files", &root.join("many"))
+            page_url("/files", &root.join("many"))
         ));
         let listed = links(&page.expect(200), "/files/download?");
         let listed: Vec<&str> = listed
@@ -167,7 +167,7 @@ fn browse_search_and_download_work_and_corruption_aborts() {
         );
     }
     assert_eq!(
-        download(&console, &files_at("/files/download", &root.join("many/f000007"))),
+        download(&console, &page_url("/files/download", &root.join("many/f000007"))),
         b""
     );
 
@@ -198,7 +198,7 @@ fn browse_search_and_download_work_and_corruption_aborts() {
     let _ = search("").expect(200);
 
     // A corrupt chunk late in the file ends the transfer before its declared length.
-    let link = files_at("/files/download", &root.join("large"));
+    let link = page_url("/files/download", &root.join("large"));
     assert!(download(&console, &link) == large);
     let size = |path: &PathBuf| fs::metadata(path).map_or(0, |metadata| metadata.len());
     let pack = (&files_below(&cluster.store_dir()) - &before)

@@ -82,7 +82,7 @@ fn plans_runs_and_reports_are_shown_as_text_and_reports_verify() {
     let plans = wait::until("the plan not to be ready", || {
         Some(page(&console, "/plans")).filter(|plans| plans.text().contains("Not ready"))
     });
-    let _ = open(&console, &plans, "/plan?").shows(&["This plan could not run now", "shop1"]);
+    let _ = follow_link(&console, &plans, "/plan?").shows(&["This plan could not run now", "shop1"]);
 }
 
 /// The path of a page's first link that contains `part`.
@@ -93,18 +93,18 @@ fn link(console: &Console, from: &Response, part: &str) -> String {
 }
 
 #[track_caller]
-fn open(console: &Console, from: &Response, part: &str) -> Response {
+fn follow_link(console: &Console, from: &Response, part: &str) -> Response {
     page(console, &link(console, from, part))
 }
 
-fn reloads(response: &Response) -> bool {
+fn reloads_itself(response: &Response) -> bool {
     response.html().contains("http-equiv=\"refresh\"")
 }
 
 fn a_report_can_be_read_and_downloaded(cluster: &Cluster, console: &Console) {
     let _ = cluster.ctl(["plan", "drill", "shop"]).ok();
     let plans = page(console, "/plans").shows(&["Never Passed"]);
-    let report = open(console, &plans, "/report?").shows(&[
+    let report = follow_link(console, &plans, "/report?").shows(&[
         "Drill report of shop Passed",
         "Target 1 h Met",
         "Target 2 h Met",
@@ -132,7 +132,7 @@ fn a_report_can_be_read_and_downloaded(cluster: &Cluster, console: &Console) {
     let _ = cluster.ctl(["plan", "drill", "shop"]).expect_code(1);
     fs::remove_file(&scratch).unwrap();
     let plan = page(console, "/plan?name=shop").shows(&["Drill of shop Failed"]);
-    let _ = open(console, &plan, "/report?").shows(&[
+    let _ = follow_link(console, &plan, "/report?").shows(&[
         "Drill report of shop Failed",
         "Findings",
         "Not measured",
@@ -155,15 +155,15 @@ fn a_run_is_followed_to_its_end(cluster: &Cluster, console: &Console) {
         "start Not started",
         &format!("holdfastctl plan approve {id}"),
     ]);
-    assert!(reloads(&run) && !reloads(&open(console, &run, "paused=true")));
-    let _ = open(console, &run, "/job?").shows(&["Restore of shop1/uploads Succeeded"]);
+    assert!(reloads_itself(&run) && !reloads_itself(&follow_link(console, &run, "paused=true")));
+    let _ = follow_link(console, &run, "/job?").shows(&["Restore of shop1/uploads Succeeded"]);
 
     fs::write(cluster.dir().join("hold"), "").unwrap();
     let _ = cluster.ctl(["plan", "approve", &id]).ok();
     let run = wait::until("the command's progress", || {
         Some(page(console, &path)).filter(|run| run.html().contains("<progress"))
     });
-    assert!(reloads(
+    assert!(reloads_itself(
         &run.shows(&["Recovery of shop Running", "start Running"])
     ));
     fs::remove_file(cluster.dir().join("hold")).unwrap();
@@ -174,7 +174,7 @@ fn a_run_is_followed_to_its_end(cluster: &Cluster, console: &Console) {
         "status 3",
         &format!("holdfastctl plan resume {id} --skip start"),
     ]);
-    assert!(reloads(&run));
+    assert!(reloads_itself(&run));
     // A command's job belongs to no source.
     let jobs = page(console, "/jobs").links();
     assert!(
@@ -184,6 +184,6 @@ fn a_run_is_followed_to_its_end(cluster: &Cluster, console: &Console) {
 
     let _ = cluster.ctl(["plan", "resume", &id, "--skip", "start"]).ok();
     let run = page(console, &path).shows(&["Recovery of shop Succeeded", "start Skipped", "Target 1 h Met"]);
-    assert!(!reloads(&run));
+    assert!(!reloads_itself(&run));
     assert!(!page(console, "/plans").text().contains("Unfinished runs"));
 }

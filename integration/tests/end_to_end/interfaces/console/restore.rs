@@ -1,6 +1,6 @@
 //! The console's restores: a preview writes nothing, and starting it executes exactly the previewed restore plan, once.
 
-use super::files::{ODD_NAMES, SOURCE, files_at, links, start_with_odd_names};
+use super::files::{ODD_NAMES, SOURCE, links, page_url, start_with_odd_names};
 use holdfast_integration::{
     harness::{
         Archiving, Cluster, Output, Server, archiving,
@@ -19,7 +19,7 @@ fn preview(console: &Console, fields: &[(&str, &str)]) -> (String, Response) {
 }
 
 /// Starts a previewed restore and waits until its page no longer reloads itself.
-fn run(console: &Console, address: &str) -> Response {
+fn start_and_wait(console: &Console, address: &str) -> Response {
     let _ = console.post(&format!("{address}/start"), &[]).expect(303);
     wait_until_finished(console, address)
 }
@@ -43,7 +43,7 @@ fn run_command(cluster: &Cluster, preview: &Response) {
     let _ = Output::of(bash).ok();
 }
 
-fn text(path: &Path) -> &str {
+fn path_str(path: &Path) -> &str {
     path.to_str().unwrap()
 }
 
@@ -60,24 +60,24 @@ fn files_are_restored_exactly_as_previewed() {
     let preview_docs = |to: &Path, extra_fields: &[(&str, &str)]| {
         let fields = [
             ("source", SOURCE),
-            ("path", text(&docs)),
+            ("path", path_str(&docs)),
             ("layout", "direct"),
-            ("to", text(to)),
+            ("to", path_str(to)),
         ];
         preview(&console, &[&fields, extra_fields].concat())
     };
 
     // A backup after the preview does not change what is restored, and a preview starts only once.
     let _ = console
-        .get(&files_at("/restore", &docs))
+        .get(&page_url("/restore", &docs))
         .expect(200)
-        .shows(&[text(&docs), "Agent web1"]);
+        .shows(&[path_str(&docs), "Agent web1"]);
     let (address, page) = preview_docs(&to, &[]);
     let page = page.shows(&["2 files", &cluster.snapshots(SOURCE)[0]]);
     assert!(!to.exists());
     fs::write(docs.join("a"), "the second").unwrap();
     let _ = cluster.backup(SOURCE).ok();
-    let _ = run(&console, &address).shows(&["Restore succeeded", "2 files"]);
+    let _ = start_and_wait(&console, &address).shows(&["Restore succeeded", "2 files"]);
     assert_eq!(read(&to.join("a")), "first");
     fs::remove_dir_all(&to).unwrap();
     let _ = console.post(&format!("{address}/start"), &[]).expect(409);
@@ -86,14 +86,14 @@ fn files_are_restored_exactly_as_previewed() {
     assert_eq!(read(&to.join("a")), "first");
 
     // Invalid input returns to the form, with the entered value still filled in.
-    for (target, status) in [("relative", 400), (text(&to), 409)] {
+    for (target, status) in [("relative", 400), (path_str(&to), 409)] {
         let refused = console.post("/restore/preview", &[("source", SOURCE), ("to", target)]);
         assert_eq!(refused.expect(status).field("to"), target);
     }
     let pattern = [
         ("source", SOURCE),
-        ("to", text(&to)),
-        ("path", &format!("{}/*", text(&docs))),
+        ("to", path_str(&to)),
+        ("path", &format!("{}/*", path_str(&docs))),
     ];
     let _ = console.post("/restore/preview", &pattern).expect(404);
 
@@ -101,16 +101,17 @@ fn files_are_restored_exactly_as_previewed() {
     let (address, page) = preview_docs(&to, &[("existing", "replace")]);
     let _ = page.shows(&["Existing files will be replaced", "docs/a"]);
     fs::write(to.join("b"), "new work").unwrap();
-    let _ = run(&console, &address).shows(&["Restore failed", "changed since the preview"]);
+    let _ = start_and_wait(&console, &address).shows(&["Restore failed", "changed since the preview"]);
     assert_eq!([read(&to.join("a")), read(&to.join("b"))], ["first", "new work"]);
-    let _ = run(&console, &preview_docs(&to, &[("existing", "replace")]).0).shows(&["Restore succeeded"]);
+    let _ = start_and_wait(&console, &preview_docs(&to, &[("existing", "replace")]).0)
+        .shows(&["Restore succeeded"]);
     assert_eq!(
         [read(&to.join("a")), read(&to.join("b"))],
         ["the second", "first"]
     );
 
     // Odd names survive the link, the form and the shell.
-    let odd = links(&console.get(&files_at("/files", &root.join("odd"))), "/odd/");
+    let odd = links(&console.get(&page_url("/files", &root.join("odd"))), "/odd/");
     let odd: Vec<_> = odd.iter().filter(|link| link.contains("/restore?")).collect();
     assert_eq!(odd.len(), ODD_NAMES.len());
     for (number, link) in odd.into_iter().enumerate() {
@@ -122,7 +123,7 @@ fn files_are_restored_exactly_as_previewed() {
             ("source", SOURCE),
             ("path", &path),
             ("layout", "direct"),
-            ("to", text(&to)),
+            ("to", path_str(&to)),
         ];
         let (address, page) = preview(&console, &fields);
         let take_restored_file = || {
@@ -136,7 +137,7 @@ fn files_are_restored_exactly_as_previewed() {
             fs::remove_dir_all(&to).unwrap();
             file.clone()
         };
-        let _ = run(&console, &address).shows(&["Restore succeeded"]);
+        let _ = start_and_wait(&console, &address).shows(&["Restore succeeded"]);
         let restored = take_restored_file();
         run_command(&cluster, &page);
         assert_eq!(take_restored_file(), restored);
@@ -149,13 +150,15 @@ fn files_are_restored_exactly_as_previewed() {
     let on_agent = cluster.dir().join("agent-restores/docs");
     fs::create_dir_all(&on_agent).unwrap();
     let agent = ("agent", "web1");
-    let _ =
-        run(&console, &preview_docs(&on_agent, &[agent, ("dry_run", "on")]).0).shows(&["Dry run succeeded"]);
+    let _ = start_and_wait(&console, &preview_docs(&on_agent, &[agent, ("dry_run", "on")]).0)
+        .shows(&["Dry run succeeded"]);
     assert!(entries(&on_agent).is_empty());
-    let _ = run(&console, &preview_docs(&on_agent, &[agent]).0).shows(&["Restore succeeded", "Show job"]);
+    let _ = start_and_wait(&console, &preview_docs(&on_agent, &[agent]).0)
+        .shows(&["Restore succeeded", "Show job"]);
     assert_eq!(read(&on_agent.join("a")), "the second");
     let outside = cluster.dir().join("outside");
-    let _ = run(&console, &preview_docs(&outside, &[agent]).0).shows(&["Restore failed", "Not permitted"]);
+    let _ = start_and_wait(&console, &preview_docs(&outside, &[agent]).0)
+        .shows(&["Restore failed", "Not permitted"]);
     assert!(!outside.exists());
     users_need_keys_rights_and_approval(&cluster, &root);
     let (address, _) = preview_docs(&on_agent, &[agent, ("existing", "replace"), ("dry_run", "on")]);
@@ -184,11 +187,11 @@ fn other_kinds_are_restored_as_files(cluster: &Cluster, console: &Console) {
         &[
             ("source", "web1/dump"),
             ("as_files", &as_files),
-            ("to", text(&to)),
+            ("to", path_str(&to)),
         ],
     );
     let _ = page.shows(&["--layout files"]);
-    let _ = run(console, &address).shows(&["Restore succeeded"]);
+    let _ = start_and_wait(console, &address).shows(&["Restore succeeded"]);
     let contents = super::files::files_below(&to)
         .into_iter()
         .map(|file| fs::read(file).unwrap());
@@ -200,7 +203,7 @@ fn a_local_restore_stops_on_request_and_with_the_console(cluster: &Cluster) {
     let console = Console::start(cluster);
     let [first, second] = ["first", "second"].map(|name| {
         let to = cluster.dir().join(name);
-        preview(&console, &[("source", SOURCE), ("to", text(&to))]).0
+        preview(&console, &[("source", SOURCE), ("to", path_str(&to))]).0
     });
     let post = |address: &str, action: &str| console.post(&format!("{address}/{action}"), &[]);
     cluster.controller().suspend();
@@ -229,12 +232,12 @@ fn a_local_restore_stops_on_request_and_with_the_console(cluster: &Cluster) {
 fn users_need_keys_rights_and_approval(cluster: &Cluster, root: &Path) {
     let keyless = Console::start_for_new_user(cluster, "keyless", &["--role", "operator"]);
     for page in ["/files", "/files/versions", "/files/download", "/restore"] {
-        let refused = keyless.get(&files_at(page, &root.join("docs/a"))).expect(403);
+        let refused = keyless.get(&page_url(page, &root.join("docs/a"))).expect(403);
         let _ = refused.shows(&["do not have their data keys", "--keys"]);
     }
     let viewer = Console::start_for_new_user(cluster, "viewer", &["--role", "viewer"]);
     let to = cluster.dir().join("agent-restores/approved");
-    let fields = [("source", SOURCE), ("agent", "web1"), ("to", text(&to))];
+    let fields = [("source", SOURCE), ("agent", "web1"), ("to", path_str(&to))];
     let _ = viewer
         .post("/restore/preview", &fields)
         .expect(403)
@@ -246,14 +249,14 @@ fn users_need_keys_rights_and_approval(cluster: &Cluster, root: &Path) {
         .ok();
     let _ = cluster.ctl(["approve", "--enable"]).ok();
     let (address, _) = preview(&operator, &fields);
-    let waiting = run(&operator, &address);
+    let waiting = start_and_wait(&operator, &address);
     let id = cluster.ctl(["approve", "-o", "name"]).ok().text();
     let _ = waiting.shows(&["Approval required", &format!("holdfastctl approve {}", id.trim())]);
     assert!(!to.exists());
     let _ = cluster
         .ctl(["--config-dir", "bob", "approve", id.trim(), "--yes"])
         .ok();
-    let _ = run(&operator, &address).shows(&["Restore succeeded"]);
+    let _ = start_and_wait(&operator, &address).shows(&["Restore succeeded"]);
     assert!(!entries(&to).is_empty());
     let _ = operator.post(&format!("{address}/start"), &[]).expect(409);
 }
@@ -283,7 +286,7 @@ fn postgres_is_recovered_to_a_chosen_time() {
     archiving.archive_all();
     let console = Console::start(cluster);
     let copy = Server::at(&to, &socket).adopt();
-    let fields = [("source", archiving::SOURCE), ("to", text(&to))];
+    let fields = [("source", archiving::SOURCE), ("to", path_str(&to))];
 
     let form = console
         .get("/restore?source=db1/main&at=2030-01-01T00:00:00Z")
@@ -322,7 +325,7 @@ fn postgres_is_recovered_to_a_chosen_time() {
         "--server-options '-c port=5432' --start",
     ]);
     assert!(!to.exists());
-    let _ = run(&console, &address).shows(&[
+    let _ = start_and_wait(&console, &address).shows(&[
         "Restore succeeded",
         "accepts writes",
         "archiving and subscriptions",

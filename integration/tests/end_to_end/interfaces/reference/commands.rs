@@ -11,7 +11,7 @@ fn commands_are_current() {
     for program in [programs.ctl(), programs.agent(), programs.controller()] {
         let name = program.file_name().unwrap().to_str().unwrap();
         let mut text = String::new();
-        document(&program, &[name], &mut text);
+        append_command_section(&program, &[name], &mut text);
         assert_current(&format!("{name}.md"), &text);
     }
 }
@@ -57,7 +57,7 @@ fn help(program: &Path, words: &[&str], columns: usize) -> String {
 }
 
 /// Appends the section of one command, then those of its subcommands or help topics.
-fn document(program: &Path, words: &[&str], text: &mut String) {
+fn append_command_section(program: &Path, words: &[&str], text: &mut String) {
     let help = help(program, words, 100);
     let (about, rest) = help.split_once("\nUsage: ").unwrap();
     let (usage, rest) = rest.split_once("\n\n").unwrap();
@@ -99,7 +99,7 @@ fn document(program: &Path, words: &[&str], text: &mut String) {
         }
     }
     for name in subcommands {
-        document(program, &[words, &[name]].concat(), text);
+        append_command_section(program, &[words, &[name]].concat(), text);
     }
 }
 

@@ -1,6 +1,6 @@
 //! The schedule and retention of a group, over several nights of the test clock.
 
-use super::{ctl, member, restored_version, runs, snapshot_of, status};
+use super::{create_member, ctl, restored_version, runs, snapshot_of, status};
 use holdfast_integration::{
     harness::{Cluster, Options},
     wait,
@@ -11,14 +11,14 @@ use std::cell::Cell;
 const HOUR: u64 = 3600;
 const DAY: u64 = 24 * HOUR;
 /// The first member has a policy of its own, which would keep only one snapshot.
-const OWN: &str = "web2/a";
-const INHERITING: &str = "web1/b";
+const OWN_POLICY_MEMBER: &str = "web2/a";
+const INHERITING_MEMBER: &str = "web1/b";
 const DOCUMENTS: &str = "\
 kind: Policy\nname: nightly\nschedule: '0 2 * * *'\ntime_zone: UTC\nkeep: {last: 2, at_least: 1}\n---\n\
 kind: Policy\nname: strict\nkeep: {last: 1, at_least: 1, manual: true}\n---\n\
 kind: Group\nname: shop\nmembers: [web2/a, web1/b]\npolicy: nightly\n";
 
-fn numbers(runs: &[Value]) -> Vec<u64> {
+fn run_numbers(runs: &[Value]) -> Vec<u64> {
     runs.iter().map(|run| run["number"].as_u64().unwrap()).collect()
 }
 
@@ -41,8 +41,9 @@ fn scheduled_runs_expire_as_a_unit() {
         (DAY + 8 * HOUR - holdfast_core::unix_millis(holdfast_core::now()) / 1000 % DAY) % DAY,
     );
     let write = |cluster: &Cluster, version: u64| {
-        let own = member(cluster, OWN, &version.to_string());
-        own.replace("policy: none", "policy: strict") + &member(cluster, INHERITING, &version.to_string())
+        let own = create_member(cluster, OWN_POLICY_MEMBER, &version.to_string());
+        own.replace("policy: none", "policy: strict")
+            + &create_member(cluster, INHERITING_MEMBER, &version.to_string())
     };
     cluster.apply(&(write(&cluster, 0) + DOCUMENTS));
     let run_night = |cluster: &Cluster, number: u64| {
@@ -57,7 +58,7 @@ fn scheduled_runs_expire_as_a_unit() {
     };
     let wait_for_runs = |cluster: &Cluster, expected: &[u64]| {
         wait::until(&format!("runs {expected:?} to remain"), || {
-            Some(runs(cluster)).filter(|runs| numbers(runs) == expected)
+            Some(runs(cluster)).filter(|runs| run_numbers(runs) == expected)
         })
     };
 
@@ -68,11 +69,15 @@ fn scheduled_runs_expire_as_a_unit() {
     }
     // The member's own policy expires the first of these manual snapshots, but none that belongs to a run.
     let manual = [(); 2].map(|()| {
-        let output = ctl(&cluster, &format!("backup run {OWN} --wait -o name")).ok();
+        let output = ctl(
+            &cluster,
+            &format!("backup run {OWN_POLICY_MEMBER} --wait -o name"),
+        )
+        .ok();
         output.text().trim().to_owned()
     });
     wait::until("the member's own retention", || {
-        (!cluster.snapshots(OWN).contains(&manual[0])).then_some(())
+        (!cluster.snapshots(OWN_POLICY_MEMBER).contains(&manual[0])).then_some(())
     });
     // The policy keeps the last two runs, and the hold on one snapshot keeps all of run 1.
     let kept = wait_for_runs(&cluster, &[4, 3, 1]);
@@ -80,21 +85,21 @@ fn scheduled_runs_expire_as_a_unit() {
     assert!(kept.iter().all(|run| run["state"] == "good"), "{kept:?}");
     let snapshots_in_runs = |member: usize| kept.iter().map(move |run| snapshot_of(run, member).to_owned());
     assert_eq!(
-        cluster.snapshots(INHERITING),
+        cluster.snapshots(INHERITING_MEMBER),
         snapshots_in_runs(1).collect::<Vec<_>>()
     );
     let own: Vec<String> = std::iter::once(manual[1].clone())
         .chain(snapshots_in_runs(0))
         .collect();
-    assert_eq!(cluster.snapshots(OWN), own);
+    assert_eq!(cluster.snapshots(OWN_POLICY_MEMBER), own);
     let _ = ctl(&cluster, "restore --group shop --run 1 --to restored").ok();
-    for source in [OWN, INHERITING] {
+    for source in [OWN_POLICY_MEMBER, INHERITING_MEMBER] {
         assert_eq!(
             restored_version(&cluster, &cluster.dir().join("restored"), source),
             "1"
         );
     }
-    let source = ctl(&cluster, &format!("get sources {INHERITING} -o json"))
+    let source = ctl(&cluster, &format!("get sources {INHERITING_MEMBER} -o json"))
         .ok()
         .rows();
     assert_eq!(source[0]["policy"], "nightly");
@@ -113,7 +118,7 @@ fn scheduled_runs_expire_as_a_unit() {
     wait::until("a garbage collection", || {
         (ctl(&cluster, "gc --ignore-undo-period").code == 0).then_some(())
     });
-    assert_eq!(numbers(&all_runs(&cluster)), [5, 4, 3, 1]);
+    assert_eq!(run_numbers(&all_runs(&cluster)), [5, 4, 3, 1]);
     assert!(!status(&cluster).contains("group shop"));
 
     // An offline member is skipped once the run can no longer be good. A failed run does not cause a good one to
@@ -143,5 +148,5 @@ fn scheduled_runs_expire_as_a_unit() {
         .into_iter()
         .filter(|run| run["state"] == "good" && run["expires"] == false)
         .collect();
-    assert_eq!(numbers(&good), [5, 4]);
+    assert_eq!(run_numbers(&good), [5, 4]);
 }

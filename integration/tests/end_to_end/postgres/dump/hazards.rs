@@ -48,8 +48,8 @@ fn rows_are_exact_and_minor_errors_keep_the_loaded_database() {
     apply(cluster, "databases: [a]");
     assert_reports(cluster.backup(SOURCE), 0, "options of 1 user mapping");
 
-    assert_databases(cluster, server);
-    assert_tables(cluster, server);
+    check_database_restores(cluster, server);
+    check_table_restores(cluster, server);
 
     apply(cluster, "databases: [a], content: data");
     let _ = cluster.backup(SOURCE).ok();
@@ -60,7 +60,7 @@ fn rows_are_exact_and_minor_errors_keep_the_loaded_database() {
         "DISABLE TRIGGER",
     );
 
-    assert_privileges(cluster, server);
+    check_restored_privileges(cluster, server);
 
     server.execute("CREATE DATABASE closed ALLOW_CONNECTIONS false");
     let others = server.query_in(
@@ -77,7 +77,7 @@ fn rows_are_exact_and_minor_errors_keep_the_loaded_database() {
     assert_reports(cluster.backup(SOURCE), 0, "may lack recent changes");
 }
 
-fn assert_databases(cluster: &Cluster, server: &Server) {
+fn check_database_restores(cluster: &Cluster, server: &Server) {
     let into = server.connection();
     assert_reports(
         restore(cluster, &into, "--database a --as b"),
@@ -134,7 +134,7 @@ fn assert_databases(cluster: &Cluster, server: &Server) {
     assert_eq!(server.query_in(&retained(), STAMPED), "1|t");
 }
 
-fn assert_tables(cluster: &Cluster, server: &Server) {
+fn check_table_restores(cluster: &Cluster, server: &Server) {
     let into = format!("{} dbname=a", server.connection());
     let (sql, restore) = (
         |sql| server.query_in("a", sql),
@@ -157,7 +157,7 @@ fn assert_tables(cluster: &Cluster, server: &Server) {
 }
 
 /// Checks that a role that is not a superuser restores privileges, which it loads separately.
-fn assert_privileges(cluster: &Cluster, server: &Server) {
+fn check_restored_privileges(cluster: &Cluster, server: &Server) {
     server.execute("CREATE DATABASE owned OWNER admin");
     server.query_in(
         "owned",

@@ -72,7 +72,7 @@ impl KillTest {
 
     /// Kills `victim` when `watched` reaches `phase` of a push, then waits for the segment and records the archived
     /// files.
-    fn kill_in(&mut self, watched: Participant, phase: &str, victim: Participant) {
+    fn kill_in_phase(&mut self, watched: Participant, phase: &str, victim: Participant) {
         let name = format!("{victim:?} in {watched:?}'s {phase}").to_lowercase();
         let delay = Duration::from_micros(if self.rng.chance(0.5) {
             0
@@ -153,7 +153,7 @@ fn kill_in_every_phase(victim: Participant) {
     let mut run = KillTest::start(&format!("wal_is_never_lost {victim:?}"));
     for (watched, phase) in run.rng.subset(PHASES, 3) {
         for _ in 0..seed::count(1, 10) {
-            run.kill_in(watched, phase, victim);
+            run.kill_in_phase(watched, phase, victim);
         }
     }
     run.finish();
@@ -179,7 +179,7 @@ fn kill_in_every_spool_phase(victim: Participant) {
     let mut run = KillTest::new(archiving, &format!("wal_is_never_lost spool {victim:?}"));
     for (watched, phase) in run.rng.subset(SPOOL_PHASES, 3) {
         for _ in 0..seed::count(1, 10) {
-            run.kill_in(watched, phase, victim);
+            run.kill_in_phase(watched, phase, victim);
         }
     }
     run.finish();

@@ -19,7 +19,7 @@ const SYNC_NAMES_SETTING: &str = "synchronous_standby_names";
 const TRUST_HBA: &str = "local all postgres trust\nlocal replication postgres trust\n";
 const CREATE_TABLE: &str = "CREATE TABLE t (word text)";
 
-fn write(server: &Server, word: &str) {
+fn insert_word(server: &Server, word: &str) {
     server.execute(&format!("INSERT INTO t VALUES ('{word}')"));
 }
 
@@ -155,12 +155,12 @@ fn a_server_without_archive_command_is_streamed_until_that_is_turned_off() {
 
     server.execute(CREATE_TABLE);
     let _ = fixture.cluster.backup(SOURCE).ok();
-    write(server, "a");
+    insert_word(server, "a");
     fixture.wait_streamed();
     let first = server.query("SELECT pg_walfile_name(pg_current_wal_insert_lsn())");
     server.execute("CREATE TABLE filler AS SELECT md5(i::text) FROM generate_series(1, 40000) i");
     let switched = switch_segment(server);
-    write(server, "b");
+    insert_word(server, "b");
     fixture.wait_streamed();
     for name in [first, switched] {
         let fetched = fixture.path(&name);
@@ -187,7 +187,7 @@ fn a_server_without_archive_command_is_streamed_until_that_is_turned_off() {
     fs::remove_dir_all(&data).unwrap();
     rustix::fs::rename(&aside, &data).unwrap();
     fixture.server.start();
-    write(&fixture.server, "c");
+    insert_word(&fixture.server, "c");
     fixture.wait_streamed();
     assert!(
         !fixture
@@ -270,7 +270,7 @@ fn a_lost_slot_is_filled_from_the_archive_or_reported_as_a_gap() {
     };
     // Writes more than `max_slot_wal_keep_size`, so that the server invalidates the slot.
     let invalidate = |fixture: &Archiving, word: &str| {
-        write(&fixture.server, word);
+        insert_word(&fixture.server, word);
         (0..8).for_each(|_| fixture.archive_all());
         fixture.server.execute("CHECKPOINT");
         wait_for(&fixture.server, "wal_status = 'lost' FROM pg_replication_slots");
@@ -287,7 +287,7 @@ fn a_lost_slot_is_filled_from_the_archive_or_reported_as_a_gap() {
     assert!(finding_subjects(&fixture).contains(&format!("slot {SLOT}")));
     invalidate(&fixture, "a");
     reconnect(&mut fixture);
-    write(&fixture.server, "b");
+    insert_word(&fixture.server, "b");
     fixture.wait_streamed();
     fixture.wait_drained();
     assert_eq!(restored_words(&fixture, "filled", &[]), "ab");
@@ -312,7 +312,7 @@ fn a_lost_slot_is_filled_from_the_archive_or_reported_as_a_gap() {
         (fixture.cluster.snapshots(SOURCE).len() > 1).then_some(())
     });
     assert!(is_gap_logged(&fixture));
-    write(&fixture.server, "d");
+    insert_word(&fixture.server, "d");
     fixture.wait_streamed();
     assert_eq!(restored_words(&fixture, "after", &[]), "abcd");
 }
@@ -360,18 +360,18 @@ fn a_promoted_member_takes_over_at_its_fork_and_both_branches_are_kept() {
     ));
     add_member(&mut fixture, &standby);
     wait_for_no_slot(&standby);
-    write(&fixture.server, "a");
+    insert_word(&fixture.server, "a");
     wait_for(&standby, "count(*) = 1 FROM t");
     standby.set("primary_conninfo", "");
     wait_for(&standby, "NOT EXISTS (SELECT FROM pg_stat_wal_receiver)");
 
     // The old primary streams more than a segment past the fork into the journal.
-    write(&fixture.server, "x");
+    insert_word(&fixture.server, "x");
     let old_segment = switch_segment(&fixture.server);
-    write(&fixture.server, "y");
+    insert_word(&fixture.server, "y");
     fixture.wait_streamed();
     standby.execute("SELECT pg_promote()");
-    write(&standby, "b");
+    insert_word(&standby, "b");
     standby.wait_streamed();
     wait_for_no_slot(&fixture.server);
     assert_nothing_confirmed(&fixture.server);
@@ -384,7 +384,7 @@ fn a_promoted_member_takes_over_at_its_fork_and_both_branches_are_kept() {
     wait_for_status(&fixture, "restore a copy with --timeline 1");
 
     let new_segment = switch_segment(&standby);
-    write(&standby, "c");
+    insert_word(&standby, "c");
     standby.wait_streamed();
     let kept = fixture.archived_names();
     for name in [old_segment.as_str(), new_segment.as_str(), "00000002.history"] {
@@ -403,7 +403,7 @@ fn wal_is_not_confirmed_inside_a_segment_that_a_copy_has_archived() {
     copy.start();
     set_hba(&copy, "local all postgres trust\n");
     add_member(&mut fixture, &copy);
-    write(&fixture.server, "a");
+    insert_word(&fixture.server, "a");
     fixture.wait_streamed();
 
     // While the primary's agent is suspended, the copy starts as a primary without promotion, so it writes on the same
@@ -421,13 +421,13 @@ fn wal_is_not_confirmed_inside_a_segment_that_a_copy_has_archived() {
         "archive_command",
         &format!("{agent} wal push --source main --socket {socket} %p"),
     );
-    write(&copy, "x");
+    insert_word(&copy, "x");
     let segment = switch_segment(&copy);
     wait::until("the copy's segment", || {
         fixture.archived_names().contains(&segment).then_some(())
     });
 
-    write(&fixture.server, "b");
+    insert_word(&fixture.server, "b");
     let commit = fixture.server.query("SELECT pg_current_wal_flush_lsn()");
     fixture.cluster.agent_process(AGENT).resume();
     wait_for_status(&fixture, &format!("the server is still writing {segment}"));
@@ -449,7 +449,7 @@ fn a_server_with_another_history_is_refused_until_the_journal_is_reset() {
     fixture.server.start();
     // A statement that writes about `bytes` of WAL without changing any table.
     let padding = |bytes: u32| format!("SELECT pg_logical_emit_message(true, 'test', repeat('-', {bytes}))");
-    write(&fixture.server, "a");
+    insert_word(&fixture.server, "a");
     fixture.server.execute(&padding(100_000));
     fixture.wait_streamed();
     let replace = |fixture: &mut Archiving, with: &str| {
@@ -466,13 +466,13 @@ fn a_server_with_another_history_is_refused_until_the_journal_is_reset() {
     replace(&mut fixture, "image");
     wait_for_status(&fixture, "but the journal reaches");
     // Once the server has passed the journal's end, only the content differs.
-    write(&fixture.server, "x");
+    insert_word(&fixture.server, "x");
     fixture.server.execute(&padding(200_000));
     wait_for_status(&fixture, "differs from the journal");
     assert_nothing_confirmed(&fixture.server);
     assert_eq!(restored_words(&fixture, "old", &[]), "a");
     reset(&fixture);
-    write(&fixture.server, "y");
+    insert_word(&fixture.server, "y");
     fixture.wait_streamed();
     assert_eq!(restored_words(&fixture, "new", &[]), "xy");
 
@@ -482,7 +482,7 @@ fn a_server_with_another_history_is_refused_until_the_journal_is_reset() {
     wait_for_no_slot(&fixture.server);
     reset(&fixture);
     fixture.server.execute(CREATE_TABLE);
-    write(&fixture.server, "z");
+    insert_word(&fixture.server, "z");
     fixture.wait_streamed();
     assert_eq!(restored_words(&fixture, "other-copy", &[]), "z");
 }
@@ -502,7 +502,7 @@ fn a_pushed_segment_that_differs_from_the_stream_is_refused() {
     fixture.server.execute(CREATE_TABLE);
     let _ = fixture.cluster.backup(SOURCE).ok();
     fixture.archive_all();
-    write(&fixture.server, "a");
+    insert_word(&fixture.server, "a");
     crash(&mut fixture.server);
     for image in ["pushed", "spooled"] {
         let mut copy = Command::new("cp");
@@ -510,14 +510,14 @@ fn a_pushed_segment_that_differs_from_the_stream_is_refused() {
         let _ = Output::of(copy).ok();
     }
     fixture.server.start();
-    write(&fixture.server, "b");
+    insert_word(&fixture.server, "b");
     fixture.wait_streamed();
     let roll_back = |fixture: &mut Archiving, image: &str| {
         crash(&mut fixture.server);
         fs::remove_dir_all(fixture.server.data()).unwrap();
         rustix::fs::rename(fixture.path(image), fixture.server.data()).unwrap();
         fixture.server.start();
-        write(&fixture.server, "x");
+        insert_word(&fixture.server, "x");
         switch_segment(&fixture.server)
     };
     let refusal = "differs from the streamed WAL";
@@ -542,7 +542,7 @@ fn a_pushed_segment_that_differs_from_the_stream_is_refused() {
     fs::remove_dir_all(fixture.spool().join("aside")).unwrap();
 
     let _ = fixture.cluster.ctl(["journal", "reset", SOURCE]).ok();
-    write(&fixture.server, "y");
+    insert_word(&fixture.server, "y");
     fixture.archive_all();
     fixture.wait_drained();
     wait::until("the refusal to be cleared", || {

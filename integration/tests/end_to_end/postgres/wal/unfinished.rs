@@ -242,7 +242,7 @@ fn a_standby_fetches_the_growing_segment_and_cannot_archive_it() {
     }
     let archived = "SELECT coalesce(last_archived_wal, '') FROM pg_stat_archiver";
     wait::until("the standby to push the segment", || {
-        (standby.query(archived) == segment && !is_ready(&data, &segment)).then_some(())
+        (standby.query(archived) == segment && !awaits_archiving(&data, &segment)).then_some(())
     });
     standby.stop();
     assert!(
@@ -293,7 +293,7 @@ fn a_standby_fetches_the_growing_segment_and_cannot_archive_it() {
     assert_eq!(last_row(&copy), 7);
 }
 
-fn is_ready(data: &Path, segment: &str) -> bool {
+fn awaits_archiving(data: &Path, segment: &str) -> bool {
     data.join(format!("pg_wal/archive_status/{segment}.ready"))
         .exists()
 }

@@ -99,7 +99,7 @@ fn an_application_with_its_own_account_uses_the_restored_files_and_servers() {
 }
 
 /// Adds the agent `web2`, which has the keys of `web1` and may back up the data that it restores.
-fn add_standby(cluster: &mut Cluster) {
+fn add_recovery_agent(cluster: &mut Cluster) {
     let _ = cluster
         .ctl("token create web2 --vault web1 --out web2.token".split(' '))
         .ok();
@@ -120,7 +120,7 @@ fn add_standby(cluster: &mut Cluster) {
 fn ready_plan_can_run_and_its_result_is_unprotected_until_backed_up() {
     let mut cluster = Cluster::start();
     add_files_agent(&mut cluster);
-    add_standby(&mut cluster);
+    add_recovery_agent(&mut cluster);
     let ctl = |line: &str| cluster.ctl(line.split(' '));
     let readiness = || ctl("get plans -o json").ok().rows()[0]["readiness"].clone();
     let (data, targets) = (cluster.dir().join("data"), cluster.dir().join("agent-restores"));
@@ -190,7 +190,7 @@ fn ready_plan_can_run_and_its_result_is_unprotected_until_backed_up() {
 fn partial_recovery_keeps_the_policy_and_encrypted_member_is_refused() {
     let mut cluster = Cluster::start();
     add_files_agent(&mut cluster);
-    add_standby(&mut cluster);
+    add_recovery_agent(&mut cluster);
     let ctl = |line: &str| cluster.ctl(line.split(' '));
     let (data, targets) = (cluster.dir().join("data"), cluster.dir().join("agent-restores"));
     let orders = data.join("orders");

@@ -15,7 +15,7 @@ use std::{
 };
 
 /// Together, these ConfigMaps hold more than 1 MB of random data.
-const NAMES: [&str; 2] = ["a", "b"];
+const CONFIG_MAPS: [&str; 2] = ["a", "b"];
 const DATA_LEN: usize = 600_000;
 
 #[test]
@@ -48,7 +48,7 @@ impl Fixture for Objects {
 
     fn change(&mut self) -> String {
         let mut digest = blake3::Hasher::new();
-        for name in NAMES {
+        for name in CONFIG_MAPS {
             let mut data = vec![0; DATA_LEN];
             self.rng.fill(&mut data);
             fs::write(self.plane.path("data"), data).unwrap();
@@ -80,7 +80,7 @@ impl Fixture for Objects {
     /// Reads the files with `kubectl`, which shows that they are usable without Holdfast.
     fn digest_of(&self, dir: &Path) -> String {
         let mut digest = blake3::Hasher::new();
-        for name in NAMES {
+        for name in CONFIG_MAPS {
             let file = dir.join(format!("kubernetes/namespaces/default/configmaps/{name}.yaml"));
             let object = self
                 .plane

@@ -1,7 +1,7 @@
 //! Restores objects that a real API server would refuse, change or delete if they were created exactly as saved.
 
 use super::{
-    SECRET, SOURCE, add_agent, apply_source, assert_no_leak, assert_prints, ctl, helm::DEFINITION, restore,
+    SECRET, SOURCE, add_agent, apply_source, assert_no_leak, assert_prints, ctl, helm::WIDGET_CRD, restore,
     set_target,
 };
 use holdfast_integration::harness::{Cluster, kubernetes::ControlPlane};
@@ -58,7 +58,7 @@ fn populate(plane: &ControlPlane) {
     let patch = |object: &str, patch: Value| {
         plane.wait_for(&format!("-n shop patch {object} --type=merge -p {patch}"));
     };
-    plane.apply(DEFINITION);
+    plane.apply(WIDGET_CRD);
     plane.wait_for("get widgets");
     // The webhook is applied last, because its service is missing and it would block the changes below.
     let (objects, webhook) = OBJECTS.rsplit_once("---").unwrap();

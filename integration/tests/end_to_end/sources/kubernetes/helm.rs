@@ -12,7 +12,7 @@ use std::{collections::BTreeMap, fs, time::Duration};
 
 const RBAC: &str = include_str!("../../../../../deploy/kubernetes/rbac.yaml");
 
-pub(super) const DEFINITION: &str = "
+pub(super) const WIDGET_CRD: &str = "
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata: {name: widgets.example.com}
@@ -84,7 +84,7 @@ fn write_chart(plane: &ControlPlane) {
     for (name, content) in [
         ("Chart.yaml", "apiVersion: v2\nname: shop\nversion: 1.0.0\n"),
         ("values.yaml", &format!("size: 1\nsecret: {}\n", SECRET[0])),
-        ("crds/widgets.yaml", DEFINITION),
+        ("crds/widgets.yaml", WIDGET_CRD),
         ("templates/all.yaml", TEMPLATES),
     ] {
         let path = plane.path("chart").join(name);

@@ -63,7 +63,7 @@ impl Api {
     }
 }
 
-fn original() -> BTreeMap<String, Value> {
+fn original_objects() -> BTreeMap<String, Value> {
     let pod = json!({"containers": [{"envFrom": [{"secretRef": {"name": "password"}}]}]});
     let rule = json!({"apiGroups": [""], "operations": ["CREATE"], "resources": ["pods"]});
     let metadata = |name| json!({"name": name, "namespace": "shop"});
@@ -96,7 +96,7 @@ fn a_restore_names_what_is_missing_and_a_failed_step_can_be_retried() {
     for name in ["prod.kubeconfig", "target.kubeconfig"] {
         fs::write(cluster.dir().join(name), config.to_string()).unwrap();
     }
-    api.lock().unwrap().objects = original();
+    api.lock().unwrap().objects = original_objects();
     apply_source(cluster, "{selector: app=shop}");
     assert_prints(cluster.backup(SOURCE), 0, &["filters): shop/secrets/password"]);
 

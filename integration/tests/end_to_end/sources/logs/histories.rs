@@ -18,7 +18,7 @@ const ROUNDS: usize = 40;
 /// Preallocated files grow in steps of this size.
 const EXTENT: usize = 2048;
 /// The number of rotated files that a log keeps if it deletes old ones.
-const KEPT: usize = 2;
+const ROTATED_FILES_KEPT: usize = 2;
 
 #[test]
 fn every_line_of_a_history_is_stored_once_or_covered_by_a_gap() {
@@ -46,14 +46,14 @@ struct Totals {
 }
 
 /// The record that a round produced, the tracker's cursor after it, and its time in milliseconds.
-type Stored = (Vec<u8>, Vec<u8>, u64);
+type StoredRound = (Vec<u8>, Vec<u8>, u64);
 
 /// Simulates one history, and checks the stored lines against the written ones.
 fn run(seed: u64, totals: &mut Totals) {
     let mut rng = Rng::new(seed);
     let (mut disk, mut journal) = (Disk::new(&mut rng), Journal::new(&mut rng));
     let (mut tracker, mut now) = (Tracker::default(), 1_000_000);
-    let mut stored: Vec<Stored> = Vec::new();
+    let mut stored: Vec<StoredRound> = Vec::new();
     // The last eight rounds are idle, so that the tracker can catch up. One of them follows a pause of over a minute.
     for number in 0..ROUNDS + 8 {
         let is_active = (1..ROUNDS).contains(&number);
@@ -126,7 +126,7 @@ fn run(seed: u64, totals: &mut Totals) {
     };
     for log in &disk.logs {
         totals.lines += log.written_at.len();
-        totals.lost_lines += check_log(log.path.as_bytes(), &log.written_at, log.deletes);
+        totals.lost_lines += check_log(log.path.as_bytes(), &log.written_at, log.deletes_old_files);
     }
     totals.entries += journal.written_at.len();
     let may_lose = journal.vacuums || journal.has_remote;
@@ -158,7 +158,7 @@ struct Log {
     /// Indexes of the log's inodes, the current file first.
     files: Vec<usize>,
     /// Whether rotation deletes old files.
-    deletes: bool,
+    deletes_old_files: bool,
     /// The time at which each line was written.
     written_at: Vec<u64>,
 }
@@ -183,7 +183,7 @@ impl Disk {
                 path: format!("/log/app{index}.log"),
                 writer: [Writer::Appends, Writer::Preallocates, Writer::Maps][rng.index(3)],
                 files: vec![index],
-                deletes: rng.chance(0.3),
+                deletes_old_files: rng.chance(0.3),
                 written_at: Vec::new(),
             });
             disk.write(index, rng, 0);
@@ -246,8 +246,8 @@ impl Disk {
         let log = &mut self.logs[index];
         log.files.splice(..1, [self.inodes.len(), old]);
         self.inodes.push(Inode::default());
-        if log.deletes {
-            for deleted in log.files.split_off(log.files.len().min(KEPT + 1)) {
+        if log.deletes_old_files {
+            for deleted in log.files.split_off(log.files.len().min(ROTATED_FILES_KEPT + 1)) {
                 self.inodes[deleted].changed_at = now;
             }
         }

@@ -4,12 +4,12 @@ use super::{AGENT, apply, json_lines, logs, shell, start, wait_for};
 use holdfast_integration::wait;
 use std::{fs, ops::Range, path::Path};
 
-const REMOTE: &str = "/lib/systemd/systemd-journal-remote";
+const JOURNAL_REMOTE_PROGRAM: &str = "/lib/systemd/systemd-journal-remote";
 
 #[test]
 fn entries_are_stored_once_across_boots_and_deleted_ones_are_a_gap() {
-    if !Path::new(REMOTE).exists() {
-        return println!("skipped: the journald test needs {REMOTE}");
+    if !Path::new(JOURNAL_REMOTE_PROGRAM).exists() {
+        return println!("skipped: the journald test needs {JOURNAL_REMOTE_PROGRAM}");
     }
     let temporary = tempfile::tempdir().unwrap();
     let work = temporary.path();
@@ -41,8 +41,9 @@ fn entries_are_stored_once_across_boots_and_deleted_ones_are_a_gap() {
 
     let to = work.join("restored");
     let _ = cluster.restore(super::SOURCE, &to).ok();
-    let script =
-        format!("{REMOTE} --output=copy.journal - <journald.export; journalctl --file copy.journal -o cat");
+    let script = format!(
+        "{JOURNAL_REMOTE_PROGRAM} --output=copy.journal - <journald.export; journalctl --file copy.journal -o cat"
+    );
     assert_eq!(
         shell(&to, &script).text().matches("number").count(),
         expected.len()
@@ -59,8 +60,8 @@ fn entries_are_stored_once_across_boots_and_deleted_ones_are_a_gap() {
 
 #[test]
 fn late_entries_are_a_gap_and_omitted_namespaces_are_reported() {
-    if !Path::new(REMOTE).exists() {
-        return println!("skipped: the journald test needs {REMOTE}");
+    if !Path::new(JOURNAL_REMOTE_PROGRAM).exists() {
+        return println!("skipped: the journald test needs {JOURNAL_REMOTE_PROGRAM}");
     }
     let temporary = tempfile::tempdir().unwrap();
     let dir = temporary.path();
@@ -70,7 +71,10 @@ fn late_entries_are_a_gap_and_omitted_namespaces_are_reported() {
             host.to_string().repeat(32)
         );
         fs::write(dir.join("export"), entry).unwrap();
-        shell(dir, &format!("{REMOTE} --output=remote-{host}.journal - <export"));
+        shell(
+            dir,
+            &format!("{JOURNAL_REMOTE_PROGRAM} --output=remote-{host}.journal - <export"),
+        );
     };
     let (cluster, _) = start(&format!("[journald]\nallow = true\ndirectory = {dir:?}"));
     write(1, 10);
@@ -119,6 +123,6 @@ fn write_boot(work: &Path, numbers: Range<u64>) {
     fs::write(work.join("export"), export).unwrap();
     shell(
         work,
-        &format!("{REMOTE} --output={boot}.journal - <export; mv {boot}.journal journal/"),
+        &format!("{JOURNAL_REMOTE_PROGRAM} --output={boot}.journal - <export; mv {boot}.journal journal/"),
     );
 }

@@ -22,7 +22,7 @@ struct Setup {
     /// The first rotation number that is compressed: 1 for `compress`, 2 for `delaycompress`, or 0 for no compression.
     compress_at: usize,
     /// Whether only three rotated files are kept.
-    deletes: bool,
+    deletes_old_files: bool,
     /// Whether the writer reopens its file only after the compression.
     reopens_late: bool,
     reuses_inodes: bool,
@@ -79,7 +79,7 @@ struct Simulation {
     listed: BTreeMap<String, usize>,
     open_inodes: BTreeSet<usize>,
     steps: VecDeque<Step>,
-    writer: usize,
+    writer_inode: usize,
     /// The rest of a half-written line.
     unwritten: Vec<u8>,
     lines: usize,
@@ -194,7 +194,7 @@ fn run(seed: u64) -> (usize, bool) {
         "silent loss: {case}"
     );
     assert!(
-        !has_gap || setup.deletes || setup.reopens_late,
+        !has_gap || setup.deletes_old_files || setup.reopens_late,
         "false alarm: {case}"
     );
     assert!(simulation.open_inodes.len() <= 1, "files stay open: {case}");
@@ -223,7 +223,7 @@ impl Simulation {
         let setup = Setup {
             is_copytruncate,
             compress_at: rng.index(3),
-            deletes,
+            deletes_old_files: deletes,
             reopens_late: !is_copytruncate && rng.chance(0.3),
             // If a file is deleted and its successor has the same inode number and banner, the two cannot be told
             // apart. So a setup that deletes files has neither inode reuse nor a banner.
@@ -241,7 +241,7 @@ impl Simulation {
             listed: BTreeMap::new(),
             open_inodes: BTreeSet::new(),
             steps: VecDeque::new(),
-            writer: 0,
+            writer_inode: 0,
             unwritten: Vec::new(),
             lines: 0,
             rotations: 0,
@@ -322,7 +322,7 @@ impl Simulation {
             return self.write();
         }
         match self.steps.pop_front() {
-            None if self.rng.chance(0.15) && !self.inodes[self.writer].data.is_empty() => {
+            None if self.rng.chance(0.15) && !self.inodes[self.writer_inode].data.is_empty() => {
                 self.plan_rotation()
             }
             None => {}
@@ -342,8 +342,8 @@ impl Simulation {
                     self.steps.push_front(Step::Copy(from, to));
                 }
             }
-            Some(Step::Truncate) => self.touch(self.writer).data.clear(),
-            Some(Step::Reopen) if self.unwritten.is_empty() => self.writer = self.names[LOG],
+            Some(Step::Truncate) => self.touch(self.writer_inode).data.clear(),
+            Some(Step::Reopen) if self.unwritten.is_empty() => self.writer_inode = self.names[LOG],
             Some(Step::Reopen) => self.steps.push_front(Step::Reopen),
         }
     }
@@ -352,18 +352,20 @@ impl Simulation {
         let setup = self.setup;
         let mut bytes = std::mem::take(&mut self.unwritten);
         if bytes.is_empty() {
-            if self.inodes[self.writer].data.is_empty() && setup.banner_len > 0 {
+            if self.inodes[self.writer_inode].data.is_empty() && setup.banner_len > 0 {
                 bytes = format!("{}\n", "#".repeat(setup.banner_len)).into_bytes();
             }
             let padding = ".".repeat([0, 30, 700][self.rng.index(3)]);
             bytes.extend_from_slice(format!("line {}{padding}\n", self.lines).as_bytes());
             self.lines += 1;
-            if !(setup.is_copytruncate || setup.deletes || setup.reopens_late) && self.rng.chance(0.2) {
+            if !(setup.is_copytruncate || setup.deletes_old_files || setup.reopens_late)
+                && self.rng.chance(0.2)
+            {
                 let at = 1 + self.rng.index(bytes.len() - 1);
                 self.unwritten = bytes.split_off(at);
             }
         }
-        self.touch(self.writer).data.extend(bytes);
+        self.touch(self.writer_inode).data.extend(bytes);
     }
 
     fn touch(&mut self, inode: usize) -> &mut Inode {
@@ -374,7 +376,11 @@ impl Simulation {
     }
 
     fn create(&mut self, name: String) {
-        let open = self.names.values().chain(&self.open_inodes).chain([&self.writer]);
+        let open = self
+            .names
+            .values()
+            .chain(&self.open_inodes)
+            .chain([&self.writer_inode]);
         let used: BTreeSet<u64> = open.filter_map(|at| Some(self.inodes.get(*at)?.number)).collect();
         let index = self.inodes.len();
         let lowest = if self.setup.reuses_inodes {
@@ -441,7 +447,7 @@ impl Simulation {
         if setup.compress_at == 1 {
             steps.extend(compress());
         }
-        if setup.deletes && existing == 3 {
+        if setup.deletes_old_files && existing == 3 {
             steps.push_back(Step::Delete(name(4, is_compressed(4))));
         }
         steps.extend(setup.reopens_late.then_some(Step::Reopen));

@@ -16,7 +16,7 @@ use holdfast_integration::{
     seed::{self, Rng},
     wait,
 };
-use load::{Load, Record, now, writes};
+use load::{Load, WriteLog, now, writes};
 use std::{fs, path::PathBuf, process::Command, time::Duration};
 
 /// The server option for a replication backlog that is large enough to bridge an outage.
@@ -117,7 +117,7 @@ fn restore(cluster: &Cluster, options: &str) -> (Output, Server) {
 }
 
 /// Restores to `target`, and checks the data against the recorded writes. Returns the restored server.
-fn assert_restores(cluster: &Cluster, record: &Record, target: u64) -> Server {
+fn assert_restores(cluster: &Cluster, record: &WriteLog, target: u64) -> Server {
     let (output, server) = restore(cluster, &format!("--at {} -o json", format_time(target)));
     record.assert_matches(&server, complete_until(&output), target);
     let increment = fs::read(server.dir.join("appendonlydir/appendonly.aof.1.incr.aof")).unwrap();
@@ -140,7 +140,7 @@ fn wait_status(cluster: &Cluster, text: &str) {
 fn flushall_under_load_is_undone_by_every_kind_of_restore() {
     let mut cluster = Cluster::start();
     let server = Server::start(&cluster.dir().join("redis"), BACKLOG);
-    let load = Load::start(&server, Record::default());
+    let load = Load::start(&server, WriteLog::default());
     start_following(&mut cluster, &server);
     let base = cluster.snapshots(SOURCE).pop().unwrap();
     assert_reports(cluster.ctl(["check", SOURCE]), 0, "no problems found");
@@ -229,7 +229,7 @@ fn random_targets_match_the_writer_across_a_sentinel_failover() {
     wait::until("the Sentinel to find the replica", || {
         sentinel.info("master0").contains("slaves=1").then_some(())
     });
-    let load = Load::start(&primary, Record::default());
+    let load = Load::start(&primary, WriteLog::default());
     start_following(&mut cluster, &sentinel);
     replica.wait_for("connected_slaves", "1");
     primary.wait_for("connected_slaves", "1");

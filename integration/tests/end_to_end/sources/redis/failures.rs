@@ -14,7 +14,7 @@ use std::{
 };
 
 #[derive(Clone, Default)]
-struct Script {
+struct MockReplies {
     info: String,
     transfer: Vec<u8>,
     /// Whether to keep the link open after the transfer.
@@ -24,7 +24,7 @@ struct Script {
 }
 
 /// Starts a mock server that handles one connection at a time, and returns its URL.
-fn mock(script: &Arc<Mutex<Script>>) -> String {
+fn mock(script: &Arc<Mutex<MockReplies>>) -> String {
     let (listener, script) = (TcpListener::bind("127.0.0.1:0").unwrap(), Arc::clone(script));
     let url = format!("redis://{}", listener.local_addr().unwrap());
     thread::spawn(move || {
@@ -36,7 +36,7 @@ fn mock(script: &Arc<Mutex<Script>>) -> String {
     url
 }
 
-fn serve(mut socket: &TcpStream, shared: &Mutex<Script>) -> io::Result<()> {
+fn serve(mut socket: &TcpStream, shared: &Mutex<MockReplies>) -> io::Result<()> {
     let (script, mut parser) = (shared.lock().unwrap().clone(), redis::Parser::new());
     while let Ok(command) = parser.parse_value(socket) {
         match redis::from_redis_value::<Vec<String>>(command).unwrap()[0].as_str() {
@@ -67,7 +67,7 @@ fn damaged_or_cancelled_transfers_leave_no_snapshot() {
     cluster.apply_redis(SOURCE, "");
     // Sets the next transfer. `header` is the RDB's length, or `EOF:` and the marker that ends it.
     let set_transfer = |header: &str, body: &[u8], stalls| {
-        *script.lock().unwrap() = Script {
+        *script.lock().unwrap() = MockReplies {
             info: server.query("INFO"),
             transfer: [format!("${header}\r\n").as_bytes(), body].concat(),
             stalls,

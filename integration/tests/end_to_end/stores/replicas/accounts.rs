@@ -43,7 +43,7 @@ fn curl(args: &[&str]) -> String {
 }
 
 /// Runs `curl` with an AWS signature for `service`.
-fn signed(service: &str, args: &[&str]) -> String {
+fn signed_curl(service: &str, args: &[&str]) -> String {
     let (scope, user) = (
         format!("aws:amz:us-east-1:{service}"),
         format!("tester:{}", ObjectServer::SECRET),
@@ -97,14 +97,14 @@ async fn s3_accepts_temporary_credentials_and_bucket_settings() {
     .unwrap();
     store.put(&pack(1), "data".into()).await.unwrap();
     let unsigned = "x-amz-content-sha256: UNSIGNED-PAYLOAD";
-    let listing = signed("s3", &["-H", unsigned, &format!("{url}/backups")]);
+    let listing = signed_curl("s3", &["-H", unsigned, &format!("{url}/backups")]);
     assert_eq!(
         listing.matches("REDUCED_REDUNDANCY").count(),
         1,
         "only the pack: {listing}"
     );
 
-    let issued = signed(
+    let issued = signed_curl(
         "sts",
         &[
             "-d",
@@ -164,7 +164,7 @@ async fn s3_accepts_temporary_credentials_and_bucket_settings() {
             format!("content-md5: {checksum}"),
             format!("{url}/backups?object-lock="),
         );
-        signed(
+        signed_curl(
             "s3",
             &[
                 "-X",

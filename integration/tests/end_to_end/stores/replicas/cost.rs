@@ -153,7 +153,7 @@ fn a_large_backlog_does_not_hold_back_another_host() {
     let has = |id: &str| objects(&copy).iter().any(|name| name.ends_with(id));
     wait::until("the small backup", || has(&small).then_some(()));
     assert!(!has(&large));
-    assert_eq!(row(cluster, "copy")["state"], "copying");
+    assert_eq!(store_row(cluster, "copy")["state"], "copying");
 
     cluster.apply(&store_document("copy", &copy));
     wait_for_state(cluster, "copy", "ok");

@@ -238,7 +238,7 @@ fn one_file_is_recovered_without_reading_the_wal_archive() {
         fixture.archive_all();
     }
     wait::poll(Duration::from_secs(1800), || {
-        (row(&fixture.cluster, "cloud")["state"] == "ok").then_some(())
+        (store_row(&fixture.cluster, "cloud")["state"] == "ok").then_some(())
     })
     .unwrap();
     assert!(fixture.archived_names().len() >= segments);

@@ -134,7 +134,11 @@ fn lock_for_locks_every_backup_and_renews_at_half_time() {
             .contains("366d")
     );
     cluster.apply(&format!("{document}lock_for: 30d\n"));
-    let recorded_lock = || row(cluster, "cloud")["locked_until"].as_str().map(str::to_owned);
+    let recorded_lock = || {
+        store_row(cluster, "cloud")["locked_until"]
+            .as_str()
+            .map(str::to_owned)
+    };
     let pack = objects(&cluster.store_dir()).remove(0);
     let lock_at_service = || {
         let answer = request(&server, "GET", &format!("/prod/{}?retention=", pack.display()));
@@ -186,7 +190,7 @@ fn locks_that_remain_at_the_previous_service_are_not_counted() {
     let protect = ["snapshot", "protect", &id, "--until", &until, "--yes"];
     let _ = cluster.ctl(protect).ok();
     wait::until("the locks", || {
-        row(cluster, "cloud")["locked_until"].as_str().map(drop)
+        store_row(cluster, "cloud")["locked_until"].as_str().map(drop)
     });
     cluster.kill_controller();
 

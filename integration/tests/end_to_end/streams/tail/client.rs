@@ -232,7 +232,7 @@ pub(crate) fn tail_files(store: &Path) -> Vec<PathBuf> {
 }
 
 /// The numbers of the frames in a store's tail files.
-pub(crate) fn stored(store: &Path) -> BTreeSet<u64> {
+pub(crate) fn stored_frames(store: &Path) -> BTreeSet<u64> {
     let files = tail_files(store)
         .into_iter()
         .filter_map(|path| TailFile::decode(&fs::read(path).ok()?).ok());

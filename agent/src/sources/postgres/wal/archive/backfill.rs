@@ -41,7 +41,7 @@ impl Archive {
         let (files, inherited) = blocking(move || {
             let files = ClusterFiles::open(&data, uid, &this.allow())?;
             let history = files.history_of(timeline)?;
-            let inherited = files.inherited(&history)?;
+            let inherited = files.inherited_segments(&history)?;
             this.record_history(history);
             Ok((Arc::new(files), inherited))
         })

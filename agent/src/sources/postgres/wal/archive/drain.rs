@@ -83,7 +83,7 @@ enum DrainError {
     /// The file at this index could not be read.
     Unreadable(usize, AgentError),
     /// The first file must wait, because a follower may still be streaming its segment.
-    Streaming,
+    StillStreaming,
     Failed(AgentError),
 }
 
@@ -180,7 +180,7 @@ impl Archive {
                 .await
             {
                 Ok(()) => return Ok(true),
-                Err(DrainError::Streaming) => {
+                Err(DrainError::StillStreaming) => {
                     drop(session_slot);
                     tokio::time::sleep(RETRY_PAUSE).await;
                     return Ok(true);
@@ -237,7 +237,7 @@ impl Archive {
                     Verdict::Store => upload_indexes.push(index),
                     Verdict::Redundant => self.remove_archived(spooling, file)?,
                     Verdict::Differs => self.set_aside_conflicting(spooling, file)?,
-                    Verdict::Wait if upload_indexes.is_empty() => return Err(DrainError::Streaming),
+                    Verdict::Wait if upload_indexes.is_empty() => return Err(DrainError::StillStreaming),
                     Verdict::Wait => break,
                 }
                 continue;
@@ -344,7 +344,7 @@ impl Archive {
             // Without the server's files, the point at which the timeline ended is unknown.
             Err(_) => return Ok(false),
         };
-        let Ok(name @ WalFile::Segment(_)) = WalFile::parse(&file.name, files.size) else {
+        let Ok(name @ WalFile::Segment(_)) = WalFile::parse(&file.name, files.segment_size) else {
             return Ok(false);
         };
         let local_file = self.fetch_spooled(&file.name).await;
@@ -499,7 +499,7 @@ fn upload(
 ) -> std::result::Result<(), DrainError> {
     let packs: Vec<(usize, usize)> = chosen
         .iter()
-        .flat_map(|index| (0..batch[*index].spooled.packs()).map(|pack| (*index, pack)))
+        .flat_map(|index| (0..batch[*index].spooled.pack_count()).map(|pack| (*index, pack)))
         .collect();
     let next = AtomicUsize::new(0);
     let first_error = Mutex::new(None);
@@ -549,7 +549,7 @@ async fn server_copy(
     entry: &SpoolEntry,
     sealing: &super::Sealing,
 ) -> Result<Candidate> {
-    let parsed = WalFile::parse(name, files.size)?;
+    let parsed = WalFile::parse(name, files.segment_size)?;
     let open = async || -> Result<Candidate> {
         let opened = open_candidates(Arc::clone(files), vec![parsed]).await?.pop();
         opened.ok_or_else(|| AgentError::Internal("a file is missing from the batch".into()))?

@@ -21,7 +21,7 @@ use holdfast_proto::v1::{PrimaryState, Queue};
 use std::{sync::Arc, time::Duration};
 
 /// How long a refused segment is reported. A server pushes it again every minute.
-const REFUSAL_REPORTED: Duration = Duration::from_secs(5 * 60);
+const REFUSAL_REPORT_DURATION: Duration = Duration::from_secs(5 * 60);
 
 /// The last observed state of a server.
 #[derive(Default)]
@@ -53,7 +53,7 @@ impl Archive {
     }
 
     /// Returns a message if the configured `spool` size differs from `active_limit`, with which the archive was opened.
-    fn pending_spool(&self, active_limit: u64) -> Option<String> {
+    fn unapplied_spool_setting(&self, active_limit: u64) -> Option<String> {
         let config = Arc::clone(&self.settings.borrow());
         let (name, section) = archiving_section(&config, &self.state, &self.source)?;
         (section.spool.map_or(0, |size| size.0) != active_limit).then(|| {
@@ -182,12 +182,12 @@ impl Archive {
         let usage = spooling.map_or_else(SpoolUsage::default, |spooling| spooling.spool.usage());
         WalBacklog {
             not_allowed,
-            pending: self.pending_spool(usage.limit),
+            unapplied_setting: self.unapplied_spool_setting(usage.limit),
             refused: refused
-                .filter(|(at, _)| at.elapsed() < REFUSAL_REPORTED)
+                .filter(|(at, _)| at.elapsed() < REFUSAL_REPORT_DURATION)
                 .map(|(_, text)| text),
             spool: usage,
-            dir: spooling.map_or_else(String::new, |s| s.spool.dir().display().to_string()),
+            spool_dir: spooling.map_or_else(String::new, |s| s.spool.dir().display().to_string()),
             ready_files: ready.files,
             ready_bytes: ready.bytes,
             ready_age: ready.age,

@@ -120,7 +120,7 @@ impl Archive {
     }
 
     /// The ID under which the spool is registered with the controllers.
-    pub fn mark(&self) -> Option<[u8; 16]> {
+    pub fn spool_record_id(&self) -> Option<[u8; 16]> {
         self.spooling.as_ref().and_then(|spooling| spooling.record.mark())
     }
 
@@ -258,7 +258,7 @@ impl Archive {
             entry = rechecked;
         }
         let is_same = entry.stamp == Some(pushed.stamp())
-            || entry.content == Some(self.content_of(files, pushed.name).await?);
+            || entry.content == Some(self.content_hash_of(files, pushed.name).await?);
         if !is_same {
             return Err(divergent_error(&self.source, pushed.name));
         }
@@ -318,7 +318,7 @@ impl Archive {
         }
     }
 
-    async fn content_of(&self, files: &Arc<ClusterFiles>, name: WalFile) -> Result<[u8; 32]> {
+    async fn content_hash_of(&self, files: &Arc<ClusterFiles>, name: WalFile) -> Result<[u8; 32]> {
         let (candidate, sealing) = (open_candidate(files, name).await?, self.sealing());
         blocking(move || sealing.content_hash(&candidate)).await
     }
@@ -382,7 +382,7 @@ impl Archive {
     ) -> Result<()> {
         loop {
             let cluster_files = Arc::clone(files);
-            let ready = blocking(move || Ok(cluster_files.ready(except, AHEAD_FILES_MAX))).await?;
+            let ready = blocking(move || Ok(cluster_files.ready_files(except, AHEAD_FILES_MAX))).await?;
             let is_new = |name: &WalFile| spooling.spool.entry(&name.to_string()).is_none();
             let ready: Vec<WalFile> = ready.into_iter().filter(is_new).collect();
             let names = ready.iter().map(WalFile::to_string).collect();

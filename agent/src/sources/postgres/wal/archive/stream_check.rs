@@ -58,7 +58,7 @@ impl Archive {
             return Ok(answer);
         }
         let asked_at = Instant::now();
-        let answer = within(LOOKUP_TIMEOUT, self.streams(session).exist()).await?;
+        let answer = within(LOOKUP_TIMEOUT, self.streams(session).has_streamed_wal()).await?;
         *self.was_streamed.lock() = Some((asked_at, answer));
         Ok(answer)
     }
@@ -110,7 +110,7 @@ impl Archive {
     ///
     /// # Errors
     /// `Conflict` if it differs from the stream, and `Unavailable` while a follower may still write it.
-    pub(super) async fn adds_to_stream(
+    pub(super) async fn must_store_segment(
         &self,
         session: &Session,
         files: &Arc<ClusterFiles>,

@@ -16,7 +16,11 @@ use std::sync::Arc;
 
 impl Archive {
     /// Whether a file is an unfinished segment of a streamed source, which is acknowledged without being stored.
-    pub(super) async fn is_left_to_stream(&self, files: &Arc<ClusterFiles>, name: WalFile) -> Result<bool> {
+    pub(super) async fn is_unfinished_and_streamed(
+        &self,
+        files: &Arc<ClusterFiles>,
+        name: WalFile,
+    ) -> Result<bool> {
         if !files.may_be_unfinished(name) {
             return Ok(false);
         }
@@ -30,7 +34,7 @@ impl Archive {
             connections: vec![connection],
             source: &self.source,
         };
-        let is_streamed = streams.exist().await?;
+        let is_streamed = streams.has_streamed_wal().await?;
         if is_streamed {
             tracing::info!(source = %self.source, file = %name, "not archiving an unfinished segment of a streamed source");
         }

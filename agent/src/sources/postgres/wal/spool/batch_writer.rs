@@ -1,7 +1,7 @@
 //! Writes a batch of files to a spool. The files are encrypted in parallel, and each is synced while others are still
 //! being encrypted. They are renamed in order, and all that are ready share one sync of the directory.
 
-use super::{Spool, UNFINISHED, spooled_file, spooled_size_max, sync};
+use super::{Spool, UNFINISHED_SUFFIX, spooled_file, spooled_size_max, sync};
 use crate::{
     error::{AgentError, Result},
     journal::Sealing,
@@ -126,7 +126,7 @@ impl BatchWriter<'_> {
         let temp_path = self
             .spool
             .dir
-            .join(format!("{}.{number}{UNFINISHED}", candidate.name));
+            .join(format!("{}.{number}{UNFINISHED_SUFFIX}", candidate.name));
         let written = spooled_file::write(&self.sealing, candidate, self.system_id, &temp_path);
         let metadata = self.spool.disable_on_sync_error(written)?;
         let stat = fs::metadata(&temp_path).map_err(AgentError::io("inspect", &temp_path))?;
@@ -202,9 +202,9 @@ impl Spool {
             }
             self.disable_on_sync_error(sync(&self.dir))?;
             for (candidate, written) in files.iter().zip(ready) {
-                index.generation += 1;
+                index.last_generation += 1;
                 let entry = SpoolEntry {
-                    generation: index.generation,
+                    generation: index.last_generation,
                     len: written.metadata.len,
                     disk_len: written.disk_len,
                     content: Some(written.metadata.content),

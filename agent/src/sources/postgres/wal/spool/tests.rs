@@ -61,16 +61,21 @@ fn read_back(spool: &Spool, name: &str) -> Result<Vec<u8>> {
     Ok(bytes)
 }
 
-const ONE: &str = "000000010000000000000001";
-const TWO: &str = "000000010000000000000002";
-const NEXT: &str = "000000020000000000000002";
+const SEGMENT_1: &str = "000000010000000000000001";
+const SEGMENT_2: &str = "000000010000000000000002";
+const NEXT_TIMELINE: &str = "000000020000000000000002";
 const HISTORY: &str = "00000002.history";
 
 #[test]
 fn files_round_trip_in_order_across_a_restart() {
     let fixture = Fixture::new();
     let spool = fixture.spool(1 << 30);
-    for (name, len) in [(TWO, 3 << 20), (NEXT, 5), (HISTORY, 40), (ONE, 16 << 20)] {
+    for (name, len) in [
+        (SEGMENT_2, 3 << 20),
+        (NEXT_TIMELINE, 5),
+        (HISTORY, 40),
+        (SEGMENT_1, 16 << 20),
+    ] {
         spool
             .put(&fixture.sealing, &fixture.file(name, len, 1), SYSTEM_ID)
             .unwrap();
@@ -79,7 +84,7 @@ fn files_round_trip_in_order_across_a_restart() {
         let files = spool.next_batch(10, u64::MAX);
         files.into_iter().map(|(name, _)| name).collect()
     };
-    assert_eq!(order(&spool), [ONE, TWO, HISTORY, NEXT]);
+    assert_eq!(order(&spool), [SEGMENT_1, SEGMENT_2, HISTORY, NEXT_TIMELINE]);
     assert_eq!(spool.next_batch(10, 17 << 20).len(), 1);
     assert_eq!(spool.next_batch(10, 19 << 20).len(), 2);
     let usage = spool.usage();
@@ -90,15 +95,15 @@ fn files_round_trip_in_order_across_a_restart() {
             .dir
             .path()
             .join("spool")
-            .join(format!("{ONE}{UNFINISHED}")),
+            .join(format!("{SEGMENT_1}{UNFINISHED_SUFFIX}")),
         b"half",
     )
     .unwrap();
     let spool = fixture.spool(1 << 30);
-    assert_eq!(order(&spool), [ONE, TWO, HISTORY, NEXT]);
+    assert_eq!(order(&spool), [SEGMENT_1, SEGMENT_2, HISTORY, NEXT_TIMELINE]);
     let reopened = spool.usage();
     assert_eq!((reopened.files, reopened.bytes), (usage.files, usage.bytes));
-    for name in [ONE, TWO, HISTORY, NEXT] {
+    for name in [SEGMENT_1, SEGMENT_2, HISTORY, NEXT_TIMELINE] {
         assert!(
             read_back(&spool, name).unwrap() == fixture.original(name),
             "{name}"
@@ -112,7 +117,7 @@ fn files_round_trip_in_order_across_a_restart() {
             .content_hash(&fixture.file(name, spool_entry.len as usize, 1))
             .unwrap();
         assert_eq!(sealed.content, expected);
-        for index in 0..spooled.packs() {
+        for index in 0..spooled.pack_count() {
             let (id, bytes) = spooled.pack(index).unwrap();
             let (new_id, repacked) = spooled.repack(index).unwrap();
             assert_ne!(id, new_id);
@@ -152,7 +157,7 @@ fn spool_stays_within_its_limit() {
     let usage = spool.usage();
     assert_eq!((usage.files, usage.aside), (1, 1));
     assert!(!spool.is_empty() && !spool.is_drained());
-    let third = fixture.file(NEXT, 1 << 20, 9);
+    let third = fixture.file(NEXT_TIMELINE, 1 << 20, 9);
     assert_eq!(
         spool.put(&fixture.sealing, &third, SYSTEM_ID).unwrap_err().kind(),
         ErrorKind::NoSpace
@@ -171,14 +176,14 @@ fn stale_generation_does_not_remove_a_newer_file() {
     let fixture = Fixture::new();
     let spool = fixture.spool(1 << 30);
     spool
-        .put(&fixture.sealing, &fixture.file(ONE, 100, 1), SYSTEM_ID)
+        .put(&fixture.sealing, &fixture.file(SEGMENT_1, 100, 1), SYSTEM_ID)
         .unwrap();
-    let first = spool.entry(ONE).unwrap().generation;
+    let first = spool.entry(SEGMENT_1).unwrap().generation;
     spool
-        .put(&fixture.sealing, &fixture.file(ONE, 200, 2), SYSTEM_ID)
+        .put(&fixture.sealing, &fixture.file(SEGMENT_1, 200, 2), SYSTEM_ID)
         .unwrap();
-    spool.remove(ONE, first).unwrap();
-    assert_eq!(read_back(&spool, ONE).unwrap().len(), 200);
+    spool.remove(SEGMENT_1, first).unwrap();
+    assert_eq!(read_back(&spool, SEGMENT_1).unwrap().len(), 200);
 }
 
 #[test]
@@ -186,9 +191,9 @@ fn corruption_is_always_detected() {
     let fixture = Fixture::new();
     let spool = fixture.spool(1 << 30);
     spool
-        .put(&fixture.sealing, &fixture.file(ONE, 3 << 20, 1), SYSTEM_ID)
+        .put(&fixture.sealing, &fixture.file(SEGMENT_1, 3 << 20, 1), SYSTEM_ID)
         .unwrap();
-    let path = spool.dir().join(ONE);
+    let path = spool.dir().join(SEGMENT_1);
     let good = fs::read(&path).unwrap();
     let len = good.len();
     // Corrupt every byte of the last kilobyte, which holds all trailers, and a sample of the earlier bytes.
@@ -198,19 +203,19 @@ fn corruption_is_always_detected() {
         let mut bad = good.clone();
         bad[at] ^= 4;
         fs::write(&path, &bad).unwrap();
-        let sent = spool.read(ONE).and_then(|spooled| {
+        let sent = spool.read(SEGMENT_1).and_then(|spooled| {
             spooled.sealed()?;
-            (0..spooled.packs()).try_for_each(|pack| spooled.pack(pack).map(|_| ()))
+            (0..spooled.pack_count()).try_for_each(|pack| spooled.pack(pack).map(|_| ()))
         });
         assert_eq!(sent.unwrap_err().kind(), ErrorKind::Corrupt, "byte {at}");
-        if let Ok(bytes) = read_back(&spool, ONE) {
-            assert!(bytes == fixture.original(ONE), "byte {at}");
+        if let Ok(bytes) = read_back(&spool, SEGMENT_1) {
+            assert!(bytes == fixture.original(SEGMENT_1), "byte {at}");
         }
     }
     for cut in [0, 1, len / 2, len - 1] {
         fs::write(&path, &good[..cut]).unwrap();
         assert_eq!(
-            spool.read(ONE).err().map(|e| e.kind()),
+            spool.read(SEGMENT_1).err().map(|e| e.kind()),
             Some(ErrorKind::Corrupt),
             "{cut}"
         );
@@ -218,11 +223,14 @@ fn corruption_is_always_detected() {
     drop(spool);
     // After a restart, the file is kept and marked as damaged.
     let spool = fixture.spool(1 << 30);
-    assert!(spool.entry(ONE).unwrap().is_damaged);
+    assert!(spool.entry(SEGMENT_1).unwrap().is_damaged);
     // A file that was copied to another name is rejected.
     fs::write(&path, &good).unwrap();
-    fs::copy(&path, spool.dir().join(TWO)).unwrap();
-    assert_eq!(spool.read(TWO).err().map(|e| e.kind()), Some(ErrorKind::Corrupt));
+    fs::copy(&path, spool.dir().join(SEGMENT_2)).unwrap();
+    assert_eq!(
+        spool.read(SEGMENT_2).err().map(|e| e.kind()),
+        Some(ErrorKind::Corrupt)
+    );
 }
 
 fn eight_files(fixture: &Fixture, len: usize) -> Vec<Candidate> {
@@ -235,7 +243,7 @@ fn unfinished_count(spool: &Spool) -> usize {
     let names = list_files(spool.dir()).unwrap();
     names
         .iter()
-        .filter(|(name, _, _)| name.ends_with(UNFINISHED))
+        .filter(|(name, _, _)| name.ends_with(UNFINISHED_SUFFIX))
         .count()
 }
 
@@ -327,7 +335,7 @@ fn failed_sync_disables_the_spool() {
 fn concurrent_writers_of_one_file_do_not_interfere() {
     let fixture = Fixture::new();
     let spool = fixture.spool(1 << 30);
-    let file = fixture.file(ONE, 3 << 20, 1);
+    let file = fixture.file(SEGMENT_1, 3 << 20, 1);
     for _ in 0..20 {
         std::thread::scope(|scope| {
             let put = || spool.put(&fixture.sealing, &file, SYSTEM_ID).unwrap();
@@ -336,7 +344,7 @@ fn concurrent_writers_of_one_file_do_not_interfere() {
                 writer.join().unwrap();
             }
         });
-        assert!(read_back(&spool, ONE).unwrap() == fixture.original(ONE));
+        assert!(read_back(&spool, SEGMENT_1).unwrap() == fixture.original(SEGMENT_1));
     }
 }
 
@@ -344,24 +352,27 @@ fn concurrent_writers_of_one_file_do_not_interfere() {
 fn deleted_file_is_set_aside_and_not_reported_as_absent() {
     let fixture = Fixture::new();
     let spool = fixture.spool(1 << 30);
-    for name in [ONE, TWO] {
+    for name in [SEGMENT_1, SEGMENT_2] {
         spool
             .put(&fixture.sealing, &fixture.file(name, 1 << 20, 1), SYSTEM_ID)
             .unwrap();
     }
-    spool.check_aside(ONE).unwrap();
-    fs::remove_file(spool.dir().join(ONE)).unwrap();
-    let entry = spool.entry(ONE).unwrap();
-    spool.set_aside(ONE, entry.generation).unwrap();
+    spool.check_aside(SEGMENT_1).unwrap();
+    fs::remove_file(spool.dir().join(SEGMENT_1)).unwrap();
+    let entry = spool.entry(SEGMENT_1).unwrap();
+    spool.set_aside(SEGMENT_1, entry.generation).unwrap();
     assert_eq!((spool.usage().files, spool.usage().aside), (1, 1));
     assert!(!spool.is_empty());
-    assert_eq!(spool.check_aside(ONE).unwrap_err().kind(), ErrorKind::Corrupt);
+    assert_eq!(
+        spool.check_aside(SEGMENT_1).unwrap_err().kind(),
+        ErrorKind::Corrupt
+    );
     // Other files are not affected, even if their name starts with this one.
-    for other in [TWO, &format!("{ONE}.partial"), "00000002.history"] {
+    for other in [SEGMENT_2, &format!("{SEGMENT_1}.partial"), "00000002.history"] {
         spool.check_aside(other).unwrap();
     }
     drop(spool);
-    assert!(fixture.spool(1 << 30).check_aside(ONE).is_err());
+    assert!(fixture.spool(1 << 30).check_aside(SEGMENT_1).is_err());
 }
 
 #[test]
@@ -369,9 +380,9 @@ fn copied_out_file_is_read_only() {
     let fixture = Fixture::new();
     let spool = fixture.spool(1 << 30);
     spool
-        .put(&fixture.sealing, &fixture.file(ONE, 1 << 20, 1), SYSTEM_ID)
+        .put(&fixture.sealing, &fixture.file(SEGMENT_1, 1 << 20, 1), SYSTEM_ID)
         .unwrap();
-    let copy = spool.copy_out(ONE, 0).unwrap();
+    let copy = spool.copy_out(SEGMENT_1, 0).unwrap();
     assert!(copy.set_len(1 << 30).is_err());
     assert!(rustix::io::pwrite(&copy, b"x", 0).is_err());
 }
@@ -381,30 +392,30 @@ fn temporarily_unreadable_file_recovers() {
     let fixture = Fixture::new();
     let spool = fixture.spool(1 << 30);
     spool
-        .put(&fixture.sealing, &fixture.file(ONE, 1 << 20, 1), SYSTEM_ID)
+        .put(&fixture.sealing, &fixture.file(SEGMENT_1, 1 << 20, 1), SYSTEM_ID)
         .unwrap();
-    let entry = spool.entry(ONE).unwrap();
-    let (path, elsewhere) = (spool.dir().join(ONE), fixture.dir.path().join("elsewhere"));
+    let entry = spool.entry(SEGMENT_1).unwrap();
+    let (path, elsewhere) = (spool.dir().join(SEGMENT_1), fixture.dir.path().join("elsewhere"));
     rustix::fs::rename(&path, &elsewhere).unwrap();
     // A symlink loop cannot be opened, but that does not indicate damage.
     std::os::unix::fs::symlink(&path, &path).unwrap();
-    let refused = spool.recheck(ONE, entry.generation).unwrap_err();
+    let refused = spool.recheck(SEGMENT_1, entry.generation).unwrap_err();
     assert!(!spooled_file::is_damage(&refused), "{refused}");
     let at_start = load_entry(&path, &fixture.sealing.keys, 1, 1);
     assert!(!at_start.is_damaged && at_start.content.is_none());
     for _ in 1..READ_FAILURES_MAX {
-        spool.record_read_failure(ONE, entry.generation);
+        spool.record_read_failure(SEGMENT_1, entry.generation);
     }
-    assert!(!spool.entry(ONE).unwrap().is_damaged);
-    spool.record_read_failure(ONE, entry.generation);
-    assert!(spool.entry(ONE).unwrap().is_damaged);
+    assert!(!spool.entry(SEGMENT_1).unwrap().is_damaged);
+    spool.record_read_failure(SEGMENT_1, entry.generation);
+    assert!(spool.entry(SEGMENT_1).unwrap().is_damaged);
 
     rustix::fs::rename(&elsewhere, &path).unwrap();
-    spool.recheck(ONE, entry.generation).unwrap();
-    let rechecked = spool.entry(ONE).unwrap();
+    spool.recheck(SEGMENT_1, entry.generation).unwrap();
+    let rechecked = spool.entry(SEGMENT_1).unwrap();
     assert_eq!((rechecked.is_damaged, rechecked.content), (false, entry.content));
     fs::remove_file(&path).unwrap();
     assert!(spooled_file::is_damage(
-        &spool.recheck(ONE, entry.generation).unwrap_err()
+        &spool.recheck(SEGMENT_1, entry.generation).unwrap_err()
     ));
 }

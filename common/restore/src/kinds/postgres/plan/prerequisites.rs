@@ -157,7 +157,8 @@ fn missing_directories(setting_value: Settings<'_>, owner: &OwnerView) -> Vec<Mi
     let missing = |setting, path| MissingFile { setting, path };
     let sockets = socket_directories(setting_value).into_iter();
     let sockets = sockets.filter(|dir| !owner.can_write_in(dir));
-    let logs = value(LOG_DIRECTORY).filter(|_| value("logging_collector").is_some_and(|text| is_on(&text)));
+    let logs = setting_value(LOG_DIRECTORY)
+        .filter(|_| setting_value("logging_collector").is_some_and(|text| is_on(&text)));
     let logs = logs.map(PathBuf::from).filter(|dir| {
         // The server creates only the last component.
         let existing = dir.parent().filter(|_| !dir.exists()).unwrap_or(dir);
@@ -169,15 +170,15 @@ fn missing_directories(setting_value: Settings<'_>, owner: &OwnerView) -> Vec<Mi
 }
 
 fn socket_directories(setting_value: Settings<'_>) -> Vec<PathBuf> {
-    let list = value(SOCKET_DIRECTORIES).unwrap_or_default();
-    let dirs = library_names(&list).map(PathBuf::from);
+    let list = setting_value(SOCKET_DIRECTORIES).unwrap_or_default();
+    let dirs = list_entries(&list).map(PathBuf::from);
     dirs.filter(|dir| dir.is_absolute()).collect()
 }
 
 /// The configured socket or port, if it is in use. The probe is harmless: PostgreSQL does not log a connection that is
 /// closed without a message.
 fn occupied_address(setting_value: Settings<'_>) -> Option<String> {
-    let port: u16 = value("port").map_or(Some(DEFAULT_PORT), |text| text.trim().parse().ok())?;
+    let port: u16 = setting_value("port").map_or(Some(DEFAULT_PORT), |text| text.trim().parse().ok())?;
     let mut sockets =
         (socket_directories(setting_value).into_iter()).map(|dir| dir.join(format!(".s.PGSQL.{port}")));
     // The server removes its socket when it stops, so an existing socket is in use.
@@ -185,7 +186,7 @@ fn occupied_address(setting_value: Settings<'_>) -> Option<String> {
         return Some(crate::shown(socket.as_os_str().as_bytes()));
     }
     let local = SocketAddr::from((Ipv4Addr::LOCALHOST, port));
-    let uses_tcp = value("listen_addresses").is_none_or(|list| !list.trim().is_empty());
+    let uses_tcp = setting_value("listen_addresses").is_none_or(|list| !list.trim().is_empty());
     (uses_tcp && TcpStream::connect_timeout(&local, CONNECT_TIMEOUT).is_ok()).then(|| format!("port {port}"))
 }
 
@@ -212,7 +213,7 @@ pub(crate) fn library_dir(bin: &Path) -> Option<PathBuf> {
 }
 
 /// The entries of a comma-separated setting, such as a list of libraries or of socket directories.
-pub(crate) fn library_names(list: &str) -> impl Iterator<Item = &str> {
+pub(crate) fn list_entries(list: &str) -> impl Iterator<Item = &str> {
     list.split(',')
         .take(LIBRARIES_MAX)
         .map(|name| name.trim().trim_matches('"'))
@@ -234,7 +235,7 @@ fn missing_libraries(names: &str, search_path: &str, libdir: &Path) -> Vec<Missi
                 .any(|dir| is_installed(&format!("{dir}/{name}")))
         }
     };
-    library_names(names)
+    list_entries(names)
         .filter(|name| !is_found(name))
         .map(|name| MissingFile {
             setting: PRELOAD,

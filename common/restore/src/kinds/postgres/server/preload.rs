@@ -9,7 +9,7 @@ use crate::{
         Backup,
         plan::{
             owner,
-            prerequisites::{BackedUpSettings, PRELOAD, library_dir, library_names},
+            prerequisites::{BackedUpSettings, PRELOAD, library_dir, list_entries},
         },
         programs,
     },
@@ -74,8 +74,7 @@ pub(super) fn for_backup(opener: &mut BlobOpener, snapshot: &Snapshot, major: u3
     };
     // Never preload Citus, because a copy of a Citus coordinator would read its tables from the production workers.
     let is_wanted = |name: &str| {
-        name != "citus"
-            && library_names(&names).any(|path| Path::new(path).file_stem() == Some(name.as_ref()))
+        name != "citus" && list_entries(&names).any(|path| Path::new(path).file_stem() == Some(name.as_ref()))
     };
     let owner = owner::of(snapshot, RestoreOptions::default().owners)?.0.run_as();
     Ok(programs(major, owner).map_or_else(String::new, |bin| settings(&bin, is_wanted)))

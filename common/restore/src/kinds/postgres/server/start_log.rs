@@ -29,18 +29,18 @@ const SEARCH_MAX: u64 = 1 << 20;
 /// The state of the logs before the start. It is used to skip the output of earlier starts, which a backup may contain.
 #[derive(Default)]
 pub(super) struct StartLog {
-    len: u64,
+    initial_len: u64,
     /// The offset at which the search for `PAUSE_MESSAGE` resumes.
     searched: u64,
-    collector_began: Option<SystemTime>,
+    initial_collector_start: Option<SystemTime>,
 }
 
 impl StartLog {
     pub(super) fn before_start(dir: &DataDir) -> Self {
         Self {
-            len: file_metadata(dir, LOG).map_or(0, |metadata| metadata.len()),
+            initial_len: file_metadata(dir, LOG).map_or(0, |metadata| metadata.len()),
             searched: 0,
-            collector_began: collector_began(dir),
+            initial_collector_start: collector_start_time(dir),
         }
     }
 
@@ -49,7 +49,7 @@ impl StartLog {
         let Some(mut file) = dir.file(LOG)? else {
             return Ok(false);
         };
-        let from = self.searched.max(self.len);
+        let from = self.searched.max(self.initial_len);
         let mut bytes = Vec::new();
         file.seek(SeekFrom::Start(from))
             .and_then(|_| file.take(SEARCH_MAX).read_to_end(&mut bytes))
@@ -66,7 +66,7 @@ impl StartLog {
     pub(super) fn printed(&self, dir: &DataDir) -> Result<String> {
         let added_len = file_metadata(dir, LOG)
             .map_or(0, |metadata| metadata.len())
-            .saturating_sub(self.len);
+            .saturating_sub(self.initial_len);
         let bytes = dir
             .read_end(LOG, added_len.min(QUOTED_LEN_MAX))?
             .unwrap_or_default();
@@ -76,7 +76,7 @@ impl StartLog {
     /// The path and the end of the logging collector's file, if a collector has started since `before_start`. `path` is
     /// the data directory.
     pub(super) fn collected(&self, dir: &DataDir, path: &Path) -> Option<(std::path::PathBuf, String)> {
-        if collector_began(dir) == self.collector_began {
+        if collector_start_time(dir) == self.initial_collector_start {
             return None;
         }
         let current = String::from_utf8(dir.read(CURRENT_LOGFILES, CURRENT_LOGFILES_MAX).ok()??).ok()?;
@@ -103,7 +103,7 @@ fn file_metadata(dir: &DataDir, name: &str) -> Option<Metadata> {
 }
 
 /// When a logging collector last wrote `current_logfiles`, which it does when it starts.
-fn collector_began(dir: &DataDir) -> Option<SystemTime> {
+fn collector_start_time(dir: &DataDir) -> Option<SystemTime> {
     file_metadata(dir, CURRENT_LOGFILES)?.modified().ok()
 }
 

@@ -210,7 +210,7 @@ pub(crate) fn find(
     let on_path = segments_on_path(&plan, target, &in_backup);
     let candidates = on_path.iter().chain(&in_backup);
     let lookup = target::find(opener, recover_to, &plan, candidates, wal, (manifest, cancel))?;
-    let needed = NeededWal::of(lookup.end, recover_to, &plan, on_path, &in_backup);
+    let needed = NeededWal::of(lookup.location, recover_to, &plan, on_path, &in_backup);
     let mut files = available.files(&needed.segments, &plan, journal);
     if has_timeline_conflict {
         let timeline_prefix = format!("{:08X}", manifest.timeline.get());
@@ -220,7 +220,7 @@ pub(crate) fn find(
         |segment: &Segment| old_wal.is_some_and(|old_segments| old_segments.continues_archive(*segment));
     let taken_over: BTreeSet<Segment> = needed.segments.iter().copied().filter(is_taken_over).collect();
     let missing = check_reachable(&plan, recover_to, wal, lookup)?;
-    if let TargetLocation::NotFound(last) = lookup.end {
+    if let TargetLocation::NotFound(last) = lookup.location {
         notes.push(open_end_note(last));
     }
     if recover_to.recovery.mode == RecoveryMode::Standby && timeline != TargetTimeline::Latest {
@@ -265,7 +265,7 @@ pub(crate) fn find(
             timeline: timeline_setting(&plan, manifest.timeline, &recovery, timeline),
             ..recovery
         },
-        is_open_ended: matches!(lookup.end, TargetLocation::NotFound(_)),
+        is_open_ended: matches!(lookup.location, TargetLocation::NotFound(_)),
         until,
         needed_until: if ends_with_backup {
             manifest.stop_lsn.checked_sub(1)
@@ -392,7 +392,11 @@ fn check_reachable(
     plan: &WalPlan,
     recover_to: &RecoverTo,
     wal: WalSource<'_>,
-    TargetLookup { end, last_before, .. }: TargetLookup,
+    TargetLookup {
+        location: end,
+        last_before,
+        ..
+    }: TargetLookup,
 ) -> Result<Option<String>> {
     let target = &recover_to.recovery.target;
     let missing = || format_missing(&plan.missing, plan);

@@ -48,8 +48,8 @@ pub async fn standby_gap(journal: Journal, standby: StandbyPosition) -> Result<S
 
 fn compare(opener: &mut BlobOpener, journal: &Journal, standby: &StandbyPosition) -> Result<StandbyGap> {
     let names = DataDir::open(&standby.dir)?.wal()?.names("")?;
-    let local = Files::of(names.iter(), standby.segment_size);
-    let archived = Files::of(journal.files().keys(), standby.segment_size);
+    let local = WalFileSet::of(names.iter(), standby.segment_size);
+    let archived = WalFileSet::of(journal.files().keys(), standby.segment_size);
     // Take the current timeline from the segment names, because the control file has a new timeline only after the next
     // restartpoint.
     let current_timeline = local.timelines().pop_last().unwrap_or(TimelineId::FIRST);
@@ -90,7 +90,7 @@ fn compare(opener: &mut BlobOpener, journal: &Journal, standby: &StandbyPosition
 fn last_commit(
     opener: &mut BlobOpener,
     wal: WalSource<'_>,
-    archived: &Files,
+    archived: &WalFileSet,
     timeline: TimelineId,
     from: Lsn,
 ) -> Result<Option<UnixMillis>> {
@@ -118,12 +118,12 @@ fn last_commit(
 
 /// The segments and history files in an archive or in `pg_wal`.
 #[derive(Default)]
-struct Files {
+struct WalFileSet {
     segments: BTreeSet<Segment>,
     histories: BTreeSet<TimelineId>,
 }
 
-impl Files {
+impl WalFileSet {
     fn of<'n>(names: impl Iterator<Item = &'n String>, size: SegmentSize) -> Self {
         let mut files = Self::default();
         for name in names {

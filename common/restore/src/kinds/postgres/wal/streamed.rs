@@ -47,7 +47,7 @@ pub(super) fn adjust(
         return;
     }
     if let (Some(reached), Some((stream_end, _))) =
-        (end(plan, available), journal.added_wal().end(plan.timeline))
+        (known_end(plan, available), journal.added_wal().end(plan.timeline))
         && let Some(last) = stream_end.checked_sub(1).filter(|last| *last >= reached)
     {
         plan.missing.push(SegmentRun {
@@ -71,8 +71,8 @@ pub(super) fn complete_at(
     recover_to: &RecoverTo,
 ) -> Option<UnixMillis> {
     let (stream_end, complete_until) = recover_to.journal.added_wal().end(plan.timeline)?;
-    let is_reached =
-        recover_to.recovery.target == RecoveryTarget::Latest && end(plan, available) == Some(stream_end);
+    let is_reached = recover_to.recovery.target == RecoveryTarget::Latest
+        && known_end(plan, available) == Some(stream_end);
     is_reached.then_some(complete_until)
 }
 
@@ -100,7 +100,7 @@ pub(super) fn refuse_damaged_tail(recover_to: &RecoverTo) -> Result<(), Postgres
 }
 
 /// The known end of the WAL on the recovery path.
-fn end(plan: &WalPlan, available: &AvailableWal) -> Option<Lsn> {
+fn known_end(plan: &WalPlan, available: &AvailableWal) -> Option<Lsn> {
     match plan.part {
         Some(LastPart { segment, until: None }) if !available.has(segment) => {
             available.partials.get(&segment).copied()

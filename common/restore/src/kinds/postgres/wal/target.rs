@@ -32,7 +32,7 @@ pub(super) enum TargetLocation {
 /// The result of searching for the target.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct TargetLookup {
-    pub(super) end: TargetLocation,
+    pub(super) location: TargetLocation,
     /// The position of the record that satisfies the target.
     pub(super) reached: Option<Lsn>,
     /// The position of the last transaction end (a commit, abort or prepare record) before the target. Zero if no
@@ -43,7 +43,7 @@ pub(super) struct TargetLookup {
 impl From<TargetLocation> for TargetLookup {
     fn from(end: TargetLocation) -> Self {
         Self {
-            end,
+            location: end,
             reached: None,
             last_before: None,
         }
@@ -127,12 +127,12 @@ pub(super) fn find<'s>(
     let is_time = matches!(recover_to.recovery.target, RecoveryTarget::Time(_));
     let is_found_xid =
         matches!(recover_to.recovery.target, RecoveryTarget::Xid(_)) && lookup.reached.is_some();
-    if (is_time || is_found_xid) && starts_in_backup && lookup.end != TargetLocation::Unknown {
+    if (is_time || is_found_xid) && starts_in_backup && lookup.location != TargetLocation::Unknown {
         lookup.last_before.get_or_insert(Lsn::ZERO);
     }
     // "Not found" is certain only if the whole path was searched. For a time target, a suffix is enough if a
     // transaction ended in it before that time.
-    Ok(match lookup.end {
+    Ok(match lookup.location {
         TargetLocation::NotFound(_)
             if excluded_segment.is_some() || !(is_complete || lookup.last_before.is_some() && is_time) =>
         {
@@ -198,7 +198,7 @@ impl TargetSearch<'_> {
         for index in (0..first_index).rev() {
             if lookup.last_before.is_some()
                 || matches!(
-                    lookup.end,
+                    lookup.location,
                     TargetLocation::BeforeBackupEnd | TargetLocation::Unknown
                 )
             {
@@ -208,7 +208,7 @@ impl TargetSearch<'_> {
             let earlier = self.scan_segments(&path[index..path.len().min(index + 2)])?;
             // If the target is in a later segment, the earlier scan contributes only `last_before`. Otherwise it
             // replaces the result.
-            match (earlier.end, lookup.end) {
+            match (earlier.location, lookup.location) {
                 (TargetLocation::NotFound(_), TargetLocation::InSegment(_)) => {
                     lookup.last_before = earlier.last_before
                 }
@@ -234,7 +234,7 @@ impl TargetSearch<'_> {
             self.wal.write(self.opener, *segment, &mut scan)?;
             if let Some(at) = scan.reached() {
                 return Ok(TargetLookup {
-                    end: if at < self.manifest.stop_lsn {
+                    location: if at < self.manifest.stop_lsn {
                         TargetLocation::BeforeBackupEnd
                     } else {
                         TargetLocation::InSegment(segment.number())
@@ -248,7 +248,7 @@ impl TargetSearch<'_> {
             return Ok(TargetLocation::Unknown.into());
         }
         Ok(TargetLookup {
-            end: TargetLocation::NotFound(scan.newest()),
+            location: TargetLocation::NotFound(scan.newest()),
             reached: None,
             last_before: scan.last_before(),
         })

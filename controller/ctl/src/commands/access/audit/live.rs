@@ -30,13 +30,13 @@ pub(super) struct LiveLog<'a> {
 
 impl<'a> LiveLog<'a> {
     pub(super) async fn open(cluster: &'a Cluster) -> Result<Self> {
-        let (newest, mut next) = page(cluster, "").await?;
+        let (newest, mut next) = fetch_page(cluster, "").await?;
         let mut tokens = Vec::new();
         while !next.is_empty() {
             if tokens.len() == PAGES_MAX || next.len() > TOKEN_MAX {
                 return Err(fault(ErrorKind::TooLarge, "the audit log is too long to be read"));
             }
-            let following = page(cluster, &next).await?.1;
+            let following = fetch_page(cluster, &next).await?.1;
             tokens.push(std::mem::replace(&mut next, following));
         }
         let head = newest.first().map(|record| Head {
@@ -57,14 +57,14 @@ impl<'a> LiveLog<'a> {
             let Some(token) = self.tokens.pop() else {
                 return Ok(self.newest.pop());
             };
-            self.page = page(self.cluster, &token).await?.0;
+            self.page = fetch_page(self.cluster, &token).await?.0;
         }
         Ok(self.page.pop())
     }
 }
 
 /// Returns the records of one page, newest first, and the token of the next page (empty at the end).
-async fn page(cluster: &Cluster, after: &str) -> Result<(Vec<Record>, String)> {
+async fn fetch_page(cluster: &Cluster, after: &str) -> Result<(Vec<Record>, String)> {
     let request = v1::ListRequest {
         after: after.to_owned(),
         limit: 0,

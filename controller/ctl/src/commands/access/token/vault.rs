@@ -46,7 +46,7 @@ struct ReportedVault<'a> {
     /// The vault name that was signed together with the keys.
     signed_name: Option<&'a Name>,
     /// Whether the vault was selected because the agent already uses it, rather than by `--vault`.
-    is_of_agent: bool,
+    is_agents_current_vault: bool,
 }
 
 /// Returns the vault for the new agent, and creates it if it does not exist.
@@ -96,7 +96,7 @@ async fn existing_keys(
         id: found.id,
         name: &name,
         signed_name: signed,
-        is_of_agent,
+        is_agents_current_vault: is_of_agent,
     };
     let notes = context.vault_notes()?;
     check(&reported, agent, &notes)?;
@@ -134,7 +134,7 @@ fn check(reported: &ReportedVault<'_>, agent: &Name, notes: &VaultNotes) -> Resu
         (_, Some((known, _)), _) => {
             format!("the cluster reports ID {id} for vault {name}, but this machine recorded {known}")
         }
-        (.., Some((known, note))) if reported.is_of_agent && known != id => format!(
+        (.., Some((known, note))) if reported.is_agents_current_vault && known != id => format!(
             "the cluster reports that {agent} uses vault {name}, but its token was created for vault {}",
             note.name
         ),
@@ -201,7 +201,7 @@ mod tests {
                 id,
                 name: &reported_name,
                 signed_name: signed.as_ref(),
-                is_of_agent,
+                is_agents_current_vault: is_of_agent,
             };
             check(&reported, &name(agent), &notes)
                 .err()

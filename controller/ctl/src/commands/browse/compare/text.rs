@@ -71,15 +71,15 @@ fn unified(name: &str, before: &str, after: &str, show_secrets: bool) -> String 
                 }
                 continue;
             }
-            output.extend(old_range.map(|index| changed('-', old[index], &old_shown[index])));
-            output.extend(new_range.map(|index| changed('+', new[index], &new_shown[index])));
+            output.extend(old_range.map(|index| format_changed_line('-', old[index], &old_shown[index])));
+            output.extend(new_range.map(|index| format_changed_line('+', new[index], &new_shown[index])));
         }
     }
     escape_lines(&output)
 }
 
 /// Formats a removed or added line. Its line ending is made visible, because that may be the only change.
-fn changed(sign: char, original: &str, shown: &str) -> String {
+fn format_changed_line(sign: char, original: &str, shown: &str) -> String {
     let ending = match original.strip_suffix('\n') {
         None => "\n\\ No newline at end of file\n",
         Some(line) if line.ends_with('\r') && !shown.ends_with('\r') => "\r\n",

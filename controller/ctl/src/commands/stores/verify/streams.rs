@@ -30,7 +30,7 @@ pub(super) async fn check(
         };
         let problems: Vec<String> = match found {
             Ok(errors) => errors.iter().map(ToString::to_string).collect(),
-            Err(error) if super::is_damage(&error) => vec![error.message],
+            Err(error) if super::affects_only_one_object(&error) => vec![error.message],
             Err(error) => return Err(error),
         };
         for problem in problems {

@@ -47,8 +47,8 @@ fn an_operator_finds_the_problem_and_controls_jobs() {
     );
 
     let mut fleet = Fleet::start(&mut cluster);
-    (0..NIGHTS).for_each(|night| fleet.pass_night(night));
-    fleet.begin_the_day();
+    (0..NIGHTS).for_each(|night| fleet.simulate_night(night));
+    fleet.test_restores_and_replicate();
     browser.open(&console.link());
     browser.wait_for("//tbody/tr[1][contains(., 'files1/scans') and contains(., 'At risk')]");
     browser.wait_for("//tbody/tr[contains(., 'web1/uploads') and contains(., 'Protected')]");
@@ -201,7 +201,7 @@ impl<'a> Fleet<'a> {
 
     /// Simulates one night's backups. One source's directory is missing for a single night, and another's for the last
     /// three.
-    fn pass_night(&mut self, night: u64) {
+    fn simulate_night(&mut self, night: u64) {
         self.add_file(
             "web1/uploads",
             &format!("photo-{night}"),
@@ -240,7 +240,7 @@ impl<'a> Fleet<'a> {
         });
     }
 
-    fn begin_the_day(&mut self) {
+    fn test_restores_and_replicate(&mut self) {
         // Omit the last source, whose directory is missing.
         for source in &SCHEDULED[..4] {
             let _ = self

@@ -1,7 +1,7 @@
 //! Tests the promotion of a standby that inherits `synchronous_standby_names`. The promotion needs no `force` if the
 //! standby's agent streams synchronously, because that agent then confirms the commits.
 
-use super::{CREATE_TABLE, SYNC_NAMES_SETTING, add_member, wait_for, write};
+use super::{CREATE_TABLE, SYNC_NAMES_SETTING, add_member, insert_word, wait_for};
 use crate::postgres::wal::reload::reload;
 use holdfast_integration::{
     harness::{
@@ -64,5 +64,5 @@ fn the_standby_of_a_synchronous_source_is_promoted_without_force() {
     assert!((backup.text() + &backup.stderr).contains(stale_warning));
 
     let _ = fixture.cluster.ctl(["plan", "run", "over"]).ok();
-    write(&standby, "a");
+    insert_word(&standby, "a");
 }

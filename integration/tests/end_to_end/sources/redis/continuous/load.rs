@@ -21,9 +21,9 @@ pub(super) fn now() -> u64 {
 
 /// For each write, the times at which it was sent and acknowledged, in Unix milliseconds.
 #[derive(Default)]
-pub(super) struct Record(Vec<(u64, u64)>);
+pub(super) struct WriteLog(Vec<(u64, u64)>);
 
-impl Record {
+impl WriteLog {
     /// Asserts that the server has a prefix of the writes: all up to `complete_until`, and none after `target`.
     pub fn assert_matches(&self, server: &Client, complete_until: u64, target: u64) {
         let found = writes(server);
@@ -59,13 +59,13 @@ pub(super) fn writes(server: &Client) -> usize {
 
 pub(super) struct Load {
     stop: Arc<AtomicBool>,
-    thread: JoinHandle<Record>,
+    thread: JoinHandle<WriteLog>,
 }
 
 impl Load {
     /// Starts writing, continuing after the server's last write. Writes that a failover has discarded are removed from
     /// `record`.
-    pub fn start(server: &Client, mut record: Record) -> Self {
+    pub fn start(server: &Client, mut record: WriteLog) -> Self {
         record.0.truncate(writes(server));
         let (mut connection, stop) = (server.connect(), Arc::new(AtomicBool::new(false)));
         redis::cmd("SELECT").arg(DATABASE).exec(&mut connection).unwrap();
@@ -87,7 +87,7 @@ impl Load {
         Self { stop, thread }
     }
 
-    pub fn stop(self) -> Record {
+    pub fn stop(self) -> WriteLog {
         self.stop.store(true, Ordering::Relaxed);
         self.thread.join().unwrap()
     }
