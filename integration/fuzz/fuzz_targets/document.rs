@@ -155,7 +155,11 @@ fn check_rate(text: &str) {
     );
     let written = first_source(&parsed).to_yaml().expect("a checked document");
     let again = document::parse(&written).expect("the serialised form parses");
-    assert_eq!(rate(first_source(&again)), rate(first_source(&parsed)), "{written}");
+    assert_eq!(
+        rate(first_source(&again)),
+        rate(first_source(&parsed)),
+        "{written}"
+    );
 }
 
 fn check_address(text: &str) {

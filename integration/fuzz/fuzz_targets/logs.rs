@@ -11,7 +11,9 @@ fuzz_target!(|bytes: &[u8]| {
     // A tiny buffer makes fields span several reads.
     let mut input = BufReader::with_capacity(7, bytes);
     while let Ok(Some(entry)) = journald::read_entry(&mut input) {
-        let again = journald::read_entry(&mut entry.bytes.as_slice()).unwrap().unwrap();
+        let again = journald::read_entry(&mut entry.bytes.as_slice())
+            .unwrap()
+            .unwrap();
         assert!(again.bytes == entry.bytes && !again.is_shortened);
         assert!(journald::fields(&entry.bytes).count() > 0);
     }

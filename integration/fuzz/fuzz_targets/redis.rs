@@ -41,7 +41,10 @@ fuzz_target!(|bytes: &[u8]| {
     let increment = split(usize::MAX);
     assert_eq!(increment, split(1));
     if let Some(increment) = increment {
-        assert_eq!(aof::complete_len(&increment[..]).ok(), Some(increment.len() as u64));
+        assert_eq!(
+            aof::complete_len(&increment[..]).ok(),
+            Some(increment.len() as u64)
+        );
     }
     let _ = (rdb::stream_database(bytes), link::parse_reply("server", bytes));
     if let Ok(history) = History::decode(bytes) {

@@ -52,7 +52,11 @@ fn main() -> Result<(), Box<dyn Error>> {
         write("root", &format!("golden{name}"), &root)?;
         let private = private_part(&root)?;
         // `[1, 1]` is the link count and the node bit mask: one link, to a node.
-        write("root", &format!("private{name}"), &[&[1, 1], &private[..]].concat())?;
+        write(
+            "root",
+            &format!("private{name}"),
+            &[&[1, 1], &private[..]].concat(),
+        )?;
     }
     write("keys", "golden", &golden("keys.bin")?)?;
     write("keys", "rotated", &golden("keys-rotated.bin")?)?;
