@@ -2,7 +2,7 @@
 //!
 //! One session with the server stays open from the start of the backup until the snapshot is committed. If it ends for
 //! any reason, including a crash of this process, the server leaves backup mode and releases the retained WAL.
-//! [`backup()`] shows the order of the steps. The code for PostgreSQL's formats is in `holdfast_postgres`; this module
+//! [`take`] shows the order of the steps. The code for PostgreSQL's formats is in `holdfast_postgres`; this module
 //! queries servers and reads their files.
 
 mod backup;
