@@ -276,7 +276,7 @@ impl HasKind for RestoreError {
             Self::At { source, .. } => source.hint(),
             Self::Stream(error) => error.hint(),
             Self::Fetch(fault) => fault.hint.clone(),
-Self::Store(error) if error.is_denied() => Some(crate::Cause::Unreadable.hint().into()),
+Self::Store(error) if error.is_denied() => Some(cause::Cause::Unreadable.hint().into()),
             Self::Postgres(error) => error.hint().map(str::to_owned),
             Self::Missing { .. } | Self::Damaged { .. } | Self::BadTree(_) | Self::Incomplete(_) => Some(
                 "run `holdfastctl verify --read-data` to find other damage; the data may be intact in another \

@@ -7,7 +7,6 @@ mod paths;
 mod suspects;
 mod upload;
 
-pub use crate::name::MARKER;
 pub use foreign::is_foreign;
 pub use marker::marker_hint;
 pub use suspects::{record_suspect_pack, suspect_packs};

@@ -27,10 +27,10 @@ mod store;
 
 #[cfg(feature = "buckets")]
 pub use bucket::{BucketStore, is_world_accessible};
-pub use dir::{DirStore, MARKER, is_foreign, marker_hint, record_suspect_pack, suspect_packs};
+pub use dir::{DirStore, is_foreign, marker_hint, record_suspect_pack, suspect_packs};
 pub use error::StoreError;
 pub use mem::MemStore;
-pub use name::{Area, ObjectKind, ObjectName};
+pub use name::{Area, MARKER, ObjectKind, ObjectName};
 pub use owner::{Owner, OwnerStamp};
 pub use read::{Location, read_places};
 pub use store::{Finished, Listed, Space, Store, Upload};

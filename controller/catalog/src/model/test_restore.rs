@@ -1,7 +1,7 @@
 //! The parameters, reports and summaries of test restores.
 
 use super::{Job, JobWork, Recovered, RecoverySpec, Source, TableRows, TestCheck};
-use crate::Actor;
+use crate::actor::Actor;
 use holdfast_core::{JobId, Name, SnapshotId, UnixMillis};
 use serde::{Deserialize, Serialize};
 
