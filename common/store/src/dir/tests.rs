@@ -1,6 +1,7 @@
 //! Tests of the directory store beyond the contract: marker, lock, leftovers, faults.
 
 use super::*;
+use crate::MARKER;
 use crate::{
     Finished,
     fault::{Fault, Faults, Step},
