@@ -44,7 +44,7 @@ const CONNECTIONS: usize = 2;
 /// A session is closed after this long without an append, so that it blocks nothing. Opening a new one is cheap.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 /// The pauses between attempts to append while the controllers are unreachable. They total only a few seconds, because
-/// the PostgreSQL server retries by itself.
+/// the PostgreSQL server retries automatically.
 const APPEND_PAUSES_MILLIS: [u64; 6] = [50, 100, 200, 500, 1000, 2000];
 /// How long an upload waits for unreachable controllers. After that, the PostgreSQL server or the spool's drain
 /// retries.

@@ -129,7 +129,7 @@ pub(crate) async fn open(config: &Config) -> Result<(Node, TcpListener, Arc<Loca
         .first()
         .and_then(|store| store.reserve)
         .map(|size| size.0);
-    // A witness has no store directory, and never receives a stream tail, so the data directory stands in for it.
+    // A witness has no store directory, and never receives a stream tail, so the data directory is used instead.
     let tails = StreamTails::load(store.directory().unwrap_or(&config.data_dir), &config.data_dir)?;
     let member = Arc::new(LocalMember {
         name: member_file.name,

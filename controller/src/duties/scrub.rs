@@ -54,7 +54,7 @@ impl Duty for Scrub {
             Some(record) => record,
             None => view.scrub()?,
         };
-        // No round has begun yet, or its start lies in the future.
+        // No round has begun yet, or its start is in the future.
         if record.began_at == 0 || record.began_at > now {
             record.began_at = now;
         }

@@ -202,7 +202,7 @@ fn target_of_address(address: &Address, has_journal: bool) -> Result<Option<Reco
     })
 }
 
-/// Returns the newest complete snapshot that ends before the target and lies in the history of the target timeline.
+/// Returns the newest complete snapshot that ends before the target and is in the history of the target timeline.
 /// Also returns the journal, opened with that snapshot's keys.
 async fn select_base(
     cluster: &Cluster,

@@ -20,8 +20,8 @@ thread_local! {
 fuzz_target!(|bytes: &[u8]| {
     OPENER_AND_SEALER.with_borrow_mut(|(opener, sealer)| {
         check_decode(opener, bytes);
-        if let Some(mended) = with_valid_checksum(bytes) {
-            check_decode(opener, &mended);
+        if let Some(repaired) = with_valid_checksum(bytes) {
+            check_decode(opener, &repaired);
         }
         // The first three bytes hold a 23-bit raw length and one bit that selects the codec.
         if let [a, b, c, coded @ ..] = bytes {

@@ -16,11 +16,11 @@ fuzz_target!(|bytes: &[u8]| {
     let _ = Trailer::decode(bytes, total);
     let _ = PackDirectory::decode(bytes, 32);
     assert!(PackDirectory::verify(bytes, PackId([7; 32]), VAULT).is_err());
-    if let Some((id, mended)) = with_valid_trailer(bytes)
-        && let Ok(vault) = pack_vault(&mended)
-        && let Ok(directory) = PackDirectory::verify(&mended, id, vault)
+    if let Some((id, repaired)) = with_valid_trailer(bytes)
+        && let Ok(vault) = pack_vault(&repaired)
+        && let Ok(directory) = PackDirectory::verify(&repaired, id, vault)
     {
-        let found = PackDirectory::salvage(&mended);
+        let found = PackDirectory::salvage(&repaired);
         assert_eq!(
             found.entries, directory.entries,
             "a valid pack is salvaged completely"

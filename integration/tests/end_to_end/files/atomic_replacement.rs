@@ -68,7 +68,7 @@ fn assert_old_or_new(saved: &Tree, before: &Tree, after: &Tree) {
         let old_is_preserved = after.values().any(|other| Some(&other.kind) == old.as_ref());
         let is_valid = match (&old, &new) {
             _ if now == old => true,
-            // A file that gives way to a directory must survive under some name until everything is restored.
+            // A file that is replaced by a directory must survive under some name until everything is restored.
             (Some(Kind::File(..)), Some(Kind::Dir)) => old_is_preserved || is_all_restored,
             // Directories and entries that the snapshot lacks are deleted only after everything is restored.
             (Some(Kind::Dir), _) | (_, None) => is_all_restored,

@@ -195,7 +195,7 @@ mod tests {
         }
     }
 
-    /// Describes the choice as "2", "2, not 1" (1 was passed over) or "1 or 2" (rivals). `backup` is the timeline and
+    /// Describes the choice as "2", "2, not 1" (1 was skipped) or "1 or 2" (rivals). `backup` is the timeline and
     /// hour of the backup.
     fn choice(mut rows: &[Row], target: &RecoveryTarget, backup: (u32, u64)) -> String {
         let mut known: Vec<KnownTimeline> = Vec::new();

@@ -75,7 +75,7 @@ pub(super) fn print_line(line: &str, format: Format) {
 }
 
 /// Creates a callback that sends the restore plan to the returned receiver. The callback blocks the restore's thread
-/// until it is told whether to proceed.
+/// until it receives the decision.
 pub(super) fn channel() -> (OnPlan, mpsc::Receiver<(Plan, oneshot::Sender<bool>)>) {
     let (sender, receiver) = mpsc::channel(1);
     let on_plan = OnPlan::new(move |plan| {
