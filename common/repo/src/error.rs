@@ -36,8 +36,11 @@ pub enum RepoError {
         /// Number of the epoch key.
         number: u32,
     },
-    /// The data was written by a newer version, in a format that this version cannot safely interpret.
-    #[error("{what} needs a newer version of this program (version {version}, flags {flags:#06x})")]
+    /// The data is in a format that this version cannot safely interpret. Version fields are read before any checksum,
+    /// so damage to them has the same effect.
+    #[error(
+        "{what} needs a newer version of this program, or is damaged (version {version}, flags {flags:#06x})"
+    )]
     TooNew {
         /// The structure that was being read.
         what: &'static str,
