@@ -34,6 +34,7 @@ use parking_lot::Mutex;
 use prometheus_client::metrics::{counter::Counter, family::Family};
 use std::{
     collections::{BTreeMap, BTreeSet, VecDeque},
+    convert::Infallible,
     sync::{
         Arc,
         atomic::{AtomicBool, Ordering},
@@ -354,7 +355,7 @@ impl Jobs {
         let result = async {
             tokio::select! {
                 result = self.execute(&context, &offer) => result,
-                () = self.report_progress(&context) => unreachable_result(),
+                never = self.report_progress(&context) => match never {},
             }
         }
         .instrument(span)
@@ -368,16 +369,20 @@ impl Jobs {
             .inc();
         self.bytes_sent.inc_by(context.stats.progress().sent);
         let message = update(context.job, context.attempt, job_update::What::Result(result));
-        self.keep_result(message.clone());
-        self.send(message);
+        // A result is sent again only after a reconnect, so wait for space in the outbox or for the end of the stream.
+        if let Some(outbox) = self.keep_result(message.clone()) {
+            let _ = outbox.send(message).await;
+        }
     }
 
-    fn keep_result(&self, message: AgentMessage) {
+    /// Keeps a result for later control streams, and returns the outbox of the current one.
+    fn keep_result(&self, message: AgentMessage) -> Option<mpsc::Sender<AgentMessage>> {
         let mut table = self.table.lock();
         if table.results.len() == RESULTS_KEPT {
             table.results.pop_front();
         }
         table.results.push_back(message);
+        table.outbox.clone()
     }
 
     /// Removes a job from the table and returns the result to report. Returns `None` if the agent is shutting down and
@@ -400,7 +405,7 @@ impl Jobs {
     }
 
     /// Reports progress until the future is dropped.
-    async fn report_progress(&self, context: &JobContext) {
+    async fn report_progress(&self, context: &JobContext) -> Infallible {
         loop {
             tokio::select! {
                 () = tokio::time::sleep(PROGRESS_INTERVAL) => {}
@@ -468,17 +473,12 @@ impl Jobs {
         }
     }
 
-    /// Queues a message if the outbox has space. Progress reports may be lost; results are sent again after a
-    /// reconnect.
+    /// Queues a message if the outbox has space. Progress reports and acceptances are repeated, so they may be lost.
     fn send(&self, message: AgentMessage) {
         if let Some(outbox) = &self.table.lock().outbox {
             let _ = outbox.try_send(message);
         }
     }
-}
-
-fn unreachable_result() -> JobResult {
-    failed(&AgentError::Internal("progress reporting stopped".into()))
 }
 
 fn update(job: JobId, attempt: u32, content: job_update::What) -> AgentMessage {
