@@ -6,7 +6,7 @@ use crate::{
     catalog::{CatalogView, Queries as _, keys, model::Source, query::ranges::RangeQueries as _},
     error::Result,
 };
-use holdfast_core::{UnixMillis, limits};
+use holdfast_core::UnixMillis;
 use holdfast_proto::v1;
 use holdfast_store::ObjectKind;
 
@@ -101,8 +101,8 @@ pub(crate) fn evaluate(
     Ok(parts.into())
 }
 
-/// Whether a store counts as a copy of the source. It must have one of the source's snapshots (or the first page of a
-/// journal-only source), lag no more than the policy allows, and not share the primary store's disk.
+/// Whether a store counts as a copy of the source. It must have one of the source's visible snapshots (or the first page
+/// of a journal-only source), lag no more than the policy allows, and not share the primary store's disk.
 pub(crate) fn counts_as_copy(
     view: &CatalogView,
     placement: &Placement,
@@ -115,36 +115,19 @@ pub(crate) fn counts_as_copy(
     if store.shares_disk || !(store.is_listed || (store.is_offline && store.document.removable)) {
         return Ok(false);
     }
+    let is_current = |vault| {
+        let lags = store.lags.get(&vault).zip(requirements.vaults.get(&vault));
+        lags.is_some_and(|(lag, tolerated)| lag <= tolerated)
+    };
+    let has_root = |vault, id| !store.missing_roots.contains(&ObjectKind::Root(vault, id));
     if source.is_journal_only() {
         let page = view.first_range_page(source)?.map(|id| view.journal_page(id));
-        return Ok(page.transpose()?.flatten().is_some_and(|page| {
-            let lags = store
-                .lags
-                .get(&page.vault)
-                .zip(requirements.vaults.get(&page.vault));
-            lags.is_some_and(|(lag, tolerated)| lag <= tolerated)
-                && !store
-                    .missing_roots
-                    .contains(&ObjectKind::Root(page.vault, page.id))
-        }));
+        let page = page.transpose()?.flatten();
+        return Ok(page.is_some_and(|page| is_current(page.vault) && has_root(page.vault, page.id)));
     }
-    // Try the newest snapshot alone before reading a full page of snapshots.
-    for limit in [1, limits::LIST_PAGE] {
-        for snapshot in view.snapshots_of(&source.source, None, limit)?.items {
-            let lags = store
-                .lags
-                .get(&snapshot.vault)
-                .zip(requirements.vaults.get(&snapshot.vault));
-            if lags.is_none_or(|(lag, tolerated)| lag > tolerated) {
-                return Ok(false);
-            }
-            if !store
-                .missing_roots
-                .contains(&ObjectKind::Root(snapshot.vault, snapshot.id))
-            {
-                return Ok(true);
-            }
-        }
-    }
-    Ok(false)
+    // The search ends at the first snapshot that decides the result.
+    let snapshot = view.find_snapshot(&source.source, |snapshot| {
+        !is_current(snapshot.vault) || has_root(snapshot.vault, snapshot.id)
+    })?;
+    Ok(snapshot.is_some_and(|snapshot| is_current(snapshot.vault)))
 }

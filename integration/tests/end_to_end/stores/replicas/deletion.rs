@@ -137,3 +137,32 @@ fn full_store_catches_up_once_space_is_freed() {
     wait_for_state(cluster, "copy", "ok");
     assert_recovers(&scenario, &["copy"], &second);
 }
+
+#[test]
+fn a_disk_with_only_deleted_snapshots_is_not_a_copy() {
+    let mut scenario = scenario("only-deleted");
+    let has_offline_copy = |cluster: &Cluster| {
+        let status = cluster.ctl(["status", "-o", "json"]).ok().json();
+        !status["rule_3_2_1_1_0"]["not_met"]
+            .to_string()
+            .contains("1 offline")
+    };
+    // `/dev/shm` is another file system, so it counts as a separate disk.
+    let disk = tempfile::tempdir_in("/dev/shm").unwrap();
+    let mount = scenario.cluster.dir().join("usb");
+    symlink(disk.path(), &mount).unwrap();
+    scenario
+        .cluster
+        .apply(&(store_document("usb", &mount) + "removable: true\n"));
+    set_policy(&scenario, "sites: [standby]");
+    let copied = scenario.backup();
+    wait_for_state(&scenario.cluster, "usb", "ok");
+    fs::remove_file(&mount).unwrap();
+    wait_for_state(&scenario.cluster, "usb", "away");
+    scenario.change();
+    scenario.backup();
+    assert!(has_offline_copy(&scenario.cluster));
+
+    let _ = scenario.cluster.ctl(["snapshot", "delete", &copied]).ok();
+    assert!(!has_offline_copy(&scenario.cluster));
+}
