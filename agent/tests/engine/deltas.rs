@@ -1,6 +1,6 @@
 //! Tests that a change to a large file stores little more than the changed bytes, and that every version restores.
 
-use crate::host::{Host, noise, real_tree, spec};
+use crate::fixture::{Host, noise, real_tree, spec};
 use holdfast_core::ChunkId;
 use holdfast_repo::{Content, Entry, EntryKind, FileNode, Node, Segment};
 use std::{collections::HashSet, fs, os::unix::fs::FileExt as _, path::Path};

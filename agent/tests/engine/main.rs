@@ -13,12 +13,12 @@
     reason = "tests and measurements print their results"
 )]
 
+mod concurrent_changes;
 mod deltas;
-mod hard_to_read;
-mod host;
-mod live;
+mod fixture;
+mod large_directories;
 mod metadata;
-mod sending;
+mod read_obstacles;
 mod streams;
 mod trees;
-mod wide;
+mod uploads;

@@ -1,6 +1,6 @@
 //! Tests that extended attributes, hard links and flags are stored, and are read again only for changed entries.
 
-use crate::host::{Host, spec};
+use crate::fixture::{Host, spec};
 use holdfast_proto::v1::FilesSpec;
 use holdfast_repo::{Attributes, Entry, EntryKind, Timestamp};
 use rustix::fs::{CWD, FileType, IFlags, XattrFlags};

@@ -1,6 +1,6 @@
 //! Tests stream input: content, deltas and read errors.
 
-use crate::host::{Host, noise};
+use crate::fixture::{Host, noise};
 use holdfast_agent::{
     Result,
     engine::{self, Stats, StreamProducer},

@@ -1,6 +1,6 @@
 //! Tests that a directory tree is stored completely, and that later runs store only the changes.
 
-use crate::host::{Host, make_tree, noise, real_tree, spec};
+use crate::fixture::{Host, make_tree, noise, real_tree, spec};
 use holdfast_agent::{engine, selection::Selection};
 use holdfast_core::{ChunkId, ErrorKind, HasKind as _};
 use holdfast_proto::v1::FilesSpec;

@@ -13,7 +13,7 @@ mod cleanup;
 mod damage;
 mod full;
 #[allow(dead_code, reason = "shared with the engine's tests, which use all of it")]
-#[path = "../engine/host.rs"]
+#[path = "../engine/fixture.rs"]
 mod host;
 mod increments;
 mod moved;

@@ -1,4 +1,5 @@
-//! Tests that drills restore into scratch space, report truthfully, clean up, and leave production unchanged.
+//! Tests drills, which rehearse a recovery plan in scratch space: their reports, their cleanup, and that they leave
+//! production unchanged.
 //!
 //! `plan drill` exits with 1 if the drill fails. Exit code 4 means findings: a missed target, a failed plan check or an
 //! invalid report.
@@ -196,8 +197,7 @@ fn a_drill_proves_the_backups_and_leaves_production_unchanged() {
     let before_wal = objects(&shop.offsite, "packs");
     postgres.server.execute("INSERT INTO orders VALUES (2), (3)");
     postgres.archive_all();
-    // A replication round must start after the WAL was archived before the store counts that WAL as copied. Another
-    // backup causes such a round.
+    // WAL counts as copied only after a later replication round, which another backup starts.
     let _ = cluster.backup("db1/uploads").ok();
     wait_for_offsite_store(cluster);
     shop.apply_plan("shop", "{store: offsite}");

@@ -1,6 +1,6 @@
 //! Tests pack uploads: they overlap with packing, their concurrency is limited, and a refused pack fails the run.
 
-use crate::host::{Host, MemoryRemote, noise, spec};
+use crate::fixture::{Host, MemoryRemote, noise, spec};
 use bytes::Bytes;
 use holdfast_agent::{AgentError, Result, engine, remote::Remote};
 use holdfast_core::{

@@ -1,7 +1,7 @@
 //! Tests directories that are processed in many sections. The snapshot must equal that of a single section and memory
 //! use must stay bounded, even if the directory changes during the backup.
 
-use crate::host::{Host, MemoryRemote, real_tree, spec};
+use crate::fixture::{Host, MemoryRemote, real_tree, spec};
 use bytes::Bytes;
 use holdfast_agent::{
     Result,
@@ -141,7 +141,7 @@ fn subdirectories_and_hard_links_work_across_sections() {
         // A large file whose hard links are in different sections, which must wait for each other.
         let linked = dir.path().join("linked");
         if n == 0 {
-            fs::write(&linked, crate::host::noise(5, 3 << 20)).unwrap();
+            fs::write(&linked, crate::fixture::noise(5, 3 << 20)).unwrap();
         }
         fs::hard_link(&linked, dir.path().join(format!("x{n:02}"))).unwrap();
     }

@@ -1,6 +1,6 @@
 //! Tests files that change while they are read, and directories that are replaced during a backup.
 
-use crate::host::{Host, MemoryRemote, noise, spec};
+use crate::fixture::{Host, MemoryRemote, noise, spec};
 use bytes::Bytes;
 use holdfast_agent::{
     Result, engine,

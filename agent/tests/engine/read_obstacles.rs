@@ -1,7 +1,7 @@
 //! Tests obstacles to reading intact files (leases, long paths, unwritable caches), and that reading has no side
 //! effects.
 
-use crate::host::{Host, make_tree, noise, spec};
+use crate::fixture::{Host, make_tree, noise, spec};
 use holdfast_repo::{Entry, EntryKind};
 use rustix::fs::{AtFlags, CWD, Mode, OFlags, Timespec, Timestamps, UTIME_OMIT};
 use std::{
