@@ -6,10 +6,10 @@ use super::{
     backup::tablespace_tree,
     files::{self, Owner, failed},
     locked_data_dir::{self, CONTROL_ASIDE, LockedDataDir},
-    marker::{self, Marker, Phase},
+    marker::{self, Phase},
     plan::{
         self, Plan, StartMode, confine, inspect, moved_parts, owner,
-        space::{self, Replaced, SEGMENTS_SPARE},
+        space::{self, SEGMENTS_SPARE},
         tablespace_map, user_files,
     },
     settings::ConfigWriter,
@@ -166,7 +166,7 @@ pub(super) fn run(
             });
         }
         if request.checks_space {
-            space::check(required, replaced_files(&plan)?)?;
+            space::check(required, space::replaced_files(&plan)?)?;
         }
     }
     let (mut wal_aside, mut wal_tablespaces, mut last_commit_at) = (None, Vec::new(), None);
@@ -232,23 +232,6 @@ pub(super) fn run(
         made_elsewhere: wal_tablespaces,
         notes,
         last_commit_at,
-    })
-}
-
-/// The existing files whose space the restore frees.
-fn replaced_files(plan: &Plan) -> Result<Replaced> {
-    let dir = match plan.begin {
-        StartMode::Fresh => return Ok(Replaced::Nothing),
-        StartMode::Replace => return Ok(Replaced::Files),
-        StartMode::Resume => target_dir::open_existing(&plan.dir, None)?,
-    };
-    let phase = dir.map_or(Ok(None), |dir| Marker::phase_in(dir.as_fd()))?;
-    // In the phase `Place`, the old WAL has been moved aside, so any WAL in the directory was written by the restore
-    // itself and can be replaced.
-    Ok(if phase == Some(Phase::Place) {
-        Replaced::FilesAndWal
-    } else {
-        Replaced::Files
     })
 }
 

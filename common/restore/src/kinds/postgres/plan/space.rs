@@ -7,7 +7,12 @@
 use crate::{
     Result,
     error::postgres::{PostgresError, space_shortfall::SpaceShortfall},
-    kinds::postgres::files::failed,
+    kinds::postgres::{
+        Plan, StartMode,
+        files::failed,
+        marker::{Marker, Phase},
+    },
+    target_dir,
 };
 use rustix::{
     fs::{self, AtFlags, FileType, Mode, OFlags},
@@ -35,6 +40,23 @@ pub(crate) enum Replaced {
     Files,
     /// All files including `pg_wal`, but not the WAL that was moved aside.
     FilesAndWal,
+}
+
+/// The existing files whose space the restore frees.
+pub(crate) fn replaced_files(plan: &Plan) -> Result<Replaced> {
+    let dir = match plan.begin {
+        StartMode::Fresh => return Ok(Replaced::Nothing),
+        StartMode::Replace => return Ok(Replaced::Files),
+        StartMode::Resume => target_dir::open_existing(&plan.dir, None)?,
+    };
+    let phase = dir.map_or(Ok(None), |dir| Marker::phase_in(dir.as_fd()))?;
+    // In the phase `Place`, the old WAL has been moved aside, so any WAL in the directory was written by the restore
+    // itself and can be replaced.
+    Ok(if phase == Some(Phase::Place) {
+        Replaced::FilesAndWal
+    } else {
+        Replaced::Files
+    })
 }
 
 /// The space that the restore needs in one directory.
