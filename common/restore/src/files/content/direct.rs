@@ -234,14 +234,23 @@ mod tests {
         ];
         for (n, (offset, len)) in writes.into_iter().enumerate() {
             let value = n as u8 + 1;
-            let bytes = &filled_staging(value).aligned_buffer()[..len].to_vec();
-            expected[offset..offset + len].fill(value);
-            let mut aligned = filled_staging(value);
-            // Write twice, so that the descriptor switches back to buffered I/O.
+            let mut staging = filled_staging(value);
             writer
-                .write_aligned(file.as_fd(), offset as u64, &aligned.aligned_buffer()[..len])
+                .write_aligned(file.as_fd(), offset as u64, &staging.aligned_buffer()[..len])
                 .unwrap();
-            writer.write(file.as_fd(), offset as u64, bytes).unwrap();
+            expected[offset..offset + len].fill(value);
+            // A write of complete blocks leaves `O_DIRECT` set, unless the file system is unsuitable or rejected it.
+            if offset.is_multiple_of(ALIGNMENT) && len.is_multiple_of(ALIGNMENT) {
+                let flags = fs::fcntl_getfl(&file).unwrap();
+                assert_eq!(flags.contains(OFlags::DIRECT), writer.is_direct());
+            }
+            // Switch the descriptor back to buffered I/O. Write to a separate range, so that a wrong or missing direct
+            // write remains visible.
+            let buffered_offset = 12 * WRITE_LEN + n;
+            writer
+                .write(file.as_fd(), buffered_offset as u64, &[value])
+                .unwrap();
+            expected[buffered_offset] = value;
         }
         let mut found = vec![0; SIZE];
         file.read_exact_at(&mut found, 0).unwrap();
