@@ -1,5 +1,8 @@
 //! Executes a cluster restore, in this order: WAL, tablespaces, data directory, settings, label files, and finally the
 //! control file.
+//!
+//! The *replaced cluster* is the one that an in-place restore overwrites, and `old_wal` is its WAL. A *survey* reads
+//! WAL in replay order. It records commits, new tablespaces and any *break*: a damaged record that ends replay early.
 
 use super::{
     Backup, DATA, Request, SavedConfig, TablespaceTarget, WAL,
@@ -8,7 +11,7 @@ use super::{
     locked_data_dir::{self, CONTROL_ASIDE, LockedDataDir},
     marker::{self, Phase},
     plan::{
-        self, Plan, StartMode, confine, inspect, moved_parts, owner,
+        self, Plan, confine, inspect, moved_parts, owner,
         space::{self, SEGMENTS_SPARE},
         tablespace_map, user_files,
     },
@@ -29,7 +32,7 @@ use crate::{
     files::Destination,
     target_dir,
 };
-use holdfast_core::UnixMillis;
+use holdfast_core::{ErrorKind, UnixMillis};
 use holdfast_fs::open_dir;
 use holdfast_postgres::{ControlFile, MadeTablespace, StandbyLimits, WalSurvey};
 use std::{
@@ -59,11 +62,11 @@ pub struct PostgresReport {
     pub complete: bool,
     /// The restore plan.
     pub plan: Plan,
-    /// The directory to which the replaced cluster's WAL was moved.
+    /// The directory to which the replaced cluster's `pg_wal` was moved aside, so that its WAL is retained.
     pub wal_aside: Option<PathBuf>,
-    /// The WAL that leads to the recovery target.
+    /// The recovery path: the WAL that leads to the recovery target. `None` if the request has no target.
     pub way: Option<RecoveryPath>,
-    /// Tablespaces that replay creates outside the data directory, or whose location cannot be read from the WAL.
+    /// Tablespaces that WAL replay creates outside the data directory, or whose location is unreadable in the WAL.
     pub made_elsewhere: Vec<MadeTablespace>,
     /// Notes on files that were omitted, moved aside or changed.
     pub notes: Vec<Note>,
@@ -81,43 +84,24 @@ pub(super) fn run(
 ) -> Result<PostgresReport> {
     let segment_size = backup.manifest.wal_segment_size;
     let request = &Request {
-        recover_to: (request.recover_to.as_ref()).map(|to| to.with_streamed_segments(segment_size)),
+        recover_to: (request.recover_to.as_ref())
+            .map(|recover_to| recover_to.with_streamed_segments(segment_size)),
         ..request.clone()
     };
-    let tablespaces = plan::targets(&backup.manifest, request)?;
-    let map = tablespace_map::relocate(backup.map.as_deref(), &tablespaces)?;
-    if let Some(allowed) = &request.allowed {
-        confine::check(allowed, &request.dir, &tablespaces, map.as_deref())?;
+    let (plan, relocated_map) = plan_targets(snapshot, backup, request)?;
+    moved_parts::refuse_symlinked_parts(opener, snapshot, backup, &options.cancel)?;
+
+    // Locate the WAL that leads to the recovery target.
+    let (mut old_wal, mut recovery_path) = (None, None);
+    if let Some(recover_to) = &request.recover_to {
+        old_wal = OldWal::scan(&plan, backup, request.allowed.as_ref())?;
+        let path = recovery::find(opener, backup, recover_to, old_wal.as_mut(), &options.cancel)?;
+        if !request.accept_loss {
+            loss::refuse_loss(&plan, &path, recover_to)?;
+        }
+        recovery_path = Some(path);
     }
-    let target_state = inspect::inspect_targets(request, &tablespaces)?;
-    let plan = plan::plan(&backup.manifest, request, tablespaces, &target_state)?;
-    if plan.begin == StartMode::Replace && backup.manifest.lacks_files(snapshot.root().clear.partial) {
-        return Err(PostgresError::bad(
-            "the backup could not read some files of the cluster, and an in-place restore would remove them: \
-             restore to an empty directory",
-        )
-        .into());
-    }
-    moved_parts::refuse(opener, snapshot, backup, &options.cancel)?;
-    let mut old_wal = match &request.recover_to {
-        Some(_) => OldWal::scan(&plan, backup, request.allowed.as_ref())?,
-        None => None,
-    };
-    let recovery_path = match &request.recover_to {
-        Some(to) => Some(recovery::find(
-            opener,
-            backup,
-            to,
-            old_wal.as_mut(),
-            &options.cancel,
-        )?),
-        None => None,
-    };
-    if let (Some(recovery_path), Some(to)) = (&recovery_path, &request.recover_to)
-        && !request.accept_loss
-    {
-        loss::refuse_loss(&plan, recovery_path, to)?;
-    }
+
     let (owner, renumbered) = owner::of(snapshot, options.owners)?;
     let mut restore = ClusterRestore {
         snapshot,
@@ -127,112 +111,68 @@ pub(super) fn run(
         request,
         recovery_path: recovery_path.as_ref(),
         owner,
-        notes: recovery_path
-            .iter()
-            .flat_map(|recovery_path| recovery_path.notes.clone())
-            .collect(),
+        notes: recovery_path.iter().flat_map(|path| path.notes.clone()).collect(),
         renumbered,
         report: RestoreReport::default(),
     };
-    // Check that the backup's content exists before a cluster is overwritten. A dry run skips this check, because its
-    // report lists missing content.
-    let checks_content = plan.begin == StartMode::Replace && !request.accept_loss && !options.dry_run;
-    // Both checks use the results of a silent dry run.
-    if request.checks_space || checks_content {
-        let dry_run = RestoreOptions {
-            dry_run: true,
-            on_removal: OnRemoval::default(),
-            progress: Arc::default(),
-            ..options.clone()
-        };
-        let mut dry_run = ClusterRestore {
-            options: &dry_run,
-            ..restore.clone()
-        };
-        let required = dry_run.required_space(opener)?;
-        if checks_content
-            && dry_run
-                .report
-                .problems
-                .listed
-                .iter()
-                .any(|problem| problem.kind == holdfast_core::ErrorKind::Corrupt)
-        {
-            return Err(RestoreError::Target {
-                target: plan.dir.display().to_string(),
-                reason: "content of this backup is missing from the store (--dry-run lists it), so the cluster was \
-                     not changed; choose another snapshot, or use --accept-loss to try with the data in the \
-                     cluster's existing files",
-            });
-        }
-        if request.checks_space {
-            space::check(required, space::replaced_files(&plan)?)?;
-        }
-    }
-    let (mut wal_aside, mut wal_tablespaces, mut last_commit_at) = (None, Vec::new(), None);
-    let mut is_wal_intact = false;
-    let complete = if options.dry_run {
+    restore.check_content_and_space(opener)?;
+    let outcome = if options.dry_run {
         restore.preview(opener)?;
-        restore.check_start(opener, old_wal.as_ref())?;
-        false
+        restore.check_restore_could_begin(opener, old_wal.as_ref())?;
+        WriteOutcome::default()
     } else {
-        let (saved_config, early_survey) = restore.prepare(opener, old_wal.as_ref())?;
-        let (locked_dir, phase) =
-            LockedDataDir::begin(&plan, backup.manifest.system_id, request.allowed.as_ref())?;
-        let separate_wal_dir = directory::open_if_separate(locked_dir.dir(), owner, request.allowed.as_ref());
-        // The files of the replaced cluster have not been moved aside yet.
-        if phase == Phase::Aside {
-            wal_aside =
-                restore.set_aside(opener, &locked_dir, separate_wal_dir.as_ref(), old_wal.as_mut())?;
-        }
-        let wal = restore.restore_pg_wal(opener, &locked_dir, separate_wal_dir, old_wal.as_ref())?;
-        let survey_placed_wal = || {
-            loss::survey_pg_wal(&wal, &backup.manifest, restore.recovery_path, || {
-                check_cancelled(&restore.options.cancel)
-            })
-        };
-        let survey = early_survey.map_or_else(survey_placed_wal, Ok)?;
-        wal_tablespaces.extend(wal_tablespaces::external_tablespaces(&survey).cloned());
-        last_commit_at = loss::last_commit_at(&survey, &backup.manifest, restore.recovery_path);
-        is_wal_intact = survey.wal_break().is_none();
-        restore.restore_files(opener, &locked_dir, &survey)?;
-        let is_complete = restore.report.problems.count == 0;
-        if is_complete {
-            let to = recovery_path
-                .as_ref()
-                .map(|recovery_path| &recovery_path.recovery);
-            let limits = backup
-                .standby_limits()
-                .into_iter()
-                .chain(survey.limits())
-                .reduce(StandbyLimits::highest);
-            let settings = ConfigWriter {
-                dir: locked_dir.dir(),
-                plan: &plan,
-                owner,
-                notes: &mut restore.notes,
-            };
-            settings.write(saved_config.as_ref(), to, limits)?;
-            locked_dir.complete(&backup.label, map.as_deref(), &backup.control, owner, to)?;
-        }
-        is_complete
+        restore.write_cluster(opener, old_wal.as_mut(), relocated_map.as_deref())?
     };
+
     let ClusterRestore { report, notes, .. } = restore;
-    // `complete_at` is reported only if the WAL was checked and has no break.
-    let recovery_path = recovery_path.map(|recovery_path| RecoveryPath {
-        complete_at: recovery_path.complete_at.filter(|_| is_wal_intact),
-        ..recovery_path
-    });
+    // `complete_at` promises that replay includes every commit up to that time. Withdraw the promise unless a survey
+    // has shown that the WAL has no break.
+    if !outcome.is_wal_intact
+        && let Some(path) = &mut recovery_path
+    {
+        path.complete_at = None;
+    }
     Ok(PostgresReport {
         report,
-        complete,
+        complete: outcome.is_startable,
         plan,
-        wal_aside,
+        wal_aside: outcome.old_wal_dir,
         way: recovery_path,
-        made_elsewhere: wal_tablespaces,
+        made_elsewhere: outcome.external_tablespaces,
         notes,
-        last_commit_at,
+        last_commit_at: outcome.last_commit_at,
     })
+}
+
+/// Checks that the target directories may be written. Returns the plan, and the content of the backup's
+/// `tablespace_map` with the new locations.
+fn plan_targets(snapshot: &Snapshot, backup: &Backup, request: &Request) -> Result<(Plan, Option<Vec<u8>>)> {
+    let tablespaces = plan::targets(&backup.manifest, request)?;
+    let relocated_map = tablespace_map::relocate(backup.map.as_deref(), &tablespaces)?;
+    if let Some(allowed) = &request.allowed {
+        confine::check(allowed, &request.dir, &tablespaces, relocated_map.as_deref())?;
+    }
+    let target_state = inspect::inspect_targets(request, &tablespaces)?;
+    let plan = plan::plan(&backup.manifest, request, tablespaces, &target_state)?;
+    if plan.replaces_cluster() && backup.manifest.lacks_files(snapshot.root().clear.partial) {
+        return Err(PostgresError::bad(
+            "the backup could not read some files of the cluster, and an in-place restore would remove them: \
+             restore to an empty directory",
+        )
+        .into());
+    }
+    Ok((plan, relocated_map))
+}
+
+/// The parts of [`PostgresReport`] that are known only after writing. A dry run reports the default.
+#[derive(Default)]
+struct WriteOutcome {
+    is_startable: bool,
+    /// Whether the WAL was surveyed and has no break.
+    is_wal_intact: bool,
+    old_wal_dir: Option<PathBuf>,
+    external_tablespaces: Vec<MadeTablespace>,
+    last_commit_at: Option<UnixMillis>,
 }
 
 /// The inputs and accumulated results of one cluster restore.
@@ -251,6 +191,89 @@ struct ClusterRestore<'w> {
 }
 
 impl ClusterRestore<'_> {
+    /// Refuses the restore if it would overwrite a cluster while the store lacks some of the backup's content, or if
+    /// free space is insufficient. To find out, it simulates the restore without reporting progress or deletions.
+    fn check_content_and_space(&self, opener: &mut BlobOpener) -> Result<()> {
+        // With `--dry-run`, missing content is listed in the report instead.
+        let checks_content =
+            self.plan.replaces_cluster() && !self.request.accept_loss && !self.options.dry_run;
+        if !checks_content && !self.request.checks_space {
+            return Ok(());
+        }
+        let simulation_options = RestoreOptions {
+            dry_run: true,
+            on_removal: OnRemoval::default(),
+            progress: Arc::default(),
+            ..self.options.clone()
+        };
+        let mut simulation = ClusterRestore {
+            options: &simulation_options,
+            ..self.clone()
+        };
+        let required = simulation.required_space(opener)?;
+        let problems = &simulation.report.problems.listed;
+        if checks_content && problems.iter().any(|problem| problem.kind == ErrorKind::Corrupt) {
+            return Err(RestoreError::Target {
+                target: self.plan.dir.display().to_string(),
+                reason: "content of this backup is missing from the store (--dry-run lists it), so the cluster was \
+                     not changed; choose another snapshot, or use --accept-loss to try with the data in the \
+                     cluster's existing files",
+            });
+        }
+        if self.request.checks_space {
+            space::check(required, space::replaced_files(self.plan)?)?;
+        }
+        Ok(())
+    }
+
+    /// Writes the cluster. The files that let a server start are written only if everything else was restored.
+    fn write_cluster(
+        &mut self,
+        opener: &mut BlobOpener,
+        mut old_wal: Option<&mut OldWal>,
+        relocated_map: Option<&[u8]>,
+    ) -> Result<WriteOutcome> {
+        let (backup, plan, owner) = (self.backup, self.plan, self.owner);
+        let allowed = self.request.allowed.as_ref();
+        let mut outcome = WriteOutcome::default();
+        let (saved_config, early_survey) = self.prepare(opener, old_wal.as_deref())?;
+        let (locked_dir, phase) = LockedDataDir::begin(plan, backup.manifest.system_id, allowed)?;
+        let separate_wal_dir = directory::open_if_separate(locked_dir.dir(), owner, allowed);
+        // Move the replaced cluster's files aside, unless an interrupted restore has already done so.
+        if phase == Phase::Aside {
+            let (separate_dir, old_wal) = (separate_wal_dir.as_ref(), old_wal.as_deref_mut());
+            outcome.old_wal_dir = self.set_aside(opener, &locked_dir, separate_dir, old_wal)?;
+        }
+
+        let pg_wal = self.restore_pg_wal(opener, &locked_dir, separate_wal_dir, old_wal.as_deref())?;
+        let survey = match early_survey {
+            Some(survey) => survey,
+            None => loss::survey_pg_wal(&pg_wal, &backup.manifest, self.recovery_path, || {
+                check_cancelled(&self.options.cancel)
+            })?,
+        };
+        outcome.external_tablespaces = wal_tablespaces::external_tablespaces(&survey).cloned().collect();
+        outcome.last_commit_at = loss::last_commit_at(&survey, &backup.manifest, self.recovery_path);
+        outcome.is_wal_intact = survey.wal_break().is_none();
+
+        self.restore_files(opener, &locked_dir, &survey)?;
+        outcome.is_startable = self.report.problems.count == 0;
+        if outcome.is_startable {
+            let recovery = self.recovery_path.map(|path| &path.recovery);
+            let all_limits = backup.standby_limits().into_iter().chain(survey.limits());
+            let limits = all_limits.reduce(StandbyLimits::highest);
+            let settings = ConfigWriter {
+                dir: locked_dir.dir(),
+                plan,
+                owner,
+                notes: &mut self.notes,
+            };
+            settings.write(saved_config.as_ref(), recovery, limits)?;
+            locked_dir.make_startable(&backup.label, relocated_map, &backup.control, owner, recovery)?;
+        }
+        Ok(outcome)
+    }
+
     /// The last steps before the first write: reads the saved configuration and, if a cluster is replaced, checks the
     /// WAL. Returns the configuration and the survey of that WAL.
     fn prepare(
@@ -259,14 +282,16 @@ impl ClusterRestore<'_> {
         old_wal: Option<&OldWal>,
     ) -> Result<(Option<SavedConfig>, Option<WalSurvey>)> {
         let saved = SavedConfig::read(opener, self.snapshot)?;
-        let early_survey =
-            (self.plan.begin == StartMode::Replace).then(|| self.check_wal_in_advance(opener, old_wal));
+        let early_survey = self
+            .plan
+            .replaces_cluster()
+            .then(|| self.check_wal_in_advance(opener, old_wal));
         Ok((saved, early_survey.transpose()?))
     }
 
-    /// The final checks of a dry run. `prepare` is skipped if content is missing: the report already lists that
-    /// content, and `prepare` would only fail with a vaguer message.
-    fn check_start(&self, opener: &mut BlobOpener, old_wal: Option<&OldWal>) -> Result<()> {
+    /// For a dry run, checks that `prepare` succeeds and that the targets are writable. `prepare` is skipped if content
+    /// is missing: the report already lists that content, and `prepare` would only fail with a vaguer message.
+    fn check_restore_could_begin(&self, opener: &mut BlobOpener, old_wal: Option<&OldWal>) -> Result<()> {
         if self.report.problems.count == 0 {
             self.prepare(opener, old_wal)?;
         }
@@ -276,8 +301,8 @@ impl ClusterRestore<'_> {
 
     /// Reads and checks the WAL to be replayed, before an existing cluster is overwritten.
     fn check_wal_in_advance(&self, opener: &mut BlobOpener, old_wal: Option<&OldWal>) -> Result<WalSurvey> {
-        let wal = self.request.recover_to.as_ref().map(|to| WalSource {
-            journal: &to.journal,
+        let wal = self.request.recover_to.as_ref().map(|recover_to| WalSource {
+            journal: &recover_to.journal,
             old_wal,
         });
         let backup = (self.snapshot, &self.backup.manifest);
@@ -299,12 +324,8 @@ impl ClusterRestore<'_> {
         old_wal: Option<&mut OldWal>,
     ) -> Result<Option<PathBuf>> {
         locked_dir.disable(self.plan)?;
-        let notes = user_files::set_aside(
-            opener,
-            self.snapshot,
-            (locked_dir.dir(), &self.plan.dir),
-            self.owner,
-        )?;
+        let data_dir = (locked_dir.dir(), self.plan.dir.as_path());
+        let notes = user_files::set_aside(opener, self.snapshot, data_dir, self.owner)?;
         self.notes.extend(notes);
         if separate_wal_dir.is_none() && directory::is_link(locked_dir.dir()) {
             self.notes.push(Note {
@@ -357,7 +378,7 @@ impl ClusterRestore<'_> {
         let wal_tablespaces = WalTablespaces::check(plan, survey, self.request);
         let break_note = loss::refuse_break(survey, self.request);
         // If the WAL is refused, leave an initially empty target empty.
-        if (wal_tablespaces.is_err() || break_note.is_err()) && plan.begin == StartMode::Fresh {
+        if (wal_tablespaces.is_err() || break_note.is_err()) && plan.starts_empty() {
             locked_dir.roll_back()?;
         }
         self.notes.extend(break_note?);
@@ -366,7 +387,8 @@ impl ClusterRestore<'_> {
             what: "the backup's pg_control".into(),
             source,
         })?;
-        // Clear these locations first. The links that identify them as this cluster's are removed below.
+        // Empty the locations of the tablespaces that replay will create, before the data directory is restored. That
+        // deletes their links in `pg_tblspc`, without which a resumed restore cannot recognise them as this cluster's.
         wal_tablespaces.clear(&control.version.tablespace_directory())?;
         let dir = Destination::handle(&plan.dir, locked_dir.handle()?);
         locked_dir.link_tablespaces(&plan.tablespaces, owner)?;
@@ -387,7 +409,7 @@ impl ClusterRestore<'_> {
         wal_tablespaces.create_dirs(owner)
     }
 
-    /// The number of bytes that each target directory receives.
+    /// Computes the number of bytes that each target directory receives. `self.options` must specify a dry run.
     fn required_space(&mut self, opener: &mut BlobOpener) -> Result<Vec<(PathBuf, u64)>> {
         let plan = self.plan;
         let mut required = Vec::with_capacity(1 + plan.tablespaces.len());
@@ -399,18 +421,17 @@ impl ClusterRestore<'_> {
         let before = self.report.bytes;
         let dir = Destination::path(&plan.dir);
         self.restore_data_dir(opener, &dir, Vec::new())?;
-        let data = self.report.bytes - before;
+        let data_bytes = self.report.bytes - before;
         let wal_path = plan.dir.join(directory::NAME);
         self.restore_backup_wal(opener, &Destination::path(&wal_path))?;
-        let segment = u64::from(self.backup.manifest.wal_segment_size.bytes());
-        let journal = self.recovery_path.map_or(0, |recovery_path| recovery_path.bytes);
-        let wal = journal.saturating_add(segment.saturating_mul(SEGMENTS_SPARE));
-        let total = (self.report.bytes - before).saturating_add(wal);
+        let segment_bytes = u64::from(self.backup.manifest.wal_segment_size.bytes());
+        let replayed_bytes = self.recovery_path.map_or(0, |path| path.bytes);
+        let later_wal_bytes = replayed_bytes.saturating_add(segment_bytes.saturating_mul(SEGMENTS_SPARE));
+        let total = (self.report.bytes - before).saturating_add(later_wal_bytes);
+        let allowed = self.request.allowed.as_ref();
         let data_dir = target_dir::open_existing(&plan.dir, None)?;
-        match data_dir.and_then(|dir| {
-            directory::open_if_separate(dir.as_fd(), self.owner, self.request.allowed.as_ref())
-        }) {
-            Some(_) => required.extend([(plan.dir.clone(), data), (wal_path, total - data)]),
+        match data_dir.and_then(|dir| directory::open_if_separate(dir.as_fd(), self.owner, allowed)) {
+            Some(_) => required.extend([(plan.dir.clone(), data_bytes), (wal_path, total - data_bytes)]),
             None => required.push((plan.dir.clone(), total)),
         }
         Ok(required)
@@ -420,14 +441,15 @@ impl ClusterRestore<'_> {
     fn preview(&mut self, opener: &mut BlobOpener) -> Result<()> {
         // Check that the journal's pages can be opened. WAL that was archived after a key rotation needs a newer key
         // than the base backup.
-        if let (Some(recovery_path), Some(to)) = (self.recovery_path, &self.request.recover_to) {
+        if let (Some(recovery_path), Some(recover_to)) = (self.recovery_path, &self.request.recover_to) {
+            let journal = &recover_to.journal;
             for name in recovery_path
                 .files
                 .iter()
-                .filter(|name| to.journal.files().contains_key(*name))
+                .filter(|name| journal.files().contains_key(*name))
             {
                 check_cancelled(&self.options.cancel)?;
-                to.journal.check_page(name)?;
+                journal.check_page(name)?;
             }
         }
         let plan = self.plan;
@@ -481,16 +503,16 @@ impl ClusterRestore<'_> {
             components(&[b"global", CONTROL_ASIDE.as_bytes()]),
         ];
         options.except.extend(kept.iter().map(|name| components(&[name])));
-        // Only the plan creates links that lead out of the data directory.
-        let links = self.backup.links.iter();
-        options
-            .except
-            .extend(links.map(|link| components(&[b"pg_tblspc", link])));
-        let planned = self.plan.tablespaces.iter().map(|target| target.oid.to_string());
-        options
-            .except
-            .extend(planned.map(|oid| components(&[b"pg_tblspc", oid.as_bytes()])));
-        options.delete = self.plan.begin != StartMode::Fresh;
+        // Skip the tablespace links. They lead out of the data directory, so only `link_tablespaces` creates them, from
+        // the validated plan.
+        for link in &self.backup.links {
+            options.except.push(components(&[b"pg_tblspc", link]));
+        }
+        for target in &self.plan.tablespaces {
+            let oid = target.oid.to_string();
+            options.except.push(components(&[b"pg_tblspc", oid.as_bytes()]));
+        }
+        options.delete = !self.plan.starts_empty();
         self.restore_tree(opener, destination, &options)
     }
 
@@ -508,7 +530,7 @@ impl ClusterRestore<'_> {
         wal: BorrowedFd<'_>,
         old_wal: Option<&OldWal>,
     ) -> Result<()> {
-        let (Some(recovery_path), Some(to)) = (self.recovery_path, &self.request.recover_to) else {
+        let (Some(recovery_path), Some(recover_to)) = (self.recovery_path, &self.request.recover_to) else {
             return Ok(());
         };
         let (cancel, report) = (&self.options.cancel, &mut self.report);
@@ -518,29 +540,31 @@ impl ClusterRestore<'_> {
             report.bytes += len;
             Ok(())
         };
-        placement::place(opener, &to.journal, recovery_path, wal, &mut count_file)?;
-        if let Some(old) = old_wal {
-            for timeline in &recovery_path.histories {
-                count_file(old.copy_history(*timeline, wal)?)?;
+        placement::place(opener, &recover_to.journal, recovery_path, wal, &mut count_file)?;
+        if let Some(old_wal) = old_wal {
+            // Copy the files that only the replaced cluster has.
+            for timeline in &recovery_path.unarchived_histories {
+                count_file(old_wal.copy_history(*timeline, wal)?)?;
             }
-            for segment in recovery_path.taken_over.iter() {
-                count_file(old.copy(segment, wal)?)?;
+            for unarchived_segment in recovery_path.taken_over.iter() {
+                count_file(old_wal.copy(unarchived_segment, wal)?)?;
             }
         }
         let manifest = &self.backup.manifest;
         // The WAL summarizer also reads the last segment of each earlier timeline.
         if manifest.version >= SUMMARIZE_WAL_SINCE {
             for switch in &recovery_path.switches {
-                placement::complete_timeline(*switch, manifest.wal_segment_size, wal)?;
+                placement::recreate_last_segment(*switch, manifest.wal_segment_size, wal)?;
             }
         }
-        recovery_path
-            .part
-            .map_or(Ok(()), |part| placement::zero_remainder(part, wal))
+        if let Some(partial_segment) = recovery_path.partial_segment {
+            placement::zero_remainder(partial_segment, wal)?;
+        }
+        Ok(())
     }
 
-    /// The options for restoring one tree. They are always in place: the targets were already inspected, and one
-    /// contains the marker file.
+    /// The options for restoring one tree. `in_place` is always set, to skip the check that the target is empty: the
+    /// targets were already inspected, and the data directory contains the marker file.
     fn tree_options(&self, path: &str) -> RestoreOptions {
         RestoreOptions {
             paths: Vec::new(),

@@ -147,7 +147,7 @@ impl LockedDataDir {
         };
         inspect::refuse_running(self.dir(), &plan.dir)?;
         let control = files::read(global.as_fd(), CONTROL_FILE, CONTROL_FILE_LEN)?;
-        if plan.begin == StartMode::Replace && control != plan.control {
+        if plan.replaces_cluster() && control != plan.control {
             let dir = plan.dir.display().to_string();
             return Err(PostgresError::Changed { dir }.into());
         }
@@ -195,7 +195,7 @@ impl LockedDataDir {
 
     /// Writes the files that make the directory a startable cluster. The control file is written last, once everything
     /// else is on disk.
-    pub(super) fn complete(
+    pub(super) fn make_startable(
         self,
         label: &[u8],
         map: Option<&[u8]>,

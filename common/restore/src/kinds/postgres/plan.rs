@@ -100,6 +100,18 @@ pub struct Plan {
     pub(super) control: Option<Vec<u8>>,
 }
 
+impl Plan {
+    /// Whether the data directory is empty or missing before the restore.
+    pub(super) fn starts_empty(&self) -> bool {
+        self.begin == StartMode::Fresh
+    }
+
+    /// Whether the restore overwrites an existing cluster. False if it resumes an interrupted restore.
+    pub(super) fn replaces_cluster(&self) -> bool {
+        self.begin == StartMode::Replace
+    }
+}
+
 /// The destination of each tablespace outside the data directory.
 ///
 /// # Errors

@@ -18,8 +18,8 @@ use holdfast_postgres::{ControlFile, Layout, Place};
 use holdfast_repo::{Entry, EntryKind};
 use std::sync::atomic::AtomicBool;
 
-/// Fails if the backup contains such a symlink. Blocking.
-pub(crate) fn refuse(
+/// Fails if the backup has a symlink in place of a part of the cluster. Blocking.
+pub(crate) fn refuse_symlinked_parts(
     opener: &mut BlobOpener,
     snapshot: &Snapshot,
     backup: &Backup,

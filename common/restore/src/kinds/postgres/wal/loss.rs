@@ -58,7 +58,9 @@ fn new_survey(manifest: &Manifest, recovery_path: Option<&RecoveryPath>) -> WalS
         return survey.checking(manifest.stop_lsn.checked_sub(1));
     };
     // If replay must stop within the last segment, neither limit may exceed the last byte before that point.
-    let last_byte = recovery_path.part.and_then(|part| part.until?.checked_sub(1));
+    let last_byte = recovery_path
+        .partial_segment
+        .and_then(|part| part.until?.checked_sub(1));
     let clamp = |until: Option<Lsn>| until.into_iter().chain(last_byte).min();
     survey
         .until(clamp(recovery_path.until))
@@ -116,9 +118,11 @@ pub(crate) fn survey_before_restore(
     for segment in segments_to_replay(names, segment_size) {
         check_cancelled()?;
         survey.begin(segment);
-        match wal.filter(|_| after_backup.contains(&segment.to_string())) {
-            Some(wal) => wal.write(opener, segment, &mut survey)?,
-            None => drop(snapshot.write_file(opener, format!("{WAL}/{segment}").as_bytes(), &mut survey)?),
+        match wal {
+            Some(wal) if after_backup.contains(&segment.to_string()) => {
+                wal.write(opener, segment, &mut survey)?
+            }
+            _ => drop(snapshot.write_file(opener, format!("{WAL}/{segment}").as_bytes(), &mut survey)?),
         }
     }
     Ok(survey)

@@ -21,7 +21,7 @@ use crate::{
         Backup,
         files::{self, failed},
         marker::{Marker, Phase},
-        plan::{Plan, StartMode},
+        plan::Plan,
     },
     read::journal::Journal,
     target_dir,
@@ -57,7 +57,7 @@ pub(crate) struct OldWal {
     /// The replaced cluster's directory first, then those from earlier restores, newest first.
     dirs: Vec<WalDir>,
     /// The segments that continue the archive, each with the index of its directory in `dirs`.
-    follows: BTreeMap<Segment, usize>,
+    continuing: BTreeMap<Segment, usize>,
 }
 
 /// A WAL directory. It is held open because the restore renames it later.
@@ -93,7 +93,7 @@ impl OldWal {
             .collect::<Result<_>>()?;
         Ok((!dirs.is_empty()).then_some(Self {
             dirs,
-            follows: BTreeMap::new(),
+            continuing: BTreeMap::new(),
         }))
     }
 
@@ -110,38 +110,36 @@ impl OldWal {
     ) -> Result<ClassifiedSegments> {
         let histories = available.histories.values();
         let switches: Vec<Switch> = histories.flat_map(TimelineHistory::switches).collect();
-        let mut replaced = ClassifiedSegments::default();
+        let mut result = ClassifiedSegments::default();
         let overwritten = self.drop_outdated(opener, journal, available)?;
         // Repeat until nothing is added: segments in one directory may continue those in another.
         loop {
-            let count_before = self.follows.len();
+            let count_before = self.continuing.len();
             for (index, dir) in self.dirs.iter().enumerate() {
-                let follows = &self.follows;
+                let continuing = &self.continuing;
                 let (same_history, other_history) = dir.split_by_history(available);
                 let mut classified = classify(
                     &same_history,
                     &switches,
-                    |segment| available.has(segment) || follows.contains_key(&segment),
+                    |segment| available.has(segment) || continuing.contains_key(&segment),
                     |link| available.has_part(link.predecessor, link.len),
                     |link| self.matches_counterpart(opener, journal, dir, link),
                 )?;
                 let found = classified.continuing.iter();
                 let found = found.map(|segment| Ok((*segment, self.dir_with_longest_copy(*segment, index)?)));
-                self.follows.extend(found.collect::<Result<Vec<_>>>()?);
+                self.continuing.extend(found.collect::<Result<Vec<_>>>()?);
                 // The result describes only the replaced cluster's directory. Keep the segments that earlier rounds
                 // accepted, because this round skipped them.
                 if index == 0 {
                     classified.diverged.extend(other_history);
-                    classified.continuing.append(&mut replaced.continuing);
-                    replaced = classified;
+                    classified.continuing.append(&mut result.continuing);
+                    result = classified;
                 }
             }
-            if self.follows.len() == count_before {
-                replaced
-                    .diverged
-                    .extend(self.rejected_by_archive(opener, journal));
-                replaced.overwritten = overwritten;
-                return Ok(replaced);
+            if self.continuing.len() == count_before {
+                result.diverged.extend(self.rejected_by_archive(opener, journal));
+                result.overwritten = overwritten;
+                return Ok(result);
             }
         }
     }
@@ -154,19 +152,19 @@ impl OldWal {
         let Some(dir) = self.dirs.first() else {
             return Vec::new();
         };
-        let waiting = dir
+        let from_first_ready = dir
             .segments
             .keys()
             .copied()
             .skip_while(|segment| !self.is_ready(*segment));
-        let rejected = waiting.clone().next().filter(|next| {
+        let rejected = from_first_ready.clone().next().filter(|next| {
             !self.continues_archive(*next)
                 && matches!(
                     self.matches_counterpart(opener, journal, dir, Link::same_name(*next)),
                     Ok(Some(false))
                 )
         });
-        waiting
+        from_first_ready
             .filter(|segment| rejected.map(Segment::timeline) == Some(segment.timeline()))
             .collect()
     }
@@ -215,7 +213,7 @@ impl OldWal {
         };
         let name = link.predecessor.to_string();
         let partial = WalFile::Partial(link.predecessor).to_string();
-        let dir_index = self.follows.get(&link.predecessor);
+        let dir_index = self.continuing.get(&link.predecessor);
         if let Some(other) = dir_index.and_then(|index| self.dirs.get(*index)) {
             let copied = io::copy(&mut other.open(link.predecessor)?, &mut comparer);
             copied.map_err(read_error(&name))?;
@@ -237,13 +235,13 @@ impl OldWal {
     }
 
     /// The segments that continue the archive.
-    pub(super) fn follows(&self) -> impl Iterator<Item = Segment> {
-        self.follows.keys().copied()
+    pub(super) fn continuing_segments(&self) -> impl Iterator<Item = Segment> {
+        self.continuing.keys().copied()
     }
 
     /// Whether this segment continues the archive.
     pub(super) fn continues_archive(&self, segment: Segment) -> bool {
-        self.follows.contains_key(&segment)
+        self.continuing.contains_key(&segment)
     }
 
     /// Whether the replaced server still had to archive this segment.
@@ -272,7 +270,7 @@ impl OldWal {
     /// File system errors.
     pub(super) fn written_at(&self, segments: &BTreeSet<Segment>) -> Result<Option<UnixMillis>> {
         let mut newest = None;
-        for (segment, index) in &self.follows {
+        for (segment, index) in &self.continuing {
             if segments.contains(segment)
                 && let Some(dir) = self.dirs.get(*index)
             {
@@ -291,7 +289,10 @@ impl OldWal {
     /// # Errors
     /// File system errors.
     pub(super) fn read(&self, segment: Segment) -> Result<impl io::Read> {
-        let dir = self.follows.get(&segment).and_then(|index| self.dirs.get(*index));
+        let dir = self
+            .continuing
+            .get(&segment)
+            .and_then(|index| self.dirs.get(*index));
         let file = dir.map(|dir| dir.open(segment)).transpose()?;
         file.ok_or_else(|| RestoreError::NoSuchPath(segment.to_string().into_bytes()))
     }
@@ -301,7 +302,10 @@ impl OldWal {
     /// # Errors
     /// File system errors.
     pub(crate) fn copy(&self, segment: Segment, to: BorrowedFd<'_>) -> Result<u64> {
-        let dir = self.follows.get(&segment).and_then(|index| self.dirs.get(*index));
+        let dir = self
+            .continuing
+            .get(&segment)
+            .and_then(|index| self.dirs.get(*index));
         dir.map_or(Ok(0), |dir| dir.copy(&segment.to_string(), to))
     }
 
@@ -320,7 +324,10 @@ impl WalDir {
         let ready = ready_names(&dir);
         let (mut candidates, mut histories) = (Vec::new(), BTreeMap::new());
         for (name, is_file) in files::list(dir.as_fd()).map_err(failed("list", b"pg_wal"))? {
-            let text = std::str::from_utf8(&name).ok().filter(|_| is_file);
+            if !is_file {
+                continue;
+            }
+            let text = std::str::from_utf8(&name).ok();
             match text.and_then(|name| WalFile::parse(name, size).ok()) {
                 Some(WalFile::Segment(segment)) => candidates.push(segment),
                 Some(WalFile::History(timeline)) => {
@@ -380,14 +387,13 @@ impl WalDir {
 
 /// Opens the directories that hold old WAL, newest first.
 fn old_dirs(plan: &Plan, allowed: Option<&AllowedTargets>) -> Result<Vec<OwnedFd>> {
-    if plan.begin == StartMode::Fresh {
+    if plan.starts_empty() {
         return Ok(Vec::new());
     }
     let Some(dir) = target_dir::open_existing(&plan.dir, allowed)? else {
         return Ok(Vec::new());
     };
-    let has_replaced_wal =
-        plan.begin == StartMode::Replace || Marker::phase_in(dir.as_fd())? == Some(Phase::Aside);
+    let has_replaced_wal = plan.replaces_cluster() || Marker::phase_in(dir.as_fd())? == Some(Phase::Aside);
     let names = files::list(dir.as_fd()).map_err(failed("list", b"the data directory"))?;
     let has_wal = names.iter().any(|(name, _)| name == b"pg_wal");
     // Use `pg_wal` only while it still holds the replaced cluster's WAL. If an interrupted restore has already moved

@@ -83,7 +83,7 @@ pub(crate) fn zero_remainder(part: LastPart, wal: BorrowedFd<'_>) -> Result<()> 
 ///
 /// Replay does not need this segment, but the WAL summarizer (`summarize_wal`) does. Without it the summarizer fails
 /// forever, and no WAL is removed. The file is marked as archived, because it is not a complete segment.
-pub(crate) fn complete_timeline(switch: Switch, size: SegmentSize, wal: BorrowedFd<'_>) -> Result<()> {
+pub(crate) fn recreate_last_segment(switch: Switch, size: SegmentSize, wal: BorrowedFd<'_>) -> Result<()> {
     let [segment, next] = [switch.left, switch.begun].map(|timeline| size.segment_at(timeline, switch.at));
     // There is nothing to do if the next timeline's segment is absent, or if the switch is at a segment boundary.
     let (Ok(mut from), 1..) = (

@@ -69,16 +69,16 @@ pub struct RecoveryPath {
     /// The last segment on the path.
     pub reaches: Option<Segment>,
     /// The last segment, if only part of it belongs to the path.
-    pub(crate) part: Option<LastPart>,
+    pub(crate) partial_segment: Option<LastPart>,
     /// Timelines whose history files are copied into `pg_wal` from the replaced cluster.
-    pub(crate) histories: Vec<TimelineId>,
+    pub(crate) unarchived_histories: Vec<TimelineId>,
     /// The journal files that are written to `pg_wal`.
     pub files: Vec<String>,
     /// The total size of those files and of the `taken_over` segments.
     pub bytes: u64,
     /// Describes any WAL that is missing after the target.
     pub missing: Option<String>,
-    /// Segments on the path that only the replaced cluster has.
+    /// Unarchived segments on the path, which the restore takes over (copies) from the replaced cluster.
     pub taken_over: SegmentSet,
     /// Unused segments that only the replaced cluster has, and that either were waiting to be archived or come after
     /// the end of the path.
@@ -145,38 +145,42 @@ pub(crate) fn find(
     cancel: &AtomicBool,
 ) -> Result<RecoveryPath> {
     let manifest = &backup.manifest;
-    let (target, timeline) = (&recover_to.recovery.target, recover_to.recovery.timeline);
+    let (target, requested_timeline) = (&recover_to.recovery.target, recover_to.recovery.timeline);
     let journal = &recover_to.journal;
+
+    // Collect the WAL that is available in the backup, the archive and the replaced cluster.
     let (in_backup, partial_in_backup) = backup_segments(backup, target, journal);
     let mut available = AvailableWal::of(opener, journal, manifest.wal_segment_size, &in_backup)?;
     if let Some(part) = partial_in_backup {
         available.add_backup_partial(part, manifest.stop_lsn);
     }
-    let mut histories = Vec::new();
+    let mut unarchived_histories = Vec::new();
     let mut old_segments = ClassifiedSegments::default();
     if let Some(old_wal) = &mut old_wal {
         // An unarchived timeline is followed only if it is requested explicitly.
-        if let TargetTimeline::Is(timeline) = timeline
+        if let TargetTimeline::Is(timeline) = requested_timeline
             && !available.histories.contains_key(&timeline)
-            && let Some(lookup) = old_wal.history(timeline)
+            && let Some(history) = old_wal.history(timeline)
         {
-            available.histories.insert(timeline, lookup.clone());
-            histories.push(timeline);
+            available.histories.insert(timeline, history.clone());
+            unarchived_histories.push(timeline);
         }
         old_segments = old_wal.classify(opener, journal, &available)?;
-        for segment in old_wal.follows() {
+        for segment in old_wal.continuing_segments() {
             available.segments.insert(segment).map_err(PostgresError::Way)?;
         }
     }
     let old_wal = old_wal.as_deref();
     let wal = WalSource { journal, old_wal };
-    let (timeline, mut notes) = if timeline == TargetTimeline::Latest && *target != RecoveryTarget::Immediate
-    {
-        let (live, notes) = timelines::choose(opener, wal, &available, backup, target)?;
-        (available.target_timeline(live, manifest.timeline)?, notes)
-    } else {
-        (timeline, Vec::new())
-    };
+
+    // Choose the timeline to follow.
+    let (timeline, mut notes) =
+        if requested_timeline == TargetTimeline::Latest && *target != RecoveryTarget::Immediate {
+            let (live, notes) = timelines::choose(opener, wal, &available, backup, target)?;
+            (available.target_timeline(live, manifest.timeline)?, notes)
+        } else {
+            (requested_timeline, Vec::new())
+        };
     // The archive may use the ID of the backup's timeline for a different timeline. Its WAL is then unusable, and only
     // a recovery to the end of the backup is possible.
     let has_timeline_conflict = available.conflicts_with(&backup.history, timeline);
@@ -188,6 +192,8 @@ pub(crate) fn find(
             .histories
             .insert(manifest.timeline, backup.history.clone());
     }
+
+    // Plan the segments that lead from the backup along that timeline.
     let range = BackupRange {
         timeline: manifest.timeline,
         start: manifest.start_lsn,
@@ -204,9 +210,11 @@ pub(crate) fn find(
     // Copy the history files of abandoned, unarchived timelines, so that a promotion does not reuse their IDs: backups
     // of them may exist. A standby gets no such file, because it would follow that timeline.
     if let (Some(old_wal), RecoveryMode::Primary) = (old_wal, recover_to.recovery.mode) {
-        let used = old_wal.timelines().into_iter();
-        histories.extend(used.filter(|id| *id > plan.timeline && !available.histories.contains_key(id)));
+        let is_abandoned = |id: &TimelineId| *id > plan.timeline && !available.histories.contains_key(id);
+        unarchived_histories.extend(old_wal.timelines().into_iter().filter(is_abandoned));
     }
+
+    // Locate the target in those segments, and select the files that are needed to reach it.
     let on_path = segments_on_path(&plan, target, &in_backup);
     let candidates = on_path.iter().chain(&in_backup);
     let lookup = target::find(opener, recover_to, &plan, candidates, wal, (manifest, cancel))?;
@@ -216,9 +224,14 @@ pub(crate) fn find(
         let timeline_prefix = format!("{:08X}", manifest.timeline.get());
         files.retain(|name| !name.starts_with(&timeline_prefix));
     }
-    let is_taken_over =
-        |segment: &Segment| old_wal.is_some_and(|old_segments| old_segments.continues_archive(*segment));
-    let taken_over: BTreeSet<Segment> = needed.segments.iter().copied().filter(is_taken_over).collect();
+    let is_only_in_old_wal =
+        |segment: &Segment| old_wal.is_some_and(|old_wal| old_wal.continues_archive(*segment));
+    let from_old_wal: BTreeSet<Segment> = needed
+        .segments
+        .iter()
+        .copied()
+        .filter(is_only_in_old_wal)
+        .collect();
     let missing = check_reachable(&plan, recover_to, wal, lookup)?;
     if let TargetLocation::NotFound(last) = lookup.location {
         notes.push(open_end_note(last));
@@ -229,6 +242,8 @@ pub(crate) fn find(
             next: "after a failover, set its recovery_target_timeline to the new primary's timeline".into(),
         });
     }
+
+    // Determine where replay stops.
     let recovery = lookup
         .as_lsn_target(&recover_to.recovery, manifest.stop_lsn)
         .unwrap_or_else(|| recover_to.recovery.clone());
@@ -251,14 +266,17 @@ pub(crate) fn find(
         .get(&plan.timeline)
         .into_iter()
         .flat_map(TimelineHistory::switches);
+
+    // Classify the replaced cluster's segments that the path does not use.
     let (left_aside, cut_off) = unused_segments(
         (plan.timeline, needed.reaches),
         &old_segments,
-        &taken_over,
-        |segment| old_wal.is_some_and(|old_segments| old_segments.is_ready(segment)),
+        &from_old_wal,
+        |segment| old_wal.is_some_and(|old_wal| old_wal.is_ready(segment)),
     );
     // The unused segments that have diverged, plus those that conflict with the stream.
-    let mut diverged = &(&left_aside & &old_segments.diverged) | &old_segments.overwritten;
+    let mut diverged: BTreeSet<Segment> = left_aside.intersection(&old_segments.diverged).copied().collect();
+    diverged.extend(old_segments.overwritten.iter().copied());
     diverged.retain(|segment| segment.timeline() >= plan.timeline);
     Ok(RecoveryPath {
         recovery: Recovery {
@@ -277,16 +295,20 @@ pub(crate) fn find(
         notes,
         timeline: plan.timeline,
         reaches: needed.reaches,
-        part: needed.part,
-        histories,
+        partial_segment: needed.part,
+        unarchived_histories,
         bytes: files
             .iter()
             .filter_map(|name| Some(journal.files().get(name)?.len))
-            .chain(taken_over.iter().map(|segment| u64::from(segment.size().bytes())))
+            .chain(
+                from_old_wal
+                    .iter()
+                    .map(|segment| u64::from(segment.size().bytes())),
+            )
             .sum(),
         files,
         missing,
-        taken_over: SegmentSet(taken_over),
+        taken_over: SegmentSet(from_old_wal),
         left_aside: SegmentSet(left_aside),
         cut_off: SegmentSet(cut_off),
         diverged: SegmentSet(diverged),
@@ -313,12 +335,12 @@ fn open_end_note(last: Option<jiff::Timestamp>) -> Note {
 fn unused_segments(
     (timeline, reaches): (TimelineId, Option<Segment>),
     old: &ClassifiedSegments,
-    taken_over: &BTreeSet<Segment>,
+    from_old_wal: &BTreeSet<Segment>,
     is_ready: impl Fn(Segment) -> bool,
 ) -> (BTreeSet<Segment>, BTreeSet<Segment>) {
     // Every segment of a newer timeline is beyond the path, wherever that timeline began.
     let is_beyond = |segment: &Segment| segment.timeline() >= timeline && Some(*segment) > reaches;
-    let is_unused = |segment: &Segment| !taken_over.contains(segment);
+    let is_unused = |segment: &Segment| !from_old_wal.contains(segment);
     let all = old
         .continuing
         .union(&old.diverged)
@@ -392,15 +414,11 @@ fn check_reachable(
     plan: &WalPlan,
     recover_to: &RecoverTo,
     wal: WalSource<'_>,
-    TargetLookup {
-        location: end,
-        last_before,
-        ..
-    }: TargetLookup,
+    lookup: TargetLookup,
 ) -> Result<Option<String>> {
     let target = &recover_to.recovery.target;
     let missing = || format_missing(&plan.missing, plan);
-    match end {
+    match lookup.location {
         // The target is before any gap. The gap matters only to a server that pauses or shuts down at the target,
         // because it can later be told to continue.
         TargetLocation::InSegment(_)
@@ -418,13 +436,15 @@ fn check_reachable(
     };
     // The WAL covers only the time until its last segment was written. Use that time and not the time of archiving,
     // which may be much later.
-    let last = plan.reaches.filter(|_| target_time.is_some());
-    let written_at = last.map(|last| wal.written_at(last)).transpose()?.flatten();
+    let written_at = match (target_time, plan.reaches) {
+        (Some(_), Some(last_segment)) => wal.written_at(last_segment)?,
+        _ => None,
+    };
     if !plan.is_whole() {
         // A gap is acceptable only if the WAL before it was written at or after the target time.
         return match (target_time, written_at) {
-            (Some(target_time), Some(reached))
-                if target_time <= reached && end == TargetLocation::Unknown =>
+            (Some(target_time), Some(written_at))
+                if target_time <= written_at && lookup.location == TargetLocation::Unknown =>
             {
                 Ok(Some(missing()))
             }
@@ -441,10 +461,10 @@ fn check_reachable(
             written_at.and_then(|at| jiff::Timestamp::from_millisecond(i64::try_from(at).ok()?).ok());
         return Err(PostgresError::NotThatFar { newest }.into());
     }
-    match end {
+    match lookup.location {
         // No transaction follows the target time, but the last segment was written after it. So the server was idle,
         // and nothing is missing.
-        TargetLocation::NotFound(_) if target_time.is_some() && last_before.is_some() => Ok(None),
+        TargetLocation::NotFound(_) if target_time.is_some() && lookup.last_before.is_some() => Ok(None),
         TargetLocation::NotFound(last) => Err(target::not_found_error(target, last).into()),
         _ => Ok(None),
     }

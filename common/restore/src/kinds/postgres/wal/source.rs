@@ -34,7 +34,7 @@ impl WalSource<'_> {
     }
 
     /// When the segment was archived or, for a local segment, last modified.
-    pub(super) fn closed_at(&self, segment: Segment) -> Option<UnixMillis> {
+    pub(super) fn archived_or_modified_at(&self, segment: Segment) -> Option<UnixMillis> {
         match self.local(segment) {
             Some(old) => old.written_at(&[segment].into()).ok()?,
             None => Some(self.journal.files().get(&self.archived(segment)?)?.kept_at),
@@ -45,7 +45,7 @@ impl WalSource<'_> {
     pub(super) fn written_at(&self, segment: Segment) -> Result<Option<UnixMillis>> {
         let written_at = match (self.local(segment), self.archived(segment)) {
             (None, Some(name)) => self.journal.written_at(&name)?,
-            _ => self.closed_at(segment),
+            _ => self.archived_or_modified_at(segment),
         };
         // Stream heartbeats can prove that the server wrote nothing after this segment until `idle_until`, which then
         // counts as the time of the last write. This does not apply if only the streamed beginning of the segment is
@@ -55,7 +55,10 @@ impl WalSource<'_> {
             .streamed_file(&WalFile::Partial(segment).to_string())
             .is_some();
         let idle_until = self.journal.added_wal().complete_at(segment);
-        Ok(written_at.max(idle_until.filter(|_| !is_unfinished || self.local(segment).is_some())))
+        if is_unfinished && self.local(segment).is_none() {
+            return Ok(written_at);
+        }
+        Ok(written_at.max(idle_until))
     }
 
     /// Writes the segment's content to `out`. Writes nothing if the segment is unavailable.

@@ -1,4 +1,6 @@
 //! Compares a standby with the archive of its source, to find what its promotion would lose.
+//!
+//! The *gap* is the archived WAL that the standby has not received. The archive is the source's journal.
 
 use super::source::WalSource;
 use crate::{BlobOpener, Result, kinds::postgres::DataDir, read::journal::Journal};
@@ -28,7 +30,8 @@ pub struct StandbyPosition {
 pub struct StandbyGap {
     /// The time of the last archived commit that the standby has not received.
     pub missing_until: Option<UnixMillis>,
-    /// The timeline that a promotion would begin, if another server has already archived it.
+    /// The ID of the timeline that a promotion would begin, if that ID is already in use: another server has archived
+    /// a history file for it.
     pub taken_timeline: Option<TimelineId>,
     /// By how many milliseconds the primary's clock was ahead when it last archived.
     pub clock_lead: u64,
@@ -57,33 +60,40 @@ fn compare(opener: &mut BlobOpener, journal: &Journal, standby: &StandbyPosition
     let next_timeline = (current_timeline.get()..u32::MAX)
         .filter_map(|number| TimelineId::new(number + 1))
         .find(|timeline| !local.histories.contains(timeline));
+    let conflicting_timeline = next_timeline.filter(|timeline| archived.histories.contains(timeline));
     let wal = WalSource {
         journal,
         old_wal: None,
     };
     let mut missing_until = last_commit(opener, wal, &archived, current_timeline, standby.received)?;
     // The standby has no WAL of later timelines, so their commits are missing too if they are newer than its state.
-    for later in archived
+    let later_timelines = archived
         .timelines()
         .into_iter()
-        .filter(|other| *other > current_timeline)
-    {
-        let last = last_commit(opener, wal, &archived, later, Lsn::ZERO)?;
-        missing_until = missing_until.max(last.filter(|at| *at > standby.replayed_until));
+        .filter(|timeline| *timeline > current_timeline);
+    for timeline in later_timelines {
+        let committed_at = last_commit(opener, wal, &archived, timeline, Lsn::ZERO)?;
+        missing_until = missing_until.max(committed_at.filter(|at| *at > standby.replayed_until));
     }
-    let stored = journal
+    Ok(StandbyGap {
+        missing_until,
+        taken_timeline: conflicting_timeline,
+        // The clock lead is optional, so an unreadable journal page counts as 0 and does not fail the comparison.
+        clock_lead: last_archived_file(journal)
+            .and_then(|name| journal.clock_lead(name).ok())
+            .unwrap_or_default(),
+    })
+}
+
+/// The name of the file with the latest archiving time (`kept_at`). Segments that were only streamed are ignored.
+fn last_archived_file(journal: &Journal) -> Option<&String> {
+    let archived_files = journal
         .files()
         .iter()
         .filter(|(name, _)| journal.streamed_file(name).is_none());
-    let newest = stored.max_by_key(|(_, file)| file.kept_at);
-    Ok(StandbyGap {
-        missing_until,
-        taken_timeline: next_timeline.filter(|timeline| archived.histories.contains(timeline)),
-        // The clock lead is optional, so an unreadable journal page counts as 0 and does not fail the comparison.
-        clock_lead: newest
-            .and_then(|(name, _)| journal.clock_lead(name).ok())
-            .unwrap_or_default(),
-    })
+    archived_files
+        .max_by_key(|(_, file)| file.kept_at)
+        .map(|(name, _)| name)
 }
 
 /// The time of a timeline's last archived commit that begins at or after `from`.
@@ -94,18 +104,18 @@ fn last_commit(
     timeline: TimelineId,
     from: Lsn,
 ) -> Result<Option<UnixMillis>> {
-    let segments = archived.segments.iter().rev().copied();
+    let newest_first = archived.segments.iter().rev().copied();
     let mut segments =
-        segments.filter(|segment| segment.timeline() == timeline && segment.end() > Some(from));
-    for segment in segments.by_ref().take(SEARCHED_MAX) {
+        newest_first.filter(|segment| segment.timeline() == timeline && segment.end() > Some(from));
+    for searched in segments.by_ref().take(SEARCHED_MAX) {
         let mut survey = WalSurvey::replayed_from(from);
-        // A record may end in the next segment.
-        for part in [segment].into_iter().chain(segment.next()) {
-            survey.begin(part);
-            match wal.write(opener, part, &mut survey) {
+        // Also read the next segment, in which the last record may end.
+        for segment in [searched].into_iter().chain(searched.next()) {
+            survey.begin(segment);
+            match wal.write(opener, segment, &mut survey) {
                 // The segment is unreadable, and the standby lacks all of it. Assume that it has commits up to the time
                 // when it was archived.
-                Err(_) if part.start() >= from => return Ok(wal.closed_at(part)),
+                Err(_) if segment.start() >= from => return Ok(wal.archived_or_modified_at(segment)),
                 result => result?,
             }
         }
@@ -113,7 +123,10 @@ fn last_commit(
             return Ok(Some(last.at));
         }
     }
-    Ok(segments.next().and_then(|segment| wal.closed_at(segment)))
+    // If the search stopped at its limit, assume that the next older segment has commits until it was archived.
+    Ok(segments
+        .next()
+        .and_then(|segment| wal.archived_or_modified_at(segment)))
 }
 
 /// The segments and history files in an archive or in `pg_wal`.

@@ -41,9 +41,9 @@ pub(super) struct TargetLookup {
 }
 
 impl From<TargetLocation> for TargetLookup {
-    fn from(end: TargetLocation) -> Self {
+    fn from(location: TargetLocation) -> Self {
         Self {
-            location: end,
+            location,
             reached: None,
             last_before: None,
         }
@@ -60,7 +60,10 @@ impl TargetLookup {
             RecoveryTarget::Xid(_) => !recovery.inclusive,
             _ => false,
         };
-        let last = self.last_before.filter(|_| stops_before)?;
+        if !stops_before {
+            return None;
+        }
+        let last = self.last_before?;
         Some(Recovery {
             target: RecoveryTarget::Lsn(last.max(end_of_backup)),
             inclusive: last >= end_of_backup,
@@ -96,7 +99,7 @@ pub(super) fn find<'s>(
     }
     let mut searcher = TargetSearch {
         opener,
-        to: recover_to,
+        recover_to,
         wal,
         manifest,
         cancel,
@@ -105,8 +108,8 @@ pub(super) fn find<'s>(
     // before it is left to the server.
     let excluded_segment = plan
         .part
-        .filter(|excluded_segment| excluded_segment.until.is_some() || !wal.has(excluded_segment.segment));
-    let excluded_segment = excluded_segment.map(|excluded_segment| excluded_segment.segment);
+        .filter(|part| part.until.is_some() || !wal.has(part.segment))
+        .map(|part| part.segment);
     let candidates = candidates
         .copied()
         .filter(|segment| Some(*segment) != excluded_segment);
@@ -132,12 +135,10 @@ pub(super) fn find<'s>(
     }
     // "Not found" is certain only if the whole path was searched. For a time target, a suffix is enough if a
     // transaction ended in it before that time.
+    let is_suffix_enough = is_time && lookup.last_before.is_some();
+    let is_search_conclusive = excluded_segment.is_none() && (is_complete || is_suffix_enough);
     Ok(match lookup.location {
-        TargetLocation::NotFound(_)
-            if excluded_segment.is_some() || !(is_complete || lookup.last_before.is_some() && is_time) =>
-        {
-            TargetLocation::Unknown.into()
-        }
+        TargetLocation::NotFound(_) if !is_search_conclusive => TargetLocation::Unknown.into(),
         _ => lookup,
     })
 }
@@ -167,7 +168,7 @@ fn readable_suffix(
 
 struct TargetSearch<'l> {
     opener: &'l mut BlobOpener,
-    to: &'l RecoverTo,
+    recover_to: &'l RecoverTo,
     wal: WalSource<'l>,
     manifest: &'l Manifest,
     cancel: &'l AtomicBool,
@@ -179,7 +180,7 @@ impl TargetSearch<'_> {
     fn search(&mut self, path: &[Segment]) -> Result<TargetLookup> {
         let size = self.manifest.wal_segment_size;
         // A segment that was archived before the target time was also written before it, as far as the clocks agree.
-        let first_index = match self.to.recovery.target {
+        let first_index = match self.recover_to.recovery.target {
             RecoveryTarget::Lsn(lsn) => {
                 let is_later = |segment: &Segment| segment.number() >= size.number_at(lsn);
                 let first_index = path.iter().position(is_later).unwrap_or(path.len());
@@ -187,8 +188,11 @@ impl TargetSearch<'_> {
             }
             RecoveryTarget::Time(time) => {
                 let time = UnixMillis::try_from(time.as_millisecond()).unwrap_or_default();
-                let is_later =
-                    |segment: &Segment| self.wal.closed_at(*segment).is_none_or(|index| index >= time);
+                let is_later = |segment: &Segment| {
+                    self.wal
+                        .archived_or_modified_at(*segment)
+                        .is_none_or(|archived_at| archived_at >= time)
+                };
                 path.iter().position(is_later).unwrap_or(path.len())
             }
             _ => 0,
@@ -220,7 +224,7 @@ impl TargetSearch<'_> {
 
     /// Scans all of these segments in order, until the target is found.
     fn scan_segments(&mut self, path: &[Segment]) -> Result<TargetLookup> {
-        let recovery = &self.to.recovery;
+        let recovery = &self.recover_to.recovery;
         let Some(first) = path.first() else {
             return Ok(TargetLocation::NotFound(None).into());
         };

@@ -131,11 +131,15 @@ fn files_by_timeline(wal: WalSource<'_>, backup: &Backup) -> BTreeMap<TimelineId
             Ok(WalFile::Backup { .. }) | Err(_) => {}
         }
     }
-    for segment in wal.old_wal.iter().flat_map(|old| old.follows()) {
+    for segment in wal
+        .old_wal
+        .iter()
+        .flat_map(|old_wal| old_wal.continuing_segments())
+    {
         add(
             segment.timeline(),
             Some(segment),
-            wal.closed_at(segment).unwrap_or(UnixMillis::MAX),
+            wal.archived_or_modified_at(segment).unwrap_or(UnixMillis::MAX),
         );
     }
     by_timeline
@@ -187,7 +191,7 @@ impl CommitReader<'_> {
     fn latest_possible_commit(&self, segment: Segment) -> Option<Commit> {
         Some(Commit {
             lsn: segment.end()?.checked_sub(1)?,
-            at: self.wal.closed_at(segment)?,
+            at: self.wal.archived_or_modified_at(segment)?,
         })
     }
 
