@@ -48,7 +48,7 @@ use selection::{Placement, SelectedTree, select_trees};
 use dispatcher::Dispatcher;
 use holdfast_repo::EntryKind;
 use std::{
-    os::fd::AsFd as _,
+    os::fd::{AsFd as _, OwnedFd},
     path::Path,
     sync::{Arc, atomic::AtomicBool},
 };
@@ -195,31 +195,22 @@ pub async fn extra_paths(snapshot: &Snapshot, target: &Path, options: RestoreOpt
 pub(crate) fn run(
     opener: &mut BlobOpener,
     snapshot: &Snapshot,
-    target: &Destination,
+    destination: &Destination,
     options: &RestoreOptions,
 ) -> Result<RestoreReport> {
-    let trees = &snapshot.root().sealed.trees;
-    // `totals` holds the number of selected files (`.0`) and their size in bytes (`.1`).
-    let (mut selected_trees, totals) = select_trees(opener, snapshot, options)?;
-    // Nested trees overlap in the target. The later tree replaces the shared files with identical ones.
-    let trees_overlap = trees.iter().enumerate().any(|(at, tree)| {
-        let path = names(&tree.path);
-        trees[at + 1..].iter().any(|other| {
-            let other = names(&other.path);
-            other.starts_with(&path) || path.starts_with(&other)
-        })
-    });
+    let (mut selected_trees, (file_count, total_bytes)) = select_trees(opener, snapshot, options)?;
+    let trees_overlap = has_nested_trees(snapshot);
     if options.delete {
         check_delete(snapshot, &selected_trees, options, trees_overlap)?;
     }
     let start_time = lookup::StartTime::now();
-    let target_fd = target.open_existing(options.allowed.as_ref())?;
-    let is_empty = target_fd
-        .as_ref()
-        .map_or(Ok(true), |target_fd| target.is_empty(target_fd, options.in_place))?;
+    let target_fd = destination.open_existing(options.allowed.as_ref())?;
+    let is_empty = target_fd.as_ref().map_or(Ok(true), |target_fd| {
+        destination.is_empty(target_fd, options.in_place)
+    })?;
     if !is_empty
         && !options.delete
-        && matches!(&options.layout, Layout::Below(prefix) if !target.is_at(prefix))
+        && matches!(&options.layout, Layout::Below(prefix) if !destination.is_at(prefix))
     {
         // An unrelated directory that merely receives these files keeps its owner and mode.
         selected_trees
@@ -227,7 +218,7 @@ pub(crate) fn run(
             .filter(|selected| selected.placement == Placement::AsTarget)
             .for_each(|selected| selected.placement = Placement::ContentOnly);
     }
-    let owner_map = |opener: &mut BlobOpener| {
+    let find_owner_map = |opener: &mut BlobOpener| {
         OwnerMap::find(
             opener,
             snapshot,
@@ -236,18 +227,19 @@ pub(crate) fn run(
             options,
         )
     };
-    let location = target.location(target_fd.as_ref(), !options.is_database_cluster())?;
+
+    // Survey the target.
+    let location = destination.location(target_fd.as_ref(), !options.is_database_cluster())?;
     let mut space = survey::disk_space_of(location.nearest.as_fd(), location.path);
-    space.written = totals.1;
+    space.written = total_bytes;
     // If the target is empty and everything fits, the survey can be skipped. Each file may waste up to one block.
-    let padding = totals
-        .0
-        .saturating_mul(survey::block_size(location.nearest.as_fd()));
+    let padding = file_count.saturating_mul(survey::block_size(location.nearest.as_fd()));
     let free_inodes = survey::free_inodes(location.nearest.as_fd()).unwrap_or(u64::MAX);
     let can_skip_survey =
-        is_empty && totals.1.saturating_add(padding) <= space.free && totals.0 <= free_inodes;
-    let mut surveyed = if options.dry_run || !(can_skip_survey || options.is_database_cluster()) {
-        let owner_map = owner_map(opener);
+        is_empty && total_bytes.saturating_add(padding) <= space.free && file_count <= free_inodes;
+    let needs_survey = !can_skip_survey && !options.is_database_cluster();
+    let mut surveyed = if options.dry_run || needs_survey {
+        let owner_map = find_owner_map(opener);
         survey::survey(opener, &selected_trees, &location, &owner_map, options)?
     } else {
         Survey::default()
@@ -256,12 +248,13 @@ pub(crate) fn run(
     let mut will_delete =
         options.delete && (options.is_database_cluster() || surveyed.report.problems.count == 0);
 
+    // Complete the restore plan, and let the caller approve it.
     if !options.is_database_cluster() {
         let mut plan = std::mem::take(&mut surveyed.plan);
         if can_skip_survey {
             let new_paths = Paths {
-                count: totals.0,
-                bytes: totals.1,
+                count: file_count,
+                bytes: total_bytes,
                 listed: Vec::new(),
             };
             plan = Plan {
@@ -275,22 +268,15 @@ pub(crate) fn run(
             .iter()
             .map(|selected| path_mapping(selected, &location))
             .collect();
-        if let Some(target_fd) = target_fd.as_ref().filter(|_| will_delete) {
-            // Preview the deletions for the plan, without notifying the caller of each one.
-            let silent = RestoreOptions {
-                on_removal: OnRemoval::default(),
-                ..options.clone()
-            };
-            let (preview, paths) = delete::preview(opener, &selected_trees, target_fd, &silent)?;
-            will_delete = !preview.is_delete_withheld;
-            if will_delete {
-                plan.delete = paths;
-            } else {
-                for problem in &preview.problems.listed {
-                    plan.conflicts.add(0, || problem.path.clone());
-                }
-                surveyed.report.problems = preview.problems;
-            }
+        if will_delete && let Some(target_fd) = &target_fd {
+            will_delete = plan_deletions(
+                opener,
+                &selected_trees,
+                target_fd,
+                options,
+                &mut plan,
+                &mut surveyed.report,
+            )?;
         }
         // Check the free inodes only for an empty target, because all of its files are then on one file system.
         if is_empty && surveyed.inodes > free_inodes && !options.no_space_check {
@@ -301,14 +287,15 @@ pub(crate) fn run(
     }
     if options.dry_run {
         surveyed.report.is_delete_withheld = options.delete && !will_delete;
-        if let Some(target_fd) = target_fd.as_ref().filter(|_| will_delete) {
-            surveyed
-                .report
-                .add(delete::preview(opener, &selected_trees, target_fd, options)?.0);
+        if will_delete && let Some(target_fd) = &target_fd {
+            let (deletions, _) = delete::preview(opener, &selected_trees, target_fd, options)?;
+            surveyed.report.add(deletions);
         }
         return Ok(surveyed.report);
     }
-    // If space is low, use a single worker, so that old and new copies exist for only one file at a time.
+
+    // Execute the plan. If space is low, use a single worker, so that old and new copies exist for only one file at a
+    // time.
     let is_space_tight = surveyed
         .report
         .plan
@@ -319,13 +306,13 @@ pub(crate) fn run(
         workers: is_space_tight.then_some(1).or(options.workers),
         ..options.clone()
     };
-    let root = target.open_or_create(options.allowed.as_ref())?;
+    let root = destination.open_or_create(options.allowed.as_ref())?;
     let target = Target::new(
-        target,
+        destination,
         root,
         options,
         trees_overlap,
-        owner_map(opener),
+        find_owner_map(opener),
         surveyed.large,
         start_time,
     )?;
@@ -335,6 +322,45 @@ pub(crate) fn run(
         is_delete_withheld: options.delete && !has_deleted,
         ..target.report()
     })
+}
+
+/// Whether one tree of the snapshot is inside another. Such trees overlap in the target, where the later one replaces
+/// the shared files with identical ones.
+fn has_nested_trees(snapshot: &Snapshot) -> bool {
+    let trees = &snapshot.root().sealed.trees;
+    trees.iter().enumerate().any(|(index, tree)| {
+        let path = names(&tree.path);
+        trees[index + 1..].iter().any(|other| {
+            let other = names(&other.path);
+            other.starts_with(&path) || path.starts_with(&other)
+        })
+    })
+}
+
+/// Adds the deletions to the plan, without notifying the caller of each one. If a conflict prevents deleting, records
+/// the conflicts in `plan` and `report` instead, and returns false.
+fn plan_deletions(
+    opener: &mut BlobOpener,
+    selected_trees: &[SelectedTree<'_>],
+    target_fd: &OwnedFd,
+    options: &RestoreOptions,
+    plan: &mut Plan,
+    report: &mut RestoreReport,
+) -> Result<bool> {
+    let silent = RestoreOptions {
+        on_removal: OnRemoval::default(),
+        ..options.clone()
+    };
+    let (preview, paths) = delete::preview(opener, selected_trees, target_fd, &silent)?;
+    if preview.is_delete_withheld {
+        for problem in &preview.problems.listed {
+            plan.conflicts.add(0, || problem.path.clone());
+        }
+        report.problems = preview.problems;
+        return Ok(false);
+    }
+    plan.delete = paths;
+    Ok(true)
 }
 
 fn path_mapping(selected: &SelectedTree<'_>, location: &RestoreLocation<'_>) -> Mapping {
@@ -363,10 +389,10 @@ fn approve_plan(plan: &Plan, options: &RestoreOptions) -> Result<()> {
         .room
         .iter()
         .find(|space| space.is_exact && !space.is_enough());
-    match too_small.filter(|_| !options.no_space_check) {
-        Some(space) => Err(RestoreError::NoRoom(space.clone())),
-        None if options.on_plan.approves(plan) => Ok(()),
-        None => Err(RestoreError::Declined),
+    match too_small {
+        Some(space) if !options.no_space_check => Err(RestoreError::NoRoom(space.clone())),
+        _ if options.on_plan.approves(plan) => Ok(()),
+        _ => Err(RestoreError::Declined),
     }
 }
 

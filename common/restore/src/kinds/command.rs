@@ -120,7 +120,8 @@ impl Restorer for CommandRestorer {
         receiver.working_dir = Some(working_dir);
         let input_clone = input.try_clone().map_err(temp_file_error("open"))?;
         let mut process = Process::start(&receiver, input.into(), false, &job.options.cancel)?;
-        process.rejects_data_on_failure();
+        // If the command fails, it has rejected the data.
+        process.set_failure_kind(ErrorKind::Corrupt);
         process.wait()?;
         let mut report = stream.report(format!("{} accepted {stream}", receiver.label));
         report.notes.extend(stream.unread_note(input_clone));

@@ -53,13 +53,14 @@ impl OfflineRepository {
             gaps.lacks_catalog = !self.root_hashes.is_empty();
             return gaps;
         };
-        let listed: HashSet<SnapshotId> = self
+        // These roots exist in the store, but were refused or not read.
+        let unopened: HashSet<SnapshotId> = self
             .refused
             .iter()
             .filter_map(|refused| refused.object.rsplit('/').next()?.parse().ok())
             .chain(self.unread_roots.keys().map(|(_, id)| *id))
             .collect();
-        let is_absent = |id: &SnapshotId| !self.root_hashes.contains_key(id) && !listed.contains(id);
+        let is_absent = |id: &SnapshotId| !self.root_hashes.contains_key(id) && !unopened.contains(id);
         for record in inventory
             .snapshots
             .iter()
@@ -88,10 +89,11 @@ impl OfflineRepository {
     /// Store errors.
     pub async fn gaps(&self) -> Result<Gaps> {
         let mut gaps = self.missing_roots();
-        let (mut packs, mut archived, mut unreadable) = (HashMap::new(), HashSet::new(), BTreeMap::new());
+        // List the stored packs, keyed by the fingerprint (`pack_mark`) by which a catalog backup refers to them.
+        let (mut unassigned_packs, mut archived_packs) = (HashMap::new(), HashSet::new());
         for listed in self.list(Area::Packs).await? {
             if let Some(ObjectKind::Pack(id)) = listed.name.kind() {
-                packs.insert(
+                unassigned_packs.insert(
                     pack_mark(&id, listed.len),
                     Candidate {
                         id,
@@ -99,22 +101,26 @@ impl OfflineRepository {
                         vault: None,
                     },
                 );
-                archived.extend(listed.is_archived.then_some(id));
+                if listed.is_archived {
+                    archived_packs.insert(id);
+                }
             }
         }
-        gaps.lacks_catalog = self.inventory.is_none() && !(packs.is_empty() && self.root_hashes.is_empty());
-        // Assign the stored packs to vaults. Those that remain in `packs` are unknown to the catalog backup and may
+        let has_backups = !unassigned_packs.is_empty() || !self.root_hashes.is_empty();
+        gaps.lacks_catalog = self.inventory.is_none() && has_backups;
+
+        // Assign the stored packs to vaults. Those that remain unassigned are unknown to the catalog backup and may
         // belong to any vault.
-        let (mut listed, mut packs_by_vault, mut complete_vaults) =
+        let (mut roots_in_catalog, mut packs_by_vault, mut complete_vaults) =
             (HashSet::new(), HashMap::new(), HashSet::new());
         if let Some(inventory) = &self.inventory {
-            listed.extend(inventory.snapshots.iter().map(|record| record.id));
-            listed.extend(inventory.pages.iter().flat_map(|(_, pages)| pages).copied());
+            roots_in_catalog.extend(inventory.snapshots.iter().map(|record| record.id));
+            roots_in_catalog.extend(inventory.pages.iter().flat_map(|(_, pages)| pages).copied());
             for content in &inventory.contents {
                 let present: Vec<_> = content
                     .packs
                     .iter()
-                    .filter_map(|mark| packs.remove(mark))
+                    .filter_map(|mark| unassigned_packs.remove(mark))
                     .map(|pack| Candidate {
                         vault: Some(content.vault),
                         ..pack
@@ -122,16 +128,20 @@ impl OfflineRepository {
                     .collect();
                 // A pack in an archive storage class may or may not be readable at the moment. Only reading it shows
                 // that, so its vault is walked.
-                let is_online = present.iter().all(|pack| !archived.contains(&pack.id));
-                complete_vaults
-                    .extend((is_online && present.len() == content.packs.len()).then_some(content.vault));
+                let is_online = present.iter().all(|pack| !archived_packs.contains(&pack.id));
+                if is_online && present.len() == content.packs.len() {
+                    complete_vaults.insert(content.vault);
+                }
                 packs_by_vault.insert(content.vault, present);
             }
         }
+
+        // Walk the trees that the catalog backup's lists cannot show to be complete.
+        let mut unreadable = BTreeMap::new();
         for vault in self.vaults.keys() {
             let needs_walk = |root: &&Root| {
                 root.clear.vault == *vault
-                    && !(complete_vaults.contains(vault) && listed.contains(&root.clear.snapshot))
+                    && !(complete_vaults.contains(vault) && roots_in_catalog.contains(&root.clear.snapshot))
             };
             let roots: Vec<&Root> = self
                 .roots
@@ -143,11 +153,11 @@ impl OfflineRepository {
                 continue;
             }
             let mut candidates = packs_by_vault.remove(vault).unwrap_or_default();
-            candidates.extend(packs.values().copied());
+            candidates.extend(unassigned_packs.values().copied());
             let source = StoreSource::lazy(Arc::clone(&self.store), *vault, candidates);
-            let mut complete = IdSet::default();
+            let mut complete_nodes = IdSet::default();
             for root in roots {
-                if is_complete(&source, root, &mut complete).await? {
+                if is_complete(&source, root, &mut complete_nodes).await? {
                     continue;
                 }
                 if root.clear.is_journal {
@@ -164,17 +174,17 @@ impl OfflineRepository {
     }
 }
 
-/// Whether every blob reachable from a root is stored. If so, its nodes are added to `complete`, so that their subtrees
-/// are not checked again.
-async fn is_complete(source: &StoreSource, root: &Root, complete: &mut IdSet<14>) -> Result<bool> {
+/// Whether every blob reachable from a root is stored. If so, its nodes are added to `complete_nodes`, so that their
+/// subtrees are not checked again.
+async fn is_complete(source: &StoreSource, root: &Root, complete_nodes: &mut IdSet<14>) -> Result<bool> {
     let (mut seen, mut nodes) = (HashSet::new(), Vec::new());
     let mut links = root.clear.links.0.clone();
-    while !(links.is_empty() && nodes.is_empty()) {
+    while !links.is_empty() || !nodes.is_empty() {
         for link in links.drain(..) {
             if !source.has(&link.id).await? {
                 return Ok(false);
             }
-            if link.is_node && !complete.has(&link.id) && seen.insert(link.id) {
+            if link.is_node && !complete_nodes.has(&link.id) && seen.insert(link.id) {
                 nodes.push(link.id);
             }
         }
@@ -187,7 +197,7 @@ async fn is_complete(source: &StoreSource, root: &Root, complete: &mut IdSet<14>
         }
     }
     for id in &seen {
-        complete.insert(id);
+        complete_nodes.insert(id);
     }
     Ok(true)
 }

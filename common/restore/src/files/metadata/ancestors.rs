@@ -14,35 +14,49 @@ use std::{os::fd::AsFd as _, sync::Arc};
 
 /// The ancestors recorded in the snapshot, and those that this restore has created.
 pub(crate) struct Ancestors<'s> {
-    /// The path components of each tree, and its nearest ancestors.
-    trees: Vec<(Vec<Vec<u8>>, &'s [DirAbove])>,
+    trees: Vec<TreeAncestors<'s>>,
+    /// The path components of each created ancestor, and the attributes that it gets at the end.
     created: Vec<(Vec<Vec<u8>>, Attributes)>,
+}
+
+/// The ancestors that the snapshot records for one tree.
+struct TreeAncestors<'s> {
+    /// The components of the tree's path.
+    path: Vec<Vec<u8>>,
+    /// The nearest ancestors, ending with the tree's parent.
+    ancestors: &'s [DirAbove],
 }
 
 impl<'s> Ancestors<'s> {
     pub(crate) fn new(trees: &'s [RootTree], layout: &Layout) -> Self {
-        let known = trees.iter().filter_map(|tree| {
-            let tree_attrs = tree.entry.attributes.as_ref()?.of_tree.as_ref()?;
-            (!tree_attrs.above.is_empty()).then(|| (names(&tree.path), &tree_attrs.above[..]))
+        let recorded = trees.iter().filter_map(|tree| {
+            let ancestors = &tree.entry.attributes.as_ref()?.of_tree.as_ref()?.above[..];
+            (!ancestors.is_empty()).then(|| TreeAncestors {
+                path: names(&tree.path),
+                ancestors,
+            })
         });
         Self {
             // In other layouts, a tree does not have its original ancestors.
-            trees: known.filter(|_| *layout == Layout::Paths).collect(),
+            trees: if *layout == Layout::Paths {
+                recorded.collect()
+            } else {
+                Vec::new()
+            },
             created: Vec::new(),
         }
     }
 
     /// The recorded attributes of the ancestor with these path components.
     fn recorded(&self, components: &[Vec<u8>]) -> Option<&'s DirAbove> {
-        self.trees.iter().find_map(|(path, above)| {
-            let is_ancestor = path.len() > components.len() && path.starts_with(components);
-            // `above` ends with the tree's parent, so the ancestor is `levels_up` entries from its end.
-            let levels_up = path.len() - components.len().min(path.len());
-            above
-                .len()
-                .checked_sub(levels_up)
-                .filter(|_| is_ancestor)
-                .map(|at| &above[at])
+        self.trees.iter().find_map(|tree| {
+            let is_ancestor = tree.path.len() > components.len() && tree.path.starts_with(components);
+            if !is_ancestor {
+                return None;
+            }
+            let levels_up = tree.path.len() - components.len();
+            let index = tree.ancestors.len().checked_sub(levels_up)?;
+            tree.ancestors.get(index)
         })
     }
 
@@ -56,7 +70,7 @@ impl<'s> Ancestors<'s> {
             }
             let (next, is_new) = dir.enter_ancestor(name)?;
             let components = &components[..=at];
-            if let Some(original) = self.recorded(components).filter(|_| is_new) {
+            if is_new && let Some(original) = self.recorded(components) {
                 let attributes = Attributes::from(original);
                 attributes.set_provisional(next.fd(), &next.target);
                 self.created.push((components.to_vec(), attributes));

@@ -1,4 +1,7 @@
 //! A running command in its own process group, with a deadline and cancellation. All methods block.
+//!
+//! The end of an isolated command's standard error is captured and saved to a private file, to which errors refer.
+//! Public names and error texts call this output the command's *messages*.
 
 use super::Invocation;
 use crate::error::command::CommandError;
@@ -22,9 +25,8 @@ use tokio::{io::AsyncReadExt as _, net::unix::pipe::Receiver, runtime::Runtime};
 
 /// How often cancellation, the deadline and the exit status are checked.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
-/// Maximum number of bytes kept from the end of a command's messages (its standard error). This is also the capacity of
-/// a pipe.
-const MESSAGES_MAX: usize = 64 << 10;
+/// Maximum number of bytes kept from the end of a command's standard error. This is also the capacity of a pipe.
+const STDERR_TAIL_MAX: usize = 64 << 10;
 /// How long a background process may keep the output of a finished command open without writing to it.
 const BACKGROUND_IDLE_MAX: Duration = Duration::from_secs(30);
 const OUTPUT_LEFT_OPEN: &str = "a background process still has its standard output open; redirect that process's output, as in `program >/dev/null &`, or wait for it";
@@ -39,12 +41,15 @@ pub struct Process {
     stderr: Option<Receiver>,
     /// Waits for both pipes with a timeout. A descendant that left the group may keep them open indefinitely.
     runtime: Runtime,
-    messages: Vec<u8>,
-    messages_file: Option<PathBuf>,
+    /// The most recent bytes of standard error.
+    stderr_tail: Vec<u8>,
+    /// The file to which `stderr_tail` is saved on drop.
+    stderr_file: Option<PathBuf>,
     label: String,
     started: Instant,
     timeout: Option<Duration>,
     cancel: Arc<AtomicBool>,
+    /// The kind of error that a non-zero exit status causes, except for `SHELL_STATUSES`.
     failure_kind: ErrorKind,
     has_succeeded: bool,
 }
@@ -74,7 +79,7 @@ impl Process {
         cancel: &Arc<AtomicBool>,
     ) -> Result<Self, CommandError> {
         let mut process = Self::spawn(invocation, Stdio::null(), false, Some(log), cancel)?;
-        process.messages_file = None;
+        process.stderr_file = None;
         Ok(process)
     }
 
@@ -127,8 +132,8 @@ impl Process {
             stdout,
             stderr,
             runtime,
-            messages: Vec::new(),
-            messages_file: isolation.map(|isolation| isolation.messages_file.clone()),
+            stderr_tail: Vec::new(),
+            stderr_file: isolation.map(|isolation| isolation.messages_file.clone()),
             label: invocation.label.clone(),
             started: Instant::now(),
             timeout: invocation.timeout,
@@ -138,9 +143,10 @@ impl Process {
         })
     }
 
-    /// Reports a non-zero exit status as `Corrupt`, unless it indicates a problem of this host.
-    pub(super) fn rejects_data_on_failure(&mut self) {
-        self.failure_kind = ErrorKind::Corrupt;
+    /// Sets the kind of error for a non-zero exit status. A status that indicates a problem of this host, such as a
+    /// missing program, is always reported as `Io`.
+    pub(super) fn set_failure_kind(&mut self, kind: ErrorKind) {
+        self.failure_kind = kind;
     }
 
     /// Reads standard output. It returns 0 only after the output has ended and the command has succeeded.
@@ -150,7 +156,7 @@ impl Process {
     pub fn read(&mut self, buffer: &mut [u8]) -> Result<usize, CommandError> {
         let mut exited_at = None;
         loop {
-            self.check_limits()?;
+            self.check_cancel_and_timeout()?;
             let len = self.receive(buffer).map_err(|error| self.io_error(&error))?;
             if len > 0 {
                 return Ok(len);
@@ -198,29 +204,31 @@ impl Process {
             .any(|known| Some(known.as_raw()) == signal)
     }
 
-    /// An error that names the command and the file with its messages.
+    /// An error that names the command and the file with its standard error.
     #[must_use]
     pub fn error(&mut self, kind: ErrorKind, reason: &str) -> CommandError {
-        self.drain_messages();
+        self.drain_stderr();
         let mut message = format!("{} {reason}", self.label);
-        if let Some(file) = self.messages_file.as_ref().filter(|_| !self.messages.is_empty()) {
+        if let Some(file) = &self.stderr_file
+            && !self.stderr_tail.is_empty()
+        {
             message += &format!("; its messages are in {} on that host", file.display());
         }
         CommandError::new(kind, message)
     }
 
-    /// A note about a command that has succeeded, if it wrote messages.
+    /// A note about a command that has succeeded, if it wrote to standard error.
     pub fn messages_note(&mut self) -> Option<String> {
         // Only the message is used, so the kind does not matter.
         let note = self.error(ErrorKind::Io, "succeeded but wrote to standard error");
-        (!self.messages.is_empty()).then_some(note.message)
+        (!self.stderr_tail.is_empty()).then_some(note.message)
     }
 
     fn io_error(&mut self, error: &io::Error) -> CommandError {
         self.error(ErrorKind::Io, &format!("cannot be monitored: {error}"))
     }
 
-    fn check_limits(&mut self) -> Result<(), CommandError> {
+    fn check_cancel_and_timeout(&mut self) -> Result<(), CommandError> {
         if self.cancel.load(Ordering::Relaxed) {
             return Err(self.error(ErrorKind::Interrupted, "was cancelled"));
         }
@@ -255,41 +263,42 @@ impl Process {
 
     /// Waits briefly for either pipe. Returns the number of bytes of standard output, which may be 0.
     fn receive(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
-        let (stdout, stderr, messages) = (&mut self.stdout, &mut self.stderr, &mut self.messages);
+        let (stdout, stderr, stderr_tail) = (&mut self.stdout, &mut self.stderr, &mut self.stderr_tail);
         let len = self.runtime.block_on(async {
-            let mut message = [0; 4096];
+            let mut stderr_buffer = [0; 4096];
             tokio::select! {
                 len = read_pipe(stdout, buffer) => len,
-                len = read_pipe(stderr, &mut message) => {
-                    messages.extend_from_slice(&message[..len?]);
+                len = read_pipe(stderr, &mut stderr_buffer) => {
+                    stderr_tail.extend_from_slice(&stderr_buffer[..len?]);
                     Ok(0)
                 }
                 () = tokio::time::sleep(POLL_INTERVAL) => Ok(0),
             }
         });
-        if self.messages.len() > 2 * MESSAGES_MAX {
-            self.messages.drain(..MESSAGES_MAX);
+        if self.stderr_tail.len() > 2 * STDERR_TAIL_MAX {
+            self.stderr_tail.drain(..STDERR_TAIL_MAX);
         }
         len
     }
 
-    /// Takes the messages that are waiting in the pipe.
-    fn drain_messages(&mut self) {
+    /// Appends the bytes that are waiting in the standard error pipe to `stderr_tail`.
+    fn drain_stderr(&mut self) {
         if let Some(stderr) = &self.stderr {
-            let mut rest = vec![0; MESSAGES_MAX];
+            let mut rest = vec![0; STDERR_TAIL_MAX];
             let len = rustix::io::read(stderr, &mut rest[..]).unwrap_or(0);
-            self.messages.extend_from_slice(&rest[..len]);
+            self.stderr_tail.extend_from_slice(&rest[..len]);
         }
     }
 
-    fn save_messages(&mut self) {
-        self.drain_messages();
-        let Some(file) = &self.messages_file else { return };
-        if self.messages.is_empty() {
+    /// Saves the end of standard error to its file. If there was no output, deletes the file of an earlier run.
+    fn save_stderr(&mut self) {
+        self.drain_stderr();
+        let Some(file) = &self.stderr_file else { return };
+        if self.stderr_tail.is_empty() {
             let _ = std::fs::remove_file(file);
             return;
         }
-        let end = &self.messages[self.messages.len().saturating_sub(MESSAGES_MAX)..];
+        let end = &self.stderr_tail[self.stderr_tail.len().saturating_sub(STDERR_TAIL_MAX)..];
         let saved = file
             .parent()
             .map_or(Ok(()), durable::create_private_dir)
@@ -316,7 +325,7 @@ impl Drop for Process {
             // Reap the child in the background, so that the drop does not block.
             let _ = std::thread::Builder::new().spawn(move || child.wait());
         }
-        self.save_messages();
+        self.save_stderr();
     }
 }
 

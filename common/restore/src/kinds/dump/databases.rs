@@ -1,4 +1,4 @@
-//! Restores one or all databases of a dump.
+//! Restores one or all databases of a logical PostgreSQL dump into a running server, the *target*.
 
 use super::{Dump, DumpRestorer, Options};
 use crate::{
@@ -23,7 +23,9 @@ pub(super) const REPLACED_NOTE: &str = "the previous database";
 /// A database to restore.
 struct Step<'s> {
     source: &'s Database,
+    /// Its name on the target server.
     name: &'s str,
+    /// Whether the target server already has a database of that name.
     exists: bool,
 }
 
@@ -31,29 +33,11 @@ pub(super) fn restore(restorer: &DumpRestorer, job: &mut RestoreJob<'_>, dump: &
     let (options, manifest) = (&restorer.options, &dump.manifest);
     let client = restorer.connect(job, restorer.target()?, manifest.major)?;
     let steps = plan(&client, dump, options)?;
+    // False if the dump contains only rows, and no schema.
     let has_definitions = manifest.content != Content::Data;
-    let wants_roles = options.globals || (options.database.is_none() && !options.no_owner && has_definitions);
-    let (mut roles, mut notes) = (0, Vec::new());
-    if wants_roles {
-        let missing = roles::missing(&client, &manifest.roles)?;
-        let not_applied = roles::not_applied(&client, &missing, &Dump::globals(job)?)?;
-        roles = missing.len();
-        if !not_applied.is_empty() {
-            notes.push(format!(
-                "existing roles are not changed, and the target lacks {}; see {GLOBALS_PATH} in the snapshot",
-                format_list(&not_applied)
-            ));
-        }
-    } else if job.options.dry_run && has_definitions && !options.no_owner {
-        let missing = Vec::from_iter(roles::missing(&client, &manifest.roles)?);
-        if !missing.is_empty() {
-            notes.push(format!(
-                "the target lacks roles of the source ({}), and the restore fails if the database refers to one; \
-                 create them, or use --no-owner",
-                format_list(&missing)
-            ));
-        }
-    }
+
+    // Build the report first, because a dry run returns it too.
+    let (new_roles, notes) = plan_roles(job, &client, dump, options)?;
     let mut report = Report {
         summary: format!(
             "{} {} and {}",
@@ -63,17 +47,17 @@ pub(super) fn restore(restorer: &DumpRestorer, job: &mut RestoreJob<'_>, dump: &
                 "restored"
             },
             count_of(steps.len(), "database"),
-            count_of(roles, "role")
+            count_of(new_roles, "role")
         ),
         notes,
-        counts: [("databases", steps.len() as u64), ("roles", roles as u64)].into(),
+        counts: [("databases", steps.len() as u64), ("roles", new_roles as u64)].into(),
     };
     if has_definitions && !dump.has_tablespaces(&client)? {
         report.notes.push(
             "the target lacks a tablespace of the source, so all objects use the default tablespace".into(),
         );
     }
-    if roles > 0 && !manifest.has_globals {
+    if new_roles > 0 && !manifest.has_globals {
         report.notes.push(
             "the dump has no globals, so the new roles have no attributes or memberships and cannot log in"
                 .into(),
@@ -95,7 +79,9 @@ pub(super) fn restore(restorer: &DumpRestorer, job: &mut RestoreJob<'_>, dump: &
         job.check_stored(&archives)?;
         return Ok(report);
     }
-    if roles > 0 {
+
+    // Create the roles, and then restore each database.
+    if new_roles > 0 {
         dump.create_roles(job, &client)?;
     }
     let names: Vec<_> = steps
@@ -113,13 +99,7 @@ pub(super) fn restore(restorer: &DumpRestorer, job: &mut RestoreJob<'_>, dump: &
         let Restored { replaced, notes, .. } = match restored {
             Err(error) if names.len() > 1 => {
                 let mut message = error.to_string();
-                if index > 0 {
-                    message += &format!("; already restored: {}", format_list(&names[..index]));
-                }
-                if index + 1 < names.len() {
-                    let rest = format_list(&names[index + 1..]);
-                    message += &format!("; not attempted: {rest} (restore each with --database)");
-                }
+                message += &describe_progress(&names, index);
                 message.extend(report.notes.iter().flat_map(|note| ["; ", note.as_str()]));
                 return Err(DumpError::new(error.kind(), message).into());
             }
@@ -133,6 +113,55 @@ pub(super) fn restore(restorer: &DumpRestorer, job: &mut RestoreJob<'_>, dump: &
         }));
     }
     Ok(report)
+}
+
+/// Compares the dump's roles with the target's. Returns the number of roles to create, and notes on the differences
+/// that the restore does not resolve.
+fn plan_roles(
+    job: &mut RestoreJob<'_>,
+    client: &Client,
+    dump: &Dump,
+    options: &Options,
+) -> Result<(usize, Vec<String>)> {
+    let manifest = &dump.manifest;
+    let has_definitions = manifest.content != Content::Data;
+    let creates_roles =
+        options.globals || (options.database.is_none() && !options.no_owner && has_definitions);
+    let (mut new_roles, mut notes) = (0, Vec::new());
+    if creates_roles {
+        let missing = roles::missing(client, &manifest.roles)?;
+        let not_applied = roles::not_applied(client, &missing, &Dump::globals(job)?)?;
+        new_roles = missing.len();
+        if !not_applied.is_empty() {
+            notes.push(format!(
+                "existing roles are not changed, and the target lacks {}; see {GLOBALS_PATH} in the snapshot",
+                format_list(&not_applied)
+            ));
+        }
+    } else if job.options.dry_run && has_definitions && !options.no_owner {
+        let missing = Vec::from_iter(roles::missing(client, &manifest.roles)?);
+        if !missing.is_empty() {
+            notes.push(format!(
+                "the target lacks roles of the source ({}), and the restore fails if the database refers to one; \
+                 create them, or use --no-owner",
+                format_list(&missing)
+            ));
+        }
+    }
+    Ok((new_roles, notes))
+}
+
+/// The suffix for an error in the database `names[failed]`. It lists the databases before and after that one.
+fn describe_progress(names: &[String], failed: usize) -> String {
+    let mut text = String::new();
+    if failed > 0 {
+        text += &format!("; already restored: {}", format_list(&names[..failed]));
+    }
+    if failed + 1 < names.len() {
+        let rest = format_list(&names[failed + 1..]);
+        text += &format!("; not attempted: {rest} (restore each with --database)");
+    }
+    text
 }
 
 fn format_list(items: &[String]) -> String {

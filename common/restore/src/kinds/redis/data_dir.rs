@@ -54,11 +54,13 @@ impl<'r> DirectoryRestore<'r> {
         job: &mut RestoreJob<'_>,
         backup: &'r Backup,
         programs: &[PathBuf],
-        start: Option<&'r [String]>,
+        start_arguments: Option<&'r [String]>,
     ) -> Result<Self> {
         let manifest = &backup.manifest;
         let is_cluster = manifest.mode == Mode::Cluster;
-        if is_cluster && (job.options.in_place || start.is_some_and(|arguments| !arguments.is_empty())) {
+        if is_cluster
+            && (job.options.in_place || start_arguments.is_some_and(|arguments| !arguments.is_empty()))
+        {
             return Err(RestoreError::Invalid(
                 "--in-place and --server-options are not supported for a Redis Cluster; restore to an empty directory",
             ));
@@ -72,7 +74,9 @@ impl<'r> DirectoryRestore<'r> {
             .map_or(Ok(true), |dir| check_target(dir, job.options.in_place))?;
         backup.check_space(job)?;
         let mut notes = backup.notes();
-        let runs_server = start.is_some() || manifest.shards.iter().any(|shard| shard.aof_parts > 0);
+        // A server runs if the caller wants one started, or to convert an append-only file (AOF) into an RDB file.
+        let runs_server =
+            start_arguments.is_some() || manifest.shards.iter().any(|shard| shard.aof_parts > 0);
         let mut program = match Program::select(programs, &backup.servers(), &[]) {
             Ok(program) => Some(program),
             Err(RestoreError::Redis(error)) if backup.increment.is_some() => {
@@ -94,10 +98,11 @@ impl<'r> DirectoryRestore<'r> {
             .filter(|_| job.options.in_place)
             .and_then(|dir| dir.unprivileged_owner())
             .or_else(|| service_account(product));
-        if let Some(program) = program.as_mut().filter(|_| runs_server) {
+        if runs_server && let Some(program) = &mut program {
             owner = owner.or(program.account);
             program.account = owner;
         }
+        // The selected program writes the RDB file during that conversion. Warn if the source's version cannot load it.
         if let Some(writer) = program.as_ref().map(|program| program.version)
             && let Some(shard) = manifest
                 .shards
@@ -116,7 +121,7 @@ impl<'r> DirectoryRestore<'r> {
             backup,
             program,
             owner,
-            start_arguments: start,
+            start_arguments,
             is_cluster,
             was_target_empty: is_empty,
             settings,
@@ -169,7 +174,8 @@ impl<'r> DirectoryRestore<'r> {
         let mut report = installed?;
         removed?;
         // A directory that was already in use keeps its owner: it may contain unrelated files.
-        target.finish(self.owner.filter(|_| self.was_target_empty))?;
+        let new_owner = if self.was_target_empty { self.owner } else { None };
+        target.finish(new_owner)?;
         // This also covers the parent directories that were created.
         rustix::fs::syncfs(&target.fd).map_err(target.error("sync", ""))?;
         let dir = if self.is_cluster {
@@ -218,7 +224,9 @@ impl<'r> DirectoryRestore<'r> {
                 )?;
             }
             dir.finish(self.owner)?;
-            if let Some(program) = self.program.as_ref().filter(|_| shard.aof_parts > 0) {
+            if shard.aof_parts > 0
+                && let Some(program) = &self.program
+            {
                 // With `appendonly no` a server reads only dump.rdb, so let a temporary server create that file from
                 // the AOF.
                 let (databases, cancel) = (self.backup.databases(shard), &job.options.cancel);

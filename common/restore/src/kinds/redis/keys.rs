@@ -59,6 +59,7 @@ pub(super) fn restore(
     let client = Client::new(instance, Arc::clone(&job.options.cancel))?;
     let program = select_program(&client, backup, programs)?;
     let mut counts = Counts::default();
+    // Empty if no target server evicts keys. Otherwise record the written keys, to count the evicted ones later.
     let evictions_before = Target::connect(&client)?.evictions()?;
     if !evictions_before.is_empty() && !dry_run {
         counts.written = Some(WrittenKeys::create(&Dir {
@@ -91,6 +92,8 @@ pub(super) fn restore(
         let message = format!("no key matches the pattern; {expired} keys of the snapshot have expired");
         return Err(RedisError::new(ErrorKind::NotFound, message).into());
     }
+
+    // Build the report.
     let mut notes = backup.notes();
     if skipped > 0 {
         notes.push(format!(
@@ -115,10 +118,10 @@ pub(super) fn restore(
         // The keys are already written, so a failure here does not fail the restore.
         match count_evictions(&client, &evictions_before, written) {
             Ok((0, _)) => {}
-            Ok((count, missing)) => {
-                evicted = count;
+            Ok((evicted_count, missing)) => {
+                evicted = evicted_count;
                 restored = restored.saturating_sub(missing.as_ref().map_or(0, |missing| *missing));
-                notes.push(eviction_note(count, missing));
+                notes.push(eviction_note(evicted_count, missing));
             }
             Err(error) => notes.push(format!("cannot check whether the server evicted keys: {error}")),
         }
@@ -188,6 +191,7 @@ fn eviction_note(evicted: u64, missing: Result<u64, RedisError>) -> String {
 /// Refuses a target that cannot load the snapshot's data. Then selects the program for the temporary server, whose
 /// `DUMP` output the target must accept.
 fn select_program(client: &Client, backup: &Backup, programs: &[PathBuf]) -> Result<Program> {
+    // The server versions that wrote the snapshot, and those that receive the keys.
     let (producers, mut consumers) = (backup.servers(), Vec::new());
     for connection in &mut Target::connect(client)?.connections {
         let version = connection.info()?.version()?;
@@ -242,10 +246,13 @@ impl Target {
         // Copy the highest database first, so that a target with too few databases fails before the first write.
         for database in databases.into_keys().rev() {
             source.query::<()>(cmd("SELECT").arg(database))?;
-            let (mut scan, mut is_selected) = (KeyScan::new(&selection.pattern), false);
+            let mut scan = KeyScan::new(&selection.pattern);
+            // Select the database on the target only if it has a matching key.
+            let mut is_selected = false;
             while let Some(key) = scan.next_key(source)? {
-                if !std::mem::replace(&mut is_selected, true) {
+                if !is_selected {
                     self.select(database)?;
+                    is_selected = true;
                 }
                 counts.matched += 1;
                 counts.bytes += key.serialised_len() as u64;
@@ -301,8 +308,9 @@ impl Target {
             if database != selected || self.pending.len() == PIPELINE_LEN {
                 missing += self.read_missing()?;
             }
-            if std::mem::replace(&mut selected, database) != database {
+            if database != selected {
                 self.select(database)?;
+                selected = database;
             }
             let command = cmd("EXISTS").arg(&name).get_packed_command();
             self.send(name, &command)?;
