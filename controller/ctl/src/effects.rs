@@ -1,5 +1,5 @@
 //! Describes in words how a change reduces protection or affects a live system. `apply`, `diff`, `delete` and the
-//! review of approval requests share these descriptions.
+//! review of approval requests share these descriptions. An *effect* is one such description, as a phrase for the user.
 
 pub(crate) mod approval;
 
@@ -76,6 +76,7 @@ impl<'a> Coverage<'a> {
         self.settings["streaming"] == "sync"
     }
 
+    /// The other agents that back up the source or archive its WAL.
     pub(crate) fn members(self) -> Vec<&'a str> {
         list(&self.settings["members"])
     }
@@ -120,12 +121,14 @@ pub(crate) fn of_source(old: Coverage<'_>, new: Coverage<'_>) -> Vec<String> {
 fn add_coverage_losses(old: &Value, new: &Value, effects: &mut Vec<String>) {
     for (key, empty_means_all) in SELECTIONS {
         let (before, after) = (list(&old[key]), list(&new[key]));
-        if empty_means_all && before.is_empty() && !after.is_empty() {
+        let selects_all_before = empty_means_all && before.is_empty();
+        let selects_all_after = empty_means_all && after.is_empty();
+        if selects_all_before && !selects_all_after {
             effects.push(format!(
                 "only these {key} are still backed up: {}",
                 after.join(", ")
             ));
-        } else if !(empty_means_all && after.is_empty()) {
+        } else if !selects_all_after {
             effects.extend(
                 removed_items(&before, &after)
                     .map(|names| format!("these {key} are no longer selected: {names}")),
@@ -139,7 +142,7 @@ fn add_coverage_losses(old: &Value, new: &Value, effects: &mut Vec<String>) {
         .flat_map(|map| map.keys());
     for key in keys
         .filter(|key| key.starts_with("exclude"))
-        .collect::<std::collections::BTreeSet<_>>()
+        .collect::<BTreeSet<_>>()
     {
         // A pattern that starts with `!` includes paths again, so removing such a pattern excludes its paths.
         let (before, after) = (list(&old[key]), list(&new[key]));
@@ -199,14 +202,19 @@ pub(crate) fn of_policy(old: Option<&Policy>, new: Option<&Policy>) -> Vec<Strin
         ));
     }
     // A policy's `after` lists the sites that must hold a backup before it is acknowledged.
-    if old.is_some_and(|old| new.map_or(!old.after.is_empty(), |new| !keeps_required_sites(new, old))) {
+    let drops_required_site = match (old, new) {
+        (Some(old), Some(new)) => !keeps_required_sites(new, old),
+        (Some(old), None) => !old.after.is_empty(),
+        (None, _) => false,
+    };
+    if drops_required_site {
         effects.push("backups may be acknowledged before every site now in `after` has them".into());
     }
     // Compare retention without the old policy's sites, because dropped sites are reported above.
     let mut old_without_sites = old.cloned();
-    old_without_sites
-        .iter_mut()
-        .for_each(|policy| policy.sites.clear());
+    if let Some(policy) = &mut old_without_sites {
+        policy.sites.clear();
+    }
     if !retains_as_much(new, old_without_sites.as_ref()) {
         effects.push("retention may delete snapshots or WAL that are retained now".into());
     }

@@ -111,7 +111,8 @@ pub(crate) async fn apply(cluster: &Cluster, args: &FileArgs) -> Result<()> {
     result
 }
 
-/// Refuses a `run_after` that names an unknown source. The controller cannot check this, because policies are applied before sources.
+/// Refuses a `run_after` that names an unknown source. The controller cannot check this, because policies are applied
+/// before sources.
 async fn check_run_after(cluster: &Cluster, documents: &[Document]) -> Result<()> {
     for document in documents {
         let Document::Policy(policy) = document else {
@@ -166,7 +167,7 @@ pub(super) async fn put_source(cluster: &Cluster, document: &SourceDocument) -> 
         SourceSpec::Postgres(postgres) => (None, Some(postgres), None),
         SourceSpec::Other(spec) => (None, None, Some(spec)),
     };
-    let is_followed = postgres.as_ref().is_some_and(|spec| !spec.streaming.is_empty())
+    let needs_stream = postgres.as_ref().is_some_and(|spec| !spec.streaming.is_empty())
         || spec.as_ref().is_some_and(|spec| !spec.journal.is_empty());
     let request = v1::PutSourceRequest {
         request_id: request_id(),
@@ -179,7 +180,7 @@ pub(super) async fn put_source(cluster: &Cluster, document: &SourceDocument) -> 
         policy: document.wire_policy(),
     };
     let response = cluster.call(Control::put_source, &request).await?;
-    if is_followed && !response.supports_streams {
+    if needs_stream && !response.supports_streams {
         let text = format!(
             "source {} was applied without continuous protection, which the controller does not support",
             document.name
@@ -207,7 +208,8 @@ struct Change {
 /// Fetches the existing resources of the kinds that occur in `documents`.
 async fn fetch_current(cluster: &Cluster, documents: &[Document]) -> Result<Current> {
     let has = |test: fn(&Document) -> bool| documents.iter().any(test);
-    let (mut current, mut found) = (Current::default(), Vec::new());
+    let mut current = Current::default();
+    let mut existing = Vec::new();
     if has(|document| matches!(document, Document::Source(_))) {
         for row in sources(cluster).await? {
             let title = format!("source {}", row.name);
@@ -215,12 +217,18 @@ async fn fetch_current(cluster: &Cluster, documents: &[Document]) -> Result<Curr
             if let Ok(source) =
                 SourceDocument::from_json(&row.document_text).and_then(|source| source.normalized())
             {
-                found.push(Document::Source(Box::new(source)));
+                existing.push(Document::Source(Box::new(source)));
             }
             current.sources.insert(title, row);
         }
     }
-    if has(|document| !matches!(document, Document::Store(_) | Document::Plan(_))) {
+    // Sources and groups refer to policies, so the policies are fetched for them too.
+    if has(|document| {
+        matches!(
+            document,
+            Document::Policy(_) | Document::Source(_) | Document::Group(_)
+        )
+    }) {
         let rows = match policies(cluster).await {
             // Controllers of the first release do not support policies.
             Err(fault) if fault.kind == ErrorKind::Unsupported => Vec::new(),
@@ -231,24 +239,26 @@ async fn fetch_current(cluster: &Cluster, documents: &[Document]) -> Result<Curr
                 continue;
             };
             if !row.built_in {
-                found.push(Document::Policy(Box::new(policy.clone())));
+                existing.push(Document::Policy(Box::new(policy.clone())));
             }
             current.policies.insert(policy.name.to_string(), policy);
         }
     }
     if has(|document| matches!(document, Document::Store(_))) {
         let rows = stores::list(cluster).await?.into_iter();
-        found.extend(rows.filter_map(|row| serde_json::from_value(row.document).ok().map(Document::Store)));
+        existing
+            .extend(rows.filter_map(|row| serde_json::from_value(row.document).ok().map(Document::Store)));
     }
     if has(|document| matches!(document, Document::Plan(_))) {
         let rows = crate::recovery::plans(cluster).await?.into_iter();
-        found.extend(rows.filter_map(|row| serde_json::from_value(row.document).ok().map(Document::Plan)));
+        existing.extend(rows.filter_map(|row| serde_json::from_value(row.document).ok().map(Document::Plan)));
     }
     if has(|document| matches!(document, Document::Group(_))) {
         let rows = group::list(cluster).await?.into_iter();
-        found.extend(rows.filter_map(|row| serde_json::from_value(row.document).ok().map(Document::Group)));
+        existing
+            .extend(rows.filter_map(|row| serde_json::from_value(row.document).ok().map(Document::Group)));
     }
-    current.documents = found
+    current.documents = existing
         .into_iter()
         .map(|document| (document.title(), document))
         .collect();
@@ -285,18 +295,13 @@ pub(crate) async fn diff(cluster: &Cluster, files: &[PathBuf], format: Format) -
         _ => text,
     })?;
     if changes.is_empty() {
-        Ok(())
-    } else {
-        Err(
-            fault(ErrorKind::Findings, "the cluster differs from the file").with_hint(
-                files
-                    .iter()
-                    .fold("holdfastctl apply".to_owned(), |command, file| {
-                        format!("{command} -f {}", file.display())
-                    }),
-            ),
-        )
+        return Ok(());
     }
+    let mut apply_command = "holdfastctl apply".to_owned();
+    for file in files {
+        apply_command.push_str(&format!(" -f {}", file.display()));
+    }
+    Err(fault(ErrorKind::Findings, "the cluster differs from the file").with_hint(apply_command))
 }
 
 fn json(document: &Document) -> Result<serde_json::Value> {
@@ -311,7 +316,7 @@ fn json(document: &Document) -> Result<serde_json::Value> {
 }
 
 /// The result of `delete`. Exactly one of the resource names is set.
-#[derive(Serialize)]
+#[derive(Default, Serialize)]
 struct Deleted {
     #[serde(skip_serializing_if = "Option::is_none")]
     source: Option<SourceRef>,
@@ -346,13 +351,26 @@ pub(crate) async fn delete(
     // Remains 0 unless the controller reports until when it retains the data.
     let mut kept_until = 0;
     let invalid = |error: holdfast_core::NameError| fault(ErrorKind::Invalid, format!("{name}: {error}"));
-    let (mut source, mut agent, mut policy, mut store) = (None, None, None, None);
-    let mut plan = None;
-    let mut group = None;
+    let mut deleted = Deleted {
+        outcome: "deleted",
+        ..Deleted::default()
+    };
     match kind {
-        DeleteKind::Group => group::delete(cluster, group.insert(name.parse().map_err(invalid)?)).await?,
-        DeleteKind::Store => stores::delete(cluster, store.insert(name.parse().map_err(invalid)?)).await?,
-        DeleteKind::Plan => super::plan::delete(cluster, plan.insert(name.parse().map_err(invalid)?)).await?,
+        DeleteKind::Group => {
+            let target: Name = name.parse().map_err(invalid)?;
+            group::delete(cluster, &target).await?;
+            deleted.group = Some(target);
+        }
+        DeleteKind::Store => {
+            let target: Name = name.parse().map_err(invalid)?;
+            stores::delete(cluster, &target).await?;
+            deleted.store = Some(target);
+        }
+        DeleteKind::Plan => {
+            let target: Name = name.parse().map_err(invalid)?;
+            super::plan::delete(cluster, &target).await?;
+            deleted.plan = Some(target);
+        }
         DeleteKind::Source => {
             let target: SourceRef = name.parse().map_err(invalid)?;
             for row in sources(cluster).await?.iter().filter(|row| row.name == target) {
@@ -363,7 +381,7 @@ pub(crate) async fn delete(
                 r#ref: Some(wire_source(&target)),
             };
             kept_until = cluster.call(Control::delete_source, &request).await?.kept_until;
-            source = Some(target);
+            deleted.source = Some(target);
         }
         DeleteKind::Agent => {
             let target: Name = name.parse().map_err(invalid)?;
@@ -381,7 +399,7 @@ pub(crate) async fn delete(
                 name: target.to_string(),
             };
             kept_until = cluster.call(Control::delete_agent, &request).await?.kept_until;
-            agent = Some(target);
+            deleted.agent = Some(target);
         }
         DeleteKind::Policy => {
             let target: Name = name.parse().map_err(invalid)?;
@@ -390,20 +408,16 @@ pub(crate) async fn delete(
                 name: target.to_string(),
             };
             cluster.call(Control::delete_policy, &request).await?;
-            policy = Some(target);
+            deleted.policy = Some(target);
         }
     }
-    let deleted = Deleted {
-        source,
-        agent,
-        policy,
-        group,
-        store,
-        plan,
-        kept_until: output::time(kept_until),
-        outcome: "deleted",
-    };
-    output::report_as(&deleted, format, || match kind {
+    deleted.kept_until = output::time(kept_until);
+    output::report_as(&deleted, format, || deletion_text(kind, name, kept_until))
+}
+
+/// Describes a deletion and what it retains. `kept_until` is 0 if the retained data has no expiry time.
+fn deletion_text(kind: DeleteKind, name: &str, kept_until: u64) -> String {
+    match kind {
         DeleteKind::Source if kept_until > 0 => format!(
             "source {name}: deleted; it remains listed until its journal is removed, after {}\nTo undo the \
              deletion before then, apply the source again\n",
@@ -422,7 +436,7 @@ pub(crate) async fn delete(
         DeleteKind::Plan => format!("plan {name}: deleted, with the history of its runs\n"),
         DeleteKind::Group => format!("group {name}: deleted; its runs are retained, and no longer expire\n"),
         DeleteKind::Policy => format!("policy {name}: deleted\n"),
-    })
+    }
 }
 
 /// Returns all policies, including the built-in one.
@@ -445,12 +459,13 @@ fn difference(old: Option<&Document>, new: &Document) -> Result<String> {
     let lines = |document: &Document| -> Result<Vec<String>> {
         Ok(document.to_yaml()?.lines().map(str::to_owned).collect())
     };
-    let (old, new_lines) = (old.map(lines).transpose()?.unwrap_or_default(), lines(new)?);
-    if old == new_lines {
+    let old_lines = old.map(lines).transpose()?.unwrap_or_default();
+    let new_lines = lines(new)?;
+    if old_lines == new_lines {
         return Ok(String::new());
     }
     let mut text = format!("{}:\n", new.title());
-    for (mark, line) in line_diff(&old, &new_lines) {
+    for (mark, line) in line_diff(&old_lines, &new_lines) {
         text.push_str(&format!("{mark} {line}\n"));
     }
     Ok(text)

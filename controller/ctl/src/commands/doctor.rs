@@ -149,7 +149,7 @@ fn check_local(config_dir: PathBuf, checks: &mut Checks) -> Option<Context> {
         format!("cluster {} in {}", context.cluster_name, context.dir.display()),
     );
     match certificates::of_context(&context, SystemClock.wall()) {
-        Ok(own) => checks.certificates(&own),
+        Ok(local) => checks.certificates(&local),
         Err(error) => checks.fail("certificate", error.to_string(), "holdfastctl admin renew --help"),
     }
     Some(context)
@@ -244,7 +244,10 @@ async fn check_latest_snapshots(cluster: &Cluster, checks: &mut Checks) -> Resul
         let Ok(choice) = cluster.latest(&latest, false, &rows).await else {
             continue;
         };
-        if let Some(note) = choice.note.filter(|_| choice.snapshot.id != rows[0].id) {
+        let newest = &rows[0];
+        if choice.snapshot.id != newest.id
+            && let Some(note) = choice.note
+        {
             let next = format!(
                 "correct the cause, then: holdfastctl backup run {} --wait",
                 latest.source

@@ -115,39 +115,43 @@ impl Row for RecoveredRow {
 pub(crate) async fn run(args: &RecoverArgs) -> Result<()> {
     let kit = RecoveryKit::load(&args.kit).map_err(lift)?;
     let store = open_store(args, &kit).await?;
-    let Some(snapshot) = &args.snapshot else {
-        return list(&read(store, &kit).await?, args.output.output).await;
+    let Some(id_text) = &args.snapshot else {
+        return list(&open_repository(store, &kit).await?, args.output.output).await;
     };
-    let id = snapshot.parse().map_err(|e| {
-        invalid(format!("{snapshot:?} is not a snapshot ID ({e})"))
+    let id = id_text.parse().map_err(|e| {
+        invalid(format!("{id_text:?} is not a snapshot ID ({e})"))
             .with_hint("holdfastctl recover --from STORE --kit FILE --list")
     })?;
     let mut repository = OfflineRepository::open_one(store, &kit, id).await.map_err(lift)?;
-    let found = repository.snapshot(id).await;
+    // An error is returned only below, after the warnings that may explain it.
+    let opened = repository.snapshot(id).await;
     let options = restore::request::recovery_options(&args.target);
     let target = options.target()?.or_else(|| options.implied_target());
     // Read the journal if there is a recovery target. Without one, read it for a complete PostgreSQL restore, to tell
     // the user about archived WAL.
-    if let Ok(found) = &found
-        && (target.is_some() || (args.files.paths.is_empty() && is_postgres(found)))
+    if let Ok(snapshot) = &opened
+        && (target.is_some() || (args.files.paths.is_empty() && is_postgres(snapshot)))
     {
-        repository.read_journal(found).await.map_err(lift)?;
+        repository.read_journal(snapshot).await.map_err(lift)?;
     }
     findings::warn_refused(repository.refused());
-    let found = found.map_err(|error| findings::add_cause_hint(&repository, id, lift(error)))?;
-    findings::warn_gaps(&repository.missing_roots(), Some(&found.root().clear.source));
-    let replay = redis_replay(args, &repository, &found).await?;
+    let snapshot = opened.map_err(|error| findings::add_cause_hint(&repository, id, lift(error)))?;
+    findings::warn_gaps(&repository.missing_roots(), Some(&snapshot.root().clear.source));
+    let replay = redis_replay(args, &repository, &snapshot).await?;
     let recover_to = match replay {
         Some(_) => None,
-        None => recover_to(args, target, &repository, &found)?,
+        None => recover_to(args, target, &repository, &snapshot)?,
     };
     let request = restore::by_kind::Request::from(args).replaying(replay);
-    if let Some(restore) = request.prepare_with_recovery(&found, recover_to.as_ref()).await? {
+    if let Some(restore) = request
+        .prepare_with_recovery(&snapshot, recover_to.as_ref())
+        .await?
+    {
         return restore.run_locally().await;
     }
-    let to = args.to.as_deref().ok_or_else(|| invalid("--to is required"))?;
+    let target_dir = args.to.as_deref().ok_or_else(|| invalid("--to is required"))?;
     let files = restore::request::file_options(&args.files, &args.target);
-    let local = LocalRestore::new(found, to, &files, &options, recover_to).await?;
+    let local = LocalRestore::new(snapshot, target_dir, &files, &options, recover_to).await?;
     if let Some(warning) = local
         .backup
         .as_ref()
@@ -243,10 +247,10 @@ pub(super) async fn open(
         None => open_directory(from)?,
     };
     let id = store.id();
-    Ok((read(store, kit).await?, id))
+    Ok((open_repository(store, kit).await?, id))
 }
 
-async fn read(store: Arc<dyn Store>, kit: &RecoveryKit) -> Result<OfflineRepository> {
+async fn open_repository(store: Arc<dyn Store>, kit: &RecoveryKit) -> Result<OfflineRepository> {
     let repository = OfflineRepository::open(store, kit).await.map_err(lift)?;
     findings::warn_refused(repository.refused());
     Ok(repository)
@@ -289,10 +293,10 @@ async fn list(repository: &OfflineRepository, format: Format) -> Result<()> {
         row.incomplete = gaps.as_ref().is_ok_and(|gaps| gaps.incomplete.contains(&row.id));
     }
     output::print(&output::rows(&rows, format)?)?;
-    let with_snapshots = |source: &SourceRef| rows.iter().any(|row| row.source == *source);
+    let has_snapshots = |source: &SourceRef| rows.iter().any(|row| row.source == *source);
     let journals = repository.journals().into_iter().map(|journal| journal.source);
     for source in journals
-        .filter(|source| !with_snapshots(source))
+        .filter(|source| !has_snapshots(source))
         .collect::<BTreeSet<_>>()
     {
         message!(
@@ -301,9 +305,8 @@ async fn list(repository: &OfflineRepository, format: Format) -> Result<()> {
     }
     // If the store is complete, print the note only on a terminal, so that scripts get no extra output.
     let is_complete = gaps.as_ref().is_ok_and(|gaps| *gaps == Default::default());
-    if let Some(at) = repository
-        .catalog_time()
-        .filter(|_| !is_complete || std::io::stderr().is_terminal())
+    if (!is_complete || std::io::stderr().is_terminal())
+        && let Some(at) = repository.catalog_time()
     {
         message!(
             "note: the newest catalog backup in this store was written at {}",

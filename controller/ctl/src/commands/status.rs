@@ -1,4 +1,5 @@
-//! `status`: prints an overview of the cluster.
+//! `status`: prints an overview of the cluster: whether each source is protected, and the state of the controllers,
+//! stores and agents. `doctor` and the console use the same [`Status`].
 
 mod proof;
 mod standbys;
@@ -31,8 +32,10 @@ pub(crate) struct Status {
     now: Option<String>,
     #[serde(skip)]
     pub(crate) now_millis: u64,
+    /// The Raft log index up to which the catalog is applied.
     applied_index: u64,
     catalog_hash: String,
+    /// The node IDs of the leader (0 if there is none) and of the member that answered.
     pub(super) leader: u64,
     node: u64,
     members: Vec<MemberRow>,
@@ -45,6 +48,7 @@ pub(crate) struct Status {
     pub(super) stores: Vec<Store>,
     /// The secondary stores.
     pub(super) copies: Vec<StoreRow>,
+    /// Compliance with the 3-2-1-1-0 backup rule.
     rule_3_2_1_1_0: Rule,
     standbys: Vec<Standby>,
     agents: u64,
@@ -88,6 +92,7 @@ pub(crate) struct Status {
     pub(crate) recoverable: Vec<Recoverable>,
     /// The sources with a stream, those with a problem first.
     pub(crate) streams: Vec<StreamRow>,
+    // `oldest_at`, `tested_at` and `scrubbed_at` in Unix milliseconds, for the text output. 0 means never.
     #[serde(skip)]
     oldest_millis: u64,
     #[serde(skip)]
@@ -96,6 +101,7 @@ pub(crate) struct Status {
     scrubbed_millis: u64,
 }
 
+/// The state and capacity of a primary store.
 #[derive(Debug, Serialize)]
 pub(super) struct Store {
     id: Option<StoreId>,
@@ -382,24 +388,12 @@ fn text(status: &Status, is_wide: bool) -> String {
     if status.members.len() > 1 {
         text.push_str(&cluster_lines(status));
     }
-    for store in &status.stores {
-        let full = match store.full_millis.checked_sub(status.now_millis) {
-            Some(time_left @ 1..) if store.full_millis > 0 => {
-                format!("; full in {}", format_duration(time_left))
-            }
-            _ => String::new(),
-        };
-        text.push_str(&format!(
-            "store      {} {}: {}; {}, {}; {} of {} free{full}\n",
-            store.site,
-            store.location,
-            store.state,
-            output::count_of(store.packs, "pack"),
-            bytes(store.pack_bytes),
-            bytes(store.free_bytes),
-            bytes(store.total_bytes),
-        ));
-    }
+    text.extend(
+        status
+            .stores
+            .iter()
+            .map(|store| store_line(store, status.now_millis)),
+    );
     text.extend(status.copies.iter().map(StoreRow::line));
     text.push_str(&status.rule_3_2_1_1_0.lines());
     text.extend(status.standbys.iter().map(Standby::line));
@@ -425,36 +419,7 @@ fn text(status: &Status, is_wide: bool) -> String {
         status.jobs_failed_last_day,
     ));
     if is_wide {
-        for Protection {
-            source,
-            state,
-            reason,
-            ..
-        } in &status.protection
-        {
-            let reason = reason
-                .as_ref()
-                .map(|reason| format!(": {}", holdfast_core::escape(reason)))
-                .unwrap_or_default();
-            text.push_str(&format!("{state:<10} {source}{reason}\n"));
-        }
-        // A source of another kind than PostgreSQL already has a `stream` line above.
-        let has_stream_line = |recoverable: &&Recoverable| {
-            status
-                .streams
-                .iter()
-                .any(|stream| stream.source == recoverable.source && stream.kind != "postgres")
-        };
-        for recoverable in status
-            .recoverable
-            .iter()
-            .filter(|recoverable| !has_stream_line(recoverable))
-        {
-            text.push_str(&format!(
-                "postgres   {}: {}\n",
-                recoverable.source, recoverable.text
-            ));
-        }
+        text.push_str(&source_lines(status));
         text.push_str(&format!(
             "cluster    {}\ncontroller version {}, node {}, leader {}, catalog index {}\n",
             status.cluster, status.version, status.node, status.leader, status.applied_index
@@ -462,6 +427,61 @@ fn text(status: &Status, is_wide: bool) -> String {
     }
     for warning in &status.warnings {
         text.push_str(&format!("warning    {warning}\n"));
+    }
+    text
+}
+
+fn store_line(store: &Store, now_millis: u64) -> String {
+    let full = match store.full_millis.checked_sub(now_millis) {
+        Some(time_left @ 1..) if store.full_millis > 0 => {
+            format!("; full in {}", format_duration(time_left))
+        }
+        _ => String::new(),
+    };
+    format!(
+        "store      {} {}: {}; {}, {}; {} of {} free{full}\n",
+        store.site,
+        store.location,
+        store.state,
+        output::count_of(store.packs, "pack"),
+        bytes(store.pack_bytes),
+        bytes(store.free_bytes),
+        bytes(store.total_bytes),
+    )
+}
+
+/// Formats the protection state of each source, then the latest recovery point of each PostgreSQL source.
+fn source_lines(status: &Status) -> String {
+    let mut text = String::new();
+    for Protection {
+        source,
+        state,
+        reason,
+        ..
+    } in &status.protection
+    {
+        let reason = reason
+            .as_ref()
+            .map(|reason| format!(": {}", holdfast_core::escape(reason)))
+            .unwrap_or_default();
+        text.push_str(&format!("{state:<10} {source}{reason}\n"));
+    }
+    // Skip sources of other kinds, whose `stream` line already shows the recovery point.
+    let has_stream_line = |recoverable: &&Recoverable| {
+        status
+            .streams
+            .iter()
+            .any(|stream| stream.source == recoverable.source && stream.kind != "postgres")
+    };
+    for recoverable in status
+        .recoverable
+        .iter()
+        .filter(|recoverable| !has_stream_line(recoverable))
+    {
+        text.push_str(&format!(
+            "postgres   {}: {}\n",
+            recoverable.source, recoverable.text
+        ));
     }
     text
 }

@@ -1,4 +1,4 @@
-//! The page of one source, and its "Back up now" button.
+//! The console page of one source: its protection state, timeline, snapshots and jobs, and its "Back up now" button.
 
 use super::{
     chart::Bars,
@@ -36,24 +36,26 @@ pub(super) struct Selection {
 }
 
 pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Reply {
-    let (cluster, name, start) = (page.cluster(), &selection.source, history::start(format::now()));
+    let (cluster, name) = (page.cluster(), &selection.source);
+    let history_start = history::start(format::now());
     let source = query::sources(cluster)
         .await?
         .into_iter()
         .find(|source| source.name == *name);
     let source = source.ok_or_else(|| fault(ErrorKind::NotFound, format!("source {name} does not exist")))?;
-    let (snapshots, status, recent, schedule, plan, policies, archived) = tokio::join!(
+    // Only the snapshots are required. If another request fails, its section of the page shows the error.
+    let (snapshots, status, recent_jobs, schedule, retention, policies, journal) = tokio::join!(
         cluster.snapshots(Some(name), false),
         status::fetch_with_certificates(cluster),
-        query::recent_jobs(cluster, Some(name), start, history::PAGES_MAX),
+        query::recent_jobs(cluster, Some(name), history_start, history::PAGES_MAX),
         schedule(cluster, name),
         retention_plan(cluster, name),
         policies(cluster),
-        archived(cluster, &source),
+        journal_coverage(cluster, &source),
     );
     let (snapshots, source_name) = (snapshots?, name.to_string());
     let loaded_status = status.as_ref().ok();
-    let verdict =
+    let protection =
         loaded_status.and_then(|status| status.protection.iter().find(|found| found.source == source_name));
     let recoverable = loaded_status.and_then(|status| {
         status
@@ -63,12 +65,11 @@ pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Repl
     });
     let recoverable_until = recoverable.and_then(|found| format::millis(found.until.as_deref()?));
     let now = loaded_status.map_or_else(format::now, |status| status.now_millis);
-    let (archive, streams) = archived
-        .as_ref()
-        .ok()
-        .map(|(archive, streams)| (archive, streams.as_ref()))
-        .unzip();
-    let streams = streams.flatten();
+
+    let (archive, streams) = match &journal {
+        Ok((archive, streams)) => (Some(archive), streams.as_ref()),
+        Err(_) => (None, None),
+    };
     let timeline = Timeline::new(
         &snapshots,
         archive.unwrap_or(&Archive::default()),
@@ -88,18 +89,17 @@ pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Repl
             .collect();
         Value::from(Serde(Bars::new(&values, show)))
     };
-    // `plan` holds the retention decision for each snapshot; `goes` is set if the snapshot will be deleted.
-    let decisions = plan.as_deref().unwrap_or_default();
+    let decisions = retention.as_deref().unwrap_or_default();
     let rows = Paged::of(snapshots.iter().collect(), selection.page, PAGE_SIZE).map(|row: &SnapshotRow| {
         context! {
             snapshot => Value::from(Serde(row)),
             duration => duration(row),
-            fate => Value::from(Serde(decisions.iter().find(|fate| fate.snapshot == row.id))),
+            fate => Value::from(Serde(decisions.iter().find(|decision| decision.snapshot == row.id))),
         }
     });
     let values = context! {
         source => Value::from(Serde(&source)),
-        verdict => Value::from(Serde(verdict)),
+        verdict => Value::from(Serde(protection)),
         recoverable => Value::from(Serde(recoverable)),
         streams,
         periods,
@@ -107,13 +107,15 @@ pub(super) async fn show(page: Page, Query(selection): Query<Selection>) -> Repl
         timeline => Value::from(Serde(timeline)),
         sizes => chart(|row| Some(row.stats.as_ref()?.bytes), format_size),
         durations => chart(duration, format::duration),
-        days => Value::from(Serde(History::new(start, recent.as_ref().ok()).of(name))),
+        days => Value::from(Serde(History::new(history_start, recent_jobs.as_ref().ok()).of(name))),
         rows => Value::from(Serde(rows)),
-        jobs => section(recent.map(|recent| Paged::of(recent.jobs, 1, JOBS_SHOWN).items)),
-        expiring => section(plan.map(|plan| plan.iter().filter(|fate| fate.goes).count())),
+        jobs => section(recent_jobs.map(|recent| Paged::of(recent.jobs, 1, JOBS_SHOWN).items)),
+        // `goes` is set if retention will delete the snapshot.
+        expiring => section(retention.map(|decisions| decisions.iter().filter(|decision| decision.goes).count())),
         schedule => section(schedule),
         policies => section(policies),
-        archived => section(archived.map(drop)),
+        // The template needs only the errors of these two requests.
+        archived => section(journal.map(drop)),
         status => section(status.map(drop)),
     };
     page.render("source.html", values)
@@ -161,7 +163,10 @@ async fn policies(cluster: &Cluster) -> Result<Vec<PolicyRow>> {
 }
 
 /// Loads the periods that the source's journal covers, and the description of its streams.
-async fn archived(cluster: &Cluster, source: &SourceRow) -> Result<(Archive, Option<StreamDescription>)> {
+async fn journal_coverage(
+    cluster: &Cluster,
+    source: &SourceRow,
+) -> Result<(Archive, Option<StreamDescription>)> {
     let mut archive = Archive::default();
     if !source.has_journal() && !source.is_followed {
         // PostgreSQL is recoverable to the end of its backup, even without a journal.

@@ -1,4 +1,6 @@
-//! A source's snapshots, archived WAL, recoverable periods and gaps on one time axis.
+//! Lays out the timeline chart of a source: its snapshots, archived WAL, recoverable periods and gaps on one time axis.
+//!
+//! A snapshot is drawn as a *mark* and a period as a *band*. Positions and widths are percentages of the axis.
 
 use super::chart::{Axis, Tick};
 use crate::{
@@ -79,9 +81,15 @@ impl Timeline {
             from,
             to,
         };
-        let base = snapshots.iter().find(|snapshot| !snapshot.partial);
-        let replayed = base.map(|base| base.finished_millis).zip(until);
-        let replayed = replayed.filter(|(from, to)| archive.wal.is_some() && from <= to);
+        // WAL replay covers the period from the newest complete snapshot to `until`.
+        let newest_complete = snapshots.iter().find(|snapshot| !snapshot.partial);
+        let replay_period = match (newest_complete, until) {
+            (Some(base), Some(until)) if archive.wal.is_some() && base.finished_millis <= until => {
+                Some((base.finished_millis, until))
+            }
+            _ => None,
+        };
+        // Periods that end before the start of the axis are omitted.
         let bands = |periods: &[Period]| -> Vec<Band> {
             periods
                 .iter()
@@ -102,7 +110,7 @@ impl Timeline {
             marks: marks.collect(),
             omitted: snapshots.len() - drawn.len(),
             archived: bands(archive.wal.as_deref().unwrap_or_default()),
-            recoverable: replayed
+            recoverable: replay_period
                 .map(band)
                 .into_iter()
                 .chain(bands(&archive.streamed))
@@ -129,6 +137,7 @@ pub(super) fn archived_periods(files: &[JournalFileRow]) -> Result<Vec<Period>> 
         while breaks.first().is_some_and(|first| *first <= file.name) {
             is_after_break = breaks.pop_first().is_some();
         }
+        // `kept_millis` is the time at which the segment was archived.
         match periods.last_mut() {
             Some((_, to)) if !is_after_break => *to = file.kept_millis.max(*to),
             _ => periods.push((file.kept_millis, file.kept_millis)),

@@ -5,6 +5,8 @@
 //! therefore first connects as the kit's own administrator, with a temporary certificate that is never stored. It then
 //! stores the context's new certificate and connects with it. That second connection proves to the controllers that the
 //! new certificate works, and revokes the older ones.
+//!
+//! The certificates of one administrator are numbered. That number is the certificate's *incarnation*.
 
 use crate::{
     cli::access::RenewArgs,
@@ -24,36 +26,15 @@ use holdfast_net::{
     pki::{TlsIdentity, ends_at},
 };
 use holdfast_proto::v1::{self, control_service_client::ControlServiceClient};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 type Control = ControlServiceClient<holdfast_net::client::Connection>;
 
 pub(crate) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
-    let existing = match Context::load(dir.clone()) {
-        Ok(context) => Some(context),
-        Err(fault) if fault.kind == ErrorKind::NotFound && !Context::exists(&dir) => None,
-        Err(fault) => {
-            return Err(fault.with_hint(format!(
-                "repair the context, or move {} elsewhere and add --address to recreate it",
-                dir.display()
-            )));
-        }
-    };
-    if existing.as_ref().is_some_and(Context::is_user) {
-        return Err(invalid(format!("{} belongs to a user, which cannot be renewed", dir.display()))
-            .with_hint("create a new user with `holdfastctl user create`, or choose another directory with --config-dir DIR"));
-    }
+    let existing = load_admin_context(&dir)?;
     let kit = RecoveryKit::load(&args.kit).map_err(lift)?;
-    if let Some(context) = &existing
-        && (kit.cluster != context.cluster || kit.root.certificate() != &context.root)
-    {
-        return Err(fault(
-            ErrorKind::Denied,
-            format!(
-                "the recovery kit belongs to cluster {}, but the context belongs to cluster {}",
-                kit.cluster, context.cluster
-            ),
-        ));
+    if let Some(context) = &existing {
+        check_same_cluster(&kit, context)?;
     }
     let addresses = match (&args.address, &existing) {
         (Some(address), _) => vec![with_port(address).map_err(lift)?],
@@ -66,6 +47,8 @@ pub(crate) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
             .with_hint("to recreate it, specify a controller with --address HOST:PORT"));
         }
     };
+
+    // Ask the controllers for the known administrators and for the certificate request of their new CA.
     let kit_identity = issue(&kit, KIT.parse().map_err(lift_display)?, 1)?;
     let renewal = match connect_for_renewal(&kit, &addresses, &kit_identity).await {
         Ok(mut control) => control
@@ -76,37 +59,19 @@ pub(crate) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
         Err(fault) => Err(fault),
     };
     // An existing context can be renewed even if the controllers are unreachable.
-    let (renewal, connect_error) = match renewal {
-        Ok(renewal) => (Some(renewal), None),
-        Err(fault) if existing.is_some() => (None, Some(fault)),
-        Err(fault) => return Err(fault),
+    let renewal = match renewal {
+        Err(fault) if existing.is_none() => return Err(fault),
+        outcome => outcome,
     };
+
+    // Issue the administrator's new certificate, and store it in the context.
     let known_admins = renewal.as_ref().map_or(&[][..], |renewal| &renewal.admins);
-    let name = match (&args.admin, &existing) {
-        (Some(name), Some(context)) if *name != context.tls.identity().name => {
-            return Err(invalid(format!(
-                "the context in {} belongs to {}",
-                dir.display(),
-                context.tls.identity().actor()
-            ))
-            .with_hint("omit --admin, or choose another directory with --config-dir DIR"));
-        }
-        (Some(name), _) => name.clone(),
-        (None, Some(context)) => context.tls.identity().name.clone(),
-        (None, None) => only_admin(known_admins)?,
-    };
+    let name = choose_name(args.admin.as_ref(), existing.as_ref(), known_admins, &dir)?;
     if existing.is_none() {
         check_name(&name)?;
     }
-    let same_name = known_admins.iter().find(|admin| admin.name == name.as_str());
-    let old = existing.as_ref().map(|context| context.tls.identity());
-    let old = old
-        .filter(|old| old.name == name)
-        .map_or(0, |old| old.incarnation);
-    // A higher incarnation number revokes the older certificates. The controllers list only administrators that were
-    // renewed before. An unlisted name may therefore still have incarnation 1 from `init`, so assume 1.
-    let newest = old.max(same_name.map_or(1, |admin| admin.incarnation));
-    let tls = issue(&kit, name, newest.saturating_add(1))?;
+    let incarnation = next_incarnation(&name, existing.as_ref(), known_admins);
+    let tls = issue(&kit, name, incarnation)?;
     let context = match existing {
         Some(context) => Context {
             tls,
@@ -120,20 +85,25 @@ pub(crate) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
     };
     // Save the certificate before presenting it, because the controllers then reject all older ones.
     context.save()?;
+
+    // Present the new certificate to the controllers, and renew their CA.
     let actor = context.tls.identity().actor();
     let until = output::short_time(unix_millis(context.tls.expires_at().map_err(lift)?));
-    let (Some(renewal), None) = (renewal, &connect_error) else {
-        let reason = connect_error.map_or_else(String::new, |fault| match fault.hint {
-            Some(hint) => format!("{} ({hint})", fault.message),
-            None => fault.message,
-        });
-        message!(
-            "{actor} has a new certificate, valid until {until}.\n\
-             The controllers have not been updated: {reason}\n\
-             Copies of the old certificate are still accepted, and the controllers' CA has not been renewed. \
-             Repeat this command when the controllers are reachable."
-        );
-        return Ok(());
+    let renewal = match renewal {
+        Ok(renewal) => renewal,
+        Err(fault) => {
+            let reason = match fault.hint {
+                Some(hint) => format!("{} ({hint})", fault.message),
+                None => fault.message,
+            };
+            message!(
+                "{actor} has a new certificate, valid until {until}.\n\
+                 The controllers have not been updated: {reason}\n\
+                 Copies of the old certificate are still accepted, and the controllers' CA has not been renewed. \
+                 Repeat this command when the controllers are reachable."
+            );
+            return Ok(());
+        }
     };
     let ca_expiry = finish_renewal(&kit, &context, &renewal.issuing_ca_csr_der)
         .await
@@ -152,6 +122,74 @@ pub(crate) async fn renew(dir: PathBuf, args: &RenewArgs) -> Result<()> {
         output::short_time(ca_expiry)
     );
     Ok(())
+}
+
+/// Loads the context in `dir`, or returns `None` if there is none. Fails if it belongs to a user.
+fn load_admin_context(dir: &Path) -> Result<Option<Context>> {
+    let existing = match Context::load(dir.to_owned()) {
+        Ok(context) => Some(context),
+        Err(fault) if fault.kind == ErrorKind::NotFound && !Context::exists(dir) => None,
+        Err(fault) => {
+            return Err(fault.with_hint(format!(
+                "repair the context, or move {} elsewhere and add --address to recreate it",
+                dir.display()
+            )));
+        }
+    };
+    if existing.as_ref().is_some_and(Context::is_user) {
+        return Err(invalid(format!("{} belongs to a user, which cannot be renewed", dir.display()))
+            .with_hint("create a new user with `holdfastctl user create`, or choose another directory with --config-dir DIR"));
+    }
+    Ok(existing)
+}
+
+fn check_same_cluster(kit: &RecoveryKit, context: &Context) -> Result<()> {
+    if kit.cluster != context.cluster || kit.root.certificate() != &context.root {
+        return Err(fault(
+            ErrorKind::Denied,
+            format!(
+                "the recovery kit belongs to cluster {}, but the context belongs to cluster {}",
+                kit.cluster, context.cluster
+            ),
+        ));
+    }
+    Ok(())
+}
+
+/// Returns the name of the administrator to renew: the one `requested` with `--admin`, the owner of the existing
+/// context in `dir`, or the only administrator that the controllers know.
+fn choose_name(
+    requested: Option<&Name>,
+    existing: Option<&Context>,
+    known: &[v1::AdminIncarnation],
+    dir: &Path,
+) -> Result<Name> {
+    match (requested, existing) {
+        (Some(name), Some(context)) if *name != context.tls.identity().name => Err(invalid(format!(
+            "the context in {} belongs to {}",
+            dir.display(),
+            context.tls.identity().actor()
+        ))
+        .with_hint("omit --admin, or choose another directory with --config-dir DIR")),
+        (Some(name), _) => Ok(name.clone()),
+        (None, Some(context)) => Ok(context.tls.identity().name.clone()),
+        (None, None) => only_admin(known),
+    }
+}
+
+/// Returns an incarnation above all earlier ones of `name`, so that the new certificate revokes the older ones.
+fn next_incarnation(name: &Name, existing: Option<&Context>, known: &[v1::AdminIncarnation]) -> u32 {
+    let in_context = existing
+        .map(|context| context.tls.identity())
+        .filter(|identity| identity.name == *name)
+        .map_or(0, |identity| identity.incarnation);
+    // The controllers list only administrators that were renewed before. An unlisted name may therefore still have
+    // incarnation 1 from `init`, so assume 1.
+    let on_controllers = known
+        .iter()
+        .find(|admin| admin.name == name.as_str())
+        .map_or(1, |admin| admin.incarnation);
+    in_context.max(on_controllers).saturating_add(1)
 }
 
 /// Refuses the kit's reserved name. Controllers accept a certificate with that name as proof that the caller holds the
@@ -197,27 +235,17 @@ async fn connect_for_renewal(
 
 /// Returns the name of the only administrator. Fails if there are several or none.
 fn only_admin(known: &[v1::AdminIncarnation]) -> Result<Name> {
-    let mut names = known.iter().filter(|admin| admin.name != KIT);
-    match (names.next(), names.next()) {
-        (Some(only), None) => only.name.parse().map_err(lift_display),
-        (first, second) => {
-            let names: Vec<&str> = first
-                .into_iter()
-                .chain(second)
-                .chain(names)
-                .map(|admin| admin.name.as_str())
-                .collect();
-            Err(
-                invalid("cannot determine which administrator's context to recreate").with_hint(match names
-                    .is_empty()
-                {
-                    true => "specify --admin NAME, with the name that was passed to `init` (default: admin)"
-                        .into(),
-                    false => format!("specify --admin NAME; known administrators: {}", names.join(", ")),
-                }),
-            )
-        }
-    }
+    let names: Vec<&str> = known
+        .iter()
+        .map(|admin| admin.name.as_str())
+        .filter(|name| *name != KIT)
+        .collect();
+    let hint: String = match names.as_slice() {
+        [only] => return only.parse().map_err(lift_display),
+        [] => "specify --admin NAME, with the name that was passed to `init` (default: admin)".into(),
+        _ => format!("specify --admin NAME; known administrators: {}", names.join(", ")),
+    };
+    Err(invalid("cannot determine which administrator's context to recreate").with_hint(hint))
 }
 
 /// Creates a replacement for a lost context. Its vault keys are decrypted with the kit.
@@ -243,14 +271,14 @@ fn recreate_context(
 
 /// Sends the newly signed CA to the controllers and updates the keyring. Returns the CA's expiry time.
 async fn finish_renewal(kit: &RecoveryKit, context: &Context, csr: &[u8]) -> Result<u64> {
-    let issuing = kit
+    let issuing_ca = kit
         .root
         .certify_issuing_ca(kit.cluster, csr, holdfast_core::now())
         .map_err(lift)?;
     let mut control = connect_for_renewal(kit, &context.addresses, &context.tls).await?;
     control
         .finish_renewal(v1::FinishRenewalRequest {
-            issuing_ca_der: bytes_of(&issuing),
+            issuing_ca_der: bytes_of(&issuing_ca),
             signing_key: bytes_of(&context.signing.public().0),
         })
         .await?;
@@ -272,6 +300,7 @@ async fn finish_renewal(kit: &RecoveryKit, context: &Context, csr: &[u8]) -> Res
             );
         }
     }
+    // Decrypt with the kit the vault keys that the context lacks.
     let vaults = control.list_vaults(v1::ListVaultsRequest {}).await?.into_inner();
     for vault in vaults.vaults {
         let vault = VaultRow::try_from(vault)?;
@@ -286,7 +315,7 @@ async fn finish_renewal(kit: &RecoveryKit, context: &Context, csr: &[u8]) -> Res
             }
         }
     }
-    Ok(unix_millis(ends_at(&issuing).map_err(lift)?))
+    Ok(unix_millis(ends_at(&issuing_ca).map_err(lift)?))
 }
 
 #[cfg(test)]

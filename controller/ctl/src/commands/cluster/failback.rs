@@ -1,5 +1,5 @@
 //! The part of `site failback` that follows a forced failover: imports the former members' stores, or declares the
-//! members lost. Either action *resolves* a former member.
+//! members lost. A *former member* is a controller that the forced failover removed. Either action *resolves* it.
 //!
 //! An import uploads the packs and root objects that the cluster lacks, then runs a takeover to add them to the
 //! catalog. It only reads the old store, and can be repeated.
@@ -54,9 +54,8 @@ pub(super) enum Resolved {
 /// none of them.
 pub(super) async fn resolve_former_members(cluster: &Cluster, args: &FormerMemberArgs) -> Result<Resolved> {
     let before = fetch_former_members(cluster).await?;
-    let is_unresolved = |name: &Name| before.members.iter().any(|member| member.name == name.as_str());
     // With --again, members that are already resolved can be imported too.
-    let is_eligible = |name: &Name| is_unresolved(name) || (args.again && !args.lost.contains(name));
+    let is_eligible = |name: &Name| is_unresolved(&before, name) || (args.again && !args.lost.contains(name));
     let named: Vec<&Name> = args
         .import
         .iter()
@@ -94,29 +93,14 @@ pub(super) async fn resolve_former_members(cluster: &Cluster, args: &FormerMembe
         );
         forced::confirm(args.yes, "Declare them lost?").await?;
     }
-    let stores: Vec<_> = args.import.iter().filter(|(name, _)| is_eligible(name)).collect();
+    let stores: Vec<(&Name, &str)> = args
+        .import
+        .iter()
+        .filter(|(name, _)| is_eligible(name))
+        .map(|(name, path)| (name, path.as_str()))
+        .collect();
     if !stores.is_empty() {
-        let kit = forced::load_kit(&cluster.context, args.kit.as_ref())?;
-        // Upload all stores before merging any, because a member that lagged may lack packs that another one has.
-        let mut uploaded = Vec::new();
-        for (name, path) in stores {
-            let store = open(&kit, name, path, before.generation).await?;
-            // Reopen a member that was already resolved, so that its store can be imported.
-            if !is_unresolved(name) {
-                record_resolution(cluster, name.as_str(), store.id().as_bytes(), true).await?;
-            }
-            uploaded.push(upload(cluster, store, name, path).await?);
-        }
-        let mut all_weaker_policies = BTreeSet::new();
-        for store in uploaded {
-            let weaker_policies = merge(cluster, &kit, &store).await?;
-            if weaker_policies.is_empty() || args.accept_policies {
-                record_resolution(cluster, store.name.as_str(), store.store.id().as_bytes(), false).await?;
-            } else {
-                all_weaker_policies.extend(weaker_policies);
-            }
-        }
-        check_policies(&all_weaker_policies)?;
+        import_stores(cluster, args, &stores, &before).await?;
     }
     // An empty store ID declares the member lost.
     for name in lost {
@@ -129,6 +113,41 @@ pub(super) async fn resolve_former_members(cluster: &Cluster, args: &FormerMembe
     }
     message!("All former members are resolved. Retention and garbage collection have resumed.");
     Ok(Resolved::All)
+}
+
+fn is_unresolved(former: &v1::ListFormerMembersResponse, name: &Name) -> bool {
+    former.members.iter().any(|member| member.name == name.as_str())
+}
+
+/// Imports `stores`, each given as its member's name and its path, and resolves those members. A member whose policies
+/// retained more than the current ones stays unresolved, unless `--accept-policies` is given.
+async fn import_stores(
+    cluster: &Cluster,
+    args: &FormerMemberArgs,
+    stores: &[(&Name, &str)],
+    former: &v1::ListFormerMembersResponse,
+) -> Result<()> {
+    let kit = forced::load_kit(&cluster.context, args.kit.as_ref())?;
+    // Upload all stores before cataloguing any, because a member that lagged may lack packs that another one has.
+    let mut uploaded = Vec::new();
+    for &(name, path) in stores {
+        let store = open_former_store(&kit, name, path, former.generation).await?;
+        // Reopen a member that was already resolved, so that its store can be imported.
+        if !is_unresolved(former, name) {
+            record_resolution(cluster, name.as_str(), store.id().as_bytes(), true).await?;
+        }
+        uploaded.push(upload_missing_objects(cluster, store, name, path).await?);
+    }
+    let mut all_weaker_policies = BTreeSet::new();
+    for store in uploaded {
+        let weaker_policies = add_to_catalog(cluster, &kit, &store).await?;
+        if weaker_policies.is_empty() || args.accept_policies {
+            record_resolution(cluster, store.name.as_str(), store.store.id().as_bytes(), false).await?;
+        } else {
+            all_weaker_policies.extend(weaker_policies);
+        }
+    }
+    check_policies(&all_weaker_policies)
 }
 
 fn client(cluster: &Cluster) -> FailoverServiceClient<Connection> {
@@ -211,7 +230,12 @@ async fn check_stopped(cluster: &Cluster, former: &v1::ListFormerMembersResponse
 }
 
 /// Opens a former member's store. Checks that it is not the store of a rebuilt member, which often has the same path.
-async fn open(kit: &RecoveryKit, name: &Name, path: &str, generation: u64) -> Result<Arc<dyn Store>> {
+async fn open_former_store(
+    kit: &RecoveryKit,
+    name: &Name,
+    path: &str,
+    generation: u64,
+) -> Result<Arc<dyn Store>> {
     let option = format!("--import {name}=STORE");
     let store = recover::open_directory(path).map_err(|fault| Fault {
         message: fault.message.replace("--from", &option),
@@ -234,13 +258,14 @@ async fn open(kit: &RecoveryKit, name: &Name, path: &str, generation: u64) -> Re
     Ok(store)
 }
 
-async fn upload<'a>(
+/// Uploads the packs and root objects of `store` that the cluster lacks.
+async fn upload_missing_objects<'a>(
     cluster: &Cluster,
     store: Arc<dyn Store>,
     name: &'a Name,
     path: &'a str,
 ) -> Result<UploadedStore<'a>> {
-    let (mut roots, mut sent) = (BTreeSet::new(), 0);
+    let (mut roots, mut bytes_sent) = (BTreeSet::new(), 0);
     for area in [Area::Packs, Area::Roots] {
         let mut after = None;
         loop {
@@ -256,7 +281,7 @@ async fn upload<'a>(
             };
             let missing = retry(|| async { client(cluster).find_missing_objects(request.clone()).await });
             let missing: BTreeSet<String> = missing.await?.into_inner().names.into_iter().collect();
-            let mut sends = Vec::new();
+            let mut uploads = Vec::new();
             for listed in page
                 .iter()
                 .filter(|listed| missing.contains(listed.name.as_str()))
@@ -264,16 +289,16 @@ async fn upload<'a>(
                 if let Some(ObjectKind::Root(_, id)) = listed.name.kind() {
                     roots.insert(id);
                 }
-                sends.push(send(cluster, &*store, &listed.name));
+                uploads.push(upload_object(cluster, &*store, &listed.name));
             }
-            let lens: Vec<u64> = stream::iter(sends)
+            let sizes: Vec<u64> = stream::iter(uploads)
                 .buffer_unordered(CONCURRENT_UPLOADS)
                 .try_collect()
                 .await?;
-            sent += lens.iter().sum::<u64>();
+            bytes_sent += sizes.iter().sum::<u64>();
         }
     }
-    message!("{name}: uploaded {}", output::bytes(sent));
+    message!("{name}: uploaded {}", output::bytes(bytes_sent));
     Ok(UploadedStore {
         name,
         path,
@@ -284,7 +309,7 @@ async fn upload<'a>(
 
 /// Uploads one object and returns the bytes sent. A corrupt object is skipped; the takeover then reports the backups
 /// that need it.
-async fn send(cluster: &Cluster, store: &dyn Store, name: &ObjectName) -> Result<u64> {
+async fn upload_object(cluster: &Cluster, store: &dyn Store, name: &ObjectName) -> Result<u64> {
     let bytes = store.get(name, limits::PACK_MAX).await.map_err(lift)?;
     let parts: Vec<_> = bytes
         .chunks(limits::FRAME_LEN)
@@ -305,9 +330,13 @@ async fn send(cluster: &Cluster, store: &dyn Store, name: &ObjectName) -> Result
 
 /// Adds the uploaded root objects to the catalog, and fails if any of them is not imported. Returns a description of
 /// each case in which the current policy retains less than the former member's did.
-async fn merge(cluster: &Cluster, kit: &RecoveryKit, from: &UploadedStore<'_>) -> Result<Vec<String>> {
-    let UploadedStore { name, path, .. } = from;
-    let repository = OfflineRepository::open(Arc::clone(&from.store), kit)
+async fn add_to_catalog(
+    cluster: &Cluster,
+    kit: &RecoveryKit,
+    uploaded: &UploadedStore<'_>,
+) -> Result<Vec<String>> {
+    let UploadedStore { name, path, .. } = uploaded;
+    let repository = OfflineRepository::open(Arc::clone(&uploaded.store), kit)
         .await
         .map_err(lift)?;
     let refused = repository.refused();
@@ -318,17 +347,20 @@ async fn merge(cluster: &Cluster, kit: &RecoveryKit, from: &UploadedStore<'_>) -
     let (mut parts, _) = takeover::request_messages(cluster, &repository, kit).await?;
     for part in &mut parts {
         let is_new = |root: &v1::FoundRoot| {
-            SnapshotId::try_from(&root.id[..]).is_ok_and(|id| from.roots.contains(&id))
+            SnapshotId::try_from(&root.id[..]).is_ok_and(|id| uploaded.roots.contains(&id))
         };
         part.roots.retain(is_new);
     }
-    let divergent_before = divergent_wal(cluster).await?;
+    let divergent_before = count_divergent_wal(cluster).await?;
     let imported = take_over(cluster, parts).await?;
-    if let count @ 1.. = divergent_wal(cluster).await?.saturating_sub(divergent_before) {
+    let newly_divergent = count_divergent_wal(cluster)
+        .await?
+        .saturating_sub(divergent_before);
+    if newly_divergent > 0 {
         message!(
             "warning: {name} has {} whose names exist here with different content. Keep {path}, from which \
              `holdfastctl recover` restores that history",
-            count_of(count, "WAL file")
+            count_of(newly_divergent, "WAL file")
         );
     }
     message!(
@@ -352,9 +384,9 @@ async fn merge(cluster: &Cluster, kit: &RecoveryKit, from: &UploadedStore<'_>) -
             "warning: the store of {name} lacks backups that its catalog lists; another former member may have them"
         );
     }
-    let not_imported = (from.roots.len() as u64).saturating_sub(imported.snapshots + imported.pages);
+    let not_imported = (uploaded.roots.len() as u64).saturating_sub(imported.snapshots + imported.pages);
     if not_imported == 0 {
-        former_tails::check(cluster, name, path, &*from.store).await?;
+        former_tails::check(cluster, name, path, &*uploaded.store).await?;
         return Ok(imported.weaker_policies);
     }
     for reason in refused
@@ -372,7 +404,7 @@ async fn merge(cluster: &Cluster, kit: &RecoveryKit, from: &UploadedStore<'_>) -
 
 /// Returns the number of WAL files, across all sources, that were submitted under a name that already had different
 /// content.
-async fn divergent_wal(cluster: &Cluster) -> Result<u64> {
+async fn count_divergent_wal(cluster: &Cluster) -> Result<u64> {
     let sources = cluster.sources().await?;
     Ok(sources
         .iter()
@@ -392,7 +424,8 @@ async fn take_over(cluster: &Cluster, parts: Vec<v1::TakeOverRequest>) -> Result
                 message,
                 ..
             }) if message.contains("in progress") && Instant::now() < deadline => {
-                if !std::mem::replace(&mut is_waiting, true) {
+                if !is_waiting {
+                    is_waiting = true;
                     message!("Waiting for running backups to finish.");
                 }
                 sleep(IDLE_POLL_INTERVAL).await;

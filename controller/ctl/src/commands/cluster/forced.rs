@@ -1,5 +1,6 @@
 //! `site failover --force`: makes a surviving controller that has no quorum the only member of a new cluster
-//! generation.
+//! generation. That controller is called the *survivor*. A connection refuses controllers of an older cluster
+//! generation than the newest one seen, which the administrator's context records.
 
 use crate::{
     cli::ForceArgs,
@@ -50,7 +51,7 @@ pub(super) async fn fail_over(dir: PathBuf, site: &Name, args: &ForceArgs) -> Re
     // Connections through `addresses` refuse controllers of an older generation than the context has recorded.
     // `--after-generation` must reach such controllers, so the recorded generation is read through a separate list.
     let recorded = Addresses::new(&known_addresses).map_err(lift)?;
-    let newest_seen = || {
+    let recorded_generation = || {
         recorded.generation().load(&context.dir, context.cluster);
         u64::from(recorded.generation().get())
     };
@@ -66,7 +67,7 @@ pub(super) async fn fail_over(dir: PathBuf, site: &Name, args: &ForceArgs) -> Re
     .await;
     let (address, survivor) = choose_survivor(site, known_addresses.iter().zip(previews).collect())?;
     // The new generation must be higher than every generation known so far.
-    let highest_generation = newest_seen().max(args.after_generation.unwrap_or(0));
+    let highest_generation = recorded_generation().max(args.after_generation.unwrap_or(0));
     // `is_forced` means that the survivor already serves after a forced failover.
     if survivor.is_forced && survivor.generation < highest_generation {
         let text = format!(
@@ -74,7 +75,8 @@ pub(super) async fn fail_over(dir: PathBuf, site: &Name, args: &ForceArgs) -> Re
             survivor.member, survivor.generation
         );
         return Err(fault(ErrorKind::Conflict, text).with_hint(RETURN_HINT));
-    } else if survivor.is_forced {
+    }
+    if survivor.is_forced {
         message!("The failover to site {site} was already forced.");
     } else {
         message!("{}", consequences(&survivor));
@@ -100,7 +102,7 @@ pub(super) async fn fail_over(dir: PathBuf, site: &Name, args: &ForceArgs) -> Re
     message!(
         "Site {site} is serving generation {}. Retention and garbage collection are paused until you import the former members, or \
          declare them lost, with `holdfastctl site failback`.",
-        newest_seen()
+        recorded_generation()
     );
     Ok(cluster)
 }

@@ -1,4 +1,8 @@
-//! `plan protect`: defines and backs up the sources of an application that a run has recovered.
+//! `plan protect`: defines and backs up the sources of an application that a recovery plan has recovered.
+//!
+//! A run of the plan *moves* the data of an *original* source to a new location, where no source covers it yet. This
+//! command creates sources and groups there, with the policies of the originals, and backs them up. With `--retire`, it
+//! then removes the policies from the originals.
 
 use crate::{
     cli::ProtectPlanArgs,
@@ -35,6 +39,7 @@ struct MovedSource {
     is_partial: bool,
 }
 
+/// The sources and groups that the cluster has.
 struct ExistingResources {
     sources: Vec<SourceRow>,
     groups: Vec<GroupDocument>,
@@ -43,25 +48,13 @@ struct ExistingResources {
 pub(super) async fn run(cluster: &Cluster, args: &ProtectPlanArgs) -> Result<()> {
     let plan = &args.plan;
     if args.dismiss {
-        let request = v1::ControlRecoveryRunRequest {
-            request_id: request_id(),
-            run: plan.to_string(),
-            action: "dismiss".into(),
-            ..v1::ControlRecoveryRunRequest::default()
-        };
-        let id = super::control(cluster, request).await?;
-        output::report(&format!(
-            "The data of run {id} is no longer reported as unprotected.\n"
-        ));
-        return Ok(());
+        return dismiss(cluster, plan).await;
     }
-    let (moved, existing) = (
-        moved(cluster, plan).await?,
-        ExistingResources::read(cluster).await?,
-    );
+    let moved = fetch_moved_sources(cluster, plan).await?;
+    let existing = ExistingResources::read(cluster).await?;
     let mut documents = existing.new_sources(&moved)?;
     documents.extend(existing.new_groups(&moved, args.group.as_ref())?);
-    let retired = if args.retire {
+    let retirements = if args.retire {
         for original in moved
             .iter()
             .filter(|data| data.is_partial)
@@ -72,19 +65,19 @@ pub(super) async fn run(cluster: &Cluster, args: &ProtectPlanArgs) -> Result<()>
                  in use, apply it with `policy: none`"
             );
         }
-        existing.retired(&moved)?
+        existing.retirements(&moved)?
     } else {
         Vec::new()
     };
     if args.dry_run {
-        let texts = documents.iter().chain(&retired).map(Document::to_yaml);
+        let texts = documents.iter().chain(&retirements).map(Document::to_yaml);
         return output::print(&texts.collect::<Result<Vec<_>>>()?.join("---\n"));
     }
     put(cluster, &documents).await?;
     let current = ExistingResources::read(cluster).await?;
     back_up(cluster, &current, &moved).await?;
     // Ask the controller again whether the new backups cover the recovered data.
-    if let Some(data) = self::moved(cluster, plan)
+    if let Some(data) = fetch_moved_sources(cluster, plan)
         .await?
         .iter()
         .find(|data| !data.is_backed_up)
@@ -97,9 +90,30 @@ pub(super) async fn run(cluster: &Cluster, args: &ProtectPlanArgs) -> Result<()>
             "check that its section in agent.toml describes the recovered server, then repeat this command",
         ));
     }
-    put(cluster, &retired).await?;
+    put(cluster, &retirements).await?;
+    output::report(&success_text(plan, &current, &moved));
+    Ok(())
+}
+
+/// `--dismiss`: stops reporting the data that the plan recovered as unprotected, without backing it up.
+async fn dismiss(cluster: &Cluster, plan: &Name) -> Result<()> {
+    let request = v1::ControlRecoveryRunRequest {
+        request_id: request_id(),
+        run: plan.to_string(),
+        action: "dismiss".into(),
+        ..v1::ControlRecoveryRunRequest::default()
+    };
+    let id = super::control(cluster, request).await?;
+    output::report(&format!(
+        "The data of run {id} is no longer reported as unprotected.\n"
+    ));
+    Ok(())
+}
+
+/// Formats the final message, with what the operator still has to check.
+fn success_text(plan: &Name, current: &ExistingResources, moved: &[MovedSource]) -> String {
     let mut text = format!("The data that plan {plan} recovered is backed up.\n");
-    for MovedSource { source, .. } in &moved {
+    for MovedSource { source, .. } in moved {
         if current.policy(source).is_none()
             && current.group_of(source).is_none_or(|group| !is_scheduled(group))
         {
@@ -115,14 +129,11 @@ pub(super) async fn run(cluster: &Cluster, args: &ProtectPlanArgs) -> Result<()>
     {
         text += "Servers were reached through their sections in agent.toml; confirm that those describe the recovered servers.\n";
     }
-    output::report(
-        &(text + "Next: check `holdfastctl status`, and write a plan that recovers the new sources.\n"),
-    );
-    Ok(())
+    text + "Next: check `holdfastctl status`, and write a plan that recovers the new sources.\n"
 }
 
 /// Returns the data that the plan's last run recovered.
-async fn moved(cluster: &Cluster, plan: &Name) -> Result<Vec<MovedSource>> {
+async fn fetch_moved_sources(cluster: &Cluster, plan: &Name) -> Result<Vec<MovedSource>> {
     let row = recovery::plans(cluster)
         .await?
         .into_iter()
@@ -139,7 +150,7 @@ async fn moved(cluster: &Cluster, plan: &Name) -> Result<Vec<MovedSource>> {
         );
         return Err(fault(ErrorKind::NotFound, text).with_hint(format!("holdfastctl plan runs {plan}")));
     }
-    let mut all = Vec::<MovedSource>::new();
+    let mut moved = Vec::<MovedSource>::new();
     for data in row.recovered {
         let mut proposal = serde_json::from_str::<Value>(&data.document).ok();
         let name = proposal.as_ref().and_then(|document| document["name"].as_str());
@@ -154,13 +165,13 @@ async fn moved(cluster: &Cluster, plan: &Name) -> Result<Vec<MovedSource>> {
         // Sources from several hosts may get the same new name, so append a number to duplicates.
         if let Some(document) = &mut proposal {
             let (name, mut number) = (source.to_string(), 1);
-            while all.iter().any(|other| other.source == source) {
+            while moved.iter().any(|other| other.source == source) {
                 number += 1;
                 source = format!("{name}-{number}").parse().map_err(lift_display)?;
             }
             document["name"] = json!(source);
         }
-        all.push(MovedSource {
+        moved.push(MovedSource {
             original: data.original.parse().ok(),
             source,
             agent: data.agent.parse().map_err(lift_display)?,
@@ -169,7 +180,7 @@ async fn moved(cluster: &Cluster, plan: &Name) -> Result<Vec<MovedSource>> {
             is_partial: data.is_partial,
         });
     }
-    Ok(all)
+    Ok(moved)
 }
 
 impl ExistingResources {
@@ -190,7 +201,10 @@ impl ExistingResources {
     fn policy(&self, name: &SourceRef) -> Option<&str> {
         let row = self.source(name)?;
         let document: Value = serde_json::from_str(&row.document_text).unwrap_or_default();
-        row.policy.as_deref().filter(|_| document["policy"] != NO_POLICY)
+        if document["policy"] == NO_POLICY {
+            return None;
+        }
+        row.policy.as_deref()
     }
 
     fn group_of(&self, name: &SourceRef) -> Option<&GroupDocument> {
@@ -217,22 +231,24 @@ impl ExistingResources {
     }
 
     /// Returns documents for the groups that are missing or that lack the members or policy of their originals.
-    fn new_groups(&self, moved: &[MovedSource], name: Option<&Name>) -> Result<Vec<Document>> {
+    /// `requested_name` is the name for a missing group, from `--group`.
+    fn new_groups(&self, moved: &[MovedSource], requested_name: Option<&Name>) -> Result<Vec<Document>> {
         let mut groups = Vec::<GroupDocument>::new();
         for original in &self.groups {
             let moved_member = |member| moved.iter().find(|data| data.original.as_ref() == Some(member));
             let members: Vec<&MovedSource> = original.members.iter().filter_map(moved_member).collect();
             let Some(first) = members.first() else { continue };
+            // Extend the group that already has one of the new sources, or else start an empty copy of the original.
             let mut group = match members.iter().find_map(|data| self.group_of(&data.source)) {
                 Some(group) => group.clone(),
                 None => {
                     let mut group = original.clone();
-                    let derived = || {
-                        format!("{}-{}", original.name, first.agent)
+                    group.name = match requested_name {
+                        Some(name) => name.clone(),
+                        None => format!("{}-{}", original.name, first.agent)
                             .parse()
-                            .map_err(lift_display)
+                            .map_err(lift_display)?,
                     };
-                    group.name = name.cloned().map_or_else(derived, Ok)?;
                     if self
                         .groups
                         .iter()
@@ -266,9 +282,10 @@ impl ExistingResources {
 
     /// Returns documents that remove the policy from the original sources that were moved completely, and from their
     /// groups. A group keeps its policy if it has a member that was not moved.
-    fn retired(&self, moved: &[MovedSource]) -> Result<Vec<Document>> {
+    fn retirements(&self, moved: &[MovedSource]) -> Result<Vec<Document>> {
         let complete = moved.iter().filter(|data| !data.is_partial);
         let originals = complete.filter_map(|data| data.original.as_ref());
+        // An original that itself covers recovered data is still in use.
         let originals: BTreeSet<_> = originals
             .filter(|name| moved.iter().all(|data| data.source != **name))
             .collect();

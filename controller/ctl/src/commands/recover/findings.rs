@@ -1,4 +1,6 @@
 //! Reports the problems of a store that is read without a controller.
+//!
+//! A *refused* object is in the store but cannot be used. *Gaps* are backups, or parts of them, that the store lacks.
 
 use crate::{
     error::{Result, fault},
@@ -88,7 +90,7 @@ pub(super) fn add_cause_hint(repository: &OfflineRepository, id: SnapshotId, err
             .missing_roots()
             .missing
             .iter()
-            .any(|missing| missing.1 == id) =>
+            .any(|(_, missing_id, _)| *missing_id == id) =>
         {
             error.with_hint(Cause::Incomplete.hint())
         }
@@ -117,30 +119,22 @@ pub(in super::super) fn require_complete_store(refused: &[Refused], gaps: &Gaps)
         .collect();
     // `Cause` is ordered by which problem should be fixed first.
     let most_urgent = causes.keys().next().copied().unwrap_or(Cause::Incomplete);
-    let lacks = [
-        (
-            !gaps.missing.is_empty(),
-            count_of(gaps.missing.len() as u64, "snapshot"),
-        ),
-        (
-            !gaps.incomplete.is_empty(),
-            format!(
-                "content of {}",
-                count_of(gaps.incomplete.len() as u64, "snapshot")
-            ),
-        ),
-        (!gaps.pages.is_empty(), "archived WAL".into()),
-        // An unreadable or undecryptable object may be the catalog backup, which then does not count as missing. Those
-        // causes sort before `Incomplete`.
-        (
-            gaps.lacks_catalog && most_urgent >= Cause::Incomplete,
-            "a catalog backup, so missing snapshots cannot be detected".into(),
-        ),
-    ];
-    let lacks: Vec<String> = lacks
-        .into_iter()
-        .filter_map(|(lacks, description)| lacks.then_some(description))
-        .collect();
+    let mut lacks: Vec<String> = Vec::new();
+    if !gaps.missing.is_empty() {
+        lacks.push(count_of(gaps.missing.len() as u64, "snapshot"));
+    }
+    if !gaps.incomplete.is_empty() {
+        let snapshots = count_of(gaps.incomplete.len() as u64, "snapshot");
+        lacks.push(format!("content of {snapshots}"));
+    }
+    if !gaps.pages.is_empty() {
+        lacks.push("archived WAL".into());
+    }
+    // An unreadable or undecryptable object may be the catalog backup, which then does not count as missing. Those
+    // causes sort before `Incomplete`.
+    if gaps.lacks_catalog && most_urgent >= Cause::Incomplete {
+        lacks.push("a catalog backup, so missing snapshots cannot be detected".into());
+    }
     if !lacks.is_empty() {
         parts.push(format!("the store is incomplete: it lacks {}", lacks.join(", ")));
     }

@@ -37,6 +37,7 @@ const TEMPORARY_DIR: &str = "/var/tmp";
 
 /// The options that `restore` and `recover` share.
 pub(in super::super) struct Request<'a> {
+    /// The target directory, from `--to`.
     to: Option<&'a Path>,
     files: &'a FilesArgs,
     target: &'a TargetArgs,
@@ -98,14 +99,13 @@ impl<'a> Request<'a> {
         git::check_kind(self.git, snapshot.root().sealed.source_kind())?;
         let files = self.files;
         let is_whole_snapshot = files.paths.is_empty() && files.layout == RestoreLayout::Auto;
-        let Some(kind) = snapshot.root().sealed.source_kind().filter(|_| is_whole_snapshot) else {
-            return redis::reject_options(self.server).map(|()| None);
+        let kind = match snapshot.root().sealed.source_kind() {
+            Some(kind) if is_whole_snapshot => kind,
+            _ => return self.without_restorer(),
         };
         let (restorer, agent_options): (Box<dyn Restorer>, _) = match kind.as_str() {
             // With `--to`, the stored output is restored as ordinary files.
-            holdfast_restore::command::KIND if self.to.is_some() => {
-                return redis::reject_options(self.server).map(|()| None);
-            }
+            holdfast_restore::command::KIND if self.to.is_some() => return self.without_restorer(),
             holdfast_restore::command::KIND => (
                 Box::new(command::restorer(self.server, self.is_on_agent)?),
                 Ok("{}".into()),
@@ -115,7 +115,7 @@ impl<'a> Request<'a> {
                 redis::agent_options(self.server, self.target, self.replay.as_ref()),
             ),
             holdfast_dump::KIND | holdfast_kubernetes::KIND if self.to.is_some() => {
-                return redis::reject_options(self.server).map(|()| None);
+                return self.without_restorer();
             }
             holdfast_dump::KIND => (
                 Box::new(dump::restorer(
@@ -140,6 +140,24 @@ impl<'a> Request<'a> {
                 .with_hint("upgrade holdfastctl, or use --layout files"));
             }
         };
+        self.reject_inapplicable_options(kind.as_str())?;
+        Ok(Some(KindRestore {
+            request: self,
+            snapshot,
+            kind: kind.as_str(),
+            restorer,
+            agent_options,
+        }))
+    }
+
+    /// The result of `prepare` for a snapshot that needs no restorer. Fails if options for a target server are given.
+    fn without_restorer(&self) -> Result<Option<KindRestore<'a>>> {
+        redis::reject_options(self.server)?;
+        Ok(None)
+    }
+
+    /// Fails if an option is given that does not apply to a snapshot of this source kind.
+    fn reject_inapplicable_options(&self, kind: &str) -> Result<()> {
         let mut recovery = request::recovery_options(self.target);
         if self.replay.is_some() {
             // The Redis replay has consumed these two options, so they must not be rejected below.
@@ -148,35 +166,29 @@ impl<'a> Request<'a> {
         let inapplicable = [
             (
                 "--into-command",
-                self.server.into_command.is_some() && kind.as_str() != holdfast_restore::command::KIND,
+                self.server.into_command.is_some() && kind != holdfast_restore::command::KIND,
             ),
             ("--delete", self.delete),
-            ("--keep-newer", files.keep_newer),
-            ("--only-missing", files.only_missing),
-            ("--overwrite", files.overwrite),
-            ("--numeric-owner", files.numeric_owner),
-            ("--strip-prefix", files.strip_prefix.is_some()),
-            ("--tablespace", !files.tablespaces.is_empty()),
+            ("--keep-newer", self.files.keep_newer),
+            ("--only-missing", self.files.only_missing),
+            ("--overwrite", self.files.overwrite),
+            ("--numeric-owner", self.files.numeric_owner),
+            ("--strip-prefix", self.files.strip_prefix.is_some()),
+            ("--tablespace", !self.files.tablespaces.is_empty()),
             (
                 "a PostgreSQL option",
-                kind.as_str() != holdfast_dump::KIND && *self.dump != DumpArgs::default(),
+                kind != holdfast_dump::KIND && *self.dump != DumpArgs::default(),
             ),
             (
                 "a Kubernetes option",
-                kind.as_str() != holdfast_kubernetes::KIND && *self.kubernetes != KubernetesArgs::default(),
+                kind != holdfast_kubernetes::KIND && *self.kubernetes != KubernetesArgs::default(),
             ),
             ("a recovery target", recovery.has_target()?),
         ];
         if let Some((option, _)) = inapplicable.iter().find(|(_, is_given)| *is_given) {
             return Err(invalid(format!("{option} does not apply to a {kind} snapshot")));
         }
-        Ok(Some(KindRestore {
-            request: self,
-            snapshot,
-            kind: kind.as_str(),
-            restorer,
-            agent_options,
-        }))
+        Ok(())
     }
 
     /// Like [`Self::prepare`], but also accepts `--table` for a physical PostgreSQL backup, whose WAL is replayed up to

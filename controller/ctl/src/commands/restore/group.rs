@@ -1,4 +1,6 @@
-//! `restore --group`: restores the snapshots of one run, each into `TARGET/AGENT/SOURCE`.
+//! `restore --group`: restores the snapshots of one group run, each into `TARGET/AGENT/SOURCE`.
+//!
+//! A *run* is one backup of all the sources in a group, which are its *members*.
 
 use crate::{
     address::{Address, At, parse_at},
@@ -45,14 +47,15 @@ pub(crate) async fn run(cluster: &Cluster, mut args: RestoreArgs) -> Result<()> 
         Some(At::Snapshot(_)) => return Err(invalid("--at requires a time; use --run to select a run")),
     };
     let runs = group::runs(cluster, Some(name.as_str()), args.run.is_some()).await?;
-    let run = select(&name, &runs, args.run, at)?;
+    let run = select_run(&name, &runs, args.run, at)?;
     let snapshots = check_snapshots(cluster, run, args.agent.is_some()).await?;
     message!(
         "restoring run {} of group {name}, with recovery point {}",
         run.number,
         short_time(run.started_millis)
     );
-    let (base, format) = (args.dir().to_path_buf(), args.output.output);
+    let base_dir = args.dir().to_path_buf();
+    let format = args.output.output;
     let is_structured = matches!(format, Format::Json | Format::Yaml);
     if is_structured {
         // Each member's report is captured as JSON and embedded in the group's report.
@@ -60,7 +63,7 @@ pub(crate) async fn run(cluster: &Cluster, mut args: RestoreArgs) -> Result<()> 
     }
     let (mut members, mut failures) = (Vec::new(), Vec::new());
     for (source, snapshot) in snapshots {
-        let target = base.join(source.agent.as_str()).join(source.source.as_str());
+        let target = base_dir.join(source.agent.as_str()).join(source.source.as_str());
         args.to = Some(target.clone());
         // For PostgreSQL, a snapshot ID restores the state at the end of that backup, without later WAL. That state is
         // consistent with the other members of the run.
@@ -100,6 +103,7 @@ pub(crate) async fn run(cluster: &Cluster, mut args: RestoreArgs) -> Result<()> 
         members,
     };
     output::report_as(&restored, format, String::new)?;
+    // The first failure determines the exit code.
     let Some((_, kind)) = failures.first() else {
         return Ok(());
     };
@@ -117,7 +121,7 @@ pub(crate) async fn run(cluster: &Cluster, mut args: RestoreArgs) -> Result<()> 
 
 /// Returns the group run with that number, or the newest restorable run that had finished by `at`. `runs` is ordered
 /// newest first.
-fn select<'r>(
+fn select_run<'r>(
     name: &Name,
     runs: &'r [GroupRunRow],
     number: Option<u64>,
@@ -172,6 +176,7 @@ async fn check_snapshots(
             return Err(fault(ErrorKind::Corrupt, text));
         };
         let row = cluster.snapshot(id).await?;
+        // A user without the vault's keys cannot open the snapshot, but may still have an agent restore it.
         let is_keyless =
             is_on_agent && cluster.context.is_user() && cluster.context.keys(row.vault)?.is_none();
         if !is_keyless {

@@ -28,17 +28,7 @@ pub(super) fn describe(
     lines: &mut Vec<String>,
 ) -> Result<()> {
     describe_preserved_wal(cluster, lines);
-    let printable = |text: &str| shown(text.as_bytes());
-    for DamagedBlock { file, block } in cluster.damaged.iter().take(DAMAGED_SHOWN) {
-        lines.push(format!("DAMAGED {}: block {block}", printable(file)));
-    }
-    let printed = cluster.damaged.len().min(DAMAGED_SHOWN) as u64;
-    if cluster.damaged_count > printed {
-        lines.push(format!(
-            "DAMAGED and {}",
-            count_of(cluster.damaged_count - printed, "more block")
-        ));
-    }
+    describe_damaged_blocks(cluster, lines);
     if failed_paths > 0 {
         let message = format!(
             "{} could not be restored, so global/pg_control was not written and the server cannot start",
@@ -50,6 +40,42 @@ pub(super) fn describe(
     if !dry_run && !cluster.complete {
         return Err(fault(ErrorKind::Internal, "the restore is incomplete"));
     }
+    describe_recovery(cluster, lines);
+    if cluster.complete {
+        describe_archiving(cluster, lines);
+    }
+    match cluster.damaged_count {
+        0 => Ok(()),
+        count => Err(fault(
+            ErrorKind::Partial,
+            format!(
+                "everything was restored, but {} already had checksum errors in the cluster when it was backed up", count_of(count, "block")
+            ),
+        )
+        .with_hint("use pg_amcheck to find the affected relations; an older snapshot may contain intact copies")),
+    }
+}
+
+fn printable(text: &str) -> String {
+    shown(text.as_bytes())
+}
+
+/// Lists the blocks that had checksum errors when they were backed up.
+fn describe_damaged_blocks(cluster: &ClusterReportRow, lines: &mut Vec<String>) {
+    for DamagedBlock { file, block } in cluster.damaged.iter().take(DAMAGED_SHOWN) {
+        lines.push(format!("DAMAGED {}: block {block}", printable(file)));
+    }
+    let printed = cluster.damaged.len().min(DAMAGED_SHOWN) as u64;
+    if cluster.damaged_count > printed {
+        lines.push(format!(
+            "DAMAGED and {}",
+            count_of(cluster.damaged_count - printed, "more block")
+        ));
+    }
+}
+
+/// Reports how far the server has replayed WAL or, if it was not started, what it will replay.
+fn describe_recovery(cluster: &ClusterReportRow, lines: &mut Vec<String>) {
     if let Some(missing) = cluster
         .recovery
         .as_ref()
@@ -92,11 +118,15 @@ pub(super) fn describe(
             count_of(recovery.wal_files, "WAL file")
         ));
     }
-    if cluster.complete && cluster.is_standby {
+}
+
+/// Explains whether the restored cluster archives WAL and runs subscriptions, which could interfere with the original.
+fn describe_archiving(cluster: &ClusterReportRow, lines: &mut Vec<String>) {
+    if cluster.is_standby {
         lines.push("note: the standby keeps the original server's archive_command and subscriptions, and uses them once \
              it is promoted, so its host needs an agent that is a member of the source. Before promoting it for \
              a test, set archive_mode = off and max_logical_replication_workers = 0, and restart it".into());
-    } else if cluster.complete {
+    } else {
         lines.push(
             "note: archiving and subscriptions are disabled in postgresql.auto.conf, as is WAL streaming, so that the \
              restored cluster cannot interfere with the original; if it replaces the original, run ALTER SYSTEM SET \
@@ -104,16 +134,6 @@ pub(super) fn describe(
              holdfast.restored, restart it and take a backup"
                 .into(),
         );
-    }
-    match cluster.damaged_count {
-        0 => Ok(()),
-        count => Err(fault(
-            ErrorKind::Partial,
-            format!(
-                "everything was restored, but {} already had checksum errors in the cluster when it was backed up", count_of(count, "block")
-            ),
-        )
-        .with_hint("use pg_amcheck to find the affected relations; an older snapshot may contain intact copies")),
     }
 }
 

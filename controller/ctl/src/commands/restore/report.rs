@@ -13,9 +13,7 @@ use parking_lot::Mutex;
 use serde::Serialize;
 use std::{path::Path, sync::Arc};
 
-/// The result of a restore, in its stable JSON form. The counters are those of `RestoreReport`: `bytes_kept` already
-/// matched, the other `*_kept` fields count entries left unchanged, and the `*_left` fields count paths whose metadata
-/// was not restored.
+/// The result of a restore, in its stable JSON form. The counters are those of `RestoreReport`.
 #[derive(Debug, Serialize)]
 struct RestoreOutput {
     dry_run: bool,
@@ -25,17 +23,25 @@ struct RestoreOutput {
     files: u64,
     dirs: u64,
     symlinks: u64,
+    /// Special files, such as devices and FIFOs.
     others: u64,
     bytes: u64,
+    /// Bytes that already matched in the target, and were not fetched.
     bytes_kept: u64,
     removed: u64,
     removed_paths: Vec<String>,
+    /// Mounted file systems that `--delete` skipped.
     mounts_kept: u64,
+    /// Paths that `--delete` skipped, because the backup omits them.
     left_out_kept: u64,
+    /// Paths whose ownership was not restored, because only root can change it.
     owners_kept: u64,
     owners_in_doubt: Vec<owners::OwnerRow>,
+    /// Paths whose extended attributes or flags were not restored.
     attributes_left: u64,
+    /// Paths whose mode or timestamps were not restored.
     modes_left: u64,
+    /// Whether `--delete` was skipped, because some paths could not be restored.
     delete_withheld: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     plan: Option<Plan>,
@@ -56,6 +62,24 @@ struct FailedPath {
     /// A suggested fix.
     #[serde(skip_serializing_if = "Option::is_none")]
     next: Option<String>,
+}
+
+impl From<Problem> for FailedPath {
+    fn from(problem: Problem) -> Self {
+        let Problem {
+            path,
+            kind,
+            reason,
+            hint,
+        } = problem;
+        Self {
+            path: shown(&path),
+            path_hex: output::path_hex(&path),
+            kind,
+            reason,
+            next: hint,
+        }
+    }
 }
 
 /// Reports the paths that `--delete` removes. Text output prints each path immediately. For JSON and YAML, which are
@@ -146,56 +170,55 @@ pub(super) fn finish(
         plan,
         origin,
         problems_count: problems.count,
-        problems: problems
-            .listed
-            .into_iter()
-            .map(
-                |Problem {
-                     path,
-                     kind,
-                     reason,
-                     hint,
-                 }| FailedPath {
-                    path: shown(&path),
-                    path_hex: output::path_hex(&path),
-                    kind,
-                    reason,
-                    next: hint,
-                },
-            )
-            .collect(),
+        problems: problems.listed.into_iter().map(FailedPath::from).collect(),
         postgres: cluster,
     };
     match format {
         Format::Json | Format::Yaml => output::report(&output::value(&restored, format)?),
-        Format::Table | Format::Wide | Format::Name => {
-            let verb = if dry_run { "would restore" } else { "restored" };
-            output::report(&format!(
-                "{verb} {} to {}\n",
-                summary(files, size, dirs, symlinks, others),
-                restored.target
-            ));
-            if bytes_kept > 0 {
-                output::report(&format!(
-                    "{} already matched and did not need to be fetched\n",
-                    bytes(bytes_kept)
-                ));
-            }
-            if removed > 0 {
-                let verb = if dry_run { "would delete" } else { "deleted" };
-                let removed = count_of(removed, "path");
-                output::report(&format!("{verb} {removed} not in the snapshot\n"));
-            }
-            for failed in &restored.problems {
-                message!("FAILED {}: {}", failed.path, failed.reason);
-            }
-        }
+        Format::Table | Format::Wide | Format::Name => print_text(&restored),
     }
     crate::report::lines(&notes);
     if let Some(cluster) = &restored.postgres {
         return postgres_report::finish(cluster, restored.problems_count, dry_run);
     }
     outcome
+}
+
+fn print_text(restored: &RestoreOutput) {
+    let verb = if restored.dry_run {
+        "would restore"
+    } else {
+        "restored"
+    };
+    output::report(&format!(
+        "{verb} {} to {}\n",
+        summary(
+            restored.files,
+            restored.bytes,
+            restored.dirs,
+            restored.symlinks,
+            restored.others
+        ),
+        restored.target
+    ));
+    if restored.bytes_kept > 0 {
+        output::report(&format!(
+            "{} already matched and did not need to be fetched\n",
+            bytes(restored.bytes_kept)
+        ));
+    }
+    if restored.removed > 0 {
+        let verb = if restored.dry_run {
+            "would delete"
+        } else {
+            "deleted"
+        };
+        let removed = count_of(restored.removed, "path");
+        output::report(&format!("{verb} {removed} not in the snapshot\n"));
+    }
+    for failed in &restored.problems {
+        message!("FAILED {}: {}", failed.path, failed.reason);
+    }
 }
 
 /// Returns notes on how the restored files differ from the snapshot.

@@ -12,6 +12,7 @@ use crate::{
     },
     error::{Result, fault, invalid, lift, lift_display},
     output::{self, count_of},
+    rows::VaultRow,
 };
 use holdfast_core::{ErrorKind, Name, StoreId, limits, message};
 use holdfast_net::{Fault, kit::RecoveryKit};
@@ -30,8 +31,11 @@ struct Report<'a> {
     journal_pages: u64,
     /// Snapshots and WAL pages that were not imported.
     left: u64,
+    /// Agents whose hosts must join the cluster again.
     agents_to_join: &'a [String],
+    /// Sources whose documents are missing from the store.
     sources_to_apply: &'a [String],
+    /// Imported secondary stores, which the operator may have to claim.
     stores: &'a [String],
     /// How many of `snapshots` and `journal_pages` were already in the catalog.
     known_snapshots: u64,
@@ -43,13 +47,13 @@ pub(crate) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
     let (repository, store_id) = recover::open(&args.from, args.credentials.as_deref(), &kit).await?;
     check_store(cluster, store_id).await?;
     let gaps = repository.missing_roots();
+    let has_no_keys = repository.vaults().next().is_none();
+    let has_unreadable_objects = repository
+        .refused()
+        .iter()
+        .any(|refused| refused.cause == Cause::Unreadable);
     // Even `--accept-loss` does not permit an import without keys or with unreadable objects.
-    if repository.vaults().next().is_none()
-        || repository
-            .refused()
-            .iter()
-            .any(|refused| refused.cause == Cause::Unreadable)
-    {
+    if has_no_keys || has_unreadable_objects {
         findings::require_complete_store(repository.refused(), &gaps)?;
         return Err(fault(
             ErrorKind::NotFound,
@@ -59,6 +63,7 @@ pub(crate) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
     if !args.accept_loss {
         findings::require_complete_store(&[], &gaps).map_err(|fault| fault.with_hint("nothing was imported; complete the store from another copy, or use --accept-loss to discard the missing snapshots and their holds"))?;
     }
+
     let vaults_before = get::vaults(cluster).await?;
     let (mut parts, skipped) = request_messages(cluster, &repository, &kit).await?;
     parts.push(v1::TakeOverRequest {
@@ -69,30 +74,13 @@ pub(crate) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
         .control()
         .take_over(tonic::codegen::tokio_stream::iter(parts))
         .await
-        .map_err(|status| {
-            let mut fault = Fault::from(status);
-            let is_refusal = matches!(fault.kind, ErrorKind::Invalid | ErrorKind::Denied | ErrorKind::TooLarge);
-            if fault.hint.is_none() && !is_refusal {
-                fault.hint = Some("the takeover may be incomplete; fix the cause, then repeat the same command to finish it".into());
-            }
-            fault
-        })?
+        .map_err(|status| add_retry_hint(Fault::from(status)))?
         .into_inner();
+
     for reason in &imported.reasons {
         message!("warning: {reason}");
     }
-    for vault in repository.vaults() {
-        let (id, epoch) = (vault.keys.vault(), vault.keys.current_epoch());
-        if let Some(known) = vaults_before
-            .iter()
-            .find(|known| known.id == id && known.epoch() < epoch)
-        {
-            let name = &known.name;
-            message!(
-                "imported key epoch {epoch} of vault {name}; send it to the agents with: holdfastctl key distribute {name}"
-            );
-        }
-    }
+    report_new_epochs(&repository, &vaults_before);
     if imported.deleted > 0 {
         message!(
             "note: {} had been deleted; `holdfastctl get snapshots --include-deleted` lists them, and `snapshot undelete` works for 7 days",
@@ -115,7 +103,9 @@ pub(crate) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
         known_journal_pages: imported.known_pages,
     };
     output::report_as(&report, args.output.output, || report.text())?;
-    // The old kit cannot open objects that this cluster wrote. That is expected, and is not reported as a problem.
+
+    // Fail if anything was not imported. Objects that this cluster wrote do not count, because the old kit is not
+    // expected to open them.
     let refused: Vec<_> = repository
         .refused()
         .iter()
@@ -130,6 +120,36 @@ pub(crate) async fn run(cluster: &Cluster, args: &TakeoverArgs) -> Result<()> {
             format!("snapshots or WAL pages that were not imported: {left}"),
         )
         .with_hint("they remain in the store; keep the old kit to restore them with `holdfastctl recover`")),
+    }
+}
+
+/// Advises repeating an interrupted takeover, unless the controller refused it or gave a hint of its own.
+fn add_retry_hint(mut fault: Fault) -> Fault {
+    let is_refusal = matches!(
+        fault.kind,
+        ErrorKind::Invalid | ErrorKind::Denied | ErrorKind::TooLarge
+    );
+    if fault.hint.is_none() && !is_refusal {
+        fault.hint = Some(
+            "the takeover may be incomplete; fix the cause, then repeat the same command to finish it".into(),
+        );
+    }
+    fault
+}
+
+/// Reports each existing vault for which the takeover imported a newer key epoch, which its agents do not have yet.
+fn report_new_epochs(repository: &OfflineRepository, vaults_before: &[VaultRow]) {
+    for vault in repository.vaults() {
+        let (id, epoch) = (vault.keys.vault(), vault.keys.current_epoch());
+        if let Some(known) = vaults_before
+            .iter()
+            .find(|known| known.id == id && known.epoch() < epoch)
+        {
+            let name = &known.name;
+            message!(
+                "imported key epoch {epoch} of vault {name}; send it to the agents with: holdfastctl key distribute {name}"
+            );
+        }
     }
 }
 
@@ -154,7 +174,8 @@ pub(crate) async fn request_messages(
     kit: &RecoveryKit,
 ) -> Result<(Vec<v1::TakeOverRequest>, u64)> {
     let context = &cluster.context;
-    let (known, agents) = (get::vaults(cluster).await?, get::agents(cluster).await?);
+    let known_vaults = get::vaults(cluster).await?;
+    let known_agents = get::agents(cluster).await?;
     let empty = v1::TakeOverRequest::default;
     let records = repository.catalog_records(kit).await.map_err(lift)?;
     let mut parts: Vec<_> = records
@@ -168,7 +189,7 @@ pub(crate) async fn request_messages(
     for vault in repository.vaults() {
         let (id, name) = (vault.keys.vault(), name_of(vault)?);
         let roots = repository.found_roots(&vault.keys).await.map_err(lift)?;
-        if known
+        if known_vaults
             .iter()
             .any(|known| known.id != id && known.name == name.as_str())
         {
@@ -178,7 +199,7 @@ pub(crate) async fn request_messages(
             skipped += roots.len() as u64;
             continue;
         }
-        let existing_keys = known
+        let existing_keys = known_vaults
             .iter()
             .find(|known| known.id == id)
             .and_then(|known| context.newest_keys(known));
@@ -196,7 +217,7 @@ pub(crate) async fn request_messages(
             }
         };
         for agent in repository.agents(id) {
-            let is_new = agents.iter().all(|known| known.name != agent.as_str());
+            let is_new = known_agents.iter().all(|known| known.name != agent.as_str());
             context.note_vault(id, &name, is_new.then_some(agent))?;
         }
         let vaults = vec![v1::Vault {

@@ -48,6 +48,7 @@ struct Report {
     chunk_bytes: u64,
 }
 
+/// An object that is damaged, missing or could not be verified, with the snapshots that depend on it.
 #[derive(Debug, Serialize)]
 struct Finding {
     object: String,
@@ -110,29 +111,28 @@ pub(crate) async fn run(
     verify_snapshots(cluster, source, read_data, format, &mut report).await?;
     verify_journals(cluster, source, read_data, format, &mut report).await?;
     output::report_as(&report, format, || text(&report, read_data))?;
+    exit_result(&report, source.is_some())
+}
+
+/// Returns the command's result: an error if there are findings, or if the requested source could not be verified.
+fn exit_result(report: &Report, is_one_source: bool) -> Result<()> {
     // A finding whose object is a controller means that the member could not be verified, not that data is damaged.
+    let is_about_controller = |finding: &Finding| finding.object.starts_with("controller ");
     match report.findings_count {
-        0 if source.is_some() && !report.without_keys.is_empty() => Err(fault(
+        0 if is_one_source && !report.without_keys.is_empty() => Err(fault(
             ErrorKind::Denied,
             "the source was not verified, because this user has no keys for its vault",
         )
         .with_hint("`holdfastctl verify` without a source checks the stores and needs no keys")),
         0 => Ok(()),
-        count
-            if report
-                .findings
-                .iter()
-                .all(|finding| finding.object.starts_with("controller ")) =>
-        {
-            Err(fault(
-                ErrorKind::Findings,
-                format!(
-                    "the leader's store is intact, but {} could not be verified",
-                    count_of(count, "other controller")
-                ),
-            )
-            .with_hint("holdfastctl cluster members"))
-        }
+        count if report.findings.iter().all(is_about_controller) => Err(fault(
+            ErrorKind::Findings,
+            format!(
+                "the leader's store is intact, but {} could not be verified",
+                count_of(count, "other controller")
+            ),
+        )
+        .with_hint("holdfastctl cluster members")),
         count if report.lacks_only_keys() => Err(fault(
             ErrorKind::Findings,
             format!(
@@ -288,7 +288,7 @@ async fn verify_snapshots(
     Ok(())
 }
 
-/// Verifies the journals, such as archived WAL: everything that a page lists must be stored.
+/// Verifies the journals, such as archived WAL: every file that a journal page lists must be stored.
 async fn verify_journals(
     cluster: &Cluster,
     source: Option<&SourceRef>,
@@ -301,7 +301,7 @@ async fn verify_journals(
     if sources.is_empty() {
         return Ok(());
     }
-    let vaults: BTreeMap<_, _> = get::agents(cluster)
+    let vault_by_agent: BTreeMap<_, _> = get::agents(cluster)
         .await?
         .into_iter()
         .map(|row| (row.name.clone(), row.vault))
@@ -310,7 +310,7 @@ async fn verify_journals(
     let progress = Arc::new(Progress::default());
     let _ticker = Ticker::start("verify WAL", Arc::clone(&progress));
     for row in sources {
-        let vault = vaults.get(row.name.agent.as_str()).copied();
+        let vault = vault_by_agent.get(row.name.agent.as_str()).copied();
         let vault = vault.ok_or_else(|| {
             fault(
                 ErrorKind::NotFound,
@@ -322,28 +322,29 @@ async fn verify_journals(
             continue;
         }
         let verifier = Verifier::new(read_data, Arc::clone(&progress), Arc::default());
-        // Collect the files of the current journal generation (`None`) and of all closed generations.
+        // Collect the files of the current journal generation (`None`) and of those that a reset has closed.
         let mut files = get::journal(cluster, &row.name, None).await?.files;
-        let closed = get::journal_summary(cluster, &row.name).await?.closed;
-        let closed: Vec<Generation> = closed
+        let summary = get::journal_summary(cluster, &row.name).await?;
+        let closed_generations: Vec<Generation> = summary
+            .closed
             .iter()
             .map(|closed| Generation(closed.generation))
             .collect();
-        for &generation in &closed {
+        for &generation in &closed_generations {
             files.extend(get::journal(cluster, &row.name, Some(generation)).await?.files);
         }
         let pages: BTreeSet<SnapshotId> = files.iter().map(|file| file.page).collect();
-        for page in pages {
-            let found = async {
-                let page = opener.page(&row.name, vault, page).await?;
+        for page_id in pages {
+            let verifying = async {
+                let page = opener.page(&row.name, vault, page_id).await?;
                 verifier.verify(&page).await.map_err(lift)
             };
-            let found = tokio::select! {
-                found = found => found,
+            let outcome = tokio::select! {
+                outcome = verifying => outcome,
                 _ = tokio::signal::ctrl_c() => Err(fault(ErrorKind::Interrupted, "interrupted before verification was complete")),
             };
             report.pages += 1;
-            let object = |path: &str| {
+            let describe_path = |path: &str| {
                 let kind = if is_range_entry(path.trim_start_matches('/')) {
                     "journal"
                 } else {
@@ -351,29 +352,34 @@ async fn verify_journals(
                 };
                 format!("{kind} of {} {path}", row.name)
             };
-            let found = match found {
+            match outcome {
+                Ok(result) => report.add_result(result, describe_path, &[], format),
+                // The page itself is unusable, so report all the files in it.
                 Err(fault) if affects_only_one_object(&fault) => {
-                    let names = files
+                    let names: Vec<&str> = files
                         .iter()
-                        .filter(|file| file.page == page)
-                        .map(|file| file.name.as_str());
-                    let object = object(&names.collect::<Vec<_>>().join(" "));
-                    let problem = fault.message;
-                    report.add(
-                        Finding {
-                            object,
-                            problem,
-                            snapshots: Vec::new(),
-                        },
-                        format,
-                    );
-                    continue;
+                        .filter(|file| file.page == page_id)
+                        .map(|file| file.name.as_str())
+                        .collect();
+                    let finding = Finding {
+                        object: describe_path(&names.join(" ")),
+                        problem: fault.message,
+                        snapshots: Vec::new(),
+                    };
+                    report.add(finding, format);
                 }
-                other => other?,
-            };
-            report.add_result(found, object, &[], format);
+                Err(fault) => return Err(fault),
+            }
         }
-        streams::check(cluster, (&row.name, vault), &closed, read_data, format, report).await?;
+        streams::check(
+            cluster,
+            (&row.name, vault),
+            &closed_generations,
+            read_data,
+            format,
+            report,
+        )
+        .await?;
     }
     Ok(())
 }
@@ -400,7 +406,7 @@ async fn verify_snapshot(
 ) -> Result<()> {
     let snapshot = opener.open(row).await?;
     let result = verifier.verify(&snapshot).await.map_err(lift)?;
-    let object = |path: &str| format!("{}@{} {path}", row.source, row.id);
-    report.add_result(result, object, &[row.id], format);
+    let describe_path = |path: &str| format!("{}@{} {path}", row.source, row.id);
+    report.add_result(result, describe_path, &[row.id], format);
     Ok(())
 }

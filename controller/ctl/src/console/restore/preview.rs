@@ -52,14 +52,18 @@ pub(super) async fn create(cluster: &Cluster, fields: &Fields) -> Result<Preview
     let contents = contents(&snapshot, fields.path()).await?;
     let mut prepared = prepare(cluster, &request, chosen).await?;
     let mut warnings = Vec::new();
-    let examined = match &prepared.work {
+    // A local restore is checked with a dry run. For a restore on an agent, only the archived WAL can be checked here.
+    let checked = match &prepared.work {
         Work::Local(restore) => dry_run(restore).await,
         Work::Agent(_) => {
-            let wal = archived_wal(&snapshot, recover_to.as_ref(), &request, &mut warnings).await;
+            let wal = check_archived_wal(&snapshot, recover_to.as_ref(), &request, &mut warnings).await;
             wal.map(|wal| (context! { wal }, None))
         }
     };
-    let (examined, changes) = examined.map_err(|fault| with_spool_hint(fault, prepared.open_tail.clone()))?;
+    let (check_values, changes) =
+        checked.map_err(|fault| with_spool_hint(fault, prepared.open_tail.clone()))?;
+
+    // Add the warnings that the user should see before confirming.
     let plan = &mut prepared.plan;
     if snapshot.root().clear.partial && !plan.is_postgres {
         warnings.push("this snapshot is partial: some files could not be read during the backup".into());
@@ -95,6 +99,7 @@ pub(super) async fn create(cluster: &Cluster, fields: &Fields) -> Result<Preview
             .push("WAL that cannot be used will be skipped, so committed transactions may be lost".into());
     }
     plan.notices.extend(warnings.into_iter().map(Notice::Warning));
+
     let view = context! {
         plan => Serde(&*plan),
         path => fields.path().as_deref().map(shown),
@@ -102,7 +107,7 @@ pub(super) async fn create(cluster: &Cluster, fields: &Fields) -> Result<Preview
         contents,
         command => command::equivalent(cluster, &request, plan),
         fields => Serde(fields),
-        ..examined
+        ..check_values
     };
     Ok(Preview {
         prepared,
@@ -114,8 +119,8 @@ pub(super) async fn create(cluster: &Cluster, fields: &Fields) -> Result<Preview
 /// The number and size of the selected files.
 async fn contents(snapshot: &Snapshot, path: Option<Vec<u8>>) -> Result<Value> {
     let path = path.unwrap_or_else(|| b"/".to_vec());
-    let trees = snapshot.root().sealed.trees.len();
-    let listing = snapshot.list_page(&path, 0, trees).await.map_err(lift)?;
+    let tree_count = snapshot.root().sealed.trees.len();
+    let listing = snapshot.list_page(&path, 0, tree_count).await.map_err(lift)?;
     let selected = listing.found.map_or(listing.entries, |found| vec![found]);
     let (mut files, mut bytes) = (0_u64, 0_u64);
     for found in selected {
@@ -157,17 +162,19 @@ async fn dry_run(restore: &LocalRestore) -> Result<(Value, Option<Plan>)> {
 
 /// Checks that the archived WAL reaches the recovery target, and returns its template values. An agent would otherwise
 /// discover a gap only when it runs the job.
-async fn archived_wal(
+async fn check_archived_wal(
     snapshot: &Snapshot,
     recover_to: Option<&RecoverTo>,
     request: &RestoreRequest,
     warnings: &mut Vec<String>,
 ) -> Result<Option<Value>> {
-    let Some(to) = recover_to else { return Ok(None) };
+    let Some(recover_to) = recover_to else {
+        return Ok(None);
+    };
     let Some(backup) = Backup::find(snapshot).await.map_err(lift)? else {
         return Ok(None);
     };
-    match find_recovery_path(to, &backup).await.map_err(lift) {
+    match find_recovery_path(recover_to, &backup).await.map_err(lift) {
         Ok(recovery_path) => {
             warnings.extend(
                 recovery_path

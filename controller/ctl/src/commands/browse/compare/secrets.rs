@@ -1,4 +1,7 @@
 //! Hides values that look like secrets in the lines of a text file. It prefers hiding too much to hiding too little.
+//!
+//! A value is hidden if its setting's name contains a keyword, if it is a password in a command or URL, or if it looks
+//! like a random token. A hidden value may continue on the following lines (see [`Continuation`]).
 
 pub(super) const HIDDEN: &str = "[hidden]";
 /// Substrings that mark a setting's name as secret, in lower case.
@@ -51,14 +54,48 @@ const PLAIN_TOKEN_MIN: usize = 24;
 #[derive(Clone, Copy)]
 enum Continuation<'t> {
     None,
-    /// All following lines that are indented more than `indent`, or are list items at that indent. If `is_first` is
-    /// set, the next line is included whatever its indent.
+    /// All following lines that are indented more than `indent`, or are list items at that indent. If
+    /// `includes_next_line` is set, the next line is included whatever its indent.
     Block {
         indent: usize,
-        is_first: bool,
+        includes_next_line: bool,
     },
     /// All lines up to the one that contains this text.
     Until(&'t str),
+}
+
+impl Continuation<'_> {
+    /// Returns whether a line continues a hidden value from earlier lines, and the continuation for the next line.
+    /// `text` is the trimmed line, and `started` is the continuation that the line would start by itself.
+    fn advance(self, text: &str, indent: usize, started: Self) -> (bool, Self) {
+        match self {
+            Self::Until(end) if !text.contains(end) => (true, self),
+            Self::Until(_) => (true, Self::None),
+            Self::Block {
+                indent: block_indent,
+                includes_next_line,
+            } if includes_next_line
+                || indent > block_indent
+                || (indent == block_indent && text.starts_with("- ")) =>
+            {
+                let next = match started {
+                    Self::Until(_) => started,
+                    Self::Block {
+                        includes_next_line, ..
+                    } => Self::Block {
+                        indent: block_indent,
+                        includes_next_line,
+                    },
+                    Self::None => Self::Block {
+                        indent: block_indent,
+                        includes_next_line: text.ends_with('\\'),
+                    },
+                };
+                (true, next)
+            }
+            _ => (false, started),
+        }
+    }
 }
 
 /// Returns each of `lines` with its secrets hidden. `name` is the file's name without its directory.
@@ -70,37 +107,15 @@ pub(super) fn hide<'t>(name: &str, lines: &[&'t str]) -> Vec<String> {
     let hides_all_values =
         name.contains(".env") || lines.iter().any(|line| SECRET_KINDS.contains(&line.trim()));
     let mut continuation = Continuation::None;
-    let hide_next = |line: &&'t str| {
+    let hide_in_line = |line: &&'t str| {
         let (text, indent) = (line.trim(), line.len() - line.trim_start().len());
         if text.is_empty() {
             return String::new();
         }
         let (pam_rule, rest) = line.trim_end().split_at(pam_rule_len(line));
-        let (shown, own_continuation) = hide_line(rest, hides_all_values);
+        let (shown, started) = hide_setting_value(rest, hides_all_values);
         let shown = format!("{pam_rule}{}", hide_password_arguments(&shown));
-        // Decide whether this line continues a hidden value from earlier lines, and what applies to the next line.
-        let (is_continued, next) = match continuation {
-            Continuation::Until(end) if !text.contains(end) => (true, continuation),
-            Continuation::Until(_) => (true, Continuation::None),
-            Continuation::Block {
-                indent: outer,
-                is_first,
-            } if is_first || indent > outer || (indent == outer && text.starts_with("- ")) => {
-                let next = match own_continuation {
-                    Continuation::Until(_) => own_continuation,
-                    Continuation::Block { is_first, .. } => Continuation::Block {
-                        indent: outer,
-                        is_first,
-                    },
-                    Continuation::None => Continuation::Block {
-                        indent: outer,
-                        is_first: text.ends_with('\\'),
-                    },
-                };
-                (true, next)
-            }
-            _ => (false, own_continuation),
-        };
+        let (is_continued, next) = continuation.advance(text, indent, started);
         continuation = next;
         // `authorized_keys` matches `_key`, but holds only public keys.
         if is_continued || (is_secret_file && name != "authorized_keys") {
@@ -109,51 +124,58 @@ pub(super) fn hide<'t>(name: &str, lines: &[&'t str]) -> Vec<String> {
             hide_tokens(&hide_url_credentials(&shown))
         }
     };
-    lines.iter().map(hide_next).collect()
+    lines.iter().map(hide_in_line).collect()
 }
 
 /// Hides the value that follows the first word with a keyword, or any value if `hides_all_values` is set. Returns the
 /// resulting line, and which of the following lines continue the value.
-fn hide_line(line: &str, hides_all_values: bool) -> (String, Continuation<'_>) {
+fn hide_setting_value(line: &str, hides_all_values: bool) -> (String, Continuation<'_>) {
     if line.contains("-----BEGIN") && line.contains("PRIVATE") && !line.contains("-----END") {
         return (HIDDEN.into(), Continuation::Until("-----END"));
     }
     let (lower, indent) = (line.to_ascii_lowercase(), line.len() - line.trim_start().len());
-    let keyword = KEYWORDS.iter().filter_map(|keyword| lower.find(keyword)).min();
     let first_separator = line.find(['=', ':']);
     let keyword_start = if hides_all_values {
         Some(first_separator.unwrap_or(indent))
     } else {
-        keyword
+        KEYWORDS.iter().filter_map(|keyword| lower.find(keyword)).min()
     };
     let Some(keyword_start) = keyword_start else {
         return (line.into(), Continuation::None);
     };
+
+    // Split the line into the word with the keyword, an optional closing quote and separator, and the value.
     let is_in_name = |c: char| c.is_ascii_alphanumeric() || "_-.".contains(c);
     let word_end = line[keyword_start..]
         .find(|c| !is_in_name(c))
         .map_or(line.len(), |len| keyword_start + len);
-    let rest = line[word_end..]
+    let after_word = line[word_end..]
         .strip_prefix(['"', '\''])
         .unwrap_or(&line[word_end..])
         .trim_start();
-    let value = rest.trim_start_matches(['=', ':', '>']).trim_start();
+    let value = after_word.trim_start_matches(['=', ':', '>']).trim_start();
     let is_switch = SWITCHES
         .iter()
         .any(|word| value.trim_end_matches([';', ',']).eq_ignore_ascii_case(word));
     // The word is a setting's name if a separator follows it, or if whitespace follows it and no separator precedes it.
     // Otherwise the keyword is part of a value, which may be the secret itself.
-    let is_name = value.len() < rest.len()
-        || (line[word_end..].starts_with([' ', '\t'])
-            && first_separator.is_none_or(|first| first >= word_end));
-    // The length of the line's start that stays visible.
-    let visible_len = match first_separator.filter(|first| *first < keyword_start) {
-        _ if is_name && is_switch => return (line.into(), Continuation::None),
-        _ if is_name => line.len() - value.len(),
-        Some(first) => line.len() - line[first + 1..].trim_start().len(),
-        None => line[..keyword_start]
+    let is_followed_by_separator = value.len() < after_word.len();
+    let is_followed_by_space = line[word_end..].starts_with([' ', '\t']);
+    let is_name = is_followed_by_separator
+        || (is_followed_by_space && first_separator.is_none_or(|first| first >= word_end));
+    if is_name && is_switch {
+        return (line.into(), Continuation::None);
+    }
+
+    // Hide the setting's value, or the whole value or word that contains the keyword.
+    let visible_len = if is_name {
+        line.len() - value.len()
+    } else if let Some(separator) = first_separator.filter(|first| *first < keyword_start) {
+        line.len() - line[separator + 1..].trim_start().len()
+    } else {
+        line[..keyword_start]
             .trim_end_matches(|c: char| !c.is_whitespace())
-            .len(),
+            .len()
     };
     let quote = ["\"\"\"", "'''", "\"", "'"]
         .into_iter()
@@ -167,7 +189,7 @@ fn hide_line(line: &str, hides_all_values: bool) -> (String, Continuation<'_>) {
         }
         _ => Continuation::Block {
             indent,
-            is_first: value.is_empty() || value.ends_with(['\\', '[', '{', '(']),
+            includes_next_line: value.is_empty() || value.ends_with(['\\', '[', '{', '(']),
         },
     };
     let hidden = if visible_len < line.len() { HIDDEN } else { "" };
@@ -177,29 +199,35 @@ fn hide_line(line: &str, hides_all_values: bool) -> (String, Continuation<'_>) {
 /// Returns the length of the line up to the end of its module name if it is a PAM rule, and otherwise 0. That part is
 /// left visible, because the rule types `auth` and `password` would be mistaken for the names of secrets.
 fn pam_rule_len(line: &str) -> usize {
-    let kind = line.split_whitespace().next().unwrap_or_default();
-    let module = line
-        .find("pam_")
-        .filter(|_| matches!(kind, "auth" | "-auth" | "password" | "-password"));
-    let control = line.split_whitespace().nth(1).unwrap_or_default();
-    let is_rule =
-        control.starts_with('[') || ["required", "requisite", "sufficient", "optional"].contains(&control);
-    let end = module.and_then(|start| Some(start + line[start..].find(".so")? + ".so".len()));
-    end.filter(|_| is_rule).unwrap_or(0)
+    let mut words = line.split_whitespace();
+    let rule_type = words.next().unwrap_or_default();
+    let control = words.next().unwrap_or_default();
+    let is_rule = matches!(rule_type, "auth" | "-auth" | "password" | "-password")
+        && (control.starts_with('[')
+            || ["required", "requisite", "sufficient", "optional"].contains(&control));
+    if is_rule
+        && let Some(module_start) = line.find("pam_")
+        && let Some(name_len) = line[module_start..].find(".so")
+    {
+        module_start + name_len + ".so".len()
+    } else {
+        0
+    }
 }
 
 /// Hides the password, and everything after it, in commands such as `mysql -pPASSWORD` or `curl -u USER:PASSWORD`.
 fn hide_password_arguments(line: &str) -> String {
     let after = |option: &str| line.find(option).map(|at| at + option.len());
-    let mysql = after(" -p").filter(|_| line.contains("mysql") || line.contains("mariadb"));
-    let user = [" -u", " --user"]
+    let is_mysql = line.contains("mysql") || line.contains("mariadb");
+    let mysql_password_start = if is_mysql { after(" -p") } else { None };
+    let user_password_starts = [" -u", " --user"]
         .into_iter()
         .filter_map(after)
         .filter_map(|start| {
             let (name, _) = line[start..].split_once(':')?;
             (name.split_whitespace().count() <= 1).then_some(start + name.len() + 1)
         });
-    match user.chain(mysql).min() {
+    match user_password_starts.chain(mysql_password_start).min() {
         Some(visible_len) if visible_len < line.len() => format!("{}{HIDDEN}", &line[..visible_len]),
         _ => line.into(),
     }
