@@ -1,13 +1,20 @@
 //! Records, commands and queries for users and two-person approval.
 //!
-//! These records are deliberately left out of catalog backups, because a backup can predate a revocation.
+//! Two kinds of client have their own records:
+//! - An *administrator* (`Admin`, `Actor::Admin`) has a certificate that was issued by `init` or with the recovery kit.
+//! - A *user* (`User`, `Actor::User`) has a certificate from a controller's CA, and a role that limits it. A user with
+//!   the role `UserRole::Admin` is still a user, and has no `Admin` record.
+//!
+//! With *two-person approval* enabled, a destructive operation runs only after a second person has approved it.
+//!
+//! The records defined here are deliberately left out of catalog backups, because a backup can predate a revocation.
 
 use crate::{actor::Actor, error::Result, keys, model::Admin, query::Queries};
 use holdfast_core::{Name, UnixMillis, VaultId};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 
-/// How long the certificate of an administrator is valid.
+/// How long the certificate of an administrator is valid: one year, in milliseconds.
 pub const ADMIN_YEAR_MS: u64 = 365 * 24 * 3600 * 1000;
 
 impl Admin {
@@ -21,17 +28,17 @@ impl Admin {
     }
 }
 
-/// What a user may do; see `api::rules`.
+/// What a user may do. The controller's `api::rules` module specifies which roles may make each API call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum UserRole {
-    /// Everything that does not need the signing key or the recovery kit.
+    /// May do everything that needs neither an administrator's signing key nor the recovery kit.
     Admin,
     /// Runs backups and restores.
     Operator,
     /// Reads the cluster's state.
     Viewer,
-    /// Also reads the audit log and the list of users.
+    /// Reads the cluster's state like a viewer, and also the audit log and the list of users.
     Auditor,
 }
 
@@ -58,9 +65,10 @@ pub struct UserSpec {
     pub role: UserRole,
     /// The vaults to which the user is limited; empty for all.
     pub vaults: BTreeSet<VaultId>,
-    /// The requested validity period.
+    /// The requested validity period of the user's certificate.
     pub lifetime_ms: u64,
-    /// Whether the creator reported giving the user vault keys.
+    /// Whether the user has encryption keys of vaults. The client that creates the user hands those keys over itself,
+    /// so this field only records what that client reported.
     pub has_keys: bool,
 }
 
@@ -69,7 +77,8 @@ pub struct UserSpec {
 pub struct User {
     /// Name and permissions.
     pub spec: UserSpec,
-    /// Random, so that an old certificate does not match a new user of the same name, even in a rebuilt catalog.
+    /// Distinguishes users that had the same name. It is random, so that an old certificate does not match a new user
+    /// of that name, even in a rebuilt catalog.
     pub incarnation: u32,
     pub created_at: UnixMillis,
     pub created_by: Actor,
@@ -77,13 +86,13 @@ pub struct User {
     pub expires_at: UnixMillis,
     /// When the user was revoked; `None` if the user was not.
     pub revoked_at: Option<UnixMillis>,
-    /// The person who created this user, directly or indirectly, while approvals were required. That person may hold
-    /// the private key, so both count as one for approvals.
+    /// The person who created this user, directly or through other users, while approvals were required. The creator
+    /// may hold this user's private key, so both count as one person and cannot approve each other's requests.
     pub counts_as: Option<Actor>,
 }
 
 impl User {
-    /// The user as the proposer of commands.
+    /// Returns the identity under which this user proposes commands.
     #[must_use]
     pub fn actor(&self) -> Actor {
         Actor::User {
@@ -98,7 +107,7 @@ impl User {
         self.revoked_at.is_none() && now < self.expires_at
     }
 
-    /// Whether the user's role allows approving requests.
+    /// Whether the user may approve requests, which requires the `admin` role and access to all vaults.
     #[must_use]
     pub fn is_approver(&self) -> bool {
         self.spec.role == UserRole::Admin && self.spec.vaults.is_empty()
@@ -119,7 +128,7 @@ pub struct Operation {
 /// A request for approval. It is removed when it is used or rejected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Approval {
-    /// The index of the log entry that created the request.
+    /// The index of the Raft log entry that created the request.
     pub id: u64,
     pub operation: Operation,
     /// The only actor who can use the approval.
@@ -147,7 +156,8 @@ pub enum AccessChange {
     /// Creates a user, or replaces one that is revoked or expired.
     CreateUser {
         spec: UserSpec,
-        /// Binds the request ID to one key, so that a replay cannot obtain a certificate for another.
+        /// The hash of the certificate signing request. It binds the request ID to one key, so that a replay cannot
+        /// obtain a certificate for another key.
         csr_hash: [u8; 32],
         incarnation: u32,
         expires_at: UnixMillis,
@@ -158,12 +168,14 @@ pub enum AccessChange {
     SetRule { required: bool },
     /// Approves or rejects a request. `summary` is only for the audit log.
     Decide { id: u64, approve: bool, summary: String },
-    /// Uses the approval for an operation that is not a single command. The operation starts if this succeeds.
+    /// Consumes the approval for an operation that consists of several commands, such as a garbage collection. The
+    /// controller starts the operation only if this change is accepted.
     Authorize(Operation),
 }
 
 impl AccessChange {
-    /// Returns the change without the fields that can differ between retries, so that a retry can be recognised.
+    /// Returns only the part of the change that the client specified. The fields that the controller generates for each
+    /// attempt are cleared, so that a retry compares equal to the original request.
     #[must_use]
     pub fn client_part(mut self) -> Self {
         match &mut self {
@@ -181,7 +193,7 @@ impl AccessChange {
 
 /// Queries for users, administrators and approval requests.
 pub trait AccessQueries: Queries {
-    /// The latest user of that name.
+    /// The most recently created user with that name, even if revoked or expired.
     fn user(&self, name: &Name) -> Result<Option<User>> {
         self.record(&keys::user(name))
     }
@@ -200,25 +212,25 @@ pub trait AccessQueries: Queries {
         Ok(self.user(name)?.filter(|user| user.incarnation == *incarnation))
     }
 
-    /// The person that an actor counts as for approvals.
+    /// The person that an actor counts as for approvals: its creator if `User::counts_as` is set, and otherwise itself.
     fn person(&self, actor: &Actor) -> Result<Actor> {
         let creator = self.user_of(actor)?.and_then(|user| user.counts_as);
         Ok(creator.unwrap_or_else(|| actor.clone()))
     }
 
-    /// Whether an actor may approve a request: an administrator of all vaults who is not the same person as the requester.
+    /// Whether an actor may approve a request. The actor must be an administrator or a user who `is_approver`, and must
+    /// not be the same person as the requester.
     fn can_approve(&self, actor: &Actor, approval: &Approval) -> Result<bool> {
         let is_approver =
             matches!(actor, Actor::Admin(_)) || self.user_of(actor)?.is_some_and(|user| user.is_approver());
         Ok(is_approver && self.person(actor)? != self.person(&approval.requested_by)?)
     }
 
-    /// When the newest known certificate of an administrator was issued.
+    /// When the newest known certificate of an administrator was issued: at its last renewal, or else when the cluster
+    /// was founded.
     fn issued_at(&self, admin: &Admin) -> Result<UnixMillis> {
-        Ok(self
-            .meta()?
-            .map_or(0, |meta| meta.founded_at)
-            .max(admin.renewed_at))
+        let founded_at = self.meta()?.map_or(0, |meta| meta.founded_at);
+        Ok(founded_at.max(admin.renewed_at))
     }
 
     /// The distinct persons who have valid credentials that can approve requests.
@@ -243,12 +255,12 @@ pub trait AccessQueries: Queries {
         Ok(self.get(&[keys::APPROVAL_RULE])?.is_some())
     }
 
-    /// A request, which may have expired.
+    /// The approval request `id`, which may have expired.
     fn approval(&self, id: u64) -> Result<Option<Approval>> {
         self.record(&keys::approval(id))
     }
 
-    /// All requests, oldest first, including expired ones that have not been removed yet.
+    /// All approval requests, oldest first, including expired ones that have not been removed yet.
     fn approvals(&self) -> Result<Vec<Approval>> {
         self.all(&[keys::APPROVAL])
     }

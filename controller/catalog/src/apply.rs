@@ -257,8 +257,8 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             files,
             history,
         } => prune::prune_files(cx, source, *generation, files, history),
-        Command::ForgetPages { fence, pages } => prune::forget_pages(cx, *fence, pages),
-        Command::RootsRemoved { roots } => prune::roots_removed(cx, roots),
+        Command::ForgetPages { fence, pages } => prune::remove_pages(cx, *fence, pages),
+        Command::RootsRemoved { roots } => prune::confirm_root_deletions(cx, roots),
         Command::HoldSnapshot {
             snapshot,
             reason,
@@ -291,7 +291,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
         Command::NoteTold { told } => policies::record_sent_alerts(cx, told),
         Command::Tick { free } => {
             history::prune(cx)?;
-            policies::tick(cx, *free)
+            policies::record_free_space(cx, *free)
         }
         Command::PutAddress { address, remove } => identity::put_address(cx, address, *remove),
         Command::DeleteAgent {
@@ -389,15 +389,15 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             mark,
             is_open,
         } => {
-            let mark = spool_records::SpoolMark {
+            let spool = spool_records::SpoolId {
                 agent,
                 incarnation: *incarnation,
                 mark: *mark,
             };
             if *is_open {
-                spool_records::open(cx, source, *system_id, mark)
+                spool_records::open(cx, source, *system_id, spool)
             } else {
-                spool_records::close(cx, source, mark)
+                spool_records::close(cx, source, spool)
             }
         }
         Command::ResetJournal { source } => reset::reset(cx, source),
@@ -408,7 +408,7 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
             source,
             policy,
             findings,
-        } => takeover::import_source(cx, (agent, *is_retired), source, policy.as_ref(), findings),
+        } => takeover::import_source(cx, agent, *is_retired, source, policy.as_ref(), findings),
         Command::TakeOverPage {
             source,
             vault,
@@ -422,17 +422,17 @@ fn run<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
         } => reimport::import_snapshot(cx, *as_of_index, snapshot),
         Command::DeleteSnapshot { snapshot, undo_ms } => snapshots::delete(cx, *snapshot, *undo_ms),
         Command::UndeleteSnapshot { snapshot } => snapshots::undelete(cx, *snapshot),
-        Command::GcBegin => gc::begin(cx),
+        Command::GcBegin => gc::begin_exclusive(cx),
         Command::GcBeginBeside => gc::begin_concurrent(cx),
-        Command::GcCondemn { fence, packs } => gc::condemn(cx, *fence, packs),
-        Command::GcSpare { fence, packs } => gc::spare(cx, *fence, packs),
+        Command::GcCondemn { fence, packs } => gc::condemn_packs(cx, *fence, packs),
+        Command::GcSpare { fence, packs } => gc::spare_packs(cx, *fence, packs),
         Command::ForgetSnapshots {
             fence,
             snapshots,
             ignore_undo,
-        } => gc::forget(cx, *fence, snapshots, *ignore_undo),
-        Command::GcRegister { fence, packs } => gc::register(cx, *fence, packs),
-        Command::GcDelete { fence, packs } => gc::delete(cx, *fence, packs),
+        } => gc::remove_snapshots(cx, *fence, snapshots, *ignore_undo),
+        Command::GcRegister { fence, packs } => gc::register_packs(cx, *fence, packs),
+        Command::GcDelete { fence, packs } => gc::delete_packs(cx, *fence, packs),
         Command::GcEnd { fence } => gc::end(cx, *fence),
     }
 }

@@ -1,6 +1,10 @@
 //! The chunk index, which maps a vault and chunk ID to the locations of its blobs. It is derived from the packs and
 //! rebuilt when needed.
 //!
+//! A *blob* is one stored copy of a chunk in a pack, and a `Row` is the location of one blob. Rows refer to packs and
+//! vaults by short numbers that the index assigns. A *sweep* deletes the rows of removed packs. A *condemned* pack is
+//! one that garbage collection is about to delete.
+//!
 //! **Architecture invariants.** The catalog determines which packs exist, and the packs determine their content; the
 //! index holds no information of its own. A location is returned only if its pack is in the index's list of packs. Only
 //! packs that the catalog has registered are added, because an unregistered pack could disappear while a snapshot
@@ -80,12 +84,12 @@ impl ChunkIndex {
     /// `Corrupt` if the database is damaged; it is rebuilt at the next start.
     pub fn contains(&self, vault: VaultId, ids: &[ChunkId]) -> Result<Vec<bool>> {
         self.with_read(|database| {
-            let Some(vault) = database.vault_number(vault)? else {
+            let Some(vault_number) = database.vault_number(vault)? else {
                 return Ok(vec![false; ids.len()]);
             };
             ids.iter()
                 .map(|id| {
-                    let Some(value) = database.row(vault, id)? else {
+                    let Some(value) = database.row(vault_number, id)? else {
                         return Ok(false);
                     };
                     let live = self.live.read();
@@ -95,30 +99,32 @@ impl ChunkIndex {
         })
     }
 
-    /// Returns all locations of each ID, oldest pack first; the list is empty if the ID is not stored. Damaged packs
-    /// come last, and are included because most of their blobs are still intact.
+    /// Returns all locations of each ID, oldest pack first; the list is empty if the ID is not stored. Damaged and
+    /// condemned packs come last. Damaged ones are included because most of their blobs are still intact.
     ///
     /// # Errors
     /// As for [`Self::contains`].
     pub fn locate(&self, vault: VaultId, ids: &[ChunkId]) -> Result<Vec<Vec<Location>>> {
         self.with_read(|database| {
-            let Some(vault) = database.vault_number(vault)? else {
+            let Some(vault_number) = database.vault_number(vault)? else {
                 return Ok(vec![Vec::new(); ids.len()]);
             };
             let mut pack_id_cache: HashMap<u32, Option<PackId>> = HashMap::new();
             ids.iter()
                 .map(|id| {
-                    let Some(value) = database.row(vault, id)? else {
+                    let Some(value) = database.row(vault_number, id)? else {
                         return Ok(Vec::new());
                     };
-                    let (mut locations, mut in_damaged_packs) = (Vec::new(), Vec::new());
+                    let (mut locations, mut last_resort) = (Vec::new(), Vec::new());
                     for row in rows::decode(&value)? {
-                        let list = {
+                        let destination = {
                             let live = self.live.read();
-                            match (live.is_good(row.pack), live.has(row.pack)) {
-                                (true, _) => &mut locations,
-                                (false, true) => &mut in_damaged_packs,
-                                (false, false) => continue,
+                            if live.is_good(row.pack) {
+                                &mut locations
+                            } else if live.has(row.pack) {
+                                &mut last_resort
+                            } else {
+                                continue;
                             }
                         };
                         let pack = match pack_id_cache.get(&row.pack) {
@@ -128,13 +134,13 @@ impl ChunkIndex {
                                 .or_insert(database.pack_by_number(row.pack)?),
                         };
                         // `pack` is `None` if it was removed between the two lookups.
-                        list.extend(pack.map(|pack| Location {
+                        destination.extend(pack.map(|pack| Location {
                             pack,
                             offset: row.offset,
                             len: row.len,
                         }));
                     }
-                    locations.append(&mut in_damaged_packs);
+                    locations.append(&mut last_resort);
                     Ok(locations)
                 })
                 .collect()
@@ -146,33 +152,34 @@ impl ChunkIndex {
     /// # Errors
     /// `NoSpace` or `Io` from the file system. The index then keeps its previous content.
     pub fn add(&self, packs: &[IndexedPack]) -> Result<()> {
-        let _changing = self.change_lock.lock();
+        let _change_guard = self.change_lock.lock();
         let added = self.with_write(|database| {
             let mut batch = database.batch();
-            let mut changed: BTreeMap<Vec<u8>, Vec<Row>> = BTreeMap::new();
+            // The complete new row list of each chunk key that these packs affect.
+            let mut changed_rows: BTreeMap<Vec<u8>, Vec<Row>> = BTreeMap::new();
             let mut added = Vec::new();
             let mut next_number = database.next_pack()?;
             for pack in packs {
                 if database.pack_number(pack.id)?.is_some() || added.iter().any(|(id, _)| *id == pack.id) {
                     continue;
                 }
-                let vault = database.vault_number_or_new(pack.vault)?;
+                let vault_number = database.vault_number_or_new(pack.vault)?;
                 for (id, offset, len) in &pack.blobs {
-                    let key = rows::key(vault, id);
+                    let key = rows::key(vault_number, id);
                     let row = Row {
                         pack: next_number,
                         offset: *offset,
                         len: *len,
                     };
-                    match changed.get_mut(&key) {
+                    match changed_rows.get_mut(&key) {
                         Some(rows) => rows.push(row),
                         None => {
-                            let mut rows = match database.row(vault, id)? {
+                            let mut rows = match database.row(vault_number, id)? {
                                 Some(value) => rows::decode(&value)?,
                                 None => Vec::new(),
                             };
                             rows.push(row);
-                            changed.insert(key, rows);
+                            changed_rows.insert(key, rows);
                         }
                     }
                 }
@@ -181,7 +188,7 @@ impl ChunkIndex {
                     .checked_add(1)
                     .ok_or_else(|| Error::Internal("pack numbers are exhausted".into()))?;
             }
-            for (key, rows) in &changed {
+            for (key, rows) in &changed_rows {
                 batch.put_row(key, &rows::encode(rows));
             }
             for (id, number) in &added {
@@ -206,7 +213,7 @@ impl ChunkIndex {
     /// # Errors
     /// As for [`Self::add`].
     pub fn remove(&self, packs: &[PackId]) -> Result<()> {
-        let _changing = self.change_lock.lock();
+        let _change_guard = self.change_lock.lock();
         let mut numbers = Vec::new();
         self.with_write(|database| {
             let mut batch = database.batch();
@@ -275,10 +282,11 @@ impl ChunkIndex {
                     rows.iter().any(|row| !live.has(row.pack))
                 })
             })?;
-            let _changing = self.change_lock.lock();
+            let is_last_batch = keys.len() < SWEEP_BATCH;
+            let _change_guard = self.change_lock.lock();
             removed += self.with_write(|database| {
                 let mut batch = database.batch();
-                let mut removed = 0;
+                let mut removed_in_batch = 0;
                 for key in &keys {
                     // Read the rows again, because they may have changed before the lock was taken.
                     let Some(value) = database.raw_row(key)? else {
@@ -287,20 +295,20 @@ impl ChunkIndex {
                     let rows = rows::decode(&value)?;
                     let live = self.live.read();
                     let kept: Vec<Row> = rows.iter().filter(|row| live.has(row.pack)).copied().collect();
-                    removed += (rows.len() - kept.len()) as u64;
+                    removed_in_batch += (rows.len() - kept.len()) as u64;
                     if kept.is_empty() {
                         batch.remove_row(key);
                     } else {
                         batch.put_row(key, &rows::encode(&kept));
                     }
                 }
-                if keys.len() < SWEEP_BATCH {
+                if is_last_batch {
                     batch.put_unswept(false);
                 }
                 batch.commit()?;
-                Ok(removed)
+                Ok(removed_in_batch)
             })?;
-            if keys.len() < SWEEP_BATCH {
+            if is_last_batch {
                 return Ok(removed);
             }
             after = keys.into_iter().next_back();

@@ -76,6 +76,14 @@ pub(super) fn add_admin_key<R: Read>(cx: &mut Context<'_, '_, R>, key: &AdminKey
     Ok(Reply::Done)
 }
 
+pub(super) fn add_address<R: Read>(cx: &mut Context<'_, '_, R>, address: &str) -> Outcome {
+    put_address(cx, address, false)
+}
+
+pub(super) fn remove_address<R: Read>(cx: &mut Context<'_, '_, R>, address: &str) -> Outcome {
+    put_address(cx, address, true)
+}
+
 /// Adds an address to those advertised to hosts, or removes it if `remove` is set.
 pub(super) fn put_address<R: Read>(cx: &mut Context<'_, '_, R>, address: &str, remove: bool) -> Outcome {
     let Some(mut meta) = cx.txn.meta()? else {
@@ -88,8 +96,7 @@ pub(super) fn put_address<R: Read>(cx: &mut Context<'_, '_, R>, address: &str, r
         );
     }
     let is_known = meta.addresses.iter().any(|known| known == address);
-    // The list changes if a known address is removed or an unknown one is added.
-    let changed = is_known == remove;
+    let changed = if remove { is_known } else { !is_known };
     if remove {
         meta.addresses.retain(|known| known != address);
     } else if !is_known {

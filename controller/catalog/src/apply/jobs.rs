@@ -1,4 +1,7 @@
 //! The job state machine. Each attempt of a job can be started only once, and every job reaches a final state.
+//!
+//! A job is *queued*, then *offered* to its agent, and is *running* once the agent has started it. It is *lost* if the
+//! agent stops running it without reporting an outcome. An interrupted backup is queued again as a new *attempt*.
 
 mod cluster_restores;
 pub(super) mod clusters;
@@ -51,36 +54,65 @@ pub(super) fn create<R: Read>(
     if cx.txn.agent(agent)?.is_none() {
         return refuse(ErrorKind::NotFound, format!("there is no agent {agent}"));
     }
-    match work {
-        JobWork::Backup => {
-            let Some(mut source) = cx.txn.source(source_name)? else {
-                return refuse(ErrorKind::NotFound, format!("there is no source {source_name}"));
+    check_work(cx, work, source_name, agent)?;
+    if *work == JobWork::Backup {
+        let Some(mut source) = cx.txn.source(source_name)? else {
+            return refuse(ErrorKind::NotFound, format!("there is no source {source_name}"));
+        };
+        sessions::check_serves(&source, agent)?;
+        streams::check_backup(&source)?;
+        // A source has at most one unfinished backup.
+        if let Some(job) = source.active_job {
+            let is_scheduled = |job: &Job| {
+                policies::of_job(job).is_some()
+                    || (source.is_followed() && job.requested_by == Actor::System.to_string())
             };
-            sessions::check_serves(&source, agent)?;
-            streams::check_backup(&source)?;
-            if let Some(job) = source.active_job {
-                let is_automatic = |job: &Job| {
-                    policies::of_job(job).is_some()
-                        || (source.is_followed() && job.requested_by == Actor::System.to_string())
-                };
-                let scheduled = cx.txn.job(job)?.filter(is_automatic);
-                if let Some(scheduled) = scheduled {
-                    return take_over_scheduled(cx, scheduled);
-                }
-                return refuse(
-                    ErrorKind::Conflict,
-                    format!(
-                        "source {source_name} has an unfinished job {job}; wait, or run: holdfastctl job cancel \
-                         {job}"
-                    ),
-                );
+            if let Some(scheduled) = cx.txn.job(job)?.filter(is_scheduled) {
+                return take_over_scheduled(cx, scheduled);
             }
-            if let Some(system_id) = clusters::system_id_of(&source) {
-                clusters::check_no_other_backup(cx, system_id, id)?;
-            }
-            source.active_job = Some(id);
-            cx.txn.put(keys::source(source_name), &source)?;
+            return refuse(
+                ErrorKind::Conflict,
+                format!(
+                    "source {source_name} has an unfinished job {job}; wait, or run: holdfastctl job cancel \
+                     {job}"
+                ),
+            );
         }
+        if let Some(system_id) = clusters::system_id_of(&source) {
+            clusters::check_no_other_backup(cx, system_id, id)?;
+        }
+        source.active_job = Some(id);
+        cx.txn.put(keys::source(source_name), &source)?;
+    }
+    let job = Job {
+        id,
+        work: work.clone(),
+        source: source_name.clone(),
+        agent: agent.clone(),
+        state: JobState::Queued,
+        attempt: 1,
+        created_at: cx.now,
+        not_before: 0,
+        started_at: 0,
+        finished_at: 0,
+        outcome: None,
+        session: None,
+        requested_by: cx.proposal.actor.to_string(),
+        trace: cx.proposal.trace.chars().take(128).collect(),
+    };
+    cx.txn.put(keys::job_active(agent, id), &id)?;
+    save(cx, job)
+}
+
+/// Validates the parameters of a new job. Backups are validated by `create` instead.
+fn check_work<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    work: &JobWork,
+    source_name: &SourceRef,
+    agent: &Name,
+) -> Outcome<()> {
+    match work {
+        JobWork::Backup => {}
         JobWork::Check => {
             let Some(source) = cx.txn.source(source_name)? else {
                 return refuse(ErrorKind::NotFound, format!("there is no source {source_name}"));
@@ -121,7 +153,7 @@ pub(super) fn create<R: Read>(
             let is_visible = cx
                 .txn
                 .snapshot(spec.snapshot)?
-                .is_some_and(|s| s.state == SnapshotState::Visible);
+                .is_some_and(|snapshot| snapshot.state == SnapshotState::Visible);
             if !is_visible {
                 return refuse(
                     ErrorKind::NotFound,
@@ -143,24 +175,7 @@ pub(super) fn create<R: Read>(
             }
         }
     }
-    let job = Job {
-        id,
-        work: work.clone(),
-        source: source_name.clone(),
-        agent: agent.clone(),
-        state: JobState::Queued,
-        attempt: 1,
-        created_at: cx.now,
-        not_before: 0,
-        started_at: 0,
-        finished_at: 0,
-        outcome: None,
-        session: None,
-        requested_by: cx.proposal.actor.to_string(),
-        trace: cx.proposal.trace.chars().take(128).collect(),
-    };
-    cx.txn.put(keys::job_active(agent, id), &id)?;
-    save(cx, job)
+    Ok(())
 }
 
 /// Handles a manual backup request while a scheduled backup is unfinished. If that job has not started, the requester
@@ -249,6 +264,7 @@ pub(super) fn finish<R: Read>(
     if !outcome.state.is_over() {
         return refuse(ErrorKind::Invalid, "a job cannot finish in a non-final state");
     }
+    // Limit the size of the report, and keep only the results that apply to this kind of job.
     let mut outcome = JobOutcome {
         error: outcome.error.chars().take(ERROR_MAX).collect(),
         findings: outcome.findings.iter().take(FINDINGS_MAX).cloned().collect(),
@@ -265,11 +281,12 @@ pub(super) fn finish<R: Read>(
         ..outcome.clone()
     };
     if job.work == JobWork::Backup {
+        let reports_success = matches!(outcome.state, JobState::Succeeded | JobState::Partial);
         match committed_outcome(cx, &job)? {
             // The committed snapshot takes precedence over the outcome that the agent reports.
             Some(mut committed) => {
                 // The agent reports a failure after the commit, so copies that the policy requires may be unconfirmed.
-                if !matches!(outcome.state, JobState::Succeeded | JobState::Partial) {
+                if !reports_success {
                     committed = replicas::unacknowledged_outcome(
                         cx,
                         &job,
@@ -284,7 +301,7 @@ pub(super) fn finish<R: Read>(
                     ..committed
                 }
             }
-            None if matches!(outcome.state, JobState::Succeeded | JobState::Partial) => {
+            None if reports_success => {
                 outcome.state = JobState::Failed;
                 outcome.error_kind = Some(ErrorKind::Internal);
                 "the agent reports success, but no snapshot was committed".clone_into(&mut outcome.error);
@@ -423,10 +440,10 @@ fn error_outcome(state: JobState, kind: ErrorKind, error: String) -> JobOutcome 
 
 /// Returns the outcome of a backup whose session has committed a snapshot, and `None` otherwise.
 fn committed_outcome<R: Read>(cx: &Context<'_, '_, R>, job: &Job) -> Outcome<Option<JobOutcome>> {
-    let Some(session) = job.session else {
+    let Some(session_id) = job.session else {
         return Ok(None);
     };
-    let Some(session) = cx.txn.session(session)? else {
+    let Some(session) = cx.txn.session(session_id)? else {
         return Ok(None);
     };
     if session.state != SessionState::Committed {
@@ -475,9 +492,10 @@ fn save<R: Read>(cx: &mut Context<'_, '_, R>, job: Job) -> Outcome {
     Ok(Reply::Job(Box::new(job)))
 }
 
+/// Closes the job's session, if it is still open.
 fn end_session<R: Read>(cx: &mut Context<'_, '_, R>, job: &Job, reason: &str) -> Outcome<()> {
-    if let Some(session) = job.session
-        && let Some(session) = cx.txn.session(session)?
+    if let Some(session_id) = job.session
+        && let Some(session) = cx.txn.session(session_id)?
         && session.state == SessionState::Open
     {
         sessions::end(cx, session, SessionState::Closed, reason)?;
@@ -500,7 +518,7 @@ fn end<R: Read>(cx: &mut Context<'_, '_, R>, mut job: Job, mut outcome: JobOutco
     }
     test_restores::record_verdict(cx, &job, &outcome)?;
     policies::record_backup_outcome(cx, &job, &outcome)?;
-    turns::note_end(cx, &job, &outcome)?;
+    turns::record_job_outcome(cx, &job, &outcome)?;
     job.state = outcome.state;
     job.finished_at = cx.now;
     job.outcome = Some(outcome);

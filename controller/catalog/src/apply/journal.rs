@@ -1,4 +1,7 @@
-//! Opens journals and appends to them. A journal stores files by name, and each log entry appends one page of files.
+//! Opens journals and appends to them.
+//!
+//! A journal is a source's archived change log, such as PostgreSQL's WAL, and stores files by name. An agent opens a
+//! journal session, and then appends *journal pages*: batches of files, one batch per Raft log entry.
 
 pub(super) mod prune;
 pub(super) mod reset;
@@ -17,8 +20,9 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, JobId, Name, SessionId, SnapshotId, SourceRef, limits};
 use std::collections::BTreeSet;
-use streams::Contents;
+use streams::FileKinds;
 
+/// The parameters of `Command::OpenJournal`.
 pub(super) struct OpenJournalRequest<'a> {
     pub session: SessionId,
     pub source: &'a SourceRef,
@@ -162,8 +166,8 @@ fn opened_reply(session: Session, journal: &Journal) -> Reply {
     }
 }
 
-/// Appends a page to the journal of session `id`. `as_of_index` is the log index at which the controller checked that
-/// the page's content is stored.
+/// Appends a page to the journal of session `id`. `fence` must be the Raft log index at which that session was opened.
+/// `as_of_index` is the Raft log index at which the controller checked that the page's content is stored.
 pub(super) fn append<R: Read>(
     cx: &mut Context<'_, '_, R>,
     id: SessionId,
@@ -201,8 +205,8 @@ pub(super) fn append<R: Read>(
             format!("source {} no longer exists", session.source),
         );
     };
-    let contents = Contents::of(cx, &source)?;
-    contents.check(new_page)?;
+    let file_kinds = FileKinds::of(cx, &source)?;
+    file_kinds.check(new_page)?;
     let Some(mut journal) = source.journal.take() else {
         return refuse(
             ErrorKind::NotFound,
@@ -226,7 +230,7 @@ pub(super) fn append<R: Read>(
             &mut journal,
             new_page.id,
             file,
-            contents,
+            file_kinds,
         )?);
     }
     journal.next_page += 1;
@@ -318,7 +322,7 @@ fn add_file<R: Read>(
     journal: &mut Journal,
     page: SnapshotId,
     new_file: &NewFile,
-    contents: Contents,
+    file_kinds: FileKinds,
 ) -> Outcome<JournalOutcome> {
     let key = keys::journal_file(source, journal.generation(), &new_file.name);
     let Some(mut stored) = cx
@@ -329,7 +333,7 @@ fn add_file<R: Read>(
         // different WAL under the same name.
         journal.files += 1;
         journal.bytes = journal.bytes.saturating_add(new_file.len);
-        if contents.is_progress(&new_file.name) {
+        if file_kinds.is_progress(&new_file.name) {
             journal.last_file.clone_from(&new_file.name);
             journal.last_at = cx.now;
         }
@@ -348,15 +352,15 @@ fn add_file<R: Read>(
     if stored.len == new_file.len && stored.content == new_file.content {
         return Ok(JournalOutcome::There);
     }
-    let is_conflict = !contents.is_range(&new_file.name);
+    // The name is already stored with different content. That is a conflict, unless the file is a range entry.
+    let is_conflict = !file_kinds.is_range(&new_file.name);
     journal.divergent += u64::from(is_conflict);
     // Record only the first conflict since archiving last made progress.
-    if is_conflict
-        && journal
-            .refused
-            .as_ref()
-            .is_none_or(|refused| refused.at < journal.last_at)
-    {
+    let is_first_conflict = journal
+        .refused
+        .as_ref()
+        .is_none_or(|refused| refused.at < journal.last_at);
+    if is_conflict && is_first_conflict {
         journal.refused = Some(RefusedFile {
             name: new_file.name.clone(),
             at: cx.now,

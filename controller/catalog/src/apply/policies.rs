@@ -14,7 +14,7 @@ use crate::{
     kv::Read,
     model::{
         FreeSpaceHistory, Job, JobOutcome, JobState, JobWork, PolicyChange, PolicyRecord, RecoverySpec,
-        Scrub, SentAlert, Source, SourcePlan, TestRestoreSpec,
+        RunStats, Scrub, SentAlert, Source, SourcePlan, TestRestoreSpec,
     },
     query::{Queries, groups::GroupQueries as _},
 };
@@ -35,6 +35,7 @@ const DAY_MS: u64 = 24 * 3600 * 1000;
 /// The prefix of a scheduled job's `requested_by`, which is followed by the policy's name.
 const REQUESTED_BY_PREFIX: &str = "policy/";
 
+/// Creates or updates a policy.
 pub(super) fn put<R: Read>(
     cx: &mut Context<'_, '_, R>,
     name: &Name,
@@ -86,6 +87,8 @@ fn schedule_fields(document: &str) -> [Option<serde_json::Value>; 4] {
     ["schedule", "run_after", "adaptive", "time_zone"].map(|name| document.get(name).cloned())
 }
 
+/// Deletes a policy that nothing uses. Deleting the `STANDARD` policy restores its built-in definition, and is allowed
+/// while it is in use.
 pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name) -> Outcome {
     if cx.txn.policy(name)?.is_none() {
         let message = if name.as_str() == STANDARD {
@@ -212,6 +215,7 @@ pub(super) fn queue_backup<R: Read>(
     let Reply::Job(mut job) = jobs::create(cx, id, &JobWork::Backup, source, agent)? else {
         return refuse(ErrorKind::Internal, "unexpected reply when creating a job");
     };
+    // `planned` is the scheduled time of the previous backup. Unless this backup retries that one, reset the failures.
     if schedule.planned != scheduled_at {
         (schedule.planned, schedule.failures, schedule.failed_at) = (scheduled_at, 0, 0);
     }
@@ -255,27 +259,10 @@ pub(super) fn record_backup_outcome<R: Read>(
                 .map(|id| cx.txn.snapshot(id))
                 .transpose()?
                 .flatten();
-            let (new_bytes, bytes) = (outcome.stats.bytes_new, outcome.stats.bytes);
-            // Update the baseline of new data per run (`usual`), and determine whether the backup looks anomalous.
-            let is_suspect = if let Some(assessed) = cx.txn.shortfall(&job.source)?.anomalies {
-                schedule
-                    .usual
-                    .note(cx.now, new_bytes, assessed.history.surge_base(bytes));
-                snapshot
-                    .as_ref()
-                    .is_some_and(|snapshot| snapshot.anomaly.is_some())
-            } else {
-                // Below cluster level 3, snapshots are not assessed. Use the older rule, which compares file counts, so
-                // that members of all versions get the same result.
-                let mut baseline = FileCountBaseline {
-                    files: schedule.files,
-                    lost_since: schedule.lost_since,
-                };
-                let is_suspect = baseline.note(cx.now, Some(outcome.stats.files));
-                (schedule.files, schedule.lost_since) = (baseline.files, baseline.lost_since);
-                schedule.usual.note(cx.now, new_bytes, bytes);
-                is_suspect
-            };
+            let has_anomaly = snapshot
+                .as_ref()
+                .is_some_and(|snapshot| snapshot.anomaly.is_some());
+            let is_suspect = update_baselines(cx, &job.source, &mut schedule, &outcome.stats, has_anomaly)?;
             let finished_at = snapshot.map_or(cx.now, |snapshot| snapshot.finished_at);
             // A suspect backup does not count as protection. `saved_at` includes partial backups, and `whole_at` only
             // complete ones.
@@ -299,6 +286,33 @@ pub(super) fn record_backup_outcome<R: Read>(
     Ok(())
 }
 
+/// Updates the baselines in `schedule` with a successful backup, and returns whether that backup is suspect.
+/// `has_anomaly` is whether the assessment of its snapshot found an anomaly.
+fn update_baselines<R: Read>(
+    cx: &Context<'_, '_, R>,
+    source: &SourceRef,
+    schedule: &mut SourcePlan,
+    stats: &RunStats,
+    has_anomaly: bool,
+) -> Outcome<bool> {
+    // `schedule.usual` is the usual amount of new data per backup.
+    if let Some(anomalies) = cx.txn.shortfall(source)?.anomalies {
+        let reference_bytes = anomalies.history.surge_base(stats.bytes);
+        schedule.usual.note(cx.now, stats.bytes_new, reference_bytes);
+        return Ok(has_anomaly);
+    }
+    // Below cluster level 3, snapshots are not assessed. Use the older rule, which compares file counts, so that
+    // controllers of all versions get the same result.
+    let mut baseline = FileCountBaseline {
+        files: schedule.files,
+        lost_since: schedule.lost_since,
+    };
+    let is_suspect = baseline.note(cx.now, Some(stats.files));
+    (schedule.files, schedule.lost_since) = (baseline.files, baseline.lost_since);
+    schedule.usual.note(cx.now, stats.bytes_new, stats.bytes);
+    Ok(is_suspect)
+}
+
 /// Accepts the unusual changes in a source's recent backups as its real state. Replies with the number of warnings
 /// cleared.
 pub(super) fn accept<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> Outcome {
@@ -307,17 +321,18 @@ pub(super) fn accept<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> 
     };
     let (incidents, suspect_since) = anomalies::accept(cx, name)?;
     let losses = shortfalls::update(cx, name, |shortfall| std::mem::take(&mut shortfall.losses))?;
-    let losses = losses.len() as u64 + incidents;
+    let mut cleared = losses.len() as u64 + incidents;
     let Some(mut schedule) = cx.txn.source_plan(name)? else {
-        return Ok(Reply::Count(losses));
+        return Ok(Reply::Count(cleared));
     };
-    let mut count = losses + u64::from(schedule.usual.surged_at > 0);
+    // Clear the warning about a surge of new data.
+    cleared += u64::from(schedule.usual.surged_at > 0);
     schedule.usual.surged_at = 0;
     // Record the accepted period in `meant`, and count the latest snapshot as a normal backup.
     if let Some(since) = schedule.lost_since.take().or(suspect_since) {
-        count += 1;
+        cleared += 1;
         schedule.meant = Some((since, cx.now));
-        let latest = source.latest.map(|latest| cx.txn.snapshot(latest)).transpose()?;
+        let latest = source.latest.map(|id| cx.txn.snapshot(id)).transpose()?;
         if let Some(latest) = latest.flatten() {
             schedule.files = Some(latest.stats.files);
             schedule.saved_at = schedule.saved_at.max(latest.finished_at);
@@ -326,10 +341,10 @@ pub(super) fn accept<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> 
             }
         }
     }
-    if count > 0 {
+    if cleared > 0 {
         cx.txn.put(keys::source_plan(name), &schedule)?;
     }
-    Ok(Reply::Count(count))
+    Ok(Reply::Count(cleared))
 }
 
 pub(super) fn pause_retention<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
@@ -344,7 +359,7 @@ pub(super) fn resume_retention<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome 
 }
 
 /// Records the stores' `free` space in bytes, at most once a day.
-pub(super) fn tick<R: Read>(cx: &mut Context<'_, '_, R>, free: Option<u64>) -> Outcome {
+pub(super) fn record_free_space<R: Read>(cx: &mut Context<'_, '_, R>, free: Option<u64>) -> Outcome {
     let Some(free) = free else { return Ok(Reply::Done) };
     let mut history: FreeSpaceHistory = cx.txn.record(&[keys::ROOM])?.unwrap_or_default();
     let is_new_day = history
@@ -362,11 +377,11 @@ pub(super) fn tick<R: Read>(cx: &mut Context<'_, '_, R>, free: Option<u64>) -> O
 
 /// Records the alerts that were sent. An alert without channels is resolved, and its record is removed.
 pub(super) fn record_sent_alerts<R: Read>(cx: &mut Context<'_, '_, R>, alerts: &[SentAlert]) -> Outcome {
-    for alerts in alerts.iter().take(SENT_ALERTS_MAX) {
-        if alerts.channels.is_empty() {
-            cx.txn.delete(keys::told(&alerts.key));
+    for alert in alerts.iter().take(SENT_ALERTS_MAX) {
+        if alert.channels.is_empty() {
+            cx.txn.delete(keys::told(&alert.key));
         } else {
-            cx.txn.put(keys::told(&alerts.key), alerts)?;
+            cx.txn.put(keys::told(&alert.key), alert)?;
         }
     }
     Ok(Reply::Done)

@@ -1,5 +1,8 @@
 //! Applies changes to recovery plans and their runs. The entry that starts a step also creates its jobs, so a failover
 //! can neither lose nor duplicate them.
+//!
+//! A *run* is one execution of a plan: a real recovery, a drill, a dry run or a check. A `RunHead` is the summary of a
+//! run in its plan's history.
 
 pub(super) mod drills;
 
@@ -79,7 +82,8 @@ pub(super) fn describe(change: &RecoveryChange) -> (&'static str, String) {
 pub(super) fn is_audited(change: &RecoveryChange, reply: &Reply) -> bool {
     match (change, reply) {
         (RecoveryChange::Update { run, create, .. }, Reply::Put { changed: true, .. }) => {
-            run.kind == RunKind::Real && !(create.is_empty() && run.state.is_active())
+            let creates_jobs = !create.is_empty();
+            run.kind == RunKind::Real && (creates_jobs || !run.state.is_active())
         }
         _ => false,
     }
@@ -203,16 +207,14 @@ pub(super) fn start<R: Read>(cx: &mut Context<'_, '_, R>, mut run: Run) -> Outco
     };
     let mut heads = cx.txn.recovery_runs(&name)?;
     heads.retain(|head| head.kind == run.kind);
-    if let Some(head) = heads
-        .iter()
-        .filter(|head| !head.state.is_over())
-        .nth(active_max - 1)
-    {
+    let mut unfinished = heads.iter().filter(|head| !head.state.is_over());
+    if let Some(head) = unfinished.nth(active_max - 1) {
         return refuse_unfinished(&name, head);
     }
     if cx.txn.recovery_run(run.id)?.is_some() {
         return refuse(ErrorKind::Conflict, format!("run {} already exists", run.id));
     }
+    // The history is sorted newest first. Keep one run fewer than the limit, to make space for the new one.
     for head in heads
         .iter()
         .skip(kept_max - 1)
@@ -228,7 +230,8 @@ pub(super) fn start<R: Read>(cx: &mut Context<'_, '_, R>, mut run: Run) -> Outco
 
 /// Applies an operator's decision to a run.
 fn decide<R: Read>(cx: &mut Context<'_, '_, R>, id: RunId, decision: &Decision) -> Outcome {
-    let (mut run, actor) = (find(cx, id)?, &cx.proposal.actor);
+    let mut run = find(cx, id)?;
+    let actor = &cx.proposal.actor;
     if let Err(reason) = run.decide(decision, &actor.to_string(), cx.now) {
         return refuse(ErrorKind::Conflict, reason);
     }
@@ -283,14 +286,16 @@ fn update<R: Read>(cx: &mut Context<'_, '_, R>, run: &Run, create: &[NewJob], ca
     })
 }
 
-/// Prevents unfinished real runs from repeating steps that the other side of a forced failover may have executed.
+/// Called by a forced failover. Prevents unfinished real runs from repeating steps that the removed controllers may
+/// have executed. Among the running steps that cannot be repeated, those whose jobs have not started are cancelled.
 pub(super) fn mark_diverged<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
     for plan in cx.txn.recovery_plans()? {
         for head in cx.txn.recovery_runs(&plan.name)? {
             if head.kind != RunKind::Real || head.state.is_over() {
                 continue;
             }
-            let (mut run, mut in_progress) = (find(cx, head.id)?, Vec::new());
+            let mut run = find(cx, head.id)?;
+            let mut started_steps = Vec::new();
             for (index, step) in run.steps.iter().enumerate() {
                 if step.state != StepState::Running || step.task.operation.is_repeatable() {
                     continue;
@@ -300,12 +305,12 @@ pub(super) fn mark_diverged<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()>
                     has_started |= cx.txn.job(*id)?.is_some_and(|job| job.started_at != 0);
                 }
                 if has_started {
-                    in_progress.push(index);
+                    started_steps.push(index);
                 } else {
                     cancel_jobs(cx, &step.jobs)?;
                 }
             }
-            run.mark_diverged(&in_progress, cx.now);
+            run.mark_diverged(&started_steps, cx.now);
             save(cx, run)?;
         }
     }

@@ -17,7 +17,8 @@ use std::collections::BTreeSet;
 /// Maximum size of a source's document, in bytes.
 const DOCUMENT_MAX: usize = 64 * 1024;
 
-/// The settings from a source's document that take effect.
+/// The settings from a source's document that take effect. `spec` describes every kind of source other than files
+/// and PostgreSQL.
 #[derive(serde::Serialize)]
 pub(super) struct Settings<'c> {
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -49,14 +50,7 @@ pub(super) fn put<R: Read>(
             format!("a source document must not exceed {DOCUMENT_MAX} bytes"),
         );
     }
-    let problem = match (files, postgres) {
-        (Some(files), None) if files.roots.is_empty() => Some("has no path; specify at least one"),
-        (Some(_), None) | (None, Some(_)) => None,
-        (None, None) if spec.is_some() => None,
-        (None, None) => Some("has nothing to back up; specify files or postgres"),
-        (Some(_), Some(_)) => Some("specifies both files and PostgreSQL; split it into two sources"),
-    };
-    if let Some(problem) = problem {
+    if let Some(problem) = content_problem(files.as_ref(), postgres.as_ref(), spec.is_some()) {
         return refuse(ErrorKind::Invalid, format!("source {name} {problem}"));
     }
     if let Err(problem) = limits.check() {
@@ -72,24 +66,27 @@ pub(super) fn put<R: Read>(
         );
     };
     let vault = owner.vault;
-    if let Some(spec) = postgres {
-        check_members(cx, name, vault, &spec.members)?;
+    if let Some(postgres) = postgres {
+        check_members(cx, name, vault, &postgres.members)?;
     }
     if let Some(spec) = spec {
         check_members(cx, name, vault, &spec.members)?;
     }
-    let before = cx.txn.source(name)?;
-    let created = before.is_none();
-    let mut source = before.unwrap_or_else(|| Source::new(name.clone(), cx.now));
+
+    // The settings are valid. Create or update the record.
+    let existing = cx.txn.source(name)?;
+    let created = existing.is_none();
+    let mut source = existing.unwrap_or_else(|| Source::new(name.clone(), cx.now));
     // After a forced failover, a former controller may have created a source with the same name. Skip the sequence
     // numbers that are reserved for its snapshots.
     if created {
         source.next_sequence += split::numbers_skipped(&*cx.txn)?;
     }
     streams::check_change(cx, &source, spec)?;
-    let was_deleted = source.journal.as_mut().and_then(|journal| journal.deleted.take());
+    // Applying a deleted source again undoes its deletion.
+    let deleted_at = source.journal.as_mut().and_then(|journal| journal.deleted.take());
     let changed = created
-        || was_deleted.is_some()
+        || deleted_at.is_some()
         || source.document != document
         || source.files != *files
         || source.postgres != *postgres
@@ -123,28 +120,49 @@ pub(super) fn put<R: Read>(
     })
 }
 
+/// Returns why the settings do not specify exactly one kind of data to back up, or `None` if they do.
+fn content_problem(
+    files: Option<&FilesSpec>,
+    postgres: Option<&PostgresSpec>,
+    has_spec: bool,
+) -> Option<&'static str> {
+    match (files, postgres) {
+        (Some(files), None) if files.roots.is_empty() => Some("has no path; specify at least one"),
+        (Some(_), None) | (None, Some(_)) => None,
+        (None, None) if has_spec => None,
+        (None, None) => Some("has nothing to back up; specify files or postgres"),
+        (Some(_), Some(_)) => Some("specifies both files and PostgreSQL; split it into two sources"),
+    }
+}
+
 /// Whether a backup with the settings of `new` may contain data that one with those of `old` lacks.
 pub(super) fn may_cover_more(new: &Source, old: &Source) -> bool {
     if let (Some(new), Some(old)) = (&new.files, &old.files) {
-        let is_new_negation = |pattern: &String| pattern.starts_with('!') && !old.exclude.contains(pattern);
-        return new.roots.iter().any(|root| !old.roots.contains(root))
-            || old
-                .exclude
-                .iter()
-                .any(|pattern| !pattern.starts_with('!') && !new.exclude.contains(pattern))
-            || new.exclude.iter().any(is_new_negation)
-            || (new.cross_mounts && !old.cross_mounts);
+        // An exclude pattern that starts with `!` includes files again.
+        let is_negation = |pattern: &String| pattern.starts_with('!');
+        let adds_root = new.roots.iter().any(|root| !old.roots.contains(root));
+        let drops_exclusion = old
+            .exclude
+            .iter()
+            .any(|pattern| !is_negation(pattern) && !new.exclude.contains(pattern));
+        let adds_negation = new
+            .exclude
+            .iter()
+            .any(|pattern| is_negation(pattern) && !old.exclude.contains(pattern));
+        return adds_root || drops_exclusion || adds_negation || (new.cross_mounts && !old.cross_mounts);
     }
-    match ((&new.postgres, &old.postgres), (&new.spec, &old.spec)) {
-        ((Some(new), Some(old)), _) => new.cluster != old.cluster,
+    if let (Some(new), Some(old)) = (&new.postgres, &old.postgres) {
+        return new.cluster != old.cluster;
+    }
+    match (&new.spec, &old.spec) {
         // Controllers do not interpret the settings of other source kinds, so any change may add data.
-        (_, (Some(new), Some(old))) => new.kind != old.kind || new.settings != old.settings,
+        (Some(new), Some(old)) => new.kind != old.kind || new.settings != old.settings,
         _ => true,
     }
 }
 
-/// Validates the members of a source. They write to the source's vault, so they must already hold its keys. A host
-/// receives the keys with its join token.
+/// Validates the members of a source: the other agents that may back it up. They write to the source's vault, so they
+/// must already hold its keys. A host receives the keys with its join token.
 fn check_members<R: Read>(
     cx: &Context<'_, '_, R>,
     name: &SourceRef,
@@ -254,12 +272,11 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> 
         );
     }
     let has_streams = streams::has_stream_journal(cx, &source)?;
-    if !has_streams
-        && source
-            .journal
-            .as_ref()
-            .is_some_and(|journal| journal.next_page > 1)
-    {
+    let has_used_journal = source
+        .journal
+        .as_ref()
+        .is_some_and(|journal| journal.next_page > 1);
+    if has_used_journal && !has_streams {
         return refuse(
             ErrorKind::Conflict,
             format!(
@@ -268,11 +285,9 @@ pub(super) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef) -> 
             ),
         );
     }
-    if !cx
-        .txn
-        .page(&keys::snapshot_by_source_prefix(name), None, 1)?
-        .is_empty()
-    {
+    let snapshots_prefix = keys::snapshot_by_source_prefix(name);
+    let has_snapshots = !cx.txn.page(&snapshots_prefix, None, 1)?.is_empty();
+    if has_snapshots {
         return refuse(
             ErrorKind::Conflict,
             format!(

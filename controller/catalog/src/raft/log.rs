@@ -1,5 +1,8 @@
 //! The Raft log on disk: segment files of frames, which are appended, synced, and removed from the front.
 //!
+//! A *frame* is the data of one synced write; see [`super::frame`]. To *purge* is to remove old entries that a catalog
+//! snapshot covers.
+//!
 //! Nothing is modified in place. Entries that a new leader overrides are voided by a separate frame, so that a crash
 //! cannot lose the remaining entries. Errors of this module are fatal to the node: [`super::storage`] stops the
 //! process, because a node with an unreadable log must not vote.
@@ -40,17 +43,20 @@ pub struct Log {
     segment_bytes: usize,
     segments: VecDeque<Segment>,
     locations: BTreeMap<u64, Location>,
+    /// See [`Self::last`].
     last: Option<LogId>,
+    /// The last entry that was purged.
     purged: Option<LogId>,
     /// The level as stored in `PURGED_FILE`. On a single controller it is 0, or includes [`SINGLE_CONTROLLER_FLAG`].
-    level: u8,
+    stored_level: u8,
 }
 
 struct Segment {
     number: u64,
     file: Arc<File>,
+    /// The offset at which the next frame is written.
     end: usize,
-    // The highest index in any of its frames. The segment can be deleted once that index is purged.
+    /// The highest index in any of its frames. The segment can be deleted once that index is purged.
     highest_index: u64,
 }
 
@@ -65,7 +71,10 @@ struct Location {
 }
 
 /// The location of an entry and the path of its segment, for reading the entry without holding the lock on the log.
-pub struct EntryPlace(Location, PathBuf);
+pub struct EntryPlace {
+    location: Location,
+    path: PathBuf,
+}
 
 impl Log {
     /// Opens the log in `dir`, or creates an empty one. A torn write at the end is truncated.
@@ -82,7 +91,7 @@ impl Log {
     /// As [`Self::open`].
     pub fn open_with(dir: &Path, segment_bytes: usize) -> Result<Self> {
         durable::create_dir(dir)?;
-        let (level, purged) = read_purged(&dir.join(PURGED_FILE))?;
+        let (stored_level, purged) = read_purged(&dir.join(PURGED_FILE))?;
         let mut log = Self {
             dir: dir.to_owned(),
             segment_bytes,
@@ -90,7 +99,7 @@ impl Log {
             locations: BTreeMap::new(),
             last: purged,
             purged,
-            level,
+            stored_level,
         };
         let numbers = segment_numbers(dir)?;
         for (position, number) in numbers.iter().enumerate() {
@@ -218,10 +227,11 @@ impl Log {
         self.locations
             .range(range)
             .map(|(index, location)| {
-                (
-                    *index,
-                    EntryPlace(location.clone(), segment_path(&self.dir, location.segment)),
-                )
+                let place = EntryPlace {
+                    location: location.clone(),
+                    path: segment_path(&self.dir, location.segment),
+                };
+                (*index, place)
             })
             .collect()
     }
@@ -235,14 +245,14 @@ impl Log {
             return Ok(());
         };
         let encoded: Vec<&[u8]> = entries.iter().map(|(_, bytes)| bytes.as_slice()).collect();
-        let (bytes, offsets) = frame::encode_entries(&encoded)?;
-        let (file, segment, start) = self.write_frame(&bytes, newest.index)?;
+        let (frame_bytes, offsets) = frame::encode_entries(&encoded)?;
+        let (file, segment, frame_offset) = self.write_frame(&frame_bytes, newest.index)?;
         for ((id, bytes), offset) in entries.iter().zip(offsets) {
             let location = Location {
                 id: *id,
                 file: file.clone(),
                 segment,
-                offset: start + offset,
+                offset: frame_offset + offset,
                 len: bytes.len(),
             };
             self.locations.insert(id.index, location);
@@ -279,7 +289,7 @@ impl Log {
         if self.purged.is_some_and(|purged| purged.index >= upto.index) {
             return Ok(());
         }
-        self.write_purged(self.level, Some(upto))?;
+        self.write_purged(self.stored_level, Some(upto))?;
         self.purged = Some(upto);
         self.locations = self.locations.split_off(&(upto.index + 1));
         if self.last.is_none_or(|last| last.index < upto.index) {
@@ -320,8 +330,8 @@ impl Log {
     /// The cluster level; 0 on a single controller.
     #[must_use]
     pub fn level(&self) -> u8 {
-        if self.level & SINGLE_CONTROLLER_FLAG == 0 {
-            self.level
+        if self.stored_level & SINGLE_CONTROLLER_FLAG == 0 {
+            self.stored_level
         } else {
             0
         }
@@ -332,7 +342,7 @@ impl Log {
     /// # Errors
     /// On an I/O error.
     pub fn raise_level(&mut self, level: u8) -> Result<()> {
-        self.set_level(level.max(self.level & !SINGLE_CONTROLLER_FLAG))
+        self.set_level(level.max(self.stored_level & !SINGLE_CONTROLLER_FLAG))
     }
 
     /// Like `raise_level`, but does not mark a single controller as a cluster member.
@@ -340,25 +350,25 @@ impl Log {
     /// # Errors
     /// On an I/O error.
     pub fn require_level(&mut self, level: u8) -> Result<()> {
-        let single = if self.level() == 0 {
+        let flag = if self.level() == 0 {
             SINGLE_CONTROLLER_FLAG
         } else {
             0
         };
-        self.set_level(self.level.max(level | single))
+        self.set_level(self.stored_level.max(level | flag))
     }
 
     fn set_level(&mut self, level: u8) -> Result<()> {
-        if level != self.level {
+        if level != self.stored_level {
             self.write_purged(level, self.purged)?;
-            self.level = level;
+            self.stored_level = level;
         }
         Ok(())
     }
 
     fn write_purged(&self, level: u8, purged: Option<LogId>) -> Result<()> {
         let mut bytes = small_bytes(&purged)?;
-        // The first byte is the record version.
+        // The first byte is the record version. Adding the level to it makes older programs refuse the file.
         bytes[0] += level;
         durable::replace(&self.dir.join(PURGED_FILE), &bytes)
     }
@@ -424,7 +434,7 @@ impl EntryPlace {
     /// Encoded length of the entry.
     #[must_use]
     pub fn size(&self) -> usize {
-        self.0.len
+        self.location.len
     }
 
     /// Reads and verifies the entry.
@@ -436,7 +446,7 @@ impl EntryPlace {
     }
 
     fn read_bytes(&self) -> Result<Vec<u8>> {
-        let Self(location, path) = self;
+        let Self { location, path } = self;
         // Also read the 8-byte record header (length and checksum) that precedes the entry.
         let mut bytes = vec![0; location.len + 8];
         location
@@ -550,7 +560,8 @@ fn read_purged(path: &Path) -> Result<(u8, Option<LogId>)> {
     if let Some(version) = bytes.first_mut()
         && (1..=1 + CLUSTER_LEVEL).contains(&(*version & !SINGLE_CONTROLLER_FLAG))
     {
-        level = std::mem::replace(version, 1) - 1;
+        level = *version - 1;
+        *version = 1;
     }
     Ok((level, decode_small(path, &bytes)?))
 }

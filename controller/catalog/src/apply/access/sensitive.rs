@@ -9,7 +9,7 @@ use crate::{
     query::{Queries, groups::GroupQueries as _},
     split::SplitChange,
 };
-use holdfast_core::{Name, SourceRef, UnixMillis};
+use holdfast_core::{Name, SnapshotId, SourceRef, UnixMillis};
 use holdfast_policy::{Policy, STANDARD, keeps_schedule, retains_as_much};
 use serde::Serialize;
 use serde_json::{Value, json};
@@ -40,33 +40,12 @@ pub(super) fn covers(approved: &Operation, requested: &Operation) -> bool {
 /// The match is exhaustive, so that each new command gets a decision.
 pub(crate) fn operation(view: &impl Queries, command: &Command) -> Result<Option<Operation>> {
     Ok(match command {
-        Command::DeleteSnapshot { snapshot, .. } => match view.snapshot(*snapshot)? {
-            Some(record) => {
-                let mut details = json!({});
-                let source = view.source(&record.source)?;
-                if let Some(source) = source.filter(|source| source.latest == Some(record.id)) {
-                    let is_only = source.snapshots == 1;
-                    details["warning"] = json!(if is_only { ONLY_SNAPSHOT } else { NEWEST_SNAPSHOT });
-                }
-                snapshot_operation(DELETE_SNAPSHOT, &record, details)
-            }
-            None => None,
-        },
+        Command::DeleteSnapshot { snapshot, .. } => snapshot_deletion_operation(view, *snapshot)?,
         Command::HoldSnapshot {
             snapshot,
             reason,
             until,
-        } => view.snapshot(*snapshot)?.and_then(|record| {
-            // An empty `reason` releases the hold, and a time of 0 means no expiry. Only releasing or shortening an
-            // existing hold needs approval.
-            let is_shorter = *until != 0 && (record.hold_until == 0 || *until < record.hold_until);
-            if record.hold.is_empty() || !(reason.is_empty() || is_shorter) {
-                return None;
-            }
-            let before = json!({"reason": record.hold, "until": format_time(record.hold_until)});
-            let after = (!reason.is_empty()).then(|| json!({"reason": reason, "until": format_time(*until)}));
-            snapshot_operation("snapshot.release", &record, json!({"hold": {"before": before, "after": after}}))
-        }),
+        } => view.snapshot(*snapshot)?.and_then(|record| hold_change_operation(&record, reason, *until)),
         Command::DeleteSource { source } => operation_for("source.delete", source, json!({})),
         Command::DeleteAgent {
             agent,
@@ -191,6 +170,7 @@ pub(crate) fn operation(view: &impl Queries, command: &Command) -> Result<Option
     })
 }
 
+/// Builds an operation. The result is always `Some`, for the convenience of the callers.
 fn operation_for(action: &str, object: impl ToString, details: Value) -> Option<Operation> {
     Some(Operation {
         action: action.to_owned(),
@@ -202,6 +182,35 @@ fn operation_for(action: &str, object: impl ToString, details: Value) -> Option<
 fn snapshot_operation(action: &str, snapshot: &Snapshot, mut details: Value) -> Option<Operation> {
     details["finished_at"] = json!(format_time(snapshot.finished_at));
     operation_for(action, format!("{}@{}", snapshot.source, snapshot.id), details)
+}
+
+/// Describes the deletion of a snapshot, with a warning if it is the newest or the only one of its source.
+fn snapshot_deletion_operation(view: &impl Queries, id: SnapshotId) -> Result<Option<Operation>> {
+    let Some(snapshot) = view.snapshot(id)? else {
+        return Ok(None);
+    };
+    let mut details = json!({});
+    if let Some(source) = view.source(&snapshot.source)?
+        && source.latest == Some(snapshot.id)
+    {
+        let is_only = source.snapshots == 1;
+        details["warning"] = json!(if is_only { ONLY_SNAPSHOT } else { NEWEST_SNAPSHOT });
+    }
+    Ok(snapshot_operation(DELETE_SNAPSHOT, &snapshot, details))
+}
+
+/// Returns the operation to approve if an existing hold is released or shortened. An empty `reason` releases the hold,
+/// and a time of 0 means no expiry.
+fn hold_change_operation(snapshot: &Snapshot, reason: &str, until: UnixMillis) -> Option<Operation> {
+    let is_shortened = until != 0 && (snapshot.hold_until == 0 || until < snapshot.hold_until);
+    let is_weakened = reason.is_empty() || is_shortened;
+    if snapshot.hold.is_empty() || !is_weakened {
+        return None;
+    }
+    let before = json!({"reason": snapshot.hold, "until": format_time(snapshot.hold_until)});
+    let after = (!reason.is_empty()).then(|| json!({"reason": reason, "until": format_time(until)}));
+    let details = json!({"hold": {"before": before, "after": after}});
+    snapshot_operation("snapshot.release", snapshot, details)
 }
 
 /// Returns the operation to approve if the job is a restore, other than a dry run, test restore or drill.
@@ -305,15 +314,15 @@ fn source_change_operation(
         spec: source.spec.as_ref(),
         limits: &source.limits,
     };
-    let old_policy = view.source_plan(name)?.map(|policy| policy.policy);
+    let old_policy = view.source_plan(name)?.map(|schedule| schedule.policy);
     let inherited = view.group_of(name)?.and_then(|group| group.spec.policy);
     let new_policy = match change {
         PolicyChange::Keep | PolicyChange::Standard => old_policy.as_ref(),
         PolicyChange::None => inherited.as_ref(),
         PolicyChange::Is(name) => Some(name),
     };
-    let policy = |name: Option<&Name>| name.map_or(Ok(None), |name| stored_policy(view, name));
-    let (before, after) = (policy(old_policy.as_ref())?, policy(new_policy)?);
+    let load_policy = |name: Option<&Name>| name.map_or(Ok(None), |name| stored_policy(view, name));
+    let (before, after) = (load_policy(old_policy.as_ref())?, load_policy(new_policy)?);
     let keeps_policy = old_policy.as_ref() == new_policy
         || after
             .as_ref()
@@ -324,9 +333,9 @@ fn source_change_operation(
     // Show the approver the settings as well as the document. Backups use the settings, and an API client can send
     // settings that differ from the document.
     let describe = |settings: &Settings<'_>, policy: Option<EffectivePolicy>| -> Result<Value> {
-        let mut describe = json_value(settings)?;
-        describe["policy"] = policy.map_or_else(|| "none".into(), |policy| policy.to_json());
-        Ok(describe)
+        let mut description = json_value(settings)?;
+        description["policy"] = policy.map_or_else(|| "none".into(), |policy| policy.to_json());
+        Ok(description)
     };
     let details = json!({"before": describe(&old, before)?, "after": describe(new, after)?, "document": parse_document(document)});
     Ok(operation_for("source.put", name, details))
@@ -345,8 +354,12 @@ fn group_change_operation(view: &impl Queries, spec: &GroupSpec) -> Result<Optio
             is_sensitive |= has_snapshots && inherits_policy(view, member)?;
         }
     }
-    let details = json!({"before": before.map(|before| parse_document(&before.document)), "after": parse_document(&spec.document)});
-    Ok(operation_for("group.put", &spec.name, details).filter(|_| is_sensitive))
+    if !is_sensitive {
+        return Ok(None);
+    }
+    let old_document = before.map(|before| parse_document(&before.document));
+    let details = json!({"before": old_document, "after": parse_document(&spec.document)});
+    Ok(operation_for("group.put", &spec.name, details))
 }
 
 /// Returns the operation to approve if `after` could protect less than `before`.
@@ -368,15 +381,17 @@ fn policy_change_operation(
 
 /// Whether `after` backs up and retains at least what `before` does. Without a policy, nothing expires.
 fn protects_as_much(after: &EffectivePolicy, before: Option<&EffectivePolicy>) -> bool {
-    match (
-        after.parse_for_comparison(before),
-        before.map(|before| before.parse_for_comparison(Some(after))),
-    ) {
-        (Some(new), None) => retains_as_much(Some(&new), None),
-        (Some(new), Some(Some(old))) => retains_as_much(Some(&new), Some(&old)) && keeps_schedule(&new, &old),
-        // A policy that cannot be parsed cannot be compared.
-        (None, _) | (_, Some(None)) => false,
-    }
+    // A policy that cannot be parsed cannot be compared, and counts as less protection.
+    let Some(new) = after.parse_for_comparison(before) else {
+        return false;
+    };
+    let Some(before) = before else {
+        return retains_as_much(Some(&new), None);
+    };
+    let Some(old) = before.parse_for_comparison(Some(after)) else {
+        return false;
+    };
+    retains_as_much(Some(&new), Some(&old)) && keeps_schedule(&new, &old)
 }
 
 fn parse_document(document: &str) -> Value {

@@ -1,4 +1,6 @@
 //! Starts, advances, expires and imports the runs of groups.
+//!
+//! A *run* is one backup of all the sources of a group (its *members*), which are backed up in turn.
 
 use super::turns::{self, save};
 use crate::{
@@ -39,7 +41,7 @@ pub(super) fn find_idle_group<R: Read>(cx: &Context<'_, '_, R>, name: &Name) -> 
     }
 }
 
-/// Starts a run, and replies with its number. `planned` is the scheduled time, or `None` for a manual run.
+/// Starts a run, and replies with its number. `scheduled_at` is `None` for a manual run.
 pub(super) fn start<R: Read>(
     cx: &mut Context<'_, '_, R>,
     name: &Name,
@@ -48,6 +50,7 @@ pub(super) fn start<R: Read>(
     let mut group = find_idle_group(cx, name)?;
     let prefix = keys::group_run_prefix(name);
     let recent = cx.txn.list::<GroupRun>(&prefix, None, 2 * EMPTY_RUNS_KEPT)?.items;
+    // Remove old runs that produced no snapshot.
     for old in recent.iter().skip(EMPTY_RUNS_KEPT) {
         if old.members.iter().all(|member| member.snapshot.is_none()) {
             cx.txn.delete(keys::group_run(name, old.number, old.created_at));
@@ -76,7 +79,10 @@ pub(super) fn start<R: Read>(
         finished_at: 0,
         is_expired: false,
     };
-    if let Some(scheduled_at) = scheduled_at.filter(|scheduled_at| *scheduled_at != group.planned) {
+    // `planned` is the scheduled time of the previous run. Unless this run retries that one, reset the failure count.
+    if let Some(scheduled_at) = scheduled_at
+        && scheduled_at != group.planned
+    {
         (group.planned, group.failures, group.failed_at) = (scheduled_at, 0, 0);
     }
     group.active_run = Some(run.id());
@@ -164,23 +170,22 @@ fn find_turn<R: Read>(
 /// Expires runs, and replies with their count. One entry deletes all their snapshots, or none.
 ///
 /// The command is refused if the inputs of the retention decision have changed. `settings_times` holds the times at
-/// which the group and its policy last changed, and `histories` the hash of each source's snapshot history.
+/// which the group and its policy last changed, and `history_hashes` the hash of each source's snapshot history.
 pub(super) fn expire<R: Read>(
     cx: &mut Context<'_, '_, R>,
     name: &Name,
     ids: &[GroupRunRef],
     settings_times: (UnixMillis, UnixMillis),
-    histories: &[(SourceRef, [u8; 32])],
+    history_hashes: &[(SourceRef, [u8; 32])],
     undo_ms: u64,
 ) -> Outcome {
     let stale_message =
         format!("group {name} changed after the retention plan was computed; it will be recomputed");
     let group = cx.txn.group(name)?;
-    if group
+    let current_times = group
         .map(|group| cx.txn.group_settings_times(&group))
-        .transpose()?
-        != Some(settings_times)
-    {
+        .transpose()?;
+    if current_times != Some(settings_times) {
         return refuse(ErrorKind::Conflict, stale_message);
     }
     let had_good_run = cx.txn.good_group_run(name, None)?.is_some();
@@ -195,11 +200,11 @@ pub(super) fn expire<R: Read>(
         save(cx, &run)?;
         expiring.extend(cx.txn.inspect_group_run(run)?.snapshots);
     }
-    for (source, history) in histories {
+    for (source, history_hash) in history_hashes {
         let of_source = expiring.iter().filter(|snapshot| snapshot.source == *source);
-        let of_source: Vec<_> = of_source.map(|snapshot| snapshot.id).collect();
+        let snapshot_ids: Vec<_> = of_source.map(|snapshot| snapshot.id).collect();
         expiring.retain(|snapshot| snapshot.source != *source);
-        snapshots::delete_by_policy(cx, source, &of_source, history, undo_ms)?;
+        snapshots::delete_by_policy(cx, source, &snapshot_ids, history_hash, undo_ms)?;
     }
     // The remaining snapshots belong to a source that the retention decision did not consider.
     if !expiring.is_empty() {
@@ -217,7 +222,7 @@ pub(super) fn expire<R: Read>(
 /// Imports a run from another catalog. Does nothing if the run is already known or none of its snapshots exists here.
 pub(super) fn import<R: Read>(cx: &mut Context<'_, '_, R>, run: &GroupRun) -> Outcome {
     let mut run = run.clone();
-    let mut present = Vec::new();
+    let mut present_snapshots = Vec::new();
     for member in &run.members {
         let Some(id) = member.snapshot else { continue };
         if cx.txn.run_of_snapshot(id)?.is_some() {
@@ -228,26 +233,26 @@ pub(super) fn import<R: Read>(cx: &mut Context<'_, '_, R>, run: &GroupRun) -> Ou
             .snapshot(id)?
             .is_some_and(|found| found.source == member.source)
         {
-            present.push(id);
+            present_snapshots.push(id);
         }
     }
-    let known = cx.txn.group_runs(&run.group)?;
-    if present.is_empty() || known.iter().any(|other| other.created_at == run.created_at) {
+    let known_runs = cx.txn.group_runs(&run.group)?;
+    if present_snapshots.is_empty() || known_runs.iter().any(|other| other.created_at == run.created_at) {
         return Ok(Reply::Done);
     }
     // Both catalogs may have had runs since they diverged. Adjust the imported run's number so that the order of
     // numbers still matches the order of creation times.
-    if let Some(older) = known.iter().find(|other| other.created_at < run.created_at) {
+    if let Some(older) = known_runs.iter().find(|other| other.created_at < run.created_at) {
         run.number = run.number.max(older.number);
     }
-    if let Some(newer) = known.iter().rfind(|other| other.created_at > run.created_at) {
+    if let Some(newer) = known_runs.iter().rfind(|other| other.created_at > run.created_at) {
         run.number = run.number.min(newer.number);
     }
     if run.state == GroupRunState::Running {
         run.state = GroupRunState::Failed;
         "it was in progress when the catalog was copied".clone_into(&mut run.error);
     }
-    for id in present {
+    for id in present_snapshots {
         cx.txn.put(keys::group_snapshot(id), &run.id())?;
     }
     save(cx, &run)?;

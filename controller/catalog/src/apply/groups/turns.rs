@@ -1,7 +1,7 @@
 //! Updates a group's run when a member's backup ends or its snapshot is removed.
 //!
-//! Members are backed up one at a time. It is a member's *turn* from the end of the previous member's backup to the end
-//! of its own.
+//! The *members* of a group are sources, and a *run* backs them up one at a time. It is a member's *turn* from the end
+//! of the previous member's backup to the end of its own.
 
 use crate::{
     apply::{Context, Outcome},
@@ -16,7 +16,11 @@ use holdfast_core::{Name, SnapshotId};
 const ERROR_MAX: usize = 300;
 
 /// Records the outcome of a job that a run requested.
-pub(crate) fn note_end<R: Read>(cx: &mut Context<'_, '_, R>, job: &Job, outcome: &JobOutcome) -> Outcome<()> {
+pub(crate) fn record_job_outcome<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    job: &Job,
+    outcome: &JobOutcome,
+) -> Outcome<()> {
     let Some(name) = Group::name_in(&job.requested_by) else {
         return Ok(());
     };
@@ -52,7 +56,7 @@ pub(crate) fn note_end<R: Read>(cx: &mut Context<'_, '_, R>, job: &Job, outcome:
 
 /// Unlinks a snapshot from its run when garbage collection removes the snapshot's record. A finished run is deleted
 /// with its last snapshot.
-pub(crate) fn note_forgotten<R: Read>(cx: &mut Context<'_, '_, R>, id: SnapshotId) -> Outcome<()> {
+pub(crate) fn unlink_snapshot<R: Read>(cx: &mut Context<'_, '_, R>, id: SnapshotId) -> Outcome<()> {
     let Some(run) = cx.txn.run_of_snapshot(id)? else {
         return Ok(());
     };
@@ -99,13 +103,13 @@ pub(super) fn end_turn<R: Read>(
         };
     }
     if run.state != GroupRunState::Running {
-        // `requested_by` is `None` for a scheduled run. Only a scheduled run counts as a failure of the schedule.
-        match (run.state, run.requested_by.is_none()) {
-            (GroupRunState::Failed, true) => {
-                (group.failures, group.failed_at) = (group.failures.saturating_add(1), cx.now);
-            }
-            (GroupRunState::Good, _) | (_, true) => group.failures = 0,
-            _ => {}
+        // Only a scheduled run counts as a failure of the schedule. A good or cancelled scheduled run resets the count,
+        // and so does a good manual run.
+        let is_scheduled = run.requested_by.is_none();
+        if is_scheduled && run.state == GroupRunState::Failed {
+            (group.failures, group.failed_at) = (group.failures.saturating_add(1), cx.now);
+        } else if is_scheduled || run.state == GroupRunState::Good {
+            group.failures = 0;
         }
         (group.active_run, group.last_number) = (None, run.number);
         cx.txn.put(keys::group(&run.group), &group)?;
@@ -113,7 +117,8 @@ pub(super) fn end_turn<R: Read>(
     save(cx, &run)
 }
 
-/// Why a run whose members have all ended is not good.
+/// Returns why a finished run has failed: a member failed, or its backups were spread over too long a time. Returns
+/// `None` for a good run.
 fn failure_reason(run: &GroupRun) -> Option<String> {
     let mut members = run.members.iter();
     let failed = members.find_map(|member| Some(format!("{}: {}", member.source, member.error.as_ref()?)));

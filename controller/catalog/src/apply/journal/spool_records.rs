@@ -1,5 +1,7 @@
-//! Maintains spool records, which list the agents whose spools may hold WAL that is not yet in the journal. They are
-//! stored in `Journal::tails`.
+//! Maintains spool records, which list the agents whose spools may hold WAL that is not yet in the journal.
+//!
+//! A *spool* is a queue on an agent's disk for WAL that was acknowledged to PostgreSQL but is not uploaded yet. Its
+//! *mark* is an ID that the agent generates each time it opens the spool. The records are stored in `Journal::tails`.
 
 use crate::{
     apply::{Context, Outcome, jobs::clusters, refuse, sessions},
@@ -11,16 +13,22 @@ use crate::{
 };
 use holdfast_core::{ErrorKind, Name, SourceRef, limits};
 
-/// Identifies an agent's spool. The agent generates a new `mark` each time it opens the spool.
-pub(crate) struct SpoolMark<'a> {
+/// Identifies an agent's spool.
+pub(crate) struct SpoolId<'a> {
     pub agent: &'a Name,
     pub incarnation: u32,
     pub mark: [u8; 16],
 }
 
-impl SpoolMark<'_> {
-    fn has_same_host(&self, spool: &SpoolRecord) -> bool {
-        spool.agent == *self.agent && spool.incarnation == self.incarnation
+impl SpoolId<'_> {
+    /// Whether `record` belongs to this incarnation of the agent. A host that rejoins gets a new incarnation.
+    fn has_same_host(&self, record: &SpoolRecord) -> bool {
+        record.agent == *self.agent && record.incarnation == self.incarnation
+    }
+
+    /// Whether `record` has this agent and mark, whatever its incarnation.
+    fn has_same_mark(&self, record: &SpoolRecord) -> bool {
+        record.agent == *self.agent && record.mark == self.mark
     }
 }
 
@@ -29,16 +37,16 @@ pub(crate) fn open<R: Read>(
     cx: &mut Context<'_, '_, R>,
     name: &SourceRef,
     system_id: u64,
-    mark: SpoolMark<'_>,
+    spool: SpoolId<'_>,
 ) -> Outcome {
-    check_agent(cx, &mark)?;
+    check_agent(cx, &spool)?;
     let Some(mut source) = cx.txn.source(name)? else {
         return refuse(
             ErrorKind::NotFound,
             format!("there is no source {name}; create it first: holdfastctl apply -f FILE"),
         );
     };
-    sessions::check_serves(&source, mark.agent)?;
+    sessions::check_serves(&source, spool.agent)?;
     if source.postgres.is_none() {
         return refuse(
             ErrorKind::Invalid,
@@ -49,21 +57,21 @@ pub(crate) fn open<R: Read>(
     let mut journal = source.journal.take().unwrap_or_else(|| Journal::new(system_id));
     // The journal may be rebound only if all spool records are this host's. An agent registers a different PostgreSQL
     // cluster only once its own spool is empty, but other agents may still have WAL of the previous cluster.
-    let may_rebind = journal.tails.iter().all(|spool| mark.has_same_host(spool));
+    let may_rebind = journal.tails.iter().all(|record| spool.has_same_host(record));
     super::bind(&mut journal, name, system_id, may_rebind)?;
     // Agents repeat the registration on every connection.
     if journal
         .tails
         .iter()
-        .any(|spool| mark.has_same_host(spool) && spool.mark == mark.mark)
+        .any(|record| spool.has_same_host(record) && spool.has_same_mark(record))
     {
         return Ok(Reply::Done);
     }
     // The new record replaces this host's earlier records. It also replaces a record with the same mark from an earlier
     // incarnation of the agent, because the new host then has the old host's disk.
-    journal.tails.retain(|spool| {
-        !mark.has_same_host(spool) && (spool.agent != *mark.agent || spool.mark != mark.mark)
-    });
+    journal
+        .tails
+        .retain(|record| !spool.has_same_host(record) && !spool.has_same_mark(record));
     if journal.tails.len() >= limits::JOURNAL_TAILS_MAX {
         return refuse(
             ErrorKind::TooLarge,
@@ -74,9 +82,9 @@ pub(crate) fn open<R: Read>(
         );
     }
     journal.tails.push(SpoolRecord {
-        agent: mark.agent.clone(),
-        incarnation: mark.incarnation,
-        mark: mark.mark,
+        agent: spool.agent.clone(),
+        incarnation: spool.incarnation,
+        mark: spool.mark,
         opened_at: cx.now,
     });
     source.journal = Some(journal);
@@ -87,16 +95,14 @@ pub(crate) fn open<R: Read>(
 /// Removes the spool record with exactly this mark. A newer record of the same agent is kept, however late this command
 /// arrives. The incarnation need not match: an agent that presents the mark has the spool's disk, even if its host has
 /// rejoined.
-pub(crate) fn close<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef, mark: SpoolMark<'_>) -> Outcome {
-    check_agent(cx, &mark)?;
+pub(crate) fn close<R: Read>(cx: &mut Context<'_, '_, R>, name: &SourceRef, spool: SpoolId<'_>) -> Outcome {
+    check_agent(cx, &spool)?;
     let Some(mut source) = cx.txn.source(name)? else {
         return Ok(Reply::Done);
     };
     if let Some(journal) = &mut source.journal {
         let before = journal.tails.len();
-        journal
-            .tails
-            .retain(|spool| spool.agent != *mark.agent || spool.mark != mark.mark);
+        journal.tails.retain(|record| !spool.has_same_mark(record));
         if journal.tails.len() < before {
             cx.txn.put(keys::source(name), &source)?;
         }
@@ -115,7 +121,7 @@ pub(crate) fn give_up<R: Read>(
     let Some(mut source) = cx.txn.source(name)? else {
         return refuse(ErrorKind::NotFound, format!("there is no source {name}"));
     };
-    let is_lost = |spool: &SpoolRecord| spool.agent == *agent && marks.contains(&spool.mark);
+    let is_lost = |record: &SpoolRecord| record.agent == *agent && marks.contains(&record.mark);
     let journal = source.journal.as_mut();
     let Some(journal) = journal.filter(|journal| journal.tails.iter().any(is_lost)) else {
         return refuse(
@@ -123,17 +129,18 @@ pub(crate) fn give_up<R: Read>(
             format!("agent {agent} has no spool with pending WAL of {name}: there is nothing to give up"),
         );
     };
-    journal.tails.retain(|spool| !is_lost(spool));
+    journal.tails.retain(|record| !is_lost(record));
     cx.txn.put(keys::source(name), &source)?;
     Ok(Reply::Done)
 }
 
-fn check_agent<R: Read>(cx: &Context<'_, '_, R>, mark: &SpoolMark<'_>) -> Outcome<()> {
-    match cx.txn.agent(mark.agent)? {
-        Some(agent) if agent.incarnation == mark.incarnation => Ok(()),
+/// Refuses an agent that was deleted, or replaced by a newer incarnation.
+fn check_agent<R: Read>(cx: &Context<'_, '_, R>, spool: &SpoolId<'_>) -> Outcome<()> {
+    match cx.txn.agent(spool.agent)? {
+        Some(agent) if agent.incarnation == spool.incarnation => Ok(()),
         _ => refuse(
             ErrorKind::Denied,
-            format!("agent {} was deleted or replaced by a newer host", mark.agent),
+            format!("agent {} was deleted or replaced by a newer host", spool.agent),
         ),
     }
 }

@@ -1,4 +1,7 @@
-//! Rules for journals that contain streams. They apply from cluster level 2 and have no effect at level 1.
+//! Rules for journals that contain streams, such as Redis commands or log lines.
+//!
+//! A stream is stored as *range entries*: journal files whose names specify a range of stream offsets. The rules apply
+//! from cluster level 2 (`level::STREAMS`), and have no effect at level 1.
 
 use crate::{
     apply::{Context, Outcome, refuse, sessions, snapshots},
@@ -13,8 +16,8 @@ use holdfast_core::{ErrorKind, SessionId, StreamRange, is_range_entry, limits};
 
 /// The kinds of files that a journal holds, which determine how its range entries are recorded.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Contents {
-    /// Level 1: every name is a WAL file.
+pub(crate) enum FileKinds {
+    /// Only WAL files. At cluster level 1, every name is a WAL file.
     Wal,
     /// WAL files and range entries. Only the WAL files indicate the progress of archiving.
     WalAndRanges,
@@ -22,7 +25,8 @@ pub(crate) enum Contents {
     Ranges,
 }
 
-impl Contents {
+impl FileKinds {
+    /// Returns the kinds of files that the journal of `source` holds.
     pub fn of<R: Read>(cx: &Context<'_, '_, R>, source: &Source) -> Outcome<Self> {
         Ok(if level::in_force(&*cx.txn)? < level::STREAMS {
             Self::Wal
@@ -59,7 +63,7 @@ impl Contents {
 
 /// Whether a source has a journal that contains only streams.
 pub(crate) fn has_stream_journal<R: Read>(cx: &Context<'_, '_, R>, source: &Source) -> Outcome<bool> {
-    Ok(source.has_stream_journal() && Contents::of(cx, source)? == Contents::Ranges)
+    Ok(source.has_stream_journal() && FileKinds::of(cx, source)? == FileKinds::Ranges)
 }
 
 /// Refuses new settings that do not fit the source's journal or snapshots. `spec` is the new specification, or `None`
@@ -70,9 +74,9 @@ pub(crate) fn check_change<R: Read>(
     spec: Option<&SourceSpec>,
 ) -> Outcome<()> {
     let name = &source.source;
-    let obstacle = if has_stream_journal(cx, source)? {
-        let is_same = spec.map(|spec| &spec.kind) == source.spec.as_ref().map(|spec| &spec.kind);
-        (!is_same).then_some("has a journal")
+    let journal_obstacle = if has_stream_journal(cx, source)? {
+        let is_same_kind = spec.map(|spec| &spec.kind) == source.spec.as_ref().map(|spec| &spec.kind);
+        (!is_same_kind).then_some("has a journal")
     } else {
         // A source with archived WAL must not change to another kind. Its journal would be neither monitored nor
         // pruned, and restores would try to replay it.
@@ -84,9 +88,10 @@ pub(crate) fn check_change<R: Read>(
             || !cx.txn.snapshots_of(name, None, 1)?.items.is_empty())
     };
     let is_journal_only = spec.is_some_and(|spec| spec.journal == Some(JournalMode::Only));
-    let obstacle = match obstacle {
-        None if is_journal_only && has_backups()? => Some("has backups or belongs to a group"),
-        obstacle => obstacle,
+    let obstacle = if journal_obstacle.is_none() && is_journal_only && has_backups()? {
+        Some("has backups or belongs to a group")
+    } else {
+        journal_obstacle
     };
     match obstacle {
         Some(obstacle) => refuse(
@@ -138,13 +143,13 @@ pub(crate) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, source: &Source) -> O
         return Ok(None);
     };
     // Wait for the undo period even if the journal has no page, because the stream tail may still hold data.
-    let deleted = *journal.deleted.get_or_insert(now);
-    if now.since(deleted) >= limits::UNDO_PERIOD_MS && journal.files == 0 && !cx.txn.has_pages(name)? {
+    let deleted_at = *journal.deleted.get_or_insert(now);
+    if now.since(deleted_at) >= limits::UNDO_PERIOD_MS && journal.files == 0 && !cx.txn.has_pages(name)? {
         return Ok(None);
     }
-    source.changed_at = deleted.date;
+    source.changed_at = deleted_at.date;
     cx.txn.put(keys::source(name), &source)?;
     Ok(Some(Reply::Deleted {
-        undo_until: deleted.date.saturating_add(limits::UNDO_PERIOD_MS),
+        undo_until: deleted_at.date.saturating_add(limits::UNDO_PERIOD_MS),
     }))
 }

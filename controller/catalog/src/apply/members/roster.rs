@@ -1,6 +1,11 @@
-//! Applies changes to the roster: cluster membership, leader tenures, and which members hold all data.
+//! Applies changes to the *roster*, the catalog's record of the controllers that are members of the cluster.
 //!
-//! The *active* member is the leader that serves clients. Its *tenure* is the index of the log entry that activated it.
+//! The *active* member is the leader that serves clients. Its *tenure* is the index of the Raft log entry that
+//! activated it.
+//!
+//! The roster also tracks which members hold all objects (packs and root objects), with two Raft log indexes for each
+//! member. `missed` is the last entry that registered an object which the member did not hold, and `filled` is the
+//! entry up to which the member has since reported holding every object.
 
 use super::sites;
 use crate::{
@@ -27,17 +32,21 @@ const TRANSFER_HOLD_MS: u64 = 10 * 60 * 1000;
 
 /// Refuses the proposal of a deposed leader.
 pub(crate) fn check_tenure(txn: &impl Read, proposal: &Proposal) -> Result<Option<Refusal>> {
-    let is_stale = !matches!(
+    let starts_tenure = matches!(
         proposal.command,
         Command::Roster(RosterChange::Activate { .. }) | Command::Split(SplitChange::Force { .. })
-    ) && txn
+    );
+    if starts_tenure {
+        return Ok(None);
+    }
+    let is_stale = txn
         .roster()?
         .is_some_and(|roster| roster.tenure != proposal.replication.tenure);
     Ok(is_stale.then(|| Refusal::new(ErrorKind::Unavailable, "the leader has changed; try again")))
 }
 
-/// Records which members lack a command's new objects, or refuses the command if too few members hold them. Runs after
-/// every accepted command.
+/// Records which members lack a command's new objects, or refuses the command if too few members hold them. For a
+/// command that deletes objects, records its index instead. Runs after every accepted command.
 pub(crate) fn track_objects<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()> {
     let Some(mut roster) = cx.txn.roster()? else {
         return Ok(());
@@ -47,11 +56,11 @@ pub(crate) fn track_objects<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()>
     } = cx.proposal;
     // The log entry carries the root object, so no member lacks it. Keep it in the catalog until it has been stored.
     if let Some(root) = &replication.root {
-        let recorded = match cx.txn.snapshot(root.id)? {
+        let committed_hash = match cx.txn.snapshot(root.id)? {
             Some(snapshot) => Some(snapshot.root_hash),
             None => cx.txn.journal_page(root.id)?.map(|page| page.root_hash),
         };
-        if recorded == Some(Root::hash(&root.bytes)) {
+        if committed_hash == Some(Root::hash(&root.bytes)) {
             cx.txn.put(keys::pending_root(root.id), root)?;
         }
         return Ok(());
@@ -64,14 +73,18 @@ pub(crate) fn track_objects<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome<()>
     );
     if is_commit || !command.new_objects().is_empty() {
         let active = roster.active;
-        let holds = |id| id == active || replication.holders.contains(&id);
-        if !roster.has_min_copies(holds) {
+        let holds_objects = |id| id == active || replication.holders.contains(&id);
+        if !roster.has_min_copies(holds_objects) {
             return refuse(
                 ErrorKind::Unavailable,
                 "too few in-sync controllers have stored the data; try again",
             );
         }
-        for member in roster.members.iter_mut().filter(|member| !holds(member.peer.id)) {
+        for member in roster
+            .members
+            .iter_mut()
+            .filter(|member| !holds_objects(member.peer.id))
+        {
             member.missed = cx.index;
         }
     } else if matches!(
@@ -102,22 +115,17 @@ pub(crate) fn check_name_is_free<R: Read>(cx: &Context<'_, '_, R>, name: &Name) 
     Ok(())
 }
 
-/// Records a controller that has used its token, and assigns its node ID.
+/// Records a controller that has used its join token as an applicant, and assigns its node ID.
 pub(crate) fn enrol<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, peer: &Peer) -> Outcome<()> {
     check_name_is_free(cx, name)?;
     let mut applicants = cx.txn.applicants()?;
     applicants.last_id = peer.id.max(applicants.last_id.saturating_add(1));
-    applicants.waiting.retain(|(known, _)| known != name);
-    push_bounded(
-        &mut applicants.waiting,
-        (
-            name.clone(),
-            Peer {
-                id: applicants.last_id,
-                ..peer.clone()
-            },
-        ),
-    );
+    applicants.waiting.retain(|(applicant, _)| applicant != name);
+    let numbered_peer = Peer {
+        id: applicants.last_id,
+        ..peer.clone()
+    };
+    push_bounded(&mut applicants.waiting, (name.clone(), numbered_peer));
     Ok(cx.txn.put(vec![keys::APPLICANTS], &applicants)?)
 }
 
@@ -127,6 +135,7 @@ pub(super) fn push_bounded<T>(list: &mut Vec<T>, item: T) {
     list.drain(..list.len().saturating_sub(LIST_LEN_MAX));
 }
 
+/// Applies a change to the roster. A single controller has no roster until `RosterChange::Form` creates one.
 pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &RosterChange) -> Outcome {
     let roster = match (cx.txn.roster()?, change) {
         (Some(mut roster), change) => {
@@ -143,14 +152,14 @@ pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &RosterChange
                 time_zone,
             },
         ) => {
-            identity::put_address(cx, &founder.address, false)?;
+            identity::add_address(cx, &founder.address)?;
             Roster {
                 level: *level,
                 time_zone: time_zone.clone(),
                 members: vec![Member {
                     is_voter: true,
                     filled: cx.index,
-                    ..learner(name, founder, site, cx.index)
+                    ..new_learner(name, founder, site, cx.index)
                 }],
                 preferred_site: site.clone(),
                 home_site: site.clone(),
@@ -171,7 +180,7 @@ pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &RosterChange
 }
 
 /// Returns a new non-voting member, which lacks all objects registered up to log `index`.
-fn learner(name: &Name, peer: &Peer, site: &Name, index: u64) -> Member {
+fn new_learner(name: &Name, peer: &Peer, site: &Name, index: u64) -> Member {
     Member {
         name: name.clone(),
         peer: peer.clone(),
@@ -184,6 +193,7 @@ fn learner(name: &Name, peer: &Peer, site: &Name, index: u64) -> Member {
     }
 }
 
+/// Applies a change to an existing roster. The caller stores the result.
 fn update<R: Read>(cx: &mut Context<'_, '_, R>, roster: &mut Roster, change: &RosterChange) -> Outcome<()> {
     match change {
         // The cluster is already formed.
@@ -199,7 +209,7 @@ fn update<R: Read>(cx: &mut Context<'_, '_, R>, roster: &mut Roster, change: &Ro
         } => add(cx, roster, name, site, *is_witness)?,
         RosterChange::Promote { ids } => {
             for id in roster.promotable(|id| ids.contains(&id)) {
-                follower(roster, id)?.is_voter = true;
+                find_follower(roster, id)?.is_voter = true;
             }
         }
         RosterChange::Remove {
@@ -209,7 +219,7 @@ fn update<R: Read>(cx: &mut Context<'_, '_, R>, roster: &mut Roster, change: &Ro
             let peer = check_removal(roster, name, *allow_fewer_copies)
                 .map_err(CommandError::Refused)?
                 .clone();
-            identity::put_address(cx, &peer.address, true)?;
+            identity::remove_address(cx, &peer.address)?;
             roster.members.retain(|member| member.peer != peer);
             push_bounded(&mut roster.retired, peer.key);
             roster.changed_at = cx.index;
@@ -219,15 +229,15 @@ fn update<R: Read>(cx: &mut Context<'_, '_, R>, roster: &mut Roster, change: &Ro
                 return refuse(ErrorKind::Conflict, format!("node {id} is not an in-sync voter"));
             }
             (roster.active, roster.tenure) = (*id, cx.index);
-            announce_active_first(cx, roster)?;
+            advertise_active_first(cx, roster)?;
         }
         RosterChange::Filled { id, index } => {
-            let member = follower(roster, *id)?;
+            let member = find_follower(roster, *id)?;
             member.filled = member.filled.max(cx.index.min(*index));
         }
-        RosterChange::Missed { id } => follower(roster, *id)?.missed = cx.index,
+        RosterChange::Missed { id } => find_follower(roster, *id)?.missed = cx.index,
         RosterChange::Fail { id } => {
-            let member = follower(roster, *id)?;
+            let member = find_follower(roster, *id)?;
             member.is_failed = true;
             let key = member.peer.key.clone();
             push_bounded(&mut roster.retired, key);
@@ -239,7 +249,7 @@ fn update<R: Read>(cx: &mut Context<'_, '_, R>, roster: &mut Roster, change: &Ro
 }
 
 /// Moves the active member's address to the front. Clients try addresses in order, so they then need no relay.
-fn announce_active_first<R: Read>(cx: &mut Context<'_, '_, R>, roster: &Roster) -> Outcome<()> {
+fn advertise_active_first<R: Read>(cx: &mut Context<'_, '_, R>, roster: &Roster) -> Outcome<()> {
     if let (Some(mut meta), Some(active)) = (cx.txn.meta()?, roster.member(roster.active)) {
         meta.addresses
             .sort_by_key(|address| *address != active.peer.address);
@@ -249,14 +259,14 @@ fn announce_active_first<R: Read>(cx: &mut Context<'_, '_, R>, roster: &Roster) 
 }
 
 /// Returns a member other than the active one. The active member is always in sync.
-fn follower(roster: &mut Roster, id: u64) -> Outcome<&mut Member> {
+fn find_follower(roster: &mut Roster, id: u64) -> Outcome<&mut Member> {
     match roster.members.iter_mut().find(|member| member.peer.id == id) {
         Some(member) if id != roster.active => Ok(member),
         _ => refuse(ErrorKind::Conflict, format!("node {id} is not a follower")),
     }
 }
 
-/// Adds an applicant to the roster as a learner.
+/// Adds an applicant to the roster as a learner (a non-voting member).
 fn add<R: Read>(
     cx: &mut Context<'_, '_, R>,
     roster: &mut Roster,
@@ -285,8 +295,8 @@ fn add<R: Read>(
         );
     }
     if !is_witness {
-        identity::put_address(cx, &peer.address, false)?;
-        announce_active_first(cx, roster)?;
+        identity::add_address(cx, &peer.address)?;
+        advertise_active_first(cx, roster)?;
     } else if let Some(Member { name: other, .. }) = roster.members.iter().find(|member| member.is_witness) {
         return refuse(
             ErrorKind::Conflict,
@@ -295,13 +305,14 @@ fn add<R: Read>(
     }
     roster.members.push(Member {
         is_witness,
-        ..learner(name, peer, site, cx.index)
+        ..new_learner(name, peer, site, cx.index)
     });
     roster.changed_at = cx.index;
-    applicants.waiting.retain(|(known, _)| known != name);
+    applicants.waiting.retain(|(applicant, _)| applicant != name);
     Ok(cx.txn.put(vec![keys::APPLICANTS], &applicants)?)
 }
 
+/// Changes the addresses of members. Duplicates are checked after all changes, so that members can swap addresses.
 fn set_addresses<R: Read>(
     cx: &mut Context<'_, '_, R>,
     roster: &mut Roster,
@@ -314,7 +325,7 @@ fn set_addresses<R: Read>(
         };
         let old = std::mem::replace(&mut member.peer.address, address.clone());
         if !member.is_witness {
-            identity::put_address(cx, &old, true)?;
+            identity::remove_address(cx, &old)?;
             advertised.push(address);
         }
     }
@@ -328,10 +339,10 @@ fn set_addresses<R: Read>(
         }
     }
     for address in advertised {
-        identity::put_address(cx, address, false)?;
+        identity::add_address(cx, address)?;
     }
     roster.changed_at = cx.index;
-    announce_active_first(cx, roster)
+    advertise_active_first(cx, roster)
 }
 
 /// Returns the peer to remove, or the reason why it cannot be removed.

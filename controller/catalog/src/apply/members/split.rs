@@ -1,4 +1,7 @@
-//! Applies a forced failover, and resolves the members that it removed: each is either imported or declared lost.
+//! Applies a forced failover, which makes one surviving controller the only member of the cluster.
+//!
+//! The removed members that have a store become *former members*, and are listed in the `Split` record. Each is later
+//! *resolved*: its store is either imported or declared lost.
 
 use super::roster::push_bounded;
 use crate::{
@@ -46,7 +49,7 @@ fn force<R: Read>(cx: &mut Context<'_, '_, R>, id: u64, generation: u64) -> Outc
             ),
         );
     }
-    let gap = SEQUENCE_GAP * (generation - meta.generation);
+    let sequence_gap = SEQUENCE_GAP * (generation - meta.generation);
     meta.generation = generation;
     cx.txn.put(vec![keys::META], &meta)?;
 
@@ -56,7 +59,7 @@ fn force<R: Read>(cx: &mut Context<'_, '_, R>, id: u64, generation: u64) -> Outc
         if member.peer.id == id {
             continue;
         }
-        identity::put_address(cx, &member.peer.address, true)?;
+        identity::remove_address(cx, &member.peer.address)?;
         push_bounded(&mut roster.retired, member.peer.key);
         if !member.is_witness {
             split.former.push(FormerMember {
@@ -87,7 +90,7 @@ fn force<R: Read>(cx: &mut Context<'_, '_, R>, id: u64, generation: u64) -> Outc
     }
     // Skip the sequence numbers that the former members may still give to their snapshots.
     for mut source in cx.txn.all::<Source>(&[keys::SOURCE])? {
-        source.next_sequence = source.next_sequence.saturating_add(gap);
+        source.next_sequence = source.next_sequence.saturating_add(sequence_gap);
         cx.txn.put(keys::source(&source.source), &source)?;
     }
     Ok(())

@@ -1,4 +1,8 @@
 //! Assesses each new snapshot, and records anomalies until they are accepted.
+//!
+//! An *anomaly* is a suspicious difference from the source's earlier backups, such as the loss of most files. A
+//! snapshot with an anomaly is *suspect*. An *incident* is opened when an anomaly begins, and retains the last good
+//! snapshot until the source recovers or an operator accepts the change.
 
 use super::shortfalls;
 use crate::{
@@ -31,11 +35,8 @@ pub(super) fn assess<R: Read>(
     let schedule = cx.txn.source_plan(name)?;
     // Older Holdfast versions recorded a loss of files in the source's schedule record (`SourcePlan`). In that case, no
     // snapshot after `saved_at` counts as good.
-    let lost_since = schedule.as_ref().and_then(|schedule| schedule.lost_since);
-    let good_until = schedule
-        .as_ref()
-        .filter(|_| lost_since.is_some())
-        .map(|schedule| schedule.saved_at);
+    let schedule_with_loss = schedule.filter(|schedule| schedule.lost_since.is_some());
+    let good_until = schedule_with_loss.as_ref().map(|schedule| schedule.saved_at);
     let last_good = cx.txn.find_snapshot(name, |earlier| {
         earlier.sequence < snapshot.sequence
             && earlier.anomaly.is_none()
@@ -65,7 +66,8 @@ pub(super) fn assess<R: Read>(
         current.new_bytes = current.new_bytes.max(snapshot.stats.bytes_read);
     }
     let assessment = state.history.assess(&current);
-    (snapshot.anomaly, snapshot.is_assessed) = (assessment.anomaly(), true);
+    snapshot.anomaly = assessment.anomaly();
+    snapshot.is_assessed = true;
     match assessment {
         Assessment::Began(anomaly) => {
             state.incidents.truncate(INCIDENTS_MAX - 1);
@@ -75,11 +77,13 @@ pub(super) fn assess<R: Read>(
                 last_good: last_good.map(|good| good.id),
             });
         }
-        Assessment::Recovered => drop(state.incidents.pop()),
+        Assessment::Recovered => {
+            state.incidents.pop();
+        }
         Assessment::Normal | Assessment::Persists(_) => {}
     }
     // The anomaly state supersedes the older record of the loss.
-    if let Some(mut schedule) = schedule.filter(|_| lost_since.is_some()) {
+    if let Some(mut schedule) = schedule_with_loss {
         schedule.lost_since = None;
         cx.txn.put(keys::source_plan(name), &schedule)?;
     }
@@ -143,22 +147,24 @@ pub(crate) fn accept<R: Read>(
     let Some(mut state) = cx.txn.shortfall(source)?.anomalies else {
         return Ok((0, None));
     };
-    let count = std::mem::take(&mut state.incidents).len() as u64;
+    let incident_count = std::mem::take(&mut state.incidents).len() as u64;
     state.history.accept();
     shortfalls::update(cx, source, |shortfall| shortfall.anomalies = Some(state))?;
-    let (mut after, mut since) = (None, None);
+    // Clear the anomalies of the newest snapshots, and stop at the first snapshot that has none.
+    let mut after = None;
+    let mut oldest_accepted_at = None;
     loop {
         let page = cx.txn.snapshots_of(source, after.as_deref(), limits::LIST_PAGE)?;
         for mut snapshot in page.items {
             if snapshot.anomaly.take().is_none() {
-                return Ok((count, since));
+                return Ok((incident_count, oldest_accepted_at));
             }
-            since = Some(snapshot.finished_at);
+            oldest_accepted_at = Some(snapshot.finished_at);
             cx.txn.put(keys::snapshot(snapshot.id), &snapshot)?;
         }
         after = page.next;
         if after.is_none() {
-            return Ok((count, since));
+            return Ok((incident_count, oldest_accepted_at));
         }
     }
 }

@@ -1,9 +1,9 @@
-//! The catalog commands of garbage collection: begin, forget snapshots, register rewritten packs, condemn, delete and
-//! end.
+//! The catalog commands of garbage collection: begin, remove snapshots, register rewritten packs, condemn packs, delete
+//! packs and end.
 //!
-//! To *forget* a snapshot is to remove its record, and to *condemn* a pack is to mark it for deletion. A collection
-//! runs either exclusively or concurrently with backups (`GcRun::is_beside`). Its *fence* is the index of the log entry
-//! that began it, and all its commands must present that number.
+//! To *condemn* a pack is to mark it for deletion, and to *spare* it is to remove that mark. A collection runs either
+//! exclusively or concurrently with backups (`GcRun::is_beside`). Its *fence* is the index of the Raft log entry that
+//! began it. All its commands must present that number, so that late commands of an earlier collection are refused.
 
 use crate::{
     apply::{CommandError, Context, Outcome, refuse, sessions, snapshots},
@@ -13,7 +13,7 @@ use crate::{
     model::{GcRun, SessionState, SnapshotState, VaultUse},
     query::{PackPlace, Queries},
 };
-use holdfast_core::{ErrorKind, PackId, SnapshotId, SourceRef, count_of};
+use holdfast_core::{ErrorKind, PackId, SnapshotId, SourceRef, VaultId, count_of};
 use std::collections::BTreeSet;
 
 /// Maximum number of packs or snapshots in one command. This bounds the log entry and the resulting database batch.
@@ -35,10 +35,10 @@ fn check_not_running<R: Read>(cx: &Context<'_, '_, R>) -> Outcome<()> {
 /// Begins a collection that runs concurrently with backups.
 pub(crate) fn begin_concurrent<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
     check_not_running(cx)?;
-    put_run(cx, true)
+    record_start(cx, true)
 }
 
-fn put_run<R: Read>(cx: &mut Context<'_, '_, R>, is_concurrent: bool) -> Outcome {
+fn record_start<R: Read>(cx: &mut Context<'_, '_, R>, is_concurrent: bool) -> Outcome {
     cx.txn.put(
         vec![keys::GC],
         &GcRun {
@@ -51,7 +51,7 @@ fn put_run<R: Read>(cx: &mut Context<'_, '_, R>, is_concurrent: bool) -> Outcome
 }
 
 /// Begins an exclusive collection. Refused while a backup is running; journal sessions are closed.
-pub(crate) fn begin<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
+pub(crate) fn begin_exclusive<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
     check_not_running(cx)?;
     let (journal_sessions, backup_sessions): (Vec<_>, Vec<_>) = cx
         .txn
@@ -72,11 +72,12 @@ pub(crate) fn begin<R: Read>(cx: &mut Context<'_, '_, R>) -> Outcome {
     for session in journal_sessions {
         sessions::end(cx, session, SessionState::Closed, "a garbage collection began")?;
     }
-    put_run(cx, false)
+    record_start(cx, false)
 }
 
+/// Ends the collection. Refused while any pack is still condemned.
 pub(crate) fn end<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64) -> Outcome {
-    check(cx, fence, 0)?;
+    check_batch_and_fence(cx, fence, 0)?;
     if !cx.txn.condemned_packs()?.is_empty() {
         return refuse(
             ErrorKind::Conflict,
@@ -88,20 +89,23 @@ pub(crate) fn end<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64) -> Outcome {
 }
 
 /// Removes the records of deleted snapshots whose undo period has ended or is ignored.
-pub(crate) fn forget<R: Read>(
+pub(crate) fn remove_snapshots<R: Read>(
     cx: &mut Context<'_, '_, R>,
     fence: u64,
     ids: &[SnapshotId],
     ignore_undo: bool,
 ) -> Outcome {
-    check(cx, fence, ids.len())?;
+    check_batch_and_fence(cx, fence, ids.len())?;
     let mut affected_sources: BTreeSet<SourceRef> = BTreeSet::new();
     let mut count = 0;
     let now = snapshots::now(cx)?;
-    let open = cx.txn.open_sessions()?;
-    let pinned: BTreeSet<SnapshotId> = open.into_iter().filter_map(|session| session.parent).collect();
+    let open_sessions = cx.txn.open_sessions()?;
+    let parents_in_use: BTreeSet<SnapshotId> = open_sessions
+        .into_iter()
+        .filter_map(|session| session.parent)
+        .collect();
     for id in ids {
-        // Already forgotten, so this entry is a retry.
+        // Skip a snapshot that is already removed, because this entry is then a retry.
         let Some(snapshot) = cx.txn.snapshot(*id)? else {
             continue;
         };
@@ -109,7 +113,7 @@ pub(crate) fn forget<R: Read>(
             return refuse(ErrorKind::Conflict, format!("snapshot {id} is not deleted"));
         }
         snapshots::check_hold(cx, &snapshot)?;
-        if pinned.contains(id) {
+        if parents_in_use.contains(id) {
             return refuse(
                 ErrorKind::Conflict,
                 format!("a running backup depends on snapshot {id}"),
@@ -122,13 +126,11 @@ pub(crate) fn forget<R: Read>(
             );
         }
         cx.txn.delete(keys::snapshot(*id));
-        crate::apply::groups::turns::note_forgotten(cx, *id)?;
+        crate::apply::groups::turns::unlink_snapshot(cx, *id)?;
         cx.txn.delete(keys::root_damage(&snapshot.source, *id));
+        // The tombstone allows the root object's copies to be deleted. The queue entry does so for the primary store.
         super::replicas::record_tombstone(cx, *id)?;
-        // Keep a tombstone until the root object is deleted. Otherwise it would count as a root that is unknown to the
-        // catalog.
-        cx.txn
-            .put(keys::root_gone(snapshot.vault, *id), &(snapshot.vault, *id))?;
+        queue_root_deletion(cx, snapshot.vault, *id)?;
         cx.txn
             .delete(keys::snapshot_by_source(&snapshot.source, snapshot.sequence));
         affected_sources.insert(snapshot.source);
@@ -140,13 +142,31 @@ pub(crate) fn forget<R: Read>(
     Ok(Reply::Count(count))
 }
 
-pub(crate) fn register<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, packs: &[RewrittenPack]) -> Outcome {
-    check(cx, fence, packs.len())?;
-    add_all(cx, packs)
+/// Queues the root object of a removed snapshot or journal page for deletion from the primary store. Without this queue
+/// entry, the object would count as a root that is unknown to the catalog.
+pub(crate) fn queue_root_deletion<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    vault: VaultId,
+    id: SnapshotId,
+) -> Outcome<()> {
+    Ok(cx.txn.put(keys::root_gone(vault, id), &(vault, id))?)
+}
+
+/// Registers the packs that the collection has rewritten.
+pub(crate) fn register_packs<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    fence: u64,
+    packs: &[RewrittenPack],
+) -> Outcome {
+    check_batch_and_fence(cx, fence, packs.len())?;
+    add_sessionless_packs(cx, packs)
 }
 
 /// Registers packs that do not belong to a session, and returns a separate outcome for each.
-pub(super) fn add_all<R: Read>(cx: &mut Context<'_, '_, R>, packs: &[RewrittenPack]) -> Outcome {
+pub(super) fn add_sessionless_packs<R: Read>(
+    cx: &mut Context<'_, '_, R>,
+    packs: &[RewrittenPack],
+) -> Outcome {
     let mut outcomes = Vec::with_capacity(packs.len());
     for (ordinal, rewritten) in (0..).zip(packs) {
         let pack = sessions::NewPack {
@@ -164,10 +184,10 @@ pub(super) fn add_all<R: Read>(cx: &mut Context<'_, '_, R>, packs: &[RewrittenPa
     Ok(Reply::Packs(outcomes))
 }
 
-/// Marks packs for deletion. Later commit checks do not rely on them, and commits that were checked earlier are
-/// refused.
-pub(crate) fn condemn<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, packs: &[PackId]) -> Outcome {
-    check(cx, fence, packs.len())?;
+/// Marks packs for deletion. Later checks of new snapshots and journal pages do not rely on these packs. Commits that
+/// were checked earlier are refused, because the vault's `last_loss_index` advances.
+pub(crate) fn condemn_packs<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, packs: &[PackId]) -> Outcome {
+    check_batch_and_fence(cx, fence, packs.len())?;
     let mut count = 0;
     for id in packs {
         let Some(pack) = cx.txn.pack(*id)? else { continue };
@@ -183,8 +203,8 @@ pub(crate) fn condemn<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, packs: &
 }
 
 /// Removes the deletion mark from packs that turned out to be reachable.
-pub(crate) fn spare<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, packs: &[PackId]) -> Outcome {
-    check(cx, fence, packs.len())?;
+pub(crate) fn spare_packs<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, packs: &[PackId]) -> Outcome {
+    check_batch_and_fence(cx, fence, packs.len())?;
     for id in packs {
         cx.txn.delete(keys::pack_condemned(*id));
     }
@@ -193,8 +213,8 @@ pub(crate) fn spare<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, packs: &[P
 
 /// Removes the records of packs, and leaves tombstones so that they cannot be registered again. Replies with their
 /// count.
-pub(crate) fn delete<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, packs: &[PackId]) -> Outcome {
-    check(cx, fence, packs.len())?;
+pub(crate) fn delete_packs<R: Read>(cx: &mut Context<'_, '_, R>, fence: u64, packs: &[PackId]) -> Outcome {
+    check_batch_and_fence(cx, fence, packs.len())?;
     let is_concurrent = cx.txn.gc_run()?.is_some_and(|run| run.is_beside);
     let mut count = 0;
     for id in packs {
@@ -249,7 +269,11 @@ pub(crate) fn check_batch(items: usize) -> Outcome<()> {
 }
 
 /// Checks the batch size, and that `fence` identifies the running collection.
-pub(crate) fn check<R: Read>(cx: &Context<'_, '_, R>, fence: u64, items: usize) -> Outcome<()> {
+pub(crate) fn check_batch_and_fence<R: Read>(
+    cx: &Context<'_, '_, R>,
+    fence: u64,
+    items: usize,
+) -> Outcome<()> {
     check_batch(items)?;
     match cx.txn.gc_run()? {
         Some(run) if run.fence == fence => Ok(()),

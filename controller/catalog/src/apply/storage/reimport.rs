@@ -15,7 +15,7 @@ use holdfast_core::{ErrorKind, SessionId, SnapshotId};
 
 pub(crate) fn import_packs<R: Read>(cx: &mut Context<'_, '_, R>, packs: &[RewrittenPack]) -> Outcome {
     gc::check_batch(packs.len())?;
-    gc::add_all(cx, packs)
+    gc::add_sessionless_packs(cx, packs)
 }
 
 /// Makes a snapshot from the store visible. `as_of_index` is the log index at which its data was found complete.

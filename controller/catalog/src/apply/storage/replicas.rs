@@ -1,4 +1,5 @@
-//! Applies changes to the records of secondary stores. A `ReplicaRecord` describes one such store.
+//! Applies changes to the records of secondary stores. A secondary store, or *replica*, is a store to which the
+//! controller copies backups. A `ReplicaRecord` describes one such store; `ReplicaChange` documents each change.
 
 use crate::{
     apply::{Context, Outcome, refuse},
@@ -26,7 +27,9 @@ pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &ReplicaChang
         }
         ReplicaChange::Mark { id, vault, mark } => update(cx, *id, |record| {
             record.marks.remove(vault);
-            record.marks.extend(mark.map(|mark| (*vault, mark)));
+            if let Some(watermark) = mark {
+                record.marks.insert(*vault, *watermark);
+            }
         })?,
         ReplicaChange::Scrubbed { id, day } => update(cx, *id, |record| record.scrubbed_day = *day)?,
         ReplicaChange::Locked { id, document, until } => update(cx, *id, |record| {
@@ -62,11 +65,9 @@ pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &ReplicaChang
         ReplicaChange::Prune { .. } => {}
         ReplicaChange::Protected { snapshot, until } => {
             let key = keys::protection(*snapshot);
-            if cx
-                .txn
-                .record::<(SnapshotId, UnixMillis)>(&key)?
-                .is_none_or(|(_, before)| before < *until)
-            {
+            // The recorded time is only ever extended.
+            let recorded: Option<(SnapshotId, UnixMillis)> = cx.txn.record(&key)?;
+            if recorded.is_none_or(|(_, recorded_until)| recorded_until < *until) {
                 cx.txn.put(key, &(snapshot, until))?;
             }
         }
@@ -84,17 +85,21 @@ pub(crate) fn change<R: Read>(cx: &mut Context<'_, '_, R>, change: &ReplicaChang
     Ok(Reply::Done)
 }
 
+/// Adds a secondary store, or changes its settings.
 fn put<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, id: StoreId, document: &str) -> Outcome {
-    let all = cx.txn.replicas()?;
+    let stores = cx.txn.replicas()?;
     // Names and IDs must match one to one, so refuse a store that shares only one of them.
-    if let Some(other) = all.iter().find(|other| (other.id == id) != (other.name == *name)) {
+    if let Some(other) = stores
+        .iter()
+        .find(|other| (other.id == id) != (other.name == *name))
+    {
         return refuse(
             ErrorKind::Conflict,
             format!("this location already contains store {}", other.name),
         );
     }
-    let before = all.iter().find(|record| record.id == id);
-    if before.is_none() && all.len() >= REPLICAS_MAX {
+    let previous = stores.iter().find(|record| record.id == id);
+    if previous.is_none() && stores.len() >= REPLICAS_MAX {
         return refuse(
             ErrorKind::TooLarge,
             format!("the limit of {REPLICAS_MAX} stores has been reached; delete one"),
@@ -104,19 +109,19 @@ fn put<R: Read>(cx: &mut Context<'_, '_, R>, name: &Name, id: StoreId, document:
         name: name.clone(),
         id,
         document: document.to_owned(),
-        marks: before.map_or_else(BTreeMap::new, |before| before.marks.clone()),
-        scrubbed_day: before.map_or(cx.now / DAY_MS, |before| before.scrubbed_day),
+        marks: previous.map_or_else(BTreeMap::new, |previous| previous.marks.clone()),
+        scrubbed_day: previous.map_or(cx.now / DAY_MS, |previous| previous.scrubbed_day),
         // With a different `lock_for`, new objects may be locked for a shorter time or not at all.
-        locked_until: before
-            .filter(|before| lock_settings(&before.document) == lock_settings(document))
-            .map_or(0, |before| before.locked_until),
-        stamp: before.and_then(|before| before.stamp),
-        contested_at: before.map_or(0, |before| before.contested_at),
+        locked_until: previous
+            .filter(|previous| lock_settings(&previous.document) == lock_settings(document))
+            .map_or(0, |previous| previous.locked_until),
+        stamp: previous.and_then(|previous| previous.stamp),
+        contested_at: previous.map_or(0, |previous| previous.contested_at),
     };
     cx.txn.put(keys::replica(name), &record)?;
     Ok(Reply::Put {
-        created: before.is_none(),
-        changed: before != Some(&record),
+        created: previous.is_none(),
+        changed: previous != Some(&record),
     })
 }
 
@@ -140,10 +145,11 @@ fn update<R: Read>(
     Ok(())
 }
 
-/// Records a tombstone for a removed snapshot or journal page. Without one, its copies are never deleted. Does nothing
-/// if there are neither secondary stores nor other controllers.
+/// Records a tombstone for a removed snapshot or journal page. Without one, the copies of its root object are never
+/// deleted. Does nothing if there are neither secondary stores nor other controllers.
 pub(crate) fn record_tombstone<R: Read>(cx: &mut Context<'_, '_, R>, id: SnapshotId) -> Outcome<()> {
-    if !cx.txn.page(&[keys::REPLICA], None, 1)?.is_empty() || cx.txn.roster()?.is_some() {
+    let has_secondary_stores = !cx.txn.page(&[keys::REPLICA], None, 1)?.is_empty();
+    if has_secondary_stores || cx.txn.roster()?.is_some() {
         cx.txn.put(keys::root_forgotten(id), &cx.now)?;
         cx.txn.delete(keys::protection(id));
         cx.txn.put(vec![keys::LAST_FORGOTTEN], &cx.index)?;
@@ -169,7 +175,8 @@ pub(crate) fn unacknowledged_outcome<R: Read>(
         .flatten();
     // Parsed untyped, so that every version gets the same result.
     let document = policy.and_then(|policy| serde_json::from_str::<serde_json::Value>(&policy.document).ok());
-    if document.is_none_or(|document| document["after"][0].is_null()) {
+    let requires_copies = document.is_some_and(|document| !document["after"][0].is_null());
+    if !requires_copies {
         return Ok(committed);
     }
     Ok(JobOutcome {
