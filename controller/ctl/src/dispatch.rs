@@ -47,12 +47,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         Command::Recover(args) if args.rebuild.rebuild => {
             recover::rebuild::run(context::directory(config_dir)?, &args).await
         }
-        Command::Recover(args)
-            if args
-                .snapshot
-                .as_ref()
-                .is_some_and(|text| text.parse::<SourceRef>().is_ok()) =>
-        {
+        Command::Recover(args) if args.snapshot.as_deref().is_some_and(is_source_name) => {
             logs::recover(&args).await
         }
         Command::Recover(args) => recover::run(&args).await,
@@ -60,8 +55,10 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         Command::Completion { shell } => manual::completion(shell),
         Command::Man(args) => manual::man(&args),
 
+        // Configuration and administration.
         Command::Token(TokenCommand::Create(args)) => token::create(&connect(config_dir).await?, &args).await,
         Command::Apply(args) => apply::apply(&connect(config_dir).await?, &args).await,
+        // `diff` compares two snapshots if both are given, and otherwise compares documents with the catalog.
         Command::Diff(DiffArgs {
             before: Some(before),
             after: Some(after),
@@ -100,6 +97,8 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         }
         Command::Get(args) => get::get(&connect(config_dir).await?, &args).await,
         Command::Describe(args) => get::describe(&connect(config_dir).await?, &args).await,
+
+        // Backing up, restoring, browsing and verifying.
         Command::Backup(BackupCommand::Create(args)) => {
             backup::create::create(&connect(config_dir).await?, &args).await
         }
@@ -173,6 +172,8 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         Command::Check { source, output } => {
             check::run(&connect(config_dir).await?, &source, output.output).await
         }
+
+        // Retention of snapshots and journals.
         Command::Snapshot(SnapshotCommand::Delete { snapshot, output }) => {
             snapshot::delete(&connect(config_dir).await?, &snapshot, output.output).await
         }
@@ -215,6 +216,8 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
             agent,
             output,
         }) => journal::give_up(&connect(config_dir).await?, &source, &agent, output.output).await,
+
+        // Monitoring, disaster recovery and maintenance.
         Command::Status(args) => {
             status::run(&connect(config_dir).await?, args.check, args.output.output).await
         }
@@ -222,6 +225,7 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         Command::Notify(NotifyCommand::Test { channel, output }) => {
             notify::test(&connect(config_dir).await?, channel.as_ref(), output.output).await
         }
+        // A drill report is verified without a connection.
         Command::Plan(PlanCommand::Drill(DrillCommand::VerifyReport { file, ca, output })) => {
             plan::drill::verify(config_dir, &file, ca.as_deref(), output.output)
         }
@@ -237,6 +241,10 @@ pub(crate) async fn dispatch(cli: Cli) -> Result<()> {
         }
         Command::Audit(args) => audit::run(config_dir, args).await,
     }
+}
+
+fn is_source_name(text: &str) -> bool {
+    text.parse::<SourceRef>().is_ok()
 }
 
 /// Connects and resolves a snapshot argument. Syntax errors are reported without connecting.

@@ -72,7 +72,7 @@ pub(super) fn create(config_dir: PathBuf, args: &InitArgs) -> Result<CreatedClus
         .and_then(|()| context.save())
         .and_then(|()| write_config(&layout, &context.addresses[0]));
     // Remove the kit after a failure, because an existing kit would block the next attempt.
-    let is_written = saved.inspect_err(|_| {
+    let wrote_config = saved.inspect_err(|_| {
         let _ = fs::remove_file(&args.recovery_kit);
     })?;
     let has_user = !layout.is_for_service() || layout.chown_to_service()?;
@@ -80,7 +80,7 @@ pub(super) fn create(config_dir: PathBuf, args: &InitArgs) -> Result<CreatedClus
         layout,
         context,
         has_user,
-        wrote_config: is_written,
+        wrote_config,
     })
 }
 
@@ -246,10 +246,10 @@ fn report(args: &InitArgs, created: &CreatedCluster, next_command: &str) {
         layout,
         context,
         has_user,
-        wrote_config: is_written,
+        wrote_config,
     } = created;
     let config = layout.config();
-    let run = match (layout.is_for_service(), has_user) {
+    let start_command = match (layout.is_for_service(), has_user) {
         (false, _) => format!("holdfast-controller run --config {}", config.display()),
         (true, true) => "systemctl enable --now holdfast-controller".to_owned(),
         (true, false) => format!(
@@ -260,7 +260,7 @@ fn report(args: &InitArgs, created: &CreatedCluster, next_command: &str) {
     };
     let (host, port) = context.addresses[0].rsplit_once(':').unwrap_or_default();
     let listen_text = match listen_host(host) {
-        _ if !is_written => format!("as set in the existing {}", config.display()),
+        _ if !wrote_config => format!("as set in the existing {}", config.display()),
         ALL_INTERFACES => format!(
             "on all interfaces, port {port}, because {host} is a host name; to restrict this, set `listen` in\n\
              \x20                    {}",
@@ -278,7 +278,7 @@ fn report(args: &InitArgs, created: &CreatedCluster, next_command: &str) {
          Controller files:    {}, {}\n\
          Listens:             {listen_text}\n\
          \n\
-         Next: {run}\n\
+         Next: {start_command}\n\
          Then: {next_command}\n\
          Once a year, when `holdfastctl status` reminds you: holdfastctl admin renew --kit FILE",
         context.cluster_name,

@@ -1,9 +1,12 @@
 //! `logs`, and `restore` and `recover` for log sources.
+//!
+//! A log source has no snapshots. Its lines are stored in its Holdfast journal, which is unrelated to systemd's
+//! journald. They are read through the cluster or directly from a store, and are printed or written to files.
 
 mod print;
 mod read;
 
-use super::{apply, get, recover as store, restore::request};
+use super::{apply, get, recover as offline, restore::request};
 use crate::{
     address::{Address, At, lacks_zone, parse_time},
     cli::{FilesArgs, LogFormat, LogsArgs, RecoverArgs, RestoreArgs, TargetArgs},
@@ -54,7 +57,7 @@ pub(crate) async fn run(cluster: &Cluster, args: &LogsArgs) -> Result<()> {
             .with_hint("holdfastctl get sources"));
         }
     }
-    deliver(open(cluster, &args.source).await?, &query, args).await
+    print_or_write(open_in_cluster(cluster, &args.source).await?, &query, args).await
 }
 
 pub(crate) async fn run_from_store(args: &LogsArgs) -> Result<()> {
@@ -63,8 +66,8 @@ pub(crate) async fn run_from_store(args: &LogsArgs) -> Result<()> {
         return Err(invalid("--from and --kit are required"));
     };
     let kit = RecoveryKit::load(kit).map_err(lift)?;
-    let (repository, _) = store::open(from, args.credentials.as_deref(), &kit).await?;
-    deliver(open_in_store(repository, &args.source).await?, &query, args).await
+    let (repository, _) = offline::open(from, args.credentials.as_deref(), &kit).await?;
+    print_or_write(open_in_store(repository, &args.source).await?, &query, args).await
 }
 
 /// Whether `source` is a log source. Returns `false` if the sources cannot be listed; the snapshot restore then reports
@@ -89,10 +92,11 @@ pub(crate) async fn restore(cluster: &Cluster, address: &Address, args: &Restore
                 .with_hint("use --to without --agent"),
         );
     };
-    write(
-        open(cluster, &address.source).await?,
+    write_files(
+        open_in_cluster(cluster, &address.source).await?,
         &query,
-        (to, args.files.dry_run),
+        to,
+        args.files.dry_run,
         args.output.output,
     )
     .await
@@ -106,17 +110,17 @@ pub(crate) async fn recover(args: &RecoverArgs) -> Result<()> {
         .parse()
         .map_err(lift_display)?;
     let kit = RecoveryKit::load(&args.kit).map_err(lift)?;
-    let repository = OfflineRepository::open(store::open_store(args, &kit).await?, &kit)
+    let repository = OfflineRepository::open(offline::open_store(args, &kit).await?, &kit)
         .await
         .map_err(lift)?;
-    store::findings::warn_refused(repository.refused());
+    offline::findings::warn_refused(repository.refused());
     let stored = open_in_store(repository, &source).await?;
     let query = restore_query(&args.files, &args.target)?;
     let to = args.to.as_deref().ok_or_else(|| invalid("--to is required"))?;
-    write(stored, &query, (to, args.files.dry_run), args.output.output).await
+    write_files(stored, &query, to, args.files.dry_run, args.output.output).await
 }
 
-async fn open(cluster: &Cluster, source: &SourceRef) -> Result<StoredLogs> {
+async fn open_in_cluster(cluster: &Cluster, source: &SourceRef) -> Result<StoredLogs> {
     let agents = get::agents(cluster).await?;
     let agent = agents.iter().find(|row| row.name == source.agent.as_str());
     let vault = agent.map(|row| row.vault).ok_or_else(|| {
@@ -126,13 +130,14 @@ async fn open(cluster: &Cluster, source: &SourceRef) -> Result<StoredLogs> {
         )
         .with_hint("read the logs from a store: add --from STORE --kit FILE")
     })?;
-    let closed = get::journal_summary(cluster, source).await?.closed;
-    let closed = closed
+    let summary = get::journal_summary(cluster, source).await?;
+    let closed_generations = summary
+        .closed
         .into_iter()
         .map(|closed| Some(Generation(closed.generation)));
     let mut journals = Vec::new();
-    // `None` selects the current generation.
-    for generation in closed.chain([None]) {
+    // `None` selects the current journal generation.
+    for generation in closed_generations.chain([None]) {
         journals.push(holdfast_client::open_streams(cluster, source, vault, generation).await?);
     }
     Ok(StoredLogs {
@@ -176,13 +181,13 @@ async fn open_in_store(mut repository: OfflineRepository, source: &SourceRef) ->
 }
 
 /// Writes the selected lines to files if `--to` is given, and prints them otherwise.
-async fn deliver(stored: StoredLogs, query: &Query, args: &LogsArgs) -> Result<()> {
+async fn print_or_write(stored: StoredLogs, query: &Query, args: &LogsArgs) -> Result<()> {
     if let Some(to) = &args.to {
         let format = match args.output {
             LogFormat::Json => Format::Json,
             LogFormat::Text | LogFormat::Wide => Format::Table,
         };
-        return write(stored, query, (to, false), format).await;
+        return write_files(stored, query, to, false, format).await;
     }
     let mut printer = Printer::new(args.output);
     let outcome = read::run(&stored.journals, query, &mut printer).await;
@@ -229,10 +234,12 @@ impl Sink for Writer {
     }
 }
 
-async fn write(
+/// Writes the selected lines to files in the directory `to`, and prints a report.
+async fn write_files(
     stored: StoredLogs,
     query: &Query,
-    (to, dry_run): (&Path, bool),
+    to: &Path,
+    dry_run: bool,
     format: Format,
 ) -> Result<()> {
     let dir = if dry_run {
@@ -296,7 +303,7 @@ fn query_of(args: &LogsArgs) -> Result<Query> {
             .map(parse_time_or_age)
             .transpose()?
             .unwrap_or(UnixMillis::MAX),
-        files: filter(&args.files),
+        files: path_filter(&args.files),
     };
     if query.since > query.until {
         return Err(invalid("--since is later than --until"));
@@ -325,12 +332,12 @@ fn restore_query(files: &FilesArgs, target: &TargetArgs) -> Result<Query> {
             .map(parse_time_or_age)
             .transpose()?
             .unwrap_or(UnixMillis::MAX),
-        files: filter(&files.paths),
+        files: path_filter(&files.paths),
     })
 }
 
 /// Builds the path filter. A pattern also selects everything below a directory of that name.
-fn filter(patterns: &[OsString]) -> PathFilter {
+fn path_filter(patterns: &[OsString]) -> PathFilter {
     let exact = patterns.iter().map(|pattern| pattern.as_bytes().to_vec());
     let below = exact.clone().filter(|pattern| pattern != journald::NAME);
     let below = below.map(|pattern| [pattern.as_slice(), b"/**"].concat());

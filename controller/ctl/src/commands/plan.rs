@@ -1,4 +1,7 @@
 //! `plan`: checks and runs recovery plans, and controls their runs.
+//!
+//! A *run* is one check, dry run, drill or real execution of a plan. The controller performs it; these commands start
+//! or control it, and usually wait for its result.
 
 pub(crate) mod drill;
 mod follow;
@@ -18,7 +21,7 @@ use holdfast_recovery::{RecoveryPlan, RunKind};
 use std::io::{IsTerminal as _, stdin, stdout};
 
 pub(crate) async fn run(cluster: &Cluster, command: PlanCommand) -> Result<()> {
-    let request = |run: String, action: &str| v1::ControlRecoveryRunRequest {
+    let control_request = |run: String, action: &str| v1::ControlRecoveryRunRequest {
         request_id: request_id(),
         run,
         action: action.into(),
@@ -27,7 +30,7 @@ pub(crate) async fn run(cluster: &Cluster, command: PlanCommand) -> Result<()> {
     match command {
         PlanCommand::Check { plan, output } => {
             let id = start(cluster, start_request(&plan, RunKind::Check)).await?;
-            conclude(
+            wait_and_report(
                 cluster,
                 &id,
                 FollowArgs {
@@ -46,10 +49,10 @@ pub(crate) async fn run(cluster: &Cluster, command: PlanCommand) -> Result<()> {
             abandon,
             follow,
         } => {
-            let request = request(run, if abandon { "abandon" } else { "stop" });
+            let request = control_request(run, if abandon { "abandon" } else { "stop" });
             let id = control(cluster, v1::ControlRecoveryRunRequest { now, ..request }).await?;
             summary::print(
-                &run_report(cluster, &id, follow.detach).await?,
+                &fetch_report(cluster, &id, follow.detach).await?,
                 follow.output.output,
             )
         }
@@ -59,9 +62,9 @@ pub(crate) async fn run(cluster: &Cluster, command: PlanCommand) -> Result<()> {
                 skip: args.skip,
                 in_place: args.in_place,
                 force: args.force,
-                ..request(args.run, "resume")
+                ..control_request(args.run, "resume")
             };
-            conclude(cluster, &control(cluster, request).await?, args.follow).await
+            wait_and_report(cluster, &control(cluster, request).await?, args.follow).await
         }
         PlanCommand::Undo { run, yes, follow } => {
             confirm(
@@ -69,12 +72,17 @@ pub(crate) async fn run(cluster: &Cluster, command: PlanCommand) -> Result<()> {
                 yes,
                 follow.output.output,
             )?;
-            conclude(cluster, &control(cluster, request(run, "undo")).await?, follow).await
+            wait_and_report(
+                cluster,
+                &control(cluster, control_request(run, "undo")).await?,
+                follow,
+            )
+            .await
         }
         PlanCommand::Approve { run, step, output } => {
             let request = v1::ControlRecoveryRunRequest {
                 step: step.unwrap_or_default(),
-                ..request(run, "approve")
+                ..control_request(run, "approve")
             };
             let id = control(cluster, request).await?;
             let report = recovery::run(cluster, &id).await?;
@@ -90,7 +98,7 @@ pub(crate) async fn run(cluster: &Cluster, command: PlanCommand) -> Result<()> {
         PlanCommand::Show { run, follow, output } => {
             let report = recovery::run(cluster, &run).await?;
             if follow {
-                conclude(
+                wait_and_report(
                     cluster,
                     &report.id.to_string(),
                     FollowArgs {
@@ -149,7 +157,7 @@ async fn run_plan(cluster: &Cluster, args: RunPlanArgs) -> Result<()> {
         repeat: args.repeat,
         ..start_request(&args.plan, kind)
     };
-    conclude(cluster, &start(cluster, request).await?, args.follow).await
+    wait_and_report(cluster, &start(cluster, request).await?, args.follow).await
 }
 
 fn start_request(plan: &Name, kind: RunKind) -> v1::StartRecoveryRunRequest {
@@ -172,7 +180,7 @@ async fn control(cluster: &Cluster, request: v1::ControlRecoveryRunRequest) -> R
 }
 
 /// Waits for the run's final report, or returns its current report if `detach` is set.
-async fn run_report(cluster: &Cluster, id: &str, detach: bool) -> Result<RunReport> {
+async fn fetch_report(cluster: &Cluster, id: &str, detach: bool) -> Result<RunReport> {
     if detach {
         recovery::run(cluster, id).await
     } else {
@@ -181,8 +189,8 @@ async fn run_report(cluster: &Cluster, id: &str, detach: bool) -> Result<RunRepo
 }
 
 /// Waits for a run, prints its summary, and derives the exit code from its result.
-async fn conclude(cluster: &Cluster, id: &str, args: FollowArgs) -> Result<()> {
-    let report = run_report(cluster, id, args.detach).await?;
+async fn wait_and_report(cluster: &Cluster, id: &str, args: FollowArgs) -> Result<()> {
+    let report = fetch_report(cluster, id, args.detach).await?;
     summary::print(&report, args.output.output)?;
     if args.detach {
         Ok(())

@@ -48,7 +48,6 @@ pub(crate) struct Status {
     pub(super) stores: Vec<Store>,
     /// The secondary stores.
     pub(super) copies: Vec<StoreRow>,
-    /// Compliance with the 3-2-1-1-0 backup rule.
     rule_3_2_1_1_0: Rule,
     standbys: Vec<Standby>,
     agents: u64,

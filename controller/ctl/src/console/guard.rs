@@ -1,4 +1,4 @@
-//! The checks that every request passes, and the headers that every response carries.
+//! The console's security layer: authenticates every request, and adds security headers to every response.
 
 use super::{
     failure::Failure,
@@ -62,6 +62,8 @@ async fn admit(
 ) -> Result<Response, Failure> {
     let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
     check_origin(request.headers(), is_read)?;
+
+    // The static assets and the sign-in link need no session.
     let asset =
         |kind: &'static str, text: &str| ([(header::CONTENT_TYPE, kind)], text.to_owned()).into_response();
     match request.uri().path() {
@@ -72,18 +74,17 @@ async fn admit(
         "/login" if request.method() == Method::GET => return sign_in(console, request.uri().query()),
         _ => {}
     }
+
     let session = &console.session;
     let has_cookie = cookies(request.headers(), COOKIE).any(|value| session.is_cookie(value));
     let target = request
         .uri()
         .path_and_query()
         .map_or("", |target| target.as_str());
-    let Some(target) = session
-        .below_base(target)
-        .filter(|_| has_cookie)
-        .map(str::to_owned)
-    else {
-        return Err(signed_out("This browser is not signed in to the console."));
+    // The browser must have the session's cookie, and request a path below the session's base path.
+    let target = match session.below_base(target) {
+        Some(target) if has_cookie => target.to_owned(),
+        _ => return Err(signed_out("This browser is not signed in to the console.")),
     };
     *request.uri_mut() = target.parse().map_err(|_| invalid("The address is not valid."))?;
     let page = Page::new(console.clone(), theme, is_read.then_some(target));
@@ -169,8 +170,10 @@ async fn render_errors(page: &Page, mut response: Response) -> Response {
         return page.failure(&failure);
     }
     let status = response.status();
-    let kind = response.headers().get(header::CONTENT_TYPE);
-    if !status.is_client_error() || kind.is_some_and(|kind| kind.as_bytes().starts_with(b"text/html")) {
+    let content_type = response.headers().get(header::CONTENT_TYPE);
+    if !status.is_client_error()
+        || content_type.is_some_and(|value| value.as_bytes().starts_with(b"text/html"))
+    {
         return response;
     }
     let text = to_bytes(response.into_body(), REJECTION_MAX)

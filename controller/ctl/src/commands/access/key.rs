@@ -42,7 +42,7 @@ pub(crate) async fn run(cluster: &Cluster, command: KeyCommand) -> Result<()> {
     match command {
         KeyCommand::Rotate(args) => {
             let (vault, keys) = open_vault(cluster, &args.vault).await?;
-            check_agents(&agents_of(cluster, &vault).await?, &keys)?;
+            check_no_agent_is_ahead(&agents_of(cluster, &vault).await?, &keys)?;
             let keys = keys.rotated().map_err(lift)?;
             publish(cluster, &vault, &args.vault, &keys).await?;
             message!(
@@ -106,7 +106,7 @@ async fn agents_of(cluster: &Cluster, vault: &VaultRow) -> Result<Vec<AgentRow>>
 
 /// Fails if an agent already uses a newer epoch than `keys`, because a rotation would then reuse an epoch number for a
 /// different key.
-fn check_agents(agents: &[AgentRow], keys: &VaultKeys) -> Result<()> {
+fn check_no_agent_is_ahead(agents: &[AgentRow], keys: &VaultKeys) -> Result<()> {
     match agents
         .iter()
         .find(|agent| agent.keys.epoch > keys.current_epoch())
@@ -198,8 +198,10 @@ async fn send_grants(
         }
     }
     // Send one request even if there are no agents, because it also updates the stores.
-    let mut batches: Vec<_> = grants.chunks(GRANTS_PER_REQUEST).collect();
-    batches.resize(batches.len().max(1), &[]);
+    let mut batches: Vec<&[v1::AgentGrant]> = grants.chunks(GRANTS_PER_REQUEST).collect();
+    if batches.is_empty() {
+        batches.push(&[]);
+    }
     let mut skipped = BTreeMap::new();
     for batch in batches {
         let request = v1::DistributeKeysRequest {
@@ -218,11 +220,10 @@ async fn send_grants(
 /// its own key.
 fn recipient(agent: &AgentRow, keys: &VaultKeys) -> Option<SealingRecipient> {
     let public = &agent.keys;
-    let is_endorsed = keys.is_endorsed(&public.signing, &public.sealing, &public.mac);
-    let text = std::str::from_utf8(&public.sealing)
-        .ok()
-        .filter(|_| is_endorsed)?;
-    text.parse().ok()
+    if !keys.is_endorsed(&public.signing, &public.sealing, &public.mac) {
+        return None;
+    }
+    std::str::from_utf8(&public.sealing).ok()?.parse().ok()
 }
 
 /// Waits until every connected agent has confirmed its grant, or until `timeout`. Returns the state of each agent.
@@ -237,17 +238,17 @@ async fn wait_for_agents(
         let agents = agents_of(cluster, vault).await?;
         // A later rotation may have overtaken this one, so wait for the newest epoch that was granted.
         let granted = agents.iter().map(|agent| agent.keys.granted_epoch);
-        let epoch = granted.fold(epoch, u32::max);
+        let newest_epoch = granted.fold(epoch, u32::max);
         let rows: Vec<_> = agents
             .iter()
-            .map(|agent| KeyRow::new(&vault.name, epoch, agent))
+            .map(|agent| KeyRow::new(&vault.name, newest_epoch, agent))
             .collect();
         // Also wait for agents that reported a key conflict, because this grant may resolve it.
-        let is_awaited = agents
+        let must_wait = agents
             .iter()
             .any(|agent| agent.connected && agent.keys.has_conflict)
             || rows.iter().any(|row| row.state == State::Unconfirmed);
-        if !is_awaited || Instant::now() >= deadline {
+        if !must_wait || Instant::now() >= deadline {
             return Ok(rows);
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -263,10 +264,8 @@ async fn status(cluster: &Cluster, name: Option<&Name>, format: Format) -> Resul
     };
     let mut rows = Vec::new();
     for vault in &vaults {
-        let (epoch, vault_agents) = (
-            vault.epoch(),
-            agents.iter().filter(|agent| agent.vault == vault.id),
-        );
+        let epoch = vault.epoch();
+        let vault_agents = agents.iter().filter(|agent| agent.vault == vault.id);
         rows.extend(vault_agents.map(|agent| KeyRow::new(&vault.name, epoch, agent)));
     }
     output::print(&output::rows(&rows, format)?)?;

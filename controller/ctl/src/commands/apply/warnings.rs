@@ -31,10 +31,13 @@ impl Current {
     /// Refuses to replace a source with one of another kind, which is usually an accidental reuse of its name.
     pub(super) fn check_kinds(&self, documents: &[Document]) -> Result<()> {
         for document in documents {
-            let (Some(row), new) = (self.sources.get(&document.title()), json(document)?) else {
+            let new_json = json(document)?;
+            let Some(row) = self.sources.get(&document.title()) else {
                 continue;
             };
-            if let Some(new) = Coverage::of(&new).filter(|new| new.kind != row.kind) {
+            if let Some(new) = Coverage::of(&new_json)
+                && new.kind != row.kind
+            {
                 let text = format!(
                     "nothing was applied: {} is a {} source, and replacing it with a {} source would stop its backups",
                     row.name, row.kind, new.kind
@@ -88,23 +91,31 @@ impl Current {
             (Document::Store(_), ..) => (effects::of_group_or_store(&old, &new), None),
             _ => (Vec::new(), None),
         };
-        if let Some((before, after)) = policy_names.filter(|(before, after)| before != after) {
-            let applied = all.iter().find_map(|document| match document {
-                Document::Policy(policy) if policy.name.as_str() == after => Some(&**policy),
-                _ => None,
-            });
-            let policy = applied.or_else(|| self.policies.get(after));
-            // Skip an unknown policy: the controller will refuse the document, so nothing changes.
-            if policy.is_some() || after == NO_POLICY {
-                let changes = effects::of_policy(self.policies.get(before), policy);
-                losses.extend(
-                    changes
-                        .iter()
-                        .map(|change| format!("with policy {after}, {change}")),
-                );
-            }
+        if let Some((before, after)) = policy_names
+            && before != after
+        {
+            losses.extend(self.policy_switch_losses(before, after, all));
         }
         Ok(losses)
+    }
+
+    /// Describes the protection that is lost by switching from the policy named `before` to the one named `after`. A
+    /// definition of `after` in `all` takes precedence over the catalog's.
+    fn policy_switch_losses(&self, before: &str, after: &str, all: &[Document]) -> Vec<String> {
+        let applied = all.iter().find_map(|document| match document {
+            Document::Policy(policy) if policy.name.as_str() == after => Some(&**policy),
+            _ => None,
+        });
+        let policy = applied.or_else(|| self.policies.get(after));
+        // Skip an unknown policy: the controller will refuse the document, so nothing changes.
+        if policy.is_none() && after != NO_POLICY {
+            return Vec::new();
+        }
+        let changes = effects::of_policy(self.policies.get(before), policy);
+        changes
+            .iter()
+            .map(|change| format!("with policy {after}, {change}"))
+            .collect()
     }
 }
 
@@ -115,7 +126,10 @@ pub(super) fn warn_of_deletion(source: &SourceRow, agent: Option<&Name>) {
     let Some(coverage) = Coverage::of(&document).filter(|coverage| coverage.kind == "postgres") else {
         return;
     };
-    if agent.is_some_and(|agent| *agent != source.name.agent && !coverage.members().contains(&agent.as_str()))
+    let serves_source =
+        |agent: &Name| *agent == source.name.agent || coverage.members().contains(&agent.as_str());
+    if let Some(agent) = agent
+        && !serves_source(agent)
     {
         return;
     }

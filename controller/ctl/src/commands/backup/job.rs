@@ -148,7 +148,8 @@ async fn watch_once(
         } else {
             phase.as_str()
         };
-        if phase == "checkpoint" && !std::mem::replace(&mut is_checkpoint_reported, true) {
+        if phase == "checkpoint" && !is_checkpoint_reported {
+            is_checkpoint_reported = true;
             message!(
                 "note: the backup is waiting for the server's checkpoint, which can take several minutes; set \
                  `fast_checkpoint: true` in the source to start backups immediately"
@@ -230,14 +231,11 @@ pub(crate) fn outcome(job: &JobRow) -> Result<()> {
                 .with_hint(format!("holdfastctl describe jobs {id}"))
         }
         job_state::PARTIAL => {
-            let snapshot = job.snapshot.map_or_else(|| id.to_string(), |id| id.to_string());
-            let kind = if job.snapshot.is_some() {
-                "snapshots"
-            } else {
-                "jobs"
+            let describe_command = match job.snapshot {
+                Some(snapshot) => format!("holdfastctl describe snapshots {snapshot}"),
+                None => format!("holdfastctl describe jobs {id}"),
             };
             let count = job.stats.unreadable;
-
             Fault::new(
                 ErrorKind::Partial,
                 format!(
@@ -245,7 +243,7 @@ pub(crate) fn outcome(job: &JobRow) -> Result<()> {
                     count_of(count, "path")
                 ),
             )
-            .with_hint(format!("holdfastctl describe {kind} {snapshot}"))
+            .with_hint(describe_command)
         }
         job_state::FAILED => {
             let kind = job

@@ -16,7 +16,7 @@ const LISTED_MAX: usize = 5;
 
 /// Prints the notes on standard error. The backup has already finished, so errors here are ignored.
 pub(super) async fn print(cluster: &Cluster, job: &JobRow) {
-    let Some(id) = job.snapshot.filter(|_| job.kind == "backup") else {
+    let (Some(id), "backup") = (job.snapshot, job.kind.as_str()) else {
         return;
     };
     let newest = match cluster

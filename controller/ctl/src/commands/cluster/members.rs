@@ -1,5 +1,8 @@
 //! `cluster status`, `members`, `add`, `remove`, `set-address`, `transfer-leader` and `upgrade`. All but `status` and
 //! `upgrade` print the resulting member list.
+//!
+//! A new cluster member starts as a Raft *learner*, which has no vote. The leader may promote it to a *voter* once it
+//! is in sync.
 
 use crate::{
     cli::{AddMembersArgs, ClusterCommand},
@@ -26,6 +29,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 const VOTERS_MAX: usize = 5;
 
 pub(crate) async fn run(config_dir: Option<PathBuf>, command: ClusterCommand) -> Result<()> {
+    // `set-address` makes its change first, and returns a connection.
     let cluster = &match &command {
         ClusterCommand::SetAddress(args) => {
             super::member_addresses::set(&crate::context::directory(config_dir)?, args).await?
@@ -157,7 +161,7 @@ async fn add(cluster: &Cluster, args: &AddMembersArgs) -> Result<()> {
         let store = if args.witness { "" } else { " and the store" };
         message!("Added controller {name}; it is copying the catalog{store}.");
     }
-    wait_for(cluster, &names, args.wait).await
+    wait_for_members(cluster, &names, args.wait).await
 }
 
 /// Signs a new issuing CA for a controller other than the leader.
@@ -179,30 +183,24 @@ pub(crate) async fn issue_ca(control: &mut Control, kit: &RecoveryKit, name: &st
     Ok(())
 }
 
-/// Waits until the leader is in contact with these members. If `in_sync` is set, also waits until they hold all data
-/// and, if eligible, have become voters.
-async fn wait_for(cluster: &Cluster, names: &[String], in_sync: bool) -> Result<()> {
-    let (mut healthy_at, mut printed_at, mut last_missing) = (Instant::now(), Instant::now(), 0);
+/// Waits until the leader is in contact with these members. If `until_in_sync` is set, also waits until they hold all
+/// data and, if eligible, have become voters.
+async fn wait_for_members(cluster: &Cluster, names: &[String], until_in_sync: bool) -> Result<()> {
+    let (mut progressed_at, mut printed_at) = (Instant::now(), Instant::now());
+    let mut last_missing_bytes = 0;
     loop {
         let members = cluster.members().await?;
-        let is_done =
-            |member: &v1::Member| member.state == "in-sync" || (!in_sync && member.state == "catching-up");
+        let is_done = |member: &v1::Member| {
+            member.state == "in-sync" || (!until_in_sync && member.state == "catching-up")
+        };
         let Some(member) = members
             .iter()
             .find(|member| names.contains(&member.name) && !is_done(member))
         else {
-            let voters = members.iter().filter(|member| member.role != "learner").count();
-            let ready = members
-                .iter()
-                .filter(|member| member.role != "learner" || member.state == "in-sync")
-                .count();
-            // Learners are promoted only to reach an odd number of voters. Keep waiting only if enough members are
-            // ready for the next odd number.
-            let next_odd = (voters + 1) | 1;
-            if !in_sync || next_odd > ready.min(VOTERS_MAX) {
+            if !until_in_sync || !is_promotion_due(&members) {
                 return Ok(());
             }
-            if healthy_at.elapsed() > WAIT_TIMEOUT {
+            if progressed_at.elapsed() > WAIT_TIMEOUT {
                 return Err(fault(
                     ErrorKind::Timeout,
                     "the new controllers are in sync, but do not vote yet",
@@ -212,11 +210,11 @@ async fn wait_for(cluster: &Cluster, names: &[String], in_sync: bool) -> Result<
             sleep(POLL_INTERVAL).await;
             continue;
         };
-        let has_progressed =
-            std::mem::replace(&mut last_missing, member.missing_bytes) != member.missing_bytes;
+        let has_progressed = member.missing_bytes != last_missing_bytes;
+        last_missing_bytes = member.missing_bytes;
         if has_progressed || (member.state == "catching-up" && member.problems.is_empty()) {
-            healthy_at = Instant::now();
-        } else if healthy_at.elapsed() > WAIT_TIMEOUT {
+            progressed_at = Instant::now();
+        } else if progressed_at.elapsed() > WAIT_TIMEOUT {
             let text = format!(
                 "controller {} was added, but makes no progress (state: {})",
                 member.name, member.state
@@ -233,6 +231,18 @@ async fn wait_for(cluster: &Cluster, names: &[String], in_sync: bool) -> Result<
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+/// Whether the leader will promote learners. It does so only to reach an odd number of voters, so enough members must
+/// be ready for the next odd number.
+fn is_promotion_due(members: &[v1::Member]) -> bool {
+    let voters = members.iter().filter(|member| member.role != "learner").count();
+    let ready = members
+        .iter()
+        .filter(|member| member.role != "learner" || member.state == "in-sync")
+        .count();
+    let next_odd = (voters + 1) | 1;
+    next_odd <= ready.min(VOTERS_MAX)
 }
 
 /// Makes `name` the leader, or any in-sync follower if `name` is empty, and waits until it leads.

@@ -1,4 +1,6 @@
-//! Reads a time range of a log source, one page at a time, and reports its gaps on standard error.
+//! Reads a time range of a log source, one journal page at a time, and reports its gaps on standard error.
+//!
+//! A *gap* is a period from which lines may be missing.
 
 use crate::{
     error::{Result, fault, lift},
@@ -41,7 +43,7 @@ pub(super) async fn run(journals: &[StreamReader], query: &Query, sink: &mut dyn
     };
     for journal in journals {
         for stream in journal.ids() {
-            reader.stream(journal, stream).await?;
+            reader.read_stream(journal, stream).await?;
         }
     }
     let spans = journals.iter().flat_map(StreamReader::spans);
@@ -73,16 +75,18 @@ struct RangeReader<'a> {
 }
 
 impl RangeReader<'_> {
-    async fn stream(&mut self, journal: &StreamReader, stream: StreamId) -> Result<()> {
+    async fn read_stream(&mut self, journal: &StreamReader, stream: StreamId) -> Result<()> {
         let Query { since, until, .. } = *self.query;
         // A stream whose stored data does not begin at offset 0 lacks its first lines. Expiry that the journal records
         // is reported by the read below.
         let first = journal.spans().iter().find(|span| span.stream == stream);
-        if let Some(first) = first.filter(|first| first.start > 0 && journal.expired().is_none())
+        if let Some(first) = first
+            && first.start > 0
+            && journal.expired().is_none()
             && let Ok(time) = journal.first_time(first).await
             && since < time
         {
-            self.missing_start(&format!(
+            self.report_missing_start(&format!(
                 "lines before {} have expired or are not in this store",
                 short_time(time)
             ));
@@ -93,7 +97,7 @@ impl RangeReader<'_> {
                 Ok(None) => return Ok(()),
                 Ok(Some(batch)) => {
                     for record in batch.records() {
-                        self.record(record.time, record.bytes)?;
+                        self.process_record(record.time, record.bytes)?;
                         // Stop only after processing the first record beyond the range. That record shows whether the
                         // agent was paused, or lost lines, at the end of the range.
                         if record.time > until {
@@ -102,13 +106,13 @@ impl RangeReader<'_> {
                     }
                 }
                 Err(RestoreError::Stream(error @ StreamError::Expired(_))) => {
-                    self.missing_start(&error.to_string())
+                    self.report_missing_start(&error.to_string())
                 }
                 Err(RestoreError::Stream(StreamError::Gap(gap))) => {
-                    self.gap(&format!("stored data after {} is missing", short_time(gap.after)));
+                    self.report_gap(&format!("stored data after {} is missing", short_time(gap.after)));
                 }
                 Err(error) if matches!(error.kind(), ErrorKind::Corrupt | ErrorKind::NotFound) => {
-                    self.gap(&error.to_string());
+                    self.report_gap(&error.to_string());
                     records.skip_unreadable();
                 }
                 Err(error) => return Err(lift(error)),
@@ -116,7 +120,8 @@ impl RangeReader<'_> {
         }
     }
 
-    fn record(&mut self, time: UnixMillis, record: &[u8]) -> Result<()> {
+    /// Passes the selected data of one stream record to the sink, and reports the gaps and pauses in it.
+    fn process_record(&mut self, time: UnixMillis, record: &[u8]) -> Result<()> {
         let query = self.query;
         let is_in_range = time <= query.until;
         for event in events(record) {
@@ -136,7 +141,7 @@ impl RangeReader<'_> {
                     };
                     let text = format!("{}, {period}: {}", shown(log), reason.description());
                     if reason.is_loss() {
-                        self.gap(&text);
+                        self.report_gap(&text);
                     } else {
                         message!("note: {text}");
                     }
@@ -156,15 +161,15 @@ impl RangeReader<'_> {
     }
 
     /// Reports missing lines at the start of a stream. They count as a gap only if the query has a start time.
-    fn missing_start(&mut self, text: &str) {
+    fn report_missing_start(&mut self, text: &str) {
         if self.query.since == 0 {
             message!("note: {text}");
         } else {
-            self.gap(text);
+            self.report_gap(text);
         }
     }
 
-    fn gap(&mut self, text: &str) {
+    fn report_gap(&mut self, text: &str) {
         self.gaps += 1;
         message!("gap: {text}");
     }

@@ -1,4 +1,7 @@
-//! The summary of a run, and the exit code that it implies.
+//! Prints the summary of a run of a recovery plan, and derives the exit code from it.
+//!
+//! The RTO is the time that the recovery took, and the RPO is the period of writes that it lost. A plan may set a
+//! target for each.
 
 use crate::{
     error::{Result, fault},
@@ -12,11 +15,11 @@ pub(super) fn print(report: &RunReport, format: Format) -> Result<()> {
     let text = match format {
         Format::Json | Format::Yaml => output::value(report, format)?,
         Format::Name => format!("{}\n", report.id),
-        Format::Table | Format::Wide if report.kind == RunKind::Check => lines(report),
+        Format::Table | Format::Wide if report.kind == RunKind::Check => summary_text(report),
         Format::Table | Format::Wide => {
             let mut steps = report.steps.clone();
             steps.retain(|step| step.kind != "preflight");
-            format!("{}\n{}", output::rows(&steps, format)?, lines(report))
+            format!("{}\n{}", output::rows(&steps, format)?, summary_text(report))
         }
     };
     output::report(&text);
@@ -61,13 +64,16 @@ fn is_rpo_unknown(report: &RunReport) -> bool {
 
 /// The reason why the run stopped, without the step's error, which the table of steps already shows.
 fn short_reason(report: &RunReport) -> &str {
-    let mut steps = report.steps.iter().filter(|_| report.is_executed());
+    if !report.is_executed() {
+        return &report.reason;
+    }
+    let mut steps = report.steps.iter();
     let short = steps.find_map(|step| report.reason.strip_suffix(&step.message)?.strip_suffix(": "));
     short.unwrap_or(&report.reason)
 }
 
 /// Formats the part of the summary that follows the table of steps.
-fn lines(report: &RunReport) -> String {
+fn summary_text(report: &RunReport) -> String {
     let mut lines = Vec::new();
     if report.kind != RunKind::Check {
         for used in report.steps.iter().flat_map(|step| &step.snapshots) {
@@ -84,11 +90,10 @@ fn lines(report: &RunReport) -> String {
             if finding.is_blocking { "Problem" } else { "Warning" }
         ));
     }
-    let (RunReport { id, plan, .. }, reason) = (report, short_reason(report));
-    let reason = if reason.is_empty() {
-        String::new()
-    } else {
-        format!(" ({reason})")
+    let RunReport { id, plan, .. } = report;
+    let reason = match short_reason(report) {
+        "" => String::new(),
+        reason => format!(" ({reason})"),
     };
     lines.push(match report.state {
         RunState::Succeeded if !report.is_executed() => match report.findings.len() {
@@ -102,14 +107,17 @@ fn lines(report: &RunReport) -> String {
         state => format!("Run {id} of plan {plan}: {}{reason}", state.as_str()),
     });
     if report.rto_ms.is_some() {
-        lines.push(format!("RTO: {}", measure(report.rto_ms, report.rto_target_ms)));
+        lines.push(format!(
+            "RTO: {}",
+            format_measurement(report.rto_ms, report.rto_target_ms)
+        ));
         let since = report
             .at
             .as_ref()
             .map_or_else(String::new, |at| format!(", measured from {at}"));
         lines.push(format!(
             "RPO: {}{since}",
-            measure(report.rpo_ms, report.rpo_target_ms)
+            format_measurement(report.rpo_ms, report.rpo_target_ms)
         ));
         lines.extend(
             report
@@ -137,7 +145,7 @@ fn lines(report: &RunReport) -> String {
 }
 
 /// Formats a measured RTO or RPO, and whether it met its target.
-fn measure(measured: Option<u64>, target: Option<u64>) -> String {
+fn format_measurement(measured: Option<u64>, target: Option<u64>) -> String {
     let value = measured.map_or_else(|| "not measured".into(), duration);
     match (measured, target) {
         (_, None) => value,
@@ -155,31 +163,25 @@ fn next_step(report: &RunReport) -> String {
     if report.steps.iter().any(|step| step.state == StepState::Waiting) {
         return format!("holdfastctl plan approve {plan}");
     }
-    match report
+    let mut undecided = report
         .steps
         .iter()
-        .find(|step| step.phase == report.phase && step.needs_decision)
-    {
-        None => format!("holdfastctl plan resume {plan}"),
-        Some(step) => {
-            let (name, agent) = (&step.name, &step.agent);
-            let in_place = if step.kind == "restore" {
-                " (add --in-place if it left an unfinished restore in its target)"
-            } else {
-                ""
-            };
-            let undecided = report
-                .steps
-                .iter()
-                .filter(|step| step.phase == report.phase && step.needs_decision);
-            let others = if undecided.count() > 1 {
-                "; do the same for the other interrupted or failed steps in that command"
-            } else {
-                ""
-            };
-            format!(
-                "find out what step {name} did on agent {agent}, then run: holdfastctl plan resume {plan} with --retry {name}{in_place} to repeat it, or --skip {name} if you completed it by hand{others}"
-            )
-        }
-    }
+        .filter(|step| step.phase == report.phase && step.needs_decision);
+    let Some(step) = undecided.next() else {
+        return format!("holdfastctl plan resume {plan}");
+    };
+    let (name, agent) = (&step.name, &step.agent);
+    let in_place = if step.kind == "restore" {
+        " (add --in-place if it left an unfinished restore in its target)"
+    } else {
+        ""
+    };
+    let others = if undecided.next().is_some() {
+        "; do the same for the other interrupted or failed steps in that command"
+    } else {
+        ""
+    };
+    format!(
+        "find out what step {name} did on agent {agent}, then run: holdfastctl plan resume {plan} with --retry {name}{in_place} to repeat it, or --skip {name} if you completed it by hand{others}"
+    )
 }

@@ -68,7 +68,7 @@ pub(crate) async fn run(config_dir: PathBuf, args: &RecoverArgs) -> Result<()> {
         ));
     }
     let store_path = layout.store()?;
-    let unreadable = copy(
+    let damaged_count = copy_store(
         &surviving_store,
         &primary_store(&store_path, surviving_store.id())?,
     )
@@ -80,7 +80,7 @@ pub(crate) async fn run(config_dir: PathBuf, args: &RecoverArgs) -> Result<()> {
         shell_quoted(&args.kit)
     );
     init::create_and_report(config_dir, &init_args, &takeover_command)?;
-    match unreadable {
+    match damaged_count {
         0 => Ok(()),
         count => Err(fault(
             ErrorKind::Findings,
@@ -103,9 +103,60 @@ fn primary_store(path: &Path, origin: StoreId) -> Result<DirStore> {
 
 /// Copies the objects that `to` lacks, including damaged ones, because most of a damaged pack is still usable. Returns
 /// the number of damaged or unreadable objects.
-async fn copy(from: &Arc<dyn Store>, to: &DirStore) -> Result<u64> {
+async fn copy_store(from: &Arc<dyn Store>, to: &DirStore) -> Result<u64> {
+    let mut missing = list_missing_objects(from, to).await?;
+    let total = missing
+        .iter()
+        .fold(0_u64, |sum, listed| sum.saturating_add(listed.len));
+    let (free, destination) = (to.space().await.map_err(lift)?.free, to.path().display());
+    if total > free {
+        return Err(fault(
+            ErrorKind::NoSpace,
+            format!(
+                "{} must be copied, but {destination} has only {} free",
+                bytes(total),
+                bytes(free)
+            ),
+        )
+        .with_hint("mount a larger disk there"));
+    }
+    message!(
+        "Copying {} to {destination}. If interrupted, run the same command to resume.",
+        bytes(total)
+    );
+
+    let mut tasks = JoinSet::new();
+    let (mut bytes_in_flight, mut bytes_done, mut damaged_count) = (0, 0, 0);
+    loop {
+        while tasks.len() < CONCURRENT_COPIES_MAX
+            && bytes_in_flight < BYTES_IN_FLIGHT
+            && let Some(listed) = missing.pop()
+        {
+            let len = listed.len.min(max_object_len(&listed.name) as u64);
+            bytes_in_flight += len;
+            let copy = copy_object(Arc::clone(from), to.clone(), listed);
+            tasks.spawn(async move { (len, copy.await) });
+        }
+        let Some(joined) = tasks.join_next().await else {
+            return Ok(damaged_count);
+        };
+        let (len, is_intact) = joined.map_err(lift_display)?;
+        bytes_in_flight -= len;
+        if !is_intact? {
+            damaged_count += 1;
+        }
+        bytes_done += len;
+        // True if this object took `bytes_done` past a multiple of `PROGRESS_BYTES`.
+        if bytes_done % PROGRESS_BYTES < len {
+            message!("{} of {}", bytes(bytes_done), bytes(total));
+        }
+    }
+}
+
+/// Lists the objects of `from` that `to` lacks or has with another size. Old catalog backups are omitted.
+async fn list_missing_objects(from: &Arc<dyn Store>, to: &DirStore) -> Result<Vec<Listed>> {
     let mut missing = Vec::new();
-    // Root objects are listed before packs, so that the packs of every listed root are listed too. `missing` is
+    // Root objects are listed before packs, so that the packs of every listed root are listed too. The result is
     // consumed from its end, so the copies start in the reverse order.
     for area in [Area::Catalog, Area::Roots, Area::Packs, Area::Keys] {
         let (mut after, mut objects) = (None, Vec::new());
@@ -127,48 +178,7 @@ async fn copy(from: &Arc<dyn Store>, to: &DirStore) -> Result<u64> {
             }
         }
     }
-    let total = missing
-        .iter()
-        .fold(0_u64, |sum, listed| sum.saturating_add(listed.len));
-    let (free, destination) = (to.space().await.map_err(lift)?.free, to.path().display());
-    if total > free {
-        return Err(fault(
-            ErrorKind::NoSpace,
-            format!(
-                "{} must be copied, but {destination} has only {} free",
-                bytes(total),
-                bytes(free)
-            ),
-        )
-        .with_hint("mount a larger disk there"));
-    }
-    message!(
-        "Copying {} to {destination}. If interrupted, run the same command to resume.",
-        bytes(total)
-    );
-    let (mut tasks, mut in_flight, mut done, mut unreadable) = (JoinSet::new(), 0, 0, 0);
-    loop {
-        while tasks.len() < CONCURRENT_COPIES_MAX
-            && in_flight < BYTES_IN_FLIGHT
-            && let Some(listed) = missing.pop()
-        {
-            let len = listed.len.min(max_object_len(&listed.name) as u64);
-            in_flight += len;
-            let copy = copy_object(Arc::clone(from), to.clone(), listed);
-            tasks.spawn(async move { (len, copy.await) });
-        }
-        let Some(joined) = tasks.join_next().await else {
-            return Ok(unreadable);
-        };
-        let (len, is_intact) = joined.map_err(lift_display)?;
-        in_flight -= len;
-        unreadable += u64::from(!is_intact?);
-        done += len;
-        // True if this object took `done` past a multiple of `PROGRESS_BYTES`.
-        if done % PROGRESS_BYTES < len {
-            message!("{} of {}", bytes(done), bytes(total));
-        }
-    }
+    Ok(missing)
 }
 
 /// Copies one object. Returns `false` if it is damaged or unreadable.

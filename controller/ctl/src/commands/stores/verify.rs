@@ -373,7 +373,8 @@ async fn verify_journals(
         }
         streams::check(
             cluster,
-            (&row.name, vault),
+            &row.name,
+            vault,
             &closed_generations,
             read_data,
             format,

@@ -1,4 +1,4 @@
-//! The fields of the restore form, and their conversion to a request.
+//! The console's restore form: its fields, their conversion to a restore request, and the values for its template.
 
 use super::{
     super::files::location::{self, address, decode_path},
@@ -31,6 +31,7 @@ pub(super) struct Fields {
     path: String,
     /// Empty for this machine.
     agent: String,
+    /// The target directory.
     to: String,
     /// `direct` restores the selected path directly into the target, without its parent directories.
     layout: String,
@@ -79,11 +80,13 @@ impl Fields {
             .lines()
             .map(str::trim)
             .filter(|line| !line.is_empty());
+        let strip_prefix = if self.layout == "direct" {
+            path.clone().map(PathBuf::from)
+        } else {
+            None
+        };
         let files = FileOptions {
-            strip_prefix: path
-                .clone()
-                .filter(|_| self.layout == "direct")
-                .map(PathBuf::from),
+            strip_prefix,
             paths: path.into_iter().collect(),
             tablespaces: tablespaces.map(OsString::from).collect(),
             as_files: !self.as_files.is_empty(),
@@ -107,6 +110,7 @@ impl Fields {
         })
     }
 
+    /// Converts the PostgreSQL fields. `snapshot` is the selected snapshot, or `At::Latest` if none is named.
     fn recovery(&self, snapshot: At) -> Result<RecoveryOptions> {
         let (time, start) = (self.at.trim(), !self.start.is_empty());
         let at = match (self.until.as_str(), time) {
@@ -162,12 +166,14 @@ pub(super) async fn view(cluster: &Cluster, mut fields: Fields) -> Result<Value>
     let mut address = address(&fields.source, &fields.snapshot)?;
     let mut row = cluster.resolve(&address).await?;
     let snapshot = location::open(cluster, &Opener::shared(cluster), &row).await?;
-    let (path, is_named) = (fields.path(), address.at != At::Latest);
+    let path = fields.path();
+    // Whether the user named a snapshot.
+    let is_named = address.at != At::Latest;
     let backup = match path {
         None if fields.as_files.is_empty() => Backup::find(&snapshot).await.map_err(lift)?,
         _ => None,
     };
-    // For files, fix the snapshot now. For PostgreSQL, derive the default recovery target from the query.
+    // For files, pin the snapshot's ID now. For PostgreSQL, derive the default recovery target from the query.
     if backup.is_none() {
         if address.at == At::Latest && !fields.at.is_empty() {
             address.at = parse_at(&fields.at)?;
@@ -175,13 +181,16 @@ pub(super) async fn view(cluster: &Cluster, mut fields: Fields) -> Result<Value>
         }
         fields.snapshot = row.id.to_string();
     } else if fields.until.is_empty() {
-        fields.until = match (fields.at.is_empty(), fields.snapshot.is_empty()) {
-            (false, _) => "time",
-            (true, false) => "backup",
-            (true, true) => "latest",
-        }
-        .into();
+        let until = if !fields.at.is_empty() {
+            "time"
+        } else if !fields.snapshot.is_empty() {
+            "backup"
+        } else {
+            "latest"
+        };
+        fields.until = until.into();
     }
+    // A user who may not list agents is offered only the source's own agent.
     let agents = match agents(cluster).await {
         Ok(agents) => agents.into_iter().map(|agent| agent.name).collect::<Vec<_>>(),
         Err(fault) if fault.kind == ErrorKind::Denied => vec![row.source.agent.to_string()],

@@ -1,8 +1,9 @@
 //! Selects the vault whose keys a new agent receives.
 //!
 //! The vault that the controllers report is checked against the name that an administrator signed, and against the
-//! vault notes stored on this machine. Otherwise a compromised controller could present a sensitive vault, such as a
-//! database's, as the vault of a less trusted host, which would then receive its keys.
+//! *vault notes*, in which this machine records each vault's name and agents. Otherwise a compromised controller could
+//! present a sensitive vault, such as a database's, as the vault of a less trusted host, which would then receive its
+//! keys.
 
 use crate::{
     cli::TokenArgs,
@@ -61,9 +62,9 @@ pub(super) async fn find_or_create(cluster: &Cluster, args: &TokenArgs) -> Resul
             vaults.iter().find(|vault| vault.name == name.as_str())
         }
     };
-    let is_of_agent = args.vault.is_none() && existing_agent.is_some();
+    let is_agents_current_vault = args.vault.is_none() && existing_agent.is_some();
     let (keys, name) = match found {
-        Some(found) => existing_keys(cluster, found, &args.name, is_of_agent).await?,
+        Some(found) => existing_keys(cluster, found, &args.name, is_agents_current_vault).await?,
         None => {
             let name = args.vault.clone().unwrap_or_else(|| args.name.clone());
             (create_vault(cluster, &name).await?, name)
@@ -72,8 +73,8 @@ pub(super) async fn find_or_create(cluster: &Cluster, args: &TokenArgs) -> Resul
     cluster
         .context
         .note_vault(keys.vault(), &name, Some(&args.name))?;
-    let others = |agent: &&AgentRow| agent.vault == keys.vault() && agent.name != args.name.as_str();
-    let others = agents.iter().filter(others).map(|agent| agent.name.clone());
+    let shares_vault = |agent: &&AgentRow| agent.vault == keys.vault() && agent.name != args.name.as_str();
+    let others = agents.iter().filter(shares_vault).map(|agent| agent.name.clone());
     Ok(AgentVault {
         others: others.collect(),
         keys,
@@ -86,7 +87,7 @@ async fn existing_keys(
     cluster: &Cluster,
     found: &VaultRow,
     agent: &Name,
-    is_of_agent: bool,
+    is_agents_current_vault: bool,
 ) -> Result<(VaultKeys, Name)> {
     let context = &cluster.context;
     let name: Name = found.name.parse().map_err(lift_display)?;
@@ -96,7 +97,7 @@ async fn existing_keys(
         id: found.id,
         name: &name,
         signed_name: signed,
-        is_agents_current_vault: is_of_agent,
+        is_agents_current_vault,
     };
     let notes = context.vault_notes()?;
     check(&reported, agent, &notes)?;
@@ -109,7 +110,7 @@ async fn existing_keys(
             );
         }
         let number = newest.map_or(0, |(header, ..)| header.number);
-        put(cluster, &keys, &name, number.saturating_add(1)).await?;
+        put_key_object(cluster, &keys, &name, number.saturating_add(1)).await?;
     }
     Ok((keys, name))
 }
@@ -123,11 +124,11 @@ fn check(reported: &ReportedVault<'_>, agent: &Name, notes: &VaultNotes) -> Resu
         .into_iter()
         .chain(noted)
         .find(|known| known != name);
-    let same_name = notes
+    let other_vault_with_name = notes
         .iter()
         .find(|(known, note)| *known != id && note.name == **name);
-    let agent_vault = notes.iter().find(|(_, note)| note.agents.contains(agent));
-    let reason = match (conflicting_name, same_name, agent_vault) {
+    let noted_vault_of_agent = notes.iter().find(|(_, note)| note.agents.contains(agent));
+    let reason = match (conflicting_name, other_vault_with_name, noted_vault_of_agent) {
         (Some(conflicting_name), ..) => {
             format!("the cluster reports vault {name}, but the keys belong to vault {conflicting_name}")
         }
@@ -159,13 +160,13 @@ async fn create_vault(cluster: &Cluster, name: &Name) -> Result<VaultKeys> {
     };
     // Save the keys locally before registering the vault, so that a vault never exists without its keys.
     context.keep_keys(&keys)?;
-    put(cluster, &keys, name, 1).await?;
+    put_key_object(cluster, &keys, name, 1).await?;
     Ok(keys)
 }
 
 /// Sends the vault's keys to the cluster as a key object that is signed together with `name`. `number` is the object's
 /// position among the vault's key objects, from 1.
-async fn put(cluster: &Cluster, keys: &VaultKeys, name: &Name, number: u32) -> Result<()> {
+async fn put_key_object(cluster: &Cluster, keys: &VaultKeys, name: &Name, number: u32) -> Result<()> {
     let request = v1::PutVaultRequest {
         request_id: request_id(),
         vault: bytes_of(keys.vault().as_bytes()),
@@ -195,18 +196,19 @@ mod tests {
         let notes = VaultNotes::from([(db, note("db1", "db1")), (web, note("web", "web1"))]);
         // Returns the refusal, if any. The last argument is whether the vault was chosen because the agent already uses
         // it.
-        let refused = |id, reported_name: &str, signed: Option<&str>, agent: &str, is_of_agent| {
-            let (reported_name, signed) = (name(reported_name), signed.map(name));
-            let reported = ReportedVault {
-                id,
-                name: &reported_name,
-                signed_name: signed.as_ref(),
-                is_agents_current_vault: is_of_agent,
+        let refused =
+            |id, reported_name: &str, signed: Option<&str>, agent: &str, is_agents_current_vault| {
+                let (reported_name, signed) = (name(reported_name), signed.map(name));
+                let reported = ReportedVault {
+                    id,
+                    name: &reported_name,
+                    signed_name: signed.as_ref(),
+                    is_agents_current_vault,
+                };
+                check(&reported, &name(agent), &notes)
+                    .err()
+                    .map(|fault| fault.message)
             };
-            check(&reported, &name(agent), &notes)
-                .err()
-                .map(|fault| fault.message)
-        };
         // Correctly reported vaults, and a vault that this machine does not know.
         assert_eq!(refused(db, "db1", Some("db1"), "db2", false), None);
         assert_eq!(refused(db, "db1", None, "db1", true), None);

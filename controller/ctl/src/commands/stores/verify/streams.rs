@@ -12,7 +12,8 @@ use holdfast_restore::postgres::Generation;
 /// Checks the current generation of the journal and the `closed` generations.
 pub(super) async fn check(
     cluster: &Cluster,
-    (source, vault): (&SourceRef, VaultId),
+    source: &SourceRef,
+    vault: VaultId,
     closed: &[Generation],
     read_data: bool,
     format: Format,
@@ -20,15 +21,15 @@ pub(super) async fn check(
 ) -> Result<()> {
     let generations: Vec<Option<Generation>> = closed.iter().copied().map(Some).chain([None]).collect();
     for generation in generations {
-        let found = async {
+        let verifying = async {
             let streams = holdfast_client::open_streams(cluster, source, vault, generation).await?;
             streams.verify(read_data).await.map_err(lift)
         };
-        let found = tokio::select! {
-            found = found => found,
+        let outcome = tokio::select! {
+            outcome = verifying => outcome,
             _ = tokio::signal::ctrl_c() => Err(fault(ErrorKind::Interrupted, "interrupted before verification was complete")),
         };
-        let problems: Vec<String> = match found {
+        let problems: Vec<String> = match outcome {
             Ok(errors) => errors.iter().map(ToString::to_string).collect(),
             Err(error) if super::affects_only_one_object(&error) => vec![error.message],
             Err(error) => return Err(error),
