@@ -49,19 +49,46 @@ const SINCE_19: ControlLayout = ControlLayout {
     crc: 308,
 };
 
-/// (version, major number, `pg_control` version, catalog version, WAL page magic, `pg_control` layout)
+/// The numbers that identify one version.
 ///
 /// Sources: `pg_controldata` and the first bytes of WAL segments of those servers (`tests/golden`).
-type Row = (PgVersion, u32, u32, u32, u16, ControlLayout);
+struct Row {
+    version: PgVersion,
+    major: u32,
+    control_version: u32,
+    catalog_version: u32,
+    wal_magic: u16,
+    control_layout: ControlLayout,
+}
+
+impl Row {
+    const fn new(
+        version: PgVersion,
+        major: u32,
+        control_version: u32,
+        catalog_version: u32,
+        wal_magic: u16,
+        control_layout: ControlLayout,
+    ) -> Self {
+        Self {
+            version,
+            major,
+            control_version,
+            catalog_version,
+            wal_magic,
+            control_layout,
+        }
+    }
+}
 
 const VERSIONS: &[Row] = &[
-    (PgVersion::V13, 13, 1300, 202_007_201, 0xd106, SINCE_13),
-    (PgVersion::V14, 14, 1300, 202_107_181, 0xd10d, SINCE_13),
-    (PgVersion::V15, 15, 1300, 202_209_061, 0xd110, SINCE_13),
-    (PgVersion::V16, 16, 1300, 202_307_071, 0xd113, SINCE_13),
-    (PgVersion::V17, 17, 1700, 202_406_281, 0xd116, SINCE_13),
-    (PgVersion::V18, 18, 1800, 202_506_291, 0xd118, SINCE_18),
-    (PgVersion::V19, 19, 1905, 202_610_061, 0xd122, SINCE_19),
+    Row::new(PgVersion::V13, 13, 1300, 202_007_201, 0xd106, SINCE_13),
+    Row::new(PgVersion::V14, 14, 1300, 202_107_181, 0xd10d, SINCE_13),
+    Row::new(PgVersion::V15, 15, 1300, 202_209_061, 0xd110, SINCE_13),
+    Row::new(PgVersion::V16, 16, 1300, 202_307_071, 0xd113, SINCE_13),
+    Row::new(PgVersion::V17, 17, 1700, 202_406_281, 0xd116, SINCE_13),
+    Row::new(PgVersion::V18, 18, 1800, 202_506_291, 0xd118, SINCE_18),
+    Row::new(PgVersion::V19, 19, 1905, 202_610_061, 0xd122, SINCE_19),
 ];
 
 impl PgVersion {
@@ -90,7 +117,7 @@ impl PgVersion {
         VERSIONS
             .iter()
             .find(|row| is_match(row))
-            .map(|row| row.0)
+            .map(|row| row.version)
             .ok_or_else(|| PgError::UnknownVersion {
                 what: origin,
                 found: found.to_string(),
@@ -100,25 +127,25 @@ impl PgVersion {
     /// Returns the major version number, such as 15.
     #[must_use]
     pub fn major(self) -> u32 {
-        self.row().1
+        self.row().major
     }
 
     /// Returns the `pg_control` format version.
     #[must_use]
     pub fn control_version(self) -> u32 {
-        self.row().2
+        self.row().control_version
     }
 
     /// Returns the system catalog version.
     #[must_use]
     pub fn catalog_version(self) -> u32 {
-        self.row().3
+        self.row().catalog_version
     }
 
     /// Returns the magic number at the start of each WAL page.
     #[must_use]
     pub fn wal_magic(self) -> u16 {
-        self.row().4
+        self.row().wal_magic
     }
 
     /// Returns this version's subdirectory of a tablespace location, such as `PG_15_202209061`.
@@ -128,7 +155,7 @@ impl PgVersion {
     }
 
     pub(crate) fn control_layout(self) -> ControlLayout {
-        self.row().5
+        self.row().control_layout
     }
 
     /// Looks up a `server_version_num`: major × 10000 + minor.
@@ -136,7 +163,7 @@ impl PgVersion {
     /// # Errors
     /// `UnknownVersion`.
     pub fn from_server_version_num(number: u32) -> Result<Self, PgError> {
-        Self::find("the server", number, |row| row.1 == number / 10_000)
+        Self::find("the server", number, |row| row.major == number / 10_000)
     }
 
     /// Looks up the two version numbers from `pg_control`.
@@ -146,7 +173,7 @@ impl PgVersion {
     pub fn from_control(control_version: u32, catalog_version: u32) -> Result<Self, PgError> {
         let found = format!("{control_version}, catalog {catalog_version}");
         Self::find("pg_control", found, |row| {
-            row.2 == control_version && row.3 == catalog_version
+            row.control_version == control_version && row.catalog_version == catalog_version
         })
     }
 
@@ -156,7 +183,7 @@ impl PgVersion {
     /// `UnknownVersion`.
     pub fn from_wal_magic(magic: u16) -> Result<Self, PgError> {
         Self::find("a WAL segment", format_args!("{magic:#06x}"), |row| {
-            row.4 == magic
+            row.wal_magic == magic
         })
     }
 
@@ -174,7 +201,7 @@ impl PgVersion {
                 "it must contain the major version in decimal",
             )
         })?;
-        Self::find("PG_VERSION", major, |row| row.1 == major)
+        Self::find("PG_VERSION", major, |row| row.major == major)
     }
 }
 
@@ -195,8 +222,8 @@ mod tests {
     fn every_version_has_one_row_and_is_found_by_its_numbers() {
         assert_eq!(VERSIONS.len(), PgVersion::ALL.len());
         for (row, version) in VERSIONS.iter().zip(PgVersion::ALL) {
-            assert_eq!(row.0, version);
-            assert_eq!(version.row().0, version);
+            assert_eq!(row.version, version);
+            assert_eq!(version.row().version, version);
             assert_eq!(
                 PgVersion::from_control(version.control_version(), version.catalog_version()),
                 Ok(version)

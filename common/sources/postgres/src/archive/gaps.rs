@@ -1,4 +1,7 @@
 //! Tracks which WAL segments are archived, computes which ones WAL replay needs, and finds the missing ones.
+//!
+//! A *run* is a range of consecutive segments on one timeline. A *leg* is the part of a timeline history that one
+//! timeline wrote.
 
 use crate::{
     error::PgError,
@@ -275,18 +278,21 @@ pub fn needed_segments(
     let Some(end) = to else {
         return Ok(ranges_of_legs(&history.legs(timeline, from, None)?, size, None));
     };
-    let Some(last) = end.checked_sub(1).filter(|last| *last >= from) else {
+    let Some(last_byte) = end.checked_sub(1).filter(|lsn| *lsn >= from) else {
         return Ok(Vec::new());
     };
-    let last = size.number_at(last);
+    let last_number = size.number_at(last_byte);
     // Include timelines that start after the end but in the same segment, because the server requests them first.
     let legs: Vec<Leg> = history
         .legs(timeline, from, None)?
         .into_iter()
-        .filter(|leg| size.number_at(leg.from) <= last)
+        .filter(|leg| size.number_at(leg.from) <= last_number)
         .collect();
-    let mut needs = ranges_of_legs(&legs, size, Some(last));
-    let covers_end = |leg: &&Leg| leg.to.is_none_or(|to| to >= end || size.number_at(to) > last);
+    let mut needs = ranges_of_legs(&legs, size, Some(last_number));
+    let covers_end = |leg: &&Leg| {
+        leg.to
+            .is_none_or(|to| to >= end || size.number_at(to) > last_number)
+    };
     let any_of: Vec<_> = legs
         .iter()
         .rev()
@@ -297,16 +303,16 @@ pub fn needed_segments(
     if any_of.len() > 1
         && let Some(last_range) = needs.pop()
     {
-        if last_range.first < last {
+        if last_range.first < last_number {
             needs.push(NeededRange {
-                last: Some(last - 1),
+                last: Some(last_number - 1),
                 ..last_range
             });
         }
         needs.push(NeededRange {
             any_of,
-            first: last,
-            last: Some(last),
+            first: last_number,
+            last: Some(last_number),
         });
     }
     Ok(needs)
@@ -315,21 +321,23 @@ pub fn needed_segments(
 /// Returns the segment range of each leg (the part of a history that is on one timeline). A segment that a leg shares
 /// with the next leg is assigned to the next. `last` is the number of the final segment.
 fn ranges_of_legs(legs: &[Leg], size: SegmentSize, last: Option<u64>) -> Vec<NeededRange> {
-    let firsts = legs.iter().map(|leg| size.number_at(leg.from));
-    let ends = firsts
-        .clone()
-        .skip(1)
-        .map(Some)
-        .chain([last.map(|last| last + 1)]);
-    legs.iter()
-        .zip(firsts.zip(ends))
-        .filter(|(_, (first, end))| end.is_none_or(|end| *first < end))
-        .map(|(leg, (first, end))| NeededRange {
-            any_of: vec![leg.timeline],
-            first,
-            last: end.map(|end| end - 1),
-        })
-        .collect()
+    let mut ranges = Vec::new();
+    for (index, leg) in legs.iter().enumerate() {
+        let first = size.number_at(leg.from);
+        // The exclusive end of the range, or `None` if it extends to the end of the WAL.
+        let end = match legs.get(index + 1) {
+            Some(next_leg) => Some(size.number_at(next_leg.from)),
+            None => last.map(|last| last + 1),
+        };
+        if end.is_none_or(|end| first < end) {
+            ranges.push(NeededRange {
+                any_of: vec![leg.timeline],
+                first,
+                last: end.map(|end| end - 1),
+            });
+        }
+    }
+    ranges
 }
 
 /// The archived WAL of a source, including the WAL in the backup itself.

@@ -3,7 +3,7 @@
 //! PostgreSQL treats the highest timeline number as "latest". That is wrong if a standby was promoted for a test while
 //! production kept running, or if the target time precedes that timeline. Here a timeline supersedes the older ones
 //! only if they committed nothing after it began. Otherwise they ran concurrently and the operator must choose, unless
-//! one has clearly ended.
+//! one has clearly ended. An older timeline that ran concurrently with a candidate is called its *rival*.
 
 use crate::{Commit, RecoveryTarget, TimelineHistory, TimelineId};
 use holdfast_core::UnixMillis;
@@ -63,7 +63,7 @@ pub fn live_timeline(
         RecoveryTarget::Time(target_time) => UnixMillis::try_from(target_time.as_millisecond()).unwrap_or(0),
         _ => UnixMillis::MAX,
     };
-    let (mut skipped, mut after_target) = (Vec::new(), Vec::new());
+    let (mut passed_over, mut after_target) = (Vec::new(), Vec::new());
     let mut rest = timelines;
     // Try each timeline as the candidate, newest first.
     while let Some((candidate, older)) = rest.split_last() {
@@ -79,56 +79,61 @@ pub fn live_timeline(
             after_target.push(candidate);
             continue;
         }
-        let rivals = rivals(candidate, began_at, older, target, activity);
+        let rivals = find_rivals(candidate, began_at, older, target, activity);
         // Finding a commit means reading WAL, so do it only if there is a rival.
-        let own_last_commit = rivals.first().and_then(|_| activity.last_commit(id));
+        let candidate_commit = if rivals.is_empty() {
+            None
+        } else {
+            activity.last_commit(id)
+        };
+        // Whether `commit` came so long after the last archived file of `other` that `other` counts as ended.
         let outlives = |commit: Commit, other: &KnownTimeline| {
             commit.at.min(target_time) >= other.last_archived_at.saturating_add(ENDED_AFTER_MS)
         };
-        let is_unused = own_last_commit.is_none() && candidate.backup_at.is_none();
+        let is_unused = candidate_commit.is_none() && candidate.backup_at.is_none();
         // The candidate loses if a rival was in use while it was not, or if a rival has outlived it.
         if rivals
             .iter()
-            .any(|(_, last)| is_unused || outlives(*last, candidate))
+            .any(|(_, rival_commit)| is_unused || outlives(*rival_commit, candidate))
         {
-            skipped.push(id);
+            passed_over.push(id);
             continue;
         }
-        for (rival, last) in rivals {
+        for (rival, rival_commit) in rivals {
             // The candidate wins only if every rival has ended. A backup counts as evidence only for the younger
             // timeline: an old primary that comes back is backed up automatically by its schedule.
-            let has_ended = candidate.backup_at.is_some_and(|at| at > last.at)
-                || own_last_commit.is_some_and(|own_last_commit| outlives(own_last_commit, rival));
-            let older = rival.history.timeline();
+            let has_ended = candidate.backup_at.is_some_and(|at| at > rival_commit.at)
+                || candidate_commit.is_some_and(|commit| outlives(commit, rival));
+            let rival_id = rival.history.timeline();
             if !has_ended {
-                return Err(RivalTimelines { older, younger: id });
+                return Err(RivalTimelines {
+                    older: rival_id,
+                    younger: id,
+                });
             }
-            skipped.push(older);
+            passed_over.push(rival_id);
         }
         // A test promotion of a lagging standby looks like a deliberate rollback that has no commits yet. The two
         // cannot be told apart, so report the parent whose commits were discarded.
         if let Some(parent) = candidate.history.branches().last().map(|branch| branch.timeline)
             && candidate.backup_at.is_none()
-            && !skipped.contains(&parent)
+            && !passed_over.contains(&parent)
             && activity.last_commit(id).is_none()
             && activity
                 .last_commit(parent)
                 .is_some_and(|last| !candidate.history.holds(parent, last.lsn))
         {
-            skipped.push(parent);
+            passed_over.push(parent);
         }
         let history = successor(candidate, &after_target, activity).history.clone();
-        return Ok(Some(LiveTimeline {
-            history,
-            passed_over: skipped,
-        }));
+        return Ok(Some(LiveTimeline { history, passed_over }));
     }
     Ok(None)
 }
 
 /// Returns the older timelines that competed with `candidate`, each with its last commit. Such a timeline has commits
 /// that are not in the candidate's history, and a commit or backup after the candidate began.
-fn rivals<'t>(
+fn find_rivals<'t>(
     candidate: &KnownTimeline,
     began_at: UnixMillis,
     older: &'t [KnownTimeline],
@@ -136,11 +141,14 @@ fn rivals<'t>(
     activity: &mut impl TimelineActivity,
 ) -> Vec<(&'t KnownTimeline, Commit)> {
     // A target position in the WAL that both timelines share leads to the same state on either.
-    let shares_target = |old: &KnownTimeline| matches!(target, RecoveryTarget::Lsn(lsn) if old.history.timeline_at(*lsn) == candidate.history.timeline_at(*lsn));
-    let candidates = older
+    let shares_target = |old: &KnownTimeline| match target {
+        RecoveryTarget::Lsn(lsn) => old.history.timeline_at(*lsn) == candidate.history.timeline_at(*lsn),
+        _ => false,
+    };
+    let overlapping = older
         .iter()
         .filter(|old| old.last_archived_at > began_at && !shares_target(old));
-    candidates
+    overlapping
         .filter_map(|old| {
             let id = old.history.timeline();
             let last = activity.last_commit(id)?;

@@ -3,6 +3,9 @@
 //!
 //! No encryption keys are needed, only the names and times of archived files and the state that the server's agent
 //! reports.
+//!
+//! The *live timeline* is the one that the server is currently writing. The *replay path* is the sequence of segments
+//! that leads from the snapshot's backup to the end of the live timeline.
 
 use crate::{
     lsn::{Lsn, TimelineId},
@@ -171,79 +174,80 @@ fn to_timestamp(at: UnixMillis) -> jiff::Timestamp {
 pub fn recoverable(backup: &BaseBackup, archive: &ArchiveState, now: UnixMillis) -> Option<Recoverable> {
     let timelines = Timelines::new(archive, backup);
     let parse = |name: &str| Segment::parse(name, timelines.size).ok();
-    let (first, last) = (parse(&backup.first)?, parse(&backup.last)?);
-    let live = timelines.live_timeline(last, backup.finished_at);
+    let (backup_first, backup_last) = (parse(&backup.first)?, parse(&backup.last)?);
+    let live = timelines.live_timeline(backup_last, backup.finished_at);
     let server = &archive.server;
     // Parses a segment name, but only if replay from the backup along the live timeline reads that segment.
     let parse_on_path = |name: &str| {
         parse(name).filter(|segment| {
-            segment.number() >= first.number()
-                && timelines.timeline_for_segment(last.timeline(), live, segment.number())
+            segment.number() >= backup_first.number()
+                && timelines.timeline_for_segment(backup_last.timeline(), live, segment.number())
                     == segment.timeline()
         })
     };
-    let minimal = server.minimal_in.as_deref().and_then(parse_on_path);
+
+    // Step 1: find the first barrier on the replay path.
+    let minimal_wal_segment = server.minimal_in.as_deref().and_then(parse_on_path);
     let refused = archive.refused.as_ref();
-    // Segment numbers that replay cannot enter even if they are archived, each with the reason. A fork before the end
-    // of the backup blocks every segment, so it gets number 0.
+    // A barrier is the number of a segment that replay cannot enter even if it is archived, with the reason. A fork
+    // before the end of the backup blocks every segment, so it gets number 0.
     let barriers = [
         refused.and_then(|(name, since)| Some((parse_on_path(name)?.number(), Limit::Refused(*since)))),
-        minimal.map(|segment| (segment.number(), Limit::MinimalWal(segment))),
+        minimal_wal_segment.map(|segment| (segment.number(), Limit::MinimalWal(segment))),
         timelines
-            .fork_before(last, backup.stop, live)
-            .map(|begin| (0, Limit::Forked(begin))),
+            .fork_before(backup_last, backup.stop, live)
+            .map(|segment| (0, Limit::Forked(segment))),
     ];
     let barrier = barriers.into_iter().flatten().min_by_key(|(number, _)| *number);
+
+    // Step 2: find the highest segment number that is known to exist, from the archive, the server's report or the
+    // stream.
     let last_archived = server
         .last_archived
         .as_deref()
         .and_then(parse_on_path)
         .map(Segment::number);
     let stream_end = archive.streamed.end(live);
-    let streamed_to = stream_end.and_then(|(last_known_number, _)| last_known_number.checked_sub(1));
-    // The highest segment number that is known to exist, from the archive, the server's report or the stream.
+    let last_streamed_byte = stream_end.and_then(|(end, _)| end.checked_sub(1));
     let last_known_number = timelines
         .segments(live)
         .next_back()
         .map(|(number, _)| number)
         .max(last_archived)
-        .max(streamed_to.map(|last| timelines.size.number_at(last)));
+        .max(last_streamed_byte.map(|lsn| timelines.size.number_at(lsn)));
 
-    // A backup finishes some time after its WAL ends, so use the time at which its last segment was written if that is
-    // earlier.
-    let backup_end = (last.timeline(), last.number());
-    let backup_end =
-        (timelines.written.get(&backup_end)).filter(|_| !timelines.unfinished.contains_key(&backup_end));
-    let mut until = backup_end.map_or(backup.finished_at, |at| backup.finished_at.min(*at));
-    let mut number = last.number() + 1;
-    // Follow the segments after the backup and advance `until`. The result is `None` if replay reaches the end of the
-    // known WAL.
+    // Step 3: follow the segments after the backup, and advance `until` with each one.
+    let mut until = timelines.backup_end_time(backup_last, backup.finished_at);
+    let mut number = backup_last.number() + 1;
+    // `path_limit` is `None` if replay reaches the end of the known WAL.
     let path_limit = loop {
-        if let Some((_, limit)) = barrier.filter(|(at, _)| *at <= number) {
+        if let Some((_, limit)) = barrier.filter(|(barrier_number, _)| *barrier_number <= number) {
             break Some(limit);
         }
-        if last_known_number.is_none_or(|last_known_number| last_known_number < number) {
+        if last_known_number.is_none_or(|last_known| last_known < number) {
             break None;
         }
-        let timeline = timelines.timeline_for_segment(last.timeline(), live, number);
+        let timeline = timelines.timeline_for_segment(backup_last.timeline(), live, number);
         match timelines.written.get(&(timeline, number)) {
-            Some(at) => until = until.max(*at),
+            Some(written_at) => until = until.max(*written_at),
             None => break Segment::new(timeline, number, timelines.size).map(Limit::Gap),
         }
         // Only the first part of this segment was streamed. If later WAL exists, the rest of the segment is missing.
         if let Some(filled_to) = timelines.unfinished.get(&(timeline, number))
-            && (Some(number) < last_known_number || streamed_to >= Some(*filled_to))
+            && (Some(number) < last_known_number || last_streamed_byte >= Some(*filled_to))
         {
             break Segment::new(timeline, number, timelines.size).map(Limit::Gap);
         }
         number += 1;
     };
     // While the server is idle, the stream's heartbeats advance the recoverable time.
-    if let (None, Some((reached, at))) = (path_limit, stream_end)
-        && reached >= backup.stop
+    if let (None, Some((end, heartbeat_at))) = (path_limit, stream_end)
+        && end >= backup.stop
     {
-        until = until.max(at);
+        until = until.max(heartbeat_at);
     }
+
+    // Step 4: choose the limit to report.
     let is_first_file_overdue = now.saturating_sub(backup.finished_at) > FIRST_FILE_TIMEOUT_MS;
     // A server whose file is rejected sends no later files, even if new backups are taken. A rejection therefore still
     // blocks the archive unless a file has arrived since.
@@ -266,8 +270,14 @@ pub fn recoverable(backup: &BaseBackup, archive: &ArchiveState, now: UnixMillis)
         (None, None) if server.is_archiving_off => Limit::ArchivingOff,
         (None, None) => unknown_timeline_segment.map_or(Limit::EndOfArchive, Limit::Gap),
     };
-    let split = timelines.find_split(backup.finished_at.min(now.saturating_sub(SPLIT_REPORT_MS)));
+    let split = timelines.find_concurrent(backup.finished_at.min(now.saturating_sub(SPLIT_REPORT_MS)));
     Some(Recoverable { until, limit, split })
+}
+
+/// When the first and the last segment of a timeline arrived.
+struct ArrivalPeriod {
+    first: UnixMillis,
+    last: UnixMillis,
 }
 
 /// The finished and streamed segments of an archive, by timeline.
@@ -277,8 +287,7 @@ struct Timelines<'a> {
     arrivals: BTreeMap<(TimelineId, u64), UnixMillis>,
     /// An upper bound for when each segment was last written.
     written: BTreeMap<(TimelineId, u64), UnixMillis>,
-    /// When the first and last segment of each timeline arrived.
-    arrival_periods: BTreeMap<TimelineId, (UnixMillis, UnixMillis)>,
+    arrival_periods: BTreeMap<TimelineId, ArrivalPeriod>,
     /// Where the streamed bytes of each unfinished segment end.
     unfinished: BTreeMap<(TimelineId, u64), Lsn>,
     histories: &'a [TimelineHistory],
@@ -288,8 +297,12 @@ impl<'a> Timelines<'a> {
     fn new(archive: &'a ArchiveState, backup: &BaseBackup) -> Self {
         // Streamed positions can be mapped to segments only with the real segment size. Derive it from the backup,
         // because no finished segment may be archived yet.
-        let size = segment_size_of(&backup.last, backup.stop).filter(|_| !archive.streamed.is_empty());
-        let mut this = Self {
+        let size = if archive.streamed.is_empty() {
+            None
+        } else {
+            segment_size_of(&backup.last, backup.stop)
+        };
+        let mut timelines = Self {
             // The smallest size can parse the segment names of every size.
             size: size.unwrap_or(SegmentSize::MIN),
             unfinished: BTreeMap::new(),
@@ -303,31 +316,45 @@ impl<'a> Timelines<'a> {
             else {
                 continue;
             };
-            this.size = segment.size();
-            this.add(
+            timelines.size = segment.size();
+            timelines.add(
                 segment,
                 file.at,
                 file.written_at.map_or(file.at, |at| at.min(file.at)),
             );
         }
-        for streamed in archive.streamed.segments(this.size) {
+        for streamed in archive.streamed.segments(timelines.size) {
             let key = (streamed.segment.timeline(), streamed.segment.number());
-            if !this.arrivals.contains_key(&key) {
-                this.add(streamed.segment, streamed.complete_at, streamed.complete_at);
+            if !timelines.arrivals.contains_key(&key) {
+                timelines.add(streamed.segment, streamed.complete_at, streamed.complete_at);
                 if !streamed.is_whole() {
-                    this.unfinished.insert(key, streamed.end);
+                    timelines.unfinished.insert(key, streamed.end);
                 }
             }
         }
-        this
+        timelines
     }
 
     fn add(&mut self, segment: Segment, at: UnixMillis, written_at: UnixMillis) {
         let key = (segment.timeline(), segment.number());
         self.arrivals.insert(key, at);
         self.written.insert(key, written_at);
-        let period = self.arrival_periods.entry(segment.timeline()).or_insert((at, at));
-        *period = (period.0.min(at), period.1.max(at));
+        let period = self
+            .arrival_periods
+            .entry(segment.timeline())
+            .or_insert(ArrivalPeriod { first: at, last: at });
+        period.first = period.first.min(at);
+        period.last = period.last.max(at);
+    }
+
+    /// Returns the time up to which a backup alone recovers. A backup finishes some time after its WAL ends, so this is
+    /// the time at which its last segment was written, if that segment is complete and the time is earlier.
+    fn backup_end_time(&self, backup_last: Segment, finished_at: UnixMillis) -> UnixMillis {
+        let key = (backup_last.timeline(), backup_last.number());
+        match self.written.get(&key) {
+            Some(written_at) if !self.unfinished.contains_key(&key) => finished_at.min(*written_at),
+            _ => finished_at,
+        }
     }
 
     /// Returns the number and arrival time of each segment of `timeline`, in ascending order.
@@ -369,23 +396,26 @@ impl<'a> Timelines<'a> {
                 || older.any(|(older, _)| self.last_arrival_after_fork(*older, newer) > Some(last_at))
         };
         let mut newest_first = self.arrival_periods.range(backup.timeline()..).rev();
-        let live = newest_first.find(|(timeline, period)| !is_outlived(**timeline, period.1));
+        let live = newest_first.find(|(timeline, period)| !is_outlived(**timeline, period.last));
         live.map_or(backup.timeline(), |(timeline, _)| *timeline)
     }
 
     /// Returns the first segment of the `live` timeline, if that timeline does not descend from the backup. `backup` is
     /// the backup's last segment, and `stop` its end position.
     fn fork_before(&self, backup: Segment, stop: Lsn, live: TimelineId) -> Option<Segment> {
-        let begin = self.start_segment(live);
+        let first_number = self.start_segment(live);
         let descends = match self.history(live) {
             _ if live == backup.timeline() => true,
             Some(history) => {
                 let left = history.switches().find(|switch| switch.left == backup.timeline());
                 left.is_some_and(|switch| switch.at > backup.start() && switch.at >= stop)
             }
-            None => begin >= backup.number(),
+            None => first_number >= backup.number(),
         };
-        Segment::new(live, begin, self.size).filter(|_| !descends)
+        if descends {
+            return None;
+        }
+        Segment::new(live, first_number, self.size)
     }
 
     /// Returns the timeline from which segment `number` is read when recovering from `from` along `live`.
@@ -409,16 +439,17 @@ impl<'a> Timelines<'a> {
     }
 
     /// Returns two timelines that ran concurrently and both received WAL after `since`.
-    fn find_split(&self, since: UnixMillis) -> Option<(TimelineId, TimelineId)> {
+    fn find_concurrent(&self, since: UnixMillis) -> Option<(TimelineId, TimelineId)> {
         let mut recent = self
             .arrival_periods
             .iter()
             .rev()
-            .filter(|(_, period)| period.1 >= since);
+            .filter(|(_, period)| period.last >= since);
         recent.find_map(|(newer, period)| {
             let mut older = self.arrival_periods.range(..newer).map(|(older, _)| *older);
-            let older = older
-                .rfind(|older| self.last_arrival_after_fork(*older, *newer) > Some(period.0.max(since)))?;
+            let older = older.rfind(|older| {
+                self.last_arrival_after_fork(*older, *newer) > Some(period.first.max(since))
+            })?;
             Some((older, *newer))
         })
     }

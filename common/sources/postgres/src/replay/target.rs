@@ -58,10 +58,14 @@ pub struct TargetScan {
     from: Lsn,
     records: Records,
     pages: Pages,
+    /// The start of the last record before the target that ends or prepares a transaction.
     last_before: Option<Lsn>,
+    /// The start of the record at which recovery would stop.
     reached: Option<Lsn>,
+    /// Whether every relevant record could be compared with the target.
     is_sure: bool,
-    newest: Option<i64>,
+    /// When the latest transaction ended, in microseconds since 1970.
+    newest_end_micros: Option<i64>,
 }
 
 impl TargetScan {
@@ -88,7 +92,7 @@ impl TargetScan {
             last_before: None,
             reached: None,
             is_sure: true,
-            newest: None,
+            newest_end_micros: None,
         })
     }
 
@@ -121,17 +125,18 @@ impl TargetScan {
     /// When the latest transaction in the scanned WAL ended.
     #[must_use]
     pub fn newest(&self) -> Option<Timestamp> {
-        Timestamp::from_microsecond(self.newest?).ok()
+        Timestamp::from_microsecond(self.newest_end_micros?).ok()
     }
 
     /// Scans one page. Returns `false` if the rest of the segment is not needed.
     fn scan_page(&mut self, page: &[u8], position: u64) -> bool {
         let mut records = std::mem::take(&mut self.records);
-        let has_more = records.page(page, position, capture_len, |record| self.scan_record(record));
+        let has_more = records.parse_page(page, position, capture_len, |record| self.scan_record(record));
         self.records = records;
         has_more && self.reached.is_none()
     }
 
+    /// Compares one record with the target, and updates the results of the scan.
     fn scan_record(&mut self, record: &Record) {
         let position = Lsn(record.at);
         if self.reached.is_some() || position < self.from {
@@ -147,20 +152,20 @@ impl TargetScan {
         if kind == PREPARE {
             if record
                 .time_at(PREPARE_TIME_OFFSET)
-                .is_some_and(|at| !self.target.is_passed_at(at))
+                .is_some_and(|time| !self.target.is_passed_at(time))
             {
                 self.last_before = Some(position);
             }
             return;
         }
-        let Some(at) = record.time_at(0) else {
+        let Some(time) = record.time_at(0) else {
             self.is_sure = false;
             return;
         };
         if is_transaction_end(kind) {
-            self.newest = self.newest.max(Some(at));
+            self.newest_end_micros = self.newest_end_micros.max(Some(time));
         }
-        match self.target.is_reached_by(kind, at, record) {
+        match self.target.is_reached_by(kind, time, record) {
             Some(true) => self.reached = Some(position),
             Some(false) if is_transaction_end(kind) => self.last_before = Some(position),
             Some(false) => {}

@@ -1,9 +1,12 @@
 //! Detects corruption that would end WAL replay although more WAL follows.
 //!
-//! PostgreSQL treats the first unreadable record as the end of the WAL: one with a wrong checksum, or one that does not
-//! point to its predecessor. The true end looks the same, so an unreadable record counts as damage only if an intact
-//! record follows. A power cut can also leave such a hole in the segment that is being written. If there is no target,
-//! a later record in the same segment therefore counts only if it ends a transaction.
+//! Each WAL record points to its predecessor, so the records form a *chain*. PostgreSQL stops replaying at the first
+//! record that has a wrong checksum or does not continue the chain. The true end of the WAL looks the same, so the end
+//! of the chain counts as corruption only if an intact record follows it.
+//!
+//! One case needs stronger evidence. After a power cut, the segment that was being written can contain an unwritten
+//! range followed by intact records. When all WAL is replayed (there is no recovery target), a later record in the same
+//! segment therefore proves corruption only if it ends a transaction.
 
 use crate::{
     lsn::Lsn,
@@ -20,128 +23,160 @@ pub struct WalBreak {
     pub segment: Segment,
 }
 
+/// The WAL positions that a record occupies.
+#[derive(Debug, Clone, Copy)]
+struct RecordSpan {
+    start: u64,
+    end: u64,
+}
+
+/// A copy of a WAL page, with the WAL position of its first byte.
+#[derive(Debug, Default)]
+struct SavedPage {
+    bytes: Vec<u8>,
+    position: u64,
+}
+
 /// Follows the chain of records as PostgreSQL does during replay.
 #[derive(Debug, Default)]
 pub(crate) struct WalCheck {
     /// The position at which replay starts.
-    from: u64,
-    /// Records that start after this position are not needed.
-    until: Option<Lsn>,
+    replay_start: u64,
+    /// The recovery target, if any. Records that start after it are not needed.
+    target: Option<Lsn>,
+    /// The segment that is being checked.
     segment: Option<Segment>,
-    /// Start and end of the last replayable record.
-    last: Option<(u64, u64)>,
+    /// The last replayable record.
+    last_record: Option<RecordSpan>,
     /// The timeline of the last replayable page.
     timeline: u32,
-    /// Whether a switch record has ended the current segment.
+    /// Whether a WAL switch record has ended the current segment.
     is_switched: bool,
-    /// The segment in which the record chain ended.
-    ended_in: Option<Segment>,
+    /// The segment in which the chain ended, or `None` while it continues.
+    chain_ended_in: Option<Segment>,
     /// Whether an intact record was found after the end of the chain.
     has_later_wal: bool,
-    /// The previous page and its position. A wrong record length becomes apparent only on the next page.
-    previous_page: (Vec<u8>, u64),
+    /// The previous page, which is searched too, because a wrong record length becomes apparent only on the next page.
+    previous_page: SavedPage,
 }
 
 impl WalCheck {
-    pub(crate) fn new(from: u64, until: Option<Lsn>) -> Self {
+    pub(crate) fn new(replay_start: u64, target: Option<Lsn>) -> Self {
         Self {
-            from,
-            until,
+            replay_start,
+            target,
             ..Self::default()
         }
     }
 
-    pub(crate) fn begin(&mut self, segment: Segment) {
-        (self.segment, self.is_switched) = (Some(segment), false);
+    /// Prepares for the pages of the next segment.
+    pub(crate) fn start_segment(&mut self, segment: Segment) {
+        self.segment = Some(segment);
+        self.is_switched = false;
     }
 
+    /// Returns the point of corruption, if the WAL checked so far has one.
     pub(crate) fn wal_break(&self) -> Option<WalBreak> {
+        if !self.has_later_wal {
+            return None;
+        }
         Some(WalBreak {
             last: Lsn(self.last_record_start()),
-            segment: self.ended_in.filter(|_| self.has_later_wal)?,
+            segment: self.chain_ended_in?,
         })
     }
 
     fn last_record_start(&self) -> u64 {
-        self.last.map_or(self.from, |(begin, _)| begin)
+        self.last_record.map_or(self.replay_start, |last| last.start)
     }
 
     /// Whether the rest of the segment cannot change the result.
     fn is_done(&self) -> bool {
-        let is_reached = self
-            .last
-            .zip(self.until)
-            .is_some_and(|((_, end), until)| end > until.0);
-        is_reached || self.is_switched || self.has_later_wal
+        let is_target_reached = self
+            .last_record
+            .zip(self.target)
+            .is_some_and(|(last, target)| last.end > target.0);
+        is_target_reached || self.is_switched || self.has_later_wal
     }
 
+    /// Records that the chain ends in the current segment, unless it has already ended.
     fn end_chain(&mut self) {
-        self.ended_in = self.ended_in.or(self.segment);
+        self.chain_ended_in = self.chain_ended_in.or(self.segment);
     }
 
-    /// Processes a record. Call this for each record that ends in a page, before [`Self::page`].
-    pub(crate) fn record(&mut self, record: &Record) {
-        if record.at < self.from || self.ended_in.is_some() || self.is_done() {
+    /// Extends the chain with `record`, or ends the chain if the record cannot be replayed. Call this for each record
+    /// that ends in a page, before [`Self::check_page`].
+    pub(crate) fn check_record(&mut self, record: &Record) {
+        if record.at < self.replay_start || self.chain_ended_in.is_some() || self.is_done() {
             return;
         }
         // A record must point to the last replayable record. The first one must point to a position before the start of
         // replay.
-        let follows = match self.last {
-            Some((last, _)) => record.previous() == Some(last),
-            None => record.previous() < Some(self.from),
+        let continues_chain = match self.last_record {
+            Some(last) => record.previous() == Some(last.start),
+            None => record.previous() < Some(self.replay_start),
         };
-        if follows && record.is_intact() {
-            self.last = Some((record.at, record.end));
+        if continues_chain && record.is_intact() {
+            self.last_record = Some(RecordSpan {
+                start: record.at,
+                end: record.end,
+            });
             self.is_switched = record.kind() == Some(SWITCH);
         } else {
             self.end_chain();
         }
     }
 
-    /// Processes a page. `is_full` tells whether records fill it. Returns `false` if the rest of the segment is not
-    /// needed.
-    pub(crate) fn page(&mut self, page: &[u8], position: u64, is_full: bool) -> bool {
+    /// Checks a page's header and, once the chain has ended, searches the page for later records. `is_full` tells
+    /// whether records fill the page. Returns `false` if the rest of the segment is not needed.
+    pub(crate) fn check_page(&mut self, page: &[u8], position: u64, is_full: bool) -> bool {
         if self.is_done() {
             return false;
         }
         let timeline = timeline_of(page, position);
-        let newest = self.segment.map_or(0, |segment| segment.timeline().get());
+        let segment_timeline = self.segment.map_or(0, |segment| segment.timeline().get());
         // The timeline of the pages may never decrease, nor exceed that of the segment.
-        match timeline.filter(|timeline| (self.timeline..=newest).contains(timeline)) {
-            Some(timeline) if self.ended_in.is_none() => self.timeline = timeline,
+        match timeline.filter(|timeline| (self.timeline..=segment_timeline).contains(timeline)) {
+            Some(timeline) if self.chain_ended_in.is_none() => self.timeline = timeline,
             _ => self.end_chain(),
         }
         if !is_full {
             self.end_chain();
         }
-        if self.ended_in.is_none() {
-            page.clone_into(&mut self.previous_page.0);
-            self.previous_page.1 = position;
+        if self.chain_ended_in.is_none() {
+            page.clone_into(&mut self.previous_page.bytes);
+            self.previous_page.position = position;
             return true;
         }
         // The chain has ended, so look for intact records after it. Pages of an older timeline do not count: a
         // promotion recycles that timeline's segments, possibly for the same positions.
         let is_leftover = timeline.is_some_and(|timeline| timeline < self.timeline);
-        let (previous_page, previous_position) = std::mem::take(&mut self.previous_page);
-        self.has_later_wal = self.has_later_record(&previous_page, previous_position)
-            || !is_leftover && self.has_later_record(page, position);
+        let saved = std::mem::take(&mut self.previous_page);
+        self.has_later_wal = self.has_later_record(&saved.bytes, saved.position)
+            || (!is_leftover && self.has_later_record(page, position));
         !self.has_later_wal
     }
 
     /// Whether `page` has an intact record after the last replayable one. Leftovers in a recycled segment point to
     /// older predecessors.
     fn has_later_record(&self, page: &[u8], position: u64) -> bool {
-        let last = self.last_record_start();
-        let is_evidence = if self.until.is_none() && self.ended_in == self.segment {
-            may_end_transaction
-        } else {
-            begins_with_record
-        };
+        let last_start = self.last_record_start();
+        // The end of the chain may be the result of a power cut; see the module documentation.
+        let requires_transaction_end = self.target.is_none() && self.chain_ended_in == self.segment;
         // Record boundaries are unknown here, so try every aligned offset.
-        (0..page.len()).step_by(8).any(|at| {
-            let between = last..position.saturating_add(at as u64);
-            previous(&page[at..]).is_some_and(|previous| between.contains(&previous))
-                && is_evidence(&page[at..])
+        (0..page.len()).step_by(8).any(|offset| {
+            let candidate = &page[offset..];
+            let valid_predecessors = last_start..position.saturating_add(offset as u64);
+            match previous(candidate) {
+                Some(predecessor) if valid_predecessors.contains(&predecessor) => {
+                    if requires_transaction_end {
+                        may_end_transaction(candidate)
+                    } else {
+                        begins_with_record(candidate)
+                    }
+                }
+                _ => false,
+            }
         })
     }
 }

@@ -22,7 +22,7 @@ impl MinimalWalScan {
     pub fn page(&mut self, page: &[u8], position: u64) -> bool {
         let capture_len = |kind| if kind == PARAMETER_CHANGE { CAPTURE_LEN } else { 0 };
         let is_found = &mut self.is_found;
-        let has_more = self.records.page(page, position, capture_len, |record| {
+        let has_more = self.records.parse_page(page, position, capture_len, |record| {
             *is_found |= record.kind() == Some(PARAMETER_CHANGE)
                 && record.data().and_then(|data| u32_at(data, WAL_LEVEL_OFFSET)) == Some(0);
         });

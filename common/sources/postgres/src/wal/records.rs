@@ -73,7 +73,7 @@ impl Record {
 
     /// Whether the checksum is correct. Always `false` unless the parser computes checksums.
     pub(crate) fn is_intact(&self) -> bool {
-        self.crc.is_some_and(|crc| has_crc(&self.head, crc))
+        self.crc.is_some_and(|crc| crc_matches(&self.head, crc))
     }
 
     /// Returns the ID of the transaction that wrote the record.
@@ -137,7 +137,7 @@ pub(crate) fn previous(bytes: &[u8]) -> Option<u64> {
 /// Whether `bytes` starts with a complete record that has a correct checksum.
 pub(crate) fn begins_with_record(bytes: &[u8]) -> bool {
     let body = u32_at(bytes, 0).and_then(|len| bytes.get(RECORD_HEADER..len as usize));
-    body.is_some_and(|body| has_crc(bytes, crc32c::crc32c(body)))
+    body.is_some_and(|body| crc_matches(bytes, crc32c::crc32c(body)))
 }
 
 /// Whether `bytes`, the rest of a page, starts with a record of the transaction manager. A record that continues on the
@@ -148,7 +148,8 @@ pub(crate) fn may_end_transaction(bytes: &[u8]) -> bool {
     bytes.get(17..CRC_OFFSET) == Some(&[TRANSACTIONS, 0, 0]) && (is_continued || begins_with_record(bytes))
 }
 
-fn has_crc(header: &[u8], body_crc: u32) -> bool {
+/// Whether the checksum stored in a record's `header` is correct, given the CRC of the record's body.
+fn crc_matches(header: &[u8], body_crc: u32) -> bool {
     u32_at(header, CRC_OFFSET)
         .is_some_and(|crc| crc == crc32c::crc32c_append(body_crc, &header[..CRC_OFFSET]))
 }
@@ -160,7 +161,7 @@ pub(crate) struct Records {
     pending: Option<Record>,
     computes_checksums: bool,
     /// The previous record's buffer, for reuse.
-    spare: Vec<u8>,
+    spare_buffer: Vec<u8>,
 }
 
 impl Records {
@@ -174,7 +175,7 @@ impl Records {
 
     /// Parses the page at `position`. `capture_len` returns how many leading bytes of a record are needed, and
     /// `on_record` receives each record that ends in this page. Returns `false` if no WAL follows in this segment.
-    pub(crate) fn page(
+    pub(crate) fn parse_page(
         &mut self,
         page: &[u8],
         position: u64,
@@ -186,42 +187,44 @@ impl Records {
             return false;
         };
         // Feeds `len` bytes of the page to a record. Returns the record if it continues on the next page.
-        let mut feed = |mut record: Record, at: usize, len: usize, spare: &mut Vec<u8>| {
-            record.feed(&page[at..at + len], &capture_len);
-            record.end = position.saturating_add((at + len.next_multiple_of(8)) as u64);
+        let mut feed = |mut record: Record, offset: usize, len: usize, spare_buffer: &mut Vec<u8>| {
+            record.feed(&page[offset..offset + len], &capture_len);
+            record.end = position.saturating_add((offset + len.next_multiple_of(8)) as u64);
             if record.remaining > 0 {
                 return Some(record);
             }
             on_record(&record);
             record.head.clear();
-            *spare = record.head;
+            *spare_buffer = record.head;
             None
         };
-        let mut at = header_len;
-        // If the pending record is not continued here, the server abandoned it too.
+        let mut offset = header_len;
+        // Finish the record that began on an earlier page. If this page does not continue it, discard it, as the server
+        // does.
         let pending = self.pending.take();
         if let Some(len) = continued_len {
-            let len_in_page = len.min(page.len() - at);
+            let len_in_page = len.min(page.len() - offset);
             if let Some(record) = pending.filter(|record| record.remaining == len) {
-                self.pending = feed(record, at, len_in_page, &mut self.spare);
+                self.pending = feed(record, offset, len_in_page, &mut self.spare_buffer);
             }
-            at += len_in_page.next_multiple_of(8);
+            offset += len_in_page.next_multiple_of(8);
         }
-        while let Some(rest) = page.get(at..).filter(|rest| rest.len() >= 8) {
+        // Parse the records that begin on this page. Each is aligned to 8 bytes and starts with its total length.
+        while let Some(rest) = page.get(offset..).filter(|rest| rest.len() >= 8) {
             let len = u32_at(rest, 0).unwrap_or(0) as usize;
             if len < RECORD_HEADER {
                 return false;
             }
             let len_in_page = len.min(rest.len());
             let record = Record {
-                at: position + at as u64,
+                at: position + offset as u64,
                 end: 0,
-                head: std::mem::take(&mut self.spare),
+                head: std::mem::take(&mut self.spare_buffer),
                 crc: self.computes_checksums.then_some(0),
                 remaining: len,
             };
-            self.pending = feed(record, at, len_in_page, &mut self.spare);
-            at += len_in_page.next_multiple_of(8);
+            self.pending = feed(record, offset, len_in_page, &mut self.spare_buffer);
+            offset += len_in_page.next_multiple_of(8);
         }
         true
     }

@@ -55,13 +55,15 @@ pub struct WalSurvey {
     records: Records,
     /// Whether the end of the WAL in the current segment has been reached.
     has_ended: bool,
+    /// The corruption check, if `checking` has enabled it.
     check: Option<WalCheck>,
     /// The start of the last record seen.
-    previous: Option<u64>,
-    // `None` until the first replayed record has been seen.
+    last_record_start: Option<u64>,
+    /// Whether the first replayed record points to the preceding record. `None` until that record has been seen.
     is_chained: Option<bool>,
     tablespaces: Vec<MadeTablespace>,
     limits: Option<StandbyLimits>,
+    /// The first and the last commit.
     commits: Option<(Commit, Commit)>,
     last_chained_commit: Option<Lsn>,
 }
@@ -104,7 +106,7 @@ impl WalSurvey {
         self.pages = Pages::new(segment);
         self.has_ended = false;
         if let Some(check) = &mut self.check {
-            check.begin(segment);
+            check.start_segment(segment);
         }
     }
 
@@ -145,7 +147,7 @@ impl WalSurvey {
     }
 
     /// Scans one page. Returns `false` if no WAL follows in this segment.
-    fn page(&mut self, page: &[u8], position: u64) -> bool {
+    fn scan_page(&mut self, page: &[u8], position: u64) -> bool {
         let capture_len = |kind| match kind {
             CREATE_TABLESPACE => TABLESPACE_CAPTURE_LEN,
             kind if kind == PARAMETER_CHANGE || is_commit(kind) => SHORT_CAPTURE_LEN,
@@ -156,21 +158,24 @@ impl WalSurvey {
             return true;
         }
         let mut records = std::mem::take(&mut self.records);
-        let has_more =
-            !self.has_ended && records.page(page, position, capture_len, |record| self.record(record));
+        let has_more = !self.has_ended
+            && records.parse_page(page, position, capture_len, |record| self.scan_record(record));
         self.records = records;
         self.has_ended = !has_more;
-        self.check
+        // The corruption check also reads beyond the apparent end of the WAL.
+        let check_needs_more = self
+            .check
             .as_mut()
-            .is_some_and(|check| check.page(page, position, has_more))
-            || has_more
+            .is_some_and(|check| check.check_page(page, position, has_more));
+        check_needs_more || has_more
     }
 
-    fn record(&mut self, record: &Record) {
+    /// Passes a record to the corruption check, and collects its facts if it is within the replayed range.
+    fn scan_record(&mut self, record: &Record) {
         if let Some(check) = &mut self.check {
-            check.record(record);
+            check.check_record(record);
         }
-        let previous = self.previous.replace(record.at);
+        let previous = self.last_record_start.replace(record.at);
         if record.at < self.from || self.until.is_some_and(|until| record.at > until.0) {
             return;
         }
@@ -209,7 +214,7 @@ impl WalSurvey {
 impl Write for WalSurvey {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let mut pages = std::mem::take(&mut self.pages);
-        pages.feed(bytes, |page, position| self.page(page, position));
+        pages.feed(bytes, |page, position| self.scan_page(page, position));
         self.pages = pages;
         Ok(bytes.len())
     }
@@ -320,7 +325,7 @@ mod tests {
             (Some(Lsn(START + 40)), [300, 8, 10, 0, 64]),
         ] {
             let mut survey = WalSurvey::default().until(until);
-            survey.page(&page, START);
+            survey.scan_page(&page, START);
             assert_eq!(
                 survey.limits().unwrap().by_name().map(|(_, value)| value),
                 highest
@@ -337,7 +342,7 @@ mod tests {
             let mut second = record(10, 0, b"second");
             second[8..16].copy_from_slice(&(START + previous).to_le_bytes());
             let mut survey = WalSurvey::replayed_from(Lsn(START + from));
-            survey.page(&pages(&[record(10, 0, b"first"), second])[0], START);
+            survey.scan_page(&pages(&[record(10, 0, b"first"), second])[0], START);
             assert_eq!(survey.is_chained(), is_chained, "{previous} {from}");
         }
     }

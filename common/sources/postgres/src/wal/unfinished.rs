@@ -34,7 +34,7 @@ pub fn is_unfinished<E>(
     // The switch record may begin on the preceding page.
     for number in last_written.saturating_sub(1)..=last_written {
         read(&mut page, number * page_len)?;
-        is_full = records.page(
+        is_full = records.parse_page(
             &page,
             start + number * page_len,
             |_| 0,
