@@ -118,7 +118,7 @@ impl BucketStore {
     /// to start over.
     #[must_use]
     pub fn patient(self) -> Self {
-        self.client.waits_out_outages.store(true, Ordering::Relaxed);
+        self.client.retries_during_outages.store(true, Ordering::Relaxed);
         self
     }
 
@@ -157,11 +157,14 @@ impl BucketStore {
 
     /// Sends a request. Returns `None` for a missing object, after checking that the store itself is still online.
     async fn read(&self, request: Request) -> Result<Option<ServiceResponse>, StoreError> {
-        self.interpret(self.client.send(request).await?).await
+        self.classify_response(self.client.send(request).await?).await
     }
 
     /// Maps the response for a missing object to `None`, and any other failure to an error.
-    async fn interpret(&self, response: ServiceResponse) -> Result<Option<ServiceResponse>, StoreError> {
+    async fn classify_response(
+        &self,
+        response: ServiceResponse,
+    ) -> Result<Option<ServiceResponse>, StoreError> {
         match response.status {
             404 => self.check_online().await.map(|()| None),
             // A version that is encrypted with another party's key counts as missing.
@@ -181,24 +184,24 @@ impl BucketStore {
         name: &ObjectName,
         mut request: Request,
     ) -> Result<Option<ServiceResponse>, StoreError> {
-        let is_suspect = |response: &ServiceResponse| {
+        let may_be_unreadable = |response: &ServiceResponse| {
             response.status == 500
                 || (response.is_refusal() && response.status != 404 && self.client.versions.is_none())
         };
         request.may_fail_per_object = true;
         let mut response = self.client.send(request.clone()).await?;
-        if is_suspect(&response) && !response.is_archived() {
+        if may_be_unreadable(&response) && !response.is_archived() {
             self.check_online().await?;
             response = self.client.send(request).await?;
         }
-        if is_suspect(&response) || response.is_archived() {
+        if may_be_unreadable(&response) || response.is_archived() {
             return Err(StoreError::Unreadable {
                 name: name.clone(),
                 reason: response.summary(),
                 is_archived: response.is_archived(),
             });
         }
-        self.interpret(response).await
+        self.classify_response(response).await
     }
 }
 
@@ -264,7 +267,7 @@ impl Store for BucketStore {
 
     async fn owner(&self) -> Result<Owner, StoreError> {
         let request = Request {
-            max: Owner::FILE_MAX,
+            response_max: Owner::FILE_MAX,
             ..Request::object(Method::GET, OWNER)
         };
         Ok(self
@@ -312,7 +315,7 @@ impl Store for BucketStore {
             .read_object(
                 name,
                 Request {
-                    max,
+                    response_max: max,
                     ..Request::object(Method::GET, name.as_str())
                 },
             )

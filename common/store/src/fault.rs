@@ -49,12 +49,25 @@ impl Fault {
     }
 }
 
+/// A fault that is planned for one occurrence of a step.
+struct ScheduledFault {
+    step: Step,
+    /// The value of the step's count at which the fault is injected.
+    occurrence: u64,
+    fault: Fault,
+}
+
+/// Injects a fault at about one in `one_in` steps.
+struct RandomFaults {
+    /// The state of the pseudo-random generator.
+    state: u64,
+    one_in: u64,
+}
+
 #[derive(Default)]
 struct FaultSchedule {
-    /// The planned faults, as (step, number of the occurrence of that step, fault).
-    scheduled: Vec<(Step, u64, Fault)>,
-    /// If random faults are enabled: the generator's state, and the `one_in` of their probability.
-    random: Option<(u64, u64)>,
+    scheduled: Vec<ScheduledFault>,
+    random: Option<RandomFaults>,
     step_counts: HashMap<Step, u64>,
     injected: u64,
 }
@@ -74,12 +87,19 @@ impl Faults {
     pub fn at(&self, step: Step, nth: u64, fault: Fault) {
         let mut schedule = self.0.lock();
         let seen = schedule.step_counts.get(&step).copied().unwrap_or(0);
-        schedule.scheduled.push((step, seen + nth, fault));
+        schedule.scheduled.push(ScheduledFault {
+            step,
+            occurrence: seen + nth,
+            fault,
+        });
     }
 
     /// Injects a fault at about one in `one_in` steps, chosen pseudo-randomly from `seed`.
     pub fn at_random(&self, seed: u64, one_in: u64) {
-        self.0.lock().random = Some((seed, one_in.max(1)));
+        self.0.lock().random = Some(RandomFaults {
+            state: seed,
+            one_in: one_in.max(1),
+        });
     }
 
     /// Cancels all scheduled and random faults.
@@ -106,14 +126,14 @@ impl Faults {
         let mut schedule = self.0.lock();
         let seen = schedule.step_counts.entry(step).or_insert(0);
         *seen += 1;
-        let n = *seen;
+        let occurrence = *seen;
         let chosen = schedule
             .scheduled
             .iter()
-            .find(|c| c.0 == step && c.1 == n)
-            .map(|c| c.2);
+            .find(|planned| planned.step == step && planned.occurrence == occurrence)
+            .map(|planned| planned.fault);
         let fault = chosen.or_else(|| {
-            let (state, one_in) = schedule.random.as_mut()?;
+            let RandomFaults { state, one_in } = schedule.random.as_mut()?;
             // One step of a linear congruential generator, whose high bits are the most random.
             *state = state
                 .wrapping_mul(6_364_136_223_846_793_005)

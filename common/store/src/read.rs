@@ -27,8 +27,16 @@ struct MergedRead {
     pack: PackId,
     offset: u64,
     len: u64,
-    /// For each blob: its index in the result, its offset in this range, and its length.
-    parts: Vec<(usize, usize, usize)>,
+    blobs: Vec<BlobRange>,
+}
+
+/// One blob within a [`MergedRead`].
+struct BlobRange {
+    /// The blob's index in the caller's list of locations, and in the result.
+    index: usize,
+    /// The blob's offset from the start of the merged read.
+    offset: usize,
+    len: usize,
 }
 
 /// Returns the bytes at each location, in the order requested. A blob that cannot be read is logged and returned as
@@ -51,18 +59,18 @@ pub async fn read_places(
     while let Some((bytes, merged)) = reads.next().await {
         match bytes {
             Ok(bytes) => {
-                for (index, offset, len) in merged.parts {
+                for BlobRange { index, offset, len } in merged.blobs {
                     blobs[index] = Some(bytes.slice(offset..offset + len));
                 }
             }
             Err(error) if error.kind() == holdfast_core::ErrorKind::Unavailable => return Err(error),
-            Err(error) if merged.parts.len() == 1 => {
+            Err(error) if merged.blobs.len() == 1 => {
                 tracing::error!(pack = %merged.pack, %error, "a blob cannot be read");
             }
             // One bad sector or a truncated pack must not make the neighbouring blobs unreadable.
             Err(error) => {
                 tracing::error!(pack = %merged.pack, %error, "blobs cannot be read together; reading them one by one");
-                for (index, offset, len) in merged.parts {
+                for BlobRange { index, offset, len } in merged.blobs {
                     let read = store
                         .get_range(
                             &ObjectName::pack(&merged.pack),
@@ -94,15 +102,21 @@ fn merge_reads(locations: &[Location]) -> Vec<MergedRead> {
                     && end - merged.offset <= MERGED_READ_MAX =>
             {
                 merged.len = merged.len.max(end - merged.offset);
-                merged
-                    .parts
-                    .push((index, (offset - merged.offset) as usize, len as usize));
+                merged.blobs.push(BlobRange {
+                    index,
+                    offset: (offset - merged.offset) as usize,
+                    len: len as usize,
+                });
             }
             _ => reads.push(MergedRead {
                 pack: location.pack,
                 offset,
                 len,
-                parts: vec![(index, 0, len as usize)],
+                blobs: vec![BlobRange {
+                    index,
+                    offset: 0,
+                    len: len as usize,
+                }],
             }),
         }
     }

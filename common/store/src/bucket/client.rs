@@ -1,7 +1,7 @@
 //! Sends signed requests to one bucket, with size limits, timeouts and retries.
 //!
-//! Every request is safe to repeat, because a name always has the same content and a deleted object is never needed
-//! again.
+//! Every request is safe to repeat, because an object name always has the same content and a deleted object is never
+//! needed again.
 
 use super::{
     access::{Access, Service},
@@ -11,7 +11,7 @@ use super::{
     http,
     progress::Watchdog,
     request::{RESPONSE_MAX, Request},
-    retry::{self, Persistence},
+    retry::{self, RetryPolicy},
     s3,
     versions::Versions,
 };
@@ -32,23 +32,26 @@ use std::{
     time::Duration,
 };
 
-/// The service's clock is used once it differs by more than this many seconds.
-const SKEW_MAX: u64 = 300;
+/// Requests are dated by the service's clock once it differs from this host's by more than this many seconds.
+const CLOCK_SKEW_MAX: u64 = 300;
 
+/// An HTTP client for one S3 bucket or Azure container.
 pub(super) struct Client {
     pub location: String,
     pub access: Arc<Access>,
-    /// If set, requests address the chosen version of each object instead of the current one.
+    /// Set when a versioned bucket is read to undo deletions and overwrites. It maps each object name to the version
+    /// that requests address instead of the current one.
     pub versions: Option<Versions>,
-    /// Milliseconds for which each upload is locked.
+    /// Milliseconds for which S3 Object Lock protects each upload, or `None` if uploads are not locked.
     pub lock_period: Option<u64>,
-    /// Whether a lock has been set and read back with these credentials.
-    pub can_lock: AtomicBool,
-    /// Whether outages are waited out.
-    pub waits_out_outages: AtomicBool,
+    /// Whether an object lock has been read back with these credentials, which shows that uploads can be locked.
+    pub is_locking_confirmed: AtomicBool,
+    /// Whether requests to an unavailable service are retried for several minutes instead of a few seconds.
+    pub retries_during_outages: AtomicBool,
     http: reqwest::Client,
-    /// Seconds by which the service's clock is ahead. It rejects requests whose date is far from its own.
-    skew: AtomicI64,
+    /// Seconds by which the service's clock is ahead of this host's. The service rejects requests whose date is far
+    /// from its own.
+    clock_skew: AtomicI64,
 }
 
 /// Whether all users have access to a file.
@@ -63,8 +66,12 @@ impl Client {
         Self::load(location, credentials, true).await
     }
 
-    /// Creates a client. If `checks_mode` is set, a credentials file that all users can access is refused.
-    pub async fn load(location: &str, credentials: &Path, checks_mode: bool) -> Result<Self, StoreError> {
+    /// Creates a client. If `checks_permissions` is set, a credentials file that all users can access is refused.
+    pub async fn load(
+        location: &str,
+        credentials: &Path,
+        checks_permissions: bool,
+    ) -> Result<Self, StoreError> {
         let (location, credentials) = (location.to_owned(), credentials.to_owned());
         let task = tokio::task::spawn_blocking(move || {
             let unusable = |reason| StoreError::Conflict {
@@ -72,7 +79,7 @@ impl Client {
                 reason,
             };
             let access = Access::load(&location, &credentials).map_err(unusable)?;
-            if checks_mode && is_world_accessible(&credentials) {
+            if checks_permissions && is_world_accessible(&credentials) {
                 let file = credentials.display();
                 return Err(unusable(format!(
                     "{file} is accessible to all users; run chmod o= {file}, and make sure that it belongs to the user \
@@ -84,11 +91,11 @@ impl Client {
                 location,
                 access: Arc::new(access),
                 versions: None,
-                can_lock: AtomicBool::new(false),
-                waits_out_outages: AtomicBool::new(false),
+                is_locking_confirmed: AtomicBool::new(false),
+                retries_during_outages: AtomicBool::new(false),
                 lock_period: None,
                 http,
-                skew: AtomicI64::new(0),
+                clock_skew: AtomicI64::new(0),
             })
         });
         task.await
@@ -97,7 +104,7 @@ impl Client {
 
     /// The time by the service's clock, accurate to a few minutes.
     pub fn now(&self) -> UnixMillis {
-        let skew = self.skew.load(Ordering::Relaxed).saturating_mul(1000);
+        let skew = self.clock_skew.load(Ordering::Relaxed).saturating_mul(1000);
         holdfast_core::unix_millis(holdfast_core::now()).saturating_add_signed(skew)
     }
 
@@ -174,7 +181,8 @@ impl Client {
             let Some(delay) = self.retry_delay(&request, outcome.as_ref().ok(), retries) else {
                 return outcome.map_err(|reason| self.error(reason));
             };
-            if retries == retry::FIRST_LATE {
+            // Warn once, when the quick retries have failed and the slow ones begin.
+            if retries == retry::QUICK_RETRIES {
                 let reason = outcome.map_or_else(|reason| reason, |response| response.summary());
                 tracing::warn!(
                     store = self.location,
@@ -194,17 +202,18 @@ impl Client {
         response: Option<&ServiceResponse>,
         retries: usize,
     ) -> Option<Duration> {
-        let persistence = match response {
+        let policy = match response {
             Some(response) if !response.is_transient() => return None,
-            Some(response) if response.status == 500 && request.may_fail_per_object => Persistence::Brief,
-            _ if self.waits_out_outages.load(Ordering::Relaxed) => Persistence::Patient,
-            Some(response) if matches!(response.status, 429 | 503) => Persistence::Throttled,
-            _ => Persistence::Brief,
+            // This status may concern only one damaged object, so do not treat it as an outage.
+            Some(response) if response.status == 500 && request.may_fail_per_object => RetryPolicy::QuickOnly,
+            _ if self.retries_during_outages.load(Ordering::Relaxed) => RetryPolicy::WaitForOutage,
+            Some(response) if matches!(response.status, 429 | 503) => RetryPolicy::Throttled,
+            _ => RetryPolicy::QuickOnly,
         };
         let jitter = getrandom::u32().unwrap_or_default().to_le_bytes()[0];
         retry::delay(
             retries,
-            persistence,
+            policy,
             response.and_then(|response| response.retry_after),
             jitter,
         )
@@ -217,7 +226,8 @@ impl Client {
         credential: Arc<Credential>,
         timeouts: &mut u32,
     ) -> Result<ServiceResponse, Box<dyn Error + Send + Sync>> {
-        let (max, skew) = (request.max, self.skew.load(Ordering::Relaxed));
+        let response_max = request.response_max;
+        let skew = self.clock_skew.load(Ordering::Relaxed);
         let local_time = || Timestamp::try_from(holdfast_core::now()).map(Timestamp::as_second);
         let now = Timestamp::from_second(local_time()? + skew)?;
         // The lock period starts at the signed time. If that time is wrong, the service rejects the request together
@@ -230,33 +240,37 @@ impl Client {
         }
         let (access, secrets) = (Arc::clone(&self.access), credential.secrets());
         let is_upload = !request.body.is_empty();
-        let prepare = move || (sign(&access, &credential, &mut request, now), request);
+        let sign_request = move || (sign(&access, &credential, &mut request, now), request);
         // Signing hashes the body, so uploads are signed on a blocking thread.
         let (url, request) = if is_upload {
-            tokio::task::spawn_blocking(prepare).await?
+            tokio::task::spawn_blocking(sign_request).await?
         } else {
-            prepare()
+            sign_request()
         };
+
+        // Send the request. The watchdog ends the wait if the transfer stalls.
         let (watchdog, body) = Watchdog::new(request.body);
         let mut builder = self.http.request(request.method, url).body(body);
         for (name, value) in request.headers {
             builder = builder.header(name, value);
         }
-        let Some(sent) = watchdog.wait(http::IDLE_TIMEOUT, *timeouts, builder.send()).await else {
+        let Some(outcome) = watchdog.wait(http::IDLE_TIMEOUT, *timeouts, builder.send()).await else {
             *timeouts += 1;
             return Err("the request timed out".into());
         };
         // Remove the URL from errors, because it may contain a shared access signature.
-        let mut response = sent.map_err(reqwest::Error::without_url)?;
+        let mut response = outcome.map_err(reqwest::Error::without_url)?;
         let status = response.status();
+
+        // Update the clock skew from the response's date.
         if let Some(date) = response
             .headers()
             .get("date")
             .and_then(|date| http_date(date.to_str().ok()?))
         {
             let observed_skew = date.as_second() - local_time()?;
-            if observed_skew.abs_diff(skew) > SKEW_MAX {
-                self.skew.store(observed_skew, Ordering::Relaxed);
+            if observed_skew.abs_diff(skew) > CLOCK_SKEW_MAX {
+                self.clock_skew.store(observed_skew, Ordering::Relaxed);
                 // The rejection is probably due to the wrong date. Returning an error causes a retry with the corrected
                 // time.
                 if status.as_u16() == 403 {
@@ -264,8 +278,12 @@ impl Client {
                 }
             }
         }
-        let max = if status.is_success() { max } else { RESPONSE_MAX };
-        let body = http::read_body(&mut response, max).await?;
+        let body_max = if status.is_success() {
+            response_max
+        } else {
+            RESPONSE_MAX
+        };
+        let body = http::read_body(&mut response, body_max).await?;
         Ok(ServiceResponse::new(
             status.as_u16(),
             response.headers(),

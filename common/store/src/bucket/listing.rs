@@ -122,7 +122,7 @@ pub(super) async fn list_all(client: &Client, prefix: &str) -> Result<Vec<Entry>
 pub(super) async fn page(client: &Client, prefix: &str, token: Option<&str>) -> Result<Page, StoreError> {
     let base = &client.access.prefix;
     let mut request = Request {
-        max: PAGE_MAX,
+        response_max: PAGE_MAX,
         ..Request::bucket(Method::GET)
     };
     let query = &mut request.query;

@@ -81,11 +81,11 @@ pub(super) async fn upload(client: &Client, mut request: Request) -> Result<Serv
     };
     // Test locking on the marker first. Otherwise each upload whose lock cannot be confirmed would leave a version that
     // is billed and cannot be deleted.
-    if !client.can_lock.load(Ordering::Relaxed) {
+    if !client.is_locking_confirmed.load(Ordering::Relaxed) {
         if locked_until(client, MARKER).await?.is_none() {
             extend_lock(client, MARKER, client.now() + period).await?;
         }
-        client.can_lock.store(true, Ordering::Relaxed);
+        client.is_locking_confirmed.store(true, Ordering::Relaxed);
     }
     let name = request.object.clone().unwrap_or_default();
     request.lock_period = Some(period);

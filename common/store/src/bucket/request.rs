@@ -18,7 +18,7 @@ pub(super) struct Request {
     pub headers: BTreeMap<&'static str, String>,
     pub body: Bytes,
     /// Reading stops once the response exceeds this many bytes.
-    pub max: usize,
+    pub response_max: usize,
     /// Milliseconds for which the uploaded object is locked.
     pub lock_period: Option<u64>,
     /// Whether the caller itself checks if a status 500 concerns only this object. If so, that status is not waited out
@@ -34,7 +34,7 @@ impl Request {
             query: BTreeMap::new(),
             headers: BTreeMap::new(),
             body: Bytes::new(),
-            max: RESPONSE_MAX,
+            response_max: RESPONSE_MAX,
             lock_period: None,
             may_fail_per_object: false,
         }
@@ -57,7 +57,7 @@ impl Request {
     /// A request for a byte range of an object. `len` must not be zero.
     pub fn range(name: &str, offset: u64, len: usize) -> Self {
         let request = Self {
-            max: len,
+            response_max: len,
             ..Self::object(Method::GET, name)
         };
         request.header("range", format!("bytes={offset}-{}", offset + len as u64 - 1))

@@ -1,47 +1,53 @@
 //! The delays between retries of a bucket request.
+//!
+//! Every transient failure gets a few *quick* retries with growing delays. Depending on the retry policy, *slow*
+//! retries at a fixed interval follow.
 
 use std::time::Duration;
 
-/// The first delays in milliseconds, which apply to every transient failure.
+/// The delays of the quick retries, in milliseconds.
 const BACKOFF_MS: [u64; 5] = [50, 200, 500, 1500, 4000];
-/// The delay of all later retries.
-const LATE_DELAY: Duration = Duration::from_secs(10);
-/// Number of late retries while the service throttles requests.
+/// The delay of each slow retry.
+const SLOW_DELAY: Duration = Duration::from_secs(10);
+/// Number of slow retries while the service throttles requests.
 const THROTTLED_RETRIES: usize = 3;
-/// Number of late retries for a caller that waits out outages. They last at least five minutes.
-const PATIENT_RETRIES: usize = 30;
+/// Number of slow retries for a caller that waits out outages. They last at least five minutes.
+const OUTAGE_RETRIES: usize = 30;
 /// Maximum `Retry-After` that is honoured.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
-/// The index of the first late retry, which follows those in `BACKOFF_MS`.
-pub(super) const FIRST_LATE: usize = BACKOFF_MS.len();
+/// Number of quick retries.
+pub(super) const QUICK_RETRIES: usize = BACKOFF_MS.len();
 
 /// How long a failure is retried.
 #[derive(Clone, Copy)]
-pub(super) enum Persistence {
-    Brief,
+pub(super) enum RetryPolicy {
+    /// Only the quick retries, for a few seconds.
+    QuickOnly,
+    /// About half a minute, for a service that throttles requests.
     Throttled,
-    Patient,
+    /// At least five minutes, for a caller that waits for an outage to end.
+    WaitForOutage,
 }
 
 /// The delay before retry number `retry`, or `None` to give up. The random `jitter` adds up to half of the delay, so
 /// that parallel requests spread out.
 pub(super) fn delay(
     retry: usize,
-    persistence: Persistence,
+    policy: RetryPolicy,
     retry_after: Option<Duration>,
     jitter: u8,
 ) -> Option<Duration> {
-    let late_retries = match persistence {
-        Persistence::Brief => 0,
-        Persistence::Throttled => THROTTLED_RETRIES,
-        Persistence::Patient => PATIENT_RETRIES,
+    let slow_retries = match policy {
+        RetryPolicy::QuickOnly => 0,
+        RetryPolicy::Throttled => THROTTLED_RETRIES,
+        RetryPolicy::WaitForOutage => OUTAGE_RETRIES,
     };
     let backoff = BACKOFF_MS
         .get(retry)
         .copied()
-        .map_or(LATE_DELAY, Duration::from_millis);
+        .map_or(SLOW_DELAY, Duration::from_millis);
     let delay = backoff.max(retry_after.unwrap_or_default().min(RETRY_AFTER_MAX));
-    (retry < FIRST_LATE + late_retries).then(|| delay + delay * u32::from(jitter) / 512)
+    (retry < QUICK_RETRIES + slow_retries).then(|| delay + delay * u32::from(jitter) / 512)
 }
 
 #[cfg(test)]
@@ -50,20 +56,26 @@ mod tests {
 
     #[test]
     fn retries_are_bounded_and_honour_retry_after() {
-        let total = |persistence, jitter| {
-            let delays = (0..).map_while(|retry| delay(retry, persistence, None, jitter));
+        let total = |policy, jitter| {
+            let delays = (0..).map_while(|retry| delay(retry, policy, None, jitter));
             delays.sum::<Duration>().as_secs()
         };
         assert_eq!(
-            (total(Persistence::Brief, 0), total(Persistence::Brief, 255)),
+            (
+                total(RetryPolicy::QuickOnly, 0),
+                total(RetryPolicy::QuickOnly, 255)
+            ),
             (6, 9)
         );
         assert_eq!(
-            (total(Persistence::Throttled, 0), total(Persistence::Patient, 0)),
+            (
+                total(RetryPolicy::Throttled, 0),
+                total(RetryPolicy::WaitForOutage, 0)
+            ),
             (36, 306)
         );
         for (after, expected) in [(3, 3), (u64::MAX, 60)] {
-            let delay = delay(0, Persistence::Brief, Some(Duration::from_secs(after)), 0);
+            let delay = delay(0, RetryPolicy::QuickOnly, Some(Duration::from_secs(after)), 0);
             assert_eq!(delay, Some(Duration::from_secs(expected)));
         }
     }

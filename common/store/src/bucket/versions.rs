@@ -36,11 +36,10 @@ impl Versions {
     }
 
     pub fn list(&self, area: Area, after: Option<&ObjectName>, limit: usize) -> Vec<Listed> {
-        let (all, from) = (
-            self.0.lock(),
-            after.map_or(area.dir(), ObjectName::as_str).to_owned(),
-        );
-        all.range(from..)
+        let by_name = self.0.lock();
+        let start = after.map_or(area.dir(), ObjectName::as_str).to_owned();
+        by_name
+            .range(start..)
             .filter_map(|(name, versions)| {
                 Some(Listed {
                     name: name.parse().ok()?,
@@ -145,7 +144,7 @@ async fn choose_genuine(
         }
         let response = client
             .send(Request {
-                max,
+                response_max: max,
                 ..version_request(Method::GET, name, &version)
             })
             .await?;
@@ -181,7 +180,7 @@ fn set_candidates(client: &Client, name: &str, versions: Vec<Version>) {
 async fn list_versions(client: &Client) -> Result<BTreeMap<String, Vec<Version>>, StoreError> {
     let (prefix, mut all) = (&client.access.prefix, BTreeMap::<_, Vec<_>>::new());
     let mut request = Request {
-        max: PAGE_MAX,
+        response_max: PAGE_MAX,
         ..Request::bucket(Method::GET)
     };
     request.query.extend([
